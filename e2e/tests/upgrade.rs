@@ -74,6 +74,9 @@ fn story(lab: &Lab, release: &std::path::Path) -> Result<()> {
     })
     .map_err(|error| Error::other(format!("{error}: {said}")))?;
     println!("the cluster is closed");
+    for Seen { name, pings, .. } in watch.seen() {
+        println!("{name}: {} of {} pings answered until now", pings.answered, pings.sent);
+    }
 
     // From the old VMM to a new one, and back into another new one.
     for host in hosts.iter().rev() {
