@@ -72,7 +72,7 @@ struct RunArgs {
     #[arg(long, value_name = "FILE", requires = "jail_user")]
     jail_network: Option<PathBuf>,
     /// With a jail: what happens at a system call that VMMs were not seen to make.
-    #[arg(long, value_name = "WHAT", default_value = "log")]
+    #[arg(long, value_name = "WHAT", default_value = "refuse")]
     jail_violation: Violation,
 }
 

@@ -207,7 +207,7 @@ impl World {
             });
             left.map_err(|e| Error::other(format!("{e}; {:?}", self.cluster.vmm_pids(&host))))?;
             self.leaks_nothing(&host)?;
-            self.tell_unexpected_calls(&host)?;
+            self.refused_no_calls(&host)?;
         }
         let active = vpsctl.json(&["operation", "list", "--active"])?;
         let stuck: Vec<&Value> = list(&active).collect();
@@ -234,17 +234,13 @@ impl World {
         .map_err(|e| Error::other(format!("{e}: {left:?}")))
     }
 
-    /// Prints the system calls of VMMs that their filters do not expect, which the kernel has logged: with
-    /// `DROVER_VMM_VIOLATION=kill` each would end a guest.
-    fn tell_unexpected_calls(&self, host: &str) -> Result<()> {
-        // 110 is what the test of the jail tries.
+    /// No VMM has made a system call that its filter refuses: the kernel logs them.
+    fn refused_no_calls(&self, host: &str) -> Result<()> {
         let find = "journalctl -k --no-pager -o cat --cursor-file=/run/lab-journal | \
-                    grep 'type=1326.*drover-vmm.*code=0x7ffc0000' | grep -v syscall=110 | \
-                    grep -o 'syscall=[0-9]*' | sort | uniq -c; true";
+                    grep 'type=1326.*drover-vmm.*code=0x50000' | \
+                    sed -E 's/.*(comm=[^ ]*).*(syscall=[0-9]*).*/\\1 \\2/' | sort | uniq -c; true";
         let calls = self.lab().ssh(host)?.run(find)?;
-        if !calls.trim().is_empty() {
-            println!("  VMMs on {host} made unexpected system calls (count, number):\n{calls}");
-        }
+        ensure!(calls.trim().is_empty(), "VMMs on {host} were refused system calls:\n{calls}");
         Ok(())
     }
 

@@ -3,7 +3,8 @@
 //! A filter can only be narrowed. The process gets the widest one while it has one thread; each thread that works
 //! for the guest or for the API then takes its own with [`restrict`]. The lists of what a thread may do were made
 //! from traces of running VMMs. A path of the code that was not traced, or a new version of the C library, may make
-//! another call, and a guest must not die of that: by default the kernel logs such a call and executes it.
+//! another call, and a guest must not die of that: by default the kernel logs such a call and answers it with ENOSYS, as
+//! an older kernel would. A thread that works for the guest and opens a file ends the process.
 //!
 //! [`NEVER`] has the calls that would only help a guest that has taken over its VMM. They end the whole process.
 //! The kernel logs which call it was, and the node's agent why the VMM has ended.
@@ -21,8 +22,10 @@ use seccompiler::{
 /// What happens at a call that is not allowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub enum Violation {
-    /// The kernel logs the call, and executes it; but one that no VMM ever needs ends the process.
+    /// The kernel logs the call, and it fails; but one that no VMM ever needs ends the process.
     #[default]
+    Refuse,
+    /// The same, but a call that is logged is executed.
     Log,
     /// The process ends.
     Kill,
@@ -210,6 +213,9 @@ const NEVER: &[c_long] = &[
     libc::SYS_vfork,
 ];
 
+/// What opens a file. Threads that work for the guest were given all that they need.
+const OPEN: &[c_long] = &[libc::SYS_creat, libc::SYS_open, libc::SYS_openat, libc::SYS_openat2];
+
 /// The last two bytes of a request of `ioctl`: the kind of device, and the number.
 const NUMBER: u64 = 0xffff;
 /// The kind of device alone.
@@ -269,6 +275,12 @@ pub fn restrict(kind: ThreadKind) {
         }
         ThreadKind::Volume => install(violation, &[COMMON, VOLUME], &block_device),
     };
+    let result = result.and_then(|()| match (violation, kind) {
+        (Violation::Refuse, ThreadKind::Vcpu | ThreadKind::Device | ThreadKind::Volume) => {
+            enforce(&forbid(&[OPEN]).map_err(io::Error::other)?)
+        }
+        _ => Ok(()),
+    });
     if let Err(error) = result {
         tracing::warn!(?kind, %error, "a thread keeps the system calls of the whole process");
     }
@@ -281,8 +293,9 @@ fn install(violation: Violation, calls: &[&[c_long]], requests: &[(u64, u64)]) -
 fn enforce(filter: &BpfProgram) -> io::Result<()> {
     let program =
         libc::sock_fprog { len: filter.len() as u16, filter: filter.as_ptr().cast_mut().cast() };
-    // Without the flag, older kernels slow down speculation for the guest's vCPUs too.
-    let (operation, flags) = (libc::SECCOMP_SET_MODE_FILTER, libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW);
+    // Without SPEC_ALLOW, older kernels slow down speculation for the guest's vCPUs too.
+    let flags = libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW | libc::SECCOMP_FILTER_FLAG_LOG;
+    let operation = libc::SECCOMP_SET_MODE_FILTER;
     // SAFETY: the kernel reads the program, which lives until the call returns.
     match unsafe { libc::syscall(libc::SYS_seccomp, operation, flags, &raw const program) } {
         0 => Ok(()),
@@ -319,6 +332,7 @@ fn compile(
         rules.insert(call, vec![when(2, executable, 0)?]);
     }
     let action = match violation {
+        Violation::Refuse => SeccompAction::Errno(libc::ENOSYS as u32),
         Violation::Kill => SeccompAction::KillProcess,
         Violation::Log | Violation::Off => SeccompAction::Log,
     };
@@ -352,7 +366,10 @@ mod tests {
             ("ring as vCPU", Some(libc::SIGSYS), false),
             ("terminal as vCPU", Some(libc::SIGSYS), false),
         ] {
-            for (mode, signal) in [("kill", signal), ("log", signal.filter(|_| always))] {
+            let by_default = signal.filter(|_| always || attempt == "open as vCPU");
+            for (mode, signal) in
+                [("kill", signal), ("refuse", by_default), ("log", signal.filter(|_| always))]
+            {
                 let name = "jail::seccomp::tests::a_forbidden_call_ends_the_process";
                 let mut child = Command::new(std::env::current_exe().unwrap());
                 let attempt = format!("{mode}: {attempt}");
@@ -366,7 +383,7 @@ mod tests {
     fn attempt_in_thread(attempt: &str) {
         rustix::thread::set_no_new_privs(true).unwrap();
         let (mode, attempt) = attempt.split_once(": ").unwrap();
-        let violation = if mode == "kill" { Violation::Kill } else { Violation::Log };
+        let violation = <Violation as clap::ValueEnum>::from_str(mode, false).unwrap();
         restrict_process(violation, false).unwrap();
         if attempt.ends_with("as vCPU") {
             restrict(ThreadKind::Vcpu);
@@ -390,6 +407,9 @@ mod tests {
                 "terminal as vCPU" => drop(libc::ioctl(0, libc::TIOCSTI, path)),
                 _ => {}
             }
+        }
+        if violation == Violation::Refuse && !["nothing", "open"].contains(&attempt) {
+            assert_eq!(io::Error::last_os_error().raw_os_error(), Some(libc::ENOSYS));
         }
     }
 }

@@ -26,7 +26,7 @@ use crate::process::has_as_stdin;
 /// The length of a UUID.
 const UID_BYTES: usize = 36;
 /// The environment's variable that says what happens when a VMM makes a system call that VMMs were not seen to make:
-/// `log`, which is the default, `kill`, or `off`.
+/// `refuse`, which is the default, `log`, `kill`, or `off`.
 pub(super) const VIOLATION: &str = "DROVER_VMM_VIOLATION";
 
 /// The user that a domain's VMM is to run as; `None` when this agent is not root, and so cannot make jails.
