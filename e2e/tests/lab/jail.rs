@@ -55,6 +55,10 @@ fn a_vmm_sees_its_domain_alone(world: &mut World) -> Result<()> {
     ensure!(files.lines().all(wanted) && files.lines().count() == 4, "it sees more: {files}");
     let limits = look("cd /sys/fs/cgroup$(cut -d: -f3 /proc/PID/cgroup); cat memory.max pids.max")?;
     ensure!(limits.lines().all(|limit| limit.parse::<u64>().is_ok()), "no limits: {limits}");
+    wait_for("the share of one vCPU, now that it has arrived", PATIENCE, || {
+        let weight = look("cat /sys/fs/cgroup$(cut -d: -f3 /proc/PID/cgroup)/cpu.weight")?;
+        Ok((weight.trim() == "100").then_some(()))
+    })?;
 
     // A volume that it gives back is not there any more.
     vpsctl.run(&["volume", "detach", "extra"])?;

@@ -1,7 +1,7 @@
 //! A higher priority for the vCPUs of a guest that has just arrived by live migration. It has to
 //! catch up: its memory is not in the page tables yet, the CPU's caches are cold, and packets that
 //! arrived during the pause wait. So for one second its vCPUs are preferred to those of other
-//! guests.
+//! guests. Between control groups a nice value counts for nothing: there the agent raises the group's weight.
 
 use std::time::Duration;
 

@@ -1,6 +1,7 @@
 //! A low priority for the threads that copy a guest. The first pass over disks and memory is by far the
 //! longest, and should use only CPU time that the guests of both hosts leave over. That has an end: a host
-//! whose guests leave nothing over is the one that has to be emptied.
+//! whose guests leave nothing over is the one that has to be emptied. In a control group of its own, a VMM copies
+//! out of its domain's share of CPU time, and yields to its own guest alone.
 
 use std::time::{Duration, Instant};
 

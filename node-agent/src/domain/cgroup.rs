@@ -1,4 +1,4 @@
-//! Limits on what a VMM takes of the host: memory and threads. Each has a control group of its own below that of
+//! Limits on what a VMM takes of the host: memory, threads and CPU time. Each has a control group of its own below that of
 //! the agent's unit, which systemd delegates:
 //!
 //! ```text
@@ -7,13 +7,16 @@
 //!                     /vmm-<uid>    one VMM, which outlives the agent there
 //! ```
 //!
-//! Processor time is not limited here. Between control groups a thread's nice value counts for nothing, but by
-//! it a guest that has just migrated gets ahead, and a migration's copying behind.
+//! Where CPU time is short, domains share it by their vCPUs, however many threads a VMM starts and whatever their nice
+//! values. Disk I/O has its limits in the VMM: the kernel's would also slow down the copies of a migration.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
+
+use super::Domain;
+use crate::wanted::Role;
 
 const ROOT: &str = "/sys/fs/cgroup";
 /// The agent's own group, as the unit has it.
@@ -24,21 +27,53 @@ const MEMORY_MORE_BYTES: u64 = 1 << 30;
 /// A VMM has a thread for each vCPU and device, and the kernel up to 16 for the ring of each disk.
 const THREADS_MAX: u64 = 2048;
 
-/// The group that a VMM is started in, with its limits; `None` where none can be made.
-pub(super) fn make(domain_uid: &str, memory_bytes: u64) -> Option<File> {
+/// `cpu.weight` of one vCPU: the kernel's default for a group, which the agent has. Its largest is 10,000.
+const VCPU_WEIGHT: u32 = 100;
+const WEIGHT_MAX: u32 = 10_000;
+/// A domain that arrives weighs so many times more: its guest is paused until the last pages are taken in, and has to
+/// catch up then.
+const ARRIVAL_FACTOR: u32 = 4;
+
+impl Domain {
+    /// Gives the domain's VMM its share of CPU time, when that has changed.
+    pub(super) fn share_cpu(&mut self) {
+        let (Some(assigned), Some(pid)) = (self.wanted.assigned(), self.vmm.pid()) else { return };
+        let factor =
+            if matches!(assigned.role, Role::Incoming { .. }) { ARRIVAL_FACTOR } else { 1 };
+        let weight = assigned.spec.vcpus.saturating_mul(VCPU_WEIGHT * factor).min(WEIGHT_MAX);
+        if self.cpu_weight.replace((pid, weight)) == Some((pid, weight)) {
+            return;
+        }
+        let Some(unit) = prepared_unit() else { return };
+        if let Err(error) =
+            fs::write(group_in(unit, &self.uid).join("cpu.weight"), weight.to_string())
+        {
+            // An earlier agent has started it outside of a group, or the unit has no such controller.
+            tracing::debug!(uid = self.uid, %error, "a VMM has no share of CPU time of its own");
+        }
+    }
+}
+
+/// The unit's group, in which those of VMMs can be made; says once why not.
+fn prepared_unit() -> Option<&'static Path> {
     static UNIT: OnceLock<Option<PathBuf>> = OnceLock::new();
     let unit = UNIT.get_or_init(|| match delegated() {
         Ok(unit) => Some(unit),
         Err(error) => {
             tracing::warn!(
                 %error,
-                "VMMs run without limits on memory and threads: the agent's unit needs Delegate=memory pids \
+                "VMMs run without limits on memory and threads: the agent's unit needs Delegate=cpu memory pids \
                  and DelegateSubgroup=agent, which systemd knows since version 254"
             );
             None
         }
     });
-    let group = group_in(unit.as_ref()?, domain_uid);
+    unit.as_deref()
+}
+
+/// The group that a VMM is started in, with its limits; `None` where none can be made.
+pub(super) fn make(domain_uid: &str, memory_bytes: u64) -> Option<File> {
+    let group = group_in(prepared_unit()?, domain_uid);
     let limit = 2 * memory_bytes + MEMORY_MORE_BYTES;
     let make = || {
         make_dir(&group)?;
@@ -84,6 +119,13 @@ fn delegated() -> io::Result<PathBuf> {
         }
     }
     fs::write(unit.join("cgroup.subtree_control"), "+memory +pids")?;
+    if let Err(error) = fs::write(unit.join("cgroup.subtree_control"), "+cpu") {
+        tracing::warn!(%error, "VMMs have no shares of CPU time: the agent's unit needs Delegate=cpu memory pids");
+    } else if let Ok(earlier) = fs::read_to_string(unit.join(EARLIER).join("cgroup.procs")) {
+        // These VMMs are one group, which must not weigh as little as one of them.
+        let weight = (earlier.lines().count() as u32 * VCPU_WEIGHT).clamp(VCPU_WEIGHT, WEIGHT_MAX);
+        fs::write(unit.join(EARLIER).join("cpu.weight"), weight.to_string())?;
+    }
     Ok(unit)
 }
 

@@ -122,6 +122,8 @@ pub(crate) struct Domain {
     live_disks: Vec<LiveDisk>,
     /// The volumes that the VMM's jail was last limited to.
     kept_volumes: Option<jail::Kept>,
+    /// The process whose share of CPU time was set last, and that share.
+    cpu_weight: Option<(u32, u32)>,
     saving: Option<Saving>,
     /// Filesystems that the guest is growing.
     growing: JoinSet<Grown>,
@@ -162,6 +164,7 @@ impl Domain {
             memory: Disks::Ready,
             live_disks: Vec::new(),
             kept_volumes: None,
+            cpu_weight: None,
             saving: None,
             growing: JoinSet::new(),
             record: None,
@@ -184,6 +187,7 @@ impl Domain {
             self.wanted = self.wanted_source.borrow_and_update().clone();
             self.look_at_disks();
             self.hide_volumes().await;
+            self.share_cpu();
             self.note_exit();
             let action = self.next_action();
             self.refused = match &action {
