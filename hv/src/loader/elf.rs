@@ -5,7 +5,7 @@ use std::io::{self, Read};
 
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend};
 
-use super::{KERNEL_IMAGE_BYTES_MAX, KERNEL_START_MIN, ram_end};
+use super::{KERNEL_IMAGE_BYTES_MAX, KERNEL_START_MIN, Platform, ram_end};
 use crate::memory::GuestMemory;
 
 const HEADER_BYTES: usize = 64;
@@ -23,6 +23,8 @@ const PT_LOAD: u32 = 1;
 const PT_NOTE: u32 = 4;
 /// The note with the PVH entry point: XEN_ELFNOTE_PHYS32_ENTRY in Xen's public `elfnote.h`.
 const NOTE_PHYS32_ENTRY: u32 = 18;
+/// XEN_ELFNOTE_XEN_VERSION: Linux has it with CONFIG_XEN (`arch/x86/xen/xen-head.S`).
+const NOTE_XEN_VERSION: u32 = 5;
 const NOTE_NAME: &[u8] = b"Xen\0";
 
 #[derive(Debug, thiserror::Error)]
@@ -42,6 +44,10 @@ pub(super) enum ElfError {
     Entry,
     #[error("it has no PVH entry (CONFIG_PVH)")]
     NoPvhEntry,
+    #[error("has no support for Xen (CONFIG_XEN), so it would find neither disks nor network")]
+    NoXen,
+    #[error("has no PVH entry, so it runs only as a PV guest of Xen itself")]
+    OnlyPv,
     #[error("its table of relocations is damaged: it has the place {0:#x}, outside of the kernel")]
     Relocation(u32),
     #[error("more than {TRAILER_BYTES_MAX} bytes follow its ELF file")]
@@ -59,6 +65,7 @@ pub(super) struct LoadedElf {
     /// The entry point in the ELF header.
     entry: u64,
     pvh_entry: Option<u64>,
+    knows_xen: bool,
     /// What followed the ELF file in the stream.
     pub(super) trailer: Vec<u8>,
 }
@@ -73,6 +80,15 @@ impl LoadedElf {
     /// The address of the PVH entry point.
     pub(super) fn pvh_entry(&self) -> Result<GuestAddress, ElfError> {
         self.pvh_entry.and_then(|entry| self.inside(entry)).ok_or(ElfError::NoPvhEntry)
+    }
+
+    /// Checks that the kernel finds its devices on this platform.
+    pub(super) fn check(&self, platform: Platform) -> Result<(), ElfError> {
+        match platform {
+            Platform::Xen if !self.knows_xen => Err(ElfError::NoXen),
+            Platform::Xen if self.pvh_entry.is_none() => Err(ElfError::OnlyPv),
+            Platform::Xen | Platform::Virtio => Ok(()),
+        }
     }
 
     fn inside(&self, entry: u64) -> Option<GuestAddress> {
@@ -117,10 +133,13 @@ pub(super) fn load(
             stream.read_into(memory, segment.address, segment.file_bytes)?;
         }
     }
-    let mut notes = headers.iter().filter(|header| header.kind == PT_NOTE);
-    let pvh_entry = notes.find_map(|notes| pvh_entry(memory, &segments, notes));
+    let notes = headers.iter().filter(|header| header.kind == PT_NOTE);
+    let notes: Vec<_> = notes.filter_map(|notes| read_notes(memory, &segments, notes)).collect();
+    let note = |kind| notes.iter().find_map(|notes| find_xen_note(notes, kind));
+    let pvh_entry = note(NOTE_PHYS32_ENTRY).and_then(entry_address);
+    let knows_xen = note(NOTE_XEN_VERSION).is_some();
     let trailer = stream.trailer(file_end)?;
-    Ok(LoadedElf { start, end, physical_offset, entry, pvh_entry, trailer })
+    Ok(LoadedElf { start, end, physical_offset, entry, pvh_entry, knows_xen, trailer })
 }
 
 struct ElfHeaders {
@@ -173,12 +192,12 @@ fn long(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(long)
 }
 
-/// The PVH entry point in these notes, which are part of a segment that was loaded.
-fn pvh_entry(
+/// The bytes of these notes, which are part of a segment that was loaded.
+fn read_notes(
     memory: &GuestMemory,
     segments: &[ProgramHeader],
     notes: &ProgramHeader,
-) -> Option<u64> {
+) -> Option<Vec<u8>> {
     let segment = segments.iter().find(|segment| {
         let offset = notes.offset.checked_sub(segment.offset);
         offset
@@ -191,12 +210,22 @@ fn pvh_entry(
     let address = segment.address + (notes.offset - segment.offset);
     let mut bytes = vec![0; notes.file_bytes as usize];
     memory.read_slice(&mut bytes, GuestAddress(address)).ok()?;
-    find_entry(&bytes)
+    Some(bytes)
 }
 
-/// Searches ELF notes for the PVH entry point. A note has name length, description length and type,
+/// The address in the note of the PVH entry point.
+fn entry_address(description: &[u8]) -> Option<u64> {
+    match description {
+        &[a, b, c, d] => Some(u64::from(u32::from_le_bytes([a, b, c, d]))),
+        // The entry point runs in 32-bit mode, so a larger address is invalid.
+        bytes if bytes.len() == 8 => Some(long(bytes, 0)).filter(|e| *e <= u32::MAX.into()),
+        _ => None,
+    }
+}
+
+/// The description of Xen's note of this kind. A note has name length, description length and type,
 /// then name and description, each padded to 4 bytes.
-fn find_entry(mut notes: &[u8]) -> Option<u64> {
+fn find_xen_note(mut notes: &[u8], kind: u32) -> Option<&[u8]> {
     loop {
         let (header, rest) = notes.split_first_chunk::<12>()?;
         let word = |at: usize| {
@@ -207,13 +236,8 @@ fn find_entry(mut notes: &[u8]) -> Option<u64> {
         let description_bytes = word(4) as usize;
         let (description, rest) =
             rest.split_at_checked(description_bytes.next_multiple_of(4).min(rest.len()))?;
-        if word(8) == NOTE_PHYS32_ENTRY && name.get(..name_bytes) == Some(NOTE_NAME) {
-            return match description.get(..description_bytes)? {
-                &[a, b, c, d] => Some(u64::from(u32::from_le_bytes([a, b, c, d]))),
-                // The entry point runs in 32-bit mode, so a larger address is invalid.
-                bytes if bytes.len() == 8 => Some(long(bytes, 0)).filter(|e| *e <= u32::MAX.into()),
-                _ => None,
-            };
+        if word(8) == kind && name.get(..name_bytes) == Some(NOTE_NAME) {
+            return description.get(..description_bytes);
         }
         notes = rest;
     }

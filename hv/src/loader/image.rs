@@ -8,8 +8,8 @@
 
 use std::io::{self, Read};
 
-use super::KERNEL_IMAGE_BYTES_MAX;
 use super::linux::BootParameters;
+use super::{KERNEL_IMAGE_BYTES_MAX, Platform};
 
 const ELF_MAGIC: &[u8] = b"\x7fELF";
 const BZIMAGE_MAGIC: &[u8] = b"HdrS";
@@ -22,6 +22,11 @@ const ZSTD_WINDOW_LOG_MAX: u32 = 27;
 const LZ4_LEGACY_MAGIC: &[u8] = &[0x02, 0x21, 0x4c, 0x18];
 /// A block of the legacy LZ4 format decompresses to at most this.
 const LZ4_BLOCK_BYTES: usize = 8 << 20;
+const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
+/// Linux' dictionary has up to 128 MiB.
+const XZ_MEMORY_KIB_MAX: u32 = 130 << 10;
+const XZ_MAGIC: &[u8] = b"\xfd7zXZ\0";
+
 /// Why a file has no kernel that can be loaded.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ImageError {
@@ -63,10 +68,11 @@ enum Decompressor<'a> {
     Plain(&'a [u8]),
     Zstd(zstd::stream::read::Decoder<'static, &'a [u8]>),
     Lz4(Lz4Legacy<'a>),
+    Other(Box<dyn Read + 'a>),
 }
 
 /// Finds the parts of a kernel file.
-pub(super) fn open(file: &[u8]) -> Result<KernelFile<'_>, ImageError> {
+pub(super) fn open(file: &[u8], platform: Platform) -> Result<KernelFile<'_>, ImageError> {
     if file.starts_with(ELF_MAGIC) {
         return Ok(KernelFile::Elf(Vmlinux::plain(file)));
     }
@@ -85,13 +91,13 @@ pub(super) fn open(file: &[u8]) -> Result<KernelFile<'_>, ImageError> {
     if end > file.len() {
         return Err(ImageError::Truncated { end, length: file.len() });
     }
-    let vmlinux = vmlinux(&file[start..payload_end])?;
+    let vmlinux = vmlinux(&file[start..payload_end], platform)?;
     Ok(KernelFile::BzImage { parameters, decompressor: &file[stub..end], vmlinux })
 }
 
 /// The kernel in a bzImage's payload; `None` when only the bzImage's own decompressor knows the
-/// format.
-fn vmlinux(payload: &[u8]) -> Result<Option<Vmlinux<'_>>, ImageError> {
+/// format. The slow formats are left to that, too, except for a guest of Xen, whose kernel's notes have to be read.
+fn vmlinux(payload: &[u8], platform: Platform) -> Result<Option<Vmlinux<'_>>, ImageError> {
     if payload.starts_with(ELF_MAGIC) {
         return Ok(Some(Vmlinux::plain(payload)));
     }
@@ -106,6 +112,18 @@ fn vmlinux(payload: &[u8]) -> Result<Option<Vmlinux<'_>>, ImageError> {
         (Decompressor::Zstd(decoder), "ZSTD")
     } else if let Some(blocks) = compressed.strip_prefix(LZ4_LEGACY_MAGIC) {
         (Decompressor::Lz4(Lz4Legacy { blocks, block: Vec::new(), position: 0 }), "LZ4")
+    } else if platform == Platform::Xen && payload.starts_with(GZIP_MAGIC) {
+        // The length at the end is a part of this format.
+        (Decompressor::Other(Box::new(flate2::bufread::GzDecoder::new(payload))), "gzip")
+    } else if platform == Platform::Xen && compressed.starts_with(XZ_MAGIC) {
+        (
+            Decompressor::Other(Box::new(lzma_rust2::XzReader::new_mem_limit(
+                compressed,
+                false,
+                XZ_MEMORY_KIB_MAX,
+            ))),
+            "xz",
+        )
     } else {
         return Ok(None);
     };
@@ -153,6 +171,7 @@ impl Read for Decompressor<'_> {
             Self::Plain(bytes) => bytes.read(target),
             Self::Zstd(decoder) => decoder.read(target),
             Self::Lz4(decoder) => decoder.read(target),
+            Self::Other(decoder) => decoder.read(target),
         }
     }
 }

@@ -61,6 +61,8 @@ const DISK_STACK_BYTES: usize = 1 << 20;
 /// The accepted kernels, for error messages.
 const KERNEL_ACCEPTED: &str =
     "a bzImage of Linux 3.8 or later, or an ELF file with a PVH entry, for x86-64";
+const XEN_KERNEL_ACCEPTED: &str = "a Linux kernel with CONFIG_XEN_PVH: install a current one of the guest's \
+                                   distribution, or create the domain without platform XEN";
 const INITRAMFS_ACCEPTED: &str = "a readable file that fits into memory next to the kernel";
 
 /// Address of the GDT.
@@ -109,6 +111,13 @@ pub enum BootProtocol {
     },
 }
 
+/// Whose devices a kernel will find.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Platform {
+    Virtio,
+    Xen,
+}
+
 /// A kernel whose boot structures are not written yet.
 struct KernelImage {
     entry: GuestAddress,
@@ -135,12 +144,13 @@ pub fn load(
     config: &DomainConfig,
     rsdp: GuestAddress,
 ) -> Result<LoadedKernel, FieldError> {
+    let platform = if config.xen { Platform::Xen } else { Platform::Virtio };
     let (loaded, initramfs, command_line) = match kernel_location(config)? {
         KernelLocation::Files { kernel, initramfs } => {
             let length =
                 initramfs.and_then(|path| path.metadata().ok()).map_or(0, |file| file.len());
             let randomness = randomness(memory, &config.command_line, length);
-            let loaded = load_kernel_file(memory, kernel, randomness)?;
+            let loaded = load_kernel_file(memory, kernel, platform, randomness)?;
             let initramfs =
                 initramfs.map(|path| load_initramfs(memory, path, loaded.end)).transpose()?;
             (loaded, initramfs, config.command_line.clone())
@@ -159,7 +169,7 @@ pub fn load(
             let initramfs = boot.initrd.as_deref().filter(|bytes| !bytes.is_empty());
             let length = initramfs.map_or(0, <[u8]>::len) as u64;
             let randomness = randomness(memory, &boot.command_line, length);
-            let loaded = load_kernel(memory, &boot.kernel, randomness, &wrong_kernel)?;
+            let loaded = load_kernel(memory, &boot.kernel, platform, randomness, &wrong_kernel)?;
             let initramfs = initramfs.map(|bytes| {
                 let length = bytes.len() as u64;
                 let start = initramfs_start(memory, length, loaded.end).map_err(wrong_initrd)?;
@@ -285,6 +295,7 @@ fn read_disk(disk: &BootDiskConfig, config: &DomainConfig) -> Result<Boot, Field
 fn load_kernel_file(
     memory: &GuestMemory,
     path: &Path,
+    platform: Platform,
     randomness: Option<Randomness>,
 ) -> Result<KernelImage, FieldError> {
     let wrong = |reason: String| {
@@ -296,20 +307,21 @@ fn load_kernel_file(
     if bytes.len() as u64 != length {
         return Err(wrong("changed while it was read".into()));
     }
-    load_kernel(memory, &bytes, randomness, &wrong)
+    load_kernel(memory, &bytes, platform, randomness, &wrong)
 }
 
 /// Loads a kernel file into guest memory. `wrong` makes an error from a reason.
 fn load_kernel(
     memory: &GuestMemory,
     file: &[u8],
+    platform: Platform,
     randomness: Option<Randomness>,
     wrong: &dyn Fn(String) -> FieldError,
 ) -> Result<KernelImage, FieldError> {
-    let loaded = match image::open(file).map_err(|error| wrong(error.to_string()))? {
-        KernelFile::Elf(vmlinux) => load_elf(memory, vmlinux),
+    let loaded = match image::open(file, platform).map_err(|error| wrong(error.to_string()))? {
+        KernelFile::Elf(vmlinux) => load_elf(memory, vmlinux, platform),
         KernelFile::BzImage { parameters, vmlinux: Some(vmlinux), .. } => {
-            load_linux(memory, vmlinux, parameters, randomness)
+            load_linux(memory, vmlinux, parameters, platform, randomness)
         }
         KernelFile::BzImage { parameters, decompressor, vmlinux: None } => {
             load_decompressor(memory, decompressor, parameters)
@@ -321,13 +333,21 @@ fn load_kernel(
             accepted: "enough memory for the kernel".into(),
             ..wrong(error.to_string())
         },
+        ElfError::NoXen | ElfError::OnlyPv => {
+            FieldError { accepted: XEN_KERNEL_ACCEPTED.into(), ..wrong(error.to_string()) }
+        }
         ElfError::Read(source) => wrong(format!("is damaged: {source}")),
         other => wrong(format!("is no kernel that can be booted: {other}")),
     })
 }
 
-fn load_elf(memory: &GuestMemory, mut vmlinux: Vmlinux<'_>) -> Result<KernelImage, ElfError> {
+fn load_elf(
+    memory: &GuestMemory,
+    mut vmlinux: Vmlinux<'_>,
+    platform: Platform,
+) -> Result<KernelImage, ElfError> {
     let kernel = elf::load(&mut vmlinux, memory, |_| 0)?;
+    kernel.check(platform)?;
     Ok(KernelImage { entry: kernel.pvh_entry()?, end: kernel.end, parameters: None })
 }
 
@@ -336,6 +356,7 @@ fn load_linux(
     memory: &GuestMemory,
     mut vmlinux: Vmlinux<'_>,
     mut parameters: BootParameters,
+    platform: Platform,
     randomness: Option<Randomness>,
 ) -> Result<KernelImage, ElfError> {
     let alignment = parameters.alignment();
@@ -343,6 +364,7 @@ fn load_linux(
     let kernel = elf::load(&mut vmlinux, memory, |end| {
         movable.map_or(0, |randomness| randomness.physical_offset(end, alignment))
     })?;
+    kernel.check(platform)?;
     if let Some(randomness) = randomness {
         let linked_end = kernel.end - kernel.physical_offset;
         let offset = randomness.virtual_offset(linked_end, alignment);

@@ -176,6 +176,44 @@ fn other_compressions_are_left_to_the_guest() {
     }
 }
 
+/// However it is packed, a kernel that would not find Xen's devices is refused before it starts.
+#[test]
+fn a_guest_of_xen_needs_a_kernel_that_knows_xen_and_pvh() {
+    let notes = SEGMENT_OFFSET + 0x100;
+    let no_xen = vmlinux();
+    let mut good = vmlinux();
+    good[notes + 8..notes + 16].copy_from_slice(b"\x05\0\0\0Xen\0");
+    let mut only_pv = good.clone();
+    only_pv[notes + 32] = 1;
+    let pack = |command: &[&str], elf: &[u8]| {
+        let input = file(elf);
+        std::process::Command::new(command[0])
+            .args(&command[1..])
+            .arg(input.path())
+            .output()
+            .unwrap()
+            .stdout
+    };
+    for (elf, refusal) in
+        [(good, None), (no_xen, Some("no support for Xen")), (only_pv, Some("only as a PV guest"))]
+    {
+        // As Linux' scripts/xz_wrap.sh calls it.
+        let xz = pack(&["xz", "-c", "--check=crc32", "--x86", "--lzma2=dict=32MiB"], &elf);
+        let packed =
+            [zstd(&elf), lz4(&elf), pack(&["gzip", "-cn"], &elf), with_size(xz, elf.len())];
+        for bytes in packed.iter().map(|payload| bzimage(payload)).chain([elf]) {
+            let kernel = file(&bytes);
+            let config = DomainConfig { xen: true, ..config(kernel.path().to_owned(), None) };
+            let loaded = load(&memory::create(64 << 20).unwrap(), &config, GuestAddress(0xe0000));
+            let said = loaded.err().map(|error| error.to_string());
+            assert_eq!(said.is_some(), refusal.is_some(), "{said:?}");
+            if let Some((said, words)) = said.zip(refusal) {
+                assert!(said.contains(words) && said.contains("CONFIG_XEN_PVH"), "{said}");
+            }
+        }
+    }
+}
+
 /// A kernel with a table of relocations: the 8 bytes at 0x1000, the 4 at 0x1010, and, up to Linux
 /// 6.14, the 4 at 0x1020 as an inverse one.
 fn with_relocations(has_inverse: bool) -> Vec<u8> {
