@@ -119,7 +119,7 @@ pub(super) fn measure(stage: &Stage, runs: u32, warm_up: u32) -> Result<Map<Stri
 fn boot_drover(stage: &Stage) -> Result<Booted> {
     let runtime = drover::runtime()?;
     let start = Instant::now();
-    let mut vmm = runtime.block_on(Vmm::start(stage, 0, 1, false))?;
+    let mut vmm = runtime.block_on(Vmm::start(stage, Who::Drover, 0, 1, false))?;
     let mut said = Console::default();
     let reading = async {
         let mut console = vmm.console().await?;

@@ -1,4 +1,5 @@
-//! fio in the same guest on the same thin volume, under Drover and under QEMU in turn.
+//! fio in the same guest on the same thin volume, under Drover and under QEMU in turn; then the same for
+//! Drover's guest of Xen against its virtio guest.
 //!
 //! Both guests are up all the time and have the volume as their disk; while one works the other
 //! stands still. (fio writes to the bare disk, so they cannot harm each other.) A round takes
@@ -15,17 +16,15 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::drover::Drover;
 use super::guest;
-use super::migration::Mover;
-use super::qemu::{self, Qemu};
+use super::migration::{self, Mover};
+use super::qemu;
 use super::stage::{Guest, Stage, Who};
 use super::stats::{self, Spread, heading, rounded};
 use super::volume::{self, Volume};
 use crate::client::{fetch_path, fetch_slow};
 use crate::{Error, Result};
 
-const VOLUME: &str = "bench-disk";
 const VOLUME_BYTES: u64 = 1 << 30;
 /// fio and its libraries lie in it as well.
 const GUEST_MEMORY_MIB: u64 = 384;
@@ -39,8 +38,8 @@ const FIO_PATIENCE: Duration = Duration::from_secs(180);
 pub(super) struct Options {
     pub(super) is_cold: bool,
     pub(super) is_qemu_direct: bool,
-    /// Drover's guest knows Xen: its disk has another name.
-    pub(super) is_xen: bool,
+    /// The one that is measured, and the one that it is compared with.
+    pub(super) pair: [Who; 2],
     /// Names of the kinds of work that are wanted; none: all.
     pub(super) only: Vec<String>,
 }
@@ -102,17 +101,17 @@ const WORKS: [Work; 7] = [
     },
 ];
 
-/// A kind of work, and what was measured: Drover's figure and QEMU's.
+/// A kind of work, and what was measured: our figure and the peer's.
 struct Row {
     work: Work,
     pairs: Vec<[f64; 2]>,
 }
 
 impl Row {
-    /// Drover's figures, QEMU's, their ratios.
+    /// Our figures, the peer's, their ratios.
     fn spreads(&self) -> [Spread; 3] {
         let of = |who: usize| Spread::of(self.pairs.iter().map(|pair| pair[who]));
-        let ratios = self.pairs.iter().map(|[drover, qemu]| self.work.ratio(*drover, *qemu));
+        let ratios = self.pairs.iter().map(|[ours, peer]| self.work.ratio(*ours, *peer));
         [of(0), of(1), Spread::of(ratios)]
     }
 }
@@ -139,8 +138,8 @@ impl Work {
     }
 
     /// How many times as good the first figure is as the second.
-    fn ratio(&self, drover: f64, qemu: f64) -> f64 {
-        if self.figure == Figure::FsyncUs { qemu / drover } else { drover / qemu }
+    fn ratio(&self, ours: f64, peer: f64) -> f64 {
+        if self.figure == Figure::FsyncUs { peer / ours } else { ours / peer }
     }
 }
 
@@ -177,6 +176,11 @@ impl Figure {
     }
 }
 
+/// Each VMM of Drover locks its volume, so two of them need two.
+fn volume_of(who: Who) -> &'static str {
+    if who == Who::Xen { "bench-disk-xen" } else { "bench-disk" }
+}
+
 /// A guest that does nothing until it is asked to run fio, which lies in this archive.
 pub(super) fn guest(fio: &Path, options: &Options) -> Result<Guest> {
     if !fio.exists() {
@@ -186,39 +190,52 @@ pub(super) fn guest(fio: &Path, options: &Options) -> Result<Guest> {
         memory_mib: GUEST_MEMORY_MIB,
         words: String::new(),
         more: Some(fio.to_owned()),
-        volume: Some(|_, _| VOLUME.to_owned()),
+        volume: Some(|who, _| volume_of(who).to_owned()),
         firmware: None,
         is_qemu_direct: options.is_qemu_direct,
         is_qemu_zero_blind: false,
     })
 }
 
-/// Measures and prints.
-pub(super) fn measure(stage: &Stage, runs: u32, warm_up: u32, options: &Options) -> Result<()> {
+/// Measures and prints; answers what belongs into the last line.
+pub(super) fn measure(stage: &Stage, runs: u32, warm_up: u32, options: &Options) -> Result<Value> {
+    let mut volumes = options.pair.map(volume_of).to_vec();
+    volumes.dedup();
+    // Together they fit into the host's page cache.
+    let volume_bytes = VOLUME_BYTES / volumes.len() as u64;
     let cache = if options.is_qemu_direct { "none" } else { "writeback" };
     println!(
-        "guest: {GUEST_MEMORY_MIB} MiB, 1 vCPU, a thin volume of {} MiB on virtio-blk; \
+        "guest: {GUEST_MEMORY_MIB} MiB, 1 vCPU, a thin volume of {} MiB; \
          fio with O_DIRECT for {RUNTIME} after {RAMP}",
-        VOLUME_BYTES >> 20
+        volume_bytes >> 20
     );
     println!("drover: io_uring, through the host's page cache");
-    println!("qemu: {}, {}, io_uring, an iothread, cache={cache}", qemu::version()?, qemu::MACHINE);
+    if options.pair.contains(&Who::Qemu) {
+        println!(
+            "qemu: {}, {}, io_uring, an iothread, cache={cache}",
+            qemu::version()?,
+            qemu::MACHINE
+        );
+    }
     println!(
         "the host's page cache: {}",
         if options.is_cold { "emptied each time" } else { "warm" }
     );
-    let volume = Volume::make(VOLUME, VOLUME_BYTES)?;
-    volume::fill(&volume.path(), VOLUME_BYTES)?;
-    let mut qemu = Qemu::boot(stage, false)?;
-    guest::page(Who::Qemu.address())?;
-    qemu.pause()?;
-    let mut drover = Drover::boot(stage)?;
-    guest::page(Who::Drover.address())?;
-    drover.pause()?;
+    let make = |name| {
+        let volume = Volume::make(name, volume_bytes)?;
+        volume::fill(&volume.path(), volume_bytes).map(|()| volume)
+    };
+    let volumes = volumes.into_iter().map(make).collect::<Result<Vec<_>>>()?;
+    let boot = |who: Who| {
+        let mut mover = migration::boot(stage, who, false)?;
+        guest::page(who.address())?;
+        mover.pause().map(|()| mover)
+    };
+    let (mut peer, mut ours) = (boot(options.pair[1])?, boot(options.pair[0])?);
     if !options.is_cold {
         // The kernel forgot what was filled when nobody had the volume open. Otherwise the
         // first in a row would read from the disk, and the second what the first has fetched.
-        volume::check(&volume.path(), VOLUME_BYTES)?;
+        volumes.iter().try_for_each(|volume| volume::check(&volume.path(), volume_bytes))?;
     }
 
     let is_wanted = |name: &str| options.only.is_empty() || options.only.iter().any(|o| o == name);
@@ -227,39 +244,40 @@ pub(super) fn measure(stage: &Stage, runs: u32, warm_up: u32, options: &Options)
         .filter(|work| is_wanted(work.name))
         .map(|work| Row { work, pairs: Vec::new() })
         .collect();
-    let result = rounds(&mut drover, &mut qemu, &mut rows, [warm_up, runs], options);
+    let result = rounds(stage, ours.as_mut(), peer.as_mut(), &mut rows, [warm_up, runs], options);
     rows.retain(|row| !row.pairs.is_empty());
-    summary(&rows);
+    summary(&rows, options);
     result?;
-    println!("{}", line(&rows, options));
-    Ok(())
+    Ok(line(&rows, options))
 }
 
 /// Rounds that are not counted, and those that are.
 fn rounds(
-    drover: &mut dyn Mover,
-    qemu: &mut dyn Mover,
+    stage: &Stage,
+    ours: &mut dyn Mover,
+    peer: &mut dyn Mover,
     rows: &mut [Row],
     [warm_up, runs]: [u32; 2],
     options: &Options,
 ) -> Result<()> {
+    let [our_name, peer_name] = options.pair.map(Who::name);
     for run in 1..=warm_up + runs {
         let counted = run > warm_up;
         let label = if counted { format!("{}", run - warm_up) } else { "warm-up".to_owned() };
         for Row { work, pairs } in rows.iter_mut() {
             let pair = if run % 2 == 0 {
-                let first = one(drover, work, run, options)?;
-                [first, one(qemu, work, run, options)?]
+                let first = one(stage, ours, work, run, options)?;
+                [first, one(stage, peer, work, run, options)?]
             } else {
-                let first = one(qemu, work, run, options)?;
-                [one(drover, work, run, options)?, first]
+                let first = one(stage, peer, work, run, options)?;
+                [one(stage, ours, work, run, options)?, first]
             };
-            let [drover, qemu] = pair;
+            let [ours, peer] = pair;
             println!(
-                "{label:>7} {:<20} drover {drover:>9.1}  qemu {qemu:>9.1} {:<5}  ratio {:>6.3}",
+                "{label:>7} {:<20} {our_name} {ours:>9.1}  {peer_name} {peer:>9.1} {:<5}  ratio {:>6.3}",
                 work.name,
                 work.figure.unit(),
-                work.ratio(drover, qemu)
+                work.ratio(ours, peer)
             );
             if counted {
                 pairs.push(pair);
@@ -270,7 +288,13 @@ fn rounds(
 }
 
 /// One kind of work in one guest.
-fn one(mover: &mut dyn Mover, work: &Work, seed: u32, options: &Options) -> Result<f64> {
+fn one(
+    stage: &Stage,
+    mover: &mut dyn Mover,
+    work: &Work,
+    seed: u32,
+    options: &Options,
+) -> Result<f64> {
     rustix::fs::sync();
     if options.is_cold {
         let path = "/proc/sys/vm/drop_caches";
@@ -278,8 +302,7 @@ fn one(mover: &mut dyn Mover, work: &Work, seed: u32, options: &Options) -> Resu
     }
     mover.resume()?;
     let address = mover.who().address();
-    let by_xen = options.is_xen && matches!(mover.who(), Who::Drover);
-    let disk = if by_xen { "/dev/xvda" } else { "/dev/vda" };
+    let disk = if stage.has_xen(mover.who()) { "/dev/xvda" } else { "/dev/vda" };
     let text = fetch_slow(address, &work.path(disk, seed), FIO_PATIENCE).map_err(|error| {
         // Other threads of the guest answer this: they tell a guest that hangs from its disk.
         let page = match fetch_path(address, "/") {
@@ -293,19 +316,21 @@ fn one(mover: &mut dyn Mover, work: &Work, seed: u32, options: &Options) -> Resu
     work.figure.read(&text)
 }
 
-fn summary(rows: &[Row]) {
+fn summary(rows: &[Row], options: &Options) {
+    let [our_name, peer_name] = options.pair.map(Who::name);
     println!("{}", heading());
     for row in rows {
-        let [drover, qemu, ratio] = row.spreads();
+        let [ours, peer, ratio] = row.spreads();
         println!("{} ({})", row.work.name, row.work.figure.unit());
-        println!("{}", stats::row("  drover", &drover));
-        println!("{}", stats::row("  qemu", &qemu));
+        println!("{}", stats::row(&format!("  {our_name}"), &ours));
+        println!("{}", stats::row(&format!("  {peer_name}"), &peer));
         println!("{}", stats::row("  ratio, above 1: better", &ratio));
     }
 }
 
 /// The last line.
 fn line(rows: &[Row], options: &Options) -> Value {
+    let [our_name, peer_name] = options.pair.map(Who::name);
     let mut line = json!({
         "bench": "disk",
         "runs": rows.first().map_or(0, |row| row.pairs.len()),
@@ -314,11 +339,11 @@ fn line(rows: &[Row], options: &Options) -> Value {
     });
     for row in rows {
         let (name, unit) = (row.work.name, row.work.figure.unit());
-        let [drover, qemu, ratio] = row.spreads();
+        let [ours, peer, ratio] = row.spreads();
         line[format!("{name}_ratio")] = rounded(ratio.p50).into();
         line[format!("{name}_ratio_spread")] = ratio.json();
-        line[format!("drover_{name}_{unit}_p50")] = rounded(drover.p50).into();
-        line[format!("qemu_{name}_{unit}_p50")] = rounded(qemu.p50).into();
+        line[format!("{our_name}_{name}_{unit}_p50")] = rounded(ours.p50).into();
+        line[format!("{peer_name}_{name}_{unit}_p50")] = rounded(peer.p50).into();
     }
     line
 }

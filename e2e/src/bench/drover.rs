@@ -22,7 +22,6 @@ use super::migration::{DOWNTIME, Moved, Mover};
 use super::stage::{BIOS, Firmware, Stage, UEFI_CODE, UEFI_VARIABLES, Who};
 use crate::{Error, Result};
 
-const WHO: Who = Who::Drover;
 /// Nobody's.
 const VMM_USER: &str = "1900000001";
 const CONNECT_PATIENCE: Duration = Duration::from_secs(60);
@@ -40,13 +39,14 @@ impl Vmm {
     /// Starts one; it boots its guest, or waits for one to come.
     pub(super) async fn start(
         stage: &Stage,
+        who: Who,
         end: usize,
         epoch: u64,
         incoming: bool,
     ) -> Result<Self> {
-        let path = |kind: &str| stage.path(&format!("drover{end}.{kind}"));
+        let path = |kind: &str| stage.path(&format!("{}{end}.{kind}", who.name()));
         let (config, socket, state_dir) = (path("json"), path("sock"), path("state"));
-        write_config(stage, end, epoch, incoming, &config)?;
+        write_config(stage, who, end, epoch, incoming, &config)?;
         // Of the process that was here before.
         let _ = std::fs::remove_dir_all(&state_dir);
         let _ = std::fs::remove_file(&socket);
@@ -107,6 +107,7 @@ async fn connect(socket: &std::path::Path) -> Result<VmmServiceClient<Channel>> 
 
 fn write_config(
     stage: &Stage,
+    who: Who,
     end: usize,
     epoch: u64,
     incoming: bool,
@@ -118,14 +119,14 @@ fn write_config(
         "epoch": epoch,
         "vcpus": 1,
         "memory_bytes": stage.guest.memory_mib << 20,
-        "interfaces": [{ "mac": WHO.mac(), "tap": WHO.tap(end), "addresses": [WHO.address()] }],
+        "interfaces": [{ "mac": who.mac(), "tap": who.tap(end), "addresses": [who.address()] }],
     });
     let boot = match stage.guest.firmware {
         None => json!({
             "kernel": stage.kernel,
             "initramfs": stage.initramfs,
-            "command_line": stage.command_line(WHO),
-            "xen": stage.is_xen,
+            "command_line": stage.command_line(who),
+            "xen": stage.has_xen(who),
         }),
         Some(firmware) => {
             let uefi = json!({ "code": UEFI_CODE, "variables": UEFI_VARIABLES });
@@ -133,14 +134,14 @@ fn write_config(
                 Firmware::Bios => json!({ "bios": { "image": BIOS } }),
                 Firmware::Uefi => json!({ "uefi": uefi }),
             };
-            let medium = json!({ "path": WHO.medium(), "read_only": true });
+            let medium = json!({ "path": who.medium(), "read_only": true });
             json!({ "firmware": firmware, "disks": [medium] })
         }
     };
     if let (Some(config), Value::Object(mut boot)) = (config.as_object_mut(), boot) {
         config.append(&mut boot);
     }
-    if let Some(disk) = stage.guest.disk(WHO, end) {
+    if let Some(disk) = stage.guest.disk(who, end) {
         // A destination's is a blank one, made for the move.
         config["disks"] = json!([{ "path": disk, "zeroed": incoming }]);
     }
@@ -168,6 +169,7 @@ pub(super) fn runtime() -> Result<Runtime> {
 /// A guest under Drover that can be moved.
 pub(super) struct Drover<'a> {
     stage: &'a Stage,
+    who: Who,
     runtime: Runtime,
     end: usize,
     epoch: u64,
@@ -176,28 +178,29 @@ pub(super) struct Drover<'a> {
 
 impl<'a> Drover<'a> {
     /// Boots it.
-    pub(super) fn boot(stage: &'a Stage) -> Result<Self> {
+    pub(super) fn boot(stage: &'a Stage, who: Who) -> Result<Self> {
         let runtime = runtime()?;
         let vmm = runtime.block_on(async {
-            let mut vmm = Vmm::start(stage, 0, 1, false).await?;
+            let mut vmm = Vmm::start(stage, who, 0, 1, false).await?;
             let watch = vmm.client.watch_status(GetStatusRequest {}).await.map_err(refused)?;
             // It may find something wrong, and end: better said now than as a silent guest.
             let running = wait_running(watch.into_inner());
             within("drover-vmm to say that it runs", CALL_PATIENCE, running).await??;
             Ok::<_, Error>(vmm)
         })?;
-        Ok(Self { stage, runtime, end: 0, epoch: 1, vmm })
+        Ok(Self { stage, who, runtime, end: 0, epoch: 1, vmm })
     }
 }
 
 impl Mover for Drover<'_> {
     fn who(&self) -> Who {
-        WHO
+        self.who
     }
 
     fn migrate(&mut self) -> Result<Moved> {
         let (end, epoch) = (1 - self.end, self.epoch + 1);
-        let (new, moved) = self.runtime.block_on(migrate(self.stage, &mut self.vmm, end, epoch))?;
+        let (new, moved) =
+            self.runtime.block_on(migrate(self.stage, self.who, &mut self.vmm, end, epoch))?;
         let mut old = std::mem::replace(&mut self.vmm, new);
         self.runtime.block_on(old.quit())?;
         (self.end, self.epoch) = (end, epoch);
@@ -215,10 +218,16 @@ impl Mover for Drover<'_> {
     }
 }
 
-async fn migrate(stage: &Stage, from: &mut Vmm, end: usize, epoch: u64) -> Result<(Vmm, Moved)> {
+async fn migrate(
+    stage: &Stage,
+    who: Who,
+    from: &mut Vmm,
+    end: usize,
+    epoch: u64,
+) -> Result<(Vmm, Moved)> {
     let migration_id = format!("b0000000-0000-4000-8000-{epoch:012x}");
     let token = format!("bench-{}-{epoch}", std::process::id());
-    let mut to = Vmm::start(stage, end, epoch, true).await?;
+    let mut to = Vmm::start(stage, who, end, epoch, true).await?;
     let begin = Instant::now();
     let prepare = PrepareIncomingRequest {
         migration_id: migration_id.clone(),

@@ -45,6 +45,8 @@ pub(super) trait Mover {
 /// Of the program's options, those of this benchmark.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Options {
+    /// The one that is measured, and the one that it is compared with.
+    pub(super) pair: [Who; 2],
     pub(super) vhost: bool,
     pub(super) probe: bool,
 }
@@ -61,26 +63,38 @@ pub(super) fn measure(
          moved over TCP on loopback; both aim at a pause of at most {} ms, else with their defaults",
         DOWNTIME.as_millis()
     );
-    println!(
-        "qemu: {}, {}, vhost {}",
-        qemu::version()?,
-        qemu::MACHINE,
-        if options.vhost { "on" } else { "off" }
-    );
-    let (mut drover, mut qemu) = (None, None);
+    if options.pair.contains(&Who::Qemu) {
+        println!(
+            "qemu: {}, {}, vhost {}",
+            qemu::version()?,
+            qemu::MACHINE,
+            if options.vhost { "on" } else { "off" }
+        );
+    }
+    let mut movers = [None, None];
     let measured = rounds::measure(runs, warm_up, |label| {
-        let boot_drover = || ready(stage, Drover::boot(stage)?);
-        let boot_qemu = || ready(stage, Qemu::boot(stage, options.vhost)?);
-        Ok([
-            rounds::with(&mut drover, boot_drover, |mover| one(stage, mover, label, options))?,
-            rounds::with(&mut qemu, boot_qemu, |mover| one(stage, mover, label, options))?,
-        ])
+        let mut turn = |place: usize| {
+            let start = || ready(stage, options.pair[place], options.vhost);
+            rounds::with(&mut movers[place], start, |mover| {
+                one(stage, mover.as_mut(), label, options)
+            })
+        };
+        Ok([turn(0)?, turn(1)?])
     })?;
     Ok(summary(&measured, options))
 }
 
-/// Waits until a guest that has just booted is at work, and has it stand still.
-pub(super) fn ready<M: Mover>(stage: &Stage, mut mover: M) -> Result<M> {
+/// Boots a contestant's guest. `vhost` is for QEMU's.
+pub(super) fn boot(stage: &Stage, who: Who, vhost: bool) -> Result<Box<dyn Mover + '_>> {
+    Ok(match who {
+        Who::Drover | Who::Xen => Box::new(Drover::boot(stage, who)?),
+        Who::Qemu => Box::new(Qemu::boot(stage, vhost)?),
+    })
+}
+
+/// Boots it, waits until it is at work, and has it stand still.
+pub(super) fn ready(stage: &Stage, who: Who, vhost: bool) -> Result<Box<dyn Mover + '_>> {
+    let mut mover = boot(stage, who, vhost)?;
     guest::wait_at_work(stage, mover.who())?;
     mover.pause()?;
     Ok(mover)
@@ -110,16 +124,17 @@ fn one(stage: &Stage, mover: &mut dyn Mover, label: &str, options: Options) -> R
 }
 
 fn summary(measured: &Measured<3>, options: Options) -> Map<String, Value> {
+    let [ours, peer] = options.pair.map(Who::name);
     let pairs = &measured.pairs;
     let of = |who: usize, what: usize| Spread::of(pairs.iter().map(|pair| pair[who][what]));
     let ratio = |what: usize| Spread::of(pairs.iter().map(|p| p[0][what] / p[1][what]));
     println!("{}", heading());
-    println!("{}", row("drover total (ms)", &of(0, 0)));
-    println!("{}", row("qemu   total (ms)", &of(1, 0)));
-    println!("{}", row("drover pause (ms)", &of(0, 1)));
-    println!("{}", row("qemu   pause (ms)", &of(1, 1)));
-    println!("{}", row("total, drover / qemu", &ratio(0)));
-    println!("{}", row("pause, drover / qemu", &ratio(1)));
+    println!("{}", row(&format!("{ours} total (ms)"), &of(0, 0)));
+    println!("{}", row(&format!("{peer:<6} total (ms)"), &of(1, 0)));
+    println!("{}", row(&format!("{ours} pause (ms)"), &of(0, 1)));
+    println!("{}", row(&format!("{peer:<6} pause (ms)"), &of(1, 1)));
+    println!("{}", row(&format!("total, {ours} / {peer}"), &ratio(0)));
+    println!("{}", row(&format!("pause, {ours} / {peer}"), &ratio(1)));
     let mut line = Map::new();
     let mut put = |key: &str, value: Value| drop(line.insert(key.to_owned(), value));
     put("runs", pairs.len().into());
@@ -128,15 +143,15 @@ fn summary(measured: &Measured<3>, options: Options) -> Map<String, Value> {
     put("total_ratio_p50", rounded(ratio(0).p50).into());
     put("pause_ratio", ratio(1).json());
     put("total_ratio", ratio(0).json());
-    put("drover_pause_ms_p50", rounded(of(0, 1).p50).into());
-    put("qemu_pause_ms_p50", rounded(of(1, 1).p50).into());
-    put("drover_total_ms_p50", rounded(of(0, 0).p50).into());
-    put("qemu_total_ms_p50", rounded(of(1, 0).p50).into());
+    put(&format!("{ours}_pause_ms_p50"), rounded(of(0, 1).p50).into());
+    put(&format!("{peer}_pause_ms_p50"), rounded(of(1, 1).p50).into());
+    put(&format!("{ours}_total_ms_p50"), rounded(of(0, 0).p50).into());
+    put(&format!("{peer}_total_ms_p50"), rounded(of(1, 0).p50).into());
     put("qemu_vhost", options.vhost.into());
     if options.probe {
-        println!("{}", row("drover silence (ms)", &of(0, 2)));
-        println!("{}", row("qemu   silence (ms)", &of(1, 2)));
-        println!("{}", row("silence, drover / qemu", &ratio(2)));
+        println!("{}", row(&format!("{ours} silence (ms)"), &of(0, 2)));
+        println!("{}", row(&format!("{peer:<6} silence (ms)"), &of(1, 2)));
+        println!("{}", row(&format!("silence, {ours} / {peer}"), &ratio(2)));
         put("silence_ratio_p50", rounded(ratio(2).p50).into());
     }
     line

@@ -11,11 +11,9 @@
 
 use serde_json::{Map, Value, json};
 
-use super::drover::Drover;
 use super::guest;
 use super::migration::{self, Mover};
 use super::probe::Probe;
-use super::qemu::Qemu;
 use super::rounds::{self, Measured};
 use super::stage::{GUEST_DIRTY_MIB, GUEST_MEMORY_MIB, Guest, Stage, Who};
 use super::stats::{Spread, heading, rounded, row};
@@ -83,10 +81,7 @@ pub(super) fn measure(stage: &Stage, runs: u32, warm_up: u32) -> Result<Map<Stri
 fn boot(stage: &Stage, who: Who) -> Result<Contestant<'_>> {
     let volume = Volume::make(&name(who, 0), DISK_BYTES)?;
     volume::fill(&volume.path(), FILLED_BYTES)?;
-    let mover: Box<dyn Mover> = match who {
-        Who::Drover => Box::new(migration::ready(stage, Drover::boot(stage)?)?),
-        Who::Qemu => Box::new(migration::ready(stage, Qemu::boot(stage, false)?)?),
-    };
+    let mover = migration::ready(stage, who, false)?;
     Ok(Contestant { mover, end: 0, volume })
 }
 

@@ -35,7 +35,7 @@ use std::process::{Command, ExitCode, Stdio};
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Map, Value};
 
-use stage::{Guest, Stage};
+use stage::{Guest, Stage, Who};
 
 use crate::image::ensure_fio;
 use crate::lab::{Lab, LabOptions};
@@ -81,6 +81,18 @@ pub struct BenchArgs {
     /// Drover's guest knows Xen, and finds its hypercalls. Not for a guest that firmware boots.
     #[arg(long, global = true)]
     xen: bool,
+    /// Of `migration` and `disk`, only this comparison.
+    #[arg(long, global = true, conflicts_with = "xen")]
+    compare: Option<Comparison>,
+}
+
+/// Who is measured against whom.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Comparison {
+    /// Drover against QEMU.
+    Qemu,
+    /// Drover's guest of Xen against its virtio guest: `xen` in the last line.
+    Xen,
 }
 
 #[derive(Debug, Clone, Subcommand)]
@@ -156,15 +168,22 @@ fn measure(args: &BenchArgs) -> Result<()> {
         Ok::<_, Error>(stage)
     };
     let (runs, warm_up) = (args.runs, args.warm_up);
+    let with_qemu = args.compare != Some(Comparison::Xen);
+    let with_xen = args.compare != Some(Comparison::Qemu) && !args.xen;
     match &args.what {
         &What::Migration { vhost, probe, only, qemu_zeros } => {
             let mut line = Map::from_iter([("bench".to_owned(), "migration".into())]);
-            if only != Some(Part::Disk) {
-                let options = migration::Options { vhost, probe };
-                let stage = stage(Guest::small())?;
-                line.append(&mut migration::measure(&stage, runs, warm_up, options)?);
+            let compare = |pair| {
+                let options = migration::Options { pair, vhost, probe };
+                migration::measure(&stage(Guest::small())?, runs, warm_up, options)
+            };
+            if with_qemu && only != Some(Part::Disk) {
+                line.append(&mut compare([Who::Drover, Who::Qemu])?);
             }
-            if only != Some(Part::Memory) {
+            if with_xen && only != Some(Part::Disk) {
+                line.insert("xen".to_owned(), compare([Who::Xen, Who::Drover])?.into());
+            }
+            if with_qemu && only != Some(Part::Memory) {
                 let stage = stage(migration_disk::guest(qemu_zeros))?;
                 line.append(&mut migration_disk::measure(&stage, runs, warm_up)?);
             }
@@ -172,13 +191,24 @@ fn measure(args: &BenchArgs) -> Result<()> {
             Ok(())
         }
         What::Disk { cold, qemu_direct, only } => {
-            let options = disk::Options {
-                is_cold: *cold,
-                is_qemu_direct: *qemu_direct,
-                is_xen: args.xen,
-                only: only.clone(),
+            let compare = |pair| {
+                let options = disk::Options {
+                    is_cold: *cold,
+                    is_qemu_direct: *qemu_direct,
+                    pair,
+                    only: only.clone(),
+                };
+                disk::measure(&stage(disk::guest(&args.fio, &options)?)?, runs, warm_up, &options)
             };
-            disk::measure(&stage(disk::guest(&args.fio, &options)?)?, runs, warm_up, &options)
+            let mut line = match with_qemu {
+                true => compare([Who::Drover, Who::Qemu])?,
+                false => serde_json::json!({ "bench": "disk" }),
+            };
+            if with_xen {
+                line["xen"] = compare([Who::Xen, Who::Drover])?;
+            }
+            println!("{line}");
+            Ok(())
         }
         What::Scale(args) => scale::measure(args),
         What::Store => scale::store::measure(runs, warm_up),
@@ -280,6 +310,8 @@ impl BenchArgs {
         words.append(&mut flags);
         words.extend(self.unjailed.then(|| "--unjailed".to_owned()));
         words.extend(self.xen.then(|| "--xen".to_owned()));
+        let compare = self.compare.and_then(|compare| compare.to_possible_value());
+        words.extend(compare.map(|compare| format!("--compare={}", compare.get_name())));
         words.push(format!("--runs={}", self.runs));
         words.push(format!("--warm-up={}", self.warm_up));
         words

@@ -82,11 +82,13 @@ pub(super) struct Stage {
     pub(super) is_xen: bool,
 }
 
-/// One of the two guests.
-#[derive(Debug, Clone, Copy)]
+/// Whose guest it is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Who {
     Drover,
     Qemu,
+    /// Drover's, with Xen's platform.
+    Xen,
 }
 
 impl Who {
@@ -94,6 +96,7 @@ impl Who {
         match self {
             Self::Drover => "drover",
             Self::Qemu => "qemu",
+            Self::Xen => "xen",
         }
     }
     /// What its firmware boots: the same kernel with its own command line.
@@ -104,12 +107,14 @@ impl Who {
         match self {
             Self::Drover => Ipv4Addr::new(10, 79, 0, 11),
             Self::Qemu => Ipv4Addr::new(10, 79, 0, 12),
+            Self::Xen => Ipv4Addr::new(10, 79, 0, 13),
         }
     }
     pub(super) fn mac(self) -> &'static str {
         match self {
             Self::Drover => "52:54:00:79:00:11",
             Self::Qemu => "52:54:00:79:00:12",
+            Self::Xen => "52:54:00:79:00:13",
         }
     }
     /// A move has two ends, each with its tap: 0 and 1.
@@ -177,6 +182,11 @@ impl Stage {
         command_line(who, &self.guest.words)
     }
 
+    /// Whether this guest has Xen's devices.
+    pub(super) fn has_xen(&self, who: Who) -> bool {
+        who == Who::Xen || who == Who::Drover && self.is_xen
+    }
+
     pub(super) fn path(&self, name: &str) -> PathBuf {
         self.dir.join(name)
     }
@@ -196,7 +206,7 @@ impl Drop for Stage {
 }
 
 fn taps() -> impl Iterator<Item = String> {
-    [Who::Drover, Who::Qemu].into_iter().flat_map(|who| [who.tap(0), who.tap(1)])
+    [Who::Drover, Who::Qemu, Who::Xen].into_iter().flat_map(|who| [who.tap(0), who.tap(1)])
 }
 
 fn remove_network() {
