@@ -9,19 +9,18 @@ use std::path::{Path, PathBuf};
 
 use drover_types::{
     ADDRESSES_MAX, CommandLine, DomainId, FieldError, INTERFACES_MAX, MemoryBytes, Rejection,
-    TimeZone, Vcpus,
+    TimeZone, Vcpus, XenDisk,
 };
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::migration::FeatureWord;
-use crate::pci::HOT_PLUG_SLOTS;
 
 mod disk;
 #[cfg(test)]
 mod tests;
 
-pub use disk::{DiskConfig, DiskLimits, validate_limits};
+pub use disk::{DiskConfig, DiskLimits, validate_limits, xen_disk_in_slot};
 pub use drover_types::MacAddress;
 
 /// Longest interface name, bytes: Linux' IFNAMSIZ without the final zero.
@@ -262,6 +261,7 @@ impl DomainConfig {
             }
         }
         disk::validate(&self.disks)?;
+        self.validate_xen_names()?;
         self.restore.iter().try_for_each(|path| validate_path("restore", path))?;
         self.generation().map(drop)
     }
@@ -295,12 +295,26 @@ impl DomainConfig {
         self.firmware.as_ref()?.uefi()?.store.as_ref()
     }
 
-    /// Which of its disks a guest that knows Xen takes this one for: 0 is `xvda`. `index` is its place. Behind those
-    /// without a slot, which stay, each slot has a name, so that a disk keeps its own when others go.
-    pub(crate) fn xen_number(&self, disk: &DiskConfig, index: usize) -> u32 {
+    /// The name that a disk's position gives it in a guest of Xen. `index` counts for one without a slot.
+    pub(crate) fn xen_place(&self, disk: &DiskConfig, index: usize) -> XenDisk {
         let without = self.disks.iter().filter(|disk| disk.slot.is_none()).count();
-        let number = |slot: u8| usize::from(slot.saturating_sub(*HOT_PLUG_SLOTS.start())) + without;
-        disk.slot.map_or(index, number) as u32
+        disk.slot.map_or_else(|| XenDisk::at(index as u8), |slot| xen_disk_in_slot(slot, without))
+    }
+
+    /// The name by which a guest of Xen knows a disk.
+    pub(crate) fn xen_name(&self, disk: &DiskConfig, index: usize) -> XenDisk {
+        XenDisk::parse(&disk.xen_device).unwrap_or_else(|_| self.xen_place(disk, index))
+    }
+
+    fn validate_xen_names(&self) -> Result<(), FieldError> {
+        let mut names = Vec::new();
+        for (index, disk) in self.disks.iter().enumerate().filter(|_| self.xen) {
+            let name = self.xen_name(disk, index);
+            name.check_beside(&names)
+                .map_err(|rejection| rejection.at(format!("disks[{index}].xen_device")))?;
+            names.push(name);
+        }
+        Ok(())
     }
 
     /// Inserts a disk at its place in the order; returns its index.
@@ -315,10 +329,9 @@ impl DomainConfig {
     pub fn own_root(&self) -> Option<String> {
         let disk = self.boot_disk.as_ref().filter(|disk| disk.own_root)?;
         let index = self.disks.iter().position(|other| other.path == disk.path)?;
-        let name = |bus: &str, number: u32| format!("{bus}{}", char::from(b'a' + number as u8));
         Some(match self.xen {
-            false => name("vd", index as u32),
-            true => name("xvd", self.xen_number(&self.disks[index], index)),
+            false => format!("vd{}", char::from(b'a' + index as u8)),
+            true => self.xen_name(&self.disks[index], index).to_string(),
         })
     }
 

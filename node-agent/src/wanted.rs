@@ -69,6 +69,8 @@ pub struct Disk {
     pub slot: Option<u8>,
     /// It keeps the domain's UEFI variables, and the guest sees no disk.
     pub uefi_variables: bool,
+    /// Its name in a guest of Xen; empty for the one that goes with its slot.
+    pub xen_device: String,
 }
 
 /// Whether the node owns a domain, or waits for it.
@@ -284,6 +286,7 @@ fn parse_disk(field: &str, disk: pb::AssignedDisk) -> Result<Disk, String> {
         read_only: disk.read_only,
         limits: disk.limits.unwrap_or_default(),
         uefi_variables: disk.uefi_variables,
+        xen_device: disk.xen_device,
         slot: parse_slot(&format!("{field}.slot"), disk.slot)?,
     })
 }

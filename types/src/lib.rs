@@ -27,6 +27,7 @@ mod subnet;
 mod text;
 mod time_zone;
 mod user_data;
+mod xen_disk;
 
 pub use cloud_config::DefinedUsers;
 pub use day_hours::DayHours;
@@ -59,6 +60,7 @@ pub use subnet::{AddressPool, InterfaceAddress, Subnet};
 pub use text::decode as decode_text;
 pub use time_zone::TimeZone;
 pub use user_data::{UserData, UserDataFormat};
+pub use xen_disk::XenDisk;
 
 /// One mebibyte: memory and disks are multiples of it.
 pub const MIB: u64 = 1 << 20;

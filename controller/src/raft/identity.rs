@@ -30,7 +30,9 @@ const FORMAT: u32 = 1;
 /// | 0 | what releases before this row know |
 /// | 1 | members that change, a group made of a backup, nodes' labels, maintenance and death, rules of placement, the balance's policy |
 /// | 2 | domains' firewalls, certificates of nodes, join tokens, whether the cluster is closed to those without TLS |
-pub const VERSION: u32 = 3;
+/// | 3 | domains with Xen's platform |
+/// | 4 | the names of their disks |
+pub const VERSION: u32 = 4;
 /// The key of the only [`GroupRecord`](pb::GroupRecord).
 pub const GROUP_KEY: &str = "group";
 /// Rows written at a time.

@@ -151,7 +151,8 @@ pub fn create_domain(cx: &Context<'_>, new: &NewDomain) -> Result<Begun, Refusal
         txn = version::needs(cx, 2, txn)?;
     }
     if new.spec.platform() == Platform::Xen {
-        txn = version::needs(cx, 3, txn)?;
+        let names_disks = new.spec.disks.iter().any(|disk| !disk.xen_device.is_empty());
+        txn = version::needs(cx, if names_disks { 4 } else { 3 }, txn)?;
     }
     Ok(Begun { txn: reserve(txn.and(new.addresses.clone()), node), operation })
 }

@@ -232,6 +232,10 @@ fn part(world: &World, node: &NodeId, domain: &DomainRecord) -> Part {
     let goes = |disk: &Disk| go.iter().any(|(other, _)| *other == Some(disk));
     assignment.spec.iter_mut().for_each(|spec| spec.disks.retain(|disk| !goes(disk)));
     assignment.rescue = world.rescue_of(domain).is_some();
+    if assignment.rescue {
+        // The rescue disk is `xvda`, and the domain's own follow it.
+        assignment.disks.iter_mut().for_each(|disk| disk.xen_device.clear());
+    }
     let memory = world.memory_of(domain).filter(|_| !comes);
     assignment.memory = memory.map(|volume| assigned(None, &volume.value));
     let volumes = world.volumes_of(domain).map(|volume| match comes {
@@ -277,6 +281,7 @@ fn assigned(disk: Option<&Disk>, volume: &VolumeRecord) -> AssignedDisk {
         },
         slot: volume.slot,
         uefi_variables: disk.is_some_and(|disk| disk.uefi_variables),
+        xen_device: disk.map(|disk| disk.xen_device.clone()).unwrap_or_default(),
     }
 }
 

@@ -18,7 +18,7 @@ use super::{content, plug, uefi};
 use crate::model::{DomainRecord, ImageRecord, OperationRecord, VolumeRecord, is_rescued, serial};
 use crate::scheduler::{ClusterView, PlaceOptions, PoolNeeds, Resources, place};
 use crate::store::{Txn, Versioned};
-use drover_types::{DISKS_MAX, DomainId, NodeId, RESCUE_DISKS_MAX, Rejection, VolumeId};
+use drover_types::{DISKS_MAX, DomainId, NodeId, RESCUE_DISKS_MAX, Rejection, VolumeId, XenDisk};
 
 /// A volume to be made.
 #[derive(Clone, Debug)]
@@ -223,7 +223,12 @@ pub fn attach_volume(
         return refuse("TOO_MANY_DISKS", message);
     }
     let mut volume = row.value.clone();
+    // Where disks have chosen names, the name that goes with this one's slot may be taken.
+    let named: Vec<_> =
+        disks.iter().filter_map(|disk| XenDisk::parse(&disk.xen_device).ok()).collect();
+    let xen_device = XenDisk::first_free(&named).filter(|_| !named.is_empty());
     disks.push(Disk {
+        xen_device: xen_device.map(|name| name.to_string()).unwrap_or_default(),
         volume: id.name(),
         pool: volume.pool.clone(),
         size_bytes: volume.size_bytes,

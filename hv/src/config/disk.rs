@@ -2,7 +2,9 @@
 
 use std::path::PathBuf;
 
-use drover_types::{BLOCK_DISKS_MAX, ByteLimit, FieldError, RequestLimit, SERIAL_BYTES_MAX};
+use drover_types::{
+    BLOCK_DISKS_MAX, ByteLimit, FieldError, RequestLimit, SERIAL_BYTES_MAX, XenDisk,
+};
 use serde::{Deserialize, Serialize};
 
 use super::validate_path;
@@ -26,6 +28,9 @@ pub struct DiskConfig {
     /// None: the next slot behind the network interfaces, without hot-plug.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slot: Option<u8>,
+    /// Its name in a guest of Xen, such as `xvda2`. Empty: the name that goes with its slot.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub xen_device: String,
     /// The destination of a live migration accesses the same volume, so that its content is not
     /// copied. With `--incoming` it is opened and locked when the source has closed it.
     #[serde(default, skip_serializing_if = "is_false")]
@@ -41,6 +46,13 @@ pub struct DiskConfig {
 #[allow(clippy::trivially_copy_pass_by_ref)] // serde demands this signature
 fn is_false(value: &bool) -> bool {
     !value
+}
+
+/// The name that goes with a slot in a guest of Xen. Behind the disks without a slot, which stay, each slot has its
+/// own, so that a disk keeps its name when others go.
+#[must_use]
+pub fn xen_disk_in_slot(slot: u8, disks_without_slot: usize) -> XenDisk {
+    XenDisk::at(slot.saturating_sub(*HOT_PLUG_SLOTS.start()) + disks_without_slot as u8)
 }
 
 /// Checks each disk, and that paths, serial numbers and slots are unique.
@@ -104,6 +116,10 @@ impl DiskConfig {
         if let Some(slot) = self.slot.filter(|slot| !HOT_PLUG_SLOTS.contains(slot)) {
             let (first, last) = (HOT_PLUG_SLOTS.start(), HOT_PLUG_SLOTS.end());
             return Err(FieldError::new(format!("{at}.slot"), slot, format!("{first} to {last}")));
+        }
+        if !self.xen_device.is_empty() {
+            XenDisk::parse(&self.xen_device)
+                .map_err(|rejection| rejection.at(format!("{at}.xen_device")))?;
         }
         validate_limits(&format!("{at}.limits"), &self.limits)
     }

@@ -29,6 +29,7 @@ fn good() -> DomainConfig {
             serial: "web-1-root".into(),
             limits: DiskLimits { iops: 500, iops_burst: 2000, ..DiskLimits::default() },
             slot: None,
+            xen_device: String::new(),
             shared: false,
             zeroed: false,
         }],

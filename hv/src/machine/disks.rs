@@ -84,6 +84,15 @@ pub(super) fn open(
     })
 }
 
+/// A disk as the store of a Xen guest has it.
+pub(super) fn xen_device(
+    config: &crate::config::DomainConfig,
+    disk: &DiskConfig,
+    index: usize,
+) -> Device {
+    Device::disk(config.xen_place(disk, index).letter()).named(config.xen_name(disk, index))
+}
+
 /// Makes the device of one disk, and its description for migrations.
 pub(super) fn make(
     at: &str,
@@ -114,7 +123,7 @@ impl Machine {
             make("disk", &disk, StartMode::Boot, self.config.vcpus, &self.memory)?;
         blk.set_limits(disk.limits, Instant::now());
         if let Some(xen) = &self.xen {
-            let named = Device::disk(self.config.xen_number(&disk, 0));
+            let named = xen_device(&self.config, &disk, 0);
             let served = xen.add_device(named, Box::new(blk)).map_err(device)?;
             if !self.paused {
                 served.resume();

@@ -231,7 +231,7 @@ impl Machine {
             disks.push(match &xen {
                 None => disks::Attached::Pci(add(Box::new(blk), disk.slot, at)?),
                 Some(xen) => {
-                    let device = Device::disk(config.xen_number(disk, index));
+                    let device = disks::xen_device(config, disk, index);
                     let added = xen.add_device(device, Box::new(blk));
                     let added =
                         added.map_err(|source| MachineError::Device { device: at, source })?;

@@ -232,8 +232,13 @@ impl XenDevices {
         self.show_grants(xen);
         for held in self.all().iter_mut() {
             let device = held.device;
-            let connected = if xen.is_connected(device) {
-                let connection = xen.connection(device).map_err(mismatch)?;
+            // A guest that has spoilt what it wrote of its rings loses the device, but keeps no host from being drained.
+            let spoilt = |reason: &&str| {
+                tracing::warn!(?device, reason, "a Xen guest's device is not served any more")
+            };
+            let connection =
+                xen.is_connected(device).then(|| xen.connection(device).inspect_err(spoilt));
+            let connected = if let Some(Ok(connection)) = connection {
                 let queues = self.queues(held, &connection);
                 held.rings = connection.rings;
                 Some(queues)

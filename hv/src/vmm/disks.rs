@@ -62,6 +62,7 @@ impl Supervisor {
             read_only: request.read_only,
             serial: request.serial,
             slot: Some(hot_plug_slot(request.slot)?),
+            xen_device: request.xen_device,
             shared: request.shared,
             zeroed: false,
             limits: disk_limits(request.limits.unwrap_or_default())?,

@@ -351,6 +351,8 @@ fn a_disk_comes_and_goes() {
     let disk = Device::disk(1);
     assert_eq!(disk.number, 51728);
     assert_eq!(Device::disk(16).number, 1 << 28 | 16 << 8, "xvdq");
+    let partition = disk.named(drover_types::XenDisk::parse("xvda2").unwrap());
+    assert_eq!((partition.number, notes(partition, 0)), (202 << 8 | 2, notes(disk, 0)));
     let places: std::collections::BTreeSet<_> =
         (0..24).map(|index| notes(Device::disk(index), 3)).collect();
     assert_eq!(places.len(), 24);

@@ -1,6 +1,8 @@
 //! How a guest and its hypervisor agree on a device (Xen's `io/xenbus.h`): each writes a state into the store, and what
 //! the other has to know before. The guest's driver begins with a new device, says which rings it uses, and ends.
 
+use drover_types::XenDisk;
+
 use super::block::{INDIRECT_SEGMENTS_MAX, NOTES_BYTES};
 use super::grants::GrantTable;
 use super::store::Store;
@@ -47,20 +49,27 @@ pub(crate) enum Class {
 pub(crate) struct Device {
     pub(crate) class: Class,
     pub(crate) number: u32,
+    /// Which one of its class it is, whatever its name: says where its notes are.
+    place: u32,
 }
 
 impl Device {
     /// The disk at this place: `xvda` is the first.
-    pub(crate) fn disk(index: u32) -> Self {
-        let number = match index {
-            ..SHORT_DISKS => FIRST_DISK + index * DISK_NUMBERS,
-            _ => LATER_DISKS | index << 8,
+    pub(crate) fn disk(place: u8) -> Self {
+        Self { class: Class::Disk, number: 0, place: place.into() }.named(XenDisk::at(place))
+    }
+
+    /// The same disk under another name.
+    pub(crate) fn named(self, name: XenDisk) -> Self {
+        let whole = match u32::from(name.letter()) {
+            letter @ ..SHORT_DISKS => FIRST_DISK + letter * DISK_NUMBERS,
+            letter => LATER_DISKS | letter << 8,
         };
-        Self { class: Class::Disk, number }
+        Self { number: whole + name.partition().map_or(0, u32::from), ..self }
     }
 
     pub(crate) fn interface(index: u32) -> Self {
-        Self { class: Class::Interface, number: index }
+        Self { class: Class::Interface, number: index, place: index }
     }
 
     fn name(self) -> &'static str {
@@ -147,11 +156,8 @@ pub(crate) struct DiskOffer {
 /// Where a ring's notes are, for which the guest's protocol has no place in memory.
 pub(crate) fn notes(device: Device, ring: usize) -> u64 {
     let index = match device.class {
-        Class::Disk if device.number >= LATER_DISKS => {
-            ((device.number - LATER_DISKS) >> 8) * DISK_RINGS_MAX
-        }
-        Class::Disk => (device.number - FIRST_DISK) / DISK_NUMBERS * DISK_RINGS_MAX,
-        Class::Interface => DISKS_MAX * DISK_RINGS_MAX + device.number * INTERFACE_RINGS,
+        Class::Disk => device.place * DISK_RINGS_MAX,
+        Class::Interface => DISKS_MAX * DISK_RINGS_MAX + device.place * INTERFACE_RINGS,
     };
     NOTES_START + (u64::from(index) + ring as u64) * NOTES_BYTES
 }

@@ -95,6 +95,15 @@ fn linux_starts_and_moves() {
     assert_eq!(guest.call(32, &[5], &[SELF.into(), 5, 0, 0, 0, 0]).result, 0);
     assert_eq!([8, 12, 16].map(|at| guest.answer(at)), [4, 1, 0]);
 
+    let mut out = Encoder::new();
+    guest.xen.save(&mut out);
+    let bytes = out.into_bytes();
+    for end in 0..bytes.len() {
+        assert!(
+            Xen::restore(2, &mut Decoder::new(&bytes[..end])).is_err(),
+            "a state cut at byte {end}"
+        );
+    }
     let moved = restored(&guest.xen);
     assert_eq!(moved, guest.xen);
     assert!(moved.fits(&guest.memory));

@@ -124,6 +124,7 @@ fn with_memory(mut wanted: Wanted) -> Wanted {
             serial,
             slot: None,
             uefi_variables: false,
+            xen_device: String::new(),
         });
     }
     wanted

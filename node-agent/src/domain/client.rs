@@ -107,6 +107,7 @@ impl VmmClient {
             shared,
             limits: Some(disk_limits(disk.limits)),
             uefi_variables: disk.uefi_variables,
+            xen_device: disk.xen_device.clone(),
         };
         call("AttachDisk", self.inner.attach_disk(request)).await
     }

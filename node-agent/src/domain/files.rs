@@ -150,6 +150,7 @@ pub(crate) fn domain_config(
         read_only: disk.read_only,
         serial: disk.serial.clone(),
         slot: disk.slot,
+        xen_device: disk.xen_device.clone(),
         shared: opened.shared_pools.contains(&disk.pool),
         // A destination's volume was made for this very migration. A shared one was not, and has its
         // data.
@@ -169,6 +170,7 @@ pub(crate) fn domain_config(
         read_only: true,
         serial: SEED_SERIAL.to_owned(),
         slot: assigned.seed_slot,
+        xen_device: String::new(),
         shared: false,
         zeroed: false,
         limits: DiskLimits::default(),

@@ -15,6 +15,9 @@
 
 use std::time::Duration;
 
+use drover_hv::config::xen_disk_in_slot;
+use drover_proto::v1::Platform;
+use drover_types::XenDisk;
 use serde::Deserialize;
 use tokio::time::Instant;
 
@@ -44,10 +47,24 @@ impl Domain {
         let growth = Growth { disk_bytes, outcome: None };
         self.history.growth.insert(serial.to_owned(), growth);
         let serial = serial.to_owned();
+        let disk = self
+            .xen_name(&serial)
+            .map_or_else(|| GuestDisk::Serial(serial.clone()), GuestDisk::Xen);
         self.growing.spawn(async move {
-            let outcome = grow(&mut GuestAgent::new(vmm), &serial, disk_bytes).await;
+            let outcome = grow(&mut GuestAgent::new(vmm), &disk, disk_bytes).await;
             (serial, disk_bytes, outcome)
         });
+    }
+
+    /// The name by which a guest of Xen knows a disk; `None` for other guests.
+    fn xen_name(&self, serial: &str) -> Option<XenDisk> {
+        let assigned =
+            self.wanted.assigned().filter(|assigned| assigned.spec.platform() == Platform::Xen)?;
+        let disk = assigned.disks.iter().find(|disk| disk.serial == serial)?;
+        let without_slot = assigned.disks.iter().filter(|disk| disk.slot.is_none()).count();
+        XenDisk::parse(&disk.xen_device)
+            .ok()
+            .or_else(|| Some(xen_disk_in_slot(disk.slot?, without_slot)))
     }
 
     /// Takes in what became of it, unless the disk has grown again or the VMM is another one.
@@ -72,14 +89,46 @@ impl Domain {
     }
 }
 
+/// How a disk is found in its guest.
+enum GuestDisk {
+    /// A virtio disk, by its serial number.
+    Serial(String),
+    /// Xen's disks have no serial numbers.
+    Xen(XenDisk),
+}
+
+impl GuestDisk {
+    /// Whether a filesystem lies on it, directly or not.
+    fn holds(&self, filesystem: &Filesystem) -> bool {
+        match self {
+            Self::Serial(serial) => filesystem.disk.iter().any(|disk| disk.serial == *serial),
+            Self::Xen(name) => {
+                let path = format!("/dev/{name}");
+                let below = filesystem.disk.iter().filter_map(|disk| Device::parse(&disk.dev));
+                below
+                    .chain(Device::of(filesystem))
+                    .any(|device| device.path() == path || device.disk() == path)
+            }
+        }
+    }
+}
+
 /// Answers what has grown, for people.
-async fn grow(guest: &mut GuestAgent, serial: &str, disk_bytes: u64) -> Result<String, String> {
+async fn grow(
+    guest: &mut GuestAgent,
+    grown: &GuestDisk,
+    disk_bytes: u64,
+) -> Result<String, String> {
     let deadline = Instant::now() + GROWTH_TIME_MAX;
     let all = guest.filesystems().await.map_err(|error| for_people(&error))?;
-    let mut mounted = mounted_on(&all, serial)?;
-    let disk = mounted[0].device.disk();
+    let mut mounted = mounted_on(&all, grown)?;
+    // Such a volume has a partition's name, but no table around it.
+    let is_partition = matches!(grown, GuestDisk::Xen(name) if name.partition().is_some());
+    let disk = if is_partition { mounted[0].device.path() } else { mounted[0].device.disk() };
     await_size(guest, &disk, disk_bytes, deadline).await?;
-    let before = if mounted.iter().any(|filesystem| filesystem.device.partition.is_some()) {
+    let before = if !is_partition
+        && mounted.iter().any(|filesystem| filesystem.device.partition.is_some())
+    {
         let table = run(guest, "sfdisk", &["--json", &disk], deadline).await?;
         let last = last_partition(&table.stdout, &disk)?;
         mounted.retain(|filesystem| filesystem.device.partition == Some(last));
@@ -95,7 +144,7 @@ async fn grow(guest: &mut GuestAgent, serial: &str, disk_bytes: u64) -> Result<S
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     run(guest, program, &arguments, deadline).await?;
     let all = guest.filesystems().await.map_err(|error| for_people(&error))?;
-    let after = mounted_on(&all, serial)?;
+    let after = mounted_on(&all, grown)?;
     let after = after.into_iter().find(|after| after.device == before.device);
     let mountpoint = printable(&before.mountpoint);
     if after.is_some_and(|after| after.total_bytes > before.total_bytes) {
@@ -104,7 +153,7 @@ async fn grow(guest: &mut GuestAgent, serial: &str, disk_bytes: u64) -> Result<S
     Err(format!("{program} has left {mountpoint} as large as it was"))
 }
 
-/// A filesystem on a disk that the guest sees as a virtio one.
+/// A filesystem directly on a disk or a partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Mounted {
     device: Device,
@@ -113,28 +162,36 @@ struct Mounted {
     total_bytes: u64,
 }
 
-/// `/dev/vda`, or a partition of it.
+/// `/dev/vda` or `/dev/xvda`, or a partition of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Device {
-    /// The letters behind `vd`.
+    /// `vd` or `xvd`, and the letters behind it.
+    bus: &'static str,
     letters: String,
     partition: Option<u8>,
 }
 
 impl Device {
+    /// The one that is mounted; `None` for LVM, RAID and encryption.
+    fn of(filesystem: &Filesystem) -> Option<Self> {
+        Self::parse(&format!("/dev/{}", filesystem.name))
+    }
+
     fn parse(path: &str) -> Option<Self> {
-        let name = path.strip_prefix("/dev/vd")?;
+        let name = path.strip_prefix("/dev/")?;
+        let (bus, name) =
+            ["vd", "xvd"].into_iter().find_map(|bus| Some((bus, name.strip_prefix(bus)?)))?;
         let end = name.find(|c: char| !c.is_ascii_lowercase()).unwrap_or(name.len());
         let (letters, number) = name.split_at(end);
         let partition = match number {
             "" => None,
             number => Some(number.parse().ok().filter(|number| *number > 0)?),
         };
-        (1..=2).contains(&end).then(|| Self { letters: letters.to_owned(), partition })
+        (1..=2).contains(&end).then(|| Self { bus, letters: letters.to_owned(), partition })
     }
 
     fn disk(&self) -> String {
-        format!("/dev/vd{}", self.letters)
+        format!("/dev/{}{}", self.bus, self.letters)
     }
 
     fn path(&self) -> String {
@@ -163,18 +220,14 @@ impl Mounted {
     }
 }
 
-/// The filesystems that lie directly on the disk of this serial number, each once and with the
+/// The filesystems that lie directly on the disk, each once and with the
 /// shortest of its mount points; at least one.
-fn mounted_on(all: &[Filesystem], serial: &str) -> Result<Vec<Mounted>, String> {
-    let on_disk = |filesystem: &&Filesystem| filesystem.disk.iter().any(|d| d.serial == serial);
+fn mounted_on(all: &[Filesystem], disk: &GuestDisk) -> Result<Vec<Mounted>, String> {
     let (mut found, mut indirect) = (Vec::<Mounted>::new(), None);
-    for filesystem in all.iter().filter(on_disk) {
-        let direct = match filesystem.disk.as_slice() {
-            [disk] => Device::parse(&disk.dev)
-                .filter(|device| device.path().strip_prefix("/dev/") == Some(&*filesystem.name)),
-            _ => None,
-        };
-        let Some(device) = direct else {
+    for filesystem in all.iter().filter(|filesystem| disk.holds(filesystem)) {
+        let is_direct =
+            |device: &Device| filesystem.disk.iter().all(|below| below.dev == device.path());
+        let Some(device) = Device::of(filesystem).filter(is_direct) else {
             indirect = Some(printable(&filesystem.mountpoint));
             continue;
         };
@@ -331,8 +384,8 @@ mod tests {
         let data = filesystem("vdb", "xfs", "/data", &[("data", "/dev/vdb")]);
         let lvm = filesystem("dm-0", "ext4", "/var", &[("lvm", "/dev/vdc1")]);
         let all = [bound, root, boot, data, lvm];
-        let paths = |serial| {
-            let found = mounted_on(&all, serial)?;
+        let paths = |serial: &str| {
+            let found = mounted_on(&all, &GuestDisk::Serial(serial.into()))?;
             Ok(found.into_iter().map(|m| (m.device.path(), m.mountpoint)).collect::<Vec<_>>())
         };
         let pair = |device: &str, mountpoint: &str| (device.to_owned(), mountpoint.to_owned());
@@ -341,6 +394,20 @@ mod tests {
         assert_eq!(paths("data"), Ok(vec![pair("/dev/vdb", "/data")]));
         assert!(paths("lvm").unwrap_err().starts_with("/var lies on LVM"));
         assert_eq!(paths("swap").unwrap_err(), "no filesystem on it is mounted");
+    }
+
+    #[test]
+    fn disks_of_xen_are_found_by_their_names() {
+        let all = [("xvda1", "/boot"), ("xvda12", "/"), ("xvdb1", "/srv")]
+            .map(|(name, at)| filesystem(name, "ext4", at, &[]));
+        let found = |name| {
+            let found = mounted_on(&all, &GuestDisk::Xen(XenDisk::parse(name).unwrap()))
+                .unwrap_or_default();
+            found.into_iter().map(|mounted| mounted.mountpoint).collect::<Vec<_>>()
+        };
+        assert_eq!(found("xvda1"), ["/boot"]);
+        assert_eq!(found("xvdb"), ["/srv"]);
+        assert!(found("xvdc").is_empty());
     }
 
     /// I6: whatever a guest calls its devices and mount points, a command gets parsed values.

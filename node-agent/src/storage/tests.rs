@@ -216,6 +216,7 @@ async fn volumes_are_created_and_deleted_as_the_controller_wants() {
         serial: String::new(),
         slot: None,
         uefi_variables: false,
+        xen_device: String::new(),
         limits: Default::default(),
     };
     node.until_ready(1).await;

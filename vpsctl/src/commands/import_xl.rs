@@ -1,6 +1,9 @@
 //! `vpsctl domain import-xl`.
 
-use drover_proto::v1::{CreateDomainRequest, Domain, domain_service_client::DomainServiceClient};
+use drover_proto::v1::{
+    CreateDomainRequest, Disk, Domain, domain_service_client::DomainServiceClient,
+};
+use drover_types::MIB;
 
 use super::{Context, call, domain, files::ImageFile, import, request_id};
 use crate::{
@@ -22,7 +25,7 @@ pub(super) async fn run(context: &Context, args: ImportXlArgs) -> Result<(), Err
         Error::Usage(format!("{shown} cannot become a domain:{lines}"))
     })?;
     let named = guest.name.as_deref().map(parse::domain).transpose();
-    let name = args.name.or(named.map_err(Error::Usage)?).ok_or_else(|| {
+    let name = args.name.clone().or(named.map_err(Error::Usage)?).ok_or_else(|| {
         Error::Usage(format!("--name: is missing: {shown} has none that a domain could have"))
     })?;
     let mut spec = guest.spec;
@@ -47,11 +50,14 @@ pub(super) async fn run(context: &Context, args: ImportXlArgs) -> Result<(), Err
     if args.dry_run {
         return print(&json::object(&spec)?);
     }
-    for (disk, (_, content)) in spec.disks.iter().zip(guest.disks) {
+    // Disks take hours to send: what can be refused without them is refused first.
+    let (mut trial, mut imports) = (spec.clone(), Vec::new());
+    for (disk, (_, content)) in trial.disks.iter_mut().zip(guest.disks) {
         let Content::File(file) = content else { continue };
         // A disk of a guest may begin with anything, as one without partitions does.
-        let is_qcow2 = import::is_qcow2(&ImageFile::open(&file)?.chunk(0)?);
-        let args = ImportArgs {
+        let opened = ImageFile::open(&file)?;
+        let is_qcow2 = import::is_qcow2(&opened.chunk(0)?);
+        imports.push(ImportArgs {
             name: ImageName { image: disk.image.clone() },
             file: Some(file),
             url: None,
@@ -60,18 +66,38 @@ pub(super) async fn run(context: &Context, args: ImportXlArgs) -> Result<(), Err
             sha512: None,
             node: args.node.clone(),
             pool: args.pool.clone(),
-        };
-        import::run(context, args).await?;
+        });
+        let size_bytes = opened.bytes.next_multiple_of(MIB);
+        *disk = Disk { image: String::new(), size_bytes, ..disk.clone() };
     }
-    let request = CreateDomainRequest {
-        domain: Some(Domain { name, spec: Some(spec), ..Domain::default() }),
+    let request = |spec| CreateDomainRequest {
+        domain: Some(Domain { name: name.clone(), spec: Some(spec), ..Domain::default() }),
         request_id: request_id(),
         leave_stopped: !args.start,
-        node: args.node.unwrap_or_default(),
+        node: args.node.clone().unwrap_or_default(),
         ..CreateDomainRequest::default()
     };
-    let operation = call!(context, DomainServiceClient::create_domain, request)?;
-    domain::follow(context, operation, &args.detach).await
+    let trial = CreateDomainRequest { validate_only: true, ..request(trial) };
+    call!(context, DomainServiceClient::create_domain, trial)?;
+
+    let mut sent = Vec::new();
+    let result = async {
+        for import in imports {
+            let image = import.name.image.clone();
+            import::run(context, import).await?;
+            sent.push(image);
+        }
+        let operation = call!(context, DomainServiceClient::create_domain, request(spec))?;
+        domain::follow(context, operation, &args.detach).await
+    };
+    let result = Box::pin(result).await;
+    for image in sent.iter().filter(|_| result.is_err()) {
+        let (image, device) = (short(image), image.rsplit('-').next().unwrap_or_default());
+        eprintln!(
+            "note: {device} has arrived: use it with --disk {device}={image}, or: vpsctl image delete {image}"
+        );
+    }
+    result
 }
 
 fn read(path: &std::path::Path) -> std::io::Result<Vec<u8>> {

@@ -1,5 +1,7 @@
 //! A disk of a Xen guest, in the words of `xl-disk-configuration(5)` and in the older ones of `xm`.
 
+use drover_types::XenDisk;
+
 /// One disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct XlDisk {
@@ -7,21 +9,10 @@ pub(super) struct XlDisk {
     pub(super) target: String,
     /// As the configuration calls it: `xvda`, `hda`.
     pub(super) device: String,
-    /// 0 is `xvda`.
-    pub(super) place: usize,
+    /// As its guest calls it.
+    pub(super) name: XenDisk,
     pub(super) read_only: bool,
     pub(super) is_cdrom: bool,
-}
-
-impl XlDisk {
-    pub(super) fn name(&self) -> String {
-        name_of(self.place)
-    }
-}
-
-/// How a guest calls the disk at this place.
-pub(super) fn name_of(place: usize) -> String {
-    format!("xvd{}", char::from(b'a' + place as u8))
 }
 
 const FORMATS: [&str; 7] = ["raw", "qcow", "qcow2", "vhd", "qed", "phy", "aio"];
@@ -34,7 +25,7 @@ pub(super) fn read(text: &str) -> Result<XlDisk, String> {
     let mut disk = XlDisk {
         target: String::new(),
         device: String::new(),
-        place: 0,
+        name: XenDisk::at(0),
         read_only: false,
         is_cdrom: false,
     };
@@ -83,6 +74,7 @@ pub(super) fn read(text: &str) -> Result<XlDisk, String> {
         }
         disk.target = rest.to_owned();
     }
+    disk.device = disk.device.trim_start_matches("ioemu:").to_owned();
     if let Some((device, kind)) = disk.device.clone().split_once(':') {
         device.clone_into(&mut disk.device);
         disk.is_cdrom |= kind == "cdrom";
@@ -96,22 +88,16 @@ pub(super) fn read(text: &str) -> Result<XlDisk, String> {
             disk.target
         ));
     }
-    disk.place = place(&disk.device)?;
+    disk.name = name(&disk.device)?;
     Ok(disk)
 }
 
-fn place(device: &str) -> Result<usize, String> {
-    let bare = device.trim_start_matches("/dev/");
+/// Linux calls a disk `xvda` that a configuration calls `sda` or `hda`.
+pub(super) fn name(device: &str) -> Result<XenDisk, String> {
+    let lower = device.to_ascii_lowercase();
+    let bare = lower.trim_start_matches("/dev/");
     let letters = ["xvd", "sd", "hd"].iter().find_map(|bus| bare.strip_prefix(bus));
-    let mut rest = letters.unwrap_or_default().chars();
-    match (rest.next(), rest.as_str()) {
-        (Some(letter @ 'a'..='p'), "") => Ok(usize::from(letter as u8 - b'a')),
-        (Some('a'..='p'), partition) if partition.chars().all(|digit| digit.is_ascii_digit()) => {
-            Err(format!(
-                "{device} is a partition without its disk; accepted: a whole disk. Put its filesystem into a partition \
-                 of an image first, with a boot loader beside it (docs/from-xen.md)"
-            ))
-        }
-        _ => Err(format!("\"{device}\" is no disk's name; accepted: xvda to xvdp, sda, hda")),
-    }
+    XenDisk::parse(&format!("xvd{}", letters.unwrap_or_default())).map_err(|rejection| {
+        format!("\"{device}\" is no disk's name; accepted: {}; or sda, hda", rejection.accepted)
+    })
 }

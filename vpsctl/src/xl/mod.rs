@@ -6,7 +6,7 @@ mod file;
 use std::path::PathBuf;
 
 use drover_proto::v1::{Boot, DomainSpec, NetworkInterface, Platform, RestartPolicy};
-use drover_types::{DISKS_MAX, DomainId, INTERFACES_MAX, MemoryBytes, Vcpus, decode_text};
+use drover_types::{DISKS_MAX, DomainId, INTERFACES_MAX, MemoryBytes, Vcpus, XenDisk, decode_text};
 
 use crate::parse;
 use disk::XlDisk;
@@ -245,41 +245,52 @@ impl Import {
                     self.notes
                         .push(format!("disk[{index}]: the medium {} is not taken", disk.target));
                 }
-                Ok(disk) if disks.iter().any(|other| other.place == disk.place) => {
-                    self.wrong.push(format!("disk[{index}]: there are two of {}", disk.name()));
+                Ok(disk) => {
+                    let names: Vec<_> = disks.iter().map(|other| other.name).collect();
+                    match disk.name.check_beside(&names) {
+                        Ok(()) => disks.push(disk),
+                        Err(rejection) => {
+                            self.wrong.push(rejection.at(format!("disk[{index}]")).to_string())
+                        }
+                    }
                 }
-                Ok(disk) => disks.push(disk),
                 Err(wrong) => self.wrong.push(format!("disk[{index}]: {wrong}")),
             }
         }
-        disks.sort_by_key(|disk| disk.place);
+        // Partitions stay in their order: as for pygrub, the first one has the kernel.
+        disks.sort_by_key(|disk| disk.name.letter());
+        let are_in_order =
+            disks.iter().zip(0..).all(|(disk, place)| disk.name == XenDisk::at(place));
         if disks.len() > DISKS_MAX {
             self.wrong.push(format!("disk: {}; accepted: at most {DISKS_MAX}", disks.len()));
         }
         for (name, _) in contents {
-            if !disks.iter().any(|disk| disk.name() == *name) {
+            if !disks.iter().any(|disk| disk::name(name) == Ok(disk.name)) {
                 self.wrong.push(format!("--disk {name}: the configuration has no such disk"));
             }
         }
         let mut found = Vec::new();
-        for (place, disk) in disks.iter().enumerate() {
-            let (name, now) = (disk.name(), disk::name_of(place));
-            if disk.device != now {
+        for disk in &disks {
+            let name = disk.name.to_string();
+            if disk.device != name {
                 self.notes
-                    .push(format!("disk {} becomes {now}: its fstab may name it", disk.device));
+                    .push(format!("disk {} becomes {name}: its fstab may name it", disk.device));
             }
-            let given =
-                contents.iter().find(|(given, _)| *given == name).map(|(_, content)| content);
+            let given = contents
+                .iter()
+                .find(|(given, _)| disk::name(given) == Ok(disk.name))
+                .map(|(_, content)| content);
             let here = PathBuf::from(&disk.target);
             match given.cloned().or_else(|| here.exists().then_some(Content::File(here))) {
-                Some(content) => found.push((now, content)),
+                Some(content) => found.push((name.clone(), content)),
                 None => self.wrong.push(format!(
                     "disk {name}: {} is not on this machine; say where its content is: --disk {name}=IMAGE, or a file",
                     disk.target
                 )),
             }
             let read_only = disk.read_only;
-            spec.disks.push(drover_proto::v1::Disk { read_only, ..Default::default() });
+            let xen_device = if are_in_order { String::new() } else { name };
+            spec.disks.push(drover_proto::v1::Disk { read_only, xen_device, ..Default::default() });
         }
         found
     }

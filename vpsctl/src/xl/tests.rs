@@ -51,14 +51,25 @@ fn a_guest_of_xen_tools_becomes_a_domain() {
     assert_eq!(first.addresses, ["192.0.2.10"]);
     assert_eq!(spec.interfaces[1], NetworkInterface::default());
     let named = |name: &str, content: &str| (name.to_owned(), image(content));
-    assert_eq!(guest.disks, [named("xvda", "images/web"), named("xvdb", "images/data")]);
+    assert_eq!(guest.disks, [named("xvda", "images/web"), named("xvdc", "images/data")]);
+    assert_eq!([&spec.disks[0].xen_device, &spec.disks[1].xen_device], ["xvda", "xvdc"]);
     let notes = guest.notes.join("\n");
-    for words in
-        ["maxmem: 4096", "xvdc becomes xvdb", "the medium", "rate", "web1-example-org", "dhcp"]
-    {
+    for words in ["maxmem: 4096", "the medium", "rate", "web1-example-org", "dhcp"] {
         assert!(notes.contains(words), "{words}: {notes}");
     }
     assert!(!notes.contains("bootloader"), "{notes}");
+}
+
+/// What xen-tools makes unless it is told otherwise: a volume for each partition, the root first.
+#[test]
+fn partitions_keep_their_names_and_their_order() {
+    let text = "disk = ['phy:/dev/vg0/web-disk,xvda2,w', 'phy:/dev/vg0/web-swap,ioemu:sda1,w']";
+    let contents =
+        [("sda1".to_owned(), image("images/swap")), ("xvda2".to_owned(), image("images/root"))];
+    let guest = read(text.as_bytes(), &contents).unwrap();
+    let names: Vec<_> = guest.spec.disks.iter().map(|disk| &disk.xen_device).collect();
+    assert_eq!(names, ["xvda2", "xvda1"]);
+    assert_eq!(guest.disks[0].1, image("images/root"));
 }
 
 /// With Xen's newer words, a kernel of the host's, and in UTF-16 with a mark.
@@ -85,7 +96,7 @@ fn a_guest_with_a_kernel_of_its_host_becomes_a_domain() {
 #[test]
 fn what_cannot_come_along_is_said() {
     let text = "name = 'w'\nmemory = 16\npci = ['01:00.0']\nviridian = 1\nvif = ['mac=zz']\n\
-                disk = ['phy:/dev/vg/root,xvda2,w', '/no/such/disk,raw,xvdb,rw', 'vhd:/a.vhd,xvdc,w']";
+                disk = ['phy:/dev/vg/root,xvda2,w', 'phy:/dev/vg/all,xvda,w', '/no/such/disk,raw,xvdb,rw', 'vhd:/a.vhd,xvdc,w']";
     let wrong =
         read(text.as_bytes(), &[("xvdd".to_owned(), image("images/x"))]).unwrap_err().join("\n");
     for words in [
@@ -93,7 +104,7 @@ fn what_cannot_come_along_is_said() {
         "viridian:",
         "memory: 16",
         "vif[0]: mac",
-        "xvda2 is a partition",
+        "does not overlap xvda2",
         "--disk xvdb=",
         "vhd",
         "--disk xvdd",

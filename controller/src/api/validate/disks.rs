@@ -1,7 +1,7 @@
 //! Disks of a domain, and volumes.
 
-use drover_proto::v1::{Disk, DiskLimits};
-use drover_types::{ByteLimit, DISKS_MAX, DiskBytes, PoolId, RequestLimit};
+use drover_proto::v1::{Disk, DiskLimits, Platform};
+use drover_types::{ByteLimit, DISKS_MAX, DiskBytes, PoolId, RequestLimit, XenDisk};
 
 use super::super::errors::{excerpt, invalid};
 use super::{at, image};
@@ -38,6 +38,35 @@ pub(super) fn disks(given: &[Disk]) -> Result<(), Refusal> {
     Ok(())
 }
 
+/// The names that a new domain's disks are to have in its guest.
+pub(super) fn xen_devices(given: &[Disk], platform: Platform) -> Result<(), Refusal> {
+    let Some(first) = given.iter().position(|disk| !disk.xen_device.is_empty()) else {
+        return Ok(());
+    };
+    let field = |index: usize| format!("domain.spec.disks[{index}].xen_device");
+    if platform != Platform::Xen {
+        return Err(invalid(
+            &field(first),
+            &excerpt(&given[first].xen_device),
+            "none without PLATFORM_XEN",
+        ));
+    }
+    let mut names = Vec::new();
+    for (index, disk) in given.iter().enumerate() {
+        if disk.xen_device.is_empty() {
+            return Err(invalid(
+                &field(index),
+                "",
+                "a name such as xvdb: all disks have one, or none has",
+            ));
+        }
+        let name = XenDisk::parse(&disk.xen_device)
+            .and_then(|name| name.check_beside(&names).map(|()| name));
+        names.push(name.map_err(|rejection| rejection.at(field(index)))?);
+    }
+    Ok(())
+}
+
 /// Pool, size and image of a new volume; `holder` is where they stand in the request.
 pub(in crate::api) fn volume_spec(
     holder: &str,
@@ -66,4 +95,24 @@ pub(in crate::api) fn disk_limits(holder: &str, limits: &DiskLimits) -> Result<(
     ByteLimit::new(limits.bytes_per_second, limits.bytes_burst)
         .map_err(|rejection| rejection.at(&field("bytes_per_second"), &field("bytes_burst")))?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disks_of_a_xen_guest_have_names_that_go_together() {
+        let check = |names: [&str; 2], platform| {
+            let disks = names.map(|name| Disk { xen_device: name.into(), ..Disk::default() });
+            xen_devices(&disks, platform).map_err(|refusal| refusal.to_string())
+        };
+        check(["xvda2", "xvda1"], Platform::Xen).unwrap();
+        check(["", ""], Platform::Virtio).unwrap();
+        assert!(check(["", "xvda"], Platform::Virtio).unwrap_err().contains("PLATFORM_XEN"));
+        for second in ["", "xvda", "xvda2", "vdb"] {
+            let refusal = check(["xvda2", second], Platform::Xen).unwrap_err();
+            assert!(refusal.contains("disks[1].xen_device"), "{refusal}");
+        }
+    }
 }

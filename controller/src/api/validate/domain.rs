@@ -158,6 +158,7 @@ fn boot(boot: Option<&Boot>, has_disks: bool) -> Result<(), Refusal> {
 /// A guest of Xen has neither firmware nor what Windows needs.
 fn platform(spec: &DomainSpec) -> Result<(), Refusal> {
     policy::<Platform>("domain.spec.platform", spec.platform)?;
+    super::disks::xen_devices(&spec.disks, spec.platform())?;
     if spec.platform() != Platform::Xen {
         return Ok(());
     }

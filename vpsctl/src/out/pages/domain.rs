@@ -164,6 +164,9 @@ fn disk_text(disk: &Disk) -> String {
         "" => "made blank".to_owned(),
         image => format!("from {}", short(image)),
     });
+    if !disk.xen_device.is_empty() {
+        parts.push(format!("as {}", disk.xen_device));
+    }
     if disk.read_only {
         parts.push("read-only".to_owned());
     }
