@@ -26,6 +26,9 @@ use drover_types::OperationId;
 const WAIT_MAX: Duration = Duration::from_secs(600);
 /// The shortest time between two updates of a watch.
 const WATCH_PACE: Duration = Duration::from_millis(200);
+/// A tenant's list takes this long, which is more than reading all operations that are kept: its time must not tell
+/// how many the others have.
+const TENANT_LIST_TIME: Duration = Duration::from_millis(50);
 const WATCH_QUEUE: usize = 4;
 /// A new leader begins to work on operations within this time.
 const LEAD_WAIT: Duration = Duration::from_secs(5);
@@ -56,13 +59,17 @@ impl OperationService for Service {
         let filter = format!("operations on {} {}", request.target, request.active_only);
         let after = page::after(&request.page_token, &filter)?;
         let view = self.read().await?;
+        let begun = Instant::now();
         let mut rows: Vec<Versioned<OperationRecord>> = view
             .all::<OperationRecord>()
             .filter(|row| request.target.is_empty() || row.value.target == request.target)
             .filter(|row| !request.active_only || is_active(&row.value))
             .collect();
-        // Revisions count everybody's changes: a tenant's page token has the operation's id alone.
         let is_tenant = tenancy::is_tenant();
+        if is_tenant {
+            sleep_until(begun + TENANT_LIST_TIME).await;
+        }
+        // Revisions count everybody's changes: a tenant's page token has the operation's id alone.
         let after = match is_tenant && !after.is_empty() {
             true => {
                 let row = rows.iter().find(|row| row.value.id == after).map(order);
