@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use smol_str::SmolStr;
+
 use crate::Rejection;
 
 /// The longest id of a node, a domain and so on, in bytes: a host name's part is no longer.
@@ -20,7 +22,7 @@ macro_rules! id {
     ($(#[$doc:meta])* $name:ident, $collection:literal, $syntax:expr, $check:path) => {
         $(#[$doc])*
         #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub struct $name(String);
+        pub struct $name(SmolStr);
 
         impl $name {
             /// Reads a bare id.
@@ -29,7 +31,7 @@ macro_rules! id {
             /// It breaks the syntax.
             pub fn parse(id: &str) -> Result<Self, Rejection> {
                 if $check(id) {
-                    Ok(Self(id.to_owned()))
+                    Ok(Self(id.into()))
                 } else {
                     Err(Rejection::new(id, format!("an id: {}", $syntax)))
                 }
@@ -41,7 +43,7 @@ macro_rules! id {
             /// Another collection's name, or an id that breaks the syntax.
             pub fn from_name(name: &str) -> Result<Self, Rejection> {
                 match name.strip_prefix(concat!($collection, "/")) {
-                    Some(id) if $check(id) => Ok(Self(id.to_owned())),
+                    Some(id) if $check(id) => Ok(Self(id.into())),
                     _ => Err(Rejection::new(
                         name,
                         format!(concat!("of the form ", $collection, "/{{id}} (id: {})"), $syntax),
@@ -52,7 +54,7 @@ macro_rules! id {
             /// Takes an id from a row of ours, where it was checked before it was written.
             #[must_use]
             pub fn trusted(id: &str) -> Self {
-                Self(id.to_owned())
+                Self(id.into())
             }
 
             /// The bare id.
@@ -123,7 +125,7 @@ impl OperationId {
     /// A new one.
     #[must_use]
     pub fn random() -> Self {
-        Self(uuid::Uuid::new_v4().to_string())
+        Self(uuid::Uuid::new_v4().to_string().into())
     }
 }
 
@@ -131,19 +133,19 @@ impl DomainId {
     /// The volume of the domain's disk at this place, from 0.
     #[must_use]
     pub fn disk_volume(&self, index: usize) -> VolumeId {
-        VolumeId(format!("{self}-{index}"))
+        VolumeId(format!("{self}-{index}").into())
     }
 
     /// The volume that holds the domain's memory while it is saved.
     #[must_use]
     pub fn memory_volume(&self) -> VolumeId {
-        VolumeId(format!("{self}{MEMORY}"))
+        VolumeId(format!("{self}{MEMORY}").into())
     }
 
     /// The volume that the domain is rescued from.
     #[must_use]
     pub fn rescue_volume(&self) -> VolumeId {
-        VolumeId(format!("{self}{RESCUE}"))
+        VolumeId(format!("{self}{RESCUE}").into())
     }
 }
 

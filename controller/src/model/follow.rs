@@ -242,10 +242,7 @@ impl World {
                 self.change_operation(&id, record.map(|record| *record));
             }
             RowChange::Volume(id, record) => {
-                let created = self.remove_volume(&id);
-                if let Some(row) = versioned(record, created, revision) {
-                    self.put_volume(row);
-                }
+                self.change_volume(id, record);
             }
             RowChange::Snapshot(id, record) => {
                 let held = self.remove_snapshot(&id);
@@ -517,7 +514,8 @@ impl World {
         }
         match row {
             // Most changes are of a domain's state: they leave the indexes alone.
-            Some(row) if is_state => {
+            Some(mut row) if is_state => {
+                shrink(&mut row.value);
                 if !records::is_settled(&row.value) {
                     self.unsettled.insert_mut(id.clone());
                 }
@@ -542,15 +540,31 @@ impl World {
         self.volumes.insert_mut(volume.id.clone(), row);
     }
 
-    /// Returns the revision that created it.
-    fn remove_volume(&mut self, id: &str) -> Option<u64> {
-        let row = self.volumes.get(id)?;
-        let created = row.create_revision;
+    fn change_volume(&mut self, id: String, record: Option<VolumeRecord>) {
+        let held = self.volumes.get(&id);
+        let row = versioned(record, held.map(|row| row.create_revision), self.revision);
+        match (held, row) {
+            // Most changes say that it is made: they leave the large indexes alone.
+            (Some(held), Some(row))
+                if (&held.value.uid, &held.value.node) == (&row.value.uid, &row.value.node)
+                    && row.value.state() != VolumeState::Creating =>
+            {
+                self.creating.remove_mut(&id);
+                self.volumes.insert_mut(id, row);
+            }
+            (_, row) => {
+                self.remove_volume(&id);
+                row.into_iter().for_each(|row| self.put_volume(row));
+            }
+        }
+    }
+
+    fn remove_volume(&mut self, id: &str) {
+        let Some(row) = self.volumes.get(id) else { return };
         self.creating.remove_mut(id);
         self.volume_ids.remove_mut(&row.value.uid);
         self.left.remove(&NodeId::trusted(&row.value.node), id);
         self.volumes.remove_mut(id);
-        Some(created)
     }
 
     fn put_snapshot(&mut self, row: Versioned<SnapshotRecord>) {

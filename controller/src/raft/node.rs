@@ -11,7 +11,7 @@ use drover_proto::raft::v1::GroupRecord;
 use raft::eraftpb::Message;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 
 use super::core::{Core, Fatal, Input, Limits, Options, Output, Waiter};
 use super::disk::Disk;
@@ -26,6 +26,8 @@ use crate::store::{
 
 /// Raft's clock: heartbeats each tick, elections after 10 to 14.
 pub const TICK: Duration = Duration::from_millis(100);
+/// Followers are told of a commit after this time, unless another entry has come that tells them.
+const ANNOUNCE_TIME: Duration = Duration::from_millis(3);
 /// Messages from peers that wait for a turn.
 const INBOX_MAX: usize = 4096;
 /// Requests of this process that wait for a turn.
@@ -278,7 +280,9 @@ impl Node {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let mut inbound = Vec::with_capacity(TURN_INPUTS_MAX);
         let mut requested = Vec::with_capacity(TURN_INPUTS_MAX);
+        let mut announce = None;
         loop {
+            let applied = self.core.applied();
             let mut ticked = false;
             tokio::select! {
                 biased;
@@ -286,6 +290,10 @@ impl Node {
                 _ = ticks.tick() => ticked = true,
                 _ = self.inbound.recv_many(&mut inbound, TURN_INPUTS_MAX) => {}
                 _ = self.requested.recv_many(&mut requested, TURN_INPUTS_MAX) => {}
+                () = sleep_until(announce.unwrap_or_else(Instant::now)), if announce.is_some() => {
+                    announce = None;
+                    self.core.announce_commit();
+                }
             }
             // Whatever has arrived meanwhile shares the turn, and its fsync.
             fill(&mut self.inbound, &mut inbound);
@@ -300,6 +308,9 @@ impl Node {
             }
             self.core.turn(&mut |output| self.sink.put(output))?;
             self.report_losses()?;
+            if self.core.leadership().is_leader && self.core.applied() != applied {
+                announce = Some(Instant::now() + ANNOUNCE_TIME);
+            }
             if ticked {
                 self.publish_status();
             }

@@ -69,6 +69,7 @@ impl RaftService for Incoming {
         let (peers, inbox, disk) = (self.peers.clone(), self.inbox.clone(), self.disk.clone());
         let mut frames = request.into_inner();
         tokio::spawn(async move {
+            let mut told = None;
             let end = loop {
                 // One that was removed may have nothing to say, and has to be told.
                 let taken = match timeout(QUIET_TIME, frames.message()).await {
@@ -82,10 +83,12 @@ impl RaftService for Incoming {
                     let _ = answers.send(Err(status.clone())).await;
                     break status;
                 }
-                // It shows that the stream lives, and what room there is: one under way is enough.
+                // An answer to each frame would double the packets. HTTP/2's pings show that the stream lives.
                 let room = disk.room().unwrap_or_default();
-                let (disk_free_bytes, disk_bytes) = (room.free_bytes, room.bytes);
-                let _ = answers.try_send(Ok(Received { disk_free_bytes, disk_bytes }));
+                let answer = Received { disk_free_bytes: room.free_bytes, disk_bytes: room.bytes };
+                if told != Some(room) && answers.try_send(Ok(answer)).is_ok() {
+                    told = Some(room);
+                }
             };
             tracing::info!(peer = accepted.from, reason = end.message(), "stream from peer ended");
         });

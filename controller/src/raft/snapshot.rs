@@ -4,8 +4,6 @@
 //! `SnapshotContent`: members of earlier releases read and write it whole. A backup of the cluster has the
 //! same content.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use drover_proto::raft::v1 as pb;
 use prost::Message as _;
@@ -125,7 +123,7 @@ impl SnapshotReader {
             read += length;
             for row in self.content.rows.drain(..) {
                 let table = u8::try_from(row.table).map_err(|_| SnapshotError::Cut)?;
-                let (key, value) = ((table, Arc::from(row.key.as_str())), row.value);
+                let (key, value) = ((table, row.key.as_str().into()), row.value);
                 let (create_revision, mod_revision) = (row.create_revision, row.mod_revision);
                 self.state.take_in(key, Row { create_revision, mod_revision, value });
             }

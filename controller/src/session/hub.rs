@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::mem;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use drover_proto::agent::v1::Report;
 use drover_types::{NodeId, OperationId};
@@ -56,6 +56,8 @@ struct Inner {
     observed: Observed,
     sessions: BTreeMap<NodeId, Session>,
     last_session: u64,
+    /// When the sessions that have opened so far have had their turns.
+    turns_end: Instant,
     rows: Option<(World, ChangeStream)>,
     /// What the workflows have to look at since their last pass.
     agenda: Agenda,
@@ -88,6 +90,7 @@ impl Hub {
             observed: Observed::default(),
             sessions: BTreeMap::new(),
             last_session: 0,
+            turns_end: Instant::now(),
             rows: None,
             agenda: Agenda::everything(),
             moved: Touched { all: true, ..Touched::default() },
@@ -183,9 +186,12 @@ impl Hub {
     }
 
     fn apply(&self, inner: &mut Inner, world: &mut World, set: &ChangeSet) {
-        let before = world.clone();
+        // While a copy is held, each change copies its path in the maps. Followers need none.
+        let before = (!inner.agenda.is_everything()).then(|| world.clone());
         let touched = world.apply(set);
-        inner.agenda.see_rows(&before, set, world);
+        if let Some(before) = before {
+            inner.agenda.see_rows(&before, set, world);
+        }
         match touched.all {
             true => self.told.ring_all(),
             false => self.told.ring(&touched.nodes),
@@ -290,6 +296,15 @@ impl Hub {
         self.lock().observed.node_mut(node).heard_ms = now_ms;
     }
 
+    /// When a new session may exchange its node's full state, for which it is given `time`. All agents come to a new
+    /// leader at once, and the API's callers would wait behind them. None waits longer than `wait_max`.
+    pub(super) fn first_turn(&self, time: Duration, wait_max: Duration) -> Instant {
+        let (now, mut inner) = (Instant::now(), self.lock());
+        let turn = inner.turns_end.clamp(now, now + wait_max);
+        inner.turns_end = turn + time;
+        turn
+    }
+
     /// Opens a session. An older one of the same node ends.
     pub(super) fn open(self: &Arc<Self>, node: &NodeId, boot_id: &str) -> OpenSession {
         let now_ms = self.now().mono_ms;
@@ -383,5 +398,18 @@ impl Drop for OpenSession {
         if self.is_current(&inner) {
             self.hub.observe(inner, &self.node, |observation| observation.connected = false);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sessions_take_turns_and_none_waits_too_long() {
+        let (hub, hour) = (Hub::new(), Duration::from_secs(3600));
+        let turns = [(); 5].map(|()| hub.first_turn(hour, 2 * hour));
+        assert!(turns[0] <= Instant::now());
+        assert_eq!(turns.map(|turn| (turn - turns[0]).as_secs() / 3600), [0, 1, 2, 2, 2]);
     }
 }

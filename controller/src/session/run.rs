@@ -38,6 +38,8 @@ const QUEUE: usize = 4;
 const TELL_PACE: Duration = Duration::from_millis(50);
 /// Between two messages with other hosts' addresses: a thousand hosts may come at the same time.
 const HOSTS_PACE: Duration = Duration::from_secs(1);
+/// A new session's turn, for each domain of its node: about twice what telling and hearing of one takes.
+const TURN_PER_DOMAIN: Duration = Duration::from_micros(40);
 /// Desired states that an agent was sent and has not confirmed.
 const UNANSWERED_MAX: usize = 256;
 
@@ -180,6 +182,7 @@ impl Session {
         self.check_leadership()?;
         self.send(controller_message::Message::Welcome(welcome)).await?;
         self.tell_trust().await?;
+        tokio::time::sleep_until(self.first_turn()?).await;
         self.tell().await?;
         let (mut heard, mut told, mut is_due) = (Instant::now(), Instant::now(), false);
         let mut hosts = self.service.hub.host_addresses();
@@ -224,6 +227,13 @@ impl Session {
                 }
             }
         }
+    }
+
+    /// Comes well within the lease that began with Hello.
+    fn first_turn(&self) -> Result<Instant, Fault> {
+        let Service { hub, store, .. } = &self.service;
+        let domains = hub.picture(store)?.world.load_of(&self.node).map_or(0, |load| load.owned);
+        Ok(hub.first_turn(TURN_PER_DOMAIN * domains, self.silence_max / 3))
     }
 
     fn check_leadership(&mut self) -> Result<(), Status> {

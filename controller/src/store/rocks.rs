@@ -19,6 +19,12 @@ const FLUSHES_MERGED: i32 = 16;
 const WRITE_BUFFERS_MAX: i32 = 6;
 /// What is flushed goes to the disk in such steps: a whole file at once would hold up the log's next write.
 const FLUSH_STEP_BYTES: u64 = 1 << 20;
+/// Flushes and merges write no faster, in steps of so many microseconds. All members flush at the same entry, and at
+/// the disk's full speed no majority would commit anything meanwhile.
+const BACKGROUND_BYTES_PER_SECOND: i64 = 40 << 20;
+const BACKGROUND_STEP_US: i64 = 10_000;
+/// One step in so many goes to merges while a flush waits: RocksDB's default.
+const MERGE_FAIRNESS: i32 = 10;
 /// A family that is seldom written would keep old write-ahead logs alive without this.
 const WAL_BYTES_MAX: u64 = 128 << 20;
 /// RocksDB's text log.
@@ -113,6 +119,7 @@ fn database_options() -> Options {
     options.set_atomic_flush(true);
     options.set_max_total_wal_size(WAL_BYTES_MAX);
     options.set_bytes_per_sync(FLUSH_STEP_BYTES);
+    options.set_ratelimiter(BACKGROUND_BYTES_PER_SECOND, BACKGROUND_STEP_US, MERGE_FAIRNESS);
     options.set_max_log_file_size(INFO_LOG_BYTES_MAX);
     options.set_keep_log_file_num(INFO_LOG_FILES_MAX);
     options

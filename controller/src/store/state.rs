@@ -11,11 +11,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use drover_proto::raft::v1 as pb;
 use rpds::RedBlackTreeMapSync;
+use smol_str::SmolStr;
 
 use super::{Guard, Record, Txn, Versioned, Write};
 
 /// A row's key: the table's number, and the key in the table.
-pub(crate) type RowKey = (u8, Arc<str>);
+pub(crate) type RowKey = (u8, SmolStr);
 
 /// A row as it is kept.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -108,7 +109,7 @@ impl State {
     }
 
     pub(crate) fn row(&self, table: u8, key: &str) -> Option<&Row> {
-        self.rows.get(&(table, Arc::from(key)))
+        self.rows.get(&(table, SmolStr::new(key)))
     }
 
     /// Applies a transaction from an entry of `term`. Every row changed is told to `changed`,
@@ -130,12 +131,12 @@ impl State {
         for write in txn.writes() {
             match write {
                 Write::Put { table, key, value } => {
-                    let key: RowKey = (*table, Arc::from(key.as_str()));
+                    let key: RowKey = (*table, SmolStr::new(key.as_str()));
                     let row = self.put(&key, value);
                     changed(&key, Some(&row));
                 }
                 Write::Delete { table, key } => {
-                    let key: RowKey = (*table, Arc::from(key.as_str()));
+                    let key: RowKey = (*table, SmolStr::new(key.as_str()));
                     if self.remove(&key) {
                         changed(&key, None);
                     }
@@ -271,9 +272,9 @@ impl View {
     pub fn list<T: Record>(&self, prefix: &str, after: &str, limit: usize) -> Vec<Versioned<T>> {
         let table = T::TABLE.number();
         let from = if !after.is_empty() && after >= prefix {
-            Bound::Excluded((table, Arc::from(after)))
+            Bound::Excluded((table, SmolStr::new(after)))
         } else {
-            Bound::Included((table, Arc::from(prefix)))
+            Bound::Included((table, SmolStr::new(prefix)))
         };
         self.state
             .rows
@@ -290,11 +291,13 @@ impl View {
     pub fn list_back<T: Record>(&self, before: &str, limit: usize) -> Vec<Versioned<T>> {
         let table = T::TABLE.number();
         let to = match before {
-            "" => (table + 1, Arc::from("")),
-            before => (table, Arc::from(before)),
+            "" => (table + 1, SmolStr::new("")),
+            before => (table, SmolStr::new(before)),
         };
-        let rows =
-            self.state.rows.range((Bound::Included((table, Arc::from(""))), Bound::Excluded(to)));
+        let rows = self
+            .state
+            .rows
+            .range((Bound::Included((table, SmolStr::new(""))), Bound::Excluded(to)));
         rows.rev()
             .filter(|(_, row)| self.sees(table, row))
             .take(limit)
@@ -305,16 +308,17 @@ impl View {
     /// The keys of all rows of the table, the one that was created first in front, or with `by_change` the one that was
     /// written last longest ago. No row is decoded.
     #[must_use]
-    pub fn oldest<T: Record>(&self, by_change: bool) -> Vec<Arc<str>> {
+    pub fn oldest<T: Record>(&self, by_change: bool) -> Vec<&str> {
         let table = T::TABLE.number();
-        let from = (Bound::Included((table, Arc::from(""))), Bound::Unbounded);
+        let from = (Bound::Included((table, SmolStr::new(""))), Bound::Unbounded);
         let rows = self.state.rows.range(from).take_while(|((t, _), _)| *t == table);
         let age = |row: &Row| if by_change { row.mod_revision } else { row.create_revision };
         let mut keys: Vec<_> = rows
             .filter(|(_, row)| self.sees(table, row))
-            .map(|((_, key), row)| (age(row), key.clone()))
+            .map(|((_, key), row)| (age(row), key.as_str()))
             .collect();
-        keys.sort_unstable();
+        // Stable: rows of one revision stay in the order of their keys.
+        keys.sort_by_key(|(age, _)| *age);
         keys.into_iter().map(|(_, key)| key).collect()
     }
 
@@ -323,7 +327,7 @@ impl View {
         let table = T::TABLE.number();
         self.state
             .rows
-            .range((Bound::Included((table, Arc::from(""))), Bound::Unbounded))
+            .range((Bound::Included((table, SmolStr::new(""))), Bound::Unbounded))
             .take_while(move |((t, _), _)| *t == table)
             .filter(move |(_, row)| self.sees(table, row))
             .map(|(_, row)| decode(row))
@@ -367,7 +371,7 @@ pub(crate) fn data_key(key: &RowKey) -> Vec<u8> {
 /// Reads what [`data_key`] wrote.
 pub(crate) fn parse_data_key(bytes: &[u8]) -> Option<RowKey> {
     let (table, key) = bytes.split_first()?;
-    Some((*table, Arc::from(std::str::from_utf8(key).ok()?)))
+    Some((*table, SmolStr::new(std::str::from_utf8(key).ok()?)))
 }
 
 impl From<&Row> for pb::Row {

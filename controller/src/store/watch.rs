@@ -126,27 +126,18 @@ impl ChangeStream {
 
     /// Reads on from `position`, up to `revision`.
     fn fill(&mut self, revision: u64) -> Result<(), WatchError> {
-        if revision <= self.position {
-            return Ok(());
-        }
-        let from = (self.position + 1).to_be_bytes();
-        let rows = self.engine.scan(Family::Events, &from, READ_REVISIONS)?;
-        let oldest = match rows.first() {
-            Some((key, _)) => parse_revision(key)?,
-            None => revision + 1,
-        };
-        if oldest != self.position + 1 {
-            return Err(Compacted { oldest }.into());
-        }
-        for (key, value) in rows {
-            let set = parse(&key, value)?;
-            // A change on disk that is not published yet waits: a reader must find in a view what
-            // it is told of.
-            if set.revision > revision {
-                break;
-            }
-            self.position = set.revision;
-            self.read.push_back(set);
+        // One by one, as the newest are found in memory: a scan would seek in every file. A change on disk that is not
+        // published yet waits, as a reader must find in a view what it is told of.
+        for next in (self.position.saturating_add(1)..=revision).take(READ_REVISIONS) {
+            let key = next.to_be_bytes();
+            let Some(value) = self.engine.get(Family::Events, &key)? else {
+                let kept = self.engine.scan(Family::Events, &key, 1)?;
+                let oldest =
+                    kept.first().map_or(Ok(revision + 1), |(key, _)| parse_revision(key))?;
+                return Err(Compacted { oldest }.into());
+            };
+            self.read.push_back(parse(&key, value)?);
+            self.position = next;
         }
         Ok(())
     }

@@ -49,6 +49,12 @@ impl Agenda {
         Self { all: true, time: true, ..Self::default() }
     }
 
+    /// Whether everything is on it, so that no change adds to it.
+    #[must_use]
+    pub fn is_everything(&self) -> bool {
+        self.all
+    }
+
     /// Some time has passed: what waits for it is looked at.
     pub fn pass_time(&mut self) {
         self.time = true;

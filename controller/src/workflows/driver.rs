@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::stream::{self, StreamExt};
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tracing::{debug, error, info, warn};
@@ -16,8 +18,10 @@ use crate::store::{CommitError, Leadership, Store, WatchError};
 
 /// Deadlines and leases are checked this often.
 const TICK: Duration = Duration::from_millis(250);
+/// A follower takes changes in so often: a longer run of them would hold up the calls that it forwards.
+const FOLLOW_PACE: Duration = Duration::from_millis(40);
 /// The least time between two passes.
-const PACE: Duration = Duration::from_millis(5);
+const PACE: Duration = Duration::from_millis(15);
 /// Steps are committed within this, or decided anew.
 const COMMIT_WAIT: Duration = Duration::from_secs(5);
 /// Transactions that are being committed at the same time.
@@ -62,8 +66,16 @@ async fn follow(store: &Store, hub: &Hub, leadership: &mut watch::Receiver<Leade
         }
         tokio::select! {
             changed = leadership.changed() => return changed.is_ok(),
-            () = sleep(TICK) => {}
+            () = sleep(FOLLOW_PACE) => {}
         }
+    }
+}
+
+/// Does long work while another thread takes over the tasks of this one, where the runtime has others.
+fn beside_the_runtime<T>(work: impl FnOnce() -> T) -> T {
+    match Handle::current().runtime_flavor() {
+        RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
+        _ => work(),
     }
 }
 
@@ -93,6 +105,10 @@ impl Leader<'_> {
         while self.still_leads(leadership) {
             news.borrow_and_update();
             applied.borrow_and_update();
+            // Also while every pass has work: leases and deadlines do not wait for a quiet moment.
+            if tick.tick().now_or_never().is_some() {
+                self.hub.pass_time();
+            }
             let (picture, agenda) = self.hub.turn(self.store)?;
             self.hub.see_clock(picture.world.clock_ms);
             let cx = Context {
@@ -105,7 +121,10 @@ impl Leader<'_> {
                 settings: self.settings,
                 ids: &RandomIds,
             };
-            let pass = (!agenda.is_empty()).then(|| plan(&cx, agenda.clone()));
+            let pass = (!agenda.is_empty()).then(|| match agenda.is_everything() {
+                true => beside_the_runtime(|| plan(&cx, agenda.clone())),
+                false => plan(&cx, agenda.clone()),
+            });
             // Also while every pass has something to commit; one batch a pass until none is left.
             let active = picture.world.operations.size();
             let is_urgent = housekeeping::is_urgent(&picture.view, active);
@@ -117,7 +136,11 @@ impl Leader<'_> {
                 written = self.commit(pass.steps).await;
                 self.hub.put_back(if written == count { pass.rest } else { agenda });
             }
-            if (tidied.elapsed() >= TIDY || is_urgent) && !self.tidy(active).await {
+            if tidied.elapsed() >= TIDY || is_urgent {
+                // Old rows have to go as fast as new ones come.
+                if self.tidy(active).await {
+                    continue;
+                }
                 tidied = Instant::now();
             }
             // What changes meanwhile is looked at together.

@@ -101,6 +101,8 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
             // A leader that is cut off steps down, and one that comes back does not disturb.
             check_quorum: true,
             pre_vote: true,
+            // Followers learn of a commit with the next entry or heartbeat: half of the messages and writes.
+            skip_bcast_commit: true,
             read_only_option: ReadOnlyOption::Safe,
             max_uncommitted_size: UNCOMMITTED_BYTES_MAX,
             max_committed_size_per_ready: APPLY_BYTES_MAX,
@@ -190,6 +192,11 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
         self.lead(out)?;
         self.offer_snapshot();
         Ok(())
+    }
+
+    /// Has a leader's next turn tell the followers what is committed, without waiting for the next heartbeat.
+    pub(super) fn announce_commit(&mut self) {
+        self.raw.ping();
     }
 
     /// The state applied last.
