@@ -21,18 +21,24 @@ pub const NETWORK: &str = "lan";
 /// Every lab host's pool.
 pub const POOL: &str = "ssd";
 /// Agents look at their pools when they start.
-const POOL_PATIENCE: Duration = Duration::from_secs(30);
+const POOL_PATIENCE: Duration = Duration::from_secs(120);
 /// For all that a guest does as it boots for the first time on an emulated core.
 pub const BOOT_PATIENCE: Duration = Duration::from_secs(600);
 
-/// Imports the image onto a node and makes the network, unless they are there.
-pub fn prepare(cluster: &Cluster, node: &str, mut progress: impl FnMut(&str)) -> Result<()> {
+/// Waits until each host can make volumes.
+pub fn wait_pools(cluster: &Cluster) -> Result<()> {
     let vpsctl = cluster.vpsctl();
     let hosts = cluster.lab().hosts()?.len();
     wait_for("the hosts' pools", POOL_PATIENCE, || {
         let pools = vpsctl.json(&["pool", "list"])?;
         Ok((list(&pools).filter(|pool| pool["state"] == "ready").count() >= hosts).then_some(()))
-    })?;
+    })
+}
+
+/// Imports the image onto a node and makes the network, unless they are there.
+pub fn prepare(cluster: &Cluster, node: &str, mut progress: impl FnMut(&str)) -> Result<()> {
+    wait_pools(cluster)?;
+    let vpsctl = cluster.vpsctl();
     if vpsctl.call(&["network", "show", NETWORK])?.code != 0 {
         let range = ["--first", "10.78.0.100", "--last", "10.78.0.199"];
         let mut arguments = vec!["network", "create", NETWORK, "--subnet", "10.78.0.0/24"];
@@ -105,8 +111,13 @@ impl Vps {
         self.ask_for(vpsctl, &["--stopped"])
     }
 
+    /// The file with its owner's public key.
+    pub fn public_key(&self) -> Result<String> {
+        Ok(format!("{}.pub", key(&self.lab)?.display()))
+    }
+
     fn ask_for(&self, vpsctl: &Vpsctl, how: &[&str]) -> Result<String> {
-        let public = format!("{}.pub", key(&self.lab)?.display());
+        let public = self.public_key()?;
         let memory = format!("{}MiB", self.memory_mib);
         let disk = format!("image={},size={}GiB,pool={POOL}", self.image, self.disk_gib);
         let mut arguments = vec!["domain", "create", &self.name, "--memory", &memory];

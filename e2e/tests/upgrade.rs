@@ -43,6 +43,7 @@ fn story(lab: &Lab, release: &std::path::Path) -> Result<()> {
     let watch = Watch::start(&lab.netns(), &targets)?;
     watch.wait_all_answer(PATIENCE)?;
     watch.wait_calm(PATIENCE)?;
+    watch.forget();
 
     for host in &hosts {
         cluster.upgrade_agent(host)?;
@@ -74,9 +75,11 @@ fn story(lab: &Lab, release: &std::path::Path) -> Result<()> {
     })
     .map_err(|error| Error::other(format!("{error}: {said}")))?;
     println!("the cluster is closed");
-    for Seen { name, pings, .. } in watch.seen() {
-        println!("{name}: {} of {} pings answered until now", pings.answered, pings.sent);
-    }
+    drover_e2e::process::wait_for("an answer to every ping", PATIENCE, || {
+        Ok(watch.seen().iter().all(|seen| seen.pings.answered >= seen.pings.sent).then_some(()))
+    })
+    .map_err(|error| Error::other(format!("{error}: {:?}", watch.seen())))?;
+    println!("no ping was lost");
 
     // From the old VMM to a new one, and back into another new one.
     for host in hosts.iter().rev() {

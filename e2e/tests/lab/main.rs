@@ -27,6 +27,7 @@ mod story;
 mod verbs;
 mod world;
 mod xen;
+mod xen_import;
 
 use std::process::ExitCode;
 use std::time::Instant;
@@ -61,6 +62,10 @@ const LONG: &[&str] = &[
     "storage_faults::a_disk_returns_errors",
     "storage_faults::a_thin_pool_is_full",
     "xen::a_guest_of_xen_moves",
+    "xen::its_operators_repair_it",
+    "xen_import::a_guest_of_xen_tools_moves_in",
+    "xen_import::eight_vcpus_start_and_move",
+    "xen_import::fio_verifies_over_twenty_moves",
 ];
 
 fn main() -> ExitCode {
@@ -86,6 +91,7 @@ fn main() -> ExitCode {
         verbs::TESTS,
         jail::TESTS,
         xen::TESTS,
+        xen_import::TESTS,
     ]
     .concat();
     for name in LONG {

@@ -9,6 +9,7 @@ use drover_e2e::guests::Guest;
 use drover_e2e::host::has_hardware_virtualization;
 use drover_e2e::lab::LabOptions;
 use drover_e2e::process::wait_for;
+use drover_e2e::vps::wait_pools;
 use drover_e2e::vpsctl::{Answer, Vpsctl};
 use drover_e2e::{Cluster, Error, Lab, Result};
 use serde_json::Value;
@@ -46,7 +47,8 @@ impl World {
         let name = std::env::var("DROVER_LAB").unwrap_or_else(|_| "test".to_owned());
         let options = LabOptions { name, ..LabOptions::default() };
         let lab = Lab::up(&options, |line| println!("  {line}"))?;
-        match Cluster::start(&lab, 4, encrypts(), |line| println!("  {line}")) {
+        let cluster = Cluster::start(&lab, 4, encrypts(), |line| println!("  {line}"));
+        match cluster.and_then(|cluster| wait_pools(&cluster).map(|()| cluster)) {
             Ok(cluster) => Ok(Self { cluster, moves_before: BTreeMap::new() }),
             Err(error) => {
                 lab.down()?;
@@ -236,8 +238,9 @@ impl World {
 
     /// No VMM has made a system call that its filter refuses: the kernel logs them.
     fn refused_no_calls(&self, host: &str) -> Result<()> {
+        // -1 is what strace puts in the place of a call that a test lets fail.
         let find = "journalctl -k --no-pager -o cat --cursor-file=/run/lab-journal | \
-                    grep 'type=1326.*drover-vmm.*code=0x50000' | \
+                    grep 'type=1326.*drover-vmm.*code=0x50000' | grep -v syscall=-1 | \
                     sed -E 's/.*(comm=[^ ]*).*(syscall=[0-9]*).*/\\1 \\2/' | sort | uniq -c; true";
         let calls = self.lab().ssh(host)?.run(find)?;
         ensure!(calls.trim().is_empty(), "VMMs on {host} were refused system calls:\n{calls}");

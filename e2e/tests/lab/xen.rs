@@ -1,49 +1,105 @@
 //! A VPS whose Debian knows Xen: it finds its disks, its interface and its clock by Xen's hypercalls, and does and
 //! suffers what the others do.
 
+use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
+use drover_e2e::client::Watch;
 use drover_e2e::process::wait_for;
 use drover_e2e::vps::{self, Vps};
-use drover_e2e::{Error, Result};
+use drover_e2e::{Error, Result, paths, website};
+use serde_json::Value;
 
 use crate::world::{PATIENCE, World};
 use crate::{Test, ensure};
 
-pub(crate) const TESTS: &[Test] = &[("xen::a_guest_of_xen_moves", a_guest_of_xen_moves)];
+pub(crate) const TESTS: &[Test] = &[
+    ("xen::a_guest_of_xen_moves", a_guest_of_xen_moves),
+    ("xen::its_operators_repair_it", its_operators_repair_it),
+];
 
 /// For copying an image and disks on emulated cores.
 const COPY_PATIENCE: Duration = Duration::from_secs(900);
+/// What the log of a kernel has that has noticed a move.
+pub(crate) const COMPLAINTS: [&str; 6] =
+    ["suspend", "reconnect", "warning:", "bug:", "i/o error", "disabled for"];
 
-fn a_guest_of_xen_moves(world: &mut World) -> Result<()> {
+/// Waits for a command that may copy disks; answers its operation.
+pub(crate) fn carry_out(world: &World, arguments: &[&str]) -> Result<Value> {
+    let ended = world.cluster.wait_operation(&world.vpsctl().start(arguments)?, COPY_PATIENCE)?;
+    ensure!(ended["state"] == "succeeded", "{arguments:?} should succeed: {ended:#}");
+    Ok(ended)
+}
+
+/// The first disk grows to 2 GiB while the guest runs, and its root filesystem with it.
+pub(crate) fn grow(world: &World, vps: &Vps) -> Result<()> {
+    wait_for("the guest's agent", PATIENCE, || {
+        Ok(world.vpsctl().json(&["domain", "guest", &vps.name]).ok())
+    })?;
+    let grown = carry_out(world, &["domain", "resize", &vps.name, "--disk", "0=2GiB"])?;
+    wait_for(&format!("a larger filesystem ({})", grown["status_message"]), PATIENCE, || {
+        let mib = vps.run(&world.cluster, "df --output=size -m / | tail -1")?;
+        Ok(mib.trim().parse().is_ok_and(|mib: u32| mib > 1800).then_some(()))
+    })
+}
+
+fn create(world: &World, user_data: Option<PathBuf>) -> Result<Vps> {
     vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;
     let mut vps = Vps::new(&world.cluster, "vps1");
     vps.flags = ["--platform", "xen"].map(str::to_owned).into();
-    let vpsctl = world.vpsctl();
-    let succeeds = |arguments: &[&str]| -> Result<()> {
-        let ended = world.cluster.wait_operation(&vpsctl.start(arguments)?, COPY_PATIENCE)?;
-        ensure!(ended["state"] == "succeeded", "{arguments:?} should succeed: {ended:#}");
-        Ok(())
-    };
-    let created =
-        world.cluster.wait_operation(&vps.create(&vpsctl, Some("host1"))?, COPY_PATIENCE)?;
+    vps.user_data = user_data;
+    let created = world
+        .cluster
+        .wait_operation(&vps.create(&world.vpsctl(), Some("host1"))?, COPY_PATIENCE)?;
     ensure!(created["state"] == "succeeded", "it should be made: {created:#}");
     vps.wait_ssh(&world.cluster)?;
+    Ok(vps)
+}
+
+/// A file that its owner has lost comes back from a snapshot, as a rescue shows, and from a backup.
+fn its_operators_repair_it(world: &mut World) -> Result<()> {
+    let (vps, vpsctl) = (create(world, None)?, world.vpsctl());
+    let write = "dd if=/dev/urandom of=data bs=1M count=4 status=none; sync; sha256sum < data";
+    let sum = vps.run(&world.cluster, write)?;
+    carry_out(world, &["snapshot", "create", "vps1", "before"])?;
+    let folder = paths::disk_dir(world.lab().name()).join("xen-backups");
+    let folder = folder.to_string_lossy();
+    vpsctl.run(&["backup", "create", "vps1", &folder, "--name", "whole"])?;
+    vps.run(&world.cluster, "rm data; sync")?;
+    carry_out(world, &["domain", "stop", "vps1"])?;
+    carry_out(world, &["snapshot", "restore", "before", "--yes"])?;
+
+    carry_out(world, &["domain", "rescue", "vps1", "--image", vps::IMAGE])?;
+    vps.wait_ssh(&world.cluster)?;
+    let look =
+        "findmnt -no SOURCE /; sudo mount /dev/xvdb1 /mnt && sha256sum < /mnt/home/debian/data";
+    let found = vps.run(&world.cluster, look)?;
+    ensure!(found == format!("/dev/xvda1\n{sum}"), "the rescue finds: {found}");
+    vpsctl.run(&["snapshot", "delete", "before", "--yes"])?;
+    vpsctl.run(&["domain", "delete", "vps1", "--force", "--yes"])?;
+
+    vpsctl.run(&["backup", "restore", &folder, "whole"])?;
+    vps.wait_ssh(&world.cluster)?;
+    let found = vps.run(&world.cluster, "findmnt -no SOURCE /; sha256sum < data")?;
+    ensure!(found == format!("/dev/xvda1\n{sum}"), "the backup has: {found}");
+    Ok(())
+}
+
+fn a_guest_of_xen_moves(world: &mut World) -> Result<()> {
+    let vps = create(world, Some(website::user_data(world.lab().name())?))?;
+    let vpsctl = world.vpsctl();
+    let succeeds = |arguments: &[&str]| carry_out(world, arguments);
     let look = "findmnt -no SOURCE /; cat /sys/devices/system/clocksource/clocksource0/current_clocksource; \
-                cat /sys/hypervisor/type; ls /sys/bus/xen/devices";
+                cat /sys/hypervisor/type; ls /sys/bus/xen/devices /dev/hvc0";
     let found = vps.run(&world.cluster, look)?;
     println!("  it has {}", found.split_whitespace().collect::<Vec<_>>().join(", "));
-    for wanted in ["/dev/xvda1", "xen", "vbd-51712", "vif-0"] {
+    for wanted in ["/dev/xvda1", "xen", "vbd-51712", "vif-0", "/dev/hvc0"] {
         ensure!(found.lines().any(|line| line == wanted), "no {wanted}: {found}");
     }
 
     // Its disk grows, and another one comes and goes.
-    succeeds(&["domain", "resize", "vps1", "--disk", "0=2GiB"])?;
-    wait_for("a longer disk", PATIENCE, || {
-        let sectors = vps.run(&world.cluster, "cat /sys/block/xvda/size")?;
-        Ok((sectors.trim() == (2 << 21).to_string()).then_some(()))
-    })?;
+    grow(world, &vps)?;
     succeeds(&["volume", "create", "data", "--size", "64MiB", "--node", "host1"])?;
     vpsctl.run(&["volume", "attach", "data", "vps1"])?;
     let other = "for i in $(seq 60); do d=$(ls /dev/xvd? | grep -v xvda); for x in $d; do \
@@ -65,7 +121,11 @@ fn a_guest_of_xen_moves(world: &mut World) -> Result<()> {
     succeeds(&["domain", "restore", "vps1"])?;
     vps.wait_ssh(&world.cluster)?;
 
-    // It moves with its disk while it writes, twice, and nobody's session breaks.
+    // It moves with its disk while it writes and serves its page, twice, and nobody's session breaks.
+    let (netns, address) = (world.lab().netns(), vps.address(&vpsctl)?);
+    let watch = Watch::start(&netns, &[(vps.name.clone(), address)])?;
+    watch.wait_all_answer(PATIENCE)?;
+    watch.forget();
     let script = "i=0; while [ ! -e stop ]; do i=$((i+1)); \
                   dd if=/dev/urandom of=f$((i%8)) bs=64k count=4 conv=fsync status=none; \
                   sha256sum f$((i%8)) > sum$((i%8)); sync; sleep 0.5; done; echo wrote $i; sha256sum -c sum*";
@@ -79,9 +139,7 @@ fn a_guest_of_xen_moves(world: &mut World) -> Result<()> {
         let domain = vpsctl.json(&["domain", "show", "vps1"])?;
         let host =
             domain["node"].as_str().unwrap_or_default().trim_start_matches("nodes/").to_owned();
-        let operation = vpsctl.start(&["node", "drain", &host])?;
-        let drained = world.cluster.wait_operation(&operation, COPY_PATIENCE)?;
-        ensure!(drained["state"] == "succeeded", "{host} should be drained: {drained:#}");
+        let drained = succeeds(&["node", "drain", &host])?;
         println!("  moved: {}", drained["moves"][0]);
         vpsctl.run(&["node", "uncordon", &host])?;
     }
@@ -89,11 +147,17 @@ fn a_guest_of_xen_moves(world: &mut World) -> Result<()> {
     let output = writer.wait_with_output().map_err(|e| Error::other(format!("ssh: {e}")))?;
     let said = String::from_utf8_lossy(&output.stdout);
     ensure!(output.status.success() && said.contains("f7: OK"), "the session: {said}");
+    let seen = world.unnoticed(watch)?;
+    println!(
+        "  {} pages; no ping answered for {:.2?} at most",
+        seen.pages.fetched,
+        seen.pings.longest_gap()
+    );
+    netns.run(|| website::check(&vps.name, address))?;
     let same = vps.run(&world.cluster, "cat /proc/sys/kernel/random/boot_id")?;
     ensure!(same == boot, "another boot: {same}");
-    let complaints =
-        "sudo dmesg | grep -iE 'suspend|reconnect|WARNING:|BUG:|I/O error|disabled for' || true";
-    let complaints = vps.run(&world.cluster, complaints)?;
+    let complaints = format!("sudo dmesg | grep -iE '{}' || true", COMPLAINTS.join("|"));
+    let complaints = vps.run(&world.cluster, &complaints)?;
     ensure!(complaints.is_empty(), "its kernel has noticed: {complaints}");
     Ok(())
 }
