@@ -37,10 +37,10 @@ test-long: setup ## The longest tests, which `make test` leaves out: an upgrade 
 demo: build-lab ## Drain a node of its VPSes under load, kill the leader, count what the clients saw (KEEP=1 leaves it running)
 	$(LAB) --name demo demo $(if $(KEEP),--keep)
 
-bench-migration: build-lab ## Move a busy guest with Drover and with QEMU in turn: time, pause, ratios (RUNS=10)
+bench-migration: build-lab ## Move a busy guest with Drover and with QEMU in turn, then a Xen and a virtio guest: time, pause, ratios (RUNS=10)
 	$(LAB) --name bench bench migration $(if $(RUNS),--runs $(RUNS))
 
-bench-disk: build-lab ## fio in a guest on a thin volume with Drover and with QEMU in turn: ratios (RUNS=10)
+bench-disk: build-lab ## fio in a guest on a thin volume with Drover and with QEMU in turn, then in a Xen and a virtio guest: ratios (RUNS=10)
 	$(LAB) --name bench bench disk $(if $(RUNS),--runs $(RUNS))
 
 bench-boot: build-lab ## Boot a guest with Drover and with QEMU in turn, directly, by BIOS and by UEFI: time, memory, ratios (RUNS=10)
