@@ -22,7 +22,7 @@ pub(crate) const TESTS: &[Test] = &[
 /// For copying an image and disks on emulated cores.
 const COPY_PATIENCE: Duration = Duration::from_secs(900);
 /// What the log of a kernel has that has noticed a move.
-pub(crate) const COMPLAINTS: [&str; 6] =
+const COMPLAINTS: [&str; 6] =
     ["suspend", "reconnect", "warning:", "bug:", "i/o error", "disabled for"];
 
 /// Waits for a command that may copy disks; answers its operation.

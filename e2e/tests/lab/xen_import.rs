@@ -13,7 +13,7 @@ use drover_e2e::vps::{self, BOOT_PATIENCE, Vps};
 use drover_e2e::{Error, Result, paths};
 
 use crate::world::{PATIENCE, World};
-use crate::xen::{COMPLAINTS, carry_out, grow};
+use crate::xen::{carry_out, grow};
 use crate::{Test, ensure};
 
 pub(crate) const TESTS: &[Test] = &[
@@ -194,7 +194,13 @@ fn fio_verifies_over_twenty_moves(world: &mut World) -> Result<()> {
     let log = console(world, &guest)?;
     let since = log.strip_prefix(&booted).unwrap_or(&log).to_lowercase();
     println!("  its kernel's warnings since the boot: {since:?}");
-    ensure!(!COMPLAINTS.iter().any(|word| since.contains(word)), "its kernel has noticed: {since}");
+    // These say that the processor was slow for a moment, as an emulated one is.
+    let is_slow_host = |line: &str| {
+        ["hrtimer: interrupt took", "long readout interval"]
+            .iter()
+            .any(|words| line.contains(words))
+    };
+    ensure!(since.lines().all(is_slow_host), "its kernel has noticed: {since}");
     Ok(())
 }
 

@@ -480,6 +480,20 @@ impl XenGuest {
         }
     }
 
+    /// Sets PVCLOCK_GUEST_STOPPED in a parked vCPU's clock, as KVM_KVMCLOCK_CTRL does for KVM's own clock alone. Linux
+    /// then resets its watchdogs: TSC and clock are set one after the other, and it would call the TSC unstable.
+    fn tell_of_pause(&self, info: GuestAddress) {
+        /// `vcpu_info.time.flags`.
+        const FLAGS: u64 = 32 + 29;
+        const GUEST_STOPPED: u8 = 1 << 1;
+        let at = GuestAddress(info.0 + FLAGS);
+        // The address was checked when the guest named it.
+        let _ = self
+            .memory
+            .read_obj::<u8>(at)
+            .and_then(|flags| self.memory.write_obj(flags | GUEST_STOPPED, at));
+    }
+
     /// Has a vCPU look at these words of ports.
     fn select(&self, info: GuestAddress, words: u64) {
         if let Ok(slice) = self.memory.get_slice(info, VCPU_INFO_BYTES as usize) {
@@ -686,6 +700,7 @@ impl XenGuest {
             timer.u.timer.expires_ns = times.timer;
             set_vcpu(fd, &timer).map_err(failed)?;
             if let Some((info, vector)) = xen.interrupt_of(index) {
+                self.tell_of_pause(info);
                 self.interrupt(index, info, vector, pending);
             }
         }
