@@ -97,6 +97,11 @@ pub(super) struct Moved {
 }
 
 impl World {
+    /// When the last live migration ended well, by its leader's wall clock.
+    pub(crate) fn last_move_end_ms(&self) -> Option<i64> {
+        self.moved.last().map(|((end, _), _)| *end)
+    }
+
     /// Which rows, indexes or sums differ from those of the other.
     #[cfg(test)]
     pub(crate) fn differences(&self, other: &Self) -> Vec<&'static str> {

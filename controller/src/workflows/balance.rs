@@ -30,6 +30,8 @@ const LOOK_EVERY_MS: u64 = 10_000;
 const LOOK_MS: u64 = 600;
 /// Load that was measured for a shorter time says nothing.
 const MEASURED_MS_MIN: u64 = 2 * 60_000;
+/// For so long after a move its source may still report the domain's load, and its destination not yet.
+const SETTLE_MS: u64 = 30_000;
 const HOUR_MS: i64 = 3_600_000;
 
 const MOVES_PER_HOUR_DEFAULT: u32 = 6;
@@ -150,6 +152,9 @@ pub(super) fn step(cx: &Context<'_>) -> Option<Step> {
     let per_hour = or(policy.moves_per_hour, MOVES_PER_HOUR_DEFAULT) as usize;
     let moves_max = per_hour.saturating_sub(recent.len()).min(or(policy.moves_at_once, 1) as usize);
     if moves_max == 0 {
+        return None;
+    }
+    if cx.world.last_move_end_ms().is_some_and(|end| end.abs_diff(cx.now.wall_ms) < SETTLE_MS) {
         return None;
     }
     let rest_ms = policy.rest.as_ref().map_or(REST_DEFAULT_MS, |rest| rest.seconds * 1000);
