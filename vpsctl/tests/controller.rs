@@ -6,6 +6,8 @@
 
 #[path = "controller/access.rs"]
 mod access;
+#[path = "../../controller/tests/group/address.rs"]
+mod address;
 mod common;
 
 use std::{
@@ -47,9 +49,7 @@ impl Controller {
 
     /// With more flags.
     fn spawn_with(flags: &[&str]) -> Self {
-        let free = TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = free.local_addr().unwrap().to_string();
-        drop(free);
+        let address = address::reserve().to_string();
         let data = tempfile::tempdir().unwrap();
         let child = Command::new(controller_binary())
             .args(["--id", "1", "--cluster-id", "test", "--listen", &address])

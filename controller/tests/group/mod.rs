@@ -1,10 +1,11 @@
 //! A group of members in this process, each with its own disk and its own port.
 
+mod address;
 pub(crate) mod process;
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -106,10 +107,8 @@ impl Group {
             // Only the first group of a process starts it; it lasts as long as the process.
             std::mem::forget(drover_telemetry::init("test", None));
         }
-        // All at once, so that no port is given twice.
-        let ports: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-        let members = (1..).zip(&ports).map(|(id, port)| {
-            let address = port.local_addr().unwrap();
+        let members = (1..).zip(0..count).map(|(id, _)| {
+            let address = address::reserve();
             let dir = tempfile::tempdir().unwrap();
             (id, Member { address, text: address.to_string(), dir, running: None })
         });

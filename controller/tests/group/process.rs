@@ -1,7 +1,6 @@
 //! Members as processes: the very binary, killed as a machine would kill it.
 
 use std::fs::File;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
@@ -73,8 +72,7 @@ impl Processes {
     /// More members have an address, and join later.
     pub(crate) fn with_more(first: usize, more: usize) -> Self {
         let count = first + more;
-        let ports: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-        let addresses = ports.iter().map(|port| port.local_addr().unwrap().to_string()).collect();
+        let addresses = (0..count).map(|_| super::address::reserve().to_string()).collect();
         let running = (0..count).map(|_| None).collect();
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("admin-token"), ADMIN_TOKEN).unwrap();

@@ -1,10 +1,12 @@
 //! Whole controllers in this process: Raft on disk, workflows, and the API on real ports.
 
+#[path = "../group/address.rs"]
+mod address;
 pub(crate) mod agent;
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -60,9 +62,7 @@ impl Controllers {
     /// Starts one on each data directory and waits for a leader.
     pub(crate) async fn open(dirs: Vec<tempfile::TempDir>) -> Self {
         let count = dirs.len() as u64;
-        let ports: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-        let addresses = (1..).zip(ports.iter().map(|port| port.local_addr().unwrap())).collect();
-        drop(ports);
+        let addresses = (1..=count).map(|id| (id, address::reserve())).collect();
         let dirs = (1..).zip(dirs).collect();
         let mut controllers = Self { addresses, dirs, members: BTreeMap::new() };
         for id in 1..=count {
