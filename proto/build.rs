@@ -7,6 +7,8 @@ use prost_types::FileDescriptorSet;
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let protos = [
         "drover/v1/access.proto",
+        "drover/v1/billing.proto",
+        "drover/v1/change.proto",
         "drover/v1/cluster.proto",
         "drover/v1/domain.proto",
         "drover/v1/event.proto",
@@ -14,13 +16,19 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "drover/v1/network.proto",
         "drover/v1/node.proto",
         "drover/v1/operation.proto",
+        "drover/v1/plan.proto",
         "drover/v1/storage.proto",
+        "drover/v1/tenant.proto",
+        "drover/v1/usage.proto",
+        "drover/v1/webhook.proto",
         "drover/agent/v1/agent.proto",
         "drover/agent/v1/enrolment.proto",
+        "drover/agent/v1/meter.proto",
         "drover/raft/v1/disk.proto",
         "drover/raft/v1/links.proto",
         "drover/raft/v1/raft.proto",
         "drover/store/v1/access.proto",
+        "drover/store/v1/billing.proto",
         "drover/store/v1/identity.proto",
         "drover/store/v1/security.proto",
         "drover/store/v1/store.proto",
@@ -35,6 +43,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".drover.agent.v1.ObservedDomain.assignment")
         .boxed(".drover.agent.v1.ObservedDomain.migration")
         .boxed(".drover.store.v1.DomainRecord.migration")
+        .boxed(".drover.store.v1.DomainRecord.contract")
+        // A VMM leaves it in a file as its last act.
+        .type_attribute(
+            ".drover.v1.Consumed",
+            "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]",
+        )
         .file_descriptor_set_path(&descriptors)
         .compile_protos(&protos, &["."])?;
     let descriptors = FileDescriptorSet::decode(std::fs::read(descriptors)?.as_slice())?;
@@ -72,6 +86,8 @@ fn methods(descriptors: &FileDescriptorSet) -> Result<String, std::fmt::Error> {
             pub const ALL: &'static [Method] = &[{all}];
             /// The path of its HTTP/2 requests.
             pub fn path(self) -> &'static str {{ match self {{ {paths} }} }}
+            /// Its name without its service's, such as `GetDomain`.
+            pub fn name(self) -> &'static str {{ self.path().rsplit('/').next().unwrap_or_default() }}
             /// The method with this path.
             pub fn from_path(path: &str) -> Option<Method> {{
                 Some(match path {{ {found} _ => return None }})

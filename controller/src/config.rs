@@ -36,7 +36,7 @@ pub struct Args {
     #[arg(long, env = "DROVER_DATA_DIR", value_name = "DIRECTORY")]
     pub data_dir: PathBuf,
 
-    /// Where it listens, for everything: API, agents, other members.
+    /// Where it listens, for gRPC: API, agents, other members.
     #[arg(long, env = "DROVER_LISTEN", value_name = "IP:PORT", default_value = "0.0.0.0:7400")]
     pub listen: String,
 
@@ -81,6 +81,21 @@ pub struct Args {
     #[arg(long, env = "DROVER_HEALTH_LISTEN", value_name = "IP:PORT")]
     pub health_listen: Option<String>,
 
+    /// Where the REST API and the console for browsers are served; nowhere without it. It speaks HTTPS with the
+    /// certificate of --web-tls-dir, or else with one of --tls-dir's authority. At a loopback address, which is for a
+    /// proxy or a tunnel, it speaks plain HTTP unless --web-tls-dir or --web-name is given.
+    #[arg(long, env = "DROVER_WEB_LISTEN", value_name = "IP:PORT")]
+    pub web_listen: Option<String>,
+
+    /// Directory with tls.crt and tls.key for --web-listen, which browsers trust. They are read again each minute.
+    #[arg(long, env = "DROVER_WEB_TLS_DIR", value_name = "DIRECTORY", requires = "web_listen")]
+    pub web_tls_dir: Option<PathBuf>,
+
+    /// A further host name or IP address in the certificate that the cluster's authority makes for --web-listen,
+    /// beside this member's own; once for each (in the environment: separated by commas).
+    #[arg(long = "web-name", env = "DROVER_WEB_NAMES", value_name = "HOST", value_delimiter = ',', requires_all = ["web_listen", "tls_dir"], conflicts_with = "web_tls_dir")]
+    pub web_names: Vec<String>,
+
     /// Collector of traces, http://HOST:PORT; none are sent without it.
     #[arg(long, env = "OTEL_EXPORTER_OTLP_ENDPOINT", value_name = "URL")]
     pub otlp_endpoint: Option<String>,
@@ -121,12 +136,32 @@ pub struct Config {
     pub require_tls: bool,
     /// Where health checks alone are answered.
     pub health_listen: Option<SocketAddr>,
+    /// The port of the REST API and the console.
+    pub web: Option<WebConfig>,
     /// Collector of traces.
     pub otlp_endpoint: Option<String>,
     /// After this, a silent node is lost.
     pub node_lease: Duration,
     /// How often agents report at least.
     pub report_interval: Duration,
+}
+
+/// The web port.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WebConfig {
+    /// Where it listens.
+    pub listen: SocketAddr,
+    /// Plain HTTP without it.
+    pub tls: Option<WebTls>,
+}
+
+/// Where the web port's certificate comes from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WebTls {
+    /// A directory with `tls.crt` and `tls.key`.
+    Files(PathBuf),
+    /// The cluster's authority makes one for these names.
+    Authority(Vec<String>),
 }
 
 /// A flag that makes no sense: which one, its value, and what is accepted.
@@ -187,6 +222,7 @@ impl Args {
         if self.require_tls && self.tls_dir.is_none() {
             return Err(wrong("--require-tls", "", "give --tls-dir too"));
         }
+        let web = self.web(&advertise)?;
         let health_listen = self.health_listen.filter(|listen| !listen.is_empty());
         let health_listen = health_listen
             .map(|listen| {
@@ -205,10 +241,39 @@ impl Args {
             tls_dir: self.tls_dir,
             require_tls: self.require_tls,
             health_listen,
+            web,
             otlp_endpoint: self.otlp_endpoint.filter(|url| !url.is_empty()),
             node_lease,
             report_interval,
         })
+    }
+
+    fn web(&self, advertise: &str) -> Result<Option<WebConfig>, ConfigError> {
+        let Some(text) = self.web_listen.as_ref().filter(|text| !text.is_empty()) else {
+            return Ok(None);
+        };
+        let listen: SocketAddr = text
+            .parse()
+            .map_err(|_| wrong("--web-listen", text, "give IP:PORT, like 0.0.0.0:7443"))?;
+        let tls = match &self.web_tls_dir {
+            Some(dir) => Some(WebTls::Files(dir.clone())),
+            None if self.tls_dir.is_none()
+                || listen.ip().is_loopback() && self.web_names.is_empty() =>
+            {
+                None
+            }
+            None => {
+                let own = advertise.rsplit_once(':').unwrap_or_default().0.trim_matches(['[', ']']);
+                let names = self
+                    .web_names
+                    .iter()
+                    .map(|name| name.trim())
+                    .filter(|name| !name.is_empty())
+                    .chain([own]);
+                Some(WebTls::Authority(names.map(str::to_owned).collect()))
+            }
+        };
+        Ok(Some(WebConfig { listen, tls }))
     }
 
     fn addresses(

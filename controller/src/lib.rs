@@ -60,7 +60,8 @@
 //!
 //! # Where to start reading
 //! [`store`] (what is kept, and how it changes), [`raft`] (how it is replicated), [`workflows`]
-//! (how operations are carried out). [`model`] has the rows and the picture of the cluster made of
+//! (how operations are carried out). [`web`] serves the API as REST, and the console.
+//! [`model`] has the rows and the picture of the cluster made of
 //! them, [`scheduler`] chooses nodes: pure functions without I/O or a clock. Nothing here knows the
 //! hypervisor or an agent's inside, only their protos.
 
@@ -73,4 +74,5 @@ pub mod restore;
 pub mod scheduler;
 pub mod session;
 pub mod store;
+pub mod web;
 pub mod workflows;

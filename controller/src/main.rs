@@ -13,6 +13,7 @@ use drover_controller::restore::{self, RestoreArgs, RestoreError};
 use drover_controller::scheduler::Strategy;
 use drover_controller::session::Hub;
 use drover_controller::store::Store;
+use drover_controller::web;
 use drover_controller::workflows::{Settings, driver};
 use drover_identity::Gate;
 use drover_telemetry::TraceServer;
@@ -93,6 +94,8 @@ enum Error {
     Listen { flag: &'static str, address: SocketAddr, reason: String },
     #[error("--tls-dir: {0}")]
     Identity(#[from] drover_identity::Error),
+    #[error("{0}")]
+    WebTls(String),
     #[error("the server: {0}")]
     Serve(#[from] tonic::transport::Error),
     #[error("the reflection service: {0}")]
@@ -114,6 +117,13 @@ async fn run(config: Config) -> Result<(), Error> {
     let machines = match &config.tls_dir {
         Some(dir) => Machines::open(dir, &config.cluster_id, config.id, config.require_tls)?,
         None => Machines::default(),
+    };
+    let web_port = match &config.web {
+        Some(port) => Some((
+            listen("--web-listen", port.listen).await?,
+            web::tls::keep(port, &machines).map_err(Error::WebTls)?,
+        )),
+        None => None,
     };
     let claim = Claim {
         cluster_id: config.cluster_id.clone(),
@@ -148,6 +158,9 @@ async fn run(config: Config) -> Result<(), Error> {
         tokio::spawn(server.serve_with_incoming(TcpIncoming::from(listener)));
     }
     let (routes, mut workflows) = serve(&config, &running, &machines);
+    if let Some((listener, tls)) = web_port {
+        tokio::spawn(web::serve(listener, tls, routes.clone()));
+    }
     let routes = routes
         .add_service(running.server.clone())
         .add_service(health_service)
@@ -225,6 +238,7 @@ fn serve(config: &Config, running: &Running, machines: &Machines) -> (Routes, Jo
     let mut service = Service::new(running.store.clone(), hub, options);
     service.machines = machines.clone();
     tokio::spawn(service.clone().tell_low_disks());
+    tokio::spawn(service.clone().serve_billing());
     if config.require_tls {
         tokio::spawn(service.clone().close_from_start());
     }

@@ -19,6 +19,7 @@ use crate::{Error, Lab, Result, paths};
 /// Members of the Raft group.
 pub const CONTROLLERS: [u64; 3] = [1, 2, 3];
 const PORT: u16 = 7400;
+const WEB_PORT: u16 = 7443;
 /// Names the cluster; agents of another are refused.
 pub const CLUSTER_ID: &str = "lab";
 const START_PATIENCE: Duration = Duration::from_secs(120);
@@ -37,6 +38,11 @@ pub struct Cluster {
 /// `host:port` of a controller's API.
 pub fn controller_address(id: u64) -> String {
     format!("10.77.0.{}:{PORT}", 10 + id)
+}
+
+/// `host:port` of a controller's REST API and console, with HTTPS.
+pub fn web_address(id: u64) -> String {
+    format!("10.77.0.{}:{WEB_PORT}", 10 + id)
 }
 
 /// All controllers, as `vpsctl --server` takes them.
@@ -159,6 +165,7 @@ impl Cluster {
         let program = paths::program("drover-controller");
         let mut command = self.plain_command(program, id, data_dir)?;
         let secrets = self.secrets();
+        command.args(["--web-listen", &web_address(id), "--web-name", "localhost"]);
         command.arg("--require-tls").arg("--tls-dir").arg(secrets.tls_dir());
         command.arg("--admin-token-file").arg(secrets.admin_token());
         Ok(command)

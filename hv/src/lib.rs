@@ -34,6 +34,7 @@ pub mod jail;
 pub mod loader;
 pub mod machine;
 pub mod memory;
+mod meter;
 pub mod migration;
 pub mod pci;
 pub mod saved;

@@ -37,6 +37,7 @@ const TABLE: &[(&str, Callers)] = &[
     ("drover.raft.v1.RaftService", Callers::Controllers),
     ("drover.raft.v1.LinkService", Callers::Controllers),
     ("drover.agent.v1.SessionService", Callers::Nodes),
+    ("drover.agent.v1.MeterService", Callers::Nodes),
     ("drover.agent.v1.EnrolmentService", Callers::Joining),
     ("drover.agent.v1.AgentService/ReadImage", Callers::Machines),
     ("drover.agent.v1.AgentService/ReadVolume", Callers::Machines),

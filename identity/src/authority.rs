@@ -213,6 +213,23 @@ impl Authority {
         Ok(params.signed_by(key, &self.issuer).map_err(wrong)?.pem())
     }
 
+    /// A certificate for browsers and HTTP clients that ask for these host names or IP addresses: its chain and its
+    /// key, in PEM. It names no machine, so the cluster's own ports do not accept it.
+    ///
+    /// # Errors
+    /// A name is none, or the certificate cannot be signed.
+    pub fn certify_web(&self, names: &[String]) -> Result<(String, String), Error> {
+        let wrong = |e: rcgen::Error| Error::material("the web port's certificate", e);
+        let key = new_key()?;
+        let mut params = params("drover web", now(), LEAF_LIFE);
+        params.subject_alt_names = CertificateParams::new(names).map_err(wrong)?.subject_alt_names;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        params.use_authority_key_identifier_extension = true;
+        let leaf = params.signed_by(&key, &self.issuer).map_err(wrong)?.pem();
+        Ok(([leaf.as_str(), &self.chain_pem].join("\n"), key.serialize_pem()))
+    }
+
     /// Keeps a controller's credentials: makes them from the files of `dir`, again when the files change, and again
     /// at half of their life. The watches have the newest.
     ///

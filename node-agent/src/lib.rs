@@ -27,7 +27,7 @@
 //! answers out, [`node`] has the domains' tasks, and [`session`] talks to the leading controller.
 //! [`records`] lists the files of a domain, and [`process`] tells how a VMM is found again. [`storage`]
 //! has a task of its own for the node's pools, which makes the volumes that domains wait for; its
-//! invariants stand there. Controllers and other agents call [`service`].
+//! invariants stand there. Controllers and other agents call [`service`]. [`meter`] counts what domains use.
 
 pub mod certificates;
 pub mod cli;
@@ -38,6 +38,7 @@ pub mod error;
 pub mod grants;
 pub mod huge_pages;
 pub mod identity;
+pub mod meter;
 pub mod net;
 pub mod node;
 pub mod observe;

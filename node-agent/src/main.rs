@@ -16,6 +16,7 @@ use drover_agent::domain::quiesce::Quiescer;
 use drover_agent::domain::{NodeContext, STARTS_AT_ONCE_MAX};
 use drover_agent::error::Error;
 use drover_agent::identity::Home;
+use drover_agent::meter::{self, Meter};
 use drover_agent::net::firewall::Firewalls;
 use drover_agent::records::Places;
 use drover_agent::service::Service;
@@ -117,7 +118,10 @@ async fn run(options: Options) -> Result<(), Error> {
     .await?;
     let volumes = Volumes::new(pools.clone(), options.node.clone());
     let images = Images::new(pools.clone(), options.node.clone(), options.state_dir.clone());
+    let meter = Meter::open(&options.state_dir, meter::now_us());
+    tokio::spawn(meter.clone().keep_saved());
     let context = Arc::new(NodeContext {
+        meter,
         node: options.node.clone(),
         quiescer,
         places: places.clone(),

@@ -17,6 +17,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use crate::domain::{Domain, DomainView, NodeContext};
 use crate::error::{Error, blocking};
 use crate::identity::Home;
+use crate::meter::Meter;
 use crate::net;
 use crate::net::firewall::{Dropped, Firewalls, Guard};
 use crate::observe::note_newer_sizes;
@@ -38,6 +39,7 @@ pub struct NodeHandle {
     commands: mpsc::Sender<Command>,
     changed: watch::Receiver<u64>,
     seals_migrations: bool,
+    pub(crate) meter: Meter,
 }
 
 /// What the node reports.
@@ -198,9 +200,10 @@ async fn start_with(
     node.first_look().await;
     tracing::info!(domains = node.domains.len(), "has looked at the domains on this node");
     let wants_encryption = node.context.migration_encryption;
+    let meter = node.context.meter.clone();
     tokio::spawn(node.run(commands));
     let seals_migrations = blocking(move || Ok(wants_encryption && can_seal())).await?;
-    Ok(NodeHandle { commands: sender, changed, seals_migrations })
+    Ok(NodeHandle { commands: sender, changed, seals_migrations, meter })
 }
 
 impl Node {

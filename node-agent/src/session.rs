@@ -17,7 +17,7 @@ use drover_proto::agent::v1::{
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status, Streaming};
 
 use crate::certificates::Certificates;
@@ -148,7 +148,7 @@ async fn hold(
     certificates: &Certificates,
 ) -> Ended {
     let (outbox, messages) = mpsc::channel(OUTBOX_MAX);
-    let (mut inbox, welcome) = match timeout(
+    let (mut inbox, welcome, channel) = match timeout(
         CONNECT_TIMEOUT + WELCOME_TIMEOUT,
         open(address, hello, &outbox, messages, certificates),
     )
@@ -164,9 +164,9 @@ async fn hold(
         term = welcome.term,
         "the session with the leading controller has begun"
     );
-    match serve(node, &welcome, &outbox, &mut inbox, certificates).await {
-        Ok(never) => match never {},
-        Err(reason) => Ended::Lost(reason),
+    tokio::select! {
+        Err(reason) = serve(node, &welcome, &outbox, &mut inbox, certificates) => Ended::Lost(reason),
+        never = node.meter.keep_booked(&hello.node, channel) => match never {},
     }
 }
 
@@ -176,7 +176,7 @@ async fn open(
     outbox: &mpsc::Sender<AgentMessage>,
     messages: mpsc::Receiver<AgentMessage>,
     certificates: &Certificates,
-) -> Result<(Streaming<ControllerMessage>, Welcome), Ended> {
+) -> Result<(Streaming<ControllerMessage>, Welcome, Channel), Ended> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|err| Ended::NotBegun(format!("{address:?} is no address: {err}")))?
         .connect_timeout(CONNECT_TIMEOUT)
@@ -189,7 +189,7 @@ async fn open(
     let connected = dialer.connect(&endpoint, Expect::AnyController, speech).await;
     let channel = connected.map_err(|err| Ended::NotBegun(with_causes(&err)))?;
     let mut client =
-        SessionServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        SessionServiceClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
     // The controller answers only after Hello.
     let first = AgentMessage { message: Some(agent_message::Message::Hello(hello.clone())) };
     let _ = outbox.try_send(first);
@@ -200,7 +200,7 @@ async fn open(
     let mut inbox = answer.map_err(|status| refused(address, hello, &status))?.into_inner();
     match inbox.message().await {
         Ok(Some(ControllerMessage { message: Some(controller_message::Message::Welcome(w)) })) => {
-            Ok((inbox, w))
+            Ok((inbox, w, channel))
         }
         Ok(_) => Err(Ended::NotBegun("the first answer is no Welcome".into())),
         Err(status) => Err(refused(address, hello, &status)),
@@ -288,6 +288,7 @@ async fn serve(
                     sequence,
                     desired_sequence,
                     usage: Some(seen.usage),
+                    wall_seconds: (crate::meter::now_us() / 1_000_000) as i64,
                     seals_migrations: node.seals_migrations(),
                     host_addresses: seen.host_addresses.iter().map(ToString::to_string).collect(),
                     domains: seen.domains,

@@ -82,8 +82,11 @@ impl Sampler {
     pub fn node(&mut self, now: Instant) -> NodeUsage {
         let meminfo = read("/proc/meminfo");
         let available = field(&meminfo, "MemAvailable:").unwrap_or(0);
+        let stat = read("/proc/stat");
+        let cores = stat.lines().skip(1).take_while(|line| line.starts_with("cpu")).count();
         NodeUsage {
-            cpu_millicores: self.node.sample(now, busy_ticks(&read("/proc/stat")), hertz()),
+            cpu_cores: u32::try_from(cores).unwrap_or(u32::MAX),
+            cpu_millicores: self.node.sample(now, busy_ticks(&stat), hertz()),
             memory_used_bytes: memory_total(&meminfo).saturating_sub(available),
         }
     }

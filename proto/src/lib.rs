@@ -10,6 +10,7 @@
 pub mod v1 {
     tonic::include_proto!("drover.v1");
 }
+mod consumed;
 /// The methods of `drover.v1`, from its descriptors.
 mod methods {
     include!(concat!(env!("OUT_DIR"), "/methods.rs"));
@@ -47,6 +48,9 @@ pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// Most calls at the same time over one connection to a server: a client has more of them wait. Without a bound the
 /// server would end the connection of a client that opens thousands.
 pub const CALLS_AT_ONCE_MAX: u32 = 1000;
+
+/// Most entries in one batch of usage that an agent hands over.
+pub const USAGE_ENTRIES_MAX: usize = 256;
 
 /// The encoded `FileDescriptorSet` of all packages, for the reflection service.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/drover.fds"));

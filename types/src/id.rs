@@ -115,6 +115,14 @@ id!(
     TenantId, "tenants", ID_SYNTAX, is_label
 );
 id!(
+    /// A kind of VPS that is sold.
+    PlanId, "plans", ID_SYNTAX, is_label
+);
+id!(
+    /// A URL that events are posted to.
+    WebhookId, "webhooks", ID_SYNTAX, is_label
+);
+id!(
     /// A long-running operation: a uuid that the controller makes.
     OperationId, "operations", UUID_SYNTAX, is_uuid
 );

@@ -7,6 +7,17 @@ pub const LABELS_MAX: usize = 64;
 const KEY_BYTES_MAX: usize = 63;
 const VALUE_BYTES_MAX: usize = 255;
 
+/// Checks a line of free text, such as a display name, a reason or an external id. It is limited like a label's value.
+///
+/// # Errors
+/// It is too long, or has a control character.
+pub fn check_line(text: &str) -> Result<(), Rejection> {
+    match text.len() <= VALUE_BYTES_MAX && !text.chars().any(char::is_control) {
+        true => Ok(()),
+        false => Err(Rejection::new(text, format!("one line of at most {VALUE_BYTES_MAX} bytes"))),
+    }
+}
+
 /// A key and its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Label {

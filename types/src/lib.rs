@@ -47,12 +47,12 @@ pub use firewall::{
 };
 pub use host_name::HostName;
 pub use id::{
-    DomainId, ID_BYTES_MAX, ID_SYNTAX, ImageId, NetworkId, NodeId, OperationId, PoolId, SnapshotId,
-    TenantId, TokenId, VOLUME_ID_BYTES_MAX, VolumeId, is_request_id,
+    DomainId, ID_BYTES_MAX, ID_SYNTAX, ImageId, NetworkId, NodeId, OperationId, PlanId, PoolId,
+    SnapshotId, TenantId, TokenId, VOLUME_ID_BYTES_MAX, VolumeId, WebhookId, is_request_id,
 };
 pub use image_format::{ImageFormat, Qcow2Compression, Qcow2Header, is_restored_disk};
 pub use image_url::ImageUrl;
-pub use label::{LABELS_MAX, Label};
+pub use label::{LABELS_MAX, Label, check_line};
 pub use mac::MacAddress;
 pub use migration::{MigrationLimits, MigrationRequest, SEALED_TOKEN};
 pub use ssh_key::{SSH_KEY_BYTES_MAX, SSH_KEYS_BYTES_MAX, SSH_KEYS_MAX, SshKey};

@@ -17,6 +17,7 @@ use tonic::{
     service::interceptor::InterceptedService,
     transport::{Channel, Endpoint},
 };
+use tonic_types::StatusExt;
 
 use crate::{error::Error, login::Credentials};
 
@@ -160,6 +161,13 @@ impl Cluster {
             let attempt_end = (Instant::now() + patience.attempt).min(until);
             let reason = match tokio::time::timeout_at(attempt_end, call(rpc)).await {
                 Ok(Ok(answer)) => return Ok(answer.into_inner()),
+                // A long list has more pages than a token may ask for at once.
+                Ok(Err(status))
+                    if is_rate_limited(&status) && Instant::now() + 2 * ROUND_PAUSE < until =>
+                {
+                    tokio::time::sleep(ROUND_PAUSE).await;
+                    continue;
+                }
                 Ok(Err(status)) if !another_may_answer(&status) => return Err(status.into()),
                 Ok(Err(status)) => format!("{server}: {}", root_cause(&status)),
                 Err(_) => format!("{server}: no answer in time"),
@@ -194,6 +202,10 @@ impl Cluster {
         }
         again
     }
+}
+
+fn is_rate_limited(status: &Status) -> bool {
+    status.get_details_error_info().is_some_and(|info| info.reason == "RATE_LIMITED")
 }
 
 /// Whether the member cannot be reached or knows no leader. A broken connection is a status of tonic

@@ -4,6 +4,7 @@
 //! A token that was kept goes to no other servers than those it was given for.
 
 use std::{
+    collections::BTreeMap,
     io::{Read, Write},
     os::unix::fs::{DirBuilderExt, OpenOptionsExt},
     path::{Path, PathBuf},
@@ -21,6 +22,10 @@ use crate::error::Error;
 
 /// Called when nothing says otherwise.
 const SERVER_DEFAULT: &str = "127.0.0.1:7400";
+/// The login that has no other name.
+const CONTEXT_DEFAULT: &str = "default";
+/// Names the context that `vpsctl context use` has chosen.
+const CHOSEN_FILE: &str = "context";
 const TOKEN_BYTES_MAX: usize = 256;
 /// A root certificate and a token are a few KiB.
 const FILE_BYTES_MAX: u64 = 256 << 10;
@@ -66,14 +71,45 @@ impl Credentials {
     }
 }
 
+/// `$XDG_CONFIG_HOME/drover`, or that below `~/.config`.
+fn directory() -> Option<PathBuf> {
+    let named = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    let home = || named("HOME").map(|home| home.join(".config"));
+    Some(named("XDG_CONFIG_HOME").or_else(home)?.join("drover"))
+}
+
+/// Which login is meant: the one that is given, or else the one that was chosen.
+pub(crate) fn context(given: Option<String>) -> String {
+    let chosen = || crate::parse::context(&read(&directory()?.join(CHOSEN_FILE)).ok()?).ok();
+    given.or_else(chosen).unwrap_or_else(|| CONTEXT_DEFAULT.to_owned())
+}
+
+/// Has this login be used from now on.
+pub(crate) fn choose(context: &str) -> Result<(), Error> {
+    let is_known = context == CONTEXT_DEFAULT || Login::load(context)?.is_some();
+    let path = directory().filter(|_| is_known).ok_or_else(|| no_login(context))?.join(CHOSEN_FILE);
+    write(&path, context).map_err(|error| Error::Local(format!("{}: {error}", path.display())))
+}
+
+fn no_login(context: &str) -> Error {
+    Error::Usage(format!(
+        "the context {context} has no login: vpsctl login --context {context} makes one, vpsctl context list shows the others"
+    ))
+}
+
 /// The servers, the token and, if it was kept, the root certificate of this call of `vpsctl`. `given` are the servers
 /// of the command line.
 ///
 /// # Errors
 /// A file cannot be read, or holds no token.
-pub(crate) fn find(given: &[String]) -> Result<(Vec<String>, Credentials, Option<String>), Error> {
-    let kept = Login::load()?;
+pub(crate) fn find(
+    context: &str,
+    given: &[String],
+) -> Result<(Vec<String>, Credentials, Option<String>), Error> {
+    let kept = Login::load(context)?;
     let servers = match (given, &kept) {
+        // A command for one cluster must never go to another one.
+        ([], None) if context != CONTEXT_DEFAULT => return Err(no_login(context)),
         ([], None) => vec![SERVER_DEFAULT.to_owned()],
         ([], Some(kept)) => kept.servers.clone(),
         (given, _) => given.to_vec(),
@@ -88,9 +124,10 @@ pub(crate) fn find(given: &[String]) -> Result<(Vec<String>, Credentials, Option
 
 /// The servers to log in at: those of the command line, or those of the last login if it can be read.
 pub(crate) fn servers_to_log_in(
+    context: &str,
     given: &[String],
 ) -> Result<(Vec<String>, Credentials, Option<String>), Error> {
-    let kept = || Login::load().ok().flatten().map(|kept| kept.servers);
+    let kept = || Login::load(context).ok().flatten().map(|kept| kept.servers);
     let servers = match given {
         [] => kept().unwrap_or_else(|| vec![SERVER_DEFAULT.to_owned()]),
         given => given.to_vec(),
@@ -144,18 +181,27 @@ fn read(file: &Path) -> std::io::Result<String> {
 }
 
 impl Login {
-    /// `$XDG_CONFIG_HOME/drover/login.json`, or that below `~/.config`.
-    pub(crate) fn path() -> Option<PathBuf> {
-        let directory = |name| {
-            let value = std::env::var_os(name).map(PathBuf::from);
-            value.filter(|path| path.is_absolute())
-        };
-        let home = || directory("HOME").map(|home| home.join(".config"));
-        Some(directory("XDG_CONFIG_HOME").or_else(home)?.join("drover/login.json"))
+    fn path(context: &str) -> Option<PathBuf> {
+        Some(match context {
+            CONTEXT_DEFAULT => directory()?.join("login.json"),
+            name => directory()?.join(format!("contexts/{name}.json")),
+        })
     }
 
-    fn load() -> Result<Option<Self>, Error> {
-        let Some(path) = Self::path() else { return Ok(None) };
+    /// All that can be read, by context.
+    pub(crate) fn all() -> BTreeMap<String, Self> {
+        let files = directory().and_then(|directory| directory.join("contexts").read_dir().ok());
+        let names = files.into_iter().flatten().filter_map(|file| {
+            Some(file.ok()?.file_name().to_str()?.strip_suffix(".json")?.to_owned())
+        });
+        names
+            .chain([CONTEXT_DEFAULT.to_owned()])
+            .filter_map(|name| Self::load(&name).ok()?.map(|kept| (name, kept)))
+            .collect()
+    }
+
+    fn load(context: &str) -> Result<Option<Self>, Error> {
+        let Some(path) = Self::path(context) else { return Ok(None) };
         let failed = |why: &dyn std::fmt::Display| {
             let path = path.display();
             Error::Local(format!(
@@ -175,8 +221,8 @@ impl Login {
     }
 
     /// Keeps it for this user alone.
-    pub(crate) fn save(&self) -> Result<PathBuf, Error> {
-        let path = Self::path()
+    pub(crate) fn save(&self, context: &str) -> Result<PathBuf, Error> {
+        let path = Self::path(context)
             .ok_or_else(|| Error::Local("neither XDG_CONFIG_HOME nor HOME is set".to_owned()))?;
         let text = serde_json::to_string_pretty(self).map_err(|e| Error::Local(e.to_string()))?;
         write(&path, &text).map_err(|e| Error::Local(format!("{}: {e}", path.display())))?;
@@ -184,8 +230,8 @@ impl Login {
     }
 
     /// Removes it; false when there is none.
-    pub(crate) fn remove() -> Result<bool, Error> {
-        let Some(path) = Self::path() else { return Ok(false) };
+    pub(crate) fn remove(context: &str) -> Result<bool, Error> {
+        let Some(path) = Self::path(context) else { return Ok(false) };
         match std::fs::remove_file(&path) {
             Ok(()) => Ok(true),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),

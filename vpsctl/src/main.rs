@@ -8,6 +8,7 @@
 //! - [`wait`] follows the operation that a change becomes, with [`progress`] on stderr; [`transfer`]
 //!   shows the progress of an import or a backup there.
 //! - [`backup`] reads and writes a directory of backups.
+//! - [`watch`] repeats a command, and [`complete`] answers shells.
 //! - [`error`] maps every failure to one line and an exit code.
 //!
 //! It uses the public API alone (`drover-proto`): a billing system can do all that it does.
@@ -16,6 +17,7 @@ mod args;
 mod backup;
 mod client;
 mod commands;
+mod complete;
 mod error;
 mod login;
 mod out;
@@ -23,6 +25,7 @@ mod parse;
 mod progress;
 mod transfer;
 mod wait;
+mod watch;
 mod xl;
 
 use std::process::ExitCode;
@@ -36,17 +39,16 @@ use crate::{
 };
 
 fn main() -> ExitCode {
+    complete::answer_shell();
     let cli = Cli::parse();
-    if let Command::Completions { shell } = cli.command {
-        return end(completions(shell));
-    }
-    end(run(cli))
-}
-
-fn completions(shell: clap_complete::Shell) -> Result<(), Error> {
-    let mut script = Vec::new();
-    clap_complete::generate(shell, &mut Cli::command(), "vpsctl", &mut script);
-    out::print_bytes(&script)
+    out::set_format(cli.global.output);
+    end(match &cli.command {
+        Command::Completions { shell } => complete::print_script(*shell),
+        Command::Man { directory } => std::fs::create_dir_all(directory)
+            .and_then(|()| clap_mangen::generate_to(Cli::command(), directory))
+            .map_err(|error| Error::Local(format!("{}: {error}", directory.display()))),
+        _ => run(cli),
+    })
 }
 
 /// Prints the error, if there is one, and returns the exit code.
@@ -72,7 +74,7 @@ fn run(cli: Cli) -> Result<(), Error> {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(local)?;
     let _telemetry = telemetry()?;
-    runtime.block_on(commands::run(cli).instrument(tracing::info_span!("vpsctl")))
+    runtime.block_on(watch::run(cli).instrument(tracing::info_span!("vpsctl")))
 }
 
 /// Logs and traces only where the environment asks for them: stderr is for people.

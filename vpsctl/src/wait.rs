@@ -39,7 +39,7 @@ pub(crate) async fn accepted(
 ) -> Result<Option<Operation>, Error> {
     if detach.detach {
         if json {
-            print(&crate::out::json::object(&operation)?)?;
+            crate::out::print_data(&crate::out::json::object(&operation)?)?;
         } else {
             print(&format!("{}\n", operation.name))?;
         }

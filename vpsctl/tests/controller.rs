@@ -11,7 +11,6 @@ mod address;
 mod common;
 
 use std::{
-    net::TcpListener,
     path::PathBuf,
     process::{Child, Command, Stdio},
     time::Instant,

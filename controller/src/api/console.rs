@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use super::access::caller;
+use super::access::{caller, tenancy};
 use super::errors::invalid;
 use super::service::Service;
 use super::validate;
@@ -75,6 +75,7 @@ fn target(view: &View, id: &str, name: &str) -> Result<(String, String), Refusal
         .get::<DomainRecord>(id)
         .ok_or_else(|| Refusal::NotFound { name: name.to_owned() })?
         .value;
+    tenancy::check_in_service(&domain)?;
     if domain.state() == DomainState::Lost {
         return Err(Refusal::Precondition {
             subject: name.to_owned(),

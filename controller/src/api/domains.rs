@@ -19,16 +19,19 @@ use super::access::tenancy;
 use super::console::Outputs;
 use super::service::{CALL_WAIT, Service};
 use super::{guest, page, present, validate};
-use crate::model::DomainRecord;
+use crate::model::{DomainRecord, ip_addresses};
 use crate::session::Picture;
 use crate::store::Versioned;
 use crate::workflows::reinstall::{self, Reinstall};
 use crate::workflows::update::update_domain;
 use crate::workflows::{
-    Begun, Context, NewDomain, Refusal, create_domain, delete_domain, migrate_domain, rescue,
-    resize, save, start_domain, stop_domain,
+    Begun, Context, NewDomain, Refusal, billing, create_domain, delete_domain, migrate_domain,
+    rescue, resize, save, start_domain, stop_domain,
 };
-use drover_types::{DomainId, GRACE_DEFAULT, GRACE_MAX, NodeId};
+use drover_types::{DomainId, GRACE_DEFAULT, GRACE_MAX, NodeId, check_line};
+
+/// One page of a search looks at so many domains.
+const SEARCHED_MAX: usize = 20_000;
 
 #[tonic::async_trait]
 impl DomainService for Service {
@@ -54,12 +57,13 @@ impl DomainService for Service {
                 only: only.clone(),
                 leave_stopped: request.leave_stopped,
                 strategy: self.strategy,
+                external_id: given.external_id.clone(),
+                contract: None,
             };
             create_domain(cx, &new)
         };
         if request.validate_only {
-            let begun = self.look(create).await?;
-            return Ok(Response::new(unsaved(&begun)));
+            return Ok(Response::new(self.look(|cx| unsaved(cx, create(cx)?)).await?));
         }
         let operation = self.begin("CreateDomain", &request_id, &request, create).await?;
         Ok(Response::new(operation))
@@ -109,6 +113,9 @@ impl DomainService for Service {
             [] => format!("domains on {}", request.node),
             labels => format!("domains on {} with {}", request.node, page::short(labels)),
         };
+        let search = request.search.trim();
+        check_line(search).map_err(validate::at("search"))?;
+        let filter = if search.is_empty() { filter } else { format!("{filter} like {search}") };
         let after = page::after(&request.page_token, &filter)?;
         let Picture { world, observed, .. } = self.picture().await?;
         let has = |row: &Versioned<DomainRecord>, label: &String| {
@@ -125,15 +132,25 @@ impl DomainService for Service {
             (None, None) => None,
         };
         let behind = (Bound::Excluded(DomainId::trusted(&after)), Bound::Unbounded);
-        let rows: Vec<_> = match ids {
-            Some(ids) => {
-                let ids: BTreeSet<DomainId> = ids;
-                let rows = ids.range(behind).filter_map(|id| world.domains.get(id));
-                rows.filter(is_listed).take(size + 1).collect()
-            }
-            None => world.domains.range(behind).map(|(_, row)| row).take(size + 1).collect(),
+        let ids: Option<BTreeSet<DomainId>> = ids;
+        let candidates: Box<dyn Iterator<Item = &Versioned<DomainRecord>>> = match &ids {
+            Some(ids) => Box::new(ids.range(behind).filter_map(|id| world.domains.get(id))),
+            None => Box::new(world.domains.range(behind).map(|(_, row)| row)),
         };
-        let (rows, next_page_token) = page::cut(rows, size, &filter, |row| row.value.id.clone());
+        let (mut rows, mut stopped_at) = (Vec::new(), None);
+        for (looked_at, row) in (1..).zip(candidates.filter(is_listed)) {
+            if search.is_empty() || mentions(&row.value, search) {
+                rows.push(row);
+            }
+            if rows.len() > size || looked_at == SEARCHED_MAX {
+                stopped_at = Some(&row.value.id).filter(|_| rows.len() <= size);
+                break;
+            }
+        }
+        let (rows, next_page_token) = match stopped_at {
+            Some(id) => (rows, page::token(&filter, id)),
+            None => page::cut(rows, size, &filter, |row| row.value.id.clone()),
+        };
         let domains = rows.into_iter().map(|row| present::domain(row, &observed)).collect();
         Ok(Response::new(ListDomainsResponse { domains, next_page_token }))
     }
@@ -298,10 +315,7 @@ impl DomainService for Service {
         &self,
         request: Request<SetGuestPasswordRequest>,
     ) -> Result<Response<SetGuestPasswordResponse>, Status> {
-        let mut request = request.into_inner();
-        let name = std::mem::take(&mut request.name);
-        self.call_guest(&name, guest::set_password(request)?).await?;
-        self.audit_use(&name);
+        self.set_password(request.into_inner()).await?;
         Ok(Response::new(SetGuestPasswordResponse {}))
     }
 
@@ -320,14 +334,32 @@ impl DomainService for Service {
     }
 }
 
+/// Whether a search finds the domain. A tenant does not see labels, and so finds nothing by them.
+fn mentions(domain: &DomainRecord, search: &str) -> bool {
+    let has = |text: &String| {
+        text.as_bytes()
+            .windows(search.len())
+            .any(|part| part.eq_ignore_ascii_case(search.as_bytes()))
+    };
+    let Some(spec) = &domain.spec else { return false };
+    let host_name = spec.cloud_init.iter().map(|told| &told.host_name);
+    [&domain.id, &domain.external_id]
+        .into_iter()
+        .chain(host_name)
+        .chain(ip_addresses(domain))
+        .any(has)
+        || spec.labels.values().any(has) && !tenancy::is_tenant()
+}
+
 fn domain_id(row: &Versioned<DomainRecord>) -> DomainId {
     DomainId::trusted(&row.value.id)
 }
 
 /// The answer to `validate_only`: the operation as it would be, without a name.
-fn unsaved(begun: &Begun) -> Operation {
+pub(super) fn unsaved(cx: &Context<'_>, begun: Begun) -> Result<Operation, Refusal> {
+    drop(billing::admit(cx, begun.txn)?);
     let record = &begun.operation;
-    Operation {
+    Ok(Operation {
         kind: record.kind,
         target: record.target.clone(),
         state: OperationState::Succeeded.into(),
@@ -335,5 +367,5 @@ fn unsaved(begun: &Begun) -> Operation {
         progress_percent: 100,
         create_time: record.create_time,
         ..Operation::default()
-    }
+    })
 }

@@ -8,6 +8,7 @@
 //! | another operation works on the resource; the etag is out of date | ABORTED, `ResourceInfo` |
 //! | the resource's state does not allow the call | FAILED_PRECONDITION, `PreconditionFailure` |
 //! | no node has room | RESOURCE_EXHAUSTED, `PreconditionFailure` with each node's reason |
+//! | a quota or a plan allows no more | RESOURCE_EXHAUSTED, `QuotaFailure` |
 //! | no leader, a new leader, overload | UNAVAILABLE, `RetryInfo`: try again |
 //!
 //! Each status has an `ErrorInfo` with the domain `drover` and a reason that never changes.
@@ -146,7 +147,7 @@ const VIOLATIONS_MAX: usize = 16;
 const VIOLATION_BYTES_MAX: usize = 200;
 
 /// The beginning of a value, as it is shown in an error.
-pub(super) fn excerpt(text: &str) -> String {
+pub(crate) fn excerpt(text: &str) -> String {
     const CHARS_MAX: usize = 80;
     let mut shown: String = text.chars().take(CHARS_MAX).collect();
     if text.chars().nth(CHARS_MAX).is_some() {
@@ -186,6 +187,14 @@ impl From<Refusal> for Status {
             Refusal::AlreadyExists { name } => {
                 details.set_resource_info(kind_of(name), name.clone(), "", message.clone());
                 (Code::AlreadyExists, "ALREADY_EXISTS")
+            }
+            Refusal::ExternalIdTaken { name, .. } => {
+                details.set_resource_info(kind_of(name), name.clone(), "", message.clone());
+                (Code::AlreadyExists, "EXTERNAL_ID_TAKEN")
+            }
+            Refusal::Quota { subject, .. } => {
+                details.add_quota_failure_violation(subject.clone(), message.clone());
+                (Code::ResourceExhausted, "QUOTA_EXCEEDED")
             }
             Refusal::Busy { name, .. } => {
                 details.set_resource_info(kind_of(name), name.clone(), "", message.clone());
@@ -233,7 +242,7 @@ impl From<Refusal> for Status {
     }
 }
 
-fn with(code: Code, message: String, reason: &str, mut details: ErrorDetails) -> Status {
+pub(crate) fn with(code: Code, message: String, reason: &str, mut details: ErrorDetails) -> Status {
     details.set_error_info(reason, ERROR_DOMAIN, HashMap::new());
     Status::with_error_details(code, message, details)
 }
@@ -262,6 +271,18 @@ pub fn compacted(from: u64, oldest: u64) -> Status {
     Status::with_error_details(Code::OutOfRange, message, details)
 }
 
+/// The code as the protocol spells it.
+pub(crate) fn code_name(code: Code) -> String {
+    let mut name = String::new();
+    for letter in format!("{code:?}").chars() {
+        if letter.is_ascii_uppercase() && !name.is_empty() {
+            name.push('_');
+        }
+        name.push(letter.to_ascii_uppercase());
+    }
+    name
+}
+
 fn kind_of(name: &str) -> &'static str {
     match name.split('/').next() {
         Some("nodes") => "drover.v1.Node",
@@ -271,6 +292,9 @@ fn kind_of(name: &str) -> &'static str {
         Some("images") => "drover.v1.Image",
         Some("networks") => "drover.v1.Network",
         Some("operations") => "drover.v1.Operation",
+        Some("tenants") => "drover.v1.Tenant",
+        Some("plans") => "drover.v1.Plan",
+        Some("webhooks") => "drover.v1.Webhook",
         _ => "drover.v1.Cluster",
     }
 }

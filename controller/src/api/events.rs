@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status};
 
 use super::errors::{ahead, compacted};
 use super::service::Service;
-use super::{page, present, validate};
+use super::{page, validate};
 use crate::model::{CLUSTER_KEY, ClusterRecord, EventRecord};
 use crate::store::{ChangeStream, Versioned, View};
 
@@ -75,7 +75,7 @@ fn since(view: &View, revision: u64, subject: &str) -> Vec<Event> {
         .collect();
     // Stable: those of one transaction stay in the order of their keys.
     rows.sort_by_key(|row| row.create_revision);
-    rows.iter().map(present::event).collect()
+    rows.iter().map(Event::from).collect()
 }
 
 /// Sends the backlog, and then new events. The store keeps its history for a while; a client that is too
@@ -110,7 +110,7 @@ async fn send(
         for value in rows.filter(|row| subject.is_empty() || row.subject == subject) {
             let revision = set.revision;
             let row = Versioned { value, create_revision: revision, mod_revision: revision };
-            if events.send(Ok(present::event(&row))).await.is_err() {
+            if events.send(Ok(Event::from(&row))).await.is_err() {
                 return;
             }
         }

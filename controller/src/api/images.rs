@@ -231,5 +231,6 @@ fn present(row: &Versioned<ImageRecord>) -> Image {
         nodes: record.nodes.iter().map(|node| format!("nodes/{node}")).collect(),
         create_time: record.create_time,
         etag: etag(row.mod_revision),
+        external_id: record.external_id.clone(),
     })
 }

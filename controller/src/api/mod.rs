@@ -9,6 +9,7 @@
 //! - [`access`]: who calls, whether they may, and who did what
 //! - [`nodes`], [`domains`], [`volumes`], [`snapshots`], [`images`], [`networks`], [`operations`],
 //!   [`events`], [`cluster`], [`members`], [`console`], [`guest`], [`identity`]: the calls
+//! - [`tenants`], [`plans`], [`billing`], [`usage`], [`webhooks`], [`changes`]: the calls of billing systems
 //! - [`errors`]: turns every error into a gRPC status with details
 //! - [`requests`]: request ids, by which a repeated call is carried out once
 //! - [`page`]: pages of lists
@@ -19,6 +20,8 @@
 pub mod access;
 mod agents;
 mod backup;
+mod billing;
+mod changes;
 mod cluster;
 mod console;
 mod desk;
@@ -34,12 +37,16 @@ mod networks;
 mod nodes;
 mod operations;
 mod page;
+mod plans;
 mod present;
 mod requests;
 mod room;
 mod service;
 mod snapshots;
+mod tenants;
+mod usage;
 mod validate;
 mod volumes;
+mod webhooks;
 
 pub use service::{Service, ServiceOptions, routes};

@@ -11,8 +11,9 @@ use super::errors::Fault;
 use super::requests::Call;
 use super::service::Service;
 use super::{page, validate};
-use crate::model::NetworkRecord;
+use crate::model::{Collection, NetworkRecord};
 use crate::session::Picture;
+use crate::workflows::billing::external_id;
 use crate::workflows::{Refusal, network};
 use drover_types::NetworkId;
 
@@ -30,7 +31,13 @@ impl NetworkService for Service {
         let name = given.as_ref().map_or("", |network| network.name.as_str());
         let id = validate::network_id("network.name", name)?;
         let network = validate::network(given.as_ref())?;
-        self.once(&call, |cx| network::create(cx, &id, &network)).await?;
+        let external = given.unwrap_or_default().external_id;
+        self.once(&call, |cx| {
+            let txn = network::create(cx, &id, &network)?
+                .amend(|row: &mut NetworkRecord| row.external_id.clone_from(&external));
+            external_id::claim(cx, txn, (Collection::Networks, id.as_str()), "", &external)
+        })
+        .await?;
         Ok(Response::new(self.network(&id).await?))
     }
 

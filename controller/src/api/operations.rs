@@ -18,7 +18,8 @@ use super::access::{caller, tenancy};
 use super::errors::{Fault, invalid, not_leading};
 use super::service::{CALL_WAIT, Service};
 use super::{page, present, validate};
-use crate::model::{OperationRecord, is_active};
+use crate::model::{HistoryKey, OperationRecord, World, is_active};
+use crate::session::Picture;
 use crate::store::{Versioned, View};
 use crate::workflows::{Refusal, cancel_operation};
 use drover_types::OperationId;
@@ -26,9 +27,6 @@ use drover_types::OperationId;
 const WAIT_MAX: Duration = Duration::from_secs(600);
 /// The shortest time between two updates of a watch.
 const WATCH_PACE: Duration = Duration::from_millis(200);
-/// A tenant's list takes this long, which is more than reading all operations that are kept: its time must not tell
-/// how many the others have.
-const TENANT_LIST_TIME: Duration = Duration::from_millis(50);
 const WATCH_QUEUE: usize = 4;
 /// A new leader begins to work on operations within this time.
 const LEAD_WAIT: Duration = Duration::from_secs(5);
@@ -58,36 +56,26 @@ impl OperationService for Service {
         validate::subject("target", &request.target)?;
         let filter = format!("operations on {} {}", request.target, request.active_only);
         let after = page::after(&request.page_token, &filter)?;
-        let view = self.read().await?;
-        let begun = Instant::now();
-        let mut rows: Vec<Versioned<OperationRecord>> = view
-            .all::<OperationRecord>()
-            .filter(|row| request.target.is_empty() || row.value.target == request.target)
-            .filter(|row| !request.active_only || is_active(&row.value))
-            .collect();
+        let Picture { view, world, observed } = self.picture().await?;
         let is_tenant = tenancy::is_tenant();
-        if is_tenant {
-            sleep_until(begun + TENANT_LIST_TIME).await;
-        }
         // Revisions count everybody's changes: a tenant's page token has the operation's id alone.
-        let after = match is_tenant && !after.is_empty() {
-            true => {
-                let row = rows.iter().find(|row| row.value.id == after).map(order);
-                let expected = "that of the page before; its last operation is not kept any more";
-                row.ok_or_else(|| invalid("page_token", &request.page_token, expected))?
+        let end = match after.split_once('-') {
+            _ if after.is_empty() => Some((u64::MAX, "")),
+            _ if is_tenant => {
+                view.get::<OperationRecord>(&after).map(|row| (row.create_revision, after.as_str()))
             }
-            false => after,
+            parts => parts.and_then(|(revision, id)| Some((revision.parse().ok()?, id))),
         };
-        // Newest first: ids are random, the order is by creation.
-        rows.sort_by_key(|row| std::cmp::Reverse(order(row)));
-        let rows = rows.into_iter().filter(|row| after.is_empty() || order(row) < after);
-        let rows: Vec<_> = rows.take(size + 1).collect();
+        let expected = "that of the page before; its last operation is not kept any more";
+        let (revision, id) =
+            end.ok_or_else(|| invalid("page_token", &request.page_token, expected))?;
+        let keys = newest(&world, &request, &(revision, OperationId::trusted(id)), size + 1);
+        let rows = keys.iter().filter_map(|(_, id)| view.get::<OperationRecord>(id.as_str()));
         let key = |row: &Versioned<OperationRecord>| match is_tenant {
             true => row.value.id.clone(),
-            false => order(row),
+            false => format!("{:020}-{}", row.create_revision, row.value.id),
         };
-        let (rows, next_page_token) = page::cut(rows, size, &filter, key);
-        let observed = self.hub.observed();
+        let (rows, next_page_token) = page::cut(rows.collect(), size, &filter, key);
         let operations = rows.iter().map(|row| present::operation(row, &view, &observed)).collect();
         Ok(Response::new(ListOperationsResponse { operations, next_page_token }))
     }
@@ -212,9 +200,33 @@ fn known(view: &View, id: &OperationId) -> Result<Versioned<OperationRecord>, Fa
     Ok(row.ok_or_else(|| Refusal::NotFound { name: id.name() })?)
 }
 
-/// The key by which lists are sorted: the order of creation.
-fn order(row: &Versioned<OperationRecord>) -> String {
-    format!("{:020}-{}", row.create_revision, row.value.id)
+/// The newest operations of a list before a place. For a tenant, only its own domains' are looked at.
+fn newest(
+    world: &World,
+    request: &ListOperationsRequest,
+    end: &HistoryKey,
+    limit: usize,
+) -> Vec<HistoryKey> {
+    let is_target = |name: &str| request.target.is_empty() || request.target == name;
+    let mut keys: Vec<HistoryKey> = if tenancy::is_tenant() {
+        let own = world.domains.iter().filter(|(id, _)| is_target(&id.name()));
+        let keys = own.flat_map(|(id, row)| {
+            world.history.on(&id.name(), row.create_revision, end.clone()).take(limit)
+        });
+        keys.filter(|(_, id)| !request.active_only || world.operations.contains_key(id))
+            .cloned()
+            .collect()
+    } else if request.active_only {
+        let rows = world.operations.iter().filter(|(_, row)| is_target(&row.value.target));
+        rows.map(|(id, row)| (row.create_revision, id.clone())).filter(|key| key < end).collect()
+    } else if request.target.is_empty() {
+        world.history.before(end.clone()).take(limit).cloned().collect()
+    } else {
+        world.history.on(&request.target, 0, end.clone()).take(limit).cloned().collect()
+    };
+    keys.sort_by(|a, b| b.cmp(a));
+    keys.truncate(limit);
+    keys
 }
 
 /// Whether an operation has ended.

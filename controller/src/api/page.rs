@@ -62,8 +62,12 @@ pub(super) fn cut<T>(
     }
     rows.truncate(size);
     let last = rows.last().map(key).unwrap_or_default();
-    let token = format!("{filter}\n{last}").bytes().map(|byte| format!("{byte:02x}")).collect();
-    (rows, token)
+    (rows, token(filter, &last))
+}
+
+/// The token of the page that begins behind this key.
+pub(super) fn token(filter: &str, last: &str) -> String {
+    format!("{filter}\n{last}").bytes().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

@@ -1,15 +1,15 @@
 //! Turns rows and agents' reports into the messages that clients get.
 
 use drover_proto::v1::{
-    ClusterPolicy, Domain, DomainState, Event, Member, MigrationPhase, MigrationReport, MoveState,
-    Node, NodeCapacity, Operation, OperationKind, OperationState, PlannedMove,
+    ClusterPolicy, Domain, DomainState, Member, MigrationPhase, MigrationReport, MoveState, Node,
+    NodeCapacity, Operation, OperationKind, OperationState, PlannedMove,
 };
 
 use super::access::tenancy;
 use super::room;
 use crate::model::{
-    DomainRecord, EventRecord, MigrationStage, MoveRecord, NodeRecord, Observed, OperationRecord,
-    VolumeRecord, World,
+    DomainRecord, MigrationStage, MoveRecord, NodeRecord, Observed, OperationRecord, VolumeRecord,
+    World,
 };
 use crate::store::{MemberStatus, Versioned, View};
 use crate::workflows::cancel::is_cancellable;
@@ -70,6 +70,7 @@ pub(super) fn node(row: &Versioned<NodeRecord>, world: &World, observed: &Observ
         agent_version: record.agent_version.clone(),
         kernel_version: record.kernel_version.clone(),
         etag: etag(row.mod_revision),
+        external_id: record.external_id.clone(),
         labels: record.labels.clone(),
         in_maintenance: record.in_maintenance,
         maintenance_run: record.maintenance_run.clone(),
@@ -103,6 +104,8 @@ pub(super) fn domain(row: &Versioned<DomainRecord>, observed: &Observed) -> Doma
         next_vcpus: record.next_vcpus,
         next_memory_bytes: record.next_memory_bytes,
         generation_id: record.generation_id.clone(),
+        external_id: record.external_id.clone(),
+        contract: record.contract.as_deref().cloned(),
         firmware: record.firmware,
         firmware_reason: record.firmware_reason.clone(),
     })
@@ -140,18 +143,6 @@ pub(super) fn operation(
         resumed_count: record.resumed_count,
         cancellable: is_cancellable(record, target.as_ref().map(|row| &row.value)),
     })
-}
-
-pub(super) fn event(row: &Versioned<EventRecord>) -> Event {
-    let record = &row.value;
-    Event {
-        revision: row.create_revision,
-        time: record.time,
-        severity: record.severity,
-        subject: record.subject.clone(),
-        reason: record.reason.clone(),
-        message: record.message.clone(),
-    }
 }
 
 /// The operation's status, and how much of a stopped domain's volumes is copied, which is not in the rows.

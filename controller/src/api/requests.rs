@@ -1,16 +1,17 @@
 //! Request ids: a client that repeats a call with the same id gets the same operation, from whichever
-//! controller. A call that begins no operation is carried out once; repeated, it is answered as done.
+//! controller. A call that begins no operation is carried out once; repeated, it gets the first answer.
 
-use drover_proto::v1::Operation;
+use drover_proto::v1::{Operation, Role};
 use prost::Message;
 use tokio::time::Instant;
 
+use super::access::caller;
 use super::access::tenancy::request_key;
 use super::errors::{Fault, invalid};
 use super::page::fnv1a;
 use super::present;
 use super::service::{CALL_WAIT, Service};
-use crate::model::{OperationRecord, RequestRecord};
+use crate::model::{CLUSTER_KEY, OperationRecord, RequestRecord};
 use crate::store::{Txn, View};
 use crate::workflows::{Begun, Context, Refusal, timestamp};
 use drover_types::{OperationId, is_request_id};
@@ -39,12 +40,15 @@ impl Service {
                 if let Some(held) = answered(view, request_id, &digest)? {
                     return Ok((Txn::new(), held));
                 }
+                check_history(view)?;
                 let Begun { txn, operation } = begin(cx)?;
                 // An operation that existed before and is only changed here does not show whether an
                 // earlier try was committed.
                 let is_new = view.get::<OperationRecord>(&operation.id).is_none();
                 begun = is_new.then(|| OperationId::trusted(&operation.id));
-                Ok((remember(cx, txn, request_id, &digest, &operation.id), operation))
+                let row =
+                    RequestRecord { operation: operation.id.clone(), ..RequestRecord::default() };
+                Ok((remember(cx, txn, request_id, &digest, row), operation))
             })
             .await;
         let (id, view) = match (decided, begun) {
@@ -90,33 +94,75 @@ impl Service {
         call: &Call,
         mut decide: impl FnMut(&Context<'_>) -> Result<Txn, Refusal>,
     ) -> Result<(), Fault> {
+        self.answer_once(call, |cx, _| Ok((decide(cx)?, ()))).await
+    }
+
+    /// The same for a call with an answer, which is kept for those who repeat it.
+    pub(super) async fn answer_once<T: Message + Default>(
+        &self,
+        call: &Call,
+        mut decide: impl FnMut(&Context<'_>, &View) -> Result<(Txn, T), Refusal>,
+    ) -> Result<T, Fault> {
+        let kept = |view: &View| -> Result<Option<T>, Refusal> {
+            // The digest has the method, so the answer is of this type.
+            Ok(known(view, &call.request_id, &call.digest)?
+                .map(|row| T::decode(row.answer).unwrap_or_default()))
+        };
         let decided = self
             .decide(Instant::now() + CALL_WAIT, |cx, view| {
-                if call.is_done(view)? {
-                    return Ok((Txn::new(), ()));
+                if let Some(answer) = kept(view)? {
+                    return Ok((Txn::new(), answer));
                 }
-                Ok((remember(cx, decide(cx)?, &call.request_id, &call.digest, ""), ()))
+                check_history(view)?;
+                let (txn, answer) = decide(cx, view)?;
+                let row = RequestRecord {
+                    answer: answer.encode_to_vec().into(),
+                    ..RequestRecord::default()
+                };
+                Ok((remember(cx, txn, &call.request_id, &call.digest, row), answer))
             })
             .await;
         match decided {
             // It may have been committed all the same.
-            Err(Fault::Unknown) if call.is_done(&self.read().await?)? => Ok(()),
-            decided => decided.map(|_| ()),
+            Err(Fault::Unknown) => kept(&self.read().await?)?.ok_or(Fault::Unknown),
+            decided => decided.map(|(_, answer)| answer),
         }
     }
 }
 
-/// Records the request in its transaction.
-fn remember(cx: &Context<'_>, txn: Txn, request_id: &str, digest: &[u8], operation: &str) -> Txn {
+/// Request ids and operations are never forgotten early. So at this many, only those who run the cluster add more.
+fn check_history(view: &View) -> Result<(), Refusal> {
+    const ROWS_MAX: usize = 2_000_000;
+    let role = || caller::current().and_then(|caller| caller.identity.role());
+    if view.count::<OperationRecord>() + view.count::<RequestRecord>() < ROWS_MAX
+        || matches!(role(), Some(Role::Administrator | Role::Operator))
+    {
+        return Ok(());
+    }
+    let message = format!(
+        "the cluster keeps {ROWS_MAX} operations of the last 30 days and request ids of the last day: until some are \
+         older, only administrators and operators can change anything"
+    );
+    Err(Refusal::Precondition { subject: CLUSTER_KEY.into(), reason: "HISTORY_FULL", message })
+}
+
+/// Records the request in its transaction; `outcome` has its operation or its answer.
+fn remember(
+    cx: &Context<'_>,
+    txn: Txn,
+    request_id: &str,
+    digest: &[u8],
+    outcome: RequestRecord,
+) -> Txn {
     if request_id.is_empty() {
         return txn;
     }
     let row = RequestRecord {
         id: request_id.to_owned(),
         digest: digest.to_vec().into(),
-        operation: operation.to_owned(),
         time: Some(timestamp(cx.now.wall_ms)),
         clock_ms: cx.clock_ms(),
+        ..outcome
     };
     txn.absent::<RequestRecord>(request_id).put(&row)
 }
@@ -136,10 +182,10 @@ fn known(view: &View, request_id: &str, digest: &[u8]) -> Result<Option<RequestR
 }
 
 fn check(request_id: &str) -> Result<(), Refusal> {
-    if request_id.is_empty() || is_request_id(request_id) {
+    if request_id.is_empty() || is_request_id(&request_id.to_ascii_lowercase()) {
         return Ok(());
     }
-    Err(invalid("request_id", request_id, "a UUID in lower case, or empty"))
+    Err(invalid("request_id", request_id, "a UUID, or empty"))
 }
 
 /// The operation that an earlier request with this id has begun.

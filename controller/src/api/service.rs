@@ -5,9 +5,12 @@ use std::time::Duration;
 
 use drover_proto::MESSAGE_BYTES_MAX;
 use drover_proto::agent::v1::enrolment_service_server::EnrolmentServiceServer;
+use drover_proto::agent::v1::meter_service_server::MeterServiceServer;
 use drover_proto::agent::v1::session_service_server::SessionServiceServer;
 use drover_proto::raft::v1::link_service_server::LinkServiceServer;
 use drover_proto::v1::access_service_server::AccessServiceServer;
+use drover_proto::v1::billing_service_server::BillingServiceServer;
+use drover_proto::v1::change_service_server::ChangeServiceServer;
 use drover_proto::v1::cluster_service_server::ClusterServiceServer;
 use drover_proto::v1::domain_service_server::DomainServiceServer;
 use drover_proto::v1::event_service_server::EventServiceServer;
@@ -16,13 +19,17 @@ use drover_proto::v1::image_service_server::ImageServiceServer;
 use drover_proto::v1::network_service_server::NetworkServiceServer;
 use drover_proto::v1::node_service_server::NodeServiceServer;
 use drover_proto::v1::operation_service_server::OperationServiceServer;
+use drover_proto::v1::plan_service_server::PlanServiceServer;
 use drover_proto::v1::pool_service_server::PoolServiceServer;
 use drover_proto::v1::snapshot_service_server::SnapshotServiceServer;
+use drover_proto::v1::tenant_service_server::TenantServiceServer;
+use drover_proto::v1::usage_service_server::UsageServiceServer;
 use drover_proto::v1::volume_service_server::VolumeServiceServer;
+use drover_proto::v1::webhook_service_server::WebhookServiceServer;
 use tokio::time::Instant;
 
 use super::access::audit::{Audit, audited};
-use super::access::{Gate, Origin, admin_token, tenancy};
+use super::access::{Gate, Origin, Rates, admin_token, tenancy};
 use super::desk::Desk;
 use super::errors::Fault;
 use super::forward::Forwarder;
@@ -30,8 +37,8 @@ use crate::machines::Machines;
 use crate::model::CLUSTER_KEY;
 use crate::scheduler::{Strategy, listed};
 use crate::session::{Hub, Picture, Sessions};
-use crate::store::{MemberId, Revision, Store, Txn, View};
-use crate::workflows::{Context, RandomIds, Refusal, Settings, recovery};
+use crate::store::{CommitError, MemberId, Revision, Store, Txn, View};
+use crate::workflows::{Context, RandomIds, Refusal, Settings, billing, recovery};
 use drover_types::NodeId;
 
 /// A call gets its answer within this time.
@@ -63,6 +70,7 @@ pub struct Service {
     /// SHA-256 of the administrator's token of this process's configuration.
     pub(super) admin_token: Option<String>,
     pub(super) audit: Arc<Audit>,
+    pub(super) rates: Arc<Rates>,
 }
 
 /// How a controller's API is set up.
@@ -96,6 +104,7 @@ impl Service {
             desk,
             admin_token,
             audit,
+            rates: Arc::default(),
         }
     }
 
@@ -127,8 +136,12 @@ impl Service {
         &self,
         decide: impl Fn(&Context<'_>) -> Result<T, Refusal>,
     ) -> Result<T, Fault> {
-        let picture = self.picture().await?;
-        let cx = Context {
+        Ok(decide(&self.context(&self.picture().await?))?)
+    }
+
+    /// What a decision on this picture is made from.
+    pub(super) fn context<'a>(&'a self, picture: &'a Picture) -> Context<'a> {
+        Context {
             world: &picture.world,
             observed: &picture.observed,
             room: None,
@@ -137,8 +150,38 @@ impl Service {
             leader_since_ms: 0,
             settings: &self.settings,
             ids: &RandomIds,
+        }
+    }
+
+    /// Closes hours of usage and posts events to webhooks whenever this member leads.
+    pub async fn serve_billing(self) {
+        tokio::join!(self.close_hours(), self.post_events());
+    }
+
+    /// Makes a decision of the leader's own on the committed rows, and commits it without keeping callers waiting.
+    /// False when nothing was written: there was nothing to do, or it is to be decided again.
+    pub(super) async fn commit_alone(
+        &self,
+        decide: impl FnOnce(&Context<'_>, &View) -> Txn,
+    ) -> bool {
+        let txn = match self.hub.picture(&self.store) {
+            Ok(picture) if picture.world.awaited().next().is_none() => {
+                decide(&self.context(&picture), &picture.view)
+            }
+            _ => return false,
         };
-        Ok(decide(&cx)?)
+        if txn.is_empty() {
+            return false;
+        }
+        let committed = self.store.commit(txn, Instant::now() + CALL_WAIT).await;
+        if let Err(error @ CommitError::TooLarge { .. }) = &committed {
+            tracing::error!(%error, "usage or a webhook's queue cannot be written");
+        }
+        committed.is_ok()
+    }
+
+    pub(super) fn leads(&self) -> bool {
+        self.store.leadership().borrow().is_leader
     }
 
     /// Whether the node has yet to say what is on it, after a restore.
@@ -147,7 +190,7 @@ impl Service {
         Ok(world.nodes.get(node).is_some_and(|row| row.value.awaited))
     }
 
-    /// As [`Service::decide_always`], but refuses while the rows may be older than what runs.
+    /// As [`Service::decide_always`], but keeps quotas, and refuses while the rows may be older than what runs.
     ///
     /// # Errors
     /// After a restore: nodes have yet to say what is on them.
@@ -159,7 +202,9 @@ impl Service {
         let decide = |cx: &Context<'_>, view: &View| {
             let mut awaited = recovery::awaited(cx.world).map(|(id, _)| id.name()).peekable();
             if awaited.peek().is_none() {
-                return decide(cx, view);
+                let (txn, answer) = decide(cx, view)?;
+                tenancy::check_change(cx.world, &txn)?;
+                return Ok((billing::admit(cx, txn)?, answer));
             }
             let names = listed(awaited, AWAITED_NAMED_MAX, ", ");
             let message = format!(
@@ -229,6 +274,13 @@ pub fn routes(service: &Service) -> tonic::service::Routes {
         .add_service(public!(EventServiceServer))
         .add_service(public!(ClusterServiceServer))
         .add_service(public!(IdentityServiceServer))
+        .add_service(public!(TenantServiceServer))
+        .add_service(public!(PlanServiceServer))
+        .add_service(public!(BillingServiceServer))
+        .add_service(public!(UsageServiceServer))
+        .add_service(public!(WebhookServiceServer))
+        .add_service(public!(ChangeServiceServer))
+        .add_service(MeterServiceServer::new(Sessions::new(service.clone())))
         .add_service(forwarder.wrap(EnrolmentServiceServer::new(service.clone())))
         .add_service(LinkServiceServer::new(service.clone()))
         .add_service(

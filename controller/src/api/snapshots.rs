@@ -6,14 +6,14 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use drover_proto::agent::v1::agent_service_client::AgentServiceClient;
-use drover_proto::agent::v1::{ReadVolumeRequest, VolumeSource, read_volume_request};
+use drover_proto::agent::v1::{ReadVolumeRequest, UsageEntry, VolumeSource, read_volume_request};
 use drover_proto::v1::read_snapshot_request::Message;
 use drover_proto::v1::snapshot_service_server::SnapshotService;
 use drover_proto::v1::{
-    CreateSnapshotRequest, DeleteSnapshotRequest, DeleteSnapshotResponse, GetSnapshotRequest,
-    KnownBlocks, ListSnapshotsRequest, ListSnapshotsResponse, Operation, ReadSnapshotRequest,
-    ReadSnapshotResponse, ReadSnapshotSpec, RestoreSnapshotRequest, Snapshot, SnapshotDisk,
-    SnapshotState,
+    Consumed, CreateSnapshotRequest, DeleteSnapshotRequest, DeleteSnapshotResponse,
+    GetSnapshotRequest, KnownBlocks, ListSnapshotsRequest, ListSnapshotsResponse, Operation,
+    ReadSnapshotRequest, ReadSnapshotResponse, ReadSnapshotSpec, RestoreSnapshotRequest, Snapshot,
+    SnapshotDisk, SnapshotState,
 };
 use futures::Stream;
 use tokio::sync::{mpsc, oneshot};
@@ -28,9 +28,10 @@ use super::service::{CALL_WAIT, Service};
 use super::{page, validate};
 use crate::model::{Observed, SnapshotPart, SnapshotRecord};
 use crate::session::Picture;
-use crate::store::Versioned;
+use crate::store::{Versioned, View};
+use crate::workflows::billing::ledger;
 use crate::workflows::{Context, Refusal, etag, snapshot};
-use drover_types::NodeId;
+use drover_types::{DomainId, NodeId};
 
 /// The client's first message must come within this time.
 const FIRST_WAIT: Duration = Duration::from_secs(10);
@@ -61,6 +62,16 @@ impl SnapshotService for Service {
         let domain = validate::domain("domain", &request.domain)?;
         let operation = self
             .begin("CreateSnapshot", &request_id, &request, |cx| {
+                if let Some(row) = cx.world.domains.get(&domain) {
+                    let held = cx.world.snapshots_of(&row.value).count() as u64;
+                    tenancy::check_plan(
+                        cx.world,
+                        &row.value,
+                        "snapshots",
+                        |plan| plan.snapshots,
+                        held,
+                    )?;
+                }
                 snapshot::create_snapshot(cx, &id, &domain)
             })
             .await?;
@@ -137,15 +148,20 @@ impl SnapshotService for Service {
         let Some(Message::Spec(spec)) = first.and_then(|first| first.message) else {
             return Err(invalid("message", "", "spec, in the first message").into());
         };
-        let source = self.look(|cx| source(cx, &spec)).await?;
+        let source = self.look(|cx| source(cx, &self.view(), &spec)).await?;
         let channel = self.connect_agent(source.node.as_str()).await?;
         self.audit_use(&spec.name);
         let (answers, receiver) = mpsc::channel(QUEUE);
+        let service = self.clone();
         tokio::spawn(async move {
+            let (usage, mut backup_bytes) = (source.usage.clone(), 0);
             let end = tokio::select! {
-                end = relay(channel, source, input, &answers) => end,
-                () = answers.closed() => return,
+                end = relay(channel, source, input, &answers, &mut backup_bytes) => end,
+                () = answers.closed() => Ok(()),
             };
+            let backups = u64::from(spec.disk == 0 && end.is_ok() && !answers.is_closed());
+            let consumed = Some(Consumed { backups, backup_bytes, ..Consumed::default() });
+            service.count_backup(UsageEntry { consumed, ..usage }).await;
             if let Err(status) = end {
                 // The caller may be gone.
                 drop(answers.send(Err(status)).await);
@@ -160,9 +176,15 @@ struct SnapshotSource {
     node: NodeId,
     volume: VolumeSource,
     size_bytes: u64,
+    /// Whose usage it is.
+    usage: UsageEntry,
 }
 
-fn source(cx: &Context<'_>, spec: &ReadSnapshotSpec) -> Result<SnapshotSource, Refusal> {
+fn source(
+    cx: &Context<'_>,
+    view: &View,
+    spec: &ReadSnapshotSpec,
+) -> Result<SnapshotSource, Refusal> {
     let id = validate::snapshot("spec.name", &spec.name)?;
     let record = &snapshot::known(cx, &id)?.value;
     let refuse = |reason, message| Refusal::Precondition { subject: id.name(), reason, message };
@@ -183,7 +205,18 @@ fn source(cx: &Context<'_>, spec: &ReadSnapshotSpec) -> Result<SnapshotSource, R
         let message = format!("{} is on {}, which is lost", id.name(), node.name());
         return Err(refuse("NODE_LOST", message));
     }
+    let domain = DomainId::trusted(&record.domain);
+    if let Some(row) = cx.world.domains.get(&domain).filter(|_| spec.disk == 0) {
+        let made = ledger::month_so_far(view, &row.value, cx.now).backups;
+        tenancy::check_plan(cx.world, &row.value, "backups in a month", |plan| plan.backups, made)?;
+    }
     Ok(SnapshotSource {
+        usage: UsageEntry {
+            domain: domain.name(),
+            domain_uid: record.domain_uid.clone(),
+            hour: ledger::hour_of(cx.now),
+            consumed: None,
+        },
         node,
         volume: VolumeSource {
             pool: part.pool.clone(),
@@ -200,6 +233,7 @@ async fn relay(
     source: SnapshotSource,
     input: Streaming<ReadSnapshotRequest>,
     answers: &mpsc::Sender<Result<ReadSnapshotResponse, Status>>,
+    sent_bytes: &mut u64,
 ) -> Result<(), Status> {
     let (feed, inputs) = mpsc::channel(QUEUE);
     let (fed, is_fed) = oneshot::channel();
@@ -227,6 +261,7 @@ async fn relay(
         loop {
             let block = timeout(SILENCE_MAX, outputs.message()).await;
             let Some(block) = block.map_err(|_| silence(&node))?? else { return Ok(()) };
+            *sent_bytes += block.data.len() as u64;
             if answers.send(Ok(block)).await.is_err() {
                 return Ok(());
             }
@@ -311,6 +346,7 @@ fn present(row: &Versioned<SnapshotRecord>, observed: &Observed) -> Snapshot {
         disks: record.parts.iter().map(disk).collect(),
         create_time: record.create_time,
         etag: etag(row.mod_revision),
+        external_id: record.external_id.clone(),
     })
 }
 

@@ -128,7 +128,13 @@ impl VolumeService for Service {
             domain: validate::maybe_domain("domain", &request.domain)?,
         };
         let operation = self
-            .begin("CreateVolume", &request_id, &request, |cx| volumes::create_volume(cx, &new))
+            .begin("CreateVolume", &request_id, &request, |cx| {
+                let mut begun = volumes::create_volume(cx, &new)?;
+                begun.txn = begun
+                    .txn
+                    .amend(|row: &mut VolumeRecord| row.external_id.clone_from(&given.external_id));
+                Ok(begun)
+            })
             .await?;
         Ok(Response::new(operation))
     }
@@ -223,6 +229,7 @@ fn present(row: &Versioned<VolumeRecord>, world: &World, observed: &Observed) ->
         image: full("images", &record.image),
         create_time: record.create_time,
         etag: etag(row.mod_revision),
+        external_id: record.external_id.clone(),
         operation: plugged_by(world, &domain, record),
     }
 }

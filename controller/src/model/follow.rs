@@ -12,9 +12,9 @@ use drover_types::{DomainId, NodeId, OperationId};
 use super::loads::{Share, SharedVolume};
 use super::world::{Moved, Rows, World};
 use super::{
-    ClockRecord, ClusterRecord, DomainRecord, GarbageRecord, GroupRecord, ImageRecord,
-    MemberRecord, NetworkRecord, NodeRecord, OperationRecord, SnapshotRecord, VolumeRecord, cpu,
-    records,
+    ClockRecord, ClusterRecord, Collection, DomainRecord, GarbageRecord, GroupRecord, ImageRecord,
+    MemberRecord, NetworkRecord, NodeRecord, OperationRecord, PlanRecord, SnapshotRecord,
+    TenantRecord, VolumeRecord, cpu, records,
 };
 use crate::raft::GROUP_KEY;
 use crate::store::{Change, ChangeSet, MemberId, Record, Table, Versioned, View};
@@ -56,6 +56,8 @@ enum RowChange {
     Member(MemberId, Option<MemberRecord>),
     Group(Option<GroupRecord>),
     Clock(Option<ClockRecord>),
+    Tenant(String, Option<TenantRecord>),
+    Plan(String, Option<PlanRecord>),
 }
 
 impl RowChange {
@@ -89,6 +91,35 @@ impl RowChange {
                 Self::Member(id, change.record())
             }
             table if table == Table::Group.number() => Self::Group(change.record()),
+            table if table == Table::Tenants.number() => Self::Tenant(key.clone(), change.record()),
+            table if table == Table::Plans.number() => Self::Plan(key.clone(), change.record()),
+            _ => return None,
+        })
+    }
+
+    /// The resource, and the external id that it has after the change.
+    fn external_id(&self) -> Option<(Collection, &str, Option<&String>)> {
+        use Collection as C;
+        Some(match self {
+            Self::Node(id, now) => (C::Nodes, id.as_str(), now.as_ref().map(|r| &r.external_id)),
+            Self::Domain(id, now) => {
+                (C::Domains, id.as_str(), now.as_ref().map(|r| &r.external_id))
+            }
+            Self::Volume(id, now) => {
+                (C::Volumes, id.as_str(), now.as_ref().map(|r| &r.external_id))
+            }
+            Self::Snapshot(id, now) => {
+                (C::Snapshots, id.as_str(), now.as_ref().map(|r| &r.external_id))
+            }
+            Self::Image(id, now) => (C::Images, id.as_str(), now.as_ref().map(|r| &r.external_id)),
+            Self::Network(id, now) => {
+                (C::Networks, id.as_str(), now.as_ref().map(|r| &r.external_id))
+            }
+            Self::Plan(id, now) => (C::Plans, id.as_str(), now.as_ref().map(|r| &r.external_id)),
+            Self::Tenant(id, now) => {
+                let tenant = now.as_ref().and_then(|record| record.tenant.as_ref());
+                (C::Tenants, id.as_str(), tenant.map(|tenant| &tenant.external_id))
+            }
             _ => return None,
         })
     }
@@ -140,9 +171,13 @@ impl World {
         world.find_baselines();
         for row in view.all::<DomainRecord>() {
             world.running += runs(&row.value);
+            world.sales.change_domain(None, Some(&row.value));
             world.put_domain(row);
         }
         for row in view.all::<OperationRecord>() {
+            world
+                .history
+                .put((row.create_revision, records::operation_id(&row.value)), &row.value.target);
             world.put_operation(row);
         }
         world.forget_ended_moves();
@@ -156,6 +191,9 @@ impl World {
         world.images = by_key(view.all());
         world.garbage = by_key(view.all());
         world.networks = by_key(view.all());
+        world.sales.tenants = by_key(view.all());
+        world.sales.plans = by_key(view.all());
+        world.index_external_ids();
         world.networks.values().for_each(|row| world.addresses.put_network(&row.value));
         for row in world.domains.clone().values() {
             let share = world.share_of(&row.value);
@@ -233,7 +271,12 @@ impl World {
 
     fn change(&mut self, change: RowChange, touched: &mut Touched) {
         let revision = self.revision;
+        if let Some((collection, id, next)) = change.external_id() {
+            self.index_external_id(collection, id, next);
+        }
         match change {
+            RowChange::Tenant(id, record) => replace(&mut self.sales.tenants, id, record, revision),
+            RowChange::Plan(id, record) => replace(&mut self.sales.plans, id, record, revision),
             RowChange::Node(id, record) => self.change_node(&id, record, touched),
             RowChange::Domain(id, record) => {
                 self.change_domain(&id, record.map(|record| *record), touched);
@@ -408,6 +451,14 @@ impl World {
 
     fn change_operation(&mut self, id: &OperationId, record: Option<OperationRecord>) {
         let created = self.operations.get(id).map(|row| row.create_revision);
+        // One that has ended is never written again.
+        match &record {
+            Some(new) if created.is_none() => {
+                self.history.put((self.revision, id.clone()), &new.target)
+            }
+            Some(_) => {}
+            None => self.history.remove(id),
+        }
         self.operations.remove_mut(id);
         self.ended_moves.remove_mut(id);
         if let Some(row) = versioned(record, created, self.revision) {
@@ -493,6 +544,7 @@ impl World {
         touched: &mut Touched,
     ) {
         let held = self.domains.get(id);
+        self.sales.change_domain(held.map(|row| &row.value), record.as_ref());
         let row = versioned(record, held.map(|row| row.create_revision), self.revision);
         touched.nodes.extend(row.iter().flat_map(|row| nodes_of(&row.value)));
         self.unsettled.remove_mut(id);

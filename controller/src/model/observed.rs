@@ -32,6 +32,8 @@ pub struct NodeObservation {
     pub taken_in: u64,
     /// The host as a whole.
     pub usage: NodeUsage,
+    /// Its clock, in seconds since 1970; 0 where its agent does not say.
+    pub wall_seconds: i64,
     /// Its kernel can encrypt migrations.
     pub seals_migrations: bool,
     /// Everything on the node, by the domain's uid.
@@ -101,6 +103,7 @@ impl NodeObservation {
         self.reported = true;
         self.taken_in = taken_in;
         self.usage = report.usage.unwrap_or_default();
+        self.wall_seconds = report.wall_seconds;
         self.seals_migrations = report.seals_migrations;
         let gone = report.only_changes.then_some(report.gone.as_slice());
         let has_loads = gone.is_none() || !report.domains.is_empty();

@@ -2,16 +2,20 @@
 
 pub use drover_proto::raft::v1::{GroupRecord, MemberRecord};
 pub use drover_proto::store::v1::{
-    AuditRecord, ClockRecord, ClusterRecord, DomainRecord, EventRecord, GarbageRecord, ImageRecord,
-    Migration, MigrationStage, MoveRecord, NetworkRecord, NodeRecord, OperationRecord,
-    RequestRecord, SecurityRecord, SnapshotPart, SnapshotRecord, TokenRecord, VolumeRecord,
+    AuditRecord, BookingRecord, ClockRecord, ClusterRecord, ConsoleRecord, DeletedDomainRecord,
+    DeliveryRecord, DomainRecord, EventRecord, GarbageRecord, ImageRecord, LedgerPageRecord,
+    LedgerRecord, MeterRecord, Migration, MigrationStage, MoveRecord, NetworkRecord, NodeRecord,
+    OperationRecord, PlanRecord, RequestRecord, SecurityRecord, SnapshotPart, SnapshotRecord,
+    TenantRecord, TokenRecord, VolumeRecord, WebhookRecord,
 };
-use drover_proto::v1::{DomainState, OperationState, PowerState, VolumeState};
+use drover_proto::v1::{DomainState, Event, OperationState, PowerState, VolumeState};
 use drover_types::{DomainId, NodeId, OperationId};
 
 use crate::scheduler::Resources;
-use crate::store::{Record, Table};
+use crate::store::{Record, Table, Versioned};
 
+/// The label that says whose a domain is.
+pub const TENANT_LABEL: &str = "tenant";
 /// The key of the only [`ClusterRecord`].
 pub const CLUSTER_KEY: &str = "cluster";
 /// The key of the only [`ClockRecord`].
@@ -42,6 +46,16 @@ record! {
     NetworkRecord => Networks,
     SnapshotRecord => Snapshots,
     AuditRecord => Audit,
+    TenantRecord => Tenants,
+    PlanRecord => Plans,
+    ConsoleRecord => Consoles,
+    BookingRecord => Bookings,
+    MeterRecord => Meters,
+    DeletedDomainRecord => DeletedDomains,
+    LedgerPageRecord => LedgerPages,
+    LedgerRecord => Ledger,
+    WebhookRecord => Webhooks,
+    DeliveryRecord => Deliveries,
 }
 
 impl Record for TokenRecord {
@@ -69,6 +83,14 @@ impl Record for SecurityRecord {
     const TABLE: Table = Table::Security;
     fn key(&self) -> String {
         SECURITY_KEY.into()
+    }
+}
+
+impl From<&Versioned<EventRecord>> for Event {
+    fn from(row: &Versioned<EventRecord>) -> Self {
+        let EventRecord { id: _, time, severity, subject, reason, message, data } =
+            row.value.clone();
+        Self { revision: row.create_revision, time, severity, subject, reason, message, data }
     }
 }
 
@@ -187,5 +209,35 @@ pub fn is_settled(record: &DomainRecord) -> bool {
         && record.state() == DomainState::Running
         && record.migration.is_none()
         && !has_memory(record);
-    record.operation.is_empty() && (runs || is_at_rest(record))
+    let resumes = record.resumes && !is_out_of_service(record);
+    record.operation.is_empty() && !resumes && (runs || is_at_rest(record))
+}
+
+/// Whether the domain is suspended or terminated.
+#[must_use]
+pub fn is_out_of_service(record: &DomainRecord) -> bool {
+    record
+        .contract
+        .as_ref()
+        .is_some_and(|held| held.suspension.is_some() || held.terminate_time.is_some())
+}
+
+/// The id of the domain's tenant; empty for a domain of none.
+#[must_use]
+pub fn tenant_of(record: &DomainRecord) -> &str {
+    record.spec.as_ref().and_then(|spec| spec.labels.get(TENANT_LABEL)).map_or("", String::as_str)
+}
+
+/// The name of the domain's tenant in the API; empty for a domain of none.
+#[must_use]
+pub fn tenant_name(record: &DomainRecord) -> String {
+    match tenant_of(record) {
+        "" => String::new(),
+        id => format!("tenants/{id}"),
+    }
+}
+
+/// The IP addresses of all of the domain's interfaces.
+pub fn ip_addresses(record: &DomainRecord) -> impl Iterator<Item = &String> {
+    record.spec.iter().flat_map(|spec| &spec.interfaces).flat_map(|nic| &nic.addresses)
 }

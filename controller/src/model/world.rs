@@ -13,8 +13,8 @@ use super::loads::{Load, Loads, Promised};
 use super::records;
 use super::told::Told;
 use super::{
-    ClusterRecord, DomainRecord, GarbageRecord, GroupRecord, ImageRecord, MemberRecord,
-    NetworkRecord, NodeRecord, OperationRecord, SnapshotRecord, VolumeRecord,
+    ClusterRecord, DomainRecord, GarbageRecord, GroupRecord, History, ImageRecord, MemberRecord,
+    NetworkRecord, NodeRecord, OperationRecord, Sales, SnapshotRecord, VolumeRecord,
 };
 use crate::scheduler::{Origin, PoolNeeds, stays_behind};
 use crate::store::{MemberId, Versioned};
@@ -55,6 +55,10 @@ pub struct World {
     pub networks: Rows<String, NetworkRecord>,
     /// All snapshots, by id.
     pub snapshots: Rows<String, SnapshotRecord>,
+    /// Tenants and plans.
+    pub sales: Sales,
+    /// Where the operations are, the ended ones too.
+    pub history: History,
     /// Which addresses are in use.
     pub addresses: AddressIndex,
     /// The domains that a node owns, or that are moving to it or away from it.
@@ -120,6 +124,8 @@ impl World {
             ("garbage", self.garbage == other.garbage),
             ("networks", self.networks == other.networks),
             ("snapshots", self.snapshots == other.snapshots),
+            ("sales", self.sales == other.sales),
+            ("history", self.history == other.history),
             ("addresses", self.addresses == other.addresses),
             ("by_node", self.by_node == other.by_node),
             ("left", self.left == other.left),

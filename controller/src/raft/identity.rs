@@ -32,7 +32,8 @@ const FORMAT: u32 = 1;
 /// | 2 | domains' firewalls, certificates of nodes, join tokens, whether the cluster is closed to those without TLS |
 /// | 3 | domains with Xen's platform |
 /// | 4 | the names of their disks |
-pub const VERSION: u32 = 4;
+/// | 5 | tenants, plans, domains' contracts and added addresses, external ids, tokens' rates, webhooks |
+pub const VERSION: u32 = 5;
 /// The key of the only [`GroupRecord`](pb::GroupRecord).
 pub const GROUP_KEY: &str = "group";
 /// Rows written at a time.

@@ -58,18 +58,15 @@ pub(super) fn check(hello: &Hello, cluster_id: &str) -> Result<NodeId, Status> {
 /// # Errors
 /// PERMISSION_DENIED, with what to do.
 pub(super) fn check_peer(
-    hello: &Hello,
     node: &NodeId,
+    node_uid: &str,
     peer: &Peer,
     view: &View,
 ) -> Result<(), Status> {
     match peer.machine() {
-        Some(Machine::Node { node: named, uid })
-            if named != node.as_str() || *uid != hello.node_uid =>
-        {
+        Some(Machine::Node { node: named, uid }) if named != node.as_str() || uid != node_uid => {
             Err(Status::permission_denied(format!(
-                "node: the agent's certificate is that of node {named} ({uid}), and it says that it is {node} ({})",
-                hello.node_uid
+                "node: the agent's certificate is that of node {named} ({uid}), and it says that it is {node} ({node_uid})"
             )))
         }
         Some(_) => Ok(()),

@@ -33,6 +33,7 @@ pub struct Picture {
 /// Shared by sessions, workflows and the API of one member.
 pub struct Hub {
     started: Instant,
+    wall_clock: fn() -> SystemTime,
     inner: Mutex<Inner>,
     /// Counts reports.
     reports: watch::Sender<u64>,
@@ -85,6 +86,12 @@ impl Hub {
     /// Empty.
     #[must_use]
     pub fn new() -> Arc<Self> {
+        Self::with_wall_clock(SystemTime::now)
+    }
+
+    /// The same with another calendar time than the system's.
+    #[must_use]
+    pub fn with_wall_clock(wall_clock: fn() -> SystemTime) -> Arc<Self> {
         let inner = Inner {
             clock: ClusterClock::default(),
             observed: Observed::default(),
@@ -97,6 +104,7 @@ impl Hub {
         };
         Arc::new(Self {
             started: Instant::now(),
+            wall_clock,
             inner: Mutex::new(inner),
             reports: watch::Sender::new(0),
             agenda: watch::Sender::new(()),
@@ -110,7 +118,7 @@ impl Hub {
     /// Now, on all clocks.
     #[must_use]
     pub fn now(&self) -> Now {
-        let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let wall = (self.wall_clock)().duration_since(UNIX_EPOCH).unwrap_or_default();
         let mono_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         Now {
             wall_ms: i64::try_from(wall.as_millis()).unwrap_or(i64::MAX),

@@ -7,11 +7,13 @@
 //! - [`Hub`]: the rows and the agents' last reports, as this member knows them
 //! - [`Sessions`]: the gRPC service
 //! - `run`: one session, from the agent's Hello to its end
+//! - `usage`: the batches of usage that agents hand over beside it
 
 mod bells;
 mod hello;
 mod hub;
 mod run;
+mod usage;
 
 pub use bells::Listener;
 pub use hub::{Hub, Picture};

@@ -46,7 +46,7 @@ const UNANSWERED_MAX: usize = 256;
 /// `drover.agent.v1.SessionService`.
 #[derive(Clone)]
 pub struct Sessions {
-    service: Service,
+    pub(super) service: Service,
 }
 
 type Messages = Pin<Box<dyn Stream<Item = Result<ControllerMessage, Status>> + Send>>;
@@ -97,7 +97,7 @@ impl SessionService for Sessions {
         };
         let node = hello::check(&hello, &self.service.cluster_id)?;
         if let Some(peer) = peer {
-            hello::check_peer(&hello, &node, &peer, &self.service.store.view())?;
+            hello::check_peer(&node, &hello.node_uid, &peer, &self.service.store.view())?;
         }
         self.register(&node, &hello).await?;
 

@@ -305,21 +305,20 @@ impl View {
             .collect()
     }
 
-    /// The keys of all rows of the table, the one that was created first in front, or with `by_change` the one that was
-    /// written last longest ago. No row is decoded.
+    /// The keys of the table's rows that were created after a revision, each behind the revision that created it, the
+    /// oldest first. No row is decoded.
     #[must_use]
-    pub fn oldest<T: Record>(&self, by_change: bool) -> Vec<&str> {
+    pub fn created_after<T: Record>(&self, revision: u64) -> Vec<(u64, &str)> {
         let table = T::TABLE.number();
         let from = (Bound::Included((table, SmolStr::new(""))), Bound::Unbounded);
         let rows = self.state.rows.range(from).take_while(|((t, _), _)| *t == table);
-        let age = |row: &Row| if by_change { row.mod_revision } else { row.create_revision };
         let mut keys: Vec<_> = rows
-            .filter(|(_, row)| self.sees(table, row))
-            .map(|((_, key), row)| (age(row), key.as_str()))
+            .filter(|(_, row)| row.create_revision > revision && self.sees(table, row))
+            .map(|((_, key), row)| (row.create_revision, key.as_str()))
             .collect();
         // Stable: rows of one revision stay in the order of their keys.
-        keys.sort_by_key(|(age, _)| *age);
-        keys.into_iter().map(|(_, key)| key).collect()
+        keys.sort_by_key(|(revision, _)| *revision);
+        keys
     }
 
     /// All rows of the table, ascending by key.

@@ -44,6 +44,26 @@ pub enum Table {
     Machines = 18,
     /// Tokens with which nodes join, each for one use.
     Enrolments = 19,
+    /// Customers, with their quotas.
+    Tenants = 20,
+    /// What is sold.
+    Plans = 21,
+    /// Links to the console, and the tokens that they were redeemed for.
+    Consoles = 22,
+    /// Each node's last batch of usage.
+    Bookings = 23,
+    /// Each domain's usage in the open hours and in this month.
+    Meters = 24,
+    /// Whose the domains were that were deleted in the last days.
+    DeletedDomains = 25,
+    /// Usage in the hours that are closed.
+    LedgerPages = 26,
+    /// How far hours are closed: one row.
+    Ledger = 27,
+    /// URLs that events are posted to.
+    Webhooks = 28,
+    /// Events that a webhook has not taken yet.
+    Deliveries = 29,
 }
 
 impl Table {

@@ -112,6 +112,30 @@ impl Txn {
         self.write(Write::Delete { table: T::TABLE.number(), key: key.into() })
     }
 
+    /// The records of one table that it writes.
+    pub fn records<T: Record>(&self) -> impl Iterator<Item = T> {
+        self.writes.iter().filter_map(|write| match write {
+            Write::Put { table, value, .. } if *table == T::TABLE.number() => {
+                T::decode(value.clone()).ok()
+            }
+            _ => None,
+        })
+    }
+
+    /// Changes the records of one table that it writes. Their keys must stay.
+    pub fn amend<T: Record>(mut self, mut change: impl FnMut(&mut T)) -> Self {
+        for write in &mut self.writes {
+            if let Write::Put { table, value, .. } = write
+                && *table == T::TABLE.number()
+                && let Ok(mut record) = T::decode(value.clone())
+            {
+                change(&mut record);
+                *value = record.encode_to_vec().into();
+            }
+        }
+        self
+    }
+
     /// Adds any guard.
     pub fn guard(mut self, guard: Guard) -> Self {
         self.guards.push(guard);

@@ -1,14 +1,15 @@
 //! What decisions are made from: the rows, the agents' reports and the time.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 
 use drover_proto::v1::{EventSeverity, NodeState};
 use prost_types::Timestamp;
 
-use crate::model::{DomainRecord, EventRecord, NodeRecord, Observed, Side, World};
+use crate::model::{DomainRecord, EventRecord, NodeRecord, Observed, Side, World, tenant_name};
 use crate::scheduler::ClusterView;
 use crate::store::{Txn, Versioned};
-use drover_types::NodeId;
+use drover_types::{DomainId, NodeId};
 
 /// Now, on three clocks, in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -110,7 +111,10 @@ impl<'a> Context<'a> {
         reason: &str,
         message: String,
     ) -> EventRecord {
+        let id = subject.strip_prefix("domains/").map(DomainId::trusted);
+        let domain = id.and_then(|id| self.world.domains.get(&id));
         EventRecord {
+            data: domain.map(|row| event_data(&row.value)).unwrap_or_default(),
             // Sorts by time; the revision is what orders events for readers.
             id: format!("{:013}-{}", self.now.wall_ms, self.ids.uuid()),
             time: Some(timestamp(self.now.wall_ms)),
@@ -151,6 +155,15 @@ impl<'a> Context<'a> {
     pub fn boot_id(&self, node: &str) -> String {
         self.node(node).map(|node| node.value.boot_id.clone()).unwrap_or_default()
     }
+}
+
+/// What a billing system finds a domain by, for the domain's events.
+pub(super) fn event_data(domain: &DomainRecord) -> BTreeMap<String, String> {
+    let data = [("tenant", tenant_name(domain)), ("external_id", domain.external_id.clone())];
+    data.into_iter()
+        .filter(|(_, value)| !value.is_empty())
+        .map(|(key, value)| (key.to_owned(), value))
+        .collect()
 }
 
 /// A transaction that the workflows want to commit.

@@ -5,13 +5,13 @@
 use std::sync::Arc;
 
 use drover_proto::v1::{
-    Disk, DomainSpec, DomainState, EventSeverity, Firewall, OperationKind, OperationState,
-    Platform, PowerState, VolumeState,
+    Contract, Disk, DomainSpec, DomainState, EventSeverity, Firewall, OperationKind,
+    OperationState, Platform, PowerState, VolumeState,
 };
 
 use super::checks::{busy, known_node};
 use super::content::source;
-use super::context::{Context, timestamp};
+use super::context::{Context, event_data, timestamp};
 use super::domain_update::DomainUpdate;
 use super::operation::{
     Begun, FILL_WAIT_MS, START_WAIT_MS, end, new_operation, report_progress, state_after,
@@ -43,6 +43,10 @@ pub struct NewDomain {
     pub leave_stopped: bool,
     /// How nodes are ranked.
     pub strategy: Strategy,
+    /// The billing system's own id of it, or empty.
+    pub external_id: String,
+    /// What was sold, if it is ordered by a plan.
+    pub contract: Option<Contract>,
 }
 
 /// Places a domain on a node and makes the rows of the domain and its volumes. A domain that has
@@ -102,6 +106,8 @@ pub fn create_domain(cx: &Context<'_>, new: &NewDomain) -> Result<Begun, Refusal
         uid: cx.ids.uuid(),
         generation_id: cx.ids.uuid(),
         spec: Some(spec),
+        external_id: new.external_id.clone(),
+        contract: new.contract.clone().map(Box::new),
         start_generation: 1,
         placement: Some(placement(cx, &decision)),
         create_time: Some(timestamp(cx.now.wall_ms)),
@@ -127,7 +133,8 @@ pub fn create_domain(cx: &Context<'_>, new: &NewDomain) -> Result<Begun, Refusal
         domain.set_desired_power(PowerState::Running);
         domain.operation.clone_from(&operation.id);
     }
-    let event = cx.event(EventSeverity::Info, new.id.name(), "DOMAIN_CREATED", placed);
+    let mut event = cx.event(EventSeverity::Info, new.id.name(), "DOMAIN_CREATED", placed);
+    event.data = event_data(&domain);
     let mut txn = Txn::new()
         .term_is(cx.term)
         .absent::<DomainRecord>(new.id.as_str())

@@ -14,6 +14,7 @@ use drover_proto::v1::{
 };
 use prost::Message as _;
 
+use super::billing::traffic::lower_limit;
 use super::resize::has_next_size;
 use crate::model::{
     DomainRecord, Migration, MigrationStage, SnapshotPart, SnapshotRecord, VolumeRecord, World,
@@ -394,6 +395,11 @@ fn assign(domain: &DomainRecord, epoch: u64, role: Role, outgoing: Option<Outgoi
         placement: None,
         ..spec
     });
+    let port_speed = domain.contract.as_ref().map_or(0, |contract| contract.bits_per_second);
+    if let Some(spec) = spec.as_mut().filter(|_| port_speed != 0) {
+        let firewall = spec.firewall.get_or_insert_default();
+        firewall.bits_per_second = lower_limit(firewall.bits_per_second, port_speed);
+    }
     // A guest that goes on needs the kind of machine that it was booted in. So does, at the next start, a
     // system that was never booted otherwise: it may know its network interface by its place there.
     let goes_on = matches!(role, Role::Incoming(_)) || has_memory(domain);

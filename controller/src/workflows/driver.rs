@@ -101,7 +101,7 @@ impl Leader<'_> {
         let (mut news, mut applied) = (self.hub.agenda(), self.store.applied());
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut tidied = Instant::now();
+        let (mut tidied, mut last_request) = (Instant::now(), String::new());
         while self.still_leads(leadership) {
             news.borrow_and_update();
             applied.borrow_and_update();
@@ -126,8 +126,7 @@ impl Leader<'_> {
                 false => plan(&cx, agenda.clone()),
             });
             // Also while every pass has something to commit; one batch a pass until none is left.
-            let active = picture.world.operations.size();
-            let is_urgent = housekeeping::is_urgent(&picture.view, active);
+            let is_urgent = housekeeping::is_urgent(&picture.view);
             // While it is held, each report is taken in by copying all that the node's last one said.
             drop(picture);
             let mut written = 0;
@@ -138,7 +137,7 @@ impl Leader<'_> {
             }
             if tidied.elapsed() >= TIDY || is_urgent {
                 // Old rows have to go as fast as new ones come.
-                if self.tidy(active).await {
+                if self.tidy(&mut last_request).await {
                     continue;
                 }
                 tidied = Instant::now();
@@ -197,9 +196,12 @@ impl Leader<'_> {
     }
 
     /// Removes old rows; true when there are more.
-    async fn tidy(&self, active: usize) -> bool {
+    async fn tidy(&self, last_request: &mut String) -> bool {
         let now = self.hub.now();
-        let Some(tidy) = housekeeping::tidy(&self.store.view(), active, self.term, now) else {
+        let found = self.hub.picture(self.store).map(|picture| {
+            housekeeping::tidy(&picture.view, &picture.world.history, last_request, self.term, now)
+        });
+        let Ok(Some(tidy)) = found else {
             return false;
         };
         let commit = self.store.commit(tidy.txn, Instant::now() + COMMIT_WAIT);

@@ -4,19 +4,19 @@
 use super::context::Now;
 use super::tokens;
 use crate::model::{
-    AuditRecord, CLUSTER_KEY, ClusterRecord, EventRecord, OperationRecord, RequestRecord,
-    TokenRecord, is_active,
+    AuditRecord, CLUSTER_KEY, ClusterRecord, ConsoleRecord, EventRecord, History, OperationRecord,
+    RequestRecord, TokenRecord, is_active,
 };
 use crate::store::{Record, Txn, Versioned, View};
 
 /// Most events that are kept.
 pub const EVENTS_MAX: usize = 10_000;
-/// Most finished operations that are kept.
-pub const FINISHED_OPERATIONS_MAX: usize = 2_000;
+/// How long an operation is kept after its end, however many there are.
+pub const OPERATION_MS: i64 = 30 * 24 * 3_600_000;
 /// How long a request id is remembered.
 pub const REQUEST_ID_MS: i64 = 24 * 3_600_000;
-/// Most request ids that are remembered.
-pub const REQUESTS_MAX: usize = 10_000;
+/// So many request ids are looked at each time.
+const REQUESTS_LOOKED_AT: usize = 2048;
 /// Most entries of the audit that are kept.
 pub const AUDIT_MAX: usize = 50_000;
 /// How long an entry of the audit is kept.
@@ -33,23 +33,28 @@ pub struct Tidy {
     pub more: bool,
 }
 
-/// Whether so many rows are over the bounds that they should go at once. `active` operations are kept.
+/// Whether so many rows are over the bounds that they should go at once.
 #[must_use]
-pub fn is_urgent(view: &View, active: usize) -> bool {
-    let finished = view.count::<OperationRecord>().saturating_sub(active);
+pub fn is_urgent(view: &View) -> bool {
     view.count::<EventRecord>() >= EVENTS_MAX + BATCH_MAX
-        || finished >= FINISHED_OPERATIONS_MAX + BATCH_MAX
-        || view.count::<RequestRecord>() >= REQUESTS_MAX + BATCH_MAX
         || view.count::<AuditRecord>() >= AUDIT_MAX + BATCH_MAX
 }
 
-/// Removes rows over the bounds; None when there are none. `active` operations are kept.
+/// Removes rows over the bounds; None when there are none. Request ids are looked at in turns: `request` is the last
+/// one that was.
 #[must_use]
-pub fn tidy(view: &View, active: usize, term: u64, now: Now) -> Option<Tidy> {
+pub fn tidy(
+    view: &View,
+    history: &History,
+    request: &mut String,
+    term: u64,
+    now: Now,
+) -> Option<Tidy> {
     let mut tidy = Tidy { txn: Txn::new().term_is(term), more: false };
     events(view, &mut tidy);
-    requests(view, now, &mut tidy);
-    operations(view, active, &mut tidy);
+    requests(view, request, now, &mut tidy);
+    operations(view, history, now, &mut tidy);
+    consoles(view, now, &mut tidy);
     audit(view, now, &mut tidy);
     ended_tokens(view, now, &mut tidy);
     (!tidy.txn.is_empty()).then_some(tidy)
@@ -79,47 +84,59 @@ fn events(view: &View, tidy: &mut Tidy) {
         Some(row) => txn.unchanged(row),
         None => txn.absent::<ClusterRecord>(CLUSTER_KEY),
     };
-    for row in view.oldest::<EventRecord>(false)[..over].iter().filter_map(|key| view.get(key)) {
+    for row in
+        view.created_after::<EventRecord>(0)[..over].iter().filter_map(|(_, key)| view.get(key))
+    {
         cluster.events_dropped_revision = row.create_revision;
         tidy.delete::<EventRecord>(&row);
     }
     tidy.txn = std::mem::take(&mut tidy.txn).put(&cluster);
 }
 
-/// Request ids are forgotten in the order in which they came: those behind one that is not due wait for it.
-fn requests(view: &View, now: Now, tidy: &mut Tidy) {
-    // Of a release without the cluster's clock: its age is not known, so it is counted from now.
-    let is_timeless = |row: &Versioned<RequestRecord>| row.value.clock_ms == 0;
-    let is_old = |row: &Versioned<RequestRecord>| now.clock_ms - row.value.clock_ms > REQUEST_ID_MS;
-    let over = view.count::<RequestRecord>().saturating_sub(REQUESTS_MAX);
-    let keys = view.oldest::<RequestRecord>(false);
-    let rows = keys.iter().filter_map(|key| view.get::<RequestRecord>(key)).enumerate();
-    let due: Vec<_> = rows
-        .take_while(|(index, row)| *index < over || is_timeless(row) || is_old(row))
-        .take(BATCH_MAX + 1)
-        .collect();
-    let batch = tidy.batch(due.len());
-    for (index, row) in due.iter().take(batch) {
-        if *index < over || !is_timeless(row) {
-            tidy.delete(row);
-            continue;
+fn requests(view: &View, last: &mut String, now: Now, tidy: &mut Tidy) {
+    // Under load this runs many times a second, for events: a day's request ids can wait.
+    let limit = if is_urgent(view) { BATCH_MAX } else { REQUESTS_LOOKED_AT };
+    let rows = view.list::<RequestRecord>("", last, limit);
+    let mut written = 0;
+    for row in &rows {
+        if written == BATCH_MAX {
+            tidy.more = true;
+            return;
         }
-        let counted = RequestRecord { clock_ms: now.clock_ms.max(1), ..row.value.clone() };
-        tidy.txn = std::mem::take(&mut tidy.txn).unchanged(row).put(&counted);
+        last.clone_from(&row.value.id);
+        if row.value.clock_ms == 0 {
+            // Of a release without the cluster's clock: its age is not known, so it is counted from now.
+            let counted = RequestRecord { clock_ms: now.clock_ms.max(1), ..row.value.clone() };
+            tidy.txn = std::mem::take(&mut tidy.txn).unchanged(row).put(&counted);
+            written += 1;
+        } else if now.clock_ms - row.value.clock_ms > REQUEST_ID_MS {
+            tidy.delete(row);
+            written += 1;
+        }
+    }
+    if rows.len() < limit {
+        last.clear();
     }
 }
 
-fn operations(view: &View, active: usize, tidy: &mut Tidy) {
-    let finished = view.count::<OperationRecord>().saturating_sub(active);
-    let over = tidy.batch(finished.saturating_sub(FINISHED_OPERATIONS_MAX));
-    if over == 0 {
-        return;
-    }
-    let keys = view.oldest::<OperationRecord>(true);
-    let rows = keys.iter().filter_map(|key| view.get::<OperationRecord>(key));
-    for row in rows.filter(|row| !is_active(&row.value)).take(over) {
-        tidy.delete(&row);
-    }
+/// Those behind one that is not due wait for it.
+fn operations(view: &View, history: &History, now: Now, tidy: &mut Tidy) {
+    let is_due = |row: &Versioned<OperationRecord>| {
+        // Earlier releases wrote down the deadline alone.
+        let ended = row.value.finish_clock_ms.max(row.value.deadline_clock_ms);
+        !is_active(&row.value) && now.clock_ms - ended > OPERATION_MS
+    };
+    let rows = history.oldest().filter_map(|id| view.get(id.as_str()));
+    let due: Vec<_> = rows.take_while(is_due).take(BATCH_MAX + 1).collect();
+    let batch = tidy.batch(due.len());
+    due.iter().take(batch).for_each(|row| tidy.delete(row));
+}
+
+fn consoles(view: &View, now: Now, tidy: &mut Tidy) {
+    let rows = view.all::<ConsoleRecord>().filter(|row| row.value.expire_clock_ms < now.clock_ms);
+    let due: Vec<_> = rows.take(BATCH_MAX + 1).collect();
+    let batch = tidy.batch(due.len());
+    due.iter().take(batch).for_each(|row| tidy.delete(row));
 }
 
 /// Keys begin with the cluster's clock: the first rows are the oldest.
@@ -154,52 +171,42 @@ mod tests {
     use super::*;
     use crate::store::State;
 
-    /// So much at once that it takes several transactions; each knows whether it is the last.
+    /// Events are bounded in number. Request ids and operations are kept for their time, however many there are.
     #[test]
     fn everything_over_the_bounds_goes_the_oldest_first() {
-        let now = Now { clock_ms: 1_000, ..Now::default() };
         let mut state = State::default();
-        let over = BATCH_MAX + 1;
-        let put = |state: &mut State, txn: Txn| {
-            state.apply(1, &txn, |_, _| {});
-        };
+        let count = EVENTS_MAX + BATCH_MAX + 1;
         // Older ids sort behind newer ones: it must not be the key that decides.
-        for n in (0..REQUESTS_MAX + over).rev() {
-            let (id, clock_ms) = (format!("{n:06}"), now.clock_ms);
-            let row = RequestRecord { id, clock_ms, ..RequestRecord::default() };
-            put(&mut state, Txn::new().put(&row));
+        for n in (0..count).rev() {
+            let id = format!("{n:06}");
+            let request =
+                RequestRecord { id: id.clone(), clock_ms: 1_000, ..RequestRecord::default() };
+            let event = EventRecord { id: id.clone(), ..EventRecord::default() };
+            let mut operation =
+                OperationRecord { id, finish_clock_ms: 1_000, ..OperationRecord::default() };
+            operation.set_state(OperationState::Succeeded);
+            state.apply(1, &Txn::new().put(&request).put(&event).put(&operation), |_, _| {});
         }
-        for n in 0..EVENTS_MAX + 1 {
-            let row = EventRecord { id: format!("{n:06}"), ..EventRecord::default() };
-            put(&mut state, Txn::new().put(&row));
-        }
-        for n in 0..FINISHED_OPERATIONS_MAX + 2 * BATCH_MAX {
-            let mut row = OperationRecord { id: format!("{n:06}"), ..OperationRecord::default() };
-            row.set_state(OperationState::Succeeded);
-            put(&mut state, Txn::new().put(&row));
-        }
-        let mut more = Vec::new();
-        while let Some(tidy) = tidy(&View::from(state.clone()), 0, 1, now) {
-            more.push(tidy.more);
-            put(&mut state, tidy.txn);
-        }
-        assert_eq!(more, [true, false]);
-        let view = View::from(state.clone());
-        let left: Vec<_> = view.all::<RequestRecord>().map(|row| row.value.id).collect();
-        assert_eq!(left.len(), REQUESTS_MAX);
-        assert_eq!(left.last().unwrap(), &format!("{:06}", REQUESTS_MAX - 1));
-        assert_eq!(view.all::<EventRecord>().count(), EVENTS_MAX);
-        assert_eq!(view.all::<OperationRecord>().count(), FINISHED_OPERATIONS_MAX);
-
-        // A day later none of the request ids is remembered.
-        let later = Now { clock_ms: now.clock_ms + REQUEST_ID_MS + 1, ..now };
-        let mut rounds = 0;
-        while let Some(tidy) = tidy(&View::from(state.clone()), 0, 1, later) {
-            rounds += 1;
-            put(&mut state, tidy.txn);
-        }
-        assert_eq!(rounds, REQUESTS_MAX.div_ceil(BATCH_MAX));
-        assert_eq!(View::from(state).all::<RequestRecord>().count(), 0);
+        let history = crate::model::World::load(&state.clone().into()).history;
+        let mut run = |clock_ms| {
+            let (now, mut last) = (Now { clock_ms, ..Now::default() }, String::new());
+            while let Some(tidy) = tidy(&state.clone().into(), &history, &mut last, 1, now) {
+                state.apply(1, &tidy.txn, |_, _| {});
+                if !tidy.more {
+                    break;
+                }
+            }
+            let view = View::from(state.clone());
+            assert_eq!(
+                view.list_back::<EventRecord>("", 1)[0].value.id,
+                format!("{:06}", EVENTS_MAX - 1)
+            );
+            (view.count::<RequestRecord>(), view.count::<OperationRecord>())
+        };
+        assert_eq!(run(1_000 + REQUEST_ID_MS), (count, count));
+        assert_eq!(run(1_001 + REQUEST_ID_MS), (0, count));
+        assert_eq!(run(1_000 + OPERATION_MS), (0, count));
+        assert_eq!(run(1_001 + OPERATION_MS), (0, 0));
     }
 
     /// The audit is bounded in number and age, and a token that ended is listed for a while.
@@ -223,7 +230,9 @@ mod tests {
         let mut run = |clock_ms| {
             let mut more = Vec::new();
             let now = Now { clock_ms, ..Now::default() };
-            while let Some(tidy) = tidy(&View::from(state.clone()), 0, 1, now) {
+            while let Some(tidy) =
+                tidy(&View::from(state.clone()), &History::default(), &mut String::new(), 1, now)
+            {
                 more.push(tidy.more);
                 state.apply(1, &tidy.txn, |_, _| {});
             }

@@ -55,6 +55,7 @@ pub fn register(
         size_bytes: imported.size_bytes,
         create_time: Some(timestamp(cx.now.wall_ms)),
         nodes: vec![node.as_str().to_owned()],
+        ..ImageRecord::default()
     };
     let event = cx.event(
         EventSeverity::Info,

@@ -31,6 +31,8 @@
 //! | [`nodes`], `pool`, `volume_state`, [`image`] | rows that follow the agents' reports |
 //! | `garbage` | volumes, images and snapshots that nodes have to remove |
 //! | [`network`], `placement` | addresses, and room on nodes |
+//! | [`billing`] | tenants, plans, the life of a sold domain, usage |
+//! | [`webhook`] | the queue of events that are posted |
 //! | [`desired`] | what a node should have, derived from the rows |
 //! | [`version`] | what the rows may hold while controllers of two releases share them |
 //! | [`clock`] | the clock of deadlines, which goes on across changes of leader |
@@ -41,6 +43,7 @@
 
 mod agenda;
 pub mod balance;
+pub mod billing;
 pub mod cancel;
 mod checks;
 pub mod clock;
@@ -84,6 +87,7 @@ pub mod update;
 pub mod version;
 mod volume_state;
 pub mod volumes;
+pub mod webhook;
 
 pub use agenda::Agenda;
 pub use cancel::cancel_operation;

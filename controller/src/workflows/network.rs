@@ -20,7 +20,7 @@
 
 use std::collections::BTreeSet;
 
-use drover_proto::v1::{Network, NetworkInterface};
+use drover_proto::v1::{Address, Network, NetworkInterface};
 use drover_types::{
     ADDRESSES_MAX, AddressPool, DomainId, InterfaceAddress, MacAddress, NetworkId, Rejection,
 };
@@ -127,6 +127,42 @@ impl<'a> Addressing<'a> {
         completed.addresses = addresses.iter().map(ToString::to_string).collect();
         *nic = completed;
         Ok(())
+    }
+
+    /// One more address for an interface on `bridge`, from `networks/{id}`: the one that is wanted, or else the lowest
+    /// free one of a version.
+    ///
+    /// # Errors
+    /// There is no such network on the bridge, or it does not have the address free.
+    pub fn another(
+        &mut self,
+        bridge: &str,
+        network: &NetworkId,
+        wanted: Option<InterfaceAddress>,
+        ipv6: bool,
+    ) -> Result<Address, Refusal> {
+        let mut nic = NetworkInterface { network: network.name(), ..NetworkInterface::default() };
+        let pools = self.complete("interface", &mut nic)?;
+        let refuse =
+            |expected: &str| Refusal::from(Rejection::new(network.name(), expected).at("network"));
+        if nic.bridge != bridge {
+            return Err(refuse("a network on the interface's bridge"));
+        }
+        let is_ipv4 = wanted.map_or(!ipv6, |address| address.is_ipv4());
+        let pool = pools.iter().find(|pool| pool.subnet().is_ipv4() == is_ipv4);
+        let pool = pool.ok_or_else(|| {
+            refuse(if is_ipv4 { "a network with IPv4" } else { "a network with IPv6" })
+        })?;
+        let address = wanted.map_or_else(|| self.choose(&nic, pool), Ok)?;
+        check_given_by(&pools, "address", address)?;
+        self.check_unused("address", bridge, address)?;
+        self.take(bridge, address);
+        Ok(Address {
+            address: address.to_string(),
+            network: nic.network,
+            prefix_length: pool.interface_prefix_length().into(),
+            gateway: pool.gateway().map(|gateway| gateway.to_string()).unwrap_or_default(),
+        })
     }
 
     /// The guards and writes that keep others from being given the same addresses: part of the
@@ -300,7 +336,7 @@ fn domain_of(user: &AddressUser) -> Option<&DomainId> {
 }
 
 /// Writes the cluster's row as it is: other transactions that guard it are decided anew.
-fn write_cluster(cx: &Context<'_>, txn: Txn) -> Txn {
+pub(super) fn write_cluster(cx: &Context<'_>, txn: Txn) -> Txn {
     match &cx.world.cluster {
         Some(row) => txn.unchanged(row).put(&row.value),
         None => txn.absent::<ClusterRecord>(CLUSTER_KEY).put(&ClusterRecord::default()),
@@ -335,8 +371,11 @@ pub fn create(cx: &Context<'_>, id: &NetworkId, network: &Network) -> Result<Txn
         create_time: Some(timestamp(cx.now.wall_ms)),
         ..network.clone()
     };
-    let record =
-        NetworkRecord { id: id.as_str().to_owned(), network: Some(network), address_generation: 0 };
+    let record = NetworkRecord {
+        id: id.as_str().to_owned(),
+        network: Some(network),
+        ..NetworkRecord::default()
+    };
     let txn = Txn::new().term_is(cx.term).absent::<NetworkRecord>(id.as_str()).put(&record);
     Ok(write_cluster(cx, txn))
 }
@@ -376,7 +415,12 @@ fn domains_in<'a>(
     let users = numbers.flat_map(|numbers| world.addresses.users_within(&network.bridge, numbers));
     let is_inside = |id: &&DomainId| {
         let spec = world.domains.get(*id).and_then(|row| row.value.spec.as_ref());
-        spec.is_some_and(|spec| spec.interfaces.iter().any(|nic| nic.network == name))
+        spec.is_some_and(|spec| {
+            spec.interfaces.iter().any(|nic| {
+                nic.network == name
+                    || nic.from_other_networks.iter().any(|other| other.network == name)
+            })
+        })
     };
     users.flatten().filter_map(domain_of).filter(is_inside).collect()
 }
@@ -396,6 +440,7 @@ pub fn present(world: &World, row: &Versioned<NetworkRecord>) -> Network {
             false => (network.ipv6_first_address, network.ipv6_last_address) = ends,
         }
     }
+    network.external_id.clone_from(&row.value.external_id);
     network.etag = etag(row.mod_revision);
     network
 }

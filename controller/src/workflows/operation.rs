@@ -123,6 +123,7 @@ pub(super) fn end(
     };
     operation.error = error;
     operation.finish_time = Some(timestamp(now.wall_ms));
+    operation.finish_clock_ms = now.clock_ms;
     operation.update_time = operation.finish_time;
 }
 

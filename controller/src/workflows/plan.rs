@@ -6,6 +6,7 @@ use drover_proto::v1::{OperationKind, OperationState};
 use prost::Message;
 
 use super::agenda::Agenda;
+use super::billing::contract;
 use super::context::{Context, Step, timestamp};
 use super::domain_update::DomainUpdate;
 use super::operation::end;
@@ -43,6 +44,7 @@ pub fn plan(cx: &Context<'_>, mut agenda: Agenda) -> Pass {
     if agenda.time {
         agenda.nodes.extend(cx.world.nodes.keys().cloned());
         agenda.domains.extend(cx.world.unsettled().cloned());
+        agenda.domains.extend(cx.world.sales.due(cx.clock_ms()).cloned());
         agenda.garbage.extend(cx.world.garbage.keys().cloned());
     }
     let node = |(id, row)| nodes::step(cx, id, row).or_else(|| pool::step(cx, id, row));
@@ -117,6 +119,7 @@ fn domain(cx: &Context<'_>, row: &Versioned<DomainRecord>) -> Option<Step> {
     }
     let removed = update.is_removed();
     operation::step(&mut update, removed);
+    contract::step(&mut update);
     update.finish()
 }
 

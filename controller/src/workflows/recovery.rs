@@ -202,10 +202,14 @@ fn take_assignment(domain: &mut DomainRecord, told: &Assignment) {
     domain.instance_id.clone_from(&told.instance_id);
     domain.seed_slot = told.seed_slot;
     domain.cpu.clone_from(&told.cpu);
-    if let Some(spec) = told.spec.clone() {
+    if let Some(mut spec) = told.spec.clone() {
         // Nodes are not told these, nor how a domain is to boot that its firmware has booted.
         let held = domain.spec.take();
         let rest = held.clone().unwrap_or_default();
+        // They are told a contract's port speed as the firewall's.
+        if let Some(firewall) = spec.firewall.as_mut().filter(|_| domain.contract.is_some()) {
+            firewall.bits_per_second = rest.firewall.map_or(0, |held| held.bits_per_second);
+        }
         domain.spec = Some(DomainSpec {
             labels: rest.labels,
             placement: rest.placement,

@@ -63,6 +63,22 @@ pub enum Refusal {
         /// What it is.
         etag: String,
     },
+    /// A tenant's quota, or a plan, does not allow more.
+    #[error("{message}")]
+    Quota {
+        /// The tenant or the domain.
+        subject: String,
+        /// For people.
+        message: String,
+    },
+    /// Another resource has the external id.
+    #[error("external_id: {name} has {external_id:?} already")]
+    ExternalIdTaken {
+        /// That resource.
+        name: String,
+        /// What was given.
+        external_id: String,
+    },
     /// The domain's own node has no room for more.
     #[error("{name} is on {node}, which has no room: it {reason}; migrate it elsewhere first")]
     NoRoomThere {

@@ -6,6 +6,7 @@
 
 use drover_proto::v1::{EventSeverity, OperationKind, OperationState};
 
+use super::billing::contract;
 use super::checks::wrong_state;
 use super::content::{MIB, NewContent, discard, new_volume, resting};
 use super::context::Context;
@@ -26,6 +27,7 @@ use drover_types::{DomainId, ImageId, RESCUE_DISKS_MAX};
 /// rescue already, has no disks or too many; its node is lost or has no room.
 pub fn rescue_domain(cx: &Context<'_>, id: &DomainId, image: &ImageId) -> Result<Begun, Refusal> {
     let row = resting(cx, id)?;
+    contract::check_in_service(&row.value)?;
     let refuse = |reason, message: String| {
         Err(Refusal::Precondition { subject: id.name(), reason, message })
     };

@@ -4,7 +4,8 @@ use drover_proto::v1::{
     DomainState, EventSeverity, OperationKind, OperationState, PowerState, VolumeState,
 };
 
-use super::checks::{free_domain, wrong_state};
+use super::billing::contract;
+use super::checks::{free_domain, known_domain, wrong_state};
 use super::context::Context;
 use super::create::{boots_from_blank, fill_first_disk};
 use super::domain_update::DomainUpdate;
@@ -29,6 +30,7 @@ pub fn start_domain(
     id: &DomainId,
     discard_saved: bool,
 ) -> Result<Begun, Refusal> {
+    contract::check_in_service(&known_domain(cx, id)?.value)?;
     let row = free_domain(cx, id)?;
     if !is_at_rest(&row.value) {
         let accepted = "only a domain that is STOPPED, SAVED or FAILED starts";

@@ -2,7 +2,7 @@
 //!
 //! Their rows are in a table of their own, which older releases keep and replicate without knowing it. Until the
 //! cluster is closed such a release serves every call, with or without a token; once it is closed none can lead. So
-//! tokens need no newer cluster version.
+//! tokens need no newer cluster version, unless they have a rate of their own.
 
 use drover_proto::v1::Role;
 use drover_types::{TenantId, TokenId};
@@ -30,6 +30,8 @@ pub struct NewToken {
     pub tenant: Option<TenantId>,
     /// It expires after this time.
     pub lifetime_ms: Option<i64>,
+    /// That of its role when 0.
+    pub calls_per_second: u32,
 }
 
 /// Whether a token is accepted.
@@ -108,8 +110,12 @@ pub fn create(
         expire_time: new.lifetime_ms.map(|ms| timestamp(cx.now.wall_ms.saturating_add(ms))),
         // 0 would mean that it does not expire.
         expire_clock_ms: new.lifetime_ms.map_or(0, |ms| cx.clock_ms().saturating_add(ms).max(1)),
+        calls_per_second: new.calls_per_second,
         ..TokenRecord::default()
     };
+    if new.calls_per_second != 0 {
+        txn = super::billing::needs_version(cx, txn)?;
+    }
     Ok((txn.put(&record), record))
 }
 

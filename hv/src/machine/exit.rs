@@ -3,6 +3,7 @@
 use std::io;
 use std::path::Path;
 
+use drover_proto::v1::Consumed;
 use serde::{Deserialize, Serialize};
 
 /// Name of the exit record in the domain's state directory.
@@ -47,12 +48,24 @@ pub struct ExitRecord {
     pub reason: ExitReason,
     /// The details for operators.
     pub detail: String,
+    /// Absent where the machine was never built.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub usage: Option<Box<FinalUsage>>,
+}
+
+/// What a VMM had counted at its end, as in `VmmStatus`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FinalUsage {
+    /// Microseconds since 1970.
+    pub started_us: u64,
+    /// Since then.
+    pub consumed: Consumed,
 }
 
 impl ExitRecord {
     /// A record.
     pub fn new(reason: ExitReason, detail: impl Into<String>) -> Self {
-        Self { reason, detail: detail.into() }
+        Self { reason, detail: detail.into(), usage: None }
     }
 
     /// Writes the record durably: it survives a crash of the host.

@@ -12,7 +12,7 @@ use super::save::SaveTask;
 use super::{Answer, Options, Reply, Request, Vmm, VmmError, VmmView};
 use crate::config::{OnReboot, parse_generation};
 use crate::firmware;
-use crate::machine::exit::{self, ExitReason, ExitRecord, GuestExit};
+use crate::machine::exit::{self, ExitReason, ExitRecord, FinalUsage, GuestExit};
 use crate::machine::migratable::MigratableVm;
 use crate::machine::vcpu::{self, OnExit};
 use crate::machine::{Machine, MachineError, StartMode};
@@ -538,7 +538,11 @@ impl Supervisor {
 
     /// Writes the exit record and updates the status.
     fn record_exit(&mut self, record: &ExitRecord) {
-        write_record(record, &self.options.state_dir);
+        let status = self.view.status();
+        let usage = status
+            .consumed
+            .map(|consumed| Box::new(FinalUsage { started_us: status.started_us, consumed }));
+        write_record(&ExitRecord { usage, ..record.clone() }, &self.options.state_dir);
         let detail = record.detail.clone();
         self.view.set_state(VmmState::Exited, detail);
     }

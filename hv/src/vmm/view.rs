@@ -14,6 +14,7 @@ use crate::firmware::PcPorts;
 use crate::guest_agent::GuestAgent;
 use crate::machine::clock::UptimeClock;
 use crate::machine::{Devices, Machine};
+use crate::meter;
 use crate::screen::Screen;
 use crate::virtio::net::NetCounters;
 
@@ -48,6 +49,7 @@ impl VmmView {
             memory_bytes: config.memory_bytes,
             firmware: firmware(config).into(),
             seals_migrations: true,
+            started_us: meter::started_us(),
             ..Default::default()
         };
         Self {
@@ -75,6 +77,7 @@ impl VmmView {
             status.net_rx_bytes += counters.rx_bytes.load(Ordering::Relaxed);
             status.net_tx_bytes += counters.tx_bytes.load(Ordering::Relaxed);
         }
+        status.consumed = Some(meter::read(status.vcpus, status.memory_bytes));
         if status.state != VmmState::Incoming as i32 {
             let uptime = parts.uptime.as_ref().and_then(UptimeClock::uptime);
             status.uptime_ms = uptime.map_or(0, |uptime| uptime.as_millis() as u64);
@@ -127,6 +130,7 @@ impl VmmView {
 
     pub(super) fn set_state(&self, state: VmmState, reason: impl Into<String>) {
         let reason = reason.into();
+        meter::set_running(state == VmmState::Running);
         self.change(|status| {
             status.state = state as i32;
             status.state_reason = reason;

@@ -30,6 +30,8 @@ pub(crate) struct ExitFile {
     reason: String,
     #[serde(default)]
     pub(crate) detail: String,
+    #[serde(default)]
+    pub(crate) usage: Option<drover_hv::machine::exit::FinalUsage>,
 }
 
 impl ExitFile {

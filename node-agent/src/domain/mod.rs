@@ -37,6 +37,7 @@ use tokio::time::Instant;
 
 use crate::decide::{Action, Disks, Facts, LiveDisk, VmmHistory, decide};
 use crate::error::{Error, blocking};
+use crate::meter::{self, Meter};
 use crate::observe::{differs, handed_over, observe, shorten};
 use crate::records::{DomainFiles, DomainRecord, Handover, Places};
 use crate::storage::StorageHandle;
@@ -79,6 +80,8 @@ pub struct NodeContext {
     pub storage: StorageHandle,
     /// Makes guests stand still while their disks are read.
     pub quiescer: Quiescer,
+    /// Counts what domains use.
+    pub meter: Meter,
     /// `ADDR:0`, where a destination's VMM listens.
     pub migration_listen: String,
     /// Live migrations may be encrypted.
@@ -370,6 +373,7 @@ impl Domain {
         }
         if let (Some(observed), Some(status)) = (&mut observed, self.vmm.status()) {
             observed.usage = Some(crate::usage::of_status(status));
+            self.context.meter.take(&observed.name, &self.uid, meter::reading(status));
         }
         let mut has_news = false;
         self.view.send_modify(|view| {

@@ -87,6 +87,8 @@ fn configured(
             IpAddr::V4(_) => ("prefix_length", interface.prefix_length, 32),
             IpAddr::V6(_) => ("ipv6_prefix_length", interface.ipv6_prefix_length, 128),
         };
+        let other = interface.from_other_networks.iter().find(|other| other.address == *text);
+        let bits = other.map_or(bits, |other| other.prefix_length);
         match u8::try_from(bits) {
             Ok(bits) if (1..=bits_max).contains(&bits) => Ok(Prefix { address, bits }),
             _ => Err(FieldError::new(field(name), bits, format!("1 to {bits_max}"))),

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use drover_proto::agent::v1::MeterReading;
 use tokio::task::JoinSet;
 use tonic::Code;
 
@@ -10,9 +11,9 @@ use super::vmm::{VmmLink, describe};
 use super::{Domain, cgroup, files};
 use crate::decide::{CRASH_FORGIVEN_AFTER, OnReboot, VmmHistory};
 use crate::error::{Error, blocking};
-use crate::net;
 use crate::records::{End, EndReason, Run};
 use crate::wanted::Wanted;
+use crate::{meter, net};
 
 impl Domain {
     pub(super) async fn power_button(&mut self) -> Result<(), Error> {
@@ -84,6 +85,18 @@ impl Domain {
             ))
         })
         .await?;
+        if let Some(last) = exit.as_ref().and_then(|exit| exit.usage) {
+            let reading = MeterReading {
+                started_us: last.started_us,
+                total: Some(last.consumed),
+                read_us: meter::now_us(),
+            };
+            self.context.meter.take(&record.name, &self.uid, reading);
+        }
+        // Once the end is recorded, nobody reads this VMM's counters again.
+        if let Err(error) = self.context.meter.save().await {
+            tracing::warn!(uid = self.uid, %error, "the last usage of the domain's VMM is not on disk yet");
+        }
         let (reason, detail) = self.why_it_ended(&run, exit, last_line);
         let detail = self.without_paths(detail).await;
         let told = self.history.button_ms.is_some() || self.history.quit_ms.is_some();
@@ -186,6 +199,7 @@ impl Domain {
         if let Some(record) = &self.record {
             tracing::info!(uid = self.uid, domain = record.name, "removed the domain's files");
         }
+        self.context.meter.forget(&self.uid);
         self.record = None;
         self.record_damage = None;
         Ok(())

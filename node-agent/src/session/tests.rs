@@ -145,6 +145,7 @@ async fn a_node(dir: &tempfile::TempDir) -> NodeHandle {
         crate::storage::start(&[], "host1", &places.state, quiescer.clone(), changed.clone());
     let (storage, _) = started.await.unwrap();
     let context = NodeContext {
+        meter: crate::meter::Meter::open(dir.path(), 0),
         storage,
         node: "host1".into(),
         quiescer,
@@ -289,13 +290,13 @@ async fn a_wrong_cluster_ends_the_agent_with_one_clear_error() {
 #[tokio::test]
 async fn a_controller_that_comes_later_is_found() {
     let dir = tempfile::tempdir().unwrap();
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
-    drop(listener);
+    // Bound, so that no other test gets the port; it refuses connections until it listens.
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let address = socket.local_addr().unwrap();
     let session = tokio::spawn(run(plain(vec![address.to_string()]), hello(), a_node(&dir).await));
     let (_keep, levels) = watch::channel(desired(1, 1, vec![]));
-    // The port was free a moment ago.
-    let listener = TcpListener::bind(address).await.unwrap();
+    let listener = socket.listen(8).unwrap();
     let mut leader = serve_on(listener, Script::Lead { term: 1, desired: levels }).await;
     report_with(&mut leader, |report| report.desired_sequence == 1).await;
     session.abort();

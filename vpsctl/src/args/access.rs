@@ -15,11 +15,24 @@ servers only; so is the certificate of --ca. Programs set DROVER_TOKEN or DROVER
 
 Examples:
   vpsctl login --server 10.0.0.1,10.0.0.2,10.0.0.3
+  vpsctl login --context staging --server 10.1.0.1     a second cluster: see vpsctl context
   vpsctl login --token-file /run/secrets/drover")]
 pub(crate) struct LoginArgs {
     /// A file with the token
     #[arg(long, value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ContextCommand {
+    /// List the logins that are kept
+    List,
+    /// Use this login wherever --context names no other
+    Use {
+        /// As it was given to vpsctl login --context, or default
+        #[arg(value_name = "NAME", value_parser = parse::context)]
+        chosen: String,
+    },
 }
 
 #[derive(Debug, Subcommand)]
@@ -30,7 +43,7 @@ What a token of each role may do:
   administrator  everything
   operator       nodes, drains, migrations, images, networks, snapshots; reads everything
   support        power, rescue and consoles of domains; reads everything
-  billing        creates, resizes, stops and deletes domains and volumes
+  billing        tenants, plans, orders; creates, resizes, stops and deletes domains and volumes
   tenant         power, consoles, snapshots and reinstallation of its own domains: those with the
                  label tenant=TENANT
 
@@ -65,6 +78,9 @@ pub(crate) struct CreateTokenArgs {
     /// It ends after this long, such as 12h or 30d [default: it does not]
     #[arg(long, value_name = "DURATION", value_parser = parse::lifetime)]
     pub(crate) expires: Option<Duration>,
+    /// Calls that it may make in a second [default: 100 as tenant, no limit as administrator, else 500]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) rate: Option<u32>,
 }
 
 /// What a token may do.

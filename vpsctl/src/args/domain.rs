@@ -48,6 +48,9 @@ Examples:
         /// Only those with this label, KEY=VALUE or KEY; may be repeated, and all must match
         #[arg(long, value_name = "KEY[=VALUE]", value_parser = parse::label_filter)]
         label: Vec<String>,
+        /// Only those with this text in their name, external id, host name, an address or a label's value
+        #[arg(long, value_name = "TEXT")]
+        search: Option<String>,
     },
     /// Show one domain, and how its node was chosen
     Show(DomainName),

@@ -3,6 +3,7 @@
 
 mod access;
 mod backup;
+mod billing;
 mod cluster;
 mod domain;
 mod firewall;
@@ -18,8 +19,9 @@ use drover_proto::v1::MigrationLimits;
 use drover_types::{FieldError, MigrationRequest};
 
 pub(crate) use self::{
-    access::{AuditArgs, LoginArgs, TokenCommand},
+    access::{AuditArgs, ContextCommand, LoginArgs, TokenCommand},
     backup::{BackupCommand, CreateBackupArgs, NewDomainArgs, RestoreBackupArgs},
+    billing::{PlanArgs, PlanCommand, TenantCommand, UsageCommand, VpsCommand, WebhookCommand},
     cluster::{
         BalanceArgs, ClusterCommand, ClusterMaintenanceArgs, EventsArgs, InitArgs, MemberCommand,
         OperationCommand, PolicyCommand,
@@ -47,7 +49,7 @@ Exit codes:
   2    wrong usage, or an argument that the controller refused
   3    a resource that was named does not exist
   4    conflict: it exists already, is busy, or its state forbids this
-  5    no node has the room
+  5    no node has the room, or a quota or the token's rate is used up
   6    --timeout has passed; operations go on, imports and backups are ended
   7    the plan has blockers, or the drain left domains where they were
   8    unavailable: no controller answers, or none leads
@@ -95,7 +97,15 @@ pub(crate) struct Global {
     #[arg(long, global = true, env = "DROVER_CA", value_name = "FILE")]
     pub(crate) ca: Option<std::path::PathBuf>,
 
-    /// A table for people, or JSON for programs
+    /// Which login to use or to make [default: that of vpsctl context use, else default]
+    #[arg(long, global = true, env = "DROVER_CONTEXT", value_name = "NAME", value_parser = parse::context)]
+    pub(crate) context: Option<String>,
+
+    /// With list, show, status and top: print again whenever the answer changes, until Ctrl-C or --timeout
+    #[arg(short, long, global = true)]
+    pub(crate) watch: bool,
+
+    /// A table for people, JSON or YAML for programs, or the names alone
     #[arg(short, long, global = true, value_name = "FORMAT", default_value = "table")]
     pub(crate) output: Output,
 
@@ -109,6 +119,8 @@ pub(crate) struct Global {
 pub(crate) enum Output {
     Table,
     Json,
+    Yaml,
+    Name,
 }
 
 #[derive(Debug, Subcommand)]
@@ -140,6 +152,30 @@ pub(crate) enum Command {
     /// What a domain's network interfaces let through: rules, the source check, limits
     #[command(subcommand)]
     Firewall(FirewallCommand),
+    /// Customers and their quotas: create, list, set, delete
+    #[command(subcommand)]
+    Tenant(TenantCommand),
+    /// What is sold: create, list, set, delete
+    #[command(subcommand)]
+    Plan(PlanCommand),
+    /// The life of a sold domain: order, suspend, change the plan, terminate, addresses
+    #[command(subcommand)]
+    Vps(VpsCommand),
+    /// What domains have used: this month, the last day, an export
+    #[command(subcommand)]
+    Usage(UsageCommand),
+    /// URLs that events are posted to: create, list, retry, delete
+    #[command(subcommand)]
+    Webhook(WebhookCommand),
+    /// The busiest nodes and domains; on a terminal it keeps itself up to date
+    Top {
+        /// Only this node and its domains
+        #[arg(long, value_parser = parse::node)]
+        node: Option<String>,
+        /// So many of each
+        #[arg(long, value_name = "N", default_value_t = 10)]
+        limit: usize,
+    },
     /// Changes under way and done: list, wait, cancel
     #[command(subcommand)]
     Operation(OperationCommand),
@@ -152,6 +188,9 @@ pub(crate) enum Command {
     Login(LoginArgs),
     /// Remove the token that was kept
     Logout,
+    /// Logins to several clusters: list, use
+    #[command(subcommand)]
+    Context(ContextCommand),
     /// Show whose token is used, and its role
     Whoami,
     /// Tokens of people and programs: create, list, revoke
@@ -159,7 +198,13 @@ pub(crate) enum Command {
     Token(TokenCommand),
     /// Who changed what, and whose calls were refused
     Audit(AuditArgs),
-    /// Print the completion script of a shell
+    /// Write a man page for each command
+    #[command(after_help = "Example:\n  vpsctl man /usr/local/share/man/man1")]
+    Man {
+        /// Where to
+        directory: std::path::PathBuf,
+    },
+    /// Print the completion script of a shell; it completes the cluster's names, too
     #[command(after_help = "Example:\n  vpsctl completions bash > /etc/bash_completion.d/vpsctl")]
     Completions {
         /// The shell

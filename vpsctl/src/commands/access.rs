@@ -12,10 +12,10 @@ use drover_proto::v1::{
 
 use super::{Context, all_pages, ask, call};
 use crate::{
-    args::{AuditArgs, LoginArgs, TokenCommand, proto_duration},
+    args::{AuditArgs, ContextCommand, LoginArgs, TokenCommand, proto_duration},
     error::Error,
     login::{self, Credentials, Login},
-    out::{human::short, json, pages, print},
+    out::{human::short, json, pages, print, print_data, table::Table},
 };
 
 /// Longer than any token.
@@ -25,6 +25,7 @@ const INPUT_BYTES_MAX: u64 = 4096;
 pub(super) async fn login(
     context: &Context,
     args: &LoginArgs,
+    kept_as: &str,
     ca: Option<String>,
 ) -> Result<(), Error> {
     let token = match &args.token_file {
@@ -36,7 +37,7 @@ pub(super) async fn login(
     let credentials = Credentials::new(Some(&token))?;
     let context = Context { cluster: context.cluster.with(credentials), json: context.json };
     let me = call!(context, AccessServiceClient::who_am_i, WhoAmIRequest {})?;
-    let path = Login { servers, token, ca: ca.unwrap_or_default() }.save()?;
+    let path = Login { servers, token, ca: ca.unwrap_or_default() }.save(kept_as)?;
     let page = || format!("{}kept in       {}\n", pages::who(&me), path.display());
     context.answer(|| json::object(&me), page)
 }
@@ -60,11 +61,25 @@ async fn typed() -> Result<String, Error> {
 }
 
 /// The token is valid as before: an administrator revokes it.
-pub(super) fn logout() -> Result<(), Error> {
-    print(match Login::remove()? {
+pub(super) fn logout(kept_as: &str) -> Result<(), Error> {
+    print(match Login::remove(kept_as)? {
         true => "logged out; the token itself stays valid until it is revoked or expires\n",
         false => "not logged in\n",
     })
+}
+
+pub(super) fn context(command: &ContextCommand, current: &str, as_data: bool) -> Result<(), Error> {
+    let current = match command {
+        ContextCommand::List => current,
+        ContextCommand::Use { chosen } => login::choose(chosen).map(|()| chosen)?,
+    };
+    let (mut table, mut values) = (Table::new(&["NAME", "CURRENT", "SERVERS"]), Vec::new());
+    for (name, kept) in Login::all() {
+        values.push(serde_json::json!({ "name": name, "current": name == current, "servers": kept.servers }));
+        let mark = if name == current { "yes" } else { "-" };
+        table.row(vec![name, mark.into(), kept.servers.join(",")]);
+    }
+    if as_data { print_data(&json::values(values)) } else { print(&table.render()) }
 }
 
 pub(super) async fn whoami(context: &Context) -> Result<(), Error> {
@@ -79,6 +94,7 @@ pub(super) async fn token(context: &Context, command: TokenCommand) -> Result<()
                 name: args.name.token,
                 role: drover_proto::v1::Role::from(args.role).into(),
                 tenant: args.tenant.unwrap_or_default(),
+                calls_per_second: args.rate.unwrap_or_default(),
                 ..Token::default()
             };
             let lifetime = args.expires.map(proto_duration);

@@ -34,10 +34,11 @@ pub(super) async fn run(context: &Context, command: DomainCommand) -> Result<(),
     match command {
         DomainCommand::Set(args) => set(context, *args).await,
         DomainCommand::Create(args) => create(context, *args).await,
-        DomainCommand::List { node, label } => {
+        DomainCommand::List { node, label, search } => {
             let request = ListDomainsRequest {
                 node: node.unwrap_or_default(),
                 labels: label.clone(),
+                search: search.unwrap_or_default(),
                 ..Default::default()
             };
             let mut domains =

@@ -126,7 +126,12 @@ pub(super) async fn set_password(
     user: String,
 ) -> Result<(), Error> {
     let password = new_password().await?;
-    let request = SetGuestPasswordRequest { name: name.clone(), user: user.clone(), password };
+    let request = SetGuestPasswordRequest {
+        request_id: String::new(),
+        name: name.clone(),
+        user: user.clone(),
+        password,
+    };
     call!(context, call_guest, DomainServiceClient::set_guest_password, request)?;
     let json = || Ok(format!("{}\n", serde_json::json!({ "name": name, "user": user })));
     context.answer(json, || format!("{user} has a new password in {}\n", short(&name)))

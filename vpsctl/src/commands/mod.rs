@@ -20,16 +20,22 @@ mod member;
 mod network;
 mod node;
 mod operation;
+mod plan;
 mod screen;
 mod snapshot;
 mod storage;
+mod tenant;
+mod top;
+mod usage;
+mod vps;
+mod webhook;
 
 use crate::{
     args::{Cli, Command, Output},
     client::Cluster,
     error::Error,
     login,
-    out::print,
+    out::{print, print_data},
 };
 
 /// What every command needs.
@@ -45,7 +51,7 @@ impl Context {
         json: impl FnOnce() -> Result<String, Error>,
         page: impl FnOnce() -> String,
     ) -> Result<(), Error> {
-        print(&if self.json { json()? } else { page() })
+        if self.json { print_data(&json()?) } else { print(&page()) }
     }
 
     /// The answer after a deletion: the name for programs, a sentence for people.
@@ -106,18 +112,21 @@ pub(crate) fn request_id() -> String {
 
 /// Runs the command.
 pub(crate) async fn run(cli: Cli) -> Result<(), Error> {
-    if matches!(cli.command, Command::Logout) {
-        return access::logout();
+    let (kept_as, json) = (login::context(cli.global.context), cli.global.output != Output::Table);
+    match &cli.command {
+        Command::Logout => return access::logout(&kept_as),
+        Command::Context(command) => return access::context(command, &kept_as, json),
+        _ => {}
     }
     let (servers, credentials, kept_ca) = match &cli.command {
         // What was kept before may be what is wrong.
-        Command::Login(_) => login::servers_to_log_in(&cli.global.server)?,
-        _ => login::find(&cli.global.server)?,
+        Command::Login(_) => login::servers_to_log_in(&kept_as, &cli.global.server)?,
+        _ => login::find(&kept_as, &cli.global.server)?,
     };
     let ca = identity::root_certificate(cli.global.ca.as_deref())?.or(kept_ca);
     let trust = ca.as_deref().map(identity::trust).transpose()?;
     let cluster = Cluster::new(&servers, cli.global.timeout, credentials, trust.as_ref())?;
-    let context = Context { cluster, json: cli.global.output == Output::Json };
+    let context = Context { cluster, json };
     match cli.command {
         Command::Node(command) => node::run(&context, command).await,
         Command::Domain(command) => domain::run(&context, command).await,
@@ -131,10 +140,19 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Error> {
         Command::Operation(command) => operation::run(&context, command).await,
         Command::Cluster(command) => cluster::run(&context, command).await,
         Command::Events(args) => events::run(&context, &args).await,
-        Command::Login(args) => access::login(&context, &args, ca).await,
+        Command::Login(args) => access::login(&context, &args, &kept_as, ca).await,
         Command::Whoami => access::whoami(&context).await,
         Command::Token(command) => access::token(&context, command).await,
         Command::Audit(args) => access::audit(&context, &args).await,
-        Command::Logout | Command::Completions { .. } => Ok(()),
+        Command::Tenant(command) => tenant::run(&context, command).await,
+        Command::Plan(command) => plan::run(&context, command).await,
+        Command::Vps(command) => vps::run(&context, command).await,
+        Command::Usage(command) => usage::run(&context, command).await,
+        Command::Webhook(command) => webhook::run(&context, command).await,
+        Command::Top { node, limit } => top::run(&context, node, limit).await,
+        Command::Logout
+        | Command::Context(_)
+        | Command::Man { .. }
+        | Command::Completions { .. } => Ok(()),
     }
 }

@@ -29,11 +29,17 @@ macro_rules! view {
     };
 }
 view!(
+    Address,
     AuditEntry,
     BalancePlan,
+    ChangePlanResponse,
     ClusterPolicy,
     ClusterStatus,
+    ConsoleLink,
+    Contract,
     CreateTokenResponse,
+    CreateWebhookResponse,
+    Delivery,
     Domain,
     DomainSpec,
     DrainPlan,
@@ -43,13 +49,18 @@ view!(
     Image,
     Link,
     Member,
+    MonthlyUsage,
     Network,
     Node,
     Operation,
+    Plan,
     Pool,
     Snapshot,
+    Tenant,
     Token,
+    UsageRecord,
     Volume,
+    Webhook,
     WhoAmIResponse
 );
 
@@ -97,7 +108,7 @@ pub(crate) fn descriptor(name: &str) -> Result<MessageDescriptor, Error> {
     pool.get_message_by_name(name).ok_or_else(|| broken("not described"))
 }
 
-fn view<M: View>(message: &M) -> Result<Value, Error> {
+pub(crate) fn view<M: View>(message: &M) -> Result<Value, Error> {
     let message = DynamicMessage::decode(descriptor(M::NAME)?, message.encode_to_vec().as_slice())
         .map_err(|e| Error::Local(format!("{} as JSON: {e}", M::NAME)))?;
     Ok(message_value(&message))

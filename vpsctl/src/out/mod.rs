@@ -1,17 +1,66 @@
-//! The output on stdout: tables and sentences for people, JSON for programs.
+//! The output on stdout: tables and sentences for people, JSON, YAML or names for programs.
 
+pub(crate) mod csv;
 pub(crate) mod human;
 pub(crate) mod json;
 pub(crate) mod pages;
 pub(crate) mod table;
 
-use std::io::Write;
+use std::{cell::RefCell, io::Write, sync::OnceLock};
 
-use crate::error::Error;
+use serde_json::Value;
+
+use crate::{args::Output, error::Error};
+
+static FORMAT: OnceLock<Output> = OnceLock::new();
+
+tokio::task_local! {
+    static CAPTURED: RefCell<String>;
+}
+
+/// Says once what [`print_data`] makes of JSON.
+pub(crate) fn set_format(format: Output) {
+    FORMAT.get_or_init(|| format);
+}
+
+/// Prints an answer for programs, which is given as JSON.
+pub(crate) fn print_data(json: &str) -> Result<(), Error> {
+    let value =
+        || serde_json::from_str::<Value>(json).map_err(|error| Error::Local(error.to_string()));
+    match FORMAT.get() {
+        Some(Output::Yaml) => {
+            let yaml = serde_saphyr::to_string(&value()?)
+                .map_err(|error| Error::Local(error.to_string()))?;
+            print(&format!("---\n{yaml}"))
+        }
+        Some(Output::Name) => {
+            let value = value()?;
+            let items =
+                value.as_array().map_or_else(|| std::slice::from_ref(&value), Vec::as_slice);
+            // What has no name, such as a new token with its secret, must not get lost.
+            let line = |item: &Value| {
+                item["name"].as_str().map_or_else(|| item.to_string(), str::to_owned) + "\n"
+            };
+            print(&items.iter().map(line).collect::<String>())
+        }
+        _ => print(json),
+    }
+}
+
+/// Runs a command, and answers what it would have printed.
+pub(crate) fn captured(
+    command: impl Future<Output = Result<(), Error>>,
+) -> impl Future<Output = Result<String, Error>> {
+    let command = Box::pin(command);
+    CAPTURED
+        .scope(RefCell::default(), async { command.await.map(|()| CAPTURED.with(RefCell::take)) })
+}
 
 /// Writes a text that ends with its own newline, at once.
 pub(crate) fn print(text: &str) -> Result<(), Error> {
-    print_bytes(text.as_bytes())
+    CAPTURED
+        .try_with(|held| held.borrow_mut().push_str(text))
+        .or_else(|_| print_bytes(text.as_bytes()))
 }
 
 /// The same for what need not be text (a console).

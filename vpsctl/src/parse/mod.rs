@@ -3,6 +3,7 @@
 //! What a value may be is `drover_types`' to say, for the API as well: what it would refuse is
 //! refused here, before anything is sent.
 
+pub(crate) mod billing;
 pub(crate) mod firewall;
 mod name;
 mod network;
@@ -22,7 +23,10 @@ use tonic::transport::Uri;
 use crate::xl::Content;
 
 pub(crate) use self::{
-    name::{domain, image, network, node, operation, pool, snapshot, subject, token, volume},
+    name::{
+        context, domain, image, network, node, operation, plan, pool, snapshot, subject, tenant,
+        token, volume, webhook,
+    },
     network::{interface_address, ipv6_address, ipv6_subnet, name_server, subnet},
     settings::{
         PolicyChange, disk, disk_limits, disk_size, group_apart, group_together, interface,

@@ -1,7 +1,8 @@
 //! Names of resources: `web1` or `domains/web1`, checked as the controller does.
 
 use drover_types::{
-    DomainId, ImageId, NetworkId, NodeId, OperationId, PoolId, SnapshotId, TokenId, VolumeId,
+    DomainId, ImageId, NetworkId, NodeId, OperationId, PlanId, PoolId, SnapshotId, TenantId,
+    TokenId, VolumeId, WebhookId,
 };
 
 use super::accepted;
@@ -24,6 +25,9 @@ names! {
     snapshot: SnapshotId in "snapshots", such as "before-upgrade";
     network: NetworkId in "networks", such as "lan";
     token: TokenId in "tokens", such as "ci";
+    tenant: TenantId in "tenants", such as "acme";
+    plan: PlanId in "plans", such as "small";
+    webhook: WebhookId in "webhooks", such as "dns";
 }
 
 /// `operations/{uuid}`, from the UUID or the whole name.
@@ -32,6 +36,11 @@ pub(crate) fn operation(text: &str) -> Result<String, String> {
     OperationId::parse(&id)
         .map(|id| id.name())
         .map_err(|_| "is no operation: a UUID is expected (vpsctl operation list)".to_owned())
+}
+
+/// The name of a login. It names a file, too.
+pub(crate) fn context(text: &str) -> Result<String, String> {
+    TokenId::parse(text.trim()).map(|id| id.to_string()).map_err(|rejection| accepted(&rejection))
 }
 
 /// A pool's id, which is the same on every node that has one of its kind.
@@ -44,8 +53,19 @@ pub(crate) fn pool(text: &str) -> Result<String, String> {
     })
 }
 
-const COLLECTIONS: [&str; 8] =
-    ["nodes", "domains", "operations", "images", "volumes", "snapshots", "networks", "tokens"];
+const COLLECTIONS: [&str; 11] = [
+    "nodes",
+    "domains",
+    "operations",
+    "images",
+    "volumes",
+    "snapshots",
+    "networks",
+    "tokens",
+    "tenants",
+    "plans",
+    "webhooks",
+];
 
 /// The id alone, which may stand behind its collection.
 fn id_in<'a>(collection: &str, example: &str, text: &'a str) -> Result<&'a str, String> {

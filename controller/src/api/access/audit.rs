@@ -21,8 +21,9 @@ use tonic_types::StatusExt;
 
 use super::caller::{Caller, Identity, current};
 use super::rights::is_read;
+use crate::api::errors::code_name;
 use crate::api::service::{CALL_WAIT, Service};
-use crate::model::{AuditRecord, CLUSTER_KEY, OperationRecord, TokenRecord};
+use crate::model::{AuditRecord, CLUSTER_KEY, ConsoleRecord, OperationRecord, TokenRecord};
 use crate::store::{Table, Txn, Write};
 use crate::workflows::{Context, millis, timestamp};
 
@@ -58,15 +59,15 @@ impl Audit {
 fn entry(caller: &Caller, time: Timestamp, target: String, outcome: String) -> AuditEntry {
     let (token, tenant) = match &caller.identity {
         Identity::Token(token) => (format!("tokens/{}", token.id), token.tenant.clone()),
+        Identity::Console(link) => ("a console link".to_owned(), link.tenant.clone()),
         Identity::Nobody | Identity::Configured => Default::default(),
     };
-    let (_, method) = caller.method.path().rsplit_once('/').unwrap_or_default();
     AuditEntry {
         time: Some(time),
         token,
         role: caller.identity.role().unwrap_or_default().into(),
         tenant,
-        method: method.to_owned(),
+        method: caller.method.name().to_owned(),
         target,
         outcome,
         address: caller.address.clone(),
@@ -108,6 +109,11 @@ fn target(txn: &Txn) -> String {
             {
                 return operation.target;
             }
+            if is(Table::Consoles)
+                && let Ok(link) = <ConsoleRecord as prost::Message>::decode(value.clone())
+            {
+                return format!("domains/{}", link.domain);
+            }
             if is(Table::Tokens)
                 && let Ok(token) = <TokenRecord as prost::Message>::decode(value.clone())
             {
@@ -121,6 +127,9 @@ fn target(txn: &Txn) -> String {
             (Table::Snapshots, "snapshots"),
             (Table::Images, "images"),
             (Table::Networks, "networks"),
+            (Table::Tenants, "tenants"),
+            (Table::Plans, "plans"),
+            (Table::Webhooks, "webhooks"),
         ];
         let collection = collections.iter().find(|(other, _)| is(*other));
         match collection {
@@ -237,18 +246,6 @@ impl Service {
             tracing::warn!(%error, entries = entries.len(), "entries of the audit are not written");
         }
     }
-}
-
-/// The code as the protocol spells it.
-fn code_name(code: Code) -> String {
-    let mut name = String::new();
-    for letter in format!("{code:?}").chars() {
-        if letter.is_ascii_uppercase() && !name.is_empty() {
-            name.push('_');
-        }
-        name.push(letter.to_ascii_uppercase());
-    }
-    name
 }
 
 #[cfg(test)]

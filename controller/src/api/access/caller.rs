@@ -7,7 +7,7 @@ use drover_proto::Method;
 use drover_proto::v1::Role;
 use drover_types::DomainId;
 
-use crate::model::TokenRecord;
+use crate::model::{ConsoleRecord, TokenRecord};
 
 tokio::task_local! {
     static CALLER: Arc<Caller>;
@@ -22,6 +22,8 @@ pub(in crate::api) enum Identity {
     Configured,
     /// It has this token, which is valid.
     Token(TokenRecord),
+    /// It has the token that a link to the console was redeemed for: a tenant's rights on one domain.
+    Console(ConsoleRecord),
 }
 
 impl Identity {
@@ -30,6 +32,7 @@ impl Identity {
             Self::Nobody => None,
             Self::Configured => Some(Role::Administrator),
             Self::Token(token) => Some(token.role()),
+            Self::Console(_) => Some(Role::Tenant),
         }
     }
 
@@ -39,6 +42,7 @@ impl Identity {
             Self::Nobody => "",
             Self::Configured => "of the configuration",
             Self::Token(token) => &token.id,
+            Self::Console(_) => "of a console link",
         }
     }
 }

@@ -7,6 +7,8 @@
 //!
 //! - [`rights`]: the table of methods and roles
 //! - [`caller`]: who makes the call that is being served
+//! - [`rates`]: how often a token may call
+//! - [`links`]: links that open one domain in the console, once
 //! - [`audit`]: who did what
 //! - [`tenancy`]: what a tenant sees
 //! - [`tokens`]: the calls of `drover.v1.AccessService`
@@ -14,6 +16,8 @@
 mod admin;
 pub(super) mod audit;
 pub(super) mod caller;
+pub(super) mod links;
+mod rates;
 mod refusals;
 pub mod rights;
 mod stream;
@@ -42,9 +46,12 @@ use tonic::transport::server::TcpConnectInfo;
 pub(super) use self::admin::admin_token;
 pub use self::admin::take_admin_token;
 use self::caller::{Caller, Identity};
+pub(super) use self::rates::Rates;
 use self::rights::{Right, right};
 use super::service::Service;
-use crate::model::{CLOCK_KEY, ClockRecord, SECURITY_KEY, SecurityRecord, TokenRecord};
+use crate::model::{
+    CLOCK_KEY, ClockRecord, ConsoleRecord, SECURITY_KEY, SecurityRecord, TokenRecord,
+};
 use crate::store::View;
 use crate::workflows::tokens::{Validity, validity};
 
@@ -61,7 +68,9 @@ const CLIENT_BYTES_MAX: usize = 120;
 /// SHA-256 of a token, in hexadecimal.
 #[must_use]
 pub fn hash(token: &str) -> String {
-    Sha256::digest(token.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect()
+    let digits =
+        Sha256::digest(token.as_bytes()).into_iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
 }
 
 /// The hash of the token that a call carries.
@@ -114,7 +123,16 @@ impl Service {
             return Ok(Identity::Configured);
         }
         let view = self.store.view();
-        let row = view.get::<TokenRecord>(hash).ok_or_else(refusals::unknown)?;
+        let Some(row) = view.get::<TokenRecord>(hash) else {
+            let link = view.get::<ConsoleRecord>(hash).filter(|row| row.value.is_redeemed);
+            let link = link.ok_or_else(refusals::unknown)?.value;
+            let is_valid = links::is_valid(&view, &link, self.hub.now().clock_ms);
+            return if is_valid {
+                Ok(Identity::Console(link))
+            } else {
+                Err(refusals::link_ended())
+            };
+        };
         match validity(&row.value, self.clock_ms(&view, &row.value)) {
             Validity::Valid => Ok(Identity::Token(row.value)),
             Validity::Revoked => Err(refusals::revoked(&row.value)),
@@ -208,7 +226,10 @@ where
         }
         let address = request.headers().get(CLIENT).and_then(|value| value.to_str().ok());
         let address = address.unwrap_or_default().to_owned();
-        let identity = match self.service.admit(method, &bearer) {
+        let admitted = self.service.admit(method, &bearer);
+        let identity = match admitted
+            .and_then(|identity| self.service.rates.take(&identity, method).map(|()| identity))
+        {
             Ok(identity) => identity,
             Err(status) => {
                 let who = self.service.identify(&bearer).unwrap_or(Identity::Nobody);

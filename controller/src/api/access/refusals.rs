@@ -61,8 +61,22 @@ pub(super) fn expired(token: &TokenRecord) -> Status {
     unauthenticated("TOKEN_EXPIRED", message)
 }
 
+pub(super) fn link_ended() -> Status {
+    let message =
+        "this link to the console was used before, or its time is over: ask for a new one";
+    unauthenticated("LINK_ENDED", message.to_owned())
+}
+
+pub(super) fn link_from_link() -> Status {
+    refuse(
+        Code::PermissionDenied,
+        "ROLE",
+        "the token of a console link may not make another link".to_owned(),
+    )
+}
+
 pub(super) fn forbidden(identity: &Identity, role: Role, method: Method, right: Right) -> Status {
-    let (_, name) = method.path().rsplit_once('/').unwrap_or_default();
+    let name = method.name();
     let others = match right {
         Right::Roles(roles) => roles,
         Right::Everyone => &[],

@@ -86,15 +86,31 @@ pub fn right(method: Method) -> Right {
         M::GetOperation | M::WaitOperation | M::WatchOperation | M::ListOperations => ALL_ROLES,
         M::CancelOperation => OPERATOR,
 
-        M::ListEvents | M::WatchEvents => ALL_BUT_TENANTS,
+        M::ListEvents | M::WatchEvents | M::WatchChanges => ALL_BUT_TENANTS,
+
+        M::GetTenant | M::GetUsage => ALL_ROLES,
+        M::ListTenants | M::GetPlan | M::ListPlans | M::FindExternalId => ALL_BUT_TENANTS,
+        M::Export | M::ListMonthlyUsage => ALL_BUT_TENANTS,
+        M::CreateTenant | M::UpdateTenant | M::DeleteTenant => BILLING,
+        M::CreatePlan | M::UpdatePlan | M::DeletePlan | M::SetExternalId => BILLING,
+        M::OrderDomain | M::ChangePlan | M::AddAddress | M::RemoveAddress => BILLING,
+        M::SuspendDomain | M::UnsuspendDomain | M::TerminateDomain | M::UndoTermination => BILLING,
+        M::SetReverseDns | M::CreateConsoleLink => OWNER,
+        // The link's secret decides.
+        M::RedeemConsoleLink => Right::Everyone,
+
+        // The controllers call whatever address a webhook names.
+        M::CreateWebhook | M::DeleteWebhook => ADMINISTRATOR,
+        M::ListWebhooks | M::ListDeliveries | M::RetryDeliveries => BILLING,
     }
 }
 
 /// Whether the call changes nothing. Only changes and refusals are audited.
 #[must_use]
 pub fn is_read(method: Method) -> bool {
-    let (_, name) = method.path().rsplit_once('/').unwrap_or_default();
-    ["Get", "List", "Plan", "Wait", "Watch", "WhoAmI"].iter().any(|verb| name.starts_with(verb))
+    ["Export", "Find", "Get", "List", "Plan", "Wait", "Watch", "WhoAmI"]
+        .iter()
+        .any(|verb| method.name().starts_with(verb))
 }
 
 /// A role's name, as people write it.

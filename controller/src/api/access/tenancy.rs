@@ -9,50 +9,104 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use drover_proto::v1::{
-    Boot, Domain, Image, Operation, OperationError, Role, Snapshot, SnapshotDisk,
+    Boot, Domain, Image, Operation, OperationError, Plan, Role, Snapshot, SnapshotDisk,
 };
-use drover_types::SnapshotId;
+use drover_types::{DomainId, SnapshotId};
 use tonic::codegen::http::HeaderMap;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
 use super::caller::{Caller, Identity, current};
 use crate::api::errors::{ERROR_DOMAIN, invalid};
-use crate::model::{DomainRecord, OperationRecord, SnapshotRecord, World, domain_id};
+use crate::model::{
+    DomainRecord, OperationRecord, SnapshotRecord, TENANT_LABEL, World, domain_id, tenant_of,
+};
 use crate::session::Picture;
-use crate::store::{Table, Versioned, View};
+use crate::store::{Table, Txn, Versioned, View};
 use crate::workflows::Refusal;
+use crate::workflows::billing::contract;
 
-/// The label that says whose a domain is.
-const LABEL: &str = "tenant";
 /// Behind a tenant's id in the ids of its snapshots. No tenant's id has it, so that two tenants never want the same.
-pub(super) const SEPARATOR: &str = "--";
+pub(in crate::api) const SEPARATOR: &str = "--";
 
-/// The tenant whose token a caller has.
-fn tenant_of(caller: &Caller) -> Option<&str> {
+/// What a tenant's token reaches.
+struct Scope {
+    tenant: String,
+    /// Of a console link: the one domain, and its uid.
+    only: Option<(DomainId, String)>,
+}
+
+fn scope_of(caller: &Caller) -> Option<Scope> {
     match &caller.identity {
-        Identity::Token(token) if token.role() == Role::Tenant => Some(&token.tenant),
+        Identity::Token(token) if token.role() == Role::Tenant => {
+            Some(Scope { tenant: token.tenant.clone(), only: None })
+        }
+        Identity::Console(link) => {
+            let only = Some((DomainId::trusted(&link.domain), link.domain_uid.clone()));
+            Some(Scope { tenant: link.tenant.clone(), only })
+        }
         _ => None,
     }
 }
 
-fn tenant() -> Option<String> {
-    current().and_then(|caller| tenant_of(&caller).map(str::to_owned))
+fn scope() -> Option<Scope> {
+    current().and_then(|caller| scope_of(&caller))
+}
+
+/// The id of the tenant whose token the caller has.
+pub(in crate::api) fn tenant() -> Option<String> {
+    scope().map(|scope| scope.tenant)
 }
 
 pub(in crate::api) fn is_tenant() -> bool {
-    tenant().is_some()
+    scope().is_some()
 }
 
-fn owns(tenant: &str, domain: &DomainRecord) -> bool {
-    let labels = domain.spec.as_ref().map(|spec| &spec.labels);
-    // A token without a tenant would own what has an empty label.
-    !tenant.is_empty() && labels.and_then(|all| all.get(LABEL)).is_some_and(|of| of == tenant)
+fn owns(scope: &Scope, domain: &DomainRecord) -> bool {
+    // A token without a tenant would own what has none.
+    let is_reached =
+        scope.only.as_ref().map_or(!scope.tenant.is_empty(), |(_, uid)| *uid == domain.uid);
+    is_reached && tenant_of(domain) == scope.tenant
+}
+
+/// A tenant may look at a domain that is suspended or terminated, and nothing more.
+pub(in crate::api) fn check_in_service(domain: &DomainRecord) -> Result<(), Refusal> {
+    if is_tenant() { contract::check_in_service(domain) } else { Ok(()) }
+}
+
+/// The same for the domains that a transaction writes.
+pub(in crate::api) fn check_change(world: &World, txn: &Txn) -> Result<(), Refusal> {
+    if !is_tenant() {
+        return Ok(());
+    }
+    let mut rows =
+        txn.records::<DomainRecord>().filter_map(|domain| world.domains.get(&domain_id(&domain)));
+    rows.try_for_each(|row| contract::check_in_service(&row.value))
+}
+
+/// Refuses a tenant one more of something than its domain's plan allows. The provider's own do not need the plan.
+pub(in crate::api) fn check_plan(
+    world: &World,
+    domain: &DomainRecord,
+    what: &str,
+    limit: fn(&Plan) -> Option<u32>,
+    held: u64,
+) -> Result<(), Refusal> {
+    match world.sales.plan_of(domain).and_then(limit) {
+        Some(limit) if is_tenant() && held >= limit.into() => {
+            let subject = domain_id(domain).name();
+            Err(Refusal::Quota {
+                message: format!("the plan of {subject} allows no more {what} than {limit}"),
+                subject,
+            })
+        }
+        _ => Ok(()),
+    }
 }
 
 /// The rows that the caller may see.
 pub(in crate::api) fn view(view: View) -> View {
-    let Some(tenant) = tenant() else { return view };
+    let Some(tenant) = scope() else { return view };
     let all = view.clone();
     let own =
         move |id: &str| all.get::<DomainRecord>(id).filter(|domain| owns(&tenant, &domain.value));
@@ -79,8 +133,11 @@ pub(in crate::api) fn view(view: View) -> View {
 
 /// What decisions for the caller are made from. `None`: everything.
 pub(in crate::api) fn world(world: &World) -> Option<World> {
-    let tenant = tenant()?;
-    let ids = world.labelled(&format!("{LABEL}={tenant}"));
+    let tenant = scope()?;
+    let ids = match &tenant.only {
+        Some((id, _)) => [id.clone()].into(),
+        None => world.labelled(&format!("{TENANT_LABEL}={}", tenant.tenant)),
+    };
     let rows = ids.iter().filter_map(|id| world.domains.get(id));
     let own: Vec<&Versioned<DomainRecord>> = rows.filter(|row| owns(&tenant, &row.value)).collect();
     let snapshots = own.iter().flat_map(|row| world.snapshots_of(&row.value));
@@ -99,17 +156,18 @@ pub(in crate::api) fn picture(picture: Picture) -> Picture {
 
 /// Why a stream that a tenant has open ends: its domain is another tenant's now, or gone.
 pub(super) fn lost(caller: &Caller, all: &View) -> Option<Status> {
-    let (tenant, held) = (tenant_of(caller)?, caller.held.get()?);
+    let (tenant, held) = (scope_of(caller)?, caller.held.get()?);
     let row = all.get::<DomainRecord>(held.id.as_str());
-    let is_own = row.is_some_and(|row| row.value.uid == held.uid && owns(tenant, &row.value));
+    let is_own = row.is_some_and(|row| row.value.uid == held.uid && owns(&tenant, &row.value));
     (!is_own).then(|| Refusal::NotFound { name: held.id.name() }.into())
 }
 
 /// The key of a request's row: one tenant's request ids say nothing to another one.
 pub(in crate::api) fn request_key(request_id: &str) -> String {
+    let request_id = request_id.to_ascii_lowercase();
     match tenant() {
         Some(tenant) if !request_id.is_empty() => format!("{tenant}/{request_id}"),
-        _ => request_id.to_owned(),
+        _ => request_id,
     }
 }
 
@@ -194,14 +252,16 @@ pub(in crate::api) fn snapshot(mut snapshot: Snapshot) -> Snapshot {
 
 pub(in crate::api) fn image(image: Image) -> Image {
     match tenant() {
-        Some(_) => Image { nodes: Vec::new(), etag: String::new(), ..image },
+        Some(_) => {
+            Image { nodes: Vec::new(), external_id: String::new(), etag: String::new(), ..image }
+        }
         None => image,
     }
 }
 
 /// The refusal that a tenant gets in place of an answer with these headers. `None`: it gets the answer.
 pub(super) fn refusal(caller: &Caller, headers: &HeaderMap) -> Option<Status> {
-    tenant_of(caller)?;
+    scope_of(caller)?;
     let status = Status::from_header_map(headers)?;
     (status.code() != Code::Ok).then(|| reworded(&status))
 }
@@ -209,7 +269,7 @@ pub(super) fn refusal(caller: &Caller, headers: &HeaderMap) -> Option<Status> {
 /// The same for an error at the end of a stream.
 pub(super) fn trailers(caller: &Caller, trailers: HeaderMap) -> HeaderMap {
     let status = Status::from_header_map(&trailers).filter(|status| status.code() != Code::Ok);
-    let (Some(_), Some(status)) = (tenant_of(caller), status) else { return trailers };
+    let (Some(_), Some(status)) = (scope_of(caller), status) else { return trailers };
     let mut reworded_trailers = HeaderMap::new();
     match reworded(&status).add_header(&mut reworded_trailers) {
         Ok(()) => reworded_trailers,
@@ -233,7 +293,9 @@ fn reworded(status: &Status) -> Status {
         return status.clone();
     }
     let message = match (status.code(), reason.as_str()) {
-        (Code::PermissionDenied, _) => status.message().to_owned(),
+        (Code::PermissionDenied, _) | (_, "SUSPENDED" | "TERMINATED" | "QUOTA_EXCEEDED") => {
+            status.message().to_owned()
+        }
         (_, "OPERATION_RUNNING") => format!("something works on {name}: try again when it is done"),
         (_, "NO_ROOM") => format!("there is no room for {name} now: ask the provider"),
         (Code::AlreadyExists, _) => format!("{name} exists already"),

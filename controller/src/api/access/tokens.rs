@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use drover_proto::Method;
 use drover_proto::v1::access_service_server::AccessService;
 use drover_proto::v1::{
     CreateTokenRequest, CreateTokenResponse, ListAuditRequest, ListAuditResponse,
@@ -13,6 +14,7 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::caller::{Identity, current};
+use super::rights::right;
 use super::tenancy::SEPARATOR;
 use super::{TOKEN_PREFIX, hash};
 use crate::api::errors::invalid;
@@ -84,9 +86,20 @@ impl AccessService for Service {
                 Some(Token { role, valid: true, ..Token::default() })
             }
             Some(Identity::Token(record)) => Some(self.present_token(record)),
+            Some(Identity::Console(link)) => Some(Token {
+                role: Role::Tenant.into(),
+                tenant: link.tenant.clone(),
+                valid: true,
+                ..Token::default()
+            }),
         };
         let closed = self.is_closed();
-        Ok(Response::new(WhoAmIResponse { token, closed }))
+        let role = token
+            .as_ref()
+            .map_or(if closed { Role::Unspecified } else { Role::Administrator }, Token::role);
+        let methods = Method::ALL.iter().filter(|method| right(**method).includes(role));
+        let methods = methods.map(|method| method.name().to_owned()).collect();
+        Ok(Response::new(WhoAmIResponse { token, closed, methods }))
     }
 
     async fn list_audit(
@@ -138,7 +151,7 @@ fn check(request: &CreateTokenRequest, hash: String) -> Result<NewToken, Refusal
             i64::try_from(lifetime.as_millis()).ok()
         }
     };
-    Ok(NewToken { id, hash, role, tenant, lifetime_ms })
+    Ok(NewToken { id, hash, role, tenant, lifetime_ms, calls_per_second: given.calls_per_second })
 }
 
 impl Service {
@@ -152,6 +165,7 @@ impl Service {
             expire_time: record.expire_time,
             revoke_time: record.revoke_time,
             last_use_time: record.last_use_time,
+            calls_per_second: record.calls_per_second,
             valid: validity(record, clock_ms) == Validity::Valid,
         }
     }

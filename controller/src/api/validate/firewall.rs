@@ -80,14 +80,18 @@ fn canonical<T: FromStr<Err = Rejection> + Display>(
     Ok(())
 }
 
-fn at_most(field: &str, count: usize, max: usize) -> Result<(), Refusal> {
+pub(super) fn at_most(field: &str, count: usize, max: usize) -> Result<(), Refusal> {
     match count <= max {
         true => Ok(()),
         false => Err(invalid(field, &count.to_string(), &format!("at most {max}"))),
     }
 }
 
-fn limit(field: &str, value: u64, accepted: &RangeInclusive<u64>) -> Result<(), Refusal> {
+pub(super) fn limit(
+    field: &str,
+    value: u64,
+    accepted: &RangeInclusive<u64>,
+) -> Result<(), Refusal> {
     if value == 0 || accepted.contains(&value) {
         return Ok(());
     }

@@ -6,8 +6,10 @@
 //! - `domain`: a new domain's specification, its changes, another size, labels
 //! - `cluster`: what the cluster does by itself
 //! - `disks`, `cloud_init`, `network`, `firewall`: the parts of a specification, and messages with the same parts
+//! - `billing`: tenants, plans and webhooks
 //! - `image`: an import
 
+mod billing;
 mod cloud_init;
 mod cluster;
 mod disks;
@@ -28,6 +30,7 @@ use super::errors::invalid;
 use crate::workflows::Refusal;
 use crate::workflows::desired::duration as proto_duration;
 
+pub(super) use billing::{plan, plan_id, tenant, tenant_id, webhook};
 pub(super) use cloud_init::cloud_init;
 pub(super) use cluster::policy;
 pub(super) use disks::{disk_limits, volume_spec};

@@ -121,7 +121,9 @@ fn a_request_of_another_release_is_remembered_for_a_day_from_now() {
     assert!(lab.commit(&Txn::new().put(&old)));
     let forget = |lab: &mut Lab, clock_ms| {
         let now = Now { clock_ms, ..lab.now };
-        if let Some(tidy) = tidy(&lab.view(), 0, lab.term, now) {
+        if let Some(tidy) =
+            tidy(&lab.view(), &lab.world().history, &mut String::new(), lab.term, now)
+        {
             assert!(lab.commit(&tidy.txn));
         }
         lab.view().get::<RequestRecord>("old").is_none()

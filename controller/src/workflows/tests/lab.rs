@@ -461,6 +461,8 @@ pub(super) fn hello(name: &str, boot_id: &str) -> Hello {
 
 pub(super) fn new_domain(id: &str, node: Option<&str>) -> NewDomain {
     NewDomain {
+        external_id: String::new(),
+        contract: None,
         addresses: Txn::new(),
         id: DomainId::trusted(id),
         spec: DomainSpec {

@@ -305,6 +305,7 @@ impl Blk {
                     return answer(turn, &completion, Status::IoError).map(|()| Some(0));
                 };
                 let bytes = data.iter().map(|segment| u64::from(segment.len)).sum();
+                crate::meter::DISK_WRITTEN.add(bytes);
                 (Operation::Write { offset, buffers, durable }, bytes)
             }
             Ok(Request::Flush) => (Operation::Flush, 0),

@@ -247,6 +247,7 @@ impl Net {
         // guest may change them during the call, as any process may with memory that it shares.
         if sendable && gathered && unsafe { self.backend.write(&self.buffers.0) }.is_ok() {
             NetCounters::add(&self.counters.tx_bytes, frame);
+            crate::meter::NET_OUT.add(frame);
         } else {
             // The kernel refused the header, the tap's queue is full, or the link is down. As on
             // any network, the frame is lost.
@@ -401,7 +402,9 @@ impl Net {
             (chain.head, written as u32)
         });
         complete_together(&mut turn.queues[RECEIVE], turn.memory, chains)?;
-        NetCounters::add(&self.counters.rx_bytes, length.saturating_sub(HEADER_BYTES) as u64);
+        let frame = length.saturating_sub(HEADER_BYTES) as u64;
+        NetCounters::add(&self.counters.rx_bytes, frame);
+        crate::meter::NET_IN.add(frame);
         Ok(())
     }
 

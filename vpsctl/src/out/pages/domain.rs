@@ -40,6 +40,8 @@ pub(crate) fn domain(domain: &Domain, now: SystemTime) -> String {
     page.line("rescue", &rescue_text(domain));
     page.line("node", &format!("{}, epoch {}", short_or_dash(&domain.node), domain.epoch));
     page.line("wanted", &enum_name(domain.desired_power().as_str_name(), "POWER_STATE_"));
+    page.line("external id", &domain.external_id);
+    page.text.extend(domain.contract.as_ref().map(super::contract));
     page.line("size", &format!("{} vCPU, {}", spec.vcpus, size(spec.memory_bytes)));
     page.line("next start", &next_text(domain, &spec));
     page.line("addresses", &domain.addresses.join(" "));
@@ -109,7 +111,12 @@ pub(crate) fn domain(domain: &Domain, now: SystemTime) -> String {
 /// `running`, or `running (rescue)`.
 fn state_text(domain: &Domain) -> String {
     let state = enum_name(domain.state().as_str_name(), "DOMAIN_STATE_");
-    if domain.rescue_image.is_empty() { state } else { format!("{state} (rescue)") }
+    match &domain.contract {
+        Some(contract) if contract.terminate_time.is_some() => format!("{state} (terminated)"),
+        Some(contract) if contract.suspension.is_some() => format!("{state} (suspended)"),
+        _ if !domain.rescue_image.is_empty() => format!("{state} (rescue)"),
+        _ => state,
+    }
 }
 
 fn rescue_text(domain: &Domain) -> String {

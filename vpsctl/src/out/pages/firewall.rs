@@ -80,7 +80,7 @@ fn service(rule: &FirewallRule) -> String {
     }
 }
 
-fn bandwidth(bits: u64) -> String {
+pub(super) fn bandwidth(bits: u64) -> String {
     let units = [(1_000_000_000, "Gbit"), (1_000_000, "Mbit"), (1_000, "kbit")];
     let unit = units.iter().find(|(size, _)| bits.is_multiple_of(*size));
     unit.map_or_else(|| format!("{bits}bit"), |(size, unit)| format!("{}{unit}", bits / size))

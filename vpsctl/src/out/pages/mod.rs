@@ -3,6 +3,7 @@
 
 mod access;
 mod backup;
+mod billing;
 mod cluster;
 mod domain;
 mod firewall;
@@ -12,12 +13,14 @@ mod node;
 mod operation;
 mod snapshot;
 mod storage;
+mod usage;
 
 use std::fmt::Write;
 
 pub(crate) use self::{
     access::{audit, token_line, tokens, who},
     backup::{Verified, backed_up, backups, verified},
+    billing::{contract, deliveries, plan, plan_change, plans, tenants, webhooks},
     cluster::{cluster, event, links, members, policy},
     domain::{domain, domains, guest},
     firewall::firewall,
@@ -27,6 +30,7 @@ pub(crate) use self::{
     operation::{done, has_report, migration, operation, operations},
     snapshot::{snapshot, snapshots},
     storage::{image, images, imported, pools, volume, volumes},
+    usage::{hours, months, top},
 };
 
 /// Lines of `label  value`; those without a value are left out.

@@ -1,0 +1,203 @@
+// What can be done to a domain. A token is offered what its role may do.
+
+import { call, change, finished, may, session, useList } from "./api.js";
+import { GIB, MIB, number, short, stateOf } from "./format.js";
+import { Action, Ask, Field, html, notify } from "./widgets.js";
+
+const ID = {
+  pattern: "[a-z0-9]([a-z0-9\\-]*[a-z0-9])?",
+  title: "Small letters, digits and dashes",
+  autocapitalize: "off",
+};
+
+const run = async (path, body) => finished(await change(path, body));
+const isAtRest = (domain) => /STOPPED|FAILED|SAVED/.test(domain.state);
+const keysOf = (text) =>
+  text
+    .split("\n")
+    .map((line) => line.trim())
+    .filter((line) => line && !line.startsWith("#"));
+
+/** Does what needs a stopped domain. When that is refused, one that ran runs again. */
+async function whileStopped(domain, work) {
+  if (isAtRest(domain)) return work();
+  await run(`${domain.name}:stop`);
+  try {
+    await work();
+  } catch (error) {
+    await run(`${domain.name}:start`).catch(() => {});
+    throw error;
+  }
+}
+
+function Choice({ label, name, of, first }) {
+  const { data } = useList(of);
+  const names = (data?.items ?? []).map((item) => item.name).sort((a, b) => (b === first) - (a === first));
+  return html`<label>
+    ${label}
+    <select name=${name} required>
+      ${names.map((name) => html`<option key=${name} value=${name}>${short(name)}</option>`)}
+      ${data && !names.length && html`<option value="">There are no ${of} yet</option>`}
+    </select>
+  </label>`;
+}
+
+const Keys = ({ label }) =>
+  html`<label>${label}<textarea name="keys" rows="3" placeholder="ssh-ed25519 AAAA…" /></label>`;
+
+function Sizes({ vcpus, memory, disk, diskMin = 0 }) {
+  return html`<div class="fields">
+    <${Field} label="vCPUs" name="vcpus" type="number" min="1" max="64" defaultValue=${vcpus} />
+    <${Field} label="Memory, MiB" name="memory" type="number" min="32" defaultValue=${memory} />
+    ${disk > 0 && html`<${Field} label="Disk, GiB" name="disk" type="number" step="any" min=${diskMin} defaultValue=${disk} />`}
+  </div>`;
+}
+
+const sizesOf = ({ vcpus, memory, disk }) => ({
+  vcpus: Number(vcpus),
+  memoryBytes: memory * MIB,
+  disks: disk ? [{ sizeBytes: Math.round((disk * GIB) / MIB) * MIB }] : [],
+});
+
+export function CreateDomain() {
+  async function create(form) {
+    const spec = {
+      ...sizesOf(form),
+      interfaces: [{ network: form.network }],
+      cloudInit: { sshAuthorizedKeys: keysOf(form.keys) },
+    };
+    spec.disks[0].image = form.image;
+    if (form.tenant) spec.labels = { tenant: form.tenant };
+    const operation = await change("domains", { domain: { name: `domains/${form.domain}`, spec } });
+    location.hash = `#/${operation.target}`;
+    finished(operation).catch((error) => notify(error.message, "bad"));
+  }
+  return html`<${Ask} label="Create domain" tone="primary" title="Create a domain" confirm="Create" run=${create}>
+    <div class="fields">
+      <${Field} label="Name" name="domain" ...${ID} />
+      <${Field} label="Tenant (optional)" name="tenant" required=${false} ...${ID} />
+    </div>
+    <div class="fields">
+      <${Choice} label="Image" name="image" of="images" />
+      <${Choice} label="Network" name="network" of="networks" />
+    </div>
+    <${Sizes} vcpus=${1} memory=${1024} disk=${10} />
+    <${Keys} label="SSH keys, one on each line" />
+  <//>`;
+}
+
+export function DomainActions({ domain }) {
+  if (["suspended", "terminated"].includes(stateOf(domain))) return null;
+  const hasDisk = Boolean(domain.spec.disks);
+  const offers = [
+    [Start, "StartDomain", isAtRest(domain)],
+    [Stop, "StopDomain", !isAtRest(domain)],
+    [Resize, "ResizeDomain", true],
+    [Snapshot, "CreateSnapshot", hasDisk],
+    [Migrate, "MigrateDomain", true],
+    [Password, "SetGuestPassword", !isAtRest(domain)],
+    [domain.rescueImage ? EndRescue : Rescue, "RescueDomain", hasDisk],
+    [Reinstall, "ReinstallDomain", hasDisk],
+  ];
+  const button = ([Offer, method, applies]) =>
+    applies && may(method) && html`<${Offer} key=${method} domain=${domain} id=${short(domain.name)} />`;
+  return html`<div class="buttons">${offers.map(button)}</div>`;
+}
+
+const Start = ({ domain }) => html`<${Action} class="primary" run=${() => run(`${domain.name}:start`)}>Start<//>`;
+
+function Stop({ domain, id }) {
+  const stop = (form) => change(`${domain.name}:stop`, { force: Boolean(form.force) });
+  return html`<${Ask} label="Stop" title="Stop ${id}" confirm="Stop" run=${stop}>
+    <p>The guest is asked to shut down, and is powered off after a minute.</p>
+    <label class="check"><input type="checkbox" name="force" />Power off at once</label>
+  <//>`;
+}
+
+function Resize({ domain, id }) {
+  const { vcpus, memoryBytes, disks } = domain.spec;
+  const disk = number(disks?.[0].sizeBytes) / GIB;
+  const resize = async (form) => notify(`${id}: ${(await run(`${domain.name}:resize`, sizesOf(form))).statusMessage}`);
+  return html`<${Ask} label="Resize" title="Resize ${id}" confirm="Resize" run=${resize}>
+    <p>The disk grows at once, and never shrinks. vCPUs and memory change with the next restart.</p>
+    <${Sizes}
+      vcpus=${domain.nextVcpus ?? vcpus}
+      memory=${(domain.nextMemoryBytes ?? memoryBytes) / MIB}
+      disk=${disk}
+      diskMin=${disk}
+    />
+  <//>`;
+}
+
+function Snapshot({ domain, id }) {
+  const { tenant } = session.me.token;
+  async function take(form) {
+    await run("snapshots", { name: `snapshots/${tenant ? `${tenant}--` : ""}${form.snapshot}`, domain: domain.name });
+    location.hash = `#/${domain.name}/snapshots`;
+  }
+  const now = new Date().toISOString().slice(0, 16).replace(/\D/g, "");
+  return html`<${Ask} label="Snapshot" title="Take a snapshot of ${id}" confirm="Take snapshot" run=${take}>
+    <${Field} label="Name" name="snapshot" defaultValue="${id}-${now}" ...${ID} />
+  <//>`;
+}
+
+export function SnapshotActions({ domain, snapshot }) {
+  const id = short(snapshot.name);
+  async function restore() {
+    await whileStopped(domain, () => run(`${snapshot.name}:restore`));
+    if (!isAtRest(domain)) await run(`${domain.name}:start`);
+    notify(`${id} is restored.`);
+  }
+  return html`<span class="buttons">
+    <${Ask} label="Restore" title="Restore ${id}" confirm="Restore" danger run=${restore}>
+      <p>All that was written since the snapshot is lost. A domain that runs is restarted.</p>
+    <//>
+    <${Ask} label="Delete" title="Delete ${id}" confirm="Delete" danger run=${() => call("DELETE", snapshot.name)} />
+  </span>`;
+}
+
+function Migrate({ domain, id }) {
+  const migrate = async () => (location.hash = `#/${(await change(`${domain.name}:migrate`)).name}`);
+  return html`<${Ask} label="Migrate" title="Migrate ${id}" confirm="Migrate" run=${migrate}>
+    <p>It moves to the host that suits it best. A guest that runs keeps running.</p>
+  <//>`;
+}
+
+function Password({ domain, id }) {
+  const set = (form) => change(`${domain.name}:setGuestPassword`, form).then(() => notify("The password is set."));
+  return html`<${Ask} label="Password" title="Set a password in ${id}" confirm="Set password" run=${set}>
+    <${Field} label="User" name="user" defaultValue="root" />
+    <${Field} label="New password" name="password" type="password" autocomplete="new-password" />
+  <//>`;
+}
+
+function Rescue({ domain, id }) {
+  const rescue = (form) => whileStopped(domain, () => run(`${domain.name}:rescue`, form));
+  return html`<${Ask} label="Rescue" title="Rescue ${id}" confirm="Restart in rescue" run=${rescue}>
+    <p>It restarts from this image. Its own disks stay as they are, and can be mounted there.</p>
+    <${Choice} label="Image" name="image" of="images" />
+  <//>`;
+}
+
+function EndRescue({ domain, id }) {
+  const end = () => whileStopped(domain, () => run(`${domain.name}:endRescue`)).then(() => run(`${domain.name}:start`));
+  return html`<${Ask} label="End rescue" title="End the rescue of ${id}" confirm="Restart" run=${end}>
+    <p>It restarts from its own disks.</p>
+  <//>`;
+}
+
+function Reinstall({ domain, id }) {
+  async function reinstall({ image, keys }) {
+    await whileStopped(domain, () =>
+      run(`${domain.name}:reinstall`, { image, cloudInit: { sshAuthorizedKeys: keysOf(keys) } }),
+    );
+    await run(`${domain.name}:start`);
+    notify(`${id} is reinstalled.`);
+  }
+  return html`<${Ask} label="Reinstall" title="Reinstall ${id}" confirm="Erase and reinstall" danger run=${reinstall}>
+    <p>Everything on its first disk is erased. Keep this page open until it runs again.</p>
+    <${Choice} label="Image" name="image" of="images" first=${domain.spec.disks[0].image} />
+    <${Keys} label="New SSH keys (empty: the ones it has)" />
+    <${Field} label="Type ${id} to confirm" pattern=${id} autocapitalize="off" />
+  <//>`;
+}

@@ -1,0 +1,118 @@
+// Calls of the REST API, and who makes them. The console uses nothing that other clients cannot.
+
+import { useEffect, useState } from "preact/hooks";
+
+const TRIES = 4;
+const ANSWER_MS = 45_000;
+
+/** The token lasts as long as the browser's tab. `me` is what WhoAmI has answered. */
+export const session = {
+  me: null,
+  get token() {
+    return sessionStorage.getItem("token");
+  },
+  async begin(token) {
+    sessionStorage.setItem("token", token);
+    this.me = await call("GET", "whoami");
+  },
+  end(reason = "") {
+    sessionStorage.removeItem("token");
+    this.me = null;
+    dispatchEvent(new CustomEvent("signed-out", { detail: reason }));
+  },
+};
+
+/** Whether the token's role may make a call, such as `DrainNode`. */
+export const may = (method) => session.me?.methods.includes(method) ?? false;
+
+/** Makes one call. An error has the API's message, and the HTTP `status` (0: no answer). */
+export async function call(method, path, body) {
+  const headers = { "Content-Type": "application/json" };
+  if (session.token) headers.Authorization = `Bearer ${session.token}`;
+  let response, answer;
+  try {
+    const signal = AbortSignal.timeout(ANSWER_MS);
+    response = await fetch(`/v1/${path}`, { method, headers, signal, body: body && JSON.stringify(body) });
+    answer = await response.json();
+  } catch {
+    throw Object.assign(new Error("The controller does not answer."), { status: 0 });
+  }
+  if (response.status === 401) session.end(answer.error.message);
+  if (!response.ok) throw Object.assign(new Error(answer.error.message), { status: response.status });
+  if (method !== "GET") dispatchEvent(new Event("changed"));
+  return answer;
+}
+
+/** Repeats a call while no controller can answer it, as during an election. */
+async function persist(method, path, body) {
+  for (let tries = 1; ; tries++) {
+    try {
+      return await call(method, path, body);
+    } catch (error) {
+      if (tries === TRIES || ![0, 503].includes(error.status)) throw error;
+      await new Promise((resolve) => setTimeout(resolve, 1000 * tries));
+    }
+  }
+}
+
+/** Makes a change exactly once. */
+export function change(path, body = {}) {
+  // crypto.randomUUID is missing without HTTPS.
+  const digit = () => (crypto.getRandomValues(new Uint8Array(1))[0] % 16).toString(16);
+  return persist("POST", path, { ...body, requestId: "xxxxxxxx-xxxx-4xxx-8xxx-xxxxxxxxxxxx".replace(/x/g, digit) });
+}
+
+/** Waits for the end of an operation, and throws its error. */
+export async function finished(operation) {
+  while (!operation.finishTime) operation = await persist("GET", `${operation.name}:wait?timeout=30s`);
+  dispatchEvent(new Event("changed"));
+  if (operation.error) throw new Error(operation.error.message);
+  return operation;
+}
+
+/** The answer at a path, asked for again and again while the page is seen, and after each change. */
+export function useData(path, everyMs = 3000, load = (path) => call("GET", path)) {
+  const [state, setState] = useState({});
+  useEffect(() => {
+    if (!path) return;
+    let timer;
+    let round = 0;
+    async function refresh() {
+      clearTimeout(timer);
+      const mine = ++round;
+      if (document.hidden && mine > 1) return;
+      const next = await load(path).then(
+        (data) => ({ data, error: null }),
+        (error) => (error.status === 404 ? { data: null, error } : { error }),
+      );
+      if (mine !== round) return;
+      // What was shown stays while a controller does not answer.
+      setState((held) => ({ ...(held.path === path && held), ...next, path }));
+      timer = setTimeout(refresh, everyMs);
+    }
+    const events = ["changed", "visibilitychange"];
+    events.forEach((name) => addEventListener(name, refresh));
+    refresh();
+    return () => {
+      round++;
+      clearTimeout(timer);
+      events.forEach((name) => removeEventListener(name, refresh));
+    };
+  }, [path]);
+  return state.path === path ? state : {};
+}
+
+/** The first `count` of a collection, over as many pages as that takes; `more` when there may be others. */
+export function useList(collection, query = {}, count = 1000) {
+  const search = new URLSearchParams({ ...query, pageSize: count });
+  return useData(collection && `${collection}?${search}`, query.search ? 15_000 : 3000, async (path) => {
+    const items = [];
+    let token = "";
+    do {
+      const page = await call("GET", `${path}&pageToken=${token}`);
+      items.push(...(page[collection] ?? []));
+      token = page.nextPageToken;
+    } while (token && items.length < count);
+    return { items, more: Boolean(token) };
+  });
+}

@@ -1,0 +1,44 @@
+// A drain or a balance as a picture: each domain on its way from its host to the next one.
+
+import { duration, number, plural, short, size, word } from "./format.js";
+import { html, Name } from "./widgets.js";
+
+/** `moves` are the lines of a plan, or of an operation that carries one out. */
+export function Moves({ moves = [] }) {
+  const destination = ([to, lanes]) =>
+    html`<div class="route" key=${to}>
+      <div>${lanes.map((move) => html`<${Lane} key=${move.domain} move=${move} />`)}</div>
+      <div class="host ${to ? "" : "none"}">
+        <strong>${to ? html`<${Name} of=${to} />` : "No host"}</strong>
+        ${to && html`<span class="muted">+ ${size(lanes.reduce((sum, move) => sum + number(move.memoryBytes), 0))}</span>`}
+      </div>
+    </div>`;
+  const isLeft = (move) => !["moved", "skipped"].includes(word(move.state));
+  return [...Map.groupBy(moves, (move) => move.fromNode)].map(
+    ([from, all]) =>
+      html`<div class="moves">
+        <div class="host">
+          <strong><${Name} of=${from} /></strong>
+          <span class="muted">${plural(all.filter(isLeft).length, "domain")} to go</span>
+        </div>
+        <div class="routes">${[...Map.groupBy(all, (move) => move.toNode ?? "")].map(destination)}</div>
+      </div>`,
+  );
+}
+
+function Lane({ move }) {
+  const state = word(move.state);
+  const percent = state === "moved" ? 100 : number(move.progressPercent);
+  const texts = {
+    planned: `${size(move.memoryBytes)}, waits`,
+    moving: `moving, ${percent} %`,
+    moved: move.pauseUs ? `moved, paused for ${duration(move.pauseUs / 1e6)}` : "moved",
+    skipped: "had left already",
+  };
+  return html`<div class="lane ${state}" style=${{ "--done": `${percent}%` }}>
+    <div role="progressbar" aria-label=${short(move.domain)} aria-valuenow=${percent}>
+      <span>${short(move.domain)}</span>
+    </div>
+    <small>${texts[state] ?? `stays: ${move.error ?? move.reason}`}</small>
+  </div>`;
+}

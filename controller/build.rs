@@ -1,0 +1,64 @@
+//! Puts the console into the controller: its own files, and those of its libraries, which `scripts/console` fetches.
+
+use std::fmt::Write;
+use std::path::{Path, PathBuf};
+use std::{env, fs};
+
+/// Files and folders of `console/node_modules`. They are served unchanged, below `/lib/`.
+const LIBRARIES: &[&str] = &[
+    "@novnc/novnc/LICENSE.txt",
+    "@novnc/novnc/core",
+    "@novnc/novnc/vendor",
+    "@xterm/addon-fit/LICENSE",
+    "@xterm/addon-fit/lib/addon-fit.mjs",
+    "@xterm/xterm/LICENSE",
+    "@xterm/xterm/css/xterm.css",
+    "@xterm/xterm/lib/xterm.mjs",
+    "htm/LICENSE",
+    "htm/dist/htm.mjs",
+    "preact/LICENSE",
+    "preact/dist/preact.mjs",
+    "preact/hooks/dist/hooks.mjs",
+    "uplot/LICENSE",
+    "uplot/dist/uPlot.esm.js",
+    "uplot/dist/uPlot.min.css",
+];
+
+type Outcome = Result<(), Box<dyn std::error::Error>>;
+
+fn main() -> Outcome {
+    let console = Path::new(&env::var("CARGO_MANIFEST_DIR")?).join("../console");
+    println!("cargo:rerun-if-changed=../console/src");
+    println!("cargo:rerun-if-changed=../console/node_modules/.package-lock.json");
+    let (libraries, mut list) = (console.join("node_modules"), String::new());
+    if libraries.exists() {
+        add(&mut list, "", &console.join("src"))?;
+        for name in LIBRARIES {
+            add(&mut list, &format!("/lib/{name}"), &libraries.join(name))?;
+        }
+    } else {
+        println!(
+            "cargo:warning=the controller is built without its console: run scripts/console first"
+        );
+    }
+    Ok(fs::write(PathBuf::from(env::var("OUT_DIR")?).join("console.rs"), format!("&[{list}]"))?)
+}
+
+fn add(list: &mut String, url: &str, path: &Path) -> Outcome {
+    if !path.is_dir() {
+        return Ok(writeln!(
+            list,
+            "({url:?}, {:?}),",
+            fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?
+        )?);
+    }
+    let mut names = fs::read_dir(path)?
+        .map(|entry| entry.map(|entry| entry.file_name()))
+        .collect::<Result<Vec<_>, _>>()?;
+    names.sort();
+    // Editors leave hidden files beside those that they have open.
+    names.retain(|name| !name.to_string_lossy().starts_with('.'));
+    names
+        .iter()
+        .try_for_each(|name| add(list, &format!("{url}/{}", name.display()), &path.join(name)))
+}

@@ -1,0 +1,326 @@
+//! `drover.v1.BillingService`.
+
+use std::mem::take;
+use std::time::Duration;
+
+use drover_proto::v1::billing_service_server::BillingService;
+use drover_proto::v1::{
+    AddAddressRequest, Address, ChangePlanRequest, ChangePlanResponse, ConsoleLink, Contract,
+    CreateConsoleLinkRequest, Disk, DomainSpec, ExternalId, FindExternalIdRequest,
+    NetworkInterface, Operation, OrderDomainRequest, RedeemConsoleLinkRequest,
+    RedeemConsoleLinkResponse, RemoveAddressRequest, RemoveAddressResponse, RestartPolicy,
+    SetExternalIdRequest, SetReverseDnsRequest, SuspendDomainRequest, TerminateDomainRequest,
+    UndoTerminationRequest, UnsuspendDomainRequest,
+};
+use drover_types::{DomainId, HostName, check_line};
+use tonic::{Request, Response, Status};
+
+use super::domains::unsaved;
+use super::errors::{excerpt, invalid};
+use super::requests::Call;
+use super::service::Service;
+use super::validate::{self, at};
+use crate::model::{Collection, PlanRecord, TENANT_LABEL};
+use crate::workflows::billing::{self, address, contract, external_id, plan, tenant};
+use crate::workflows::{Begun, Context, NewDomain, Refusal, create_domain};
+
+/// How long a termination can be undone.
+const UNDO_DEFAULT: Duration = Duration::from_secs(7 * 24 * 3600);
+const UNDO_MAX: Duration = Duration::from_secs(90 * 24 * 3600);
+
+#[tonic::async_trait]
+impl BillingService for Service {
+    async fn order_domain(
+        &self,
+        request: Request<OrderDomainRequest>,
+    ) -> Result<Response<Operation>, Status> {
+        self.has_room()?;
+        let mut request = request.into_inner();
+        let request_id = take(&mut request.request_id);
+        let order = |cx: &Context<'_>| self.order(cx, &request).map_err(in_order);
+        Ok(Response::new(match request.validate_only {
+            true => self.look(|cx| unsaved(cx, order(cx)?)).await?,
+            false => self.begin("OrderDomain", &request_id, &request, order).await?,
+        }))
+    }
+
+    async fn suspend_domain(
+        &self,
+        request: Request<SuspendDomainRequest>,
+    ) -> Result<Response<Contract>, Status> {
+        let mut request = request.into_inner();
+        let call = Call::new("SuspendDomain", take(&mut request.request_id), &request)?;
+        let id = validate::domain("name", &request.name)?;
+        let reason = request.reason.trim();
+        check_line(reason).map_err(at("reason"))?;
+        if reason.is_empty() {
+            return Err(invalid("reason", "", "a reason that the tenant can read").into());
+        }
+        Ok(Response::new(
+            self.answer_once(&call, |cx, _| contract::suspend(cx, &id, reason)).await?,
+        ))
+    }
+
+    async fn unsuspend_domain(
+        &self,
+        request: Request<UnsuspendDomainRequest>,
+    ) -> Result<Response<Contract>, Status> {
+        let mut request = request.into_inner();
+        let call = Call::new("UnsuspendDomain", take(&mut request.request_id), &request)?;
+        let id = validate::domain("name", &request.name)?;
+        Ok(Response::new(self.answer_once(&call, |cx, _| contract::unsuspend(cx, &id)).await?))
+    }
+
+    async fn change_plan(
+        &self,
+        request: Request<ChangePlanRequest>,
+    ) -> Result<Response<ChangePlanResponse>, Status> {
+        let mut request = request.into_inner();
+        let call = Call::new("ChangePlan", take(&mut request.request_id), &request)?;
+        let id = validate::domain("name", &request.name)?;
+        let plan_id = validate::plan_id("plan", &request.plan)?;
+        let change = |cx: &Context<'_>, view: &_| {
+            let plan = plan::get(cx.world, &plan_id, 0)?;
+            let (txn, answer) = contract::change_plan(cx, view, &id, &plan, request.keep_disk)?;
+            Ok((txn.present::<PlanRecord>(plan_id.as_str()), answer))
+        };
+        if !request.validate_only {
+            return Ok(Response::new(self.answer_once(&call, change).await?));
+        }
+        let answer = self.look(|cx| {
+            let (txn, answer) = change(cx, &self.view())?;
+            billing::admit(cx, txn)
+                .map(|_| ChangePlanResponse { operation: String::new(), ..answer })
+        });
+        Ok(Response::new(answer.await?))
+    }
+
+    async fn terminate_domain(
+        &self,
+        request: Request<TerminateDomainRequest>,
+    ) -> Result<Response<Contract>, Status> {
+        let mut request = request.into_inner();
+        let call = Call::new("TerminateDomain", take(&mut request.request_id), &request)?;
+        let id = validate::domain("name", &request.name)?;
+        let undo = match &request.undo_period {
+            Some(given) if *given == prost_types::Duration::default() => Duration::ZERO,
+            given => validate::duration("undo_period", given.as_ref(), UNDO_DEFAULT, UNDO_MAX)?,
+        };
+        let undo_ms = validate::ms(undo).cast_signed();
+        Ok(Response::new(
+            self.answer_once(&call, |cx, _| contract::terminate(cx, &id, undo_ms)).await?,
+        ))
+    }
+
+    async fn undo_termination(
+        &self,
+        request: Request<UndoTerminationRequest>,
+    ) -> Result<Response<Contract>, Status> {
+        let mut request = request.into_inner();
+        let call = Call::new("UndoTermination", take(&mut request.request_id), &request)?;
+        let id = validate::domain("name", &request.name)?;
+        Ok(Response::new(
+            self.answer_once(&call, |cx, _| contract::undo_termination(cx, &id)).await?,
+        ))
+    }
+
+    async fn add_address(
+        &self,
+        request: Request<AddAddressRequest>,
+    ) -> Result<Response<Address>, Status> {
+        let mut request = request.into_inner();
+        let call = Call::new("AddAddress", take(&mut request.request_id), &request)?;
+        let id = validate::domain("name", &request.name)?;
+        Ok(Response::new(self.answer_once(&call, |cx, _| address::add(cx, &id, &request)).await?))
+    }
+
+    async fn remove_address(
+        &self,
+        request: Request<RemoveAddressRequest>,
+    ) -> Result<Response<RemoveAddressResponse>, Status> {
+        let mut request = request.into_inner();
+        let call = Call::new("RemoveAddress", take(&mut request.request_id), &request)?;
+        let id = validate::domain("name", &request.name)?;
+        self.once(&call, |cx| address::remove(cx, &id, &request.address)).await?;
+        Ok(Response::new(RemoveAddressResponse {}))
+    }
+
+    async fn set_reverse_dns(
+        &self,
+        request: Request<SetReverseDnsRequest>,
+    ) -> Result<Response<Contract>, Status> {
+        let mut request = request.into_inner();
+        let call = Call::new("SetReverseDns", take(&mut request.request_id), &request)?;
+        let id = validate::domain("name", &request.name)?;
+        let name = match request.host_name.trim() {
+            "" => String::new(),
+            name => HostName::parse(name).map_err(at("host_name"))?.to_string(),
+        };
+        Ok(Response::new(
+            self.answer_once(&call, |cx, _| {
+                address::set_reverse_dns(cx, &id, &request.address, &name)
+            })
+            .await?,
+        ))
+    }
+
+    async fn create_console_link(
+        &self,
+        request: Request<CreateConsoleLinkRequest>,
+    ) -> Result<Response<ConsoleLink>, Status> {
+        let mut request = request.into_inner();
+        let call = Call::new("CreateConsoleLink", take(&mut request.request_id), &request)?;
+        let id = validate::domain("name", &request.name)?;
+        self.create_link(&call, &id).await.map(Response::new)
+    }
+
+    async fn redeem_console_link(
+        &self,
+        request: Request<RedeemConsoleLinkRequest>,
+    ) -> Result<Response<RedeemConsoleLinkResponse>, Status> {
+        self.redeem_link(&request.get_ref().secret).await.map(Response::new)
+    }
+
+    async fn set_external_id(
+        &self,
+        request: Request<SetExternalIdRequest>,
+    ) -> Result<Response<ExternalId>, Status> {
+        let mut request = request.into_inner();
+        let call = Call::new("SetExternalId", take(&mut request.request_id), &request)?;
+        let SetExternalIdRequest { name, external_id, .. } = request;
+        check_line(&name).map_err(at("name"))?;
+        let (kind, id) = name.split_once('/').unwrap_or((&name, ""));
+        let resource = (collection("name", kind)?, id);
+        self.answer_once(&call, |cx, view| {
+            Ok((external_id::set(cx, view, resource, &external_id)?, ()))
+        })
+        .await?;
+        Ok(Response::new(ExternalId { name, external_id }))
+    }
+
+    async fn find_external_id(
+        &self,
+        request: Request<FindExternalIdRequest>,
+    ) -> Result<Response<ExternalId>, Status> {
+        let request = request.into_inner();
+        let kind = collection("collection", &request.collection)?;
+        let (tenant, whose) = match request.tenant.as_str() {
+            "" => (String::new(), "no tenant"),
+            name => (validate::tenant_id("tenant", name)?.to_string(), name),
+        };
+        let world = self.picture().await?.world;
+        let missing = || Refusal::NotFound {
+            name: format!(
+                "{}/… of {whose} with the external id {:?}",
+                kind.name(),
+                excerpt(&request.external_id)
+            ),
+        };
+        let id = world.find_external_id(kind, &tenant, &request.external_id).ok_or_else(missing)?;
+        Ok(Response::new(ExternalId {
+            name: format!("{}/{id}", kind.name()),
+            external_id: request.external_id,
+        }))
+    }
+}
+
+impl Service {
+    /// Creates the domain that an order describes.
+    fn order(&self, cx: &Context<'_>, order: &OrderDomainRequest) -> Result<Begun, Refusal> {
+        let (tenant_id, plan_id) = (
+            validate::tenant_id("tenant", &order.tenant)?,
+            validate::plan_id("plan", &order.plan)?,
+        );
+        validate::image("image", &order.image)?;
+        let id = validate::maybe_domain("name", &order.name)?.unwrap_or_else(|| unused_id(cx));
+        tenant::known(cx.world, &tenant_id)?;
+        // Before quota, room and addresses, of which the first order may have taken the last.
+        if let Some(held) =
+            cx.world.find_external_id(Collection::Domains, tenant_id.as_str(), &order.external_id)
+        {
+            return Err(Refusal::ExternalIdTaken {
+                name: format!("domains/{held}"),
+                external_id: order.external_id.clone(),
+            });
+        }
+        let plan = plan::get(cx.world, &plan_id, 0)?;
+        let network = if order.network.is_empty() { plan.network } else { order.network.clone() };
+        if network.is_empty() {
+            return Err(invalid(
+                "network",
+                "",
+                &format!("networks/{{id}}, as {} names none", plan.name),
+            ));
+        }
+        let mut labels = order.labels.clone();
+        labels.insert(TENANT_LABEL.to_owned(), tenant_id.to_string());
+        let spec = DomainSpec {
+            vcpus: plan.vcpus,
+            memory_bytes: plan.memory_bytes,
+            disks: vec![Disk {
+                pool: plan.pool,
+                size_bytes: plan.disk_bytes,
+                image: order.image.clone(),
+                ..Disk::default()
+            }],
+            interfaces: vec![NetworkInterface { network, ..NetworkInterface::default() }],
+            cloud_init: Some(order.cloud_init.clone().unwrap_or_default()),
+            on_crash: RestartPolicy::Restart.into(),
+            labels,
+            ..DomainSpec::default()
+        };
+        let (spec, addresses) = validate::spec(cx, Some(&spec))?;
+        let contract = Contract {
+            plan: plan.name,
+            plan_version: plan.version,
+            bits_per_second: plan.bits_per_second,
+            ..Contract::default()
+        };
+        let new = NewDomain {
+            id,
+            spec,
+            addresses,
+            only: None,
+            leave_stopped: false,
+            strategy: self.strategy,
+            external_id: order.external_id.clone(),
+            contract: Some(contract),
+        };
+        let begun = create_domain(cx, &new)?;
+        Ok(Begun { txn: begun.txn.present::<PlanRecord>(plan_id.as_str()), ..begun })
+    }
+}
+
+fn unused_id(cx: &Context<'_>) -> DomainId {
+    loop {
+        let id = DomainId::trusted(&format!("vps-{:.8}", cx.ids.uuid()));
+        if !cx.world.domains.contains_key(&id) {
+            return id;
+        }
+    }
+}
+
+/// Names a field of the domain's specification as the order calls it.
+fn in_order(mut refusal: Refusal) -> Refusal {
+    if let Refusal::Invalid { field, .. } = &mut refusal {
+        *field = match field.trim_start_matches("domain.spec.") {
+            "disks[0].size_bytes" => "plan.disk_bytes",
+            "disks[0].image" => "image",
+            "interfaces[0].network" => "network",
+            other => other,
+        }
+        .to_owned();
+    }
+    refusal
+}
+
+fn collection(field: &str, name: &str) -> Result<Collection, Refusal> {
+    let found = Collection::ALL.into_iter().find(|collection| collection.name() == name);
+    found.ok_or_else(|| {
+        invalid(
+            field,
+            name,
+            &format!("one of {}", Collection::ALL.map(Collection::name).join(", ")),
+        )
+    })
+}

@@ -1,0 +1,102 @@
+//! `drover.v1.TenantService`.
+
+use std::mem::take;
+use std::ops::Bound;
+
+use drover_proto::v1::tenant_service_server::TenantService;
+use drover_proto::v1::{
+    CreateTenantRequest, DeleteTenantRequest, DeleteTenantResponse, GetTenantRequest,
+    ListTenantsRequest, ListTenantsResponse, Tenant, UpdateTenantRequest,
+};
+use tonic::{Request, Response, Status};
+
+use super::access::tenancy;
+use super::errors::invalid;
+use super::requests::Call;
+use super::service::Service;
+use super::{page, validate};
+use crate::workflows::Refusal;
+use crate::workflows::billing::tenant;
+
+#[tonic::async_trait]
+impl TenantService for Service {
+    async fn create_tenant(
+        &self,
+        request: Request<CreateTenantRequest>,
+    ) -> Result<Response<Tenant>, Status> {
+        self.has_room()?;
+        let mut request = request.into_inner();
+        let call = Call::new("CreateTenant", take(&mut request.request_id), &request)?;
+        let given = request.tenant.unwrap_or_default();
+        let id = validate::tenant(&given)?;
+        Ok(Response::new(self.answer_once(&call, |cx, _| tenant::create(cx, &id, &given)).await?))
+    }
+
+    async fn get_tenant(
+        &self,
+        request: Request<GetTenantRequest>,
+    ) -> Result<Response<Tenant>, Status> {
+        let request = request.into_inner();
+        let id = validate::tenant_id("name", &request.name)?;
+        if tenancy::tenant().is_some_and(|own| own != id.as_str()) {
+            return Err(Refusal::NotFound { name: id.name() }.into());
+        }
+        let world = self.picture().await?.world;
+        Ok(Response::new(tenant::present(&world, &tenant::known(&world, &id)?.value)))
+    }
+
+    async fn list_tenants(
+        &self,
+        request: Request<ListTenantsRequest>,
+    ) -> Result<Response<ListTenantsResponse>, Status> {
+        let request = request.into_inner();
+        let (size, after) =
+            (page::size(request.page_size), page::after(&request.page_token, "tenants")?);
+        let world = self.picture().await?.world;
+        let rows =
+            world.sales.tenants.range((Bound::Excluded(after), Bound::Unbounded)).take(size + 1);
+        let (rows, next_page_token) =
+            page::cut(rows.collect(), size, "tenants", |(id, _)| (*id).clone());
+        let tenants = rows.iter().map(|(_, row)| tenant::present(&world, &row.value)).collect();
+        Ok(Response::new(ListTenantsResponse { tenants, next_page_token }))
+    }
+
+    async fn update_tenant(
+        &self,
+        request: Request<UpdateTenantRequest>,
+    ) -> Result<Response<Tenant>, Status> {
+        let mut request = request.into_inner();
+        let call = Call::new("UpdateTenant", take(&mut request.request_id), &request)?;
+        let given = request.tenant.unwrap_or_default();
+        let id = validate::tenant(&given)?;
+        let paths = request.update_mask.unwrap_or_default().paths;
+        if paths.is_empty() || paths.iter().any(|path| path != "display_name" && path != "quota") {
+            return Err(
+                invalid("update_mask", &paths.join(","), "display_name, quota, or both").into()
+            );
+        }
+        let change = |held: &mut Tenant| {
+            for path in &paths {
+                match path.as_str() {
+                    "quota" => held.quota = given.quota,
+                    _ => held.display_name.clone_from(&given.display_name),
+                }
+            }
+        };
+        Ok(Response::new(
+            self.answer_once(&call, |cx, _| tenant::update(cx, &id, &request.etag, change)).await?,
+        ))
+    }
+
+    async fn delete_tenant(
+        &self,
+        request: Request<DeleteTenantRequest>,
+    ) -> Result<Response<DeleteTenantResponse>, Status> {
+        let mut request = request.into_inner();
+        let call = Call::new("DeleteTenant", take(&mut request.request_id), &request)?;
+        let id = validate::tenant_id("name", &request.name)?;
+        self.answer_once(&call, |cx, view| Ok((tenant::delete(cx, view, &id, &request.etag)?, ())))
+            .await?;
+        Ok(Response::new(DeleteTenantResponse {}))
+    }
+}

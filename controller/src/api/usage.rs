@@ -1,0 +1,211 @@
+//! `drover.v1.UsageService`.
+
+use std::ops::Bound;
+use std::time::Duration;
+
+use drover_proto::agent::v1::UsageEntry;
+use drover_proto::v1::usage_service_server::UsageService;
+use drover_proto::v1::{
+    ExportRequest, ExportResponse, GetUsageRequest, GetUsageResponse, ListMonthlyUsageRequest,
+    ListMonthlyUsageResponse, MonthlyUsage, UsageRecord,
+};
+use drover_types::DomainId;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status};
+use tonic_types::ErrorDetails;
+
+use super::console::Outputs;
+use super::errors::{invalid, with};
+use super::service::{CALL_WAIT, Service};
+use super::{page, validate};
+use crate::model::{DomainRecord, LedgerPageRecord, disk_bytes, domain_id, tenant_name};
+use crate::session::Picture;
+use crate::workflows::billing::{ledger, traffic};
+use crate::workflows::{Now, Refusal};
+
+const HOURS_DEFAULT: u32 = 24;
+const HOURS_MAX: u32 = 168;
+/// An export holds the rows of the moment when it began, so its reader must keep reading.
+const SEND_WAIT: Duration = Duration::from_secs(60);
+/// How often the leader looks whether an hour is over.
+const CLOSE_TICK: Duration = Duration::from_millis(250);
+
+#[tonic::async_trait]
+impl UsageService for Service {
+    type ExportStream = Outputs<ExportResponse>;
+
+    async fn export(
+        &self,
+        request: Request<ExportRequest>,
+    ) -> Result<Response<Self::ExportStream>, Status> {
+        let request = request.into_inner();
+        if !request.tenant.is_empty() {
+            validate::tenant_id("tenant", &request.tenant)?;
+        }
+        let expected = "the cursor of an export with the same tenant";
+        let after = page::after(&request.cursor, &filter(&request))
+            .map_err(|_| invalid("cursor", &request.cursor, expected))?;
+        let (picture, now) = (self.picture().await?, self.hub.now());
+        if !after.is_empty() && after < ledger::state(&picture.view, now).dropped {
+            let message = "cursor: records behind it are no longer kept; an empty one begins with the oldest that is";
+            return Err(with(
+                tonic::Code::OutOfRange,
+                message.into(),
+                "CURSOR_TOO_OLD",
+                ErrorDetails::new(),
+            ));
+        }
+        let (responses, stream) = mpsc::channel(2);
+        tokio::spawn(async move {
+            // Without it, an export that was broken off would look complete.
+            let Ok(last_word) = responses.reserve().await else { return };
+            if let Err(status) = export(picture, now, &request, after, &responses).await {
+                last_word.send(Err(status));
+            }
+        });
+        Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
+    }
+
+    async fn get_usage(
+        &self,
+        request: Request<GetUsageRequest>,
+    ) -> Result<Response<GetUsageResponse>, Status> {
+        let request = request.into_inner();
+        let id = validate::domain("name", &request.name)?;
+        let hours = match request.hours {
+            0 => HOURS_DEFAULT,
+            hours @ 1..=HOURS_MAX => hours,
+            hours => {
+                return Err(
+                    invalid("hours", &hours.to_string(), &format!("at most {HOURS_MAX}")).into()
+                );
+            }
+        };
+        let (picture, now) = (self.picture().await?, self.hub.now());
+        let domain = &picture
+            .world
+            .domains
+            .get(&id)
+            .ok_or_else(|| Refusal::NotFound { name: id.name() })?
+            .value;
+        let records = ledger::last_hours(&picture.world, &picture.view, domain, hours.into(), now)
+            .map_err(damaged)?;
+        Ok(Response::new(GetUsageResponse { records, month: Some(month(&picture, domain, now)) }))
+    }
+
+    async fn list_monthly_usage(
+        &self,
+        request: Request<ListMonthlyUsageRequest>,
+    ) -> Result<Response<ListMonthlyUsageResponse>, Status> {
+        let request = request.into_inner();
+        let (size, after) =
+            (page::size(request.page_size), page::after(&request.page_token, "month")?);
+        let (picture, now) = (self.picture().await?, self.hub.now());
+        let rows = picture
+            .world
+            .domains
+            .range((Bound::Excluded(DomainId::trusted(&after)), Bound::Unbounded));
+        let (rows, next_page_token) =
+            page::cut(rows.take(size + 1).collect(), size, "month", |(id, _)| id.to_string());
+        let usage = rows.iter().map(|(_, row)| month(&picture, &row.value, now)).collect();
+        Ok(Response::new(ListMonthlyUsageResponse { usage, next_page_token }))
+    }
+}
+
+impl Service {
+    /// Closes each hour that is over, while this member leads.
+    pub(super) async fn close_hours(&self) {
+        loop {
+            let is_due = self.leads() && ledger::is_due(&self.store.view(), self.hub.now());
+            if !is_due || !self.commit_alone(ledger::close).await {
+                sleep(CLOSE_TICK).await;
+            }
+        }
+    }
+
+    /// Books what was read out of a snapshot.
+    pub(super) async fn count_backup(&self, entry: UsageEntry) {
+        let entries = [entry];
+        let booked = self.decide(Instant::now() + CALL_WAIT, |cx, view| {
+            Ok((ledger::add(cx, view, &entries)?, ()))
+        });
+        if let Err(error) = booked.await {
+            tracing::warn!(domain = entries[0].domain, %error, "a backup may be missing in the domain's usage");
+        }
+    }
+}
+
+fn filter(request: &ExportRequest) -> String {
+    format!("usage of {}", request.tenant)
+}
+
+/// Sends the pages behind `after`. The last message has the cursor from which the next export goes on.
+async fn export(
+    picture: Picture,
+    now: Now,
+    request: &ExportRequest,
+    mut after: String,
+    responses: &mpsc::Sender<Result<ExportResponse, Status>>,
+) -> Result<(), Status> {
+    let Picture { view, world, .. } = &picture;
+    let send = |records, after: &str, open| {
+        let response =
+            ExportResponse { records, cursor: page::token(&filter(request), after), open };
+        async {
+            let sent = responses.send_timeout(Ok(response), SEND_WAIT).await;
+            sent.map_err(|_| {
+                Status::deadline_exceeded(
+                    "the export was not read for a minute: go on from its last cursor",
+                )
+            })
+        }
+    };
+    let is_wanted =
+        |record: &UsageRecord| request.tenant.is_empty() || record.tenant == request.tenant;
+    while let Some(page) = view.list::<LedgerPageRecord>("", &after, 1).pop() {
+        let mut records = ledger::read(&page.value).map_err(damaged)?;
+        records.retain(is_wanted);
+        after = page.value.id;
+        match records.is_empty() && !responses.is_closed() {
+            true => tokio::task::yield_now().await,
+            false => send(records, &after, false).await?,
+        }
+    }
+    let mut keys =
+        if request.include_open { ledger::keys_after(world, view, "") } else { Vec::new() };
+    while let Some(last) = keys.last() {
+        let records = keys
+            .iter()
+            .flat_map(|key| ledger::open(world, view, key, now))
+            .filter(is_wanted)
+            .collect();
+        send(records, &after, true).await?;
+        keys = ledger::keys_after(world, view, last);
+    }
+    send(Vec::new(), &after, false).await
+}
+
+fn month(picture: &Picture, domain: &DomainRecord, now: Now) -> MonthlyUsage {
+    let (plan, consumed) =
+        (picture.world.sales.plan_of(domain), ledger::month_so_far(&picture.view, domain, now));
+    let volumes = picture
+        .world
+        .disks_of(domain)
+        .filter_map(|(_, row)| picture.observed.volume(&domain.node, &row.value.uid));
+    MonthlyUsage {
+        domain: domain_id(domain).name(),
+        tenant: tenant_name(domain),
+        external_id: domain.external_id.clone(),
+        consumed: Some(consumed),
+        traffic_bytes: traffic::counted(plan, consumed),
+        traffic_limit_bytes: plan.map_or(0, |plan| plan.traffic_bytes),
+        disk_bytes: disk_bytes(domain),
+        disk_allocated_bytes: volumes.map(|said| said.allocated_bytes).fold(0, u64::saturating_add),
+    }
+}
+
+fn damaged(error: std::io::Error) -> Status {
+    Status::data_loss(format!("a page of usage cannot be read: {error}"))
+}

@@ -1,0 +1,110 @@
+//! Tenants, plans and webhooks.
+
+use drover_proto::v1::{Plan, Tenant, TrafficAction, Webhook};
+use drover_types::{
+    BITS_PER_SECOND_MAX, BITS_PER_SECOND_MIN, DiskBytes, ImageUrl, MemoryBytes, PlanId, PoolId,
+    TenantId, Vcpus, WebhookId, check_line,
+};
+
+use super::domain::policy;
+use super::firewall::{at_most, limit};
+use super::{at, labels, network_id};
+use crate::api::access::tenancy::SEPARATOR;
+use crate::api::errors::invalid;
+use crate::workflows::Refusal;
+
+const THRESHOLDS_MAX: usize = 8;
+const PERCENT_MAX: u32 = 10_000;
+const REASONS_MAX: usize = 64;
+const REASON_BYTES_MAX: usize = 64;
+
+/// `tenants/{id}` in a field.
+pub(in crate::api) fn tenant_id(field: &str, name: &str) -> Result<TenantId, Refusal> {
+    TenantId::from_name(name).map_err(at(field))
+}
+
+/// `plans/{id}` in a field.
+pub(in crate::api) fn plan_id(field: &str, name: &str) -> Result<PlanId, Refusal> {
+    PlanId::from_name(name).map_err(at(field))
+}
+
+pub(in crate::api) fn tenant(given: &Tenant) -> Result<TenantId, Refusal> {
+    if given.name.contains(SEPARATOR) {
+        return Err(invalid("tenant.name", &given.name, "an id without two dashes in a row"));
+    }
+    check_line(&given.display_name).map_err(at("tenant.display_name"))?;
+    tenant_id("tenant.name", &given.name)
+}
+
+pub(in crate::api) fn plan(given: &Plan) -> Result<PlanId, Refusal> {
+    let id = plan_id("plan.name", &given.name)?;
+    check_line(&given.display_name).map_err(at("plan.display_name"))?;
+    Vcpus::try_from(given.vcpus).map_err(at("plan.vcpus"))?;
+    MemoryBytes::try_from(given.memory_bytes).map_err(at("plan.memory_bytes"))?;
+    DiskBytes::try_from(given.disk_bytes).map_err(at("plan.disk_bytes"))?;
+    if !given.pool.is_empty() {
+        PoolId::parse(&given.pool).map_err(at("plan.pool"))?;
+    }
+    if !given.network.is_empty() {
+        network_id("plan.network", &given.network)?;
+    }
+    labels("plan.metadata", &given.metadata)?;
+    let speeds = BITS_PER_SECOND_MIN..=BITS_PER_SECOND_MAX;
+    limit("plan.bits_per_second", given.bits_per_second, &speeds)?;
+    at_most("plan.thresholds", given.thresholds.len(), THRESHOLDS_MAX)?;
+    if given.traffic_bytes == 0 && !given.thresholds.is_empty() {
+        return Err(invalid(
+            "plan.traffic_bytes",
+            "0",
+            "the traffic that the thresholds are percents of",
+        ));
+    }
+    let mut least = 1;
+    for (index, threshold) in given.thresholds.iter().enumerate() {
+        let field = |name: &str| format!("plan.thresholds[{index}].{name}");
+        if !(least..=PERCENT_MAX).contains(&threshold.percent) {
+            let expected = format!("{least} to {PERCENT_MAX}: each is higher than the one before");
+            return Err(invalid(&field("percent"), &threshold.percent.to_string(), &expected));
+        }
+        least = threshold.percent + 1;
+        policy::<TrafficAction>(&field("action"), threshold.action)?;
+        limit(&field("bits_per_second"), threshold.bits_per_second, &speeds)?;
+        if (threshold.action() == TrafficAction::Slow) != (threshold.bits_per_second != 0) {
+            let expected = "a speed with TRAFFIC_ACTION_SLOW, and 0 with other actions";
+            return Err(invalid(
+                &field("bits_per_second"),
+                &threshold.bits_per_second.to_string(),
+                expected,
+            ));
+        }
+    }
+    Ok(id)
+}
+
+/// Puts the URL and the reasons into the form in which they are used.
+pub(in crate::api) fn webhook(given: &mut Webhook) -> Result<WebhookId, Refusal> {
+    let id = WebhookId::from_name(&given.name).map_err(at("webhook.name"))?;
+    // What is accepted is the same as of an image's.
+    let url = given.url.parse::<ImageUrl>().map_err(|rejection| {
+        invalid(
+            "webhook.url",
+            &rejection.value,
+            "http://… or https://…, of at most 4096 bytes, without user and password",
+        )
+    });
+    given.url = url?.to_string();
+    at_most("webhook.reasons", given.reasons.len(), REASONS_MAX)?;
+    for reason in &mut given.reasons {
+        *reason = reason.trim().to_ascii_uppercase();
+        if !(1..=REASON_BYTES_MAX).contains(&reason.len())
+            || !reason.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'_')
+        {
+            return Err(invalid(
+                "webhook.reasons",
+                reason,
+                "reasons of events, such as DOMAIN_SUSPENDED",
+            ));
+        }
+    }
+    Ok(id)
+}

@@ -1,0 +1,160 @@
+//! The leader posts each webhook's deliveries, signed as <https://www.standardwebhooks.com> specifies.
+
+use std::collections::BTreeSet;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use bytes::Bytes;
+use drover_identity::with_causes;
+use drover_proto::v1::Delivery;
+use futures::stream::{FuturesUnordered, StreamExt};
+use http_body_util::Full;
+use hyper::Request;
+use hyper::header::{CONTENT_TYPE, USER_AGENT};
+use hyper_rustls::{ConfigBuilderExt, HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioExecutor;
+use ring::hmac;
+use rustls::{ClientConfig, RootCertStore};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::api::Service;
+use crate::model::{DeliveryRecord, WebhookRecord};
+use crate::store::{Txn, Versioned, View};
+use crate::web::json;
+use crate::workflows::{Context, webhook};
+
+/// How often new events and due deliveries are looked for.
+const TICK: Duration = Duration::from_millis(250);
+/// A receiver must answer within this; and after so long, what was delivered is written down.
+const ANSWER_WAIT: Duration = Duration::from_secs(10);
+/// The ends of attempts are written in so many tries; otherwise they are made again.
+const SETTLE_TRIES: usize = 8;
+
+type HttpClient = Client<HttpsConnector<HttpConnector>, Full<Bytes>>;
+
+/// Trusts the system's authorities. A system that has none can still post to `http://`.
+static TLS: LazyLock<Result<ClientConfig, rustls::Error>> = LazyLock::new(|| {
+    let builder =
+        ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
+            .with_safe_default_protocol_versions()?;
+    let trusting = builder
+        .clone()
+        .with_native_roots()
+        .unwrap_or_else(|_| builder.with_root_certificates(RootCertStore::empty()));
+    Ok(trusting.with_no_client_auth())
+});
+
+impl Service {
+    /// Queues and posts events while this member leads. A receiver that hangs holds up only its own webhook.
+    pub(in crate::api) async fn post_events(&self) {
+        let (mut rounds, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
+        loop {
+            tokio::select! {
+                Some(id) = rounds.next() => drop(busy.remove(&id)),
+                () = sleep(TICK) => {}
+            }
+            if !self.leads() {
+                continue;
+            }
+            for hook in self.store.view().list::<WebhookRecord>("", "", usize::MAX) {
+                let hook = hook.value;
+                while self.change_queue(&hook.id, webhook::enqueue).await {}
+                let due = webhook::due(&self.store.view(), &hook, self.hub.now().clock_ms);
+                if !due.is_empty() && busy.insert(hook.id.clone()) {
+                    let (id, round) =
+                        (hook.id.clone(), tokio::spawn(self.clone().post_round(hook, due)));
+                    rounds.push(async move {
+                        drop(round.await);
+                        id
+                    });
+                }
+            }
+            if self.store.view().count::<DeliveryRecord>() > 0 {
+                self.commit_alone(|_, view| webhook::remove_orphans(view)).await;
+            }
+        }
+    }
+
+    async fn change_queue(
+        &self,
+        id: &str,
+        change: impl FnOnce(&Context<'_>, &View, &Versioned<WebhookRecord>) -> Txn,
+    ) -> bool {
+        self.commit_alone(|cx, view| {
+            view.get(id).map(|row| change(cx, view, &row)).unwrap_or_default()
+        })
+        .await
+    }
+
+    /// Posts deliveries one after the other, up to the first that fails.
+    async fn post_round(self, hook: WebhookRecord, due: Vec<DeliveryRecord>) {
+        let Ok(tls) = TLS.clone() else { return sleep(TICK).await };
+        let connector = HttpsConnectorBuilder::new()
+            .with_tls_config(tls)
+            .https_or_http()
+            .enable_http1()
+            .build();
+        let client = Client::builder(TokioExecutor::new()).build(connector);
+        let (begun, mut ends, mut failed) = (Instant::now(), Vec::new(), false);
+        for row in due {
+            let end = post(
+                &client,
+                &hook,
+                row.delivery.unwrap_or_default(),
+                self.hub.now().wall_ms / 1000,
+            )
+            .await;
+            failed = end
+                .as_ref()
+                .inspect_err(|error| {
+                    tracing::info!(webhook = hook.id, error, "an event was not delivered")
+                })
+                .is_err();
+            ends.push((row.id, end));
+            if failed || begun.elapsed() > ANSWER_WAIT || !self.leads() {
+                break;
+            }
+        }
+        for _ in 0..SETTLE_TRIES {
+            if self
+                .change_queue(&hook.id, |cx, view, row| webhook::settle(cx, view, row, &ends))
+                .await
+            {
+                break;
+            }
+            sleep(TICK).await;
+        }
+        if failed {
+            sleep(TICK).await;
+        }
+    }
+}
+
+async fn post(
+    client: &HttpClient,
+    hook: &WebhookRecord,
+    delivery: Delivery,
+    now_seconds: i64,
+) -> Result<(), String> {
+    let body = json::of_message("drover.v1.Event", &delivery.event.unwrap_or_default())
+        .map_err(|status| status.to_string())?;
+    let signed = [format!("{}.{now_seconds}.", delivery.id).as_bytes(), &body].concat();
+    let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &hook.secret), &signed);
+    let request = Request::post(hook.webhook.as_ref().map_or("", |webhook| &webhook.url))
+        .header(CONTENT_TYPE, "application/json")
+        .header(USER_AGENT, concat!("drover-controller/", env!("CARGO_PKG_VERSION")))
+        .header("webhook-id", delivery.id)
+        .header("webhook-timestamp", now_seconds)
+        .header("webhook-signature", format!("v1,{}", BASE64_STANDARD.encode(signature)))
+        .body(Full::from(body))
+        .map_err(|error| error.to_string())?;
+    match timeout(ANSWER_WAIT, client.request(request)).await {
+        Ok(Ok(answer)) if answer.status().is_success() => Ok(()),
+        Ok(Ok(answer)) => Err(format!("the receiver answers {}", answer.status())),
+        Ok(Err(error)) => Err(with_causes(&error)),
+        Err(_) => Err(format!("the receiver does not answer within {} s", ANSWER_WAIT.as_secs())),
+    }
+}

@@ -1,0 +1,54 @@
+//! All operations that are kept, ended or not, in the order of their creation.
+
+use std::ops::Bound;
+
+use drover_types::OperationId;
+use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
+use smol_str::SmolStr;
+
+/// An operation's place: the revision that created it, and its id.
+pub type HistoryKey = (u64, OperationId);
+
+/// An index of the operations' rows, which stay in the store.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct History {
+    targets: RedBlackTreeMapSync<HistoryKey, SmolStr>,
+    by_target: RedBlackTreeSetSync<(SmolStr, HistoryKey)>,
+}
+
+impl History {
+    /// The oldest first.
+    pub fn oldest(&self) -> impl Iterator<Item = &OperationId> {
+        self.targets.keys().map(|(_, id)| id)
+    }
+
+    /// Those before a place, the newest first.
+    pub fn before(&self, end: HistoryKey) -> impl Iterator<Item = &HistoryKey> {
+        self.targets.range((Bound::Unbounded, Bound::Excluded(end))).rev().map(|(key, _)| key)
+    }
+
+    /// Those on one resource from a revision on and before a place, the newest first.
+    pub fn on(
+        &self,
+        target: &str,
+        since: u64,
+        end: HistoryKey,
+    ) -> impl Iterator<Item = &HistoryKey> + use<'_> {
+        let start = (since, OperationId::trusted("")).min(end.clone());
+        self.by_target.range((target.into(), start)..(target.into(), end)).rev().map(|(_, key)| key)
+    }
+
+    pub(super) fn put(&mut self, key: HistoryKey, target: &str) {
+        self.by_target.insert_mut((target.into(), key.clone()));
+        self.targets.insert_mut(key, target.into());
+    }
+
+    /// Operations are removed when they are old, so the search ends near the beginning.
+    pub(super) fn remove(&mut self, id: &OperationId) {
+        let found = self.targets.iter().find(|((_, held), _)| held == id);
+        if let Some(entry) = found.map(|(key, target)| (target.clone(), key.clone())) {
+            self.targets.remove_mut(&entry.1);
+            self.by_target.remove_mut(&entry);
+        }
+    }
+}

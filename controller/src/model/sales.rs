@@ -1,0 +1,258 @@
+//! Tenants and plans, with the sums and indexes that billing's calls need.
+
+use drover_proto::v1::{Plan, Quota};
+use drover_types::{DomainId, NodeId};
+use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
+use smol_str::SmolStr;
+
+use super::{DomainRecord, PlanRecord, Rows, TenantRecord, World, records};
+
+/// A part of the [`World`].
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Sales {
+    /// All tenants, by id.
+    pub tenants: Rows<String, TenantRecord>,
+    /// All plans, by id.
+    pub plans: Rows<String, PlanRecord>,
+    /// By the id of a tenant, whether that has a row or not.
+    used: RedBlackTreeMapSync<String, Amounts>,
+    /// By the name of a plan.
+    sold: RedBlackTreeMapSync<String, Amounts>,
+    /// Terminated domains, by the time of their deletion.
+    terminated: RedBlackTreeSetSync<(i64, DomainId)>,
+    /// Each with the id of its resource behind it.
+    external_ids: RedBlackTreeSetSync<(Collection, SmolStr, SmolStr)>,
+}
+
+/// What quotas count, in the order of [`Amounts::NAMES`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Amounts(pub [u64; 5]);
+
+impl Amounts {
+    /// The fields of a `Quota`.
+    pub const NAMES: [&str; 5] =
+        ["domains", "vcpus", "memory_bytes", "disk_bytes", "ipv4_addresses"];
+
+    /// What one domain has, or will have with its next start.
+    #[must_use]
+    pub fn of(domain: &DomainRecord) -> Self {
+        let needs = records::needs(domain);
+        let ipv4 = records::ip_addresses(domain).filter(|address| !address.contains(':')).count();
+        Self([1, needs.vcpus.into(), needs.memory_bytes, disk_bytes(domain), ipv4 as u64])
+    }
+
+    /// The most that a quota allows.
+    #[must_use]
+    pub fn allowed_by(quota: Quota) -> Self {
+        let Quota { domains, vcpus, memory_bytes, disk_bytes, ipv4_addresses } = quota;
+        Self(
+            [domains, vcpus, memory_bytes, disk_bytes, ipv4_addresses]
+                .map(|limit| limit.unwrap_or(u64::MAX)),
+        )
+    }
+
+    /// How many domains are counted.
+    #[must_use]
+    pub fn domains(self) -> u64 {
+        self.0[0]
+    }
+}
+
+impl From<Amounts> for Quota {
+    fn from(amounts: Amounts) -> Self {
+        let [domains, vcpus, memory_bytes, disk_bytes, ipv4_addresses] = amounts.0.map(Some);
+        Self { domains, vcpus, memory_bytes, disk_bytes, ipv4_addresses }
+    }
+}
+
+/// The size of a domain's disks, without installation media and UEFI variables.
+#[must_use]
+pub fn disk_bytes(domain: &DomainRecord) -> u64 {
+    let disks = domain.spec.iter().flat_map(|spec| &spec.disks);
+    disks.filter(|disk| !disk.cdrom && !disk.uefi_variables).map(|disk| disk.size_bytes).sum()
+}
+
+/// The kinds of resources that have external ids.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[allow(missing_docs)]
+pub enum Collection {
+    Tenants,
+    Plans,
+    Domains,
+    Volumes,
+    Snapshots,
+    Images,
+    Networks,
+    Nodes,
+}
+
+impl Collection {
+    /// All of them.
+    pub const ALL: [Self; 8] = [
+        Self::Tenants,
+        Self::Plans,
+        Self::Domains,
+        Self::Volumes,
+        Self::Snapshots,
+        Self::Images,
+        Self::Networks,
+        Self::Nodes,
+    ];
+
+    /// As in the names of its resources.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        ["tenants", "plans", "domains", "volumes", "snapshots", "images", "networks", "nodes"]
+            [self as usize]
+    }
+}
+
+impl Sales {
+    /// What a tenant's domains have together.
+    #[must_use]
+    pub fn used_by(&self, tenant: &str) -> Amounts {
+        self.used.get(tenant).copied().unwrap_or_default()
+    }
+
+    /// How many domains have a version of `plans/{id}`.
+    #[must_use]
+    pub fn sold_of(&self, plan: &str) -> u64 {
+        self.sold.get(plan).map_or(0, |sum| sum.domains())
+    }
+
+    /// The version of a plan that the domain was sold.
+    #[must_use]
+    pub fn plan_of(&self, domain: &DomainRecord) -> Option<&Plan> {
+        let contract = domain.contract.as_ref()?;
+        let row = self.plans.get(contract.plan.strip_prefix("plans/")?)?;
+        row.value.versions.iter().find(|plan| plan.version == contract.plan_version)
+    }
+
+    /// Terminated domains whose time for an undo is over.
+    pub fn due(&self, clock_ms: i64) -> impl Iterator<Item = &DomainId> {
+        self.terminated.iter().take_while(move |(at, _)| *at <= clock_ms).map(|(_, id)| id)
+    }
+
+    /// Takes in a change of a domain's row.
+    pub(super) fn change_domain(
+        &mut self,
+        before: Option<&DomainRecord>,
+        now: Option<&DomainRecord>,
+    ) {
+        fn counted(domain: &DomainRecord) -> (&str, &str, Amounts, i64) {
+            let plan = domain.contract.as_ref().map_or("", |contract| &contract.plan);
+            (records::tenant_of(domain), plan, Amounts::of(domain), domain.delete_clock_ms)
+        }
+        if before.map(counted) == now.map(counted) {
+            return;
+        }
+        for (domain, is_added) in [(before, false), (now, true)] {
+            let Some(domain) = domain else { continue };
+            let (tenant, plan, amounts, delete_clock_ms) = counted(domain);
+            let combine = if is_added { u64::wrapping_add } else { u64::wrapping_sub };
+            for (sums, key) in [(&mut self.used, tenant), (&mut self.sold, plan)] {
+                let held = sums.get(key).copied().unwrap_or_default();
+                let sum = Amounts(std::array::from_fn(|at| combine(held.0[at], amounts.0[at])));
+                match key.is_empty() || sum.domains() == 0 {
+                    true => drop(sums.remove_mut(key)),
+                    false => sums.insert_mut(key.to_owned(), sum),
+                }
+            }
+            let due = (delete_clock_ms, records::domain_id(domain));
+            match is_added && delete_clock_ms != 0 {
+                true => self.terminated.insert_mut(due),
+                false => drop(self.terminated.remove_mut(&due)),
+            }
+        }
+    }
+}
+
+impl World {
+    /// The id of the tenant's resource that has this external id; with an empty tenant, of the provider's.
+    #[must_use]
+    pub fn find_external_id(
+        &self,
+        collection: Collection,
+        tenant: &str,
+        external_id: &str,
+    ) -> Option<&str> {
+        let from = (collection, SmolStr::new(external_id), SmolStr::default());
+        let entries = self.sales.external_ids.range(from..);
+        let same = entries.take_while(|entry| entry.0 == collection && entry.1 == external_id);
+        same.map(|entry| entry.2.as_str()).find(|id| self.owner(collection, id) == tenant)
+    }
+
+    /// The id of a resource's tenant; empty for what is the provider's.
+    #[must_use]
+    pub fn owner(&self, collection: Collection, id: &str) -> &str {
+        let domain = match collection {
+            Collection::Domains => Some(id),
+            Collection::Volumes => self.volumes.get(id).map(|row| row.value.domain.as_str()),
+            Collection::Snapshots => self.snapshots.get(id).map(|row| row.value.domain.as_str()),
+            _ => None,
+        };
+        let row = domain.and_then(|id| self.domains.get(&DomainId::trusted(id)));
+        row.map_or("", |row| records::tenant_of(&row.value))
+    }
+
+    fn external_id(&self, collection: Collection, id: &str) -> Option<&str> {
+        Some(match collection {
+            Collection::Tenants => &self.sales.tenants.get(id)?.value.tenant.as_ref()?.external_id,
+            Collection::Plans => &self.sales.plans.get(id)?.value.external_id,
+            Collection::Domains => &self.domains.get(&DomainId::trusted(id))?.value.external_id,
+            Collection::Volumes => &self.volumes.get(id)?.value.external_id,
+            Collection::Snapshots => &self.snapshots.get(id)?.value.external_id,
+            Collection::Images => &self.images.get(id)?.value.external_id,
+            Collection::Networks => &self.networks.get(id)?.value.external_id,
+            Collection::Nodes => &self.nodes.get(&NodeId::trusted(id))?.value.external_id,
+        })
+    }
+
+    /// Indexes the external id that a resource is about to get, in place of the one that it has.
+    pub(super) fn index_external_id(
+        &mut self,
+        collection: Collection,
+        id: &str,
+        next: Option<&String>,
+    ) {
+        let next = next.map_or("", String::as_str);
+        if next.is_empty() && self.sales.external_ids.is_empty() {
+            return;
+        }
+        let held = SmolStr::new(self.external_id(collection, id).unwrap_or_default());
+        if held != next {
+            self.sales.external_ids.remove_mut(&(collection, held, id.into()));
+            if !next.is_empty() {
+                self.sales.external_ids.insert_mut((collection, next.into(), id.into()));
+            }
+        }
+    }
+
+    /// Indexes the external ids of all rows.
+    pub(super) fn index_external_ids(&mut self) {
+        fn ids<T>(rows: &Rows<String, T>) -> Vec<&str> {
+            rows.keys().map(String::as_str).collect()
+        }
+        let mut index = RedBlackTreeSetSync::new_sync();
+        for collection in Collection::ALL {
+            let ids = match collection {
+                Collection::Tenants => ids(&self.sales.tenants),
+                Collection::Plans => ids(&self.sales.plans),
+                Collection::Domains => self.domains.keys().map(DomainId::as_str).collect(),
+                Collection::Volumes => ids(&self.volumes),
+                Collection::Snapshots => ids(&self.snapshots),
+                Collection::Images => ids(&self.images),
+                Collection::Networks => ids(&self.networks),
+                Collection::Nodes => self.nodes.keys().map(NodeId::as_str).collect(),
+            };
+            for id in ids {
+                if let Some(external_id) =
+                    self.external_id(collection, id).filter(|text| !text.is_empty())
+                {
+                    index.insert_mut((collection, external_id.into(), id.into()));
+                }
+            }
+        }
+        self.sales.external_ids = index;
+    }
+}

@@ -1,0 +1,52 @@
+//! `drover.agent.v1.MeterService`.
+
+use std::time::Duration;
+
+use drover_identity::Peer;
+use drover_proto::USAGE_ENTRIES_MAX;
+use drover_proto::agent::v1::meter_service_server::MeterService;
+use drover_proto::agent::v1::{BookUsageRequest, BookUsageResponse};
+use drover_types::{DomainId, NodeId, is_request_id as is_uuid};
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+
+use super::{Sessions, hello};
+use crate::api::errors::invalid;
+use crate::model::NodeRecord;
+use crate::workflows::Refusal;
+use crate::workflows::billing::ledger;
+
+const BOOK_WAIT: Duration = Duration::from_secs(10);
+
+#[tonic::async_trait]
+impl MeterService for Sessions {
+    async fn book_usage(
+        &self,
+        request: Request<BookUsageRequest>,
+    ) -> Result<Response<BookUsageResponse>, Status> {
+        let node = NodeId::from_name(&request.get_ref().node)
+            .map_err(|rejection| Refusal::from(rejection.at("node")))?;
+        let view = self.service.store.view();
+        let row = view
+            .get::<NodeRecord>(node.as_str())
+            .ok_or_else(|| Refusal::NotFound { name: node.name() })?;
+        if let Some(peer) = request.extensions().get::<Peer>() {
+            hello::check_peer(&node, &row.value.uid, peer, &view)?;
+        }
+        let mut batch = request.into_inner().batch.unwrap_or_default();
+        if batch.entries.len() > USAGE_ENTRIES_MAX || !is_uuid(&batch.journal) {
+            let expected = format!("a journal's UUID, and at most {USAGE_ENTRIES_MAX} entries");
+            return Err(invalid("batch", &batch.journal, &expected).into());
+        }
+        // An agent repeats a batch that is refused for ever, so an entry of no domain must not hold up the others.
+        batch.entries.retain(|entry| {
+            DomainId::from_name(&entry.domain).is_ok() && is_uuid(&entry.domain_uid)
+        });
+        self.service
+            .decide(Instant::now() + BOOK_WAIT, |cx, view| {
+                Ok((ledger::book(cx, view, &node, &batch)?, ()))
+            })
+            .await?;
+        Ok(Response::new(BookUsageResponse {}))
+    }
+}

@@ -1,0 +1,116 @@
+//! The web port: the API as REST, and the console in the browser.
+//!
+//! Nothing is decided here. A request becomes a gRPC call to this process's own services, and so passes the same
+//! forwarding, rights, rates and audit. Unlike there, a call always needs a token, also in a cluster that is not
+//! closed: any web page could have a browser call this port.
+//!
+//! - `routes`: which path is which method, from the `google.api.http` options
+//! - `rest`: a request becomes a call; `json`: messages and errors as JSON; `openapi`: the document of both
+//! - `socket`: the serial console and the screen over WebSockets
+//! - `assets`: the console's files; [`tls`]: the port's certificate
+
+mod assets;
+pub(crate) mod json;
+mod openapi;
+mod rest;
+mod routes;
+mod socket;
+pub mod tls;
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::response::Response;
+use drover_identity::{Peer, PeerIdentity};
+use hyper::header::{CACHE_CONTROL, HeaderValue, X_CONTENT_TYPE_OPTIONS};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpListener;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+use tonic::service::Routes;
+
+/// More connections wait to be accepted. At most half of the process's files go to them: agents and the store need
+/// theirs.
+const CONNECTIONS_MAX: u64 = 4096;
+/// For a TLS handshake, a request's head, and its body. A connection without a request is closed after this, too.
+const READ_WAIT: Duration = Duration::from_secs(20);
+/// After an accept that failed for want of file descriptors or memory.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+
+/// One connection's way to the API.
+#[derive(Clone)]
+struct Gateway {
+    api: Routes,
+    address: SocketAddr,
+    /// Held as long as the connection, also when that becomes a WebSocket.
+    _permit: Arc<OwnedSemaphorePermit>,
+}
+
+impl Gateway {
+    /// For the audit.
+    fn peer(&self) -> Peer {
+        Peer { address: self.address, identity: PeerIdentity::Anonymous }
+    }
+}
+
+/// Serves for ever; `api` is from [`routes`](crate::api::routes).
+pub async fn serve(listener: TcpListener, tls: Option<watch::Receiver<TlsAcceptor>>, api: Routes) {
+    let files =
+        rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
+    let (room, api) =
+        (Arc::new(Semaphore::new(CONNECTIONS_MAX.min(files / 2) as usize)), api.prepare());
+    while let Ok(permit) = room.clone().acquire_owned().await {
+        let Ok((stream, address)) = listener.accept().await else {
+            sleep(ACCEPT_PAUSE).await;
+            continue;
+        };
+        // Without it the connection is slower, and no more.
+        let _ = stream.set_nodelay(true);
+        let gateway = Gateway { api: api.clone(), address, _permit: Arc::new(permit) };
+        match tls.as_ref().map(|newest| newest.borrow().clone()) {
+            None => tokio::spawn(connection(stream, gateway)),
+            Some(tls) => tokio::spawn(async move {
+                if let Ok(Ok(stream)) = timeout(READ_WAIT, tls.accept(stream)).await {
+                    connection(stream, gateway).await;
+                }
+            }),
+        };
+    }
+}
+
+async fn connection(
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    gateway: Gateway,
+) {
+    let service =
+        service_fn(move |request: Request<_>| answer(gateway.clone(), request.map(Body::new)));
+    let mut server = http1::Builder::new();
+    server.timer(TokioTimer::new()).header_read_timeout(READ_WAIT);
+    if let Err(error) = server.serve_connection(TokioIo::new(stream), service).with_upgrades().await
+    {
+        tracing::debug!(%error, "a connection to the web port has ended");
+    }
+}
+
+async fn answer(gateway: Gateway, request: Request) -> Result<Response, Infallible> {
+    let mut response = match request.uri().path() {
+        "/v1/openapi.json" => json::response(openapi::DOCUMENT.as_str()),
+        path if path.starts_with("/v1/") => rest::answer(gateway, request).await,
+        path if path.starts_with("/ws/") => socket::answer(gateway, request).await,
+        _ => assets::answer(&request),
+    };
+    response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response
+        .headers_mut()
+        .entry(CACHE_CONTROL)
+        .or_insert_with(|| HeaderValue::from_static("no-store"));
+    Ok(response)
+}

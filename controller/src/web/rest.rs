@@ -1,0 +1,237 @@
+//! A REST request becomes a gRPC call, and its answer JSON. A stream becomes one line of JSON for each message.
+
+use std::convert::Infallible;
+
+use axum::body::{Body, to_bytes};
+use axum::extract::Request;
+use axum::response::Response;
+use bytes::{Buf, BufMut, Bytes};
+use drover_proto::{MESSAGE_BYTES_MAX, Method};
+use futures::StreamExt;
+use hyper::header::{ALLOW, AUTHORIZATION, CONTENT_TYPE, HeaderValue};
+use hyper::http::uri::PathAndQuery;
+use hyper::{HeaderMap, StatusCode};
+use percent_encoding::percent_decode_str;
+use prost::Message;
+use prost_reflect::{DynamicMessage, Kind, MessageDescriptor};
+use serde_json::{Map, Value};
+use tokio::time::timeout;
+use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Status};
+use tonic_types::ErrorDetails;
+
+use super::routes::{ROUTES, Route};
+use super::{Gateway, READ_WAIT, json};
+use crate::api::errors::{excerpt, invalid, with};
+use crate::workflows::{Refusal, cut};
+
+const BODY_BYTES_MAX: usize = 1 << 20;
+
+pub(super) async fn answer(gateway: Gateway, request: Request) -> Response {
+    let path = request.uri().path();
+    let found = || ROUTES.iter().filter(|route| route.matches(path).is_some());
+    if let Some(route) = found().find(|route| route.verb == request.method().as_str()) {
+        return call(gateway, route, request)
+            .await
+            .unwrap_or_else(|status| json::refusal(json::http_code(&status), &status));
+    }
+    let verbs = found().map(|route| route.verb.as_str()).collect::<Vec<_>>().join(", ");
+    if verbs.is_empty() {
+        let message =
+            format!("{} is no path of the API: /v1/openapi.json lists them", excerpt(path));
+        return json::refusal(
+            StatusCode::NOT_FOUND,
+            &with(Code::NotFound, message, "NO_SUCH_PATH", ErrorDetails::new()),
+        );
+    }
+    let status = with(
+        Code::Unimplemented,
+        format!("{} takes {verbs}", excerpt(path)),
+        "NO_SUCH_METHOD",
+        ErrorDetails::new(),
+    );
+    let mut response = json::refusal(StatusCode::METHOD_NOT_ALLOWED, &status);
+    response.headers_mut().extend(HeaderValue::try_from(verbs).map(|verbs| (ALLOW, verbs)));
+    response
+}
+
+async fn call(
+    gateway: Gateway,
+    route: &'static Route,
+    request: Request,
+) -> Result<Response, Status> {
+    let (head, body) = request.into_parts();
+    // No other header is passed on: some are the controllers' own.
+    let tokens: HeaderMap = head
+        .headers
+        .get_all(AUTHORIZATION)
+        .iter()
+        .map(|token| (AUTHORIZATION, token.clone()))
+        .collect();
+    if tokens.is_empty() && route.method != Method::RedeemConsoleLink {
+        let message = "the header \"Authorization: Bearer TOKEN\" is missing: an administrator makes a token with vpsctl token create";
+        return Err(with(Code::Unauthenticated, message.into(), "NO_TOKEN", ErrorDetails::new()));
+    }
+    let Ok(Ok(body)) = timeout(READ_WAIT, to_bytes(body, BODY_BYTES_MAX)).await else {
+        return Err(invalid(
+            "body",
+            "too long, or incomplete",
+            &format!("at most 1 MiB, within {} s", READ_WAIT.as_secs()),
+        )
+        .into());
+    };
+    let mut call =
+        tonic::Request::new(Bytes::from(message(route, &head.uri, &body)?.encode_to_vec()));
+    *call.metadata_mut() = MetadataMap::from_headers(tokens);
+    call.extensions_mut().insert(gateway.peer());
+    let mut client =
+        tonic::client::Grpc::new(gateway.api).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let (path, output) =
+        (PathAndQuery::from_static(route.method.path()), route.descriptor.output());
+    if !route.method.is_streamed() {
+        let answer = client.unary(call, path, Encoded).await?.into_inner();
+        return Ok(json::response(json::of_encoded(&output, answer)?));
+    }
+    let lines =
+        client.server_streaming(call, path, Encoded).await?.into_inner().map(move |message| {
+            let line = message.and_then(|encoded| json::of_encoded(&output, encoded));
+            let mut line = line.unwrap_or_else(|status| {
+                json::error(json::http_code(&status), &status).to_string().into_bytes()
+            });
+            line.push(b'\n');
+            Ok::<_, Infallible>(line)
+        });
+    let mut response = Response::new(Body::from_stream(lines));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson"));
+    Ok(response)
+}
+
+/// The request's message, made of its body, its query and its path.
+fn message(route: &Route, uri: &hyper::Uri, body: &[u8]) -> Result<DynamicMessage, Refusal> {
+    let input = route.descriptor.input();
+    let text = drover_types::decode_text(body)
+        .ok_or_else(|| invalid("body", "bytes that are no text", "JSON in UTF-8"))?;
+    let mut fields: Map<String, Value> = match text.trim() {
+        // The second one is what PHP makes of an empty array.
+        "" | "[]" => Map::new(),
+        text => serde_json::from_str(text).map_err(|error| {
+            invalid("body", text, &format!("a JSON object ({})", cut(&error.to_string(), 200)))
+        })?,
+    };
+    for (name, value) in form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()) {
+        set(&mut fields, &input, &name, &value)?;
+    }
+    if let Some(variable) = route.matches(uri.path()).filter(|variable| !variable.is_empty()) {
+        let value =
+            format!("{}{}", route.collection, percent_decode_str(variable).decode_utf8_lossy());
+        set(&mut fields, &input, &route.field, &value)?;
+    }
+    let (fields, mut track) = (Value::Object(fields), serde_path_to_error::Track::new());
+    DynamicMessage::deserialize(input, serde_path_to_error::Deserializer::new(&fields, &mut track))
+        .map_err(|error| {
+            let path = track.path();
+            let given = path.iter().fold(&fields, |value, segment| match segment {
+                serde_path_to_error::Segment::Seq { index } => &value[index],
+                other => &value[other.to_string()],
+            });
+            let field =
+                if path.iter().len() == 0 { "body".to_owned() } else { excerpt(&path.to_string()) };
+            let given = given.as_str().map_or_else(|| given.to_string(), str::to_owned);
+            invalid(
+                &field,
+                &given,
+                &format!("what /v1/openapi.json describes ({})", cut(&error.to_string(), 200)),
+            )
+        })
+}
+
+/// Sets the field at a dotted path, in either spelling, to a text of the query or the path.
+fn set(
+    fields: &mut Map<String, Value>,
+    message: &MessageDescriptor,
+    path: &str,
+    text: &str,
+) -> Result<(), Refusal> {
+    let (name, rest) = path.split_once('.').unwrap_or((path, ""));
+    let unknown = || {
+        let names: Vec<_> = message.fields().map(|field| field.json_name().to_owned()).collect();
+        invalid("query", path, &format!("the fields of {}: {}", message.name(), names.join(", ")))
+    };
+    let field = message
+        .get_field_by_json_name(name)
+        .or_else(|| message.get_field_by_name(name))
+        .ok_or_else(unknown)?;
+    let held = fields.entry(field.json_name()).or_insert(Value::Null);
+    let value = match (field.kind(), text.to_ascii_lowercase().as_str()) {
+        (Kind::Message(inner), _) if !rest.is_empty() => {
+            if held.is_null() {
+                *held = Map::new().into();
+            }
+            let object =
+                held.as_object_mut().ok_or_else(|| invalid(name, "no object", "a JSON object"))?;
+            return set(object, &inner, rest, text);
+        }
+        _ if !rest.is_empty() => return Err(unknown()),
+        (Kind::Bool, "true" | "1") => true.into(),
+        (Kind::Bool, "false" | "0") => false.into(),
+        // Protobuf's JSON takes numbers as strings, too.
+        _ => Value::from(text),
+    };
+    match held {
+        Value::Array(list) if field.is_list() => list.push(value),
+        _ if field.is_list() => *held = vec![value].into(),
+        _ => *held = value,
+    }
+    Ok(())
+}
+
+/// Passes messages that are encoded already.
+struct Encoded;
+
+/// Most requests and answers are small.
+fn small_buffers() -> BufferSettings {
+    BufferSettings::new(1024, 32 << 10)
+}
+
+impl Codec for Encoded {
+    type Encode = Bytes;
+    type Decode = Bytes;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self
+    }
+}
+
+impl Encoder for Encoded {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn encode(&mut self, message: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.put(message);
+        Ok(())
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        small_buffers()
+    }
+}
+
+impl Decoder for Encoded {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        small_buffers()
+    }
+}

@@ -1,0 +1,184 @@
+//! Addresses that are added to a domain or taken from it, and their reverse DNS names.
+
+use drover_proto::v1::{AddAddressRequest, Address, Contract, EventSeverity};
+use drover_types::{ADDRESSES_MAX, DomainId, FieldError, InterfaceAddress, NetworkId, Rejection};
+
+use super::needs_version;
+use crate::model::{DomainRecord, EventRecord, domain_id, ip_addresses};
+use crate::store::Txn;
+use crate::workflows::checks::{free_domain, known_domain};
+use crate::workflows::network::Addressing;
+use crate::workflows::{Context, Refusal};
+
+/// Gives one of a domain's interfaces another address.
+///
+/// # Errors
+/// An operation holds the domain; there is no such interface or network; the address is not free.
+pub fn add(
+    cx: &Context<'_>,
+    id: &DomainId,
+    request: &AddAddressRequest,
+) -> Result<(Txn, Address), Refusal> {
+    let wanted = Some(&request.address)
+        .filter(|text| !text.is_empty())
+        .map(|text| parse(text))
+        .transpose()?;
+    let row = free_domain(cx, id)?;
+    let mut domain = row.value.clone();
+    let interfaces = &mut domain.spec.get_or_insert_default().interfaces;
+    let accepted = format!(
+        "the place, from 0, of one of the domain's {} interfaces that is in a network and has fewer than {ADDRESSES_MAX} addresses",
+        interfaces.len()
+    );
+    let nic = interfaces.get_mut(request.interface as usize);
+    let nic = nic.filter(|nic| !nic.network.is_empty() && nic.addresses.len() < ADDRESSES_MAX);
+    let nic = nic.ok_or_else(|| FieldError::new("interface", request.interface, accepted))?;
+    let network = if request.network.is_empty() { &nic.network } else { &request.network };
+    let network = NetworkId::from_name(network).map_err(|rejection| rejection.at("network"))?;
+    let mut addressing = Addressing::new(cx);
+    let added = addressing.another(&nic.bridge, &network, wanted, request.ipv6)?;
+    // The first address of its version brings the route.
+    match is_ipv6(&added.address) {
+        version if nic.addresses.iter().any(|held| is_ipv6(held) == version) => {}
+        true => {
+            (nic.ipv6_prefix_length, nic.ipv6_gateway) =
+                (added.prefix_length, added.gateway.clone())
+        }
+        false => (nic.prefix_length, nic.gateway) = (added.prefix_length, added.gateway.clone()),
+    }
+    nic.addresses.push(added.address.clone());
+    nic.addresses.sort_by_key(|address| is_ipv6(address));
+    if added.network != nic.network {
+        nic.from_other_networks.push(added.clone());
+    }
+    let event = event(
+        cx,
+        &domain,
+        "ADDRESS_ADDED",
+        &added.address,
+        format!("it has {} now", added.address),
+    );
+    Ok((
+        needs_version(
+            cx,
+            Txn::new().unchanged(row).put(&domain).put(&event).and(addressing.finish()),
+        )?,
+        added,
+    ))
+}
+
+/// Takes an address from a domain, with its reverse DNS name.
+///
+/// # Errors
+/// An operation holds the domain; it does not have the address, or needs it.
+pub fn remove(cx: &Context<'_>, id: &DomainId, address: &str) -> Result<Txn, Refusal> {
+    let row = free_domain(cx, id)?;
+    let address = own(&row.value, address)?;
+    let mut domain = row.value.clone();
+    for nic in domain
+        .spec
+        .iter_mut()
+        .flat_map(|spec| &mut spec.interfaces)
+        .filter(|nic| nic.addresses.contains(&address))
+    {
+        nic.addresses.retain(|held| *held != address);
+        nic.from_other_networks.retain(|other| other.address != address);
+        // Without any, its source would not be checked any more.
+        if nic.addresses.len() == nic.from_other_networks.len() {
+            let message = format!(
+                "{address} is the last address that its interface has of its own network: add another one first"
+            );
+            return Err(Refusal::Precondition {
+                subject: id.name(),
+                reason: "LAST_ADDRESS",
+                message,
+            });
+        }
+        // The route of this version is that of the first address which is left.
+        let first = nic.addresses.iter().find(|held| is_ipv6(held) == is_ipv6(&address));
+        let other = nic.from_other_networks.iter().find(|other| Some(&other.address) == first);
+        if first.is_none() || other.is_some() {
+            let gateway = if is_ipv6(&address) { &mut nic.ipv6_gateway } else { &mut nic.gateway };
+            *gateway = other.map(|other| other.gateway.clone()).unwrap_or_default();
+        }
+    }
+    let mut txn = Txn::new().term_is(cx.term).unchanged(row);
+    if domain
+        .contract
+        .as_mut()
+        .is_some_and(|contract| contract.reverse_dns.remove(&address).is_some())
+    {
+        txn = txn.put(&reverse_dns_event(cx, &domain, &address, ""));
+    }
+    Ok(txn.put(&domain).put(&event(
+        cx,
+        &domain,
+        "ADDRESS_REMOVED",
+        &address,
+        format!("it no longer has {address}"),
+    )))
+}
+
+/// Sets the reverse DNS name of one of a domain's addresses; an empty one removes it.
+///
+/// # Errors
+/// The domain does not exist, or does not have the address.
+pub fn set_reverse_dns(
+    cx: &Context<'_>,
+    id: &DomainId,
+    address: &str,
+    host_name: &str,
+) -> Result<(Txn, Contract), Refusal> {
+    let row = known_domain(cx, id)?;
+    let address = own(&row.value, address)?;
+    let event = reverse_dns_event(cx, &row.value, &address, host_name);
+    let mut contract = row.value.contract.clone().unwrap_or_default();
+    match host_name {
+        "" => contract.reverse_dns.remove(&address),
+        name => contract.reverse_dns.insert(address, name.to_owned()),
+    };
+    let domain = DomainRecord { contract: Some(contract.clone()), ..row.value.clone() };
+    Ok((needs_version(cx, Txn::new().unchanged(row).put(&domain).put(&event))?, *contract))
+}
+
+pub(super) fn reverse_dns_event(
+    cx: &Context<'_>,
+    domain: &DomainRecord,
+    address: &str,
+    host_name: &str,
+) -> EventRecord {
+    let message = match host_name {
+        "" => format!("{address} has no name"),
+        name => format!("{address} is {name}"),
+    };
+    let mut event = event(cx, domain, "REVERSE_DNS_CHANGED", address, message);
+    event.data.insert("host_name".into(), host_name.to_owned());
+    event
+}
+
+fn event(
+    cx: &Context<'_>,
+    domain: &DomainRecord,
+    reason: &str,
+    address: &str,
+    message: String,
+) -> EventRecord {
+    let mut event = cx.event(EventSeverity::Info, domain_id(domain).name(), reason, message);
+    event.data.insert("address".into(), address.to_owned());
+    event
+}
+
+/// The address as the domain's row spells it.
+fn own(domain: &DomainRecord, text: &str) -> Result<String, FieldError> {
+    let address = parse(text)?;
+    let held = ip_addresses(domain).find(|held| held.parse() == Ok(address));
+    held.cloned().ok_or_else(|| FieldError::new("address", text, "one of the domain's addresses"))
+}
+
+fn parse(text: &str) -> Result<InterfaceAddress, FieldError> {
+    text.parse().map_err(|rejection: Rejection| rejection.at("address"))
+}
+
+fn is_ipv6(address: &str) -> bool {
+    address.contains(':')
+}

@@ -1,0 +1,232 @@
+//! A sold domain is suspended, terminated, or gets another plan.
+//!
+//! Suspension and termination are no operations, but a state beside the domain's power: a billing system must be able
+//! to set it while the domain migrates or its node is lost. [`step`] makes the power follow. Drains, balances and
+//! restarts then find a domain that is meant to be stopped.
+
+use drover_proto::v1::{
+    ChangePlanResponse, Contract, DiskResize, DomainState, EventSeverity, Plan, PowerState,
+    Suspension,
+};
+use drover_types::{DomainId, Rejection};
+
+use super::{address, ledger, needs_version, traffic};
+use crate::model::{DomainRecord, domain_id, has_memory, is_at_rest, is_out_of_service};
+use crate::store::{Txn, View};
+use crate::workflows::checks::{known_domain, wrong_state};
+use crate::workflows::domain_update::DomainUpdate;
+use crate::workflows::resize::{Resize, resize_domain};
+use crate::workflows::{Context, Refusal, dead, power, timestamp};
+
+/// How long the guest of a suspended or terminated domain may take to shut down.
+const GRACE_MS: u64 = 30_000;
+
+/// Suspends a domain, or gives its suspension another reason.
+///
+/// # Errors
+/// It does not exist, or is being deleted.
+pub fn suspend(cx: &Context<'_>, id: &DomainId, reason: &str) -> Result<(Txn, Contract), Refusal> {
+    change(cx, id, "DOMAIN_SUSPENDED", |domain| {
+        let held = &mut domain.contract.get_or_insert_default().suspension;
+        let time = held.as_ref().map_or_else(|| Some(timestamp(cx.now.wall_ms)), |held| held.time);
+        *held = Some(Suspension { reason: reason.to_owned(), time, for_traffic: false });
+        reason.to_owned()
+    })
+}
+
+/// Ends a domain's suspension, if it has one.
+///
+/// # Errors
+/// It does not exist, or is being deleted.
+pub fn unsuspend(cx: &Context<'_>, id: &DomainId) -> Result<(Txn, Contract), Refusal> {
+    change(cx, id, "DOMAIN_UNSUSPENDED", |domain| {
+        let held = domain.contract.as_mut().and_then(|contract| contract.suspension.take());
+        format!("it was suspended for: {}", held.unwrap_or_default().reason)
+    })
+}
+
+/// Has a domain deleted in `undo_ms` at the latest.
+///
+/// # Errors
+/// It does not exist.
+pub fn terminate(
+    cx: &Context<'_>,
+    id: &DomainId,
+    undo_ms: i64,
+) -> Result<(Txn, Contract), Refusal> {
+    let delete_time = timestamp((cx.now.wall_ms + undo_ms) / 1000 * 1000);
+    change(cx, id, "DOMAIN_TERMINATED", |domain| {
+        let due = (cx.clock_ms() + undo_ms).max(1);
+        if (domain.delete_clock_ms == 0 || due < domain.delete_clock_ms)
+            && domain.state() != DomainState::Deleting
+        {
+            domain.delete_clock_ms = due;
+            let contract = domain.contract.get_or_insert_default();
+            contract.terminate_time.get_or_insert_with(|| timestamp(cx.now.wall_ms));
+            contract.delete_time = Some(delete_time);
+        }
+        format!("it is deleted at {delete_time}, unless this is undone")
+    })
+}
+
+/// Keeps a terminated domain.
+///
+/// # Errors
+/// It does not exist, or is being deleted.
+pub fn undo_termination(cx: &Context<'_>, id: &DomainId) -> Result<(Txn, Contract), Refusal> {
+    change(cx, id, "DOMAIN_TERMINATION_UNDONE", |domain| {
+        domain.delete_clock_ms = 0;
+        if let Some(contract) = &mut domain.contract {
+            (contract.terminate_time, contract.delete_time) = (None, None);
+        }
+        "it is not deleted".to_owned()
+    })
+}
+
+/// Writes what `edit` changes, if anything, with an event whose message it answers.
+fn change(
+    cx: &Context<'_>,
+    id: &DomainId,
+    reason: &str,
+    edit: impl FnOnce(&mut DomainRecord) -> String,
+) -> Result<(Txn, Contract), Refusal> {
+    let row = known_domain(cx, id)?;
+    let mut domain = row.value.clone();
+    let message = edit(&mut domain);
+    let contract = domain.contract.as_deref().cloned().unwrap_or_default();
+    if domain == row.value {
+        return Ok((Txn::new(), contract));
+    }
+    if domain.state() == DomainState::Deleting {
+        return Err(wrong_state(id, &row.value, "it is too late for this"));
+    }
+    let event = cx.event(EventSeverity::Info, id.name(), reason, message);
+    Ok((needs_version(cx, Txn::new().unchanged(row).put(&domain).put(&event))?, contract))
+}
+
+/// Gives a domain a version of a plan.
+///
+/// # Errors
+/// The plan's disk is smaller than the domain's, or the domain cannot be resized now.
+pub fn change_plan(
+    cx: &Context<'_>,
+    view: &View,
+    id: &DomainId,
+    plan: &Plan,
+    keep_disk: bool,
+) -> Result<(Txn, ChangePlanResponse), Refusal> {
+    let before = &known_domain(cx, id)?.value;
+    let spec = before.spec.clone().unwrap_or_default();
+    let disk_bytes =
+        spec.disks.first().filter(|_| !keep_disk).map_or(plan.disk_bytes, |disk| disk.size_bytes);
+    if plan.disk_bytes < disk_bytes {
+        let accepted = format!(
+            "a plan with a disk of at least {disk_bytes} bytes, or keep_disk: a disk never shrinks"
+        );
+        return Err(Rejection::new(&plan.name, accepted).at("plan").into());
+    }
+    let grown = (plan.disk_bytes > disk_bytes).then_some(DiskResize {
+        disk: 0,
+        size_bytes: plan.disk_bytes,
+        limits: None,
+    });
+    let resize = Resize {
+        vcpus: plan.vcpus,
+        memory_bytes: plan.memory_bytes,
+        disks: grown.into_iter().collect(),
+    };
+    let begun = resize_domain(cx, id, &resize)?;
+
+    let mut contract = before.contract.clone().unwrap_or_default();
+    (contract.plan, contract.plan_version, contract.traffic_percent) =
+        (plan.name.clone(), plan.version, 0);
+    let message = format!("to {} in version {}", plan.name, plan.version);
+    let txn = begun.txn.put(&cx.event(EventSeverity::Info, id.name(), "PLAN_CHANGED", message));
+    let txn = traffic::apply(
+        cx,
+        txn,
+        id,
+        &mut contract,
+        plan,
+        ledger::month_so_far(view, before, cx.now),
+    );
+
+    let old = cx.world.sales.plan_of(before).cloned().unwrap_or_default();
+    let runs = !is_at_rest(before);
+    let fields = [
+        ("vcpus", plan.vcpus != spec.vcpus, runs),
+        ("memory_bytes", plan.memory_bytes != spec.memory_bytes, runs),
+        ("disk_bytes", grown.is_some(), false),
+        ("bits_per_second", plan.bits_per_second != old.bits_per_second, false),
+        ("traffic_bytes", plan.traffic_bytes != old.traffic_bytes, false),
+        ("snapshots", plan.snapshots != old.snapshots, false),
+        ("backups", plan.backups != old.backups, false),
+    ];
+    let changed = |at_restart| {
+        fields
+            .iter()
+            .filter(|(_, differs, waits)| *differs && *waits == at_restart)
+            .map(|(name, ..)| (*name).to_owned())
+            .collect()
+    };
+    let answer = ChangePlanResponse {
+        operation: format!("operations/{}", begun.operation.id),
+        changed_now: changed(false),
+        changed_at_restart: changed(true),
+    };
+    Ok((txn.amend(|domain: &mut DomainRecord| domain.contract = Some(contract.clone())), answer))
+}
+
+/// Refuses a domain that is suspended or terminated.
+///
+/// # Errors
+/// Says which, and why.
+pub fn check_in_service(domain: &DomainRecord) -> Result<(), Refusal> {
+    let Some(contract) = domain.contract.as_ref().filter(|_| is_out_of_service(domain)) else {
+        return Ok(());
+    };
+    let subject = domain_id(domain).name();
+    let (reason, message) = match &contract.suspension {
+        Some(held) if contract.terminate_time.is_none() => (
+            "SUSPENDED",
+            format!("{subject} is suspended ({}): billing must unsuspend it first", held.reason),
+        ),
+        _ => ("TERMINATED", format!("{subject} is terminated: billing must undo that first")),
+    };
+    Err(Refusal::Precondition { subject, reason, message })
+}
+
+/// Makes a domain's power follow its contract, and settles what is left when its row goes.
+pub(in crate::workflows) fn step(update: &mut DomainUpdate<'_>) {
+    let (cx, row) = (update.cx, &update.row.value);
+    if update.is_removed() {
+        let names = row.contract.iter().flat_map(|contract| contract.reverse_dns.keys());
+        let events = names.map(|address| address::reverse_dns_event(&cx, row, address, ""));
+        return update.write(|txn| {
+            events.fold(txn.put(&ledger::deleted(&cx, row)), |txn, event| txn.put(&event))
+        });
+    }
+    // What this pass has changed is on the next one's agenda.
+    let is_free =
+        row.operation.is_empty() && row.migration.is_none() && row.state() != DomainState::Deleting;
+    if row.contract.is_none() || !is_free || update.domain != *row {
+        return;
+    }
+    let shall_run = row.desired_power() == PowerState::Running;
+    if row.delete_clock_ms != 0 && row.delete_clock_ms <= cx.clock_ms() {
+        update.set_state(DomainState::Deleting, "it was terminated");
+    } else if is_out_of_service(row) {
+        if shall_run {
+            update.domain.set_desired_power(PowerState::Stopped);
+            (update.domain.grace_ms, update.domain.resumes) = (GRACE_MS, true);
+            if has_memory(row) {
+                update.drop_memory();
+            }
+        }
+    } else if row.resumes && (shall_run || dead::has_disks(&cx, row).is_err()) {
+        update.domain.resumes = false;
+    } else if row.resumes && is_at_rest(row) && !cx.is_lost(&row.node) {
+        update.domain.resumes = false;
+        power::starts(&cx, &mut update.domain);
+    }
+}

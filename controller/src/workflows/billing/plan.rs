@@ -1,0 +1,112 @@
+//! Plans and their versions. A version never changes.
+
+use drover_proto::v1::Plan;
+use drover_types::PlanId;
+use prost::Message;
+
+use super::{external_id, needs_version};
+use crate::model::{Collection, PlanRecord, World};
+use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
+use crate::workflows::checks::{check_etag, etag};
+use crate::workflows::{Context, Refusal, timestamp};
+
+fn known<'a>(world: &'a World, id: &PlanId) -> Result<&'a Versioned<PlanRecord>, Refusal> {
+    world.sales.plans.get(id.as_str()).ok_or_else(|| Refusal::NotFound { name: id.name() })
+}
+
+/// A version as callers see it; the newest when 0.
+///
+/// # Errors
+/// There is no such plan or version.
+pub fn get(world: &World, id: &PlanId, version: u32) -> Result<Plan, Refusal> {
+    let record = &known(world, id)?.value;
+    let plan = record.versions.iter().rfind(|plan| version == 0 || plan.version == version);
+    let plan = plan
+        .ok_or_else(|| Refusal::NotFound { name: format!("{} in version {version}", id.name()) })?;
+    Ok(Plan { external_id: record.external_id.clone(), ..plan.clone() })
+}
+
+/// Makes a plan, which was checked.
+///
+/// # Errors
+/// Its id or its external id is taken, or its network does not exist.
+pub fn create(cx: &Context<'_>, id: &PlanId, given: &Plan) -> Result<(Txn, Plan), Refusal> {
+    if known(cx.world, id).is_ok() {
+        return Err(Refusal::AlreadyExists { name: id.name() });
+    }
+    let record = PlanRecord { id: id.to_string(), ..PlanRecord::default() };
+    add_version(cx, Txn::new().absent::<PlanRecord>(id.as_str()), record, given)
+}
+
+/// Makes a plan's next version, which was checked.
+///
+/// # Errors
+/// It does not exist, has changed, or has no room for another version.
+pub fn update(
+    cx: &Context<'_>,
+    id: &PlanId,
+    given: &Plan,
+    etag: &str,
+) -> Result<(Txn, Plan), Refusal> {
+    let row = known(cx.world, id)?;
+    check_etag(&id.name(), etag, row.value.versions.len() as u64)?;
+    if row.value.encoded_len() > TXN_BYTES_ENOUGH {
+        let message = format!(
+            "the versions of {} fill the {} KiB that a plan may have: make a new plan",
+            id.name(),
+            TXN_BYTES_ENOUGH >> 10
+        );
+        return Err(Refusal::Precondition {
+            subject: id.name(),
+            reason: "TOO_MANY_VERSIONS",
+            message,
+        });
+    }
+    add_version(cx, Txn::new().unchanged(row), row.value.clone(), given)
+}
+
+fn add_version(
+    cx: &Context<'_>,
+    txn: Txn,
+    mut record: PlanRecord,
+    given: &Plan,
+) -> Result<(Txn, Plan), Refusal> {
+    if given.network.strip_prefix("networks/").is_some_and(|id| !cx.world.networks.contains_key(id))
+    {
+        return Err(Refusal::NotFound { name: given.network.clone() });
+    }
+    if !given.external_id.is_empty() {
+        record.external_id.clone_from(&given.external_id);
+    }
+    let version = record.versions.last().map_or(1, |last| last.version + 1);
+    let plan = Plan {
+        version,
+        external_id: record.external_id.clone(),
+        create_time: Some(timestamp(cx.now.wall_ms)),
+        etag: etag(version.into()),
+        ..given.clone()
+    };
+    record.versions.push(plan.clone());
+    let txn = needs_version(cx, txn.put(&record))?;
+    Ok((
+        external_id::claim(cx, txn, (Collection::Plans, &record.id), "", &record.external_id)?,
+        plan,
+    ))
+}
+
+/// Deletes a plan with all its versions.
+///
+/// # Errors
+/// It does not exist, has changed, or a domain has it.
+pub fn delete(cx: &Context<'_>, id: &PlanId, etag: &str) -> Result<Txn, Refusal> {
+    let row = known(cx.world, id)?;
+    check_etag(&id.name(), etag, row.value.versions.len() as u64)?;
+    if let count @ 1.. = cx.world.sales.sold_of(&id.name()) {
+        let message = format!(
+            "domains still have {} ({count}): change their plan, or delete them first",
+            id.name()
+        );
+        return Err(Refusal::Precondition { subject: id.name(), reason: "PLAN_IN_USE", message });
+    }
+    Ok(Txn::new().term_is(cx.term).unchanged(row).delete::<PlanRecord>(id.as_str()))
+}

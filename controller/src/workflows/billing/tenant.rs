@@ -1,0 +1,121 @@
+//! Tenants and their quotas.
+
+use drover_proto::v1::Tenant;
+use drover_types::TenantId;
+
+use super::{external_id, needs_version};
+use crate::model::{
+    Amounts, Collection, DomainRecord, TenantRecord, TokenRecord, World, tenant_of,
+};
+use crate::store::{Txn, Versioned, View};
+use crate::workflows::checks::{check_etag, etag};
+use crate::workflows::{Context, Refusal, timestamp};
+
+/// A tenant's row.
+///
+/// # Errors
+/// There is none.
+pub fn known<'a>(world: &'a World, id: &TenantId) -> Result<&'a Versioned<TenantRecord>, Refusal> {
+    world.sales.tenants.get(id.as_str()).ok_or_else(|| Refusal::NotFound { name: id.name() })
+}
+
+/// As callers see it.
+#[must_use]
+pub fn present(world: &World, record: &TenantRecord) -> Tenant {
+    let used = Some(world.sales.used_by(&record.id).into());
+    Tenant { used, etag: etag(record.edition), ..record.tenant.clone().unwrap_or_default() }
+}
+
+/// Makes a tenant, which was checked. Domains that have its label already are its own.
+///
+/// # Errors
+/// Its id or its external id is taken.
+pub fn create(cx: &Context<'_>, id: &TenantId, given: &Tenant) -> Result<(Txn, Tenant), Refusal> {
+    if known(cx.world, id).is_ok() {
+        return Err(Refusal::AlreadyExists { name: id.name() });
+    }
+    let tenant = Tenant {
+        create_time: Some(timestamp(cx.now.wall_ms)),
+        used: None,
+        etag: String::new(),
+        ..given.clone()
+    };
+    let record = TenantRecord { id: id.to_string(), tenant: Some(tenant), edition: 1 };
+    let txn = needs_version(cx, Txn::new().absent::<TenantRecord>(id.as_str()).put(&record))?;
+    let txn =
+        external_id::claim(cx, txn, (Collection::Tenants, id.as_str()), "", &given.external_id)?;
+    Ok((txn, present(cx.world, &record)))
+}
+
+/// Changes a tenant.
+///
+/// # Errors
+/// It does not exist, or has changed.
+pub fn update(
+    cx: &Context<'_>,
+    id: &TenantId,
+    etag: &str,
+    change: impl FnOnce(&mut Tenant),
+) -> Result<(Txn, Tenant), Refusal> {
+    let row = known(cx.world, id)?;
+    check_etag(&id.name(), etag, row.value.edition)?;
+    let mut record = TenantRecord { edition: row.value.edition + 1, ..row.value.clone() };
+    change(record.tenant.get_or_insert_default());
+    Ok((Txn::new().term_is(cx.term).unchanged(row).put(&record), present(cx.world, &record)))
+}
+
+/// Deletes a tenant, and revokes its tokens: the next tenant of this id is somebody else.
+///
+/// # Errors
+/// It does not exist, has changed, or has domains.
+pub fn delete(cx: &Context<'_>, view: &View, id: &TenantId, etag: &str) -> Result<Txn, Refusal> {
+    let row = known(cx.world, id)?;
+    check_etag(&id.name(), etag, row.value.edition)?;
+    if let count @ 1.. = cx.world.sales.used_by(id.as_str()).domains() {
+        let message = format!(
+            "{} still has domains ({count}), terminated ones included: delete them first",
+            id.name()
+        );
+        return Err(Refusal::Precondition { subject: id.name(), reason: "TENANT_IN_USE", message });
+    }
+    let mut txn = Txn::new().term_is(cx.term).unchanged(row).delete::<TenantRecord>(id.as_str());
+    for token in view
+        .all::<TokenRecord>()
+        .filter(|row| row.value.tenant == id.as_str() && row.value.revoke_time.is_none())
+    {
+        let (revoke_time, revoke_clock_ms) = (Some(timestamp(cx.now.wall_ms)), cx.clock_ms());
+        txn = txn.unchanged(&token).put(&TokenRecord {
+            revoke_time,
+            revoke_clock_ms,
+            ..token.value.clone()
+        });
+    }
+    Ok(txn)
+}
+
+/// Checks what a transaction adds to a domain against its tenant's quota.
+pub(super) fn use_quota(
+    cx: &Context<'_>,
+    txn: Txn,
+    before: Option<&DomainRecord>,
+    domain: &DomainRecord,
+) -> Result<Txn, Refusal> {
+    let id = tenant_of(domain);
+    let Some(row) = cx.world.sales.tenants.get(id) else { return Ok(txn) };
+    let had = before.filter(|before| tenant_of(before) == id).map(Amounts::of).unwrap_or_default();
+    let (has, used) = (Amounts::of(domain), cx.world.sales.used_by(id));
+    let allowed = Amounts::allowed_by(
+        row.value.tenant.as_ref().and_then(|tenant| tenant.quota).unwrap_or_default(),
+    );
+    for (at, name) in Amounts::NAMES.iter().enumerate() {
+        let (more, used, allowed) =
+            (has.0[at].saturating_sub(had.0[at]), used.0[at], allowed.0[at]);
+        if more > 0 && used.saturating_add(more) > allowed {
+            let message = format!(
+                "quota.{name} of tenants/{id} is {allowed}: it uses {used}, and this needs {more} more"
+            );
+            return Err(Refusal::Quota { subject: format!("tenants/{id}"), message });
+        }
+    }
+    Ok(if has == had { txn } else { txn.unchanged(row).put(&row.value) })
+}

@@ -1,0 +1,96 @@
+//! What a month's traffic does to a domain: its plan's thresholds raise events, slow its port down, or suspend it.
+
+use drover_proto::v1::{
+    Consumed, Contract, EventSeverity, Plan, Suspension, TrafficAction, TrafficThreshold,
+};
+use drover_types::DomainId;
+
+use crate::model::{DomainRecord, domain_id};
+use crate::scheduler::size;
+use crate::store::{Txn, Versioned};
+use crate::workflows::{Context, timestamp};
+
+/// The bytes that count as traffic.
+#[must_use]
+pub fn counted(plan: Option<&Plan>, month: Consumed) -> u64 {
+    let is_free = plan.is_some_and(|plan| plan.incoming_is_free);
+    month.net_out_bytes.saturating_add(if is_free { 0 } else { month.net_in_bytes })
+}
+
+/// The lower of two limits, of which 0 is none.
+pub(in crate::workflows) fn lower_limit(a: u64, b: u64) -> u64 {
+    if a == 0 || b == 0 { a.max(b) } else { a.min(b) }
+}
+
+/// Writes the domain's row if the month's usage changes its contract.
+pub(super) fn enforce(
+    cx: &Context<'_>,
+    txn: Txn,
+    row: &Versioned<DomainRecord>,
+    month: Consumed,
+) -> Txn {
+    let (Some(plan), Some(held)) = (cx.world.sales.plan_of(&row.value), &row.value.contract) else {
+        return txn;
+    };
+    let mut contract = held.clone();
+    let txn = apply(cx, txn, &domain_id(&row.value), &mut contract, plan, month);
+    if contract == *held {
+        return txn;
+    }
+    txn.unchanged(row).put(&DomainRecord { contract: Some(contract), ..row.value.clone() })
+}
+
+/// Makes a contract agree with the month's usage, and adds the events to the transaction. A threshold suspends only
+/// when it is crossed, so that billing can overrule it.
+pub(super) fn apply(
+    cx: &Context<'_>,
+    mut txn: Txn,
+    id: &DomainId,
+    contract: &mut Contract,
+    plan: &Plan,
+    month: Consumed,
+) -> Txn {
+    let bytes = counted(Some(plan), month);
+    let is_reached = |at: &&TrafficThreshold| {
+        u128::from(bytes) * 100 >= u128::from(plan.traffic_bytes) * u128::from(at.percent)
+    };
+    let reached = || plan.thresholds.iter().filter(is_reached);
+    for crossed in reached().filter(|at| at.percent > contract.traffic_percent) {
+        let message = format!(
+            "this month's traffic has reached {} % of {}",
+            crossed.percent,
+            size(plan.traffic_bytes)
+        );
+        let mut event =
+            cx.event(EventSeverity::Warning, id.name(), "TRAFFIC_THRESHOLD", message.clone());
+        event.data.insert("percent".into(), crossed.percent.to_string());
+        event.data.insert("traffic_bytes".into(), bytes.to_string());
+        txn = txn.put(&event);
+        if crossed.action() == TrafficAction::Suspend && contract.suspension.is_none() {
+            txn = txn.put(&cx.event(
+                EventSeverity::Warning,
+                id.name(),
+                "DOMAIN_SUSPENDED",
+                message.clone(),
+            ));
+            contract.suspension = Some(Suspension {
+                reason: message,
+                time: Some(timestamp(cx.now.wall_ms)),
+                for_traffic: true,
+            });
+        }
+    }
+    let suspends = reached().any(|at| at.action() == TrafficAction::Suspend);
+    if contract.suspension.take_if(|held| held.for_traffic && !suspends).is_some() {
+        txn = txn.put(&cx.event(
+            EventSeverity::Info,
+            id.name(),
+            "DOMAIN_UNSUSPENDED",
+            "it has traffic left again".into(),
+        ));
+    }
+    contract.traffic_percent = reached().map(|at| at.percent).max().unwrap_or(0);
+    contract.bits_per_second =
+        reached().map(|at| at.bits_per_second).fold(plan.bits_per_second, lower_limit);
+    txn
+}

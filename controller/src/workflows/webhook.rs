@@ -1,0 +1,197 @@
+//! The queue of each webhook: events become deliveries, which are tried with growing pauses until they are taken or
+//! given up. It is all in rows, so the next leader goes on; an attempt whose end was not written is made again.
+
+use drover_proto::v1::{Delivery, Event, Webhook};
+use drover_types::WebhookId;
+
+use super::billing::needs_version;
+use super::{Context, Refusal, cut, timestamp};
+use crate::model::{DeliveryRecord, EventRecord, WebhookRecord};
+use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned, View};
+
+const WEBHOOKS_MAX: usize = 16;
+/// Of one webhook, pending and failed together.
+pub const DELIVERIES_MAX: u32 = 10_000;
+/// Most deliveries that one transaction writes.
+pub const BATCH_MAX: usize = 128;
+/// Seconds between the nine attempts: 22 hours in all.
+const PAUSES: [i64; 8] = [5, 30, 120, 600, 3600, 3 * 3600, 6 * 3600, 12 * 3600];
+/// Keeps a batch within a transaction.
+const TEXT_BYTES_MAX: usize = 1024;
+
+/// A webhook's row.
+///
+/// # Errors
+/// There is none.
+pub fn known(view: &View, id: &WebhookId) -> Result<Versioned<WebhookRecord>, Refusal> {
+    view.get(id.as_str()).ok_or_else(|| Refusal::NotFound { name: id.name() })
+}
+
+/// Makes a webhook, which was checked, for the events to come.
+///
+/// # Errors
+/// Its id is taken, or there are too many.
+pub fn create(
+    cx: &Context<'_>,
+    view: &View,
+    id: &WebhookId,
+    given: &Webhook,
+    secret: &[u8],
+) -> Result<(Txn, Webhook), Refusal> {
+    if known(view, id).is_ok() {
+        return Err(Refusal::AlreadyExists { name: id.name() });
+    }
+    if view.count::<WebhookRecord>() >= WEBHOOKS_MAX {
+        let message =
+            format!("there are {WEBHOOKS_MAX} webhooks, and no more are kept: delete one");
+        return Err(Refusal::Precondition {
+            subject: id.name(),
+            reason: "TOO_MANY_WEBHOOKS",
+            message,
+        });
+    }
+    let webhook = Webhook {
+        name: id.name(),
+        url: given.url.clone(),
+        reasons: given.reasons.clone(),
+        create_time: Some(timestamp(cx.now.wall_ms)),
+        ..Webhook::default()
+    };
+    let record = WebhookRecord {
+        id: id.to_string(),
+        webhook: Some(webhook.clone()),
+        secret: secret.to_vec().into(),
+        uid: cx.ids.uuid(),
+        ..WebhookRecord::default()
+    };
+    Ok((needs_version(cx, Txn::new().absent::<WebhookRecord>(id.as_str()).put(&record))?, webhook))
+}
+
+/// Queues the next events that the webhook has not looked at. `view` must be committed rows: it gives the revisions.
+pub fn enqueue(cx: &Context<'_>, view: &View, row: &Versioned<WebhookRecord>) -> Txn {
+    let mut record = row.value.clone();
+    let webhook = record.webhook.get_or_insert_default();
+    let mut failed =
+        view.list::<DeliveryRecord>(&format!("{}/failed/", record.uid), "", BATCH_MAX).into_iter();
+    let seen = record.revision.max(row.create_revision - 1);
+    let (mut txn, mut queued) = (Txn::new().term_is(cx.term), 0);
+    let keys = view.created_after::<EventRecord>(seen).into_iter();
+    for (revision, key) in keys.filter(|at| *at > (seen + 1, row.value.event.as_str())) {
+        if queued == BATCH_MAX || txn.bytes() > TXN_BYTES_ENOUGH {
+            break;
+        }
+        (record.revision, record.event) = (revision - 1, key.to_owned());
+        let is_wanted = |row: &Versioned<EventRecord>| {
+            webhook.reasons.is_empty() || webhook.reasons.contains(&row.value.reason)
+        };
+        let Some(event) = view.get(key).filter(is_wanted) else { continue };
+        queued += 1;
+        if webhook.pending + webhook.failed >= DELIVERIES_MAX {
+            webhook.dropped += 1;
+            let Some(oldest) = failed.next() else { continue };
+            webhook.failed -= 1;
+            txn = txn.delete::<DeliveryRecord>(oldest.value.id);
+        }
+        webhook.pending += 1;
+        let event =
+            Event { message: cut(&event.value.message, TEXT_BYTES_MAX), ..Event::from(&event) };
+        let delivery = Delivery { id: key.to_owned(), event: Some(event), ..Delivery::default() };
+        txn = txn.put(&queue(cx, &record.uid, delivery, Some(0)));
+    }
+    if record == row.value { Txn::new() } else { txn.unchanged(row).put(&record) }
+}
+
+/// The deliveries to be tried now, the oldest first.
+#[must_use]
+pub fn due(view: &View, webhook: &WebhookRecord, clock_ms: i64) -> Vec<DeliveryRecord> {
+    let prefix = format!("{}/due/", webhook.uid);
+    let later = format!("{prefix}{:015}", clock_ms + 1);
+    view.list::<DeliveryRecord>(&prefix, "", BATCH_MAX)
+        .into_iter()
+        .map(|row| row.value)
+        .take_while(|row| row.id < later)
+        .collect()
+}
+
+/// Writes down how attempts have ended, each with the key of its delivery.
+pub fn settle(
+    cx: &Context<'_>,
+    view: &View,
+    row: &Versioned<WebhookRecord>,
+    ends: &[(String, Result<(), String>)],
+) -> Txn {
+    let mut record = row.value.clone();
+    let webhook = record.webhook.get_or_insert_default();
+    let mut txn = Txn::new().term_is(cx.term);
+    for (key, end) in ends.iter().filter(|(key, _)| key.starts_with(&record.uid)) {
+        let Some(mut delivery) = view.get::<DeliveryRecord>(key).and_then(|row| row.value.delivery)
+        else {
+            continue;
+        };
+        txn = txn.delete::<DeliveryRecord>(key);
+        webhook.pending -= 1;
+        if let Err(error) = end {
+            let pause = PAUSES.get(delivery.attempts as usize).copied();
+            *(if pause.is_some() { &mut webhook.pending } else { &mut webhook.failed }) += 1;
+            (delivery.attempts, delivery.error) =
+                (delivery.attempts + 1, cut(error, TEXT_BYTES_MAX));
+            txn = txn.put(&queue(cx, &record.uid, delivery, pause));
+        }
+    }
+    txn.unchanged(row).put(&record)
+}
+
+/// Makes a batch of the deliveries that wait or were given up due now; nothing when there are none.
+pub fn retry(cx: &Context<'_>, view: &View, row: &Versioned<WebhookRecord>) -> Txn {
+    let mut record = row.value.clone();
+    let webhook = record.webhook.get_or_insert_default();
+    let later = format!("{}/due/{:015}", record.uid, cx.clock_ms() + 1);
+    let mut txn = Txn::new().term_is(cx.term);
+    for held in view.list::<DeliveryRecord>(&record.uid, &later, BATCH_MAX) {
+        let delivery = Delivery { attempts: 0, ..held.value.delivery.unwrap_or_default() };
+        if delivery.next_attempt_time.is_none() {
+            (webhook.failed, webhook.pending) = (webhook.failed - 1, webhook.pending + 1);
+        }
+        txn = txn.delete::<DeliveryRecord>(held.value.id).put(&queue(
+            cx,
+            &record.uid,
+            delivery,
+            Some(0),
+        ));
+    }
+    if txn.is_empty() { txn } else { txn.unchanged(row).put(&record) }
+}
+
+/// Removes a batch of the deliveries whose webhook was deleted.
+pub fn remove_orphans(view: &View) -> Txn {
+    let mut after = String::new();
+    while let Some(first) = view.list::<DeliveryRecord>("", &after, 1).pop() {
+        let uid = first.value.id.split('/').next().unwrap_or_default();
+        if view.all::<WebhookRecord>().all(|row| row.value.uid != uid) {
+            let rows = view.list::<DeliveryRecord>(uid, "", BATCH_MAX).into_iter();
+            return rows.fold(Txn::new(), |txn, row| txn.delete::<DeliveryRecord>(row.value.id));
+        }
+        after = format!("{uid}~");
+    }
+    Txn::new()
+}
+
+/// The row of a delivery that is tried in so many seconds, or is given up.
+fn queue(
+    cx: &Context<'_>,
+    uid: &str,
+    mut delivery: Delivery,
+    pause: Option<i64>,
+) -> DeliveryRecord {
+    let event = format!(
+        "{:020}-{}",
+        delivery.event.as_ref().map_or(0, |event| event.revision),
+        delivery.id
+    );
+    delivery.next_attempt_time = pause.map(|pause| timestamp(cx.now.wall_ms + pause * 1000));
+    let id = match pause {
+        Some(pause) => format!("{uid}/due/{:015}/{event}", cx.clock_ms() + pause * 1000),
+        None => format!("{uid}/failed/{event}"),
+    };
+    DeliveryRecord { id, delivery: Some(delivery) }
+}

@@ -1,0 +1,63 @@
+//! What this process's guest has used, for billing.
+//!
+//! A process has one guest, whose machine and devices come and go with reboots and hot plug. So the counters belong to
+//! the process: they begin at zero, only grow, and do not migrate.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{LazyLock, Mutex, PoisonError};
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use drover_proto::v1::Consumed;
+
+/// Frames that the guest has received.
+pub(crate) static NET_IN: ByteCounter = ByteCounter(AtomicU64::new(0));
+/// Frames that it has sent.
+pub(crate) static NET_OUT: ByteCounter = ByteCounter(AtomicU64::new(0));
+/// Its writes to disks.
+pub(crate) static DISK_WRITTEN: ByteCounter = ByteCounter(AtomicU64::new(0));
+
+/// How long the guest ran before its last pause, and since when it runs now.
+static RUNNING: Mutex<(Duration, Option<Instant>)> = Mutex::new((Duration::ZERO, None));
+static STARTED: LazyLock<Duration> = LazyLock::new(|| UNIX_EPOCH.elapsed().unwrap_or_default());
+
+/// In a cache line of its own, as different threads count.
+#[repr(align(64))]
+pub(crate) struct ByteCounter(AtomicU64);
+
+impl ByteCounter {
+    pub(crate) fn add(&self, bytes: u64) {
+        self.0.fetch_add(bytes, Ordering::Relaxed);
+    }
+}
+
+/// Says whether the guest runs from now on.
+pub(crate) fn set_running(runs: bool) {
+    let (before, since) = &mut *RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
+    *before += since.map_or(Duration::ZERO, |since| since.elapsed());
+    *since = runs.then(Instant::now);
+}
+
+/// Microseconds since 1970 at which the counters were first asked for: tells them from another process's.
+pub(crate) fn started_us() -> u64 {
+    STARTED.as_micros() as u64
+}
+
+/// The counters of a guest of this size.
+pub(crate) fn read(vcpus: u32, memory_bytes: u64) -> Consumed {
+    let (before, since) = *RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
+    let running_ms =
+        (before + since.map_or(Duration::ZERO, |since| since.elapsed())).as_millis() as u64;
+    let mut cpu = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: the call writes one timespec, or nothing.
+    unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut cpu) };
+    Consumed {
+        running_ms,
+        vcpu_ms: running_ms.saturating_mul(vcpus.into()),
+        memory_mib_ms: running_ms.saturating_mul(memory_bytes >> 20),
+        cpu_ms: (cpu.tv_sec * 1000 + cpu.tv_nsec / 1_000_000) as u64,
+        disk_written_bytes: DISK_WRITTEN.0.load(Ordering::Relaxed),
+        net_in_bytes: NET_IN.0.load(Ordering::Relaxed),
+        net_out_bytes: NET_OUT.0.load(Ordering::Relaxed),
+        ..Consumed::default()
+    }
+}

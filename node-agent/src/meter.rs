@@ -1,0 +1,291 @@
+//! Counts what domains use, and hands it to the controller exactly once.
+//!
+//! A VMM's counters only grow. The journal keeps the last reading of each together with the differences that are not
+//! booked yet, in one file that is replaced atomically: after a restart the next reading makes up for whatever was
+//! not written. Differences leave in numbered batches. A batch is on disk before it is sent, and is sent unchanged
+//! until the controller confirms it; the controller books each number once.
+
+use std::convert::Infallible;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, UNIX_EPOCH};
+
+use drover_proto::USAGE_ENTRIES_MAX;
+use drover_proto::agent::v1::meter_service_client::MeterServiceClient;
+use drover_proto::agent::v1::{
+    BookUsageRequest, MeterReading, UsageBatch, UsageEntry, UsageJournal,
+};
+use drover_proto::v1::Consumed;
+use drover_proto::vmm::v1::VmmStatus;
+use prost::Message;
+use tokio::time::{sleep, timeout};
+use tonic::transport::Channel;
+
+use crate::error::{Error, blocking};
+
+const FILE: &str = "usage";
+const FILE_VERSION: u32 = 1;
+/// A host that loses power loses the usage of this time, and of the two seconds between a VMM's readings.
+const SAVE_INTERVAL: Duration = Duration::from_secs(10);
+/// A batch is sent once in this time for each domain of the node, within the bounds below: a node writes a row every
+/// three seconds. A host that never comes back loses the usage of one interval.
+const BOOK_INTERVAL: Duration = Duration::from_secs(3);
+const BOOK_INTERVAL_MIN: Duration = Duration::from_secs(10);
+const BOOK_INTERVAL_MAX: Duration = Duration::from_secs(300);
+const BOOK_TIMEOUT: Duration = Duration::from_secs(15);
+/// While no controller takes them: with more entries, a domain's hours are added to its last one.
+const ENTRIES_MAX: usize = 10_000;
+const HOUR_US: u64 = 3_600_000_000;
+/// A difference is spread over the time since the reading before, but over no more than this.
+const SPREAD_MAX_US: u64 = 31 * 24 * HOUR_US;
+
+/// The node's journal of usage. Clones are the same one.
+#[derive(Debug, Clone)]
+pub struct Meter {
+    path: PathBuf,
+    journal: Arc<Mutex<UsageJournal>>,
+    /// What the file holds. Locked while it is written, so that no older journal replaces a newer one.
+    saved: Arc<Mutex<UsageJournal>>,
+}
+
+impl Meter {
+    /// Opens the journal of a state directory. One that cannot be read is replaced: guests matter more.
+    #[must_use]
+    pub fn open(state_dir: &Path, now_us: u64) -> Self {
+        let path = state_dir.join(FILE);
+        let read =
+            drover_storage::read(&path).map_err(|error| error.to_string()).and_then(|record| {
+                record
+                    .map(|record| UsageJournal::decode(&record.payload[..]))
+                    .transpose()
+                    .map_err(|error| error.to_string())
+            });
+        let held = read.unwrap_or_else(|error| {
+            tracing::error!(
+                error,
+                "the journal of usage cannot be read: what was not booked of it is lost"
+            );
+            None
+        });
+        let journal = held.clone().unwrap_or_else(|| UsageJournal {
+            id: uuid::Uuid::new_v4().to_string(),
+            created_us: now_us,
+            ..UsageJournal::default()
+        });
+        Self {
+            path,
+            journal: Arc::new(journal.into()),
+            saved: Arc::new(held.unwrap_or_default().into()),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, UsageJournal> {
+        self.journal.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes in a reading of the VMM of a domain, `domains/{id}`. One that is repeated or outdated adds nothing.
+    pub fn take(&self, domain: &str, uid: &str, reading: MeterReading) {
+        let mut journal = self.lock();
+        let before = match journal.readings.get(uid) {
+            Some(held) if held.started_us == reading.started_us => *held,
+            // An earlier journal may have counted this VMM up to here.
+            _ if reading.started_us < journal.created_us => reading,
+            _ => MeterReading { total: None, read_us: reading.started_us, ..reading },
+        };
+        let counted = before.total.unwrap_or_default();
+        let total = reading.total.unwrap_or_default().zip(counted, u64::max);
+        journal.readings.insert(uid.to_owned(), MeterReading { total: Some(total), ..reading });
+        let more = total.zip(counted, u64::saturating_sub);
+        for (hour, consumed) in spread(more, before.read_us, reading.read_us) {
+            let is_full = journal.entries.len() >= ENTRIES_MAX;
+            let last = journal.entries.iter_mut().rfind(|entry| entry.domain_uid == uid);
+            match last.filter(|entry| entry.hour == hour || is_full) {
+                Some(entry) => *entry.consumed.get_or_insert_default() += consumed,
+                None => journal.entries.push(UsageEntry {
+                    domain: domain.to_owned(),
+                    domain_uid: uid.to_owned(),
+                    hour,
+                    consumed: Some(consumed),
+                }),
+            }
+        }
+    }
+
+    /// Drops the last reading of a domain that has left the node.
+    pub fn forget(&self, uid: &str) {
+        self.lock().readings.remove(uid);
+    }
+
+    /// Writes the journal durably, if it has changed.
+    ///
+    /// # Errors
+    /// The disk failed.
+    pub async fn save(&self) -> Result<(), Error> {
+        let meter = self.clone();
+        blocking(move || {
+            let mut saved = meter.saved.lock().unwrap_or_else(PoisonError::into_inner);
+            let journal = meter.lock().clone();
+            if journal != *saved {
+                drover_storage::write(&meter.path, FILE_VERSION, &journal.encode_to_vec())?;
+                *saved = journal;
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Saves the journal again and again.
+    pub async fn keep_saved(self) -> Infallible {
+        loop {
+            if let Err(error) = self.save().await {
+                tracing::warn!(%error, "the journal of usage cannot be written");
+            }
+            sleep(SAVE_INTERVAL).await;
+        }
+    }
+
+    /// Has the leading controller book all that is counted; `node` is `nodes/{id}`.
+    ///
+    /// # Errors
+    /// Why a batch is not confirmed. The next call sends it again.
+    pub async fn book(&self, node: &str, leader: Channel) -> Result<(), String> {
+        let mut client = MeterServiceClient::new(leader);
+        // What is counted meanwhile waits for the next call.
+        let batches = {
+            let journal = self.lock();
+            let is_unconfirmed =
+                journal.batch.as_ref().is_some_and(|batch| !batch.entries.is_empty());
+            journal.entries.len().div_ceil(USAGE_ENTRIES_MAX) + usize::from(is_unconfirmed)
+        };
+        for _ in 0..batches {
+            let request = BookUsageRequest { node: node.to_owned(), batch: Some(self.batch()) };
+            self.save().await.map_err(|error| error.to_string())?;
+            let answer = timeout(BOOK_TIMEOUT, client.book_usage(request)).await;
+            answer
+                .map_err(|_| "the controller does not answer")?
+                .map_err(|status| status.to_string())?;
+            self.lock().batch.get_or_insert_default().entries.clear();
+        }
+        Ok(())
+    }
+
+    /// Books again and again, for as long as a session lasts.
+    pub(crate) async fn keep_booked(&self, node: &str, leader: Channel) -> Infallible {
+        let mut said = None;
+        // A thousand agents come to a new leader at once.
+        let mut share = f64::from(uuid::Uuid::new_v4().as_bytes()[0]) / 255.0;
+        loop {
+            let domains = u32::try_from(self.lock().readings.len()).unwrap_or(u32::MAX);
+            let interval =
+                BOOK_INTERVAL.saturating_mul(domains).clamp(BOOK_INTERVAL_MIN, BOOK_INTERVAL_MAX);
+            sleep(interval.mul_f64(std::mem::replace(&mut share, 1.0))).await;
+            let error = self.book(node, leader.clone()).await.err();
+            if let (Some(error), None) = (&error, &said) {
+                tracing::warn!(
+                    error,
+                    "the controller has not booked the domains' usage; the agent keeps it"
+                );
+            }
+            said = error;
+        }
+    }
+
+    /// The batch that is not confirmed, or else a new one.
+    fn batch(&self) -> UsageBatch {
+        let UsageJournal { id, entries, batch, .. } = &mut *self.lock();
+        let batch = batch.get_or_insert_default();
+        if batch.entries.is_empty() {
+            let entries = entries.drain(..entries.len().min(USAGE_ENTRIES_MAX)).collect();
+            *batch = UsageBatch { journal: id.clone(), sequence: batch.sequence + 1, entries };
+        }
+        batch.clone()
+    }
+}
+
+/// Microseconds since 1970.
+#[must_use]
+pub fn now_us() -> u64 {
+    UNIX_EPOCH.elapsed().map_or(0, |time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX))
+}
+
+/// What a VMM says now.
+pub(crate) fn reading(status: &VmmStatus) -> MeterReading {
+    if status.consumed.is_some() {
+        return MeterReading {
+            started_us: status.started_us,
+            total: status.consumed,
+            read_us: now_us(),
+        };
+    }
+    // A VMM of an earlier release counts less, and anew with each reboot of its guest. It is taken to be older than
+    // the journal, so it counts from its first reading on.
+    let total = Consumed {
+        running_ms: status.uptime_ms,
+        vcpu_ms: status.uptime_ms.saturating_mul(status.vcpus.into()),
+        memory_mib_ms: status.uptime_ms.saturating_mul(status.memory_bytes >> 20),
+        net_in_bytes: status.net_rx_bytes,
+        net_out_bytes: status.net_tx_bytes,
+        ..Consumed::default()
+    };
+    let started_us = u64::from(status.reboot_count) * 2 + u64::from(status.uptime_ms > 0);
+    MeterReading { started_us, total: Some(total), read_us: now_us() }
+}
+
+/// Divides what was used between two times among their hours, evenly and without a remainder.
+fn spread(mut rest: Consumed, from_us: u64, to_us: u64) -> Vec<(i64, Consumed)> {
+    let mut from_us = from_us.clamp(to_us.saturating_sub(SPREAD_MAX_US), to_us);
+    let mut parts = Vec::new();
+    while rest != Consumed::default() {
+        let hour = from_us / HOUR_US;
+        let end_us = ((hour + 1) * HOUR_US).min(to_us);
+        let share = |all: u64, _| {
+            (u128::from(all) * u128::from(end_us - from_us) / u128::from(to_us - from_us)) as u64
+        };
+        let part = if end_us == to_us { rest } else { rest.zip(rest, share) };
+        parts.push((hour as i64, part));
+        (rest, from_us) = (rest.zip(part, u64::saturating_sub), end_us);
+    }
+    parts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sent(started_us: u64, net_out_bytes: u64, read_us: u64) -> MeterReading {
+        MeterReading {
+            started_us,
+            total: Some(Consumed { net_out_bytes, ..Consumed::default() }),
+            read_us,
+        }
+    }
+
+    fn hours(meter: &Meter) -> Vec<(i64, u64)> {
+        meter
+            .lock()
+            .entries
+            .iter()
+            .map(|entry| (entry.hour, entry.consumed.unwrap().net_out_bytes))
+            .collect()
+    }
+
+    #[test]
+    fn what_was_used_while_the_agent_was_away_is_spread_over_that_time() {
+        let dir = tempfile::tempdir().unwrap();
+        let meter = Meter::open(dir.path(), 0);
+        meter.take("domains/a", "u", sent(HOUR_US / 2, 401, 5 * HOUR_US / 2));
+        // Outdated, and with a clock that was put back.
+        meter.take("domains/a", "u", sent(HOUR_US / 2, 300, 2 * HOUR_US));
+        assert_eq!(hours(&meter), [(0, 100), (1, 200), (2, 101)]);
+    }
+
+    #[test]
+    fn a_damaged_journal_counts_nothing_twice() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join(FILE), "damaged").unwrap();
+        let meter = Meter::open(dir.path(), 10);
+        meter.take("domains/a", "u", sent(5, 1000, 20));
+        meter.take("domains/a", "u", sent(5, 1007, 30));
+        assert_eq!(hours(&meter), [(0, 7)]);
+    }
+}

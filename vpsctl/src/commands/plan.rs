@@ -1,0 +1,80 @@
+//! `vpsctl plan`.
+
+use drover_proto::v1::{
+    CreatePlanRequest, DeletePlanRequest, GetPlanRequest, ListPlansRequest, Plan,
+    UpdatePlanRequest, plan_service_client::PlanServiceClient,
+};
+
+use super::{Context, all_pages, call, request_id};
+use crate::{
+    args::{PlanArgs, PlanCommand},
+    error::Error,
+    out::{human::short, json, pages},
+};
+
+pub(super) async fn run(context: &Context, command: PlanCommand) -> Result<(), Error> {
+    let get = async |name, version| {
+        call!(context, PlanServiceClient::get_plan, GetPlanRequest { name, version })
+    };
+    let plan = match command {
+        PlanCommand::Create(args) => {
+            let plan = Some(changed(Plan { vcpus: 1, ..Plan::default() }, *args));
+            call!(
+                context,
+                PlanServiceClient::create_plan,
+                CreatePlanRequest { plan, request_id: request_id() }
+            )?
+        }
+        PlanCommand::Set(args) => {
+            let held = get(args.name.plan.clone(), 0).await?;
+            let request = UpdatePlanRequest {
+                etag: held.etag.clone(),
+                plan: Some(changed(held, *args)),
+                request_id: request_id(),
+            };
+            call!(context, PlanServiceClient::update_plan, request)?
+        }
+        PlanCommand::Show { name, number } => get(name.plan, number.unwrap_or_default()).await?,
+        PlanCommand::List => {
+            let all = all_pages!(
+                context,
+                PlanServiceClient::list_plans,
+                ListPlansRequest::default(),
+                plans
+            );
+            return context.answer(|| json::array(&all), || pages::plans(&all));
+        }
+        PlanCommand::Delete(name) => {
+            let request = DeletePlanRequest {
+                name: name.plan.clone(),
+                etag: String::new(),
+                request_id: request_id(),
+            };
+            call!(context, PlanServiceClient::delete_plan, request)?;
+            return context.gone(&name.plan, &format!("{} is deleted", short(&name.plan)));
+        }
+    };
+    context.answer(|| json::object(&plan), || pages::plan(&plan))
+}
+
+/// The plan with what the flags say.
+fn changed(mut plan: Plan, mut args: PlanArgs) -> Plan {
+    plan.metadata.extend(args.metadata);
+    args.threshold.sort_by_key(|threshold| threshold.percent);
+    Plan {
+        name: args.name.plan,
+        vcpus: args.vcpus.map_or(plan.vcpus, |vcpus| vcpus.get()),
+        memory_bytes: args.memory.map_or(plan.memory_bytes, |memory| memory.get()),
+        display_name: args.display_name.unwrap_or(plan.display_name),
+        disk_bytes: args.disk.unwrap_or(plan.disk_bytes),
+        pool: args.pool.unwrap_or(plan.pool),
+        network: args.network.unwrap_or(plan.network),
+        bits_per_second: args.port.unwrap_or(plan.bits_per_second),
+        traffic_bytes: args.traffic.unwrap_or(plan.traffic_bytes),
+        incoming_is_free: args.incoming_is_free.unwrap_or(plan.incoming_is_free),
+        thresholds: if args.threshold.is_empty() { plan.thresholds } else { args.threshold },
+        snapshots: args.snapshots.or(plan.snapshots),
+        backups: args.backups.or(plan.backups),
+        ..plan
+    }
+}

@@ -1,0 +1,73 @@
+//! `vpsctl tenant`.
+
+use drover_proto::v1::{
+    CreateTenantRequest, DeleteTenantRequest, GetTenantRequest, ListTenantsRequest, Tenant,
+    UpdateTenantRequest, tenant_service_client::TenantServiceClient,
+};
+
+use super::{Context, all_pages, call, request_id};
+use crate::{
+    args::TenantCommand,
+    error::Error,
+    out::{human::short, json, pages},
+};
+
+pub(super) async fn run(context: &Context, command: TenantCommand) -> Result<(), Error> {
+    let tenant = match command {
+        TenantCommand::Create(args) => {
+            let tenant = Tenant {
+                name: args.name.tenant,
+                display_name: args.display_name.unwrap_or_default(),
+                quota: args.quota,
+                ..Tenant::default()
+            };
+            let request = CreateTenantRequest { tenant: Some(tenant), request_id: request_id() };
+            call!(context, TenantServiceClient::create_tenant, request)?
+        }
+        TenantCommand::Set(args) => {
+            let given =
+                [args.display_name.as_ref().map(|_| "display_name"), args.quota.map(|_| "quota")];
+            let paths: Vec<_> = given.into_iter().flatten().map(str::to_owned).collect();
+            if paths.is_empty() {
+                return Err(Error::Usage(
+                    "nothing to change: give --display-name or --quota".into(),
+                ));
+            }
+            let tenant = Tenant {
+                name: args.name.tenant,
+                display_name: args.display_name.unwrap_or_default(),
+                quota: args.quota,
+                ..Tenant::default()
+            };
+            let request = UpdateTenantRequest {
+                tenant: Some(tenant),
+                update_mask: Some(prost_types::FieldMask { paths }),
+                etag: String::new(),
+                request_id: request_id(),
+            };
+            call!(context, TenantServiceClient::update_tenant, request)?
+        }
+        TenantCommand::Show(name) => {
+            call!(context, TenantServiceClient::get_tenant, GetTenantRequest { name: name.tenant })?
+        }
+        TenantCommand::List => {
+            let all = all_pages!(
+                context,
+                TenantServiceClient::list_tenants,
+                ListTenantsRequest::default(),
+                tenants
+            );
+            return context.answer(|| json::array(&all), || pages::tenants(&all));
+        }
+        TenantCommand::Delete(name) => {
+            let request = DeleteTenantRequest {
+                name: name.tenant.clone(),
+                etag: String::new(),
+                request_id: request_id(),
+            };
+            call!(context, TenantServiceClient::delete_tenant, request)?;
+            return context.gone(&name.tenant, &format!("{} is deleted", short(&name.tenant)));
+        }
+    };
+    context.answer(|| json::object(&tenant), || pages::tenants(std::slice::from_ref(&tenant)))
+}

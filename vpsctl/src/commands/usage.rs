@@ -1,0 +1,53 @@
+//! `vpsctl usage`.
+
+use drover_proto::v1::{
+    ExportRequest, GetUsageRequest, ListMonthlyUsageRequest,
+    usage_service_client::UsageServiceClient,
+};
+
+use super::{Context, all_pages, call};
+use crate::{
+    args::UsageCommand,
+    error::Error,
+    out::{csv, json, pages, print},
+};
+
+pub(super) async fn run(context: &Context, command: UsageCommand) -> Result<(), Error> {
+    match command {
+        UsageCommand::List => {
+            let request = ListMonthlyUsageRequest::default();
+            let all = all_pages!(context, UsageServiceClient::list_monthly_usage, request, usage);
+            context.answer(|| json::array(&all), || pages::months(&all))
+        }
+        UsageCommand::Show(name) => {
+            let request = GetUsageRequest { name: name.domain, hours: 0 };
+            let records = call!(context, UsageServiceClient::get_usage, request)?.records;
+            context.answer(|| json::array(&records), || pages::hours(&records))
+        }
+        UsageCommand::Export { cursor, tenant, include_open } => {
+            let mut request = ExportRequest {
+                cursor: cursor.unwrap_or_default(),
+                tenant: tenant.unwrap_or_default(),
+                include_open,
+            };
+            let end = export(context, &mut request).await;
+            // Also after an error: what was printed is complete up to here.
+            eprintln!("cursor: {}", request.cursor);
+            end
+        }
+    }
+}
+
+async fn export(context: &Context, request: &mut ExportRequest) -> Result<(), Error> {
+    let mut pages = call!(context, UsageServiceClient::export, request.clone())?;
+    if !context.json {
+        print(&csv::heading())?;
+    }
+    while let Some(page) = pages.message().await? {
+        for record in &page.records {
+            context.answer(|| json::line(record), || csv::line(record))?;
+        }
+        request.cursor = page.cursor;
+    }
+    Ok(())
+}

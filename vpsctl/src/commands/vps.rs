@@ -1,0 +1,119 @@
+//! `vpsctl vps`.
+
+use drover_proto::v1::{
+    AddAddressRequest, ChangePlanRequest, Contract, CreateConsoleLinkRequest, GetOperationRequest,
+    OrderDomainRequest, RemoveAddressRequest, SetReverseDnsRequest, SuspendDomainRequest,
+    TerminateDomainRequest, UndoTerminationRequest, UnsuspendDomainRequest,
+    billing_service_client::BillingServiceClient, operation_service_client::OperationServiceClient,
+};
+
+use super::{Context, ask, call, domain, request_id};
+use crate::{
+    args::{VpsCommand, proto_duration},
+    error::Error,
+    out::{human::short, json, pages},
+    wait,
+};
+
+pub(super) async fn run(context: &Context, command: VpsCommand) -> Result<(), Error> {
+    let request_id = request_id();
+    let show = |contract: Contract| {
+        context.answer(|| json::object(&contract), || pages::contract(&contract))
+    };
+    match command {
+        VpsCommand::Order(args) => {
+            let request = OrderDomainRequest {
+                request_id,
+                tenant: args.tenant,
+                plan: args.plan,
+                image: args.image,
+                external_id: args.external_id.unwrap_or_default(),
+                name: args.name.unwrap_or_default(),
+                network: args.network.unwrap_or_default(),
+                cloud_init: domain::seed(args.seed)?,
+                ..OrderDomainRequest::default()
+            };
+            let operation = call!(context, BillingServiceClient::order_domain, request)?;
+            domain::follow(context, operation, &args.detach).await
+        }
+        VpsCommand::Suspend { name, reason } => {
+            let request = SuspendDomainRequest { name: name.domain, request_id, reason };
+            show(call!(context, BillingServiceClient::suspend_domain, request)?)
+        }
+        VpsCommand::Unsuspend(name) => {
+            let request = UnsuspendDomainRequest { name: name.domain, request_id };
+            show(call!(context, BillingServiceClient::unsuspend_domain, request)?)
+        }
+        VpsCommand::ChangePlan { name, plan, keep_disk, dry_run } => {
+            let request = ChangePlanRequest {
+                name: name.domain,
+                request_id,
+                plan,
+                keep_disk,
+                validate_only: dry_run,
+            };
+            let changed = call!(context, BillingServiceClient::change_plan, request)?;
+            if !dry_run {
+                let request = GetOperationRequest { name: changed.operation.clone() };
+                let operation = call!(context, OperationServiceClient::get_operation, request)?;
+                wait::succeeded(wait::finished(&context.cluster, operation).await?)?;
+            }
+            context.answer(|| json::object(&changed), || pages::plan_change(&changed))
+        }
+        VpsCommand::Terminate { name, undo_period, yes } => {
+            ask::confirm(
+                yes,
+                &format!(
+                    "{} is stopped now, and deleted with its disks later",
+                    short(&name.domain)
+                ),
+            )?;
+            let request = TerminateDomainRequest {
+                name: name.domain,
+                request_id,
+                undo_period: undo_period.map(proto_duration),
+            };
+            show(call!(context, BillingServiceClient::terminate_domain, request)?)
+        }
+        VpsCommand::Undo(name) => {
+            let request = UndoTerminationRequest { name: name.domain, request_id };
+            show(call!(context, BillingServiceClient::undo_termination, request)?)
+        }
+        VpsCommand::AddAddress { name, address, network, ipv6 } => {
+            let (address, network) = (address.unwrap_or_default(), network.unwrap_or_default());
+            let request = AddAddressRequest {
+                name: name.domain,
+                request_id,
+                interface: 0,
+                network,
+                address,
+                ipv6,
+            };
+            let added = call!(context, BillingServiceClient::add_address, request)?;
+            context.answer(
+                || json::object(&added),
+                || format!("{}/{}\n", added.address, added.prefix_length),
+            )
+        }
+        VpsCommand::RemoveAddress { name, address } => {
+            let sentence = format!("{} no longer has {address}", short(&name.domain));
+            let request = RemoveAddressRequest { name: name.domain.clone(), request_id, address };
+            call!(context, BillingServiceClient::remove_address, request)?;
+            context.gone(&name.domain, &sentence)
+        }
+        VpsCommand::ReverseDns { name, address, host_name } => {
+            let request = SetReverseDnsRequest {
+                name: name.domain,
+                request_id,
+                address,
+                host_name: host_name.unwrap_or_default(),
+            };
+            show(call!(context, BillingServiceClient::set_reverse_dns, request)?)
+        }
+        VpsCommand::Link(name) => {
+            let request = CreateConsoleLinkRequest { name: name.domain, request_id };
+            let link = call!(context, BillingServiceClient::create_console_link, request)?;
+            context.answer(|| json::object(&link), || format!("{}\n", link.path))
+        }
+    }
+}

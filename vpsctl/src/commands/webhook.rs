@@ -1,0 +1,50 @@
+//! `vpsctl webhook`.
+
+use drover_proto::v1::{
+    CreateWebhookRequest, DeleteWebhookRequest, ListDeliveriesRequest, ListWebhooksRequest,
+    RetryDeliveriesRequest, Webhook, webhook_service_client::WebhookServiceClient,
+};
+
+use super::{Context, all_pages, call, request_id};
+use crate::{
+    args::WebhookCommand,
+    error::Error,
+    out::{human::short, json, pages},
+};
+
+pub(super) async fn run(context: &Context, command: WebhookCommand) -> Result<(), Error> {
+    match command {
+        WebhookCommand::Create { name, url, reason } => {
+            let webhook =
+                Some(Webhook { name: name.webhook, url, reasons: reason, ..Webhook::default() });
+            let request = CreateWebhookRequest { webhook, request_id: request_id() };
+            let created = call!(context, WebhookServiceClient::create_webhook, request)?;
+            context.answer(|| json::object(&created), || format!("{}\n", created.secret))
+        }
+        WebhookCommand::List => {
+            let all = call!(context, WebhookServiceClient::list_webhooks, ListWebhooksRequest {})?
+                .webhooks;
+            context.answer(|| json::array(&all), || pages::webhooks(&all))
+        }
+        WebhookCommand::Show(name) => {
+            let request = ListDeliveriesRequest { name: name.webhook, ..Default::default() };
+            let all =
+                all_pages!(context, WebhookServiceClient::list_deliveries, request, deliveries);
+            context.answer(|| json::array(&all), || pages::deliveries(&all))
+        }
+        WebhookCommand::Retry(name) => {
+            let request = RetryDeliveriesRequest { name: name.webhook };
+            let webhook = call!(context, WebhookServiceClient::retry_deliveries, request)?;
+            context.answer(
+                || json::object(&webhook),
+                || pages::webhooks(std::slice::from_ref(&webhook)),
+            )
+        }
+        WebhookCommand::Delete(name) => {
+            let request =
+                DeleteWebhookRequest { name: name.webhook.clone(), request_id: request_id() };
+            call!(context, WebhookServiceClient::delete_webhook, request)?;
+            context.gone(&name.webhook, &format!("{} is deleted", short(&name.webhook)))
+        }
+    }
+}

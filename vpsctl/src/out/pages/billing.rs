@@ -1,0 +1,169 @@
+//! Tenants, plans, contracts and webhooks.
+
+use drover_proto::v1::{
+    ChangePlanResponse, Contract, Delivery, Plan, Tenant, TrafficAction, Webhook,
+};
+
+use super::{Page, firewall::bandwidth};
+use crate::out::{
+    human::{count, or_dash, short, short_or_dash, size},
+    table::Table,
+};
+
+pub(crate) fn tenants(all: &[Tenant]) -> String {
+    let mut table = Table::new(&[
+        "NAME",
+        "DOMAINS",
+        "VCPUS",
+        "MEMORY",
+        "DISK",
+        "IPV4",
+        "EXTERNAL ID",
+        "DISPLAY NAME",
+    ]);
+    for tenant in all {
+        let (used, quota) = (tenant.used.unwrap_or_default(), tenant.quota.unwrap_or_default());
+        table.row(vec![
+            short(&tenant.name).to_owned(),
+            of(used.domains(), quota.domains, count),
+            of(used.vcpus(), quota.vcpus, count),
+            of(used.memory_bytes(), quota.memory_bytes, size),
+            of(used.disk_bytes(), quota.disk_bytes, size),
+            of(used.ipv4_addresses(), quota.ipv4_addresses, count),
+            or_dash(&tenant.external_id),
+            or_dash(&tenant.display_name),
+        ]);
+    }
+    table.render()
+}
+
+pub(crate) fn plans(all: &[Plan]) -> String {
+    let mut table =
+        Table::new(&["NAME", "VERSION", "VCPUS", "MEMORY", "DISK", "TRAFFIC", "PORT", "NETWORK"]);
+    for plan in all {
+        table.row(vec![
+            short(&plan.name).to_owned(),
+            plan.version.to_string(),
+            plan.vcpus.to_string(),
+            size(plan.memory_bytes),
+            size(plan.disk_bytes),
+            limit(plan.traffic_bytes, size),
+            limit(plan.bits_per_second, bandwidth),
+            short_or_dash(&plan.network),
+        ]);
+    }
+    table.render()
+}
+
+pub(crate) fn plan(plan: &Plan) -> String {
+    let mut page = Page::default();
+    page.line("plan", &format!("{}, version {}", short(&plan.name), plan.version));
+    page.line("display name", &plan.display_name);
+    page.line("external id", &plan.external_id);
+    page.line(
+        "size",
+        &format!(
+            "{} vCPU, {}, disk {}",
+            plan.vcpus,
+            size(plan.memory_bytes),
+            size(plan.disk_bytes)
+        ),
+    );
+    page.line("pool", &plan.pool);
+    page.line("network", short(&plan.network));
+    page.line("port", &limit(plan.bits_per_second, bandwidth));
+    page.line(
+        if plan.incoming_is_free { "traffic out" } else { "traffic" },
+        &limit(plan.traffic_bytes, size),
+    );
+    for threshold in &plan.thresholds {
+        let action = match threshold.action() {
+            TrafficAction::Unspecified => "an event".to_owned(),
+            TrafficAction::Slow => format!("slowed to {}", bandwidth(threshold.bits_per_second)),
+            TrafficAction::Suspend => "suspended".to_owned(),
+        };
+        page.line(&format!("at {} %", threshold.percent), &action);
+    }
+    page.line("snapshots", &plan.snapshots.map(|most| most.to_string()).unwrap_or_default());
+    page.line("backups", &plan.backups.map(|most| format!("{most} a month")).unwrap_or_default());
+    for (key, value) in &plan.metadata {
+        page.line("metadata", &format!("{key}={value}"));
+    }
+    page.text
+}
+
+pub(crate) fn contract(contract: &Contract) -> String {
+    let mut page = Page::default();
+    page.line(
+        "contract",
+        &match (&contract.delete_time, &contract.suspension) {
+            (Some(time), _) => format!("terminated: it is deleted at {time}"),
+            (None, Some(suspension)) => format!("suspended: {}", suspension.reason),
+            (None, None) => "in service".to_owned(),
+        },
+    );
+    if !contract.plan.is_empty() {
+        page.line("plan", &format!("{}, version {}", short(&contract.plan), contract.plan_version));
+    }
+    page.line("port", &limit(contract.bits_per_second, bandwidth));
+    page.line(
+        "traffic",
+        &limit(contract.traffic_percent.into(), |percent| format!("has reached {percent} %")),
+    );
+    for (address, name) in &contract.reverse_dns {
+        page.line("reverse DNS", &format!("{address} is {name}"));
+    }
+    page.text
+}
+
+pub(crate) fn plan_change(change: &ChangePlanResponse) -> String {
+    let mut page = Page::default();
+    for (label, fields) in
+        [("at once", &change.changed_now), ("at restart", &change.changed_at_restart)]
+    {
+        page.line(label, &if fields.is_empty() { "nothing".to_owned() } else { fields.join(", ") });
+    }
+    page.text
+}
+
+pub(crate) fn webhooks(all: &[Webhook]) -> String {
+    let mut table = Table::new(&["NAME", "PENDING", "FAILED", "DROPPED", "URL", "REASONS"]);
+    for webhook in all {
+        table.row(vec![
+            short(&webhook.name).to_owned(),
+            webhook.pending.to_string(),
+            webhook.failed.to_string(),
+            webhook.dropped.to_string(),
+            webhook.url.clone(),
+            or_dash(&webhook.reasons.join(",")),
+        ]);
+    }
+    table.render()
+}
+
+pub(crate) fn deliveries(all: &[Delivery]) -> String {
+    let mut table = Table::new(&["REASON", "SUBJECT", "ATTEMPTS", "NEXT", "ERROR"]);
+    for delivery in all {
+        let event = delivery.event.clone().unwrap_or_default();
+        table.row(vec![
+            event.reason,
+            event.subject,
+            delivery.attempts.to_string(),
+            delivery
+                .next_attempt_time
+                .map_or_else(|| "given up".to_owned(), |time| time.to_string()),
+            or_dash(&delivery.error),
+        ]);
+    }
+    table.render()
+}
+
+/// `3 of 5`, or `3` without a limit.
+pub(super) fn of(used: u64, limit: Option<u64>, unit: fn(u64) -> String) -> String {
+    limit.map_or_else(|| unit(used), |limit| format!("{} of {}", unit(used), unit(limit)))
+}
+
+/// A dash for 0.
+fn limit(value: u64, unit: fn(u64) -> String) -> String {
+    if value == 0 { "-".to_owned() } else { unit(value) }
+}

@@ -1,0 +1,88 @@
+//! What nodes and domains use now, and have used.
+
+use std::time::Duration;
+
+use drover_proto::v1::{Domain, MonthlyUsage, Node, UsageRecord};
+
+use super::{billing::of, cores};
+use crate::out::{
+    human::{short, short_or_dash, size, time, time_of},
+    table::Table,
+};
+
+pub(crate) fn months(all: &[MonthlyUsage]) -> String {
+    let mut table =
+        Table::new(&["DOMAIN", "TENANT", "RAN", "CPU", "WRITTEN", "IN", "OUT", "TRAFFIC"]);
+    for month in all {
+        let used = month.consumed.unwrap_or_default();
+        table.row(vec![
+            short(&month.domain).to_owned(),
+            short_or_dash(&month.tenant),
+            time(Duration::from_millis(used.running_ms)),
+            time(Duration::from_millis(used.cpu_ms)),
+            size(used.disk_written_bytes),
+            size(used.net_in_bytes),
+            size(used.net_out_bytes),
+            of(
+                month.traffic_bytes,
+                Some(month.traffic_limit_bytes).filter(|limit| *limit > 0),
+                size,
+            ),
+        ]);
+    }
+    table.render()
+}
+
+pub(crate) fn hours(all: &[UsageRecord]) -> String {
+    let mut table = Table::new(&["HOUR", "RAN", "CPU", "WRITTEN", "IN", "OUT"]);
+    for record in all {
+        let used = record.consumed.unwrap_or_default();
+        table.row(vec![
+            record.hour.unwrap_or_default().to_string(),
+            time(Duration::from_millis(used.running_ms)),
+            time(Duration::from_millis(used.cpu_ms)),
+            size(used.disk_written_bytes),
+            size(used.net_in_bytes),
+            size(used.net_out_bytes),
+        ]);
+    }
+    table.render()
+}
+
+pub(crate) fn top(nodes: &[Node], domains: &[Domain]) -> String {
+    format!("{}\n{}", busy_nodes(nodes), busy_domains(domains))
+}
+
+fn busy_nodes(all: &[Node]) -> String {
+    let mut table = Table::new(&["NODE", "CPU", "LOAD", "MEMORY", "DOMAINS"]);
+    for node in all {
+        let usage = node.usage.unwrap_or_default();
+        table.row(vec![
+            short(&node.name).to_owned(),
+            cores(usage.cpu_millicores),
+            (usage.cpu_millicores / 10)
+                .checked_div(usage.cpu_cores)
+                .map_or_else(|| "-".to_owned(), |percent| format!("{percent} %")),
+            size(usage.memory_used_bytes),
+            node.domain_count.to_string(),
+        ]);
+    }
+    table.render()
+}
+
+fn busy_domains(all: &[Domain]) -> String {
+    let mut table = Table::new(&["DOMAIN", "NODE", "CPU", "MEMORY", "IN", "OUT", "UP"]);
+    for domain in all {
+        let usage = domain.usage.unwrap_or_default();
+        table.row(vec![
+            short(&domain.name).to_owned(),
+            short_or_dash(&domain.node),
+            cores(usage.cpu_millicores),
+            size(usage.memory_resident_bytes),
+            size(usage.net_rx_bytes),
+            size(usage.net_tx_bytes),
+            time_of(usage.uptime.as_ref()),
+        ]);
+    }
+    table.render()
+}
