@@ -81,7 +81,8 @@ pub struct Args {
     #[arg(long, env = "DROVER_HEALTH_LISTEN", value_name = "IP:PORT")]
     pub health_listen: Option<String>,
 
-    /// Where the REST API and the console for browsers are served; nowhere without it. It speaks HTTPS with the
+    /// Where billing systems and browsers are served: the API as REST and gRPC, and the console; nowhere without it.
+    /// It speaks HTTPS with the
     /// certificate of --web-tls-dir, or else with one of --tls-dir's authority. At a loopback address, which is for a
     /// proxy or a tunnel, it speaks plain HTTP unless --web-tls-dir or --web-name is given.
     #[arg(long, env = "DROVER_WEB_LISTEN", value_name = "IP:PORT")]

@@ -1,4 +1,5 @@
-//! The web port: the API as REST, and the console in the browser.
+//! The web port: the public API as REST and as gRPC, under a certificate that ordinary clients can check, and
+//! the console in the browser.
 //!
 //! Nothing is decided here. A request becomes a gRPC call to this process's own services, and so passes the same
 //! forwarding, rights, rates and audit. Unlike there, a call always needs a token, also in a cluster that is not
@@ -20,22 +21,32 @@ pub mod tls;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
 use drover_identity::{Peer, PeerIdentity};
-use hyper::header::{CACHE_CONTROL, HeaderValue, X_CONTENT_TYPE_OPTIONS};
-use hyper::server::conn::http1;
+use drover_proto::Method;
+use hyper::HeaderMap;
+use hyper::header::{
+    AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, HeaderValue, TE, X_CONTENT_TYPE_OPTIONS,
+};
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tonic::service::Routes;
+use tonic::{Code, Status};
+use tonic_types::ErrorDetails;
+use tower::ServiceExt;
+
+use crate::api::errors::with;
 
 /// More connections wait to be accepted. At most half of the process's files go to them: agents and the store need
 /// theirs.
@@ -90,17 +101,35 @@ async fn connection(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     gateway: Gateway,
 ) {
-    let service =
-        service_fn(move |request: Request<_>| answer(gateway.clone(), request.map(Body::new)));
-    let mut server = http1::Builder::new();
-    server.timer(TokioTimer::new()).header_read_timeout(READ_WAIT);
-    if let Err(error) = server.serve_connection(TokioIo::new(stream), service).with_upgrades().await
-    {
+    let was_used = Arc::new(AtomicBool::new(false));
+    let used = was_used.clone();
+    let service = service_fn(move |request: Request<_>| {
+        used.store(true, Ordering::Relaxed);
+        answer(gateway.clone(), request.map(Body::new))
+    });
+    let mut server = auto::Builder::new(TokioExecutor::new());
+    server.http1().timer(TokioTimer::new()).header_read_timeout(READ_WAIT);
+    server
+        .http2()
+        .timer(TokioTimer::new())
+        .keep_alive_interval(READ_WAIT)
+        .max_concurrent_streams(drover_proto::CALLS_AT_ONCE_MAX);
+    let mut serving =
+        std::pin::pin!(server.serve_connection_with_upgrades(TokioIo::new(stream), service));
+    let end = match timeout(READ_WAIT, &mut serving).await {
+        Ok(end) => end,
+        Err(_) if was_used.load(Ordering::Relaxed) => serving.await,
+        Err(silent) => Err(silent.into()),
+    };
+    if let Err(error) = end {
         tracing::debug!(%error, "a connection to the web port has ended");
     }
 }
 
 async fn answer(gateway: Gateway, request: Request) -> Result<Response, Infallible> {
+    if let Some(method) = Method::from_path(request.uri().path()) {
+        return grpc(gateway, method, request).await;
+    }
     let mut response = match request.uri().path() {
         "/v1/openapi.json" => json::response(openapi::DOCUMENT.as_str()),
         path if path.starts_with("/v1/") => rest::answer(gateway, request).await,
@@ -113,4 +142,28 @@ async fn answer(gateway: Gateway, request: Request) -> Result<Response, Infallib
         .entry(CACHE_CONTROL)
         .or_insert_with(|| HeaderValue::from_static("no-store"));
     Ok(response)
+}
+
+async fn grpc(
+    gateway: Gateway,
+    method: Method,
+    mut request: Request,
+) -> Result<Response, Infallible> {
+    *request.headers_mut() = match passed_on(method, request.headers()) {
+        Ok(headers) => headers,
+        Err(status) => return Ok(status.into_http()),
+    };
+    request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    request.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
+    request.extensions_mut().insert(gateway.peer());
+    Ok(gateway.api.oneshot(request).await?.map(Body::new))
+}
+
+/// The headers that the API gets: the token, which must be there. Of the others, some are the controllers' own.
+fn passed_on(method: Method, headers: &HeaderMap) -> Result<HeaderMap, Status> {
+    if !headers.contains_key(AUTHORIZATION) && method != Method::RedeemConsoleLink {
+        let message = "the header \"Authorization: Bearer TOKEN\" is missing: vpsctl token create makes a token";
+        return Err(with(Code::Unauthenticated, message.into(), "NO_TOKEN", ErrorDetails::new()));
+    }
+    Ok(headers.get_all(AUTHORIZATION).iter().map(|token| (AUTHORIZATION, token.clone())).collect())
 }

@@ -6,11 +6,11 @@ use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::response::Response;
 use bytes::{Buf, BufMut, Bytes};
-use drover_proto::{MESSAGE_BYTES_MAX, Method};
+use drover_proto::MESSAGE_BYTES_MAX;
 use futures::StreamExt;
-use hyper::header::{ALLOW, AUTHORIZATION, CONTENT_TYPE, HeaderValue};
+use hyper::StatusCode;
+use hyper::header::{ALLOW, CONTENT_TYPE, HeaderValue};
 use hyper::http::uri::PathAndQuery;
-use hyper::{HeaderMap, StatusCode};
 use percent_encoding::percent_decode_str;
 use prost::Message;
 use prost_reflect::{DynamicMessage, Kind, MessageDescriptor};
@@ -22,7 +22,7 @@ use tonic::{Code, Status};
 use tonic_types::ErrorDetails;
 
 use super::routes::{ROUTES, Route};
-use super::{Gateway, READ_WAIT, json};
+use super::{Gateway, READ_WAIT, json, passed_on};
 use crate::api::errors::{excerpt, invalid, with};
 use crate::workflows::{Refusal, cut};
 
@@ -62,17 +62,7 @@ async fn call(
     request: Request,
 ) -> Result<Response, Status> {
     let (head, body) = request.into_parts();
-    // No other header is passed on: some are the controllers' own.
-    let tokens: HeaderMap = head
-        .headers
-        .get_all(AUTHORIZATION)
-        .iter()
-        .map(|token| (AUTHORIZATION, token.clone()))
-        .collect();
-    if tokens.is_empty() && route.method != Method::RedeemConsoleLink {
-        let message = "the header \"Authorization: Bearer TOKEN\" is missing: an administrator makes a token with vpsctl token create";
-        return Err(with(Code::Unauthenticated, message.into(), "NO_TOKEN", ErrorDetails::new()));
-    }
+    let tokens = passed_on(route.method, &head.headers)?;
     let Ok(Ok(body)) = timeout(READ_WAIT, to_bytes(body, BODY_BYTES_MAX)).await else {
         return Err(invalid(
             "body",

@@ -57,13 +57,15 @@ fn acceptor(source: &WebTls, machines: &Machines) -> Result<TlsAcceptor, String>
         .map_err(|error| format!("--web-tls-dir: tls.crt has no certificates in PEM: {error}"))?;
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
         .map_err(|error| format!("--web-tls-dir: tls.key has no private key in PEM: {error}"))?;
-    let config =
+    let mut config =
         ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
             .with_safe_default_protocol_versions()
             .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
             .map_err(|error| {
                 format!("--web-tls-dir: tls.crt and tls.key cannot be used together: {error}")
             })?;
+    // HTTP/2 for gRPC, which offers nothing else. An idle connection of HTTP/1.1 is closed in time.
+    config.alpn_protocols = vec![b"http/1.1".to_vec(), b"h2".to_vec()];
     Ok(Arc::new(config).into())
 }
 
