@@ -1,0 +1,113 @@
+"""A client of Drover's API. Each call of the .proto files is a method that takes its request's fields:
+
+    drover = Client.from_environment()
+    order = drover.OrderDomain(tenant="tenants/acme", plan="plans/small", image="images/debian13")
+    print(drover.GetDomain(name=drover.wait(order).target).addresses)
+
+A change gets a request id, unless it is given one, and is repeated while no controller can answer. The generated
+stubs in `drover.v1` work on `Client.channel`, for the calls that send a stream.
+"""
+
+import functools
+import importlib
+import os
+import pkgutil
+import time
+import uuid
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import grpc
+from google.protobuf.message_factory import GetMessageClass
+from google.rpc.error_details_pb2 import ErrorInfo
+from grpc_status import rpc_status
+
+from . import v1
+
+# Seconds between tries: longer than an election.
+_PAUSES = (0.5, 1, 2, 4, 8)
+_ANSWER_SECONDS = 45
+_METHODS = {
+    method.name: method
+    for module in pkgutil.iter_modules(v1.__path__)
+    if module.name.endswith("_pb2")
+    for service in importlib.import_module(f".v1.{module.name}", __name__).DESCRIPTOR.services_by_name.values()
+    for method in service.methods
+    if not method.client_streaming
+}
+
+
+class Error(Exception):
+    """A refused call or a failed operation. `reason` is what the API calls it, such as QUOTA_EXCEEDED."""
+
+    def __init__(self, reason, message):
+        super().__init__(message)
+        self.reason = reason
+
+
+def _error(call):
+    status, info = rpc_status.from_call(call), ErrorInfo()
+    for detail in status.details if status else ():
+        detail.Unpack(info)
+    return Error(info.reason or call.code().name, call.details())
+
+
+class Client:
+    def __init__(self, url, token, ca=None):
+        """`url` is a controller's --web-listen; `ca` a file with its root certificate, unless that is a public one."""
+        parts = urlsplit(url.strip())
+        options = [("grpc.max_receive_message_length", 64 << 20)]
+        if parts.scheme == "https":
+            roots = grpc.ssl_channel_credentials(Path(ca).read_bytes() if ca else None)
+            self.channel = grpc.secure_channel(parts.netloc, roots, options)
+        elif parts.scheme == "http":
+            self.channel = grpc.insecure_channel(parts.netloc, options)
+        else:
+            raise Error("INVALID_FIELD", f"{url!r} is no URL such as https://drover.example:7443")
+        self.metadata = [("authorization", f"Bearer {token.strip()}")]
+
+    @classmethod
+    def from_environment(cls):
+        """With DROVER_URL, DROVER_TOKEN and, if it is set, DROVER_CA."""
+        try:
+            return cls(os.environ["DROVER_URL"], os.environ["DROVER_TOKEN"], os.environ.get("DROVER_CA"))
+        except KeyError as name:
+            raise Error("INVALID_FIELD", f"the variable {name} is not set") from None
+
+    def wait(self, operation):
+        """The operation when it has succeeded; raises its error otherwise."""
+        while not operation.HasField("finish_time"):
+            operation = self.WaitOperation(name=operation.name, timeout={"seconds": 30})
+        if operation.HasField("error"):
+            raise Error(operation.error.reason, operation.error.message)
+        return operation
+
+    def __getattr__(self, name):
+        if name not in _METHODS:
+            raise AttributeError(f"Drover's API has no call {name}")
+        return functools.partial(self._call, _METHODS[name])
+
+    def _call(self, method, /, **fields):
+        Request, Response = GetMessageClass(method.input_type), GetMessageClass(method.output_type)
+        if "request_id" in method.input_type.fields_by_name:
+            fields.setdefault("request_id", str(uuid.uuid4()))
+        how = (f"/{method.containing_service.full_name}/{method.name}", Request.SerializeToString, Response.FromString)
+        if method.server_streaming:
+            return _messages(self.channel.unary_stream(*how)(Request(**fields), metadata=self.metadata))
+        for pause in (*_PAUSES, None):
+            try:
+                return self.channel.unary_unary(*how)(Request(**fields), _ANSWER_SECONDS, self.metadata)
+            except grpc.RpcError as call:
+                error = _error(call)
+                if pause is None or (call.code() != grpc.StatusCode.UNAVAILABLE and error.reason != "RATE_LIMITED"):
+                    raise error from None
+                time.sleep(pause)
+
+
+def _messages(stream):
+    try:
+        yield from stream
+    except grpc.RpcError as call:
+        raise _error(call) from None
+    finally:
+        stream.cancel()

@@ -1,0 +1,104 @@
+#!/usr/bin/env python3
+"""Settles a month: fetches the usage that is new since the last run, and prints each domain's bill as CSV.
+
+Run it every day. Records and cursor are stored in one transaction, so a run that is killed loses nothing and counts
+nothing twice. Prices come from the plans' metadata: `hour` for each hour in which a domain existed and was not
+terminated, and `extra_gib` for each GiB of traffic beyond what its last plan includes.
+"""
+
+import argparse
+import csv
+import functools
+import itertools
+import sqlite3
+import sys
+from datetime import datetime
+from decimal import ROUND_HALF_UP, Decimal
+
+from drover import Client, Error
+from drover.v1.plan_pb2 import Plan
+from drover.v1.usage_pb2 import UsageRecord
+
+SCHEMA = """
+    CREATE TABLE IF NOT EXISTS usage (month, tenant, domain_uid, hour, is_open, record);
+    CREATE INDEX IF NOT EXISTS usage_order ON usage (month, tenant, domain_uid, hour);
+    CREATE TABLE IF NOT EXISTS plans (name, version, plan, PRIMARY KEY (name, version));
+    CREATE TABLE IF NOT EXISTS export AS SELECT '' AS cursor;
+"""
+
+
+def fetch(drover, books, include_open):
+    @functools.cache
+    def keep_plan(name, version):
+        """A plan may be deleted before its month is settled."""
+        try:
+            plan = drover.GetPlan(name=name, version=version).SerializeToString()
+            books.execute("INSERT OR IGNORE INTO plans VALUES (?, ?, ?)", (name, version, plan))
+        except Error as error:
+            if error.reason != "NOT_FOUND":
+                raise
+
+    with books:
+        # The first write takes the file's lock, so that two runs cannot read the same cursor.
+        books.execute("DELETE FROM usage WHERE is_open")
+        (cursor,) = books.execute("SELECT cursor FROM export").fetchone()
+        for page in drover.Export(cursor=cursor, include_open=include_open):
+            for record in page.records:
+                month = record.hour.ToDatetime().strftime("%Y-%m")
+                row = (month, record.tenant, record.domain_uid, record.hour.seconds, page.open)
+                books.execute("INSERT INTO usage VALUES (?, ?, ?, ?, ?, ?)", (*row, record.SerializeToString()))
+                if record.provisioned.plan:
+                    keep_plan(record.provisioned.plan, record.provisioned.plan_version)
+            books.execute("UPDATE export SET cursor = ?", (page.cursor,))
+
+
+def bill(records, plans):
+    """One domain's line, of its records in the order of their hours."""
+    hours, amount, plan = 0, Decimal(), Plan()
+    for had in (record.provisioned for record in records if record.provisioned.plan):
+        if (had.plan, had.plan_version) not in plans:
+            raise Error("NOT_FOUND", f"{had.plan} was deleted before its prices were fetched")
+        plan = plans[had.plan, had.plan_version]
+        if not had.terminated:
+            hours, amount = hours + 1, amount + Decimal(plan.metadata.get("hour", "0"))
+    received = sum(record.consumed.net_in_bytes for record in records)
+    sent = sum(record.consumed.net_out_bytes for record in records)
+    if plan.traffic_bytes:
+        extra = max(0, sent + (0 if plan.incoming_is_free else received) - plan.traffic_bytes)
+        amount += extra * Decimal(plan.metadata.get("extra_gib", "0")) / 2**30
+    names = (records[-1].tenant, records[-1].domain, records[-1].external_id)
+    return [*map(as_text, names), hours, received, sent, amount.quantize(Decimal("0.01"), ROUND_HALF_UP)]
+
+
+def as_text(cell):
+    """Keeps a spreadsheet from taking it for a formula."""
+    return "'" + cell if cell.lstrip().startswith(("=", "+", "-", "@")) else cell
+
+
+def month(text):
+    return datetime.strptime(text, "%Y-%m").strftime("%Y-%m")
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("month", type=month, help="such as 2026-12, in UTC")
+    parser.add_argument("--books", default="usage.sqlite", help="the file that keeps records and cursor")
+    parser.add_argument("--preview", action="store_true", help="count the hours that are not closed yet, too")
+    arguments = parser.parse_args()
+    books = sqlite3.connect(arguments.books)
+    books.executescript(SCHEMA)
+    fetch(Client.from_environment(), books, arguments.preview)
+
+    plans = {(name, version): Plan.FromString(plan) for name, version, plan in books.execute("SELECT * FROM plans")}
+    query = "SELECT tenant, domain_uid, record FROM usage WHERE month = ? AND tenant != '' ORDER BY 1, 2, hour"
+    out = csv.writer(sys.stdout)
+    out.writerow(["tenant", "domain", "external_id", "hours", "bytes_in", "bytes_out", "amount"])
+    for _, rows in itertools.groupby(books.execute(query, (arguments.month,)), lambda row: row[:2]):
+        out.writerow(bill([UsageRecord.FromString(row[2]) for row in rows], plans))
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except (Error, OSError, sqlite3.Error) as error:
+        sys.exit(f"settle_month: {error}")
