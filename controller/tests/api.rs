@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)] // helpers of tests are tests
 
 mod access;
+mod billing;
 mod images;
 mod nodes;
 mod released;

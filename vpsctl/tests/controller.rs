@@ -9,6 +9,8 @@ mod access;
 #[path = "../../controller/tests/group/address.rs"]
 mod address;
 mod common;
+#[path = "controller/people.rs"]
+mod people;
 
 use std::{
     path::PathBuf,

@@ -275,6 +275,7 @@ async fn the_audit_says_who_did_what_and_holds_no_secret() {
     let made = domains.create_domain(request).await.unwrap().into_inner();
     controllers.client(1).wait(&made.name).await;
     let set = SetGuestPasswordRequest {
+        request_id: String::new(),
         name: "domains/web".into(),
         user: "root".into(),
         password: PASSWORD.into(),

@@ -160,7 +160,12 @@ async fn call(rpc: &Rpc, which: u64, domain: &str, snapshot: &str, foreign: &str
         }
         17 => {
             let user = "root".into();
-            let request = SetGuestPasswordRequest { name, user, password: "a-long-one".into() };
+            let request = SetGuestPasswordRequest {
+                request_id: String::new(),
+                name,
+                user,
+                password: "a-long-one".into(),
+            };
             told(domains.set_guest_password(request).await)
         }
         18 => {

@@ -61,7 +61,7 @@ pub(crate) fn hello(node: &str) -> Hello {
         node: format!("nodes/{node}"),
         node_uid: uid_of(node),
         boot_id: "boot-1".into(),
-        address: "127.0.0.1:7401".into(),
+        address: super::address::reserve().to_string(),
         capacity: Some(NodeCapacity {
             vcpus: 8,
             memory_bytes: 2 << 30,
@@ -148,7 +148,7 @@ pub(crate) async fn session(
 
 /// Keeps a session with the leading controller.
 pub(crate) fn start(node: &str, addresses: Vec<String>, hosts: &Shared) -> Agent {
-    start_at(node, "127.0.0.1:7401".into(), addresses, hosts)
+    start_at(node, super::address::reserve().to_string(), addresses, hosts)
 }
 
 /// The same, of an agent whose service is at `own`.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use drover_controller::api::{self, Service, ServiceOptions};
 use drover_controller::raft::{self, Claim, Limits, Running, StartOptions};
@@ -44,6 +44,7 @@ pub(crate) async fn within<T>(what: &str, future: impl Future<Output = T>) -> T 
 struct Member {
     running: Running,
     tasks: Vec<JoinHandle<()>>,
+    web: SocketAddr,
 }
 
 /// Controllers, each with its own disk and port.
@@ -51,20 +52,30 @@ pub(crate) struct Controllers {
     addresses: BTreeMap<u64, SocketAddr>,
     dirs: BTreeMap<u64, tempfile::TempDir>,
     members: BTreeMap<u64, Member>,
+    wall_clock: fn() -> SystemTime,
 }
 
 impl Controllers {
     /// Starts `count` of them and waits for a leader.
     pub(crate) async fn start(count: u64) -> Self {
-        Self::open((0..count).map(|_| tempfile::tempdir().unwrap()).collect()).await
+        Self::with_wall_clock(count, SystemTime::now).await
+    }
+
+    /// The same with another calendar time.
+    pub(crate) async fn with_wall_clock(count: u64, wall_clock: fn() -> SystemTime) -> Self {
+        Self::open_at((0..count).map(|_| tempfile::tempdir().unwrap()).collect(), wall_clock).await
     }
 
     /// Starts one on each data directory and waits for a leader.
     pub(crate) async fn open(dirs: Vec<tempfile::TempDir>) -> Self {
+        Self::open_at(dirs, SystemTime::now).await
+    }
+
+    async fn open_at(dirs: Vec<tempfile::TempDir>, wall_clock: fn() -> SystemTime) -> Self {
         let count = dirs.len() as u64;
         let addresses = (1..=count).map(|id| (id, address::reserve())).collect();
         let dirs = (1..).zip(dirs).collect();
-        let mut controllers = Self { addresses, dirs, members: BTreeMap::new() };
+        let mut controllers = Self { addresses, dirs, members: BTreeMap::new(), wall_clock };
         for id in 1..=count {
             controllers.start_member(id);
         }
@@ -76,11 +87,11 @@ impl Controllers {
         let members = self.addresses.iter().map(|(id, at)| (*id, at.to_string())).collect();
         let claim = Claim { cluster_id: CLUSTER.into(), member: id, members, join: false };
         let data_dir = self.dirs[&id].path().to_owned();
-        let incoming = TcpIncoming::bind(self.addresses[&id]).unwrap();
+        let incoming = TcpIncoming::bind(self.addresses[&id]).unwrap().with_nodelay(Some(true));
         let options = StartOptions { claim, data_dir, limits: Limits::default() };
         let running = raft::start(options).unwrap();
         let settings = Settings { lease_ms: 3_000, report_interval_ms: 200 };
-        let hub = Hub::new();
+        let hub = Hub::with_wall_clock(self.wall_clock);
         let workflows = driver::run(running.store.clone(), hub.clone(), settings);
         let options = ServiceOptions {
             cluster_id: CLUSTER.into(),
@@ -92,8 +103,17 @@ impl Controllers {
         let routes = api::routes(&service).add_service(running.server.clone());
         let server = Server::builder().add_routes(routes).serve_with_incoming(incoming);
         let serving = tokio::spawn(async move { drop(server.await) });
-        let tasks = vec![tokio::spawn(workflows), serving];
-        self.members.insert(id, Member { running, tasks });
+        let (socket, web) = (tokio::net::TcpSocket::new_v4().unwrap(), address::reserve());
+        socket.bind(web).unwrap();
+        let web_port =
+            drover_controller::web::serve(socket.listen(128).unwrap(), None, api::routes(&service));
+        let tasks = vec![
+            tokio::spawn(workflows),
+            serving,
+            tokio::spawn(web_port),
+            tokio::spawn(service.serve_billing()),
+        ];
+        self.members.insert(id, Member { running, tasks, web });
     }
 
     /// Ends a member without a word.
@@ -103,6 +123,26 @@ impl Controllers {
             task.abort();
         }
         member.running.abandon().await;
+    }
+
+    /// Kills the leader, and starts it again when another member leads.
+    pub(crate) async fn replace_leader(&mut self) {
+        let id = self.leader().await;
+        self.kill(id).await;
+        self.leader().await;
+        // Connections of this process may still hold its database open, so it gets a copy.
+        let copy = tempfile::tempdir().unwrap();
+        let copied = std::process::Command::new("cp")
+            .arg("-aT")
+            .args([self.data_dir(id), copy.path()])
+            .status();
+        assert!(copied.unwrap().success());
+        self.dirs.insert(id, copy);
+        self.start_member(id);
+    }
+
+    pub(crate) fn web_address(&self, id: u64) -> String {
+        self.members[&id].web.to_string()
     }
 
     pub(crate) fn data_dir(&self, id: u64) -> &Path {

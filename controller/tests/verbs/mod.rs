@@ -125,6 +125,7 @@ async fn a_guest_is_asked_through_its_nodes_agent() {
     let guest = domains.get_guest(get()).await.unwrap().into_inner();
     assert_eq!(guest.host_name, "web");
     let set = |user: &str, password: &str| SetGuestPasswordRequest {
+        request_id: String::new(),
         name: WEB.into(),
         user: user.into(),
         password: password.into(),

@@ -86,7 +86,7 @@ impl Host {
             changed.clone(),
         ));
         let context = NodeContext {
-            meter: crate::meter::Meter::open(dir.path(), 0),
+            meter: crate::meter::Meter::open(&places.state, 0),
             storage: storage.unwrap().0,
             node: "host1".into(),
             quiescer: quiescer.clone(),

@@ -127,7 +127,7 @@ pub(super) async fn set_password(
 ) -> Result<(), Error> {
     let password = new_password().await?;
     let request = SetGuestPasswordRequest {
-        request_id: String::new(),
+        request_id: request_id(),
         name: name.clone(),
         user: user.clone(),
         password,

@@ -64,8 +64,7 @@ impl Context {
 /// Gets all pages of a list.
 macro_rules! all_pages {
     ($context:expr, $client:ident :: $method:ident, $request:expr, $items:ident) => {{
-        let mut items = Vec::new();
-        let mut request = $request;
+        let (mut items, mut request) = (Vec::new(), $request);
         request.page_size = $crate::commands::PAGE_SIZE;
         loop {
             let page = $crate::commands::call!($context, $client::$method, request.clone())?;

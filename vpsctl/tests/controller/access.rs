@@ -12,7 +12,12 @@ use super::{Controller, common::Ended};
 const ADMIN: &str = "drover_0123456789abcdef0123456789abcdef";
 
 /// `vpsctl` of a user with this configuration directory, and nothing else of the environment.
-fn user(config: &Path, environment: &[(&str, &str)], args: &[&str], input: &str) -> Ended {
+pub(super) fn user(
+    config: &Path,
+    environment: &[(&str, &str)],
+    args: &[&str],
+    input: &str,
+) -> Ended {
     let mut command = Command::new(env!("CARGO_BIN_EXE_vpsctl"));
     for name in ["DROVER_SERVER", "DROVER_TOKEN", "DROVER_TOKEN_FILE", "DROVER_LOG"] {
         command.env_remove(name);

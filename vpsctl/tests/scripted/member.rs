@@ -404,7 +404,7 @@ impl DomainService for Scripted {
         &self,
         request: Request<SetGuestPasswordRequest>,
     ) -> Answer<SetGuestPasswordResponse> {
-        let SetGuestPasswordRequest { name, user, password } = request.into_inner();
+        let SetGuestPasswordRequest { name, user, password, .. } = request.into_inner();
         self.did(format!("password of {user} in {name}: {password}"));
         Ok(Response::new(SetGuestPasswordResponse {}))
     }

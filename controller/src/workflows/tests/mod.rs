@@ -7,10 +7,12 @@
 //! - [`drains`]: drains and balances; [`hosts`]: dead ones, maintenance, load, and a restore
 //! - [`disks`]: volumes; [`verbs`]: what operators do to a domain with disks
 //! - [`copies`]: moves of what does not run; [`snapshots`], [`volumes`]: what lies on nodes
+//! - [`billing`]: contracts, the ledger, webhooks' queues
 //! - [`chaos`]: agents that behave as agents do, and a seed that crashes, cuts, loses and
 //!   changes leaders: a domain never runs twice, and every operation ends
 
 mod agents;
+mod billing;
 mod chaos;
 mod clock;
 mod copies;

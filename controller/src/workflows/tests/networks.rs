@@ -429,7 +429,7 @@ proptest! {
         let kept = lab.world();
         let mut history = History { lab, kept };
         if overlapping {
-            let old = |id: &str, index| NetworkRecord {
+            let old = |id: &str, index| NetworkRecord { external_id: String::new(),
                 id: id.into(),
                 network: Some(some_network(index)),
                 address_generation: 1,

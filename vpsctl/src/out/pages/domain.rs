@@ -301,6 +301,7 @@ mod tests {
             ..Disk::default()
         };
         let lan = NetworkInterface {
+            from_other_networks: Vec::new(),
             mac: "52:54:00:00:00:01".to_owned(),
             bridge: "br0".to_owned(),
             addresses: vec!["10.0.0.5".to_owned(), "2001:db8::5".to_owned()],

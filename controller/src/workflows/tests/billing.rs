@@ -1,0 +1,152 @@
+//! Contracts when hosts fail, the ledger's pages and bounds, and a webhook's queue.
+
+use drover_proto::agent::v1::UsageEntry;
+use drover_proto::v1::{Consumed, EventSeverity, PowerState, Webhook};
+use drover_types::{DomainId, WebhookId};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use super::lab::Lab;
+use crate::model::{DeliveryRecord, DomainRecord, LedgerPageRecord, WebhookRecord};
+use crate::store::{Txn, Versioned, View};
+use crate::workflows::billing::{contract, ledger};
+use crate::workflows::{Context, webhook};
+
+const HOUR_MS: i64 = 3_600_000;
+
+/// Commits a decision; false when there was nothing to write.
+fn decide(lab: &mut Lab, decide: impl FnOnce(&Context<'_>, &View) -> Txn) -> bool {
+    let txn = decide(&lab.context(&lab.world()), &lab.view());
+    !txn.is_empty() && lab.commit(&txn)
+}
+
+#[test]
+fn a_hosts_reboot_does_not_start_what_was_suspended_meanwhile() {
+    let mut lab = Lab::with_nodes(&["a"]);
+    lab.running("vm", "a");
+    let id = DomainId::trusted("vm");
+    lab.observe("a", |seen| seen.connected = false);
+    lab.pass_time(lab.settings.lease_ms + 1);
+    lab.settle();
+    lab.with(|cx| contract::suspend(cx, &id, "overdue")).unwrap();
+    lab.settle();
+    lab.hello("a", "another boot");
+    lab.report("a", vec![]);
+    lab.settle();
+    assert_eq!(lab.domain("vm").desired_power(), PowerState::Stopped);
+    lab.with(|cx| contract::unsuspend(cx, &id)).unwrap();
+    lab.settle();
+    assert_eq!(lab.domain("vm").desired_power(), PowerState::Running);
+}
+
+#[test]
+fn each_domain_is_in_one_page_of_an_hour_and_old_pages_go() {
+    let mut lab = Lab::with_nodes(&["a"]);
+    let mut random = StdRng::seed_from_u64(1);
+    let mut uuid = || uuid::Uuid::from_u128(random.random()).to_string();
+    let domain = |n| DomainRecord {
+        id: format!("vps-{:.8}", uuid()),
+        uid: uuid(),
+        external_id: format!("{n}"),
+        ..Default::default()
+    };
+    let domains: Vec<_> = (0..600).map(domain).collect();
+    lab.commit(&domains.iter().fold(Txn::new(), Txn::put));
+    assert!(decide(&mut lab, ledger::close));
+    let hour = ledger::hour_of(lab.now);
+    let entry = |domain: &DomainRecord| {
+        let [cpu_ms, net_in_bytes, net_out_bytes, disk_written_bytes] =
+            random.random::<[u32; 4]>().map(u64::from);
+        let consumed = Some(Consumed {
+            cpu_ms,
+            net_in_bytes,
+            net_out_bytes,
+            disk_written_bytes,
+            ..Consumed::default()
+        });
+        UsageEntry {
+            domain: format!("domains/{}", domain.id),
+            domain_uid: domain.uid.clone(),
+            hour,
+            consumed,
+        }
+    };
+    let entries: Vec<_> = domains.iter().map(entry).collect();
+    decide(&mut lab, |cx, view| ledger::add(cx, view, &entries).unwrap());
+
+    // The leader's clock alone closes no hour.
+    let seconds = lab.now.wall_ms / 1000;
+    lab.observe("a", |seen| seen.wall_seconds = seconds);
+    lab.now.wall_ms += 2 * HOUR_MS;
+    assert!(!decide(&mut lab, ledger::close));
+    lab.observe("a", |seen| seen.wall_seconds = seconds + 3600);
+    // Half way through, too, a domain's hour is either open or in a page.
+    while decide(&mut lab, ledger::close) {
+        let (world, view) = (lab.world(), lab.view());
+        for (domain, entry) in domains.iter().zip(&entries) {
+            assert_eq!(
+                ledger::last_hours(&world, &view, domain, 3, lab.now).unwrap()[0].consumed,
+                entry.consumed
+            );
+        }
+    }
+    let counts: Vec<_> =
+        lab.view().all().map(|page| ledger::read(&page.value).unwrap().len()).collect();
+    assert_eq!(counts, [256, 256, 88]);
+    // docs/billing.md says how many records are kept.
+    let mut state = ledger::state(&lab.view(), lab.now);
+    assert!((40..70).contains(&(state.bytes / 600)), "{}", state.bytes / 600);
+
+    state.hour += 100 * 24;
+    lab.commit(&Txn::new().put(&state));
+    lab.now.wall_ms += 101 * 24 * HOUR_MS;
+    lab.observe("a", |seen| seen.wall_seconds = 0);
+    decide(&mut lab, ledger::close);
+    assert_eq!(lab.view().count::<LedgerPageRecord>(), 1);
+    assert!(!ledger::state(&lab.view(), lab.now).dropped.is_empty());
+}
+
+#[test]
+fn deliveries_are_tried_with_growing_pauses_and_given_up_and_bounded() {
+    let (mut lab, id) = (Lab::new(), WebhookId::trusted("hook"));
+    let row = |view: &View| -> Versioned<WebhookRecord> { webhook::known(view, &id).unwrap() };
+    let counts = |lab: &Lab| {
+        let Webhook { pending, failed, dropped, .. } = row(&lab.view()).value.webhook.unwrap();
+        assert_eq!(lab.view().count::<DeliveryRecord>(), (pending + failed) as usize);
+        (pending, failed, dropped)
+    };
+    let happen = |lab: &mut Lab, count| {
+        let event = |cx: &Context<'_>| {
+            cx.event(EventSeverity::Info, "cluster".into(), "ANY", String::new())
+        };
+        decide(lab, |cx, _| (0..count).fold(Txn::new(), |txn, _| txn.put(&event(cx))));
+        while decide(lab, |cx, view| webhook::enqueue(cx, view, &row(view))) {}
+    };
+    decide(&mut lab, |cx, view| {
+        webhook::create(cx, view, &id, &Webhook::default(), b"key").unwrap().0
+    });
+    happen(&mut lab, 1);
+    let mut attempts = Vec::new();
+    for second in (0..100_000).step_by(5) {
+        lab.now.clock_ms += 5000;
+        if let Some(due) =
+            webhook::due(&lab.view(), &row(&lab.view()).value, lab.now.clock_ms).pop()
+        {
+            attempts.push(second);
+            decide(&mut lab, |cx, view| {
+                webhook::settle(cx, view, &row(view), &[(due.id, Err("no".into()))])
+            });
+        }
+    }
+    assert_eq!(attempts, [0, 5, 35, 155, 755, 4355, 15_155, 36_755, 79_955]);
+    assert_eq!(counts(&lab), (0, 1, 0));
+    decide(&mut lab, |cx, view| webhook::retry(cx, view, &row(view)));
+    assert_eq!(counts(&lab), (1, 0, 0));
+
+    // One revision has more of them than a transaction takes.
+    happen(&mut lab, webhook::DELIVERIES_MAX + 2);
+    assert_eq!(counts(&lab), (webhook::DELIVERIES_MAX, 0, 3));
+    lab.commit(&Txn::new().delete::<WebhookRecord>("hook"));
+    while decide(&mut lab, |_, view| webhook::remove_orphans(view)) {}
+    assert_eq!(lab.view().count::<DeliveryRecord>(), 0);
+}

@@ -1,0 +1,177 @@
+//! What billing systems rely on: real controllers, called through their web ports.
+
+mod life;
+mod month;
+mod random;
+mod rest;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use drover_controller::model::ImageRecord;
+use drover_controller::store::Txn;
+use drover_proto::v1::access_service_client::AccessServiceClient;
+use drover_proto::v1::{CreateTokenRequest, Role, Token};
+use http_body_util::{BodyExt, Full};
+use hyper::body::Incoming;
+use hyper::{Request, Response};
+use hyper_util::client::legacy::{Client, connect::HttpConnector};
+use hyper_util::rt::TokioExecutor;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use crate::service::agent::{self, Agent, Shared};
+use crate::service::{Controllers, PATIENCE, within};
+
+const ID: &str = "11111111-2222-4333-8444-555555555555";
+const MIB: u64 = 1 << 20;
+
+/// A client of one web port, with one token.
+#[derive(Clone)]
+struct Rest {
+    client: Client<HttpConnector, Full<Bytes>>,
+    address: String,
+    token: String,
+}
+
+impl Rest {
+    /// `call` is such as `GET domains`.
+    async fn send(&self, call: &str, body: Vec<u8>) -> Response<Incoming> {
+        let (method, path) = call.split_once(' ').unwrap();
+        let mut request =
+            Request::builder().method(method).uri(format!("http://{}/v1/{path}", self.address));
+        if !self.token.is_empty() {
+            request = request.header("authorization", format!("Bearer {}", self.token));
+        }
+        self.client.request(request.body(body.into()).unwrap()).await.unwrap()
+    }
+
+    /// Each message of the answer.
+    async fn lines(&self, call: &str, body: Vec<u8>) -> Vec<Value> {
+        let answer = self.send(call, body).await;
+        let (code, text) = (answer.status(), answer.collect().await.unwrap().to_bytes());
+        let lines: Vec<Value> =
+            serde_json::Deserializer::from_slice(&text).into_iter().map(Result::unwrap).collect();
+        assert_eq!(lines[0]["error"]["code"].as_u64().unwrap_or(200), u64::from(code.as_u16()));
+        lines
+    }
+
+    async fn call(&self, call: &str, body: Value) -> Value {
+        self.lines(call, body.to_string().into()).await.remove(0)
+    }
+
+    async fn ok(&self, call: &str, body: Value) -> Value {
+        let answer = self.call(call, body).await;
+        assert!(answer["error"].is_null(), "{call}: {answer}");
+        answer
+    }
+
+    async fn get(&self, path: &str) -> Value {
+        self.ok(&format!("GET {path}"), json!({})).await
+    }
+
+    /// Makes a call that begins an operation, and waits until that has succeeded.
+    async fn run(&self, call: &str, body: Value) -> Value {
+        self.get(&format!("{}:wait", text(&self.ok(call, body).await["name"]))).await
+    }
+
+    /// `expected` is the HTTP code, the reason and the message's beginning.
+    async fn refuses(&self, call: &str, body: Value, expected: &str) {
+        let found = refusal(&self.call(call, body).await);
+        assert!(found.starts_with(expected), "{call}: {found}");
+    }
+
+    async fn until(&self, path: &str, holds: impl Fn(&Value) -> bool) -> Value {
+        within(path, async {
+            loop {
+                let answer = self.call(&format!("GET {path}"), json!({})).await;
+                if holds(&answer) {
+                    return answer;
+                }
+                sleep(Duration::from_millis(20)).await;
+            }
+        })
+        .await
+    }
+
+    async fn becomes(&self, path: &str, state: &str) -> Value {
+        self.until(path, |domain| domain["state"] == format!("DOMAIN_STATE_{state}")).await
+    }
+
+    /// The same client with a new token.
+    async fn with(&self, token: Value) -> Self {
+        Self {
+            token: text(&self.ok("POST tokens", json!({"token": token})).await["secret"]),
+            ..self.clone()
+        }
+    }
+}
+
+fn text(value: &Value) -> String {
+    value.as_str().unwrap_or_default().to_owned()
+}
+
+fn items(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn refusal(answer: &Value) -> String {
+    let error = &answer["error"];
+    let reason: String =
+        items(&error["details"]).iter().map(|detail| text(&detail["reason"])).collect();
+    format!("{} {reason} {}", error["code"], text(&error["message"]))
+}
+
+fn merged(mut base: Value, more: Value) -> Value {
+    base.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+    base
+}
+
+fn plan(more: Value) -> Value {
+    let small =
+        json!({"name": "plans/small", "vcpus": 1, "memoryBytes": 32 * MIB, "diskBytes": 8 * MIB});
+    json!({"plan": merged(merged(small, json!({"network": "networks/lan"})), more)})
+}
+
+fn order(more: Value) -> Value {
+    merged(json!({"tenant": "tenants/acme", "plan": "plans/small", "image": "images/debian"}), more)
+}
+
+/// Nodes `a` and `b` and all that [`order`] names; answers an administrator's client.
+async fn shop(controllers: &Controllers) -> (Rest, Shared, [Agent; 2]) {
+    let hosts = Shared::default();
+    hosts.lock().unwrap().has_pool = true;
+    let agents = ["a", "b"].map(|node| agent::start(node, controllers.addresses(), &hosts));
+    let leader = controllers.leader().await;
+    let image = ImageRecord {
+        id: "debian".into(),
+        digest: "0".repeat(64),
+        size_bytes: MIB,
+        ..Default::default()
+    };
+    controllers
+        .store(leader)
+        .commit(Txn::new().put(&image), Instant::now() + PATIENCE)
+        .await
+        .unwrap();
+    let token =
+        Token { name: "tokens/root".into(), role: Role::Administrator.into(), ..Token::default() };
+    let mut access = AccessServiceClient::new(controllers.client(leader).channel());
+    let created = access
+        .create_token(CreateTokenRequest { token: Some(token), lifetime: None })
+        .await
+        .unwrap();
+    let client = Client::builder(TokioExecutor::new()).build_http();
+    let admin = Rest {
+        client,
+        address: controllers.web_address(leader),
+        token: created.into_inner().secret,
+    };
+    admin.until("pools", |answer| items(&answer["pools"]).len() == 2).await;
+    admin
+        .ok("POST networks", json!({"network": {"name": "networks/lan", "subnet": "10.0.0.0/24"}}))
+        .await;
+    admin.ok("POST plans", plan(json!({}))).await;
+    admin.ok("POST tenants", json!({"tenant": {"name": "tenants/acme"}})).await;
+    (admin, hosts, agents)
+}

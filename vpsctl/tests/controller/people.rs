@@ -1,0 +1,78 @@
+//! What makes `vpsctl` pleasant: contexts, formats, watching, completion and man pages, shown on tenants and plans.
+
+use std::{
+    io::{BufRead, BufReader},
+    path::Path,
+    process::{Command, Stdio},
+};
+
+use super::{Controller, access::user, common};
+
+fn controller() -> Controller {
+    let controller = Controller::spawn_with(&[]);
+    controller.wait_for_leader();
+    controller
+}
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+#[test]
+fn contexts_keep_two_clusters_apart() {
+    let config = tempfile::tempdir().unwrap();
+    let vpsctl = |line: &str, input: &str| user(config.path(), &[], &words(line), input);
+    let clusters = [("default", controller()), ("staging", controller())];
+    for (name, Controller { address, .. }) in &clusters {
+        let token = common::run(address, &words("token create me --role billing")).stdout;
+        vpsctl(&format!("login --context {name} --server {address}"), &token).says(0, "");
+        vpsctl(&format!("--context {name} tenant create of-{name}"), "").says(0, "");
+    }
+    assert_eq!(vpsctl("tenant list -o name", "").stdout, "tenants/of-default\n");
+    vpsctl("context use staging", "").says(0, "");
+    assert_eq!(vpsctl("tenant list -o name", "").stdout, "tenants/of-staging\n");
+    vpsctl("context use typo", "").says(2, "the context typo has no login");
+    vpsctl("--context ../x tenant list", "").says(2, "--context");
+    vpsctl("logout", "").says(0, "");
+    vpsctl("tenant list", "").says(2, "the context staging has no login");
+    assert_eq!(vpsctl("context list -o name", "").stdout, "default\n");
+}
+
+#[test]
+fn plans_are_shown_watched_and_completed() {
+    let controller = controller();
+    let vpsctl = |line: &str| common::run(&controller.address, &words(line));
+    vpsctl("plan create small --memory 1GiB --disk 9GiB --traffic 1TiB --threshold 100%=10Mbit --metadata a=no").says(0, "");
+    assert!(vpsctl("plan set small --vcpus 2").stdout.contains("slowed to 10"));
+    let yaml = vpsctl("plan show small 1 -o yaml").stdout;
+    assert!(yaml.contains("\nvcpus: 1\n") && yaml.contains("a: \"no\""), "{yaml}");
+    vpsctl("plan delete small --watch").says(2, "--watch goes with list");
+    assert!(vpsctl("top").stdout.contains("DOMAIN"));
+
+    let mut watch =
+        common::vpsctl(&controller.address, &words("plan list -w -o name --timeout 50s"));
+    let mut watch = watch.stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert_eq!(lines.next().unwrap(), "plans/small");
+    vpsctl("plan create large --memory 8GiB --disk 90GiB").says(0, "");
+    assert_eq!(lines.take(2).collect::<Vec<_>>(), ["plans/large", "plans/small"]);
+    watch.kill().unwrap();
+    watch.wait().unwrap();
+
+    // As bash does at a Tab.
+    let script = r#"PATH=$1:$PATH; . <(vpsctl completions bash); COMP_WORDS=(vpsctl vps order --plan sm); COMP_CWORD=4
+        $(complete -p vpsctl | sed 's/.*-F \([^ ]*\).*/\1/') vpsctl sm; echo "${COMPREPLY[@]}""#;
+    let mut bash = Command::new("bash");
+    bash.args(["-c", script, "bash"])
+        .arg(Path::new(env!("CARGO_BIN_EXE_vpsctl")).parent().unwrap());
+    let completed = bash.env("DROVER_SERVER", &controller.address).output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&completed.stdout), "small\n");
+
+    let pages = tempfile::tempdir().unwrap();
+    vpsctl(&format!("man {}", pages.path().display())).says(0, "");
+    assert!(
+        std::fs::read_to_string(pages.path().join("vpsctl-node-drain.1"))
+            .unwrap()
+            .contains("dry\\-run")
+    );
+}
