@@ -11,13 +11,14 @@ LAB := $(BIN)/drover-lab
 
 .DEFAULT_GOAL := help
 .PHONY: help setup build build-lab image test test-long demo bench-migration bench-disk bench-boot \
-	bench-scale bench-store lab-up lab-down lint fmt
+	bench-scale bench-store bench-api lab-up lab-down lint fmt
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 setup: ## Install what building and the lab need (Debian 12 or 13, as root)
 	@scripts/setup
+	@scripts/console
 
 build: setup ## Build all programs
 	@scripts/build
@@ -54,6 +55,11 @@ bench-store: setup ## Committed writes a second: three controllers and three mem
 	@scripts/etcd
 	@scripts/build release
 	$(CARGO_TARGET_DIR)/release/drover-lab bench store $(if $(RUNS),--runs $(RUNS))
+
+bench-api: setup ## Get, list and order by gRPC and by REST with 100,000 domains, and the console's first page (RUNS=10)
+	@e2e/clients/setup
+	@scripts/build release
+	$(CARGO_TARGET_DIR)/release/drover-lab bench api $(if $(RUNS),--runs $(RUNS))
 
 lab-up: build-lab ## Start a lab of three hosts by hand
 	$(LAB) up

@@ -344,6 +344,7 @@ fn print_what_to_try(name: &str) {
          \x20 {lab} --name {name} ctl domain migrate web1 --to {FIRST}\n\
          \x20 {lab} --name {name} ctl domain console web1\n\
          \x20 {lab} --name {name} exec -- curl -s http://10.78.0.100/\n\
+         \x20 {lab} --name {name} web\n\
          \x20 {lab} --name {name} ssh host2\n\
          \x20 {lab} --name {name} kill host3\n\
          \x20 make lab-down\n",

@@ -40,6 +40,7 @@ pub mod secrets;
 pub(crate) mod snapshot;
 pub mod ssh;
 pub mod switch;
+pub mod tunnel;
 pub mod vps;
 pub mod vpsctl;
 pub mod website;

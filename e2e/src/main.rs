@@ -79,6 +79,11 @@ enum Cmd {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
+    /// Make the console reachable for this machine's browser.
+    Web {
+        #[arg(long, default_value_t = 7443)]
+        port: u16,
+    },
     /// Drain a node under load, kill the leader and an agent, and count what the clients saw.
     Demo {
         /// Leave it running.
@@ -189,6 +194,7 @@ fn run(cli: &Cli) -> Result<ExitCode> {
             let vpsctl = Vpsctl::new(open()?.netns(), servers(), Some(Secrets::of(&cli.name)));
             return pass_through(vpsctl.command(&arguments)?);
         }
+        Cmd::Web { port } => drover_e2e::tunnel::run(&open()?, *port)?,
         Cmd::Demo { keep } => drover_e2e::demo::run(&cli.name, *keep)?,
         Cmd::Image => {
             let image = drover_e2e::image::GuestImage::ensure()?;

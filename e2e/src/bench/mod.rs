@@ -136,6 +136,8 @@ enum What {
     Scale(scale::ScaleArgs),
     /// Committed writes, three members each, against etcd.
     Store,
+    /// Get, list and order by gRPC and by REST, on three controllers.
+    Api(scale::api::ApiArgs),
 }
 
 /// The guests of the migration benchmark.
@@ -156,7 +158,7 @@ pub fn main(lab: &str, args: &BenchArgs) -> Result<ExitCode> {
         return Err(Error::other(format!("--runs {}: 1 to {RUNS_MAX} are accepted", args.runs)));
     }
     // No guest runs, so it needs no host.
-    let is_here = args.here || matches!(args.what, What::Scale(_) | What::Store);
+    let is_here = args.here || matches!(args.what, What::Scale(_) | What::Store | What::Api(_));
     if is_here { measure(args).map(|()| ExitCode::SUCCESS) } else { in_lab(lab, args) }
 }
 
@@ -211,6 +213,7 @@ fn measure(args: &BenchArgs) -> Result<()> {
             Ok(())
         }
         What::Scale(args) => scale::measure(args),
+        What::Api(args) => scale::api::measure(args, runs, warm_up),
         What::Store => scale::store::measure(runs, warm_up),
         What::Boot { only } => {
             let mut line = Map::from_iter([("bench".to_owned(), "boot".into())]);
@@ -300,7 +303,7 @@ impl BenchArgs {
                 flag("--qemu-direct", *qemu_direct);
                 only.iter().for_each(|work| flag(&format!("--only={work}"), true));
             }
-            What::Scale(_) | What::Store => {}
+            What::Scale(_) | What::Store | What::Api(_) => {}
             What::Boot { only } => {
                 words.push("boot".to_owned());
                 let only = only.and_then(|only| only.to_possible_value());

@@ -2,19 +2,22 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
+use drover_proto::agent::v1::meter_service_client::MeterServiceClient;
 use drover_proto::agent::v1::session_service_client::SessionServiceClient;
 use drover_proto::agent::v1::{
-    AgentMessage, Assignment, Desired, DesiredPart, Hello, ObservedDomain, ObservedPool,
-    ObservedState, ObservedVolume, Report, WantedVolume, agent_message, assignment,
-    controller_message,
+    AgentMessage, Assignment, BookUsageRequest, Desired, DesiredPart, Hello, ObservedDomain,
+    ObservedPool, ObservedState, ObservedVolume, Report, UsageBatch, UsageEntry, WantedVolume,
+    agent_message, assignment, controller_message,
 };
-use drover_proto::v1::{DomainUsage, NodeCapacity, NodeUsage, PoolState, PowerState, VolumeState};
+use drover_proto::v1::{
+    Consumed, DomainUsage, NodeCapacity, NodeUsage, PoolState, PowerState, VolumeState,
+};
 use futures::stream;
 use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, interval_at, sleep, timeout};
 use tonic::Status;
 use tonic::transport::Endpoint;
 
@@ -22,6 +25,8 @@ use crate::{Error, Result};
 
 pub(super) const CLUSTER_ID: &str = "scale";
 const CONNECT: Duration = Duration::from_secs(2);
+/// As a real agent with a hundred domains hands over their usage.
+const BOOK_EVERY: Duration = Duration::from_secs(300);
 const AGAIN: Duration = Duration::from_millis(100);
 
 /// Each domain's figures are reported so often, in seconds.
@@ -33,11 +38,14 @@ pub(super) struct Agents {
 }
 
 impl Agents {
-    pub(super) fn start(runtime: &Runtime, controllers: &[String], count: usize) -> Self {
+    pub(super) fn start(runtime: &Runtime, controllers: &[String], count: usize) -> Result<Self> {
+        let address = super::importer::start(runtime)?;
         let running = Arc::new(watch::Sender::new(0));
         for number in 0..count {
             let agent = Agent {
                 number,
+                address: address.clone(),
+                batches: 0,
                 running: running.clone(),
                 parts: BTreeMap::new(),
                 fresh: Vec::new(),
@@ -45,7 +53,7 @@ impl Agents {
             };
             runtime.spawn(agent.run(controllers.to_vec()));
         }
-        Self { running }
+        Ok(Self { running })
     }
 
     /// Waits until so many domains run.
@@ -67,6 +75,10 @@ pub(super) fn node_name(number: usize) -> String {
 
 struct Agent {
     number: usize,
+    /// Of the service that all agents share.
+    address: String,
+    /// Batches of usage that it has sent.
+    batches: u64,
     /// Domains that run on all nodes.
     running: Arc<watch::Sender<usize>>,
     parts: BTreeMap<String, Part>,
@@ -109,14 +121,23 @@ impl Agent {
         let outbound = stream::unfold(outbound, |mut outbound| async {
             outbound.recv().await.map(|message| (message, outbound))
         });
-        let mut client = SessionServiceClient::new(channel).max_decoding_message_size(64 << 20);
+        let mut client =
+            SessionServiceClient::new(channel.clone()).max_decoding_message_size(64 << 20);
         let opened = timeout(CONNECT * 5, client.open_session(Box::pin(outbound))).await;
         let mut inbound = opened.map_err(|_| Status::unavailable("no answer"))??.into_inner();
         let (mut sequence, mut taken_in) = (0, 0);
         let mut tick = interval(Duration::from_secs(1));
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut book = interval_at(
+            Instant::now() + BOOK_EVERY * (self.number % 1000) as u32 / 1000,
+            BOOK_EVERY,
+        );
         loop {
             tokio::select! {
+                _ = book.tick() => {
+                    let (mut meter, request) = (MeterServiceClient::new(channel.clone()), self.usage());
+                    tokio::spawn(async move { meter.book_usage(request).await });
+                }
                 message = inbound.message() => match message?.and_then(|message| message.message) {
                     Some(controller_message::Message::Desired(desired)) => {
                         if taken_in == 0 {
@@ -142,6 +163,22 @@ impl Agent {
         }
     }
 
+    fn usage(&mut self) -> BookUsageRequest {
+        let hour = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().cast_signed() / 3600;
+        let consumed =
+            Some(Consumed { running_ms: 300_000, net_out_bytes: 1 << 20, ..Consumed::default() });
+        let entry = |domain: &ObservedDomain| UsageEntry {
+            domain: domain.name.clone(),
+            domain_uid: domain.uid.clone(),
+            hour,
+            consumed,
+        };
+        let entries = self.parts.values().flat_map(|part| &part.domains).map(entry).collect();
+        self.batches += 1;
+        let batch = UsageBatch { journal: self.hello().node_uid, sequence: self.batches, entries };
+        BookUsageRequest { node: node_name(self.number), batch: Some(batch) }
+    }
+
     fn hello(&self) -> Hello {
         let number = self.number;
         Hello {
@@ -149,9 +186,9 @@ impl Agent {
             node: node_name(number),
             node_uid: format!("00000000-0000-4000-8000-{number:012}"),
             boot_id: "boot".into(),
-            address: "127.0.0.1:9".into(),
+            address: self.address.clone(),
             capacity: Some(NodeCapacity {
-                vcpus: 128,
+                vcpus: 256,
                 memory_bytes: 1 << 40,
                 bios: true,
                 uefi: true,

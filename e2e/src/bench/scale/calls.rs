@@ -20,7 +20,7 @@ use tonic::{Code, Status};
 
 use crate::{Error, Result};
 
-const NETWORK: &str = "networks/customers";
+pub(super) const NETWORK: &str = "networks/customers";
 const TRY: Duration = Duration::from_secs(2);
 /// A call that was refused for a change of leader is made again, at most for so long.
 const CALL_PATIENCE: Duration = Duration::from_secs(60);
@@ -33,7 +33,7 @@ pub(super) struct Calls {
     made: Arc<AtomicUsize>,
 }
 
-fn failed(status: Status) -> Error {
+pub(super) fn failed(status: Status) -> Error {
     Error::other(format!("{:?}: {}", status.code(), status.message()))
 }
 

@@ -23,6 +23,7 @@ const GRACE: Duration = Duration::from_secs(20);
 pub(super) struct Group {
     dir: PathBuf,
     addresses: Vec<String>,
+    pub(super) web_addresses: Vec<String>,
     members: Vec<Option<Process>>,
 }
 
@@ -30,12 +31,16 @@ impl Group {
     pub(super) fn start() -> Result<Self> {
         let dir = paths::disk_dir(&format!("scale-{}", std::process::id()));
         fs::create_dir_all(&dir).map_err(Error::io("cannot create", &dir))?;
-        let free = || -> std::io::Result<String> {
-            Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string())
-        };
-        let addresses: std::io::Result<Vec<_>> = (0..MEMBERS).map(|_| free()).collect();
-        let addresses = addresses.map_err(|e| Error::other(format!("no free port: {e}")))?;
-        let mut group = Self { dir, addresses, members: vec![None; MEMBERS] };
+        // All are held at once, so that no port is given twice.
+        let ports: std::io::Result<Vec<_>> =
+            (0..2 * MEMBERS).map(|_| TcpListener::bind("127.0.0.1:0")).collect();
+        let addresses = ports.and_then(|ports| {
+            ports.iter().map(|port| Ok(port.local_addr()?.to_string())).collect()
+        });
+        let mut addresses: Vec<String> =
+            addresses.map_err(|e| Error::other(format!("no free port: {e}")))?;
+        let web_addresses = addresses.split_off(MEMBERS);
+        let mut group = Self { dir, addresses, web_addresses, members: vec![None; MEMBERS] };
         (0..MEMBERS).try_for_each(|id| group.start_member(id))?;
         Ok(group)
     }
@@ -49,7 +54,7 @@ impl Group {
         let mut command = Command::new(paths::sibling("drover-controller")?);
         let number = |id: usize| (id + 1).to_string();
         command.args(["--id", &number(id), "--cluster-id", CLUSTER_ID]);
-        command.args(["--listen", &self.addresses[id]]);
+        command.args(["--listen", &self.addresses[id], "--web-listen", &self.web_addresses[id]]);
         command.arg("--data-dir").arg(self.dir.join(number(id)));
         for (member, address) in self.addresses.iter().enumerate() {
             command.args(["--member", &format!("{}={address}", number(member))]);

@@ -6,9 +6,11 @@
 //! Callers, agents and controllers share this machine, so more cores give better figures.
 
 mod agents;
+pub(super) mod api;
 mod calls;
 mod etcd;
 mod group;
+mod importer;
 pub(super) mod store;
 
 use std::time::{Duration, Instant};
@@ -53,7 +55,7 @@ pub(super) struct ScaleArgs {
 pub(super) fn measure(args: &ScaleArgs) -> Result<()> {
     let runtime = Runtime::new().map_err(|e| Error::other(format!("no runtime: {e}")))?;
     let mut group = Group::start()?;
-    let agents = Agents::start(&runtime, group.addresses(), args.nodes);
+    let agents = Agents::start(&runtime, group.addresses(), args.nodes)?;
     let result = runtime.block_on(async {
         group.wait_leader(SETTLE_PATIENCE).await?;
         let mut calls = Calls::new(group.addresses())?;

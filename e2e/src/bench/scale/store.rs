@@ -32,7 +32,7 @@ pub(in crate::bench) fn measure(runs: u32, warm_up: u32) -> Result<()> {
     let runtime = Runtime::new().map_err(|e| Error::other(format!("no runtime: {e}")))?;
     let (group, etcd) = (Group::start()?, Etcd::start()?);
     let nodes = WIDTHS.into_iter().max().unwrap_or_default();
-    let _agents = Agents::start(&runtime, group.addresses(), nodes);
+    let _agents = Agents::start(&runtime, group.addresses(), nodes)?;
     runtime.block_on(async {
         let calls = Calls::new(group.addresses())?;
         calls.wait_ready(nodes, PATIENCE).await?;

@@ -1,0 +1,296 @@
+//! Get, list and order, by gRPC and by REST in turn, with a billing system's token.
+//!
+//! Each caller has a connection of its own to a web port, without TLS, and takes the answer's bytes without reading
+//! them: the figures are the controllers', which share this machine's cores with the callers and the agents.
+
+use std::process::Command;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use drover_proto::Method;
+use drover_proto::v1::access_service_client::AccessServiceClient;
+use drover_proto::v1::image_service_client::ImageServiceClient;
+use drover_proto::v1::{
+    CreateTokenRequest, GetDomainRequest, ImageFormat, ImportImageRequest, ImportImageSpec,
+    ListDomainsRequest, OrderDomainRequest, Role, Token, import_image_request,
+};
+use futures::future::try_join_all;
+use http_body_util::{BodyExt, Full};
+use hyper::body::Bytes;
+use hyper_util::client::legacy::{Client, connect::HttpConnector};
+use hyper_util::rt::TokioExecutor;
+use prost::Message;
+use serde_json::{Value, json};
+use tokio::runtime::Runtime;
+
+use super::calls::{NETWORK, failed};
+use super::{Agents, Calls, FILL_CALLERS, Group, SETTLE_PATIENCE, quantiles};
+use crate::bench::stats::{Spread, heading, row};
+use crate::{Error, Result, paths, process};
+
+const ROUND: Duration = Duration::from_secs(2);
+const TENANTS: usize = 1000;
+const PAGE: u32 = 100;
+
+/// Counts the domains that were ordered.
+static ORDERED: AtomicUsize = AtomicUsize::new(0);
+
+/// What `drover-lab bench api` takes.
+#[derive(Debug, Clone, Args)]
+pub(in crate::bench) struct ApiArgs {
+    /// Simulated agents.
+    #[arg(long, default_value_t = 1000)]
+    nodes: usize,
+    /// Domains that are there at the beginning.
+    #[arg(long, default_value_t = 100_000)]
+    domains: usize,
+    /// Calls at the same time.
+    #[arg(long, default_value_t = 64)]
+    callers: usize,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Protocol {
+    Grpc,
+    Rest,
+}
+
+#[derive(Clone, Copy)]
+enum Work {
+    Get,
+    List,
+    Order,
+}
+
+pub(in crate::bench) fn measure(args: &ApiArgs, runs: u32, warm_up: u32) -> Result<()> {
+    let runtime = Runtime::new().map_err(|e| Error::other(format!("no runtime: {e}")))?;
+    let group = Group::start()?;
+    let agents = Agents::start(&runtime, group.addresses(), args.nodes)?;
+    let measured = runtime.block_on(async {
+        let calls = Calls::new(group.addresses())?;
+        calls.wait_ready(args.nodes, SETTLE_PATIENCE).await?;
+        let billing = token(&calls, Role::Billing).await?;
+        let leader = group.wait_leader(SETTLE_PATIENCE).await?;
+        let (all, leader) = (&group.web_addresses[..], &group.web_addresses[leader..=leader]);
+        let callers = |count, members: &[String], protocol| -> Vec<Caller> {
+            members
+                .iter()
+                .cycle()
+                .take(count)
+                .map(|address| Caller::new(address, &billing, protocol))
+                .collect()
+        };
+        prepare(&calls, &Caller::new(&leader[0], &billing, Protocol::Rest)).await?;
+        let ordered = || ORDERED.load(Ordering::Relaxed);
+        let filling = callers(FILL_CALLERS, leader, Protocol::Grpc);
+        while ordered() < args.domains.max(1) {
+            round(&filling, Work::Order).await?;
+        }
+        agents.wait_running(ordered(), SETTLE_PATIENCE).await?;
+        let memory = group.memory_mib(group.wait_leader(SETTLE_PATIENCE).await?)?;
+        println!("{} domains; the leader has {memory} MiB\n{}", ordered(), heading());
+        let mut line =
+            json!({ "bench": "api", "domains": ordered(), "leader_mib": memory, "runs": runs });
+        let pages = first_pages(&all[0], &token(&calls, Role::Operator).await?, runs)?;
+        println!("{}", row("console's first page, ms", &pages));
+        line["first_page_ms"] = pages.json();
+        for (name, work, members) in [
+            ("get_at_leader", Work::Get, leader),
+            ("get", Work::Get, all),
+            ("list", Work::List, all),
+            ("order", Work::Order, all),
+        ] {
+            let [by_grpc, by_rest] = [Protocol::Grpc, Protocol::Rest]
+                .map(|protocol| callers(args.callers, members, protocol));
+            let mut rounds = Vec::new();
+            for _ in 0..warm_up + runs {
+                let grpc = round(&by_grpc, work).await?;
+                agents.wait_running(ordered(), SETTLE_PATIENCE).await?;
+                let rest = round(&by_rest, work).await?;
+                agents.wait_running(ordered(), SETTLE_PATIENCE).await?;
+                rounds.push([grpc.0, grpc.1, rest.0, rest.1, rest.0 / grpc.0]);
+            }
+            println!("{name}");
+            for (at, key) in
+                ["grpc_per_second", "grpc_p99_ms", "rest_per_second", "rest_p99_ms", "ratio"]
+                    .iter()
+                    .enumerate()
+            {
+                let spread =
+                    Spread::of(rounds.iter().skip(warm_up as usize).map(|figures| figures[at]));
+                println!("{}", row(&format!("  {key}"), &spread));
+                line[name][key] = spread.json();
+            }
+        }
+        Ok::<_, Error>(line)
+    });
+    println!("{}", measured.map_err(|error| Error::other(format!("{error}\n{}", group.logs())))?);
+    Ok(())
+}
+
+async fn token(calls: &Calls, role: Role) -> Result<String> {
+    let token = Token {
+        name: format!("tokens/bench{}", role as i32),
+        role: role.into(),
+        calls_per_second: 1_000_000,
+        ..Token::default()
+    };
+    let request = CreateTokenRequest { token: Some(token), lifetime: None };
+    Ok(AccessServiceClient::new(calls.to(0).remove(0))
+        .create_token(request)
+        .await
+        .map_err(failed)?
+        .into_inner()
+        .secret)
+}
+
+/// Makes what orders name.
+async fn prepare(calls: &Calls, rest: &Caller) -> Result<()> {
+    calls.make_network().await?;
+    let plan = json!({ "name": "plans/small", "vcpus": 1, "memoryBytes": 1_u64 << 30, "diskBytes": 10_u64 << 30, "network": NETWORK });
+    rest.post("/v1/plans", json!({ "plan": plan })).await?;
+    for number in 0..TENANTS {
+        let tenant =
+            json!({ "name": format!("tenants/t{number}"), "quota": { "domains": 1_000_000 } });
+        rest.post("/v1/tenants", json!({ "tenant": tenant })).await?;
+    }
+    let spec = ImportImageSpec {
+        name: "images/debian".into(),
+        format: ImageFormat::Raw.into(),
+        file_bytes: 1 << 30,
+        ..ImportImageSpec::default()
+    };
+    let request = ImportImageRequest { message: Some(import_image_request::Message::Spec(spec)) };
+    let answers = ImageServiceClient::new(calls.to(0).remove(0))
+        .import_image(futures::stream::iter([request]))
+        .await;
+    answers.map_err(failed)?.into_inner().message().await.map(drop).map_err(failed)
+}
+
+/// How long Chromium with an empty cache takes until it shows the hosts.
+fn first_pages(address: &str, token: &str, runs: u32) -> Result<Spread> {
+    let mut node = Command::new("node");
+    node.arg(paths::source_dir()?.join("console/test/first-page.js")).arg(runs.to_string());
+    let times = process::run(
+        node.env("DROVER_URL", format!("http://{address}")).env("DROVER_TOKEN", token),
+    )?;
+    Ok(Spread::of(times.lines().filter_map(|line| line.parse().ok())))
+}
+
+/// Calls a second, and the 99th percentile of their times in milliseconds.
+async fn round(callers: &[Caller], work: Work) -> Result<(f64, f64)> {
+    let begun = Instant::now();
+    let tasks = callers.iter().cloned().map(|caller| {
+        tokio::spawn(async move {
+            let mut times = Vec::new();
+            while begun.elapsed() < ROUND {
+                let asked = Instant::now();
+                caller.call(work, (asked - begun).subsec_nanos() as usize).await?;
+                times.push(asked.elapsed());
+            }
+            Ok(times)
+        })
+    });
+    let ended = try_join_all(tasks).await.map_err(|e| Error::other(e.to_string()))?;
+    let times = ended.into_iter().collect::<Result<Vec<_>>>()?.concat();
+    Ok((times.len() as f64 / begun.elapsed().as_secs_f64(), quantiles(times)(0.99)))
+}
+
+#[derive(Clone)]
+struct Caller {
+    client: Client<HttpConnector, Full<Bytes>>,
+    protocol: Protocol,
+    origin: String,
+    bearer: String,
+}
+
+impl Caller {
+    fn new(address: &str, token: &str, protocol: Protocol) -> Self {
+        let mut tcp = HttpConnector::new();
+        tcp.set_nodelay(true);
+        let client =
+            Client::builder(TokioExecutor::new()).http2_only(protocol == Protocol::Grpc).build(tcp);
+        Self {
+            client,
+            protocol,
+            origin: format!("http://{address}"),
+            bearer: format!("Bearer {token}"),
+        }
+    }
+
+    async fn call(&self, work: Work, random: usize) -> Result<()> {
+        let number = match work {
+            Work::Order => ORDERED.fetch_add(1, Ordering::Relaxed),
+            _ => random % ORDERED.load(Ordering::Relaxed),
+        };
+        let name = format!("domains/customer-{number:06}");
+        let order = |name| OrderDomainRequest {
+            request_id: format!("00000000-0000-4000-8000-{number:012}"),
+            tenant: format!("tenants/t{}", number % TENANTS),
+            plan: "plans/small".into(),
+            image: "images/debian".into(),
+            external_id: number.to_string(),
+            name,
+            ..OrderDomainRequest::default()
+        };
+        match (self.protocol, work) {
+            (Protocol::Grpc, Work::Get) => {
+                self.grpc(Method::GetDomain, GetDomainRequest { name }).await
+            }
+            (Protocol::Grpc, Work::List) => {
+                self.grpc(
+                    Method::ListDomains,
+                    ListDomainsRequest { page_size: PAGE, ..Default::default() },
+                )
+                .await
+            }
+            (Protocol::Grpc, Work::Order) => self.grpc(Method::OrderDomain, order(name)).await,
+            (Protocol::Rest, Work::Get) => {
+                self.send("GET", &format!("/v1/{name}"), Vec::new()).await
+            }
+            (Protocol::Rest, Work::List) => {
+                self.send("GET", &format!("/v1/domains?pageSize={PAGE}"), Vec::new()).await
+            }
+            (Protocol::Rest, Work::Order) => {
+                let OrderDomainRequest {
+                    request_id, tenant, plan, image, external_id, name, ..
+                } = order(name);
+                let body = json!({
+                    "requestId": request_id, "tenant": tenant, "plan": plan, "image": image,
+                    "externalId": external_id, "name": name,
+                });
+                self.post("/v1/domains:order", body).await
+            }
+        }
+    }
+
+    async fn grpc(&self, method: Method, request: impl Message) -> Result<()> {
+        let length = (request.encoded_len() as u32).to_be_bytes();
+        self.send("POST", method.path(), [&[0], &length[..], &request.encode_to_vec()].concat())
+            .await
+    }
+
+    async fn post(&self, path: &str, body: Value) -> Result<()> {
+        self.send("POST", path, body.to_string().into_bytes()).await
+    }
+
+    async fn send(&self, method: &str, path: &str, body: Vec<u8>) -> Result<()> {
+        let broke = |error: &dyn std::fmt::Debug| Error::other(format!("{path}: {error:?}"));
+        let request = http::Request::builder().method(method).uri(format!("{}{path}", self.origin));
+        let request = request
+            .header("authorization", &self.bearer)
+            .body(body.into())
+            .map_err(|e| broke(&e))?;
+        let (head, body) = self.client.request(request).await.map_err(|e| broke(&e))?.into_parts();
+        let body = body.collect().await.map_err(|e| broke(&e))?;
+        let is_ok = match self.protocol {
+            Protocol::Grpc => body
+                .trailers()
+                .and_then(|all| all.get("grpc-status"))
+                .is_some_and(|code| code == "0"),
+            Protocol::Rest => head.status.is_success(),
+        };
+        if is_ok { Ok(()) } else { Err(broke(&(head, body.to_bytes()))) }
+    }
+}
