@@ -1,4 +1,4 @@
-# Shared by the scripts here: messages, and what this machine's apt is configured with.
+# Shared by the scripts here: messages, packages, and what this machine's apt is configured with.
 # Nothing names a host: mirrors, proxies and keys are those the machine already uses.
 
 say() { printf '==> %s\n' "$*" >&2; }
@@ -20,4 +20,28 @@ debian_mirror() {
 # apt's proxies and validity checks, one `key "value";` a line, for an apt with another root.
 apt_network_options() {
     apt-config dump | grep -E '^Acquire::(https?::[^ ]*|Check-Valid-Until|Check-Date|Retries|ForceIPv[46]) "[^"]+";$' || true
+}
+
+installed() { [ "$(dpkg-query -W -f '${db:Status-Status}' "$1" 2>/dev/null)" = installed ]; }
+
+updated=no
+apt_update() {
+    [ "$updated" = yes ] && return
+    say "apt-get update"
+    apt-get update -qq
+    updated=yes
+}
+apt_install() {
+    [ "$(id -u)" = 0 ] || die "needs root to install: $*"
+    apt_update
+    say "apt-get install $*"
+    DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends -o Dpkg::Use-Pty=0 "$@" 2>&1 |
+        sed -u -n 's/^Setting up \(.*\) \.\.\.$/    \1/p; /^[EW]: /p' >&2
+}
+
+# Installs those of these packages that are not there.
+need() {
+    local package missing=()
+    for package; do installed "$package" || missing+=("$package"); done
+    [ ${#missing[@]} = 0 ] || apt_install "${missing[@]}"
 }

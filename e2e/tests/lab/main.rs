@@ -8,6 +8,7 @@
 //! logs of all hosts and processes in the cache, under `logs/NAME`.
 
 mod bad_input;
+mod billing;
 mod disks;
 mod faults;
 mod firmware;
@@ -42,6 +43,10 @@ type Test = (&'static str, fn(&mut World) -> Result<()>);
 /// The tests that `make test` leaves to `make test-long`. All others together may take 20 minutes on
 /// two cores.
 const LONG: &[&str] = &[
+    "billing::a_life_by_python",
+    "billing::a_life_by_whmcs",
+    "billing::the_console_in_a_browser",
+    "billing::the_manuals_commands_run",
     "disks::a_vps_lives_on_its_disk",
     "disks::its_operators_repair_it",
     "firmware::a_bios_boots_what_the_hypervisor_cannot_read",
@@ -89,6 +94,7 @@ fn main() -> ExitCode {
         guest_life::TESTS,
         guest_network::TESTS,
         verbs::TESTS,
+        billing::TESTS,
         jail::TESTS,
         xen::TESTS,
         xen_import::TESTS,

@@ -1,0 +1,191 @@
+// An operator and a customer use the console of a lab's cluster, finding everything by its words on the page.
+// Leaves screenshots in the current folder. Expects small guests on host1, and `uefi1`, which has a screen.
+
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { browser, newPage } from "./browser.js";
+
+const MARKUP = "<img src=x onerror=alert(1)>";
+const vpsctl = (...words) => JSON.parse(execFileSync("vpsctl", ["-o", "json", ...words]));
+const problems = [];
+let page;
+
+async function open(path, options) {
+  await page?.context().close();
+  page = await newPage({ reducedMotion: "reduce", ...options });
+  page.setDefaultTimeout(Number(process.env.PATIENCE_MS ?? 600_000));
+  page.on("pageerror", (error) => problems.push(error));
+  page.on("console", (message) => /Content Security Policy/.test(message.text()) && problems.push(message.text()));
+  await page.goto(path);
+}
+
+async function shoot(name) {
+  await page.getByText("Loading…").first().waitFor({ state: "detached" });
+  await page.screenshot({ path: `${name}.png` });
+  const overflow = await page.evaluate(() => document.documentElement.scrollWidth - innerWidth);
+  assert.ok(overflow <= 0, `${name} is ${overflow} pixels too wide`);
+  assert.deepEqual(problems, []);
+  console.log(name);
+}
+
+const button = (name, within = page) => within.getByRole("button", { name, exact: true });
+const follow = (name) => page.getByRole("link", { name, exact: true }).first().click();
+const sees = (text, within = page) => within.getByText(text).first().waitFor();
+const becomes = (state) => sees(state, page.getByRole("heading", { level: 1 }));
+
+/** Opens a form, fills it in and confirms it. */
+async function ask(opener, confirm, fields = {}) {
+  await button(opener).click();
+  const dialog = page.getByRole("dialog");
+  for (const [label, value] of Object.entries(fields)) {
+    const field = dialog.getByLabel(label);
+    if (value === true) await field.check();
+    else if (["Image", "Network"].includes(label)) await field.selectOption(value);
+    else await field.fill(value);
+  }
+  await shoot(`form-${opener.toLowerCase().replace(" ", "-")}`);
+  await button(confirm, dialog).click();
+  await page.locator("dialog:not(:has([role=alert]))").waitFor({ state: "detached" });
+  assert.deepEqual(await dialog.getByRole("alert").allTextContents(), []);
+}
+
+async function powerOff() {
+  await ask("Stop", "Stop", { "Power off at once": true });
+  await becomes("stopped");
+}
+
+async function tabTo(target) {
+  await target.waitFor();
+  for (let presses = 0; !(await target.evaluate((element) => element === document.activeElement)); presses++) {
+    assert.ok(presses < 30, "the keyboard does not reach it");
+    await page.keyboard.press("Tab");
+  }
+}
+
+async function signIn(token) {
+  await page.getByLabel("Token").fill(token);
+  await page.keyboard.press("Enter");
+}
+
+async function anOperatorDrainsAHostByKeyboard() {
+  await open("/");
+  await signIn("wrong");
+  await sees("not known here");
+  await signIn(vpsctl("token", "create", `operator${Date.now()}`, "--role", "operator").secret);
+  await tabTo(button("Drain…", page.getByRole("region", { name: "host1" })));
+  await shoot("hosts");
+  await page.keyboard.press("Enter");
+  await sees("This takes about");
+  await tabTo(button("Start the drain"));
+  await shoot("drain-plan");
+  await page.keyboard.press("Enter");
+  await sees("moved, paused for");
+  await shoot("drain");
+  await sees("has emptied host1");
+  assert.equal(vpsctl("node", "show", "host1").domain_count, 0);
+  await follow("host1");
+  await button("Put back in service").click();
+  await button("Drain…").waitFor();
+  await follow("Activity");
+  await sees(/host1 → host\d/);
+  await shoot("activity");
+  await follow("Events");
+  await sees("Drain finished");
+  await page.keyboard.type("/UEFI\n");
+  await sees("Search for “UEFI”");
+  await shoot("search");
+  assert.deepEqual(await page.locator("td[data-label=Name]").allTextContents(), ["uefi1"]);
+}
+
+async function anAdministratorSeesAScreenAndCreatesADomain() {
+  await open("/#/domains/uefi1/screen", { colorScheme: "dark" });
+  await signIn(process.env.DROVER_TOKEN);
+  await button("Start").click();
+  await page.waitForFunction(
+    () => {
+      const canvas = document.querySelector(".viewer canvas");
+      const pixels = canvas?.width && canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height).data;
+      return pixels && pixels.filter((value, at) => at % 4 === 0 && value > 100).length > 2000;
+    },
+    null,
+    { polling: 2000 },
+  );
+  await shoot("screen-dark");
+  await powerOff();
+
+  await follow("Domains");
+  await ask("Create domain", "Create", {
+    Name: "shop",
+    Tenant: "acme",
+    Image: "debian13",
+    Network: "lan",
+    Memory: "512",
+    Disk: "1",
+  });
+  await becomes("running");
+  vpsctl("domain", "set", "shop", "--label", `note=${MARKUP}`);
+  await sees(`note=${MARKUP}`);
+  await follow("Console");
+  await sees("shop login:");
+  await ask("Password", "Set password", { "New password": "secret" });
+}
+
+async function aCustomerComesByALinkOnAPhone() {
+  const { path } = vpsctl("vps", "link", "shop");
+  await open(path, { viewport: { width: 390, height: 800 }, hasTouch: true });
+  await sees("Connected.");
+  await page.keyboard.type("root\n");
+  await sees("Password:");
+  await page.keyboard.type("secret\n");
+  await sees("root@shop");
+  await page.keyboard.type("echo sum=$((40 + 2))\n");
+  await sees("sum=42");
+  await shoot("phone-console");
+  await page.keyboard.press("Shift+Escape");
+  await tabTo(button("Ctrl+C"));
+  await ask("Snapshot", "Take snapshot", { Name: "first" });
+  await sees("acme--first");
+  await follow("Domains");
+  await becomes("Domains");
+  await shoot("phone-domains");
+  assert.deepEqual(await page.locator("td[data-label=Name]").allTextContents(), ["shop"]);
+  assert.doesNotMatch(await page.locator("body").innerText(), /host/i);
+  await page.goto("/#/domains/uefi1");
+  await sees("there is no domains/uefi1");
+  await open(path);
+  await sees("was used before");
+}
+
+async function theDomainIsResizedRescuedAndReinstalled() {
+  await open("/#/domains/shop", { colorScheme: "dark" });
+  await signIn(process.env.DROVER_TOKEN);
+  vpsctl("domain", "set", "shop", "--unset-label", "note");
+  await ask("Resize", "Resize", { Memory: "640" });
+  await sees("After its next restart it has 1 vCPU and 640 MiB");
+  await button("Close").click();
+  await shoot("domain-dark");
+  await ask("Rescue", "Restart in rescue", { Image: "debian13" });
+  await becomes("rescue");
+  await powerOff();
+  await ask("End rescue", "Restart");
+  await powerOff();
+  await ask("Reinstall", "Erase and reinstall", { "to confirm": "shop" });
+  await becomes("running");
+  vpsctl("vps", "suspend", "shop", "--reason", MARKUP);
+  await sees(`Suspended: ${MARKUP}`);
+  await follow("Domains");
+  await becomes("Domains");
+  await shoot("domains-dark");
+}
+
+try {
+  await anOperatorDrainsAHostByKeyboard();
+  await anAdministratorSeesAScreenAndCreatesADomain();
+  await aCustomerComesByALinkOnAPhone();
+  await theDomainIsResizedRescuedAndReinstalled();
+} catch (error) {
+  await page.screenshot({ path: "failed.png" });
+  throw new AggregateError([error, ...problems]);
+} finally {
+  await browser.close();
+}
