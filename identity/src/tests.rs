@@ -141,12 +141,16 @@ fn every_machine_makes_its_own_calls_alone() {
             "agent.v1.AgentService/ReadVolume",
             "agent.v1.EnrolmentService/Enrol",
             "agent.v1.EnrolmentService/Renew",
+            "agent.v1.MeterService/BookUsage",
             "agent.v1.SessionService/OpenSession",
         ])
     );
     let all: BTreeSet<_> = calls.iter().map(|call| call.trim_start_matches("/drover.")).collect();
     let not_controllers: Vec<_> = all.difference(&may(&controller, &policy)).copied().collect();
-    assert_eq!(not_controllers, ["agent.v1.SessionService/OpenSession"]);
+    assert_eq!(
+        not_controllers,
+        ["agent.v1.MeterService/BookUsage", "agent.v1.SessionService/OpenSession"]
+    );
     // Whoever has no accepted certificate may do what people may, who have tokens, and join.
     for peer in [&PeerIdentity::Anonymous, &refused] {
         let may = may(peer, &policy);

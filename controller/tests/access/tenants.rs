@@ -28,6 +28,7 @@ const CALLS: u64 = 20;
 async fn tenant(world: &World, tenant: &str) -> Rpc {
     let token = Token {
         name: format!("tokens/{tenant}"),
+        calls_per_second: 100_000,
         role: Role::Tenant.into(),
         tenant: tenant.into(),
         ..Token::default()

@@ -582,7 +582,10 @@ proptest! {
         driver.device.pause().unwrap();
         let _ = driver.device.restore(1, &state);
         driver.device.resume();
-        driver.kick(0);
+        // The damage may have turned the device's memory off: then there is nothing to kick.
+        if !driver.wiring.io_events.lock().unwrap().is_empty() {
+            driver.kick(0);
+        }
         driver.enable();
         prop_assert_eq!(driver.start(VERSION_1), 15);
     }

@@ -153,10 +153,13 @@ pub(super) fn duration(
 /// A duration of the API; nothing is zero.
 fn not_negative(field: &str, given: Option<&prost_types::Duration>) -> Result<Duration, Refusal> {
     let given = given.copied().unwrap_or_default();
-    Duration::try_from(given).map_err(|_| {
-        let value = format!("{} s and {} ns", given.seconds, given.nanos);
-        invalid(field, &value, "a duration that is not negative")
-    })
+    // prost negates a negative one, which overflows for the least.
+    (given.normalized().seconds >= 0).then(|| Duration::try_from(given).ok()).flatten().ok_or_else(
+        || {
+            let value = format!("{} s and {} ns", given.seconds, given.nanos);
+            invalid(field, &value, "a duration that is not negative")
+        },
+    )
 }
 
 /// Milliseconds of a duration.

@@ -144,7 +144,9 @@ fn deliveries_are_tried_with_growing_pauses_and_given_up_and_bounded() {
     assert_eq!(counts(&lab), (1, 0, 0));
 
     // One revision has more of them than a transaction takes.
-    happen(&mut lab, webhook::DELIVERIES_MAX + 2);
+    for _ in 0..2 {
+        happen(&mut lab, webhook::DELIVERIES_MAX / 2 + 1);
+    }
     assert_eq!(counts(&lab), (webhook::DELIVERIES_MAX, 0, 3));
     lab.commit(&Txn::new().delete::<WebhookRecord>("hook"));
     while decide(&mut lab, |_, view| webhook::remove_orphans(view)) {}
