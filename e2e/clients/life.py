@@ -23,7 +23,7 @@ TENANT, PLAN = f"tenants/{ID}", f"plans/{ID}"
 
 
 def run(*command):
-    return subprocess.run(command, check=True, capture_output=True, stdin=subprocess.DEVNULL, timeout=300).stdout
+    return subprocess.run(command, check=True, stdout=subprocess.PIPE, stdin=subprocess.DEVNULL, timeout=300).stdout
 
 
 def ssh(command, key="first", at=None):
@@ -128,7 +128,7 @@ until("its second address is gone", lambda: ssh("echo in", "second", added.addre
 until("and its name", lambda: posted("REVERSE_DNS_CHANGED", host_name=""))
 run("ip", "route", "delete", added.address)
 
-settle = Path(__file__).parents[2] / "integrations/python/settle_month.py"
+settle = Path(__file__).parents[2] / "integrations/python/examples/settle_month.py"
 for _ in range(2):
     lines = run(sys.executable, settle, time.strftime("%Y-%m", time.gmtime()), "--preview").decode().splitlines()
     (bill,) = (line for line in csv.DictReader(lines) if line["domain"] == name)
