@@ -26,7 +26,7 @@ const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(100);
 ///
 /// `drover-controller restore --help` tells how a cluster is brought back from a backup.
 #[derive(Clone, Debug, Parser)]
-#[command(name = "drover-controller", version, max_term_width = 100)]
+#[command(name = "drover-controller", version = drover_telemetry::VERSION, max_term_width = 100)]
 pub struct Args {
     /// This member's number, 1 or more; one of those that --member names.
     #[arg(long, env = "DROVER_ID", value_name = "NUMBER")]
@@ -80,6 +80,10 @@ pub struct Args {
     /// answered at --listen too.
     #[arg(long, env = "DROVER_HEALTH_LISTEN", value_name = "IP:PORT")]
     pub health_listen: Option<String>,
+
+    /// Where /metrics is served, without TLS and to whoever asks; nowhere without it.
+    #[arg(long, env = "DROVER_METRICS_LISTEN", value_name = "IP:PORT")]
+    pub metrics_listen: Option<SocketAddr>,
 
     /// Where billing systems and browsers are served: the API as REST and gRPC, and the console; nowhere without it.
     /// It speaks HTTPS with the
@@ -137,6 +141,8 @@ pub struct Config {
     pub require_tls: bool,
     /// Where health checks alone are answered.
     pub health_listen: Option<SocketAddr>,
+    /// Where `/metrics` is served.
+    pub metrics_listen: Option<SocketAddr>,
     /// The port of the REST API and the console.
     pub web: Option<WebConfig>,
     /// Collector of traces.
@@ -242,6 +248,7 @@ impl Args {
             tls_dir: self.tls_dir,
             require_tls: self.require_tls,
             health_listen,
+            metrics_listen: self.metrics_listen,
             web,
             otlp_endpoint: self.otlp_endpoint.filter(|url| !url.is_empty()),
             node_lease,

@@ -60,7 +60,8 @@
 //!
 //! # Where to start reading
 //! [`store`] (what is kept, and how it changes), [`raft`] (how it is replicated), [`workflows`]
-//! (how operations are carried out). [`web`] serves the API as REST, and the console.
+//! (how operations are carried out). [`web`] serves the API as REST, and the console;
+//! [`monitoring`] has what operators watch.
 //! [`model`] has the rows and the picture of the cluster made of
 //! them, [`scheduler`] chooses nodes: pure functions without I/O or a clock. Nothing here knows the
 //! hypervisor or an agent's inside, only their protos.
@@ -69,6 +70,7 @@ pub mod api;
 pub mod config;
 pub mod machines;
 pub mod model;
+pub mod monitoring;
 pub mod raft;
 pub mod restore;
 pub mod scheduler;

@@ -8,11 +8,11 @@ use clap::Parser;
 use drover_controller::api::{self, Service, ServiceOptions};
 use drover_controller::config::{Args, Config};
 use drover_controller::machines::Machines;
+use drover_controller::monitoring::{metrics, readiness};
 use drover_controller::raft::{self, Claim, Failure, Limits, Running, StartError, StartOptions};
 use drover_controller::restore::{self, RestoreArgs, RestoreError};
 use drover_controller::scheduler::Strategy;
 use drover_controller::session::Hub;
-use drover_controller::store::Store;
 use drover_controller::web;
 use drover_controller::workflows::{Settings, driver};
 use drover_identity::Gate;
@@ -22,11 +22,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio::task::{JoinError, JoinHandle};
 use tokio::time::timeout;
-use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic_health::ServingStatus;
-use tonic_health::server::HealthReporter;
 
 /// The flags make no sense; clap's own code for that, too.
 const EXIT_USAGE: u8 = 2;
@@ -47,7 +45,7 @@ fn main() -> ExitCode {
         Err(error) => return end(&error, EXIT_USAGE),
     };
     let guard = drover_telemetry::init("drover-controller", config.otlp_endpoint.as_deref());
-    let _telemetry = match guard {
+    let _telemetry = match guard.and_then(|guard| guard.with_past_spans("drover-controller")) {
         Ok(guard) => guard,
         Err(error) => return end(&error, EXIT_USAGE),
     };
@@ -114,6 +112,10 @@ async fn run(config: Config) -> Result<(), Error> {
         Some(address) => Some(listen("--health-listen", address).await?),
         None => None,
     };
+    let metrics_listener = match config.metrics_listen {
+        Some(address) => Some(listen("--metrics-listen", address).await?),
+        None => None,
+    };
     let machines = match &config.tls_dir {
         Some(dir) => Machines::open(dir, &config.cluster_id, config.id, config.require_tls)?,
         None => Machines::default(),
@@ -145,9 +147,10 @@ async fn run(config: Config) -> Result<(), Error> {
     );
 
     let (health, health_service) = tonic_health::server::health_reporter();
-    // The process lives; "" says whether it can answer. Kubernetes asks both.
+    // The process lives; "" says whether it has caught up. Kubernetes asks both.
     health.set_service_status("live", ServingStatus::Serving).await;
-    tokio::spawn(report_health(health.clone(), running.store.clone()));
+    health.set_service_status("", ServingStatus::NotServing).await;
+    let readiness = tokio::spawn(readiness::report(health.clone(), running.store.clone()));
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(drover_proto::FILE_DESCRIPTOR_SET)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
@@ -157,7 +160,13 @@ async fn run(config: Config) -> Result<(), Error> {
         let server = Server::builder().add_service(health_service.clone());
         tokio::spawn(server.serve_with_incoming(TcpIncoming::from(listener)));
     }
-    let (routes, mut workflows) = serve(&config, &running, &machines);
+    let (service, mut workflows) = serve(&config, &running, &machines);
+    let routes = api::routes(&service);
+    if let Some(listener) = metrics_listener {
+        tokio::spawn(drover_telemetry::metrics::serve(listener, move || {
+            metrics::read(service.clone())
+        }));
+    }
     if let Some((listener, tls)) = web_port {
         tokio::spawn(web::serve(listener, tls, routes.clone()));
     }
@@ -206,6 +215,7 @@ async fn run(config: Config) -> Result<(), Error> {
             };
         }
     }
+    readiness.abort();
     health.set_service_status("", ServingStatus::NotServing).await;
     running.stop().await?;
     let _ = shutdown.send(());
@@ -221,7 +231,7 @@ async fn listen(flag: &'static str, address: SocketAddr) -> Result<TcpListener, 
 }
 
 /// The API and the agents' sessions, and the workflows, which begin to run behind them.
-fn serve(config: &Config, running: &Running, machines: &Machines) -> (Routes, JoinHandle<()>) {
+fn serve(config: &Config, running: &Running, machines: &Machines) -> (Service, JoinHandle<()>) {
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let settings = Settings {
         lease_ms: millis(config.node_lease),
@@ -242,22 +252,7 @@ fn serve(config: &Config, running: &Running, machines: &Machines) -> (Routes, Jo
     if config.require_tls {
         tokio::spawn(service.clone().close_from_start());
     }
-    (api::routes(&service), workflows)
-}
-
-/// Serving while a leader is known: only then can anything be answered.
-async fn report_health(health: HealthReporter, store: Store) {
-    let mut leadership = store.leadership();
-    loop {
-        let serving = match leadership.borrow_and_update().leader {
-            Some(_) => ServingStatus::Serving,
-            None => ServingStatus::NotServing,
-        };
-        health.set_service_status("", serving).await;
-        if leadership.changed().await.is_err() {
-            return;
-        }
-    }
+    (service, workflows)
 }
 
 /// The signals that end the process.

@@ -31,7 +31,7 @@ const READ_BYTES: usize = 256 << 10;
 /// and add others with `vpsctl cluster member add`. No guest is touched: the controllers ask every node what runs
 /// there before they change anything. A host that is gone for good has to be declared dead.
 #[derive(Clone, Debug, Parser)]
-#[command(name = "drover-controller restore", version, max_term_width = 100)]
+#[command(name = "drover-controller restore", version = drover_telemetry::VERSION, max_term_width = 100)]
 pub struct RestoreArgs {
     /// What `vpsctl cluster backup` has written.
     pub file: PathBuf,

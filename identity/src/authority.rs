@@ -159,6 +159,12 @@ impl Authority {
         Ok(Self { issuer, chain_pem: files.chain.clone(), roots_pem: files.roots.clone(), times })
     }
 
+    /// How long its certificate is still valid.
+    #[must_use]
+    pub fn expires_in(&self) -> Duration {
+        Duration::from_secs(self.times.not_after).saturating_sub(now())
+    }
+
     /// Credentials for this process, with a new key that is in no file.
     ///
     /// # Errors

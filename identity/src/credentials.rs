@@ -152,6 +152,12 @@ impl Credentials {
         Ok(Self { identity, trust, server, key, times })
     }
 
+    /// How long the certificate is still valid.
+    #[must_use]
+    pub fn expires_in(&self) -> Duration {
+        Duration::from_secs(self.times.not_after).saturating_sub(now())
+    }
+
     /// How long until half of its life is over, when it is renewed.
     #[must_use]
     pub fn renews_in(&self) -> Duration {

@@ -143,13 +143,19 @@ fn every_machine_makes_its_own_calls_alone() {
             "agent.v1.EnrolmentService/Renew",
             "agent.v1.MeterService/BookUsage",
             "agent.v1.SessionService/OpenSession",
+            "agent.v1.ShutdownService/SetShutdown",
+            "agent.v1.CheckService/Probe",
         ])
     );
     let all: BTreeSet<_> = calls.iter().map(|call| call.trim_start_matches("/drover.")).collect();
     let not_controllers: Vec<_> = all.difference(&may(&controller, &policy)).copied().collect();
     assert_eq!(
         not_controllers,
-        ["agent.v1.MeterService/BookUsage", "agent.v1.SessionService/OpenSession"]
+        [
+            "agent.v1.MeterService/BookUsage",
+            "agent.v1.SessionService/OpenSession",
+            "agent.v1.ShutdownService/SetShutdown"
+        ]
     );
     // Whoever has no accepted certificate may do what people may, who have tokens, and join.
     for peer in [&PeerIdentity::Anonymous, &refused] {

@@ -19,7 +19,10 @@ const VCPU_OVERCOMMIT_MAX: u32 = 64;
 
 /// The daemon on a node: runs the domains that the controller assigns to it.
 #[derive(Debug, Clone, Parser)]
-#[command(name = "drover-agent", version, about, max_term_width = 100)]
+#[command(name = "drover-agent", version = drover_telemetry::VERSION, about, max_term_width = 100)]
+#[command(
+    after_help = "`drover-agent shutdown --help` tells what becomes of guests when the host shuts down."
+)]
 pub struct Options {
     /// This node's id in the cluster: 1 to 63 of a-z, 0-9 and '-'
     #[arg(long, env = "DROVER_NODE", value_name = "ID", value_parser = parse_id)]
@@ -101,6 +104,9 @@ pub struct Options {
     /// Memory kept for the host, e.g. 512MiB or 4GiB [default: a tenth, at least 512MiB]
     #[arg(long, env = "DROVER_MEMORY_RESERVED", value_name = "SIZE", value_parser = parse_size)]
     pub memory_reserved: Option<u64>,
+    /// Where /metrics of the host and its domains is served, without TLS and to whoever asks; nowhere without it
+    #[arg(long, env = "DROVER_METRICS_LISTEN", value_name = "ADDR:PORT")]
+    pub metrics_listen: Option<SocketAddr>,
     /// Where traces go, http://HOST:PORT of an OTLP collector; OTEL_EXPORTER_OTLP_ENDPOINT also
     /// says so
     #[arg(long, value_name = "URL")]

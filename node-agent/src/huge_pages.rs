@@ -6,7 +6,7 @@ use std::path::Path;
 use std::{fs, io};
 
 /// The kernel's setting for shared memory.
-const SETTING: &str = "/sys/kernel/mm/transparent_hugepage/shmem_enabled";
+pub(crate) const SETTING: &str = "/sys/kernel/mm/transparent_hugepage/shmem_enabled";
 
 /// Lets VMMs have huge pages. Any setting but `never` stays: an operator who wants none chooses
 /// `deny`. Where it cannot be changed, guests run with small pages.
@@ -22,14 +22,18 @@ pub fn enable() {
 
 /// Changes `never` to `advise`; returns any other setting, which stays.
 fn advise(file: &Path) -> io::Result<Option<String>> {
-    let text = fs::read_to_string(file)?;
-    // As in `always within_size advise [never] deny force`.
-    let setting = text.split(['[', ']']).nth(1).ok_or(io::ErrorKind::InvalidData)?;
+    let setting = chosen(file)?;
     if setting != "never" {
-        return Ok(Some(setting.to_owned()));
+        return Ok(Some(setting));
     }
     fs::write(file, "advise")?;
     Ok(None)
+}
+
+/// The word in brackets, as in `always within_size advise [never] deny force`.
+pub(crate) fn chosen(file: &Path) -> io::Result<String> {
+    let text = fs::read_to_string(file)?;
+    Ok(text.split(['[', ']']).nth(1).ok_or(io::ErrorKind::InvalidData)?.to_owned())
 }
 
 #[cfg(test)]

@@ -28,8 +28,10 @@
 //! [`records`] lists the files of a domain, and [`process`] tells how a VMM is found again. [`storage`]
 //! has a task of its own for the node's pools, which makes the volumes that domains wait for; its
 //! invariants stand there. Controllers and other agents call [`service`]. [`meter`] counts what domains use.
+//! [`metrics`] and [`checks`] are for operators, and [`shutdown`] looks after the guests when the host goes down.
 
 pub mod certificates;
+pub mod checks;
 pub mod cli;
 pub mod console;
 pub mod decide;
@@ -39,6 +41,7 @@ pub mod grants;
 pub mod huge_pages;
 pub mod identity;
 pub mod meter;
+pub mod metrics;
 pub mod net;
 pub mod node;
 pub mod observe;
@@ -47,6 +50,7 @@ pub mod records;
 pub mod seed;
 pub mod service;
 pub mod session;
+pub mod shutdown;
 pub mod storage;
 pub mod told;
 pub mod usage;

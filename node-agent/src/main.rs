@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use drover_agent::certificates::{Certificates, TokenSource};
+use drover_agent::checks::Checks;
 use drover_agent::cli::Options;
 use drover_agent::console::Console;
 use drover_agent::domain::guest::Guests;
@@ -21,18 +22,32 @@ use drover_agent::net::firewall::Firewalls;
 use drover_agent::records::Places;
 use drover_agent::service::Service;
 use drover_agent::storage::{self, Images, Volumes};
-use drover_agent::{huge_pages, net, node, process, session, usage};
+use drover_agent::{huge_pages, metrics, net, node, process, session, shutdown, usage};
 use drover_identity::Gate;
 use drover_proto::agent::v1::Hello;
+use drover_proto::agent::v1::check_service_server::CheckServiceServer;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Semaphore, watch};
 use tonic::transport::Server;
 
 fn main() -> ExitCode {
+    if std::env::args_os().nth(1).is_some_and(|word| word == "shutdown") {
+        return run_to_end(
+            None,
+            shutdown::run(shutdown::Options::parse_from(std::env::args_os().skip(1))),
+        );
+    }
     let options = Options::parse();
-    let telemetry = drover_telemetry::init("drover-agent", options.otlp_endpoint.as_deref());
-    let _telemetry = match telemetry {
+    run_to_end(options.otlp_endpoint.clone(), run(options))
+}
+
+fn run_to_end(
+    otlp_endpoint: Option<String>,
+    work: impl Future<Output = Result<(), Error>>,
+) -> ExitCode {
+    let telemetry = drover_telemetry::init("drover-agent", otlp_endpoint.as_deref());
+    let _telemetry = match telemetry.and_then(|guard| guard.with_past_spans("drover-vmm")) {
         Ok(guard) => guard,
         Err(error) => {
             eprintln!("drover-agent: {error}");
@@ -46,7 +61,7 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    let result = runtime.block_on(run(options));
+    let result = runtime.block_on(work);
     // A thread that still blocks, as on a disk that hangs, does not keep the process.
     runtime.shutdown_background();
     match result {
@@ -86,7 +101,7 @@ async fn run(options: Options) -> Result<(), Error> {
         boot_id: boot_id.clone(),
         address: addresses.advertise,
         capacity: Some(usage::capacity(options.vcpu_overcommit, options.memory_reserved)),
-        agent_version: env!("CARGO_PKG_VERSION").to_owned(),
+        agent_version: drover_telemetry::VERSION.to_owned(),
         kernel_version: fs::read_to_string("/proc/sys/kernel/osrelease")
             .unwrap_or_default()
             .trim()
@@ -138,7 +153,23 @@ async fn run(options: Options) -> Result<(), Error> {
     let management = listen.ip();
     let strict = !management.is_unspecified() && !net::is_on_loopback(management);
     let firewalls = Firewalls::new(&context.bridge, &options.domain_ports, strict);
+    let checks = Checks {
+        context: context.clone(),
+        certificates: certificates.clone(),
+        pools: options.pools,
+    };
     let node = node::start(context, home, firewalls).await?;
+    if let Some(address) = options.metrics_listen {
+        let refused =
+            |err| Error::Flag { flag: "--metrics-listen", reason: format!("{address}: {err}") };
+        let (id, node, credentials) =
+            (options.node.clone(), node.clone(), certificates.credentials.clone());
+        let read = move || metrics::read(id.clone(), node.clone(), credentials.clone());
+        tokio::spawn(drover_telemetry::metrics::serve(
+            TcpListener::bind(address).await.map_err(refused)?,
+            read,
+        ));
+    }
     let service = Service {
         console: Console::new(places.clone(), options.node.clone()),
         guests: Guests::new(places, options.node),
@@ -152,6 +183,7 @@ async fn run(options: Options) -> Result<(), Error> {
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
         .layer(Gate::new(certificates.links.clone()))
         .add_service(service.server())
+        .add_service(CheckServiceServer::new(checks))
         .serve_with_incoming(drover_identity::incoming(
             listener,
             certificates.credentials.clone(),

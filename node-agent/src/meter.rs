@@ -111,6 +111,11 @@ impl Meter {
         }
     }
 
+    /// What a domain's VMM had counted at its last reading.
+    pub(crate) fn total(&self, uid: &str) -> Option<Consumed> {
+        self.lock().readings.get(uid)?.total
+    }
+
     /// Drops the last reading of a domain that has left the node.
     pub fn forget(&self, uid: &str) {
         self.lock().readings.remove(uid);

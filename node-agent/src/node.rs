@@ -21,6 +21,7 @@ use crate::meter::Meter;
 use crate::net;
 use crate::net::firewall::{Dropped, Firewalls, Guard};
 use crate::observe::note_newer_sizes;
+use crate::shutdown::Messenger;
 use crate::storage::{View as StorageView, WantedStorage};
 use crate::told::Told;
 use crate::usage::Sampler;
@@ -40,6 +41,7 @@ pub struct NodeHandle {
     changed: watch::Receiver<u64>,
     seals_migrations: bool,
     pub(crate) meter: Meter,
+    pub(crate) shutdown: Arc<Messenger>,
 }
 
 /// What the node reports.
@@ -201,9 +203,10 @@ async fn start_with(
     tracing::info!(domains = node.domains.len(), "has looked at the domains on this node");
     let wants_encryption = node.context.migration_encryption;
     let meter = node.context.meter.clone();
+    let shutdown = Arc::new(Messenger::new(&node.context.places));
     tokio::spawn(node.run(commands));
     let seals_migrations = blocking(move || Ok(wants_encryption && can_seal())).await?;
-    Ok(NodeHandle { commands: sender, changed, seals_migrations, meter })
+    Ok(NodeHandle { commands: sender, changed, seals_migrations, meter, shutdown })
 }
 
 impl Node {

@@ -11,6 +11,7 @@
 //!                    /vmm.log        the VMM's output (and .1, the part before)
 //!                    /seed.img       the disk that cloud-init in the guest reads
 //!                    /held           what domain::quiesce may have done to the guest, to be undone
+//!                    /host-shutdown  the guest was told to end because the host shuts down
 //! RUN/domains/<uid>/vmm.sock         the VMM's API
 //!                  /vmm.sockets      where the VMM takes sockets for its migrations
 //! ```
@@ -47,6 +48,8 @@ pub struct DomainFiles {
     pub seed: PathBuf,
     /// What is to be undone when the guest was paused or frozen while its disks were read.
     pub held: PathBuf,
+    /// There while the guest is being shut down with its host.
+    pub host_shutdown: PathBuf,
     /// RUN/domains/<uid>.
     pub run_dir: PathBuf,
     /// The VMM's API.
@@ -93,6 +96,7 @@ impl Places {
             log: dir.join("vmm.log"),
             seed: dir.join("seed.img"),
             held: dir.join("held"),
+            host_shutdown: dir.join("host-shutdown"),
             socket: run_dir.join("vmm.sock"),
             socket_receiver: run_dir.join("vmm.sockets"),
             dir,

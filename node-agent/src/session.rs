@@ -166,6 +166,7 @@ async fn hold(
     );
     tokio::select! {
         Err(reason) = serve(node, &welcome, &outbox, &mut inbox, certificates) => Ended::Lost(reason),
+        never = node.shutdown.keep_told(&hello.node, channel.clone()) => match never {},
         never = node.meter.keep_booked(&hello.node, channel) => match never {},
     }
 }

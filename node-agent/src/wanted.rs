@@ -50,6 +50,17 @@ pub struct Assigned {
     pub instance_id: String,
     /// The only features of a CPU that the guest is shown.
     pub cpu: Option<Vec<FeatureWord>>,
+    /// The operation that holds the domain.
+    pub cause: Cause,
+}
+
+/// An operation, for logs and traces; both fields may be empty.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub struct Cause {
+    /// Its UUID.
+    pub operation: String,
+    /// Its span, as a W3C `traceparent`.
+    pub trace_parent: String,
 }
 
 /// A disk of a domain: a volume of this node.
@@ -260,6 +271,7 @@ fn parse(assignment: pb::Assignment) -> Result<Assigned, String> {
         seed_slot,
         instance_id,
         cpu,
+        cause: Cause { operation: assignment.operation, trace_parent: assignment.trace_parent },
     })
 }
 

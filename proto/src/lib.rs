@@ -11,6 +11,7 @@ pub mod v1 {
     tonic::include_proto!("drover.v1");
 }
 mod consumed;
+mod finding;
 /// The methods of `drover.v1`, from its descriptors.
 mod methods {
     include!(concat!(env!("OUT_DIR"), "/methods.rs"));

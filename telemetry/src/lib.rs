@@ -1,4 +1,4 @@
-//! Logs and traces of Drover's processes.
+//! Logs, traces and [`metrics`] of Drover's processes.
 //!
 //! A process calls [`init`] once, first thing in `main`, and keeps the [`Guard`] until its end:
 //!
@@ -16,11 +16,13 @@
 //!
 //! A trace crosses processes in the W3C `traceparent` header: [`TraceClient`] writes the current
 //! span into a call's metadata, [`TraceServer`] opens a span for each call received, as a child
-//! of the caller's.
+//! of the caller's. Where work outlives a call, the header's value is kept with it ([`trace_parent`], [`PastSpan`]).
 //!
 //! Start reading at [`init`]; `otlp` has the exporter, `propagation` the header.
 
+pub mod metrics;
 mod otlp;
+mod past;
 mod propagation;
 
 use std::io::IsTerminal;
@@ -29,7 +31,16 @@ use tracing_subscriber::{
     EnvFilter, Layer, layer::SubscriberExt, registry::LookupSpan, util::SubscriberInitExt,
 };
 
-pub use propagation::{TraceClient, TraceServer, TraceService, inject};
+pub use past::{PastSpan, with_span_id};
+pub use propagation::{TraceClient, TraceServer, TraceService, inject, set_parent, trace_parent};
+
+/// This build: the version of its packages, where it was made for them.
+pub const VERSION: &str = match option_env!("DROVER_VERSION") {
+    Some(version) => version,
+    None => env!("CARGO_PKG_VERSION"),
+};
+/// The target of spans that only add their fields to log lines.
+pub const LOG_ONLY: &str = "drover_log_only";
 
 /// Filters the log lines, in the syntax of `tracing_subscriber::EnvFilter`.
 pub const ENV_LOG: &str = "DROVER_LOG";
@@ -81,14 +92,28 @@ pub enum Error {
     AlreadyInitialised,
 }
 
-/// Ends telemetry when dropped: spans that wait are sent, for at most 3 s.
+/// Ends telemetry when dropped: spans that wait are sent, for at most 6 s.
 #[must_use = "dropping the guard ends the export of traces"]
 #[derive(Debug)]
 pub struct Guard {
     exporter: Option<otlp::Exporter>,
+    past: Option<otlp::Exporter>,
 }
 
 impl Guard {
+    /// Exports each [`PastSpan`] of this process under this `service.name`, if traces are exported.
+    ///
+    /// # Errors
+    /// The exporter cannot be started.
+    pub fn with_past_spans(mut self, service: &'static str) -> Result<Self, Error> {
+        if let Some(own) = &self.exporter {
+            let exporter = otlp::Exporter::start(service, &own.endpoint)?;
+            past::TRACER.get_or_init(|| exporter.tracer.clone());
+            self.past = Some(exporter);
+        }
+        Ok(self)
+    }
+
     /// Whether spans are exported.
     pub fn exports_traces(&self) -> bool {
         self.exporter.is_some()
@@ -97,7 +122,7 @@ impl Guard {
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        if let Some(exporter) = self.exporter.take() {
+        for exporter in self.exporter.take().into_iter().chain(self.past.take()) {
             exporter.shutdown();
         }
     }
@@ -127,7 +152,7 @@ pub fn init(service: &'static str, otlp_endpoint: Option<&str>) -> Result<Guard,
     if exporter.is_some() {
         propagation::install();
     }
-    Ok(Guard { exporter })
+    Ok(Guard { exporter, past: None })
 }
 
 fn endpoint(given: Option<&str>) -> Option<String> {

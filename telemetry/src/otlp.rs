@@ -24,7 +24,8 @@ const UNTRACED: [&str; 5] = ["h2", "hyper", "hyper_util", "tonic", "tower"];
 #[derive(Debug)]
 pub(crate) struct Exporter {
     provider: SdkTracerProvider,
-    tracer: SdkTracer,
+    pub(crate) tracer: SdkTracer,
+    pub(crate) endpoint: String,
     runtime: tokio::runtime::Runtime,
 }
 
@@ -43,18 +44,21 @@ impl Exporter {
             .with_timeout(EXPORT_TIME_MAX)
             .build()
             .map_err(|e| Error::Exporter { value: endpoint.to_owned(), reason: e.to_string() })?;
+        let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         let resource = Resource::builder()
             .with_service_name(service)
-            .with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")))
+            .with_attribute(KeyValue::new("service.version", crate::VERSION))
+            .with_attribute(KeyValue::new("host.name", host.trim().to_owned()))
             .with_attribute(KeyValue::new("process.pid", i64::from(std::process::id())))
             .build();
         let provider = SdkTracerProvider::builder()
             .with_batch_exporter(exporter)
+            .with_id_generator(crate::past::Ids)
             .with_resource(resource)
             .build();
         let tracer = provider.tracer(service);
         drop(entered);
-        Ok(Self { provider, tracer, runtime })
+        Ok(Self { provider, tracer, runtime, endpoint: endpoint.to_owned() })
     }
 
     pub(crate) fn layer<S>(&self) -> impl Layer<S> + use<S>
@@ -62,7 +66,10 @@ impl Exporter {
         S: Subscriber + for<'a> LookupSpan<'a>,
     {
         let untraced = UNTRACED.map(|target| (target, LevelFilter::OFF));
-        let traced = Targets::new().with_default(LevelFilter::INFO).with_targets(untraced);
+        let traced = Targets::new()
+            .with_default(LevelFilter::INFO)
+            .with_targets(untraced)
+            .with_target(crate::LOG_ONLY, LevelFilter::OFF);
         tracing_opentelemetry::layer().with_tracer(self.tracer.clone()).with_filter(traced)
     }
 

@@ -1,6 +1,7 @@
 //! The W3C `traceparent` header on gRPC calls, written by clients and read by servers.
 
 use std::{
+    collections::HashMap,
     pin::Pin,
     task::{Context, Poll},
 };
@@ -20,6 +21,8 @@ use tower::{Layer, Service};
 use tracing::{Instrument, Span, field::Empty};
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
+const HEADER: &str = "traceparent";
+
 pub(crate) fn install() {
     global::set_text_map_propagator(TraceContextPropagator::new());
 }
@@ -29,6 +32,34 @@ pub(crate) fn install() {
 pub fn inject(metadata: &mut MetadataMap) {
     let context = Span::current().context();
     global::get_text_map_propagator(|p| p.inject_context(&context, &mut Metadata(metadata)));
+}
+
+/// The current span as the header's value; None where traces are not exported.
+pub fn trace_parent() -> Option<String> {
+    header_of(&Span::current().context())
+}
+
+/// Makes a new span the child of the one that the header's value names.
+pub fn set_parent(span: &Span, trace_parent: &str) {
+    if let Some(parent) = context_of(trace_parent) {
+        // Fails only where no layer exports spans.
+        let _ = span.set_parent(parent);
+    }
+}
+
+pub(crate) fn header_of(context: &opentelemetry::Context) -> Option<String> {
+    let mut headers = HashMap::<String, String>::new();
+    global::get_text_map_propagator(|p| p.inject_context(context, &mut headers));
+    headers.remove(HEADER)
+}
+
+pub(crate) fn context_of(trace_parent: &str) -> Option<opentelemetry::Context> {
+    let headers = HashMap::from([(HEADER.to_owned(), trace_parent.to_owned())]);
+    let context = global::get_text_map_propagator(|p| {
+        p.extract_with_context(&opentelemetry::Context::new(), &headers)
+    });
+    let is_valid = context.span().span_context().is_valid();
+    is_valid.then_some(context)
 }
 
 /// A client's interceptor that calls [`inject`] for each call:

@@ -101,6 +101,9 @@ pub(crate) enum Error {
     /// What was named exists neither in a directory of this machine nor in the cluster.
     #[error("{0}")]
     Missing(String),
+    /// So many checks of `vpsctl doctor` have failed.
+    #[error("{0} failed")]
+    Unhealthy(String),
     /// A failure of this machine: its terminal, its files.
     #[error("{0}")]
     Local(String),
@@ -162,7 +165,7 @@ impl Error {
             Self::Broken { how: Broken::Timeout(_), .. } => Exit::Timeout,
             Self::Broken { how: Broken::Lost(_), .. } => Exit::Unavailable,
             Self::Missing(_) => Exit::NotFound,
-            Self::Local(_) => Exit::Error,
+            Self::Local(_) | Self::Unhealthy(_) => Exit::Error,
             Self::PipeClosed => Exit::Ok,
         }
     }

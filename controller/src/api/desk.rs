@@ -19,6 +19,7 @@ use super::access::tenancy;
 use super::errors::Fault;
 use super::service::Service;
 use crate::model::{NodeRecord, Observed, Touched, World};
+use crate::monitoring;
 use crate::scheduler::ClusterView;
 use crate::store::{
     Change, ChangeSet, CommitError, Guard, Outcome, Revision, State, TXN_BYTES_MAX, Txn, View,
@@ -245,7 +246,8 @@ impl Service {
         let (store, desk) = (self.store.clone(), self.desk.clone());
         // A caller that goes away takes nobody else's decision with it.
         tokio::spawn(async move {
-            let result = store.commit(txn, Instant::now() + super::service::CALL_WAIT).await;
+            let result =
+                monitoring::commit(&store, txn, Instant::now() + super::service::CALL_WAIT).await;
             {
                 let mut inner = desk.lock();
                 inner.committing = None;

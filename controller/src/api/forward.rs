@@ -12,18 +12,20 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use tokio::time::timeout;
-use tonic::Status;
+use drover_proto::Method;
+use tokio::time::{Instant, timeout};
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderValue, Request, Response};
 use tonic::metadata::MetadataMap;
 use tonic::server::NamedService;
 use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Status};
 use tower::{Service, ServiceExt};
 use tracing::debug;
 
 use super::errors::not_leading;
 use crate::machines::Machines;
+use crate::monitoring::metrics::count_call;
 use crate::store::{Leadership, MemberId, Store};
 
 /// The header of a forwarded request: the id of the controller that forwarded it.
@@ -163,17 +165,25 @@ where
         // This call needs the service that was polled ready, and leaves the clone for the next one.
         let clone = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, clone);
-        if LOCAL.contains(&request.uri().path()) {
-            return Box::pin(inner.call(request));
-        }
         let forwarder = self.forwarder.clone();
         Box::pin(async move {
             let forwarded = request.headers().contains_key(FORWARDED_BY);
-            match forwarder.target(forwarded).await {
-                Ok(None) => inner.call(request).await,
-                Ok(Some(leader)) => Ok(forwarder.send(leader, request).await),
-                Err(status) => Ok(status.into_http()),
+            let (began, path) = (Instant::now(), request.uri().path());
+            let (method, is_local) = (Method::from_path(path), LOCAL.contains(&path));
+            let target = if is_local { Ok(None) } else { forwarder.target(forwarded).await };
+            let response = match target {
+                Ok(None) => inner.call(request).await?,
+                Ok(Some(leader)) => forwarder.send(leader, request).await,
+                Err(status) => status.into_http(),
+            };
+            if let Some(method) = method.filter(|_| !forwarded) {
+                let code = response
+                    .headers()
+                    .get(Status::GRPC_STATUS)
+                    .map_or(Code::Ok, |code| Code::from_bytes(code.as_bytes()));
+                count_call(method, code, began.elapsed());
             }
+            Ok(response)
         })
     }
 }

@@ -8,7 +8,7 @@
 //!
 //! - [`access`]: who calls, whether they may, and who did what
 //! - [`nodes`], [`domains`], [`volumes`], [`snapshots`], [`images`], [`networks`], [`operations`],
-//!   [`events`], [`cluster`], [`members`], [`console`], [`guest`], [`identity`]: the calls
+//!   [`events`], [`cluster`], [`members`], [`console`], [`guest`], [`identity`], [`doctor`]: the calls
 //! - [`tenants`], [`plans`], [`billing`], [`usage`], [`webhooks`], [`changes`]: the calls of billing systems
 //! - [`errors`]: turns every error into a gRPC status with details
 //! - [`requests`]: request ids, by which a repeated call is carried out once
@@ -25,6 +25,7 @@ mod changes;
 mod cluster;
 mod console;
 mod desk;
+mod doctor;
 mod domains;
 pub mod errors;
 mod events;
@@ -45,7 +46,7 @@ mod service;
 mod snapshots;
 mod tenants;
 mod usage;
-mod validate;
+pub(crate) mod validate;
 mod volumes;
 mod webhooks;
 

@@ -7,11 +7,13 @@ use drover_proto::MESSAGE_BYTES_MAX;
 use drover_proto::agent::v1::enrolment_service_server::EnrolmentServiceServer;
 use drover_proto::agent::v1::meter_service_server::MeterServiceServer;
 use drover_proto::agent::v1::session_service_server::SessionServiceServer;
+use drover_proto::agent::v1::shutdown_service_server::ShutdownServiceServer;
 use drover_proto::raft::v1::link_service_server::LinkServiceServer;
 use drover_proto::v1::access_service_server::AccessServiceServer;
 use drover_proto::v1::billing_service_server::BillingServiceServer;
 use drover_proto::v1::change_service_server::ChangeServiceServer;
 use drover_proto::v1::cluster_service_server::ClusterServiceServer;
+use drover_proto::v1::doctor_service_server::DoctorServiceServer;
 use drover_proto::v1::domain_service_server::DomainServiceServer;
 use drover_proto::v1::event_service_server::EventServiceServer;
 use drover_proto::v1::identity_service_server::IdentityServiceServer;
@@ -34,7 +36,7 @@ use super::desk::Desk;
 use super::errors::Fault;
 use super::forward::Forwarder;
 use crate::machines::Machines;
-use crate::model::CLUSTER_KEY;
+use crate::model::{CLUSTER_KEY, OperationRecord};
 use crate::scheduler::{Strategy, listed};
 use crate::session::{Hub, Picture, Sessions};
 use crate::store::{CommitError, MemberId, Revision, Store, Txn, View};
@@ -230,12 +232,13 @@ impl Service {
         // What is committed under this term rests on the newest rows. For a refusal, or where there is nothing
         // to write, the leader has to confirm first that it still leads.
         let mut is_confirmed = false;
+        let trace_parent = drover_telemetry::trace_parent();
         for _ in 0..TRIES_MAX {
             let mut writes = false;
             let mut decide = |cx: &Context<'_>, view: &View| {
                 let (txn, answer) = decide(cx, view)?;
                 writes = !txn.is_empty();
-                Ok((audited(cx, txn), answer))
+                Ok((audited(cx, traced(txn, view, trace_parent.as_deref())), answer))
             };
             match self.decide_once(deadline, &mut decide).await {
                 Ok(None) => continue,
@@ -250,6 +253,16 @@ impl Service {
         }
         Err(Fault::Contended)
     }
+}
+
+/// Makes the operations that a transaction begins part of its call's trace.
+fn traced(txn: Txn, view: &View, trace_parent: Option<&str>) -> Txn {
+    let Some(parent) = trace_parent else { return txn };
+    txn.amend(|operation: &mut OperationRecord| {
+        if view.get::<OperationRecord>(&operation.id).is_none() {
+            parent.clone_into(&mut operation.trace_parent);
+        }
+    })
 }
 
 /// All services of the API and the agents' sessions, to be added to a server.
@@ -280,6 +293,8 @@ pub fn routes(service: &Service) -> tonic::service::Routes {
         .add_service(public!(UsageServiceServer))
         .add_service(public!(WebhookServiceServer))
         .add_service(public!(ChangeServiceServer))
+        .add_service(public!(DoctorServiceServer))
+        .add_service(ShutdownServiceServer::new(Sessions::new(service.clone())))
         .add_service(MeterServiceServer::new(Sessions::new(service.clone())))
         .add_service(forwarder.wrap(EnrolmentServiceServer::new(service.clone())))
         .add_service(LinkServiceServer::new(service.clone()))

@@ -241,3 +241,15 @@ pub fn tenant_name(record: &DomainRecord) -> String {
 pub fn ip_addresses(record: &DomainRecord) -> impl Iterator<Item = &String> {
     record.spec.iter().flat_map(|spec| &spec.interfaces).flat_map(|nic| &nic.addresses)
 }
+
+/// The id of an operation's span in its trace.
+#[must_use]
+pub fn span_id(operation: &OperationRecord) -> u64 {
+    uuid::Uuid::try_parse(&operation.id).map_or(0, |id| id.as_u64_pair().1)
+}
+
+/// That span as a W3C `traceparent`, for what is done for the operation; empty where it is not traced.
+#[must_use]
+pub fn span_of(operation: &OperationRecord) -> String {
+    drover_telemetry::with_span_id(&operation.trace_parent, span_id(operation))
+}

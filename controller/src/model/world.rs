@@ -156,6 +156,15 @@ impl World {
         self.operations.get(id).or_else(|| self.ended_moves.get(id)).map(|row| &row.value)
     }
 
+    /// The span of the active operation with this bare id, as a W3C `traceparent`; empty without one.
+    #[must_use]
+    pub fn span_of(&self, operation: &str) -> String {
+        self.operations
+            .get(&OperationId::trusted(operation))
+            .map(|row| super::span_of(&row.value))
+            .unwrap_or_default()
+    }
+
     /// The domains that a node owns, or that are moving to it or away from it.
     pub fn concerning(&self, node: &NodeId) -> impl Iterator<Item = &Versioned<DomainRecord>> {
         self.concerning_by_id(node).map(|(_, row)| row)

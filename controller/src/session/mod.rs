@@ -8,11 +8,13 @@
 //! - [`Sessions`]: the gRPC service
 //! - `run`: one session, from the agent's Hello to its end
 //! - `usage`: the batches of usage that agents hand over beside it
+//! - `shutdown`: their word that a host shuts down
 
 mod bells;
 mod hello;
 mod hub;
 mod run;
+mod shutdown;
 mod usage;
 
 pub use bells::Listener;

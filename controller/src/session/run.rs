@@ -22,10 +22,10 @@ use super::hello;
 use super::hub::{HostAddresses, OpenSession};
 use crate::api::Service;
 use crate::api::errors::{Fault, not_leading};
-use crate::model::{MigrationStage, World};
+use crate::model::{MigrationStage, NodeRecord, World};
 use crate::store::{Leadership, Revision};
 use crate::workflows::desired::{Derived, Level, duration};
-use crate::workflows::nodes;
+use crate::workflows::{Refusal, nodes};
 use drover_types::NodeId;
 
 /// Hello must come within this, and be taken in within this.
@@ -52,6 +52,20 @@ pub struct Sessions {
 type Messages = Pin<Box<dyn Stream<Item = Result<ControllerMessage, Status>> + Send>>;
 
 impl Sessions {
+    /// The node that an agent's call names, which must be the agent's own.
+    pub(super) fn caller(&self, name: &str, peer: Option<&Peer>) -> Result<NodeId, Status> {
+        let node =
+            NodeId::from_name(name).map_err(|rejection| Refusal::from(rejection.at("node")))?;
+        let view = self.service.store.view();
+        let row = view
+            .get::<NodeRecord>(node.as_str())
+            .ok_or_else(|| Refusal::NotFound { name: node.name() })?;
+        if let Some(peer) = peer {
+            hello::check_peer(&node, &row.value.uid, peer, &view)?;
+        }
+        Ok(node)
+    }
+
     /// Serves sessions while this member leads.
     #[must_use]
     pub fn new(service: Service) -> Self {

@@ -2,18 +2,15 @@
 
 use std::time::Duration;
 
-use drover_identity::Peer;
 use drover_proto::USAGE_ENTRIES_MAX;
 use drover_proto::agent::v1::meter_service_server::MeterService;
 use drover_proto::agent::v1::{BookUsageRequest, BookUsageResponse};
-use drover_types::{DomainId, NodeId, is_request_id as is_uuid};
+use drover_types::{DomainId, is_request_id as is_uuid};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::{Sessions, hello};
+use super::Sessions;
 use crate::api::errors::invalid;
-use crate::model::NodeRecord;
-use crate::workflows::Refusal;
 use crate::workflows::billing::ledger;
 
 const BOOK_WAIT: Duration = Duration::from_secs(10);
@@ -24,15 +21,7 @@ impl MeterService for Sessions {
         &self,
         request: Request<BookUsageRequest>,
     ) -> Result<Response<BookUsageResponse>, Status> {
-        let node = NodeId::from_name(&request.get_ref().node)
-            .map_err(|rejection| Refusal::from(rejection.at("node")))?;
-        let view = self.service.store.view();
-        let row = view
-            .get::<NodeRecord>(node.as_str())
-            .ok_or_else(|| Refusal::NotFound { name: node.name() })?;
-        if let Some(peer) = request.extensions().get::<Peer>() {
-            hello::check_peer(&node, &row.value.uid, peer, &view)?;
-        }
+        let node = self.caller(&request.get_ref().node, request.extensions().get())?;
         let mut batch = request.into_inner().batch.unwrap_or_default();
         if batch.entries.len() > USAGE_ENTRIES_MAX || !is_uuid(&batch.journal) {
             let expected = format!("a journal's UUID, and at most {USAGE_ENTRIES_MAX} entries");

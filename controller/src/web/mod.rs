@@ -29,6 +29,7 @@ use axum::extract::Request;
 use axum::response::Response;
 use drover_identity::{Peer, PeerIdentity};
 use drover_proto::Method;
+use drover_telemetry::{TraceServer, TraceService};
 use hyper::HeaderMap;
 use hyper::header::{
     AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, HeaderValue, TE, X_CONTENT_TYPE_OPTIONS,
@@ -44,7 +45,7 @@ use tokio_rustls::TlsAcceptor;
 use tonic::service::Routes;
 use tonic::{Code, Status};
 use tonic_types::ErrorDetails;
-use tower::ServiceExt;
+use tower::{Layer, ServiceExt};
 
 use crate::api::errors::with;
 
@@ -59,7 +60,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// One connection's way to the API.
 #[derive(Clone)]
 struct Gateway {
-    api: Routes,
+    api: TraceService<Routes>,
     address: SocketAddr,
     /// Held as long as the connection, also when that becomes a WebSocket.
     _permit: Arc<OwnedSemaphorePermit>,
@@ -76,8 +77,10 @@ impl Gateway {
 pub async fn serve(listener: TcpListener, tls: Option<watch::Receiver<TlsAcceptor>>, api: Routes) {
     let files =
         rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
-    let (room, api) =
-        (Arc::new(Semaphore::new(CONNECTIONS_MAX.min(files / 2) as usize)), api.prepare());
+    let (room, api) = (
+        Arc::new(Semaphore::new(CONNECTIONS_MAX.min(files / 2) as usize)),
+        TraceServer.layer(api.prepare()),
+    );
     while let Ok(permit) = room.clone().acquire_owned().await {
         let Ok((stream, address)) = listener.accept().await else {
             sleep(ACCEPT_PAUSE).await;
@@ -159,11 +162,13 @@ async fn grpc(
     Ok(gateway.api.oneshot(request).await?.map(Body::new))
 }
 
-/// The headers that the API gets: the token, which must be there. Of the others, some are the controllers' own.
+/// The headers that the API gets: the token, which must be there, and the trace. Of the others, some are the controllers' own.
 fn passed_on(method: Method, headers: &HeaderMap) -> Result<HeaderMap, Status> {
     if !headers.contains_key(AUTHORIZATION) && method != Method::RedeemConsoleLink {
         let message = "the header \"Authorization: Bearer TOKEN\" is missing: vpsctl token create makes a token";
         return Err(with(Code::Unauthenticated, message.into(), "NO_TOKEN", ErrorDetails::new()));
     }
-    Ok(headers.get_all(AUTHORIZATION).iter().map(|token| (AUTHORIZATION, token.clone())).collect())
+    let passed =
+        headers.iter().filter(|(name, _)| *name == AUTHORIZATION || *name == "traceparent");
+    Ok(passed.map(|(name, value)| (name.clone(), value.clone())).collect())
 }

@@ -225,6 +225,7 @@ fn part(world: &World, node: &NodeId, domain: &DomainRecord) -> Part {
         return Part { assignment: None, volumes: copies.collect() };
     }
     let Some(mut assignment) = assignment(domain, node.as_str()) else { return Part::default() };
+    assignment.trace_parent = world.span_of(&domain.operation);
     let comes = matches!(assignment.role, Some(Role::Incoming(_)));
     // A volume that is being detached is the domain's until the guest has released it.
     let (stay, go): (Vec<_>, Vec<_>) =
@@ -422,6 +423,8 @@ fn assign(domain: &DomainRecord, epoch: u64, role: Role, outgoing: Option<Outgoi
         seed_slot: domain.seed_slot,
         instance_id: domain.instance_id.clone(),
         cpu: domain.cpu.clone(),
+        operation: domain.operation.clone(),
+        trace_parent: String::new(),
         generation_id: domain.generation_id.clone(),
     }
 }

@@ -13,6 +13,7 @@ use tracing::{debug, error, info, warn};
 use super::context::{Context, RandomIds, Settings, Step};
 use super::joined::{Joined, join};
 use super::{housekeeping, plan};
+use crate::monitoring;
 use crate::session::Hub;
 use crate::store::{CommitError, Leadership, Store, WatchError};
 
@@ -173,7 +174,7 @@ impl Leader<'_> {
         let deadline = Instant::now() + COMMIT_WAIT;
         loop {
             let subject = joined.subject();
-            let result = self.store.commit(joined.txn(), deadline).await;
+            let result = monitoring::commit(self.store, joined.txn(), deadline).await;
             match result {
                 Ok(revision) => {
                     debug!(subject, revision, "steps are committed");

@@ -76,6 +76,7 @@ pub mod reinstall;
 pub mod rescue;
 pub mod resize;
 pub mod save;
+pub mod shutdown;
 pub mod snapshot;
 pub mod start;
 pub mod stop;

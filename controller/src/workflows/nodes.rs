@@ -216,6 +216,11 @@ pub fn set_cordon(
     let row = known_node(cx, id)?;
     let mut node = row.value.clone();
     node.cordoned = cordoned;
+    if let Some(shutdown) = &mut node.shutdown {
+        // The operator's word holds when the host is back.
+        (shutdown.cordoned, shutdown.began_maintenance) =
+            (false, shutdown.began_maintenance && !cordoned);
+    }
     if !cordoned {
         if !node.drain_operation.is_empty() {
             return Err(busy(cx, id.name(), &node.drain_operation));

@@ -49,7 +49,14 @@ fn trouble(pool: &ObservedPool) -> String {
     match pool.state() {
         PoolState::Filling => {
             let percent = 100.0 * pool.used_bytes as f64 / (pool.size_bytes as f64).max(1.0);
-            format!("pool {} is {percent:.0} % full: nothing new is placed in it", pool.id)
+            let said =
+                format!("pool {} is {percent:.0} % full: nothing new is placed in it", pool.id);
+            // It may be its metadata that fills.
+            if pool.state_reason.is_empty() {
+                said
+            } else {
+                format!("{said} ({})", pool.state_reason)
+            }
         }
         _ => format!("pool {}: {}", pool.id, pool.state_reason),
     }

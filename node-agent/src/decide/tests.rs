@@ -90,6 +90,7 @@ fn assigned(epoch: u64, role: Role) -> Wanted {
         seed_slot: None,
         instance_id: String::new(),
         cpu: None,
+        cause: Default::default(),
     }))
 }
 

@@ -24,6 +24,7 @@ mod save;
 mod seeding;
 mod start;
 mod stop;
+mod trace;
 mod vmm;
 
 use std::path::PathBuf;
@@ -34,12 +35,14 @@ use drover_proto::agent::v1::{ObservedDomain, ObservedState, ObservedVolume};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+use tracing::Instrument;
 
 use crate::decide::{Action, Disks, Facts, LiveDisk, VmmHistory, decide};
 use crate::error::{Error, blocking};
 use crate::meter::{self, Meter};
 use crate::observe::{differs, handed_over, observe, shorten};
 use crate::records::{DomainFiles, DomainRecord, Handover, Places};
+use crate::shutdown;
 use crate::storage::StorageHandle;
 use crate::wanted::{Assigned, Wanted};
 pub(crate) use files::{has_bios, has_uefi};
@@ -145,6 +148,7 @@ pub(crate) struct Domain {
     /// When the VMM's log is looked at next, however much news there is.
     log_due: Instant,
     status_due: Instant,
+    traced: Option<trace::TracedMigration>,
 }
 
 impl Domain {
@@ -179,6 +183,7 @@ impl Domain {
             failure: None,
             refused: None,
             live_since: None,
+            traced: None,
         }
     }
 
@@ -189,8 +194,9 @@ impl Domain {
         loop {
             self.wanted = self.wanted_source.borrow_and_update().clone();
             self.look_at_disks();
-            self.hide_volumes().await;
-            self.share_cpu();
+            let log = self.log_span();
+            self.hide_volumes().instrument(log.clone()).await;
+            log.in_scope(|| self.share_cpu());
             self.note_exit();
             let action = self.next_action();
             self.refused = match &action {
@@ -206,25 +212,26 @@ impl Domain {
                 }
                 action if in_a_row >= ACTIONS_IN_A_ROW_MAX => {
                     in_a_row = 0;
-                    tracing::error!(uid = self.uid, ?action, "the domain's actions lead nowhere");
+                    tracing::error!(parent: &log, uid = self.uid, ?action, "the domain's actions lead nowhere");
                     wake = Some(Instant::now() + RETRY_MAX);
                 }
                 action => {
                     in_a_row += 1;
                     self.publish();
                     let removes = action == Action::Remove;
-                    match self.act(action).await {
+                    let span = self.action_span(&action, &log);
+                    match self.act(action).instrument(span).instrument(log.clone()).await {
                         Ok(()) if removes => return self.uid,
                         Ok(()) => {
                             self.failure = None;
                             continue;
                         }
-                        Err(error) => wake = Some(self.note_failure(&error)),
+                        Err(error) => wake = Some(log.in_scope(|| self.note_failure(&error))),
                     }
                 }
             }
             self.publish();
-            if !self.wait(wake).await {
+            if !self.wait(wake).instrument(log).await {
                 return self.uid;
             }
         }
@@ -262,7 +269,21 @@ impl Domain {
                 _ => Action::Refuse(damage.clone()),
             };
         }
-        decide(self.facts())
+        match decide(self.facts()) {
+            Action::Start | Action::StartIncoming
+                if shutdown::is_under_way(&self.context.places) =>
+            {
+                Action::Refuse("its host shuts down".into())
+            }
+            // The guest has been told to turn itself off.
+            Action::StartMigration
+                if shutdown::is_under_way(&self.context.places)
+                    && self.files.host_shutdown.exists() =>
+            {
+                Action::Nothing
+            }
+            action => action,
+        }
     }
 
     /// Waits for news or for `wake`; false when the node's task has dropped this one.
@@ -365,6 +386,7 @@ impl Domain {
 
     /// Shows the node's task how the domain is, and wakes the session if that is worth a report.
     fn publish(&mut self) {
+        self.trace_migration();
         let failure = self.failure.as_ref().map(|(text, _)| text.as_str());
         let mut observed =
             observe(self.facts(), self.vmm.status(), failure, self.refused.as_deref());

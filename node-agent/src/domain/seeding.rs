@@ -165,6 +165,7 @@ mod tests {
             seed_slot: None,
             instance_id: UID.into(),
             cpu: None,
+            cause: Default::default(),
         }
     }
 

@@ -98,7 +98,13 @@ impl Domain {
             tracing::warn!(uid = self.uid, %error, "the last usage of the domain's VMM is not on disk yet");
         }
         let (reason, detail) = self.why_it_ended(&run, exit, last_line);
-        let detail = self.without_paths(detail).await;
+        let (reason, detail) = match reason {
+            // Its owner has not turned it off: it starts when the host is back.
+            EndReason::Shutdown | EndReason::Killed if self.files.host_shutdown.exists() => {
+                (EndReason::HostRebooted, format!("shut down with its host {}", self.context.node))
+            }
+            _ => (reason, self.without_paths(detail).await),
+        };
         let told = self.history.button_ms.is_some() || self.history.quit_ms.is_some();
         let ordered = told || self.wanted.wants_end();
         let lived = self.live_since.map_or(Duration::ZERO, |since| since.elapsed());

@@ -317,7 +317,13 @@ impl Domain {
     ) -> Result<(), Error> {
         let files = self.files.clone();
         let vmm = self.context.vmm.clone();
-        let followed = blocking(move || spawn_vmm(&vmm, &files, &config, incoming)).await?;
+        let followed = blocking(move || {
+            if files.host_shutdown.exists() {
+                drover_storage::remove(&files.host_shutdown)?;
+            }
+            spawn_vmm(&vmm, &files, &config, incoming)
+        })
+        .await?;
         self.vmm = VmmLink {
             seen: Vmm::Silent { since_ms: self.now_ms(), handed_to: 0 },
             process: Some(followed),

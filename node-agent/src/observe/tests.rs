@@ -42,6 +42,7 @@ fn assigned(role: Role) -> Wanted {
         seed_slot: None,
         instance_id: String::new(),
         cpu: None,
+        cause: Default::default(),
     }))
 }
 

@@ -37,6 +37,7 @@ use std::sync::{Arc, OnceLock};
 use drover_proto::agent::v1::{ObservedImage, ObservedPool, ObservedSnapshot, ObservedVolume};
 use drover_proto::v1::VolumeState;
 use drover_storage::PoolSpec;
+use drover_storage::pool::PoolUsage;
 use drover_storage::pool::{ImageInfo, Pool};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
@@ -97,6 +98,8 @@ pub struct View {
     pub images: Vec<ObservedImage>,
     /// Every part of a snapshot that exists or is wanted.
     pub snapshots: Vec<ObservedSnapshot>,
+    /// How full the pools were at their last scans, by their ids.
+    pub usage: BTreeMap<String, PoolUsage>,
 }
 
 /// The node's pools, as the rest of the agent sees them.

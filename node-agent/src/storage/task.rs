@@ -262,7 +262,12 @@ impl StorageTask {
         }
         let pools = self.order.iter().map(|id| self.observed(id)).collect();
         let (volumes, images, snapshots) = (plan.volumes, plan.images, plan.snapshots);
-        self.publish(View { pools, volumes, images, snapshots });
+        let usage = self
+            .scans
+            .iter()
+            .filter_map(|(id, scan)| Some((id.clone(), scan.usage.clone()?)))
+            .collect();
+        self.publish(View { pools, volumes, images, snapshots, usage });
         wake
     }
 
@@ -270,6 +275,7 @@ impl StorageTask {
         let mut is_worth_a_report = false;
         self.view.send_if_modified(|before| {
             if before.pools == view.pools
+                && before.usage == view.usage
                 && before.volumes == view.volumes
                 && before.images == view.images
                 && before.snapshots == view.snapshots

@@ -395,7 +395,13 @@ async fn a_pool_that_cannot_be_opened_is_failed_and_tried_again() {
 fn a_pool_that_fills_is_reported() {
     let state = |used_bytes, fault: Option<&str>| {
         let fault = fault.map(str::to_owned);
-        let usage = PoolUsage { bytes: 1000, used_bytes, metadata_fraction: Some(0.1), fault };
+        let usage = PoolUsage {
+            bytes: 1000,
+            used_bytes,
+            metadata_fraction: Some(0.1),
+            vg_metadata_fraction: None,
+            fault,
+        };
         let refused = import::check_room("main", &usage, 100).is_err();
         let (state, reason) = task::state_of(Some(&usage), None);
         (state, reason, refused)

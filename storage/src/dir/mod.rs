@@ -384,7 +384,13 @@ impl Pool for DirPool {
         // Blocks that are reserved for root are not free for volumes.
         let free = stat.f_bavail * stat.f_frsize;
         let used_bytes = (stat.f_blocks - stat.f_bfree) * stat.f_frsize;
-        Ok(PoolUsage { bytes: used_bytes + free, used_bytes, metadata_fraction: None, fault: None })
+        Ok(PoolUsage {
+            bytes: used_bytes + free,
+            used_bytes,
+            metadata_fraction: None,
+            vg_metadata_fraction: None,
+            fault: None,
+        })
     }
 
     fn list(&self) -> Result<Contents> {

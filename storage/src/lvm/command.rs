@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 
-use super::report;
+use super::{CHECK, report};
 use crate::{PoolError, Result};
 
 /// A command may wait for others that hold the volume group's lock.
@@ -21,11 +21,14 @@ const TERM_TIME_MAX: Duration = Duration::from_secs(20);
 const STDOUT_BYTES_MAX: usize = 16 << 20;
 /// Of a tool's complaints this much is kept.
 const STDERR_BYTES_MAX: usize = 2 << 10;
+/// LVM would keep a copy of the volume group's whole metadata from before each change, for 30 days: half a megabyte
+/// each with a thousand volumes, and of no use for thin volumes. Its backup of the newest metadata stays.
+const NO_ARCHIVE: &str = "backup/archive=0";
 const PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Runs `lvm` with these arguments and answers its standard output.
 pub(super) fn lvm(args: &[&str]) -> Result<Vec<u8>> {
-    run("lvm", args, COMMAND_TIME_MAX)
+    run("lvm", &[args, &["--config", &format!("{NO_ARCHIVE} {CHECK}")]].concat(), COMMAND_TIME_MAX)
 }
 
 fn run(program: &str, args: &[&str], time_max: Duration) -> Result<Vec<u8>> {

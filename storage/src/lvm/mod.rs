@@ -291,7 +291,7 @@ impl Inner {
 
     fn set_active(&self, name: &str, active: bool) -> Result<()> {
         let value = if active { "y" } else { "n" };
-        let mut args = vec!["lvchange", "--quiet", "--yes", "--config", CHECK];
+        let mut args = vec!["lvchange", "--quiet", "--yes"];
         args.extend(["--ignoreactivationskip", "--activate", value]);
         lvm(&[&args[..], &[&self.full(name)]].concat()).map(drop)
     }
@@ -532,6 +532,7 @@ impl Pool for LvmPool {
             bytes: pool.bytes,
             used_bytes: pool.allocated_bytes().unwrap_or(0),
             metadata_fraction: pool.metadata_fraction,
+            vg_metadata_fraction: pool.vg_metadata_fraction,
             fault: self.0.fault(pool),
         })
     }

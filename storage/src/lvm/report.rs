@@ -7,7 +7,7 @@ use crate::{PoolError, Result};
 /// What `lvs` is asked for.
 pub(super) const FIELDS: &str = "lv_name,lv_size,lv_tags,segtype,pool_lv,data_percent,\
                                  metadata_percent,lv_active,zero,discards,lv_health_status,\
-                                 lv_when_full,vg_extent_size";
+                                 lv_when_full,vg_extent_size,vg_mda_size,vg_mda_free";
 
 /// The most errors of a report that are shown.
 const ERRORS_MAX: usize = 8;
@@ -35,6 +35,8 @@ pub(super) struct Lv {
     /// Empty while all is well.
     pub(super) health: String,
     pub(super) extent_bytes: u64,
+    /// How much of its volume group's smallest metadata area is taken, 0 to 1.
+    pub(super) vg_metadata_fraction: Option<f64>,
 }
 
 impl Lv {
@@ -99,12 +101,22 @@ struct Row {
     lv_health_status: String,
     lv_when_full: String,
     vg_extent_size: String,
+    #[serde(default)]
+    vg_mda_size: String,
+    #[serde(default)]
+    vg_mda_free: String,
 }
 
 impl Row {
     fn read(self) -> std::result::Result<Lv, String> {
         let tags = self.lv_tags.split(',').filter(|tag| !tag.is_empty()).map(str::to_owned);
+        let area = self.vg_mda_size.parse::<f64>().ok().filter(|size| *size > 0.0);
+        let free = self.vg_mda_free.parse::<f64>().ok();
         Ok(Lv {
+            // The area holds the metadata twice, as before a change and after it; `free` is of one half.
+            vg_metadata_fraction: area
+                .zip(free)
+                .map(|(area, free)| (1.0 - 2.0 * free / area).max(0.0)),
             bytes: bytes("lv_size", &self.lv_size)?,
             tags: tags.collect(),
             data_fraction: fraction("data_percent", &self.data_percent)?,

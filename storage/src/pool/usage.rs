@@ -2,6 +2,9 @@
 
 use std::fmt;
 
+/// No new volumes are placed from here on, while LVM still has room for the drafts and renames of those that exist.
+const VG_METADATA_FILLING: f64 = 0.97;
+
 /// How much of a pool's space is taken.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PoolUsage {
@@ -11,6 +14,8 @@ pub struct PoolUsage {
     pub used_bytes: u64,
     /// How much of a thin pool's metadata is taken, 0 to 1; only LVM's pools have any.
     pub metadata_fraction: Option<f64>,
+    /// How much of the area is taken in which LVM lists a volume group's volumes, 0 to 1.
+    pub vg_metadata_fraction: Option<f64>,
     /// Why the pool takes no writes, in LVM's word ("out_of_data", "failed"), and what puts it right.
     pub fault: Option<String>,
 }
@@ -48,6 +53,11 @@ impl PoolUsage {
         if self.bytes == 0 { 1.0 } else { self.used_bytes as f64 / self.bytes as f64 }
     }
 
+    /// Whether LVM can list hardly any more volumes.
+    pub fn is_vg_metadata_full(&self) -> bool {
+        self.vg_metadata_fraction.is_some_and(|taken| taken >= VG_METADATA_FILLING)
+    }
+
     /// How many more bytes can be written before the pool counts as full.
     pub fn free_bytes(&self, thresholds: FillThresholds) -> u64 {
         match self.level(thresholds) {
@@ -62,7 +72,7 @@ impl PoolUsage {
         let worst = self.data_fraction().max(self.metadata_fraction.unwrap_or(0.0));
         if self.fault.is_some() || worst >= thresholds.full {
             FillLevel::Full
-        } else if worst >= thresholds.filling {
+        } else if worst >= thresholds.filling || self.is_vg_metadata_full() {
             FillLevel::Filling
         } else {
             FillLevel::Fine
@@ -76,6 +86,9 @@ impl fmt::Display for PoolUsage {
         write!(f, "{percent:.1} % of {bytes} bytes are taken")?;
         if let Some(metadata) = self.metadata_fraction {
             write!(f, ", {:.1} % of its metadata", metadata * 100.0)?;
+        }
+        if self.is_vg_metadata_full() {
+            write!(f, ", and the volume group's metadata area is full: see vpsctl doctor")?;
         }
         self.fault.iter().try_for_each(|fault| write!(f, ", and it says {fault}"))
     }
@@ -91,6 +104,7 @@ mod tests {
             bytes: 1000,
             used_bytes: used,
             metadata_fraction: metadata,
+            vg_metadata_fraction: Some(0.9),
             fault: None,
         };
         let level = |usage: PoolUsage| usage.level(FillThresholds::default());
@@ -104,6 +118,10 @@ mod tests {
         let free = |usage: PoolUsage| usage.free_bytes(FillThresholds::default());
         assert_eq!((free(usage(0, None)), free(usage(900, None))), (950, 50));
         assert_eq!((free(usage(950, None)), free(usage(1, Some(0.96)))), (0, 0));
+        assert_eq!(
+            level(PoolUsage { vg_metadata_fraction: Some(1.0), ..usage(0, None) }),
+            FillLevel::Filling
+        );
         let fault = Some("out_of_data".into());
         assert_eq!(level(PoolUsage { fault, ..usage(0, None) }), FillLevel::Full);
     }

@@ -80,6 +80,9 @@ Examples:
         /// The file, which is replaced once the new one is whole; - for the standard output
         #[arg(value_name = "FILE")]
         file: PathBuf,
+        /// Keep so many earlier backups beside it, as FILE.1 (the newest) to FILE.N
+        #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u16).range(..=1000))]
+        keep: u16,
     },
     /// What the cluster does by itself: balancing
     #[command(subcommand)]

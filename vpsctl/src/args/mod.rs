@@ -69,7 +69,7 @@ Examples:
 /// Commands that change something wait until it is done and show the progress on stderr; --detach
 /// prints the operation's name instead. Results are on stdout.
 #[derive(Debug, Parser)]
-#[command(version, name = "vpsctl", after_help = EXIT_CODES, max_term_width = 100)]
+#[command(version = drover_telemetry::VERSION, name = "vpsctl", after_help = EXIT_CODES, max_term_width = 100)]
 pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) global: Global,
@@ -175,6 +175,15 @@ pub(crate) enum Command {
         /// So many of each
         #[arg(long, value_name = "N", default_value_t = 10)]
         limit: usize,
+    },
+    /// Check the controllers and each host, and say what to do; ends with 1 when a check fails
+    Doctor {
+        /// Only this node
+        #[arg(long, value_parser = parse::node)]
+        node: Option<String>,
+        /// Also show what is well
+        #[arg(long)]
+        all: bool,
     },
     /// Changes under way and done: list, wait, cancel
     #[command(subcommand)]

@@ -27,7 +27,7 @@ pub(super) async fn run(context: &Context, command: ClusterCommand) -> Result<()
         ClusterCommand::Balance(args) if args.dry_run => plan(context, &args).await,
         ClusterCommand::Balance(args) => balance(context, args).await,
         ClusterCommand::Member(command) => member::run(context, command).await,
-        ClusterCommand::Backup { file } => backup(context, &file).await,
+        ClusterCommand::Backup { file, keep } => backup(context, &file, keep).await,
         ClusterCommand::Policy(command) => policy(context, command).await,
         ClusterCommand::Maintenance(args) => maintenance::run(context, args).await,
     }
@@ -49,7 +49,7 @@ async fn policy(context: &Context, command: PolicyCommand) -> Result<(), Error> 
 }
 
 /// The file of before stays until the new one is whole.
-async fn backup(context: &Context, file: &Path) -> Result<(), Error> {
+async fn backup(context: &Context, file: &Path, keep: u16) -> Result<(), Error> {
     let to_stdout = file == Path::new("-");
     let mut partial = file.as_os_str().to_owned();
     partial.push(".partial");
@@ -60,7 +60,10 @@ async fn backup(context: &Context, file: &Path) -> Result<(), Error> {
     let bytes = match (saved, out) {
         (Ok(bytes), None) => return if bytes > 0 { Ok(()) } else { Err(Error::PipeClosed) },
         (Ok(bytes), Some(out)) => {
-            out.sync_all().and_then(|()| std::fs::rename(partial, file)).map_err(failed)?;
+            out.sync_all()
+                .and_then(|()| rotate(file, keep))
+                .and_then(|()| std::fs::rename(partial, file))
+                .map_err(failed)?;
             bytes
         }
         (Err(error), _) => {
@@ -73,6 +76,17 @@ async fn backup(context: &Context, file: &Path) -> Result<(), Error> {
     };
     let json = || Ok(format!("{}\n", serde_json::json!({ "file": file, "bytes": bytes })));
     context.answer(json, || format!("{} saved, {}\n", file.display(), size(bytes)))
+}
+
+/// Renames FILE to FILE.1, that to FILE.2, and so on; the one that was FILE.`keep` is replaced.
+fn rotate(file: &Path, keep: u16) -> std::io::Result<()> {
+    let aged = |age: u16| {
+        if age == 0 { file.to_owned() } else { file.with_added_extension(age.to_string()) }
+    };
+    (0..keep)
+        .rev()
+        .filter(|age| aged(*age).exists())
+        .try_for_each(|age| std::fs::rename(aged(age), aged(age + 1)))
 }
 
 async fn save(context: &Context, mut out: Option<&mut File>, path: &Path) -> Result<u64, Error> {
@@ -131,4 +145,21 @@ async fn balance(context: &Context, args: BalanceArgs) -> Result<(), Error> {
     let operation = call!(context, ClusterServiceClient::balance_cluster, request)?;
     let ended = wait::accepted(&context.cluster, operation, &args.detach, context.json).await?;
     ended.map_or(Ok(()), |operation| moves_ended(context, operation))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    #[test]
+    fn the_oldest_backup_makes_room() {
+        let dir = tempfile::tempdir().unwrap();
+        for day in 1..=5 {
+            super::rotate(&dir.path().join("c.bak"), 2).unwrap();
+            fs::write(dir.path().join("c.bak"), [day]).unwrap();
+        }
+        let held = ["c.bak", "c.bak.1", "c.bak.2", "c.bak.3"]
+            .map(|name| fs::read(dir.path().join(name)).ok());
+        assert_eq!(held, [Some(vec![5]), Some(vec![4]), Some(vec![3]), None]);
+    }
 }

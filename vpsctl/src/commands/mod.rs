@@ -5,6 +5,7 @@ mod ask;
 mod backup;
 mod cluster;
 mod console;
+mod doctor;
 mod domain;
 mod events;
 mod files;
@@ -149,6 +150,7 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Error> {
         Command::Usage(command) => usage::run(&context, command).await,
         Command::Webhook(command) => webhook::run(&context, command).await,
         Command::Top { node, limit } => top::run(&context, node, limit).await,
+        Command::Doctor { node, all } => doctor::run(&context, node, all).await,
         Command::Logout
         | Command::Context(_)
         | Command::Man { .. }

@@ -44,6 +44,7 @@ view!(
     DomainSpec,
     DrainPlan,
     Event,
+    Finding,
     Firewall,
     Guest,
     Image,

@@ -54,7 +54,7 @@ pub fn right(method: Method) -> Right {
         M::DeclareNodeDead | M::ReadmitNode => ADMINISTRATOR,
 
         M::RequireTls => ADMINISTRATOR,
-        M::ListLinks => STAFF,
+        M::ListLinks | M::ListFindings => STAFF,
         M::CreateJoinToken | M::RevokeNode => OPERATOR,
 
         M::GetPolicy | M::PlanBalance => STAFF,

@@ -108,7 +108,7 @@ pub(super) fn subject(field: &str, name: &str) -> Result<(), Refusal> {
 
 /// Checks limits and fills in what was left out, but for what depends on the domain: `bytes_max`
 /// on its memory (its agent knows that), `total_time` on its memory and disks.
-pub(super) fn limits(given: Option<&MigrationLimits>) -> Result<MigrationLimits, Refusal> {
+pub(crate) fn limits(given: Option<&MigrationLimits>) -> Result<MigrationLimits, Refusal> {
     let given = given.copied().unwrap_or_default();
     let request = MigrationRequest {
         downtime: not_negative("limits.downtime", given.downtime.as_ref())?,

@@ -188,6 +188,7 @@ impl<'a> MigrationBatch<'a> {
         let wait_ms = wait_ms.min(wait_max_ms);
         let mut operation = new_operation(&cx, OperationKind::MigrateDomain, id.name(), wait_ms);
         operation.parent = parent.to_owned();
+        operation.trace_parent = cx.world.span_of(parent);
         operation.migration = Some(MigrationReport {
             from_node: format!("nodes/{}", row.value.node),
             to_node: to.name(),

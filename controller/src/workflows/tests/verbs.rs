@@ -1,6 +1,7 @@
 //! What operators do to one domain with its disks: resize, reinstall, rescue, save.
 
 mod saves;
+mod shutdowns;
 mod sizes;
 
 use drover_proto::agent::v1::assignment::Role;

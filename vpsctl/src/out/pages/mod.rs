@@ -5,6 +5,7 @@ mod access;
 mod backup;
 mod billing;
 mod cluster;
+mod doctor;
 mod domain;
 mod firewall;
 mod moves;
@@ -22,6 +23,7 @@ pub(crate) use self::{
     backup::{Verified, backed_up, backups, verified},
     billing::{contract, deliveries, plan, plan_change, plans, tenants, webhooks},
     cluster::{cluster, event, links, members, policy},
+    doctor::findings,
     domain::{domain, domains, guest},
     firewall::firewall,
     moves::{balance_plan, blocked, drain_plan, left, moves_done},

@@ -1,0 +1,214 @@
+//! `drover.v1.DoctorService`: the leader checks the controllers itself, and asks a node's agent about its host.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, UNIX_EPOCH};
+
+use drover_proto::agent::v1::check_service_client::CheckServiceClient;
+use drover_proto::agent::v1::{CheckHostRequest, ProbeRequest};
+use drover_proto::v1::doctor_service_server::DoctorService;
+use drover_proto::v1::{Finding, ListFindingsRequest, ListFindingsResponse, Member, NodeState};
+use drover_types::NodeId;
+use tokio::time::timeout;
+use tonic::{Code, Request, Response, Status};
+
+use super::service::Service;
+use super::{present, validate};
+use crate::model::{CLUSTER_KEY, NodeRecord, World};
+use crate::workflows::Refusal;
+
+const AGENT_WAIT: Duration = Duration::from_secs(8);
+/// Each node probes so many of those that follow it by name: all pairs would be a million in a large cluster.
+const PEERS: usize = 3;
+const AUTHORITY_DAYS_MIN: u64 = 30;
+/// Seconds by which a clock may be off: logs and traces are out of order; usage is booked for the wrong hours.
+const SKEW_WARNING: f64 = 2.0;
+const SKEW_ERROR: f64 = 60.0;
+
+#[tonic::async_trait]
+impl DoctorService for Service {
+    async fn list_findings(
+        &self,
+        request: Request<ListFindingsRequest>,
+    ) -> Result<Response<ListFindingsResponse>, Status> {
+        let (world, node) = (self.picture().await?.world, request.into_inner().node);
+        let (subject, mut findings) = if node.is_empty() {
+            (CLUSTER_KEY.to_owned(), self.check_cluster(&world))
+        } else {
+            let id = validate::node("node", &node)?;
+            let row = world.nodes.get(&id).ok_or_else(|| Refusal::NotFound { name: id.name() })?;
+            (id.name(), self.check_node(&row.value, peers(&world, &id)).await)
+        };
+        findings.iter_mut().for_each(|finding| finding.subject.clone_from(&subject));
+        Ok(Response::new(ListFindingsResponse { findings }))
+    }
+}
+
+impl Service {
+    fn check_cluster(&self, world: &World) -> Vec<Finding> {
+        let members: Vec<_> = self
+            .store
+            .status()
+            .members
+            .iter()
+            .map(|member| present::member(member, world))
+            .collect();
+        let is_closed = self.machines.links.policy().closed;
+        let mut findings = vec![
+            Finding::new("members", format!("controllers: {}", members.len())).warn_if(
+                members.len() < 3,
+                "three survive the loss of one: vpsctl cluster member add --help",
+            ),
+            Finding::new(
+                "tls",
+                if is_closed {
+                    "TLS and tokens are required"
+                } else {
+                    "whoever reaches a port may do everything"
+                },
+            )
+            .warn_if(!is_closed, "close the cluster: vpsctl cluster require-tls --help"),
+            room(world),
+        ];
+        let newest = members.iter().map(|member| member.version).max().unwrap_or_default();
+        findings.extend(members.iter().flat_map(|member| check_member(member, newest)));
+        if let Some(authority) = self.machines.authority() {
+            let (days, advice) = (
+                authority.expires_in().as_secs() / 86_400,
+                "vpsctl cluster init --renew, and copy the new files to each controller",
+            );
+            findings.push(
+                Finding::new(
+                    "certificate",
+                    format!("the controllers' authority is valid for {days} more days"),
+                )
+                .warn_if(days < AUTHORITY_DAYS_MIN, advice)
+                .fail_if(days < 2, advice),
+            );
+        }
+        findings
+    }
+
+    async fn check_node(&self, node: &NodeRecord, peers: BTreeMap<String, String>) -> Vec<Finding> {
+        let id = &node.id;
+        if node.state() == NodeState::Dead {
+            return vec![
+                Finding::new("agent", "the node was declared dead").warn_if(
+                    true,
+                    &format!("vpsctl node readmit {id}, or vpsctl node delete {id}"),
+                ),
+            ];
+        }
+        if node.state() == NodeState::Lost {
+            let advice = format!(
+                "systemctl status drover-agent there; if the host is off for good: vpsctl node declare-dead {id}"
+            );
+            return vec![Finding::new("agent", &node.state_reason).fail(&advice)];
+        }
+        let own = drover_telemetry::VERSION;
+        let mut findings = vec![
+            Finding::new(
+                "version",
+                format!(
+                    "agent {} on Linux {}; the leading controller is {own}",
+                    node.agent_version, node.kernel_version
+                ),
+            )
+            .warn_if(
+                node.agent_version != own,
+                "finish the upgrade: agents first, then controllers",
+            ),
+        ];
+        let asked = timeout(AGENT_WAIT, self.ask_agent(id, peers)).await;
+        match asked.unwrap_or_else(|_| {
+            Err(Status::deadline_exceeded("the agent does not answer the controller"))
+        }) {
+            Ok(more) => findings.extend(more),
+            Err(status) if status.code() == Code::Unimplemented => {
+                findings.push(
+                    Finding::new("agent", "the agent is too old to check its host")
+                        .warn_if(true, "upgrade it"),
+                );
+            }
+            Err(status) => findings.push(Finding::new("network", status.message()).fail(&format!(
+                "let the controllers reach {}, or set DROVER_ADVERTISE there",
+                node.address
+            ))),
+        }
+        findings
+    }
+
+    async fn ask_agent(
+        &self,
+        node: &str,
+        peers: BTreeMap<String, String>,
+    ) -> Result<Vec<Finding>, Status> {
+        let mut agent = CheckServiceClient::new(self.connect_agent(node).await?);
+        let now = || UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64();
+        let before = now();
+        let there = agent.probe(ProbeRequest::default()).await?.get_ref().wall_us as f64 / 1e6;
+        // The agent has read its clock at some time between the two.
+        let skew = (before - there).max(there - now()).max(0.0);
+        let advice = "run an NTP client on all hosts and controllers: timedatectl set-ntp true";
+        let clock = Finding::new(
+            "clock",
+            format!("its clock differs from the leading controller's by {skew:.1} s"),
+        )
+        .warn_if(skew > SKEW_WARNING, advice)
+        .fail_if(skew > SKEW_ERROR, advice);
+        Ok([vec![clock], agent.check_host(CheckHostRequest { peers }).await?.into_inner().findings]
+            .concat())
+    }
+}
+
+fn check_member(member: &Member, newest: u32) -> Vec<Finding> {
+    let Member { id, address, .. } = member;
+    if !member.reachable || !member.refusal.is_empty() {
+        let why = if member.refusal.is_empty() { "it does not answer" } else { &member.refusal };
+        let advice = format!("start it; if its disk is gone: vpsctl cluster member replace {id}");
+        return vec![
+            Finding::new("members", format!("controller {id} at {address}: {why}")).fail(&advice),
+        ];
+    }
+    vec![
+        Finding::new(
+            "disk",
+            format!("controller {id} has {} MiB free", member.disk_free_bytes >> 20),
+        )
+        .fail_if(member.disk_low, "grow the disk of its data directory"),
+        Finding::new(
+            "version",
+            format!("controller {id} knows cluster version {}", member.version),
+        )
+        .warn_if(member.version < newest, "upgrade it, as the others were"),
+    ]
+}
+
+/// Whether the domains' memory fits without the largest node.
+fn room(world: &World) -> Finding {
+    let open = world
+        .nodes
+        .values()
+        .map(|row| &row.value)
+        .filter(|node| node.state() == NodeState::Ready && !node.cordoned);
+    let sizes: Vec<u64> =
+        open.map(|node| node.capacity.unwrap_or_default().memory_bytes >> 20).collect();
+    let rest = sizes.iter().sum::<u64>() - sizes.iter().max().unwrap_or(&0);
+    let promised: u64 = world
+        .nodes
+        .keys()
+        .filter_map(|id| world.load_of(id))
+        .map(|load| load.reserved.memory_bytes >> 20)
+        .sum();
+    Finding::new("capacity", format!("domains have {promised} MiB of memory; without its largest node the cluster has {rest} MiB"))
+        .warn_if(promised > rest, "add or uncordon a node, so that each can be drained")
+}
+
+fn peers(world: &World, node: &NodeId) -> BTreeMap<String, String> {
+    let ring = world
+        .nodes
+        .iter()
+        .filter(|(id, _)| *id > node)
+        .chain(world.nodes.iter().filter(|(id, _)| *id < node));
+    let ready = ring.filter(|(_, row)| row.value.state() == NodeState::Ready);
+    ready.take(PEERS).map(|(id, row)| (id.name(), row.value.address.clone())).collect()
+}

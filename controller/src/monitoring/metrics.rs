@@ -1,0 +1,166 @@
+//! What a controller's `/metrics` says: each member of itself, and the leader alone of the cluster.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use drover_proto::Method;
+use drover_proto::v1::{DomainState, NodeState, OperationKind};
+use drover_telemetry::metrics::{Durations, Scrape};
+use tonic::Code;
+
+use super::{readiness, word};
+use crate::api::Service;
+use crate::api::errors::code_name;
+use crate::model::World;
+
+static CALLS: Durations<3> = Durations::new(
+    "rpc_server_call_duration_seconds",
+    "Time until a call of the API, by gRPC or REST, is answered or its stream is open",
+    ["rpc_system_name", "rpc_method", "rpc_response_status_code"],
+    Duration::from_millis(1),
+);
+pub(super) static COMMITS: Durations<0> = Durations::new(
+    "drover_raft_commit_duration_seconds",
+    "Time until a majority has a write on disk",
+    [],
+    Duration::from_micros(500),
+);
+pub(super) static OPERATIONS: Durations<2> = Durations::new(
+    "drover_operation_duration_seconds",
+    "Time that operations took which this member ended",
+    ["drover_operation_kind", "drover_operation_state"],
+    Duration::from_millis(250),
+);
+pub(super) static PAUSES: Durations<0> = Durations::new(
+    "drover_migration_pause_duration_seconds",
+    "Time for which live migrations paused their guests",
+    [],
+    Duration::from_millis(1),
+);
+
+/// Counts a call at the member that its client has called.
+pub(crate) fn count_call(method: Method, code: Code, took: Duration) {
+    CALLS.observe(["grpc", method.path().trim_start_matches('/'), &code_name(code)], took);
+}
+
+/// This member's figures, now.
+pub async fn read(service: Service) -> Scrape {
+    let (mut scrape, status) = (Scrape::default(), service.store.status());
+    let leads = status.leader == Some(status.member);
+    COMMITS.announce([]);
+    PAUSES.announce([]);
+    for kind in (1..).map_while(|number| OperationKind::try_from(number).ok()) {
+        for state in ["succeeded", "failed"] {
+            OPERATIONS.announce([&word(kind.as_str_name()), state]);
+        }
+    }
+    scrape.add("drover_raft_leader", "1 while this member leads", &[], leads);
+    scrape.add(
+        "drover_raft_ready",
+        "1 while this member has a vote and has caught up",
+        &[],
+        readiness::is_ready(&service.store).await,
+    );
+    scrape.add("drover_raft_term", "Grows with each election", &[], status.term as f64);
+    scrape.add(
+        "drover_store_revision",
+        "The last write that this member has applied",
+        &[],
+        status.revision as f64,
+    );
+    if let Some(disk) =
+        status.members.iter().find(|member| member.id == status.member).and_then(|own| own.disk)
+    {
+        scrape.add(
+            "drover_store_disk_free_bytes",
+            "Room on the disk of this member's data",
+            &[],
+            disk.free_bytes as f64,
+        );
+    }
+    if let Some(authority) = service.machines.authority() {
+        scrape.add(
+            "drover_authority_certificate_validity_seconds",
+            "Time until the certificate in --tls-dir expires",
+            &[],
+            authority.expires_in().as_secs_f64(),
+        );
+    }
+    if leads && let Ok(picture) = service.hub.picture(&service.store) {
+        for member in &status.members {
+            scrape.add(
+                "drover_raft_member_reachable",
+                "1 while the leader reaches the member",
+                &[("drover_member_id", &member.id.to_string())],
+                member.reachable,
+            );
+        }
+        nodes(&mut scrape, &picture.world);
+        domains(&mut scrape, &picture.world);
+    }
+    scrape
+}
+
+fn nodes(scrape: &mut Scrape, world: &World) {
+    for (id, row) in &world.nodes {
+        let (node, own) = (&row.value, ("drover_node_name", id.as_str()));
+        for state in [NodeState::Ready, NodeState::Lost, NodeState::Dead] {
+            scrape.add(
+                "drover_node_status",
+                "1 for the state that the node is in",
+                &[own, ("drover_node_state", &word(state.as_str_name()))],
+                node.state() == state,
+            );
+        }
+        let (capacity, load) = (node.capacity.unwrap_or_default(), world.load_of(id));
+        let reserved = load.map(|load| load.reserved).unwrap_or_default();
+        scrape.add(
+            "drover_node_cordoned",
+            "1 while the node takes no new domains",
+            &[own],
+            node.cordoned,
+        );
+        scrape.add(
+            "drover_node_domains",
+            "Domains that the node owns",
+            &[own],
+            load.map_or(0, |load| load.owned),
+        );
+        scrape.add("drover_node_vcpu_limit", "vCPUs that may be promised", &[own], capacity.vcpus);
+        scrape.add("drover_node_vcpu_reserved", "vCPUs that are promised", &[own], reserved.vcpus);
+        scrape.add(
+            "drover_node_memory_limit_bytes",
+            "Memory that may be promised",
+            &[own],
+            capacity.memory_bytes as f64,
+        );
+        scrape.add(
+            "drover_node_memory_reserved_bytes",
+            "Memory that is promised",
+            &[own],
+            reserved.memory_bytes as f64,
+        );
+    }
+}
+
+fn domains(scrape: &mut Scrape, world: &World) {
+    let mut counts: BTreeMap<_, u32> =
+        (1..).map_while(|number| Some((DomainState::try_from(number).ok()?, 0))).collect();
+    for row in world.domains.values() {
+        *counts.entry(row.value.state()).or_default() += 1;
+    }
+    for (state, count) in counts {
+        scrape.add(
+            "drover_cluster_domains",
+            "Domains in each state",
+            &[("drover_domain_state", &word(state.as_str_name()))],
+            count,
+        );
+    }
+    scrape.add(
+        "drover_cluster_active_operations",
+        "Operations under way",
+        &[],
+        world.operations.size() as f64,
+    );
+}

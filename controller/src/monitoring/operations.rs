@@ -1,0 +1,88 @@
+//! Operations in the log, in metrics and in traces, as the transactions that write them are committed.
+//!
+//! An operation's row has the span of the call that began it. Its own span has an id that follows from its UUID, so
+//! that agents and later leaders can add children; the leader that ends the operation exports it.
+
+use std::time::{Duration, SystemTime};
+
+use drover_proto::v1::{EventSeverity, OperationState};
+use drover_telemetry::PastSpan;
+use tokio::time::Instant;
+
+use super::metrics::{COMMITS, OPERATIONS, PAUSES};
+use super::word;
+use crate::model::{EventRecord, OperationRecord, is_active, span_id, span_of};
+use crate::store::{CommitError, Revision, Store, Txn};
+
+/// As [`Store::commit`].
+pub(crate) async fn commit(
+    store: &Store,
+    txn: Txn,
+    deadline: Instant,
+) -> Result<Revision, CommitError> {
+    let operations: Vec<OperationRecord> = txn.records().collect();
+    let troubles: Vec<_> = txn
+        .records::<EventRecord>()
+        .filter(|event| event.severity() != EventSeverity::Info)
+        .collect();
+    let (began, clock) = (SystemTime::now(), Instant::now());
+    let revision = store.commit(txn, deadline).await?;
+    let took = clock.elapsed();
+    COMMITS.observe([], took);
+    for operation in &operations {
+        PastSpan {
+            attributes: &[
+                ("drover.store.revision", &revision.to_string()),
+                ("drover.operation.status", &operation.status_message),
+            ],
+            ..PastSpan::new(&span_of(operation), "raft commit", began..began + took)
+        }
+        .export();
+        if !is_active(operation) {
+            ended(operation, began + took);
+        }
+    }
+    for event in troubles {
+        tracing::warn!(
+            subject = event.subject,
+            reason = event.reason,
+            detail = event.message,
+            "the cluster has recorded an event"
+        );
+    }
+    Ok(revision)
+}
+
+fn ended(operation: &OperationRecord, end: SystemTime) {
+    let (kind, state) =
+        (word(operation.kind().as_str_name()), word(operation.state().as_str_name()));
+    let began = operation.create_time.and_then(|time| time.try_into().ok()).unwrap_or(end);
+    let (took, error) = (
+        end.duration_since(began).unwrap_or_default(),
+        operation.error.as_ref().map(|error| error.message.as_str()),
+    );
+    tracing::info!(
+        operation = operation.id,
+        subject = operation.target,
+        ?took,
+        error,
+        "the operation {kind} has ended: {state}"
+    );
+    OPERATIONS.observe([&kind, &state], took);
+    if let Some(report) = &operation.migration
+        && report.pause_us > 0
+        && operation.state() == OperationState::Succeeded
+    {
+        PAUSES.observe([], Duration::from_micros(report.pause_us));
+    }
+    PastSpan {
+        id: Some(span_id(operation)),
+        attributes: &[
+            ("drover.operation.id", &operation.id),
+            ("drover.operation.target", &operation.target),
+        ],
+        error: error.unwrap_or_default(),
+        ..PastSpan::new(&operation.trace_parent, &kind, began..end)
+    }
+    .export();
+}

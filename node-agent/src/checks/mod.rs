@@ -1,0 +1,122 @@
+//! `CheckService`: what `vpsctl doctor` learns of this host, its pools, and its ways to other nodes.
+
+mod host;
+mod pools;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use drover_identity::{Dialer, Expect, Speech, with_causes};
+use drover_proto::agent::v1::check_service_client::CheckServiceClient;
+use drover_proto::agent::v1::check_service_server::CheckService;
+use drover_proto::agent::v1::{CheckHostRequest, ProbeRequest, ProbeResponse};
+use drover_proto::v1::{Finding, ListFindingsResponse};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout, timeout_at};
+use tonic::transport::Endpoint;
+use tonic::{Code, Request, Response, Status};
+
+use crate::certificates::Certificates;
+use crate::domain::NodeContext;
+use crate::error::blocking;
+use crate::meter::now_us;
+use crate::storage::PoolFlag;
+
+const PROBE_TIME: Duration = Duration::from_secs(5);
+/// More than the largest MTU.
+const PADDING_BYTES: usize = 128 << 10;
+const PROBES_MAX: usize = 16;
+static LISTENERS: Semaphore = Semaphore::const_new(PROBES_MAX);
+
+/// What the checks look at.
+#[derive(Debug)]
+pub struct Checks {
+    /// The node.
+    pub context: Arc<NodeContext>,
+    /// Its certificate and connections.
+    pub certificates: Certificates,
+    /// Its pools, as the flags name them.
+    pub pools: Vec<PoolFlag>,
+}
+
+#[tonic::async_trait]
+impl CheckService for Checks {
+    async fn check_host(
+        &self,
+        request: Request<CheckHostRequest>,
+    ) -> Result<Response<ListFindingsResponse>, Status> {
+        let peers = request.into_inner().peers.into_iter().take(PROBES_MAX);
+        let probes: JoinSet<_> = peers
+            .map(|(name, address)| network(self.certificates.dialer.clone(), name, address))
+            .collect();
+        let (context, flags) = (self.context.clone(), self.pools.clone());
+        let credentials = self.certificates.credentials.borrow().clone();
+        let local = blocking(move || {
+            Ok([
+                host::check(&context, credentials.as_deref()),
+                pools::check(&flags, &context.storage.view()),
+            ]
+            .concat())
+        });
+        let mut findings = local.await.map_err(|error| Status::internal(error.to_string()))?;
+        findings.extend(probes.join_all().await);
+        Ok(Response::new(ListFindingsResponse { findings }))
+    }
+
+    async fn probe(
+        &self,
+        request: Request<ProbeRequest>,
+    ) -> Result<Response<ProbeResponse>, Status> {
+        let mut answer = ProbeResponse { wall_us: now_us(), ..ProbeResponse::default() };
+        if request.get_ref().listen {
+            let permit = LISTENERS
+                .try_acquire()
+                .map_err(|_| Status::resource_exhausted("too many probes at once"))?;
+            let listener = TcpListener::bind(&self.context.migration_listen).await;
+            let listener = listener.map_err(|error| {
+                Status::failed_precondition(format!("its DROVER_MIGRATION_ADDRESS: {error}"))
+            })?;
+            answer.migration_address = listener.local_addr()?.to_string();
+            tokio::spawn(
+                async move { drop((timeout(PROBE_TIME, listener.accept()).await, permit)) },
+            );
+        }
+        Ok(Response::new(answer))
+    }
+}
+
+/// Goes both ways that a move takes: to the other node's agent, and to a port on its migration address.
+async fn network(dialer: Dialer, name: String, address: String) -> Finding {
+    let (found, deadline) =
+        (|message| Finding::new("network", message), Instant::now() + PROBE_TIME);
+    let probe = async {
+        let endpoint = Endpoint::from_shared(format!("http://{address}"))
+            .map_err(|error| Status::unknown(error.to_string()))?;
+        let channel = dialer.connect(&endpoint, Expect::AnyNode, Speech::TlsFirst).await;
+        let mut client = CheckServiceClient::new(
+            channel.map_err(|error| Status::unavailable(with_causes(&error)))?,
+        );
+        client.probe(ProbeRequest { padding: vec![0; PADDING_BYTES].into(), listen: true }).await
+    };
+    let target =
+        match timeout_at(deadline, probe)
+            .await
+            .unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer")))
+        {
+            Ok(answer) => answer.into_inner().migration_address,
+            Err(status) if status.code() == Code::Unimplemented => {
+                return found(format!("reaches the older agent of {name}"));
+            }
+            Err(status) => {
+                return found(format!("does not reach {name} at {address}: {}", status.message()))
+                .fail("open that port between the nodes, and give hosts and switches the same MTU");
+            }
+        };
+    match timeout_at(deadline, TcpStream::connect(&target)).await {
+        Ok(Ok(_)) => found(format!("reaches {name}")),
+        _ => found(format!("cannot migrate to {name}: {target} is not reached"))
+            .fail("open the TCP ports of net.ipv4.ip_local_port_range between the nodes' migration addresses"),
+    }
+}

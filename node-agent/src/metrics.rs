@@ -1,0 +1,129 @@
+//! What the agent's `/metrics` says of the host, its pools and its domains.
+
+use drover_identity::CredentialsWatch;
+use drover_proto::agent::v1::{ObservedDomain, ObservedState};
+use drover_proto::v1::{Consumed, PoolState};
+use drover_telemetry::metrics::Scrape;
+
+use crate::node::NodeHandle;
+use crate::storage::View;
+
+type Label<'a> = (&'a str, &'a str);
+
+/// The figures of the node with this id, now.
+pub async fn read(id: String, node: NodeHandle, credentials: CredentialsWatch) -> Scrape {
+    let (mut scrape, own) = (Scrape::default(), ("drover_node_name", id.as_str()));
+    let Ok(report) = node.report(false).await else { return scrape };
+    let usage = report.usage;
+    scrape.add(
+        "system_cpu_utilization_ratio",
+        "Share of the host's cores that is busy",
+        &[own],
+        f64::from(usage.cpu_millicores) / 1000.0 / f64::from(usage.cpu_cores.max(1)),
+    );
+    scrape.add(
+        "system_memory_usage_bytes",
+        "Memory of the host that is not available",
+        &[own, ("system_memory_state", "used")],
+        usage.memory_used_bytes as f64,
+    );
+    if let Some(credentials) = &*credentials.borrow() {
+        scrape.add(
+            "drover_node_certificate_validity_seconds",
+            "Time until the node's certificate expires",
+            &[own],
+            credentials.expires_in().as_secs_f64(),
+        );
+    }
+    pools(&mut scrape, own, &report.storage);
+    let runs = |seen: &&ObservedDomain| {
+        matches!(
+            seen.state(),
+            ObservedState::Running | ObservedState::Paused | ObservedState::Stopping
+        )
+    };
+    for seen in report.domains.iter().filter(runs) {
+        domain(&mut scrape, own, seen, node.meter.total(&seen.uid).unwrap_or_default());
+    }
+    scrape
+}
+
+fn pools(scrape: &mut Scrape, node: Label<'_>, view: &View) {
+    for pool in &view.pools {
+        let own = ("drover_pool_name", pool.id.as_str());
+        scrape.add(
+            "drover_pool_failed",
+            "1 while the pool cannot be used",
+            &[node, own],
+            pool.state() == PoolState::Failed,
+        );
+        let Some(usage) = view.usage.get(&pool.id) else { continue };
+        scrape.add("drover_pool_limit_bytes", "Size of the pool", &[node, own], usage.bytes as f64);
+        for (area, taken) in [
+            ("data", Some(usage.data_fraction())),
+            ("thin_metadata", usage.metadata_fraction),
+            ("vg_metadata", usage.vg_metadata_fraction),
+        ] {
+            if let Some(taken) = taken {
+                scrape.add(
+                    "drover_pool_utilization_ratio",
+                    "Share of the pool's area that is taken",
+                    &[node, own, ("drover_pool_area", area)],
+                    taken,
+                );
+            }
+        }
+    }
+}
+
+/// Counters begin anew with each VMM, also after a migration.
+fn domain(scrape: &mut Scrape, node: Label<'_>, seen: &ObservedDomain, total: Consumed) {
+    let (own, usage) = (
+        ("drover_domain_name", seen.name.trim_start_matches("domains/")),
+        seen.usage.unwrap_or_default(),
+    );
+    scrape.add(
+        "drover_domain_cpu_time_seconds_total",
+        "CPU time of the domain's VMM",
+        &[node, own],
+        total.cpu_ms as f64 / 1000.0,
+    );
+    scrape.add(
+        "drover_domain_memory_usage_bytes",
+        "Resident memory of the domain's VMM",
+        &[node, own],
+        usage.memory_resident_bytes as f64,
+    );
+    scrape.add(
+        "drover_domain_uptime_seconds",
+        "Time since the guest booted, on whichever node",
+        &[node, own],
+        usage.uptime.unwrap_or_default().seconds as f64,
+    );
+    scrape.add(
+        "drover_domain_disk_io_bytes_total",
+        "Bytes that the guest wrote to its disks",
+        &[node, own, ("disk_io_direction", "write")],
+        total.disk_written_bytes as f64,
+    );
+    for (direction, bytes) in [("receive", total.net_in_bytes), ("transmit", total.net_out_bytes)] {
+        scrape.add(
+            "drover_domain_network_io_bytes_total",
+            "Bytes of the guest's frames",
+            &[node, own, ("network_io_direction", direction)],
+            bytes as f64,
+        );
+    }
+    for (reason, frames) in [
+        ("source", usage.net_foreign_source_frames),
+        ("rule", usage.net_denied_frames),
+        ("limit", usage.net_over_limit_frames),
+    ] {
+        scrape.add(
+            "drover_domain_network_packet_dropped_total",
+            "Frames that the domain's firewall dropped",
+            &[node, own, ("drover_firewall_reason", reason)],
+            frames as f64,
+        );
+    }
+}

@@ -1,0 +1,72 @@
+//! Shuts down the guests that are left, all at once, through their VMMs' sockets.
+
+use std::time::Duration;
+
+use drover_proto::agent::v1::MigrationProgress;
+use drover_proto::vmm::v1::VmmState;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout_at};
+use tracing::Instrument;
+
+use super::POLL;
+use crate::domain::client::{VmmClient, connect};
+use crate::error::Error;
+use crate::records::{DomainFiles, DomainRecord, Places};
+
+/// A guest that is still booting does not notice the button.
+const PRESS_INTERVAL: Duration = Duration::from_secs(15);
+
+pub(super) async fn shut_down(places: &Places, deadline: Instant) -> Result<(), Error> {
+    let mut all = JoinSet::new();
+    for uid in places.domains()? {
+        let files = places.domain(&uid);
+        let domain = DomainRecord::load(&files).ok().flatten().map_or(uid, |record| record.name);
+        all.spawn(one(files, deadline).instrument(tracing::info_span!("domain", domain)));
+    }
+    all.join_all().await;
+    tracing::info!("no guest runs on this host any more");
+    Ok(())
+}
+
+async fn one(files: DomainFiles, deadline: Instant) {
+    let Ok(mut vmm) = connect(&files.socket).await else { return };
+    if let Err(error) = drover_storage::write(&files.host_shutdown, 1, &[]) {
+        tracing::warn!(%error, "the domain will stay stopped when the host is back");
+    }
+    match timeout_at(deadline, press_until_off(&mut vmm)).await {
+        Ok(()) => tracing::info!("the guest has ended"),
+        Err(_) => {
+            tracing::warn!("the guest has not shut down in time, and is powered off");
+            // It may end before it answers; systemd ends one that hangs.
+            let _ = vmm.quit().await;
+        }
+    }
+}
+
+async fn press_until_off(vmm: &mut VmmClient) {
+    let mut press_due = Instant::now();
+    loop {
+        match vmm.status().await {
+            Ok(status) if matches!(status.state(), VmmState::Incoming | VmmState::HandedOver) => {
+                return;
+            }
+            Ok(status) => {
+                // A guest that took the button along would turn itself off on the other node. A call that fails is
+                // made again.
+                if let Some(leaving) =
+                    status.migration.filter(|seen| seen.progress() == MigrationProgress::Copying)
+                {
+                    let _ = vmm.cancel_migration(leaving.id).await;
+                } else if status.state == VmmState::Running as i32
+                    && Instant::now() >= press_due
+                    && vmm.power_button().await.is_ok()
+                {
+                    press_due = Instant::now() + PRESS_INTERVAL;
+                }
+            }
+            Err(Error::VmmTimeout { .. }) => {}
+            Err(_) => return,
+        }
+        sleep(POLL).await;
+    }
+}

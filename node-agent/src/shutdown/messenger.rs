@@ -1,0 +1,65 @@
+//! The agent's part: it carries the notice to the leading controller, and the answers back.
+
+use std::convert::Infallible;
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+
+use drover_proto::agent::v1::SetShutdownRequest;
+use drover_proto::agent::v1::shutdown_service_client::ShutdownServiceClient;
+use prost::Message;
+use tokio::sync::Mutex;
+use tokio::time::{sleep, timeout};
+use tonic::transport::Channel;
+
+use super::{ANSWER, DONE, NOTICE, POLL};
+use crate::records::Places;
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY: Duration = Duration::from_secs(5);
+
+/// When the notice was written; None without one.
+type Stamp = Option<SystemTime>;
+
+#[derive(Debug)]
+pub(crate) struct Messenger {
+    run_dir: PathBuf,
+    /// What a leader is done with, so that a thousand agents do not tell the next one again.
+    settled: Mutex<Option<Stamp>>,
+}
+
+impl Messenger {
+    pub(crate) fn new(places: &Places) -> Self {
+        Self { run_dir: places.run.clone(), settled: Mutex::default() }
+    }
+
+    /// Runs for as long as a session lasts; `node` is `nodes/{id}`.
+    pub(crate) async fn keep_told(&self, node: &str, leader: Channel) -> Infallible {
+        let (mut client, mut settled) =
+            (ShutdownServiceClient::new(leader), self.settled.lock().await);
+        let path = self.run_dir.join(NOTICE);
+        loop {
+            sleep(POLL).await;
+            let stamp = path.metadata().and_then(|file| file.modified()).ok();
+            if *settled == Some(stamp) {
+                continue;
+            }
+            *settled = None;
+            let notice = drover_storage::read(&path)
+                .ok()
+                .flatten()
+                .and_then(|record| SetShutdownRequest::decode(&record.payload[..]).ok());
+            let request =
+                SetShutdownRequest { node: node.to_owned(), ..notice.unwrap_or_default() };
+            let Ok(Ok(answer)) = timeout(CALL_TIMEOUT, client.set_shutdown(request)).await else {
+                sleep(RETRY).await;
+                continue;
+            };
+            let is_done = answer.get_ref().done;
+            *settled = is_done.then_some(stamp);
+            if stamp.is_some() {
+                // Without it the command goes on by itself.
+                let _ = std::fs::write(self.run_dir.join(ANSWER), if is_done { DONE } else { "" });
+            }
+        }
+    }
+}

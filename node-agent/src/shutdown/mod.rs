@@ -1,0 +1,143 @@
+//! What becomes of guests when their host shuts down: `drover-agent shutdown`, which systemd runs when it stops
+//! `drover-guests.service`, before the agent, the network and the disks.
+//!
+//! ```text
+//!  drover-agent shutdown ──RUN/shutdown──► the agent ──SetShutdown──► the leader: cordons, migrates or saves
+//!          │             ◄─RUN/shutdown.answer──┘
+//!          └──► the VMMs that are left: power button, and at the deadline Quit
+//! ```
+//!
+//! The last step needs neither agent nor controller. While the notice is there the agent starts no VMM. When it is
+//! gone, after a boot or a start of the unit, the agent has the leader undo what it did.
+
+mod guests;
+mod messenger;
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Parser, ValueEnum};
+use drover_proto::agent::v1::{SetShutdownRequest, ShutdownPolicy};
+use prost::Message;
+use tokio::time::{Instant, sleep};
+
+use crate::error::Error;
+use crate::records::Places;
+pub(crate) use messenger::Messenger;
+
+/// In the run directory: a `SetShutdownRequest`.
+const NOTICE: &str = "shutdown";
+/// Beside it: written with each answer of the leader, as [`DONE`] or empty.
+const ANSWER: &str = "shutdown.answer";
+const DONE: &str = "done";
+const POLL: Duration = Duration::from_millis(500);
+/// Without an answer for so long, the agent or the controllers are away.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// So much of the time, but no more than half, is kept for guests to shut down.
+const STOP_TIME: Duration = Duration::from_secs(120);
+const TIME_MIN: Duration = Duration::from_secs(10);
+/// systemd forces a reboot that takes 30 minutes.
+const TIME_MAX: Duration = Duration::from_secs(25 * 60);
+
+/// Moves, saves or shuts down this host's guests, and waits until none is left.
+///
+/// `systemctl stop drover-guests` runs it, and so does each shutdown of the host. The guests come back with the next
+/// boot, or with `systemctl start drover-guests`.
+#[derive(Debug, Parser)]
+#[command(name = "drover-agent shutdown", bin_name = "drover-agent shutdown", max_term_width = 100)]
+pub struct Options {
+    /// What becomes of the guests. Those that cannot be migrated or saved are shut down
+    #[arg(long, env = "DROVER_SHUTDOWN_POLICY", default_value = "stop", ignore_case = true)]
+    policy: Policy,
+    /// Guests that still run after so long are powered off (10s to 25m)
+    #[arg(long, env = "DROVER_SHUTDOWN_TIME", value_name = "DURATION", default_value = "10m", value_parser = parse_time)]
+    time: Duration,
+    /// The host stays up after all: its guests come back
+    #[arg(long)]
+    cancel: bool,
+    /// As the agent has it
+    #[arg(long, env = "DROVER_STATE_DIR", value_name = "DIR", default_value = "/var/lib/drover")]
+    state_dir: PathBuf,
+    /// As the agent has it
+    #[arg(long, env = "DROVER_RUN_DIR", value_name = "DIR", default_value = "/run/drover")]
+    run_dir: PathBuf,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, ValueEnum)]
+enum Policy {
+    /// They migrate to other nodes, and come home afterwards
+    Migrate,
+    /// Their memory is saved to their pools, and they go on afterwards
+    Save,
+    /// Their power buttons are pressed, and they boot afterwards
+    #[value(alias = "shutdown")]
+    Stop,
+}
+
+fn parse_time(text: &str) -> Result<Duration, &'static str> {
+    let time = humantime::parse_duration(text).ok();
+    time.filter(|time| (TIME_MIN..=TIME_MAX).contains(time)).ok_or("give 10s to 25m")
+}
+
+/// Carries the command out.
+///
+/// # Errors
+/// The agent's directories cannot be used.
+pub async fn run(options: Options) -> Result<(), Error> {
+    let places = Places { state: options.state_dir, run: options.run_dir };
+    if options.cancel {
+        return if is_under_way(&places) {
+            Ok(drover_storage::remove(&places.run.join(NOTICE))?)
+        } else {
+            Ok(())
+        };
+    }
+    let (began, first_part) = (Instant::now(), options.time - STOP_TIME.min(options.time / 2));
+    tracing::info!(policy = ?options.policy, time = ?options.time, "the host shuts down: its guests go first");
+    let policy = match options.policy {
+        Policy::Migrate => ShutdownPolicy::Migrate,
+        Policy::Save => ShutdownPolicy::Save,
+        Policy::Stop => ShutdownPolicy::Stop,
+    };
+    let notice = SetShutdownRequest {
+        policy: policy.into(),
+        seconds: first_part.as_secs() as u32,
+        ..Default::default()
+    };
+    // Of an earlier shutdown, if it is there.
+    let _ = fs::remove_file(places.run.join(ANSWER));
+    let outcome = match drover_storage::write(&places.run.join(NOTICE), 1, &notice.encode_to_vec())
+    {
+        Err(error) => Err(error.to_string()),
+        Ok(()) if options.policy == Policy::Stop || places.domains()?.is_empty() => Ok(()),
+        Ok(()) => wait_for_leader(&places, began + first_part).await.map_err(str::to_owned),
+    };
+    if let Err(reason) = outcome {
+        tracing::warn!(reason, "the guests that are still on this host are shut down");
+    }
+    guests::shut_down(&places, began + options.time).await
+}
+
+async fn wait_for_leader(places: &Places, deadline: Instant) -> Result<(), &'static str> {
+    let (path, mut heard) = (places.run.join(ANSWER), (None, Instant::now()));
+    while !fs::read_to_string(&path).is_ok_and(|answer| answer == DONE) {
+        let written = fs::metadata(&path).and_then(|file| file.modified()).ok();
+        if written != heard.0 {
+            heard = (written, Instant::now());
+        }
+        if heard.1.elapsed() > SILENCE_MAX {
+            return Err("the agent or the controllers do not answer");
+        }
+        if Instant::now() >= deadline {
+            return Err("DROVER_SHUTDOWN_TIME is too short to migrate or save all");
+        }
+        sleep(POLL).await;
+    }
+    Ok(())
+}
+
+/// Whether the host shuts down.
+pub(crate) fn is_under_way(places: &Places) -> bool {
+    places.run.join(NOTICE).exists()
+}
