@@ -10,7 +10,7 @@ BIN := $(CARGO_TARGET_DIR)/debug
 LAB := $(BIN)/drover-lab
 
 .DEFAULT_GOAL := help
-.PHONY: help setup build build-lab image test test-long demo bench-migration bench-disk bench-boot \
+.PHONY: help setup build build-lab packages image test test-long demo bench-migration bench-disk bench-boot \
 	bench-scale bench-store bench-api lab-up lab-down lint fmt
 
 help: ## List the targets
@@ -26,13 +26,16 @@ build: setup ## Build all programs
 build-lab: setup
 	@scripts/build lab
 
+packages: setup ## Debian packages, the controller's OCI image and the Helm chart, in dist/
+	@packaging/build dist
+
 image: setup ## Build the Debian 13 image that the lab's VPSes are made of, and say where it is
 	@ls "$$(e2e/image/ensure debian13)"/debian13.*
 
 test: setup ## All tests but the longest: format, lints, licences, setup, unit tests, simulation, chart, lab
 	@scripts/test
 
-test-long: setup ## The longest tests, which `make test` leaves out: an upgrade from the first release, and more of the lab
+test-long: setup ## The longest tests, which `make test` leaves out: an upgrade from the first release, installations, and more of the lab
 	@scripts/test long
 
 demo: build-lab ## Drain a node of its VPSes under load, kill the leader, count what the clients saw (KEEP=1 leaves it running)
@@ -52,7 +55,7 @@ bench-scale: setup ## Three controllers, 1,000 simulated agents, up to 100,000 d
 	$(CARGO_TARGET_DIR)/release/drover-lab bench scale
 
 bench-store: setup ## Committed writes a second: three controllers and three members of etcd in turn (RUNS=10)
-	@scripts/etcd
+	@scripts/tool etcd-server >/dev/null
 	@scripts/build release
 	$(CARGO_TARGET_DIR)/release/drover-lab bench store $(if $(RUNS),--runs $(RUNS))
 

@@ -41,9 +41,9 @@ pub(super) struct Etcd {
 
 impl Etcd {
     pub(super) fn start() -> Result<Self> {
-        let program = paths::cache_dir().join("tools/etcd/usr/bin/etcd");
+        let program = paths::cache_dir().join("tools/etcd-server/usr/bin/etcd");
         if !program.exists() {
-            let what = "is missing: scripts/etcd puts it there";
+            let what = "is missing: scripts/tool etcd-server puts it there";
             return Err(Error::other(format!("{} {what}", program.display())));
         }
         let dir = paths::disk_dir(&format!("etcd-{}", std::process::id()));
