@@ -28,6 +28,16 @@ listenAddress: 0.0.0.0
 # members. Empty: the pods' own names, which only the Kubernetes cluster's DNS knows. Hosts
 # outside Kubernetes need addresses that they can reach.
 addresses: []
+# How those addresses lead to the members:
+#   none          you see to it
+#   LoadBalancer  a service for each member; where HOST is an IP address, it asks for that one
+#   NodePort      a service for each member, at its PORT of every Kubernetes node
+#   externalIP    a service for each member, at its HOST: an IP address that is routed to Kubernetes' nodes
+#   hostNetwork   the pods use their nodes' network. HOST must follow the pod, or a local volume keep the pod
+#                 at HOST. Restricted pod security forbids it.
+expose: none
+# For each member's service; MEMBER_HOST in a value stands for its HOST.
+exposeAnnotations: {}
 
 tls:
   # Make the controllers' authority for certificates, and an administrator's token, when the release is installed, and
@@ -38,6 +48,8 @@ tls:
   # `controller`, or a Certificate of cert-manager with isCA and an ECDSA key.
   # With neither the parts speak without TLS, and whoever reaches the port may do everything.
   secretName: ""
+  # Or have cert-manager make a root, and below it the authority, which it renews. Fixed at the first start.
+  certManager: false
   # Serve nobody without TLS and a token from the start. For new clusters; one that exists is closed by `vpsctl
   # cluster require-tls`.
   required: true
@@ -49,6 +61,36 @@ adminToken:
 
 # Where health checks alone are answered when TLS is on: Kubernetes' probes speak none.
 healthPort: 7480
+
+# REST and the console, behind the service NAME-web.
+web:
+  enabled: true
+  port: 7443
+  serviceType: ClusterIP
+  # A Secret with tls.crt and tls.key that browsers trust. Without it the cluster's authority makes a certificate, for
+  # the service's name, localhost, and these names.
+  secretName: ""
+  names: []
+
+metrics:
+  enabled: true
+  port: 7490
+  # For the Prometheus Operator, with the labels by which it selects them.
+  serviceMonitor: false
+  prometheusRule: false
+  labels: {}
+  # A ConfigMap that Grafana's sidecar finds by the label grafana_dashboard.
+  dashboard: false
+
+# A CronJob that runs `vpsctl cluster backup`.
+backup:
+  # A PersistentVolumeClaim of yours, on other disks than the members'. No backups are made when empty.
+  claimName: ""
+  schedule: "17 * * * *"
+  # Earlier backups beside the newest, cluster.bak.
+  keep: 48
+  # Only for `helm template`, as docs/chart.md shows: the file that a Job makes the first member's data of.
+  restore: ""
 
 # A node whose agent is not heard for this long is lost (3s to 10m).
 nodeLease: 15s
@@ -82,12 +124,13 @@ podDisruptionBudget:
 # Keep members apart: soft prefers different machines, hard insists, none does not care.
 antiAffinity: soft
 
+# Enough for 100,000 domains; docs/capacity.md has the figures.
 resources:
   requests:
     cpu: 100m
     memory: 256Mi
   limits:
-    memory: 1Gi
+    memory: 2Gi
 
 podAnnotations: {}
 podLabels: {}

@@ -1,31 +1,33 @@
 """Tests of the chart `drover` with the real Helm engine.
 
 Lint and Render look at the objects, Schema at what is refused, and Start runs three controllers
-with the rendered command line and environment until each says that it is ready: a flag that
+from the image, as the rendered pod has them, until each says that it is ready: a flag that
 drover-controller does not know, or a wrong address, cannot hide.
 """
 
 import base64
+import itertools
+import json
 import os
 import pathlib
 import re
-import signal
-import socket
+import ssl
 import subprocess
 import sys
 import tempfile
 import time
 import unittest
+import urllib.request
 
 import grpc
 import helm_python as helm
+import kubernetes_validate
+from pod import STOP_SECONDS_MAX, Pod, address, make_network
 
 CHART = pathlib.Path(__file__).resolve().parent.parent / "drover"
-CONTROLLER = pathlib.Path(os.environ["CARGO_TARGET_DIR"]) / "debug" / "drover-controller"
-VPSCTL = CONTROLLER.with_name("vpsctl")
+VPSCTL = pathlib.Path(os.environ["CARGO_TARGET_DIR"]) / "debug" / "vpsctl"
 NAMESPACE = "hosting"
 START_SECONDS_MAX = 120
-STOP_SECONDS_MAX = 20
 
 
 def render(values=None, name="drover"):
@@ -36,9 +38,9 @@ def render(values=None, name="drover"):
     for path, text in files.items():
         if path.endswith("NOTES.txt"):
             objects["Notes", ""] = text
-        elif text.strip():
-            assert not re.search(r"^---$", text, re.M), f"{path}: one object a file"
-            it = helm.values_from_yaml(text)
+            continue
+        for document in filter(str.strip, re.split(r"^---$", text, flags=re.M)):
+            it = helm.values_from_yaml(document)
             objects[it["kind"], it["metadata"]["name"]] = it
     return objects
 
@@ -81,6 +83,7 @@ class Render(unittest.TestCase):
                 ("Secret", "drover-authority"),
                 ("Service", "drover"),
                 ("Service", "drover-members"),
+                ("Service", "drover-web"),
                 ("StatefulSet", "drover"),
             ],
         )
@@ -108,7 +111,7 @@ class Render(unittest.TestCase):
         for selector in selectors:
             self.assertLessEqual(selector.items(), labels.items())
         ports = {p["name"] for p in controller(objects)["ports"]}
-        for service in ("drover", "drover-members"):
+        for service in ("drover", "drover-members", "drover-web"):
             targets = {p["targetPort"] for p in objects["Service", service]["spec"]["ports"]}
             self.assertLessEqual(targets, ports)
 
@@ -217,6 +220,11 @@ class Schema(unittest.TestCase):
     def test_refusals(self):
         cases = [
             ({"replicas": 3}, "replicas"),
+            ({"expose": "NodePort"}, "addresses"),
+            ({"expose": "externalIP", "members": 1, "addresses": ["ctl1:7400"]}, "needs IP addresses"),
+            (OUTSIDE | {"expose": "hostNetwork"}, "its port must be"),
+            ({"tls": {"certManager": True, "secretName": "mine"}}, "not both"),
+            ({"port": 7443}, "web.port"),
             ({"members": 2}, "members"),
             ({"members": "3"}, "members"),
             ({"port": 80}, "port"),
@@ -242,22 +250,97 @@ class Schema(unittest.TestCase):
         self.refused({"addresses": ["ctl1:7400", "ctl2:7400"]}, "addresses: 2 given")
 
 
-def free_ports(count):
-    """Loopback ports that nobody has now."""
-    sockets = [socket.socket() for _ in range(count)]
-    try:
-        for it in sockets:
-            it.bind(("127.0.0.1", 0))
-        return [it.getsockname()[1] for it in sockets]
-    finally:
-        for it in sockets:
-            it.close()
+OUTSIDE = {"addresses": [f"192.0.2.{n}:{30400 + n}" for n in (1, 2, 3)]}
+EVERYTHING = {
+    "backup": {"claimName": "backups", "restore": "cluster.bak"},
+    "web": {"secretName": "public"},
+    "metrics": {"serviceMonitor": True, "prometheusRule": True, "dashboard": True, "labels": {"release": "watch"}},
+}
 
 
-def health(port, service):
+class Matrix(unittest.TestCase):
+    def test_each_manifest_fits_the_schemas_of_the_oldest_and_the_newest_kubernetes(self):
+        exposures = [{}, {"expose": "hostNetwork", "members": 1, "addresses": ["ctl1:7400"]}]
+        exposures += [OUTSIDE | {"expose": how} for how in ("LoadBalancer", "NodePort", "externalIP")]
+        authorities = [{}, {"generate": False}, {"certManager": True}, {"secretName": "mine"}]
+        # The last is what an upgrade with --reuse-values has.
+        extras = [{}, EVERYTHING, {"web": None, "metrics": None, "backup": None}]
+        seen = []
+        for exposure, tls, extra in itertools.product(exposures, authorities, extras):
+            values = exposure | {"tls": tls} | extra
+            with self.subTest(values=values):
+                self.assertEqual(helm.lint(CHART, values=values, strict=True, kube_version="v1.32.0")["errors"], [])
+                for (kind, _), manifest in render(values).items():
+                    if kind not in ("Notes", "Issuer", "Certificate", "ServiceMonitor", "PrometheusRule") and manifest not in seen:
+                        seen.append(manifest)
+                        for version in ("1.28", "1.37"):
+                            kubernetes_validate.validate(manifest, version, strict=True)
+        self.assertLessEqual({"CronJob", "ConfigMap", "StatefulSet"}, {manifest["kind"] for manifest in seen})
+
+    def test_each_member_has_a_service_at_its_address(self):
+        def second(how):
+            return render(OUTSIDE | {"expose": how, "exposeAnnotations": {"ip": "MEMBER_HOST"}})["Service", "drover-2"]
+
+        self.assertEqual(second("LoadBalancer")["spec"]["loadBalancerIP"], "192.0.2.2")
+        self.assertEqual(second("LoadBalancer")["metadata"]["annotations"], {"ip": "192.0.2.2"})
+        self.assertEqual(second("NodePort")["spec"]["ports"][0]["nodePort"], 30402)
+        self.assertEqual(second("externalIP")["spec"]["selector"], {"statefulset.kubernetes.io/pod-name": "drover-2"})
+
+
+class Alerts(unittest.TestCase):
+    # Series as a healthy cluster has them, and the one that each alert is about, in promtool's notation.
+    CALLS = 'rpc_server_call_duration_seconds_count{rpc_method="drover.v1.S/M",rpc_response_status_code="%s"}'
+    WELL = {
+        CALLS % "OK": "0+10",
+        'drover_raft_commit_duration_seconds_bucket{le="1"}': "0+10",
+        'drover_raft_commit_duration_seconds_bucket{le="+Inf"}': "0+10",
+        "drover_node_domains": "1",
+        'drover_node_memory_limit_bytes{drover_node_name="a"}': "10",
+        'drover_node_memory_limit_bytes{drover_node_name="b"}': "8",
+    }
+    CASES = {
+        "DroverNoLeader": ("drover_raft_leader", "1", "0"),
+        "DroverControllerDown": ("drover_raft_member_reachable", "1", "0"),
+        "DroverControllerBehind": ("drover_raft_ready", "1", "0"),
+        "DroverControllerDiskLow": ("drover_store_disk_free_bytes", "3e9", "1e9"),
+        "DroverCommitsSlow": ('drover_raft_commit_duration_seconds_bucket{le="0.1"}', "0+10", "0+1"),
+        "DroverApiErrors": (CALLS % "UNAVAILABLE", "3", "0+1"),
+        "DroverAuthorityExpires": ("drover_authority_certificate_validity_seconds", "1e7", "1e6"),
+        "DroverNodeCertificateExpires": ("drover_node_certificate_validity_seconds", "3e5", "1e5"),
+        "DroverNodeLost": ('drover_node_status{drover_node_state="lost"}', "0", "1"),
+        "DroverDomainsFailed": ('drover_cluster_domains{drover_domain_state="failed"}', "0", "1"),
+        "DroverMigrationsFail": (
+            'drover_operation_duration_seconds_count{drover_operation_kind="migrate_domain",drover_operation_state="failed"}', "5", "0+1"
+        ),
+        "DroverNoRoomToDrain": ("drover_node_memory_reserved_bytes", "8", "9"),
+        "DroverPoolFilling": ("drover_pool_utilization_ratio", "0.7", "0.9"),
+        "DroverPoolFailed": ("drover_pool_failed", "0", "1"),
+    }
+
+    def test_each_fires_alone_at_its_fault_and_has_a_runbook(self):
+        rules = render(EVERYTHING)["PrometheusRule", "drover"]["spec"]
+        names = [rule["alert"] for rule in rules["groups"][0]["rules"]]
+        self.assertEqual(names, re.findall(r"^## (.*)", (CHART.parents[1] / "docs/alerts.md").read_text(), re.M))
+        tests = []
+        for name in names:
+            series = self.WELL | {of: bad if alert == name else good for alert, (of, good, bad) in self.CASES.items()}
+            firing = {"expr": 'count by (alertname) (ALERTS{alertstate="firing"})', "eval_time": "70m"}
+            tests.append({
+                "interval": "1m",
+                "input_series": [{"series": of, "values": f"{value}x70"} for of, value in series.items()],
+                "promql_expr_test": [firing | {"exp_samples": [{"labels": f'{{alertname="{name}"}}', "value": 1}]}],
+            })
+        with tempfile.TemporaryDirectory() as folder:
+            pathlib.Path(folder, "rules").write_text(json.dumps(rules))
+            pathlib.Path(folder, "tests").write_text(json.dumps({"rule_files": ["rules"], "tests": tests}))
+            subprocess.run(["promtool", "test", "rules", "tests"], cwd=folder, check=True)
+
+
+def health(pod, probe):
     """What grpc.health.v1.Health/Check answers: "SERVING", "NOT_SERVING", or the failure."""
+    port, service = pod.container[probe]["grpc"]["port"], pod.container[probe]["grpc"].get("service", "")
     request = b"\x0a" + bytes([len(service)]) + service.encode() if service else b""
-    with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
+    with grpc.insecure_channel(f"{address(pod.number)}:{port}", [("grpc.enable_http_proxy", 0)]) as channel:
         check = channel.unary_unary("/grpc.health.v1.Health/Check")
         try:
             # HealthCheckResponse { status = 1 }, an enum.
@@ -267,120 +350,60 @@ def health(port, service):
     return {b"\x08\x01": "SERVING", b"\x08\x02": "NOT_SERVING"}.get(answer, repr(answer))
 
 
-class Pod:
-    """One controller as the rendered pod starts it. Kubernetes's part is done here, and nothing
-    else: `$(NAME)` in the arguments, the pod-index label, the volume (a directory), the members'
-    DNS names (a loopback port each), and the pod's own address space (its port at --listen)."""
-
-    def __init__(self, stateful_set, number, ports, volume, secrets):
-        container = stateful_set["spec"]["template"]["spec"]["containers"][0]
-        self.number, self.port = number, ports[number]
-        # Where probes are answered.
-        self.health_port = free_ports(1)[0] if secrets else self.port
-        self.probes = [container[p]["grpc"] for p in ("startupProbe", "livenessProbe", "readinessProbe")]
-        environment = {"PATH": os.environ["PATH"]}
-        for variable in container["env"]:
-            environment[variable["name"]] = self.value(variable, stateful_set)
-        args = [self.on_loopback(self.expanded(a, environment), stateful_set, ports) for a in container["args"]]
-        mount = container["volumeMounts"][0]["mountPath"]
-        args = [a.replace(f"={mount}/", f"={volume}/") for a in args]
-        for more in container["volumeMounts"][1:]:
-            args = [a.replace(f"={more['mountPath']}", f"={secrets[more['name']]}") for a in args]
-        assert container["command"] == ["drover-controller"]
-        self.log = open(volume / "log", "w+")
-        self.command = [str(CONTROLLER), *args]
-        self.process = subprocess.Popen(self.command, env=environment, stderr=self.log, cwd=volume)
-
-    def value(self, variable, stateful_set):
-        if "value" in variable:
-            return variable["value"]
-        path = variable["valueFrom"]["fieldRef"]["fieldPath"]
-        assert path == "metadata.labels['apps.kubernetes.io/pod-index']", path
-        assert self.number >= stateful_set["spec"]["ordinals"]["start"]
-        return str(self.number)
-
-    @staticmethod
-    def expanded(arg, environment):
-        return re.sub(r"\$\((\w+)\)", lambda m: environment[m.group(1)], arg)
-
-    def on_loopback(self, arg, stateful_set, ports):
-        name, service = stateful_set["metadata"]["name"], stateful_set["spec"]["serviceName"]
-        if arg.startswith("--listen="):
-            assert arg == "--listen=0.0.0.0:7400", arg
-            return f"--listen=127.0.0.1:{self.port}"
-        if arg.startswith("--health-listen="):
-            container = stateful_set["spec"]["template"]["spec"]["containers"][0]
-            for probe in self.probes:
-                assert arg == f"--health-listen=0.0.0.0:{probe['port']}", arg
-            assert {"name": "health", "containerPort": self.probes[0]["port"]} in container["ports"]
-            return f"--health-listen=127.0.0.1:{self.health_port}"
-        for number, port in ports.items():
-            dns = f"{name}-{number}.{service}.{NAMESPACE}.svc:7400"
-            if arg.endswith(f"={dns}"):
-                return arg.replace(dns, f"127.0.0.1:{port}")
-        return arg
-
-    def last_words(self):
-        self.log.flush()
-        self.log.seek(0)
-        return f"{' '.join(self.command)}\n{self.log.read()[-3000:]}"
-
-    def stop(self):
-        if self.process.poll() is None:
-            self.process.send_signal(signal.SIGTERM)
-        try:
-            return self.process.wait(STOP_SECONDS_MAX)
-        except subprocess.TimeoutExpired:
-            self.process.kill()
-            return self.process.wait()
-        finally:
-            self.log.close()
-
-
 class Start(unittest.TestCase):
     """Three controllers from the rendered StatefulSet become ready, one alone does not."""
 
+    @classmethod
+    def setUpClass(cls):
+        make_network()
+
     def setUp(self):
-        self.assertTrue(CONTROLLER.exists(), f"{CONTROLLER} is missing: cargo build -p drover-controller")
         self.objects = render()
         self.stateful_set = self.objects["StatefulSet", "drover"]
         directory = tempfile.TemporaryDirectory(prefix="drover-chart-")
         self.addCleanup(directory.cleanup)
         self.directory = pathlib.Path(directory.name)
-        self.ports = dict(zip((1, 2, 3), free_ports(3)))
         self.secrets = {
-            "tls": write_secret(self.objects, "drover-authority", self.directory / "authority"),
-            "admin-token": write_secret(self.objects, "drover-admin", self.directory / "admin"),
+            "drover-authority": write_secret(self.objects, "drover-authority", self.directory / "authority"),
+            "drover-admin": write_secret(self.objects, "drover-admin", self.directory / "admin"),
         }
 
     def start(self, number):
         volume = self.directory / f"pod-{number}"
-        volume.mkdir()
-        pod = Pod(self.stateful_set, number, self.ports, volume, self.secrets)
+        volume.mkdir(exist_ok=True)
+        pod = Pod(self.stateful_set, number, volume, self.secrets)
         self.addCleanup(pod.stop)
         return pod
 
-    def wait_for(self, pod, service, status):
+    def wait_for(self, pod, probe, status):
         deadline = time.monotonic() + START_SECONDS_MAX
         said = None
         while time.monotonic() < deadline:
             if pod.process.poll() is not None:
                 self.fail(f"member {pod.number} ended with {pod.process.returncode}: {pod.last_words()}")
-            said = health(pod.health_port, service)
+            said = health(pod, probe)
             if said == status:
                 return
             time.sleep(0.1)
-        self.fail(f"member {pod.number} says {said} to {service!r}, not {status}: {pod.last_words()}")
+        self.fail(f"member {pod.number} says {said} to {probe}, not {status}: {pod.last_words()}")
 
     def test_three_become_ready_and_one_alone_is_only_alive(self):
         first = self.start(1)
-        self.wait_for(first, "live", "SERVING")
-        self.assertEqual(health(first.health_port, ""), "NOT_SERVING", "alone it cannot know a leader")
+        self.wait_for(first, "livenessProbe", "SERVING")
+        self.assertEqual(health(first, "readinessProbe"), "NOT_SERVING", "alone it cannot know a leader")
         pods = [first, self.start(2), self.start(3)]
         for pod in pods:
-            for probe in pod.probes:
-                self.wait_for(pod, probe.get("service", ""), "SERVING")
-        self.serve_only_who_is_known(self.secrets["tls"] / "ca.crt")
+            for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
+                self.wait_for(pod, probe, "SERVING")
+        self.serve_only_who_is_known(self.secrets["drover-authority"], self.secrets["drover-admin"])
+        trust = ssl.create_default_context(cafile=self.secrets["drover-authority"] / "ca.crt")
+        trust.check_hostname, trust.verify_flags = False, ssl.VERIFY_DEFAULT
+        fetch = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=trust)).open
+        for pod in pods:
+            self.assertIn(b"<title>Drover", fetch(f"https://{address(pod.number)}:7443/", timeout=20).read())
+            metrics = fetch(f"http://{address(pod.number)}:7490/metrics", timeout=20).read()
+            self.assertIn(b"\ndrover_raft_ready ", metrics)
+            subprocess.run(["promtool", "check", "metrics"], input=metrics, check=True)
         for pod in pods:
             words = pod.last_words()
             self.assertEqual(pod.stop(), 0, f"SIGTERM ends it in order: {words}")
@@ -390,7 +413,7 @@ class Start(unittest.TestCase):
         self.assertFalse([name for kind, name in objects if kind == "Secret"])
         self.stateful_set, self.secrets = objects["StatefulSet", "drover"], {}
         for pod in [self.start(number) for number in (1, 2, 3)]:
-            self.wait_for(pod, "", "SERVING")
+            self.wait_for(pod, "readinessProbe", "SERVING")
 
     def test_members_take_an_authority_that_is_given(self):
         values = {"tls": {"secretName": "authority"}, "adminToken": {"secretName": "admin"}}
@@ -400,14 +423,14 @@ class Start(unittest.TestCase):
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
         admin.mkdir()
         (admin / "token").write_text("drover_" + "5" * 40)
-        self.secrets = {"tls": authority / "controller", "admin-token": admin}
+        self.secrets = {"authority": authority / "controller", "admin": admin}
         for pod in [self.start(number) for number in (1, 2, 3)]:
-            self.wait_for(pod, "", "SERVING")
-        self.serve_only_who_is_known(authority / "ca.crt")
+            self.wait_for(pod, "readinessProbe", "SERVING")
+        self.serve_only_who_is_known(authority, admin)
 
-    def serve_only_who_is_known(self, roots):
-        environment = {"DROVER_SERVER": f"127.0.0.1:{self.ports[1]}", "HOME": str(self.directory)}
-        known = {"DROVER_CA": str(roots), "DROVER_TOKEN_FILE": str(self.secrets["admin-token"] / "token")}
+    def serve_only_who_is_known(self, authority, admin):
+        environment = {"DROVER_SERVER": address(1), "HOME": str(self.directory)}
+        known = {"DROVER_CA": str(authority / "ca.crt"), "DROVER_TOKEN_FILE": str(admin / "token")}
         for more, expected in [(known, 0), ({}, None)]:
             listed = subprocess.run(
                 [VPSCTL, "--timeout", "20s", "node", "list"], env=environment | more, capture_output=True, text=True

@@ -40,10 +40,11 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- end -}}
 {{- end -}}
 
-{{/* Not empty when the chart makes the authority itself: for a new release, and for one that began so. A release that
+{{/* Not empty when the chart or cert-manager makes the authority: for a new release, and for one that began so. A release that
 began without TLS stays as it is. */}}
 {{- define "drover.generates" -}}
-{{- if and .Values.tls.generate (not .Values.tls.secretName) -}}
+{{- if .Values.tls.certManager -}}yes
+{{- else if and .Values.tls.generate (not .Values.tls.secretName) -}}
 {{- $name := printf "%s-authority" (include "drover.fullname" .) -}}
 {{- if or .Release.IsInstall (lookup "v1" "Secret" .Release.Namespace $name) -}}yes{{- end -}}
 {{- end -}}
@@ -61,9 +62,83 @@ began without TLS stays as it is. */}}
 {{- else if include "drover.generates" . -}}{{ include "drover.fullname" . }}-admin{{- end -}}
 {{- end -}}
 
+{{/* An object's name, namespace and labels. Takes a list: the root, what follows the release's name. */}}
+{{- define "drover.metadata" -}}
+{{- $root := index . 0 -}}
+name: {{ include "drover.fullname" $root }}{{ index . 1 }}
+namespace: {{ $root.Release.Namespace }}
+labels: {{- include "drover.labels" $root | nindent 2 }}
+{{- end -}}
+
+{{/* What all pods have in common. With "drover.container" it meets the restricted Pod Security Standard. */}}
+{{- define "drover.pod" -}}
+automountServiceAccountToken: false
+# Their variables would begin with DROVER_, as the programs' own do.
+enableServiceLinks: false
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile:
+    type: RuntimeDefault
+{{- with .Values.imagePullSecrets }}
+imagePullSecrets: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with .Values.nodeSelector }}
+nodeSelector: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with .Values.tolerations }}
+tolerations: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end -}}
+
+{{- define "drover.container" -}}
+image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities:
+    drop: [ALL]
+{{- end -}}
+
+{{/* A member's volume. */}}
+{{- define "drover.claim" -}}
+accessModes: [ReadWriteOnce]
+{{- with .Values.persistence.storageClassName }}
+storageClassName: {{ . }}
+{{- end }}
+resources:
+  requests:
+    storage: {{ .Values.persistence.size }}
+{{- end -}}
+
 {{/* What the schema cannot say. */}}
 {{- define "drover.check" -}}
 {{- $given := len .Values.addresses -}}
+{{- $expose := .Values.expose | default "none" -}}
+{{- if and (ne $expose "none") (not $given) -}}
+{{- fail (printf "addresses: expose=%s needs one HOST:PORT for each member" $expose) -}}
+{{- end -}}
+{{- range .Values.addresses -}}
+{{- if and (eq $expose "hostNetwork") (not (hasSuffix (printf ":%d" (int $.Values.port)) .)) -}}
+{{- fail (printf "addresses: %s: with expose=hostNetwork its port must be the value port, %d" . (int $.Values.port)) -}}
+{{- end -}}
+{{- end -}}
+{{- if and .Values.tls.certManager .Values.tls.secretName -}}
+{{- fail "tls: give certManager or secretName, not both" -}}
+{{- end -}}
+{{- if and (.Values.metrics).serviceMonitor (not .Values.metrics.enabled) -}}
+{{- fail "metrics.serviceMonitor: needs metrics.enabled" -}}
+{{- end -}}
+{{- range $name := list "web" "metrics" -}}
+{{- $its := index $.Values $name | default dict -}}
+{{- if and $its.enabled (has (int $its.port) (list (int $.Values.port) (int $.Values.healthPort))) -}}
+{{- fail (printf "%s.port: %d is port or healthPort already; give another" $name (int $its.port)) -}}
+{{- end -}}
+{{- end -}}
 {{- if and $given (ne $given (int .Values.members)) -}}
 {{- fail (printf "addresses: %d given; none, or one for each of the %d members is accepted" $given (int .Values.members)) -}}
 {{- end -}}

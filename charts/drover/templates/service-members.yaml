@@ -15,3 +15,8 @@ spec:
       port: {{ .Values.port }}
       targetPort: grpc
       appProtocol: grpc
+    {{- if (.Values.metrics).enabled }}
+    - name: metrics
+      port: {{ .Values.metrics.port }}
+      targetPort: metrics
+    {{- end }}

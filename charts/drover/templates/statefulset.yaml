@@ -2,6 +2,9 @@
 {{- $full := include "drover.fullname" . -}}
 {{- $authority := include "drover.authority" . -}}
 {{- $admin := include "drover.admin" . -}}
+{{- /* An upgrade with --reuse-values brings none of the values that are newer than its release. */ -}}
+{{- $web := .Values.web | default dict -}}
+{{- $metrics := .Values.metrics | default dict -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -16,6 +19,7 @@ spec:
   # Members are numbered from 1, and so are the pods.
   ordinals:
     start: 1
+  # One at a time, each when the one before is ready. A leader hands over at SIGTERM, before it ends.
   updateStrategy:
     type: RollingUpdate
   selector:
@@ -29,22 +33,15 @@ spec:
       annotations: {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
-      automountServiceAccountToken: false
+      {{- include "drover.pod" . | nindent 6 }}
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ . }}
       {{- end }}
-      {{- with .Values.imagePullSecrets }}
-      imagePullSecrets: {{- toYaml . | nindent 8 }}
+      {{- if eq (toString .Values.expose) "hostNetwork" }}
+      hostNetwork: true
+      dnsPolicy: ClusterFirstWithHostNet
       {{- end }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile:
-          type: RuntimeDefault
       {{- if ne .Values.antiAffinity "none" }}
       affinity:
         podAntiAffinity:
@@ -62,16 +59,9 @@ spec:
                   matchLabels: {{- include "drover.selector" . | nindent 20 }}
           {{- end }}
       {{- end }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations: {{- toYaml . | nindent 8 }}
-      {{- end }}
       containers:
         - name: controller
-          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- include "drover.container" . | nindent 10 }}
           command: [drover-controller]
           args:
             - --id=$(DROVER_ID)
@@ -105,12 +95,36 @@ spec:
               value: {{ .Values.log.filter | quote }}
             - name: DROVER_LOG_FORMAT
               value: {{ .Values.log.format | quote }}
+            # As variables, which an older image ignores.
+            {{- if $metrics.enabled }}
+            - name: DROVER_METRICS_LISTEN
+              value: "{{ .Values.listenAddress }}:{{ $metrics.port }}"
+            {{- end }}
+            {{- if $web.enabled }}
+            - name: DROVER_WEB_LISTEN
+              value: "{{ .Values.listenAddress }}:{{ $web.port }}"
+            {{- if $web.secretName }}
+            - name: DROVER_WEB_TLS_DIR
+              value: /etc/drover/web
+            {{- else if $authority }}
+            - name: DROVER_WEB_NAMES
+              value: {{ concat (list "localhost" (printf "%s-web.%s.svc" $full .Release.Namespace)) ($web.names | default list) | join "," | quote }}
+            {{- end }}
+            {{- end }}
           ports:
             - name: grpc
               containerPort: {{ .Values.port }}
             {{- if $authority }}
             - name: health
               containerPort: {{ .Values.healthPort }}
+            {{- end }}
+            {{- if $web.enabled }}
+            - name: web
+              containerPort: {{ $web.port }}
+            {{- end }}
+            {{- if $metrics.enabled }}
+            - name: metrics
+              containerPort: {{ $metrics.port }}
             {{- end }}
           # The process runs. Opening the store after a crash takes its time.
           startupProbe:
@@ -127,18 +141,13 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # It knows the leader, so it can answer.
+          # It has a vote, and has caught up with the leader.
           readinessProbe:
             grpc:
               port: {{ ternary .Values.healthPort .Values.port (ne $authority "") }}
             periodSeconds: 5
             timeoutSeconds: 3
             failureThreshold: 2
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: [ALL]
           resources: {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
             - name: data
@@ -154,8 +163,19 @@ spec:
               mountPath: /etc/drover/admin
               readOnly: true
             {{- end }}
-      {{- if or $authority $admin }}
+            {{- if $web.secretName }}
+            - name: web-tls
+              mountPath: /etc/drover/web
+              readOnly: true
+            {{- end }}
+      {{- if or $authority $admin $web.secretName }}
       volumes:
+        {{- with $web.secretName }}
+        - name: web-tls
+          secret:
+            secretName: {{ . }}
+            defaultMode: 0440
+        {{- end }}
         {{- with $authority }}
         - name: tls
           secret:
@@ -175,11 +195,4 @@ spec:
       metadata:
         name: data
         labels: {{- include "drover.selector" . | nindent 10 }}
-      spec:
-        accessModes: [ReadWriteOnce]
-        {{- with .Values.persistence.storageClassName }}
-        storageClassName: {{ . }}
-        {{- end }}
-        resources:
-          requests:
-            storage: {{ .Values.persistence.size }}
+      spec: {{- include "drover.claim" . | nindent 8 }}

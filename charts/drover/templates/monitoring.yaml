@@ -1,0 +1,31 @@
+{{- $metrics := .Values.metrics | default dict }}
+{{- if $metrics.serviceMonitor }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+metadata: {{- include "drover.metadata" (list . "") | nindent 2 }}
+    {{- with $metrics.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+spec:
+  # Of the services, the headless one alone has this port: each member is scraped once, ready or not.
+  selector:
+    matchLabels: {{- include "drover.selector" . | nindent 6 }}
+  endpoints:
+    - port: metrics
+{{- end }}
+{{- if $metrics.prometheusRule }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata: {{- include "drover.metadata" (list . "") | nindent 2 }}
+    {{- with $metrics.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+spec: {{- .Files.Get "files/alerts.yaml" | nindent 2 }}
+{{- end }}
+{{- if $metrics.dashboard }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: {{- include "drover.metadata" (list . "-dashboard") | nindent 2 }}
+    grafana_dashboard: "1"
+data:
+  drover.json: {{ .Files.Get "files/dashboard.json" | quote }}
+{{- end }}
