@@ -1,0 +1,139 @@
+"""The chart on a real Kubernetes, and three hosts from their package. While a page of each VPS is fetched every second,
+a host is drained, its leader killed, and everything upgraded and rolled back."""
+
+import collections
+import json
+import subprocess
+import time
+from pathlib import Path
+
+from desk import HOSTS, add_hosts, begin, each, manual, page, say, sh, take, troubles, vpsctl, wait
+from watchers import Client, Collector, Prometheus
+
+HERE = Path(__file__).parent
+IMAGE = "registry.example/drover-controller"
+TRACED = f"OTEL_EXPORTER_OTLP_ENDPOINT=http://{Collector.ADDRESS}"
+STORAGE = {"accessModes": ["ReadWriteOnce"]}
+
+
+def apply(kind, name, spec):
+    sh(f"kubectl -n drover apply -f - <<< '{json.dumps({'apiVersion': 'v1', 'kind': kind, 'metadata': {'name': name}, 'spec': spec})}'")
+
+
+def start_kubernetes():
+    Path(".kube").mkdir()
+    with open(".kube/log", "w") as log:
+        process = subprocess.Popen([HERE / "kubernetes-up"], cwd=".kube", stdout=log, stderr=log)
+    wait("Kubernetes", lambda: process.poll() is not None or " Ready" in sh("test -e .kube/config && kubectl get nodes", check=False))
+    assert process.poll() is None, "Kubernetes has ended: its logs are in .kube"
+    anywhere = {"required": {"nodeSelectorTerms": [{"matchExpressions": [{"key": "kubernetes.io/os", "operator": "Exists"}]}]}}
+    for number in range(8):
+        (path := Path(f"volume{number}").absolute()).mkdir()
+        apply("PersistentVolume", path.name, STORAGE | {"capacity": {"storage": "4Gi"}, "local": {"path": str(path)}, "nodeAffinity": anywhere})
+    say("Kubernetes runs")
+    return process
+
+
+def install():
+    Path("values.yaml").write_text(f"otlpEndpoint: http://{Collector.ADDRESS}\nmetrics: {{dashboard: true}}\n")
+    manual("chart.md#Install", IMAGE=IMAGE)
+    each(lambda host: sh(f"mkdir /etc/drover; echo {TRACED} > /etc/drover/agent.env", host), HOSTS)
+    add_hosts()
+    sh("tar -xf drover-*.tgz")
+
+
+def create_websites():
+    program = (HERE.parent / "src/website.py").read_text()
+    Path("website.sh").write_text(f"#!/bin/sh\ncat > /srv/website.py <<'END'\n{program}END\nsystemd-run python3 /srv/website.py\n")
+    vpsctl("image import debian13 --file debian13.qcow2 --node host1")
+    vpsctl("network create lan --subnet 10.78.0.0/24 --first 10.78.0.100")
+    for name in ("web1", "web2"):
+        vpsctl(f"domain create {name} --node host1 --memory 512MiB --disk image=debian13,size=1GiB --network lan --user-data website.sh")
+    addresses = [domain["addresses"][0] for domain in vpsctl("domain list")]
+    each(lambda address: wait(f"the website at {address}", lambda: page(address)), addresses)
+    say("two websites run")
+    return addresses
+
+
+def a_drain_is_one_trace(kubernetes, collector):
+    drain = json.loads(sh(f"{TRACED} vpsctl -o json node drain host1 --detach"))["name"]
+    # A killed process takes along the spans that it has not sent.
+    time.sleep(7)
+    leader = vpsctl("cluster status")["leader_id"]
+    container = sh(f"kubectl -n drover get pod drover-{leader} -o jsonpath='{{.status.containerStatuses[0].containerID}}'").split("/")[-1]
+    sh(f"nsenter --mount --target {kubernetes.pid} ctr -n k8s.io tasks kill --signal KILL {container}")
+    assert vpsctl(f"operation wait {drain}")["resumed_count"] > 0
+    assert vpsctl("node show host1")["domain_count"] == 0
+
+    def whole():
+        paths = collector.paths("drain_node") or []
+        return sum(path.endswith(" guest") for path, *_ in paths) == 4 and paths
+
+    paths = wait("the whole trace", whole)
+    for (path, service, host), count in collections.Counter(paths).items():
+        print(f"{count:3} {service:18} {host:10} {path}")
+    assert all(path.startswith("vpsctl") for path, *_ in paths)
+
+    def hosts(end, of):
+        return {host for path, service, host in paths if path.endswith(f"DrainNode > drain_node > migrate_domain > {end}") and service == of}
+
+    destinations = {domain["node"].removeprefix("nodes/") for domain in vpsctl("domain list")}
+    assert hosts("raft commit", "drover-controller")
+    assert hosts("StartMigration", "drover-agent") == hosts("send guest > pause: last pages", "drover-vmm") == {"host1"}
+    assert hosts("PrepareIncoming", "drover-agent") == hosts("receive guest", "drover-vmm") == destinations
+    vpsctl("node uncordon host1")
+
+
+def images():
+    return sh("kubectl -n drover get pods -o jsonpath='{.items[*].spec.containers[0].image}'").split()
+
+
+def upgrade_and_rollback_under_load():
+    before, version = images(), take("next")
+    manual("upgrading.md#Agents")
+    writer = Client(lambda number: vpsctl(f"tenant create t{number}", check=False), 0.1)
+    manual("chart.md#Upgrade")
+    assert images() == [f"{IMAGE}:{version}"] * 3
+    manual("chart.md#Rollback")
+    assert images() == before
+    assert len(writer.stop("writes")) == len(vpsctl("tenant list"))
+    assert "NODE_LOST" not in sh("vpsctl events -o json") and "error" not in troubles().values()
+
+
+def a_backup_is_restored():
+    take("first")
+    apply("PersistentVolumeClaim", "backups", STORAGE | {"resources": {"requests": {"storage": "1Gi"}}})
+    manual("chart.md#Backup")
+    before = sh("vpsctl tenant list -o name; vpsctl domain list -o name")
+    manual("chart.md#Restore")
+    wait("all nodes' reports", lambda: not vpsctl("cluster status")["nodes_awaited"])
+    assert sh("vpsctl tenant list -o name; vpsctl domain list -o name") == before
+
+
+def other_exposures_work():
+    for how, address, more in (("NodePort", "10.77.0.1:30400", ""), ("hostNetwork", "10.77.0.1:7500", ",port=7500")):
+        # The second one finds the first one's volume, emptied.
+        sh(f"helm install other drover-*.tgz --set 'image.repository={IMAGE},members=1,tls.generate=false,expose={how},addresses={{{address}}}{more}'")
+        sh("kubectl rollout status statefulset/other-drover")
+        assert vpsctl(f"--context other --server {address} cluster status")["cluster_id"] == "other-drover"
+        sh("helm uninstall other --wait --cascade foreground; rm -r $(kubectl get pvc -o jsonpath='{.items[0].spec.volumeName}')/controller")
+        say(f"a member is reached by {how}")
+
+
+if __name__ == "__main__":
+    begin(HOSTS)
+    collector = Collector()
+    kubernetes = start_kubernetes()
+    install()
+    prometheus = Prometheus(Path("drover/files"))
+    visitors = {address: Client(lambda _, at=address: page(at), 1) for address in create_websites()}
+    a_drain_is_one_trace(kubernetes, collector)
+    upgrade_and_rollback_under_load()
+    for address, visitor in visitors.items():
+        assert len({answer["boot_id"] for answer in visitor.stop(f"pages of {address}")}) == 1
+        assert page(address, "/check")["wrong_words"] == "0"
+    prometheus.check()
+    assert max(prometheus.history('max(drover_node_domains{drover_node_name="host1"})')[0]) == 2
+    sh(f"curl -sS http://{HOSTS['host2']}:7491/metrics | promtool check metrics")
+    a_backup_is_restored()
+    other_exposures_work()
