@@ -102,7 +102,10 @@ async fn random_messages_break_nothing() {
     let controllers = Controllers::start(1).await;
     let (admin, _, _agents) = shop(&controllers).await;
     let pool = DescriptorPool::decode(drover_proto::FILE_DESCRIPTOR_SET).unwrap();
-    let client = Client::builder(TokioExecutor::new()).http2_only(true).build_http::<Full<Bytes>>();
+    let mut connector = HttpConnector::new();
+    connector.set_nodelay(true);
+    let client =
+        Client::builder(TokioExecutor::new()).http2_only(true).build::<_, Full<Bytes>>(connector);
     let mut accepted = 0;
     for _ in 0..60 {
         admin.call("POST domains:order", order(json!({"name": "domains/web"}))).await;
