@@ -22,6 +22,8 @@ import urllib.request
 import grpc
 import helm_python as helm
 import kubernetes_validate
+from cloudcoil.models.cert_manager.v1 import Certificate, Issuer
+from cloudcoil.models.prometheus_operator.v1 import PrometheusRule, ServiceMonitor
 from pod import STOP_SECONDS_MAX, Pod, address, make_network
 
 CHART = pathlib.Path(__file__).resolve().parent.parent / "drover"
@@ -256,6 +258,7 @@ EVERYTHING = {
     "web": {"secretName": "public"},
     "metrics": {"serviceMonitor": True, "prometheusRule": True, "dashboard": True, "labels": {"release": "watch"}},
 }
+CUSTOM_RESOURCES = {model.__name__: model for model in (Certificate, Issuer, PrometheusRule, ServiceMonitor)}
 
 
 class Matrix(unittest.TestCase):
@@ -271,11 +274,15 @@ class Matrix(unittest.TestCase):
             with self.subTest(values=values):
                 self.assertEqual(helm.lint(CHART, values=values, strict=True, kube_version="v1.32.0")["errors"], [])
                 for (kind, _), manifest in render(values).items():
-                    if kind not in ("Notes", "Issuer", "Certificate", "ServiceMonitor", "PrometheusRule") and manifest not in seen:
-                        seen.append(manifest)
+                    if kind == "Notes" or manifest in seen:
+                        continue
+                    seen.append(manifest)
+                    if kind in CUSTOM_RESOURCES:
+                        CUSTOM_RESOURCES[kind].model_validate(manifest, extra="forbid", by_name=False, by_alias=True)
+                    else:
                         for version in ("1.28", "1.37"):
                             kubernetes_validate.validate(manifest, version, strict=True)
-        self.assertLessEqual({"CronJob", "ConfigMap", "StatefulSet"}, {manifest["kind"] for manifest in seen})
+        self.assertLessEqual({"CronJob", "ConfigMap", "StatefulSet", *CUSTOM_RESOURCES}, {manifest["kind"] for manifest in seen})
 
     def test_each_member_has_a_service_at_its_address(self):
         def second(how):
@@ -427,6 +434,27 @@ class Start(unittest.TestCase):
         for pod in [self.start(number) for number in (1, 2, 3)]:
             self.wait_for(pod, "readinessProbe", "SERVING")
         self.serve_only_who_is_known(authority, admin)
+
+    def test_members_take_the_authority_that_the_chart_asks_of_cert_manager(self):
+        """OpenSSL issues the two Certificates here: no registry has cert-manager itself."""
+        objects, signer = render({"tls": {"certManager": True}}), []
+        for name in ("drover-root", "drover-authority"):
+            spec = objects["Certificate", name]["spec"]
+            folder = self.secrets[spec["secretName"]] = self.directory / name
+            folder.mkdir()
+            command = (
+                f"openssl req -x509 -noenc -newkey ec -pkeyopt ec_paramgen_curve:P-{spec['privateKey']['size']} "
+                f"-keyout tls.key -out tls.crt -days {int(spec['duration'][:-1]) // 24} -config /dev/null "
+                f"-addext basicConstraints=critical,CA:{str(spec['isCA']).upper()} "
+                "-addext keyUsage=critical,digitalSignature,keyEncipherment,keyCertSign"
+            )
+            subprocess.run([*command.split(), "-subj", f"/CN={spec['commonName']}", *signer], cwd=folder, check=True, capture_output=True)
+            (folder / "ca.crt").write_text((self.directory / "drover-root/tls.crt").read_text())
+            signer = ["-CA", folder / "tls.crt", "-CAkey", folder / "tls.key"]
+        self.stateful_set = objects["StatefulSet", "drover"]
+        for pod in [self.start(number) for number in (1, 2, 3)]:
+            self.wait_for(pod, "readinessProbe", "SERVING")
+        self.serve_only_who_is_known(self.secrets["drover-root"], self.secrets["drover-admin"])
 
     def serve_only_who_is_known(self, authority, admin):
         environment = {"DROVER_SERVER": address(1), "HOME": str(self.directory)}
