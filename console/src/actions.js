@@ -12,6 +12,7 @@ const ID = {
 
 const run = async (path, body) => finished(await change(path, body));
 const isAtRest = (domain) => /STOPPED|FAILED|SAVED/.test(domain.state);
+const followInBackground = (operation) => void finished(operation).catch((error) => notify(error.message, "bad"));
 const keysOf = (text) =>
   text
     .split("\n")
@@ -70,7 +71,7 @@ export function CreateDomain() {
     if (form.tenant) spec.labels = { tenant: form.tenant };
     const operation = await change("domains", { domain: { name: `domains/${form.domain}`, spec } });
     location.hash = `#/${operation.target}`;
-    finished(operation).catch((error) => notify(error.message, "bad"));
+    followInBackground(operation);
   }
   return html`<${Ask} label="Create domain" tone="primary" title="Create a domain" confirm="Create" run=${create}>
     <div class="fields">
@@ -107,7 +108,7 @@ export function DomainActions({ domain }) {
 const Start = ({ domain }) => html`<${Action} class="primary" run=${() => run(`${domain.name}:start`)}>Start<//>`;
 
 function Stop({ domain, id }) {
-  const stop = (form) => change(`${domain.name}:stop`, { force: Boolean(form.force) });
+  const stop = (form) => change(`${domain.name}:stop`, { force: Boolean(form.force) }).then(followInBackground);
   return html`<${Ask} label="Stop" title="Stop ${id}" confirm="Stop" run=${stop}>
     <p>The guest is asked to shut down, and is powered off after a minute.</p>
     <label class="check"><input type="checkbox" name="force" />Power off at once</label>

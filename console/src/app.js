@@ -93,7 +93,12 @@ function Frame() {
       <a class="brand" href="#/"><img src="/icon.svg" alt="" />Drover</a>
       <nav aria-label="Sections">${sections.map(link)}</nav>
       <form role="search" onSubmit=${search}>
-        <input type="search" name="q" aria-label="Search" placeholder="Search names and addresses" />
+        <input
+          type="search"
+          name="q"
+          aria-label="Search"
+          placeholder=${innerWidth < 700 ? "Search" : "Search names and addresses"}
+        />
       </form>
       <span class="muted who">${tenant || short(name) || role.slice("ROLE_".length).toLowerCase()}</span>
       <button onClick=${() => session.end()}>Sign out</button>

@@ -38,6 +38,8 @@ function Viewer({ open, children }) {
   const [status, setStatus] = useState("Connecting…");
   useEffect(() => {
     const opened = open(box.current, setStatus);
+    // On a phone the prompt would lie below the screen's edge.
+    bar.current.scrollIntoView({ block: "nearest" });
     return () => void opened.then((close) => close());
   }, []);
   function leave(event) {
@@ -57,7 +59,7 @@ export function SerialConsole({ domain }) {
   const type = useRef();
   async function open(element, setStatus) {
     const [{ Terminal }, { FitAddon }] = await Promise.all([import("@xterm/xterm"), import("@xterm/addon-fit")]);
-    const terminal = new Terminal({ fontSize: innerWidth < 700 ? 11 : 14, scrollback: 5000 });
+    const terminal = new Terminal({ fontSize: innerWidth < 700 ? 11 : 14, lineHeight: 1.15, scrollback: 5000 });
     const fit = new FitAddon();
     terminal.loadAddon(fit);
     terminal.open(element);

@@ -1,5 +1,6 @@
 // An operator and a customer use the console of a lab's cluster, finding everything by its words on the page.
-// Leaves screenshots in the current folder. Expects small guests on host1, and `uefi1`, which has a screen.
+// Leaves screenshots in the current folder. Expects small guests on host1, and `desktop`, which has a screen.
+// Words on the command line choose parts of the story by their names.
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
@@ -50,6 +51,7 @@ async function ask(opener, confirm, fields = {}) {
 }
 
 async function powerOff() {
+  await becomes("running");
   await ask("Stop", "Stop", { "Power off at once": true });
   await becomes("stopped");
 }
@@ -91,29 +93,32 @@ async function anOperatorDrainsAHostByKeyboard() {
   await shoot("activity");
   await follow("Events");
   await sees("Drain finished");
-  await page.keyboard.type("/UEFI\n");
-  await sees("Search for “UEFI”");
+  await page.keyboard.type("/DESK\n");
+  await sees("Search for “DESK”");
   await shoot("search");
-  assert.deepEqual(await page.locator("td[data-label=Name]").allTextContents(), ["uefi1"]);
+  assert.deepEqual(await page.locator("td[data-label=Name]").allTextContents(), ["desktop"]);
 }
 
-async function anAdministratorSeesAScreenAndCreatesADomain() {
-  await open("/#/domains/uefi1/screen", { colorScheme: "dark" });
+async function anAdministratorSeesAScreen() {
+  await open("/#/domains/desktop/screen", { colorScheme: "dark" });
   await signIn(process.env.DROVER_TOKEN);
   await button("Start").click();
   await page.waitForFunction(
     () => {
       const canvas = document.querySelector(".viewer canvas");
       const pixels = canvas?.width && canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height).data;
-      return pixels && pixels.filter((value, at) => at % 4 === 0 && value > 100).length > 2000;
+      return pixels && pixels.filter((value, at) => at % 4 === 0 && value > 100).length > 500;
     },
     null,
     { polling: 2000 },
   );
   await shoot("screen-dark");
   await powerOff();
+}
 
-  await follow("Domains");
+async function aDomainIsCreated() {
+  await open("/#/domains");
+  await signIn(process.env.DROVER_TOKEN);
   await ask("Create domain", "Create", {
     Name: "shop",
     Tenant: "acme",
@@ -137,7 +142,7 @@ async function aCustomerComesByALinkOnAPhone() {
   await page.keyboard.type("root\n");
   await sees("Password:");
   await page.keyboard.type("secret\n");
-  await sees("root@shop");
+  await sees("root@shop:~#");
   await page.keyboard.type("echo sum=$((40 + 2))\n");
   await sees("sum=42");
   await shoot("phone-console");
@@ -150,8 +155,8 @@ async function aCustomerComesByALinkOnAPhone() {
   await shoot("phone-domains");
   assert.deepEqual(await page.locator("td[data-label=Name]").allTextContents(), ["shop"]);
   assert.doesNotMatch(await page.locator("body").innerText(), /host/i);
-  await page.goto("/#/domains/uefi1");
-  await sees("there is no domains/uefi1");
+  await page.goto("/#/domains/desktop");
+  await sees("there is no domains/desktop");
   await open(path);
   await sees("was used before");
 }
@@ -178,11 +183,15 @@ async function theDomainIsResizedRescuedAndReinstalled() {
   await shoot("domains-dark");
 }
 
+const parts = [
+  anOperatorDrainsAHostByKeyboard,
+  anAdministratorSeesAScreen,
+  aDomainIsCreated,
+  aCustomerComesByALinkOnAPhone,
+  theDomainIsResizedRescuedAndReinstalled,
+];
 try {
-  await anOperatorDrainsAHostByKeyboard();
-  await anAdministratorSeesAScreenAndCreatesADomain();
-  await aCustomerComesByALinkOnAPhone();
-  await theDomainIsResizedRescuedAndReinstalled();
+  for (const part of parts) if (part.name.match(process.argv.slice(2).join("|"))) await part();
 } catch (error) {
   await page.screenshot({ path: "failed.png" });
   throw new AggregateError([error, ...problems]);

@@ -46,6 +46,8 @@ function Notes({ domain }) {
     (nextVcpus || nextMemoryBytes) &&
       `After its next restart it has ${plural(nextVcpus ?? spec.vcpus, "vCPU")} and ${size(nextMemoryBytes ?? spec.memoryBytes)}.`,
     domain.stateReason && capital(domain.stateReason),
+    domain.operation &&
+      html`<a href="#/${domain.operation}">An operation</a> is under way. Other changes have to wait for its end.`,
   ];
   return notes.map((note) => note && html`<p class="note warn">${note}</p>`);
 }
