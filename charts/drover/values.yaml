@@ -19,6 +19,10 @@ members: 3
 # first start: controllers and agents of another cluster are refused.
 clusterId: ""
 
+# A member with an empty volume waits for `vpsctl cluster member add`, and begins no cluster. Set it for a restore,
+# and keep it.
+join: false
+
 # The one port of everything: API, agents, other controllers.
 port: 7400
 # The address inside the pod to listen at: 0.0.0.0, or [::] where pods have IPv6.

@@ -108,6 +108,8 @@ def a_backup_is_restored():
     manual("chart.md#Restore")
     wait("all nodes' reports", lambda: not vpsctl("cluster status")["nodes_awaited"])
     assert sh("vpsctl tenant list -o name; vpsctl domain list -o name") == before
+    # Helm still owns what kubectl has scaled.
+    manual("chart.md#Upgrade")
 
 
 def other_exposures_work():

@@ -51,17 +51,23 @@ class Prometheus:
 
     def __init__(self, files):
         self.files, self.began = files, time.time()
-        controllers = {
-            "job_name": "controllers",
-            "kubernetes_sd_configs": [{"role": "endpoints", "kubeconfig_file": ".kube/config"}],
-            "relabel_configs": [{"action": "keep", "source_labels": ["__meta_kubernetes_endpoint_port_name"], "regex": "metrics"}],
-        }
+        threading.Thread(target=self.discover, daemon=True).start()
+        controllers = {"job_name": "controllers", "file_sd_configs": [{"files": ["controllers.json"]}]}
         agents = {"job_name": "agents", "static_configs": [{"targets": [f"{address}:7491" for address in HOSTS.values()]}]}
         config = {"global": {"scrape_interval": "5s"}, "rule_files": [f"{files}/alerts.yaml"], "scrape_configs": [controllers, agents]}
         Path("prometheus.yml").write_text(json.dumps(config))
         flags = ["--config.file=prometheus.yml", "--storage.tsdb.path=metrics", "--web.listen-address=127.0.0.1:9090"]
         with open("prometheus.log", "w") as log:
             subprocess.Popen(["prometheus", *flags], stdout=log, stderr=log)
+
+    @staticmethod
+    def discover():
+        """Debian's Prometheus is built without its own discovery for Kubernetes."""
+        line = '{.ports[?(@.name=="metrics")].port} {.endpoints[*].addresses[0]}{"\\n"}'
+        watch = "kubectl -n drover get endpointslices --selector kubernetes.io/service-name=drover-members --watch -o"
+        for change in subprocess.Popen([*watch.split(), f"jsonpath={line}"], stdout=subprocess.PIPE, text=True).stdout:
+            port, _, addresses = change.partition(" ")
+            Path("controllers.json").write_text(json.dumps([{"targets": [f"{address}:{port}" for address in addresses.split()]}]))
 
     def history(self, query):
         """The values of each series since the start."""

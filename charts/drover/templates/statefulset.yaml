@@ -71,6 +71,9 @@ spec:
             {{- range $member := untilStep 1 (int (add1 .Values.members)) 1 }}
             - --member={{ $member }}={{ include "drover.address" (list $ $member) }}
             {{- end }}
+            {{- if and .Values.join (gt (int .Values.members) 1) }}
+            - --join
+            {{- end }}
             - --node-lease={{ .Values.nodeLease }}
             - --report-interval={{ .Values.reportInterval }}
             {{- with .Values.otlpEndpoint }}
