@@ -40,7 +40,7 @@ def a_reboot_is_no_power_cut(policy, before=""):
     """Answers whether the guest went on in the same boot."""
     guest, host = boot_of("web2"), vpsctl("node show host1")["boot_id"]
     manual("hosts.md#Shutting a host down", HOST="host1", POLICY=policy)
-    sh(f"mkdir -p /var/log/journal; journalctl --flush; {before} systemctl reboot", "host1", check=False)
+    sh(f"{before} systemctl reboot", "host1", check=False)
     wait("the host's reboot", lambda: vpsctl("node show host1")["boot_id"] != host)
     wait("the guest at home", lambda: runs_at_home("web2"))
     said = sh("journalctl --boot -1 --unit drover-guests --output cat", "host1")
@@ -48,7 +48,13 @@ def a_reboot_is_no_power_cut(policy, before=""):
     return boot_of("web2") == guest
 
 
+def keep_the_journal():
+    setting = "printf '[Journal]\\nStorage=persistent\\n' > /etc/systemd/journald.conf.d/zz.conf"
+    sh(f"{setting}; systemctl restart systemd-journald; journalctl --flush", "host1")
+
+
 def hosts_shut_down():
+    keep_the_journal()
     assert a_reboot_is_no_power_cut("migrate")
     assert a_reboot_is_no_power_cut("save")
     assert not a_reboot_is_no_power_cut("migrate", before="systemctl stop drover-agent;")
