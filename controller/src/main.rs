@@ -192,7 +192,7 @@ async fn run(config: Config) -> Result<(), Error> {
     );
 
     tokio::select! {
-        name = signals.next() => tracing::info!(signal = name, "ending"),
+        name = signals.next() => tracing::info!(signal = name, "drover-controller ends"),
         failure = running.failed() => {
             running.abandon().await;
             return Err(failure.into());

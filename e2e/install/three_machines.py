@@ -1,5 +1,7 @@
 """Three machines that are controllers and hosts, through all that the manual says of their life."""
 
+import re
+
 from desk import HOSTS, add_hosts, begin, each, manual, page, say, sh, take, troubles, vpsctl, wait
 
 GUESTS = {"web1": ("10.78.0.11", "host3"), "web2": ("10.78.0.12", "host1")}
@@ -102,7 +104,8 @@ if __name__ == "__main__":
     each(create, GUESTS)
     each(boot_of, GUESTS)
     manual("capacity.md#What is left")
-    assert "operation=" in manual("monitoring.md#A look by hand", HOST="host3", ADDRESS=HOSTS["host3"])
+    said = manual("monitoring.md#A look by hand", HOST="host3", ADDRESS=HOSTS["host3"])
+    assert re.search("storage work finished.* operation=", said) and re.search("starts the domain's VMM.* operation=", said), said
     the_doctor_finds_faults()
     hosts_shut_down()
     no_guest_notices()

@@ -168,7 +168,7 @@ impl Meter {
             let answer = timeout(BOOK_TIMEOUT, client.book_usage(request)).await;
             answer
                 .map_err(|_| "the controller does not answer")?
-                .map_err(|status| status.to_string())?;
+                .map_err(|status| status.message().to_owned())?;
             self.lock().batch.get_or_insert_default().entries.clear();
         }
         Ok(())

@@ -22,7 +22,7 @@ use crate::net;
 use crate::net::firewall::{Dropped, Firewalls, Guard};
 use crate::observe::note_newer_sizes;
 use crate::shutdown::Messenger;
-use crate::storage::{View as StorageView, WantedStorage};
+use crate::storage::{View as StorageView, VolumeUser, WantedStorage};
 use crate::told::Told;
 use crate::usage::Sampler;
 use crate::wanted::{Wanted, is_uid};
@@ -267,9 +267,13 @@ impl Node {
             return Err(Stale::Term { term: desired.term, seen });
         }
         self.home.raise_term(desired.term).map_err(|err| Stale::Disk(err.to_string()))?;
-        let disks =
-            desired.domains.iter().flat_map(|domain| domain.disks.iter().chain(&domain.memory));
-        let used: BTreeSet<String> = disks.map(|disk| disk.volume_uid.clone()).collect();
+        let mut used = BTreeMap::new();
+        for domain in &desired.domains {
+            let user =
+                VolumeUser { domain: domain.name.clone(), operation: domain.operation.clone() };
+            let disks = domain.disks.iter().chain(&domain.memory);
+            used.extend(disks.map(|disk| (disk.volume_uid.clone(), user.clone())));
+        }
         let Desired { domains, volumes, garbage, snapshots, .. } = desired;
         // Before the domains' tasks, which look for their disks among these volumes.
         let wanted = WantedStorage { volumes, garbage, snapshots, used };

@@ -363,11 +363,11 @@ impl Peers {
                         peer,
                         address,
                         reason = status.message(),
-                        "no stream to peer; it tries again"
+                        "this controller has no Raft stream to another member; it tries again"
                     );
                 }
             }
-            tracing::debug!(peer, address, %status, "no stream to peer");
+            tracing::debug!(peer, address, %status, "this controller has no Raft stream to another member");
             return;
         };
         let same = self

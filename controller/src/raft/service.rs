@@ -64,7 +64,7 @@ impl RaftService for Incoming {
         }
         check_certificate(&request)?;
         let accepted = self.peers.accept(request.metadata())?;
-        tracing::info!(peer = accepted.from, "stream from peer is up");
+        tracing::info!(peer = accepted.from, "the Raft stream from another member is open");
         let (answers, received) = mpsc::channel(1);
         let (peers, inbox, disk) = (self.peers.clone(), self.inbox.clone(), self.disk.clone());
         let mut frames = request.into_inner();
@@ -90,7 +90,11 @@ impl RaftService for Incoming {
                     told = Some(room);
                 }
             };
-            tracing::info!(peer = accepted.from, reason = end.message(), "stream from peer ended");
+            tracing::info!(
+                peer = accepted.from,
+                reason = end.message(),
+                "the Raft stream from another member has ended"
+            );
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(received))))
     }

@@ -171,7 +171,11 @@ impl Link {
             let address = self.address();
             if opened {
                 backoff = BACKOFF_MIN;
-                tracing::info!(peer = self.id, address, "stream to peer ended");
+                tracing::info!(
+                    peer = self.id,
+                    address,
+                    "the Raft stream to another member has ended"
+                );
             } else {
                 self.tries.fetch_add(1, Ordering::Relaxed);
             }
@@ -244,7 +248,11 @@ impl Link {
         *opened = true;
         self.peers.accepted_by(self.id);
         self.connected.store(true, Ordering::Relaxed);
-        tracing::info!(peer = self.id, address = self.address(), "stream to peer is up");
+        tracing::info!(
+            peer = self.id,
+            address = self.address(),
+            "the Raft stream to another member is open"
+        );
         self.pump(messages, &frames, &mut received).await
     }
 

@@ -49,6 +49,7 @@ pub(crate) use files::{has_bios, has_uefi};
 use growth::Grown;
 use quiesce::Quiescer;
 use save::Saving;
+pub(crate) use trace::log_span;
 use vmm::VmmLink;
 
 /// How many VMMs may be starting at once.

@@ -17,14 +17,18 @@ pub(super) struct TracedMigration {
     last: ObservedMigration,
 }
 
+/// Adds a domain and its operation, which may be empty, to log lines, whatever level is logged.
+pub(crate) fn log_span(domain: &str, operation: &str) -> Span {
+    let operation = Some(operation).filter(|id| !id.is_empty());
+    tracing::error_span!(target: LOG_ONLY, "domain", domain, operation)
+}
+
 impl Domain {
-    /// Adds the domain and its operation to log lines.
     pub(super) fn log_span(&self) -> Span {
-        let assigned = self.wanted.assigned();
-        let domain = assigned.map_or_else(|| self.name(), |assigned| &assigned.name);
-        let operation =
-            assigned.map(|assigned| assigned.cause.operation.as_str()).filter(|id| !id.is_empty());
-        info_span!(target: LOG_ONLY, "domain", domain, operation)
+        match self.wanted.assigned() {
+            Some(assigned) => log_span(&assigned.name, &assigned.cause.operation),
+            None => log_span(self.name(), ""),
+        }
     }
 
     /// The span of an action in its operation's trace.

@@ -9,6 +9,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use drover_hv::config::DomainConfig;
 use drover_proto::vmm::v1::{VmmState, VmmStatus};
 use tonic::Streaming;
+use tracing::Instrument;
 
 use super::client::{self, VmmClient};
 use super::{Domain, cgroup, files, jail};
@@ -200,8 +201,9 @@ impl Domain {
             Err(error) => self.record_damage = Some((error.to_string(), None)),
         }
         self.history.ended_ms = self.now_ms();
-        self.find_vmm().await;
-        self.record_status().await;
+        let log = self.log_span();
+        self.find_vmm().instrument(log.clone()).await;
+        self.record_status().instrument(log).await;
         self.publish();
     }
 

@@ -10,6 +10,7 @@ use tracing::Instrument;
 
 use super::POLL;
 use crate::domain::client::{VmmClient, connect};
+use crate::domain::log_span;
 use crate::error::Error;
 use crate::records::{DomainFiles, DomainRecord, Places};
 
@@ -21,7 +22,7 @@ pub(super) async fn shut_down(places: &Places, deadline: Instant) -> Result<(), 
     for uid in places.domains()? {
         let files = places.domain(&uid);
         let domain = DomainRecord::load(&files).ok().flatten().map_or(uid, |record| record.name);
-        all.spawn(one(files, deadline).instrument(tracing::info_span!("domain", domain)));
+        all.spawn(one(files, deadline).instrument(log_span(&domain, "")));
     }
     all.join_all().await;
     tracing::info!("no guest runs on this host any more");

@@ -46,7 +46,7 @@ use crate::error::Error;
 use crate::wanted::Disk;
 pub use flag::PoolFlag;
 pub use images::{Images, ImportAnswers, ReadAnswers};
-pub use plan::WantedStorage;
+pub use plan::{VolumeUser, WantedStorage};
 pub use read_volume::{VolumeAnswers, Volumes};
 use shared_pool_record::SharedPoolRecord;
 pub use task::{start, start_with};

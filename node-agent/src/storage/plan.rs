@@ -54,14 +54,28 @@ pub struct WantedStorage {
     pub garbage: Vec<Garbage>,
     /// Snapshots that shall exist.
     pub snapshots: Vec<WantedSnapshot>,
-    /// The uids of the volumes of domains that are assigned to this node.
-    pub used: BTreeSet<String>,
+    /// By their uids, the volumes of domains that are assigned to this node.
+    pub used: BTreeMap<String, VolumeUser>,
+}
+
+/// Whose a volume is, for the log.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct VolumeUser {
+    /// `domains/{id}`.
+    pub domain: String,
+    /// The operation that holds the domain, or empty.
+    pub operation: String,
 }
 
 impl WantedStorage {
     /// The volumes of this uid, or made of the image of this digest.
     fn about<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a WantedVolume> {
         self.volumes.iter().filter(move |v| v.uid == name || v.image_digest == name)
+    }
+
+    /// A domain that waits for this volume or image.
+    pub(super) fn user(&self, name: &str) -> Option<&VolumeUser> {
+        self.about(name).find_map(|volume| self.used.get(&volume.uid))
     }
 
     /// Whether it names this volume, image or snapshot's part at all.
@@ -453,7 +467,7 @@ impl Planner<'_> {
             let inventory = seen.inventory.as_ref();
             if let Ok(id) = garbage.volume_uid.parse::<VolumeId>() {
                 let uid = garbage.volume_uid.as_str();
-                if kept.contains(uid) || wanted.used.contains(uid) {
+                if kept.contains(uid) || wanted.used.contains_key(uid) {
                     continue;
                 }
                 let object = StorageObject { pool, id: ObjectId::Volume(id) };

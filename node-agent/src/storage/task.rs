@@ -303,6 +303,7 @@ impl StorageTask {
             // It is begun when one of them has ended.
             return;
         }
+        let _log = self.log_span(&object).entered();
         tracing::info!(pool = object.pool, object = %object.id, ?work, "storage work started");
         let snapshotted = match object.id {
             ObjectId::Snapshot(id) => self.volume_of_snapshot(&object.pool, id),
@@ -335,16 +336,25 @@ impl StorageTask {
         });
     }
 
+    /// Adds the domain that waits for an object, and its operation, to log lines.
+    fn log_span(&self, object: &StorageObject) -> tracing::Span {
+        let user = self.wanted.as_ref().and_then(|wanted| wanted.user(&object.id.name()));
+        user.map_or_else(tracing::Span::none, |user| {
+            crate::domain::log_span(&user.domain, &user.operation)
+        })
+    }
+
     fn end_job(&mut self, ended: JobEnd) {
         match ended {
             JobEnd::Work { object, result } => {
+                let _log = self.log_span(&object).entered();
                 let work = self.running.remove(&object).map(|running| running.work);
                 match result {
                     Ok(outcome) => {
                         tracing::info!(
                             pool = object.pool,
                             object = %object.id,
-                            ?work,
+                            work = work.as_ref().map(tracing::field::debug),
                             "storage work finished"
                         );
                         self.failures.remove(&object);
@@ -374,7 +384,7 @@ impl StorageTask {
             tracing::warn!(
                 pool = object.pool,
                 object = %object.id,
-                ?work,
+                work = work.as_ref().map(tracing::field::debug),
                 reason,
                 "storage work failed, and is tried again"
             );

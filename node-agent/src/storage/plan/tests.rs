@@ -318,7 +318,7 @@ fn only_garbage_is_deleted_and_nothing_that_is_needed() {
     // Wanted after all, or an assigned domain's: stays.
     let wanted = WantedStorage { garbage: all.clone(), ..want(vec![blank(1)]) };
     assert_eq!(world().plan(wanted).begin, [(image_object(7), StorageWork::Delete)]);
-    let used = BTreeSet::from([uid(1)]);
+    let used = [(uid(1), VolumeUser::default())].into();
     let wanted = WantedStorage { garbage: all.clone(), used, ..want(vec![]) };
     assert_eq!(world().plan(wanted).begin, [(image_object(7), StorageWork::Delete)]);
     // A volume is still to be made of it.
