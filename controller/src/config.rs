@@ -323,10 +323,12 @@ impl Args {
     }
 
     fn times(&self) -> Result<(Duration, Duration), ConfigError> {
-        let lease = parse_duration(&self.node_lease)
+        let lease = humantime::parse_duration(&self.node_lease)
+            .ok()
             .filter(|lease| (NODE_LEASE_MIN..=NODE_LEASE_MAX).contains(lease))
             .ok_or_else(|| wrong("--node-lease", &self.node_lease, "give 3s to 10m"))?;
-        let interval = parse_duration(&self.report_interval)
+        let interval = humantime::parse_duration(&self.report_interval)
+            .ok()
             .filter(|interval| (REPORT_INTERVAL_MIN..=lease / 3).contains(interval))
             .ok_or_else(|| {
                 let expected = "give 100ms to a third of --node-lease";
@@ -366,21 +368,6 @@ fn check_address(flag: &'static str, address: &str) -> Result<(), ConfigError> {
         (true, true) => Err(wrong(flag, address, "nobody can be reached at a wildcard address")),
         (false, _) => Err(wrong(flag, address, "give HOST:PORT, like 10.0.0.1:7400")),
     }
-}
-
-/// `500ms`, `15s`, `2m`, `1h`.
-fn parse_duration(text: &str) -> Option<Duration> {
-    let digits = text.find(|c: char| !c.is_ascii_digit())?;
-    let (number, unit) = text.split_at(digits);
-    let number: u64 = number.parse().ok()?;
-    let ms = match unit {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        _ => return None,
-    };
-    number.checked_mul(ms).map(Duration::from_millis)
 }
 
 #[cfg(test)]
