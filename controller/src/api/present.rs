@@ -2,7 +2,7 @@
 
 use drover_proto::v1::{
     ClusterPolicy, Domain, DomainState, Member, MigrationPhase, MigrationReport, MoveState, Node,
-    NodeCapacity, Operation, OperationKind, OperationState, PlannedMove,
+    NodeCapacity, NodeState, Operation, OperationKind, OperationState, PlannedMove,
 };
 
 use super::access::tenancy;
@@ -63,7 +63,9 @@ pub(super) fn node(row: &Versioned<NodeRecord>, world: &World, observed: &Observ
             memory_bytes: reserved.memory_bytes,
             ..NodeCapacity::default()
         }),
-        usage: seen.filter(|seen| seen.reported).map(|seen| seen.usage),
+        usage: seen
+            .filter(|seen| seen.reported && record.state() == NodeState::Ready)
+            .map(|seen| seen.usage),
         domain_count: load.map_or(0, |load| load.owned),
         register_time: record.register_time,
         state_time: record.state_time,
