@@ -2,37 +2,18 @@
 
 use axum::body::Body;
 use axum::response::Response;
-use bytes::Bytes;
 use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
-use prost_reflect::{DynamicMessage, MessageDescriptor};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetail, StatusExt};
 
-use super::routes::POOL;
+use super::transcode::to_json;
 use crate::api::errors::code_name;
 
 /// A message of the API, by its full name.
 pub(crate) fn of_message(name: &str, message: &impl prost::Message) -> Result<Vec<u8>, Status> {
-    let descriptor = POOL
-        .get_message_by_name(name)
-        .ok_or_else(|| Status::internal(format!("{name} is not described")))?;
-    of_encoded(&descriptor, message.encode_to_vec().into())
-}
-
-/// An encoded message.
-pub(super) fn of_encoded(
-    descriptor: &MessageDescriptor,
-    encoded: Bytes,
-) -> Result<Vec<u8>, Status> {
-    let broken =
-        |error: String| Status::internal(format!("{} as JSON: {error}", descriptor.name()));
-    let mut text = Vec::with_capacity(3 * encoded.len());
-    let message = DynamicMessage::decode(descriptor.clone(), encoded)
-        .map_err(|error| broken(error.to_string()))?;
-    serde_json::to_writer(&mut text, &message).map_err(|error| broken(error.to_string()))?;
-    Ok(text)
+    to_json(name, &message.encode_to_vec())
 }
 
 pub(super) fn response(text: impl Into<Body>) -> Response {

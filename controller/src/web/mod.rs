@@ -6,7 +6,7 @@
 //! closed: any web page could have a browser call this port.
 //!
 //! - `routes`: which path is which method, from the `google.api.http` options
-//! - `rest`: a request becomes a call; `json`: messages and errors as JSON; `openapi`: the document of both
+//! - `rest`: a request becomes a call; [`transcode`], `json`: messages and errors as JSON; `openapi`: their document
 //! - `socket`: the serial console and the screen over WebSockets
 //! - `assets`: the console's files; [`tls`]: the port's certificate
 
@@ -17,6 +17,7 @@ mod rest;
 mod routes;
 mod socket;
 pub mod tls;
+pub mod transcode;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;

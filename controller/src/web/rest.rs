@@ -22,6 +22,7 @@ use tonic::{Code, Status};
 use tonic_types::ErrorDetails;
 
 use super::routes::{ROUTES, Route};
+use super::transcode::to_json;
 use super::{Gateway, READ_WAIT, json, passed_on};
 use crate::api::errors::{excerpt, invalid, with};
 use crate::workflows::{Refusal, cut};
@@ -81,11 +82,11 @@ async fn call(
         (PathAndQuery::from_static(route.method.path()), route.descriptor.output());
     if !route.method.is_streamed() {
         let answer = client.unary(call, path, Encoded).await?.into_inner();
-        return Ok(json::response(json::of_encoded(&output, answer)?));
+        return Ok(json::response(to_json(output.full_name(), &answer)?));
     }
     let lines =
         client.server_streaming(call, path, Encoded).await?.into_inner().map(move |message| {
-            let line = message.and_then(|encoded| json::of_encoded(&output, encoded));
+            let line = message.and_then(|encoded| to_json(output.full_name(), &encoded));
             let mut line = line.unwrap_or_else(|status| {
                 json::error(json::http_code(&status), &status).to_string().into_bytes()
             });

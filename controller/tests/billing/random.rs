@@ -1,5 +1,6 @@
 //! Random messages for each method of the API, made by its descriptors.
 
+use drover_controller::web::transcode::to_json;
 use drover_proto::Method;
 use prost::Message;
 use prost_reflect::{
@@ -38,6 +39,8 @@ const TEXTS: &[&str] = &[
     "é\u{202e}",
     "domains/../x",
     "%",
+    "\"",
+    "\\",
     "-1",
     "0a",
     ID,
@@ -92,6 +95,29 @@ fn value(random: &mut StdRng, field: &FieldDescriptor) -> Field {
         Kind::Uint32 | Kind::Fixed32 => Field::U32(number as u32),
         Kind::Int64 | Kind::Sint64 | Kind::Sfixed64 => Field::I64(number as i64),
         Kind::Uint64 | Kind::Fixed64 => Field::U64(number),
+    }
+}
+
+#[test]
+fn the_json_of_each_message_is_what_prost_reflect_makes_of_it() {
+    let mut random = StdRng::seed_from_u64(1);
+    let pool = DescriptorPool::decode(drover_proto::FILE_DESCRIPTOR_SET).unwrap();
+    for kind in pool.all_messages().filter(|kind| kind.package_name() == "drover.v1") {
+        let mut compared = 0;
+        for _ in 0..100 {
+            let sent = message(&mut random, &kind);
+            // It refuses times beyond the year 9999.
+            let Ok(expected) = serde_json::to_vec(&sent) else { continue };
+            // With field 1000, as of a newer leader.
+            let encoded = [sent.encode_to_vec(), vec![0xc0, 0x3e, 1]].concat();
+            let found = to_json(kind.full_name(), &encoded).unwrap();
+            let [found, expected] =
+                [found, expected].map(|text| serde_json::from_slice::<Value>(&text).unwrap());
+            assert_eq!(found, expected, "{}", kind.name());
+            assert!(to_json(kind.full_name(), &encoded[..encoded.len() - 1]).is_err());
+            compared += 1;
+        }
+        assert!(compared > 5, "{}", kind.name());
     }
 }
 

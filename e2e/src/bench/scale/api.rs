@@ -1,7 +1,8 @@
 //! Get, list and order, by gRPC and by REST in turn, with a billing system's token.
 //!
-//! Each caller has a connection of its own to a web port, without TLS, and takes the answer's bytes without reading
-//! them: the figures are the controllers', which share this machine's cores with the callers and the agents.
+//! Each caller has a connection of its own to a web port, without TLS; in the row `get_multiplexed` all share one of
+//! HTTP/2. Callers take the answer's bytes without reading them: the figures are the controllers', which share this
+//! machine's cores with the callers and the agents.
 
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -95,14 +96,18 @@ pub(in crate::bench) fn measure(args: &ApiArgs, runs: u32, warm_up: u32) -> Resu
         let pages = first_pages(&all[0], &token(&calls, Role::Operator).await?, runs)?;
         println!("{}", row("console's first page, ms", &pages));
         line["first_page_ms"] = pages.json();
-        for (name, work, members) in [
-            ("get_at_leader", Work::Get, leader),
-            ("get", Work::Get, all),
-            ("list", Work::List, all),
-            ("order", Work::Order, all),
+        let both = [Protocol::Grpc, Protocol::Rest];
+        let apart = |members| both.map(|protocol| callers(args.callers, members, protocol));
+        let shared = Caller::new(&leader[0], &billing, Protocol::Grpc);
+        let together =
+            both.map(|protocol| vec![Caller { protocol, ..shared.clone() }; args.callers]);
+        for (name, work, [by_grpc, by_rest]) in [
+            ("get_multiplexed", Work::Get, together),
+            ("get_at_leader", Work::Get, apart(leader)),
+            ("get", Work::Get, apart(all)),
+            ("list", Work::List, apart(all)),
+            ("order", Work::Order, apart(all)),
         ] {
-            let [by_grpc, by_rest] = [Protocol::Grpc, Protocol::Rest]
-                .map(|protocol| callers(args.callers, members, protocol));
             let mut rounds = Vec::new();
             for _ in 0..warm_up + runs {
                 let grpc = round(&by_grpc, work).await?;
