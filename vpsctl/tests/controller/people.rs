@@ -76,3 +76,19 @@ fn plans_are_shown_watched_and_completed() {
             .contains("dry\\-run")
     );
 }
+
+#[test]
+fn the_doctor_says_what_to_do_and_warnings_are_no_failure() {
+    let controller = controller();
+    let vpsctl = |line: &str| common::run(&controller.address, &words(line));
+    let said = vpsctl("doctor");
+    said.says(0, "");
+    assert!(
+        said.stdout.contains("to do: close the cluster: vpsctl cluster require-tls"),
+        "{}",
+        said.stdout
+    );
+    assert!(said.stdout.ends_with("2 warnings, 0 errors\n") && !said.stdout.contains("capacity"));
+    assert!(vpsctl("doctor --all").stdout.contains("cluster, capacity: "));
+    assert!(vpsctl("doctor --node typo").stderr.contains("typo"));
+}
