@@ -54,6 +54,9 @@ pub enum Fault {
     /// The rows on which the decision rests kept changing.
     #[error("other changes kept coming in between: try again")]
     Contended,
+    /// There may be room on a node that this leader has not heard yet.
+    #[error("the leading controller has not heard of all nodes' pools yet: try again")]
+    AwaitsNodes,
     /// The controller's process is ending.
     #[error("this controller is stopping: try again")]
     Stopping,
@@ -128,6 +131,7 @@ impl From<Fault> for Status {
             Fault::Unknown => ("OUTCOME_UNKNOWN", None),
             Fault::Busy => ("OVERLOADED", None),
             Fault::Contended => ("CONTENDED", None),
+            Fault::AwaitsNodes => ("AWAITS_NODES", None),
             Fault::Stopping => ("STOPPING", None),
         };
         let mut details = ErrorDetails::new();

@@ -138,7 +138,9 @@ impl Service {
         &self,
         decide: impl Fn(&Context<'_>) -> Result<T, Refusal>,
     ) -> Result<T, Fault> {
-        Ok(decide(&self.context(&self.picture().await?))?)
+        let picture = self.picture().await?;
+        let cx = self.context(&picture);
+        decide(&cx).map_err(|refusal| unless_premature(&cx, refusal.into()))
     }
 
     /// What a decision on this picture is made from.
@@ -236,7 +238,8 @@ impl Service {
         for _ in 0..TRIES_MAX {
             let mut writes = false;
             let mut decide = |cx: &Context<'_>, view: &View| {
-                let (txn, answer) = decide(cx, view)?;
+                let (txn, answer) =
+                    decide(cx, view).map_err(|fault| unless_premature(cx, fault))?;
                 writes = !txn.is_empty();
                 Ok((audited(cx, traced(txn, view, trace_parent.as_deref())), answer))
             };
@@ -252,6 +255,22 @@ impl Service {
             is_confirmed = true;
         }
         Err(Fault::Contended)
+    }
+}
+
+/// A new leader knows no pools before their agents report, which takes at most a lease. Until then "no room" would
+/// make a billing system give up an order that it only has to repeat.
+fn unless_premature(cx: &Context<'_>, fault: Fault) -> Fault {
+    let is_awaited = |id: &NodeId| {
+        !cx.is_lost(id.as_str()) && cx.observed.nodes.get(id).is_none_or(|seen| !seen.reported)
+    };
+    match fault {
+        Fault::Refused(
+            Refusal::NoRoom { .. }
+            | Refusal::NoRoomThere { .. }
+            | Refusal::Precondition { reason: "NO_POOL", .. },
+        ) if cx.world.nodes.keys().any(is_awaited) => Fault::AwaitsNodes,
+        fault => fault,
     }
 }
 

@@ -231,9 +231,9 @@ pub(crate) fn shortage(
 
 fn pool_shortage(node: &NodeView, id: &str, bytes: u64, origin: Option<&Origin>) -> Option<String> {
     let Some((id, pool)) = node.pool(id) else {
-        return Some(match id {
-            "" => "has no pool".into(),
-            id => format!("has no pool {id}"),
+        return Some(match node.pools.is_empty() {
+            true => "has reported no pool".into(),
+            false => format!("has no pool {id}"),
         });
     };
     if origin.is_some_and(|origin| origin.shares(id, pool)) {

@@ -90,3 +90,18 @@ async fn a_watch_has_whole_revisions_and_goes_on_at_the_next_leader() {
     };
     assert_eq!(cursors(&read(&next, &messages[1]["cursor"]).await), cursors(&messages[1..]));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_leader_that_has_heard_no_node_does_not_say_that_there_is_no_room() {
+    let mut controllers = Controllers::start(3).await;
+    let (admin, hosts, agents) = shop(&controllers).await;
+    drop(agents);
+    controllers.kill(controllers.leader().await).await;
+    let next = Rest { address: controllers.web_address(controllers.leader().await), ..admin };
+    let order = order(json!({"requestId": ID}));
+    next.refuses("POST domains:order", order.clone(), "503 ").await;
+    let _agent = agent::start("a", controllers.addresses(), &hosts);
+    next.until("pools", |answer| !items(&answer["pools"]).is_empty()).await;
+    next.until("nodes/a", |node| node["state"] == "NODE_STATE_READY").await;
+    next.ok("POST domains:order", order).await;
+}
