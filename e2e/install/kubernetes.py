@@ -134,7 +134,8 @@ if __name__ == "__main__":
     for address, visitor in visitors.items():
         assert len({answer["boot_id"] for answer in visitor.stop(f"pages of {address}")}) == 1
         assert page(address, "/check")["wrong_words"] == "0"
-    prometheus.check()
+    # For a moment Prometheus has the series of an old and a new leader: they must not add up.
+    prometheus.check({"Nodes ready": 3, "Nodes lost": 0, "Domains running": 2})
     assert max(prometheus.history('max(drover_node_domains{drover_node_name="host1"})')[0]) == 2
     sh(f"curl -sS http://{HOSTS['host2']}:7491/metrics | promtool check metrics")
     a_backup_is_restored()

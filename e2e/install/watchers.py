@@ -75,10 +75,12 @@ class Prometheus:
         with urllib.request.urlopen(f"http://127.0.0.1:9090/api/v1/query_range?{urllib.parse.urlencode(form)}", timeout=60) as answer:
             return [[float(value) for _, value in it["values"] if value != "NaN"] for it in json.load(answer)["data"]["result"]]
 
-    def check(self):
+    def check(self, peaks):
+        """`peaks` has the largest values of some panels, by their titles."""
         for panel in json.loads((self.files / "dashboard.json").read_text())["panels"]:
             values = sum(self.history(panel["targets"][0]["expr"]), [])
             assert values, f"the panel {panel['title']} is empty"
+            assert max(values) == peaks.get(panel["title"], max(values)), f"{panel['title']} reaches {max(values)}"
             say(f"{panel['title']}: {min(values):.3g} to {max(values):.3g}")
         # No alert waits for a metric or a label that nobody serves.
         for name in set(re.findall(r"\b(?:drover|rpc)_\w+", (self.files / "alerts.yaml").read_text())):
