@@ -41,6 +41,8 @@ pub(super) fn own_network() -> bool {
     for arguments in [["--make-rprivate", "/"].as_slice(), &["-t", "sysfs", "sysfs", "/sys"]] {
         assert!(Command::new("mount").args(arguments).status().unwrap().success());
     }
+    // A new bridge sends IGMP reports at random moments of its first second. Tests that count frames would count them.
+    fs::write("/proc/sys/net/ipv4/igmp_link_local_mcast_reports", "0").unwrap();
     true
 }
 
