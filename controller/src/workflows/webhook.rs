@@ -12,7 +12,7 @@ use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned, View};
 const WEBHOOKS_MAX: usize = 16;
 /// Of one webhook, pending and failed together.
 pub const DELIVERIES_MAX: u32 = 10_000;
-/// Most deliveries that one transaction writes.
+/// Most deliveries that are tried in one round, or retried or removed in one transaction.
 pub const BATCH_MAX: usize = 128;
 /// Seconds between the nine attempts: 22 hours in all.
 const PAUSES: [i64; 8] = [5, 30, 120, 600, 3600, 3 * 3600, 6 * 3600, 12 * 3600];
@@ -67,36 +67,38 @@ pub fn create(
     Ok((needs_version(cx, Txn::new().absent::<WebhookRecord>(id.as_str()).put(&record))?, webhook))
 }
 
-/// Queues the next events that the webhook has not looked at. `view` must be committed rows: it gives the revisions.
+/// Queues the next events that the webhook has not looked at, as many as a transaction takes: it has to keep up with
+/// all callers together, as old events are removed. `view` must be committed rows: it gives the revisions.
 pub fn enqueue(cx: &Context<'_>, view: &View, row: &Versioned<WebhookRecord>) -> Txn {
     let mut record = row.value.clone();
     let webhook = record.webhook.get_or_insert_default();
-    let mut failed =
-        view.list::<DeliveryRecord>(&format!("{}/failed/", record.uid), "", BATCH_MAX).into_iter();
+    let (failed, mut evicted) = (format!("{}/failed/", record.uid), String::new());
     let seen = record.revision.max(row.create_revision - 1);
-    let (mut txn, mut queued) = (Txn::new().term_is(cx.term), 0);
+    let mut txn = Txn::new().term_is(cx.term);
     let keys = view.created_after::<EventRecord>(seen).into_iter();
     for (revision, key) in keys.filter(|at| *at > (seen + 1, row.value.event.as_str())) {
-        if queued == BATCH_MAX || txn.bytes() > TXN_BYTES_ENOUGH {
-            break;
-        }
         (record.revision, record.event) = (revision - 1, key.to_owned());
         let is_wanted = |row: &Versioned<EventRecord>| {
             webhook.reasons.is_empty() || webhook.reasons.contains(&row.value.reason)
         };
         let Some(event) = view.get(key).filter(is_wanted) else { continue };
-        queued += 1;
         if webhook.pending + webhook.failed >= DELIVERIES_MAX {
             webhook.dropped += 1;
-            let Some(oldest) = failed.next() else { continue };
+            let Some(oldest) = view.list::<DeliveryRecord>(&failed, &evicted, 1).pop() else {
+                continue;
+            };
             webhook.failed -= 1;
-            txn = txn.delete::<DeliveryRecord>(oldest.value.id);
+            evicted = oldest.value.id;
+            txn = txn.delete::<DeliveryRecord>(&evicted);
         }
         webhook.pending += 1;
         let event =
             Event { message: cut(&event.value.message, TEXT_BYTES_MAX), ..Event::from(&event) };
         let delivery = Delivery { id: key.to_owned(), event: Some(event), ..Delivery::default() };
         txn = txn.put(&queue(cx, &record.uid, delivery, Some(0)));
+        if txn.bytes() > TXN_BYTES_ENOUGH {
+            break;
+        }
     }
     if record == row.value { Txn::new() } else { txn.unchanged(row).put(&record) }
 }

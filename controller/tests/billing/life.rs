@@ -1,6 +1,7 @@
 //! Orders, quotas, suspension, addresses, links and webhooks.
 
 use futures::future::join_all;
+use tokio::net::TcpListener;
 
 use super::*;
 
@@ -218,6 +219,33 @@ async fn a_vps_keeps_its_plan_until_it_is_changed_and_gets_addresses() {
             "409 EXTERNAL_ID_TAKEN",
         )
         .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_webhook_is_served_while_events_never_stop() {
+    let controllers = Controllers::start(1).await;
+    let (admin, _, _agents) = shop(&controllers).await;
+    admin.run("POST domains:order", order(json!({"name": "domains/web"}))).await;
+    let rename = async || {
+        loop {
+            let name = json!({"address": "10.0.0.1", "hostName": "a.example"});
+            admin.ok("POST domains/web:setReverseDns", name).await;
+        }
+    };
+    let mut receivers = Vec::new();
+    let tried = async {
+        for name in ["webhooks/first", "webhooks/second"] {
+            let receiver = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let url = format!("http://{}/", receiver.local_addr().unwrap());
+            admin.ok("POST webhooks", json!({"webhook": {"name": name, "url": url}})).await;
+            within(name, receiver.accept()).await.unwrap();
+            receivers.push(receiver);
+        }
+    };
+    tokio::select! {
+        () = tried => {}
+        _ = join_all((0..16).map(|_| rename())) => {}
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -8,6 +8,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use drover_identity::with_causes;
 use drover_proto::v1::Delivery;
+use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
 use http_body_util::Full;
 use hyper::Request;
@@ -22,7 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::Service;
 use crate::model::{DeliveryRecord, WebhookRecord};
-use crate::store::{Txn, Versioned, View};
+use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned, View};
 use crate::web::json;
 use crate::workflows::{Context, webhook};
 
@@ -51,17 +52,22 @@ impl Service {
     /// Queues and posts events while this member leads. A receiver that hangs holds up only its own webhook.
     pub(in crate::api) async fn post_events(&self) {
         let (mut rounds, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
+        let mut pause = TICK;
         loop {
             tokio::select! {
                 Some(id) = rounds.next() => drop(busy.remove(&id)),
-                () = sleep(TICK) => {}
+                () = sleep(pause) => {}
             }
+            pause = TICK;
             if !self.leads() {
                 continue;
             }
-            for hook in self.store.view().list::<WebhookRecord>("", "", usize::MAX) {
-                let hook = hook.value;
-                while self.change_queue(&hook.id, webhook::enqueue).await {}
+            // One transaction for each, and then the posts: in a busy cluster there are always more events.
+            let hooks: Vec<WebhookRecord> = self.store.view().all().map(|row| row.value).collect();
+            if join_all(hooks.iter().map(|hook| self.enqueue(&hook.id))).await.contains(&true) {
+                pause = Duration::ZERO;
+            }
+            for hook in hooks {
                 let due = webhook::due(&self.store.view(), &hook, self.hub.now().clock_ms);
                 if !due.is_empty() && busy.insert(hook.id.clone()) {
                     let (id, round) =
@@ -76,6 +82,17 @@ impl Service {
                 self.commit_alone(|_, view| webhook::remove_orphans(view)).await;
             }
         }
+    }
+
+    /// Queues a webhook's next events. True when that has filled a transaction, so that more may wait.
+    async fn enqueue(&self, id: &str) -> bool {
+        let mut is_full = false;
+        let queued = self.change_queue(id, |cx, view, row| {
+            let txn = webhook::enqueue(cx, view, row);
+            is_full = txn.bytes() > TXN_BYTES_ENOUGH;
+            txn
+        });
+        queued.await && is_full
     }
 
     async fn change_queue(

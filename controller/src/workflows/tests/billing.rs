@@ -115,12 +115,13 @@ fn deliveries_are_tried_with_growing_pauses_and_given_up_and_bounded() {
         assert_eq!(lab.view().count::<DeliveryRecord>(), (pending + failed) as usize);
         (pending, failed, dropped)
     };
+    // Answers how many transactions queue them.
     let happen = |lab: &mut Lab, count| {
         let event = |cx: &Context<'_>| {
             cx.event(EventSeverity::Info, "cluster".into(), "ANY", String::new())
         };
         decide(lab, |cx, _| (0..count).fold(Txn::new(), |txn, _| txn.put(&event(cx))));
-        while decide(lab, |cx, view| webhook::enqueue(cx, view, &row(view))) {}
+        (0..).take_while(|_| decide(lab, |cx, view| webhook::enqueue(cx, view, &row(view)))).count()
     };
     decide(&mut lab, |cx, view| {
         webhook::create(cx, view, &id, &Webhook::default(), b"key").unwrap().0
@@ -143,11 +144,26 @@ fn deliveries_are_tried_with_growing_pauses_and_given_up_and_bounded() {
     decide(&mut lab, |cx, view| webhook::retry(cx, view, &row(view)));
     assert_eq!(counts(&lab), (1, 0, 0));
 
+    // The events of a busy second are queued at once.
+    assert_eq!(happen(&mut lab, 1000), 1);
     // One revision has more of them than a transaction takes.
     for _ in 0..2 {
-        happen(&mut lab, webhook::DELIVERIES_MAX / 2 + 1);
+        assert!(happen(&mut lab, webhook::DELIVERIES_MAX / 2 - 499) > 1);
     }
     assert_eq!(counts(&lab), (webhook::DELIVERIES_MAX, 0, 3));
+
+    // In a full queue, those that were given up make room first.
+    let given_up = webhook::due(&lab.view(), &row(&lab.view()).value, lab.now.clock_ms);
+    let ends: Vec<_> =
+        given_up.iter().take(2).map(|due| (due.id.clone(), Err("no".into()))).collect();
+    for mut due in given_up.into_iter().take(2) {
+        due.delivery.get_or_insert_default().attempts = 8;
+        lab.commit(&Txn::new().put(&due));
+    }
+    decide(&mut lab, |cx, view| webhook::settle(cx, view, &row(view), &ends));
+    assert_eq!(counts(&lab), (webhook::DELIVERIES_MAX - 2, 2, 3));
+    happen(&mut lab, 3);
+    assert_eq!(counts(&lab), (webhook::DELIVERIES_MAX, 0, 6));
     lab.commit(&Txn::new().delete::<WebhookRecord>("hook"));
     while decide(&mut lab, |_, view| webhook::remove_orphans(view)) {}
     assert_eq!(lab.view().count::<DeliveryRecord>(), 0);
