@@ -101,6 +101,9 @@ nodeLease: 15s
 # How often agents report at least (100ms to a third of nodeLease).
 reportInterval: 1s
 
+# Most operations and request ids that are kept. Raise the memory limit with it: docs/capacity.md.
+historyMax: 2000000
+
 # Collector of traces, http://HOST:PORT; none are sent when empty.
 otlpEndpoint: ""
 
@@ -128,13 +131,13 @@ podDisruptionBudget:
 # Keep members apart: soft prefers different machines, hard insists, none does not care.
 antiAffinity: soft
 
-# Enough for 100,000 domains; docs/capacity.md has the figures.
+# The limit is enough for 100,000 domains with a full history; docs/capacity.md has the figures.
 resources:
   requests:
     cpu: 100m
     memory: 256Mi
   limits:
-    memory: 2Gi
+    memory: 4Gi
 
 podAnnotations: {}
 podLabels: {}

@@ -162,6 +162,7 @@ class Render(unittest.TestCase):
                 "addresses": [f"ctl{n}.example.net:7400" for n in range(1, 6)],
                 "otlpEndpoint": "http://collector.monitoring:4317",
                 "nodeLease": "30s",
+                "historyMax": 5_000_000,
                 "persistence": {"size": "10Gi", "storageClassName": "fast"},
                 "service": {"type": "LoadBalancer", "annotations": {"a": "b"}},
                 "podDisruptionBudget": {"enabled": False},
@@ -186,6 +187,7 @@ class Render(unittest.TestCase):
             "--node-lease=30s",
         ):
             self.assertIn(arg, container["args"])
+        self.assertIn({"name": "DROVER_HISTORY_MAX", "value": "5000000"}, container["env"])
         pod = objects["StatefulSet", name]["spec"]["template"]["spec"]
         affinity = pod["affinity"]["podAntiAffinity"]
         self.assertIn("requiredDuringSchedulingIgnoredDuringExecution", affinity)
@@ -233,6 +235,7 @@ class Schema(unittest.TestCase):
             ({"clusterId": "a/b"}, "clusterId"),
             ({"addresses": ["ctl1"]}, "addresses"),
             ({"nodeLease": "15"}, "nodeLease"),
+            ({"historyMax": 0}, "historyMax"),
             ({"otlpEndpoint": "collector:4317"}, "otlpEndpoint"),
             ({"otlpEndpoint": "https://collector:4317"}, "otlpEndpoint"),
             ({"log": {"format": "xml"}}, "log"),
@@ -312,6 +315,7 @@ class Alerts(unittest.TestCase):
         "DroverControllerDiskLow": ("drover_store_disk_free_bytes", "3e9", "1e9"),
         "DroverCommitsSlow": ('drover_raft_commit_duration_seconds_bucket{le="0.1"}', "0+10", "0+1"),
         "DroverApiErrors": (CALLS % "UNAVAILABLE", "3", "0+1"),
+        "DroverHistoryFilling": ("drover_cluster_history_utilization_ratio", "0.7", "0.9"),
         "DroverAuthorityExpires": ("drover_authority_certificate_validity_seconds", "1e7", "1e6"),
         "DroverNodeCertificateExpires": ("drover_node_certificate_validity_seconds", "3e5", "1e5"),
         "DroverNodeLost": ('drover_node_status{drover_node_state="lost"}', "0", "1"),

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use clap::Parser;
 
+use crate::api::HISTORY_MAX;
 use crate::api::access::take_admin_token;
 use crate::raft::MEMBERS_MAX;
 use crate::store::MemberId;
@@ -113,6 +114,11 @@ pub struct Args {
     #[arg(long, env = "DROVER_REPORT_INTERVAL", value_name = "DURATION", default_value = "1s")]
     pub report_interval: String,
 
+    /// Most operations (of 30 days) and request ids (of a day) that are kept. At this number, only administrators and
+    /// operators can change anything. Each takes about 1 KiB of every member's memory; give all the same number.
+    #[arg(long, env = "DROVER_HISTORY_MAX", value_name = "NUMBER", default_value_t = HISTORY_MAX, value_parser = clap::value_parser!(u32).range(1..))]
+    pub history_max: u32,
+
     /// File with an administrator's token, which needs no row in the cluster: give all members the same one.
     #[arg(long, env = "DROVER_ADMIN_TOKEN_FILE", value_name = "FILE")]
     pub admin_token_file: Option<PathBuf>,
@@ -151,6 +157,8 @@ pub struct Config {
     pub node_lease: Duration,
     /// How often agents report at least.
     pub report_interval: Duration,
+    /// Most operations and request ids that are kept.
+    pub history_max: u32,
 }
 
 /// The web port.
@@ -253,6 +261,7 @@ impl Args {
             otlp_endpoint: self.otlp_endpoint.filter(|url| !url.is_empty()),
             node_lease,
             report_interval,
+            history_max: self.history_max,
         })
     }
 

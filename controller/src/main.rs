@@ -247,6 +247,7 @@ fn serve(config: &Config, running: &Running, machines: &Machines) -> (Service, J
     };
     let mut service = Service::new(running.store.clone(), hub, options);
     service.machines = machines.clone();
+    service.history_max = config.history_max;
     tokio::spawn(service.clone().tell_low_disks());
     tokio::spawn(service.clone().serve_billing());
     if config.require_tls {

@@ -44,6 +44,13 @@ groups:
         annotations:
           summary: "More than 5 % of the calls of the API fail by no fault of their callers."
           runbook: alerts.md#droverapierrors
+      - alert: DroverHistoryFilling
+        expr: max by (job) (drover_cluster_history_utilization_ratio) >= 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The controllers keep 80 % of the operations that they may. At 100 % they refuse billing and tenants."
+          runbook: alerts.md#droverhistoryfilling
       - alert: DroverAuthorityExpires
         expr: drover_authority_certificate_validity_seconds < 30 * 86400
         for: 10m

@@ -99,6 +99,10 @@ spec:
             - name: DROVER_LOG_FORMAT
               value: {{ .Values.log.format | quote }}
             # As variables, which an older image ignores.
+            {{- with .Values.historyMax }}
+            - name: DROVER_HISTORY_MAX
+              value: {{ int64 . | quote }}
+            {{- end }}
             {{- if $metrics.enabled }}
             - name: DROVER_METRICS_LISTEN
               value: "{{ .Values.listenAddress }}:{{ $metrics.port }}"

@@ -12,6 +12,7 @@
 //! - [`tenants`], [`plans`], [`billing`], [`usage`], [`webhooks`], [`changes`]: the calls of billing systems
 //! - [`errors`]: turns every error into a gRPC status with details
 //! - [`requests`]: request ids, by which a repeated call is carried out once
+//! - [`history`]: how many operations and request ids are kept
 //! - [`page`]: pages of lists
 //! - [`room`]: refuses what makes the data grow while the controllers' disks run full
 //! - [`backup`]: the file that a backup of the cluster is
@@ -31,6 +32,7 @@ pub mod errors;
 mod events;
 mod forward;
 mod guest;
+mod history;
 mod identity;
 mod images;
 mod members;
@@ -50,4 +52,5 @@ pub(crate) mod validate;
 mod volumes;
 mod webhooks;
 
+pub use history::HISTORY_MAX;
 pub use service::{Service, ServiceOptions, routes};

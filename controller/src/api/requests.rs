@@ -1,17 +1,16 @@
 //! Request ids: a client that repeats a call with the same id gets the same operation, from whichever
 //! controller. A call that begins no operation is carried out once; repeated, it gets the first answer.
 
-use drover_proto::v1::{Operation, Role};
+use drover_proto::v1::Operation;
 use prost::Message;
 use tokio::time::Instant;
 
-use super::access::caller;
 use super::access::tenancy::request_key;
 use super::errors::{Fault, invalid};
 use super::page::fnv1a;
 use super::present;
 use super::service::{CALL_WAIT, Service};
-use crate::model::{CLUSTER_KEY, OperationRecord, RequestRecord};
+use crate::model::{OperationRecord, RequestRecord};
 use crate::store::{Txn, View};
 use crate::workflows::{Begun, Context, Refusal, timestamp};
 use drover_types::{OperationId, is_request_id};
@@ -40,7 +39,7 @@ impl Service {
                 if let Some(held) = answered(view, request_id, &digest)? {
                     return Ok((Txn::new(), held));
                 }
-                check_history(view)?;
+                self.check_history(view)?;
                 let Begun { txn, operation } = begin(cx)?;
                 // An operation that existed before and is only changed here does not show whether an
                 // earlier try was committed.
@@ -113,7 +112,7 @@ impl Service {
                 if let Some(answer) = kept(view)? {
                     return Ok((Txn::new(), answer));
                 }
-                check_history(view)?;
+                self.check_history(view)?;
                 let (txn, answer) = decide(cx, view)?;
                 let row = RequestRecord {
                     answer: answer.encode_to_vec().into(),
@@ -128,22 +127,6 @@ impl Service {
             decided => decided.map(|(_, answer)| answer),
         }
     }
-}
-
-/// Request ids and operations are never forgotten early. So at this many, only those who run the cluster add more.
-fn check_history(view: &View) -> Result<(), Refusal> {
-    const ROWS_MAX: usize = 2_000_000;
-    let role = || caller::current().and_then(|caller| caller.identity.role());
-    if view.count::<OperationRecord>() + view.count::<RequestRecord>() < ROWS_MAX
-        || matches!(role(), Some(Role::Administrator | Role::Operator))
-    {
-        return Ok(());
-    }
-    let message = format!(
-        "the cluster keeps {ROWS_MAX} operations of the last 30 days and request ids of the last day: until some are \
-         older, only administrators and operators can change anything"
-    );
-    Err(Refusal::Precondition { subject: CLUSTER_KEY.into(), reason: "HISTORY_FULL", message })
 }
 
 /// Records the request in its transaction; `outcome` has its operation or its answer.

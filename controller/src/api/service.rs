@@ -35,6 +35,7 @@ use super::access::{Gate, Origin, Rates, admin_token, tenancy};
 use super::desk::Desk;
 use super::errors::Fault;
 use super::forward::Forwarder;
+use super::history::HISTORY_MAX;
 use crate::machines::Machines;
 use crate::model::{CLUSTER_KEY, OperationRecord};
 use crate::scheduler::{Strategy, listed};
@@ -68,6 +69,8 @@ pub struct Service {
     pub strategy: Strategy,
     /// Certificates and connections; plain until they are set.
     pub machines: Machines,
+    /// Most operations and request ids that are kept.
+    pub history_max: u32,
     pub(super) desk: Arc<Desk>,
     /// SHA-256 of the administrator's token of this process's configuration.
     pub(super) admin_token: Option<String>,
@@ -103,6 +106,7 @@ impl Service {
             member,
             strategy,
             machines,
+            history_max: HISTORY_MAX,
             desk,
             admin_token,
             audit,

@@ -95,6 +95,12 @@ pub async fn read(service: Service) -> Scrape {
                 member.reachable,
             );
         }
+        scrape.add(
+            "drover_cluster_history_utilization_ratio",
+            "Operations and request ids that are kept, as a part of --history-max",
+            &[],
+            service.history_ratio(&picture.view),
+        );
         nodes(&mut scrape, &picture.world);
         domains(&mut scrape, &picture.world);
     }

@@ -92,3 +92,19 @@ fn the_doctor_says_what_to_do_and_warnings_are_no_failure() {
     assert!(vpsctl("doctor --all").stdout.contains("cluster, capacity: "));
     assert!(vpsctl("doctor --node typo").stderr.contains("typo"));
 }
+
+#[test]
+fn the_doctor_warns_before_a_full_history_refuses_changes() {
+    let controller = Controller::spawn_with(&["--history-max", "5"]);
+    controller.wait_for_leader();
+    let vpsctl = |line: &str| common::run(&controller.address, &words(line));
+    // Each leaves its request id.
+    for number in 1..=4 {
+        assert!(!vpsctl("doctor").stdout.contains("history"));
+        vpsctl(&format!("tenant create t{number}")).says(0, "");
+    }
+    assert!(vpsctl("doctor").says(0, "").stdout.contains("4 of at most 5 operations"));
+    vpsctl("tenant create t5").says(0, "");
+    vpsctl("tenant create t6").says(4, "a larger --history-max");
+    assert!(vpsctl("doctor").says(1, "").stdout.contains("to do: give the controllers a larger"));
+}

@@ -13,8 +13,8 @@ use drover_proto::Method;
 use drover_proto::v1::access_service_client::AccessServiceClient;
 use drover_proto::v1::image_service_client::ImageServiceClient;
 use drover_proto::v1::{
-    CreateTokenRequest, GetDomainRequest, ImageFormat, ImportImageRequest, ImportImageSpec,
-    ListDomainsRequest, OrderDomainRequest, Role, Token, import_image_request,
+    ChangePlanRequest, CreateTokenRequest, GetDomainRequest, ImageFormat, ImportImageRequest,
+    ImportImageSpec, ListDomainsRequest, OrderDomainRequest, Role, Token, import_image_request,
 };
 use futures::future::try_join_all;
 use http_body_util::{BodyExt, Full};
@@ -46,6 +46,9 @@ pub(in crate::bench) struct ApiArgs {
     /// Domains that are there at the beginning.
     #[arg(long, default_value_t = 100_000)]
     domains: usize,
+    /// Operations that are made at the end, to see how much memory the leader needs to keep one.
+    #[arg(long, default_value_t = 100_000)]
+    operations: usize,
     /// Calls at the same time.
     #[arg(long, default_value_t = 64)]
     callers: usize,
@@ -62,6 +65,8 @@ enum Work {
     Get,
     List,
     Order,
+    /// To the plan that the domain has: all that it leaves behind is an operation.
+    ChangePlan,
 }
 
 pub(in crate::bench) fn measure(args: &ApiArgs, runs: u32, warm_up: u32) -> Result<()> {
@@ -128,6 +133,14 @@ pub(in crate::bench) fn measure(args: &ApiArgs, runs: u32, warm_up: u32) -> Resu
                 line[name][key] = spread.json();
             }
         }
+        if args.operations > 0 {
+            let leader = group.wait_leader(SETTLE_PATIENCE).await?;
+            let bytes =
+                bytes_of_an_operation(&filling, args.operations, || group.memory_mib(leader))
+                    .await?;
+            println!("an operation that is kept takes {bytes} bytes of the leader's memory");
+            line["operation_bytes"] = bytes.into();
+        }
         Ok::<_, Error>(line)
     });
     println!("{}", measured.map_err(|error| Error::other(format!("{error}\n{}", group.logs())))?);
@@ -183,8 +196,33 @@ fn first_pages(address: &str, token: &str, runs: u32) -> Result<Spread> {
     Ok(Spread::of(times.lines().filter_map(|line| line.parse().ok())))
 }
 
+/// By how much the memory grows with each operation. The first half of them is not counted: it fills the events, the
+/// audit and the caches, which have bounds of their own.
+async fn bytes_of_an_operation(
+    callers: &[Caller],
+    count: usize,
+    memory_mib: impl Fn() -> Result<u64>,
+) -> Result<u64> {
+    let mut halves = [(0, 0); 2];
+    for (made, mib) in &mut halves {
+        while *made < count.div_ceil(2) {
+            *made += times(callers, Work::ChangePlan).await?.len();
+        }
+        *mib = memory_mib()?;
+    }
+    let [(_, before), (made, after)] = halves;
+    Ok((after.saturating_sub(before) << 20) / made as u64)
+}
+
 /// Calls a second, and the 99th percentile of their times in milliseconds.
 async fn round(callers: &[Caller], work: Work) -> Result<(f64, f64)> {
+    let begun = Instant::now();
+    let times = times(callers, work).await?;
+    Ok((times.len() as f64 / begun.elapsed().as_secs_f64(), quantiles(times)(0.99)))
+}
+
+/// Keeps all callers busy for a round, and answers how long each call took.
+async fn times(callers: &[Caller], work: Work) -> Result<Vec<Duration>> {
     let begun = Instant::now();
     let tasks = callers.iter().cloned().map(|caller| {
         tokio::spawn(async move {
@@ -198,8 +236,7 @@ async fn round(callers: &[Caller], work: Work) -> Result<(f64, f64)> {
         })
     });
     let ended = try_join_all(tasks).await.map_err(|e| Error::other(e.to_string()))?;
-    let times = ended.into_iter().collect::<Result<Vec<_>>>()?.concat();
-    Ok((times.len() as f64 / begun.elapsed().as_secs_f64(), quantiles(times)(0.99)))
+    Ok(ended.into_iter().collect::<Result<Vec<_>>>()?.concat())
 }
 
 #[derive(Clone)]
@@ -251,6 +288,11 @@ impl Caller {
                 .await
             }
             (Protocol::Grpc, Work::Order) => self.grpc(Method::OrderDomain, order(name)).await,
+            (_, Work::ChangePlan) => {
+                let request =
+                    ChangePlanRequest { name, plan: "plans/small".into(), ..Default::default() };
+                self.grpc(Method::ChangePlan, request).await
+            }
             (Protocol::Rest, Work::Get) => {
                 self.send("GET", &format!("/v1/{name}"), Vec::new()).await
             }
