@@ -149,16 +149,17 @@ impl Cluster {
         F: Fn(Rpc) -> R,
         R: Future<Output = Result<Response<T>, Status>>,
     {
-        let mut until = Instant::now() + patience.whole;
-        if let Some(deadline) = self.deadline {
-            until = until.min(deadline);
-        }
+        let within_timeout = |time| {
+            let end = Instant::now() + time;
+            self.deadline.map_or(end, |deadline| deadline.min(end))
+        };
+        let mut until = within_timeout(patience.whole);
         let mut attempts = 0;
         loop {
             let index = self.current.load(Ordering::Relaxed);
             let (server, channel) = &self.members[index];
             let rpc = InterceptedService::new(channel.clone(), self.credentials.clone());
-            let attempt_end = (Instant::now() + patience.attempt).min(until);
+            let attempt_end = within_timeout(patience.attempt).min(until);
             let reason = match tokio::time::timeout_at(attempt_end, call(rpc)).await {
                 Ok(Ok(answer)) => return Ok(answer.into_inner()),
                 // A long list has more pages than a token may ask for at once.
@@ -175,6 +176,10 @@ impl Cluster {
             tracing::debug!(%reason, "asking the next member");
             self.turn_from(index);
             attempts += 1;
+            // A member that hangs must not use up the time of those that were not asked yet.
+            if attempts < self.members.len() {
+                until = until.max(within_timeout(patience.attempt));
+            }
             if attempts % self.members.len() == 0 {
                 if patience.announce && attempts == self.members.len() {
                     let seconds = until.saturating_duration_since(Instant::now()).as_secs();

@@ -108,3 +108,11 @@ fn the_doctor_warns_before_a_full_history_refuses_changes() {
     vpsctl("tenant create t6").says(4, "a larger --history-max");
     assert!(vpsctl("doctor").says(1, "").stdout.contains("to do: give the controllers a larger"));
 }
+
+#[test]
+fn a_member_that_hangs_does_not_keep_the_next_one_from_being_asked() {
+    let controller = controller();
+    let hanging = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let members = format!("{},{}", hanging.local_addr().unwrap(), controller.address);
+    common::run(&members, &words("tenant create acme")).says(0, "");
+}
