@@ -56,8 +56,8 @@ def troubles(words="", host=None):
     return {f"{it['subject'].removeprefix('nodes/')} {it['check']}": it["verdict"] for it in findings if it["verdict"] != "ok"}
 
 
-def wait(what, look):
-    deadline = time.monotonic() + PATIENCE
+def wait(what, look, patience=PATIENCE):
+    deadline = time.monotonic() + patience
     while not (found := look()):
         assert time.monotonic() < deadline, f"waited in vain for {what}"
         time.sleep(2)

@@ -7,7 +7,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from desk import HOSTS, add_hosts, begin, each, manual, page, say, sh, take, troubles, vpsctl, wait
+from desk import HOSTS, PATIENCE, add_hosts, begin, each, manual, page, say, sh, take, troubles, vpsctl, wait
 from watchers import Client, Collector, Prometheus
 
 HERE = Path(__file__).parent
@@ -50,7 +50,8 @@ def create_websites():
     for name in ("web1", "web2"):
         vpsctl(f"domain create {name} --node host1 --memory 512MiB --disk image=debian13,size=1GiB --network lan --user-data website.sh")
     addresses = [domain["addresses"][0] for domain in vpsctl("domain list")]
-    each(lambda address: wait(f"the website at {address}", lambda: page(address)), addresses)
+    # Both boot on the one emulated core of their host.
+    each(lambda address: wait(f"the website at {address}", lambda: page(address), 2 * PATIENCE), addresses)
     say("two websites run")
     return addresses
 
