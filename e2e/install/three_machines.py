@@ -60,13 +60,22 @@ def hosts_shut_down():
     assert a_reboot_is_no_power_cut("migrate")
     assert a_reboot_is_no_power_cut("save")
     assert not a_reboot_is_no_power_cut("migrate", before="systemctl stop drover-agent;")
-    # A policy that is misspelt is `stop`.
-    guest = boot_of("web2")
-    sh("echo DROVER_SHUTDOWN_POLICY=sotp >> /etc/drover/agent.env; systemctl stop drover-guests", "host1")
-    assert troubles("--node host1")["host1 shutdown"] == "error" and not page(GUESTS["web2"][0], patience=3)
-    sh("echo DROVER_SHUTDOWN_POLICY=stop >> /etc/drover/agent.env; systemctl start drover-guests", "host1")
-    wait("the guest's start", lambda: runs_at_home("web2"))
-    assert boot_of("web2") != guest
+
+
+def misspelt_settings_cut_no_power():
+    """The guest is shut down by its button, and comes back."""
+    sh("cp /etc/drover/agent.env good.env", "host1")
+    for setting in ("DROVER_LOG_FORMAT=jsn", "DROVER_SHUTDOWN_POLICY=sotp"):
+        guest = boot_of("web2")
+        sh(f"(cat good.env; echo {setting}) > /etc/drover/agent.env; systemctl stop drover-guests", "host1")
+        assert troubles("--node host1")["host1 shutdown"] == "error" and not page(GUESTS["web2"][0], patience=3)
+        sh("systemctl start drover-guests", "host1")
+        wait("the guest's start", lambda: runs_at_home("web2"))
+        assert boot_of("web2") != guest
+    sh("systemctl restart drover-agent", "host1")
+    wait("the doctor's warning", lambda: 'POLICY is "sotp"' in sh("vpsctl doctor --node host1", check=False))
+    sh("cp good.env /etc/drover/agent.env; systemctl restart drover-agent", "host1")
+    wait("the doctor's consent", lambda: not {"host1 shutdown", "host1 agent"} & troubles("--node host1").keys())
 
 
 def no_guest_notices():
@@ -108,5 +117,6 @@ if __name__ == "__main__":
     assert re.search("storage work finished.* operation=", said) and re.search("starts the domain's VMM.* operation=", said), said
     the_doctor_finds_faults()
     hosts_shut_down()
+    misspelt_settings_cut_no_power()
     no_guest_notices()
     a_host_is_lost()

@@ -92,6 +92,12 @@ fn guests_unit(context: &NodeContext) -> Finding {
         return Finding::new("shutdown", "the host is being shut down, and starts no guest")
             .fail(advice);
     }
+    // The agent has its variables from the file that the unit reads.
+    if is_active && let Some(wrong) = shutdown::wrong_setting(|name| std::env::var(name).ok()) {
+        let message = format!("{wrong}: a shutdown would stop the guests within 2 minutes");
+        return Finding::new("shutdown", message)
+            .warn_if(true, "correct it in /etc/drover/agent.env, and restart the agent");
+    }
     let message = if is_active {
         "drover-guests looks after the guests"
     } else {

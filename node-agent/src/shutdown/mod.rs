@@ -36,6 +36,8 @@ const POLL: Duration = Duration::from_millis(500);
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// So much of the time, but no more than half, is kept for guests to shut down.
 const STOP_TIME: Duration = Duration::from_secs(120);
+const POLICY_VARIABLE: &str = "DROVER_SHUTDOWN_POLICY";
+const TIME_VARIABLE: &str = "DROVER_SHUTDOWN_TIME";
 const TIME_MIN: Duration = Duration::from_secs(10);
 /// systemd forces a reboot that takes 30 minutes.
 const TIME_MAX: Duration = Duration::from_secs(25 * 60);
@@ -48,10 +50,10 @@ const TIME_MAX: Duration = Duration::from_secs(25 * 60);
 #[command(name = "drover-agent shutdown", bin_name = "drover-agent shutdown", max_term_width = 100)]
 pub struct Options {
     /// What becomes of the guests. Those that cannot be migrated or saved are shut down
-    #[arg(long, env = "DROVER_SHUTDOWN_POLICY", default_value = "stop", ignore_case = true)]
+    #[arg(long, env = POLICY_VARIABLE, default_value = "stop", ignore_case = true)]
     policy: Policy,
     /// Guests that still run after so long are powered off (10s to 25m)
-    #[arg(long, env = "DROVER_SHUTDOWN_TIME", value_name = "DURATION", default_value = "10m", value_parser = parse_time)]
+    #[arg(long, env = TIME_VARIABLE, value_name = "DURATION", default_value = "10m", value_parser = parse_time)]
     time: Duration,
     /// The host stays up after all: its guests come back
     #[arg(long)]
@@ -78,6 +80,18 @@ enum Policy {
 fn parse_time(text: &str) -> Result<Duration, &'static str> {
     let time = humantime::parse_duration(text).ok();
     time.filter(|time| (TIME_MIN..=TIME_MAX).contains(time)).ok_or("give 10s to 25m")
+}
+
+/// Names a variable that the command would refuse, and what it accepts.
+pub(crate) fn wrong_setting(variable: impl Fn(&str) -> Option<String>) -> Option<String> {
+    let wrong = |name, parse: fn(&str) -> Option<&'static str>| {
+        let value = variable(name)?;
+        parse(&value).map(|accepted| format!("{name} is {value:?} ({accepted})"))
+    };
+    wrong(POLICY_VARIABLE, |text| {
+        Policy::from_str(text, true).err().map(|_| "give migrate, save or stop")
+    })
+    .or_else(|| wrong(TIME_VARIABLE, |text| parse_time(text).err()))
 }
 
 /// Carries the command out.
@@ -140,4 +154,22 @@ async fn wait_for_leader(places: &Places, deadline: Instant) -> Result<(), &'sta
 /// Whether the host shuts down.
 pub(crate) fn is_under_way(places: &Places) -> bool {
     places.run.join(NOTICE).exists()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_setting_is_named_exactly_when_the_command_refuses_it() {
+        let values = ["stop", "Migrate", "shutdown", "sotp", "", "10m", "600", "9s", "26m"];
+        for (name, flag) in [(POLICY_VARIABLE, "--policy"), (TIME_VARIABLE, "--time")] {
+            for value in values {
+                let named = wrong_setting(|asked| (asked == name).then(|| value.to_owned()));
+                let is_refused = Options::try_parse_from(["shutdown", flag, value]).is_err();
+                assert_eq!(named.is_some(), is_refused, "{name}={value}");
+                assert!(named.is_none_or(|words| words.starts_with(name)));
+            }
+        }
+    }
 }
