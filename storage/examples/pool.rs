@@ -207,7 +207,8 @@ fn tour(pool: &Arc<dyn Pool>) -> Done {
         Ok(pool.delete_volume(copied)?)
     })?;
     step("drop a draft of a snapshot", || {
-        let draft = pool.draft_snapshot(clone, snapshot_id(9), &AtomicBool::new(false))?;
+        let source = pool.prepare_snapshot(clone)?;
+        let draft = pool.draft_snapshot(&source, snapshot_id(9), &AtomicBool::new(false))?;
         drop(draft);
         assert_eq!(pool.list()?.leftovers, before.leftovers);
         Ok(())

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use drover_storage::pool::{SnapshotDraft, SnapshotInfo};
+use drover_storage::pool::{SnapshotDraft, SnapshotInfo, SnapshotSource};
 use tokio::time::timeout;
 
 use super::NodePool;
@@ -39,20 +39,13 @@ pub(super) async fn take_snapshot(
     for (pool, _) in parts.iter() {
         must_stop_writes |= !pool.pool()?.has_live_snapshots();
     }
-    // Dirty pages are synced first, so that the guest does not have to wait for that.
-    let to_flush = Arc::clone(&parts);
-    blocking(move || {
-        for (pool, part) in to_flush.iter() {
-            pool.pool()?.flush_volume(part.volume)?;
-        }
-        Ok(())
-    })
-    .await?;
+    let to_prepare = Arc::clone(&parts);
+    let sources = blocking(move || prepare(&to_prepare)).await?;
 
     let held = quiescer.hold(domain, must_stop_writes).await?;
     let cancel = Arc::new(AtomicBool::new(false));
     let (from, flag) = (Arc::clone(&parts), Arc::clone(&cancel));
-    let mut drafting = tokio::spawn(blocking(move || draft(&from, &flag)));
+    let mut drafting = tokio::spawn(blocking(move || draft(&from, &sources, &flag)));
     let in_time = timeout(DRAFTS_TIME_MAX, &mut drafting).await;
     cancel.store(true, Ordering::Relaxed);
     let released = held.release().await;
@@ -82,10 +75,19 @@ pub(super) async fn take_snapshot(
     .await
 }
 
-fn draft(parts: &[(Arc<NodePool>, SnapshotPart)], cancel: &AtomicBool) -> Result<Drafts, Error> {
-    let drafts = parts
-        .iter()
-        .map(|(pool, part)| Ok(pool.pool()?.draft_snapshot(part.volume, part.snapshot, cancel)?));
+/// Does all that the guest need not wait for.
+fn prepare(parts: &[(Arc<NodePool>, SnapshotPart)]) -> Result<Vec<SnapshotSource>, Error> {
+    parts.iter().map(|(pool, part)| Ok(pool.pool()?.prepare_snapshot(part.volume)?)).collect()
+}
+
+fn draft(
+    parts: &[(Arc<NodePool>, SnapshotPart)],
+    sources: &[SnapshotSource],
+    cancel: &AtomicBool,
+) -> Result<Drafts, Error> {
+    let drafts = parts.iter().zip(sources).map(|((pool, part), source)| {
+        Ok(pool.pool()?.draft_snapshot(source, part.snapshot, cancel)?)
+    });
     drafts.collect()
 }
 

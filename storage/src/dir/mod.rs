@@ -33,8 +33,8 @@ use shared::SharedPool;
 use crate::lock::{LockKind, open_locked};
 use crate::pool::{
     Contents, ImageClaim, ImageDraft, ImageId, ImageInfo, Pool, PoolSpec, PoolUsage, SnapshotDraft,
-    SnapshotId, SnapshotInfo, VolumeDraft, VolumeId, VolumeInfo, grows, holds_source, round_up,
-    same_size,
+    SnapshotId, SnapshotInfo, SnapshotSource, VolumeDraft, VolumeId, VolumeInfo, grows,
+    holds_source, round_up, same_size,
 };
 use crate::reader::DiskReader;
 use crate::{PoolError, Result, sparse};
@@ -329,10 +329,11 @@ impl Pool for DirPool {
 
     fn draft_snapshot(
         &self,
-        volume: VolumeId,
+        source: &SnapshotSource,
         id: SnapshotId,
         cancel: &AtomicBool,
     ) -> Result<Box<dyn SnapshotDraft>> {
+        let volume = source.volume;
         let missing = || self.not_found(format!("volume {volume}"));
         let draft = self.draft_of(&self.volume_path(volume), missing, cancel)?;
         Ok(Box::new(SnapshotDraftFile { draft, volume, id }))

@@ -225,19 +225,22 @@ fn a_snapshot_is_not_visible_until_it_is_published() {
     let (_dir, pool) = pool();
     let (id, snapshot) = (volume_id(1), snapshot_id(1));
     let path = pool.create_volume(id, 4 * MIB).unwrap().path;
+    let missing = pool.prepare_snapshot(volume_id(2));
+    assert!(matches!(missing, Err(PoolError::NotFound { .. })), "{missing:?}");
+    let source = pool.prepare_snapshot(id).unwrap();
     poke(&path, 0, 1);
-    let draft = pool.draft_snapshot(id, snapshot, &AtomicBool::new(false)).unwrap();
+    let draft = pool.draft_snapshot(&source, snapshot, &AtomicBool::new(false)).unwrap();
     poke(&path, 0, 2);
     assert_eq!(pool.list().unwrap().snapshots, []);
     assert_eq!(pool.list().unwrap().leftovers.len(), 1);
     drop(draft);
     assert_eq!(pool.list().unwrap().leftovers, [""; 0]);
-    let draft = pool.draft_snapshot(id, snapshot, &AtomicBool::new(false)).unwrap();
+    let draft = pool.draft_snapshot(&source, snapshot, &AtomicBool::new(false)).unwrap();
     poke(&path, 0, 3);
     assert_eq!(draft.publish().unwrap().bytes, 4 * MIB);
     let chunk = pool.open_snapshot(id, snapshot).unwrap().chunks(0).next().unwrap().unwrap();
     assert_eq!(chunk.bytes[0], 2);
-    let cancelled = pool.draft_snapshot(id, snapshot_id(2), &AtomicBool::new(true));
+    let cancelled = pool.draft_snapshot(&source, snapshot_id(2), &AtomicBool::new(true));
     if !pool.has_live_snapshots() {
         assert!(matches!(cancelled, Err(PoolError::Cancelled)), "{cancelled:?}");
     }

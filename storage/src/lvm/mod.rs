@@ -29,7 +29,6 @@ mod report;
 mod tests;
 
 use std::collections::BTreeSet;
-use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -42,7 +41,8 @@ use report::Lv;
 use crate::lock::{LockKind, open_locked};
 use crate::pool::{
     Contents, ImageDraft, ImageId, ImageInfo, Pool, PoolSpec, PoolUsage, SnapshotDraft, SnapshotId,
-    SnapshotInfo, VolumeDraft, VolumeId, VolumeInfo, grows, holds_source, round_up, same_size,
+    SnapshotInfo, SnapshotSource, VolumeDraft, VolumeId, VolumeInfo, grows, holds_source, round_up,
+    same_size,
 };
 use crate::reader::DiskReader;
 use crate::{PoolError, Result};
@@ -468,25 +468,18 @@ impl Pool for LvmPool {
 
     fn draft_snapshot(
         &self,
-        volume: VolumeId,
+        source: &SnapshotSource,
         id: SnapshotId,
         cancel: &AtomicBool,
     ) -> Result<Box<dyn SnapshotDraft>> {
-        let lvs = self.0.report()?;
-        let lv = self.0.find(&lvs, &names::volume(volume))?;
-        let lv = lv.ok_or_else(|| self.0.not_found(format!("volume {volume}")))?;
-        if lv.is_active {
-            // A VMM writes through the page cache, and the snapshot is taken below it.
-            let path = self.0.device(&lv.name);
-            let synced = File::open(&path).and_then(|file| file.sync_all());
-            synced.map_err(PoolError::io("sync", &path))?;
-        }
+        // A VMM writes through the page cache, and the snapshot is taken below it.
+        source.sync()?;
         if cancel.load(Ordering::Relaxed) {
             return Err(PoolError::Cancelled);
         }
-        let draft = DraftVolume::new(&self.0, names::random_new());
+        let (volume, draft) = (source.volume, DraftVolume::new(&self.0, names::random_new()));
         let tags = [names::tag(names::TAG_VOLUME, volume)];
-        self.0.create_thin_snapshot(&lv.name, &draft.name, &tags)?;
+        self.0.create_thin_snapshot(&names::volume(volume), &draft.name, &tags)?;
         Ok(Box::new(LvmSnapshotDraft { draft, volume, id }))
     }
 

@@ -133,16 +133,15 @@ pub trait Pool: Send + Sync + fmt::Debug {
     /// [`PoolError::Busy`] when it is in use.
     fn open_volume(&self, id: VolumeId) -> Result<DiskReader>;
 
-    /// Syncs a volume's dirty pages to its disk, whether it is in use or not, so that a snapshot that is
-    /// taken soon after has less to wait for.
-    fn flush_volume(&self, id: VolumeId) -> Result<()> {
-        match self.volume(id)? {
-            Some(VolumeInfo { path, active: true, .. }) => {
-                let synced = File::open(&path).and_then(|file| file.sync_all());
-                synced.map_err(PoolError::io("sync", &path))
-            }
-            _ => Ok(()),
-        }
+    /// Does what a snapshot needs before its guest stands still: finds the volume, which with LVM takes
+    /// the longer the more volumes there are, and syncs its dirty pages, whether it is in use or not.
+    fn prepare_snapshot(&self, id: VolumeId) -> Result<SnapshotSource> {
+        let missing =
+            || PoolError::NotFound { what: format!("volume {id}"), pool: self.spec().to_string() };
+        let source =
+            SnapshotSource { volume: id, path: self.volume(id)?.ok_or_else(missing)?.path };
+        source.sync()?;
+        Ok(source)
     }
 
     /// Takes a snapshot that has no name yet, whether the volume is in use or not (but see
@@ -154,7 +153,7 @@ pub trait Pool: Send + Sync + fmt::Debug {
     /// [`PoolError::Cancelled`] soon after `cancel` was set.
     fn draft_snapshot(
         &self,
-        volume: VolumeId,
+        source: &SnapshotSource,
         snapshot: SnapshotId,
         cancel: &AtomicBool,
     ) -> Result<Box<dyn SnapshotDraft>>;
@@ -163,7 +162,10 @@ pub trait Pool: Send + Sync + fmt::Debug {
     fn create_snapshot(&self, volume: VolumeId, snapshot: SnapshotId) -> Result<SnapshotInfo> {
         match self.snapshots(volume)?.into_iter().find(|have| have.id == snapshot) {
             Some(have) => Ok(have),
-            None => self.draft_snapshot(volume, snapshot, &AtomicBool::new(false))?.publish(),
+            None => {
+                let source = self.prepare_snapshot(volume)?;
+                self.draft_snapshot(&source, snapshot, &AtomicBool::new(false))?.publish()
+            }
         }
     }
 
@@ -234,6 +236,23 @@ pub struct VolumeInfo {
     pub path: PathBuf,
     /// Whether it can be opened.
     pub active: bool,
+}
+
+/// A volume that [`Pool::prepare_snapshot`] has found.
+#[derive(Debug)]
+pub struct SnapshotSource {
+    pub(crate) volume: VolumeId,
+    path: PathBuf,
+}
+
+impl SnapshotSource {
+    /// Syncs the volume's dirty pages. An inactive volume has no device node, and no such pages.
+    pub(crate) fn sync(&self) -> Result<()> {
+        match File::open(&self.path).and_then(|file| file.sync_all()) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+            synced => synced.map_err(PoolError::io("sync", &self.path)),
+        }
+    }
 }
 
 /// A snapshot of a volume.
