@@ -38,6 +38,16 @@ def the_doctor_finds_faults():
     sh(f"date -s '-5 min'; echo advise > {huge}; mv /dev/gone /dev/kvm; nft delete table inet wall; rm /etc/lvm/archive/old.vg", follower)
 
 
+def a_slow_host_is_no_broken_network():
+    """A file system whose server never answers holds up the agent's look at LVM's archive."""
+    hang = "exec 3<>/dev/fuse; mount -ict fuse -o fd=3,rootmode=40000,user_id=0,group_id=0 hung /etc/lvm/archive"
+    unit = "systemd-run --unit hung -p Type=notify -p NotifyAccess=all"
+    sh(f"modprobe fuse; {unit} sh -c '{hang} && systemd-notify --ready && sleep 120'", "host2")
+    found = troubles("--node host2")
+    assert found.get("host2 agent") == "error" and "host2 network" not in found, found
+    sh("systemctl stop hung; umount --lazy /etc/lvm/archive", "host2")
+
+
 def a_reboot_is_no_power_cut(policy, before=""):
     """Answers whether the guest went on in the same boot."""
     guest, host = boot_of("web2"), vpsctl("node show host1")["boot_id"]
@@ -116,6 +126,7 @@ if __name__ == "__main__":
     said = manual("monitoring.md#A look by hand", HOST="host3", ADDRESS=HOSTS["host3"])
     assert re.search("storage work finished.* operation=", said) and re.search("starts the domain's VMM.* operation=", said), said
     the_doctor_finds_faults()
+    a_slow_host_is_no_broken_network()
     hosts_shut_down()
     misspelt_settings_cut_no_power()
     no_guest_notices()

@@ -8,7 +8,7 @@ use drover_proto::agent::v1::{CheckHostRequest, ProbeRequest};
 use drover_proto::v1::doctor_service_server::DoctorService;
 use drover_proto::v1::{Finding, ListFindingsRequest, ListFindingsResponse, Member, NodeState};
 use drover_types::NodeId;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Request, Response, Status};
 
 use super::service::Service;
@@ -119,10 +119,7 @@ impl Service {
                 "finish the upgrade: agents first, then controllers",
             ),
         ];
-        let asked = timeout(AGENT_WAIT, self.ask_agent(id, peers)).await;
-        match asked.unwrap_or_else(|_| {
-            Err(Status::deadline_exceeded("the agent does not answer the controller"))
-        }) {
+        match self.ask_agent(id, peers).await {
             Ok(more) => findings.extend(more),
             Err(status) if status.code() == Code::Unimplemented => {
                 findings.push(
@@ -143,10 +140,14 @@ impl Service {
         node: &str,
         peers: BTreeMap<String, String>,
     ) -> Result<Vec<Finding>, Status> {
-        let mut agent = CheckServiceClient::new(self.connect_agent(node).await?);
+        let deadline = Instant::now() + AGENT_WAIT;
+        let silent = |_| Status::deadline_exceeded("the agent does not answer the controller");
+        let channel = timeout_at(deadline, self.connect_agent(node)).await.map_err(silent)??;
+        let mut agent = CheckServiceClient::new(channel);
         let now = || UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64();
         let before = now();
-        let there = agent.probe(ProbeRequest::default()).await?.get_ref().wall_us as f64 / 1e6;
+        let probed = timeout_at(deadline, agent.probe(ProbeRequest::default())).await;
+        let there = probed.map_err(silent)??.get_ref().wall_us as f64 / 1e6;
         // The agent has read its clock at some time between the two.
         let skew = (before - there).max(there - now()).max(0.0);
         let advice = "run an NTP client on all hosts and controllers: timedatectl set-ntp true";
@@ -156,8 +157,18 @@ impl Service {
         )
         .warn_if(skew > SKEW_WARNING, advice)
         .fail_if(skew > SKEW_ERROR, advice);
-        Ok([vec![clock], agent.check_host(CheckHostRequest { peers }).await?.into_inner().findings]
-            .concat())
+        let checks = match timeout_at(deadline, agent.check_host(CheckHostRequest { peers })).await
+        {
+            Ok(answer) => answer?.into_inner().findings,
+            // The network is not to blame: the agent has told its time.
+            Err(_) => {
+                let seconds = AGENT_WAIT.as_secs();
+                let late =
+                    format!("the agent answers, but has not checked its host within {seconds} s");
+                vec![Finding::new("agent", late).fail("ask again; if it stays so, look there for a high load (top) or a disk that hangs (dmesg)")]
+            }
+        };
+        Ok([vec![clock], checks].concat())
     }
 }
 
