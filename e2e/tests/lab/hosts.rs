@@ -8,7 +8,7 @@ use drover_e2e::cluster::{CONTROLLERS, list};
 use drover_e2e::guests::Guest;
 use drover_e2e::process::wait_for;
 use drover_e2e::switch::Segment;
-use drover_e2e::{Result, paths};
+use drover_e2e::{Error, Result, paths};
 
 use crate::world::{PATIENCE, World, encrypts};
 use crate::{Test, ensure};
@@ -17,6 +17,8 @@ use crate::{Test, ensure};
 const MAINTENANCE_PATIENCE: &str = "25m";
 /// Load counts when it was measured for minutes, and again after each move.
 const BALANCE_PATIENCE: Duration = Duration::from_secs(12 * 60);
+/// For several passes over a guest's memory at 1 MiB/s.
+const SLOW_MOVE_PATIENCE: Duration = Duration::from_secs(600);
 /// So long nothing more may move.
 const REST: Duration = Duration::from_secs(180);
 
@@ -98,15 +100,26 @@ fn a_busy_guest_moves_slowed_down(world: &mut World) -> Result<()> {
     let guest = Guest { dirty_mib: 16, dirty_interval_ms: 1, ..Guest::new("busy", 15) };
     let watch = world.domain_with_client(&guest, "host1")?;
     let vpsctl = world.vpsctl();
-    let slowly = ["domain", "migrate", "busy", "--to", "host2", "--bandwidth-max", "4MiB"];
-    let never = [&slowly[..], &["--no-throttle", "--rounds-max", "4"]].concat();
-    let stayed = world.fails(&vpsctl.start(&never)?)?;
-    let why = stayed["error"]["message"].as_str().unwrap_or_default();
-    ensure!(why.contains("writes faster than it is copied"), "{stayed:#}");
-    let moved = world.succeeds(&vpsctl.start(&slowly)?)?;
-    ensure!(moved["migration"]["throttle_percent"].as_u64() > Some(0), "{moved:#}");
-    world.unnoticed(watch)?;
-    world.ran_only_on(&guest, &["host1", "host2"])
+    let ends =
+        |words: &[&str]| world.cluster.wait_operation(&vpsctl.start(words)?, SLOW_MOVE_PATIENCE);
+    let mut hosts = vec!["host1"];
+    // How fast an emulated guest writes depends on the machine: a slow one does not outrun the first link.
+    for (bandwidth, to) in [("4MiB", "host2"), ("1MiB", "host3")] {
+        hosts.push(to);
+        let slowly = ["domain", "migrate", "busy", "--to", to, "--bandwidth-max", bandwidth];
+        let stayed = ends(&[&slowly[..], &["--no-throttle", "--rounds-max", "4"]].concat())?;
+        if stayed["state"] == "succeeded" {
+            continue;
+        }
+        let why = stayed["error"]["message"].as_str().unwrap_or_default();
+        ensure!(why.contains("writes faster than it is copied"), "{stayed:#}");
+        let moved = ends(&slowly)?;
+        ensure!(moved["state"] == "succeeded", "it should move slowed down: {moved:#}");
+        ensure!(moved["migration"]["throttle_percent"].as_u64() > Some(0), "{moved:#}");
+        world.unnoticed(watch)?;
+        return world.ran_only_on(&guest, &hosts);
+    }
+    Err(Error::other("the guest moved over each link without being slowed down"))
 }
 
 /// Whoever listens between the hosts reads a guest's memory when they do not encrypt, and nothing when they do.
