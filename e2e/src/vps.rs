@@ -161,7 +161,8 @@ impl Vps {
         // Its host key is made when it first boots: nobody can know it.
         for option in [
             "BatchMode=yes",
-            "ConnectTimeout=20",
+            // Counts until the server's greeting, which a twice emulated guest is slow to send.
+            "ConnectTimeout=60",
             "ServerAliveInterval=15",
             "ServerAliveCountMax=4",
             "LogLevel=ERROR",

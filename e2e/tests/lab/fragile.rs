@@ -25,6 +25,8 @@ const FIND: &str =
 /// The kernel notices that a thin pool's disk is broken when it writes metadata the next time, which
 /// failing writes of a guest bring about by chance only: 60 to 100 s were seen.
 const POOL_PATIENCE: Duration = Duration::from_secs(300);
+/// For a guest's boot and some hundred flushed writes, on an emulated core that other guests share.
+const DISK_PATIENCE: Duration = Duration::from_secs(360);
 const SETTINGS: &str = "/etc/drover/agent.env";
 
 /// What the pool stands on.
@@ -181,7 +183,7 @@ pub(crate) fn wait_disk(
     good: impl Fn(&DiskFigures) -> bool,
 ) -> Result<DiskFigures> {
     let mut last = None;
-    wait_for(&format!("{}: {what}", guest.name), PATIENCE, || {
+    wait_for(&format!("{}: {what}", guest.name), DISK_PATIENCE, || {
         let now = world.lab().netns().run(|| Ok(DiskFigures::of(guest).ok()))?;
         last = now.or(last);
         Ok(now.filter(|figures| good(figures)))
