@@ -138,8 +138,8 @@ pub trait Pool: Send + Sync + fmt::Debug {
     fn prepare_snapshot(&self, id: VolumeId) -> Result<SnapshotSource> {
         let missing =
             || PoolError::NotFound { what: format!("volume {id}"), pool: self.spec().to_string() };
-        let source =
-            SnapshotSource { volume: id, path: self.volume(id)?.ok_or_else(missing)?.path };
+        let VolumeInfo { path, active, .. } = self.volume(id)?.ok_or_else(missing)?;
+        let source = SnapshotSource { volume: id, path, was_active: active };
         source.sync()?;
         Ok(source)
     }
@@ -243,13 +243,16 @@ pub struct VolumeInfo {
 pub struct SnapshotSource {
     pub(crate) volume: VolumeId,
     path: PathBuf,
+    was_active: bool,
 }
 
 impl SnapshotSource {
     /// Syncs the volume's dirty pages. An inactive volume has no device node, and no such pages.
     pub(crate) fn sync(&self) -> Result<()> {
         match File::open(&self.path).and_then(|file| file.sync_all()) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+            Err(error) if !self.was_active && error.kind() == std::io::ErrorKind::NotFound => {
+                Ok(())
+            }
             synced => synced.map_err(PoolError::io("sync", &self.path)),
         }
     }
