@@ -157,6 +157,38 @@ impl Inner {
         Ok(pool)
     }
 
+    /// How full the thin pool is, by a report.
+    fn usage(&self, lvs: &[Lv]) -> Result<PoolUsage> {
+        let pool = self.fit_pool(lvs)?;
+        Ok(PoolUsage {
+            bytes: pool.bytes,
+            used_bytes: pool.allocated_bytes().unwrap_or(0),
+            metadata_fraction: pool.metadata_fraction,
+            vg_metadata_fraction: pool.vg_metadata_fraction,
+            fault: self.fault(pool),
+        })
+    }
+
+    /// What the pool holds, by a report.
+    fn contents(&self, mut lvs: Vec<Lv>) -> Contents {
+        let mut all = Contents::default();
+        lvs.sort_by(|a, b| a.name.cmp(&b.name));
+        for lv in &lvs {
+            match self.kind(lv) {
+                Kind::Volume(id) => all.volumes.push(self.volume_info(id, lv)),
+                Kind::Snapshot { volume, id } => {
+                    all.snapshots.push(snapshot_info(volume, id, lv));
+                }
+                Kind::Image { .. } => all.images.extend(self.image_info(lv)),
+                Kind::Leftover => all.leftovers.push(lv.name.clone()),
+                Kind::Unrecognized => all.unrecognized.push(lv.name.clone()),
+                Kind::Foreign => {}
+            }
+        }
+        all.snapshots.sort();
+        all
+    }
+
     /// Why the thin pool takes no writes, in LVM's word, and what puts it right.
     fn fault(&self, pool: &Lv) -> Option<String> {
         let (vg, full) = (&self.vg, self.full(&pool.name));
@@ -519,35 +551,18 @@ impl Pool for LvmPool {
     }
 
     fn usage(&self) -> Result<PoolUsage> {
-        let lvs = self.0.report()?;
-        let pool = self.0.fit_pool(&lvs)?;
-        Ok(PoolUsage {
-            bytes: pool.bytes,
-            used_bytes: pool.allocated_bytes().unwrap_or(0),
-            metadata_fraction: pool.metadata_fraction,
-            vg_metadata_fraction: pool.vg_metadata_fraction,
-            fault: self.0.fault(pool),
-        })
+        self.0.usage(&self.0.report()?)
     }
 
     fn list(&self) -> Result<Contents> {
-        let mut all = Contents::default();
-        let mut lvs = self.0.report()?;
-        lvs.sort_by(|a, b| a.name.cmp(&b.name));
-        for lv in &lvs {
-            match self.0.kind(lv) {
-                Kind::Volume(id) => all.volumes.push(self.0.volume_info(id, lv)),
-                Kind::Snapshot { volume, id } => {
-                    all.snapshots.push(snapshot_info(volume, id, lv));
-                }
-                Kind::Image { .. } => all.images.extend(self.0.image_info(lv)),
-                Kind::Leftover => all.leftovers.push(lv.name.clone()),
-                Kind::Unrecognized => all.unrecognized.push(lv.name.clone()),
-                Kind::Foreign => {}
-            }
-        }
-        all.snapshots.sort();
-        Ok(all)
+        Ok(self.0.contents(self.0.report()?))
+    }
+
+    /// One run of `lvs` has both.
+    fn scan(&self) -> Result<(Contents, PoolUsage)> {
+        let lvs = self.0.report()?;
+        let usage = self.0.usage(&lvs)?;
+        Ok((self.0.contents(lvs), usage))
     }
 
     fn clean_up(&self) -> Result<Vec<String>> {

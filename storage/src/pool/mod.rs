@@ -217,6 +217,11 @@ pub trait Pool: Send + Sync + fmt::Debug {
     /// Lists all volumes, snapshots and images.
     fn list(&self) -> Result<Contents>;
 
+    /// [`list`](Self::list) and [`usage`](Self::usage) at once, which may be cheaper than one after the other.
+    fn scan(&self) -> Result<(Contents, PoolUsage)> {
+        Ok((self.list()?, self.usage()?))
+    }
+
     /// Removes drafts that a crash has left behind, and answers their names. Drafts on which this process
     /// is working stay. The agent calls it when it starts, and after failures.
     fn clean_up(&self) -> Result<Vec<String>>;

@@ -214,8 +214,7 @@ fn open_and_scan(pool: &NodePool) -> Result<(Contents, PoolUsage), Error> {
         // There is one scan of a pool at a time, so that nobody else has opened it meanwhile.
         let _ = pool.opened.set(opened);
     }
-    let pool = pool.pool()?;
-    Ok((pool.list()?, pool.usage()?))
+    Ok(pool.pool()?.scan()?)
 }
 
 /// Removes the drafts that a crash or a failure has left in a pool. Blocks.
