@@ -21,6 +21,8 @@ use crate::{Error, Result, paths};
 
 /// Longest time that an emulated host takes to boot on a machine that does much else.
 const BOOT_PATIENCE: Duration = Duration::from_secs(240);
+/// Five ticks of Debian's kernel.
+const TIMER_SLACK: Duration = Duration::from_millis(20);
 const NAME_LENGTH_MAX: usize = 20;
 
 /// The size of a lab.
@@ -278,6 +280,25 @@ impl Lab {
     /// Whether the switch runs.
     pub fn switch_is_running(&self) -> Result<bool> {
         Ok(self.state()?.switch.is_alive())
+    }
+
+    /// Lets the timers of the emulated hosts that run now fire up to 20 ms late, or makes them exact again.
+    ///
+    /// Each tick of a guest's timer leaves the guest several times, and each time the emulator forgets how it
+    /// has translated addresses: at 250 ticks a second that takes half of a busy guest's time. Late timers
+    /// join ticks, and clocks stay right. Not for what measures pauses or rates.
+    pub fn set_timers_late(&self, are_late: bool) -> Result<()> {
+        if host::has_hardware_virtualization() {
+            return Ok(());
+        }
+        // QEMU's first thread waits for all timers, and has chosen 1 ns for itself.
+        let slack_ns = if are_late { TIMER_SLACK.as_nanos() } else { 1 };
+        let hosts = self.state()?.hosts;
+        for qemu in hosts.iter().filter_map(|host| host.process).filter(Process::is_alive) {
+            let path = PathBuf::from(format!("/proc/{}/timerslack_ns", qemu.pid));
+            fs::write(&path, slack_ns.to_string()).map_err(Error::io("cannot write", &path))?;
+        }
+        Ok(())
     }
 
     /// SIGKILL for a host's QEMU: the power cable is pulled.

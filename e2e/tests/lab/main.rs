@@ -73,6 +73,10 @@ const LONG: &[&str] = &[
     "xen_import::fio_verifies_over_twenty_moves",
 ];
 
+/// Long tests mostly wait for Debian guests, which are twice as fast where the hosts' timers may be late.
+/// Those of these modules throttle guests, measure their load or time a fault instead.
+const NEED_EXACT_TIMERS: &[&str] = &["hosts::", "storage_crash::", "storage_faults::"];
+
 fn main() -> ExitCode {
     let (options, words): (Vec<String>, Vec<String>) =
         std::env::args().skip(1).partition(|argument| argument.starts_with('-'));
@@ -135,13 +139,18 @@ fn run(tests: &[Test], filtered: usize) -> ExitCode {
     let mut failures = Vec::new();
     for (name, test) in tests {
         let start = Instant::now();
-        let result = test(&mut world).and_then(|()| world.tidy());
+        let may_be_late =
+            LONG.contains(name) && !NEED_EXACT_TIMERS.iter().any(|module| name.starts_with(module));
+        let result = (world.lab().set_timers_late(may_be_late))
+            .and_then(|()| test(&mut world))
+            .and_then(|()| world.tidy());
         let seconds = start.elapsed().as_secs_f64();
         match result {
             Ok(()) => println!("test {name} ... ok ({seconds:.1} s)"),
             Err(error) => {
                 println!("test {name} ... FAILED ({seconds:.1} s)\n    {error}");
                 failures.push(*name);
+                world.print_last_words();
                 // The next one deserves a clean start.
                 if let Err(error) = world.repair() {
                     println!("    the lab could not be put in order: {error}");
@@ -150,7 +159,7 @@ fn run(tests: &[Test], filtered: usize) -> ExitCode {
         }
     }
     if !failures.is_empty() {
-        let folder = paths::cache_dir().join("logs/test");
+        let folder = paths::cache_dir().join("logs").join(world.lab().name());
         match world.lab().save_logs(&folder) {
             Ok(()) => println!("\nlogs are in {}", folder.display()),
             Err(error) => println!("\nthe logs could not be kept: {error}"),

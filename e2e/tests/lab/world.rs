@@ -1,12 +1,13 @@
 //! What every test is given: a lab with a cluster, and helpers that ask, wait and check.
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::time::Duration;
 
 use drover_e2e::client::{Seen, Watch};
 use drover_e2e::cluster::{CONTROLLERS, DomainView, list};
 use drover_e2e::guests::Guest;
-use drover_e2e::host::has_hardware_virtualization;
+use drover_e2e::host::{HostFiles, has_hardware_virtualization};
 use drover_e2e::lab::LabOptions;
 use drover_e2e::process::wait_for;
 use drover_e2e::vps::wait_pools;
@@ -16,6 +17,8 @@ use serde_json::Value;
 
 /// For whatever a working cluster does within seconds, with room for an emulated machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+/// How much of a console a failed test shows.
+const LAST_LINES: usize = 12;
 /// The last parts of the addresses that tests give to domains.
 const ADDRESSES: std::ops::RangeInclusive<u8> = 11..=29;
 
@@ -245,6 +248,27 @@ impl World {
         let calls = self.lab().ssh(host)?.run(find)?;
         ensure!(calls.trim().is_empty(), "VMMs on {host} were refused system calls:\n{calls}");
         Ok(())
+    }
+
+    /// After a failed test, before its domains are deleted: which hosts are down, and how far the guests came.
+    pub(crate) fn print_last_words(&self) {
+        let print = |subject: &str, text: &str| {
+            let lines: Vec<&str> = text.lines().collect();
+            for line in &lines[lines.len().saturating_sub(LAST_LINES)..] {
+                println!("    {subject}: {}", line.replace(char::is_control, ""));
+            }
+        };
+        for host in self.lab().hosts().unwrap_or_default() {
+            if self.lab().is_running(&host).is_ok_and(|runs| !runs) {
+                println!("    {host} is down");
+                let log = HostFiles::of(self.lab().name(), &host).qemu_log;
+                print(&format!("{host}'s QEMU"), &fs::read_to_string(log).unwrap_or_default());
+            }
+        }
+        for domain in self.cluster.domains().unwrap_or_default() {
+            let history = self.vpsctl().run(&["domain", "console", &domain.name, "--history-only"]);
+            print(&format!("{}'s console", domain.name), &history.unwrap_or_default());
+        }
     }
 
     /// After a failed test: everything that may be missing is started again.
