@@ -26,6 +26,8 @@ const QUESTION_PATIENCE: Duration = Duration::from_secs(900);
 const INSTALLATION_PATIENCE: Duration = Duration::from_secs(5400);
 /// More pictures would take the guest's time.
 const PICTURE_INTERVAL: Duration = Duration::from_secs(1);
+/// While nobody is asked. At one a second, pictures take a third of the host's time.
+const GLANCE_INTERVAL: Duration = Duration::from_secs(15);
 /// The height of a line of text.
 const LINE: usize = 16;
 
@@ -85,7 +87,7 @@ fn install(world: &World) -> Result<()> {
     owner.presses(TAB)?;
     owner.types("")?;
     wait_for("the installed system", INSTALLATION_PATIENCE, || {
-        std::thread::sleep(PICTURE_INTERVAL);
+        std::thread::sleep(GLANCE_INTERVAL);
         let seen = owner.sees()?;
         ensure!(!is_question(&seen, Some(&last))?, "the installer asks something unexpected");
         Ok(log_in_once(world, "true").ok())
