@@ -89,7 +89,6 @@ fn the_console_in_a_browser(world: &mut World) -> Result<()> {
         let guest = Guest { dirty_interval_ms: 5000, ..Guest::new(name, number) };
         world.succeeds(&guest.create(&world.vpsctl(), Some(host))?)?;
     }
-    // Not UEFI: QEMU 10.0 has aborted (`bql_locked`) as the busy host of such a guest.
     let mut with_screen = Vps::new(&world.cluster, "desktop");
     with_screen.flags = ["--firmware", "bios", "--node", "host3"].map(str::to_owned).to_vec();
     world.succeeds(&with_screen.create_stopped(&world.vpsctl())?)?;
