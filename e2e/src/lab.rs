@@ -284,8 +284,8 @@ impl Lab {
 
     /// Lets the timers of the emulated hosts that run now fire up to 20 ms late, or makes them exact again.
     ///
-    /// Each tick of a guest's timer leaves the guest several times, and each time the emulator forgets how it
-    /// has translated addresses: at 250 ticks a second that takes half of a busy guest's time. Late timers
+    /// Each tick of a guest's timer causes several VM exits, and at each one the emulator flushes its
+    /// TLB: at 250 ticks a second that takes half of a busy guest's time. Late timers
     /// join ticks, and clocks stay right. Not for what measures pauses or rates.
     pub fn set_timers_late(&self, are_late: bool) -> Result<()> {
         if host::has_hardware_virtualization() {
