@@ -44,7 +44,16 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     build.file(sources.join("build_version.cc"));
     build.files(write_pieces(&sources, &out)?);
     // `librocksdb-sys` names the library; the linker is only told where it is.
-    build.cargo_metadata(false).try_compile("rocksdb")?;
+    build.cargo_metadata(false);
+    // Cargo runs this script again when its file is newer, as it is in each new clone.
+    let command = build.try_get_compiler()?.to_command();
+    let recipe = format!("{command:?}\n{}", include_str!("build.rs"));
+    let compiled = out.join("compiled-by");
+    if !fs::read_to_string(&compiled).is_ok_and(|last| last == recipe) {
+        fs::write(&compiled, "")?;
+        build.try_compile("rocksdb")?;
+        fs::write(&compiled, recipe)?;
+    }
     println!("cargo:rustc-link-search=native={}", out.display());
     Ok(())
 }
