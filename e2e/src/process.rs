@@ -111,7 +111,8 @@ pub fn run(command: &mut Command) -> Result<String> {
     Err(fail(format!("{}: {}{}", output.status, out, err.trim_end())))
 }
 
-/// Asks every 20 ms until there is an answer.
+/// Asks until there is an answer: every 20 ms, or less often if asking takes long. A question that starts a
+/// program would otherwise take one of two cores from the hosts whose work it waits for.
 pub fn wait_for<T>(
     what: &str,
     patience: Duration,
@@ -119,12 +120,14 @@ pub fn wait_for<T>(
 ) -> Result<T> {
     let start = Instant::now();
     loop {
+        let asked = Instant::now();
         if let Some(answer) = ask()? {
             return Ok(answer);
         }
         if start.elapsed() > patience {
             return Err(Error::Timeout { what: what.to_owned(), seconds: patience.as_secs() });
         }
-        std::thread::sleep(Duration::from_millis(20));
+        let rest = asked.elapsed() * 4;
+        std::thread::sleep(rest.clamp(Duration::from_millis(20), Duration::from_millis(500)));
     }
 }
