@@ -73,9 +73,10 @@ const LONG: &[&str] = &[
     "xen_import::fio_verifies_over_twenty_moves",
 ];
 
-/// Long tests mostly wait for Debian guests, which are twice as fast where the hosts' timers may be late.
-/// Those of these modules throttle guests, measure their load or time a fault instead.
-const NEED_EXACT_TIMERS: &[&str] = &["hosts::", "storage_crash::", "storage_faults::"];
+/// Tests mostly wait for guests, which are twice as fast where the hosts' timers may be late.
+/// Those whose names begin so throttle guests, measure their load or time a fault instead.
+const NEED_EXACT_TIMERS: &[&str] =
+    &["hosts::", "storage_crash::", "storage_faults::", "story::the_balancer"];
 
 fn main() -> ExitCode {
     let (options, words): (Vec<String>, Vec<String>) =
@@ -139,8 +140,7 @@ fn run(tests: &[Test], filtered: usize) -> ExitCode {
     let mut failures = Vec::new();
     for (name, test) in tests {
         let start = Instant::now();
-        let may_be_late =
-            LONG.contains(name) && !NEED_EXACT_TIMERS.iter().any(|module| name.starts_with(module));
+        let may_be_late = !NEED_EXACT_TIMERS.iter().any(|start| name.starts_with(start));
         let result = (world.lab().set_timers_late(may_be_late))
             .and_then(|()| test(&mut world))
             .and_then(|()| world.tidy());
