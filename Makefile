@@ -32,10 +32,10 @@ packages: setup ## Debian packages, the controller's OCI image and the Helm char
 image: setup ## Build the Debian 13 image that the lab's VPSes are made of, and say where it is
 	@ls "$$(e2e/image/ensure debian13)"/debian13.*
 
-test: setup ## All tests but the longest: format, lints, licences, setup, unit tests, simulation, chart, lab
+test: setup ## All tests but the longest: format, lints, licences, unit tests, simulation, chart, lab
 	@scripts/test
 
-test-long: setup ## The longest tests, which `make test` leaves out: an upgrade from the first release, installations, and more of the lab
+test-long: setup ## The longest tests, which `make test` leaves out: the setup on bare systems, an upgrade from the first release, installations, and more of the lab
 	@scripts/test long
 
 demo: build-lab ## Drain a node of its VPSes under load, kill the leader, count what the clients saw (KEEP=1 leaves it running)
