@@ -109,12 +109,7 @@ impl Lab {
         world.cluster_view(&self.observed, world.domains.values())
     }
 
-    /// However the rows came to be, their indexes are those of rows that are loaded.
     pub(super) fn world(&self) -> World {
-        if self.live.domains.size() <= FEW_DOMAINS {
-            let loaded = World::load(&self.view());
-            assert_eq!(self.live.differences(&loaded), [""; 0]);
-        }
         self.live.clone()
     }
 
@@ -185,6 +180,8 @@ impl Lab {
         if self.live.domains.size() > FEW_DOMAINS {
             return;
         }
+        // However the rows came to be, their indexes are those of rows that are loaded.
+        assert_eq!(self.live.differences(&World::load(&self.view())), [""; 0]);
         // So is the scheduler's picture of the nodes, when it is refreshed where something has changed.
         let room = |world: &World| world.cluster_view(&self.observed, std::iter::empty());
         let mut refreshed = room(&before);
