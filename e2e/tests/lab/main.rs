@@ -40,13 +40,15 @@ use crate::world::World;
 /// A name, which begins with that of its module, and the function.
 type Test = (&'static str, fn(&mut World) -> Result<()>);
 
-/// The tests that `make test` leaves to `make test-long`. All others together may take 20 minutes on
+/// The tests that `make test` leaves to `make test-long`. All others together may take 15 minutes on
 /// two cores.
 const LONG: &[&str] = &[
     "billing::a_life_by_python",
     "billing::a_life_by_whmcs",
     "billing::the_console_in_a_browser",
     "billing::the_manuals_commands_run",
+    "billing::traffic_is_counted_once_whatever_dies",
+    "disks::a_shared_pool_moves_no_data",
     "disks::a_vps_lives_on_its_disk",
     "disks::its_operators_repair_it",
     "firmware::a_bios_boots_what_the_hypervisor_cannot_read",
@@ -57,6 +59,7 @@ const LONG: &[&str] = &[
     "guest_life::a_vps_changes_its_size",
     "guest_network::a_vps_reaches_no_host_and_speaks_for_itself_alone",
     "hosts::a_busy_guest_moves_slowed_down",
+    "hosts::a_controller_and_a_host_are_lost_for_good",
     "hosts::all_are_maintained_in_turn",
     "hosts::the_policy_evens_out_and_rests",
     "installer::debian_is_installed_on_its_screen",
@@ -66,6 +69,9 @@ const LONG: &[&str] = &[
     "storage_crash::a_host_dies_amid_its_copies",
     "storage_faults::a_disk_returns_errors",
     "storage_faults::a_thin_pool_is_full",
+    "storage_faults::power_is_lost_during_writes",
+    "story::ends_are_told_apart",
+    "story::the_balancer_evens_out",
     "xen::a_guest_of_xen_moves",
     "xen::its_operators_repair_it",
     "xen_import::a_guest_of_xen_tools_moves_in",
