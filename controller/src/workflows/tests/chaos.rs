@@ -45,7 +45,7 @@ use drover_types::{DomainId, ImageId, NodeId, OperationId, SnapshotId, VolumeId}
 const NODES: [&str; 3] = ["a", "b", "c"];
 const SNAPSHOTS: [&str; 3] = ["s1", "s2", "s3"];
 const DOMAINS: [&str; 3] = ["one", "two", "three"];
-/// Each takes some 20 ms; DROVER_CHAOS_SEEDS=n runs more, DROVER_CHAOS_SEED=n that one.
+/// Each takes about a second; DROVER_CHAOS_SEEDS=n runs more, DROVER_CHAOS_SEED=n that one.
 const SEEDS: u64 = 100;
 const STEPS: usize = 400;
 
