@@ -46,8 +46,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // `librocksdb-sys` names the library; the linker is only told where it is.
     build.cargo_metadata(false);
     // Cargo runs this script again when its file is newer, as it is in each new clone.
-    let command = build.try_get_compiler()?.to_command();
-    let recipe = format!("{command:?}\n{}", include_str!("build.rs"));
+    let tool = build.try_get_compiler()?;
+    let recipe = format!("{:?} {:?}\n{}", tool.path(), tool.args(), include_str!("build.rs"));
     let compiled = out.join("compiled-by");
     if !fs::read_to_string(&compiled).is_ok_and(|last| last == recipe) {
         fs::write(&compiled, "")?;
