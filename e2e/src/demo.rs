@@ -82,6 +82,8 @@ fn story(lab: &Lab, narrator: &Narrator) -> Result<()> {
         narrator.say("the hosts are emulated: live migrations are not encrypted, as that would take them many times as long");
     }
     let mut cluster = Cluster::start(lab, OVERCOMMIT, encrypts, |line| narrator.say(line))?;
+    // Guests boot twice as fast with late timers; the pauses are measured with exact ones.
+    lab.set_timers_late(true)?;
     vps::prepare(&cluster, FIRST, |line| narrator.say(line))?;
     let sites = create_sites(&cluster, narrator)?;
 
@@ -89,6 +91,7 @@ fn story(lab: &Lab, narrator: &Narrator) -> Result<()> {
     let watch = Watch::start(&lab.netns(), &targets)?;
     watch.wait_all_answer(BOOT_PATIENCE)?;
     narrator.say("all of them answer pings (each 50 ms) and pages (each second)");
+    lab.set_timers_late(false)?;
     watch.wait_calm(DOMAIN_PATIENCE)?;
     narrator.say("they are done with their first boots; from now on it counts");
 
