@@ -196,6 +196,18 @@ impl Vps {
         })
         .map(|_| ())
     }
+
+    /// Its owner reboots it, and waits until they can log in again.
+    pub fn reboot(&self, cluster: &Cluster) -> Result<()> {
+        const BOOT_ID: &str = "cat /proc/sys/kernel/random/boot_id";
+        let before = self.run(cluster, BOOT_ID)?;
+        // The guest may close the connection before the command has ended.
+        let asked = self.run(cluster, "sudo systemctl reboot");
+        wait_for(&format!("the next boot of {}", self.name), BOOT_PATIENCE, || {
+            Ok(self.run(cluster, BOOT_ID).ok().filter(|now| *now != before).map(drop))
+        })
+        .map_err(|silent| asked.err().unwrap_or(silent))
+    }
 }
 
 /// The key of all owners in a lab; made when it is first asked for.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use drover_e2e::cluster::list;
 use drover_e2e::process::wait_for;
-use drover_e2e::vps::{self, BOOT_PATIENCE, Vps};
+use drover_e2e::vps::{self, Vps};
 use drover_e2e::{Error, Result, image, paths};
 
 use crate::world::{PATIENCE, World};
@@ -246,12 +246,9 @@ pub(crate) fn upgrade_its_kernel(world: &World, vps: &Vps) -> Result<()> {
                    || { tail apt.log >&2; exit 1; }; sync; cat release";
     let release = vps.run(cluster, install)?;
     ensure!(release != before, "it runs {release} already");
-    let boot = vps.run(cluster, "cat /proc/sys/kernel/random/boot_id; sudo systemctl reboot")?;
-    let now = wait_for("its next boot", BOOT_PATIENCE, || {
-        let now = vps.run(cluster, "cat /proc/sys/kernel/random/boot_id && uname -r").ok();
-        Ok(now.filter(|now| !now.starts_with(boot.trim_end())))
-    })?;
-    let running = now.lines().nth(1).unwrap_or_default();
+    vps.reboot(cluster)?;
+    let now = vps.run(cluster, "uname -r")?;
+    let running = now.trim_end();
     println!("  kernel {} was followed by {running}", before.trim_end());
     ensure!(running == release.trim_end(), "it runs {running} and not {release}");
     Ok(())

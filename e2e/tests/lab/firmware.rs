@@ -93,12 +93,8 @@ fn lives_like_any_other(world: &World, vps: &Vps) -> Result<()> {
     vpsctl.run(&["snapshot", "delete", "running", "--yes"])?;
 
     // The firmware is there on the other node, too.
-    vps.run(&world.cluster, "sudo systemctl reboot")?;
-    let boot = before.lines().next().unwrap_or_default();
-    let rebooted = wait_for("its next boot", BOOT_PATIENCE, || {
-        let now = vps.run(&world.cluster, LOOK).ok();
-        Ok(now.filter(|now| !now.starts_with(boot)))
-    })?;
+    vps.reboot(&world.cluster)?;
+    let rebooted = vps.run(&world.cluster, LOOK)?;
     let data = |look: &str| look.lines().nth(1).map(str::to_owned);
     ensure!(data(&rebooted) == data(&before), "other data: {before} {rebooted}");
     Ok(())

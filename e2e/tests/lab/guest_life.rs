@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use drover_e2e::process::wait_for;
-use drover_e2e::vps::{self, BOOT_PATIENCE, Vps};
+use drover_e2e::vps::{self, Vps};
 use drover_e2e::{Error, Result};
 use serde_json::Value;
 
@@ -61,17 +61,13 @@ fn a_vps_changes_its_size(world: &mut World) -> Result<()> {
     // It has its new memory as soon as its owner reboots it.
     let resized = succeeds(vpsctl.start(&["domain", "resize", "vps1", "--memory", "640MiB"])?)?;
     says(&resized, "640 MiB from the next start or reboot on")?;
-    let look = "cat /proc/sys/kernel/random/boot_id; grep MemTotal /proc/meminfo";
+    let look = "grep MemTotal /proc/meminfo";
     let before = vps.run(&world.cluster, look)?;
-    let boot = before.lines().next().unwrap_or_default();
-    vps.run(&world.cluster, "sudo systemctl reboot")?;
-    let after = wait_for("its next boot", BOOT_PATIENCE, || {
-        let now = vps.run(&world.cluster, look).ok();
-        Ok(now.filter(|now| !now.starts_with(boot)))
-    })?;
+    vps.reboot(&world.cluster)?;
+    let after = vps.run(&world.cluster, look)?;
     let more = memory_kib(&after)?.saturating_sub(memory_kib(&before)?);
     ensure!(more > 100 << 10, "it has {more} KiB more than before: {before} {after}");
-    println!("  {}", after.lines().nth(1).unwrap_or_default());
+    println!("  {}", after.trim_end());
     Ok(())
 }
 
