@@ -131,9 +131,11 @@ impl VmmClient {
         command: String,
         timeout: Duration,
     ) -> Result<String, Error> {
+        // The VMM gets the time to say that the guest's agent is silent.
+        let wait = CALL_TIMEOUT.max(timeout + Duration::from_secs(2));
         let timeout = prost_types::Duration::try_from(timeout).ok();
         let request = pb::GuestAgentCallRequest { command, timeout };
-        let answer = call("GuestAgentCall", self.inner.guest_agent_call(request)).await?;
+        let answer = call_for(wait, "GuestAgentCall", self.inner.guest_agent_call(request)).await?;
         Ok(answer.result)
     }
 

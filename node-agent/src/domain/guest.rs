@@ -20,15 +20,18 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::client;
-use super::guest_agent::{GuestAgent, printable};
+use super::guest_agent::{Failure, GuestAgent, failure, printable};
 use crate::error::Error;
 use crate::records::Places;
 use crate::wanted::is_uid;
 
-/// How long the agent may take for one answer.
+/// How long the agent may take for one answer about the guest.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long it may take for all answers of one call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long it may take to set a password, which a program of the guest hashes slowly on purpose.
+/// The controller waits 30 s.
+const PASSWORD_TIMEOUT: Duration = Duration::from_secs(25);
 /// Calls at the same time, of all guests of the node.
 const CALLS_MAX: usize = 64;
 /// More network interfaces of a guest are not shown.
@@ -79,17 +82,27 @@ impl Guests {
         let vmm = client::connect(&socket).await.map_err(|_| {
             Status::unavailable(format!("domain {uid}: does not run on node {}", self.node))
         })?;
-        let mut questions =
-            Questions { agent: GuestAgent::new(vmm), deadline: Instant::now() + CALL_TIMEOUT };
-        match new_password {
-            Some(arguments) => {
-                let set = questions.ask("guest-set-user-password", Some(arguments)).await;
-                set.map(|_: Value| CallGuestResponse { guest: None }).map_err(|e| for_caller(&e))
-            }
+        let agent = GuestAgent::new(vmm);
+        let guest = match new_password {
+            Some(arguments) => set_password(agent, arguments).await.map(|()| None),
             None => {
-                questions.describe().await.map(|guest| CallGuestResponse { guest: Some(guest) })
+                let mut questions = Questions { agent, deadline: Instant::now() + CALL_TIMEOUT };
+                questions.describe().await.map(Some)
             }
+        }?;
+        Ok(CallGuestResponse { guest })
+    }
+}
+
+async fn set_password(mut agent: GuestAgent, arguments: Value) -> Result<(), Status> {
+    match agent.call::<Value>("guest-set-user-password", Some(arguments), PASSWORD_TIMEOUT).await {
+        Ok(_) => Ok(()),
+        Err(error) if failure(&error) == Failure::Silent => {
+            let status = for_caller(&error);
+            let words = format!("{}; the guest may still set the password", status.message());
+            Err(Status::new(status.code(), words))
         }
+        Err(error) => Err(for_caller(&error)),
     }
 }
 
@@ -129,7 +142,7 @@ impl Questions {
         &mut self,
         command: &'static str,
     ) -> Result<Result<T, String>, Status> {
-        match self.ask(command, None).await {
+        match self.ask(command).await {
             Ok(answer) => Ok(Ok(answer)),
             Err(Error::GuestAnswer { .. }) => Ok(Ok(T::default())),
             Err(Error::Vmm { status, .. }) if status.code() == Code::FailedPrecondition => {
@@ -144,15 +157,11 @@ impl Questions {
         }
     }
 
-    async fn ask<T: DeserializeOwned>(
-        &mut self,
-        command: &'static str,
-        arguments: Option<Value>,
-    ) -> Result<T, Error> {
+    async fn ask<T: DeserializeOwned>(&mut self, command: &'static str) -> Result<T, Error> {
         let left = self.deadline.saturating_duration_since(Instant::now());
         // The VMM accepts no shorter time.
         let timeout = ANSWER_TIMEOUT.min(left).max(Duration::from_millis(1));
-        self.agent.call(command, arguments, timeout).await
+        self.agent.call(command, None, timeout).await
     }
 }
 

@@ -66,3 +66,19 @@ fn a_guest_without_an_agent_says_so() {
         assert!(!error.message().contains("secret"), "{}", error.message());
     }
 }
+
+#[test]
+fn a_slow_guest_has_time_for_a_password_and_a_silent_one_may_still_set_it() {
+    let set_in = |behaviour| {
+        let host = Host::new();
+        let agent = host.agent();
+        let spec = Some(host.spec(behaviour));
+        agent.wish(&host, vec![Assignment { spec, ..host.run(1) }]);
+        agent.until_state(ObservedState::Running);
+        call(&host, &agent, password())
+    };
+    set_in("agent-slow").unwrap();
+    let error = set_in("agent-hangs").unwrap_err();
+    assert_eq!(error.code(), Code::DeadlineExceeded);
+    assert!(error.message().ends_with("may still set the password"), "{}", error.message());
+}

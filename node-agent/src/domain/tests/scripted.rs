@@ -346,7 +346,7 @@ impl VmmService for Vmm {
         &self,
         request: Request<GuestAgentCallRequest>,
     ) -> Answer<GuestAgentCallResponse> {
-        let command = request.into_inner().command;
+        let GuestAgentCallRequest { command, timeout } = request.into_inner();
         eprintln!("guest's agent: {command}");
         if self.status.borrow().state() != VmmState::Running {
             return Err(Status::failed_precondition("the VMM does not run the guest"));
@@ -372,6 +372,13 @@ impl VmmService for Vmm {
                 return Err(Status::failed_precondition("the guest's agent refused: not found"));
             }
             ("agent", set) if set.contains(PASSWORD) => "{}",
+            ("agent-slow" | "agent-hangs", set) if set.contains(PASSWORD) => {
+                // The slow one would need 20 s.
+                if self.how == "agent-hangs" || timeout.unwrap_or_default().seconds < 20 {
+                    return Err(Status::deadline_exceeded("the guest's agent is silent"));
+                }
+                "{}"
+            }
             _ => return Err(Status::unavailable("the guest's agent does not run")),
         };
         Ok(Response::new(GuestAgentCallResponse { result: result.into() }))
