@@ -125,6 +125,7 @@ if __name__ == "__main__":
     manual("capacity.md#What is left")
     said = manual("monitoring.md#A look by hand", HOST="host3", ADDRESS=HOSTS["host3"])
     assert re.search("storage work finished.* operation=", said) and re.search("starts the domain's VMM.* operation=", said), said
+    assert not re.search(" domain=.* domain=", said), said
     the_doctor_finds_faults()
     a_slow_host_is_no_broken_network()
     hosts_shut_down()

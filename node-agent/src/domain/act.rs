@@ -13,7 +13,7 @@ use crate::wanted::{Assigned, Role};
 
 impl Domain {
     pub(super) async fn act(&mut self, action: Action) -> Result<(), Error> {
-        tracing::debug!(uid = self.uid, domain = self.name(), ?action, "carries out an action");
+        tracing::debug!(uid = self.uid, ?action, "carries out an action");
         match action {
             Action::Nothing | Action::WaitUntil(_) | Action::Refuse(_) => Ok(()),
             Action::RecordAssignment => self.record_assignment().await,

@@ -63,7 +63,6 @@ impl Domain {
             Ok(status) => {
                 tracing::info!(
                     uid = self.uid,
-                    domain = self.name(),
                     migration = id,
                     "the domain's VMM begins the migration"
                 );
@@ -123,7 +122,6 @@ impl Domain {
             Ok(status) => {
                 tracing::info!(
                     uid = self.uid,
-                    domain = assigned.name,
                     epoch = assigned.epoch,
                     ?before,
                     "the domain's VMM runs the guest under a new epoch"

@@ -352,7 +352,6 @@ impl Domain {
             _ => {
                 tracing::warn!(
                     uid = self.uid,
-                    domain = self.name(),
                     error = text,
                     "an action on the domain failed; it is tried again"
                 );

@@ -80,7 +80,6 @@ impl Domain {
         }
         tracing::info!(
             uid = self.uid,
-            domain = assigned.name,
             path = %path.display(),
             "has the VMM save its guest"
         );
@@ -117,7 +116,7 @@ impl Domain {
 
     /// The guest runs on; this order is not tried again.
     async fn note_unsaved(&mut self, order: SaveRecord, error: String) -> Result<(), Error> {
-        tracing::warn!(uid = self.uid, domain = self.name(), error, "the guest could not be saved");
+        tracing::warn!(uid = self.uid, error, "the guest could not be saved");
         let mut record = self.record.clone().unwrap_or_default();
         record.save = Some(SaveRecord { error: shorten(error), ..order });
         self.save(record).await

@@ -51,7 +51,7 @@ fn ssh_keys(uid: &str, lines: &[String]) -> Vec<SshKey> {
     let parsed = lines.iter().filter_map(|line| match SshKey::parse(line) {
         Ok(key) => Some(key),
         Err(rejection) => {
-            tracing::warn!(domain = uid, %rejection, "an SSH key is left out of the domain's seed");
+            tracing::warn!(uid, %rejection, "an SSH key is left out of the domain's seed");
             None
         }
     });

@@ -48,7 +48,6 @@ impl Domain {
         }
         tracing::info!(
             uid = self.uid,
-            domain = assigned.name,
             epoch = assigned.epoch,
             incoming = incoming.is_some(),
             "starts the domain's VMM"
@@ -169,12 +168,7 @@ impl Domain {
         error: &Error,
     ) -> Result<(), Error> {
         let detail = self.without_paths(error.to_string()).await;
-        tracing::warn!(
-            uid = self.uid,
-            domain = assigned.name,
-            error = detail,
-            "cannot start the domain's VMM"
-        );
+        tracing::warn!(uid = self.uid, error = detail, "cannot start the domain's VMM");
         // An earlier hand-over is history: the record's epoch is greater than the one it went to.
         record.end = Some(End {
             epoch: assigned.epoch,

@@ -56,7 +56,6 @@ impl Domain {
     pub(super) fn kill(&mut self) -> Result<(), Error> {
         tracing::warn!(
             uid = self.uid,
-            domain = self.name(),
             pid = self.vmm.pid(),
             "kills the domain's VMM, which did not end in time"
         );
@@ -113,7 +112,6 @@ impl Domain {
         }
         tracing::info!(
             uid = self.uid,
-            domain = record.name,
             ?reason,
             detail,
             handed_over = handover.is_some(),
@@ -202,8 +200,8 @@ impl Domain {
             remove_dir(&files.dir)
         })
         .await?;
-        if let Some(record) = &self.record {
-            tracing::info!(uid = self.uid, domain = record.name, "removed the domain's files");
+        if self.record.is_some() {
+            tracing::info!(uid = self.uid, "removed the domain's files");
         }
         self.context.meter.forget(&self.uid);
         self.record = None;
