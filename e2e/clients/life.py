@@ -34,6 +34,16 @@ def ssh(command, key="first", at=None):
         return None
 
 
+def settle(*options):
+    """This VPS's line of the month's bills, and the script's errors, which may be of other stories' plans."""
+    script = Path(__file__).parents[2] / "integrations/python/examples/settle_month.py"
+    command = [sys.executable, script, time.strftime("%Y-%m", time.gmtime()), "--preview", *options]
+    done = subprocess.run(command, capture_output=True, text=True, stdin=subprocess.DEVNULL, timeout=300)
+    lines = [line for line in csv.DictReader(done.stdout.splitlines()) if line["domain"] == name]
+    assert len(lines) == 1 and done.returncode == bool(done.stderr), done
+    return lines[0], done.stderr
+
+
 def new_key(file):
     run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", file)
     return {"ssh_authorized_keys": [Path(f"{file}.pub").read_text()]}
@@ -128,10 +138,9 @@ until("its second address is gone", lambda: ssh("echo in", "second", added.addre
 until("and its name", lambda: posted("REVERSE_DNS_CHANGED", host_name=""))
 run("ip", "route", "delete", added.address)
 
-settle = Path(__file__).parents[2] / "integrations/python/examples/settle_month.py"
 for _ in range(2):
-    lines = run(sys.executable, settle, time.strftime("%Y-%m", time.gmtime()), "--preview").decode().splitlines()
-    (bill,) = (line for line in csv.DictReader(lines) if line["domain"] == name)
+    bill, errors = settle()
+    assert PLAN not in errors, errors
     assert bill["external_id"] == "'" + once["external_id"], bill
     assert (bill["hours"], bill["amount"]) in [("1", "0.25"), ("2", "0.50")], bill
     assert 6 * MIB < int(bill["bytes_out"]) < 10 * MIB, bill
@@ -140,5 +149,9 @@ print(bill)
 drover.TerminateDomain(name=name, undo_period={})
 until("it is deleted", lambda: posted("DOMAIN_DELETED", tenant=TENANT))
 drover.DeleteTenant(name=TENANT)
+drover.DeletePlan(name=PLAN)
+assert settle()[0]["amount"], "the books should keep the prices of a deleted plan"
+bill, errors = settle("--books", "late.sqlite")
+assert bill["amount"] == "" and int(bill["bytes_out"]) > 6 * MIB and PLAN in errors, (bill, errors)
 admin.DeleteNetwork(name=f"networks/{ID}")
 admin.DeleteWebhook(name=hook["name"])

@@ -3,7 +3,8 @@
 
 Run it every day. Records and cursor are stored in one transaction, so a run that is killed loses nothing and counts
 nothing twice. Prices come from the plans' metadata: `hour` for each hour in which a domain existed and was not
-terminated, and `extra_gib` for each GiB of traffic beyond what its last plan includes.
+terminated, and `extra_gib` for each GiB of traffic beyond what its last plan includes. A domain whose plan was
+deleted before any run fetched it has no amount; the other bills are whole, and the exit code is 1.
 """
 
 import argparse
@@ -53,12 +54,12 @@ def fetch(drover, books, include_open):
 
 
 def bill(records, plans):
-    """One domain's line, of its records in the order of their hours."""
-    hours, amount, plan = 0, Decimal(), Plan()
+    """One domain's line, of its records in the order of their hours; and its plans whose prices are unknown."""
+    hours, amount, plan, unknown = 0, Decimal(), Plan(), set()
     for had in (record.provisioned for record in records if record.provisioned.plan):
         if (had.plan, had.plan_version) not in plans:
-            raise Error("NOT_FOUND", f"{had.plan} was deleted before its prices were fetched")
-        plan = plans[had.plan, had.plan_version]
+            unknown.add(had.plan)
+        plan = plans.get((had.plan, had.plan_version), Plan())
         if not had.terminated:
             hours, amount = hours + 1, amount + Decimal(plan.metadata.get("hour", "0"))
     received = sum(record.consumed.net_in_bytes for record in records)
@@ -67,7 +68,8 @@ def bill(records, plans):
         extra = max(0, sent + (0 if plan.incoming_is_free else received) - plan.traffic_bytes)
         amount += extra * Decimal(plan.metadata.get("extra_gib", "0")) / 2**30
     names = (records[-1].tenant, records[-1].domain, records[-1].external_id)
-    return [*map(as_text, names), hours, received, sent, amount.quantize(Decimal("0.01"), ROUND_HALF_UP)]
+    amount = "" if unknown else amount.quantize(Decimal("0.01"), ROUND_HALF_UP)
+    return [*map(as_text, names), hours, received, sent, amount], unknown
 
 
 def as_text(cell):
@@ -93,8 +95,14 @@ def main():
     query = "SELECT tenant, domain_uid, record FROM usage WHERE month = ? AND tenant != '' ORDER BY 1, 2, hour"
     out = csv.writer(sys.stdout)
     out.writerow(["tenant", "domain", "external_id", "hours", "bytes_in", "bytes_out", "amount"])
+    deleted = set()
     for _, rows in itertools.groupby(books.execute(query, (arguments.month,)), lambda row: row[:2]):
-        out.writerow(bill([UsageRecord.FromString(row[2]) for row in rows], plans))
+        line, unknown = bill([UsageRecord.FromString(row[2]) for row in rows], plans)
+        out.writerow(line)
+        deleted |= unknown
+    if deleted:
+        names = ", ".join(sorted(deleted))
+        raise Error("NOT_FOUND", f"{names}: deleted before the prices were fetched; fill in the empty amounts by hand")
 
 
 if __name__ == "__main__":
