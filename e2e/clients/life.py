@@ -150,7 +150,9 @@ drover.TerminateDomain(name=name, undo_period={})
 until("it is deleted", lambda: posted("DOMAIN_DELETED", tenant=TENANT))
 drover.DeleteTenant(name=TENANT)
 drover.DeletePlan(name=PLAN)
-assert settle()[0]["amount"], "the books should keep the prices of a deleted plan"
+# The books keep a deleted plan's prices, and the hour of the termination counts.
+last = settle()[0]
+assert (last["hours"], last["amount"]) in [("1", "0.25"), ("2", "0.50")] and last["hours"] >= bill["hours"], last
 bill, errors = settle("--books", "late.sqlite")
 assert bill["amount"] == "" and int(bill["bytes_out"]) > 6 * MIB and PLAN in errors, (bill, errors)
 admin.DeleteNetwork(name=f"networks/{ID}")

@@ -2,8 +2,8 @@
 """Settles a month: fetches the usage that is new since the last run, and prints each domain's bill as CSV.
 
 Run it every day. Records and cursor are stored in one transaction, so a run that is killed loses nothing and counts
-nothing twice. Prices come from the plans' metadata: `hour` for each hour in which a domain existed and was not
-terminated, and `extra_gib` for each GiB of traffic beyond what its last plan includes. A domain whose plan was
+nothing twice. Prices come from the plans' metadata: `hour` for each hour in which a domain ran, or existed and was
+not terminated, and `extra_gib` for each GiB of traffic beyond what its last plan includes. A domain whose plan was
 deleted before any run fetched it has no amount; the other bills are whole, and the exit code is 1.
 """
 
@@ -56,11 +56,12 @@ def fetch(drover, books, include_open):
 def bill(records, plans):
     """One domain's line, of its records in the order of their hours; and its plans whose prices are unknown."""
     hours, amount, plan, unknown = 0, Decimal(), Plan(), set()
-    for had in (record.provisioned for record in records if record.provisioned.plan):
+    ran = {record.hour.seconds for record in records if record.consumed.running_ms}
+    for hour, had in ((record.hour.seconds, record.provisioned) for record in records if record.provisioned.plan):
         if (had.plan, had.plan_version) not in plans:
             unknown.add(had.plan)
         plan = plans.get((had.plan, had.plan_version), Plan())
-        if not had.terminated:
+        if hour in ran or not had.terminated:
             hours, amount = hours + 1, amount + Decimal(plan.metadata.get("hour", "0"))
     received = sum(record.consumed.net_in_bytes for record in records)
     sent = sum(record.consumed.net_out_bytes for record in records)
