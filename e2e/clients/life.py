@@ -27,7 +27,7 @@ def run(*command):
 
 
 def ssh(command, key="first", at=None):
-    options = "BatchMode=yes ConnectTimeout=40 StrictHostKeyChecking=no UserKnownHostsFile=/dev/null"
+    options = "BatchMode=yes ConnectTimeout=40 ServerAliveInterval=30 StrictHostKeyChecking=no UserKnownHostsFile=/dev/null"
     try:
         return run("ssh", "-Fnone", "-i", key, *(f"-o{o}" for o in options.split()), f"debian@{at or address}", command)
     except subprocess.CalledProcessError:

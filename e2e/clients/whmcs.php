@@ -62,7 +62,8 @@ file_put_contents('askpass', "#!/bin/sh\nprintenv PASSWORD\n");
 chmod('askpass', 0700);
 $ssh = fn (string $password, string $command) => shell(
     'PASSWORD=' . escapeshellarg($password) . ' SSH_ASKPASS=./askpass SSH_ASKPASS_REQUIRE=force ssh -F none'
-    . ' -o ConnectTimeout=20 -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -o NumberOfPasswordPrompts=1'
+    . ' -o ConnectTimeout=20 -o ServerAliveInterval=30'
+    . ' -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -o NumberOfPasswordPrompts=1'
     . " root@{$service()->dedicatedip} " . escapeshellarg($command)
 );
 $page = function (array $params): string {

@@ -47,6 +47,7 @@ pub(crate) fn seeded_vps(world: &World, name: &str, host: &str) -> Result<Vps> {
         for option in [
             "BatchMode=yes",
             "ConnectTimeout=20",
+            "ServerAliveInterval=30",
             "LogLevel=ERROR",
             "StrictHostKeyChecking=no",
             "UserKnownHostsFile=/dev/null",
