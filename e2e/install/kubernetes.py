@@ -37,7 +37,9 @@ def start_kubernetes():
 def install():
     Path("values.yaml").write_text(f"otlpEndpoint: http://{Collector.ADDRESS}\nmetrics: {{dashboard: true}}\n")
     manual("chart.md#Install", IMAGE=IMAGE)
-    each(lambda host: sh(f"mkdir /etc/drover; echo {TRACED} > /etc/drover/agent.env", host), HOSTS)
+    # As in the demonstration: encryption takes emulated hosts many times as long. three_machines has it on.
+    settings = f"{TRACED} DROVER_MIGRATION_ENCRYPTION=off"
+    each(lambda host: sh(f"mkdir /etc/drover; printf '%s\\n' {settings} > /etc/drover/agent.env", host), HOSTS)
     add_hosts()
     sh("tar -xf drover-*.tgz")
 
