@@ -4,6 +4,7 @@ import json
 import os
 import re
 import subprocess
+import sys
 import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
@@ -83,6 +84,13 @@ def take(build):
     return sh(f"rm -f *.deb *.tar *.tgz; cp {build}/* .; dpkg -x vpsctl_*.deb .; dpkg -f vpsctl_*.deb Version")
 
 
+def keep_journals(hosts):
+    """The hosts' disks go with the lab, and with them the reason of a failure."""
+    journal = "journalctl --merge --unit 'drover-*'"
+    each(lambda host: sh(f'timeout 100 ssh {host} "{journal}" > {host}.journal', check=False), hosts)
+    say(f"the hosts' journals are in {os.getcwd()}")
+
+
 def begin(hosts):
     """Sets the desk up, and takes from the hosts what the lab gives them for other stories: programs and a pool."""
     take("first")
@@ -93,6 +101,7 @@ def begin(hosts):
         "KexAlgorithms curve25519-sha256\nServerAliveInterval 15\nLogLevel ERROR\n"
     )
     sh("mount --bind hosts /etc/hosts; mount --bind ssh_config /etc/ssh/ssh_config; cp root/ssh_key.pub key.pub")
+    sys.excepthook = lambda *failure: (sys.__excepthook__(*failure), keep_journals(hosts))
     fresh = "cp -r /opt/drover/boot /srv; umount /opt/drover; rm -r /usr/local/bin/drover-* /var/lib/drover"
     each(lambda host: sh(f"{fresh}; vgremove --yes drover; pvremove {DISK}", host), hosts)
 
