@@ -49,12 +49,13 @@ def create_websites():
     Path("website.sh").write_text(f"#!/bin/sh\ncat > /srv/website.py <<'END'\n{program}END\nsystemd-run python3 /srv/website.py\n")
     vpsctl("image import debian13 --file debian13.qcow2 --node host1")
     vpsctl("network create lan --subnet 10.78.0.0/24 --first 10.78.0.100")
+    addresses = []
+    # One after the other, each with a deadline of its own: they share their host's one emulated core.
     for name in ("web1", "web2"):
         vpsctl(f"domain create {name} --node host1 --memory 512MiB --disk image=debian13,size=1GiB --network lan --user-data website.sh")
-    addresses = [domain["addresses"][0] for domain in vpsctl("domain list")]
-    # Both boot on the one emulated core of their host.
-    each(lambda address: wait(f"the website at {address}", lambda: page(address), 2 * PATIENCE), addresses)
-    say("two websites run")
+        addresses.append(vpsctl(f"domain show {name}")["addresses"][0])
+        wait(f"the website of {name}", lambda: page(addresses[-1]), 2 * PATIENCE)
+        say(f"the website of {name} runs")
     return addresses
 
 
