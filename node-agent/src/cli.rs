@@ -68,7 +68,7 @@ pub struct Options {
     /// Live migrations from and to this node are encrypted, where both hosts' kernels can do it. `off` is for a
     /// network of their own, when the hosts' processors are slow at AES
     #[arg(long, env = "DROVER_MIGRATION_ENCRYPTION", value_name = "on|off", default_value = "on",
-          action = ArgAction::Set, value_parser = BoolishValueParser::new())]
+          action = ArgAction::Set, value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     pub migration_encryption: bool,
     /// For what must survive a reboot: the node's identity, the domains' records
     #[arg(long, env = "DROVER_STATE_DIR", value_name = "DIR", default_value = "/var/lib/drover")]
