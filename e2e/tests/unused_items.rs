@@ -21,7 +21,8 @@ const LAB_TESTS: [&str; 2] = ["e2e/tests/lab", "e2e/tests/upgrade.rs"];
 
 #[test]
 fn each_public_item_is_used() {
-    let here = Path::new(env!("CARGO_MANIFEST_DIR"));
+    // Asked at run time: this program may have been compiled in another clone, with the same cache.
+    let here = std::env::current_dir().expect("cargo runs tests in the crate");
     let root = here.parent().expect("the crate lies in the workspace");
     let mut files = Vec::new();
     collect(root, &mut files);

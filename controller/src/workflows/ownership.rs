@@ -103,7 +103,7 @@ mod tests {
             }
         }
         let mut found = Vec::new();
-        search(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut found);
+        search(&Path::new("src").canonicalize().expect("the crate's sources"), &mut found);
         assert!(found.is_empty(), "use workflows::ownership:\n{}", found.join("\n"));
     }
 }

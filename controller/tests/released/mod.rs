@@ -25,7 +25,7 @@ const MIB: u64 = 1 << 20;
 const REQUEST_ID: &str = "11111111-2222-4333-8444-555555555555";
 
 fn stores() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/stores")
+    Path::new("tests/released/stores").canonicalize().expect("cargo runs tests in the crate")
 }
 
 fn tar(words: &[&str], file: &Path, dir: &Path) {
