@@ -33,7 +33,8 @@ const FORMAT: u32 = 1;
 /// | 3 | domains with Xen's platform |
 /// | 4 | the names of their disks |
 /// | 5 | tenants, plans, domains' contracts and added addresses, external ids, tokens' rates, webhooks |
-pub const VERSION: u32 = 5;
+/// | 6 | owners and visibility of images, holds after a restore, rotated webhook secrets |
+pub const VERSION: u32 = 6;
 /// The key of the only [`GroupRecord`](pb::GroupRecord).
 pub const GROUP_KEY: &str = "group";
 /// Rows written at a time.
