@@ -133,7 +133,8 @@ impl Files {
     fn read(dir: &Path) -> Result<Self, Error> {
         let read = |name: &str| {
             let path = dir.join(name);
-            std::fs::read_to_string(&path).map_err(|e| Error::file(&path, e))
+            let bytes = std::fs::read(&path).map_err(|e| Error::file(&path, e));
+            bytes.map(|bytes| drover_types::decode_lines(&bytes))
         };
         Ok(Self { roots: read(ROOTS_FILE)?, chain: read(CHAIN_FILE)?, key: read(KEY_FILE)? })
     }

@@ -136,7 +136,8 @@ impl TokenSource {
         const FLAG: &str = "--join-token-file";
         let wrong = |reason: String| Error::Flag { flag: FLAG, reason };
         let text = match (&self.file, &self.text) {
-            (Some(path), _) => fs::read_to_string(path)
+            (Some(path), _) => fs::read(path)
+                .map(|bytes| drover_types::decode_lines(&bytes))
                 .map_err(|error| wrong(format!("{}: {error}", path.display())))?,
             (None, Some(text)) => text.clone(),
             (None, None) => return Ok(None),

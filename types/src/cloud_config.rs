@@ -1,4 +1,4 @@
-//! Who can log in according to cloud-config: what is read of its YAML.
+//! Reads the YAML of cloud-config: its syntax errors, and the users that it defines.
 //!
 //! Only events are read, and no tree is made: an alias stays an alias, so that a small text cannot
 //! become a large one.
@@ -58,6 +58,28 @@ pub(crate) fn users(text: &str) -> Option<DefinedUsers> {
     has_default |= users.remove(DEFAULT).is_some();
     users.retain(|_, user| !user.has_key && !user.has_no_shell);
     Some(DefinedUsers { has_default, without_key: users.into_keys().collect() })
+}
+
+/// The line and the cause of the first error. cloud-init loads a single document that is a mapping.
+pub(crate) fn syntax_error(text: &str) -> Option<(usize, String)> {
+    let mut parser = Parser::new_from_str(text);
+    let (mut documents, mut has_mapping) = (0, false);
+    loop {
+        let (event, span) = match parser.next_event()? {
+            Ok(next) => next,
+            Err(error) => return Some((error.marker().line(), error.info().to_owned())),
+        };
+        documents += usize::from(matches!(event, Event::DocumentStart(_)));
+        has_mapping |= matches!(event, Event::MappingStart(..));
+        let cause = match event {
+            Event::StreamEnd => return None,
+            _ if documents > 1 => "a second document begins",
+            Event::Scalar(text, ..) if is_nothing(&text) => continue,
+            Event::Scalar(..) | Event::SequenceStart(..) if !has_mapping => "expected `key: value`",
+            _ => continue,
+        };
+        return Some((span.start.line(), cause.to_owned()));
+    }
 }
 
 fn is_nothing(scalar: &str) -> bool {

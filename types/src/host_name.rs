@@ -40,6 +40,17 @@ impl HostName {
         Err(Rejection::new(name, accepted))
     }
 
+    /// Like [`Self::parse`], for a name that a customer chose for a guest: underscores and spaces
+    /// become hyphens, and hyphens at the ends of a label are dropped.
+    ///
+    /// # Errors
+    /// The result is not a host name either.
+    pub fn normalize(name: &str) -> Result<Self, Rejection> {
+        let hyphenated = name.trim().replace(['_', ' '], "-");
+        let labels: Vec<_> = hyphenated.split('.').map(|label| label.trim_matches('-')).collect();
+        Self::parse(&labels.join(".")).map_err(|rejection| Rejection::new(name, rejection.accepted))
+    }
+
     /// The name, in small letters.
     #[must_use]
     pub fn as_str(&self) -> &str {

@@ -5,11 +5,13 @@
 //! anything is sent or kept: a file that cannot be the disk that was meant. Whatever a boot loader
 //! could start from (a partition table, an ext filesystem) is a raw disk, however it begins.
 
+mod layout;
 mod qcow2;
 
 use std::fmt;
 use std::str::FromStr;
 
+pub use layout::Partition;
 pub use qcow2::{Qcow2Compression, Qcow2Header};
 
 use crate::{ImageId, Rejection};
@@ -51,8 +53,33 @@ impl ImageFormat {
         }
         match SIGNATURES.iter().find(|signature| signature.mark.is_in(head)) {
             Some(found) => refuse(found.name, &found.remedy.to_string()),
+            None if is_message(head) => {
+                refuse("text, such as a server's error page", &ANOTHER_ADDRESS.to_string())
+            }
             None if self == Self::Raw => Ok(()),
             None => refuse("none", "a qcow2 image; --format raw, if the file is a raw disk"),
+        }
+    }
+
+    /// Checks that a raw disk of `bytes` is as long as its beginning, `head`, requires. A truncated
+    /// qcow2 image is detected while it is converted.
+    ///
+    /// # Errors
+    /// The disk is truncated.
+    pub fn check_length(self, head: &[u8], bytes: u64) -> Result<(), Rejection> {
+        match layout::bytes_min(head) {
+            Some((needed, structure)) if self == Self::Raw && bytes < needed => {
+                Err(Rejection::new(
+                    format!(
+                        "a truncated disk: it has {bytes} bytes, and its {structure} needs {needed}"
+                    ),
+                    format!(
+                        "the whole disk: copy or download it again (if it was cut on purpose: \
+                     `truncate -s {needed} FILE`)"
+                    ),
+                ))
+            }
+            _ => Ok(()),
         }
     }
 
@@ -243,6 +270,14 @@ const SIGNATURES: &[Signature] = &[
         ),
     ),
 ];
+
+/// Whether the file is markup, JSON, or a short text that does not fill whole sectors.
+fn is_message(head: &[u8]) -> bool {
+    let text = head.strip_prefix(b"\xef\xbb\xbf").unwrap_or(head).trim_ascii();
+    let is_text = text.iter().all(|byte| !byte.is_ascii_control() || byte.is_ascii_whitespace());
+    let is_short = head.len() < ImageFormat::HEAD_BYTES && !head.len().is_multiple_of(512);
+    is_text && text.first().is_some_and(|first| b"<{".contains(first) || is_short)
+}
 
 /// Whether there is a GPT, or an MBR with a partition.
 fn has_partition_table(head: &[u8]) -> bool {

@@ -20,6 +20,39 @@ impl ImageUrl {
     pub const fn uri(&self) -> &Uri {
         &self.0
     }
+
+    /// Resolves a reference, such as the `Location` of a redirect, against this URL (RFC 3986, 5.2).
+    ///
+    /// # Errors
+    /// The result is not an accepted URL.
+    pub fn join(&self, reference: &str) -> Result<Self, Rejection> {
+        let reference = reference.trim().split('#').next().unwrap_or_default();
+        let (path, query) = reference.split_at(reference.find('?').unwrap_or(reference.len()));
+        let scheme = self.0.scheme_str().unwrap_or_default();
+        let path = match path {
+            "" if query.is_empty() => return Ok(self.clone()),
+            "" => self.0.path().to_owned(),
+            _ if path.starts_with("//") => return format!("{scheme}:{reference}").parse(),
+            _ if path.starts_with('/') => path.to_owned(),
+            _ if path.split('/').next().is_some_and(|first| first.contains(':')) => {
+                return reference.parse();
+            }
+            _ => format!("{}/{path}", self.0.path().rsplit_once('/').unwrap_or_default().0),
+        };
+        let mut segments = Vec::new();
+        for segment in path.split('/').skip(1) {
+            match segment {
+                "." => {}
+                ".." => segments.truncate(segments.len().saturating_sub(1)),
+                name => segments.push(name),
+            }
+        }
+        if path.ends_with("/.") || path.ends_with("/..") {
+            segments.push("");
+        }
+        let authority = self.0.authority().map_or("", |authority| authority.as_str());
+        format!("{scheme}://{authority}/{}{query}", segments.join("/")).parse()
+    }
 }
 
 impl FromStr for ImageUrl {
@@ -84,6 +117,23 @@ mod tests {
             ("http://[2001:db8::1]/a", "http://[2001:db8::1]/a"),
         ] {
             assert_eq!(text.parse::<ImageUrl>().unwrap().to_string(), read);
+        }
+    }
+
+    #[test]
+    fn references_are_resolved() {
+        let base: ImageUrl = "http://a/b/c/d?q".parse().unwrap();
+        for (reference, url) in [
+            ("g", "http://a/b/c/g"),
+            ("./g?t=1:2/../3#s", "http://a/b/c/g?t=1:2/../3"),
+            ("..", "http://a/b/"),
+            ("../../../g", "http://a/g"),
+            ("/g", "http://a/g"),
+            ("//h/g", "http://h/g"),
+            ("?y", "http://a/b/c/d?y"),
+            ("https://h/g", "https://h/g"),
+        ] {
+            assert_eq!(base.join(reference).unwrap().to_string(), url);
         }
     }
 

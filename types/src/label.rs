@@ -18,6 +18,19 @@ pub fn check_line(text: &str) -> Result<(), Rejection> {
     }
 }
 
+/// Turns any text into a line that [`check_line`] accepts: line breaks and other control characters
+/// become one space, and a long text is cut and ends with an ellipsis.
+#[must_use]
+pub fn to_line(text: &str) -> String {
+    let parts = text.split(char::is_control).map(str::trim).filter(|part| !part.is_empty());
+    let mut line = parts.collect::<Vec<_>>().join(" ");
+    if line.len() > VALUE_BYTES_MAX {
+        line.truncate(line.floor_char_boundary(VALUE_BYTES_MAX - '…'.len_utf8()));
+        line.push('…');
+    }
+    line
+}
+
 /// A key and its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Label {
@@ -49,6 +62,13 @@ impl Label {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn any_text_becomes_a_line() {
+        assert_eq!(to_line(" Abuse report\r\n\tTicket 7\n"), "Abuse report Ticket 7");
+        let long = to_line(&format!("a{}", "я".repeat(200)));
+        assert!(long.ends_with("я…") && check_line(&long).is_ok(), "{long}");
+    }
 
     #[test]
     fn a_label_has_a_key_and_is_one_line() {

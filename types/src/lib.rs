@@ -50,14 +50,14 @@ pub use id::{
     DomainId, ID_BYTES_MAX, ID_SYNTAX, ImageId, NetworkId, NodeId, OperationId, PlanId, PoolId,
     SnapshotId, TenantId, TokenId, VOLUME_ID_BYTES_MAX, VolumeId, WebhookId, is_request_id,
 };
-pub use image_format::{ImageFormat, Qcow2Compression, Qcow2Header, is_restored_disk};
+pub use image_format::{ImageFormat, Partition, Qcow2Compression, Qcow2Header, is_restored_disk};
 pub use image_url::ImageUrl;
-pub use label::{LABELS_MAX, Label, check_line};
+pub use label::{LABELS_MAX, Label, check_line, to_line};
 pub use mac::MacAddress;
 pub use migration::{MigrationLimits, MigrationRequest, SEALED_TOKEN};
 pub use ssh_key::{SSH_KEY_BYTES_MAX, SSH_KEYS_BYTES_MAX, SSH_KEYS_MAX, SshKey};
 pub use subnet::{AddressPool, InterfaceAddress, Subnet};
-pub use text::decode as decode_text;
+pub use text::{decode as decode_text, decode_lines};
 pub use time_zone::TimeZone;
 pub use user_data::{UserData, UserDataFormat};
 pub use xen_disk::XenDisk;

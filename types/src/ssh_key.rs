@@ -70,18 +70,15 @@ impl SshKey {
     /// It holds a private key, no key, or a line that is none. The rejection names the line's number
     /// and never repeats what the file holds.
     pub fn read_file(bytes: &[u8]) -> Result<Vec<Self>, Rejection> {
-        // A comment in another encoding does not matter: keys are ASCII.
-        let text = text::decode(bytes).unwrap_or_else(|| String::from_utf8_lossy(bytes).into());
-        let text = text.replace("\r\n", "\n").replace('\r', "\n");
+        let text = text::decode_lines(bytes);
         if text.lines().any(is_private) {
             return Err(private());
         }
         let mut keys = Vec::new();
         let mut lines = text.lines().enumerate();
         while let Some((index, line)) = lines.next() {
-            let line = line.trim();
             let key = if line == RFC4716_BEGIN {
-                let block = lines.by_ref().map(|(_, line)| line.trim());
+                let block = lines.by_ref().map(|(_, line)| line);
                 from_rfc4716(block.take_while(|line| *line != RFC4716_END))
             } else if line.starts_with("-----BEGIN ") {
                 let accepted = "OpenSSH's form (ssh-keygen -i -m PKCS8 -f FILE converts it)";

@@ -13,6 +13,18 @@ pub fn decode(bytes: &[u8]) -> Option<String> {
     }
 }
 
+/// Decodes a file whose significant content is ASCII, such as a token or a certificate. Each line is
+/// trimmed and ends in LF, no-break spaces from web pages become spaces, and a comment in an unknown
+/// encoding does no harm.
+#[must_use]
+pub fn decode_lines(bytes: &[u8]) -> String {
+    let text = decode(bytes).unwrap_or_else(|| String::from_utf8_lossy(bytes).into());
+    let text = text.replace("\r\n", "\n").replace('\r', "\n").replace('\u{a0}', " ");
+    // Concatenated files have byte-order marks inside, and DOS's `copy` appends Ctrl-Z.
+    let is_padding = |c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '\u{1a}');
+    text.lines().flat_map(|line| [line.trim_matches(is_padding), "\n"]).collect()
+}
+
 fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Option<String> {
     let (pairs, rest) = bytes.as_chunks();
     let units = pairs.iter().map(|pair| unit(*pair));
@@ -28,6 +40,15 @@ pub(crate) mod tests {
     pub(crate) fn utf16_file(text: &str) -> Vec<u8> {
         let units = std::iter::once(0xfeff).chain(text.encode_utf16());
         units.flat_map(u16::to_le_bytes).collect()
+    }
+
+    #[test]
+    fn lines_are_the_same_however_they_were_saved() {
+        for bytes in [&b"a\rb"[..], b"\xef\xbb\xbf a \r\nb\x1a", &utf16_file("a\r\nb\r\n")] {
+            assert_eq!(decode_lines(bytes), "a\nb\n");
+        }
+        assert_eq!(decode_lines("a\u{a0}b".as_bytes()), "a b\n");
+        assert!(decode_lines(b"# caf\xe9\nb").ends_with("\nb\n"));
     }
 
     #[test]

@@ -109,9 +109,22 @@ impl UserData {
     /// a kind that only cloud-init itself can read, such as a template.
     #[must_use]
     pub fn users(&self) -> Option<DefinedUsers> {
+        cloud_config::users(self.cloud_config()?)
+    }
+
+    /// A warning that names the line, if the text is cloud-config with invalid YAML.
+    #[must_use]
+    pub fn syntax_warning(&self) -> Option<String> {
+        let (line, cause) = cloud_config::syntax_error(self.cloud_config()?)?;
+        Some(format!(
+            "invalid YAML in line {line} of the user data: {cause}; cloud-init ignores a cloud-config \
+             that it cannot parse"
+        ))
+    }
+
+    fn cloud_config(&self) -> Option<&str> {
         let first = self.0.trim_start().lines().next()?.trim_end();
-        let is_cloud_config = first.eq_ignore_ascii_case(Self::CLOUD_CONFIG_LINE);
-        if is_cloud_config { cloud_config::users(&self.0) } else { None }
+        first.eq_ignore_ascii_case(Self::CLOUD_CONFIG_LINE).then_some(&self.0)
     }
 
     /// Whether it seems to define users in a part that only cloud-init itself can read, such as a
@@ -329,6 +342,24 @@ mod tests {
         ] {
             assert_eq!(UserData(text.to_owned()).may_define_other_users(), suspected, "{text}");
         }
+    }
+
+    #[test]
+    fn invalid_yaml_is_reported_with_its_line() {
+        let warning = |body| UserData(format!("#cloud-config\n{body}")).syntax_warning();
+        for (body, line) in [
+            ("write_files:\n\t- path: /a\n", 3),
+            ("a: 1\nb: c: d\n", 3),
+            ("packages:nginx\n", 2),
+            ("a: 1\n\n---\nb: 2\n", 4),
+        ] {
+            let warning = warning(body).expect(body);
+            assert!(warning.contains(&format!("line {line} ")), "{body}: {warning}");
+        }
+        for body in ["", "---\n", "---\na: &x [1]\nb: *x\nc: |\n  \tmake\n"] {
+            assert_eq!(warning(body), None, "{body}");
+        }
+        assert_eq!(UserData("#!/bin/sh\na: b: c".into()).syntax_warning(), None);
     }
 
     #[test]

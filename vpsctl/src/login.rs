@@ -80,7 +80,7 @@ fn directory() -> Option<PathBuf> {
 
 /// Which login is meant: the one that is given, or else the one that was chosen.
 pub(crate) fn context(given: Option<String>) -> String {
-    let chosen = || crate::parse::context(&read(&directory()?.join(CHOSEN_FILE)).ok()?).ok();
+    let chosen = || crate::parse::context(read(&directory()?.join(CHOSEN_FILE)).ok()?.trim()).ok();
     given.or_else(chosen).unwrap_or_else(|| CONTEXT_DEFAULT.to_owned())
 }
 
@@ -175,9 +175,9 @@ pub(crate) fn read_certificate(file: &Path) -> Result<String, String> {
 }
 
 fn read(file: &Path) -> std::io::Result<String> {
-    let mut text = String::new();
-    std::fs::File::open(file)?.take(FILE_BYTES_MAX).read_to_string(&mut text)?;
-    Ok(text)
+    let mut bytes = Vec::new();
+    std::fs::File::open(file)?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
+    Ok(drover_types::decode_lines(&bytes))
 }
 
 impl Login {

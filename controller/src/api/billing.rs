@@ -51,8 +51,7 @@ impl BillingService for Service {
         let mut request = request.into_inner();
         let call = Call::new("SuspendDomain", take(&mut request.request_id), &request)?;
         let id = validate::domain("name", &request.name)?;
-        let reason = request.reason.trim();
-        check_line(reason).map_err(at("reason"))?;
+        let reason = &drover_types::to_line(&request.reason);
         if reason.is_empty() {
             return Err(invalid("reason", "", "a reason that the tenant can read").into());
         }

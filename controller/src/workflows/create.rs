@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use drover_proto::v1::{
-    Contract, Disk, DomainSpec, DomainState, EventSeverity, Firewall, OperationKind,
+    CloudInit, Contract, Disk, DomainSpec, DomainState, EventSeverity, Firewall, OperationKind,
     OperationState, Platform, PowerState, VolumeState,
 };
 
@@ -23,7 +23,7 @@ use super::{ownership, plug, uefi, version};
 use crate::model::{DomainRecord, ImageRecord, VolumeRecord, serial};
 use crate::scheduler::{NodeView, PlaceOptions, PoolNeeds, Resources, Rules, Strategy, place};
 use crate::store::Txn;
-use drover_types::{DomainId, NodeId};
+use drover_types::{DomainId, NodeId, UserData};
 
 /// How long a failed create waits for its node to remove what was made.
 const ROLLBACK_WAIT_MS: i64 = 60_000;
@@ -147,6 +147,7 @@ pub fn create_domain(cx: &Context<'_>, new: &NewDomain) -> Result<Begun, Refusal
             txn = txn.present::<ImageRecord>(volume.image.clone());
         }
     }
+    txn = warn_of_user_data(cx, &new.id, new.spec.cloud_init.as_ref(), txn);
     if new.spec.placement.is_some() {
         txn = version::needs(cx, 1, txn)?;
     }
@@ -162,6 +163,19 @@ pub fn create_domain(cx: &Context<'_>, new: &NewDomain) -> Result<Begun, Refusal
         txn = version::needs(cx, if names_disks { 4 } else { 3 }, txn)?;
     }
     Ok(Begun { txn: reserve(txn.and(new.addresses.clone()), node), operation })
+}
+
+/// Adds a warning event if the user data is invalid YAML. The request is not refused, because
+/// cloud-init's parser accepts some text that the YAML specification does not.
+pub(super) fn warn_of_user_data(
+    cx: &Context<'_>,
+    id: &DomainId,
+    cloud_init: Option<&CloudInit>,
+    txn: Txn,
+) -> Txn {
+    let data = cloud_init.and_then(|given| UserData::read(given.user_data.as_bytes()).ok());
+    let Some(warning) = data.and_then(|data| data.syntax_warning()) else { return txn };
+    txn.put(&cx.event(EventSeverity::Warning, id.name(), "USER_DATA_INVALID", warning))
 }
 
 /// Whether a start would find nothing to boot: there is no kernel beside the disks, and nothing has

@@ -83,6 +83,7 @@ pub fn reinstall_domain(
     let message = format!("volumes/{} becomes images/{}", new.id, image.id);
     operation.status_message.clone_from(&message);
     let event = cx.event(EventSeverity::Info, id.name(), "DISK_REINSTALLED", message);
+    let txn = super::create::warn_of_user_data(cx, id, reinstall.cloud_init.as_ref(), txn);
     Ok(hold(cx, txn.put(&event), row, domain, operation))
 }
 

@@ -36,7 +36,9 @@ pub(super) async fn get(url: &ImageUrl) -> Result<Download, String> {
         let wrong = |what: &str| format!("url: {at}: {what}");
         let response = timeout(SILENCE_MAX, ask(at.uri())).await;
         let response = response.map_err(|_| wrong("the server does not answer"))??;
-        let header = |name| response.headers().get(name).and_then(|value| value.to_str().ok());
+        let header = |name| {
+            response.headers().get(name).and_then(|value| str::from_utf8(value.as_bytes()).ok())
+        };
         if response.status().is_redirection() {
             let to = header(LOCATION).ok_or_else(|| wrong("a redirect to nowhere"))?;
             at = follow(&at, to)?;
@@ -106,17 +108,11 @@ async fn ask(uri: &Uri) -> Result<Response<Incoming>, String> {
     builder.build(tls).request(request).await.map_err(|err| wrong(&err))
 }
 
-/// Where a redirect leads: another URL, or a path on the same server.
+/// The target of a redirect, which may be relative.
 fn follow(from: &ImageUrl, to: &str) -> Result<ImageUrl, String> {
     let uri = from.uri();
-    let target = if to.starts_with('/') && !to.starts_with("//") {
-        let authority = uri.authority().map_or("", |authority| authority.as_str());
-        format!("{}://{authority}{to}", uri.scheme_str().unwrap_or_default())
-    } else {
-        to.to_owned()
-    };
-    let next: ImageUrl = target
-        .parse()
+    let next = from
+        .join(to)
         .map_err(|rejection| format!("url: {from}: the server redirects to {rejection}"))?;
     if uri.scheme() == Some(&Scheme::HTTPS) && next.uri().scheme() == Some(&Scheme::HTTP) {
         return Err(format!("url: {from}: the server redirects from https to {next}: refused"));
@@ -156,6 +152,6 @@ mod tests {
         assert_eq!(to("https://b.example/z").unwrap(), "https://b.example/z");
         assert!(to("http://a.example/z").unwrap_err().contains("refused"));
         assert!(to("file:///etc/shadow").is_err());
-        assert!(to("//b.example/z").is_err());
+        assert_eq!(to("z").unwrap(), "https://a.example/x/z");
     }
 }

@@ -123,6 +123,9 @@ impl ImportJob {
                 tracing::warn!("image import: {note}");
             }
         }
+        if let Some(bytes) = self.bytes {
+            self.check_length(&head, bytes)?;
+        }
         let mut file = head.as_slice().chain(stream);
         let mut watch = ImportWatch { progress: &mut |_| {}, cancel: &self.cancel };
         if let (ImageFormat::Raw, Some(bytes)) = (self.options.format, self.bytes) {
@@ -130,10 +133,20 @@ impl ImportJob {
             return Ok(import(&self.pool, source, &self.options, &mut watch)?);
         }
         let file = self.spool(&mut file)?;
+        let spooled = file.metadata().map_err(|err| Error::io("read", &self.spool, err))?;
+        self.check_length(&head, spooled.len())?;
         // It has no other name, so nothing of it is left when this process ends.
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
         let source = ImportSource::File(Path::new(&path));
         Ok(import(&self.pool, source, &self.options, &mut watch)?)
+    }
+
+    /// Refuses a truncated disk. A backup is restored whatever its guest wrote to the partition table.
+    fn check_length(&self, head: &[u8], bytes: u64) -> Result<(), PoolError> {
+        if self.is_restored_disk {
+            return Ok(());
+        }
+        self.options.format.check_length(head, bytes).map_err(|wrong| wrong.at("file").into())
     }
 
     /// Writes the whole stream to a file without a name.

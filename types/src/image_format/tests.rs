@@ -141,3 +141,31 @@ fn a_restored_disk_is_known_by_its_name() {
     assert!(is("restore-0193f2a57e3c70008000012345678901"));
     assert!(!is("restore-debian") && !is("debian-13"));
 }
+
+#[test]
+fn an_error_page_is_refused_however_it_begins() {
+    let long = format!("<!-- portal -->{}", " x".repeat(ImageFormat::HEAD_BYTES));
+    for page in ["Not Found\n", "{\"error\": \"expired\"}", "<h1>403</h1>", &long] {
+        assert!(refusal(ImageFormat::Raw, page.as_bytes()).contains("error page"));
+    }
+}
+
+#[test]
+fn a_truncated_raw_disk_is_refused() {
+    let gpt = file(&[
+        (450, &[0xee, 0, 0, 0, 1, 0, 0, 0, 0xff, 0xff, 0xff, 0xff]),
+        (510, b"\x55\xaaEFI PART"),
+        (512 + 72, &[2, 0, 0, 0, 0, 0, 0, 0, 128, 0, 0, 0, 128]),
+        (1024, &[1]),
+        (1024 + 32, &[0, 8, 0, 0, 0, 0, 0, 0, 0xff, 0x0f]),
+    ]);
+    let ext = file(&[(1024 + 4, &[0, 1]), (1024 + 24, &[2]), (1024 + 56, b"\x53\xef")]);
+    let iso = file(&[(32768, b"\x01CD001"), (32768 + 80, &[0, 2]), (32768 + 128, &[0, 8])]);
+    for (head, bytes) in [(file(&mbr()), 33 << 20), (gpt, 2 << 20), (ext, 1 << 20), (iso, 1 << 20)]
+    {
+        assert_eq!(ImageFormat::Raw.check_length(&head, bytes), Ok(()));
+        let refusal = ImageFormat::Raw.check_length(&head, bytes - 1).unwrap_err();
+        assert!(refusal.value.ends_with(&format!("needs {bytes}")), "{refusal}");
+    }
+    assert_eq!(ImageFormat::Raw.check_length(&file(&[]), 512), Ok(()));
+}

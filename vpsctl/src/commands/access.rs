@@ -56,7 +56,7 @@ async fn typed() -> Result<String, Error> {
             bytes
         }
     };
-    let text = String::from_utf8(bytes).unwrap_or_else(|_| "\0".to_owned());
+    let text = drover_types::decode_lines(&bytes);
     login::check(&text).map_err(|why| Error::Usage(format!("what was given {why}")))
 }
 

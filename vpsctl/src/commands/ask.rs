@@ -25,11 +25,10 @@ pub(super) fn confirm(yes: Yes, what: &str) -> Result<(), Error> {
     }
 }
 
-/// As [`confirm`], for commands that had no question before this release: scripts without `--yes`
-/// are warned once more, and carried out.
+/// As [`confirm`], for commands that scripts may run without `--yes`: those get a warning.
 pub(super) fn confirm_or_warn(yes: Yes, what: &str) -> Result<(), Error> {
     if !yes.yes && !is_terminal() {
-        eprintln!("warning: --yes is missing: {what}; the next release will refuse this");
+        eprintln!("warning: {what} (--yes hides this warning)");
         return Ok(());
     }
     confirm(yes, what)

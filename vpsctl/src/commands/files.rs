@@ -123,7 +123,7 @@ fn user_data_with(
         refused(FLAG, path, &why)
     };
     let bytes = read(FLAG, path, UserData::FILE_BYTES_MAX)?;
-    let data = UserData::read(&bytes).map_err(refuse)?;
+    let mut data = UserData::read(&bytes).map_err(refuse)?;
     match data.format() {
         UserDataFormat::Known => {}
         UserDataFormat::Unknown => eprintln!(
@@ -141,8 +141,11 @@ fn user_data_with(
             if answer != Some(true) {
                 return Err(refused(FLAG, path, &format!("{lacks}: add the line {LINE} on top")));
             }
-            return Ok(data.with_first_line().map_err(refuse)?.as_str().to_owned());
+            data = data.with_first_line().map_err(refuse)?;
         }
+    }
+    if let Some(warning) = data.syntax_warning() {
+        eprintln!("warning: {FLAG}: \"{}\": {warning}", path.display());
     }
     Ok(data.as_str().to_owned())
 }
@@ -185,15 +188,19 @@ pub(super) struct ImageFile {
 impl ImageFile {
     /// Opens a regular file that is not empty.
     pub(super) fn open(path: &Path) -> Result<Self, Error> {
-        const FLAG: &str = "--file";
+        Self::open_for("--file", path)
+    }
+
+    /// The same, with errors that name another flag.
+    pub(super) fn open_for(flag: &str, path: &Path) -> Result<Self, Error> {
         // Before it is opened: opening a pipe would wait for its writer.
-        let metadata = std::fs::metadata(path).map_err(|e| unreadable(FLAG, path, &e))?;
+        let metadata = std::fs::metadata(path).map_err(|e| unreadable(flag, path, &e))?;
         if metadata.is_dir() {
-            return Err(refused(FLAG, path, "is a directory: a file is expected"));
+            return Err(refused(flag, path, "is a directory: a file is expected"));
         }
         if !metadata.is_file() && !metadata.file_type().is_block_device() {
             let why = "is a device or a pipe: a file with a length, or a disk, is expected";
-            return Err(refused(FLAG, path, why));
+            return Err(refused(flag, path, why));
         }
         let open = || {
             let mut file = File::open(path)?;
@@ -201,9 +208,9 @@ impl ImageFile {
             let bytes = file.seek(io::SeekFrom::End(0))?;
             Ok(Self { file, path: path.to_owned(), bytes })
         };
-        let it: Self = open().map_err(|e| unreadable(FLAG, path, &e))?;
+        let it: Self = open().map_err(|e| unreadable(flag, path, &e))?;
         if it.bytes == 0 {
-            return Err(refused(FLAG, path, "is empty: an image is expected"));
+            return Err(refused(flag, path, "is empty: an image is expected"));
         }
         Ok(it)
     }

@@ -91,7 +91,8 @@ pub(super) fn init(context: &Context, args: &InitArgs) -> Result<(), Error> {
 }
 
 fn read(path: &Path) -> Result<String, Error> {
-    fs::read_to_string(path).map_err(|e| Error::Local(format!("{}: {e}", path.display())))
+    let bytes = fs::read(path).map_err(|e| Error::Local(format!("{}: {e}", path.display())))?;
+    Ok(drover_types::decode_lines(&bytes))
 }
 
 /// Replaces the file at once.

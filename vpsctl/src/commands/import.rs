@@ -105,6 +105,8 @@ fn format_of(file: &ImageFile, stated: Option<Format>) -> Result<ImageFormat, Er
     };
     let refused = |rejection: Rejection| Error::Usage(rejection.at("--format").to_string());
     format.check(&head).map_err(refused)?;
+    let truncated = |rejection: Rejection| Error::Usage(rejection.at("--file").to_string());
+    format.check_length(&head, file.bytes).map_err(truncated)?;
     if !is_certain {
         let text = "--format: is missing: the file begins like no disk image; --format raw, if it is \
                     the bytes of a disk";

@@ -42,24 +42,33 @@ pub(crate) fn remote(text: &str) -> Result<String, String> {
     text.parse::<Remote>().map(|remote| remote.to_string()).map_err(|e| accepted(&e))
 }
 
-/// `200Mbit`, `1.5Gbit/s`, `10Gbps`, `off`. Network rates are decimal, and in bits.
+/// `200Mbit`, `1.5Gbit/s`, `10Gbps`, `125MB/s` or `off`, in bits a second. Prefixes are decimal, and a
+/// capital `B` means bytes.
 pub(crate) fn bandwidth(text: &str) -> Result<u64, String> {
-    let expected = || "a rate such as 200Mbit or 1Gbit is expected, or off".to_owned();
+    let expected = || "a rate such as 200Mbit, 1Gbit or 125MB/s is expected, or off".to_owned();
     if is_off(text) {
         return Ok(0);
     }
     let (number, unit) = split_unit(text);
+    // `MBPS` is `Mbps` in capitals.
+    let is_bytes = ["B", "B/s", "B/S", "Bps"].iter().any(|end| unit.ends_with(end));
     let unit = unit.to_ascii_lowercase();
     let unit = unit.strip_suffix("/s").or_else(|| unit.strip_suffix("ps")).unwrap_or(&unit);
-    let factor = match unit {
-        "bit" => 1.0,
-        "kbit" | "kb" => 1e3,
-        "mbit" | "mb" => 1e6,
-        "gbit" | "gb" => 1e9,
+    let (prefix, bits_each) = match unit.split_once('b') {
+        Some((prefix, "yte" | "ytes")) => (prefix, 8.0),
+        Some((prefix, "")) if is_bytes => (prefix, 8.0),
+        Some((prefix, "" | "it" | "its")) => (prefix, 1.0),
+        _ => return Err(expected()),
+    };
+    let factor = match prefix {
+        "" => 1.0,
+        "k" => 1e3,
+        "m" => 1e6,
+        "g" => 1e9,
         _ => return Err(expected()),
     };
     let number: f64 = number.trim().parse().map_err(|_| expected())?;
-    let bits = (number * factor).round();
+    let bits = (number * factor * bits_each).round();
     // Above 2^53 a float is no exact count; no network is that fast.
     match (1.0..9e15).contains(&bits) {
         true => Ok(bits as u64),
@@ -104,6 +113,12 @@ mod tests {
             ("1.5 Gbit/s", 1_500_000_000),
             ("10Gbps", 10_000_000_000),
             ("64000bit", 64_000),
+            ("125MB/s", 1_000_000_000),
+            ("125 MBps", 1_000_000_000),
+            ("1 MByte/s", 8_000_000),
+            ("125Mb/s", 125_000_000),
+            ("100MBit", 100_000_000),
+            ("100MBPS", 100_000_000),
             ("off", 0),
         ] {
             assert_eq!(bandwidth(text), Ok(bits), "{text}");

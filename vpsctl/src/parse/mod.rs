@@ -159,7 +159,7 @@ pub(crate) fn user(text: &str) -> Result<String, String> {
 
 /// The host name of a guest.
 pub(crate) fn host_name(text: &str) -> Result<String, String> {
-    HostName::parse(text).map(|name| name.as_str().to_owned()).map_err(|e| accepted(&e))
+    HostName::normalize(text).map(|name| name.as_str().to_owned()).map_err(|e| accepted(&e))
 }
 
 /// Virtual processors.

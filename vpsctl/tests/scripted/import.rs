@@ -140,7 +140,7 @@ fn what_cannot_be_imported_asks_nobody() {
     let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
     let (empty, pipe, fine) = (path("empty"), path("pipe"), path("fine"));
     std::fs::write(&empty, b"").unwrap();
-    std::fs::write(&fine, b"x").unwrap();
+    std::fs::write(&fine, format!("{:\n<512}", "x")).unwrap();
     let (qcow2, vmdk) = (path("qcow2"), path("vmdk"));
     std::fs::write(&qcow2, QCOW2).unwrap();
     std::fs::write(&vmdk, b"KDMV").unwrap();

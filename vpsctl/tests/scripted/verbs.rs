@@ -257,7 +257,7 @@ fn what_is_lost_is_asked_first() {
     assert_eq!(member.asked().did.len(), 1);
 }
 
-/// These had no question before: without a terminal they go on and warn, for this release.
+/// Scripts rely on these working without `--yes`.
 #[test]
 fn what_was_deleted_without_a_question_warns_first() {
     let disk = Disk { size_bytes: 10 << 30, ..Disk::default() };
@@ -276,7 +276,7 @@ fn what_was_deleted_without_a_question_warns_first() {
         (["image", "delete", "old"], "image old will be lost; volumes made of it stay"),
     ] {
         let member = Member::start(script());
-        let warning = format!("warning: --yes is missing: {lost}; the next release will refuse");
+        let warning = format!("warning: {lost} (--yes hides this warning)");
         let ended = run(member.address(), &args);
         ended.says(0, &warning);
         assert!(ended.stdout.contains("is deleted"), "{ended:#?}");

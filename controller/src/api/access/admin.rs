@@ -19,12 +19,13 @@ static HASH: OnceLock<String> = OnceLock::new();
 /// # Errors
 /// The file cannot be read or holds no token: what is accepted.
 pub fn take_admin_token(file: &Path) -> Result<(), String> {
-    let mut text = String::new();
-    // Room for blanks around it, and one byte to see that it is too much.
-    let bytes_max = 2 * TOKEN_BYTES_MAX as u64;
+    let mut bytes = Vec::new();
+    // Enough for UTF-16 and white space, and to detect a token that is too long.
+    let bytes_max = 4 * TOKEN_BYTES_MAX as u64;
     std::fs::File::open(file)
-        .and_then(|file| file.take(bytes_max).read_to_string(&mut text))
+        .and_then(|file| file.take(bytes_max).read_to_end(&mut bytes))
         .map_err(|error| format!("cannot be read: {error}"))?;
+    let text = drover_types::decode_lines(&bytes);
     let token = check(&text)?;
     HASH.get_or_init(|| hash(token));
     Ok(())

@@ -18,27 +18,28 @@ pub(in crate::api) fn cloud_init(field: &str, given: &CloudInit) -> Result<Cloud
     };
     let host_name = match given.host_name.as_str() {
         "" => String::new(),
-        name => HostName::parse(name).map_err(at("host_name"))?.as_str().to_owned(),
+        name => HostName::normalize(name).map_err(at("host_name"))?.as_str().to_owned(),
     };
     let keys = ssh_keys(&given.ssh_authorized_keys).map_err(at("ssh_authorized_keys"))?;
     user_data(&given.user_data).map_err(at("user_data"))?;
     Ok(CloudInit { host_name, ssh_authorized_keys: keys, user_data: given.user_data.clone() })
 }
 
-fn ssh_keys(lines: &[String]) -> Result<Vec<String>, Rejection> {
-    if lines.len() > SSH_KEYS_MAX {
+/// The entries are read together like one file, so that a client can pass on what a customer pasted,
+/// whole or line by line.
+fn ssh_keys(entries: &[String]) -> Result<Vec<String>, Rejection> {
+    let text = entries.join("\n");
+    if text.trim().is_empty() {
+        return Ok(Vec::new());
+    }
+    let keys = SshKey::read_file(text.as_bytes())?;
+    if keys.len() > SSH_KEYS_MAX {
         return Err(Rejection::new(
-            format!("{} keys", lines.len()),
+            format!("{} keys", keys.len()),
             format!("at most {SSH_KEYS_MAX}"),
         ));
     }
-    let keys = lines.iter().enumerate().map(|(index, line)| match SshKey::parse(line) {
-        Ok(key) => Ok(key.as_str().to_owned()),
-        Err(Rejection { value, accepted }) => {
-            Err(Rejection::new(format!("key {}: {value}", index + 1), accepted))
-        }
-    });
-    let keys = keys.collect::<Result<Vec<String>, Rejection>>()?;
+    let keys: Vec<String> = keys.iter().map(|key| key.as_str().to_owned()).collect();
     let bytes: usize = keys.iter().map(String::len).sum();
     if bytes > SSH_KEYS_BYTES_MAX {
         let accepted = format!("at most {SSH_KEYS_BYTES_MAX} bytes of keys together");
@@ -91,18 +92,31 @@ mod tests {
     }
 
     #[test]
+    fn input_from_an_order_form_is_accepted() {
+        let putty = "---- BEGIN SSH2 PUBLIC KEY ----\r\nComment: \"me@desk\"\r\n\
+                     AAAAC3NzaC1lZDI1NTE5AAAAIKZP\r\n---- END SSH2 PUBLIC KEY ----\r\n\r\n";
+        for ssh_authorized_keys in [vec![putty.into()], putty.lines().map(Into::into).collect()] {
+            let given =
+                CloudInit { host_name: "My_VPS".into(), ssh_authorized_keys, ..Default::default() };
+            let stored = cloud_init("cloud_init", &given).unwrap();
+            assert_eq!(stored.host_name, "my-vps");
+            assert_eq!(stored.ssh_authorized_keys, [KEY]);
+        }
+    }
+
+    #[test]
     fn what_cannot_work_names_its_field_and_what_would() {
         let keys =
             |keys: Vec<String>| CloudInit { ssh_authorized_keys: keys, ..Default::default() };
         let user_data = |text: &str| CloudInit { user_data: text.into(), ..Default::default() };
-        let host_name = CloudInit { host_name: "a_b".into(), ..Default::default() };
+        let host_name = CloudInit { host_name: "a/b".into(), ..Default::default() };
         let long = format!("{KEY} {}", "x".repeat(16_000));
         for (given, field, words) in [
             (host_name, "host_name", "such as web1.example.org"),
             (
                 keys(vec![KEY.into(), "secret".into()]),
                 "ssh_authorized_keys",
-                "key 2: a line without",
+                "without a public key (line 2)",
             ),
             (keys(vec![KEY.into(); 33]), "ssh_authorized_keys", "at most 32"),
             (keys(vec![long; 9]), "ssh_authorized_keys", "at most 131072 bytes"),
