@@ -363,3 +363,18 @@ fn a_closed_pipe_is_no_error() {
     let output = child.wait_with_output().unwrap();
     assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
 }
+
+/// The manual's next step shuts the guest down, so a dry run must fail where the import would.
+#[test]
+fn a_dry_run_of_import_xl_checks_disks_and_asks_the_cluster() {
+    let (cluster, folder) = (Controller::start(), tempfile::tempdir().unwrap());
+    let (file, disk) = (folder.path().join("web.cfg"), folder.path().join("disk"));
+    let text = format!("name = 'web'\ndisk = ['{},,xvda']\nvif = ['ip=192.0.2.9']", disk.display());
+    // With a comment in Latin-1.
+    std::fs::write(&file, [b"# caf\xe9\n", text.as_bytes()].concat()).unwrap();
+    let args = ["domain", "import-xl", file.to_str().unwrap(), "--network=nosuch", "--dry-run"];
+    std::fs::write(&disk, b"conectix\0").unwrap();
+    cluster.run(&args).says(2, "a VHD disk");
+    std::fs::write(&disk, [0; 512]).unwrap();
+    cluster.run(&args).says(3, "nosuch");
+}

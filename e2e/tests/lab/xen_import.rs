@@ -35,7 +35,8 @@ const XEN_TOOLS: &str = "\
 # Configuration file for the Xen instance shop.example.org, created
 # by xen-tools 4.9.2 on Tue Mar  3 10:11:12 2026.
 #
-bootloader  = 'pygrub'
+kernel      = '/usr/lib/xen/boot/pv-grub-x86_64.gz'
+extra       = '(hd0,1)/boot/grub/menu.lst'
 vcpus       = '1'
 memory      = '512'
 root        = '/dev/xvda2 ro'
@@ -44,7 +45,7 @@ disk        = [
                   'phy:/dev/vg0/shop.example.org-swap,xvda1,w',
               ]
 name        = 'shop.example.org'
-vif         = [ 'ip=10.78.0.150 ,mac=00:16:3E:0A:0B:0C,bridge=xenbr0' ]
+vif         = [ 'mac=00:16:3E:0A:0B:0C,bridge=xenbr0' ]
 on_poweroff = 'destroy'
 on_reboot   = 'restart'
 on_crash    = 'restart'
@@ -87,7 +88,8 @@ fn a_guest_of_xen_tools_moves_in(world: &mut World) -> Result<()> {
     let root = format!("--disk=xvda2={}/disk.img", folder.display());
     let swap = format!("--disk=xvda1={}/swap.img", folder.display());
     let import = |network| {
-        ["domain", "import-xl", &file, &root, &swap, "--node=host1", "--network", network]
+        let own = "--address=10.78.0.150";
+        ["domain", "import-xl", &file, &root, &swap, own, "--node=host1", "--network", network]
     };
 
     let refused = vpsctl.call(&import("typo"))?;

@@ -6,8 +6,11 @@ use clap::{ArgMatches, Args, FromArgMatches, Subcommand, ValueEnum};
 use drover_proto::v1::{Disk, DiskResize, NetworkInterface};
 use drover_types::{MemoryBytes, TimeZone, Vcpus};
 
-use super::{Detach, Limits, PlacementArgs, Yes};
-use crate::{parse, xl::Content};
+use super::{Detach, Limits, PlacementArgs, Yes, firewall::Switch};
+use crate::{
+    parse,
+    xl::{Content, GuestAddress},
+};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DomainCommand {
@@ -31,7 +34,8 @@ Examples:
     /// must not change meanwhile: shut the guest down on its old host first.
     #[command(after_help = "\
 Examples:
-  vpsctl domain import-xl web1.cfg --dry-run                   on its old host, where the disks are
+  vpsctl domain import-xl web1.cfg --network lan --dry-run     on its old host, where the disks are
+  vpsctl domain import-xl web1.cfg --network lan --address 192.0.2.10 --address 2001:db8::10
   vpsctl domain import-xl web1.cfg --network lan --start
   vpsctl domain import-xl web1.cfg --disk xvda=web1.img --disk xvdb=web1-data
                                                                a file here, and an image of the cluster")]
@@ -321,6 +325,20 @@ pub(crate) struct ImportXlArgs {
     /// [default: on bridges of the same names]
     #[arg(long, value_name = "NETWORK", value_parser = parse::network)]
     pub(crate) network: Option<String>,
+    /// An address that the guest uses and the vif's ip= does not list, for vif N (default 0); may be
+    /// repeated. `new` lets --network assign one, which you then configure in the guest
+    #[arg(long, value_name = "[N=]ADDRESS|new")]
+    pub(crate) address: Vec<GuestAddress>,
+    /// Anti-spoofing: drop the guest's packets from any other address [default: on]
+    #[arg(long, value_name = "on|off", hide_possible_values = true)]
+    pub(crate) source_check: Option<Switch>,
+    /// Skip the check of the boot disk. With virtio, BIOS or UEFI boots it, as the configuration says
+    /// [default: xen]
+    #[arg(long)]
+    pub(crate) platform: Option<PlatformKind>,
+    /// The guest's operating system, with virtio drivers installed; implies --platform virtio
+    #[arg(long)]
+    pub(crate) guest: Option<GuestKind>,
     /// The pool for its disks [default: the node's first]
     #[arg(long, value_name = "POOL", value_parser = parse::pool)]
     pub(crate) pool: Option<String>,
@@ -330,7 +348,7 @@ pub(crate) struct ImportXlArgs {
     /// Start it
     #[arg(long)]
     pub(crate) start: bool,
-    /// Print the domain's specification as JSON, and change nothing
+    /// Run all checks, print the domain's specification as JSON, and change nothing
     #[arg(long, conflicts_with = "detach")]
     pub(crate) dry_run: bool,
     #[command(flatten)]

@@ -1,13 +1,15 @@
 //! `vpsctl domain import-xl`.
 
 use drover_proto::v1::{
-    CreateDomainRequest, Disk, Domain, domain_service_client::DomainServiceClient,
+    CreateDomainRequest, Disk, Domain, GetImageRequest, Platform, SourceCheck,
+    domain_service_client::DomainServiceClient, image_service_client::ImageServiceClient,
 };
-use drover_types::MIB;
+use drover_types::{ImageFormat, MIB, Qcow2Header, Rejection};
+use tonic::{Code, Status};
 
 use super::{Context, call, domain, files::ImageFile, import, request_id};
 use crate::{
-    args::{Format, ImageName, ImportArgs, ImportXlArgs},
+    args::{Format, ImageName, ImportArgs, ImportXlArgs, PlatformKind},
     error::Error,
     out::{human::short, json, print},
     parse,
@@ -20,7 +22,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 pub(super) async fn run(context: &Context, args: ImportXlArgs) -> Result<(), Error> {
     let shown = args.file.display();
     let bytes = read(&args.file).map_err(|error| Error::Local(format!("{shown}: {error}")))?;
-    let guest = xl::read(&bytes, &args.disk).map_err(|wrong| {
+    let guest = xl::read(&bytes, options(&args)).map_err(|wrong| {
         let lines: String = wrong.iter().map(|reason| format!("\n  {reason}")).collect();
         Error::Usage(format!("{shown} cannot become a domain:{lines}"))
     })?;
@@ -29,12 +31,6 @@ pub(super) async fn run(context: &Context, args: ImportXlArgs) -> Result<(), Err
         Error::Usage(format!("--name: is missing: {shown} has none that a domain could have"))
     })?;
     let mut spec = guest.spec;
-    if let Some(network) = &args.network {
-        for interface in &mut spec.interfaces {
-            interface.network.clone_from(network);
-            interface.bridge.clear();
-        }
-    }
     for note in &guest.notes {
         eprintln!("note: {note}");
     }
@@ -48,26 +44,24 @@ pub(super) async fn run(context: &Context, args: ImportXlArgs) -> Result<(), Err
         };
     }
     if args.dry_run {
-        return print(&json::object(&spec)?);
+        print(&json::object(&spec)?)?;
     }
     // Disks take hours to send: what can be refused without them is refused first.
     let (mut trial, mut imports) = (spec.clone(), Vec::new());
-    for (disk, (_, content)) in trial.disks.iter_mut().zip(guest.disks) {
+    for (disk, (device, content)) in trial.disks.iter_mut().zip(guest.disks) {
         let Content::File(file) = content else { continue };
-        // A disk of a guest may begin with anything, as one without partitions does.
-        let opened = ImageFile::open(&file)?;
-        let is_qcow2 = import::is_qcow2(&opened.chunk(0)?);
+        let (format, size_bytes) = check_disk(&device, &file)?;
+        check_image_name(context, &device, &disk.image).await?;
         imports.push(ImportArgs {
             name: ImageName { image: disk.image.clone() },
             file: Some(file),
             url: None,
-            format: Some(if is_qcow2 { Format::Qcow2 } else { Format::Raw }),
+            format: Some(format),
             sha256: None,
             sha512: None,
             node: args.node.clone(),
             pool: args.pool.clone(),
         });
-        let size_bytes = opened.bytes.next_multiple_of(MIB);
         *disk = Disk { image: String::new(), size_bytes, ..disk.clone() };
     }
     let request = |spec| CreateDomainRequest {
@@ -79,6 +73,9 @@ pub(super) async fn run(context: &Context, args: ImportXlArgs) -> Result<(), Err
     };
     let trial = CreateDomainRequest { validate_only: true, ..request(trial) };
     call!(context, DomainServiceClient::create_domain, trial)?;
+    if args.dry_run {
+        return Ok(());
+    }
 
     let mut sent = Vec::new();
     let result = async {
@@ -98,6 +95,48 @@ pub(super) async fn run(context: &Context, args: ImportXlArgs) -> Result<(), Err
         );
     }
     result
+}
+
+fn options(args: &ImportXlArgs) -> xl::Options<'_> {
+    xl::Options {
+        contents: &args.disk,
+        network: args.network.as_deref(),
+        addresses: &args.address,
+        no_source_check: args.source_check.map(SourceCheck::from) == Some(SourceCheck::Off),
+        platform: args.platform.map(|platform| match platform {
+            PlatformKind::Virtio => Platform::Virtio,
+            PlatformKind::Xen => Platform::Xen,
+        }),
+        is_windows: args.guest.is_some(),
+    }
+}
+
+/// Runs the checks of an image import on a disk. Returns its format and the size of its volume.
+fn check_disk(device: &str, path: &std::path::Path) -> Result<(Format, u64), Error> {
+    let field = format!("disk {device}");
+    let refused = |rejection: Rejection| Error::Usage(rejection.at(&field).to_string());
+    let file = ImageFile::open_for(&field, path)?;
+    let mut head = file.chunk(0)?;
+    head.truncate(ImageFormat::HEAD_BYTES);
+    // A disk without partitions may begin with anything, so raw is assumed.
+    let format = if import::is_qcow2(&head) { Format::Qcow2 } else { Format::Raw };
+    format.checked().check(&head).map_err(refused)?;
+    format.checked().check_length(&head, file.bytes).map_err(refused)?;
+    let bytes = Qcow2Header::parse(&head).map_or(file.bytes, |header| header.size_bytes);
+    Ok((format, bytes.next_multiple_of(MIB)))
+}
+
+/// Refuses an image name that is taken, usually by an earlier attempt.
+async fn check_image_name(context: &Context, device: &str, image: &str) -> Result<(), Error> {
+    let request = GetImageRequest { name: image.to_owned() };
+    let id = short(image);
+    match call!(context, ImageServiceClient::get_image, request) {
+        Err(Error::Refused(status)) if status.code() == Code::NotFound => Ok(()),
+        Err(error) => Err(error),
+        Ok(_) => Err(Error::from(Status::already_exists(format!(
+            "{image} exists already: use it with --disk {device}={image}, or: vpsctl image delete {id}"
+        )))),
+    }
 }
 
 fn read(path: &std::path::Path) -> std::io::Result<Vec<u8>> {

@@ -13,6 +13,8 @@ pub(super) struct XlDisk {
     pub(super) name: XenDisk,
     pub(super) read_only: bool,
     pub(super) is_cdrom: bool,
+    /// The format of `target`, if it has to be converted first.
+    pub(super) unsupported_format: Option<String>,
 }
 
 const FORMATS: [&str; 7] = ["raw", "qcow", "qcow2", "vhd", "qed", "phy", "aio"];
@@ -28,6 +30,7 @@ pub(super) fn read(text: &str) -> Result<XlDisk, String> {
         name: XenDisk::at(0),
         read_only: false,
         is_cdrom: false,
+        unsupported_format: None,
     };
     // The target may have commas when it is named, and is the last part then.
     let (text, target) = match text.split_once("target=") {
@@ -82,12 +85,7 @@ pub(super) fn read(text: &str) -> Result<XlDisk, String> {
     if disk.is_cdrom {
         return Ok(disk);
     }
-    if matches!(format.as_str(), "vhd" | "qed" | "qcow") {
-        return Err(format!(
-            "{} is of the format {format}; accepted: raw and qcow2 (qemu-img convert -O qcow2 makes one)",
-            disk.target
-        ));
-    }
+    disk.unsupported_format = matches!(format.as_str(), "vhd" | "qed" | "qcow").then_some(format);
     disk.name = name(&disk.device)?;
     Ok(disk)
 }

@@ -1,16 +1,37 @@
 //! Makes a domain of a Xen guest's configuration: what is taken over, what is not, and why.
 
+mod boot;
 mod disk;
 mod file;
+mod network;
+mod probe;
 
 use std::path::PathBuf;
 
-use drover_proto::v1::{Boot, DomainSpec, NetworkInterface, Platform, RestartPolicy};
-use drover_types::{DISKS_MAX, DomainId, INTERFACES_MAX, MemoryBytes, Vcpus, XenDisk, decode_text};
+use drover_proto::v1::{Disk, DomainSpec, Platform, RestartPolicy, SourceCheck};
+use drover_types::{DISKS_MAX, DomainId, MemoryBytes, Vcpus, XenDisk, decode_lines};
 
-use crate::parse;
 use disk::XlDisk;
 use file::{Settings, Value};
+pub(crate) use network::GuestAddress;
+
+/// The flags that supplement a configuration.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Options<'a> {
+    /// The content of disks, by their names in the guest.
+    pub(crate) contents: &'a [(String, Content)],
+    pub(crate) network: Option<&'a str>,
+    pub(crate) addresses: &'a [GuestAddress],
+    pub(crate) no_source_check: bool,
+    pub(crate) platform: Option<Platform>,
+    pub(crate) is_windows: bool,
+}
+
+impl Options<'_> {
+    fn is_virtio(&self) -> bool {
+        self.platform.map_or(self.is_windows, |platform| platform == Platform::Virtio)
+    }
+}
 
 /// Where a disk's content comes from.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,25 +71,29 @@ const WITHOUT_A_WORD: [&str; 12] = [
     "xen_platform_pci",
 ];
 
-/// Reads a configuration. `contents` says where disks have their content, by their names in the guest.
+/// Reads a configuration.
 ///
 /// # Errors
 /// All reasons for which it cannot become a domain.
-pub(crate) fn read(bytes: &[u8], contents: &[(String, Content)]) -> Result<Guest, Vec<String>> {
-    let text = decode_text(bytes).ok_or_else(|| vec!["is no text".to_owned()])?;
+pub(crate) fn read(bytes: &[u8], options: Options<'_>) -> Result<Guest, Vec<String>> {
+    let text = decode_lines(bytes);
+    if text.contains('\0') {
+        return Err(vec!["is no text".to_owned()]);
+    }
     let settings = file::read(&text).map_err(|wrong| vec![wrong])?;
-    let mut import = Import { settings, notes: Vec::new(), wrong: Vec::new() };
-    let guest = import.guest(contents);
+    let mut import = Import { options, settings, notes: Vec::new(), wrong: Vec::new() };
+    let guest = import.guest();
     if import.wrong.is_empty() { Ok(guest) } else { Err(import.wrong) }
 }
 
-struct Import {
+struct Import<'a> {
+    options: Options<'a>,
     settings: Settings,
     notes: Vec<String>,
     wrong: Vec<String>,
 }
 
-impl Import {
+impl Import<'_> {
     fn text(&mut self, name: &str) -> Option<String> {
         let value = self.settings.remove(name)?;
         let text = value.text().filter(|text| !text.trim().is_empty());
@@ -95,25 +120,11 @@ impl Import {
         number
     }
 
-    fn guest(&mut self, contents: &[(String, Content)]) -> Guest {
-        let kind = self.text("type").or_else(|| self.text("builder")).unwrap_or_default();
-        if kind == "hvm" {
-            let note = "type: hvm: its own Linux is started without a BIOS, by its disk's boot loader entries";
-            self.notes.push(note.to_owned());
+    fn guest(&mut self) -> Guest {
+        if self.list("pci").iter().any(|device| device != "0") {
+            self.wrong.push("pci: devices of the host cannot be passed on".to_owned());
         }
-        for (name, why) in [
-            ("pci", "devices of the host cannot be passed on"),
-            ("viridian", "Windows needs a domain of its own: vpsctl domain create --guest windows"),
-        ] {
-            let value = self.settings.remove(name);
-            let is_set = !matches!(&value, None | Some(Value::Number(0)))
-                && value != Some(Value::List(vec![]));
-            if is_set {
-                self.wrong.push(format!("{name}: {why}"));
-            }
-        }
-        let mut spec = DomainSpec { boot: Some(self.boot()), ..DomainSpec::default() };
-        spec.set_platform(Platform::Xen);
+        let mut spec = DomainSpec::default();
         let memory = self.number("memory").unwrap_or(128);
         match memory.checked_mul(1 << 20).and_then(|bytes| MemoryBytes::try_from(bytes).ok()) {
             Some(bytes) => spec.memory_bytes = bytes.get(),
@@ -127,7 +138,14 @@ impl Import {
         }
         self.no_more_than("maxvcpus", vcpus, "a domain's vCPUs do not change while it runs");
         spec.interfaces = self.interfaces();
-        let disks = self.disks(contents, &mut spec);
+        if self.options.no_source_check {
+            spec.firewall.get_or_insert_default().set_source_check(SourceCheck::Off);
+        }
+        let mut disks = self.disks();
+        self.boot(&mut spec, &mut disks);
+        spec.disks = self.disk_specs(&disks);
+        let disks =
+            disks.into_iter().map(|(disk, content)| (disk.name.to_string(), content)).collect();
         spec.set_on_reboot(self.policy("on_reboot", RestartPolicy::Restart));
         spec.set_on_crash(self.policy("on_crash", RestartPolicy::Stop));
         if let Some(other) = self.text("on_poweroff").filter(|policy| policy != "destroy") {
@@ -160,31 +178,6 @@ impl Import {
         Some(id)
     }
 
-    /// A kernel of the host's, or the one on the first disk.
-    fn boot(&mut self) -> Boot {
-        let kernel = self.text("kernel").unwrap_or_default();
-        let initramfs = self.text("ramdisk").or_else(|| self.text("initrd")).unwrap_or_default();
-        let root = self.text("root").map(|root| match root.starts_with("root=") {
-            true => root,
-            false => format!("root={root}"),
-        });
-        let extra = self.text("extra");
-        let cmdline = self.text("cmdline");
-        let loads_another =
-            ["grub", "pvboot", "hvmloader"].iter().any(|name| kernel.contains(name));
-        if kernel.is_empty() || loads_another {
-            // The disk's own entry knows its root.
-            let command_line = cmdline.filter(|_| !loads_another).or(extra).unwrap_or_default();
-            return Boot { command_line, ..Boot::default() };
-        }
-        self.notes.push(format!(
-            "kernel: {kernel} has to be on each node that may run it; without this line the kernel on its first disk \
-             boots"
-        ));
-        let joined = || [root, extra].into_iter().flatten().collect::<Vec<_>>().join(" ");
-        Boot { kernel, initramfs, command_line: cmdline.unwrap_or_else(joined), ..Boot::default() }
-    }
-
     fn policy(&mut self, name: &str, usual: RestartPolicy) -> RestartPolicy {
         match self.text(name).as_deref() {
             None => usual,
@@ -198,46 +191,7 @@ impl Import {
         }
     }
 
-    fn interfaces(&mut self) -> Vec<NetworkInterface> {
-        let vifs = self.list("vif");
-        if vifs.len() > INTERFACES_MAX {
-            self.wrong.push(format!("vif: {}; accepted: at most {INTERFACES_MAX}", vifs.len()));
-        }
-        let mut interfaces = Vec::new();
-        for (index, vif) in vifs.iter().enumerate() {
-            let mut taken = Vec::new();
-            let mut others = Vec::new();
-            for part in vif.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-                match part.split_once('=').map(|(name, value)| (name.trim(), value.trim())) {
-                    Some((name @ ("mac" | "bridge"), value)) => {
-                        taken.push(format!("{name}={value}"))
-                    }
-                    Some(("ip", value)) => taken.extend(value.split_whitespace().map(|address| {
-                        format!("address={}", address.split('/').next().unwrap_or_default())
-                    })),
-                    Some((name, _)) => others.push(name),
-                    None => others.push(part),
-                }
-            }
-            // What Xen's scripts and emulated cards need.
-            others.retain(|name| !["type", "model", "vifname", "script", "backend"].contains(name));
-            if !others.is_empty() {
-                self.notes.push(format!("vif[{index}]: not taken: {}", others.join(", ")));
-            }
-            let text = if taken.is_empty() { "default".to_owned() } else { taken.join(",") };
-            match parse::interface(&text) {
-                Ok(interface) => interfaces.push(interface),
-                Err(wrong) => self.wrong.push(format!("vif[{index}]: {wrong}")),
-            }
-        }
-        interfaces
-    }
-
-    fn disks(
-        &mut self,
-        contents: &[(String, Content)],
-        spec: &mut DomainSpec,
-    ) -> Vec<(String, Content)> {
+    fn disks(&mut self) -> Vec<(XlDisk, Content)> {
         let mut disks: Vec<XlDisk> = Vec::new();
         for (index, text) in self.list("disk").iter().enumerate() {
             match disk::read(text) {
@@ -259,40 +213,57 @@ impl Import {
         }
         // Partitions stay in their order: as for pygrub, the first one has the kernel.
         disks.sort_by_key(|disk| disk.name.letter());
-        let are_in_order =
-            disks.iter().zip(0..).all(|(disk, place)| disk.name == XenDisk::at(place));
         if disks.len() > DISKS_MAX {
             self.wrong.push(format!("disk: {}; accepted: at most {DISKS_MAX}", disks.len()));
         }
-        for (name, _) in contents {
+        for (name, _) in self.options.contents {
             if !disks.iter().any(|disk| disk::name(name) == Ok(disk.name)) {
                 self.wrong.push(format!("--disk {name}: the configuration has no such disk"));
             }
         }
-        let mut found = Vec::new();
-        for disk in &disks {
-            let name = disk.name.to_string();
-            if disk.device != name {
-                self.notes
-                    .push(format!("disk {} becomes {name}: its fstab may name it", disk.device));
+        disks
+            .into_iter()
+            .filter_map(|disk| self.content(&disk).map(|found| (disk, found)))
+            .collect()
+    }
+
+    fn content(&mut self, disk: &XlDisk) -> Option<Content> {
+        let XlDisk { name, target, .. } = disk;
+        let given = self.options.contents.iter().find(|(given, _)| disk::name(given) == Ok(*name));
+        let here = PathBuf::from(target);
+        let wrong = match (given, &disk.unsupported_format) {
+            (Some((_, content)), _) => return Some(content.clone()),
+            (None, Some(format)) => format!(
+                "disk {name}: {target} has the format {format}; accepted: raw and qcow2. Convert it with \
+                 qemu-img convert -O qcow2, and give --disk {name}=FILE"
+            ),
+            (None, None) if here.exists() => return Some(Content::File(here)),
+            (None, None) => format!(
+                "disk {name}: {target} is not on this machine; say where its content is: --disk {name}=IMAGE, or a file"
+            ),
+        };
+        self.wrong.push(wrong);
+        None
+    }
+
+    fn disk_specs(&mut self, disks: &[(XlDisk, Content)]) -> Vec<Disk> {
+        let is_virtio = self.options.is_virtio();
+        let are_in_order =
+            disks.iter().zip(0..).all(|((disk, _), at)| disk.name == XenDisk::at(at));
+        let mut specs = Vec::new();
+        for ((disk, _), letter) in disks.iter().zip('a'..='z') {
+            let device = &disk.device;
+            if is_virtio && disk.name.partition().is_some() {
+                self.wrong.push(format!("disk {device}: a single partition needs --platform xen"));
             }
-            let given = contents
-                .iter()
-                .find(|(given, _)| disk::name(given) == Ok(disk.name))
-                .map(|(_, content)| content);
-            let here = PathBuf::from(&disk.target);
-            match given.cloned().or_else(|| here.exists().then_some(Content::File(here))) {
-                Some(content) => found.push((name.clone(), content)),
-                None => self.wrong.push(format!(
-                    "disk {name}: {} is not on this machine; say where its content is: --disk {name}=IMAGE, or a file",
-                    disk.target
-                )),
+            let name = if is_virtio { format!("vd{letter}") } else { disk.name.to_string() };
+            if *device != name && !self.options.is_windows {
+                self.notes.push(format!("disk {device} becomes {name}: its fstab may name it"));
             }
-            let read_only = disk.read_only;
-            let xen_device = if are_in_order { String::new() } else { name };
-            spec.disks.push(drover_proto::v1::Disk { read_only, xen_device, ..Default::default() });
+            let xen_device = if are_in_order || is_virtio { String::new() } else { name };
+            specs.push(Disk { read_only: disk.read_only, xen_device, ..Disk::default() });
         }
-        found
+        specs
     }
 }
 

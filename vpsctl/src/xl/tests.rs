@@ -1,6 +1,16 @@
 //! Configurations as people have them.
 
+use drover_proto::v1::{Boot, Firmware, GuestSystem, NetworkInterface};
+
 use super::*;
+
+fn read(bytes: &[u8], contents: &[(String, Content)]) -> Result<Guest, Vec<String>> {
+    super::read(bytes, Options { contents, ..Options::default() })
+}
+
+fn import(text: &str, options: Options<'_>) -> Result<Guest, String> {
+    super::read(text.as_bytes(), options).map_err(|wrong| wrong.join("\n"))
+}
 
 fn image(name: &str) -> Content {
     Content::Image(name.to_owned())
@@ -101,7 +111,6 @@ fn what_cannot_come_along_is_said() {
         read(text.as_bytes(), &[("xvdd".to_owned(), image("images/x"))]).unwrap_err().join("\n");
     for words in [
         "pci:",
-        "viridian:",
         "memory: 16",
         "vif[0]: mac",
         "does not overlap xvda2",
@@ -112,4 +121,87 @@ fn what_cannot_come_along_is_said() {
         assert!(wrong.contains(words), "{words}: {wrong}");
     }
     assert_eq!(read(b"\x00\x01\xff", &[]), Err(vec!["is no text".to_owned()]));
+}
+
+#[test]
+fn a_network_never_replaces_the_address_of_a_guest_silently() {
+    let text = "vif = ['ip=192.0.2.9', 'bridge=xenbr0']";
+    let in_lan = Options { network: Some("networks/lan"), ..Options::default() };
+    assert!(import(text, in_lan).unwrap_err().contains("--address 1=ADDRESS"));
+    let with = |flag: &str| import(text, Options { addresses: &[flag.parse().unwrap()], ..in_lan });
+    assert_eq!(with("1=192.0.2.10").unwrap().spec.interfaces[1].addresses, ["192.0.2.10"]);
+    assert!(with("1=new").unwrap().spec.interfaces[1].addresses.is_empty());
+    assert!(with("2=192.0.2.10").unwrap_err().contains("no vif[2]"));
+    let notes = import(text, Options::default()).unwrap().notes.join("\n");
+    assert!(notes.contains("own IPv6 addresses") && notes.contains("nor reserved"), "{notes}");
+}
+
+#[test]
+fn address_blocks_are_kept_or_refused() {
+    let text = "vif = ['script=vif-route,ip=192.0.2.10/24 198.51.100.8/29 2001:db8:1::/64']";
+    assert!(import(text, Options::default()).unwrap_err().contains("--source-check off"));
+    let addresses = &["2001:db8:1::2".parse().unwrap()];
+    let guest = import(text, Options { addresses, ..Options::default() }).unwrap();
+    let held = &guest.spec.interfaces[0].addresses;
+    assert_eq!(held[..2], ["192.0.2.10", "198.51.100.8"]);
+    assert_eq!(held[8..], ["198.51.100.15", "2001:db8:1::2"]);
+    for words in ["script=vif-route", "/24", "/29", "/64"] {
+        assert!(guest.notes.join("\n").contains(words), "{words}: {guest:?}");
+    }
+    let open = import(text, Options { no_source_check: true, ..Options::default() }).unwrap();
+    assert_eq!(open.spec.firewall.unwrap().source_check(), SourceCheck::Off);
+}
+
+#[test]
+fn the_command_line_is_translated() {
+    let line = |text| import(text, Options::default()).unwrap().spec.boot.unwrap().command_line;
+    assert_eq!(
+        line("kernel = '/k'; root = '/dev/hda2 ro'; extra = 'resume=/dev/sda1 a=/dev/md0'"),
+        "root=/dev/xvda2 ro resume=/dev/xvda1 a=/dev/md0"
+    );
+    assert_eq!(line("kernel = 'pv-grub-x86_64.gz'; extra = '(hd0)/boot/grub/menu.lst'"), "");
+}
+
+/// A disk with one partition, which has a magic number at `offset`.
+fn disk_with(offset: usize, magic: &[u8]) -> tempfile::NamedTempFile {
+    let mut bytes = vec![0; 16 << 10];
+    bytes[450..459].copy_from_slice(&[0x83, 0, 0, 0, 8, 0, 0, 0, 24]);
+    bytes[510..512].copy_from_slice(&[0x55, 0xaa]);
+    bytes[4096 + offset..][..magic.len()].copy_from_slice(magic);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, bytes).unwrap();
+    file
+}
+
+#[test]
+fn the_disk_decides_whether_an_hvm_guest_needs_firmware() {
+    for (disk, setting, refusal) in [
+        (disk_with(1080, b"\x53\xef"), "viridian = 1; firmware = 'ovmf'", None),
+        (disk_with(0, b""), "viridian = 1", None),
+        (disk_with(0, b""), "bios = 'ovmf'", Some("--platform virtio")),
+        (disk_with(0, b"XFSB"), "", Some("from XFS")),
+        (disk_with(3, b"NTFS    "), "", Some("holds Windows")),
+    ] {
+        let text = format!("type = 'hvm'; disk = ['{},,xvda']; {setting}", disk.path().display());
+        match (import(&text, Options::default()), refusal) {
+            (Ok(guest), None) => assert_eq!(guest.spec.platform(), Platform::Xen),
+            (Err(wrong), Some(words)) if wrong.contains(words) => {}
+            other => panic!("{text}: {other:?}"),
+        }
+        let spec = import(&text, Options { is_windows: true, ..Options::default() }).unwrap().spec;
+        assert_eq!(
+            (spec.platform(), spec.guest_system()),
+            (Platform::Virtio, GuestSystem::Windows)
+        );
+        assert_eq!(spec.boot.unwrap().firmware() == Firmware::Uefi, setting.contains("ovmf"));
+    }
+}
+
+#[test]
+fn a_converted_disk_boots_although_swap_is_listed_first() {
+    let swap = disk_with(4086, b"SWAPSPACE2");
+    let text = format!("disk = ['{},,xvda', 'vhd:/root.vhd,xvdb,w']", swap.path().display());
+    let guest = read(text.as_bytes(), &[("xvdb".to_owned(), image("images/root"))]).unwrap();
+    assert_eq!(guest.disks[0].1, image("images/root"));
+    assert_eq!(guest.spec.disks[0].xen_device, "xvdb");
 }

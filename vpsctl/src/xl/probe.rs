@@ -1,0 +1,100 @@
+//! Recognises the system on a guest's disk by partition types and magic numbers.
+//!
+//! The disk is untrusted and this runs as root on the old host, so no filesystem is parsed.
+
+use std::fs::File;
+use std::os::unix::fs::{FileExt, FileTypeExt};
+use std::path::Path;
+
+use drover_types::{ImageFormat, Partition, Qcow2Header};
+
+/// The content of a disk, as far as it decides how the disk can boot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum System {
+    /// An ext filesystem, from which the hypervisor can load a kernel.
+    Ext,
+    /// A format that only the guest's own boot loader can read.
+    Unreadable(&'static str),
+    Windows,
+    Swap,
+}
+
+/// Offsets within a volume, and the magic numbers there.
+const MAGIC: [(u64, &[u8], System); 8] = [
+    (3, b"NTFS    ", System::Windows),
+    (3, b"-FVE-FS-", System::Windows),
+    (0, b"XFSB", System::Unreadable("XFS")),
+    (0, b"LUKS\xba\xbe", System::Unreadable("LUKS")),
+    (512, b"LABELONE", System::Unreadable("LVM")),
+    (4086, b"SWAPSPACE2", System::Swap),
+    (1080, b"\x53\xef", System::Ext),
+    (0x1_0040, b"_BHRfS_M", System::Unreadable("Btrfs")),
+];
+
+/// Judges a disk by its first recognised partition, which is where installers put `/boot`. `None` if
+/// nothing is recognised or the disk cannot be read.
+pub(super) fn system(path: &Path) -> Option<System> {
+    let disk = Disk::open(path)?;
+    let sectors = (0..ImageFormat::HEAD_BYTES as u64).step_by(512);
+    let head: Vec<u8> = sectors.map_while(|offset| disk.read(offset, 512)).flatten().collect();
+    let partitions = Partition::list(&head);
+    if partitions.is_empty() {
+        return disk.volume(0);
+    }
+    let systems = partitions.iter().filter_map(|partition| {
+        disk.volume(partition.start).or(match partition.kind {
+            // NTFS, and Microsoft's reserved partition.
+            0x07 | 0xe3c9_e316 => Some(System::Windows),
+            0xa5 | 0xa6 | 0xa9 | 0x516e_7cb4..=0x516e_7cba => Some(System::Unreadable("BSD")),
+            _ => None,
+        })
+    });
+    systems.min_by_key(|system| *system == System::Swap)
+}
+
+struct Disk {
+    file: File,
+    qcow2: Option<Qcow2Header>,
+}
+
+impl Disk {
+    fn open(path: &Path) -> Option<Self> {
+        // Opening a pipe would wait for its writer.
+        path.metadata()
+            .ok()
+            .filter(|found| found.is_file() || found.file_type().is_block_device())?;
+        let raw = Self { file: File::open(path).ok()?, qcow2: None };
+        let qcow2 = Qcow2Header::parse(&raw.read(0, Qcow2Header::HEAD_BYTES)?).ok();
+        Some(Self { qcow2, ..raw })
+    }
+
+    fn volume(&self, start: u64) -> Option<System> {
+        MAGIC.iter().find_map(|(offset, magic, system)| {
+            (self.read(start.checked_add(*offset)?, magic.len())? == *magic).then_some(*system)
+        })
+    }
+
+    /// In a qcow2 image, the range must lie within one sector.
+    fn read(&self, offset: u64, length: usize) -> Option<Vec<u8>> {
+        let mut bytes = vec![0; length];
+        self.file.read_exact_at(&mut bytes, self.locate(offset)?).ok()?;
+        Some(bytes)
+    }
+
+    /// The offset in the file; `None` for a qcow2 cluster that is empty or compressed.
+    fn locate(&self, offset: u64) -> Option<u64> {
+        const COPIED: u64 = 1 << 63;
+        const OFFSET_MASK: u64 = 0x00ff_ffff_ffff_fe00;
+        let Some(header) = &self.qcow2 else { return Some(offset) };
+        let entry = |table: u64, index: u64| {
+            let mut bytes = [0; 8];
+            self.file.read_exact_at(&mut bytes, table.checked_add(index * 8)?).ok()?;
+            let entry = u64::from_be_bytes(bytes) & !COPIED;
+            (entry != 0 && entry & !OFFSET_MASK == 0).then_some(entry)
+        };
+        let cluster_bytes = 1_u64 << header.cluster_bits;
+        let (cluster, per_table) = (offset / cluster_bytes, cluster_bytes / 8);
+        let table = entry(header.l1_offset, cluster / per_table)?;
+        Some(entry(table, cluster % per_table)? + offset % cluster_bytes)
+    }
+}
