@@ -68,6 +68,7 @@ impl Service {
             )
             .warn_if(!is_closed, "close the cluster: vpsctl cluster require-tls --help"),
             room(world),
+            crate::workflows::network::conflicts_finding(world),
             self.history_finding(&self.store.view()),
         ];
         let newest = members.iter().map(|member| member.version).max().unwrap_or_default();

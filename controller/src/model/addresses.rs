@@ -1,15 +1,19 @@
 //! Which addresses are in use on each bridge, as the rows of domains and networks say.
 //!
 //! Machines on one bridge reach each other directly, so an address may be in use there once. The
-//! agents' default bridge, whose name is empty, counts as one bridge.
+//! agents' default bridge counts as one bridge, whether its name is left empty or spelled out. That
+//! holds even if nodes name it differently, because domains migrate between them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use drover_types::{DomainId, InterfaceAddress, MacAddress, NetworkId, Subnet};
 use rpds::RedBlackTreeMapSync;
 
-use super::{DomainRecord, NetworkRecord, records};
+use super::{DomainRecord, NetworkRecord, NodeRecord, records};
+
+/// Assumed for an agent that is too old to report its default bridge: the default of `--bridge`.
+const UNREPORTED_BRIDGE: &str = "br0";
 
 /// Who uses an address.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,7 +29,10 @@ pub enum AddressUser {
 /// Two domains may use the same address: earlier releases allowed it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AddressIndex {
+    /// By [canonical name](Self::canonical).
     bridges: BTreeMap<String, Bridge>,
+    /// The names of the nodes' default bridges.
+    default_bridges: BTreeSet<String>,
     /// Nearly always one domain.
     macs: RedBlackTreeMapSync<MacAddress, Vec<DomainId>>,
 }
@@ -40,10 +47,28 @@ struct Bridge {
 }
 
 impl AddressIndex {
+    /// Whether two names refer to the same bridge.
+    #[must_use]
+    pub fn is_same_bridge(&self, one: &str, other: &str) -> bool {
+        self.canonical(one) == self.canonical(other)
+    }
+
+    /// The groups of domains that hold the same address on one bridge. Reads the whole index.
+    pub fn conflicts(&self) -> impl Iterator<Item = BTreeSet<&DomainId>> {
+        let users = self.bridges.values().flat_map(|bridge| bridge.users.values());
+        users.filter(|users| users.len() > 1).filter_map(|users| {
+            let domains = BTreeSet::from_iter(users.iter().filter_map(|user| match user {
+                AddressUser::Domain(id) => Some(id),
+                AddressUser::Network(_) => None,
+            }));
+            (domains.len() > 1).then_some(domains)
+        })
+    }
+
     /// Who uses the address on the bridge.
     #[must_use]
     pub fn users(&self, bridge: &str, address: InterfaceAddress) -> &[AddressUser] {
-        let users = self.bridges.get(bridge).and_then(|held| held.users.get(&address.number()));
+        let users = self.get(bridge).and_then(|held| held.users.get(&address.number()));
         users.map_or(&[], Vec::as_slice)
     }
 
@@ -51,7 +76,7 @@ impl AddressIndex {
     /// end of the run of addresses in use that it belongs to.
     #[must_use]
     pub fn run_end(&self, bridge: &str, number: u128) -> Option<u128> {
-        self.bridges.get(bridge)?.in_use.end_of(number)
+        self.get(bridge)?.in_use.end_of(number)
     }
 
     /// The users of each address in use in this range of numbers.
@@ -60,13 +85,13 @@ impl AddressIndex {
         bridge: &str,
         numbers: RangeInclusive<u128>,
     ) -> impl Iterator<Item = &[AddressUser]> {
-        let users = self.bridges.get(bridge).map(|held| held.users.range(numbers));
+        let users = self.get(bridge).map(|held| held.users.range(numbers));
         users.into_iter().flatten().map(|(_, users)| users.as_slice())
     }
 
     /// The subnets on the bridge, each with its network.
     pub fn subnets(&self, bridge: &str) -> impl Iterator<Item = (&NetworkId, Subnet)> {
-        let networks = self.bridges.get(bridge).into_iter().flat_map(|held| &held.networks);
+        let networks = self.get(bridge).into_iter().flat_map(|held| &held.networks);
         networks.flat_map(|(id, subnets)| subnets.iter().map(move |subnet| (id, *subnet)))
     }
 
@@ -126,11 +151,37 @@ impl AddressIndex {
         self.forget_if_empty(bridge_of(record));
     }
 
+    /// Empties the index and returns true if the set of default bridges has changed: the caller
+    /// then adds all rows again.
+    pub(super) fn reset_for<'a>(&mut self, nodes: impl Iterator<Item = &'a NodeRecord>) -> bool {
+        let names = BTreeSet::from_iter(nodes.map(|node| match node.default_bridge.as_str() {
+            "" => UNREPORTED_BRIDGE,
+            name => name,
+        }));
+        let default_bridges = names.into_iter().map(str::to_owned).collect();
+        let has_changed = self.default_bridges != default_bridges;
+        if has_changed {
+            *self = Self { default_bridges, ..Self::default() };
+        }
+        has_changed
+    }
+
+    /// Empty for the default bridge.
+    fn canonical<'a>(&self, name: &'a str) -> &'a str {
+        if self.default_bridges.contains(name) { "" } else { name }
+    }
+
+    fn get(&self, name: &str) -> Option<&Bridge> {
+        self.bridges.get(self.canonical(name))
+    }
+
     fn bridge(&mut self, name: &str) -> &mut Bridge {
+        let name = self.canonical(name);
         self.bridges.entry(name.to_owned()).or_default()
     }
 
     fn forget_if_empty(&mut self, name: &str) {
+        let name = self.canonical(name);
         let is_empty = |held: &Bridge| held.users.is_empty() && held.networks.is_empty();
         if self.bridges.get(name).is_some_and(is_empty) {
             self.bridges.remove(name);
@@ -241,8 +292,6 @@ fn reserved_by(record: &NetworkRecord) -> impl Iterator<Item = InterfaceAddress>
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use super::*;
 
     /// Whatever comes and goes, the runs are those of a set of numbers.

@@ -169,6 +169,7 @@ impl World {
             world.nodes.insert_mut(id, row);
         }
         world.find_baselines();
+        world.find_default_bridges();
         for row in view.all::<DomainRecord>() {
             world.running += runs(&row.value);
             world.sales.change_domain(None, Some(&row.value));
@@ -332,6 +333,8 @@ impl World {
         let held = self.nodes.get(id).map(|row| &row.value);
         let cpu = |row: Option<&NodeRecord>| row.and_then(|row| row.cpu.clone());
         let same_cpu = cpu(held) == cpu(record.as_ref());
+        let same_bridge =
+            held.map(|row| &row.default_bridge) == record.as_ref().map(|row| &row.default_bridge);
         // Others are told where it is, and its volumes which pools it shares.
         touched.all |= held.is_some_and(|held| {
             record.as_ref().is_none_or(|now| {
@@ -352,6 +355,16 @@ impl World {
         replace(&mut self.nodes, id.clone(), record, self.revision);
         if !same_cpu {
             self.find_baselines();
+        }
+        if !same_bridge {
+            self.find_default_bridges();
+        }
+    }
+
+    fn find_default_bridges(&mut self) {
+        if self.addresses.reset_for(self.nodes.values().map(|row| &row.value)) {
+            self.domains.values().for_each(|row| self.addresses.put_domain(&row.value));
+            self.networks.values().for_each(|row| self.addresses.put_network(&row.value));
         }
     }
 

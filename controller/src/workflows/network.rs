@@ -20,7 +20,7 @@
 
 use std::collections::BTreeSet;
 
-use drover_proto::v1::{Address, Network, NetworkInterface};
+use drover_proto::v1::{Address, Finding, Network, NetworkInterface};
 use drover_types::{
     ADDRESSES_MAX, AddressPool, DomainId, InterfaceAddress, MacAddress, NetworkId, Rejection,
 };
@@ -145,7 +145,7 @@ impl<'a> Addressing<'a> {
         let pools = self.complete("interface", &mut nic)?;
         let refuse =
             |expected: &str| Refusal::from(Rejection::new(network.name(), expected).at("network"));
-        if nic.bridge != bridge {
+        if !self.is_same_bridge(&nic.bridge, bridge) {
             return Err(refuse("a network on the interface's bridge"));
         }
         let is_ipv4 = wanted.map_or(!ipv6, |address| address.is_ipv4());
@@ -221,7 +221,7 @@ impl<'a> Addressing<'a> {
         let not_found = || Refusal::NotFound { name: id.name() };
         let row = self.cx.world.networks.get(id.as_str()).ok_or_else(not_found)?;
         let network = row.value.network.as_ref().ok_or_else(not_found)?;
-        if !nic.bridge.is_empty() && nic.bridge != network.bridge {
+        if !nic.bridge.is_empty() && !self.is_same_bridge(&nic.bridge, &network.bridge) {
             return Err(Refusal::Invalid {
                 field: format!("{field}.bridge"),
                 value: nic.bridge.clone(),
@@ -288,7 +288,13 @@ impl<'a> Addressing<'a> {
     }
 
     fn has_given(&self, bridge: &str, number: u128) -> bool {
-        self.given.iter().any(|(on, address)| on == bridge && address.number() == number)
+        self.given
+            .iter()
+            .any(|(on, address)| self.is_same_bridge(on, bridge) && address.number() == number)
+    }
+
+    fn is_same_bridge(&self, one: &str, other: &str) -> bool {
+        self.cx.world.addresses.is_same_bridge(one, other)
     }
 
     /// The domain has the address, and the transaction will guard it.
@@ -423,6 +429,22 @@ fn domains_in<'a>(
         })
     };
     users.flatten().filter_map(domain_of).filter(is_inside).collect()
+}
+
+/// Reports addresses with two holders. Earlier releases allowed them, and changing a node's default
+/// bridge can merge two bridges that use the same addresses.
+#[must_use]
+pub fn conflicts_finding(world: &World) -> Finding {
+    let names = |domains: BTreeSet<&DomainId>| {
+        listed(domains.into_iter().map(DomainId::name), NAMED_MAX, " and ")
+    };
+    let conflicts: Vec<String> = world.addresses.conflicts().map(names).collect();
+    if conflicts.is_empty() {
+        return Finding::new("addresses", "no address has two holders");
+    }
+    let conflicts = listed(conflicts.into_iter(), NAMED_MAX, "; ");
+    Finding::new("addresses", format!("domains hold the same address on one bridge: {conflicts}"))
+        .fail("renumber the one that is in a network: vpsctl vps add-address, then vpsctl vps remove-address")
 }
 
 /// As callers see it.

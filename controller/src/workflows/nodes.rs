@@ -109,6 +109,7 @@ pub fn register(cx: &Context<'_>, id: &NodeId, hello: &Hello) -> Result<Option<T
         address: hello.address.clone(),
         capacity: hello.capacity,
         cpu: hello.cpu.clone(),
+        default_bridge: hello.default_bridge.clone(),
         boot_id: hello.boot_id.clone(),
         agent_version: hello.agent_version.clone(),
         kernel_version: hello.kernel_version.clone(),

@@ -301,6 +301,7 @@ pub(crate) fn hello(node: &str) -> Hello {
             node.replace(|c: char| !c.is_ascii_digit(), "")
         ),
         boot_id: "boot".into(),
+        default_bridge: "br0".into(),
         address: "127.0.0.1:9".into(),
         capacity: Some(NodeCapacity {
             vcpus: 4,

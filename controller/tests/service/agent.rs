@@ -59,6 +59,7 @@ pub(crate) fn hello(node: &str) -> Hello {
     Hello {
         cluster_id: CLUSTER.into(),
         node: format!("nodes/{node}"),
+        default_bridge: "br0".into(),
         node_uid: uid_of(node),
         boot_id: "boot-1".into(),
         address: super::address::reserve().to_string(),

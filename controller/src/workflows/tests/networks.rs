@@ -3,16 +3,17 @@
 
 use std::collections::BTreeSet;
 
+use drover_proto::agent::v1::Hello;
 use drover_proto::v1::{Network, NetworkInterface};
-use drover_types::{InterfaceAddress, NetworkId};
+use drover_types::{InterfaceAddress, NetworkId, NodeId};
 use proptest::prelude::*;
 use prost::Message as _;
 
-use super::lab::{Lab, new_domain, split};
+use super::lab::{Lab, hello, new_domain, split};
 use crate::model::{DomainRecord, NetworkRecord, World};
 use crate::store::{Change, ChangeSet, Txn, Write};
 use crate::workflows::network::{self, Addressing};
-use crate::workflows::{Begun, Context, NewDomain, Refusal, create_domain};
+use crate::workflows::{Begun, Context, NewDomain, Refusal, create_domain, nodes};
 
 fn lab() -> Lab {
     let mut lab = Lab::with_nodes(&["a"]);
@@ -107,6 +108,46 @@ fn each_domain_gets_an_address_of_its_own_until_none_is_left() {
 
     remove(&mut lab, "three");
     assert_eq!(create(&mut lab, "four", interface("")).unwrap().addresses, ["10.0.0.4"]);
+}
+
+fn set_default_bridge(lab: &mut Lab, bridge: &str) {
+    let hello = Hello { default_bridge: bridge.into(), ..hello("a", "boot-1") };
+    let id = NodeId::trusted("a");
+    lab.with(|cx| Ok((nodes::register(cx, &id, &hello)?.unwrap_or_default(), ()))).unwrap();
+}
+
+#[test]
+fn the_default_bridge_is_one_bridge_under_both_spellings() {
+    // An older agent reports no name.
+    for (reported, name) in [("xenbr0", "xenbr0"), ("", "br0")] {
+        for (of_network, typed) in [("", name), (name, "")] {
+            let mut lab = Lab::with_nodes(&["a"]);
+            set_default_bridge(&mut lab, reported);
+            let on = |bridge: &str| Network {
+                bridge: bridge.into(),
+                ..of_ipv4("10.0.0.0/24", "10.0.0.1")
+            };
+            make(&mut lab, "lan", &on(of_network)).unwrap();
+            make(&mut lab, "overlapping", &on(typed)).unwrap_err();
+            create(&mut lab, "old", by_hand(typed, "10.0.0.2")).unwrap();
+            assert_eq!(create(&mut lab, "new", interface("")).unwrap().addresses, ["10.0.0.3"]);
+            assert!(refused(&mut lab, by_hand(typed, "10.0.0.3")).contains("domains/new has"));
+            create(&mut lab, "elsewhere", by_hand("br9", "10.0.0.3")).unwrap();
+        }
+    }
+}
+
+#[test]
+fn an_address_that_already_has_two_holders_is_reported() {
+    let mut lab = Lab::with_nodes(&["a"]);
+    create(&mut lab, "one", by_hand("", "10.0.0.2")).unwrap();
+    create(&mut lab, "two", by_hand("br9", "10.0.0.2")).unwrap();
+    assert_eq!(lab.world().addresses.conflicts().count(), 0);
+    set_default_bridge(&mut lab, "br9");
+    let finding = format!("{:?}", network::conflicts_finding(&lab.world()));
+    assert!(finding.contains("domains/one and domains/two"), "{finding}");
+    remove(&mut lab, "two");
+    assert_eq!(lab.world().addresses.conflicts().count(), 0);
 }
 
 /// Name servers are other machines, also where they serve another network of the bridge; so is what
