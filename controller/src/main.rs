@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::Parser;
 use drover_controller::api::{self, Service, ServiceOptions};
 use drover_controller::config::{Args, Config};
 use drover_controller::machines::Machines;
@@ -40,7 +39,7 @@ fn main() -> ExitCode {
     if std::env::args_os().nth(1).is_some_and(|word| word == "restore") {
         return restore();
     }
-    let config = match Args::parse().validate() {
+    let config = match drover_flags::parse::<Args>(std::env::args_os()).validate() {
         Ok(config) => config,
         Err(error) => return end(&error, EXIT_USAGE),
     };
@@ -66,7 +65,7 @@ fn main() -> ExitCode {
 }
 
 fn restore() -> ExitCode {
-    match restore::restore(&RestoreArgs::parse_from(std::env::args_os().skip(1))) {
+    match restore::restore(&drover_flags::parse::<RestoreArgs>(std::env::args_os().skip(1))) {
         Ok(done) => {
             println!("{done}");
             ExitCode::SUCCESS
@@ -77,7 +76,7 @@ fn restore() -> ExitCode {
 }
 
 fn end(error: &dyn std::error::Error, code: u8) -> ExitCode {
-    eprintln!("drover-controller: {error}");
+    eprintln!("drover-controller: {}", drover_flags::explain::<Args>(&error));
     ExitCode::from(code)
 }
 

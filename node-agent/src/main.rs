@@ -7,7 +7,6 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::Parser;
 use drover_agent::certificates::{Certificates, TokenSource};
 use drover_agent::checks::Checks;
 use drover_agent::cli::Options;
@@ -33,12 +32,9 @@ use tonic::transport::Server;
 
 fn main() -> ExitCode {
     if std::env::args_os().nth(1).is_some_and(|word| word == "shutdown") {
-        return run_to_end(
-            None,
-            shutdown::run(shutdown::Options::parse_from(std::env::args_os().skip(1))),
-        );
+        return run_to_end(None, shutdown::run(drover_flags::parse(std::env::args_os().skip(1))));
     }
-    let options = Options::parse();
+    let options: Options = drover_flags::parse(std::env::args_os());
     run_to_end(options.otlp_endpoint.clone(), run(options))
 }
 
@@ -67,7 +63,8 @@ fn run_to_end(
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            tracing::error!(%error, "drover-agent ends");
+            let message = drover_flags::explain::<Options>(&error);
+            tracing::error!(error = %message, "drover-agent ends");
             ExitCode::from(error.exit_code())
         }
     }
@@ -100,6 +97,7 @@ async fn run(options: Options) -> Result<(), Error> {
         node_uid: home.identity.uid.clone(),
         boot_id: boot_id.clone(),
         address: addresses.advertise,
+        default_bridge: options.bridge.clone(),
         capacity: Some(usage::capacity(options.vcpu_overcommit, options.memory_reserved)),
         agent_version: drover_telemetry::VERSION.to_owned(),
         kernel_version: fs::read_to_string("/proc/sys/kernel/osrelease")

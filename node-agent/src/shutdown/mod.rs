@@ -86,7 +86,8 @@ fn parse_time(text: &str) -> Result<Duration, &'static str> {
 pub(crate) fn wrong_setting(variable: impl Fn(&str) -> Option<String>) -> Option<String> {
     let wrong = |name, parse: fn(&str) -> Option<&'static str>| {
         let value = variable(name)?;
-        parse(&value).map(|accepted| format!("{name} is {value:?} ({accepted})"))
+        let value = Some(drover_flags::trim(&value)).filter(|value| !value.is_empty())?;
+        parse(value).map(|accepted| format!("{name} is {value:?} ({accepted})"))
     };
     wrong(POLICY_VARIABLE, |text| {
         Policy::from_str(text, true).err().map(|_| "give migrate, save or stop")
@@ -166,7 +167,8 @@ mod tests {
         for (name, flag) in [(POLICY_VARIABLE, "--policy"), (TIME_VARIABLE, "--time")] {
             for value in values {
                 let named = wrong_setting(|asked| (asked == name).then(|| value.to_owned()));
-                let is_refused = Options::try_parse_from(["shutdown", flag, value]).is_err();
+                let is_refused = !value.is_empty()
+                    && Options::try_parse_from(["shutdown", flag, value]).is_err();
                 assert_eq!(named.is_some(), is_refused, "{name}={value}");
                 assert!(named.is_none_or(|words| words.starts_with(name)));
             }
