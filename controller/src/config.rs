@@ -102,7 +102,7 @@ pub struct Args {
     #[arg(long = "web-name", env = "DROVER_WEB_NAMES", value_name = "HOST", value_delimiter = ',', requires_all = ["web_listen", "tls_dir"], conflicts_with = "web_tls_dir")]
     pub web_names: Vec<String>,
 
-    /// Collector of traces, http://HOST:PORT; none are sent without it.
+    /// Collector of traces, http[s]://HOST:PORT; none are sent without it.
     #[arg(long, env = "OTEL_EXPORTER_OTLP_ENDPOINT", value_name = "URL")]
     pub otlp_endpoint: Option<String>,
 

@@ -107,7 +107,7 @@ pub struct Options {
     /// Where /metrics of the host and its domains is served, without TLS and to whoever asks; nowhere without it
     #[arg(long, env = "DROVER_METRICS_LISTEN", value_name = "ADDR:PORT")]
     pub metrics_listen: Option<SocketAddr>,
-    /// Where traces go, http://HOST:PORT of an OTLP collector; OTEL_EXPORTER_OTLP_ENDPOINT also
+    /// Where traces go, http[s]://HOST:PORT of an OTLP collector; OTEL_EXPORTER_OTLP_ENDPOINT also
     /// says so
     #[arg(long, value_name = "URL")]
     pub otlp_endpoint: Option<String>,

@@ -11,19 +11,20 @@
 //!
 //! From there on `tracing` has two readers. Log lines go to stderr: `DROVER_LOG` filters them
 //! (`info` by default, e.g. `info,drover_controller=debug`), `DROVER_LOG_FORMAT` is `compact`
-//! (the default) or `json`. Spans go to an OTLP collector over gRPC when an endpoint is given or
+//! (the default) or `json`. Spans go to an OTLP collector when an endpoint is given or
 //! `OTEL_EXPORTER_OTLP_ENDPOINT` is set; without one nothing of OpenTelemetry runs.
 //!
 //! A trace crosses processes in the W3C `traceparent` header: [`TraceClient`] writes the current
 //! span into a call's metadata, [`TraceServer`] opens a span for each call received, as a child
 //! of the caller's. Where work outlives a call, the header's value is kept with it ([`trace_parent`], [`PastSpan`]).
 //!
-//! Start reading at [`init`]; `otlp` has the exporter, `propagation` the header.
+//! Start reading at [`init`]; `otlp` has the exporter, `transport` its connection, `propagation` the header.
 
 pub mod metrics;
 mod otlp;
 mod past;
 mod propagation;
+mod transport;
 
 use std::io::IsTerminal;
 
@@ -68,8 +69,10 @@ pub enum Error {
         /// What the variable holds.
         value: String,
     },
-    /// The endpoint is no `http://host:port`.
-    #[error("otlp-endpoint: \"{value}\" is not accepted ({reason}); use http://HOST:PORT")]
+    /// The endpoint is not an `http://` or `https://` URL.
+    #[error(
+        "otlp-endpoint: \"{value}\" is not accepted ({reason}); use http://HOST:PORT or https://HOST:PORT"
+    )]
     Endpoint {
         /// What was given.
         value: String,
@@ -132,32 +135,34 @@ impl Drop for Guard {
 /// `OTEL_EXPORTER_OTLP_ENDPOINT`; an empty one counts as none. `service` becomes `service.name`.
 ///
 /// Works inside and outside a tokio runtime, of any flavour. An endpoint that does not answer is
-/// no error: spans are dropped, and the log says so.
+/// no error: spans are dropped, and the log says so. An unusable value of the variable is only a
+/// warning, as it may be set for other programs.
 ///
 /// # Errors
 /// A filter, format or endpoint that does not parse, or a second call in one process.
 pub fn init(service: &'static str, otlp_endpoint: Option<&str>) -> Result<Guard, Error> {
     let filter = log_filter()?;
     let json = log_json()?;
-    let exporter = match endpoint(otlp_endpoint) {
-        Some(endpoint) => Some(otlp::Exporter::start(service, &endpoint)?),
-        None => None,
-    };
+    let inherited = std::env::var(ENV_OTLP_ENDPOINT).ok();
+    let endpoint = otlp_endpoint.into_iter().chain(inherited.as_deref()).find(|e| !e.is_empty());
+    let (exporter, ignored) =
+        match endpoint.map(|e| otlp::Exporter::start(service, e.trim())).transpose() {
+            Err(error) if endpoint == inherited.as_deref() => (None, Some(error)),
+            started => (started?, None),
+        };
     let traces = exporter.as_ref().map(|e| e.layer());
     tracing_subscriber::registry()
         .with(log_layer(json).with_filter(filter))
         .with(traces)
         .try_init()
         .map_err(|_| Error::AlreadyInitialised)?;
+    if let Some(error) = ignored {
+        tracing::warn!(%error, "{ENV_OTLP_ENDPOINT} is ignored: no traces are exported");
+    }
     if exporter.is_some() {
         propagation::install();
     }
     Ok(Guard { exporter, past: None })
-}
-
-fn endpoint(given: Option<&str>) -> Option<String> {
-    let from_env = || std::env::var(ENV_OTLP_ENDPOINT).ok();
-    given.map(str::to_owned).filter(|e| !e.is_empty()).or_else(from_env).filter(|e| !e.is_empty())
 }
 
 fn log_filter() -> Result<EnvFilter, Error> {

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use opentelemetry::{KeyValue, trace::TracerProvider};
-use opentelemetry_otlp::{SpanExporter, WithExportConfig};
 use opentelemetry_sdk::{
     Resource,
     trace::{SdkTracer, SdkTracerProvider},
@@ -14,8 +13,6 @@ use tracing_subscriber::{Layer, filter::Targets, registry::LookupSpan};
 
 use crate::Error;
 
-/// One export may take this long.
-const EXPORT_TIME_MAX: Duration = Duration::from_secs(2);
 /// What waits at the end of the process has this long to leave.
 const SHUTDOWN_TIME_MAX: Duration = Duration::from_secs(3);
 /// What carries spans is not traced: exporting would make more to export.
@@ -31,18 +28,14 @@ pub(crate) struct Exporter {
 
 impl Exporter {
     pub(crate) fn start(service: &'static str, endpoint: &str) -> Result<Self, Error> {
-        check(endpoint)?;
+        let uri = check(endpoint)?;
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("otlp-export")
             .enable_all()
             .build()?;
         let entered = runtime.enter();
-        let exporter = SpanExporter::builder()
-            .with_tonic()
-            .with_endpoint(endpoint)
-            .with_timeout(EXPORT_TIME_MAX)
-            .build()
+        let provider = crate::transport::provider(&uri)
             .map_err(|e| Error::Exporter { value: endpoint.to_owned(), reason: e.to_string() })?;
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         let resource = Resource::builder()
@@ -51,11 +44,7 @@ impl Exporter {
             .with_attribute(KeyValue::new("host.name", host.trim().to_owned()))
             .with_attribute(KeyValue::new("process.pid", i64::from(std::process::id())))
             .build();
-        let provider = SdkTracerProvider::builder()
-            .with_batch_exporter(exporter)
-            .with_id_generator(crate::past::Ids)
-            .with_resource(resource)
-            .build();
+        let provider = provider.with_id_generator(crate::past::Ids).with_resource(resource).build();
         let tracer = provider.tracer(service);
         drop(entered);
         Ok(Self { provider, tracer, runtime, endpoint: endpoint.to_owned() })
@@ -83,8 +72,8 @@ impl Exporter {
     }
 }
 
-/// An endpoint is `http://host[:port]`, with nothing behind it.
-fn check(endpoint: &str) -> Result<(), Error> {
+/// An endpoint is an `http://` or `https://` URL.
+fn check(endpoint: &str) -> Result<http::Uri, Error> {
     let refuse = |reason: &str| {
         Err(Error::Endpoint { value: endpoint.to_owned(), reason: reason.to_owned() })
     };
@@ -95,10 +84,9 @@ fn check(endpoint: &str) -> Result<(), Error> {
         }
     };
     match uri.scheme_str() {
-        Some("http") if uri.host().is_none_or(str::is_empty) => refuse("it has no host"),
-        Some("http") => Ok(()),
-        Some("https") => refuse("TLS to the collector is not supported"),
-        Some(_) => refuse("the scheme is not http"),
+        Some("http" | "https") if uri.host().is_none_or(str::is_empty) => refuse("it has no host"),
+        Some("http" | "https") => Ok(uri),
+        Some(_) => refuse("the scheme is neither http nor https"),
         None => refuse("it has no scheme"),
     }
 }
@@ -111,11 +99,11 @@ mod tests {
     #[test]
     fn endpoints() {
         assert!(check("http://127.0.0.1:4317").is_ok());
-        assert!(check("http://collector.monitoring.svc").is_ok());
-        for bad in ["collector:4317", "127.0.0.1", "https://c:4317", "ftp://c", "http://", "a b"] {
+        assert!(check("https://collector.monitoring.svc").is_ok());
+        for bad in ["collector:4317", "127.0.0.1", "ftp://c", "http://", "a b"] {
             let error = check(bad).unwrap_err().to_string();
             assert!(error.starts_with(&format!("otlp-endpoint: \"{bad}\"")), "{error}");
-            assert!(error.ends_with("use http://HOST:PORT"), "{error}");
+            assert!(error.ends_with("use http://HOST:PORT or https://HOST:PORT"), "{error}");
         }
     }
 }
