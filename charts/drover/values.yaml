@@ -36,7 +36,8 @@ addresses: []
 #   none          you see to it
 #   LoadBalancer  a service for each member; where HOST is an IP address, it asks for that one
 #   NodePort      a service for each member, at its PORT of every Kubernetes node
-#   externalIP    a service for each member, at its HOST: an IP address that is routed to Kubernetes' nodes
+#   externalIP    a service for each member, at its HOST: an IP address that is routed to Kubernetes' nodes.
+#                 Kubernetes 1.36 deprecates externalIPs: prefer LoadBalancer or NodePort.
 #   hostNetwork   the pods use their nodes' network. HOST must follow the pod, or a local volume keep the pod
 #                 at HOST. Restricted pod security forbids it.
 expose: none
@@ -49,7 +50,7 @@ tls:
   # template) would make new ones each time: give them secretName. A release that began without TLS stays so.
   generate: true
   # Or a Secret with ca.crt, tls.crt and tls.key: an authority as `vpsctl cluster init` makes it in its folder
-  # `controller`, or a Certificate of cert-manager with isCA and an ECDSA key.
+  # `controller`, or a Certificate of cert-manager with isCA and an ECDSA key, whose root never changes.
   # With neither the parts speak without TLS, and whoever reaches the port may do everything.
   secretName: ""
   # Or have cert-manager make a root, and below it the authority, which it renews. Fixed at the first start.
@@ -104,7 +105,7 @@ reportInterval: 1s
 # Most operations and request ids that are kept. Raise the memory limit with it: docs/capacity.md.
 historyMax: 2000000
 
-# Collector of traces, http://HOST:PORT; none are sent when empty.
+# Collector of traces, http[s]://HOST:PORT; none are sent when empty.
 otlpEndpoint: ""
 
 log:

@@ -237,7 +237,7 @@ class Schema(unittest.TestCase):
             ({"nodeLease": "15"}, "nodeLease"),
             ({"historyMax": 0}, "historyMax"),
             ({"otlpEndpoint": "collector:4317"}, "otlpEndpoint"),
-            ({"otlpEndpoint": "https://collector:4317"}, "otlpEndpoint"),
+            ({"otlpEndpoint": "ftp://collector:4317"}, "otlpEndpoint"),
             ({"log": {"format": "xml"}}, "log"),
             ({"persistence": {"size": "4"}}, "size"),
             ({"persistence": {"sise": "4Gi"}}, "sise"),
@@ -316,6 +316,7 @@ class Alerts(unittest.TestCase):
         "DroverCommitsSlow": ('drover_raft_commit_duration_seconds_bucket{le="0.1"}', "0+10", "0+1"),
         "DroverApiErrors": (CALLS % "UNAVAILABLE", "3", "0+1"),
         "DroverHistoryFilling": ("drover_cluster_history_utilization_ratio", "0.7", "0.9"),
+        "DroverWebhookFailing": ("drover_cluster_failing_webhooks", "0", "1"),
         "DroverAuthorityExpires": ("drover_authority_certificate_validity_seconds", "1e7", "1e6"),
         "DroverNodeCertificateExpires": ("drover_node_certificate_validity_seconds", "3e5", "1e5"),
         "DroverNodeLost": ('drover_node_status{drover_node_state="lost"}', "0", "1"),
@@ -335,11 +336,11 @@ class Alerts(unittest.TestCase):
         tests = []
         for name in names:
             series = self.WELL | {of: bad if alert == name else good for alert, (of, good, bad) in self.CASES.items()}
-            firing = {"expr": 'count by (alertname) (ALERTS{alertstate="firing"})', "eval_time": "70m"}
+            firing = {"expr": 'count by (alertname, namespace) (ALERTS{alertstate="firing"})', "eval_time": "70m"}
             tests.append({
                 "interval": "1m",
                 "input_series": [{"series": of, "values": f"{value}x70"} for of, value in series.items()],
-                "promql_expr_test": [firing | {"exp_samples": [{"labels": f'{{alertname="{name}"}}', "value": 1}]}],
+                "promql_expr_test": [firing | {"exp_samples": [{"labels": f'{{alertname="{name}",namespace="{NAMESPACE}"}}', "value": 1}]}],
             })
         with tempfile.TemporaryDirectory() as folder:
             pathlib.Path(folder, "rules").write_text(json.dumps(rules))

@@ -51,6 +51,13 @@ groups:
         annotations:
           summary: "The controllers keep 80 % of the operations that they may. At 100 % they refuse billing and tenants."
           runbook: alerts.md#droverhistoryfilling
+      - alert: DroverWebhookFailing
+        expr: max by (job) (drover_cluster_failing_webhooks) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Events cannot be delivered to a webhook."
+          runbook: alerts.md#droverwebhookfailing
       - alert: DroverAuthorityExpires
         expr: drover_authority_certificate_validity_seconds < 30 * 86400
         for: 10m

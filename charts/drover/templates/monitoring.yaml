@@ -18,7 +18,10 @@ apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata: {{- include "drover.metadata" (list . "") | nindent 2 }}
     {{- with $metrics.labels }}{{ toYaml . | nindent 4 }}{{ end }}
-spec: {{- .Files.Get "files/alerts.yaml" | nindent 2 }}
+{{- /* An AlertmanagerConfig matches only alerts with its namespace label, which aggregations and agents' series lack. */}}
+{{- $spec := .Files.Get "files/alerts.yaml" | fromYaml }}
+{{- range $spec.groups }}{{ range .rules }}{{ $_ := set .labels "namespace" $.Release.Namespace }}{{ end }}{{ end }}
+spec: {{- toYaml $spec | nindent 2 }}
 {{- end }}
 {{- if $metrics.dashboard }}
 ---
