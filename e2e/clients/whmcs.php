@@ -5,6 +5,9 @@
  *
  * WHMCS itself is not free, so this calls the module's functions as its documentation says, with the libraries that
  * WHMCS gives them: Laravel's database and Smarty.
+ *
+ * With the arguments COMMAND PARAMS [SQL], it runs one command or hook instead, and prints the result and the service
+ * as JSON. controller/tests/billing/clients.rs uses that.
  */
 
 declare(strict_types=1);
@@ -16,19 +19,33 @@ const WHMCS = true;
 require 'Illuminate/Database/autoload.php';
 require 'smarty4/Smarty.class.php';
 require __DIR__ . '/../../integrations/whmcs/drover/drover.php';
+require __DIR__ . '/../../integrations/whmcs/drover/hooks.php';
 
 set_error_handler(fn ($_, $message, $file, $line) => throw new Error("$file:$line: $message"), E_WARNING | E_NOTICE);
 class_alias(Capsule::class, 'WHMCS\Database\Capsule');
+touch('whmcs.sqlite');
 $database = new Capsule();
-$database->addConnection(['driver' => 'sqlite', 'database' => ':memory:']);
+$database->addConnection(['driver' => 'sqlite', 'database' => realpath('whmcs.sqlite')]);
 $database->setAsGlobal();
-Capsule::statement('CREATE TABLE tblhosting
+Capsule::statement('CREATE TABLE IF NOT EXISTS tblhosting
     (id, server, username, dedicatedip, assignedips, diskusage, disklimit, bwusage, bwlimit, lastupdate)');
-Capsule::table('tblhosting')->insert(['id' => 42, 'server' => 1]);
+Capsule::table('tblhosting')->updateOrInsert(['id' => 42, 'server' => 1]);
+
+if ($argc > 2) {
+    empty($argv[3]) || Capsule::unprepared($argv[3]);
+    $_SESSION['cart']['products'] = [['pid' => 1], ['pid' => 2]];
+    $result = ($hooks[$argv[1]] ?? "drover_$argv[1]")(json_decode($argv[2], true));
+    exit(json_encode(['result' => $result, 'service' => Capsule::table('tblhosting')->first()]));
+}
+
+function add_hook(string $name, int $priority, callable $hook): void
+{
+    $GLOBALS['hooks'][$name] = $hook;
+}
 
 function logModuleCall(string $module, string $function, string $request, string $response): void
 {
-    echo "logged: $function $request: $response\n";
+    error_log("logged: $function $request: $response");
 }
 
 function same(mixed $expected, mixed $found): void
@@ -92,7 +109,7 @@ $params = [
 same(true, drover_TestConnection($params)['success']);
 has('not known here', drover_TestConnection(['serveraccesshash' => 'wrong'] + $params)['error']);
 has('there is no plans/none', drover_CreateAccount(['configoption1' => 'none'] + $params));
-has('cloud_init.host_name: "&lt;b&gt;"', drover_CreateAccount(['domain' => '<b>'] + $params));
+has('&lt;b&gt;', drover_CreateAccount(['configoption1' => '<b>'] + $params));
 
 same('success', drover_CreateAccount($params));
 same('success', drover_CreateAccount($params));
@@ -100,6 +117,7 @@ same('domains/whmcs-42', shell('vpsctl -o name domain list --label tenant=whmcs-
 has("Zoë O'Brien", shell('vpsctl tenant show whmcs-7'));
 until('root logs in', fn () => $ssh($params['password'], 'echo kept >mark; sync; hostname -s') === 'shop');
 until('the password is changed', fn () => drover_ChangePassword(['password' => 'second'] + $params) === 'success');
+until('the new password works', fn () => $ssh('second', 'echo in') === 'in');
 same(null, $ssh($params['password'], 'true'));
 
 same(4 << 20, strlen($ssh('second', 'head -c 3M /dev/urandom | base64 -w0')));
@@ -114,7 +132,6 @@ same(null, shell($redeem));
 
 same('success', drover_ChangePackage(['configoption1' => 'whmcs-m'] + $params));
 has('restart it for its new size', $page($params));
-has('a disk never shrinks', drover_ChangePackage($params));
 
 same('success', drover_SuspendAccount(['suspendreason' => '<b>overdue</b>'] + $params));
 until('suspended, it stops', fn () => $state() === 'stopped');

@@ -27,6 +27,14 @@ from . import v1
 # Seconds between tries: longer than an election.
 _PAUSES = (0.5, 1, 2, 4, 8)
 _ANSWER_SECONDS = 45
+# Keepalive pings fail a stream whose controller has lost power. By default gRPC stops after two pings without data.
+_CHANNEL_OPTIONS = (
+    ("grpc.max_receive_message_length", 64 << 20),
+    ("grpc.keepalive_time_ms", 10_000),
+    ("grpc.keepalive_timeout_ms", 20_000),
+    ("grpc.http2.ping_timeout_ms", 20_000),
+    ("grpc.http2.max_pings_without_data", 0),
+)
 _METHODS = {
     method.name: method
     for module in pkgutil.iter_modules(v1.__path__)
@@ -52,16 +60,24 @@ def _error(call):
     return Error(info.reason or call.code().name, call.details())
 
 
+def _read_certificates(path):
+    """A PEM file, also as Windows saves it."""
+    data = Path(path).read_bytes()
+    text = data.decode("utf-16" if data.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig", "replace")
+    if "-----BEGIN CERTIFICATE-----" not in text or "-----END CERTIFICATE-----" not in text:
+        raise Error("INVALID_FIELD", f"{path} contains no PEM certificate: use the cluster's ca.crt")
+    return "".join(f"{line.strip()}\n" for line in text.splitlines() if line.strip()).encode()
+
+
 class Client:
     def __init__(self, url, token, ca=None):
         """`url` is a controller's --web-listen; `ca` a file with its root certificate, unless that is a public one."""
         parts = urlsplit(url.strip())
-        options = [("grpc.max_receive_message_length", 64 << 20)]
         if parts.scheme == "https":
-            roots = grpc.ssl_channel_credentials(Path(ca).read_bytes() if ca else None)
-            self.channel = grpc.secure_channel(parts.netloc, roots, options)
+            roots = grpc.ssl_channel_credentials(_read_certificates(ca) if ca else None)
+            self.channel = grpc.secure_channel(parts.netloc, roots, _CHANNEL_OPTIONS)
         elif parts.scheme == "http":
-            self.channel = grpc.insecure_channel(parts.netloc, options)
+            self.channel = grpc.insecure_channel(parts.netloc, _CHANNEL_OPTIONS)
         else:
             raise Error("INVALID_FIELD", f"{url!r} is no URL such as https://drover.example:7443")
         self.metadata = [("authorization", f"Bearer {token.strip()}")]

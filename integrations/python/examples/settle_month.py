@@ -3,16 +3,20 @@
 
 Run it every day. Records and cursor are stored in one transaction, so a run that is killed loses nothing and counts
 nothing twice. Prices come from the plans' metadata: `hour` for each hour in which a domain ran, or existed and was
-not terminated, and `extra_gib` for each GiB of traffic beyond what its last plan includes. A domain whose plan was
-deleted before any run fetched it has no amount; the other bills are whole, and the exit code is 1.
+not terminated; without it, `month`, prorated by those hours; and `extra_gib` for each GiB of traffic beyond what its
+last plan includes. A domain whose plan has no usable price, or was deleted before any run fetched it, has no amount;
+the plan is named, the other bills are whole, and the exit code is 1.
 """
 
 import argparse
+import calendar
 import csv
 import functools
 import itertools
+import re
 import sqlite3
 import sys
+from collections import Counter
 from datetime import datetime
 from decimal import ROUND_HALF_UP, Decimal
 
@@ -53,24 +57,55 @@ def fetch(drover, books, include_open):
             books.execute("UPDATE export SET cursor = ?", (page.cursor,))
 
 
+class NoPrice(Exception):
+    """A plan's price is missing or unreadable."""
+
+
+def price(plan, key):
+    """A price from a plan's metadata, with a decimal point or comma; None if there is none."""
+    text = plan.metadata.get(key, "").strip()
+    if not text:
+        return None
+    where = f"{plan.name} version {plan.version}: {key}={text!r}"
+    if re.fullmatch(r"[-+]?[1-9]\d{0,2},\d{3}", text):
+        raise NoPrice(f"{where} is ambiguous: write {text.replace(',', '')} or {text.replace(',', '.')}")
+    if not re.fullmatch(r"[-+]?(\d{1,12}([.,]\d*)?|[.,]\d+)([eE][-+]?0?\d)?", text):
+        raise NoPrice(f"{where} is not a price: write a number such as 0.006, without a currency")
+    return Decimal(text.replace(",", "."))
+
+
+def charge(plan, hours, hours_in_month):
+    if (hourly := price(plan, "hour")) is not None:
+        return hourly * hours
+    if (monthly := price(plan, "month")) is not None:
+        return monthly * hours / hours_in_month
+    raise NoPrice(f"{plan.name} version {plan.version} has no price: set the metadata hour or month (0 if it is free)")
+
+
 def bill(records, plans):
-    """One domain's line, of its records in the order of their hours; and its plans whose prices are unknown."""
-    hours, amount, plan, unknown = 0, Decimal(), Plan(), set()
+    """One domain's line, of its records in the order of their hours; and the reasons why it has no amount."""
+    hours, last = Counter(), None
     ran = {record.hour.seconds for record in records if record.consumed.running_ms}
     for hour, had in ((record.hour.seconds, record.provisioned) for record in records if record.provisioned.plan):
-        if (had.plan, had.plan_version) not in plans:
-            unknown.add(had.plan)
-        plan = plans.get((had.plan, had.plan_version), Plan())
-        if hour in ran or not had.terminated:
-            hours, amount = hours + 1, amount + Decimal(plan.metadata.get("hour", "0"))
+        last = (had.plan, had.plan_version)
+        hours[last] += hour in ran or not had.terminated
     received = sum(record.consumed.net_in_bytes for record in records)
     sent = sum(record.consumed.net_out_bytes for record in records)
-    if plan.traffic_bytes:
-        extra = max(0, sent + (0 if plan.incoming_is_free else received) - plan.traffic_bytes)
-        amount += extra * Decimal(plan.metadata.get("extra_gib", "0")) / 2**30
+    day = records[0].hour.ToDatetime()
+    amount, problems = Decimal(), set()
+    for key, count in hours.items():
+        try:
+            if (plan := plans.get(key)) is None:
+                raise NoPrice(f"{key[0]}: deleted before the prices were fetched")
+            amount += charge(plan, count, 24 * calendar.monthrange(day.year, day.month)[1])
+            if key == last and plan.traffic_bytes:
+                extra = max(0, sent + (0 if plan.incoming_is_free else received) - plan.traffic_bytes)
+                amount += extra * (price(plan, "extra_gib") or Decimal()) / 2**30
+        except NoPrice as problem:
+            problems.add(str(problem))
     names = (records[-1].tenant, records[-1].domain, records[-1].external_id)
-    amount = "" if unknown else amount.quantize(Decimal("0.01"), ROUND_HALF_UP)
-    return [*map(as_text, names), hours, received, sent, amount], unknown
+    amount = "" if problems else amount.quantize(Decimal("0.01"), ROUND_HALF_UP)
+    return [*map(as_text, names), hours.total(), received, sent, amount], problems
 
 
 def as_text(cell):
@@ -96,18 +131,17 @@ def main():
     query = "SELECT tenant, domain_uid, record FROM usage WHERE month = ? AND tenant != '' ORDER BY 1, 2, hour"
     out = csv.writer(sys.stdout)
     out.writerow(["tenant", "domain", "external_id", "hours", "bytes_in", "bytes_out", "amount"])
-    deleted = set()
+    problems = set()
     for _, rows in itertools.groupby(books.execute(query, (arguments.month,)), lambda row: row[:2]):
         line, unknown = bill([UsageRecord.FromString(row[2]) for row in rows], plans)
         out.writerow(line)
-        deleted |= unknown
-    if deleted:
-        names = ", ".join(sorted(deleted))
-        raise Error("NOT_FOUND", f"{names}: deleted before the prices were fetched; fill in the empty amounts by hand")
+        problems |= unknown
+    if problems:
+        raise NoPrice("\n".join(["fill in the empty amounts by hand:", *sorted(problems)]))
 
 
 if __name__ == "__main__":
     try:
         main()
-    except (Error, OSError, sqlite3.Error) as error:
+    except (Error, NoPrice, OSError, sqlite3.Error) as error:
         sys.exit(f"settle_month: {error}")

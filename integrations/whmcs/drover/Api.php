@@ -7,9 +7,16 @@ namespace Drover;
 /** An error of the API. Its code is the HTTP status, or 0 when no controller has answered. */
 final class ApiError extends \RuntimeException
 {
-    /** @param string $reason what the API calls it, such as QUOTA_EXCEEDED */
-    public function __construct(string $message, int $status = 0, public readonly string $reason = '')
-    {
+    /**
+     * @param string $reason what the API calls it, such as QUOTA_EXCEEDED
+     * @param string $field the request field that was rejected, if any
+     */
+    public function __construct(
+        string $message,
+        int $status = 0,
+        public readonly string $reason = '',
+        public readonly string $field = '',
+    ) {
         parent::__construct($message, $status);
     }
 }
@@ -19,12 +26,19 @@ final class Api
 {
     /** Seconds between tries: longer than an election. */
     private const PAUSES = [1, 2, 4, 8];
+    /** Time limits in seconds: for a command (many hosts give PHP 300), at checkout, and for rendering a page. */
+    public const COMMAND = 200;
+    public const CHECKOUT = 20;
+    public const PAGE = 4;
 
     public readonly string $url;
+    private float $deadline;
     private string $token;
 
-    public function __construct(array $params)
+    /** @param int $seconds the time limit of all calls together */
+    public function __construct(array $params, private readonly int $seconds = self::COMMAND)
     {
+        $this->deadline = microtime(true) + $seconds;
         $host = trim(($params['serverhostname'] ?? '') ?: $params['serverip']);
         $host = str_contains($host, ':') ? '[' . trim($host, '[]') . ']' : $host;
         $port = ($params['serverport'] ?? 0) ?: 7443;
@@ -55,11 +69,34 @@ final class Api
         return $this->persist($path, json_encode($body, JSON_THROW_ON_ERROR | JSON_INVALID_UTF8_SUBSTITUTE));
     }
 
-    /** Waits until an operation has succeeded, for less than the 300 s that many hosts give PHP. */
+    /** Passes each message of a streamed response to $receive as it arrives. */
+    public function stream(string $path, array $query, callable $receive): void
+    {
+        $buffer = '';
+        $write = function (\CurlHandle $curl, string $chunk) use (&$buffer, $receive): int {
+            $lines = explode("\n", $buffer . $chunk);
+            $buffer = array_pop($lines);
+            foreach ($lines as $line) {
+                $receive($this->decode($curl, $line));
+            }
+            return strlen($chunk);
+        };
+        $curl = $this->prepare($path . '?' . http_build_query($query, '', '&'), $this->remaining());
+        curl_setopt($curl, CURLOPT_WRITEFUNCTION, $write);
+        if (curl_exec($curl) === false) {
+            throw new ApiError("$this->url: " . curl_error($curl));
+        }
+        if ($buffer !== '' || curl_getinfo($curl, CURLINFO_RESPONSE_CODE) !== 200) {
+            $receive($this->decode($curl, $buffer));
+        }
+    }
+
+    /** Waits until an operation has succeeded. */
     public function wait(string $name): void
     {
-        for ($until = time() + 200; time() < $until;) {
-            $operation = $this->get("$name:wait", ['timeout' => '30s']);
+        // Two seconds are left for the response and the call that follows.
+        while (($seconds = min(30, (int) $this->remaining() - 2)) > 0) {
+            $operation = $this->get("$name:wait", ['timeout' => "{$seconds}s"]);
             if (isset($operation['error'])) {
                 throw new ApiError($operation['error']['message'], 409, $operation['error']['reason']);
             }
@@ -67,7 +104,12 @@ final class Api
                 return;
             }
         }
-        throw new ApiError("$name is still under way: run this command again in a while", 504);
+        throw new ApiError("$name is still under way: run this command again in a while", 504, 'STILL_RUNNING');
+    }
+
+    private function remaining(): float
+    {
+        return $this->deadline - microtime(true);
     }
 
     private function persist(string $path, ?string $body): array
@@ -76,7 +118,8 @@ final class Api
             try {
                 return $this->send($path, $body);
             } catch (ApiError $error) {
-                if (!in_array($error->getCode(), [0, 502, 503], true) && $error->reason !== 'RATE_LIMITED') {
+                $isTransient = in_array($error->getCode(), [0, 502, 503], true) || $error->reason === 'RATE_LIMITED';
+                if (!$isTransient || $this->seconds <= self::PAGE || $pause >= $this->remaining()) {
                     throw $error;
                 }
                 sleep($pause);
@@ -87,29 +130,46 @@ final class Api
 
     private function send(string $path, ?string $body): array
     {
-        $curl = curl_init("$this->url/v1/$path");
-        curl_setopt_array($curl, [
-            CURLOPT_RETURNTRANSFER => true,
-            CURLOPT_CONNECTTIMEOUT => 5,
-            CURLOPT_TIMEOUT => 45,
-            CURLOPT_HTTPHEADER => ["Authorization: Bearer $this->token", 'Content-Type: application/json'],
-        ]);
+        $curl = $this->prepare($path, min(45, $this->remaining()));
         if ($body !== null) {
             curl_setopt($curl, CURLOPT_POSTFIELDS, $body);
-        }
-        if (is_file(__DIR__ . '/ca.crt')) {
-            curl_setopt($curl, CURLOPT_CAINFO, __DIR__ . '/ca.crt');
         }
         $text = curl_exec($curl);
         if ($text === false) {
             throw new ApiError("$this->url: " . curl_error($curl));
         }
-        $status = curl_getinfo($curl, CURLINFO_RESPONSE_CODE);
+        return $this->decode($curl, $text);
+    }
+
+    private function prepare(string $path, float $seconds): \CurlHandle
+    {
+        $curl = curl_init("$this->url/v1/$path");
+        curl_setopt_array($curl, [
+            CURLOPT_RETURNTRANSFER => true,
+            CURLOPT_CONNECTTIMEOUT => 5,
+            CURLOPT_TIMEOUT => max(1, (int) ceil($seconds)),
+            CURLOPT_HTTPHEADER => ["Authorization: Bearer $this->token", 'Content-Type: application/json'],
+        ]);
+        if (is_file(__DIR__ . '/ca.crt')) {
+            curl_setopt($curl, CURLOPT_CAINFO, __DIR__ . '/ca.crt');
+        }
+        return $curl;
+    }
+
+    private function decode(\CurlHandle $curl, string $text): array
+    {
         $answer = json_decode($text, true);
+        $error = $answer['error'] ?? [];
+        // A stream reports a late error in its last line. The error of an operation has no `status`.
+        $status = isset($error['status']) ? (int) $error['code'] : curl_getinfo($curl, CURLINFO_RESPONSE_CODE);
         if ($status === 200 && is_array($answer)) {
             return $answer;
         }
-        $message = $answer['error']['message'] ?? "$this->url answers HTTP $status, and not as Drover does";
-        throw new ApiError($message, $status, array_column($answer['error']['details'] ?? [], 'reason')[0] ?? '');
+        throw new ApiError(
+            $error['message'] ?? "$this->url answers HTTP $status, and not as Drover does",
+            $status,
+            array_column($error['details'] ?? [], 'reason')[0] ?? '',
+            array_column($error['details'] ?? [], 'fieldViolations')[0][0]['field'] ?? '',
+        );
     }
 }
