@@ -73,6 +73,7 @@ impl Service {
         ];
         let newest = members.iter().map(|member| member.version).max().unwrap_or_default();
         findings.extend(members.iter().flat_map(|member| check_member(member, newest)));
+        findings.extend(self.webhook_findings());
         if let Some(authority) = self.machines.authority() {
             let (days, advice) = (
                 authority.expires_in().as_secs() / 86_400,

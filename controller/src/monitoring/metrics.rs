@@ -101,6 +101,12 @@ pub async fn read(service: Service) -> Scrape {
             &[],
             service.history_ratio(&picture.view),
         );
+        scrape.add(
+            "drover_cluster_failing_webhooks",
+            "Webhooks with a delivery that has failed five times or was given up",
+            &[],
+            service.webhook_findings().len() as f64,
+        );
         nodes(&mut scrape, &picture.world);
         domains(&mut scrape, &picture.world);
     }

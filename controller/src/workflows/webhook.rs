@@ -5,7 +5,7 @@ use drover_proto::v1::{Delivery, Event, Webhook};
 use drover_types::WebhookId;
 
 use super::billing::needs_version;
-use super::{Context, Refusal, cut, timestamp};
+use super::{Context, Refusal, cut, timestamp, version};
 use crate::model::{DeliveryRecord, EventRecord, WebhookRecord};
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned, View};
 
@@ -14,10 +14,25 @@ const WEBHOOKS_MAX: usize = 16;
 pub const DELIVERIES_MAX: u32 = 10_000;
 /// Most deliveries that are tried in one round, or retried or removed in one transaction.
 pub const BATCH_MAX: usize = 128;
-/// Seconds between the nine attempts: 22 hours in all.
-const PAUSES: [i64; 8] = [5, 30, 120, 600, 3600, 3 * 3600, 6 * 3600, 12 * 3600];
+const DAY_SECONDS: i64 = 24 * 3600;
+/// Seconds between the twelve attempts: 94 hours in all, which covers a long weekend.
+const PAUSES: [i64; 11] =
+    [5, 30, 120, 600, 3600, 3 * 3600, 6 * 3600, 12 * 3600, DAY_SECONDS, DAY_SECONDS, DAY_SECONDS];
+/// After so many failed attempts (13 minutes), a delivery's webhook is reported as failing.
+const ATTEMPTS_REPORTED: usize = 5;
 /// Keeps a batch within a transaction.
 const TEXT_BYTES_MAX: usize = 1024;
+
+/// A failed attempt.
+#[derive(Debug, Default)]
+pub struct Failure {
+    /// The cause, for the list of deliveries.
+    pub message: String,
+    /// The minimum pause that the receiver requests.
+    pub retry_after_seconds: u32,
+    /// The receiver wants no further attempt.
+    pub is_permanent: bool,
+}
 
 /// A webhook's row.
 ///
@@ -65,6 +80,51 @@ pub fn create(
         ..WebhookRecord::default()
     };
     Ok((needs_version(cx, Txn::new().absent::<WebhookRecord>(id.as_str()).put(&record))?, webhook))
+}
+
+/// Stores a webhook's validated settings and, if one is given, a new secret.
+///
+/// # Errors
+/// An older controller would drop the previous secret.
+pub fn update(
+    cx: &Context<'_>,
+    row: &Versioned<WebhookRecord>,
+    webhook: Webhook,
+    secret: Option<&[u8]>,
+) -> Result<Txn, Refusal> {
+    let mut record = WebhookRecord { webhook: Some(webhook), ..row.value.clone() };
+    let mut txn = Txn::new().term_is(cx.term).unchanged(row);
+    if let Some(secret) = secret {
+        record.previous_secret = std::mem::replace(&mut record.secret, secret.to_vec().into());
+        record.previous_secret_expire_clock_ms = cx.clock_ms() + DAY_SECONDS * 1000;
+        txn = version::needs(cx, 6, txn)?;
+    }
+    Ok(txn.put(&record))
+}
+
+/// The secrets that sign a delivery now.
+pub fn secrets(webhook: &WebhookRecord, clock_ms: i64) -> impl Iterator<Item = &[u8]> {
+    let overlaps = clock_ms < webhook.previous_secret_expire_clock_ms;
+    std::iter::once(&webhook.secret[..]).chain(overlaps.then_some(&webhook.previous_secret[..]))
+}
+
+/// The id and an error of each webhook with a delivery that keeps failing or was given up.
+#[must_use]
+pub fn failing(view: &View, clock_ms: i64) -> Vec<(String, String)> {
+    let is_lasting = |delivery: &Delivery| {
+        delivery.attempts as usize >= ATTEMPTS_REPORTED || delivery.next_attempt_time.is_none()
+    };
+    let failure = |WebhookRecord { id, uid, .. }| {
+        // In a long queue, such deliveries sort behind all those with shorter pauses.
+        let later =
+            format!("{uid}/due/{:015}", clock_ms + PAUSES[ATTEMPTS_REPORTED - 2] * 1000 + 1);
+        let batches =
+            ["", later.as_str()].map(|after| view.list::<DeliveryRecord>(&uid, after, BATCH_MAX));
+        let found =
+            batches.into_iter().flatten().filter_map(|row| row.value.delivery).find(is_lasting)?;
+        Some((id, found.error))
+    };
+    view.all::<WebhookRecord>().map(|row| row.value).filter_map(failure).collect()
 }
 
 /// Queues the next events that the webhook has not looked at, as many as a transaction takes: it has to keep up with
@@ -120,7 +180,7 @@ pub fn settle(
     cx: &Context<'_>,
     view: &View,
     row: &Versioned<WebhookRecord>,
-    ends: &[(String, Result<(), String>)],
+    ends: &[(String, Result<(), Failure>)],
 ) -> Txn {
     let mut record = row.value.clone();
     let webhook = record.webhook.get_or_insert_default();
@@ -132,11 +192,13 @@ pub fn settle(
         };
         txn = txn.delete::<DeliveryRecord>(key);
         webhook.pending -= 1;
-        if let Err(error) = end {
-            let pause = PAUSES.get(delivery.attempts as usize).copied();
+        if let Err(failure) = end {
+            let requested = DAY_SECONDS.min(failure.retry_after_seconds.into());
+            let pause = PAUSES.get(delivery.attempts as usize).filter(|_| !failure.is_permanent);
+            let pause = pause.map(|pause| requested.max(*pause));
             *(if pause.is_some() { &mut webhook.pending } else { &mut webhook.failed }) += 1;
             (delivery.attempts, delivery.error) =
-                (delivery.attempts + 1, cut(error, TEXT_BYTES_MAX));
+                (delivery.attempts + 1, cut(&failure.message, TEXT_BYTES_MAX));
             txn = txn.put(&queue(cx, &record.uid, delivery, pause));
         }
     }

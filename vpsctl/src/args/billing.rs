@@ -257,6 +257,24 @@ pub(crate) enum WebhookCommand {
         #[arg(long)]
         reason: Vec<String>,
     },
+    /// Change a webhook's URL or reasons, or rotate its secret; queued events are kept
+    #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
+    Update {
+        #[command(flatten)]
+        name: WebhookName,
+        /// The new URL: http://… or https://…
+        #[arg(long, group = "change")]
+        url: Option<String>,
+        /// Only events with this reason; may be repeated, and replaces the current list
+        #[arg(long, group = "change")]
+        reason: Vec<String>,
+        /// Post all events
+        #[arg(long, group = "change", conflicts_with = "reason")]
+        all_reasons: bool,
+        /// Generate and print a new secret; the previous one also signs for 24 hours
+        #[arg(long, group = "change")]
+        rotate_secret: bool,
+    },
     /// List the webhooks
     List,
     /// Show what a webhook has not delivered, and why

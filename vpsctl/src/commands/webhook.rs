@@ -2,7 +2,8 @@
 
 use drover_proto::v1::{
     CreateWebhookRequest, DeleteWebhookRequest, ListDeliveriesRequest, ListWebhooksRequest,
-    RetryDeliveriesRequest, Webhook, webhook_service_client::WebhookServiceClient,
+    RetryDeliveriesRequest, UpdateWebhookRequest, Webhook,
+    webhook_service_client::WebhookServiceClient,
 };
 
 use super::{Context, all_pages, call, request_id};
@@ -20,6 +21,34 @@ pub(super) async fn run(context: &Context, command: WebhookCommand) -> Result<()
             let request = CreateWebhookRequest { webhook, request_id: request_id() };
             let created = call!(context, WebhookServiceClient::create_webhook, request)?;
             context.answer(|| json::object(&created), || format!("{}\n", created.secret))
+        }
+        WebhookCommand::Update { name, url, reason, all_reasons, rotate_secret } => {
+            let changed = [("url", url.is_some()), ("reasons", all_reasons || !reason.is_empty())];
+            let paths = changed
+                .iter()
+                .filter(|(_, is_given)| *is_given)
+                .map(|(path, _)| (*path).to_owned())
+                .collect();
+            let url = url.unwrap_or_default();
+            let request = UpdateWebhookRequest {
+                webhook: Some(Webhook {
+                    name: name.webhook,
+                    url,
+                    reasons: reason,
+                    ..Webhook::default()
+                }),
+                update_mask: Some(prost_types::FieldMask { paths }),
+                rotate_secret,
+                request_id: request_id(),
+            };
+            let updated = call!(context, WebhookServiceClient::update_webhook, request)?;
+            context.answer(
+                || json::object(&updated),
+                || match rotate_secret {
+                    true => format!("{}\n", updated.secret),
+                    false => pages::webhooks(updated.webhook.as_slice()),
+                },
+            )
         }
         WebhookCommand::List => {
             let all = call!(context, WebhookServiceClient::list_webhooks, ListWebhooksRequest {})?

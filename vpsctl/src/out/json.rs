@@ -62,6 +62,7 @@ view!(
     UsageRecord,
     Volume,
     Webhook,
+    UpdateWebhookResponse,
     WhoAmIResponse
 );
 

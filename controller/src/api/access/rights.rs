@@ -100,7 +100,7 @@ pub fn right(method: Method) -> Right {
         M::RedeemConsoleLink => Right::Everyone,
 
         // The controllers call whatever address a webhook names.
-        M::CreateWebhook | M::DeleteWebhook => ADMINISTRATOR,
+        M::CreateWebhook | M::UpdateWebhook | M::DeleteWebhook => ADMINISTRATOR,
         M::ListWebhooks | M::ListDeliveries | M::RetryDeliveries => BILLING,
     }
 }

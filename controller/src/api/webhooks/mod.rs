@@ -8,13 +8,15 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use drover_proto::v1::webhook_service_server::WebhookService;
 use drover_proto::v1::{
     CreateWebhookRequest, CreateWebhookResponse, DeleteWebhookRequest, DeleteWebhookResponse,
-    ListDeliveriesRequest, ListDeliveriesResponse, ListWebhooksRequest, ListWebhooksResponse,
-    RetryDeliveriesRequest, Webhook,
+    Finding, ListDeliveriesRequest, ListDeliveriesResponse, ListWebhooksRequest,
+    ListWebhooksResponse, RetryDeliveriesRequest, UpdateWebhookRequest, UpdateWebhookResponse,
+    Webhook,
 };
 use drover_types::WebhookId;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
+use super::errors::invalid;
 use super::requests::Call;
 use super::service::{CALL_WAIT, Service};
 use super::{page, validate};
@@ -36,10 +38,42 @@ impl WebhookService for Service {
         let key: [u8; 32] = rand::random();
         let created = self.answer_once(&call, |cx, view| {
             let (txn, webhook) = webhook::create(cx, view, &id, &given, &key)?;
-            let secret = format!("whsec_{}", BASE64_STANDARD.encode(key));
+            let secret = encode_secret(key);
             Ok((txn, CreateWebhookResponse { webhook: Some(webhook), secret }))
         });
         Ok(Response::new(created.await?))
+    }
+
+    async fn update_webhook(
+        &self,
+        request: Request<UpdateWebhookRequest>,
+    ) -> Result<Response<UpdateWebhookResponse>, Status> {
+        let mut request = request.into_inner();
+        let call = Call::new("UpdateWebhook", take(&mut request.request_id), &request)?;
+        let given = request.webhook.unwrap_or_default();
+        let id = WebhookId::from_name(&given.name).map_err(validate::at("webhook.name"))?;
+        let paths = request.update_mask.unwrap_or_default().paths;
+        let key: Option<[u8; 32]> = request.rotate_secret.then(rand::random);
+        let bad_mask = || invalid("update_mask", &paths.join(","), "url, reasons, or both");
+        if paths.is_empty() && key.is_none() {
+            return Err(bad_mask().into());
+        }
+        let updated = self.answer_once(&call, |cx, view| {
+            let row = webhook::known(view, &id)?;
+            let mut changed = row.value.webhook.clone().unwrap_or_default();
+            for path in &paths {
+                match path.as_str() {
+                    "url" => changed.url.clone_from(&given.url),
+                    "reasons" => changed.reasons.clone_from(&given.reasons),
+                    _ => return Err(bad_mask()),
+                }
+            }
+            validate::webhook(&mut changed)?;
+            let txn = webhook::update(cx, &row, changed.clone(), key.as_ref().map(|key| &key[..]))?;
+            let secret = key.map(encode_secret).unwrap_or_default();
+            Ok((txn, UpdateWebhookResponse { webhook: Some(changed), secret }))
+        });
+        Ok(Response::new(updated.await?))
     }
 
     async fn list_webhooks(
@@ -102,4 +136,23 @@ impl WebhookService for Service {
         }
         Ok(Response::new(webhook::known(&self.view(), &id)?.value.webhook.unwrap_or_default()))
     }
+}
+
+impl Service {
+    /// A warning for each webhook whose deliveries keep failing.
+    pub(crate) fn webhook_findings(&self) -> Vec<Finding> {
+        let warning = |(id, error)| {
+            let advice = format!("fix the receiver, then run: vpsctl webhook retry {id}");
+            Finding::new("webhooks", format!("webhook {id} has undelivered events: {error}"))
+                .warn_if(true, &advice)
+        };
+        webhook::failing(&self.store.view(), self.hub.now().clock_ms)
+            .into_iter()
+            .map(warning)
+            .collect()
+    }
+}
+
+fn encode_secret(key: [u8; 32]) -> String {
+    format!("whsec_{}", BASE64_STANDARD.encode(key))
 }

@@ -11,8 +11,8 @@ use drover_proto::v1::Delivery;
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
 use http_body_util::Full;
-use hyper::Request;
-use hyper::header::{CONTENT_TYPE, USER_AGENT};
+use hyper::header::{CONTENT_TYPE, RETRY_AFTER, USER_AGENT};
+use hyper::{Request, Response, StatusCode};
 use hyper_rustls::{ConfigBuilderExt, HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -25,12 +25,19 @@ use crate::api::Service;
 use crate::model::{DeliveryRecord, WebhookRecord};
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned, View};
 use crate::web::json;
-use crate::workflows::{Context, webhook};
+use crate::workflows::webhook::{self, Failure};
+use crate::workflows::{Context, Now};
 
 /// How often new events and due deliveries are looked for.
 const TICK: Duration = Duration::from_millis(250);
-/// A receiver must answer within this; and after so long, what was delivered is written down.
-const ANSWER_WAIT: Duration = Duration::from_secs(10);
+/// A receiver must answer within this.
+const ANSWER_WAIT: Duration = Duration::from_secs(30);
+/// After this long, a round stops and records what it has delivered.
+const ROUND_TIME: Duration = Duration::from_secs(10);
+/// The pause after a response that signals overload but has no `Retry-After`.
+const THROTTLE_SECONDS: u32 = 5;
+/// A requested pause also holds the webhook's other deliveries back, for at most this long.
+const THROTTLE_MAX: Duration = Duration::from_secs(60);
 /// The ends of attempts are written in so many tries; otherwise they are made again.
 const SETTLE_TRIES: usize = 8;
 
@@ -115,23 +122,19 @@ impl Service {
             .enable_http1()
             .build();
         let client = Client::builder(TokioExecutor::new()).build(connector);
-        let (begun, mut ends, mut failed) = (Instant::now(), Vec::new(), false);
+        let (begun, mut ends, mut pause) = (Instant::now(), Vec::new(), None);
         for row in due {
-            let end = post(
-                &client,
-                &hook,
-                row.delivery.unwrap_or_default(),
-                self.hub.now().wall_ms / 1000,
-            )
-            .await;
-            failed = end
-                .as_ref()
-                .inspect_err(|error| {
-                    tracing::info!(webhook = hook.id, error, "an event was not delivered")
-                })
-                .is_err();
+            let end = post(&client, &hook, row.delivery.unwrap_or_default(), self.hub.now()).await;
+            if let Err(failure) = &end {
+                tracing::info!(
+                    webhook = hook.id,
+                    error = failure.message,
+                    "an event was not delivered"
+                );
+                pause = Some(Duration::from_secs(failure.retry_after_seconds.into()));
+            }
             ends.push((row.id, end));
-            if failed || begun.elapsed() > ANSWER_WAIT || !self.leads() {
+            if pause.is_some() || begun.elapsed() > ROUND_TIME || !self.leads() {
                 break;
             }
         }
@@ -144,8 +147,8 @@ impl Service {
             }
             sleep(TICK).await;
         }
-        if failed {
-            sleep(TICK).await;
+        if let Some(pause) = pause {
+            sleep(pause.clamp(TICK, THROTTLE_MAX)).await;
         }
     }
 }
@@ -154,24 +157,48 @@ async fn post(
     client: &HttpClient,
     hook: &WebhookRecord,
     delivery: Delivery,
-    now_seconds: i64,
-) -> Result<(), String> {
+    now: Now,
+) -> Result<(), Failure> {
+    let failed = |message| Failure { message, ..Failure::default() };
+    let now_seconds = now.wall_ms / 1000;
     let body = json::of_message("drover.v1.Event", &delivery.event.unwrap_or_default())
-        .map_err(|status| status.to_string())?;
+        .map_err(|status| failed(status.to_string()))?;
     let signed = [format!("{}.{now_seconds}.", delivery.id).as_bytes(), &body].concat();
-    let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &hook.secret), &signed);
+    let sign = |secret| {
+        let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), &signed);
+        format!("v1,{}", BASE64_STANDARD.encode(signature))
+    };
+    let signatures: Vec<_> = webhook::secrets(hook, now.clock_ms).map(sign).collect();
     let request = Request::post(hook.webhook.as_ref().map_or("", |webhook| &webhook.url))
         .header(CONTENT_TYPE, "application/json")
         .header(USER_AGENT, concat!("drover-controller/", env!("CARGO_PKG_VERSION")))
         .header("webhook-id", delivery.id)
         .header("webhook-timestamp", now_seconds)
-        .header("webhook-signature", format!("v1,{}", BASE64_STANDARD.encode(signature)))
+        .header("webhook-signature", signatures.join(" "))
         .body(Full::from(body))
-        .map_err(|error| error.to_string())?;
+        .map_err(|error| failed(error.to_string()))?;
     match timeout(ANSWER_WAIT, client.request(request)).await {
         Ok(Ok(answer)) if answer.status().is_success() => Ok(()),
-        Ok(Ok(answer)) => Err(format!("the receiver answers {}", answer.status())),
-        Ok(Err(error)) => Err(with_causes(&error)),
-        Err(_) => Err(format!("the receiver does not answer within {} s", ANSWER_WAIT.as_secs())),
+        Ok(Ok(answer)) => Err(rejection(&answer, now_seconds)),
+        Ok(Err(error)) => Err(failed(with_causes(&error))),
+        Err(_) => {
+            Err(failed(format!("the receiver does not answer within {} s", ANSWER_WAIT.as_secs())))
+        }
+    }
+}
+
+fn rejection<B>(response: &Response<B>, now_seconds: i64) -> Failure {
+    let status = response.status();
+    // Seconds or a date: RFC 9110, section 10.2.3.
+    let requested = response.headers().get(RETRY_AFTER).and_then(|value| {
+        let text = value.to_str().ok()?;
+        let date = jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(text);
+        text.parse().ok().or_else(|| u32::try_from(date.ok()?.as_second() - now_seconds).ok())
+    });
+    let default = if matches!(status.as_u16(), 429 | 502 | 504) { THROTTLE_SECONDS } else { 0 };
+    Failure {
+        message: format!("the receiver answers {status}"),
+        retry_after_seconds: requested.unwrap_or(default),
+        is_permanent: status == StatusCode::GONE,
     }
 }

@@ -128,18 +128,23 @@ fn deliveries_are_tried_with_growing_pauses_and_given_up_and_bounded() {
     });
     happen(&mut lab, 1);
     let mut attempts = Vec::new();
-    for second in (0..100_000).step_by(5) {
+    for second in (0..350_000).step_by(5) {
         lab.now.clock_ms += 5000;
         if let Some(due) =
             webhook::due(&lab.view(), &row(&lab.view()).value, lab.now.clock_ms).pop()
         {
+            let failing = webhook::failing(&lab.view(), lab.now.clock_ms);
+            assert_eq!(failing.len(), usize::from(attempts.len() >= 5));
             attempts.push(second);
             decide(&mut lab, |cx, view| {
-                webhook::settle(cx, view, &row(view), &[(due.id, Err("no".into()))])
+                webhook::settle(cx, view, &row(view), &[(due.id, Err(Default::default()))])
             });
         }
     }
-    assert_eq!(attempts, [0, 5, 35, 155, 755, 4355, 15_155, 36_755, 79_955]);
+    assert_eq!(
+        attempts,
+        [0, 5, 35, 155, 755, 4355, 15_155, 36_755, 79_955, 166_355, 252_755, 339_155]
+    );
     assert_eq!(counts(&lab), (0, 1, 0));
     decide(&mut lab, |cx, view| webhook::retry(cx, view, &row(view)));
     assert_eq!(counts(&lab), (1, 0, 0));
@@ -155,9 +160,9 @@ fn deliveries_are_tried_with_growing_pauses_and_given_up_and_bounded() {
     // In a full queue, those that were given up make room first.
     let given_up = webhook::due(&lab.view(), &row(&lab.view()).value, lab.now.clock_ms);
     let ends: Vec<_> =
-        given_up.iter().take(2).map(|due| (due.id.clone(), Err("no".into()))).collect();
+        given_up.iter().take(2).map(|due| (due.id.clone(), Err(Default::default()))).collect();
     for mut due in given_up.into_iter().take(2) {
-        due.delivery.get_or_insert_default().attempts = 8;
+        due.delivery.get_or_insert_default().attempts = 11;
         lab.commit(&Txn::new().put(&due));
     }
     decide(&mut lab, |cx, view| webhook::settle(cx, view, &row(view), &ends));
