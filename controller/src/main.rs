@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use drover_controller::api::{self, Service, ServiceOptions};
+use drover_controller::api::{self, Service, ServiceOptions, access::ANONYMOUS_BYTES_MAX};
 use drover_controller::config::{Args, Config};
 use drover_controller::machines::Machines;
 use drover_controller::monitoring::{metrics, readiness};
@@ -15,6 +15,7 @@ use drover_controller::session::Hub;
 use drover_controller::web;
 use drover_controller::workflows::{Settings, driver};
 use drover_identity::Gate;
+use drover_identity::admission::Admission;
 use drover_telemetry::TraceServer;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -146,6 +147,7 @@ async fn run(config: Config) -> Result<(), Error> {
     );
 
     let (health, health_service) = tonic_health::server::health_reporter();
+    let health_service = health_service.max_decoding_message_size(ANONYMOUS_BYTES_MAX);
     // The process lives; "" says whether it has caught up. Kubernetes asks both.
     health.set_service_status("live", ServingStatus::Serving).await;
     health.set_service_status("", ServingStatus::NotServing).await;
@@ -153,11 +155,13 @@ async fn run(config: Config) -> Result<(), Error> {
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(drover_proto::FILE_DESCRIPTOR_SET)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-        .build_v1()?;
+        .build_v1()?
+        .max_decoding_message_size(ANONYMOUS_BYTES_MAX);
     if let Some(listener) = health_listener {
         // It ends with the process. What else it could be asked is nobody's business without TLS.
-        let server = Server::builder().add_service(health_service.clone());
-        tokio::spawn(server.serve_with_incoming(TcpIncoming::from(listener)));
+        let admission = Admission::default();
+        let server = Server::builder().layer(admission.clone()).add_service(health_service.clone());
+        tokio::spawn(server.serve_with_incoming(admission.limit_tcp(TcpIncoming::from(listener))));
     }
     let (service, mut workflows) = serve(&config, &running, &machines);
     let routes = api::routes(&service);
@@ -176,9 +180,12 @@ async fn run(config: Config) -> Result<(), Error> {
     let (shutdown, shut_down) = oneshot::channel::<()>();
     let incoming =
         drover_identity::incoming(listener, machines.credentials.clone(), machines.links.clone());
+    let admission = Admission::default();
+    let incoming = admission.clone().limit(incoming, machines.links.clone());
     let mut server = tokio::spawn(
         Server::builder()
             .layer(TraceServer)
+            .layer(admission)
             .layer(Gate::new(machines.links.clone()))
             .max_concurrent_streams(drover_proto::CALLS_AT_ONCE_MAX)
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))

@@ -16,6 +16,7 @@
 //! - [`Links`] knows all open connections, and ends those of a machine that is revoked, or that speaks plain when
 //!   the cluster is closed.
 //! - [`access`] says which machine may make which call.
+//! - [`admission`] limits the connections of all other clients.
 //! - [`JoinToken`] lets a new node in, once.
 //!
 //! A server ends no handshake because of a certificate that it does not accept: the connection has no identity
@@ -27,6 +28,7 @@
 
 mod accept;
 pub mod access;
+pub mod admission;
 mod authority;
 mod certificate;
 mod connection;

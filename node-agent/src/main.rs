@@ -175,18 +175,19 @@ async fn run(options: Options) -> Result<(), Error> {
         volumes,
         grants: certificates.grants.clone(),
     };
+    let (admission, links) =
+        (drover_identity::admission::Admission::default(), certificates.links.clone());
+    let incoming =
+        drover_identity::incoming(listener, certificates.credentials.clone(), links.clone());
     let server = Server::builder()
+        .layer(admission.clone())
         .max_concurrent_streams(drover_proto::CALLS_AT_ONCE_MAX)
         .http2_keepalive_interval(Some(KEEP_ALIVE))
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
         .layer(Gate::new(certificates.links.clone()))
         .add_service(service.server())
         .add_service(CheckServiceServer::new(checks))
-        .serve_with_incoming(drover_identity::incoming(
-            listener,
-            certificates.credentials.clone(),
-            certificates.links.clone(),
-        ));
+        .serve_with_incoming(admission.limit(incoming, links));
     tokio::select! {
         error = session::run(certificates, hello, node) => Err(error),
         result = server => {

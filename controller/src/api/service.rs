@@ -31,7 +31,7 @@ use drover_proto::v1::webhook_service_server::WebhookServiceServer;
 use tokio::time::Instant;
 
 use super::access::audit::{Audit, audited};
-use super::access::{Gate, Origin, Rates, admin_token, tenancy};
+use super::access::{ANONYMOUS_BYTES_MAX, Gate, Origin, Precheck, Rates, admin_token, tenancy};
 use super::desk::Desk;
 use super::errors::Fault;
 use super::forward::Forwarder;
@@ -292,10 +292,12 @@ fn traced(txn: Txn, view: &View, trace_parent: Option<&str>) -> Txn {
 #[must_use]
 pub fn routes(service: &Service) -> tonic::service::Routes {
     let forwarder = Forwarder::new(service.store.clone(), service.member, service.machines.clone());
+    let uploads = Arc::default();
+    let enrolment = EnrolmentServiceServer::new(service.clone());
     macro_rules! public {
         ($server:ident) => {{
             let gate = Gate::new(service, $server::new(service.clone()));
-            Origin(forwarder.wrap(gate))
+            Origin(Precheck::new(service, &uploads, forwarder.wrap(gate)))
         }};
     }
     tonic::service::Routes::new(public!(NodeServiceServer))
@@ -319,7 +321,7 @@ pub fn routes(service: &Service) -> tonic::service::Routes {
         .add_service(public!(DoctorServiceServer))
         .add_service(ShutdownServiceServer::new(Sessions::new(service.clone())))
         .add_service(MeterServiceServer::new(Sessions::new(service.clone())))
-        .add_service(forwarder.wrap(EnrolmentServiceServer::new(service.clone())))
+        .add_service(forwarder.wrap(enrolment.max_decoding_message_size(ANONYMOUS_BYTES_MAX)))
         .add_service(LinkServiceServer::new(service.clone()))
         .add_service(
             SessionServiceServer::new(Sessions::new(service.clone()))

@@ -21,26 +21,27 @@ pub mod transcode;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
+use drover_identity::admission::{Admission, Ticket};
 use drover_identity::{Peer, PeerIdentity};
 use drover_proto::Method;
 use drover_telemetry::{TraceServer, TraceService};
+use futures::TryFutureExt;
 use hyper::HeaderMap;
 use hyper::header::{
     AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, HeaderValue, TE, X_CONTENT_TYPE_OPTIONS,
 };
+use hyper::http::Extensions;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tonic::service::Routes;
@@ -50,10 +51,9 @@ use tower::{Layer, ServiceExt};
 
 use crate::api::errors::with;
 
-/// More connections wait to be accepted. At most half of the process's files go to them: agents and the store need
-/// theirs.
-const CONNECTIONS_MAX: u64 = 4096;
-/// For a TLS handshake, a request's head, and its body. A connection without a request is closed after this, too.
+/// An HTTP/1 connection's buffer, which must hold a request's head.
+const BUFFER_BYTES_MAX: usize = 64 << 10;
+/// For a TLS handshake, a request's head, and a WebSocket's token.
 const READ_WAIT: Duration = Duration::from_secs(20);
 /// After an accept that failed for want of file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -63,33 +63,31 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 struct Gateway {
     api: TraceService<Routes>,
     address: SocketAddr,
-    /// Held as long as the connection, also when that becomes a WebSocket.
-    _permit: Arc<OwnedSemaphorePermit>,
+    ticket: Ticket,
 }
 
 impl Gateway {
-    /// For the audit.
-    fn peer(&self) -> Peer {
-        Peer { address: self.address, identity: PeerIdentity::Anonymous }
+    /// Adds the connection to a call, for the audit and the connection limits.
+    fn annotate(&self, extensions: &mut Extensions) {
+        extensions.insert(Peer { address: self.address, identity: PeerIdentity::Anonymous });
+        extensions.insert(self.ticket.clone());
     }
 }
 
 /// Serves for ever; `api` is from [`routes`](crate::api::routes).
 pub async fn serve(listener: TcpListener, tls: Option<watch::Receiver<TlsAcceptor>>, api: Routes) {
-    let files =
-        rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
-    let (room, api) = (
-        Arc::new(Semaphore::new(CONNECTIONS_MAX.min(files / 2) as usize)),
-        TraceServer.layer(api.prepare()),
-    );
-    while let Ok(permit) = room.clone().acquire_owned().await {
+    let (admission, api) = (Admission::default(), TraceServer.layer(api.prepare()));
+    loop {
+        // Lets evicted connections release their file descriptors during a flood.
+        tokio::task::yield_now().await;
         let Ok((stream, address)) = listener.accept().await else {
             sleep(ACCEPT_PAUSE).await;
             continue;
         };
         // Without it the connection is slower, and no more.
         let _ = stream.set_nodelay(true);
-        let gateway = Gateway { api: api.clone(), address, _permit: Arc::new(permit) };
+        let (stream, ticket) = admission.admit(stream, address);
+        let gateway = Gateway { api: api.clone(), address, ticket };
         match tls.as_ref().map(|newest| newest.borrow().clone()) {
             None => tokio::spawn(connection(stream, gateway)),
             Some(tls) => tokio::spawn(async move {
@@ -105,14 +103,20 @@ async fn connection(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     gateway: Gateway,
 ) {
-    let was_used = Arc::new(AtomicBool::new(false));
-    let used = was_used.clone();
+    let ticket = gateway.ticket.clone();
     let service = service_fn(move |request: Request<_>| {
-        used.store(true, Ordering::Relaxed);
-        answer(gateway.clone(), request.map(Body::new))
+        let response = answer(gateway.clone(), request.map(Body::new));
+        gateway
+            .ticket
+            .clone()
+            .track(response.map_ok(|response| response.map(tonic::body::Body::new)))
     });
     let mut server = auto::Builder::new(TokioExecutor::new());
-    server.http1().timer(TokioTimer::new()).header_read_timeout(READ_WAIT);
+    server
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(READ_WAIT)
+        .max_buf_size(BUFFER_BYTES_MAX);
     server
         .http2()
         .timer(TokioTimer::new())
@@ -120,13 +124,15 @@ async fn connection(
         .max_concurrent_streams(drover_proto::CALLS_AT_ONCE_MAX);
     let mut serving =
         std::pin::pin!(server.serve_connection_with_upgrades(TokioIo::new(stream), service));
-    let end = match timeout(READ_WAIT, &mut serving).await {
-        Ok(end) => end,
-        Err(_) if was_used.load(Ordering::Relaxed) => serving.await,
-        Err(silent) => Err(silent.into()),
-    };
-    if let Err(error) = end {
-        tracing::debug!(%error, "a connection to the web port has ended");
+    // An idle connection is first shut down gracefully, and dropped if the client ignores that.
+    for _ in 0..2 {
+        tokio::select! {
+            biased;
+            end = &mut serving => {
+                return tracing::debug!(?end, "a connection to the web port has ended");
+            }
+            () = ticket.idle() => serving.as_mut().graceful_shutdown(),
+        }
     }
 }
 
@@ -159,7 +165,7 @@ async fn grpc(
     };
     request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     request.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
-    request.extensions_mut().insert(gateway.peer());
+    gateway.annotate(request.extensions_mut());
     Ok(gateway.api.oneshot(request).await?.map(Body::new))
 }
 

@@ -1,8 +1,9 @@
 //! A REST request becomes a gRPC call, and its answer JSON. A stream becomes one line of JSON for each message.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 
-use axum::body::{Body, to_bytes};
+use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
 use bytes::{Buf, BufMut, Bytes};
@@ -15,7 +16,6 @@ use percent_encoding::percent_decode_str;
 use prost::Message;
 use prost_reflect::{DynamicMessage, Kind, MessageDescriptor};
 use serde_json::{Map, Value};
-use tokio::time::timeout;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
@@ -23,11 +23,10 @@ use tonic_types::ErrorDetails;
 
 use super::routes::{ROUTES, Route};
 use super::transcode::to_json;
-use super::{Gateway, READ_WAIT, json, passed_on};
+use super::{Gateway, json, passed_on};
+use crate::api::access::Transcoder;
 use crate::api::errors::{excerpt, invalid, with};
 use crate::workflows::{Refusal, cut};
-
-const BODY_BYTES_MAX: usize = 1 << 20;
 
 pub(super) async fn answer(gateway: Gateway, request: Request) -> Response {
     let path = request.uri().path();
@@ -64,20 +63,19 @@ async fn call(
 ) -> Result<Response, Status> {
     let (head, body) = request.into_parts();
     let tokens = passed_on(route.method, &head.headers)?;
-    let Ok(Ok(body)) = timeout(READ_WAIT, to_bytes(body, BODY_BYTES_MAX)).await else {
-        return Err(invalid(
-            "body",
-            "too long, or incomplete",
-            &format!("at most 1 MiB, within {} s", READ_WAIT.as_secs()),
-        )
-        .into());
-    };
-    let mut call =
-        tonic::Request::new(Bytes::from(message(route, &head.uri, &body)?.encode_to_vec()));
+    let mut call = tonic::Request::new(Bytes::new());
     *call.metadata_mut() = MetadataMap::from_headers(tokens);
-    call.extensions_mut().insert(gateway.peer());
-    let mut client =
-        tonic::client::Grpc::new(gateway.api).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    gateway.annotate(call.extensions_mut());
+    // The API gets the unread JSON body, and converts it once it has checked the token.
+    let transcoder: Transcoder =
+        Arc::new(move |body| Ok(message(route, &head.uri, body)?.encode_to_vec()));
+    call.extensions_mut().insert(transcoder);
+    let mut body = tonic::body::Body::new(body);
+    let api =
+        tower::util::MapRequest::new(gateway.api, move |request: Request<tonic::body::Body>| {
+            request.map(|_| std::mem::take(&mut body))
+        });
+    let mut client = tonic::client::Grpc::new(api).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let (path, output) =
         (PathAndQuery::from_static(route.method.path()), route.descriptor.output());
     if !route.method.is_streamed() {

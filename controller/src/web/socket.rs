@@ -23,6 +23,8 @@ use super::{Gateway, READ_WAIT};
 use crate::workflows::cut;
 
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
+/// Allocated before the token arrives; the default is 128 KiB.
+const READ_BUFFER_BYTES: usize = 4 << 10;
 const QUEUE: usize = 4;
 /// A silent socket gets a ping so often: proxies keep it then, and one whose other end is gone fails.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
@@ -36,9 +38,10 @@ pub(super) async fn answer(gateway: Gateway, request: Request) -> Response {
         _ => return StatusCode::NOT_FOUND.into_response(),
     };
     let upgrade = match WebSocketUpgrade::from_request_parts(&mut head, &()).await {
-        Ok(upgrade) => {
-            upgrade.max_message_size(MESSAGE_BYTES_MAX).max_frame_size(MESSAGE_BYTES_MAX)
-        }
+        Ok(upgrade) => upgrade
+            .max_message_size(MESSAGE_BYTES_MAX)
+            .max_frame_size(MESSAGE_BYTES_MAX)
+            .read_buffer_size(READ_BUFFER_BYTES),
         Err(rejection) => return rejection.into_response(),
     };
     upgrade.on_upgrade(move |socket| async move {
@@ -70,7 +73,7 @@ async fn relay(
     let mut call = tonic::Request::new(inputs.map(move |data| (std::mem::take(&mut name), data)));
     call.metadata_mut()
         .insert("authorization", format!("Bearer {token}").parse().map_err(|_| no_token())?);
-    call.extensions_mut().insert(gateway.peer());
+    gateway.annotate(call.extensions_mut());
     let mut client = DomainServiceClient::new(gateway.api.clone());
     let mut outputs = if is_screen {
         let call = call.map(|inputs| inputs.map(|(name, data)| ScreenInput { name, data }));

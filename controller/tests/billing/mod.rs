@@ -1,9 +1,12 @@
 //! What billing systems rely on: real controllers, called through their web ports.
 
+mod clients;
 mod life;
+mod limits;
 mod month;
 mod random;
 mod rest;
+mod webhooks;
 
 use std::time::Duration;
 

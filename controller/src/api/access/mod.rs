@@ -7,6 +7,7 @@
 //!
 //! - [`rights`]: the table of methods and roles
 //! - [`caller`]: who makes the call that is being served
+//! - [`precheck`]: how much of a request's body is read
 //! - [`rates`]: how often a token may call
 //! - [`links`]: links that open one domain in the console, once
 //! - [`audit`]: who did what
@@ -17,6 +18,7 @@ mod admin;
 pub(super) mod audit;
 pub(super) mod caller;
 pub(super) mod links;
+mod precheck;
 mod rates;
 mod refusals;
 pub mod rights;
@@ -46,6 +48,9 @@ use tonic::transport::server::TcpConnectInfo;
 pub(super) use self::admin::admin_token;
 pub use self::admin::take_admin_token;
 use self::caller::{Caller, Identity};
+pub use self::precheck::ANONYMOUS_BYTES_MAX;
+pub(super) use self::precheck::Precheck;
+pub(crate) use self::precheck::Transcoder;
 pub(super) use self::rates::Rates;
 use self::rights::{Right, right};
 use super::service::Service;
