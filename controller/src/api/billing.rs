@@ -15,6 +15,7 @@ use drover_proto::v1::{
 use drover_types::{DomainId, HostName, check_line};
 use tonic::{Request, Response, Status};
 
+use super::access::redact;
 use super::domains::unsaved;
 use super::errors::{excerpt, invalid};
 use super::requests::Call;
@@ -159,7 +160,8 @@ impl BillingService for Service {
             self.answer_once(&call, |cx, _| {
                 address::set_reverse_dns(cx, &id, &request.address, &name)
             })
-            .await?,
+            .await
+            .map(redact::contract)?,
         ))
     }
 

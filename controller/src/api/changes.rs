@@ -11,7 +11,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 use tonic_types::ErrorDetails;
 
-use super::access::sees_cluster;
+use super::access::{caller, sees_cluster};
 use super::console::Outputs;
 use super::errors::{Fault, invalid, not_leading, with};
 use super::present;
@@ -54,12 +54,12 @@ impl ChangeService for Service {
             .ok_or_else(|| out_of_range(cursor))?;
         let (messages, stream) = mpsc::channel(QUEUE);
         let service = self.clone();
-        tokio::spawn(async move {
+        tokio::spawn(caller::carried(caller::current(), async move {
             if let Err(status) = service.send_changes(changes, cursor, &tables, &messages).await {
                 // The reader may be gone.
                 let _ = messages.send(Err(status)).await;
             }
-        });
+        }));
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 }

@@ -7,11 +7,12 @@ use std::time::Duration;
 use drover_proto::agent::v1::agent_service_client::AgentServiceClient;
 use drover_proto::v1::{ConsoleInput, ConsoleOutput, DomainState, ScreenInput, ScreenOutput};
 use futures::stream::{self, Stream, StreamExt};
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use super::access::{caller, tenancy};
+use super::access::{Permit, caller, tenancy};
 use super::errors::invalid;
 use super::service::Service;
 use super::validate;
@@ -24,21 +25,37 @@ const FIRST_WAIT: Duration = Duration::from_secs(10);
 
 pub(super) type Outputs<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
+/// An open console or screen. Dropping it ends the input to the guest.
+struct Session {
+    _permit: Option<Permit>,
+    _input: oneshot::Sender<()>,
+}
+
+impl Session {
+    /// Keeps the session for as long as its output exists.
+    fn serve<T: Send + 'static>(self, output: Streaming<T>) -> Outputs<T> {
+        Box::pin(output.map(move |message| {
+            let _session = &self;
+            message
+        }))
+    }
+}
+
 impl Service {
     pub(super) async fn console(
         &self,
         input: Streaming<ConsoleInput>,
     ) -> Result<Outputs<ConsoleOutput>, Status> {
-        let (mut agent, inputs) = self.find_agent(input, |input| &mut input.name).await?;
-        Ok(Box::pin(agent.attach_console(inputs).await?.into_inner()))
+        let (mut agent, inputs, session) = self.find_agent(input, |input| &mut input.name).await?;
+        Ok(session.serve(agent.attach_console(inputs).await?.into_inner()))
     }
 
     pub(super) async fn screen(
         &self,
         input: Streaming<ScreenInput>,
     ) -> Result<Outputs<ScreenOutput>, Status> {
-        let (mut agent, inputs) = self.find_agent(input, |input| &mut input.name).await?;
-        Ok(Box::pin(agent.attach_screen(inputs).await?.into_inner()))
+        let (mut agent, inputs, session) = self.find_agent(input, |input| &mut input.name).await?;
+        Ok(session.serve(agent.attach_screen(inputs).await?.into_inner()))
     }
 
     /// The agent of the domain that the first message names, and the messages for it.
@@ -46,7 +63,8 @@ impl Service {
         &self,
         mut input: Streaming<T>,
         name: fn(&mut T) -> &mut String,
-    ) -> Result<(AgentServiceClient<Channel>, impl Stream<Item = T> + Send + use<T>), Status> {
+    ) -> Result<(AgentServiceClient<Channel>, impl Stream<Item = T> + Send + use<T>, Session), Status>
+    {
         let mut first = timeout(FIRST_WAIT, input.message())
             .await
             .map_err(|_| Status::deadline_exceeded("the first message did not come within 10 s"))??
@@ -55,6 +73,7 @@ impl Service {
         let view = self.read().await?;
         let (uid, node) = target(&view, id.as_str(), &id.name())?;
 
+        let permit = self.shares.console(&node, &uid)?;
         let channel = self.connect_agent(&node).await?;
         self.audit_use(&id.name());
         caller::hold(&id, &uid);
@@ -64,8 +83,9 @@ impl Service {
             name(&mut message).clear();
             message
         });
-        let inputs = stream::once(async { first }).chain(rest);
-        Ok((AgentServiceClient::new(channel), inputs))
+        let (open, closed) = oneshot::channel();
+        let inputs = stream::once(async { first }).chain(rest).take_until(closed);
+        Ok((AgentServiceClient::new(channel), inputs, Session { _permit: permit, _input: open }))
     }
 }
 

@@ -12,12 +12,12 @@ use drover_proto::v1::{
     SetGuestPasswordRequest, SetGuestPasswordResponse, StartDomainRequest, StopDomainRequest,
     UpdateDomainRequest,
 };
-use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::access::tenancy;
+use super::access::{privileged, tenancy};
 use super::console::Outputs;
-use super::service::{CALL_WAIT, Service};
+use super::requests::Call;
+use super::service::Service;
 use super::{guest, page, present, validate};
 use crate::model::{DomainRecord, ip_addresses};
 use crate::session::Picture;
@@ -48,6 +48,7 @@ impl DomainService for Service {
         let given = request.domain.clone().unwrap_or_default();
         let id = validate::domain("domain.name", &given.name)?;
         let only = validate::maybe_node("node", &request.node)?;
+        privileged::check_new_domain(&request)?;
         let create = |cx: &Context<'_>| -> Result<Begun, Refusal> {
             let (spec, addresses) = validate::spec(cx, given.spec.as_ref())?;
             let new = NewDomain {
@@ -73,15 +74,14 @@ impl DomainService for Service {
         &self,
         request: Request<UpdateDomainRequest>,
     ) -> Result<Response<Domain>, Status> {
-        let UpdateDomainRequest { domain, update_mask, etag } = request.into_inner();
+        let mut request = request.into_inner();
+        let call = Call::new("UpdateDomain", std::mem::take(&mut request.request_id), &request)?;
+        let UpdateDomainRequest { domain, update_mask, etag, .. } = request;
         let given = domain.unwrap_or_default();
         let id = validate::domain("domain.name", &given.name)?;
         let mut spec = given.spec.unwrap_or_default();
         let fields = validate::update(&mut spec, &update_mask.unwrap_or_default().paths)?;
-        self.decide(Instant::now() + CALL_WAIT, |cx, _| {
-            Ok((update_domain(cx, &id, &spec, fields, &etag)?, ()))
-        })
-        .await?;
+        self.once(&call, |cx| update_domain(cx, &id, &spec, fields, &etag)).await?;
         let row = self.store.view().get::<DomainRecord>(id.as_str());
         let row = row.ok_or_else(|| Refusal::NotFound { name: id.name() })?;
         Ok(Response::new(present::domain(&row, &self.hub.observed())))
@@ -357,6 +357,7 @@ fn domain_id(row: &Versioned<DomainRecord>) -> DomainId {
 
 /// The answer to `validate_only`: the operation as it would be, without a name.
 pub(super) fn unsaved(cx: &Context<'_>, begun: Begun) -> Result<Operation, Refusal> {
+    privileged::check_change(cx.world, &begun.txn)?;
     drop(billing::admit(cx, begun.txn)?);
     let record = &begun.operation;
     Ok(Operation {

@@ -184,6 +184,7 @@ impl From<Refusal> for Status {
                 details.add_bad_request_violation(field.clone(), cut(&text, MESSAGE_BYTES_MAX));
                 (Code::InvalidArgument, "INVALID_FIELD")
             }
+            Refusal::Forbidden { .. } => (Code::PermissionDenied, "ROLE"),
             Refusal::NotFound { name } => {
                 details.set_resource_info(kind_of(name), name.clone(), "", message.clone());
                 (Code::NotFound, "NOT_FOUND")

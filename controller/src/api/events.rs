@@ -9,6 +9,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
+use super::access::sees_cluster;
 use super::errors::{ahead, compacted};
 use super::service::Service;
 use super::{page, validate};
@@ -18,6 +19,19 @@ use crate::store::{ChangeStream, Versioned, View};
 const WATCH_QUEUE: usize = 64;
 
 type Events = Pin<Box<dyn Stream<Item = Result<Event, Status>> + Send>>;
+
+/// The events that a caller asked for and may see.
+struct EventFilter {
+    subject: String,
+    sees_nodes: bool,
+}
+
+impl EventFilter {
+    fn matches(&self, event: &EventRecord) -> bool {
+        (self.subject.is_empty() || event.subject == self.subject)
+            && (self.sees_nodes || !event.subject.starts_with("nodes/"))
+    }
+}
 
 #[tonic::async_trait]
 impl EventService for Service {
@@ -30,7 +44,8 @@ impl EventService for Service {
         let request = request.into_inner();
         validate::subject("subject", &request.subject)?;
         let view = self.read().await?;
-        let mut events = since(&view, 0, &request.subject);
+        let filter = EventFilter { subject: request.subject, sees_nodes: sees_cluster(self) };
+        let mut events = since(&view, 0, &filter);
         let skip = events.len().saturating_sub(page::size(request.page_size));
         events.drain(..skip);
         Ok(Response::new(ListEventsResponse { events, revision: view.revision() }))
@@ -52,26 +67,27 @@ impl EventService for Service {
         if from_revision > view.revision() {
             return Err(ahead(from_revision, view.revision()));
         }
+        let filter = EventFilter { subject, sees_nodes: sees_cluster(self) };
         let backlog = match from_revision {
             0 => Vec::new(),
-            from => since(&view, from, &subject),
+            from => since(&view, from, &filter),
         };
         let changes = self
             .store
             .watch(view.revision())
             .map_err(|error| compacted(view.revision(), error.oldest))?;
         let (events, stream) = mpsc::channel(WATCH_QUEUE);
-        tokio::spawn(send(backlog, changes, subject, events));
+        tokio::spawn(send(backlog, changes, filter, events));
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 }
 
 /// Events with a greater revision, in the order in which they were committed.
-fn since(view: &View, revision: u64, subject: &str) -> Vec<Event> {
+fn since(view: &View, revision: u64, filter: &EventFilter) -> Vec<Event> {
     let mut rows: Vec<Versioned<EventRecord>> = view
         .all::<EventRecord>()
         .filter(|row| row.create_revision > revision)
-        .filter(|row| subject.is_empty() || row.value.subject == subject)
+        .filter(|row| filter.matches(&row.value))
         .collect();
     // Stable: those of one transaction stay in the order of their keys.
     rows.sort_by_key(|row| row.create_revision);
@@ -83,7 +99,7 @@ fn since(view: &View, revision: u64, subject: &str) -> Vec<Event> {
 async fn send(
     backlog: Vec<Event>,
     mut changes: ChangeStream,
-    subject: String,
+    filter: EventFilter,
     events: mpsc::Sender<Result<Event, Status>>,
 ) {
     for event in backlog {
@@ -107,7 +123,7 @@ async fn send(
             }
         };
         let rows = set.changes.iter().filter_map(crate::store::Change::record::<EventRecord>);
-        for value in rows.filter(|row| subject.is_empty() || row.subject == subject) {
+        for value in rows.filter(|row| filter.matches(row)) {
             let revision = set.revision;
             let row = Versioned { value, create_revision: revision, mod_revision: revision };
             if events.send(Ok(Event::from(&row))).await.is_err() {

@@ -108,6 +108,7 @@ fn target(view: &View, id: &DomainId) -> Result<(String, String), Refusal> {
         .get::<DomainRecord>(id.as_str())
         .ok_or_else(|| Refusal::NotFound { name: id.name() })?;
     let domain = row.value;
+    super::access::tenancy::check_in_service(&domain)?;
     if !matches!(domain.state(), DomainState::Running | DomainState::Migrating) {
         let state = domain.state().as_str_name().trim_start_matches("DOMAIN_STATE_");
         return Err(Refusal::Precondition {

@@ -1,13 +1,15 @@
 //! Bounds the operations and request ids that every controller keeps in memory.
 //!
 //! None of them is forgotten early. So at the bound only those who run the cluster add more, and the doctor and a
-//! metric tell long before.
+//! metric tell long before. One tenant cannot reach the bound, and the calls that stop a customer always pass.
 
+use drover_proto::Method;
 use drover_proto::v1::{Finding, Role};
+use drover_types::OperationId;
 
-use super::access::caller;
+use super::access::{caller, tenancy};
 use super::service::Service;
-use crate::model::{CLUSTER_KEY, OperationRecord, RequestRecord};
+use crate::model::{CLUSTER_KEY, OperationRecord, RequestRecord, TENANT_LABEL, World};
 use crate::store::View;
 use crate::workflows::Refusal;
 
@@ -15,10 +17,32 @@ use crate::workflows::Refusal;
 pub const HISTORY_MAX: u32 = 2_000_000;
 /// The doctor warns from this part of the bound on, as the alert `DroverHistoryFilling` does.
 const WARNING_RATIO: f64 = 0.8;
+/// From this part of the bound on, a tenant may hold at most one of [`SHARES`] equal parts of it.
+const SHARING_RATIO: f64 = 0.5;
+const SHARES: usize = 20;
 const ADVICE: &str = "give the controllers a larger --history-max, and the memory for it";
 
 fn rows(view: &View) -> usize {
     view.count::<OperationRecord>() + view.count::<RequestRecord>()
+}
+
+/// Whether a tenant's request ids and its domains' operations number at least `share`.
+fn has_used(world: &World, view: &View, tenant: &str, share: usize) -> bool {
+    let domains = world.labelled(&format!("{TENANT_LABEL}={tenant}"));
+    let end = (u64::MAX, OperationId::trusted(""));
+    let operations = domains.iter().flat_map(|id| world.history.on(&id.name(), 0, end.clone()));
+    let left = share - operations.take(share).count();
+    view.list::<RequestRecord>(&format!("{tenant}/"), "", left).len() == left
+}
+
+fn is_exempt(caller: &caller::Caller) -> bool {
+    use Method as M;
+    matches!(
+        (caller.identity.role(), caller.method),
+        (Some(Role::Administrator | Role::Operator), _)
+            | (Some(Role::Support | Role::Billing), M::StopDomain | M::UpdateDomain)
+            | (_, M::SuspendDomain | M::UnsuspendDomain | M::TerminateDomain | M::UndoTermination)
+    )
 }
 
 impl Service {
@@ -27,17 +51,19 @@ impl Service {
         rows(view) as f64 / f64::from(self.history_max)
     }
 
-    /// Refuses a change at the bound.
-    pub(super) fn check_history(&self, view: &View) -> Result<(), Refusal> {
-        let role = || caller::current().and_then(|caller| caller.identity.role());
-        if self.history_ratio(view) < 1.0
-            || matches!(role(), Some(Role::Administrator | Role::Operator))
-        {
+    /// Refuses a change at the bound, or beyond a tenant's share.
+    pub(super) fn check_history(&self, world: &World, view: &View) -> Result<(), Refusal> {
+        let (ratio, share) =
+            (self.history_ratio(view), (self.history_max as usize).div_ceil(SHARES));
+        let is_full = ratio >= 1.0
+            || (ratio >= SHARING_RATIO
+                && tenancy::tenant().is_some_and(|tenant| has_used(world, view, &tenant, share)));
+        if !is_full || caller::current().is_some_and(|caller| is_exempt(&caller)) {
             return Ok(());
         }
         let message = format!(
             "the cluster keeps {} operations of the last 30 days and request ids of the last day: until some are \
-             older, only administrators and operators can change anything; or {ADVICE}",
+             older, only administrators and operators can make this change; or {ADVICE}",
             self.history_max
         );
         Err(Refusal::Precondition { subject: CLUSTER_KEY.into(), reason: "HISTORY_FULL", message })

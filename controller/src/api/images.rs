@@ -8,8 +8,9 @@ use drover_proto::agent::v1::agent_service_client::AgentServiceClient;
 use drover_proto::v1::image_service_server::ImageService;
 use drover_proto::v1::import_image_request::Message;
 use drover_proto::v1::{
-    DeleteImageRequest, DeleteImageResponse, GetImageRequest, Image, ImportImageRequest,
-    ImportImageResponse, ImportImageSpec, ListImagesRequest, ListImagesResponse, NodeState,
+    DeleteImageRequest, DeleteImageResponse, GetImageRequest, Image, ImageVisibility,
+    ImportImageRequest, ImportImageResponse, ImportImageSpec, ListImagesRequest,
+    ListImagesResponse, NodeState, UpdateImageRequest,
 };
 use futures::stream::{self, Stream, StreamExt};
 use tokio::sync::{mpsc, oneshot};
@@ -17,7 +18,7 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::access::{caller, tenancy};
+use super::access::{caller, redact};
 use super::errors::{Fault, invalid};
 use super::requests::Call;
 use super::service::Service;
@@ -25,8 +26,9 @@ use super::{page, validate};
 use crate::model::ImageRecord;
 use crate::scheduler::NodeView;
 use crate::store::Versioned;
+use crate::workflows::image::ImageAccess;
 use crate::workflows::{Context, Refusal, etag, image};
-use drover_types::{ImageId, NodeId};
+use drover_types::{ImageId, NodeId, TenantId};
 
 /// The client's first message must come within this time.
 const FIRST_WAIT: Duration = Duration::from_secs(10);
@@ -70,6 +72,19 @@ impl ImageService for Service {
         Ok(Response::new(ListImagesResponse { images, next_page_token }))
     }
 
+    async fn update_image(
+        &self,
+        request: Request<UpdateImageRequest>,
+    ) -> Result<Response<Image>, Status> {
+        let mut request = request.into_inner();
+        let call = Call::new("UpdateImage", std::mem::take(&mut request.request_id), &request)?;
+        let given = request.image.unwrap_or_default();
+        let id = validate::image("image.name", &given.name)?;
+        let access = masked_access(&given, &request.update_mask.unwrap_or_default().paths)?;
+        self.once(&call, |cx| image::update(cx, &id, &access, &request.etag)).await?;
+        Ok(Response::new(self.image(&id).await?))
+    }
+
     async fn delete_image(
         &self,
         request: Request<DeleteImageRequest>,
@@ -81,6 +96,14 @@ impl ImageService for Service {
         self.once(&call, |cx| image::delete(cx, &id, &request.etag)).await?;
         Ok(Response::new(DeleteImageResponse {}))
     }
+}
+
+/// An import in progress.
+struct Import {
+    call: Call,
+    id: ImageId,
+    node: NodeId,
+    access: ImageAccess,
 }
 
 impl Service {
@@ -100,7 +123,16 @@ impl Service {
             let said = ImportImageResponse { bytes_done: bytes, bytes_total: bytes, image };
             return Ok(Box::pin(stream::iter([Ok(said)])));
         }
-        let (node, pool) = self.look(|cx| import_target(cx, &id, &spec)).await?;
+        let access = import_access(&spec)?;
+        let target = self.look(|cx| {
+            // Fail before the upload, which may take hours.
+            drop(
+                access
+                    .apply(cx, &mut ImageRecord { id: id.to_string(), ..ImageRecord::default() })?,
+            );
+            import_target(cx, &id, &spec)
+        });
+        let (node, pool) = target.await?;
         let spec = ImportImageSpec { pool, ..spec };
 
         let channel = self.connect_agent(node.as_str()).await?;
@@ -113,7 +145,7 @@ impl Service {
         let inputs = stream::once(async { first }).chain(rest).take_until(stopped);
         let outputs = AgentServiceClient::new(channel).import_image(inputs).await?.into_inner();
         let (answers, receiver) = mpsc::channel(QUEUE);
-        let relay = self.clone().relay(call, id, node, outputs, answers, stop);
+        let relay = self.clone().relay(Import { call, id, node, access }, outputs, answers, stop);
         tokio::spawn(caller::carried(caller::current(), relay));
         Ok(Box::pin(ReceiverStream::new(receiver)))
     }
@@ -122,13 +154,12 @@ impl Service {
     /// finished. When this returns, `_stop` ends the agent's stream.
     async fn relay(
         self,
-        call: Call,
-        id: ImageId,
-        node: NodeId,
+        import: Import,
         mut outputs: Streaming<ImportImageResponse>,
         answers: mpsc::Sender<Result<ImportImageResponse, Status>>,
         _stop: oneshot::Sender<()>,
     ) {
+        let node = &import.node;
         loop {
             let said = tokio::select! {
                 said = timeout(SILENCE_MAX, outputs.message()) => said,
@@ -148,7 +179,7 @@ impl Service {
                 Ok(Ok(Some(said))) => match &said.image {
                     None => Ok(said),
                     Some(image) => self
-                        .register(&call, &id, &node, image)
+                        .register(&import, image)
                         .await
                         .map(|image| ImportImageResponse { image: Some(image), ..said })
                         .map_err(Status::from),
@@ -162,14 +193,9 @@ impl Service {
         }
     }
 
-    async fn register(
-        &self,
-        call: &Call,
-        id: &ImageId,
-        node: &NodeId,
-        said: &Image,
-    ) -> Result<Image, Fault> {
-        self.once(call, |cx| image::register(cx, id, node, said)).await?;
+    async fn register(&self, import: &Import, said: &Image) -> Result<Image, Fault> {
+        let Import { call, id, node, access } = import;
+        self.once(call, |cx| image::register(cx, id, node, said, access)).await?;
         self.image(id).await
     }
 
@@ -177,6 +203,40 @@ impl Service {
         let row = self.read().await?.get::<ImageRecord>(id.as_str());
         Ok(present(&row.ok_or_else(|| Refusal::NotFound { name: id.name() })?))
     }
+}
+
+fn import_access(spec: &ImportImageSpec) -> Result<ImageAccess, Refusal> {
+    let owner = owner("spec.owner", &spec.owner)?;
+    let visibility = match spec.visibility {
+        0 => owner.is_some().then_some(ImageVisibility::Private),
+        given => Some(visibility("spec.visibility", given)?),
+    };
+    Ok(ImageAccess { visibility, owner: Some(owner) })
+}
+
+fn masked_access(given: &Image, paths: &[String]) -> Result<ImageAccess, Refusal> {
+    let refused = |path| invalid("update_mask", path, "visibility, owner, or both");
+    let mut access = ImageAccess::default();
+    for path in paths {
+        match path.as_str() {
+            "visibility" => {
+                access.visibility = Some(visibility("image.visibility", given.visibility)?)
+            }
+            "owner" => access.owner = Some(owner("image.owner", &given.owner)?),
+            other => return Err(refused(other)),
+        }
+    }
+    if paths.is_empty() { Err(refused("")) } else { Ok(access) }
+}
+
+fn visibility(field: &str, given: i32) -> Result<ImageVisibility, Refusal> {
+    let expected = "IMAGE_VISIBILITY_PUBLIC or IMAGE_VISIBILITY_PRIVATE";
+    let known = ImageVisibility::try_from(given).ok().filter(|_| given != 0);
+    known.ok_or_else(|| invalid(field, &given.to_string(), expected))
+}
+
+fn owner(field: &str, name: &str) -> Result<Option<TenantId>, Refusal> {
+    (!name.is_empty()).then(|| validate::tenant_id(field, name)).transpose()
 }
 
 /// The node that takes the import, its pool, and its agent's address: the node that was asked for, or the
@@ -224,7 +284,12 @@ fn import_target(
 
 fn present(row: &Versioned<ImageRecord>) -> Image {
     let record = &row.value;
-    tenancy::image(Image {
+    redact::image(Image {
+        visibility: image::visibility(record).into(),
+        owner: match record.owner.as_str() {
+            "" => String::new(),
+            id => format!("tenants/{id}"),
+        },
         name: format!("images/{}", record.id),
         digest: record.digest.clone(),
         size_bytes: record.size_bytes,

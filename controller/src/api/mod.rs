@@ -13,6 +13,7 @@
 //! - [`errors`]: turns every error into a gRPC status with details
 //! - [`requests`]: request ids, by which a repeated call is carried out once
 //! - [`history`]: how many operations and request ids are kept
+//! - [`backup_quota`]: counts tenants' backups against their plans
 //! - [`page`]: pages of lists
 //! - [`room`]: refuses what makes the data grow while the controllers' disks run full
 //! - [`backup`]: the file that a backup of the cluster is
@@ -21,6 +22,7 @@
 pub mod access;
 mod agents;
 mod backup;
+mod backup_quota;
 mod billing;
 mod changes;
 mod cluster;

@@ -5,7 +5,7 @@ use drover_proto::v1::{
     NodeCapacity, NodeState, Operation, OperationKind, OperationState, PlannedMove,
 };
 
-use super::access::tenancy;
+use super::access::redact;
 use super::room;
 use crate::model::{
     DomainRecord, MigrationStage, MoveRecord, NodeRecord, Observed, OperationRecord, VolumeRecord,
@@ -86,7 +86,7 @@ pub(super) fn domain(row: &Versioned<DomainRecord>, observed: &Observed) -> Doma
     let seen = observed.domain(&record.node, &record.uid);
     let spec = record.spec.clone().unwrap_or_default();
     let addresses = spec.interfaces.iter().flat_map(|nic| nic.addresses.iter().cloned());
-    tenancy::domain(Domain {
+    redact::domain(Domain {
         name: format!("domains/{}", record.id),
         uid: record.uid.clone(),
         state: record.state,
@@ -125,7 +125,7 @@ pub(super) fn operation(
     let migration = live_report(record, view, observed);
     let moves: Vec<PlannedMove> =
         record.moves.iter().filter_map(|row| live_move(row, view, observed)).collect();
-    tenancy::operation(Operation {
+    redact::operation(Operation {
         name: full("operations", &record.id),
         kind: record.kind,
         target: record.target.clone(),

@@ -39,7 +39,7 @@ impl Service {
                 if let Some(held) = answered(view, request_id, &digest)? {
                     return Ok((Txn::new(), held));
                 }
-                self.check_history(view)?;
+                self.check_history(cx.world, view)?;
                 let Begun { txn, operation } = begin(cx)?;
                 // An operation that existed before and is only changed here does not show whether an
                 // earlier try was committed.
@@ -112,8 +112,11 @@ impl Service {
                 if let Some(answer) = kept(view)? {
                     return Ok((Txn::new(), answer));
                 }
-                self.check_history(view)?;
                 let (txn, answer) = decide(cx, view)?;
+                if !call.request_id.is_empty() || txn.records::<OperationRecord>().next().is_some()
+                {
+                    self.check_history(cx.world, view)?;
+                }
                 let row = RequestRecord {
                     answer: answer.encode_to_vec().into(),
                     ..RequestRecord::default()

@@ -31,7 +31,9 @@ use drover_proto::v1::webhook_service_server::WebhookServiceServer;
 use tokio::time::Instant;
 
 use super::access::audit::{Audit, audited};
-use super::access::{ANONYMOUS_BYTES_MAX, Gate, Origin, Precheck, Rates, admin_token, tenancy};
+use super::access::{
+    ANONYMOUS_BYTES_MAX, Gate, Origin, Precheck, Rates, Shares, admin_token, privileged, tenancy,
+};
 use super::desk::Desk;
 use super::errors::Fault;
 use super::forward::Forwarder;
@@ -76,6 +78,7 @@ pub struct Service {
     pub(super) admin_token: Option<String>,
     pub(super) audit: Arc<Audit>,
     pub(super) rates: Arc<Rates>,
+    pub(super) shares: Shares,
 }
 
 /// How a controller's API is set up.
@@ -111,6 +114,7 @@ impl Service {
             admin_token,
             audit,
             rates: Arc::default(),
+            shares: Shares::default(),
         }
     }
 
@@ -212,6 +216,7 @@ impl Service {
             if awaited.peek().is_none() {
                 let (txn, answer) = decide(cx, view)?;
                 tenancy::check_change(cx.world, &txn)?;
+                privileged::check_change(cx.world, &txn)?;
                 return Ok((billing::admit(cx, txn)?, answer));
             }
             let names = listed(awaited, AWAITED_NAMED_MAX, ", ");

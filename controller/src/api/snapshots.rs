@@ -6,14 +6,14 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use drover_proto::agent::v1::agent_service_client::AgentServiceClient;
-use drover_proto::agent::v1::{ReadVolumeRequest, UsageEntry, VolumeSource, read_volume_request};
+use drover_proto::agent::v1::{ReadVolumeRequest, VolumeSource, read_volume_request};
 use drover_proto::v1::read_snapshot_request::Message;
 use drover_proto::v1::snapshot_service_server::SnapshotService;
 use drover_proto::v1::{
-    Consumed, CreateSnapshotRequest, DeleteSnapshotRequest, DeleteSnapshotResponse,
-    GetSnapshotRequest, KnownBlocks, ListSnapshotsRequest, ListSnapshotsResponse, Operation,
-    ReadSnapshotRequest, ReadSnapshotResponse, ReadSnapshotSpec, RestoreSnapshotRequest, Snapshot,
-    SnapshotDisk, SnapshotState,
+    CreateSnapshotRequest, DeleteSnapshotRequest, DeleteSnapshotResponse, GetSnapshotRequest,
+    KnownBlocks, ListSnapshotsRequest, ListSnapshotsResponse, Operation, ReadSnapshotRequest,
+    ReadSnapshotResponse, ReadSnapshotSpec, RestoreSnapshotRequest, Snapshot, SnapshotDisk,
+    SnapshotState,
 };
 use futures::Stream;
 use tokio::sync::{mpsc, oneshot};
@@ -22,16 +22,17 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::access::tenancy;
+use super::access::{caller, redact, tenancy};
+use super::backup_quota::DiskRead;
 use super::errors::invalid;
+use super::requests::Call;
 use super::service::{CALL_WAIT, Service};
 use super::{page, validate};
 use crate::model::{Observed, SnapshotPart, SnapshotRecord};
 use crate::session::Picture;
-use crate::store::{Versioned, View};
-use crate::workflows::billing::ledger;
+use crate::store::Versioned;
 use crate::workflows::{Context, Refusal, etag, snapshot};
-use drover_types::{DomainId, NodeId};
+use drover_types::NodeId;
 
 /// The client's first message must come within this time.
 const FIRST_WAIT: Duration = Duration::from_secs(10);
@@ -63,7 +64,10 @@ impl SnapshotService for Service {
         let operation = self
             .begin("CreateSnapshot", &request_id, &request, |cx| {
                 if let Some(row) = cx.world.domains.get(&domain) {
-                    let held = cx.world.snapshots_of(&row.value).count() as u64;
+                    let held = cx.world.snapshots_of(&row.value);
+                    let held = held
+                        .filter(|row| !tenancy::is_for_provider_backup(&row.value.id))
+                        .count() as u64;
                     tenancy::check_plan(
                         cx.world,
                         &row.value,
@@ -128,12 +132,10 @@ impl SnapshotService for Service {
         &self,
         request: Request<DeleteSnapshotRequest>,
     ) -> Result<Response<DeleteSnapshotResponse>, Status> {
-        let request = request.into_inner();
+        let mut request = request.into_inner();
+        let call = Call::new("DeleteSnapshot", std::mem::take(&mut request.request_id), &request)?;
         let id = validate::snapshot("name", &request.name)?;
-        self.decide(Instant::now() + CALL_WAIT, |cx, _| {
-            Ok((snapshot::delete_snapshot(cx, &id, &request.etag)?, ()))
-        })
-        .await?;
+        self.once(&call, |cx| snapshot::delete_snapshot(cx, &id, &request.etag)).await?;
         Ok(Response::new(DeleteSnapshotResponse {}))
     }
 
@@ -148,20 +150,34 @@ impl SnapshotService for Service {
         let Some(Message::Spec(spec)) = first.and_then(|first| first.message) else {
             return Err(invalid("message", "", "spec, in the first message").into());
         };
-        let source = self.look(|cx| source(cx, &self.view(), &spec)).await?;
+        let source = self.look(|cx| source(cx, &spec)).await?;
+        let permit = self.shares.backup(source.node.as_str())?;
         let channel = self.connect_agent(source.node.as_str()).await?;
+        let counted = source.counted.clone();
+        if let Some(read) = &counted {
+            caller::hold(&read.domain, &read.domain_uid);
+            self.decide(Instant::now() + CALL_WAIT, |cx, view| Ok((read.start(cx, view)?, ())))
+                .await?;
+        }
         self.audit_use(&spec.name);
         let (answers, receiver) = mpsc::channel(QUEUE);
         let service = self.clone();
         tokio::spawn(async move {
-            let (usage, mut backup_bytes) = (source.usage.clone(), 0);
+            let mut bytes = 0;
             let end = tokio::select! {
-                end = relay(channel, source, input, &answers, &mut backup_bytes) => end,
+                end = relay(channel, source, input, &answers, &mut bytes) => end,
                 () = answers.closed() => Ok(()),
             };
-            let backups = u64::from(spec.disk == 0 && end.is_ok() && !answers.is_closed());
-            let consumed = Some(Consumed { backups, backup_bytes, ..Consumed::default() });
-            service.count_backup(UsageEntry { consumed, ..usage }).await;
+            if let Some(read) = counted {
+                let is_complete = end.is_ok() && !answers.is_closed();
+                let booked = service.decide(Instant::now() + CALL_WAIT, |cx, view| {
+                    Ok((read.end(cx, view, bytes, is_complete)?, ()))
+                });
+                if let Err(error) = booked.await {
+                    tracing::warn!(domain = %read.domain, %error, "a backup's bytes may be missing in the usage");
+                }
+            }
+            drop(permit);
             if let Err(status) = end {
                 // The caller may be gone.
                 drop(answers.send(Err(status)).await);
@@ -176,15 +192,11 @@ struct SnapshotSource {
     node: NodeId,
     volume: VolumeSource,
     size_bytes: u64,
-    /// Whose usage it is.
-    usage: UsageEntry,
+    /// `None` for the provider's backups, which are not the customer's usage.
+    counted: Option<DiskRead>,
 }
 
-fn source(
-    cx: &Context<'_>,
-    view: &View,
-    spec: &ReadSnapshotSpec,
-) -> Result<SnapshotSource, Refusal> {
+fn source(cx: &Context<'_>, spec: &ReadSnapshotSpec) -> Result<SnapshotSource, Refusal> {
     let id = validate::snapshot("spec.name", &spec.name)?;
     let record = &snapshot::known(cx, &id)?.value;
     let refuse = |reason, message| Refusal::Precondition { subject: id.name(), reason, message };
@@ -205,18 +217,8 @@ fn source(
         let message = format!("{} is on {}, which is lost", id.name(), node.name());
         return Err(refuse("NODE_LOST", message));
     }
-    let domain = DomainId::trusted(&record.domain);
-    if let Some(row) = cx.world.domains.get(&domain).filter(|_| spec.disk == 0) {
-        let made = ledger::month_so_far(view, &row.value, cx.now).backups;
-        tenancy::check_plan(cx.world, &row.value, "backups in a month", |plan| plan.backups, made)?;
-    }
     Ok(SnapshotSource {
-        usage: UsageEntry {
-            domain: domain.name(),
-            domain_uid: record.domain_uid.clone(),
-            hour: ledger::hour_of(cx.now),
-            consumed: None,
-        },
+        counted: tenancy::is_tenant().then(|| DiskRead::new(record, spec.disk)),
         node,
         volume: VolumeSource {
             pool: part.pool.clone(),
@@ -262,8 +264,8 @@ async fn relay(
             let block = timeout(SILENCE_MAX, outputs.message()).await;
             let Some(block) = block.map_err(|_| silence(&node))?? else { return Ok(()) };
             *sent_bytes += block.data.len() as u64;
-            if answers.send(Ok(block)).await.is_err() {
-                return Ok(());
+            if answers.send_timeout(Ok(block), SILENCE_MAX).await.is_err() {
+                return Err(Status::deadline_exceeded("the client stopped reading the snapshot"));
             }
         }
     };
@@ -335,7 +337,7 @@ fn present(row: &Versioned<SnapshotRecord>, observed: &Observed) -> Snapshot {
             .snapshot(&record.node, &part.uid)
             .map_or(0, |seen| seen.allocated_bytes),
     };
-    tenancy::snapshot(Snapshot {
+    redact::snapshot(Snapshot {
         name: format!("snapshots/{}", record.id),
         uid: record.uid.clone(),
         domain: format!("domains/{}", record.domain),

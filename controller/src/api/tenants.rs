@@ -10,7 +10,7 @@ use drover_proto::v1::{
 };
 use tonic::{Request, Response, Status};
 
-use super::access::tenancy;
+use super::access::{redact, tenancy};
 use super::errors::invalid;
 use super::requests::Call;
 use super::service::Service;
@@ -42,7 +42,8 @@ impl TenantService for Service {
             return Err(Refusal::NotFound { name: id.name() }.into());
         }
         let world = self.picture().await?.world;
-        Ok(Response::new(tenant::present(&world, &tenant::known(&world, &id)?.value)))
+        let tenant = tenant::present(&world, &tenant::known(&world, &id)?.value);
+        Ok(Response::new(redact::tenant(tenant)))
     }
 
     async fn list_tenants(

@@ -3,7 +3,6 @@
 use std::ops::Bound;
 use std::time::Duration;
 
-use drover_proto::agent::v1::UsageEntry;
 use drover_proto::v1::usage_service_server::UsageService;
 use drover_proto::v1::{
     ExportRequest, ExportResponse, GetUsageRequest, GetUsageResponse, ListMonthlyUsageRequest,
@@ -11,14 +10,15 @@ use drover_proto::v1::{
 };
 use drover_types::DomainId;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 use tonic_types::ErrorDetails;
 
+use super::access::redact;
 use super::console::Outputs;
 use super::errors::{invalid, with};
-use super::service::{CALL_WAIT, Service};
+use super::service::Service;
 use super::{page, validate};
 use crate::model::{DomainRecord, LedgerPageRecord, disk_bytes, domain_id, tenant_name};
 use crate::session::Picture;
@@ -92,7 +92,8 @@ impl UsageService for Service {
             .value;
         let records = ledger::last_hours(&picture.world, &picture.view, domain, hours.into(), now)
             .map_err(damaged)?;
-        Ok(Response::new(GetUsageResponse { records, month: Some(month(&picture, domain, now)) }))
+        let month = Some(month(&picture, domain, now));
+        Ok(Response::new(redact::usage(GetUsageResponse { records, month })))
     }
 
     async fn list_monthly_usage(
@@ -122,17 +123,6 @@ impl Service {
             if !is_due || !self.commit_alone(ledger::close).await {
                 sleep(CLOSE_TICK).await;
             }
-        }
-    }
-
-    /// Books what was read out of a snapshot.
-    pub(super) async fn count_backup(&self, entry: UsageEntry) {
-        let entries = [entry];
-        let booked = self.decide(Instant::now() + CALL_WAIT, |cx, view| {
-            Ok((ledger::add(cx, view, &entries)?, ()))
-        });
-        if let Err(error) = booked.await {
-            tracing::warn!(domain = entries[0].domain, %error, "a backup may be missing in the domain's usage");
         }
     }
 }

@@ -9,11 +9,12 @@ use drover_proto::v1::{
     DetachVolumeRequest, GetVolumeRequest, ListPoolsRequest, ListPoolsResponse, ListVolumesRequest,
     ListVolumesResponse, Operation, Pool, Volume, VolumeState,
 };
-use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
+use super::access::privileged;
 use super::errors::Fault;
-use super::service::{CALL_WAIT, Service};
+use super::requests::Call;
+use super::service::Service;
 use super::{page, validate};
 use crate::model::{Observed, VolumeRecord, World};
 use crate::session::Picture;
@@ -119,6 +120,7 @@ impl VolumeService for Service {
         let request_id = std::mem::take(&mut request.request_id);
         let given = request.volume.clone().unwrap_or_default();
         validate::volume_spec("volume", &given.pool, given.size_bytes, &given.image)?;
+        privileged::check_node(&request.node)?;
         let new = NewVolume {
             id: validate::volume("volume.name", &given.name)?,
             pool: given.pool,
@@ -143,12 +145,10 @@ impl VolumeService for Service {
         &self,
         request: Request<DeleteVolumeRequest>,
     ) -> Result<Response<DeleteVolumeResponse>, Status> {
-        let request = request.into_inner();
+        let mut request = request.into_inner();
+        let call = Call::new("DeleteVolume", std::mem::take(&mut request.request_id), &request)?;
         let id = validate::volume("name", &request.name)?;
-        self.decide(Instant::now() + CALL_WAIT, |cx, _| {
-            Ok((volumes::delete_volume(cx, &id, &request.etag)?, ()))
-        })
-        .await?;
+        self.once(&call, |cx| volumes::delete_volume(cx, &id, &request.etag)).await?;
         Ok(Response::new(DeleteVolumeResponse {}))
     }
 
@@ -156,18 +156,16 @@ impl VolumeService for Service {
         &self,
         request: Request<AttachVolumeRequest>,
     ) -> Result<Response<Volume>, Status> {
-        let AttachVolumeRequest { name, domain, read_only, etag, limits, cdrom } =
-            request.into_inner();
+        let mut request = request.into_inner();
+        let call = Call::new("AttachVolume", std::mem::take(&mut request.request_id), &request)?;
+        let AttachVolumeRequest { name, domain, read_only, etag, limits, cdrom, .. } = request;
         let id = validate::volume("name", &name)?;
         let domain = validate::domain("domain", &domain)?;
         if let Some(limits) = &limits {
             validate::disk_limits("limits", limits)?;
         }
         let how = Attached { read_only: read_only || cdrom, limits, cdrom };
-        self.decide(Instant::now() + CALL_WAIT, |cx, _| {
-            Ok((volumes::attach_volume(cx, &id, &domain, &how, &etag)?, ()))
-        })
-        .await?;
+        self.once(&call, |cx| volumes::attach_volume(cx, &id, &domain, &how, &etag)).await?;
         Ok(Response::new(self.volume(&id).await?))
     }
 
@@ -175,12 +173,10 @@ impl VolumeService for Service {
         &self,
         request: Request<DetachVolumeRequest>,
     ) -> Result<Response<Volume>, Status> {
-        let request = request.into_inner();
+        let mut request = request.into_inner();
+        let call = Call::new("DetachVolume", std::mem::take(&mut request.request_id), &request)?;
         let id = validate::volume("name", &request.name)?;
-        self.decide(Instant::now() + CALL_WAIT, |cx, _| {
-            Ok((volumes::detach_volume(cx, &id, &request.etag)?, ()))
-        })
-        .await?;
+        self.once(&call, |cx| volumes::detach_volume(cx, &id, &request.etag)).await?;
         Ok(Response::new(self.volume(&id).await?))
     }
 }

@@ -1,19 +1,113 @@
-//! Images: their rows, and the nodes that have copies.
+//! Images: their rows, who may use them, and the nodes that have copies.
 //!
 //! A row lists the nodes that reported a copy last. When an image is deleted, each of them has to
 //! remove its copy; a node that is away does so when it is back.
 
 use std::collections::BTreeSet;
 
-use drover_proto::v1::{EventSeverity, Image};
+use drover_proto::v1::{EventSeverity, Image, ImageVisibility};
 
 use super::agenda::Agenda;
+use super::billing::tenant;
 use super::checks::check_etag;
 use super::context::{Context, Step, timestamp};
 use super::refusal::Refusal;
-use crate::model::{GarbageRecord, ImageRecord, garbage};
+use super::version;
+use crate::model::{GarbageRecord, ImageRecord, TenantRecord, garbage};
 use crate::store::{Txn, Versioned};
-use drover_types::{ImageId, NodeId};
+use drover_types::{ImageId, NodeId, TenantId, XenDisk, is_restored_disk};
+
+/// A change of who may use an image. `None` keeps the current value.
+#[derive(Clone, Debug, Default)]
+pub struct ImageAccess {
+    /// Public or private.
+    pub visibility: Option<ImageVisibility>,
+    /// A tenant, or `Some(None)` for the provider.
+    pub owner: Option<Option<TenantId>>,
+}
+
+/// The image's visibility. A row without one is private if its name is that of a customer's disk: rows and clients
+/// of older releases mark these disks in no other way.
+#[must_use]
+pub fn visibility(image: &ImageRecord) -> ImageVisibility {
+    if image.visibility() != ImageVisibility::Unspecified {
+        return image.visibility();
+    }
+    let is_from_xen =
+        image.id.rsplit_once('-').is_some_and(|(_, disk)| XenDisk::parse(disk).is_ok());
+    match is_from_xen || is_restored_disk(&ImageId::trusted(&image.id)) {
+        true => ImageVisibility::Private,
+        false => ImageVisibility::Public,
+    }
+}
+
+/// Whether a tenant may list and install the image.
+#[must_use]
+pub fn is_offered(image: &ImageRecord, tenant: &str) -> bool {
+    visibility(image) == ImageVisibility::Public || (!tenant.is_empty() && image.owner == tenant)
+}
+
+impl ImageAccess {
+    /// Changes the record, and returns the guards for writing it. A visibility that the name implies is not stored, so
+    /// that it does not raise the cluster version.
+    ///
+    /// # Errors
+    /// The owner does not exist, or a controller is too old.
+    pub fn apply(&self, cx: &Context<'_>, image: &mut ImageRecord) -> Result<Txn, Refusal> {
+        let mut txn = Txn::new().term_is(cx.term);
+        if let Some(wanted) = self.visibility.filter(|wanted| *wanted != visibility(image)) {
+            image.set_visibility(wanted);
+        }
+        match &self.owner {
+            Some(Some(owner)) => {
+                tenant::known(cx.world, owner)?;
+                txn = txn.present::<TenantRecord>(owner.as_str());
+                image.owner = owner.to_string();
+            }
+            Some(None) => image.owner.clear(),
+            None => {}
+        }
+        match image.visibility() == ImageVisibility::Unspecified && image.owner.is_empty() {
+            true => Ok(txn),
+            false => version::needs(cx, 6, txn),
+        }
+    }
+}
+
+/// Changes an image's visibility or owner.
+///
+/// # Errors
+/// It does not exist or has changed, or as [`ImageAccess::apply`].
+pub fn update(
+    cx: &Context<'_>,
+    id: &ImageId,
+    access: &ImageAccess,
+    etag: &str,
+) -> Result<Txn, Refusal> {
+    let row = cx.world.images.get(id.as_str());
+    let row = row.ok_or_else(|| Refusal::NotFound { name: id.name() })?;
+    check_etag(&id.name(), etag, row.mod_revision)?;
+    let mut image = row.value.clone();
+    let txn = access.apply(cx, &mut image)?;
+    if image == row.value {
+        return Ok(Txn::new());
+    }
+    let message = match (visibility(&image), image.owner.as_str()) {
+        (ImageVisibility::Public, _) => "offered to every tenant".to_owned(),
+        (_, "") => "offered to no tenant".to_owned(),
+        (_, owner) => format!("offered only to tenants/{owner}"),
+    };
+    let event = cx.event(EventSeverity::Info, id.name(), "IMAGE_UPDATED", message);
+    Ok(txn.unchanged(row).put(&image).put(&event))
+}
+
+/// Passes a deleted tenant's images to the provider, so that a later tenant with the same id does not get them.
+pub(super) fn disown(cx: &Context<'_>, txn: Txn, tenant: &TenantId) -> Txn {
+    let owned = cx.world.images.values().filter(|row| row.value.owner == tenant.as_str());
+    owned.fold(txn, |txn, row| {
+        txn.unchanged(row).put(&ImageRecord { owner: String::new(), ..row.value.clone() })
+    })
+}
 
 /// Checks that an image's name is free.
 ///
@@ -36,6 +130,7 @@ pub fn register(
     id: &ImageId,
     node: &NodeId,
     imported: &Image,
+    access: &ImageAccess,
 ) -> Result<Txn, Refusal> {
     absent(cx, id)?;
     let listed = garbage(node.as_str(), ("", ""), "", &imported.digest).id;
@@ -49,7 +144,7 @@ pub fn register(
             ),
         });
     }
-    let record = ImageRecord {
+    let mut record = ImageRecord {
         id: id.as_str().to_owned(),
         digest: imported.digest.clone(),
         size_bytes: imported.size_bytes,
@@ -63,7 +158,7 @@ pub fn register(
         "IMAGE_IMPORTED",
         format!("on {}, {}", node.name(), imported.digest),
     );
-    let txn = Txn::new().term_is(cx.term).absent::<ImageRecord>(id.as_str());
+    let txn = access.apply(cx, &mut record)?.absent::<ImageRecord>(id.as_str());
     Ok(txn.absent::<GarbageRecord>(listed).put(&record).put(&event))
 }
 

@@ -18,6 +18,14 @@ pub enum Refusal {
         /// What would be accepted.
         expected: String,
     },
+    /// The caller's role may make the call, but not with this value.
+    #[error("{field}: {message}")]
+    Forbidden {
+        /// Its path in the request.
+        field: String,
+        /// Who may, and what to do instead.
+        message: String,
+    },
     /// The resource does not exist.
     #[error("there is no {name}")]
     NotFound {

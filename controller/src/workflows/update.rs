@@ -1,17 +1,18 @@
 //! Changes of a domain that exists, whatever it does: labels, rules of placement, policies, the firewall.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use drover_proto::v1::{DomainSpec, NodeRejection, Placement};
+use drover_proto::v1::{DomainSpec, EventSeverity, NodeRejection, Placement, SourceCheck};
 
 use super::checks::{check_etag, known_domain};
 use super::context::{Context, timestamp};
 use super::refusal::Refusal;
 use super::version;
-use crate::model::DomainRecord;
+use crate::model::{DomainRecord, TENANT_LABEL, tenant_of};
 use crate::scheduler::Rules;
 use crate::store::Txn;
-use drover_types::{DomainId, NodeId};
+use drover_types::{DomainId, LABELS_MAX, NodeId, Rejection};
 
 /// Which fields of a specification change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -28,6 +29,8 @@ pub struct Fields {
     pub drain_policy: bool,
     /// `firewall`.
     pub firewall: bool,
+    /// Only `firewall.rules`.
+    pub firewall_rules: bool,
 }
 
 /// Changes these fields to what `given` has, which was checked. A domain that runs stays where it is, also
@@ -47,7 +50,7 @@ pub fn update_domain(
     let mut domain = row.value.clone();
     let mut spec = domain.spec.take().unwrap_or_default();
     if fields.labels {
-        spec.labels.clone_from(&given.labels);
+        spec.labels = labels(&row.value, &given.labels)?;
     }
     if fields.on_reboot {
         spec.on_reboot = given.on_reboot;
@@ -59,8 +62,18 @@ pub fn update_domain(
         spec.drain_policy = given.drain_policy;
     }
     let mut txn = Txn::new().term_is(cx.term);
-    if fields.firewall && spec.firewall != given.firewall {
-        spec.firewall.clone_from(&given.firewall);
+    let mut firewall = if fields.firewall { given.firewall.clone() } else { spec.firewall.clone() };
+    if fields.firewall_rules {
+        firewall.get_or_insert_default().rules = given.firewall.clone().unwrap_or_default().rules;
+    }
+    // Only an explicit SOURCE_CHECK_OFF ends anti-spoofing.
+    if source_check(&row.value) != SourceCheck::Unspecified
+        && firewall.as_ref().is_none_or(|new| new.source_check() == SourceCheck::Unspecified)
+    {
+        firewall.get_or_insert_default().set_source_check(source_check(&row.value));
+    }
+    if spec.firewall != firewall {
+        spec.firewall = firewall;
         txn = version::needs(cx, 2, txn)?;
     }
     if fields.placement {
@@ -75,7 +88,48 @@ pub fn update_domain(
     if domain == row.value {
         return Ok(Txn::new());
     }
+    if ends_source_check(&row.value, &domain) {
+        let message = "anti-spoofing is off: the guest can send from any MAC and IP address";
+        txn = txn.put(&cx.event(
+            EventSeverity::Warning,
+            id.name(),
+            "SOURCE_CHECK_OFF",
+            message.into(),
+        ));
+    }
+    if tenant_of(&row.value) != tenant_of(&domain) {
+        let message = format!("from {:?} to {:?}", tenant_of(&row.value), tenant_of(&domain));
+        txn = txn.put(&cx.event(EventSeverity::Info, id.name(), "TENANT_CHANGED", message));
+    }
     Ok(txn.unchanged(row).put(&domain))
+}
+
+/// Whether a change turns a domain's anti-spoofing off.
+#[must_use]
+pub fn ends_source_check(before: &DomainRecord, after: &DomainRecord) -> bool {
+    source_check(before) == SourceCheck::On && source_check(after) != SourceCheck::On
+}
+
+fn source_check(domain: &DomainRecord) -> SourceCheck {
+    let firewall = domain.spec.as_ref().and_then(|spec| spec.firewall.as_ref());
+    firewall.map(|firewall| firewall.source_check()).unwrap_or_default()
+}
+
+/// The domain's new labels. Access and billing depend on the label `tenant`, so it is kept when omitted; an empty
+/// value removes it.
+fn labels(
+    domain: &DomainRecord,
+    given: &BTreeMap<String, String>,
+) -> Result<BTreeMap<String, String>, Refusal> {
+    let mut labels = given.clone();
+    if labels.entry(TENANT_LABEL.into()).or_insert_with(|| tenant_of(domain).into()).is_empty() {
+        labels.remove(TENANT_LABEL);
+    }
+    if labels.len() > LABELS_MAX {
+        let accepted = format!("at most {LABELS_MAX} labels, including {TENANT_LABEL}");
+        return Err(Rejection::new(labels.len(), accepted).at("domain.spec.labels").into());
+    }
+    Ok(labels)
 }
 
 /// How the domain's place suits its rules: where it does not, its own node is among the rejected.

@@ -32,7 +32,7 @@ const ROLES: [Role; 5] =
 
 /// Puts a token into each call.
 #[derive(Clone)]
-struct Bearer(String);
+pub(crate) struct Bearer(pub(crate) String);
 
 impl tonic::service::Interceptor for Bearer {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
@@ -44,9 +44,9 @@ impl tonic::service::Interceptor for Bearer {
     }
 }
 
-type Rpc = InterceptedService<Channel, Bearer>;
+pub(crate) type Rpc = InterceptedService<Channel, Bearer>;
 
-fn rpc(controllers: &Controllers, member: u64, token: &str) -> Rpc {
+pub(crate) fn rpc(controllers: &Controllers, member: u64, token: &str) -> Rpc {
     InterceptedService::new(controllers.client(member).channel(), Bearer(token.into()))
 }
 
@@ -73,12 +73,12 @@ async fn close(controllers: &Controllers) {
     controllers.store(leader).commit(txn, Instant::now() + PATIENCE).await.unwrap();
 }
 
-fn reason(status: &Status) -> String {
+pub(crate) fn reason(status: &Status) -> String {
     status.get_error_details().error_info().map(|info| info.reason.clone()).unwrap_or_default()
 }
 
 /// Calls a method with an empty request, whatever it takes, and answers whether the gate let it pass.
-async fn passes(rpc: &Rpc, method: Method) -> Result<(), Status> {
+pub(crate) async fn passes(rpc: &Rpc, method: Method) -> Result<(), Status> {
     let mut grpc = tonic::client::Grpc::new(rpc.clone());
     grpc.ready().await.unwrap();
     let path = PathAndQuery::from_static(method.path());
@@ -266,8 +266,12 @@ async fn the_audit_says_who_did_what_and_holds_no_secret() {
     let mut admin = access(controllers, 1, &boss);
     let billing = create(&mut admin, "whmcs", Role::Billing).await.unwrap();
     let mut domains = DomainServiceClient::new(rpc(controllers, 1, &billing));
-    let mut request = domain("web", "a");
+    let mut request = domain("web", "");
+    world.import("images/debian").await;
     let spec = request.domain.as_mut().unwrap().spec.as_mut().unwrap();
+    spec.boot = None;
+    spec.disks =
+        vec![drover_proto::v1::Disk { image: "images/debian".into(), ..Default::default() }];
     spec.cloud_init = Some(drover_proto::v1::CloudInit {
         user_data: format!("#cloud-config\npassword: {PASSWORD}\n"),
         ..Default::default()

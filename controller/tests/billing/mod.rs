@@ -6,6 +6,7 @@ mod limits;
 mod month;
 mod random;
 mod rest;
+mod roles;
 mod webhooks;
 
 use std::time::Duration;

@@ -55,9 +55,12 @@ impl AgentService for Receiver {
 
     async fn attach_console(
         &self,
-        _: Request<Streaming<ConsoleInput>>,
+        request: Request<Streaming<ConsoleInput>>,
     ) -> Result<Response<Self::AttachConsoleStream>, Status> {
-        Err(Status::unimplemented("no domain here"))
+        let echo = |input: ConsoleInput| ConsoleOutput { data: input.data, history: false };
+        // As with a real agent, the output outlives the input.
+        let output = request.into_inner().map(move |input| input.map(echo));
+        Ok(Response::new(Box::pin(output.chain(stream::pending()))))
     }
 
     async fn attach_screen(

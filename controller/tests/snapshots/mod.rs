@@ -145,10 +145,14 @@ async fn a_snapshot_is_taken_read_put_back_and_deleted() {
     let after = volumes(&world).get_volume(volume).await.unwrap().into_inner();
     assert_ne!(before.uid, after.uid);
 
-    let old = DeleteSnapshotRequest { name: name.clone(), etag: "1".into() };
+    let old =
+        DeleteSnapshotRequest { name: name.clone(), etag: "1".into(), request_id: String::new() };
     assert_eq!(client.delete_snapshot(old).await.unwrap_err().code(), Code::Aborted);
     let etag = client.get_snapshot(get.clone()).await.unwrap().into_inner().etag;
-    client.delete_snapshot(DeleteSnapshotRequest { name, etag }).await.unwrap();
+    client
+        .delete_snapshot(DeleteSnapshotRequest { name, etag, request_id: String::new() })
+        .await
+        .unwrap();
     assert_eq!(client.get_snapshot(get).await.unwrap_err().code(), Code::NotFound);
 }
 
@@ -223,10 +227,11 @@ async fn a_volume_is_made_given_taken_and_deleted() {
     assert_eq!(held.state(), VolumeState::Ready);
     let spec = world.controllers.client(1).domain("vm").await.spec.unwrap();
     assert!(spec.disks.len() == 2 && spec.disks[1].volume == name && spec.disks[1].read_only);
-    let delete = DeleteVolumeRequest { name: name.clone(), etag: String::new() };
+    let delete =
+        DeleteVolumeRequest { name: name.clone(), etag: String::new(), request_id: String::new() };
     let refused = client.delete_volume(delete.clone()).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition);
-    let detach = DetachVolumeRequest { name, etag: String::new() };
+    let detach = DetachVolumeRequest { name, etag: String::new(), request_id: String::new() };
     let held = client.detach_volume(detach).await.unwrap().into_inner();
     assert_eq!((held.domain.as_str(), held.node.as_str()), ("", "nodes/a"));
     client.delete_volume(delete).await.unwrap();

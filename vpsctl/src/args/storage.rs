@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
-use drover_proto::v1::DiskLimits;
+use drover_proto::v1::{DiskLimits, ImageVisibility};
 use drover_types::ImageFormat;
 
 use super::{Detach, Yes, domain::DomainName};
@@ -165,6 +165,9 @@ pub(crate) enum ImageCommand {
     ///
     /// It goes into a pool of one node; other nodes get it from there when they need it. Ctrl-C or
     /// --timeout ends the import, and nothing of it is kept.
+    ///
+    /// By default every tenant may install the image, unless it is named like a Xen guest's disk
+    /// (web1-xvda). Import a customer's data with --visibility private.
     #[command(after_help = "\
 Examples:
   vpsctl image import debian13 --file debian13.qcow2 --sha512 SHA512SUMS
@@ -175,6 +178,18 @@ Examples:
     List,
     /// Show one image
     Show(ImageName),
+    /// Change which tenants may list and install an image
+    #[command(group = clap::ArgGroup::new("change")
+        .args(["visibility", "owner", "no_owner"]).required(true).multiple(true))]
+    Set {
+        #[command(flatten)]
+        name: ImageName,
+        #[command(flatten)]
+        access: ImageAccessArgs,
+        /// Make the provider its owner
+        #[arg(long, conflicts_with = "owner")]
+        no_owner: bool,
+    },
     /// Delete an image; volumes made of it stay as they are
     Delete {
         #[command(flatten)]
@@ -217,6 +232,36 @@ pub(crate) struct ImportArgs {
     /// Into this pool of the node [default: its first]
     #[arg(long, value_name = "POOL", value_parser = parse::pool)]
     pub(crate) pool: Option<String>,
+    #[command(flatten)]
+    pub(crate) access: ImageAccessArgs,
+}
+
+#[derive(Args, Debug, Default)]
+pub(crate) struct ImageAccessArgs {
+    /// Which tenants may list and install the image
+    #[arg(long, value_name = "VISIBILITY")]
+    visibility: Option<Visibility>,
+    /// The tenant that owns the image; makes it private unless --visibility is given
+    #[arg(long, value_name = "TENANT", value_parser = parse::tenant)]
+    pub(crate) owner: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Visibility {
+    /// Every tenant
+    Public,
+    /// Only its owner; no tenant, if the provider owns it
+    Private,
+}
+
+impl ImageAccessArgs {
+    pub(crate) fn visibility(&self) -> ImageVisibility {
+        match (self.visibility, &self.owner) {
+            (None, None) => ImageVisibility::Unspecified,
+            (Some(Visibility::Public), _) => ImageVisibility::Public,
+            _ => ImageVisibility::Private,
+        }
+    }
 }
 
 /// What an image's file is.

@@ -140,6 +140,10 @@ async fn set(context: &Context, args: SetDomainArgs) -> Result<(), Error> {
     let mut paths = Vec::new();
     if !args.label.is_empty() || !args.unset_label.is_empty() {
         spec.labels.retain(|key, _| !args.unset_label.contains(key));
+        // The controller keeps this label when it is omitted, and removes it when it is empty.
+        if args.unset_label.iter().any(|key| key == "tenant") {
+            spec.labels.insert("tenant".to_owned(), String::new());
+        }
         spec.labels.extend(args.label);
         paths.push("spec.labels");
     }
@@ -170,6 +174,7 @@ async fn set(context: &Context, args: SetDomainArgs) -> Result<(), Error> {
     let request = UpdateDomainRequest {
         domain: Some(Domain { spec: Some(spec), ..domain }),
         update_mask: Some(prost_types::FieldMask { paths }),
+        request_id: request_id(),
         etag: String::new(),
     };
     let domain = call!(context, DomainServiceClient::update_domain, request)?;

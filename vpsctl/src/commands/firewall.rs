@@ -6,7 +6,7 @@ use drover_proto::v1::{
 };
 use tonic::Code;
 
-use super::{Context, call, domain};
+use super::{Context, call, domain, request_id};
 use crate::{
     args::{AddRuleArgs, FirewallCommand, SetFirewallArgs},
     error::Error,
@@ -117,6 +117,7 @@ async fn change(
             domain: Some(Domain { name: domain.name, spec: Some(spec), ..Domain::default() }),
             update_mask: Some(prost_types::FieldMask { paths: vec!["spec.firewall".into()] }),
             etag: domain.etag,
+            request_id: request_id(),
         };
         tries += 1;
         match call!(context, DomainServiceClient::update_domain, request) {

@@ -75,6 +75,8 @@ fn spec(args: &ImportArgs, file: Option<&ImageFile>) -> Result<ImportImageSpec, 
         pool: args.pool.clone().unwrap_or_default(),
         file_bytes: file.map_or(0, |file| file.bytes),
         request_id: request_id(),
+        visibility: args.access.visibility().into(),
+        owner: args.access.owner.clone().unwrap_or_default(),
         ..ImportImageSpec::default()
     };
     spec.set_format(match format {

@@ -59,6 +59,7 @@ pub(super) async fn run(context: &Context, args: ImportXlArgs) -> Result<(), Err
             format: Some(format),
             sha256: None,
             sha512: None,
+            access: Default::default(),
             node: args.node.clone(),
             pool: args.pool.clone(),
         });

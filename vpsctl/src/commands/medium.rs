@@ -76,7 +76,11 @@ async fn insert(context: &Context, volume: &str, domain: &str) -> Result<(), Err
 
 /// Detaches a medium. One that was made for the domain is deleted, any other volume stays.
 async fn take_away(context: &Context, volume: &str, domain: &str) -> Result<(), Error> {
-    let request = DetachVolumeRequest { name: volume.to_owned(), etag: String::new() };
+    let request = DetachVolumeRequest {
+        name: volume.to_owned(),
+        etag: String::new(),
+        request_id: request_id(),
+    };
     let detached = call!(context, VolumeServiceClient::detach_volume, request)?;
     plugged(context, &detached).await?;
     if is_made_for(volume, domain) { delete(context, volume).await } else { Ok(()) }
@@ -97,7 +101,11 @@ async fn discard(context: &Context, volume: &str) {
 }
 
 async fn delete(context: &Context, volume: &str) -> Result<(), Error> {
-    let request = DeleteVolumeRequest { name: volume.to_owned(), etag: String::new() };
+    let request = DeleteVolumeRequest {
+        name: volume.to_owned(),
+        etag: String::new(),
+        request_id: request_id(),
+    };
     call!(context, VolumeServiceClient::delete_volume, request).map(drop)
 }
 

@@ -62,6 +62,10 @@ pub(super) async fn get(context: &Context, name: &str) -> Result<Snapshot, Error
 }
 
 pub(super) async fn delete(context: &Context, name: &str) -> Result<(), Error> {
-    let request = DeleteSnapshotRequest { name: name.to_owned(), etag: String::new() };
+    let request = DeleteSnapshotRequest {
+        name: name.to_owned(),
+        etag: String::new(),
+        request_id: request_id(),
+    };
     call!(context, SnapshotServiceClient::delete_snapshot, request).map(|_| ())
 }

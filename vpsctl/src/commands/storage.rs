@@ -50,7 +50,11 @@ pub(super) async fn volume(context: &Context, command: VolumeCommand) -> Result<
         VolumeCommand::Delete { name, yes } => {
             let id = short(&name.volume);
             confirm_or_warn(yes, &format!("volume {id} and its data will be lost"))?;
-            let request = DeleteVolumeRequest { name: name.volume.clone(), etag: String::new() };
+            let request = DeleteVolumeRequest {
+                name: name.volume.clone(),
+                etag: String::new(),
+                request_id: request_id(),
+            };
             call!(context, VolumeServiceClient::delete_volume, request)?;
             context.gone(&name.volume, &format!("{id} is deleted"))
         }
@@ -62,6 +66,7 @@ pub(super) async fn volume(context: &Context, command: VolumeCommand) -> Result<
                 etag: String::new(),
                 limits,
                 cdrom,
+                request_id: request_id(),
             };
             let volume = call!(context, VolumeServiceClient::attach_volume, request)?;
             plugged(context, &volume).await?;
@@ -69,7 +74,11 @@ pub(super) async fn volume(context: &Context, command: VolumeCommand) -> Result<
             changed(context, &volume, &what)
         }
         VolumeCommand::Detach(name) => {
-            let request = DetachVolumeRequest { name: name.volume, etag: String::new() };
+            let request = DetachVolumeRequest {
+                name: name.volume,
+                etag: String::new(),
+                request_id: request_id(),
+            };
             let volume = call!(context, VolumeServiceClient::detach_volume, request)?;
             plugged(context, &volume).await?;
             let what = format!("belongs to no domain now and stays on {}", short(&volume.node));

@@ -103,6 +103,18 @@ pub(crate) fn line<M: View>(message: &M) -> Result<String, Error> {
     Ok(format!("{}\n", view(message)?))
 }
 
+/// The same JSON with DEL and the C1 control characters escaped: JSON allows them in strings, but terminals obey them.
+pub(super) fn escape_controls(json: &str) -> String {
+    let mut escaped = String::with_capacity(json.len());
+    for letter in json.chars() {
+        match letter {
+            '\u{7f}'..='\u{9f}' => escaped.push_str(&format!("\\u{:04x}", u32::from(letter))),
+            _ => escaped.push(letter),
+        }
+    }
+    escaped
+}
+
 /// The description of a message of the API, by its name in the proto.
 pub(crate) fn descriptor(name: &str) -> Result<MessageDescriptor, Error> {
     let broken = |e: &str| Error::Local(format!("{name} as JSON: {e}"));
@@ -239,6 +251,14 @@ mod tests {
         assert_eq!(value["spec"]["labels"], json!({"tier": "gold"}));
         assert_eq!(value["spec"]["interfaces"], json!([]));
         assert_eq!(value["addresses"], json!([]));
+    }
+
+    #[test]
+    fn terminal_controls_are_escaped_without_changing_the_value() {
+        let value = json!("ä\\\u{9b}2J\u{7f}\u{1b}");
+        let text = escape_controls(&value.to_string());
+        assert!(!text.contains(char::is_control), "{text:?}");
+        assert_eq!(serde_json::from_str::<Value>(&text).unwrap(), value);
     }
 
     #[test]

@@ -43,7 +43,7 @@ pub(crate) fn print_data(json: &str) -> Result<(), Error> {
             };
             print(&items.iter().map(line).collect::<String>())
         }
-        _ => print(json),
+        _ => print(&json::escape_controls(json)),
     }
 }
 

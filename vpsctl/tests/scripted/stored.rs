@@ -219,6 +219,12 @@ impl ImageService for Scripted {
         tokio::spawn(self.clone().take_import(request.into_inner(), sender));
         Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
     }
+    async fn update_image(
+        &self,
+        _: Request<drover_proto::v1::UpdateImageRequest>,
+    ) -> Answer<Image> {
+        Err(Status::unimplemented("no script changes an image"))
+    }
     async fn get_image(&self, request: Request<GetImageRequest>) -> Answer<Image> {
         let name = &request.get_ref().name;
         found(&self.script.images, |image| image.name == *name, name)

@@ -7,7 +7,7 @@
 //!
 //! Of a request only the name of its resource is written, never a value.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
@@ -19,18 +19,25 @@ use tonic::codegen::http::Response;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
+use super::audit_buffer::{Actor, AuditBuffer};
 use super::caller::{Caller, Identity, current};
 use super::rights::is_read;
 use crate::api::errors::code_name;
 use crate::api::service::{CALL_WAIT, Service};
-use crate::model::{AuditRecord, CLUSTER_KEY, ConsoleRecord, OperationRecord, TokenRecord};
+use crate::model::{
+    AuditRecord, CLOCK_KEY, CLUSTER_KEY, ClockRecord, ConsoleRecord, OperationRecord, TokenRecord,
+};
 use crate::store::{Table, Txn, Write};
-use crate::workflows::{Context, millis, timestamp};
+use crate::workflows::{Context, Ids, RandomIds, millis, timestamp};
 
 /// How long entries are collected.
 const COLLECT: Duration = Duration::from_secs(1);
-/// Entries that are written in this time. More are counted, and told in the log.
-const ENTRIES_MAX: usize = 32;
+/// Entries in one transaction.
+const BATCH_MAX: usize = 256;
+/// Attempts to write one transaction.
+const TRIES_MAX: usize = 3;
+/// Tokens whose last use is written at once; others follow with their next call.
+const USED_MAX: usize = 32;
 /// A token's last use is written at most so often.
 const USE_EVERY_MS: i64 = 3_600_000;
 
@@ -40,10 +47,7 @@ pub(in crate::api) struct Audit(Mutex<Pending>);
 
 #[derive(Default)]
 struct Pending {
-    /// By who, what and how it ended: repeated ones are counted.
-    entries: BTreeMap<[String; 5], AuditEntry>,
-    /// Entries that found no room.
-    lost: u32,
+    entries: AuditBuffer,
     /// Hashes of tokens that were used.
     used: BTreeSet<String>,
     /// A task will write them.
@@ -80,8 +84,8 @@ fn wall_time() -> Timestamp {
 }
 
 /// Keys sort by age.
-fn record(cx: &Context<'_>, entry: AuditEntry) -> AuditRecord {
-    AuditRecord { id: format!("{:015}-{}", cx.clock_ms(), cx.ids.uuid()), entry: Some(entry) }
+fn record_id(clock_ms: i64, ids: &dyn Ids) -> String {
+    format!("{clock_ms:015}-{}", ids.uuid())
 }
 
 /// The transaction of a call, which says whose it is.
@@ -90,8 +94,9 @@ pub(in crate::api) fn audited(cx: &Context<'_>, txn: Txn) -> Txn {
     match caller {
         Some(caller) if !txn.is_empty() => {
             let now = timestamp(cx.now.wall_ms);
-            let entry = entry(&caller, now, target(&txn), "OK".to_owned());
-            txn.put(&record(cx, entry))
+            let target = caller.held.get().map_or_else(|| target(&txn), |held| held.id.name());
+            let entry = Some(entry(&caller, now, target, "OK".to_owned()));
+            txn.put(&AuditRecord { id: record_id(cx.clock_ms(), cx.ids), entry })
         }
         _ => txn,
     }
@@ -147,7 +152,7 @@ impl Service {
     pub(in crate::api) fn audit_use(&self, target: &str) {
         let caller = current().filter(|caller| !matches!(caller.identity, Identity::Nobody));
         if let Some(caller) = caller {
-            self.collect(entry(&caller, wall_time(), target.to_owned(), "OK".to_owned()));
+            self.collect(&caller, entry(&caller, wall_time(), target.to_owned(), "OK".to_owned()));
         }
     }
 
@@ -181,7 +186,7 @@ impl Service {
         if let Some(token) = info.and_then(|info| info.metadata.get("token")) {
             entry.token = format!("tokens/{token}");
         }
-        self.collect(entry);
+        self.collect(caller, entry);
     }
 
     fn note_use(&self, token: &TokenRecord) {
@@ -190,22 +195,21 @@ impl Service {
             return;
         }
         let mut pending = self.audit.lock();
-        if pending.used.len() < ENTRIES_MAX {
+        if pending.used.len() < USED_MAX {
             pending.used.insert(token.hash.clone());
             self.schedule(&mut pending);
         }
     }
 
-    fn collect(&self, entry: AuditEntry) {
-        let AuditEntry { token, method, target, outcome, address, .. } = entry.clone();
-        let key = [token, method, target, outcome, address];
+    fn collect(&self, caller: &Caller, entry: AuditEntry) {
+        let actor = match (&caller.identity, caller.identity.customer()) {
+            (Identity::Nobody, _) => Actor::Anonymous,
+            (_, Some(tenant)) => Actor::Tenant(tenant),
+            (staff, None) => Actor::Staff(staff.id().to_owned()),
+        };
+        let now_ms = self.hub.now().mono_ms;
         let mut pending = self.audit.lock();
-        let has_room = pending.entries.len() < ENTRIES_MAX;
-        match pending.entries.get_mut(&key) {
-            Some(held) => held.count = held.count.saturating_add(1),
-            None if has_room => drop(pending.entries.insert(key, entry)),
-            None => pending.lost = pending.lost.saturating_add(1),
-        }
+        pending.entries.add(&actor, entry, now_ms);
         self.schedule(&mut pending);
     }
 
@@ -220,30 +224,57 @@ impl Service {
     }
 
     async fn write_collected(&self) {
-        let Pending { entries, lost, used, .. } = std::mem::take(&mut *self.audit.lock());
-        if lost > 0 {
-            tracing::warn!(lost, "more calls were refused than the audit takes in a second");
-        }
-        for entry in entries.values().filter(|entry| entry.outcome != "OK") {
+        let stored = self.store.view().get::<ClockRecord>(CLOCK_KEY);
+        let clock_ms = self.hub.now().clock_ms.max(stored.map_or(0, |row| row.value.clock_ms));
+        let (rows, used) = {
+            let mut pending = self.audit.lock();
+            pending.is_scheduled = false;
+            (
+                pending.entries.take(|| record_id(clock_ms, &RandomIds)),
+                std::mem::take(&mut pending.used),
+            )
+        };
+        for entry in rows.iter().flat_map(|row| &row.entry).filter(|entry| entry.outcome != "OK") {
             let AuditEntry { token, method, target, outcome, address, count, .. } = entry;
             tracing::info!(token, method, target, outcome, address, count, "a call was refused");
         }
-        // Followers answer little, and can write nothing.
-        if !self.store.leadership().borrow().is_leader {
-            return;
+        let mut batches = rows.chunks(BATCH_MAX);
+        self.write_batch(batches.next().unwrap_or_default(), &used).await;
+        for batch in batches {
+            self.write_batch(batch, &BTreeSet::new()).await;
         }
-        let written = self.decide_always(Instant::now() + CALL_WAIT, |cx, view| {
-            let rows = entries.values().map(|entry| record(cx, entry.clone()));
-            let mut txn = rows.fold(Txn::new().term_is(cx.term), |txn, row| txn.put(&row));
-            for row in used.iter().filter_map(|hash| view.get::<TokenRecord>(hash)) {
-                let last_use_time = Some(timestamp(cx.now.wall_ms));
-                let used = TokenRecord { last_use_time, ..row.value.clone() };
-                txn = txn.unchanged(&row).put(&used);
+    }
+
+    /// Writes entries and tokens' last use. Successful calls that cannot be stored go to the controller's log.
+    async fn write_batch(&self, rows: &[AuditRecord], used: &BTreeSet<String>) {
+        for _ in 0..TRIES_MAX {
+            // Followers answer little, and can write nothing.
+            if !self.leads() {
+                break;
             }
-            Ok((txn, ()))
-        });
-        if let Err(error) = written.await {
-            tracing::warn!(%error, entries = entries.len(), "entries of the audit are not written");
+            let written = self.decide_always(Instant::now() + CALL_WAIT, |cx, view| {
+                let mut txn = rows.iter().fold(Txn::new().term_is(cx.term), Txn::put);
+                for row in used.iter().filter_map(|hash| view.get::<TokenRecord>(hash)) {
+                    let last_use_time = Some(timestamp(cx.now.wall_ms));
+                    let used = TokenRecord { last_use_time, ..row.value.clone() };
+                    txn = txn.unchanged(&row).put(&used);
+                }
+                Ok((txn, ()))
+            });
+            let Err(error) = written.await else { return };
+            tracing::warn!(%error, entries = rows.len(), "writing audit entries failed");
+            sleep(COLLECT).await;
+        }
+        for entry in rows.iter().flat_map(|row| &row.entry).filter(|entry| entry.outcome == "OK") {
+            let AuditEntry { token, method, target, address, count, .. } = entry;
+            tracing::warn!(
+                token,
+                method,
+                target,
+                address,
+                count,
+                "a call is missing in the audit log"
+            );
         }
     }
 }

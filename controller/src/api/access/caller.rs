@@ -36,6 +36,20 @@ impl Identity {
         }
     }
 
+    /// The key under which limits count all tokens and console links of one tenant; `None` for staff.
+    pub(in crate::api) fn customer(&self) -> Option<String> {
+        match self {
+            Self::Token(token) if token.role() == Role::Tenant => {
+                Some(format!("tenants/{}", token.tenant))
+            }
+            Self::Console(link) if link.tenant.is_empty() => {
+                Some(format!("domains/{}", link.domain))
+            }
+            Self::Console(link) => Some(format!("tenants/{}", link.tenant)),
+            _ => None,
+        }
+    }
+
     /// The token's id, for people.
     pub(in crate::api) fn id(&self) -> &str {
         match self {
@@ -54,7 +68,7 @@ pub(in crate::api) struct Caller {
     pub(in crate::api) identity: Identity,
     /// The caller's IP address, with those of the controllers that passed the call on.
     pub(in crate::api) address: String,
-    /// The domain whose console or screen it has.
+    /// The domain whose console, screen or snapshot it streams.
     pub(in crate::api) held: OnceLock<HeldDomain>,
 }
 
@@ -70,7 +84,7 @@ impl Caller {
     }
 }
 
-/// Says that the caller gets the domain's console or screen, for as long as it may see the domain.
+/// Ties the caller's stream to a domain: it ends when a tenant loses the domain or is suspended.
 pub(in crate::api) fn hold(id: &DomainId, uid: &str) {
     if let Some(caller) = current() {
         // A call has one domain.
@@ -86,6 +100,11 @@ pub(super) fn scope<F: Future>(caller: Arc<Caller>, call: F) -> impl Future<Outp
 /// The caller; `None` for what controllers do by themselves.
 pub(in crate::api) fn current() -> Option<Arc<Caller>> {
     CALLER.try_with(Arc::clone).ok()
+}
+
+/// The caller's role; `None` without a caller or a token.
+pub(in crate::api) fn role() -> Option<Role> {
+    current().and_then(|caller| caller.identity.role())
 }
 
 /// Work that goes on in a task of its own, as the same caller's.

@@ -6,6 +6,9 @@
 //! token that is wrong, expired or revoked is refused always, and ends the calls and streams that are under way.
 //!
 //! - [`rights`]: the table of methods and roles
+//! - [`privileged`]: values that only an administrator may set
+//! - [`redact`]: the fields of a response that each role receives
+//! - [`shares`]: how many streams a tenant may have open
 //! - [`caller`]: who makes the call that is being served
 //! - [`precheck`]: how much of a request's body is read
 //! - [`rates`]: how often a token may call
@@ -16,12 +19,16 @@
 
 mod admin;
 pub(super) mod audit;
+mod audit_buffer;
 pub(super) mod caller;
 pub(super) mod links;
 mod precheck;
+pub(super) mod privileged;
 mod rates;
+pub(super) mod redact;
 mod refusals;
 pub mod rights;
+mod shares;
 mod stream;
 pub(super) mod tenancy;
 mod tokens;
@@ -53,6 +60,7 @@ pub(super) use self::precheck::Precheck;
 pub(crate) use self::precheck::Transcoder;
 pub(super) use self::rates::Rates;
 use self::rights::{Right, right};
+pub(super) use self::shares::{Permit, Shares};
 use super::service::Service;
 use crate::model::{
     CLOCK_KEY, ClockRecord, ConsoleRecord, SECURITY_KEY, SecurityRecord, TokenRecord,
@@ -157,6 +165,10 @@ impl Service {
     /// Who makes the call, if they may.
     fn admit(&self, method: Method, bearer: &Bearer) -> Result<Identity, Status> {
         let identity = self.identify(bearer)?;
+        // Billing can redeem its own links, and must not download disks with them.
+        if method == Method::ReadSnapshot && matches!(identity, Identity::Console(_)) {
+            return Err(refusals::backup_from_link());
+        }
         let right = right(method);
         match identity.role() {
             Some(role) if right.includes(role) => Ok(identity),
@@ -242,8 +254,17 @@ where
                 return Box::pin(std::future::ready(Ok(status.into_http())));
             }
         };
+        let permit = match self.service.shares.call(&identity) {
+            Ok(permit) => permit,
+            Err(status) => return Box::pin(std::future::ready(Ok(status.into_http()))),
+        };
         let caller = Arc::new(Caller::new(method, identity, address));
         let service = self.service.clone();
+        if method.is_streamed() {
+            // The response is not polled while the client does not read it, so the input needs a check of its own.
+            let refused = service.clone().until_refused(caller.clone(), bearer.clone());
+            request = request.map(|body| stream::until(body, caller.clone(), refused));
+        }
         let answer = caller::scope(caller.clone(), self.inner.call(request));
         Box::pin(async move {
             let refused = service.clone().until_refused(caller.clone(), bearer.clone());
@@ -258,7 +279,10 @@ where
             }
             Ok(match method.is_streamed() {
                 true => answer.map(|body| {
-                    stream::until(body, caller.clone(), service.until_refused(caller, bearer))
+                    stream::until(body, caller.clone(), async move {
+                        let _until_the_end = permit;
+                        service.until_refused(caller, bearer).await
+                    })
                 }),
                 false => answer,
             })

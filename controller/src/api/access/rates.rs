@@ -31,11 +31,12 @@ pub(in crate::api) struct Rates(Mutex<HashMap<(String, bool), Instant>>);
 impl Rates {
     /// Counts a call, or refuses it.
     pub(super) fn take(&self, identity: &Identity, method: Method) -> Result<(), Status> {
+        // More links do not make more calls, and more tokens do not make more changes.
+        let customer = identity.customer().unwrap_or_default();
         let (key, own_rate) = match identity {
             Identity::Nobody | Identity::Configured => return Ok(()),
             Identity::Token(token) => (&token.hash, token.calls_per_second),
-            // More links do not make more calls.
-            Identity::Console(link) => (&link.domain_uid, 0),
+            Identity::Console(_) => (&customer, 0),
         };
         let rate = match (own_rate, identity.role()) {
             (0, Some(Role::Administrator)) => return Ok(()),
@@ -65,7 +66,7 @@ impl Rates {
             && !method.is_streamed()
         {
             let counted =
-                self.count((key.clone(), true), TENANT_CHANGE_INTERVAL, TENANT_CHANGE_BURST, now);
+                self.count((customer, true), TENANT_CHANGE_INTERVAL, TENANT_CHANGE_BURST, now);
             counted.map_err(|wait| refuse("300 changes at once, and then one a minute", wait))?;
         }
         Ok(())
@@ -98,6 +99,23 @@ impl Rates {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::{ConsoleRecord, TokenRecord};
+
+    #[test]
+    fn links_and_tokens_share_their_tenants_changes() {
+        let rates = Rates::default();
+        let token = |number: u32| {
+            let (hash, role) = (number.to_string(), Role::Tenant.into());
+            Identity::Token(TokenRecord { hash, role, tenant: "acme".into(), ..Default::default() })
+        };
+        let link = |tenant: &str| {
+            Identity::Console(ConsoleRecord { tenant: tenant.into(), ..Default::default() })
+        };
+        assert!((0..400).any(|number| rates.take(&token(number), Method::StopDomain).is_err()));
+        assert!(rates.take(&link("acme"), Method::StopDomain).is_err());
+        assert!(rates.take(&link("acme"), Method::GetDomain).is_ok());
+        assert!(rates.take(&link("bob"), Method::StopDomain).is_ok());
+    }
 
     #[test]
     fn a_thousand_calls_a_second_get_the_rate_and_one_burst() {

@@ -75,6 +75,11 @@ pub(super) fn link_from_link() -> Status {
     )
 }
 
+pub(super) fn backup_from_link() -> Status {
+    let message = "the token of a console link may not download a snapshot: use a tenant's token";
+    refuse(Code::PermissionDenied, "ROLE", message.to_owned())
+}
+
 pub(super) fn forbidden(identity: &Identity, role: Role, method: Method, right: Right) -> Status {
     let name = method.name();
     let others = match right {

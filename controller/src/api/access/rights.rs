@@ -78,7 +78,7 @@ pub fn right(method: Method) -> Right {
         M::CreateSnapshot | M::RestoreSnapshot | M::DeleteSnapshot | M::ReadSnapshot => SNAPSHOTS,
 
         M::GetImage | M::ListImages => ALL_ROLES,
-        M::ImportImage | M::DeleteImage => OPERATOR,
+        M::ImportImage | M::UpdateImage | M::DeleteImage => OPERATOR,
 
         M::GetNetwork | M::ListNetworks => ALL_BUT_TENANTS,
         M::CreateNetwork | M::DeleteNetwork => OPERATOR,

@@ -1,4 +1,4 @@
-//! A stream of answers that ends with its caller's token.
+//! A stream of requests or responses that ends when its caller loses access.
 
 use std::future::Future;
 use std::pin::Pin;

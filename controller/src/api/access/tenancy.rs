@@ -1,30 +1,30 @@
 //! A tenant sees its own domains and nothing else.
 //!
 //! A domain is the tenant's whom its label `tenant` names. Calls with a tenant's token are served from a [`View`] and
-//! a [`World`] that lack the other domains, their snapshots and operations. So a name of another tenant is missing in
-//! the same way, and after the same work, as one that nobody has. What nodes, pools and other people's notes are in
-//! the answers is taken out here, and refusals are put into words that name nothing else.
+//! a [`World`] that lack the other domains, their snapshots and operations, and others' private images. So a name of
+//! another tenant is missing in the same way as one that nobody has. Errors are reworded here to name nothing else;
+//! [`redact`](super::redact) selects the fields of responses.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use drover_proto::v1::{
-    Boot, Domain, Image, Operation, OperationError, Plan, Role, Snapshot, SnapshotDisk,
-};
+use drover_proto::v1::{Plan, Role};
 use drover_types::{DomainId, SnapshotId};
 use tonic::codegen::http::HeaderMap;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
-use super::caller::{Caller, Identity, current};
-use crate::api::errors::{ERROR_DOMAIN, invalid};
+use super::caller::{Caller, Identity, current, role};
+use super::rights::is_read;
+use crate::api::errors::{ERROR_DOMAIN, invalid, with};
 use crate::model::{
-    DomainRecord, OperationRecord, SnapshotRecord, TENANT_LABEL, World, domain_id, tenant_of,
+    DomainRecord, ImageRecord, OperationRecord, Rows, SnapshotRecord, TENANT_LABEL, World,
+    domain_id, tenant_of,
 };
 use crate::session::Picture;
-use crate::store::{Table, Txn, Versioned, View};
-use crate::workflows::Refusal;
+use crate::store::{Table, Txn, Versioned, View, Write};
 use crate::workflows::billing::contract;
+use crate::workflows::{Refusal, image};
 
 /// Behind a tenant's id in the ids of its snapshots. No tenant's id has it, so that two tenants never want the same.
 pub(in crate::api) const SEPARATOR: &str = "--";
@@ -74,14 +74,38 @@ pub(in crate::api) fn check_in_service(domain: &DomainRecord) -> Result<(), Refu
     if is_tenant() { contract::check_in_service(domain) } else { Ok(()) }
 }
 
-/// The same for the domains that a transaction writes.
+/// The same for each domain whose row, volumes or snapshots a transaction writes or deletes.
 pub(in crate::api) fn check_change(world: &World, txn: &Txn) -> Result<(), Refusal> {
     if !is_tenant() {
         return Ok(());
     }
-    let mut rows =
-        txn.records::<DomainRecord>().filter_map(|domain| world.domains.get(&domain_id(&domain)));
-    rows.try_for_each(|row| contract::check_in_service(&row.value))
+    for write in txn.writes() {
+        let (Write::Put { table, key, .. } | Write::Delete { table, key }) = write;
+        let is = |other: Table| *table == other.number();
+        let id = match key {
+            id if is(Table::Domains) => Some(id),
+            id if is(Table::Volumes) => world.volumes.get(id).map(|row| &row.value.domain),
+            id if is(Table::Snapshots) => world.snapshots.get(id).map(|row| &row.value.domain),
+            _ => None,
+        };
+        if let Some(row) = id.and_then(|id| world.domains.get(&DomainId::trusted(id))) {
+            contract::check_in_service(&row.value)?;
+        }
+        if matches!(write, Write::Delete { .. })
+            && is(Table::Snapshots)
+            && is_for_provider_backup(key)
+        {
+            let message =
+                format!("snapshots/{key} belongs to a backup by the provider, who deletes it");
+            return Err(Refusal::Forbidden { field: "name".into(), message });
+        }
+    }
+    Ok(())
+}
+
+/// Whether a snapshot is the temporary one of `vpsctl backup create`, run by staff.
+pub(in crate::api) fn is_for_provider_backup(snapshot: &str) -> bool {
+    snapshot.strip_prefix("backup-").is_some_and(|id| uuid::Uuid::try_parse(id).is_ok())
 }
 
 /// Refuses a tenant one more of something than its domain's plan allows. The provider's own do not need the plan.
@@ -106,8 +130,15 @@ pub(in crate::api) fn check_plan(
 
 /// The rows that the caller may see.
 pub(in crate::api) fn view(view: View) -> View {
+    // A billing system offers customers the images that it can list.
+    if role() == Some(Role::Billing) {
+        let is_offered = |row: ImageRecord| image::is_offered(&row, &row.owner);
+        return view.only(Arc::new(move |table, row| {
+            table != Table::Images.number() || is_offered(row.read::<ImageRecord>().value)
+        }));
+    }
     let Some(tenant) = scope() else { return view };
-    let all = view.clone();
+    let (all, tenant_id) = (view.clone(), tenant.tenant.clone());
     let own =
         move |id: &str| all.get::<DomainRecord>(id).filter(|domain| owns(&tenant, &domain.value));
     view.only(Arc::new(move |table, row| match table {
@@ -125,6 +156,9 @@ pub(in crate::api) fn view(view: View) -> View {
             target
                 .and_then(&own)
                 .is_some_and(|domain| operation.create_revision >= domain.create_revision)
+        }
+        _ if table == Table::Images.number() => {
+            image::is_offered(&row.read::<ImageRecord>().value, &tenant_id)
         }
         // The calls that show other rows are not a tenant's.
         _ => true,
@@ -144,6 +178,13 @@ pub(in crate::api) fn world(world: &World) -> Option<World> {
     let mut seen = world.clone();
     seen.snapshots = snapshots.map(|row| (row.value.id.clone(), row.clone())).collect();
     seen.domains = own.iter().map(|row| (domain_id(&row.value), (*row).clone())).collect();
+    // Reads find images in the view, and so avoid this scan.
+    let offered =
+        world.images.iter().filter(|(_, row)| image::is_offered(&row.value, &tenant.tenant));
+    seen.images = match current().is_some_and(|caller| is_read(caller.method)) {
+        true => Rows::default(),
+        false => offered.map(|(id, row)| (id.clone(), row.clone())).collect(),
+    };
     Some(seen)
 }
 
@@ -154,12 +195,14 @@ pub(in crate::api) fn picture(picture: Picture) -> Picture {
     }
 }
 
-/// Why a stream that a tenant has open ends: its domain is another tenant's now, or gone.
+/// Why a stream that a tenant has open ends: its domain is another tenant's now, suspended, terminated or gone.
 pub(super) fn lost(caller: &Caller, all: &View) -> Option<Status> {
     let (tenant, held) = (scope_of(caller)?, caller.held.get()?);
     let row = all.get::<DomainRecord>(held.id.as_str());
-    let is_own = row.is_some_and(|row| row.value.uid == held.uid && owns(&tenant, &row.value));
-    (!is_own).then(|| Refusal::NotFound { name: held.id.name() }.into())
+    match row.filter(|row| row.value.uid == held.uid && owns(&tenant, &row.value)) {
+        Some(row) => contract::check_in_service(&row.value).err().map(Status::from),
+        None => Some(Refusal::NotFound { name: held.id.name() }.into()),
+    }
 }
 
 /// The key of a request's row: one tenant's request ids say nothing to another one.
@@ -190,80 +233,19 @@ pub(in crate::api) fn check_filter(field: &str, is_set: bool) -> Result<(), Refu
     }
 }
 
-pub(in crate::api) fn domain(domain: Domain) -> Domain {
-    if tenant().is_none() {
-        return domain;
-    }
-    let mut spec = domain.spec.unwrap_or_default();
-    spec.labels.clear();
-    spec.placement = None;
-    spec.drain_policy = 0;
-    let firmware = spec.boot.as_ref().map_or(0, |boot| boot.firmware);
-    spec.boot = Some(Boot { firmware, ..Boot::default() });
-    spec.disks.iter_mut().for_each(|disk| disk.pool.clear());
-    spec.interfaces.iter_mut().for_each(|nic| nic.bridge.clear());
-    Domain {
-        spec: Some(spec),
-        state_reason: String::new(),
-        firmware_reason: String::new(),
-        node: String::new(),
-        epoch: 0,
-        placement: None,
-        // It counts everybody's changes.
-        etag: String::new(),
-        ..domain
-    }
-}
-
-pub(in crate::api) fn operation(operation: Operation) -> Operation {
-    if tenant().is_none() {
-        return operation;
-    }
-    let error = operation.error.map(|error| OperationError {
-        message: "the provider can say more".to_owned(),
-        reason: error.reason,
-    });
-    Operation {
-        error,
-        status_message: String::new(),
-        parent: String::new(),
-        migration: None,
-        moves: Vec::new(),
-        etag: String::new(),
-        resumed_count: 0,
-        cancellable: false,
-        ..operation
-    }
-}
-
-pub(in crate::api) fn snapshot(mut snapshot: Snapshot) -> Snapshot {
-    if tenant().is_none() {
-        return snapshot;
-    }
-    let disks = std::mem::take(&mut snapshot.disks).into_iter();
-    Snapshot {
-        disks: disks.map(|disk| SnapshotDisk { pool: String::new(), ..disk }).collect(),
-        node: String::new(),
-        state_reason: String::new(),
-        etag: String::new(),
-        ..snapshot
-    }
-}
-
-pub(in crate::api) fn image(image: Image) -> Image {
-    match tenant() {
-        Some(_) => {
-            Image { nodes: Vec::new(), external_id: String::new(), etag: String::new(), ..image }
-        }
-        None => image,
-    }
-}
-
-/// The refusal that a tenant gets in place of an answer with these headers. `None`: it gets the answer.
+/// The error that a tenant or billing gets in place of a response with these headers. `None`: it gets the response.
 pub(super) fn refusal(caller: &Caller, headers: &HeaderMap) -> Option<Status> {
-    scope_of(caller)?;
-    let status = Status::from_header_map(headers)?;
-    (status.code() != Code::Ok).then(|| reworded(&status))
+    let status = Status::from_header_map(headers).filter(|status| status.code() != Code::Ok)?;
+    match caller.identity.role()? {
+        Role::Tenant => Some(reworded(&status)),
+        Role::Billing if status.get_details_error_info()?.reason == "NO_ROOM" => {
+            // Nodes and their free capacity follow the colon.
+            let summary = status.message().split(": ").next().unwrap_or_default();
+            let message = format!("{summary}: ask an operator to check the nodes' capacity");
+            Some(with(status.code(), message, "NO_ROOM", ErrorDetails::new()))
+        }
+        _ => None,
+    }
 }
 
 /// The same for an error at the end of a stream.
@@ -293,8 +275,17 @@ fn reworded(status: &Status) -> Status {
         return status.clone();
     }
     let message = match (status.code(), reason.as_str()) {
-        (Code::PermissionDenied, _) | (_, "SUSPENDED" | "TERMINATED" | "QUOTA_EXCEEDED") => {
+        (Code::PermissionDenied, _)
+        | (_, "SUSPENDED" | "TERMINATED" | "QUOTA_EXCEEDED" | "TOO_MANY_STREAMS") => {
             status.message().to_owned()
+        }
+        (_, "HISTORY_FULL") => "too many changes were made recently: ask the provider".to_owned(),
+        (_, "DISKS_LEFT") => format!(
+            "the disks of {name} were lost with their host: restore a snapshot or reinstall it"
+        ),
+        (_, "SAVED") => format!("{name} is saved: start it, then stop it"),
+        (_, "NODE_LOST" | "POOL_CLOSED" | "CLUSTER_VERSION") => {
+            format!("{name} does not allow this now: try again later, or ask the provider")
         }
         (_, "OPERATION_RUNNING") => format!("something works on {name}: try again when it is done"),
         (_, "NO_ROOM") => format!("there is no room for {name} now: ask the provider"),

@@ -232,7 +232,7 @@ fn placement(field: &str, rules: Option<&PlacementRules>) -> Result<(), Refusal>
 /// Which fields of a specification a mask names, and whether what is given for them is accepted.
 pub(in crate::api) fn update(given: &mut DomainSpec, paths: &[String]) -> Result<Fields, Refusal> {
     let accepted = "one or more of spec.labels, spec.placement, spec.on_reboot, spec.on_crash, spec.drain_policy and \
-                    spec.firewall; sizes change with ResizeDomain";
+                    spec.firewall (or spec.firewall.rules); sizes change with ResizeDomain";
     let mut fields = Fields::default();
     for path in paths {
         match path.strip_prefix("spec.").unwrap_or(path) {
@@ -242,6 +242,7 @@ pub(in crate::api) fn update(given: &mut DomainSpec, paths: &[String]) -> Result
             "on_crash" => fields.on_crash = true,
             "drain_policy" => fields.drain_policy = true,
             "firewall" => fields.firewall = true,
+            "firewall.rules" => fields.firewall_rules = true,
             _ => return Err(invalid("update_mask", &excerpt(path), accepted)),
         }
     }

@@ -9,7 +9,7 @@ use crate::model::{
 };
 use crate::store::{Txn, Versioned, View};
 use crate::workflows::checks::{check_etag, etag};
-use crate::workflows::{Context, Refusal, timestamp};
+use crate::workflows::{Context, Refusal, image, timestamp};
 
 /// A tenant's row.
 ///
@@ -90,7 +90,7 @@ pub fn delete(cx: &Context<'_>, view: &View, id: &TenantId, etag: &str) -> Resul
             ..token.value.clone()
         });
     }
-    Ok(txn)
+    Ok(image::disown(cx, txn, id))
 }
 
 /// Checks what a transaction adds to a domain against its tenant's quota.

@@ -290,7 +290,8 @@ fn a_deleted_image_goes_from_nodes_that_are_away() {
     let said = Image { digest: DIGEST.into(), size_bytes: MIB, ..Image::default() };
     let import = |lab: &mut Lab, node| {
         let node = NodeId::trusted(node);
-        lab.with(|cx| image::register(cx, &id, &node, &said).map(|txn| (txn, ())))
+        let access = image::ImageAccess::default();
+        lab.with(|cx| image::register(cx, &id, &node, &said, &access).map(|txn| (txn, ())))
     };
     lab.images.remove("a");
     lab.report("a", vec![]);

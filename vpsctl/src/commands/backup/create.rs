@@ -13,6 +13,7 @@ use std::{
 
 use drover_proto::v1::{
     CancelOperationRequest, CreateSnapshotRequest, Domain, Snapshot, SnapshotDisk, SnapshotState,
+    WhoAmIRequest, access_service_client::AccessServiceClient,
     operation_service_client::OperationServiceClient,
     snapshot_service_client::SnapshotServiceClient,
 };
@@ -21,6 +22,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 use tonic::{Code, Status};
+use tonic_types::StatusExt;
 
 use super::{
     Context, blocking,
@@ -68,7 +70,7 @@ pub(super) async fn run(context: &Context, args: CreateBackupArgs) -> Result<(),
     {
         return Err(Error::Conflict(format!("backup {name} exists already")));
     }
-    let temporary = Temporary::new();
+    let temporary = Temporary::new(&own_tenant(context).await?);
     let work = Work {
         context,
         domain: &domain,
@@ -93,6 +95,15 @@ pub(super) async fn run(context: &Context, args: CreateBackupArgs) -> Result<(),
     Err(manifest)
 }
 
+/// The tenant of the caller's token; empty for staff, and with controllers that have no tokens.
+async fn own_tenant(context: &Context) -> Result<String, Error> {
+    match call!(context, AccessServiceClient::who_am_i, WhoAmIRequest {}) {
+        Ok(caller) => Ok(caller.token.unwrap_or_default().tenant),
+        Err(Error::Refused(status)) if status.code() == Code::Unimplemented => Ok(String::new()),
+        Err(error) => Err(error),
+    }
+}
+
 /// The temporary snapshot that is read. Its name is unique.
 struct Temporary {
     name: String,
@@ -102,8 +113,13 @@ struct Temporary {
 }
 
 impl Temporary {
-    fn new() -> Self {
-        let name = format!("snapshots/backup-{}", uuid::Uuid::new_v4().simple());
+    fn new(tenant: &str) -> Self {
+        let random = uuid::Uuid::new_v4().simple().to_string();
+        let name = match tenant {
+            "" => format!("snapshots/backup-{random}"),
+            // Fewer digits leave room for the tenant's id.
+            _ => format!("snapshots/{tenant}--backup-{random:.8}"),
+        };
         Self { name, asked: Cell::new(false), operation: RefCell::default() }
     }
 
@@ -352,8 +368,10 @@ impl Work<'_> {
     /// What a status means: try again, or a refusal.
     fn ended_by(&self, status: Status) -> Result<Ended, Error> {
         self.context.cluster.turn_after(&status);
+        let is_quota =
+            status.get_details_error_info().is_some_and(|info| info.reason == "QUOTA_EXCEEDED");
         match status.code() {
-            Code::ResourceExhausted => Ok(Ended::Busy(status.message().to_owned())),
+            Code::ResourceExhausted if !is_quota => Ok(Ended::Busy(status.message().to_owned())),
             // Between the node and here there may be a member or two, each of which can be gone.
             Code::Unavailable
             | Code::Unknown

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fmt::Write, time::SystemTime};
 
-use drover_proto::v1::{Image, Pool, PoolState, Volume};
+use drover_proto::v1::{Image, ImageVisibility, Pool, PoolState, Volume};
 
 use super::{Page, with_reason};
 use crate::out::{
@@ -146,7 +146,7 @@ pub(crate) fn volume(volume: &Volume, now: SystemTime) -> String {
 
 /// The images with the nodes that have a copy.
 pub(crate) fn images(images: &[Image], now: SystemTime) -> String {
-    let mut table = Table::new(&["NAME", "SIZE", "DIGEST", "NODES", "AGE"]);
+    let mut table = Table::new(&["NAME", "SIZE", "DIGEST", "NODES", "AGE", "VISIBILITY", "OWNER"]);
     for image in images {
         table.row(vec![
             short(&image.name).to_owned(),
@@ -154,9 +154,16 @@ pub(crate) fn images(images: &[Image], now: SystemTime) -> String {
             or_dash(&image.digest.chars().take(DIGEST_SHOWN).collect::<String>()),
             or_dash(&nodes(image)),
             age(image.create_time.as_ref(), now),
+            visibility(image).to_owned(),
+            short_or_dash(&image.owner),
         ]);
     }
     table.render()
+}
+
+/// An older controller reports no visibility, and offers every image to tenants.
+fn visibility(image: &Image) -> &'static str {
+    if image.visibility() == ImageVisibility::Private { "private" } else { "public" }
 }
 
 fn nodes(image: &Image) -> String {
@@ -169,6 +176,8 @@ pub(crate) fn image(image: &Image, now: SystemTime) -> String {
     page.line("image", short(&image.name));
     page.line("size", &size(image.size_bytes));
     page.line("digest", &image.digest);
+    page.line("visibility", visibility(image));
+    page.line("owner", short(&image.owner));
     page.line("copies on", &nodes(image));
     page.line("created", &format!("{} ago", age(image.create_time.as_ref(), now)));
     page.text
@@ -252,7 +261,7 @@ host2: pool ssd is FILLING: its data is 85% full, its limit is 80%
             ..Image::default()
         };
         let now = SystemTime::UNIX_EPOCH;
-        let row = "debian13   3 GiB   e3b0c44298fc   host1 host2   -";
+        let row = "debian13   3 GiB   e3b0c44298fc   host1 host2   -     public       -";
         assert_eq!(images(std::slice::from_ref(&it), now).lines().last(), Some(row));
         assert!(image(&it, now).contains("copies on     host1 host2\n"));
         assert!(

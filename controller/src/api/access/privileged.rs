@@ -1,0 +1,88 @@
+//! Values that only those who run the cluster may set, because they reach a node's files and networks or another
+//! customer's data. [`rights`](super::rights) decides on whole methods.
+
+use drover_proto::v1::{CreateDomainRequest, Role, SourceCheck};
+
+use super::caller;
+use crate::model::{Collection, DomainRecord, VolumeRecord, World, domain_id, tenant_of};
+use crate::store::Txn;
+use crate::workflows::{Refusal, image, update};
+
+/// A call without a role is the controller's own, or made in a cluster that requires no tokens.
+fn is_privileged() -> bool {
+    matches!(caller::role(), None | Some(Role::Administrator | Role::Operator))
+}
+
+fn forbid(is_set: bool, field: &str, action: &str, instead: &str) -> Result<(), Refusal> {
+    if !is_set || is_privileged() {
+        return Ok(());
+    }
+    let message = format!("only an administrator may {action}: {instead}");
+    Err(Refusal::Forbidden { field: field.into(), message })
+}
+
+fn forbid_spoofing(is_off: bool) -> Result<(), Refusal> {
+    forbid(is_off, "domain.spec.firewall.source_check", "turn anti-spoofing off", "omit the field")
+}
+
+pub(in crate::api) fn check_node(node: &str) -> Result<(), Refusal> {
+    forbid(!node.is_empty(), "node", "choose a node", "omit the field")
+}
+
+pub(in crate::api) fn check_new_domain(request: &CreateDomainRequest) -> Result<(), Refusal> {
+    check_node(&request.node)?;
+    let Some(spec) = request.domain.as_ref().and_then(|domain| domain.spec.as_ref()) else {
+        return Ok(());
+    };
+    let paths = spec
+        .boot
+        .iter()
+        .flat_map(|boot| [("kernel", &boot.kernel), ("initramfs", &boot.initramfs)]);
+    for (name, path) in paths {
+        let field = format!("domain.spec.boot.{name}");
+        forbid(
+            !path.is_empty(),
+            &field,
+            "name a file on a node",
+            "boot from a disk with an image",
+        )?;
+    }
+    for (index, nic) in spec.interfaces.iter().enumerate() {
+        // With a network, validation accepts only that network's bridge.
+        let is_raw = !nic.bridge.is_empty() && nic.network.is_empty();
+        let field = format!("domain.spec.interfaces[{index}].bridge");
+        forbid(is_raw, &field, "name a bridge", "name a network instead")?;
+    }
+    forbid_spoofing(
+        spec.firewall.as_ref().is_some_and(|new| new.source_check() == SourceCheck::Off),
+    )
+}
+
+/// Checks a transaction, whichever call made it: anti-spoofing stays on, and a volume is filled only from an image
+/// that is offered to its tenant.
+pub(in crate::api) fn check_change(world: &World, txn: &Txn) -> Result<(), Refusal> {
+    if is_privileged() {
+        return Ok(());
+    }
+    let domains: Vec<DomainRecord> = txn.records().collect();
+    for after in &domains {
+        let before = world.domains.get(&domain_id(after));
+        forbid_spoofing(before.is_some_and(|row| update::ends_source_check(&row.value, after)))?;
+    }
+    for volume in txn.records::<VolumeRecord>() {
+        if volume.image_digest.is_empty() || world.volume_by_uid(&volume.uid).is_some() {
+            continue;
+        }
+        let domain = domains.iter().find(|domain| domain.id == volume.domain);
+        let tenant =
+            domain.map_or_else(|| world.owner(Collection::Domains, &volume.domain), tenant_of);
+        // After a reinstall with `keep_image` the volume does not name its source.
+        let mut images = world.images.get(&volume.image).into_iter().chain(world.images.values());
+        let is_offered = images.any(|row| {
+            row.value.digest == volume.image_digest && image::is_offered(&row.value, tenant)
+        });
+        let action = "install a private image for anyone but its owner";
+        forbid(!is_offered, "image", action, "choose a public image")?;
+    }
+    Ok(())
+}

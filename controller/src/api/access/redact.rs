@@ -1,0 +1,142 @@
+//! The fields of a response that each role receives.
+//!
+//! Tenants' responses are built from allow-lists: a new field of the API stays hidden until it is listed here. Etags
+//! are omitted where they are revisions, which count everybody's changes.
+
+// The default also covers fields that a message does not have yet.
+#![allow(clippy::needless_update)]
+
+use drover_proto::v1::{
+    Address, Boot, CloudInit, Contract, Disk, Domain, DomainSpec, DomainUsage, Firewall,
+    GetUsageResponse, Image, MonthlyUsage, NetworkInterface, Operation, OperationError, Placement,
+    Role, Snapshot, SnapshotDisk, Suspension, Tenant, UsageRecord,
+};
+
+use super::caller;
+use super::tenancy::{self, is_tenant};
+
+/// A function that copies the listed fields of a message. `field: filter` filters each message in that field.
+macro_rules! allow {
+    ($message:ident: $($field:ident $(: $filter:expr)?),+ $(,)?) => {
+        |from: $message| $message { $($field: from.$field$(.each($filter))?,)+ ..$message::default() }
+    };
+}
+
+/// An optional or repeated field.
+trait Nested<T> {
+    fn each(self, filter: impl Fn(T) -> T) -> Self;
+}
+
+impl<T> Nested<T> for Option<T> {
+    fn each(self, filter: impl Fn(T) -> T) -> Self {
+        self.map(filter)
+    }
+}
+
+impl<T> Nested<T> for Vec<T> {
+    fn each(self, filter: impl Fn(T) -> T) -> Self {
+        self.into_iter().map(filter).collect()
+    }
+}
+
+fn for_tenants<T>(message: T, filter: impl Fn(T) -> T) -> T {
+    if is_tenant() { filter(message) } else { message }
+}
+
+pub(in crate::api) fn domain(mut domain: Domain) -> Domain {
+    let spec = domain.spec.get_or_insert_default();
+    match caller::role() {
+        // User data holds passwords.
+        Some(Role::Support) => {
+            spec.cloud_init =
+                spec.cloud_init.take().map(allow!(CloudInit: host_name, ssh_authorized_keys));
+        }
+        // The scheduler's reasons state nodes' free capacity.
+        Some(Role::Billing) => {
+            domain.placement = domain.placement.map(allow!(Placement: node, time))
+        }
+        // Tenants' clients rely on its presence.
+        Some(Role::Tenant) if spec.boot.is_none() => spec.boot = Some(Boot::default()),
+        _ => {}
+    }
+    let spec = allow!(DomainSpec:
+        vcpus, memory_bytes, on_reboot, on_crash, guest_system, clock_zone, platform,
+        boot: allow!(Boot: firmware),
+        disks: allow!(Disk: volume, size_bytes, image, read_only, limits, uefi_variables, cdrom, xen_device),
+        interfaces: allow!(NetworkInterface:
+            mac, addresses, network, prefix_length, gateway, name_servers, ipv6_prefix_length, ipv6_gateway,
+            from_other_networks: allow!(Address: address, network, prefix_length, gateway),
+        ),
+        cloud_init: allow!(CloudInit: host_name, ssh_authorized_keys, user_data),
+        firewall: allow!(Firewall: source_check, incoming, outgoing, rules, bits_per_second, packets_per_second),
+    );
+    let filter = allow!(Domain:
+        name, uid, state, desired_power, operation, create_time, last_exit, addresses, rescue_image, next_vcpus,
+        next_memory_bytes, generation_id, firmware, external_id,
+        spec: spec,
+        contract: contract,
+        usage: allow!(DomainUsage:
+            cpu_millicores, memory_resident_bytes, net_rx_bytes, net_tx_bytes, uptime, net_foreign_source_frames,
+            net_denied_frames, net_over_limit_frames,
+        ),
+    );
+    for_tenants(domain, filter)
+}
+
+pub(in crate::api) fn contract(contract: Contract) -> Contract {
+    let filter = allow!(Contract:
+        plan, plan_version, terminate_time, delete_time, bits_per_second, traffic_percent, reverse_dns,
+        suspension: allow!(Suspension: reason, time, for_traffic),
+    );
+    for_tenants(contract, filter)
+}
+
+pub(in crate::api) fn operation(operation: Operation) -> Operation {
+    let error = |error: OperationError| OperationError {
+        reason: error.reason,
+        message: "the provider can say more".to_owned(),
+    };
+    let filter = allow!(Operation:
+        name, kind, target, state, progress_percent, create_time, update_time, finish_time, deadline, cancel_requested,
+        error: error,
+    );
+    for_tenants(operation, filter)
+}
+
+pub(in crate::api) fn snapshot(snapshot: Snapshot) -> Snapshot {
+    let filter = allow!(Snapshot:
+        name, uid, domain, state, quiesced, create_time, external_id,
+        disks: allow!(SnapshotDisk: volume, size_bytes, allocated_bytes),
+    );
+    for_tenants(snapshot, filter)
+}
+
+pub(in crate::api) fn image(mut image: Image) -> Image {
+    if tenancy::tenant().is_some_and(|own| image.owner != format!("tenants/{own}")) {
+        image.owner.clear();
+    }
+    for_tenants(image, allow!(Image: name, digest, size_bytes, create_time, visibility, owner))
+}
+
+pub(in crate::api) fn tenant(tenant: Tenant) -> Tenant {
+    for_tenants(
+        tenant,
+        allow!(Tenant: name, display_name, external_id, quota, used, create_time, etag),
+    )
+}
+
+pub(in crate::api) fn usage(mut usage: GetUsageResponse) -> GetUsageResponse {
+    // The domain may have belonged to another tenant.
+    if let Some(own) = tenancy::tenant() {
+        usage
+            .records
+            .retain(|record| record.tenant.strip_prefix("tenants/").is_none_or(|id| id == own));
+    }
+    let filter = allow!(GetUsageResponse:
+        records: allow!(UsageRecord: domain, domain_uid, tenant, external_id, hour, consumed, provisioned),
+        month: allow!(MonthlyUsage:
+            domain, tenant, external_id, consumed, traffic_bytes, traffic_limit_bytes, disk_bytes, disk_allocated_bytes,
+        ),
+    );
+    for_tenants(usage, filter)
+}

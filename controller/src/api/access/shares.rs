@@ -1,0 +1,149 @@
+//! Tenants' shares of the streams that a node or controller serves at once. The rest is reserved for staff and for
+//! copies between nodes.
+//!
+//! All streams pass through the leader, which counts them in memory.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tonic::{Code, Status};
+use tonic_types::ErrorDetails;
+
+use super::caller::{Identity, current};
+use crate::api::errors::with;
+
+/// A follower forwards [`drover_proto::CALLS_AT_ONCE_MAX`] calls at once, for all callers together.
+const CALLS_OF_TENANT: Limit = Limit(256, "calls in progress per tenant");
+/// An agent serves 256 consoles and screens.
+const CONSOLES_OF_DOMAIN: Limit = Limit(8, "consoles and screens per domain");
+const CONSOLES_OF_TENANT: Limit = Limit(32, "consoles and screens per tenant and node");
+const CONSOLES_OF_NODE: Limit = Limit(192, "tenants' consoles and screens per node");
+/// An agent reads four volumes at once.
+const BACKUPS_OF_TENANT: Limit = Limit(1, "backups in progress per tenant and node");
+const BACKUPS_OF_NODE: Limit = Limit(2, "tenants' backups in progress per node");
+
+/// A maximum, and a description of what it counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Limit(usize, &'static str);
+
+/// A limit, and the tenant, domain or node that it is applied to.
+type Counter = (Limit, String);
+
+/// The streams that tenants have open.
+#[derive(Clone, Debug, Default)]
+pub(in crate::api) struct Shares(Arc<Mutex<HashMap<Counter, usize>>>);
+
+/// Counts one stream until it is dropped.
+#[derive(Debug)]
+pub(in crate::api) struct Permit {
+    shares: Shares,
+    counters: Vec<Counter>,
+}
+
+fn customer() -> Option<String> {
+    current().and_then(|caller| caller.identity.customer())
+}
+
+impl Shares {
+    /// Counts any call. Staff need no permit.
+    pub(super) fn call(&self, identity: &Identity) -> Result<Option<Permit>, Status> {
+        identity.customer().map(|tenant| self.take(vec![(CALLS_OF_TENANT, tenant)])).transpose()
+    }
+
+    /// Counts the caller's console or screen.
+    pub(in crate::api) fn console(
+        &self,
+        node: &str,
+        domain_uid: &str,
+    ) -> Result<Option<Permit>, Status> {
+        let Some(tenant) = customer() else { return Ok(None) };
+        let counters = vec![
+            (CONSOLES_OF_DOMAIN, domain_uid.to_owned()),
+            (CONSOLES_OF_TENANT, format!("{tenant} {node}")),
+            (CONSOLES_OF_NODE, node.to_owned()),
+        ];
+        self.take(counters).map(Some)
+    }
+
+    /// Counts the caller's read of a snapshot.
+    pub(in crate::api) fn backup(&self, node: &str) -> Result<Option<Permit>, Status> {
+        let Some(tenant) = customer() else { return Ok(None) };
+        let counters = vec![
+            (BACKUPS_OF_TENANT, format!("{tenant} {node}")),
+            (BACKUPS_OF_NODE, node.to_owned()),
+        ];
+        self.take(counters).map(Some)
+    }
+
+    fn take(&self, counters: Vec<Counter>) -> Result<Permit, Status> {
+        let mut open = self.lock();
+        for counter @ (Limit(max, what), _) in &counters {
+            if open.get(counter).is_some_and(|count| count >= max) {
+                let message =
+                    format!("the limit for {what} is {max}: try again when one has ended");
+                return Err(with(
+                    Code::ResourceExhausted,
+                    message,
+                    "TOO_MANY_STREAMS",
+                    ErrorDetails::new(),
+                ));
+            }
+        }
+        for counter in &counters {
+            *open.entry(counter.clone()).or_default() += 1;
+        }
+        Ok(Permit { shares: self.clone(), counters })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<Counter, usize>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        let mut open = self.shares.lock();
+        for counter in self.counters.drain(..) {
+            if let Some(count @ 2..) = open.remove(&counter) {
+                open.insert(counter, count - 1);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::Method;
+
+    use super::super::caller::{Caller, scope};
+    use super::*;
+    use crate::model::ConsoleRecord;
+
+    #[tokio::test]
+    async fn tenants_leave_room_for_each_other_and_for_staff() {
+        let (shares, mut permits, mut granted) = (Shares::default(), Vec::new(), Vec::new());
+        for tenant in 0..7 {
+            let link = Identity::Console(ConsoleRecord {
+                tenant: tenant.to_string(),
+                ..Default::default()
+            });
+            let caller = Arc::new(Caller::new(Method::AttachConsole, link.clone(), String::new()));
+            let taken: [Vec<_>; 3] = scope(caller, async {
+                [
+                    (0..300)
+                        .flat_map(|domain| shares.console("a", &format!("{tenant}-{domain}")))
+                        .collect(),
+                    (0..300).flat_map(|_| shares.backup("a")).collect(),
+                    (0..300).flat_map(|_| shares.call(&link)).collect(),
+                ]
+            })
+            .await;
+            granted.push(taken.each_ref().map(Vec::len));
+            permits.push(taken);
+        }
+        assert_eq!([granted[1], granted[5], granted[6]], [[32, 1, 256], [32, 0, 256], [0, 0, 256]]);
+        assert!(shares.console("a", "0-0").is_ok() && shares.backup("a").is_ok());
+        drop(permits);
+        assert!(shares.lock().is_empty());
+    }
+}
