@@ -67,6 +67,19 @@ fn hurry_stop(cx: &Context<'_>, row: &Versioned<DomainRecord>) -> Option<Begun> 
     Some(Begun { txn, operation })
 }
 
+/// Limits the grace period of a guest that is shutting down. Its agent counts from the press of the power button.
+pub(super) fn limit_grace(update: &mut DomainUpdate<'_>, grace_ms: u64) {
+    if update.domain.grace_ms <= grace_ms {
+        return;
+    }
+    update.domain.grace_ms = grace_ms;
+    if let Some(stop) =
+        update.operation.as_mut().filter(|held| held.kind() == OperationKind::StopDomain)
+    {
+        shorten_deadline(&update.cx, stop, STOP_WAIT_MS.saturating_add_unsigned(grace_ms));
+    }
+}
+
 /// Succeeds when the domain's node reports that nothing of it runs.
 pub(super) fn step(update: &mut DomainUpdate<'_>) {
     match update.domain.state() {

@@ -16,7 +16,7 @@ use crate::store::{Txn, View};
 use crate::workflows::checks::{known_domain, wrong_state};
 use crate::workflows::domain_update::DomainUpdate;
 use crate::workflows::resize::{Resize, resize_domain};
-use crate::workflows::{Context, Refusal, dead, power, timestamp};
+use crate::workflows::{Context, Refusal, dead, power, stop, timestamp};
 
 /// How long the guest of a suspended or terminated domain may take to shut down.
 const GRACE_MS: u64 = 30_000;
@@ -205,6 +205,10 @@ pub(in crate::workflows) fn step(update: &mut DomainUpdate<'_>) {
         return update.write(|txn| {
             events.fold(txn.put(&ledger::deleted(&cx, row)), |txn, event| txn.put(&event))
         });
+    }
+    // The tenant chooses the grace period of its own stop, and must not delay a suspension with it.
+    if is_out_of_service(row) {
+        stop::limit_grace(update, GRACE_MS);
     }
     // What this pass has changed is on the next one's agenda.
     let is_free =

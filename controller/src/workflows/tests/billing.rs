@@ -6,11 +6,11 @@ use drover_types::{DomainId, WebhookId};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::lab::Lab;
+use super::lab::{Lab, split};
 use crate::model::{DeliveryRecord, DomainRecord, LedgerPageRecord, WebhookRecord};
 use crate::store::{Txn, Versioned, View};
 use crate::workflows::billing::{contract, ledger};
-use crate::workflows::{Context, webhook};
+use crate::workflows::{Context, stop_domain, webhook};
 
 const HOUR_MS: i64 = 3_600_000;
 
@@ -37,6 +37,26 @@ fn a_hosts_reboot_does_not_start_what_was_suspended_meanwhile() {
     lab.with(|cx| contract::unsuspend(cx, &id)).unwrap();
     lab.settle();
     assert_eq!(lab.domain("vm").desired_power(), PowerState::Running);
+}
+
+#[test]
+fn a_suspension_or_termination_cuts_the_grace_period_of_a_stop() {
+    for terminates in [false, true] {
+        let (mut lab, id) = (Lab::with_nodes(&["a"]), DomainId::trusted("vm"));
+        lab.running("vm", "a");
+        let stop = lab.with(|cx| stop_domain(cx, &id, 3_600_000).map(split)).unwrap();
+        lab.with(|cx| {
+            if terminates {
+                contract::terminate(cx, &id, 0)
+            } else {
+                contract::suspend(cx, &id, "spam")
+            }
+        })
+        .unwrap();
+        lab.settle();
+        assert_eq!(lab.domain("vm").grace_ms, 30_000);
+        assert_eq!(lab.operation(&stop.id).deadline_clock_ms - lab.now.clock_ms, 90_000);
+    }
 }
 
 #[test]
