@@ -3,6 +3,8 @@
 //! The new group has one member; others are added to it. What was under way when the backup was taken has
 //! ended, and each node is awaited: see [`workflows::recovery`](crate::workflows::recovery).
 
+mod checklist;
+
 use std::fs::File;
 use std::io::{BufReader, Read};
 use std::path::{Path, PathBuf};
@@ -10,15 +12,17 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Parser;
 use drover_proto::raft::v1::{GroupRecord, MemberRecord};
-use drover_proto::v1::{DrainState, NodeState, OperationState};
+use drover_proto::store::v1::EnrolmentRecord;
+use drover_proto::v1::{DomainState, DrainState, NodeState, OperationState, SnapshotState};
 
 use crate::config::ConfigError;
 use crate::model::{
-    CLUSTER_KEY, ClusterRecord, DomainRecord, GarbageRecord, NodeRecord, OperationRecord, is_active,
+    CLUSTER_KEY, ClusterRecord, ConsoleRecord, DomainRecord, GarbageRecord, NodeRecord,
+    OperationRecord, SnapshotRecord, is_active,
 };
 use crate::raft::{IdentityError, Restored, SnapshotError, SnapshotReader, VERSION};
 use crate::store::{MemberId, OpenError, Record, RocksEngine, State, Txn, View};
-use crate::workflows::timestamp;
+use crate::workflows::{recovery, timestamp};
 
 /// What a backup of the cluster begins with. The rest is one zstd frame: a snapshot's data.
 pub const MAGIC: &[u8] = b"drover cluster backup 1\n";
@@ -30,6 +34,8 @@ const READ_BYTES: usize = 256 << 10;
 /// the new group. The new group has one member, this one; start it as before with the flags of drover-controller,
 /// and add others with `vpsctl cluster member add`. No guest is touched: the controllers ask every node what runs
 /// there before they change anything. A host that is gone for good has to be declared dead.
+///
+/// Prints a list of what may be out of date, such as tokens that were revoked after the backup.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "drover-controller restore", version = drover_telemetry::VERSION, max_term_width = 100)]
 pub struct RestoreArgs {
@@ -129,8 +135,9 @@ pub fn restore(args: &RestoreArgs) -> Result<String, RestoreError> {
     restored.write(&engine, wall_ms())?;
     Ok(format!(
         "cluster {cluster_id} is restored as of revision {}: {nodes} nodes, {domains} domains. Start this member, \
-         and look at `vpsctl cluster status`: it says which nodes are awaited",
-        view.revision()
+         and look at `vpsctl cluster status`: it says which nodes are awaited.\n\n{}",
+        view.revision(),
+        checklist::checklist(&view)
     ))
 }
 
@@ -182,7 +189,7 @@ fn read(path: &Path) -> Result<(String, State), RestoreError> {
 }
 
 /// Ends what was under way, and has every node awaited.
-fn prepare(mut state: State) -> State {
+pub(crate) fn prepare(mut state: State) -> State {
     let view = View::from(state.clone());
     let now = Some(timestamp(i64::try_from(wall_ms()).unwrap_or(i64::MAX)));
     let mut txn = Txn::new();
@@ -192,6 +199,24 @@ fn prepare(mut state: State) -> State {
     // A volume that was garbage then may have come back since.
     for row in view.all::<GarbageRecord>() {
         txn = txn.delete::<GarbageRecord>(row.value.id);
+    }
+    // Single-use secrets may have been used since.
+    for row in view.all::<ConsoleRecord>() {
+        txn = txn.delete::<ConsoleRecord>(row.value.id);
+    }
+    for row in view.all::<EnrolmentRecord>().filter(|row| row.value.used_by.is_empty()) {
+        txn = txn.delete::<EnrolmentRecord>(row.value.key());
+    }
+    for row in view.all::<SnapshotRecord>() {
+        let mut snapshot = SnapshotRecord { transfer: None, ..row.value.clone() };
+        // Left CREATING, it would be removed as abandoned. It becomes READY when its node reports it.
+        if snapshot.state() == SnapshotState::Creating {
+            snapshot.set_state(SnapshotState::Failed);
+            snapshot.state_reason = "it was incomplete when the cluster was backed up".into();
+        }
+        if snapshot != row.value {
+            txn = txn.put(&snapshot);
+        }
     }
     for row in view.all::<OperationRecord>().filter(|row| is_active(&row.value)) {
         let mut operation = row.value;
@@ -209,14 +234,19 @@ fn prepare(mut state: State) -> State {
         let mut domain = row.value.clone();
         domain.operation.clear();
         domain.migration = None;
+        recovery::hold_deletion(&mut domain);
+        if domain.state() == DomainState::Deleting {
+            domain.set_state(DomainState::Lost);
+        }
         if domain != row.value {
             txn = txn.put(&domain);
         }
     }
     for row in view.all::<NodeRecord>() {
         let mut node = row.value;
+        // Nothing waits for a dead node, but it may have been readmitted since.
+        node.awaited = true;
         if node.state() != NodeState::Dead {
-            node.awaited = true;
             node.set_state(NodeState::Lost);
             node.state_reason =
                 "the cluster was restored, and its agent has not been heard since".into();

@@ -336,9 +336,9 @@ impl Session {
     }
 }
 
-/// Which other nodes copy volumes of this one: those of stopped domains that move away from it.
+/// Which other nodes copy volumes of this one: clones of its snapshots, and those of stopped domains that move away.
 fn readers(world: &World, node: &NodeId) -> Vec<Reader> {
-    let mut readers = Vec::new();
+    let mut readers: Vec<_> = crate::workflows::snapshot::transfer::readers(world, node).collect();
     for domain in world.concerning(node) {
         let Some(migration) = domain.value.migration.as_deref() else { continue };
         if migration.stage() == MigrationStage::ColdCopying && migration.from == node.as_str() {

@@ -72,7 +72,10 @@ fn why_not(
             "NOT_CANCELLABLE",
             "the guest may run already, and its saved memory can be restored only once",
         ),
-        OperationKind::ReinstallDomain | OperationKind::RestoreSnapshot => {
+        OperationKind::RestoreSnapshot => {
+            ("NOT_CANCELLABLE", "the disks' former content may be deleted already")
+        }
+        OperationKind::ReinstallDomain => {
             ("NOT_CANCELLABLE", "the disk's former content is deleted already")
         }
         OperationKind::ResizeDomain => {

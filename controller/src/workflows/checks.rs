@@ -1,6 +1,8 @@
 //! Checks that requests share: the resource exists, is as the caller saw it, and no operation holds
 //! it.
 
+use drover_proto::v1::DomainState;
+
 use super::cancel::{is_cancellable, target};
 use super::context::Context;
 use super::refusal::Refusal;
@@ -58,9 +60,23 @@ pub(super) fn busy(cx: &Context<'_>, name: String, operation: &str) -> Refusal {
     Refusal::Busy { name, operation: operation.to_owned(), cancellable }
 }
 
+/// The next step for a request that needs an unreachable node.
+pub(super) fn lost_node_hint(node: &str) -> String {
+    format!(
+        "wait until nodes/{node} is back or, if its host is off for good, run vpsctl node declare-dead {node} \
+         --is-off {node}"
+    )
+}
+
 /// The refusal for a domain whose state does not allow the request; `accepted` is what would.
 pub(super) fn wrong_state(id: &DomainId, domain: &DomainRecord, accepted: &str) -> Refusal {
     let state = domain.state().as_str_name().trim_start_matches("DOMAIN_STATE_");
+    // A domain in these states cannot be stopped, which is the step that most callers suggest.
+    let accepted = match domain.state() {
+        DomainState::Lost => &lost_node_hint(&domain.node),
+        DomainState::Deleting => "it is too late for this",
+        _ => accepted,
+    };
     let why = match domain.state_reason.as_str() {
         "" => String::new(),
         reason => format!(" ({reason})"),

@@ -34,6 +34,8 @@ pub(super) enum NewContent<'a> {
     Carrier(&'a ImageRecord),
     /// A snapshot of a volume, on the same node and in the same pool.
     Snapshot(&'a SnapshotPart),
+    /// The complete volume with this uid, on the same node and in the same pool.
+    Copy(&'a str),
     /// Zeros.
     Blank,
 }
@@ -66,6 +68,11 @@ pub(super) fn replace_content(
     if let NewContent::Image(image) | NewContent::Carrier(image) = source {
         txn = txn.present::<ImageRecord>(image.id.clone());
     }
+    // Saved memory that is on a dead node does not fit the new content.
+    if let Some(memory) = cx.world.memory_of(domain) {
+        txn = discard(cx, txn, &domain.node, memory);
+        domain.memory_volume.clear();
+    }
     (txn, new)
 }
 
@@ -86,6 +93,10 @@ fn fill(volume: &mut VolumeRecord, source: NewContent<'_>) {
         NewContent::Snapshot(part) => {
             volume.snapshot_part.clone_from(&part.uid);
             volume.snapshot_volume_uid.clone_from(&part.volume_uid);
+        }
+        NewContent::Copy(uid) => {
+            uid.clone_into(&mut volume.uid);
+            volume.set_state(VolumeState::Ready);
         }
         NewContent::Blank => volume.image.clear(),
     }
@@ -155,7 +166,10 @@ pub(super) fn resting<'a>(
     id: &DomainId,
 ) -> Result<&'a Versioned<DomainRecord>, Refusal> {
     let row = free_domain(cx, id)?;
-    not_saved(&row.value)?;
+    // A domain whose disks are on a dead node cannot start, which is the only other way to discard saved memory.
+    if super::dead::has_disks(cx, &row.value).is_ok() {
+        not_saved(&row.value)?;
+    }
     if !is_at_rest(&row.value) {
         return Err(wrong_state(id, &row.value, "stop it first"));
     }

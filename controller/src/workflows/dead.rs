@@ -24,7 +24,7 @@ use super::garbage::gone_volume;
 use super::placement::{placement, reserve};
 use super::power::starts;
 use super::refusal::Refusal;
-use super::{ownership, version};
+use super::{ownership, recovery, version};
 use crate::model::{DomainRecord, NodeRecord, VolumeRecord, has_memory, is_at_rest, needs};
 use crate::scheduler::{ClusterView, Origin, PlaceOptions, place};
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
@@ -94,9 +94,10 @@ fn is_heard(cx: &Context<'_>, id: &NodeId) -> bool {
 /// holds.
 pub(super) fn step(cx: &Context<'_>) -> Option<MovesStep> {
     let dead = cx.world.nodes.iter().filter(|(_, row)| row.value.state() == NodeState::Dead);
-    let mut dead = dead.map(|(id, row)| match row.value.readmitted {
-        true => give_back(cx, id, row),
-        false => take(cx, id),
+    let mut dead = dead.map(|(id, row)| match recovery::review_dead(cx, id, row) {
+        Some(step) => Some(MovesStep { step, claimed: BTreeSet::new() }),
+        None if row.value.readmitted => give_back(cx, id, row),
+        None => take(cx, id),
     });
     dead.find_map(|step| step)
 }
@@ -237,8 +238,9 @@ fn take_one<'a>(
         }
         domain.set_desired_power(PowerState::Stopped);
         domain.set_state(DomainState::Failed);
-        domain.state_reason =
-            format!("{why}: restore a backup onto it, reinstall it, or delete it");
+        domain.state_reason = format!(
+            "{why}: restore a snapshot from another node, restore a backup onto it, reinstall it, or delete it"
+        );
         cx.event(EventSeverity::Error, id.name(), "DOMAIN_FAILED", domain.state_reason.clone())
     };
     moves.txn = txn.put(&domain).put(&event);
@@ -257,6 +259,9 @@ pub(super) fn forget_copies(update: &mut DomainUpdate<'_>) {
         && cx.world.volumes_of(row).all(is_ready)
     {
         update.domain.left_on.clear();
+        if row.state() == DomainState::Failed && is_at_rest(&update.domain) {
+            update.set_state(DomainState::Stopped, "");
+        }
     }
 }
 
@@ -275,10 +280,13 @@ pub(super) fn has_disks(cx: &Context<'_>, domain: &DomainRecord) -> Result<(), R
     }
     let name = DomainId::trusted(&domain.id).name();
     let nodes = domain.left_on.iter().map(|node| NodeId::trusted(node).name());
+    let lost = cx.world.volumes_of(domain).filter(|volume| is_lost(volume));
+    let lost =
+        lost.map(|volume| format!("volumes/{}", volume.value.id)).collect::<Vec<_>>().join(", ");
     Err(Refusal::Precondition {
         message: format!(
-            "the disks of {name} are on {}, declared dead: restore a backup onto it, reinstall it, or readmit the \
-             node when it is back",
+            "the disks of {name} are on {}, declared dead ({lost}): restore a snapshot or a backup, reinstall the \
+             first disk and detach the others, or readmit the node when it is back",
             nodes.collect::<Vec<_>>().join(", ")
         ),
         subject: name,

@@ -15,7 +15,9 @@ use drover_proto::v1::{
 use prost::Message as _;
 
 use super::billing::traffic::lower_limit;
+use super::recovery::metadata;
 use super::resize::has_next_size;
+use super::snapshot::transfer;
 use crate::model::{
     DomainRecord, Migration, MigrationStage, SnapshotPart, SnapshotRecord, VolumeRecord, World,
     has_memory, is_rescued, serial,
@@ -195,7 +197,11 @@ fn rest(world: &World, node: &NodeId) -> Level {
     });
     Level {
         domains: Vec::new(),
-        volumes: world.left_on(node).map(|volume| owned(world, node, &volume.value)).collect(),
+        volumes: world
+            .left_on(node)
+            .map(|volume| owned(world, node, &volume.value))
+            .chain(transfer::source_volumes(world, node))
+            .collect(),
         snapshots: world.snapshots_on(node).map(|row| snapshot(&row.value)).collect(),
         garbage: garbage.filter(|_| takes_part).collect(),
     }
@@ -244,6 +250,7 @@ fn part(world: &World, node: &NodeId, domain: &DomainRecord) -> Part {
         true => arriving(world, node, domain, &volume.value),
         false => owned(world, node, &volume.value),
     });
+    let volumes = volumes.chain(transfer::destination_volumes(world, domain));
     Part { assignment: Some(assignment), volumes: volumes.collect() }
 }
 
@@ -419,6 +426,7 @@ fn assign(domain: &DomainRecord, epoch: u64, role: Role, outgoing: Option<Outgoi
         role: Some(role),
         disks: Vec::new(),
         rescue: false,
+        recovery: Some(metadata::of(domain)),
         memory: None,
         seed_slot: domain.seed_slot,
         instance_id: domain.instance_id.clone(),

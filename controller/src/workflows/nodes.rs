@@ -268,8 +268,14 @@ pub fn delete_node(cx: &Context<'_>, id: &NodeId, etag: &str) -> Result<Txn, Ref
     let held: Vec<String> =
         cx.world.concerning(id).map(|row| format!("domains/{}", row.value.id)).collect();
     if !held.is_empty() {
+        // Neither a drain nor a deletion completes on an unreachable node.
+        let hint = match row.value.state() {
+            NodeState::Lost => format!("First {}", super::checks::lost_node_hint(id.as_str())),
+            NodeState::Dead => "Free capacity for them on other nodes, or delete them".to_owned(),
+            _ => "Drain it first, or delete them".to_owned(),
+        };
         let message = format!(
-            "{} holds {} domains: {}. Drain it first, or delete them",
+            "{} holds {} domains: {}. {hint}",
             id.name(),
             held.len(),
             listed(held.iter().cloned(), NAMED_MAX, ", ")

@@ -9,24 +9,31 @@
 //! Then the rows take over what the agents say:
 //!
 //! - A domain belongs to the node that runs it, or has run it under the greatest epoch.
-//! - One that the backup does not know gets its row from its assignment.
-//! - One that no node has was deleted since, or has never run: it stays stopped until somebody decides.
+//! - Its specification, tenant and contract are those that the node stores (`adopt`, `metadata`).
+//! - One that no node has was deleted since, or has never run: it stays stopped until somebody decides, and loses
+//!   the addresses that other domains use (`conflicts`).
+//! - No guest is stopped and no data is deleted because of the backup. Pending deletions are put on hold.
 //!
 //! A node that registers later, and that the backup does not know either, is awaited likewise.
 
+mod adopt;
+mod conflicts;
+pub(super) mod metadata;
+
 use std::collections::BTreeMap;
 
-use drover_proto::agent::v1::assignment::Role;
-use drover_proto::agent::v1::{AssignedDisk, Assignment, ObservedDomain, ObservedState};
-use drover_proto::v1::{DomainSpec, DomainState, EventSeverity, PowerState, VolumeState};
+use drover_proto::agent::v1::{ObservedDomain, ObservedState};
+use drover_proto::v1::{DomainState, EventSeverity, NodeState, PowerState, VolumeState};
 
-use super::context::{Context, Step, timestamp};
-use super::{nodes, ownership};
-use crate::model::{DomainRecord, NodeRecord, VolumeRecord, World, is_at_rest};
+use super::context::{Context, Step, event_data};
+use super::nodes;
+use crate::model::{
+    DomainRecord, EventRecord, NodeRecord, VolumeRecord, World, domain_id, is_at_rest,
+};
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
 use drover_types::{DomainId, NodeId};
 
-/// How long a new leader waits for nodes that the backup does not know.
+/// How long a new leader waits for nodes that the backup does not know, unless a lease is shorter.
 const OTHERS_WAIT_MS: u64 = 10_000;
 
 /// The nodes that have yet to say what is on them.
@@ -37,218 +44,221 @@ pub fn awaited(world: &World) -> impl Iterator<Item = (&NodeId, &Versioned<NodeR
 /// What can be done while nodes are awaited: all steps there are; None when none is awaited.
 pub(super) fn steps(cx: &Context<'_>) -> Option<Vec<Step>> {
     awaited(cx.world).next()?;
-    let seen: Vec<Step> =
-        cx.world.nodes.iter().filter_map(|(id, row)| nodes::step(cx, id, row)).collect();
+    let seen: Vec<Step> = cx
+        .world
+        .nodes
+        .iter()
+        .filter_map(|(id, row)| nodes::step(cx, id, row).or_else(|| review_dead(cx, id, row)))
+        .collect();
     let has_spoken = |(id, _): (&NodeId, _)| {
         cx.observed.nodes.get(id).is_some_and(|seen| seen.connected && seen.reported)
     };
-    let waits = cx.now.mono_ms.saturating_sub(cx.leader_since_ms) < OTHERS_WAIT_MS;
+    let waits = cx.now.mono_ms.saturating_sub(cx.leader_since_ms)
+        < OTHERS_WAIT_MS.min(cx.settings.lease_ms);
     if !seen.is_empty() || waits || !awaited(cx.world).all(has_spoken) {
         return Some(seen);
     }
-    Some(vec![take_over(cx)])
+    Some(vec![Step { subject: "recovery".into(), txn: take_over(cx).term_is(cx.term) }])
 }
 
-/// Where a domain is, as far as the agents say.
+/// Cancels the scheduled deletion of a terminated domain, which stays terminated.
+pub(crate) fn hold_deletion(domain: &mut DomainRecord) {
+    domain.delete_clock_ms = 0;
+    if let Some(contract) = &mut domain.contract {
+        contract.delete_time = None;
+    }
+}
+
+/// Decides on a node that is dead in the backup, at its first report. A dead node must end its guests, but this one
+/// may have been readmitted since: then it has domains that are newer than the rows, and is recovered like the rest.
+pub(super) fn review_dead(
+    cx: &Context<'_>,
+    id: &NodeId,
+    row: &Versioned<NodeRecord>,
+) -> Option<Step> {
+    let is_due = row.value.awaited && row.value.state() == NodeState::Dead;
+    let seen =
+        cx.observed.nodes.get(id).filter(|seen| is_due && seen.connected && seen.reported)?;
+    let is_readmitted = seen.domains.values().any(|report| {
+        let found = Found { node: id, report, greatest: 0 };
+        let held = DomainId::from_name(found.name()).ok().and_then(|id| cx.world.domains.get(&id));
+        held.is_none_or(|held| held.value.uid != report.uid || held.value.epoch < found.epoch())
+    });
+    let mut node = NodeRecord { awaited: is_readmitted, ..row.value.clone() };
+    let mut txn = Txn::new().term_is(cx.term).unchanged(row);
+    if is_readmitted {
+        node.set_state(NodeState::Ready);
+        (node.readmitted, node.state_reason) = (false, String::new());
+        let message =
+            "it is dead in the backup, but has domains that the backup does not place there".into();
+        txn = txn.put(&cx.event(EventSeverity::Warning, id.name(), "NODE_READMITTED", message));
+    }
+    Some(Step { subject: id.name(), txn: txn.put(&node) })
+}
+
+/// A domain on an awaited node.
 struct Found<'a> {
     node: &'a NodeId,
-    said: &'a ObservedDomain,
-    /// The greatest that anybody has reported.
+    report: &'a ObservedDomain,
+    /// The greatest epoch that any node has reported.
     greatest: u64,
 }
 
-fn rank(said: &ObservedDomain) -> (u8, u64) {
-    use ObservedState::{Failed, Paused, Running, Starting, Stopped, Stopping};
-    let runs = match said.state() {
-        Running | Paused | Starting | Stopping => 2,
-        Stopped | Failed => 1,
-        // Between two nodes: it goes on where another state says so.
-        _ => 0,
-    };
-    (runs, said.epoch)
+/// By uid.
+type FoundDomains<'a> = BTreeMap<&'a str, Found<'a>>;
+
+impl Found<'_> {
+    /// An agent that has just started may report only the uid and the assignment.
+    fn name(&self) -> &str {
+        self.report.assignment.as_ref().map_or(&self.report.name, |assignment| &assignment.name)
+    }
+
+    fn epoch(&self) -> u64 {
+        self.report
+            .assignment
+            .as_ref()
+            .map_or(0, |assignment| assignment.epoch)
+            .max(self.report.epoch)
+    }
+
+    fn runs(&self) -> bool {
+        use ObservedState::{Paused, Running, Starting, Stopping};
+        matches!(self.report.state(), Running | Paused | Starting | Stopping)
+    }
+
+    /// Of two reports of a domain, the one with the higher rank counts. One that is between two nodes ranks last.
+    fn rank(&self) -> (bool, bool, u64) {
+        let rests = matches!(self.report.state(), ObservedState::Stopped | ObservedState::Failed);
+        (self.runs(), rests, self.epoch())
+    }
 }
 
-fn found<'a>(cx: &Context<'a>) -> BTreeMap<&'a str, Found<'a>> {
-    let mut found: BTreeMap<&str, Found<'_>> = BTreeMap::new();
-    for (node, seen) in cx.observed.nodes.iter().filter(|(id, _)| cx.world.nodes.contains_key(*id))
-    {
-        for said in seen.domains.values() {
-            let uid = said.uid.as_str();
-            let outgoing = said.assignment.as_ref().and_then(|told| told.outgoing.as_ref());
-            let here = said.epoch.max(outgoing.map_or(0, |outgoing| outgoing.to_epoch));
-            let held = found.get(uid);
-            let greatest = held.map_or(0, |held| held.greatest).max(here);
-            let (node, said) = match held {
-                Some(held) if rank(held.said) >= rank(said) => (held.node, held.said),
-                _ => (node, said),
-            };
-            found.insert(uid, Found { node, said, greatest });
-        }
-    }
-    found
-}
-
-/// Takes over as much as one transaction holds; at last, no node is awaited any more.
-fn take_over(cx: &Context<'_>) -> Step {
-    let mut txn = Txn::new().term_is(cx.term);
-    let found = found(cx);
-    for (uid, found) in &found {
-        if txn.bytes() > TXN_BYTES_ENOUGH {
-            return Step { subject: "recovery".into(), txn };
-        }
-        txn = adopt(cx, txn, uid, found);
-    }
-    let lost = |row: &&Versioned<DomainRecord>| {
-        !found.contains_key(row.value.uid.as_str()) && !is_at_rest(&row.value)
-    };
-    for row in cx.world.domains.values().filter(lost) {
-        if txn.bytes() > TXN_BYTES_ENOUGH {
-            return Step { subject: "recovery".into(), txn };
-        }
-        let mut domain = row.value.clone();
-        domain.set_desired_power(PowerState::Stopped);
-        domain.set_state(DomainState::Stopped);
-        domain.state_reason =
-            "no node has it since the cluster was restored: it was deleted after the \
-                               backup, or had never run. Start it, or delete it"
-                .into();
-        let subject = format!("domains/{}", domain.id);
-        let event = cx.event(
-            EventSeverity::Warning,
-            subject,
-            "DOMAIN_NOT_FOUND",
-            domain.state_reason.clone(),
-        );
-        txn = txn.unchanged(row).put(&domain).put(&event);
-    }
-    if !txn.is_empty() {
-        return Step { subject: "recovery".into(), txn };
-    }
-    for (id, row) in awaited(cx.world) {
-        let node = NodeRecord { awaited: false, ..row.value.clone() };
-        let event = cx.event(
-            EventSeverity::Info,
-            id.name(),
-            "NODE_RECOVERED",
-            "what it has is known again".into(),
-        );
-        txn = txn.unchanged(row).put(&node).put(&event);
-        if txn.bytes() > TXN_BYTES_ENOUGH {
-            break;
-        }
-    }
-    Step { subject: "recovery".into(), txn }
-}
-
-/// Adds what makes the rows agree with what was found; nothing when they do.
-fn adopt(cx: &Context<'_>, txn: Txn, uid: &str, found: &Found<'_>) -> Txn {
-    let id = DomainId::from_name(&found.said.name).ok();
-    let by_name = id.as_ref().and_then(|id| cx.world.domains.get(id));
-    // Nearly every domain is found by its name: only one that is not there is looked for among all.
-    let by_uid = by_name
-        .filter(|row| row.value.uid == uid)
-        .or_else(|| cx.world.domains.values().find(|row| row.value.uid == uid));
-    // Of two domains of one name the newer one has it: the other was deleted before.
-    let row = by_uid.or(by_name);
-    let Some(id) = by_uid.map(|row| DomainId::trusted(&row.value.id)).or(id) else { return txn };
-    let known = row.filter(|row| row.value.uid == uid).map(|row| row.value.clone());
-    let is_new = known.is_none();
-    let mut domain = known.unwrap_or_else(|| DomainRecord {
-        id: id.as_str().to_owned(),
-        uid: uid.to_owned(),
-        create_time: Some(timestamp(cx.now.wall_ms)),
-        desired_power: PowerState::Running.into(),
-        state: DomainState::Lost.into(),
-        ..DomainRecord::default()
-    });
-    ownership::found(&mut domain, found.node, found.said.epoch, found.greatest);
-    let mut volumes = Vec::new();
-    if let Some(told) = &found.said.assignment {
-        take_assignment(&mut domain, told);
-        volumes = disks(cx, &domain, told, found.node);
-    }
-    let mut txn = txn;
-    for volume in volumes {
-        let held = cx.world.volumes.get(&volume.id);
-        if held.is_some_and(|held| held.value == volume) {
+fn found<'a>(cx: &Context<'a>) -> FoundDomains<'a> {
+    let mut all = FoundDomains::new();
+    for (node, seen) in cx.observed.nodes.iter() {
+        if cx.node(node.as_str()).is_none() || cx.is_dead(node.as_str()) {
             continue;
         }
-        txn = match held {
-            Some(held) => txn.unchanged(held),
-            None => txn.absent::<VolumeRecord>(volume.id.clone()),
-        };
-        txn = txn.put(&volume);
-    }
-    if row.is_some_and(|row| row.value == domain) {
-        return txn;
-    }
-    txn = match row {
-        Some(row) => txn.unchanged(row),
-        None => txn.absent::<DomainRecord>(id.as_str()),
-    };
-    if is_new {
-        let message = format!("on {}: the backup does not know it", found.node.name());
-        txn = txn.put(&cx.event(EventSeverity::Warning, id.name(), "DOMAIN_FOUND", message));
-    }
-    txn.put(&domain)
-}
-
-/// What the node was told of the domain is newer than the backup's row, or the same.
-fn take_assignment(domain: &mut DomainRecord, told: &Assignment) {
-    let Some(Role::Owner(owner)) = &told.role else { return };
-    domain.desired_power = owner.power;
-    domain.start_generation = domain.start_generation.max(owner.start_generation);
-    domain.generation_id.clone_from(&told.generation_id);
-    domain.instance_id.clone_from(&told.instance_id);
-    domain.seed_slot = told.seed_slot;
-    domain.cpu.clone_from(&told.cpu);
-    if let Some(mut spec) = told.spec.clone() {
-        // Nodes are not told these, nor how a domain is to boot that its firmware has booted.
-        let held = domain.spec.take();
-        let rest = held.clone().unwrap_or_default();
-        // They are told a contract's port speed as the firewall's.
-        if let Some(firewall) = spec.firewall.as_mut().filter(|_| domain.contract.is_some()) {
-            firewall.bits_per_second = rest.firewall.map_or(0, |held| held.bits_per_second);
+        for report in seen.domains.values() {
+            let outgoing =
+                report.assignment.as_ref().and_then(|assignment| assignment.outgoing.as_ref());
+            let mut found = Found { node, report, greatest: 0 };
+            found.greatest = found.epoch().max(outgoing.map_or(0, |outgoing| outgoing.to_epoch));
+            if let Some(held) = all.remove(report.uid.as_str()) {
+                let greatest = held.greatest.max(found.greatest);
+                let best = if held.rank() >= found.rank() { held } else { found };
+                found = Found { greatest, ..best };
+            }
+            all.insert(&report.uid, found);
         }
-        domain.spec = Some(DomainSpec {
-            labels: rest.labels,
-            placement: rest.placement,
-            boot: held.map_or_else(|| spec.boot.clone(), |held| held.boot),
-            ..spec
-        });
     }
+    // The rows of the other nodes' domains are newer than any report.
+    all.retain(|_, found| cx.node(found.node.as_str()).is_some_and(|row| row.value.awaited));
+    all
 }
 
-/// The rows of the domain's volumes, as they are on its node.
-fn disks(
-    cx: &Context<'_>,
-    domain: &DomainRecord,
-    told: &Assignment,
-    node: &NodeId,
-) -> Vec<VolumeRecord> {
-    let own = told.disks.iter().skip(usize::from(told.rescue));
-    let disks = domain.spec.iter().flat_map(|spec| &spec.disks).zip(own);
-    let record = |(disk, assigned): (&drover_proto::v1::Disk, &AssignedDisk)| {
-        let id = disk.volume.strip_prefix("volumes/")?.to_owned();
-        let held = cx.world.volumes.get(&id).map(|row| &row.value);
-        let held = held.filter(|held| held.uid == assigned.volume_uid).cloned();
-        let said = cx.observed.volume(node.as_str(), &assigned.volume_uid);
-        let mut volume = held.unwrap_or_else(|| VolumeRecord {
-            id,
-            uid: assigned.volume_uid.clone(),
-            image: disk.image.strip_prefix("images/").unwrap_or_default().to_owned(),
-            create_time: domain.create_time,
-            ..VolumeRecord::default()
-        });
-        volume.set_state(VolumeState::Ready);
-        volume.state_reason.clear();
-        volume.domain.clone_from(&domain.id);
-        volume.node.clear();
-        volume.pool.clone_from(&assigned.pool);
-        volume.size_bytes = said.map_or(disk.size_bytes, |said| said.size_bytes);
-        volume.serial.clone_from(&assigned.serial);
-        volume.slot = assigned.slot;
-        Some(volume)
+/// Whether the row may still be the backup's: its node has not completed the recovery.
+fn is_unconfirmed(cx: &Context<'_>, domain: &DomainRecord) -> bool {
+    cx.is_dead(&domain.node) || cx.node(&domain.node).is_none_or(|row| row.value.awaited)
+}
+
+/// The next transaction of the first phase that has work left. After the last phase no node is awaited.
+fn take_over(cx: &Context<'_>) -> Txn {
+    let found = found(cx);
+    let rows = || cx.world.domains.values();
+    let is_missing = |row: &&Versioned<DomainRecord>| {
+        is_unconfirmed(cx, &row.value) && !found.contains_key(row.value.uid.as_str())
     };
-    disks.filter_map(record).collect()
+    // A transaction must not create one row twice, so each name has one domain: a running one, if any.
+    let mut ranked: Vec<_> = found.values().collect();
+    ranked.sort_by_key(|one| {
+        let row = DomainId::from_name(one.name()).ok().and_then(|id| cx.world.domains.get(&id));
+        (row.is_some_and(|row| row.value.uid == one.report.uid), one.rank())
+    });
+    let named: BTreeMap<_, _> = ranked.into_iter().map(|one| (one.name(), one)).collect();
+    batch(named.values().map(|one| adopt::adopt(cx, &found, one)))
+        .or_else(|| batch(rows().filter(is_missing).map(|row| mark_missing(cx, row))))
+        .or_else(|| {
+            let mut claims = conflicts::Claims::new(cx, &found);
+            batch(rows().map(|row| claims.release(row)))
+        })
+        .or_else(|| batch(awaited(cx.world).map(|(id, row)| complete(cx, id, row))))
+        .unwrap_or_default()
+}
+
+/// As many of the changes as one transaction holds; None when there are none.
+fn batch(changes: impl Iterator<Item = Txn>) -> Option<Txn> {
+    let mut txn = Txn::new();
+    for change in changes.filter(|change| !change.is_empty()) {
+        if !txn.is_empty() && txn.bytes() + change.bytes() > TXN_BYTES_ENOUGH {
+            break;
+        }
+        txn = txn.and(change);
+    }
+    (!txn.is_empty()).then_some(txn)
+}
+
+/// Keeps a domain that no node reports from starting by itself.
+fn mark_missing(cx: &Context<'_>, row: &Versioned<DomainRecord>) -> Txn {
+    let mut domain = DomainRecord { resumes: false, ..row.value.clone() };
+    if !is_at_rest(&domain) {
+        domain.set_desired_power(PowerState::Stopped);
+        domain.set_state(DomainState::Stopped);
+    }
+    domain.state_reason =
+        "no node has it since the cluster was restored. If it was deleted after the backup, \
+                           delete it again"
+            .into();
+    if domain == row.value {
+        return Txn::new();
+    }
+    let event = warning(cx, &domain, "DOMAIN_NOT_FOUND", domain.state_reason.clone());
+    let mut txn = Txn::new().unchanged(row).put(&domain).put(&event);
+    for volume in cx.world.volumes_of(&row.value).map(|row| &row.value) {
+        if volume.domain == domain.id && is_absent(cx, &domain.node, volume) {
+            txn = txn.put(&mark_absent(volume.clone()));
+        }
+    }
+    txn
+}
+
+/// Whether the node lacks the volume. Agents do not list the whole of a shared pool.
+fn is_absent(cx: &Context<'_>, node: &str, volume: &VolumeRecord) -> bool {
+    let report = cx.observed.volume(node, &volume.uid);
+    cx.world.shared_uid(node, &volume.pool).is_empty()
+        && report.is_none_or(|report| report.state() != VolumeState::Ready)
+}
+
+/// Such a volume must not be READY: its data on another node would be removed as a stray copy.
+fn mark_absent(mut volume: VolumeRecord) -> VolumeRecord {
+    if !matches!(volume.state(), VolumeState::Creating | VolumeState::Failed) {
+        volume.set_state(VolumeState::Failed);
+        volume.state_reason = "its node has not reported it since the cluster was restored".into();
+    }
+    volume
+}
+
+/// Ends the recovery of a node, with an event for each decision that is left to an operator.
+fn complete(cx: &Context<'_>, id: &NodeId, row: &Versioned<NodeRecord>) -> Txn {
+    let events = cx.world.owned(id).map(|row| &row.value).flat_map(|domain| {
+        let terminated = domain.contract.as_ref().and_then(|contract| contract.terminate_time);
+        let message = "it is terminated, but the restore cancelled its deletion: terminate it again, or undo the \
+                       termination";
+        let on_hold = terminated.map(|_| warning(cx, domain, "DELETION_ON_HOLD", message.into()));
+        conflicts::unresolved(cx, domain).into_iter().chain(on_hold)
+    });
+    let txn = batch(events.map(|event| Txn::new().put(&event))).unwrap_or_default();
+    let event = cx.event(
+        EventSeverity::Info,
+        id.name(),
+        "NODE_RECOVERED",
+        "its domains are known again".into(),
+    );
+    txn.unchanged(row).put(&NodeRecord { awaited: false, ..row.value.clone() }).put(&event)
+}
+
+/// An event with the tenant and the external id of the row as it is written, not as the backup has it.
+fn warning(cx: &Context<'_>, domain: &DomainRecord, reason: &str, message: String) -> EventRecord {
+    let event = cx.event(EventSeverity::Warning, domain_id(domain).name(), reason, message);
+    EventRecord { data: event_data(domain), ..event }
 }

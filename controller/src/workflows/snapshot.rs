@@ -12,23 +12,27 @@
 //! stay behind.
 //!
 //! Restoring fills new volumes from the parts, in place of the old ones (`content`). The snapshot
-//! stays.
+//! stays. One on another node than the domain's is copied first (`transfer`).
+
+pub(crate) mod transfer;
 
 use std::collections::BTreeSet;
 
+use drover_proto::store::v1::SnapshotTransfer;
 use drover_proto::v1::{
     DomainState, EventSeverity, OperationError, OperationKind, OperationState, PoolState,
     SnapshotState, VolumeState,
 };
 
 use super::agenda::Agenda;
-use super::checks::{busy, check_etag, free_domain, wrong_state};
+use super::checks::{busy, check_etag, free_domain, lost_node_hint, wrong_state};
 use super::content::{NewContent, replace_content, resting};
 use super::context::{Context, Step, timestamp};
 use super::domain_update::DomainUpdate;
 use super::garbage::may_come_late;
 use super::operation::{Begun, error, hold, new_operation, resource_is_gone};
 use super::refusal::Refusal;
+use super::version;
 use crate::model::{
     DomainRecord, SnapshotPart, SnapshotRecord, VolumeRecord, is_at_rest, snapshot_garbage, unready,
 };
@@ -83,17 +87,8 @@ pub fn create_snapshot(
         if volume.state() != VolumeState::Ready {
             return refuse("VOLUME_NOT_READY", unready(volume));
         }
-        let pools = cx.observed.nodes.get(&NodeId::trusted(node)).map(|seen| &seen.pools);
-        let pool = pools.and_then(|pools| pools.get(&volume.pool));
         // Blocks that the guest overwrites from now on take room of their own.
-        if let Some(pool) = pool.filter(|pool| pool.state() != PoolState::Ready) {
-            let why = match pool.state() {
-                PoolState::Filling => "is past its threshold",
-                _ => pool.state_reason.as_str(),
-            };
-            let message = format!("pool {} of nodes/{node} takes nothing new: {why}", pool.id);
-            return refuse("POOL_CLOSED", message);
-        }
+        check_pool(cx, record, &volume.pool)?;
     }
 
     let part = |volume: &VolumeRecord| SnapshotPart {
@@ -121,6 +116,22 @@ pub fn create_snapshot(
     Ok(hold(cx, txn, row, record.clone(), operation))
 }
 
+/// Refuses a pool of the domain's node that accepts no new volumes.
+fn check_pool(cx: &Context<'_>, domain: &DomainRecord, pool: &str) -> Result<(), Refusal> {
+    let node = &domain.node;
+    let pool = cx.observed.nodes.get(&NodeId::trusted(node)).and_then(|seen| seen.pools.get(pool));
+    let Some(pool) = pool.filter(|pool| pool.state() != PoolState::Ready) else { return Ok(()) };
+    let why = match pool.state() {
+        PoolState::Filling => "is past its threshold",
+        _ => pool.state_reason.as_str(),
+    };
+    Err(Refusal::Precondition {
+        subject: format!("domains/{}", domain.id),
+        reason: "POOL_CLOSED",
+        message: format!("pool {} of nodes/{node} takes nothing new: {why}", pool.id),
+    })
+}
+
 /// The disks of the domain's specification, without a rescue disk or saved memory.
 fn own_disks<'a>(
     cx: &Context<'a>,
@@ -134,46 +145,39 @@ fn own_disks<'a>(
 /// snapshot stay as they are; a disk that has grown keeps its size.
 ///
 /// # Errors
-/// The snapshot does not exist or is not READY; another operation holds the domain, it runs, is
-/// saved or is on another node; none of its disks is in the snapshot.
+/// The snapshot does not exist or is not READY; another operation holds the domain, it runs or is
+/// saved; its node or the snapshot's is lost; none of its disks is in the snapshot.
 pub fn restore_snapshot(cx: &Context<'_>, id: &SnapshotId) -> Result<Begun, Refusal> {
     let snapshot = known(cx, id)?;
     let record = &snapshot.value;
     let refuse =
         |reason, message| Err(Refusal::Precondition { subject: id.name(), reason, message });
     let domain_id = DomainId::trusted(&record.domain);
+    owner(cx, record).ok_or_else(|| Refusal::NotFound { name: domain_id.name() })?;
     let row = resting(cx, &domain_id)?;
     if record.state() != SnapshotState::Ready {
         return refuse("SNAPSHOT_NOT_READY", not_ready(record));
     }
     let node = &row.value.node;
-    if *node != record.node {
+    if cx.is_lost(node) {
+        return refuse(
+            "NODE_LOST",
+            format!("the node of {} is lost: {}", domain_id.name(), lost_node_hint(node)),
+        );
+    }
+    let Some(source) = source_node(cx, record, node) else {
         let message = format!(
-            "{} lies on nodes/{}, and {} on nodes/{node}: migrate the stopped domain to \
-             nodes/{} first",
+            "{} is on nodes/{}, which is lost: wait until the node is READY, or restore another snapshot or a backup",
             id.name(),
-            record.node,
-            domain_id.name(),
             record.node
         );
-        return refuse("OTHER_NODE", message);
-    }
-    if cx.is_lost(node) {
-        return refuse("NODE_LOST", format!("{} is on nodes/{node}, which is lost", id.name()));
-    }
-
-    let mut domain = row.value.clone();
-    let mut txn = Txn::new().unchanged(snapshot);
-    let (mut bytes, mut names) = (0_u64, Vec::new());
-    for part in &record.parts {
-        let held = own_disks(cx, &row.value).find(|volume| volume.value.id == part.volume);
-        let Some(volume) = held else { continue };
-        let source = NewContent::Snapshot(part);
-        (txn, _) = replace_content(cx, txn, &mut domain, volume, source);
-        bytes = bytes.saturating_add(volume.value.size_bytes);
-        names.push(format!("volumes/{}", part.volume));
-    }
-    if names.is_empty() {
+        return refuse("NODE_LOST", message);
+    };
+    let disk = |part: &SnapshotPart| {
+        own_disks(cx, &row.value).find(|volume| volume.value.id == part.volume)
+    };
+    let disks: Vec<_> = record.parts.iter().filter_map(|part| Some((part, disk(part)?))).collect();
+    if disks.is_empty() {
         let parts = record.parts.iter().map(|part| format!("volumes/{}", part.volume));
         let message = format!(
             "{} holds {}, none of which is a disk of {} any more",
@@ -183,15 +187,63 @@ pub fn restore_snapshot(cx: &Context<'_>, id: &SnapshotId) -> Result<Begun, Refu
         );
         return refuse("NO_SUCH_DISKS", message);
     }
+    begin_restore(cx, snapshot, source, row, &disks)
+}
+
+/// A reachable node that has all parts of the snapshot, if possible the preferred one.
+fn source_node<'a>(
+    cx: &Context<'a>,
+    snapshot: &'a SnapshotRecord,
+    preferred: &'a str,
+) -> Option<&'a str> {
+    let shares = |node| {
+        snapshot.parts.iter().all(|part| cx.world.is_shared(&part.pool, &snapshot.node, node))
+    };
+    let mut nodes =
+        [preferred, &snapshot.node].into_iter().chain(cx.world.nodes.keys().map(NodeId::as_str));
+    nodes.find(|node| !cx.is_lost(node) && (*node == snapshot.node || shares(node)))
+}
+
+fn begin_restore(
+    cx: &Context<'_>,
+    snapshot: &Versioned<SnapshotRecord>,
+    source: &str,
+    row: &Versioned<DomainRecord>,
+    disks: &[(&SnapshotPart, &Versioned<VolumeRecord>)],
+) -> Result<Begun, Refusal> {
+    let (mut domain, name) = (row.value.clone(), format!("domains/{}", row.value.id));
+    let mut record = SnapshotRecord { node: source.to_owned(), ..snapshot.value.clone() };
+    let names: Vec<_> = disks.iter().map(|(part, _)| format!("volumes/{}", part.volume)).collect();
+    let what = format!("{} from snapshots/{}", names.join(", "), record.id);
+    let mut bytes: u64 = disks.iter().map(|(_, volume)| volume.value.size_bytes).sum();
+    let mut txn = Txn::new().unchanged(snapshot);
+    if source == domain.node {
+        for (part, volume) in disks {
+            (txn, _) = replace_content(cx, txn, &mut domain, volume, NewContent::Snapshot(part));
+        }
+        txn = txn.put(&cx.event(
+            EventSeverity::Info,
+            name.clone(),
+            "SNAPSHOT_RESTORED",
+            what.clone(),
+        ));
+    } else {
+        disks.iter().try_for_each(|(part, _)| check_pool(cx, &domain, &part.pool))?;
+        let clones = disks.iter().map(|(part, _)| (part.uid.clone(), cx.ids.uuid())).collect();
+        record.transfer =
+            Some(SnapshotTransfer { to: domain.node.clone(), clones, copying: false });
+        txn = version::needs(cx, 6, txn)?;
+        bytes = bytes.saturating_mul(2);
+    }
+    if record != snapshot.value {
+        txn = txn.put(&record);
+    }
     // Where a pool cannot clone it copies: as long as a migration may take for the same disks.
     let wait_ms = MigrationLimits::total_time_default(bytes, 0).as_millis();
     let wait_ms = i64::try_from(wait_ms).unwrap_or(i64::MAX);
-    let mut operation =
-        new_operation(cx, OperationKind::RestoreSnapshot, domain_id.name(), wait_ms);
-    let what = format!("{} from {}", names.join(", "), id.name());
-    operation.status_message = format!("nodes/{node} fills {what}");
-    let event = cx.event(EventSeverity::Info, domain_id.name(), "SNAPSHOT_RESTORED", what);
-    Ok(hold(cx, txn.put(&event), row, domain, operation))
+    let mut operation = new_operation(cx, OperationKind::RestoreSnapshot, name, wait_ms);
+    operation.status_message = format!("nodes/{source} fills {what}");
+    Ok(hold(cx, txn, row, domain, operation))
 }
 
 /// Deletes a snapshot. Its node's agent removes a part that is being read once that has ended.
@@ -203,7 +255,7 @@ pub fn delete_snapshot(cx: &Context<'_>, id: &SnapshotId, etag: &str) -> Result<
     check_etag(&id.name(), etag, row.mod_revision)?;
     let mut txn = Txn::new().term_is(cx.term);
     if let Some(domain) = owner(cx, &row.value) {
-        if row.value.state() == SnapshotState::Creating {
+        if row.value.state() == SnapshotState::Creating || row.value.transfer.is_some() {
             return Err(busy(cx, id.name(), &domain.value.operation));
         }
         let filling = cx.world.volumes.values().find(|volume| {
@@ -356,6 +408,11 @@ fn give_up(update: &mut DomainUpdate<'_>, id: &str, why: OperationError) {
 /// Ends the operation that restores a snapshot when the node has filled all disks.
 pub(super) fn step_restore(update: &mut DomainUpdate<'_>) {
     let cx = update.cx;
+    for row in cx.world.snapshots_of(&update.row.value) {
+        if let Some(held) = &row.value.transfer {
+            return transfer::step(update, row, held);
+        }
+    }
     let node = &update.row.value.node;
     let open = own_disks(&cx, &update.row.value)
         .find(|volume| volume.value.state() == VolumeState::Creating)

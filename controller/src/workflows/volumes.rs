@@ -205,6 +205,13 @@ pub fn attach_volume(
     let (owner, runs) = plug::owner(cx, domain)?;
     let (here, there) = (&row.value.node, &owner.value.node);
     if here != there && !cx.world.is_shared(&row.value.pool, here, there) {
+        if cx.is_lost(here) {
+            let message = format!(
+                "{} is on nodes/{here}, which is lost: wait until the node is back",
+                id.name()
+            );
+            return refuse("OTHER_NODE", message);
+        }
         let message = format!(
             "{} lies on nodes/{here}, and {} on nodes/{there}: migrate the {}domain to \
              nodes/{here} first",

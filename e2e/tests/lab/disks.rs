@@ -204,9 +204,11 @@ fn its_operators_repair_it(world: &mut World) -> Result<()> {
     vps.wait_ssh(&world.cluster)?;
     ensure!(vps.run(&world.cluster, "test -e data").is_err(), "its disk is an earlier one");
 
-    // What it lost is in the snapshot.
+    // What it lost is in the snapshot, which is restored on another node.
     ends_well(&["domain", "stop", "vps1"])?;
+    ends_well(&["domain", "migrate", "vps1", "--to", "host2"])?;
     ends_well(&["snapshot", "restore", "before", "--yes"])?;
+    ends_well(&["domain", "migrate", "vps1", "--to", "host1"])?;
     ends_well(&["domain", "start", "vps1"])?;
     vps.wait_ssh(&world.cluster)?;
     let after = vps.run(&world.cluster, "sha256sum data")?;

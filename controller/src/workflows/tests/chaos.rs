@@ -468,7 +468,15 @@ impl Chaos {
                 .with(|cx| delete_snapshot(cx, &id, "").map(|txn| (txn, ())))
                 .map(|()| format!("delete {id}")),
             4 | 5 => {
-                self.lab.with(|cx| restore_snapshot(cx, &id).map(split)).map(|_| self.restored(&id))
+                let before = self.lab.world();
+                let operation = self.lab.with(|cx| restore_snapshot(cx, &id).map(split))?;
+                // It gives up saved memory that is on a dead host.
+                let domain = &before.domains[&DomainId::from_name(&operation.target).unwrap()];
+                let left = before
+                    .memory_of(&domain.value)
+                    .filter(|row| row.value.state() == VolumeState::Failed);
+                self.unwanted.extend(left.map(|row| row.value.uid.clone()));
+                Ok(self.restored(&id))
             }
             6 => {
                 let (pool, image) = (String::new(), String::new());
@@ -495,7 +503,8 @@ impl Chaos {
             self.fail(&format!("{id} is READY and not there"));
         };
         let volume = view.get::<VolumeRecord>(&row.parts[0].volume).unwrap().value;
-        self.writes.insert(volume.uid, writes);
+        let clone = row.transfer.and_then(|transfer| transfer.clones.into_values().next());
+        self.writes.insert(clone.unwrap_or(volume.uid), writes);
         format!("put {} back to {id}, {writes} writes", row.domain)
     }
 
@@ -520,7 +529,9 @@ impl Chaos {
             };
             begun.map(split)
         })?;
-        if verb > 4 {
+        // A reinstall gives up saved memory that is on a dead host.
+        let is_left = memory.as_ref().is_some_and(|row| row.value.state() == VolumeState::Failed);
+        if verb > 4 || verb == 1 && is_left {
             self.unwanted.extend(memory.map(|row| row.value.uid));
         }
         Ok(format!("{} {domain}", begun.kind().as_str_name()))

@@ -18,7 +18,7 @@ use crate::workflows::{Refusal, dead, delete_domain};
 use drover_types::{DomainId, NodeId};
 
 /// Nothing is heard of the node any more, and the others go on.
-fn falls_silent(lab: &mut Lab, node: &str) {
+pub(super) fn falls_silent(lab: &mut Lab, node: &str) {
     lab.observe(node, |seen| seen.connected = false);
     lab.pass_time(lab.settings.lease_ms + 1);
     for other in ["a", "b", "c"].iter().filter(|other| **other != node) {
@@ -29,12 +29,12 @@ fn falls_silent(lab: &mut Lab, node: &str) {
     lab.settle();
 }
 
-fn declare(lab: &mut Lab, node: &str, is_off: bool) -> Result<(), Refusal> {
+pub(super) fn declare(lab: &mut Lab, node: &str, is_off: bool) -> Result<(), Refusal> {
     let id = NodeId::trusted(node);
     lab.with(|cx| dead::declare(cx, &id, is_off).map(|txn| (txn, ())))
 }
 
-fn readmit(lab: &mut Lab, node: &str) -> Result<(), Refusal> {
+pub(super) fn readmit(lab: &mut Lab, node: &str) -> Result<(), Refusal> {
     let id = NodeId::trusted(node);
     lab.with(|cx| dead::readmit(cx, &id).map(|txn| (txn, ())))
 }
@@ -234,7 +234,7 @@ fn after_a_restore_the_agents_say_what_runs_where() {
     moved.assignment = Some(Box::new(told.clone()));
     let uid = "11111111-0000-4000-8000-000000000009".to_owned();
     told.uid.clone_from(&uid);
-    told.name = "domains/new".into();
+    (told.name, told.epoch) = ("domains/new".into(), 3);
     let new = ObservedDomain {
         uid,
         name: "domains/new".into(),

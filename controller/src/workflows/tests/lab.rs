@@ -267,6 +267,15 @@ impl Lab {
         self.agenda = Agenda::everything();
     }
 
+    /// A new leader starts on these rows.
+    pub(super) fn load(&mut self, state: State) {
+        self.state = state;
+        self.live = World::load(&self.view());
+        self.derived.clear();
+        self.forget_reports();
+        self.another_leader(0);
+    }
+
     /// Changes what is known of a node.
     pub(super) fn observe(&mut self, node: &str, change: impl FnOnce(&mut NodeObservation)) {
         let id = NodeId::trusted(node);

@@ -23,6 +23,7 @@ mod lab;
 mod lives;
 mod migrations;
 mod networks;
+mod recovery;
 mod shared;
 mod snapshots;
 mod verbs;

@@ -1,12 +1,13 @@
 //! Snapshots through their lives: taken whole or not at all, put back, left behind, removed.
 
-use drover_proto::agent::v1::{ObservedSnapshot, ObservedState as S};
+use drover_proto::agent::v1::{ObservedSnapshot, ObservedState as S, ObservedVolume};
 use drover_proto::v1::{
     DomainState, OperationState, PoolState, PowerState, SnapshotState, VolumeState,
 };
 
 use super::copies::stopped;
 use super::disks::{garbage, pool, running, says, volume};
+use super::hosts::{declare, falls_silent};
 use super::lab::{Lab, ended, limits, split};
 use crate::model::{OperationRecord, SnapshotRecord, VolumeRecord};
 use crate::scheduler::Strategy;
@@ -321,8 +322,6 @@ fn a_snapshot_stays_where_it_is() {
     lab.volumes.remove("a");
     lab.report("a", vec![]);
     lab.settle();
-    let refused = restore(&mut lab, "one").unwrap_err().to_string();
-    assert!(refused.contains("migrate the stopped domain to nodes/a first"), "{refused}");
 
     // The node cannot be forgotten with them.
     lab.observe(node.as_str(), |seen| seen.connected = false);
@@ -344,6 +343,123 @@ fn a_snapshot_stays_where_it_is() {
     forget(&mut lab).unwrap();
     lab.settle();
     assert!(garbage(&lab).iter().all(|id| !id.starts_with("a/")));
+}
+
+/// Snapshot `one` is on `a`, and its stopped domain on `b`. Node `c` is empty, and `a` is cordoned.
+fn migrated() -> Lab {
+    let mut lab = stopped();
+    lab.pools.insert("c".into(), vec![pool(PoolState::Ready)]);
+    lab.hello("c", "boot-1");
+    taken(&mut lab, "one");
+    lab.migrate("vm", "b").unwrap();
+    for node in ["b", "a"] {
+        report_volumes(&mut lab, node, VolumeState::Ready);
+    }
+    lab.with(|cx| nodes::set_cordon(cx, &NodeId::trusted("a"), true)).unwrap();
+    lab
+}
+
+/// The node reports the volumes that it has to create in this state.
+fn report_volumes(lab: &mut Lab, node: &str, state: VolumeState) {
+    let wanted = lab.level(node).volumes.into_iter().filter(|wanted| wanted.create);
+    let volumes = wanted.map(|wanted| ObservedVolume {
+        uid: wanted.uid,
+        state: state.into(),
+        ..Default::default()
+    });
+    lab.volumes.insert(node.into(), volumes.collect());
+    lab.report(node, vec![]);
+    lab.settle();
+}
+
+#[test]
+fn a_snapshot_is_restored_on_another_node_also_after_a_host_died() {
+    for node in ["b", "c"] {
+        let mut lab = migrated();
+        if node == "c" {
+            falls_silent(&mut lab, "b");
+            let refused = restore(&mut lab, "one").unwrap_err().to_string();
+            assert!(refused.contains("vpsctl node declare-dead b"), "{refused}");
+            declare(&mut lab, "b", true).unwrap();
+            lab.settle();
+        }
+        let before = volume(&lab).uid;
+        let operation = restore(&mut lab, "one").unwrap();
+        let clone = lab.level("a").volumes.remove(0);
+        assert_eq!(clone.snapshot.unwrap().snapshot_uid, parts(&lab, "one")[0]);
+        assert!(matches!(delete(&mut lab, "one"), Err(Refusal::Busy { .. })));
+        report_volumes(&mut lab, "a", VolumeState::Ready);
+
+        let copy = lab.level(node).volumes.remove(1);
+        assert_eq!((&copy.uid, copy.copy_from.as_str()), (&clone.uid, "a:7401"));
+        let reader =
+            snapshot::transfer::readers(&lab.world(), &NodeId::trusted("a")).next().unwrap();
+        assert_eq!((&reader.volume_uid, reader.node.as_str()), (&clone.uid, node));
+        assert_eq!(volume(&lab).uid, before);
+        report_volumes(&mut lab, node, VolumeState::Ready);
+
+        assert_eq!(lab.operation(&operation.id).state(), OperationState::Succeeded);
+        assert_eq!(
+            (volume(&lab).uid, lab.domain("vm").state()),
+            (clone.uid.clone(), DomainState::Stopped)
+        );
+        assert!(
+            garbage(&lab).contains(&format!("a/{}", clone.uid))
+                && garbage(&lab).contains(&format!("b/{before}"))
+        );
+        lab.with(|cx| start_domain(cx, &DomainId::trusted("vm"), false).map(split)).unwrap();
+    }
+}
+
+#[test]
+fn a_failed_transfer_leaves_the_disks_unchanged() {
+    for reason in ["NODE_LOST", "RESTORE_FAILED"] {
+        let mut lab = migrated();
+        let before = volume(&lab);
+        let operation = restore(&mut lab, "one").unwrap();
+        let clone = lab.level("a").volumes.remove(0).uid;
+        report_volumes(&mut lab, "a", VolumeState::Ready);
+        match reason {
+            "NODE_LOST" => falls_silent(&mut lab, "a"),
+            _ => report_volumes(&mut lab, "b", VolumeState::Failed),
+        }
+        assert_eq!(ended(&lab.operation(&operation.id)), (OperationState::Failed, reason.into()));
+        assert_eq!(volume(&lab), before);
+        assert_eq!(garbage(&lab), [format!("a/{clone}"), format!("b/{clone}")]);
+        delete(&mut lab, "one").unwrap();
+    }
+}
+
+#[test]
+fn a_saved_domain_of_a_dead_host_can_be_restored() {
+    let mut lab = migrated();
+    let memory = VolumeRecord { id: "vm-memory".into(), uid: "memory".into(), ..volume(&lab) };
+    let mut saved = lab.domain("vm");
+    saved.memory_volume.clone_from(&memory.id);
+    saved.set_desired_power(PowerState::Saved);
+    saved.set_state(DomainState::Saved);
+    assert!(lab.commit(&Txn::new().put(&saved).put(&memory)));
+    falls_silent(&mut lab, "b");
+    declare(&mut lab, "b", true).unwrap();
+    lab.settle();
+    restore(&mut lab, "one").unwrap();
+    for node in ["a", "c"] {
+        report_volumes(&mut lab, node, VolumeState::Ready);
+    }
+    assert_eq!(lab.domain("vm").memory_volume, "");
+    lab.with(|cx| start_domain(cx, &DomainId::trusted("vm"), false).map(split)).unwrap();
+}
+
+#[test]
+fn a_lost_domain_is_not_asked_to_stop() {
+    let mut lab = running();
+    taken(&mut lab, "one");
+    falls_silent(&mut lab, "a");
+    let forget =
+        lab.with(|cx| nodes::delete_node(cx, &NodeId::trusted("a"), "").map(|txn| (txn, ())));
+    for refused in [restore(&mut lab, "one").unwrap_err(), forget.unwrap_err()] {
+        assert!(refused.to_string().contains("vpsctl node declare-dead a"), "{refused}");
+    }
 }
 
 /// What a snapshot does not hold, or holds of a disk that the domain has no more, is left alone.
