@@ -96,7 +96,7 @@ export function DomainActions({ domain }) {
     [Resize, "ResizeDomain", true],
     [Snapshot, "CreateSnapshot", hasDisk],
     [Migrate, "MigrateDomain", true],
-    [Password, "SetGuestPassword", !isAtRest(domain)],
+    [Password, "SetGuestPassword", !isAtRest(domain) || Boolean(domain.spec.cloudInit)],
     [domain.rescueImage ? EndRescue : Rescue, "RescueDomain", hasDisk],
     [Reinstall, "ReinstallDomain", hasDisk],
   ];
@@ -165,10 +165,19 @@ function Migrate({ domain, id }) {
 }
 
 function Password({ domain, id }) {
-  const set = (form) => change(`${domain.name}:setGuestPassword`, form).then(() => notify("The password is set."));
+  async function set({ user, password, restart }) {
+    const request = { user, password, allowRestart: Boolean(restart) || isAtRest(domain) };
+    const { atNextBoot, operation } = await change(`${domain.name}:setGuestPassword`, request);
+    if (operation) await finished({ name: operation });
+    notify(atNextBoot ? `The password works once ${id} has booted.` : "The password is set.");
+  }
+  const restart = html`<label class="check">
+    <input type="checkbox" name="restart" defaultChecked />Restart ${id} if it has no guest agent
+  </label>`;
   return html`<${Ask} label="Password" title="Set a password in ${id}" confirm="Set password" run=${set}>
     <${Field} label="User" name="user" defaultValue="root" />
     <${Field} label="New password" name="password" type="password" autocomplete="new-password" />
+    ${!isAtRest(domain) && restart}
   <//>`;
 }
 
@@ -188,9 +197,10 @@ function EndRescue({ domain, id }) {
 }
 
 function Reinstall({ domain, id }) {
-  async function reinstall({ image, keys }) {
+  async function reinstall({ image, keys, password }) {
+    const rootPassword = password || undefined;
     await whileStopped(domain, () =>
-      run(`${domain.name}:reinstall`, { image, cloudInit: { sshAuthorizedKeys: keysOf(keys) } }),
+      run(`${domain.name}:reinstall`, { image, rootPassword, cloudInit: { sshAuthorizedKeys: keysOf(keys) } }),
     );
     await run(`${domain.name}:start`);
     notify(`${id} is reinstalled.`);
@@ -199,6 +209,7 @@ function Reinstall({ domain, id }) {
     <p>Everything on its first disk is erased. Keep this page open until it runs again.</p>
     <${Choice} label="Image" name="image" of="images" first=${domain.spec.disks[0].image} />
     <${Keys} label="New SSH keys (empty: the ones it has)" />
+    <label>New root password (empty: none)<input name="password" type="password" autocomplete="new-password" /></label>
     <${Field} label="Type ${id} to confirm" pattern=${id} autocapitalize="off" />
   <//>`;
 }

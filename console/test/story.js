@@ -132,7 +132,10 @@ async function aDomainIsCreated() {
   await sees(`note=${MARKUP}`);
   await follow("Console");
   await sees("shop login:");
+  // The image has no guest agent, so this restarts the domain.
   await ask("Password", "Set password", { "New password": "secret" });
+  await page.reload();
+  await sees("shop login:");
 }
 
 async function aCustomerComesByALinkOnAPhone() {

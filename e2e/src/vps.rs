@@ -197,6 +197,12 @@ impl Vps {
         .map(|_| ())
     }
 
+    /// Installs and starts the QEMU guest agent, from the packages that the image carries.
+    pub fn install_guest_agent(&self, cluster: &Cluster) -> Result<()> {
+        let install = "sudo dpkg -i /srv/mirror/*.deb && sudo systemctl start qemu-guest-agent";
+        self.run(cluster, install).map(drop)
+    }
+
     /// Its owner reboots it, and waits until they can log in again.
     pub fn reboot(&self, cluster: &Cluster) -> Result<()> {
         const BOOT_ID: &str = "cat /proc/sys/kernel/random/boot_id";

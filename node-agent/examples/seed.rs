@@ -19,6 +19,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             addresses: vec![Prefix { address: address.parse()?, bits: bits.parse()? }],
             gateways: gateway.iter().map(|text| text.parse()).collect::<Result<_, _>>()?,
             name_servers: Vec::new(),
+            anti_spoofing: false,
         },
     };
     let seed = Seed {
@@ -26,6 +27,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         host_name: HostName::parse(host_name)?,
         ssh_keys: SshKey::read_file(&std::fs::read(key)?)?,
         user_data: String::new(),
+        password_hashes: Default::default(),
         interfaces: vec![Interface { place: 0, by_xen: false, mac: mac.parse()?, addressing }],
     };
     std::fs::write(out, seed.disk()?)?;

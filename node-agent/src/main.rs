@@ -134,6 +134,7 @@ async fn run(options: Options) -> Result<(), Error> {
     let meter = Meter::open(&options.state_dir, meter::now_us());
     tokio::spawn(meter.clone().keep_saved());
     let context = Arc::new(NodeContext {
+        taps: net::TapMonitor::default(),
         meter,
         node: options.node.clone(),
         quiescer,

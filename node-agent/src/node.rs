@@ -159,6 +159,7 @@ pub async fn start(
         Ok(())
     })
     .await?;
+    tokio::spawn(context.taps.clone().run(context.changed.clone()));
     start_with(context, home, Some(firewalls)).await
 }
 
@@ -214,6 +215,7 @@ impl Node {
         let mut firewall_tick = tokio::time::interval(FIREWALL_TICK);
         firewall_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
+            self.monitor_taps();
             tokio::select! {
                 _ = firewall_tick.tick() => self.look_at_firewalls().await,
                 command = commands.recv() => match command {
@@ -238,6 +240,15 @@ impl Node {
                     None => return,
                 },
                 Some(ended) = self.tasks.join_next() => self.forget(ended).await,
+            }
+        }
+    }
+
+    /// Uses the stored assignments, so that taps are repaired without a controller too.
+    fn monitor_taps(&self) {
+        for (uid, task) in &self.domains {
+            if let Some(assignment) = self.told.of(uid) {
+                self.context.taps.watch(assignment, &self.context.bridge, &task.view);
             }
         }
     }
@@ -403,7 +414,9 @@ impl Node {
                 pids.push(pid);
                 let usage = observed.usage.get_or_insert_with(DomainUsage::default);
                 self.sampler.process(now, pid, usage);
+                observed.network_error = self.context.taps.error_of(uid);
             }
+            observed.supports_password_hashes = true;
             domains.push(observed);
         }
         self.sampler.keep_only(&pids);

@@ -9,7 +9,7 @@
 //! | `meta-data` | instance id, host name, SSH keys |
 //! | `user-data` | the tenant's text |
 //! | `network-config` | addresses, as `network.rs` explains |
-//! | `vendor-data` | the SSH keys again, where cloud-init would give them to nobody; else absent |
+//! | `vendor-data` | guest agent installation, password resets, and SSH keys that would reach no user |
 //!
 //! All but the tenant's text are JSON, which is YAML too, so that no name or key can say more than
 //! itself.
@@ -23,12 +23,12 @@
 //! it with the tenant's. Seen with the sources of 20.4.1, 22.4.2, 24.4.1, 25.3 and 26.1.
 
 mod network;
+mod vendor_data;
 
+use std::collections::BTreeMap;
 use std::io::{Cursor, Write as _};
 
-use drover_types::{
-    DefinedUsers, FieldError, HostName, SSH_KEYS_BYTES_MAX, SSH_KEYS_MAX, SshKey, UserData,
-};
+use drover_types::{FieldError, HostName, SSH_KEYS_BYTES_MAX, SSH_KEYS_MAX, SshKey, UserData};
 use serde_json::{Value, json};
 
 pub use network::{Addressing, Interface, Prefix};
@@ -38,8 +38,6 @@ pub use network::{Addressing, Interface, Prefix};
 pub const DISK_BYTES: usize = 1 << 20;
 /// Longest instance id, bytes.
 pub const INSTANCE_ID_BYTES_MAX: usize = 64;
-/// Most users that get the keys by `vendor-data`, so that it fits on the disk.
-const KEYLESS_USERS_MAX: usize = 64;
 
 /// By which cloud-init knows the disk; eleven bytes, as FAT has it.
 const LABEL: [u8; 11] = *b"CIDATA     ";
@@ -58,6 +56,8 @@ pub struct Seed {
     pub ssh_keys: Vec<SshKey>,
     /// Handed to cloud-init as it is; may be empty.
     pub user_data: String,
+    /// crypt(3) hashes by user name. The guest applies each hash once.
+    pub password_hashes: BTreeMap<String, String>,
     /// Interfaces that are not named here stay without addresses.
     pub interfaces: Vec<Interface>,
 }
@@ -75,20 +75,12 @@ impl Seed {
             "local-hostname": self.host_name.as_str(),
             "public-keys": keys,
         });
-        // An empty file would be taken for one that could not be read.
-        let user_data = match self.user_data.is_empty() {
-            true => "#cloud-config\n{}\n",
-            false => &self.user_data,
-        };
-        let mut files = vec![
+        let files = [
             ("meta-data", text(&meta_data)),
-            ("user-data", user_data.to_owned()),
+            ("user-data", user_data(&self.user_data)),
             ("network-config", text(&network::config(&self.interfaces))),
+            ("vendor-data", vendor_data::render(self, &keys)),
         ];
-        let users = UserData::read(self.user_data.as_bytes()).ok().and_then(|data| data.users());
-        if let Some(vendor_data) = users.and_then(|users| vendor_data(&users, &keys)) {
-            files.push(("vendor-data", vendor_data));
-        }
         vfat(&files).map_err(|error| {
             FieldError::new("seed", error, format!("what fits on a disk of {DISK_BYTES} bytes"))
         })
@@ -121,22 +113,19 @@ fn at_most(field: &str, count: usize, max: usize, unit: &str) -> Result<(), Fiel
     }
 }
 
-/// Gives the keys to the users that would have none; `None` where there is no such user.
-fn vendor_data(users: &DefinedUsers, keys: &[&str]) -> Option<String> {
-    const APPEND: &str = "list(append)+dict(no_replace,recurse_list)+str()";
-    if users.has_default || users.without_key.is_empty() || keys.is_empty() {
-        return None;
-    }
-    let users = users.without_key.iter().take(KEYLESS_USERS_MAX).enumerate();
-    // The keys stand there once: YAML's anchor is the one thing that JSON lacks.
-    let users = users.map(|(index, name)| {
-        let keys = if index == 0 { format!("&keys {}", json!(keys)) } else { "*keys".to_owned() };
-        format!("- {{\"name\": {}, \"ssh_authorized_keys\": {keys} }}\n", json!(name))
-    });
-    let users: String = users.collect();
-    Some(format!(
-        "#cloud-config\nmerge_how: \"{APPEND}\"\nmerge_type: \"{APPEND}\"\nusers:\n{users}"
-    ))
+/// The content of `user-data`.
+///
+/// FreeBSD's nuageinit gives its default user the password `freebsd`, and reads no vendor data that could
+/// lock it. It recognises cloud-config by the exact first line, and cloud-init by a prefix. So a space
+/// at the end of that line hides cloud-config that would create this user from nuageinit alone.
+/// Its newest versions then still create the user, but configure no address at which to reach it.
+fn user_data(given: &str) -> String {
+    // An empty file would be taken for one that could not be read.
+    let text = if given.is_empty() { "#cloud-config\n{}\n" } else { given };
+    let (first, rest) = text.split_once('\n').unwrap_or((text, ""));
+    let is_hidden = first == UserData::CLOUD_CONFIG_LINE
+        && UserData::read(text.as_bytes()).is_ok_and(|data| data.uses_default_user());
+    if is_hidden { format!("{first} \n{rest}") } else { text.to_owned() }
 }
 
 fn text(value: &Value) -> String {

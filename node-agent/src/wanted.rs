@@ -48,6 +48,8 @@ pub struct Assigned {
     pub seed_slot: Option<u8>,
     /// The instance id that cloud-init in the guest sees.
     pub instance_id: String,
+    /// Password hashes for the seed, by user name.
+    pub password_hashes: std::collections::BTreeMap<String, String>,
     /// The only features of a CPU that the guest is shown.
     pub cpu: Option<Vec<FeatureWord>>,
     /// The operation that holds the domain.
@@ -270,6 +272,7 @@ fn parse(assignment: pb::Assignment) -> Result<Assigned, String> {
         memory,
         seed_slot,
         instance_id,
+        password_hashes: assignment.password_hashes,
         cpu,
         cause: Cause { operation: assignment.operation, trace_parent: assignment.trace_parent },
     })

@@ -9,6 +9,7 @@
 //! - This crate knows nothing else of ours: no protobuf, no files, no clock.
 
 mod cloud_config;
+mod cloud_config_passwords;
 mod day_hours;
 mod digest;
 mod disk;

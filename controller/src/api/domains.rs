@@ -252,6 +252,11 @@ impl DomainService for Service {
             image,
             keep_image: request.keep_image,
             cloud_init: cloud_init.transpose()?,
+            root_password_hash: super::password_hash::take_root_password(
+                &request_id,
+                &mut request.root_password,
+            )
+            .await?,
         };
         let operation = self
             .begin("ReinstallDomain", &request_id, &request, |cx| {
@@ -315,8 +320,7 @@ impl DomainService for Service {
         &self,
         request: Request<SetGuestPasswordRequest>,
     ) -> Result<Response<SetGuestPasswordResponse>, Status> {
-        self.set_password(request.into_inner()).await?;
-        Ok(Response::new(SetGuestPasswordResponse {}))
+        Ok(Response::new(self.set_password(request.into_inner()).await?))
     }
 
     async fn attach_console(

@@ -1,23 +1,22 @@
 //! What is asked of the agent inside a guest: from the caller, over the leader and the node's
-//! agent, to the VMM. Nothing of it is kept, and a password is in no message of ours.
+//! agent, to the VMM. A password that the guest agent cannot set may go into the seed instead.
 
-use std::num::NonZeroU32;
 use std::time::Duration;
 
 use drover_proto::agent::v1::agent_service_client::AgentServiceClient;
 use drover_proto::agent::v1::call_guest_request::Call;
 use drover_proto::agent::v1::{CallGuestRequest, CallGuestResponse};
-use drover_proto::v1::{DomainState, GetGuestRequest, SetGuestPasswordRequest};
-use ring::pbkdf2;
+use drover_proto::v1::{
+    DomainState, GetGuestRequest, SetGuestPasswordRequest, SetGuestPasswordResponse,
+};
 use tokio::time::timeout;
-use tonic::Status;
+use tonic::{Code, Status};
 
-use super::errors::Fault;
 use super::service::Service;
-use super::{requests, validate};
+use super::{password_hash, requests, validate};
 use crate::model::{DomainRecord, NodeRecord};
-use crate::store::{Txn, View};
-use crate::workflows::Refusal;
+use crate::store::View;
+use crate::workflows::{Refusal, password};
 use drover_types::{DomainId, GuestPassword, GuestUser};
 
 /// A guest that is asked several things, each of which its node bounds.
@@ -25,42 +24,62 @@ const GUEST_WAIT: Duration = Duration::from_secs(30);
 /// What a guest says is bounded by its node; this is far above.
 const ANSWER_BYTES_MAX: usize = 256 << 10;
 
-/// Of PBKDF2, for the few bits by which a repeated password is told from another one.
-const HASH_ROUNDS: NonZeroU32 = NonZeroU32::new(100_000).expect("it is not zero");
-
 impl Service {
     /// Sets a password, unless a call with this request id has: a late repetition must not undo a later change.
     pub(super) async fn set_password(
         &self,
         mut request: SetGuestPasswordRequest,
-    ) -> Result<(), Status> {
-        let (name, asked) = (request.name.clone(), set_password(request.clone())?);
+    ) -> Result<SetGuestPasswordResponse, Status> {
+        let asked = set_password(request.clone())?;
+        let id = validate::domain("name", &request.name)?;
         let request_id = std::mem::take(&mut request.request_id).to_ascii_lowercase();
-        if request_id.is_empty() {
-            self.call_guest(&name, asked).await?;
-            self.audit_use(&name);
-            return Ok(());
+        let plain = std::mem::take(&mut request.password);
+        if !request_id.is_empty() {
+            request.password = password_hash::fingerprint(&request_id, plain.clone()).await?;
         }
-        let (salt, password) = (request_id.clone(), std::mem::take(&mut request.password));
-        let hashed = tokio::task::spawn_blocking(move || {
-            let mut hash = [0; 4];
-            pbkdf2::derive(
-                pbkdf2::PBKDF2_HMAC_SHA256,
-                HASH_ROUNDS,
-                salt.as_bytes(),
-                password.as_bytes(),
-                &mut hash,
-            );
-            u32::from_be_bytes(hash).to_string()
-        });
-        request.password = hashed.await.map_err(|_| Fault::Stopping)?;
         let call = requests::Call::new("SetGuestPassword", request_id, &request)?;
-        if !call.is_done(&self.read().await?)? {
-            self.call_guest(&name, asked).await?;
-            self.audit_use(&name);
-            self.once(&call, |_| Ok(Txn::new())).await?;
+        let is_set = call.is_done(&self.read().await?)?
+            || self.try_guest_agent(&id, &request, asked).await?;
+        let hash = if is_set { None } else { Some(password_hash::for_guest(plain).await?) };
+        let response = self.answer_once(&call, |cx, _| match &hash {
+            Some(hash) => password::reset(cx, &id, &request.user, hash),
+            None => Ok((
+                password::forget_previous(cx, &id, &request.user)?,
+                SetGuestPasswordResponse::default(),
+            )),
+        });
+        Ok(response.await?)
+    }
+
+    /// Whether the guest agent has set the password. False: the caller allows the seed as a fallback.
+    async fn try_guest_agent(
+        &self,
+        id: &DomainId,
+        request: &SetGuestPasswordRequest,
+        call: Call,
+    ) -> Result<bool, Status> {
+        if request.allow_restart && target(&self.read().await?, id).is_err() {
+            return Ok(false);
         }
-        Ok(())
+        let Err(status) = self.call_node(&request.name, call).await? else {
+            self.audit_use(&request.name);
+            return Ok(true);
+        };
+        let restart_helps = match status.code() {
+            Code::Unavailable | Code::DeadlineExceeded | Code::DataLoss => true,
+            // The command may be blocked. For other users a mistyped name is more likely.
+            Code::FailedPrecondition => request.user == password::ROOT,
+            _ => false,
+        };
+        match (restart_helps, request.allow_restart) {
+            (true, true) => Ok(false),
+            (true, false) => {
+                let hint =
+                    "with allow_restart (--allow-restart), a guest with cloud-init needs no agent";
+                Err(Status::new(status.code(), format!("{}; {hint}", status.message())))
+            }
+            (false, _) => Err(status),
+        }
     }
 
     pub(super) async fn call_guest(
@@ -68,19 +87,32 @@ impl Service {
         name: &str,
         call: Call,
     ) -> Result<CallGuestResponse, Status> {
+        self.call_node(name, call).await?
+    }
+
+    /// The inner result is the node's response; the outer error means that there is none.
+    async fn call_node(
+        &self,
+        name: &str,
+        call: Call,
+    ) -> Result<Result<CallGuestResponse, Status>, Status> {
         let id = validate::domain("name", name)?;
         let (domain_uid, node) = target(&self.read().await?, &id)?;
         let asked = async {
             let channel = self.connect_agent(&node).await?;
             let mut agent =
                 AgentServiceClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
-            agent.call_guest(CallGuestRequest { domain_uid, call: Some(call) }).await
+            match agent.call_guest(CallGuestRequest { domain_uid, call: Some(call) }).await {
+                // Only transport errors have a source.
+                Err(status) if std::error::Error::source(&status).is_some() => Err(status),
+                response => Ok(response.map(tonic::Response::into_inner)),
+            }
         };
         let silent = |_| {
             let wait = GUEST_WAIT.as_secs();
             Status::deadline_exceeded(format!("{}: no answer within {wait} s", id.name()))
         };
-        Ok(timeout(GUEST_WAIT, asked).await.map_err(silent)??.into_inner())
+        timeout(GUEST_WAIT, asked).await.map_err(silent)?
     }
 }
 
@@ -136,7 +168,7 @@ mod tests {
             name: "domains/web".into(),
             user: user.into(),
             password: password.into(),
-            request_id: String::new(),
+            ..SetGuestPasswordRequest::default()
         };
         for user in ["root", "john.doe", "Administrator"] {
             assert!(set_password(request(user, "correct horse")).is_ok(), "{user}");

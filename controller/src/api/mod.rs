@@ -42,6 +42,7 @@ mod networks;
 mod nodes;
 mod operations;
 mod page;
+mod password_hash;
 mod plans;
 mod present;
 mod requests;

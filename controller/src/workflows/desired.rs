@@ -430,6 +430,7 @@ fn assign(domain: &DomainRecord, epoch: u64, role: Role, outgoing: Option<Outgoi
         memory: None,
         seed_slot: domain.seed_slot,
         instance_id: domain.instance_id.clone(),
+        password_hashes: domain.password_hashes.clone(),
         cpu: domain.cpu.clone(),
         operation: domain.operation.clone(),
         trace_parent: String::new(),

@@ -13,6 +13,9 @@ use super::resize::{has_next_size, size_of, take_next};
 use super::{ownership, save, uefi};
 use crate::model::{DomainRecord, Side, has_memory, is_at_rest, is_rescued};
 
+/// Begins the state reason of a running domain with a disconnected interface.
+const NETWORK_DOWN: &str = "network is down";
+
 /// Starts a domain whose guest does not run: under a new epoch, so that reports of earlier runs do not
 /// count for this one.
 pub(super) fn starts(cx: &Context<'_>, domain: &mut DomainRecord) {
@@ -166,7 +169,11 @@ fn runs(update: &mut DomainUpdate<'_>, domain: &ObservedDomain) {
             update.event(EventSeverity::Info, "DOMAIN_STARTED", message);
         }
     }
+    record_network_change(update, &domain.network_error);
     let reason = match domain.state() {
+        _ if !domain.network_error.is_empty() => {
+            format!("{NETWORK_DOWN}: {}", domain.network_error)
+        }
         _ if saves => "its state is being saved".to_owned(),
         ObservedState::Paused => "paused".to_owned(),
         _ if !domain.state_reason.is_empty() => domain.state_reason.clone(),
@@ -176,6 +183,17 @@ fn runs(update: &mut DomainUpdate<'_>, domain: &ObservedDomain) {
         _ => String::new(),
     };
     update.set_state(DomainState::Running, reason);
+}
+
+fn record_network_change(update: &mut DomainUpdate<'_>, error: &str) {
+    let was_down = update.domain.state_reason.starts_with(NETWORK_DOWN);
+    if was_down && error.is_empty() {
+        let message = "all interfaces are connected again".to_owned();
+        update.event(EventSeverity::Info, "DOMAIN_NETWORK_RESTORED", message);
+    } else if !was_down && !error.is_empty() {
+        let message = format!("on nodes/{}: {error}", update.domain.node);
+        update.event(EventSeverity::Error, "DOMAIN_NETWORK_DOWN", message);
+    }
 }
 
 /// The domain has stopped, as the operator asked.

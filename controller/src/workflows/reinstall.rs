@@ -11,6 +11,7 @@ use super::content::{MIB, NewContent, replace_content, resting};
 use super::context::Context;
 use super::domain_update::DomainUpdate;
 use super::operation::{Begun, FILL_WAIT_MS, error, hold, new_operation};
+use super::password;
 use super::refusal::Refusal;
 use crate::model::{DomainRecord, ImageRecord, VolumeRecord};
 use crate::store::{Txn, Versioned};
@@ -28,6 +29,8 @@ pub struct Reinstall {
     /// New host name, keys and user data for cloud-init, already checked. What is empty in it stays
     /// as it was.
     pub cloud_init: Option<CloudInit>,
+    /// The crypt(3) hash of root's new password.
+    pub root_password_hash: Option<String>,
 }
 
 /// Puts an image's content on a disk.
@@ -69,16 +72,25 @@ pub fn reinstall_domain(
     {
         disk.image = format!("images/{}", image.id);
     }
+    let is_new_system = disk == 0 && !keep_image;
+    // A blank disk has never booted, so its passwords are still to be set.
+    if (is_new_system || reinstall.cloud_init.is_some()) && !(disk == 0 && volume.value.blank) {
+        password::forget_all(&mut domain);
+    }
     if let Some(cloud_init) = &reinstall.cloud_init {
         configure_anew(cx, &mut domain, cloud_init);
     }
-    if reinstall.disk == 0 && !keep_image {
+    let txn = match &reinstall.root_password_hash {
+        Some(hash) => password::add_to_seed(cx, &mut domain, password::ROOT, hash)?,
+        None => Txn::new(),
+    };
+    if is_new_system {
         // Another system, which decides anew how it is booted.
         domain.firmware = 0;
         domain.has_booted_directly = false;
         domain.firmware_reason.clear();
     }
-    let (txn, new) = replace_content(cx, Txn::new(), &mut domain, volume, source);
+    let (txn, new) = replace_content(cx, txn, &mut domain, volume, source);
     let mut operation = new_operation(cx, OperationKind::ReinstallDomain, id.name(), FILL_WAIT_MS);
     let message = format!("volumes/{} becomes images/{}", new.id, image.id);
     operation.status_message.clone_from(&message);

@@ -319,7 +319,7 @@ fn by_hand(place: usize) -> String {
     let letter = char::from(b'a' + u8::try_from(place % 26).unwrap_or_default());
     let disk = format!("/dev/vd{letter}");
     let otherwise = match place {
-        0 => "or reboot it, where cloud-init is".to_owned(),
+        0 => "or reboot it, and cloud-init grows the filesystem".to_owned(),
         _ => format!("or resize2fs {disk}, where it has no partitions"),
     };
     format!("type in the guest: growpart {disk} 1 && resize2fs {disk}1, {otherwise}")

@@ -69,6 +69,9 @@ pub fn start_domain(
 /// Succeeds once the domain has run. After a failure the domain stays stopped: it must not start
 /// later, when nobody expects it.
 pub(super) fn step(update: &mut DomainUpdate<'_>, kind: OperationKind) {
+    if update.operation.as_ref().is_some_and(|operation| operation.awaits_stop) {
+        return super::restart::step(update);
+    }
     // STOPPED: it has run, and its guest has powered itself off.
     if matches!(update.domain.state(), DomainState::Running | DomainState::Stopped) {
         return update.end(OperationState::Succeeded, None);

@@ -283,6 +283,7 @@ async fn the_audit_says_who_did_what_and_holds_no_secret() {
         name: "domains/web".into(),
         user: "root".into(),
         password: PASSWORD.into(),
+        allow_restart: false,
     };
     domains.set_guest_password(set.clone()).await.unwrap();
     let missing = SetGuestPasswordRequest { name: "domains/none".into(), ..set };

@@ -166,6 +166,7 @@ async fn call(rpc: &Rpc, which: u64, domain: &str, snapshot: &str, foreign: &str
                 name,
                 user,
                 password: "a-long-one".into(),
+                allow_restart: false,
             };
             told(domains.set_guest_password(request).await)
         }

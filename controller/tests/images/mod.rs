@@ -89,6 +89,11 @@ impl AgentService for Receiver {
         &self,
         request: Request<CallGuestRequest>,
     ) -> Result<Response<CallGuestResponse>, Status> {
+        use drover_proto::agent::v1::call_guest_request::Call;
+        if matches!(&request.get_ref().call, Some(Call::SetPassword(set)) if set.password == "no agent")
+        {
+            return Err(Status::unavailable("no agent answers in the guest"));
+        }
         let guest = Guest { host_name: "web".into(), ..Guest::default() };
         self.guests.lock().unwrap().push(request.into_inner());
         Ok(Response::new(CallGuestResponse { guest: Some(guest) }))

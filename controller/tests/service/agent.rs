@@ -229,6 +229,7 @@ impl Hosts {
         let held = self.domains.get(&key).cloned();
         let kernel = a.spec.as_ref().and_then(|spec| spec.boot.clone()).unwrap_or_default().kernel;
         let mut domain = held.unwrap_or_else(|| ObservedDomain {
+            supports_password_hashes: true,
             uid: a.uid.clone(),
             name: a.name.clone(),
             epoch: a.epoch,

@@ -129,6 +129,7 @@ async fn a_guest_is_asked_through_its_nodes_agent() {
         name: WEB.into(),
         user: user.into(),
         password: password.into(),
+        allow_restart: false,
     };
     domains.set_guest_password(set("root", "correct horse")).await.unwrap();
     let asked = world.guests.lock().unwrap().clone();
@@ -146,4 +147,35 @@ async fn a_guest_is_asked_through_its_nodes_agent() {
     client.wait(&stopping.name).await;
     assert_eq!(refused(domains.get_guest(get()).await).0, Code::FailedPrecondition);
     assert_eq!(world.guests.lock().unwrap().len(), 2, "nobody else was asked");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_password_without_a_guest_agent_restarts_the_domain_once_and_only_if_allowed() {
+    let world = world().await;
+    let client = world.controllers.client(1);
+    let mut domains = client.domains();
+    let mut create = crate::service::create("web", "a");
+    create.domain.as_mut().unwrap().spec.as_mut().unwrap().cloud_init = Some(<_>::default());
+    client.wait(&domains.create_domain(create).await.unwrap().into_inner().name).await;
+    let epoch = client.domain("web").await.epoch;
+    let set = |password: &str, request_id: &str, allow_restart| SetGuestPasswordRequest {
+        name: WEB.into(),
+        user: "root".into(),
+        password: password.into(),
+        request_id: request_id.into(),
+        allow_restart,
+    };
+    let by_agent = domains.set_guest_password(set("secret", "", true)).await.unwrap();
+    assert_eq!(by_agent.into_inner(), <_>::default());
+    let (code, text) = refused(domains.set_guest_password(set("no agent", "", false)).await);
+    assert_eq!((code, text.contains("allow_restart")), (Code::Unavailable, true), "{text}");
+
+    let request = set("no agent", REQUEST_ID, true);
+    let first = domains.set_guest_password(request.clone()).await.unwrap().into_inner();
+    assert!(first.at_next_boot);
+    assert_eq!(client.wait(&first.operation).await.state(), OperationState::Succeeded);
+    assert_eq!(domains.set_guest_password(request).await.unwrap().into_inner(), first);
+    let web = client.domain("web").await;
+    assert_eq!((web.state(), web.epoch), (DomainState::Running, epoch + 1));
+    assert!(!format!("{web:?}").contains("$6$"));
 }

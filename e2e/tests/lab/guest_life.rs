@@ -27,6 +27,7 @@ fn a_vps_changes_its_size(world: &mut World) -> Result<()> {
     };
     succeeds(vps.create(&vpsctl, Some("host1"))?)?;
     vps.wait_ssh(&world.cluster)?;
+    vps.install_guest_agent(&world.cluster)?;
     let agent_answers = || {
         wait_for("the guest's agent", PATIENCE, || {
             Ok(vpsctl.json(&["domain", "guest", "vps1"]).ok())

@@ -9,6 +9,8 @@
 
 mod bad_input;
 mod billing;
+mod bridge;
+mod cloud_image;
 mod disks;
 mod faults;
 mod firmware;
@@ -48,6 +50,7 @@ const LONG: &[&str] = &[
     "billing::the_console_in_a_browser",
     "billing::the_manuals_commands_run",
     "billing::traffic_is_counted_once_whatever_dies",
+    "cloud_image::the_agent_is_installed_and_a_password_needs_none",
     "disks::a_shared_pool_moves_no_data",
     "disks::a_vps_lives_on_its_disk",
     "disks::its_operators_repair_it",
@@ -98,6 +101,8 @@ fn main() -> ExitCode {
         storage_faults::TESTS,
         storage_crash::TESTS,
         seeds::TESTS,
+        cloud_image::TESTS,
+        bridge::TESTS,
         firmware::TESTS,
         screen::TESTS,
         installer::TESTS,

@@ -34,6 +34,7 @@ pub(crate) fn carry_out(world: &World, arguments: &[&str]) -> Result<Value> {
 
 /// The first disk grows to 2 GiB while the guest runs, and its root filesystem with it.
 pub(crate) fn grow(world: &World, vps: &Vps) -> Result<()> {
+    vps.install_guest_agent(&world.cluster)?;
     wait_for("the guest's agent", PATIENCE, || {
         Ok(world.vpsctl().json(&["domain", "guest", &vps.name]).ok())
     })?;

@@ -1,6 +1,5 @@
 //! Checks of the host's kernel, files and settings.
 
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
@@ -20,7 +19,6 @@ pub(super) fn check(context: &NodeContext, credentials: Option<&Credentials>) ->
         kvm(),
         huge_pages(),
         firmware(),
-        bridge(&context.bridge),
         state(&context.places.state),
         certificate(credentials),
         guests_unit(context),
@@ -48,19 +46,6 @@ fn firmware() -> Finding {
     let word = |is_there| if is_there { "installed" } else { "missing" };
     Finding::new("firmware", format!("BIOS {}, UEFI {}", word(has_bios()), word(has_uefi())))
         .warn_if(!has_bios() || !has_uefi(), "apt install seabios ovmf, and restart the agent")
-}
-
-fn bridge(name: &str) -> Finding {
-    let Ok(ports) = fs::read_dir(format!("/sys/class/net/{name}/brif")) else {
-        return Finding::new("bridge", format!("{name} is no bridge"))
-            .fail("set DROVER_BRIDGE, and restart the agent");
-    };
-    let is_tap = |port: &fs::DirEntry| {
-        Path::new("/sys/class/net").join(port.file_name()).join("tun_flags").exists()
-    };
-    let uplinks = ports.flatten().filter(|port| !is_tap(port)).count();
-    Finding::new("bridge", format!("ports of {name} beside its guests': {uplinks}"))
-        .warn_if(uplinks == 0, "unless this host routes for its guests, add the network card of the guests' network to the bridge")
 }
 
 fn state(dir: &Path) -> Finding {

@@ -22,6 +22,7 @@ use crate::certificates::Certificates;
 use crate::domain::NodeContext;
 use crate::error::blocking;
 use crate::meter::now_us;
+use crate::net::bridge_checks;
 use crate::storage::PoolFlag;
 
 const PROBE_TIME: Duration = Duration::from_secs(5);
@@ -55,6 +56,7 @@ impl CheckService for Checks {
         let credentials = self.certificates.credentials.borrow().clone();
         let local = blocking(move || {
             Ok([
+                bridge_checks::check(&context.bridge, &context.taps),
                 host::check(&context, credentials.as_deref()),
                 pools::check(&flags, &context.storage.view()),
             ]

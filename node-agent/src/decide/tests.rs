@@ -89,6 +89,7 @@ fn assigned(epoch: u64, role: Role) -> Wanted {
         memory: None,
         seed_slot: None,
         instance_id: String::new(),
+        password_hashes: Default::default(),
         cpu: None,
         cause: Default::default(),
     }))

@@ -341,6 +341,10 @@ fn for_people(error: &Error) -> String {
     match (failure(error), error) {
         (Failure::Absent, _) => "no agent runs inside the guest (qemu-guest-agent)".into(),
         (Failure::Silent, _) => "the agent inside the guest does not answer".into(),
+        // The default of RHEL and its rebuilds.
+        (_, Error::Vmm { status, .. }) if status.message().contains("has been disabled") => {
+            "the guest agent is not allowed to run commands (guest-exec)".into()
+        }
         (_, Error::Vmm { status, .. }) => printable(status.message()),
         _ => printable(&error.to_string()),
     }
@@ -360,6 +364,13 @@ fn size(bytes: u64) -> String {
 mod tests {
     use super::*;
     use crate::domain::guest_agent::FilesystemDisk;
+
+    #[test]
+    fn a_blocked_guest_exec_is_explained() {
+        let status = tonic::Status::failed_precondition("Command guest-exec has been disabled");
+        let error = Error::Vmm { call: "GuestAgentCall", status: Box::new(status) };
+        assert!(for_people(&error).contains("not allowed to run commands"));
+    }
 
     fn filesystem(name: &str, kind: &str, mountpoint: &str, disks: &[(&str, &str)]) -> Filesystem {
         let disk = |(serial, dev): &(&str, &str)| FilesystemDisk {

@@ -80,6 +80,8 @@ pub struct NodeContext {
     pub vmm: PathBuf,
     /// The bridge of interfaces that name none.
     pub bridge: String,
+    /// Keeps the taps of running domains in their bridges.
+    pub taps: crate::net::TapMonitor,
     /// The node's pools, and what is in them.
     pub storage: StorageHandle,
     /// Makes guests stand still while their disks are read.

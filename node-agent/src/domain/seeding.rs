@@ -6,7 +6,7 @@ use std::fs;
 use std::net::IpAddr;
 use std::path::Path;
 
-use drover_proto::v1::{NetworkInterface, Platform};
+use drover_proto::v1::{NetworkInterface, Platform, SourceCheck};
 use drover_types::{FieldError, HostName, SshKey, UserData};
 
 use crate::error::Error;
@@ -24,10 +24,13 @@ pub(super) fn seed_bytes(uid: &str, assigned: &Assigned) -> Result<Option<Vec<u8
     let host_name = HostName::parse(host_name).map_err(|rejection| rejection.at("host_name"));
     let interfaces = assigned.spec.interfaces.iter().enumerate();
     let by_xen = assigned.spec.platform() == Platform::Xen;
+    let firewall = assigned.spec.firewall.as_ref();
+    let anti_spoofing = firewall.is_some_and(|firewall| firewall.source_check() == SourceCheck::On);
     // One without a network is the guest's own business.
     let interfaces = interfaces.filter(|(_, interface)| !interface.network.is_empty());
-    let interfaces: Result<Vec<Interface>, FieldError> =
-        interfaces.map(|(index, interface)| configured(index, by_xen, interface)).collect();
+    let interfaces: Result<Vec<Interface>, FieldError> = interfaces
+        .map(|(index, interface)| configured(index, by_xen, anti_spoofing, interface))
+        .collect();
     // Another system with another instance: it takes the keys and addresses anew, and the domain's
     // own system does not take itself for a clone afterwards.
     let instance_id = if assigned.rescue {
@@ -40,6 +43,7 @@ pub(super) fn seed_bytes(uid: &str, assigned: &Assigned) -> Result<Option<Vec<u8
         host_name: host_name.map_err(in_words)?,
         ssh_keys: ssh_keys(uid, &cloud_init.ssh_authorized_keys),
         user_data: user_data(&cloud_init.user_data),
+        password_hashes: assigned.password_hashes.clone(),
         interfaces: interfaces.map_err(in_words)?,
     };
     seed.disk().map(Some).map_err(in_words)
@@ -72,6 +76,7 @@ fn in_words(error: FieldError) -> Error {
 fn configured(
     place: usize,
     by_xen: bool,
+    anti_spoofing: bool,
     interface: &NetworkInterface,
 ) -> Result<Interface, FieldError> {
     let field = |name: &str| format!("interfaces[{place}].{name}");
@@ -110,6 +115,7 @@ fn configured(
             addresses,
             gateways: gateways.collect::<Result<_, _>>()?,
             name_servers: name_servers.collect::<Result<_, _>>()?,
+            anti_spoofing,
         },
     })
 }
@@ -164,6 +170,7 @@ mod tests {
             memory: None,
             seed_slot: None,
             instance_id: UID.into(),
+            password_hashes: [("root".into(), "$6$salt$hash".into())].into(),
             cpu: None,
             cause: Default::default(),
         }
@@ -192,7 +199,14 @@ mod tests {
         let here = make(assigned(3, owner(), interfaces()));
         assert_eq!(here, make(assigned(4, incoming(), interfaces())));
         let text = String::from_utf8_lossy(&here);
-        let told = [UID, "web", "AAAAC3NzaC1lZDI1NTE5", "made by a tenant", "10.78.0.11/24"];
+        let told = [
+            UID,
+            "web",
+            "$6$salt$hash",
+            "AAAAC3NzaC1lZDI1NTE5",
+            "made by a tenant",
+            "10.78.0.11/24",
+        ];
         for words in told.iter().chain(&["10.78.0.1", "10.78.0.2", "52:54:00:00:00:01"]) {
             assert!(text.contains(words), "{words}");
         }

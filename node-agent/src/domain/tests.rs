@@ -86,6 +86,7 @@ impl Host {
             changed.clone(),
         ));
         let context = NodeContext {
+            taps: Default::default(),
             meter: crate::meter::Meter::open(&places.state, 0),
             storage: storage.unwrap().0,
             node: "host1".into(),

@@ -4,8 +4,10 @@
 //! operator sees whose it is and two domains never share one. The agent makes the tap, the VMM opens
 //! it by its name, and the agent removes it together with the domain.
 
+pub(crate) mod bridge_checks;
 pub mod firewall;
 mod ioctl;
+mod monitor;
 
 use std::fs;
 use std::io;
@@ -15,6 +17,7 @@ use std::path::PathBuf;
 use drover_proto::v1::NetworkInterface;
 
 use crate::error::Error;
+pub use monitor::TapMonitor;
 
 /// The agent's taps begin with this.
 const TAP_PREFIX: &str = "dv";
@@ -69,10 +72,7 @@ pub fn ensure_taps(
 ) -> Result<Vec<String>, Error> {
     let mut names = Vec::with_capacity(interfaces.len());
     for (index, interface) in interfaces.iter().enumerate() {
-        let bridge = match interface.bridge.as_str() {
-            "" => default_bridge,
-            other => other,
-        };
+        let bridge = bridge_for(interface, default_bridge);
         if !is_bridge(bridge) {
             return Err(Error::Domain(format!(
                 "interfaces[{index}].bridge: {bridge}: no such bridge on node {node}"
@@ -83,6 +83,10 @@ pub fn ensure_taps(
         names.push(name);
     }
     Ok(names)
+}
+
+fn bridge_for<'a>(interface: &'a NetworkInterface, default_bridge: &'a str) -> &'a str {
+    if interface.bridge.is_empty() { default_bridge } else { &interface.bridge }
 }
 
 fn ensure_tap(name: &str, uid: &str, bridge: &str, guest_mac: &str) -> Result<(), Error> {
@@ -182,6 +186,16 @@ fn fail(action: &'static str, name: &str) -> impl FnOnce(io::Error) -> Error {
 
 fn attribute(name: &str, attribute: &str) -> PathBuf {
     PathBuf::from("/sys/class/net").join(name).join(attribute)
+}
+
+/// Empty if the interface or the attribute does not exist.
+fn read_attribute(name: &str, which: &str) -> String {
+    fs::read_to_string(attribute(name, which)).unwrap_or_default().trim().to_owned()
+}
+
+fn is_up(name: &str) -> bool {
+    let flags = i32::from_str_radix(read_attribute(name, "flags").trim_start_matches("0x"), 16);
+    flags.is_ok_and(|flags| flags & libc::IFF_UP != 0)
 }
 
 fn exists(name: &str) -> bool {

@@ -41,6 +41,7 @@ fn assigned(role: Role) -> Wanted {
         memory: None,
         seed_slot: None,
         instance_id: String::new(),
+        password_hashes: Default::default(),
         cpu: None,
         cause: Default::default(),
     }))

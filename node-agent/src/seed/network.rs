@@ -15,6 +15,8 @@
 //!   which cloud-init fails to write ifupdown's file.
 //! - **An IPv6 gateway** is `gateway6`: until 22.4 a route to `::/0` becomes one to `::/64` in
 //!   ifupdown's file, and in every version one by a link-local gateway lacks its card there.
+//!   cloud-init has announced the removal of `gateway6`, for which `vendor_data.rs` has a fallback. A second
+//!   route with a higher metric is none: it crashes the NetworkManager renderer of 25.1 and 26.1.
 //! - Without netplan, `gateway4` and `gateway6` make cloud-init log a deprecation from 22.4 on.
 //! - 22.x writes all routes for networkd into one section, of which the last gateway counts.
 
@@ -56,6 +58,8 @@ pub enum Addressing {
         gateways: Vec<IpAddr>,
         /// Who resolves names.
         name_servers: Vec<IpAddr>,
+        /// The host drops packets from other addresses, such as those that SLAAC would add.
+        anti_spoofing: bool,
     },
 }
 
@@ -107,7 +111,7 @@ pub(super) fn validate(interfaces: &[Interface]) -> Result<(), FieldError> {
 
 impl Interface {
     fn validate(&self, field: &str) -> Result<(), FieldError> {
-        let Addressing::Static { addresses, gateways, name_servers } = &self.addressing else {
+        let Addressing::Static { addresses, gateways, name_servers, .. } = &self.addressing else {
             return Ok(());
         };
         if addresses.is_empty() {
@@ -157,7 +161,13 @@ pub(super) fn config(interfaces: &[Interface]) -> Value {
             Addressing::Dhcp => {
                 ethernet.insert("dhcp4".into(), true.into());
             }
-            Addressing::Static { addresses, gateways, name_servers } => {
+            Addressing::Static { addresses, gateways, name_servers, anti_spoofing } => {
+                // Without an IPv6 gateway, the default route comes from router advertisements.
+                let needs_router = addresses.iter().any(|prefix| prefix.address.is_ipv6())
+                    && !gateways.iter().any(IpAddr::is_ipv6);
+                if *anti_spoofing && !needs_router {
+                    ethernet.insert("accept-ra".into(), false.into());
+                }
                 ethernet.insert("dhcp4".into(), false.into());
                 let cidr = |p: &Prefix| format!("{}/{}", p.address, p.bits);
                 ethernet.insert("addresses".into(), addresses.iter().map(cidr).collect());
@@ -184,7 +194,7 @@ fn add_gateways(ethernet: &mut Map<String, Value>, addresses: &[Prefix], gateway
             IpAddr::V6(_) => ("gateway6", 128, IpAddr::V6(Ipv6Addr::UNSPECIFIED)),
         };
         if is_neighbour && gateway.is_ipv4() {
-            routes.push(json!({ "to": "0.0.0.0/0", "via": text, "on-link": true }));
+            routes.push(json!({ "to": "0.0.0.0/0", "via": text }));
             continue;
         }
         if !is_neighbour {

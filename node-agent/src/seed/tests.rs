@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use drover_types::{ADDRESSES_MAX, INTERFACES_MAX, MacAddress, SSH_KEY_BYTES_MAX};
 
 use super::network::NAME_SERVERS_MAX;
+use super::vendor_data::KEYLESS_USERS_MAX;
 use super::*;
 
 const KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJ ann@example.org";
@@ -14,6 +15,7 @@ fn seed() -> Seed {
         host_name: HostName::parse("web1.example.org").unwrap(),
         ssh_keys: vec![key(KEY)],
         user_data: "#!/bin/sh\necho \"hello\"\n".into(),
+        password_hashes: BTreeMap::new(),
         interfaces: vec![
             interface(0, &[("192.0.2.7", 24), ("2001:db8::7", 64)], &["192.0.2.1", "2001:db8::1"]),
             Interface { place: 2, by_xen: false, mac: mac(2), addressing: Addressing::Dhcp },
@@ -42,6 +44,7 @@ fn interface(place: usize, addresses: &[(&str, u8)], gateways: &[&str]) -> Inter
         addresses: addresses.iter().map(|(address, bits)| prefix(address, *bits)).collect(),
         gateways: gateways.iter().map(|text| ip(text)).collect(),
         name_servers: vec![ip("192.0.2.53")],
+        anti_spoofing: true,
     };
     Interface { place, by_xen: false, mac: mac(place), addressing }
 }
@@ -65,6 +68,14 @@ fn json_file(disk: &[u8], name: &str) -> Value {
     serde_json::from_str(&file(disk, name)).unwrap()
 }
 
+fn vendor_part(disk: &[u8], name: &str) -> Option<String> {
+    let text = file(disk, "vendor-data");
+    let parts: Vec<Value> =
+        serde_json::from_str(text.strip_prefix("#cloud-config-archive").unwrap()).unwrap();
+    let part = parts.iter().find(|part| part["filename"] == format!("drover-{name}"))?;
+    part["content"].as_str().map(str::to_owned)
+}
+
 /// The field that is refused.
 fn refused(change: impl FnOnce(&mut Seed)) -> String {
     let mut seed = seed();
@@ -72,7 +83,7 @@ fn refused(change: impl FnOnce(&mut Seed)) -> String {
     seed.disk().unwrap_err().field
 }
 
-/// What cloud-init looks for is there: the label (in both places that have one), the three files
+/// What cloud-init looks for is there: the label (in both places that have one), the files
 /// under their long names, and in them what was asked for.
 #[test]
 fn the_disk_says_what_was_asked_for() {
@@ -85,7 +96,7 @@ fn the_disk_says_what_was_asked_for() {
         let label = filesystem.read_volume_label_from_root_dir().unwrap();
         assert_eq!(label.as_deref(), Some("CIDATA"));
     }
-    assert_eq!(files(&disk), ["meta-data", "user-data", "network-config"]);
+    assert_eq!(files(&disk), ["meta-data", "user-data", "network-config", "vendor-data"]);
     let expected = json!({
         "instance-id": "b0000000-0000-4000-8000-000000000001",
         "local-hostname": "web1.example.org",
@@ -97,8 +108,11 @@ fn the_disk_says_what_was_asked_for() {
         "enp0s1": {
             "match": { "macaddress": "52:54:00:12:34:00" },
             "dhcp4": false,
+            "accept-ra": false,
             "addresses": ["192.0.2.7/24", "2001:db8::7/64"],
-            "routes": [{ "to": "0.0.0.0/0", "via": "192.0.2.1", "on-link": true }],
+            "routes": [
+                { "to": "0.0.0.0/0", "via": "192.0.2.1" },
+            ],
             "gateway6": "2001:db8::1",
             "nameservers": { "addresses": ["192.0.2.53"] },
         },
@@ -142,7 +156,7 @@ fn the_same_seed_makes_the_same_bytes() {
 #[test]
 fn no_user_data_is_an_empty_configuration() {
     let disk = Seed { user_data: String::new(), ..seed() }.disk().unwrap();
-    assert_eq!(file(&disk, "user-data"), "#cloud-config\n{}\n");
+    assert_eq!(file(&disk, "user-data"), "#cloud-config \n{}\n");
 }
 
 /// cloud-init gives the keys of `meta-data` to the default user alone.
@@ -154,7 +168,7 @@ fn users_without_a_key_get_the_domains_keys() {
     };
     let with_option = format!("from=\"10.0.0.0/8\" {KEY}");
     let users = "#cloud-config\nusers:\n- name: deploy\n- ann\n- {name: x, ssh_import_id: gh:x}\n";
-    let vendor_data = file(&disk(users, &[KEY, &with_option]), "vendor-data");
+    let vendor_data = vendor_part(&disk(users, &[KEY, &with_option]), "keys").unwrap();
     let keys = json!([KEY, with_option]);
     let expected = format!(
         "#cloud-config
@@ -169,7 +183,7 @@ users:
     let with_default = users.replace("- ann", "- default");
     let only_own = "#cloud-config\nusers:\n- {name: x, ssh_authorized_keys: [mine]}\n";
     for (user_data, keys) in [(&*with_default, &[KEY][..]), (only_own, &[KEY]), (users, &[])] {
-        assert_eq!(files(&disk(user_data, keys)).len(), 3, "{user_data}");
+        assert_eq!(vendor_part(&disk(user_data, keys), "keys"), None, "{user_data}");
     }
 }
 
@@ -196,6 +210,7 @@ fn the_largest_seed_fits() {
         host_name: HostName::parse(&format!("{}.a", "h".repeat(HostName::BYTES_MAX - 2))).unwrap(),
         ssh_keys: vec![key(&line); SSH_KEYS_BYTES_MAX / SSH_KEY_BYTES_MAX],
         user_data,
+        password_hashes: (0..17).map(|n| (format!("{n:'>32}"), "h".repeat(128))).collect(),
         interfaces: interfaces.collect(),
     };
     let disk = seed.disk().unwrap();
@@ -241,6 +256,7 @@ fn addresses_that_make_no_sense_are_refused_by_name() {
             addresses: addresses.to_vec(),
             gateways: gateways.iter().map(|text| ip(text)).collect(),
             name_servers: vec![ip("::1"); name_servers],
+            anti_spoofing: true,
         };
         refused(|s| s.interfaces[1].addressing = addressing)
     };
@@ -252,4 +268,54 @@ fn addresses_that_make_no_sense_are_refused_by_name() {
     assert_eq!(with(&[four], &["2001:db8::1"], 0), "interfaces[1].gateways[0]");
     assert_eq!(with(&[six], &["2001:db8::1", "2001:db8::2"], 0), "interfaces[1].gateways[1]");
     assert_eq!(with(&[six], &[], NAME_SERVERS_MAX + 1), "interfaces[1].name_servers");
+}
+
+#[test]
+fn router_advertisements_are_accepted_only_where_they_are_useful() {
+    let accept_ra =
+        |interface| network::config(&[interface])["ethernets"]["enp0s1"]["accept-ra"].take();
+    let mut ipv4_only = interface(0, &[("192.0.2.7", 24)], &[]);
+    assert_eq!(accept_ra(ipv4_only.clone()), false);
+    assert_eq!(accept_ra(interface(0, &[("2001:db8::7", 64)], &[])), Value::Null);
+    if let Addressing::Static { anti_spoofing, .. } = &mut ipv4_only.addressing {
+        *anti_spoofing = false;
+    }
+    assert_eq!(accept_ra(ipv4_only), Value::Null);
+}
+
+#[test]
+fn nuageinit_sees_no_cloud_config_that_creates_its_default_user() {
+    for (body, space) in [
+        ("{\"ssh_pwauth\":true}", " "),
+        ("users: [default, ann]", " "),
+        ("users: [ann]\nssh_authorized_keys: [key]", " "),
+        ("users: [{name: ann, ssh_authorized_keys: [key]}]", ""),
+    ] {
+        assert_eq!(
+            user_data(&format!("#cloud-config\n{body}")),
+            format!("#cloud-config{space}\n{body}")
+        );
+    }
+}
+
+/// Runs the boothook in a shell, with `cat` in place of `chpasswd`.
+#[test]
+fn each_password_is_applied_once_and_user_names_stay_text() {
+    let guest = tempfile::tempdir().unwrap();
+    let boot = |hash: &str| {
+        let password_hashes = [("o'$((1))".into(), hash.into())].into();
+        let hook =
+            vendor_part(&Seed { password_hashes, ..seed() }.disk().unwrap(), "passwords").unwrap();
+        let hook = format!("chpasswd() {{ cat; }}\n{}", hook.replace("/var/lib/cloud", "."));
+        let ran = std::process::Command::new("sh")
+            .args(["-c", &hook])
+            .current_dir(&guest)
+            .output()
+            .unwrap();
+        assert!(ran.status.success(), "{ran:?}");
+        String::from_utf8(ran.stdout).unwrap()
+    };
+    assert_eq!(boot("$6$a$first"), "o'$((1)):$6$a$first\n");
+    assert_eq!(boot("$6$a$first"), "");
+    assert_eq!(boot("$6$b$second"), "o'$((1)):$6$b$second\n");
 }

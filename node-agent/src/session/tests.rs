@@ -145,6 +145,7 @@ async fn a_node(dir: &tempfile::TempDir) -> NodeHandle {
         crate::storage::start(&[], "host1", &places.state, quiescer.clone(), changed.clone());
     let (storage, _) = started.await.unwrap();
     let context = NodeContext {
+        taps: Default::default(),
         meter: crate::meter::Meter::open(dir.path(), 0),
         storage,
         node: "host1".into(),

@@ -103,7 +103,8 @@ Examples:
     Resize(ResizeArgs),
     /// Replace a disk's content by an image's; what the disk holds is lost
     ///
-    /// The domain must be stopped, and stays so.
+    /// The domain must be stopped, and stays so. Passwords in its earlier cloud-config are removed:
+    /// set a new one with `domain set-password --allow-restart`.
     #[command(after_help = "\
 Examples:
   vpsctl domain reinstall web1                            the image that the disk was made of
@@ -141,10 +142,10 @@ Examples:
     },
     /// Show what the agent inside the guest reports: its system, its addresses
     Guest(DomainName),
-    /// Set a user's password inside the guest, through the agent there
+    /// Set a user's password inside the guest
     ///
     /// The password is asked for on a terminal, and otherwise read from the standard input, where
-    /// one line is expected. It is kept nowhere.
+    /// one line is expected. The guest agent sets it at once, and it is stored nowhere.
     #[command(after_help = "Example:\n  vpsctl domain set-password web1 --user debian < password")]
     SetPassword {
         #[command(flatten)]
@@ -152,6 +153,9 @@ Examples:
         /// The user inside the guest
         #[arg(long, value_name = "USER", default_value = "root", value_parser = parse::user)]
         user: String,
+        /// Without a guest agent, store a hash for cloud-init and restart the domain if it is running
+        #[arg(long)]
+        allow_restart: bool,
     },
     /// Attach to the serial console: its history first, then what it prints
     ///

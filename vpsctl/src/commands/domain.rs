@@ -101,8 +101,8 @@ pub(super) async fn run(context: &Context, command: DomainCommand) -> Result<(),
             lifecycle::restore(context, name.domain, &detach).await
         }
         DomainCommand::Guest(name) => lifecycle::guest(context, name.domain).await,
-        DomainCommand::SetPassword { name, user } => {
-            lifecycle::set_password(context, name.domain, user).await
+        DomainCommand::SetPassword { name, user, allow_restart } => {
+            lifecycle::set_password(context, name.domain, user, allow_restart).await
         }
         DomainCommand::Console(args) => console::run(context, args).await,
         DomainCommand::Vnc(args) => screen::vnc(context, args).await,

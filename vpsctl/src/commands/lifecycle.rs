@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 
 use drover_proto::v1::{
-    DiskResize, DomainState, EndRescueRequest, GetGuestRequest, ReinstallDomainRequest,
-    RescueDomainRequest, ResizeDomainRequest, SaveDomainRequest, SetGuestPasswordRequest,
-    StartDomainRequest, domain_service_client::DomainServiceClient,
+    DiskResize, DomainState, EndRescueRequest, GetGuestRequest, GetOperationRequest,
+    ReinstallDomainRequest, RescueDomainRequest, ResizeDomainRequest, SaveDomainRequest,
+    SetGuestPasswordRequest, StartDomainRequest, domain_service_client::DomainServiceClient,
+    operation_service_client::OperationServiceClient,
 };
 use drover_types::{MemoryBytes, Vcpus};
 
@@ -24,6 +25,7 @@ use crate::{
         human::{enum_name, short},
         json, pages,
     },
+    wait,
 };
 
 pub(super) async fn resize(context: &Context, args: ResizeArgs) -> Result<(), Error> {
@@ -72,6 +74,7 @@ pub(super) async fn reinstall(context: &Context, args: ReinstallArgs) -> Result<
         disk,
         image: args.image.unwrap_or_default(),
         keep_image: false,
+        root_password: String::new(),
         cloud_init,
     };
     let operation = call!(context, DomainServiceClient::reinstall_domain, request)?;
@@ -124,6 +127,7 @@ pub(super) async fn set_password(
     context: &Context,
     name: String,
     user: String,
+    allow_restart: bool,
 ) -> Result<(), Error> {
     let password = new_password().await?;
     let request = SetGuestPasswordRequest {
@@ -131,10 +135,22 @@ pub(super) async fn set_password(
         name: name.clone(),
         user: user.clone(),
         password,
+        allow_restart,
     };
-    call!(context, call_guest, DomainServiceClient::set_guest_password, request)?;
-    let json = || Ok(format!("{}\n", serde_json::json!({ "name": name, "user": user })));
-    context.answer(json, || format!("{user} has a new password in {}\n", short(&name)))
+    let set = call!(context, call_guest, DomainServiceClient::set_guest_password, request)?;
+    let id = short(&name);
+    let text = if !set.operation.is_empty() {
+        let request = GetOperationRequest { name: set.operation };
+        let restart = call!(context, OperationServiceClient::get_operation, request)?;
+        wait::succeeded(wait::finished(&context.cluster, restart).await?)?;
+        format!("{id} was restarted: cloud-init sets the password of {user} during this boot\n")
+    } else if set.at_next_boot {
+        format!("cloud-init sets the password of {user} when {id} next boots\n")
+    } else {
+        format!("{user} has a new password in {id}\n")
+    };
+    let json = serde_json::json!({ "name": name, "user": user, "at_next_boot": set.at_next_boot });
+    context.answer(|| Ok(format!("{json}\n")), || text)
 }
 
 #[cfg(test)]

@@ -404,9 +404,13 @@ impl DomainService for Scripted {
         &self,
         request: Request<SetGuestPasswordRequest>,
     ) -> Answer<SetGuestPasswordResponse> {
-        let SetGuestPasswordRequest { name, user, password, .. } = request.into_inner();
+        let SetGuestPasswordRequest { name, user, password, allow_restart, .. } =
+            request.into_inner();
         self.did(format!("password of {user} in {name}: {password}"));
-        Ok(Response::new(SetGuestPasswordResponse {}))
+        Ok(Response::new(SetGuestPasswordResponse {
+            at_next_boot: allow_restart,
+            operation: String::new(),
+        }))
     }
     not_scripted! {
         update_domain: UpdateDomainRequest => Domain,

@@ -183,6 +183,14 @@ fn a_guest_is_shown() {
     assert_eq!(json["interfaces"][0]["addresses"][0], "10.0.0.5/24");
 }
 
+#[test]
+fn a_password_that_waits_for_a_boot_is_not_reported_as_set() {
+    let member = Member::start(Script::default());
+    let args = ["domain", "set-password", "web1", "--allow-restart"];
+    let ended = run_with_input(member.address(), &args, b"s3cret\n");
+    assert_eq!(ended.stdout, "cloud-init sets the password of root when web1 next boots\n");
+}
+
 /// A password comes from the standard input, is never an argument and never repeated.
 #[test]
 fn a_password_is_one_line_of_the_input() {

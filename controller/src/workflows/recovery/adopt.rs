@@ -105,6 +105,7 @@ fn take_assignment(domain: &mut DomainRecord, assignment: &Assignment) {
     }
     domain.generation_id.clone_from(&assignment.generation_id);
     domain.instance_id.clone_from(&assignment.instance_id);
+    domain.password_hashes.clone_from(&assignment.password_hashes);
     domain.seed_slot = assignment.seed_slot;
     domain.cpu.clone_from(&assignment.cpu);
     let memory = assignment.memory.as_ref().map(|_| domain_id(domain).memory_volume().to_string());

@@ -1,5 +1,7 @@
 //! What operators do to one domain with its disks: resize, reinstall, rescue, save.
 
+mod network_faults;
+mod passwords;
 mod saves;
 mod shutdowns;
 mod sizes;

@@ -123,6 +123,7 @@ impl<'a> DiskRestore<'a> {
             // It is deleted afterwards: the disk must not be said to be made of it.
             keep_image: true,
             cloud_init: None,
+            root_password: String::new(),
         };
         let under_way = |operation: &str| Some((place, operation.to_owned(), image.clone()));
         self.state.borrow_mut().under_way = under_way("");

@@ -118,7 +118,7 @@ fn grows(lab: &mut Lab, growth: Growth, growth_message: &str) {
 #[test]
 fn a_grown_disk_waits_for_its_filesystem() {
     let by_hand = "type in the guest: growpart /dev/vda 1 && resize2fs /dev/vda1, or reboot it, \
-                   where cloud-init is";
+                   and cloud-init grows the filesystem";
     for (growth, said, expected) in [
         (Growth::Grown, "/ has 3 GiB now", "/ has 3 GiB now".to_owned()),
         (Growth::Unspecified, "", format!("volumes/vm-0 has 3 GiB; {by_hand}")),

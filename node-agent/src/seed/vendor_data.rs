@@ -1,0 +1,146 @@
+//! `vendor-data`: the provider's additions to the tenant's user data, as a cloud-config archive.
+//!
+//! Most parts are scripts, because a key in the tenant's cloud-config, such as `packages` or `bootcmd`,
+//! replaces the vendor's. cloud-init runs a boothook early in every boot, and a shell script once per
+//! instance, after its own modules. No script may fail: cloud-init would report the boot as failed.
+
+use drover_types::{DefinedUsers, UserData};
+use serde_json::{Value, json};
+
+use super::{Addressing, Seed};
+
+/// Most users that get the domain's SSH keys, so that the seed fits on its disk.
+pub(super) const KEYLESS_USERS_MAX: usize = 64;
+
+/// Installs in the background after cloud-init has finished: an unreachable mirror does not delay the
+/// boot, and the tenant's scripts do not find the package manager locked.
+const INSTALL_GUEST_AGENT: &str = r#"
+command -v qemu-ga >/dev/null && exit 0
+[ -e /etc/cloud/no-guest-agent ] && exit 0
+[ -n "$(ip -4 route show default; ip -6 route show default)" ] || exit 0
+if [ "$1" != install ]; then
+    if [ -d /run/systemd/system ]; then
+        systemd-run --quiet --no-block --unit=install-guest-agent \
+            --property=After=cloud-final.service /bin/sh "$0" install
+    else
+        (timeout 3600 cloud-init status --wait; sh "$0" install) \
+            </dev/null >/var/log/install-guest-agent.log 2>&1 &
+    fi
+    exit 0
+fi
+if command -v apt-get; then
+    # apt-daily may hold the lock.
+    for pause in 20 60 0; do timeout 600 apt-get -q update && break; sleep "$pause"; done
+    DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1 \
+        apt-get -qy -o DPkg::Lock::Timeout=600 --no-install-recommends install qemu-guest-agent
+elif command -v dnf; then
+    dnf -y install qemu-guest-agent
+elif command -v zypper; then
+    zypper --non-interactive install qemu-guest-agent
+elif command -v apk; then
+    apk add --update-cache qemu-guest-agent
+fi
+command -v qemu-ga || exit 0
+if [ -d /run/systemd/system ]; then
+    systemctl --no-block start qemu-guest-agent
+else
+    rc-update add qemu-guest-agent default && rc-service qemu-guest-agent start
+fi
+"#;
+
+/// Both functions take a user and a hash. The guest records the salts that it has applied, so that a
+/// later boot does not undo a change by `passwd`.
+const PASSWORD_FUNCTIONS: &str = r#"
+applied=/var/lib/cloud/drover-passwords
+set_password() {
+    printf '%s:%s\n' "$1" "$2" | chpasswd -e && printf '%s\n' "${2%\$*}" >> "$applied"
+}
+set_password_once() {
+    grep -qsxF "${2%\$*}" "$applied" || set_password "$@"
+}
+"#;
+
+/// For cloud-init 27 and later, which may ignore `gateway6`. Uses `$mac` and `$gateway`.
+const ADD_IPV6_ROUTE: &str = r#"
+[ -z "$(ip -6 route show default)" ] || exit 0
+[ "$(cloud-init --version 2>&1 | sed 's/.* //; s/\..*//')" -ge 27 ] || exit 0
+device=$(grep -lx "$mac" /sys/class/net/*/address | head -n 1 | cut -d/ -f5)
+ip -6 route add default via "$gateway" dev "$device" onlink metric 2048
+"#;
+
+/// The content of `vendor-data`.
+pub(super) fn render(seed: &Seed, keys: &[&str]) -> String {
+    const BOOTHOOK: &str = "text/cloud-boothook";
+    const SCRIPT: &str = "text/x-shellscript";
+    let users = UserData::read(seed.user_data.as_bytes()).ok().and_then(|data| data.users());
+    let parts = [
+        ("keys", "text/cloud-config", users.and_then(|users| user_keys(&users, keys))),
+        ("name-servers", BOOTHOOK, name_servers(seed)),
+        ("ipv6-route", BOOTHOOK, ipv6_route(seed)),
+        ("passwords", BOOTHOOK, passwords(seed, "set_password_once")),
+        // At a first boot, user data creates users and sets passwords after the boothook.
+        ("first-passwords", SCRIPT, passwords(seed, "set_password")),
+        ("guest-agent", SCRIPT, Some(script(INSTALL_GUEST_AGENT))),
+    ];
+    let parts = parts.into_iter().filter_map(|(name, kind, content)| {
+        Some(json!({ "filename": format!("drover-{name}"), "type": kind, "content": content? }))
+    });
+    format!("#cloud-config-archive\n{:#}\n", parts.collect::<Value>())
+}
+
+fn script(body: &str) -> String {
+    format!("#!/bin/sh\n{}\nexit 0\n", body.trim())
+}
+
+fn passwords(seed: &Seed, function: &str) -> Option<String> {
+    let quote = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
+    let calls = seed
+        .password_hashes
+        .iter()
+        .map(|(user, hash)| format!("{function} {} {}", quote(user), quote(hash)));
+    let calls: Vec<String> = calls.collect();
+    (!calls.is_empty()).then(|| script(&format!("{PASSWORD_FUNCTIONS}{}", calls.join("\n"))))
+}
+
+fn ipv6_route(seed: &Seed) -> Option<String> {
+    seed.interfaces.iter().find_map(|interface| {
+        let Addressing::Static { gateways, .. } = &interface.addressing else { return None };
+        let gateway = gateways.iter().find(|gateway| gateway.is_ipv6())?;
+        Some(script(&format!("mac={} gateway={gateway}{ADD_IPV6_ROUTE}", interface.mac)))
+    })
+}
+
+/// On Alpine, cloud-init writes name servers only to `/etc/network/interfaces`, where nothing reads them.
+/// Its `resolv_conf` module would also take the file from NetworkManager on other distributions.
+fn name_servers(seed: &Seed) -> Option<String> {
+    let servers = seed.interfaces.iter().flat_map(|interface| match &interface.addressing {
+        Addressing::Static { name_servers, .. } => name_servers.as_slice(),
+        Addressing::Dhcp => &[],
+    });
+    let servers: Vec<String> = servers.map(ToString::to_string).collect();
+    (!servers.is_empty()).then(|| {
+        script(&format!(
+            "[ -e /etc/alpine-release ] || exit 0\n\
+             grep -qs ^nameserver /etc/resolv.conf || printf 'nameserver %s\\n' {} >> /etc/resolv.conf",
+            servers.join(" ")
+        ))
+    })
+}
+
+/// Gives the keys to the users that would have none; `None` where there is no such user.
+fn user_keys(users: &DefinedUsers, keys: &[&str]) -> Option<String> {
+    const APPEND: &str = "list(append)+dict(no_replace,recurse_list)+str()";
+    if users.has_default || users.without_key.is_empty() || keys.is_empty() {
+        return None;
+    }
+    let users = users.without_key.iter().take(KEYLESS_USERS_MAX).enumerate();
+    // The keys stand there once: YAML's anchor is the one thing that JSON lacks.
+    let users = users.map(|(index, name)| {
+        let keys = if index == 0 { format!("&keys {}", json!(keys)) } else { "*keys".to_owned() };
+        format!("- {{\"name\": {}, \"ssh_authorized_keys\": {keys} }}\n", json!(name))
+    });
+    let users: String = users.collect();
+    Some(format!(
+        "#cloud-config\nmerge_how: \"{APPEND}\"\nmerge_type: \"{APPEND}\"\nusers:\n{users}"
+    ))
+}
