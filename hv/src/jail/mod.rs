@@ -18,8 +18,8 @@
 //! its guest reboots, and a migration goes on, without an agent. A disk that is attached later is shown to it by the
 //! agent ([`root::show_to`]).
 //!
-//! A wall that cannot be built is left out, and the guest runs with the others: the agent looks from outside
-//! which ones there are, and says what a node lacks.
+//! The jail fails closed: a VMM that cannot get its own user and root directory, leave the host's network or install
+//! its system call filter refuses to start. Landlock is optional; the agent logs when a host lacks it.
 
 pub mod files;
 pub mod root;
@@ -32,7 +32,10 @@ use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
 use rustix::process::{DumpableBehavior, Gid, Resource, Rlimit, Uid, setrlimit};
-use rustix::thread::{CapabilitySet, CapabilitySets, LinkNameSpaceType, move_into_link_name_space};
+use rustix::thread::{
+    CapabilitySet, CapabilitySets, LinkNameSpaceType, UnshareFlags, move_into_link_name_space,
+    unshare_unsafe,
+};
 
 use crate::config::{DomainConfig, FirmwareConfig};
 use crate::firmware;
@@ -41,8 +44,6 @@ pub use seccomp::{ThreadKind, Violation, restrict};
 /// Users of domains: systemd's list of ranges has this one as unused, and so have distributions.
 const FIRST_USER: u32 = 0x7000_0000;
 const USERS: u32 = 1 << 27;
-/// The user that a VMM stays when its disks cannot be given to one of its own.
-const ROOT: u32 = 0;
 /// The lowest nice value that a thread may take is 20 less this: the threads of a migration and the vCPUs
 /// of a guest that has arrived raise their priority ([`machine`](crate::machine)).
 const NICE_LIMIT: u64 = 30;
@@ -75,7 +76,7 @@ pub fn user_of(domain_uid: &str) -> u32 {
 /// directory is built on `workplace`, an existing directory of the host that it needs no more by its path.
 ///
 /// # Errors
-/// When it cannot give up its rights: then it must not run a guest.
+/// When the jail is incomplete: the process must not run a guest then.
 pub fn enter(
     user: u32,
     config: &DomainConfig,
@@ -84,10 +85,7 @@ pub fn enter(
     violation: Violation,
     workplace: &Path,
 ) -> Result<(), JailError> {
-    let left = network.map(leave_network);
-    if let Some(Err(error)) = &left {
-        tracing::warn!(%error, "the VMM stays in the host's network");
-    }
+    network.map(leave_network).transpose()?;
     let limits = [(Resource::Nice, NICE_LIMIT), (Resource::Core, 0)];
     for (resource, limit) in limits {
         let limit = Rlimit { current: Some(limit), maximum: Some(limit) };
@@ -99,33 +97,29 @@ pub fn enter(
     // What lies in /proc is not seen from inside.
     let groups = Vec::from_iter(ring_group());
     let volumes = volumes_of(config);
-    let mut user = user;
-    let given = volumes.iter().try_for_each(|path| volumes::give(path, user));
-    let shut = given.and_then(|()| root::shut(&volumes, &boot_files(config), state_dir, workplace));
-    if let Err(error) = shut {
-        tracing::warn!(%error, "the VMM stays root, without capabilities");
-        user = ROOT;
-        volumes.iter().try_for_each(|path| volumes::give(path, user))?;
-    }
+    volumes.iter().try_for_each(|path| volumes::give(path, user))?;
+    root::shut(&volumes, &boot_files(config), state_dir, workplace)?;
     let owner = (Some(Uid::from_raw(user)), Some(Gid::from_raw(user)));
     rustix::fs::chown(state_dir, owner.0, owner.1)
         .map_err(JailError::at(format!("giving {} to the VMM", state_dir.display())))?;
     drop_rights(user, &groups)?;
-    let has_network = !matches!(left, Some(Ok(())));
+    let has_network = network.is_none();
     if let Err(error) = files::restrict(state_dir, has_network) {
         tracing::warn!(%error, "the VMM runs without Landlock");
     }
-    if let Err(error) = seccomp::restrict_process(violation, has_network) {
-        tracing::warn!(%error, "the VMM may make every system call");
-    }
-    Ok(())
+    seccomp::restrict_process(violation, has_network)
+        .map_err(JailError::at("installing the system call filter"))
 }
 
+/// Joins the empty network namespace at this path. The path vanishes if the agent has just exited; a new namespace
+/// isolates as well.
 fn leave_network(network: &Path) -> Result<(), JailError> {
-    let failed = || JailError::at(format!("joining the network namespace {}", network.display()));
-    let namespace = File::open(network).map_err(failed())?;
-    let kind = Some(LinkNameSpaceType::Network);
-    move_into_link_name_space(namespace.as_fd(), kind).map_err(io::Error::from).map_err(failed())
+    let left = match File::open(network) {
+        Ok(shared) => move_into_link_name_space(shared.as_fd(), Some(LinkNameSpaceType::Network)),
+        // SAFETY: the process keeps its descriptors.
+        Err(_) => unsafe { unshare_unsafe(UnshareFlags::NEWNET) },
+    };
+    left.map_err(JailError::at("leaving the host's network namespace"))
 }
 
 /// Has the C library read the host's time zone. It does so once, when it first converts a time, and that would be
@@ -195,6 +189,8 @@ fn boot_files(config: &DomainConfig) -> Vec<PathBuf> {
     if let Some(uefi) = config.firmware.as_ref().and_then(FirmwareConfig::uefi) {
         paths.extend([uefi.code.clone(), uefi.variables.clone()]);
     }
+    paths.sort_unstable();
+    paths.dedup();
     paths
 }
 
@@ -211,5 +207,59 @@ mod tests {
         for uid in ["ffffffff-ffff-ffff-ffff-ffffffffffff", "", "web"] {
             assert!((FIRST_USER..FIRST_USER + USERS).contains(&user_of(uid)));
         }
+    }
+
+    /// Each case enters the jail in a child process, which runs this test again. Needs root.
+    #[test]
+    fn a_vmm_is_jailed_or_does_not_start() {
+        const CHILD: &str = "DROVER_TEST_JAIL";
+        if let Some(dir) = std::env::var_os(CHILD) {
+            return enter_and_report(Path::new(&dir));
+        }
+        if !rustix::process::geteuid().is_root() {
+            return;
+        }
+        for (mode, has_workplace, expected) in [
+            (0o600, true, "user 1879048192, host visible: false, volume writable: true"),
+            (0o400, true, "refused: giving user 1879048192 read and write access"),
+            (0o600, false, "refused: making an empty root directory"),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let volume = File::create(dir.path().join("volume")).unwrap();
+            rustix::fs::fchmod(volume, rustix::fs::Mode::from_raw_mode(mode)).unwrap();
+            std::fs::write(dir.path().join("kernel"), "").unwrap();
+            std::fs::create_dir(dir.path().join("state")).unwrap();
+            if has_workplace {
+                std::fs::create_dir(dir.path().join("run")).unwrap();
+            }
+            let child = std::process::Command::new(std::env::current_exe().unwrap())
+                .args(["--nocapture", "--exact", "jail::tests::a_vmm_is_jailed_or_does_not_start"])
+                .env(CHILD, dir.path())
+                .output()
+                .unwrap();
+            assert!(String::from_utf8_lossy(&child.stdout).contains(expected), "{child:?}");
+        }
+    }
+
+    fn enter_and_report(dir: &Path) {
+        let [volume, kernel, state, run, network] =
+            ["volume", "kernel", "state", "run", "vanished"].map(|name| dir.join(name));
+        let config = serde_json::json!({
+            "uid": "u", "name": "domains/a", "epoch": 1, "vcpus": 1, "memory_bytes": 1 << 27,
+            "kernel": kernel, "initramfs": kernel, "disks": [{ "path": volume }],
+        });
+        let config = serde_json::from_value(config).unwrap();
+        if let Err(error) =
+            enter(FIRST_USER, &config, &state, Some(&network), Violation::Refuse, &run)
+        {
+            return println!("refused: {error}");
+        }
+        let created = File::create(state.join("exit.json")).unwrap();
+        println!(
+            "user {}, host visible: {}, volume writable: {}",
+            rustix::fs::fstat(created).unwrap().st_uid,
+            Path::new("/etc").exists(),
+            std::fs::write(volume, "data").is_ok()
+        );
     }
 }

@@ -83,8 +83,7 @@ const COMMON: &[c_long] = &[
     libc::SYS_seccomp,
 ];
 
-/// For a thread that starts others. The kernel has no way to tell them from processes here: these would have the
-/// same filter and jail.
+/// For a thread that starts others. [`allow_only_threads`] narrows both calls for the whole process.
 const THREADS: &[c_long] = &[libc::SYS_clone, libc::SYS_clone3];
 
 /// What a volume's requests are made of.
@@ -248,8 +247,33 @@ pub(super) fn restrict_process(violation: Violation, has_network: bool) -> io::R
     install(violation, &calls, &requests)?;
     let network = if has_network { &[] } else { NETWORK };
     enforce(&forbid(&[NEVER, network]).map_err(io::Error::other)?)?;
+    allow_only_threads()?;
     let _ = VIOLATION.set(violation);
     Ok(())
+}
+
+/// Keeps `clone` from creating a process, and with it a user namespace, which the kernel denies to a new thread.
+///
+/// A filter cannot read the flags of `clone3`, so that call fails with ENOSYS and glibc falls back to `clone`. This
+/// happens for ordinary threads, and is therefore not logged.
+fn allow_only_threads() -> io::Result<()> {
+    let filters = || -> Result<[BpfProgram; 2], seccompiler::BackendError> {
+        let architecture = std::env::consts::ARCH.try_into()?;
+        let filter = |call, rules, action| {
+            SeccompFilter::new([(call, rules)].into(), SeccompAction::Allow, action, architecture)
+                .and_then(BpfProgram::try_from)
+        };
+        let thread_flag = SeccompCmpOp::MaskedEq(libc::CLONE_THREAD as u64);
+        let is_process = SeccompCondition::new(0, SeccompCmpArgLen::Dword, thread_flag, 0)?;
+        let is_process = SeccompRule::new(vec![is_process])?;
+        Ok([
+            filter(libc::SYS_clone, vec![is_process], SeccompAction::KillProcess)?,
+            filter(libc::SYS_clone3, vec![], SeccompAction::Errno(libc::ENOSYS as u32))?,
+        ])
+    };
+    let [clone, clone3] = filters().map_err(io::Error::other)?;
+    enforce(&clone)?;
+    load(&clone3, 0)
 }
 
 /// Restricts the calling thread further, when the process is in a jail.
@@ -290,11 +314,16 @@ fn install(violation: Violation, calls: &[&[c_long]], requests: &[(u64, u64)]) -
     enforce(&compile(violation, calls, requests).map_err(io::Error::other)?)
 }
 
+/// Adds a filter whose refusals the kernel logs.
 fn enforce(filter: &BpfProgram) -> io::Result<()> {
+    load(filter, libc::SECCOMP_FILTER_FLAG_LOG)
+}
+
+fn load(filter: &BpfProgram, flags: libc::c_ulong) -> io::Result<()> {
     let program =
         libc::sock_fprog { len: filter.len() as u16, filter: filter.as_ptr().cast_mut().cast() };
     // Without SPEC_ALLOW, older kernels slow down speculation for the guest's vCPUs too.
-    let flags = libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW | libc::SECCOMP_FILTER_FLAG_LOG;
+    let flags = flags | libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
     let operation = libc::SECCOMP_SET_MODE_FILTER;
     // SAFETY: the kernel reads the program, which lives until the call returns.
     match unsafe { libc::syscall(libc::SYS_seccomp, operation, flags, &raw const program) } {
@@ -362,6 +391,9 @@ mod tests {
             ("connect", Some(libc::SIGSYS), true),
             ("code", Some(libc::SIGSYS), false),
             ("open", None, false),
+            ("fork", Some(libc::SIGSYS), true),
+            ("clone3", None, false),
+            ("thread as vCPU", None, false),
             ("open as vCPU", Some(libc::SIGSYS), false),
             ("ring as vCPU", Some(libc::SIGSYS), false),
             ("terminal as vCPU", Some(libc::SIGSYS), false),
@@ -382,6 +414,9 @@ mod tests {
 
     fn attempt_in_thread(attempt: &str) {
         rustix::thread::set_no_new_privs(true).unwrap();
+        // As in a VMM: with several arenas, a new thread may open a file to count the CPUs.
+        // SAFETY: a known parameter.
+        unsafe { libc::mallopt(libc::M_ARENA_MAX, 1) };
         let (mode, attempt) = attempt.split_once(": ").unwrap();
         let violation = <Violation as clap::ValueEnum>::from_str(mode, false).unwrap();
         restrict_process(violation, false).unwrap();
@@ -394,6 +429,17 @@ mod tests {
             match attempt {
                 "exec" => drop(libc::execve(path, std::ptr::null(), std::ptr::null())),
                 "connect" => drop(libc::socket(libc::AF_INET, libc::SOCK_STREAM, 0)),
+                "fork" => {
+                    if libc::syscall(libc::SYS_clone, libc::SIGCHLD, 0, 0, 0, 0) == 0 {
+                        libc::_exit(0);
+                    }
+                }
+                // Without the filter, these arguments give EINVAL.
+                "clone3" => drop(libc::syscall(libc::SYS_clone3, 0, 0)),
+                "thread as vCPU" => {
+                    std::thread::spawn(|| {}).join().unwrap();
+                    libc::_exit(0);
+                }
                 "code" => {
                     let (access, flags) = (
                         libc::PROT_READ | libc::PROT_EXEC,

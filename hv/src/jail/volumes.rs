@@ -23,8 +23,11 @@ const READ_WRITE: u16 = 6;
 /// # Errors
 /// When the user cannot open it then either. A server of network files may let nobody but one user in.
 pub fn give(path: &Path, user: u32) -> Result<(), JailError> {
-    try_give(path, user)
-        .map_err(JailError::at(format!("letting user {user} open {}", path.display())))
+    try_give(path, user).map_err(JailError::at(format!(
+        "giving user {user} read and write access to {} (check its mode, and that its filesystem is \
+         writable and lets root change owners)",
+        path.display()
+    )))
 }
 
 fn try_give(path: &Path, user: u32) -> io::Result<()> {
@@ -72,9 +75,6 @@ fn access_list(user: u32) -> Vec<u8> {
 
 /// Asks the filesystem whether `user` may read and write, which a server of network files decides itself.
 fn may_open(found: &OwnedFd, user: u32) -> io::Result<()> {
-    if user == super::ROOT {
-        return Ok(());
-    }
     let flags = libc::AT_EACCESS | libc::AT_EMPTY_PATH;
     // SAFETY: setfsuid and setfsgid take numbers, and change the calling thread's access to files alone.
     // faccessat2 reads an empty string that lives for ever.
