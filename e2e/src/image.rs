@@ -78,6 +78,14 @@ pub fn ensure_kernel() -> Result<PathBuf> {
     Ok(ensure("kernel")?.join("kernel.tar"))
 }
 
+/// The stock kernel of `alpine` or `debian11`, and the content of an initramfs with its modules and the guests' init.
+/// A lab must have been started, which builds that init.
+pub fn ensure_stock_kernel(distribution: &str) -> Result<(PathBuf, Vec<u8>)> {
+    let dir = ensure(&format!("kernel-{distribution}"))?;
+    let init = paths::guest_target_dir().join("release/drover-guest");
+    Ok((dir.join("vmlinuz"), initramfs::with_modules(&init, &dir.join("modules"))?))
+}
+
 /// A medium that boots this kernel by a BIOS and by UEFI, in `folder`.
 pub fn make_medium(
     kernel: &Path,

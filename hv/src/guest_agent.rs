@@ -9,6 +9,8 @@
 //! The agent is a program of the tenant, and its answers are untrusted: they are bounded in size
 //! and time, parsed before they are used, and never logged.
 
+mod mounts;
+
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use std::sync::Arc;

@@ -32,6 +32,7 @@ pub mod firmware;
 pub mod guest_agent;
 pub mod jail;
 pub mod loader;
+mod log_limit;
 pub mod machine;
 pub mod memory;
 mod meter;

@@ -147,6 +147,10 @@ impl VmmService for Server {
         let request = request.into_inner();
         let timeout = detach_timeout(request.timeout).map_err(VmmError::from)?;
         let serial = request.serial.clone();
+        let view = self.vmm.view();
+        if let (Some(disk), Some(agent)) = (view.xen_name(&serial), view.guest_agent()) {
+            agent.check_unmounted(disk).await.map_err(Status::failed_precondition)?;
+        }
         let mut status = self.vmm.view().watch();
         self.vmm.request(Request::DetachDisk(request)).await?;
         let gone = status.wait_for(|status| {

@@ -31,6 +31,7 @@ mod verbs;
 mod world;
 mod xen;
 mod xen_import;
+mod xen_kernels;
 
 use std::process::ExitCode;
 use std::time::Instant;
@@ -80,6 +81,8 @@ const LONG: &[&str] = &[
     "xen_import::a_guest_of_xen_tools_moves_in",
     "xen_import::eight_vcpus_start_and_move",
     "xen_import::fio_verifies_over_twenty_moves",
+    "xen_kernels::alpine_boots_and_migrates",
+    "xen_kernels::debian_11_keeps_a_busy_disk",
 ];
 
 /// Tests mostly wait for guests, which are twice as fast where the hosts' timers may be late.
@@ -114,6 +117,7 @@ fn main() -> ExitCode {
         jail::TESTS,
         xen::TESTS,
         xen_import::TESTS,
+        xen_kernels::TESTS,
     ]
     .concat();
     for name in LONG {

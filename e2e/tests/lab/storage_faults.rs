@@ -114,6 +114,7 @@ fn a_disk_returns_errors(world: &mut World) -> Result<()> {
         break_disk(world, HOST)?;
         let broken = wait_disk(world, &guest, "errors", |d| d.failed > 2)?;
         lost_nothing(&broken)?;
+        world.wait_domain("web1", "reports it", |d| d.state_reason.contains("I/O errors"))?;
         let pool = wait_pool(world, HOST, "failed")?;
         println!("  the pool: {}", pool["state_reason"]);
         has_event(world, HOST, "POOL_TROUBLED")?;

@@ -108,6 +108,11 @@ fn a_guest_of_xen_moves(world: &mut World) -> Result<()> {
                  sudo mkfs.ext4 -q $x && echo $x";
     let name = vps.run(&world.cluster, other)?;
     println!("  another disk is {}", name.trim());
+    vps.run(&world.cluster, &format!("sudo mount {} /mnt", name.trim()))?;
+    let refused = vpsctl.call(&["volume", "detach", "data"])?;
+    ensure!(refused.err.contains("is mounted"), "a mounted disk: {}{}", refused.out, refused.err);
+    world.wait_domain("vps1", "without the error", |domain| domain.state_reason.is_empty())?;
+    vps.run(&world.cluster, "sudo touch /mnt/file && sudo umount /mnt")?;
     vpsctl.run(&["volume", "detach", "data"])?;
     let name = name.trim();
     vps.run(

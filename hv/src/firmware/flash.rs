@@ -7,14 +7,17 @@
 //! from which the next boot reads it.
 //!
 //! The firmware programs byte after byte, and says when it is done; only then are the bytes written to
-//! the store, durably, as its order of writes is what keeps variables whole when a host dies.
+//! the store, durably, as its order of writes is what keeps variables whole when a host dies. These commits
+//! bypass the disks' rate limits, so they have a limit of their own ([`VariableFlash::delay`]).
 
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
 
 use drover_types::FieldError;
 use vm_memory::{Bytes, GuestAddress};
 
+use crate::log_limit::limited;
 use crate::machine::migratable::{MachineState, StateSection};
 use crate::memory::GuestMemory;
 use crate::state::{self, StateError, kind};
@@ -24,6 +27,11 @@ use crate::virtio::blk::{Volume, is_zero};
 const BLOCK_BYTES: u64 = 4096;
 /// Erased flash. Programming only clears bits.
 const ERASED: u8 = 0xff;
+
+/// What a commit costs for each block: a guest sustains 100 blocks a second.
+const BLOCK_COST: Duration = Duration::from_millis(10);
+/// The cost that may be outstanding before the guest waits: 2,000 blocks, so that a boot is not slowed down.
+const BURST: Duration = Duration::from_secs(20);
 
 /// Largest store, bytes: a volume of 1 MiB in LVM's largest usual units. So a disk is not taken for one.
 pub const STORE_BYTES_MAX: u64 = 64 << 20;
@@ -51,6 +59,8 @@ pub struct VariableFlash {
     bytes: u64,
     store: OnceLock<Arc<Volume>>,
     state: Mutex<Registers>,
+    /// When the cost of all commits so far has elapsed.
+    paid_at: Mutex<Instant>,
 }
 
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -75,7 +85,14 @@ impl VariableFlash {
     pub fn new(memory: GuestMemory, at: Range<u64>, store: Option<Arc<Volume>>) -> Self {
         let (start, bytes) = (GuestAddress(at.start), at.end - at.start);
         let store = store.map_or_else(OnceLock::new, OnceLock::from);
-        Self { memory, start, bytes, store, state: Mutex::default() }
+        Self {
+            memory,
+            start,
+            bytes,
+            store,
+            state: Mutex::default(),
+            paid_at: Mutex::new(Instant::now()),
+        }
     }
 
     /// Before the guest boots: replaces the variables of a new domain, which are in memory, by those in
@@ -155,6 +172,17 @@ impl VariableFlash {
         true
     }
 
+    /// How long a vCPU that has written to the flash must wait before it runs again.
+    pub fn delay(&self, now: Instant) -> Duration {
+        let paid_at = self.paid_at.lock().unwrap_or_else(PoisonError::into_inner);
+        paid_at.saturating_duration_since(now + BURST)
+    }
+
+    fn charge(&self, bytes: u64) {
+        let mut paid_at = self.paid_at.lock().unwrap_or_else(PoisonError::into_inner);
+        *paid_at = Instant::now().max(*paid_at) + BLOCK_COST * bytes.div_ceil(BLOCK_BYTES) as u32;
+    }
+
     fn execute(&self, registers: &mut Registers, offset: u64, byte: u8) {
         if let Some((at, original)) = registers.status_at.take() {
             self.put(at, original);
@@ -197,6 +225,7 @@ impl VariableFlash {
     fn store(&self, registers: &mut Registers) {
         let Range { start, end } = registers.changed;
         let (Some(store), false) = (self.store.get(), start == end) else { return };
+        self.charge(end - start);
         let mut bytes = vec![0; (end - start) as usize];
         let done = self.memory.read_slice(&mut bytes, GuestAddress(self.start.0 + start));
         if let Some((at, original)) =
@@ -214,7 +243,7 @@ impl VariableFlash {
             Ok(()) => registers.changed = 0..0,
             // Tried again with the next change.
             Err(error) => {
-                tracing::error!(%error, "the guest's UEFI variables cannot be written to their volume");
+                limited!(error, %error, "the guest's UEFI variables cannot be written to their volume");
             }
         }
     }
@@ -408,5 +437,19 @@ mod tests {
         write(&destination, 2, &[0x33, command::READ]);
         assert_eq!(std::fs::read(other.path()).unwrap()[1..3], [0x77, 0x33]);
         assert_ne!(*destination.registers(), *source.registers());
+    }
+
+    #[test]
+    fn commits_beyond_the_burst_delay_the_guest() {
+        let (file, start) = (store(), Instant::now());
+        let flash = flash(file.path());
+        flash.charge(2000 * BLOCK_BYTES);
+        assert_eq!(flash.delay(Instant::now()), Duration::ZERO);
+        let before = flash.delay(start);
+        // Two bytes, but the commit spans all four blocks.
+        write(&flash, 0, &[command::PROGRAM, 0]);
+        write(&flash, BYTES - 1, &[command::PROGRAM, 0, command::READ]);
+        assert!(flash.delay(start) >= before + 4 * BLOCK_COST);
+        assert_eq!(flash.delay(Instant::now() + 4 * BLOCK_COST), Duration::ZERO);
     }
 }

@@ -1,6 +1,7 @@
 //! Routes the guest's accesses to ports and addresses to the machine's devices.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use kvm_ioctls::VmFd;
 
@@ -71,14 +72,23 @@ impl Bus for Devices {
         }
     }
 
-    fn write_memory(&self, address: u64, data: &[u8]) {
-        if !self.flash.as_ref().is_some_and(|flash| flash.write(address, data)) {
-            self.pci.write_memory(address, data);
+    fn write_memory(&self, address: u64, data: &[u8]) -> Duration {
+        if let Some(flash) = &self.flash
+            && flash.write(address, data)
+        {
+            return flash.delay(Instant::now());
         }
+        self.pci.write_memory(address, data);
+        Duration::ZERO
     }
 }
 
 impl Devices {
+    /// Whether this is a Xen guest that has connected to none of its disks.
+    pub fn disks_await_driver(&self) -> bool {
+        self.xen.as_ref().is_some_and(|xen| xen.disks_await_driver())
+    }
+
     /// Types on the console that the guest uses; returns how many bytes were taken.
     pub fn type_in(&self, bytes: &[u8]) -> usize {
         let taken = self.xen.as_ref().and_then(|xen| xen.type_in(bytes));

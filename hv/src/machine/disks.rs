@@ -218,12 +218,11 @@ impl Machine {
         }
     }
 
-    /// Cancels a removal request. Returns false when it is too late, as the guest has ejected the disk. One that
-    /// knows Xen does so at once.
+    /// Cancels a removal request. Returns false when it is too late, as the guest has ejected the disk.
     pub fn cancel_removal(&self, slot: u8) -> bool {
-        match self.xen {
-            Some(_) => self.by_xen(|removal| removal != Removal::None) & 1 << slot == 0,
-            None => self.devices.pci.hot_plug().cancel_removal(slot),
+        match (&self.xen, self.disk_in(slot).map(|index| &self.disks[index])) {
+            (Some(xen), Some(Attached::Xen(device, _))) => xen.cancel_removal(*device),
+            _ => self.devices.pci.hot_plug().cancel_removal(slot),
         }
     }
 

@@ -525,6 +525,9 @@ fn vcpus(
     if config.hyper_v {
         hyper_v::add_registers(&mut msrs);
     }
+    if config.xen {
+        msrs.retain(|msr| *msr != xen::HYPERCALL_MSR);
+    }
     let mut vcpus = Vec::new();
     let mut first = Vec::new();
     for index in 0..config.vcpus {

@@ -50,8 +50,8 @@ pub trait Bus: Send + Sync {
     fn write_port(&self, port: u16, data: &[u8]) -> Option<GuestExit>;
     /// Handles a read of an address without RAM.
     fn read_memory(&self, address: u64, data: &mut [u8]);
-    /// Handles a write to an address without RAM.
-    fn write_memory(&self, address: u64, data: &[u8]);
+    /// Handles a write to an address without RAM. Returns how long a rate limit delays the vCPU.
+    fn write_memory(&self, address: u64, data: &[u8]) -> Duration;
 }
 
 /// Called when the guest ends, on a vCPU's thread. It must not block.
@@ -311,6 +311,8 @@ fn answer<T>(reply: &SyncSender<T>, value: T) {
 enum RunResult {
     /// The exit was handled: run on.
     Continue,
+    /// The same after a delay. A command ends the delay, so that it cannot hold up a migration.
+    ContinueAfter(Duration),
     /// A signal or `immediate_exit` interrupted it.
     Interrupted,
     /// The guest has ended.
@@ -380,6 +382,7 @@ impl Runner {
                     wait = self.debt.due();
                 }
                 RunResult::Continue => {}
+                RunResult::ContinueAfter(delay) => wait = delay,
                 RunResult::GuestEnded(exit) => return LeaveReason::GuestEnded(exit),
             }
             let next = match wait {
@@ -407,7 +410,7 @@ impl Runner {
         self.flag.set(1);
         loop {
             match self.enter() {
-                RunResult::Continue => {}
+                RunResult::Continue | RunResult::ContinueAfter(_) => {}
                 RunResult::Interrupted => return None,
                 RunResult::GuestEnded(exit) => return Some(exit),
             }
@@ -429,7 +432,9 @@ impl Runner {
                 }
             }
             Ok(VcpuExit::MmioRead(address, data)) => self.bus.read_memory(address, data),
-            Ok(VcpuExit::MmioWrite(address, data)) => self.bus.write_memory(address, data),
+            Ok(VcpuExit::MmioWrite(address, data)) => {
+                return RunResult::ContinueAfter(self.bus.write_memory(address, data));
+            }
             Ok(VcpuExit::Hyperv) => hyper_v::answer(self.fd.get_kvm_run()),
             Ok(VcpuExit::Unsupported(KVM_EXIT_XEN)) => {
                 let xen = self.xen.as_ref();

@@ -20,6 +20,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use super::clock::StoppedClock;
 use super::migratable::StateSection;
+use super::xen::HYPERCALL_MSR;
 use crate::loader::{self, BootProtocol, LoadedKernel};
 use crate::state::{self, Decoder, Encoder, StateError, kind};
 
@@ -139,6 +140,12 @@ pub(super) fn set_entry(fd: &VcpuFd, kernel: &LoadedKernel) -> Result<(), VcpuSt
 }
 
 impl VcpuStates {
+    /// Xen's hypercall MSR has the number of Hyper-V's guest OS id, so older VMMs save it for Xen guests. Writing it
+    /// makes KVM overwrite guest page 0 and, on a vCPU that has not started, switch to Xen's 32-bit layout.
+    fn is_restored(&self, msr: u32) -> bool {
+        msr != HYPERCALL_MSR || self.msrs.contains(&msr)
+    }
+
     /// Saves the state of a vCPU that is out of the guest.
     pub(super) fn save(&mut self, fd: &VcpuFd, index: u32) -> Result<StateSection, VcpuStateError> {
         let mp_state = check("reading the MP state", fd.get_mp_state())?;
@@ -216,6 +223,7 @@ impl VcpuStates {
         check("setting extended control registers", fd.set_xcrs(&xcrs))?;
         check("setting debug registers", fd.set_debug_regs(&debug))?;
         check("setting the local APIC", fd.set_lapic(&lapic))?;
+        msrs.retain(|msr| self.is_restored(msr.index));
         msrs.retain(|msr| msr.index != MSR_TSC || clock.is_some());
         let tsc = msrs.iter_mut().find(|msr| msr.index == MSR_TSC);
         if let (Some(tsc), Some(clock)) = (tsc, clock) {
@@ -413,5 +421,12 @@ mod tests {
         for msr in [0x480, 0xc1, 0x186, 0xc001_0200, 0x38f] {
             assert!(!is_saved(msr), "{msr:#x}");
         }
+    }
+
+    #[test]
+    fn the_hypercall_msr_in_an_older_state_is_skipped_for_xen_only() {
+        let xen = VcpuStates { msrs: vec![MSR_TSC], cpuid: Vec::new() };
+        assert!(!xen.is_restored(HYPERCALL_MSR) && xen.is_restored(MSR_TSC_DEADLINE));
+        assert!(VcpuStates { msrs: vec![HYPERCALL_MSR], ..xen }.is_restored(HYPERCALL_MSR));
     }
 }

@@ -45,6 +45,7 @@ use super::xen_devices::{EventPorts, OnEject, XenDevices};
 use crate::config::DomainConfig;
 use crate::console::Console;
 use crate::jail::{ThreadKind, restrict};
+use crate::log_limit::limited;
 use crate::memory::{self, GuestMemory, PAGE_BYTES};
 use crate::state::{self, kind};
 use crate::virtio::{Served, VirtioDevice};
@@ -63,7 +64,7 @@ const INTERDOMAIN: u32 = 2;
 const FIRST_SLOT: u32 = 16;
 /// The first leaf of a hypervisor, and the register by which a guest asks for its page of hypercalls.
 const FIRST_LEAF: u32 = 0x4000_0000;
-const HYPERCALL_MSR: u32 = 0x4000_0000;
+pub(super) const HYPERCALL_MSR: u32 = 0x4000_0000;
 /// Where a message to the local APIC of vCPU 0 goes.
 const APIC_MESSAGE: u32 = 0xfee0_0000;
 const VERSION_OF_SECTIONS: u32 = 1;
@@ -253,6 +254,15 @@ impl XenGuest {
         self.events.wake();
     }
 
+    /// Returns false if the guest has already released the device.
+    pub(super) fn cancel_removal(&self, device: Device) -> bool {
+        self.xen().cancel_removal(device)
+    }
+
+    pub(super) fn disks_await_driver(&self) -> bool {
+        self.devices.disks_await_driver.load(Ordering::Relaxed)
+    }
+
     pub(super) fn removal(&self, device: Device) -> Removal {
         self.xen().removal(device)
     }
@@ -278,7 +288,7 @@ impl XenGuest {
         }
         for order in orders {
             if let Err(error) = self.carry_out(None, &order) {
-                tracing::warn!(?order, %error, "KVM refuses what a Xen guest needs");
+                limited!(warn, ?order, %error, "KVM refuses what a Xen guest needs");
             }
         }
     }
@@ -343,7 +353,7 @@ impl XenGuest {
         let mut result = outcome.result;
         for order in outcome.orders {
             if let Err(error) = self.carry_out(Some(index), &order) {
-                tracing::warn!(vcpu = index, ?order, %error, "KVM refuses what a Xen guest asks for");
+                limited!(warn, vcpu = index, ?order, %error, "KVM refuses what a Xen guest asks for");
                 result = -i64::from(libc::EINVAL);
             }
         }
@@ -426,7 +436,7 @@ impl XenGuest {
             std::mem::take(&mut *vcpu.orders.lock().unwrap_or_else(PoisonError::into_inner));
         for order in orders {
             if let Err(error) = self.set_up(vcpu, order) {
-                tracing::warn!(vcpu = index, ?order, %error, "KVM refuses what a Xen guest asks for");
+                limited!(warn, vcpu = index, ?order, %error, "KVM refuses what a Xen guest asks for");
             }
         }
     }

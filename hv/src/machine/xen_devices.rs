@@ -17,6 +17,7 @@ use vmm_sys_util::ioctl::ioctl_with_ref;
 use super::migratable::{MachineState, MigratableError, StateSection};
 use super::vm_state::mismatch;
 use super::xen::{TWO_LEVELS, done, request};
+use crate::log_limit::limited;
 use crate::memory::GuestMemory;
 use crate::virtio::{Events, ForeignQueue, ForeignRing, Served, VirtioDevice};
 use crate::xen::{
@@ -96,6 +97,8 @@ pub(super) struct XenDevices {
     memory: GuestMemory,
     /// The guest comes from elsewhere and has not been told yet to announce its addresses.
     has_arrived: AtomicBool,
+    /// The guest has disks, and has connected to none of them.
+    pub(super) disks_await_driver: AtomicBool,
     on_eject: OnEject,
 }
 
@@ -114,6 +117,7 @@ impl XenDevices {
             grants: Arc::default(),
             memory,
             has_arrived,
+            disks_await_driver: AtomicBool::new(false),
             on_eject,
         }
     }
@@ -174,7 +178,7 @@ impl XenDevices {
                     let (queues, features) = self.queues(held, &connection);
                     held.rings = connection.rings;
                     if let Err(error) = self.listen(held, listen) {
-                        tracing::warn!(?device, %error, "KVM refuses a port of a Xen guest's device");
+                        limited!(warn, ?device, %error, "KVM refuses a port of a Xen guest's device");
                         return false;
                     }
                     held.served.connect(queues, features);
@@ -186,6 +190,10 @@ impl XenDevices {
                 (self.on_eject)();
             }
         }
+        let all = self.all();
+        let mut disks = all.iter().filter(|held| held.device.class == Class::Disk).peekable();
+        let unused = disks.peek().is_some() && disks.all(|held| xen.awaits_driver(held.device));
+        self.disks_await_driver.store(unused, Ordering::Relaxed);
     }
 
     /// Has KVM pass on what the guest sends to the device's ports.
@@ -237,7 +245,7 @@ impl XenDevices {
                 tracing::warn!(?device, reason, "a Xen guest's device is not served any more")
             };
             let connection =
-                xen.is_connected(device).then(|| xen.connection(device).inspect_err(spoilt));
+                xen.is_served(device).then(|| xen.connection(device).inspect_err(spoilt));
             let connected = if let Some(Ok(connection)) = connection {
                 let queues = self.queues(held, &connection);
                 held.rings = connection.rings;

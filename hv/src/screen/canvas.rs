@@ -7,6 +7,7 @@ use vm_memory::Bytes;
 
 use super::mode::{Mode, PIXEL_BYTES};
 use crate::firmware::fw_cfg::{FwCfg, RAMFB, RAMFB_BYTES};
+use crate::log_limit::limited;
 use crate::memory::GuestMemory;
 
 /// The picture is read at most so often, whoever asks.
@@ -76,7 +77,7 @@ impl Canvas {
             Ok(mode) => mode,
             Err(reason) => {
                 if self.refused.replace(file) != Some(file) {
-                    tracing::warn!(%reason, "the guest's picture cannot be shown");
+                    limited!(warn, %reason, "the guest's picture cannot be shown");
                 }
                 None
             }

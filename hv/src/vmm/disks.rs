@@ -191,6 +191,10 @@ impl Supervisor {
             slot: disk.slot.map_or(0, u32::from),
             detaching: is_detaching(disk, detaching),
         });
+        let xen_names = (config.disks.iter().enumerate())
+            .filter(|(_, disk)| config.xen && !is_detaching(disk, detaching))
+            .map(|(index, disk)| (disk.serial.clone(), config.xen_name(disk, index)));
+        self.view.set_xen_names(xen_names.collect());
         self.view.set_disks(disks.collect());
     }
 }

@@ -531,7 +531,7 @@ impl Supervisor {
     /// How the VMM ends after this exit of the guest; `None` when the machine starts again.
     fn end_after(&self, exit: GuestExit) -> Option<ExitRecord> {
         match (&exit, self.options.config.on_reboot) {
-            (GuestExit::Reboot, OnReboot::Restart) => None,
+            (GuestExit::Reboot | GuestExit::SoftReset, OnReboot::Restart) => None,
             _ => Some(exit.into()),
         }
     }
@@ -618,5 +618,11 @@ mod tests {
             assert_eq!(reason(&supervisor, GuestExit::Reboot), after);
             assert_eq!(reason(&supervisor, GuestExit::Shutdown), Some(ExitReason::Shutdown));
         }
+    }
+
+    #[test]
+    fn a_soft_reset_after_a_panic_is_a_reboot() {
+        let exit = with_panic(GuestExit::SoftReset, Some("Kernel panic".into()));
+        assert_eq!(ExitRecord::from(exit).reason, ExitReason::Reboot);
     }
 }

@@ -1,11 +1,13 @@
 //! What the API reads and uses of a VMM without its supervisor: status, console, counters.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use drover_proto::agent::v1::ObservedMigration;
 use drover_proto::v1::Firmware;
 use drover_proto::vmm::v1::{DiskStatus, VmmState, VmmStatus};
+use drover_types::XenDisk;
 use tokio::sync::watch;
 
 use crate::config::{DomainConfig, FirmwareConfig};
@@ -16,7 +18,11 @@ use crate::machine::clock::UptimeClock;
 use crate::machine::{Devices, Machine};
 use crate::meter;
 use crate::screen::Screen;
+use crate::virtio::blk::health::has_failed_disk;
 use crate::virtio::net::NetCounters;
+
+/// A Xen guest that has connected no disk this long after its start is reported.
+const DISK_DRIVER_WAIT_MS: u64 = 60_000;
 
 /// The status of a VMM and the parts of its machine that the API uses. The supervisor and a
 /// migration's thread update it.
@@ -28,6 +34,8 @@ pub struct VmmView {
     pub screen: Arc<Screen>,
     status: watch::Sender<VmmStatus>,
     parts: Mutex<MachineHandles>,
+    /// By serial number.
+    xen_names: Mutex<BTreeMap<String, XenDisk>>,
 }
 
 /// Handles to parts of the present machine, which can be used without owning the machine.
@@ -57,6 +65,7 @@ impl VmmView {
             screen: Arc::new(Screen::new(&config.name)),
             status: watch::Sender::new(status),
             parts: Mutex::default(),
+            xen_names: Mutex::default(),
         }
     }
 
@@ -70,7 +79,7 @@ impl VmmView {
         self.status.subscribe()
     }
 
-    /// Adds what changes all the time: counters and uptime, and a panic on the console.
+    /// Adds what changes all the time: counters and uptime, and faults of a running guest.
     pub fn fill(&self, mut status: VmmStatus) -> VmmStatus {
         let parts = self.parts.lock().unwrap_or_else(PoisonError::into_inner);
         for counters in &parts.counters {
@@ -82,12 +91,23 @@ impl VmmView {
             let uptime = parts.uptime.as_ref().and_then(UptimeClock::uptime);
             status.uptime_ms = uptime.map_or(0, |uptime| uptime.as_millis() as u64);
         }
-        if status.state == VmmState::Running as i32
-            && let Some(panic) = self.console.panic()
-        {
-            status.state_reason = format!("the guest's console says: {panic}");
+        if status.state == VmmState::Running as i32 {
+            let unused = parts.devices.as_ref().is_some_and(|all| all.disks_await_driver());
+            let unused_ms = if unused { status.uptime_ms } else { 0 };
+            if let Some(fault) = fault(self.console.panic(), has_failed_disk(), unused_ms) {
+                status.state_reason = fault;
+            }
         }
         status
+    }
+
+    /// The name of an attached disk in a Xen guest, unless its removal has begun.
+    pub fn xen_name(&self, serial: &str) -> Option<XenDisk> {
+        self.xen_names.lock().unwrap_or_else(PoisonError::into_inner).get(serial).copied()
+    }
+
+    pub(super) fn set_xen_names(&self, names: BTreeMap<String, XenDisk>) {
+        *self.xen_names.lock().unwrap_or_else(PoisonError::into_inner) = names;
     }
 
     /// The devices of the present machine.
@@ -170,6 +190,23 @@ impl VmmView {
     }
 }
 
+/// Describes the most serious fault of a guest that counts as running.
+fn fault(panic: Option<String>, has_failed_disk: bool, disks_unused_ms: u64) -> Option<String> {
+    if let Some(panic) = panic {
+        return Some(format!("the guest's console says: {panic}"));
+    }
+    let fault = if has_failed_disk {
+        "a disk has had I/O errors on the host (failed storage, or a lost NFS lock): check the \
+         pool, then stop and start the domain"
+    } else if disks_unused_ms >= DISK_DRIVER_WAIT_MS {
+        "the guest has connected none of its Xen disks: it needs a kernel with CONFIG_XEN_PVH and \
+         xen-blkfront in its initramfs, or a domain with virtio devices"
+    } else {
+        return None;
+    };
+    Some(fault.to_owned())
+}
+
 fn firmware(config: &DomainConfig) -> Firmware {
     match config.active_firmware() {
         None => Firmware::Unspecified,
@@ -202,5 +239,13 @@ mod tests {
             last = now;
         }
         assert_eq!(view.status().sequence, last, "reading is no change");
+    }
+
+    #[test]
+    fn disk_faults_of_a_running_guest_are_reported() {
+        assert_eq!(fault(None, false, DISK_DRIVER_WAIT_MS - 1), None);
+        assert!(fault(None, false, DISK_DRIVER_WAIT_MS).unwrap().contains("CONFIG_XEN_PVH"));
+        assert!(fault(None, true, 0).unwrap().contains("stop and start"));
+        assert!(fault(Some("Kernel panic".into()), true, 0).unwrap().ends_with("Kernel panic"));
     }
 }

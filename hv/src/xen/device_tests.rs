@@ -394,6 +394,39 @@ fn a_disk_comes_and_goes() {
     assert!(guest.0.fits(&guest.1));
 }
 
+/// Linux before 5.14 answers Closing with Closing while the disk is mounted.
+#[test]
+fn a_disk_that_the_guest_keeps_is_served_after_a_migration() {
+    let memory = memory::create_for_xen(MEMORY_BYTES, SHARED_PAGES).unwrap();
+    let mut guest = Store(Xen::new(1, "web", ""), memory);
+    let (disk, unused) = (Device::disk(1), Device::disk(2));
+    let offer = DiskOffer { sectors: 8, block_bytes: 512, rings: 1, is_read_only: false };
+    for device in [disk, unused] {
+        guest.0.add_disk(device, &offer);
+        let port = guest.0.ports.open(Port::Unbound { remote: 0, vcpu: 0 }).unwrap();
+        guest.write(device, &[("ring-ref", 8), ("event-channel", port), ("state", 3)]);
+    }
+    guest.agree(disk, true);
+    assert!(!guest.0.awaits_driver(disk) && guest.0.awaits_driver(unused));
+    guest.0.request_removal(disk);
+    guest.0.request_removal(unused);
+    guest.write(disk, &[("state", 5)]);
+    assert_eq!(guest.agree(disk, true), []);
+    assert!(guest.0.cancel_removal(disk));
+
+    guest.0 = tests::restored(&guest.0);
+    assert!(guest.0.is_served(disk) && !guest.0.is_served(unused));
+    assert_eq!(guest.0.removal(disk), Removal::None);
+    guest.0.request_removal(disk);
+    assert_eq!(guest.0.removal(disk), Removal::Requested);
+    assert!(guest.0.cancel_removal(disk));
+
+    guest.write(disk, &[("state", 6)]);
+    assert!(!guest.0.is_served(disk));
+    guest.agree(disk, true);
+    assert!(guest.0.remove_closed(disk) && !guest.0.cancel_removal(disk));
+}
+
 proptest! {
     /// I6: whatever is in a ring and in the grants, a device gets only pages of the guest's memory.
     #[test]

@@ -7,6 +7,7 @@ use super::block::{INDIRECT_SEGMENTS_MAX, NOTES_BYTES};
 use super::grants::GrantTable;
 use super::store::Store;
 use super::{NOTES_START, Port, Xen};
+use crate::log_limit::limited;
 use crate::memory::{GuestMemory, PAGE_BYTES};
 
 /// The states.
@@ -82,6 +83,11 @@ impl Device {
     /// Where the guest writes.
     fn front(self) -> String {
         format!("/local/domain/1/device/{}/{}", self.name(), self.number)
+    }
+
+    /// A node that only the VMM reads. It is in the store so that it migrates.
+    fn removal_cancelled(self) -> String {
+        format!("{}/removal-cancelled", self.back())
     }
 
     /// Where the hypervisor writes.
@@ -262,8 +268,21 @@ impl Xen {
     pub(crate) fn request_removal(&mut self, device: Device) {
         if let Some(store) = &mut self.store {
             store.put(format!("{}/online", device.back()), "0");
+            store.put(device.removal_cancelled(), "0");
         }
         self.close_device(device);
+    }
+
+    /// Counts a device as attached again. Returns false if the guest has already released it.
+    ///
+    /// Xenbus has no way back from Closing: the guest still releases the device when it last closes it. The agent then
+    /// attaches it again.
+    pub(crate) fn cancel_removal(&mut self, device: Device) -> bool {
+        let removal = self.removal(device);
+        if let (Removal::Requested, Some(store)) = (removal, &mut self.store) {
+            store.put(device.removal_cancelled(), "1");
+        }
+        removal != Removal::Done
     }
 
     /// Whether the guest was asked to let a device go, and whether it has.
@@ -271,7 +290,7 @@ impl Xen {
         let Some(store) = &self.store else { return Removal::None };
         match number(store, &format!("{}/online", device.back())) {
             None => Removal::Done,
-            Some(0) => Removal::Requested,
+            Some(0) if number(store, &device.removal_cancelled()) != Some(1) => Removal::Requested,
             Some(_) => Removal::None,
         }
     }
@@ -317,7 +336,7 @@ impl Xen {
                         }
                     }
                     Err(reason) => {
-                        tracing::warn!(?device, reason, "a Xen guest's device cannot be used");
+                        limited!(warn, ?device, reason, "a Xen guest's device cannot be used");
                         state::CLOSING
                     }
                 }
@@ -347,9 +366,29 @@ impl Xen {
     }
 
     /// Whether the guest uses the device.
-    pub(crate) fn is_connected(&self, device: Device) -> bool {
-        let path = format!("{}/state", device.back());
-        self.store.as_ref().and_then(|store| number(store, &path)) == Some(state::CONNECTED)
+    fn is_connected(&self, device: Device) -> bool {
+        self.state_at(&device.back()) == Some(state::CONNECTED)
+    }
+
+    /// Whether no driver of the guest has connected to the device yet.
+    pub(crate) fn awaits_driver(&self, device: Device) -> bool {
+        self.state_at(&device.back()) == Some(state::INIT_WAIT)
+    }
+
+    /// Whether the device's rings must be served. That includes a device that was connected and is being removed: Linux
+    /// before 5.14 keeps using a disk until it is unmounted.
+    pub(crate) fn is_served(&self, device: Device) -> bool {
+        let is_bound =
+            |ring: &GuestRing| matches!(self.ports.get(ring.port), Some(Port::Device { .. }));
+        let is_closing = self.state_at(&device.back()) == Some(state::CLOSING)
+            && !self.is_online(device)
+            && self.state_at(&device.front()) != Some(state::CLOSED)
+            && self.connection(device).is_ok_and(|used| used.rings.iter().all(is_bound));
+        is_closing || self.is_connected(device)
+    }
+
+    fn state_at(&self, end: &str) -> Option<u32> {
+        number(self.store.as_ref()?, &format!("{end}/state"))
     }
 
     /// What the guest's driver has written of its rings.

@@ -2,8 +2,8 @@
 //! entry is what devices are given.
 //!
 //! The guest says where in its addresses the table's frames are to be. Linux takes an unused place outside of its RAM
-//! for them: there the machine shows it pages of [`XEN_START`]. Older Linux gives up pages of its RAM, which then are the
-//! frames themselves.
+//! for them: there the machine shows it pages of [`XEN_START`]. Other kernels release pages of their RAM
+//! ([`balloon`](super::balloon)), which then are the frames themselves.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -14,6 +14,7 @@
 //! Numbers and layouts are those of Xen's public headers (`xen/include/public`), for 64-bit guests. Linux makes these
 //! calls in `arch/x86/xen` and `drivers/xen`.
 
+mod balloon;
 mod block;
 mod caller;
 #[cfg(test)]
@@ -240,14 +241,19 @@ impl Xen {
         self.grants.frames = frames;
     }
 
-    /// `memory_op`: the guest says where it wants the shared page and the grant table.
     fn memory_op(&mut self, now: &mut Now<'_>, command: u64, pointer: u64) -> Reply {
-        const ADD_TO_PHYSMAP: u64 = 7;
+        match command {
+            1 => balloon::decrease_reservation(now.memory, pointer),
+            6 => balloon::populate_physmap(now.memory, pointer),
+            7 => self.add_to_physmap(now, pointer),
+            _ => Err(libc::ENOSYS),
+        }
+    }
+
+    /// `XENMEM_add_to_physmap`: the guest places the shared page or a frame of the grant table.
+    fn add_to_physmap(&mut self, now: &mut Now<'_>, pointer: u64) -> Reply {
         const SHARED_INFO: u32 = 0;
         const GRANT_TABLE: u32 = 1;
-        if command != ADD_TO_PHYSMAP {
-            return Err(libc::ENOSYS);
-        }
         let request: [u8; 24] = now.memory.read(pointer)?;
         is_self(u16_at(&request, 0))?;
         let address = u64_at(&request, 16).checked_mul(PAGE_BYTES).ok_or(libc::EINVAL)?;
@@ -309,6 +315,10 @@ impl Xen {
                 let is_time = command == 13;
                 let bytes = if is_time { TIME_BYTES } else { RUNSTATE_BYTES };
                 let address = now.memory.physical(target, bytes)?;
+                // KVM refuses a clock that spans two pages, and would do so again after a migration.
+                if is_time && address.0 % PAGE_BYTES + bytes > PAGE_BYTES {
+                    return Err(libc::EINVAL);
+                }
                 let (place, order) = if is_time {
                     (&mut areas.time, VcpuOrder::Time(address))
                 } else {
@@ -701,9 +711,7 @@ fn schedule(now: &mut Now<'_>, command: u64, pointer: u64) -> Reply {
         0 => GuestExit::Shutdown,
         1 => GuestExit::Reboot,
         3 => GuestExit::Crash("the guest's kernel has crashed".into()),
-        5 => GuestExit::Crash(
-            "the guest's kernel wants to start another one, which a Xen guest cannot here".into(),
-        ),
+        5 => GuestExit::SoftReset,
         other => GuestExit::Crash(format!("vCPU {vcpu} ended the guest for the reason {other}")),
     });
     Ok(0)

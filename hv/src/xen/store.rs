@@ -11,8 +11,11 @@ use crate::state::{Decoder, Encoder, StateError};
 
 const HEADER_BYTES: usize = 16;
 const PAYLOAD_BYTES_MAX: usize = 4096;
-/// What a guest may have at most (I6).
+/// The quota of the tree, and of each transaction's copy with its changed paths (I6). All limits together must fit in
+/// one section of the machine's state, or a guest could make its own migration fail.
 const TREE_BYTES_MAX: usize = 256 << 10;
+/// What a node counts against the quota, in addition to its path and value.
+const NODE_BYTES: usize = 64;
 const PATH_BYTES_MAX: usize = 1024;
 const WATCHES_MAX: usize = 128;
 const TRANSACTIONS_MAX: usize = 8;
@@ -88,7 +91,7 @@ fn absolute(path: &str) -> Result<String, Refusal> {
     } else {
         format!("{HOME}/{path}").trim_end_matches('/').to_owned()
     };
-    let is_good = whole.len() <= PATH_BYTES_MAX
+    let is_good = whole.len().max(path.len()) <= PATH_BYTES_MAX
         && whole.bytes().all(is_known)
         && !whole.contains("//")
         && (whole == "/" || !whole.ends_with('/'));
@@ -115,7 +118,14 @@ fn set(tree: &mut Tree, path: &str, value: Vec<u8>) {
 }
 
 fn bytes_of(tree: &Tree) -> usize {
-    tree.iter().map(|(path, value)| path.len() + value.len() + 64).sum()
+    tree.iter().map(|(path, value)| path.len() + value.len() + NODE_BYTES).sum()
+}
+
+/// The most that a write to this path adds to the tree, including the parents that it creates.
+fn growth_max(tree: &Tree, path: &str) -> usize {
+    let parents = path.match_indices('/').skip(1).map(|(at, _)| &path[..at]);
+    let new = parents.filter(|parent| !tree.contains_key(*parent)).chain([path]);
+    new.map(|path| path.len() + NODE_BYTES).sum::<usize>() + PAYLOAD_BYTES_MAX
 }
 
 /// The names of a node's children, each with a zero behind it.
@@ -157,7 +167,8 @@ fn count(fields: &mut Decoder<'_>, most: usize) -> Result<usize, StateError> {
 }
 
 fn path(fields: &mut Decoder<'_>) -> Result<String, StateError> {
-    let bytes = fields.bytes("xen store", PATH_BYTES_MAX)?.to_vec();
+    // Older VMMs accept a watch whose path is padded with slashes to the length of a message.
+    let bytes = fields.bytes("xen store", PAYLOAD_BYTES_MAX)?.to_vec();
     String::from_utf8(bytes).map_err(|_| StateError::value("xen store", "a path", "text"))
 }
 
@@ -464,17 +475,17 @@ impl Store {
     ) -> Result<Vec<u8>, Refusal> {
         let path = absolute(path)?;
         may_write(&path)?;
-        let tree = match transaction {
-            0 => &mut self.tree,
+        let (tree, written_bytes) = match transaction {
+            0 => (&mut self.tree, 0),
             _ => {
                 let held = self.transactions.get_mut(&transaction).ok_or("ENOENT")?;
                 if held.written.len() >= WRITTEN_MAX {
                     return Err("ENOSPC");
                 }
-                &mut held.tree
+                (&mut held.tree, held.written.iter().chain([&path]).map(String::len).sum())
             }
         };
-        if bytes_of(tree) + path.len() + PAYLOAD_BYTES_MAX > TREE_BYTES_MAX {
+        if bytes_of(tree) + written_bytes + growth_max(tree, &path) > TREE_BYTES_MAX {
             return Err("ENOSPC");
         }
         change(tree, &path)?;

@@ -55,7 +55,7 @@ impl Guest {
     }
 }
 
-fn restored(xen: &Xen) -> Xen {
+pub(super) fn restored(xen: &Xen) -> Xen {
     let mut out = Encoder::new();
     xen.save(&mut out);
     let bytes = out.into_bytes();
@@ -142,6 +142,63 @@ fn a_guest_ends_as_it_says() {
     let mut end = |reason| guest.call(29, &[2], &[reason]).end;
     assert_eq!([0, 1].map(&mut end), [Some(GuestExit::Shutdown), Some(GuestExit::Reboot)]);
     assert!(matches!(end(3), Some(GuestExit::Crash(_))));
+    assert_eq!(end(5), Some(GuestExit::SoftReset));
+}
+
+#[test]
+fn the_balloon_releases_pages_and_gets_only_ram_back() {
+    let mut guest = Guest::new(1);
+    let beyond_ram = MEMORY_BYTES / PAGE_BYTES;
+    guest.memory.write_obj([16, 17, beyond_ram, 18], GuestAddress(0x6000)).unwrap();
+    let mut call = |command, extents, order, domain: u16| {
+        guest.call(12, &[command], &[0x6000, 0, extents, 0, order, 0, domain.into(), 0]).result
+    };
+    assert_eq!(call(1, 2, 0, SELF), 2);
+    assert_eq!(call(6, 2, 0, SELF), 2);
+    assert_eq!(call(6, u32::MAX, 0, SELF), 2, "the third page does not exist");
+    assert_eq!(call(6, 1, 9, SELF), 0, "the extent ends beyond RAM");
+    assert_eq!(call(6, 1, 64, SELF), -i64::from(libc::EINVAL));
+    assert_eq!(call(1, 2, 0, 0), -i64::from(libc::ESRCH));
+}
+
+#[test]
+fn a_clock_that_spans_two_pages_is_not_recorded() {
+    let mut guest = Guest::new(1);
+    assert_eq!(guest.call(24, &[13, 0], &[0x6ff0, 0]).result, -i64::from(libc::EINVAL));
+    assert_eq!(guest.xen.vcpus[0].time, None);
+    assert_eq!(guest.call(24, &[13, 0], &[0x6fe0, 0]).result, 0);
+}
+
+/// I6: no use of the store makes a migration fail.
+#[test]
+fn a_full_store_fits_in_the_machine_state() {
+    let removed_paths = |messages: Messages, id| {
+        (0..1024).fold(messages, |all, n| all.add(13, id, format!("device/{n:0990}\0").as_bytes()))
+    };
+    let implicit_parents = |messages: Messages, id| {
+        let value = |n| format!("data/{n}\0{:04000}", 0);
+        let filled = (0..60).fold(messages, |all, n| all.add(11, id, value(n).as_bytes()));
+        filled.add(12, id, format!("data{}\0", "/a".repeat(500)).as_bytes())
+    };
+    let fills: [fn(Messages, u32) -> Messages; 2] = [removed_paths, implicit_parents];
+    for fill in fills {
+        let padded_watch = format!("data{}\0token\0", "/".repeat(2000));
+        let mut messages = Messages(Vec::new()).add(4, 0, padded_watch.as_bytes());
+        for n in 0..128 {
+            messages = messages.add(4, 0, format!("attr\0{n:04000}\0").as_bytes());
+        }
+        for id in 1..=8 {
+            messages = fill(messages.add(6, 0, b"\0"), id);
+        }
+        let mut guest = Guest::new(1);
+        let answers = guest.ask(&fill(messages, 0).0, 1024);
+        let section =
+            crate::state::section(crate::state::kind::XEN, 0, 1, |out| guest.xen.save(out));
+        let state = crate::machine::migratable::MachineState { sections: vec![section] };
+        crate::state::encode(&state).unwrap();
+        assert!(restored(&guest.xen) == guest.xen);
+        assert_eq!(answers[0], answer(16, "EINVAL\0"));
+    }
 }
 
 #[test]

@@ -85,6 +85,12 @@ impl Domain {
         self.note_disk(status)
     }
 
+    /// Clears the error of an attach or detach that is no longer requested. It would fail the next request.
+    pub(super) fn forget_disk_error(&mut self) {
+        let error = std::mem::take(&mut self.history.disk_error);
+        self.failure.take_if(|(text, _)| *text == error);
+    }
+
     fn note_disk(&mut self, done: Result<VmmStatus, Error>) -> Result<(), Error> {
         match done {
             Ok(status) => {

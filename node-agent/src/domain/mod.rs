@@ -10,7 +10,7 @@
 //! [`guest`] for callers from outside.
 
 mod act;
-mod cgroup;
+pub(crate) mod cgroup;
 pub(crate) mod client;
 mod disks;
 mod files;
@@ -202,6 +202,9 @@ impl Domain {
             log.in_scope(|| self.share_cpu());
             self.note_exit();
             let action = self.next_action();
+            if action == Action::Nothing {
+                self.forget_disk_error();
+            }
             self.refused = match &action {
                 Action::Refuse(reason) => Some(reason.clone()),
                 _ => None,

@@ -72,7 +72,8 @@ Examples:
     /// Detach a volume from its domain; it stays on the node with its data
     ///
     /// The guest of a running domain is asked to release the disk: unmount it there first. A guest
-    /// that has not released it within a minute keeps it.
+    /// that has not released it within a minute keeps it. A Xen guest's mounted disk is refused
+    /// if the QEMU guest agent runs there; without the agent, unwritten data can be lost.
     Detach(VolumeName),
 }
 

@@ -14,6 +14,7 @@ use vm_memory::Bytes;
 use super::backend::{
     self, Backend, Buffers, Completion, FinishedJob, Job, Operation, wait_readable,
 };
+use super::health::IoFailure;
 use super::limits::{Cost, DiskLimits, Throttle};
 use super::requests::{
     DISCARD_SECTORS_MAX, ID_BYTES, RANGES_MAX, Request, Rules, Span, Status, ZERO_SECTORS_MAX,
@@ -71,6 +72,7 @@ pub struct Blk {
     segments: Vec<Segment>,
     done: Vec<FinishedJob>,
     errors: u32,
+    io_failure: Option<IoFailure>,
 }
 
 impl std::fmt::Debug for Blk {
@@ -123,6 +125,7 @@ impl Blk {
             segments: Vec::new(),
             done: Vec::new(),
             errors: 0,
+            io_failure: None,
         }
     }
 
@@ -378,6 +381,9 @@ impl Blk {
         let Err(error) = outcome else { return Status::Ok };
         if error.raw_os_error() == Some(libc::EOPNOTSUPP) {
             return Status::Unsupported;
+        }
+        if matches!(error.raw_os_error(), Some(libc::EIO | libc::ESTALE)) {
+            self.io_failure.get_or_insert_with(IoFailure::record);
         }
         if self.errors < ERRORS_LOGGED_MAX {
             self.errors += 1;

@@ -32,6 +32,7 @@
 
 mod backend;
 mod device;
+pub(crate) mod health;
 mod limits;
 mod requests;
 #[cfg(test)]

@@ -23,6 +23,7 @@ use vm_memory::{Bytes, GuestAddress};
 
 use super::announce::{self, EthernetAddress};
 use super::tap::{Backend, Offloads};
+use crate::log_limit::limited;
 use crate::memory::GuestMemory;
 use crate::pci::ClassCode;
 use crate::state::{Decoder, Encoder, StateError, kind};
@@ -511,14 +512,14 @@ impl Net {
             ecn: self.has(VIRTIO_NET_F_GUEST_ECN),
         };
         if let Err(error) = self.backend.set_offloads(offloads) {
-            tracing::warn!(%error, ?offloads, "the tap refused these offloads");
+            limited!(warn, %error, ?offloads, "the tap refused these offloads");
         }
     }
 
     /// Stops reading the tap after an error.
     fn stop_reading(&mut self, error: &io::Error) {
-        tracing::error!(
-            %error, mac = %self.mac,
+        limited!(
+            error, %error, mac = %self.mac,
             "reading the tap failed: the guest receives no more frames"
         );
         self.tap_failed = true;

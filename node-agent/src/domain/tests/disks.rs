@@ -200,6 +200,22 @@ fn a_guest_that_keeps_a_disk_may_keep_it() {
     assert_eq!(told, ["DetachDisk data", "AttachDisk data 17"]);
 }
 
+#[test]
+fn a_refused_detach_leaves_no_error_once_it_is_withdrawn() {
+    let host = Host::new();
+    let agent = host.agent();
+    let wish = |data| {
+        let volumes = vec![volume(true), WantedVolume { uid: DATA.into(), ..volume(true) }];
+        agent.wish_with(&host, vec![with_data(&host, "disks-mounted", data)], volumes);
+    };
+    wish(true);
+    agent.until_state(ObservedState::Running);
+    wish(false);
+    agent.until("the refusal", |domains| domains[0].disk_error.contains("it is mounted"));
+    wish(true);
+    agent.until("no error", |domains| domains[0].state_reason.is_empty());
+}
+
 const RESCUE: &str = "0193f2a6-7e3c-7000-8000-00000000beef";
 
 /// The rescue disk is booted in place of whatever the domain boots from, as its own root, before

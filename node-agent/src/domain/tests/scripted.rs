@@ -328,6 +328,9 @@ impl VmmService for Vmm {
     async fn detach_disk(&self, request: Request<DetachDiskRequest>) -> Answer<VmmStatus> {
         let serial = request.into_inner().serial;
         eprintln!("DetachDisk {serial}");
+        if self.how == "disks-mounted" {
+            return Err(Status::failed_precondition("it is mounted"));
+        }
         if self.how == "keeps-disks" {
             self.change(|status| {
                 let asked = |disk: &&mut DiskStatus| disk.serial == serial;
