@@ -51,6 +51,7 @@ impl DomainService for Service {
         privileged::check_new_domain(&request)?;
         let create = |cx: &Context<'_>| -> Result<Begun, Refusal> {
             let (spec, addresses) = validate::spec(cx, given.spec.as_ref())?;
+            let contract = given.contract.as_ref().filter(|contract| !contract.plan.is_empty());
             let new = NewDomain {
                 id: id.clone(),
                 spec,
@@ -61,7 +62,9 @@ impl DomainService for Service {
                 external_id: given.external_id.clone(),
                 contract: None,
             };
-            create_domain(cx, &new)
+            let Some(contract) = contract else { return create_domain(cx, &new) };
+            let plan = validate::plan_id("domain.contract.plan", &contract.plan)?;
+            billing::plan::create_domain_on(cx, new, &plan, contract.plan_version)
         };
         if request.validate_only {
             return Ok(Response::new(self.look(|cx| unsaved(cx, create(cx)?)).await?));

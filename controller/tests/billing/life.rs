@@ -5,6 +5,28 @@ use tokio::net::TcpListener;
 
 use super::*;
 
+/// The call that `vpsctl backup restore` makes for a deleted VPS.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_domain_is_created_with_its_former_plan() {
+    let controllers = Controllers::start(1).await;
+    let (admin, _, _agents) = shop(&controllers).await;
+    let request = |version: u32| {
+        let spec = json!({
+            "vcpus": 1, "memoryBytes": 32 * MIB, "labels": {"tenant": "acme"},
+            "disks": [{"sizeBytes": 8 * MIB, "image": "images/debian"}],
+        });
+        let contract = json!({"plan": "plans/small", "planVersion": version, "trafficPercent": 80});
+        json!({"domain": {"name": "domains/z1", "externalId": "42", "contract": contract, "spec": spec}})
+    };
+    admin.refuses("POST domains", request(7), "404").await;
+    admin.run("POST domains", request(1)).await;
+    let domain = admin.get("domains/z1").await;
+    assert_eq!(domain["externalId"], "42");
+    assert_eq!(domain["contract"]["plan"], "plans/small");
+    assert_eq!(domain["contract"]["planVersion"], 1);
+    assert_ne!(domain["contract"]["trafficPercent"], 80);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn orders_at_the_same_moment_make_one_vps_and_keep_the_quota() {
     let controllers = Controllers::start(3).await;

@@ -12,7 +12,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::{BLOCK_BYTES, Digest, failed, specification};
+use super::{BLOCK_BYTES, Digest, billing::Billing, failed, specification};
 use crate::error::Error;
 
 /// Of the format. Another number is another format.
@@ -38,6 +38,8 @@ pub(crate) struct Manifest {
     /// As [`specification`] writes it. None in backups that older releases made.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) specification: Option<serde_json::Value>,
+    #[serde(default)]
+    pub(crate) billing: Billing,
     pub(crate) disks: Vec<ManifestDisk>,
 }
 
@@ -75,6 +77,7 @@ impl Manifest {
             snapshot_time: taken.to_string(),
             quiesced,
             specification: specification::to_json(domain)?,
+            billing: Billing::of(domain),
             disks: Vec::new(),
         })
     }
@@ -166,6 +169,7 @@ impl Manifest {
             "snapshot_time": self.snapshot_time,
             "quiesced": self.quiesced,
             "specification": specification,
+            "billing": self.billing,
             "disks": disks,
         })
     }
@@ -270,6 +274,7 @@ mod tests {
             snapshot_time: "2026-11-23T01:16:00Z".to_owned(),
             quiesced: true,
             specification: None,
+            billing: Billing::default(),
             disks: vec![ManifestDisk::new("volumes/a", "ssd", 2 << 20, &[Some(digest(1)), None])],
         };
         let good = String::from_utf8(manifest.to_bytes().unwrap()).unwrap();

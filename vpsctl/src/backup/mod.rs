@@ -6,6 +6,7 @@
 //! no manifest names, and nothing else. One process at a time writes: it holds a lock on the
 //! directory's file `lock`, which ends with the process.
 
+pub(crate) mod billing;
 mod blocks;
 mod digest;
 mod manifest;
@@ -258,6 +259,7 @@ mod tests {
             snapshot_time: "2026-11-23T01:16:00Z".to_owned(),
             quiesced: false,
             specification: None,
+            billing: billing::Billing::default(),
             disks: vec![ManifestDisk::new(
                 "volumes/web1-0",
                 "ssd",

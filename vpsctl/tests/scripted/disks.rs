@@ -92,6 +92,9 @@ impl Content {
     pub(crate) fn create(&mut self, mut domain: Domain) -> Result<(), Status> {
         let spec = domain.spec.as_mut().unwrap();
         let is_taken = |taken: &[String], value: &String| taken.contains(value);
+        if let Some(gone) = domain.contract.iter().find(|it| is_taken(&self.taken, &it.plan)) {
+            return Err(missing(&gone.plan));
+        }
         for (index, interface) in spec.interfaces.iter_mut().enumerate() {
             if is_taken(&self.taken, &interface.network) {
                 return Err(missing(&interface.network));

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use drover_proto::v1::{
-    CloudInit, Disk, DiskLimits, Domain, DomainSpec, DomainState, DrainPolicy, NetworkInterface,
-    OperationKind, OperationState,
+    CloudInit, Contract, Disk, DiskLimits, Domain, DomainSpec, DomainState, DrainPolicy,
+    NetworkInterface, OperationKind, OperationState,
 };
 
 use crate::{
@@ -62,12 +62,18 @@ fn specification() -> DomainSpec {
     spec
 }
 
+fn contract() -> Contract {
+    Contract { plan: "plans/small".to_owned(), plan_version: 3, ..Contract::default() }
+}
+
 impl Deleted {
     fn new() -> Self {
         let spec = specification();
         let domain = Domain {
             name: "domains/web1".to_owned(),
             uid: "0b1c".to_owned(),
+            external_id: "42".to_owned(),
+            contract: Some(contract()),
             spec: Some(spec.clone()),
             ..Domain::default()
         };
@@ -151,6 +157,23 @@ fn a_deleted_domain_comes_back_as_it_was() {
     let listed = world.backup(&["list", world.path().to_str().unwrap(), "-o=json"]);
     assert_eq!(listed.json()[0]["specification"]["labels"]["tier"], "gold");
     assert!(!listed.stdout.contains("s3cret"), "{listed:#?}");
+}
+
+#[test]
+fn a_vps_keeps_its_plan_and_external_id_or_the_command_warns() {
+    for (name, is_plan_deleted, expected) in [
+        ("web1", false, (Some(contract()), "42")),
+        ("web1", true, (None, "42")),
+        ("copy", false, (None, "")),
+    ] {
+        let world = Deleted::new();
+        world.member.node().taken.extend(is_plan_deleted.then(|| contract().plan));
+        let ended = world.restore(&["--name", name]);
+        assert_eq!(ended.code, 0, "{ended:#?}");
+        assert_eq!(ended.stderr.contains("has no plan and is not billed"), expected.0.is_none());
+        let domain = world.domain(&format!("domains/{name}")).unwrap();
+        assert_eq!((domain.contract, domain.external_id.as_str()), expected);
+    }
 }
 
 /// Another name, size, network and key, stopped; and the user data runs again when it is asked for.

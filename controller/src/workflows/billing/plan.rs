@@ -8,7 +8,7 @@ use super::{external_id, needs_version};
 use crate::model::{Collection, PlanRecord, World};
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
 use crate::workflows::checks::{check_etag, etag};
-use crate::workflows::{Context, Refusal, timestamp};
+use crate::workflows::{Begun, Context, NewDomain, Refusal, create_domain, timestamp};
 
 fn known<'a>(world: &'a World, id: &PlanId) -> Result<&'a Versioned<PlanRecord>, Refusal> {
     world.sales.plans.get(id.as_str()).ok_or_else(|| Refusal::NotFound { name: id.name() })
@@ -24,6 +24,27 @@ pub fn get(world: &World, id: &PlanId, version: u32) -> Result<Plan, Refusal> {
     let plan = plan
         .ok_or_else(|| Refusal::NotFound { name: format!("{} in version {version}", id.name()) })?;
     Ok(Plan { external_id: record.external_id.clone(), ..plan.clone() })
+}
+
+/// Creates a domain that is billed by a version of a plan (the newest when 0), with the sizes of its own specification.
+///
+/// # Errors
+/// There is no such plan or version, or the domain cannot be created.
+pub fn create_domain_on(
+    cx: &Context<'_>,
+    new: NewDomain,
+    id: &PlanId,
+    version: u32,
+) -> Result<Begun, Refusal> {
+    let plan = get(cx.world, id, version)?;
+    let contract = drover_proto::v1::Contract {
+        plan: plan.name,
+        plan_version: plan.version,
+        bits_per_second: plan.bits_per_second,
+        ..Default::default()
+    };
+    let begun = create_domain(cx, &NewDomain { contract: Some(contract), ..new })?;
+    Ok(Begun { txn: begun.txn.present::<PlanRecord>(id.as_str()), ..begun })
 }
 
 /// Makes a plan, which was checked.

@@ -25,7 +25,7 @@ use tonic_types::StatusExt;
 use super::{Context, disks::DiskRestore, restore::all_there, until_stopped};
 use crate::{
     args::NewDomainArgs,
-    backup::{Directory, Manifest, ManifestDisk, specification},
+    backup::{Directory, Manifest, ManifestDisk, billing::Billing, specification},
     commands::{
         call,
         domain::{get, seed},
@@ -57,6 +57,9 @@ pub(super) async fn run(
     let node = args.node.clone().unwrap_or_default();
     let wanted = wanted(manifest, name, args)?;
     let interfaces = wanted.interfaces.clone();
+    // Nobody has ordered a copy, so it is not billed.
+    let billing =
+        if name == manifest.domain { manifest.billing.clone() } else { Billing::default() };
     let new = NewDomain {
         context,
         name,
@@ -67,7 +70,7 @@ pub(super) async fn run(
     };
 
     let what = format!("creating {id} from {}", manifest.name);
-    let created = until_stopped(context, &what, Box::pin(new.create())).await;
+    let created = until_stopped(context, &what, Box::pin(new.create(billing))).await;
     let domain = match created {
         Ok(domain) => domain,
         Err(error) => return Err(new.undone(error).await),
@@ -86,6 +89,7 @@ pub(super) async fn run(
     }
     let deleted = restore.delete_images().await;
     say_what_changed(&interfaces, &domain);
+    manifest.billing.warn_of_missing(&domain);
     if !stopped && let Err(error) = start(context, name).await {
         eprintln!("{id} is created from {}; only its start remains", manifest.name);
         return Err(error);
@@ -132,12 +136,14 @@ struct NewDomain<'a> {
 }
 
 impl NewDomain<'_> {
-    async fn create(&self) -> Result<Domain, Error> {
+    async fn create(&self, mut billing: Billing) -> Result<Domain, Error> {
         loop {
             let request = CreateDomainRequest {
                 domain: Some(Domain {
                     name: self.name.to_owned(),
                     spec: Some(self.spec.borrow().clone()),
+                    external_id: billing.external_id.clone(),
+                    contract: billing.contract(),
                     ..Domain::default()
                 }),
                 request_id: request_id(),
@@ -155,7 +161,9 @@ impl NewDomain<'_> {
                 }
                 Err(Error::Refused(status)) => {
                     self.request.take();
-                    if give_way(&mut self.spec.borrow_mut(), &status).is_none() {
+                    if !billing.drop_refused(&status)
+                        && give_way(&mut self.spec.borrow_mut(), &status).is_none()
+                    {
                         return Err(refused(*status));
                     }
                 }

@@ -1,0 +1,70 @@
+//! The plan and external id in a backup, with which a deleted VPS is billed again after a restore.
+
+use drover_proto::v1::{Contract, Domain};
+use serde::{Deserialize, Serialize};
+use tonic::{Code, Status};
+use tonic_types::StatusExt;
+
+use crate::out::human::short;
+
+/// A field is empty if the domain had no such value, or if the backup is older than the field.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(crate) struct Billing {
+    /// `plans/{id}`.
+    plan: String,
+    plan_version: u32,
+    pub(crate) external_id: String,
+}
+
+impl Billing {
+    pub(crate) fn of(domain: &Domain) -> Self {
+        let Contract { plan, plan_version, .. } = domain.contract.clone().unwrap_or_default();
+        Self { plan, plan_version, external_id: domain.external_id.clone() }
+    }
+
+    pub(crate) fn contract(&self) -> Option<Contract> {
+        (!self.plan.is_empty()).then(|| Contract {
+            plan: self.plan.clone(),
+            plan_version: self.plan_version,
+            ..Contract::default()
+        })
+    }
+
+    /// Drops a plan that is gone or an external id that is taken. Returns whether that was the refusal's cause.
+    pub(crate) fn drop_refused(&mut self, status: &Status) -> bool {
+        let reason = status.get_details_error_info().map(|info| info.reason);
+        let resource = status.get_details_resource_info().map(|info| info.resource_name);
+        let refused = if reason.as_deref() == Some("EXTERNAL_ID_TAKEN") {
+            &mut self.external_id
+        } else if status.code() == Code::NotFound
+            && resource.is_some_and(|name| name.starts_with("plans/"))
+        {
+            &mut self.plan
+        } else {
+            return false;
+        };
+        !std::mem::take(refused).is_empty()
+    }
+
+    /// Warns about each value that the new domain lacks. An older controller ignores the plan without an error.
+    pub(crate) fn warn_of_missing(&self, domain: &Domain) {
+        let (id, now) = (short(&domain.name), Self::of(domain));
+        let has_tenant = domain.spec.iter().any(|spec| spec.labels.contains_key("tenant"));
+        if now.plan.is_empty() && (has_tenant || !self.plan.is_empty()) {
+            let before = match self.plan.as_str() {
+                "" => "the backup names none".to_owned(),
+                plan => format!("the backup has {plan:?}, version {}", self.plan_version),
+            };
+            eprintln!("warning: {id} has no plan and is not billed ({before})");
+            eprintln!("hint: vpsctl vps change-plan {id} PLAN --keep-disk");
+        }
+        if now.external_id != self.external_id {
+            eprintln!(
+                "warning: {id} does not get the external id {:?}, which belongs to another \
+                 domain: the billing system can assign one with SetExternalId",
+                self.external_id
+            );
+        }
+    }
+}
