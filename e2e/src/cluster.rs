@@ -285,11 +285,13 @@ impl Cluster {
         let script = format!(
             "set -e; umask 077; mkdir -p /etc/drover; printf %s {} > /etc/drover/agent.env; \
              printf %s {} > /etc/drover/join-token; \
+             printf %s {} > /etc/udev/rules.d/59-drover.rules; udevadm control --reload; \
              modprobe --quiet aesni_intel || true; \
              cat > /etc/systemd/system/drover-agent.service; systemctl daemon-reload; \
              systemctl enable --quiet drover-agent; systemctl restart drover-agent",
             quote(&settings),
-            quote(token.unwrap_or_default())
+            quote(token.unwrap_or_default()),
+            quote(include_str!("../../node-agent/59-drover.rules"))
         );
         let output = ssh.run_with_input(&script, unit)?;
         if output.status.success() {

@@ -117,6 +117,7 @@ async fn run(options: Options) -> Result<(), Error> {
         "drover-agent starts"
     );
     huge_pages::enable();
+    shutdown::mounts::order_after(&options.pools);
     let places = Places { state: options.state_dir.clone(), run: options.run_dir.clone() };
     let changed = watch::Sender::new(0);
     let quiescer = Quiescer::new(places.clone());

@@ -10,6 +10,7 @@ use crate::{Test, ensure};
 pub(crate) const TESTS: &[Test] = &[
     ("jail::a_vmm_sees_its_domain_alone", a_vmm_sees_its_domain_alone),
     ("jail::a_vmm_that_breaks_out_ends_alone", a_vmm_that_breaks_out_ends_alone),
+    ("jail::the_host_does_not_probe_guest_disks", the_host_does_not_probe_guest_disks),
     ("jail::no_vmm_was_suspected", no_vmm_was_suspected),
 ];
 
@@ -68,6 +69,21 @@ fn a_vmm_sees_its_domain_alone(world: &mut World) -> Result<()> {
     })?;
     vpsctl.run(&["volume", "delete", "extra"])?;
     world.unnoticed(watch).map(drop)
+}
+
+/// The udev rules of mdadm and LVM act on `ID_FS_TYPE`. A logical volume of the host serves as the control.
+fn the_host_does_not_probe_guest_disks(world: &mut World) -> Result<()> {
+    for (name, is_probed) in [("drover_volume_probe", false), ("host_probe", true)] {
+        let device = format!("/dev/drover/{name}");
+        let properties = world.lab().ssh(HOST)?.run(&format!(
+            "set -e; lvcreate -qq -y -L 4M -n {name} drover; trap 'lvremove -qq -f drover/{name}' EXIT; \
+             mkswap -q -L probe {device}; udevadm trigger --settle {device}; udevadm info {device}"
+        ))?;
+        for trace in ["ID_FS_TYPE=", "disk/by-label/probe"] {
+            ensure!(properties.contains(trace) == is_probed, "{name}, {trace}: {properties}");
+        }
+    }
+    Ok(())
 }
 
 /// A thread that runs a guest makes a system call that it has no reason to make.

@@ -36,6 +36,11 @@ fn its_domain_moves(world: &World) -> Result<()> {
     let said = world.lab().ssh("host3")?.run(&lock)?;
     ensure!(said.trim() == "refused", "another host could lock its disk: {said:?}");
 
+    wait_for("the guests' unit being ordered after the mount", PATIENCE, || {
+        let look = "grep shared.mount /run/systemd/system/drover-guests.service.d/pools.conf";
+        Ok(world.lab().ssh("host1")?.run(look).ok())
+    })?;
+
     let mut before = begin.clone();
     for to in ["host2", "host1"] {
         let operation = world.vpsctl().start(&["domain", "migrate", "web1", "--to", to])?;

@@ -18,6 +18,7 @@ pub(super) fn check(context: &NodeContext, credentials: Option<&Credentials>) ->
     vec![
         kvm(),
         huge_pages(),
+        crate::domain::cgroup::finding(),
         firmware(),
         state(&context.places.state),
         certificate(credentials),

@@ -1,5 +1,7 @@
 //! Checks of the node's pools, as their last scans found them.
 
+use std::path::Path;
+
 use drover_proto::v1::{Finding, PoolState};
 use drover_storage::PoolSpec;
 use drover_storage::pool::{FillThresholds, PoolUsage};
@@ -10,6 +12,10 @@ use crate::storage::{PoolFlag, View};
 const WARNING_FRACTION: f64 = 0.70;
 const ARCHIVE: &str = "/etc/lvm/archive";
 const ARCHIVE_MIB_MAX: u64 = 100;
+/// A thin pool's metadata is limited to just under 16 GiB, at about 64 bytes for each chunk.
+const CHUNKS_MAX: u64 = (15 << 30) / 64;
+const CHUNK_BYTES_MIN: u64 = 64 << 10;
+const UDEV_RULE: &str = "udev/rules.d/59-drover.rules";
 
 /// Blocks.
 pub(super) fn check(flags: &[PoolFlag], view: &View) -> Vec<Finding> {
@@ -30,8 +36,9 @@ pub(super) fn check(flags: &[PoolFlag], view: &View) -> Vec<Finding> {
     findings.extend(
         flags.iter().filter_map(|flag| Some(room(flag, view.usage.get(&flag.id)?))).flatten(),
     );
+    findings.extend(flags.iter().filter_map(|flag| chunk_size(flag, view.usage.get(&flag.id)?)));
     if flags.iter().any(|flag| matches!(flag.spec, PoolSpec::Lvm { .. })) {
-        findings.push(archive());
+        findings.extend([archive(), guest_disks(Path::new("/"))]);
     }
     findings
 }
@@ -74,6 +81,46 @@ fn room(flag: &PoolFlag, usage: &PoolUsage) -> Vec<Finding> {
     ]
 }
 
+fn chunk_size(flag: &PoolFlag, usage: &PoolUsage) -> Option<Finding> {
+    let kib = usage.chunk_bytes? >> 10;
+    let best_kib = usage.bytes.div_ceil(CHUNKS_MAX).next_power_of_two().max(CHUNK_BYTES_MIN) >> 10;
+    let advice = format!(
+        "each first write to a chunk zeroes or copies all of it, and the size cannot be changed: \
+         empty the pool, then create it again with lvcreate --chunksize {best_kib}k"
+    );
+    let finding = Finding::new("thin-chunks", format!("pool {}: chunks have {kib} KiB", flag.id));
+    // Twice the size leaves the pool room to grow.
+    Some(finding.warn_if(kib > 2 * best_kib, &advice))
+}
+
+/// Checks that udev and LVM do not look into guests' volumes.
+fn guest_disks(root: &Path) -> Finding {
+    let finding = |message: &str| Finding::new("guest-disks", message);
+    if !["etc", "usr/lib"].iter().any(|dir| root.join(dir).join(UDEV_RULE).is_file()) {
+        return finding("udev probes guests' volumes, so mdadm may claim them").warn_if(
+            true,
+            &format!("install the drover-agent package, or copy its rule to /etc/{UDEV_RULE}"),
+        );
+    }
+    // The local file overrides the other.
+    let setting = ["etc/lvm/lvmlocal.conf", "etc/lvm/lvm.conf"]
+        .into_iter()
+        .find_map(|file| Some((file, scans_lvs(&std::fs::read_to_string(root.join(file)).ok()?)?)));
+    match setting {
+        Some((file, true)) => finding("LVM scans guests' volumes for volume groups")
+            .warn_if(true, &format!("set scan_lvs = 0 in /{file}")),
+        _ => finding("udev and LVM ignore guests' volumes"),
+    }
+}
+
+/// The value of `scan_lvs` in one of LVM's configuration files.
+fn scans_lvs(config: &str) -> Option<bool> {
+    config.lines().rev().find_map(|line| {
+        let (_, rest) = line.split('#').next()?.split_once("scan_lvs")?;
+        Some(rest.trim_start().strip_prefix('=')?.trim_start().starts_with('1'))
+    })
+}
+
 fn archive() -> Finding {
     let files = std::fs::read_dir(ARCHIVE).into_iter().flatten().flatten();
     let mib = files.filter_map(|file| Some(file.metadata().ok()?.len())).sum::<u64>() >> 20;
@@ -94,6 +141,7 @@ mod tests {
             used_bytes: 69,
             metadata_fraction: Some(0.7),
             vg_metadata_fraction: Some(0.96),
+            chunk_bytes: None,
             fault: None,
         };
         let found = room(&"ssd=lvm:vg0/thin".parse().unwrap(), &usage);
@@ -105,5 +153,38 @@ mod tests {
             (found[0].advice.as_str(), found[1].advice.as_str()),
             ("", "lvextend --poolmetadatasize +1G vg0/thin")
         );
+    }
+
+    #[test]
+    fn chunks_that_are_too_large_for_the_pool_get_a_warning() {
+        let advice = |tib: u64, chunk_kib: u64| {
+            let usage = PoolUsage {
+                bytes: tib << 40,
+                used_bytes: 0,
+                metadata_fraction: None,
+                vg_metadata_fraction: None,
+                chunk_bytes: Some(chunk_kib << 10),
+                fault: None,
+            };
+            chunk_size(&"ssd=lvm:vg0/thin".parse().unwrap(), &usage).unwrap().advice
+        };
+        assert!(advice(2, 1024).ends_with("--chunksize 64k"));
+        assert!(advice(16, 1024).ends_with("--chunksize 128k"));
+        assert_eq!([advice(2, 64), advice(60, 256)], ["", ""]);
+    }
+
+    #[test]
+    fn a_host_that_probes_guest_disks_gets_a_warning() {
+        let root = tempfile::tempdir().unwrap();
+        let advice_with = |file: &str, text: &str| {
+            let path = root.path().join("etc").join(file);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, text).unwrap();
+            guest_disks(root.path()).advice
+        };
+        assert!(advice_with("lvm/lvm.conf", "\t# scan_lvs = 1").ends_with(UDEV_RULE));
+        assert_eq!(advice_with(UDEV_RULE, include_str!("../../59-drover.rules")), "");
+        assert!(advice_with("lvm/lvm.conf", "\tscan_lvs = 1").ends_with("/etc/lvm/lvm.conf"));
+        assert_eq!(advice_with("lvm/lvmlocal.conf", "devices { scan_lvs=0 }"), "");
     }
 }

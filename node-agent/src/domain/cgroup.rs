@@ -15,6 +15,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+use drover_proto::v1::Finding;
+
 use super::Domain;
 use crate::wanted::Role;
 
@@ -51,6 +53,15 @@ impl Domain {
             // An earlier agent has started it outside of a group, or the unit has no such controller.
             tracing::debug!(uid = self.uid, %error, "a VMM has no share of CPU time of its own");
         }
+    }
+}
+
+/// For `vpsctl doctor`: whether VMMs get cgroups.
+pub(crate) fn finding() -> Finding {
+    match prepared_unit() {
+        Some(_) => Finding::new("cgroups", "each VMM has limits on memory and threads"),
+        None => Finding::new("cgroups", "VMMs have no limits on memory and threads")
+            .warn_if(true, "run the agent as drover-agent.service under systemd 254 or later"),
     }
 }
 

@@ -12,6 +12,7 @@
 
 mod guests;
 mod messenger;
+pub mod mounts;
 
 use std::fs;
 use std::path::PathBuf;

@@ -400,6 +400,7 @@ fn a_pool_that_fills_is_reported() {
             used_bytes,
             metadata_fraction: Some(0.1),
             vg_metadata_fraction: None,
+            chunk_bytes: None,
             fault,
         };
         let refused = import::check_room("main", &usage, 100).is_err();

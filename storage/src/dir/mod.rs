@@ -390,6 +390,7 @@ impl Pool for DirPool {
             used_bytes,
             metadata_fraction: None,
             vg_metadata_fraction: None,
+            chunk_bytes: None,
             fault: None,
         })
     }

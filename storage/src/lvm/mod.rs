@@ -165,6 +165,7 @@ impl Inner {
             used_bytes: pool.allocated_bytes().unwrap_or(0),
             metadata_fraction: pool.metadata_fraction,
             vg_metadata_fraction: pool.vg_metadata_fraction,
+            chunk_bytes: pool.chunk_bytes,
             fault: self.fault(pool),
         })
     }

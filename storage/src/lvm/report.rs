@@ -7,7 +7,7 @@ use crate::{PoolError, Result};
 /// What `lvs` is asked for.
 pub(super) const FIELDS: &str = "lv_name,lv_size,lv_tags,segtype,pool_lv,data_percent,\
                                  metadata_percent,lv_active,zero,discards,lv_health_status,\
-                                 lv_when_full,vg_extent_size,vg_mda_size,vg_mda_free";
+                                 lv_when_full,vg_extent_size,vg_mda_size,vg_mda_free,chunk_size";
 
 /// The most errors of a report that are shown.
 const ERRORS_MAX: usize = 8;
@@ -35,6 +35,8 @@ pub(super) struct Lv {
     /// Empty while all is well.
     pub(super) health: String,
     pub(super) extent_bytes: u64,
+    /// Of a thin pool: its unit of allocation.
+    pub(super) chunk_bytes: Option<u64>,
     /// How much of its volume group's smallest metadata area is taken, 0 to 1.
     pub(super) vg_metadata_fraction: Option<f64>,
 }
@@ -105,6 +107,8 @@ struct Row {
     vg_mda_size: String,
     #[serde(default)]
     vg_mda_free: String,
+    #[serde(default)]
+    chunk_size: String,
 }
 
 impl Row {
@@ -118,6 +122,7 @@ impl Row {
                 .zip(free)
                 .map(|(area, free)| (1.0 - 2.0 * free / area).max(0.0)),
             bytes: bytes("lv_size", &self.lv_size)?,
+            chunk_bytes: self.chunk_size.parse().ok(),
             tags: tags.collect(),
             data_fraction: fraction("data_percent", &self.data_percent)?,
             metadata_fraction: fraction("metadata_percent", &self.metadata_percent)?,

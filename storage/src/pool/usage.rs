@@ -16,6 +16,8 @@ pub struct PoolUsage {
     pub metadata_fraction: Option<f64>,
     /// How much of the area is taken in which LVM lists a volume group's volumes, 0 to 1.
     pub vg_metadata_fraction: Option<f64>,
+    /// The unit in which a thin pool allocates, zeroes and copies, bytes.
+    pub chunk_bytes: Option<u64>,
     /// Why the pool takes no writes, in LVM's word ("out_of_data", "failed"), and what puts it right.
     pub fault: Option<String>,
 }
@@ -105,6 +107,7 @@ mod tests {
             used_bytes: used,
             metadata_fraction: metadata,
             vg_metadata_fraction: Some(0.9),
+            chunk_bytes: None,
             fault: None,
         };
         let level = |usage: PoolUsage| usage.level(FillThresholds::default());
