@@ -169,36 +169,31 @@ fn a_clock_that_spans_two_pages_is_not_recorded() {
     assert_eq!(guest.call(24, &[13, 0], &[0x6fe0, 0]).result, 0);
 }
 
-/// I6: no use of the store makes a migration fail.
+/// I6: the tree and eight transactions of 256 KiB each fit in a section of the machine's state, which has 4 MiB.
 #[test]
-fn a_full_store_fits_in_the_machine_state() {
-    let removed_paths = |messages: Messages, id| {
-        (0..1024).fold(messages, |all, n| all.add(13, id, format!("device/{n:0990}\0").as_bytes()))
-    };
-    let implicit_parents = |messages: Messages, id| {
-        let value = |n| format!("data/{n}\0{:04000}", 0);
-        let filled = (0..60).fold(messages, |all, n| all.add(11, id, value(n).as_bytes()));
-        filled.add(12, id, format!("data{}\0", "/a".repeat(500)).as_bytes())
-    };
-    let fills: [fn(Messages, u32) -> Messages; 2] = [removed_paths, implicit_parents];
-    for fill in fills {
-        let padded_watch = format!("data{}\0token\0", "/".repeat(2000));
-        let mut messages = Messages(Vec::new()).add(4, 0, padded_watch.as_bytes());
-        for n in 0..128 {
-            messages = messages.add(4, 0, format!("attr\0{n:04000}\0").as_bytes());
-        }
-        for id in 1..=8 {
-            messages = fill(messages.add(6, 0, b"\0"), id);
-        }
+fn a_transaction_adds_no_more_than_its_quota_to_the_state() {
+    let begin = || Messages(Vec::new()).add(6, 0, b"\0");
+    let removed_paths =
+        (0..300).fold(begin(), |all, n| all.add(13, 1, format!("device/{n:0990}\0").as_bytes()));
+    let implicit_parents = (0..30)
+        .fold(begin(), |all, n| all.add(11, 1, format!("data/{n}\0{n:04000}").as_bytes()))
+        .add(12, 1, format!("data{}\0", "/a".repeat(500)).as_bytes());
+    for messages in [removed_paths, implicit_parents] {
         let mut guest = Guest::new(1);
-        let answers = guest.ask(&fill(messages, 0).0, 1024);
-        let section =
-            crate::state::section(crate::state::kind::XEN, 0, 1, |out| guest.xen.save(out));
-        let state = crate::machine::migratable::MachineState { sections: vec![section] };
-        crate::state::encode(&state).unwrap();
-        assert!(restored(&guest.xen) == guest.xen);
-        assert_eq!(answers[0], answer(16, "EINVAL\0"));
+        let answers = guest.ask(&messages.0, 1024);
+        let mut out = Encoder::new();
+        guest.xen.save(&mut out);
+        assert!(out.into_bytes().len() <= 256 << 10);
+        assert_eq!(answers.last(), Some(&answer(16, "ENOSPC\0")));
     }
+}
+
+/// Older VMMs cannot restore such a watch.
+#[test]
+fn a_watch_whose_path_is_padded_beyond_the_limit_is_refused() {
+    let watch = format!("data{}\0token\0", "/".repeat(2000));
+    let messages = Messages(Vec::new()).add(4, 0, watch.as_bytes());
+    assert_eq!(Guest::new(1).ask(&messages.0, 1024), [answer(16, "EINVAL\0")]);
 }
 
 #[test]
