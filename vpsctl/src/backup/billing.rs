@@ -59,6 +59,11 @@ impl Billing {
             eprintln!("warning: {id} has no plan and is not billed ({before})");
             eprintln!("hint: vpsctl vps change-plan {id} PLAN --keep-disk");
         }
+        // A backup that a tenant made has no labels.
+        if !now.plan.is_empty() && !has_tenant {
+            eprintln!("warning: {id} has a plan, but the backup names no tenant to bill");
+            eprintln!("hint: vpsctl domain set {id} --label tenant=TENANT");
+        }
         if now.external_id != self.external_id {
             eprintln!(
                 "warning: {id} does not get the external id {:?}, which belongs to another \
