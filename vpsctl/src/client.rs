@@ -155,6 +155,7 @@ impl Cluster {
         };
         let mut until = within_timeout(patience.whole);
         let mut attempts = 0;
+        let mut no_guest_agent: Option<Status> = None;
         loop {
             let index = self.current.load(Ordering::Relaxed);
             let (server, channel) = &self.members[index];
@@ -164,8 +165,22 @@ impl Cluster {
                 Ok(Ok(answer)) => return Ok(answer.into_inner()),
                 // A long list has more pages than a token may ask for at once.
                 Ok(Err(status))
-                    if is_rate_limited(&status) && Instant::now() + 2 * ROUND_PAUSE < until =>
+                    if has_reason(&status, "RATE_LIMITED")
+                        && Instant::now() + 2 * ROUND_PAUSE < until =>
                 {
+                    tokio::time::sleep(ROUND_PAUSE).await;
+                    continue;
+                }
+                // The guest may still be booting. No other controller would know better.
+                Ok(Err(status)) if has_reason(&status, "NO_GUEST_AGENT") => {
+                    if no_guest_agent.is_none() {
+                        let seconds = until.saturating_duration_since(Instant::now()).as_secs();
+                        eprintln!("waiting for the guest agent, {seconds} s at most");
+                    }
+                    if Instant::now() + 2 * ROUND_PAUSE >= until {
+                        return Err(status.into());
+                    }
+                    no_guest_agent = Some(status);
                     tokio::time::sleep(ROUND_PAUSE).await;
                     continue;
                 }
@@ -188,7 +203,7 @@ impl Cluster {
                 tokio::time::sleep_until((Instant::now() + ROUND_PAUSE).min(until)).await;
             }
             if Instant::now() >= until {
-                return Err(Error::Unavailable { reason });
+                return Err(no_guest_agent.map_or(Error::Unavailable { reason }, Error::from));
             }
         }
     }
@@ -209,8 +224,8 @@ impl Cluster {
     }
 }
 
-fn is_rate_limited(status: &Status) -> bool {
-    status.get_details_error_info().is_some_and(|info| info.reason == "RATE_LIMITED")
+fn has_reason(status: &Status, reason: &str) -> bool {
+    status.get_details_error_info().is_some_and(|info| info.reason == reason)
 }
 
 /// Whether the member cannot be reached or knows no leader. A broken connection is a status of tonic

@@ -11,7 +11,9 @@ use drover_proto::v1::{
 };
 use tokio::time::timeout;
 use tonic::{Code, Status};
+use tonic_types::{ErrorDetails, StatusExt};
 
+use super::errors::ERROR_DOMAIN;
 use super::service::Service;
 use super::{password_hash, requests, validate};
 use crate::model::{DomainRecord, NodeRecord};
@@ -76,7 +78,8 @@ impl Service {
             (true, false) => {
                 let hint =
                     "with allow_restart (--allow-restart), a guest with cloud-init needs no agent";
-                Err(Status::new(status.code(), format!("{}; {hint}", status.message())))
+                let message = format!("{}; {hint}", status.message());
+                Err(with_reason(Status::new(status.code(), message)))
             }
             (false, _) => Err(status),
         }
@@ -87,7 +90,7 @@ impl Service {
         name: &str,
         call: Call,
     ) -> Result<CallGuestResponse, Status> {
-        self.call_node(name, call).await?
+        self.call_node(name, call).await?.map_err(with_reason)
     }
 
     /// The inner result is the node's response; the outer error means that there is none.
@@ -114,6 +117,15 @@ impl Service {
         };
         timeout(GUEST_WAIT, asked).await.map_err(silent)?
     }
+}
+
+/// Marks a missing guest agent, which the nodes of all releases report only in the message.
+fn with_reason(status: Status) -> Status {
+    if status.code() != Code::Unavailable || !status.message().starts_with("no agent") {
+        return status;
+    }
+    let details = ErrorDetails::with_error_info("NO_GUEST_AGENT", ERROR_DOMAIN, []);
+    Status::with_error_details(status.code(), status.message(), details)
 }
 
 /// The name in it is the caller's; the agent knows the domain by its uid.

@@ -8,6 +8,7 @@ use drover_proto::v1::{
     SetGuestPasswordRequest, StopDomainRequest,
 };
 use tonic::Code;
+use tonic_types::StatusExt;
 
 use crate::images::world;
 
@@ -167,7 +168,9 @@ async fn a_password_without_a_guest_agent_restarts_the_domain_once_and_only_if_a
     };
     let by_agent = domains.set_guest_password(set("secret", "", true)).await.unwrap();
     assert_eq!(by_agent.into_inner(), <_>::default());
-    let (code, text) = refused(domains.set_guest_password(set("no agent", "", false)).await);
+    let status = domains.set_guest_password(set("no agent", "", false)).await.unwrap_err();
+    assert_eq!(status.get_details_error_info().unwrap().reason, "NO_GUEST_AGENT");
+    let (code, text) = (status.code(), status.message());
     assert_eq!((code, text.contains("allow_restart")), (Code::Unavailable, true), "{text}");
 
     let request = set("no agent", REQUEST_ID, true);

@@ -8,6 +8,7 @@ mod quiet;
 mod reboots;
 mod saved;
 mod scripted;
+mod taps;
 
 use super::*;
 
@@ -101,6 +102,7 @@ impl Host {
             clock: Instant::now(),
             changed,
         };
+        runtime.spawn(context.taps.clone().run(context.changed.clone()));
         let node = runtime.block_on(start_without_network(Arc::new(context), home)).unwrap();
         Agent { runtime: Some(runtime), node, quiescer, term: self.term }
     }

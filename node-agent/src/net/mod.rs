@@ -229,4 +229,4 @@ fn port_mac(guest_mac: &str) -> Option<[u8; 6]> {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -28,7 +28,7 @@ fn a_port_never_gives_the_bridge_its_address() {
 
 /// Puts this thread into network and mount namespaces of its own with its own /sys. Needs root
 /// and /dev/net/tun: without them the test says so and ends.
-pub(super) fn own_network() -> bool {
+pub(crate) fn own_network() -> bool {
     // SAFETY: geteuid has no preconditions.
     let root = unsafe { libc::geteuid() } == 0;
     if !root || !std::path::Path::new("/dev/net/tun").exists() {

@@ -406,6 +406,11 @@ impl DomainService for Scripted {
     ) -> Answer<SetGuestPasswordResponse> {
         let SetGuestPasswordRequest { name, user, password, allow_restart, .. } =
             request.into_inner();
+        if name == "domains/stock" {
+            use tonic_types::{ErrorDetails, StatusExt};
+            let details = ErrorDetails::with_error_info("NO_GUEST_AGENT", "drover", []);
+            return Err(Status::with_error_details(tonic::Code::Unavailable, "no agent", details));
+        }
         self.did(format!("password of {user} in {name}: {password}"));
         Ok(Response::new(SetGuestPasswordResponse {
             at_next_boot: allow_restart,

@@ -184,6 +184,13 @@ fn a_guest_is_shown() {
 }
 
 #[test]
+fn a_missing_guest_agent_is_not_blamed_on_the_controllers() {
+    let member = Member::start(Script::default());
+    let args = ["domain", "set-password", "stock", "--timeout=3s"];
+    run_with_input(member.address(), &args, b"s3cret\n").says(8, "error: no agent");
+}
+
+#[test]
 fn a_password_that_waits_for_a_boot_is_not_reported_as_set() {
     let member = Member::start(Script::default());
     let args = ["domain", "set-password", "web1", "--allow-restart"];

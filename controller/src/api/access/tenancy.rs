@@ -283,6 +283,12 @@ fn reworded(status: &Status) -> Status {
         (_, "DISKS_LEFT") => format!(
             "the disks of {name} were lost with their host: restore a snapshot or reinstall it"
         ),
+        (_, "NO_CLOUD_INIT" | "TOO_MANY_USERS") => status.message().to_owned(),
+        (_, "AGENT_TOO_OLD") => format!("{name} does not support this yet: ask the provider"),
+        (_, "NO_GUEST_AGENT") => {
+            "no guest agent responds: install qemu-guest-agent or, to set a password, allow a restart"
+                .to_owned()
+        }
         (_, "SAVED") => format!("{name} is saved: start it, then stop it"),
         (_, "NODE_LOST" | "POOL_CLOSED" | "CLUSTER_VERSION") => {
             format!("{name} does not allow this now: try again later, or ask the provider")
