@@ -42,12 +42,13 @@ async fn a_store_is_kept() {
     let name = std::env::var("DROVER_KEEP_STORE").expect("DROVER_KEEP_STORE names the release");
     let world = world().await;
     let client = world.controllers.client(1);
-    let _b = agent::start("b", world.controllers.addresses(), &world.hosts);
     let lan =
         Network { name: "networks/lan".into(), subnet: "10.0.0.0/24".into(), ..Network::default() };
     let request = CreateNetworkRequest { network: Some(lan), ..Default::default() };
     NetworkServiceClient::new(client.channel()).create_network(request).await.unwrap();
     world.import("images/deb").await;
+    // After the import, which only node a can serve.
+    let _b = agent::start("b", world.controllers.addresses(), &world.hosts);
 
     for (id, runs) in [("web", true), ("idle", false)] {
         let mut request = create(id, "a");
