@@ -35,7 +35,7 @@ image: setup ## Build the Debian 13 image that the lab's VPSes are made of, and 
 test: setup ## All tests but the longest: format, lints, licences, unit tests, simulation, chart, lab
 	@scripts/test
 
-test-long: setup ## The longest tests, which `make test` leaves out: the setup on bare systems, an upgrade from the first release, installations, and more of the lab
+test-long: setup ## The longest tests, which `make test` leaves out: the setup on bare systems, an upgrade from each release, installations, and more of the lab
 	@scripts/test long
 
 demo: build-lab ## Drain a node of its VPSes under load, kill the leader, count what the clients saw (KEEP=1 leaves it running)

@@ -538,12 +538,13 @@ async fn make_networks(members: Vec<group::process::Rpc>, stop: Arc<AtomicBool>)
     made
 }
 
-/// Controllers of the first release are replaced by this version's, one by one, while they are written to. What
+/// Controllers of a release are replaced by this version's, one by one, while they are written to. What
 /// is new is refused until all know it.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the programs of a release: scripts/test upgrade"]
 async fn a_group_is_upgraded_while_it_works() {
     let released = std::env::var_os("DROVER_RELEASED").expect("names the programs' folder");
+    let is_first_release = std::path::Path::new(&released).ends_with("ebf75c0");
     let released = std::path::Path::new(&released).join("drover-controller");
     let mut processes = Processes::with_more(3, 1);
     for id in 1..=3 {
@@ -566,15 +567,15 @@ async fn a_group_is_upgraded_while_it_works() {
             })
             .await;
         processes.leader().await;
-        if id < 3 {
+        if id < 3 && is_first_release {
             // An old leader does not know the call, a new one knows that others do not.
             let refused = processes.cluster(id).add_member(add.clone()).await.unwrap_err();
             assert!(
                 refused.code() != Code::FailedPrecondition || refused.message().contains("upgrade"),
                 "{refused}"
             );
-            assert_eq!(processes.status(id).await.unwrap().version, 0);
         }
+        assert_eq!(processes.status(id).await.unwrap().version, 0, "a rollback is still possible");
     }
     processes.start_with(4, &["--join"]);
     within(async {

@@ -80,17 +80,13 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts the programs of the first release, which are in `release`.
-    pub fn start_released(lab: &Lab, release: &Path) -> Result<Self> {
+    /// Starts the programs in the folder `release`, requiring TLS and tokens unless `is_plain`.
+    pub fn start_released(lab: &Lab, release: &Path, is_plain: bool) -> Result<Self> {
         let mut cluster =
-            Self { lab: lab.clone(), controllers: [None; 3], is_plain: true, encrypts: true };
+            Self { lab: lab.clone(), controllers: [None; 3], is_plain, encrypts: true };
         cluster.secrets().ensure()?;
         for id in CONTROLLERS {
-            let data_dir = cluster.data_dir(id);
-            fs::create_dir_all(&data_dir).map_err(Error::io("cannot create", &data_dir))?;
-            let program = release.join("drover-controller");
-            let command = cluster.plain_command(program, id, &data_dir)?;
-            *cluster.slot(id)? = Some(start_detached(command, &cluster.controller_log(id))?);
+            cluster.replace_controller(id, release.join("drover-controller"), !is_plain)?;
         }
         cluster.wait_leader(START_PATIENCE)?;
         let hosts = lab.hosts()?;
@@ -105,8 +101,13 @@ impl Cluster {
             let unit = release.join("drover-agent.service");
             let unit = fs::read_to_string(&unit).map_err(Error::io("cannot read", &unit))?;
             let unit = unit.replace("/usr/local/bin/", "/opt/released/");
-            let settings = "DROVER_VMM=/opt/released/drover-vmm\n";
-            cluster.install_agent(host, 4, settings, None, unit.as_bytes())?;
+            let mut settings = "DROVER_VMM=/opt/released/drover-vmm\n".to_owned();
+            let mut token = None;
+            if !is_plain {
+                settings.push_str("DROVER_JOIN_TOKEN_FILE=/etc/drover/join-token\n");
+                token = Some(cluster.vpsctl().run(&["node", "token", host])?);
+            }
+            cluster.install_agent(host, 4, &settings, token.as_deref(), unit.as_bytes())?;
         }
         cluster.wait_nodes_ready(hosts.len(), START_PATIENCE)?;
         Ok(cluster)
@@ -117,16 +118,23 @@ impl Cluster {
         self.install_agent(host, 4, "", None, &unit()?)
     }
 
-    /// Replaces a controller by this release's, with the authority: it is served with TLS and without.
-    pub fn upgrade_controller(&mut self, id: u64) -> Result<()> {
+    /// Runs a controller from `program`, on the data that it had. With the CA, a controller of a
+    /// plaintext cluster accepts both TLS and plaintext connections.
+    pub fn replace_controller(&mut self, id: u64, program: PathBuf, has_ca: bool) -> Result<()> {
         if let Some(process) = self.slot(id)?.take() {
             process.stop(START_PATIENCE)?;
         }
         let data_dir = self.data_dir(id);
-        let mut command = self.plain_command(paths::program("drover-controller"), id, &data_dir)?;
-        let secrets = self.secrets();
-        command.arg("--tls-dir").arg(secrets.tls_dir());
-        command.arg("--admin-token-file").arg(secrets.admin_token());
+        fs::create_dir_all(&data_dir).map_err(Error::io("cannot create", &data_dir))?;
+        let mut command = self.plain_command(program, id, &data_dir)?;
+        if has_ca {
+            let secrets = self.secrets();
+            command.arg("--tls-dir").arg(secrets.tls_dir());
+            command.arg("--admin-token-file").arg(secrets.admin_token());
+        }
+        if !self.is_plain {
+            command.arg("--require-tls");
+        }
         *self.slot(id)? = Some(start_detached(command, &self.controller_log(id))?);
         Ok(())
     }

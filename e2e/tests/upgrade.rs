@@ -1,13 +1,16 @@
-//! A cluster of the first release becomes one of this release, and is closed, while a guest runs on each host.
+//! Upgrades a cluster from a release to this source while a guest runs on each host.
+//!
+//! A cluster of the first release starts in plaintext and then turns TLS on. A cluster of a later
+//! release requires TLS from the start, and its controllers are also rolled back once.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use drover_e2e::client::{Seen, Watch};
 use drover_e2e::cluster::CONTROLLERS;
 use drover_e2e::guests::Guest;
 use drover_e2e::lab::LabOptions;
-use drover_e2e::{Cluster, Error, Lab, Result};
+use drover_e2e::{Cluster, Error, Lab, Result, paths};
 
 const PATIENCE: Duration = Duration::from_secs(240);
 /// Controllers remember for five minutes who has called without TLS.
@@ -15,13 +18,13 @@ const PLAIN_PATIENCE: Duration = Duration::from_secs(480);
 
 #[test]
 #[ignore = "needs the programs of a release, and root: scripts/test upgrade"]
-fn guests_do_not_notice_that_their_cluster_is_upgraded_and_closed() {
+fn guests_do_not_notice_that_their_cluster_is_upgraded() {
     let release = std::env::var_os("DROVER_RELEASED").expect("names the programs' folder");
     let options = LabOptions { name: "upgrade".into(), hosts: 2, ..LabOptions::default() };
     let lab = Lab::up(&options, |line| println!("  {line}")).expect("a lab");
     let result = story(&lab, &PathBuf::from(release));
     if result.is_err() {
-        let folder = drover_e2e::paths::cache_dir().join("logs/upgrade");
+        let folder = paths::cache_dir().join("logs/upgrade");
         println!("logs: {:?} in {}", lab.save_logs(&folder), folder.display());
     }
     lab.down().expect("the lab ends");
@@ -30,9 +33,10 @@ fn guests_do_not_notice_that_their_cluster_is_upgraded_and_closed() {
     }
 }
 
-fn story(lab: &Lab, release: &std::path::Path) -> Result<()> {
-    let mut cluster = Cluster::start_released(lab, release)?;
-    println!("a cluster of the first release runs");
+fn story(lab: &Lab, release: &Path) -> Result<()> {
+    let is_plain = release.ends_with("ebf75c0");
+    let mut cluster = Cluster::start_released(lab, release, is_plain)?;
+    println!("a cluster of {} runs", release.display());
     let hosts = lab.hosts()?;
     let guests = [Guest::new("web1", 11), Guest::new("web2", 12)];
     for (guest, host) in guests.iter().zip(&hosts) {
@@ -50,12 +54,56 @@ fn story(lab: &Lab, release: &std::path::Path) -> Result<()> {
         cluster.wait_nodes_ready(hosts.len(), PATIENCE)?;
     }
     println!("the agents are new");
-    for id in CONTROLLERS {
-        cluster.upgrade_controller(id)?;
-        cluster.wait_leader(PATIENCE)?;
-        cluster.wait_nodes_ready(hosts.len(), PATIENCE)?;
+    let current = paths::program("drover-controller");
+    replace_controllers(&mut cluster, &current)?;
+    if is_plain {
+        require_tls(&mut cluster, &hosts)?;
+    } else {
+        replace_controllers(&mut cluster, &release.join("drover-controller"))?;
+        replace_controllers(&mut cluster, &current)?;
     }
-    println!("the controllers are new");
+    drover_e2e::process::wait_for("an answer to every ping", PATIENCE, || {
+        Ok(watch.seen().iter().all(|seen| seen.pings.answered >= seen.pings.sent).then_some(()))
+    })
+    .map_err(|error| Error::other(format!("{error}: {:?}", watch.seen())))?;
+    println!("no ping was lost");
+
+    // From the old VMM to a new one, and back into another new one.
+    for host in hosts.iter().rev() {
+        let migrate = cluster.vpsctl().start(&["domain", "migrate", "web1", "--to", host])?;
+        succeeds(&cluster, &migrate)?;
+    }
+    start_empty_controllers(&mut cluster, &hosts)?;
+    watch.wait_calm(PATIENCE)?;
+    let seen = watch.stop()?;
+    for seen in &seen {
+        let pings = &seen.pings;
+        println!(
+            "{}: {} of {} pings answered, longest gap {:.2?}",
+            seen.name,
+            pings.answered,
+            pings.sent,
+            pings.longest_gap()
+        );
+    }
+    let faults: Vec<String> = seen.iter().flat_map(Seen::faults).collect();
+    match faults.is_empty() {
+        true => Ok(()),
+        false => Err(Error::other(faults.join("; "))),
+    }
+}
+
+fn replace_controllers(cluster: &mut Cluster, program: &Path) -> Result<()> {
+    for id in CONTROLLERS {
+        cluster.replace_controller(id, program.to_owned(), true)?;
+        cluster.wait_leader(PATIENCE)?;
+        cluster.wait_nodes_ready(cluster.lab().hosts()?.len(), PATIENCE)?;
+    }
+    println!("the controllers run {}", program.display());
+    Ok(())
+}
+
+fn require_tls(cluster: &mut Cluster, hosts: &[String]) -> Result<()> {
     cluster.speak_tls();
     let vpsctl = cluster.vpsctl();
     let refused = vpsctl.call(&["cluster", "require-tls"])?;
@@ -75,34 +123,26 @@ fn story(lab: &Lab, release: &std::path::Path) -> Result<()> {
     })
     .map_err(|error| Error::other(format!("{error}: {said}")))?;
     println!("the cluster is closed");
-    drover_e2e::process::wait_for("an answer to every ping", PATIENCE, || {
-        Ok(watch.seen().iter().all(|seen| seen.pings.answered >= seen.pings.sent).then_some(()))
-    })
-    .map_err(|error| Error::other(format!("{error}: {:?}", watch.seen())))?;
-    println!("no ping was lost");
+    Ok(())
+}
 
-    // From the old VMM to a new one, and back into another new one.
-    for host in hosts.iter().rev() {
-        let migrate = vpsctl.start(&["domain", "migrate", "web1", "--to", host])?;
-        succeeds(&cluster, &migrate)?;
+/// The upgrade has given the cluster an identity, so the agents reject reinstalled controllers
+/// and keep their guests.
+fn start_empty_controllers(cluster: &mut Cluster, hosts: &[String]) -> Result<()> {
+    CONTROLLERS.into_iter().try_for_each(|id| cluster.lose_controller(id))?;
+    CONTROLLERS.into_iter().try_for_each(|id| cluster.start_controller(id))?;
+    for host in hosts {
+        let ssh = cluster.lab().ssh(host)?;
+        drover_e2e::process::wait_for("the rejection of the empty cluster", PATIENCE, || {
+            let log = ssh.run("journalctl --unit drover-agent --lines 50")?;
+            Ok(log.contains("another cluster of the same name").then_some(()))
+        })?;
+        if cluster.vmm_pids(host)?.is_empty() {
+            return Err(Error::other(format!("{host} has stopped its guest")));
+        }
     }
-    std::thread::sleep(Duration::from_secs(1));
-    let seen = watch.stop()?;
-    for seen in &seen {
-        let pings = &seen.pings;
-        println!(
-            "{}: {} of {} pings answered, longest gap {:.2?}",
-            seen.name,
-            pings.answered,
-            pings.sent,
-            pings.longest_gap()
-        );
-    }
-    let faults: Vec<String> = seen.iter().flat_map(Seen::faults).collect();
-    match faults.is_empty() {
-        true => Ok(()),
-        false => Err(Error::other(faults.join("; "))),
-    }
+    println!("the agents reject empty controllers");
+    Ok(())
 }
 
 fn succeeds(cluster: &Cluster, operation: &str) -> Result<()> {
