@@ -115,7 +115,8 @@ pub struct Args {
     pub report_interval: String,
 
     /// Most operations (of 30 days) and request ids (of a day) that are kept. At this number, only administrators and
-    /// operators can change anything. Each takes about 1 KiB of every member's memory; give all the same number.
+    /// operators can add more, though domains can still be stopped, suspended and terminated.
+    /// Each takes about 1 KiB of every member's memory; give all the same number.
     #[arg(long, env = "DROVER_HISTORY_MAX", value_name = "NUMBER", default_value_t = HISTORY_MAX, value_parser = clap::value_parser!(u32).range(1..))]
     pub history_max: u32,
 

@@ -297,6 +297,7 @@ pub fn detach_volume(cx: &Context<'_>, id: &VolumeId, etag: &str) -> Result<Txn,
         return refuse("FIRST_DISK", message);
     }
     let mut volume = row.value.clone();
+    volume.last_tenant = crate::model::tenant_of(&owner.value).to_owned();
     if runs {
         volume.detaching = true;
         return Ok(plug::begin(cx, OperationKind::DetachVolume, (row, volume), owner, record));

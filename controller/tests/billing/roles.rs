@@ -383,3 +383,34 @@ async fn one_tenant_cannot_fill_the_history_and_a_full_one_allows_suspensions() 
     };
     client(billing).suspend_domain(request).await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn data_does_not_pass_to_another_tenant_or_to_a_reused_name() {
+    let Provider { admin, billing, acme, bob, .. } = &Provider::start().await;
+    acme.run("POST domains/acme:stop", json!({})).await;
+    snapshot(acme, "acme--1").await;
+    let (attach, to) =
+        ("POST volumes/data:attach", |id| json!({"domain": format!("domains/{id}")}));
+    billing
+        .run("POST volumes", json!({"volume": {"name": "volumes/data", "sizeBytes": MIB}}))
+        .await;
+    for _ in 0..2 {
+        billing.ok(attach, to("acme")).await;
+        billing.ok("POST volumes/data:detach", json!({})).await;
+    }
+    bob.run("POST domains/bob:stop", json!({})).await;
+    billing.refuses(attach, to("bob"), "403 ROLE domain: ").await;
+
+    billing.run("DELETE domains/acme", json!({})).await;
+    billing.ok("DELETE tenants/acme", json!({})).await;
+    billing.ok("POST tenants", json!({"tenant": {"name": "tenants/acme"}})).await;
+    billing.run("POST domains:order", order(json!({"name": "domains/acme"}))).await;
+    acme.refuses("GET domains/acme", json!({}), "401").await;
+    let next =
+        admin.with(json!({"name": "tokens/next", "role": "ROLE_TENANT", "tenant": "acme"})).await;
+    assert_eq!(next.get("snapshots").await, json!({}));
+    assert_eq!(items(&next.get("operations").await["operations"]).len(), 1);
+    next.run("POST domains/acme:stop", json!({})).await;
+    billing.refuses(attach, to("acme"), "403 ROLE domain: ").await;
+    admin.ok(attach, to("bob")).await;
+}

@@ -58,8 +58,8 @@ pub(in crate::api) fn check_new_domain(request: &CreateDomainRequest) -> Result<
     )
 }
 
-/// Checks a transaction, whichever call made it: anti-spoofing stays on, and a volume is filled only from an image
-/// that is offered to its tenant.
+/// Checks a transaction, whichever call made it: anti-spoofing stays on, a detached volume returns only to its
+/// tenant, and a volume is filled only from an image that is offered to its tenant.
 pub(in crate::api) fn check_change(world: &World, txn: &Txn) -> Result<(), Refusal> {
     if is_privileged() {
         return Ok(());
@@ -70,12 +70,18 @@ pub(in crate::api) fn check_change(world: &World, txn: &Txn) -> Result<(), Refus
         forbid_spoofing(before.is_some_and(|row| update::ends_source_check(&row.value, after)))?;
     }
     for volume in txn.records::<VolumeRecord>() {
-        if volume.image_digest.is_empty() || world.volume_by_uid(&volume.uid).is_some() {
-            continue;
-        }
         let domain = domains.iter().find(|domain| domain.id == volume.domain);
         let tenant =
             domain.map_or_else(|| world.owner(Collection::Domains, &volume.domain), tenant_of);
+        let before = world.volume_by_uid(&volume.uid);
+        if !volume.domain.is_empty() && before.is_some_and(|row| row.value.domain.is_empty()) {
+            let is_foreign = !volume.last_tenant.is_empty() && volume.last_tenant != tenant;
+            let action = format!("give a volume of tenant {} to anyone else", volume.last_tenant);
+            forbid(is_foreign, "domain", &action, "create a new volume")?;
+        }
+        if volume.image_digest.is_empty() || before.is_some() {
+            continue;
+        }
         // After a reinstall with `keep_image` the volume does not name its source.
         let mut images = world.images.get(&volume.image).into_iter().chain(world.images.values());
         let is_offered = images.any(|row| {

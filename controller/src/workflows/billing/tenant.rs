@@ -5,7 +5,7 @@ use drover_types::TenantId;
 
 use super::{external_id, needs_version};
 use crate::model::{
-    Amounts, Collection, DomainRecord, TenantRecord, TokenRecord, World, tenant_of,
+    Amounts, Collection, DomainRecord, TenantRecord, TokenRecord, VolumeRecord, World, tenant_of,
 };
 use crate::store::{Txn, Versioned, View};
 use crate::workflows::checks::{check_etag, etag};
@@ -89,6 +89,11 @@ pub fn delete(cx: &Context<'_>, view: &View, id: &TenantId, etag: &str) -> Resul
             revoke_clock_ms,
             ..token.value.clone()
         });
+    }
+    // Its detached volumes must not match a later tenant with the same id.
+    for volume in cx.world.volumes.values().filter(|row| row.value.last_tenant == id.as_str()) {
+        let last_tenant = format!("{id} (deleted)");
+        txn = txn.unchanged(volume).put(&VolumeRecord { last_tenant, ..volume.value.clone() });
     }
     Ok(image::disown(cx, txn, id))
 }
