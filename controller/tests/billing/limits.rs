@@ -28,10 +28,10 @@ async fn token_role_and_rate_are_checked_before_a_large_body_is_read() {
         .await;
     let tenant =
         admin.with(json!({"name": "tokens/acme", "role": "ROLE_TENANT", "tenant": "acme"})).await;
-    let revision = controllers.store(controllers.leader().await).status().revision;
+    let revision = controllers.store(controllers.leader().await).view().revision();
     for member in 1..=3 {
         within("replication", async {
-            while controllers.store(member).status().revision < revision {
+            while controllers.store(member).view().revision() < revision {
                 sleep(Duration::from_millis(10)).await;
             }
         })
