@@ -6,6 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use drover_agent::meter::Meter;
+use drover_controller::model::LedgerRecord;
+use drover_controller::store::{State, View};
 use drover_proto::agent::v1::MeterReading;
 use drover_proto::v1::Consumed;
 use tokio::process::Command;
@@ -185,6 +187,8 @@ async fn whmcs_bills_each_byte_in_exactly_one_month() {
     assert_eq!([usage("").await, usage("").await], [5, 5]);
     // This traffic follows the month's last update, and Drover's month ends.
     reaches(8).await;
+    let has_ledger = |state: &State| View::from(state.clone()).count::<LedgerRecord>() == 1;
+    drop(within("the ledger", controllers.store(1).applied().wait_for(has_ledger)).await);
     SECONDS.fetch_add(7200, Ordering::Relaxed);
     admin.until("usage:export", |page| page["records"].is_array()).await;
     let next_month = "UPDATE mod_drover_usage SET state = json_set(state, '$.month', 'earlier')";
