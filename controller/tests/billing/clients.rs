@@ -116,6 +116,10 @@ async fn whmcs_downgrades_and_powers_a_vps_and_refuses_add_ons() {
         billing.succeeds(&text(&buttons["result"][label]), json!({})).await;
         assert_eq!(admin.get(VPS).await["state"], format!("DOMAIN_STATE_{state}"));
     }
+    // A stopped VPS has no guest agent to ask.
+    billing.succeeds("PowerOff", json!({})).await;
+    billing.succeeds("ChangePassword", json!({"password": "another"})).await;
+    assert!(admin.get("events").await.to_string().contains("PASSWORD_RESET"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
