@@ -25,7 +25,8 @@ const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// It ends with 0 after SIGTERM or SIGINT, 2 when the flags make no sense, 1 when it cannot go
 /// on; the last line says why.
 ///
-/// `drover-controller restore --help` tells how a cluster is brought back from a backup.
+/// `drover-controller restore --help` tells how a cluster is brought back from a backup, and
+/// `drover-controller backup --help` how to make one after the quorum is lost.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "drover-controller", version = drover_telemetry::VERSION, max_term_width = 100)]
 pub struct Args {
@@ -312,6 +313,12 @@ impl Args {
             check_address("--advertise", address)?;
         }
         if members.is_empty() {
+            // An existing installation must still start after an upgrade; `doctor` reports its address.
+            let is_new = !self.data_dir.join("db").exists();
+            if is_new && self.advertise.is_none() && listen.ip().is_unspecified() {
+                let expected = "other machines cannot connect to a wildcard address: add --advertise HOST:PORT";
+                return Err(wrong("--listen", listen, expected));
+            }
             let address = self.advertise.clone().unwrap_or_else(|| listen.to_string());
             members.insert(self.id, address);
         }
@@ -405,6 +412,16 @@ mod tests {
     fn alone() {
         let config = parse("--id 1 --data-dir d --listen 127.0.0.1:7400 --cluster-id lab").unwrap();
         assert_eq!(config.members, BTreeMap::from([(1, "127.0.0.1:7400".to_owned())]));
+    }
+
+    #[test]
+    fn a_new_cluster_does_not_advertise_a_wildcard() {
+        let dir = tempfile::tempdir().unwrap();
+        let flags = format!("--id 1 --data-dir {} --cluster-id lab", dir.path().display());
+        assert!(parse(&flags).unwrap_err().to_string().contains("add --advertise"));
+        parse(&format!("{flags} --advertise host1:7400")).unwrap();
+        std::fs::create_dir(dir.path().join("db")).unwrap();
+        parse(&flags).unwrap();
     }
 
     /// Each error names the flag and what would be accepted.

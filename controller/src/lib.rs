@@ -71,6 +71,7 @@ pub mod config;
 pub mod machines;
 pub mod model;
 pub mod monitoring;
+pub mod offline_backup;
 pub mod raft;
 pub mod restore;
 pub mod scheduler;

@@ -5,9 +5,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use drover_controller::api::{self, Service, ServiceOptions, access::ANONYMOUS_BYTES_MAX};
-use drover_controller::config::{Args, Config};
+use drover_controller::config::{Args, Config, is_address};
 use drover_controller::machines::Machines;
 use drover_controller::monitoring::{metrics, readiness};
+use drover_controller::offline_backup::{self, BackupArgs};
 use drover_controller::raft::{self, Claim, Failure, Limits, Running, StartError, StartOptions};
 use drover_controller::restore::{self, RestoreArgs, RestoreError};
 use drover_controller::scheduler::Strategy;
@@ -37,6 +38,9 @@ const DRAIN_TIME: Duration = Duration::from_secs(2);
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    if std::env::args_os().nth(1).is_some_and(|word| word == "backup") {
+        return backup();
+    }
     if std::env::args_os().nth(1).is_some_and(|word| word == "restore") {
         return restore();
     }
@@ -72,6 +76,16 @@ fn restore() -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(error @ RestoreError::Flag(_)) => end(&error, EXIT_USAGE),
+        Err(error) => end(&error, 1),
+    }
+}
+
+fn backup() -> ExitCode {
+    match offline_backup::backup(&drover_flags::parse::<BackupArgs>(std::env::args_os().skip(1))) {
+        Ok(done) => {
+            println!("{done}");
+            ExitCode::SUCCESS
+        }
         Err(error) => end(&error, 1),
     }
 }
@@ -127,6 +141,12 @@ async fn run(config: Config) -> Result<(), Error> {
         )),
         None => None,
     };
+    if !is_address(&config.advertise) {
+        tracing::warn!(
+            address = config.advertise,
+            "other machines cannot reach this address: set --advertise"
+        );
+    }
     let claim = Claim {
         cluster_id: config.cluster_id.clone(),
         member: config.id,

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod group;
+mod incidents;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

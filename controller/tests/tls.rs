@@ -85,7 +85,7 @@ async fn count_nodes(processes: &Processes, id: usize) -> usize {
 
 async fn token(processes: &Processes, node: &str) -> JoinToken {
     let mut client = admin(processes, 1);
-    let request = CreateJoinTokenRequest { node: format!("nodes/{node}") };
+    let request = CreateJoinTokenRequest { node: format!("nodes/{node}"), replace: false };
     JoinToken::decode(&within(client.create_join_token(request)).await.unwrap().into_inner().token)
         .unwrap()
 }

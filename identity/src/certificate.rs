@@ -19,7 +19,11 @@ use crate::{Error, Identity};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Problem {
     /// Its time is over.
-    #[error("the certificate of {name} expired on {since}, by a clock that says {now}")]
+    #[error(
+        "the certificate of {name} expired on {since} (this host's date is {now}). If the clocks are right and \
+         this persists, the controllers' certificate authority has expired: run vpsctl cluster init --renew, and \
+         copy the new files to each controller"
+    )]
     Expired {
         /// Whose it was.
         name: String,
@@ -154,7 +158,9 @@ pub(crate) fn check(
     let clock = shown(now_seconds / 3600 * 3600);
     let Times { not_before, not_after } = times(leaf)?;
     if now_seconds > not_after {
-        return Err(Problem::Expired { name, since: shown(not_after), now: clock });
+        // Only the date: the full hour can lie before the expiry.
+        let now = shown(now_seconds / 86_400 * 86_400).replace(" 00:00:00", "");
+        return Err(Problem::Expired { name, since: shown(not_after), now });
     }
     if now_seconds < not_before {
         return Err(Problem::NotYetValid { name, from: shown(not_before), now: clock });

@@ -24,6 +24,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, interval, sleep_until, timeout};
 use tonic::transport::{Channel, Endpoint};
 
+use crate::controllers::Controllers;
 use crate::error::Error;
 use crate::grants::Grants;
 use crate::identity::Identity;
@@ -50,8 +51,8 @@ pub struct Certificates {
     pub dialer: Dialer,
     /// The node's own; None as long as it has not joined with a token.
     pub credentials: CredentialsWatch,
-    /// `host:port` of the controllers, as the join token named them.
-    pub controllers: Vec<String>,
+    /// `host:port` of the controllers.
+    pub(crate) controllers: Controllers,
     /// Which other nodes may read volumes of this one.
     pub grants: Grants,
     trust: mpsc::Sender<Trust>,
@@ -163,7 +164,7 @@ impl Certificates {
             dialer: Dialer::new(credentials.clone(), links.clone()),
             links,
             credentials,
-            controllers: Vec::new(),
+            controllers: Controllers::default(),
             grants: Grants::default(),
             trust: mpsc::channel(1).0,
             refused: Arc::default(),
@@ -203,6 +204,7 @@ impl Certificates {
         if known.is_empty() {
             known = token.as_ref().map_or(&kept.controllers, |token| &token.controllers).clone();
         }
+        let known = Controllers::open(state_dir, known);
         let (made, credentials) = watch::channel(first);
         let (trust, trusted) = mpsc::channel(TRUST_MAX);
         let refused = Arc::<Notify>::default();
@@ -257,7 +259,7 @@ struct Keeper {
     identity: Identity,
     /// One that has not been used yet.
     token: Option<JoinToken>,
-    controllers: Vec<String>,
+    controllers: Controllers,
     links: Links,
     made: watch::Sender<Option<Arc<Credentials>>>,
     refused: Arc<Notify>,
@@ -341,9 +343,9 @@ impl Keeper {
             secret: token.secret.clone(),
             signing_request: signing_request(&next.key)?,
         };
-        let mut controllers = self.controllers.clone();
-        let more = token.controllers.iter().filter(|address| !self.controllers.contains(address));
-        controllers.extend(more.cloned());
+        let known = self.controllers.addresses();
+        let more = token.controllers.iter().filter(|address| !known.contains(address));
+        let controllers: Vec<_> = known.iter().chain(more).cloned().collect();
         let channel = |endpoint: &Endpoint| token.channel(endpoint);
         let certificate = ask(&controllers, channel, &Call::Enrol(request)).await?;
         if !token.names_one_of(&certificate.roots) {
@@ -367,7 +369,8 @@ impl Keeper {
         let trust = self.made.borrow().as_ref().map(|held| held.trust.clone());
         let Some(trust) = trust else { return Ok(()) };
         let channel = |endpoint: &Endpoint| client_channel(endpoint, &trust);
-        let certificate = ask(&self.controllers, channel, &Call::Renew(request)).await?;
+        let certificate =
+            ask(&self.controllers.addresses(), channel, &Call::Renew(request)).await?;
         let Certificate { chain, roots } = certificate;
         self.keep(Kept { chain, roots, ..self.kept.clone() })
     }
@@ -437,10 +440,7 @@ async fn ask(
         };
         match timeout(CALL_TIME, call.send(channel(&endpoint))).await {
             Ok(Ok(certificate)) => return Ok(certificate.into_inner()),
-            // Every controller passes it on to the leader: the others would say the same.
-            Ok(Err(status)) if status.code() == tonic::Code::FailedPrecondition => {
-                return Err(Error::Domain(status.message().to_owned()));
-            }
+            // Also after a refusal: this controller may have lost its data, and the next one may know the node.
             Ok(Err(status)) => {
                 let source = std::error::Error::source(&status);
                 let reason = source.map_or_else(|| status.message().to_owned(), with_causes);

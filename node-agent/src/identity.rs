@@ -1,6 +1,7 @@
 //! The node's identity in its state directory: its id, its UUID, which is made once, and its cluster.
 //! Beside it the greatest Raft term that the agent has seen, so that a controller that leads no more
-//! cannot make it end domains, not even right after the agent's restart.
+//! cannot make it end domains, not even right after the agent's restart. The file `cluster` pins the
+//! cluster's random identity, so that a new cluster of the same name is not mistaken for it.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -13,6 +14,7 @@ use crate::records::{load_json, save_json};
 
 const IDENTITY_VERSION: u32 = 1;
 const TERM_VERSION: u32 = 1;
+const CLUSTER_VERSION: u32 = 1;
 
 /// The node's identity.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +34,8 @@ pub struct Home {
     pub identity: Identity,
     term_path: PathBuf,
     term: u64,
+    cluster_path: PathBuf,
+    cluster_uid: String,
     _lock: File,
 }
 
@@ -75,7 +79,21 @@ impl Home {
         }
         let term_path = state_dir.join("term");
         let term = load_json::<Term>(&term_path, TERM_VERSION)?.unwrap_or_default().term;
-        Ok(Self { identity, term_path, term, _lock: lock })
+        let cluster_path = state_dir.join("cluster");
+        let cluster_uid = load_json(&cluster_path, CLUSTER_VERSION)?.unwrap_or_default();
+        Ok(Self { identity, term_path, term, cluster_path, cluster_uid, _lock: lock })
+    }
+
+    /// The pinned cluster identity; empty until a controller has sent one.
+    pub(crate) fn cluster_uid(&self) -> &str {
+        &self.cluster_uid
+    }
+
+    /// Pins a cluster identity, durably.
+    pub(crate) fn pin_cluster(&mut self, uid: &str) -> Result<(), Error> {
+        save_json(&self.cluster_path, CLUSTER_VERSION, &uid)?;
+        uid.clone_into(&mut self.cluster_uid);
+        Ok(())
     }
 
     /// The greatest term seen.

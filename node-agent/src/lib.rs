@@ -34,6 +34,7 @@ pub mod certificates;
 pub mod checks;
 pub mod cli;
 pub mod console;
+mod controllers;
 pub mod decide;
 pub mod domain;
 pub mod error;

@@ -108,6 +108,7 @@ async fn run(options: Options) -> Result<(), Error> {
         cpu: drover_hv::machine::host_cpu().ok(),
         can_recover: true,
         takes_changes: true,
+        ..Hello::default()
     };
     tracing::info!(
         node = options.node,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use drover_hv::migration::can_seal;
-use drover_proto::agent::v1::{Desired, ObservedDomain};
+use drover_proto::agent::v1::{Assignment, Desired, Hello, ObservedDomain, Welcome};
 use drover_proto::v1::{DomainUsage, NodeUsage};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -63,7 +63,7 @@ pub enum Stale {
     /// Its controller leads no more.
     #[error(
         "the controller's term {term} is behind {seen}, which this node has seen: it leads no \
-         more, or the cluster's data was lost (then remove `term` from the state directory)"
+         more, or the cluster's data was lost or rolled back (then restore it: drover-controller restore --help)"
     )]
     Term {
         /// The message's term.
@@ -71,8 +71,16 @@ pub enum Stale {
         /// The greatest term that this node has seen.
         seen: u64,
     },
-    /// The message's term could not be written down.
-    #[error("the term cannot be written down: {0}")]
+    /// Its controller belongs to another cluster of the same name.
+    #[error("the controller belongs to cluster {offered}, this node to cluster {pinned}")]
+    Cluster {
+        /// The identity that the controller has sent.
+        offered: String,
+        /// The identity in the state directory.
+        pinned: String,
+    },
+    /// The term or the cluster's identity could not be stored.
+    #[error("the state directory cannot be written: {0}")]
     Disk(String),
     /// The agent is ending.
     #[error("the agent is ending")]
@@ -84,9 +92,33 @@ enum Command {
     Desired { desired: Box<Desired>, reply: oneshot::Sender<Result<(), Stale>> },
     NodeReport { in_full: bool, reply: oneshot::Sender<NodeReport> },
     Hosts(BTreeSet<IpAddr>),
+    Introduce { hello: Box<Hello>, reply: oneshot::Sender<Hello> },
+    Welcome { welcome: Welcome, reply: oneshot::Sender<Result<(), Stale>> },
+    Release(Vec<String>),
 }
 
 impl NodeHandle {
+    /// Completes a session's first message with the node's cluster membership.
+    pub(crate) async fn introduce(&self, hello: &Hello) -> Result<Hello, Stale> {
+        let (reply, answer) = oneshot::channel();
+        let command = Command::Introduce { hello: Box::new(hello.clone()), reply };
+        self.commands.send(command).await.map_err(|_| Stale::Ending)?;
+        answer.await.map_err(|_| Stale::Ending)
+    }
+
+    /// Begins a session, unless its controller is outdated or belongs to another cluster.
+    pub(crate) async fn welcome(&self, welcome: Welcome) -> Result<(), Stale> {
+        let (reply, answer) = oneshot::channel();
+        self.commands.send(Command::Welcome { welcome, reply }).await.map_err(|_| Stale::Ending)?;
+        answer.await.unwrap_or(Err(Stale::Ending))
+    }
+
+    /// Stops and removes those of these domains that are unassigned.
+    pub(crate) async fn release(&self, uids: Vec<String>) {
+        // An agent that is ending reports them again after its next start.
+        let _ = self.commands.send(Command::Release(uids)).await;
+    }
+
     /// Takes in what the controller wants on the node. The agent works towards it from now on.
     ///
     /// # Errors
@@ -140,6 +172,11 @@ struct Node {
     firewalls: Option<Firewalls>,
     /// What domains are told when their firewalls are there.
     held_back: BTreeMap<String, Wanted>,
+    /// The domains in this session's last `Desired`. None with an older controller, which releases no domains: all
+    /// that it does not list are removed.
+    listed: Option<BTreeSet<String>>,
+    /// Domains that the controller has neither listed nor released. They are left untouched (I4).
+    unassigned: BTreeSet<String>,
 }
 
 /// Makes the bridge, removes taps that belong to no domain, and starts the tasks of all domains that
@@ -195,6 +232,8 @@ async fn start_with(
         told,
         firewalls,
         held_back: BTreeMap::new(),
+        listed: None,
+        unassigned: BTreeSet::new(),
     };
     node.context.quiescer.release_leftovers(&uids);
     for uid in uids {
@@ -225,13 +264,23 @@ impl Node {
                     }
                     Some(Command::NodeReport { in_full, reply }) => {
                         let mut report = self.report();
-                        if in_full {
-                            for domain in &mut report.domains {
+                        for domain in &mut report.domains {
+                            domain.unassigned = self.unassigned.contains(&domain.uid);
+                            if in_full || domain.unassigned {
                                 domain.assignment = self.told.of(&domain.uid).cloned().map(Box::new);
                             }
                         }
                         let _ = reply.send(report);
                     }
+                    Some(Command::Introduce { hello, reply }) => {
+                        let cluster_uid = self.home.cluster_uid().to_owned();
+                        let has_domains = self.home.term() > 0 && !self.domains.is_empty();
+                        let _ = reply.send(Hello { cluster_uid, has_domains, ..*hello });
+                    }
+                    Some(Command::Welcome { welcome, reply }) => {
+                        let _ = reply.send(self.welcome(&welcome));
+                    }
+                    Some(Command::Release(uids)) => self.release(&uids),
                     Some(Command::Hosts(addresses)) => {
                         if let Some(firewalls) = &mut self.firewalls {
                             firewalls.set_hosts(addresses).await;
@@ -272,6 +321,49 @@ impl Node {
         }
     }
 
+    fn welcome(&mut self, welcome: &Welcome) -> Result<(), Stale> {
+        let seen = self.home.term();
+        if welcome.term < seen {
+            return Err(Stale::Term { term: welcome.term, seen });
+        }
+        // An older controller sends no identity. It is obeyed, or an upgrade could not be rolled back.
+        let (offered, pinned) = (&welcome.cluster_uid, self.home.cluster_uid());
+        if !offered.is_empty() && offered != pinned {
+            if !pinned.is_empty() && !welcome.replaces_uid {
+                return Err(Stale::Cluster { offered: offered.clone(), pinned: pinned.to_owned() });
+            }
+            self.home.pin_cluster(offered).map_err(|err| Stale::Disk(err.to_string()))?;
+        }
+        self.listed = (!offered.is_empty()).then(BTreeSet::new);
+        Ok(())
+    }
+
+    /// Finds the domains that this session's controller has never listed: it may have no record of them.
+    fn find_unassigned(&mut self, assignments: &[Assignment]) {
+        self.unassigned.clear();
+        let Some(listed) = &mut self.listed else { return };
+        let before = std::mem::replace(listed, assignments.iter().map(|a| a.uid.clone()).collect());
+        for (uid, task) in &self.domains {
+            if !listed.contains(uid)
+                && !before.contains(uid)
+                && *task.wanted.borrow() != Wanted::Absent
+            {
+                self.unassigned.insert(uid.clone());
+            }
+        }
+    }
+
+    fn release(&mut self, uids: &[String]) {
+        for uid in uids {
+            if self.unassigned.remove(uid)
+                && let Some(task) = self.domains.get(uid)
+            {
+                self.told.forget(uid);
+                tell(task, Wanted::Absent);
+            }
+        }
+    }
+
     async fn desire(&mut self, desired: Desired) -> Result<(), Stale> {
         let seen = self.home.term();
         if desired.term < seen {
@@ -289,7 +381,8 @@ impl Node {
         // Before the domains' tasks, which look for their disks among these volumes.
         let wanted = WantedStorage { volumes, garbage, snapshots, used };
         self.context.storage.desire(wanted).await.map_err(|_| Stale::Ending)?;
-        self.told.keep(&domains);
+        self.find_unassigned(&domains);
+        self.told.keep(&domains, &self.unassigned);
         let mut assigned: BTreeMap<String, Wanted> = BTreeMap::new();
         for assignment in domains {
             if is_uid(&assignment.uid) {
@@ -301,7 +394,9 @@ impl Node {
         self.held_back.clear();
         self.set_firewalls(&mut assigned).await;
         for (uid, task) in &self.domains {
-            tell(task, assigned.remove(uid).unwrap_or(Wanted::Absent));
+            let unlisted =
+                if self.unassigned.contains(uid) { Wanted::Unknown } else { Wanted::Absent };
+            tell(task, assigned.remove(uid).unwrap_or(unlisted));
         }
         for (uid, wanted) in assigned {
             self.add(uid, wanted);
@@ -313,7 +408,11 @@ impl Node {
     /// told why in place of its assignment: nothing of it changes.
     async fn set_firewalls(&mut self, assigned: &mut BTreeMap<String, Wanted>) {
         let Some(firewalls) = &mut self.firewalls else { return };
-        let guards = assigned.iter().filter_map(|(uid, wanted)| {
+        // Unassigned domains keep their last rules, also when the tables are rebuilt after a restart.
+        let last =
+            |uid: &String| Some((uid.clone(), Wanted::from_assignment(self.told.of(uid)?.clone())));
+        let unassigned: BTreeMap<_, _> = self.unassigned.iter().filter_map(last).collect();
+        let guards = assigned.iter().chain(&unassigned).filter_map(|(uid, wanted)| {
             let spec = &wanted.assigned()?.spec;
             let firewall = spec.firewall.clone().unwrap_or_default();
             Some((uid.clone(), Guard { interfaces: spec.interfaces.clone(), firewall }))

@@ -73,13 +73,13 @@ enum Ended {
 /// Holds sessions for ever; returns only when the controllers belong to another cluster.
 pub async fn run(certificates: Certificates, hello: Hello, node: NodeHandle) -> Error {
     certificates.first_attempt().await;
-    let controllers = &certificates.controllers;
     let mut next = 0;
     let mut hint: Option<String> = None;
     let mut redirects = 0;
     let mut failures = 0_u32;
     let mut said = String::new();
     loop {
+        let controllers = certificates.controllers.addresses();
         let address = match hint.take() {
             Some(leader) => leader,
             None => {
@@ -91,7 +91,15 @@ pub async fn run(certificates: Certificates, hello: Hello, node: NodeHandle) -> 
         };
         let begun = Instant::now();
         let reason = match hold(&address, &hello, &node, &certificates).await {
-            Ended::Fatal(error) => return error,
+            Ended::Fatal(error)
+                if certificates
+                    .controllers
+                    .is_configured(&controllers[(next - 1) % controllers.len()]) =>
+            {
+                return error;
+            }
+            // A former member's address may serve another cluster by now.
+            Ended::Fatal(error) => error.to_string(),
             Ended::Redirect(leader) if redirects < REDIRECTS_MAX => {
                 tracing::debug!(
                     controller = address,
@@ -147,6 +155,10 @@ async fn hold(
     node: &NodeHandle,
     certificates: &Certificates,
 ) -> Ended {
+    let hello = &match node.introduce(hello).await {
+        Ok(hello) => hello,
+        Err(error) => return Ended::NotBegun(error.to_string()),
+    };
     let (outbox, messages) = mpsc::channel(OUTBOX_MAX);
     let (mut inbox, welcome, channel) = match timeout(
         CONNECT_TIMEOUT + WELCOME_TIMEOUT,
@@ -158,6 +170,9 @@ async fn hold(
         Ok(Err(ended)) => return ended,
         Err(_) => return Ended::NotBegun("no answer".into()),
     };
+    if let Err(error) = node.welcome(welcome.clone()).await {
+        return Ended::NotBegun(error.to_string());
+    }
     tracing::info!(
         controller = address,
         leader = welcome.leader_id,
@@ -270,6 +285,12 @@ async fn serve(
                     Some(controller_message::Message::Readers(readers)) => certificates.grants.set(readers),
                     Some(controller_message::Message::Hosts(hosts)) => {
                         node.set_hosts(&hosts.addresses).await;
+                    }
+                    Some(controller_message::Message::Controllers(controllers)) => {
+                        certificates.controllers.learn(controllers.addresses).await;
+                    }
+                    Some(controller_message::Message::Release(release)) => {
+                        node.release(release.domain_uids).await;
                     }
                     Some(controller_message::Message::Welcome(_)) | None => {}
                 }

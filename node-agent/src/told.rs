@@ -3,7 +3,7 @@
 //! The agent works without it. It is for controllers that have lost their data and were restored from an older
 //! backup: they ask the nodes what the domains on them are.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use drover_proto::agent::v1::Assignment;
@@ -50,19 +50,26 @@ impl Told {
         self.assignments.get(uid)
     }
 
-    /// Keeps these instead of all before; writes only what has changed. A full disk costs no domain anything.
-    pub fn keep(&mut self, now: &[Assignment]) {
+    /// Removes a domain's assignment.
+    pub(crate) fn forget(&mut self, uid: &str) {
+        if self.assignments.remove(uid).is_some() {
+            self.note(uid, std::fs::remove_file(self.dir.join(uid)));
+        }
+    }
+
+    /// Stores these and removes all others but the `unassigned` ones; writes only what has changed. A full disk
+    /// costs no domain anything.
+    pub fn keep(&mut self, now: &[Assignment], unassigned: &BTreeSet<String>) {
         let now: BTreeMap<&str, &Assignment> =
             now.iter().filter(|a| is_uid(&a.uid)).map(|a| (a.uid.as_str(), a)).collect();
         let gone: Vec<String> = self
             .assignments
             .keys()
-            .filter(|uid| !now.contains_key(uid.as_str()))
+            .filter(|uid| !now.contains_key(uid.as_str()) && !unassigned.contains(*uid))
             .cloned()
             .collect();
         for uid in gone {
-            self.assignments.remove(&uid);
-            self.note(&uid, std::fs::remove_file(self.dir.join(&uid)));
+            self.forget(&uid);
         }
         for (uid, assignment) in now {
             if self.assignments.get(uid) == Some(assignment) {
@@ -97,8 +104,8 @@ mod tests {
     fn the_last_word_on_each_domain_is_there_after_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let mut told = Told::open(dir.path().join("told")).unwrap();
-        told.keep(&[assignment(1, 1), assignment(2, 1)]);
-        told.keep(&[assignment(2, 5), assignment(3, 1)]);
+        told.keep(&[assignment(1, 1), assignment(2, 1)], &BTreeSet::new());
+        told.keep(&[assignment(2, 5), assignment(3, 1)], &BTreeSet::new());
         std::fs::write(dir.path().join("told").join(assignment(4, 1).uid), b"\xff").unwrap();
         let told = Told::open(dir.path().join("told")).unwrap();
         assert_eq!(told.of(&assignment(1, 0).uid), None);

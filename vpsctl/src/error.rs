@@ -173,9 +173,11 @@ impl Error {
     /// What to do about it, where the message does not say it.
     pub(crate) fn hint(&self) -> Option<String> {
         match self {
-            Self::Unavailable { .. } => {
-                Some("name the cluster's members with --server A,B,C or DROVER_SERVER".to_owned())
-            }
+            // A controller was reached, and the message names the next step.
+            Self::Unavailable { reason } if reason.contains("--renew") => None,
+            Self::Unavailable { .. } => Some(
+                "name the cluster's members with --server A,B,C or DROVER_SERVER; if their quorum is lost for \
+                 good, see drover-controller backup --help".to_owned()),
             Self::Timeout { operation, cancellable, .. }
             | Self::Interrupted { operation, cancellable } => {
                 let id = short(operation);

@@ -13,10 +13,16 @@ use tonic::{Code, Request, Response, Status};
 
 use super::service::Service;
 use super::{present, validate};
+use crate::config::is_address;
 use crate::model::{CLUSTER_KEY, NodeRecord, World};
-use crate::workflows::Refusal;
+use crate::raft::TICK;
+use crate::session::Picture;
+use crate::store::{MemberStatus, Role, Status as RaftStatus};
+use crate::workflows::{Refusal, orphans};
 
 const AGENT_WAIT: Duration = Duration::from_secs(8);
+/// A member that lags must replicate at least one entry within this many Raft ticks.
+const PROGRESS_TICKS: u32 = 30;
 /// Each node probes so many of those that follow it by name: all pairs would be a million in a large cluster.
 const PEERS: usize = 3;
 const AUTHORITY_DAYS_MIN: u64 = 30;
@@ -30,13 +36,18 @@ impl DoctorService for Service {
         &self,
         request: Request<ListFindingsRequest>,
     ) -> Result<Response<ListFindingsResponse>, Status> {
-        let (world, node) = (self.picture().await?.world, request.into_inner().node);
+        let (picture, node) = (self.picture().await?, request.into_inner().node);
+        let world = picture.world.clone();
         let (subject, mut findings) = if node.is_empty() {
-            (CLUSTER_KEY.to_owned(), self.check_cluster(&world))
+            (
+                CLUSTER_KEY.to_owned(),
+                [self.check_cluster(&world), self.check_progress().await].concat(),
+            )
         } else {
             let id = validate::node("node", &node)?;
             let row = world.nodes.get(&id).ok_or_else(|| Refusal::NotFound { name: id.name() })?;
-            (id.name(), self.check_node(&row.value, peers(&world, &id)).await)
+            let host = self.check_node(&row.value, peers(&world, &id)).await;
+            (id.name(), [host, check_orphans(&picture, &id)].concat())
         };
         findings.iter_mut().for_each(|finding| finding.subject.clone_from(&subject));
         Ok(Response::new(ListFindingsResponse { findings }))
@@ -91,6 +102,18 @@ impl Service {
         findings
     }
 
+    /// Finds members that answer heartbeats but do not replicate: they do not count towards a quorum for writes.
+    async fn check_progress(&self) -> Vec<Finding> {
+        let before = self.store.status();
+        for _ in 0..PROGRESS_TICKS {
+            if stalled(&before, &self.store.status()).is_empty() {
+                break;
+            }
+            tokio::time::sleep(TICK).await;
+        }
+        stalled(&before, &self.store.status())
+    }
+
     async fn check_node(&self, node: &NodeRecord, peers: BTreeMap<String, String>) -> Vec<Finding> {
         let id = &node.id;
         if node.state() == NodeState::Dead {
@@ -103,7 +126,8 @@ impl Service {
         }
         if node.state() == NodeState::Lost {
             let advice = format!(
-                "systemctl status drover-agent there; if the host is off for good: vpsctl node declare-dead {id}"
+                "systemctl status drover-agent there; if the host was reinstalled: vpsctl node token {id} --replace; \
+                 if the host is off for good: vpsctl node declare-dead {id}"
             );
             return vec![Finding::new("agent", &node.state_reason).fail(&advice)];
         }
@@ -174,11 +198,44 @@ impl Service {
     }
 }
 
+fn stalled(before: &RaftStatus, now: &RaftStatus) -> Vec<Finding> {
+    let finding = |member: &MemberStatus| {
+        let (id, goal) = (member.id, before.applied_index);
+        let index = member.index.filter(|index| member.reachable && *index < goal)?;
+        before.members.iter().find(|earlier| earlier.id == id && earlier.index == Some(index))?;
+        let advice = format!(
+            "check its log and its disk; if it stays behind, stop it and: vpsctl cluster member replace {id}"
+        );
+        let message = format!("controller {id} does not advance: log entry {index} of {goal}");
+        // A new member makes no visible progress while it receives its snapshot.
+        Some(
+            Finding::new("members", message)
+                .warn_if(true, &advice)
+                .fail_if(member.role != Role::Learner, &advice),
+        )
+    };
+    now.members.iter().filter_map(finding).collect()
+}
+
+fn check_orphans(picture: &Picture, node: &NodeId) -> Vec<Finding> {
+    let found = orphans::classify(&picture.world, &picture.view, &picture.observed, node);
+    let findings = found.orphans.into_iter().map(|orphan| {
+        let (name, uid) = (&orphan.name, &orphan.uid);
+        let state = format!("{:?}", orphan.state()).to_lowercase();
+        let advice = format!("vpsctl node orphan adopt {node} {uid}, or delete instead of adopt");
+        Finding::new("orphans", format!("the controllers have no record of {name} ({state}) here"))
+            .fail(&advice)
+    });
+    findings.collect()
+}
+
 fn check_member(member: &Member, newest: u32) -> Vec<Finding> {
     let Member { id, address, .. } = member;
     if !member.reachable || !member.refusal.is_empty() {
         let why = if member.refusal.is_empty() { "it does not answer" } else { &member.refusal };
-        let advice = format!("start it; if its disk is gone: vpsctl cluster member replace {id}");
+        let advice = format!(
+            "start it; if its log reports lost or diverged data, or its disk is gone: vpsctl cluster member replace {id}"
+        );
         return vec![
             Finding::new("members", format!("controller {id} at {address}: {why}")).fail(&advice),
         ];
@@ -194,6 +251,8 @@ fn check_member(member: &Member, newest: u32) -> Vec<Finding> {
             format!("controller {id} knows cluster version {}", member.version),
         )
         .warn_if(member.version < newest, "upgrade it, as the others were"),
+        Finding::new("members", format!("controller {id} advertises {address}"))
+            .warn_if(!is_address(address), "restart it with --advertise HOST:PORT"),
     ]
 }
 
@@ -225,4 +284,35 @@ fn peers(world: &World, node: &NodeId) -> BTreeMap<String, String> {
         .chain(world.nodes.iter().filter(|(id, _)| *id < node));
     let ready = ring.filter(|(_, row)| row.value.state() == NodeState::Ready);
     ready.take(PEERS).map(|(id, row)| (id.name(), row.value.address.clone())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::Verdict;
+
+    use super::*;
+
+    #[test]
+    fn a_reachable_member_that_does_not_advance_is_an_error() {
+        let at = |index| {
+            let member = MemberStatus {
+                id: 2,
+                reachable: true,
+                index: Some(index),
+                role: Role::Follower,
+                ..MemberStatus::default()
+            };
+            RaftStatus {
+                member: 1,
+                leader: Some(1),
+                term: 2,
+                revision: 9,
+                applied_index: 18,
+                members: vec![member],
+            }
+        };
+        assert_eq!(stalled(&at(13), &at(13))[0].verdict(), Verdict::Error);
+        assert_eq!(stalled(&at(13), &at(14)), []);
+        assert_eq!(stalled(&at(18), &at(18)), []);
+    }
 }

@@ -20,7 +20,7 @@ use drover_proto::raft::v1::{ListOwnLinksRequest, ListOwnLinksResponse};
 use drover_proto::v1::identity_service_server::IdentityService;
 use drover_proto::v1::{
     CreateJoinTokenRequest, EventSeverity, JoinToken as CreatedToken, Link, ListLinksRequest,
-    ListLinksResponse, RequireTlsRequest, RequireTlsResponse, RevokeNodeRequest,
+    ListLinksResponse, NodeState, RequireTlsRequest, RequireTlsResponse, RevokeNodeRequest,
     RevokeNodeResponse,
 };
 use futures::future::join_all;
@@ -38,6 +38,8 @@ use crate::store::{MemberStatus, Txn, View};
 use crate::workflows::{Context, Refusal, millis, timestamp, version};
 use drover_types::{NodeId, is_request_id};
 
+/// The cluster version that knows tokens which replace a node.
+const REPLACE_VERSION: u32 = 6;
 /// How long a join token is good.
 const TOKEN_TIME_MS: i64 = 3_600_000;
 /// Tokens that have not been used.
@@ -77,8 +79,12 @@ impl IdentityService for Service {
             // 244 random bits.
             secret: crate::workflows::Ids::token(&crate::workflows::RandomIds),
         };
+        let replace = request.get_ref().replace;
+        // Also after a restore: a node that the cluster waits for may need a token to connect.
         let (_, expire_ms) = self
-            .decide(Instant::now() + CALL_WAIT, |cx, view| create_token(cx, view, &token))
+            .decide_always(Instant::now() + CALL_WAIT, |cx, view| {
+                create_token(cx, view, &token, replace)
+            })
             .await?;
         Ok(Response::new(CreatedToken {
             token: token.encode(),
@@ -370,7 +376,15 @@ fn change_security(txn: Txn, view: &View, change: impl FnOnce(&mut SecurityRecor
 }
 
 /// Writes the token's hash; answers when it ends, on this host's clock.
-fn create_token(cx: &Context<'_>, view: &View, token: &JoinToken) -> Result<(Txn, i64), Fault> {
+fn create_token(
+    cx: &Context<'_>,
+    view: &View,
+    token: &JoinToken,
+    replace: bool,
+) -> Result<(Txn, i64), Fault> {
+    if replace {
+        check_replaceable(cx, &NodeId::trusted(&token.node))?;
+    }
     let swept = sweep(cx, view, Txn::new());
     if view.count::<EnrolmentRecord>() >= TOKENS_MAX && swept.is_empty() {
         let message =
@@ -382,9 +396,30 @@ fn create_token(cx: &Context<'_>, view: &View, token: &JoinToken) -> Result<(Txn
         node: token.node.clone(),
         expire_clock_ms: cx.clock_ms() + TOKEN_TIME_MS,
         used_by: String::new(),
+        replace,
     };
     let txn = swept.term_is(cx.term).put(&record);
-    Ok((version::needs(cx, VERSION, txn)?, cx.now.wall_ms + TOKEN_TIME_MS))
+    let version = if replace { REPLACE_VERSION } else { VERSION };
+    Ok((version::needs(cx, version, txn)?, cx.now.wall_ms + TOKEN_TIME_MS))
+}
+
+/// Refuses to replace a node whose agent still runs: its domains would run twice (I1).
+fn check_replaceable(cx: &Context<'_>, node: &NodeId) -> Result<(), Refusal> {
+    let row = cx.world.nodes.get(node).ok_or_else(|| Refusal::NotFound { name: node.name() })?;
+    // A new leader has no report of any node at first.
+    let is_connected = cx
+        .observed
+        .nodes
+        .get(node)
+        .map_or_else(|| row.value.state() == NodeState::Ready, |report| report.connected);
+    if is_connected {
+        let message = format!(
+            "the agent of {} is still connected: only a host that was reinstalled can be replaced",
+            node.name()
+        );
+        return Err(precondition(node.name(), "NODE_CONNECTED", message));
+    }
+    Ok(())
 }
 
 /// Removes rows that tell nobody anything any more.
@@ -433,16 +468,22 @@ fn enrol(
     if cx.clock_ms() > token.value.expire_clock_ms {
         return Err(refuse("JOIN_TOKEN_EXPIRED", "has expired: it is good for an hour"));
     }
-    if let Some(held) = cx.world.nodes.get(&NodeId::trusted(node))
-        && held.value.uid != machine.uid
-    {
-        let message = format!(
-            "{name} is registered with node_uid {}, this agent has {}: another machine uses the name, or the \
-             agent's state directory was removed. Give this machine another name, or forget the old one: vpsctl node \
-             delete {node}",
-            held.value.uid, machine.uid
-        );
-        return Err(precondition(name, "NODE_UID_MISMATCH", message));
+    let (id, mut txn) = (NodeId::trusted(node), Txn::new().term_is(cx.term));
+    if let Some(held) = cx.world.nodes.get(&id).filter(|held| held.value.uid != machine.uid) {
+        if !token.value.replace {
+            let message = format!(
+                "{name} is registered with node_uid {}, this agent has {}. If the host was reinstalled, it gets \
+                 its domains and disks back with a token from: vpsctl node token {node} --replace. If this is \
+                 another machine, give it another name",
+                held.value.uid, machine.uid
+            );
+            return Err(precondition(name, "NODE_UID_MISMATCH", message));
+        }
+        check_replaceable(cx, &id)?;
+        let message = "a new installation has taken over its domains and volumes".into();
+        let event = cx.event(EventSeverity::Warning, id.name(), "NODE_REPLACED", message);
+        let replaced = NodeRecord { uid: machine.uid.clone(), ..held.value.clone() };
+        txn = txn.unchanged(held).put(&replaced).put(&event);
     }
     let now = Some(timestamp(cx.now.wall_ms));
     let used = EnrolmentRecord { used_by: machine.key.clone(), ..token.value.clone() };
@@ -454,7 +495,7 @@ fn enrol(
         "it has a certificate from now on".into(),
     );
     // A machine has one key: the one of before may be in other hands.
-    let txn = revoke_keys(cx, view, node, &machine.key, Txn::new().term_is(cx.term));
+    let txn = revoke_keys(cx, view, node, &machine.key, txn);
     let txn = txn.unchanged(&token).put(&used).put(&joined).put(&event);
     version::needs(cx, VERSION, txn)
 }
@@ -538,7 +579,7 @@ mod tests {
                 roots: Vec::new(),
                 secret: secret.into(),
             };
-            self.decide(|cx, view| create_token(cx, view, &token)).unwrap();
+            self.decide(|cx, view| create_token(cx, view, &token, false)).unwrap();
         }
 
         fn enrol(&mut self, secret: &str, key: &str) -> Result<(), String> {
@@ -567,6 +608,33 @@ mod tests {
         let refused = cluster.enrol("old", "k2").unwrap_err();
         assert!(refused.contains("is not known"), "{refused}");
         assert_eq!(View::from(cluster.state.clone()).count::<EnrolmentRecord>(), 2);
+    }
+
+    #[test]
+    fn a_replacing_token_hands_a_node_to_a_new_installation() {
+        let mut cluster = Cluster { state: State::default(), clock_ms: 1_000_000 };
+        let token = JoinToken {
+            cluster: "c".into(),
+            node: "host1".into(),
+            controllers: Vec::new(),
+            roots: Vec::new(),
+            secret: "replacing".into(),
+        };
+        for state in [NodeState::Ready, NodeState::Lost] {
+            let node = NodeRecord {
+                id: "host1".into(),
+                uid: "old".into(),
+                state: state.into(),
+                ..NodeRecord::default()
+            };
+            cluster.state.apply(1, &Txn::new().put(&node), |_, _| {});
+            let created = cluster.decide(|cx, view| create_token(cx, view, &token, true));
+            assert_eq!(created.is_ok(), state == NodeState::Lost, "{created:?}");
+        }
+        cluster.token("ordinary");
+        assert!(cluster.enrol("ordinary", "k1").unwrap_err().contains("host1 --replace"));
+        cluster.enrol("replacing", "k1").unwrap();
+        assert_eq!(View::from(cluster.state).get::<NodeRecord>("host1").unwrap().value.uid, "u");
     }
 
     /// A machine has one key: with a new one, the one of before does not count any more.

@@ -6,8 +6,8 @@ use drover_proto::v1::node_service_server::NodeService;
 use drover_proto::v1::{
     CordonNodeRequest, DeclareNodeDeadRequest, DeleteNodeRequest, DeleteNodeResponse,
     DrainNodeRequest, DrainPlan, EndMaintenanceRequest, GetNodeRequest, ListNodesRequest,
-    ListNodesResponse, Node, Operation, PlanDrainRequest, ReadmitNodeRequest, UncordonNodeRequest,
-    UpdateNodeRequest,
+    ListNodesResponse, Node, Operation, PlanDrainRequest, ReadmitNodeRequest, ResolveOrphanRequest,
+    UncordonNodeRequest, UpdateNodeRequest,
 };
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -19,7 +19,7 @@ use crate::model::NodeRecord;
 use crate::session::Picture;
 use crate::store::Txn;
 use crate::workflows::desired::duration;
-use crate::workflows::{Context, Refusal, dead, drain, nodes};
+use crate::workflows::{Context, Refusal, dead, drain, nodes, orphans};
 use drover_types::NodeId;
 
 const DRAIN_DEFAULT: Duration = Duration::from_secs(3600);
@@ -145,6 +145,19 @@ impl NodeService for Service {
     ) -> Result<Response<Node>, Status> {
         let id = validate::node("name", &request.get_ref().name)?;
         self.change(&id, |cx| dead::readmit(cx, &id)).await
+    }
+
+    async fn resolve_orphan(
+        &self,
+        request: Request<ResolveOrphanRequest>,
+    ) -> Result<Response<Node>, Status> {
+        let ResolveOrphanRequest { name, uid, discard } = request.into_inner();
+        let id = validate::node("name", &name)?;
+        self.decide(Instant::now() + CALL_WAIT, |cx, view| {
+            Ok((orphans::resolve(cx, view, &id, &uid, discard)?, ()))
+        })
+        .await?;
+        Ok(Response::new(self.node(&id).await?))
     }
 
     async fn delete_node(

@@ -153,12 +153,17 @@ impl World {
         let capacity = node.capacity.unwrap_or_default();
         let load = self.load_of(id);
         let seen = observed.nodes.get(id);
+        let mut reserved = load.map(|load| load.reserved).unwrap_or_default();
+        for spec in seen.iter().flat_map(|seen| seen.unassigned_specs()) {
+            reserved.vcpus = reserved.vcpus.saturating_add(spec.vcpus);
+            reserved.memory_bytes = reserved.memory_bytes.saturating_add(spec.memory_bytes);
+        }
         NodeView {
             ready: node.state() == NodeState::Ready,
             cordoned: node.cordoned,
             draining: node.drain_state() != DrainState::Unspecified,
             capacity: Resources { vcpus: capacity.vcpus, memory_bytes: capacity.memory_bytes },
-            reserved: load.map(|load| load.reserved).unwrap_or_default(),
+            reserved,
             pools: seen.map(|seen| self.pools(id, seen)).unwrap_or_default(),
             link_bytes_per_second: LINK_BYTES_PER_SECOND,
             migrations: load.map_or(0, |load| load.migrations),

@@ -11,7 +11,7 @@ use drover_proto::agent::v1::{
     ObservedDomain, ObservedImage, ObservedPool, ObservedSnapshot, ObservedState, ObservedVolume,
     Report,
 };
-use drover_proto::v1::NodeUsage;
+use drover_proto::v1::{DomainSpec, NodeUsage};
 use drover_types::NodeId;
 use rpds::RedBlackTreeMapSync;
 
@@ -48,6 +48,8 @@ pub struct NodeObservation {
     pub snapshots: Said<ObservedSnapshot>,
     /// What its domains use of its CPU, over minutes.
     pub(crate) smooth: SmoothLoads,
+    /// The uids of the domains that it reports as unassigned.
+    pub(crate) unassigned_uids: BTreeSet<String>,
 }
 
 /// Domains' CPU use in thousandths of a core: each new value counts the more, the longer it has held.
@@ -116,6 +118,12 @@ impl NodeObservation {
             images: !report.same_images && replace_any(&mut self.images, report.images),
             pools: !self.pools.take(report.pools, None, replace_pool).is_empty(),
         };
+        for uid in &news.domains {
+            match self.domains.get(uid).is_some_and(|domain| domain.unassigned) {
+                true => self.unassigned_uids.insert(uid.clone()),
+                false => self.unassigned_uids.remove(uid),
+            };
+        }
         if has_loads || !news.domains.is_empty() {
             self.smooth.take(&self.domains, !news.domains.is_empty(), now_ms);
         }
@@ -134,6 +142,16 @@ impl NodeObservation {
             images: self.images != before.images,
             pools: self.pools != before.pools,
         }
+    }
+
+    /// The domains on the node that its desired state does not list, such as orphans.
+    pub(crate) fn unassigned(&self) -> impl Iterator<Item = &ObservedDomain> {
+        self.unassigned_uids.iter().filter_map(|uid| self.domains.get(uid))
+    }
+
+    /// Their last specifications: their addresses and memory are not free.
+    pub(crate) fn unassigned_specs(&self) -> impl Iterator<Item = &DomainSpec> {
+        self.unassigned().filter_map(|domain| domain.assignment.as_ref()?.spec.as_ref())
     }
 
     /// How long the load of its domains has been measured without a break.
@@ -160,6 +178,7 @@ impl NodeObservation {
     /// Clears everything that was observed before the host rebooted.
     pub fn forget(&mut self) {
         self.domains.clear();
+        self.unassigned_uids.clear();
         self.pools.clear();
         self.volumes.clear();
         self.images.clear();

@@ -39,7 +39,9 @@ pub const VERSION: u32 = 6;
 pub const GROUP_KEY: &str = "group";
 /// Rows written at a time.
 const RESTORE_BATCH_BYTES: usize = 16 << 20;
-const KEY_IDENTITY: &[u8] = b"identity";
+pub(super) const KEY_IDENTITY: &[u8] = b"identity";
+/// Present while a restore writes its rows.
+const KEY_RESTORING: &[u8] = b"restoring";
 pub(crate) const KEY_APPLIED: &[u8] = b"applied";
 
 impl Record for pb::MemberRecord {
@@ -166,8 +168,13 @@ impl Identity {
     }
 
     fn create(engine: &dyn Engine, claim: &Claim, storage_id: &str) -> Result<Self, IdentityError> {
-        if !engine.scan(Family::Data, &[], 1)?.is_empty() {
+        if engine.get(Family::State, KEY_RESTORING)?.is_some() {
             return Err(IdentityError::Unfinished);
+        }
+        for family in Family::ALL {
+            if !engine.scan(family, &[], 1)?.is_empty() {
+                return Err(EngineError("it has data, but no identity".into()).into());
+            }
         }
         let mut batch = Batch::default();
         let (first, voters) = match claim.join {
@@ -217,6 +224,7 @@ impl Restored {
     /// The disk failed. A member does not start from what is there then.
     pub fn write(self, engine: &dyn Engine, wall_ms: u64) -> Result<(), IdentityError> {
         let mut batch = Batch::default();
+        batch.put(Family::State, KEY_RESTORING, Vec::new());
         let mut bytes = 0;
         for (key, row) in self.state.rows() {
             let row = prost::Message::encode_to_vec(&pb::Row::from(row));
@@ -235,6 +243,7 @@ impl Restored {
             voters: vec![self.member],
         };
         put_beginning(&mut batch, first, &identity.voters, &self.state);
+        batch.delete(Family::State, KEY_RESTORING);
         // Last of all: without it the directory belongs to nobody.
         identity.put(&mut batch);
         engine.write(batch, true)?;

@@ -38,6 +38,7 @@
 //!
 //! Start reading at [`Core::turn`], then [`start`].
 
+mod admission;
 mod core;
 mod disk;
 mod identity;
@@ -50,6 +51,8 @@ mod service;
 mod snapshot;
 mod transport;
 
+pub use admission::{Caller, Standing};
+pub(crate) use core::read_offline;
 pub use core::{Core, Fatal, Input, Limits, MEMBERS_MAX, Options, Output, Waiter};
 pub use identity::{Claim, GROUP_KEY, Identity, IdentityError, Restored, VERSION, member_key};
 pub use node::{Failure, Running, StartError, StartOptions, TICK, start, start_alone, start_with};

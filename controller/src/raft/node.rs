@@ -333,9 +333,7 @@ impl Node {
 
     fn publish_status(&mut self) {
         let mut status = self.core.status(|id| self.sink.transport.connected(id));
-        if self.core.knows_group() {
-            self.sink.transport.follow(&status.members);
-        }
+        self.sink.transport.follow(&status.members);
         for member in &mut status.members {
             match member.id == status.member {
                 true => member.disk = self.disk.room(),

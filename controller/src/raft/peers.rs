@@ -8,6 +8,7 @@
 //! - Another cluster, or other first members: one of the two is wrong, and none can tell which. A
 //!   member that so many refuse that it could never be part of a majority ends; one that is
 //!   refused by a minority is the right one, says so in its log, and goes on.
+//! - It is about to create a cluster that exists already (`--join` is missing): it ends.
 //! - It is no member yet: it tries again until somebody adds it.
 //!
 //! The leader records of each member what it says of itself: its data directory, its address, and the newest
@@ -23,8 +24,10 @@ use tokio::time::Instant;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
+use super::admission::{Caller, Standing};
 use super::identity::{GROUP_KEY, Identity, VERSION, member_key};
-use crate::store::{MemberId, MemberStatus, State, Store, Txn, Versioned, View};
+use crate::config::is_address;
+use crate::store::{MemberId, MemberStatus, REPLACE_MEMBER, State, Store, Txn, Versioned, View};
 
 const CLUSTER: &str = "drover-cluster";
 pub(super) const FROM: &str = "drover-from";
@@ -37,7 +40,10 @@ const GROUP: &str = "drover-group";
 const NO_GROUP: &str = "*";
 const ADDRESS: &str = "drover-address";
 const KNOWS: &str = "drover-version";
+const RECORDED: &str = "drover-recorded";
 const REFUSED: &str = "drover-refused";
+/// In a refusal: the receiver holds the data of the cluster that the sender is about to create.
+const ESTABLISHED: &str = "drover-established";
 
 /// For one registration; it is tried again.
 const REGISTER_TIME: Duration = Duration::from_secs(5);
@@ -125,6 +131,8 @@ struct Known {
     contacts: BTreeMap<MemberId, Contact>,
     /// Counts the incoming streams of each peer: only the newest one counts.
     streams: BTreeMap<MemberId, u64>,
+    /// Peers whose newest incoming stream is open.
+    callers: BTreeMap<MemberId, Caller>,
     /// Peers that take this member for a stranger.
     refused_by: BTreeSet<MemberId>,
     /// What each peer has said last when it took no stream, and since when it takes none.
@@ -200,7 +208,14 @@ impl Peers {
         put(GROUP, self.group())?;
         put(ADDRESS, self.own_address())?;
         put(KNOWS, VERSION.to_string())?;
-        if let Some(storage) = self.recorded_storage(to) {
+        let view = self.view();
+        let own = Caller::new(self.identity.member, &self.identity.storage_id, &view);
+        put(RECORDED, own.recorded_at.to_string())?;
+        let newer = self.known().callers.get(&to).cloned();
+        let newer = newer.filter(|caller| caller.standing(&view) == Standing::Newer);
+        if let Some(storage) =
+            newer.map(|caller| caller.storage_id).or_else(|| self.recorded_storage(to))
+        {
             put(TO_STORAGE, storage)?;
         }
         Ok(metadata)
@@ -225,17 +240,20 @@ impl Peers {
     pub(crate) fn accept(&self, metadata: &MetadataMap) -> Result<Accepted, Status> {
         let from = self.check(metadata)?;
         let storage = text(metadata, STORAGE)?;
+        let caller = caller(metadata)?;
+        let standing = caller.standing(&self.view());
         let row = self.recorded(from);
         let record = row.as_ref().map_or(0, |row| row.mod_revision);
-        let recorded = row.map(|row| row.value.storage_id).filter(|id| !id.is_empty());
+        let is_recorded =
+            standing == Standing::Newer || row.is_some_and(|row| !row.value.storage_id.is_empty());
         let mut known = self.known();
         let first = known.contacts.get(&from).filter(|contact| contact.record >= record);
-        let expected = recorded.as_ref().or_else(|| first.map(|contact| &contact.storage_id));
-        if expected.is_some_and(|expected| expected != storage) {
+        let is_second = !is_recorded && first.is_some_and(|first| first.storage_id != storage);
+        if standing == Standing::OtherStorage || is_second {
             return Err(Reason::Storage.status(format!(
                 "--id {from}: member {from} of cluster \"{}\" has another data directory; start \
                  this controller with that one, or with an id of its own. If the old one is gone for good: \
-                 vpsctl cluster member replace {from}",
+                 vpsctl cluster member replace {from}, then start it with an empty --data-dir and --join",
                 self.identity.cluster_id
             )));
         }
@@ -246,6 +264,7 @@ impl Peers {
             record,
         };
         known.contacts.insert(from, contact);
+        known.callers.insert(from, caller);
         let stream = known.streams.entry(from).or_default();
         *stream += 1;
         let accepted = Accepted { from, stream: *stream };
@@ -280,15 +299,20 @@ impl Peers {
         }
         let (voters, own) = (text(metadata, VOTERS)?, self.voters());
         if from == me || !voters.is_empty() && !own.is_empty() && voters != own {
-            return Err(Reason::Cluster.status(format!(
-                "--member: the cluster was started with members {own}, this controller names {voters}; name \
-                 the same ones, or start with an empty --data-dir and --join if it is a new one"
-            )));
+            let mut status = Reason::Cluster.status(format!(
+                "--member: the cluster was started with members {own}, this controller names {voters}. To add \
+                 it to the cluster, start it with an empty --data-dir and --join"
+            ));
+            if self.view().revision() > 0 {
+                status.metadata_mut().insert(ESTABLISHED, MetadataValue::from_static("true"));
+            }
+            return Err(status);
         }
-        self.check_member(from, version(metadata))?;
+        self.check_member(&caller(metadata)?, version(metadata))?;
         if let Some(storage) = metadata.get(TO_STORAGE)
             && storage.as_bytes() != self.identity.storage_id.as_bytes()
         {
+            self.end_if_duplicate(from, optional(metadata, ADDRESS));
             return Err(Reason::Receiver.status(format!(
                 "this member {me} runs from another data directory than the cluster knows"
             )));
@@ -296,9 +320,25 @@ impl Peers {
         Ok(from)
     }
 
-    /// Whether the group has this member. One that has nothing of the group yet believes whoever calls.
-    fn check_member(&self, from: MemberId, knows: u32) -> Result<(), Status> {
-        let view = self.view();
+    /// Ends a member that has created a cluster of its own in the place of a lost data directory, which `from`
+    /// still expects here. Such a member calls no peer, so no peer could refuse it.
+    fn end_if_duplicate(&self, from: MemberId, address: &str) {
+        let Identity { member, storage_id, voters, .. } = &self.identity;
+        let has_led = self.recorded_storage(*member).as_ref() == Some(storage_id);
+        if *voters == [*member] && has_led && self.view().count::<pb::MemberRecord>() == 1 {
+            let message = format!(
+                "it knows member {member} with another data directory, so this controller has created a second \
+                 cluster of the same name. {REPLACE_MEMBER}"
+            );
+            // A full queue holds a failure already.
+            let _ =
+                self.failures.try_send(Refused { by: from, address: address.to_owned(), message });
+        }
+    }
+
+    /// Whether the group has this member. A member without any state accepts every caller.
+    fn check_member(&self, caller: &Caller, knows: u32) -> Result<(), Status> {
+        let (view, from) = (self.view(), caller.id);
         if view.revision() == 0 {
             return Ok(());
         }
@@ -310,13 +350,13 @@ impl Peers {
                 self.identity.cluster_id
             )));
         }
-        match view.get::<pb::MemberRecord>(&member_key(from)) {
-            Some(row) if row.value.removed => Err(Reason::Removed.status(format!(
+        match caller.standing(&view) {
+            Standing::Removed => Err(Reason::Removed.status(format!(
                 "--id {from}: member {from} was removed from cluster \"{}\". To add it again, empty its \
                  --data-dir, start it with --join, and: vpsctl cluster member add {from}",
                 self.identity.cluster_id
             ))),
-            None if !self.identity.voters.contains(&from) && !self.members.contains_key(&from) => {
+            Standing::Unknown if !self.identity.voters.contains(&from) && !self.members.contains_key(&from) => {
                 Err(Reason::Unknown.status(format!(
                     "member {from} is none of cluster \"{}\" yet: vpsctl cluster member add {from}",
                     self.identity.cluster_id
@@ -326,9 +366,44 @@ impl Peers {
         }
     }
 
-    /// Ends the streams of those who are no members any more: opened again, they are told why.
-    pub(crate) fn keep_only(&self, members: &[MemberStatus]) {
-        self.known().streams.retain(|id, _| members.iter().any(|member| member.id == *id));
+    /// The peers to keep a stream to, with their addresses: the members, and all accepted callers, whose addition
+    /// or new address this member may have missed. Ends the streams of removed members: when they reconnect, they
+    /// get the reason.
+    pub(crate) fn reconcile(&self, members: &[MemberStatus]) -> BTreeMap<MemberId, String> {
+        let mut peers: BTreeMap<_, _> =
+            members.iter().map(|member| (member.id, member.address.clone())).collect();
+        peers.remove(&self.identity.member);
+        let view = self.view();
+        let mut known = self.known();
+        let Known { callers, streams, contacts, .. } = &mut *known;
+        callers.retain(|id, caller| {
+            if matches!(caller.standing(&view), Standing::Removed | Standing::OtherStorage) {
+                *streams.entry(*id).or_default() += 1;
+                return false;
+            }
+            let contact = contacts.get(id).filter(|contact| is_address(&contact.address));
+            match contact {
+                Some(contact) if caller.has_state => {
+                    drop(peers.insert(*id, contact.address.clone()))
+                }
+                // It reconnects until it is added, and is then recorded.
+                _ if !peers.contains_key(id) && !caller.has_state => {
+                    *streams.entry(*id).or_default() += 1;
+                    return false;
+                }
+                _ => {}
+            }
+            true
+        });
+        peers
+    }
+
+    /// An incoming stream has ended.
+    pub(crate) fn closed(&self, accepted: Accepted) {
+        let mut known = self.known();
+        if known.streams.get(&accepted.from) == Some(&accepted.stream) {
+            known.callers.remove(&accepted.from);
+        }
     }
 
     /// Runs `deliver` unless a newer stream has taken this one's place.
@@ -384,6 +459,12 @@ impl Peers {
             // The peer may not have heard yet that this member is to come.
             Reason::Storage | Reason::Removed | Reason::Version => since.elapsed() >= REFUSED_TIME,
             Reason::Receiver | Reason::Unknown => false,
+            // Together with other empty members it would elect the leader of a second cluster.
+            Reason::Cluster
+                if status.metadata().contains_key(ESTABLISHED) && self.view().revision() == 0 =>
+            {
+                true
+            }
             Reason::Cluster => {
                 let mut known = self.known();
                 known.refused_by.insert(peer);
@@ -451,6 +532,12 @@ impl Peers {
                 self.cut(id);
                 continue;
             }
+            if row.is_none()
+                && !self.identity.voters.contains(&id)
+                && !self.members.contains_key(&id)
+            {
+                continue;
+            }
             let is_gone = row.as_ref().is_some_and(|row| record < row.mod_revision);
             if held.storage_id.is_empty() && is_gone {
                 continue;
@@ -485,6 +572,15 @@ impl Peers {
         known.contacts.remove(&id);
         *known.streams.entry(id).or_default() += 1;
     }
+}
+
+fn caller(metadata: &MetadataMap) -> Result<Caller, Status> {
+    Ok(Caller {
+        id: number(metadata, FROM)?,
+        storage_id: text(metadata, STORAGE)?.to_owned(),
+        has_state: optional(metadata, GROUP) != NO_GROUP,
+        recorded_at: optional(metadata, RECORDED).parse().unwrap_or(0),
+    })
 }
 
 fn text<'a>(metadata: &'a MetadataMap, key: &str) -> Result<&'a str, Status> {

@@ -90,6 +90,7 @@ impl RaftService for Incoming {
                     told = Some(room);
                 }
             };
+            peers.closed(accepted);
             tracing::info!(
                 peer = accepted.from,
                 reason = end.message(),

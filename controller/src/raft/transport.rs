@@ -90,20 +90,19 @@ impl Transport {
         Self { links: BTreeMap::new(), peers, dialer, inbox, runtime: Handle::current() }
     }
 
-    /// Has a stream to each of these members, and to no others.
+    /// Has a stream to each of these members, and to each accepted caller.
     pub(crate) fn follow(&mut self, members: &[MemberStatus]) {
-        let me = self.peers.identity.member;
-        self.peers.keep_only(members);
+        let wanted = self.peers.reconcile(members);
         // A stream ends when its queue is gone.
-        self.links.retain(|id, _| members.iter().any(|member| member.id == *id));
-        for member in members.iter().filter(|member| member.id != me) {
-            if let Some(peer) = self.links.get(&member.id) {
-                peer.link.set_address(&member.address);
+        self.links.retain(|id, _| wanted.contains_key(id));
+        for (id, address) in wanted {
+            if let Some(peer) = self.links.get(&id) {
+                peer.link.set_address(&address);
                 continue;
             }
             let link = Arc::new(Link {
-                id: member.id,
-                address: Mutex::new(member.address.clone()),
+                id,
+                address: Mutex::new(address),
                 tries: AtomicU64::new(0),
                 peers: self.peers.clone(),
                 dialer: self.dialer.clone(),
@@ -115,7 +114,7 @@ impl Transport {
             });
             let (queue, messages) = mpsc::channel(QUEUE_MESSAGES_MAX);
             self.runtime.spawn(link.clone().run(messages));
-            self.links.insert(member.id, Peer { queue, link });
+            self.links.insert(id, Peer { queue, link });
         }
     }
 

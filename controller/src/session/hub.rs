@@ -349,7 +349,8 @@ impl Hub {
     }
 
     fn see(&self, mut inner: MutexGuard<'_, Inner>, node: &NodeId, news: &News) {
-        if news.pools {
+        // Unassigned domains take up capacity.
+        if news.pools || !news.domains.is_empty() {
             inner.moved.nodes.insert(node.clone());
         }
         let Inner { agenda, rows, observed, .. } = &mut *inner;

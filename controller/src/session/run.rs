@@ -1,31 +1,33 @@
 //! One session, from Hello to its end.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::pin::Pin;
 use std::time::Duration;
 
 use drover_identity::{CredentialsWatch, Peer, PeerIdentity, Policy};
 use drover_proto::agent::v1::session_service_server::SessionService;
 use drover_proto::agent::v1::{
-    AgentMessage, ControllerMessage, Desired, Hello, Hosts, Reader, Readers, Report, Welcome,
-    agent_message, controller_message,
+    AgentMessage, ControllerMessage, Controllers, Desired, Hello, Hosts, Reader, Readers, Release,
+    Report, Welcome, agent_message, controller_message,
 };
+use drover_proto::raft::v1::ClusterIdentityRecord;
 use futures::Stream;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
-use tracing::{Instrument, info, info_span};
+use tracing::{Instrument, info, info_span, warn};
 
 use super::bells::Listener;
 use super::hello;
-use super::hub::{HostAddresses, OpenSession};
+use super::hub::{HostAddresses, OpenSession, Picture};
 use crate::api::Service;
 use crate::api::errors::{Fault, not_leading};
+use crate::config::is_address;
 use crate::model::{MigrationStage, NodeRecord, World};
 use crate::store::{Leadership, Revision};
 use crate::workflows::desired::{Derived, Level, duration};
-use crate::workflows::{Refusal, nodes};
+use crate::workflows::{Refusal, cluster_identity, nodes, orphans};
 use drover_types::NodeId;
 
 /// Hello must come within this, and be taken in within this.
@@ -72,17 +74,25 @@ impl Sessions {
         Self { service }
     }
 
-    /// Registers the node.
-    async fn register(&self, node: &NodeId, hello: &Hello) -> Result<(), Status> {
+    /// Registers the node, if it belongs to this cluster.
+    async fn register(
+        &self,
+        node: &NodeId,
+        hello: &Hello,
+        has_certificate: bool,
+    ) -> Result<ClusterIdentityRecord, Status> {
         let deadline = Instant::now() + HELLO_WAIT;
         self.service
-            .decide_always(deadline, |cx, _| {
-                let txn = nodes::register(cx, node, hello)?.unwrap_or_default();
+            .decide_always(deadline, |cx, view| {
+                let (txn, identity) =
+                    cluster_identity::admit(cx, view, node, hello, has_certificate)?;
+                let txn = txn.and(nodes::register(cx, node, hello)?.unwrap_or_default());
                 self.service.hub.hear(node);
-                Ok::<_, Fault>((txn, ()))
+                Ok::<_, Fault>((txn, identity))
             })
             .await
-            .map(drop)
+            .map(|(_, identity)| identity)
+            .inspect_err(|error| warn!(%node, %error, "an agent is not registered"))
             .map_err(Status::from)
     }
 }
@@ -101,6 +111,7 @@ impl SessionService for Sessions {
         }
         let peer = request.extensions().get::<Peer>().cloned();
         let speaks_tls = peer.as_ref().is_some_and(|peer| peer.identity != PeerIdentity::Plain);
+        let has_certificate = peer.as_ref().is_some_and(|peer| peer.machine().is_some());
         let mut inbound = request.into_inner();
         let first = timeout(HELLO_WAIT, inbound.message())
             .await
@@ -113,7 +124,7 @@ impl SessionService for Sessions {
         if let Some(peer) = peer {
             hello::check_peer(&node, &hello.node_uid, &peer, &self.service.store.view())?;
         }
-        self.register(&node, &hello).await?;
+        let identity = self.register(&node, &hello, has_certificate).await?;
 
         let told = self.service.hub.told(&node);
         let open = self.service.hub.open(&node, &hello.boot_id);
@@ -126,6 +137,8 @@ impl SessionService for Sessions {
             lease: Some(duration(settings.lease_ms)),
             recover: self.service.is_awaited(&node)?,
             takes_changes: true,
+            cluster_uid: identity.uid,
+            replaces_uid: identity.after_restore,
         };
         let session = Session {
             service: self.service.clone(),
@@ -140,6 +153,8 @@ impl SessionService for Sessions {
             speaks_tls,
             readers: None,
             hosts: Vec::new(),
+            controllers: Vec::new(),
+            orphans: BTreeSet::new(),
             outbound,
             levels: Levels { by_parts: hello.takes_changes, ..Levels::default() },
             has_reported: false,
@@ -169,6 +184,10 @@ struct Session {
     readers: Option<Vec<Reader>>,
     /// Of other hosts, as the agent was told last.
     hosts: Vec<String>,
+    /// The controllers' addresses that were sent last.
+    controllers: Vec<String>,
+    /// The uids of the orphans that this session has reported in an event.
+    orphans: BTreeSet<String>,
     outbound: mpsc::Sender<Result<ControllerMessage, Status>>,
     levels: Levels,
     has_reported: bool,
@@ -208,7 +227,9 @@ impl Session {
                     None => return Ok(()),
                     Some(message) => {
                         heard = Instant::now();
+                        is_due |= self.needs_review(&message);
                         self.take(message)?;
+                        self.send_controllers().await?;
                     }
                 },
                 () = self.told.rung(), if !is_due => is_due = true,
@@ -278,6 +299,49 @@ impl Session {
         }
     }
 
+    /// Orphans are reviewed with each report: what other nodes report can release them.
+    fn needs_review(&self, message: &AgentMessage) -> bool {
+        let Some(agent_message::Message::Report(report)) = &message.message else { return false };
+        !self.orphans.is_empty() || report.domains.iter().any(|domain| domain.unassigned)
+    }
+
+    /// Releases the node's unassigned domains that have moved or were deleted, and reports new orphans. The desired
+    /// state of the same picture must have been sent: it may assign one of them again.
+    async fn review_unassigned(&mut self, picture: &Picture) -> Result<(), Status> {
+        let mut found =
+            orphans::classify(&picture.world, &picture.view, &picture.observed, &self.node);
+        if !found.released.is_empty() {
+            self.send(controller_message::Message::Release(Release {
+                domain_uids: found.released,
+            }))
+            .await?;
+        }
+        let uids = found.orphans.iter().map(|orphan| orphan.uid.clone()).collect();
+        found.orphans.retain(|orphan| !self.orphans.contains(&orphan.uid));
+        if !found.orphans.is_empty() {
+            let node = &self.node;
+            self.service
+                .decide_always(Instant::now() + SEND_WAIT, |cx, _| {
+                    Ok((orphans::announce(cx, node, &found.orphans), ()))
+                })
+                .await?;
+        }
+        self.orphans = uids;
+        Ok(())
+    }
+
+    /// Sends the controllers' addresses if they have changed.
+    async fn send_controllers(&mut self) -> Result<(), Status> {
+        let members = self.service.store.status().members.into_iter();
+        let addresses: Vec<_> =
+            members.map(|member| member.address).filter(|address| is_address(address)).collect();
+        if self.controllers == addresses {
+            return Ok(());
+        }
+        self.controllers.clone_from(&addresses);
+        self.send(controller_message::Message::Controllers(Controllers { addresses })).await
+    }
+
     /// Tells an agent that has a certificate whom it serves and believes.
     async fn tell_trust(&mut self) -> Result<(), Status> {
         self.policy.mark_unchanged();
@@ -317,13 +381,11 @@ impl Session {
         match self.levels.next(&picture.world, &self.node) {
             Some(desired) => {
                 let desired = Desired { term: self.term, ..desired };
-                self.send(controller_message::Message::Desired(desired)).await
+                self.send(controller_message::Message::Desired(desired)).await?;
             }
-            None => {
-                self.open.knows_until(self.levels.known());
-                Ok(())
-            }
+            None => self.open.knows_until(self.levels.known()),
         }
+        self.review_unassigned(&picture).await
     }
 
     async fn send(&self, message: controller_message::Message) -> Result<(), Status> {

@@ -136,5 +136,43 @@ pub trait Engine: Send + Sync + 'static {
 
 /// The disk failed. The process must end and start again from what the disk has.
 #[derive(Debug, thiserror::Error)]
-#[error("the data directory failed: {0}")]
+#[error("the data directory failed: {}. {}", .0, remedy(.0))]
 pub struct EngineError(pub String);
+
+/// The next step for a member whose data directory cannot be used any more.
+pub(crate) const REPLACE_MEMBER: &str = "Move the data directory aside and keep it, run `vpsctl cluster member \
+    replace ID` with this controller's --id, and start it with --join and the other members in --member. If \
+    the others have no quorum, see `drover-controller backup --help`";
+
+/// The next step after a storage error. RocksDB reports the operating system's error only as text.
+pub(super) fn remedy(cause: &impl ToString) -> String {
+    let cause = cause.to_string();
+    let is_any = |texts: &[&str]| texts.iter().any(|text| cause.contains(text));
+    if is_any(&["No space left on device", "uota exceeded"]) {
+        "The disk is full: free some space and start the controller again".into()
+    } else if is_any(&["Permission denied", "Read-only file system"]) {
+        "Make the directory and its files writable for the controller's user, and start it again"
+            .into()
+    } else if is_any(&["Too many open files"]) {
+        "Raise the limit on open files (LimitNOFILE) and start the controller again".into()
+    } else {
+        format!("The data is damaged. {REPLACE_MEMBER}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_damage_is_reported_as_damage() {
+        for (cause, step, is_damage) in [
+            ("IO error: No space left on device: While appending to file", "disk is full", false),
+            ("IO error: While open a file for appending: Permission denied", "writable", false),
+            ("Corruption: checksum mismatch", "cluster member replace", true),
+        ] {
+            let text = EngineError(cause.into()).to_string();
+            assert!(text.contains(step) && text.contains("damaged") == is_damage, "{text}");
+        }
+    }
+}

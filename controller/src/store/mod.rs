@@ -27,6 +27,7 @@ mod tests;
 mod txn;
 mod watch;
 
+pub(crate) use engine::REPLACE_MEMBER;
 pub use engine::{Batch, Engine, EngineError, Family, KEY_END, KeyValue, Op};
 pub use handle::{
     CommitError, DiskRoom, Leadership, MemberChange, MemberId, MemberStatus, RaftChannels,

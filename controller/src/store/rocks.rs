@@ -8,7 +8,7 @@ use rocksdb::{
     WriteBatch, WriteOptions,
 };
 
-use super::engine::{Batch, Engine, EngineError, Family, KeyValue, Op};
+use super::engine::{Batch, Engine, EngineError, Family, KeyValue, Op, remedy};
 
 /// Write buffers of a family. Ours are small records; RocksDB's own default is 64 MiB.
 const WRITE_BUFFER_BYTES: usize = 16 << 20;
@@ -59,9 +59,9 @@ pub enum OpenError {
     },
     /// RocksDB refuses it.
     #[error(
-        "--data-dir {}: the database does not open: {source}; it is damaged or was written by \
-         something else. Keep a copy, and do not delete it while other members are down",
-        path.display()
+        "--data-dir {}: the database does not open: {source}. {}",
+        path.display(),
+        remedy(.source)
     )]
     Database {
         /// The database's directory.
@@ -77,6 +77,24 @@ impl RocksEngine {
     /// # Errors
     /// See [`OpenError`].
     pub fn open(data_dir: &Path) -> Result<Self, OpenError> {
+        Self::open_with(data_dir, |path, families| {
+            DB::open_cf_descriptors(&database_options(), path, families)
+        })
+    }
+
+    /// Opens the database of a stopped controller without changing its files.
+    pub(crate) fn open_read_only(data_dir: &Path) -> Result<Self, OpenError> {
+        let path = data_dir.join("db");
+        std::fs::metadata(&path).map_err(|source| OpenError::Io { path, source })?;
+        Self::open_with(data_dir, |path, families| {
+            DB::open_cf_descriptors_read_only(&database_options(), path, families, false)
+        })
+    }
+
+    fn open_with(
+        data_dir: &Path,
+        open: impl FnOnce(&Path, Vec<ColumnFamilyDescriptor>) -> Result<DB, rocksdb::Error>,
+    ) -> Result<Self, OpenError> {
         let io = |path: &Path| {
             let path = path.to_owned();
             move |source| OpenError::Io { path, source }
@@ -91,8 +109,8 @@ impl RocksEngine {
         let path = data_dir.join("db");
         let families = Family::ALL
             .map(|family| ColumnFamilyDescriptor::new(family.name(), family_options(family)));
-        let db = DB::open_cf_descriptors(&database_options(), &path, families)
-            .map_err(|source| OpenError::Database { path, source })?;
+        let db =
+            open(&path, families.into()).map_err(|source| OpenError::Database { path, source })?;
         let mut synced = WriteOptions::default();
         synced.set_sync(true);
         let mut unsynced = WriteOptions::default();

@@ -64,6 +64,8 @@ pub enum Table {
     Webhooks = 28,
     /// Events that a webhook has not taken yet.
     Deliveries = 29,
+    /// The cluster's random identity: one row.
+    ClusterIdentity = 31,
 }
 
 impl Table {

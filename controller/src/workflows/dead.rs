@@ -74,7 +74,11 @@ pub fn declare(cx: &Context<'_>, id: &NodeId, is_off: bool) -> Result<Txn, Refus
 pub fn readmit(cx: &Context<'_>, id: &NodeId) -> Result<Txn, Refusal> {
     let row = known_node(cx, id)?;
     let refuse = |reason, message| Refusal::Precondition { subject: id.name(), reason, message };
-    if row.value.state() != NodeState::Dead {
+    // A dead node that was deleted and has registered again still holds the disks that were left on it.
+    let holds_disks = || {
+        cx.world.domains.values().flat_map(|row| &row.value.left_on).any(|node| node == id.as_str())
+    };
+    if row.value.state() != NodeState::Dead && !holds_disks() {
         let message = format!("{} was not declared dead: nothing keeps it out", id.name());
         return Err(refuse("NODE_NOT_DEAD", message));
     }
@@ -93,7 +97,11 @@ fn is_heard(cx: &Context<'_>, id: &NodeId) -> bool {
 /// Takes domains from a dead node, or gives them back to one that is readmitted: as many as one transaction
 /// holds.
 pub(super) fn step(cx: &Context<'_>) -> Option<MovesStep> {
-    let dead = cx.world.nodes.iter().filter(|(_, row)| row.value.state() == NodeState::Dead);
+    let dead = cx
+        .world
+        .nodes
+        .iter()
+        .filter(|(_, row)| row.value.state() == NodeState::Dead || row.value.readmitted);
     let mut dead = dead.map(|(id, row)| match recovery::review_dead(cx, id, row) {
         Some(step) => Some(MovesStep { step, claimed: BTreeSet::new() }),
         None if row.value.readmitted => give_back(cx, id, row),

@@ -69,7 +69,10 @@ fn stray_copies(cx: &Context<'_>, node: &NodeId, rest: &mut Agenda) -> Vec<Step>
         if !is_stray {
             continue;
         }
-        if !cx.observed.knows(node.as_str(), row.mod_revision) {
+        // If the controllers have lost the record of a migration, this copy is the only one.
+        let at_owner = cx.observed.volume(&row.value.node, &volume.uid);
+        let is_duplicate = at_owner.is_some_and(|copy| copy.state() == VolumeState::Ready);
+        if !is_duplicate || !cx.observed.knows(node.as_str(), row.mod_revision) {
             rest.strays.insert(node.clone());
             continue;
         }

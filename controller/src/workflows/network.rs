@@ -60,6 +60,8 @@ pub struct Addressing<'a> {
     macs: BTreeSet<MacAddress>,
     /// What the domain's interfaces were given so far: bridge and address.
     given: Vec<(String, InterfaceAddress)>,
+    /// The interfaces of orphans, which hold addresses without a record.
+    orphans: Vec<&'a NetworkInterface>,
     /// Whose rows the transaction writes.
     networks: BTreeSet<NetworkId>,
     /// Whether the transaction writes the cluster's row.
@@ -74,6 +76,13 @@ impl<'a> Addressing<'a> {
             cx: *cx,
             macs: BTreeSet::new(),
             given: Vec::new(),
+            orphans: cx
+                .observed
+                .nodes
+                .values()
+                .flat_map(|node| node.unassigned_specs())
+                .flat_map(|spec| &spec.interfaces)
+                .collect(),
             networks: BTreeSet::new(),
             writes_cluster: false,
         }
@@ -188,7 +197,8 @@ impl<'a> Addressing<'a> {
                 let uuid: uuid::Uuid = self.cx.ids.uuid().parse().unwrap_or_default();
                 let [.., a, b, c] = uuid.into_bytes();
                 let mac = MacAddress::of_kvm([a, b, c]);
-                if used.mac_user(mac).is_none() && self.macs.insert(mac) {
+                if used.mac_user(mac).is_none() && !self.is_orphan_mac(mac) && self.macs.insert(mac)
+                {
                     return Ok(mac);
                 }
             }
@@ -197,6 +207,7 @@ impl<'a> Addressing<'a> {
         let mac: MacAddress = typed.parse().map_err(|error: Rejection| error.at(field))?;
         let user = match used.mac_user(mac) {
             Some(domain) => domain.name(),
+            None if self.is_orphan_mac(mac) => "an orphan".to_owned(),
             None if !self.macs.insert(mac) => "another interface of this domain".to_owned(),
             None => return Ok(mac),
         };
@@ -255,6 +266,7 @@ impl<'a> Addressing<'a> {
         let users = self.cx.world.addresses.users(bridge, address);
         let user = match users.iter().find_map(domain_of) {
             Some(domain) => domain.name(),
+            None if self.is_orphan_address(bridge, address.number()) => "an orphan".to_owned(),
             None if self.has_given(bridge, address.number()) => "this domain".to_owned(),
             None => return Ok(()),
         };
@@ -272,7 +284,10 @@ impl<'a> Addressing<'a> {
         pool: &AddressPool,
     ) -> Result<InterfaceAddress, Refusal> {
         let free = pool.lowest_free(|number| {
-            let given = || self.has_given(&nic.bridge, number).then_some(number);
+            let given = || {
+                (self.has_given(&nic.bridge, number) || self.is_orphan_address(&nic.bridge, number))
+                    .then_some(number)
+            };
             self.cx.world.addresses.run_end(&nic.bridge, number).or_else(given)
         });
         free.ok_or_else(|| Refusal::Precondition {
@@ -284,6 +299,17 @@ impl<'a> Addressing<'a> {
                 pool.first(),
                 pool.last()
             ),
+        })
+    }
+
+    fn is_orphan_mac(&self, mac: MacAddress) -> bool {
+        self.orphans.iter().any(|nic| nic.mac.parse().ok() == Some(mac))
+    }
+
+    fn is_orphan_address(&self, bridge: &str, number: u128) -> bool {
+        let nics = self.orphans.iter().filter(|nic| self.is_same_bridge(&nic.bridge, bridge));
+        nics.flat_map(|nic| &nic.addresses).any(|text| {
+            text.parse::<InterfaceAddress>().is_ok_and(|address| address.number() == number)
         })
     }
 

@@ -81,7 +81,8 @@ pub fn register(cx: &Context<'_>, id: &NodeId, hello: &Hello) -> Result<Option<T
             message: format!(
                 "{} is registered with node_uid {}, this agent has {}: another machine uses the \
                  name, or the agent's state directory was removed. Give this machine another \
-                 name, or forget the old one: vpsctl node delete {id}",
+                 name; or, if the host was reinstalled, keep its domains and disks: vpsctl node token {id} \
+                 --replace; or forget the old one: vpsctl node delete {id}",
                 id.name(),
                 row.value.uid,
                 hello.node_uid
@@ -275,7 +276,8 @@ pub fn delete_node(cx: &Context<'_>, id: &NodeId, etag: &str) -> Result<Txn, Ref
             _ => "Drain it first, or delete them".to_owned(),
         };
         let message = format!(
-            "{} holds {} domains: {}. {hint}",
+            "{} holds {} domains: {}. {hint}. A reinstalled host gets them back with: vpsctl node token {id} \
+             --replace",
             id.name(),
             held.len(),
             listed(held.iter().cloned(), NAMED_MAX, ", ")

@@ -262,3 +262,8 @@ fn warning(cx: &Context<'_>, domain: &DomainRecord, reason: &str, message: Strin
     let event = cx.event(EventSeverity::Warning, domain_id(domain).name(), reason, message);
     EventRecord { data: event_data(domain), ..event }
 }
+
+/// Creates the rows of one orphan from its node's report.
+pub(super) fn adopt_orphan(cx: &Context<'_>, node: &NodeId, report: &ObservedDomain) -> Txn {
+    adopt::adopt(cx, &FoundDomains::new(), &Found { node, report, greatest: 0 }).term_is(cx.term)
+}

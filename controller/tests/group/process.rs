@@ -119,6 +119,15 @@ impl Processes {
         self.spawn(id, command);
     }
 
+    /// Also names these members in its flags.
+    pub(crate) fn start_naming(&mut self, id: usize, others: &[usize]) {
+        let mut command = self.command(id);
+        for other in others {
+            command.args(["--member", &format!("{other}={}", self.address(*other))]);
+        }
+        self.spawn(id, command);
+    }
+
     /// As another version of the program.
     pub(crate) fn start_program(&mut self, id: usize, program: &Path) {
         let mut command = Command::new(program);
@@ -314,6 +323,6 @@ pub(crate) fn hello(node: &str) -> Hello {
         kernel_version: "test".into(),
         cpu: None,
         can_recover: true,
-        takes_changes: false,
+        ..Hello::default()
     }
 }

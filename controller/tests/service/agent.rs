@@ -74,6 +74,8 @@ pub(crate) fn hello(node: &str) -> Hello {
         kernel_version: "test".into(),
         cpu: None,
         can_recover: true,
+        cluster_uid: String::new(),
+        has_domains: false,
         takes_changes: false,
     }
 }

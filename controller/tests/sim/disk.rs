@@ -39,6 +39,12 @@ impl SimDisk {
         self.inner().fails_in = Some(writes);
     }
 
+    /// A copy of the disk, as a VM snapshot takes it.
+    pub(crate) fn snapshot(&self) -> Self {
+        let current = self.inner().current.clone();
+        Self { inner: Mutex::new(Inner { synced: current.clone(), current, ..Inner::default() }) }
+    }
+
     /// Batches that a crash may lose.
     pub(crate) fn unsynced(&self) -> usize {
         self.inner().unsynced.len()

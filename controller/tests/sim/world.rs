@@ -3,6 +3,7 @@
 mod checks;
 mod clients;
 mod faults;
+mod incidents;
 mod operator;
 
 use std::cmp::Reverse;

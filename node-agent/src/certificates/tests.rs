@@ -93,7 +93,7 @@ async fn a_node_joins_and_renews_after_a_month() {
         Certificates::open(&state, &identity, TokenSource { file: None, text }, &[])
     };
     let certificates = open(Some(token.encode())).unwrap();
-    assert_eq!(certificates.controllers, token.controllers);
+    assert_eq!(certificates.controllers.addresses(), token.controllers);
     certificates.first_attempt().await;
     assert_eq!(has_certificate(&certificates).await.identity, node);
     let path = state.join("certificate");
@@ -107,7 +107,7 @@ async fn a_node_joins_and_renews_after_a_month() {
     // The token was used, and is not tried again.
     let certificates = open(Some(token.encode())).unwrap();
     assert!(certificates.credentials.borrow().as_ref().unwrap().renews_in().is_zero());
-    assert_eq!(certificates.controllers, token.controllers);
+    assert_eq!(certificates.controllers.addresses(), token.controllers);
     has_certificate(&certificates).await;
     // One that a controller does not accept is renewed before its time.
     let mut credentials = certificates.credentials.clone();

@@ -270,6 +270,32 @@ impl Agent {
     }
 }
 
+#[test]
+fn a_running_guest_without_a_record_is_not_stopped() {
+    let host = Host::new();
+    let agent = host.agent();
+    agent.wish(&host, vec![host.run(3)]);
+    agent.until_state(ObservedState::Running);
+    let pid = host.record().run.unwrap().pid;
+    drop(agent);
+
+    let agent = host.agent();
+    let welcome = drover_proto::agent::v1::Welcome {
+        term: agent.term,
+        cluster_uid: "c".into(),
+        ..Default::default()
+    };
+    agent.block_on(agent.node.welcome(welcome)).unwrap();
+    agent.wish(&host, vec![]);
+    assert!(agent.until_state(ObservedState::Running).unassigned);
+    // It is adopted, and later deleted.
+    agent.wish(&host, vec![host.run(4)]);
+    agent.until("epoch 4", |domains| domains.iter().any(|domain| domain.epoch == 4));
+    assert_eq!(host.record().run.unwrap().pid, pid);
+    agent.wish(&host, vec![]);
+    agent.until_nothing();
+}
+
 /// Starts, survives two deaths of the agent with the same process, stops by the power button,
 /// starts again only when asked, and leaves nothing behind.
 #[test]

@@ -87,9 +87,7 @@ impl SessionService for Controller {
                 leader_id: 1,
                 term,
                 report_interval: Some(prost_types::Duration { seconds: 0, nanos: 100_000_000 }),
-                lease: None,
-                recover: false,
-                takes_changes: false,
+                ..Welcome::default()
             };
             let say = |message| Ok(ControllerMessage { message: Some(message) });
             let _ = answers.send(say(controller_message::Message::Welcome(welcome))).await;
@@ -106,9 +104,9 @@ impl SessionService for Controller {
     }
 }
 
-fn plain(controllers: Vec<String>) -> Certificates {
+fn plain(dir: &tempfile::TempDir, controllers: Vec<String>) -> Certificates {
     let mut certificates = Certificates::none();
-    certificates.controllers = controllers;
+    certificates.controllers = crate::controllers::Controllers::open(dir.path(), controllers);
     certificates
 }
 
@@ -206,7 +204,7 @@ async fn the_leader_is_found_through_a_follower() {
     let follower = served(Script::Follow(Some(leader.address))).await;
     let nobody = served(Script::Follow(None)).await;
     let list = vec![nobody.address.to_string(), follower.address.to_string()];
-    let session = tokio::spawn(run(plain(list), hello(), a_node(&dir).await));
+    let session = tokio::spawn(run(plain(&dir, list), hello(), a_node(&dir).await));
 
     let first = timeout(LONG, leader.said.recv()).await.unwrap().unwrap();
     assert!(matches!(first, agent_message::Message::Hello(h) if h.node == "nodes/host1"));
@@ -249,7 +247,7 @@ async fn a_new_leader_is_found_and_an_old_one_not_obeyed() {
     let (_keep, levels) = watch::channel(desired(6, 1, vec![]));
     let mut stale = served(Script::Lead { term: 6, desired: levels }).await;
     let list = vec![first.address.to_string(), stale.address.to_string()];
-    let session = tokio::spawn(run(plain(list), hello(), a_node(&dir).await));
+    let session = tokio::spawn(run(plain(&dir, list), hello(), a_node(&dir).await));
     let stopped = |report: &Report| {
         report.domains.iter().any(|domain| domain.state() == ObservedState::Stopped)
     };
@@ -281,7 +279,7 @@ async fn a_wrong_cluster_ends_the_agent_with_one_clear_error() {
     let dir = tempfile::tempdir().unwrap();
     let wrong = served(Script::WrongCluster).await;
     let list = vec![wrong.address.to_string()];
-    let error = timeout(LONG, run(plain(list), hello(), a_node(&dir).await)).await.unwrap();
+    let error = timeout(LONG, run(plain(&dir, list), hello(), a_node(&dir).await)).await.unwrap();
     assert_eq!(error.exit_code(), 4);
     let text = error.to_string();
     assert!(text.starts_with("--cluster-id c1") && text.contains("this is c2"), "{text}");
@@ -295,7 +293,8 @@ async fn a_controller_that_comes_later_is_found() {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let address = socket.local_addr().unwrap();
-    let session = tokio::spawn(run(plain(vec![address.to_string()]), hello(), a_node(&dir).await));
+    let session =
+        tokio::spawn(run(plain(&dir, vec![address.to_string()]), hello(), a_node(&dir).await));
     let (_keep, levels) = watch::channel(desired(1, 1, vec![]));
     let listener = socket.listen(8).unwrap();
     let mut leader = serve_on(listener, Script::Lead { term: 1, desired: levels }).await;
@@ -310,4 +309,64 @@ fn pauses_grow_and_are_bounded() {
         assert!(pause >= PAUSE_MIN / 2 && pause <= PAUSE_MAX, "{rounds}: {pause:?}");
     }
     assert!(pause(50) >= PAUSE_MAX / 2);
+}
+
+fn welcome(cluster_uid: &str) -> Welcome {
+    Welcome { term: 1, cluster_uid: cluster_uid.into(), ..Welcome::default() }
+}
+
+#[tokio::test]
+async fn only_the_pinned_cluster_or_a_restored_one_is_obeyed() {
+    let dir = tempfile::tempdir().unwrap();
+    Home::open(&dir.path().join("state"), "host1", "c1").unwrap().pin_cluster("first").unwrap();
+    let node = a_node(&dir).await;
+    let other = node.welcome(Welcome { term: 99, ..welcome("empty") }).await;
+    assert!(matches!(other, Err(node::Stale::Cluster { .. })), "{other:?}");
+    // A controller of the previous release.
+    node.welcome(welcome("")).await.unwrap();
+    assert_eq!(node.introduce(&hello()).await.unwrap().cluster_uid, "first");
+    node.welcome(Welcome { replaces_uid: true, ..welcome("restored") }).await.unwrap();
+    assert_eq!(node.introduce(&hello()).await.unwrap().cluster_uid, "restored");
+}
+
+#[tokio::test]
+async fn a_domain_that_a_new_session_omits_stays_until_it_is_released() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = a_node(&dir).await;
+    let mut changed = node.changed();
+    let mut until = async |fits: fn(&node::NodeReport) -> bool| {
+        while !fits(&node.report(false).await.unwrap()) {
+            timeout(LONG, changed.changed()).await.unwrap().unwrap();
+        }
+    };
+    let last = assignment(1, PowerState::Stopped);
+    node.welcome(welcome("first")).await.unwrap();
+    node.desire(desired(1, 1, vec![last.clone()]).unwrap()).await.unwrap();
+    // A release of an assigned domain is outdated.
+    node.release(vec![UID.into()]).await;
+    until(|report| report.domains.iter().any(|domain| domain.epoch == 1)).await;
+
+    node.welcome(welcome("first")).await.unwrap();
+    for sequence in 1..=2 {
+        node.desire(desired(1, sequence, vec![]).unwrap()).await.unwrap();
+        let domain = node.report(false).await.unwrap().domains.remove(0);
+        assert_eq!((domain.unassigned, domain.assignment.as_deref()), (true, Some(&last)));
+    }
+    node.release(vec![UID.into()]).await;
+    until(|report| report.domains.is_empty()).await;
+    assert!(!dir.path().join("state/told").join(UID).exists());
+}
+
+#[tokio::test]
+async fn a_learned_controller_is_called_after_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_keep, levels) = watch::channel(desired(1, 1, vec![]));
+    let mut added = served(Script::Lead { term: 1, desired: levels }).await;
+    let reused = served(Script::WrongCluster).await;
+    let list = vec![served(Script::Follow(None)).await.address.to_string()];
+    let learned = vec![reused.address.to_string(), added.address.to_string()];
+    plain(&dir, list.clone()).controllers.learn(learned).await;
+    let session = tokio::spawn(run(plain(&dir, list), hello(), a_node(&dir).await));
+    report_with(&mut added, |report| report.desired_sequence == 1).await;
+    session.abort();
 }

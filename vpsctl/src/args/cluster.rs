@@ -144,7 +144,8 @@ Example:
     },
     /// Let a controller come back under its number that has lost its data directory
     ///
-    /// Start it as before, with an empty one.
+    /// Also use it after the directory was damaged or rolled back. Then start the controller with an empty
+    /// --data-dir, --join, and the other members in --member.
     Replace {
         /// Its number
         #[arg(value_name = "NUMBER")]

@@ -33,7 +33,9 @@ pub(crate) use self::{
     },
     firewall::{AddRuleArgs, FirewallCommand, SetFirewallArgs},
     network::{CreateNetworkArgs, NetworkCommand},
-    node::{DeclareDeadArgs, DrainArgs, MaintenanceCommand, NodeCommand, SetNodeArgs},
+    node::{
+        DeclareDeadArgs, DrainArgs, MaintenanceCommand, NodeCommand, OrphanCommand, SetNodeArgs,
+    },
     placement::PlacementArgs,
     storage::{
         CreateVolumeArgs, Format, ImageCommand, ImageName, ImportArgs, PoolCommand,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
-use super::{Detach, Limits};
+use super::{Detach, Limits, Yes};
 use crate::parse;
 
 #[derive(Debug, Subcommand)]
@@ -54,7 +54,17 @@ Examples:
     #[command(after_help = "\
 Example:
   vpsctl node token host1 | ssh host1 'umask 077; cat > /etc/drover/join-token'")]
-    Token(NodeName),
+    Token {
+        #[command(flatten)]
+        name: NodeName,
+        /// For a reinstalled host: take over the registered node with its domains and disks. The old
+        /// installation must be gone, or its domains run twice
+        #[arg(long)]
+        replace: bool,
+    },
+    /// Adopt or delete a domain that the controllers have no record of; `vpsctl doctor` lists them
+    #[command(subcommand)]
+    Orphan(OrphanCommand),
     /// Take a node's certificate away: within a second no machine serves its agent. Its domains run on
     Revoke(NodeName),
     /// Let a node take part again that was declared dead, and is back
@@ -123,4 +133,25 @@ pub(crate) struct DrainArgs {
     pub(crate) detach: Detach,
     #[command(flatten)]
     pub(crate) limits: Limits,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum OrphanCommand {
+    /// Recreate an orphan's record from its node's copy; a running guest keeps running
+    Adopt(OrphanName),
+    /// Stop an orphan and delete its disks
+    Delete {
+        #[command(flatten)]
+        orphan: OrphanName,
+        #[command(flatten)]
+        yes: Yes,
+    },
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct OrphanName {
+    #[command(flatten)]
+    pub(crate) name: NodeName,
+    /// The orphan's uid, as `vpsctl doctor` shows it
+    pub(crate) uid: String,
 }

@@ -44,6 +44,14 @@ pub(super) fn init(context: &Context, args: &InitArgs) -> Result<(), Error> {
     let (root_path, key_path) = (dir.join(ROOT_FILE), dir.join(ROOT_KEY_FILE));
     let controllers = dir.join(CONTROLLER_DIR);
     let made = |e: drover_identity::Error| Error::Local(format!("{}: {e}", dir.display()));
+    if root_path.exists() && key_path.try_exists().is_ok_and(|exists| !exists) {
+        let message = format!(
+            "{} is missing; nothing was changed. Put it back, or if it is lost, run cluster init on a new \
+             directory: see \"Replacing the certificate authority\" in the manual",
+            key_path.display()
+        );
+        return Err(if *renew { Error::Local(message) } else { Error::Conflict(message) });
+    }
     let (root, root_key) = match (root_path.exists() || key_path.exists(), renew) {
         (true, false) => {
             return Err(Error::Conflict(format!(
@@ -110,8 +118,12 @@ fn write(path: &Path, text: &str, mode: u32) -> Result<(), Error> {
     write().map_err(|e: std::io::Error| Error::Local(format!("{}: {e}", path.display())))
 }
 
-pub(super) async fn create_token(context: &Context, node: String) -> Result<(), Error> {
-    let request = CreateJoinTokenRequest { node };
+pub(super) async fn create_token(
+    context: &Context,
+    node: String,
+    replace: bool,
+) -> Result<(), Error> {
+    let request = CreateJoinTokenRequest { node, replace };
     let token = call!(context, IdentityServiceClient::create_join_token, request)?;
     let json = || {
         let expires = token.expire_time.as_ref().map(ToString::to_string);

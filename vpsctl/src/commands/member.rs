@@ -27,15 +27,13 @@ pub(super) async fn run(context: &Context, command: MemberCommand) -> Result<(),
         MemberCommand::Add { id, address, detach } => {
             let request = AddMemberRequest { id, address };
             let member = call!(context, ClusterServiceClient::add_member, request)?;
-            let start = "start it, if it does not run: with an empty --data-dir and --join";
-            joined(context, member, detach, start).await
+            joined(context, member, detach).await
         }
         MemberCommand::Replace { id, address, detach } => {
             let address = address.unwrap_or_default();
             let request = ReplaceMemberRequest { id, address };
             let member = call!(context, ClusterServiceClient::replace_member, request)?;
-            let start = "start it, if it does not run: as before, with an empty --data-dir";
-            joined(context, member, detach, start).await
+            joined(context, member, detach).await
         }
         MemberCommand::Remove { id, yes } => {
             let what =
@@ -52,15 +50,17 @@ async fn status(context: &Context) -> Result<ClusterStatus, Error> {
 }
 
 /// Waits until a new member has a vote.
-async fn joined(context: &Context, member: Member, detach: bool, start: &str) -> Result<(), Error> {
+async fn joined(context: &Context, member: Member, detach: bool) -> Result<(), Error> {
     let id = member.id;
+    if !member.reachable {
+        eprintln!(
+            "controller {id} is not connected yet: start it with an empty --data-dir, --join, and the other members in --member"
+        );
+    }
     if detach {
         let page =
             || format!("controller {id} is a member and gets its vote when it has caught up\n");
         return context.answer(|| json::object(&member), page);
-    }
-    if !member.reachable {
-        eprintln!("controller {id} is not heard yet: {start}");
     }
     let mut interrupt = interrupts()?;
     let what = || format!("waiting for controller {id}");

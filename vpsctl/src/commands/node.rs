@@ -5,14 +5,19 @@ use std::time::SystemTime;
 use drover_proto::v1::{
     CordonNodeRequest, DeclareNodeDeadRequest, DeleteNodeRequest, DrainNodeRequest,
     EndMaintenanceRequest, GetNodeRequest, ListNodesRequest, Node, Operation, OperationState,
-    PlanDrainRequest, ReadmitNodeRequest, UncordonNodeRequest, UpdateNodeRequest,
-    node_service_client::NodeServiceClient,
+    PlanDrainRequest, ReadmitNodeRequest, ResolveOrphanRequest, UncordonNodeRequest,
+    UpdateNodeRequest, node_service_client::NodeServiceClient,
 };
 
-use super::{Context, all_pages, ask::typed_again, call, identity, request_id};
+use super::{
+    Context, all_pages,
+    ask::{confirm, typed_again},
+    call, identity, request_id,
+};
 use crate::{
     args::{
-        DeclareDeadArgs, DrainArgs, MaintenanceCommand, NodeCommand, SetNodeArgs, proto_duration,
+        DeclareDeadArgs, DrainArgs, MaintenanceCommand, NodeCommand, OrphanCommand, SetNodeArgs,
+        proto_duration,
     },
     error::Error,
     out::{
@@ -75,7 +80,10 @@ pub(super) async fn run(context: &Context, command: NodeCommand) -> Result<(), E
             let ended = wait::accepted(&context.cluster, operation, &detach, context.json).await?;
             ended.map_or(Ok(()), |operation| moves_ended(context, operation))
         }
-        NodeCommand::Token(name) => identity::create_token(context, name.node).await,
+        NodeCommand::Token { name, replace } => {
+            identity::create_token(context, name.node, replace).await
+        }
+        NodeCommand::Orphan(command) => resolve_orphan(context, command).await,
         NodeCommand::Revoke(name) => identity::revoke(context, name.node).await,
         NodeCommand::DeclareDead(args) => declare_dead(context, args).await,
         NodeCommand::Readmit(name) => {
@@ -84,6 +92,19 @@ pub(super) async fn run(context: &Context, command: NodeCommand) -> Result<(), E
             changed(context, &node, "takes part again")
         }
     }
+}
+
+async fn resolve_orphan(context: &Context, command: OrphanCommand) -> Result<(), Error> {
+    let (orphan, discard, outcome) = match command {
+        OrphanCommand::Adopt(orphan) => (orphan, false, "keeps the orphan as a regular domain"),
+        OrphanCommand::Delete { orphan, yes } => {
+            confirm(yes, &format!("orphan {} is stopped and its disks are deleted", orphan.uid))?;
+            (orphan, true, "deletes the orphan")
+        }
+    };
+    let request = ResolveOrphanRequest { name: orphan.name.node, uid: orphan.uid, discard };
+    let node = call!(context, NodeServiceClient::resolve_orphan, request)?;
+    changed(context, &node, outcome)
 }
 
 async fn set(context: &Context, args: SetNodeArgs) -> Result<(), Error> {

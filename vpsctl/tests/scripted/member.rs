@@ -256,6 +256,7 @@ impl NodeService for Scripted {
         end_maintenance: EndMaintenanceRequest => Operation,
         declare_node_dead: DeclareNodeDeadRequest => Node,
         readmit_node: ReadmitNodeRequest => Node,
+        resolve_orphan: ResolveOrphanRequest => Node,
     }
 }
 

@@ -14,7 +14,8 @@ use crate::api::errors::ERROR_DOMAIN;
 use crate::model::TokenRecord;
 
 const HOW: &str = "an administrator makes one (vpsctl token create NAME --role ROLE), vpsctl login or DROVER_TOKEN \
-                   takes it";
+                   takes it. If the administrator's token is lost, write a new one to the controllers' \
+                   --admin-token-file and restart them";
 
 fn refuse(code: Code, reason: &str, message: String) -> Status {
     let details = ErrorDetails::with_error_info(reason, ERROR_DOMAIN, HashMap::new());

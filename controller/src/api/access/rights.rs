@@ -53,7 +53,7 @@ pub fn right(method: Method) -> Right {
         // Said of a node that runs, it starts its guests a second time.
         M::DeclareNodeDead | M::ReadmitNode => ADMINISTRATOR,
 
-        M::RequireTls => ADMINISTRATOR,
+        M::RequireTls | M::ResolveOrphan => ADMINISTRATOR,
         M::ListLinks | M::ListFindings => STAFF,
         M::CreateJoinToken | M::RevokeNode => OPERATOR,
 

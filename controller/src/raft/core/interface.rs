@@ -6,8 +6,8 @@ use raft::eraftpb::Message;
 
 use super::super::identity::Identity;
 use crate::store::{
-    CommitError, EngineError, Leadership, MalformedCommand, MemberChange, MemberId, ReadError,
-    Revision, State,
+    CommitError, EngineError, Leadership, MalformedCommand, MemberChange, MemberId, REPLACE_MEMBER,
+    ReadError, Revision, State,
 };
 
 /// How much is kept.
@@ -174,6 +174,9 @@ pub enum Fatal {
         known: u32,
     },
     /// Records that contradict each other.
-    #[error("the data directory is damaged: {0}")]
+    #[error("the data directory is damaged: {0}. {REPLACE_MEMBER}")]
     Damaged(String),
+    /// Its history contradicts the leader's.
+    #[error("{0}. {REPLACE_MEMBER}")]
+    Diverged(String),
 }

@@ -82,8 +82,7 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
     }
 
     /// Whether it has got the group's state: it was there when the group began, or has had a snapshot.
-    #[must_use]
-    pub fn knows_group(&self) -> bool {
+    pub(super) fn knows_group(&self) -> bool {
         !self.conf_state.voters.is_empty()
     }
 
@@ -214,8 +213,10 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
         let last = raft.raft_log.last_index();
         let is_near = |id: &&MemberId| {
             raft.prs().get(**id).is_some_and(|progress| {
-                progress.state == ProgressState::Replicate
-                    && progress.matched + LEARNER_LACKS_MAX >= last
+                // After a snapshot it stays in `Probe` until the next write, which an idle cluster does not make.
+                progress.matched == last
+                    || progress.state == ProgressState::Replicate
+                        && progress.matched + LEARNER_LACKS_MAX >= last
             }) && self.hears(**id)
         };
         let Some(id) = self.conf_state.learners.iter().find(is_near).copied() else { return };

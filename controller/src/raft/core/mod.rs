@@ -1,7 +1,9 @@
 //! The member, without its threads and sockets: inputs in, one turn, outputs out.
 
+mod divergence;
 mod interface;
 mod members;
+mod offline;
 #[cfg(test)]
 mod tests;
 
@@ -29,6 +31,7 @@ use crate::store::{
 };
 pub use interface::{Fatal, Input, Limits, Options, Output, Waiter};
 pub use members::MEMBERS_MAX;
+pub(crate) use offline::read_offline;
 
 /// Ticks between a leader's heartbeats.
 const HEARTBEAT_TICKS: usize = 1;
@@ -72,6 +75,8 @@ pub struct Core<C, R> {
     ticks: u64,
     heard: BTreeMap<MemberId, u64>,
     asked: Option<members::Asked<C>>,
+    /// A state of the leader, to be compared when this member has applied as much.
+    checkpoint: Option<divergence::Checkpoint>,
 }
 
 impl<C: Waiter, R: Waiter> Core<C, R> {
@@ -80,16 +85,11 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
     /// # Errors
     /// The disk fails or holds what cannot be.
     pub fn open(engine: Arc<dyn Engine>, options: Options) -> Result<Self, Fatal> {
+        divergence::check_quarantine(engine.as_ref())?;
         let applied = load_applied(engine.as_ref())?;
         let conf_state = ConfState::decode(applied.conf_state.as_ref())
             .map_err(|e| Fatal::Damaged(format!("the configuration: {e}")))?;
-        let state = load_state(engine.as_ref(), applied.revision)?;
-        if state.content_hash() != applied.content_hash {
-            return Err(Fatal::Damaged(format!(
-                "its rows are not those of index {}",
-                applied.index
-            )));
-        }
+        let state = load_state(engine.as_ref(), &applied)?;
         let log = Log::open(engine.as_ref(), conf_state.clone())?;
         let config = Config {
             id: options.identity.member,
@@ -128,6 +128,7 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
             ticks: 0,
             heard: BTreeMap::new(),
             asked: None,
+            checkpoint: None,
             engine,
             options,
         };
@@ -245,6 +246,13 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
             MessageType::MsgPropose => return Ok(()),
             // A snapshot comes with its rows, by itself.
             MessageType::MsgSnapshot => return Ok(()),
+            // A diverged member of an older release acknowledges entries that this leader never had.
+            MessageType::MsgAppendResponse
+                if message.term == self.raw.raft.term
+                    && message.index > self.raw.raft.raft_log.last_index() =>
+            {
+                return Ok(());
+            }
             // It cannot know who is a voter, nor what it has promised from an earlier disk.
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote if !self.knows_group() => {
                 return Ok(());
@@ -262,6 +270,7 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
     }
 
     fn step_raft(&mut self, message: Message) -> Result<(), Fatal> {
+        self.check_history(&message)?;
         match self.raw.step(message) {
             Err(error @ raft::Error::Store(_)) => Err(error.into()),
             Err(error) => {
@@ -399,7 +408,8 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
     }
 
     fn send(&self, messages: Vec<Message>, out: &mut dyn FnMut(Output<C, R>)) {
-        for message in messages {
+        for mut message in messages {
+            self.add_checkpoint(&mut message);
             if message.msg_type() != MessageType::MsgSnapshot {
                 out(Output::Send(message));
                 continue;
@@ -451,6 +461,7 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
             let outcome = self.apply_entry(&entry, batch)?;
             results.members_changed |= entry.entry_type() != EntryType::EntryNormal;
             self.applied = Position { index: entry.index, term: entry.term };
+            self.compare_checkpoint()?;
             results.applied.push((self.applied, self.state.content_hash()));
             if let Some((term, waiter)) = self.proposals.remove(&entry.index) {
                 // An entry of another term at this index: the proposal was overwritten for good.
@@ -659,7 +670,7 @@ fn load_applied(engine: &dyn Engine) -> Result<pb::Applied, Fatal> {
         .map_err(|e| Fatal::Damaged(format!("what is applied: {e}")))
 }
 
-fn load_state(engine: &dyn Engine, revision: u64) -> Result<State, Fatal> {
+fn load_state(engine: &dyn Engine, applied: &pb::Applied) -> Result<State, Fatal> {
     let mut rows = Vec::new();
     let mut from = Vec::new();
     loop {
@@ -676,7 +687,12 @@ fn load_state(engine: &dyn Engine, revision: u64) -> Result<State, Fatal> {
             from.push(0);
         }
         if !full {
-            return Ok(State::restore(revision, rows));
+            break;
         }
     }
+    let state = State::restore(applied.revision, rows);
+    if state.content_hash() != applied.content_hash {
+        return Err(Fatal::Damaged(format!("its rows are not those of index {}", applied.index)));
+    }
+    Ok(state)
 }

@@ -370,7 +370,7 @@ fn replace<T: Record>(txn: Txn, row: Option<&Versioned<T>>, record: &T) -> Txn {
 }
 
 /// A space sorts before all that an id has, so keys sort as the domains' ids do.
-fn key(id: &str, uid: &str) -> String {
+pub(crate) fn key(id: &str, uid: &str) -> String {
     format!("{id} {uid}")
 }
 

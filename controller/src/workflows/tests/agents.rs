@@ -3,7 +3,7 @@
 //! The rules are those that drover-agent and drover-vmm keep: epochs below the record's are
 //! refused; who has handed over resumes only under an epoch greater than the one handed over
 //! to; a destination without COMMIT runs only as `owner` under a greater epoch; what is not
-//! listed is ended; nothing is started while something is there. A save takes a while in which an
+//! listed any more, or released, is ended; nothing is started while something is there. A save takes a while in which an
 //! agent hears nothing; what was saved is used once.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -116,6 +116,13 @@ pub(super) struct Host {
     /// The greatest term whose word was heard.
     term: u64,
     lives: u64,
+    /// The pinned cluster identity.
+    pub(super) cluster_uid: String,
+    /// The next level is the first of its session.
+    pub(super) is_new_session: bool,
+    /// Domains that the controller has neither listed nor released.
+    pub(super) unassigned: BTreeSet<String>,
+    last_assignments: BTreeMap<String, Assignment>,
 }
 
 impl Host {
@@ -128,6 +135,13 @@ impl Host {
             return false;
         }
         self.term = term;
+        if std::mem::take(&mut self.is_new_session) {
+            self.unassigned = self.records.keys().cloned().collect();
+        }
+        for assignment in &level.domains {
+            self.unassigned.remove(&assignment.uid);
+            self.last_assignments.insert(assignment.uid.clone(), assignment.clone());
+        }
         self.level = level;
         self.told = true;
         true
@@ -139,7 +153,8 @@ impl Host {
             return;
         }
         self.looked = true;
-        let listed: Vec<String> = self.level.domains.iter().map(|a| a.uid.clone()).collect();
+        let listed: Vec<String> =
+            self.level.domains.iter().map(|a| &a.uid).chain(&self.unassigned).cloned().collect();
         self.vmms.retain(|uid, _| listed.contains(uid));
         self.records.retain(|uid, _| listed.contains(uid));
         self.work_on_volumes();
@@ -528,6 +543,10 @@ impl Host {
             epoch: record.epoch,
             ..ObservedDomain::default()
         };
+        if self.unassigned.contains(uid) {
+            domain.unassigned = true;
+            domain.assignment = self.last_assignments.get(uid).cloned().map(Box::new);
+        }
         let wanted = self.level.domains.iter().find(|a| a.uid == uid);
         let outgoing = wanted.and_then(|a| a.outgoing.as_ref());
         let told = |id: &str, role: MigrationRole, progress: P| {

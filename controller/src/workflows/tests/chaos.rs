@@ -13,6 +13,8 @@
 //! In every other world hosts `a` and `b` share their pool: what one of them writes, takes or
 //! removes is so for both.
 
+mod lost_data;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::agent::v1::{MigrationProgress as P, MigrationRole, ObservedPool};
@@ -305,6 +307,7 @@ impl Chaos {
             let heard_ms = self.lab.now.mono_ms;
             let fresh = NodeObservation { connected: true, heard_ms, ..Default::default() };
             self.lab.observe(name, |seen| *seen = fresh);
+            self.pin_cluster(host);
             self.sessions[host] = Some(0);
         }
         // The level arrives, and a report leaves; either may be late.
@@ -312,6 +315,7 @@ impl Chaos {
             let level = self.lab.level(name);
             if self.hosts[host].take(self.lab.term, level) {
                 self.sessions[host] = Some(self.lab.state.revision());
+                self.release_unassigned(host);
             }
         }
         if !self.faults || !self.dice.once_in(3) {
@@ -398,6 +402,7 @@ impl Chaos {
                 }
             }
             19 => self.readmit(host),
+            59 => self.meet_empty_controller(host),
             _ => {}
         }
     }
@@ -838,6 +843,7 @@ fn whatever_happens_a_domain_runs_once_and_every_operation_ends() {
         chaos.heal();
         chaos.count(&mut sums);
         deaths += chaos.deaths;
+        chaos.lose_a_record();
     }
     println!("succeeded, did not: {sums:?}; hosts declared dead: {deaths}");
     assert!(only.is_some() || deaths >= 20, "{deaths}");

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use drover_controller::raft::{Input, member_key};
+use drover_controller::raft::{Caller, Input, Standing, member_key};
 use drover_controller::store::{MemberChange, Role, Txn, View};
 use drover_proto::raft::v1::MemberRecord;
 use rand::RngExt as _;
@@ -17,13 +17,14 @@ pub(super) const WAITS: usize = usize::MAX;
 const LOOK_MS: u64 = 250;
 
 impl World {
-    /// Whether each of two members knows the other's disk, as far as it knows any: otherwise they refuse
-    /// each other's streams.
+    /// Whether two members accept each other's streams. All of them are named in each one's flags.
     pub(super) fn know_each_other(&self, a: u64, b: u64) -> bool {
+        let view = |id: u64| Some(View::from(self.members[&id].core.as_ref()?.state().clone()));
         let knows = |one: u64, other: u64| {
-            let Some(core) = &self.members[&one].core else { return false };
-            let row = View::from(core.state().clone()).get::<MemberRecord>(&member_key(other));
-            row.is_none_or(|row| row.value.storage_id == self.members[&other].storage)
+            let (Some(receiver), Some(own)) = (view(one), view(other)) else { return false };
+            let standing =
+                Caller::new(other, &self.members[&other].storage, &own).standing(&receiver);
+            !matches!(standing, Standing::Removed | Standing::OtherStorage)
         };
         knows(a, b) && knows(b, a)
     }
@@ -37,19 +38,22 @@ impl World {
                     self.look_again();
                     return Ok(());
                 }
-                self.crash(id);
-                let lies = self.settings.disks_lie;
-                let member = self.members.get_mut(&id).unwrap();
-                member.disk = Arc::new(SimDisk::lying(lies));
-                member.storage = format!("disk-{id} of {}", self.now);
-                member.away = true;
-                self.replacing = Some(id);
-                self.trace(|| format!("member {id} has lost its disk"));
+                self.lose_disk(id);
             }
             None => {}
         }
         self.look_again();
         Ok(())
+    }
+
+    pub(super) fn lose_disk(&mut self, id: u64) {
+        self.crash(id);
+        let member = self.members.get_mut(&id).unwrap();
+        member.disk = Arc::new(SimDisk::lying(self.settings.disks_lie));
+        member.storage = format!("disk-{id} of {}", self.now);
+        member.away = true;
+        self.replacing = Some(id);
+        self.trace(|| format!("member {id} has lost its disk"));
     }
 
     fn look_again(&mut self) {
