@@ -153,7 +153,12 @@ pub(super) fn discard(
 fn discard_left(cx: &Context<'_>, txn: Txn, volume: &VolumeRecord) -> Txn {
     let domain = cx.world.domains.get(&DomainId::trusted(&volume.domain));
     let left_on = domain.into_iter().flat_map(|row| &row.value.left_on);
-    let known = left_on.filter(|node| cx.node(node).is_some());
+    // A stray copy that has not been removed yet could not be recognised once the volume's row is gone.
+    let strays = cx.observed.nodes.keys().map(|node| node.as_str()).filter(|node| {
+        cx.observed.volume(node, &volume.uid).is_some()
+            && cx.world.shared_uid(node, &volume.pool).is_empty()
+    });
+    let known = left_on.map(String::as_str).chain(strays).filter(|node| cx.node(node).is_some());
     known.fold(txn, |txn, node| txn.put(&gone_volume(cx, node, volume)))
 }
 
