@@ -111,7 +111,7 @@ fn require_tls(cluster: &mut Cluster, hosts: &[String]) -> Result<()> {
         let text = format!("require-tls while the nodes speak plain: {refused:?}");
         return Err(Error::other(text));
     }
-    for host in &hosts {
+    for host in hosts {
         cluster.join(host, 4)?;
     }
     cluster.wait_nodes_ready(hosts.len(), PATIENCE)?;

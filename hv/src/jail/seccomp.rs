@@ -430,7 +430,8 @@ mod tests {
                 "exec" => drop(libc::execve(path, std::ptr::null(), std::ptr::null())),
                 "connect" => drop(libc::socket(libc::AF_INET, libc::SOCK_STREAM, 0)),
                 "fork" => {
-                    if libc::syscall(libc::SYS_clone, libc::SIGCHLD, 0, 0, 0, 0) == 0 {
+                    let child = libc::syscall(libc::SYS_clone, libc::SIGCHLD, 0, 0, 0, 0);
+                    if child == 0 {
                         libc::_exit(0);
                     }
                 }
