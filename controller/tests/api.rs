@@ -5,6 +5,7 @@
 mod access;
 mod billing;
 mod images;
+mod model;
 mod nodes;
 mod released;
 mod service;

@@ -32,10 +32,10 @@ const MIB: u64 = 1 << 20;
 
 /// A client of one web port, with one token.
 #[derive(Clone)]
-struct Rest {
+pub(crate) struct Rest {
     client: Client<HttpConnector, Full<Bytes>>,
-    address: String,
-    token: String,
+    pub(crate) address: String,
+    pub(crate) token: String,
 }
 
 impl Rest {
@@ -60,11 +60,11 @@ impl Rest {
         lines
     }
 
-    async fn call(&self, call: &str, body: Value) -> Value {
+    pub(crate) async fn call(&self, call: &str, body: Value) -> Value {
         self.lines(call, body.to_string().into()).await.remove(0)
     }
 
-    async fn ok(&self, call: &str, body: Value) -> Value {
+    pub(crate) async fn ok(&self, call: &str, body: Value) -> Value {
         let answer = self.call(call, body).await;
         assert!(answer["error"].is_null(), "{call}: {answer}");
         answer
@@ -103,7 +103,7 @@ impl Rest {
     }
 
     /// The same client with a new token.
-    async fn with(&self, token: Value) -> Self {
+    pub(crate) async fn with(&self, token: Value) -> Self {
         Self {
             token: text(&self.ok("POST tokens", json!({"token": token})).await["secret"]),
             ..self.clone()
@@ -111,11 +111,11 @@ impl Rest {
     }
 }
 
-fn text(value: &Value) -> String {
+pub(crate) fn text(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 
-fn items(value: &Value) -> &[Value] {
+pub(crate) fn items(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
@@ -131,18 +131,18 @@ fn merged(mut base: Value, more: Value) -> Value {
     base
 }
 
-fn plan(more: Value) -> Value {
+pub(crate) fn plan(more: Value) -> Value {
     let small =
         json!({"name": "plans/small", "vcpus": 1, "memoryBytes": 32 * MIB, "diskBytes": 8 * MIB});
     json!({"plan": merged(merged(small, json!({"network": "networks/lan"})), more)})
 }
 
-fn order(more: Value) -> Value {
+pub(crate) fn order(more: Value) -> Value {
     merged(json!({"tenant": "tenants/acme", "plan": "plans/small", "image": "images/debian"}), more)
 }
 
 /// Nodes `a` and `b` and all that [`order`] names; answers an administrator's client.
-async fn shop(controllers: &Controllers) -> (Rest, Shared, [Agent; 2]) {
+pub(crate) async fn shop(controllers: &Controllers) -> (Rest, Shared, [Agent; 2]) {
     let hosts = Shared::default();
     hosts.lock().unwrap().has_pool = true;
     let agents = ["a", "b"].map(|node| agent::start(node, controllers.addresses(), &hosts));

@@ -10,9 +10,9 @@ use std::time::Duration;
 use drover_proto::agent::v1::assignment::Role;
 use drover_proto::agent::v1::session_service_client::SessionServiceClient;
 use drover_proto::agent::v1::{
-    AgentMessage, Assignment, Hello, MigrationProgress as P, MigrationRole, ObservedDomain,
-    ObservedMigration, ObservedPool, ObservedSnapshot, ObservedState as S, ObservedVolume, Report,
-    WantedSnapshotPart, WantedVolume, agent_message, controller_message,
+    AgentMessage, Assignment, Desired, Hello, MigrationProgress as P, MigrationRole,
+    ObservedDomain, ObservedMigration, ObservedPool, ObservedSnapshot, ObservedState as S,
+    ObservedVolume, Report, WantedSnapshotPart, WantedVolume, agent_message, controller_message,
 };
 use drover_proto::v1::{
     ExitReason, MigrationReport, NodeCapacity, PoolState, PowerState, SnapshotState, VolumeState,
@@ -32,6 +32,10 @@ const REPORT_EVERY: Duration = Duration::from_millis(50);
 #[derive(Default)]
 pub(crate) struct Hosts {
     domains: BTreeMap<(String, String), ObservedDomain>,
+    /// The last desired state that each node has reached.
+    pub(crate) desired: BTreeMap<String, Desired>,
+    /// For each volume's uid, the source of its content: an image's digest, or the uid of a snapshot's volume.
+    pub(crate) origins: BTreeMap<String, String>,
     /// Migrations do not get beyond copying while this is set.
     pub(crate) hold: bool,
     /// A domain was seen on two nodes.
@@ -107,6 +111,7 @@ pub(crate) async fn session(
         Err(status) => return status,
     };
     let (mut sequence, mut taken_in, mut level) = (0, 0, None);
+    let mut recovers = false;
     let mut tick = interval(REPORT_EVERY);
     loop {
         tokio::select! {
@@ -116,6 +121,10 @@ pub(crate) async fn session(
                         taken_in = desired.sequence;
                         level = Some(desired);
                     }
+                    Some(controller_message::Message::Welcome(welcome)) => {
+                        recovers = welcome.recover;
+                        opened.send_modify(|count| *count += 1);
+                    }
                     _ => opened.send_modify(|count| *count += 1),
                 },
                 Ok(None) => return Status::unavailable("the session has ended"),
@@ -123,14 +132,18 @@ pub(crate) async fn session(
             },
             _ = tick.tick() => {
                 sequence += 1;
-                let (domains, pools) = {
+                let (mut domains, pools, level) = {
                     let mut hosts = hosts.lock().unwrap();
                     if let Some(level) = &level {
                         hosts.work(node, &level.domains);
+                        hosts.record(node, level);
                     }
-                    (hosts.on(node), hosts.pools())
+                    (hosts.on(node), hosts.pools(), hosts.desired.get(node).cloned().unwrap_or_default())
                 };
-                let level = level.clone().unwrap_or_default();
+                for domain in domains.iter_mut().filter(|_| recovers) {
+                    let assignment = level.domains.iter().find(|a| a.uid == domain.uid);
+                    domain.assignment = assignment.cloned().map(Box::new);
+                }
                 let report = Report {
                     sequence,
                     desired_sequence: taken_in,
@@ -195,6 +208,15 @@ fn taken(wanted: &WantedSnapshotPart) -> ObservedSnapshot {
 }
 
 impl Hosts {
+    fn record(&mut self, node: &str, desired: &Desired) {
+        for volume in &desired.volumes {
+            let origin =
+                volume.snapshot.as_ref().map_or(&volume.image_digest, |source| &source.volume_uid);
+            self.origins.entry(volume.uid.clone()).or_insert_with(|| origin.clone());
+        }
+        self.desired.insert(node.to_owned(), desired.clone());
+    }
+
     fn pools(&self) -> Vec<ObservedPool> {
         let pool = ObservedPool {
             id: "ssd".into(),

@@ -77,15 +77,23 @@ impl Controllers {
         let dirs = (1..).zip(dirs).collect();
         let mut controllers = Self { addresses, dirs, members: BTreeMap::new(), wall_clock };
         for id in 1..=count {
-            controllers.start_member(id);
+            controllers.start_member(id, false);
         }
         controllers.leader().await;
         controllers
     }
 
-    fn start_member(&mut self, id: u64) {
+    /// Starts a member that waits to be added to the group, and returns its address.
+    pub(crate) fn start_joining(&mut self, id: u64) -> String {
+        self.addresses.insert(id, address::reserve());
+        self.dirs.insert(id, tempfile::tempdir().unwrap());
+        self.start_member(id, true);
+        self.addresses[&id].to_string()
+    }
+
+    fn start_member(&mut self, id: u64, join: bool) {
         let members = self.addresses.iter().map(|(id, at)| (*id, at.to_string())).collect();
-        let claim = Claim { cluster_id: CLUSTER.into(), member: id, members, join: false };
+        let claim = Claim { cluster_id: CLUSTER.into(), member: id, members, join };
         let data_dir = self.dirs[&id].path().to_owned();
         let incoming = TcpIncoming::bind(self.addresses[&id]).unwrap().with_nodelay(Some(true));
         let options = StartOptions { claim, data_dir, limits: Limits::default() };
@@ -138,7 +146,7 @@ impl Controllers {
             .status();
         assert!(copied.unwrap().success());
         self.dirs.insert(id, copy);
-        self.start_member(id);
+        self.start_member(id, false);
     }
 
     pub(crate) fn web_address(&self, id: u64) -> String {
