@@ -6,7 +6,7 @@ use drover_proto::v1::{Disk, DomainSpec, DomainState, EventSeverity, PowerState,
 use drover_types::DomainId;
 
 use super::{Found, FoundDomains, is_absent, is_unconfirmed, metadata, warning};
-use crate::model::{DomainRecord, SnapshotRecord, VolumeRecord, domain_id, is_rescued};
+use crate::model::{Collection, DomainRecord, SnapshotRecord, VolumeRecord, domain_id, is_rescued};
 use crate::store::{Txn, Versioned};
 use crate::workflows::{Context, ownership, timestamp};
 
@@ -193,6 +193,7 @@ fn detached(cx: &Context<'_>, volume: &VolumeRecord, otherwise: &str) -> VolumeR
     VolumeRecord {
         domain: String::new(),
         node: node.to_owned(),
+        last_tenant: cx.world.owner(Collection::Domains, &volume.domain).to_owned(),
         slot: 0,
         detaching: false,
         ..volume.clone()

@@ -11,7 +11,7 @@ use super::hosts::{declare, falls_silent, readmit};
 use super::lab::{Lab, new_domain, split};
 use super::{copies, disks};
 use crate::model::{SnapshotRecord, ip_addresses, is_out_of_service, tenant_of};
-use crate::store::State;
+use crate::store::{State, Txn};
 use crate::workflows::billing::contract;
 use crate::workflows::{create_domain, delete_domain, snapshot, stop_domain, volumes};
 
@@ -149,6 +149,19 @@ fn a_volume_stays_with_the_domain_that_got_it_after_the_backup() {
         delete(&mut lab, "vm");
         assert_eq!((disks::volume(&lab).domain.as_str(), disks::garbage(&lab)), ("new", vec![]));
     }
+}
+
+#[test]
+fn a_volume_that_was_detached_after_the_backup_keeps_its_tenant() {
+    let mut lab = copies::stopped();
+    let mut vm = lab.domain("vm");
+    vm.spec.as_mut().unwrap().labels.insert("tenant".into(), "bob".into());
+    assert!(lab.commit(&Txn::new().put(&vm)));
+    let backup = lab.state.clone();
+    lab.with(|cx| Ok((volumes::detach_volume(cx, &VolumeId::trusted("vm-0"), "")?, ()))).unwrap();
+    restore(&mut lab, backup, false);
+    let volume = disks::volume(&lab);
+    assert_eq!([volume.domain, volume.node, volume.last_tenant], ["", "a", "bob"]);
 }
 
 #[test]
