@@ -1,5 +1,6 @@
 //! `drover-controller`: one member of the controllers' group.
 
+use std::io::Write as _;
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -72,7 +73,8 @@ fn main() -> ExitCode {
 fn restore() -> ExitCode {
     match restore::restore(&drover_flags::parse::<RestoreArgs>(std::env::args_os().skip(1))) {
         Ok(done) => {
-            println!("{done}");
+            // The work is done, even if the reader has closed the pipe.
+            let _ = writeln!(std::io::stdout(), "{done}");
             ExitCode::SUCCESS
         }
         Err(error @ RestoreError::Flag(_)) => end(&error, EXIT_USAGE),
@@ -83,7 +85,8 @@ fn restore() -> ExitCode {
 fn backup() -> ExitCode {
     match offline_backup::backup(&drover_flags::parse::<BackupArgs>(std::env::args_os().skip(1))) {
         Ok(done) => {
-            println!("{done}");
+            // The work is done, even if the reader has closed the pipe.
+            let _ = writeln!(std::io::stdout(), "{done}");
             ExitCode::SUCCESS
         }
         Err(error) => end(&error, 1),
