@@ -151,8 +151,7 @@ fn source<'a>(
         image => match cx.world.images.get(image) {
             Some(row) => return Ok(&row.value),
             None => format!(
-                "another image's name: images/{image}, of which volumes/{} was made, is not there \
-                 any more",
+                "another image's name: the image of volumes/{} was deleted or is private",
                 volume.id
             ),
         },

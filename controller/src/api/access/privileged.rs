@@ -4,7 +4,9 @@
 use drover_proto::v1::{CreateDomainRequest, Role, SourceCheck};
 
 use super::caller;
-use crate::model::{Collection, DomainRecord, VolumeRecord, World, domain_id, tenant_of};
+use crate::model::{
+    Collection, DomainRecord, ImageRecord, VolumeRecord, World, domain_id, tenant_of,
+};
 use crate::store::Txn;
 use crate::workflows::{Refusal, image, update};
 
@@ -82,13 +84,42 @@ pub(in crate::api) fn check_change(world: &World, txn: &Txn) -> Result<(), Refus
         if volume.image_digest.is_empty() || before.is_some() {
             continue;
         }
-        // After a reinstall with `keep_image` the volume does not name its source.
-        let mut images = world.images.get(&volume.image).into_iter().chain(world.images.values());
-        let is_offered = images.any(|row| {
-            row.value.digest == volume.image_digest && image::is_offered(&row.value, tenant)
-        });
+        let named = world.images.get(&volume.image).map(|row| &row.value);
+        let images = world.images.values().map(|row| &row.value);
+        let is_offered = is_source_offered(&volume.image_digest, named, images, tenant);
         let action = "install a private image for anyone but its owner";
         forbid(!is_offered, "image", action, "choose a public image")?;
     }
     Ok(())
+}
+
+/// Whether a tenant may install the image that a volume with this digest is filled from.
+fn is_source_offered<'a>(
+    digest: &str,
+    named: Option<&ImageRecord>,
+    mut images: impl Iterator<Item = &'a ImageRecord>,
+    tenant: &str,
+) -> bool {
+    match named {
+        Some(source) if source.digest == digest => image::is_offered(source, tenant),
+        // After a reinstall with `keep_image` the volume does not name its source.
+        _ => images.any(|other| other.digest == digest && image::is_offered(other, tenant)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_public_copy_does_not_unlock_a_private_image() {
+        // The second name is private by default.
+        let images = ["debian", "web1-xvda"].map(|id| ImageRecord {
+            id: id.into(),
+            digest: "same".into(),
+            ..ImageRecord::default()
+        });
+        assert!(is_source_offered("same", Some(&images[0]), images.iter(), "b"));
+        assert!(!is_source_offered("same", Some(&images[1]), images.iter(), "b"));
+    }
 }
