@@ -170,6 +170,11 @@ impl Error {
         }
     }
 
+    /// Whether the caller's role may not make the call.
+    pub(crate) fn is_forbidden(&self) -> bool {
+        matches!(self, Self::Refused(status) if status.code() == Code::PermissionDenied)
+    }
+
     /// What to do about it, where the message does not say it.
     pub(crate) fn hint(&self) -> Option<String> {
         match self {

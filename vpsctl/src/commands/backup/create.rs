@@ -131,7 +131,8 @@ impl Temporary {
         };
         // Before the call: its answer may be lost.
         self.asked.set(true);
-        let operation = call!(context, SnapshotServiceClient::create_snapshot, request)?;
+        let operation = call!(context, SnapshotServiceClient::create_snapshot, request)
+            .inspect_err(|error| self.asked.set(!error.is_forbidden()))?;
         self.operation.replace(operation.name.clone());
         wait::succeeded(wait::finished(&context.cluster, operation).await?)?;
         self.operation.take();

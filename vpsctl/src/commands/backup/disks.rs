@@ -103,7 +103,12 @@ impl<'a> DiskRestore<'a> {
         // Before the call: its answer may be lost.
         self.images.borrow_mut().push(name.clone());
         let title = format!("disk {place} of {}", manifest.name);
-        let image = sent(self.context, &spec, Some(assembled), title).await?;
+        let image =
+            sent(self.context, &spec, Some(assembled), title).await.inspect_err(|error| {
+                if error.is_forbidden() {
+                    self.images.borrow_mut().pop();
+                }
+            })?;
         if (image.digest.as_str(), image.size_bytes) == (expected.as_str(), disk.size_bytes) {
             return Ok(name);
         }
