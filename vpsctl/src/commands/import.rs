@@ -56,8 +56,10 @@ pub(super) async fn run(context: &Context, args: ImportArgs) -> Result<(), Error
 }
 
 fn spec(args: &ImportArgs, file: Option<&ImageFile>) -> Result<ImportImageSpec, Error> {
-    let source = args.file.as_deref().or_else(|| args.url.as_deref().map(Path::new));
-    let file_name = source.and_then(Path::file_name).unwrap_or_default().to_string_lossy();
+    let file_name = match &args.file {
+        Some(path) => path.file_name().unwrap_or_default().to_string_lossy().into_owned(),
+        None => url_file_name(args.url.as_deref().unwrap_or_default()),
+    };
     let sha256 = args.sha256.as_ref().map(|sum| checksum::<Sha256Sum>("--sha256", sum, &file_name));
     let sha512 = args.sha512.as_ref().map(|sum| checksum::<Sha512Sum>("--sha512", sum, &file_name));
     let format = match file {
@@ -144,20 +146,42 @@ where
         false => (String::new(), given.to_owned()),
     };
     let lines: Vec<_> = text.split(['\n', '\r']).filter(|line| !line.trim().is_empty()).collect();
-    let names_the_file = |line: &&&str| {
-        let mut words = line.split(|c: char| c.is_whitespace() || "*()/\\".contains(c));
-        words.any(|word| word == file_name)
-    };
     let line = match lines.as_slice() {
         [] => "",
         [line] => line,
-        lines => lines.iter().find(names_the_file).ok_or_else(|| {
+        lines => lines.iter().find(|line| names_file(line, file_name)).ok_or_else(|| {
             refused(format!("{from}none of {} lines names {file_name}", lines.len()))
         })?,
     };
     let sum: Result<Sum, Rejection> = line.parse();
     sum.map(|sum| sum.to_string())
         .map_err(|wrong| refused(format!("{from}{}; accepted: {}", wrong.value, wrong.accepted)))
+}
+
+/// The last segment of a URL's path, decoded.
+fn url_file_name(url: &str) -> String {
+    let path = url.split(['?', '#']).next().unwrap_or_default();
+    let name = path.rsplit('/').next().unwrap_or_default();
+    percent_encoding::percent_decode_str(name).decode_utf8_lossy().into_owned()
+}
+
+/// Whether a line of a checksum file has this name, which may contain spaces.
+fn names_file(line: &str, name: &str) -> bool {
+    !name.is_empty()
+        && line.match_indices(name).any(|(at, _)| {
+            let (before, after) = (&line[..at], &line[at + name.len()..]);
+            // A neighbouring word that is neither a checksum nor a size is part of another name.
+            let is_sum = |word: &str| word.len() >= 64;
+            let starts = before.is_empty()
+                || before.ends_with(['*', '(', '/', '\\'])
+                || (before.ends_with(char::is_whitespace)
+                    && before
+                        .split_whitespace()
+                        .next_back()
+                        .is_none_or(|word| is_sum(word) || word.parse::<u64>().is_ok()));
+            let ends = after.starts_with(')') || after.split_whitespace().next().is_none_or(is_sum);
+            starts && ends
+        })
 }
 
 fn ended(spec: &ImportImageSpec, how: ImportEnd) -> Error {
@@ -311,5 +335,15 @@ mod tests {
                 assert!(error.unwrap().to_string().contains("became shorter"));
             }
         }
+    }
+
+    #[test]
+    fn a_url_is_found_in_a_checksum_file() {
+        let (sum, other) = ("ab".repeat(32), "cd".repeat(32));
+        let sums = format!("{sum}  my d.raw\n{other}  d.raw\n");
+        let find =
+            |url: &str| checksum::<Sha256Sum>("--sha256", &sums, &url_file_name(url)).unwrap();
+        assert_eq!(find("http://example.org/my%20d.raw"), sum);
+        assert_eq!(find("http://example.org/d.raw?x=1/2#top"), other);
     }
 }
