@@ -1,8 +1,9 @@
 //! `vpsctl domain import-xl`.
 
 use drover_proto::v1::{
-    CreateDomainRequest, Disk, Domain, GetImageRequest, Platform, SourceCheck,
-    domain_service_client::DomainServiceClient, image_service_client::ImageServiceClient,
+    CreateDomainRequest, Disk, Domain, GetImageRequest, Platform, SourceCheck, WhoAmIRequest,
+    access_service_client::AccessServiceClient, domain_service_client::DomainServiceClient,
+    image_service_client::ImageServiceClient,
 };
 use drover_types::{ImageFormat, MIB, Qcow2Header, Rejection};
 use tonic::{Code, Status};
@@ -65,6 +66,9 @@ pub(super) async fn run(context: &Context, args: ImportXlArgs) -> Result<(), Err
         });
         *disk = Disk { image: String::new(), size_bytes, ..disk.clone() };
     }
+    if !imports.is_empty() {
+        check_may_import(context).await?;
+    }
     let request = |spec| CreateDomainRequest {
         domain: Some(Domain { name: name.clone(), spec: Some(spec), ..Domain::default() }),
         request_id: request_id(),
@@ -125,6 +129,20 @@ fn check_disk(device: &str, path: &std::path::Path) -> Result<(Format, u64), Err
     format.checked().check_length(&head, file.bytes).map_err(refused)?;
     let bytes = Qcow2Header::parse(&head).map_or(file.bytes, |header| header.size_bytes);
     Ok((format, bytes.next_multiple_of(MIB)))
+}
+
+/// Refuses a token whose role may not upload disks.
+async fn check_may_import(context: &Context) -> Result<(), Error> {
+    let caller = match call!(context, AccessServiceClient::who_am_i, WhoAmIRequest {}) {
+        Err(Error::Refused(status)) if status.code() == Code::Unimplemented => return Ok(()),
+        caller => caller?,
+    };
+    if caller.token.is_none() || caller.methods.iter().any(|method| method == "ImportImage") {
+        return Ok(());
+    }
+    Err(Error::from(Status::permission_denied(
+        "this token may not call ImportImage, which uploads the disks: use an administrator's token",
+    )))
 }
 
 /// Refuses an image name that is taken, usually by an earlier attempt.

@@ -87,6 +87,11 @@ fn a_person_logs_in_and_makes_tokens_for_programs() {
         serde_json::json!([])
     );
     program(secret, &["token", "list"]).says(9, "the role support, which may not call ListTokens");
+    let (disk, xl) = (home.path().join("disk"), home.path().join("web.cfg"));
+    std::fs::write(&disk, vec![0; 1 << 20]).unwrap();
+    std::fs::write(&xl, format!("name = 'web'; disk = ['{},,xvda']", disk.display())).unwrap();
+    program(secret, &["domain", "import-xl", xl.to_str().unwrap(), "--dry-run"])
+        .says(9, "may not call ImportImage");
     program("no token", &["node", "list"]).says(2, "DROVER_TOKEN holds no token");
     let file = home.path().join("ci");
     std::fs::write(&file, format!("\n{secret}\r\n")).unwrap();
