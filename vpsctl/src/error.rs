@@ -180,6 +180,9 @@ impl Error {
         match self {
             // A controller was reached, and the message names the next step.
             Self::Unavailable { reason } if reason.contains("--renew") => None,
+            Self::Unavailable { reason } if reason.contains("is not a controller of") => Some(
+                "--server takes a controller's API port (7400 by default), not its web port; --ca takes that \
+                 cluster's ca.crt".to_owned()),
             Self::Unavailable { .. } => Some(
                 "name the cluster's members with --server A,B,C or DROVER_SERVER; if their quorum is lost for \
                  good, see drover-controller backup --help".to_owned()),
@@ -342,5 +345,11 @@ mod tests {
         let error = Error::Failed(Box::new(operation));
         assert_eq!(error.exit(), Exit::NoRoom);
         assert_eq!(error.to_string(), "create domain web1: failed: full (NO_ROOM)");
+    }
+
+    #[test]
+    fn a_wrong_peer_is_not_a_lost_quorum() {
+        let reason = "a:1 is not a controller of the cluster that is meant".to_owned();
+        assert!(Error::Unavailable { reason }.hint().unwrap().contains("web port"));
     }
 }

@@ -25,6 +25,9 @@ use drover_types::{DomainId, GuestPassword, GuestUser};
 const GUEST_WAIT: Duration = Duration::from_secs(30);
 /// What a guest says is bounded by its node; this is far above.
 const ANSWER_BYTES_MAX: usize = 256 << 10;
+/// Ends the refusal of a password for a domain that does not run.
+pub(super) const STOPPED_HINT: &str =
+    "with allow_restart (--allow-restart), cloud-init sets the password at the next boot";
 
 impl Service {
     /// Sets a password, unless a call with this request id has: a late repetition must not undo a later change.
@@ -60,8 +63,13 @@ impl Service {
         request: &SetGuestPasswordRequest,
         call: Call,
     ) -> Result<bool, Status> {
-        if request.allow_restart && target(&self.read().await?, id).is_err() {
-            return Ok(false);
+        match target(&self.read().await?, id) {
+            Err(_) if request.allow_restart => return Ok(false),
+            Err(Refusal::Precondition { subject, reason: reason @ "WRONG_STATE", message }) => {
+                let message = format!("{message}; {STOPPED_HINT}");
+                return Err(Refusal::Precondition { subject, reason, message }.into());
+            }
+            _ => {}
         }
         let Err(status) = self.call_node(&request.name, call).await? else {
             self.audit_use(&request.name);

@@ -166,8 +166,15 @@ pub fn restore_snapshot(cx: &Context<'_>, id: &SnapshotId) -> Result<Begun, Refu
         );
     }
     let Some(source) = source_node(cx, record, node) else {
+        let state = match cx.is_dead(&record.node) {
+            true => format!(
+                "was declared dead: once its host is back, run vpsctl node readmit {}",
+                record.node
+            ),
+            false => "is lost: wait until the node is READY".to_owned(),
+        };
         let message = format!(
-            "{} is on nodes/{}, which is lost: wait until the node is READY, or restore another snapshot or a backup",
+            "{} is on nodes/{}, which {state}, or restore another snapshot or a backup",
             id.name(),
             record.node
         );

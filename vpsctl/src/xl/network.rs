@@ -125,10 +125,15 @@ impl Import<'_> {
                 (vec![], "anti-spoofing allows only the addresses given with --address")
             }
             None => {
+                // A network needs an address even without anti-spoofing.
+                let alternative = if self.options.network.is_some() {
+                    ""
+                } else {
+                    ", or give --source-check off"
+                };
                 return Err(format!(
                     "{word} has more than the {ADDRESSES_MAX} addresses that an interface can hold, so \
-                     anti-spoofing would drop them; give those in use with --address {index}=ADDRESS, \
-                     or give --source-check off"
+                     anti-spoofing would drop them; give those in use with --address {index}=ADDRESS{alternative}"
                 ));
             }
         };
@@ -147,7 +152,7 @@ impl Import<'_> {
             }
             (Some(_), []) => {
                 return Err(format!(
-                    "no ip= gives the guest's address, so --network would assign another one; give \
+                    "ip= names no single address, so --network would assign another one; give \
                      {flag} for each address that the guest uses, or --address {index}=new"
                 ));
             }

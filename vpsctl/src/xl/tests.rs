@@ -140,6 +140,8 @@ fn a_network_never_replaces_the_address_of_a_guest_silently() {
 fn address_blocks_are_kept_or_refused() {
     let text = "vif = ['script=vif-route,ip=192.0.2.10/24 198.51.100.8/29 2001:db8:1::/64']";
     assert!(import(text, Options::default()).unwrap_err().contains("--source-check off"));
+    let in_lan = Options { network: Some("networks/lan"), ..Options::default() };
+    assert!(!import(text, in_lan).unwrap_err().contains("--source-check off"));
     let addresses = &["2001:db8:1::2".parse().unwrap()];
     let guest = import(text, Options { addresses, ..Options::default() }).unwrap();
     let held = &guest.spec.interfaces[0].addresses;

@@ -17,6 +17,7 @@ use tonic_types::{ErrorDetails, StatusExt};
 use super::caller::{Caller, Identity, current, role};
 use super::rights::is_read;
 use crate::api::errors::{ERROR_DOMAIN, invalid, with};
+use crate::api::guest::STOPPED_HINT;
 use crate::model::{
     DomainRecord, ImageRecord, OperationRecord, Rows, SnapshotRecord, TENANT_LABEL, World,
     domain_id, tenant_of,
@@ -289,6 +290,9 @@ fn reworded(status: &Status) -> Status {
             "no guest agent responds: install qemu-guest-agent or, to set a password, allow a restart"
                 .to_owned()
         }
+        (_, "WRONG_STATE") if status.message().contains(STOPPED_HINT) => {
+            format!("{name} is not running: {STOPPED_HINT}")
+        }
         (_, "SAVED") => format!("{name} is saved: start it, then stop it"),
         (_, "NODE_LOST" | "POOL_CLOSED" | "CLUSTER_VERSION") => {
             format!("{name} does not allow this now: try again later, or ask the provider")
@@ -340,5 +344,15 @@ mod tests {
         }
         let own = Status::from(Refusal::NotFound { name: "domains/web".into() });
         assert_eq!(reworded(&own).message(), "there is no domains/web");
+    }
+
+    #[test]
+    fn the_hint_for_a_stopped_domain_is_kept() {
+        let refusal = Refusal::Precondition {
+            subject: "domains/web".into(),
+            reason: "WRONG_STATE",
+            message: format!("domains/web is STOPPED; {STOPPED_HINT}"),
+        };
+        assert!(reworded(&refusal.into()).message().contains("--allow-restart"));
     }
 }
