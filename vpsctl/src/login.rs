@@ -145,12 +145,17 @@ fn environment() -> Result<Option<String>, Error> {
     let Some(file) = set("DROVER_TOKEN_FILE") else { return Ok(None) };
     read_token(Path::new(&file))
         .map(Some)
-        .map_err(|why| Error::Usage(format!("DROVER_TOKEN_FILE {}: {why}", file.display())))
+        .map_err(|why| Error::Usage(format!("DROVER_TOKEN_FILE {why}")))
 }
 
 /// The token in a file, with blanks and line ends around it.
 pub(crate) fn read_token(file: &Path) -> Result<String, String> {
-    check(&read(file).map_err(|error| error.to_string())?)
+    if file.try_exists().is_ok_and(|exists| !exists) {
+        // The value may be the token itself, so it is not printed.
+        return Err("names no existing file: a path is expected, not the token".to_owned());
+    }
+    let token = read(file).map_err(|error| error.to_string()).and_then(|text| check(&text));
+    token.map_err(|why| format!("{}: {why}", file.display()))
 }
 
 /// A token without what is around it. A refusal never repeats it.

@@ -40,7 +40,10 @@ use crate::{
 
 fn main() -> ExitCode {
     complete::answer_shell();
-    let cli = Cli::parse();
+    let cli = match Cli::try_parse() {
+        Ok(cli) => cli,
+        Err(error) => return usage(&error),
+    };
     out::set_format(cli.global.output);
     end(match &cli.command {
         Command::Completions { shell } => complete::print_script(*shell),
@@ -49,6 +52,20 @@ fn main() -> ExitCode {
             .map_err(|error| Error::Local(format!("{}: {error}", directory.display()))),
         _ => run(cli),
     })
+}
+
+/// Prints clap's help or error. The error names the flag even if the value came from its variable.
+fn usage(error: &clap::Error) -> ExitCode {
+    let _ = error.print();
+    if !error.use_stderr() {
+        return ExitCode::SUCCESS;
+    }
+    for name in ["DROVER_SERVER", "DROVER_CA", "DROVER_CONTEXT"] {
+        if std::env::var_os(name).is_some_and(|value| value.is_empty()) {
+            eprintln!("hint: {name} is set but empty: give it a value, or unset it");
+        }
+    }
+    ExitCode::from(Exit::Usage as u8)
 }
 
 /// Prints the error, if there is one, and returns the exit code.

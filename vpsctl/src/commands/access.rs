@@ -29,8 +29,9 @@ pub(super) async fn login(
     ca: Option<String>,
 ) -> Result<(), Error> {
     let token = match &args.token_file {
-        Some(file) => login::read_token(file)
-            .map_err(|why| Error::Usage(format!("--token-file {}: {why}", file.display())))?,
+        Some(file) => {
+            login::read_token(file).map_err(|why| Error::Usage(format!("--token-file {why}")))?
+        }
         None => typed().await?,
     };
     let servers = context.cluster.servers();

@@ -32,7 +32,7 @@ mod vps;
 mod webhook;
 
 use crate::{
-    args::{Cli, Command, Output},
+    args::{Cli, ClusterCommand, Command, Output},
     client::Cluster,
     error::Error,
     login,
@@ -116,6 +116,11 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Error> {
     match &cli.command {
         Command::Logout => return access::logout(&kept_as),
         Command::Context(command) => return access::context(command, &kept_as, json),
+        // It calls no controller, and creates the files that the environment may already name.
+        Command::Cluster(ClusterCommand::Init(args)) => {
+            let cluster = Cluster::new(&[], None, login::Credentials::new(None)?, None)?;
+            return identity::init(&Context { cluster, json }, args);
+        }
         _ => {}
     }
     let (servers, credentials, kept_ca) = match &cli.command {

@@ -98,6 +98,18 @@ fn a_person_logs_in_and_makes_tokens_for_programs() {
     let by_file = [("DROVER_TOKEN_FILE", file.to_str().unwrap())];
     assert!(user(&config, &by_file, &["whoami"], "").stdout.contains("ci"));
     user(&config, &[("DROVER_TOKEN_FILE", "/none")], &["whoami"], "").says(2, "DROVER_TOKEN_FILE");
+    let misplaced = user(&config, &[("DROVER_TOKEN_FILE", secret)], &["whoami"], "");
+    assert!(!misplaced.says(2, "DROVER_TOKEN_FILE").stderr.contains(secret));
+    user(&config, &[("DROVER_CONTEXT", "")], &["whoami"], "").says(2, "DROVER_CONTEXT");
+    let missing = [("DROVER_CA", "/none"), ("DROVER_TOKEN_FILE", "/none")];
+    let authority = home.path().join("authority");
+    user(
+        &config,
+        &missing,
+        &["cluster", "init", "--cluster-id=test", authority.to_str().unwrap()],
+        "",
+    )
+    .says(0, "");
 
     assert_eq!(vpsctl(&["token", "revoke", "ci"], "").stdout, "ci is revoked\n");
     program(secret, &["node", "list"]).says(9, "ci was revoked at 20");
