@@ -85,6 +85,13 @@ impl Service {
         let newest = members.iter().map(|member| member.version).max().unwrap_or_default();
         findings.extend(members.iter().flat_map(|member| check_member(member, newest)));
         findings.extend(self.webhook_findings());
+        let foreign = self.hub.foreign_nodes().join(", ");
+        if !foreign.is_empty() {
+            let message = format!("refused as part of another cluster of the same name: {foreign}");
+            let advice = "if this controller started on an empty data directory, stop it and see \
+                          drover-controller restore --help, or vpsctl cluster member replace --help";
+            findings.push(Finding::new("agent", message).fail(advice));
+        }
         if let Some(authority) = self.machines.authority() {
             let (days, advice) = (
                 authority.expires_in().as_secs() / 86_400,

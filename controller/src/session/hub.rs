@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::bells::{Bells, Listener};
+use super::foreign::ForeignNodes;
 use crate::model::{News, NodeObservation, NodeRecord, Observed, OperationRecord, Touched, World};
 use crate::store::{Change, ChangeSet, ChangeStream, Store, View, WatchError};
 use crate::workflows::clock::ClusterClock;
@@ -57,6 +58,7 @@ struct Inner {
     observed: Observed,
     sessions: BTreeMap<NodeId, Session>,
     last_session: u64,
+    foreign: ForeignNodes,
     /// When the sessions that have opened so far have had their turns.
     turns_end: Instant,
     rows: Option<(World, ChangeStream)>,
@@ -97,6 +99,7 @@ impl Hub {
             observed: Observed::default(),
             sessions: BTreeMap::new(),
             last_session: 0,
+            foreign: ForeignNodes::default(),
             turns_end: Instant::now(),
             rows: None,
             agenda: Agenda::everything(),
@@ -131,6 +134,18 @@ impl Hub {
     pub fn see_clock(&self, stored_ms: i64) {
         let mono_ms = self.now().mono_ms;
         self.lock().clock.see(stored_ms, mono_ms);
+    }
+
+    /// Records whether a connecting node belongs to another cluster.
+    pub(super) fn record_foreign(&self, node: &NodeId, is_foreign: bool) {
+        let now_ms = self.now().mono_ms;
+        self.lock().foreign.record(node, is_foreign, now_ms);
+    }
+
+    /// The names of nodes that were recently refused because they belong to another cluster.
+    pub(crate) fn foreign_nodes(&self) -> Vec<String> {
+        let now_ms = self.now().mono_ms;
+        self.lock().foreign.names(now_ms)
     }
 
     /// All reports, as they are now.

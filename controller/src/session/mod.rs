@@ -11,6 +11,7 @@
 //! - `shutdown`: their word that a host shuts down
 
 mod bells;
+mod foreign;
 mod hello;
 mod hub;
 mod run;

@@ -84,8 +84,9 @@ impl Sessions {
         let deadline = Instant::now() + HELLO_WAIT;
         self.service
             .decide_always(deadline, |cx, view| {
-                let (txn, identity) =
-                    cluster_identity::admit(cx, view, node, hello, has_certificate)?;
+                let admitted = cluster_identity::admit(cx, view, node, hello, has_certificate);
+                self.service.hub.record_foreign(node, admitted.is_err());
+                let (txn, identity) = admitted?;
                 let txn = txn.and(nodes::register(cx, node, hello)?.unwrap_or_default());
                 self.service.hub.hear(node);
                 Ok::<_, Fault>((txn, identity))
