@@ -18,13 +18,15 @@ use crate::model::{CLUSTER_KEY, NodeRecord, World};
 use crate::raft::TICK;
 use crate::session::Picture;
 use crate::store::{MemberStatus, Role, Status as RaftStatus};
-use crate::workflows::{Refusal, orphans};
+use crate::workflows::{Refusal, orphans, unknown_data};
 
 const AGENT_WAIT: Duration = Duration::from_secs(8);
 /// A member that lags must replicate at least one entry within this many Raft ticks.
 const PROGRESS_TICKS: u32 = 30;
 /// Each node probes so many of those that follow it by name: all pairs would be a million in a large cluster.
 const PEERS: usize = 3;
+/// Unknown volumes and snapshots that are listed for one node.
+const UNKNOWN_MAX: usize = 100;
 const AUTHORITY_DAYS_MIN: u64 = 30;
 /// Seconds by which a clock may be off: logs and traces are out of order; usage is booked for the wrong hours.
 const SKEW_WARNING: f64 = 2.0;
@@ -233,7 +235,13 @@ fn check_orphans(picture: &Picture, node: &NodeId) -> Vec<Finding> {
         Finding::new("orphans", format!("the controllers have no record of {name} ({state}) here"))
             .fail(&advice)
     });
-    findings.collect()
+    let unknown = unknown_data::find(&picture.world, &picture.observed, node);
+    let warnings = unknown.into_iter().take(UNKNOWN_MAX).map(|data| {
+        let advice = format!("if nobody needs it: vpsctl node orphan delete {node} {}", data.uid);
+        Finding::new("orphans", format!("the controllers have no record of {}", data.description))
+            .warn_if(true, &advice)
+    });
+    findings.chain(warnings).collect()
 }
 
 fn check_member(member: &Member, newest: u32) -> Vec<Finding> {

@@ -88,6 +88,7 @@ pub mod stop;
 mod tests;
 pub mod tokens;
 mod uefi;
+pub(crate) mod unknown_data;
 pub mod update;
 pub mod version;
 mod volume_state;

@@ -13,7 +13,7 @@ use drover_types::{DomainId, NodeId};
 use super::billing::ledger;
 use super::checks::known_node;
 use super::garbage::gone_volume;
-use super::{Context, Refusal, ownership, recovery, timestamp};
+use super::{Context, Refusal, ownership, recovery, timestamp, unknown_data};
 use crate::model::{DeletedDomainRecord, DomainRecord, Observed, VolumeRecord, World};
 use crate::scheduler::listed;
 use crate::store::{Txn, View};
@@ -125,7 +125,7 @@ pub(crate) fn announce(cx: &Context<'_>, node: &NodeId, orphans: &[&ObservedDoma
     ))
 }
 
-/// Adopts an orphan, or with `discard` deletes it.
+/// Adopts an orphan, or with `discard` deletes it or the unknown data with this uid.
 ///
 /// # Errors
 /// The node reports no such orphan, or adopting it would collide with another domain.
@@ -138,6 +138,16 @@ pub(crate) fn resolve(
 ) -> Result<Txn, Refusal> {
     known_node(cx, node)?;
     let refuse = |reason, message| Refusal::Precondition { subject: node.name(), reason, message };
+    let unknown = unknown_data::find(cx.world, cx.observed, node);
+    if let Some(data) = unknown.into_iter().find(|data| data.uid == uid) {
+        if !discard {
+            let message = format!("{} can only be deleted, not adopted", data.description);
+            return Err(refuse("ORPHAN_CONFLICT", message));
+        }
+        let event =
+            cx.event(EventSeverity::Warning, node.name(), "ORPHAN_DELETED", data.description);
+        return Ok(Txn::new().term_is(cx.term).put(&data.garbage).put(&event));
+    }
     let orphans = classify(cx.world, view, cx.observed, node).orphans;
     let Some(orphan) = orphans.into_iter().find(|domain| domain.uid == uid) else {
         let message = format!(

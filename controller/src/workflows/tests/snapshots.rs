@@ -12,7 +12,9 @@ use super::lab::{Lab, ended, limits, split};
 use crate::model::{OperationRecord, SnapshotRecord, VolumeRecord};
 use crate::scheduler::Strategy;
 use crate::store::Txn;
-use crate::workflows::{Refusal, delete_domain, drain, nodes, snapshot, start_domain, volumes};
+use crate::workflows::{
+    Refusal, delete_domain, drain, nodes, orphans, snapshot, start_domain, unknown_data, volumes,
+};
 use drover_types::{DomainId, NodeId, SnapshotId};
 
 fn take(lab: &mut Lab, id: &str) -> Result<OperationRecord, Refusal> {
@@ -489,4 +491,18 @@ fn one_that_nobody_takes_goes() {
     let part = ObservedSnapshot { uid: uids[0].clone(), ..ObservedSnapshot::default() };
     lab.snapshots.insert("a".into(), vec![part]);
     is_gone_also_late(&mut lab, &uids);
+}
+
+#[test]
+fn snapshot_data_without_a_record_is_found_and_can_be_deleted() {
+    let mut lab = running();
+    let node = NodeId::trusted("a");
+    let unknown = |lab: &Lab| unknown_data::find(&lab.world(), &lab.observed, &node);
+    taken(&mut lab, "one");
+    assert!(unknown(&lab).is_empty());
+    assert!(lab.commit(&Txn::new().delete::<SnapshotRecord>("one".to_owned())));
+    let (uid, view) = (unknown(&lab).remove(0).uid, lab.view());
+    lab.with(|cx| orphans::resolve(cx, &view, &node, &uid, true).map(|txn| (txn, ()))).unwrap();
+    assert_eq!(garbage(&lab), [format!("a/{uid}")]);
+    assert!(unknown(&lab).is_empty());
 }
