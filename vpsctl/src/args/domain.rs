@@ -301,7 +301,7 @@ pub(crate) struct CreateArgs {
     /// Only on this node [default: the scheduler chooses]
     #[arg(long, value_name = "NODE", value_parser = parse::node)]
     pub(crate) node: Option<String>,
-    /// Create it stopped
+    /// Create it stopped. Returns before its disks exist: `vpsctl volume list --watch` shows when they are ready
     #[arg(long)]
     pub(crate) stopped: bool,
     /// Check and place it, and change nothing

@@ -113,6 +113,7 @@ fn options(args: &ImportXlArgs) -> xl::Options<'_> {
             PlatformKind::Xen => Platform::Xen,
         }),
         is_windows: args.guest.is_some(),
+        is_renamed: args.name.is_some(),
     }
 }
 

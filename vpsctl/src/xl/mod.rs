@@ -25,6 +25,8 @@ pub(crate) struct Options<'a> {
     pub(crate) no_source_check: bool,
     pub(crate) platform: Option<Platform>,
     pub(crate) is_windows: bool,
+    /// `--name` replaces the configuration's name.
+    pub(crate) is_renamed: bool,
 }
 
 impl Options<'_> {
@@ -172,7 +174,7 @@ impl Import<'_> {
         let id: String = name.to_lowercase().chars().map(known).collect();
         let id = id.trim_matches('-');
         let id = DomainId::parse(id).ok()?.as_str().to_owned();
-        if id != name {
+        if id != name && !self.options.is_renamed {
             self.notes.push(format!("name: \"{name}\" becomes {id}"));
         }
         Some(id)

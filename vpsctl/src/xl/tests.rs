@@ -207,3 +207,9 @@ fn a_converted_disk_boots_although_swap_is_listed_first() {
     assert_eq!(guest.disks[0].1, image("images/root"));
     assert_eq!(guest.spec.disks[0].xen_device, "xvdb");
 }
+
+#[test]
+fn a_replaced_name_gets_no_note() {
+    let guest = import("name = 'a.b'", Options { is_renamed: true, ..Options::default() }).unwrap();
+    assert!(!guest.notes.join("\n").contains("a-b"));
+}
