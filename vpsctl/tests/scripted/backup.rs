@@ -466,3 +466,13 @@ fn what_cannot_be_is_said_first() {
     let foreign = world.folder.path().to_str().unwrap();
     world.backup(&["create", "web1", foreign]).says(2, "error: DIR: ").says(2, "holds other files");
 }
+
+#[test]
+fn a_disk_that_its_pool_rounded_up_is_restored() {
+    let nominal = domain(DomainState::Stopped, &[disk(&[1], 0)]);
+    let world =
+        World::with(nominal, Content { disks: vec![disk(&[1, 2], 0)], ..Content::default() });
+    assert_eq!(world.create("one").code, 0);
+    world.restore("one", &["--yes"]).says(0, "resizing disk 0");
+    assert_eq!(world.member.asked().resizes[0].disks[0].size_bytes, 2 * BLOCK as u64);
+}

@@ -80,14 +80,22 @@ impl<'a> DiskRestore<'a> {
         place: usize,
     ) -> Result<String, Error> {
         let disk = &manifest.disks[place];
-        let blocks = disk.blocks();
-        let assembled = Arc::new(Assembled::new(&directory.blocks, blocks, disk.size_bytes, place));
+        let disks = self.domain.spec.as_ref().map(|spec| spec.disks.as_slice());
+        let bytes = match disks.and_then(|disks| disks.get(place)) {
+            // It cannot be resized, and the firmware does not use what a pool has added.
+            Some(target) if target.uefi_variables && target.size_bytes > 0 => {
+                disk.size_bytes.min(target.size_bytes)
+            }
+            _ => disk.size_bytes,
+        };
+        let mut blocks = disk.blocks();
+        blocks.truncate(bytes.div_ceil(BLOCK_BYTES as u64) as usize);
+        let assembled = Arc::new(Assembled::new(&directory.blocks, blocks, bytes, place));
         let expected = {
             let assembled = assembled.clone();
             blocking(move || assembled.digest()).await?
         };
         let name = format!("images/restore-{}", uuid::Uuid::new_v4().simple());
-        let disks = self.domain.spec.as_ref().map(|spec| spec.disks.as_slice());
         let mut spec = ImportImageSpec {
             name: name.clone(),
             node: self.domain.node.clone(),
@@ -95,7 +103,7 @@ impl<'a> DiskRestore<'a> {
                 .and_then(|disks| disks.get(place))
                 .map(|disk| disk.pool.clone())
                 .unwrap_or_default(),
-            file_bytes: disk.size_bytes,
+            file_bytes: bytes,
             request_id: request_id(),
             ..ImportImageSpec::default()
         };
@@ -109,13 +117,13 @@ impl<'a> DiskRestore<'a> {
                     self.images.borrow_mut().pop();
                 }
             })?;
-        if (image.digest.as_str(), image.size_bytes) == (expected.as_str(), disk.size_bytes) {
+        if (image.digest.as_str(), image.size_bytes) == (expected.as_str(), bytes) {
             return Ok(name);
         }
         Err(Error::Local(format!(
             "disk {place}: what arrived is not what was sent: an image of {} bytes and digest {}, \
              where {} bytes and {expected} are expected",
-            image.size_bytes, image.digest, disk.size_bytes
+            image.size_bytes, image.digest, bytes
         )))
     }
 

@@ -1,6 +1,9 @@
 //! `vpsctl backup restore`: into the disks of a domain that exists, or into a new domain.
 
-use drover_proto::v1::{Domain, DomainState};
+use drover_proto::v1::{
+    DiskResize, Domain, DomainState, ResizeDomainRequest,
+    domain_service_client::DomainServiceClient,
+};
 use tonic::Code;
 
 use super::{
@@ -10,10 +13,11 @@ use super::{
 };
 use crate::{
     args::RestoreBackupArgs,
-    backup::{Directory, Manifest},
-    commands::{ask::confirm, domain::get},
+    backup::{Directory, Manifest, specification},
+    commands::{ask::confirm, call, domain::get, request_id},
     error::Error,
     out::human::{enum_name, plural, short, size},
+    wait,
 };
 
 pub(super) async fn run(context: &Context, args: RestoreBackupArgs) -> Result<(), Error> {
@@ -60,10 +64,11 @@ async fn in_place(
         )));
     }
     let places = places(manifest, args.disk)?;
-    fits(domain, manifest, &places)?;
+    let rounded = fits(domain, manifest, &places)?;
     all_there(directory, manifest, &places)?;
     let disks = named(&places);
     confirm(args.yes, &format!("what {disks} of {id} {} now will be lost", holds(&places)))?;
+    grow(context, domain, rounded).await?;
 
     let restore = DiskRestore::new(context, domain);
     let what = format!("the restore of {id}");
@@ -87,6 +92,34 @@ async fn in_place(
     deleted
 }
 
+/// Records the size that a pool has rounded disks up to: the guest may have used all of it.
+async fn grow(context: &Context, domain: &Domain, disks: Vec<DiskResize>) -> Result<(), Error> {
+    if disks.is_empty() {
+        return Ok(());
+    }
+    for DiskResize { disk, size_bytes, .. } in &disks {
+        eprintln!(
+            "note: resizing disk {disk} to {}, as its pool had rounded it up",
+            size(*size_bytes)
+        );
+    }
+    let request = ResizeDomainRequest {
+        name: domain.name.clone(),
+        request_id: request_id(),
+        disks,
+        ..ResizeDomainRequest::default()
+    };
+    let operation = call!(context, DomainServiceClient::resize_domain, request)?;
+    wait::succeeded(wait::finished(&context.cluster, operation).await?)?;
+    Ok(())
+}
+
+/// A disk's size in the backup's specification, before its pool rounded it up.
+fn nominal_bytes(manifest: &Manifest, place: usize) -> Option<u64> {
+    let spec = specification::from_json(manifest.specification.as_ref()?).ok()?;
+    Some(spec.disks.get(place)?.size_bytes).filter(|bytes| *bytes > 0)
+}
+
 fn holds(places: &[usize]) -> &'static str {
     if places.len() == 1 { "holds" } else { "hold" }
 }
@@ -104,8 +137,8 @@ fn places(manifest: &Manifest, disk: Option<u32>) -> Result<Vec<usize>, Error> {
     }
 }
 
-/// The domain is at rest and has a disk for each, large enough.
-fn fits(domain: &Domain, manifest: &Manifest, places: &[usize]) -> Result<(), Error> {
+/// The domain is at rest and has a disk for each, large enough. Returns those that lack only a pool's rounding.
+fn fits(domain: &Domain, manifest: &Manifest, places: &[usize]) -> Result<Vec<DiskResize>, Error> {
     let id = short(&domain.name);
     match domain.state() {
         DomainState::Stopped | DomainState::Failed => {}
@@ -123,6 +156,7 @@ fn fits(domain: &Domain, manifest: &Manifest, places: &[usize]) -> Result<(), Er
         }
     }
     let disks = domain.spec.as_ref().map(|spec| spec.disks.as_slice()).unwrap_or_default();
+    let mut rounded = Vec::new();
     for place in places {
         let Some(disk) = disks.get(*place) else {
             return Err(Error::Conflict(format!(
@@ -132,7 +166,10 @@ fn fits(domain: &Domain, manifest: &Manifest, places: &[usize]) -> Result<(), Er
             )));
         };
         let needed = manifest.disks[*place].size_bytes;
-        if disk.size_bytes > 0 && disk.size_bytes < needed {
+        if disk.size_bytes == 0 || disk.size_bytes >= needed {
+            continue;
+        }
+        if nominal_bytes(manifest, *place).is_none_or(|nominal| disk.size_bytes < nominal) {
             return Err(Error::Conflict(format!(
                 "disk {place} of {id} has {}, the backup's {}: vpsctl domain resize {id} --disk \
                  {place}={needed}",
@@ -140,8 +177,12 @@ fn fits(domain: &Domain, manifest: &Manifest, places: &[usize]) -> Result<(), Er
                 size(needed)
             )));
         }
+        if !disk.uefi_variables {
+            let disk = u32::try_from(*place).unwrap_or(u32::MAX);
+            rounded.push(DiskResize { disk, size_bytes: needed, limits: None });
+        }
     }
-    Ok(())
+    Ok(rounded)
 }
 
 /// Missing blocks are found before anything is sent; damaged ones, when they are read.
