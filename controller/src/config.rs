@@ -38,9 +38,9 @@ pub struct Args {
     #[arg(long, env = "DROVER_DATA_DIR", value_name = "DIRECTORY")]
     pub data_dir: PathBuf,
 
-    /// Where it listens, for gRPC: API, agents, other members.
-    #[arg(long, env = "DROVER_LISTEN", value_name = "IP:PORT", default_value = "0.0.0.0:7400")]
-    pub listen: String,
+    /// Where it listens, for gRPC: API, agents, other members. The default is 0.0.0.0:7400.
+    #[arg(long, env = "DROVER_LISTEN", value_name = "IP:PORT")]
+    pub listen: Option<String>,
 
     /// Where others reach it. The address that --member gives this member unless set; the
     /// two must be equal.
@@ -223,10 +223,10 @@ impl Args {
         if self.data_dir.as_os_str().is_empty() {
             return Err(wrong("--data-dir", "", "give the path of a directory"));
         }
-        let listen: SocketAddr = self
-            .listen
+        let listen = self.listen.as_deref().unwrap_or("0.0.0.0:7400");
+        let listen: SocketAddr = listen
             .parse()
-            .map_err(|_| wrong("--listen", &self.listen, "give IP:PORT, like 0.0.0.0:7400"))?;
+            .map_err(|_| wrong("--listen", listen, "give IP:PORT, like 0.0.0.0:7400"))?;
         let (advertise, members) = self.addresses(listen)?;
         if self.join && members.len() < 2 {
             return Err(wrong("--join", "", "name a member that runs with --member, and this one"));
@@ -313,9 +313,14 @@ impl Args {
             check_address("--advertise", address)?;
         }
         if members.is_empty() {
-            // An existing installation must still start after an upgrade; `doctor` reports its address.
+            // Existing installations and the default address work on one machine, and must still start.
+            // `doctor` reports their address.
             let is_new = !self.data_dir.join("db").exists();
-            if is_new && self.advertise.is_none() && listen.ip().is_unspecified() {
+            if is_new
+                && self.listen.is_some()
+                && self.advertise.is_none()
+                && listen.ip().is_unspecified()
+            {
                 let expected = "other machines cannot connect to a wildcard address: add --advertise HOST:PORT";
                 return Err(wrong("--listen", listen, expected));
             }
@@ -418,6 +423,8 @@ mod tests {
     fn a_new_cluster_does_not_advertise_a_wildcard() {
         let dir = tempfile::tempdir().unwrap();
         let flags = format!("--id 1 --data-dir {} --cluster-id lab", dir.path().display());
+        parse(&flags).unwrap();
+        let flags = format!("{flags} --listen 0.0.0.0:7400");
         assert!(parse(&flags).unwrap_err().to_string().contains("add --advertise"));
         parse(&format!("{flags} --advertise host1:7400")).unwrap();
         std::fs::create_dir(dir.path().join("db")).unwrap();
