@@ -192,6 +192,10 @@ mod tests {
     #[test]
     fn untouched_memory_is_neither_read_nor_sent() {
         let memory = memory();
+        // Where an agent has enabled huge pages, one write would allocate 512 pages.
+        let start = memory.get_host_address(GuestAddress(0)).unwrap();
+        // SAFETY: the range is the whole mapping, and the advice changes no content.
+        unsafe { libc::madvise(start.cast(), 1024 * PAGE_BYTES as usize, libc::MADV_NOHUGEPAGE) };
         assert!(present(&memory).is_empty());
         memory.write_obj(1u8, GuestAddress(5 * PAGE_BYTES)).unwrap();
         memory.write_obj(0u8, GuestAddress(9 * PAGE_BYTES)).unwrap();
