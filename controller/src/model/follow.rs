@@ -627,7 +627,10 @@ impl World {
     fn remove_volume(&mut self, id: &str) {
         let Some(row) = self.volumes.get(id) else { return };
         self.creating.remove_mut(id);
-        self.volume_ids.remove_mut(&row.value.uid);
+        // The uid may have passed to another row in the same transaction.
+        if self.volume_ids.get(&row.value.uid) == Some(&row.value.id) {
+            self.volume_ids.remove_mut(&row.value.uid);
+        }
         self.left.remove(&NodeId::trusted(&row.value.node), id);
         self.volumes.remove_mut(id);
     }

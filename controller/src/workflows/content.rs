@@ -17,6 +17,7 @@ use super::checks::{free_domain, wrong_state};
 use super::context::{Context, timestamp};
 use super::garbage::gone_volume;
 use super::refusal::Refusal;
+use super::stranded;
 use crate::model::{
     DomainRecord, ImageRecord, SnapshotPart, VolumeRecord, has_memory, is_at_rest, serial,
 };
@@ -63,8 +64,12 @@ pub(super) fn replace_content(
         // The reason was that there was nothing to boot.
         domain.state_reason.clear();
     }
-    let old = gone_volume(cx, &domain.node, &volume.value);
-    let mut txn = discard_left(cx, txn, &volume.value).unchanged(volume).put(&new).put(&old);
+    let old = &volume.value;
+    let txn = txn.unchanged(volume).put(&new);
+    let mut txn = match stranded::holder(cx, domain, old) {
+        Some(node) => stranded::keep(cx, discard_left(cx, txn, old, Some(node)), domain, old, node),
+        None => discard_left(cx, txn, old, None).put(&gone_volume(cx, &domain.node, old)),
+    };
     if let NewContent::Image(image) | NewContent::Carrier(image) = source {
         txn = txn.present::<ImageRecord>(image.id.clone());
     }
@@ -146,11 +151,16 @@ pub(super) fn discard(
 ) -> Txn {
     let txn = txn.unchanged(volume).delete::<VolumeRecord>(volume.value.id.clone());
     let garbage = gone_volume(cx, node, &volume.value);
-    discard_left(cx, txn, &volume.value).put(&garbage)
+    discard_left(cx, txn, &volume.value, None).put(&garbage)
 }
 
-/// Has nodes that were declared dead remove the volume's data, should they come back.
-fn discard_left(cx: &Context<'_>, txn: Txn, volume: &VolumeRecord) -> Txn {
+/// Has nodes that were declared dead remove the volume's data, should they come back. The copy on `keeper` stays.
+pub(super) fn discard_left(
+    cx: &Context<'_>,
+    txn: Txn,
+    volume: &VolumeRecord,
+    keeper: Option<&str>,
+) -> Txn {
     let domain = cx.world.domains.get(&DomainId::trusted(&volume.domain));
     let left_on = domain.into_iter().flat_map(|row| &row.value.left_on);
     // A stray copy that has not been removed yet could not be recognised once the volume's row is gone.
@@ -159,7 +169,13 @@ fn discard_left(cx: &Context<'_>, txn: Txn, volume: &VolumeRecord) -> Txn {
             && cx.world.shared_uid(node, &volume.pool).is_empty()
     });
     let known = left_on.map(String::as_str).chain(strays).filter(|node| cx.node(node).is_some());
-    known.fold(txn, |txn, node| txn.put(&gone_volume(cx, node, volume)))
+    let is_kept = |node: &str| {
+        keeper
+            .is_some_and(|keeper| keeper == node || cx.world.is_shared(&volume.pool, keeper, node))
+    };
+    known
+        .filter(|node| !is_kept(node))
+        .fold(txn, |txn, node| txn.put(&gone_volume(cx, node, volume)))
 }
 
 /// A domain whose disks may be changed: it does not run, is not saved, and no operation holds it.

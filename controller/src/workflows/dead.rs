@@ -291,10 +291,17 @@ pub(super) fn has_disks(cx: &Context<'_>, domain: &DomainRecord) -> Result<(), R
     let lost = cx.world.volumes_of(domain).filter(|volume| is_lost(volume));
     let lost =
         lost.map(|volume| format!("volumes/{}", volume.value.id)).collect::<Vec<_>>().join(", ");
+    // A readmitted node takes back only domains that have no new disk.
+    let hint = if cx.world.volumes_of(domain).all(is_lost) {
+        "restore a snapshot or a backup, reinstall the first disk and detach the others, or readmit the node \
+         when it is back"
+    } else {
+        "restore or detach these volumes. A detached one keeps its data: once the node is readmitted, migrate the \
+         domain there and attach it again"
+    };
     Err(Refusal::Precondition {
         message: format!(
-            "the disks of {name} are on {}, declared dead ({lost}): restore a snapshot or a backup, reinstall the \
-             first disk and detach the others, or readmit the node when it is back",
+            "the disks of {name} are on {}, declared dead ({lost}): {hint}",
             nodes.collect::<Vec<_>>().join(", ")
         ),
         subject: name,

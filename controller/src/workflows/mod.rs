@@ -84,6 +84,7 @@ pub mod shutdown;
 pub mod snapshot;
 pub mod start;
 pub mod stop;
+mod stranded;
 #[cfg(test)]
 mod tests;
 pub mod tokens;

@@ -305,8 +305,10 @@ pub fn detach_volume(cx: &Context<'_>, id: &VolumeId, etag: &str) -> Result<Txn,
     disks.remove(place);
     volume.slot = 0;
     volume.domain.clear();
-    volume.node.clone_from(&owner.value.node);
-    Ok(written(cx, row, &volume, owner, &record, "VOLUME_DETACHED"))
+    let holder = super::stranded::holder(cx, &owner.value, &row.value);
+    holder.unwrap_or(&owner.value.node).clone_into(&mut volume.node);
+    let txn = written(cx, row, &volume, owner, &record, "VOLUME_DETACHED");
+    Ok(if holder.is_some() { content::discard_left(cx, txn, &row.value, holder) } else { txn })
 }
 
 fn written(

@@ -14,8 +14,10 @@ use crate::scheduler::Strategy;
 use crate::store::Txn;
 use crate::workflows::balance::set_policy;
 use crate::workflows::drain::{begin_drain, end_maintenance};
+use crate::workflows::reinstall::{Reinstall, reinstall_domain};
+use crate::workflows::volumes::detach_volume;
 use crate::workflows::{Refusal, dead, delete_domain};
-use drover_types::{DomainId, NodeId};
+use drover_types::{DomainId, NodeId, VolumeId};
 
 /// Nothing is heard of the node any more, and the others go on.
 pub(super) fn falls_silent(lab: &mut Lab, node: &str) {
@@ -102,6 +104,36 @@ fn disks_of_a_dead_host_are_kept() {
     assert_eq!((vm.node.as_str(), vm.state(), vm.left_on), ("a", DomainState::Stopped, vec![]));
     assert_eq!((volume(&lab).state(), volume(&lab).uid), (VolumeState::Ready, before.uid));
     assert!(garbage(&lab).is_empty());
+}
+
+/// The disk on the dead node is newer than any backup.
+#[test]
+fn a_disk_that_is_replaced_or_detached_returns_with_its_node() {
+    for is_replaced in [true, false] {
+        let mut lab = disks::running();
+        let before = volume(&lab);
+        falls_silent(&mut lab, "a");
+        declare(&mut lab, "a", true).unwrap();
+        lab.settle();
+        let (vm, disk) = (DomainId::trusted("vm"), VolumeId::trusted("vm-0"));
+        if is_replaced {
+            lab.with(|cx| reinstall_domain(cx, &vm, &Reinstall::default()).map(split)).unwrap();
+            says(&mut lab, "b", VolumeState::Ready);
+        } else {
+            lab.with(|cx| detach_volume(cx, &disk, "").map(|txn| (txn, ()))).unwrap();
+        }
+        lab.settle();
+
+        lab.hello("a", "boot-2");
+        lab.report("a", vec![]);
+        readmit(&mut lab, "a").unwrap();
+        lab.settle();
+        let kept = lab.world().volume_by_uid(&before.uid).expect("a row").value.clone();
+        assert_eq!((kept.node.as_str(), kept.domain.as_str()), ("a", ""));
+        assert_eq!(kept.state(), VolumeState::Ready);
+        assert!(VolumeId::parse(&kept.id).is_ok(), "{}", kept.id);
+        assert!(garbage(&lab).is_empty(), "{:?}", garbage(&lab));
+    }
 }
 
 /// Deleted while its host is dead: its name is free at once, and its disks go when the host is back.

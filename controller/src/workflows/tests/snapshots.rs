@@ -405,10 +405,9 @@ fn a_snapshot_is_restored_on_another_node_also_after_a_host_died() {
             (volume(&lab).uid, lab.domain("vm").state()),
             (clone.uid.clone(), DomainState::Stopped)
         );
-        assert!(
-            garbage(&lab).contains(&format!("a/{}", clone.uid))
-                && garbage(&lab).contains(&format!("b/{before}"))
-        );
+        assert!(garbage(&lab).contains(&format!("a/{}", clone.uid)));
+        // A dead node keeps the previous data.
+        assert_eq!(garbage(&lab).contains(&format!("b/{before}")), node == "b");
         lab.with(|cx| start_domain(cx, &DomainId::trusted("vm"), false).map(split)).unwrap();
     }
 }
