@@ -139,7 +139,7 @@ pub(crate) struct DrainArgs {
 pub(crate) enum OrphanCommand {
     /// Recreate an orphan's record from its node's copy; a running guest keeps running
     Adopt(OrphanName),
-    /// Stop an orphan and delete its disks
+    /// Stop an orphan and delete its disks, or delete a volume or snapshot data that has no record
     Delete {
         #[command(flatten)]
         orphan: OrphanName,
