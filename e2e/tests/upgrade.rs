@@ -74,7 +74,12 @@ fn story(lab: &Lab, release: &Path) -> Result<()> {
         succeeds(&cluster, &migrate)?;
     }
     start_empty_controllers(&mut cluster, &hosts)?;
-    watch.wait_calm(PATIENCE)?;
+    let before = watch.seen();
+    drover_e2e::process::wait_for("further answers of each guest", PATIENCE, || {
+        let answers =
+            |(now, before): (&Seen, &Seen)| now.pings.answered > before.pings.answered + 20;
+        Ok(watch.seen().iter().zip(&before).all(answers).then_some(()))
+    })?;
     let seen = watch.stop()?;
     for seen in &seen {
         let pings = &seen.pings;

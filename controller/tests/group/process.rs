@@ -132,6 +132,7 @@ impl Processes {
     pub(crate) fn start_program(&mut self, id: usize, program: &Path) {
         let mut command = Command::new(program);
         command.args(self.command(id).get_args()).env_remove("OTEL_EXPORTER_OTLP_ENDPOINT");
+        command.env("DROVER_ADMIN_TOKEN_FILE", self.dir.path().join("admin-token"));
         self.spawn(id, command);
     }
 
