@@ -18,7 +18,8 @@ use crate::store::{OpenError, RocksEngine, View};
 /// quorum. Then give the file to `drover-controller restore`. If no directory is intact, restore the latest regular
 /// backup instead. The database is only read.
 #[derive(Clone, Debug, Parser)]
-#[command(name = "drover-controller backup", version = drover_telemetry::VERSION, max_term_width = 100)]
+#[command(name = "drover-controller backup", bin_name = "drover-controller backup")]
+#[command(version = drover_telemetry::VERSION, max_term_width = 100)]
 pub struct BackupArgs {
     /// The file to write; it must not exist.
     file: PathBuf,

@@ -37,7 +37,8 @@ const READ_BYTES: usize = 256 << 10;
 ///
 /// Prints a list of what may be out of date, such as tokens that were revoked after the backup.
 #[derive(Clone, Debug, Parser)]
-#[command(name = "drover-controller restore", version = drover_telemetry::VERSION, max_term_width = 100)]
+#[command(name = "drover-controller restore", bin_name = "drover-controller restore")]
+#[command(version = drover_telemetry::VERSION, max_term_width = 100)]
 pub struct RestoreArgs {
     /// What `vpsctl cluster backup` has written.
     pub file: PathBuf,

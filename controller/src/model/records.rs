@@ -153,7 +153,7 @@ pub fn serial(uid: &str) -> String {
 pub fn unready(volume: &VolumeRecord) -> String {
     match volume.state() {
         VolumeState::Failed => format!(
-            "volumes/{} has failed ({}): restore or reinstall it, or delete the domain",
+            "volumes/{} has failed ({}): restore or reinstall it, detach it (which keeps its data), or delete the domain",
             volume.id, volume.state_reason
         ),
         _ => format!("volumes/{} is being made: wait for it", volume.id),

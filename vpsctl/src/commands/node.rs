@@ -98,7 +98,7 @@ async fn resolve_orphan(context: &Context, command: OrphanCommand) -> Result<(),
     let (orphan, discard, outcome) = match command {
         OrphanCommand::Adopt(orphan) => (orphan, false, "keeps the orphan as a regular domain"),
         OrphanCommand::Delete { orphan, yes } => {
-            confirm(yes, &format!("orphan {} is stopped and its disks are deleted", orphan.uid))?;
+            confirm(yes, &format!("orphan {} and all its data will be deleted", orphan.uid))?;
             (orphan, true, "deletes the orphan")
         }
     };
