@@ -151,7 +151,7 @@ fn source<'a>(
         image => match cx.world.images.get(image) {
             Some(row) => return Ok(&row.value),
             None => format!(
-                "give an image's name (--image), because the image of volumes/{} was deleted or is private",
+                "give another image's name (--image), because the image of volumes/{} was deleted or is private",
                 volume.id
             ),
         },
