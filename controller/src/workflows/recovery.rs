@@ -10,7 +10,7 @@
 //!
 //! - A domain belongs to the node that runs it, or has run it under the greatest epoch.
 //! - Its specification, tenant and contract are those that the node stores (`adopt`, `metadata`).
-//! - One that no node has was deleted since, or has never run: it stays stopped until somebody decides, and loses
+//! - One that no node has was deleted since, or has never run: it stays stopped until an operator decides, and loses
 //!   the addresses that other domains use (`conflicts`).
 //! - No guest is stopped and no data is deleted because of the backup. Pending deletions are put on hold.
 //!

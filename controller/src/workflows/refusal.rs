@@ -23,7 +23,7 @@ pub enum Refusal {
     Forbidden {
         /// Its path in the request.
         field: String,
-        /// Who may, and what to do instead.
+        /// The required role, and an alternative.
         message: String,
     },
     /// The resource does not exist.

@@ -1,4 +1,4 @@
-//! What tenants, billing and support cannot reach, drop or use up.
+//! Access restrictions and resource shares of tenants, billing and support.
 
 use drover_controller::api::{self, Service, ServiceOptions};
 use drover_controller::model::World as Rows;

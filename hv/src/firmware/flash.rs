@@ -28,7 +28,7 @@ const BLOCK_BYTES: u64 = 4096;
 /// Erased flash. Programming only clears bits.
 const ERASED: u8 = 0xff;
 
-/// What a commit costs for each block: a guest sustains 100 blocks a second.
+/// The cost of a commit per block: a guest sustains 100 blocks a second.
 const BLOCK_COST: Duration = Duration::from_millis(10);
 /// The cost that may be outstanding before the guest waits: 2,000 blocks, so that a boot is not slowed down.
 const BURST: Duration = Duration::from_secs(20);

@@ -14,7 +14,7 @@ const PAYLOAD_BYTES_MAX: usize = 4096;
 /// The quota of the tree, and of each transaction's copy with its changed paths (I6). All limits together must fit in
 /// one section of the machine's state, or a guest could make its own migration fail.
 const TREE_BYTES_MAX: usize = 256 << 10;
-/// What a node counts against the quota, in addition to its path and value.
+/// The overhead of a node in the quota, in addition to its path and value.
 const NODE_BYTES: usize = 64;
 const PATH_BYTES_MAX: usize = 1024;
 const WATCHES_MAX: usize = 128;

@@ -21,7 +21,7 @@ const ANONYMOUS_REFUSALS_MAX: usize = 4;
 const REFUSALS_MAX: usize = 16;
 const TENANT_USES_MAX: usize = 32;
 
-/// Whose allowance of entries a call uses.
+/// The allowance of audit entries that a call counts against.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Actor {
     Anonymous,
