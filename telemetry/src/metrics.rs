@@ -90,15 +90,13 @@ impl Scrape {
             &[],
             cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9,
         );
-        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let resident = status.lines().find_map(|line| {
-            line.strip_prefix("VmRSS:")?.split_whitespace().next()?.parse::<f64>().ok()
-        });
+        let status = procfs::process::Process::myself().and_then(|process| process.status());
+        let resident_kib = status.ok().and_then(|status| status.vmrss).unwrap_or_default();
         self.add(
             "process_memory_usage_bytes",
             "Resident memory of this process",
             &[],
-            resident.unwrap_or_default() * 1024.0,
+            resident_kib as f64 * 1024.0,
         );
         let mut families = prometheus::gather();
         families.extend(self.families.into_values());
