@@ -12,25 +12,24 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use drover_hv::machine::migratable::{
-    MachineState, MigratableDisk, MigratableError, MigratableVm, RestorePurpose,
-};
 use drover_hv::memory::{self, DirtyPages, GuestMemory, PAGE_BYTES};
+use drover_hv::migratable::{MigratableDisk, MigratableError, MigratableVm, RestorePurpose, Shape};
 use drover_hv::migration::{
-    DestinationConfig, DestinationControl, DestinationOutcome, Incoming, Shape, SourceConfig,
-    SourceControl, SourceOutcome, can_seal, policy, remove_handover, source,
+    DestinationConfig, DestinationControl, DestinationOutcome, Incoming, SourceConfig,
+    SourceControl, SourceOutcome, policy, remove_handover, source,
 };
-use drover_hv::state::{self, kind};
+use drover_hv::state::{self, MachineState, kind};
 use drover_hv::virtio::blk::Volume;
 use drover_types::SEALED_TOKEN;
+use drover_vmm_api::host::has_kernel_tls;
 use vm_memory::{Bytes, GuestAddress};
 
-struct Still {
+struct IdleVm {
     memory: GuestMemory,
     disks: Vec<MigratableDisk>,
 }
 
-impl MigratableVm for Still {
+impl MigratableVm for IdleVm {
     fn memory(&self) -> &GuestMemory {
         &self.memory
     }
@@ -99,7 +98,7 @@ fn processor_seconds() -> f64 {
 }
 
 fn once(dir: &Path, memory_bytes: u64, disk_bytes: u64, connections: u16, token: &str) {
-    let mut here = Still {
+    let mut here = IdleVm {
         memory: memory::create(memory_bytes).unwrap(),
         disks: volume(&dir.join("here"), disk_bytes, true),
     };
@@ -107,7 +106,7 @@ fn once(dir: &Path, memory_bytes: u64, disk_bytes: u64, connections: u16, token:
         let content = (page + 1).to_le_bytes().repeat(PAGE_BYTES as usize / 8);
         here.memory.write_slice(&content, GuestAddress(page * PAGE_BYTES)).unwrap();
     }
-    let mut there = Still {
+    let mut there = IdleVm {
         memory: memory::create(memory_bytes).unwrap(),
         disks: volume(&dir.join("there"), disk_bytes, false),
     };
@@ -164,7 +163,7 @@ fn main() {
         for connections in &arguments[5..] {
             let connections = connections.parse().unwrap();
             once(dir, number(2) << 20, number(3) << 20, connections, "t");
-            if can_seal() {
+            if has_kernel_tls() {
                 once(dir, number(2) << 20, number(3) << 20, connections, SEALED_TOKEN);
             }
         }

@@ -1,7 +1,7 @@
 //! The ACPI tables, from which a guest learns its hardware: CPUs, interrupt controllers, buses, the
 //! power button, and how to power off and reset.
 //!
-//! They describe the fixed hardware of the [`power`](crate::machine::power) device, the in-kernel
+//! They describe the fixed hardware of the [`power`](crate::platform::power) device, the in-kernel
 //! interrupt controllers, the PCI bus with its hot-plug slots, the serial port, pvpanic, and the VM
 //! generation id if the domain has [one](crate::machine::generation). Interrupts of hot-plug and
 //! generation id go to generic event devices (ACPI 6.5, 5.6.9), whose method `_EVT` notifies the
@@ -27,10 +27,9 @@ use acpi_tables::sdt::Sdt;
 use acpi_tables::{Aml, AmlSink, aml};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryError};
 
-use crate::firmware::{cmos, keyboard};
-use crate::machine::ports;
 use crate::memory::GuestMemory;
 use crate::pci;
+use crate::platform::ports;
 
 /// Address of the RSDP; the other tables follow it. The area is reserved in the memory map.
 const RSDP_START: GuestAddress = GuestAddress(0xe_0000);
@@ -353,8 +352,8 @@ fn hot_plug() -> [Vec<u8>; 2] {
             If::new(&is_set, vec![&Notify::new(&path, &Arg(1))]).bytes()
         })
         .collect();
-    let notify: Vec<Encoded> = notify.into_iter().map(Encoded).collect();
-    let slots: Vec<Encoded> = slots.into_iter().map(Encoded).collect();
+    let notify: Vec<EncodedAml> = notify.into_iter().map(EncodedAml).collect();
+    let slots: Vec<EncodedAml> = slots.into_iter().map(EncodedAml).collect();
 
     let region = OpRegion::new(
         "PHPR".into(),
@@ -411,9 +410,9 @@ fn edge_interrupt(line: u32) -> Interrupt {
 }
 
 /// AML that is encoded already.
-struct Encoded(Vec<u8>);
+struct EncodedAml(Vec<u8>);
 
-impl Aml for Encoded {
+impl Aml for EncodedAml {
     fn to_aml_bytes(&self, sink: &mut dyn AmlSink) {
         self.0.iter().for_each(|byte| sink.byte(*byte));
     }
@@ -427,7 +426,7 @@ fn cmos_clock() -> Vec<u8> {
             &Name::new("_HID".into(), &EISAName::new("PNP0B00")),
             &Name::new(
                 "_CRS".into(),
-                &ResourceTemplate::new(vec![&IO::new(cmos::INDEX, cmos::INDEX, 1, 2)]),
+                &ResourceTemplate::new(vec![&IO::new(ports::RTC_INDEX, ports::RTC_INDEX, 1, 2)]),
             ),
         ],
     )
@@ -443,8 +442,8 @@ fn keyboard() -> Vec<u8> {
             &Name::new(
                 "_CRS".into(),
                 &ResourceTemplate::new(vec![
-                    &IO::new(keyboard::DATA, keyboard::DATA, 1, 1),
-                    &IO::new(keyboard::STATUS, keyboard::STATUS, 1, 1),
+                    &IO::new(ports::KEYBOARD_DATA, ports::KEYBOARD_DATA, 1, 1),
+                    &IO::new(ports::KEYBOARD_COMMAND, ports::KEYBOARD_COMMAND, 1, 1),
                     &edge_interrupt(ports::KEYBOARD_LINE),
                 ]),
             ),

@@ -20,13 +20,12 @@
 //!
 //! Start reading at [`vmm`], which explains the life of a VMM, and [`machine`], which owns everything
 //! that the guest can see. Live migration and saved guests use the machine through the trait
-//! [`MigratableVm`](machine::migratable::MigratableVm), so that their tests need no KVM; devices can
+//! [`MigratableVm`](migratable::MigratableVm), so that their tests need no KVM; devices can
 //! be tested without KVM too.
 
 pub mod acpi;
 mod bitmap;
 pub mod bootdisk;
-pub mod config;
 pub mod console;
 pub mod firmware;
 pub mod guest_agent;
@@ -36,8 +35,10 @@ mod log_limit;
 pub mod machine;
 pub mod memory;
 mod meter;
+pub mod migratable;
 pub mod migration;
 pub mod pci;
+pub mod platform;
 pub mod saved;
 pub mod screen;
 pub mod serial;

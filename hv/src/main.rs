@@ -13,14 +13,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
-use drover_hv::config::DomainConfig;
 use drover_hv::jail::{self, ThreadKind, Violation};
 use drover_hv::machine::HostDevices;
-use drover_hv::machine::exit::{ExitReason, ExitRecord};
 use drover_hv::server::Server;
 use drover_hv::vmm::sockets::PassedSockets;
 use drover_hv::vmm::{Options, Request, Vmm};
 use drover_proto::vmm::v1::vmm_service_server::VmmServiceServer;
+use drover_vmm_api::config::DomainConfig;
+use drover_vmm_api::exit::{ExitReason, ExitRecord};
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use tokio::net::UnixListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -161,10 +161,10 @@ fn run(args: RunArgs) -> ExitRecord {
 }
 
 /// The options, the API's socket, and the one that receives others.
-type Prepared = (Options, Socket, Option<Socket>);
+type Startup = (Options, Socket, Option<Socket>);
 
 /// Opens what the VMM needs of the host, and enters the jail. No other thread may exist yet.
-fn prepare(args: &RunArgs, config: DomainConfig) -> Result<Prepared, String> {
+fn prepare(args: &RunArgs, config: DomainConfig) -> Result<Startup, String> {
     let failed = |error: std::io::Error| format!("socket: {}: {error}", args.socket.display());
     let mut socket = Socket::bind(&args.socket).map_err(failed)?;
     let receiver = args.socket_receiver.as_deref().map(Socket::bind);

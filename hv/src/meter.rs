@@ -3,11 +3,12 @@
 //! A process has one guest, whose machine and devices come and go with reboots and hot plug. So the counters belong to
 //! the process: they begin at zero, only grow, and do not migrate.
 
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{LazyLock, Mutex, PoisonError};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use drover_proto::v1::Consumed;
+use parking_lot::Mutex;
 
 /// Frames that the guest has received.
 pub(crate) static NET_IN: ByteCounter = ByteCounter(AtomicU64::new(0));
@@ -32,7 +33,7 @@ impl ByteCounter {
 
 /// Says whether the guest runs from now on.
 pub(crate) fn set_running(runs: bool) {
-    let (before, since) = &mut *RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
+    let (before, since) = &mut *RUNNING.lock();
     *before += since.map_or(Duration::ZERO, |since| since.elapsed());
     *since = runs.then(Instant::now);
 }
@@ -44,7 +45,7 @@ pub(crate) fn started_us() -> u64 {
 
 /// The counters of a guest of this size.
 pub(crate) fn read(vcpus: u32, memory_bytes: u64) -> Consumed {
-    let (before, since) = *RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
+    let (before, since) = *RUNNING.lock();
     let running_ms =
         (before + since.map_or(Duration::ZERO, |since| since.elapsed())).as_millis() as u64;
     let mut cpu = libc::timespec { tv_sec: 0, tv_nsec: 0 };

@@ -3,15 +3,15 @@
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use vm_superio::Trigger;
 use vm_superio::serial::{NoEvents, Serial, SerialState};
 use vmm_sys_util::eventfd::EventFd;
 
 use crate::console::Console;
-use crate::machine::migratable::{MachineState, StateSection};
-use crate::state::{self, StateError, kind};
+use crate::state::{self, MachineState, StateError, StateSection, kind};
 
 /// Most input that waits for the guest, bytes; more is dropped.
 const INPUT_BYTES_MAX: usize = 4096;
@@ -73,7 +73,7 @@ impl SerialPort {
     }
 
     fn state(&self) -> MutexGuard<'_, UartState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Handles a read of a register. A longer access reads it several times.

@@ -16,6 +16,7 @@ use drover_proto::vmm::v1::{
     ResetRequest, ResumeRequest, SaveRequest, SetDiskLimitsRequest, SetGenerationRequest,
     SetOnRebootRequest, StartMigrationRequest, TakeOverRequest, VmmState, VmmStatus,
 };
+use drover_vmm_api::config::OnReboot;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -23,7 +24,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::io::StreamReader;
 use tonic::{Response, Status, Streaming};
 
-use crate::config::OnReboot;
 use crate::guest_agent::{TIMEOUT_MAX, TIMEOUT_MIN};
 use crate::screen::{self, viewer, viewer::Viewer};
 use crate::vmm::{Reply, Request, Vmm, VmmError};

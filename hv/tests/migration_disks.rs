@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 
 use common::disk::{self, DISK_BYTES, content, file};
 use common::{FakeVm, RunningVms, Workload};
-use drover_hv::machine::migratable::{MigratableDisk, MigratableVm};
+use drover_hv::migratable::{MigratableDisk, MigratableVm, Shape};
 use drover_hv::migration::{
     DestinationConfig, DestinationControl, DestinationOutcome, Handover, Incoming, MigrationError,
-    Shape, SourceConfig, SourceControl, SourceOutcome, policy, source,
+    SourceConfig, SourceControl, SourceOutcome, policy, source,
 };
 use drover_hv::virtio::blk::{Volume, VolumeError};
 use drover_proto::agent::v1::ObservedMigration;
@@ -411,12 +411,12 @@ fn holes_are_confirmed_like_data() {
 fn disk_bytes_before_rounds(listener: &std::net::TcpListener) -> Vec<u64> {
     use drover_hv::migration::wire::{EXTENT_BYTES, header, parse_header};
     use drover_hv::migration::wire::{
-        MessageKind, Sent, decode_extents, decode_round, encode_welcome,
+        MessageKind, TransferTotals, decode_extents, decode_round, encode_welcome,
     };
     use std::io::{Read, Write};
     let (mut link, _) = listener.accept().unwrap();
     link.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
-    let (mut told, mut now, mut all) = (Vec::new(), 0, Sent::default());
+    let (mut told, mut now, mut all) = (Vec::new(), 0, TransferTotals::default());
     loop {
         let mut bytes = [0; 12];
         link.read_exact(&mut bytes).unwrap();

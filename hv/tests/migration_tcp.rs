@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use common::proxy::{FaultKind, LinkFault, Proxy, cut_first_connection, with_fault};
 use common::{FakeVm, RunningVms, Workload, shape};
-use drover_hv::machine::migratable::{MigratableVm, RestorePurpose};
+use drover_hv::migratable::{MigratableVm, RestorePurpose};
 use drover_hv::migration::{
     ControlError, DestinationConfig, DestinationControl, DestinationOutcome, Handover, Incoming,
     MigrationError, MigrationLimits, SourceConfig, SourceControl, SourceOutcome, policy,
@@ -497,7 +497,7 @@ fn strangers_cannot_join() {
     let (third, kind, _) = join("m", "secret", 1);
     assert_eq!(kind, MessageKind::Joined as u8);
     // All connections have joined. The destination confirms a ROUND after which nothing was sent.
-    let round = wire::encode_round(1, wire::Sent::default());
+    let round = wire::encode_round(1, wire::TransferTotals::default());
     first.send(MessageKind::Round, &round);
     let (header, payload) = first.read();
     assert_eq!((header[4], payload), (MessageKind::RoundAck as u8, round));

@@ -8,8 +8,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use common::{FakeVm, PAGES, RunningVms, Workload, shape};
-use drover_hv::machine::migratable::{MigratableVm, RestorePurpose};
 use drover_hv::memory::PAGE_BYTES;
+use drover_hv::migratable::{MigratableVm, RestorePurpose};
 use drover_hv::saved::{
     ROOM_BYTES, RestoreError, RestoreOutcome, SaveControl, SaveError, SaveOutcome, restore, save,
 };
@@ -118,7 +118,7 @@ fn a_refused_state_stays_usable() {
     assert!(matches!(try_save(&mut source, &path), SaveOutcome::Saved(_)));
 
     let mut other = FakeVm::new(&RunningVms::default(), WORKLOAD);
-    let larger = drover_hv::migration::Shape { vcpus: 2, ..shape() };
+    let larger = drover_hv::migratable::Shape { vcpus: 2, ..shape() };
     let error = restore(&mut other, &larger, &path).unwrap_err();
     assert!(matches!(error, RestoreError::Mismatch(_)), "{error}");
 

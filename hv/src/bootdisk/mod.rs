@@ -187,7 +187,7 @@ pub fn find(
     own_root: Option<&str>,
 ) -> Result<Boot, BootDiskError> {
     let disk = Window::whole(disk);
-    let Mounted { volumes, table, unreadable, first_error } = mount(&disk)?;
+    let DiskFilesystems { volumes, table, unreadable, first_error } = mount(&disk)?;
     match choose(&volumes) {
         Ok(Some(mut choice)) => {
             if let Some(device) = own_root {
@@ -210,7 +210,7 @@ pub fn find(
 }
 
 /// The filesystems of a disk.
-struct Mounted {
+struct DiskFilesystems {
     volumes: Vec<MountedVolume>,
     table: Option<Vec<partitions::Partition>>,
     /// Filesystems that Drover knows by name only, such as "XFS on partition 2".
@@ -219,7 +219,7 @@ struct Mounted {
     first_error: Option<BootDiskError>,
 }
 
-fn mount(disk: &Window) -> Result<Mounted, BootDiskError> {
+fn mount(disk: &Window) -> Result<DiskFilesystems, BootDiskError> {
     let table = partitions::partitions(disk).map_err(|error| match error {
         partitions::TableError::Gpt => BootDiskError::Table(error.to_string()),
         partitions::TableError::Read(error) => BootDiskError::Read(error.to_string()),
@@ -257,7 +257,7 @@ fn mount(disk: &Window) -> Result<Mounted, BootDiskError> {
             (None, _) => BootDiskError::NoFilesystem(unreadable.join(", ")),
         });
     }
-    Ok(Mounted { volumes, table, unreadable, first_error })
+    Ok(DiskFilesystems { volumes, table, unreadable, first_error })
 }
 
 /// GRUB's configuration on one volume.

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use crate::config::FirmwareConfig;
+use drover_vmm_api::config::FirmwareConfig;
 
 const SECTOR_BYTES: usize = 512;
 /// Behind the code of a BIOS' boot loader lie the disk's signature and the partition table.
@@ -78,7 +78,7 @@ fn has_efi_partition(disk: &File) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::UefiConfig;
+    use drover_vmm_api::config::UefiConfig;
 
     #[test]
     fn a_disk_says_what_boots_it() {

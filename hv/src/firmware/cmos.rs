@@ -6,18 +6,18 @@
 //!
 //! It raises no interrupts, which the ACPI tables say: Linux reads it when it boots, and sets it.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use drover_types::TimeZone;
+use parking_lot::{Mutex, MutexGuard};
 
-use crate::machine::migratable::{MachineState, StateSection};
-use crate::state::{self, StateError, kind};
+use crate::platform::ports;
+use crate::state::{self, MachineState, StateError, StateSection, kind};
 
 /// The index register.
-pub const INDEX: u16 = 0x70;
+pub const INDEX: u16 = ports::RTC_INDEX;
 /// The register that the index selects.
-pub const DATA: u16 = 0x71;
+pub const DATA: u16 = INDEX + 1;
 
 const BYTES: usize = 128;
 
@@ -91,7 +91,7 @@ impl Cmos {
     }
 
     fn registers(&self) -> MutexGuard<'_, Registers> {
-        self.registers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.registers.lock()
     }
 
     /// Handles a read of a port.

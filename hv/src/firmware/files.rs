@@ -3,15 +3,15 @@
 
 use std::fs::File;
 use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
+use drover_vmm_api::config::{FirmwareConfig, video_rom};
 use vm_memory::GuestAddress;
 
 use super::fw_cfg::{RAMFB, RAMFB_BYTES};
 use crate::acpi::{Hardware, RSDP_XSDT, TABLE_ALIGNMENT, TABLE_CHECKSUM, Tables};
-use crate::config::FirmwareConfig;
-use crate::machine::ports;
 use crate::memory::{LOW_RAM_END, PAGE_BYTES};
+use crate::platform::ports;
 
 /// At the end of the RAM below 4 GiB, what neither firmware nor guest may use. It holds the VM
 /// generation id. So much is left out that the RAM still ends at a round address.
@@ -59,11 +59,6 @@ pub fn files(hardware: &Hardware, memory_bytes: u64, disks: &[u8]) -> Vec<(&'sta
         ("etc/sercon-port", u64::from(ports::SERIAL).to_le_bytes().to_vec()),
         ("etc/boot-fail-wait", u64::MAX.to_le_bytes().to_vec()),
     ]
-}
-
-/// The program that draws for a BIOS, beside the BIOS' own image.
-pub fn video_rom(image: &Path) -> PathBuf {
-    image.with_file_name(VIDEO_ROM.trim_start_matches("vgaroms/"))
 }
 
 /// What the guest's picture needs: the file in which the guest says where it lies, and for a BIOS the

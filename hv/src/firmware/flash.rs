@@ -11,16 +11,16 @@
 //! bypass the disks' rate limits, so they have a limit of their own ([`VariableFlash::delay`]).
 
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use drover_types::FieldError;
+use parking_lot::{Mutex, MutexGuard};
 use vm_memory::{Bytes, GuestAddress};
 
 use crate::log_limit::limited;
-use crate::machine::migratable::{MachineState, StateSection};
 use crate::memory::GuestMemory;
-use crate::state::{self, StateError, kind};
+use crate::state::{self, MachineState, StateError, StateSection, kind};
 use crate::virtio::blk::{Volume, is_zero};
 
 /// Unit in which flash is erased.
@@ -157,7 +157,7 @@ impl VariableFlash {
     }
 
     fn registers(&self) -> MutexGuard<'_, Registers> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Handles a write; false when the address does not belong to the flash.
@@ -174,12 +174,12 @@ impl VariableFlash {
 
     /// How long a vCPU that has written to the flash must wait before it runs again.
     pub fn delay(&self, now: Instant) -> Duration {
-        let paid_at = self.paid_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let paid_at = self.paid_at.lock();
         paid_at.saturating_duration_since(now + BURST)
     }
 
     fn charge(&self, bytes: u64) {
-        let mut paid_at = self.paid_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut paid_at = self.paid_at.lock();
         *paid_at = Instant::now().max(*paid_at) + BLOCK_COST * bytes.div_ceil(BLOCK_BYTES) as u32;
     }
 

@@ -4,13 +4,12 @@
 //! The guest can write one file, [`RAMFB`]. Writes to other items get an error.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use vm_memory::{Bytes, GuestAddress};
 
-use crate::machine::migratable::{MachineState, StateSection};
 use crate::memory::GuestMemory;
-use crate::state::{self, StateError, kind};
+use crate::state::{self, MachineState, StateError, StateSection, kind};
 
 /// Selects an item, two bytes.
 pub const SELECTOR: u16 = 0x510;
@@ -96,7 +95,7 @@ impl FwCfg {
     }
 
     fn registers(&self) -> MutexGuard<'_, Registers> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// The memory that requests read and write.

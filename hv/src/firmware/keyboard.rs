@@ -13,15 +13,14 @@
 //! as nothing, until it reboots.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::machine::migratable::{MachineState, StateSection};
-use crate::machine::ports;
-use crate::machine::power::LevelLine;
-use crate::state::{self, StateError, kind};
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::platform::{LevelLine, ports};
+use crate::state::{self, MachineState, StateError, StateSection, kind};
 
 /// The data register.
-pub const DATA: u16 = 0x60;
+pub const DATA: u16 = ports::KEYBOARD_DATA;
 /// Reads as the status, and takes the controller's commands.
 pub const STATUS: u16 = ports::KEYBOARD_COMMAND;
 
@@ -51,7 +50,7 @@ mod configuration {
 }
 
 /// What the keyboard says.
-mod says {
+mod response {
     pub(super) const ACKNOWLEDGED: u8 = 0xfa;
     pub(super) const AGAIN: u8 = 0xfe;
     pub(super) const TESTED: u8 = 0xaa;
@@ -191,7 +190,7 @@ impl Keyboard {
     }
 
     fn registers(&self) -> MutexGuard<'_, Option<Registers>> {
-        self.registers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.registers.lock()
     }
 
     /// Changes the registers, if there is a keyboard, and the interrupt line after them.
@@ -422,7 +421,7 @@ impl Registers {
             Some(0xd1) if byte & 1 == 0 => return Err(ResetRequested),
             // As if the keyboard had said it; and as if the mouse had, which has no port.
             Some(0xd2 | 0xd3) => self.answer(byte),
-            Some(0xd4) => self.answer_of_mouse(says::AGAIN),
+            Some(0xd4) => self.answer_of_mouse(response::AGAIN),
             Some(_) => {}
         }
         Ok(())
@@ -436,36 +435,36 @@ impl Registers {
         let command = self.keyboard_command.take().filter(|_| byte < FIRST_COMMAND);
         let answer: &[u8] = match command {
             // Lights, and the rate of repetition, which a viewer has.
-            Some(0xed | 0xf3) => &[says::ACKNOWLEDGED],
+            Some(0xed | 0xf3) => &[response::ACKNOWLEDGED],
             Some(0xf0) => match byte {
-                0 => &[says::ACKNOWLEDGED, self.set],
+                0 => &[response::ACKNOWLEDGED, self.set],
                 1 | 2 => {
                     self.set = byte;
-                    &[says::ACKNOWLEDGED]
+                    &[response::ACKNOWLEDGED]
                 }
-                _ => &[says::AGAIN],
+                _ => &[response::AGAIN],
             },
             _ => match byte {
                 0xed | 0xf0 | 0xf3 => {
                     self.keyboard_command = Some(byte);
-                    &[says::ACKNOWLEDGED]
+                    &[response::ACKNOWLEDGED]
                 }
-                0xee => &[says::ECHO],
-                0xf2 => &[says::ACKNOWLEDGED, says::ID[0], says::ID[1]],
+                0xee => &[response::ECHO],
+                0xf2 => &[response::ACKNOWLEDGED, response::ID[0], response::ID[1]],
                 0xf4..=0xf6 => {
                     self.reports = byte != 0xf5;
                     if byte != 0xf4 {
                         self.set = 2;
                     }
-                    &[says::ACKNOWLEDGED]
+                    &[response::ACKNOWLEDGED]
                 }
                 // Settings of single keys in set 3.
-                0xf7..=0xfa => &[says::ACKNOWLEDGED],
+                0xf7..=0xfa => &[response::ACKNOWLEDGED],
                 0xff => {
                     (self.reports, self.set, self.pressed) = (true, 2, [0; 4]);
-                    &[says::ACKNOWLEDGED, says::TESTED]
+                    &[response::ACKNOWLEDGED, response::TESTED]
                 }
-                _ => &[says::AGAIN],
+                _ => &[response::AGAIN],
             },
         };
         self.queue.extend(answer);

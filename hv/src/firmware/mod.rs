@@ -32,7 +32,6 @@ mod pc_ports;
 pub mod rom;
 
 pub(crate) use boot_loader::{boot_order, for_disk};
-pub(crate) use files::video_rom;
 pub use flash::VariableFlash;
 pub use pc_ports::PcPorts;
 pub use rom::Rom;

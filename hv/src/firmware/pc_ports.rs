@@ -1,19 +1,16 @@
 //! The devices that a PC with firmware has beside those of every machine, and the ports to them.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use drover_types::TimeZone;
+use parking_lot::Mutex;
 
 use super::cmos::{self, Cmos};
 use super::fw_cfg::FwCfg;
 use super::keyboard::{self, Keyboard};
-use crate::machine::exit::GuestExit;
-use crate::machine::migratable::{MachineState, StateSection};
-use crate::machine::ports;
-use crate::machine::power::LevelLine;
 use crate::memory::GuestMemory;
-use crate::state::StateError;
+use crate::platform::{GuestExit, LevelLine, ports};
+use crate::state::{MachineState, StateError, StateSection};
 
 /// SeaBIOS writes its log here. A read tells that somebody listens.
 const LOG: u16 = 0x402;
@@ -110,7 +107,7 @@ impl PcPorts {
 
     /// Logs whole lines. The guest ends when the firmware has found nothing to boot.
     fn log(&self, data: &[u8]) -> Option<GuestExit> {
-        let mut line = self.log_line.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut line = self.log_line.lock();
         for &byte in data {
             if byte == b'\n' {
                 tracing::debug!(line = %String::from_utf8_lossy(&line), "firmware");

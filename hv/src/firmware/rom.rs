@@ -6,9 +6,9 @@ use std::ops::Range;
 use std::path::Path;
 
 use drover_types::FieldError;
+use drover_vmm_api::config::FirmwareConfig;
 use vm_memory::{Bytes, GuestAddress, GuestMemoryError};
 
-use crate::config::FirmwareConfig;
 use crate::memory::{GuestMemory, PAGE_BYTES, ROM_END};
 
 /// Largest image, bytes.
@@ -119,8 +119,8 @@ fn read(field: &str, path: &Path, accepted: &str) -> Result<Vec<u8>, FieldError>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::UefiConfig;
     use crate::memory;
+    use drover_vmm_api::config::UefiConfig;
 
     fn bios(path: &Path) -> FirmwareConfig {
         FirmwareConfig::Bios { image: path.to_owned() }

@@ -13,14 +13,6 @@ use landlock::{
 /// Later versions, which are not tried here, restrict more.
 const VERSION: ABI = ABI::V6;
 
-/// Whether this kernel has Landlock, and it is switched on.
-pub fn has_landlock() -> bool {
-    const VERSION_WANTED: libc::c_long = 1;
-    let (nothing, call) = (std::ptr::null::<u8>(), libc::SYS_landlock_create_ruleset);
-    // SAFETY: with this flag the call reads nothing, and returns a number.
-    unsafe { libc::syscall(call, nothing, 0, VERSION_WANTED) > 0 }
-}
-
 /// Restricts the calling thread, and all that it starts. An older kernel enforces what it knows.
 pub(super) fn restrict(state_dir: &Path, has_network: bool) -> Result<(), Box<dyn Error>> {
     let mut rules = Ruleset::default().handle_access(AccessFs::from_all(VERSION))?;
@@ -49,7 +41,7 @@ mod tests {
     /// Of a thread alone, which ends with the test.
     #[test]
     fn files_are_made_in_one_directory() {
-        if !has_landlock() {
+        if !drover_vmm_api::host::has_landlock() {
             return;
         }
         let dir = tempfile::tempdir().unwrap();

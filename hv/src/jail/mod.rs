@@ -22,55 +22,25 @@
 //! its system call filter refuses to start. Landlock is optional; the agent logs when a host lacks it.
 
 pub mod files;
-pub mod root;
 pub mod seccomp;
-pub mod volumes;
 
 use std::fs::File;
-use std::io;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
+use drover_vmm_api::config::{DomainConfig, FirmwareConfig, video_rom};
+use drover_vmm_api::jail::{JailError, root, volumes};
 use rustix::process::{DumpableBehavior, Gid, Resource, Rlimit, Uid, setrlimit};
 use rustix::thread::{
     CapabilitySet, CapabilitySets, LinkNameSpaceType, UnshareFlags, move_into_link_name_space,
     unshare_unsafe,
 };
 
-use crate::config::{DomainConfig, FirmwareConfig};
-use crate::firmware;
 pub use seccomp::{ThreadKind, Violation, restrict};
 
-/// Users of domains: systemd's list of ranges has this one as unused, and so have distributions.
-const FIRST_USER: u32 = 0x7000_0000;
-const USERS: u32 = 1 << 27;
 /// The lowest nice value that a thread may take is 20 less this: the threads of a migration and the vCPUs
 /// of a guest that has arrived raise their priority ([`machine`](crate::machine)).
 const NICE_LIMIT: u64 = 30;
-
-/// Why a wall could not be built.
-#[derive(Debug, thiserror::Error)]
-#[error("{step}: {source}")]
-pub struct JailError {
-    step: String,
-    source: io::Error,
-}
-
-impl JailError {
-    fn at<E: Into<io::Error>>(step: impl Into<String>) -> impl FnOnce(E) -> Self {
-        let step = step.into();
-        move |source| Self { step, source: source.into() }
-    }
-}
-
-/// The user of a domain's VMM, for files on pools that nodes share the same on each of them. The domain is
-/// named by its UUID, whose last digits are random. If two domains have the same user, their namespaces
-/// still keep them apart.
-pub fn user_of(domain_uid: &str) -> u32 {
-    let digits = domain_uid.bytes().rev().filter_map(|byte| char::from(byte).to_digit(16));
-    let number = digits.take(7).fold(0, |number, digit| number << 4 | digit);
-    FIRST_USER + number % USERS
-}
 
 /// Puts the calling process into its jail, as `user`. The process must be root and have one thread. Its root
 /// directory is built on `workplace`, an existing directory of the host that it needs no more by its path.
@@ -83,7 +53,7 @@ pub fn enter(
     state_dir: &Path,
     network: Option<&Path>,
     violation: Violation,
-    workplace: &Path,
+    mount_point: &Path,
 ) -> Result<(), JailError> {
     network.map(leave_network).transpose()?;
     let limits = [(Resource::Nice, NICE_LIMIT), (Resource::Core, 0)];
@@ -98,7 +68,7 @@ pub fn enter(
     let groups = Vec::from_iter(ring_group());
     let volumes = volumes_of(config);
     volumes.iter().try_for_each(|path| volumes::give(path, user))?;
-    root::shut(&volumes, &boot_files(config), state_dir, workplace)?;
+    root::pivot(&volumes, &boot_files(config), state_dir, mount_point)?;
     let owner = (Some(Uid::from_raw(user)), Some(Gid::from_raw(user)));
     rustix::fs::chown(state_dir, owner.0, owner.1)
         .map_err(JailError::at(format!("giving {} to the VMM", state_dir.display())))?;
@@ -185,7 +155,7 @@ fn boot_files(config: &DomainConfig) -> Vec<PathBuf> {
         Some(FirmwareConfig::ByDisk { bios, .. }) => bios.as_ref(),
         _ => None,
     };
-    paths.extend(bios.into_iter().flat_map(|image| [image.clone(), firmware::video_rom(image)]));
+    paths.extend(bios.into_iter().flat_map(|image| [image.clone(), video_rom(image)]));
     if let Some(uefi) = config.firmware.as_ref().and_then(FirmwareConfig::uefi) {
         paths.extend([uefi.code.clone(), uefi.variables.clone()]);
     }
@@ -198,17 +168,6 @@ fn boot_files(config: &DomainConfig) -> Vec<PathBuf> {
 mod tests {
     use super::*;
 
-    /// The user of a domain never changes: disks on shared pools belong to it.
-    #[test]
-    fn a_domain_has_its_user_everywhere() {
-        let user = user_of("4d8e0f0e-6c6f-4d3b-8f1e-0c6f7a9b2d11");
-        assert_eq!(user, FIRST_USER + (0x11d_2b9a % USERS));
-        assert_ne!(user, user_of("4d8e0f0e-6c6f-4d3b-8f1e-0c6f7a9b2d12"));
-        for uid in ["ffffffff-ffff-ffff-ffff-ffffffffffff", "", "web"] {
-            assert!((FIRST_USER..FIRST_USER + USERS).contains(&user_of(uid)));
-        }
-    }
-
     /// Each case enters the jail in a child process, which runs this test again. Needs root.
     #[test]
     fn a_vmm_is_jailed_or_does_not_start() {
@@ -219,7 +178,7 @@ mod tests {
         if !rustix::process::geteuid().is_root() {
             return;
         }
-        for (mode, has_workplace, expected) in [
+        for (mode, has_mount_point, expected) in [
             (0o600, true, "user 1879048192, host visible: false, volume writable: true"),
             (0o400, true, "refused: giving user 1879048192 read and write access"),
             (0o600, false, "refused: making an empty root directory"),
@@ -229,7 +188,7 @@ mod tests {
             rustix::fs::fchmod(volume, rustix::fs::Mode::from_raw_mode(mode)).unwrap();
             std::fs::write(dir.path().join("kernel"), "").unwrap();
             std::fs::create_dir(dir.path().join("state")).unwrap();
-            if has_workplace {
+            if has_mount_point {
                 std::fs::create_dir(dir.path().join("run")).unwrap();
             }
             let child = std::process::Command::new(std::env::current_exe().unwrap())
@@ -250,7 +209,7 @@ mod tests {
         });
         let config = serde_json::from_value(config).unwrap();
         if let Err(error) =
-            enter(FIRST_USER, &config, &state, Some(&network), Violation::Refuse, &run)
+            enter(0x7000_0000, &config, &state, Some(&network), Violation::Refuse, &run)
         {
             return println!("refused: {error}");
         }

@@ -30,12 +30,12 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
+use drover_vmm_api::config::{BootDiskConfig, DomainConfig};
 use uuid::Uuid;
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryError, GuestMemoryRegion};
 use zerocopy::IntoBytes;
 
 use crate::bootdisk::{self, Boot, BootDiskError, DiskFile, SizeLimits};
-use crate::config::{BootDiskConfig, DomainConfig};
 use crate::memory::{self, GuestMemory, LOW_RAM_END, PAGE_BYTES};
 use drover_types::FieldError;
 use elf::ElfError;

@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
+use drover_vmm_api::config::{BootDiskConfig, OnReboot};
 use proptest::prelude::*;
 use tempfile::NamedTempFile;
 
 use super::*;
-use crate::config::{BootDiskConfig, OnReboot};
 use crate::memory;
 
 const LOAD_ADDRESS: u64 = 0x100_0000;

@@ -60,9 +60,9 @@ use std::time::{Duration, Instant};
 use kvm_bindings::kvm_clock_data;
 use kvm_ioctls::VmFd;
 
-use super::migratable::{MachineState, MigratableError, RestorePurpose, StateSection};
 use super::vm_state::{check, mismatch};
-use crate::state::{self, StateError, kind};
+use crate::migratable::{MigratableError, RestorePurpose};
+use crate::state::{self, MachineState, StateError, StateSection, kind};
 
 /// Takes the place of the host's wall clock time, which older VMMs wrote for saved guests. They set
 /// the clocks forward by the time since then, but not by more than a year.

@@ -5,13 +5,12 @@ use std::time::{Duration, Instant};
 
 use kvm_ioctls::VmFd;
 
-use super::exit::GuestExit;
-use super::ports;
-use super::power::{self, LevelLine, Power};
 use super::vcpu::Bus;
 use super::xen::XenGuest;
 use crate::firmware::{PcPorts, VariableFlash};
 use crate::pci::{HOT_PLUG_REGISTER_BYTES, PciBus};
+use crate::platform::power::{self, Power};
+use crate::platform::{GuestExit, LevelLine, ports};
 use crate::serial::SerialPort;
 
 /// The devices that the guest accesses by ports and addresses.

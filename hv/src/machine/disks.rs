@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::config::DiskConfig;
-use crate::machine::migratable::MigratableDisk;
+use drover_vmm_api::config::DiskConfig;
+
 use crate::machine::{Machine, MachineError};
 use crate::memory::GuestMemory;
+use crate::migratable::MigratableDisk;
 use crate::virtio::blk::{Blk, Volume};
-use crate::virtio::{DrainTimeout, Served, VirtioPci};
+use crate::virtio::{DeviceHandle, DrainTimeout, VirtioPci};
 use crate::xen::{Device, Removal};
 use drover_types::FieldError;
 
@@ -28,25 +29,25 @@ pub enum StartMode {
 
 /// How a guest reaches a disk.
 #[derive(Debug)]
-pub(super) enum Attached {
+pub(super) enum DiskAttachment {
     /// As a function of the PCI bus.
     Pci(Arc<VirtioPci>),
     /// By its store.
-    Xen(Device, Arc<Served>),
+    Xen(Device, Arc<DeviceHandle>),
 }
 
-impl std::ops::Deref for Attached {
-    type Target = Served;
+impl std::ops::Deref for DiskAttachment {
+    type Target = DeviceHandle;
 
-    fn deref(&self) -> &Served {
+    fn deref(&self) -> &DeviceHandle {
         match self {
             Self::Pci(function) => function,
-            Self::Xen(_, served) => served,
+            Self::Xen(_, handle) => handle,
         }
     }
 }
 
-impl Attached {
+impl DiskAttachment {
     /// Its slot on the PCI bus.
     pub(super) fn slot(&self) -> Option<u8> {
         match self {
@@ -55,10 +56,10 @@ impl Attached {
         }
     }
 
-    pub(super) fn by_xen(&self) -> Option<&Arc<Served>> {
+    pub(super) fn by_xen(&self) -> Option<&Arc<DeviceHandle>> {
         match self {
             Self::Pci(_) => None,
-            Self::Xen(_, served) => Some(served),
+            Self::Xen(_, handle) => Some(handle),
         }
     }
 }
@@ -86,7 +87,7 @@ pub(super) fn open(
 
 /// A disk as the store of a Xen guest has it.
 pub(super) fn xen_device(
-    config: &crate::config::DomainConfig,
+    config: &drover_vmm_api::config::DomainConfig,
     disk: &DiskConfig,
     index: usize,
 ) -> Device {
@@ -124,14 +125,14 @@ impl Machine {
         blk.set_limits(disk.limits, Instant::now());
         if let Some(xen) = &self.xen {
             let named = xen_device(&self.config, &disk, 0);
-            let served = xen.add_device(named, Box::new(blk)).map_err(device)?;
+            let handle = xen.add_device(named, Box::new(blk)).map_err(device)?;
             if !self.paused {
-                served.resume();
+                handle.resume();
             }
             let index = self.config.insert_disk(disk);
             self.volumes.insert(index, migratable);
-            self.served.push(Arc::clone(&served));
-            self.disks.insert(index, Attached::Xen(named, served));
+            self.device_handles.push(Arc::clone(&handle));
+            self.disks.insert(index, DiskAttachment::Xen(named, handle));
             return Ok(());
         }
         let wiring = Arc::clone(&self.wiring);
@@ -145,8 +146,8 @@ impl Machine {
         }
         let index = self.config.insert_disk(disk);
         self.volumes.insert(index, migratable);
-        self.disks.insert(index, Attached::Pci(Arc::clone(&function)));
-        self.served.push(Arc::clone(function.served()));
+        self.disks.insert(index, DiskAttachment::Pci(Arc::clone(&function)));
+        self.device_handles.push(Arc::clone(function.handle()));
         self.devices.pci.add(slot, function);
         self.devices.pci.hot_plug().notify_inserted(slot);
         Ok(())
@@ -184,18 +185,18 @@ impl Machine {
         let serial = match self.disk_in(slot) {
             Some(index) => {
                 self.disks[index].pause_within(DRAIN_TIMEOUT)?;
-                let served = match self.disks.remove(index) {
-                    Attached::Pci(function) => {
+                let handle = match self.disks.remove(index) {
+                    DiskAttachment::Pci(function) => {
                         self.devices.pci.remove(slot);
                         function.release();
-                        Arc::clone(function.served())
+                        Arc::clone(function.handle())
                     }
-                    Attached::Xen(device, served) => {
+                    DiskAttachment::Xen(device, handle) => {
                         self.xen.iter().for_each(|xen| xen.remove_device(device));
-                        served
+                        handle
                     }
                 };
-                self.served.retain(|other| !Arc::ptr_eq(other, &served));
+                self.device_handles.retain(|other| !Arc::ptr_eq(other, &handle));
                 self.volumes.remove(index);
                 Some(self.config.disks.remove(index).serial)
             }
@@ -213,7 +214,7 @@ impl Machine {
     /// Asks the guest to eject the disk in this slot. Can be called again.
     pub fn request_removal(&self, slot: u8) {
         match (&self.xen, self.disk_in(slot).map(|index| &self.disks[index])) {
-            (Some(xen), Some(Attached::Xen(device, _))) => xen.request_removal(*device),
+            (Some(xen), Some(DiskAttachment::Xen(device, _))) => xen.request_removal(*device),
             _ => self.devices.pci.hot_plug().request_removal(slot),
         }
     }
@@ -221,7 +222,7 @@ impl Machine {
     /// Cancels a removal request. Returns false when it is too late, as the guest has ejected the disk.
     pub fn cancel_removal(&self, slot: u8) -> bool {
         match (&self.xen, self.disk_in(slot).map(|index| &self.disks[index])) {
-            (Some(xen), Some(Attached::Xen(device, _))) => xen.cancel_removal(*device),
+            (Some(xen), Some(DiskAttachment::Xen(device, _))) => xen.cancel_removal(*device),
             _ => self.devices.pci.hot_plug().cancel_removal(slot),
         }
     }
@@ -231,7 +232,7 @@ impl Machine {
         let Some(xen) = &self.xen else { return 0 };
         let disks = self.disks.iter().zip(&self.config.disks);
         let slots = disks.filter_map(|(attached, disk)| match attached {
-            Attached::Xen(device, _) if is_wanted(xen.removal(*device)) => disk.slot,
+            DiskAttachment::Xen(device, _) if is_wanted(xen.removal(*device)) => disk.slot,
             _ => None,
         });
         slots.fold(0, |bits, slot| bits | 1 << slot)

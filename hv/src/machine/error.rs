@@ -5,9 +5,9 @@ use std::path::PathBuf;
 
 use vm_memory::GuestMemoryError;
 
-use super::migratable::MigratableError;
 use super::vcpu_state::VcpuStateError;
 use crate::memory::MemoryError;
+use crate::migratable::MigratableError;
 use crate::saved::RestoreError;
 use drover_types::FieldError;
 

@@ -2,11 +2,11 @@
 //! because in its jail it finds neither of them: a guest that reboots gets them again from here, also
 //! when the node's agent does not run.
 
+use drover_vmm_api::config::{DomainConfig, InterfaceConfig};
 use kvm_ioctls::Kvm;
 
 use super::MachineError;
 use super::error::kvm;
-use crate::config::{DomainConfig, InterfaceConfig};
 use crate::virtio::net::{Tap, TapError};
 use drover_types::FieldError;
 

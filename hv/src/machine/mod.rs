@@ -7,23 +7,17 @@
 //! that reboots gets a new machine.
 //!
 //! A machine has one owner, which may move it to another thread; the vCPUs share only its devices.
-//! Live migration and saving use it through [`migratable::MigratableVm`].
+//! Live migration and saving use it through [`MigratableVm`].
 //!
-//! [`resume`]: migratable::MigratableVm::resume
+//! [`resume`]: MigratableVm::resume
 
 pub mod clock;
-mod cpuid;
 mod devices;
 mod disks;
 mod error;
-pub mod exit;
 pub mod generation;
-mod host_cpu;
 mod host_devices;
 mod hyper_v;
-pub mod migratable;
-pub mod ports;
-pub mod power;
 mod priority_boost;
 mod slowdown;
 pub mod vcpu;
@@ -37,6 +31,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
+use drover_vmm_api::config::{DiskLimits, DomainConfig, FirmwareConfig};
+use drover_vmm_api::cpu::{cpu_features, cpuid, limit_features};
 use kvm_bindings::{
     KVM_MAX_CPUID_ENTRIES, KVM_PIT_SPEAKER_DUMMY, kvm_cpuid_entry2, kvm_pit_config,
 };
@@ -44,20 +40,21 @@ use kvm_ioctls::{Cap, Kvm, VmFd};
 use uuid::Uuid;
 use vmm_sys_util::eventfd::EventFd;
 
-use crate::config::{DiskLimits, DomainConfig, FirmwareConfig};
 use crate::console::Console;
 use crate::firmware::{self, PcPorts, Rom, VariableFlash};
 use crate::guest_agent::GuestAgent;
 use crate::memory::{self, DirtyPages, DirtyTracker, GuestMemory, KvmDirtyLog, LOW_RAM_END};
-use crate::migration::{Shape, cpu_features, limit_features};
+use crate::migratable::{MigratableDisk, MigratableError, MigratableVm, RestorePurpose, Shape};
 use crate::pci::{self, Chipset, HotPlug, KvmWiring, PciBus, Wiring};
+use crate::platform::ports;
+use crate::platform::power::Power;
 use crate::serial::SerialPort;
-use crate::state::{self, kind};
+use crate::state::{self, MachineState, StateSection, kind};
 use crate::virtio::blk::{Blk, VolumeError};
 use crate::virtio::console::{Port, VirtioConsole};
 use crate::virtio::net::{EthernetAddress, Net, NetCounters};
 use crate::virtio::rng::Rng;
-use crate::virtio::{Served, VirtioDevice, VirtioPci};
+use crate::virtio::{DeviceHandle, VirtioDevice, VirtioPci};
 use crate::xen::{Device, SHARED_PAGES};
 use crate::{acpi, loader};
 use clock::{StoppedClock, UptimeClock};
@@ -67,13 +64,7 @@ pub use disks::StartMode;
 pub use error::MachineError;
 use error::kvm;
 use generation::Generation;
-pub use host_cpu::{host_cpu, host_has_xen};
 pub use host_devices::HostDevices;
-use migratable::{
-    MachineState, MigratableDisk, MigratableError, MigratableVm, RestorePurpose, StateSection,
-};
-use power::Power;
-pub(crate) use slowdown::SLOWDOWN_MAX;
 use slowdown::Slowdown;
 use vcpu::{Bus, OnExit, Vcpu};
 use vcpu_state::{VcpuStateError, VcpuStates};
@@ -90,9 +81,9 @@ pub struct Machine {
     vcpus: Vec<Vcpu>,
     devices: Arc<Devices>,
     /// All disks, interfaces and the like.
-    served: Vec<Arc<Served>>,
+    device_handles: Vec<Arc<DeviceHandle>>,
     /// Those that are disks, in the configuration's order.
-    disks: Vec<disks::Attached>,
+    disks: Vec<disks::DiskAttachment>,
     guest_agent: Option<Arc<GuestAgent>>,
     generation: Option<Generation>,
     /// The hypervisor of a guest that knows Xen.
@@ -188,7 +179,7 @@ impl Machine {
         );
         let chipset = if rom.is_some() { Chipset::Pc } else { Chipset::HostBridge };
         let pci = PciBus::new(Arc::clone(&wiring), hot_plug, chipset);
-        let mut served = Vec::new();
+        let mut device_handles = Vec::new();
         let mut counters = Vec::new();
         let mut add = |device: Box<dyn VirtioDevice>, slot: Option<u8>, name: String| {
             let slot = slot.unwrap_or_else(|| pci.next_slot());
@@ -202,7 +193,7 @@ impl Machine {
                 function.prewire_notifications();
             }
             pci.add(slot, Arc::clone(&function) as _);
-            served.push(Arc::clone(function.served()));
+            device_handles.push(Arc::clone(function.handle()));
             Ok::<_, MachineError>(function)
         };
         let mut by_xen = Vec::new();
@@ -229,13 +220,13 @@ impl Machine {
             blk.set_limits(disk.limits, Instant::now());
             volumes.push(volume);
             disks.push(match &xen {
-                None => disks::Attached::Pci(add(Box::new(blk), disk.slot, at)?),
+                None => disks::DiskAttachment::Pci(add(Box::new(blk), disk.slot, at)?),
                 Some(xen) => {
                     let device = disks::xen_device(config, disk, index);
                     let added = xen.add_device(device, Box::new(blk));
                     let added =
                         added.map_err(|source| MachineError::Device { device: at, source })?;
-                    disks::Attached::Xen(device, added)
+                    disks::DiskAttachment::Xen(device, added)
                 }
             });
         }
@@ -276,8 +267,8 @@ impl Machine {
             let store = volumes.get(disks.len()).map(|disk| Arc::clone(&disk.volume));
             flash = Some(VariableFlash::new(memory.clone(), at, store));
         }
-        by_xen.extend(disks.iter().filter_map(disks::Attached::by_xen).cloned());
-        served.extend(by_xen);
+        by_xen.extend(disks.iter().filter_map(disks::DiskAttachment::by_xen).cloned());
+        device_handles.extend(by_xen);
         let devices = Arc::new(Devices { serial, power, pci, pc, flash, xen: xen.clone() });
 
         let slowdown = Slowdown::default();
@@ -291,7 +282,7 @@ impl Machine {
         Ok(Self {
             vcpus,
             devices,
-            served,
+            device_handles,
             disks,
             guest_agent,
             generation,
@@ -336,7 +327,7 @@ impl Machine {
             hardware.pci_windows = (start, pci::WINDOWS.end);
             rom.write(&self.memory)?;
             self.devices.flash.as_ref().map_or(Ok(()), VariableFlash::load)?;
-            let slots = self.disks.iter().filter_map(disks::Attached::slot);
+            let slots = self.disks.iter().filter_map(disks::DiskAttachment::slot);
             let paths = self.config.disks.iter().map(|disk| disk.path.as_path());
             let disks = firmware::boot_order(firmware, &slots.zip(paths).collect::<Vec<_>>());
             let mut files = firmware::files::files(&hardware, self.config.memory_bytes, &disks);
@@ -352,9 +343,9 @@ impl Machine {
 
     /// Pauses the devices. When one of them cannot be paused, the machine runs on.
     fn pause_devices(&self) -> Result<(), MigratableError> {
-        for (index, device) in self.served.iter().enumerate() {
+        for (index, device) in self.device_handles.iter().enumerate() {
             if let Err(error) = device.pause() {
-                for paused in &self.served[..index] {
+                for paused in &self.device_handles[..index] {
                     paused.resume();
                 }
                 self.run_vcpus();
@@ -377,7 +368,7 @@ impl Machine {
     /// # Errors
     /// When a disk of the host hangs.
     pub fn end(self) -> Result<(), MigratableError> {
-        for device in &self.served {
+        for device in &self.device_handles {
             if let Err(error) = device.pause() {
                 std::mem::forget(self);
                 return Err(step("ending the machine", error));
@@ -612,7 +603,7 @@ impl MigratableVm for Machine {
         for vcpu in notifying {
             vcpu.wait()?;
         }
-        for device in &self.served {
+        for device in &self.device_handles {
             device.resume();
         }
         self.devices.serial.resume();
@@ -725,7 +716,7 @@ impl MigratableVm for Machine {
 
     fn redirect_traffic(&mut self) {
         assert!(self.paused, "only a paused machine waits for its frames");
-        for device in &self.served {
+        for device in &self.device_handles {
             device.redirect_traffic();
         }
     }
@@ -735,7 +726,7 @@ impl MigratableVm for Machine {
     }
 
     fn announce(&mut self) {
-        for device in &self.served {
+        for device in &self.device_handles {
             device.announce();
         }
     }

@@ -12,9 +12,8 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::vcpu::Interrupter;
+use crate::migratable::SLOWDOWN_MAX;
 
-/// A vCPU is slowed down by no more than this, in percent.
-pub(crate) const SLOWDOWN_MAX: u32 = 99;
 /// A slice is as long as makes the wait after it about this long, within the bounds below.
 const WAIT: Duration = Duration::from_millis(50);
 const SLICE_MIN: Duration = Duration::from_millis(1);
@@ -80,13 +79,13 @@ fn slice(percent: u32) -> Duration {
 
 /// One vCPU's side.
 #[derive(Debug)]
-pub(super) struct Debt {
+pub(super) struct VcpuThrottle {
     percent: Percent,
     /// The thread's CPU time for which the vCPU has waited already, while it is slowed down.
     paid: Option<Duration>,
 }
 
-impl Debt {
+impl VcpuThrottle {
     pub(super) fn new(percent: Percent) -> Self {
         Self { percent, paid: None }
     }
@@ -132,8 +131,8 @@ mod tests {
     #[test]
     fn a_thread_pays_for_what_it_has_taken() {
         let slowdown = Slowdown::default();
-        let mut debt = Debt::new(Arc::clone(&slowdown.percent));
-        let spin = |debt: &mut Debt| {
+        let mut debt = VcpuThrottle::new(Arc::clone(&slowdown.percent));
+        let spin = |debt: &mut VcpuThrottle| {
             let until = clock_gettime(ClockId::ThreadCPUTime).tv_nsec + 2_000_000;
             while clock_gettime(ClockId::ThreadCPUTime).tv_nsec < until {}
             debt.due()

@@ -13,25 +13,26 @@ use std::io;
 use std::os::unix::thread::{JoinHandleExt, RawPthread};
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TryRecvError, sync_channel};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use kvm_bindings::KVM_EXIT_XEN;
 use kvm_ioctls::{VcpuExit, VcpuFd};
+use parking_lot::Mutex;
 use rustix::process::Pid;
 use rustix::thread::gettid;
 use vmm_sys_util::signal::{SIGRTMIN, register_signal_handler};
 
 use super::clock::StoppedClock;
-use super::exit::GuestExit;
 use super::hyper_v;
-use super::migratable::StateSection;
-use super::slowdown::{Debt, Percent};
+use super::slowdown::{Percent, VcpuThrottle};
 use super::vcpu_state::{self, VcpuStateError, VcpuStates};
 use super::xen::XenGuest;
 use crate::jail::{ThreadKind, restrict};
 use crate::loader::LoadedKernel;
+use crate::platform::GuestExit;
+use crate::state::StateSection;
 
 /// Saving a vCPU's state needs the most stack, some 10 KiB.
 const STACK_BYTES: usize = 128 << 10;
@@ -98,7 +99,7 @@ pub(super) struct Interrupter {
 
 impl Interrupter {
     pub(super) fn interrupt(&self) {
-        let flag = self.immediate_exit.lock().unwrap_or_else(PoisonError::into_inner);
+        let flag = self.immediate_exit.lock();
         if let Some(flag) = *flag {
             flag.set(1);
             // SAFETY: the thread lives, as it takes the flag away under this lock before it ends.
@@ -164,7 +165,7 @@ impl Vcpu {
             xen,
             immediate_exit: Arc::clone(&immediate_exit),
             receiver,
-            debt: Debt::new(slowdown),
+            debt: VcpuThrottle::new(slowdown),
         };
         let thread = std::thread::Builder::new()
             .name(format!("vcpu{index}"))
@@ -299,7 +300,7 @@ struct Runner {
     immediate_exit: Arc<Mutex<Option<FlagPointer>>>,
     receiver: Receiver<VcpuCommand>,
     /// While the guest is slowed down.
-    debt: Debt,
+    debt: VcpuThrottle,
 }
 
 fn answer<T>(reply: &SyncSender<T>, value: T) {
@@ -340,7 +341,7 @@ impl Runner {
             }
         }
         // The flag's mapping ends with `fd`: the handle must not write it any more.
-        *self.immediate_exit.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.immediate_exit.lock() = None;
     }
 
     /// Executes commands while the vCPU is parked. Returns true for [`VcpuCommand::Run`] and false for

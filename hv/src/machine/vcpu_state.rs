@@ -19,10 +19,9 @@ use kvm_ioctls::VcpuFd;
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use super::clock::StoppedClock;
-use super::migratable::StateSection;
 use super::xen::HYPERCALL_MSR;
 use crate::loader::{self, BootProtocol, LoadedKernel};
-use crate::state::{self, Decoder, Encoder, StateError, kind};
+use crate::state::{self, Decoder, Encoder, StateError, StateSection, kind};
 
 /// Version of the vCPU's section.
 const VERSION: u32 = 1;

@@ -6,9 +6,9 @@ use kvm_bindings::{
 };
 use kvm_ioctls::VmFd;
 
-use super::migratable::{MachineState, MigratableError, StateSection};
 use super::vcpu_state::{read, write};
-use crate::state::{self, kind};
+use crate::migratable::MigratableError;
+use crate::state::{self, MachineState, StateSection, kind};
 
 const IRQCHIPS: [u32; 3] = [KVM_IRQCHIP_PIC_MASTER, KVM_IRQCHIP_PIC_SLAVE, KVM_IRQCHIP_IOAPIC];
 

@@ -11,15 +11,14 @@
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
+use drover_vmm_api::config::DomainConfig;
 use kvm_bindings::{
-    KVM_CAP_XEN_HVM, KVM_XEN_ATTR_TYPE_EVTCHN, KVM_XEN_ATTR_TYPE_LONG_MODE,
-    KVM_XEN_ATTR_TYPE_RUNSTATE_UPDATE_FLAG, KVM_XEN_ATTR_TYPE_SHARED_INFO_HVA,
-    KVM_XEN_ATTR_TYPE_UPCALL_VECTOR, KVM_XEN_ATTR_TYPE_XEN_VERSION, KVM_XEN_EVTCHN_DEASSIGN,
-    KVM_XEN_HVM_CONFIG_EVTCHN_SEND, KVM_XEN_HVM_CONFIG_INTERCEPT_HCALL,
-    KVM_XEN_HVM_CONFIG_RUNSTATE, KVM_XEN_HVM_CONFIG_SHARED_INFO_HVA,
+    KVM_XEN_ATTR_TYPE_EVTCHN, KVM_XEN_ATTR_TYPE_LONG_MODE, KVM_XEN_ATTR_TYPE_RUNSTATE_UPDATE_FLAG,
+    KVM_XEN_ATTR_TYPE_SHARED_INFO_HVA, KVM_XEN_ATTR_TYPE_UPCALL_VECTOR,
+    KVM_XEN_ATTR_TYPE_XEN_VERSION, KVM_XEN_EVTCHN_DEASSIGN, KVM_XEN_HVM_CONFIG_INTERCEPT_HCALL,
     KVM_XEN_VCPU_ATTR_TYPE_RUNSTATE_ADDR, KVM_XEN_VCPU_ATTR_TYPE_RUNSTATE_DATA,
     KVM_XEN_VCPU_ATTR_TYPE_TIMER, KVM_XEN_VCPU_ATTR_TYPE_UPCALL_VECTOR,
     KVM_XEN_VCPU_ATTR_TYPE_VCPU_ID, KVM_XEN_VCPU_ATTR_TYPE_VCPU_INFO_HVA,
@@ -32,25 +31,26 @@ use kvm_bindings::{
     kvm_xen_vcpu_attr__bindgen_ty_1__bindgen_ty_1, kvm_xen_vcpu_attr__bindgen_ty_1__bindgen_ty_2,
 };
 use kvm_ioctls::{Kvm, VcpuFd, VmFd};
+use parking_lot::{Mutex, MutexGuard};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, VolatileMemory};
 use vmm_sys_util::eventfd::EventFd;
 use vmm_sys_util::ioctl::{ioctl_with_mut_ref, ioctl_with_ref};
 use vmm_sys_util::{ioctl_iow_nr, ioctl_iowr_nr};
 
-use super::exit::GuestExit;
-use super::migratable::{MachineState, MigratableError, StateSection};
 use super::vcpu::Interrupter;
 use super::vm_state::{mismatch, step};
 use super::xen_devices::{EventPorts, OnEject, XenDevices};
-use crate::config::DomainConfig;
 use crate::console::Console;
 use crate::jail::{ThreadKind, restrict};
 use crate::log_limit::limited;
 use crate::memory::{self, GuestMemory, PAGE_BYTES};
-use crate::state::{self, kind};
-use crate::virtio::{Served, VirtioDevice};
+use crate::migratable::MigratableError;
+use crate::platform::GuestExit;
+use crate::state::{self, MachineState, StateSection, kind};
+use crate::virtio::{DeviceHandle, VirtioDevice};
 use crate::xen::{
-    Call, CallerMemory, Device, MEMORY_OP, Order, Removal, VCPU_INFO_BYTES, VERSION, VcpuOrder, Xen,
+    Call, CallerMemory, Device, MEMORY_OP, MachineAction, Removal, VCPU_INFO_BYTES, VERSION,
+    VcpuAction, Xen,
 };
 use drover_types::FieldError;
 
@@ -89,7 +89,7 @@ struct XenVcpu {
     /// The vCPU, for calls while its thread does not run it.
     fd: OwnedFd,
     /// What others have set for it.
-    orders: Mutex<Vec<VcpuOrder>>,
+    orders: Mutex<Vec<VcpuAction>>,
     has_orders: AtomicBool,
 }
 
@@ -102,7 +102,7 @@ pub(super) struct XenGuest {
     vcpus: Vec<OnceLock<XenVcpu>>,
     interrupters: OnceLock<Vec<Interrupter>>,
     /// Of the stopped guest: set when it goes on, here or after it has arrived.
-    stopped: Mutex<Option<Stopped>>,
+    stopped: Mutex<Option<ResumeState>>,
     events: Arc<EventPorts>,
     devices: XenDevices,
     /// Nothing may touch the guest's memory.
@@ -156,21 +156,10 @@ impl Drop for XenService {
 }
 
 /// What KVM has to be told before the guest goes on.
-struct Stopped {
+struct ResumeState {
     times: Vec<Times>,
     /// It comes from elsewhere, and KVM knows nothing of it.
     has_arrived: bool,
-}
-
-/// What this host's KVM lacks for such a guest, if it does.
-pub(super) fn lacking(system: &Kvm) -> Option<String> {
-    const NEEDED: u32 = KVM_XEN_HVM_CONFIG_INTERCEPT_HCALL
-        | KVM_XEN_HVM_CONFIG_RUNSTATE
-        | KVM_XEN_HVM_CONFIG_EVTCHN_SEND
-        | KVM_XEN_HVM_CONFIG_SHARED_INFO_HVA;
-    let has = system.check_extension_raw(KVM_CAP_XEN_HVM.into()) as u32;
-    (has & NEEDED != NEEDED)
-        .then(|| format!("KVM lacks what such a guest needs ({has:#x} of {NEEDED:#x})"))
 }
 
 impl XenGuest {
@@ -193,8 +182,8 @@ impl XenGuest {
                 "a host with Linux 6.9 or later whose KVM has Xen's interface (CONFIG_KVM_XEN)",
             )
         };
-        if let Some(lacking) = lacking(system) {
-            return Err(wrong(lacking));
+        if let Some(missing) = drover_vmm_api::host::missing_xen_support(system) {
+            return Err(wrong(missing));
         }
         let intercept = kvm_xen_hvm_config {
             flags: KVM_XEN_HVM_CONFIG_INTERCEPT_HCALL,
@@ -230,7 +219,7 @@ impl XenGuest {
         attribute.u.xen_version = VERSION;
         guest.set(&attribute).map_err(failed)?;
         for order in guest.xen().orders(&guest.memory) {
-            if matches!(order, Order::Listen(_)) {
+            if matches!(order, MachineAction::PortBinder(_)) {
                 guest.carry_out(None, &order).map_err(failed)?;
             }
         }
@@ -242,7 +231,7 @@ impl XenGuest {
         &self,
         device: Device,
         behaviour: Box<dyn VirtioDevice>,
-    ) -> io::Result<Arc<Served>> {
+    ) -> io::Result<Arc<DeviceHandle>> {
         let added = self.devices.add(&mut self.xen(), device, behaviour);
         self.events.wake();
         added
@@ -324,7 +313,7 @@ impl XenGuest {
     }
 
     fn xen(&self) -> MutexGuard<'_, Xen> {
-        self.xen.lock().unwrap_or_else(PoisonError::into_inner)
+        self.xen.lock()
     }
 
     fn vcpu(&self, index: u32) -> io::Result<&XenVcpu> {
@@ -371,31 +360,31 @@ impl XenGuest {
 
     /// Tells KVM. `running` is the vCPU whose thread this is. Orders for a vCPU come without one only while all are
     /// parked.
-    fn carry_out(&self, running: Option<u32>, order: &Order) -> io::Result<()> {
+    fn carry_out(&self, running: Option<u32>, order: &MachineAction) -> io::Result<()> {
         match order {
-            Order::SharedInfo(address) => {
+            MachineAction::SharedInfo(address) => {
                 let mut attribute = vm_attribute(KVM_XEN_ATTR_TYPE_SHARED_INFO_HVA);
                 attribute.u.shared_info.hva = self.host_address(*address)?;
                 self.set(&attribute)
             }
-            Order::Callback(vector) => {
+            MachineAction::Callback(vector) => {
                 let mut attribute = vm_attribute(KVM_XEN_ATTR_TYPE_UPCALL_VECTOR);
                 attribute.u.vector = *vector;
                 self.set(&attribute)
             }
-            Order::RunstateFlag(on) => {
+            MachineAction::RunstateFlag(on) => {
                 let mut attribute = vm_attribute(KVM_XEN_ATTR_TYPE_RUNSTATE_UPDATE_FLAG);
                 attribute.u.runstate_update_flag = u8::from(*on);
                 self.set(&attribute)
             }
-            Order::Connect { port, vcpu } => self.connect(*port, *vcpu, 0),
-            Order::Disconnect(port) => self.connect(*port, 0, KVM_XEN_EVTCHN_DEASSIGN),
-            Order::Listen(port) => self.listen(*port, &self.events.kick),
-            Order::Turn { port, vcpu } => {
+            MachineAction::Connect { port, vcpu } => self.connect(*port, *vcpu, 0),
+            MachineAction::Disconnect(port) => self.connect(*port, 0, KVM_XEN_EVTCHN_DEASSIGN),
+            MachineAction::PortBinder(port) => self.listen(*port, &self.events.kick),
+            MachineAction::Turn { port, vcpu } => {
                 self.events.turn(*port, *vcpu);
                 Ok(())
             }
-            Order::Show { slot, at, page } => {
+            MachineAction::Show { slot, at, page } => {
                 let region = kvm_userspace_memory_region {
                     slot: FIRST_SLOT + slot,
                     flags: 0,
@@ -406,17 +395,17 @@ impl XenGuest {
                 // SAFETY: the page is a part of the guest's memory, which stays mapped as long as the VM exists.
                 Ok(unsafe { self.vm.set_user_memory_region(region) }?)
             }
-            Order::Send { port, vcpu } => self.events.send_to(*port, *vcpu),
-            Order::Print(text) => {
+            MachineAction::Send { port, vcpu } => self.events.send_to(*port, *vcpu),
+            MachineAction::Print(text) => {
                 self.console.push(text);
                 Ok(())
             }
-            Order::Vcpu(index, order) => {
+            MachineAction::Vcpu(index, order) => {
                 let vcpu = self.vcpu(*index)?;
                 if running.is_none_or(|running| running == *index) {
                     return self.set_up(vcpu, *order);
                 }
-                vcpu.orders.lock().unwrap_or_else(PoisonError::into_inner).push(*order);
+                vcpu.orders.lock().push(*order);
                 vcpu.has_orders.store(true, Ordering::SeqCst);
                 if let Some(all) = self.interrupters.get() {
                     all[*index as usize].interrupt();
@@ -432,8 +421,7 @@ impl XenGuest {
         if !vcpu.has_orders.swap(false, Ordering::SeqCst) {
             return;
         }
-        let orders =
-            std::mem::take(&mut *vcpu.orders.lock().unwrap_or_else(PoisonError::into_inner));
+        let orders = std::mem::take(&mut *vcpu.orders.lock());
         for order in orders {
             if let Err(error) = self.set_up(vcpu, order) {
                 limited!(warn, vcpu = index, ?order, %error, "KVM refuses what a Xen guest asks for");
@@ -441,17 +429,17 @@ impl XenGuest {
         }
     }
 
-    fn set_up(&self, vcpu: &XenVcpu, order: VcpuOrder) -> io::Result<()> {
+    fn set_up(&self, vcpu: &XenVcpu, order: VcpuAction) -> io::Result<()> {
         let kind = match order {
-            VcpuOrder::Info { .. } => KVM_XEN_VCPU_ATTR_TYPE_VCPU_INFO_HVA,
-            VcpuOrder::Time(_) => KVM_XEN_VCPU_ATTR_TYPE_VCPU_TIME_INFO,
-            VcpuOrder::Runstate(_) => KVM_XEN_VCPU_ATTR_TYPE_RUNSTATE_ADDR,
-            VcpuOrder::Vector(_) => KVM_XEN_VCPU_ATTR_TYPE_UPCALL_VECTOR,
-            VcpuOrder::Timer(_) => KVM_XEN_VCPU_ATTR_TYPE_TIMER,
+            VcpuAction::Info { .. } => KVM_XEN_VCPU_ATTR_TYPE_VCPU_INFO_HVA,
+            VcpuAction::Time(_) => KVM_XEN_VCPU_ATTR_TYPE_VCPU_TIME_INFO,
+            VcpuAction::Runstate(_) => KVM_XEN_VCPU_ATTR_TYPE_RUNSTATE_ADDR,
+            VcpuAction::Vector(_) => KVM_XEN_VCPU_ATTR_TYPE_UPCALL_VECTOR,
+            VcpuAction::Timer(_) => KVM_XEN_VCPU_ATTR_TYPE_TIMER,
         };
         let mut attribute = vcpu_attribute(kind);
         match order {
-            VcpuOrder::Info { address, before } => {
+            VcpuAction::Info { address, before } => {
                 let Some(before) = before else {
                     attribute.u.hva = self.host_address(address)?;
                     return set_vcpu(vcpu.fd.as_fd(), &attribute);
@@ -471,15 +459,15 @@ impl XenGuest {
                 }
                 Ok(())
             }
-            VcpuOrder::Time(address) | VcpuOrder::Runstate(address) => {
+            VcpuAction::Time(address) | VcpuAction::Runstate(address) => {
                 attribute.u.gpa = address.0;
                 set_vcpu(vcpu.fd.as_fd(), &attribute)
             }
-            VcpuOrder::Vector(vector) => {
+            VcpuAction::Vector(vector) => {
                 attribute.u.vector = vector;
                 set_vcpu(vcpu.fd.as_fd(), &attribute)
             }
-            VcpuOrder::Timer(port) => {
+            VcpuAction::Timer(port) => {
                 attribute.u.timer = kvm_xen_vcpu_attr__bindgen_ty_1__bindgen_ty_2 {
                     port,
                     priority: TWO_LEVELS,
@@ -601,13 +589,13 @@ impl XenGuest {
         }
         sections.extend(self.devices.save());
         if is_final {
-            *self.stopped() = Some(Stopped { times, has_arrived: false });
+            *self.stopped() = Some(ResumeState { times, has_arrived: false });
         }
         Ok(sections)
     }
 
-    fn stopped(&self) -> MutexGuard<'_, Option<Stopped>> {
-        self.stopped.lock().unwrap_or_else(PoisonError::into_inner)
+    fn stopped(&self) -> MutexGuard<'_, Option<ResumeState>> {
+        self.stopped.lock()
     }
 
     /// Reads a parked vCPU's times and stops its timer, which would write into the guest's memory.
@@ -658,7 +646,7 @@ impl XenGuest {
         }
         self.devices.restore(&xen, state)?;
         *self.xen() = xen;
-        *self.stopped() = Some(Stopped { times: all, has_arrived: true });
+        *self.stopped() = Some(ResumeState { times: all, has_arrived: true });
         Ok(())
     }
 
@@ -673,7 +661,7 @@ impl XenGuest {
         if stopped.has_arrived {
             for order in xen.orders(&self.memory) {
                 // The new machine listens already.
-                if !matches!(order, Order::Listen(_)) {
+                if !matches!(order, MachineAction::PortBinder(_)) {
                     self.carry_out(None, &order).map_err(failed)?;
                 }
             }

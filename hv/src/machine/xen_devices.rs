@@ -2,11 +2,12 @@
 //! and reaches by rings and event channels.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use kvm_bindings::kvm_irq_routing_xen_evtchn;
 use kvm_ioctls::VmFd;
+use parking_lot::Mutex;
 use virtio_bindings::virtio_blk::{VIRTIO_BLK_F_DISCARD, VIRTIO_BLK_F_FLUSH, VIRTIO_BLK_F_RO};
 use virtio_bindings::virtio_net::{
     VIRTIO_NET_F_GUEST_CSUM, VIRTIO_NET_F_GUEST_TSO4, VIRTIO_NET_F_GUEST_TSO6,
@@ -14,12 +15,13 @@ use virtio_bindings::virtio_net::{
 use vmm_sys_util::eventfd::EventFd;
 use vmm_sys_util::ioctl::ioctl_with_ref;
 
-use super::migratable::{MachineState, MigratableError, StateSection};
 use super::vm_state::mismatch;
 use super::xen::{TWO_LEVELS, done, request};
 use crate::log_limit::limited;
 use crate::memory::GuestMemory;
-use crate::virtio::{Events, ForeignQueue, ForeignRing, Served, VirtioDevice};
+use crate::migratable::MigratableError;
+use crate::state::{MachineState, StateSection};
+use crate::virtio::{DeviceHandle, Events, ForeignQueue, ForeignRing, VirtioDevice};
 use crate::xen::{
     BlockRing, Class, Connection, Device, DiskOffer, GrantTable, GuestRing, PORTS, ReceiveRing,
     SendRing, Step, Xen, notes,
@@ -84,7 +86,7 @@ impl Events for EventPorts {
 /// One device.
 struct XenDevice {
     device: Device,
-    served: Arc<Served>,
+    handle: Arc<DeviceHandle>,
     /// Those that the guest uses, by queue.
     rings: Vec<GuestRing>,
 }
@@ -106,7 +108,7 @@ pub(super) struct XenDevices {
 pub(super) type OnEject = Arc<dyn Fn() + Send + Sync>;
 
 /// Has KVM signal an eventfd when the guest sends to a port.
-pub(super) type Listen<'a> = &'a dyn Fn(u32, &EventFd) -> io::Result<()>;
+pub(super) type PortBinder<'a> = &'a dyn Fn(u32, &EventFd) -> io::Result<()>;
 
 impl XenDevices {
     pub(super) fn new(events: Arc<EventPorts>, memory: GuestMemory, on_eject: OnEject) -> Self {
@@ -123,7 +125,7 @@ impl XenDevices {
     }
 
     fn all(&self) -> std::sync::MutexGuard<'_, Vec<XenDevice>> {
-        self.all.lock().unwrap_or_else(PoisonError::into_inner)
+        self.all.lock()
     }
 
     /// Tells the devices where the guest has its grants.
@@ -137,18 +139,18 @@ impl XenDevices {
         xen: &mut Xen,
         device: Device,
         behaviour: Box<dyn VirtioDevice>,
-    ) -> io::Result<Arc<Served>> {
+    ) -> io::Result<Arc<DeviceHandle>> {
         let (memory, events) = (self.memory.clone(), Arc::clone(&self.events));
-        let served = Served::with_events(behaviour, device.number, memory, events)?;
-        served.pause().map_err(io::Error::other)?;
-        let (features, config) = served.describe();
+        let handle = DeviceHandle::with_events(behaviour, device.number, memory, events)?;
+        handle.pause().map_err(io::Error::other)?;
+        let (features, config) = handle.describe();
         match device.class {
             Class::Disk => xen.add_disk(device, &disk_offer(features, &config)),
             Class::Interface => xen.add_interface(device, &mac_of(&config)),
         }
-        let served = Arc::new(served);
-        self.all().push(XenDevice { device, served: Arc::clone(&served), rings: Vec::new() });
-        Ok(served)
+        let handle = Arc::new(handle);
+        self.all().push(XenDevice { device, handle: Arc::clone(&handle), rings: Vec::new() });
+        Ok(handle)
     }
 
     /// Forgets a device that the guest has let go.
@@ -157,7 +159,7 @@ impl XenDevices {
     }
 
     /// Goes on with what the guest has written about its devices, and tells it what has changed.
-    pub(super) fn look_after(&self, xen: &mut Xen, listen: Listen<'_>) {
+    pub(super) fn look_after(&self, xen: &mut Xen, listen: PortBinder<'_>) {
         let has_changed = self.events.has_changed.swap(false, Ordering::SeqCst);
         let has_arrived = self.has_arrived.swap(false, Ordering::SeqCst);
         for held in self.all().iter_mut() {
@@ -166,10 +168,10 @@ impl XenDevices {
                 xen.touch_device(device);
             }
             if has_changed {
-                if held.served.is_broken() {
+                if held.handle.is_broken() {
                     xen.close_device(device);
                 } else if device.class == Class::Disk {
-                    let (features, config) = held.served.describe();
+                    let (features, config) = held.handle.describe();
                     xen.resize_disk(device, disk_offer(features, &config).sectors);
                 }
             }
@@ -181,10 +183,10 @@ impl XenDevices {
                         limited!(warn, ?device, %error, "KVM refuses a port of a Xen guest's device");
                         return false;
                     }
-                    held.served.connect(queues, features);
+                    held.handle.connect(queues, features);
                     true
                 }
-                Step::Disconnect => held.served.disconnect(),
+                Step::Disconnect => held.handle.disconnect(),
             });
             if xen.remove_closed(device) {
                 (self.on_eject)();
@@ -197,18 +199,18 @@ impl XenDevices {
     }
 
     /// Has KVM pass on what the guest sends to the device's ports.
-    fn listen(&self, held: &XenDevice, listen: Listen<'_>) -> io::Result<()> {
-        for (ring, kick) in held.rings.iter().zip(held.served.kicks()) {
+    fn listen(&self, held: &XenDevice, listen: PortBinder<'_>) -> io::Result<()> {
+        for (ring, kick) in held.rings.iter().zip(held.handle.kicks()) {
             let is_shared = held.rings.iter().filter(|other| other.port == ring.port).count() > 1;
             self.events.turn(ring.port, ring.vcpu);
-            listen(ring.port, if is_shared { held.served.kick_all() } else { kick })?;
+            listen(ring.port, if is_shared { held.handle.kick_all() } else { kick })?;
         }
         Ok(())
     }
 
     /// The queues and virtio's features for what a guest uses.
     fn queues(&self, held: &XenDevice, connection: &Connection) -> (Vec<ForeignQueue>, u64) {
-        let (offered, _) = held.served.describe();
+        let (offered, _) = held.handle.describe();
         let rings = connection.rings.iter().enumerate();
         let queues = rings.map(|(index, ring)| {
             let (grants, reference) = (Arc::clone(&self.grants), ring.reference);
@@ -232,7 +234,7 @@ impl XenDevices {
     }
 
     pub(super) fn save(&self) -> Vec<StateSection> {
-        self.all().iter().map(|held| held.served.save(held.device.number)).collect()
+        self.all().iter().map(|held| held.handle.save(held.device.number)).collect()
     }
 
     /// Restores the devices of this guest. KVM hears of their ports by [`resume`](Self::resume).
@@ -254,13 +256,13 @@ impl XenDevices {
                 held.rings.clear();
                 None
             };
-            held.served.restore(device.number, state, connected).map_err(mismatch)?;
+            held.handle.restore(device.number, state, connected).map_err(mismatch)?;
         }
         Ok(())
     }
 
     /// After an arrival, before the guest goes on.
-    pub(super) fn resume(&self, listen: Listen<'_>) -> io::Result<()> {
+    pub(super) fn resume(&self, listen: PortBinder<'_>) -> io::Result<()> {
         self.has_arrived.store(true, Ordering::SeqCst);
         self.all().iter().try_for_each(|held| self.listen(held, listen))
     }

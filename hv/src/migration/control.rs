@@ -2,9 +2,10 @@
 
 use std::io;
 use std::net::{Shutdown, TcpStream};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use vmm_sys_util::eventfd::EventFd;
 
 /// Why a migration cannot be controlled so at this point.
@@ -52,7 +53,7 @@ impl SourceControl {
     }
 
     fn flags(&self) -> MutexGuard<'_, SourceFlags> {
-        self.state.flags.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.flags.lock()
     }
 
     /// Cancels the migration at once, also while it waits for the network.
@@ -97,9 +98,7 @@ impl SourceControl {
 
     /// Sleeps for this long, or until the migration is cancelled.
     pub(super) fn wait(&self, time: Duration) {
-        let flags = self.flags();
-        let wait = self.state.changed.wait_timeout_while(flags, time, |flags| !flags.cancelled);
-        drop(wait);
+        self.state.changed.wait_while_for(&mut self.flags(), |flags| !flags.cancelled, time);
     }
 }
 
@@ -135,7 +134,7 @@ impl DestinationControl {
     }
 
     fn flags(&self) -> MutexGuard<'_, DestinationFlags> {
-        self.state.flags.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.flags.lock()
     }
 
     /// The controller has decided that this VMM runs the guest, under this epoch.

@@ -16,20 +16,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use drover_proto::agent::v1::{MigrationProgress, MigrationRole, ObservedMigration};
+use drover_vmm_api::sockets::CONNECT_TIMEOUT;
 
 use super::destination_machine::{
     DestinationAction, DestinationEvent, DestinationMachine, DestinationState,
 };
-use super::features::Shape;
-use super::link::{Link, Received, decode_reason, protocol_error, wait_for};
+use super::encryption;
+use super::link::{IncomingMessage, Link, decode_reason, protocol_error, wait_for};
 use super::low_priority::LowPriorityGuard;
-use super::seal;
-use super::wire::{self, CONNECTIONS_MAX, Hello, MessageKind, Sent};
-use super::{
-    CONNECT_TIMEOUT, DestinationControl, IDLE_TIMEOUT, LISTEN_TIMEOUT, MigrationError, Observer,
-    pages,
-};
-use crate::machine::migratable::{MigratableVm, RestorePurpose};
+use super::wire::{self, CONNECTIONS_MAX, Hello, MessageKind, TransferTotals};
+use super::{DestinationControl, IDLE_TIMEOUT, LISTEN_TIMEOUT, MigrationError, Observer, pages};
+use crate::migratable::{MigratableVm, RestorePurpose, Shape};
 use crate::state;
 use disks::DestinationDisks;
 use inbox::Inbox;
@@ -50,7 +47,7 @@ pub struct DestinationConfig {
     pub token: String,
     /// The shape of the machine that waits for the guest.
     pub shape: Shape,
-    /// Most connections. The source may offer fewer. See [`super::connections`].
+    /// Most connections. The source may offer fewer. See [`drover_vmm_api::sockets::connections`].
     pub connections: u16,
 }
 
@@ -297,7 +294,7 @@ impl DestinationSession<'_, '_> {
 
     fn greet(&mut self) -> Result<DestinationEvent, MigrationError> {
         let token = self.config.token.clone();
-        if let Err(why) = seal::as_destination(self.link()?, &token) {
+        if let Err(why) = encryption::as_destination(self.link()?, &token) {
             return Ok(self.reject(&why));
         }
         let message = match self.link()?.receive_first(MessageKind::Hello, HELLO_TIMEOUT) {
@@ -447,7 +444,8 @@ impl DestinationSession<'_, '_> {
                     self.vm.redirect_traffic();
                 }
                 MessageKind::State => {
-                    let (sent, image) = Sent::decode(&message.payload).map_err(protocol_error)?;
+                    let (sent, image) =
+                        TransferTotals::decode(&message.payload).map_err(protocol_error)?;
                     self.wait_for_total(&inbox, sent, true)?;
                     self.image = image.to_vec();
                     return Ok(DestinationEvent::StateReceived);
@@ -465,7 +463,7 @@ impl DestinationSession<'_, '_> {
     }
 
     /// The next message on the first connection. Fails as soon as a further connection fails.
-    fn next_message(&mut self, inbox: &Inbox) -> Result<Received, MigrationError> {
+    fn next_message(&mut self, inbox: &Inbox) -> Result<IncomingMessage, MigrationError> {
         if self.receivers()?.are_none() {
             return self.link()?.receive(IDLE_TIMEOUT);
         }
@@ -480,7 +478,7 @@ impl DestinationSession<'_, '_> {
     fn wait_for_total(
         &mut self,
         inbox: &Inbox,
-        sent: Sent,
+        sent: TransferTotals,
         last: bool,
     ) -> Result<(), MigrationError> {
         let alone = self.receivers()?.are_none();

@@ -25,20 +25,20 @@ pub struct Handover {
 }
 
 /// A hand-over that is prepared under the other name.
-pub(super) struct Prepared {
+pub(super) struct PreparedHandover {
     directory: File,
     path: PathBuf,
 }
 
 impl Handover {
     /// Writes the content under the other name, durably.
-    pub(super) fn prepare(&self, state_dir: &Path) -> io::Result<Prepared> {
+    pub(super) fn prepare(&self, state_dir: &Path) -> io::Result<PreparedHandover> {
         let mut file = File::create(state_dir.join(NAME_PREPARED))?;
         file.write_all(&serde_json::to_vec(self)?)?;
         file.sync_all()?;
         let directory = File::open(state_dir)?;
         directory.sync_all()?;
-        Ok(Prepared { directory, path: state_dir.to_owned() })
+        Ok(PreparedHandover { directory, path: state_dir.to_owned() })
     }
 
     /// Reads `handover.json`, if it exists.
@@ -51,7 +51,7 @@ impl Handover {
     }
 }
 
-impl Prepared {
+impl PreparedHandover {
     /// Renames the file to `handover.json`, durably.
     pub(super) fn commit(&self) -> io::Result<()> {
         fs::rename(self.path.join(NAME_PREPARED), self.path.join(NAME))?;

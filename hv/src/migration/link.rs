@@ -29,7 +29,7 @@ pub(super) struct Link {
 
 /// A received message. The payload of PAGES and DISK was not read yet.
 #[derive(Debug)]
-pub(super) struct Received {
+pub(super) struct IncomingMessage {
     pub(super) kind: MessageKind,
     /// Empty for PAGES and DISK.
     pub(super) payload: Vec<u8>,
@@ -184,7 +184,7 @@ impl Link {
     }
 
     /// Receives a message. Fails when the peer sends nothing for `timeout`.
-    pub(super) fn receive(&mut self, timeout: Duration) -> Result<Received, MigrationError> {
+    pub(super) fn receive(&mut self, timeout: Duration) -> Result<IncomingMessage, MigrationError> {
         self.receive_if(|_| true, timeout)
     }
 
@@ -193,7 +193,7 @@ impl Link {
         &mut self,
         wanted: impl Fn(MessageKind) -> bool,
         timeout: Duration,
-    ) -> Result<Received, MigrationError> {
+    ) -> Result<IncomingMessage, MigrationError> {
         self.stream.set_read_timeout(Some(timeout)).map_err(MigrationError::link("receiving"))?;
         let mut header = [0; HEADER_BYTES];
         self.receive_exact(&mut header)?;
@@ -207,7 +207,7 @@ impl Link {
             payload.resize(length, 0);
             self.receive_exact(&mut payload)?;
         }
-        Ok(Received { kind, payload, length, connections })
+        Ok(IncomingMessage { kind, payload, length, connections })
     }
 
     /// Receives the first message of an unauthenticated peer: other messages are refused by their
@@ -216,7 +216,7 @@ impl Link {
         &mut self,
         wanted: MessageKind,
         timeout: Duration,
-    ) -> Result<Received, MigrationError> {
+    ) -> Result<IncomingMessage, MigrationError> {
         self.receive_if(|kind| kind == wanted, timeout)
     }
 
@@ -234,7 +234,7 @@ impl Link {
         &mut self,
         wanted: MessageKind,
         timeout: Duration,
-    ) -> Result<Received, MigrationError> {
+    ) -> Result<IncomingMessage, MigrationError> {
         let message = self.receive(timeout)?;
         match message.kind {
             kind if kind == wanted => Ok(message),

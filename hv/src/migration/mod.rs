@@ -68,14 +68,13 @@ mod blocks;
 mod control;
 pub mod destination;
 pub mod destination_machine;
+mod encryption;
 mod failure_signal;
-mod features;
 mod handover;
 mod link;
 mod low_priority;
 pub(crate) mod pages;
 pub mod policy;
-mod seal;
 pub mod source;
 pub mod source_machine;
 pub mod wire;
@@ -86,27 +85,13 @@ use std::time::Duration;
 pub use control::{ControlError, DestinationControl, SourceControl};
 pub use destination::{DestinationConfig, DestinationOutcome, Incoming};
 pub use drover_types::MigrationLimits;
-pub use features::{DiskShape, FeatureWord, Shape, cpu_features, limit_features};
 pub use handover::{Handover, remove_handover};
-pub use seal::can_seal;
 pub use source::{SourceConfig, SourceOutcome};
 
-use crate::machine::migratable::MigratableError;
+use crate::migratable::MigratableError;
 use crate::state::StateError;
 use crate::virtio::blk::VolumeError;
 
-/// Most connections by default.
-const CONNECTIONS_DEFAULT_MAX: u16 = 4;
-
-/// How many connections this host can use: one for each processor, at most 4. With one processor a
-/// second thread would not help.
-pub fn connections() -> u16 {
-    let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    u16::try_from(processors).unwrap_or(u16::MAX).min(CONNECTIONS_DEFAULT_MAX)
-}
-
-/// Longest wait for a connection to be made.
-pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest time without any progress of a connection while the guest runs. A network failure of ten
 /// seconds is survived, as TCP transmits again after 12.6 s at most.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(20);

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use drover_types::{FieldError, MigrationLimits, MigrationRequest};
 
-use crate::machine::SLOWDOWN_MAX;
+use crate::migratable::SLOWDOWN_MAX;
 
 /// Most passes over disks alone, and the part of `rounds_max` that they may use.
 const DISK_ROUNDS_MAX: u32 = 8;

@@ -15,23 +15,23 @@ use std::time::{Duration, Instant};
 
 use drover_proto::agent::v1::{MigrationProgress, MigrationRole, ObservedMigration};
 use drover_proto::v1::{MigrationPhase, MigrationReport};
+use drover_vmm_api::sockets::CONNECT_TIMEOUT;
 
 use super::blocks::DiskPass;
-use super::features::Shape;
-use super::handover::{Handover, Prepared, remove_handover};
+use super::encryption;
+use super::handover::{Handover, PreparedHandover, remove_handover};
 use super::link::{Link, protocol_error};
 use super::low_priority::LowPriorityGuard;
 use super::pages::{self, Batches};
 use super::policy::{self, CopyProgress, Decision, DiskDecision, StopReason};
-use super::seal;
 use super::source_machine::{SourceAction, SourceEvent, SourceMachine, SourceState};
-use super::wire::{self, CONNECTIONS_MAX, EXTENTS_NONE, Hello, Join, MessageKind, Sent};
+use super::wire::{self, CONNECTIONS_MAX, EXTENTS_NONE, Hello, Join, MessageKind, TransferTotals};
 use super::{
-    CONNECT_TIMEOUT, IDLE_TIMEOUT, MigrationError, MigrationLimits, Observer, READY_TIMEOUT,
-    RUNNING_TIMEOUT, SourceControl,
+    IDLE_TIMEOUT, MigrationError, MigrationLimits, Observer, READY_TIMEOUT, RUNNING_TIMEOUT,
+    SourceControl,
 };
-use crate::machine::migratable::MigratableVm;
 use crate::memory::{DirtyPages, PAGE_BYTES};
+use crate::migratable::{MigratableVm, Shape};
 use crate::state;
 use disks::SourceDisks;
 use senders::{BufferPool, DataMessage, Senders};
@@ -63,7 +63,7 @@ pub struct SourceConfig {
     pub to_epoch: u64,
     /// The bounds of the migration.
     pub limits: MigrationLimits,
-    /// Most connections. The destination may accept fewer. See [`super::connections`].
+    /// Most connections. The destination may accept fewer. See [`drover_vmm_api::sockets::connections`].
     pub connections: u16,
     /// The directory for `handover.json`.
     pub state_dir: PathBuf,
@@ -178,7 +178,7 @@ struct CopyTotals {
     passes: u32,
     /// Passes over memory.
     memory_passes: u32,
-    sent: Sent,
+    sent: TransferTotals,
     remaining_before: Option<u64>,
     /// Bytes a second, measured over the last pass.
     rate: u64,
@@ -189,7 +189,7 @@ struct Pause {
     start: Instant,
     /// The end of the last part that was measured.
     lap: Instant,
-    prepared: Prepared,
+    prepared: PreparedHandover,
     image: Vec<u8>,
     last: DirtyPages,
     /// Time for saving the state.
@@ -670,7 +670,7 @@ impl SourceSession<'_, '_> {
             if !batch.runs.is_empty() {
                 self.report.pages_sent += batch.data_bytes as u64 / PAGE_BYTES;
                 let pages = batch.runs.iter().map(|run| u64::from(run.pages)).sum();
-                self.totals.sent.add(Sent { pages, disk_bytes: 0 });
+                self.totals.sent.add(TransferTotals { pages, disk_bytes: 0 });
                 let message = DataMessage::pages(batch);
                 pacer.sent += message.bytes();
                 self.send_data(message)?;
@@ -724,7 +724,7 @@ impl SourceSession<'_, '_> {
             }
         };
         self.control.add_socket(link.handle()?);
-        seal::as_source(&mut link, &self.config.token)?;
+        encryption::as_source(&mut link, &self.config.token)?;
         Ok(link)
     }
 
@@ -817,7 +817,7 @@ impl SourceSession<'_, '_> {
 
     /// Counts bytes of disks that were sent, and asks for an acknowledgement from time to time.
     fn count_disk_bytes(&mut self, bytes: u64) -> Result<(), MigrationError> {
-        self.totals.sent.add(Sent { pages: 0, disk_bytes: bytes });
+        self.totals.sent.add(TransferTotals { pages: 0, disk_bytes: bytes });
         self.unacknowledged += bytes;
         if self.unacknowledged >= ROUND_BYTES { self.request_round_ack() } else { Ok(()) }
     }

@@ -1,7 +1,8 @@
 //! The messages between source and destination, as specified in `docs/migration-format.md`.
 
-use super::features::{DISKS_MAX, Shape};
 use crate::memory::PAGE_BYTES;
+use crate::migratable::Shape;
+use crate::migratable::shape::DISKS_MAX;
 use crate::state::{Decoder, Encoder, STATE_BYTES_MAX, StateError};
 
 /// The protocol's version, which must be the same at both sides.
@@ -107,8 +108,8 @@ impl MessageKind {
             Self::Join => JOIN_BYTES_MAX,
             Self::Welcome => 1 + DISKS_MAX,
             Self::Seal => SEAL_BYTES,
-            Self::Round | Self::RoundAck => 4 + Sent::BYTES,
-            Self::State => Sent::BYTES + STATE_BYTES_MAX,
+            Self::Round | Self::RoundAck => 4 + TransferTotals::BYTES,
+            Self::State => TransferTotals::BYTES + STATE_BYTES_MAX,
             Self::Rehearsal => STATE_BYTES_MAX,
             Self::Ready
             | Self::Commit
@@ -404,14 +405,14 @@ pub fn decode_welcome(payload: &[u8], disks: usize) -> Result<Vec<bool>, StateEr
 
 /// The total that was sent since HELLO over all connections, including zeros. Both sides count it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Sent {
+pub struct TransferTotals {
     /// Pages of memory.
     pub pages: u64,
     /// Bytes of disks.
     pub disk_bytes: u64,
 }
 
-impl Sent {
+impl TransferTotals {
     /// The encoding's length.
     pub const BYTES: usize = 16;
 
@@ -446,7 +447,7 @@ impl Sent {
 }
 
 /// The payload of ROUND and ROUND_ACK: the number of the pass, and the total that was sent.
-pub fn encode_round(round: u32, sent: Sent) -> Vec<u8> {
+pub fn encode_round(round: u32, sent: TransferTotals) -> Vec<u8> {
     let mut out = Encoder::new();
     out.u32(round);
     out.raw(&sent.encode());
@@ -454,10 +455,10 @@ pub fn encode_round(round: u32, sent: Sent) -> Vec<u8> {
 }
 
 /// Reads the payload of ROUND or ROUND_ACK.
-pub fn decode_round(payload: &[u8]) -> Result<(u32, Sent), StateError> {
+pub fn decode_round(payload: &[u8]) -> Result<(u32, TransferTotals), StateError> {
     let mut fields = Decoder::new(payload);
     let round = fields.u32("round")?;
-    let (sent, _) = Sent::decode(fields.raw("round", Sent::BYTES)?)?;
+    let (sent, _) = TransferTotals::decode(fields.raw("round", TransferTotals::BYTES)?)?;
     fields.finish("round")?;
     Ok((round, sent))
 }
@@ -494,7 +495,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::migration::DiskShape;
+    use crate::migratable::DiskShape;
 
     fn hello() -> Hello {
         Hello {
@@ -520,7 +521,7 @@ mod tests {
             let _ = decode_reason(&bytes);
             let _ = decode_runs(&bytes, bytes.len() / RUN_BYTES, 4096);
             let _ = decode_extents(&bytes, bytes.len() / EXTENT_BYTES, 4096);
-            let _ = (decode_welcome(&bytes, 2), Sent::decode(&bytes));
+            let _ = (decode_welcome(&bytes, 2), TransferTotals::decode(&bytes));
             if let Some(header) = bytes.first_chunk() {
                 let _ = parse_header(*header);
             }
@@ -587,7 +588,7 @@ mod tests {
         assert_eq!(connections(&greeting(MessageKind::Welcome, 3, 4)), 4);
         assert_eq!(connections(&header(MessageKind::Welcome, 3)), 1, "an older side knows of one");
         assert_eq!(connections(&greeting(MessageKind::Hello, 3, u16::MAX)), CONNECTIONS_MAX);
-        let sent = Sent { pages: 9, disk_bytes: 1 << 40 };
+        let sent = TransferTotals { pages: 9, disk_bytes: 1 << 40 };
         assert_eq!(decode_round(&encode_round(3, sent)), Ok((3, sent)));
         assert_eq!(decode_welcome(&encode_welcome(&[true, false]), 2), Ok(vec![true, false]));
         assert!(decode_welcome(&encode_welcome(&[true]), 2).is_err());

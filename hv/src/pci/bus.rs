@@ -1,13 +1,14 @@
 //! The bus: routes accesses of the guest to the function at a port or an address.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+
+use parking_lot::RwLock;
 
 use super::chipset::{self, Chipset, FunctionId};
 use super::{CONFIG_PORT_END, CONFIG_PORT_START, HotPlug, SLOTS, Wiring};
-use crate::machine::migratable::{MachineState, StateSection};
-use crate::state::{self, StateError, kind};
+use crate::state::{self, MachineState, StateError, StateSection, kind};
 
 /// Mechanism #1: the address register's enable bit.
 const ADDRESS_ENABLE: u32 = 1 << 31;
@@ -83,14 +84,14 @@ impl PciBus {
     /// # Panics
     /// When the slot is taken, which the configuration's checks prevent.
     pub fn add(&self, slot: u8, function: Arc<dyn PciFunction>) {
-        let mut functions = self.functions.write().unwrap_or_else(PoisonError::into_inner);
+        let mut functions = self.functions.write();
         let before = functions[usize::from(slot)].replace(function);
         assert!(before.is_none(), "PCI slot {slot} is taken");
     }
 
     /// Takes the function out of a slot.
     pub fn remove(&self, slot: u8) {
-        let mut functions = self.functions.write().unwrap_or_else(PoisonError::into_inner);
+        let mut functions = self.functions.write();
         let gone = functions[usize::from(slot)].take();
         drop(functions);
         // Outside of the lock, as dropping a device waits for its worker.
@@ -99,14 +100,14 @@ impl PciBus {
 
     /// The slots that are taken, one bit each.
     fn slots(&self) -> u32 {
-        let functions = self.functions.read().unwrap_or_else(PoisonError::into_inner);
+        let functions = self.functions.read();
         let taken = (0..SLOTS).filter(|slot| functions[usize::from(*slot)].is_some());
         taken.fold(0, |slots, slot| slots | 1 << slot)
     }
 
     /// The functions, with their ids.
     fn each(&self) -> impl Iterator<Item = (u32, Arc<dyn PciFunction>)> {
-        let functions = self.functions.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let functions = self.functions.read().clone();
         let first = (0..).zip(functions).filter_map(|(slot, function)| Some((slot, function?)));
         first.chain(self.further.iter().map(|(id, function)| (id.0, Arc::clone(function))))
     }
@@ -165,7 +166,7 @@ impl PciBus {
             let (_, function) = self.further.iter().find(|(other, _)| *other == id)?;
             return Some((Arc::clone(function), register));
         }
-        let functions = self.functions.read().unwrap_or_else(PoisonError::into_inner);
+        let functions = self.functions.read();
         Some((functions.get(slot as usize)?.clone()?, register))
     }
 
@@ -188,7 +189,7 @@ impl PciBus {
     }
 
     fn at(&self, address: u64, length: usize) -> Option<(Arc<dyn PciFunction>, u64)> {
-        let functions = self.functions.read().unwrap_or_else(PoisonError::into_inner);
+        let functions = self.functions.read();
         functions.iter().flatten().find_map(|function| {
             let (start, bytes) = function.window()?;
             let offset = address.checked_sub(start)?;

@@ -5,13 +5,12 @@
 //! functions have registers that firmware sets, and do nothing with them: all memory can be written
 //! from the beginning, interrupts are MSI-X only, and the power management's ports are fixed.
 
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 
 use super::PciFunction;
 use super::config::{ClassCode, ConfigSpace, Identity, command};
-use crate::machine::migratable::{MachineState, StateSection};
-use crate::machine::ports;
-use crate::state::{self, StateError, kind};
+use crate::platform::ports;
+use crate::state::{self, MachineState, StateError, StateSection, kind};
 
 /// By this subsystem firmware finds out that it runs on QEMU, or on a machine like it.
 const SUBSYSTEM: (u16, u16) = (0x1af4, 0x1100);
@@ -102,7 +101,7 @@ fn plain(
 
 impl PlainFunction {
     fn with<T>(&self, run: impl FnOnce(&mut ConfigSpace) -> T) -> T {
-        run(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        run(&mut self.0.lock())
     }
 }
 

@@ -25,8 +25,7 @@
 //! it has loaded its driver, or during a migration. So the VMM [raises it
 //! again](HotPlug::notify_again) until the guest has read [all events](HotPlug::unread_events).
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
+use parking_lot::{Mutex, MutexGuard};
 use vmm_sys_util::eventfd::EventFd;
 
 use super::HOT_PLUG_SLOTS;
@@ -74,7 +73,7 @@ impl HotPlug {
     }
 
     fn registers(&self) -> MutexGuard<'_, Registers> {
-        self.registers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.registers.lock()
     }
 
     fn raise(&self) {

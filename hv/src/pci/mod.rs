@@ -24,6 +24,7 @@ mod wiring;
 pub use bus::{PciBus, PciFunction, PciRestoreError};
 pub use chipset::Chipset;
 pub use config::{ClassCode, ConfigSpace, Identity, command};
+pub use drover_vmm_api::config::HOT_PLUG_SLOTS;
 pub use hot_plug::{HotPlug, REGISTER_BYTES as HOT_PLUG_REGISTER_BYTES};
 pub use kvm::KvmWiring;
 pub use msix::{MSIX_CAPABILITY_BYTES, Msix};
@@ -43,8 +44,6 @@ pub const CONFIG_PORT_START: u16 = 0xcf8;
 pub const CONFIG_PORT_END: u16 = 0xd00;
 /// Slots of the bus, the host bridge's included.
 pub const SLOTS: u8 = 32;
-/// Slots with hot-plug. The functions that a machine always has lie below.
-pub const HOT_PLUG_SLOTS: std::ops::RangeInclusive<u8> = 16..=31;
 /// Size of each function's window, bytes.
 pub const WINDOW_BYTES: u64 = 0x8000;
 /// Where a slot's window begins after power-on. They are 1 MiB apart, so that dumps are easy to

@@ -2,8 +2,9 @@
 //! an eventfd.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use vmm_sys_util::eventfd::EventFd;
 
 use super::{MsiMessage, Wiring};
@@ -82,7 +83,7 @@ impl Msix {
     }
 
     fn table(&self) -> MutexGuard<'_, VectorTable> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock()
     }
 
     /// How many vectors there are.

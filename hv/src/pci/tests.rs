@@ -3,8 +3,7 @@
 use std::sync::Mutex;
 
 use super::*;
-use crate::machine::migratable::{MachineState, StateSection};
-use crate::state::{self, Decoder, Encoder, StateError, kind};
+use crate::state::{self, Decoder, Encoder, MachineState, StateError, StateSection, kind};
 use std::sync::Arc;
 use vmm_sys_util::eventfd::EventFd;
 

@@ -38,8 +38,7 @@ use std::time::{Duration, Instant};
 
 use uuid::Uuid;
 
-use crate::machine::migratable::{MigratableError, MigratableVm, RestorePurpose};
-use crate::migration::Shape;
+use crate::migratable::{MigratableError, MigratableVm, RestorePurpose, Shape};
 use crate::state::{self, StateError};
 use crate::virtio::blk::{Volume, VolumeError};
 use format::{Header, Stage};
@@ -218,7 +217,7 @@ impl SaveControl {
 
 /// The size of a saved state, and the time for saving or restoring it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Saved {
+pub struct SaveStats {
     /// Pages of memory that are not zero.
     pub pages: u64,
     /// Length in the file, from its beginning.
@@ -227,7 +226,7 @@ pub struct Saved {
     pub took: Duration,
 }
 
-impl Saved {
+impl SaveStats {
     fn new(header: &Header, began: Instant) -> Self {
         let bytes = format::RECORDS_START + header.record_bytes;
         Self { pages: header.pages, bytes, took: began.elapsed() }
@@ -238,7 +237,7 @@ impl Saved {
 #[derive(Debug)]
 pub enum SaveOutcome {
     /// The state is on disk. The machine stays paused for good.
-    Saved(Saved),
+    Saved(SaveStats),
     /// The guest runs on as if nothing had been requested.
     Failed(SaveError),
     /// The save failed, and the guest could not be resumed: the machine is lost.
@@ -271,7 +270,7 @@ fn try_save(
     shape: &Shape,
     path: &Path,
     control: &SaveControl,
-) -> Result<Saved, SaveError> {
+) -> Result<SaveStats, SaveError> {
     let began = Instant::now();
     let target = Volume::open(path, false)?;
     let header = Header {
@@ -306,7 +305,7 @@ fn try_save(
         return Err(SaveError::Cancelled);
     }
     write::commit(&target, &complete)?;
-    let saved = Saved::new(&complete, began);
+    let saved = SaveStats::new(&complete, began);
     tracing::info!(?saved, path = %path.display(), "the guest is saved");
     Ok(saved)
 }
@@ -315,7 +314,7 @@ fn try_save(
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RestoreOutcome {
     /// The machine has the saved state and can be resumed.
-    Restored(Saved),
+    Restored(SaveStats),
     /// The state was restored before, so that the domain has to boot. The machine is unchanged.
     RestoredBefore,
 }
@@ -340,7 +339,7 @@ pub fn restore(
     let state = read::read(&target, &header, shape, vm.memory(), &may_go_on)?;
     vm.restore_state(state, RestorePurpose::File)?;
     write::mark_restored(&target, &header).map_err(RestoreError::MarkRestored)?;
-    let saved = Saved::new(&header, began);
+    let saved = SaveStats::new(&header, began);
     tracing::info!(?saved, path = %path.display(), "the guest is restored from its saved state");
     Ok(RestoreOutcome::Restored(saved))
 }

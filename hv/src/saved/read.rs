@@ -8,10 +8,10 @@ use super::format::{
 };
 use super::write::CHUNK_BYTES;
 use super::{RestoreError, StateFile};
-use crate::machine::migratable::MachineState;
 use crate::memory::GuestMemory;
-use crate::migration::{Shape, wire};
-use crate::state::{self, Decoder, StateError};
+use crate::migratable::Shape;
+use crate::migration::wire;
+use crate::state::{self, Decoder, MachineState, StateError};
 
 /// Reads the header of a complete state of this domain; `None` when the state was restored before.
 pub(super) fn open(target: &dyn StateFile, uid: &str) -> Result<Option<Header>, RestoreError> {

@@ -2,14 +2,14 @@
 
 use std::cell::{Cell, RefCell};
 
+use drover_vmm_api::cpu::FeatureWord;
 use proptest::prelude::*;
 use vm_memory::{Bytes, GuestAddress};
 
 use super::*;
-use crate::machine::migratable::MachineState;
 use crate::memory::{self, GuestMemory, PAGE_BYTES};
-use crate::migration::{DiskShape, FeatureWord};
-use crate::state::kind;
+use crate::migratable::DiskShape;
+use crate::state::{MachineState, kind};
 
 const PAGES: u64 = 640;
 const SECTOR_BYTES: usize = 512;
@@ -221,8 +221,8 @@ fn an_incomplete_state_is_never_restored() {
 /// state.
 #[test]
 fn a_state_that_cannot_be_completed_is_withdrawn() {
-    struct Fails<'a>(&'a Disk, Cell<bool>);
-    impl StateFile for Fails<'_> {
+    struct FailingDisk<'a>(&'a Disk, Cell<bool>);
+    impl StateFile for FailingDisk<'_> {
         fn bytes(&self) -> u64 {
             self.0.bytes()
         }
@@ -238,7 +238,7 @@ fn a_state_that_cannot_be_completed_is_withdrawn() {
     }
     let disk = Disk::new(complete_state());
     let header = read::open(&disk, "the-domain").unwrap().unwrap();
-    let fails = Fails(&disk, Cell::new(true));
+    let fails = FailingDisk(&disk, Cell::new(true));
     assert!(matches!(write::commit(&fails, &header), Err(SaveError::Write { .. })));
     assert!(matches!(read_from(&disk.cut(0)), Err(RestoreError::Incomplete)));
 }

@@ -8,8 +8,9 @@ use super::format::{
 };
 use super::{ROOM_BYTES, SaveError, StateFile};
 use crate::memory::GuestMemory;
+use crate::migratable::Shape;
 use crate::migration::pages::{self, Batches};
-use crate::migration::{Shape, wire};
+use crate::migration::wire;
 use crate::state::Encoder;
 
 /// Length and alignment of each write.

@@ -23,8 +23,9 @@ mod mode;
 mod tests;
 pub mod viewer;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::firmware::PcPorts;
@@ -56,7 +57,7 @@ impl Screen {
 
     /// Locked for as long as a picture is read or packed: only other viewers wait for it.
     fn canvas(&self) -> MutexGuard<'_, Canvas> {
-        self.canvas.lock().unwrap_or_else(PoisonError::into_inner)
+        self.canvas.lock()
     }
 
     /// A place among the viewers, if one is free.

@@ -24,8 +24,8 @@ use super::{Screen, mode};
 use crate::firmware::PcPorts;
 use crate::firmware::fw_cfg::RAMFB;
 use crate::firmware::keyboard::{DATA, STATUS};
-use crate::machine::power::LevelLine;
 use crate::memory::{self, GuestMemory};
+use crate::platform::LevelLine;
 
 const START: u64 = 0x10_0000;
 

@@ -6,13 +6,14 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use drover_proto::v1::ScreenOutput;
 use drover_rfb::handshake::{self, ServerInit};
 use drover_rfb::{ClientMessage, Output, PixelFormat, Rectangle, RfbError, encoding};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::AsyncRead;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -39,13 +40,13 @@ const KEY_TIME_MAX: Duration = Duration::from_secs(1);
 const KEY_PAUSE: Duration = Duration::from_millis(10);
 
 /// The present machine's devices; `None` when there is no machine at the moment.
-pub type FindPc = Box<dyn Fn() -> Option<Arc<PcPorts>> + Send + Sync>;
+pub type PcLookup = Box<dyn Fn() -> Option<Arc<PcPorts>> + Send + Sync>;
 
 /// A viewer's connection.
 pub struct Viewer {
     source: Arc<Source>,
     output: mpsc::Sender<Result<ScreenOutput, Status>>,
-    wishes: Mutex<Wishes>,
+    requests: Mutex<ViewerRequests>,
     /// There are new wishes.
     asked: Notify,
     /// A key was typed, and the picture will change.
@@ -54,7 +55,7 @@ pub struct Viewer {
 
 struct Source {
     screen: Arc<Screen>,
-    pc: FindPc,
+    pc: PcLookup,
 }
 
 /// Sends messages in pieces, so that other calls have their turn.
@@ -74,7 +75,7 @@ impl Output for Pieces<'_> {
 
 /// What a viewer has asked for since the last update.
 #[derive(Default)]
-struct Wishes {
+struct ViewerRequests {
     format: Option<PixelFormat>,
     encodings: Option<Vec<i32>>,
     /// It waits for an update.
@@ -93,20 +94,20 @@ impl Viewer {
     /// A viewer that gets its messages by `output`.
     pub fn new(
         screen: Arc<Screen>,
-        pc: FindPc,
+        pc: PcLookup,
         output: mpsc::Sender<Result<ScreenOutput, Status>>,
     ) -> Self {
         Self {
             source: Arc::new(Source { screen, pc }),
             output,
-            wishes: Mutex::default(),
+            requests: Mutex::default(),
             asked: Notify::new(),
             typed: Notify::new(),
         }
     }
 
-    fn wishes(&self) -> MutexGuard<'_, Wishes> {
-        self.wishes.lock().unwrap_or_else(PoisonError::into_inner)
+    fn requests(&self) -> MutexGuard<'_, ViewerRequests> {
+        self.requests.lock()
     }
 
     /// Serves the viewer until it goes, or `gone` returns. Then the last message is complete.
@@ -168,14 +169,14 @@ impl Viewer {
     ) -> Result<(), RfbError> {
         loop {
             match ClientMessage::read(from).await? {
-                ClientMessage::SetPixelFormat(format) => self.wishes().format = Some(format),
-                ClientMessage::SetEncodings(list) => self.wishes().encodings = Some(list),
+                ClientMessage::SetPixelFormat(format) => self.requests().format = Some(format),
+                ClientMessage::SetEncodings(list) => self.requests().encodings = Some(list),
                 // All of the screen: viewers ask for parts only to get them again.
                 ClientMessage::UpdateRequest { incremental, .. } => {
-                    let mut wishes = self.wishes();
-                    wishes.update = true;
-                    wishes.whole |= !incremental;
-                    drop(wishes);
+                    let mut requests = self.requests();
+                    requests.update = true;
+                    requests.whole |= !incremental;
+                    drop(requests);
                     self.asked.notify_one();
                 }
                 ClientMessage::Key { down, symbol, scan_code } => {
@@ -228,7 +229,7 @@ impl Viewer {
         let mut gone = pin!(gone);
         let mut pause = FRAME_TIME;
         loop {
-            let Some(wishes) = self.take_wishes() else {
+            let Some(requests) = self.take_requests() else {
                 tokio::select! {
                     () = &mut gone => return Ok(()),
                     () = self.asked.notified() => continue,
@@ -238,7 +239,7 @@ impl Viewer {
             // Reading and packing a picture takes milliseconds, which the API's thread has not.
             let source = Arc::clone(&self.source);
             let updated = tokio::task::spawn_blocking(move || {
-                let messages = painter.update(&source, wishes);
+                let messages = painter.update(&source, requests);
                 (painter, messages)
             });
             let messages;
@@ -248,7 +249,7 @@ impl Viewer {
                 Pieces(&self.output).send(message).await?;
             }
             if is_empty {
-                self.wishes().update = true;
+                self.requests().update = true;
                 pause = IDLE_TIME.min(pause * 3 / 2);
             } else {
                 pause = FRAME_TIME;
@@ -262,9 +263,9 @@ impl Viewer {
     }
 
     /// What the viewer wants, if it waits for an update.
-    fn take_wishes(&self) -> Option<Wishes> {
-        let mut wishes = self.wishes();
-        wishes.update.then(|| std::mem::take(&mut *wishes))
+    fn take_requests(&self) -> Option<ViewerRequests> {
+        let mut requests = self.requests();
+        requests.update.then(|| std::mem::take(&mut *requests))
     }
 }
 
@@ -292,13 +293,13 @@ struct Painter {
 
 impl Painter {
     /// The messages that answer a request; none when nothing has changed.
-    fn update(&mut self, source: &Source, wishes: Wishes) -> Vec<Vec<u8>> {
+    fn update(&mut self, source: &Source, requests: ViewerRequests) -> Vec<Vec<u8>> {
         let mut messages = Vec::new();
-        if let Some(format) = wishes.format {
+        if let Some(format) = requests.format {
             self.encoder.format = format;
         }
         let mut tells_size = false;
-        if let Some(encodings) = wishes.encodings {
+        if let Some(encodings) = requests.encodings {
             let has = |number| encodings.contains(&number);
             self.encoder.set_tight(has(encoding::TIGHT));
             self.resizes = has(encoding::DESKTOP_SIZE);
@@ -308,7 +309,7 @@ impl Painter {
                 messages.push(remark(Rectangle::NONE, encoding::EXTENDED_KEYS));
             }
         }
-        if wishes.whole {
+        if requests.whole {
             self.seen = 0;
         }
         let canvas = source.canvas();

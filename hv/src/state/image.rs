@@ -2,7 +2,26 @@
 
 use super::kind::SectionKind;
 use super::{Decoder, Encoder, SECTION_BYTES_MAX, SECTIONS_MAX, STATE_BYTES_MAX, StateError};
-use crate::machine::migratable::{MachineState, StateSection};
+
+/// The state of one part of the machine, in that part's own format.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StateSection {
+    /// The part's name: `vm`, `vcpu`, `serial`, `pci`, `virtio-net` ….
+    pub kind: String,
+    /// Which one of several: a vCPU's index, a PCI slot.
+    pub instance: u32,
+    /// Version of the format of `data`, from 1. Unknown versions are refused.
+    pub version: u32,
+    /// The state, little endian.
+    pub data: Vec<u8>,
+}
+
+/// The state of a paused machine without its memory and disks.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct MachineState {
+    /// The parts. Each pair of `kind` and `instance` occurs once.
+    pub sections: Vec<StateSection>,
+}
 
 const MAGIC: [u8; 8] = *b"DROVSTAT";
 /// The format's major version. Images with another one are refused.

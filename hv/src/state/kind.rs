@@ -1,7 +1,7 @@
 //! The kinds of sections. A number is never reused for another kind.
 
 /// The kind of a section. The numbers are part of the format; the names are those of
-/// [`StateSection::kind`](crate::machine::migratable::StateSection::kind).
+/// [`StateSection::kind`](crate::state::StateSection::kind).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct SectionKind {
     /// The number in the image.

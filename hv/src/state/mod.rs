@@ -13,7 +13,9 @@ pub mod kind;
 mod tests;
 
 pub use codec::{Decoder, Encoder};
-pub use image::{FORMAT_MAJOR, FORMAT_MINOR, decode, encode, fields, find, section};
+pub use image::{
+    FORMAT_MAJOR, FORMAT_MINOR, MachineState, StateSection, decode, encode, fields, find, section,
+};
 pub use kind::SectionKind;
 
 /// Longest state image, bytes. Eight vCPUs and a dozen devices need less than 200 KiB.

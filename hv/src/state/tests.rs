@@ -3,7 +3,6 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::machine::migratable::{MachineState, StateSection};
 
 fn states() -> impl Strategy<Value = MachineState> {
     let one = (

@@ -2,9 +2,9 @@
 
 use std::io;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use vmm_sys_util::eventfd::EventFd;
 
 use super::{DrainTimeout, Event, GuestQueue, Interrupt, Turn, TurnEnd, Violation, VirtioDevice};
@@ -97,7 +97,7 @@ impl Core {
     /// Takes the lock, for all threads but the worker.
     pub(super) fn lock(&self) -> MutexGuard<'_, TransportState> {
         self.waiting.fetch_add(1, Ordering::SeqCst);
-        let inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        let inner = self.inner.lock();
         self.waiting.fetch_sub(1, Ordering::SeqCst);
         inner
     }
@@ -107,9 +107,9 @@ impl Core {
         while self.waiting.load(Ordering::SeqCst) > 0 {
             std::thread::yield_now();
         }
-        let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = self.inner.lock();
         while inner.paused && !inner.ended {
-            inner = self.resumed.wait(inner).unwrap_or_else(PoisonError::into_inner);
+            self.resumed.wait(&mut inner);
         }
         if inner.ended { None } else { Some(inner) }
     }

@@ -8,10 +8,9 @@ use vmm_sys_util::eventfd::EventFd;
 
 use super::core::{TransportState, status};
 use super::interrupt::Events;
-use super::{Interrupt, Segment, Served, VirtioDevice};
-use crate::machine::migratable::{MachineState, StateSection};
+use super::{DeviceHandle, Interrupt, Segment, VirtioDevice};
 use crate::memory::GuestMemory;
-use crate::state::{self, StateError};
+use crate::state::{self, MachineState, StateError, StateSection};
 
 /// A ring that shows its requests as the chains of buffers that a virtio driver would have put into a queue, and turns
 /// what is written into them into its own answers. An error says how the guest broke the protocol, and stops the device.
@@ -47,7 +46,7 @@ pub(crate) struct ForeignQueue {
     pub(crate) port: u16,
 }
 
-impl Served {
+impl DeviceHandle {
     /// Makes a device that a guest reaches by foreign rings, once it is [connected](Self::connect).
     pub(crate) fn with_events(
         device: Box<dyn VirtioDevice>,

@@ -27,12 +27,12 @@ mod buffers;
 pub mod console;
 mod core;
 mod foreign;
+mod handle;
 mod interrupt;
 pub mod net;
 mod notifications;
 mod queue;
 pub mod rng;
-mod served;
 #[cfg(test)]
 mod tests;
 mod transport;
@@ -43,10 +43,10 @@ use std::os::fd::RawFd;
 use std::time::{Duration, Instant};
 
 pub(crate) use foreign::{ForeignQueue, ForeignRing};
+pub use handle::DeviceHandle;
 pub(crate) use interrupt::Events;
 pub use interrupt::Interrupt;
 pub use queue::{GuestQueue, Segment, Violation};
-pub use served::Served;
 pub use transport::VirtioPci;
 
 use crate::memory::GuestMemory;

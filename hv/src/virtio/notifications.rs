@@ -4,8 +4,9 @@
 
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use vmm_sys_util::eventfd::EventFd;
 
 use crate::pci::Wiring;
@@ -19,11 +20,11 @@ pub(super) const NOTIFY_STRIDE: u64 = 4;
 pub(super) struct Notifications {
     slot: u8,
     wiring: Arc<dyn Wiring>,
-    wired: Mutex<Wired>,
+    wired: Mutex<Registration>,
 }
 
 #[derive(Default)]
-struct Wired {
+struct Registration {
     /// Start of the window for which they are registered, if they are.
     at: Option<u64>,
     /// The function has left the bus: a vCPU that still accesses it registers nothing more.
@@ -39,7 +40,7 @@ impl Notifications {
     /// has put another window there, does no harm: the notification arrives as an ordinary write to
     /// the window, only slower.
     pub(super) fn wire(&self, kicks: &[EventFd], window: Option<u64>) {
-        let mut wired = self.wired.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut wired = self.wired.lock();
         if !wired.released {
             self.change(&mut wired, kicks, window);
         }
@@ -47,12 +48,12 @@ impl Notifications {
 
     /// Removes the ioeventfds for good.
     pub(super) fn release(&self, kicks: &[EventFd]) {
-        let mut wired = self.wired.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut wired = self.wired.lock();
         self.change(&mut wired, kicks, None);
         wired.released = true;
     }
 
-    fn change(&self, wired: &mut Wired, kicks: &[EventFd], window: Option<u64>) {
+    fn change(&self, wired: &mut Registration, kicks: &[EventFd], window: Option<u64>) {
         if wired.at == window {
             return;
         }

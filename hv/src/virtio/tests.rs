@@ -8,10 +8,10 @@ use proptest::prelude::*;
 use vm_memory::{Bytes, GuestAddress};
 
 use super::*;
-use crate::machine::migratable::MachineState;
 use crate::memory::{self, GuestMemory};
 use crate::pci::tests::TestWiring;
 use crate::pci::{PciFunction, WINDOW_BYTES, Wiring};
+use crate::state::MachineState;
 
 /// Memory of the test machines.
 pub(crate) const MEMORY_BYTES: u64 = 4 << 20;
@@ -438,8 +438,8 @@ fn needs_reset(driver: &TestDriver) -> bool {
 #[test]
 fn violations_stop_the_device_until_a_reset() {
     let mut driver = TestDriver::new(Box::new(Echo));
-    type Crime = fn(&mut TestDriver);
-    let crimes: [Crime; 7] = [
+    type Violation = fn(&mut TestDriver);
+    let crimes: [Violation; 7] = [
         // A chain that loops.
         |d| {
             d.descriptor(0, 0, (BUFFERS, 8, NEXT, 0));

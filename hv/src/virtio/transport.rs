@@ -2,9 +2,10 @@
 
 use std::io;
 use std::ops::Deref;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use virtio_bindings::virtio_config::VIRTIO_F_VERSION_1;
 use virtio_bindings::virtio_ring::{VIRTIO_RING_F_EVENT_IDX, VIRTIO_RING_F_INDIRECT_DESC};
 use virtio_queue::{Queue, QueueT};
@@ -12,11 +13,10 @@ use vm_memory::GuestAddress;
 
 use super::core::{TransportState, status};
 use super::notifications::{NOTIFY, NOTIFY_STRIDE, Notifications};
-use super::{Interrupt, Served, VirtioDevice};
-use crate::machine::migratable::{MachineState, StateSection};
+use super::{DeviceHandle, Interrupt, VirtioDevice};
 use crate::memory::GuestMemory;
 use crate::pci::{ConfigSpace, Identity, Msix, PciFunction, WINDOW_BYTES, Wiring, window_start};
-use crate::state::{self, Encoder, StateError, kind};
+use crate::state::{self, Encoder, MachineState, StateError, StateSection, kind};
 
 /// Where the structures lie in BAR 0's window.
 mod window {
@@ -44,7 +44,7 @@ mod cfg_type {
 
 /// A virtio device as a PCI function.
 pub struct VirtioPci {
-    served: Arc<Served>,
+    handle: Arc<DeviceHandle>,
     msix: Arc<Msix>,
     config: Mutex<ConfigSpace>,
     slot: u8,
@@ -63,10 +63,10 @@ impl std::fmt::Debug for VirtioPci {
 }
 
 impl Deref for VirtioPci {
-    type Target = Served;
+    type Target = DeviceHandle;
 
-    fn deref(&self) -> &Served {
-        &self.served
+    fn deref(&self) -> &DeviceHandle {
+        &self.handle
     }
 }
 
@@ -87,7 +87,7 @@ impl VirtioPci {
         // One vector for each queue, one for configuration changes.
         let msix = Arc::new(Msix::new(Arc::clone(&wiring), queues as u16 + 1)?);
         let interrupt = Interrupt::new(Arc::clone(&msix));
-        let served = Arc::new(Served::new(device, slot.into(), memory, interrupt)?);
+        let handle = Arc::new(DeviceHandle::new(device, slot.into(), memory, interrupt)?);
         let identity = Identity {
             vendor: PCI_VENDOR,
             device: 0x1040 + device_kind.number,
@@ -100,12 +100,12 @@ impl VirtioPci {
         let (pci_cap, msix_cap) = add_capabilities(&mut config, msix.vectors());
         let config = Mutex::new(config);
         let notifications = Notifications::new(slot, wiring);
-        Ok(Self { served, msix, config, slot, notifications, pci_cap, msix_cap, features })
+        Ok(Self { handle, msix, config, slot, notifications, pci_cap, msix_cap, features })
     }
 
     /// The device, which lives on when the function has left the bus.
-    pub fn served(&self) -> &Arc<Served> {
-        &self.served
+    pub fn handle(&self) -> &Arc<DeviceHandle> {
+        &self.handle
     }
 
     /// Its slot on the bus.
@@ -133,7 +133,7 @@ impl VirtioPci {
     }
 
     fn config(&self) -> MutexGuard<'_, ConfigSpace> {
-        self.config.lock().unwrap_or_else(PoisonError::into_inner)
+        self.config.lock()
     }
 
     fn read_at(&self, offset: u64, data: &mut [u8]) {

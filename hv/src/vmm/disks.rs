@@ -16,10 +16,10 @@ use drover_proto::vmm::v1::{
     disk,
 };
 use drover_types::FieldError;
+use drover_vmm_api::config::{DiskConfig, DiskLimits, FirmwareConfig, validate_limits};
 
 use super::supervisor::{Supervisor, VmPhase};
 use super::{Reply, VmmError};
-use crate::config::{DiskConfig, DiskLimits, FirmwareConfig, validate_limits};
 use crate::machine::MachineError;
 use crate::pci::HOT_PLUG_SLOTS;
 

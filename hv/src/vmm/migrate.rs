@@ -8,13 +8,14 @@ use drover_proto::agent::v1::{MigrationProgress, MigrationRole, ObservedMigratio
 use drover_proto::vmm::v1::{
     CancelMigrationRequest, PrepareIncomingRequest, StartMigrationRequest,
 };
+use drover_vmm_api::sockets::connections;
 
 use super::VmmError;
 use super::supervisor::{Supervisor, SupervisorEvent, VmPhase};
 use crate::machine::Machine;
 use crate::migration::{
     DestinationConfig, DestinationControl, DestinationOutcome, Incoming, SourceConfig,
-    SourceControl, SourceOutcome, connections, policy, source,
+    SourceControl, SourceOutcome, policy, source,
 };
 use crate::saved::SaveOutcome;
 use drover_types::FieldError;

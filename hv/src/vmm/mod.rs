@@ -36,11 +36,11 @@ use drover_proto::vmm::v1::{
     PrepareIncomingRequest, SaveRequest, SetDiskLimitsRequest, SetGenerationRequest,
     StartMigrationRequest, TakeOverRequest,
 };
+use drover_vmm_api::config::{DomainConfig, OnReboot};
+use drover_vmm_api::exit::ExitRecord;
 use tokio::sync::oneshot;
 
-use crate::config::{DomainConfig, OnReboot};
 use crate::machine::HostDevices;
-use crate::machine::exit::ExitRecord;
 use crate::saved;
 pub use error::VmmError;
 use sockets::PassedSockets;

@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::SyncSender;
 
 use drover_proto::vmm::v1::{SaveRequest, VmmState};
+use drover_vmm_api::exit::{ExitReason, ExitRecord};
 use tokio::sync::oneshot;
 
 use super::migrate::TaskResult;
 use super::supervisor::{Supervisor, VmPhase};
 use super::{Answer, Reply, VmmError};
-use crate::machine::exit::{ExitReason, ExitRecord};
-use crate::machine::migratable::MigratableVm;
 use crate::machine::{Machine, MachineError, StartMode};
+use crate::migratable::MigratableVm;
 use crate::saved::{self, RestoreOutcome, SaveControl, SaveError, SaveOutcome};
 use drover_types::FieldError;
 

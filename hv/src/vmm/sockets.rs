@@ -2,31 +2,15 @@
 //! destination, or the socket on which a destination listens, and passes them before it asks for the
 //! migration. They work on when the agent has ended.
 
-use std::io::{self, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::net::UnixStream;
-use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
-};
+use drover_vmm_api::sockets::{ACK, read};
+use parking_lot::Mutex;
 use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::UnixListener;
 
 use super::VmmError;
-
-/// Most sockets of one migration.
-const SOCKETS_MAX: usize = 16;
-/// Longest id of a migration, bytes.
-const ID_BYTES_MAX: usize = 256;
-/// The VMM's answer when it has taken the sockets.
-const TAKEN: u8 = b'\n';
-/// Longest time for a message and its answer.
-const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The sockets that were passed last.
 #[derive(Debug, Default)]
@@ -48,7 +32,7 @@ impl PassedSockets {
     /// # Errors
     /// When it cannot.
     pub(super) fn take(&self, migration_id: &str) -> Result<Vec<OwnedFd>, VmmError> {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.lock();
         if last.0 == migration_id && !last.1.is_empty() {
             return Ok(std::mem::take(&mut last.1));
         }
@@ -66,8 +50,8 @@ impl PassedSockets {
             let received = async {
                 let (mut stream, _) = listener.accept().await?;
                 let passed = stream.async_io(Interest::READABLE, || read(stream.as_fd())).await?;
-                *self.last.lock().unwrap_or_else(PoisonError::into_inner) = passed;
-                stream.write_all(&[TAKEN]).await
+                *self.last.lock() = passed;
+                stream.write_all(&[ACK]).await
             };
             // One caller at a time, and only root can be one.
             if let Err(error) = received.await {
@@ -78,47 +62,13 @@ impl PassedSockets {
     }
 }
 
-/// Reads one message: a migration's id, and its sockets.
-fn read(stream: BorrowedFd<'_>) -> io::Result<(String, Vec<OwnedFd>)> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SOCKETS_MAX))];
-    let mut control = RecvAncillaryBuffer::new(&mut space);
-    let mut id = [0; ID_BYTES_MAX];
-    let flags = RecvFlags::CMSG_CLOEXEC | RecvFlags::DONTWAIT;
-    let length = recvmsg(stream, &mut [IoSliceMut::new(&mut id)], &mut control, flags)?.bytes;
-    let mut sockets = Vec::new();
-    for message in control.drain() {
-        if let RecvAncillaryMessage::ScmRights(passed) = message {
-            sockets.extend(passed);
-        }
-    }
-    Ok((String::from_utf8_lossy(&id[..length]).into_owned(), sockets))
-}
-
-/// Passes sockets for a migration to the VMM that listens at `path`, and waits until it has them.
-///
-/// # Errors
-/// When the VMM does not take them in time.
-pub fn pass(path: &Path, migration_id: &str, sockets: &[BorrowedFd<'_>]) -> io::Result<()> {
-    use std::io::Read;
-    let mut stream = UnixStream::connect(path)?;
-    stream.set_read_timeout(Some(TIMEOUT))?;
-    stream.set_write_timeout(Some(TIMEOUT))?;
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SOCKETS_MAX))];
-    let mut control = SendAncillaryBuffer::new(&mut space);
-    if migration_id.len() > ID_BYTES_MAX || !control.push(SendAncillaryMessage::ScmRights(sockets))
-    {
-        return Err(io::ErrorKind::InvalidInput.into());
-    }
-    sendmsg(&stream, &[IoSlice::new(migration_id.as_bytes())], &mut control, SendFlags::NOSIGNAL)?;
-    let mut answer = [0];
-    stream.read_exact(&mut answer)
-}
-
 #[cfg(test)]
 mod tests {
     use std::io::{Read, Write};
     use std::net::{TcpListener, TcpStream};
     use std::sync::Arc;
+
+    use drover_vmm_api::sockets::pass;
 
     use super::*;
 

@@ -1,22 +1,24 @@
 //! The supervisor: the thread that owns the machine and executes requests one after the other.
 
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use drover_proto::vmm::v1::{SetGenerationRequest, VmmState};
+use drover_vmm_api::config::{OnReboot, parse_generation};
+use drover_vmm_api::exit::{self, ExitReason, ExitRecord, FinalUsage};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::disks::NOTIFICATIONS_MAX;
 use super::migrate::{DestinationTask, SourceTask, TaskResult};
 use super::save::SaveTask;
 use super::{Answer, Options, Reply, Request, Vmm, VmmError, VmmView};
-use crate::config::{OnReboot, parse_generation};
 use crate::firmware;
-use crate::machine::exit::{self, ExitReason, ExitRecord, FinalUsage, GuestExit};
-use crate::machine::migratable::MigratableVm;
 use crate::machine::vcpu::{self, OnExit};
 use crate::machine::{Machine, MachineError, StartMode};
+use crate::migratable::MigratableVm;
 use crate::migration::{DestinationOutcome, SourceOutcome, remove_handover};
+use crate::platform::GuestExit;
 use drover_types::FieldError;
 
 /// Most events that wait for the supervisor.
@@ -202,7 +204,7 @@ impl Supervisor {
         let exit = Arc::clone(&self.exit);
         let events = self.events.clone();
         let on_exit: OnExit = Arc::new(move |reason| {
-            exit.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(reason);
+            exit.lock().get_or_insert(reason);
             // When the queue is full, the supervisor checks after the next event anyway.
             let _ = events.try_send(SupervisorEvent::Guest);
         });
@@ -393,7 +395,7 @@ impl Supervisor {
         if let VmPhase::Active(machine) = std::mem::replace(&mut self.phase, VmPhase::Unusable) {
             machine.end().map_err(|error| failed(&error))?;
         }
-        self.exit.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.exit.lock().take();
         self.view.count_reboot();
         self.boot().map_err(|error| failed(&error))
     }
@@ -511,7 +513,7 @@ impl Supervisor {
             VmPhase::Active(_) => {}
             // Handled when the migration has returned the machine.
             VmPhase::Sending(task) => {
-                if self.exit.lock().unwrap_or_else(PoisonError::into_inner).is_some() {
+                if self.exit.lock().is_some() {
                     // Cannot be too late: after the pause the guest does not run.
                     let _ = task.control.cancel();
                 }
@@ -519,7 +521,7 @@ impl Supervisor {
             }
             _ => return None,
         }
-        let exit = self.exit.lock().unwrap_or_else(PoisonError::into_inner).take()?;
+        let exit = self.exit.lock().take()?;
         let exit = with_panic(exit, self.view.console.panic());
         tracing::info!(?exit, "the guest has ended");
         match self.end_after(exit) {

@@ -1,16 +1,17 @@
 //! What the API reads and uses of a VMM without its supervisor: status, console, counters.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 
 use drover_proto::agent::v1::ObservedMigration;
 use drover_proto::v1::Firmware;
 use drover_proto::vmm::v1::{DiskStatus, VmmState, VmmStatus};
 use drover_types::XenDisk;
+use drover_vmm_api::config::{DomainConfig, FirmwareConfig};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::config::{DomainConfig, FirmwareConfig};
 use crate::console::Console;
 use crate::firmware::PcPorts;
 use crate::guest_agent::GuestAgent;
@@ -81,7 +82,7 @@ impl VmmView {
 
     /// Adds what changes all the time: counters and uptime, and faults of a running guest.
     pub fn fill(&self, mut status: VmmStatus) -> VmmStatus {
-        let parts = self.parts.lock().unwrap_or_else(PoisonError::into_inner);
+        let parts = self.parts.lock();
         for counters in &parts.counters {
             status.net_rx_bytes += counters.rx_bytes.load(Ordering::Relaxed);
             status.net_tx_bytes += counters.tx_bytes.load(Ordering::Relaxed);
@@ -103,16 +104,16 @@ impl VmmView {
 
     /// The name of an attached disk in a Xen guest, unless its removal has begun.
     pub fn xen_name(&self, serial: &str) -> Option<XenDisk> {
-        self.xen_names.lock().unwrap_or_else(PoisonError::into_inner).get(serial).copied()
+        self.xen_names.lock().get(serial).copied()
     }
 
     pub(super) fn set_xen_names(&self, names: BTreeMap<String, XenDisk>) {
-        *self.xen_names.lock().unwrap_or_else(PoisonError::into_inner) = names;
+        *self.xen_names.lock() = names;
     }
 
     /// The devices of the present machine.
     pub fn devices(&self) -> Option<Arc<Devices>> {
-        self.parts.lock().unwrap_or_else(PoisonError::into_inner).devices.clone()
+        self.parts.lock().devices.clone()
     }
 
     /// What the present machine has for firmware, if it has any: picture and keyboard.
@@ -122,11 +123,11 @@ impl VmmView {
 
     /// The client of the guest's agent, if there is a machine with a port for one.
     pub fn guest_agent(&self) -> Option<Arc<GuestAgent>> {
-        self.parts.lock().unwrap_or_else(PoisonError::into_inner).guest_agent.clone()
+        self.parts.lock().guest_agent.clone()
     }
 
     pub(super) fn set_machine(&self, machine: &Machine) {
-        *self.parts.lock().unwrap_or_else(PoisonError::into_inner) = MachineHandles {
+        *self.parts.lock() = MachineHandles {
             devices: Some(Arc::clone(machine.devices())),
             counters: machine.net_counters().to_vec(),
             uptime: Some(machine.uptime_clock()),
@@ -136,7 +137,7 @@ impl VmmView {
 
     /// To be called before the machine is dropped, as these handles keep its devices alive.
     pub(super) fn forget_machine(&self) {
-        *self.parts.lock().unwrap_or_else(PoisonError::into_inner) = MachineHandles::default();
+        *self.parts.lock() = MachineHandles::default();
     }
 
     /// Changes the status and its sequence number. All changes go through here, so that of two

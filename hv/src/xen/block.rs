@@ -51,7 +51,7 @@ pub(super) const NOTES_BYTES: u64 = 32 * NOTE_BYTES;
 
 /// A request that was taken and not answered.
 #[derive(Debug, Clone, Copy)]
-struct Taken {
+struct PendingRequest {
     id: u64,
     operation: u8,
 }
@@ -61,13 +61,13 @@ struct Taken {
 pub(crate) struct BlockRing {
     ring: SharedRing,
     notes: u64,
-    taken: Vec<Option<Taken>>,
+    taken: Vec<Option<PendingRequest>>,
     /// The last one, for [`ForeignRing::rewind`].
     last: usize,
 }
 
 /// A request in virtio's words.
-struct Translated {
+struct VirtioRequest {
     kind: u32,
     sector: u64,
     sectors: u32,
@@ -87,7 +87,11 @@ impl BlockRing {
     }
 
     /// What a request asks for; `None` when it cannot be.
-    fn translate(&self, memory: &GuestMemory, request: &[u8; ENTRY_BYTES]) -> Option<Translated> {
+    fn translate(
+        &self,
+        memory: &GuestMemory,
+        request: &[u8; ENTRY_BYTES],
+    ) -> Option<VirtioRequest> {
         let sector = u64_at(request, 16);
         let read_or_write = |operation| match operation {
             operation::READ => Some((VIRTIO_BLK_T_IN, true)),
@@ -101,7 +105,7 @@ impl BlockRing {
                 let list = &request[24..24 + count.min(SEGMENTS_MAX) * SEGMENT_BYTES];
                 let data =
                     (count <= SEGMENTS_MAX).then(|| self.pages(memory, list, writable))??;
-                Some(Translated { kind, sector, sectors: 0, data })
+                Some(VirtioRequest { kind, sector, sectors: 0, data })
             }
             operation::INDIRECT => {
                 let (kind, writable) = read_or_write(request[1])?;
@@ -115,15 +119,18 @@ impl BlockRing {
                 let mut list = vec![0; count * SEGMENT_BYTES];
                 memory.read_slice(&mut list, page).ok()?;
                 let data = self.pages(memory, &list, writable)?;
-                Some(Translated { kind, sector, sectors: 0, data })
+                Some(VirtioRequest { kind, sector, sectors: 0, data })
             }
             // One with data would have to write them behind the flush. No driver sends it to a disk without barriers.
-            operation::FLUSH if request[1] == 0 => {
-                Some(Translated { kind: VIRTIO_BLK_T_FLUSH, sector: 0, sectors: 0, data: vec![] })
-            }
+            operation::FLUSH if request[1] == 0 => Some(VirtioRequest {
+                kind: VIRTIO_BLK_T_FLUSH,
+                sector: 0,
+                sectors: 0,
+                data: vec![],
+            }),
             operation::DISCARD => {
                 let sectors = u32::try_from(u64_at(request, 24)).ok()?;
-                Some(Translated { kind: VIRTIO_BLK_T_DISCARD, sector, sectors, data: vec![] })
+                Some(VirtioRequest { kind: VIRTIO_BLK_T_DISCARD, sector, sectors, data: vec![] })
             }
             _ => None,
         }
@@ -150,7 +157,12 @@ impl BlockRing {
         Some(data)
     }
 
-    fn answer(&mut self, memory: &GuestMemory, to: Taken, status: i16) -> Result<(), &'static str> {
+    fn answer(
+        &mut self,
+        memory: &GuestMemory,
+        to: PendingRequest,
+        status: i16,
+    ) -> Result<(), &'static str> {
         let mut bytes = [0; 16];
         bytes[..8].copy_from_slice(&to.id.to_le_bytes());
         bytes[8] = to.operation;
@@ -170,7 +182,7 @@ impl ForeignRing for BlockRing {
             self.ring.take(1);
             // One that names its pages elsewhere is answered as what it does.
             let operation = request[usize::from(request[0] == operation::INDIRECT)];
-            let taken = Taken { id: u64_at(&request, 8), operation };
+            let taken = PendingRequest { id: u64_at(&request, 8), operation };
             let Some(wanted) = self.translate(memory, &request) else {
                 let known = matches!(request[0], operation::READ..=operation::INDIRECT);
                 let status = if known { answer::ERROR } else { answer::UNSUPPORTED };

@@ -11,7 +11,7 @@ use super::devices::{Class, Removal, notes};
 use super::*;
 use crate::memory;
 use crate::virtio::blk::{Blk, Volume};
-use crate::virtio::{Events, ForeignQueue, ForeignRing, Segment, Served};
+use crate::virtio::{DeviceHandle, Events, ForeignQueue, ForeignRing, Segment};
 
 const MEMORY_BYTES: u64 = 1 << 20;
 /// The table's only frame, and the ring.
@@ -23,7 +23,7 @@ const DATA: u64 = 0x2_0000;
 const FIRST_REFERENCE: u32 = 16;
 
 /// A guest's end of a ring.
-struct Front {
+struct Frontend {
     memory: GuestMemory,
     grants: Arc<GrantTable>,
     entry_bytes: u64,
@@ -32,7 +32,7 @@ struct Front {
     read: u32,
 }
 
-impl Front {
+impl Frontend {
     fn new(entry_bytes: u64, entries: u32) -> Self {
         let memory = memory::create_for_xen(MEMORY_BYTES, SHARED_PAGES).unwrap();
         let mut xen = Xen::new(1, "web", "");
@@ -121,10 +121,11 @@ fn a_disk_serves_xens_ring() {
     let file = tempfile::NamedTempFile::new().unwrap();
     file.as_file().set_len(1 << 20).unwrap();
     let volume = Arc::new(Volume::open(file.path(), false).unwrap());
-    let mut front = Front::new(112, 32);
+    let mut front = Frontend::new(112, 32);
     let events = Arc::new(CountedEvents::default());
     let blk = Blk::new(volume, "", 1, front.memory.clone()).unwrap();
-    let disk = Served::with_events(Box::new(blk), 0, front.memory.clone(), events.clone()).unwrap();
+    let disk =
+        DeviceHandle::with_events(Box::new(blk), 0, front.memory.clone(), events.clone()).unwrap();
     let grants = Arc::clone(&front.grants);
     let connect = || {
         let note = notes(Device::disk(0), 0);
@@ -133,7 +134,7 @@ fn a_disk_serves_xens_ring() {
         disk.connect(vec![ForeignQueue { index: 0, ring: Box::new(ring), port: 9 }], offered);
     };
     connect();
-    let wait = |front: &mut Front, requests: &[Vec<u8>]| {
+    let wait = |front: &mut Frontend, requests: &[Vec<u8>]| {
         let before = events.0.load(Ordering::SeqCst);
         front.ask(requests);
         disk.kicks()[0].write(1).unwrap();
@@ -228,7 +229,7 @@ fn bytes_of(memory: &GuestMemory, segments: &[Segment]) -> Vec<u8> {
 /// The frame's own header says where the checksum goes, and what is to be cut into segments.
 #[test]
 fn a_frame_is_sent_with_virtios_header() {
-    let mut front = Front::new(12, 256);
+    let mut front = Frontend::new(12, 256);
     let note = notes(Device::interface(0), 1);
     let mut ring = SendRing::new(Arc::clone(&front.grants), RING_REFERENCE, note);
     // Ethernet with a VLAN, IPv4 with 24 bytes of header, TCP.
@@ -259,7 +260,7 @@ fn a_frame_is_sent_with_virtios_header() {
 /// Frames of one page, of several that are to be cut, and of several that are not.
 #[test]
 fn a_frame_is_received_in_xens_slots() {
-    let mut front = Front::new(8, 256);
+    let mut front = Frontend::new(8, 256);
     let note = notes(Device::interface(0), 0);
     let mut ring = ReceiveRing::new(Arc::clone(&front.grants), RING_REFERENCE, note, true);
     let mut segments = Vec::new();
@@ -436,7 +437,7 @@ proptest! {
         entries in prop::collection::vec(prop_oneof![Just(0u8), 0u8..20, any::<u8>()], 600),
         grants in prop::collection::vec((0u64..8, prop_oneof![0u64..300, any::<u64>()]), 32),
     ) {
-        let front = Front::new(12, 256);
+        let front = Frontend::new(12, 256);
         for (reference, (flags, page)) in (2..).zip(grants) {
             front.grant(reference, flags, page.wrapping_mul(PAGE_BYTES));
         }

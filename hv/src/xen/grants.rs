@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend};
 
-use super::{Errno, Order};
+use super::{Errno, MachineAction};
 use crate::memory::{GuestMemory, PAGE_BYTES, XEN_START};
 use crate::state::{Decoder, Encoder, StateError};
 
@@ -71,7 +71,7 @@ impl Grants {
         memory: &GuestMemory,
         frame: u64,
         address: u64,
-    ) -> Result<Option<Order>, Errno> {
+    ) -> Result<Option<MachineAction>, Errno> {
         let index = usize::try_from(frame).ok().filter(|index| *index < FRAMES_MAX as usize);
         let index = index.ok_or(libc::EINVAL)?;
         if self.frames.len() <= index {
@@ -94,7 +94,7 @@ impl Grants {
     pub(super) fn orders<'a>(
         &'a self,
         memory: &'a GuestMemory,
-    ) -> impl Iterator<Item = Order> + 'a {
+    ) -> impl Iterator<Item = MachineAction> + 'a {
         let known = self.frames.iter().enumerate();
         known.filter_map(|(index, address)| alias(memory, index, (*address)?))
     }
@@ -149,7 +149,11 @@ fn content(memory: &GuestMemory, index: usize, address: u64) -> u64 {
     if is_ram(memory, address) { address } else { set_aside(index) }
 }
 
-fn alias(memory: &GuestMemory, index: usize, address: u64) -> Option<Order> {
+fn alias(memory: &GuestMemory, index: usize, address: u64) -> Option<MachineAction> {
     let page = GuestAddress(set_aside(index));
-    (!is_ram(memory, address)).then_some(Order::Show { slot: index as u32, at: address, page })
+    (!is_ram(memory, address)).then_some(MachineAction::Show {
+        slot: index as u32,
+        at: address,
+        page,
+    })
 }

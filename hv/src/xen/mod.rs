@@ -2,7 +2,7 @@
 //! interrupts instead of emulated hardware.
 //!
 //! [`Xen`] is what the hypervisor remembers of such a guest, and decides how each call is answered. It knows neither
-//! KVM nor devices: what has to happen outside is an [`Order`], which [`machine`](crate::machine) carries out. KVM
+//! KVM nor devices: what has to happen outside is an [`MachineAction`], which [`machine`](crate::machine) carries out. KVM
 //! itself answers the calls that a guest makes all the time (sending events, timers, yielding).
 //!
 //! Disks and interfaces are virtio's: a guest finds them in its store ([`devices`]), and its rings are shown to them as
@@ -31,8 +31,8 @@ mod tests;
 
 use vm_memory::{Bytes, GuestAddress};
 
-use crate::machine::exit::GuestExit;
 use crate::memory::{GuestMemory, PAGE_BYTES, XEN_START};
+use crate::platform::GuestExit;
 use crate::state::{Decoder, Encoder, StateError};
 pub(crate) use block::BlockRing;
 pub(crate) use caller::CallerMemory;
@@ -113,7 +113,7 @@ pub(crate) struct Call {
 
 /// What the machine has to do.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Order {
+pub(crate) enum MachineAction {
     /// The shared page is at this address.
     SharedInfo(GuestAddress),
     /// All vCPUs are interrupted by this vector. 0: by none.
@@ -135,12 +135,12 @@ pub(crate) enum Order {
     /// Text for the console.
     Print(Vec<u8>),
     /// Something for one vCPU.
-    Vcpu(u32, VcpuOrder),
+    Vcpu(u32, VcpuAction),
 }
 
 /// What has to be set for one vCPU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum VcpuOrder {
+pub(crate) enum VcpuAction {
     /// Its `vcpu_info` is at this address; it was at the other one before.
     Info { address: GuestAddress, before: Option<GuestAddress> },
     /// A copy of its clock is at this address.
@@ -159,7 +159,7 @@ pub(crate) struct Outcome {
     /// What the guest is told: a negative number is an error.
     pub(crate) result: i64,
     /// To be carried out before the guest goes on.
-    pub(crate) orders: Vec<Order>,
+    pub(crate) orders: Vec<MachineAction>,
     /// The guest ends here.
     pub(crate) end: Option<GuestExit>,
 }
@@ -211,7 +211,7 @@ impl Xen {
 
     /// Answers a call of this vCPU.
     pub(crate) fn call(&mut self, vcpu: u32, call: &Call, memory: &CallerMemory<'_>) -> Outcome {
-        let mut now = Now { vcpu, memory, orders: Vec::new(), end: None };
+        let mut now = CallContext { vcpu, memory, orders: Vec::new(), end: None };
         let [first, second, third, ..] = call.arguments;
         let reply = match call.number {
             _ if call.privilege > 0 => Err(libc::EPERM),
@@ -241,7 +241,7 @@ impl Xen {
         self.grants.frames = frames;
     }
 
-    fn memory_op(&mut self, now: &mut Now<'_>, command: u64, pointer: u64) -> Reply {
+    fn memory_op(&mut self, now: &mut CallContext<'_>, command: u64, pointer: u64) -> Reply {
         match command {
             1 => balloon::decrease_reservation(now.memory, pointer),
             6 => balloon::populate_physmap(now.memory, pointer),
@@ -251,7 +251,7 @@ impl Xen {
     }
 
     /// `XENMEM_add_to_physmap`: the guest places the shared page or a frame of the grant table.
-    fn add_to_physmap(&mut self, now: &mut Now<'_>, pointer: u64) -> Reply {
+    fn add_to_physmap(&mut self, now: &mut CallContext<'_>, pointer: u64) -> Reply {
         const SHARED_INFO: u32 = 0;
         const GRANT_TABLE: u32 = 1;
         let request: [u8; 24] = now.memory.read(pointer)?;
@@ -270,18 +270,18 @@ impl Xen {
             .write_slice(&[0; PAGE_BYTES as usize], GuestAddress(address))
             .map_err(|_| libc::EINVAL)?;
         self.shared_info = Some(address);
-        now.orders.push(Order::SharedInfo(GuestAddress(address)));
+        now.orders.push(MachineAction::SharedInfo(GuestAddress(address)));
         // Linux divides by the clock's rate in there before it says where it wants its own.
         for (index, vcpu) in (0..VCPUS_MAX).zip(&mut self.vcpus) {
             let info = address + u64::from(index) * VCPU_INFO_BYTES;
             vcpu.info = Some(info);
-            let order = VcpuOrder::Info { address: GuestAddress(info), before: None };
-            now.orders.push(Order::Vcpu(index, order));
+            let order = VcpuAction::Info { address: GuestAddress(info), before: None };
+            now.orders.push(MachineAction::Vcpu(index, order));
         }
         Ok(0)
     }
 
-    fn grant_table_op(&self, now: &Now<'_>, command: u64, pointer: u64) -> Reply {
+    fn grant_table_op(&self, now: &CallContext<'_>, command: u64, pointer: u64) -> Reply {
         const QUERY_SIZE: u64 = 6;
         if command != QUERY_SIZE {
             return Err(libc::ENOSYS);
@@ -292,12 +292,12 @@ impl Xen {
         now.memory.write(pointer.wrapping_add(4), &sizes)
     }
 
-    fn assist(&mut self, now: &mut Now<'_>, command: u64, kind: u64) -> Reply {
+    fn assist(&mut self, now: &mut CallContext<'_>, command: u64, kind: u64) -> Reply {
         const RUNSTATE_UPDATE_FLAG: u64 = 5;
         match (command, kind) {
             (0 | 1, RUNSTATE_UPDATE_FLAG) => {
                 self.has_runstate_flag = command == 0;
-                now.orders.push(Order::RunstateFlag(self.has_runstate_flag));
+                now.orders.push(MachineAction::RunstateFlag(self.has_runstate_flag));
                 Ok(0)
             }
             _ => Err(libc::EINVAL),
@@ -306,7 +306,13 @@ impl Xen {
 
     /// `vcpu_op`: the guest says where a vCPU's data is to be. Its periodic timer does not exist: Linux then uses the
     /// calls for the other one that KVM answers itself.
-    fn vcpu_op(&mut self, now: &mut Now<'_>, command: u64, vcpu: u64, pointer: u64) -> Reply {
+    fn vcpu_op(
+        &mut self,
+        now: &mut CallContext<'_>,
+        command: u64,
+        vcpu: u64,
+        pointer: u64,
+    ) -> Reply {
         let index = u32::try_from(vcpu).map_err(|_| libc::ENOENT)?;
         let areas = self.vcpus.get_mut(index as usize).ok_or(libc::ENOENT)?;
         let order = match command {
@@ -320,9 +326,9 @@ impl Xen {
                     return Err(libc::EINVAL);
                 }
                 let (place, order) = if is_time {
-                    (&mut areas.time, VcpuOrder::Time(address))
+                    (&mut areas.time, VcpuAction::Time(address))
                 } else {
-                    (&mut areas.runstate, VcpuOrder::Runstate(address))
+                    (&mut areas.runstate, VcpuAction::Runstate(address))
                 };
                 *place = Some(address.0);
                 order
@@ -340,16 +346,16 @@ impl Xen {
                     return Err(libc::EINVAL);
                 }
                 let before = areas.info.replace(address).map(GuestAddress);
-                VcpuOrder::Info { address: GuestAddress(address), before }
+                VcpuAction::Info { address: GuestAddress(address), before }
             }
             _ => return Err(libc::ENOSYS),
         };
-        now.orders.push(Order::Vcpu(index, order));
+        now.orders.push(MachineAction::Vcpu(index, order));
         Ok(0)
     }
 
     /// `hvm_op`: by which vectors the guest wants to be interrupted.
-    fn hvm_op(&mut self, now: &mut Now<'_>, command: u64, pointer: u64) -> Reply {
+    fn hvm_op(&mut self, now: &mut CallContext<'_>, command: u64, pointer: u64) -> Reply {
         match command {
             0 => {
                 let request: [u8; 16] = now.memory.read(pointer)?;
@@ -358,7 +364,7 @@ impl Xen {
                 match (u32_at(&request, 4), value >> 56) {
                     (PARAMETER_CALLBACK, CALLBACK_BY_VECTOR) => {
                         self.callback = vector(value & 0xff)?;
-                        now.orders.push(Order::Callback(self.callback));
+                        now.orders.push(MachineAction::Callback(self.callback));
                         Ok(0)
                     }
                     // With vectors of their own for the vCPUs, Linux writes this for older Xens.
@@ -383,14 +389,14 @@ impl Xen {
                 let index = u32_at(&request, 0);
                 let areas = self.vcpus.get_mut(index as usize).ok_or(libc::ENOENT)?;
                 areas.vector = vector(request[4].into())?;
-                now.orders.push(Order::Vcpu(index, VcpuOrder::Vector(areas.vector)));
+                now.orders.push(MachineAction::Vcpu(index, VcpuAction::Vector(areas.vector)));
                 Ok(0)
             }
             _ => Err(libc::ENOSYS),
         }
     }
 
-    fn event_channel_op(&mut self, now: &mut Now<'_>, command: u64, pointer: u64) -> Reply {
+    fn event_channel_op(&mut self, now: &mut CallContext<'_>, command: u64, pointer: u64) -> Reply {
         let known = |vcpu: u32| match self.vcpus.get(vcpu as usize) {
             Some(_) => Ok(vcpu),
             None => Err(libc::ENOENT),
@@ -407,7 +413,7 @@ impl Xen {
                 }
                 let port = self.ports.open(Port::Virq { virq, vcpu })?;
                 if virq == VIRQ_TIMER {
-                    now.orders.push(Order::Vcpu(vcpu, VcpuOrder::Timer(port)));
+                    now.orders.push(MachineAction::Vcpu(vcpu, VcpuAction::Timer(port)));
                 }
                 now.memory.write(pointer.wrapping_add(8), &port.to_le_bytes())
             }
@@ -422,7 +428,7 @@ impl Xen {
                     Port::Unbound { .. } | Port::Device { .. } => Ok(0),
                     Port::Virq { .. } => Err(libc::EINVAL),
                     Port::Ipi { vcpu } => {
-                        now.orders.push(Order::Send { port, vcpu });
+                        now.orders.push(MachineAction::Send { port, vcpu });
                         Ok(0)
                     }
                 }
@@ -448,7 +454,7 @@ impl Xen {
                 let request: [u8; 8] = now.memory.read(pointer)?;
                 let vcpu = known(u32_at(&request, 0))?;
                 let port = self.ports.open(Port::Ipi { vcpu })?;
-                now.orders.push(Order::Connect { port, vcpu });
+                now.orders.push(MachineAction::Connect { port, vcpu });
                 now.memory.write(pointer.wrapping_add(4), &port.to_le_bytes())
             }
             8 => {
@@ -456,7 +462,7 @@ impl Xen {
                 let vcpu = known(u32_at(&request, 4))?;
                 let port = u32_at(&request, 0);
                 self.ports.turn_to(port, vcpu)?;
-                now.orders.push(Order::Turn { port, vcpu });
+                now.orders.push(MachineAction::Turn { port, vcpu });
                 Ok(0)
             }
             9 => {
@@ -464,7 +470,7 @@ impl Xen {
                 let vcpu = self.ports.get(port).ok_or(libc::EINVAL)?.vcpu();
                 let shared = self.shared_info.ok_or(libc::EINVAL)?;
                 if events::unmask(now.memory.memory, shared, port) {
-                    now.orders.push(Order::Send { port, vcpu });
+                    now.orders.push(MachineAction::Send { port, vcpu });
                 }
                 Ok(0)
             }
@@ -479,12 +485,14 @@ impl Xen {
         }
     }
 
-    fn close(&mut self, now: &mut Now<'_>, port: u32) -> Reply {
+    fn close(&mut self, now: &mut CallContext<'_>, port: u32) -> Reply {
         match self.ports.close(port).ok_or(libc::EINVAL)? {
             Port::Virq { virq: VIRQ_TIMER, vcpu } => {
-                now.orders.push(Order::Vcpu(vcpu, VcpuOrder::Timer(0)));
+                now.orders.push(MachineAction::Vcpu(vcpu, VcpuAction::Timer(0)));
             }
-            Port::Ipi { .. } | Port::Device { .. } => now.orders.push(Order::Disconnect(port)),
+            Port::Ipi { .. } | Port::Device { .. } => {
+                now.orders.push(MachineAction::Disconnect(port))
+            }
             Port::Virq { .. } | Port::Unbound { .. } => {}
         }
         if let Some(shared) = self.shared_info {
@@ -494,7 +502,7 @@ impl Xen {
     }
 
     /// Answers what the guest has asked its store, and takes and gives what its console has.
-    pub(crate) fn serve(&mut self, memory: &GuestMemory) -> Vec<Order> {
+    pub(crate) fn serve(&mut self, memory: &GuestMemory) -> Vec<MachineAction> {
         let mut orders = Vec::new();
         if let Some(store) = &mut self.store {
             match serve_store(store, memory) {
@@ -516,7 +524,7 @@ impl Xen {
         self.typed.drain(..read);
         if written > 0 {
             self.uses_console = true;
-            orders.push(Order::Print(text));
+            orders.push(MachineAction::Print(text));
         }
         if written + read > 0 {
             orders.extend(self.event(CONSOLE_PORT));
@@ -524,8 +532,8 @@ impl Xen {
         orders
     }
 
-    fn event(&self, port: u32) -> Option<Order> {
-        self.ports.get(port).map(|what| Order::Send { port, vcpu: what.vcpu() })
+    fn event(&self, port: u32) -> Option<MachineAction> {
+        self.ports.get(port).map(|what| MachineAction::Send { port, vcpu: what.vcpu() })
     }
 
     /// Types on the console, if the guest uses it; returns how much was taken.
@@ -538,24 +546,26 @@ impl Xen {
     }
 
     /// All that a new machine has to be told for this guest.
-    pub(crate) fn orders(&self, memory: &GuestMemory) -> Vec<Order> {
-        let mut orders = vec![Order::RunstateFlag(self.has_runstate_flag)];
-        orders.extend(self.shared_info.map(|address| Order::SharedInfo(GuestAddress(address))));
-        orders.push(Order::Callback(self.callback));
+    pub(crate) fn orders(&self, memory: &GuestMemory) -> Vec<MachineAction> {
+        let mut orders = vec![MachineAction::RunstateFlag(self.has_runstate_flag)];
+        orders.extend(
+            self.shared_info.map(|address| MachineAction::SharedInfo(GuestAddress(address))),
+        );
+        orders.push(MachineAction::Callback(self.callback));
         for (index, vcpu) in (0..).zip(&self.vcpus) {
-            let info = |address| VcpuOrder::Info { address, before: None };
+            let info = |address| VcpuAction::Info { address, before: None };
             let all = [
                 vcpu.info.map(GuestAddress).map(info),
-                vcpu.time.map(GuestAddress).map(VcpuOrder::Time),
-                vcpu.runstate.map(GuestAddress).map(VcpuOrder::Runstate),
-                Some(VcpuOrder::Vector(vcpu.vector)),
-                self.ports.of_virq(VIRQ_TIMER, index).map(VcpuOrder::Timer),
+                vcpu.time.map(GuestAddress).map(VcpuAction::Time),
+                vcpu.runstate.map(GuestAddress).map(VcpuAction::Runstate),
+                Some(VcpuAction::Vector(vcpu.vector)),
+                self.ports.of_virq(VIRQ_TIMER, index).map(VcpuAction::Timer),
             ];
-            orders.extend(all.into_iter().flatten().map(|order| Order::Vcpu(index, order)));
+            orders.extend(all.into_iter().flatten().map(|order| MachineAction::Vcpu(index, order)));
         }
         orders.extend(self.ports.all().filter_map(|(port, what)| match what {
-            Port::Ipi { vcpu } => Some(Order::Connect { port, vcpu }),
-            Port::Device { .. } => Some(Order::Listen(port)),
+            Port::Ipi { vcpu } => Some(MachineAction::Connect { port, vcpu }),
+            Port::Device { .. } => Some(MachineAction::Listen(port)),
             Port::Virq { .. } | Port::Unbound { .. } => None,
         }));
         orders.extend(self.grants.orders(memory));
@@ -652,10 +662,10 @@ fn serve_store(store: &mut Store, memory: &GuestMemory) -> Result<bool, String> 
 }
 
 /// One call, while it is answered.
-struct Now<'a> {
+struct CallContext<'a> {
     vcpu: u32,
     memory: &'a CallerMemory<'a>,
-    orders: Vec<Order>,
+    orders: Vec<MachineAction>,
     end: Option<GuestExit>,
 }
 
@@ -672,7 +682,7 @@ fn vector(value: u64) -> Result<u8, Errno> {
 }
 
 /// `xen_version`: the rest of the version's name, and the features.
-fn version(now: &Now<'_>, command: u64, pointer: u64) -> Reply {
+fn version(now: &CallContext<'_>, command: u64, pointer: u64) -> Reply {
     /// The guest has page tables of its own; events come by a vector; the clock is good on each vCPU.
     const FEATURES: u32 = 1 << 2 | 1 << 8 | 1 << 9;
     match command {
@@ -688,7 +698,7 @@ fn version(now: &Now<'_>, command: u64, pointer: u64) -> Reply {
 }
 
 /// `console_io`: what a kernel says before it has a console.
-fn print(now: &mut Now<'_>, command: u64, count: u64, pointer: u64) -> Reply {
+fn print(now: &mut CallContext<'_>, command: u64, count: u64, pointer: u64) -> Reply {
     if command != 0 {
         return Err(libc::ENOSYS);
     }
@@ -697,12 +707,12 @@ fn print(now: &mut Now<'_>, command: u64, count: u64, pointer: u64) -> Reply {
     }
     let mut text = vec![0; count as usize];
     now.memory.read_into(pointer, &mut text)?;
-    now.orders.push(Order::Print(text));
+    now.orders.push(MachineAction::Print(text));
     Ok(0)
 }
 
 /// `sched_op`: the guest ends. KVM answers the others.
-fn schedule(now: &mut Now<'_>, command: u64, pointer: u64) -> Reply {
+fn schedule(now: &mut CallContext<'_>, command: u64, pointer: u64) -> Reply {
     if command != 2 {
         return Err(libc::ENOSYS);
     }

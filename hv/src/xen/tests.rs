@@ -73,8 +73,8 @@ fn linux_starts_and_moves() {
     assert_eq!(guest.answer(4), 0x304);
     let mapped = guest.map_shared_info(1);
     assert_eq!((mapped.result, mapped.orders.len()), (0, 3));
-    let info = |address, before| VcpuOrder::Info { address: GuestAddress(address), before };
-    assert_eq!(mapped.orders[2], Order::Vcpu(1, info(0x1040, None)));
+    let info = |address, before| VcpuAction::Info { address: GuestAddress(address), before };
+    assert_eq!(mapped.orders[2], MachineAction::Vcpu(1, info(0x1040, None)));
 
     let mut told = Vec::new();
     for vcpu in 0..2 {
@@ -82,7 +82,7 @@ fn linux_starts_and_moves() {
         let placed = guest.call(24, &[10, vcpu.into()], &[2 + vcpu, 0, 0x80, 0]);
         let before = Some(GuestAddress(0x1000 + u64::from(vcpu) * 64));
         let order = info(0x2080 + u64::from(vcpu) * 0x1000, before);
-        assert_eq!((placed.result, placed.orders), (0, vec![Order::Vcpu(vcpu, order)]));
+        assert_eq!((placed.result, placed.orders), (0, vec![MachineAction::Vcpu(vcpu, order)]));
         told.extend(guest.call(34, &[23], &[vcpu, 0xf3]).orders);
         told.extend(guest.call(32, &[1], &[0, vcpu, 0]).orders);
         assert_eq!(guest.answer(8), 3 + vcpu * 2);
@@ -109,8 +109,8 @@ fn linux_starts_and_moves() {
     assert!(moved.fits(&guest.memory));
     let orders = moved.orders(&guest.memory);
     assert!(told.iter().all(|order| orders.contains(order)), "{told:?} {orders:?}");
-    let place = orders.iter().position(|order| matches!(order, Order::SharedInfo(_)));
-    assert!(place < orders.iter().position(|order| matches!(order, Order::Vcpu(..))));
+    let place = orders.iter().position(|order| matches!(order, MachineAction::SharedInfo(_)));
+    assert!(place < orders.iter().position(|order| matches!(order, MachineAction::Vcpu(..))));
 }
 
 /// An event that came while its port was masked is sent again, once.
@@ -126,13 +126,13 @@ fn unmasking_sends_what_is_pending() {
         assert!(guest.bit(field, port));
     }
     assert_eq!(guest.xen.pending(&guest.memory), 0);
-    let send = Order::Send { port, vcpu: 0 };
+    let send = MachineAction::Send { port, vcpu: 0 };
     assert_eq!(guest.call(32, &[9], &[port]).orders, [send]);
     assert_eq!([pending, masked].map(|field| guest.bit(field, port)), [false, false]);
     guest.memory.write_obj(1u64 << port, GuestAddress(0x1000 + pending + 8)).unwrap();
     assert_eq!(guest.xen.pending(&guest.memory), 2);
     assert_eq!(guest.call(32, &[9], &[port]).orders, []);
-    assert_eq!(guest.call(32, &[3], &[port]).orders, [Order::Disconnect(port)]);
+    assert_eq!(guest.call(32, &[3], &[port]).orders, [MachineAction::Disconnect(port)]);
     assert_eq!(guest.call(32, &[9], &[port]).result, -i64::from(libc::EINVAL));
 }
 
@@ -309,8 +309,8 @@ fn the_console_speaks_and_listens() {
     let mut guest = Guest::new(1);
     assert_eq!(guest.xen.type_in(b"x"), None);
     assert_eq!(WRITTEN.put(&guest.memory, CONSOLE_PAGE, b"login: "), Ok(7));
-    let event = Order::Send { port: CONSOLE_PORT, vcpu: 0 };
-    assert_eq!(guest.xen.serve(&guest.memory), [Order::Print(b"login: ".into()), event]);
+    let event = MachineAction::Send { port: CONSOLE_PORT, vcpu: 0 };
+    assert_eq!(guest.xen.serve(&guest.memory), [MachineAction::Print(b"login: ".into()), event]);
     assert_eq!(guest.xen.type_in(&[b'y'; 5000]), Some(TYPED_BYTES_MAX));
     let mut read = Vec::new();
     while !guest.xen.serve(&guest.memory).is_empty() {
@@ -328,7 +328,7 @@ fn the_grant_table_is_where_the_guest_wants_it() {
     let mut map = |frame, page| guest.call(12, &[7], &[SELF.into(), 1, frame, 0, page, 0]).orders;
     let shown = |slot, at| {
         let page = GuestAddress(XEN_START + u64::from(slot) * PAGE_BYTES);
-        vec![Order::Show { slot, at, page }]
+        vec![MachineAction::Show { slot, at, page }]
     };
     assert_eq!(map(1, 0x8_0001), shown(1, 0x8000_1000));
     assert_eq!(map(0, 0x8_0000), shown(0, 0x8000_0000));

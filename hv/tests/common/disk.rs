@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use drover_hv::machine::migratable::MigratableDisk;
+use drover_hv::migratable::MigratableDisk;
 use drover_hv::virtio::blk::Volume;
 use drover_hv::virtio::blk::tracker::BLOCK_BYTES;
 

@@ -12,12 +12,10 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use drover_hv::machine::migratable::{
-    MachineState, MigratableDisk, MigratableError, MigratableVm, RestorePurpose,
-};
 use drover_hv::memory::{self, DirtyLog, DirtyPages, DirtyTracker, GuestMemory, PAGE_BYTES};
-use drover_hv::migration::{FeatureWord, Shape};
-use drover_hv::state::{self, kind};
+use drover_hv::migratable::{MigratableDisk, MigratableError, MigratableVm, RestorePurpose, Shape};
+use drover_hv::state::{self, MachineState, kind};
+use drover_vmm_api::cpu::FeatureWord;
 use vm_memory::{Bytes, GuestAddress};
 
 /// The guest writes through `vm-memory`, which tracks dirty pages itself.

@@ -6,7 +6,7 @@
 
 use drover_hv::virtio::blk::tracker::{BLOCK_BYTES, WriteTracker};
 
-use super::Chance;
+use super::SeededRng;
 
 const BLOCKS: usize = 6;
 const BYTES: u64 = BLOCKS as u64 * BLOCK_BYTES;
@@ -55,7 +55,7 @@ impl Disk {
     }
 
     /// The guest at the source begins a write, completes one, or flushes.
-    pub(crate) fn guest(&mut self, chance: &mut Chance) {
+    pub(crate) fn guest(&mut self, chance: &mut SeededRng) {
         assert!(self.open_at_source, "a guest without its disk");
         match chance.below(5) {
             0 | 1 => {

@@ -28,9 +28,9 @@ use world::{Fault, Faults, World};
 
 /// A random number generator that repeats its sequence for a seed.
 #[derive(Clone)]
-pub(crate) struct Chance(u64);
+pub(crate) struct SeededRng(u64);
 
-impl Chance {
+impl SeededRng {
     pub(crate) fn next(&mut self) -> u64 {
         // SplitMix64.
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -91,7 +91,7 @@ fn without_faults_the_guest_always_runs() {
 fn random_faults_keep_the_invariants() {
     let mut endings = std::collections::BTreeMap::new();
     for seed in seeds() {
-        let mut chance = Chance(seed ^ 0xfau64);
+        let mut chance = SeededRng(seed ^ 0xfau64);
         let mut pick = || [0, 0, 20, 60, 200][chance.below(5)];
         let faults = Faults {
             cut: pick(),

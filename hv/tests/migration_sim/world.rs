@@ -11,9 +11,9 @@ use drover_hv::migration::source_machine::{
     SourceAction as SA, SourceEvent as SE, SourceMachine, SourceState as SS,
 };
 
-use drover_hv::migration::wire::Sent;
+use drover_hv::migration::wire::TransferTotals;
 
-use super::Chance;
+use super::SeededRng;
 use super::disk::Disk;
 use network::{Message, Network, Read};
 
@@ -51,7 +51,7 @@ pub(crate) struct Source {
     /// Connections that have joined, the first included.
     joined: usize,
     /// Totals of all data that were sent.
-    sent: Sent,
+    sent: TransferTotals,
     /// A ROUND was sent whose ROUND_ACK is pending.
     round: bool,
     /// All data of the pass were sent; and whether the ROUND at its end was sent.
@@ -66,7 +66,7 @@ pub(crate) struct Destination {
     action: Option<DA>,
     joined: usize,
     /// Totals of all data that were received.
-    received: Sent,
+    received: TransferTotals,
     /// A ROUND or STATE that waits for data on other connections.
     pending: Option<Message>,
     ready_sent: bool,
@@ -74,7 +74,7 @@ pub(crate) struct Destination {
 }
 
 pub(crate) struct World {
-    chance: Chance,
+    chance: SeededRng,
     faults: Faults,
     pub(crate) steps: usize,
     pub(crate) source: Option<Source>,
@@ -91,7 +91,7 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) fn new(seed: u64, faults: Faults) -> Self {
-        let mut chance = Chance(seed);
+        let mut chance = SeededRng(seed);
         let network = Network::new(1 + chance.below(3));
         Self {
             chance,
@@ -102,7 +102,7 @@ impl World {
                 action: None,
                 asked: false,
                 joined: 1,
-                sent: Sent::default(),
+                sent: TransferTotals::default(),
                 round: false,
                 passed: false,
                 passed_asked: false,
@@ -113,7 +113,7 @@ impl World {
                 machine: DestinationMachine::new(),
                 action: None,
                 joined: 1,
-                received: Sent::default(),
+                received: TransferTotals::default(),
                 pending: None,
                 ready_sent: false,
                 runs: false,
@@ -178,8 +178,8 @@ impl World {
         self.send(connection, message)
     }
 
-    fn sent(&self) -> Sent {
-        self.source.as_ref().map_or_else(Sent::default, |source| source.sent)
+    fn sent(&self) -> TransferTotals {
+        self.source.as_ref().map_or_else(TransferTotals::default, |source| source.sent)
     }
 
     /// The destination sends a message.

@@ -38,13 +38,13 @@ const EDGES: [u32; 12] =
     [0, 1, 2, 0x7f, 0xff, 0x7fff, 0xffff, 0x1_0000, 0x7fff_ffff, 0x8000_0000, 0xffff_fffe, !0];
 
 /// A disk with a few changed bytes; it shares the unchanged rest with the other runs.
-struct Damaged {
+struct CorruptDisk {
     disk: Arc<Vec<u8>>,
     size: usize,
     changes: Vec<(usize, Vec<u8>)>,
 }
 
-impl Damaged {
+impl CorruptDisk {
     fn new(disk: &Arc<Vec<u8>>, used: &[usize], seed: u64) -> Self {
         let mut random = Random::new(seed);
         let mut changes = Vec::new();
@@ -65,7 +65,7 @@ impl Damaged {
     }
 }
 
-impl ReadAt for Damaged {
+impl ReadAt for CorruptDisk {
     fn read_at(&self, offset: u64, target: &mut [u8]) -> std::io::Result<()> {
         self.disk.read_at(offset, target)?;
         for (at, bytes) in &self.changes {
@@ -92,7 +92,7 @@ fn damage(name: &str, disk: Vec<u8>) {
     let disk = Arc::new(disk);
     let mut booted = 0;
     for seed in 0..runs {
-        let damaged = Damaged::new(&disk, &used, seed);
+        let damaged = CorruptDisk::new(&disk, &used, seed);
         let started = Instant::now();
         let own_root = (seed % 2 == 0).then_some("vda");
         let found = std::panic::catch_unwind(|| find(Box::new(damaged), LIMITS, "", own_root));

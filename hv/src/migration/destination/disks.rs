@@ -3,11 +3,12 @@
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
+
+use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::super::MigrationError;
 use super::super::wire::{DATA_BYTES_MAX, Extent};
-use crate::machine::migratable::{MigratableDisk, MigratableVm};
+use crate::migratable::{MigratableDisk, MigratableVm};
 use crate::virtio::blk::tracker::{BLOCK_BYTES, BlockSet};
 use crate::virtio::blk::{DirectIo, Volume};
 
@@ -40,7 +41,7 @@ struct ReceivedDisk {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 impl ReceivedDisk {
@@ -112,7 +113,7 @@ impl DestinationDisks {
     /// Writes the extents of a message. `data` has the bytes of those that are not zero, one after
     /// the other.
     pub(super) fn write(&self, extents: &[Extent], mut data: &[u8]) -> Result<(), MigrationError> {
-        let targets = self.targets.read().unwrap_or_else(PoisonError::into_inner);
+        let targets = self.targets.read();
         let mut unsynced = 0;
         for extent in extents {
             let index = extent.disk as usize;
@@ -144,7 +145,7 @@ impl DestinationDisks {
         if self.unsynced.swap(0, Ordering::SeqCst) == 0 {
             return Ok(());
         }
-        let targets = self.targets.read().unwrap_or_else(PoisonError::into_inner);
+        let targets = self.targets.read();
         for (index, target) in targets.iter().enumerate() {
             let Some(target) = target else { continue };
             target.volume.sync().map_err(MigrationError::disk(index, "making it durable"))?;
@@ -154,7 +155,7 @@ impl DestinationDisks {
 
     /// Closes the handles through which the disks were filled.
     pub(super) fn close(&self) {
-        self.targets.write().unwrap_or_else(PoisonError::into_inner).clear();
+        self.targets.write().clear();
     }
 }
 

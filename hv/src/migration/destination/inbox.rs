@@ -2,12 +2,13 @@
 //! which counts them.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
+
 use super::super::failure_signal::FailureSignal;
-use super::super::link::{Link, Received, protocol_error};
-use super::super::wire::{self, EXTENT_BYTES, MessageKind, RUN_BYTES, Sent};
+use super::super::link::{IncomingMessage, Link, protocol_error};
+use super::super::wire::{self, EXTENT_BYTES, MessageKind, RUN_BYTES, TransferTotals};
 use super::super::{IDLE_TIMEOUT, MigrationError, pages};
 use super::disks::DestinationDisks;
 use crate::memory::GuestMemory;
@@ -17,7 +18,7 @@ pub(super) struct Inbox {
     memory: GuestMemory,
     pub(super) disks: DestinationDisks,
     /// The total that was received over all connections and written to memory or disks.
-    received: Mutex<Sent>,
+    received: Mutex<TransferTotals>,
     /// Notified when the total has changed, and after a failure.
     more: Condvar,
     pub(super) failure: FailureSignal,
@@ -41,8 +42,8 @@ impl Inbox {
         })
     }
 
-    fn received(&self) -> MutexGuard<'_, Sent> {
-        self.received.lock().unwrap_or_else(PoisonError::into_inner)
+    fn received(&self) -> MutexGuard<'_, TransferTotals> {
+        self.received.lock()
     }
 
     pub(super) fn is_first_pass(&self) -> bool {
@@ -67,7 +68,7 @@ impl Inbox {
     pub(super) fn receive_data(
         &self,
         link: &mut Link,
-        message: &Received,
+        message: &IncomingMessage,
         buffer: &mut Vec<u8>,
     ) -> Result<(), MigrationError> {
         let data = match message.kind {
@@ -88,7 +89,7 @@ impl Inbox {
     /// received yet, as there is no other connection. `exactly`: fails if more was received.
     pub(super) fn wait_for_total(
         &self,
-        sent: Sent,
+        sent: TransferTotals,
         now: bool,
         exactly: bool,
     ) -> Result<(), MigrationError> {
@@ -109,8 +110,7 @@ impl Inbox {
                 return Err(MigrationError::Protocol(what));
             }
             let before = *received;
-            (received, _) =
-                self.more.wait_timeout(received, left).unwrap_or_else(PoisonError::into_inner);
+            self.more.wait_for(&mut received, left);
             if *received != before {
                 deadline = Instant::now() + IDLE_TIMEOUT;
             }
@@ -118,7 +118,11 @@ impl Inbox {
     }
 
     /// Reads the pages from the socket into guest memory, without a copy.
-    fn receive_pages(&self, link: &mut Link, length: usize) -> Result<Sent, MigrationError> {
+    fn receive_pages(
+        &self,
+        link: &mut Link,
+        length: usize,
+    ) -> Result<TransferTotals, MigrationError> {
         let (table, count, data_bytes) = receive_table(link, length, RUN_BYTES)?;
         let runs = wire::decode_runs(&table, count, data_bytes).map_err(protocol_error)?;
         let mut buffers = Vec::with_capacity(runs.len());
@@ -143,7 +147,7 @@ impl Inbox {
         }
         // SAFETY: the buffers are mapped guest memory, to which nothing holds a reference.
         unsafe { link.receive_buffers(&mut buffers) }?;
-        Ok(Sent { pages, disk_bytes: 0 })
+        Ok(TransferTotals { pages, disk_bytes: 0 })
     }
 
     /// Reads the blocks from the socket into a buffer and writes them to the disks.
@@ -152,7 +156,7 @@ impl Inbox {
         link: &mut Link,
         length: usize,
         buffer: &mut Vec<u8>,
-    ) -> Result<Sent, MigrationError> {
+    ) -> Result<TransferTotals, MigrationError> {
         let (table, count, data_bytes) = receive_table(link, length, EXTENT_BYTES)?;
         let extents = wire::decode_extents(&table, count, data_bytes).map_err(protocol_error)?;
         // Grows to the longest message, whose length the protocol bounds.
@@ -162,7 +166,7 @@ impl Inbox {
         link.receive_exact(&mut buffer[..data_bytes])?;
         self.disks.write(&extents, &buffer[..data_bytes])?;
         let disk_bytes = extents.iter().map(|extent| extent.bytes).sum();
-        Ok(Sent { pages: 0, disk_bytes })
+        Ok(TransferTotals { pages: 0, disk_bytes })
     }
 }
 

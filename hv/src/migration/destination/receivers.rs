@@ -4,12 +4,14 @@
 
 use std::net::{Shutdown, TcpStream};
 use std::os::fd::AsFd;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 
+use parking_lot::Mutex;
+
+use super::super::encryption;
 use super::super::link::{Link, protocol_error, wait_for};
 use super::super::low_priority::{InheritedPriority, LowPriorityGuard};
-use super::super::seal;
 use super::super::wire::{self, Join, MessageKind};
 use super::super::{IDLE_TIMEOUT, MigrationError};
 use super::HELLO_TIMEOUT;
@@ -35,7 +37,7 @@ impl JoinCheck {
         if !known {
             return Err("this migration is not expected here".into());
         }
-        let mut joined = self.joined.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut joined = self.joined.lock();
         let last = joined.len() - 1;
         match joined.get_mut(usize::from(join.index)) {
             Some(here) if !*here => {
@@ -69,7 +71,7 @@ impl Receivers {
 
     /// Whether all connections have joined.
     pub(super) fn are_complete(&self) -> bool {
-        let joined = self.check.joined.lock().unwrap_or_else(PoisonError::into_inner);
+        let joined = self.check.joined.lock();
         joined.iter().all(|joined| *joined)
     }
 
@@ -111,7 +113,7 @@ impl Drop for Receivers {
 }
 
 fn receive(mut link: Link, check: &JoinCheck, inbox: &Inbox, priority: LowPriorityGuard) {
-    let first = seal::as_destination(&mut link, &check.token).and_then(|()| {
+    let first = encryption::as_destination(&mut link, &check.token).and_then(|()| {
         link.receive_first(MessageKind::Join, HELLO_TIMEOUT).map_err(|error| error.to_string())
     });
     if let Err(why) = first.and_then(|message| check.accept(&message.payload)) {

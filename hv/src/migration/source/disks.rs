@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::super::{MigrationError, wire};
-use crate::machine::migratable::{MigratableDisk, MigratableVm};
+use crate::migratable::{MigratableDisk, MigratableVm};
 use crate::state::StateError;
 use crate::virtio::blk::tracker::BlockSet;
 use crate::virtio::blk::{ClosedVolume, Volume};

@@ -9,9 +9,11 @@
 use std::collections::VecDeque;
 use std::net::{Shutdown, TcpStream};
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::super::failure_signal::FailureSignal;
 use super::super::link::{Link, iovec};
@@ -128,7 +130,7 @@ struct SendQueue {
 
 impl SendQueue {
     fn state(&self) -> MutexGuard<'_, QueueState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Waits for the next message; `None` at the end. The migration has its own time limits, and
@@ -142,7 +144,7 @@ impl SendQueue {
             if let Some(message) = state.messages.pop_front() {
                 return Some(message);
             }
-            state = self.more.wait(state).unwrap_or_else(PoisonError::into_inner);
+            self.more.wait(&mut state);
         }
     }
 

@@ -5,6 +5,7 @@ use std::os::fd::RawFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use drover_vmm_api::config::DiskLimits;
 use virtio_bindings::virtio_blk::{
     VIRTIO_BLK_F_BLK_SIZE, VIRTIO_BLK_F_DISCARD, VIRTIO_BLK_F_FLUSH, VIRTIO_BLK_F_MQ,
     VIRTIO_BLK_F_RO, VIRTIO_BLK_F_SEG_MAX, VIRTIO_BLK_F_WRITE_ZEROES,
@@ -15,7 +16,7 @@ use super::backend::{
     self, Backend, Buffers, Completion, FinishedJob, Job, Operation, wait_readable,
 };
 use super::health::IoFailure;
-use super::limits::{Cost, DiskLimits, Throttle};
+use super::limits::{Cost, Throttle};
 use super::requests::{
     DISCARD_SECTORS_MAX, ID_BYTES, RANGES_MAX, Request, Rules, Span, Status, ZERO_SECTORS_MAX,
     parse,

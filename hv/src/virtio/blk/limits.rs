@@ -11,7 +11,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use serde::{Deserialize, Serialize};
+use drover_vmm_api::config::DiskLimits;
 
 use super::requests::Request;
 
@@ -20,27 +20,6 @@ const LATE_MAX: Duration = Duration::from_millis(100);
 /// The default burst: a second's budget divided by this.
 const BURST_SECONDS_DIVISOR: u64 = 10;
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
-
-/// Rate limits of one disk; 0 is unlimited.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct DiskLimits {
-    /// Requests a second.
-    pub iops: u64,
-    /// Requests that may begin at once after a time without any; 0 is a tenth of a second's.
-    pub iops_burst: u64,
-    /// Bytes a second.
-    pub bytes_per_second: u64,
-    /// Bytes that may be transferred at once after a time without any; 0 is a tenth of a second's.
-    pub bytes_burst: u64,
-}
-
-impl DiskLimits {
-    /// Whether nothing is limited.
-    pub fn is_none(&self) -> bool {
-        *self == Self::default()
-    }
-}
 
 /// The tokens that a request takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

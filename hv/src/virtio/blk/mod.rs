@@ -41,6 +41,5 @@ pub mod tracker;
 mod volume;
 
 pub use device::Blk;
-pub use limits::DiskLimits;
 pub(crate) use volume::{ClosedVolume, DirectIo, is_zero};
 pub use volume::{Volume, VolumeError};

@@ -94,7 +94,7 @@ pub(super) enum Request {
 
 /// A parsed chain.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Parsed {
+pub(super) struct ParsedChain {
     /// Address of the status byte.
     pub(super) status: GuestAddress,
     /// Length of the writable buffers without the status byte.
@@ -111,7 +111,7 @@ pub(super) fn parse(
     memory: &GuestMemory,
     segments: &[Segment],
     rules: &Rules,
-) -> Result<Parsed, &'static str> {
+) -> Result<ParsedChain, &'static str> {
     let first = segments.iter().position(|segment| segment.writable).unwrap_or(segments.len());
     let (readable, writable) = segments.split_at(first);
     if writable.iter().any(|segment| !segment.writable) {
@@ -127,7 +127,7 @@ pub(super) fn parse(
     };
     let room_bytes = length(&room);
     let request = parse_request(memory, &header, output, room, rules);
-    Ok(Parsed { status, room_bytes, request })
+    Ok(ParsedChain { status, room_bytes, request })
 }
 
 fn parse_request(

@@ -28,7 +28,7 @@ use crate::virtio::tests::{
 
 mod cached_reads;
 mod copy;
-mod life;
+mod lifecycle;
 mod limits;
 mod property;
 mod request;
@@ -75,7 +75,7 @@ fn open(file: &NamedTempFile, read_only: bool) -> Arc<Volume> {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Which {
+enum BackendKind {
     UringBackend,
     /// io_uring, with cached reads deferred to the worker.
     CachedReads,
@@ -83,24 +83,26 @@ enum Which {
 }
 
 /// All backends that this host supports.
-fn backends() -> Vec<Which> {
+fn backends() -> Vec<BackendKind> {
     let file = file(1);
     match UringBackend::new(&open(&file, false), 8) {
-        Ok(_) => vec![Which::UringBackend, Which::CachedReads, Which::ThreadBackend],
+        Ok(_) => {
+            vec![BackendKind::UringBackend, BackendKind::CachedReads, BackendKind::ThreadBackend]
+        }
         Err(error) => {
             println!("io_uring is not tested here: {error}");
-            vec![Which::ThreadBackend]
+            vec![BackendKind::ThreadBackend]
         }
     }
 }
 
-fn make(which: Which, volume: &Arc<Volume>) -> Box<dyn Backend> {
+fn make(which: BackendKind, volume: &Arc<Volume>) -> Box<dyn Backend> {
     match which {
-        Which::UringBackend => Box::new(UringBackend::new(volume, 512).unwrap()),
-        Which::CachedReads => {
+        BackendKind::UringBackend => Box::new(UringBackend::new(volume, 512).unwrap()),
+        BackendKind::CachedReads => {
             Box::new(UringBackend::new(volume, 512).unwrap().with_deferred_cached_reads())
         }
-        Which::ThreadBackend => {
+        BackendKind::ThreadBackend => {
             let event = EventFd::new(libc::EFD_NONBLOCK).unwrap();
             Box::new(ThreadBackend::new(volume, Arc::new(event)))
         }
@@ -109,7 +111,7 @@ fn make(which: Which, volume: &Arc<Volume>) -> Box<dyn Backend> {
 
 /// A request: type, sector, the data that it writes, and the length that it reads.
 #[derive(Debug, Clone, Copy, Default)]
-struct Ask<'a> {
+struct TestRequest<'a> {
     kind: u32,
     sector: u64,
     output: &'a [u8],
@@ -122,7 +124,7 @@ struct Bench {
 }
 
 impl Bench {
-    fn new(which: Which) -> Self {
+    fn new(which: BackendKind) -> Self {
         Self::with(file(SECTORS), false, |volume| make(which, volume))
     }
 
@@ -151,13 +153,13 @@ impl Bench {
     }
 
     /// Makes the request available, without a kick. Its chain's head is `slot * 4`.
-    fn put(&mut self, queue: usize, slot: u16, ask: Ask<'_>) {
+    fn put(&mut self, queue: usize, slot: u16, ask: TestRequest<'_>) {
         self.write(queue, slot, ask);
         self.driver.offer(queue, slot * 4);
     }
 
     /// Makes the request's chain. The device does not see it before it is offered.
-    fn write(&mut self, queue: usize, slot: u16, ask: Ask<'_>) {
+    fn write(&mut self, queue: usize, slot: u16, ask: TestRequest<'_>) {
         let (base, first) = (BUFFERS + u64::from(slot) * SLOT_BYTES, slot * 4);
         let mut header = u64::from(ask.kind).to_le_bytes().to_vec();
         header.extend(ask.sector.to_le_bytes());
@@ -197,7 +199,7 @@ impl Bench {
     }
 
     /// Runs one request. Returns its status and the number of bytes that the device wrote.
-    fn ask(&mut self, ask: Ask<'_>) -> (u8, u32) {
+    fn ask(&mut self, ask: TestRequest<'_>) -> (u8, u32) {
         self.put(0, 0, ask);
         self.driver.kick(0);
         let (head, written) = self.driver.wait_used(0);
@@ -206,7 +208,7 @@ impl Bench {
     }
 
     fn read(&mut self, sector: u64, sectors: u32) -> Vec<u8> {
-        let ask = Ask { kind: IN, sector, room: sectors * 512, ..Ask::default() };
+        let ask = TestRequest { kind: IN, sector, room: sectors * 512, ..TestRequest::default() };
         assert_eq!(self.ask(ask), (OK, sectors * 512 + 1));
         self.room(0, sectors as usize * 512)
     }

@@ -12,7 +12,7 @@
 //! write is in flight, each block whose mark was taken is either correct in the copy or marked
 //! again.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::requests::Span;
 use crate::bitmap::{self, WORD_BITS};
@@ -97,7 +97,7 @@ pub struct WriteTracker {
 
 impl WriteTracker {
     fn written(&self) -> MutexGuard<'_, Option<BlockSet>> {
-        self.written.lock().unwrap_or_else(PoisonError::into_inner)
+        self.written.lock()
     }
 
     /// Switches recording on, with an empty set. The completion of writes in flight is recorded

@@ -138,23 +138,19 @@ mod tests {
 
     const MAC: EthernetAddress = EthernetAddress([0x52, 0x54, 0, 0x12, 0x34, 0x56]);
 
-    fn hex(bytes: &[u8]) -> String {
-        bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-    }
-
     #[test]
     fn arp_frames_are_as_the_rfcs_draw_them() {
         let frames = frames(MAC, &["10.78.0.11".parse().unwrap()]);
         let padding = "0".repeat(36);
         assert_eq!(
-            hex(&frames[0]),
+            hex::encode(&frames[0]),
             format!(
                 "ffffffffffff5254001234568035{}{}{}{padding}",
                 "0001080006040003", "52540012345600000000", "52540012345600000000"
             )
         );
         assert_eq!(
-            hex(&frames[1]),
+            hex::encode(&frames[1]),
             format!(
                 "ffffffffffff5254001234560806{}{}{}{padding}",
                 "0001080006040001", "5254001234560a4e000b", "0000000000000a4e000b"

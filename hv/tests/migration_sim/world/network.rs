@@ -3,9 +3,9 @@
 
 use std::collections::VecDeque;
 
-use drover_hv::migration::wire::Sent;
+use drover_hv::migration::wire::TransferTotals;
 
-use super::super::Chance;
+use super::super::SeededRng;
 use super::super::disk::Version;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -16,9 +16,9 @@ pub(super) enum Message {
     Joined,
     Pages,
     Blocks(Vec<(usize, Version)>),
-    Round(Sent),
+    Round(TransferTotals),
     RoundAck,
-    State(Sent),
+    State(TransferTotals),
     Ready,
     Commit,
     Running,
@@ -27,11 +27,11 @@ pub(super) enum Message {
 
 impl Message {
     /// The pages and bytes of disks that both sides add to their totals.
-    pub(super) fn counts(&self) -> Sent {
+    pub(super) fn counts(&self) -> TransferTotals {
         match self {
-            Self::Pages => Sent { pages: 1, disk_bytes: 0 },
-            Self::Blocks(blocks) => Sent { pages: 0, disk_bytes: blocks.len() as u64 },
-            _ => Sent::default(),
+            Self::Pages => TransferTotals { pages: 1, disk_bytes: 0 },
+            Self::Blocks(blocks) => TransferTotals { pages: 0, disk_bytes: blocks.len() as u64 },
+            _ => TransferTotals::default(),
         }
     }
 }
@@ -92,7 +92,7 @@ impl Network {
         connection: usize,
         to_destination: bool,
         message: Message,
-        chance: &mut Chance,
+        chance: &mut SeededRng,
     ) -> bool {
         if self.is_lost(connection) {
             return self.connections[connection].cut && chance.one_in(2);
@@ -108,7 +108,7 @@ impl Network {
         connection: usize,
         to_destination: bool,
         all: bool,
-        chance: &mut Chance,
+        chance: &mut SeededRng,
     ) -> Read {
         let lost = self.is_lost(connection) || (all && self.any_lost());
         // The end of a connection may be noticed before or after a message that has arrived.
@@ -126,7 +126,7 @@ impl Network {
     pub(super) fn read_any(
         &mut self,
         from: usize,
-        chance: &mut Chance,
+        chance: &mut SeededRng,
     ) -> Option<Option<(usize, Message)>> {
         let full: Vec<usize> = (from..self.count())
             .filter(|n| !self.connections[*n].to_destination.is_empty())
@@ -141,7 +141,7 @@ impl Network {
     }
 
     /// Cuts one connection or all. Messages in transit arrive or are lost.
-    pub(super) fn cut(&mut self, one: Option<usize>, chance: &mut Chance) {
+    pub(super) fn cut(&mut self, one: Option<usize>, chance: &mut SeededRng) {
         self.up &= one.is_some();
         let all = 0..self.connections.len();
         for connection in all.filter(|connection| one.is_none_or(|one| one == *connection)) {

@@ -11,8 +11,9 @@
 //! others.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use vmm_sys_util::eventfd::EventFd;
 
 use super::{FinishedJob, Job};
@@ -110,7 +111,7 @@ impl CachedReads {
 
 impl Results {
     fn lock(&self) -> MutexGuard<'_, ResultState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn execute(&self, jobs: Vec<Job>) {

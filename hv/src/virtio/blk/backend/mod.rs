@@ -224,11 +224,11 @@ fn perform(volume: &Volume, operation: &mut Operation) -> io::Result<()> {
     if durable { volume.flush() } else { Ok(()) }
 }
 
-type Vectored =
+type VectoredIo =
     unsafe extern "C" fn(libc::c_int, *const libc::iovec, libc::c_int, i64) -> libc::ssize_t;
 
 fn transfer(
-    call: Vectored,
+    call: VectoredIo,
     volume: &Volume,
     mut offset: u64,
     buffers: &mut Buffers,

@@ -4,9 +4,10 @@
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use vmm_sys_util::eventfd::EventFd;
 
 use super::{Backend, FinishedJob, Job};
@@ -78,7 +79,7 @@ impl ThreadBackend {
 
 impl JobQueue {
     fn lock(&self) -> MutexGuard<'_, JobLists> {
-        self.lists.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lists.lock()
     }
 
     fn run(&self) {
@@ -99,7 +100,7 @@ impl JobQueue {
             if let Some(job) = lists.waiting.pop_front() {
                 return Some(job);
             }
-            lists = self.changed.wait(lists).unwrap_or_else(PoisonError::into_inner);
+            self.changed.wait(&mut lists);
         }
     }
 

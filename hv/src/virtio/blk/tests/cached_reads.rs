@@ -10,7 +10,7 @@ const KIB: u32 = 1 << 10;
 
 /// A chain with one large buffer, which every chain shares.
 fn put_large(bench: &mut Bench, queue: usize, bytes: u32) {
-    bench.put(queue, 0, Ask { kind: IN, ..Ask::default() });
+    bench.put(queue, 0, TestRequest { kind: IN, ..TestRequest::default() });
     let buffer = (BUFFERS + 0x8_0000, bytes, WRITE | NEXT, 2);
     bench.driver.descriptor(queue, 1, buffer);
     bench.driver.descriptor(queue, 2, (BUFFERS + STATUS, 1, WRITE, 0));
@@ -34,7 +34,7 @@ fn jobs_completed_at_once_are_returned_in_the_same_turn() {
     // All requests are available when the device reads the queue.
     bench.driver.device.pause().unwrap();
     for slot in 0..3 {
-        bench.put(0, slot, Ask { kind: IN, room: 512, ..Ask::default() });
+        bench.put(0, slot, TestRequest { kind: IN, room: 512, ..TestRequest::default() });
     }
     bench.driver.device.resume();
     for slot in 0..3 {
@@ -68,7 +68,7 @@ fn throttled_queues_continue_within_a_turn() {
     let part = 1 << 20;
     let parts = 16u16;
     for queue in 0..2 {
-        bench.put(queue, 0, Ask { kind: IN, ..Ask::default() });
+        bench.put(queue, 0, TestRequest { kind: IN, ..TestRequest::default() });
         for index in 1..=parts {
             let buffer = (BUFFERS + 0x8_0000, part, WRITE | NEXT, index + 1);
             bench.driver.descriptor(queue, index, buffer);

@@ -58,11 +58,17 @@ fn a_copy_of_the_tracked_blocks_is_complete() {
                     let (bytes, zeroes) =
                         ([seed as u8; 24 * 512], range(sector, sectors as u32, 0));
                     let ask = match (seed >> 50) % 8 {
-                        0 => Ask { kind: DISCARD, output: &zeroes, ..Ask::default() },
-                        1 => Ask { kind: WRITE_ZEROES, output: &zeroes, ..Ask::default() },
+                        0 => {
+                            TestRequest { kind: DISCARD, output: &zeroes, ..TestRequest::default() }
+                        }
+                        1 => TestRequest {
+                            kind: WRITE_ZEROES,
+                            output: &zeroes,
+                            ..TestRequest::default()
+                        },
                         _ => {
                             let output = &bytes[..sectors as usize * 512];
-                            Ask { kind: OUT, sector, output, ..Ask::default() }
+                            TestRequest { kind: OUT, sector, output, ..TestRequest::default() }
                         }
                     };
                     bench.put(0, slot, ask);

@@ -3,9 +3,10 @@
 
 use std::time::Instant;
 
+use drover_vmm_api::config::DiskLimits;
 use proptest::prelude::*;
 
-use super::super::limits::{Cost, DiskLimits, Throttle};
+use super::super::limits::{Cost, Throttle};
 use super::*;
 
 const SECOND: u128 = 1_000_000_000;
@@ -13,7 +14,7 @@ const SECOND: u128 = 1_000_000_000;
 const LATE_MS_MAX: u64 = 50;
 
 /// A request that was begun: the time since the start, and its cost.
-struct Begun {
+struct StartedRequest {
     queue: usize,
     at: Duration,
     cost: Cost,
@@ -21,7 +22,7 @@ struct Begun {
 
 /// Passes queues that are full from the start through a throttle, as the device does, with a worker
 /// that is late each time.
-fn run(limits: DiskLimits, mut queues: Vec<Vec<Cost>>, late: &[u64]) -> Vec<Begun> {
+fn run(limits: DiskLimits, mut queues: Vec<Vec<Cost>>, late: &[u64]) -> Vec<StartedRequest> {
     let start = Instant::now();
     let mut throttle = Throttle::default();
     throttle.set(limits, start);
@@ -34,7 +35,7 @@ fn run(limits: DiskLimits, mut queues: Vec<Vec<Cost>>, late: &[u64]) -> Vec<Begu
                 return;
             }
             waiting.remove(0);
-            begun.push(Begun { queue, at: now - start, cost });
+            begun.push(StartedRequest { queue, at: now - start, cost });
         }
         throttle.stop_waiting(queue, now);
     };
@@ -85,7 +86,7 @@ proptest! {
     ) {
         let limits = DiskLimits { iops, iops_burst, bytes_per_second, bytes_burst };
         let (mut requests, mut bytes) = (0, 0);
-        for Begun { at, cost, .. } in run(limits, queues, &late) {
+        for StartedRequest { at, cost, .. } in run(limits, queues, &late) {
             let earliest = earliest_ns(requests, cost.requests, iops, iops_burst)
                 .max(earliest_ns(bytes, cost.bytes, bytes_per_second, bytes_burst));
             prop_assert!(at.as_nanos() >= earliest, "at {at:?}, not before {earliest} ns");
@@ -112,7 +113,7 @@ proptest! {
         let mut before = 0;
         // Each queue can be delayed once.
         let late_ns = u128::from(3 * LATE_MS_MAX) * SECOND / 1000;
-        for Begun { at, cost, .. } in run(limits, queues, &late) {
+        for StartedRequest { at, cost, .. } in run(limits, queues, &late) {
             let earliest = if by_bytes {
                 earliest_ns(before, cost.bytes, rate, burst)
             } else {
@@ -190,8 +191,8 @@ fn limit(bench: &Bench, limits: DiskLimits) {
     bench.driver.device.with(|blk: &mut Blk, _| blk.set_limits(limits, Instant::now())).unwrap();
 }
 
-fn read(sector: u64) -> Ask<'static> {
-    Ask { kind: IN, sector, room: 512, ..Ask::default() }
+fn read(sector: u64) -> TestRequest<'static> {
+    TestRequest { kind: IN, sector, room: 512, ..TestRequest::default() }
 }
 
 const ONE_EACH_HOUR: DiskLimits =
@@ -204,7 +205,7 @@ fn requests_over_the_limit_stay_in_their_queue() {
     let (mut bench, gate) = gated();
     limit(&bench, ONE_EACH_HOUR);
     // Eight sectors are more than the burst: the first request is begun and leaves a debt.
-    bench.put(0, 0, Ask { room: 4096, ..read(0) });
+    bench.put(0, 0, TestRequest { room: 4096, ..read(0) });
     for slot in 1..4 {
         bench.put(0, slot, read(slot.into()));
     }
@@ -217,7 +218,7 @@ fn requests_over_the_limit_stay_in_their_queue() {
     bench.driver.device.resume();
     bench.driver.kick(0);
     // A flush on another queue is not delayed. When it is done, the worker has read both queues.
-    bench.put(1, 8, Ask { kind: FLUSH_KIND, ..Ask::default() });
+    bench.put(1, 8, TestRequest { kind: FLUSH_KIND, ..TestRequest::default() });
     bench.driver.kick(1);
     wait_until("the flush is in flight", || gate.submitted() == 1);
     assert!(gate.is(0, |operation| matches!(operation, Operation::Flush)));
@@ -241,9 +242,9 @@ fn requests_over_the_limit_stay_in_their_queue() {
 fn order_within_a_queue_is_kept() {
     let (mut bench, gate) = gated();
     limit(&bench, ONE_EACH_HOUR);
-    bench.put(0, 0, Ask { room: 4096, ..read(0) });
-    bench.put(0, 1, Ask { kind: OUT, output: &[7; 512], ..Ask::default() });
-    bench.put(0, 2, Ask { kind: FLUSH_KIND, ..Ask::default() });
+    bench.put(0, 0, TestRequest { room: 4096, ..read(0) });
+    bench.put(0, 1, TestRequest { kind: OUT, output: &[7; 512], ..TestRequest::default() });
+    bench.put(0, 2, TestRequest { kind: FLUSH_KIND, ..TestRequest::default() });
     bench.driver.kick(0);
     wait_until("the first is in flight", || gate.submitted() == 1);
     gate.release_all();
@@ -263,7 +264,7 @@ fn order_within_a_queue_is_kept() {
 fn a_reset_drops_waiting_queues() {
     let (mut bench, gate) = gated();
     limit(&bench, ONE_EACH_HOUR);
-    bench.put(0, 0, Ask { room: 4096, ..read(0) });
+    bench.put(0, 0, TestRequest { room: 4096, ..read(0) });
     bench.put(0, 1, read(1));
     bench.driver.kick(0);
     wait_until("the first is in flight", || gate.submitted() == 1);

@@ -65,7 +65,7 @@ proptest! {
                     };
                     let before = model.clone();
                     statuses.push((expected(&mut model, step, sector), before, sector));
-                    let ask = Ask { kind: step.kind, sector, output: &output, room };
+                    let ask = TestRequest { kind: step.kind, sector, output: &output, room };
                     bench.put(usize::from(slot) % QUEUES, slot, ask);
                 }
                 bench.driver.kick(0);
@@ -115,7 +115,7 @@ proptest! {
             prop_assert_eq!(bench.driver.start(ALL), 15);
             prop_assert_eq!(bench.on_disk().len(), SECTORS * 512);
             let data = [7; 512];
-            let write = Ask { kind: OUT, sector: 63, output: &data, room: 0 };
+            let write = TestRequest { kind: OUT, sector: 63, output: &data, room: 0 };
             prop_assert_eq!(bench.ask(write), (OK, 1));
             prop_assert_eq!(bench.read(63, 1), data);
         }

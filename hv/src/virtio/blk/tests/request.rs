@@ -11,38 +11,38 @@ fn every_kind_of_request_does_what_it_says() {
         assert_eq!(bench.read(60, 4), before[60 * 512..]);
 
         let data: Vec<u8> = (0..1024u32).map(|at| (at * 3) as u8).collect();
-        let write = Ask { kind: OUT, sector: 5, output: &data, room: 0 };
+        let write = TestRequest { kind: OUT, sector: 5, output: &data, room: 0 };
         assert_eq!(bench.ask(write), (OK, 1));
         assert_eq!(bench.read(5, 2), data);
-        assert_eq!(bench.ask(Ask { kind: FLUSH_KIND, ..Ask::default() }), (OK, 1));
+        assert_eq!(bench.ask(TestRequest { kind: FLUSH_KIND, ..TestRequest::default() }), (OK, 1));
         assert_eq!(bench.on_disk()[5 * 512..7 * 512], data);
 
         let zeroes = [range(0, 2, 0), range(8, 1, 1), range(9, 0, 0)].concat();
-        let ask = Ask { kind: WRITE_ZEROES, output: &zeroes, ..Ask::default() };
+        let ask = TestRequest { kind: WRITE_ZEROES, output: &zeroes, ..TestRequest::default() };
         assert_eq!(bench.ask(ask), (OK, 1));
         assert_eq!(bench.read(0, 2), [0; 1024]);
         assert_eq!(bench.read(8, 1), [0; 512]);
         assert_eq!(bench.read(9, 1), before[9 * 512..10 * 512]);
 
         let discard = range(32, 16, 0);
-        let ask = Ask { kind: DISCARD, output: &discard, ..Ask::default() };
+        let ask = TestRequest { kind: DISCARD, output: &discard, ..TestRequest::default() };
         assert_eq!(bench.ask(ask).0, OK);
         assert_eq!(bench.on_disk()[32 * 512..48 * 512], [0; 16 * 512]);
         assert_eq!(bench.on_disk().len(), SECTORS * 512, "the file keeps its length");
 
-        let id = Ask { kind: GET_ID, room: 20, ..Ask::default() };
+        let id = TestRequest { kind: GET_ID, room: 20, ..TestRequest::default() };
         assert_eq!(bench.ask(id), (OK, 21));
         assert_eq!(bench.room(0, 20), b"root-1\0\0\0\0\0\0\0\0\0\0\0\0\0\0");
-        assert_eq!(bench.ask(Ask { room: 3, ..id }), (OK, 4));
+        assert_eq!(bench.ask(TestRequest { room: 3, ..id }), (OK, 4));
         assert_eq!(bench.room(0, 3), b"roo");
-        assert_eq!(bench.ask(Ask { room: 64, ..id }), (OK, 20));
+        assert_eq!(bench.ask(TestRequest { room: 64, ..id }), (OK, 20));
         wait_until("an interrupt", || bench.driver.interrupts(0) > 0);
     }
 }
 
 #[test]
 fn the_configuration_says_what_the_volume_is() {
-    let bench = Bench::new(Which::ThreadBackend);
+    let bench = Bench::new(BackendKind::ThreadBackend);
     let config = bench.config();
     let word = |at: usize| u32::from_le_bytes(config[at..at + 4].try_into().unwrap());
     assert_eq!((word(0), word(4)), (SECTORS as u32, 0));
@@ -67,7 +67,7 @@ fn chains_may_be_cut_anywhere() {
     for which in backends() {
         let mut bench = Bench::new(which);
         let data: Vec<u8> = (0..512u32).map(|at| (at * 5) as u8).collect();
-        bench.put(0, 0, Ask { kind: OUT, sector: 3, output: &data, room: 0 });
+        bench.put(0, 0, TestRequest { kind: OUT, sector: 3, output: &data, room: 0 });
         let driver = &mut bench.driver;
         // Header in three parts, the last of which runs on into the data.
         let mut header = [0; 16];
@@ -84,7 +84,7 @@ fn chains_may_be_cut_anywhere() {
         assert_eq!(bench.on_disk()[3 * 512..4 * 512], data);
 
         // The status behind the data, in one buffer.
-        bench.put(0, 0, Ask { kind: IN, sector: 3, ..Ask::default() });
+        bench.put(0, 0, TestRequest { kind: IN, sector: 3, ..TestRequest::default() });
         bench.driver.descriptor(0, 1, (BUFFERS + ROOM, 513, WRITE, 0));
         bench.driver.kick(0);
         assert_eq!(bench.driver.wait_used(0), (0, 513));
@@ -96,9 +96,9 @@ fn chains_may_be_cut_anywhere() {
 /// A chain without a place for the status stops the device, until the guest resets it.
 #[test]
 fn chains_that_cannot_be_answered_stop_the_device() {
-    let mut bench = Bench::new(Which::ThreadBackend);
-    type Crime = fn(&mut TestDriver);
-    let crimes: [Crime; 5] = [
+    let mut bench = Bench::new(BackendKind::ThreadBackend);
+    type Violation = fn(&mut TestDriver);
+    let crimes: [Violation; 5] = [
         // No byte for the status.
         |d| d.descriptor(0, 0, (BUFFERS, 16, 0, 0)),
         // Half a header.
@@ -142,21 +142,29 @@ fn invalid_requests_fail_without_an_effect() {
         let mut bench = Bench::new(which);
         let sectors = SECTORS as u64;
         let data = [9; 1024];
-        let read = |sector, room| Ask { kind: IN, sector, room, ..Ask::default() };
-        let write = |sector, output| Ask { kind: OUT, sector, output, room: 0 };
+        let read = |sector, room| TestRequest { kind: IN, sector, room, ..TestRequest::default() };
+        let write = |sector, output| TestRequest { kind: OUT, sector, output, room: 0 };
         let cases = [
             (IOERR, read(sectors, 512)),
             (IOERR, read(sectors - 1, 1024)),
             (IOERR, read(u64::MAX, 512)),
             (IOERR, read(1 << 55, 512)),
             (IOERR, read(0, 511)),
-            (IOERR, Ask { output: &data, ..read(0, 512) }),
+            (IOERR, TestRequest { output: &data, ..read(0, 512) }),
             (IOERR, write(sectors - 1, &data)),
             (IOERR, write(0, &data[..100])),
-            (IOERR, Ask { room: 512, ..write(0, &data) }),
-            (IOERR, Ask { kind: GET_ID, ..Ask::default() }),
-            (UNSUPP, Ask { kind: 2, ..Ask::default() }),
-            (UNSUPP, Ask { kind: 0xffff_ffff, output: &data, room: 512, ..Ask::default() }),
+            (IOERR, TestRequest { room: 512, ..write(0, &data) }),
+            (IOERR, TestRequest { kind: GET_ID, ..TestRequest::default() }),
+            (UNSUPP, TestRequest { kind: 2, ..TestRequest::default() }),
+            (
+                UNSUPP,
+                TestRequest {
+                    kind: 0xffff_ffff,
+                    output: &data,
+                    room: 512,
+                    ..TestRequest::default()
+                },
+            ),
         ];
         for (status, ask) in cases {
             let written = u32::from(ask.room == 0);
@@ -175,7 +183,7 @@ fn invalid_requests_fail_without_an_effect() {
             (WRITE_ZEROES, IOERR, range(1, SECTORS as u32, 0)),
         ];
         for (kind, status, output) in ranges {
-            let ask = Ask { kind, output: &output, ..Ask::default() };
+            let ask = TestRequest { kind, output: &output, ..TestRequest::default() };
             assert_eq!(bench.ask(ask), (status, 1), "{which:?} {ask:?}");
         }
         // An empty request at the end of the volume succeeds.
@@ -190,20 +198,20 @@ fn invalid_requests_fail_without_an_effect() {
 fn limits_hold_on_a_large_volume() {
     let file = NamedTempFile::new().unwrap();
     file.as_file().set_len(4 << 30).unwrap();
-    let mut bench = Bench::with(file, false, |volume| make(Which::ThreadBackend, volume));
+    let mut bench = Bench::with(file, false, |volume| make(BackendKind::ThreadBackend, volume));
     for (kind, sectors, expected) in [
         (DISCARD, DISCARD_SECTORS_MAX, OK),
         (DISCARD, DISCARD_SECTORS_MAX + 1, IOERR),
         (WRITE_ZEROES, ZERO_SECTORS_MAX + 1, IOERR),
     ] {
         let output = range(0, sectors, 0);
-        let ask = Ask { kind, output: &output, ..Ask::default() };
+        let ask = TestRequest { kind, output: &output, ..TestRequest::default() };
         assert_eq!(bench.ask(ask).0, expected, "{ask:?}");
     }
     // The request uses the same buffer several times.
     let part = 1 << 20;
     let parts = (REQUEST_BYTES_MAX / part) as u16;
-    bench.put(0, 0, Ask { kind: IN, ..Ask::default() });
+    bench.put(0, 0, TestRequest { kind: IN, ..TestRequest::default() });
     for index in 1..=parts + 1 {
         let buffer = (BUFFERS + 0x10_0000, part as u32, WRITE | NEXT, index + 1);
         bench.driver.descriptor(0, index, buffer);
@@ -216,7 +224,7 @@ fn limits_hold_on_a_large_volume() {
     assert_eq!(bench.driver.start(VERSION_1), 15);
     for kind in [DISCARD, WRITE_ZEROES] {
         let output = range(0, 1, 0);
-        let ask = Ask { kind, output: &output, ..Ask::default() };
+        let ask = TestRequest { kind, output: &output, ..TestRequest::default() };
         assert_eq!(bench.ask(ask), (UNSUPP, 1));
     }
 }
@@ -229,12 +237,12 @@ fn a_read_only_disk_is_read_only() {
         assert_ne!(offered & 1 << VIRTIO_BLK_F_RO, 0);
         assert_eq!(offered & (1 << VIRTIO_BLK_F_DISCARD | 1 << VIRTIO_BLK_F_WRITE_ZEROES), 0);
         let data = [1; 512];
-        let ask = Ask { kind: OUT, sector: 0, output: &data, room: 0 };
+        let ask = TestRequest { kind: OUT, sector: 0, output: &data, room: 0 };
         assert_eq!(bench.ask(ask), (IOERR, 1));
         let zero = range(0, 1, 0);
-        let ask = Ask { kind: WRITE_ZEROES, output: &zero, ..Ask::default() };
+        let ask = TestRequest { kind: WRITE_ZEROES, output: &zero, ..TestRequest::default() };
         assert_eq!(bench.ask(ask), (UNSUPP, 1));
-        assert_eq!(bench.ask(Ask { kind: FLUSH_KIND, ..Ask::default() }), (OK, 1));
+        assert_eq!(bench.ask(TestRequest { kind: FLUSH_KIND, ..TestRequest::default() }), (OK, 1));
         assert_eq!(bench.read(0, SECTORS as u32), contents(SECTORS));
     }
 }
@@ -244,8 +252,8 @@ fn a_read_only_disk_is_read_only() {
 fn a_flush_is_completed_after_the_volume_is_flushed() {
     let (mut bench, gate) = gated();
     let data = [1; 512];
-    bench.put(0, 0, Ask { kind: OUT, sector: 0, output: &data, room: 0 });
-    bench.put(0, 1, Ask { kind: FLUSH_KIND, ..Ask::default() });
+    bench.put(0, 0, TestRequest { kind: OUT, sector: 0, output: &data, room: 0 });
+    bench.put(0, 1, TestRequest { kind: FLUSH_KIND, ..TestRequest::default() });
     bench.driver.kick(0);
     wait_until("both are in flight", || gate.submitted() == 2);
     assert!(gate.is(0, |operation| matches!(operation, Operation::Write { durable: false, .. })));
@@ -257,7 +265,7 @@ fn a_flush_is_completed_after_the_volume_is_flushed() {
     assert_eq!((bench.driver.wait_used(0).0, bench.status(1)), (4, OK));
 
     // A flush that fails says so.
-    bench.put(0, 1, Ask { kind: FLUSH_KIND, ..Ask::default() });
+    bench.put(0, 1, TestRequest { kind: FLUSH_KIND, ..TestRequest::default() });
     bench.driver.kick(0);
     wait_until("it is in flight", || gate.submitted() == 1 && gate.held() == 1);
     gate.release(0, Err(std::io::Error::from_raw_os_error(libc::EIO)));
@@ -272,8 +280,8 @@ fn without_flush_writes_are_durable_at_once() {
     assert_eq!(bench.driver.start(discard_only), 15);
     let data = [1; 512];
     let discard = range(0, 1, 0);
-    bench.put(0, 0, Ask { kind: OUT, sector: 0, output: &data, room: 0 });
-    bench.put(0, 1, Ask { kind: DISCARD, output: &discard, ..Ask::default() });
+    bench.put(0, 0, TestRequest { kind: OUT, sector: 0, output: &data, room: 0 });
+    bench.put(0, 1, TestRequest { kind: DISCARD, output: &discard, ..TestRequest::default() });
     bench.driver.kick(0);
     wait_until("both are in flight", || gate.held() == 2);
     assert!(gate.is(0, |operation| matches!(operation, Operation::Write { durable: true, .. })));
@@ -283,8 +291,8 @@ fn without_flush_writes_are_durable_at_once() {
     for which in backends() {
         let mut bench = Bench::new(which);
         assert_eq!(bench.driver.start(discard_only), 15);
-        bench.put(0, 0, Ask { kind: OUT, sector: 0, output: &data, room: 0 });
-        bench.put(0, 1, Ask { kind: DISCARD, sector: 0, output: &range(1, 1, 0), room: 0 });
+        bench.put(0, 0, TestRequest { kind: OUT, sector: 0, output: &data, room: 0 });
+        bench.put(0, 1, TestRequest { kind: DISCARD, sector: 0, output: &range(1, 1, 0), room: 0 });
         bench.driver.kick(0);
         bench.driver.wait_used(0);
         bench.driver.wait_used(0);

@@ -68,7 +68,7 @@ fn reads_of_a_shrunk_volume_fail() {
     for which in backends() {
         let mut bench = Bench::new(which);
         bench.file.as_file().set_len(3 * 512).unwrap();
-        let read = |sector, room| Ask { kind: IN, sector, room, ..Ask::default() };
+        let read = |sector, room| TestRequest { kind: IN, sector, room, ..TestRequest::default() };
         assert_eq!(bench.ask(read(10, 512)), (IOERR, 0), "{which:?}");
         assert_eq!(bench.ask(read(2, 1024)), (IOERR, 0), "cut in the middle, {which:?}");
         assert_eq!(bench.ask(read(2, 512)), (OK, 513));

@@ -10,7 +10,11 @@ fn pages_that_were_read_into_are_dirty() {
         let mut bench = Bench::new(which);
         let memory = bench.driver.memory.clone();
         let region = memory.iter().next().unwrap();
-        bench.put(0, 0, Ask { kind: IN, sector: 0, room: 9 * 512, ..Ask::default() });
+        bench.put(
+            0,
+            0,
+            TestRequest { kind: IN, sector: 0, room: 9 * 512, ..TestRequest::default() },
+        );
         std::ops::Deref::deref(region).bitmap().reset();
         bench.driver.kick(0);
         bench.driver.wait_used(0);
@@ -28,7 +32,7 @@ fn pages_that_were_read_into_are_dirty() {
 fn a_pause_waits_for_requests_in_flight() {
     let (mut bench, gate) = gated();
     for slot in 0..3 {
-        bench.put(0, slot, Ask { kind: IN, room: 512, ..Ask::default() });
+        bench.put(0, slot, TestRequest { kind: IN, room: 512, ..TestRequest::default() });
     }
     bench.driver.kick(0);
     wait_until("all are in flight", || gate.submitted() == 3);
@@ -51,7 +55,7 @@ fn a_pause_waits_for_requests_in_flight() {
     for slot in 0..3 {
         assert_eq!(bench.driver.used(0), Some((slot * 4, 513)));
     }
-    bench.put(0, 0, Ask { kind: IN, room: 512, ..Ask::default() });
+    bench.put(0, 0, TestRequest { kind: IN, room: 512, ..TestRequest::default() });
     bench.driver.kick(0);
     assert_eq!((gate.held(), bench.driver.used(0)), (0, None));
     bench.driver.device.resume();
@@ -64,7 +68,7 @@ fn a_pause_waits_for_requests_in_flight() {
 #[test]
 fn a_pause_has_a_time_limit() {
     let (mut bench, gate) = gated();
-    bench.put(0, 0, Ask { kind: IN, room: 512, ..Ask::default() });
+    bench.put(0, 0, TestRequest { kind: IN, room: 512, ..TestRequest::default() });
     bench.driver.kick(0);
     wait_until("it is in flight", || gate.submitted() == 1);
     let error = bench.driver.device.pause_within(Duration::from_millis(20)).unwrap_err();
@@ -81,7 +85,7 @@ fn a_pause_has_a_time_limit() {
 fn a_reset_ends_when_no_request_is_in_flight() {
     let (mut bench, gate) = gated();
     for slot in 0..2 {
-        bench.put(0, slot, Ask { kind: IN, room: 512, ..Ask::default() });
+        bench.put(0, slot, TestRequest { kind: IN, room: 512, ..TestRequest::default() });
     }
     bench.driver.kick(0);
     wait_until("they are in flight", || gate.submitted() == 2);
@@ -98,7 +102,7 @@ fn a_reset_ends_when_no_request_is_in_flight() {
     wait_until("the reset is done", || bench.driver.status() == 0);
     assert_eq!((bench.driver.used(0), bench.status(0), bench.status(1)), (None, 0xff, 0xff));
     assert_eq!(bench.driver.start(ALL), 15);
-    bench.put(0, 0, Ask { kind: IN, room: 512, ..Ask::default() });
+    bench.put(0, 0, TestRequest { kind: IN, room: 512, ..TestRequest::default() });
     bench.driver.kick(0);
     wait_until("it is in flight", || gate.held() == 1);
     gate.release_all();
@@ -109,7 +113,7 @@ fn a_reset_ends_when_no_request_is_in_flight() {
 #[test]
 fn a_pause_ends_a_reset() {
     let (mut bench, gate) = gated();
-    bench.put(0, 0, Ask { kind: IN, room: 512, ..Ask::default() });
+    bench.put(0, 0, TestRequest { kind: IN, room: 512, ..TestRequest::default() });
     bench.driver.kick(0);
     wait_until("it is in flight", || gate.submitted() == 1);
     bench.driver.write(0x14, &[0]);
@@ -128,7 +132,7 @@ fn a_pause_ends_a_reset() {
 #[test]
 fn requests_in_flight_are_bounded_by_the_queue() {
     let (mut bench, gate) = gated();
-    bench.put(0, 0, Ask { kind: FLUSH_KIND, ..Ask::default() });
+    bench.put(0, 0, TestRequest { kind: FLUSH_KIND, ..TestRequest::default() });
     for _ in 1..256 {
         bench.driver.offer(0, 0);
     }
@@ -147,7 +151,7 @@ fn requests_in_flight_are_bounded_by_the_queue() {
 fn requests_are_retried_when_the_kernel_has_room() {
     let (mut bench, gate) = gated();
     gate.state.lock().unwrap().refusals = 3;
-    bench.put(0, 0, Ask { kind: FLUSH_KIND, ..Ask::default() });
+    bench.put(0, 0, TestRequest { kind: FLUSH_KIND, ..TestRequest::default() });
     bench.driver.kick(0);
     wait_until("it was submitted", || gate.submitted() == 1);
     assert_eq!(gate.state.lock().unwrap().refusals, 0);
@@ -161,7 +165,7 @@ fn the_state_requires_a_volume_of_the_same_size() {
         let mut bench = Bench::new(which);
         bench.read(0, 1);
         bench.driver.device.pause().unwrap();
-        bench.put(1, 2, Ask { kind: IN, sector: 7, room: 512, ..Ask::default() });
+        bench.put(1, 2, TestRequest { kind: IN, sector: 7, room: 512, ..TestRequest::default() });
         let state = bench.driver.state();
 
         let memory = bench.driver.memory.clone();
@@ -190,7 +194,11 @@ fn a_device_can_be_dropped_with_requests_in_flight() {
     for which in backends() {
         let mut bench = Bench::new(which);
         for slot in 0..8 {
-            bench.put(0, slot, Ask { kind: IN, room: 0x1_0000 / 4, ..Ask::default() });
+            bench.put(
+                0,
+                slot,
+                TestRequest { kind: IN, room: 0x1_0000 / 4, ..TestRequest::default() },
+            );
         }
         bench.driver.kick(0);
         let Bench { driver, file } = bench;
@@ -204,7 +212,7 @@ fn a_device_can_be_dropped_with_requests_in_flight() {
 fn a_full_queue_is_completed() {
     for which in backends() {
         let mut bench = Bench::new(which);
-        bench.put(0, 0, Ask { kind: IN, room: 4096, ..Ask::default() });
+        bench.put(0, 0, TestRequest { kind: IN, room: 4096, ..TestRequest::default() });
         for _ in 1..256 {
             bench.driver.offer(0, 0);
         }
@@ -229,7 +237,7 @@ fn bytes_in_flight_are_bounded() {
     let part = 1 << 20;
     let parts = (REQUEST_BYTES_MAX / part) as u16;
     for queue in 0..2 {
-        bench.write(queue, 0, Ask { kind: IN, ..Ask::default() });
+        bench.write(queue, 0, TestRequest { kind: IN, ..TestRequest::default() });
         for index in 1..=parts {
             let buffer = (BUFFERS + 0x8_0000, part as u32, WRITE | NEXT, index + 1);
             bench.driver.descriptor(queue, index, buffer);
@@ -269,7 +277,7 @@ fn a_disk_grows_while_the_guest_runs() {
         };
         let grow =
             |bench: &Bench| bench.driver.device.with(|blk: &mut Blk, i| blk.grow(i)).unwrap();
-        let ask = Ask { kind: IN, sector: 64, room: 512, ..Ask::default() };
+        let ask = TestRequest { kind: IN, sector: 64, room: 512, ..TestRequest::default() };
         assert_eq!(bench.ask(ask), (IOERR, 0));
         let before = generation(&bench);
         let _ = bench.driver.wiring.raised(0);
@@ -281,7 +289,7 @@ fn a_disk_grows_while_the_guest_runs() {
         assert_eq!((capacity(&bench), bench.driver.wiring.raised(0)), (100, 1));
         assert_ne!(generation(&bench), before);
         assert_eq!(bench.read(64, 36), [0; 36 * 512]);
-        assert_eq!(bench.ask(Ask { sector: 100, ..ask }), (IOERR, 0));
+        assert_eq!(bench.ask(TestRequest { sector: 100, ..ask }), (IOERR, 0));
 
         for (bytes, said) in
             [(99 * 512, "has shrunk from 51200 to 50688 bytes"), (101 * 512 + 1, "has 51713 bytes")]
@@ -314,7 +322,7 @@ fn writes_are_tracked_when_they_begin_and_end() {
     let blocks = || volume.tracker().take(volume.bytes()).next_run(0);
     volume.tracker().start(volume.bytes());
     let zeroes = [0, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0];
-    bench.put(0, 0, Ask { kind: OUT, output: &[1; 512], ..Ask::default() });
+    bench.put(0, 0, TestRequest { kind: OUT, output: &[1; 512], ..TestRequest::default() });
     bench.driver.kick(0);
     wait_until("it is in flight", || gate.held() == 1);
     let first = Some((0, tracker::BLOCK_BYTES));
@@ -323,7 +331,7 @@ fn writes_are_tracked_when_they_begin_and_end() {
     bench.driver.wait_used(0);
     assert_eq!([blocks(), blocks()], [first, None], "it may have been written by part");
     for (slot, kind, output) in [(1, DISCARD, &zeroes[..]), (2, WRITE_ZEROES, &zeroes[..])] {
-        bench.put(0, slot, Ask { kind, output, ..Ask::default() });
+        bench.put(0, slot, TestRequest { kind, output, ..TestRequest::default() });
         bench.driver.kick(0);
         wait_until("it is in flight", || gate.held() == 1);
         assert_eq!(blocks(), first);
@@ -331,7 +339,7 @@ fn writes_are_tracked_when_they_begin_and_end() {
         bench.driver.wait_used(0);
         assert_eq!(blocks(), first);
     }
-    bench.put(0, 3, Ask { kind: IN, room: 512, ..Ask::default() });
+    bench.put(0, 3, TestRequest { kind: IN, room: 512, ..TestRequest::default() });
     bench.driver.kick(0);
     wait_until("it is in flight", || gate.held() == 1);
     gate.release_all();

@@ -9,22 +9,6 @@ use serde::{Deserialize, Serialize};
 /// Name of the exit record in the domain's state directory.
 const EXIT_FILE: &str = "exit.json";
 
-/// How a guest ended.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum GuestExit {
-    /// The guest powered off.
-    Shutdown,
-    /// The guest reset the machine.
-    Reboot,
-    /// A Xen guest is about to start another kernel (kexec or kdump). It is rebooted instead, even after a panic:
-    /// kdump would have ended in a reboot, too.
-    SoftReset,
-    /// The guest panicked or triple-faulted; the text is for the operator.
-    Crash(String),
-    /// KVM failed to run the guest.
-    Error(String),
-}
-
 /// Why a VMM has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -78,19 +62,6 @@ impl ExitRecord {
     }
 }
 
-impl From<GuestExit> for ExitRecord {
-    fn from(exit: GuestExit) -> Self {
-        match exit {
-            GuestExit::Shutdown => Self::new(ExitReason::Shutdown, "the guest powered off"),
-            GuestExit::Reboot | GuestExit::SoftReset => {
-                Self::new(ExitReason::Reboot, "the guest rebooted")
-            }
-            GuestExit::Crash(text) => Self::new(ExitReason::Crash, text),
-            GuestExit::Error(text) => Self::new(ExitReason::Error, text),
-        }
-    }
-}
-
 /// Replaces a file atomically and durably: after a crash of the host it has either its old or its
 /// new content, and the new one once this has returned.
 fn write_durably(directory: &Path, name: &str, content: &[u8]) -> io::Result<()> {
@@ -122,7 +93,9 @@ mod tests {
     fn record_is_written_whole() {
         let directory = tempfile::tempdir().unwrap();
         ExitRecord::new(ExitReason::Crash, "triple fault").write(directory.path()).unwrap();
-        ExitRecord::from(GuestExit::Shutdown).write(directory.path()).unwrap();
+        ExitRecord::new(ExitReason::Shutdown, "the guest powered off")
+            .write(directory.path())
+            .unwrap();
         let text = std::fs::read_to_string(directory.path().join(EXIT_FILE)).unwrap();
         assert_eq!(text, r#"{"reason":"shutdown","detail":"the guest powered off"}"#);
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);

@@ -8,11 +8,8 @@
 //! TLS changes such a key after 2^24.5 records (RFC 8446, 5.5), which keeps an attacker's advantage below 2^-57. It
 //! grows with the square of the data: a migration of 4 TiB, which is 2^28 records, stays below 2^-50.
 
-use std::io;
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
-use std::os::fd::AsRawFd;
-
 use drover_types::SEALED_TOKEN;
+use drover_vmm_api::ktls::encrypt;
 use sha2::{Digest, Sha256};
 use snow::HandshakeState;
 
@@ -22,23 +19,6 @@ use super::wire::{MessageKind, SEAL_BYTES};
 use super::{IDLE_TIMEOUT, MigrationError};
 
 const NOISE: &str = "Noise_NNpsk0_25519_ChaChaPoly_SHA256";
-/// `TLS_1_3_VERSION` and `TLS_CIPHER_AES_GCM_128` of `linux/tls.h`.
-const TLS_1_3: u16 = 0x0304;
-const AES_GCM_128: u16 = 51;
-const TLS_TX: libc::c_int = 1;
-const TLS_RX: libc::c_int = 2;
-
-/// `tls12_crypto_info_aes_gcm_128` of `linux/tls.h`. Each key is used for one direction of one connection, so that
-/// all can begin with the same nonce.
-#[repr(C)]
-struct CryptoInfo {
-    version: u16,
-    cipher: u16,
-    nonce: [u8; 8],
-    key: [u8; 16],
-    salt: [u8; 4],
-    sequence: [u8; 8],
-}
 
 /// Encrypts a connection that the source has made, if the token asks for it.
 pub(super) fn as_source(link: &mut Link, token: &str) -> Result<(), MigrationError> {
@@ -65,26 +45,6 @@ pub(super) fn as_destination(link: &mut Link, token: &str) -> Result<(), String>
     };
     let sealed: Result<(), MigrationError> = seal();
     sealed.map_err(|error| error.to_string())
-}
-
-/// Whether this host's kernel can encrypt connections: tried with one to itself. A caller that may load modules
-/// has the kernel load what VMMs need, which may not.
-#[must_use]
-pub fn can_seal() -> bool {
-    let try_it = || -> io::Result<()> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-        let here = TcpStream::connect(listener.local_addr()?)?;
-        let (there, _) = listener.accept()?;
-        encrypt(&here, &[1; 32], &[2; 32])?;
-        encrypt(&there, &[2; 32], &[1; 32])
-    };
-    match try_it() {
-        Ok(()) => true,
-        Err(error) => {
-            tracing::debug!(%error, "the kernel cannot encrypt connections");
-            false
-        }
-    }
 }
 
 fn begin(token: &str, is_source: bool) -> Result<Option<HandshakeState>, MigrationError> {
@@ -116,36 +76,6 @@ fn read(noise: &mut HandshakeState, message: &[u8]) -> Result<(), MigrationError
 
 fn failed(error: snow::Error) -> MigrationError {
     MigrationError::Protocol(error.to_string())
-}
-
-/// Has the kernel encrypt what is sent with one key, and decrypt what is received with the other.
-fn encrypt(stream: &TcpStream, out: &[u8; 32], back: &[u8; 32]) -> io::Result<()> {
-    set(stream, libc::IPPROTO_TCP, libc::TCP_ULP, b"tls")?;
-    for (direction, key) in [(TLS_TX, out), (TLS_RX, back)] {
-        let info = CryptoInfo {
-            version: TLS_1_3,
-            cipher: AES_GCM_128,
-            nonce: [0; 8],
-            key: *key.first_chunk().unwrap_or(&[0; 16]),
-            salt: [0; 4],
-            sequence: [0; 8],
-        };
-        // SAFETY: the structure has no padding: each field's alignment divides its place.
-        let bytes = unsafe {
-            std::slice::from_raw_parts((&raw const info).cast::<u8>(), size_of::<CryptoInfo>())
-        };
-        set(stream, libc::SOL_TLS, direction, bytes)?;
-    }
-    Ok(())
-}
-
-fn set(stream: &TcpStream, level: i32, name: i32, value: &[u8]) -> io::Result<()> {
-    let (fd, length) = (stream.as_raw_fd(), value.len() as libc::socklen_t);
-    // SAFETY: the kernel reads so many bytes of the slice.
-    match unsafe { libc::setsockopt(fd, level, name, value.as_ptr().cast(), length) } {
-        0 => Ok(()),
-        _ => Err(io::Error::last_os_error()),
-    }
 }
 
 #[cfg(test)]

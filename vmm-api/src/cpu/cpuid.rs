@@ -38,7 +38,7 @@ const CET_USER: u32 = 11;
 const CET_SUPERVISOR: u32 = 12;
 
 /// Adapts what KVM supports to vCPU `id` of `vcpus`.
-pub(super) fn adapt(supported: &[kvm_cpuid_entry2], id: u32, vcpus: u32) -> Vec<kvm_cpuid_entry2> {
+pub fn adapt(supported: &[kvm_cpuid_entry2], id: u32, vcpus: u32) -> Vec<kvm_cpuid_entry2> {
     // Number of bits for a vCPU's id in the package.
     let id_bits = vcpus.next_power_of_two().trailing_zeros();
     let mut entries: Vec<_> = supported

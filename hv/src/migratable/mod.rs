@@ -21,32 +21,18 @@
 //! resume, announce, stop_dirty_log
 //! ```
 
+pub(crate) mod shape;
+
 use std::sync::Arc;
 use std::time::Instant;
 
 use crate::memory::{DirtyPages, GuestMemory, MemoryError};
-use crate::migration::DiskShape;
+use crate::state::MachineState;
 use crate::virtio::blk::Volume;
+pub use shape::{DiskShape, Shape};
 
-/// The state of one part of the machine, in that part's own format.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StateSection {
-    /// The part's name: `vm`, `vcpu`, `serial`, `pci`, `virtio-net` ….
-    pub kind: String,
-    /// Which one of several: a vCPU's index, a PCI slot.
-    pub instance: u32,
-    /// Version of the format of `data`, from 1. Unknown versions are refused.
-    pub version: u32,
-    /// The state, little endian.
-    pub data: Vec<u8>,
-}
-
-/// The state of a paused machine without its memory and disks.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct MachineState {
-    /// The parts. Each pair of `kind` and `instance` occurs once.
-    pub sections: Vec<StateSection>,
-}
+/// A vCPU is slowed down by no more than this, in percent.
+pub(crate) const SLOWDOWN_MAX: u32 = 99;
 
 /// What a state is restored for, and since when its guest has been stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -21,11 +21,11 @@ const FILE_FLAGS: MountFlags =
     MountFlags::NOSUID.union(MountFlags::NODEV).union(MountFlags::NOEXEC);
 
 /// Leaves the host's root directory for an empty one that shows only these paths. `files` are read-only.
-pub(super) fn shut(
+pub fn pivot(
     volumes: &[&Path],
     files: &[PathBuf],
     state_dir: &Path,
-    workplace: &Path,
+    mount_point: &Path,
 ) -> Result<(), JailError> {
     let private = UnshareFlags::NEWNS | UnshareFlags::NEWIPC | UnshareFlags::NEWUTS;
     // SAFETY: the process has one thread, and keeps its descriptors.
@@ -36,18 +36,18 @@ pub(super) fn shut(
     // All are found before the new root covers `workplace`.
     let mut shown = Vec::new();
     for path in volumes.iter().copied().chain([state_dir]) {
-        shown.push((path, Shown::find(path, Access::Write)?));
+        shown.push((path, JailEntry::find(path, Access::Write)?));
     }
     for path in files {
-        shown.push((path, Shown::find(path, Access::Read)?));
+        shown.push((path, JailEntry::find(path, Access::Read)?));
     }
-    mount("drover-vmm", workplace, "tmpfs", FILE_FLAGS, c"mode=0755").map_err(failed())?;
+    mount("drover-vmm", mount_point, "tmpfs", FILE_FLAGS, c"mode=0755").map_err(failed())?;
     for (path, found) in shown {
         if let Some(mut found) = found {
-            found.attach(path, workplace).map_err(showing(path))?;
+            found.attach(path, mount_point).map_err(showing(path))?;
         }
     }
-    rustix::process::chdir(workplace).map_err(failed())?;
+    rustix::process::chdir(mount_point).map_err(failed())?;
     // The old root lies on the new one for a moment, and is taken away.
     rustix::process::pivot_root(".", ".").map_err(failed())?;
     unmount(".", UnmountFlags::DETACH).map_err(failed())?;
@@ -60,7 +60,8 @@ pub(super) fn shut(
 /// When the volume does not exist, or cannot be mounted there.
 pub fn show_to(namespace: &File, path: &Path) -> Result<(), JailError> {
     let missing = || io::Error::from(io::ErrorKind::NotFound);
-    let mut found = Shown::find(path, Access::Write)?.ok_or_else(missing).map_err(showing(path))?;
+    let mut found =
+        JailEntry::find(path, Access::Write)?.ok_or_else(missing).map_err(showing(path))?;
     inside(namespace, || found.attach(path, Path::new("/"))).map_err(showing(path))
 }
 
@@ -104,7 +105,7 @@ enum Access {
 }
 
 /// Something of the host that is going to be shown at the same path in a jail.
-enum Shown {
+enum JailEntry {
     /// A mount of it that is nowhere yet.
     Mount { mount: OwnedFd, kind: FileType, access: Access },
     /// A file that only root may read, as some systems keep their kernels. Its owner on the host must stay what
@@ -112,7 +113,7 @@ enum Shown {
     Copy(File),
 }
 
-impl Shown {
+impl JailEntry {
     /// `None` when it does not exist: the VMM has the better message for that.
     fn find(path: &Path, access: Access) -> Result<Option<Self>, JailError> {
         let metadata = match std::fs::metadata(path) {

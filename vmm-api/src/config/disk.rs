@@ -1,5 +1,6 @@
 //! The configuration of disks and of their rate limits.
 
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use drover_types::{
@@ -8,8 +9,9 @@ use drover_types::{
 use serde::{Deserialize, Serialize};
 
 use super::validate_path;
-use crate::pci::HOT_PLUG_SLOTS;
-pub use crate::virtio::blk::DiskLimits;
+
+/// PCI slots that support hot-plug. Fixed devices use the slots below them.
+pub const HOT_PLUG_SLOTS: RangeInclusive<u8> = 16..=31;
 
 /// One disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,6 +43,27 @@ pub struct DiskConfig {
     /// The disk's rate limits.
     #[serde(default, skip_serializing_if = "DiskLimits::is_none")]
     pub limits: DiskLimits,
+}
+
+/// Rate limits of one disk; 0 is unlimited.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct DiskLimits {
+    /// Requests a second.
+    pub iops: u64,
+    /// Requests that may begin at once after a time without any; 0 is a tenth of a second's.
+    pub iops_burst: u64,
+    /// Bytes a second.
+    pub bytes_per_second: u64,
+    /// Bytes that may be transferred at once after a time without any; 0 is a tenth of a second's.
+    pub bytes_burst: u64,
+}
+
+impl DiskLimits {
+    /// Whether nothing is limited.
+    pub fn is_none(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 #[allow(clippy::trivially_copy_pass_by_ref)] // serde demands this signature

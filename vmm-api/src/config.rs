@@ -14,13 +14,13 @@ use drover_types::{
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::migration::FeatureWord;
+use crate::cpu::FeatureWord;
 
 mod disk;
 #[cfg(test)]
 mod tests;
 
-pub use disk::{DiskConfig, DiskLimits, validate_limits, xen_disk_in_slot};
+pub use disk::{DiskConfig, DiskLimits, HOT_PLUG_SLOTS, validate_limits, xen_disk_in_slot};
 pub use drover_types::MacAddress;
 
 /// Longest interface name, bytes: Linux' IFNAMSIZ without the final zero.
@@ -296,13 +296,13 @@ impl DomainConfig {
     }
 
     /// The name that a disk's position gives it in a guest of Xen. `index` counts for one without a slot.
-    pub(crate) fn xen_place(&self, disk: &DiskConfig, index: usize) -> XenDisk {
+    pub fn xen_place(&self, disk: &DiskConfig, index: usize) -> XenDisk {
         let without = self.disks.iter().filter(|disk| disk.slot.is_none()).count();
         disk.slot.map_or_else(|| XenDisk::at(index as u8), |slot| xen_disk_in_slot(slot, without))
     }
 
     /// The name by which a guest of Xen knows a disk.
-    pub(crate) fn xen_name(&self, disk: &DiskConfig, index: usize) -> XenDisk {
+    pub fn xen_name(&self, disk: &DiskConfig, index: usize) -> XenDisk {
         XenDisk::parse(&disk.xen_device).unwrap_or_else(|_| self.xen_place(disk, index))
     }
 
@@ -414,7 +414,7 @@ impl FirmwareConfig {
     }
 
     /// The same, to change it.
-    pub(crate) fn uefi_mut(&mut self) -> Option<&mut UefiConfig> {
+    pub fn uefi_mut(&mut self) -> Option<&mut UefiConfig> {
         match self {
             Self::Bios { .. } => None,
             Self::Uefi(uefi) => Some(uefi),
@@ -471,6 +471,11 @@ impl InterfaceConfig {
         }
         Ok(())
     }
+}
+
+/// Path of the VGA option ROM, which is installed in the same directory as the BIOS `image`.
+pub fn video_rom(image: &Path) -> PathBuf {
+    image.with_file_name("vgabios-ramfb.bin")
 }
 
 fn validate_uid(uid: &str) -> Result<(), FieldError> {

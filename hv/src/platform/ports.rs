@@ -48,6 +48,11 @@ pub const RESET_VALUE: u8 = 0x06;
 /// Any value with this bit resets the machine.
 pub const RESET_BIT: u8 = 0x04;
 
+/// The real-time clock's index register; its data register is the next port.
+pub const RTC_INDEX: u16 = 0x70;
+
+/// The keyboard controller's data port.
+pub const KEYBOARD_DATA: u16 = 0x60;
 /// The keyboard controller's command port, another way to reset a PC.
 pub const KEYBOARD_COMMAND: u16 = 0x64;
 /// The keyboard controller's command that resets the machine.

@@ -1,12 +1,10 @@
 //! Power management: ACPI's fixed hardware registers (power button, power off), reset registers and
 //! pvpanic.
 
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 
-use super::exit::GuestExit;
-use super::ports;
-use crate::machine::migratable::{MachineState, StateSection};
-use crate::state::{self, StateError, kind};
+use super::{GuestExit, LevelLine, ports};
+use crate::state::{self, MachineState, StateError, StateSection, kind};
 
 /// The power button's bit in the PM1 status and enable registers.
 const POWER_BUTTON: u16 = 1 << 8;
@@ -19,12 +17,6 @@ const SLEEP_ENABLE: u16 = 1 << 13;
 /// pvpanic's bits: the guest has panicked; it has panicked and starts a crash kernel.
 const PANICKED: u8 = 1;
 const CRASH_LOADED: u8 = 2;
-
-/// A level-triggered interrupt line.
-pub trait LevelLine: Send + Sync {
-    /// Raises or lowers the line.
-    fn set(&self, active: bool);
-}
 
 /// The power management device.
 pub struct Power {
@@ -68,7 +60,7 @@ impl Power {
     }
 
     fn with<T>(&self, run: impl FnOnce(&mut Registers) -> T) -> T {
-        let mut registers = self.registers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut registers = self.registers.lock();
         let before = registers.level();
         let answer = run(&mut registers);
         // Under the lock, so that the line changes in the same order as the registers.
@@ -147,7 +139,7 @@ impl Power {
             control: fields.u16("acpi control")?,
         };
         fields.finish("acpi")?;
-        *self.registers.lock().unwrap_or_else(PoisonError::into_inner) = restored;
+        *self.registers.lock() = restored;
         Ok(())
     }
 }

@@ -14,18 +14,18 @@ use crate::memory::GuestMemory;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A device, its queues and its worker. Dropping it ends the worker.
-pub struct Served {
+pub struct DeviceHandle {
     pub(super) core: Arc<Core>,
     worker: Option<JoinHandle<()>>,
 }
 
-impl std::fmt::Debug for Served {
+impl std::fmt::Debug for DeviceHandle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Served").finish_non_exhaustive()
+        f.debug_struct("DeviceHandle").finish_non_exhaustive()
     }
 }
 
-impl Served {
+impl DeviceHandle {
     /// Starts the device's worker. `number` tells devices of the same kind apart in the names of threads.
     pub(super) fn new(
         device: Box<dyn VirtioDevice>,
@@ -88,7 +88,7 @@ impl Served {
     }
 }
 
-impl Drop for Served {
+impl Drop for DeviceHandle {
     fn drop(&mut self) {
         self.core.end();
         if let Some(worker) = self.worker.take()

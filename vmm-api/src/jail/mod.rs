@@ -1,0 +1,53 @@
+//! The parts of a VMM's jail that both the agent and the VMM set up: its user, the volumes that
+//! this user may open, and its root directory. The VMM builds them at startup, and the agent updates
+//! them when a disk is attached or detached. `hv/src/jail/mod.rs` describes the whole jail.
+
+pub mod root;
+pub mod volumes;
+
+use std::io;
+
+/// Users of domains: systemd's list of ranges has this one as unused, and so have distributions.
+const FIRST_USER: u32 = 0x7000_0000;
+const USERS: u32 = 1 << 27;
+
+/// Why a wall could not be built.
+#[derive(Debug, thiserror::Error)]
+#[error("{step}: {source}")]
+pub struct JailError {
+    step: String,
+    source: io::Error,
+}
+
+impl JailError {
+    /// Returns a function that adds the failed step to an I/O error.
+    pub fn at<E: Into<io::Error>>(step: impl Into<String>) -> impl FnOnce(E) -> Self {
+        let step = step.into();
+        move |source| Self { step, source: source.into() }
+    }
+}
+
+/// The user of a domain's VMM, for files on pools that nodes share the same on each of them. The domain is
+/// named by its UUID, whose last digits are random. If two domains have the same user, their namespaces
+/// still keep them apart.
+pub fn user_of(domain_uid: &str) -> u32 {
+    let digits = domain_uid.bytes().rev().filter_map(|byte| char::from(byte).to_digit(16));
+    let number = digits.take(7).fold(0, |number, digit| number << 4 | digit);
+    FIRST_USER + number % USERS
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The user of a domain never changes: disks on shared pools belong to it.
+    #[test]
+    fn a_domain_has_its_user_everywhere() {
+        let user = user_of("4d8e0f0e-6c6f-4d3b-8f1e-0c6f7a9b2d11");
+        assert_eq!(user, FIRST_USER + (0x11d_2b9a % USERS));
+        assert_ne!(user, user_of("4d8e0f0e-6c6f-4d3b-8f1e-0c6f7a9b2d12"));
+        for uid in ["ffffffff-ffff-ffff-ffff-ffffffffffff", "", "web"] {
+            assert!((FIRST_USER..FIRST_USER + USERS).contains(&user_of(uid)));
+        }
+    }
+}
