@@ -1,5 +1,4 @@
-//! Drives a real pool, by hand or in a lab host; LVM cannot be tried without root and a volume
-//! group.
+//! Exercises a real pool, manually or in a lab host. Testing LVM needs root and a volume group.
 //!
 //! ```text
 //! pool SPEC tour               every operation, with checks of what the volumes hold
@@ -9,7 +8,7 @@
 //! pool SPEC delete VOLUME
 //! pool SPEC churn              the same volume over and over, until killed
 //! pool SPEC recover            after churn was killed: nothing may be left, or half done
-//! pool SPEC fill               imports until the pool says that it has no room
+//! pool SPEC fill               imports until the pool is out of space
 //! ```
 
 use std::fs::File;
@@ -32,14 +31,14 @@ use uuid::Uuid;
 type Done<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
 const MIB: u64 = 1 << 20;
-/// What churn writes at the beginning of its volume, in turn; 7 is the image's.
+/// The bytes that `churn` writes to the start of its volume in turn; 7 comes from the image.
 const MARKS: [u8; 3] = [7, 21, 22];
 
 fn main() -> Done {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let words: Vec<&str> = args.iter().map(String::as_str).collect();
     let [spec, command, rest @ ..] = words.as_slice() else {
-        return Err("pool SPEC COMMAND …: see the head of this file".into());
+        return Err("usage: pool SPEC COMMAND …; see storage/examples/pool.rs".into());
     };
     let pool = pool::open(&spec.parse()?, "example")?;
     match (*command, rest) {
@@ -68,7 +67,7 @@ fn main() -> Done {
         ("churn", []) => churn(&pool),
         ("recover", []) => recover(&pool),
         ("fill", []) => fill(&pool),
-        _ => Err(format!("{command}: see the head of this file").into()),
+        _ => Err(format!("unknown command {command}; see storage/examples/pool.rs").into()),
     }
 }
 
@@ -111,7 +110,7 @@ fn make_image(pool: &Arc<dyn Pool>, bytes: u64) -> Done<ImageInfo> {
     Ok(writer.finish(None)?)
 }
 
-/// Runs one step and says how long it took.
+/// Runs one step and prints its duration.
 fn step<T>(name: &str, run: impl FnOnce() -> Done<T>) -> Done<T> {
     let started = Instant::now();
     let result = run().map_err(|error| format!("{name}: {error}"))?;
@@ -123,7 +122,7 @@ fn expect_busy<T>(result: Result<T, PoolError>) -> Done {
     match result {
         Err(PoolError::Busy { .. }) => Ok(()),
         Err(error) => Err(format!("not the expected error: {error}").into()),
-        Ok(_) => Err("what is in use was taken away".into()),
+        Ok(_) => Err("an object that is in use was not protected".into()),
     }
 }
 

@@ -1,10 +1,10 @@
 //! Direct I/O (`O_DIRECT`) for images and volumes that are copied as a whole.
 //!
-//! Such a copy reads and writes each byte once. Through the page cache it would evict the pages that
-//! guests use, and filling a cached page costs more than copying its bytes.
+//! Such a copy reads and writes each byte once. Through the page cache it would evict the pages
+//! that guests use, and filling a cached page costs more than copying its bytes.
 //!
-//! Where direct I/O is refused (a filesystem without it, an offset or length that is not aligned) the
-//! page cache is used. The kernel keeps both views of a file coherent.
+//! Where direct I/O is refused (a filesystem without it, an offset or length that is not aligned)
+//! the page cache is used. The kernel keeps both views of a file coherent.
 
 use std::fs::File;
 use std::io;
@@ -15,8 +15,8 @@ use rustix::io::Errno;
 
 use crate::sparse::PIECE_BYTES;
 
-/// Direct I/O needs offsets, lengths and buffers that are multiples of the disk's block size; this is a
-/// multiple of all that are in use.
+/// Direct I/O needs offsets, lengths and buffers that are multiples of the disk's block size; this
+/// is a multiple of all that are in use.
 const ALIGN_BYTES: usize = 4096;
 
 /// Reads and writes one file, through an aligned buffer of [`PIECE_BYTES`].
@@ -28,7 +28,7 @@ pub(crate) struct DirectIo {
 }
 
 impl DirectIo {
-    /// For `file`. Nobody else may use this descriptor at the same time: its flags change.
+    /// Enables direct I/O on `file`. This changes the descriptor's flags, so it must not be shared.
     pub(crate) fn new(file: &File) -> Self {
         let buffer = vec![0; PIECE_BYTES + ALIGN_BYTES];
         let start = buffer.as_ptr().align_offset(ALIGN_BYTES);

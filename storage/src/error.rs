@@ -1,11 +1,11 @@
-//! Why a pool or an image could not do what was asked.
+//! Errors of pools and images.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use drover_types::FieldError;
 
-/// Every way in which pools and images fail.
+/// An error of a pool or image operation.
 #[derive(Debug, thiserror::Error)]
 pub enum PoolError {
     /// A value that was given is not accepted; nothing was done.
@@ -16,7 +16,7 @@ pub enum PoolError {
     Unusable {
         /// The pool's specification.
         pool: String,
-        /// What is wrong and what would put it right.
+        /// The problem and how to fix it.
         reason: String,
     },
     /// The volume, snapshot or image is not in the pool.
@@ -40,17 +40,20 @@ pub enum PoolError {
         image: String,
     },
     /// An object of that name exists already, and differs from what was asked for.
-    #[error("{what} exists already with {have}, and {want} was asked for")]
+    #[error("{what} already exists with {have}, but the request is for {want}")]
     Conflict {
         /// The object, as in `volume UUID`.
         what: String,
-        /// What the existing one has.
+        /// The property of the existing object.
         have: String,
-        /// What was asked for.
+        /// The requested property.
         want: String,
     },
-    /// A logical volume that Drover did not make has the name that one of Drover's would have.
-    #[error("logical volume {name} is not Drover's, as it lacks the tag {tag}: it was not touched")]
+    /// A logical volume that Drover did not create has a name that Drover needs.
+    #[error(
+        "refusing to modify logical volume {name}: it lacks the tag {tag}, so it does not belong \
+         to Drover"
+    )]
     Foreign {
         /// `VG/NAME`.
         name: String,
@@ -58,17 +61,17 @@ pub enum PoolError {
         tag: &'static str,
     },
     /// The pool is full, or would be.
-    #[error("pool {pool} has no room: {detail}")]
+    #[error("pool {pool} is out of space: {detail}")]
     NoRoom {
         /// The pool's specification.
         pool: String,
-        /// How full it is.
+        /// The pool's usage.
         detail: String,
     },
     /// A file to be imported ends before it should.
     #[error(
-        "the file is not whole: it has {have} bytes, and its {part} needs {want}; copy or download \
-         it again"
+        "the file is truncated: it has {have} bytes, but its {part} needs {want}; copy or \
+         download it again"
     )]
     Truncated {
         /// The part that is missing.
@@ -79,7 +82,9 @@ pub enum PoolError {
         want: u64,
     },
     /// Content has another digest than it should have.
-    #[error("{field}: expected {expected}, found {found}: this is another file, or a damaged one")]
+    #[error(
+        "{field}: expected {expected}, found {found}: the file is corrupt or not the expected one"
+    )]
     Digest {
         /// `sha256` or `sha512` of the file that is imported, `image` of an image's content.
         field: &'static str,
@@ -94,7 +99,7 @@ pub enum PoolError {
     /// The operating system refused.
     #[error("{path}: cannot {action}: {source}")]
     Io {
-        /// What was being done ("open", "write" …).
+        /// The action that failed, such as "open".
         action: &'static str,
         /// The file or device.
         path: PathBuf,
@@ -108,11 +113,11 @@ pub enum PoolError {
         command: String,
         /// Its exit status.
         status: String,
-        /// What it wrote to stderr, bounded.
+        /// Its standard error, truncated.
         stderr: String,
     },
-    /// A step took longer than it may; its effect is unknown, and doing it again is safe.
-    #[error("{what} took longer than {seconds} s")]
+    /// A step timed out. Its effect is unknown, and it is safe to retry.
+    #[error("{what} timed out after {seconds} s")]
     Timeout {
         /// The command line or the step.
         what: String,
@@ -120,11 +125,11 @@ pub enum PoolError {
         seconds: u64,
     },
     /// A tool's report cannot be read.
-    #[error("the report of `{command}` cannot be read: {detail}")]
+    #[error("cannot parse the output of `{command}`: {detail}")]
     Report {
         /// The command line.
         command: String,
-        /// What is wrong with it.
+        /// The parse error.
         detail: String,
     },
 }

@@ -1,7 +1,6 @@
-//! How much may still be written into a pool by an import or a copy.
+//! Free-space accounting for imports and copies.
 //!
-//! Writers stop before the pool is full: otherwise the guests whose volumes lie in it would get write
-//! errors.
+//! Writers stop before the pool is full, so that guests with volumes in it get no write errors.
 
 use std::fs::File;
 use std::path::Path;
@@ -10,7 +9,7 @@ use std::sync::Arc;
 use crate::pool::{FillThresholds, Pool};
 use crate::{PoolError, Result};
 
-/// The pool's usage is read again after so many written bytes at the latest: others write too.
+/// The pool's usage is read again after at most this many bytes, because there are other writers.
 const CHECK_INTERVAL_BYTES: u64 = 256 << 20;
 /// Written bytes are counted in blocks of this size, in which a thin pool allocates space.
 const BLOCK_BYTES: u64 = 64 << 10;
@@ -19,7 +18,7 @@ const BLOCK_BYTES: u64 = 64 << 10;
 #[derive(Debug)]
 pub(crate) struct FreeSpace {
     pool: Arc<dyn Pool>,
-    /// So many bytes may be written before the usage is read again.
+    /// Bytes that may be written before the usage is read again.
     left: u64,
 }
 

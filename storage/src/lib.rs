@@ -1,9 +1,9 @@
-//! Durable storage on a node: pools of disks, and small records. This crate knows neither domains nor
-//! the controller; the agent puts them together.
+//! Durable storage on a node: pools of disks, and small records. This crate knows neither domains
+//! nor the controller; the agent puts them together.
 //!
 //! # Pools
-//! A [`Pool`] holds volumes (the disks of domains), snapshots of them, and images, of which volumes are
-//! made. [`pool::open`] opens one from its specification: `lvm:VG/THINPOOL`, `dir:/path` or
+//! A [`Pool`] holds volumes (the disks of domains), snapshots of them, and images, of which volumes
+//! are made. [`pool::open`] opens one from its specification: `lvm:VG/THINPOOL`, `dir:/path` or
 //! `shared:/path`. Everything in a pool is raw.
 //!
 //! ```text
@@ -19,8 +19,8 @@
 //! image, volume or snapshot ── DiskReader ──▶ chunks to other nodes and to backups
 //! ```
 //!
-//! Start reading at [`pool`], which says what a pool promises; then at [`image`] for images' ids and
-//! imports; then at `dir`, the simpler of the two kinds of pools, and `lvm`.
+//! Start with [`pool`] for the contract of a pool and [`image`] for image ids and imports. The
+//! implementations are `dir` (the simpler one) and `lvm`.
 //!
 //! # Records
 //! A [record](mod@record) is a small file that survives a crash at any moment. The agent keeps its
@@ -44,5 +44,5 @@ pub use pool::{Pool, PoolSpec};
 pub use record::{Error, RECORD_BYTES_MAX, Record, create_dir, read, remove, sync_dir, write};
 pub use volume_writer::VolumeWriter;
 
-/// What pools and images answer.
+/// The result of a pool or image operation.
 pub type Result<T> = std::result::Result<T, PoolError>;

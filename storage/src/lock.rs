@@ -1,8 +1,8 @@
-//! Locks by which a volume that is in use is neither deleted nor read.
+//! Locks that prevent deleting or reading a volume while it is in use.
 //!
-//! A VMM holds an exclusive `flock` on the file or device node of each of its disks, and opens devices
-//! with `O_EXCL`, which a mounted filesystem does too. Before a volume is deleted or read, the same
-//! locks are taken here.
+//! A VMM holds an exclusive `flock` on the file or device node of each of its disks, and opens
+//! devices with `O_EXCL`, which a mounted filesystem does too. Before a volume is deleted or read,
+//! the same locks are taken here.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -21,9 +21,9 @@ const LOCK_RETRY: Duration = Duration::from_millis(20);
 /// The kind of lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LockKind {
-    /// Nobody else may have it open.
+    /// Excludes all other users.
     Exclusive,
-    /// Other readers may.
+    /// Allows other readers.
     Shared,
 }
 
@@ -39,7 +39,7 @@ pub(crate) fn open_locked(
 ) -> Result<Option<File>> {
     let metadata = match std::fs::metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        other => other.map_err(PoolError::io("look at", path))?,
+        other => other.map_err(PoolError::io("stat", path))?,
     };
     let is_exclusive_device = metadata.file_type().is_block_device() && kind == LockKind::Exclusive;
     let flags = if is_exclusive_device { libc::O_EXCL } else { 0 };

@@ -2,15 +2,16 @@
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::direct_io::DirectIo;
 use crate::image::{CHUNK_BYTES, Digester};
 use crate::pool::ImageId;
 use crate::{PoolError, Result, sparse};
 
-/// An image, a volume or a snapshot that is open for reading, under a shared lock: until it is
-/// dropped, no VMM opens it and nobody deletes it.
+/// An image, volume or snapshot opened for reading. A shared lock prevents deletion and use by a
+/// VMM until the reader is dropped.
 #[derive(Debug)]
 pub struct DiskReader {
     file: File,
@@ -28,7 +29,7 @@ pub struct Chunk {
     pub bytes: Vec<u8>,
 }
 
-/// What one [step](DiskReader::step) has read.
+/// The result of one [step](DiskReader::step).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReadStep {
     /// A chunk with data.
@@ -56,12 +57,12 @@ impl DiskReader {
         &self.path
     }
 
-    /// The chunks that are not all zeros, in order, from the one on in which `offset` lies.
+    /// The non-zero chunks in order, starting with the one that contains `offset`.
     pub fn chunks(&self, offset: u64) -> Chunks<'_> {
         Chunks { disk: self, next: offset - offset % CHUNK_BYTES }
     }
 
-    /// Reads a whole image and computes its id. A damaged image has another id than its name says.
+    /// Reads a whole image and computes its id, which differs from its name if it is corrupt.
     pub fn verify(&self) -> Result<ImageId> {
         let mut digester = Digester::new(self.bytes);
         let mut at = 0;
@@ -78,7 +79,7 @@ impl DiskReader {
     /// progress use this instead of [`chunks`](Self::chunks), which may read zeros for minutes.
     pub fn step(&self, from: u64) -> Result<ReadStep> {
         let data = sparse::next_data(&self.file, from, self.bytes)
-            .map_err(PoolError::io("look for data in", &self.path))?;
+            .map_err(PoolError::io("seek to data", &self.path))?;
         let Some(data) = data else {
             return Ok(ReadStep::End);
         };
@@ -94,7 +95,7 @@ impl DiskReader {
 
     /// Reads at most [`CHUNK_BYTES`] and gives them to `look`.
     fn read<T>(&self, offset: u64, length: usize, look: impl FnOnce(&[u8]) -> T) -> Result<T> {
-        let mut direct_io = self.direct_io.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut direct_io = self.direct_io.lock();
         let read = direct_io.read(&self.file, offset, length);
         Ok(look(read.map_err(PoolError::io("read", &self.path))?))
     }

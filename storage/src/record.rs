@@ -8,17 +8,16 @@
 //! {"the":"payload", "json":1}
 //! ```
 //!
-//! The number behind `drover-record` is the *payload's* version, which the caller chooses. [`write()`]
-//! makes a temporary file, syncs it, renames it and syncs the directory: after a crash the old record is
-//! there or the new one, never a mixture. [`read`] verifies length and checksum. It tells a damaged
-//! record from a missing one, because they mean different things: a missing record was never written, and
-//! what a damaged one said is unknown.
+//! The number after `drover-record` is the payload's version, chosen by the caller. [`write()`]
+//! creates a temporary file, syncs it, renames it and syncs the directory, so a crash leaves either
+//! the old record or the new one. [`read`] verifies the length and checksum. It distinguishes a
+//! missing record (never written) from a corrupt one (content unknown).
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
-/// The longest payload, in bytes. A record is a page of facts, not a place for data.
+/// The maximum payload size in bytes. Records are for metadata only.
 pub const RECORD_BYTES_MAX: usize = 1 << 20;
 
 const MAGIC: &str = "drover-record";
@@ -40,7 +39,7 @@ pub enum Error {
     /// The operating system refused.
     #[error("{path}: cannot {action}: {source}")]
     Io {
-        /// What was being done ("open", "write", …).
+        /// The action that failed, such as "open".
         action: &'static str,
         /// The file or directory.
         path: PathBuf,
@@ -52,7 +51,7 @@ pub enum Error {
     Corrupt {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// A description of the corruption.
         detail: String,
     },
     /// The payload is longer than [`RECORD_BYTES_MAX`].
@@ -105,7 +104,7 @@ pub fn write(path: &Path, version: u32, payload: &[u8]) -> Result<(), Error> {
         .and_then(|()| file.sync_all())
         .map_err(Error::io("write", &temporary))?;
     drop(file);
-    fs::rename(&temporary, path).map_err(Error::io("rename to", path))?;
+    fs::rename(&temporary, path).map_err(Error::io("replace", path))?;
     sync_dir(parent(path))
 }
 
@@ -170,22 +169,22 @@ fn parse(bytes: &[u8]) -> Result<Record, String> {
         return Err("it is empty".into());
     }
     let head = &bytes[..bytes.len().min(HEADER_BYTES_MAX)];
-    let end = head.iter().position(|&b| b == b'\n').ok_or("its first line does not end")?;
+    let end = head.iter().position(|&b| b == b'\n').ok_or("the header line is not terminated")?;
     let payload = &bytes[end + 1..];
-    let line = std::str::from_utf8(&bytes[..end]).map_err(|_| "its first line is not text")?;
+    let line = std::str::from_utf8(&bytes[..end]).map_err(|_| "the header line is not UTF-8")?;
     let fields: Vec<&str> = line.split(' ').collect();
     let &[MAGIC, version, length, crc] = fields.as_slice() else {
-        return Err(format!("its first line is not `{MAGIC} VERSION length=… crc32=…`"));
+        return Err(format!("the header line is not `{MAGIC} VERSION length=… crc32=…`"));
     };
     let version: u32 = version.parse().map_err(|_| format!("version {version:?}"))?;
     let length: usize = length
         .strip_prefix("length=")
         .and_then(|n| n.parse().ok())
-        .ok_or_else(|| format!("{length:?} is no length"))?;
+        .ok_or_else(|| format!("invalid length {length:?}"))?;
     let crc = crc
         .strip_prefix("crc32=")
         .and_then(|n| u32::from_str_radix(n, 16).ok())
-        .ok_or_else(|| format!("{crc:?} is no checksum"))?;
+        .ok_or_else(|| format!("invalid checksum {crc:?}"))?;
     if length > RECORD_BYTES_MAX {
         return Err(format!("length {length} is more than {RECORD_BYTES_MAX}"));
     }

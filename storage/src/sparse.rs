@@ -14,8 +14,8 @@ use crate::direct_io::DirectIo;
 pub(crate) const PIECE_BYTES: usize = 1 << 20;
 /// Zeros are looked for in blocks of this size: a filesystem's usual block.
 const BLOCK_BYTES: usize = 4096;
-/// Fewer zeros than this between two blocks of data are written along with them: a thin pool allocates
-/// no smaller blocks, and each write is one more wait for the disk.
+/// Fewer zeros than this between two blocks of data are written along with them: a thin pool
+/// allocates no smaller blocks, and each write is one more wait for the disk.
 const GAP_BYTES: usize = 64 << 10;
 
 /// Whether all of it is zeros.
@@ -62,7 +62,7 @@ pub(crate) fn next_data(file: &File, offset: u64, end: u64) -> io::Result<Option
 }
 
 /// Copies the content of `from` to `to`, which must be empty: by a reflink where the filesystem has
-/// them, else by copying what is not zeros. Answers false when `cancel` was set before the end.
+/// them, else by copying what is not zeros. Returns false when `cancel` was set before the end.
 pub(crate) fn copy(from: &File, to: &File, cancel: &AtomicBool) -> io::Result<bool> {
     match rustix::fs::ioctl_ficlone(to, from) {
         Ok(()) => return Ok(true),

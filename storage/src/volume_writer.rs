@@ -1,4 +1,4 @@
-//! Writes a volume whose content comes from another node. The volume becomes visible when it is whole.
+//! Writes a volume that is copied from another node. The volume becomes visible once complete.
 
 use std::sync::Arc;
 
@@ -22,7 +22,8 @@ impl VolumeWriter {
     /// Begins a volume of `bytes`.
     ///
     /// # Errors
-    /// [`PoolError::Invalid`] for a size that is not accepted, [`PoolError::NoRoom`] for a full pool.
+    /// [`PoolError::Invalid`] for a size that is not accepted, [`PoolError::NoRoom`] for a full
+    /// pool.
     pub fn new(pool: &Arc<dyn Pool>, bytes: u64) -> Result<Self> {
         let free_space = FreeSpace::of(pool)?;
         let draft = pool.draft_volume(bytes)?;
@@ -30,7 +31,7 @@ impl VolumeWriter {
         Ok(Self { draft, free_space, direct_io, bytes, next: 0 })
     }
 
-    /// Writes content at `offset`, which lies behind everything that was written before.
+    /// Writes content at `offset`, which must be after all previous writes.
     ///
     /// # Errors
     /// [`PoolError::Invalid`] for an offset that goes back or beyond the volume's end;

@@ -1,4 +1,4 @@
-//! A pool in a directory, made of raw sparse files.
+//! A directory pool, which stores raw sparse files.
 //!
 //! ```text
 //! volumes/<volume>              opened by VMMs
@@ -9,10 +9,10 @@
 //!
 //! A pool that several nodes share has a few more files: see [`shared`].
 //!
-//! Every file is made in `new/` under a lock, synced, and then linked to its name, which fails when the
-//! name is taken. So each name stands for a whole file. Clones and snapshots share blocks with their
-//! source where the filesystem has reflinks (XFS, Btrfs); elsewhere they are copies, which take time and
-//! space.
+//! Every file is created in `new/` under a lock, synced, and then hard-linked to its final name,
+//! which fails if the name exists. A final name therefore always refers to a complete file. Clones
+//! and snapshots share blocks with their source if the filesystem supports reflinks (XFS, Btrfs);
+//! otherwise they are full copies.
 
 mod shared;
 #[cfg(test)]
@@ -43,7 +43,7 @@ use crate::{PoolError, Result, sparse};
 const GRAIN_BYTES: u64 = 4 << 20;
 /// The most files that are listed of a directory, far more than a node has.
 const FILES_MAX: usize = 1 << 20;
-/// How often a draft is made anew that [`Pool::clean_up`] has removed before it was locked.
+/// Maximum attempts to create a draft: [`Pool::clean_up`] may remove one before it is locked.
 const DRAFT_TRIES_MAX: usize = 3;
 
 /// A pool in a directory. See [`Pool`] for what it does.
@@ -74,9 +74,9 @@ impl DirPool {
         let unusable = |reason: String| PoolError::Unusable { pool: spec.to_string(), reason };
         match fs::metadata(root) {
             Ok(metadata) if metadata.is_dir() => {}
-            Ok(_) => return Err(unusable("it is not a directory".into())),
+            Ok(_) => return Err(unusable("the path is not a directory".into())),
             Err(error) => {
-                return Err(unusable(format!("{error}; it must be an existing directory")));
+                return Err(unusable(format!("{error}; the path must be an existing directory")));
             }
         }
         for name in ["volumes", "snapshots", "images", "new"] {
@@ -109,15 +109,14 @@ impl DirPool {
         }
     }
 
-    /// Checks that the pool itself is there, before anything in it counts as missing: its filesystem may
-    /// not be mounted.
+    /// Checks that the pool is mounted. Call this before reporting any object as missing.
     fn check_present(&self) -> Result<()> {
         let Some(shared) = &self.shared else { return Ok(()) };
         let unusable = |reason| PoolError::Unusable { pool: self.spec.to_string(), reason };
         shared.check(&self.root).map_err(unusable)
     }
 
-    /// Passes on what was found, or checks that it is truly missing.
+    /// Returns `found`. If it is `None`, first checks that the pool is still mounted.
     fn or_missing<T>(&self, found: Option<T>) -> Result<Option<T>> {
         if found.is_none() {
             self.check_present()?;
@@ -141,7 +140,7 @@ impl DirPool {
         PoolError::NotFound { what, pool: self.spec.to_string() }
     }
 
-    fn wanted_volume(&self, id: VolumeId) -> Result<VolumeInfo> {
+    fn require_volume(&self, id: VolumeId) -> Result<VolumeInfo> {
         self.volume(id)?.ok_or_else(|| self.not_found(format!("volume {id}")))
     }
 
@@ -153,7 +152,7 @@ impl DirPool {
             }
         }
         let path = self.drafts();
-        Err(PoolError::io("lock a file in", &path)(io::ErrorKind::WouldBlock.into()))
+        Err(PoolError::io("lock a draft", &path)(io::ErrorKind::WouldBlock.into()))
     }
 
     /// `None` when [`Pool::clean_up`] removed the file before it was locked.
@@ -171,7 +170,7 @@ impl DirPool {
             Err(Errno::WOULDBLOCK) => return Ok(None),
             other => other.map_err(|error| PoolError::io("lock", &draft.path)(error.into()))?,
         }
-        let metadata = draft.file.metadata().map_err(PoolError::io("look at", &draft.path))?;
+        let metadata = draft.file.metadata().map_err(PoolError::io("stat", &draft.path))?;
         Ok((metadata.nlink() > 0).then_some(draft))
     }
 
@@ -190,7 +189,7 @@ impl DirPool {
         match sparse::copy(&source, &draft.file, cancel) {
             Ok(true) => Ok(draft),
             Ok(false) => Err(PoolError::Cancelled),
-            Err(error) => Err(PoolError::io("copy to", &draft.path)(error)),
+            Err(error) => Err(PoolError::io("copy data", &draft.path)(error)),
         }
     }
 
@@ -199,19 +198,19 @@ impl DirPool {
         let Some(file) = open_locked(&path, false, LockKind::Shared, &what)? else {
             return Err(self.not_found(what));
         };
-        let bytes = file.metadata().map_err(PoolError::io("look at", &path))?.len();
+        let bytes = file.metadata().map_err(PoolError::io("stat", &path))?.len();
         Ok(DiskReader::new(file, path, bytes))
     }
 
     /// Gives a draft its size and its name.
     fn publish_volume(&self, id: VolumeId, draft: &DraftFile, bytes: u64) -> Result<VolumeInfo> {
         draft.file.set_len(bytes).map_err(PoolError::io("write", &draft.path))?;
-        // When another thread was faster, its volume is answered.
+        // If another thread won the race, return its volume.
         draft.publish(&self.volume_path(id))?;
-        same_size(self.wanted_volume(id)?, bytes)
+        same_size(self.require_volume(id)?, bytes)
     }
 
-    /// Removes a file that nobody has open. Succeeds when there is none.
+    /// Removes a file unless it is in use. Succeeds if the file does not exist.
     fn remove(&self, path: &Path, what: &str) -> Result<()> {
         let Some(_lock) = open_locked(path, self.locks_writing(), LockKind::Exclusive, what)?
         else {
@@ -220,7 +219,8 @@ impl DirPool {
         unlink(path)
     }
 
-    /// Whether files must be opened for writing to be locked exclusively, as on network filesystems.
+    /// Whether files must be opened for writing to be locked exclusively, as on network
+    /// filesystems.
     fn locks_writing(&self) -> bool {
         self.shared.is_some()
     }
@@ -295,7 +295,7 @@ impl Pool for DirPool {
 
     fn grow_volume(&self, id: VolumeId, bytes: u64) -> Result<VolumeInfo> {
         let bytes = round_up(bytes, GRAIN_BYTES)?;
-        let have = self.wanted_volume(id)?;
+        let have = self.require_volume(id)?;
         if !grows(&have, bytes)? {
             return Ok(have);
         }
@@ -306,7 +306,7 @@ impl Pool for DirPool {
                 file.sync_all()
             })
             .map_err(PoolError::io("grow", &have.path))?;
-        self.wanted_volume(id)
+        self.require_volume(id)
     }
 
     fn delete_volume(&self, id: VolumeId) -> Result<()> {
@@ -314,7 +314,7 @@ impl Pool for DirPool {
     }
 
     fn activate(&self, id: VolumeId) -> Result<PathBuf> {
-        Ok(self.wanted_volume(id)?.path)
+        Ok(self.require_volume(id)?.path)
     }
 
     fn deactivate(&self, id: VolumeId) -> Result<()> {
@@ -381,7 +381,7 @@ impl Pool for DirPool {
 
     fn usage(&self) -> Result<PoolUsage> {
         let stat = rustix::fs::statvfs(&self.root)
-            .map_err(|error| PoolError::io("measure", &self.root)(error.into()))?;
+            .map_err(|error| PoolError::io("read filesystem usage", &self.root)(error.into()))?;
         // Blocks that are reserved for root are not free for volumes.
         let free = stat.f_bavail * stat.f_frsize;
         let used_bytes = (stat.f_blocks - stat.f_bfree) * stat.f_frsize;
@@ -451,7 +451,8 @@ impl Pool for DirPool {
     }
 }
 
-/// A file in `new/`. That name is removed when the draft is dropped; one that was published has another.
+/// A file in `new/`. That name is removed when the draft is dropped; one that was published has
+/// another.
 #[derive(Debug)]
 struct DraftFile {
     file: File,
@@ -460,7 +461,7 @@ struct DraftFile {
 }
 
 impl DraftFile {
-    /// Makes the file durable and gives it its name; answers false when the name is taken.
+    /// Makes the file durable and gives it its name; returns false when the name is taken.
     fn publish(&self, path: &Path) -> Result<bool> {
         self.file.sync_all().map_err(PoolError::io("sync", &self.path))?;
         match fs::hard_link(&self.path, path) {
@@ -494,7 +495,9 @@ impl ImageDraft for DraftFile {
 
     fn publish(self: Box<Self>, id: ImageId) -> Result<ImageInfo> {
         let read_only = Permissions::from_mode(0o400);
-        self.file.set_permissions(read_only).map_err(PoolError::io("protect", &self.path))?;
+        self.file
+            .set_permissions(read_only)
+            .map_err(PoolError::io("set permissions", &self.path))?;
         let path = self.root.join("images").join(id.to_string());
         DraftFile::publish(&self, &path)?;
         let gone = || self.gone(format!("image {id}"));
@@ -513,7 +516,7 @@ impl VolumeDraft for DraftFile {
     }
 
     fn publish(self: Box<Self>, id: VolumeId) -> Result<VolumeInfo> {
-        let bytes = self.file.metadata().map_err(PoolError::io("look at", &self.path))?.len();
+        let bytes = self.file.metadata().map_err(PoolError::io("stat", &self.path))?.len();
         let path = self.root.join("volumes").join(id.to_string());
         DraftFile::publish(&self, &path)?;
         let have = measure_volume(path, id)?.ok_or_else(|| self.gone(format!("volume {id}")))?;
@@ -564,7 +567,7 @@ fn measure(path: &Path) -> Result<Option<(u64, u64)>> {
         }
         Ok(_) => Err(PoolError::io("use", path)(io::Error::other("it is not a regular file"))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(PoolError::io("look at", path)(error)),
+        Err(error) => Err(PoolError::io("stat", path)(error)),
     }
 }
 
@@ -599,7 +602,7 @@ fn sync_dir(path: &Path) -> Result<()> {
     File::open(path).and_then(|dir| dir.sync_all()).map_err(PoolError::io("sync", path))
 }
 
-/// A snapshot's file name, which says of which volume it was taken.
+/// A snapshot's file name, which includes the id of its source volume.
 fn snapshot_name(volume: VolumeId, id: SnapshotId) -> String {
     format!("{volume}@{id}")
 }

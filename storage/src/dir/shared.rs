@@ -1,5 +1,5 @@
-//! A pool in a directory that several nodes have mounted (NFS 4, a cluster filesystem). Beyond the files
-//! of a node's own pool it has:
+//! A directory pool that several nodes mount (NFS 4 or a cluster filesystem). In addition to the
+//! files of a local pool it contains:
 //!
 //! ```text
 //! drover-pool         the pool's identity, a UUID, which is the same on each node
@@ -7,13 +7,12 @@
 //! new/<image>         locked by the node that brings the image into the pool
 //! ```
 //!
-//! The operator creates the identity once, and an agent never does. An empty directory may be the mount
-//! point of a filesystem that is not mounted; an agent that took it for a new pool would report all
-//! volumes as lost. For the same reason nothing counts as missing before the identity has been read
-//! again.
+//! The operator creates the identity file; an agent never does. An empty directory may be an unused
+//! mount point, and an agent that treated it as a new pool would report all volumes as lost. For
+//! the same reason the identity is read again before any object is reported missing.
 //!
-//! `flock` works between the nodes. A network filesystem's client caches names and attributes, so that
-//! each look at a file asks the server first ([`stat`]).
+//! `flock` works across nodes. Network filesystem clients cache names and attributes, so every
+//! lookup revalidates with the server first ([`stat`]).
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read};
@@ -43,13 +42,13 @@ pub(super) struct SharedPool {
 }
 
 impl SharedPool {
-    /// Reads the identity of the pool in `root`. The error says what is wrong.
+    /// Reads the identity of the pool in `root`.
     pub(super) fn read(root: &Path, node: &str) -> std::result::Result<Self, String> {
         let path = root.join(FILE);
         let file = File::open(&path).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => format!(
-                "{}: is not there: mount the filesystem; or, to make a new pool: \
-                 cp /proc/sys/kernel/random/uuid {}",
+                "{} does not exist: mount the filesystem, or create a new pool with: cp \
+                 /proc/sys/kernel/random/uuid {}",
                 path.display(),
                 path.display()
             ),
@@ -73,7 +72,7 @@ impl SharedPool {
             return Ok(());
         }
         Err(format!(
-            "the directory holds pool {} now, and held {} before: mount the right filesystem",
+            "the directory now contains pool {} instead of {}: mount the correct filesystem",
             found.uid, self.uid
         ))
     }
@@ -102,9 +101,9 @@ pub(super) fn is_nfs_renamed(name: &str) -> bool {
     name.starts_with(NFS_RENAMED)
 }
 
-/// Reads a file's attributes from the server, and not from this node's cache. The directory's attributes
-/// are read first: by them a network filesystem's client notices that names have come or gone. On a local
-/// filesystem this is a plain `stat`.
+/// Reads a file's attributes from the server, and not from this node's cache. The directory's
+/// attributes are read first: by them a network filesystem's client notices that names have come or
+/// gone. On a local filesystem this is a plain `stat`.
 pub(super) fn stat(path: &Path) -> io::Result<Statx> {
     if let Some(parent) = path.parent() {
         revalidate(parent)?;

@@ -1,4 +1,4 @@
-//! A directory pool keeps what [`Pool`] promises; it is also compared with a model.
+//! Tests of the [`Pool`] contract on a directory pool, including a model-based test.
 
 mod shared;
 
@@ -364,7 +364,7 @@ struct Model {
 }
 
 impl Model {
-    /// Applies a step; answers false when the pool should refuse it.
+    /// Applies a step; returns false when the pool should refuse it.
     fn step(&mut self, step: &Step) -> bool {
         match *step {
             Step::Create(v, size) => self.volumes.entry(v).or_insert((size, [0; 4])).0 == size,
@@ -460,8 +460,8 @@ fn observe(pool: &dyn Pool) -> Model {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// After any sequence of calls the pool holds what the model holds, and it refuses the calls that
-    /// the model refuses.
+    /// After any sequence of calls the pool holds what the model holds, and it refuses the calls
+    /// that the model refuses.
     #[test]
     fn any_sequence_of_steps_ends_as_the_model_says(steps in prop::collection::vec(step(), 1..24)) {
         let (_dir, pool) = pool();

@@ -17,7 +17,7 @@ use crate::pool::{ImageInfo, Pool, SECTOR_BYTES};
 use crate::sparse::{PIECE_BYTES, next_data};
 use crate::{PoolError, Result};
 
-/// Where the file to be imported comes from.
+/// The source of an import.
 pub enum ImportSource<'a> {
     /// A regular file.
     File(&'a Path),
@@ -26,19 +26,19 @@ pub enum ImportSource<'a> {
     Stream {
         /// Where to read from.
         reader: &'a mut dyn Read,
-        /// How many bytes must come.
+        /// The expected length.
         bytes: u64,
     },
 }
 
-/// How a file is imported.
+/// Options of an import.
 #[derive(Debug, Clone, Copy)]
 pub struct ImportOptions {
     /// The file's format.
     pub format: ImageFormat,
     /// The file's checksums.
     pub checksums: Checksums,
-    /// How large the image may be.
+    /// Size limits of the image.
     pub limits: ImageLimits,
 }
 
@@ -52,7 +52,7 @@ pub struct Checksums {
     pub sha512: Option<Sha512Sum>,
 }
 
-/// What an import is doing.
+/// The stage of an import.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ImportStage {
     /// Computing the file's checksums.
@@ -61,11 +61,10 @@ pub enum ImportStage {
     Writing,
 }
 
-/// How far an import is: `done` of `total` bytes of the file ([`ImportStage::Verifying`]) or of the
-/// image.
+/// Import progress: `done` of `total` bytes of the file ([`ImportStage::Verifying`]) or the image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ImportProgress {
-    /// What it is doing.
+    /// The current stage.
     pub stage: ImportStage,
     /// Bytes that are done.
     pub done: u64,
@@ -73,7 +72,7 @@ pub struct ImportProgress {
     pub total: u64,
 }
 
-/// Hears how far an import is, and can cancel it.
+/// The progress callback and cancellation flag of an import.
 pub struct ImportWatch<'a> {
     /// Called often, and on the importing thread: it should be quick.
     pub progress: &'a mut dyn FnMut(ImportProgress),
@@ -92,7 +91,7 @@ impl ImportWatch<'_> {
 }
 
 /// Imports an image. It becomes visible when everything has been read and verified; an import that
-/// fails leaves nothing behind. When the pool has the image already, that one is answered.
+/// fails leaves nothing behind. When the pool has the image already, that one is returned.
 ///
 /// # Errors
 /// [`PoolError::Invalid`] with the field of the input, [`PoolError::Truncated`],
@@ -123,12 +122,12 @@ pub fn import(
 
 /// Opens a regular file. Anything else is not even opened: a pipe would wait for its writer.
 fn open_file(path: &Path) -> Result<(File, u64)> {
-    let metadata = std::fs::metadata(path).map_err(PoolError::io("look at", path))?;
+    let metadata = std::fs::metadata(path).map_err(PoolError::io("stat", path))?;
     if !metadata.is_file() {
         return Err(PoolError::invalid("file", path.display(), "a regular file"));
     }
     let file = File::open(path).map_err(PoolError::io("open", path))?;
-    let bytes = file.metadata().map_err(PoolError::io("look at", path))?.len();
+    let bytes = file.metadata().map_err(PoolError::io("stat", path))?.len();
     Ok((file, bytes))
 }
 

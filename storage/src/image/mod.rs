@@ -1,10 +1,10 @@
 //! Images: their ids, and how they are imported.
 //!
 //! ## Ids
-//! An image's id ([`ImageId`](crate::pool::ImageId)) is a digest of its content, so that copies on two
-//! nodes have the same id, wherever they came from. A plain SHA-256 would have to hash every zero of a
-//! disk that is mostly holes. So the content is cut into chunks of 1 MiB ([`CHUNK_BYTES`]; the last one
-//! may be shorter), and the id is the SHA-256 of a small text:
+//! An image's id ([`ImageId`](crate::pool::ImageId)) is a digest of its content, so that copies on
+//! two nodes have the same id, wherever they came from. A plain SHA-256 would have to hash every
+//! zero of a disk that is mostly holes. So the content is cut into chunks of 1 MiB
+//! ([`CHUNK_BYTES`]; the last one may be shorter), and the id is the SHA-256 of a small text:
 //!
 //! ```text
 //! drover-image-1 SIZE            in bytes, decimal
@@ -20,10 +20,10 @@
 //! ```
 //!
 //! ## Imports and copies
-//! [`import`] reads a raw or qcow2 file, or a raw stream. [`ImageWriter`] takes the chunks that another
-//! node's [`DiskReader`](crate::reader::DiskReader) has read. Both write straight into the pool, and the
-//! image becomes visible when everything has been verified. A raw file of any length from one byte on is
-//! accepted; it is filled up with zeros to a multiple of 512 bytes.
+//! [`import`] reads a raw or qcow2 file, or a raw stream. [`ImageWriter`] takes the chunks that
+//! another node's [`DiskReader`](crate::reader::DiskReader) has read. Both write straight into the
+//! pool, and the image becomes visible when everything has been verified. A raw file of any length
+//! from one byte on is accepted; it is filled up with zeros to a multiple of 512 bytes.
 
 mod digest;
 mod import;
@@ -38,7 +38,7 @@ pub use import::{
 };
 pub use writer::ImageWriter;
 
-/// How large an image may be.
+/// Size limits of an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ImageLimits {
     /// The disk's size, holes included.
@@ -48,7 +48,7 @@ pub struct ImageLimits {
 }
 
 impl Default for ImageLimits {
-    /// Images of operating systems have some gigabytes; disks of servers that move in have more.
+    /// OS images are a few gigabytes; disks of imported servers can be much larger.
     fn default() -> Self {
         Self { bytes_max: 2 << 40, data_bytes_max: 256 << 30 }
     }

@@ -1,4 +1,4 @@
-//! Import into a directory pool, and travel from one pool to another.
+//! Tests of importing into a directory pool and of copying between pools.
 
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -169,7 +169,7 @@ fn bad_input_is_refused_by_its_field_and_leaves_nothing() {
     };
     let file = |path: &Path, how: &ImportOptions| run(&pool, ImportSource::File(path), how);
     let cases = [
-        ("not whole", stream(&pool, &content, length + 1, &raw)),
+        ("truncated", stream(&pool, &content, length + 1, &raw)),
         ("exactly the announced size", stream(&pool, &content, length - 1, &raw)),
         ("image size: 0; accepted: 1 to", stream(&pool, b"", 0, &raw)),
         ("image size: 18446744073709551615", stream(&pool, b"", u64::MAX, &raw)),
@@ -179,7 +179,7 @@ fn bad_input_is_refused_by_its_field_and_leaves_nothing() {
         ("sha512: expected", file(&path, &wrong_sha512)),
         ("image size: 5243392", stream(&pool, &content, length, &small(MIB, MIB))),
         ("image data: more than 4096", file(&path, &small(1 << 40, 4096))),
-        ("no qcow2 image", file(&path, &options(ImageFormat::Qcow2))),
+        ("not a qcow2 image", file(&path, &options(ImageFormat::Qcow2))),
         (
             "source: a stream of qcow2",
             stream(&pool, &content, length, &options(ImageFormat::Qcow2)),

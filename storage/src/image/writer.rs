@@ -1,4 +1,4 @@
-//! Writes an image into a pool: each import and each copy from another node does it through here.
+//! Writes an image into a pool. All imports and copies from other nodes use this writer.
 
 use std::sync::Arc;
 
@@ -10,11 +10,12 @@ use crate::free_space::FreeSpace;
 use crate::pool::{ImageDraft, ImageId, ImageInfo, Pool, SECTOR_BYTES};
 use crate::{PoolError, Result, sparse};
 
-/// Writes the content of a new image in order, and computes the image's id meanwhile. What is skipped
-/// reads as zeros. A writer that is dropped before [`finish`](Self::finish) leaves nothing behind.
+/// Writes the content of a new image in order, and computes the image's id meanwhile. What is
+/// skipped reads as zeros. A writer that is dropped before [`finish`](Self::finish) leaves nothing
+/// behind.
 ///
-/// A copy from another node writes each [`Chunk`](crate::reader::Chunk) that comes, and gives `finish`
-/// the id that the image must have.
+/// A copy from another node writes each [`Chunk`](crate::reader::Chunk) that comes, and gives
+/// `finish` the id that the image must have.
 #[derive(Debug)]
 pub struct ImageWriter {
     draft: Box<dyn ImageDraft>,
@@ -31,7 +32,8 @@ impl ImageWriter {
     /// Begins an image of `bytes`, a multiple of 512.
     ///
     /// # Errors
-    /// [`PoolError::Invalid`] for a size that is not accepted, [`PoolError::NoRoom`] for a full pool.
+    /// [`PoolError::Invalid`] for a size that is not accepted, [`PoolError::NoRoom`] for a full
+    /// pool.
     pub fn new(pool: &Arc<dyn Pool>, bytes: u64, limits: ImageLimits) -> Result<Self> {
         let bytes_max = limits.bytes_max.min(DiskBytes::MAX);
         if bytes == 0 || bytes > bytes_max || !bytes.is_multiple_of(SECTOR_BYTES) {
@@ -59,11 +61,11 @@ impl ImageWriter {
         self.bytes
     }
 
-    /// Writes content at `offset`, which lies behind everything that was written before.
+    /// Writes content at `offset`, which must be after all previous writes.
     ///
     /// # Errors
-    /// [`PoolError::Invalid`] for an offset that goes back or beyond the image's end, or more data than
-    /// the limit; [`PoolError::NoRoom`] before the pool is full; [`PoolError::Io`].
+    /// [`PoolError::Invalid`] for an offset that goes back or beyond the image's end, or more data
+    /// than the limit; [`PoolError::NoRoom`] before the pool is full; [`PoolError::Io`].
     pub fn write(&mut self, offset: u64, content: &[u8]) -> Result<()> {
         let end = offset.checked_add(content.len() as u64);
         let Some(end) = end.filter(|end| offset >= self.next && *end <= self.bytes) else {
@@ -89,7 +91,11 @@ impl ImageWriter {
         self.written += bytes;
         if self.written > self.limits.data_bytes_max {
             let value = format!("more than {} bytes", self.limits.data_bytes_max);
-            return Err(PoolError::invalid("image data", value, "less data than that"));
+            return Err(PoolError::invalid(
+                "image data",
+                value,
+                "an image whose data is within that limit",
+            ));
         }
         self.free_space.reserve(bytes, self.draft.file(), self.draft.path())
     }

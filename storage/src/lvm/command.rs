@@ -1,4 +1,4 @@
-//! Running LVM's tools: in the C locale, with bounded output, and never longer than a deadline.
+//! Runs LVM commands in the C locale, with bounded output and a timeout.
 
 use std::io::{self, Read};
 use std::os::fd::AsFd;
@@ -14,19 +14,20 @@ use crate::{PoolError, Result};
 
 /// A command may wait for others that hold the volume group's lock.
 pub(super) const COMMAND_TIME_MAX: Duration = Duration::from_secs(120);
-/// What a tool gets to end by itself after its deadline. LVM puts SIGTERM off while it has
-/// devices suspended; killed there, it would leave them so.
+/// Grace period between SIGTERM and SIGKILL. LVM defers SIGTERM while it has devices suspended;
+/// killing it then would leave them suspended.
 const TERM_TIME_MAX: Duration = Duration::from_secs(20);
 /// A row of a report has less than a kilobyte: some ten thousand volumes.
 const STDOUT_BYTES_MAX: usize = 16 << 20;
-/// Of a tool's complaints this much is kept.
+/// Standard error is truncated to this length.
 const STDERR_BYTES_MAX: usize = 2 << 10;
-/// LVM would keep a copy of the volume group's whole metadata from before each change, for 30 days: half a megabyte
-/// each with a thousand volumes, and of no use for thin volumes. Its backup of the newest metadata stays.
+/// LVM would keep a copy of the volume group's whole metadata from before each change, for 30 days:
+/// half a megabyte each with a thousand volumes, and of no use for thin volumes. Its backup of the
+/// newest metadata stays.
 const NO_ARCHIVE: &str = "backup/archive=0";
 const PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Runs `lvm` with these arguments and answers its standard output.
+/// Runs `lvm` with these arguments and returns its standard output.
 pub(super) fn lvm(args: &[&str]) -> Result<Vec<u8>> {
     run("lvm", &[args, &["--config", &format!("{NO_ARCHIVE} {CHECK}")]].concat(), COMMAND_TIME_MAX)
 }
@@ -43,7 +44,7 @@ fn run(program: &str, args: &[&str], time_max: Duration) -> Result<Vec<u8>> {
         .env_clear()
         .envs([("PATH", PATH), ("LC_ALL", "C"), ("LVM_SUPPRESS_FD_WARNINGS", "1")])
         .current_dir("/")
-        // Ctrl-C is for us to handle: the tool is not to be torn out of its work.
+        // Use a separate process group, so that Ctrl-C does not interrupt LVM.
         .process_group(0)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -72,7 +73,7 @@ fn run(program: &str, args: &[&str], time_max: Duration) -> Result<Vec<u8>> {
     Ok(ended.stdout)
 }
 
-struct Ended {
+struct CommandOutput {
     status: std::process::ExitStatus,
     stdout: Vec<u8>,
     stderr: Vec<u8>,
@@ -80,15 +81,21 @@ struct Ended {
     overflow: bool,
 }
 
-/// Collects what the child says until it ends, by itself or by its deadline.
-fn watch(mut child: Child, time_max: Duration) -> io::Result<Ended> {
+/// Collects the child's output until it exits or times out.
+fn watch(mut child: Child, time_max: Duration) -> io::Result<CommandOutput> {
     let result = collect(&mut child, time_max);
     if result.is_err() {
-        // Nobody would look after it any more.
+        // Do not leave the child running unsupervised.
         let _ = child.kill();
     }
     let status = child.wait()?;
-    result.map(|(stdout, stderr, late, overflow)| Ended { status, stdout, stderr, late, overflow })
+    result.map(|(stdout, stderr, late, overflow)| CommandOutput {
+        status,
+        stdout,
+        stderr,
+        late,
+        overflow,
+    })
 }
 
 type Collected = (Vec<u8>, Vec<u8>, bool, bool);
@@ -126,7 +133,7 @@ fn collect(child: &mut Child, time_max: Duration) -> io::Result<Collected> {
             Err(error) => return Err(error.into()),
         }
         let ended = !fds[0].revents().is_empty();
-        // What it said before it ended is read after that was seen.
+        // Drain the pipes after checking for exit, so that no output is lost.
         overflow |= drain(&mut stdout, &mut out, STDOUT_BYTES_MAX)?;
         drain(&mut stderr, &mut err, STDERR_BYTES_MAX)?;
         if ended {
@@ -135,8 +142,8 @@ fn collect(child: &mut Child, time_max: Duration) -> io::Result<Collected> {
     }
 }
 
-/// Reads all that the pipe has now, keeps the first `bytes_max`, and closes the pipe at its end. True
-/// when something was dropped.
+/// Reads all that the pipe has now, keeps the first `bytes_max`, and closes the pipe at its end.
+/// True when something was dropped.
 fn drain(pipe: &mut Option<impl Read>, kept: &mut Vec<u8>, bytes_max: usize) -> io::Result<bool> {
     let mut dropped = false;
     let mut piece = [0; 16 << 10];

@@ -1,9 +1,9 @@
 //! Deletes logical volumes in three steps: rename, discard, remove.
 //!
-//! `lvremove` of a thin volume with terabytes of data keeps the thin pool and the volume group's lock busy
-//! for as long as it takes, and passes no discards to the disks below. So a volume is renamed first, which
-//! is quick and atomic. Then its blocks are discarded in steps, each of which is short and passed down. At
-//! last the empty volume is removed. When the deadline passes in between, clean_up goes on.
+//! `lvremove` of a multi-terabyte thin volume blocks the thin pool and holds the volume group lock
+//! for a long time, and passes no discards to the underlying disks. A volume is therefore renamed
+//! first, which is fast and atomic. Its blocks are then discarded in short steps, which are passed
+//! down, and finally the empty volume is removed. After a timeout, `clean_up` resumes the work.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -18,7 +18,7 @@ use super::{Inner, report::Lv};
 use crate::lock::{LockKind, open_locked};
 use crate::{PoolError, Result};
 
-/// How long one volume may take.
+/// Timeout for discarding one volume.
 const DISCARD_TIME_MAX: Duration = Duration::from_secs(600);
 /// One discard: at the usual 64 KiB a block, some ten thousand blocks.
 const DISCARD_STEP_BYTES: u64 = 1 << 30;
@@ -26,7 +26,7 @@ const DISCARD_STEP_BYTES: u64 = 1 << 30;
 const BLKDISCARD: libc::Ioctl = 0x1277;
 
 impl Inner {
-    /// Deletes the logical volume of this name, unless somebody has it open.
+    /// Deletes the named logical volume unless it is in use.
     pub(super) fn delete_named(&self, lvs: &[Lv], name: &str, what: &str) -> Result<()> {
         let Some(lv) = self.find(lvs, name)? else {
             return Ok(());
@@ -59,10 +59,12 @@ impl Inner {
         }
     }
 
-    /// Discards and removes a logical volume. `lv` is from an older report: by now it is called `name`.
+    /// Discards and removes a logical volume. `lv` is from an older report: by now it is called
+    /// `name`.
     fn remove(&self, name: &str, lv: &Lv, what: &str) -> Result<()> {
         if lv.tag(names::TAG_BYTES).is_some() {
-            // An image is read-only, and a discard is a write. A draft of an image may still be writable.
+            // An image is read-only, and a discard is a write. A draft of an image may still be
+            // writable.
             let _ = self.set_permission(name, "rw");
         }
         self.set_active(name, true)?;

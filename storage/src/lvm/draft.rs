@@ -90,7 +90,7 @@ impl VolumeDraft for LvmDraft {
         file.sync_all().map_err(PoolError::io("sync", &path))?;
         drop(file);
         let pool = Arc::clone(&draft.pool);
-        let bytes = pool.wanted(&draft.name)?.bytes;
+        let bytes = pool.require(&draft.name)?.bytes;
         pool.publish_volume(id, draft, bytes)
     }
 }

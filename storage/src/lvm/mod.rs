@@ -1,4 +1,4 @@
-//! A pool in a thin pool of LVM, used through the `lvm` command and its JSON reports.
+//! An LVM thin pool, managed through the `lvm` command and its JSON reports.
 //!
 //! ```text
 //! drover_volume_<volume>        opened by VMMs as /dev/VG/drover_volume_…
@@ -8,17 +8,17 @@
 //! drover_gone_<random>          being deleted    ┘ process works on them
 //! ```
 //!
-//! All of them have the tag `drover`; a logical volume without it is never touched. LVM's metadata is the
-//! only record of what exists. Each command changes it atomically; what takes several commands is made
-//! under a draft's name, and renamed at the end.
+//! All of them have the tag `drover`; a logical volume without it is never modified. LVM's metadata
+//! is the only inventory. Each command updates it atomically. An object that needs several commands
+//! is created under a draft name and renamed when it is complete.
 //!
 //! Volumes are not activated when the node boots (`--setactivationskip y`): the agent decides which
 //! domains run on it.
 //!
-//! A full thin pool fails writes at once (`errorwhenfull`, set when the pool is opened). LVM's default
-//! holds them back for a minute, and with them every VMM that syncs or pauses. The pool's metadata is
-//! checked and repaired before it is activated (`CHECK`): after a power cut it may have leaked blocks,
-//! with which LVM as Debian configures it would not activate the pool.
+//! A full thin pool fails writes immediately (`errorwhenfull`, set when the pool is opened). By
+//! default LVM queues them for a minute, which blocks every VMM that syncs or pauses. The metadata
+//! is checked and repaired before activation (`CHECK`): a power failure can leak blocks, and with
+//! Debian's configuration LVM would then refuse to activate the pool.
 
 mod command;
 mod delete;
@@ -30,12 +30,13 @@ mod tests;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use command::lvm;
 use draft::{DraftVolume, LvmDraft, LvmSnapshotDraft};
 use names::{Kind, kind};
+use parking_lot::{Mutex, MutexGuard};
 use report::Lv;
 
 use crate::lock::{LockKind, open_locked};
@@ -51,12 +52,12 @@ use crate::{PoolError, Result};
 const NEW_ARGS: [&str; 6] =
     ["--quiet", "--yes", "--setactivationskip", "y", "--addtag", names::TAG];
 
-/// What a full thin pool does with writes, as LVM reports it: "error" or "queue".
+/// The required behaviour of a full thin pool, as LVM reports it. The alternative is "queue".
 const ERROR_WHEN_FULL: &str = "error";
 
-/// How LVM checks a thin pool's metadata before it activates the pool. A power cut leaves leaked blocks,
-/// and a failed disk a flag that a check is needed; with either the pool could not be activated before
-/// somebody repaired it. `--auto-repair` repairs both, but no damage.
+/// Options for the metadata check before activation. A power failure leaks blocks, and a disk
+/// failure sets the needs-check flag; either would block activation until a manual repair.
+/// `--auto-repair` fixes both, but does not repair corruption.
 const CHECK: &str = r#"global/thin_check_options=["-q","--auto-repair"]"#;
 
 /// A pool in a thin pool. See [`Pool`] for what it does.
@@ -84,7 +85,7 @@ impl LvmPool {
             PoolError::Command { stderr, .. } => inner.unusable(stderr),
             other => other,
         })?;
-        let pool = inner.fit_pool(&lvs)?;
+        let pool = inner.usable_pool(&lvs)?;
         inner.extent_bytes = pool.extent_bytes;
         if !pool.is_active {
             inner.set_active(&inner.thin_pool, true)?;
@@ -132,7 +133,7 @@ impl Inner {
     }
 
     /// Finds the thin pool, and checks that it may hold tenants' data.
-    fn fit_pool<'a>(&self, lvs: &'a [Lv]) -> Result<&'a Lv> {
+    fn usable_pool<'a>(&self, lvs: &'a [Lv]) -> Result<&'a Lv> {
         let (vg, name) = (&self.vg, &self.thin_pool);
         let Some(pool) = lvs.iter().find(|lv| lv.name == *name) else {
             return Err(self.unusable(format!("volume group {vg} has no logical volume {name}")));
@@ -142,24 +143,24 @@ impl Inner {
         }
         if !pool.zeroes {
             let reason = format!(
-                "it does not zero new blocks, so that a tenant could read what another has written; \
-                 put right by: lvchange --zero y {vg}/{name}"
+                "the thin pool does not zero new blocks, so a tenant could read another tenant's \
+                 data; run: lvchange --zero y {vg}/{name}"
             );
             return Err(self.unusable(reason));
         }
         if pool.discards == "ignore" {
             let reason = format!(
-                "it ignores discards, so that deleted volumes go on taking space; put right (while \
-                 it is inactive) by: lvchange --discards passdown {vg}/{name}"
+                "the thin pool ignores discards, so deleted volumes keep using space; while it is \
+                 inactive, run: lvchange --discards passdown {vg}/{name}"
             );
             return Err(self.unusable(reason));
         }
         Ok(pool)
     }
 
-    /// How full the thin pool is, by a report.
+    /// Extracts the thin pool's usage from a report.
     fn usage(&self, lvs: &[Lv]) -> Result<PoolUsage> {
-        let pool = self.fit_pool(lvs)?;
+        let pool = self.usable_pool(lvs)?;
         Ok(PoolUsage {
             bytes: pool.bytes,
             used_bytes: pool.allocated_bytes().unwrap_or(0),
@@ -170,7 +171,7 @@ impl Inner {
         })
     }
 
-    /// What the pool holds, by a report.
+    /// Extracts the pool's contents from a report.
     fn contents(&self, mut lvs: Vec<Lv>) -> Contents {
         let mut all = Contents::default();
         lvs.sort_by(|a, b| a.name.cmp(&b.name));
@@ -190,17 +191,17 @@ impl Inner {
         all
     }
 
-    /// Why the thin pool takes no writes, in LVM's word, and what puts it right.
+    /// LVM's health status and the remedy, if the thin pool rejects writes.
     fn fault(&self, pool: &Lv) -> Option<String> {
         let (vg, full) = (&self.vg, self.full(&pool.name));
         let way = match pool.health.as_str() {
             "" if pool.is_active => return None,
-            "" => return Some(format!("inactive; put right by: lvchange -ay {full}")),
-            "out_of_data" => format!("put right by more space: lvextend -L +SIZE {full}"),
+            "" => return Some(format!("inactive; run: lvchange -ay {full}")),
+            "out_of_data" => format!("add space with: lvextend -L +SIZE {full}"),
             // Its metadata could not be written, and must be checked before it is activated again.
             "metadata_read_only" | "failed" => format!(
-                "put right, when its disk is whole and its domains are stopped, by: vgchange -an \
-                 {vg} && lvchange -ay --config '{CHECK}' {full}; if that finds damage: lvconvert \
+                "repair the disk, stop the pool's domains and run: vgchange -an {vg} && lvchange \
+                 -ay --config '{CHECK}' {full}; if the check finds corruption, run: lvconvert \
                  --repair {full}"
             ),
             word => return Some(word.to_owned()),
@@ -260,19 +261,19 @@ impl Inner {
         }
     }
 
-    fn wanted_volume(&self, id: VolumeId) -> Result<VolumeInfo> {
+    fn require_volume(&self, id: VolumeId) -> Result<VolumeInfo> {
         let found = self.find_volume(&self.report()?, id)?;
         found.ok_or_else(|| self.not_found(format!("volume {id}")))
     }
 
     /// Finds a logical volume that must exist.
-    fn wanted(&self, name: &str) -> Result<Lv> {
+    fn require(&self, name: &str) -> Result<Lv> {
         let found = self.find(&self.report()?, name)?;
         found.ok_or_else(|| self.not_found(self.full(name)))
     }
 
     /// Finds a snapshot that must exist, and its logical volume.
-    fn wanted_snapshot(
+    fn require_snapshot(
         &self,
         lvs: &[Lv],
         volume: VolumeId,
@@ -347,7 +348,7 @@ impl Inner {
 
     /// Creates a blank draft, open for writing.
     fn empty_draft(self: &Arc<Self>, bytes: u64, tags: &[String]) -> Result<LvmDraft> {
-        self.fit_pool(&self.report()?)?;
+        self.usable_pool(&self.report()?)?;
         let draft = DraftVolume::new(self, names::random_new());
         self.create_thin(&draft.name, bytes, tags)?;
         self.set_active(&draft.name, true)?;
@@ -358,15 +359,15 @@ impl Inner {
         Ok(LvmDraft { file, path, draft })
     }
 
-    fn busy(&self) -> std::sync::MutexGuard<'_, BTreeSet<String>> {
-        self.busy.lock().unwrap_or_else(PoisonError::into_inner)
+    fn busy(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.busy.lock()
     }
 
     /// Gives a draft the volume's name.
     fn publish_volume(&self, id: VolumeId, draft: DraftVolume, bytes: u64) -> Result<VolumeInfo> {
         let renamed = draft.rename(&names::volume(id));
         match (renamed, self.find_volume(&self.report()?, id)?) {
-            // When another thread was faster, its volume is answered.
+            // If another thread won the race, return its volume.
             (_, Some(have)) => same_size(have, bytes),
             (Err(error), None) => Err(error),
             (Ok(()), None) => Err(self.not_found(format!("volume {id}"))),
@@ -411,9 +412,9 @@ impl Pool for LvmPool {
         if let Some(have) = self.0.find_volume(&lvs, id)? {
             return same_size(have, bytes);
         }
-        self.0.fit_pool(&lvs)?;
+        self.0.usable_pool(&lvs)?;
         self.0.create_thin(&names::volume(id), bytes, &[])?;
-        same_size(self.0.wanted_volume(id)?, bytes)
+        same_size(self.0.require_volume(id)?, bytes)
     }
 
     fn clone_image(&self, id: VolumeId, image: ImageId, bytes: u64) -> Result<VolumeInfo> {
@@ -422,7 +423,7 @@ impl Pool for LvmPool {
         if let Some(have) = self.0.find_volume(&lvs, id)? {
             return same_size(have, bytes);
         }
-        self.0.fit_pool(&lvs)?;
+        self.0.usable_pool(&lvs)?;
         let found = self.0.find(&lvs, &names::image(image))?;
         let source = found.and_then(|lv| Some((self.0.image_info(&lv)?, lv)));
         let (info, lv) = source.ok_or_else(|| self.0.not_found(format!("image {image}")))?;
@@ -443,8 +444,8 @@ impl Pool for LvmPool {
         if let Some(have) = self.0.find_volume(&lvs, id)? {
             return same_size(have, bytes);
         }
-        self.0.fit_pool(&lvs)?;
-        let (info, lv) = self.0.wanted_snapshot(&lvs, volume, snapshot)?;
+        self.0.usable_pool(&lvs)?;
+        let (info, lv) = self.0.require_snapshot(&lvs, volume, snapshot)?;
         holds_source(bytes, info.bytes, &format!("snapshot {snapshot}"))?;
         let draft = self.0.draft_of(&lv, bytes)?;
         self.0.publish_volume(id, draft, bytes)
@@ -466,7 +467,7 @@ impl Pool for LvmPool {
             return Ok(have);
         }
         self.0.extend(&names::volume(id), bytes)?;
-        self.0.wanted_volume(id)
+        self.0.require_volume(id)
     }
 
     fn delete_volume(&self, id: VolumeId) -> Result<()> {
@@ -517,7 +518,7 @@ impl Pool for LvmPool {
     }
 
     fn open_snapshot(&self, volume: VolumeId, id: SnapshotId) -> Result<DiskReader> {
-        let (info, lv) = self.0.wanted_snapshot(&self.0.report()?, volume, id)?;
+        let (info, lv) = self.0.require_snapshot(&self.0.report()?, volume, id)?;
         self.0.open_reader(&lv, info.bytes, format!("snapshot {id} of volume {volume}"))
     }
 

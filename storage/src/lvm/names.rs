@@ -1,11 +1,12 @@
-//! The names and tags by which Drover's logical volumes are told from others in the volume group.
+//! The names and tags that identify Drover's logical volumes in a volume group.
 
 use uuid::Uuid;
 
 use super::report::Lv;
 use crate::pool::{ImageId, SnapshotId, VolumeId};
 
-/// The tag of every logical volume of Drover. One that lacks it is not Drover's, whatever its name is.
+/// The tag of every logical volume of Drover. One that lacks it is not Drover's, whatever its name
+/// is.
 pub(super) const TAG: &str = "drover";
 /// `drover.volume=ID` on a snapshot: the volume of which it was taken.
 pub(super) const TAG_VOLUME: &str = "drover.volume";
@@ -20,7 +21,7 @@ const NEW: &str = "drover_new_";
 /// Being deleted.
 const GONE: &str = "drover_gone_";
 
-/// What a logical volume is.
+/// The classification of a logical volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Volume(VolumeId),
@@ -64,7 +65,7 @@ pub(super) fn tag(key: &str, value: impl std::fmt::Display) -> String {
     format!("{key}={value}")
 }
 
-/// What `lv` is. LVM's internal volumes, and those of other thin pools than `thin_pool`, are foreign.
+/// Classifies `lv`. LVM's internal volumes and volumes outside `thin_pool` are foreign.
 pub(super) fn kind(lv: &Lv, thin_pool: &str) -> Kind {
     let is_tagged = lv.tags.iter().any(|tag| tag == TAG);
     if lv.pool != thin_pool || lv.segtype != "thin" {

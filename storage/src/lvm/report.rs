@@ -1,10 +1,10 @@
-//! LVM's report of a volume group, read from its JSON. Pure.
+//! Parses LVM's JSON report of a volume group. Does no I/O.
 
 use serde::Deserialize;
 
 use crate::{PoolError, Result};
 
-/// What `lvs` is asked for.
+/// The columns requested from `lvs`.
 pub(super) const FIELDS: &str = "lv_name,lv_size,lv_tags,segtype,pool_lv,data_percent,\
                                  metadata_percent,lv_active,zero,discards,lv_health_status,\
                                  lv_when_full,vg_extent_size,vg_mda_size,vg_mda_free,chunk_size";
@@ -32,12 +32,12 @@ pub(super) struct Lv {
     pub(super) discards: String,
     /// Of a thin pool: "queue" or "error".
     pub(super) when_full: String,
-    /// Empty while all is well.
+    /// Empty if the volume is healthy.
     pub(super) health: String,
     pub(super) extent_bytes: u64,
     /// Of a thin pool: its unit of allocation.
     pub(super) chunk_bytes: Option<u64>,
-    /// How much of its volume group's smallest metadata area is taken, 0 to 1.
+    /// The used fraction of the volume group's smallest metadata area, 0 to 1.
     pub(super) vg_metadata_fraction: Option<f64>,
 }
 
@@ -117,7 +117,8 @@ impl Row {
         let area = self.vg_mda_size.parse::<f64>().ok().filter(|size| *size > 0.0);
         let free = self.vg_mda_free.parse::<f64>().ok();
         Ok(Lv {
-            // The area holds the metadata twice, as before a change and after it; `free` is of one half.
+            // The area holds the metadata twice, as before a change and after it; `free` is of one
+            // half.
             vg_metadata_fraction: area
                 .zip(free)
                 .map(|(area, free)| (1.0 - 2.0 * free / area).max(0.0)),
@@ -140,7 +141,7 @@ impl Row {
 }
 
 fn bytes(field: &str, text: &str) -> std::result::Result<u64, String> {
-    text.parse().map_err(|_| format!("{field}: {text:?} is no number of bytes"))
+    text.parse().map_err(|_| format!("{field}: {text:?} is not a number of bytes"))
 }
 
 /// Empty where LVM does not know, as for what is not active.

@@ -1,5 +1,5 @@
-//! Reports as LVM 2.03.31 (Debian 13) gave them, and what they are read as. The pool itself is
-//! tried on a real volume group by `examples/pool.rs`.
+//! Parses reports captured from LVM 2.03.31 (Debian 13). `examples/pool.rs` tests the pool itself
+//! on a real volume group.
 
 use super::*;
 
@@ -105,9 +105,9 @@ fn an_unusable_thin_pool_is_refused_with_what_would_put_it_right() {
     let refused = |change: &dyn Fn(&mut Vec<Lv>)| {
         let mut lvs = lvs();
         change(&mut lvs);
-        inner().fit_pool(&lvs).unwrap_err().to_string()
+        inner().usable_pool(&lvs).unwrap_err().to_string()
     };
-    inner().fit_pool(&lvs()).unwrap();
+    inner().usable_pool(&lvs()).unwrap();
     let error = refused(&|lvs| named(lvs, "thin").zeroes = false);
     assert!(error.contains("lvchange --zero y vgtest/thin"), "{error}");
     let error = refused(&|lvs| named(lvs, "thin").discards = "ignore".into());

@@ -1,5 +1,5 @@
-//! Ids of volumes, snapshots and images. The caller chooses the first two; an image's id is computed
-//! from its content (see [`crate::image`]).
+//! Ids of volumes, snapshots and images. The caller chooses the first two; an image's id is
+//! computed from its content (see [`crate::image`]).
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,14 +1,14 @@
-//! What a pool is: the trait [`Pool`] with what it answers, and how a pool is opened.
+//! The [`Pool`] trait, its result types, and [`open`].
 //!
-//! # Rules that both kinds of pools keep
-//! - An unfinished volume, snapshot or image has a name of its own (a draft's), and gets the name by
-//!   which it is known when it is whole. So nothing half done is ever taken for whole, and
-//!   [`Pool::clean_up`] removes what a crash has interrupted.
-//! - A volume that is in use is neither deleted nor read, and one that is being read is not opened by a
-//!   VMM: the module `lock` says how.
-//! - A volume, a snapshot and an image do not depend on one another once they are made, although they
-//!   may share blocks. Content is never replaced in place: another volume is made of the snapshot or
-//!   image, and the old volume is deleted.
+//! # Invariants of all pool kinds
+//! - An unfinished volume, snapshot or image has a draft name and gets its final name only when it
+//!   is complete. Partial data is therefore never mistaken for complete data, and
+//!   [`Pool::clean_up`] removes drafts after a crash.
+//! - A volume that is in use is neither deleted nor read, and a VMM cannot open one that is being
+//!   read. See the `lock` module.
+//! - A volume, a snapshot and an image do not depend on one another once they are made, although
+//!   they may share blocks. Content is never replaced in place: another volume is made of the
+//!   snapshot or image, and the old volume is deleted.
 
 mod ids;
 mod spec;
@@ -34,11 +34,11 @@ use crate::{PoolError, Result};
 /// The smallest unit of a disk.
 pub const SECTOR_BYTES: u64 = 512;
 
-/// Opens a pool and checks that it can be used. `node` is this node's name, by which a pool that several
-/// nodes share tells their drafts apart.
+/// Opens a pool and checks that it can be used. `node` is this node's name, by which a pool that
+/// several nodes share tells their drafts apart.
 ///
 /// # Errors
-/// [`PoolError::Unusable`] with what is wrong and what puts it right.
+/// [`PoolError::Unusable`] with the problem and how to fix it.
 pub fn open(spec: &PoolSpec, node: &str) -> Result<Arc<dyn Pool>> {
     Ok(match spec {
         PoolSpec::Dir { path } => Arc::new(DirPool::open(path)?),
@@ -47,14 +47,14 @@ pub fn open(spec: &PoolSpec, node: &str) -> Result<Arc<dyn Pool>> {
     })
 }
 
-/// Where a node's volumes, snapshots and images lie.
+/// Storage for a node's volumes, snapshots and images.
 ///
-/// All calls block, some of them for minutes where a filesystem has no reflinks. Each call may be
-/// repeated: creating a volume that exists answers the existing one, and deleting one that does not
-/// exist succeeds.
+/// All calls block, some for minutes on a filesystem without reflinks. All calls are idempotent:
+/// creating an existing volume returns it, and deleting a missing one succeeds.
 ///
-/// On each node one process uses the pool, the agent. It may call from several threads, but calls for the
-/// same volume must take turns. A pool that several nodes share is used by the agent of each.
+/// On each node one process uses the pool, the agent. It may call from several threads, but calls
+/// for the same volume must take turns. A pool that several nodes share is used by the agent of
+/// each.
 pub trait Pool: Send + Sync + fmt::Debug {
     /// The specification from which the pool was opened.
     fn spec(&self) -> &PoolSpec;
@@ -63,32 +63,32 @@ pub trait Pool: Send + Sync + fmt::Debug {
     fn grain_bytes(&self) -> u64;
 
     /// Whether [`draft_snapshot`](Pool::draft_snapshot) keeps one moment of a volume while a guest
-    /// writes to it. Otherwise it copies the volume, and the caller must stop the guest's writes until
-    /// the copy is finished.
+    /// writes to it. Otherwise it copies the volume, and the caller must stop the guest's writes
+    /// until the copy is finished.
     fn has_live_snapshots(&self) -> bool;
 
-    /// Creates a blank volume, which reads as zeros. A volume of that name and size that exists already
-    /// is answered as it is, whatever it holds.
+    /// Creates a blank volume, which reads as zeros. A volume of that name and size that exists
+    /// already is returned as it is, whatever it holds.
     ///
     /// # Errors
     /// [`PoolError::Conflict`] when it exists with another size.
     fn create_volume(&self, id: VolumeId, bytes: u64) -> Result<VolumeInfo>;
 
-    /// Creates a volume that begins with the image's content; the rest reads as zeros. A volume that
-    /// exists already is treated as by [`create_volume`](Pool::create_volume).
+    /// Creates a volume that begins with the image's content; the rest reads as zeros. A volume
+    /// that exists already is treated as by [`create_volume`](Pool::create_volume).
     ///
     /// # Errors
-    /// [`PoolError::NotFound`] without the image, [`PoolError::Invalid`] when `bytes` is less than the
-    /// image's size, [`PoolError::Conflict`] when the volume exists with another size.
+    /// [`PoolError::NotFound`] without the image, [`PoolError::Invalid`] when `bytes` is less than
+    /// the image's size, [`PoolError::Conflict`] when the volume exists with another size.
     fn clone_image(&self, id: VolumeId, image: ImageId, bytes: u64) -> Result<VolumeInfo>;
 
-    /// Creates a volume that begins with the content of a snapshot of `volume`, which need not exist any
-    /// more; the rest reads as zeros. A volume that exists already is treated as by
+    /// Creates a volume that begins with the content of a snapshot of `volume`, which need not
+    /// exist any more; the rest reads as zeros. A volume that exists already is treated as by
     /// [`create_volume`](Pool::create_volume).
     ///
     /// # Errors
-    /// [`PoolError::NotFound`] without the snapshot, [`PoolError::Invalid`] when `bytes` is less than
-    /// the snapshot's size, [`PoolError::Conflict`] when the volume exists with another size.
+    /// [`PoolError::NotFound`] without the snapshot, [`PoolError::Invalid`] when `bytes` is less
+    /// than the snapshot's size, [`PoolError::Conflict`] when the volume exists with another size.
     fn clone_snapshot(
         &self,
         id: VolumeId,
@@ -104,8 +104,8 @@ pub trait Pool: Send + Sync + fmt::Debug {
     /// Describes a volume; `None` when it does not exist.
     fn volume(&self, id: VolumeId) -> Result<Option<VolumeInfo>>;
 
-    /// Grows a volume, whether it is in use or not. The new part reads as zeros. The caller must tell a
-    /// VMM that has the volume open.
+    /// Grows a volume, whether it is in use or not. The new part reads as zeros. The caller must
+    /// tell a VMM that has the volume open.
     ///
     /// # Errors
     /// [`PoolError::Invalid`] when the volume is larger already: volumes never shrink.
@@ -117,8 +117,8 @@ pub trait Pool: Send + Sync + fmt::Debug {
     /// [`PoolError::Busy`] when it is in use or being read.
     fn delete_volume(&self, id: VolumeId) -> Result<()>;
 
-    /// Makes a volume's file or device node ready to be opened, and answers its path. To be called before
-    /// each use: volumes are inactive after a node's restart.
+    /// Makes a volume's file or device node ready to be opened, and returns its path. To be called
+    /// before each use: volumes are inactive after a node's restart.
     fn activate(&self, id: VolumeId) -> Result<PathBuf>;
 
     /// Undoes [`activate`](Pool::activate); succeeds when the volume does not exist.
@@ -133,8 +133,8 @@ pub trait Pool: Send + Sync + fmt::Debug {
     /// [`PoolError::Busy`] when it is in use.
     fn open_volume(&self, id: VolumeId) -> Result<DiskReader>;
 
-    /// Does what a snapshot needs before its guest stands still: finds the volume, which with LVM takes
-    /// the longer the more volumes there are, and syncs its dirty pages, whether it is in use or not.
+    /// Does the slow part of a snapshot before the guest is quiesced: looks up the volume (slow on
+    /// LVM with many volumes) and syncs its dirty pages. The volume may be in use.
     fn prepare_snapshot(&self, id: VolumeId) -> Result<SnapshotSource> {
         let missing =
             || PoolError::NotFound { what: format!("volume {id}"), pool: self.spec().to_string() };
@@ -145,9 +145,9 @@ pub trait Pool: Send + Sync + fmt::Debug {
     }
 
     /// Takes a snapshot that has no name yet, whether the volume is in use or not (but see
-    /// [`has_live_snapshots`](Pool::has_live_snapshots)). So the snapshots of several volumes are taken at
-    /// one moment, and published only when all of them exist. Data that the writer has not given to the
-    /// kernel yet is not in the snapshot.
+    /// [`has_live_snapshots`](Pool::has_live_snapshots)). So the snapshots of several volumes are
+    /// taken at one moment, and published only when all of them exist. Data that the writer has not
+    /// given to the kernel yet is not in the snapshot.
     ///
     /// # Errors
     /// [`PoolError::Cancelled`] soon after `cancel` was set.
@@ -192,7 +192,8 @@ pub trait Pool: Send + Sync + fmt::Debug {
     fn delete_image(&self, id: ImageId) -> Result<()>;
 
     /// Begins an image of this many bytes, which has no name yet and reads as zeros. Use
-    /// [`ImageWriter`](crate::image::ImageWriter) to fill it: it limits and verifies what is written.
+    /// [`ImageWriter`](crate::image::ImageWriter) to fill it: it limits and verifies what is
+    /// written.
     fn draft_image(&self, bytes: u64) -> Result<Box<dyn ImageDraft>>;
 
     /// The identity of a pool that several nodes share, which is the same on each of them.
@@ -200,9 +201,9 @@ pub trait Pool: Send + Sync + fmt::Debug {
         None
     }
 
-    /// Claims an image for this node, which then brings it into a pool that several nodes share, while the
-    /// others wait. Another node may have finished it just before, so that the caller looks for the image
-    /// once more.
+    /// Claims an image for this node, which then brings it into a pool that several nodes share,
+    /// while the others wait. Another node may have finished it just before, so that the caller
+    /// looks for the image once more.
     ///
     /// # Errors
     /// [`PoolError::Claimed`] while another node has the claim.
@@ -211,19 +212,20 @@ pub trait Pool: Send + Sync + fmt::Debug {
         Ok(ImageClaim::default())
     }
 
-    /// How full the pool is.
+    /// The pool's space usage.
     fn usage(&self) -> Result<PoolUsage>;
 
     /// Lists all volumes, snapshots and images.
     fn list(&self) -> Result<Contents>;
 
-    /// [`list`](Self::list) and [`usage`](Self::usage) at once, which may be cheaper than one after the other.
+    /// [`list`](Self::list) and [`usage`](Self::usage) at once, which may be cheaper than one after
+    /// the other.
     fn scan(&self) -> Result<(Contents, PoolUsage)> {
         Ok((self.list()?, self.usage()?))
     }
 
-    /// Removes drafts that a crash has left behind, and answers their names. Drafts on which this process
-    /// is working stay. The agent calls it when it starts, and after failures.
+    /// Removes drafts that a crash has left behind, and returns their names. Drafts on which this
+    /// process is working stay. The agent calls it when it starts, and after failures.
     fn clean_up(&self) -> Result<Vec<String>>;
 }
 
@@ -234,8 +236,8 @@ pub struct VolumeInfo {
     pub id: VolumeId,
     /// Its size.
     pub bytes: u64,
-    /// The space that it takes, blocks that it shares with others included; `None` where the pool does
-    /// not know it (LVM: an inactive volume).
+    /// The space that it takes, blocks that it shares with others included; `None` where the pool
+    /// does not know it (LVM: an inactive volume).
     pub allocated_bytes: Option<u64>,
     /// Its file or device node, which exists only while the volume is active.
     pub path: PathBuf,
@@ -287,7 +289,7 @@ pub struct ImageInfo {
     pub allocated_bytes: Option<u64>,
 }
 
-/// What a pool holds; each list is ordered by name.
+/// The contents of a pool. Each list is sorted by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Contents {
     /// Volumes.
@@ -296,10 +298,10 @@ pub struct Contents {
     pub snapshots: Vec<SnapshotInfo>,
     /// Images.
     pub images: Vec<ImageInfo>,
-    /// Drafts, and what is being deleted. [`Pool::clean_up`] removes those on which nobody works.
+    /// Drafts and partly deleted objects. [`Pool::clean_up`] removes those that are not in use.
     pub leftovers: Vec<String>,
-    /// Files or logical volumes where only the pool's should be, with names that no pool gives. They are
-    /// never touched.
+    /// Files or logical volumes where only the pool's should be, with names that no pool gives.
+    /// They are never touched.
     pub unrecognized: Vec<String>,
 }
 
@@ -322,7 +324,7 @@ impl Drop for ImageClaim {
     }
 }
 
-/// An image that is not whole yet. A draft that is dropped before it is published is removed.
+/// An image that is incomplete. A draft that is dropped before it is published is removed.
 pub trait ImageDraft: Send + fmt::Debug {
     /// The file to write the content into.
     fn file(&self) -> &File;
@@ -330,12 +332,12 @@ pub trait ImageDraft: Send + fmt::Debug {
     /// The file's path, for error messages.
     fn path(&self) -> &Path;
 
-    /// Makes the image durable, read-only and visible under its id. When it exists already the draft is
-    /// dropped, and the existing one answered.
+    /// Makes the image durable, read-only and visible under its id. When it exists already the
+    /// draft is dropped, and the existing one returned.
     fn publish(self: Box<Self>, id: ImageId) -> Result<ImageInfo>;
 }
 
-/// A volume that is not whole yet. A draft that is dropped before it is published is removed.
+/// A volume that is incomplete. A draft that is dropped before it is published is removed.
 pub trait VolumeDraft: Send + fmt::Debug {
     /// The file to write the content into.
     fn file(&self) -> &File;
@@ -343,8 +345,8 @@ pub trait VolumeDraft: Send + fmt::Debug {
     /// The file's path, for error messages.
     fn path(&self) -> &Path;
 
-    /// Makes the volume durable, and visible under its id. When one of that id and size exists already
-    /// the draft is dropped, and the existing one answered.
+    /// Makes the volume durable, and visible under its id. When one of that id and size exists
+    /// already the draft is dropped, and the existing one returned.
     ///
     /// # Errors
     /// [`PoolError::Conflict`] when it exists with another size.
@@ -353,14 +355,15 @@ pub trait VolumeDraft: Send + fmt::Debug {
 
 /// A snapshot that is not visible yet. A draft that is dropped before it is published is removed.
 pub trait SnapshotDraft: Send + fmt::Debug {
-    /// Makes the snapshot durable, and visible under its id. When it exists already the draft is dropped,
-    /// and the existing one answered.
+    /// Makes the snapshot durable, and visible under its id. When it exists already the draft is
+    /// dropped, and the existing one returned.
     fn publish(self: Box<Self>) -> Result<SnapshotInfo>;
 }
 
 /// The size of a volume for which `bytes` are asked.
 pub(crate) fn round_up(bytes: u64, grain_bytes: u64) -> Result<u64> {
-    // An image's size is accepted as it is, so that this is no `DiskBytes`, which are whole mebibytes.
+    // An image's size is accepted as it is, so that this is no `DiskBytes`, which are whole
+    // mebibytes.
     if bytes == 0 || bytes > DiskBytes::MAX || !bytes.is_multiple_of(SECTOR_BYTES) {
         let accepted =
             format!("a multiple of {SECTOR_BYTES} from {SECTOR_BYTES} to {}", DiskBytes::MAX);
@@ -369,7 +372,7 @@ pub(crate) fn round_up(bytes: u64, grain_bytes: u64) -> Result<u64> {
     Ok(bytes.next_multiple_of(grain_bytes))
 }
 
-/// Answers a volume that exists already to a caller who wants to create one of `bytes`.
+/// Returns a volume that exists already to a caller who wants to create one of `bytes`.
 pub(crate) fn same_size(have: VolumeInfo, bytes: u64) -> Result<VolumeInfo> {
     if have.bytes == bytes {
         return Ok(have);

@@ -1,4 +1,4 @@
-//! A pool's specification, as it stands in the agent's flag `--pool`.
+//! A pool specification, as given in the agent's `--pool` flag.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use crate::PoolError;
 const LVM_NAME_CHARS_MAX: usize = 48;
 const ACCEPTED: &str = "lvm:VG/THINPOOL, dir:/absolute/path or shared:/absolute/path";
 
-/// The kind of a pool, and where it lies.
+/// The kind and location of a pool.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum PoolSpec {
     /// A thin pool of LVM: `lvm:VG/THINPOOL`.
@@ -31,6 +31,17 @@ pub enum PoolSpec {
         /// The directory; it must exist, and hold the pool's identity.
         path: PathBuf,
     },
+}
+
+impl PoolSpec {
+    /// Whether several nodes access the same volumes through this pool.
+    #[must_use]
+    pub fn is_shared(&self) -> bool {
+        match self {
+            Self::Lvm { .. } | Self::Dir { .. } => false,
+            Self::Shared { .. } => true,
+        }
+    }
 }
 
 impl FromStr for PoolSpec {

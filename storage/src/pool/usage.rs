@@ -1,28 +1,29 @@
-//! How full a pool is, and the thresholds from which on that matters.
+//! Pool space usage and its thresholds.
 
 use std::fmt;
 
-/// No new volumes are placed from here on, while LVM still has room for the drafts and renames of those that exist.
+/// Placement of new volumes stops at this fraction, which leaves LVM enough metadata space for
+/// drafts and renames of existing volumes.
 const VG_METADATA_FILLING: f64 = 0.97;
 
-/// How much of a pool's space is taken.
+/// The space usage of a pool.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PoolUsage {
     /// The pool's size, bytes.
     pub bytes: u64,
     /// Bytes that are taken, by other files too where the pool shares a filesystem with them.
     pub used_bytes: u64,
-    /// How much of a thin pool's metadata is taken, 0 to 1; only LVM's pools have any.
+    /// The used fraction of the thin pool's metadata, 0 to 1. LVM only.
     pub metadata_fraction: Option<f64>,
-    /// How much of the area is taken in which LVM lists a volume group's volumes, 0 to 1.
+    /// The used fraction of the volume group's metadata area, 0 to 1.
     pub vg_metadata_fraction: Option<f64>,
     /// The unit in which a thin pool allocates, zeroes and copies, bytes.
     pub chunk_bytes: Option<u64>,
-    /// Why the pool takes no writes, in LVM's word ("out_of_data", "failed"), and what puts it right.
+    /// If the pool rejects writes: LVM's health status ("out_of_data", "failed") and the remedy.
     pub fault: Option<String>,
 }
 
-/// From which fraction on, of data or of metadata, a pool counts as filling or as full.
+/// The fractions of data or metadata usage at which a pool counts as filling or full.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct FillThresholds {
     /// An event is written, and no new volumes are placed.
@@ -38,24 +39,24 @@ impl Default for FillThresholds {
     }
 }
 
-/// How full a pool is against the thresholds.
+/// A pool's usage relative to the thresholds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FillLevel {
     /// Below both thresholds.
     Fine,
-    /// Somebody should act.
+    /// An operator should add space.
     Filling,
     /// Guests get write errors soon, or do already.
     Full,
 }
 
 impl PoolUsage {
-    /// How much of the data is taken, 0 to 1. A pool of size 0 is full.
+    /// The used fraction of the data space, 0 to 1. A pool of size 0 is full.
     pub fn data_fraction(&self) -> f64 {
         if self.bytes == 0 { 1.0 } else { self.used_bytes as f64 / self.bytes as f64 }
     }
 
-    /// Whether LVM can list hardly any more volumes.
+    /// Whether the volume group's metadata area is almost full.
     pub fn is_vg_metadata_full(&self) -> bool {
         self.vg_metadata_fraction.is_some_and(|taken| taken >= VG_METADATA_FILLING)
     }
@@ -68,8 +69,8 @@ impl PoolUsage {
         }
     }
 
-    /// Compares data and metadata with the thresholds; the fuller one counts. A pool with a fault is
-    /// full.
+    /// Compares data and metadata with the thresholds; the fuller one counts. A pool with a fault
+    /// is full.
     pub fn level(&self, thresholds: FillThresholds) -> FillLevel {
         let worst = self.data_fraction().max(self.metadata_fraction.unwrap_or(0.0));
         if self.fault.is_some() || worst >= thresholds.full {
@@ -85,14 +86,14 @@ impl PoolUsage {
 impl fmt::Display for PoolUsage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (percent, bytes) = (self.data_fraction() * 100.0, self.bytes);
-        write!(f, "{percent:.1} % of {bytes} bytes are taken")?;
+        write!(f, "{percent:.1} % of {bytes} bytes used")?;
         if let Some(metadata) = self.metadata_fraction {
-            write!(f, ", {:.1} % of its metadata", metadata * 100.0)?;
+            write!(f, ", {:.1} % of metadata used", metadata * 100.0)?;
         }
         if self.is_vg_metadata_full() {
             write!(f, ", and the volume group's metadata area is full: see vpsctl doctor")?;
         }
-        self.fault.iter().try_for_each(|fault| write!(f, ", and it says {fault}"))
+        self.fault.iter().try_for_each(|fault| write!(f, ", status: {fault}"))
     }
 }
 

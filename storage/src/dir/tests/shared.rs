@@ -29,7 +29,7 @@ fn open(root: &Path, node: &str) -> crate::Result<Arc<dyn Pool>> {
 fn a_pool_without_its_identity_is_no_pool() {
     let dir = tempfile::tempdir().unwrap();
     let error = open(dir.path(), "a").unwrap_err().to_string();
-    assert!(error.contains("drover-pool: is not there: mount"), "{error}");
+    assert!(error.contains("drover-pool does not exist: mount"), "{error}");
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "nothing is made");
     fs::write(dir.path().join("drover-pool"), "pool one").unwrap();
     let error = open(dir.path(), "a").unwrap_err().to_string();

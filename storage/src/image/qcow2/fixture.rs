@@ -1,4 +1,4 @@
-//! Writes qcow2 files for tests, each field open to be made wrong.
+//! Builds qcow2 files for tests, which can corrupt any field.
 
 use std::io::Write;
 

@@ -1,12 +1,11 @@
-//! A small reader of QEMU's qcow2, which reads an image once, from its beginning to its end.
+//! A minimal qcow2 reader that reads an image once, sequentially.
 //!
-//! It is our own and not the `imago` crate (0.2.6), which has no zstd and is built to serve a guest
-//! (asynchronous, caches, allocation, chains of backing files), of which an import needs nothing.
-//! The files are unrecognized': whatever is not plainly understood is refused, and nothing in a file
-//! makes the reader read, inflate or keep more than is bounded beforehand.
+//! The `imago` crate (0.2.6) is not used: it lacks zstd and is designed to serve a guest (async
+//! I/O, caches, allocation, backing chains), none of which an import needs. Input files are
+//! untrusted. Unknown features are rejected, and reads, decompression and memory use are bounded.
 //!
-//! The format: a header ([`Qcow2Header`]); a table (L1) of the offsets of tables (L2) of the offsets
-//! of clusters. `docs/interop/qcow2.rst` in QEMU's tree specifies it.
+//! The format: a header ([`Qcow2Header`]); a table (L1) of the offsets of tables (L2) of the
+//! offsets of clusters. `docs/interop/qcow2.rst` in QEMU's tree specifies it.
 
 #[cfg(test)]
 mod fixture;
@@ -33,15 +32,15 @@ use crate::{PoolError, Result};
 const L1_ENTRIES_MAX: u64 = (32 << 20) / 8;
 /// Bits 9 to 55 of an entry: an offset in the file.
 const OFFSET_MASK: u64 = 0x00ff_ffff_ffff_fe00;
-/// Set where a cluster is not shared with a snapshot; says nothing to a reader.
+/// Set if a cluster is not shared with a snapshot; irrelevant for reading.
 const COPIED: u64 = 1 << 63;
 const COMPRESSED: u64 = 1 << 62;
 /// The cluster reads as zeros, wherever it points (version 3).
 const ZERO: u64 = 1;
-/// How large a window a zstd frame may ask for, as a power of two: clusters have at most 2 MiB.
+/// The largest zstd window, as a power of two. Clusters are at most 2 MiB.
 const ZSTD_WINDOW_LOG_MAX: u32 = 24;
 
-/// What the reader reads from; a file, or a test's bytes.
+/// The reader's input: a file, or bytes in tests.
 pub(super) trait Input {
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
 }
@@ -68,7 +67,7 @@ impl<I: Input> Qcow2<I> {
         read_at(&input, 0, &mut head)?;
         let header = Qcow2Header::parse(&head).map_err(|rejection| rejection.at("file"))?;
         let cluster_bits = header.cluster_bits;
-        // What one L2 table maps: a cluster of 8-byte entries.
+        // An L2 table is one cluster of 8-byte entries.
         let entries = header.size_bytes.div_ceil(1 << (2 * cluster_bits - 3));
         if entries > L1_ENTRIES_MAX {
             let value = format!(
@@ -90,7 +89,9 @@ impl<I: Input> Qcow2<I> {
         }
         let l1_offset = header.l1_offset;
         if !l1_offset.is_multiple_of(1 << cluster_bits) || l1_offset == 0 {
-            return Err(damaged(format!("L1 table lies at {l1_offset}, within a cluster")));
+            return Err(damaged(format!(
+                "L1 table offset {l1_offset} is not the start of a cluster"
+            )));
         }
         let mut disk = Self { input, file_bytes, header, l1: Vec::new() };
         let mut table = vec![0; (entries * 8) as usize];
@@ -169,7 +170,7 @@ impl<I: Input> Qcow2<I> {
         let offset_bits = 62 - (self.header.cluster_bits - 8);
         let offset = entry & ((1 << offset_bits) - 1);
         let sectors = (entry & !(COMPRESSED | COPIED)) >> offset_bits;
-        // The count is of further sectors; the last one may end behind the file's end.
+        // The count excludes the first sector. The last one may extend past the end of the file.
         let end = (offset - offset % SECTOR_BYTES) + (sectors + 1) * SECTOR_BYTES;
         let end = end.min(self.file_bytes);
         if offset >= end {
@@ -207,7 +208,7 @@ impl<I: Input> Qcow2<I> {
     }
 }
 
-/// How much data may still come.
+/// The remaining amount of data that the file may produce.
 struct Budget {
     /// Plain clusters: no two guest clusters share one, so there is no more of them than file.
     plain: u64,
@@ -225,13 +226,13 @@ impl Budget {
         }
         self.all = self.all.checked_sub(bytes).ok_or_else(|| {
             let value = format!("more than {} bytes", self.data_bytes_max);
-            PoolError::invalid("image data", value, "less data than that")
+            PoolError::invalid("image data", value, "an image whose data is within that limit")
         })?;
         Ok(())
     }
 }
 
-/// Room for one cluster, and the decoders.
+/// A buffer for one cluster, and the decoders.
 struct Unpacker {
     cluster: Vec<u8>,
     packed: Vec<u8>,
@@ -252,14 +253,14 @@ impl Unpacker {
                     decoder.set_parameter(DParameter::WindowLogMax(ZSTD_WINDOW_LOG_MAX))?;
                     Ok(decoder)
                 });
-                let failed = PoolError::io("start zstd for", Path::new("the qcow2 file"));
+                let failed = PoolError::io("initialise zstd", Path::new("the qcow2 file"));
                 Unpack::Zstd(Box::new(made.map_err(failed)?))
             }
         };
         Ok(Self { cluster: vec![0; cluster_bytes as usize], packed: Vec::new(), decoder })
     }
 
-    /// Fills `cluster` from the packed bytes, behind which may lie some that are not ours.
+    /// Decompresses `packed` into `cluster`. Trailing bytes are ignored.
     fn unpack(&mut self, packed: &[u8]) -> std::result::Result<(), String> {
         let filled = match &mut self.decoder {
             Unpack::Zlib(inflate) => {
@@ -277,7 +278,9 @@ impl Unpacker {
         };
         match filled == self.cluster.len() {
             true => Ok(()),
-            false => Err(format!("it holds {filled} bytes of {}", self.cluster.len())),
+            false => {
+                Err(format!("it decompresses to {filled} bytes instead of {}", self.cluster.len()))
+            }
         }
     }
 }
@@ -297,7 +300,7 @@ fn unpack_zstd(decoder: &mut Decoder<'_>, packed: &[u8], target: &mut [u8]) -> i
     }
 }
 
-/// The error for a file that no program writes; `detail` says what its part is like.
+/// The error for a corrupt file.
 fn damaged(detail: impl std::fmt::Display) -> PoolError {
     Qcow2Header::damaged(detail).at("file").into()
 }

@@ -1,4 +1,4 @@
-//! qcow2 files: made here in all ways, made by qemu-img where there is one, and damaged.
+//! Tests with generated qcow2 files, files from qemu-img (if installed) and corrupt files.
 //!
 //! `DROVER_FUZZ_RUNS` sets the number of damaged files; a failure names its seed.
 
@@ -85,8 +85,8 @@ fn a_damaged_image_says_which_part_is() {
     let cases = [
         (20, vec![0, 0, 0, 9], be64(DiskBytes::MAX), "in clusters of 512"),
         (36, vec![0; 4], vec![], "L1 table has 0 of 1 entries"),
-        (40, be64(0), vec![], "L1 table lies at 0"),
-        (40, be64(513), vec![], "L1 table lies at 513"),
+        (40, be64(0), vec![], "L1 table offset 0"),
+        (40, be64(513), vec![], "L1 table offset 513"),
         // Entries that have no meaning.
         (1 << 16, be64(1 << 60), vec![], "L1 entry 0x1000000000000000"),
         (1 << 16, be64(1 << 56), vec![], "L1 entry"),
