@@ -1,6 +1,6 @@
-//! Makes a NoCloud seed by hand: `seed OUT HOST_NAME SSH_KEY_FILE MAC (ADDRESS/BITS [GATEWAY]|dhcp)`.
+//! Builds a NoCloud seed: `seed OUT HOST_NAME SSH_KEY_FILE MAC (ADDRESS/BITS [GATEWAY]|dhcp)`.
 //!
-//! For work on images, without an agent.
+//! Useful for testing images without an agent.
 
 use drover_agent::seed::{Addressing, Interface, Prefix, Seed};
 use drover_types::{HostName, SshKey};

@@ -1,10 +1,11 @@
-//! The node's certificate: how it gets one, keeps it, and renews it.
+//! Obtains, stores and renews the node's mTLS certificate.
 //!
-//! A join token lets the node in once. The key is made here and never leaves the state directory. It is kept for as
-//! long as the node belongs to the cluster, so that a node that was off for a month renews with it. Without a
-//! certificate the agent speaks plain, as it did before there were any; from the first one on it speaks TLS alone.
+//! A node enrols with a single-use join token. Its private key is generated here and never leaves
+//! the state directory. The key is kept as long as the node belongs to the cluster, so a node that
+//! was powered off for a month can still renew. Without a certificate the agent uses plaintext;
+//! once it has one, it uses only TLS.
 //!
-//! Nothing on the node waits for any of this (I4).
+//! Running domains never depend on enrolment or renewal (I4).
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write as _;
@@ -31,29 +32,29 @@ use crate::identity::Identity;
 
 const CONNECT_TIME: Duration = Duration::from_secs(3);
 const CALL_TIME: Duration = Duration::from_secs(15);
-/// Between attempts to join or to renew.
+/// Backoff between attempts to join or renew.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// After a new certificate, until the next one may be asked for.
+/// Minimum time between two renewals.
 const PAUSE_RENEWED: Duration = Duration::from_secs(5);
-/// The session waits so long for a first certificate: a new node should not begin plain.
+/// Maximum wait for the first certificate, so that a new node's session starts with TLS.
 const FIRST_JOIN_TIME: Duration = Duration::from_secs(20);
-/// How often connections with expired certificates are looked for.
+/// Interval between checks for connections with expired certificates.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 const TRUST_MAX: usize = 4;
 
 /// The node's certificate and connections. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Certificates {
-    /// All connections of this agent, and who may have one.
+    /// The agent's open connections and its admission policy.
     pub links: Links,
     /// Makes connections to other machines.
     pub dialer: Dialer,
-    /// The node's own; None as long as it has not joined with a token.
+    /// The node's credentials; `None` until it has joined with a token.
     pub credentials: CredentialsWatch,
     /// `host:port` of the controllers.
     pub(crate) controllers: Controllers,
-    /// Which other nodes may read volumes of this one.
+    /// Permissions of other nodes to read this node's volumes.
     pub grants: Grants,
     trust: mpsc::Sender<Trust>,
     refused: Arc<Notify>,
@@ -61,9 +62,9 @@ pub struct Certificates {
     tried: watch::Receiver<bool>,
 }
 
-/// What the state directory keeps. The file has the private key, and is only root's to read.
+/// The `certificate` file in the state directory. It contains the private key and has mode 0600.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Kept {
+struct CertificateFile {
     /// The private key, in PEM.
     key: String,
     /// The certificate and those between it and a root, in PEM. Empty until the node has joined.
@@ -77,7 +78,7 @@ struct Kept {
     revoked_keys: Vec<String>,
 }
 
-impl Kept {
+impl CertificateFile {
     fn read(path: &Path) -> Result<Option<Self>, Error> {
         let json = match fs::read(path) {
             Ok(json) => json,
@@ -87,7 +88,7 @@ impl Kept {
         serde_json::from_slice(&json).map(Some).map_err(|error| Error::Record {
             path: path.to_owned(),
             reason: format!(
-                "{error}; remove it, and let the node join again: vpsctl node token NAME"
+                "{error}; remove the file and join the node again with: vpsctl node token NAME"
             ),
         })
     }
@@ -122,7 +123,7 @@ impl Kept {
     }
 }
 
-/// Where a join token comes from.
+/// The sources of a join token.
 #[derive(Debug, Clone, Default)]
 pub struct TokenSource {
     /// `--join-token-file`
@@ -146,8 +147,8 @@ impl TokenSource {
         let token = JoinToken::decode(&text).map_err(|error| wrong(error.to_string()))?;
         if (&token.cluster, &token.node) != (&identity.cluster_id, &identity.node) {
             return Err(wrong(format!(
-                "the token is for node {} of cluster {}, and this is node {} of cluster {}: get one for it with \
-                 vpsctl node token {}",
+                "the token is for node {} of cluster {}, but this is node {} of cluster {}; \
+                 create a token with: vpsctl node token {}",
                 token.node, token.cluster, identity.node, identity.cluster_id, identity.node
             )));
         }
@@ -156,7 +157,7 @@ impl TokenSource {
 }
 
 impl Certificates {
-    /// Without any: speaks plain.
+    /// No certificate: all connections use plaintext.
     #[must_use]
     pub fn none() -> Self {
         let (links, credentials) = (Links::default(), watch::channel(None).1);
@@ -172,11 +173,12 @@ impl Certificates {
         }
     }
 
-    /// Reads the node's certificate from its state directory. In the background it joins with a token that it has
-    /// not used yet, and renews the certificate.
+    /// Reads the node's certificate from its state directory. In the background it joins with a
+    /// token that it has not used yet, and renews the certificate.
     ///
     /// # Errors
-    /// The file is damaged; or the node has no certificate, and the token that is given is none for it.
+    /// The file is damaged; or the node has no certificate, and the token that is given is none for
+    /// it.
     pub fn open(
         state_dir: &Path,
         identity: &Identity,
@@ -184,13 +186,13 @@ impl Certificates {
         controllers: &[String],
     ) -> Result<Self, Error> {
         let path = state_dir.join("certificate");
-        let kept = Kept::read(&path)?.unwrap_or_default();
+        let kept = CertificateFile::read(&path)?.unwrap_or_default();
         let has_joined = !kept.chain.is_empty();
         let token = match source.read(identity) {
             Ok(token) => token,
-            // It has done its work; the file may be gone.
+            // The token has been used, so its file may have been deleted.
             Err(error) if has_joined => {
-                tracing::debug!(%error, "the join token is not read: the node has a certificate");
+                tracing::debug!(%error, "ignoring the join token: the node already has a certificate");
                 None
             }
             Err(error) => return Err(error),
@@ -209,7 +211,7 @@ impl Certificates {
         let (trust, trusted) = mpsc::channel(TRUST_MAX);
         let refused = Arc::<Notify>::default();
         let (tried_sink, tried) = watch::channel(token.is_none());
-        let keeper = Keeper {
+        let manager = CertificateManager {
             path,
             kept,
             identity: identity.clone(),
@@ -219,7 +221,7 @@ impl Certificates {
             made,
             refused: refused.clone(),
         };
-        tokio::spawn(keeper.run(trusted, tried_sink));
+        tokio::spawn(manager.run(trusted, tried_sink));
         let dialer = Dialer::new(credentials.clone(), links.clone());
         Ok(Self {
             links,
@@ -239,23 +241,22 @@ impl Certificates {
         let _ = timeout(FIRST_JOIN_TIME, tried.wait_for(|tried| *tried)).await;
     }
 
-    /// A controller does not accept the certificate. Another authority may sign them since it was made: the node gets
-    /// a new one.
+    /// Triggers a renewal after a controller has rejected the certificate: the CA may have changed.
     pub fn was_refused(&self) {
         self.refused.notify_one();
     }
 
-    /// Takes in whom the node serves and believes.
+    /// Applies a trust update: root certificates, revoked keys and whether TLS is required.
     pub async fn take(&self, trust: Trust) {
         // The keeper ends with the process.
         let _ = self.trust.send(trust).await;
     }
 }
 
-/// Owns the file.
-struct Keeper {
+/// The background task that joins, renews and writes the certificate file.
+struct CertificateManager {
     path: PathBuf,
-    kept: Kept,
+    kept: CertificateFile,
     identity: Identity,
     /// One that has not been used yet.
     token: Option<JoinToken>,
@@ -265,11 +266,11 @@ struct Keeper {
     refused: Arc<Notify>,
 }
 
-impl Keeper {
+impl CertificateManager {
     async fn run(mut self, mut trusted: mpsc::Receiver<Trust>, tried: watch::Sender<bool>) {
         let mut expiry = interval(EXPIRY_INTERVAL);
         let mut pause = PAUSE_MIN;
-        let mut said = String::new();
+        let mut last_error = String::new();
         // No earlier than this, whatever the reason.
         let mut due = Instant::now();
         let mut is_outdated = false;
@@ -290,7 +291,7 @@ impl Keeper {
             };
             tokio::select! {
                 trust = trusted.recv() => match trust {
-                    // The roots change when the authority does: certificates of the old one will not count for long.
+                    // New roots mean a CA rotation: the current certificate will soon be rejected.
                     Some(trust) => is_outdated |= self.trust(trust),
                     None => return,
                 },
@@ -303,17 +304,17 @@ impl Keeper {
                     match ended {
                         Ok(()) => {
                             pause = PAUSE_MIN;
-                            said.clear();
+                            last_error.clear();
                             is_outdated = false;
                             // With a clock that is ahead, the new one may already be due.
                             due = Instant::now() + PAUSE_RENEWED;
-                            tracing::info!(joins, "the node has a new certificate");
+                            tracing::info!(joins, "obtained a new node certificate");
                         }
                         Err(error) => {
                             let reason = error.to_string();
-                            if said != reason {
-                                tracing::error!(reason, joins, "the node gets no certificate; it tries again");
-                                said = reason;
+                            if last_error != reason {
+                                tracing::error!(reason, joins, "cannot obtain a node certificate; retrying");
+                                last_error = reason;
                             }
                             due = Instant::now() + pause;
                             pause = (pause * 2).min(PAUSE_MAX);
@@ -324,13 +325,14 @@ impl Keeper {
         }
     }
 
-    /// Joins with the token. The key is written down first: when the answer is lost, the same key is answered again.
+    /// Joins with the token. The key is stored first, so a retry after a lost response uses the
+    /// same key and is accepted.
     async fn join(&mut self) -> Result<(), Error> {
         let Some(token) = self.token.clone() else { return Ok(()) };
         let hash = JoinToken::hash(&token.secret);
         let mut next = match self.kept.token == hash && self.kept.chain.is_empty() {
             true => self.kept.clone(),
-            false => Kept { token: hash, key: new_key()?, ..Kept::default() },
+            false => CertificateFile { token: hash, key: new_key()?, ..CertificateFile::default() },
         };
         next.controllers.clone_from(&token.controllers);
         if self.kept.chain.is_empty() {
@@ -350,7 +352,7 @@ impl Keeper {
         let certificate = ask(&controllers, channel, &Call::Enrol(request)).await?;
         if !token.names_one_of(&certificate.roots) {
             return Err(Error::Domain(
-                "the controller answers with other roots than it has shown".into(),
+                "the controller returned CA certificates that do not match the join token".into(),
             ));
         }
         next.chain = certificate.chain;
@@ -372,11 +374,11 @@ impl Keeper {
         let certificate =
             ask(&self.controllers.addresses(), channel, &Call::Renew(request)).await?;
         let Certificate { chain, roots } = certificate;
-        self.keep(Kept { chain, roots, ..self.kept.clone() })
+        self.keep(CertificateFile { chain, roots, ..self.kept.clone() })
     }
 
-    /// Writes it down, then uses it.
-    fn keep(&mut self, next: Kept) -> Result<(), Error> {
+    /// Stores the new state durably, then applies it.
+    fn keep(&mut self, next: CertificateFile) -> Result<(), Error> {
         let credentials = next.credentials()?;
         next.write(&self.path)?;
         self.links.set_policy(next.policy());
@@ -385,16 +387,16 @@ impl Keeper {
         Ok(())
     }
 
-    /// Answers whether other roots are trusted than before.
+    /// Returns whether other roots are trusted than before.
     fn trust(&mut self, trust: Trust) -> bool {
         let Trust { closed, revoked_keys, roots } = trust;
-        let next = Kept { closed, revoked_keys, roots, ..self.kept.clone() };
+        let next = CertificateFile { closed, revoked_keys, roots, ..self.kept.clone() };
         if next == self.kept || next.chain.is_empty() {
             return false;
         }
         let has_other_roots = next.roots != self.kept.roots;
         if let Err(error) = self.keep(next) {
-            tracing::error!(%error, "what the controllers say of other machines is not taken in");
+            tracing::error!(%error, "cannot store the trust update received from the controllers");
         }
         has_other_roots
     }
@@ -440,13 +442,14 @@ async fn ask(
         };
         match timeout(CALL_TIME, call.send(channel(&endpoint))).await {
             Ok(Ok(certificate)) => return Ok(certificate.into_inner()),
-            // Also after a refusal: this controller may have lost its data, and the next one may know the node.
+            // Also after a refusal: this controller may have lost its data, and the next one may
+            // know the node.
             Ok(Err(status)) => {
                 let source = std::error::Error::source(&status);
                 let reason = source.map_or_else(|| status.message().to_owned(), with_causes);
                 reasons.push(format!("{address}: {reason}"));
             }
-            Err(_) => reasons.push(format!("{address}: no answer")),
+            Err(_) => reasons.push(format!("{address}: timed out")),
         }
     }
     Err(Error::Domain(reasons.join("; ")))

@@ -5,32 +5,30 @@ use std::path::PathBuf;
 
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Parser};
-use drover_types::NodeId;
+use drover_types::{CONTROLLER_PORT, ClusterId, HostPort, NodeId, Rejection, parse_size};
 
 use crate::error::Error;
-use crate::net::firewall::{HostPort, parse_host_port};
+use crate::net::firewall::{AllowedPort, parse_allowed_port};
 use crate::storage::PoolFlag;
 
 /// Default port of AgentService.
 pub const PORT_DEFAULT: u16 = 7401;
-/// Default port of a controller.
-pub const CONTROLLER_PORT_DEFAULT: u16 = 7400;
 const VCPU_OVERCOMMIT_MAX: u32 = 64;
 
-/// The daemon on a node: runs the domains that the controller assigns to it.
+/// Drover node agent: runs the domains that the controllers assign to this node.
 #[derive(Debug, Clone, Parser)]
 #[command(name = "drover-agent", version = drover_telemetry::VERSION, about, max_term_width = 100)]
 #[command(
-    after_help = "`drover-agent shutdown --help` tells what becomes of guests when the host shuts down."
+    after_help = "See `drover-agent shutdown --help` for how domains are handled when the node shuts down."
 )]
 pub struct Options {
-    /// This node's id in the cluster: 1 to 63 of a-z, 0-9 and '-'
+    /// Name of this node in the cluster: 1 to 63 characters from a-z, 0-9 and '-'
     #[arg(long, env = "DROVER_NODE", value_name = "ID", value_parser = parse_id)]
     pub node: String,
-    /// The cluster's id, as its controllers were started with
+    /// Cluster id; must match the controllers' --cluster-id
     #[arg(long, env = "DROVER_CLUSTER_ID", value_name = "ID", value_parser = parse_cluster)]
     pub cluster_id: String,
-    /// A controller's address; repeat it for each of them. With a join token, by default those that it names
+    /// Controller address; repeat for each controller. Defaults to the addresses in the join token
     #[arg(
         long = "controller",
         env = "DROVER_CONTROLLERS",
@@ -40,12 +38,12 @@ pub struct Options {
         value_parser = parse_controller
     )]
     pub controllers: Vec<String>,
-    /// A file with the token of `vpsctl node token`, with which the node gets its certificate. It is good once, and
-    /// not read again when the node has joined. Without a certificate the agent speaks without TLS, which a closed
-    /// cluster refuses
+    /// File with a single-use join token from `vpsctl node token`, which the node exchanges for its
+    /// certificate. Not needed after joining. Without a certificate the agent connects in
+    /// plaintext, which a cluster that requires TLS rejects
     #[arg(long, env = "DROVER_JOIN_TOKEN_FILE", value_name = "FILE")]
     pub join_token_file: Option<PathBuf>,
-    /// The token itself. Only as a variable: others can read a process's flags
+    /// The join token itself. Use the environment variable: flags are visible to other users
     #[arg(
         long,
         env = "DROVER_JOIN_TOKEN",
@@ -54,29 +52,29 @@ pub struct Options {
         hide_env_values = true
     )]
     pub join_token: Option<String>,
-    /// Where AgentService listens, for the controllers and other agents; by default port 7401 of the address
-    /// in --advertise or, without one, of --migration-address
+    /// Listen address for connections from controllers and other agents. Defaults to port 7401 on
+    /// the address of --advertise, or else of --migration-address
     #[arg(long, env = "DROVER_LISTEN", value_name = "ADDR:PORT")]
     pub listen: Option<SocketAddr>,
-    /// Where the controllers reach AgentService; by default made of --listen or, when that names no
-    /// address, of --migration-address and its port
+    /// Address at which controllers reach this agent. Defaults to --listen, with a wildcard address
+    /// replaced by --migration-address
     #[arg(long, env = "DROVER_ADVERTISE", value_name = "ADDR:PORT", value_parser = parse_controller)]
     pub advertise: Option<String>,
-    /// The address on which guests arrive that migrate here; by default the one of --listen
+    /// IP address for incoming live migrations. Defaults to the address of --listen
     #[arg(long, env = "DROVER_MIGRATION_ADDRESS", value_name = "ADDR")]
     pub migration_address: Option<IpAddr>,
-    /// Live migrations from and to this node are encrypted, where both hosts' kernels can do it. `off` is for a
-    /// network of their own, when the hosts' processors are slow at AES
+    /// Encrypt live migrations if both nodes support kernel TLS. Use `off` only on a dedicated
+    /// migration network, when the CPUs are slow at AES
     #[arg(long, env = "DROVER_MIGRATION_ENCRYPTION", value_name = "on|off", default_value = "on",
           action = ArgAction::Set, value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     pub migration_encryption: bool,
-    /// For what must survive a reboot: the node's identity, the domains' records
+    /// Directory for persistent state: the node's identity and the domain records
     #[arg(long, env = "DROVER_STATE_DIR", value_name = "DIR", default_value = "/var/lib/drover")]
     pub state_dir: PathBuf,
-    /// For what need not: the VMMs' sockets
+    /// Runtime directory for VMM sockets; need not survive a reboot
     #[arg(long, env = "DROVER_RUN_DIR", value_name = "DIR", default_value = "/run/drover")]
     pub run_dir: PathBuf,
-    /// The drover-vmm binary
+    /// Path of the drover-vmm executable
     #[arg(
         long,
         env = "DROVER_VMM",
@@ -84,31 +82,31 @@ pub struct Options {
         default_value = "/usr/local/bin/drover-vmm"
     )]
     pub vmm: PathBuf,
-    /// The bridge of domains' interfaces that name none; it is made if it does not exist
+    /// Default bridge for domain interfaces; created if it does not exist
     #[arg(long, env = "DROVER_BRIDGE", value_name = "NAME", default_value = "br0")]
     pub bridge: String,
-    /// A port of this host that its domains may reach, such as udp/53; repeat it for each. They reach no other
+    /// Port on this node that guests may connect to, such as udp/53; repeat for each port. All
+    /// other ports are blocked
     #[arg(long = "domain-port", env = "DROVER_DOMAIN_PORTS", value_name = "PROTOCOL/PORT",
-          value_delimiter = ',', default_value = "udp/67,udp/547", value_parser = parse_host_port)]
-    pub domain_ports: Vec<HostPort>,
-    /// A pool for the domains' volumes: ID=lvm:VG/THINPOOL, ID=dir:/path, or ID=shared:/path on a
-    /// filesystem that several nodes have mounted; ",overcommit=2.0" behind it when so many times
-    /// its size may be promised; repeat it for each pool, or put a ';' between them in the
-    /// variable
+          value_delimiter = ',', default_value = "udp/67,udp/547", value_parser = parse_allowed_port)]
+    pub domain_ports: Vec<AllowedPort>,
+    /// Storage pool: ID=lvm:VG/THINPOOL, ID=dir:/path, or ID=shared:/path for a filesystem that
+    /// several nodes mount. Append ",overcommit=2.0" to allow allocating twice the pool's size.
+    /// Repeat for each pool, or separate pools with ';'
     #[arg(long = "pool", env = "DROVER_POOLS", value_name = "ID=POOL", value_delimiter = ';')]
     pub pools: Vec<PoolFlag>,
-    /// vCPUs that may be promised for each core
+    /// Number of vCPUs that may be allocated per CPU core
     #[arg(long, env = "DROVER_VCPU_OVERCOMMIT", value_name = "N", default_value_t = 4,
           value_parser = clap::value_parser!(u32).range(1..=i64::from(VCPU_OVERCOMMIT_MAX)))]
     pub vcpu_overcommit: u32,
-    /// Memory kept for the host, e.g. 512MiB or 4GiB [default: a tenth, at least 512MiB]
+    /// Memory reserved for the node itself, such as 512MiB or 4GiB [default: 10 %, at least 512MiB]
     #[arg(long, env = "DROVER_MEMORY_RESERVED", value_name = "SIZE", value_parser = parse_size)]
     pub memory_reserved: Option<u64>,
-    /// Where /metrics of the host and its domains is served, without TLS and to whoever asks; nowhere without it
+    /// Serve Prometheus metrics at /metrics on this address, without TLS or authentication.
+    /// Disabled by default
     #[arg(long, env = "DROVER_METRICS_LISTEN", value_name = "ADDR:PORT")]
     pub metrics_listen: Option<SocketAddr>,
-    /// Where traces go, http[s]://HOST:PORT of an OTLP collector; OTEL_EXPORTER_OTLP_ENDPOINT also
-    /// says so
+    /// OTLP collector for traces, as `http[s]://HOST:PORT`. Defaults to OTEL_EXPORTER_OTLP_ENDPOINT
     #[arg(long, value_name = "URL")]
     pub otlp_endpoint: Option<String>,
 }
@@ -116,7 +114,7 @@ pub struct Options {
 /// The node's addresses, as they follow from the flags.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Addresses {
-    /// Where AgentService listens.
+    /// The listen address of AgentService.
     pub listen: SocketAddr,
     /// host:port of AgentService, for the controllers.
     pub advertise: String,
@@ -135,13 +133,16 @@ impl Options {
             Some(address) if address.is_unspecified() => {
                 return Err(Error::Flag {
                     flag: "--migration-address",
-                    reason: format!("{address}: give one address that other nodes can reach"),
+                    reason: format!(
+                        "{address} is a wildcard; specify an address that other nodes can reach"
+                    ),
                 });
             }
             Some(address) => address,
             None => given.ok_or_else(|| Error::Flag {
                 flag: "--migration-address",
-                reason: "is needed, because --listen names no address; give the one that other nodes can reach"
+                reason: "required unless --listen has a specific address; specify an address that \
+                     other nodes can reach"
                     .into(),
             })?,
         };
@@ -171,18 +172,18 @@ impl Options {
             && listen.port() == 0
             && self.advertise.is_none()
         {
-            return bad("--listen", format!("{listen}: give a port"));
+            return bad("--listen", format!("{listen}: the port must not be 0"));
         }
         match std::fs::metadata(&self.vmm) {
             Err(err) => bad("--vmm", format!("{}: {err}", self.vmm.display())),
             Ok(meta) if !meta.is_file() || meta.permissions().mode() & 0o111 == 0 => {
-                bad("--vmm", format!("{}: is no program", self.vmm.display()))
+                bad("--vmm", format!("{}: not an executable file", self.vmm.display()))
             }
             Ok(_) => Ok(()),
         }?;
         for (flag, dir) in [("--state-dir", &self.state_dir), ("--run-dir", &self.run_dir)] {
             if !dir.is_absolute() {
-                return bad(flag, format!("{}: give an absolute path", dir.display()));
+                return bad(flag, format!("{}: expected an absolute path", dir.display()));
             }
         }
         // A unix socket's path has at most 107 characters, and this is the longest part of it.
@@ -191,7 +192,7 @@ impl Options {
             let longest = 107 - (socket.as_os_str().len() - self.run_dir.as_os_str().len());
             return bad(
                 "--run-dir",
-                format!("is too long for sockets; at most {longest} characters"),
+                format!("the path is too long for Unix sockets; use at most {longest} characters"),
             );
         }
         Ok(())
@@ -206,47 +207,13 @@ pub(crate) fn parse_id(value: &str) -> Result<String, String> {
     NodeId::parse(value).map(|id| id.as_str().to_owned()).map_err(|error| error.accepted)
 }
 
-fn parse_cluster(value: &str) -> Result<String, String> {
-    let right = (1..=128).contains(&value.len()) && value.bytes().all(|b| b.is_ascii_graphic());
-    if right { Ok(value.to_owned()) } else { Err("1 to 128 printable characters".into()) }
+fn parse_cluster(value: &str) -> Result<String, Rejection> {
+    value.parse().map(|id: ClusterId| id.to_string())
 }
 
 /// HOST:PORT, or HOST with the default port.
-fn parse_controller(value: &str) -> Result<String, String> {
-    let wrong = || "give HOST:PORT, such as 10.0.0.11:7400 or controller-0:7400".to_owned();
-    let (host, port) = match value.rsplit_once(':') {
-        // A bare IPv6 address is not host and port.
-        Some((host, port)) if !host.contains(':') || host.ends_with(']') => {
-            (host, port.parse::<u16>().map_err(|_| wrong())?)
-        }
-        Some(_) => return Err(wrong()),
-        None => (value, CONTROLLER_PORT_DEFAULT),
-    };
-    let bare = host.trim_start_matches('[').trim_end_matches(']');
-    let right = !bare.is_empty()
-        && bare
-            .bytes()
-            .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_' | b':'));
-    if !right || port == 0 {
-        return Err(wrong());
-    }
-    Ok(format!("{host}:{port}"))
-}
-
-/// Bytes, or with KiB, MiB, GiB, TiB (or K, M, G, T).
-fn parse_size(value: &str) -> Result<u64, String> {
-    let wrong = || "give a size such as 536870912, 512MiB or 4GiB".to_owned();
-    let digits = value.find(|c: char| !c.is_ascii_digit()).unwrap_or(value.len());
-    let number: u64 = value[..digits].parse().map_err(|_| wrong())?;
-    let shift = match value[digits..].trim() {
-        "" | "B" => 0,
-        "K" | "KiB" => 10,
-        "M" | "MiB" => 20,
-        "G" | "GiB" => 30,
-        "T" | "TiB" => 40,
-        _ => return Err(wrong()),
-    };
-    number.checked_mul(1 << shift).ok_or_else(wrong)
+fn parse_controller(value: &str) -> Result<String, Rejection> {
+    HostPort::with_default_port(value, CONTROLLER_PORT).map(|address| address.to_string())
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Domains' serial consoles and screens: passes them through between a controller and the VMM's socket.
+//! Proxies serial consoles and VNC screens between a controller and the VMM's socket.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,43 +10,44 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
+use crate::desired::is_uid;
 use crate::domain::client::channel;
-use crate::records::Places;
-use crate::wanted::is_uid;
+use crate::records::AgentDirs;
 
-/// How long the first message, and the VMM's answer to it, may take.
+/// Timeout for the first message, and for the VMM's response to it.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pieces of output that wait for a slow reader. With more, the VMM's stream waits, and never the guest.
+/// Output messages buffered for a slow reader. A full buffer blocks the VMM's stream, never the
+/// guest.
 const PIECES_MAX: usize = 16;
-/// Most readers at the same time, of all consoles and screens of the node.
+/// Maximum number of open serial consoles and screens on the node.
 const READERS_MAX: usize = 256;
 
 type Vmm = VmmServiceClient<Channel>;
 
-/// What AttachConsole answers.
-pub type ConsoleAnswers = ReceiverStream<Result<ConsoleOutput, Status>>;
-/// What AttachScreen answers.
-pub type ScreenAnswers = ReceiverStream<Result<ScreenOutput, Status>>;
+/// The response stream of AttachConsole.
+pub type ConsoleResponses = ReceiverStream<Result<ConsoleOutput, Status>>;
+/// The response stream of AttachScreen.
+pub type ScreenResponses = ReceiverStream<Result<ScreenOutput, Status>>;
 
 /// Serves the consoles and screens of the domains of this node.
 #[derive(Debug, Clone)]
 pub struct Console {
-    places: Places,
+    dirs: AgentDirs,
     node: String,
     readers: Arc<Semaphore>,
 }
 
 impl Console {
-    /// For domains whose files lie in `places`, on the node of this id.
-    pub fn new(places: Places, node: String) -> Self {
-        Self { places, node, readers: Arc::new(Semaphore::new(READERS_MAX)) }
+    /// For domains whose files are in `dirs`, on the node of this id.
+    pub fn new(dirs: AgentDirs, node: String) -> Self {
+        Self { dirs, node, readers: Arc::new(Semaphore::new(READERS_MAX)) }
     }
 
     /// As AgentService.AttachConsole.
     pub(crate) async fn attach(
         &self,
         input: Streaming<ConsoleInput>,
-    ) -> Result<ConsoleAnswers, Status> {
+    ) -> Result<ConsoleResponses, Status> {
         let attach = async |mut vmm: Vmm, input| vmm.attach_console(input).await;
         self.pass_through(input, |first| &first.name, attach).await
     }
@@ -55,7 +56,7 @@ impl Console {
     pub(crate) async fn attach_screen(
         &self,
         input: Streaming<ScreenInput>,
-    ) -> Result<ScreenAnswers, Status> {
+    ) -> Result<ScreenResponses, Status> {
         let attach = async |mut vmm: Vmm, input| vmm.attach_screen(input).await;
         self.pass_through(input, |first| &first.name, attach).await
     }
@@ -72,39 +73,41 @@ impl Console {
     {
         let reader = Arc::clone(&self.readers).try_acquire_owned().map_err(|_| {
             Status::resource_exhausted(format!(
-                "{READERS_MAX} consoles and screens are open on node {}; close one",
+                "node {} has reached its limit of {READERS_MAX} open serial consoles and screens; \
+                 close one",
                 self.node
             ))
         })?;
         let first = tokio::time::timeout(ATTACH_TIMEOUT, input.message())
             .await
             .map_err(|_| Status::deadline_exceeded("no first message within 10 s"))??
-            .ok_or_else(|| Status::invalid_argument("name: the first message carries it"))?;
+            .ok_or_else(|| Status::invalid_argument("name: required in the first message"))?;
         let uid = name(&first).to_owned();
         if !is_uid(&uid) {
-            return Err(Status::invalid_argument(format!("name: {uid:?}: give a domain's uid")));
+            return Err(Status::invalid_argument(format!("name: {uid:?}: expected a domain UUID")));
         }
-        let socket = self.places.domain(&uid).socket;
+        let socket = self.dirs.domain(&uid).socket;
         let vmm = channel(&socket).await.map_err(|_| {
-            Status::not_found(format!("name: {uid}: no VMM of it runs on node {}", self.node))
+            Status::not_found(format!("name: domain {uid} is not running on node {}", self.node))
         })?;
         let (to_vmm, input_pieces) = mpsc::channel(PIECES_MAX);
         let _ = to_vmm.try_send(first);
         let attach = attach(Vmm::new(vmm), ReceiverStream::new(input_pieces));
         let mut output = tokio::time::timeout(ATTACH_TIMEOUT, attach)
             .await
-            .map_err(|_| Status::deadline_exceeded("the VMM does not answer"))??
+            .map_err(|_| Status::deadline_exceeded("the VMM is not responding"))??
             .into_inner();
         let (to_caller, output_pieces) = mpsc::channel(PIECES_MAX);
         let (output_runs, output_ended) = oneshot::channel::<()>();
-        // Input is passed on until the caller closes its side; output goes on after that.
+        // Forward input until the caller closes its side; output continues after that.
         tokio::spawn(async move {
             while let Ok(Some(piece)) = input.message().await {
                 if to_vmm.send(piece).await.is_err() {
                     return;
                 }
             }
-            // Only then does the VMM see the end of input: a caller that types nothing more still reads.
+            // Only then does the VMM see the end of input: a caller that types nothing more still
+            // reads.
             let _ = output_ended.await;
         });
         tokio::spawn(async move {

@@ -1,4 +1,5 @@
-//! The controllers' addresses: the configured ones, and those that the leader sends as members come and go.
+//! Controller addresses: the configured ones, plus those learned from the leader when membership
+//! changes.
 
 use std::path::{Path, PathBuf};
 

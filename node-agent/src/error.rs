@@ -16,9 +16,9 @@ pub enum Error {
     },
     /// The state directory was made by another node or cluster.
     #[error(
-        "--state-dir {path}: belongs to node {node} of cluster {cluster}, and this agent was \
-         started with --node {given_node} --cluster-id {given_cluster}; start it as it was, or \
-         give it another directory"
+        "--state-dir {path}: belongs to node {node} of cluster {cluster}, but the agent was \
+         started with --node {given_node} --cluster-id {given_cluster}; restore the original \
+         settings or use another directory"
     )]
     OtherIdentity {
         /// The state directory.
@@ -33,19 +33,19 @@ pub enum Error {
         given_cluster: String,
     },
     /// Another agent runs on the same state directory.
-    #[error("--state-dir {0}: another drover-agent is running on it")]
+    #[error("--state-dir {0}: in use by another drover-agent")]
     InUse(PathBuf),
     /// The controllers are of another cluster.
     #[error(
-        "--cluster-id {cluster}: the controller at {address} refuses it: {reason}; give the id \
-         of its cluster, or the addresses of the right controllers"
+        "--cluster-id {cluster}: rejected by the controller at {address}: {reason}; correct the \
+         cluster id or the controller addresses"
     )]
     WrongCluster {
         /// `--cluster-id`.
         cluster: String,
         /// The controller that refused.
         address: String,
-        /// Its words.
+        /// The controller's message.
         reason: String,
     },
     /// A record on disk.
@@ -55,17 +55,17 @@ pub enum Error {
     #[error(transparent)]
     InPool(#[from] drover_storage::PoolError),
     /// The VMM at the other end of a migration cannot be reached.
-    #[error("the migration's destination {address} cannot be reached: {source}")]
+    #[error("the migration destination {address} is unreachable: {source}")]
     Unreachable {
         /// Its address.
         address: String,
         /// Why.
         source: std::io::Error,
     },
-    /// It cannot be done now, as another task is at it.
+    /// The resource is busy; retry later.
     #[error("{0}")]
     Busy(String),
-    /// A pool has no room.
+    /// A pool is out of space.
     #[error("{0}")]
     NoRoom(String),
     /// A record that is whole, but that this agent does not understand.
@@ -79,7 +79,7 @@ pub enum Error {
     /// A file or directory.
     #[error("{path}: cannot {action}: {source}")]
     Io {
-        /// What was being done.
+        /// The action that failed.
         action: &'static str,
         /// The file.
         path: PathBuf,
@@ -89,14 +89,14 @@ pub enum Error {
     /// A network interface or bridge.
     #[error("{name}: cannot {action}: {source}")]
     Net {
-        /// What was being done.
+        /// The action that failed.
         action: &'static str,
         /// The interface.
         name: String,
         /// The reason.
         source: io::Error,
     },
-    /// What a domain needs is not there, or not in the right state.
+    /// A resource that a domain needs is missing or in the wrong state.
     #[error("{0}")]
     Domain(String),
     /// The VMM's API answered with an error.
@@ -108,15 +108,15 @@ pub enum Error {
         status: Box<tonic::Status>,
     },
     /// The VMM's API did not answer in time.
-    #[error("VMM: {call}: no answer within {seconds} s")]
+    #[error("VMM: {call}: timed out after {seconds} s")]
     VmmTimeout {
         /// The call.
         call: &'static str,
-        /// How long it was waited for.
+        /// The timeout.
         seconds: u64,
     },
-    /// The agent inside a guest answered something of another shape.
-    #[error("the agent inside the guest gave no sensible answer to {command}")]
+    /// The guest agent sent a malformed response.
+    #[error("the guest agent sent an invalid response to {command}")]
     GuestAnswer {
         /// The command.
         command: &'static str,
@@ -128,7 +128,7 @@ pub enum Error {
         program: &'static str,
     },
     /// A program in the guest took too long; it runs on.
-    #[error("{program} has not ended yet in the guest")]
+    #[error("timed out waiting for {program} in the guest; it is still running")]
     GuestProgramTimeout {
         /// The program.
         program: &'static str,
@@ -136,13 +136,13 @@ pub enum Error {
     /// The process of a VMM could not be started or followed.
     #[error("VMM process: cannot {action}: {source}")]
     Process {
-        /// What was being done.
+        /// The action that failed.
         action: &'static str,
         /// The reason.
         source: io::Error,
     },
     /// A task of the agent has ended that never should.
-    #[error("the agent's {0} ended")]
+    #[error("the agent's {0} ended unexpectedly")]
     Ended(&'static str),
 }
 
@@ -151,8 +151,8 @@ impl Error {
         Self::Io { action, path: path.to_owned(), source }
     }
 
-    /// The process's exit code for it: 2 usage, 3 the directory is another's, 4 the cluster is
-    /// another, 1 anything else.
+    /// The exit status: 2 for a usage error, 3 if the state directory is in use or belongs to
+    /// another node, 4 for a cluster id mismatch, and 1 otherwise.
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Flag { .. } => 2,

@@ -1,5 +1,5 @@
-//! Which other nodes may read which volumes of this one. A node copies the volumes of a domain that moves to it; the
-//! leading controller, which tells it so, tells this one too.
+//! Permissions of other nodes to read this node's volumes. When the leader instructs a node to copy
+//! a domain's volumes, it sends a matching grant to the source node.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,15 +10,15 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::Status;
 
-/// Both nodes are told at the same time: the other one may call first.
+/// Both nodes are notified concurrently, so the reader may call before its grant arrives.
 const GRANT_WAIT: Duration = Duration::from_secs(10);
 
 /// A volume's uid, and the id of the node that may read it.
-type Granted = BTreeSet<(String, String)>;
+type GrantSet = BTreeSet<(String, String)>;
 
-/// As the leading controller said last. Cheap to clone.
+/// The latest grants from the leader. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub struct Grants(watch::Sender<Granted>);
+pub struct Grants(watch::Sender<GrantSet>);
 
 impl Grants {
     /// Replaces all of them.
@@ -30,7 +30,7 @@ impl Grants {
     /// Whether the caller may read it. Controllers read what they are asked for.
     ///
     /// # Errors
-    /// PERMISSION_DENIED: another node that was not told to copy it.
+    /// PERMISSION_DENIED: another node that has no grant for it.
     pub async fn check(&self, peer: Option<&Peer>, source: &VolumeSource) -> Result<(), Status> {
         self.check_within(GRANT_WAIT, peer, source).await
     }
@@ -50,7 +50,7 @@ impl Grants {
             return Ok(());
         }
         Err(Status::permission_denied(format!(
-            "volume_uid: {}: node {node} was not told to copy it",
+            "volume_uid: {}: node {node} is not authorised to copy this volume",
             source.volume_uid
         )))
     }
@@ -82,7 +82,10 @@ mod tests {
         grants.set(Readers { readers: vec![reader] });
         early.await.unwrap().unwrap();
         let refused = grants.check_within(Duration::ZERO, Some(&b), &source).await.unwrap_err();
-        assert!(refused.message().contains("node b was not told to copy it"), "{refused}");
+        assert!(
+            refused.message().contains("node b is not authorised to copy this volume"),
+            "{refused}"
+        );
         let snapshot = VolumeSource { snapshot_uid: "s".into(), ..source.clone() };
         grants.check_within(Duration::ZERO, Some(&a), &snapshot).await.unwrap_err();
         grants.set(Readers::default());

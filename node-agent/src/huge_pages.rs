@@ -1,6 +1,6 @@
-//! Huge pages for the memory of guests, which need fewer steps of address translation. VMMs ask for
-//! them (`madvise`), but a guest's memory is a memfd, for which Linux grants them only where
-//! `shmem_enabled` says so. Its default is `never`.
+//! Enables transparent huge pages for guest memory, which speed up address translation. VMMs
+//! request them with `madvise`, but guest memory is a memfd, for which Linux honours the request
+//! only if `shmem_enabled` allows it. The default is `never`.
 
 use std::path::Path;
 use std::{fs, io};
@@ -12,10 +12,10 @@ pub(crate) const SETTING: &str = "/sys/kernel/mm/transparent_hugepage/shmem_enab
 /// `deny`. Where it cannot be changed, guests run with small pages.
 pub fn enable() {
     match advise(Path::new(SETTING)) {
-        Ok(None) => tracing::info!("guests get huge pages: {SETTING} is now `advise`"),
-        Ok(Some(setting)) => tracing::info!(setting, "{SETTING} is left as it is"),
+        Ok(None) => tracing::info!("enabled huge pages for guests: set {SETTING} to `advise`"),
+        Ok(Some(setting)) => tracing::info!(setting, "leaving {SETTING} unchanged"),
         Err(error) => {
-            tracing::warn!(%error, "guests get no huge pages: cannot set {SETTING} to `advise`");
+            tracing::warn!(%error, "huge pages are unavailable to guests: cannot set {SETTING} to `advise`");
         }
     }
 }

@@ -1,7 +1,7 @@
-//! The node's identity in its state directory: its id, its UUID, which is made once, and its cluster.
-//! Beside it the greatest Raft term that the agent has seen, so that a controller that leads no more
-//! cannot make it end domains, not even right after the agent's restart. The file `cluster` pins the
-//! cluster's random identity, so that a new cluster of the same name is not mistaken for it.
+//! The node's persistent identity: its name, UUID and cluster. The state directory also holds the
+//! highest Raft term seen, so that a deposed leader cannot stop domains even right after an agent
+//! restart. The file `cluster` pins the cluster's random identity, so that a new cluster with the
+//! same name is not mistaken for it.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -27,9 +27,9 @@ pub struct Identity {
     pub uid: String,
 }
 
-/// A state directory that is this agent's alone for as long as this value lives.
+/// The state directory, locked exclusively for the lifetime of this value.
 #[derive(Debug)]
-pub struct Home {
+pub struct StateDir {
     /// The node's identity.
     pub identity: Identity,
     term_path: PathBuf,
@@ -44,7 +44,7 @@ struct Term {
     term: u64,
 }
 
-impl Home {
+impl StateDir {
     /// Locks the state directory, and makes it and the node's UUID if it is new.
     ///
     /// # Errors
@@ -119,38 +119,38 @@ mod tests {
     fn the_node_keeps_its_uid_and_its_term() {
         let dir = tempfile::tempdir().unwrap();
         let state = dir.path().join("state");
-        let mut home = Home::open(&state, "host1", "c1").unwrap();
+        let mut home = StateDir::open(&state, "host1", "c1").unwrap();
         let uid = home.identity.uid.clone();
-        assert!(crate::wanted::is_uid(&uid));
+        assert!(crate::desired::is_uid(&uid));
         home.raise_term(7).unwrap();
         home.raise_term(3).unwrap();
-        let err = Home::open(&state, "host1", "c1").unwrap_err();
+        let err = StateDir::open(&state, "host1", "c1").unwrap_err();
         assert!(matches!(err, Error::InUse(_)), "{err}");
         drop(home);
-        let home = Home::open(&state, "host1", "c1").unwrap();
+        let home = StateDir::open(&state, "host1", "c1").unwrap();
         assert_eq!((home.identity.uid.as_str(), home.term()), (uid.as_str(), 7));
     }
 
     #[test]
     fn another_nodes_directory_is_refused_and_left_alone() {
         let dir = tempfile::tempdir().unwrap();
-        drop(Home::open(dir.path(), "host1", "c1").unwrap());
+        drop(StateDir::open(dir.path(), "host1", "c1").unwrap());
         for (node, cluster) in [("host2", "c1"), ("host1", "c2")] {
-            let err = Home::open(dir.path(), node, cluster).unwrap_err();
+            let err = StateDir::open(dir.path(), node, cluster).unwrap_err();
             let text = err.to_string();
             assert!(text.starts_with("--state-dir") && text.contains("node host1"), "{text}");
             assert!(text.contains(node) && text.contains(cluster), "{text}");
             assert_eq!(err.exit_code(), 3);
         }
-        Home::open(dir.path(), "host1", "c1").unwrap();
+        StateDir::open(dir.path(), "host1", "c1").unwrap();
     }
 
     #[test]
     fn a_damaged_identity_is_no_new_node() {
         let dir = tempfile::tempdir().unwrap();
-        drop(Home::open(dir.path(), "host1", "c1").unwrap());
+        drop(StateDir::open(dir.path(), "host1", "c1").unwrap());
         std::fs::write(dir.path().join("node"), "drover-record 1 len").unwrap();
-        let err = Home::open(dir.path(), "host1", "c1").unwrap_err().to_string();
+        let err = StateDir::open(dir.path(), "host1", "c1").unwrap_err().to_string();
         assert!(err.contains("damaged"), "{err}");
     }
 }

@@ -1,41 +1,45 @@
-//! The agent of a node: it runs the domains that the controller assigns to the node, and reports how
-//! they are. It starts a VMM process for each domain and talks to it only through its socket. VMMs
-//! outlive the agent, which finds them again.
+//! The node agent. It runs the domains that the controller assigns to the node and reports their
+//! state. Each domain has a VMM process, which the agent controls only through its socket. VMMs
+//! survive an agent restart, after which the agent reconnects to them.
 //!
 //! ```text
-//!  controller ──Desired──► session ──► node ──Wanted──► domain (a task each)
-//!             ◄─Report───          ◄──────── ◄─View────    │ decide(): what next?
-//!                                                          │ act: records, taps, process,
-//!                                                          ▼      VMM's API on its socket
-//!                                                     drover-vmm
+//! controller ──Desired──► session ──► node ──DesiredDomain──► domain (one task each)
+//!            ◄─Report────         ◄──      ◄──DomainView─────   │ decide(): the next action
+//!                                                               │ act: records, taps, process,
+//!                                                               ▼      calls on the VMM's socket
+//!                                                           drover-vmm
 //! ```
 //!
-//! Both directions carry levels, never edges: each message is the full picture, so that the next one
-//! makes up for any that was lost, late or repeated.
+//! Reconciliation is level-triggered. Each session starts with the full state in both directions,
+//! which corrects anything lost earlier. Later messages of the session carry only deltas.
+//! [`session`] merges them, so the rest of the agent always sees the full state.
 //!
 //! # Invariants
 //!
-//! - What must be remembered is on disk before it is acted on. An agent that dies in between finds
-//!   records that forbid too much, never ones that forbid too little ([`records`]).
-//! - An agent that has heard no controller since it started ends no guest and removes no volume (I4).
-//! - A domain that hangs, or its guest, keeps no other domain waiting (I6): each has a task of its own,
-//!   and each wait has a deadline ([`mod@domain`]).
+//! - State is persisted before it is acted on. After a crash in between, the records may be too
+//!   restrictive, but never too permissive ([`records`]).
+//! - The agent stops no guest and deletes no volume until it has received the desired state from a
+//!   controller (I4).
+//! - A hung domain or guest blocks no other domain (I6): each has its own task, and every wait has
+//!   a deadline ([`mod@domain`]).
 //!
 //! # Where to start reading
 //!
-//! [`decide`] is the pure function that holds every rule about domains. [`mod@domain`] carries its
-//! answers out, [`node`] has the domains' tasks, and [`session`] talks to the leading controller.
-//! [`records`] lists the files of a domain, and [`process`] tells how a VMM is found again. [`storage`]
-//! has a task of its own for the node's pools, which makes the volumes that domains wait for; its
-//! invariants stand there. Controllers and other agents call [`service`]. [`meter`] counts what domains use.
-//! [`metrics`] and [`checks`] are for operators, and [`shutdown`] looks after the guests when the host goes down.
+//! [`decide`] is the pure function with all rules about domains. [`mod@domain`] executes its
+//! actions, [`node`] owns the domain tasks, and [`session`] communicates with the leader.
+//! [`records`] lists a domain's files, and [`process`] explains how a VMM is found after a restart.
+//! [`storage`] reconciles the node's pools in a separate task, with its own invariants. Controllers
+//! and other agents call [`service`]. [`meter`] records usage. [`metrics`] and [`checks`] serve
+//! operators, and [`shutdown`] handles domains when the node shuts down.
 
+pub mod assignment_cache;
 pub mod certificates;
 pub mod checks;
 pub mod cli;
 pub mod console;
 mod controllers;
 pub mod decide;
+pub mod desired;
 pub mod domain;
 pub mod error;
 pub mod grants;
@@ -53,6 +57,4 @@ pub mod service;
 pub mod session;
 pub mod shutdown;
 pub mod storage;
-pub mod told;
 pub mod usage;
-pub mod wanted;

@@ -1,4 +1,4 @@
-//! `drover-agent`: the daemon on a node. Ending it ends no guest.
+//! `drover-agent`, the node daemon. Guests keep running when it exits.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -15,10 +15,10 @@ use drover_agent::domain::guest::Guests;
 use drover_agent::domain::quiesce::Quiescer;
 use drover_agent::domain::{NodeContext, STARTS_AT_ONCE_MAX};
 use drover_agent::error::Error;
-use drover_agent::identity::Home;
+use drover_agent::identity::StateDir;
 use drover_agent::meter::{self, Meter};
 use drover_agent::net::firewall::Firewalls;
-use drover_agent::records::Places;
+use drover_agent::records::AgentDirs;
 use drover_agent::service::Service;
 use drover_agent::storage::{self, Images, Volumes};
 use drover_agent::{huge_pages, metrics, net, node, process, session, shutdown, usage};
@@ -64,7 +64,7 @@ fn run_to_end(
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             let message = drover_flags::explain::<Options>(&error);
-            tracing::error!(error = %message, "drover-agent ends");
+            tracing::error!(error = %message, "drover-agent failed");
             ExitCode::from(error.exit_code())
         }
     }
@@ -73,13 +73,13 @@ fn run_to_end(
 async fn run(options: Options) -> Result<(), Error> {
     options.check()?;
     let addresses = options.addresses()?;
-    let home = Home::open(&options.state_dir, &options.node, &options.cluster_id)?;
+    let home = StateDir::open(&options.state_dir, &options.node, &options.cluster_id)?;
     let listen = addresses.listen;
     let listener = match TcpListener::bind(listen).await {
-        // The controllers reach this host through another one, which translates the address.
+        // The advertised address is behind NAT.
         Err(err) if options.listen.is_none() && err.kind() == ErrorKind::AddrNotAvailable => {
             let all = SocketAddr::from((Ipv4Addr::UNSPECIFIED, listen.port()));
-            tracing::warn!(%listen, "no address of this host: AgentService listens on all; --listen names one");
+            tracing::warn!(%listen, "the address is not local; listening on all addresses (use --listen to choose one)");
             TcpListener::bind(all).await
         }
         bound => bound,
@@ -104,8 +104,8 @@ async fn run(options: Options) -> Result<(), Error> {
             .unwrap_or_default()
             .trim()
             .to_owned(),
-        // A host without KVM says so at each start of a domain.
-        cpu: drover_hv::machine::host_cpu().ok(),
+        // Missing KVM is reported when a domain is started.
+        cpu: drover_vmm_api::host::cpu().ok(),
         can_recover: true,
         takes_changes: true,
         ..Hello::default()
@@ -115,13 +115,13 @@ async fn run(options: Options) -> Result<(), Error> {
         uid = hello.node_uid,
         address = hello.address,
         version = hello.agent_version,
-        "drover-agent starts"
+        "drover-agent is starting"
     );
     huge_pages::enable();
     shutdown::mounts::order_after(&options.pools);
-    let places = Places { state: options.state_dir.clone(), run: options.run_dir.clone() };
+    let dirs = AgentDirs { state: options.state_dir.clone(), run: options.run_dir.clone() };
     let changed = watch::Sender::new(0);
-    let quiescer = Quiescer::new(places.clone());
+    let quiescer = Quiescer::new(dirs.clone());
     let (pools, pools_task) = storage::start_with(
         &options.pools,
         &options.node,
@@ -140,7 +140,7 @@ async fn run(options: Options) -> Result<(), Error> {
         meter,
         node: options.node.clone(),
         quiescer,
-        places: places.clone(),
+        dirs: dirs.clone(),
         vmm: options.vmm,
         bridge: options.bridge,
         storage: pools,
@@ -172,8 +172,8 @@ async fn run(options: Options) -> Result<(), Error> {
         ));
     }
     let service = Service {
-        console: Console::new(places.clone(), options.node.clone()),
-        guests: Guests::new(places, options.node),
+        console: Console::new(dirs.clone(), options.node.clone()),
+        guests: Guests::new(dirs, options.node),
         images,
         volumes,
         grants: certificates.grants.clone(),
@@ -200,17 +200,17 @@ async fn run(options: Options) -> Result<(), Error> {
             Err(Error::Ended("AgentService"))
         }
         _ = pools_task => Err(Error::Ended("storage task")),
-        () = told_to_end() => {
-            tracing::info!("drover-agent ends; the domains run on");
+        () = termination_signal() => {
+            tracing::info!("drover-agent is stopping; domains keep running");
             Ok(())
         }
     }
 }
 
-/// HTTP/2 pings to a controller that watches a console: how often, and how long an answer may take.
+/// Interval and timeout of HTTP/2 keep-alive pings.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
-async fn told_to_end() {
+async fn termination_signal() {
     let (Ok(mut term), Ok(mut int)) =
         (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
     else {

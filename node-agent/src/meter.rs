@@ -1,13 +1,13 @@
-//! Counts what domains use, and hands it to the controller exactly once.
+//! Meters the domains' resource usage and delivers it to the controller exactly once.
 //!
-//! A VMM's counters only grow. The journal keeps the last reading of each together with the differences that are not
-//! booked yet, in one file that is replaced atomically: after a restart the next reading makes up for whatever was
-//! not written. Differences leave in numbered batches. A batch is on disk before it is sent, and is sent unchanged
-//! until the controller confirms it; the controller books each number once.
+//! A VMM's counters are monotonic. The journal holds the last reading of each VMM and the deltas
+//! not yet committed, in one atomically replaced file, so the first reading after a restart covers
+//! anything that was not written. Deltas are sent in numbered batches. A batch is persisted first
+//! and resent unchanged until it is acknowledged; the controller commits each number once.
 
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use drover_proto::USAGE_ENTRIES_MAX;
@@ -17,6 +17,7 @@ use drover_proto::agent::v1::{
 };
 use drover_proto::v1::Consumed;
 use drover_proto::vmm::v1::VmmStatus;
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
@@ -25,31 +26,35 @@ use crate::error::{Error, blocking};
 
 const FILE: &str = "usage";
 const FILE_VERSION: u32 = 1;
-/// A host that loses power loses the usage of this time, and of the two seconds between a VMM's readings.
+/// A host that loses power loses the usage of this time, and of the two seconds between a VMM's
+/// readings.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
-/// A batch is sent once in this time for each domain of the node, within the bounds below: a node writes a row every
-/// three seconds. A host that never comes back loses the usage of one interval.
+/// A batch is sent once in this time for each domain of the node, within the bounds below: a node
+/// writes a row every three seconds. A host that never comes back loses the usage of one interval.
 const BOOK_INTERVAL: Duration = Duration::from_secs(3);
 const BOOK_INTERVAL_MIN: Duration = Duration::from_secs(10);
 const BOOK_INTERVAL_MAX: Duration = Duration::from_secs(300);
 const BOOK_TIMEOUT: Duration = Duration::from_secs(15);
-/// While no controller takes them: with more entries, a domain's hours are added to its last one.
+/// While no controller accepts batches, usage beyond this many entries is merged into each domain's
+/// last entry.
 const ENTRIES_MAX: usize = 10_000;
 const HOUR_US: u64 = 3_600_000_000;
 /// A difference is spread over the time since the reading before, but over no more than this.
 const SPREAD_MAX_US: u64 = 31 * 24 * HOUR_US;
 
-/// The node's journal of usage. Clones are the same one.
+/// The node's usage journal. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Meter {
     path: PathBuf,
     journal: Arc<Mutex<UsageJournal>>,
-    /// What the file holds. Locked while it is written, so that no older journal replaces a newer one.
+    /// The file's content. Locked during writes, so that an older journal cannot replace a newer
+    /// one.
     saved: Arc<Mutex<UsageJournal>>,
 }
 
 impl Meter {
-    /// Opens the journal of a state directory. One that cannot be read is replaced: guests matter more.
+    /// Opens the journal of a state directory. One that cannot be read is replaced: guests matter
+    /// more.
     #[must_use]
     pub fn open(state_dir: &Path, now_us: u64) -> Self {
         let path = state_dir.join(FILE);
@@ -63,7 +68,7 @@ impl Meter {
         let held = read.unwrap_or_else(|error| {
             tracing::error!(
                 error,
-                "the journal of usage cannot be read: what was not booked of it is lost"
+                "cannot read the usage journal; usage not yet sent to the controllers is lost"
             );
             None
         });
@@ -80,10 +85,10 @@ impl Meter {
     }
 
     fn lock(&self) -> MutexGuard<'_, UsageJournal> {
-        self.journal.lock().unwrap_or_else(PoisonError::into_inner)
+        self.journal.lock()
     }
 
-    /// Takes in a reading of the VMM of a domain, `domains/{id}`. One that is repeated or outdated adds nothing.
+    /// Adds a VMM reading for `domains/{id}`. Duplicate and stale readings add nothing.
     pub fn take(&self, domain: &str, uid: &str, reading: MeterReading) {
         let mut journal = self.lock();
         let before = match journal.readings.get(uid) {
@@ -111,7 +116,7 @@ impl Meter {
         }
     }
 
-    /// What a domain's VMM had counted at its last reading.
+    /// The counters of a domain's last reading.
     pub(crate) fn total(&self, uid: &str) -> Option<Consumed> {
         self.lock().readings.get(uid)?.total
     }
@@ -128,7 +133,7 @@ impl Meter {
     pub async fn save(&self) -> Result<(), Error> {
         let meter = self.clone();
         blocking(move || {
-            let mut saved = meter.saved.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut saved = meter.saved.lock();
             let journal = meter.lock().clone();
             if journal != *saved {
                 drover_storage::write(&meter.path, FILE_VERSION, &journal.encode_to_vec())?;
@@ -139,23 +144,23 @@ impl Meter {
         .await
     }
 
-    /// Saves the journal again and again.
+    /// Saves the journal periodically.
     pub async fn keep_saved(self) -> Infallible {
         loop {
             if let Err(error) = self.save().await {
-                tracing::warn!(%error, "the journal of usage cannot be written");
+                tracing::warn!(%error, "cannot write the usage journal");
             }
             sleep(SAVE_INTERVAL).await;
         }
     }
 
-    /// Has the leading controller book all that is counted; `node` is `nodes/{id}`.
+    /// Sends all pending usage to the leader; `node` is `nodes/{id}`.
     ///
     /// # Errors
     /// Why a batch is not confirmed. The next call sends it again.
     pub async fn book(&self, node: &str, leader: Channel) -> Result<(), String> {
         let mut client = MeterServiceClient::new(leader);
-        // What is counted meanwhile waits for the next call.
+        // Usage added meanwhile is left for the next call.
         let batches = {
             let journal = self.lock();
             let is_unconfirmed =
@@ -167,16 +172,16 @@ impl Meter {
             self.save().await.map_err(|error| error.to_string())?;
             let answer = timeout(BOOK_TIMEOUT, client.book_usage(request)).await;
             answer
-                .map_err(|_| "the controller does not answer")?
+                .map_err(|_| "the controller is not responding")?
                 .map_err(|status| status.message().to_owned())?;
             self.lock().batch.get_or_insert_default().entries.clear();
         }
         Ok(())
     }
 
-    /// Books again and again, for as long as a session lasts.
+    /// Sends usage periodically for the duration of a session.
     pub(crate) async fn keep_booked(&self, node: &str, leader: Channel) -> Infallible {
-        let mut said = None;
+        let mut last_error = None;
         // A thousand agents come to a new leader at once.
         let mut share = f64::from(uuid::Uuid::new_v4().as_bytes()[0]) / 255.0;
         loop {
@@ -185,13 +190,13 @@ impl Meter {
                 BOOK_INTERVAL.saturating_mul(domains).clamp(BOOK_INTERVAL_MIN, BOOK_INTERVAL_MAX);
             sleep(interval.mul_f64(std::mem::replace(&mut share, 1.0))).await;
             let error = self.book(node, leader.clone()).await.err();
-            if let (Some(error), None) = (&error, &said) {
+            if let (Some(error), None) = (&error, &last_error) {
                 tracing::warn!(
                     error,
-                    "the controller has not booked the domains' usage; the agent keeps it"
+                    "cannot send usage to the controller; keeping it for a retry"
                 );
             }
-            said = error;
+            last_error = error;
         }
     }
 
@@ -213,7 +218,7 @@ pub fn now_us() -> u64 {
     UNIX_EPOCH.elapsed().map_or(0, |time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX))
 }
 
-/// What a VMM says now.
+/// Extracts a reading from a VMM's status.
 pub(crate) fn reading(status: &VmmStatus) -> MeterReading {
     if status.consumed.is_some() {
         return MeterReading {
@@ -222,8 +227,8 @@ pub(crate) fn reading(status: &VmmStatus) -> MeterReading {
             read_us: now_us(),
         };
     }
-    // A VMM of an earlier release counts less, and anew with each reboot of its guest. It is taken to be older than
-    // the journal, so it counts from its first reading on.
+    // Older VMMs have fewer counters and reset them at each guest reboot. Treat them as older than
+    // the journal, so that counting starts at their first reading.
     let total = Consumed {
         running_ms: status.uptime_ms,
         vcpu_ms: status.uptime_ms.saturating_mul(status.vcpus.into()),

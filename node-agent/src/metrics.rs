@@ -1,4 +1,4 @@
-//! What the agent's `/metrics` says of the host, its pools and its domains.
+//! The agent's Prometheus metrics for the node, its pools and its domains.
 
 use drover_identity::CredentialsWatch;
 use drover_proto::agent::v1::{ObservedDomain, ObservedState};
@@ -10,20 +10,20 @@ use crate::storage::View;
 
 type Label<'a> = (&'a str, &'a str);
 
-/// The figures of the node with this id, now.
+/// Collects the current metrics of node `id`.
 pub async fn read(id: String, node: NodeHandle, credentials: CredentialsWatch) -> Scrape {
     let (mut scrape, own) = (Scrape::default(), ("drover_node_name", id.as_str()));
     let Ok(report) = node.report(false).await else { return scrape };
     let usage = report.usage;
     scrape.add(
         "system_cpu_utilization_ratio",
-        "Share of the host's cores that is busy",
+        "CPU utilization of the node, from 0 to 1",
         &[own],
         f64::from(usage.cpu_millicores) / 1000.0 / f64::from(usage.cpu_cores.max(1)),
     );
     scrape.add(
         "system_memory_usage_bytes",
-        "Memory of the host that is not available",
+        "Memory in use on the node (total minus available)",
         &[own, ("system_memory_state", "used")],
         usage.memory_used_bytes as f64,
     );
@@ -67,7 +67,7 @@ fn pools(scrape: &mut Scrape, node: Label<'_>, view: &View) {
             if let Some(taken) = taken {
                 scrape.add(
                     "drover_pool_utilization_ratio",
-                    "Share of the pool's area that is taken",
+                    "Used fraction of the pool's data or metadata space",
                     &[node, own, ("drover_pool_area", area)],
                     taken,
                 );
@@ -76,7 +76,7 @@ fn pools(scrape: &mut Scrape, node: Label<'_>, view: &View) {
     }
 }
 
-/// Counters begin anew with each VMM, also after a migration.
+/// Counters reset with each VMM process, and therefore after a migration.
 fn domain(scrape: &mut Scrape, node: Label<'_>, seen: &ObservedDomain, total: Consumed) {
     let (own, usage) = (
         ("drover_domain_name", seen.name.trim_start_matches("domains/")),
@@ -96,7 +96,7 @@ fn domain(scrape: &mut Scrape, node: Label<'_>, seen: &ObservedDomain, total: Co
     );
     scrape.add(
         "drover_domain_uptime_seconds",
-        "Time since the guest booted, on whichever node",
+        "Time since the guest booted; not reset by live migration",
         &[node, own],
         usage.uptime.unwrap_or_default().seconds as f64,
     );
@@ -109,7 +109,7 @@ fn domain(scrape: &mut Scrape, node: Label<'_>, seen: &ObservedDomain, total: Co
     for (direction, bytes) in [("receive", total.net_in_bytes), ("transmit", total.net_out_bytes)] {
         scrape.add(
             "drover_domain_network_io_bytes_total",
-            "Bytes of the guest's frames",
+            "Network bytes received or transmitted by the guest",
             &[node, own, ("network_io_direction", direction)],
             bytes as f64,
         );

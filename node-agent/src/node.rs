@@ -1,37 +1,37 @@
-//! The node's task, which has all domains' tasks. It takes in the controller's `Desired`, gives each
-//! domain its assignment, starts tasks for new domains, and puts the node's report together from what
-//! the domains' tasks show. It never waits for a domain.
+//! The node task, which owns all domain tasks. It distributes the assignments in the controller's
+//! `Desired` message, starts tasks for new domains and assembles the node's report. It never waits
+//! for a domain.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use drover_hv::migration::can_seal;
 use drover_proto::agent::v1::{Assignment, Desired, Hello, ObservedDomain, Welcome};
 use drover_proto::v1::{DomainUsage, NodeUsage};
+use drover_vmm_api::host::has_kernel_tls;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 
+use crate::assignment_cache::AssignmentCache;
+use crate::desired::{DesiredDomain, is_uid};
 use crate::domain::{Domain, DomainView, NodeContext};
 use crate::error::{Error, blocking};
-use crate::identity::Home;
+use crate::identity::StateDir;
 use crate::meter::Meter;
 use crate::net;
-use crate::net::firewall::{Dropped, Firewalls, Guard};
+use crate::net::firewall::{DomainFirewall, DropCounters, Firewalls};
 use crate::observe::note_newer_sizes;
-use crate::shutdown::Messenger;
-use crate::storage::{View as StorageView, VolumeUser, WantedStorage};
-use crate::told::Told;
+use crate::shutdown::ShutdownRelay;
+use crate::storage::{DesiredStorage, View as StorageView, VolumeUser};
 use crate::usage::Sampler;
-use crate::wanted::{Wanted, is_uid};
 
-/// How long the first look at all domains may take before the first report is made without
-/// those that hang.
+/// Timeout for the initial observation of all domains; the first report does not wait for hung
+/// ones.
 const FIRST_LOOK_TIMEOUT: Duration = Duration::from_secs(10);
 const COMMANDS_MAX: usize = 16;
-/// How often the firewall's rules and counters are looked at.
+/// Interval for checking the firewall's rules and reading its counters.
 const FIREWALL_TICK: Duration = Duration::from_secs(10);
 
 /// The node's task, as the session sees it.
@@ -41,10 +41,10 @@ pub struct NodeHandle {
     changed: watch::Receiver<u64>,
     seals_migrations: bool,
     pub(crate) meter: Meter,
-    pub(crate) shutdown: Arc<Messenger>,
+    pub(crate) shutdown: Arc<ShutdownRelay>,
 }
 
-/// What the node reports.
+/// The observed state of the node.
 #[derive(Debug, Clone, Default)]
 pub struct NodeReport {
     /// CPU and memory of the host.
@@ -53,17 +53,18 @@ pub struct NodeReport {
     pub domains: Vec<ObservedDomain>,
     /// Pools, volumes, snapshots and images.
     pub storage: Arc<StorageView>,
-    /// The IP addresses that the host has where domains are.
+    /// The node's IP addresses on guest networks.
     pub host_addresses: Vec<IpAddr>,
 }
 
 /// Why a `Desired` was refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Stale {
-    /// Its controller leads no more.
+pub enum StateRejection {
+    /// The controller is no longer the leader.
     #[error(
-        "the controller's term {term} is behind {seen}, which this node has seen: it leads no \
-         more, or the cluster's data was lost or rolled back (then restore it: drover-controller restore --help)"
+        "the controller's Raft term {term} is older than term {seen}, which this node has seen: \
+         it is no longer the leader, or the cluster's data was lost or rolled back (see \
+         drover-controller restore --help)"
     )]
     Term {
         /// The message's term.
@@ -83,34 +84,37 @@ pub enum Stale {
     #[error("the state directory cannot be written: {0}")]
     Disk(String),
     /// The agent is ending.
-    #[error("the agent is ending")]
+    #[error("the agent is stopping")]
     Ending,
 }
 
 #[derive(Debug)]
 enum Command {
-    Desired { desired: Box<Desired>, reply: oneshot::Sender<Result<(), Stale>> },
+    Desired { desired: Box<Desired>, reply: oneshot::Sender<Result<(), StateRejection>> },
     NodeReport { in_full: bool, reply: oneshot::Sender<NodeReport> },
     Hosts(BTreeSet<IpAddr>),
     Introduce { hello: Box<Hello>, reply: oneshot::Sender<Hello> },
-    Welcome { welcome: Welcome, reply: oneshot::Sender<Result<(), Stale>> },
+    Welcome { welcome: Welcome, reply: oneshot::Sender<Result<(), StateRejection>> },
     Release(Vec<String>),
 }
 
 impl NodeHandle {
     /// Completes a session's first message with the node's cluster membership.
-    pub(crate) async fn introduce(&self, hello: &Hello) -> Result<Hello, Stale> {
+    pub(crate) async fn introduce(&self, hello: &Hello) -> Result<Hello, StateRejection> {
         let (reply, answer) = oneshot::channel();
         let command = Command::Introduce { hello: Box::new(hello.clone()), reply };
-        self.commands.send(command).await.map_err(|_| Stale::Ending)?;
-        answer.await.map_err(|_| Stale::Ending)
+        self.commands.send(command).await.map_err(|_| StateRejection::Ending)?;
+        answer.await.map_err(|_| StateRejection::Ending)
     }
 
     /// Begins a session, unless its controller is outdated or belongs to another cluster.
-    pub(crate) async fn welcome(&self, welcome: Welcome) -> Result<(), Stale> {
+    pub(crate) async fn welcome(&self, welcome: Welcome) -> Result<(), StateRejection> {
         let (reply, answer) = oneshot::channel();
-        self.commands.send(Command::Welcome { welcome, reply }).await.map_err(|_| Stale::Ending)?;
-        answer.await.unwrap_or(Err(Stale::Ending))
+        self.commands
+            .send(Command::Welcome { welcome, reply })
+            .await
+            .map_err(|_| StateRejection::Ending)?;
+        answer.await.unwrap_or(Err(StateRejection::Ending))
     }
 
     /// Stops and removes those of these domains that are unassigned.
@@ -119,25 +123,25 @@ impl NodeHandle {
         let _ = self.commands.send(Command::Release(uids)).await;
     }
 
-    /// Takes in what the controller wants on the node. The agent works towards it from now on.
+    /// Sets the node's desired state, towards which the agent then reconciles.
     ///
     /// # Errors
     /// Its controller leads no more. Then nothing is changed.
-    pub async fn desire(&self, desired: Desired) -> Result<(), Stale> {
+    pub async fn desire(&self, desired: Desired) -> Result<(), StateRejection> {
         let (reply, answer) = oneshot::channel();
         let command = Command::Desired { desired: Box::new(desired), reply };
-        self.commands.send(command).await.map_err(|_| Stale::Ending)?;
-        answer.await.unwrap_or(Err(Stale::Ending))
+        self.commands.send(command).await.map_err(|_| StateRejection::Ending)?;
+        answer.await.unwrap_or(Err(StateRejection::Ending))
     }
 
-    /// Keeps domains from the ports of other hosts, which have these addresses.
+    /// Blocks guest access to the other nodes with these addresses.
     pub async fn set_hosts(&self, addresses: &[String]) {
         let addresses = addresses.iter().filter_map(|text| text.parse().ok()).collect();
         // An agent that is ending needs them no more.
         let _ = self.commands.send(Command::Hosts(addresses)).await;
     }
 
-    /// What to report of the node now; `in_full`, also what it was told of each domain last.
+    /// The current report. With `in_full` it includes each domain's last assignment.
     pub async fn report(&self, in_full: bool) -> Result<NodeReport, Error> {
         let (reply, answer) = oneshot::channel();
         let sent = self.commands.send(Command::NodeReport { in_full, reply }).await;
@@ -157,40 +161,41 @@ impl NodeHandle {
 }
 
 struct DomainTask {
-    wanted: watch::Sender<Wanted>,
+    desired: watch::Sender<DesiredDomain>,
     view: watch::Receiver<DomainView>,
 }
 
 struct Node {
     context: Arc<NodeContext>,
-    home: Home,
+    home: StateDir,
     domains: BTreeMap<String, DomainTask>,
     tasks: JoinSet<String>,
     sampler: Sampler,
-    told: Told,
+    assignments: AssignmentCache,
     /// None where the host's network is left alone.
     firewalls: Option<Firewalls>,
-    /// What domains are told when their firewalls are there.
-    held_back: BTreeMap<String, Wanted>,
-    /// The domains in this session's last `Desired`. None with an older controller, which releases no domains: all
-    /// that it does not list are removed.
+    /// Assignments that are withheld until their firewall rules are installed.
+    held_back: BTreeMap<String, DesiredDomain>,
+    /// The domains in this session's last `Desired`. None with an older controller, which releases
+    /// no domains: all that it does not list are removed.
     listed: Option<BTreeSet<String>>,
     /// Domains that the controller has neither listed nor released. They are left untouched (I4).
     unassigned: BTreeSet<String>,
 }
 
-/// Makes the bridge, removes taps that belong to no domain, and starts the tasks of all domains that
-/// have files here. When this returns, each has been looked at, and [`NodeHandle::report`] is complete.
+/// Makes the bridge, removes taps that belong to no domain, and starts the tasks of all domains
+/// that have files here. When this returns, each has been looked at, and [`NodeHandle::report`] is
+/// complete.
 pub async fn start(
     context: Arc<NodeContext>,
-    home: Home,
+    home: StateDir,
     firewalls: Firewalls,
 ) -> Result<NodeHandle, Error> {
     let bridge = context.bridge.clone();
-    let places = context.places.clone();
+    let dirs = context.dirs.clone();
     blocking(move || {
         net::ensure_bridge(&bridge)?;
-        for tap in net::remove_leftover_taps(&places.domains()?)? {
+        for tap in net::remove_leftover_taps(&dirs.domains()?)? {
             tracing::info!(tap, "removed a tap that belongs to no domain");
         }
         Ok(())
@@ -204,21 +209,21 @@ pub async fn start(
 #[cfg(test)]
 pub(crate) async fn start_without_network(
     context: Arc<NodeContext>,
-    home: Home,
+    home: StateDir,
 ) -> Result<NodeHandle, Error> {
     start_with(context, home, None).await
 }
 
 async fn start_with(
     context: Arc<NodeContext>,
-    home: Home,
+    home: StateDir,
     firewalls: Option<Firewalls>,
 ) -> Result<NodeHandle, Error> {
-    let places = context.places.clone();
-    let (uids, told) = blocking(move || {
-        drover_storage::create_dir(&places.state.join("domains"))?;
-        drover_storage::create_dir(&places.run.join("domains"))?;
-        Ok((places.domains()?, Told::open(places.state.join("told"))?))
+    let dirs = context.dirs.clone();
+    let (uids, assignments) = blocking(move || {
+        drover_storage::create_dir(&dirs.state.join("domains"))?;
+        drover_storage::create_dir(&dirs.run.join("domains"))?;
+        Ok((dirs.domains()?, AssignmentCache::open(dirs.state.join("told"))?))
     })
     .await?;
     let changed = context.changed.subscribe();
@@ -229,7 +234,7 @@ async fn start_with(
         domains: BTreeMap::new(),
         tasks: JoinSet::new(),
         sampler: Sampler::default(),
-        told,
+        assignments,
         firewalls,
         held_back: BTreeMap::new(),
         listed: None,
@@ -237,15 +242,15 @@ async fn start_with(
     };
     node.context.quiescer.release_leftovers(&uids);
     for uid in uids {
-        node.add(uid, Wanted::Unknown);
+        node.add(uid, DesiredDomain::Unknown);
     }
     node.first_look().await;
-    tracing::info!(domains = node.domains.len(), "has looked at the domains on this node");
+    tracing::info!(domains = node.domains.len(), "loaded existing domains");
     let wants_encryption = node.context.migration_encryption;
     let meter = node.context.meter.clone();
-    let shutdown = Arc::new(Messenger::new(&node.context.places));
+    let shutdown = Arc::new(ShutdownRelay::new(&node.context.dirs));
     tokio::spawn(node.run(commands));
-    let seals_migrations = blocking(move || Ok(wants_encryption && can_seal())).await?;
+    let seals_migrations = blocking(move || Ok(wants_encryption && has_kernel_tls())).await?;
     Ok(NodeHandle { commands: sender, changed, seals_migrations, meter, shutdown })
 }
 
@@ -267,7 +272,7 @@ impl Node {
                         for domain in &mut report.domains {
                             domain.unassigned = self.unassigned.contains(&domain.uid);
                             if in_full || domain.unassigned {
-                                domain.assignment = self.told.of(&domain.uid).cloned().map(Box::new);
+                                domain.assignment = self.assignments.of(&domain.uid).cloned().map(Box::new);
                             }
                         }
                         let _ = reply.send(report);
@@ -296,18 +301,18 @@ impl Node {
     /// Uses the stored assignments, so that taps are repaired without a controller too.
     fn monitor_taps(&self) {
         for (uid, task) in &self.domains {
-            if let Some(assignment) = self.told.of(uid) {
+            if let Some(assignment) = self.assignments.of(uid) {
                 self.context.taps.watch(assignment, &self.context.bridge, &task.view);
             }
         }
     }
 
-    fn add(&mut self, uid: String, wanted: Wanted) {
-        let (wanted, wanted_source) = watch::channel(wanted);
+    fn add(&mut self, uid: String, desired: DesiredDomain) {
+        let (desired, desired_source) = watch::channel(desired);
         let (view_sink, view) = watch::channel(DomainView::default());
-        let task = Domain::new(self.context.clone(), uid.clone(), wanted_source, view_sink);
+        let task = Domain::new(self.context.clone(), uid.clone(), desired_source, view_sink);
         self.tasks.spawn(task.run());
-        self.domains.insert(uid, DomainTask { wanted, view });
+        self.domains.insert(uid, DomainTask { desired, view });
     }
 
     /// Waits until each task has looked at its domain once.
@@ -316,29 +321,34 @@ impl Node {
         for (uid, task) in &mut self.domains {
             let looked = task.view.wait_for(|view| view.looked);
             if tokio::time::timeout_at(deadline, looked).await.is_err() {
-                tracing::warn!(uid, "the domain's first look took over 10 s: it hangs");
+                tracing::warn!(uid, "the domain could not be inspected within 10 s");
             }
         }
     }
 
-    fn welcome(&mut self, welcome: &Welcome) -> Result<(), Stale> {
+    fn welcome(&mut self, welcome: &Welcome) -> Result<(), StateRejection> {
         let seen = self.home.term();
         if welcome.term < seen {
-            return Err(Stale::Term { term: welcome.term, seen });
+            return Err(StateRejection::Term { term: welcome.term, seen });
         }
-        // An older controller sends no identity. It is obeyed, or an upgrade could not be rolled back.
+        // An older controller sends no identity. It is obeyed, or an upgrade could not be rolled
+        // back.
         let (offered, pinned) = (&welcome.cluster_uid, self.home.cluster_uid());
         if !offered.is_empty() && offered != pinned {
             if !pinned.is_empty() && !welcome.replaces_uid {
-                return Err(Stale::Cluster { offered: offered.clone(), pinned: pinned.to_owned() });
+                return Err(StateRejection::Cluster {
+                    offered: offered.clone(),
+                    pinned: pinned.to_owned(),
+                });
             }
-            self.home.pin_cluster(offered).map_err(|err| Stale::Disk(err.to_string()))?;
+            self.home.pin_cluster(offered).map_err(|err| StateRejection::Disk(err.to_string()))?;
         }
         self.listed = (!offered.is_empty()).then(BTreeSet::new);
         Ok(())
     }
 
-    /// Finds the domains that this session's controller has never listed: it may have no record of them.
+    /// Finds the domains that this session's controller has never listed: it may have no record of
+    /// them.
     fn find_unassigned(&mut self, assignments: &[Assignment]) {
         self.unassigned.clear();
         let Some(listed) = &mut self.listed else { return };
@@ -346,7 +356,7 @@ impl Node {
         for (uid, task) in &self.domains {
             if !listed.contains(uid)
                 && !before.contains(uid)
-                && *task.wanted.borrow() != Wanted::Absent
+                && *task.desired.borrow() != DesiredDomain::Absent
             {
                 self.unassigned.insert(uid.clone());
             }
@@ -358,18 +368,18 @@ impl Node {
             if self.unassigned.remove(uid)
                 && let Some(task) = self.domains.get(uid)
             {
-                self.told.forget(uid);
-                tell(task, Wanted::Absent);
+                self.assignments.forget(uid);
+                set_desired(task, DesiredDomain::Absent);
             }
         }
     }
 
-    async fn desire(&mut self, desired: Desired) -> Result<(), Stale> {
+    async fn desire(&mut self, desired: Desired) -> Result<(), StateRejection> {
         let seen = self.home.term();
         if desired.term < seen {
-            return Err(Stale::Term { term: desired.term, seen });
+            return Err(StateRejection::Term { term: desired.term, seen });
         }
-        self.home.raise_term(desired.term).map_err(|err| Stale::Disk(err.to_string()))?;
+        self.home.raise_term(desired.term).map_err(|err| StateRejection::Disk(err.to_string()))?;
         let mut used = BTreeMap::new();
         for domain in &desired.domains {
             let user =
@@ -379,54 +389,63 @@ impl Node {
         }
         let Desired { domains, volumes, garbage, snapshots, .. } = desired;
         // Before the domains' tasks, which look for their disks among these volumes.
-        let wanted = WantedStorage { volumes, garbage, snapshots, used };
-        self.context.storage.desire(wanted).await.map_err(|_| Stale::Ending)?;
+        let desired = DesiredStorage { volumes, garbage, snapshots, used };
+        self.context.storage.desire(desired).await.map_err(|_| StateRejection::Ending)?;
         self.find_unassigned(&domains);
-        self.told.keep(&domains, &self.unassigned);
-        let mut assigned: BTreeMap<String, Wanted> = BTreeMap::new();
+        self.assignments.keep(&domains, &self.unassigned);
+        let mut assigned: BTreeMap<String, DesiredDomain> = BTreeMap::new();
         for assignment in domains {
             if is_uid(&assignment.uid) {
-                assigned.insert(assignment.uid.clone(), Wanted::from_assignment(assignment));
+                assigned.insert(assignment.uid.clone(), DesiredDomain::from_assignment(assignment));
             } else {
-                tracing::error!(uid = assignment.uid, "an assignment's uid is no UUID; ignored");
+                tracing::error!(
+                    uid = assignment.uid,
+                    "ignoring an assignment whose uid is not a UUID"
+                );
             }
         }
         self.held_back.clear();
         self.set_firewalls(&mut assigned).await;
         for (uid, task) in &self.domains {
-            let unlisted =
-                if self.unassigned.contains(uid) { Wanted::Unknown } else { Wanted::Absent };
-            tell(task, assigned.remove(uid).unwrap_or(unlisted));
+            let unlisted = if self.unassigned.contains(uid) {
+                DesiredDomain::Unknown
+            } else {
+                DesiredDomain::Absent
+            };
+            set_desired(task, assigned.remove(uid).unwrap_or(unlisted));
         }
-        for (uid, wanted) in assigned {
-            self.add(uid, wanted);
+        for (uid, desired) in assigned {
+            self.add(uid, desired);
         }
         Ok(())
     }
 
-    /// Sets the domains' firewalls, before their tasks make interfaces. A domain whose firewall cannot be set is
-    /// told why in place of its assignment: nothing of it changes.
-    async fn set_firewalls(&mut self, assigned: &mut BTreeMap<String, Wanted>) {
+    /// Installs firewall rules before the domain tasks create interfaces. If that fails, a domain
+    /// gets the error instead of its assignment and is left unchanged.
+    async fn set_firewalls(&mut self, assigned: &mut BTreeMap<String, DesiredDomain>) {
         let Some(firewalls) = &mut self.firewalls else { return };
-        // Unassigned domains keep their last rules, also when the tables are rebuilt after a restart.
-        let last =
-            |uid: &String| Some((uid.clone(), Wanted::from_assignment(self.told.of(uid)?.clone())));
+        // Unassigned domains keep their last rules, also when the tables are rebuilt after a
+        // restart.
+        let last = |uid: &String| {
+            Some((uid.clone(), DesiredDomain::from_assignment(self.assignments.of(uid)?.clone())))
+        };
         let unassigned: BTreeMap<_, _> = self.unassigned.iter().filter_map(last).collect();
-        let guards = assigned.iter().chain(&unassigned).filter_map(|(uid, wanted)| {
-            let spec = &wanted.assigned()?.spec;
+        let guards = assigned.iter().chain(&unassigned).filter_map(|(uid, desired)| {
+            let spec = &desired.assigned()?.spec;
             let firewall = spec.firewall.clone().unwrap_or_default();
-            Some((uid.clone(), Guard { interfaces: spec.interfaces.clone(), firewall }))
+            Some((uid.clone(), DomainFirewall { interfaces: spec.interfaces.clone(), firewall }))
         });
-        let guards: BTreeMap<String, Guard> = guards.collect();
-        let Err(why) = firewalls.want(&guards).await else { return };
-        tracing::error!(why, "the domains' firewalls cannot be set");
+        let guards: BTreeMap<String, DomainFirewall> = guards.collect();
+        let Err(why) = firewalls.apply(&guards).await else { return };
+        tracing::error!(why, "cannot apply domain firewall rules");
         for (uid, guard) in guards {
             if guard.is_open() || firewalls.holds(&uid, &guard) {
                 continue;
             }
-            if let Some(wanted) = assigned.get_mut(&uid) {
-                let reason = format!("its firewall cannot be set on {}: {why}", self.context.node);
-                let held = std::mem::replace(wanted, Wanted::Unclear(reason));
+            if let Some(desired) = assigned.get_mut(&uid) {
+                let reason =
+                    format!("cannot apply the firewall rules on node {}: {why}", self.context.node);
+                let held = std::mem::replace(desired, DesiredDomain::Invalid(reason));
                 self.held_back.insert(uid, held);
             }
         }
@@ -434,15 +453,15 @@ impl Node {
 
     async fn look_at_firewalls(&mut self) {
         let Some(firewalls) = &mut self.firewalls else { return };
-        firewalls.look().await;
+        firewalls.refresh().await;
         if self.held_back.is_empty() {
             return;
         }
         let mut assigned = std::mem::take(&mut self.held_back);
         self.set_firewalls(&mut assigned).await;
-        for (uid, wanted) in assigned {
+        for (uid, desired) in assigned {
             if let Some(task) = self.domains.get(&uid) {
-                tell(task, wanted);
+                set_desired(task, desired);
             }
         }
     }
@@ -452,16 +471,16 @@ impl Node {
         match ended {
             Ok(uid) => {
                 let Some(task) = self.domains.remove(&uid) else { return };
-                let wanted = task.wanted.borrow().clone();
-                if wanted != Wanted::Absent {
+                let desired = task.desired.borrow().clone();
+                if desired != DesiredDomain::Absent {
                     // The controller has assigned it again meanwhile.
-                    self.add(uid, wanted);
+                    self.add(uid, desired);
                 } else if let Some(firewalls) = &mut self.firewalls {
                     firewalls.forget(&uid).await;
                 }
             }
             Err(err) => {
-                tracing::error!(%err, "a domain's task has panicked; it is started again");
+                tracing::error!(%err, "a domain task panicked; restarting it");
                 let dead: Vec<String> = self
                     .domains
                     .iter()
@@ -469,8 +488,9 @@ impl Node {
                     .map(|(uid, _)| uid.clone())
                     .collect();
                 for uid in dead {
-                    let wanted = self.domains.remove(&uid).map(|task| task.wanted.borrow().clone());
-                    self.add(uid, wanted.unwrap_or_default());
+                    let desired =
+                        self.domains.remove(&uid).map(|task| task.desired.borrow().clone());
+                    self.add(uid, desired.unwrap_or_default());
                 }
             }
         }
@@ -486,7 +506,7 @@ impl Node {
         let mut pids = Vec::new();
         for (uid, task) in &self.domains {
             let view = task.view.borrow().clone();
-            let mut observed = match (view.observed, task.wanted.borrow().assigned()) {
+            let mut observed = match (view.observed, task.desired.borrow().assigned()) {
                 (Some(observed), _) => observed,
                 // Its task has not looked at it yet; its name is known from the assignment.
                 (None, Some(assigned)) => ObservedDomain {
@@ -494,7 +514,8 @@ impl Node {
                     name: assigned.name.clone(),
                     ..ObservedDomain::default()
                 },
-                // It is not assigned either. Before its task has looked, it must not seem to be gone.
+                // It is not assigned either. Before its task has looked, it must not seem to be
+                // gone.
                 (None, None) if !view.looked => {
                     ObservedDomain { uid: uid.clone(), ..ObservedDomain::default() }
                 }
@@ -502,7 +523,7 @@ impl Node {
             };
             note_newer_sizes(&mut observed, &view.disks, &volumes);
             if let Some(dropped) = self.firewalls.as_ref().map(|firewalls| firewalls.dropped(uid))
-                && dropped != Dropped::default()
+                && dropped != DropCounters::default()
             {
                 let usage = observed.usage.get_or_insert_with(DomainUsage::default);
                 usage.net_foreign_source_frames = dropped.foreign;
@@ -525,10 +546,10 @@ impl Node {
     }
 }
 
-fn tell(task: &DomainTask, wanted: Wanted) {
-    task.wanted.send_if_modified(|before| {
-        let news = *before != wanted;
-        *before = wanted;
+fn set_desired(task: &DomainTask, desired: DesiredDomain) {
+    task.desired.send_if_modified(|before| {
+        let news = *before != desired;
+        *before = desired;
         news
     });
 }

@@ -1,4 +1,4 @@
-//! What is reported of one domain: a pure function of the same facts that decisions are made from.
+//! Builds the report of one domain, as a pure function of the same inputs as [`crate::decide`].
 
 use std::collections::BTreeMap;
 
@@ -12,15 +12,15 @@ use drover_proto::vmm::v1::{DiskStatus, VmmState, VmmStatus};
 use crate::decide::{
     CRASH_RESTARTS_MAX, Disks, Facts, LiveDisk, OnReboot, Vmm, plug, restart_at, save_failed,
 };
+use crate::desired::{Outgoing, Owner, Power, Role};
 use crate::records::{DomainRecord, End, EndReason, Handover};
-use crate::wanted::{Outgoing, Owner, Power, Role};
 
 /// Text from a VMM or a guest is cut here: a report is not a log.
 const REASON_CHARS_MAX: usize = 500;
 
-/// The domain's report, without usage. `status` is the VMM's while it answers, `failure` the error of
-/// the agent's last action, `refused` why the agent does not do what is assigned. `None` while the
-/// agent knows nothing of the domain.
+/// The domain's report, without usage. `status` is the VMM's while it answers, `failure` the error
+/// of the agent's last action, `refused` why the agent does not do what is assigned. `None` while
+/// the agent knows nothing of the domain.
 pub fn observe(
     facts: Facts<'_>,
     status: Option<&VmmStatus>,
@@ -42,7 +42,7 @@ pub fn observe(
         disks: status.map(|status| disks(facts, status)).unwrap_or_default(),
         disks_known: matches!(facts.vmm, Vmm::Live { state: VmmState::Running, .. }),
         can_end_at_reboot: status.is_some()
-            && matches!(facts.history.on_reboot, OnReboot::Told { .. }),
+            && matches!(facts.history.on_reboot, OnReboot::Configured { .. }),
         firmware: status.map_or(0, |status| status.firmware),
         seals_migrations: status.is_some_and(|status| status.seals_migrations),
         firmware_reason: status.map(|s| shorten(s.firmware_reason.clone())).unwrap_or_default(),
@@ -75,14 +75,14 @@ fn disks(facts: Facts<'_>, status: &VmmStatus) -> Vec<ObservedDisk> {
     status.disks.iter().map(disk).collect()
 }
 
-/// What became of the filesystem on a disk whose volume has grown.
+/// The filesystem growth status of a resized disk.
 fn growth(facts: Facts<'_>, serial: &str) -> (FilesystemGrowth, String) {
     let bytes = |disks: &[LiveDisk]| {
         disks.iter().find(|disk| disk.serial == serial).map_or(0, |disk| disk.size_bytes)
     };
-    let told = facts.history.told_disks.as_deref().map_or(0, bytes);
+    let told = facts.history.applied_disks.as_deref().map_or(0, bytes);
     if bytes(facts.live_disks) > told {
-        // The VMM is told next, and the guest by it.
+        // The VMM and the guest have not been notified yet.
         return (FilesystemGrowth::Asking, String::new());
     }
     match facts.history.growth.get(serial).map(|growth| &growth.outcome) {
@@ -93,8 +93,7 @@ fn growth(facts: Facts<'_>, serial: &str) -> (FilesystemGrowth, String) {
     }
 }
 
-/// A domain's report may be older than what is known of its volumes by now: for a disk whose volume
-/// has grown since, it says nothing yet.
+/// Marks filesystem growth as pending for volumes that have grown since the report was built.
 pub(crate) fn note_newer_sizes(
     observed: &mut ObservedDomain,
     known: &[LiveDisk],
@@ -111,10 +110,10 @@ pub(crate) fn note_newer_sizes(
     }
 }
 
-/// Why a guest runs on that is to be saved.
+/// The reason why a guest that should be saved is still running.
 fn save_error(facts: Facts<'_>, record: &DomainRecord) -> Option<String> {
-    let assigned = facts.wanted.assigned()?;
-    if facts.wanted.owner()?.power != Power::Saved {
+    let assigned = facts.desired.assigned()?;
+    if facts.desired.owner()?.power != Power::Saved {
         return None;
     }
     if let Some(error) = save_failed(record, assigned) {
@@ -122,7 +121,7 @@ fn save_error(facts: Facts<'_>, record: &DomainRecord) -> Option<String> {
     }
     match facts.memory {
         Disks::Failed(reason) => Some(reason.clone()),
-        _ if assigned.memory.is_none() => Some("no volume was given for its memory".into()),
+        _ if assigned.memory.is_none() => Some("no memory volume was assigned".into()),
         _ => None,
     }
 }
@@ -133,34 +132,34 @@ fn state(
     status: Option<&VmmStatus>,
 ) -> (ObservedState, String) {
     let stopping = facts.history.button_ms.is_some() || facts.history.quit_ms.is_some();
-    let said = status.map(|status| status.state_reason.clone()).unwrap_or_default();
+    let reported = status.map(|status| status.state_reason.clone()).unwrap_or_default();
     match facts.vmm {
         Vmm::Live { state, .. } => match state {
-            VmmState::Running if stopping && facts.wanted.wants_end() => {
-                (ObservedState::Stopping, said)
+            VmmState::Running if stopping && facts.desired.wants_end() => {
+                (ObservedState::Stopping, reported)
             }
-            VmmState::Running => (ObservedState::Running, said),
-            VmmState::Paused => (ObservedState::Paused, said),
-            VmmState::Incoming => (ObservedState::Incoming, said),
-            VmmState::HandedOver => (ObservedState::HandedOver, said),
-            VmmState::Exited => (unsettled(record, ObservedState::Stopping), said),
-            VmmState::Unspecified => (ObservedState::Starting, said),
+            VmmState::Running => (ObservedState::Running, reported),
+            VmmState::Paused => (ObservedState::Paused, reported),
+            VmmState::Incoming => (ObservedState::Incoming, reported),
+            VmmState::HandedOver => (ObservedState::HandedOver, reported),
+            VmmState::Exited => (unsettled(record, ObservedState::Stopping), reported),
+            VmmState::Unspecified => (ObservedState::Starting, reported),
         },
         // Whatever the VMM is doing now, its guest does not run here.
-        Vmm::Silent { handed_to, .. } if *handed_to > 0 => {
+        Vmm::Unresponsive { handed_to, .. } if *handed_to > 0 => {
             (ObservedState::HandedOver, String::new())
         }
-        Vmm::Silent { .. } if facts.history.exited_ms.is_some() || stopping => {
+        Vmm::Unresponsive { .. } if facts.history.exited_ms.is_some() || stopping => {
             (unsettled(record, ObservedState::Stopping), String::new())
         }
-        Vmm::Silent { .. } => match &record.run {
+        Vmm::Unresponsive { .. } => match &record.run {
             // The guest may have been saved just now. The controller keeps the saved state of a
             // paused one.
             Some(run) if run.ran && facts.has_memory() => {
-                (ObservedState::Paused, "its VMM does not answer on its socket".into())
+                (ObservedState::Paused, "the VMM is not responding on its socket".into())
             }
             Some(run) if run.ran => {
-                (ObservedState::Running, "its VMM does not answer on its socket".into())
+                (ObservedState::Running, "the VMM is not responding on its socket".into())
             }
             _ => (unsettled(record, ObservedState::Starting), String::new()),
         },
@@ -169,8 +168,8 @@ fn state(
         }
         Vmm::Gone => match &record.end {
             Some(end) => ended(facts, record, end),
-            None if facts.wanted.owner().is_some_and(Owner::runs) => {
-                match facts.wanted.assigned().map_or(facts.disks, |a| facts.to_start(a)) {
+            None if facts.desired.owner().is_some_and(Owner::runs) => {
+                match facts.desired.assigned().map_or(facts.disks, |a| facts.to_start(a)) {
                     Disks::Ready => (ObservedState::Starting, String::new()),
                     Disks::Waiting(reason) => (ObservedState::Starting, reason.clone()),
                     Disks::Failed(reason) => (ObservedState::Failed, reason.clone()),
@@ -187,8 +186,8 @@ fn state(
     }
 }
 
-/// The state of a domain whose VMM does not answer or is ending. A destination in which the guest never
-/// ran must not seem to have run it: the controller would take the migration for successful.
+/// The state of a domain whose VMM does not answer or is ending. A destination in which the guest
+/// never ran must not seem to have run it: the controller would take the migration for successful.
 fn unsettled(record: &DomainRecord, otherwise: ObservedState) -> ObservedState {
     match &record.run {
         Some(run) if !run.ran && run.incoming.is_some() => ObservedState::Incoming,
@@ -198,7 +197,7 @@ fn unsettled(record: &DomainRecord, otherwise: ObservedState) -> ObservedState {
 }
 
 fn is_incoming(facts: Facts<'_>) -> bool {
-    matches!(facts.wanted.assigned().map(|a| &a.role), Some(Role::Incoming { .. }))
+    matches!(facts.desired.assigned().map(|a| &a.role), Some(Role::Incoming { .. }))
 }
 
 fn ended(facts: Facts<'_>, record: &DomainRecord, end: &End) -> (ObservedState, String) {
@@ -207,27 +206,27 @@ fn ended(facts: Facts<'_>, record: &DomainRecord, end: &End) -> (ObservedState, 
     if end.handover.is_some() && !decided_anew {
         return (ObservedState::HandedOver, end.detail.clone());
     }
-    let owner = facts.wanted.owner();
+    let owner = facts.desired.owner();
     if owner.is_some_and(|owner| !owner.runs()) {
         return (ObservedState::Stopped, end.detail.clone());
     }
     match end.reason {
         EndReason::Shutdown | EndReason::Reboot => (ObservedState::Stopped, end.detail.clone()),
         EndReason::Killed if end.ordered => (ObservedState::Stopped, end.detail.clone()),
-        // The agent starts the domain again, when it hears that the node still owns it.
+        // The agent restarts the domain once the controller confirms its ownership.
         EndReason::HostRebooted | EndReason::Interrupted | EndReason::Saved => {
             (ObservedState::Stopped, end.detail.clone())
         }
         EndReason::Crash | EndReason::Killed | EndReason::Error => {
-            let assigned = facts.wanted.assigned().filter(|_| owner.is_some());
+            let assigned = facts.desired.assigned().filter(|_| owner.is_some());
             let Some(assigned) = assigned else {
                 return (ObservedState::Failed, end.detail.clone());
             };
             match restart_at(record, end, assigned, facts.history) {
-                Some(_) => (ObservedState::Starting, format!("restarts after: {}", end.detail)),
+                Some(_) => (ObservedState::Starting, format!("restarting after: {}", end.detail)),
                 None if end.ran && assigned.spec.on_crash() == RestartPolicy::Restart => (
                     ObservedState::Failed,
-                    format!("{} (and {CRASH_RESTARTS_MAX} restarts before)", end.detail),
+                    format!("{} (gave up after {CRASH_RESTARTS_MAX} restarts)", end.detail),
                 ),
                 None => (ObservedState::Failed, end.detail.clone()),
             }
@@ -242,13 +241,13 @@ fn migration(
     status: Option<&VmmStatus>,
 ) -> Option<ObservedMigration> {
     let live = status.and_then(|status| status.migration.as_ref());
-    match facts.wanted.assigned().map(|assigned| &assigned.role) {
+    match facts.desired.assigned().map(|assigned| &assigned.role) {
         Some(Role::Owner(owner)) => {
             if let Some(outgoing) = &owner.outgoing
                 && live.is_none_or(|live| live.id != outgoing.migration_id)
-                && let Some(said) = outgoing_unseen(record, status, outgoing)
+                && let Some(reported) = outgoing_unseen(record, status, outgoing)
             {
-                return Some(said);
+                return Some(reported);
             }
         }
         Some(Role::Incoming { migration_id, .. }) => {
@@ -272,8 +271,8 @@ fn migration(
     migration_of_end(record.end.as_ref()?)
 }
 
-/// How an outgoing migration stands that is in no VMM's status. FAILED promises that the guest stays on
-/// this node: it is said only when no VMM can be handing the guest over any more.
+/// The state of an outgoing migration that no VMM reports. FAILED guarantees that the guest stays
+/// on this node, so it is reported only when a handover is no longer possible.
 fn outgoing_unseen(
     record: &DomainRecord,
     status: Option<&VmmStatus>,
@@ -292,7 +291,9 @@ fn outgoing_unseen(
             Some(told) if told.pid == run.pid => {
                 Some(of(id, source, MigrationProgress::Unspecified))
             }
-            Some(_) => Some(failed(id, source, "the VMM that was migrating has ended".into())),
+            Some(_) => {
+                Some(failed(id, source, "the source VMM exited during the migration".into()))
+            }
             None if outgoing.cancel => Some(failed(id, source, "cancelled before it began".into())),
             None => None,
         },
@@ -302,7 +303,7 @@ fn outgoing_unseen(
             if end.handover.is_some() {
                 return None;
             }
-            Some(failed(id, source, format!("the VMM has ended: {}", end.detail)))
+            Some(failed(id, source, format!("the VMM exited: {}", end.detail)))
         }
     }
 }

@@ -1,9 +1,8 @@
-//! Finding and following the VMMs' processes, also those that an earlier process of the agent started.
+//! Finds and watches VMM processes, including those started by an earlier agent process.
 //!
-//! A VMM outlives the agent that started it, so a pid on record may belong to another process by now.
-//! Each VMM therefore has its domain's lock file, locked, as its standard input. The lock lasts as
-//! long as the VMM's process: no second VMM can be started beside it, and a pid is taken for the VMM's
-//! only if that file is its standard input.
+//! A VMM can outlive its agent, so a recorded pid may have been reused. Each VMM therefore has its
+//! domain's locked lock file as standard input. The lock lasts as long as the process, which
+//! prevents a second VMM. A pid is accepted only if that file is its standard input.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -81,8 +80,8 @@ impl Process {
 
     /// Returns when it has ended.
     pub async fn ended(&self) {
-        // The descriptor becomes readable when the process ends, and stays so. An error means that it
-        // cannot be watched, which must not look like the end of the process.
+        // The descriptor becomes readable when the process ends, and stays so. An error means that
+        // it cannot be watched, which must not look like the end of the process.
         if self.fd.readable().await.is_err() {
             std::future::pending::<()>().await;
         }

@@ -1,23 +1,22 @@
-//! The files of a domain on the node: which there are, and the record that survives the agent and the
-//! host.
+//! The layout of a domain's files, and the record that survives agent restarts and reboots.
 //!
 //! ```text
 //! STATE/domains/<uid>/record         DomainRecord, replaced atomically
-//!                    /config.json    what the VMM is started with
+//!                    /config.json    the VMM's configuration
 //!                    /out/           the only directory in which the VMM can write:
-//!                         exit.json      as its last act: why it ended
-//!                         handover.json  before it hands the guest over
+//!                         exit.json      the exit reason, written last
+//!                         handover.json  written before the guest is handed over
 //!                    /vmm.lock       locked for as long as the VMM's process exists
-//!                    /vmm.log        the VMM's output (and .1, the part before)
+//!                    /vmm.log        the VMM's output (rotated to vmm.log.1)
 //!                    /seed.img       the disk that cloud-init in the guest reads
-//!                    /held           what domain::quiesce may have done to the guest, to be undone
-//!                    /host-shutdown  the guest was told to end because the host shuts down
+//!                    /held           quiesce steps that may need undoing
+//!                    /host-shutdown  the guest is being stopped by a node shutdown
 //! RUN/domains/<uid>/vmm.sock         the VMM's API
-//!                  /vmm.sockets      where the VMM takes sockets for its migrations
+//!                  /vmm.sockets      passes migration sockets to the VMM
 //! ```
 //!
-//! The record is written *before* anything is started or resumed under a new epoch: an agent
-//! that dies in between finds a record that forbids too much, never one that forbids too little.
+//! The record is written *before* anything is started or resumed under a new epoch. After a crash
+//! in between, it may be too restrictive, but never too permissive.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -32,13 +31,13 @@ const RECORD_VERSION: u32 = 1;
 /// The files of one domain.
 #[derive(Debug, Clone)]
 pub struct DomainFiles {
-    /// STATE/domains/<uid>.
+    /// `STATE/domains/<uid>`.
     pub dir: PathBuf,
     /// The [`DomainRecord`].
     pub record: PathBuf,
     /// The VMM's configuration.
     pub config: PathBuf,
-    /// The VMM's own directory. What is in it may be anything, if the guest has broken out.
+    /// The VMM's writable directory. Its content is untrusted.
     pub out: PathBuf,
     /// Locked by the VMM's process for as long as it exists.
     pub lock: PathBuf,
@@ -46,15 +45,15 @@ pub struct DomainFiles {
     pub log: PathBuf,
     /// The disk that cloud-init in the guest reads.
     pub seed: PathBuf,
-    /// What is to be undone when the guest was paused or frozen while its disks were read.
+    /// The quiesce steps that may need undoing.
     pub held: PathBuf,
     /// There while the guest is being shut down with its host.
     pub host_shutdown: PathBuf,
-    /// RUN/domains/<uid>.
+    /// `RUN/domains/<uid>`.
     pub run_dir: PathBuf,
     /// The VMM's API.
     pub socket: PathBuf,
-    /// Where the VMM takes sockets for its migrations. Those that earlier agents started make them themselves.
+    /// The socket on which the VMM receives migration sockets. Unjailed VMMs have none.
     pub socket_receiver: PathBuf,
 }
 
@@ -76,15 +75,15 @@ impl DomainFiles {
 
 /// The two directories that hold all files of the agent.
 #[derive(Debug, Clone)]
-pub struct Places {
-    /// What must survive a reboot (`--state-dir`).
+pub struct AgentDirs {
+    /// Persistent state (`--state-dir`).
     pub state: PathBuf,
-    /// What need not (`--run-dir`).
+    /// Runtime files (`--run-dir`).
     pub run: PathBuf,
 }
 
-impl Places {
-    /// The files of the domain `uid`, which must be a UUID (see [`crate::wanted::is_uid`]).
+impl AgentDirs {
+    /// The files of the domain `uid`, which must be a UUID (see [`crate::desired::is_uid`]).
     pub fn domain(&self, uid: &str) -> DomainFiles {
         let dir = self.state.join("domains").join(uid);
         let run_dir = self.run.join("domains").join(uid);
@@ -116,7 +115,7 @@ impl Places {
         for entry in entries {
             let entry = entry.map_err(|err| Error::io("read directory", &dir, err))?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            if crate::wanted::is_uid(&name) {
+            if crate::desired::is_uid(&name) {
                 uids.push(name);
             }
         }
@@ -124,7 +123,7 @@ impl Places {
     }
 }
 
-/// What the agent must not forget of a domain.
+/// The persistent state of a domain.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct DomainRecord {
     /// The domain's UUID.
@@ -133,11 +132,12 @@ pub struct DomainRecord {
     pub name: String,
     /// The greatest epoch that the agent has accepted; it refuses lower ones for ever.
     pub epoch: u64,
-    /// A VMM that was started, and whose end is not written down yet.
+    /// A started VMM whose exit has not been recorded yet.
     pub run: Option<Run>,
-    /// How the last VMM ended; kept until another starts.
+    /// The exit of the last VMM; kept until another starts.
     pub end: Option<End>,
-    /// The last `start_generation` that was carried out; `None` before the first assignment as owner.
+    /// The last `start_generation` that was carried out; `None` before the first assignment as
+    /// owner.
     pub start_generation: Option<u64>,
     /// Restarts in a row because of crashes.
     pub crash_restarts: u32,
@@ -166,7 +166,7 @@ pub struct Run {
     pub restore: Option<String>,
 }
 
-/// How a VMM ended.
+/// The exit of a VMM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct End {
     /// The epoch of its [`Run`].
@@ -177,11 +177,11 @@ pub struct End {
     pub ran: bool,
     /// Why it ended.
     pub reason: EndReason,
-    /// For people.
+    /// A human-readable description.
     pub detail: String,
     /// The assignment wanted it to end at that time.
     pub ordered: bool,
-    /// The hand-over that it had written down before.
+    /// The handover that it recorded before exiting.
     pub handover: Option<Handover>,
 }
 
@@ -197,7 +197,7 @@ pub enum EndReason {
     Crash,
     /// The process was ended from outside.
     Killed,
-    /// The VMM could not start or go on.
+    /// The VMM failed to start or hit a fatal error.
     Error,
     /// The host went down under it.
     HostRebooted,
@@ -207,7 +207,8 @@ pub enum EndReason {
     Saved,
 }
 
-/// `handover.json`, which a source's VMM writes before it sends COMMIT: it will not run the guest again.
+/// `handover.json`, which a source's VMM writes before it sends COMMIT: it will not run the guest
+/// again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handover {
     /// The migration, an operation's UUID.
@@ -223,7 +224,7 @@ pub struct OutgoingRecord {
     pub migration_id: String,
     /// Why the VMM refused to begin.
     pub error: Option<String>,
-    /// The VMM that was told.
+    /// The VMM that received the request.
     pub pid: Option<u32>,
 }
 
@@ -236,7 +237,7 @@ pub struct SaveRecord {
     pub epoch: u64,
     /// The assignment's start generation.
     pub start_generation: u64,
-    /// Why it failed, for people.
+    /// The error message.
     pub error: String,
 }
 
@@ -262,7 +263,7 @@ pub(crate) fn load_json<T: serde::de::DeserializeOwned>(
     let unreadable = |reason: String| Error::Record { path: path.to_owned(), reason };
     if record.version != version {
         return Err(unreadable(format!(
-            "its version is {}, and this agent reads {version}",
+            "unsupported record version {}; this agent reads version {version}",
             record.version
         )));
     }
@@ -282,16 +283,16 @@ mod tests {
 
     const UID: &str = "4d8e0f0e-6c6f-4d3b-8f1e-0c6f7a9b2d11";
 
-    fn places() -> (tempfile::TempDir, Places) {
+    fn dirs() -> (tempfile::TempDir, AgentDirs) {
         let dir = tempfile::tempdir().unwrap();
-        let places = Places { state: dir.path().join("state"), run: dir.path().join("run") };
-        (dir, places)
+        let dirs = AgentDirs { state: dir.path().join("state"), run: dir.path().join("run") };
+        (dir, dirs)
     }
 
     #[test]
     fn a_record_comes_back_as_it_was_written() {
-        let (_dir, places) = places();
-        let files = places.domain(UID);
+        let (_dir, dirs) = dirs();
+        let files = dirs.domain(UID);
         assert_eq!(DomainRecord::load(&files).unwrap(), None);
         let record = DomainRecord {
             uid: UID.into(),
@@ -320,14 +321,14 @@ mod tests {
         };
         record.save(&files).unwrap();
         assert_eq!(DomainRecord::load(&files).unwrap(), Some(record));
-        assert_eq!(places.domains().unwrap(), [UID]);
+        assert_eq!(dirs.domains().unwrap(), [UID]);
     }
 
     /// An agent before it could save guests wrote none of it down.
     #[test]
     fn an_earlier_agents_record_is_read() {
-        let (_dir, places) = places();
-        let files = places.domain(UID);
+        let (_dir, dirs) = dirs();
+        let files = dirs.domain(UID);
         let json = r#"{"uid":"u","name":"domains/web","epoch":7,"run":{"epoch":7,"incoming":null,
             "boot_id":"b","pid":9,"ran":true},"end":null,"start_generation":3,
             "crash_restarts":0,"outgoing":null}"#;
@@ -342,8 +343,8 @@ mod tests {
     /// is what keeps an old owner from running the domain.
     #[test]
     fn a_damaged_record_is_an_error() {
-        let (_dir, places) = places();
-        let files = places.domain(UID);
+        let (_dir, dirs) = dirs();
+        let files = dirs.domain(UID);
         DomainRecord { uid: UID.into(), epoch: 9, ..DomainRecord::default() }.save(&files).unwrap();
         let whole = fs::read(&files.record).unwrap();
         for bytes in [&whole[..0], &whole[..10], &whole[..whole.len() - 1]] {

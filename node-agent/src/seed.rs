@@ -1,5 +1,5 @@
-//! The NoCloud seed: the small read-only disk from which cloud-init in a domain learns its name, keys
-//! and addresses.
+//! The NoCloud seed: the small read-only disk from which cloud-init in a domain learns its name,
+//! keys and addresses.
 //!
 //! A pure function from a [`Seed`] to the bytes of a vfat disk called `CIDATA`; the same seed makes
 //! the same bytes on every node. cloud-init finds the disk by its label and reads these files:
@@ -11,16 +11,17 @@
 //! | `network-config` | addresses, as `network.rs` explains |
 //! | `vendor-data` | guest agent installation, password resets, and SSH keys that would reach no user |
 //!
-//! All but the tenant's text are JSON, which is YAML too, so that no name or key can say more than
-//! itself.
+//! All files except the tenant's are JSON, a subset of YAML, so that names and keys cannot inject
+//! configuration.
 //!
 //! # SSH keys
-//! cloud-init gives the keys of `meta-data` to the image's default user (`cc_ssh.py`). User data that
-//! lists `users` without `default` has no such user. Then `vendor-data` gives the keys to those of its
-//! users that have none. cloud-init merges both texts, and the tenant's goes first: by default a
-//! second list of `users` would be dropped, so `vendor-data` asks to append it. It asks twice, as
-//! cloud-init removes `merge_how` when it stores the text, and then finds `merge_type` when it merges
-//! it with the tenant's. Seen with the sources of 20.4.1, 22.4.2, 24.4.1, 25.3 and 26.1.
+//! cloud-init gives the keys of `meta-data` to the image's default user (`cc_ssh.py`). User data
+//! that lists `users` without `default` has no such user. Then `vendor-data` gives the keys to
+//! those of its users that have none. cloud-init merges both texts, and the tenant's goes first: by
+//! default a second list of `users` would be dropped, so `vendor-data` asks to append it. It asks
+//! twice, as cloud-init removes `merge_how` when it stores the text, and then finds `merge_type`
+//! when it merges it with the tenant's. Seen with the sources of 20.4.1, 22.4.2, 24.4.1, 25.3 and
+//! 26.1.
 
 mod network;
 mod vendor_data;
@@ -44,15 +45,15 @@ const LABEL: [u8; 11] = *b"CIDATA     ";
 /// FAT wants a number; it means nothing here and must not change.
 const VOLUME_ID: u32 = 0xd20e_0001;
 
-/// What a domain is told about itself.
+/// The cloud-init configuration of a domain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Seed {
     /// When it changes, cloud-init takes the domain for a new one and configures it again: letters,
     /// digits, `.`, `_` and `-`.
     pub instance_id: String,
-    /// What the domain calls itself.
+    /// The guest's host name.
     pub host_name: HostName,
-    /// Who logs in as the image's default user, or as the users that `user_data` defines instead.
+    /// Authorised keys of the image's default user, or of the users that `user_data` defines.
     pub ssh_keys: Vec<SshKey>,
     /// Handed to cloud-init as it is; may be empty.
     pub user_data: String,
@@ -82,7 +83,11 @@ impl Seed {
             ("vendor-data", vendor_data::render(self, &keys)),
         ];
         vfat(&files).map_err(|error| {
-            FieldError::new("seed", error, format!("what fits on a disk of {DISK_BYTES} bytes"))
+            FieldError::new(
+                "seed",
+                error,
+                format!("content that fits on a disk of {DISK_BYTES} bytes"),
+            )
         })
     }
 
@@ -103,7 +108,7 @@ impl Seed {
     }
 }
 
-/// `unit` stands behind the numbers.
+/// `unit` is appended to the numbers.
 fn at_most(field: &str, count: usize, max: usize, unit: &str) -> Result<(), FieldError> {
     match count <= max {
         true => Ok(()),
@@ -115,10 +120,11 @@ fn at_most(field: &str, count: usize, max: usize, unit: &str) -> Result<(), Fiel
 
 /// The content of `user-data`.
 ///
-/// FreeBSD's nuageinit gives its default user the password `freebsd`, and reads no vendor data that could
-/// lock it. It recognises cloud-config by the exact first line, and cloud-init by a prefix. So a space
-/// at the end of that line hides cloud-config that would create this user from nuageinit alone.
-/// Its newest versions then still create the user, but configure no address at which to reach it.
+/// FreeBSD's nuageinit gives its default user the password `freebsd`, and reads no vendor data that
+/// could lock it. It recognises cloud-config by the exact first line, and cloud-init by a prefix.
+/// So a space at the end of that line hides cloud-config that would create this user from nuageinit
+/// alone. Its newest versions then still create the user, but configure no address at which to
+/// reach it.
 fn user_data(given: &str) -> String {
     // An empty file would be taken for one that could not be read.
     let text = if given.is_empty() { "#cloud-config\n{}\n" } else { given };

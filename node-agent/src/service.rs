@@ -1,5 +1,4 @@
-//! AgentService: the calls of controllers and other agents. Each is passed on to the module that
-//! carries it out.
+//! AgentService, the API for controllers and other agents. Each call is delegated to its module.
 
 use drover_identity::Peer;
 use drover_proto::agent::v1::agent_service_server::{AgentService, AgentServiceServer};
@@ -9,10 +8,10 @@ use drover_proto::agent::v1::{
 use drover_proto::v1::{ConsoleInput, ImportImageRequest, ScreenInput};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::console::{Console, ConsoleAnswers, ScreenAnswers};
+use crate::console::{Console, ConsoleResponses, ScreenResponses};
 use crate::domain::guest::Guests;
 use crate::grants::Grants;
-use crate::storage::{Images, ImportAnswers, ReadAnswers, VolumeAnswers, Volumes};
+use crate::storage::{ImageResponses, Images, ImportResponses, VolumeResponses, Volumes};
 
 /// The node's consoles, guests, volumes and images.
 #[derive(Debug, Clone)]
@@ -25,7 +24,7 @@ pub struct Service {
     pub images: Images,
     /// The volumes and snapshots in the node's pools.
     pub volumes: Volumes,
-    /// Which of them other nodes may read.
+    /// Permissions of other nodes to read the volumes.
     pub grants: Grants,
 }
 
@@ -38,44 +37,44 @@ impl Service {
 
 #[tonic::async_trait]
 impl AgentService for Service {
-    type AttachConsoleStream = ConsoleAnswers;
-    type AttachScreenStream = ScreenAnswers;
-    type ImportImageStream = ImportAnswers;
-    type ReadImageStream = ReadAnswers;
-    type ReadVolumeStream = VolumeAnswers;
+    type AttachConsoleStream = ConsoleResponses;
+    type AttachScreenStream = ScreenResponses;
+    type ImportImageStream = ImportResponses;
+    type ReadImageStream = ImageResponses;
+    type ReadVolumeStream = VolumeResponses;
 
     async fn attach_console(
         &self,
         request: Request<Streaming<ConsoleInput>>,
-    ) -> Result<Response<ConsoleAnswers>, Status> {
+    ) -> Result<Response<ConsoleResponses>, Status> {
         self.console.attach(request.into_inner()).await.map(Response::new)
     }
 
     async fn attach_screen(
         &self,
         request: Request<Streaming<ScreenInput>>,
-    ) -> Result<Response<ScreenAnswers>, Status> {
+    ) -> Result<Response<ScreenResponses>, Status> {
         self.console.attach_screen(request.into_inner()).await.map(Response::new)
     }
 
     async fn import_image(
         &self,
         request: Request<Streaming<ImportImageRequest>>,
-    ) -> Result<Response<ImportAnswers>, Status> {
+    ) -> Result<Response<ImportResponses>, Status> {
         self.images.import(request.into_inner()).await.map(Response::new)
     }
 
     async fn read_image(
         &self,
         request: Request<ReadImageRequest>,
-    ) -> Result<Response<ReadAnswers>, Status> {
+    ) -> Result<Response<ImageResponses>, Status> {
         self.images.read(request.into_inner()).await.map(Response::new)
     }
 
     async fn read_volume(
         &self,
         request: Request<Streaming<ReadVolumeRequest>>,
-    ) -> Result<Response<VolumeAnswers>, Status> {
+    ) -> Result<Response<VolumeResponses>, Status> {
         let peer = request.extensions().get::<Peer>().cloned();
         let input = request.into_inner();
         self.volumes.read(input, peer, &self.grants).await.map(Response::new)

@@ -1,19 +1,20 @@
-//! The agent's session with the leading controller: it sends `Hello`, then reports, and receives
-//! `Desired`, for as long as the stream lasts; then it connects again. Nothing on the node waits for a
+//! The agent's session with the leader. The agent sends `Hello` and then reports, receives
+//! `Desired` messages, and reconnects when the stream ends. Running domains do not depend on a
 //! session (I4).
 //!
-//! The agent may call any controller. One that does not lead answers UNAVAILABLE and names the leader
-//! in `drover-leader`, which is called next. Between rounds without success there is a pause that
-//! grows, with jitter, so that a thousand agents do not come back in the same instant.
+//! The agent may call any controller. A follower returns UNAVAILABLE with the leader's address in
+//! `drover-leader`, which is tried next. Failed rounds are retried with exponential backoff and
+//! jitter, so that a thousand agents do not reconnect at once.
 
 use std::time::Duration;
 
-use drover_identity::{Expect, Speech, with_causes};
+use drover_identity::{ExpectedPeer, TlsMode, with_causes};
 use drover_proto::MESSAGE_BYTES_MAX;
 use drover_proto::agent::v1::session_service_client::SessionServiceClient;
 use drover_proto::agent::v1::{
     AgentMessage, ControllerMessage, Hello, Report, Welcome, agent_message, controller_message,
 };
+use drover_types::Reason;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -23,12 +24,10 @@ use tonic::{Code, Status, Streaming};
 use crate::certificates::Certificates;
 use crate::error::Error;
 use crate::node::NodeHandle;
-use levels::{Said, Wants};
+use delta::{DesiredState, LastReport};
 
 /// The metadata in which a controller that does not lead names the leader.
 pub const LEADER_METADATA: &str = "drover-leader";
-/// The `ErrorInfo.reason` of a controller that belongs to another cluster.
-pub const WRONG_CLUSTER: &str = "CLUSTER_ID_MISMATCH";
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// From the call to Welcome.
@@ -39,15 +38,14 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 const COALESCE: Duration = Duration::from_millis(20);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(6);
-/// What has changed in figures alone, such as the CPU use of domains, is reported once in this time for each
-/// domain of the node, and at least each [`FIGURES_INTERVAL_MAX`].
+/// Changes that affect only statistics, such as CPU usage, are reported at this interval times the
+/// number of domains, capped at [`FIGURES_INTERVAL_MAX`].
 const FIGURES_INTERVAL: Duration = Duration::from_millis(100);
 const FIGURES_INTERVAL_MAX: Duration = Duration::from_secs(10);
 const REPORT_INTERVAL_DEFAULT: Duration = Duration::from_secs(1);
 const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(100);
 const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(30);
-/// So often in a row the agent follows a controller's word on who leads; then it calls the next
-/// controller of its list.
+/// Maximum number of consecutive leader redirects before the next controller is tried.
 const REDIRECTS_MAX: u32 = 3;
 /// A shorter session counts as a failure, so that the agent pauses before the next one.
 const SESSION_MIN: Duration = Duration::from_secs(1);
@@ -57,9 +55,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Messages that wait for the stream.
 const OUTBOX_MAX: usize = 4;
 
-/// How an attempt to hold a session ended.
+/// The outcome of a session attempt.
 #[derive(Debug)]
-enum Ended {
+enum SessionEnd {
     /// The controller does not lead; the one at this address does.
     Redirect(String),
     /// The session did not begin, for this reason.
@@ -77,7 +75,7 @@ pub async fn run(certificates: Certificates, hello: Hello, node: NodeHandle) -> 
     let mut hint: Option<String> = None;
     let mut redirects = 0;
     let mut failures = 0_u32;
-    let mut said = String::new();
+    let mut last_error = String::new();
     loop {
         let controllers = certificates.controllers.addresses();
         let address = match hint.take() {
@@ -91,7 +89,7 @@ pub async fn run(certificates: Certificates, hello: Hello, node: NodeHandle) -> 
         };
         let begun = Instant::now();
         let reason = match hold(&address, &hello, &node, &certificates).await {
-            Ended::Fatal(error)
+            SessionEnd::Fatal(error)
                 if certificates
                     .controllers
                     .is_configured(&controllers[(next - 1) % controllers.len()]) =>
@@ -99,40 +97,32 @@ pub async fn run(certificates: Certificates, hello: Hello, node: NodeHandle) -> 
                 return error;
             }
             // A former member's address may serve another cluster by now.
-            Ended::Fatal(error) => error.to_string(),
-            Ended::Redirect(leader) if redirects < REDIRECTS_MAX => {
-                tracing::debug!(
-                    controller = address,
-                    leader,
-                    "the controller does not lead; calls the leader"
-                );
+            SessionEnd::Fatal(error) => error.to_string(),
+            SessionEnd::Redirect(leader) if redirects < REDIRECTS_MAX => {
+                tracing::debug!(controller = address, leader, "redirected to the leader");
                 redirects += 1;
                 hint = Some(leader);
                 continue;
             }
-            Ended::Redirect(leader) => {
-                format!("it names {leader} as the leader, which does not lead either")
+            SessionEnd::Redirect(leader) => {
+                format!("too many leader redirects, the last one to {leader}")
             }
-            Ended::Lost(reason) if begun.elapsed() >= SESSION_MIN => {
+            SessionEnd::Lost(reason) if begun.elapsed() >= SESSION_MIN => {
                 tracing::warn!(
                     controller = address,
                     reason,
-                    "the session has ended; the domains run on"
+                    "controller session ended; domains keep running"
                 );
                 failures = 0;
-                said.clear();
+                last_error.clear();
                 continue;
             }
-            Ended::NotBegun(reason) | Ended::Lost(reason) => reason,
+            SessionEnd::NotBegun(reason) | SessionEnd::Lost(reason) => reason,
         };
         failures += 1;
-        if said != reason {
-            tracing::warn!(
-                controller = address,
-                reason,
-                "cannot hold a session with the controller"
-            );
-            said = reason;
+        if last_error != reason {
+            tracing::warn!(controller = address, reason, "cannot establish a controller session");
+            last_error = reason;
         }
         // No pause before each controller of the list was called: any of them may lead.
         if (failures as usize).is_multiple_of(controllers.len()) {
@@ -141,7 +131,7 @@ pub async fn run(certificates: Certificates, hello: Hello, node: NodeHandle) -> 
     }
 }
 
-/// A growing pause, between half and all of its length.
+/// Exponential backoff with a jitter factor between 0.5 and 1.
 fn pause(rounds: u32) -> Duration {
     let full = PAUSE_MIN.saturating_mul(1 << rounds.saturating_sub(1).min(16)).min(PAUSE_MAX);
     let (random, _) = uuid::Uuid::new_v4().as_u64_pair();
@@ -154,10 +144,10 @@ async fn hold(
     hello: &Hello,
     node: &NodeHandle,
     certificates: &Certificates,
-) -> Ended {
+) -> SessionEnd {
     let hello = &match node.introduce(hello).await {
         Ok(hello) => hello,
-        Err(error) => return Ended::NotBegun(error.to_string()),
+        Err(error) => return SessionEnd::NotBegun(error.to_string()),
     };
     let (outbox, messages) = mpsc::channel(OUTBOX_MAX);
     let (mut inbox, welcome, channel) = match timeout(
@@ -168,20 +158,20 @@ async fn hold(
     {
         Ok(Ok(opened)) => opened,
         Ok(Err(ended)) => return ended,
-        Err(_) => return Ended::NotBegun("no answer".into()),
+        Err(_) => return SessionEnd::NotBegun("timed out".into()),
     };
     if let Err(error) = node.welcome(welcome.clone()).await {
-        return Ended::NotBegun(error.to_string());
+        return SessionEnd::NotBegun(error.to_string());
     }
     tracing::info!(
         controller = address,
         leader = welcome.leader_id,
         term = welcome.term,
-        "the session with the leading controller has begun"
+        "controller session established"
     );
     tokio::select! {
-        Err(reason) = serve(node, &welcome, &outbox, &mut inbox, certificates) => Ended::Lost(reason),
-        never = node.shutdown.keep_told(&hello.node, channel.clone()) => match never {},
+        Err(reason) = serve(node, &welcome, &outbox, &mut inbox, certificates) => SessionEnd::Lost(reason),
+        never = node.shutdown.run(&hello.node, channel.clone()) => match never {},
         never = node.meter.keep_booked(&hello.node, channel) => match never {},
     }
 }
@@ -192,18 +182,18 @@ async fn open(
     outbox: &mpsc::Sender<AgentMessage>,
     messages: mpsc::Receiver<AgentMessage>,
     certificates: &Certificates,
-) -> Result<(Streaming<ControllerMessage>, Welcome, Channel), Ended> {
+) -> Result<(Streaming<ControllerMessage>, Welcome, Channel), SessionEnd> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .map_err(|err| Ended::NotBegun(format!("{address:?} is no address: {err}")))?
+        .map_err(|err| SessionEnd::NotBegun(format!("invalid address {address:?}: {err}")))?
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .keep_alive_while_idle(true);
-    // A node gets a certificate only when all controllers speak TLS: from then on nothing else is tried.
+    // Certificates are issued only once all controllers support TLS, so never fall back.
     let dialer = &certificates.dialer;
-    let speech = if dialer.has_credentials() { Speech::Tls } else { Speech::Plain };
-    let connected = dialer.connect(&endpoint, Expect::AnyController, speech).await;
-    let channel = connected.map_err(|err| Ended::NotBegun(with_causes(&err)))?;
+    let tls_mode = if dialer.has_credentials() { TlsMode::Tls } else { TlsMode::Plain };
+    let connected = dialer.connect(&endpoint, ExpectedPeer::AnyController, tls_mode).await;
+    let channel = connected.map_err(|err| SessionEnd::NotBegun(with_causes(&err)))?;
     let mut client =
         SessionServiceClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
     // The controller answers only after Hello.
@@ -218,34 +208,34 @@ async fn open(
         Ok(Some(ControllerMessage { message: Some(controller_message::Message::Welcome(w)) })) => {
             Ok((inbox, w, channel))
         }
-        Ok(_) => Err(Ended::NotBegun("the first answer is no Welcome".into())),
+        Ok(_) => Err(SessionEnd::NotBegun("the controller's first message is not Welcome".into())),
         Err(status) => Err(refused(address, hello, &status)),
     }
 }
 
-fn refused(address: &str, hello: &Hello, status: &Status) -> Ended {
+fn refused(address: &str, hello: &Hello, status: &Status) -> SessionEnd {
     let leader = status.metadata().get(LEADER_METADATA).and_then(|value| value.to_str().ok());
     if let (Code::Unavailable, Some(leader)) = (status.code(), leader)
         && !leader.is_empty()
     {
-        return Ended::Redirect(leader.to_owned());
+        return SessionEnd::Redirect(leader.to_owned());
     }
     if is_wrong_cluster(status) {
-        return Ended::Fatal(Error::WrongCluster {
+        return SessionEnd::Fatal(Error::WrongCluster {
             cluster: hello.cluster_id.clone(),
             address: address.to_owned(),
             reason: status.message().to_owned(),
         });
     }
-    Ended::NotBegun(format!("{:?}: {}", status.code(), status.message()))
+    SessionEnd::NotBegun(format!("{:?}: {}", status.code(), status.message()))
 }
 
 fn is_wrong_cluster(status: &Status) -> bool {
     use tonic_types::StatusExt;
-    status.get_details_error_info().is_some_and(|info| info.reason == WRONG_CLUSTER)
+    status.get_details_error_info().is_some_and(|info| info.reason == Reason::ClusterIdMismatch)
 }
 
-/// Exchanges reports and `Desired`; answers why the session ended.
+/// Exchanges reports and `Desired`; returns why the session ended.
 async fn serve(
     node: &NodeHandle,
     welcome: &Welcome,
@@ -265,18 +255,19 @@ async fn serve(
     let mut sequence = 0;
     let mut desired_sequence = 0;
     let mut due = Instant::now();
-    let (mut wants, mut said, mut figures_due) = (Wants::default(), Said::default(), due);
+    let (mut desired_state, mut last_report, mut figures_due) =
+        (DesiredState::default(), LastReport::default(), due);
     loop {
         tokio::select! {
             message = inbox.message() => {
                 let message = message.map_err(|status| with_status(&status))?;
                 let Some(message) = message else {
-                    return Err("the controller ended it".into());
+                    return Err("closed by the controller".into());
                 };
                 match message.message {
                     Some(controller_message::Message::Desired(desired)) => {
                         let taken = desired.sequence;
-                        let desired = if welcome.takes_changes { wants.take(desired) } else { desired };
+                        let desired = if welcome.takes_changes { desired_state.take(desired) } else { desired };
                         node.desire(desired).await.map_err(|stale| stale.to_string())?;
                         desired_sequence = taken;
                         due = due.min(Instant::now() + COALESCE);
@@ -296,10 +287,10 @@ async fn serve(
                 }
             }
             Ok(()) = credentials.changed(), if is_plain => {
-                return Err("the node has a certificate now, and goes on with TLS".into());
+                return Err("the node obtained a certificate; reconnecting with TLS".into());
             }
             news = changed.changed() => {
-                news.map_err(|_| "the agent is ending")?;
+                news.map_err(|_| "the agent is stopping")?;
                 due = due.min(Instant::now() + COALESCE);
             }
             () = tokio::time::sleep_until(due) => {
@@ -328,7 +319,7 @@ async fn serve(
                             let pause = FIGURES_INTERVAL.saturating_mul(domains);
                             figures_due = Instant::now() + pause.min(FIGURES_INTERVAL_MAX);
                         }
-                        said.shorten(report, with_figures)
+                        last_report.shorten(report, with_figures)
                     }
                     false => report,
                 };
@@ -337,7 +328,7 @@ async fn serve(
                 match timeout(SEND_TIMEOUT, outbox.send(message)).await {
                     Ok(Ok(())) => due = Instant::now() + interval,
                     Ok(Err(_)) => return Err("the stream is closed".into()),
-                    Err(_) => return Err("the controller takes no reports".into()),
+                    Err(_) => return Err("timed out sending a report to the controller".into()),
                 }
             }
         }
@@ -348,6 +339,6 @@ fn with_status(status: &Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }
 
-mod levels;
+mod delta;
 #[cfg(test)]
 mod tests;

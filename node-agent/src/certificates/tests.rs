@@ -1,4 +1,4 @@
-//! The node's certificate against a controller that signs, on loopback.
+//! Tests of enrolment and renewal against a mock controller on loopback.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Mutex;
@@ -53,8 +53,8 @@ async fn has_certificate(certificates: &Certificates) -> Arc<Credentials> {
     timeout(LONG, valid).await.unwrap().unwrap().clone().unwrap()
 }
 
-/// It joins with one key, though an answer is lost; keeps it where only root can read it; and renews with it after a
-/// month in which it was off.
+/// It joins with one key, though an answer is lost; keeps it where only root can read it; and
+/// renews with it after a month in which it was off.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_joins_and_renews_after_a_month() {
     let dir = tempfile::tempdir().unwrap();
@@ -100,10 +100,10 @@ async fn a_node_joins_and_renews_after_a_month() {
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     drop(certificates);
 
-    let kept = Kept::read(&path).unwrap().unwrap();
+    let kept = CertificateFile::read(&path).unwrap().unwrap();
     let request = SigningRequest::parse(&signing_request(&kept.key).unwrap()).unwrap();
     let old = authority().certify(&node, &request, SystemTime::now() - MONTH).unwrap();
-    Kept { chain: old, ..kept }.write(&path).unwrap();
+    CertificateFile { chain: old, ..kept }.write(&path).unwrap();
     // The token was used, and is not tried again.
     let certificates = open(Some(token.encode())).unwrap();
     assert!(certificates.credentials.borrow().as_ref().unwrap().renews_in().is_zero());
@@ -118,7 +118,8 @@ async fn a_node_joins_and_renews_after_a_month() {
     assert!(keys.len() == 4 && keys.iter().all(|key| *key == keys[0]), "{keys:?}");
 }
 
-/// A token that cannot be this node's is refused at the start; one that has done its work may be gone.
+/// A token that cannot be this node's is refused at the start; one that has done its work may be
+/// gone.
 #[tokio::test]
 async fn a_wrong_token_is_refused_by_its_flag() {
     let dir = tempfile::tempdir().unwrap();

@@ -20,17 +20,19 @@ pub(super) fn check(context: &NodeContext, credentials: Option<&Credentials>) ->
         huge_pages(),
         crate::domain::cgroup::finding(),
         firmware(),
-        state(&context.places.state),
+        state(&context.dirs.state),
         certificate(credentials),
         guests_unit(context),
     ]
 }
 
 fn kvm() -> Finding {
-    match drover_hv::machine::host_cpu() {
-        Ok(cpu) => Finding::new("kvm", format!("KVM runs on {}", cpu.vendor)),
-        Err(error) => Finding::new("kvm", error.to_string())
-            .fail("turn virtualization on in the host's firmware, then modprobe kvm_intel or kvm_amd, and restart the agent"),
+    match drover_vmm_api::host::cpu() {
+        Ok(cpu) => Finding::new("kvm", format!("KVM is available on {}", cpu.vendor)),
+        Err(error) => Finding::new("kvm", error.to_string()).fail(
+            "enable virtualization in the firmware settings, run modprobe kvm_intel or \
+                 modprobe kvm_amd, and restart the agent",
+        ),
     }
 }
 
@@ -39,7 +41,7 @@ fn huge_pages() -> Finding {
         huge_pages::chosen(Path::new(huge_pages::SETTING)).unwrap_or_else(|_| "never".into());
     Finding::new("huge-pages", format!("huge pages for guests: {setting}")).warn_if(
         setting == "never" || setting == "deny",
-        &format!("guests are faster after: echo advise > {}", huge_pages::SETTING),
+        &format!("for better guest performance, run: echo advise > {}", huge_pages::SETTING),
     )
 }
 
@@ -53,29 +55,29 @@ fn state(dir: &Path) -> Finding {
     let free_mib = rustix::fs::statvfs(dir).map_or(0, |disk| (disk.f_bavail * disk.f_frsize) >> 20);
     Finding::new("disk", format!("{free_mib} MiB are free in {}", dir.display())).warn_if(
         free_mib < STATE_FREE_MIB_MIN,
-        "make room there: without it no domain starts or moves",
+        "free up space there: domains cannot start or migrate when the filesystem is full",
     )
 }
 
 fn certificate(credentials: Option<&Credentials>) -> Finding {
     let Some(left) = credentials.map(Credentials::expires_in) else {
-        return Finding::new("certificate", "the node has none, and speaks without TLS")
-            .warn_if(true, "let it join: vpsctl node token NAME");
+        return Finding::new("certificate", "the node has no certificate and does not use TLS")
+            .warn_if(true, "join the node with a token from: vpsctl node token NAME");
     };
     Finding::new(
         "certificate",
         format!("the node's certificate is valid for {} more hours", left.as_secs() / 3600),
     )
-    .warn_if(left < VALIDITY_MIN, "it is not being renewed: journalctl -u drover-agent says why")
+    .warn_if(left < VALIDITY_MIN, "renewal is failing; see journalctl -u drover-agent")
 }
 
 fn guests_unit(context: &NodeContext) -> Finding {
     // systemd has such a link for each unit that is active.
     let is_active = Path::new("/run/systemd/units/invocation:drover-guests.service").is_symlink();
     let advice =
-        "systemctl start drover-guests; if that fails, journalctl -u drover-guests says why";
-    if shutdown::is_under_way(&context.places) {
-        return Finding::new("shutdown", "the host is being shut down, and starts no guest")
+        "run systemctl start drover-guests; if that fails, see journalctl -u drover-guests";
+    if shutdown::is_under_way(&context.dirs) {
+        return Finding::new("shutdown", "the node is shutting down and does not start domains")
             .fail(advice);
     }
     // The agent has its variables from the file that the unit reads.
@@ -85,9 +87,9 @@ fn guests_unit(context: &NodeContext) -> Finding {
             .warn_if(true, "correct it in /etc/drover/agent.env, and restart the agent");
     }
     let message = if is_active {
-        "drover-guests looks after the guests"
+        "drover-guests.service is active and handles domains at shutdown"
     } else {
-        "a shutdown of the host would cut its guests' power"
+        "drover-guests.service is inactive: a node shutdown would power off its domains abruptly"
     };
     Finding::new("shutdown", message).warn_if(!is_active, advice)
 }

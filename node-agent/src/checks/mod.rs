@@ -1,4 +1,5 @@
-//! `CheckService`: what `vpsctl doctor` learns of this host, its pools, and its ways to other nodes.
+//! `CheckService`: the `vpsctl doctor` checks of this node, its pools and its connectivity to other
+//! nodes.
 
 mod host;
 mod pools;
@@ -6,7 +7,7 @@ mod pools;
 use std::sync::Arc;
 use std::time::Duration;
 
-use drover_identity::{Dialer, Expect, Speech, with_causes};
+use drover_identity::{Dialer, ExpectedPeer, TlsMode, with_causes};
 use drover_proto::agent::v1::check_service_client::CheckServiceClient;
 use drover_proto::agent::v1::check_service_server::CheckService;
 use drover_proto::agent::v1::{CheckHostRequest, ProbeRequest, ProbeResponse};
@@ -31,7 +32,7 @@ const PADDING_BYTES: usize = 128 << 10;
 const PROBES_MAX: usize = 16;
 static LISTENERS: Semaphore = Semaphore::const_new(PROBES_MAX);
 
-/// What the checks look at.
+/// The `CheckService` implementation and the state that it inspects.
 #[derive(Debug)]
 pub struct Checks {
     /// The node.
@@ -78,7 +79,9 @@ impl CheckService for Checks {
                 .map_err(|_| Status::resource_exhausted("too many probes at once"))?;
             let listener = TcpListener::bind(&self.context.migration_listen).await;
             let listener = listener.map_err(|error| {
-                Status::failed_precondition(format!("its DROVER_MIGRATION_ADDRESS: {error}"))
+                Status::failed_precondition(format!(
+                    "cannot listen on DROVER_MIGRATION_ADDRESS: {error}"
+                ))
             })?;
             answer.migration_address = listener.local_addr()?.to_string();
             tokio::spawn(
@@ -89,36 +92,40 @@ impl CheckService for Checks {
     }
 }
 
-/// Goes both ways that a move takes: to the other node's agent, and to a port on its migration address.
+/// Probes both connections that a migration needs: to the peer's agent and to its migration
+/// address.
 async fn network(dialer: Dialer, name: String, address: String) -> Finding {
     let (found, deadline) =
         (|message| Finding::new("network", message), Instant::now() + PROBE_TIME);
     let probe = async {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|error| Status::unknown(error.to_string()))?;
-        let channel = dialer.connect(&endpoint, Expect::AnyNode, Speech::TlsFirst).await;
+        let channel = dialer.connect(&endpoint, ExpectedPeer::AnyNode, TlsMode::TlsFirst).await;
         let mut client = CheckServiceClient::new(
             channel.map_err(|error| Status::unavailable(with_causes(&error)))?,
         );
         client.probe(ProbeRequest { padding: vec![0; PADDING_BYTES].into(), listen: true }).await
     };
-    let target =
-        match timeout_at(deadline, probe)
-            .await
-            .unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer")))
-        {
-            Ok(answer) => answer.into_inner().migration_address,
-            Err(status) if status.code() == Code::Unimplemented => {
-                return found(format!("reaches the older agent of {name}"));
-            }
-            Err(status) => {
-                return found(format!("does not reach {name} at {address}: {}", status.message()))
-                .fail("open that port between the nodes, and give hosts and switches the same MTU");
-            }
-        };
+    let target = match timeout_at(deadline, probe)
+        .await
+        .unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")))
+    {
+        Ok(answer) => answer.into_inner().migration_address,
+        Err(status) if status.code() == Code::Unimplemented => {
+            return found(format!(
+                "can reach {name}, whose agent is too old for the migration port check"
+            ));
+        }
+        Err(status) => {
+            return found(format!("cannot reach {name} at {address}: {}", status.message())).fail(
+                "open that port between the nodes, and use the same MTU on all nodes and \
+                     switches",
+            );
+        }
+    };
     match timeout_at(deadline, TcpStream::connect(&target)).await {
-        Ok(Ok(_)) => found(format!("reaches {name}")),
-        _ => found(format!("cannot migrate to {name}: {target} is not reached"))
+        Ok(Ok(_)) => found(format!("can reach {name}")),
+        _ => found(format!("cannot migrate to {name}: {target} is unreachable"))
             .fail("open the TCP ports of net.ipv4.ip_local_port_range between the nodes' migration addresses"),
     }
 }

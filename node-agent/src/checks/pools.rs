@@ -1,4 +1,4 @@
-//! Checks of the node's pools, as their last scans found them.
+//! Checks of the node's pools, based on their latest scans.
 
 use std::path::Path;
 
@@ -22,19 +22,25 @@ pub(super) fn check(flags: &[PoolFlag], view: &View) -> Vec<Finding> {
     let mut findings = Vec::new();
     if flags.is_empty() {
         findings.push(
-            Finding::new("pool", "the node has no pool")
-                .warn_if(true, "domains with disks need DROVER_POOLS"),
+            Finding::new("pool", "the node has no pool").warn_if(
+                true,
+                "set DROVER_POOLS in /etc/drover/agent.env to run domains with disks",
+            ),
         );
     }
     for pool in view.pools.iter().filter(|pool| pool.state() == PoolState::Failed) {
         findings.push(
             Finding::new("pool", format!("pool {}: {}", pool.id, pool.state_reason)).fail(
-                "repair the pool or correct DROVER_POOLS; the agent tries it again by itself",
+                "repair the pool (the agent retries automatically), or correct DROVER_POOLS and \
+                 restart the agent",
             ),
         );
     }
     findings.extend(
-        flags.iter().filter_map(|flag| Some(room(flag, view.usage.get(&flag.id)?))).flatten(),
+        flags
+            .iter()
+            .filter_map(|flag| Some(usage_findings(flag, view.usage.get(&flag.id)?)))
+            .flatten(),
     );
     findings.extend(flags.iter().filter_map(|flag| chunk_size(flag, view.usage.get(&flag.id)?)));
     if flags.iter().any(|flag| matches!(flag.spec, PoolSpec::Lvm { .. })) {
@@ -43,9 +49,9 @@ pub(super) fn check(flags: &[PoolFlag], view: &View) -> Vec<Finding> {
     findings
 }
 
-fn room(flag: &PoolFlag, usage: &PoolUsage) -> Vec<Finding> {
+fn usage_findings(flag: &PoolFlag, usage: &PoolUsage) -> Vec<Finding> {
     let filled = |check, what, taken: f64, advice: &str| {
-        Finding::new(check, format!("pool {}: {:.0} % of {what} is taken", flag.id, taken * 100.0))
+        Finding::new(check, format!("pool {}: {:.0} % of {what} is used", flag.id, taken * 100.0))
             .warn_if(taken >= WARNING_FRACTION, advice)
             .fail_if(taken >= FillThresholds::default().full, advice)
     };
@@ -54,7 +60,7 @@ fn room(flag: &PoolFlag, usage: &PoolUsage) -> Vec<Finding> {
             "pool",
             "its filesystem",
             usage.data_fraction(),
-            "grow it, or migrate domains away",
+            "grow the filesystem, or migrate domains away",
         )];
     };
     vec![
@@ -72,10 +78,11 @@ fn room(flag: &PoolFlag, usage: &PoolUsage) -> Vec<Finding> {
         ),
         filled(
             "lvm-metadata",
-            "the area in which LVM lists its volumes",
+            "the volume group's metadata area",
             usage.vg_metadata_fraction.unwrap_or_default(),
             &format!(
-                "delete snapshots, or give LVM a larger area: vgextend --metadatasize 32m {vg} NEW-DISK && pvchange --metadataignore y OLD-DISK"
+                "delete snapshots, or add a larger metadata area: vgextend --metadatasize 32m \
+                 {vg} NEW-DISK && pvchange --metadataignore y OLD-DISK"
             ),
         ),
     ]
@@ -88,7 +95,8 @@ fn chunk_size(flag: &PoolFlag, usage: &PoolUsage) -> Option<Finding> {
         "each first write to a chunk zeroes or copies all of it, and the size cannot be changed: \
          empty the pool, then create it again with lvcreate --chunksize {best_kib}k"
     );
-    let finding = Finding::new("thin-chunks", format!("pool {}: chunks have {kib} KiB", flag.id));
+    let finding =
+        Finding::new("thin-chunks", format!("pool {}: the chunk size is {kib} KiB", flag.id));
     // Twice the size leaves the pool room to grow.
     Some(finding.warn_if(kib > 2 * best_kib, &advice))
 }
@@ -124,8 +132,13 @@ fn scans_lvs(config: &str) -> Option<bool> {
 fn archive() -> Finding {
     let files = std::fs::read_dir(ARCHIVE).into_iter().flatten().flatten();
     let mib = files.filter_map(|file| Some(file.metadata().ok()?.len())).sum::<u64>() >> 20;
-    Finding::new("lvm-archive", format!("{ARCHIVE} holds {mib} MiB"))
-        .warn_if(mib > ARCHIVE_MIB_MAX, &format!("the agent adds nothing there; remove old copies: find {ARCHIVE} -name '*.vg' -mtime +1 -delete"))
+    Finding::new("lvm-archive", format!("{ARCHIVE} holds {mib} MiB")).warn_if(
+        mib > ARCHIVE_MIB_MAX,
+        &format!(
+            "the agent does not write LVM archives; remove old ones with: find {ARCHIVE} -name \
+             '*.vg' -mtime +1 -delete"
+        ),
+    )
 }
 
 #[cfg(test)]
@@ -144,7 +157,7 @@ mod tests {
             chunk_bytes: None,
             fault: None,
         };
-        let found = room(&"ssd=lvm:vg0/thin".parse().unwrap(), &usage);
+        let found = usage_findings(&"ssd=lvm:vg0/thin".parse().unwrap(), &usage);
         assert_eq!(
             found.iter().map(Finding::verdict).collect::<Vec<_>>(),
             [Verdict::Ok, Verdict::Warning, Verdict::Error]

@@ -1,21 +1,21 @@
-//! What to do next about one domain: a pure function of its record on disk, the VMM's status and the
-//! controller's assignment. All rules of the agent about domains stand here. The domain's task
-//! ([`crate::domain`]) carries out the action, looks at the domain, and asks again, until the answer
-//! is [`Action::Nothing`]. The tests are a table of facts and actions, and check the rules below for
-//! every combination of facts.
+//! The reconciliation rules for one domain, as a pure function of its on-disk record, the VMM's
+//! status and the controller's assignment. The domain's task ([`crate::domain`]) executes the
+//! returned action, observes the domain and decides again until the result is [`Action::Nothing`].
+//! The tests are a table of inputs and actions, and check the rules below for every combination of
+//! inputs.
 //!
 //! The rules that keep a domain from running twice (I1):
 //!
 //! - an assignment with an epoch below the record's is refused;
 //! - a VMM that has handed its guest over is resumed, and a domain that was handed over is started,
 //!   only under an epoch greater than the one that it was handed over *to*;
-//! - no VMM is started while a process of the domain's last one exists, answering or not;
-//! - without an assignment nothing is started, and before the first `Desired` of the agent's process
-//!   nothing is ended (I4).
+//! - no VMM is started while the previous VMM process exists, even if it is unresponsive;
+//! - nothing is started without an assignment, and nothing is stopped before the agent process has
+//!   received its first `Desired` (I4).
 //!
-//! A VMM is started, to boot a guest or to wait for one, only when all of the domain's disks are
-//! there ([`Disks`]). Until then the domain's record says that it is to be started, so that the
-//! reported wait counts for this epoch and this start.
+//! A VMM is started, to boot a guest or to receive a migration, only when all disks are ready
+//! ([`Disks`]). Until then the record marks the start as pending, so that the reported wait belongs
+//! to the current epoch and start generation.
 //!
 //! ```text
 //!                          Start            StartMigration
@@ -38,21 +38,21 @@ use drover_proto::agent::v1::{MigrationProgress, MigrationRole};
 use drover_proto::v1::RestartPolicy;
 use drover_proto::vmm::v1::{DiskStatus, VmmState};
 
+use crate::desired::{DesiredDomain, DomainAssignment, Outgoing, Owner, Power, Role};
 use crate::records::{DomainRecord, End, EndReason};
-use crate::wanted::{Assigned, Outgoing, Owner, Power, Role, Wanted};
 pub use plug::{LiveDisk, SEED_SERIAL, plug};
 use saving::decide_saving;
 pub use saving::{restores, save_failed};
 
-/// How often in a row a domain is restarted after crashes.
+/// Maximum number of consecutive restarts after crashes.
 pub const CRASH_RESTARTS_MAX: u32 = 5;
-/// A VMM that lived this long has not crashed "in a row".
+/// A VMM that runs this long resets the count of consecutive crashes.
 pub const CRASH_FORGIVEN_AFTER: Duration = Duration::from_secs(600);
 /// The first wait before a restart after a crash; each further one is twice as long.
 pub const CRASH_BACKOFF: Duration = Duration::from_secs(1);
-/// How long a new VMM may take to answer on its socket.
+/// Timeout for a new VMM to respond on its socket.
 pub const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a VMM may take to end after Quit, or after its guest has gone.
+/// Timeout for a VMM to exit after Quit, or after its guest has stopped.
 pub const QUIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The domain's VMM, as the agent sees it. Times are milliseconds of the agent's monotonic clock.
@@ -60,16 +60,16 @@ pub const QUIT_TIMEOUT: Duration = Duration::from_secs(10);
 pub enum Vmm {
     /// No process.
     Gone,
-    /// Its process exists, and does not answer on its socket.
-    Silent {
-        /// Since when.
+    /// The process exists, but does not respond on its socket.
+    Unresponsive {
+        /// The time at which it became unresponsive.
         since_ms: u64,
         /// The epoch that it has handed the guest over to; 0 if it has not.
         handed_to: u64,
     },
-    /// It answers.
+    /// The VMM responds.
     Live {
-        /// Its state, as it says.
+        /// The reported state.
         state: VmmState,
         /// The migration that it takes part in.
         migration: Option<Migration>,
@@ -83,7 +83,7 @@ impl Vmm {
     pub fn handed_to(&self) -> u64 {
         match self {
             Self::Gone => 0,
-            Self::Silent { handed_to, .. } | Self::Live { handed_to, .. } => *handed_to,
+            Self::Unresponsive { handed_to, .. } | Self::Live { handed_to, .. } => *handed_to,
         }
     }
 }
@@ -93,9 +93,9 @@ impl Vmm {
 pub struct Migration {
     /// The operation's UUID.
     pub id: String,
-    /// Which end this VMM is.
+    /// Whether this VMM is the source or the destination.
     pub role: MigrationRole,
-    /// How far it is.
+    /// The current phase.
     pub progress: MigrationProgress,
 }
 
@@ -105,37 +105,37 @@ pub enum Disks {
     /// All of them can be opened.
     #[default]
     Ready,
-    /// They are being made; for people, how far that is.
+    /// The disks are being prepared; holds a progress message.
     Waiting(String),
-    /// One of them cannot be opened, and why. It may be there later all the same.
+    /// A disk cannot be opened; holds the reason. The failure may be temporary.
     Failed(String),
 }
 
-/// What this process of the agent has told the domain's VMM, and what it has seen of it. Another
-/// process can do without: it tells the VMM again.
+/// Requests that this agent process has sent to the VMM, and events that it has observed. Not
+/// persisted: after a restart the agent repeats the requests.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct VmmHistory {
     /// When the power button was pressed.
     pub button_ms: Option<u64>,
-    /// When the VMM was told to quit.
+    /// When Quit was sent.
     pub quit_ms: Option<u64>,
-    /// When the VMM said that its guest has ended.
+    /// When the VMM reported that its guest had stopped.
     pub exited_ms: Option<u64>,
     /// Its process was killed, and will end.
     pub killed: bool,
     /// When the VMM before ended, or was found to have ended.
     pub ended_ms: u64,
-    /// The epoch under which the VMM was told to run the guest; its status will say so.
+    /// The epoch of the last TakeOver request, which the status may not reflect yet.
     pub taken_over: Option<u64>,
-    /// The outgoing migration that was told to stop.
+    /// The outgoing migration whose cancellation was requested.
     pub cancelled: Option<String>,
-    /// The incoming migration for which the VMM was told to listen; its status will say so.
+    /// The migration of the last PrepareIncoming request, which the status may not reflect yet.
     pub prepared: Option<String>,
     /// The incoming migration for which the VMM could not listen, and why.
     pub prepare_failed: Option<(String, String)>,
-    /// The limits and sizes of its disks that the VMM was told; `None` before the first time.
-    pub told_disks: Option<Vec<LiveDisk>>,
-    /// What the VMM was told to do when its guest reboots.
+    /// The disk limits and sizes last sent to the VMM; `None` before the first update.
+    pub applied_disks: Option<Vec<LiveDisk>>,
+    /// The reboot behaviour last sent to the VMM.
     pub on_reboot: OnReboot,
     /// Disks that have grown while the guest runs, by serial number.
     pub growth: BTreeMap<String, Growth>,
@@ -145,39 +145,38 @@ pub struct VmmHistory {
     pub disk_error: String,
     /// The VMM is saving the guest, or has saved it and will end.
     pub saving: bool,
-    /// When to ask the VMM again that did not say whether it has saved the guest.
+    /// When to retry a Save request whose outcome is unknown.
     pub save_again_ms: u64,
 }
 
-/// What a VMM was told to do when its guest reboots.
+/// The reboot behaviour that was configured in a VMM.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum OnReboot {
-    /// Nothing yet by this process of the agent.
+    /// This agent process has not configured it yet.
     #[default]
-    Untold,
-    /// To end, or to start the machine again in the same process.
-    Told {
+    Unconfigured,
+    /// The VMM either exits or resets the machine in the same process.
+    Configured {
         /// It ends, with exit reason REBOOT.
         ends: bool,
     },
-    /// The VMM is of a release that cannot be told.
+    /// The VMM is too old to support SetOnReboot.
     Unsupported,
 }
 
 /// A disk that has grown while its guest runs, and the filesystem on it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Growth {
-    /// The size that the guest was told, in bytes.
+    /// The size announced to the guest, in bytes.
     pub disk_bytes: u64,
-    /// `None` while the agent inside the guest grows the filesystem; then, for people, what has
-    /// grown, or why it has not.
+    /// The success or failure message; `None` while the guest agent is growing the filesystem.
     pub outcome: Option<Result<String, String>>,
 }
 
-/// What to do next.
+/// The next reconciliation step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// All is as assigned, or will be without an action.
+    /// No action is needed.
     Nothing,
     /// Ask again at this time, or when something changes.
     WaitUntil(u64),
@@ -187,7 +186,7 @@ pub enum Action {
     RecordAssignment,
     /// Write into the record how the VMM ended.
     RecordEnd,
-    /// Write into the record that the domain is to be started when its disks are there.
+    /// Record that the domain will start once its disks are ready.
     AwaitDisks,
     /// Start a VMM that boots the guest.
     Start,
@@ -221,16 +220,16 @@ pub enum Action {
     Remove,
 }
 
-/// Everything that a decision is made from.
+/// The inputs of a decision.
 #[derive(Debug, Clone, Copy)]
 pub struct Facts<'a> {
     /// The domain's record on disk.
     pub record: Option<&'a DomainRecord>,
     /// The domain's VMM.
     pub vmm: &'a Vmm,
-    /// What the controller wants.
-    pub wanted: &'a Wanted,
-    /// What the VMM was told.
+    /// The desired state.
+    pub desired: &'a DesiredDomain,
+    /// Requests already sent to the VMM.
     pub history: &'a VmmHistory,
     /// Whether the assignment's disks are there.
     pub disks: &'a Disks,
@@ -238,27 +237,27 @@ pub struct Facts<'a> {
     pub memory: &'a Disks,
     /// The limits and sizes of the assignment's disks.
     pub live_disks: &'a [LiveDisk],
-    /// The disks that the VMM has, as it says.
+    /// The disks that the VMM reports as attached.
     pub plugged: &'a [DiskStatus],
     /// Now.
     pub now_ms: u64,
 }
 
-/// What to do next.
+/// Returns the next action for a domain.
 pub fn decide(facts: Facts<'_>) -> Action {
     if *facts.vmm == Vmm::Gone && facts.record.is_some_and(|record| record.run.is_some()) {
         return Action::RecordEnd;
     }
-    match facts.wanted {
-        Wanted::Unknown => Action::Nothing,
-        Wanted::Unclear(reason) => Action::Refuse(reason.clone()),
-        Wanted::Absent if *facts.vmm == Vmm::Gone => Action::Remove,
-        Wanted::Absent => end_vmm(facts),
-        Wanted::Assigned(assigned) => {
+    match facts.desired {
+        DesiredDomain::Unknown => Action::Nothing,
+        DesiredDomain::Invalid(reason) => Action::Refuse(reason.clone()),
+        DesiredDomain::Absent if *facts.vmm == Vmm::Gone => Action::Remove,
+        DesiredDomain::Absent => end_vmm(facts),
+        DesiredDomain::Assigned(assigned) => {
             let seen = facts.record.map_or(0, |record| record.epoch);
             if assigned.epoch < seen {
                 return Action::Refuse(format!(
-                    "epoch {} is refused: this node has seen {seen}",
+                    "rejected stale epoch {}: this node has already seen epoch {seen}",
                     assigned.epoch
                 ));
             }
@@ -272,13 +271,13 @@ pub fn decide(facts: Facts<'_>) -> Action {
     }
 }
 
-fn decide_owner(facts: Facts<'_>, assigned: &Assigned, owner: &Owner) -> Action {
+fn decide_owner(facts: Facts<'_>, assigned: &DomainAssignment, owner: &Owner) -> Action {
     let run_epoch = facts.run_epoch();
     let later = assigned.epoch > run_epoch.max(facts.handed_to());
     match facts.vmm {
         Vmm::Gone => decide_owner_without_vmm(facts, assigned, owner),
-        Vmm::Silent { .. } if owner.power == Power::Stopped => end_vmm(facts),
-        Vmm::Silent { since_ms, .. } => wait_for_start(facts, *since_ms),
+        Vmm::Unresponsive { .. } if owner.power == Power::Stopped => end_vmm(facts),
+        Vmm::Unresponsive { since_ms, .. } => wait_for_start(facts, *since_ms),
         Vmm::Live { state, migration, .. } => match state {
             // The guest is this node's again only by a decision after the hand-over.
             VmmState::HandedOver if !later => Action::Nothing,
@@ -294,9 +293,8 @@ fn decide_owner(facts: Facts<'_>, assigned: &Assigned, owner: &Owner) -> Action 
             // The guest has not arrived in this VMM: another one begins without it.
             VmmState::Incoming => end_vmm(facts),
             VmmState::Exited => wait_for_end(facts),
-            // Whether the guest is saved or runs on is known only when the VMM has answered. Until
-            // then a later epoch is not taken on: when the guest runs under that, the controller
-            // removes the saved state.
+            // The outcome of a save is unknown until the VMM responds. Do not adopt a later epoch
+            // before that: once the guest runs under it, the controller deletes the saved state.
             VmmState::Running | VmmState::Paused
                 if facts.history.saving && owner.power == Power::Running =>
             {
@@ -320,10 +318,10 @@ fn decide_owner(facts: Facts<'_>, assigned: &Assigned, owner: &Owner) -> Action 
     }
 }
 
-/// The guest runs here, and shall go on running, here or on another node.
+/// Decides for a running guest that should keep running, here or on another node.
 fn decide_running(
     facts: Facts<'_>,
-    assigned: &Assigned,
+    assigned: &DomainAssignment,
     owner: &Owner,
     migration: Option<&Migration>,
 ) -> Action {
@@ -351,40 +349,40 @@ fn decide_running(
     if begun { Action::Nothing } else { Action::StartMigration }
 }
 
-/// The operator has started a domain that runs: only its record changes. A guest that was told to stop
-/// stops first, and starts again then.
+/// Whether a running domain was started again, which only updates its record. A guest that is
+/// already shutting down stops first and is then restarted.
 fn is_new_start(facts: Facts<'_>, owner: &Owner) -> bool {
     let seen = facts.record.and_then(|record| record.start_generation);
     facts.history.button_ms.is_none() && seen != Some(owner.start_generation)
 }
 
-/// The guest was started anew after this VMM had handed it over, because the other node was declared dead: what
-/// this VMM still has in memory is older than the guest's disks may be.
+/// Whether the domain was started again after this VMM handed it over, because the destination was
+/// declared dead. This VMM's memory may then be older than the disks.
 fn starts_anew(facts: Facts<'_>, owner: &Owner) -> bool {
     let seen = facts.record.and_then(|record| record.start_generation);
     seen.is_some_and(|seen| owner.start_generation > seen)
 }
 
-/// A volume has grown, or a disk has other limits. After its own restart the agent tells the VMM all of
-/// them again, which changes nothing.
+/// A volume has grown, or a disk has other limits. After its own restart the agent tells the VMM
+/// all of them again, which changes nothing.
 fn update_disks(facts: Facts<'_>) -> Option<Action> {
-    let told = facts.history.told_disks.as_deref();
+    let told = facts.history.applied_disks.as_deref();
     let known = told == Some(facts.live_disks) || told.is_none() && facts.live_disks.is_empty();
     (!known).then_some(Action::UpdateDisks)
 }
 
-/// Each VMM is told once by each process of the agent, and when it changes: a destination's VMM
-/// knows only its configuration.
-fn set_on_reboot(facts: Facts<'_>, assigned: &Assigned) -> Option<Action> {
+/// Sends the reboot behaviour once per agent process and VMM, and on each change: a destination VMM
+/// knows only its initial configuration.
+fn set_on_reboot(facts: Facts<'_>, assigned: &DomainAssignment) -> Option<Action> {
     let ends = assigned.ends_at_reboot();
     match facts.history.on_reboot {
         OnReboot::Unsupported => None,
-        OnReboot::Told { ends: told } if told == ends => None,
+        OnReboot::Configured { ends: told } if told == ends => None,
         _ => Some(Action::SetOnReboot(ends)),
     }
 }
 
-/// The guest runs here, and shall end.
+/// Decides for a running guest that should stop.
 fn decide_stopping(facts: Facts<'_>, owner: &Owner, migration: Option<&Migration>) -> Action {
     if let Some(outgoing) = &owner.outgoing
         && in_flight(migration, outgoing)
@@ -400,7 +398,11 @@ fn decide_stopping(facts: Facts<'_>, owner: &Owner, migration: Option<&Migration
     if facts.now_ms < until { Action::WaitUntil(until) } else { end_vmm(facts) }
 }
 
-fn decide_owner_without_vmm(facts: Facts<'_>, assigned: &Assigned, owner: &Owner) -> Action {
+fn decide_owner_without_vmm(
+    facts: Facts<'_>,
+    assigned: &DomainAssignment,
+    owner: &Owner,
+) -> Action {
     let Some(record) = facts.record else {
         return if owner.runs() {
             start(facts, assigned, Action::Start)
@@ -439,7 +441,7 @@ fn decide_owner_without_vmm(facts: Facts<'_>, assigned: &Assigned, owner: &Owner
         return Action::RecordAssignment;
     }
     match end.reason {
-        // Saved: the controller wants it to run again, and has not heard yet that it was saved.
+        // Saved: the controller wants the domain running and has not yet seen the save.
         EndReason::HostRebooted | EndReason::Interrupted | EndReason::Saved => {
             start(facts, assigned, Action::Start)
         }
@@ -457,9 +459,9 @@ fn decide_owner_without_vmm(facts: Facts<'_>, assigned: &Assigned, owner: &Owner
     }
 }
 
-/// `action` when the domain's disks are there. Otherwise the record first gets this epoch and start,
-/// without the last VMM's end.
-fn start(facts: Facts<'_>, assigned: &Assigned, action: Action) -> Action {
+/// `action` when the domain's disks are there. Otherwise the record first gets this epoch and
+/// start, without the last VMM's end.
+fn start(facts: Facts<'_>, assigned: &DomainAssignment, action: Action) -> Action {
     if *facts.to_start(assigned) == Disks::Ready {
         return action;
     }
@@ -478,17 +480,17 @@ fn start(facts: Facts<'_>, assigned: &Assigned, action: Action) -> Action {
 pub fn restart_at(
     record: &DomainRecord,
     end: &End,
-    assigned: &Assigned,
+    assigned: &DomainAssignment,
     history: &VmmHistory,
 ) -> Option<u64> {
-    let wanted = assigned.spec.on_crash() == RestartPolicy::Restart;
-    if !wanted || !end.ran || record.crash_restarts >= CRASH_RESTARTS_MAX {
+    let desired = assigned.spec.on_crash() == RestartPolicy::Restart;
+    if !desired || !end.ran || record.crash_restarts >= CRASH_RESTARTS_MAX {
         return None;
     }
     Some(history.ended_ms + (millis(CRASH_BACKOFF) << record.crash_restarts))
 }
 
-fn decide_incoming(facts: Facts<'_>, assigned: &Assigned, migration_id: &str) -> Action {
+fn decide_incoming(facts: Facts<'_>, assigned: &DomainAssignment, migration_id: &str) -> Action {
     let run = facts.record.and_then(|record| record.run.as_ref());
     let is_its_vmm = run.is_some_and(|run| {
         run.incoming.as_deref() == Some(migration_id) && run.epoch == assigned.epoch
@@ -498,7 +500,7 @@ fn decide_incoming(facts: Facts<'_>, assigned: &Assigned, migration_id: &str) ->
             let end = facts.record.and_then(|record| record.end.as_ref());
             if assigned.epoch <= facts.handed_to() {
                 return Action::Refuse(format!(
-                    "epoch {} is refused: the domain was handed over to {}",
+                    "rejected stale epoch {}: the domain was handed over to epoch {}",
                     assigned.epoch,
                     facts.handed_to()
                 ));
@@ -508,14 +510,14 @@ fn decide_incoming(facts: Facts<'_>, assigned: &Assigned, migration_id: &str) ->
                     && end.epoch == assigned.epoch
                     && end.reason != EndReason::Interrupted
             });
-            // A migration has one VMM that waits for it; the controller hears how that one ended.
+            // Start only one VMM per incoming migration; its exit is reported to the controller.
             match tried {
                 true => Action::Nothing,
                 false => start(facts, assigned, Action::StartIncoming),
             }
         }
-        Vmm::Silent { since_ms, .. } if is_its_vmm => wait_for_start(facts, *since_ms),
-        Vmm::Silent { .. } => end_vmm(facts),
+        Vmm::Unresponsive { since_ms, .. } if is_its_vmm => wait_for_start(facts, *since_ms),
+        Vmm::Unresponsive { .. } => end_vmm(facts),
         Vmm::Live { state, migration, .. } => match state {
             VmmState::Exited => wait_for_end(facts),
             VmmState::Incoming if !is_its_vmm => end_vmm(facts),
@@ -529,7 +531,7 @@ fn decide_incoming(facts: Facts<'_>, assigned: &Assigned, migration_id: &str) ->
             // The source's COMMIT has come; the assignment as owner follows.
             VmmState::Running | VmmState::Paused if is_its_vmm => Action::Nothing,
             VmmState::Running | VmmState::Paused => Action::Refuse(format!(
-                "the domain runs here under epoch {}: it cannot come in",
+                "cannot receive the migration: the domain already runs on this node with epoch {}",
                 facts.run_epoch()
             )),
             // The guest was migrated away under an earlier epoch, and comes back.
@@ -541,13 +543,13 @@ fn decide_incoming(facts: Facts<'_>, assigned: &Assigned, migration_id: &str) ->
     }
 }
 
-/// The VMM is told once; its status says when it runs the guest.
-fn take_over(facts: Facts<'_>, assigned: &Assigned) -> Action {
+/// Sends TakeOver once; the VMM's status shows when the guest runs.
+fn take_over(facts: Facts<'_>, assigned: &DomainAssignment) -> Action {
     let told = facts.history.taken_over == Some(assigned.epoch);
     if told { Action::Nothing } else { Action::TakeOver }
 }
 
-/// Ends the VMM: through its API if it answers, and by SIGKILL when it has had its time.
+/// Stops the VMM through its API, or with SIGKILL after a timeout.
 fn end_vmm(facts: Facts<'_>) -> Action {
     if facts.history.killed {
         return Action::Nothing;
@@ -556,7 +558,7 @@ fn end_vmm(facts: Facts<'_>) -> Action {
         Vmm::Gone => return Action::Nothing,
         Vmm::Live { .. } => facts.history.quit_ms,
         // It may be ending already, and writing its exit record.
-        Vmm::Silent { since_ms, .. } => Some(facts.history.quit_ms.unwrap_or(*since_ms)),
+        Vmm::Unresponsive { since_ms, .. } => Some(facts.history.quit_ms.unwrap_or(*since_ms)),
     };
     let Some(told) = told else { return Action::Quit };
     let until = told + millis(QUIT_TIMEOUT);
@@ -584,7 +586,7 @@ fn wait_for_start(facts: Facts<'_>, since_ms: u64) -> Action {
     if facts.now_ms < until { Action::WaitUntil(until) } else { Action::Kill }
 }
 
-fn adopt_if_new(record: &DomainRecord, assigned: &Assigned) -> Action {
+fn adopt_if_new(record: &DomainRecord, assigned: &DomainAssignment) -> Action {
     let new_epoch = assigned.epoch > record.epoch;
     let new_owner = record.start_generation.is_none();
     if new_epoch || new_owner { Action::RecordAssignment } else { Action::Nothing }
@@ -620,7 +622,7 @@ fn millis(duration: Duration) -> u64 {
 
 impl<'a> Facts<'a> {
     /// Whether the volumes are there that a start needs.
-    pub fn to_start(&self, assigned: &Assigned) -> &'a Disks {
+    pub fn to_start(&self, assigned: &DomainAssignment) -> &'a Disks {
         let memory = restores(self.record, assigned).map(|_| self.memory);
         match self.disks {
             Disks::Ready => memory.unwrap_or(self.disks),
@@ -630,7 +632,7 @@ impl<'a> Facts<'a> {
 
     /// Whether the assignment names a volume for the guest's memory.
     pub fn has_memory(&self) -> bool {
-        self.wanted.assigned().is_some_and(|assigned| assigned.memory.is_some())
+        self.desired.assigned().is_some_and(|assigned| assigned.memory.is_some())
     }
 
     /// The epoch that the VMM runs under.

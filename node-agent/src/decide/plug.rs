@@ -12,23 +12,23 @@ const DETACH_AGAIN: Duration = Duration::from_secs(10);
 /// The serial number of the seed, which is no volume.
 pub const SEED_SERIAL: &str = "cidata";
 
-/// A disk of a running domain, with what its VMM is told of it.
+/// A disk of a running domain, with the settings that can change at run time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LiveDisk {
     /// Its volume's UUID.
     pub volume: String,
-    /// As the VMM knows it.
+    /// The serial number, which identifies the disk in the VMM.
     pub serial: String,
     /// Its PCI slot, if it has one of its own: only then can it be attached to a running guest.
     pub slot: Option<u8>,
-    /// What the guest may ask of it.
+    /// Its I/O limits.
     pub limits: DiskLimits,
     /// Its volume's size; 0 when that is not known.
     pub size_bytes: u64,
 }
 
-/// The next disk to detach or attach, until the VMM has those of the assignment; `None`: it has them.
-/// A disk without a slot of its own stays from the VMM's start to its end.
+/// The next disk to detach or attach, until the VMM has those of the assignment; `None`: it has
+/// them. A disk without a slot of its own stays from the VMM's start to its end.
 pub fn plug(facts: Facts<'_>) -> Option<Action> {
     let Vmm::Live { state: VmmState::Running, .. } = facts.vmm else { return None };
     let is_wanted = |there: &&DiskStatus| {
@@ -49,6 +49,6 @@ pub fn plug(facts: Facts<'_>) -> Option<Action> {
     let is_there =
         |disk: &LiveDisk| facts.plugged.iter().any(|d| d.serial == disk.serial && !d.detaching);
     let comes = facts.live_disks.iter().position(|disk| disk.slot.is_some() && !is_there(disk))?;
-    // Only when all volumes are there; the VMM is told nothing else of its disks until then.
+    // Wait until all volumes are ready; other disk updates wait too.
     Some(if *facts.disks == Disks::Ready { Action::AttachDisk(comes) } else { Action::Nothing })
 }

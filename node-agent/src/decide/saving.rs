@@ -1,18 +1,17 @@
-//! When a guest is saved to its memory volume, and when a start restores it.
+//! Rules for saving a guest to its memory volume and restoring it at the next start.
 //!
-//! Each order to save is tried once, and has a volume of its own. A start restores the guest from the
-//! volume that the assignment names, until the guest has been seen to run: its saved state is consumed
-//! then.
+//! Each save request has its own volume and is attempted once. A start restores from the assigned
+//! volume until the guest has been observed running, which consumes the saved state.
 
 use super::{Action, Disks, Facts, Migration, is_leaving, is_new_start};
+use crate::desired::{Disk, DomainAssignment, Owner, Role};
 use crate::records::{DomainRecord, SaveRecord};
-use crate::wanted::{Assigned, Disk, Owner, Role};
 
-/// The guest runs here, and shall be saved: once, when its volume is there. If that fails, it runs on
-/// until the controller wants something else.
+/// Decides for a running guest that should be saved. The save is attempted once, when its volume is
+/// ready. After a failure the guest keeps running until the desired state changes.
 pub(super) fn decide_saving(
     facts: Facts<'_>,
-    assigned: &Assigned,
+    assigned: &DomainAssignment,
     owner: &Owner,
     migration: Option<&Migration>,
 ) -> Action {
@@ -29,7 +28,7 @@ pub(super) fn decide_saving(
 }
 
 /// Why the assignment's order to save the guest has failed.
-pub fn save_failed<'a>(record: &'a DomainRecord, assigned: &Assigned) -> Option<&'a str> {
+pub fn save_failed<'a>(record: &'a DomainRecord, assigned: &DomainAssignment) -> Option<&'a str> {
     let (Role::Owner(owner), Some(memory)) = (&assigned.role, &assigned.memory) else {
         return None;
     };
@@ -41,10 +40,13 @@ pub fn save_failed<'a>(record: &'a DomainRecord, assigned: &Assigned) -> Option<
     record.save.as_ref().filter(is_this).map(|save| save.error.as_str())
 }
 
-/// The volume that a start restores the guest from: the assignment's, unless its state is consumed or
-/// the guest could not be saved to it. (A VMM boots the guest if it is given a consumed state; but the
-/// volume may be gone by then.)
-pub fn restores<'a>(record: Option<&DomainRecord>, assigned: &'a Assigned) -> Option<&'a Disk> {
+/// The volume that a start restores the guest from: the assignment's, unless its state is consumed
+/// or the guest could not be saved to it. (A VMM boots the guest if it is given a consumed state;
+/// but the volume may be gone by then.)
+pub fn restores<'a>(
+    record: Option<&DomainRecord>,
+    assigned: &'a DomainAssignment,
+) -> Option<&'a Disk> {
     let Role::Owner(_) = &assigned.role else { return None };
     let used = record.and_then(|record| record.restored.as_ref());
     let unsaved = record.and_then(|record| record.save.as_ref()).map(|save| &save.memory);

@@ -1,12 +1,11 @@
-//! The table of decisions, row by row; then the rules that no combination may break, over all of
-//! them.
+//! Table-driven tests of the decisions. `rules` checks the invariants for all inputs.
 
 mod live;
 mod rules;
 
 use super::*;
+use crate::desired::Disk;
 use crate::records::{Handover, OutgoingRecord, Run};
-use crate::wanted::Disk;
 use drover_proto::v1::{DiskLimits, DomainSpec};
 
 const NOW: u64 = 1_000_000;
@@ -70,15 +69,15 @@ fn migrating(state: VmmState, role: MigrationRole, progress: MigrationProgress) 
 }
 
 fn silent() -> Vmm {
-    Vmm::Silent { since_ms: NOW - 1000, handed_to: 0 }
+    Vmm::Unresponsive { since_ms: NOW - 1000, handed_to: 0 }
 }
 
 // --- what is wanted --------------------------------------------------------------------------
 
-fn assigned(epoch: u64, role: Role) -> Wanted {
+fn assigned(epoch: u64, role: Role) -> DesiredDomain {
     let spec = DomainSpec::default();
     let name = "domains/web".into();
-    Wanted::Assigned(Box::new(Assigned {
+    DesiredDomain::Assigned(Box::new(DomainAssignment {
         name,
         epoch,
         spec,
@@ -106,16 +105,16 @@ fn owner(running: bool) -> Owner {
     }
 }
 
-fn run(epoch: u64) -> Wanted {
+fn run(epoch: u64) -> DesiredDomain {
     assigned(epoch, Role::Owner(owner(true)))
 }
 
-fn stop(epoch: u64) -> Wanted {
+fn stop(epoch: u64) -> DesiredDomain {
     assigned(epoch, Role::Owner(owner(false)))
 }
 
-fn with_memory(mut wanted: Wanted) -> Wanted {
-    if let Wanted::Assigned(assigned) = &mut wanted {
+fn with_memory(mut desired: DesiredDomain) -> DesiredDomain {
+    if let DesiredDomain::Assigned(assigned) = &mut desired {
         let (volume, pool, serial) = (MEMORY.into(), "main".into(), String::new());
         let limits = DiskLimits::default();
         assigned.memory = Some(Disk {
@@ -129,19 +128,19 @@ fn with_memory(mut wanted: Wanted) -> Wanted {
             xen_device: String::new(),
         });
     }
-    wanted
+    desired
 }
 
-fn save(epoch: u64) -> Wanted {
+fn save(epoch: u64) -> DesiredDomain {
     let owner = Owner { power: Power::Saved, ..owner(true) };
     with_memory(assigned(epoch, Role::Owner(owner)))
 }
 
-fn start_again(generation: u64) -> Wanted {
+fn start_again(generation: u64) -> DesiredDomain {
     assigned(5, Role::Owner(Owner { start_generation: generation, ..owner(true) }))
 }
 
-fn send(cancel: bool) -> Wanted {
+fn send(cancel: bool) -> DesiredDomain {
     let outgoing = Outgoing {
         migration_id: M.into(),
         address: "10.0.0.2:1".into(),
@@ -153,58 +152,62 @@ fn send(cancel: bool) -> Wanted {
     assigned(5, Role::Owner(Owner { outgoing: Some(outgoing), ..owner(true) }))
 }
 
-fn receive(epoch: u64) -> Wanted {
+fn receive(epoch: u64) -> DesiredDomain {
     assigned(epoch, Role::Incoming { migration_id: M.into(), token: "t".into() })
 }
 
-fn on_crash(mut wanted: Wanted, policy: RestartPolicy) -> Wanted {
-    if let Wanted::Assigned(assigned) = &mut wanted {
+fn on_crash(mut desired: DesiredDomain, policy: RestartPolicy) -> DesiredDomain {
+    if let DesiredDomain::Assigned(assigned) = &mut desired {
         assigned.spec.on_crash = policy.into();
     }
-    wanted
+    desired
 }
 
-fn on_reboot(mut wanted: Wanted, policy: RestartPolicy) -> Wanted {
-    if let Wanted::Assigned(assigned) = &mut wanted {
+fn on_reboot(mut desired: DesiredDomain, policy: RestartPolicy) -> DesiredDomain {
+    if let DesiredDomain::Assigned(assigned) = &mut desired {
         assigned.spec.on_reboot = policy.into();
     }
-    wanted
+    desired
 }
 
 fn history() -> VmmHistory {
-    VmmHistory { ended_ms: NOW, on_reboot: OnReboot::Told { ends: false }, ..VmmHistory::default() }
+    VmmHistory {
+        ended_ms: NOW,
+        on_reboot: OnReboot::Configured { ends: false },
+        ..VmmHistory::default()
+    }
 }
 
 fn ask(
     record: impl Into<Option<DomainRecord>>,
     vmm: Vmm,
-    wanted: Wanted,
+    desired: DesiredDomain,
     history: VmmHistory,
 ) -> Action {
-    ask_with(&Disks::Ready, record.into(), &vmm, &wanted, &history)
+    ask_with(&Disks::Ready, record.into(), &vmm, &desired, &history)
 }
 
 fn ask_with(
     disks: &Disks,
     record: Option<DomainRecord>,
     vmm: &Vmm,
-    wanted: &Wanted,
+    desired: &DesiredDomain,
     history: &VmmHistory,
 ) -> Action {
-    decide(Facts { disks, ..facts(record.as_ref(), vmm, wanted, history) })
+    decide(Facts { disks, ..facts(record.as_ref(), vmm, desired, history) })
 }
 
 /// Of a domain all of whose disks are here and are as its VMM has them.
 fn facts<'a>(
     record: Option<&'a DomainRecord>,
     vmm: &'a Vmm,
-    wanted: &'a Wanted,
+    desired: &'a DesiredDomain,
     history: &'a VmmHistory,
 ) -> Facts<'a> {
     Facts {
         record,
         vmm,
-        wanted,
+        desired,
         history,
         disks: &Disks::Ready,
         memory: &Disks::Ready,
@@ -214,11 +217,11 @@ fn facts<'a>(
     }
 }
 
-type Row = (&'static str, Option<DomainRecord>, Vmm, Wanted, Action);
+type Row = (&'static str, Option<DomainRecord>, Vmm, DesiredDomain, Action);
 
 fn check(rows: Vec<Row>) {
-    for (what, record, vmm, wanted, expected) in rows {
-        assert_eq!(ask(record, vmm, wanted, history()), expected, "{what}");
+    for (what, record, vmm, desired, expected) in rows {
+        assert_eq!(ask(record, vmm, desired, history()), expected, "{what}");
     }
 }
 
@@ -392,7 +395,7 @@ fn migrations_take_their_steps_once() {
         ("handed over, given back", Some(ran()), live(HandedOver), run(7), TakeOver),
         ("handed over, given back stopped", Some(ran()), live(HandedOver), stop(7), Quit),
         ("handed over, started anew", Some(ran()), live(HandedOver), anew, Quit),
-        ("handed over, not listed", Some(ran()), live(HandedOver), Wanted::Absent, Quit),
+        ("handed over, not listed", Some(ran()), live(HandedOver), DesiredDomain::Absent, Quit),
         ("handed over and gone", Some(handed_over()), Vmm::Gone, run(5), Nothing),
         (
             "handed over and gone, the other's epoch",
@@ -420,7 +423,10 @@ fn migrations_take_their_steps_once() {
             Some(ran()),
             live(Running),
             receive(6),
-            Refuse("the domain runs here under epoch 5: it cannot come in".into()),
+            Refuse(
+                "cannot receive the migration: the domain already runs on this node with epoch 5"
+                    .into(),
+            ),
         ),
         ("tried and ended", Some(tried.clone()), Vmm::Gone, receive(5), Nothing),
         ("tried, interrupted", Some(interrupted), Vmm::Gone, receive(5), StartIncoming),
@@ -454,7 +460,7 @@ fn a_domain_starts_when_its_disks_are_here() {
         ("handed over", Some(handed_over()), Vmm::Gone, run(6), Nothing),
         ("handed over, given back", Some(handed_over()), Vmm::Gone, run(7), AwaitDisks),
         ("to stop", None, Vmm::Gone, stop(5), RecordAssignment),
-        ("no longer wanted", Some(record()), Vmm::Gone, Wanted::Absent, Remove),
+        ("no longer wanted", Some(record()), Vmm::Gone, DesiredDomain::Absent, Remove),
         ("runs", Some(ran()), live(Running), run(5), Nothing),
         ("runs, to stop", Some(ran()), live(Running), stop(5), PowerButton),
         ("to receive", None, Vmm::Gone, receive(5), AwaitDisks),
@@ -462,8 +468,8 @@ fn a_domain_starts_when_its_disks_are_here() {
         ("waits for its guest", Some(waits(M)), live(Incoming), receive(5), PrepareIncoming),
     ];
     for disks in [Disks::Waiting("copying".into()), Disks::Failed("gone".into())] {
-        for (what, record, vmm, wanted, expected) in &rows {
-            let action = ask_with(&disks, record.clone(), vmm, wanted, &history());
+        for (what, record, vmm, desired, expected) in &rows {
+            let action = ask_with(&disks, record.clone(), vmm, desired, &history());
             assert_eq!(action, *expected, "{what}, {disks:?}");
         }
     }
@@ -477,31 +483,31 @@ fn without_a_desired_nothing_ends_and_without_a_place_in_it_all_does() {
     use Action::*;
     use VmmState::*;
     for vmm in [live(Running), live(Incoming), live(HandedOver), silent()] {
-        assert_eq!(ask(ran(), vmm, Wanted::Unknown, history()), Nothing);
+        assert_eq!(ask(ran(), vmm, DesiredDomain::Unknown, history()), Nothing);
     }
     check(vec![
-        ("unknown, gone", Some(ran()), Vmm::Gone, Wanted::Unknown, RecordEnd),
+        ("unknown, gone", Some(ran()), Vmm::Gone, DesiredDomain::Unknown, RecordEnd),
         (
             "unknown, ended",
             Some(ended(EndReason::HostRebooted)),
             Vmm::Gone,
-            Wanted::Unknown,
+            DesiredDomain::Unknown,
             Nothing,
         ),
         (
             "unclear",
             Some(ran()),
             live(Running),
-            Wanted::Unclear("why".into()),
+            DesiredDomain::Invalid("why".into()),
             Refuse("why".into()),
         ),
-        ("absent, runs", Some(ran()), live(Running), Wanted::Absent, Quit),
-        ("absent, hangs", Some(ran()), silent(), Wanted::Absent, WaitUntil(NOW + 9000)),
-        ("absent, waits", Some(waits(M)), live(Incoming), Wanted::Absent, Quit),
-        ("absent, ended", Some(ended(EndReason::Crash)), Vmm::Gone, Wanted::Absent, Remove),
-        ("absent, handed over", Some(handed_over()), Vmm::Gone, Wanted::Absent, Remove),
-        ("absent, nothing known", None, Vmm::Gone, Wanted::Absent, Remove),
-        ("absent, without a record", None, live(Running), Wanted::Absent, Quit),
+        ("absent, runs", Some(ran()), live(Running), DesiredDomain::Absent, Quit),
+        ("absent, hangs", Some(ran()), silent(), DesiredDomain::Absent, WaitUntil(NOW + 9000)),
+        ("absent, waits", Some(waits(M)), live(Incoming), DesiredDomain::Absent, Quit),
+        ("absent, ended", Some(ended(EndReason::Crash)), Vmm::Gone, DesiredDomain::Absent, Remove),
+        ("absent, handed over", Some(handed_over()), Vmm::Gone, DesiredDomain::Absent, Remove),
+        ("absent, nothing known", None, Vmm::Gone, DesiredDomain::Absent, Remove),
+        ("absent, without a record", None, live(Running), DesiredDomain::Absent, Quit),
     ]);
 }
 
@@ -531,23 +537,23 @@ fn stopping_goes_from_the_button_to_the_kill() {
 
 #[test]
 fn a_stop_cancels_a_migration_first_and_once() {
-    let mut wanted = send(false);
-    if let Wanted::Assigned(assigned) = &mut wanted
+    let mut desired = send(false);
+    if let DesiredDomain::Assigned(assigned) = &mut desired
         && let Role::Owner(owner) = &mut assigned.role
     {
         owner.power = Power::Stopped;
     }
     let copying =
         || migrating(VmmState::Running, MigrationRole::Source, MigrationProgress::Copying);
-    assert_eq!(ask(ran(), copying(), wanted.clone(), history()), Action::CancelMigration);
+    assert_eq!(ask(ran(), copying(), desired.clone(), history()), Action::CancelMigration);
     let told = VmmHistory { cancelled: Some(M.into()), ..history() };
     assert_eq!(ask(ran(), copying(), send(true), told.clone()), Action::Nothing);
-    assert_eq!(ask(ran(), copying(), wanted, told), Action::PowerButton);
+    assert_eq!(ask(ran(), copying(), desired, told), Action::PowerButton);
 }
 
 #[test]
 fn what_hangs_at_its_start_is_ended_and_what_has_run_is_not() {
-    let long_ago = || Vmm::Silent { since_ms: NOW - 60_000, handed_to: 0 };
+    let long_ago = || Vmm::Unresponsive { since_ms: NOW - 60_000, handed_to: 0 };
     assert_eq!(ask(waits(M), long_ago(), receive(5), history()), Action::Kill);
     assert_eq!(ask(waits(M), long_ago(), run(5), history()), Action::Kill);
     let killed = VmmHistory { killed: true, ..history() };

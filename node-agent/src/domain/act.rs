@@ -1,5 +1,5 @@
-//! Carrying out one [`Action`]. Each writes down first what must not be forgotten, and can be done
-//! again from its beginning after a crash at any point.
+//! Executes one [`Action`]. Each action persists its intent first and is idempotent, so it can be
+//! repeated after a crash at any point.
 //!
 //! The longer ones have files of their own: [`start`](super::start), [`stop`](super::stop),
 //! [`migrate`](super::migrate), [`disks`](super::disks), [`save`](super::save).
@@ -7,13 +7,13 @@
 use super::Domain;
 use super::client::VmmClient;
 use crate::decide::Action;
+use crate::desired::{DomainAssignment, Role};
 use crate::error::Error;
 use crate::records::DomainRecord;
-use crate::wanted::{Assigned, Role};
 
 impl Domain {
     pub(super) async fn act(&mut self, action: Action) -> Result<(), Error> {
-        tracing::debug!(uid = self.uid, ?action, "carries out an action");
+        tracing::debug!(uid = self.uid, ?action, "executing action");
         match action {
             Action::Nothing | Action::WaitUntil(_) | Action::Refuse(_) => Ok(()),
             Action::RecordAssignment => self.record_assignment().await,
@@ -37,16 +37,16 @@ impl Domain {
     }
 
     /// The assignment; [`decide`](crate::decide::decide) asks for most actions only with one.
-    pub(super) fn assigned(&self) -> Result<Assigned, Error> {
-        self.wanted.assigned().cloned().ok_or(Error::Ended("assignment"))
+    pub(super) fn assigned(&self) -> Result<DomainAssignment, Error> {
+        self.desired.assigned().cloned().ok_or(Error::Ended("assignment"))
     }
 
     pub(super) fn client(&self) -> Result<VmmClient, Error> {
-        self.vmm.client().ok_or_else(|| Error::Domain("the VMM does not answer".into()))
+        self.vmm.client().ok_or_else(|| Error::Domain("the VMM is not responding".into()))
     }
 
     /// The record as the assignment changes it, before anything is done under that.
-    pub(super) fn record_for(&self, assigned: &Assigned) -> DomainRecord {
+    pub(super) fn record_for(&self, assigned: &DomainAssignment) -> DomainRecord {
         let mut record = self.record.clone().unwrap_or_default();
         record.uid.clone_from(&self.uid);
         record.name.clone_from(&assigned.name);
@@ -63,9 +63,9 @@ impl Domain {
         self.save(record).await
     }
 
-    /// Writes the record of a domain that starts when its disks are there. The end of its last VMM is
-    /// history then, and so is an earlier hand-over: the assignment's epoch is greater than the one
-    /// that the domain was handed over to.
+    /// Writes the record of a domain that starts when its disks are there. The end of its last VMM
+    /// is history then, and so is an earlier hand-over: the assignment's epoch is greater than the
+    /// one that the domain was handed over to.
     async fn await_disks(&mut self) -> Result<(), Error> {
         let assigned = self.assigned()?;
         let mut record = self.record_for(&assigned);
@@ -74,7 +74,7 @@ impl Domain {
         self.save(record).await
     }
 
-    /// Asks the VMM for its status, and writes down what is new in it.
+    /// Fetches the VMM's status and persists any changes.
     pub(super) async fn refresh(&mut self, client: &mut VmmClient) -> Result<(), Error> {
         let status = client.status().await?;
         self.vmm.set_status(status);

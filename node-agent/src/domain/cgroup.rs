@@ -1,14 +1,15 @@
-//! Limits on what a VMM takes of the host: memory, threads and CPU time. Each has a control group of its own below that of
-//! the agent's unit, which systemd delegates:
+//! Limits each VMM's memory, threads and CPU share. Each VMM has its own cgroup below that of the
+//! agent's unit, which systemd delegates:
 //!
 //! ```text
 //! drover-agent.service/agent        the agent (`DelegateSubgroup=`)
-//!                     /earlier      VMMs that agents before had started in the unit's own group
+//!                     /earlier      VMMs that older agents started in the unit's own cgroup
 //!                     /vmm-<uid>    one VMM, which outlives the agent there
 //! ```
 //!
-//! Where CPU time is short, domains share it by their vCPUs, however many threads a VMM starts and whatever their nice
-//! values. Disk I/O has its limits in the VMM: the kernel's would also slow down the copies of a migration.
+//! Under CPU contention, domains get CPU time in proportion to their vCPUs, regardless of a VMM's
+//! thread count and nice values. Disk I/O is limited in the VMM instead, because a cgroup limit
+//! would also throttle a migration's disk copies.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -18,28 +19,30 @@ use std::sync::OnceLock;
 use drover_proto::v1::Finding;
 
 use super::Domain;
-use crate::wanted::Role;
+use crate::desired::Role;
 
 const ROOT: &str = "/sys/fs/cgroup";
 /// The agent's own group, as the unit has it.
 const AGENT: &str = "agent";
 const EARLIER: &str = "earlier";
-/// Beside the guest's memory, the cache of its disks counts. A guest with little memory may have large disks.
+/// Allowance for the page cache, which counts towards the limit. A small guest may have large
+/// disks.
 const MEMORY_MORE_BYTES: u64 = 1 << 30;
 /// A VMM has a thread for each vCPU and device, and the kernel up to 16 for the ring of each disk.
 const THREADS_MAX: u64 = 2048;
 
-/// `cpu.weight` of one vCPU: the kernel's default for a group, which the agent has. Its largest is 10,000.
+/// `cpu.weight` of one vCPU: the kernel's default for a group, which the agent has. Its largest is
+/// 10,000.
 const VCPU_WEIGHT: u32 = 100;
 const WEIGHT_MAX: u32 = 10_000;
-/// A domain that arrives weighs so many times more: its guest is paused until the last pages are taken in, and has to
-/// catch up then.
+/// Weight multiplier during an incoming migration: the guest is paused until the last pages are
+/// received, and must then catch up.
 const ARRIVAL_FACTOR: u32 = 4;
 
 impl Domain {
     /// Gives the domain's VMM its share of CPU time, when that has changed.
     pub(super) fn share_cpu(&mut self) {
-        let (Some(assigned), Some(pid)) = (self.wanted.assigned(), self.vmm.pid()) else { return };
+        let (Some(assigned), Some(pid)) = (self.desired.assigned(), self.vmm.pid()) else { return };
         let factor =
             if matches!(assigned.role, Role::Incoming { .. }) { ARRIVAL_FACTOR } else { 1 };
         let weight = assigned.spec.vcpus.saturating_mul(VCPU_WEIGHT * factor).min(WEIGHT_MAX);
@@ -50,8 +53,9 @@ impl Domain {
         if let Err(error) =
             fs::write(group_in(unit, &self.uid).join("cpu.weight"), weight.to_string())
         {
-            // An earlier agent has started it outside of a group, or the unit has no such controller.
-            tracing::debug!(uid = self.uid, %error, "a VMM has no share of CPU time of its own");
+            // An earlier agent has started it outside of a group, or the unit has no such
+            // controller.
+            tracing::debug!(uid = self.uid, %error, "cannot set the VMM's CPU weight");
         }
     }
 }
@@ -65,7 +69,7 @@ pub(crate) fn finding() -> Finding {
     }
 }
 
-/// The unit's group, in which those of VMMs can be made; says once why not.
+/// The unit's cgroup, ready for child cgroups. Logs once if it is unavailable.
 fn prepared_unit() -> Option<&'static Path> {
     static UNIT: OnceLock<Option<PathBuf>> = OnceLock::new();
     let unit = UNIT.get_or_init(|| match delegated() {
@@ -73,8 +77,8 @@ fn prepared_unit() -> Option<&'static Path> {
         Err(error) => {
             tracing::warn!(
                 %error,
-                "VMMs run without limits on memory and threads: the agent's unit needs Delegate=cpu memory pids \
-                 and DelegateSubgroup=agent, which systemd knows since version 254"
+                "VMMs run without limits on memory and threads: the agent's unit needs \
+                 Delegate=cpu memory pids and DelegateSubgroup=agent (systemd 254 or later)"
             );
             None
         }
@@ -95,7 +99,7 @@ pub(super) fn make(domain_uid: &str, memory_bytes: u64) -> Option<File> {
     match make() {
         Ok(processes) => Some(processes),
         Err(error) => {
-            tracing::warn!(group = %group.display(), %error, "a VMM runs without limits");
+            tracing::warn!(group = %group.display(), %error, "cannot create the cgroup; the VMM runs without limits");
             None
         }
     }
@@ -131,7 +135,7 @@ fn delegated() -> io::Result<PathBuf> {
     }
     fs::write(unit.join("cgroup.subtree_control"), "+memory +pids")?;
     if let Err(error) = fs::write(unit.join("cgroup.subtree_control"), "+cpu") {
-        tracing::warn!(%error, "VMMs have no shares of CPU time: the agent's unit needs Delegate=cpu memory pids");
+        tracing::warn!(%error, "cannot enable CPU weights for VMMs: the agent's unit needs Delegate=cpu memory pids");
     } else if let Ok(earlier) = fs::read_to_string(unit.join(EARLIER).join("cgroup.procs")) {
         // These VMMs are one group, which must not weigh as little as one of them.
         let weight = (earlier.lines().count() as u32 * VCPU_WEIGHT).clamp(VCPU_WEIGHT, WEIGHT_MAX);
@@ -146,7 +150,7 @@ fn unit() -> io::Result<PathBuf> {
     above_agent(&groups).ok_or_else(|| {
         io::Error::new(
             io::ErrorKind::NotFound,
-            "the agent is in no group of its own below its unit's",
+            "the agent is not in the `agent` child cgroup of its unit",
         )
     })
 }

@@ -1,4 +1,4 @@
-//! The VMM's API on its socket. Every call has a deadline.
+//! Client for the VMM's API on its Unix socket. Every call has a deadline.
 
 use std::future::Future;
 use std::path::{Path, PathBuf};
@@ -11,16 +11,16 @@ use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
 use tonic::transport::{Channel, Endpoint};
 
+use crate::desired::Disk;
 use crate::error::Error;
-use crate::wanted::Disk;
 
-/// How long a VMM may take to answer a call.
+/// Timeout of an ordinary call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long it may take to write a guest's memory to a volume: 512 GiB at 150 MiB/s.
+/// Timeout for saving guest memory: 512 GiB at 150 MiB/s.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(3600);
-/// How long one call waits for a guest to release a disk; the guest is asked again later.
+/// Wait for the guest to release a disk in one call; the request is repeated later.
 const DETACH_WAIT: Duration = Duration::from_secs(1);
-/// How long connecting to its socket may take.
+/// Timeout for connecting to the socket.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A connection to one VMM.
@@ -47,7 +47,7 @@ pub(crate) async fn channel(socket: &Path) -> Result<Channel, Error> {
         .connect_with_connector(connector)
         .await
         .map_err(|err| Error::Process {
-            action: "reach its socket",
+            action: "connect to its socket",
             source: std::io::Error::other(err),
         })
 }
@@ -80,8 +80,7 @@ impl VmmClient {
         call("SetDiskLimits", self.inner.set_disk_limits(request)).await.map(drop)
     }
 
-    /// Tells the VMM, and it the guest, that a disk's volume has grown; answers the disk's size
-    /// before and now.
+    /// Notifies the VMM and the guest that a volume has grown. Returns the old and new size.
     pub(crate) async fn grow_disk(&mut self, serial: &str) -> Result<(u64, u64), Error> {
         let request = pb::GrowDiskRequest { disk: disk(serial) };
         let grown = call("GrowDisk", self.inner.grow_disk(request)).await?;
@@ -112,7 +111,7 @@ impl VmmClient {
         call("AttachDisk", self.inner.attach_disk(request)).await
     }
 
-    /// Asks the guest to release a disk, and returns soon: the VMM's status says whether it has.
+    /// Asks the guest to release a disk and waits briefly. The VMM's status shows the result.
     pub(crate) async fn detach_disk(&mut self, serial: &str) -> Result<(), Error> {
         let timeout = prost_types::Duration::try_from(DETACH_WAIT).ok();
         let request = pb::DetachDiskRequest { serial: serial.to_owned(), timeout };
@@ -124,14 +123,14 @@ impl VmmClient {
         }
     }
 
-    /// Calls the agent inside the guest with one command, and answers its result as JSON. `timeout` is
+    /// Calls the guest agent with one command, and returns its result as JSON. `timeout` is
     /// the guest's, and must be shorter than [`CALL_TIMEOUT`].
     pub(crate) async fn guest_agent_call(
         &mut self,
         command: String,
         timeout: Duration,
     ) -> Result<String, Error> {
-        // The VMM gets the time to say that the guest's agent is silent.
+        // Leave the VMM time to report the guest agent's timeout.
         let wait = CALL_TIMEOUT.max(timeout + Duration::from_secs(2));
         let timeout = prost_types::Duration::try_from(timeout).ok();
         let request = pb::GuestAgentCallRequest { command, timeout };
@@ -139,7 +138,8 @@ impl VmmClient {
         Ok(answer.result)
     }
 
-    /// Returns when the guest is saved and its VMM ends. A second call meanwhile waits for the same.
+    /// Returns when the guest is saved and its VMM ends. A second call meanwhile waits for the
+    /// same.
     pub(crate) async fn save(&mut self, path: &Path) -> Result<pb::VmmStatus, Error> {
         let request = pb::SaveRequest { path: path.display().to_string() };
         call_for(SAVE_TIMEOUT, "Save", self.inner.save(request)).await
@@ -213,7 +213,7 @@ async fn call_for<T>(
     }
 }
 
-/// Whether the VMM has refused a call for good: to repeat it would change nothing.
+/// Whether the VMM has rejected a call permanently, so that a retry is pointless.
 pub(crate) fn is_refusal(error: &Error) -> bool {
     use tonic::Code;
     match error {

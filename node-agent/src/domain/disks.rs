@@ -1,18 +1,18 @@
-//! Disks of a running domain: they come, go, grow, and get other limits. Nothing of that is written
-//! down: the assignment says which disks the VMM shall have, and the VMM's status which it has.
+//! Attaches, detaches, grows and throttles the disks of a running domain. Nothing is persisted: the
+//! assignment holds the desired disks and the VMM's status the actual ones.
 
 use drover_proto::vmm::v1::VmmStatus;
 
 use super::Domain;
+use crate::desired::disk_name;
 use crate::error::{Error, blocking};
 
 impl Domain {
-    /// Tells the VMM which limits and sizes of its disks are new. What it was told before an error,
-    /// it is told again.
+    /// Sends changed disk limits and sizes to the VMM. After an error all of them are sent again.
     pub(super) async fn update_disks(&mut self) -> Result<(), Error> {
         let mut client = self.client()?;
         let disks = self.live_disks.clone();
-        let told = self.history.told_disks.take().unwrap_or_default();
+        let told = self.history.applied_disks.take().unwrap_or_default();
         let assigned = self.assigned()?;
         let variables = assigned.disks.iter().filter(|disk| disk.uefi_variables);
         let variables: Vec<&String> = variables.map(|disk| &disk.serial).collect();
@@ -23,7 +23,7 @@ impl Domain {
                     uid = self.uid,
                     serial = disk.serial,
                     limits = ?disk.limits,
-                    "tells the VMM the limits of a disk"
+                    "updating disk limits"
                 );
                 client.set_disk_limits(&disk.serial, disk.limits).await?;
             }
@@ -35,13 +35,13 @@ impl Domain {
                         uid = self.uid,
                         serial = disk.serial,
                         bytes,
-                        "the guest was told that a disk has grown"
+                        "notified the guest of the new disk size"
                     );
                     self.grow_filesystem(client.clone(), &disk.serial, bytes);
                 }
             }
         }
-        self.history.told_disks = Some(disks);
+        self.history.applied_disks = Some(disks);
         Ok(())
     }
 
@@ -55,9 +55,10 @@ impl Domain {
         // No guest begins to write to disks that are being read.
         let _lock = context.quiescer.try_lock(&self.uid)?;
         let (storage, its) = (self.storage.clone(), disk.clone());
+        let name = disk_name(index, assigned.rescue);
         let activated = blocking(move || {
             let activated = storage.activate(&its.pool, &its.volume);
-            activated.map_err(|error| Error::Domain(format!("disk {}: {error}", index + 1)))
+            activated.map_err(|error| Error::Domain(format!("{name}: {error}")))
         });
         let attached = match activated.await {
             Ok(path) => match self.show_volume(&path).await {
@@ -75,7 +76,7 @@ impl Domain {
     /// Asks the guest to release a disk.
     pub(super) async fn detach_disk(&mut self, serial: &str) -> Result<(), Error> {
         let mut client = self.client()?;
-        tracing::info!(uid = self.uid, serial, "asks the guest to release a disk");
+        tracing::info!(uid = self.uid, serial, "requesting disk removal from the guest");
         let asked = client.detach_disk(serial).await;
         self.history.detach_ms = Some(self.now_ms());
         let status = match asked {
@@ -85,7 +86,8 @@ impl Domain {
         self.note_disk(status)
     }
 
-    /// Clears the error of an attach or detach that is no longer requested. It would fail the next request.
+    /// Clears the error of an attach or detach that is no longer requested. It would fail the next
+    /// request.
     pub(super) fn forget_disk_error(&mut self) {
         let error = std::mem::take(&mut self.history.disk_error);
         self.failure.take_if(|(text, _)| *text == error);

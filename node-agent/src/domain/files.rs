@@ -1,4 +1,4 @@
-//! The files that the agent and a VMM leave for each other.
+//! Files exchanged between the agent and a VMM: configuration, log, exit and handover records.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
@@ -6,22 +6,22 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use drover_hv::config::{
+use drover_proto::v1::{Firmware, GuestSystem, Platform};
+use drover_vmm_api::config::{
     BootDiskConfig, DiskConfig, DiskLimits, DomainConfig, FirmwareConfig, InterfaceConfig,
     OnReboot, UefiConfig,
 };
-use drover_proto::v1::{Firmware, GuestSystem, Platform};
 use serde::Deserialize;
 
 use crate::decide::SEED_SERIAL;
+use crate::desired::{Disk, DomainAssignment, Role, disk_name};
 use crate::error::Error;
 use crate::records::{DomainFiles, EndReason, Handover};
-use crate::wanted::{Assigned, Disk, Role};
 
-/// A VMM's log is cut when it is longer; so much is kept.
+/// A VMM's log is rotated above the first size, and its tail of the second size is kept.
 const LOG_BYTES_MAX: u64 = 1 << 20;
 const LOG_BYTES_KEPT: u64 = 128 << 10;
-/// No honest file of a VMM is longer.
+/// Size limit for JSON files written by a VMM.
 const JSON_BYTES_MAX: u64 = 64 << 10;
 
 /// `exit.json`, which the VMM writes as its last act: why it ended.
@@ -31,12 +31,11 @@ pub(crate) struct ExitFile {
     #[serde(default)]
     pub(crate) detail: String,
     #[serde(default)]
-    pub(crate) usage: Option<drover_hv::machine::exit::FinalUsage>,
+    pub(crate) usage: Option<drover_vmm_api::exit::FinalUsage>,
 }
 
 impl ExitFile {
-    /// Reads it; `None` when there is none, or none that can be read: then the process ended
-    /// before it could say why.
+    /// Reads the exit record; `None` if the process died without writing a valid one.
     pub(crate) fn read(files: &DomainFiles) -> Option<Self> {
         files.exits().iter().find_map(|path| read_json(path))
     }
@@ -69,19 +68,19 @@ pub(crate) fn read_handover(files: &DomainFiles) -> Result<Option<Handover>, Err
     Ok(None)
 }
 
-/// Reads a file that a VMM has written. A VMM that a guest has broken may have left a link to a file of the
-/// host, a pipe without a writer, or a file without an end.
+/// Reads a file written by a VMM. A compromised VMM may have left a symlink to a host file, a FIFO
+/// or an oversized file.
 fn read_by_vmm(path: &Path) -> io::Result<Vec<u8>> {
     let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
     let file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
     let invalid = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, reason);
     if !file.metadata()?.is_file() {
-        return Err(invalid("is no regular file"));
+        return Err(invalid("not a regular file"));
     }
     let mut bytes = Vec::new();
     file.take(JSON_BYTES_MAX + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > JSON_BYTES_MAX {
-        return Err(invalid("is too long"));
+        return Err(invalid("the file is too large"));
     }
     Ok(bytes)
 }
@@ -90,7 +89,7 @@ fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Option<T> {
     let bytes = match read_by_vmm(path) {
         Err(err) if err.kind() == io::ErrorKind::NotFound => return None,
         Err(err) => {
-            tracing::warn!(path = %path.display(), %err, "cannot be read");
+            tracing::warn!(path = %path.display(), %err, "cannot read VMM file");
             return None;
         }
         Ok(bytes) => bytes,
@@ -98,7 +97,7 @@ fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Option<T> {
     match serde_json::from_slice(&bytes) {
         Ok(value) => Some(value),
         Err(err) => {
-            tracing::warn!(path = %path.display(), %err, "cannot be read");
+            tracing::warn!(path = %path.display(), %err, "cannot parse VMM file");
             None
         }
     }
@@ -106,10 +105,10 @@ fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Option<T> {
 
 /// The paths at which a domain's volumes can be opened.
 #[derive(Debug)]
-pub(crate) struct Opened {
+pub(crate) struct VolumePaths {
     /// Its disks, in their order.
     pub(crate) disks: Vec<PathBuf>,
-    /// The saved memory that it goes on from.
+    /// The saved state to restore from.
     pub(crate) memory: Option<PathBuf>,
     /// Pools that other nodes share, and in which they find the same volumes.
     pub(crate) shared_pools: BTreeSet<String>,
@@ -130,12 +129,13 @@ pub(crate) fn has_uefi() -> bool {
     UEFI.iter().all(|path| Path::new(path).is_file())
 }
 
-/// The VMM's configuration. `seed` is the disk that cloud-init in the guest reads, and the last one.
+/// The VMM's configuration. `seed` is the disk that cloud-init in the guest reads, and the last
+/// one.
 pub(crate) fn domain_config(
     uid: &str,
-    assigned: &Assigned,
+    assigned: &DomainAssignment,
     taps: &[String],
-    opened: &Opened,
+    opened: &VolumePaths,
     seed: Option<&Path>,
 ) -> Result<DomainConfig, Error> {
     let disks = &opened.disks;
@@ -154,8 +154,8 @@ pub(crate) fn domain_config(
         slot: disk.slot,
         xen_device: disk.xen_device.clone(),
         shared: opened.shared_pools.contains(&disk.pool),
-        // A destination's volume was made for this very migration. A shared one was not, and has its
-        // data.
+        // A destination's volume was made for this very migration. A shared one was not, and has
+        // its data.
         zeroed: matches!(assigned.role, Role::Incoming { .. })
             && !opened.shared_pools.contains(&disk.pool),
         limits: DiskLimits {
@@ -186,8 +186,8 @@ pub(crate) fn domain_config(
         }
         (true, None) => {
             return Err(Error::Domain(
-                "boot.kernel: is empty, and the domain has no disk to boot from; give it a \
-                 disk, or the path of a kernel on the node"
+                "boot.kernel: not set, and the domain has no boot disk; attach a disk or specify \
+                 the path of a kernel on the node"
                     .into(),
             ));
         }
@@ -237,16 +237,16 @@ pub(crate) fn domain_config(
     Ok(config)
 }
 
-/// Replaces the paths of the domain's disks in a text by "disk 1" and so on.
-pub(crate) fn name_disks(text: String, config: &Path) -> String {
+/// Replaces volume paths in a message by the disk names that users know.
+///
+/// `serials` lists the disks of the domain's specification. It takes precedence over the order in
+/// the configuration, which omits the UEFI variable store.
+pub(crate) fn name_disks(text: String, config: &Path, serials: &[String]) -> String {
     if !text.contains('/') {
         return text;
     }
     let Some(config) = read_json::<DomainConfig>(config) else { return text };
-    let rescue = config.boot_disk.as_ref().filter(|disk| disk.own_root);
-    let is_rescue = |disk: &DiskConfig| rescue.is_some_and(|rescue| rescue.path == disk.path);
-    // The domain's own disks have the same numbers while it is rescued.
-    let first = if rescue.is_some() { 0 } else { 1 };
+    let rescue = config.boot_disk.as_ref().is_some_and(|disk| disk.own_root);
     let mut disks: Vec<_> = config.disks.iter().enumerate().collect();
     // A path may be the beginning of another.
     disks.sort_by_key(|(_, disk)| std::cmp::Reverse(disk.path.as_os_str().len()));
@@ -255,10 +255,10 @@ pub(crate) fn name_disks(text: String, config: &Path) -> String {
         None => text,
     };
     disks.into_iter().fold(text, |text, (index, disk)| {
-        let name = match disk.serial.as_str() {
-            SEED_SERIAL => "the seed".to_owned(),
-            _ if is_rescue(disk) => "the rescue disk".to_owned(),
-            _ => format!("disk {}", index + first),
+        let name = match serials.iter().position(|serial| *serial == disk.serial) {
+            Some(position) => disk_name(position, false),
+            None if disk.serial == SEED_SERIAL => "the cloud-init disk".to_owned(),
+            None => disk_name(index, rescue),
         };
         text.replace(&disk.path.display().to_string(), &name)
     })
@@ -282,8 +282,8 @@ fn check_boot_file(field: &str, path: &Path, node: &str) -> Result<(), Error> {
     match fs::metadata(path) {
         Err(err) if err.kind() == io::ErrorKind::NotFound => say("no such file".into()),
         Err(err) => say(format!("{err},")),
-        Ok(meta) if !meta.is_file() => say("is no regular file".into()),
-        Ok(meta) if meta.len() == 0 => say("is an empty file".into()),
+        Ok(meta) if !meta.is_file() => say("not a regular file".into()),
+        Ok(meta) if meta.len() == 0 => say("empty file".into()),
         Ok(_) => match File::open(path) {
             Ok(_) => Ok(()),
             Err(err) => say(format!("{err},")),
@@ -297,7 +297,7 @@ pub(crate) fn write_config(path: &Path, config: &DomainConfig) -> Result<(), Err
         .map_err(|err| Error::Record { path: path.to_owned(), reason: err.to_string() })?;
     let temporary = path.with_extension("json.new");
     fs::write(&temporary, json).map_err(|err| Error::io("write", &temporary, err))?;
-    fs::rename(&temporary, path).map_err(|err| Error::io("rename to", path, err))
+    fs::rename(&temporary, path).map_err(|err| Error::io("replace", path, err))
 }
 
 /// Opens a VMM's log to append: so it can be cut while the VMM has it open.
@@ -324,7 +324,7 @@ pub(crate) fn bound_log(path: &Path) -> Result<(), Error> {
         File::create(path.with_extension("log.1"))?.write_all(&kept)?;
         log.set_len(0)
     };
-    cut().map_err(|err| Error::io("cut", path, err))
+    cut().map_err(|err| Error::io("rotate", path, err))
 }
 
 /// The last line of the log that is not empty: for a VMM that left no exit record.
@@ -341,7 +341,7 @@ pub(crate) fn last_log_line(path: &Path) -> Option<String> {
 
 /// Why a VMM ended before the agent could follow it: from its exit record or its log, or else
 /// `otherwise`.
-pub(crate) fn last_words(files: &DomainFiles, otherwise: &str) -> String {
+pub(crate) fn exit_message(files: &DomainFiles, otherwise: &str) -> String {
     let exit = ExitFile::read(files).map(|exit| exit.detail).filter(|d| !d.is_empty());
     exit.or_else(|| last_log_line(&files.log)).unwrap_or_else(|| otherwise.to_owned())
 }
@@ -377,8 +377,8 @@ mod tests {
 
     /// The files of a domain whose VMM has its directory.
     fn files_in(dir: &tempfile::TempDir) -> DomainFiles {
-        let places = crate::records::Places { state: dir.path().into(), run: dir.path().into() };
-        let files = places.domain("4d8e0f0e-6c6f-4d3b-8f1e-0c6f7a9b2d11");
+        let dirs = crate::records::AgentDirs { state: dir.path().into(), run: dir.path().into() };
+        let files = dirs.domain("4d8e0f0e-6c6f-4d3b-8f1e-0c6f7a9b2d11");
         fs::create_dir_all(&files.out).unwrap();
         files
     }
@@ -396,32 +396,34 @@ mod tests {
         fs::remove_file(&path).unwrap();
         let pipe = rustix::fs::Mode::from_raw_mode(0o600);
         rustix::fs::mknodat(rustix::fs::CWD, &path, rustix::fs::FileType::Fifo, pipe, 0).unwrap();
-        assert!(read_handover(&files).unwrap_err().to_string().contains("no regular file"));
+        assert!(read_handover(&files).unwrap_err().to_string().contains("not a regular file"));
         fs::remove_file(&path).unwrap();
         File::create(&path).unwrap().set_len(1 << 40).unwrap();
-        assert!(read_handover(&files).unwrap_err().to_string().contains("too long"));
+        assert!(read_handover(&files).unwrap_err().to_string().contains("too large"));
     }
 
     #[test]
     fn paths_of_disks_become_words() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("config.json");
-        let say = |text: &str| name_disks(text.to_owned(), &path);
+        let say = |text: &str| name_disks(text.to_owned(), &path, &[]);
         assert_eq!(say("boot_disk: /dev/vg/a: is empty"), "boot_disk: /dev/vg/a: is empty");
         let json = r#"{"uid":"u","name":"domains/a","epoch":1,"vcpus":1,"memory_bytes":67108864,
             "boot_disk":{"path":"/dev/vg/a"},"disks":[{"path":"/dev/vg/a"},
-            {"path":"/dev/vg/ab"},{"path":"/state/seed.img","serial":"cidata"}]}"#;
+            {"path":"/dev/vg/ab","serial":"ab"},{"path":"/state/seed.img","serial":"cidata"}]}"#;
         fs::write(&path, json).unwrap();
-        assert_eq!(say("boot_disk: /dev/vg/a: is empty"), "boot_disk: disk 1: is empty");
-        assert_eq!(say("/dev/vg/ab: is locked"), "disk 2: is locked");
-        assert_eq!(say("/state/seed.img: is short"), "the seed: is short");
+        assert_eq!(say("boot_disk: /dev/vg/a: is empty"), "boot_disk: disk 0: is empty");
+        assert_eq!(say("/dev/vg/ab: is locked"), "disk 1: is locked");
+        let serials = ["a", "uefi-variables", "ab"].map(str::to_owned);
+        assert_eq!(name_disks("/dev/vg/ab".into(), &path, &serials), "disk 2");
+        assert_eq!(say("/state/seed.img: is short"), "the cloud-init disk: is short");
         fs::write(
             &path,
             json.replace(r#""path":"/dev/vg/a"},"d"#, r#""path":"/dev/vg/a","own_root":true},"d"#),
         )
         .unwrap();
         assert_eq!(say("boot_disk: /dev/vg/a: is empty"), "boot_disk: the rescue disk: is empty");
-        assert_eq!(say("/dev/vg/ab: is locked"), "disk 1: is locked");
+        assert_eq!(say("/dev/vg/ab: is locked"), "disk 0: is locked");
     }
 
     /// "Cannot be read" is not "has not handed over".
@@ -447,7 +449,7 @@ mod tests {
         let missing = dir.path().join("vmlinuz");
         let text = check(&missing).unwrap_err().to_string();
         assert_eq!(text, format!("boot.kernel: {}: no such file on node host1", missing.display()));
-        assert!(check(dir.path()).unwrap_err().to_string().contains("no regular file"));
+        assert!(check(dir.path()).unwrap_err().to_string().contains("not a regular file"));
         fs::write(&missing, "").unwrap();
         assert!(check(&missing).unwrap_err().to_string().contains("empty"));
         fs::write(&missing, "x").unwrap();

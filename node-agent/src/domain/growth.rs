@@ -1,23 +1,23 @@
-//! A disk has grown while its guest runs: the agent inside the guest grows the partition and the
-//! filesystem on it, with the tools that cloud-init uses for that at each boot.
+//! Grows the partition and filesystem after an online disk resize. The QEMU guest agent runs the
+//! same tools that cloud-init uses at boot.
 //!
 //! ```text
-//!  VMM told (GrowDisk) ─► guest sees the size ─► growpart DISK N ─► resize2fs, xfs_growfs or btrfs
+//!  GrowDisk ─► guest sees the size ─► growpart DISK N ─► resize2fs, xfs_growfs or btrfs
 //! ```
 //!
-//! - Only a mounted filesystem on the disk that has grown is touched, and a partition only when it
-//!   is the last one on the disk. What is otherwise so (LVM, encryption, swap at the end) is left to
-//!   the guest's owner, with the reason.
-//! - Arguments of commands are made of parsed values: a guest's text reaches none of them, but for
-//!   the mount point that btrfs needs, which must be plain.
-//! - It is done in the background, in at most [`GROWTH_TIME_MAX`]; the result is in the domain's
-//!   report (`ObservedDisk.growth`). It is not repeated by another process of the node agent.
+//! - Only a mounted filesystem on the resized disk is grown, and only the disk's last partition.
+//!   Other layouts (LVM, encryption, trailing swap) are left to the guest's owner, and the reason
+//!   is reported.
+//! - Command arguments are built from parsed values. The only text taken from the guest is the
+//!   mount point for btrfs, which is restricted to safe characters.
+//! - The work runs in the background for at most [`GROWTH_TIME_MAX`]. Its result is reported in
+//!   `ObservedDisk.growth`. It is not repeated after a restart of the node agent.
 
 use std::time::Duration;
 
-use drover_hv::config::xen_disk_in_slot;
 use drover_proto::v1::Platform;
 use drover_types::XenDisk;
+use drover_vmm_api::config::xen_disk_in_slot;
 use serde::Deserialize;
 use tokio::time::Instant;
 
@@ -27,22 +27,22 @@ use super::guest_agent::{Failure, Filesystem, GuestAgent, Output, failure, print
 use crate::decide::Growth;
 use crate::error::Error;
 
-/// How long it may take in the guest: a large filesystem that is busy needs minutes.
+/// Overall timeout: growing a large, busy filesystem takes minutes.
 const GROWTH_TIME_MAX: Duration = Duration::from_secs(600);
-/// How long the guest's kernel may take to notice its disk's new size.
+/// Timeout for the guest kernel to detect the new disk size.
 const SIZE_TIME_MAX: Duration = Duration::from_secs(10);
-/// The size is looked at this often.
+/// Polling interval for the disk size.
 const SIZE_INTERVAL: Duration = Duration::from_millis(300);
 /// growpart's exit code when a partition cannot grow.
 const NO_CHANGE: i32 = 1;
 /// MBR's types of extended partitions, which hold others.
 const EXTENDED: [&str; 3] = ["5", "f", "85"];
 
-/// What became of a filesystem: what has grown, or why nothing has.
-pub(super) type Grown = (String, u64, Result<String, String>);
+/// A disk's serial number, its new size, and the success or failure message.
+pub(super) type GrowthResult = (String, u64, Result<String, String>);
 
 impl Domain {
-    /// Has the filesystem on a disk grown, whose new size the guest's kernel was just told.
+    /// Starts growing the filesystem on a disk whose new size was just announced to the guest.
     pub(super) fn grow_filesystem(&mut self, vmm: VmmClient, serial: &str, disk_bytes: u64) {
         let growth = Growth { disk_bytes, outcome: None };
         self.history.growth.insert(serial.to_owned(), growth);
@@ -56,10 +56,10 @@ impl Domain {
         });
     }
 
-    /// The name by which a guest of Xen knows a disk; `None` for other guests.
+    /// The name by which a Xen guest knows a disk; `None` for other guests.
     fn xen_name(&self, serial: &str) -> Option<XenDisk> {
         let assigned =
-            self.wanted.assigned().filter(|assigned| assigned.spec.platform() == Platform::Xen)?;
+            self.desired.assigned().filter(|assigned| assigned.spec.platform() == Platform::Xen)?;
         let disk = assigned.disks.iter().find(|disk| disk.serial == serial)?;
         let without_slot = assigned.disks.iter().filter(|disk| disk.slot.is_none()).count();
         XenDisk::parse(&disk.xen_device)
@@ -67,8 +67,8 @@ impl Domain {
             .or_else(|| Some(xen_disk_in_slot(disk.slot?, without_slot)))
     }
 
-    /// Takes in what became of it, unless the disk has grown again or the VMM is another one.
-    pub(super) fn note_grown(&mut self, (serial, disk_bytes, outcome): Grown) {
+    /// Records the result, unless the disk has grown again or the VMM was replaced.
+    pub(super) fn note_grown(&mut self, (serial, disk_bytes, outcome): GrowthResult) {
         match &outcome {
             Ok(grown) => {
                 tracing::info!(uid = self.uid, serial, grown, "the guest has grown its filesystem");
@@ -89,7 +89,7 @@ impl Domain {
     }
 }
 
-/// How a disk is found in its guest.
+/// Identifies a disk inside its guest.
 enum GuestDisk {
     /// A virtio disk, by its serial number.
     Serial(String),
@@ -98,7 +98,7 @@ enum GuestDisk {
 }
 
 impl GuestDisk {
-    /// Whether a filesystem lies on it, directly or not.
+    /// Whether a filesystem is on it, directly or not.
     fn holds(&self, filesystem: &Filesystem) -> bool {
         match self {
             Self::Serial(serial) => filesystem.disk.iter().any(|disk| disk.serial == *serial),
@@ -113,14 +113,14 @@ impl GuestDisk {
     }
 }
 
-/// Answers what has grown, for people.
+/// Grows the filesystem and returns a message for the user.
 async fn grow(
     guest: &mut GuestAgent,
     grown: &GuestDisk,
     disk_bytes: u64,
 ) -> Result<String, String> {
     let deadline = Instant::now() + GROWTH_TIME_MAX;
-    let all = guest.filesystems().await.map_err(|error| for_people(&error))?;
+    let all = guest.filesystems().await.map_err(|error| user_message(&error))?;
     let mut mounted = mounted_on(&all, grown)?;
     // Such a volume has a partition's name, but no table around it.
     let is_partition = matches!(grown, GuestDisk::Xen(name) if name.partition().is_some());
@@ -133,7 +133,7 @@ async fn grow(
         let last = last_partition(&table.stdout, &disk)?;
         mounted.retain(|filesystem| filesystem.device.partition == Some(last));
         let Some(before) = mounted.pop() else {
-            return Err(format!("no mounted filesystem lies on {disk}{last}, its last partition"));
+            return Err(format!("the last partition, {disk}{last}, has no mounted filesystem"));
         };
         grow_partition(guest, &disk, last, deadline).await?;
         before
@@ -143,19 +143,19 @@ async fn grow(
     let (program, arguments) = before.tool()?;
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     run(guest, program, &arguments, deadline).await?;
-    let all = guest.filesystems().await.map_err(|error| for_people(&error))?;
+    let all = guest.filesystems().await.map_err(|error| user_message(&error))?;
     let after = mounted_on(&all, grown)?;
     let after = after.into_iter().find(|after| after.device == before.device);
     let mountpoint = printable(&before.mountpoint);
     if after.is_some_and(|after| after.total_bytes > before.total_bytes) {
-        return Ok(format!("{mountpoint} has {} now", size(disk_bytes)));
+        return Ok(format!("{mountpoint} was grown to {}", drover_types::format_size(disk_bytes)));
     }
-    Err(format!("{program} has left {mountpoint} as large as it was"))
+    Err(format!("{program} did not change the size of {mountpoint}"))
 }
 
 /// A filesystem directly on a disk or a partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Mounted {
+struct MountedFilesystem {
     device: Device,
     kind: String,
     mountpoint: String,
@@ -165,7 +165,7 @@ struct Mounted {
 /// `/dev/vda` or `/dev/xvda`, or a partition of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Device {
-    /// `vd` or `xvd`, and the letters behind it.
+    /// `vd` or `xvd`.
     bus: &'static str,
     letters: String,
     partition: Option<u8>,
@@ -200,7 +200,7 @@ impl Device {
     }
 }
 
-impl Mounted {
+impl MountedFilesystem {
     /// The program that grows this kind of filesystem while it is mounted, and its arguments.
     fn tool(&self) -> Result<(&'static str, Vec<String>), String> {
         let device = self.device.path();
@@ -210,20 +210,22 @@ impl Mounted {
             "btrfs" => {
                 let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-".contains(c);
                 if !self.mountpoint.starts_with('/') || !self.mountpoint.chars().all(is_plain) {
-                    return Err(format!("the mount point of {device} has an unusual name"));
+                    return Err(format!(
+                        "the mount point of {device} contains unsupported characters"
+                    ));
                 }
                 let line = ["filesystem", "resize", "max", &self.mountpoint];
                 Ok(("btrfs", line.map(str::to_owned).to_vec()))
             }
-            kind => Err(format!("{device} has {}, which does not grow online", printable(kind))),
+            kind => Err(format!("{device} has {}, which cannot be grown online", printable(kind))),
         }
     }
 }
 
-/// The filesystems that lie directly on the disk, each once and with the
+/// The filesystems that are directly on the disk, each once and with the
 /// shortest of its mount points; at least one.
-fn mounted_on(all: &[Filesystem], disk: &GuestDisk) -> Result<Vec<Mounted>, String> {
-    let (mut found, mut indirect) = (Vec::<Mounted>::new(), None);
+fn mounted_on(all: &[Filesystem], disk: &GuestDisk) -> Result<Vec<MountedFilesystem>, String> {
+    let (mut found, mut indirect) = (Vec::<MountedFilesystem>::new(), None);
     for filesystem in all.iter().filter(|filesystem| disk.holds(filesystem)) {
         let is_direct =
             |device: &Device| filesystem.disk.iter().all(|below| below.dev == device.path());
@@ -231,7 +233,7 @@ fn mounted_on(all: &[Filesystem], disk: &GuestDisk) -> Result<Vec<Mounted>, Stri
             indirect = Some(printable(&filesystem.mountpoint));
             continue;
         };
-        let mounted = Mounted {
+        let mounted = MountedFilesystem {
             device,
             kind: filesystem.kind.clone(),
             mountpoint: filesystem.mountpoint.clone(),
@@ -245,14 +247,14 @@ fn mounted_on(all: &[Filesystem], disk: &GuestDisk) -> Result<Vec<Mounted>, Stri
     }
     match indirect {
         _ if !found.is_empty() => Ok(found),
-        Some(mountpoint) => {
-            Err(format!("{mountpoint} lies on LVM, RAID or encryption, which grows by hand"))
-        }
-        None => Err("no filesystem on it is mounted".into()),
+        Some(mountpoint) => Err(format!(
+            "{mountpoint} is on LVM, RAID or an encrypted device and must be grown manually"
+        )),
+        None => Err("the disk has no mounted filesystem".into()),
     }
 }
 
-/// The number of the partition that ends last, in what `sfdisk --json` says of the disk.
+/// The number of the disk's last partition in the output of `sfdisk --json`.
 fn last_partition(table: &str, disk: &str) -> Result<u8, String> {
     #[derive(Deserialize)]
     struct Answer {
@@ -273,7 +275,7 @@ fn last_partition(table: &str, disk: &str) -> Result<u8, String> {
     let answer: Answer = serde_json::from_str(table).map_err(|_| strange())?;
     let partitions = answer.partitiontable.partitions;
     if partitions.iter().any(|partition| EXTENDED.contains(&&*partition.r#type)) {
-        return Err(format!("{disk} has an extended partition, which grows by hand"));
+        return Err(format!("{disk} has an extended partition and must be grown manually"));
     }
     let last = partitions.iter().max_by_key(|partition| partition.start).ok_or_else(strange)?;
     let device = Device::parse(&last.node).filter(|device| device.disk() == disk);
@@ -294,7 +296,7 @@ async fn await_size(
             return Ok(());
         }
         if Instant::now() >= until {
-            return Err(format!("the guest's kernel has not noticed the new size of {disk}"));
+            return Err(format!("the guest kernel has not detected the new size of {disk}"));
         }
         tokio::time::sleep(SIZE_INTERVAL).await;
     }
@@ -308,7 +310,7 @@ async fn grow_partition(
 ) -> Result<(), String> {
     let number = partition.to_string();
     let output =
-        guest.run("growpart", &[disk, &number], deadline).await.map_err(|e| for_people(&e))?;
+        guest.run("growpart", &[disk, &number], deadline).await.map_err(|e| user_message(&e))?;
     match output.exit_code {
         // It had grown before, and the filesystem on it had not.
         Some(0 | NO_CHANGE) => Ok(()),
@@ -323,40 +325,30 @@ async fn run(
     arguments: &[&str],
     deadline: Instant,
 ) -> Result<Output, String> {
-    let output = guest.run(program, arguments, deadline).await.map_err(|e| for_people(&e))?;
+    let output = guest.run(program, arguments, deadline).await.map_err(|e| user_message(&e))?;
     match output.exit_code {
         Some(0) => Ok(output),
         _ => Err(complaint(program, &output)),
     }
 }
 
-/// A program's last words.
+/// An error message with the last line of a failed program's output.
 fn complaint(program: &str, output: &Output) -> String {
     let lines = output.stderr.lines().chain(output.stdout.lines());
-    let last = lines.map(str::trim).rfind(|line| !line.is_empty()).unwrap_or("it says nothing");
-    format!("{program} has failed in the guest: {}", printable(last))
+    let last = lines.map(str::trim).rfind(|line| !line.is_empty()).unwrap_or("no output");
+    format!("{program} failed in the guest: {}", printable(last))
 }
 
-fn for_people(error: &Error) -> String {
+fn user_message(error: &Error) -> String {
     match (failure(error), error) {
-        (Failure::Absent, _) => "no agent runs inside the guest (qemu-guest-agent)".into(),
-        (Failure::Silent, _) => "the agent inside the guest does not answer".into(),
+        (Failure::Absent, _) => "qemu-guest-agent is not running in the guest".into(),
+        (Failure::Unresponsive, _) => "the guest agent is not responding".into(),
         // The default of RHEL and its rebuilds.
         (_, Error::Vmm { status, .. }) if status.message().contains("has been disabled") => {
             "the guest agent is not allowed to run commands (guest-exec)".into()
         }
         (_, Error::Vmm { status, .. }) => printable(status.message()),
         _ => printable(&error.to_string()),
-    }
-}
-
-/// "20 GiB", "1.5 GiB", "512 MiB".
-fn size(bytes: u64) -> String {
-    const MIB: u64 = drover_types::MIB;
-    match bytes / MIB {
-        mib if mib >= 1024 && mib.is_multiple_of(1024) => format!("{} GiB", mib / 1024),
-        mib if mib >= 1024 => format!("{:.1} GiB", mib as f64 / 1024.0),
-        mib => format!("{mib} MiB"),
     }
 }
 
@@ -369,7 +361,7 @@ mod tests {
     fn a_blocked_guest_exec_is_explained() {
         let status = tonic::Status::failed_precondition("Command guest-exec has been disabled");
         let error = Error::Vmm { call: "GuestAgentCall", status: Box::new(status) };
-        assert!(for_people(&error).contains("not allowed to run commands"));
+        assert!(user_message(&error).contains("not allowed to run commands"));
     }
 
     fn filesystem(name: &str, kind: &str, mountpoint: &str, disks: &[(&str, &str)]) -> Filesystem {
@@ -386,7 +378,7 @@ mod tests {
         }
     }
 
-    /// Only what lies directly on the disk that has grown is a candidate.
+    /// Only what is directly on the disk that has grown is a candidate.
     #[test]
     fn other_disks_and_layers_are_left_alone() {
         let root = filesystem("vda1", "ext4", "/", &[("root", "/dev/vda1")]);
@@ -403,8 +395,8 @@ mod tests {
         let on_root = vec![pair("/dev/vda1", "/"), pair("/dev/vda15", "/boot/efi")];
         assert_eq!(paths("root"), Ok::<_, String>(on_root));
         assert_eq!(paths("data"), Ok(vec![pair("/dev/vdb", "/data")]));
-        assert!(paths("lvm").unwrap_err().starts_with("/var lies on LVM"));
-        assert_eq!(paths("swap").unwrap_err(), "no filesystem on it is mounted");
+        assert!(paths("lvm").unwrap_err().starts_with("/var is on LVM"));
+        assert_eq!(paths("swap").unwrap_err(), "the disk has no mounted filesystem");
     }
 
     #[test]
@@ -429,7 +421,7 @@ mod tests {
         {
             assert_eq!(Device::parse(strange), None, "{strange}");
         }
-        let on = |kind: &str, mountpoint: &str| Mounted {
+        let on = |kind: &str, mountpoint: &str| MountedFilesystem {
             device: Device::parse("/dev/vdb2").unwrap(),
             kind: kind.into(),
             mountpoint: mountpoint.into(),
@@ -441,7 +433,7 @@ mod tests {
         for strange in ["--help", "/a b", "/$(x)", "/ü"] {
             assert!(on("btrfs", strange).tool().is_err(), "{strange}");
         }
-        assert!(on("vfat", "/boot/efi").tool().unwrap_err().contains("does not grow online"));
+        assert!(on("vfat", "/boot/efi").tool().unwrap_err().contains("cannot be grown online"));
     }
 
     /// As sfdisk 2.38 of Debian 12 says it. What ends last may have any number.
@@ -462,14 +454,5 @@ mod tests {
         for strange in ["", "{}", &table("")] {
             assert!(last_partition(strange, "/dev/vda").is_err(), "{strange}");
         }
-    }
-
-    #[test]
-    fn sizes_are_written_as_people_say_them() {
-        let gib = 1 << 30;
-        assert_eq!(
-            [size(20 * gib), size(gib + gib / 2), size(gib / 2)],
-            ["20 GiB", "1.5 GiB", "512 MiB"]
-        );
     }
 }

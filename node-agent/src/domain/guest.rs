@@ -1,8 +1,8 @@
-//! What callers may ask the agent inside a guest: the guest's host name, system and addresses, and a
-//! new password for one of its users.
+//! Guest agent calls for API clients: reading the host name, OS and addresses, and setting a user's
+//! password.
 //!
-//! A command that the agent does not know leaves its fields empty. That no agent runs, or that none
-//! answers, is an error.
+//! An unsupported command leaves its fields empty. A missing or unresponsive guest agent is an
+//! error. Controllers recognise a missing one by the message prefix "no agent", which must stay.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,18 +21,17 @@ use tonic::{Code, Status};
 
 use super::client;
 use super::guest_agent::{Failure, GuestAgent, failure, printable};
+use crate::desired::is_uid;
 use crate::error::Error;
-use crate::records::Places;
-use crate::wanted::is_uid;
+use crate::records::AgentDirs;
 
-/// How long the agent may take for one answer about the guest.
+/// Timeout of one guest agent query.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long it may take for all answers of one call.
+/// Timeout of all queries of one call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long it may take to set a password, which a program of the guest hashes slowly on purpose.
-/// The controller waits 30 s.
+/// Timeout for setting a password, whose hashing is slow by design. The controller waits 30 s.
 const PASSWORD_TIMEOUT: Duration = Duration::from_secs(25);
-/// Calls at the same time, of all guests of the node.
+/// Maximum number of concurrent calls on the node.
 const CALLS_MAX: usize = 64;
 /// More network interfaces of a guest are not shown.
 const INTERFACES_MAX: usize = 32;
@@ -42,15 +41,15 @@ const ADDRESSES_MAX: usize = 32;
 /// Calls the agents inside the guests of this node.
 #[derive(Debug, Clone)]
 pub struct Guests {
-    places: Places,
+    dirs: AgentDirs,
     node: String,
     calls: Arc<Semaphore>,
 }
 
 impl Guests {
-    /// For domains whose files lie in `places`, on the node of this id.
-    pub fn new(places: Places, node: String) -> Self {
-        Self { places, node, calls: Arc::new(Semaphore::new(CALLS_MAX)) }
+    /// For domains whose files are in `dirs`, on the node of this id.
+    pub fn new(dirs: AgentDirs, node: String) -> Self {
+        Self { dirs, node, calls: Arc::new(Semaphore::new(CALLS_MAX)) }
     }
 
     /// As AgentService.CallGuest.
@@ -60,11 +59,11 @@ impl Guests {
     ) -> Result<CallGuestResponse, Status> {
         let CallGuestRequest { domain_uid: uid, call } = request;
         if !is_uid(&uid) {
-            let words = format!("domain_uid: {uid:?}: give a domain's uid");
+            let words = format!("domain_uid: {uid:?}: expected a domain UUID");
             return Err(Status::invalid_argument(words));
         }
         let call = call.ok_or_else(|| {
-            Status::invalid_argument("call: is not given; accepted: get, set_password")
+            Status::invalid_argument("call: required; accepted: get, set_password")
         })?;
         // Checked before anything is asked.
         let new_password = match &call {
@@ -75,18 +74,21 @@ impl Guests {
             }
         };
         let _call = self.calls.try_acquire().map_err(|_| {
-            let words = format!("{CALLS_MAX} guests are being asked on node {}", self.node);
+            let words = format!(
+                "{CALLS_MAX} guest agent calls are already in progress on node {}; try again later",
+                self.node
+            );
             Status::resource_exhausted(words)
         })?;
-        let socket = self.places.domain(&uid).socket;
+        let socket = self.dirs.domain(&uid).socket;
         let vmm = client::connect(&socket).await.map_err(|_| {
-            Status::unavailable(format!("domain {uid}: does not run on node {}", self.node))
+            Status::unavailable(format!("domain {uid} is not running on node {}", self.node))
         })?;
         let agent = GuestAgent::new(vmm);
         let guest = match new_password {
             Some(arguments) => set_password(agent, arguments).await.map(|()| None),
             None => {
-                let mut questions = Questions { agent, deadline: Instant::now() + CALL_TIMEOUT };
+                let mut questions = GuestQueries { agent, deadline: Instant::now() + CALL_TIMEOUT };
                 questions.describe().await.map(Some)
             }
         }?;
@@ -97,7 +99,7 @@ impl Guests {
 async fn set_password(mut agent: GuestAgent, arguments: Value) -> Result<(), Status> {
     match agent.call::<Value>("guest-set-user-password", Some(arguments), PASSWORD_TIMEOUT).await {
         Ok(_) => Ok(()),
-        Err(error) if failure(&error) == Failure::Silent => {
+        Err(error) if failure(&error) == Failure::Unresponsive => {
             let status = for_caller(&error);
             let words = format!("{}; the guest may still set the password", status.message());
             Err(Status::new(status.code(), words))
@@ -106,13 +108,13 @@ async fn set_password(mut agent: GuestAgent, arguments: Value) -> Result<(), Sta
     }
 }
 
-/// One caller's questions to the agent inside a guest.
-struct Questions {
+/// The guest agent queries of one API call, which share a deadline.
+struct GuestQueries {
     agent: GuestAgent,
     deadline: Instant,
 }
 
-impl Questions {
+impl GuestQueries {
     async fn describe(&mut self) -> Result<Guest, Status> {
         let name = self.value::<HostName>("guest-get-host-name").await?;
         let system = self.value::<System>("guest-get-osinfo").await?;
@@ -120,7 +122,7 @@ impl Questions {
         // An agent that knows none of these is of no use; or the VMM cannot ask it.
         if let (Err(_), Err(_), Err(refused)) = (&name, &system, &interfaces) {
             return Err(Status::unavailable(format!(
-                "no agent in the guest can be asked: {refused}"
+                "no agent in the guest accepts queries: {refused}"
             )));
         }
         let system = system.unwrap_or_default();
@@ -136,8 +138,8 @@ impl Questions {
         })
     }
 
-    /// The agent's answer to a command without arguments: the default in place of nonsense, and its
-    /// words when it refuses the command.
+    /// Runs a command without arguments. A malformed response yields the default value; a rejection
+    /// yields the guest agent's message.
     async fn value<T: DeserializeOwned + Default>(
         &mut self,
         command: &'static str,
@@ -165,23 +167,21 @@ impl Questions {
     }
 }
 
-/// The error of a call for callers who do not know of VMMs.
+/// Converts an error for API clients.
 fn for_caller(error: &Error) -> Status {
     let status = match error {
         Error::Vmm { status, .. } => status,
         Error::GuestAnswer { .. } => return Status::data_loss(error.to_string()),
         _ => {
-            return Status::unavailable(format!("the domain's VMM does not answer: {error}"));
+            return Status::unavailable(format!("the domain's VMM is not responding: {error}"));
         }
     };
     match status.code() {
         Code::Unavailable => Status::unavailable(format!(
-            "no agent answers in the guest: install qemu-guest-agent and see that it runs ({})",
+            "no agent is responding in the guest: install and start qemu-guest-agent ({})",
             status.message()
         )),
-        Code::DeadlineExceeded => {
-            Status::deadline_exceeded(format!("the guest: {}", status.message()))
-        }
+        Code::DeadlineExceeded => Status::deadline_exceeded(format!("guest: {}", status.message())),
         code => Status::new(code, status.message()),
     }
 }

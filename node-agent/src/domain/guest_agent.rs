@@ -1,10 +1,8 @@
-//! Typed commands of the agent inside a guest: qemu-guest-agent, which the domain's VMM calls on its
-//! virtio port.
+//! Typed client for the QEMU guest agent, which the VMM reaches over a virtio port.
 //!
-//! That agent is a program of the guest, so nothing that it answers is trusted (I6): an answer of
-//! another shape is an error, texts are cut and cleaned before people read them ([`printable`]), and
-//! every call has a deadline. A command is a JSON object, and a program in the guest is started with
-//! a list of arguments: no shell reads either.
+//! The guest controls this agent, so its responses are untrusted (I6): malformed responses are
+//! errors, text is truncated and sanitised for display ([`printable`]), and every call has a
+//! deadline. Commands are JSON objects and programs get an argument list; no shell is involved.
 
 use std::time::Duration;
 
@@ -19,26 +17,24 @@ use tonic::Code;
 use super::client::VmmClient;
 use crate::error::Error;
 
-/// How long the agent may take for an answer: a guest that is short of processors needs seconds.
+/// Response timeout. A CPU-starved guest needs several seconds.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long it may take to freeze the guest's filesystems, which are written out first.
+/// Timeout for freezing the filesystems, which flushes them first.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long it may take to thaw them.
+/// Timeout for thawing the filesystems.
 const THAW_TIMEOUT: Duration = Duration::from_secs(5);
-/// So often the agent is asked again, in calls that change nothing or may be repeated, before it
-/// counts as silent.
+/// Maximum attempts of an idempotent command before the agent counts as unresponsive.
 const TRIES_MAX: u32 = 3;
-/// Whether a program in the guest has ended is asked after this, and then ever more rarely, up to
+/// Initial interval of polling for a guest program's exit.
 const POLL_MIN: Duration = Duration::from_millis(100);
-/// this.
+/// Maximum polling interval.
 const POLL_MAX: Duration = Duration::from_secs(1);
-/// A program counts as lost when the agent has not spoken of it for so long. While a snapshot keeps
-/// the filesystems frozen, the agent refuses to say anything else.
+/// A program counts as lost after this long without a status. The agent rejects status queries
+/// while a snapshot keeps the filesystems frozen.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// Longest text of a guest that is shown to people, in characters.
 pub(super) const TEXT_CHARS_MAX: usize = 256;
-/// What programs in the guest find in their environment. Temporary files go to a filesystem in
-/// memory: the one on the disk may be full.
+/// The environment of guest programs. Temporary files go to tmpfs, because the disk may be full.
 const ENVIRONMENT: [&str; 3] = [
     "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
     "LC_ALL=C",
@@ -47,35 +43,35 @@ const ENVIRONMENT: [&str; 3] = [
 /// env's exit code when there is no such program.
 const NOT_FOUND: i32 = 127;
 
-/// The agent inside one guest.
+/// The guest agent.
 #[derive(Debug, Clone)]
 pub(crate) struct GuestAgent {
     vmm: VmmClient,
 }
 
-/// Why a call of the agent inside a guest brought no result.
+/// Why a call of the guest agent brought no result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Failure {
     /// No program in the guest has the agent's port open, or the VMM is busy with another call.
     Absent,
     /// The agent did not answer in time. It may still do what it was asked.
-    Silent,
+    Unresponsive,
     /// The agent refused, or the domain has no port for one.
     Refused,
     /// The VMM failed, or the answer makes no sense.
     Other,
 }
 
-/// Sorts the error of a [`GuestAgent`]'s call.
+/// Classifies the error of a [`GuestAgent`] call.
 pub(crate) fn failure(error: &Error) -> Failure {
     match error {
         Error::Vmm { status, .. } => match status.code() {
             Code::Unavailable => Failure::Absent,
-            Code::DeadlineExceeded => Failure::Silent,
+            Code::DeadlineExceeded => Failure::Unresponsive,
             Code::FailedPrecondition => Failure::Refused,
             _ => Failure::Other,
         },
-        Error::VmmTimeout { .. } => Failure::Silent,
+        Error::VmmTimeout { .. } => Failure::Unresponsive,
         _ => Failure::Other,
     }
 }
@@ -91,7 +87,7 @@ pub(super) struct Filesystem {
     #[serde(rename = "type")]
     pub(super) kind: String,
     pub(super) total_bytes: u64,
-    /// Where it lies: one device, or several under LVM and RAID.
+    /// The underlying devices; several with LVM or RAID.
     pub(super) disk: Vec<FilesystemDisk>,
 }
 
@@ -105,7 +101,7 @@ pub(super) struct FilesystemDisk {
     pub(super) dev: String,
 }
 
-/// What a program in the guest wrote before it ended.
+/// The exit status and output of a guest program.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Output {
     /// `None`: it was killed by a signal.
@@ -115,7 +111,7 @@ pub(super) struct Output {
 }
 
 impl GuestAgent {
-    /// The agent inside the guest of this VMM.
+    /// The guest agent of this VMM.
     pub(crate) fn new(vmm: VmmClient) -> Self {
         Self { vmm }
     }
@@ -141,23 +137,23 @@ impl GuestAgent {
         Ok(status == "frozen")
     }
 
-    /// Freezes the guest's filesystems; answers how many.
+    /// Freezes the guest's filesystems; returns how many.
     pub(super) async fn freeze(&mut self) -> Result<u64, Error> {
         self.call("guest-fsfreeze-freeze", None, FREEZE_TIMEOUT).await
     }
 
-    /// Thaws them; answers how many were still frozen.
+    /// Thaws them; returns how many were still frozen.
     pub(super) async fn thaw(&mut self) -> Result<u64, Error> {
         self.call("guest-fsfreeze-thaw", None, THAW_TIMEOUT).await
     }
 
-    /// The filesystems that lie on block devices.
+    /// The filesystems that are on block devices.
     pub(super) async fn filesystems(&mut self) -> Result<Vec<Filesystem>, Error> {
-        self.call_patiently("guest-get-fsinfo", None).await
+        self.call_with_retries("guest-get-fsinfo", None).await
     }
 
     /// Calls a command again when the agent does not answer in time.
-    async fn call_patiently<T: DeserializeOwned>(
+    async fn call_with_retries<T: DeserializeOwned>(
         &mut self,
         command: &'static str,
         arguments: Option<Value>,
@@ -165,15 +161,17 @@ impl GuestAgent {
         let mut tries = 1;
         loop {
             match self.call(command, arguments.clone(), ANSWER_TIMEOUT).await {
-                Err(error) if failure(&error) == Failure::Silent && tries < TRIES_MAX => tries += 1,
+                Err(error) if failure(&error) == Failure::Unresponsive && tries < TRIES_MAX => {
+                    tries += 1
+                }
                 answer => return answer,
             }
         }
     }
 
-    /// Runs a program in the guest, as root and without a shell, and waits for its end. The program
-    /// runs on when the deadline passes. It must be one that may run twice: when the agent does not
-    /// say that it has started it, it is asked again.
+    /// Runs a program in the guest as root, without a shell, and waits for it to exit. The program
+    /// is not killed at the deadline. It must be idempotent, because an unconfirmed start is
+    /// retried.
     pub(super) async fn run(
         &mut self,
         program: &'static str,
@@ -189,7 +187,7 @@ impl GuestAgent {
         let request = json!({
             "path": "/usr/bin/env", "arg": line, "env": ENVIRONMENT, "capture-output": true,
         });
-        let Started { pid } = self.call_patiently("guest-exec", Some(request)).await?;
+        let Started { pid } = self.call_with_retries("guest-exec", Some(request)).await?;
         let (mut answered, mut pause) = (Instant::now(), POLL_MIN);
         while Instant::now() < deadline {
             tokio::time::sleep(pause).await;
@@ -232,7 +230,7 @@ impl ExecStatus {
     }
 }
 
-/// A guest's text for people: one line of bounded length, without what a terminal would obey.
+/// Sanitises guest text for display: one line of bounded length without control characters.
 pub(super) fn printable(text: &str) -> String {
     let clean = |c: char| if c.is_control() { ' ' } else { c };
     let text: String = text.trim().chars().take(TEXT_CHARS_MAX).map(clean).collect();

@@ -1,5 +1,5 @@
-//! The agent's part of a VMM's jail ([`drover_hv::jail`]): it starts the process in a PID namespace of its own,
-//! and gives it the volumes and the sockets that come later.
+//! The agent's side of the VMM jail ([`drover_vmm_api::jail`]). It starts the VMM in a new PID
+//! namespace, and later passes in hot-plugged volumes and migration sockets.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -11,12 +11,13 @@ use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use drover_hv::jail::{files, root, user_of, volumes};
-use drover_hv::migration::{CONNECT_TIMEOUT, connections};
-use drover_hv::vmm::sockets;
+use drover_vmm_api::host::has_landlock;
+use drover_vmm_api::jail::{root, user_of, volumes};
+use drover_vmm_api::sockets::{self, CONNECT_TIMEOUT, connections};
+use parking_lot::Mutex;
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 use super::Domain;
@@ -25,17 +26,18 @@ use crate::process::has_as_stdin;
 
 /// The length of a UUID.
 const UID_BYTES: usize = 36;
-/// The environment's variable that says what happens when a VMM makes a system call that VMMs were not seen to make:
-/// `refuse`, which is the default, `log`, `kill`, or `off`.
+/// The environment variable that selects the action on a seccomp violation: `refuse` (default),
+/// `log`, `kill` or `off`.
 pub(super) const VIOLATION: &str = "DROVER_VMM_VIOLATION";
 
-/// The user that a domain's VMM is to run as; `None` when this agent is not root, and so cannot make jails.
+/// The user that a domain's VMM is to run as; `None` when this agent is not root, and so cannot
+/// make jails.
 pub(super) fn user(domain_uid: &str) -> Option<u32> {
     rustix::process::geteuid().is_root().then(|| user_of(domain_uid))
 }
 
-/// Starts a process as the first one of a PID namespace, where it sees no other. Where the system refuses
-/// that, it is started without.
+/// Starts a process as the first one of a PID namespace, where it sees no other. Where the system
+/// refuses that, it is started without.
 pub(super) fn spawn(command: &mut Command) -> io::Result<Child> {
     // The namespace is that of all later children of a thread: this one has no others.
     std::thread::scope(|scope| {
@@ -50,8 +52,8 @@ pub(super) fn spawn(command: &mut Command) -> io::Result<Child> {
     })
 }
 
-/// A network namespace without any interface, which all VMMs share; `None` where the system refuses one.
-/// It is a path, as long as this process lives.
+/// A network namespace without any interface, which all VMMs share; `None` where the system refuses
+/// one. It is a path, as long as this process lives.
 pub(super) fn empty_network() -> Option<PathBuf> {
     static EMPTY: OnceLock<Option<File>> = OnceLock::new();
     let make = || {
@@ -81,7 +83,7 @@ impl Domain {
         let address = self.context.migration_listen.clone();
         self.pass_sockets(migration_id, move || match TcpListener::bind(&address) {
             Ok(listener) => Ok(vec![listener.into()]),
-            Err(source) => Err(Error::Process { action: "listen for its migration", source }),
+            Err(source) => Err(Error::Process { action: "listen for the migration", source }),
         })
         .await
     }
@@ -116,7 +118,7 @@ impl Domain {
             let sockets = make()?;
             let sockets: Vec<_> = sockets.iter().map(AsFd::as_fd).collect();
             sockets::pass(&receiver, &id, &sockets)
-                .map_err(|source| Error::Process { action: "pass it sockets", source })
+                .map_err(|source| Error::Process { action: "pass migration sockets", source })
         })
         .await
     }
@@ -128,11 +130,11 @@ impl Domain {
         };
         let (lock, path) = (self.files.lock.clone(), path.to_owned());
         blocking(move || {
-            let failed = |source| Error::Process { action: "look at its jail", source };
+            let failed = |source| Error::Process { action: "inspect its jail", source };
             let Some(namespace) = jail_of(pid, &lock).map_err(failed)? else { return Ok(()) };
             let user = fs::read_to_string(format!("/proc/{pid}/status")).map_err(failed)?;
             let user = effective_user(&user).ok_or_else(|| {
-                failed(io::Error::new(io::ErrorKind::InvalidData, "its status names no user"))
+                failed(io::Error::new(io::ErrorKind::InvalidData, "no UID in the process status"))
             })?;
             volumes::give(&path, user)
                 .and_then(|()| root::show_to(&namespace, &path))
@@ -141,58 +143,60 @@ impl Domain {
         .await
     }
 
-    /// Takes the volumes away from the VMM that the domain does not have any more. Their places would lead to
-    /// another domain's: the system uses the numbers of devices again.
+    /// Removes detached volumes from the VMM's jail. Device numbers are reused, so a stale device
+    /// node could give access to another domain's volume.
     pub(super) async fn hide_volumes(&mut self) {
-        let (Some(assigned), Some(pid)) = (self.wanted.assigned(), self.vmm.pid()) else { return };
+        let (Some(assigned), Some(pid)) = (self.desired.assigned(), self.vmm.pid()) else { return };
         let volumes = assigned.disks.iter().chain(&assigned.memory).map(|disk| disk.volume.clone());
         let plugged = self.vmm.status().map_or(&[][..], |status| &status.disks);
         // The VMM knows a disk by its serial number, the beginning of the volume's UUID.
         let plugged = plugged.iter().map(|disk| disk.serial.clone());
-        let kept = Kept { pid, volumes: volumes.collect(), serials: plugged.collect() };
-        if self.kept_volumes.as_ref() == Some(&kept) {
+        let kept = VisibleVolumes { pid, volumes: volumes.collect(), serials: plugged.collect() };
+        if self.visible_volumes.as_ref() == Some(&kept) {
             return;
         }
         let (lock, now) = (self.files.lock.clone(), kept.clone());
         let hidden = blocking(move || {
-            let failed = |source| Error::Process { action: "look at its jail", source };
+            let failed = |source| Error::Process { action: "inspect its jail", source };
             let Some(namespace) = jail_of(pid, &lock).map_err(failed)? else { return Ok(()) };
             let shown = fs::read_to_string(format!("/proc/{pid}/mountinfo")).map_err(failed)?;
             for path in mounts(&shown).filter(|path| now.excludes(path)) {
-                tracing::debug!(pid, path = %path.display(), "takes a volume away from a VMM");
+                tracing::debug!(pid, path = %path.display(), "removing a volume from the VMM's jail");
                 root::hide_from(&namespace, &path)
                     .map_err(|error| Error::Domain(error.to_string()))?;
             }
             Ok(())
         });
         match hidden.await {
-            Ok(()) => self.kept_volumes = Some(kept),
+            Ok(()) => self.visible_volumes = Some(kept),
             Err(error) => {
-                tracing::warn!(uid = self.uid, %error, "a VMM may still see a volume it has lost");
+                tracing::warn!(uid = self.uid, %error, "cannot remove a detached volume from the VMM's jail");
             }
         }
     }
 }
 
-/// Looks which walls stand around a VMM that has just started, and says once for each what this node lacks.
-pub(super) fn tell_missing_walls(pid: u32) {
-    static TOLD: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
+/// Inspects a newly started VMM and logs each missing protection once per agent process.
+pub(super) fn log_missing_protections(pid: u32) {
+    static LOGGED: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
     let Ok(status) = fs::read_to_string(format!("/proc/{pid}/status")) else { return };
     let is_hosts = |namespace: &str| {
         let of = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/{namespace}")).ok();
         of(&pid.to_string()) == of("self")
     };
-    let mut told = TOLD.lock().unwrap_or_else(PoisonError::into_inner);
-    for wall in missing_walls(&status, is_hosts).filter(|wall| told.insert(wall)) {
+    let mut logged = LOGGED.lock();
+    for protection in
+        missing_protections(&status, is_hosts).filter(|protection| logged.insert(protection))
+    {
         tracing::warn!(
-            missing = wall,
-            "VMMs on this node run without a wall of their jail; their logs (vmm.log) say why"
+            missing = protection,
+            "a jail protection is unavailable for VMMs on this node; see vmm.log for the cause"
         );
     }
 }
 
-/// What is not as [`drover_hv::jail`] wants it, by `/proc/PID/status` and the process' namespaces.
-fn missing_walls(
+/// The jail protections that a process lacks, according to `/proc/PID/status` and its namespaces.
+fn missing_protections(
     status: &str,
     is_hosts: impl Fn(&str) -> bool,
 ) -> impl Iterator<Item = &'static str> {
@@ -201,28 +205,28 @@ fn missing_walls(
         line.is_some_and(|line| line.trim() == value)
     };
     [
-        (effective_user(status) == Some(0), "a user of its own"),
-        (!has("CapBnd:", "0000000000000000"), "no capabilities"),
-        (is_hosts("mnt"), "a root directory of its own"),
+        (effective_user(status) == Some(0), "a dedicated user"),
+        (!has("CapBnd:", "0000000000000000"), "dropped capabilities"),
+        (is_hosts("mnt"), "a private root directory"),
         (is_hosts("pid"), "a PID namespace"),
         (is_hosts("net"), "a network namespace"),
-        (!has("Seccomp:", "2"), "a filter of system calls"),
-        (!files::has_landlock(), "Landlock"),
+        (!has("Seccomp:", "2"), "a seccomp filter"),
+        (!has_landlock(), "Landlock"),
     ]
     .into_iter()
-    .filter_map(|(is_missing, wall)| is_missing.then_some(wall))
+    .filter_map(|(is_missing, protection)| is_missing.then_some(protection))
 }
 
 /// The volumes that a VMM may see.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Kept {
+pub(super) struct VisibleVolumes {
     pid: u32,
     volumes: Vec<String>,
     serials: Vec<String>,
 }
 
-impl Kept {
-    /// Whether another volume lies at this path.
+impl VisibleVolumes {
+    /// Whether another volume is at this path.
     fn excludes(&self, path: &Path) -> bool {
         let Some(uid) = volume_at(path) else { return false };
         let digits = uid.replace('-', "");
@@ -231,12 +235,12 @@ impl Kept {
     }
 }
 
-/// The mount namespace of a VMM's jail; `None` for a VMM that an agent has started that made no jails.
+/// The mount namespace of a VMM's jail; `None` for an unjailed VMM started by an older agent.
 fn jail_of(pid: u32, lock: &Path) -> io::Result<Option<File>> {
     let namespace = File::open(format!("/proc/{pid}/ns/mnt"))?;
     // Checked after it was opened, as another process may have the number by now.
     if !has_as_stdin(pid, lock) {
-        return Err(io::Error::other("the VMM has ended"));
+        return Err(io::Error::other("the VMM has exited"));
     }
     let is_hosts = same_file(&namespace, Path::new("/proc/self/ns/mnt"))?;
     Ok((!is_hosts).then_some(namespace))
@@ -244,7 +248,8 @@ fn jail_of(pid: u32, lock: &Path) -> io::Result<Option<File>> {
 
 /// Connects to the first of the host's addresses that accepts.
 fn connect(address: &str, deadline: Instant) -> io::Result<OwnedFd> {
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let mut last =
+        io::Error::new(io::ErrorKind::NotFound, "the host name does not resolve to an address");
     for address in address.to_socket_addrs()? {
         let left = deadline.saturating_duration_since(Instant::now());
         match TcpStream::connect_timeout(&address, left.max(Duration::from_millis(1))) {
@@ -255,7 +260,7 @@ fn connect(address: &str, deadline: Instant) -> io::Result<OwnedFd> {
     Err(last)
 }
 
-/// The places of a process' mounts, from `/proc/PID/mountinfo`.
+/// The mount points in `/proc/PID/mountinfo`. The `procfs` crate does not unescape them.
 fn mounts(mountinfo: &str) -> impl Iterator<Item = PathBuf> {
     mountinfo.lines().filter_map(|line| {
         let mut place = line.split(' ').nth(4)?.as_bytes();
@@ -273,11 +278,11 @@ fn mounts(mountinfo: &str) -> impl Iterator<Item = PathBuf> {
     })
 }
 
-/// The volume that lies at this path: all pools have its UUID at the end of the name.
+/// The volume that is at this path: all pools have its UUID at the end of the name.
 fn volume_at(path: &Path) -> Option<&str> {
     let name = path.file_name()?.to_str()?;
     let uid = name.get(name.len().checked_sub(UID_BYTES)?..)?;
-    crate::wanted::is_uid(uid).then_some(uid)
+    crate::desired::is_uid(uid).then_some(uid)
 }
 
 fn same_file(one: &File, other: &Path) -> io::Result<bool> {
@@ -285,7 +290,7 @@ fn same_file(one: &File, other: &Path) -> io::Result<bool> {
     Ok((one.dev(), one.ino()) == (other.dev(), other.ino()))
 }
 
-/// The effective user in `/proc/PID/status`: the second number behind `Uid:`.
+/// The effective UID: the second number after `Uid:` in `/proc/PID/status`.
 fn effective_user(status: &str) -> Option<u32> {
     let line = status.lines().find_map(|line| line.strip_prefix("Uid:"))?;
     line.split_whitespace().nth(1)?.parse().ok()
@@ -295,13 +300,14 @@ fn effective_user(status: &str) -> Option<u32> {
 mod tests {
     use super::*;
 
-    /// A volume is taken away when neither the assignment nor the guest has it; nothing else ever is.
+    /// A volume is taken away when neither the assignment nor the guest has it; nothing else ever
+    /// is.
     #[test]
     fn a_vmm_keeps_the_volumes_of_its_domain() {
         let [here, plugged, gone] =
             ["1", "2", "3"].map(|digit| format!("{digit}d8e0f0e-6c6f-4d3b-8f1e-0c6f7a9b2d11"));
         let serials = vec![String::new(), "2d8e0f0e6c6f4d3b8f1e".to_owned()];
-        let kept = Kept { pid: 1, volumes: vec![here.clone()], serials };
+        let kept = VisibleVolumes { pid: 1, volumes: vec![here.clone()], serials };
         let info = format!(
             "78 82 0:6 /dm-4 /dev/vg/drover_volume_{here} rw - devtmpfs devtmpfs rw\n\
              79 82 0:6 /dm-5//deleted /dev/vg/drover_volume_{gone} rw - devtmpfs devtmpfs rw\n\
@@ -316,15 +322,15 @@ mod tests {
     }
 
     #[test]
-    fn a_wall_that_is_missing_is_named() {
+    fn a_missing_protection_is_named() {
         let whole = "Uid:\t5\t5\t5\t5\nCapBnd:\t0000000000000000\nSeccomp:\t2\n";
-        let without = |wall: &&str| *wall != "Landlock";
-        assert_eq!(missing_walls(whole, |_| false).filter(without).count(), 0);
+        let without = |protection: &&str| *protection != "Landlock";
+        assert_eq!(missing_protections(whole, |_| false).filter(without).count(), 0);
         let broken = whole.replace("Seccomp:\t2", "Seccomp:\t0");
-        let missing = missing_walls(&broken, |space| space == "net").filter(without);
+        let missing = missing_protections(&broken, |space| space == "net").filter(without);
         let missing: Vec<_> = missing.collect();
-        assert_eq!(missing, ["a network namespace", "a filter of system calls"]);
-        assert_eq!(missing_walls("Uid:\t0\t0\t0\t0\n", |_| true).filter(without).count(), 6);
+        assert_eq!(missing, ["a network namespace", "a seccomp filter"]);
+        assert_eq!(missing_protections("Uid:\t0\t0\t0\t0\n", |_| true).filter(without).count(), 6);
     }
 
     #[test]

@@ -1,13 +1,13 @@
-//! Migrations, as the VMMs at both ends carry them out: the agent tells them to listen, to send, to
-//! cancel, and to run the guest by the controller's decision.
+//! Live migration actions. The VMMs transfer the guest; the agent instructs them to listen, send,
+//! cancel, or take over as the controller decides.
 
 use drover_proto::vmm::v1::{PrepareIncomingRequest, StartMigrationRequest, VmmState, VmmStatus};
 
 use super::Domain;
 use super::client::is_refusal;
+use crate::desired::{Outgoing, Role};
 use crate::error::Error;
 use crate::records::OutgoingRecord;
-use crate::wanted::{Outgoing, Role};
 
 impl Domain {
     /// Destination: has the VMM listen for the source.
@@ -28,7 +28,7 @@ impl Domain {
                     uid = self.uid,
                     migration = migration_id,
                     address,
-                    "the domain's VMM waits for the migration"
+                    "VMM is listening for the incoming migration"
                 );
                 self.history.prepared = Some(migration_id);
                 self.refresh(&mut client).await
@@ -61,11 +61,7 @@ impl Domain {
         };
         let error = match started {
             Ok(status) => {
-                tracing::info!(
-                    uid = self.uid,
-                    migration = id,
-                    "the domain's VMM begins the migration"
-                );
+                tracing::info!(uid = self.uid, migration = id, "outgoing migration started");
                 self.vmm.set_status(status);
                 None
             }
@@ -85,7 +81,7 @@ impl Domain {
     }
 
     fn outgoing(&self) -> Option<Outgoing> {
-        self.wanted.owner().and_then(|owner| owner.outgoing.clone())
+        self.desired.owner().and_then(|owner| owner.outgoing.clone())
     }
 
     /// Source: has the VMM give the migration up.
@@ -100,7 +96,7 @@ impl Domain {
                     uid = self.uid,
                     migration = id,
                     %error,
-                    "the migration cannot be cancelled any more"
+                    "too late to cancel the migration"
                 );
             }
             Err(error) => return Err(error),
@@ -110,7 +106,7 @@ impl Domain {
         Ok(())
     }
 
-    /// Runs the guest here under the assignment's epoch, which is on disk before the VMM is told.
+    /// Runs the guest here under the assignment's epoch, which is persisted first.
     pub(super) async fn take_over(&mut self) -> Result<(), Error> {
         let assigned = self.assigned()?;
         let before = self.vmm.status().map(VmmStatus::state);
@@ -124,11 +120,11 @@ impl Domain {
                     uid = self.uid,
                     epoch = assigned.epoch,
                     ?before,
-                    "the domain's VMM runs the guest under a new epoch"
+                    "VMM took over the guest with a new epoch"
                 );
                 self.vmm.set_status(status);
             }
-            // A guest that runs goes on under the new epoch: the record is what enforces it.
+            // A running guest continues under the new epoch, which the record enforces.
             Err(error)
                 if is_refusal(&error)
                     && matches!(before, Some(VmmState::Running | VmmState::Paused)) =>
@@ -140,7 +136,7 @@ impl Domain {
             }
             Err(error) => return Err(error),
         }
-        // The VMM's status says when the guest runs, and under which epoch; that is written down then.
+        // The new epoch is recorded when the VMM's status reports it.
         self.history.taken_over = Some(assigned.epoch);
         self.record_status().await;
         Ok(())

@@ -1,13 +1,12 @@
-//! One domain on this node: a task that looks at the domain, asks [`crate::decide`] what to do, does
-//! it, and looks again. Domains share only what is in [`NodeContext`], so that none waits for another
-//! one that hangs (I6).
+//! The reconciliation task of one domain: it observes the domain, gets an action from
+//! [`crate::decide`], executes it and repeats. Domains share only the [`NodeContext`], so a hung
+//! domain blocks no other (I6).
 //!
-//! [`Domain::run`] is the loop, and [`act`] carries out one action. [`vmm`] finds, follows and starts
-//! the VMM's process, [`client`] calls its API, [`files`] are what the agent and a VMM leave for each
-//! other. [`jail`] is the agent's part of the VMM's jail, and
-//! [`cgroup`] limits what a VMM takes of the host. [`quiesce`] makes a guest stand still while others read its disks. The agent *inside* the
-//! guest is called through [`guest_agent`]: by `quiesce`, by [`growth`] when a disk has grown, and by
-//! [`guest`] for callers from outside.
+//! `Domain::run` is the loop, and `act` executes one action. `vmm` finds, watches and starts the
+//! VMM process, `client` calls its API, and `files` handles the files exchanged with it. `jail` and
+//! `cgroup` confine it. [`quiesce`] freezes or pauses a guest while its disks are read.
+//! `guest_agent` is the QEMU guest agent client, used by `quiesce`, by `growth` after a disk
+//! resize, and by [`guest`] for API calls.
 
 mod act;
 pub(crate) mod cgroup;
@@ -38,44 +37,43 @@ use tokio::time::Instant;
 use tracing::Instrument;
 
 use crate::decide::{Action, Disks, Facts, LiveDisk, VmmHistory, decide};
+use crate::desired::{DesiredDomain, DomainAssignment, disk_name};
 use crate::error::{Error, blocking};
 use crate::meter::{self, Meter};
 use crate::observe::{differs, handed_over, observe, shorten};
-use crate::records::{DomainFiles, DomainRecord, Handover, Places};
+use crate::records::{AgentDirs, DomainFiles, DomainRecord, Handover};
 use crate::shutdown;
 use crate::storage::StorageHandle;
-use crate::wanted::{Assigned, Wanted};
 pub(crate) use files::{has_bios, has_uefi};
-use growth::Grown;
+use growth::GrowthResult;
 use quiesce::Quiescer;
 use save::Saving;
 pub(crate) use trace::log_span;
 use vmm::VmmLink;
 
-/// How many VMMs may be starting at once.
+/// Maximum number of concurrent VMM starts.
 pub const STARTS_AT_ONCE_MAX: usize = 4;
-/// Without any news, a domain is looked at this often.
+/// Reconciliation interval in the absence of events.
 const TICK: Duration = Duration::from_secs(5);
-/// How often a VMM is asked for its status. It sends each change by itself, but not its guest's uptime
-/// and traffic, which change all the time.
+/// Status polling interval. A VMM pushes state changes, but not uptime and traffic counters.
 const STATUS_INTERVAL: Duration = Duration::from_secs(2);
-/// A VMM that hangs holds the domain up for no longer than this.
+/// Bounds the time for which a hung VMM blocks the domain's task.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-/// A VMM that does not answer is called again this often.
+/// Reconnection interval for an unresponsive VMM.
 const RECONNECT: Duration = Duration::from_millis(100);
 /// First and longest wait before an action that failed is tried again.
 const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(15);
-/// So many actions in a row without a pause are a fault of the rules, not work.
+/// More consecutive actions than this indicate a loop in the rules.
 const ACTIONS_IN_A_ROW_MAX: u32 = 32;
 
-/// What the tasks of all domains of the node share.
+/// State shared by all domain tasks of the node.
 #[derive(Debug)]
 pub struct NodeContext {
     /// The node's id, for messages.
     pub node: String,
-    /// Where the domains' files lie.
-    pub places: Places,
+    /// The state and runtime directories.
+    pub dirs: AgentDirs,
     /// The drover-vmm binary.
     pub vmm: PathBuf,
     /// The bridge of interfaces that name none.
@@ -84,9 +82,9 @@ pub struct NodeContext {
     pub taps: crate::net::TapMonitor,
     /// The node's pools, and what is in them.
     pub storage: StorageHandle,
-    /// Makes guests stand still while their disks are read.
+    /// Freezes or pauses guests while their disks are read.
     pub quiescer: Quiescer,
-    /// Counts what domains use.
+    /// Meters the domains' usage.
     pub meter: Meter,
     /// `ADDR:0`, where a destination's VMM listens.
     pub migration_listen: String,
@@ -98,16 +96,16 @@ pub struct NodeContext {
     pub starts: Semaphore,
     /// The beginning of the monotonic clock.
     pub clock: Instant,
-    /// Counts up when something worth a report has changed.
+    /// Incremented when a change should be reported.
     pub changed: watch::Sender<u64>,
 }
 
-/// What the node's task sees of a domain's.
+/// The state that a domain task publishes to the node task.
 #[derive(Debug, Clone, Default)]
 pub struct DomainView {
-    /// The task has looked at the domain once.
+    /// The task has completed its first observation.
     pub looked: bool,
-    /// What to report, without the usage of the VMM's process.
+    /// The domain's report, without the VMM process's resource usage.
     pub observed: Option<ObservedDomain>,
     /// The VMM's process.
     pub pid: Option<u32>,
@@ -120,22 +118,22 @@ pub(crate) struct Domain {
     context: Arc<NodeContext>,
     uid: String,
     files: DomainFiles,
-    wanted_source: watch::Receiver<Wanted>,
+    desired_source: watch::Receiver<DesiredDomain>,
     view: watch::Sender<DomainView>,
 
-    wanted: Wanted,
-    /// Whether the disks of `wanted` are there.
+    desired: DesiredDomain,
+    /// Whether the disks of `desired` are there.
     disks: Disks,
     /// Whether the volume for the guest's memory is there.
     memory: Disks,
     live_disks: Vec<LiveDisk>,
     /// The volumes that the VMM's jail was last limited to.
-    kept_volumes: Option<jail::Kept>,
+    visible_volumes: Option<jail::VisibleVolumes>,
     /// The process whose share of CPU time was set last, and that share.
     cpu_weight: Option<(u32, u32)>,
     saving: Option<Saving>,
     /// Filesystems that the guest is growing.
-    growing: JoinSet<Grown>,
+    growing: JoinSet<GrowthResult>,
     storage: StorageHandle,
     record: Option<DomainRecord>,
     /// Why the record cannot be used, and the hand-over that is on disk beside it. Then nothing is
@@ -148,7 +146,7 @@ pub(crate) struct Domain {
     refused: Option<String>,
     /// When the VMM that runs was first seen to answer, for the count of crashes.
     live_since: Option<Instant>,
-    /// When the VMM's log is looked at next, however much news there is.
+    /// When to check the size of the VMM's log next.
     log_due: Instant,
     status_due: Instant,
     traced: Option<trace::TracedMigration>,
@@ -158,22 +156,22 @@ impl Domain {
     pub(crate) fn new(
         context: Arc<NodeContext>,
         uid: String,
-        wanted_source: watch::Receiver<Wanted>,
+        desired_source: watch::Receiver<DesiredDomain>,
         view: watch::Sender<DomainView>,
     ) -> Self {
-        let files = context.places.domain(&uid);
+        let files = context.dirs.domain(&uid);
         Self {
             storage: context.storage.clone(),
             context,
             uid,
             files,
-            wanted_source,
+            desired_source,
             view,
-            wanted: Wanted::Unknown,
+            desired: DesiredDomain::Unknown,
             disks: Disks::Ready,
             memory: Disks::Ready,
             live_disks: Vec::new(),
-            kept_volumes: None,
+            visible_volumes: None,
             cpu_weight: None,
             saving: None,
             growing: JoinSet::new(),
@@ -190,12 +188,12 @@ impl Domain {
         }
     }
 
-    /// Runs until nothing of the domain is left and nothing is wanted; answers its uid.
+    /// Runs until nothing of the domain is left and nothing is wanted; returns its uid.
     pub(crate) async fn run(mut self) -> String {
         self.load().await;
         let mut in_a_row = 0;
         loop {
-            self.wanted = self.wanted_source.borrow_and_update().clone();
+            self.desired = self.desired_source.borrow_and_update().clone();
             self.look_at_disks();
             let log = self.log_span();
             self.hide_volumes().instrument(log.clone()).await;
@@ -218,7 +216,7 @@ impl Domain {
                 }
                 action if in_a_row >= ACTIONS_IN_A_ROW_MAX => {
                     in_a_row = 0;
-                    tracing::error!(parent: &log, uid = self.uid, ?action, "the domain's actions lead nowhere");
+                    tracing::error!(parent: &log, uid = self.uid, ?action, "domain reconciliation is not converging");
                     wake = Some(Instant::now() + RETRY_MAX);
                 }
                 action => {
@@ -244,12 +242,16 @@ impl Domain {
     }
 
     fn look_at_disks(&mut self) {
-        let disks = self.wanted.assigned().map_or(&[][..], |assigned| &assigned.disks);
-        let by_firmware = self.wanted.assigned().is_some_and(Assigned::may_boot_by_firmware);
-        self.disks = self.storage.disks(disks);
-        let memory = self.wanted.assigned().and_then(|assigned| assigned.memory.as_ref());
+        let disks = self.desired.assigned().map_or(&[][..], |assigned| &assigned.disks);
+        let by_firmware =
+            self.desired.assigned().is_some_and(DomainAssignment::may_boot_by_firmware);
+        let rescue = self.desired.assigned().is_some_and(|assigned| assigned.rescue);
+        self.disks = self.storage.disks(disks, |position| disk_name(position, rescue));
+        let memory = self.desired.assigned().and_then(|assigned| assigned.memory.as_ref());
         self.memory = match memory {
-            Some(memory) => save::memory_of(self.storage.disks(std::slice::from_ref(memory))),
+            Some(memory) => {
+                self.storage.disks(std::slice::from_ref(memory), |_| "the memory volume".into())
+            }
             None => Disks::Ready,
         };
         let view = self.storage.view();
@@ -270,20 +272,18 @@ impl Domain {
 
     fn next_action(&self) -> Action {
         if let Some((damage, _)) = &self.record_damage {
-            return match self.wanted {
-                Wanted::Absent => decide(self.facts()),
+            return match self.desired {
+                DesiredDomain::Absent => decide(self.facts()),
                 _ => Action::Refuse(damage.clone()),
             };
         }
         match decide(self.facts()) {
-            Action::Start | Action::StartIncoming
-                if shutdown::is_under_way(&self.context.places) =>
-            {
-                Action::Refuse("its host shuts down".into())
+            Action::Start | Action::StartIncoming if shutdown::is_under_way(&self.context.dirs) => {
+                Action::Refuse("the node is shutting down".into())
             }
-            // The guest has been told to turn itself off.
+            // The guest is already shutting down.
             Action::StartMigration
-                if shutdown::is_under_way(&self.context.places)
+                if shutdown::is_under_way(&self.context.dirs)
                     && self.files.host_shutdown.exists() =>
             {
                 Action::Nothing
@@ -294,13 +294,13 @@ impl Domain {
 
     /// Waits for news or for `wake`; false when the node's task has dropped this one.
     async fn wait(&mut self, wake: Option<Instant>) -> bool {
-        let tick = Instant::now() + if self.vmm.is_silent() { RECONNECT } else { TICK };
+        let tick = Instant::now() + if self.vmm.is_unresponsive() { RECONNECT } else { TICK };
         let until = wake.map_or(tick, |wake| wake.min(tick));
         let until = if self.vmm.status().is_some() { until.min(self.status_due) } else { until };
         self.bound_log().await;
         let has_disks = !self.live_disks.is_empty() || self.memory != Disks::Ready;
         tokio::select! {
-            changed = self.wanted_source.changed() => return changed.is_ok(),
+            changed = self.desired_source.changed() => return changed.is_ok(),
             () = self.storage.changed(), if has_disks => {}
             event = self.vmm.event() => {
                 let now_ms = self.now_ms();
@@ -309,7 +309,7 @@ impl Domain {
             saved = save::outcome(&mut self.saving) => self.note_saved(saved).await,
             Some(Ok(grown)) = self.growing.join_next() => self.note_grown(grown),
             () = tokio::time::sleep_until(until) => {
-                if self.vmm.is_silent() {
+                if self.vmm.is_unresponsive() {
                     self.find_vmm().await;
                 }
             }
@@ -339,7 +339,7 @@ impl Domain {
         self.log_due = now + TICK;
         let log = self.files.log.clone();
         if let Err(error) = blocking(move || files::bound_log(&log)).await {
-            tracing::warn!(uid = self.uid, %error, "cannot shorten the VMM's log");
+            tracing::warn!(uid = self.uid, %error, "cannot rotate the VMM log");
         }
     }
 
@@ -349,17 +349,13 @@ impl Domain {
         }
     }
 
-    /// Remembers an action's error, logs it if it is a new one, and answers when to try again.
+    /// Remembers an action's error, logs it if it is a new one, and returns when to try again.
     fn note_failure(&mut self, error: &Error) -> Instant {
         let text = error.to_string();
         let count = match &self.failure {
             Some((before, count)) if *before == text => count + 1,
             _ => {
-                tracing::warn!(
-                    uid = self.uid,
-                    error = text,
-                    "an action on the domain failed; it is tried again"
-                );
+                tracing::warn!(uid = self.uid, error = text, "domain action failed; retrying");
                 1
             }
         };
@@ -371,7 +367,7 @@ impl Domain {
         Facts {
             record: self.record.as_ref(),
             vmm: self.vmm.seen(),
-            wanted: &self.wanted,
+            desired: &self.desired,
             history: &self.history,
             disks: &self.disks,
             memory: &self.memory,
@@ -389,7 +385,7 @@ impl Domain {
         self.record.as_ref().map_or("", |record| &record.name)
     }
 
-    /// Shows the node's task how the domain is, and wakes the session if that is worth a report.
+    /// Publishes the domain's state to the node task, and triggers a report if it has changed.
     fn publish(&mut self) {
         self.trace_migration();
         let failure = self.failure.as_ref().map(|(text, _)| text.as_str());
@@ -417,7 +413,7 @@ impl Domain {
         }
     }
 
-    /// Without a usable record: what the files beside it say, and no more.
+    /// The report of a domain whose record is corrupt, based only on its other files.
     fn observe_damaged(&self, damage: &str, handover: Option<&Handover>) -> ObservedDomain {
         let (state, migration) = match handover {
             Some(handover) => (ObservedState::HandedOver, Some(handed_over(handover))),
@@ -426,7 +422,7 @@ impl Domain {
         };
         ObservedDomain {
             uid: self.uid.clone(),
-            name: self.wanted.assigned().map(|a| a.name.clone()).unwrap_or_default(),
+            name: self.desired.assigned().map(|a| a.name.clone()).unwrap_or_default(),
             state: state.into(),
             state_reason: shorten(damage.to_owned()),
             migration: migration.map(Box::new),
@@ -434,7 +430,7 @@ impl Domain {
         }
     }
 
-    /// Writes the changed record durably, and only then takes it for true.
+    /// Persists the record, then updates the copy in memory.
     async fn save(&mut self, record: DomainRecord) -> Result<(), Error> {
         let files = self.files.clone();
         let copy = record.clone();

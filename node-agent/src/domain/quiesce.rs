@@ -1,63 +1,62 @@
-//! Makes a guest stand still while its disks are read, and lets it go on: the agent inside the guest
-//! freezes the filesystems, or else the VMM is paused.
+//! Quiesces a guest while its disks are read: the guest agent freezes the filesystems, or else the
+//! VMM is paused.
 //!
 //! ```text
-//!  hold:     agent answers ─► mark on disk ─► freeze ────────► (pause, if writes must stop)
-//!               └ silent ──────────────────────┴ fails ─► mark on disk ─► pause
-//!  release:  resume ─► thaw ─► mark removed
-//!               │        └ silent ─► released all the same; the thaw is tried on in the background
-//!               └ fails ─► tried on in the background, with the domain's lock
+//! hold:     guest agent responds ─► write mark ─► freeze ─► pause too, if writes must stop
+//!           no response, or the freeze fails ─► write mark ─► pause
+//! release:  resume ─► thaw ─► remove mark
+//!             │        └ no response ─► release anyway; retry the thaw in the background
+//!             └ fails ─► retry in the background, holding the domain's lock
 //! ```
 //!
-//! **A silent agent holds nothing up.** It may hang, answer late, or die between freeze and thaw. The
-//! guest is paused instead, what was read then counts as not quiesced, and the domain is free again
-//! as soon as its VMM runs: it can be saved, stopped, migrated and held once more.
+//! **An unresponsive guest agent blocks nothing.** It may hang, respond late, or die between freeze
+//! and thaw. The guest is then paused instead, and the data read counts as not quiesced. As soon as
+//! the VMM resumes, the domain can be saved, stopped, migrated or quiesced again.
 //!
-//! **A guest that may be frozen is thawed when its agent answers again**, wherever it is by then.
-//! The agent takes one command after the other, so once it has said that nothing is frozen, no
-//! earlier freeze is still to come. What may have been done to a guest is written down ([`Mark`])
-//! before it is done, so that another node agent process undoes it
-//! ([`Quiescer::release_leftovers`]). A guest that came by a migration or from a saved state may
-//! have been frozen where it was before; only the guest itself can tell, so it is asked
-//! ([`Quiescer::guest_arrived`]).
+//! **A possibly frozen guest is thawed when its agent responds again**, on whichever node it runs
+//! by then. The guest agent executes commands in order, so once it reports that nothing is frozen,
+//! no earlier freeze is pending. Each step is persisted (`Mark`) before it is taken, so that a
+//! restarted node agent can undo it (`Quiescer::release_leftovers`). A migrated or restored guest
+//! may have been frozen earlier, so it is always queried (`Quiescer::guest_arrived`).
 //!
-//! A VMM that somebody else paused has no mark, and stays paused.
+//! A VMM that was paused for another reason has no mark and stays paused.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use drover_proto::agent::v1::{MigrationProgress, MigrationRole};
 use drover_proto::vmm::v1::{VmmState, VmmStatus};
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
 use super::client::{self, VmmClient};
 use super::guest_agent::{Failure, GuestAgent, failure};
+use crate::desired::is_uid;
 use crate::error::{Error, blocking};
 use crate::process::try_lock;
-use crate::records::{DomainFiles, Places, load_json, save_json};
-use crate::wanted::is_uid;
+use crate::records::{AgentDirs, DomainFiles, load_json, save_json};
 
-/// How long a hold waits for the domain's lock, and for a thaw that is being tried.
+/// Timeout for acquiring the domain's lock, and for a thaw in progress.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
-/// So often a VMM is told to resume before the caller hears that it does not.
+/// Maximum attempts to resume a VMM before the caller gets an error.
 const RESUME_TRIES_MAX: u32 = 3;
-/// What is undone in the background is tried again after this, and then ever more rarely, up to
+/// Initial backoff of background resumes and thaws.
 const RETRY_MIN: Duration = Duration::from_secs(1);
-/// this.
+/// Maximum backoff.
 const RETRY_MAX: Duration = Duration::from_secs(10);
-/// A guest that has just arrived, and in which no agent runs, is asked for so long whether it is
-/// frozen. An agent that died is restarted by its system within seconds.
+/// Time limit for querying a migrated or restored guest whose agent is not running. A crashed guest
+/// agent is restarted within seconds.
 const ARRIVAL_TIME_MAX: Duration = Duration::from_secs(600);
 /// Version of [`Mark`]'s JSON.
 const MARK_VERSION: u32 = 1;
 
-/// Makes guests of this node stand still. Cheap to clone.
+/// Quiesces the guests of this node. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Quiescer {
-    places: Places,
+    dirs: AgentDirs,
     /// The holder of a domain's lock alone may freeze, start, save or migrate it.
     domains: Locks,
     /// The holder of a guest's lock alone may freeze and thaw it.
@@ -70,59 +69,58 @@ pub struct Quiescer {
 #[derive(Debug, Clone, Default)]
 struct Locks(Arc<Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>>);
 
-/// The right to hold a domain, start it, save it or send it away.
+/// Exclusive permission to quiesce, start, save or migrate a domain.
 pub(crate) type DomainLock = OwnedMutexGuard<()>;
 
-/// A guest that stands still. Dropped without [`release`](Self::release), it is released in the
+/// A quiesced guest. If dropped without [`release`](Self::release), it is released in the
 /// background.
 #[derive(Debug)]
-pub struct Held {
+pub struct QuiesceGuard {
     quiescer: Quiescer,
     uid: String,
     domain_lock: Option<DomainLock>,
     guest_lock: Option<OwnedMutexGuard<()>>,
-    /// What is to be undone.
+    /// The steps to undo.
     mark: Mark,
-    /// How many filesystems the agent inside the guest has frozen.
+    /// The number of frozen filesystems.
     frozen: u64,
     /// No VMM of the domain ran.
     at_rest: bool,
 }
 
-/// What may have been done to a guest and is to be undone (the file `held` of its domain).
+/// The quiesce steps that may need undoing, stored in the domain's `held` file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Mark {
     /// Its filesystems may be frozen.
     freeze: bool,
     /// Its VMM is paused.
     pause: bool,
-    /// It may have been frozen where it was before: nobody here has done so.
+    /// The guest was not frozen here, but may have been before it was migrated or saved.
     #[serde(default)]
     arrived: bool,
 }
 
 impl Quiescer {
-    /// For domains whose files lie in `places`.
-    pub fn new(places: Places) -> Self {
-        Self {
-            places,
-            domains: Locks::default(),
-            guests: Locks::default(),
-            thawing: Arc::default(),
-        }
+    /// For domains whose files are in `dirs`.
+    pub fn new(dirs: AgentDirs) -> Self {
+        Self { dirs, domains: Locks::default(), guests: Locks::default(), thawing: Arc::default() }
     }
 
-    /// Makes the guest stand still: with frozen filesystems if the agent inside it can, with its VMM
-    /// paused if not, and both if `must_stop_writes`. A domain without a VMM stands still already.
+    /// Quiesces the guest: freezes its filesystems if the guest agent can, pauses the VMM
+    /// otherwise, and does both if `must_stop_writes`. A domain without a VMM is already quiescent.
     ///
     /// # Errors
     /// The VMM does not answer, or sends the guest to another node. The guest then runs as before.
-    pub async fn hold(&self, domain_uid: &str, must_stop_writes: bool) -> Result<Held, Error> {
+    pub async fn hold(
+        &self,
+        domain_uid: &str,
+        must_stop_writes: bool,
+    ) -> Result<QuiesceGuard, Error> {
         let files = self.files(domain_uid)?;
         let busy = |_| busy(domain_uid);
         let domain_lock = self.domains.wait_for(domain_uid).await.map_err(busy)?;
         let guest_lock = self.guests.wait_for(domain_uid).await.map_err(busy)?;
-        let mut held = Held {
+        let mut held = QuiesceGuard {
             quiescer: self.clone(),
             uid: domain_uid.to_owned(),
             domain_lock: Some(domain_lock),
@@ -141,13 +139,13 @@ impl Quiescer {
                 return Err(Error::Domain("the domain is being migrated away".into()));
             }
             VmmState::Running => {}
-            // By a node agent that ended before it could resume it.
+            // Paused by an earlier agent process that exited before resuming it.
             VmmState::Paused if left.pause => drop(vmm.resume().await?),
-            // By somebody else, who will resume it.
+            // Paused by another party, which is responsible for resuming it.
             VmmState::Paused => return Ok(held),
             state => {
                 return Err(Error::Domain(format!(
-                    "the domain's VMM is {}: only a guest that runs can be held",
+                    "the domain's VMM is {}: only a running guest can be quiesced",
                     state.as_str_name()
                 )));
             }
@@ -160,7 +158,7 @@ impl Quiescer {
                     tracing::warn!(
                         domain_uid,
                         %error,
-                        "cannot let the guest go on after a failed hold; it is tried again"
+                        "cannot resume the guest after a failed quiesce; retrying"
                     );
                 }
                 Err(error)
@@ -190,13 +188,13 @@ impl Quiescer {
         }
     }
 
-    /// The domain's lock, if nobody has it.
+    /// Takes the domain's lock if it is free.
     pub(crate) fn try_lock(&self, domain_uid: &str) -> Result<DomainLock, Error> {
         self.domains.of(domain_uid).try_lock_owned().map_err(|_| busy(domain_uid))
     }
 
-    /// Resumes a VMM that a hold has left paused, for as long as its process is there. Until then the
-    /// domain's lock is kept: a paused guest is neither saved nor sent away.
+    /// Resumes a VMM that a hold has left paused, for as long as its process is there. Until then
+    /// the domain's lock is kept: a paused guest is neither saved nor sent away.
     async fn resume_later(self, uid: String, lock: DomainLock) {
         let mut pause = RETRY_MIN;
         let left = loop {
@@ -210,7 +208,7 @@ impl Quiescer {
                     tracing::warn!(
                         domain_uid = uid,
                         %error,
-                        "cannot resume the guest after its disks were read; it is tried again"
+                        "cannot resume the guest after reading its disks; retrying"
                     );
                 }
                 Err(_) => {}
@@ -224,7 +222,7 @@ impl Quiescer {
         }
     }
 
-    /// Resumes the VMM if the mark says that it was paused; answers what is still to be undone.
+    /// Resumes the VMM if it is marked as paused. Returns the steps still to undo.
     async fn resume(&self, uid: &str) -> Result<Mark, Error> {
         let files = self.files(uid)?;
         let mark = Mark::read(&files).await?;
@@ -240,7 +238,7 @@ impl Quiescer {
         Ok(left)
     }
 
-    /// Asks the agent inside the guest until it has said that nothing is frozen, or the VMM is gone.
+    /// Retries in the background until the guest agent confirms the thaw or the VMM exits.
     fn thaw_later(&self, uid: String) {
         let is_new = self.thawing().insert(uid.clone());
         if is_new {
@@ -286,7 +284,7 @@ impl Quiescer {
         };
         if status.state() != VmmState::Running {
             // It may still run here again.
-            return Err(Error::Domain("its VMM does not run it now".into()));
+            return Err(Error::Domain("the guest is not running".into()));
         }
         match thaw_leftover(&mut GuestAgent::new(vmm.clone())).await {
             Ok(0) => {}
@@ -303,7 +301,7 @@ impl Quiescer {
                     // run the guest any more refuses as well.)
                     Failure::Refused => vmm.status().await?.state() == VmmState::Running,
                     Failure::Absent => mark.arrived && begun.elapsed() >= ARRIVAL_TIME_MAX,
-                    Failure::Silent | Failure::Other => false,
+                    Failure::Unresponsive | Failure::Other => false,
                 };
                 if !was_never_frozen {
                     return Err(error);
@@ -313,22 +311,22 @@ impl Quiescer {
         Mark { freeze: false, arrived: false, ..mark }.write(&files).await
     }
 
-    fn thawing(&self) -> std::sync::MutexGuard<'_, HashSet<String>> {
-        self.thawing.lock().unwrap_or_else(PoisonError::into_inner)
+    fn thawing(&self) -> MutexGuard<'_, HashSet<String>> {
+        self.thawing.lock()
     }
 
     fn files(&self, uid: &str) -> Result<DomainFiles, Error> {
         match is_uid(uid) {
-            true => Ok(self.places.domain(uid)),
-            false => Err(Error::Domain(format!("domain_uid: {uid:?}: is no UUID"))),
+            true => Ok(self.dirs.domain(uid)),
+            false => Err(Error::Domain(format!("domain_uid: {uid:?}: expected a UUID"))),
         }
     }
 }
 
 impl Locks {
     fn of(&self, uid: &str) -> Arc<tokio::sync::Mutex<()>> {
-        let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // Those that nobody has or waits for.
+        let mut locks = self.0.lock();
+        // Drop locks without a holder or waiter.
         locks.retain(|_, lock| Arc::strong_count(lock) > 1);
         Arc::clone(locks.entry(uid.to_owned()).or_default())
     }
@@ -342,12 +340,11 @@ impl Locks {
 }
 
 fn busy(uid: &str) -> Error {
-    Error::Busy(format!("domain {uid}: its disks are being read, or it is just starting"))
+    Error::Busy(format!("domain {uid} is busy: its disks are being read, or it is starting"))
 }
 
-impl Held {
-    /// Lets the guest go on. True when its filesystems were frozen by the agent inside it all the
-    /// time, or no VMM ran.
+impl QuiesceGuard {
+    /// Releases the guest. Returns true if its filesystems stayed frozen throughout, or no VMM ran.
     ///
     /// # Errors
     /// The VMM does not resume; that is tried on in the background.
@@ -369,7 +366,7 @@ impl Held {
             tracing::info!(
                 domain_uid = self.uid,
                 %error,
-                "cannot freeze the guest's filesystems: its VMM is paused instead"
+                "cannot freeze the guest's filesystems; pausing the VMM instead"
             );
         }
         if self.frozen == 0 || must_stop_writes {
@@ -379,7 +376,8 @@ impl Held {
         Ok(())
     }
 
-    /// An agent that does not answer to a first question is not asked to freeze: it might do so late.
+    /// An agent that does not answer to a first question is not asked to freeze: it might do so
+    /// late.
     async fn freeze(&mut self, files: &DomainFiles, agent: &mut GuestAgent) -> Result<(), Error> {
         thaw_leftover(agent).await?;
         self.note(files, Mark { freeze: true, ..Mark::default() }).await?;
@@ -390,7 +388,7 @@ impl Held {
                 Ok(())
             }
             Err(error) => {
-                // An agent that was only slow reads this behind the freeze.
+                // A slow guest agent executes this after the pending freeze.
                 if thaw_leftover(agent).await.is_ok() {
                     self.mark.freeze = false;
                 }
@@ -399,14 +397,14 @@ impl Held {
         }
     }
 
-    /// Writes down what may be done to the guest next.
+    /// Persists the next step before it is taken.
     async fn note(&mut self, files: &DomainFiles, mark: Mark) -> Result<(), Error> {
         self.mark = mark;
         mark.write(files).await
     }
 
-    /// Answers whether the guest's filesystems have been frozen until now. A guest that may still be
-    /// frozen is thawed in the background.
+    /// Returns whether the guest's filesystems have been frozen until now. A guest that may still
+    /// be frozen is thawed in the background.
     async fn undo(&mut self) -> Result<bool, Error> {
         if self.mark == Mark::default() {
             return Ok(false);
@@ -435,7 +433,7 @@ impl Held {
                     tracing::warn!(
                         domain_uid = self.uid,
                         %error,
-                        "cannot thaw the guest's filesystems; it is tried again"
+                        "cannot thaw the guest's filesystems; retrying"
                     );
                 }
             }
@@ -444,7 +442,7 @@ impl Held {
     }
 }
 
-impl Drop for Held {
+impl Drop for QuiesceGuard {
     fn drop(&mut self) {
         drop(self.guest_lock.take());
         let (Some(lock), true) = (self.domain_lock.take(), self.mark != Mark::default()) else {
@@ -462,7 +460,7 @@ impl Drop for Held {
 }
 
 impl Mark {
-    /// Durably; nothing to undo is no file.
+    /// Writes the mark durably. An empty mark removes the file.
     async fn write(self, files: &DomainFiles) -> Result<(), Error> {
         let path = files.held.clone();
         blocking(move || match self == Self::default() {
@@ -472,7 +470,7 @@ impl Mark {
         .await
     }
 
-    /// A file that cannot be read may speak of everything.
+    /// Reads the mark. An unreadable file counts as both frozen and paused.
     async fn read(files: &DomainFiles) -> Result<Self, Error> {
         let path = files.held.clone();
         let mark = blocking(move || Ok(load_json::<Self>(&path, MARK_VERSION))).await?;
@@ -481,8 +479,8 @@ impl Mark {
     }
 }
 
-/// Thaws what an earlier freeze has left; answers how many filesystems. When this returns without an
-/// error, no earlier freeze is still to come.
+/// Thaws what an earlier freeze has left; returns how many filesystems. When this returns without
+/// an error, no earlier freeze is still to come.
 async fn thaw_leftover(agent: &mut GuestAgent) -> Result<u64, Error> {
     match agent.is_frozen().await? {
         true => agent.thaw().await,
@@ -495,7 +493,7 @@ async fn connect_to_vmm(files: &DomainFiles) -> Result<Option<(VmmClient, VmmSta
     let error = match client::connect(&files.socket).await {
         Ok(mut vmm) => match vmm.status().await {
             Ok(status) if status.state() != VmmState::Exited => return Ok(Some((vmm, status))),
-            Ok(_) => Error::Domain("the domain's VMM is just ending".into()),
+            Ok(_) => Error::Domain("the domain's VMM is exiting".into()),
             Err(error) => error,
         },
         Err(error) => error,

@@ -1,8 +1,8 @@
-//! Saving a guest: its VMM writes memory and devices to the domain's memory volume, and ends. That
-//! takes long, and the domain's task does its other work meanwhile: it follows the VMM, and reports.
+//! Saves a guest: the VMM writes memory and device state to the memory volume and exits. This is
+//! slow, so the domain's task keeps watching the VMM and reporting in the meantime.
 //!
-//! An agent that dies in the middle asks the VMM again when it is back; the VMM takes that for the
-//! same order. The outcome is in the VMM's exit record, or in its answer when the guest runs on.
+//! The request is idempotent, and an agent that restarts midway repeats it. The outcome is in the
+//! VMM's exit record, or in its response if the guest keeps running.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,13 +13,12 @@ use tonic::Code;
 
 use super::Domain;
 use super::client::is_refusal;
-use crate::decide::Disks;
+use crate::desired::Role;
 use crate::error::{Error, blocking};
 use crate::observe::shorten;
 use crate::records::SaveRecord;
-use crate::wanted::Role;
 
-/// A VMM that did not say whether it has saved its guest is asked again after this.
+/// Retry delay for a Save request whose outcome is unknown.
 const ASK_AGAIN: Duration = Duration::from_secs(5);
 
 /// A VMM that is saving its guest.
@@ -30,19 +29,7 @@ pub(super) struct Saving {
     task: JoinHandle<Result<VmmStatus, Error>>,
 }
 
-/// Whether the memory volume is there, in words that name it.
-pub(super) fn memory_of(disks: Disks) -> Disks {
-    match disks {
-        Disks::Ready => Disks::Ready,
-        Disks::Waiting(_) => Disks::Waiting("waits for the volume of its memory".into()),
-        Disks::Failed(reason) => {
-            let reason = reason.strip_prefix("disk 1: ").unwrap_or(&reason);
-            Disks::Failed(format!("the volume of its memory: {reason}"))
-        }
-    }
-}
-
-/// Waits for the VMM's answer; for ever, if it saves nothing. May be dropped and called again.
+/// Waits for the result of the save, or forever if none is in progress. Cancel-safe.
 pub(super) async fn outcome(saving: &mut Option<Saving>) -> Result<VmmStatus, Error> {
     match saving {
         Some(saving) => match (&mut saving.task).await {
@@ -60,7 +47,7 @@ impl Domain {
         let (Role::Owner(owner), Some(memory)) = (&assigned.role, assigned.memory) else {
             return Ok(());
         };
-        // Kept until the end: nobody reads the guest's disks while it is being saved.
+        // Held until the save ends, so that the disks are not read meanwhile.
         let lock = self.context.quiescer.try_lock(&self.uid)?;
         let mut client = self.client()?;
         let order = SaveRecord {
@@ -81,7 +68,7 @@ impl Domain {
         tracing::info!(
             uid = self.uid,
             path = %path.display(),
-            "has the VMM save its guest"
+            "saving the guest"
         );
         let to = path.clone();
         let task = tokio::spawn(async move {
@@ -96,25 +83,25 @@ impl Domain {
     pub(super) async fn note_saved(&mut self, result: Result<VmmStatus, Error>) {
         let Some(Saving { order, path, .. }) = self.saving.take() else { return };
         let error = match result {
-            // The VMM's end says the rest.
+            // The exit record will hold the outcome.
             Ok(status) => return self.vmm.set_status(status),
             Err(error) => error,
         };
         self.history.saving = false;
         self.history.save_again_ms = self.now_ms() + ASK_AGAIN.as_millis() as u64;
         if !is_final(&error) {
-            tracing::info!(uid = self.uid, %error, "the VMM does not say whether its guest is saved");
+            tracing::info!(uid = self.uid, %error, "the outcome of the save is unknown; retrying");
             return;
         }
         // A customer does not know the node's paths.
         let path = path.display().to_string();
-        let text = error.to_string().replace(&path, "the volume of its memory");
+        let text = error.to_string().replace(&path, "the memory volume");
         if let Err(error) = self.note_unsaved(order, text).await {
             tracing::warn!(uid = self.uid, %error, "cannot write the domain's record");
         }
     }
 
-    /// The guest runs on; this order is not tried again.
+    /// Records a failed save. The guest keeps running, and the request is not retried.
     async fn note_unsaved(&mut self, order: SaveRecord, error: String) -> Result<(), Error> {
         tracing::warn!(uid = self.uid, error, "the guest could not be saved");
         let mut record = self.record.clone().unwrap_or_default();
@@ -123,7 +110,7 @@ impl Domain {
     }
 }
 
-/// Whether the error says for certain that the guest is not saved, and runs on.
+/// Whether the error proves that the save failed and the guest is still running.
 fn is_final(error: &Error) -> bool {
     match error {
         Error::Vmm { status, .. } if status.code() == Code::ResourceExhausted => true,

@@ -1,6 +1,6 @@
-//! The seed of a domain: the small disk by which cloud-init in the guest learns its name, keys
-//! and addresses. It is made of the specification alone, so that two nodes make the same one,
-//! and lies among the domain's files for as long as the domain is here.
+//! Builds a domain's seed, the small disk from which cloud-init reads the host name, SSH keys and
+//! addresses. It depends only on the specification, so every node builds the same one. It is stored
+//! with the domain's other files.
 
 use std::fs;
 use std::net::IpAddr;
@@ -9,15 +9,15 @@ use std::path::Path;
 use drover_proto::v1::{NetworkInterface, Platform, SourceCheck};
 use drover_types::{FieldError, HostName, SshKey, UserData};
 
+use crate::desired::DomainAssignment;
 use crate::error::Error;
 use crate::seed::{Addressing, Interface, Prefix, Seed};
-use crate::wanted::Assigned;
 
 /// The seed's disk; `None` for a domain that gets none.
 ///
 /// # Errors
 /// The first field that is not accepted, as the specification calls it.
-pub(super) fn seed_bytes(uid: &str, assigned: &Assigned) -> Result<Option<Vec<u8>>, Error> {
+pub(super) fn seed_bytes(uid: &str, assigned: &DomainAssignment) -> Result<Option<Vec<u8>>, Error> {
     let Some(cloud_init) = &assigned.spec.cloud_init else { return Ok(None) };
     let id = assigned.name.strip_prefix("domains/").unwrap_or(&assigned.name);
     let host_name = if cloud_init.host_name.is_empty() { id } else { &cloud_init.host_name };
@@ -26,13 +26,13 @@ pub(super) fn seed_bytes(uid: &str, assigned: &Assigned) -> Result<Option<Vec<u8
     let by_xen = assigned.spec.platform() == Platform::Xen;
     let firewall = assigned.spec.firewall.as_ref();
     let anti_spoofing = firewall.is_some_and(|firewall| firewall.source_check() == SourceCheck::On);
-    // One without a network is the guest's own business.
+    // An interface without a network is configured by the guest.
     let interfaces = interfaces.filter(|(_, interface)| !interface.network.is_empty());
     let interfaces: Result<Vec<Interface>, FieldError> = interfaces
         .map(|(index, interface)| configured(index, by_xen, anti_spoofing, interface))
         .collect();
-    // Another system with another instance: it takes the keys and addresses anew, and the domain's
-    // own system does not take itself for a clone afterwards.
+    // The rescue system gets its own instance id, so that it applies keys and addresses, and the
+    // regular system does not consider itself a clone afterwards.
     let instance_id = if assigned.rescue {
         format!("{}-rescue", assigned.instance_id)
     } else {
@@ -49,13 +49,12 @@ pub(super) fn seed_bytes(uid: &str, assigned: &Assigned) -> Result<Option<Vec<u8
     seed.disk().map(Some).map_err(in_words)
 }
 
-/// The controller has checked the keys, but one of an older release took some that nobody can log in
-/// with. They are left out: the domain must start all the same.
+/// Skips invalid keys, which older controllers accepted: the domain must still start.
 fn ssh_keys(uid: &str, lines: &[String]) -> Vec<SshKey> {
     let parsed = lines.iter().filter_map(|line| match SshKey::parse(line) {
         Ok(key) => Some(key),
         Err(rejection) => {
-            tracing::warn!(uid, %rejection, "an SSH key is left out of the domain's seed");
+            tracing::warn!(uid, %rejection, "omitting an invalid SSH key from the cloud-init disk");
             None
         }
     });
@@ -127,7 +126,7 @@ pub(super) fn place(path: &Path, seed: Option<&[u8]>) -> Result<(), Error> {
     // A VMM that is just ending may have the old one open: that file is left to it.
     let temporary = path.with_extension("img.new");
     fs::write(&temporary, bytes).map_err(|err| Error::io("write", &temporary, err))?;
-    fs::rename(&temporary, path).map_err(|err| Error::io("rename to", path, err))
+    fs::rename(&temporary, path).map_err(|err| Error::io("replace", path, err))
 }
 
 #[cfg(test)]
@@ -135,7 +134,7 @@ mod tests {
     use drover_proto::v1::{CloudInit, DomainSpec};
 
     use super::*;
-    use crate::wanted::Role;
+    use crate::desired::Role;
 
     const UID: &str = "4d8e0f0e-6c6f-4d3b-8f1e-0c6f7a9b2d11";
 
@@ -151,7 +150,7 @@ mod tests {
         }
     }
 
-    fn assigned(epoch: u64, role: Role, interfaces: Vec<NetworkInterface>) -> Assigned {
+    fn assigned(epoch: u64, role: Role, interfaces: Vec<NetworkInterface>) -> DomainAssignment {
         let cloud_init = Some(CloudInit {
             ssh_authorized_keys: vec!["ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIA== me".into()],
             user_data: "#!/bin/sh\necho made by a tenant\n".into(),
@@ -159,7 +158,7 @@ mod tests {
         });
         let spec = DomainSpec { cloud_init, interfaces, ..DomainSpec::default() };
         let name = "domains/web".into();
-        Assigned {
+        DomainAssignment {
             name,
             epoch,
             spec,
@@ -181,8 +180,8 @@ mod tests {
     }
 
     fn owner() -> Role {
-        Role::Owner(crate::wanted::Owner {
-            power: crate::wanted::Power::Running,
+        Role::Owner(crate::desired::Owner {
+            power: crate::desired::Power::Running,
             grace: Default::default(),
             start_generation: 1,
             end_at_reboot: false,
@@ -211,7 +210,7 @@ mod tests {
             assert!(text.contains(words), "{words}");
         }
         assert!(!text.contains("52:54:00:00:00:02"), "it has no network");
-        let none = Assigned { spec: DomainSpec::default(), ..assigned(3, owner(), vec![]) };
+        let none = DomainAssignment { spec: DomainSpec::default(), ..assigned(3, owner(), vec![]) };
         assert_eq!(seed_bytes(UID, &none).unwrap(), None);
     }
 

@@ -1,28 +1,28 @@
-//! Starting a VMM, to boot the guest, to go on with a saved one, or to wait for one that migrates.
+//! Starts a VMM to boot a guest, restore a saved one, or receive a migration.
 
 use std::time::Duration;
 
-use drover_hv::config::DomainConfig;
+use drover_vmm_api::config::DomainConfig;
 use tokio::time::Instant;
 
-use super::files::Opened;
+use super::files::VolumePaths;
 use super::stop::remove_dir;
 use super::vmm::VmmEvent;
 use super::{Domain, files, jail, seeding};
 use crate::decide::{VmmHistory, restores};
+use crate::desired::{Disk, DomainAssignment, Role, disk_name};
 use crate::error::{Error, blocking};
 use crate::net;
 use crate::records::{DomainRecord, End, EndReason, Run};
-use crate::wanted::{Assigned, Disk, Role};
 
-/// A new VMM may take so long to answer on its socket before the next domain's start begins.
+/// Maximum time for which an unresponsive new VMM holds its slot in the start queue.
 const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
-/// How often a VMM that is starting is called.
+/// Polling interval for a starting VMM.
 const FIRST_ANSWER_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Domain {
-    /// Starts the VMM. What makes that impossible is written down as the end of a VMM that never was:
-    /// the controller hears of it, and the agent does not try for ever.
+    /// Starts the VMM. A failure is recorded like a VMM exit, so that it is reported to the
+    /// controller and not retried forever.
     pub(super) async fn start(&mut self) -> Result<(), Error> {
         let assigned = self.assigned()?;
         let incoming = match &assigned.role {
@@ -42,7 +42,7 @@ impl Domain {
         };
         // No guest begins to write to disks that are being read.
         let _lock = context.quiescer.try_lock(&self.uid)?;
-        if self.wanted_source.has_changed().unwrap_or(true) {
+        if self.desired_source.has_changed().unwrap_or(true) {
             // The controller may want something else after the wait: decide again.
             return Ok(());
         }
@@ -50,13 +50,13 @@ impl Domain {
             uid = self.uid,
             epoch = assigned.epoch,
             incoming = incoming.is_some(),
-            "starts the domain's VMM"
+            "starting the VMM"
         );
         let config = match self.prepare_start(&assigned, opened, incoming.is_none()).await {
             Ok(config) => config,
             Err(error) => return self.could_not_start(record, &assigned, incoming, &error).await,
         };
-        // From here on a VMM may exist: the record says so first, and knows its epoch.
+        // Record the run and its epoch before the VMM can exist.
         record.end = None;
         record.run = Some(Run {
             epoch: assigned.epoch,
@@ -67,8 +67,8 @@ impl Domain {
             restore: restores(self.record.as_ref(), &assigned).map(|memory| memory.volume.clone()),
         });
         self.save(record.clone()).await?;
-        let told_disks = Some(self.live_disks.clone());
-        self.history = VmmHistory { told_disks, ..VmmHistory::default() };
+        let applied_disks = Some(self.live_disks.clone());
+        self.history = VmmHistory { applied_disks, ..VmmHistory::default() };
         if let Err(error) = self.spawn(config, incoming.is_some()).await {
             record.run = None;
             return self.could_not_start(record, &assigned, incoming, &error).await;
@@ -77,9 +77,8 @@ impl Domain {
         Ok(())
     }
 
-    /// How often in a row the domain was restarted after a crash, counting this start if a crash is
-    /// its reason and not the operator.
-    pub(super) fn crash_restarts_after(&self, assigned: &Assigned) -> u32 {
+    /// The number of consecutive crash restarts, including this start if a crash caused it.
+    pub(super) fn crash_restarts_after(&self, assigned: &DomainAssignment) -> u32 {
         let Some(record) = &self.record else { return 0 };
         // Without an end the domain has waited for its disks since, and this start was counted.
         let Some(end) = &record.end else { return record.crash_restarts };
@@ -94,8 +93,8 @@ impl Domain {
         }
     }
 
-    /// Makes the domain's volumes ready to be opened, and answers where.
-    async fn open_disks(&self, assigned: &Assigned) -> Result<Opened, Error> {
+    /// Makes the domain's volumes ready to be opened, and returns where.
+    async fn open_disks(&self, assigned: &DomainAssignment) -> Result<VolumePaths, Error> {
         let storage = self.storage.clone();
         let disks = assigned.disks.clone();
         let assigned_pools: Vec<String> = disks.iter().map(|disk| disk.pool.clone()).collect();
@@ -107,13 +106,12 @@ impl Domain {
                     .activate(&disk.pool, &disk.volume)
                     .map_err(|err| Error::Domain(format!("{name}: {err}")))
             };
-            let disks = disks.iter().enumerate().map(|(index, disk)| match (rescue, index) {
-                (true, 0) => activate("the rescue disk", disk),
-                (true, index) => activate(&format!("disk {index}"), disk),
-                (false, index) => activate(&format!("disk {}", index + 1), disk),
-            });
+            let disks = disks
+                .iter()
+                .enumerate()
+                .map(|(index, disk)| activate(&disk_name(index, rescue), disk));
             let pools = assigned_pools.into_iter().filter(|pool| storage.is_shared(pool));
-            Ok(Opened {
+            Ok(VolumePaths {
                 shared_pools: pools.collect(),
                 disks: disks.collect::<Result<_, _>>()?,
                 memory: memory.map(|memory| activate("the saved memory", &memory)).transpose()?,
@@ -122,12 +120,12 @@ impl Domain {
         .await
     }
 
-    /// Checks what the domain needs, makes its taps and its seed, and answers the VMM's
+    /// Checks what the domain needs, makes its taps and its seed, and returns the VMM's
     /// configuration. `boots`: the guest's kernel is read here, and not where it migrates from.
     async fn prepare_start(
         &self,
-        assigned: &Assigned,
-        opened: Opened,
+        assigned: &DomainAssignment,
+        opened: VolumePaths,
         boots: bool,
     ) -> Result<DomainConfig, Error> {
         let context = self.context.clone();
@@ -146,8 +144,7 @@ impl Domain {
                 files::check_boot_files(&config, &context.node)?;
             }
             net::ensure_taps(&uid, &spec.interfaces, &context.bridge, &context.node)?;
-            // What the last VMM has left here is in the record; the next one's must not be mixed up
-            // with it.
+            // The previous VMM's results are in the record; do not mistake them for the next one's.
             remove_dir(&files.out)?;
             drover_storage::create_dir(&files.out)?;
             for path in files.exits().iter().chain(&files.handovers()) {
@@ -163,7 +160,7 @@ impl Domain {
     async fn could_not_start(
         &mut self,
         mut record: DomainRecord,
-        assigned: &Assigned,
+        assigned: &DomainAssignment,
         incoming: Option<String>,
         error: &Error,
     ) -> Result<(), Error> {
@@ -183,11 +180,17 @@ impl Domain {
         self.save(record).await
     }
 
-    /// A VMM speaks of paths on the node; a customer knows the first, the second … disk.
+    /// Replaces node paths in a VMM's message by disk numbers, which customers know.
     pub(super) async fn without_paths(&self, detail: String) -> String {
         let config = self.files.config.clone();
         let plain = detail.clone();
-        blocking(move || Ok(files::name_disks(detail, &config))).await.unwrap_or(plain)
+        let disks = self
+            .desired
+            .assigned()
+            .into_iter()
+            .flat_map(|assigned| assigned.disks.iter().skip(usize::from(assigned.rescue)));
+        let serials: Vec<_> = disks.map(|disk| disk.serial.clone()).collect();
+        blocking(move || Ok(files::name_disks(detail, &config, &serials))).await.unwrap_or(plain)
     }
 
     /// Waits until the new VMM answers or ends, for a while.
@@ -197,7 +200,7 @@ impl Domain {
             if self.connect_to_vmm().await.is_ok() {
                 self.record_status().await;
                 if let Some(pid) = self.vmm.pid().filter(|_| jail::user(&self.uid).is_some()) {
-                    jail::tell_missing_walls(pid);
+                    jail::log_missing_protections(pid);
                 }
                 return;
             }

@@ -1,5 +1,5 @@
-//! How a VMM ends: by the guest, by the power button, by Quit, by SIGKILL; what is written down of
-//! that; and the removal of all that is left of a domain.
+//! Stops a VMM (power button, Quit or SIGKILL), records its exit, and removes a domain's remaining
+//! files and taps.
 
 use std::time::Duration;
 
@@ -10,15 +10,15 @@ use tonic::Code;
 use super::vmm::{VmmLink, describe};
 use super::{Domain, cgroup, files};
 use crate::decide::{CRASH_FORGIVEN_AFTER, OnReboot, VmmHistory};
+use crate::desired::DesiredDomain;
 use crate::error::{Error, blocking};
 use crate::records::{End, EndReason, Run};
-use crate::wanted::Wanted;
 use crate::{meter, net};
 
 impl Domain {
     pub(super) async fn power_button(&mut self) -> Result<(), Error> {
         let status = self.client()?.power_button().await;
-        // The grace period counts from here, whether or not the guest could be told.
+        // The grace period starts even if the call failed.
         self.history.button_ms = Some(self.now_ms());
         match status {
             Ok(status) => self.vmm.set_status(status),
@@ -34,7 +34,7 @@ impl Domain {
         self.history.on_reboot = match self.client()?.set_on_reboot(ends).await {
             Ok(status) => {
                 self.vmm.set_status(status);
-                OnReboot::Told { ends }
+                OnReboot::Configured { ends }
             }
             Err(Error::Vmm { status, .. }) if status.code() == Code::Unimplemented => {
                 OnReboot::Unsupported
@@ -48,7 +48,7 @@ impl Domain {
         self.history.quit_ms = Some(self.now_ms());
         if let Err(error) = self.client()?.quit().await {
             // The VMM may have ended before it could answer; if not, it is killed in a while.
-            tracing::debug!(uid = self.uid, %error, "the VMM did not answer to Quit");
+            tracing::debug!(uid = self.uid, %error, "the VMM did not respond to Quit");
         }
         Ok(())
     }
@@ -57,20 +57,20 @@ impl Domain {
         tracing::warn!(
             uid = self.uid,
             pid = self.vmm.pid(),
-            "kills the domain's VMM, which did not end in time"
+            "the VMM did not exit in time; killing it"
         );
         self.vmm.kill()?;
         self.history.killed = true;
         Ok(())
     }
 
-    /// Writes down how the VMM ended.
+    /// Records how the VMM ended.
     pub(super) async fn record_end(&mut self) -> Result<(), Error> {
         let Some(mut record) = self.record.clone() else { return Ok(()) };
         let Some(run) = record.run.take() else { return Ok(()) };
         let files = self.files.clone();
         let uid = self.uid.clone();
-        let is_leaving = self.wanted == Wanted::Absent;
+        let is_leaving = self.desired == DesiredDomain::Absent;
         let (exit, handover, last_line) = blocking(move || {
             let handover = match files::read_handover(&files) {
                 Err(error) if !is_leaving => return Err(error),
@@ -92,20 +92,21 @@ impl Domain {
             };
             self.context.meter.take(&record.name, &self.uid, reading);
         }
-        // Once the end is recorded, nobody reads this VMM's counters again.
+        // The VMM's counters are not read again once its exit is recorded.
         if let Err(error) = self.context.meter.save().await {
-            tracing::warn!(uid = self.uid, %error, "the last usage of the domain's VMM is not on disk yet");
+            tracing::warn!(uid = self.uid, %error, "cannot persist the VMM's final usage");
         }
         let (reason, detail) = self.why_it_ended(&run, exit, last_line);
         let (reason, detail) = match reason {
             // Its owner has not turned it off: it starts when the host is back.
-            EndReason::Shutdown | EndReason::Killed if self.files.host_shutdown.exists() => {
-                (EndReason::HostRebooted, format!("shut down with its host {}", self.context.node))
-            }
+            EndReason::Shutdown | EndReason::Killed if self.files.host_shutdown.exists() => (
+                EndReason::HostRebooted,
+                format!("stopped by the shutdown of node {}", self.context.node),
+            ),
             _ => (reason, self.without_paths(detail).await),
         };
         let told = self.history.button_ms.is_some() || self.history.quit_ms.is_some();
-        let ordered = told || self.wanted.wants_end();
+        let ordered = told || self.desired.wants_end();
         let lived = self.live_since.map_or(Duration::ZERO, |since| since.elapsed());
         if lived >= CRASH_FORGIVEN_AFTER {
             record.crash_restarts = 0;
@@ -115,7 +116,7 @@ impl Domain {
             ?reason,
             detail,
             handed_over = handover.is_some(),
-            "the domain's VMM has ended"
+            "VMM exited"
         );
         // Only a guest that ran ends in one of these ways, even if it was too quick to be seen.
         let ran = run.ran
@@ -127,7 +128,7 @@ impl Domain {
             record.restored = run.restore;
         }
         record.end = Some(End {
-            // A promise made before this run's epoch has been overruled since.
+            // A handover to an earlier epoch than this run's is obsolete.
             handover: handover.filter(|handover| handover.to_epoch > run.epoch),
             epoch: run.epoch,
             incoming: run.incoming,
@@ -160,7 +161,7 @@ impl Domain {
             };
         }
         if run.boot_id != self.context.boot_id {
-            return (EndReason::HostRebooted, format!("host {} rebooted", self.context.node));
+            return (EndReason::HostRebooted, format!("node {} rebooted", self.context.node));
         }
         if let Some(status) = self.vmm.exit_status {
             return match status.code() {
@@ -170,7 +171,7 @@ impl Domain {
             };
         }
         if run.pid.is_none() {
-            let detail = "the node's agent ended while it was starting the VMM";
+            let detail = "the node agent exited while starting the VMM";
             return (EndReason::Interrupted, detail.into());
         }
         (EndReason::Killed, "the VMM was killed: it left no exit record".into())

@@ -1,10 +1,10 @@
-//! A domain's task with real processes, sockets, locks and records. The VMM is scripted, because
-//! the real one needs KVM (the lab has it): this test binary, started again through a script, so
-//! that it is a process of its own with the domain's lock as its standard input.
+//! Tests of the domain task with real processes, sockets, locks and records. The real VMM needs
+//! KVM, so a scripted one is used: this test binary, re-executed as a separate process with the
+//! domain's lock as its standard input.
 
 mod disks;
 mod guests;
-mod quiet;
+mod quiescing;
 mod reboots;
 mod saved;
 mod scripted;
@@ -22,7 +22,7 @@ use drover_proto::v1::{
     Boot, CloudInit, Disk, DiskLimits, DomainSpec, ExitReason, PowerState, RestartPolicy,
 };
 
-use crate::identity::Home;
+use crate::identity::StateDir;
 use crate::node::{NodeHandle, start_without_network};
 
 const UID: &str = "4d8e0f0e-6c6f-4d3b-8f1e-0c6f7a9b2d11";
@@ -53,8 +53,8 @@ impl Host {
         Self { dir, boot_id: "boot-1".into(), term: 1, sequence: std::cell::Cell::new(0) }
     }
 
-    fn places(&self) -> Places {
-        Places { state: self.dir.path().join("state"), run: self.dir.path().join("run") }
+    fn dirs(&self) -> AgentDirs {
+        AgentDirs { state: self.dir.path().join("state"), run: self.dir.path().join("run") }
     }
 
     /// One pool of files.
@@ -65,7 +65,7 @@ impl Host {
     }
 
     fn files(&self) -> DomainFiles {
-        self.places().domain(UID)
+        self.dirs().domain(UID)
     }
 
     fn record(&self) -> DomainRecord {
@@ -75,10 +75,10 @@ impl Host {
     /// An agent in a runtime of its own, which dies with it as by SIGKILL: nothing is told to end.
     fn agent(&self) -> Agent {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
-        let places = self.places();
+        let dirs = self.dirs();
         let home = self.home();
         let changed = watch::Sender::new(0);
-        let quiescer = quiesce::Quiescer::new(places.clone());
+        let quiescer = quiesce::Quiescer::new(dirs.clone());
         let storage = runtime.block_on(crate::storage::start(
             &self.pools(),
             "host1",
@@ -88,11 +88,11 @@ impl Host {
         ));
         let context = NodeContext {
             taps: Default::default(),
-            meter: crate::meter::Meter::open(&places.state, 0),
+            meter: crate::meter::Meter::open(&dirs.state, 0),
             storage: storage.unwrap().0,
             node: "host1".into(),
             quiescer: quiescer.clone(),
-            places,
+            dirs,
             vmm: self.dir.path().join("vmm"),
             bridge: "br0".into(),
             migration_listen: "127.0.0.1:0".into(),
@@ -109,10 +109,10 @@ impl Host {
 
     /// Another test that forks at the moment when the last agent dies has that one's lock, too,
     /// until its child is another program.
-    fn home(&self) -> Home {
+    fn home(&self) -> StateDir {
         let deadline = std::time::Instant::now() + LONG;
         loop {
-            match Home::open(&self.places().state, "host1", "c1") {
+            match StateDir::open(&self.dirs().state, "host1", "c1") {
                 Err(Error::InUse(_)) if std::time::Instant::now() < deadline => {
                     std::thread::sleep(Duration::from_millis(5));
                 }
@@ -385,15 +385,15 @@ fn a_domain_waits_for_its_disk() {
     let assignment = || with_disk(&host, "", host.run(3));
     agent.wish(&host, vec![assignment()]);
     let domain = agent.until_state(ObservedState::Starting);
-    assert_eq!((domain.epoch, domain.state_reason.as_str()), (3, "waits for its disk"));
+    assert_eq!((domain.epoch, domain.state_reason.as_str()), (3, "waiting for disk 0"));
     agent.wish_with(&host, vec![assignment()], vec![volume(false)]);
     let domain = agent.until_state(ObservedState::Failed);
-    assert_eq!(domain.state_reason, "disk 1: its data is missing");
+    assert_eq!(domain.state_reason, "disk 0: its data is missing");
     assert!(host.record().run.is_none() && !host.files().lock.exists(), "no VMM was started");
 
     agent.wish_with(&host, vec![assignment()], vec![volume(true)]);
     agent.until_state(ObservedState::Running);
-    let config = drover_hv::config::DomainConfig::load(&host.files().config).unwrap();
+    let config = drover_vmm_api::config::DomainConfig::load(&host.files().config).unwrap();
     assert_eq!(config.disks.len(), 2);
     let (disk, seed) = (&config.disks[0], &config.disks[1]);
     assert_eq!((disk.serial.as_str(), disk.read_only), ("0193f2a57e3c70008000", false));
@@ -418,7 +418,7 @@ fn a_disk_that_does_not_boot_is_told_in_words() {
     let assignment = with_disk(&host, "no-boot", host.run(1));
     agent.wish_with(&host, vec![assignment], vec![volume(true)]);
     let domain = agent.until_state(ObservedState::Failed);
-    assert_eq!(domain.state_reason, "boot_disk: disk 1: has no partitions");
+    assert_eq!(domain.state_reason, "boot_disk: disk 0: has no partitions");
     assert_eq!(domain.exit_reason(), ExitReason::Error);
 }
 
@@ -429,7 +429,7 @@ fn a_destination_waits_for_its_disk() {
     let assignment = || with_disk(&host, "", host.incoming(4));
     agent.wish(&host, vec![assignment()]);
     let domain = agent.until_state(ObservedState::Incoming);
-    assert_eq!((domain.epoch, domain.state_reason.as_str()), (4, "waits for its disk"));
+    assert_eq!((domain.epoch, domain.state_reason.as_str()), (4, "waiting for disk 0"));
     assert!(domain.migration.is_none() && host.record().run.is_none());
     agent.wish_with(&host, vec![assignment()], vec![volume(true)]);
     agent.until_progress(MigrationProgress::Listening);

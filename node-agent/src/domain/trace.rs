@@ -1,5 +1,5 @@
-//! A domain's part in logs and traces. A VMM has no network in its jail, so the agent exports its spans for it, with
-//! the figures that the VMM has measured.
+//! Log and trace spans of a domain. A jailed VMM has no network, so the agent exports migration
+//! spans from the VMM's measurements.
 
 use std::time::{Duration, SystemTime};
 
@@ -25,7 +25,7 @@ pub(crate) fn log_span(domain: &str, operation: &str) -> Span {
 
 impl Domain {
     pub(super) fn log_span(&self) -> Span {
-        match self.wanted.assigned() {
+        match self.desired.assigned() {
             Some(assigned) => log_span(&assigned.name, &assigned.cause.operation),
             None => log_span(self.name(), ""),
         }
@@ -40,7 +40,7 @@ impl Domain {
     }
 
     fn trace_parent(&self) -> Option<&str> {
-        Some(self.wanted.assigned()?.cause.trace_parent.as_str())
+        Some(self.desired.assigned()?.cause.trace_parent.as_str())
             .filter(|parent| !parent.is_empty())
     }
 

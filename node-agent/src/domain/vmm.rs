@@ -1,13 +1,12 @@
-//! The link to a domain's VMM: its process, followed by pidfd, and its API, followed by the stream of
-//! its status. After its own restart the agent finds both again. A process that is still starting
-//! has no API yet, and one that hangs has lost it.
+//! The connection to a domain's VMM: a pidfd for its process and a status stream from its API. The
+//! agent re-establishes both after a restart. A VMM that is starting or hung has no API.
 
 use std::future::pending;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
-use drover_hv::config::DomainConfig;
 use drover_proto::vmm::v1::{VmmState, VmmStatus};
+use drover_vmm_api::config::DomainConfig;
 use tonic::Streaming;
 use tracing::Instrument;
 
@@ -22,14 +21,14 @@ use crate::records::{DomainFiles, DomainRecord, Run};
 #[derive(Debug)]
 pub(super) struct VmmLink {
     seen: Vmm,
-    process: Option<Followed>,
+    process: Option<WatchedProcess>,
     api: Option<Api>,
-    /// How the process ended, when it was a child of this agent.
+    /// The exit status, if the process was a child of this agent.
     pub(super) exit_status: Option<ExitStatus>,
 }
 
 #[derive(Debug)]
-struct Followed {
+struct WatchedProcess {
     process: Process,
     child: Option<Child>,
 }
@@ -41,7 +40,7 @@ struct Api {
     status: VmmStatus,
 }
 
-/// What has happened to a VMM.
+/// An event of a VMM.
 #[derive(Debug)]
 pub(super) enum VmmEvent {
     /// It has sent a new status.
@@ -66,8 +65,8 @@ impl VmmLink {
         self.seen == Vmm::Gone
     }
 
-    pub(super) fn is_silent(&self) -> bool {
-        matches!(self.seen, Vmm::Silent { .. })
+    pub(super) fn is_unresponsive(&self) -> bool {
+        matches!(self.seen, Vmm::Unresponsive { .. })
     }
 
     pub(super) fn has_exited(&self) -> bool {
@@ -86,8 +85,7 @@ impl VmmLink {
         self.process.as_ref().map(|followed| followed.process.pid())
     }
 
-    /// Waits for what happens next to the VMM; for ever, if there is none. May be dropped and called
-    /// again.
+    /// Waits for the next event, or forever if there is no VMM. Cancel-safe.
     pub(super) async fn event(&mut self) -> VmmEvent {
         let Self { process, api, .. } = self;
         let ended = async {
@@ -118,11 +116,11 @@ impl VmmLink {
             VmmEvent::Lost => {
                 self.api = None;
                 let handed_to = self.seen.handed_to();
-                self.seen = Vmm::Silent { since_ms: now_ms, handed_to };
+                self.seen = Vmm::Unresponsive { since_ms: now_ms, handed_to };
             }
             VmmEvent::Ended => {
                 let child = self.process.take().and_then(|followed| followed.child);
-                // The pidfd has said that it ended: this does not wait.
+                // The process has already exited, so this does not block.
                 self.exit_status = child.and_then(|mut child| child.wait().ok());
                 self.api = None;
                 self.seen = Vmm::Gone;
@@ -130,7 +128,7 @@ impl VmmLink {
         }
     }
 
-    /// Takes a status in, unless a later one is known.
+    /// Stores a status unless a newer one is known.
     pub(super) fn set_status(&mut self, status: VmmStatus) {
         let Some(api) = &mut self.api else { return };
         if is_older(&status, &api.status) {
@@ -150,7 +148,7 @@ impl VmmLink {
     }
 
     pub(super) fn set_handed_to(&mut self, epoch: u64) {
-        if let Vmm::Live { handed_to, .. } | Vmm::Silent { handed_to, .. } = &mut self.seen {
+        if let Vmm::Live { handed_to, .. } | Vmm::Unresponsive { handed_to, .. } = &mut self.seen {
             *handed_to = epoch;
         }
     }
@@ -169,17 +167,17 @@ fn is_older(status: &VmmStatus, than: &VmmStatus) -> bool {
     status.sequence != 0 && status.sequence < than.sequence
 }
 
-/// How a process ended, for people: for a VMM that left no exit record.
+/// Describes the exit status of a VMM that left no exit record.
 pub(super) fn describe(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
-        (Some(code), _) => format!("the VMM ended with code {code}"),
+        (Some(code), _) => format!("the VMM exited with status {code}"),
         (None, Some(libc::SIGSYS)) => {
-            "the VMM made a system call that its jail forbids, and was ended: the guest may have broken out of \
-             its machine; the kernel's log of this node names the call"
+            "the VMM was killed for a system call that its seccomp filter forbids: the guest may \
+             have compromised it; see the node's kernel log for the call"
                 .into()
         }
         (None, Some(signal)) => format!("the VMM was killed by signal {signal}"),
-        (None, None) => "the VMM ended".into(),
+        (None, None) => "the VMM exited".into(),
     }
 }
 
@@ -212,22 +210,22 @@ impl Domain {
         if self.vmm.process.is_none() {
             let files = self.files.clone();
             match blocking(move || find_process(&files)).await {
-                Ok(Found::NoProcess) => {
+                Ok(ProcessLookup::NoProcess) => {
                     if !self.vmm.is_gone() {
                         self.vmm = VmmLink::gone();
                     }
                     return;
                 }
-                Ok(Found::Process(process)) => {
-                    self.vmm.process = Some(Followed { process, child: None });
+                Ok(ProcessLookup::Process(process)) => {
+                    self.vmm.process = Some(WatchedProcess { process, child: None });
                 }
-                Ok(Found::Unknown) => {}
+                Ok(ProcessLookup::Unknown) => {}
                 Err(error) => {
-                    tracing::warn!(uid = self.uid, %error, "cannot look for the VMM's process");
+                    tracing::warn!(uid = self.uid, %error, "cannot look up the VMM process");
                 }
             }
-            if !self.vmm.is_silent() {
-                self.vmm.seen = Vmm::Silent { since_ms: self.now_ms(), handed_to: 0 };
+            if !self.vmm.is_unresponsive() {
+                self.vmm.seen = Vmm::Unresponsive { since_ms: self.now_ms(), handed_to: 0 };
             }
         }
         if self.connect_to_vmm().await.is_err() {
@@ -235,7 +233,7 @@ impl Domain {
         }
     }
 
-    /// Reads the hand-over that the VMM has written down.
+    /// Reads the VMM's handover record.
     async fn read_handover(&mut self) {
         let files = self.files.clone();
         let run_epoch = self.record.as_ref().and_then(|r| r.run.as_ref()).map_or(0, |r| r.epoch);
@@ -246,7 +244,7 @@ impl Domain {
             Ok(_) => {}
             Err(error) => {
                 // To which epoch is not known: no assignment can bring the guest back then.
-                tracing::error!(uid = self.uid, %error, "the VMM's hand-over cannot be read");
+                tracing::error!(uid = self.uid, %error, "cannot read the VMM's handover record");
                 self.vmm.set_handed_to(u64::MAX);
             }
         }
@@ -270,7 +268,7 @@ impl Domain {
         Ok(())
     }
 
-    /// Writes down what is new in the VMM's status: that the guest runs, its epoch, the process.
+    /// Persists changes of the VMM's status: whether the guest runs, its epoch and its pid.
     pub(super) async fn record_status(&mut self) {
         let Some(status) = self.vmm.status() else { return };
         let (pid, epoch, state) = (self.vmm.pid(), status.epoch, status.state());
@@ -279,14 +277,14 @@ impl Domain {
         let mut record = known.clone().unwrap_or_else(|| DomainRecord {
             uid: self.uid.clone(),
             // The record is lost; the VMM knows what was in it.
-            name: self.wanted.assigned().map(|a| a.name.clone()).unwrap_or_default(),
+            name: self.desired.assigned().map(|a| a.name.clone()).unwrap_or_default(),
             ..DomainRecord::default()
         });
         let run = record
             .run
             .get_or_insert_with(|| Run { boot_id: self.context.boot_id.clone(), ..Run::default() });
         run.pid = pid.or(run.pid);
-        // The guest goes on where it was: it came by a migration, or from a saved state.
+        // The guest resumes after a migration or from a saved state.
         let arrives = runs && !run.ran && (run.incoming.is_some() || run.restore.is_some());
         // A paused source in its switch-over has run; a paused destination never has.
         run.ran |= runs;
@@ -296,7 +294,7 @@ impl Domain {
         // The saved state that the guest was restored from is consumed.
         record.restored = restored.or(record.restored);
         if arrives && let Err(error) = self.context.quiescer.guest_arrived(&self.uid).await {
-            tracing::warn!(uid = self.uid, %error, "cannot note that the guest may be frozen");
+            tracing::warn!(uid = self.uid, %error, "cannot record that the guest may be frozen");
         }
         if known.as_ref() != Some(&record) {
             match self.save(record).await {
@@ -311,7 +309,8 @@ impl Domain {
         }
     }
 
-    /// Starts the VMM's process. The domain's lock file is its standard input, by which it is known.
+    /// Starts the VMM's process. The domain's lock file is its standard input, by which it is
+    /// known.
     pub(super) async fn spawn(
         &mut self,
         config: DomainConfig,
@@ -327,7 +326,7 @@ impl Domain {
         })
         .await?;
         self.vmm = VmmLink {
-            seen: Vmm::Silent { since_ms: self.now_ms(), handed_to: 0 },
+            seen: Vmm::Unresponsive { since_ms: self.now_ms(), handed_to: 0 },
             process: Some(followed),
             api: None,
             exit_status: None,
@@ -337,25 +336,25 @@ impl Domain {
     }
 }
 
-enum Found {
+enum ProcessLookup {
     NoProcess,
     Process(Process),
     /// A process has the domain's lock, but cannot be found yet.
     Unknown,
 }
 
-fn find_process(files: &DomainFiles) -> Result<Found, Error> {
+fn find_process(files: &DomainFiles) -> Result<ProcessLookup, Error> {
     if !files.lock.exists() {
-        return Ok(Found::NoProcess);
+        return Ok(ProcessLookup::NoProcess);
     }
     let held = try_lock(&files.lock).map_err(|err| Error::io("lock", &files.lock, err))?.is_none();
     if !held {
-        return Ok(Found::NoProcess);
+        return Ok(ProcessLookup::NoProcess);
     }
     match Process::find(&files.lock) {
-        Ok(Some(process)) => Ok(Found::Process(process)),
-        Ok(None) => Ok(Found::Unknown),
-        Err(source) => Err(Error::Process { action: "look for it", source }),
+        Ok(Some(process)) => Ok(ProcessLookup::Process(process)),
+        Ok(None) => Ok(ProcessLookup::Unknown),
+        Err(source) => Err(Error::Process { action: "find it", source }),
     }
 }
 
@@ -364,13 +363,13 @@ fn spawn_vmm(
     files: &DomainFiles,
     config: &DomainConfig,
     incoming: bool,
-) -> Result<Followed, Error> {
+) -> Result<WatchedProcess, Error> {
     let fail = |action: &'static str| move |source| Error::Process { action, source };
     drover_storage::create_dir(&files.run_dir)?;
     drover_storage::create_dir(&files.out)?;
     let Some(lock) = try_lock(&files.lock).map_err(|err| Error::io("lock", &files.lock, err))?
     else {
-        return Err(Error::Domain("a VMM of this domain exists already".into()));
+        return Err(Error::Domain("a VMM for this domain is already running".into()));
     };
     // No process listens on them: the lock was free.
     for socket in [&files.socket, &files.socket_receiver] {
@@ -429,17 +428,17 @@ fn spawn_vmm(
             if let Err(err) = std::fs::write(adjust, "0") {
                 tracing::debug!(%err, "cannot reset oom_score_adj");
             }
-            Ok(Followed { process, child: Some(child) })
+            Ok(WatchedProcess { process, child: Some(child) })
         }
         // It ended at once. Its pid is its own until the agent has waited for it.
         Ok(None) => {
             let status = child.wait().map_err(fail("wait for it"))?;
-            Err(Error::Domain(files::last_words(files, &describe(status))))
+            Err(Error::Domain(files::exit_message(files, &describe(status))))
         }
         Err(source) => {
             let _ = child.kill();
             let _ = child.wait();
-            Err(Error::Process { action: "follow it", source })
+            Err(Error::Process { action: "watch it", source })
         }
     }
 }

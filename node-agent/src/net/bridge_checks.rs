@@ -28,8 +28,11 @@ fn state(name: &str) -> Finding {
     let uplinks = ports
         .filter(|port| !attribute(&port.file_name().to_string_lossy(), "tun_flags").exists())
         .count();
-    Finding::new("bridge", format!("ports of {name} beside its guests': {uplinks}"))
-        .warn_if(uplinks == 0, "unless this host routes for its guests, add the network card of the guests' network to the bridge")
+    Finding::new("bridge", format!("uplink ports of bridge {name}: {uplinks}")).warn_if(
+        uplinks == 0,
+        "add the guest network's interface to the bridge, unless this node routes guest \
+             traffic",
+    )
 }
 
 fn vlans(name: &str) -> Option<Finding> {

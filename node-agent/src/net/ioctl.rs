@@ -22,7 +22,7 @@ pub(super) fn add_tap(name: &str) -> io::Result<()> {
     persist_tap(name, true)
 }
 
-/// Removes a tap that nobody has open; one that is not there is no error.
+/// Removes a tap that is not in use. Succeeds if it does not exist.
 pub(super) fn remove_tap(name: &str) -> io::Result<()> {
     if index(name).is_err() {
         return Ok(());
@@ -209,7 +209,7 @@ fn request(name: &str) -> io::Result<libc::ifreq> {
     if bytes.is_empty() || bytes.len() >= request.ifr_name.len() || bytes.contains(&0) {
         return Err(io::Error::new(
             io::ErrorKind::InvalidInput,
-            "an interface's name has 1 to 15 characters",
+            "an interface name must have 1 to 15 characters",
         ));
     }
     for (to, from) in request.ifr_name.iter_mut().zip(bytes) {

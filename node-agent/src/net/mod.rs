@@ -1,8 +1,8 @@
-//! The domains' network: one persistent tap per interface, a port of a bridge.
+//! Domain networking: each interface is a persistent tap attached to a bridge.
 //!
-//! A tap is named after its domain's uid ([`tap_name`]), and has the whole uid as its alias, so that an
-//! operator sees whose it is and two domains never share one. The agent makes the tap, the VMM opens
-//! it by its name, and the agent removes it together with the domain.
+//! A tap is named after its domain's uid ([`tap_name`]) and has the full uid as its alias, which
+//! identifies the owner and detects name collisions. The agent creates the tap, the VMM opens it by
+//! name, and the agent removes it with the domain.
 
 pub(crate) mod bridge_checks;
 pub mod firewall;
@@ -21,7 +21,7 @@ pub use monitor::TapMonitor;
 
 /// The agent's taps begin with this.
 const TAP_PREFIX: &str = "dv";
-/// So many characters of the uid are in the name: `dvXXXXXXXX-N` fits Linux' 15.
+/// Characters of the uid in a tap's name: `dvXXXXXXXX-N` fits Linux's limit of 15.
 const UID_CHARS: usize = 8;
 
 /// The name of the tap of a domain's interface `index`.
@@ -44,26 +44,29 @@ fn uid_part(name: &str) -> Option<&str> {
 /// addresses.
 pub fn ensure_bridge(name: &str) -> Result<(), Error> {
     if !exists(name) {
-        ioctl::add_bridge(name).map_err(fail("make the bridge", name))?;
+        ioctl::add_bridge(name).map_err(fail("create the bridge", name))?;
         // No address of the host on the guests' network, unless the operator gives it one.
         disable_ipv6(name);
-        tracing::info!(bridge = name, "made the bridge; give it an uplink to reach other nodes");
+        tracing::info!(
+            bridge = name,
+            "created the bridge; add an uplink to connect it to other nodes"
+        );
     } else if !is_bridge(name) {
         return Err(Error::Flag {
             flag: "--bridge",
-            reason: format!("{name} is an interface, but no bridge; give the name of a bridge"),
+            reason: format!("interface {name} is not a bridge; specify a bridge or an unused name"),
         });
     }
     ioctl::set_up(name).map_err(fail("bring up", name))
 }
 
-/// The addresses of the interfaces with such names; none when the system does not say.
+/// The addresses of the matching interfaces; empty on error.
 fn addresses(is_wanted: impl Fn(&str) -> bool) -> Vec<IpAddr> {
     ioctl::addresses(is_wanted).unwrap_or_default()
 }
 
-/// Makes a domain's taps and adds them to their bridges, unless that is so already. `node` is for the
-/// messages. Answers the taps' names, in the interfaces' order.
+/// Makes a domain's taps and adds them to their bridges, unless that is so already. `node` is for
+/// the messages. Returns the taps' names, in the interfaces' order.
 pub fn ensure_taps(
     uid: &str,
     interfaces: &[NetworkInterface],
@@ -92,11 +95,11 @@ fn bridge_for<'a>(interface: &'a NetworkInterface, default_bridge: &'a str) -> &
 fn ensure_tap(name: &str, uid: &str, bridge: &str, guest_mac: &str) -> Result<(), Error> {
     let fresh = !exists(name);
     if fresh {
-        ioctl::add_tap(name).map_err(fail("make the tap", name))?;
+        ioctl::add_tap(name).map_err(fail("create the tap", name))?;
     }
     let result = configure_tap(name, uid, bridge, guest_mac, fresh);
     if result.is_err() && fresh {
-        // Nothing half done: the error that led here is the one to tell.
+        // Roll back, and report the original error.
         let _ = ioctl::remove_tap(name);
     }
     result
@@ -112,8 +115,8 @@ fn configure_tap(
     if fresh {
         fs::write(attribute(name, "ifalias"), uid).map_err(fail("set the alias", name))?;
         disable_ipv6(name);
-        // A bridge takes the lowest address of its ports for its own, and would lose its
-        // neighbours each time that a domain comes or goes: this one is never the lowest.
+        // A bridge adopts the lowest MAC address of its ports. A high address keeps the bridge's
+        // own stable as domains start and stop.
         if let Some(mac) = port_mac(guest_mac) {
             ioctl::set_mac(name, mac).map_err(fail("set the address", name))?;
         }
@@ -121,7 +124,7 @@ fn configure_tap(
         let owner = fs::read_to_string(attribute(name, "ifalias")).unwrap_or_default();
         if owner.trim() != uid {
             return Err(Error::Domain(format!(
-                "interface {name}: exists already and belongs to {:?}, not to domain {uid}",
+                "interface {name} already exists and belongs to {:?}, not to domain {uid}",
                 owner.trim()
             )));
         }
@@ -139,8 +142,8 @@ fn configure_tap(
     ioctl::set_up(name).map_err(fail("bring up", name))
 }
 
-/// Whether the address belongs to no network, as where routes lead to hosts and not to their interfaces: packets for
-/// it may come in by any interface.
+/// Whether the address is on a loopback interface, as in routed fabrics. Packets for it may then
+/// arrive on any interface.
 pub fn is_on_loopback(address: std::net::IpAddr) -> bool {
     ioctl::is_on_loopback(address).unwrap_or(true)
 }
@@ -167,7 +170,7 @@ pub fn remove_leftover_taps(uids: &[String]) -> Result<Vec<String>, Error> {
         let Some(part) = uid_part(&name) else { continue };
         let belongs = known.iter().any(|tap| uid_part(tap) == Some(part));
         if !belongs && attribute(&name, "tun_flags").exists() {
-            // Somebody may hold it open; that is no reason for the node to be without an agent.
+            // Another process may hold it open, which must not prevent the agent from starting.
             match ioctl::remove_tap(&name) {
                 Ok(()) => removed.push(name),
                 Err(error) => {
@@ -211,13 +214,13 @@ fn bridge_of(name: &str) -> Option<String> {
     Some(link.file_name()?.to_string_lossy().into_owned())
 }
 
-/// A tap and a bridge of guests speak no IPv6 of their own. A host without IPv6 has no such file.
+/// Disables the node's own IPv6 on a tap or bridge. The sysctl is absent on kernels without IPv6.
 fn disable_ipv6(name: &str) {
     let path = format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6");
     if let Err(err) = fs::write(&path, "1")
         && err.kind() != io::ErrorKind::NotFound
     {
-        tracing::warn!(interface = name, %err, "cannot switch IPv6 off");
+        tracing::warn!(interface = name, %err, "cannot disable IPv6");
     }
 }
 

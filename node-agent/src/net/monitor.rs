@@ -1,15 +1,16 @@
-//! Reconciles the taps of running domains. Deleting a bridge, as `systemctl restart networking` does,
-//! detaches its taps, and the host's network tools do not attach them to the new one.
+//! Reconciles the taps of running domains. Deleting a bridge, as `systemctl restart networking`
+//! does, detaches its taps, and the host's network tools do not attach them to the new one.
 //!
-//! Bridges belong to the operator: the monitor neither creates them nor brings them up, which would race
-//! with those tools. It reports such faults instead.
+//! Bridges belong to the operator: the monitor neither creates them nor brings them up, which would
+//! race with those tools. It reports such faults instead.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use drover_proto::agent::v1::Assignment;
 use drover_proto::v1::Finding;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::{bridge_for, bridge_of, ioctl, is_bridge, is_up, read_attribute, tap_name};
@@ -158,7 +159,7 @@ impl TapMonitor {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, MonitoredDomain>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -1,5 +1,4 @@
-//! Names without a kernel; taps and bridges with the real one, in a network namespace of the
-//! test's own thread.
+//! Tests of tap names, and of real taps and bridges in a private network namespace.
 
 use super::*;
 use std::process::Command;
@@ -41,7 +40,8 @@ pub(crate) fn own_network() -> bool {
     for arguments in [["--make-rprivate", "/"].as_slice(), &["-t", "sysfs", "sysfs", "/sys"]] {
         assert!(Command::new("mount").args(arguments).status().unwrap().success());
     }
-    // A new bridge sends IGMP reports at random moments of its first second. Tests that count frames would count them.
+    // A new bridge sends IGMP reports at random moments of its first second. Tests that count
+    // frames would count them.
     fs::write("/proc/sys/net/ipv4/igmp_link_local_mcast_reports", "0").unwrap();
     true
 }

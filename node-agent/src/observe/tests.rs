@@ -1,9 +1,9 @@
-//! What must not be said: the controller takes each of these words for a promise.
+//! Tests that no state is reported prematurely: the controller relies on each as a guarantee.
 
 use super::*;
 use crate::decide::{Growth, Migration, VmmHistory};
+use crate::desired::{DesiredDomain, DomainAssignment, Owner};
 use crate::records::{OutgoingRecord, Run};
-use crate::wanted::{Assigned, Owner, Wanted};
 use drover_proto::v1::{DiskLimits, DomainSpec};
 use std::time::Duration;
 
@@ -20,17 +20,17 @@ fn ended(ran: bool, reason: EndReason) -> End {
     End { epoch: 6, incoming: None, ran, reason, detail, ordered: false, handover: None }
 }
 
-fn owner(outgoing: Option<Outgoing>) -> Wanted {
+fn owner(outgoing: Option<Outgoing>) -> DesiredDomain {
     let power = Power::Running;
     let owner =
         Owner { power, grace: Duration::ZERO, start_generation: 1, end_at_reboot: false, outgoing };
     assigned(Role::Owner(owner))
 }
 
-fn assigned(role: Role) -> Wanted {
+fn assigned(role: Role) -> DesiredDomain {
     let spec = DomainSpec::default();
     let (name, disks) = ("domains/web".into(), Vec::new());
-    Wanted::Assigned(Box::new(Assigned {
+    DesiredDomain::Assigned(Box::new(DomainAssignment {
         name,
         epoch: 6,
         spec,
@@ -47,7 +47,7 @@ fn assigned(role: Role) -> Wanted {
     }))
 }
 
-fn send(cancel: bool) -> Wanted {
+fn send(cancel: bool) -> DesiredDomain {
     owner(Some(Outgoing {
         migration_id: M.into(),
         address: String::new(),
@@ -58,7 +58,7 @@ fn send(cancel: bool) -> Wanted {
     }))
 }
 
-fn receive() -> Wanted {
+fn receive() -> DesiredDomain {
     assigned(Role::Incoming { migration_id: M.into(), token: String::new() })
 }
 
@@ -66,9 +66,9 @@ fn said(
     record: &DomainRecord,
     vmm: Vmm,
     status: Option<VmmStatus>,
-    wanted: &Wanted,
+    desired: &DesiredDomain,
 ) -> ObservedDomain {
-    with_disks(&Disks::Ready, record, vmm, status, wanted)
+    with_disks(&Disks::Ready, record, vmm, status, desired)
 }
 
 fn with_disks(
@@ -76,13 +76,13 @@ fn with_disks(
     record: &DomainRecord,
     vmm: Vmm,
     status: Option<VmmStatus>,
-    wanted: &Wanted,
+    desired: &DesiredDomain,
 ) -> ObservedDomain {
     let history = &VmmHistory::default();
     let (record, vmm) = (Some(record), &vmm);
     let (memory, live_disks) = (disks, &[]);
     let facts =
-        Facts { record, vmm, wanted, history, disks, memory, live_disks, plugged: &[], now_ms: 0 };
+        Facts { record, vmm, desired, history, disks, memory, live_disks, plugged: &[], now_ms: 0 };
     observe(facts, status.as_ref(), None, None).unwrap()
 }
 
@@ -90,16 +90,17 @@ fn with_disks(
 #[test]
 fn disks_that_are_not_here_are_told() {
     let to_start = DomainRecord { run: None, ..record(false, None) };
-    let waits = Disks::Waiting("waits for its disk: copying the image, 40 %".into());
-    let fails = Disks::Failed("disk 1: its data is not there".into());
-    let say =
-        |disks: &Disks, wanted: &Wanted| with_disks(disks, &to_start, Vmm::Gone, None, wanted);
+    let waits = Disks::Waiting("waiting for disk 0: copying the image, 40 %".into());
+    let fails = Disks::Failed("disk 0: its data is not there".into());
+    let say = |disks: &Disks, desired: &DesiredDomain| {
+        with_disks(disks, &to_start, Vmm::Gone, None, desired)
+    };
     let told = say(&waits, &owner(None));
     assert_eq!((told.state(), told.epoch), (ObservedState::Starting, 6));
     assert!(told.state_reason.ends_with("copying the image, 40 %"));
     let told = say(&fails, &owner(None));
     assert_eq!(told.state(), ObservedState::Failed);
-    assert_eq!(told.state_reason, "disk 1: its data is not there");
+    assert_eq!(told.state_reason, "disk 0: its data is not there");
     // A destination: the migration has not failed before a disk has.
     let told = say(&waits, &receive());
     assert_eq!((told.state(), told.migration), (ObservedState::Incoming, None));
@@ -127,7 +128,7 @@ fn progress(observed: &ObservedDomain) -> Option<MigrationProgress> {
 #[test]
 fn a_destination_that_never_ran_does_not_seem_to() {
     let waiting = record(false, Some(M));
-    for vmm in [Vmm::Gone, Vmm::Silent { since_ms: 0, handed_to: 0 }] {
+    for vmm in [Vmm::Gone, Vmm::Unresponsive { since_ms: 0, handed_to: 0 }] {
         assert_eq!(said(&waiting, vmm, None, &receive()).state(), ObservedState::Incoming);
     }
     let exited = Vmm::Live { state: VmmState::Exited, migration: None, handed_to: 0 };
@@ -151,18 +152,18 @@ fn a_source_promises_to_stay_only_when_it_does() {
         outgoing: Some(OutgoingRecord { migration_id: M.into(), error: None, pid: Some(pid) }),
         ..record(true, None)
     };
-    for wanted in [send(false), send(true)] {
-        for vmm in [Vmm::Gone, Vmm::Silent { since_ms: 0, handed_to: 0 }] {
+    for desired in [send(false), send(true)] {
+        for vmm in [Vmm::Gone, Vmm::Unresponsive { since_ms: 0, handed_to: 0 }] {
             for record in [told(9), told(8), record(true, None)] {
-                let observed = said(&record, vmm.clone(), None, &wanted);
+                let observed = said(&record, vmm.clone(), None, &desired);
                 assert_eq!(progress(&observed), Some(MigrationProgress::Unspecified));
             }
         }
         let (vmm, status) = running();
-        let observed = said(&told(9), vmm, status, &wanted);
+        let observed = said(&told(9), vmm, status, &desired);
         assert_eq!(progress(&observed), Some(MigrationProgress::Unspecified));
         let (vmm, status) = running();
-        let observed = said(&told(8), vmm, status, &wanted);
+        let observed = said(&told(8), vmm, status, &desired);
         assert_eq!(progress(&observed), Some(MigrationProgress::Failed), "another VMM");
     }
     let (vmm, status) = running();
@@ -177,8 +178,8 @@ fn a_source_promises_to_stay_only_when_it_does() {
     assert_eq!(progress(&observed), Some(MigrationProgress::Failed));
     let handover = Handover { migration_id: M.into(), to_epoch: 7 };
     gone.end = Some(End { handover: Some(handover), ..ended(true, EndReason::HostRebooted) });
-    for wanted in [send(false), send(true), Wanted::Unknown] {
-        let observed = said(&gone, Vmm::Gone, None, &wanted);
+    for desired in [send(false), send(true), DesiredDomain::Unknown] {
+        let observed = said(&gone, Vmm::Gone, None, &desired);
         assert_eq!(progress(&observed), Some(MigrationProgress::HandedOver));
         assert_eq!(observed.state(), ObservedState::HandedOver);
     }
@@ -187,9 +188,9 @@ fn a_source_promises_to_stay_only_when_it_does() {
 /// A source that is being ended after its hand-over never looks as if it ran.
 #[test]
 fn a_silent_source_that_handed_over_does_not_seem_to_run() {
-    let silent = Vmm::Silent { since_ms: 0, handed_to: 7 };
-    for wanted in [send(false), Wanted::Absent, Wanted::Unknown] {
-        let observed = said(&record(true, None), silent.clone(), None, &wanted);
+    let silent = Vmm::Unresponsive { since_ms: 0, handed_to: 7 };
+    for desired in [send(false), DesiredDomain::Absent, DesiredDomain::Unknown] {
+        let observed = said(&record(true, None), silent.clone(), None, &desired);
         assert_eq!(observed.state(), ObservedState::HandedOver);
     }
 }
@@ -214,8 +215,8 @@ fn ends_are_told_apart() {
     }
 }
 
-/// The controller waits for a filesystem to grow: nothing is said of it before the guest knows of the
-/// disk's last size.
+/// The controller waits for a filesystem to grow: nothing is said of it before the guest knows of
+/// the disk's last size.
 #[test]
 fn the_growth_of_a_filesystem_is_of_its_last_size() {
     use FilesystemGrowth::{Asking, Grown, NotGrown, Unspecified};
@@ -238,7 +239,7 @@ fn the_growth_of_a_filesystem_is_of_its_last_size() {
         ("has grown, and its volume again", Some(2), Some(grown()), 3, Asking, ""),
     ] {
         let history = &VmmHistory {
-            told_disks: told.map(|size| vec![disk(size)]),
+            applied_disks: told.map(|size| vec![disk(size)]),
             growth: growth.map(|growth| ("root".to_owned(), growth)).into_iter().collect(),
             ..VmmHistory::default()
         };
@@ -249,7 +250,7 @@ fn the_growth_of_a_filesystem_is_of_its_last_size() {
         let facts = Facts {
             record: Some(&record),
             vmm: &vmm,
-            wanted: &owner(None),
+            desired: &owner(None),
             history,
             disks: &Disks::Ready,
             memory: &Disks::Ready,

@@ -1,22 +1,21 @@
-//! The network that cloud-init sets up: `network-config`, in netplan's form (version 2).
+//! Generates cloud-init's `network-config` in netplan format (version 2).
 //!
-//! Which file cloud-init writes depends on the distribution. netplan's (Ubuntu, Debian from 12 on) is
-//! `network-config` as it is; those for ifupdown (Debian 11, Alpine), systemd-networkd, sysconfig and
-//! NetworkManager are made from it. What follows was seen with the sources of cloud-init 20.4.1,
-//! 22.4.2, 25.1.4 and 26.1:
+//! Depending on the distribution, cloud-init passes it to netplan unchanged (Ubuntu, Debian 12 and
+//! later) or renders it for ifupdown (Debian 11, Alpine), systemd-networkd, sysconfig or
+//! NetworkManager. These constraints come from the sources of cloud-init 20.4.1, 22.4.2, 25.1.4 and
+//! 26.1:
 //!
-//! - **Names.** Until 22.1 ifupdown's file names a card as its entry in `network-config` is called;
-//!   later versions look for the card with this MAC address. So an entry is called as udev calls the
-//!   card. `set-name` is no way: it renames cards at each boot, but the rest is set up only once an
-//!   instance, under the name that the card had then.
-//! - **An IPv4 gateway in the address's subnet** is a default route. For one **outside** ifupdown and
-//!   networkd need `gateway4`: only then they mark the route as on-link. netplan does not mark that
-//!   one, but takes it where a link route leads to the gateway. Such a route needs a `via`, without
-//!   which cloud-init fails to write ifupdown's file.
-//! - **An IPv6 gateway** is `gateway6`: until 22.4 a route to `::/0` becomes one to `::/64` in
-//!   ifupdown's file, and in every version one by a link-local gateway lacks its card there.
-//!   cloud-init has announced the removal of `gateway6`, for which `vendor_data.rs` has a fallback. A second
-//!   route with a higher metric is none: it crashes the NetworkManager renderer of 25.1 and 26.1.
+//! - **Names.** Until 22.1 the ifupdown renderer uses the entry's key as the interface name; later
+//!   versions match by MAC address. Entries therefore use udev's name. `set-name` does not work: it
+//!   renames at every boot, but the rest is rendered once per instance, with the earlier name.
+//! - **An IPv4 gateway inside the subnet** is a default route. One **outside** needs `gateway4`,
+//!   the only form that ifupdown and networkd mark as on-link. netplan does not mark it, but
+//!   accepts it given a link route to the gateway. That route needs a `via`, or the ifupdown
+//!   renderer fails.
+//! - **An IPv6 gateway** uses `gateway6`. Until 22.4 the ifupdown renderer turns a route to `::/0`
+//!   into `::/64`, and in all versions it omits the interface of a link-local gateway. cloud-init
+//!   has announced the removal of `gateway6`; `vendor_data.rs` has a fallback. A second route with
+//!   a higher metric would crash the NetworkManager renderer of 25.1 and 26.1.
 //! - Without netplan, `gateway4` and `gateway6` make cloud-init log a deprecation from 22.4 on.
 //! - 22.x writes all routes for networkd into one section, of which the last gateway counts.
 
@@ -38,32 +37,32 @@ pub struct Interface {
     pub place: usize,
     /// The guest finds it in Xen's store, and not in a PCI slot.
     pub by_xen: bool,
-    /// By which the domain finds it.
+    /// The MAC address, by which the guest matches the interface.
     pub mac: MacAddress,
-    /// How it gets its addresses.
+    /// Its address configuration.
     pub addressing: Addressing,
 }
 
-/// How an interface gets its addresses.
+/// The address configuration of an interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Addressing {
     /// Asks for an IPv4 address; IPv6 comes from routers' advertisements.
     Dhcp,
-    /// They are given here.
+    /// Static configuration.
     Static {
         /// At least one.
         addresses: Vec<Prefix>,
-        /// The way out: at most one of IPv4 and one of IPv6. It may lie outside of the addresses'
-        /// subnets, as where each domain has a single address.
+        /// At most one default gateway per IP version. It may be outside the subnet, as with routed
+        /// /32 addresses.
         gateways: Vec<IpAddr>,
-        /// Who resolves names.
+        /// DNS servers.
         name_servers: Vec<IpAddr>,
         /// The host drops packets from other addresses, such as those that SLAAC would add.
         anti_spoofing: bool,
     },
 }
 
-/// An address and how many of its bits are its subnet's.
+/// An address with its prefix length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Prefix {
     /// The interface's own.
@@ -73,7 +72,7 @@ pub struct Prefix {
 }
 
 impl Prefix {
-    /// Whether another address lies in the same subnet.
+    /// Whether another address is in the same subnet.
     fn contains(&self, other: IpAddr) -> bool {
         let bits = u32::from(self.bits);
         match (self.address, other) {
@@ -97,11 +96,11 @@ pub(super) fn validate(interfaces: &[Interface]) -> Result<(), FieldError> {
         let field = format!("interfaces[{index}]");
         let before = &interfaces[..index];
         if before.iter().any(|other| other.mac == interface.mac) {
-            let accepted = "one that no other interface of the domain has";
+            let accepted = "a MAC address that no other interface of the domain uses";
             return Err(FieldError::new(format!("{field}.mac"), interface.mac, accepted));
         }
         if interface.place >= INTERFACES_MAX || before.iter().any(|b| b.place == interface.place) {
-            let accepted = format!("one of its own below {INTERFACES_MAX}");
+            let accepted = format!("a unique index below {INTERFACES_MAX}");
             return Err(FieldError::new(format!("{field}.place"), interface.place, accepted));
         }
         interface.validate(&field)?;
@@ -135,15 +134,16 @@ impl Interface {
                 return Err(FieldError::new(
                     format!("{field}.gateways[{index}]"),
                     gateway,
-                    "one gateway of IPv4 and one of IPv6, each with an address of its kind",
+                    "at most one gateway per IP version, and only if the interface has an address \
+                     of that version",
                 ));
             }
         }
         at_most(&format!("{field}.name_servers"), name_servers.len(), NAME_SERVERS_MAX, "")
     }
 
-    /// As udev calls it in a guest: a card in this slot of the first PCI bus. It renames none of Xen's before
-    /// version 253; later ones are found by their addresses alone.
+    /// As udev calls it in a guest: a card in this slot of the first PCI bus. It renames none of
+    /// Xen's before version 253; later ones are found by their addresses alone.
     fn name(&self) -> String {
         if self.by_xen {
             return format!("eth{}", self.place);

@@ -1,8 +1,9 @@
 //! `vendor-data`: the provider's additions to the tenant's user data, as a cloud-config archive.
 //!
-//! Most parts are scripts, because a key in the tenant's cloud-config, such as `packages` or `bootcmd`,
-//! replaces the vendor's. cloud-init runs a boothook early in every boot, and a shell script once per
-//! instance, after its own modules. No script may fail: cloud-init would report the boot as failed.
+//! Most parts are scripts, because a key in the tenant's cloud-config, such as `packages` or
+//! `bootcmd`, replaces the vendor's. cloud-init runs a boothook early in every boot, and a shell
+//! script once per instance, after its own modules. No script may fail: cloud-init would report the
+//! boot as failed.
 
 use drover_types::{DefinedUsers, UserData};
 use serde_json::{Value, json};
@@ -12,8 +13,8 @@ use super::{Addressing, Seed};
 /// Most users that get the domain's SSH keys, so that the seed fits on its disk.
 pub(super) const KEYLESS_USERS_MAX: usize = 64;
 
-/// Installs in the background after cloud-init has finished: an unreachable mirror does not delay the
-/// boot, and the tenant's scripts do not find the package manager locked.
+/// Installs in the background after cloud-init has finished: an unreachable mirror does not delay
+/// the boot, and the tenant's scripts do not find the package manager locked.
 const INSTALL_GUEST_AGENT: &str = r#"
 command -v qemu-ga >/dev/null && exit 0
 [ -e /etc/cloud/no-guest-agent ] && exit 0
@@ -48,8 +49,8 @@ else
 fi
 "#;
 
-/// Both functions take a user and a hash. The guest records the salts that it has applied, so that a
-/// later boot does not undo a change by `passwd`.
+/// Both functions take a user and a hash. The guest records the salts that it has applied, so that
+/// a later boot does not undo a change by `passwd`.
 const PASSWORD_FUNCTIONS: &str = r#"
 applied=/var/lib/cloud/drover-passwords
 set_password() {
@@ -110,8 +111,9 @@ fn ipv6_route(seed: &Seed) -> Option<String> {
     })
 }
 
-/// On Alpine, cloud-init writes name servers only to `/etc/network/interfaces`, where nothing reads them.
-/// Its `resolv_conf` module would also take the file from NetworkManager on other distributions.
+/// On Alpine, cloud-init writes name servers only to `/etc/network/interfaces`, where nothing reads
+/// them. Its `resolv_conf` module would also take the file from NetworkManager on other
+/// distributions.
 fn name_servers(seed: &Seed) -> Option<String> {
     let servers = seed.interfaces.iter().flat_map(|interface| match &interface.addressing {
         Addressing::Static { name_servers, .. } => name_servers.as_slice(),

@@ -15,9 +15,9 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response};
 
 use crate::domain::NodeContext;
-use crate::identity::Home;
+use crate::identity::StateDir;
 use crate::node;
-use crate::records::Places;
+use crate::records::AgentDirs;
 
 const UID: &str = "4d8e0f0e-6c6f-4d3b-8f1e-0c6f7a9b2d11";
 const LONG: Duration = Duration::from_secs(30);
@@ -63,7 +63,7 @@ impl SessionService for Controller {
             Script::WrongCluster => {
                 use tonic_types::StatusExt;
                 let info = tonic_types::ErrorDetails::with_error_info(
-                    WRONG_CLUSTER,
+                    Reason::ClusterIdMismatch,
                     "drover",
                     std::collections::HashMap::new(),
                 );
@@ -135,12 +135,12 @@ async fn served(script: Script) -> Served {
 
 /// A node without bridge and VMM: all that a session needs of one.
 async fn a_node(dir: &tempfile::TempDir) -> NodeHandle {
-    let places = Places { state: dir.path().join("state"), run: dir.path().join("run") };
-    let home = Home::open(&places.state, "host1", "c1").unwrap();
+    let dirs = AgentDirs { state: dir.path().join("state"), run: dir.path().join("run") };
+    let home = StateDir::open(&dirs.state, "host1", "c1").unwrap();
     let changed = watch::Sender::new(0);
-    let quiescer = crate::domain::quiesce::Quiescer::new(places.clone());
+    let quiescer = crate::domain::quiesce::Quiescer::new(dirs.clone());
     let started =
-        crate::storage::start(&[], "host1", &places.state, quiescer.clone(), changed.clone());
+        crate::storage::start(&[], "host1", &dirs.state, quiescer.clone(), changed.clone());
     let (storage, _) = started.await.unwrap();
     let context = NodeContext {
         taps: Default::default(),
@@ -148,7 +148,7 @@ async fn a_node(dir: &tempfile::TempDir) -> NodeHandle {
         storage,
         node: "host1".into(),
         quiescer,
-        places,
+        dirs,
         vmm: "/nonexistent/drover-vmm".into(),
         bridge: "br0".into(),
         migration_listen: "127.0.0.1:0".into(),
@@ -226,7 +226,7 @@ async fn the_leader_is_found_through_a_follower() {
     // An older epoch is refused, whoever asks; the report stays, with the reason.
     level.send_replace(desired(3, 3, vec![assignment(4, PowerState::Running)]));
     let report = report_with(&mut leader, |r| {
-        r.domains.iter().any(|d| d.state_reason.contains("epoch 4 is refused"))
+        r.domains.iter().any(|d| d.state_reason.contains("rejected stale epoch 4"))
     })
     .await;
     assert_eq!(report.domains[0].epoch, 5);
@@ -253,7 +253,7 @@ async fn a_new_leader_is_found_and_an_old_one_not_obeyed() {
     };
     report_with(&mut first, stopped).await;
 
-    // The first ends; the stale one says that nothing shall be here, and is left for the first
+    // The first ends; the stale one says that nothing should be here, and is left for the first
     // again, where the domain is still known.
     first_level.send_replace(None);
     let opened = || stale.streams.load(Ordering::SeqCst);
@@ -318,10 +318,10 @@ fn welcome(cluster_uid: &str) -> Welcome {
 #[tokio::test]
 async fn only_the_pinned_cluster_or_a_restored_one_is_obeyed() {
     let dir = tempfile::tempdir().unwrap();
-    Home::open(&dir.path().join("state"), "host1", "c1").unwrap().pin_cluster("first").unwrap();
+    StateDir::open(&dir.path().join("state"), "host1", "c1").unwrap().pin_cluster("first").unwrap();
     let node = a_node(&dir).await;
     let other = node.welcome(Welcome { term: 99, ..welcome("empty") }).await;
-    assert!(matches!(other, Err(node::Stale::Cluster { .. })), "{other:?}");
+    assert!(matches!(other, Err(node::StateRejection::Cluster { .. })), "{other:?}");
     // A controller of the previous release.
     node.welcome(welcome("")).await.unwrap();
     assert_eq!(node.introduce(&hello()).await.unwrap().cluster_uid, "first");

@@ -1,4 +1,4 @@
-//! Shuts down the guests that are left, all at once, through their VMMs' sockets.
+//! Shuts down all remaining guests in parallel through their VMM sockets.
 
 use std::time::Duration;
 
@@ -12,32 +12,32 @@ use super::POLL;
 use crate::domain::client::{VmmClient, connect};
 use crate::domain::log_span;
 use crate::error::Error;
-use crate::records::{DomainFiles, DomainRecord, Places};
+use crate::records::{AgentDirs, DomainFiles, DomainRecord};
 
 /// A guest that is still booting does not notice the button.
 const PRESS_INTERVAL: Duration = Duration::from_secs(15);
 
-pub(super) async fn shut_down(places: &Places, deadline: Instant) -> Result<(), Error> {
+pub(super) async fn shut_down(dirs: &AgentDirs, deadline: Instant) -> Result<(), Error> {
     let mut all = JoinSet::new();
-    for uid in places.domains()? {
-        let files = places.domain(&uid);
+    for uid in dirs.domains()? {
+        let files = dirs.domain(&uid);
         let domain = DomainRecord::load(&files).ok().flatten().map_or(uid, |record| record.name);
         all.spawn(one(files, deadline).instrument(log_span(&domain, "")));
     }
     all.join_all().await;
-    tracing::info!("no guest runs on this host any more");
+    tracing::info!("no guests are left running on this node");
     Ok(())
 }
 
 async fn one(files: DomainFiles, deadline: Instant) {
     let Ok(mut vmm) = connect(&files.socket).await else { return };
     if let Err(error) = drover_storage::write(&files.host_shutdown, 1, &[]) {
-        tracing::warn!(%error, "the domain will stay stopped when the host is back");
+        tracing::warn!(%error, "cannot record the shutdown; the domain will not restart after the reboot");
     }
     match timeout_at(deadline, press_until_off(&mut vmm)).await {
-        Ok(()) => tracing::info!("the guest has ended"),
+        Ok(()) => tracing::info!("guest stopped"),
         Err(_) => {
-            tracing::warn!("the guest has not shut down in time, and is powered off");
+            tracing::warn!("the guest did not shut down in time; forcing power-off");
             // It may end before it answers; systemd ends one that hangs.
             let _ = vmm.quit().await;
         }
@@ -52,8 +52,8 @@ async fn press_until_off(vmm: &mut VmmClient) {
                 return;
             }
             Ok(status) => {
-                // A guest that took the button along would turn itself off on the other node. A call that fails is
-                // made again.
+                // Cancel a migration first, or the guest would shut down on the destination. Failed
+                // calls are retried.
                 if let Some(leaving) =
                     status.migration.filter(|seen| seen.progress() == MigrationProgress::Copying)
                 {

@@ -1,18 +1,19 @@
-//! What becomes of guests when their host shuts down: `drover-agent shutdown`, which systemd runs when it stops
-//! `drover-guests.service`, before the agent, the network and the disks.
+//! `drover-agent shutdown`, which handles domains when the node shuts down. systemd runs it when
+//! stopping `drover-guests.service`, before it stops the agent, the network and storage.
 //!
 //! ```text
-//!  drover-agent shutdown ──RUN/shutdown──► the agent ──SetShutdown──► the leader: cordons, migrates or saves
+//!  drover-agent shutdown ──RUN/shutdown──► the agent ──SetShutdown──► leader: cordon, migrate, save
 //!          │             ◄─RUN/shutdown.answer──┘
 //!          └──► the VMMs that are left: power button, and at the deadline Quit
 //! ```
 //!
-//! The last step needs neither agent nor controller. While the notice is there the agent starts no VMM. When it is
-//! gone, after a boot or a start of the unit, the agent has the leader undo what it did.
+//! The last step needs neither the agent nor a controller. The agent starts no VMM while the notice
+//! file exists. Once a reboot or a start of the unit has removed the file, the agent asks the
+//! leader to undo its steps.
 
 mod guests;
-mod messenger;
 pub mod mounts;
+mod relay;
 
 use std::fs;
 use std::path::PathBuf;
@@ -24,8 +25,8 @@ use prost::Message;
 use tokio::time::{Instant, sleep};
 
 use crate::error::Error;
-use crate::records::Places;
-pub(crate) use messenger::Messenger;
+use crate::records::AgentDirs;
+pub(crate) use relay::ShutdownRelay;
 
 /// In the run directory: a `SetShutdownRequest`.
 const NOTICE: &str = "shutdown";
@@ -33,9 +34,9 @@ const NOTICE: &str = "shutdown";
 const ANSWER: &str = "shutdown.answer";
 const DONE: &str = "done";
 const POLL: Duration = Duration::from_millis(500);
-/// Without an answer for so long, the agent or the controllers are away.
+/// After this long without a response, the agent or the controllers count as unreachable.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// So much of the time, but no more than half, is kept for guests to shut down.
+/// Time reserved for guests to shut down, capped at half of the total.
 const STOP_TIME: Duration = Duration::from_secs(120);
 const POLICY_VARIABLE: &str = "DROVER_SHUTDOWN_POLICY";
 const TIME_VARIABLE: &str = "DROVER_SHUTDOWN_TIME";
@@ -43,44 +44,44 @@ const TIME_MIN: Duration = Duration::from_secs(10);
 /// systemd forces a reboot that takes 30 minutes.
 const TIME_MAX: Duration = Duration::from_secs(25 * 60);
 
-/// Moves, saves or shuts down this host's guests, and waits until none is left.
+/// Migrate, save or stop all domains on this node, and wait until none is running.
 ///
-/// `systemctl stop drover-guests` runs it, and so does each shutdown of the host. The guests come back with the next
-/// boot, or with `systemctl start drover-guests`.
+/// This command runs at every node shutdown and on `systemctl stop drover-guests`. The domains
+/// return after the next boot, or on `systemctl start drover-guests`.
 #[derive(Debug, Parser)]
 #[command(name = "drover-agent shutdown", bin_name = "drover-agent shutdown", max_term_width = 100)]
 pub struct Options {
-    /// What becomes of the guests. Those that cannot be migrated or saved are shut down
+    /// Action for running domains. Domains that cannot be migrated or saved are shut down
     #[arg(long, env = POLICY_VARIABLE, default_value = "stop", ignore_case = true)]
     policy: Policy,
-    /// Guests that still run after so long are powered off (10s to 25m)
+    /// Time limit, after which remaining domains are forcibly powered off (10s to 25m)
     #[arg(long, env = TIME_VARIABLE, value_name = "DURATION", default_value = "10m", value_parser = parse_time)]
     time: Duration,
-    /// The host stays up after all: its guests come back
+    /// Cancel the shutdown and bring the domains back
     #[arg(long)]
     cancel: bool,
-    /// As the agent has it
+    /// The agent's state directory
     #[arg(long, env = "DROVER_STATE_DIR", value_name = "DIR", default_value = "/var/lib/drover")]
     state_dir: PathBuf,
-    /// As the agent has it
+    /// The agent's runtime directory
     #[arg(long, env = "DROVER_RUN_DIR", value_name = "DIR", default_value = "/run/drover")]
     run_dir: PathBuf,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, ValueEnum)]
 enum Policy {
-    /// They migrate to other nodes, and come home afterwards
+    /// Live-migrate domains to other nodes, and migrate them back afterwards
     Migrate,
-    /// Their memory is saved to their pools, and they go on afterwards
+    /// Save each domain's memory to its pool, and resume it afterwards
     Save,
-    /// Their power buttons are pressed, and they boot afterwards
+    /// Shut guests down with the ACPI power button, and boot them afterwards
     #[value(alias = "shutdown")]
     Stop,
 }
 
 fn parse_time(text: &str) -> Result<Duration, &'static str> {
     let time = humantime::parse_duration(text).ok();
-    time.filter(|time| (TIME_MIN..=TIME_MAX).contains(time)).ok_or("give 10s to 25m")
+    time.filter(|time| (TIME_MIN..=TIME_MAX).contains(time)).ok_or("expected 10s to 25m")
 }
 
 /// Names a variable that the command would refuse, and what it accepts.
@@ -91,7 +92,7 @@ pub(crate) fn wrong_setting(variable: impl Fn(&str) -> Option<String>) -> Option
         parse(value).map(|accepted| format!("{name} is {value:?} ({accepted})"))
     };
     wrong(POLICY_VARIABLE, |text| {
-        Policy::from_str(text, true).err().map(|_| "give migrate, save or stop")
+        Policy::from_str(text, true).err().map(|_| "expected migrate, save or stop")
     })
     .or_else(|| wrong(TIME_VARIABLE, |text| parse_time(text).err()))
 }
@@ -101,16 +102,16 @@ pub(crate) fn wrong_setting(variable: impl Fn(&str) -> Option<String>) -> Option
 /// # Errors
 /// The agent's directories cannot be used.
 pub async fn run(options: Options) -> Result<(), Error> {
-    let places = Places { state: options.state_dir, run: options.run_dir };
+    let dirs = AgentDirs { state: options.state_dir, run: options.run_dir };
     if options.cancel {
-        return if is_under_way(&places) {
-            Ok(drover_storage::remove(&places.run.join(NOTICE))?)
+        return if is_under_way(&dirs) {
+            Ok(drover_storage::remove(&dirs.run.join(NOTICE))?)
         } else {
             Ok(())
         };
     }
     let (began, first_part) = (Instant::now(), options.time - STOP_TIME.min(options.time / 2));
-    tracing::info!(policy = ?options.policy, time = ?options.time, "the host shuts down: its guests go first");
+    tracing::info!(policy = ?options.policy, time = ?options.time, "the node is shutting down; applying the shutdown policy");
     let policy = match options.policy {
         Policy::Migrate => ShutdownPolicy::Migrate,
         Policy::Save => ShutdownPolicy::Save,
@@ -122,31 +123,30 @@ pub async fn run(options: Options) -> Result<(), Error> {
         ..Default::default()
     };
     // Of an earlier shutdown, if it is there.
-    let _ = fs::remove_file(places.run.join(ANSWER));
-    let outcome = match drover_storage::write(&places.run.join(NOTICE), 1, &notice.encode_to_vec())
-    {
+    let _ = fs::remove_file(dirs.run.join(ANSWER));
+    let outcome = match drover_storage::write(&dirs.run.join(NOTICE), 1, &notice.encode_to_vec()) {
         Err(error) => Err(error.to_string()),
-        Ok(()) if options.policy == Policy::Stop || places.domains()?.is_empty() => Ok(()),
-        Ok(()) => wait_for_leader(&places, began + first_part).await.map_err(str::to_owned),
+        Ok(()) if options.policy == Policy::Stop || dirs.domains()?.is_empty() => Ok(()),
+        Ok(()) => wait_for_leader(&dirs, began + first_part).await.map_err(str::to_owned),
     };
     if let Err(reason) = outcome {
-        tracing::warn!(reason, "the guests that are still on this host are shut down");
+        tracing::warn!(reason, "shutting down the remaining guests");
     }
-    guests::shut_down(&places, began + options.time).await
+    guests::shut_down(&dirs, began + options.time).await
 }
 
-async fn wait_for_leader(places: &Places, deadline: Instant) -> Result<(), &'static str> {
-    let (path, mut heard) = (places.run.join(ANSWER), (None, Instant::now()));
+async fn wait_for_leader(dirs: &AgentDirs, deadline: Instant) -> Result<(), &'static str> {
+    let (path, mut heard) = (dirs.run.join(ANSWER), (None, Instant::now()));
     while !fs::read_to_string(&path).is_ok_and(|answer| answer == DONE) {
         let written = fs::metadata(&path).and_then(|file| file.modified()).ok();
         if written != heard.0 {
             heard = (written, Instant::now());
         }
         if heard.1.elapsed() > SILENCE_MAX {
-            return Err("the agent or the controllers do not answer");
+            return Err("the agent or the controllers are not responding");
         }
         if Instant::now() >= deadline {
-            return Err("DROVER_SHUTDOWN_TIME is too short to migrate or save all");
+            return Err("DROVER_SHUTDOWN_TIME is too short to migrate or save all domains");
         }
         sleep(POLL).await;
     }
@@ -154,8 +154,8 @@ async fn wait_for_leader(places: &Places, deadline: Instant) -> Result<(), &'sta
 }
 
 /// Whether the host shuts down.
-pub(crate) fn is_under_way(places: &Places) -> bool {
-    places.run.join(NOTICE).exists()
+pub(crate) fn is_under_way(dirs: &AgentDirs) -> bool {
+    dirs.run.join(NOTICE).exists()
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! Keeps the filesystems of pools mounted while guests are saved or migrated at a shutdown.
 //!
-//! systemd does not order `nofail` mounts before the filesystem targets (systemd.mount(5)), so `drover-guests.service`
-//! gets a drop-in that names them. It uses `After=`: with `RequiresMountsFor=`, unmounting one pool would stop all guests.
+//! systemd does not order `nofail` mounts before the filesystem targets (systemd.mount(5)), so
+//! `drover-guests.service` gets a drop-in that names them. It uses `After=`: with
+//! `RequiresMountsFor=`, unmounting one pool would stop all guests.
 
 use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStrExt;
@@ -15,7 +16,8 @@ use crate::storage::PoolFlag;
 
 const DROP_INS: &str = "/run/systemd/system/drover-guests.service.d";
 
-/// Writes the drop-in if this process is the agent's systemd unit. Returns at once, as an NFS server may be down.
+/// Writes the drop-in if this process is the agent's systemd unit. Returns at once, as an NFS
+/// server may be down.
 pub fn order_after(pools: &[PoolFlag]) {
     let directories: Vec<PathBuf> = pools
         .iter()

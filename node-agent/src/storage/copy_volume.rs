@@ -1,10 +1,10 @@
-//! Copies a volume from another node's agent, where no VMM has it open meanwhile. The digest of each
-//! block is checked, and the volume becomes visible when it is whole.
+//! Copies a volume that is not in use from another node's agent. Each block's digest is verified,
+//! and the volume becomes visible once complete.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use drover_identity::{Dialer, Expect, Speech, with_causes};
+use drover_identity::{Dialer, ExpectedPeer, TlsMode, with_causes};
 use drover_proto::agent::v1::agent_service_client::AgentServiceClient;
 use drover_proto::agent::v1::{ReadVolumeRequest, VolumeSource, read_volume_request};
 use drover_proto::v1::ReadSnapshotResponse;
@@ -33,8 +33,8 @@ enum Piece {
     End,
 }
 
-/// Copies `volume` into `pool`, with a size of `bytes` or of its source, whichever is larger. After a
-/// cancellation this returns when nothing is written any more.
+/// Copies `volume` into `pool`, with a size of `bytes` or of its source, whichever is larger. After
+/// a cancellation this returns when nothing is written any more.
 pub(super) async fn copy_volume(
     pool: &Arc<NodePool>,
     volume: VolumeId,
@@ -70,8 +70,8 @@ pub(super) async fn copy_volume(
     }
 }
 
-/// Receives the volume's blocks. `begin` is called with the volume's size, and answers where to send them.
-/// A writer that has ended is no error here: its own result says why.
+/// Receives the volume's blocks. `begin` gets the volume's size and returns the writer's channel. A
+/// writer that stops early reports its own error.
 async fn receive(
     source: &str,
     volume: VolumeId,
@@ -80,43 +80,44 @@ async fn receive(
 ) -> Result<(), Error> {
     let wrong = |reason: &str| Error::Domain(format!("{source}: {reason}"));
     let endpoint = Endpoint::from_shared(format!("http://{source}"))
-        .map_err(|_| wrong("is not an address such as 10.0.0.11:7401"))?
+        .map_err(|_| wrong("invalid address; expected HOST:PORT, such as 10.0.0.11:7401"))?
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
-    let connected = dialer.connect(&endpoint, Expect::AnyNode, Speech::TlsFirst).await;
-    let unreachable = |error| wrong(&format!("cannot be reached: {}", with_causes(&error)));
+    let connected = dialer.connect(&endpoint, ExpectedPeer::AnyNode, TlsMode::TlsFirst).await;
+    let unreachable = |error| wrong(&format!("unreachable: {}", with_causes(&error)));
     let channel = connected.map_err(unreachable)?;
     let mut client = AgentServiceClient::new(channel);
-    // Whichever pool it lies in there.
+    // No pool is given, so the source searches all of its pools.
     let from = VolumeSource { volume_uid: volume.to_string(), ..VolumeSource::default() };
     let message = Some(read_volume_request::Message::Volume(from));
     let request = tokio_stream::iter([ReadVolumeRequest { message }]);
-    let silent = |_| wrong("sends nothing");
-    let said = |status: tonic::Status| match status.code() {
+    let silent = |_| wrong("timed out waiting for data");
+    let from_status = |status: tonic::Status| match status.code() {
         tonic::Code::ResourceExhausted => Error::Busy(format!("{source}: {}", status.message())),
         _ => wrong(status.message()),
     };
     let answer = timeout(ANSWER_TIMEOUT, client.read_volume(request)).await.map_err(silent)?;
-    let mut stream = answer.map_err(said)?.into_inner();
-    let first = timeout(ANSWER_TIMEOUT, stream.message()).await.map_err(silent)?.map_err(said)?;
-    let pieces = begin(first.ok_or_else(|| wrong("sent nothing"))?.size_bytes);
+    let mut stream = answer.map_err(from_status)?.into_inner();
+    let first =
+        timeout(ANSWER_TIMEOUT, stream.message()).await.map_err(silent)?.map_err(from_status)?;
+    let pieces = begin(first.ok_or_else(|| wrong("empty response"))?.size_bytes);
     let next = async |stream: &mut tonic::Streaming<_>| {
-        timeout(SILENCE_MAX, stream.message()).await.map_err(silent)?.map_err(said)
+        timeout(SILENCE_MAX, stream.message()).await.map_err(silent)?.map_err(from_status)
     };
     while let Some(block) = next(&mut stream).await? {
         if pieces.send(Piece::Block(block)).await.is_err() {
             return Ok(());
         }
     }
-    // A connection that broke off can look like the end, and the missing blocks would be zeros. Only the
-    // trailers tell that the source has sent all.
+    // A connection that broke off can look like the end, and the missing blocks would be zeros.
+    // Only the trailers tell that the source has sent all.
     match stream.trailers().await {
         Ok(Some(_)) => {
             let _ = pieces.send(Piece::End).await;
             Ok(())
         }
-        _ => Err(wrong("the stream broke off")),
+        _ => Err(wrong("the stream was interrupted")),
     }
 }
 
@@ -146,21 +147,22 @@ fn write(
     }
 }
 
-/// Checks a block's offset, length and digest. A message without a digest only tells the source's offset.
+/// Checks a block's offset, length and digest. A message without a digest only tells the source's
+/// offset.
 fn check(block: &ReadSnapshotResponse, size: u64) -> Result<(), Error> {
     let ReadSnapshotResponse { offset, digest, data, .. } = block;
-    let wrong = |what: &str| Err(Error::Domain(format!("the block at {offset}: {what}")));
+    let wrong = |what: &str| Err(Error::Domain(format!("the block at offset {offset} {what}")));
     if digest.is_empty() {
         return if data.is_empty() && *offset <= size { Ok(()) } else { wrong("has no digest") };
     }
     if !offset.is_multiple_of(CHUNK_BYTES) || *offset >= size {
-        return wrong("is not on this disk");
+        return wrong("is misaligned or outside the disk");
     }
     if data.len() as u64 != CHUNK_BYTES.min(size - offset) {
-        return wrong(&format!("has {} bytes", data.len()));
+        return wrong(&format!("has an unexpected length of {} bytes", data.len()));
     }
     if digest[..] != chunk_digest(data) {
-        return wrong("has another digest than announced");
+        return wrong("does not match its digest");
     }
     Ok(())
 }

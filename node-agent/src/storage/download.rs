@@ -1,5 +1,5 @@
-//! Fetching an image's file by URL: http and https, redirects within bounds, and a deadline on
-//! silence instead of one on the whole, as nobody knows how long a good download takes.
+//! Downloads an image over HTTP or HTTPS, with a limit on redirects. It has an idle timeout but no
+//! overall one, because a healthy download can take arbitrarily long.
 
 use std::time::Duration;
 
@@ -21,35 +21,36 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// From the request to the answer's head, and between two pieces of its body.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// A file that comes.
+/// A download in progress.
 #[derive(Debug)]
 pub(super) struct Download {
     body: Incoming,
-    /// Its size, if the server says it.
+    /// The Content-Length, if present.
     pub(super) bytes: Option<u64>,
 }
 
-/// Begins a download. Errors are for people, and begin with the field's name.
+/// Starts a download. Error messages begin with the field name.
 pub(super) async fn get(url: &ImageUrl) -> Result<Download, String> {
     let mut at = url.clone();
     for _ in 0..=REDIRECTS_MAX {
         let wrong = |what: &str| format!("url: {at}: {what}");
         let response = timeout(SILENCE_MAX, ask(at.uri())).await;
-        let response = response.map_err(|_| wrong("the server does not answer"))??;
+        let response = response.map_err(|_| wrong("the server is not responding"))??;
         let header = |name| {
             response.headers().get(name).and_then(|value| str::from_utf8(value.as_bytes()).ok())
         };
         if response.status().is_redirection() {
-            let to = header(LOCATION).ok_or_else(|| wrong("a redirect to nowhere"))?;
+            let to =
+                header(LOCATION).ok_or_else(|| wrong("the redirect has no Location header"))?;
             at = follow(&at, to)?;
             continue;
         }
         if response.status() != StatusCode::OK {
-            return Err(wrong(&format!("the server answers {}", response.status())));
+            return Err(wrong(&format!("the server returned {}", response.status())));
         }
         if let Some(coding) = header(CONTENT_ENCODING).filter(|coding| *coding != "identity") {
             return Err(wrong(&format!(
-                "the server sends it compressed ({coding}), although it was not asked to"
+                "the server sent a compressed response ({coding}), which was not requested"
             )));
         }
         let bytes = header(CONTENT_LENGTH).and_then(|value| value.parse().ok());
@@ -62,11 +63,11 @@ impl Download {
     /// The next piece; `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, String> {
         loop {
-            let silence = || format!("url: nothing came for {} s", SILENCE_MAX.as_secs());
+            let silence = || format!("url: no data received for {} s", SILENCE_MAX.as_secs());
             let frame = timeout(SILENCE_MAX, self.body.frame()).await.map_err(|_| silence())?;
             match frame {
                 None => return Ok(None),
-                Some(Err(err)) => return Err(format!("url: the download broke off: {err}")),
+                Some(Err(err)) => return Err(format!("url: the download was interrupted: {err}")),
                 Some(Ok(frame)) => {
                     if let Ok(data) = frame.into_data() {
                         return Ok(Some(data));
@@ -101,7 +102,12 @@ async fn ask(uri: &Uri) -> Result<Response<Incoming>, String> {
     // Named, so that it is this one whatever else is linked into the program.
     let tls = HttpsConnectorBuilder::new()
         .with_provider_and_native_roots(rustls::crypto::ring::default_provider())
-        .map_err(|err| format!("url: {uri}: the node has no certificates to trust: {err}"))?
+        .map_err(|err| {
+            format!(
+                "url: {uri}: the node's trust store has no certificates (install ca-certificates): \
+             {err}"
+            )
+        })?
         .https_only()
         .enable_http1()
         .wrap_connector(tcp);
@@ -113,9 +119,9 @@ fn follow(from: &ImageUrl, to: &str) -> Result<ImageUrl, String> {
     let uri = from.uri();
     let next = from
         .join(to)
-        .map_err(|rejection| format!("url: {from}: the server redirects to {rejection}"))?;
+        .map_err(|rejection| format!("url: {from}: cannot follow the redirect: {rejection}"))?;
     if uri.scheme() == Some(&Scheme::HTTPS) && next.uri().scheme() == Some(&Scheme::HTTP) {
-        return Err(format!("url: {from}: the server redirects from https to {next}: refused"));
+        return Err(format!("url: {from}: refused an insecure redirect from https to {next}"));
     }
     Ok(next)
 }

@@ -1,11 +1,11 @@
-//! Copies an image into a pool, from another pool of this node or from another node's agent. The image
-//! becomes visible when it has been verified.
+//! Copies an image into a pool, from another pool of this node or from another node's agent. The
+//! image becomes visible when it has been verified.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use drover_identity::{Dialer, Expect, Speech, with_causes};
+use drover_identity::{Dialer, ExpectedPeer, TlsMode, with_causes};
 use drover_proto::agent::v1::ReadImageRequest;
 use drover_proto::agent::v1::agent_service_client::AgentServiceClient;
 use drover_storage::PoolError;
@@ -22,12 +22,12 @@ use crate::error::{Error, blocking};
 /// The most sources that are asked before the attempt counts as failed.
 const SOURCES_MAX: usize = 4;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A source that sends nothing for so long is given up.
+/// Idle timeout of a source.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// The most received chunks that wait for the disk.
 const CHUNKS_MAX: usize = 4;
 
-/// Copies an image into `pool`. `bytes` is its size, 0 when the controller has not said it.
+/// Copies an image into `pool`. `bytes` is its size, or 0 if unknown.
 pub(super) async fn fetch_image(
     pool: &Arc<NodePool>,
     others: &[Arc<NodePool>],
@@ -58,7 +58,7 @@ pub(super) async fn fetch_image(
     }
     if sources.is_empty() {
         return Err(Error::Domain(format!(
-            "image {image} is in no pool of this node, and the controller knows no node that has it"
+            "image {image} is not on this node, and no other node is known to have it"
         )));
     }
     // Begins with a random source, so that not all nodes ask the same one.
@@ -70,7 +70,7 @@ pub(super) async fn fetch_image(
         match fetch_from(source, pool, image, bytes, progress, dialer).await {
             Ok(info) => return Ok(info),
             Err(error) => {
-                tracing::warn!(%image, source, %error, "cannot copy the image from this node");
+                tracing::warn!(%image, source, %error, "cannot copy the image from the source node");
                 all_busy &= matches!(error, Error::Busy(_));
                 reasons.push(format!("{source}: {error}"));
             }
@@ -78,7 +78,7 @@ pub(super) async fn fetch_image(
     }
     let reasons = reasons.join("; ");
     if all_busy {
-        return Err(Error::Busy(format!("the image is to be copied: {reasons}")));
+        return Err(Error::Busy(format!("waiting to copy the image: {reasons}")));
     }
     Err(Error::Domain(format!("the image cannot be copied from another node: {reasons}")))
 }
@@ -135,32 +135,33 @@ async fn fetch_from(
 ) -> Result<ImageInfo, Error> {
     let wrong = |reason: String| Error::Domain(reason);
     let endpoint = Endpoint::from_shared(format!("http://{source}"))
-        .map_err(|_| wrong("is not an address such as 10.0.0.11:7401".into()))?
+        .map_err(|_| wrong("invalid address; expected HOST:PORT, such as 10.0.0.11:7401".into()))?
         .connect_timeout(CONNECT_TIMEOUT);
-    let connected = dialer.connect(&endpoint, Expect::AnyNode, Speech::TlsFirst).await;
-    let unreachable = |error| wrong(format!("cannot be reached: {}", with_causes(&error)));
+    let connected = dialer.connect(&endpoint, ExpectedPeer::AnyNode, TlsMode::TlsFirst).await;
+    let unreachable = |error| wrong(format!("unreachable: {}", with_causes(&error)));
     let channel = connected.map_err(unreachable)?;
     let mut client = AgentServiceClient::new(channel);
     let request = ReadImageRequest { digest: image.to_string() };
-    let silent = |_| wrong(format!("sent nothing for {} s", SILENCE_MAX.as_secs()));
-    let said = |status: tonic::Status| match status.code() {
+    let silent = |_| wrong(format!("no data received for {} s", SILENCE_MAX.as_secs()));
+    let from_status = |status: tonic::Status| match status.code() {
         tonic::Code::ResourceExhausted => Error::Busy(status.message().to_owned()),
         _ => wrong(status.message().to_owned()),
     };
     let answer = timeout(SILENCE_MAX, client.read_image(request)).await.map_err(silent)?;
-    let mut stream = answer.map_err(said)?.into_inner();
-    let next = timeout(SILENCE_MAX, stream.message()).await.map_err(silent)?.map_err(said)?;
-    let mut message = next.ok_or_else(|| wrong("sent nothing".into()))?;
+    let mut stream = answer.map_err(from_status)?.into_inner();
+    let next =
+        timeout(SILENCE_MAX, stream.message()).await.map_err(silent)?.map_err(from_status)?;
+    let mut message = next.ok_or_else(|| wrong("empty response".into()))?;
     let size = message.size_bytes;
     if bytes != 0 && size != bytes {
-        return Err(wrong(format!("its image has {size} bytes, and should have {bytes}")));
+        return Err(wrong(format!("the source's image has {size} bytes instead of {bytes}")));
     }
     progress.set(0, size);
 
     let (pieces, received) = mpsc::channel(CHUNKS_MAX);
     let (to, counter) = (Arc::clone(pool), Arc::clone(progress));
     let writing = tokio::spawn(blocking(move || write(&to, image, size, received, &counter)));
-    // When the writer has ended, its own result says why.
+    // A writer that stops early reports its own error.
     let broken_off = loop {
         if !message.data.is_empty() {
             let piece = Piece::Data { offset: message.offset, bytes: message.data };
@@ -174,7 +175,7 @@ async fn fetch_from(
                 let _ = pieces.send(Piece::End).await;
                 break None;
             }
-            Ok(Err(status)) => break Some(said(status)),
+            Ok(Err(status)) => break Some(from_status(status)),
             Err(elapsed) => break Some(silent(elapsed)),
         }
     };

@@ -1,11 +1,12 @@
-//! `--pool ID=lvm:VG/THIN`, `ID=dir:/path` or `ID=shared:/path`, with `,overcommit=2.0` behind it or without.
+//! Parses `--pool`: `ID=lvm:VG/THIN`, `ID=dir:/path` or `ID=shared:/path`, optionally followed by
+//! `,overcommit=2.0`.
 
 use std::str::FromStr;
 
 use drover_storage::PoolSpec;
 use drover_types::PoolId;
 
-/// Nobody promises a hundred times what there is.
+/// A larger factor is almost certainly a mistake.
 const OVERCOMMIT_MAX: f64 = 100.0;
 const OVERCOMMIT_DEFAULT: f64 = 1.0;
 const OVERCOMMIT: &str = ",overcommit=";
@@ -13,11 +14,11 @@ const OVERCOMMIT: &str = ",overcommit=";
 /// A pool, as its flag gives it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PoolFlag {
-    /// The same id on two nodes means: one may stand for the other.
+    /// Pools with the same id on different nodes are interchangeable for placement.
     pub id: String,
-    /// Where it is.
+    /// The pool's kind and location.
     pub spec: PoolSpec,
-    /// So many times its size may be promised.
+    /// The multiple of its size that may be allocated.
     pub overcommit: f64,
 }
 
@@ -27,7 +28,7 @@ impl FromStr for PoolFlag {
     fn from_str(text: &str) -> Result<Self, String> {
         let (id, rest) = text
             .split_once('=')
-            .ok_or("give ID=lvm:VG/THINPOOL, ID=dir:/path or ID=shared:/path")?;
+            .ok_or("expected ID=lvm:VG/THINPOOL, ID=dir:/path or ID=shared:/path")?;
         let id = PoolId::parse(id).map_err(|rejection| rejection.at("id").to_string())?;
         let (place, overcommit) = match rest.rsplit_once(OVERCOMMIT) {
             Some((place, factor)) => (place, parse_overcommit(factor)?),
@@ -41,7 +42,7 @@ impl FromStr for PoolFlag {
 fn parse_overcommit(factor: &str) -> Result<f64, String> {
     let right = |factor: &f64| (1.0..=OVERCOMMIT_MAX).contains(factor);
     factor.parse().ok().filter(right).ok_or_else(|| {
-        format!("overcommit {factor:?}: give a factor from 1 to {OVERCOMMIT_MAX}, such as 2.0")
+        format!("overcommit {factor:?}: expected a factor from 1 to {OVERCOMMIT_MAX}, such as 2.0")
     })
 }
 

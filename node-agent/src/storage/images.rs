@@ -1,5 +1,5 @@
-//! AgentService's calls about images: ImportImage takes a file in, ReadImage gives an image to
-//! another node's agent.
+//! The image calls of AgentService: ImportImage imports a file, and ReadImage streams an image to
+//! another node.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,29 +19,29 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::import::{ImportJob, Origin, check_room};
+use super::import::{ImportJob, Origin, check_free_space};
 use super::{Command, NodePool, StorageHandle, download};
 use crate::error::{Error, blocking};
 
-/// Imports at the same time.
+/// Maximum number of concurrent imports.
 const IMPORTS_MAX: usize = 2;
 /// Readers of images at the same time, most of them other nodes; each has a few MiB on its way.
 const READERS_MAX: usize = 16;
-/// A further reader waits so long for its turn: less than its own patience.
+/// Maximum wait for a reader slot; shorter than the reader's own timeout.
 const TURN_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long the first message may take.
+/// Timeout for the first message.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A caller that sends or takes nothing for so long is given up.
+/// Idle timeout of a caller.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// While only zeros are read, a reader hears so often how far it is.
+/// Interval of progress messages while only zeros are read.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
-/// Answers that wait for a slow reader.
+/// Returns that wait for a slow reader.
 const ANSWERS_MAX: usize = 4;
 
-/// What ImportImage answers.
-pub type ImportAnswers = ReceiverStream<Result<ImportImageResponse, Status>>;
-/// What ReadImage answers.
-pub type ReadAnswers = ReceiverStream<Result<ReadImageResponse, Status>>;
+/// The response stream of ImportImage.
+pub type ImportResponses = ReceiverStream<Result<ImportImageResponse, Status>>;
+/// The response stream of ReadImage.
+pub type ImageResponses = ReceiverStream<Result<ReadImageResponse, Status>>;
 
 /// The images in this node's pools, for AgentService.
 #[derive(Debug, Clone)]
@@ -65,26 +65,26 @@ impl Images {
     pub(crate) async fn import(
         &self,
         mut input: Streaming<ImportImageRequest>,
-    ) -> Result<ImportAnswers, Status> {
+    ) -> Result<ImportResponses, Status> {
         let first = timeout(FIRST_MESSAGE_TIMEOUT, input.message())
             .await
             .map_err(|_| Status::deadline_exceeded("no first message within 10 s"))??;
         let spec = match first.and_then(|first| first.message) {
             Some(import_image_request::Message::Spec(spec)) => spec,
-            _ => return Err(Status::invalid_argument("spec: the first message carries it")),
+            _ => return Err(Status::invalid_argument("spec: required in the first message")),
         };
         let options = options(&spec)?;
         let pool = self.pool(&spec.pool)?;
         let permit = Arc::clone(&self.imports).try_acquire_owned().map_err(|_| {
             Status::resource_exhausted(format!(
-                "node {} imports {IMPORTS_MAX} images already, which is the most at a time; try \
-                 again when one of them is finished",
+                "node {} has reached its limit of {IMPORTS_MAX} concurrent image imports; try \
+                 again when one has finished",
                 self.node
             ))
         })?;
         let (origin, bytes) = open(&spec, input).await?;
         let asked = Arc::clone(&pool);
-        blocking(move || check_room(&asked.id, &asked.pool()?.usage()?, bytes.unwrap_or(1)))
+        blocking(move || check_free_space(&asked.id, &asked.pool()?.usage()?, bytes.unwrap_or(1)))
             .await
             .map_err(|err| status(&err))?;
         let job = ImportJob {
@@ -152,12 +152,12 @@ impl Images {
     }
 
     /// As AgentService.ReadImage.
-    pub(crate) async fn read(&self, request: ReadImageRequest) -> Result<ReadAnswers, Status> {
+    pub(crate) async fn read(&self, request: ReadImageRequest) -> Result<ImageResponses, Status> {
         let id: ImageId = request.digest.parse().map_err(|err| status(&Error::from(err)))?;
         let turn = timeout(TURN_TIMEOUT, Arc::clone(&self.readers).acquire_owned()).await;
         let Ok(Ok(permit)) = turn else {
             return Err(Status::resource_exhausted(format!(
-                "node {} sends images to {READERS_MAX} other nodes already",
+                "node {} has reached its limit of {READERS_MAX} concurrent image transfers",
                 self.node
             )));
         };
@@ -192,8 +192,8 @@ impl Images {
     }
 }
 
-/// Sends an image's size, and then its chunks that are not zeros, until `send` answers false. While only
-/// zeros are read, the offset is sent after each `progress_interval`.
+/// Sends an image's size, and then its chunks that are not zeros, until `send` answers false. While
+/// only zeros are read, the offset is sent after each `progress_interval`.
 pub(super) fn send_image(
     image: &DiskReader,
     progress_interval: Duration,
@@ -236,7 +236,7 @@ fn last_answer(info: &ImageInfo, bytes: u64) -> ImportImageResponse {
     ImportImageResponse { bytes_done: bytes, bytes_total: bytes, image: Some(image) }
 }
 
-/// What the request says of the file, checked.
+/// Validates the request's format and checksums.
 fn options(spec: &ImportImageSpec) -> Result<ImportOptions, Status> {
     fn parse<T: std::str::FromStr<Err = Rejection>>(
         field: &str,
@@ -251,7 +251,8 @@ fn options(spec: &ImportImageSpec) -> Result<ImportOptions, Status> {
         drover_proto::v1::ImageFormat::Raw => ImageFormat::Raw,
         drover_proto::v1::ImageFormat::Qcow2 => ImageFormat::Qcow2,
         drover_proto::v1::ImageFormat::Unspecified => {
-            let rejection = Rejection::new("", "RAW or QCOW2: a format is never guessed");
+            let rejection =
+                Rejection::new("", "RAW or QCOW2; the format is not detected automatically");
             return Err(refused(rejection, "format"));
         }
     };
@@ -264,7 +265,7 @@ fn options(spec: &ImportImageSpec) -> Result<ImportOptions, Status> {
     })
 }
 
-/// Where the file comes from, and its size where it is known.
+/// Opens the source and returns its size, if known.
 async fn open(
     spec: &ImportImageSpec,
     input: Streaming<ImportImageRequest>,
@@ -278,7 +279,7 @@ async fn open(
     if let (Some(stated), Some(bytes)) = (stated, download.bytes)
         && stated != bytes
     {
-        let rejection = Rejection::new(stated, format!("{bytes}, which the server says"));
+        let rejection = Rejection::new(stated, format!("{bytes}, the size reported by the server"));
         return Err(refused(rejection, "file_bytes"));
     }
     let bytes = download.bytes.or(stated);

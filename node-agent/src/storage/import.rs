@@ -1,9 +1,9 @@
-//! One import of an image, from a stream of bytes into a pool.
+//! Imports an image from a byte stream into a pool.
 //!
-//! The stream's first bytes are checked against the stated format before anything is kept. A raw file
-//! whose size is known is then written straight into the pool. Others are spooled first, to a file
-//! without a name in the state directory: a qcow2 file is read back and forth. An import that breaks
-//! off leaves nothing.
+//! The first bytes are checked against the stated format before anything is stored. A raw file of
+//! known size is written directly into the pool. Other files are first spooled to an unlinked file
+//! in the state directory, because qcow2 needs random access. An interrupted import leaves nothing
+//! behind.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -27,26 +27,26 @@ use super::import_stream::{ReaderGone, StreamReader, StreamWriter, import_stream
 use super::{TransferProgress, download};
 use crate::error::{Error, blocking};
 
-/// The state directory's filesystem keeps so much: the domains' records must be written there.
+/// Free space that must remain in the state directory for domain records.
 const SPOOL_FREE_BYTES_MIN: u64 = 512 << 20;
-/// After how much the filesystem is asked again whether it has room.
+/// Free space is checked again after this many bytes.
 const SPOOL_CHECK_BYTES: u64 = 32 << 20;
 const PIECE_BYTES: usize = 1 << 20;
-/// How often an import says how far it is.
+/// Interval of progress messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Where the file's bytes come from.
+/// The source of the file.
 pub(super) enum Origin {
     Caller(Box<Streaming<ImportImageRequest>>),
     Url(download::Download),
 }
 
-/// What is imported, and into which pool.
+/// The parameters of one import.
 #[derive(Debug)]
 pub(super) struct ImportJob {
     pub(super) pool: Arc<dyn Pool>,
     pub(super) options: ImportOptions,
-    /// The file is what a guest's disk held, whose first bytes say nothing about its format.
+    /// The file is a backup of a guest's disk, so its first bytes do not indicate its format.
     pub(super) is_restored_disk: bool,
     /// The file's size, where it is known.
     pub(super) bytes: Option<u64>,
@@ -57,8 +57,8 @@ pub(super) struct ImportJob {
 }
 
 impl ImportJob {
-    /// Receives the file and makes an image of it, and says every half second how far it is.
-    /// Answers the image, and how many bytes were read.
+    /// Imports the file, reporting progress every half second. Returns the image and the bytes
+    /// read.
     pub(super) async fn run(
         self,
         origin: Origin,
@@ -91,14 +91,14 @@ impl ImportJob {
                 _ = tick.tick() => {
                     let (bytes_done, bytes_total) = (progress.done(), progress.total());
                     let answer = ImportImageResponse { bytes_done, bytes_total, image: None };
-                    // A caller who is behind with these needs no more of them.
+                    // Drop progress messages if the caller is slow.
                     let _ = answers.try_send(Ok(answer));
                 }
                 () = answers.closed(), if broken_off.is_none() => {
                     // The writer sees a stream without an end, which is no file.
                     receiving = None;
                     cancel.store(true, Ordering::Relaxed);
-                    broken_off = Some(Status::cancelled("the caller has gone"));
+                    broken_off = Some(Status::cancelled("the client disconnected"));
                 }
             }
         };
@@ -114,7 +114,7 @@ impl ImportJob {
     fn write(self, mut stream: StreamReader) -> Result<ImageInfo, Error> {
         let mut head = Vec::with_capacity(ImageFormat::HEAD_BYTES);
         let first = (&mut stream).take(ImageFormat::HEAD_BYTES as u64).read_to_end(&mut head);
-        first.map_err(|err| Error::io("read", Path::new("the file that is imported"), err))?;
+        first.map_err(|err| Error::io("read", Path::new("the imported file"), err))?;
         if !self.is_restored_disk {
             let format = self.options.format;
             let refused = |rejection: Rejection| PoolError::from(rejection.at("file"));
@@ -141,7 +141,8 @@ impl ImportJob {
         Ok(import(&self.pool, source, &self.options, &mut watch)?)
     }
 
-    /// Refuses a truncated disk. A backup is restored whatever its guest wrote to the partition table.
+    /// Refuses a truncated disk. A backup is restored whatever its guest wrote to the partition
+    /// table.
     fn check_length(&self, head: &[u8], bytes: u64) -> Result<(), PoolError> {
         if self.is_restored_disk {
             return Ok(());
@@ -154,7 +155,7 @@ impl ImportJob {
         let failed = |action| move |err| Error::io(action, &self.spool, err);
         let bytes_max = self.bytes.unwrap_or(self.options.limits.bytes_max);
         let mut file =
-            tempfile::tempfile_in(&self.spool).map_err(failed("make a temporary file in"))?;
+            tempfile::tempfile_in(&self.spool).map_err(failed("create a temporary file"))?;
         self.check_spool(&file, self.bytes.unwrap_or_default())?;
         let mut piece = vec![0; PIECE_BYTES];
         let (mut total, mut check_at) = (0_u64, SPOOL_CHECK_BYTES);
@@ -162,38 +163,38 @@ impl ImportJob {
             if self.cancel.load(Ordering::Relaxed) {
                 return Err(PoolError::Cancelled.into());
             }
-            let count = stream.read(&mut piece).map_err(failed("read the stream into"))?;
+            let count = stream.read(&mut piece).map_err(failed("read the import stream"))?;
             if count == 0 {
                 break;
             }
             total += count as u64;
             if total > bytes_max {
-                let value = format!("{bytes_max}, and more bytes came");
+                let value = format!("{bytes_max} (more bytes were received)");
                 return Err(wrong_size(value));
             }
             if total > check_at {
                 self.check_spool(&file, 0)?;
                 check_at = total + SPOOL_CHECK_BYTES;
             }
-            file.write_all(&piece[..count]).map_err(failed("write a temporary file in"))?;
+            file.write_all(&piece[..count]).map_err(failed("write a temporary file"))?;
         }
         match self.bytes.filter(|bytes| *bytes != total) {
-            Some(bytes) => Err(wrong_size(format!("{bytes}, and only {total} bytes came"))),
+            Some(bytes) => Err(wrong_size(format!("{bytes} (only {total} bytes were received)"))),
             None => Ok(file),
         }
     }
 
     fn check_spool(&self, file: &File, bytes: u64) -> Result<(), Error> {
         let stat = rustix::fs::fstatvfs(file)
-            .map_err(|err| Error::io("look for room in", &self.spool, err.into()))?;
+            .map_err(|err| Error::io("check free space", &self.spool, err.into()))?;
         let free = stat.f_bavail.saturating_mul(stat.f_frsize);
         if free >= bytes.saturating_add(SPOOL_FREE_BYTES_MIN) {
             return Ok(());
         }
         Err(Error::NoRoom(format!(
-            "the node has {free} bytes free in its state directory, where a file that is imported \
-             waits until it is whole, and {SPOOL_FREE_BYTES_MIN} of them must stay free; make room, \
-             or import a raw file of a stated size, which goes straight into its pool"
+            "not enough space to buffer the import: the node's state directory has {free} bytes \
+             free, and {SPOOL_FREE_BYTES_MIN} must stay free; free up space, or import a raw file \
+             of known size, which is written directly to the pool"
         )))
     }
 }
@@ -203,21 +204,20 @@ fn wrong_size(value: String) -> Error {
 }
 
 /// Refuses what would carry a pool past its threshold. `bytes` is the least that will come.
-pub(super) fn check_room(pool: &str, usage: &PoolUsage, bytes: u64) -> Result<(), Error> {
+pub(super) fn check_free_space(pool: &str, usage: &PoolUsage, bytes: u64) -> Result<(), Error> {
     let limit = usage.bytes as f64 * FillThresholds::default().filling;
     let after = usage.used_bytes.saturating_add(bytes) as f64;
     if usage.fault.is_none() && after <= limit {
         return Ok(());
     }
     Err(Error::NoRoom(format!(
-        "pool {pool} has no room for {bytes} bytes more: {usage}, and imports leave it below \
-         {:.0} %; choose another pool, or make room",
+        "pool {pool} has no space for {bytes} more bytes: {usage}, and imports may fill it to at \
+         most {:.0} %; choose another pool or free up space",
         FillThresholds::default().filling * 100.0
     )))
 }
 
-/// Hands the file's bytes to the writer until the last one. A writer that has ended is no error
-/// here: it says itself why.
+/// Passes the file's bytes to the writer. A writer that stops early reports its own error.
 async fn receive(origin: Origin, writer: StreamWriter) -> Result<(), Status> {
     match origin {
         Origin::Url(mut download) => loop {
@@ -229,7 +229,7 @@ async fn receive(origin: Origin, writer: StreamWriter) -> Result<(), Status> {
         Origin::Caller(mut input) => loop {
             let silent = |_| {
                 let seconds = SILENCE_MAX.as_secs();
-                Status::deadline_exceeded(format!("data: nothing came for {seconds} s"))
+                Status::deadline_exceeded(format!("data: no data received for {seconds} s"))
             };
             let message = timeout(SILENCE_MAX, input.message()).await.map_err(silent)??;
             match message.map(|message| message.message) {
@@ -239,7 +239,7 @@ async fn receive(origin: Origin, writer: StreamWriter) -> Result<(), Status> {
                     }
                 }
                 Some(_) => {
-                    let text = "data: every message after the first one must carry it";
+                    let text = "data: required in every message after the first";
                     return Err(Status::invalid_argument(text));
                 }
                 None => break,

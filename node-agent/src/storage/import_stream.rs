@@ -1,6 +1,5 @@
-//! Connects a stream that the asynchronous runtime receives with a thread that reads it and may block.
-//! The end of the stream is a message of its own, so that a stream that breaks off is an error for the
-//! reader, and never a shorter file.
+//! Bridges an async byte stream to a blocking reader. The end of the stream is an explicit message,
+//! so an interrupted stream is a read error and never a truncated file.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -64,7 +63,7 @@ impl Read for StreamReader {
                 Some(Piece::Data(piece)) => self.piece = piece,
                 Some(Piece::End) => self.ended = true,
                 None => {
-                    let reason = "the stream broke off";
+                    let reason = "the stream was interrupted";
                     return Err(io::Error::new(io::ErrorKind::UnexpectedEof, reason));
                 }
             }

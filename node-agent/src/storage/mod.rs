@@ -1,20 +1,20 @@
-//! The node's pools: makes their volumes and snapshots equal what the controller wants, fetches the
-//! images of which volumes are made, and reports what the pools hold.
+//! Reconciles the volumes and snapshots in the node's pools with the desired state, fetches the
+//! images that volumes need, and reports the pools' contents.
 //!
 //! ```text
-//!  node ──WantedStorage──► StorageTask ◄── progress, results ── jobs (blocking calls, bounded)
+//!  node ──DesiredStorage──► StorageTask ◄── progress, results ── jobs (blocking calls, bounded)
 //!  reports, domains ◄─View──── │                                  │
 //!                            plan(): what to do next            Pool (drover_storage)
 //!  ImportImage, ReadImage, ReadVolume ─── images, read_volume ────┘
 //! ```
 //!
-//! - [`plan`]: the pure function that holds every rule; start reading there
-//! - [`task`]: does what the plan says, on threads that may block
-//! - [`fetch_image`], [`copy_volume`], [`take_snapshot`]: work that takes more than one call of a pool
-//! - [`images`], [`import`], [`download`], [`read_volume`]: calls from controllers and other agents
+//! - `plan`: the pure function with all rules; start reading there
+//! - `task`: executes the plan on blocking threads
+//! - `fetch_image`, `copy_volume`, `take_snapshot`: jobs that need several pool calls
+//! - `images`, `import`, `download`, `read_volume`: calls from controllers and other agents
 //!
-//! The task never blocks. Each call of a pool runs on a thread of its own, and their number is bounded
-//! for each pool, so that a pool that hangs delays no other.
+//! The task never blocks. Each call of a pool runs on a thread of its own, and their number is
+//! bounded for each pool, so that a pool that hangs delays no other.
 
 mod copy_volume;
 mod download;
@@ -42,12 +42,12 @@ use drover_storage::pool::{ImageInfo, Pool};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use crate::decide::Disks;
+use crate::desired::Disk;
 use crate::error::Error;
-use crate::wanted::Disk;
 pub use flag::PoolFlag;
-pub use images::{Images, ImportAnswers, ReadAnswers};
-pub use plan::{VolumeUser, WantedStorage};
-pub use read_volume::{VolumeAnswers, Volumes};
+pub use images::{ImageResponses, Images, ImportResponses};
+pub use plan::{DesiredStorage, VolumeUser};
+pub use read_volume::{VolumeResponses, Volumes};
 use shared_pool_record::SharedPoolRecord;
 pub use task::{start, start_with};
 
@@ -67,11 +67,11 @@ struct NodePool {
 
 impl NodePool {
     fn is_shared(&self) -> bool {
-        matches!(self.spec, PoolSpec::Shared { .. })
+        self.spec.is_shared()
     }
 
-    /// The identity of a pool that several nodes share; empty for the node's own pool, and for a shared
-    /// one that was never opened.
+    /// The identity of a pool that several nodes share; empty for the node's own pool, and for a
+    /// shared one that was never opened.
     fn shared_uid(&self) -> &str {
         if self.is_shared() { self.shared_record.uid() } else { "" }
     }
@@ -87,7 +87,7 @@ impl NodePool {
 /// The node's pools, in the order of their flags.
 type NodePools = Arc<Vec<Arc<NodePool>>>;
 
-/// What the node's pools hold, for reports and for domains.
+/// The observed contents of the node's pools.
 #[derive(Debug, Clone, Default)]
 pub struct View {
     /// Every pool that the flags name.
@@ -98,7 +98,7 @@ pub struct View {
     pub images: Vec<ObservedImage>,
     /// Every part of a snapshot that exists or is wanted.
     pub snapshots: Vec<ObservedSnapshot>,
-    /// How full the pools were at their last scans, by their ids.
+    /// Each pool's usage at its last scan, by pool id.
     pub usage: BTreeMap<String, PoolUsage>,
 }
 
@@ -112,20 +112,20 @@ pub struct StorageHandle {
 
 #[derive(Debug)]
 enum Command {
-    Desire { wanted: WantedStorage, reply: oneshot::Sender<()> },
+    Desire { wanted: DesiredStorage, reply: oneshot::Sender<()> },
     Imported { pool: String, image: ImageInfo },
 }
 
 impl StorageHandle {
-    /// Sets what the pools shall hold. When this returns, [`view`](Self::view) includes it.
-    pub(crate) async fn desire(&self, wanted: WantedStorage) -> Result<(), Error> {
+    /// Sets what the pools should hold. When this returns, [`view`](Self::view) includes it.
+    pub(crate) async fn desire(&self, wanted: DesiredStorage) -> Result<(), Error> {
         let (reply, answer) = oneshot::channel();
         let sent = self.commands.send(Command::Desire { wanted, reply }).await;
         sent.map_err(|_| Error::Ended("storage task"))?;
         answer.await.map_err(|_| Error::Ended("storage task"))
     }
 
-    /// What the pools hold now.
+    /// The current contents of the pools.
     pub fn view(&self) -> Arc<View> {
         Arc::clone(&self.view.borrow())
     }
@@ -138,15 +138,18 @@ impl StorageHandle {
         }
     }
 
-    /// Whether a domain's disks are ready.
-    pub(crate) fn disks(&mut self, disks: &[Disk]) -> Disks {
-        disks_in(&self.view.borrow_and_update(), disks)
+    /// Whether a domain's disks are ready. `name` maps a position to its name in messages.
+    pub(crate) fn disks(&mut self, disks: &[Disk], name: impl Fn(usize) -> String) -> Disks {
+        disks_in(&self.view.borrow_and_update(), disks, name)
     }
 
-    /// Makes a volume ready to be opened, and answers its path. Blocks.
+    /// Makes a volume ready to be opened, and returns its path. Blocks.
     pub(crate) fn activate(&self, pool: &str, volume: &str) -> Result<PathBuf, Error> {
         let found = self.pool(pool).ok_or_else(|| {
-            Error::Domain(format!("pool {pool:?} is not on this node, which has {}", self.names()))
+            Error::Domain(format!(
+                "pool {pool:?} is not on this node; available pools: {}",
+                self.names()
+            ))
         })?;
         Ok(found.pool()?.activate(volume.parse()?)?)
     }
@@ -166,9 +169,9 @@ impl StorageHandle {
     }
 }
 
-/// Whether a domain's disks are ready. A disk that failed counts first, then the first one that is not
-/// ready yet.
-fn disks_in(view: &View, disks: &[Disk]) -> Disks {
+/// Whether a domain's disks are ready. A disk that failed counts first, then the first one that is
+/// not ready yet.
+fn disks_in(view: &View, disks: &[Disk], name: impl Fn(usize) -> String) -> Disks {
     let mut waits = None;
     for (index, disk) in disks.iter().enumerate() {
         let found = view.volumes.iter().find(|v| v.uid == disk.volume && v.pool == disk.pool);
@@ -179,28 +182,24 @@ fn disks_in(view: &View, disks: &[Disk]) -> Disks {
         match state {
             VolumeState::Ready => {}
             VolumeState::Failed => {
-                return Disks::Failed(format!("disk {}: {reason}", index + 1));
+                return Disks::Failed(format!("{}: {reason}", name(index)));
             }
             VolumeState::Creating | VolumeState::Unspecified if waits.is_some() => {}
             VolumeState::Creating | VolumeState::Unspecified => {
-                let which = match disks.len() {
-                    1 => "its disk".to_owned(),
-                    _ => format!("disk {}", index + 1),
-                };
                 let colon = if reason.is_empty() { "" } else { ": " };
-                waits = Some(format!("waits for {which}{colon}{reason}"));
+                waits = Some(format!("waiting for {}{colon}{reason}", name(index)));
             }
         }
     }
     waits.map_or(Disks::Ready, Disks::Waiting)
 }
 
-/// How far a transfer of an image or a volume is, shared between the transfer and the storage task.
+/// The progress of an image or volume transfer, shared with the storage task.
 #[derive(Debug, Default)]
 struct TransferProgress {
     done: AtomicU64,
     total: AtomicU64,
-    /// Notified when the transfer shall be cancelled.
+    /// Notified when the transfer should be cancelled.
     cancelled: Notify,
 }
 
@@ -218,8 +217,8 @@ impl TransferProgress {
         self.total.load(Ordering::Relaxed)
     }
 
-    /// `what` with the percentage, as in "copying the image, 40 %"; without one while the size is not
-    /// known.
+    /// `what` with the percentage, as in "copying the image, 40 %"; without one while the size is
+    /// not known.
     fn describe(&self, what: &str) -> String {
         match (self.done(), self.total()) {
             (_, 0) => what.to_owned(),

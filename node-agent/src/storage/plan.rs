@@ -1,26 +1,26 @@
-//! Decides what is to be done about volumes, snapshots and images, and what is reported of them.
+//! The reconciliation and reporting rules for volumes, snapshots and images.
 //!
-//! [`plan`] is a pure function of what the controller wants, what the pools hold, what is running and what
-//! has failed. Every rule stands here; [`super::task`] does what it answers, and asks again:
+//! [`plan`] is a pure function of the desired state, the pools' contents, running jobs and earlier
+//! failures. [`super::task`] executes the result and plans again. The rules:
 //!
 //! - Before the controller's first message nothing is created and nothing deleted.
-//! - A volume is created only where `create` says so. Otherwise a missing volume is lost data, and a blank
-//!   one in its place would hide the loss.
-//! - A volume is deleted only when `garbage` names it, and neither `volumes` nor an assigned domain does.
-//!   The pool refuses to delete one that is open.
+//! - A volume is created only if `create` is set. Otherwise a missing volume is lost data, and a
+//!   blank replacement would hide the loss.
+//! - A volume is deleted only when `garbage` names it, and neither `volumes` nor an assigned domain
+//!   does. The pool refuses to delete one that is open.
 //! - An image is copied into a pool once, however many volumes wait for it.
-//! - All parts of a snapshot are taken together, and only when none of them exists. After a failure a
-//!   snapshot is not tried again.
-//! - A copy that is not wanted any more is cancelled at once, as no domain can use its source meanwhile.
-//! - Everything that exists is reported, as the controller takes what is not in the report for deleted.
-//!   What lies in a pool that cannot be read is reported as FAILED.
-//! - In a pool that several nodes share, a node reports only what the controller has told it about, and
-//!   scans the pool again before it reports any of that as missing. It creates and deletes nothing when the
-//!   pool's identity is not the one that the controller means, whatever the pool's id.
+//! - All parts of a snapshot are taken together, and only when none of them exists. After a failure
+//!   a snapshot is not tried again.
+//! - A copy that is no longer needed is cancelled immediately, because it locks its source.
+//! - Every existing object is reported, because the controller treats unreported ones as deleted.
+//!   Objects in an unreadable pool are reported as FAILED.
+//! - In a shared pool, a node reports only the objects in its desired state, and rescans before
+//!   reporting one as missing. It creates and deletes nothing if the pool's identity differs from
+//!   the one that the controller expects, even if the pool id matches.
 //!
-//! The agent keeps no record of the volumes that it has created: the pool is that record, as a volume gets
-//! its name when it is whole. Whether a missing volume has ever existed is known to the controller, which
-//! says so by `create`.
+//! The agent keeps no separate list of the volumes that it has created: a volume gets its name only
+//! when complete, so the pool is that list. The controller knows whether a missing volume ever
+//! existed, and sets `create` accordingly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -36,8 +36,8 @@ use drover_storage::pool::{ImageId, ImageInfo, SnapshotId, SnapshotInfo, VolumeI
 use super::TransferProgress;
 pub(super) use pool_status::PoolStatus;
 
-/// So many failures in a row are reported as FAILED. The work is tried on after that, with the longest
-/// pause: the cause may be mended, and the controller says when to stop.
+/// This many consecutive failures are reported as FAILED. Retries continue until the controller
+/// withdraws the request, because the cause may get fixed.
 pub(super) const TRIES_MAX: u32 = 5;
 /// The first and the longest pause before failed work is tried again.
 const RETRY_MS_MIN: u64 = 1_000;
@@ -45,20 +45,20 @@ const RETRY_MS_MAX: u64 = 60_000;
 /// The pause before another agent is asked again that had no capacity.
 const BUSY_MS: u64 = 2_000;
 
-/// What the controller wants this node's pools to hold.
+/// The desired contents of this node's pools.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct WantedStorage {
-    /// Volumes that shall exist.
+pub struct DesiredStorage {
+    /// Volumes that should exist.
     pub volumes: Vec<WantedVolume>,
-    /// Volumes, images and snapshots that shall be deleted.
+    /// Volumes, images and snapshots that should be deleted.
     pub garbage: Vec<Garbage>,
-    /// Snapshots that shall exist.
+    /// Snapshots that should exist.
     pub snapshots: Vec<WantedSnapshot>,
     /// By their uids, the volumes of domains that are assigned to this node.
     pub used: BTreeMap<String, VolumeUser>,
 }
 
-/// Whose a volume is, for the log.
+/// The owner of a volume, for logging.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct VolumeUser {
     /// `domains/{id}`.
@@ -67,7 +67,7 @@ pub struct VolumeUser {
     pub operation: String,
 }
 
-impl WantedStorage {
+impl DesiredStorage {
     /// The volumes of this uid, or made of the image of this digest.
     fn about<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a WantedVolume> {
         self.volumes.iter().filter(move |v| v.uid == name || v.image_digest == name)
@@ -148,7 +148,7 @@ impl ObjectId {
     }
 }
 
-/// What a pool holds.
+/// The contents of a pool.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Inventory {
     pub(super) volumes: BTreeMap<VolumeId, VolumeInfo>,
@@ -156,7 +156,7 @@ pub(super) struct Inventory {
     pub(super) snapshots: BTreeMap<SnapshotId, SnapshotInfo>,
 }
 
-/// What is done to a volume, an image or a snapshot's part.
+/// A job on a volume, an image or a snapshot part.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum StorageWork {
     /// Create a blank volume.
@@ -171,7 +171,7 @@ pub(super) enum StorageWork {
     Grow { bytes: u64 },
     /// Copy an image of this size (0: not known) from another pool, or from one of these agents.
     Fetch { sources: Vec<String>, bytes: u64 },
-    /// No more of it.
+    /// Delete the object.
     Delete,
     /// Of a volume: a snapshot is taken of it. Of a snapshot's part: it is taken. Only
     /// [`Plan::snapshots_to_take`] begins this.
@@ -238,18 +238,19 @@ impl SnapshotPart {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Facts<'a> {
     /// `None` before the controller's first message.
-    pub(super) wanted: Option<&'a WantedStorage>,
+    pub(super) wanted: Option<&'a DesiredStorage>,
     pub(super) pools: &'a BTreeMap<String, PoolStatus>,
     pub(super) running: &'a BTreeMap<StorageObject, RunningWork>,
     pub(super) failures: &'a BTreeMap<StorageObject, WorkFailure>,
     /// Why snapshots could not be taken, by their parts.
     pub(super) failed_snapshots: &'a BTreeMap<SnapshotId, String>,
-    /// Parts that were taken while the guest's filesystems were frozen, or while the domain did not run.
+    /// Parts that were taken while the guest's filesystems were frozen, or while the domain did not
+    /// run.
     pub(super) quiesced: &'a BTreeSet<SnapshotId>,
     pub(super) now_ms: u64,
 }
 
-/// What is to be done now, and what is reported.
+/// The jobs to start or cancel, and the state to report.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     /// Work to begin, each object at most once, in this order as far as the limits allow.
@@ -292,7 +293,7 @@ struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    fn wanted_volumes(&mut self, wanted: &WantedStorage) -> Fetches {
+    fn wanted_volumes(&mut self, wanted: &DesiredStorage) -> Fetches {
         let mut fetches = Fetches::new();
         for volume in &wanted.volumes {
             let (state, reason) = match volume.uid.parse::<VolumeId>() {
@@ -314,7 +315,7 @@ impl Planner<'_> {
         fetches
     }
 
-    /// A volume that shall exist: begins what it needs, and answers how it is reported.
+    /// Plans the work for a desired volume and returns its reported state.
     fn volume(
         &mut self,
         wanted: &WantedVolume,
@@ -326,7 +327,10 @@ impl Planner<'_> {
         let Some(pool) = self.facts.pools.get(&wanted.pool) else {
             let pools: Vec<_> = self.facts.pools.keys().map(String::as_str).collect();
             let has = if pools.is_empty() { "none".into() } else { pools.join(", ") };
-            return failed(format!("pool {:?} is not on this node, which has {has}", wanted.pool));
+            return failed(format!(
+                "pool {:?} is not on this node; available pools: {has}",
+                wanted.pool
+            ));
         };
         if let Some(fault) = &pool.fault {
             return failed(format!("pool {}: {fault}", wanted.pool));
@@ -335,7 +339,8 @@ impl Planner<'_> {
             return (VolumeState::Creating, pool.unsure().unwrap_or_default().into());
         };
         if let Some(why) = pool.is_another(&wanted.shared_uid) {
-            // Neither created nor reported as lost: an operator may be about to mount another filesystem.
+            // Neither created nor reported as lost: an operator may be about to mount another
+            // filesystem.
             return (VolumeState::Creating, format!("pool {}: {why}", wanted.pool));
         }
         if let Some(running) = self.facts.running.get(&object) {
@@ -347,8 +352,10 @@ impl Planner<'_> {
                     VolumeState::Creating,
                     running.progress.describe(&format!("copying from {source}")),
                 ),
-                StorageWork::Delete => (VolumeState::Creating, "is being removed first".into()),
-                _ => (VolumeState::Creating, "is being made".into()),
+                StorageWork::Delete => {
+                    (VolumeState::Creating, "deleting the previous volume first".into())
+                }
+                _ => (VolumeState::Creating, "creating the volume".into()),
             };
         }
         if let Some(info) = inventory.volumes.get(&id) {
@@ -370,7 +377,7 @@ impl Planner<'_> {
         }
         if !wanted.copy_from.is_empty() {
             let (source, bytes) = (wanted.copy_from.clone(), wanted.size_bytes);
-            let otherwise = format!("is to be copied from {source}");
+            let otherwise = format!("copy from {source} is queued");
             self.begin(&object, StorageWork::Copy { source, bytes });
             return self.unless_failed(&object, otherwise);
         }
@@ -398,7 +405,7 @@ impl Planner<'_> {
             Some(running) => {
                 (VolumeState::Creating, running.progress.describe("copying the image"))
             }
-            None => self.unless_failed(&source, "the image is to be copied".into()),
+            None => self.unless_failed(&source, "the image copy is queued".into()),
         }
     }
 
@@ -431,20 +438,20 @@ impl Planner<'_> {
         self.unless_failed(object, String::new())
     }
 
-    /// How a volume that does not exist yet is reported: by the last failure, or as `otherwise`.
+    /// The state of a volume that does not exist yet: its last failure, or else `otherwise`.
     fn unless_failed(&self, object: &StorageObject, otherwise: String) -> (VolumeState, String) {
         match self.facts.failures.get(object) {
             None => (VolumeState::Creating, otherwise),
             Some(failure) if failure.count == 0 => (VolumeState::Creating, failure.reason.clone()),
             Some(failure) if failure.count < TRIES_MAX => {
-                (VolumeState::Creating, format!("tries again after: {}", failure.reason))
+                (VolumeState::Creating, format!("retrying after: {}", failure.reason))
             }
             Some(failure) => (VolumeState::Failed, failure.reason.clone()),
         }
     }
 
-    /// What shall be deleted.
-    fn garbage(&mut self, wanted: &WantedStorage, fetches: &Fetches) {
+    /// Plans deletions.
+    fn garbage(&mut self, wanted: &DesiredStorage, fetches: &Fetches) {
         let kept: BTreeSet<&str> = wanted.volumes.iter().map(|v| v.uid.as_str()).collect();
         for garbage in &wanted.garbage {
             let pool = garbage.pool.clone();
@@ -471,7 +478,7 @@ impl Planner<'_> {
                     continue;
                 }
                 let object = StorageObject { pool, id: ObjectId::Volume(id) };
-                let unread = inventory.is_none().then_some("is not read yet");
+                let unread = inventory.is_none().then_some("not scanned yet");
                 if let Some(reason) = fault.or(unread) {
                     // It may exist, and must not be missing from the report.
                     let reason = format!("pool {}: {reason}", object.pool);
@@ -483,7 +490,7 @@ impl Planner<'_> {
                     self.begin(&object, StorageWork::Delete);
                 } else if self.facts.running.contains_key(&object) || seen.is_stale {
                     // It may exist at any moment, and is deleted then.
-                    let reason = "is being cancelled".to_owned();
+                    let reason = "cancelling".to_owned();
                     let report = observed(uid, &object.pool, None, VolumeState::Creating, reason);
                     self.plan.volumes.push(report);
                     self.reported.insert(object);
@@ -498,8 +505,8 @@ impl Planner<'_> {
         }
     }
 
-    /// An image that shall be deleted from one pool.
-    fn garbage_image(&mut self, wanted: &WantedStorage, fetches: &Fetches, object: StorageObject) {
+    /// An image that should be deleted from one pool.
+    fn garbage_image(&mut self, wanted: &DesiredStorage, fetches: &Fetches, object: StorageObject) {
         let ObjectId::Image(id) = object.id else { return };
         let Some(seen) = self.facts.pools.get(&object.pool) else { return };
         let Some(inventory) =
@@ -523,7 +530,7 @@ impl Planner<'_> {
     }
 
     /// Cancels copies that are not wanted any more, or not from that agent.
-    fn unwanted_copies(&mut self, wanted: &WantedStorage) {
+    fn unwanted_copies(&mut self, wanted: &DesiredStorage) {
         for (object, running) in self.facts.running {
             let StorageWork::Copy { source, .. } = &running.work else { continue };
             let name = object.id.name();
@@ -548,9 +555,9 @@ impl Planner<'_> {
                 let reason =
                     match (self.facts.running.get(&object), self.facts.failures.get(&object)) {
                         (Some(running), _) if running.work == StorageWork::Delete => {
-                            "is being removed".into()
+                            "deleting".into()
                         }
-                        (_, Some(failure)) => format!("cannot be removed: {}", failure.reason),
+                        (_, Some(failure)) => format!("deletion failed: {}", failure.reason),
                         _ => String::new(),
                     };
                 let state = VolumeState::Ready;
@@ -578,7 +585,8 @@ impl Planner<'_> {
         self.facts.pools.get(pool)?.inventory.as_ref()?.volumes.get(&id)
     }
 
-    /// Begins work on an object, unless other work on it is running or the pause after a failure is not over.
+    /// Begins work on an object, unless other work on it is running or the pause after a failure is
+    /// not over.
     fn begin(&mut self, object: &StorageObject, work: StorageWork) {
         if self.facts.running.contains_key(object)
             || self.plan.begin.iter().any(|(t, _)| t == object)

@@ -1,5 +1,5 @@
-//! AgentService.ReadVolume: sends the content of a volume or a snapshot to other agents and to backups.
-//! It is locked meanwhile, so that no VMM opens it and nobody deletes it.
+//! AgentService.ReadVolume: streams a volume or snapshot to another agent or to a backup. A lock
+//! prevents deletion and use by a VMM during the transfer.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,25 +23,25 @@ use crate::grants::Grants;
 
 /// The most readers at a time: each reads as fast as the disks can, which guests use too.
 const READERS_MAX: usize = 4;
-/// How long the first message may take.
+/// Timeout for the first message.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the digests of known blocks may take.
+/// Timeout for receiving the digests of known blocks.
 const KNOWN_TIMEOUT: Duration = Duration::from_secs(120);
-/// A caller that takes nothing for so long is given up.
+/// Idle timeout of a caller.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// While only zeros are read, the caller is sent the offset so often.
+/// Interval of progress messages while only zeros are read.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// Blocks that wait for a slow reader, of 1 MiB each.
 const BLOCKS_MAX: usize = 4;
-/// The most digests that are kept for a reader, 32 MiB: beyond 1 TiB of a disk, blocks are sent with their
-/// data whether the caller knows them or not.
+/// The most digests that are kept for a reader, 32 MiB: beyond 1 TiB of a disk, blocks are sent
+/// with their data whether the caller knows them or not.
 const KNOWN_MAX: u64 = 1 << 20;
 /// The most digests in one message.
 const KNOWN_IN_MESSAGE_MAX: usize = 32_768;
 const DIGEST_BYTES: usize = 32;
 
-/// What ReadVolume answers.
-pub type VolumeAnswers = ReceiverStream<Result<ReadSnapshotResponse, Status>>;
+/// The response stream of ReadVolume.
+pub type VolumeResponses = ReceiverStream<Result<ReadSnapshotResponse, Status>>;
 
 /// The volumes and snapshots in this node's pools, for AgentService.
 #[derive(Debug, Clone)]
@@ -63,19 +63,19 @@ impl Volumes {
         mut input: Streaming<ReadVolumeRequest>,
         peer: Option<Peer>,
         grants: &Grants,
-    ) -> Result<VolumeAnswers, Status> {
+    ) -> Result<VolumeResponses, Status> {
         let first = timeout(FIRST_MESSAGE_TIMEOUT, input.message())
             .await
             .map_err(|_| Status::deadline_exceeded("no first message within 10 s"))??;
         let source = match first.and_then(|first| first.message) {
             Some(read_volume_request::Message::Volume(source)) => source,
-            _ => return Err(Status::invalid_argument("volume: the first message carries it")),
+            _ => return Err(Status::invalid_argument("volume: required in the first message")),
         };
         grants.check(peer.as_ref(), &source).await?;
         let permit = Arc::clone(&self.readers).try_acquire_owned().map_err(|_| {
             Status::resource_exhausted(format!(
-                "node {} sends {READERS_MAX} volumes already, which is the most at a time; try again \
-                 when one of them is finished",
+                "node {} has reached its limit of {READERS_MAX} concurrent volume transfers; try \
+                 again when one has finished",
                 self.node
             ))
         })?;
@@ -87,7 +87,7 @@ impl Volumes {
                 known = timeout(KNOWN_TIMEOUT, known(input, opened.bytes())) => known,
                 () = answers.closed() => return,
             };
-            let late = |_| Err(Status::deadline_exceeded("known: took longer than 120 s"));
+            let late = |_| Err(Status::deadline_exceeded("known: timed out after 120 s"));
             match known.unwrap_or_else(late) {
                 Ok(known) => send_disk(opened, known, answers, PROGRESS_INTERVAL).await,
                 Err(status) => drop(timeout(SILENCE_MAX, answers.send(Err(status))).await),
@@ -96,7 +96,8 @@ impl Volumes {
         Ok(ReceiverStream::new(stream))
     }
 
-    /// Opens the volume or snapshot, in the pool that the request names or in the first one that has it.
+    /// Opens the volume or snapshot, in the pool that the request names or in the first one that
+    /// has it.
     async fn open(&self, source: VolumeSource) -> Result<DiskReader, Status> {
         let invalid = |err: PoolError| status(&err.into());
         let volume: VolumeId = source.volume_uid.parse().map_err(invalid)?;
@@ -154,7 +155,8 @@ fn open(
 /// The digest of each block that the caller has already; zeros where it has none.
 pub(super) type KnownDigests = Vec<[u8; DIGEST_BYTES]>;
 
-/// Receives the digests that the caller knows of a disk of this size, until the caller ends its stream.
+/// Receives the digests that the caller knows of a disk of this size, until the caller ends its
+/// stream.
 async fn known(
     mut input: Streaming<ReadVolumeRequest>,
     bytes: u64,
@@ -163,7 +165,7 @@ async fn known(
     let blocks_max = bytes.div_ceil(CHUNK_BYTES).min(KNOWN_MAX);
     while let Some(message) = input.message().await? {
         let Some(read_volume_request::Message::Known(blocks)) = message.message else {
-            let text = "known: every message after the first one must carry it";
+            let text = "known: required in every message after the first";
             return Err(Status::invalid_argument(text));
         };
         note(&mut known, &blocks, blocks_max)?;
@@ -234,7 +236,7 @@ pub(super) async fn send_disk(
         Ok(())
     });
     if let Err(error) = sending.await {
-        tracing::error!(%error, "a volume could not be read to its end");
+        tracing::error!(%error, "volume transfer failed");
     }
 }
 

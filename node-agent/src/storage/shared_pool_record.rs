@@ -1,8 +1,7 @@
-//! A record of which shared pool the id of a `--pool` flag stands for.
+//! Records the identity of the shared pool behind each `--pool` id.
 //!
-//! It is kept in the state directory for two reasons. An agent that starts while the pool's filesystem is
-//! not mounted can still report which pool it is. And when another filesystem is mounted in its place, the
-//! agent notices that, and does not take it for the old pool.
+//! With this record in the state directory, the agent can report the pool's identity while its
+//! filesystem is not mounted, and can detect a different filesystem mounted in its place.
 
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
@@ -27,7 +26,7 @@ impl SharedPoolRecord {
         let path = state_dir.join(FOLDER).join(id);
         let uid = OnceLock::new();
         if let Some(held) = record::read(&path)? {
-            // The identity is the first line. A newer agent may have written more behind it.
+            // The identity is the first line; newer agents may append more.
             let text = String::from_utf8_lossy(&held.payload).into_owned();
             let _ = uid.set(text.lines().next().unwrap_or_default().to_owned());
         }
@@ -39,7 +38,8 @@ impl SharedPoolRecord {
         self.uid.get().map_or("", String::as_str)
     }
 
-    /// Checks that the pool `id`, whose identity is `uid`, is the recorded one, or records it. Blocks.
+    /// Checks that the pool `id`, whose identity is `uid`, is the recorded one, or records it.
+    /// Blocks.
     ///
     /// # Errors
     /// On this node the id has stood for another pool.
@@ -48,9 +48,9 @@ impl SharedPoolRecord {
             Some(known) if known == uid => return Ok(()),
             Some(known) => {
                 return Err(Error::Domain(format!(
-                    "pool {id}: is the shared pool {uid} now, and was {known}: mount the right \
-                     filesystem, or give the new pool an id of its own (or, if nothing in the old \
-                     pool is needed, remove {})",
+                    "pool {id}: found shared pool {uid} instead of {known}: mount the correct \
+                     filesystem, or give the new pool a different id (or, if the old pool's data \
+                     is no longer needed, remove {})",
                     self.path.display()
                 )));
             }

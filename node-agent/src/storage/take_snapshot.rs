@@ -1,6 +1,5 @@
-//! Takes a snapshot of all disks of a domain at one moment, while the guest is frozen or paused. The
-//! snapshots of the disks are published only when all of them exist. The guest goes on whether that
-//! succeeds or not.
+//! Takes a point-in-time snapshot of all disks of a domain while the guest is frozen or paused. The
+//! parts are published only when all of them exist. The guest resumes even after a failure.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,8 +13,7 @@ use super::plan::SnapshotPart;
 use crate::domain::quiesce::Quiescer;
 use crate::error::{Error, blocking};
 
-/// How long a guest may be frozen or paused while its disks are snapshotted. Freezing it takes at most
-/// 10 s more.
+/// Maximum time for which a guest stays frozen or paused. Freezing adds at most 10 s.
 const DRAFTS_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// A snapshot that was taken.
@@ -61,14 +59,14 @@ pub(super) async fn take_snapshot(
             })
             .await;
             return Err(Error::Domain(format!(
-                "the snapshots of its disks took longer than {} s, the longest that a guest may be \
-                 frozen or paused",
+                "the disk snapshots took longer than {} s, the limit for freezing or pausing a \
+                 guest",
                 DRAFTS_TIME_MAX.as_secs()
             )));
         }
     };
     blocking(move || {
-        // When the guest could not be thawed as it should, nobody knows whether it was frozen before.
+        // If the release failed, it is unknown whether the guest stayed frozen.
         let quiesced = released?;
         Ok(TakenSnapshot { parts: publish(drafts, &parts)?, quiesced })
     })
@@ -91,8 +89,8 @@ fn draft(
     drafts.collect()
 }
 
-/// Publishes all drafts. After an error the published ones are deleted again. After a crash in between,
-/// the next plan finds that some parts are missing and deletes the others.
+/// Publishes all drafts. After an error the published ones are deleted again. After a crash in
+/// between, the next plan finds that some parts are missing and deletes the others.
 fn publish(
     drafts: Drafts,
     parts: &[(Arc<NodePool>, SnapshotPart)],

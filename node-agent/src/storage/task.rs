@@ -1,5 +1,5 @@
-//! The task that owns the node's pools. It asks [`plan`](super::plan) what to do, does it on threads that
-//! may block, and publishes what the pools hold.
+//! The task that owns the node's pools. It executes the [`plan`](super::plan) on blocking threads
+//! and publishes the pools' contents.
 
 mod scan;
 mod snapshots;
@@ -23,8 +23,8 @@ use tokio::time::Instant;
 use super::copy_volume::copy_volume;
 use super::fetch_image::fetch_image;
 use super::plan::{
-    Facts, ObjectId, PlannedSnapshot, PoolStatus, RunningWork, StorageObject, StorageWork,
-    WantedStorage, WorkFailure, plan,
+    DesiredStorage, Facts, ObjectId, PlannedSnapshot, PoolStatus, RunningWork, StorageObject,
+    StorageWork, WorkFailure, plan,
 };
 use super::shared_pool_record::SharedPoolRecord;
 use super::take_snapshot::TakenSnapshot;
@@ -33,24 +33,25 @@ use crate::domain::quiesce::Quiescer;
 use crate::error::{Error, blocking};
 use scan::PoolScan;
 
-/// The most calls of one pool at a time, besides scans and transfers: LVM's commands take turns anyway.
+/// The most calls of one pool at a time, besides scans and transfers: LVM's commands take turns
+/// anyway.
 const JOBS_A_POOL_MAX: usize = 4;
-/// The most images and volumes that are copied into one pool at a time: two, so that a small one does not
-/// wait for a large one.
+/// The most images and volumes that are copied into one pool at a time: two, so that a small one
+/// does not wait for a large one.
 const TRANSFERS_A_POOL_MAX: usize = 2;
-/// How long the agent's start waits for the first scan of all pools.
+/// Maximum wait at startup for the first scan of all pools.
 const FIRST_SCAN_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often the progress of transfers is published.
+/// Interval for publishing transfer progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const COMMANDS_MAX: usize = 16;
 
 /// Opens the pools, removes the drafts that a crash has left in them, and starts the task.
 ///
-/// When this returns, [`StorageHandle::view`] says what the pools hold, unless one of them hangs. A pool
-/// that cannot be opened is FAILED, and is tried again. `quiescer` freezes or pauses guests while snapshots
-/// are taken. `changed` is counted up when something has changed that is worth a report. `node` is this
-/// node's name. `state_dir` holds the records of shared pools. The second part of the answer is the task,
-/// which ends only when it fails.
+/// When this returns, [`StorageHandle::view`] says what the pools hold, unless one of them hangs. A
+/// pool that cannot be opened is FAILED, and is tried again. `quiescer` freezes or pauses guests
+/// while snapshots are taken. `changed` is counted up when something has changed that is worth a
+/// report. `node` is this node's name. `state_dir` holds the records of shared pools. The second
+/// part of the answer is the task, which ends only when it fails.
 ///
 /// # Errors
 /// The flags contradict each other.
@@ -118,11 +119,12 @@ fn pools(flags: &[PoolFlag], node: &str, state_dir: &Path) -> Result<Vec<Arc<Nod
     for flag in flags {
         let id = flag.id.clone();
         if pools.iter().any(|pool| pool.id == id) {
-            let reason = format!("{id}: is given twice; give each pool an id of its own");
+            let reason = format!("pool id {id} is given twice; use a unique id for each pool");
             return Err(Error::Flag { flag: "--pool", reason });
         }
         if pools.iter().any(|pool| pool.spec == flag.spec) {
-            let reason = format!("{id}={}: is given twice; a pool has one id", flag.spec);
+            let reason =
+                format!("{id}={}: this pool is given twice; list each pool once", flag.spec);
             return Err(Error::Flag { flag: "--pool", reason });
         }
         let (overcommit, spec) = (flag.overcommit, flag.spec.clone());
@@ -133,7 +135,7 @@ fn pools(flags: &[PoolFlag], node: &str, state_dir: &Path) -> Result<Vec<Arc<Nod
     Ok(pools)
 }
 
-/// How a job ended.
+/// The result of a job.
 enum JobEnd {
     Work { object: StorageObject, result: Result<JobOutcome, Error> },
     Scan { pool: String, result: Result<(Contents, PoolUsage), String> },
@@ -141,7 +143,7 @@ enum JobEnd {
     CleanUp { pool: String, result: Result<(), Error> },
 }
 
-/// What has become of the object on which a job has worked.
+/// The state of an object after a successful job.
 enum JobOutcome {
     Volume(VolumeInfo),
     Image(ImageInfo),
@@ -154,7 +156,7 @@ struct StorageTask {
     /// The pools' ids in the order of the flags.
     order: Vec<String>,
     /// `None` before the controller's first message.
-    wanted: Option<WantedStorage>,
+    wanted: Option<DesiredStorage>,
     statuses: BTreeMap<String, PoolStatus>,
     scans: BTreeMap<String, PoolScan>,
     running: BTreeMap<StorageObject, RunningWork>,
@@ -204,7 +206,7 @@ impl StorageTask {
         }
     }
 
-    fn set_wanted(&mut self, wanted: WantedStorage) {
+    fn set_wanted(&mut self, wanted: DesiredStorage) {
         let now_ms = self.now_ms();
         let before = self.wanted.replace(wanted).unwrap_or_default();
         let Some(wanted) = &self.wanted else { return };
@@ -218,7 +220,8 @@ impl StorageTask {
                 }
             }
         }
-        // Work that is wanted differently now (from other agents, in another size) is tried at once.
+        // Work that is wanted differently now (from other agents, in another size) is tried at
+        // once.
         for (object, failure) in &mut self.failures {
             if !wanted.asks_the_same(&before, &object.id.name()) {
                 failure.retry_ms = failure.retry_ms.min(now_ms);
@@ -227,7 +230,7 @@ impl StorageTask {
         self.failed_snapshots.retain(|id, _| wanted.wants_part(&id.to_string()));
     }
 
-    /// Begins all work that is due, and publishes the view. Answers when to call this again.
+    /// Begins all work that is due, and publishes the view. Returns when to call this again.
     fn pass(&mut self) -> Instant {
         let now = Instant::now();
         let mut wake = self.scan_due(now);
@@ -386,7 +389,7 @@ impl StorageTask {
                 object = %object.id,
                 work = work.as_ref().map(tracing::field::debug),
                 reason,
-                "storage work failed, and is tried again"
+                "storage work failed; retrying"
             );
         }
         let failure = match error {
@@ -397,7 +400,8 @@ impl StorageTask {
         self.failures.insert(object, failure);
     }
 
-    /// Changes the pool's inventory as a job has changed the pool, without waiting for the next scan.
+    /// Changes the pool's inventory as a job has changed the pool, without waiting for the next
+    /// scan.
     fn record_outcome(&mut self, object: &StorageObject, outcome: JobOutcome) {
         if let Some(scan) = self.scans.get_mut(&object.pool) {
             scan.changed_meanwhile.insert(object.clone());
@@ -427,7 +431,8 @@ impl StorageTask {
         }
     }
 
-    /// Forgets the failures of objects in a pool that neither exist nor are named by the controller.
+    /// Forgets the failures of objects in a pool that neither exist nor are named by the
+    /// controller.
     fn forget_failures(&mut self, pool: &str) {
         let wanted = self.wanted.as_ref();
         let inventory = self.statuses.get(pool).and_then(|status| status.inventory.as_ref());
@@ -469,13 +474,13 @@ impl StorageTask {
     }
 }
 
-/// How a pool is reported.
+/// The reported state of a pool, and the reason for it.
 pub(super) fn state_of(usage: Option<&PoolUsage>, fault: Option<String>) -> (PoolState, String) {
     if let Some(fault) = fault {
         return (PoolState::Failed, fault);
     }
     let Some(usage) = usage else {
-        return (PoolState::Unspecified, "has not been scanned yet".into());
+        return (PoolState::Unspecified, "not scanned yet".into());
     };
     if usage.fault.is_some() {
         return (PoolState::Failed, usage.to_string());

@@ -1,8 +1,8 @@
-//! The storage task with real directory pools, and images and volumes that are copied between the agents of
-//! two nodes over loopback.
+//! The storage task with real directory pools, and images and volumes that are copied between the
+//! agents of two nodes over loopback.
 
 mod snapshots;
-mod travel;
+mod transfers;
 
 use super::*;
 
@@ -25,7 +25,7 @@ use tonic::{Code, Status};
 
 use crate::console::Console;
 use crate::domain::quiesce::Quiescer;
-use crate::records::Places;
+use crate::records::AgentDirs;
 use crate::service::Service;
 
 const LONG: Duration = Duration::from_secs(30);
@@ -61,8 +61,8 @@ impl Drop for Node {
     }
 }
 
-fn places(dir: &tempfile::TempDir) -> Places {
-    Places { state: dir.path().join("state"), run: dir.path().join("run") }
+fn dirs(dir: &tempfile::TempDir) -> AgentDirs {
+    AgentDirs { state: dir.path().join("state"), run: dir.path().join("run") }
 }
 
 async fn node() -> Node {
@@ -73,15 +73,15 @@ async fn node() -> Node {
 
 async fn node_in(dir: tempfile::TempDir) -> Node {
     let flag = format!("main=dir:{}", dir.path().join("pool").display()).parse().unwrap();
-    let places = places(&dir);
-    let quiescer = Quiescer::new(places.clone());
-    let started = start(&[flag], "a", &places.state, quiescer, watch::Sender::new(0)).await;
+    let dirs = dirs(&dir);
+    let quiescer = Quiescer::new(dirs.clone());
+    let started = start(&[flag], "a", &dirs.state, quiescer, watch::Sender::new(0)).await;
     let (handle, task) = started.unwrap();
-    let spool = places.state.clone();
+    let spool = dirs.state.clone();
     std::fs::create_dir_all(&spool).unwrap();
     let service = Service {
-        console: Console::new(places.clone(), "host1".into()),
-        guests: crate::domain::guest::Guests::new(places, "host1".into()),
+        console: Console::new(dirs.clone(), "host1".into()),
+        guests: crate::domain::guest::Guests::new(dirs, "host1".into()),
         images: Images::new(handle.clone(), "host1".into(), spool),
         volumes: Volumes::new(handle.clone(), "host1".into()),
         grants: crate::grants::Grants::default(),
@@ -97,7 +97,7 @@ async fn node_in(dir: tempfile::TempDir) -> Node {
 
 impl Node {
     async fn want(&self, volumes: Vec<WantedVolume>, garbage: Vec<Garbage>) {
-        let wanted = WantedStorage { volumes, garbage, ..WantedStorage::default() };
+        let wanted = DesiredStorage { volumes, garbage, ..DesiredStorage::default() };
         self.handle.desire(wanted).await.unwrap();
     }
 
@@ -221,7 +221,10 @@ async fn volumes_are_created_and_deleted_as_the_controller_wants() {
     };
     node.until_ready(1).await;
     node.until_ready(2).await;
-    assert_eq!(node.handle.clone().disks(&[disk(1), disk(2)]), Disks::Ready);
+    assert_eq!(
+        node.handle.clone().disks(&[disk(1), disk(2)], |at| crate::desired::disk_name(at, false)),
+        Disks::Ready
+    );
     assert_eq!(node.data(1), vec![0; 8 * MIB]);
 
     // One of them is lost: that is seen, and no blank one takes its place.
@@ -231,8 +234,9 @@ async fn volumes_are_created_and_deleted_as_the_controller_wants() {
     node.want(vec![kept(1), kept(2)], vec![]).await;
     let failed = |view: &View| view.volumes.iter().any(|v| v.state_reason == "its data is missing");
     node.until("a lost volume", failed).await;
-    let disks = node.handle.clone().disks(&[disk(1), disk(2)]);
-    assert_eq!(disks, Disks::Failed("disk 2: its data is missing".into()));
+    let disks =
+        node.handle.clone().disks(&[disk(1), disk(2)], |at| crate::desired::disk_name(at, false));
+    assert_eq!(disks, Disks::Failed("disk 1: its data is missing".into()));
 
     // One that is open stays until it is not; the one that nobody named stays for ever.
     let open = std::fs::File::options()
@@ -263,7 +267,7 @@ async fn an_image_is_copied_once_for_all_volumes_that_wait() {
     // A source that is not there, then one that is.
     node.want(vec![first.clone()], vec![]).await;
     let tried = |view: &View| {
-        view.volumes.iter().any(|v| v.state_reason.contains("127.0.0.1:1: cannot be reached"))
+        view.volumes.iter().any(|v| v.state_reason.contains("127.0.0.1:1: unreachable"))
     };
     node.until("a reason", tried).await;
     let wanted = vec![first, of_image(2, &digest, &[&source]), of_image(3, &digest, &[&source])];
@@ -324,8 +328,8 @@ fn overwrite(pool: &Path, digest: &str, at: u64, bytes: &[u8]) {
     panic!("no file of image {digest}");
 }
 
-/// When the agent dies while it copies an image, the draft is removed after its next start, and the image
-/// is copied anew.
+/// When the agent dies while it copies an image, the draft is removed after its next start, and the
+/// image is copied again.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_image_is_copied_anew_after_the_agents_death() {
     let (source, node) = (node().await, node().await);
@@ -403,7 +407,7 @@ fn a_pool_that_fills_is_reported() {
             chunk_bytes: None,
             fault,
         };
-        let refused = import::check_room("main", &usage, 100).is_err();
+        let refused = import::check_free_space("main", &usage, 100).is_err();
         let (state, reason) = task::state_of(Some(&usage), None);
         (state, reason, refused)
     };
@@ -424,7 +428,7 @@ async fn flags_that_contradict_each_other_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     let flag = |text: String| text.parse::<PoolFlag>().unwrap();
     let here = || flag(format!("main=dir:{}", dir.path().display()));
-    let quiescer = Quiescer::new(places(&dir));
+    let quiescer = Quiescer::new(dirs(&dir));
     let error = |flags: Vec<PoolFlag>| {
         let quiescer = quiescer.clone();
         async move {
@@ -437,7 +441,7 @@ async fn flags_that_contradict_each_other_are_refused() {
     assert!(twice.contains("main: is given twice"), "{twice}");
     let other = flag(format!("b=dir:{}", dir.path().display()));
     let same = error(vec![here(), other]).await;
-    assert!(same.contains("a pool has one id"), "{same}");
+    assert!(same.contains("list each pool once"), "{same}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -511,9 +515,9 @@ async fn bad_imports_leave_nothing() {
             Code::InvalidArgument,
             "sha256: expected abab",
         ),
-        ("too short", short, Code::InvalidArgument, "not whole"),
+        ("too short", short, Code::InvalidArgument, "truncated"),
         ("too long", long, Code::InvalidArgument, "announced size"),
-        ("too large", with(|spec| spec.file_bytes = 1 << 60), Code::ResourceExhausted, "no room"),
+        ("too large", with(|spec| spec.file_bytes = 1 << 60), Code::ResourceExhausted, "no space"),
         (
             "a file by URL",
             with(|spec| spec.url = "file:///etc/shadow".into()),
@@ -643,7 +647,7 @@ async fn an_image_comes_by_url() {
 
     let half = web(vec![(ok.clone(), content()[..MIB].to_vec())]).await;
     let status = node.import(by_url(half)).await.unwrap_err();
-    assert!(status.message().contains("broke off"), "{}", status.message());
+    assert!(status.message().contains("interrupted"), "{}", status.message());
     let missing = web(vec![("HTTP/1.1 404 Not Found\r\n\r\n".into(), vec![])]).await;
     let status = node.import(by_url(missing)).await.unwrap_err();
     assert!(status.message().contains("404"), "{}", status.message());

@@ -1,4 +1,4 @@
-//! What a VMM that runs is told of its disks and its memory, and how a guest is saved and goes on.
+//! Decisions about disk updates of a running VMM, and about saving and restoring a guest.
 
 use super::*;
 use crate::records::SaveRecord;
@@ -8,10 +8,10 @@ fn ask_about(
     memory: &Disks,
     record: DomainRecord,
     vmm: &Vmm,
-    wanted: &Wanted,
+    desired: &DesiredDomain,
     history: &VmmHistory,
 ) -> Action {
-    decide(Facts { live_disks, memory, ..facts(Some(&record), vmm, wanted, history) })
+    decide(Facts { live_disks, memory, ..facts(Some(&record), vmm, desired, history) })
 }
 
 #[test]
@@ -24,12 +24,12 @@ fn a_vmm_hears_what_it_does_not_know_of_its_disks() {
         limits: DiskLimits::default(),
         size_bytes: bytes,
     };
-    let told = |disks: &[LiveDisk]| VmmHistory { told_disks: Some(disks.to_vec()), ..history() };
+    let told = |disks: &[LiveDisk]| VmmHistory { applied_disks: Some(disks.to_vec()), ..history() };
     let sends = migrating(VmmState::Running, MigrationRole::Source, MigrationProgress::Copying);
     let came =
         migrating(VmmState::Running, MigrationRole::Destination, MigrationProgress::Succeeded);
     let runs = live(VmmState::Running);
-    for (what, vmm, wanted, history, expected) in [
+    for (what, vmm, desired, history, expected) in [
         ("told nothing yet", &runs, run(5), history(), UpdateDisks),
         ("told all", &runs, run(5), told(&[disk(2)]), Nothing),
         ("it has grown", &runs, run(5), told(&[disk(1)]), UpdateDisks),
@@ -40,13 +40,13 @@ fn a_vmm_hears_what_it_does_not_know_of_its_disks() {
         ("is another's", &live(VmmState::HandedOver), run(5), told(&[disk(1)]), Nothing),
         ("has ended", &live(VmmState::Exited), run(5), told(&[disk(1)]), Nothing),
     ] {
-        let action = ask_about(&[disk(2)], &Disks::Ready, ran(), vmm, &wanted, &history);
+        let action = ask_about(&[disk(2)], &Disks::Ready, ran(), vmm, &desired, &history);
         assert_eq!(action, expected, "{what}");
     }
     assert_eq!(ask(ran(), live(VmmState::Running), run(5), history()), Nothing, "it has none");
 }
 
-/// A domain that shall get another size when its guest reboots: its VMM ends then, and the next
+/// A domain that should get another size when its guest reboots: its VMM ends then, and the next
 /// start is the controller's.
 #[test]
 fn a_resized_domain_is_started_anew_by_the_controller() {
@@ -56,17 +56,18 @@ fn a_resized_domain_is_started_anew_by_the_controller() {
         assigned(epoch, Role::Owner(owner))
     };
     let told = |on_reboot| VmmHistory { on_reboot, ..history() };
-    let (ends, restarts) = (OnReboot::Told { ends: true }, OnReboot::Told { ends: false });
-    for (what, wanted, history, expected) in [
-        ("not told yet", run(5), told(OnReboot::Untold), SetOnReboot(false)),
+    let (ends, restarts) =
+        (OnReboot::Configured { ends: true }, OnReboot::Configured { ends: false });
+    for (what, desired, history, expected) in [
+        ("not told yet", run(5), told(OnReboot::Unconfigured), SetOnReboot(false)),
         ("resized", resized(5, 1), told(restarts), SetOnReboot(true)),
         ("resized, told", resized(5, 1), told(ends), Nothing),
         ("resized back", run(5), told(ends), SetOnReboot(false)),
         ("its policy is to stop", on_reboot(run(5), RestartPolicy::Stop), told(ends), Nothing),
         ("an old VMM", resized(5, 1), told(OnReboot::Unsupported), Nothing),
-        ("is to leave", send(false), told(OnReboot::Untold), StartMigration),
+        ("is to leave", send(false), told(OnReboot::Unconfigured), StartMigration),
     ] {
-        assert_eq!(ask(ran(), live(VmmState::Running), wanted, history), expected, "{what}");
+        assert_eq!(ask(ran(), live(VmmState::Running), desired, history), expected, "{what}");
     }
     let rebooted = || ended(EndReason::Reboot);
     check(vec![
@@ -83,7 +84,7 @@ fn a_resized_domain_is_started_anew_by_the_controller() {
 #[test]
 fn disks_come_and_go() {
     use Action::*;
-    let (record, runs, wanted) = (ran(), live(VmmState::Running), run(5));
+    let (record, runs, desired) = (ran(), live(VmmState::Running), run(5));
     let disk = |serial: &str, slot| LiveDisk {
         volume: serial.into(),
         serial: serial.into(),
@@ -96,7 +97,7 @@ fn disks_come_and_go() {
     let (root, data) = (has("root", 16, false), has("data", 17, false));
     let going = || has("old", 18, true);
     let seed = has(SEED_SERIAL, 31, false);
-    let told = VmmHistory { told_disks: Some(own.to_vec()), ..history() };
+    let told = VmmHistory { applied_disks: Some(own.to_vec()), ..history() };
     let asked = |ms| VmmHistory { detach_ms: Some(ms), ..told.clone() };
     let again = NOW + 1;
     let waits = Disks::Waiting("w".into());
@@ -123,7 +124,7 @@ fn disks_come_and_go() {
         let action = decide(Facts {
             record: Some(&record),
             vmm: &runs,
-            wanted: &wanted,
+            desired: &desired,
             history: &history,
             disks,
             memory: &Disks::Ready,
@@ -135,7 +136,7 @@ fn disks_come_and_go() {
     }
     // One without a slot was there from the start, and an old VMM does not say so.
     let old = [disk("root", None)];
-    let told = VmmHistory { told_disks: Some(old.to_vec()), ..history() };
+    let told = VmmHistory { applied_disks: Some(old.to_vec()), ..history() };
     let action = ask_about(&old, &Disks::Ready, ran(), &runs, &run(5), &told);
     assert_eq!(action, Nothing);
 }
@@ -152,7 +153,7 @@ fn a_guest_is_saved_once() {
     use VmmState::*;
     let sends = migrating(Running, MigrationRole::Source, MigrationProgress::Copying);
     let mut without = save(5);
-    if let Wanted::Assigned(assigned) = &mut without {
+    if let DesiredDomain::Assigned(assigned) = &mut without {
         assigned.memory = None;
     }
     check(vec![
@@ -212,8 +213,8 @@ fn a_guest_is_saved_once() {
 #[test]
 fn a_saved_guest_goes_on_once() {
     use Action::*;
-    let start = |record: DomainRecord, memory: &Disks, wanted: Wanted| {
-        ask_about(&[], memory, record, &Vmm::Gone, &with_memory(wanted), &history())
+    let start = |record: DomainRecord, memory: &Disks, desired: DesiredDomain| {
+        ask_about(&[], memory, record, &Vmm::Gone, &with_memory(desired), &history())
     };
     let saved = || ended(EndReason::Saved);
     let waits = Disks::Waiting("w".into());

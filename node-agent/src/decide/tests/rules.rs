@@ -1,4 +1,4 @@
-//! The rules that no combination of facts may break.
+//! Invariants that must hold for every combination of inputs.
 
 use super::*;
 
@@ -27,7 +27,7 @@ fn no_combination_breaks_the_rules() {
             end.handover = Some(Handover { migration_id: M.into(), to_epoch: 6 });
         })));
     }
-    let mut vmms = vec![Vmm::Gone, silent(), Vmm::Silent { since_ms: 0, handed_to: 6 }];
+    let mut vmms = vec![Vmm::Gone, silent(), Vmm::Unresponsive { since_ms: 0, handed_to: 6 }];
     for state in [Unspecified, Running, Paused, Incoming, HandedOver, Exited] {
         vmms.push(live(state));
         for progress in [P::Listening, P::Copying, P::Ready, P::HandedOver, P::Succeeded, P::Failed]
@@ -37,7 +37,8 @@ fn no_combination_breaks_the_rules() {
             }
         }
     }
-    let mut wanteds = vec![Wanted::Unknown, Wanted::Absent, Wanted::Unclear("x".into())];
+    let mut wanteds =
+        vec![DesiredDomain::Unknown, DesiredDomain::Absent, DesiredDomain::Invalid("x".into())];
     for epoch in 4..=8 {
         wanteds.extend([run(epoch), stop(epoch), receive(epoch), save(epoch)]);
         wanteds.push(on_crash(run(epoch), RestartPolicy::Restart));
@@ -50,14 +51,14 @@ fn no_combination_breaks_the_rules() {
     let mut count = 0;
     for record in &records {
         for vmm in &vmms {
-            for wanted in &wanteds {
+            for desired in &wanteds {
                 for history in &histories {
                     for disks in &[Disks::Ready, Disks::Waiting("w".into())] {
                         let record = record.as_ref();
                         let facts = Facts {
                             record,
                             vmm,
-                            wanted,
+                            desired,
                             history,
                             disks,
                             memory: disks,
@@ -77,7 +78,7 @@ fn no_combination_breaks_the_rules() {
 
 fn hold_the_rules(facts: Facts<'_>, action: &Action) {
     let context = || format!("{facts:?} -> {action:?}");
-    let epoch = facts.wanted.assigned().map(|assigned| assigned.epoch);
+    let epoch = facts.desired.assigned().map(|assigned| assigned.epoch);
     let handed_over = facts
         .record
         .and_then(|record| record.end.as_ref())
@@ -112,18 +113,27 @@ fn hold_the_rules(facts: Facts<'_>, action: &Action) {
     }
     if ends {
         // Nothing ends without a word from a controller, nor on an unclear or refused one.
-        assert!(!matches!(facts.wanted, Wanted::Unknown | Wanted::Unclear(_)), "{}", context());
+        assert!(
+            !matches!(facts.desired, DesiredDomain::Unknown | DesiredDomain::Invalid(_)),
+            "{}",
+            context()
+        );
         if let (Some(epoch), Some(record)) = (epoch, facts.record) {
             assert!(epoch >= record.epoch, "{}", context());
         }
     }
     if *action == Action::Remove {
-        assert_eq!((facts.wanted, facts.vmm), (&Wanted::Absent, &Vmm::Gone), "{}", context());
+        assert_eq!(
+            (facts.desired, facts.vmm),
+            (&DesiredDomain::Absent, &Vmm::Gone),
+            "{}",
+            context()
+        );
     }
-    // A guest that runs, and shall run here, is not ended.
+    // A guest that runs, and should run here, is not ended.
     let run_epoch = facts.record.and_then(|r| r.run.as_ref()).map(|run| run.epoch);
     let runs = matches!(facts.vmm, Vmm::Live { state: VmmState::Running, .. });
-    if runs && facts.wanted.owner().is_some_and(Owner::runs) && epoch == run_epoch {
+    if runs && facts.desired.owner().is_some_and(Owner::runs) && epoch == run_epoch {
         assert!(!ends, "{}", context());
     }
     // The other way round: what is told to the VMM needs one that answers.

@@ -1,4 +1,4 @@
-//! What becomes of the disks of a domain: live, and of the one that rescues it.
+//! Tests of disk hot-plug, resizing, limits and rescue disks.
 
 use super::*;
 
@@ -18,7 +18,7 @@ fn a_disk_changes_while_its_domain_runs() {
     };
     agent.wish_with(&host, vec![with_limit(500)], vec![volume(true)]);
     agent.until_state(ObservedState::Running);
-    let config = drover_hv::config::DomainConfig::load(&host.files().config).unwrap();
+    let config = drover_vmm_api::config::DomainConfig::load(&host.files().config).unwrap();
     assert_eq!(config.disks[0].serial, "root");
     assert_eq!(config.generation_id.as_deref(), Some("0193f2a5-7e3c-7000-8000-00000000000a"));
 
@@ -43,7 +43,7 @@ fn a_disk_changes_while_its_domain_runs() {
 fn a_filesystem_grows_with_its_disk() {
     use drover_proto::agent::v1::FilesystemGrowth as G;
     for (behaviour, growth, words) in [
-        ("grows", G::Grown, "/ has 64 MiB now"),
+        ("grows", G::Grown, "/ was grown to 64 MiB"),
         ("no-growpart", G::NotGrown, "growpart is not installed in the guest"),
         ("", G::Unspecified, ""),
     ] {
@@ -77,7 +77,7 @@ fn a_disk_comes_and_goes_while_its_domain_runs() {
     let volumes = || vec![volume(true), WantedVolume { uid: DATA.into(), ..volume(true) }];
     agent.wish_with(&host, vec![with(false)], volumes());
     agent.until_state(ObservedState::Running);
-    let config = drover_hv::config::DomainConfig::load(&host.files().config).unwrap();
+    let config = drover_vmm_api::config::DomainConfig::load(&host.files().config).unwrap();
     assert_eq!(config.disks[0].slot, Some(16));
     agent.wish_with(&host, vec![with(true)], volumes());
     let told = host.until_told(|told| !told.is_empty(), &says);
@@ -129,10 +129,10 @@ fn an_agent_that_dies_leaves_no_disk_between() {
     let agent = host.agent();
     agent.wish_with(&host, vec![with_data(&host, "", true)], vec![volume(true), data(true)]);
     assert_eq!(host.until_told(|told| !told.is_empty(), &says), ["AttachDisk data 17"]);
-    let has = |wanted: bool| {
+    let has = |desired: bool| {
         move |domains: &[ObservedDomain]| {
             let disks = domains.first().map(|domain| domain.disks.clone()).unwrap_or_default();
-            disks.iter().any(|disk| disk.serial == "data") == wanted
+            disks.iter().any(|disk| disk.serial == "data") == desired
         }
     };
     agent.until("the disk", has(true));
@@ -155,9 +155,9 @@ fn a_vmm_that_dies_starts_with_its_disk() {
     agent.wish_with(&host, vec![with_data(&host, "", false)], volumes());
     agent.until_state(ObservedState::Running);
     let pid = host.record().run.unwrap().pid.unwrap();
-    let mut wanted = with_data(&host, "", true);
-    wanted.spec.as_mut().unwrap().set_on_crash(RestartPolicy::Restart);
-    agent.wish_with(&host, vec![wanted], volumes());
+    let mut desired = with_data(&host, "", true);
+    desired.spec.as_mut().unwrap().set_on_crash(RestartPolicy::Restart);
+    agent.wish_with(&host, vec![desired], volumes());
     host.until_told(|told| !told.is_empty(), &["AttachDisk"]);
     agent.block_on(async {
         crate::process::Process::find(&host.files().lock).unwrap().unwrap().kill().unwrap();
@@ -166,13 +166,13 @@ fn a_vmm_that_dies_starts_with_its_disk() {
         let other = host.record().run.and_then(|run| run.pid).is_some_and(|other| other != pid);
         other && domains[0].state() == ObservedState::Running && domains[0].disks.len() == 3
     });
-    let config = drover_hv::config::DomainConfig::load(&host.files().config).unwrap();
+    let config = drover_vmm_api::config::DomainConfig::load(&host.files().config).unwrap();
     let slots: Vec<_> = config.disks.iter().map(|disk| disk.slot).collect();
     assert_eq!(slots, [Some(16), Some(17), Some(31)]);
 }
 
 /// A guest that releases nothing is asked again and again, but no oftener than that; when the
-/// disk shall stay after all, the VMM is told so and nothing is left of it.
+/// disk should stay after all, the VMM is told so and nothing is left of it.
 #[test]
 fn a_guest_that_keeps_a_disk_may_keep_it() {
     let host = Host::new();
@@ -185,10 +185,10 @@ fn a_guest_that_keeps_a_disk_may_keep_it() {
     wish(true);
     agent.until_state(ObservedState::Running);
     wish(false);
-    let is_detaching = |wanted: bool| {
+    let is_detaching = |desired: bool| {
         move |domains: &[ObservedDomain]| {
             let disks = domains.first().map(|domain| domain.disks.clone()).unwrap_or_default();
-            disks.iter().any(|disk| disk.serial == "data" && disk.detaching == wanted)
+            disks.iter().any(|disk| disk.serial == "data" && disk.detaching == desired)
         }
     };
     let domain = agent.until("it is asked", is_detaching(true)).remove(0);
@@ -237,7 +237,7 @@ fn a_rescue_disk_is_booted_before_the_domains_own() {
     let volumes = || vec![volume(true), WantedVolume { uid: RESCUE.into(), ..volume(true) }];
     agent.wish_with(&host, vec![rescue], volumes());
     agent.until_state(ObservedState::Running);
-    let config = || drover_hv::config::DomainConfig::load(&host.files().config).unwrap();
+    let config = || drover_vmm_api::config::DomainConfig::load(&host.files().config).unwrap();
     let seed = || String::from_utf8_lossy(&std::fs::read(&host.files().seed).unwrap()).into_owned();
     let rescued = config();
     let boot = rescued.boot_disk.unwrap();

@@ -1,4 +1,4 @@
-//! What is heard of the agent inside a guest.
+//! Tests of guest agent calls.
 
 use super::*;
 
@@ -13,7 +13,7 @@ fn call(
     agent: &Agent,
     call: Call,
 ) -> Result<Option<drover_proto::v1::Guest>, tonic::Status> {
-    let guests = Guests::new(host.places(), "host1".into());
+    let guests = Guests::new(host.dirs(), "host1".into());
     let request = CallGuestRequest { domain_uid: UID.into(), call: Some(call) };
     agent.block_on(guests.call(request)).map(|answer| answer.guest)
 }
@@ -34,7 +34,7 @@ fn a_guest_tells_of_itself_and_takes_a_password() {
     let agent = host.agent();
     let error = call(&host, &agent, get()).unwrap_err();
     assert_eq!(error.code(), Code::Unavailable);
-    assert!(error.message().contains("does not run on node host1"), "{}", error.message());
+    assert!(error.message().contains("is not running on node host1"), "{}", error.message());
 
     let spec = Some(host.spec("agent"));
     agent.wish(&host, vec![Assignment { spec, ..host.run(1) }]);
@@ -53,7 +53,9 @@ fn a_guest_tells_of_itself_and_takes_a_password() {
 
 #[test]
 fn a_guest_without_an_agent_says_so() {
-    for (behaviour, words) in [("no agent", "install qemu-guest-agent"), ("agent-old", "refused")] {
+    for (behaviour, words) in
+        [("no agent", "install and start qemu-guest-agent"), ("agent-old", "refused")]
+    {
         let host = Host::new();
         let agent = host.agent();
         let spec = Some(host.spec(behaviour));
@@ -62,6 +64,7 @@ fn a_guest_without_an_agent_says_so() {
         let error = call(&host, &agent, get()).unwrap_err();
         assert_eq!(error.code(), Code::Unavailable);
         assert!(error.message().contains(words), "{}", error.message());
+        assert!(error.message().starts_with("no agent"), "controllers match this: {error}");
         let error = call(&host, &agent, password()).unwrap_err();
         assert!(!error.message().contains("secret"), "{}", error.message());
     }

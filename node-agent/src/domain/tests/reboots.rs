@@ -1,4 +1,4 @@
-//! A guest reboots that shall get another size: its VMM ends, and the controller starts it anew.
+//! A reboot with a pending resize makes the VMM exit, and the controller starts it again.
 
 use super::*;
 
@@ -47,7 +47,7 @@ fn a_guest_that_reboots_is_started_anew_by_the_controller() {
     let spec = DomainSpec { memory_bytes: 128 << 20, ..host.spec("") };
     agent.wish(&host, vec![saved::started(Assignment { spec: Some(spec), ..host.run(4) })]);
     assert_eq!(agent.until_state(ObservedState::Running).epoch, 4);
-    let config = drover_hv::config::DomainConfig::load(&host.files().config).unwrap();
+    let config = drover_vmm_api::config::DomainConfig::load(&host.files().config).unwrap();
     assert_eq!(config.memory_bytes, 128 << 20);
 }
 

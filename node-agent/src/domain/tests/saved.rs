@@ -1,4 +1,4 @@
-//! A guest is saved, goes on from there, and is not lost between the two.
+//! Tests of saving and restoring a guest, including crashes in between.
 
 use super::*;
 
@@ -51,7 +51,7 @@ fn a_guest_is_saved_and_goes_on_once() {
     let again = |epoch| with_memory(&host, "", host.run(epoch));
     agent.wish_with(&host, vec![again(4)], vec![memory()]);
     agent.until_state(ObservedState::Running);
-    let config = || drover_hv::config::DomainConfig::load(&host.files().config).unwrap();
+    let config = || drover_vmm_api::config::DomainConfig::load(&host.files().config).unwrap();
     assert!(config().restore.is_some() && config().disks.is_empty());
     assert_eq!(host.record().restored.as_deref(), Some(MEMORY));
 
@@ -71,9 +71,7 @@ fn a_guest_that_cannot_be_saved_runs_on() {
     running(&host, &agent, "save-fails");
     let said = |domains: &[ObservedDomain]| {
         domains[0].state() == ObservedState::Running
-            && domains[0]
-                .save_error
-                .ends_with("Save: the volume of its memory: the state does not fit")
+            && domains[0].save_error.ends_with("Save: the memory volume: the state does not fit")
     };
     let order = || vec![to_save(&host, "save-fails", 3)];
     agent.wish_with(&host, order(), vec![WantedVolume { create: false, ..memory() }]);

@@ -1,16 +1,16 @@
-//! A VMM without a machine: it speaks the API, keeps the files' promises, and its "guest" does
-//! what the kernel command line says.
+//! A mock VMM. It serves the API and writes the same files as the real one; the kernel command line
+//! scripts the behaviour of its guest.
 
 use std::path::{Path, PathBuf};
 use std::process::exit;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use drover_hv::config::DomainConfig;
 use drover_proto::agent::v1::{MigrationProgress, MigrationRole, ObservedMigration};
 use drover_proto::v1::{ConsoleInput, ConsoleOutput, ScreenInput, ScreenOutput};
 use drover_proto::vmm::v1::vmm_service_server::{VmmService, VmmServiceServer};
 use drover_proto::vmm::v1::*;
+use drover_vmm_api::config::DomainConfig;
 use tokio::sync::watch;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream, WatchStream};
@@ -143,7 +143,7 @@ impl Vmm {
         }
     }
 
-    /// The agent inside the guest, as far as its filesystems go. One that hangs or has died answers
+    /// The guest agent, as far as its filesystems go. One that hangs or has died answers
     /// again when there is a file `wakes`.
     fn fsfreeze(&self, command: &str) -> Result<String, Status> {
         let silent = || Status::deadline_exceeded("no agent in the guest answered within 3s");
@@ -168,7 +168,7 @@ impl Vmm {
         }
     }
 
-    /// The agent inside a guest whose disk `root` has grown: ext4 on its last partition.
+    /// The guest agent whose disk `root` has grown: ext4 on its last partition.
     fn grow(&self, command: &str) -> Result<String, Status> {
         let command: serde_json::Value = serde_json::from_str(command).unwrap();
         let mut programs = self.programs.lock().unwrap();

@@ -1,8 +1,9 @@
-//! What domains' interfaces let through, and what domains reach of this host and of others: nothing but the ports
-//! that hosts offer them. The rules are nftables' ([`script`]).
+//! The nftables firewall. It filters the traffic of domain interfaces, and blocks guest access to
+//! this and other nodes except on the configured ports. `script` generates the rules.
 //!
-//! A domain's rules are there before its interfaces are, and go after them. Who flushes all rules of the host, as a
-//! restart of its own firewall does, takes ours away too: [`Firewalls::look`] notices and makes them again.
+//! A domain's rules are installed before its interfaces are created and removed after them. If the
+//! ruleset is flushed, as a restart of the host firewall does, [`Firewalls::refresh`] reinstalls
+//! it.
 
 mod script;
 
@@ -15,17 +16,17 @@ use serde::Deserialize;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
-pub use script::{Guard, HostPort, parse_host_port};
+pub use script::{AllowedPort, DomainFirewall, parse_allowed_port};
 
 /// `nft` answers at once; it may wait for another one that changes rules.
 const TIME_MAX: Duration = Duration::from_secs(10);
 const PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
-/// So much of its complaint is told.
+/// Error output of `nft` is truncated to this length.
 const COMPLAINT_CHARS_MAX: usize = 300;
 
 /// Frames that a domain's firewall has dropped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Dropped {
+pub struct DropCounters {
     /// From addresses that are not the domain's.
     pub foreign: u64,
     /// By a rule.
@@ -38,39 +39,40 @@ pub struct Dropped {
 #[derive(Debug, Default)]
 pub struct Firewalls {
     bridges: BTreeSet<String>,
-    ports: BTreeSet<HostPort>,
-    /// What comes from a domains' network reaches only the addresses that the host has there.
+    ports: BTreeSet<AllowedPort>,
+    /// Traffic from a guest network may reach only the node's addresses on that network.
     strict: bool,
-    /// The addresses that other hosts have where domains are.
+    /// The addresses of other nodes on guest networks.
     hosts: BTreeSet<IpAddr>,
-    guards: BTreeMap<String, Guard>,
-    dropped: BTreeMap<String, Dropped>,
-    /// The kernel has the tables as they are here.
+    guards: BTreeMap<String, DomainFirewall>,
+    dropped: BTreeMap<String, DropCounters>,
+    /// The kernel's tables match this state.
     is_made: bool,
-    /// It is known which domains are here.
-    is_told: bool,
+    /// The desired rules have been received since the agent started.
+    has_desired_rules: bool,
 }
 
 impl Firewalls {
-    /// For a host that offers domains these ports. With `strict`, what comes from the domains' networks reaches only
-    /// the addresses that the host has there.
-    pub fn new(bridge: &str, ports: &[HostPort], strict: bool) -> Self {
+    /// Opens `ports` of the node to guests. With `strict`, traffic from a guest network may reach
+    /// only the node's addresses on that network.
+    pub fn new(bridge: &str, ports: &[AllowedPort], strict: bool) -> Self {
         let bridges = BTreeSet::from([bridge.to_owned()]);
         Self { bridges, ports: ports.iter().copied().collect(), strict, ..Self::default() }
     }
 
-    /// Makes the rules of these domains what is wanted; those of others stay.
+    /// Applies the rules of these domains and leaves those of other domains unchanged.
     ///
     /// # Errors
     /// Why `nft` refuses. Then the rules are what they were.
-    pub async fn want(&mut self, wanted: &BTreeMap<String, Guard>) -> Result<(), String> {
-        self.is_told = true;
-        let is_new = |(uid, guard): &(&String, &Guard)| self.guards.get(*uid) != Some(*guard);
-        let changed: Vec<(&String, &Guard)> = wanted.iter().filter(is_new).collect();
+    pub async fn apply(&mut self, wanted: &BTreeMap<String, DomainFirewall>) -> Result<(), String> {
+        self.has_desired_rules = true;
+        let is_new =
+            |(uid, guard): &(&String, &DomainFirewall)| self.guards.get(*uid) != Some(*guard);
+        let changed: Vec<(&String, &DomainFirewall)> = wanted.iter().filter(is_new).collect();
         if changed.is_empty() && self.is_made {
             return Ok(());
         }
-        let named = |guard: &Guard| {
+        let named = |guard: &DomainFirewall| {
             let bridges = guard.interfaces.iter().map(|interface| interface.bridge.clone());
             bridges.filter(|bridge| !bridge.is_empty()).collect::<Vec<_>>()
         };
@@ -92,7 +94,7 @@ impl Firewalls {
             false => false,
         };
         if !done {
-            // Somebody else has changed our tables: they are made anew, in one step.
+            // The tables are missing or were modified externally: rebuild them atomically.
             let text = self.whole(&all_bridges, &guards);
             nft(&text).await?;
         }
@@ -100,7 +102,7 @@ impl Firewalls {
         Ok(())
     }
 
-    /// Keeps domains from the ports of the other hosts that have these addresses where domains are.
+    /// Blocks guest access to other nodes, given their addresses on guest networks.
     pub async fn set_hosts(&mut self, hosts: BTreeSet<IpAddr>) {
         if self.hosts == hosts {
             return;
@@ -111,19 +113,23 @@ impl Firewalls {
         }
     }
 
-    /// The addresses that this host has where domains are.
+    /// This node's addresses on guest networks.
     pub fn own_addresses(&self) -> Vec<IpAddr> {
         super::addresses(|interface| self.bridges.contains(interface))
     }
 
-    fn whole(&self, bridges: &BTreeSet<String>, guards: &BTreeMap<String, Guard>) -> String {
+    fn whole(
+        &self,
+        bridges: &BTreeSet<String>,
+        guards: &BTreeMap<String, DomainFirewall>,
+    ) -> String {
         let mut text = script::tables(bridges, &self.ports, self.strict, &self.hosts);
         text.extend(guards.iter().map(|(uid, guard)| script::add(uid, guard)));
         text
     }
 
     /// Whether these rules are in force.
-    pub fn holds(&self, uid: &str, guard: &Guard) -> bool {
+    pub fn holds(&self, uid: &str, guard: &DomainFirewall) -> bool {
         self.guards.get(uid) == Some(guard)
     }
 
@@ -137,8 +143,8 @@ impl Firewalls {
     }
 
     /// Reads the counters, and makes the tables again if they are gone. Called now and then.
-    pub async fn look(&mut self) {
-        if !self.is_told && counters().await.is_ok() {
+    pub async fn refresh(&mut self) {
+        if !self.has_desired_rules && counters().await.is_ok() {
             // An earlier process of the agent has made them, for domains that still run.
             return;
         }
@@ -146,7 +152,7 @@ impl Firewalls {
             match counters().await {
                 Ok(counters) => return self.count(&counters),
                 Err(why) => {
-                    tracing::warn!(why, "the firewall's tables were removed; they are made again");
+                    tracing::warn!(why, "the firewall tables were removed; recreating them");
                     self.is_made = false;
                 }
             }
@@ -154,13 +160,17 @@ impl Firewalls {
         match nft(&self.whole(&self.bridges, &self.guards)).await {
             Ok(()) => self.is_made = true,
             Err(why) => {
-                tracing::error!(why, "domains reach this host, and each other, without a firewall")
+                tracing::error!(
+                    why,
+                    "cannot install the firewall; guest traffic to this node and to other guests \
+                     is unfiltered"
+                )
             }
         }
     }
 
     /// Frames of a domain that were dropped.
-    pub fn dropped(&self, uid: &str) -> Dropped {
+    pub fn dropped(&self, uid: &str) -> DropCounters {
         self.dropped.get(uid).copied().unwrap_or_default()
     }
 
@@ -170,13 +180,13 @@ impl Firewalls {
             let of =
                 |what: &str| counters.get(&format!("{what}-{suffix}")).copied().unwrap_or_default();
             let dropped =
-                Dropped { foreign: of("foreign"), denied: of("denied"), over: of("over") };
+                DropCounters { foreign: of("foreign"), denied: of("denied"), over: of("over") };
             self.dropped.insert(uid.clone(), dropped);
         }
     }
 }
 
-/// Carries out a script: all of it, or nothing.
+/// Applies a script atomically.
 async fn nft(script: &str) -> Result<(), String> {
     run(&["-f", "-"], script).await.map(drop)
 }
@@ -197,8 +207,8 @@ async fn counters() -> Result<BTreeMap<String, u64>, String> {
     }
     // Fails when the table is not there.
     let text = run(&["-j", "list", "counters", "table", "bridge", "drover"], "").await?;
-    let answer: Answer =
-        serde_json::from_slice(&text).map_err(|error| format!("nft's JSON: {error}"))?;
+    let answer: Answer = serde_json::from_slice(&text)
+        .map_err(|error| format!("cannot parse the JSON output of nft: {error}"))?;
     let counters = answer.nftables.into_iter().filter_map(|item| item.counter);
     Ok(counters.map(|counter| (counter.name, counter.packets)).collect())
 }
@@ -224,14 +234,14 @@ async fn run(arguments: &[&str], input: &str) -> Result<Vec<u8>, String> {
     let talk = async {
         let write = async {
             if let Some(mut stdin) = stdin {
-                // One that ends before it has read all says why on stderr.
+                // If `nft` exits early, its stderr has the reason.
                 let _ = stdin.write_all(input.as_bytes()).await;
             }
         };
         tokio::join!(write, child.wait_with_output()).1
     };
     let ended = tokio::time::timeout(TIME_MAX, talk).await;
-    let ended = ended.map_err(|_| format!("nft takes longer than {} s", TIME_MAX.as_secs()))?;
+    let ended = ended.map_err(|_| format!("nft timed out after {} s", TIME_MAX.as_secs()))?;
     let ended = ended.map_err(failed)?;
     if ended.status.success() {
         return Ok(ended.stdout);

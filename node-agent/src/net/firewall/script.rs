@@ -1,12 +1,12 @@
-//! The text that `nft` reads: a table for the domains, in which each interface has its chains, and one for
-//! the host itself. Everything here is pure.
+//! Generates the `nft` scripts: one table for domains, with chains for each interface, and one for
+//! the node itself. Does no I/O.
 //!
-//! A frame from a domain goes through `from-TAP` (source, rules) and `away-TAP` (limits), one to it through
-//! `to-TAP` and `toward-TAP`.
+//! Outgoing frames pass `from-TAP` (anti-spoofing, rules) and `away-TAP` (rate limits). Incoming
+//! frames pass `to-TAP` and `toward-TAP`.
 //!
-//! Nothing depends on the kernel's connection tracking, which does not migrate with a domain. Of TCP only the first
-//! packet of a connection is judged. Of UDP a set remembers which ports have spoken with each other: after a
-//! migration the domain's next packet fills it again.
+//! The rules avoid conntrack, whose state does not migrate with a domain. For TCP only the initial
+//! SYN is filtered. UDP flows are tracked in a set, which the domain's next packet repopulates
+//! after a migration.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Write};
@@ -22,10 +22,10 @@ use super::super::tap_name;
 
 /// Marks frames of domains on their way into the host's own network stack.
 const MARK: &str = "0x20000000";
-/// Flows of UDP that a domain, and the host, has at a time; further ones are not remembered.
+/// Maximum number of tracked UDP flows, per domain and for the node.
 const FLOWS_MAX: u32 = 32_768;
 const FLOW_TIME: &str = "3m";
-/// What a limit lets pass at once, after a silence: an eighth of a second, and no less than some large frames.
+/// Minimum burst of a rate limit: a few large frames. The normal burst is an eighth of a second.
 const BURST_BYTES_MIN: u64 = 256 << 10;
 const BURST_PACKETS_MIN: u64 = 64;
 /// The kernel's type for it.
@@ -35,16 +35,16 @@ const IPV4_BACK: &str = "ip daddr . udp dport . ip saddr . udp sport";
 const IPV6: &str = "ip6 saddr . udp sport . ip6 daddr . udp dport";
 const IPV6_BACK: &str = "ip6 daddr . udp dport . ip6 saddr . udp sport";
 
-/// What the interfaces of a domain let through.
+/// The interfaces of a domain and their firewall.
 #[derive(Clone, Debug, PartialEq, Default)]
-pub struct Guard {
-    /// As they are assigned.
+pub struct DomainFirewall {
+    /// The assigned interfaces.
     pub interfaces: Vec<NetworkInterface>,
-    /// Of all of them.
+    /// The firewall, which applies to all interfaces.
     pub firewall: Firewall,
 }
 
-impl Guard {
+impl DomainFirewall {
     /// Nothing is checked or limited.
     pub fn is_open(&self) -> bool {
         self.firewall.source_check() != SourceCheck::On
@@ -56,22 +56,22 @@ impl Guard {
 
 /// A port of the host that domains may reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct HostPort {
+pub struct AllowedPort {
     /// TCP; otherwise UDP.
     pub is_tcp: bool,
     /// The number.
     pub port: u16,
 }
 
-impl fmt::Display for HostPort {
+impl fmt::Display for AllowedPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", if self.is_tcp { "tcp" } else { "udp" }, self.port)
     }
 }
 
 /// `udp/53`.
-pub fn parse_host_port(text: &str) -> Result<HostPort, String> {
-    let wrong = || "give PROTOCOL/PORT, such as udp/53 or tcp/53".to_owned();
+pub fn parse_allowed_port(text: &str) -> Result<AllowedPort, String> {
+    let wrong = || "expected PROTOCOL/PORT, such as udp/53 or tcp/53".to_owned();
     let (protocol, port) = text.trim().split_once('/').ok_or_else(wrong)?;
     let is_tcp = match protocol.to_ascii_lowercase().as_str() {
         "tcp" => true,
@@ -79,13 +79,13 @@ pub fn parse_host_port(text: &str) -> Result<HostPort, String> {
         _ => return Err(wrong()),
     };
     let port = port.parse().ok().filter(|port| *port > 0).ok_or_else(wrong)?;
-    Ok(HostPort { is_tcp, port })
+    Ok(AllowedPort { is_tcp, port })
 }
 
 /// Both tables without any domain, in the place of what was there.
 pub(super) fn tables(
     bridges: &BTreeSet<String>,
-    ports: &BTreeSet<HostPort>,
+    ports: &BTreeSet<AllowedPort>,
     strict: bool,
     hosts: &BTreeSet<IpAddr>,
 ) -> String {
@@ -103,7 +103,7 @@ pub(super) fn tables(
         // To delete a table that is not there would be an error.
         let _ = write!(text, "table {family} drover\ndelete table {family} drover\n");
     }
-    // What other hosts have asked a domain by UDP is answered.
+    // Guests may reply to UDP packets from other nodes.
     let returns = allowed.replace("accept", "return");
     let _ = write!(
         text,
@@ -139,7 +139,8 @@ pub(super) fn tables(
 "
     );
     text.push_str(&add_hosts(hosts));
-    // Linux answers on each interface for all its addresses: one on another network is not for guests' networks.
+    // Linux answers on each interface for all its addresses: one on another network is not for
+    // guests' networks.
     let others = match strict {
         true => {
             "    iifname @bridges fib daddr . iif type != { local, broadcast, multicast, anycast } counter drop\n"
@@ -177,7 +178,7 @@ pub(super) fn tables(
     text
 }
 
-/// The addresses that other hosts have where domains are, in place of those before.
+/// Replaces the addresses of other nodes on guest networks.
 pub(super) fn set_hosts(hosts: &BTreeSet<IpAddr>) -> String {
     let flush = "flush set bridge drover hosts4\nflush set bridge drover hosts6\n";
     format!("{flush}{}", add_hosts(hosts))
@@ -200,13 +201,13 @@ pub(super) fn add_bridge(name: &str) -> String {
     format!("add element inet drover bridges {{ \"{name}\" }}\n")
 }
 
-/// The names of a domain's counters, without what they are of.
+/// The common suffix of a domain's counter names.
 pub(super) fn counter_suffix(uid: &str) -> String {
     tap_name(uid, 0).trim_end_matches("-0").to_owned()
 }
 
 /// The chains of a domain's interfaces.
-pub(super) fn add(uid: &str, guard: &Guard) -> String {
+pub(super) fn add(uid: &str, guard: &DomainFirewall) -> String {
     let mut text = String::new();
     let counters = counter_suffix(uid);
     for counter in ["foreign", "denied", "over"] {
@@ -221,7 +222,7 @@ pub(super) fn add(uid: &str, guard: &Guard) -> String {
 }
 
 /// Removes what [`add`] has added.
-pub(super) fn remove(uid: &str, guard: &Guard) -> String {
+pub(super) fn remove(uid: &str, guard: &DomainFirewall) -> String {
     let mut text = String::new();
     let taps: Vec<String> = (0..guard.interfaces.len()).map(|index| tap_name(uid, index)).collect();
     for tap in &taps {
@@ -328,7 +329,7 @@ add element bridge drover entering {{ \"{tap}\" : goto to-{tap} }}
         }
     }
 
-    /// Drops what is not from the interface's own addresses, and what only routers and DHCP servers say.
+    /// Anti-spoofing: drops foreign source addresses, and router and DHCP server messages.
     fn source(&self, text: &mut String) {
         let drop = format!("counter name \"foreign-{}\" drop", self.counters);
         let mut refuse = |rule: &str| self.rule(text, "from", &format!("{rule} {drop}"));
@@ -343,7 +344,7 @@ add element bridge drover entering {{ \"{tap}\" : goto to-{tap} }}
         let addresses: Vec<IpAddr> =
             self.interface.addresses.iter().filter_map(|address| address.parse().ok()).collect();
         if addresses.is_empty() {
-            // The guest configures itself, with addresses that nobody here knows.
+            // The guest configures its own addresses, which are unknown here.
             return;
         }
         let ipv4: Vec<String> =
@@ -355,7 +356,7 @@ add element bridge drover entering {{ \"{tap}\" : goto to-{tap} }}
                 IpAddr::V4(_) => None,
             })
             .collect();
-        // 0.0.0.0 asks whether an address is free, and asks for one.
+        // ARP probes and DHCP requests use 0.0.0.0.
         let listed = [&ipv4[..], &["0.0.0.0".to_owned()]].concat().join(", ");
         refuse(&format!("ether type arp arp saddr ip != {{ {listed} }}"));
         refuse(&format!("ip saddr != {{ {listed} }}"));
@@ -418,7 +419,7 @@ add element bridge drover entering {{ \"{tap}\" : goto to-{tap} }}
     }
 }
 
-/// What a rule is about: one text for each version of IP that it names, or one for both.
+/// A rule's match expressions: one for each IP version that it names, or one for both.
 fn matches(rule: &FirewallRule, remote: &str) -> Vec<String> {
     let ports: Vec<String> = rule
         .ports

@@ -1,5 +1,5 @@
-//! Real frames through the real kernel: two domains' taps on a bridge, in a network namespace of the test's own
-//! thread. The test is the guests: it writes and reads the frames.
+//! Sends real frames through two taps on a bridge, in a private network namespace. The test acts as
+//! both guests.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -26,14 +26,14 @@ const HOST: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 const SYN: u8 = 2;
 const ACK: u8 = 16;
 
-fn guard(mac: &str, addresses: &[&str], firewall: Firewall) -> Guard {
+fn guard(mac: &str, addresses: &[&str], firewall: Firewall) -> DomainFirewall {
     let interface = NetworkInterface {
         mac: mac.into(),
         addresses: addresses.iter().map(|text| (*text).to_owned()).collect(),
         ipv6_gateway: "fe80::1".into(),
         ..NetworkInterface::default()
     };
-    Guard { interfaces: vec![interface], firewall }
+    DomainFirewall { interfaces: vec![interface], firewall }
 }
 
 fn checked() -> Firewall {
@@ -116,7 +116,8 @@ impl End {
     }
 }
 
-/// Waits until frames get through: the kernel may take its time after a tap was opened, although the port forwards.
+/// Waits until frames get through: the kernel may take its time after a tap was opened, although
+/// the port forwards.
 fn wait_open(from: &mut End, to: &mut End, mac: [u8; 6]) {
     let deadline = Instant::now() + Duration::from_secs(10);
     let mut buffer = [0; 2048];
@@ -154,10 +155,10 @@ impl Net {
             let interface = NetworkInterface { mac: mac.into(), ..NetworkInterface::default() };
             ensure_taps(uid, &[interface], "br0", "host1").unwrap();
         }
-        let ports = [parse_host_port("udp/67").unwrap()];
+        let ports = [parse_allowed_port("udp/67").unwrap()];
         let mut firewalls = Firewalls::new("br0", &ports, true);
         let open = BTreeMap::from([(A.to_owned(), guard("", &[], Firewall::default()))]);
-        runtime.block_on(firewalls.want(&open)).unwrap();
+        runtime.block_on(firewalls.apply(&open)).unwrap();
         let (mut a, mut b) = (End::open(A), End::open(B));
         for uid in [A, B] {
             // A port forwards once it has a carrier and the bridge has learned of it.
@@ -173,9 +174,9 @@ impl Net {
         Some(Self { runtime, firewalls, a, b, marks: 0 })
     }
 
-    fn want(&mut self, uid: &str, guard: Guard) {
+    fn apply(&mut self, uid: &str, guard: DomainFirewall) {
         let wanted = BTreeMap::from([(uid.to_owned(), guard)]);
-        self.runtime.block_on(self.firewalls.want(&wanted)).unwrap();
+        self.runtime.block_on(self.firewalls.apply(&wanted)).unwrap();
     }
 
     /// Whether a frame from A reaches B.
@@ -188,8 +189,8 @@ impl Net {
         self.b.gets(frame, &mark)
     }
 
-    fn dropped(&mut self, uid: &str) -> Dropped {
-        self.runtime.block_on(self.firewalls.look());
+    fn dropped(&mut self, uid: &str) -> DropCounters {
+        self.runtime.block_on(self.firewalls.refresh());
         self.firewalls.dropped(uid)
     }
 }
@@ -233,7 +234,7 @@ fn a_domain_speaks_only_with_its_own_addresses() {
         for frame in &foreign {
             assert!(net.passes(frame), "before it is checked: {frame:x?}");
         }
-        net.want(A, guard("52:54:00:00:00:0a", &["10.0.0.10", "2001:db8::a"], checked()));
+        net.apply(A, guard("52:54:00:00:00:0a", &["10.0.0.10", "2001:db8::a"], checked()));
         for (index, frame) in foreign.iter().enumerate() {
             assert!(!net.passes(frame), "{index}: {frame:x?}");
         }
@@ -251,7 +252,7 @@ fn a_domain_speaks_only_with_its_own_addresses() {
         }
         assert_eq!(net.dropped(A).foreign, foreign.len() as u64);
         // One that configures itself is held to its MAC address alone.
-        net.want(A, guard("52:54:00:00:00:0a", &[], checked()));
+        net.apply(A, guard("52:54:00:00:00:0a", &[], checked()));
         assert!(!net.passes(&foreign[0]) && net.passes(&foreign[1]));
     });
 }
@@ -292,7 +293,7 @@ fn what_no_rule_lets_in_stays_out_and_answers_come() {
             rule(Outgoing, Drop, Tcp, &["25"], &[]),
         ];
         let firewall = Firewall { incoming: Drop.into(), rules, ..checked() };
-        net.want(B, guard("52:54:00:00:00:0b", &["10.0.0.11"], firewall));
+        net.apply(B, guard("52:54:00:00:00:0b", &["10.0.0.11"], firewall));
         let to_b = |protocol, body: &[u8]| ipv4(TO_B, (IP_A, IP_B), protocol, body);
         for (passes, frame) in [
             (true, to_b(6, &tcp((1000, 80), SYN))),
@@ -330,7 +331,7 @@ fn what_no_rule_lets_in_stays_out_and_answers_come() {
 fn a_limit_holds_and_counts() {
     in_own_network(|mut net| {
         let firewall = Firewall { packets_per_second: 10, bits_per_second: 64_000, ..checked() };
-        net.want(A, guard("52:54:00:00:00:0a", &["10.0.0.10"], firewall));
+        net.apply(A, guard("52:54:00:00:00:0a", &["10.0.0.10"], firewall));
         let frame = ipv4(TO_B, (IP_A, IP_B), 17, &udp((1, 2)));
         for _ in 0..500 {
             net.a.send(&frame);
@@ -340,7 +341,8 @@ fn a_limit_holds_and_counts() {
     });
 }
 
-/// Services of the host listen on all its addresses; a domain reaches none, the host reaches the domain.
+/// Services of the host listen on all its addresses; a domain reaches none, the host reaches the
+/// domain.
 #[test]
 fn a_domain_reaches_no_port_of_the_host() {
     in_own_network(|mut net| {
@@ -423,9 +425,9 @@ fn a_domain_reaches_no_port_of_another_host() {
         net.b.send(&mark);
         net.a.gets(&mark, &mark);
         assert!(net.passes(&answers), "the host has asked");
-        // The same after the tables were made anew.
+        // The same after the tables were made again.
         assert!(Program::new("nft").args(["flush", "ruleset"]).status().unwrap().success());
-        net.runtime.block_on(net.firewalls.look());
+        net.runtime.block_on(net.firewalls.refresh());
         assert!(!asks.iter().any(|frame| net.passes(frame)));
         net.runtime.block_on(net.firewalls.set_hosts(BTreeSet::new()));
         assert!(asks.iter().all(|frame| net.passes(frame)));
@@ -436,20 +438,20 @@ fn a_domain_reaches_no_port_of_another_host() {
 #[test]
 fn rules_that_were_flushed_come_back_and_go_with_their_domain() {
     in_own_network(|mut net| {
-        net.want(A, guard("52:54:00:00:00:0a", &["10.0.0.10"], checked()));
+        net.apply(A, guard("52:54:00:00:00:0a", &["10.0.0.10"], checked()));
         let foreign = arp(MAC_A, MAC_A, HOST);
         assert!(!net.passes(&foreign));
         assert!(Program::new("nft").args(["flush", "ruleset"]).status().unwrap().success());
         assert!(net.passes(&foreign));
-        net.runtime.block_on(net.firewalls.look());
+        net.runtime.block_on(net.firewalls.refresh());
         assert!(!net.passes(&foreign));
         assert!(Program::new("nft").args(["flush", "ruleset"]).status().unwrap().success());
-        net.want(B, guard("52:54:00:00:00:0b", &["10.0.0.11"], checked()));
+        net.apply(B, guard("52:54:00:00:00:0b", &["10.0.0.11"], checked()));
         assert!(!net.passes(&foreign), "made again with the next change");
 
         // The agent starts again, and does not know yet who is here.
         let mut next = Firewalls::new("br0", &[], true);
-        net.runtime.block_on(next.look());
+        net.runtime.block_on(next.refresh());
         assert!(!net.passes(&foreign), "what an earlier process has made stays");
 
         for uid in [A, B] {
@@ -464,8 +466,8 @@ fn rules_that_were_flushed_come_back_and_go_with_their_domain() {
 
 #[test]
 fn ports_of_the_host_have_a_protocol() {
-    assert_eq!(parse_host_port(" UDP/53").unwrap().to_string(), "udp/53");
+    assert_eq!(parse_allowed_port(" UDP/53").unwrap().to_string(), "udp/53");
     for text in ["53", "udp/0", "icmp/1", "tcp/http", ""] {
-        assert!(parse_host_port(text).is_err(), "{text}");
+        assert!(parse_allowed_port(text).is_err(), "{text}");
     }
 }

@@ -9,8 +9,8 @@ pub(in crate::storage) struct PoolStatus {
     pub(in crate::storage) inventory: Option<Inventory>,
     /// Why the pool cannot be used.
     pub(in crate::storage) fault: Option<String>,
-    /// The identity of a pool that several nodes share; empty for the node's own, and for a shared one that
-    /// was never opened.
+    /// The identity of a pool that several nodes share; empty for the node's own, and for a shared
+    /// one that was never opened.
     pub(in crate::storage) shared_uid: String,
     /// Other nodes may have created or deleted volumes in question since the last scan.
     pub(in crate::storage) is_stale: bool,
@@ -21,18 +21,23 @@ impl PoolStatus {
     pub(super) fn unsure(&self) -> Option<&'static str> {
         match &self.inventory {
             None => Some("its pool has not been scanned yet"),
-            Some(_) if self.is_stale => Some("its pool, which other nodes share, is being scanned"),
+            Some(_) if self.is_stale => Some("scanning the shared pool"),
             Some(_) => None,
         }
     }
 
-    /// Why this is not the pool that the controller means.
+    /// Describes the mismatch if this is not the pool that the controller expects.
     pub(super) fn is_another(&self, meant: &str) -> Option<String> {
         let say = |uid: &str| match uid {
-            "" => "the node's own".to_owned(),
+            "" => "a local pool".to_owned(),
             uid => format!("the shared pool {uid}"),
         };
-        (self.shared_uid != meant)
-            .then(|| format!("is {} here, and {} is meant", say(&self.shared_uid), say(meant)))
+        (self.shared_uid != meant).then(|| {
+            format!(
+                "this node has {}, but the controller expects {}",
+                say(&self.shared_uid),
+                say(meant)
+            )
+        })
     }
 }

@@ -1,13 +1,13 @@
-//! The rules for snapshots. There is no record of them on disk besides their parts: when all parts exist
-//! the snapshot was taken; when some exist a crash came in between, and it is taken anew.
+//! The rules for snapshots. The parts (one per volume) are the only record on disk. If all exist,
+//! the snapshot is complete. If only some exist, a crash interrupted it and it is taken again.
 
 use drover_proto::agent::v1::{ObservedSnapshot, WantedSnapshot, WantedSnapshotPart};
 use drover_proto::v1::SnapshotState;
 use drover_storage::pool::{SnapshotId, SnapshotInfo};
 
 use super::{
-    ObjectId, PlannedSnapshot, Planner, PoolStatus, SnapshotPart, StorageObject, StorageWork,
-    WantedStorage,
+    DesiredStorage, ObjectId, PlannedSnapshot, Planner, PoolStatus, SnapshotPart, StorageObject,
+    StorageWork,
 };
 
 /// The state of a snapshot.
@@ -29,8 +29,8 @@ impl GroupState {
 }
 
 impl Planner<'_> {
-    /// Snapshots that shall exist.
-    pub(super) fn wanted_snapshots(&mut self, wanted: &WantedStorage) {
+    /// Snapshots that should exist.
+    pub(super) fn wanted_snapshots(&mut self, wanted: &DesiredStorage) {
         for group in &wanted.snapshots {
             let parts = group.parts.iter().map(parse).collect::<Result<Vec<_>, _>>();
             let state = match &parts {
@@ -51,7 +51,7 @@ impl Planner<'_> {
         let (state, reason) = match group {
             GroupState::All(state, reason) => (*state, reason.as_str()),
             GroupState::PartsLost if info.is_some() => (SnapshotState::Ready, ""),
-            GroupState::PartsLost => (SnapshotState::Failed, "is not there any more"),
+            GroupState::PartsLost => (SnapshotState::Failed, "the snapshot's data is missing"),
         };
         let quiesced = id.is_some_and(|id| self.facts.quiesced.contains(&id));
         self.plan.snapshots.push(ObservedSnapshot {
@@ -68,7 +68,7 @@ impl Planner<'_> {
 
     fn group_state(
         &mut self,
-        wanted: &WantedStorage,
+        wanted: &DesiredStorage,
         group: &WantedSnapshot,
         parts: &[SnapshotPart],
     ) -> GroupState {
@@ -89,8 +89,10 @@ impl Planner<'_> {
         }
         for part in parts {
             match self.facts.running.get(&part.object()).map(|running| &running.work) {
-                Some(StorageWork::Delete) => return GroupState::creating("is being removed first"),
-                Some(_) => return GroupState::creating("is being taken"),
+                Some(StorageWork::Delete) => {
+                    return GroupState::creating("deleting the previous snapshot first");
+                }
+                Some(_) => return GroupState::creating("taking the snapshot"),
                 None => {}
             }
         }
@@ -110,17 +112,17 @@ impl Planner<'_> {
         }
         if !existing.is_empty() {
             existing.iter().for_each(|object| self.begin(object, StorageWork::Delete));
-            return GroupState::creating("the parts that a crash has left are deleted first");
+            return GroupState::creating("deleting the partial snapshot left by a crash");
         }
         for part in parts {
             let is_here = self.info(&part.pool, part.volume).is_some();
             let name = part.volume.to_string();
             let is_coming = wanted.about(&name).any(|volume| volume.create);
             if !is_here && !is_coming {
-                return GroupState::failed(format!("volume {name} is not there"));
+                return GroupState::failed(format!("volume {name} does not exist"));
             }
             if !is_here || self.is_occupied(part) {
-                return GroupState::creating(format!("waits for volume {name}"));
+                return GroupState::creating(format!("waiting for volume {name}"));
             }
         }
         // After a pause, as the guest's agent or a VMM was busy.
@@ -133,7 +135,7 @@ impl Planner<'_> {
         self.plan
             .snapshots_to_take
             .push(PlannedSnapshot { domain: group.domain_uid.clone(), parts: parts.to_vec() });
-        GroupState::creating("is being taken")
+        GroupState::creating("taking the snapshot")
     }
 
     /// Whether other work on the part's volume is running or about to begin.
@@ -145,10 +147,10 @@ impl Planner<'_> {
             || taken.any(|other| other.volume_object() == volume || other.object() == part.object())
     }
 
-    /// A part that shall be deleted.
+    /// A part that should be deleted.
     pub(super) fn garbage_snapshot(
         &mut self,
-        wanted: &WantedStorage,
+        wanted: &DesiredStorage,
         object: StorageObject,
         fault: Option<&str>,
     ) {
@@ -162,14 +164,14 @@ impl Planner<'_> {
             return;
         }
         let Some(seen) = self.facts.pools.get(&object.pool) else { return };
-        let unread = seen.inventory.is_none().then_some("is not read yet");
+        let unread = seen.inventory.is_none().then_some("not scanned yet");
         let (state, reason) = if let Some(reason) = fault.or(unread) {
             // It may exist, and must not be missing from the report.
             (SnapshotState::Failed, format!("pool {}: {reason}", object.pool))
         } else if self.snapshot(&object.pool, id).is_some() {
             return self.begin(&object, StorageWork::Delete);
         } else if self.facts.running.contains_key(&object) || seen.is_stale {
-            (SnapshotState::Creating, "is being cancelled".to_owned())
+            (SnapshotState::Creating, "cancelling".to_owned())
         } else {
             return;
         };
@@ -192,8 +194,8 @@ impl Planner<'_> {
             }
             let running = self.facts.running.get(&object).map(|running| &running.work);
             let reason = match (running, self.facts.failures.get(&object)) {
-                (Some(StorageWork::Delete), _) => "is being removed".to_owned(),
-                (_, Some(failure)) => format!("cannot be removed: {}", failure.reason),
+                (Some(StorageWork::Delete), _) => "deleting".to_owned(),
+                (_, Some(failure)) => format!("deletion failed: {}", failure.reason),
                 _ => String::new(),
             };
             self.plan.snapshots.push(ObservedSnapshot {

@@ -1,4 +1,4 @@
-//! The rules, as a table, over pools that exist only here.
+//! Table-driven tests of the storage rules, with in-memory pools.
 
 mod shared;
 mod snapshots;
@@ -60,8 +60,8 @@ fn garbage_image(n: u8) -> Garbage {
     Garbage { pool: "main".into(), image_digest, ..Garbage::default() }
 }
 
-fn want(volumes: Vec<WantedVolume>) -> WantedStorage {
-    WantedStorage { volumes, ..WantedStorage::default() }
+fn want(volumes: Vec<WantedVolume>) -> DesiredStorage {
+    DesiredStorage { volumes, ..DesiredStorage::default() }
 }
 
 /// One pool, `main`, and the work on it.
@@ -118,7 +118,7 @@ impl World {
         self
     }
 
-    fn plan(&self, wanted: impl Into<Option<WantedStorage>>) -> Plan {
+    fn plan(&self, wanted: impl Into<Option<DesiredStorage>>) -> Plan {
         let wanted = wanted.into();
         plan(Facts {
             wanted: wanted.as_ref(),
@@ -183,12 +183,12 @@ fn volumes_are_created_as_the_controller_wants() {
             "",
         ),
         (
-            "is being made",
+            "creating the volume",
             World::with(&[], &[7]).running(volume_object(1), clone_work, 0, 0),
             from_image(1, 7),
             None,
             Creating,
-            "is being made",
+            "creating the volume",
         ),
         (
             "of a volume elsewhere",
@@ -196,7 +196,7 @@ fn volumes_are_created_as_the_controller_wants() {
             copied(1),
             Some(copy_work.clone()),
             Creating,
-            "is to be copied from 10.0.0.1:7401",
+            "copy from 10.0.0.1:7401 is queued",
         ),
         (
             "is coming",
@@ -221,7 +221,7 @@ fn volumes_are_created_as_the_controller_wants() {
             blank(1),
             None,
             Creating,
-            "is being removed first",
+            "deleting the previous volume first",
         ),
         (
             "failed once, not yet again",
@@ -229,7 +229,7 @@ fn volumes_are_created_as_the_controller_wants() {
             blank(1),
             None,
             Creating,
-            "tries again after: why",
+            "retrying after: why",
         ),
         (
             "failed often, once more",
@@ -245,7 +245,7 @@ fn volumes_are_created_as_the_controller_wants() {
             WantedVolume { pool: "other".into(), ..blank(1) },
             None,
             Failed,
-            "pool \"other\" is not on this node, which has main",
+            "pool \"other\" is not on this node; available pools: main",
         ),
         (
             "in a pool that fails",
@@ -280,7 +280,8 @@ fn volumes_are_created_as_the_controller_wants() {
     }
 }
 
-/// However many volumes wait for an image, it is copied once, from any of the agents that they name.
+/// However many volumes wait for an image, it is copied once, from any of the agents that they
+/// name.
 #[test]
 fn an_image_is_copied_once() {
     let mut second = from_image(2, 7);
@@ -300,7 +301,7 @@ fn an_image_is_copied_once() {
     let tried = World::with(&[], &[]).failed(image_object(7), 1, NOW + 500);
     let plan = tried.plan(wanted);
     assert_eq!(plan.begin, [(image_object(8), fetch())]);
-    assert_eq!(plan.volumes[0].state_reason, "tries again after: why");
+    assert_eq!(plan.volumes[0].state_reason, "retrying after: why");
     assert_eq!(plan.wake_ms, Some(NOW + 500));
 }
 
@@ -308,7 +309,7 @@ fn an_image_is_copied_once() {
 fn only_garbage_is_deleted_and_nothing_that_is_needed() {
     let world = || World::with(&[1, 2], &[7, 8]);
     let all = vec![garbage_volume(1), garbage_image(7), garbage_volume(9), garbage_image(9)];
-    let plan = world().plan(WantedStorage { garbage: all.clone(), ..want(vec![]) });
+    let plan = world().plan(DesiredStorage { garbage: all.clone(), ..want(vec![]) });
     assert_eq!(
         plan.begin,
         [(volume_object(1), StorageWork::Delete), (image_object(7), StorageWork::Delete)]
@@ -316,22 +317,23 @@ fn only_garbage_is_deleted_and_nothing_that_is_needed() {
     assert_eq!(plan.volumes.len(), 2, "it is there until it is gone");
 
     // Wanted after all, or an assigned domain's: stays.
-    let wanted = WantedStorage { garbage: all.clone(), ..want(vec![blank(1)]) };
+    let wanted = DesiredStorage { garbage: all.clone(), ..want(vec![blank(1)]) };
     assert_eq!(world().plan(wanted).begin, [(image_object(7), StorageWork::Delete)]);
     let used = [(uid(1), VolumeUser::default())].into();
-    let wanted = WantedStorage { garbage: all.clone(), used, ..want(vec![]) };
+    let wanted = DesiredStorage { garbage: all.clone(), used, ..want(vec![]) };
     assert_eq!(world().plan(wanted).begin, [(image_object(7), StorageWork::Delete)]);
     // A volume is still to be made of it.
-    let wanted = WantedStorage { garbage: all, ..want(vec![from_image(3, 7)]) };
+    let wanted = DesiredStorage { garbage: all, ..want(vec![from_image(3, 7)]) };
     let begin = world().plan(wanted).begin;
     assert!(!begin.contains(&(image_object(7), StorageWork::Delete)), "{begin:?}");
 
-    // An image goes from every pool, where none is named; one that cannot be read may still have it.
+    // An image goes from every pool, where none is named; one that cannot be read may still have
+    // it.
     let mut two = world();
     let other = World::with(&[], &[7]).pools.remove("main").unwrap();
     two.pools.insert("other".into(), other);
     let anywhere = Garbage { pool: String::new(), ..garbage_image(7) };
-    let wanted = WantedStorage { garbage: vec![anywhere], ..want(vec![]) };
+    let wanted = DesiredStorage { garbage: vec![anywhere], ..want(vec![]) };
     let there = StorageObject { pool: "other".into(), ..image_object(7) };
     let expected = [(image_object(7), StorageWork::Delete), (there, StorageWork::Delete)];
     assert_eq!(two.plan(wanted.clone()).begin, expected);
@@ -342,13 +344,13 @@ fn only_garbage_is_deleted_and_nothing_that_is_needed() {
 
     // One that is open is tried later.
     let open = world().failed(volume_object(1), 3, NOW + 2000);
-    let plan = open.plan(WantedStorage { garbage: vec![garbage_volume(1)], ..want(vec![]) });
+    let plan = open.plan(DesiredStorage { garbage: vec![garbage_volume(1)], ..want(vec![]) });
     assert_eq!((plan.begin, plan.wake_ms), (vec![], Some(NOW + 2000)));
-    assert_eq!(plan.volumes[0].state_reason, "cannot be removed: why");
+    assert_eq!(plan.volumes[0].state_reason, "deletion failed: why");
 }
 
-/// A copy keeps its source locked, so that it is cancelled when it is not wanted any more. Until it has
-/// ended the volume is reported, so that the controller keeps it as garbage.
+/// A copy keeps its source locked, so that it is cancelled when it is not wanted any more. Until it
+/// has ended the volume is reported, so that the controller keeps it as garbage.
 #[test]
 fn a_copy_that_is_not_wanted_is_cancelled() {
     let work = StorageWork::Copy { source: "10.0.0.1:7401".into(), bytes: MIB };
@@ -359,7 +361,7 @@ fn a_copy_that_is_not_wanted_is_cancelled() {
     for wanted in [vec![], vec![elsewhere], vec![never], vec![copied(2)]] {
         assert_eq!(coming.plan(want(wanted)).cancel, [volume_object(1)]);
     }
-    let garbage = WantedStorage { garbage: vec![garbage_volume(1)], ..want(vec![]) };
+    let garbage = DesiredStorage { garbage: vec![garbage_volume(1)], ..want(vec![]) };
     let plan = coming.plan(garbage);
     assert_eq!((plan.cancel.len(), first(&plan).1), (1, VolumeState::Creating));
     assert_eq!(plan.volumes.len(), 1);
@@ -371,7 +373,7 @@ fn what_lies_in_a_pool_that_cannot_be_read_is_still_reported() {
     for inventory in [true, false] {
         let world = World::with(&[1], &[7]).unreadable(inventory);
         let garbage = vec![garbage_volume(1), garbage_image(7)];
-        let plan = world.plan(WantedStorage { garbage, ..want(vec![]) });
+        let plan = world.plan(DesiredStorage { garbage, ..want(vec![]) });
         assert_eq!(plan.begin, []);
         let (_, state, reason) = first(&plan);
         assert_eq!(state, VolumeState::Failed);

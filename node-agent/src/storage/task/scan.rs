@@ -1,4 +1,4 @@
-//! Scans of pools: opening them, reading what they hold, and removing drafts that were left behind.
+//! Pool scans: opens pools, lists their contents and removes leftover drafts.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,13 +12,13 @@ use super::super::plan::{Inventory, ObjectId, StorageObject};
 use super::{JobEnd, StorageTask};
 use crate::error::{Error, blocking};
 
-/// How often a pool is scanned.
+/// Interval between scans of a pool.
 const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 /// The first pause after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A pool whose scan takes longer is reported as FAILED.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(60);
-/// So many scans in a row must fail before the pool is reported as FAILED: one may fail by chance.
+/// Consecutive failed scans before the pool is reported as FAILED; one failure may be transient.
 const FAILED_SCANS_MAX: u32 = 2;
 /// The pause after a clean-up that failed.
 const CLEAN_UP_RETRY_INTERVAL: Duration = Duration::from_secs(60);
@@ -35,7 +35,8 @@ pub(super) struct PoolScan {
     pub(super) failed: u32,
     /// The pool's usage at the last scan.
     pub(super) usage: Option<PoolUsage>,
-    /// Objects that jobs have changed since the running scan began, so that it may be outdated for them.
+    /// Objects that jobs have changed since the running scan began, so that it may be outdated for
+    /// them.
     pub(super) changed_meanwhile: BTreeSet<StorageObject>,
     /// When drafts that were left behind are to be removed, if there may be any.
     pub(super) clean_up_due: Option<Instant>,
@@ -59,7 +60,7 @@ impl PoolScan {
 }
 
 impl StorageTask {
-    /// Begins the scans that are due, and answers when the next one is.
+    /// Begins the scans that are due, and returns when the next one is.
     pub(super) fn scan_due(&mut self, now: Instant) -> Instant {
         let mut wake = now + SCAN_INTERVAL;
         for (id, scan) in &mut self.scans {
@@ -69,7 +70,7 @@ impl StorageTask {
                     wake = wake.min(deadline);
                 } else if let Some(status) = self.statuses.get_mut(id) {
                     status.fault = Some(format!(
-                        "it has not answered for {} s; check the node's disks",
+                        "the pool has not responded for {} s; check the node's disks",
                         SCAN_TIMEOUT.as_secs()
                     ));
                 }
@@ -137,7 +138,7 @@ impl StorageTask {
         }
     }
 
-    /// Begins the clean-ups that are due, and answers when the next one is.
+    /// Begins the clean-ups that are due, and returns when the next one is.
     pub(super) fn clean_up_due(&mut self, now: Instant) -> Option<Instant> {
         let mut wake = None;
         for (id, scan) in &mut self.scans {
@@ -162,13 +163,14 @@ impl StorageTask {
         let Some(scan) = self.scans.get_mut(pool) else { return };
         scan.is_cleaning_up = false;
         if let Err(error) = result {
-            tracing::warn!(pool, %error, "drafts that were left in the pool cannot be removed");
+            tracing::warn!(pool, %error, "cannot remove incomplete data from the pool");
             scan.clean_up_due.get_or_insert_with(|| Instant::now() + CLEAN_UP_RETRY_INTERVAL);
         }
     }
 }
 
-/// The inventory after a scan. For objects that jobs have changed since the scan began, `before` is right.
+/// The inventory after a scan. For objects that jobs have changed since the scan began, `before` is
+/// right.
 fn merge(
     before: Inventory,
     contents: Contents,
@@ -177,7 +179,7 @@ fn merge(
     let mut found = Inventory::default();
     for info in contents.volumes {
         if !is_changed(ObjectId::Volume(info.id)) {
-            // LVM does not know what an inactive volume takes: then what it took before.
+            // LVM reports no allocation for inactive volumes, so keep the last known value.
             let known = before.volumes.get(&info.id).and_then(|known| known.allocated_bytes);
             let allocated_bytes = info.allocated_bytes.or(known);
             found.volumes.insert(info.id, VolumeInfo { allocated_bytes, ..info });
@@ -211,7 +213,7 @@ fn open_and_scan(pool: &NodePool) -> Result<(Contents, PoolUsage), Error> {
         if let Some(uid) = opened.shared_uid() {
             pool.shared_record.verify(&pool.id, uid)?;
         }
-        // There is one scan of a pool at a time, so that nobody else has opened it meanwhile.
+        // Scans of a pool are serialised, so it cannot have been opened concurrently.
         let _ = pool.opened.set(opened);
     }
     Ok(pool.pool()?.scan()?)
@@ -220,7 +222,7 @@ fn open_and_scan(pool: &NodePool) -> Result<(Contents, PoolUsage), Error> {
 /// Removes the drafts that a crash or a failure has left in a pool. Blocks.
 fn clean_up(pool: &NodePool) -> Result<(), Error> {
     for leftover in pool.pool()?.clean_up()? {
-        tracing::info!(pool = pool.id, leftover, "removed a draft that was left in the pool");
+        tracing::info!(pool = pool.id, leftover, "removed incomplete data from the pool");
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Taking snapshots: one job for all parts of a snapshot, which may lie in several pools.
+//! Snapshot jobs. One job takes all parts of a snapshot, which may span several pools.
 
 use std::sync::Arc;
 
@@ -56,8 +56,8 @@ impl StorageTask {
                         self.quiesced.insert(info.id);
                     }
                     self.failures.remove(&part.object());
-                    // A new snapshot shares all blocks with its volume; LVM does not know the size of an
-                    // inactive one.
+                    // A new snapshot shares all blocks with its volume; LVM does not know the size
+                    // of an inactive one.
                     let volume = self.statuses.get(&part.pool).and_then(|status| {
                         status.inventory.as_ref()?.volumes.get(&part.volume)?.allocated_bytes
                     });

@@ -1,4 +1,4 @@
-//! Snapshots are taken together, and what is made of them.
+//! Tests of multi-volume snapshots and of volumes cloned from them.
 
 use drover_proto::agent::v1::{ObservedSnapshot, VolumeSource, WantedSnapshot, WantedSnapshotPart};
 use drover_proto::v1::SnapshotState;
@@ -38,7 +38,7 @@ impl Node {
         snapshots: Vec<WantedSnapshot>,
         garbage: Vec<Garbage>,
     ) {
-        let wanted = WantedStorage { volumes, snapshots, garbage, ..WantedStorage::default() };
+        let wanted = DesiredStorage { volumes, snapshots, garbage, ..DesiredStorage::default() };
         self.handle.desire(wanted).await.unwrap();
     }
 
@@ -114,8 +114,8 @@ async fn a_snapshot_is_taken_and_content_is_replaced_from_it() {
     assert_eq!((there.snapshots.len(), there.volumes.len()), (0, 2));
 }
 
-/// A part that is lost is reported, and not replaced. Parts that a crash has left are deleted, and the
-/// snapshot is taken anew.
+/// A part that is lost is reported, and not replaced. Parts that a crash has left are deleted, and
+/// the snapshot is taken again.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_part_is_failed_and_a_half_snapshot_is_taken_anew() {
     let node = with_snapshot().await;
@@ -127,7 +127,7 @@ async fn a_lost_part_is_failed_and_a_half_snapshot_is_taken_anew() {
         states == [SnapshotState::Ready, SnapshotState::Failed]
     };
     node.until("one that is lost", lost).await;
-    assert_eq!(node.handle.view().snapshots[1].state_reason, "is not there any more");
+    assert_eq!(node.handle.view().snapshots[1].state_reason, "the snapshot's data is missing");
 
     (1..=2).for_each(|n| node.write(n, 3));
     node.want_all(vec![blank(1), blank(2)], vec![snapshot()], vec![]).await;
@@ -139,8 +139,8 @@ async fn a_lost_part_is_failed_and_a_half_snapshot_is_taken_anew() {
     }
 }
 
-/// When the guest can be neither frozen nor paused the snapshot is FAILED with the reason, and nothing is
-/// left of it.
+/// When the guest can be neither frozen nor paused the snapshot is FAILED with the reason, and
+/// nothing is left of it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_that_cannot_be_taken_is_failed_once() {
     let node = node().await;
@@ -148,7 +148,7 @@ async fn a_snapshot_that_cannot_be_taken_is_failed_once() {
     node.until_ready(1).await;
     node.until_ready(2).await;
     // A VMM that says nothing.
-    let files = places(&node.dir).domain(DOMAIN);
+    let files = dirs(&node.dir).domain(DOMAIN);
     std::fs::create_dir_all(files.lock.parent().unwrap()).unwrap();
     let vmm = std::fs::File::create(&files.lock).unwrap();
     rustix::fs::flock(&vmm, rustix::fs::FlockOperation::LockExclusive).unwrap();
@@ -156,7 +156,7 @@ async fn a_snapshot_that_cannot_be_taken_is_failed_once() {
     let view = node.until("FAILED", |view| are(view, SnapshotState::Failed)).await;
     assert!(!view.snapshots[0].state_reason.is_empty());
     drop(vmm);
-    // The same again asks for nothing new; asked for anew, it is taken.
+    // The same again asks for nothing new; asked for again, it is taken.
     node.want_all(vec![blank(1), blank(2)], vec![snapshot()], vec![]).await;
     assert!(are(&node.handle.view(), SnapshotState::Failed));
     let there = node.pool().list().unwrap();
@@ -171,6 +171,6 @@ async fn a_snapshot_of_a_missing_volume_fails() {
     let node = node().await;
     node.want_all(vec![blank(1)], vec![snapshot()], vec![]).await;
     let view = node.until("FAILED", |view| are(view, SnapshotState::Failed)).await;
-    assert!(view.snapshots[0].state_reason.contains("is not there"));
+    assert!(view.snapshots[0].state_reason.contains("does not exist"));
     assert_eq!(node.pool().list().unwrap().snapshots, []);
 }

@@ -28,24 +28,24 @@ fn states(plan: &Plan) -> Vec<(String, VolumeState)> {
 #[test]
 fn a_node_reports_only_what_the_controller_has_named() {
     let world = shared(&[1, 2, 3], false);
-    let wanted = WantedStorage {
+    let wanted = DesiredStorage {
         volumes: vec![there(1)],
         garbage: vec![garbage(3)],
-        ..WantedStorage::default()
+        ..DesiredStorage::default()
     };
     let plan = world.plan(wanted);
     assert_eq!(states(&plan), [(uid(1), VolumeState::Ready), (uid(3), VolumeState::Ready)]);
     assert_eq!(plan.begin, [(volume_object(3), StorageWork::Delete)]);
-    assert!(states(&world.plan(None::<WantedStorage>)).is_empty());
+    assert!(states(&world.plan(None::<DesiredStorage>)).is_empty());
 }
 
 /// Another node may have created or deleted a volume since the last scan.
 #[test]
 fn nothing_is_reported_as_missing_before_another_scan() {
-    let wanted = WantedStorage {
+    let wanted = DesiredStorage {
         volumes: vec![there(1)],
         garbage: vec![garbage(2)],
-        ..WantedStorage::default()
+        ..DesiredStorage::default()
     };
     let plan = shared(&[], true).plan(wanted.clone());
     assert_eq!(states(&plan), [(uid(1), VolumeState::Creating), (uid(2), VolumeState::Creating)]);
@@ -58,10 +58,10 @@ fn nothing_is_reported_as_missing_before_another_scan() {
 #[test]
 fn in_another_pool_nothing_is_created_or_deleted() {
     let own = |volume: WantedVolume| WantedVolume { shared_uid: String::new(), ..volume };
-    let wanted = WantedStorage {
+    let wanted = DesiredStorage {
         volumes: vec![own(there(1)), WantedVolume { create: true, ..own(there(3)) }],
         garbage: vec![garbage_volume(2)],
-        ..WantedStorage::default()
+        ..DesiredStorage::default()
     };
     let plan = shared(&[1, 2], false).plan(wanted);
     assert!(plan.begin.is_empty(), "{plan:?}");
@@ -71,12 +71,15 @@ fn in_another_pool_nothing_is_created_or_deleted() {
         (uid(2), VolumeState::Failed),
     ];
     assert_eq!(states(&plan), expected);
-    assert!(plan.volumes[0].state_reason.contains("and the node's own is meant"), "{plan:?}");
+    assert!(
+        plan.volumes[0].state_reason.contains("but the controller expects a local pool"),
+        "{plan:?}"
+    );
 
-    let wanted = WantedStorage {
+    let wanted = DesiredStorage {
         volumes: vec![there(1)],
         garbage: vec![garbage(2)],
-        ..WantedStorage::default()
+        ..DesiredStorage::default()
     };
     let plan = World::with(&[1, 2], &[]).plan(wanted);
     assert!(plan.begin.is_empty(), "{plan:?}");
@@ -89,7 +92,7 @@ fn an_object_that_is_named_anew_needs_another_scan() {
     assert!(!before.names_more(&before, "main"));
     assert!(want(vec![there(1), there(2)]).names_more(&before, "main"));
     assert!(!want(vec![there(1), there(2)]).names_more(&before, "other"));
-    let garbage = WantedStorage { garbage: vec![garbage(1)], ..WantedStorage::default() };
+    let garbage = DesiredStorage { garbage: vec![garbage(1)], ..DesiredStorage::default() };
     assert!(garbage.names_more(&before, "main"));
     assert!(!garbage.names_more(&garbage, "main"));
 }

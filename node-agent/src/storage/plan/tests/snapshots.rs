@@ -1,4 +1,4 @@
-//! The rules for snapshots, row by row.
+//! Table-driven tests of the snapshot rules.
 
 use drover_proto::agent::v1::WantedSnapshotPart;
 use drover_proto::v1::SnapshotState;
@@ -25,8 +25,8 @@ fn take() -> PlannedSnapshot {
     PlannedSnapshot { domain: uid(0xd0), parts: vec![part(1), part(2)] }
 }
 
-fn with(snapshot: WantedSnapshot) -> WantedStorage {
-    WantedStorage { snapshots: vec![snapshot], ..WantedStorage::default() }
+fn with(snapshot: WantedSnapshot) -> DesiredStorage {
+    DesiredStorage { snapshots: vec![snapshot], ..DesiredStorage::default() }
 }
 
 fn of_snapshot(n: u8, part: u8) -> WantedVolume {
@@ -68,12 +68,12 @@ impl World {
     }
 }
 
-/// What the row shows; which snapshots exist and are wanted; what is begun, whether it is taken, and
-/// what is reported of both parts.
+/// What the row shows; which snapshots exist and are wanted; what is begun, whether it is taken,
+/// and what is reported of both parts.
 type Row = (
     &'static str,
     World,
-    WantedStorage,
+    DesiredStorage,
     Vec<(StorageObject, StorageWork)>,
     bool,
     [(SnapshotState, &'static str); 2],
@@ -84,16 +84,16 @@ fn snapshots_are_taken_whole_or_not_at_all() {
     use SnapshotState::{Creating, Failed, Ready};
     let kept = || with(WantedSnapshot { create: false, ..snapshot() });
     let delete = |n| (part_object(n), StorageWork::Delete);
-    let taking = (Creating, "is being taken");
-    let lost = (Failed, "is not there any more");
+    let taking = (Creating, "taking the snapshot");
+    let lost = (Failed, "the snapshot's data is missing");
     let ready = (Ready, "");
     let mut coming = with(snapshot());
     coming.volumes = vec![blank(2)];
     let mut grows = with(snapshot());
     grows.volumes = vec![WantedVolume { size_bytes: 2 * MIB, ..blank(1) }];
     let grow = (volume_object(1), StorageWork::Grow { bytes: 2 * MIB });
-    let waits = |n: u8| format!("waits for volume {}", volume_id(n)).leak() as &'static str;
-    let gone = format!("volume {} is not there", volume_id(2)).leak() as &'static str;
+    let waits = |n: u8| format!("waiting for volume {}", volume_id(n)).leak() as &'static str;
+    let gone = format!("volume {} does not exist", volume_id(2)).leak() as &'static str;
     let mut nameless = snapshot();
     nameless.parts[1].uid = "x".into();
     let mut elsewhere = snapshot();
@@ -101,7 +101,7 @@ fn snapshots_are_taken_whole_or_not_at_all() {
     let rows: Vec<Row> = vec![
         ("none is there", World::parts(&[]), with(snapshot()), vec![], true, [taking; 2]),
         (
-            "is being taken",
+            "taking the snapshot",
             World::parts(&[])
                 .running(part_object(1), StorageWork::TakeSnapshot, 0, 0)
                 .running(part_object(2), StorageWork::TakeSnapshot, 0, 0)
@@ -121,7 +121,7 @@ fn snapshots_are_taken_whole_or_not_at_all() {
             with(snapshot()),
             vec![delete(2)],
             false,
-            [(Creating, "the parts that a crash has left are deleted first"); 2],
+            [(Creating, "deleting the partial snapshot left by a crash"); 2],
         ),
         (
             "and it is being removed",
@@ -129,7 +129,7 @@ fn snapshots_are_taken_whole_or_not_at_all() {
             with(snapshot()),
             vec![],
             false,
-            [(Creating, "is being removed first"); 2],
+            [(Creating, "deleting the previous snapshot first"); 2],
         ),
         (
             "could not be taken",
@@ -227,7 +227,7 @@ fn a_volume_is_in_one_snapshot_at_a_time() {
     wanted.snapshots.push(other);
     let plan = World::parts(&[]).plan(wanted);
     assert_eq!((plan.snapshots_to_take, plan.snapshots.len()), (vec![take()], 4));
-    let reason = format!("waits for volume {}", volume_id(1));
+    let reason = format!("waiting for volume {}", volume_id(1));
     assert_eq!(plan.snapshots[2].state_reason, reason);
     // Nor does one grow that is in one.
     let larger = WantedVolume { size_bytes: 2 * MIB, ..blank(1) };
@@ -257,7 +257,7 @@ fn a_volume_is_made_of_a_snapshot_in_its_pool() {
 #[test]
 fn only_parts_that_nobody_needs_are_removed() {
     let all = vec![garbage_part(1), garbage_part(2), garbage_part(9)];
-    let garbage = || WantedStorage { garbage: all.clone(), ..want(vec![]) };
+    let garbage = || DesiredStorage { garbage: all.clone(), ..want(vec![]) };
     let delete = |n| (part_object(n), StorageWork::Delete);
     let plan = World::parts(&[1, 2]).plan(garbage());
     assert_eq!(plan.begin, [delete(1), delete(2)]);
@@ -265,12 +265,12 @@ fn only_parts_that_nobody_needs_are_removed() {
     // Its volume is not in its way.
     assert_eq!(World::parts(&[1, 2]).without_volume(1).plan(garbage()).begin.len(), 2);
     // Nor does it keep its volume.
-    let volume = WantedStorage { garbage: vec![garbage_volume(1)], ..want(vec![]) };
+    let volume = DesiredStorage { garbage: vec![garbage_volume(1)], ..want(vec![]) };
     assert_eq!(World::parts(&[1]).plan(volume).begin, [(volume_object(1), StorageWork::Delete)]);
 
-    let wanted = WantedStorage { snapshots: vec![snapshot()], ..garbage() };
+    let wanted = DesiredStorage { snapshots: vec![snapshot()], ..garbage() };
     assert_eq!(World::parts(&[1, 2]).plan(wanted).begin, []);
-    let source = WantedStorage { volumes: vec![of_snapshot(5, 1)], ..garbage() };
+    let source = DesiredStorage { volumes: vec![of_snapshot(5, 1)], ..garbage() };
     let begin = World::parts(&[1, 2]).plan(source).begin;
     assert!(begin.contains(&delete(2)) && !begin.contains(&delete(1)), "{begin:?}");
 
@@ -285,7 +285,7 @@ fn only_parts_that_nobody_needs_are_removed() {
     }
     // One that is read.
     let plan = World::parts(&[1]).failed(part_object(1), 0, NOW + 2000).plan(garbage());
-    assert_eq!(plan.snapshots[0].state_reason, "cannot be removed: why");
+    assert_eq!(plan.snapshots[0].state_reason, "deletion failed: why");
 }
 
 #[test]

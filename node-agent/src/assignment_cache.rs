@@ -1,7 +1,7 @@
-//! What the controller has told this node of each domain last, on disk.
+//! An on-disk cache of each domain's latest assignment.
 //!
-//! The agent works without it. It is for controllers that have lost their data and were restored from an older
-//! backup: they ask the nodes what the domains on them are.
+//! Reconciliation does not depend on it. Controllers that were restored from an older backup use it
+//! to recover the specifications of the node's domains.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -9,18 +9,18 @@ use std::path::PathBuf;
 use drover_proto::agent::v1::Assignment;
 use prost::Message;
 
+use crate::desired::is_uid;
 use crate::error::Error;
-use crate::wanted::is_uid;
 
 /// The assignments, each in a file of its own, named after the domain's uid.
 #[derive(Debug, Default)]
-pub struct Told {
+pub struct AssignmentCache {
     dir: PathBuf,
     assignments: BTreeMap<String, Assignment>,
 }
 
-impl Told {
-    /// Reads what an earlier process has kept. A file that cannot be read is as good as none.
+impl AssignmentCache {
+    /// Loads the cache. Unreadable files are ignored.
     ///
     /// # Errors
     /// The directory cannot be made or read.
@@ -39,13 +39,13 @@ impl Told {
                 Some(assignment) if assignment.uid == uid => {
                     assignments.insert(uid, assignment);
                 }
-                _ => tracing::warn!(uid, "what the controller said of a domain cannot be read"),
+                _ => tracing::warn!(uid, "cannot read the domain's cached assignment"),
             }
         }
         Ok(Self { dir, assignments })
     }
 
-    /// What was said of a domain last.
+    /// A domain's latest assignment.
     pub fn of(&self, uid: &str) -> Option<&Assignment> {
         self.assignments.get(uid)
     }
@@ -57,8 +57,8 @@ impl Told {
         }
     }
 
-    /// Stores these and removes all others but the `unassigned` ones; writes only what has changed. A full disk
-    /// costs no domain anything.
+    /// Stores these and removes all others but the `unassigned` ones; writes only what has changed.
+    /// A full disk costs no domain anything.
     pub fn keep(&mut self, now: &[Assignment], unassigned: &BTreeSet<String>) {
         let now: BTreeMap<&str, &Assignment> =
             now.iter().filter(|a| is_uid(&a.uid)).map(|a| (a.uid.as_str(), a)).collect();
@@ -86,7 +86,7 @@ impl Told {
     fn note(&self, uid: &str, result: std::io::Result<()>) {
         if let Err(err) = result {
             let dir = self.dir.display();
-            tracing::warn!(uid, %dir, %err, "what the controller said of a domain is not kept");
+            tracing::warn!(uid, %dir, %err, "cannot update the domain's cached assignment");
         }
     }
 }
@@ -103,14 +103,14 @@ mod tests {
     #[test]
     fn the_last_word_on_each_domain_is_there_after_a_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let mut told = Told::open(dir.path().join("told")).unwrap();
-        told.keep(&[assignment(1, 1), assignment(2, 1)], &BTreeSet::new());
-        told.keep(&[assignment(2, 5), assignment(3, 1)], &BTreeSet::new());
+        let mut cache = AssignmentCache::open(dir.path().join("told")).unwrap();
+        cache.keep(&[assignment(1, 1), assignment(2, 1)], &BTreeSet::new());
+        cache.keep(&[assignment(2, 5), assignment(3, 1)], &BTreeSet::new());
         std::fs::write(dir.path().join("told").join(assignment(4, 1).uid), b"\xff").unwrap();
-        let told = Told::open(dir.path().join("told")).unwrap();
-        assert_eq!(told.of(&assignment(1, 0).uid), None);
-        assert_eq!(told.of(&assignment(2, 0).uid), Some(&assignment(2, 5)));
-        assert_eq!(told.of(&assignment(3, 0).uid), Some(&assignment(3, 1)));
-        assert_eq!(told.of(&assignment(4, 0).uid), None);
+        let cache = AssignmentCache::open(dir.path().join("told")).unwrap();
+        assert_eq!(cache.of(&assignment(1, 0).uid), None);
+        assert_eq!(cache.of(&assignment(2, 0).uid), Some(&assignment(2, 5)));
+        assert_eq!(cache.of(&assignment(3, 0).uid), Some(&assignment(3, 1)));
+        assert_eq!(cache.of(&assignment(4, 0).uid), None);
     }
 }

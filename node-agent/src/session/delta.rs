@@ -1,5 +1,5 @@
-//! What a session's messages leave out because it is as before: both sides take changes, see `only_changes` and
-//! `parts` in the protocol. The node itself sees full pictures alone.
+//! Delta encoding of session messages (`only_changes` and `parts` in the protocol). The rest of the
+//! agent sees only full state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,14 +7,14 @@ use drover_proto::agent::v1::{
     Desired, DesiredPart, ObservedDomain, ObservedImage, ObservedSnapshot, ObservedVolume, Report,
 };
 
-/// All that a session's controller wants, part by part.
+/// The full desired state, assembled from the parts received in this session.
 #[derive(Debug, Default)]
-pub(super) struct Wants {
+pub(super) struct DesiredState {
     parts: BTreeMap<String, DesiredPart>,
 }
 
-impl Wants {
-    /// Takes in what has changed. Returns everything that is wanted now.
+impl DesiredState {
+    /// Applies a delta and returns the full desired state.
     pub(super) fn take(&mut self, mut desired: Desired) -> Desired {
         for part in std::mem::take(&mut desired.parts) {
             let DesiredPart { key, domains, volumes, garbage, snapshots } = &part;
@@ -37,9 +37,9 @@ impl Wants {
     }
 }
 
-/// What a session's reports have said so far.
+/// The state reported so far in this session.
 #[derive(Debug, Default)]
-pub(super) struct Said {
+pub(super) struct LastReport {
     has_reported: bool,
     domains: BTreeMap<String, ObservedDomain>,
     volumes: BTreeMap<String, ObservedVolume>,
@@ -47,9 +47,9 @@ pub(super) struct Said {
     images: Vec<ObservedImage>,
 }
 
-impl Said {
-    /// Takes out of a full report what the ones before have said. What has other figures alone, such as the use of
-    /// its CPU, stays in it only `with_figures`.
+impl LastReport {
+    /// Reduces a full report to a delta. Entries that differ only in statistics, such as CPU usage,
+    /// are included only if `with_figures` is set.
     pub(super) fn shorten(&mut self, mut report: Report, with_figures: bool) -> Report {
         let mut gone = Vec::new();
         let ignores = !with_figures;
@@ -79,8 +79,8 @@ impl Said {
     }
 }
 
-/// Leaves in `now` what is not `held` like that, holds it, and adds to `gone` what is no more. `ignore` gives an
-/// entry what shall not count of the one that is held.
+/// Keeps in `now` the entries that differ from `held`, updates `held`, and adds removed keys to
+/// `gone`. `ignore` copies the fields that should not be compared from the held entry.
 fn keep_new<T: Clone + PartialEq>(
     held: &mut BTreeMap<String, T>,
     now: &mut Vec<T>,
@@ -118,9 +118,9 @@ mod tests {
 
     #[test]
     fn a_report_says_what_is_new() {
-        let mut said = Said::default();
+        let mut last = LastReport::default();
         let mut says = |domains: Vec<ObservedDomain>, with_figures| {
-            let report = said.shorten(Report { domains, ..Report::default() }, with_figures);
+            let report = last.shorten(Report { domains, ..Report::default() }, with_figures);
             let uids: Vec<String> = report.domains.iter().map(|d| d.uid.clone()).collect();
             (report.only_changes, uids.join(" "), report.gone.join(" "))
         };
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn parts_replace_each_other() {
-        let mut wants = Wants::default();
+        let mut state = DesiredState::default();
         let part = |key: &str, names: &[&str]| DesiredPart {
             key: key.into(),
             domains: names
@@ -148,7 +148,7 @@ mod tests {
             ..DesiredPart::default()
         };
         let mut take = |parts| {
-            let desired = wants.take(Desired { parts, ..Desired::default() });
+            let desired = state.take(Desired { parts, ..Desired::default() });
             assert_eq!(desired.domains.len(), desired.volumes.len());
             let uids: Vec<String> = desired.domains.into_iter().map(|a| a.uid).collect();
             uids.join(" ")

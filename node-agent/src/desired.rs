@@ -1,32 +1,32 @@
-//! What the controller wants of one domain on this node: an `Assignment`, checked and parsed.
+//! The desired state of one domain on this node: a parsed and validated `Assignment`.
 
 use std::time::Duration;
 
-use drover_hv::migration::FeatureWord;
 use drover_proto::agent::v1 as pb;
 use drover_proto::v1::{
     CpuFeatureWord, DiskLimits, DomainSpec, MigrationLimits, PowerState, RestartPolicy,
 };
 use drover_types::{GRACE_MAX, SERIAL_BYTES_MAX};
+use drover_vmm_api::cpu::FeatureWord;
 
-/// What the controller wants of one domain.
+/// The desired state of one domain.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub enum Wanted {
+pub enum DesiredDomain {
     /// No `Desired` has come since the agent's process started: nothing is changed.
     #[default]
     Unknown,
     /// It is not listed: all that is left of it is removed.
     Absent,
-    /// It is listed with an assignment that this agent does not understand, for this reason: nothing
-    /// is changed.
-    Unclear(String),
+    /// It is listed with an assignment that this agent does not understand, for this reason:
+    /// nothing is changed.
+    Invalid(String),
     /// It is listed.
-    Assigned(Box<Assigned>),
+    Assigned(Box<DomainAssignment>),
 }
 
-/// What the node is to do for a domain.
+/// A validated assignment.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Assigned {
+pub struct DomainAssignment {
     /// `domains/{id}`.
     pub name: String,
     /// The epoch to run under.
@@ -82,7 +82,7 @@ pub struct Disk {
     pub slot: Option<u8>,
     /// It keeps the domain's UEFI variables, and the guest sees no disk.
     pub uefi_variables: bool,
-    /// Its name in a guest of Xen; empty for the one that goes with its slot.
+    /// Its name in a Xen guest; empty for the one that goes with its slot.
     pub xen_device: String,
 }
 
@@ -100,7 +100,7 @@ pub enum Role {
     },
 }
 
-/// Whether a domain shall run.
+/// Whether a domain should run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Power {
     /// It runs.
@@ -111,16 +111,16 @@ pub enum Power {
     Stopped,
 }
 
-/// What the owner of a domain is to do.
+/// The instructions for the node that owns a domain.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Owner {
-    /// Whether it shall run.
+    /// Whether it should run.
     pub power: Power,
-    /// How long the guest may take after the power button.
+    /// The grace period after the power button.
     pub grace: Duration,
     /// The operator's count of starts.
     pub start_generation: u64,
-    /// The guest's next reboot ends its VMM: the controller starts it anew.
+    /// The guest's next reboot ends its VMM: the controller starts it again.
     pub end_at_reboot: bool,
     /// The migration to another node.
     pub outgoing: Option<Outgoing>,
@@ -131,7 +131,7 @@ pub struct Owner {
 pub struct Outgoing {
     /// The operation's UUID.
     pub migration_id: String,
-    /// Where the destination listens, host:port.
+    /// The destination's address, as host:port.
     pub address: String,
     /// The secret by which the destination knows the source.
     pub token: String,
@@ -139,8 +139,17 @@ pub struct Outgoing {
     pub to_epoch: u64,
     /// Bounds.
     pub limits: Option<MigrationLimits>,
-    /// The migration shall be cancelled, unless the guest has been handed over.
+    /// The migration should be cancelled, unless the guest has been handed over.
     pub cancel: bool,
+}
+
+/// The name in messages of the assigned disk at `position`. Disks are numbered from 0, as in
+/// `vpsctl --disk`, and keep their numbers while a rescue disk precedes them.
+pub(crate) fn disk_name(position: usize, rescue: bool) -> String {
+    match position.checked_sub(usize::from(rescue)) {
+        Some(index) => format!("disk {index}"),
+        None => "the rescue disk".to_owned(),
+    }
 }
 
 /// Whether `uid` is a UUID as it is written, and so safe as the name of a directory.
@@ -149,13 +158,13 @@ pub fn is_uid(uid: &str) -> bool {
 }
 
 impl Owner {
-    /// It shall run.
+    /// It should run.
     pub fn runs(&self) -> bool {
         self.power == Power::Running
     }
 }
 
-impl Assigned {
+impl DomainAssignment {
     /// Firmware may boot the domain. A rescue disk and a kernel of the node are always booted
     /// directly.
     pub fn may_boot_by_firmware(&self) -> bool {
@@ -170,24 +179,24 @@ impl Assigned {
     }
 }
 
-impl Wanted {
-    /// Parses an assignment; one that makes no sense becomes [`Wanted::Unclear`].
+impl DesiredDomain {
+    /// Parses an assignment; one that makes no sense becomes [`DesiredDomain::Invalid`].
     pub fn from_assignment(assignment: pb::Assignment) -> Self {
         match parse(assignment) {
             Ok(assigned) => Self::Assigned(Box::new(assigned)),
-            Err(reason) => Self::Unclear(reason),
+            Err(reason) => Self::Invalid(reason),
         }
     }
 
     /// The assignment, if there is one.
-    pub fn assigned(&self) -> Option<&Assigned> {
+    pub fn assigned(&self) -> Option<&DomainAssignment> {
         match self {
             Self::Assigned(assigned) => Some(assigned),
             _ => None,
         }
     }
 
-    /// What the owner is to do, if the node owns the domain.
+    /// The owner's instructions, if this node owns the domain.
     pub fn owner(&self) -> Option<&Owner> {
         match self.assigned().map(|assigned| &assigned.role) {
             Some(Role::Owner(owner)) => Some(owner),
@@ -195,13 +204,13 @@ impl Wanted {
         }
     }
 
-    /// Whether the guest shall end: the domain is not listed, or to be stopped.
+    /// Whether the guest should end: the domain is not listed, or to be stopped.
     pub fn wants_end(&self) -> bool {
         *self == Self::Absent || self.owner().is_some_and(|owner| owner.power == Power::Stopped)
     }
 }
 
-fn parse(assignment: pb::Assignment) -> Result<Assigned, String> {
+fn parse(assignment: pb::Assignment) -> Result<DomainAssignment, String> {
     let pb::Assignment { uid, name, epoch, spec, role, outgoing, disks, seed_slot, .. } =
         assignment;
     let cpu = assignment.cpu.map(|cpu| cpu.words.into_iter().map(feature_word).collect());
@@ -219,7 +228,9 @@ fn parse(assignment: pb::Assignment) -> Result<Assigned, String> {
                 PowerState::Saved => Power::Saved,
                 PowerState::Stopped => Power::Stopped,
                 PowerState::Unspecified => {
-                    return Err("the assignment's power is none of RUNNING, SAVED, STOPPED".into());
+                    return Err(
+                        "the assignment's power state must be RUNNING, SAVED or STOPPED".into()
+                    );
                 }
             },
             grace: duration(owner.grace_period).min(GRACE_MAX),
@@ -244,12 +255,12 @@ fn parse(assignment: pb::Assignment) -> Result<Assigned, String> {
             Role::Incoming { migration_id: incoming.migration_id, token: incoming.token }
         }
     };
-    // The spec says what disks the domain has, `disks` which volumes the controller chose for them.
+    // The spec lists the domain's disks; `disks` lists the volumes chosen for them.
     if disks.len() != spec.disks.len() + usize::from(rescue) {
         return Err(format!(
-            "the assignment has {} disks{}, and its spec {}",
+            "the assignment has {} disks{}, but its spec has {}",
             disks.len(),
-            if rescue { ", the rescue disk among them" } else { "" },
+            if rescue { " including the rescue disk" } else { "" },
             spec.disks.len()
         ));
     }
@@ -261,7 +272,7 @@ fn parse(assignment: pb::Assignment) -> Result<Assigned, String> {
     let generation_id = Some(generation_id).filter(|id| !id.is_empty());
     let memory = memory.map(|memory| parse_disk("memory", memory)).transpose()?;
     let seed_slot = parse_slot("seed_slot", seed_slot)?;
-    Ok(Assigned {
+    Ok(DomainAssignment {
         name,
         epoch,
         spec,
@@ -286,7 +297,7 @@ fn feature_word(word: CpuFeatureWord) -> FeatureWord {
 fn parse_disk(field: &str, disk: pb::AssignedDisk) -> Result<Disk, String> {
     if !is_uid(&disk.volume_uid) {
         return Err(format!(
-            "the assignment's {field}.volume_uid: {:?} is no UUID",
+            "the assignment's {field}.volume_uid: {:?} is not a UUID",
             disk.volume_uid
         ));
     }
@@ -311,7 +322,7 @@ fn parse_slot(field: &str, slot: u32) -> Result<Option<u8>, String> {
     match u8::try_from(slot) {
         Ok(0) => Ok(None),
         Ok(slot) => Ok(Some(slot)),
-        Err(_) => Err(format!("the assignment's {field}: {slot} is no PCI slot")),
+        Err(_) => Err(format!("the assignment's {field}: {slot} is not a valid PCI slot")),
     }
 }
 
@@ -346,7 +357,7 @@ mod tests {
             role: Some(pb::assignment::Role::Owner(pb::Owner { power: 1, ..Default::default() })),
             ..Default::default()
         };
-        assert!(Wanted::from_assignment(good.clone()).owner().is_some_and(Owner::runs));
+        assert!(DesiredDomain::from_assignment(good.clone()).owner().is_some_and(Owner::runs));
         let cases = [
             (pb::Assignment { epoch: 0, ..good.clone() }, "epoch"),
             (pb::Assignment { spec: None, ..good.clone() }, "spec"),
@@ -371,11 +382,11 @@ mod tests {
             ),
             (
                 pb::Assignment { disks: vec![pb::AssignedDisk::default()], ..good.clone() },
-                "1 disks, and its spec 0",
+                "1 disks, but its spec has 0",
             ),
             (
                 pb::Assignment { rescue: true, ..good.clone() },
-                "0 disks, the rescue disk among them, and its spec 0",
+                "0 disks including the rescue disk, but its spec has 0",
             ),
             (
                 pb::Assignment {
@@ -393,8 +404,8 @@ mod tests {
             ),
         ];
         for (assignment, word) in cases {
-            match Wanted::from_assignment(assignment) {
-                Wanted::Unclear(reason) => assert!(reason.contains(word), "{reason}"),
+            match DesiredDomain::from_assignment(assignment) {
+                DesiredDomain::Invalid(reason) => assert!(reason.contains(word), "{reason}"),
                 other => panic!("{word}: {other:?}"),
             }
         }

@@ -1,5 +1,4 @@
-//! Volumes that are read by other agents and copied from them: over connections that break, from agents
-//! that send wrong data, and through restarts.
+//! Tests of volume transfers between agents, with broken connections, corrupt data and restarts.
 
 use std::pin::Pin;
 use std::sync::atomic::AtomicUsize;
@@ -92,9 +91,9 @@ impl Node {
 async fn what_is_not_zeros_is_read_and_what_is_known_comes_without_data() {
     let node = source().await;
     let all = read(&node, vec![volume(1)]).await.unwrap();
-    let places: Vec<_> = all[1..].iter().map(|block| block.offset / MIB as u64).collect();
+    let dirs: Vec<_> = all[1..].iter().map(|block| block.offset / MIB as u64).collect();
     assert_eq!((all[0].size_bytes, all[0].data.len()), (8 * MIB as u64, 0));
-    assert_eq!(places, [0, 3, 4]);
+    assert_eq!(dirs, [0, 3, 4]);
     let mut whole = content();
     whole.resize(8 * MIB, 0);
     for block in &all[1..] {
@@ -134,8 +133,8 @@ async fn offsets_are_sent_while_only_zeros_are_read() {
     }
     assert_eq!(all.remove(0).size_bytes, 8 * MIB as u64);
     assert!(all.iter().all(|said| said.digest.is_empty() && said.data.is_empty()));
-    let places: Vec<_> = all.iter().map(|said| said.offset / MIB as u64).collect();
-    assert_eq!(places, [1, 2, 3, 4, 5, 6, 7, 8]);
+    let dirs: Vec<_> = all.iter().map(|said| said.offset / MIB as u64).collect();
+    assert_eq!(dirs, [1, 2, 3, 4, 5, 6, 7, 8]);
 }
 
 /// Likewise for an image.
@@ -229,8 +228,8 @@ async fn a_volume_is_copied_when_nobody_has_it_open() {
     assert!(node.has_the_content());
 }
 
-/// A proxy. Of the first `cuts` connections it passes on only so many bytes that the server sends; then
-/// they end, or hang.
+/// A proxy. Of the first `cuts` connections it passes on only so many bytes that the server sends;
+/// then they end, or hang.
 async fn proxy(to: SocketAddr, cuts: usize, bytes: usize, hangs: bool) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -276,7 +275,7 @@ async fn a_copy_that_breaks_off_is_begun_again() {
         let node = node().await;
         let address = proxy(source.address, 1, bytes, false).await;
         node.want(vec![copied(address)], vec![]).await;
-        let tried = format!("tries again after: {address}: ");
+        let tried = format!("retrying after: {address}: ");
         node.until_reason(&tried).await;
         assert_eq!(node.pool().list().unwrap().volumes, [], "after {bytes} bytes");
         node.until_ready(1).await;
@@ -307,8 +306,8 @@ async fn a_copy_that_is_not_wanted_any_more_unlocks_its_source() {
     }
 }
 
-/// When either agent dies in the middle of a copy, its draft is removed after the next start, and the
-/// volume is copied anew.
+/// When either agent dies in the middle of a copy, its draft is removed after the next start, and
+/// the volume is copied again.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_goes_on_after_either_agents_death() {
     let (source, node) = (source().await, node().await);
@@ -428,17 +427,13 @@ async fn wrong_data_from_another_agent_is_refused_and_nothing_is_left() {
     };
     let busy = || Err(Status::resource_exhausted("others first"));
     for (what, answers, words) in [
-        ("nothing", vec![], "sent nothing"),
-        (
-            "digest",
-            vec![first(), Ok(good(0)), Ok(flipped)],
-            "1048576: has another digest than announced",
-        ),
+        ("nothing", vec![], "empty response"),
+        ("digest", vec![first(), Ok(good(0)), Ok(flipped)], "1048576 does not match its digest"),
         ("no data", vec![first(), Ok(empty)], "has 0 bytes"),
         ("no digest", vec![first(), Ok(undigested)], "has no digest"),
         ("zeros behind it", vec![first(), zeros(8 * MIB + 1)], "has no digest"),
-        ("between", vec![first(), Ok(good(512))], "512: is not on this disk"),
-        ("beyond", vec![first(), Ok(good(8 * MIB))], "is not on this disk"),
+        ("between", vec![first(), Ok(good(512))], "512 is misaligned or outside the disk"),
+        ("beyond", vec![first(), Ok(good(8 * MIB))], "is misaligned or outside the disk"),
         ("backwards", vec![first(), Ok(good(MIB)), Ok(good(0))], "content between 2097152"),
         ("too large", vec![size(1 << 60)], "bytes: 1152921504606846976"),
         ("an error", vec![first(), Ok(good(0)), Err(Status::internal("disk"))], "disk"),

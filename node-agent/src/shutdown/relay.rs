@@ -1,4 +1,4 @@
-//! The agent's part: it carries the notice to the leading controller, and the answers back.
+//! Relays the shutdown notice from `drover-agent shutdown` to the leader, and the responses back.
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
 use super::{ANSWER, DONE, NOTICE, POLL};
-use crate::records::Places;
+use crate::records::AgentDirs;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY: Duration = Duration::from_secs(5);
@@ -21,19 +21,19 @@ const RETRY: Duration = Duration::from_secs(5);
 type Stamp = Option<SystemTime>;
 
 #[derive(Debug)]
-pub(crate) struct Messenger {
+pub(crate) struct ShutdownRelay {
     run_dir: PathBuf,
-    /// What a leader is done with, so that a thousand agents do not tell the next one again.
+    /// The notice that a leader has finished handling. It is not resent after a leader change.
     settled: Mutex<Option<Stamp>>,
 }
 
-impl Messenger {
-    pub(crate) fn new(places: &Places) -> Self {
-        Self { run_dir: places.run.clone(), settled: Mutex::default() }
+impl ShutdownRelay {
+    pub(crate) fn new(dirs: &AgentDirs) -> Self {
+        Self { run_dir: dirs.run.clone(), settled: Mutex::default() }
     }
 
     /// Runs for as long as a session lasts; `node` is `nodes/{id}`.
-    pub(crate) async fn keep_told(&self, node: &str, leader: Channel) -> Infallible {
+    pub(crate) async fn run(&self, node: &str, leader: Channel) -> Infallible {
         let (mut client, mut settled) =
             (ShutdownServiceClient::new(leader), self.settled.lock().await);
         let path = self.run_dir.join(NOTICE);
@@ -57,7 +57,7 @@ impl Messenger {
             let is_done = answer.get_ref().done;
             *settled = is_done.then_some(stamp);
             if stamp.is_some() {
-                // Without it the command goes on by itself.
+                // If this write fails, the command times out and stops the guests itself.
                 let _ = std::fs::write(self.run_dir.join(ANSWER), if is_done { DONE } else { "" });
             }
         }

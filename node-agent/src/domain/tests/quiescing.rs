@@ -1,5 +1,5 @@
-//! A guest that stands still goes on afterwards, whatever the agent inside it does and whichever
-//! process dies; and a silent agent holds nothing up.
+//! A quiesced guest always resumes, whatever its guest agent does and whichever process dies. An
+//! unresponsive guest agent blocks nothing.
 
 use super::*;
 
