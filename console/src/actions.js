@@ -6,7 +6,7 @@ import { Action, Ask, Field, html, notify } from "./widgets.js";
 
 const ID = {
   pattern: "[a-z0-9]([a-z0-9\\-]*[a-z0-9])?",
-  title: "Small letters, digits and dashes",
+  title: "Lowercase letters, digits and hyphens",
   autocapitalize: "off",
 };
 
@@ -83,7 +83,7 @@ export function CreateDomain() {
       <${Choice} label="Network" name="network" of="networks" />
     </div>
     <${Sizes} vcpus=${1} memory=${1024} disk=${10} />
-    <${Keys} label="SSH keys, one on each line" />
+    <${Keys} label="SSH keys, one per line" />
   <//>`;
 }
 
@@ -110,8 +110,8 @@ const Start = ({ domain }) => html`<${Action} class="primary" run=${() => run(`$
 function Stop({ domain, id }) {
   const stop = (form) => change(`${domain.name}:stop`, { force: Boolean(form.force) }).then(followInBackground);
   return html`<${Ask} label="Stop" title="Stop ${id}" confirm="Stop" run=${stop}>
-    <p>The guest is asked to shut down, and is powered off after a minute.</p>
-    <label class="check"><input type="checkbox" name="force" />Power off at once</label>
+    <p>The guest gets a shutdown signal. If it is still running after one minute, it is powered off.</p>
+    <label class="check"><input type="checkbox" name="force" />Power off immediately</label>
   <//>`;
 }
 
@@ -120,7 +120,7 @@ function Resize({ domain, id }) {
   const disk = number(disks?.[0].sizeBytes) / GIB;
   const resize = async (form) => notify(`${id}: ${(await run(`${domain.name}:resize`, sizesOf(form))).statusMessage}`);
   return html`<${Ask} label="Resize" title="Resize ${id}" confirm="Resize" run=${resize}>
-    <p>The disk grows at once, and never shrinks. vCPUs and memory change with the next restart.</p>
+    <p>The disk grows immediately and cannot be shrunk. vCPU and memory changes apply at the next restart.</p>
     <${Sizes}
       vcpus=${domain.nextVcpus ?? vcpus}
       memory=${(domain.nextMemoryBytes ?? memoryBytes) / MIB}
@@ -147,11 +147,11 @@ export function SnapshotActions({ domain, snapshot }) {
   async function restore() {
     await whileStopped(domain, () => run(`${snapshot.name}:restore`));
     if (!isAtRest(domain)) await run(`${domain.name}:start`);
-    notify(`${id} is restored.`);
+    notify(`${id} was restored.`);
   }
   return html`<span class="buttons">
     <${Ask} label="Restore" title="Restore ${id}" confirm="Restore" danger run=${restore}>
-      <p>All that was written since the snapshot is lost. A domain that runs is restarted.</p>
+      <p>All data written since the snapshot will be lost. A running domain will be restarted.</p>
     <//>
     <${Ask} label="Delete" title="Delete ${id}" confirm="Delete" danger run=${() => call("DELETE", snapshot.name)} />
   </span>`;
@@ -160,7 +160,7 @@ export function SnapshotActions({ domain, snapshot }) {
 function Migrate({ domain, id }) {
   const migrate = async () => (location.hash = `#/${(await change(`${domain.name}:migrate`)).name}`);
   return html`<${Ask} label="Migrate" title="Migrate ${id}" confirm="Migrate" run=${migrate}>
-    <p>It moves to the host that suits it best. A guest that runs keeps running.</p>
+    <p>The scheduler selects the destination node. A running domain is migrated live.</p>
   <//>`;
 }
 
@@ -169,7 +169,7 @@ function Password({ domain, id }) {
     const request = { user, password, allowRestart: Boolean(restart) || isAtRest(domain) };
     const { atNextBoot, operation } = await change(`${domain.name}:setGuestPassword`, request);
     if (operation) await finished({ name: operation });
-    notify(atNextBoot ? `The password works once ${id} has booted.` : "The password is set.");
+    notify(atNextBoot ? `The password takes effect once ${id} has booted.` : "The password is set.");
   }
   const restart = html`<label class="check">
     <input type="checkbox" name="restart" defaultChecked />Restart ${id} if it has no guest agent
@@ -183,16 +183,16 @@ function Password({ domain, id }) {
 
 function Rescue({ domain, id }) {
   const rescue = (form) => whileStopped(domain, () => run(`${domain.name}:rescue`, form));
-  return html`<${Ask} label="Rescue" title="Rescue ${id}" confirm="Restart in rescue" run=${rescue}>
-    <p>It restarts from this image. Its own disks stay as they are, and can be mounted there.</p>
+  return html`<${Ask} label="Rescue" title="Rescue ${id}" confirm="Restart in rescue mode" run=${rescue}>
+    <p>The domain restarts from this image. Its disks are unchanged and can be mounted in the rescue system.</p>
     <${Choice} label="Image" name="image" of="images" />
   <//>`;
 }
 
 function EndRescue({ domain, id }) {
   const end = () => whileStopped(domain, () => run(`${domain.name}:endRescue`)).then(() => run(`${domain.name}:start`));
-  return html`<${Ask} label="End rescue" title="End the rescue of ${id}" confirm="Restart" run=${end}>
-    <p>It restarts from its own disks.</p>
+  return html`<${Ask} label="End rescue" title="End rescue mode for ${id}" confirm="Restart" run=${end}>
+    <p>The domain restarts from its own disks.</p>
   <//>`;
 }
 
@@ -203,13 +203,13 @@ function Reinstall({ domain, id }) {
       run(`${domain.name}:reinstall`, { image, rootPassword, cloudInit: { sshAuthorizedKeys: keysOf(keys) } }),
     );
     await run(`${domain.name}:start`);
-    notify(`${id} is reinstalled.`);
+    notify(`${id} was reinstalled.`);
   }
   return html`<${Ask} label="Reinstall" title="Reinstall ${id}" confirm="Erase and reinstall" danger run=${reinstall}>
-    <p>Everything on its first disk is erased. Keep this page open until it runs again.</p>
+    <p>All data on the boot disk will be erased. Keep this page open until the domain is running again.</p>
     <${Choice} label="Image" name="image" of="images" first=${domain.spec.disks[0].image} />
-    <${Keys} label="New SSH keys (empty: the ones it has)" />
-    <label>New root password (empty: none)<input name="password" type="password" autocomplete="new-password" /></label>
+    <${Keys} label="New SSH keys (leave empty to keep the current keys)" />
+    <label>New root password (optional)<input name="password" type="password" autocomplete="new-password" /></label>
     <${Field} label="Type ${id} to confirm" pattern=${id} autocapitalize="off" />
   <//>`;
 }

@@ -35,7 +35,7 @@ export async function call(method, path, body) {
     response = await fetch(`/v1/${path}`, { method, headers, signal, body: body && JSON.stringify(body) });
     answer = await response.json();
   } catch {
-    throw Object.assign(new Error("The controller does not answer."), { status: 0 });
+    throw Object.assign(new Error("The controller is not responding."), { status: 0 });
   }
   if (response.status === 401) session.end(answer.error.message);
   if (!response.ok) throw Object.assign(new Error(answer.error.message), { status: response.status });

@@ -14,7 +14,7 @@ const NOTICE_MS = 8000;
 
 /** By the first part of the address: the call that it needs, its page, and the page of one of its resources. */
 const SECTIONS = {
-  nodes: { title: "Hosts", needs: "ListNodes", all: NodesPage, one: NodePage },
+  nodes: { title: "Nodes", needs: "ListNodes", all: NodesPage, one: NodePage },
   domains: { title: "Domains", needs: "ListDomains", all: DomainsPage, one: DomainPage },
   operations: { title: "Activity", needs: "ListOperations", all: ActivityPage, one: OperationPage },
   events: { title: "Events", needs: "ListEvents", all: EventsPage },

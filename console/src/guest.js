@@ -11,7 +11,7 @@ const MESSAGE_BYTES_MAX = 16_384;
 function keepConnected(path, setStatus, attach) {
   let socket, timer;
   function closed(event) {
-    setStatus(`${event.reason || "The connection has ended"}. Trying again…`);
+    setStatus(`${event.reason || "Connection closed"}. Reconnecting…`);
     timer = setTimeout(connect, RETRY_MS);
   }
   function connect() {
@@ -50,7 +50,7 @@ function Viewer({ open, children }) {
   }
   return html`<div class="viewer" onKeyDownCapture=${leave}><div ref=${box} /></div>
     <div class="buttons" ref=${bar} tabindex="-1">
-      <span class="muted grow"><span role="status">${status}</span> Shift+Esc gives the keyboard back.</span>
+      <span class="muted grow"><span role="status">${status}</span> Shift+Esc releases the keyboard.</span>
       ${children}
     </div>`;
 }
@@ -98,7 +98,9 @@ export function SerialConsole({ domain }) {
 export function Screen({ domain }) {
   const viewer = useRef();
   if (!domain.firmware && !domain.spec.boot?.firmware) {
-    return html`<p class="card muted">This domain boots without firmware, so it has no screen. Use its console.</p>`;
+    return html`<p class="card muted">
+      This domain boots without firmware, so it has no screen. Use the serial console.
+    </p>`;
   }
   async function open(element, setStatus) {
     const { default: RFB } = await import("@novnc/novnc");

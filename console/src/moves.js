@@ -9,7 +9,7 @@ export function Moves({ moves = [] }) {
     html`<div class="route" key=${to}>
       <div>${lanes.map((move) => html`<${Lane} key=${move.domain} move=${move} />`)}</div>
       <div class="host ${to ? "" : "none"}">
-        <strong>${to ? html`<${Name} of=${to} />` : "No host"}</strong>
+        <strong>${to ? html`<${Name} of=${to} />` : "No destination"}</strong>
         ${to && html`<span class="muted">+ ${size(lanes.reduce((sum, move) => sum + number(move.memoryBytes), 0))}</span>`}
       </div>
     </div>`;
@@ -19,7 +19,7 @@ export function Moves({ moves = [] }) {
       html`<div class="moves">
         <div class="host">
           <strong><${Name} of=${from} /></strong>
-          <span class="muted">${plural(all.filter(isLeft).length, "domain")} to go</span>
+          <span class="muted">${plural(all.filter(isLeft).length, "domain")} remaining</span>
         </div>
         <div class="routes">${[...Map.groupBy(all, (move) => move.toNode ?? "")].map(destination)}</div>
       </div>`,
@@ -30,15 +30,15 @@ function Lane({ move }) {
   const state = word(move.state);
   const percent = state === "moved" ? 100 : number(move.progressPercent);
   const texts = {
-    planned: `${size(move.memoryBytes)}, waits`,
-    moving: `moving, ${percent} %`,
-    moved: move.pauseUs ? `moved, paused for ${duration(move.pauseUs / 1e6)}` : "moved",
-    skipped: "had left already",
+    planned: `${size(move.memoryBytes)}, queued`,
+    moving: `migrating, ${percent} %`,
+    moved: move.pauseUs ? `migrated, downtime ${duration(move.pauseUs / 1e6)}` : "migrated",
+    skipped: "no longer on this node",
   };
   return html`<div class="lane ${state}" style=${{ "--done": `${percent}%` }}>
     <div role="progressbar" aria-label=${short(move.domain)} aria-valuenow=${percent}>
       <span>${short(move.domain)}</span>
     </div>
-    <small>${texts[state] ?? `stays: ${move.error ?? move.reason}`}</small>
+    <small>${texts[state] ?? `not migrated: ${move.error ?? move.reason}`}</small>
   </div>`;
 }

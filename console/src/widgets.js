@@ -10,7 +10,7 @@ export const html = htm.bind(h);
 
 const TONES = {
   good: ["running", "ready", "succeeded"],
-  busy: ["pending", "starting", "stopping", "migrating", "draining", "creating", "deleting", "under way"],
+  busy: ["pending", "starting", "stopping", "migrating", "draining", "creating", "deleting", "in progress"],
   warn: ["suspended", "cordoned", "drained", "incomplete", "in maintenance", "warning", "rescue"],
   bad: ["failed", "lost", "dead", "terminated", "error"],
 };

@@ -52,7 +52,7 @@ async function ask(opener, confirm, fields = {}) {
 
 async function powerOff() {
   await becomes("running");
-  await ask("Stop", "Stop", { "Power off at once": true });
+  await ask("Stop", "Stop", { "Power off immediately": true });
   await becomes("stopped");
 }
 
@@ -72,21 +72,21 @@ async function signIn(token) {
 async function anOperatorDrainsAHostByKeyboard() {
   await open("/");
   await signIn("wrong");
-  await sees("not known here");
-  await signIn(vpsctl("token", "create", `operator${Date.now()}`, "--role", "operator").secret);
+  await sees("unknown token");
+  await signIn(vpsctl("token", "create", "alice", "--role", "operator").secret);
   await tabTo(button("Drain…", page.getByRole("region", { name: "host1" })));
-  await shoot("hosts");
+  await shoot("nodes");
   await page.keyboard.press("Enter");
-  await sees("This takes about");
-  await tabTo(button("Start the drain"));
+  await sees("Estimated duration:");
+  await tabTo(button("Start drain"));
   await shoot("drain-plan");
   await page.keyboard.press("Enter");
-  await sees("moved, paused for");
+  await sees("migrated, downtime");
   await shoot("drain");
-  await sees("has emptied host1");
+  await sees("host1 was drained");
   assert.equal(vpsctl("node", "show", "host1").domain_count, 0);
   await follow("host1");
-  await button("Put back in service").click();
+  await button("Return to service").click();
   await button("Drain…").waitFor();
   await follow("Activity");
   await sees(/host1 → host\d/);
@@ -157,11 +157,11 @@ async function aCustomerComesByALinkOnAPhone() {
   await becomes("Domains");
   await shoot("phone-domains");
   assert.deepEqual(await page.locator("td[data-label=Name]").allTextContents(), ["shop"]);
-  assert.doesNotMatch(await page.locator("body").innerText(), /host/i);
+  assert.doesNotMatch(await page.locator("body").innerText(), /host|node/i);
   await page.goto("/#/domains/desktop");
-  await sees("there is no domains/desktop");
+  await sees("domains/desktop does not exist");
   await open(path);
-  await sees("was used before");
+  await sees("was already used");
 }
 
 async function theDomainIsResizedRescuedAndReinstalled() {
@@ -169,10 +169,10 @@ async function theDomainIsResizedRescuedAndReinstalled() {
   await signIn(process.env.DROVER_TOKEN);
   vpsctl("domain", "set", "shop", "--unset-label", "note");
   await ask("Resize", "Resize", { Memory: "640" });
-  await sees("After its next restart it has 1 vCPU and 640 MiB");
+  await sees("After the next restart, the domain will have 1 vCPU and 640 MiB");
   await button("Close").click();
   await shoot("domain-dark");
-  await ask("Rescue", "Restart in rescue", { Image: "debian13" });
+  await ask("Rescue", "Restart in rescue mode", { Image: "debian13" });
   await becomes("rescue");
   await powerOff();
   await ask("End rescue", "Restart");

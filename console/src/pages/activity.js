@@ -5,7 +5,7 @@ import { capital, duration, number, short, size, word } from "../format.js";
 import { Moves } from "../moves.js";
 import { Action, Ago, Badge, Facts, Gauge, html, Loaded, Name, Table } from "../widgets.js";
 
-const stateOf = (operation) => (operation.finishTime ? word(operation.state) : "under way");
+const stateOf = (operation) => (operation.finishTime ? word(operation.state) : "in progress");
 const kindOf = (operation) => capital(word(operation.kind).replace(/ (domain|node|cluster)$/, ""));
 const took = ({ createTime, finishTime }) =>
   finishTime && duration((new Date(finishTime) - new Date(createTime)) / 1000);
@@ -23,25 +23,25 @@ export const EventsPage = () =>
 export function Operations({ target = "", count }) {
   const columns = {
     Operation: (operation) => html`<a href="#/${operation.name}">${kindOf(operation)}</a>`,
-    On: !target && ((operation) => html`<${Name} of=${operation.target} />`),
+    Target: !target && ((operation) => html`<${Name} of=${operation.target} />`),
     State: (operation) => html`<${Badge} state=${stateOf(operation)} />`,
     Details: (operation) => operation.error?.message ?? route(operation) ?? operation.statusMessage,
-    Pause: may("ListEvents") && pause,
-    Took: took,
-    Begun: (operation) => html`<${Ago} at=${operation.createTime} />`,
+    Downtime: may("ListEvents") && pause,
+    Duration: took,
+    Started: (operation) => html`<${Ago} at=${operation.createTime} />`,
   };
   return html`<${Loaded} from=${useList("operations", { target }, count)}>
-    ${({ items }) => html`<${Table} rows=${items} columns=${columns} empty="Nothing in the last 30 days." />`}
+    ${({ items }) => html`<${Table} rows=${items} columns=${columns} empty="No operations in the last 30 days." />`}
   <//>`;
 }
 
 export function Events({ subject = "", count }) {
   const columns = {
     Event: (event) => capital(event.reason.replaceAll("_", " ").toLowerCase()),
-    On: !subject && ((event) => html`<${Name} of=${event.subject} />`),
+    Subject: !subject && ((event) => html`<${Name} of=${event.subject} />`),
     Severity: (event) => html`<${Badge} state=${word(event.severity)} />`,
     Message: (event) => event.message,
-    When: (event) => html`<${Ago} at=${event.time} />`,
+    Time: (event) => html`<${Ago} at=${event.time} />`,
   };
   return html`<${Loaded} from=${useData(`events?subject=${subject}&pageSize=${count}`, 5000)}>
     ${({ events }) => html`<${Table} rows=${events?.toReversed()} columns=${columns} empty="No events." />`}
@@ -59,12 +59,12 @@ function Operation({ operation }) {
   const percent = number(operation.progressPercent);
   const isDrained = kindOf(operation) === "Drain" && stateOf(operation) === "succeeded";
   const facts = {
-    Begun: html`<${Ago} at=${operation.createTime} />`,
-    Took: took(operation),
+    Started: html`<${Ago} at=${operation.createTime} />`,
+    Duration: took(operation),
     Route: route(operation),
-    Pause: pause(operation),
-    Sent: migration?.bytesSent && size(migration.bytesSent),
-    Passes: migration?.rounds,
+    Downtime: pause(operation),
+    Transferred: migration?.bytesSent && size(migration.bytesSent),
+    "Pre-copy rounds": migration?.rounds,
     "Part of": operation.parent && html`<a href="#/${operation.parent}">a drain or balance</a>`,
   };
   const cancel = html`<${Action} run=${() => call("POST", `${operation.name}:cancel`)}>Cancel<//>`;
@@ -73,7 +73,7 @@ function Operation({ operation }) {
       ${operation.cancellable && may("CancelOperation") && cancel}
     </div>
     ${error && html`<p class="note bad" role="alert">${error.message}</p>`}
-    ${isDrained && html`<p class="note good" role="status">This drain has emptied ${short(target)}. Its page puts it back in service.</p>`}
+    ${isDrained && html`<p class="note good" role="status">${short(target)} was drained. Open the node's page to return it to service.</p>`}
     <div class="card progress">
       <${Gauge}
         label=${capital(operation.statusMessage ?? "progress")}

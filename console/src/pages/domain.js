@@ -40,14 +40,14 @@ function Notes({ domain }) {
   const { contract = {}, nextVcpus, nextMemoryBytes, spec } = domain;
   const notes = [
     contract.suspension && `Suspended: ${contract.suspension.reason}`,
-    contract.deleteTime && `Terminated. It is deleted on ${time(contract.deleteTime)}.`,
-    contract.trafficPercent &&
-      `This month's traffic has reached ${contract.trafficPercent} % of what the plan includes.`,
+    contract.deleteTime && `Terminated. The domain will be deleted on ${time(contract.deleteTime)}.`,
+    contract.trafficPercent && `This month's traffic has reached ${contract.trafficPercent} % of the plan's allowance.`,
     (nextVcpus || nextMemoryBytes) &&
-      `After its next restart it has ${plural(nextVcpus ?? spec.vcpus, "vCPU")} and ${size(nextMemoryBytes ?? spec.memoryBytes)}.`,
+      `After the next restart, the domain will have ${plural(nextVcpus ?? spec.vcpus, "vCPU")} and ${size(nextMemoryBytes ?? spec.memoryBytes)}.`,
     domain.stateReason && capital(domain.stateReason),
     domain.operation &&
-      html`<a href="#/${domain.operation}">An operation</a> is under way. Other changes have to wait for its end.`,
+      html`<a href="#/${domain.operation}">An operation</a> is in progress. Wait for it to finish before making other
+        changes.`,
   ];
   return notes.map((note) => note && html`<p class="note warn">${note}</p>`);
 }
@@ -65,15 +65,15 @@ function Overview({ domain }) {
     ),
     "Host name": spec.cloudInit?.hostName,
     Plan: contract.plan && `${short(contract.plan)}, version ${contract.planVersion}`,
-    Port: contract.bitsPerSecond && `${contract.bitsPerSecond / 1e6} Mbit/s`,
-    Host: domain.node && html`<${Name} of=${domain.node} />`,
+    Bandwidth: contract.bitsPerSecond && `${contract.bitsPerSecond / 1e6} Mbit/s`,
+    Node: domain.node && html`<${Name} of=${domain.node} />`,
     Uptime: usage?.uptime && duration(parseFloat(usage.uptime)),
     Created: html`<${Ago} at=${domain.createTime} />`,
     "Billing id": domain.externalId,
     Labels: lines(Object.entries(spec.labels ?? {}).map((label) => label.join("="))),
   };
   return html`<${Facts} of=${facts} />
-    <h2>The last 24 hours</h2>
+    <h2>Last 24 hours</h2>
     <${Loaded} from=${useData(`${domain.name}/usage`, 30_000)}>
       ${({ records, month: { trafficBytes: used, trafficLimitBytes: limit } }) =>
         html`<${Charts} records=${records} />
@@ -92,7 +92,7 @@ function Snapshots({ domain }) {
   const columns = {
     Name: (snapshot) => short(snapshot.name),
     State: (snapshot) => html`<${Badge} state=${word(snapshot.state)} />`,
-    Taken: (snapshot) => html`<${Ago} at=${snapshot.createTime} />`,
+    Created: (snapshot) => html`<${Ago} at=${snapshot.createTime} />`,
     Actions:
       may("RestoreSnapshot") && ((snapshot) => html`<${SnapshotActions} domain=${domain} snapshot=${snapshot} />`),
   };

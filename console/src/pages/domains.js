@@ -20,7 +20,7 @@ export function SearchPage({ query }) {
   const search = (query.get("q") ?? "").trim();
   const has = (node) => [short(node.name), node.address].some((text) => text?.includes(search.toLowerCase()));
   const nodes = useList(may("ListNodes") && "nodes").data?.items.filter(has) ?? [];
-  const columns = { Host: (node) => html`<${Name} of=${node.name} />`, Address: (node) => node.address };
+  const columns = { Node: (node) => html`<${Name} of=${node.name} />`, Address: (node) => node.address };
   return html`<h1>Search for “${search}”</h1>
     ${nodes.length > 0 && html`<${Table} rows=${nodes.slice(0, PAGE)} columns=${columns} />`}
     <${Domains} query=${{ search }} />`;
@@ -37,7 +37,7 @@ export function Domains({ query = {} }) {
     CPU: ({ usage, spec }) => usage && `${Math.round(number(usage.cpuMillicores) / 10 / spec.vcpus)} %`,
     Plan: (domain) => short(domain.contract?.plan),
     Tenant: isStaff && (({ spec }) => spec.labels?.tenant),
-    Host: isStaff && ((domain) => html`<${Name} of=${domain.node} />`),
+    Node: isStaff && ((domain) => html`<${Name} of=${domain.node} />`),
   };
   return html`<${Loaded} from=${useList("domains", query, count)}>
     ${({ items, more }) =>

@@ -17,25 +17,25 @@ export function NodesPage() {
     html`<div class="card">
       <b>${number(part).toLocaleString("en")}</b>${all && ` of ${all.toLocaleString("en")}`}<span>${label}</span>
     </div>`;
-  return html`<h1>Hosts</h1>
+  return html`<h1>Nodes</h1>
     <div class="figures">
       ${
         cluster && [
-          figure("hosts ready", cluster.nodesReady, number(cluster.nodesReady) + number(cluster.nodesLost) || null),
+          figure("nodes ready", cluster.nodesReady, number(cluster.nodesReady) + number(cluster.nodesLost) || null),
           figure("domains running", cluster.domainsRunning, cluster.domainsTotal),
           figure(
             "controllers reachable",
             cluster.members.filter((member) => member.reachable).length,
             cluster.members.length,
           ),
-          figure("operations under way", cluster.operationsActive),
+          figure("operations in progress", cluster.operationsActive),
         ]
       }
     </div>
     <${Loaded} from=${useList("nodes", {}, count)}>
       ${({ items, more }) =>
         html`<${NodeCards} nodes=${items} />
-          ${!items.length && html`<p class="card muted">No host has joined yet: vpsctl node token NAME lets one in.</p>`}
+          ${!items.length && html`<p class="card muted">No nodes have joined yet. Create a join token with: vpsctl node token NAME</p>`}
           ${more && html`<button onClick=${() => setCount(count + PAGE)}>Show more</button>`}`}
     <//>
     <h2>Latest activity</h2>
@@ -84,7 +84,7 @@ function NodeCard({ node, pools = [] }) {
   const cores = number(usage.cpuMillicores) / 1000;
   const load = usage.cpuCores
     ? `${Math.min(100, Math.round((100 * cores) / usage.cpuCores))} % of ${plural(usage.cpuCores, "core")}`
-    : "not known";
+    : "unknown";
   return html`<section class="card" aria-label=${short(node.name)}>
     <div class="title">
       <h3><${Name} of=${node.name} /></h3>
@@ -105,28 +105,29 @@ function NodeActions({ node }) {
   const show = (operation) => (location.hash = `#/${operation.name}`);
   if (stateOf(node) === "draining") {
     const watch = async () => show((await call("GET", `operations?target=${node.name}&pageSize=1`)).operations[0]);
-    return html`<${Action} class="primary" run=${watch}>Watch the drain<//>`;
+    return html`<${Action} class="primary" run=${watch}>View drain<//>`;
   }
   if (!may("DrainNode")) return null;
   const reopen = () =>
     node.inMaintenance ? change(`${node.name}:endMaintenance`).then(show) : call("POST", `${node.name}:uncordon`);
   const drain = () => change(`${node.name}:drain`).then(show);
   const canDrain = word(node.state) === "ready" && (!node.cordoned || node.domainCount > 0);
-  return html`${node.cordoned && html`<${Action} run=${reopen}>Put back in service<//>`}
-  ${canDrain && html`<${Ask} label="Drain…" title="Drain ${short(node.name)}" confirm="Start the drain" run=${drain}><${DrainPlan} node=${node} /><//>`}`;
+  return html`${node.cordoned && html`<${Action} run=${reopen}>Return to service<//>`}
+  ${canDrain && html`<${Ask} label="Drain…" title="Drain ${short(node.name)}" confirm="Start drain" run=${drain}><${DrainPlan} node=${node} /><//>`}`;
 }
 
 function DrainPlan({ node }) {
   return html`<p>
-      Its domains move to other hosts while they run, and it takes no new ones until you put it back in service.
+      Domains are migrated to other nodes and keep running. The node accepts no new domains until you return it to
+      service.
     </p>
     <${Loaded} from=${useData(`${node.name}/drainPlan`, 30_000)}>
       ${({ moves = [], expectedTime }) => {
         const stay = moves.filter((move) => !move.toNode).length;
         return html`<${Moves} moves=${moves} />
-          ${stay > 0 && html`<p class="note warn">${plural(stay, "domain")} cannot move, so the host will not be empty.</p>`}
+          ${stay > 0 && html`<p class="note warn">${plural(stay, "domain")} cannot be migrated, so the node will not be empty.</p>`}
           <p class="muted">
-            ${moves.length > stay ? `This takes about ${duration(Math.max(1, parseFloat(expectedTime)))}.` : "Nothing moves."}
+            ${moves.length > stay ? `Estimated duration: ${duration(Math.max(1, parseFloat(expectedTime)))}.` : "No domains will be migrated."}
           </p>`;
       }}
     <//>`;
