@@ -1,6 +1,5 @@
-//! Drover itself in a lab: three controllers in the namespace, an agent on each host.
-//!
-//! Everything is the real program with its real flags, and is killed by its process number.
+//! Runs Drover in a lab: three controllers in the lab's network namespace and an agent on each
+//! host.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,7 +21,7 @@ const PORT: u16 = 7400;
 const WEB_PORT: u16 = 7443;
 /// Names the cluster; agents of another are refused.
 pub const CLUSTER_ID: &str = "lab";
-const START_PATIENCE: Duration = Duration::from_secs(120);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A cluster that runs in a lab.
 #[derive(Debug)]
@@ -65,8 +64,8 @@ impl Cluster {
         for id in CONTROLLERS {
             cluster.start_controller(id)?;
         }
-        let leader = cluster.wait_leader(START_PATIENCE)?;
-        progress(&format!("controllers 1, 2 and 3 run; {leader} leads"));
+        let leader = cluster.wait_leader(START_TIMEOUT)?;
+        progress(&format!("controllers 1, 2 and 3 are running; {leader} is the leader"));
         let hosts = lab.hosts()?;
         std::thread::scope(|scope| {
             let starting: Vec<_> =
@@ -75,8 +74,8 @@ impl Cluster {
                 thread.join().unwrap_or_else(|_| Err(Error::other("a thread panicked")))
             })
         })?;
-        cluster.wait_nodes_ready(hosts.len(), START_PATIENCE)?;
-        progress(&format!("agents run; nodes {} are ready", hosts.join(", ")));
+        cluster.wait_nodes_ready(hosts.len(), START_TIMEOUT)?;
+        progress(&format!("nodes {} are ready", hosts.join(", ")));
         Ok(cluster)
     }
 
@@ -88,7 +87,7 @@ impl Cluster {
         for id in CONTROLLERS {
             cluster.replace_controller(id, release.join("drover-controller"), !is_plain)?;
         }
-        cluster.wait_leader(START_PATIENCE)?;
+        cluster.wait_leader(START_TIMEOUT)?;
         let hosts = lab.hosts()?;
         for host in &hosts {
             let ssh = lab.ssh(host)?;
@@ -109,7 +108,7 @@ impl Cluster {
             }
             cluster.install_agent(host, 4, &settings, token.as_deref(), unit.as_bytes())?;
         }
-        cluster.wait_nodes_ready(hosts.len(), START_PATIENCE)?;
+        cluster.wait_nodes_ready(hosts.len(), START_TIMEOUT)?;
         Ok(cluster)
     }
 
@@ -122,7 +121,7 @@ impl Cluster {
     /// plaintext cluster accepts both TLS and plaintext connections.
     pub fn replace_controller(&mut self, id: u64, program: PathBuf, has_ca: bool) -> Result<()> {
         if let Some(process) = self.slot(id)?.take() {
-            process.stop(START_PATIENCE)?;
+            process.stop(START_TIMEOUT)?;
         }
         let data_dir = self.data_dir(id);
         fs::create_dir_all(&data_dir).map_err(Error::io("cannot create", &data_dir))?;
@@ -140,7 +139,7 @@ impl Cluster {
     }
 
     /// From now on [`vpsctl`](Self::vpsctl) speaks TLS.
-    pub fn speak_tls(&mut self) {
+    pub fn use_tls(&mut self) {
         self.is_plain = false;
     }
 
@@ -216,11 +215,6 @@ impl Cluster {
         fs::remove_dir_all(&data_dir).map_err(Error::io("cannot remove", &data_dir))
     }
 
-    /// Whether a controller's process lives.
-    pub fn controller_runs(&mut self, id: u64) -> Result<bool> {
-        Ok(self.slot(id)?.is_some_and(|p| p.is_alive()))
-    }
-
     fn slot(&mut self, id: u64) -> Result<&mut Option<Process>> {
         usize::try_from(id)
             .ok()
@@ -229,8 +223,8 @@ impl Cluster {
     }
 
     /// The leader that a majority agrees on, once there is one.
-    pub fn wait_leader(&self, patience: Duration) -> Result<u64> {
-        wait_for("a leading controller", patience, || {
+    pub fn wait_leader(&self, timeout: Duration) -> Result<u64> {
+        wait_for("a leading controller", timeout, || {
             let status = self.vpsctl().json(&["cluster", "status"]);
             Ok(status.ok().and_then(|s| s["leader_id"].as_u64()).filter(|id| *id != 0))
         })
@@ -238,8 +232,8 @@ impl Cluster {
     }
 
     /// Waits until `count` nodes are ready.
-    pub fn wait_nodes_ready(&self, count: usize, patience: Duration) -> Result<()> {
-        wait_for(&format!("readiness of {count} nodes"), patience, || {
+    pub fn wait_nodes_ready(&self, count: usize, timeout: Duration) -> Result<()> {
+        wait_for(&format!("readiness of {count} nodes"), timeout, || {
             let Ok(nodes) = self.vpsctl().json(&["node", "list"]) else { return Ok(None) };
             let ready = list(&nodes).filter(|n| n["state"] == "ready").count();
             Ok((ready >= count).then_some(()))
@@ -319,7 +313,7 @@ impl Cluster {
              /etc/drover/agent.env && systemctl restart drover-agent"
         );
         self.lab.ssh(host)?.run(&change)?;
-        wait_for(&format!("{host} with encryption {word}"), START_PATIENCE, || {
+        wait_for(&format!("{host} with encryption {word}"), START_TIMEOUT, || {
             let node = self.vpsctl().json(&["node", "show", host])?;
             Ok((node["encrypts_migrations"] == on).then_some(()))
         })
@@ -336,7 +330,7 @@ impl Cluster {
 
     /// Waits until a host's agent runs, another process than `before` when that is given.
     pub fn wait_agent(&self, host: &str, before: Option<u32>) -> Result<u32> {
-        wait_for(&format!("the agent of {host}"), START_PATIENCE, || {
+        wait_for(&format!("the agent of {host}"), START_TIMEOUT, || {
             let pid = self.agent_pid(host)?;
             Ok(pid.filter(|pid| Some(*pid) != before))
         })
@@ -369,8 +363,8 @@ impl Cluster {
     }
 
     /// Waits until an operation has ended and returns it.
-    pub fn wait_operation(&self, name: &str, patience: Duration) -> Result<Value> {
-        wait_for(&format!("the end of {name}"), patience, || {
+    pub fn wait_operation(&self, name: &str, timeout: Duration) -> Result<Value> {
+        wait_for(&format!("the end of {name}"), timeout, || {
             // A leader may be missing for a moment.
             let Ok(operation) = self.vpsctl().json(&["operation", "show", name]) else {
                 return Ok(None);

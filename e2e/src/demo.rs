@@ -1,5 +1,5 @@
-//! The main job, told step by step: a node is drained under load while things are killed, and
-//! nobody notices. Real programs, real kills; the verdict comes from what clients saw.
+//! `make demo`: drains a node under load, kills the leader and an agent, and fails if the guests'
+//! clients notice.
 
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
@@ -11,19 +11,19 @@ use crate::cluster::{CONTROLLERS, Cluster, list, servers};
 use crate::host::has_hardware_virtualization;
 use crate::lab::LabOptions;
 use crate::process::wait_for;
-use crate::vps::{self, BOOT_PATIENCE, Vps};
+use crate::vps::{self, BOOT_TIMEOUT, Vps};
 use crate::{Error, Lab, Result, paths, website};
 
-const DOMAIN_PATIENCE: Duration = Duration::from_secs(240);
-const DRAIN_PATIENCE: Duration = Duration::from_secs(600);
+const DOMAIN_TIMEOUT: Duration = Duration::from_secs(240);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
 /// The node that is drained.
 const FIRST: &str = "host1";
 /// The node whose agent is killed.
 const SECOND: &str = "host2";
-/// vCPUs that a host's one core is promised to.
+/// vCPU overcommit ratio of the hosts.
 const OVERCOMMIT: u32 = 3;
-/// Where each of the domains begins: on a host of its own, as two that boot on one emulated core
-/// take three times as long. The third host is there to be moved to.
+/// The initial host of each domain. Two guests that boot on one emulated core take three times as
+/// long, so each gets its own host. The third host is the migration target.
 const LAYOUT: [&str; 2] = [FIRST, SECOND];
 
 /// One row of the table at the end.
@@ -53,18 +53,18 @@ impl Narrator {
     }
 }
 
-/// Runs it; an error when a customer would have noticed. With `keep` the lab is left running.
+/// Runs the demo, and fails if a client noticed a fault. With `keep` the lab is left running.
 pub fn run(name: &str, keep: bool) -> Result<()> {
     let narrator = Narrator { begin: Instant::now() };
     narrator.say("starting three hosts (Debian 13 in QEMU, each with its own kernel and KVM)");
     let options = LabOptions { name: name.to_owned(), ..LabOptions::default() };
     let lab = Lab::up(&options, |line| narrator.say(line))?;
-    let result = story(&lab, &narrator);
+    let result = run_steps(&lab, &narrator);
     if result.is_err() {
         let folder = paths::cache_dir().join("logs").join(name);
         match lab.save_logs(&folder) {
             Ok(()) => narrator.say(&format!("logs are in {}", folder.display())),
-            Err(error) => narrator.say(&format!("the logs could not be kept: {error}")),
+            Err(error) => narrator.say(&format!("cannot save the logs: {error}")),
         }
     }
     if keep {
@@ -75,11 +75,11 @@ pub fn run(name: &str, keep: bool) -> Result<()> {
     result
 }
 
-fn story(lab: &Lab, narrator: &Narrator) -> Result<()> {
+fn run_steps(lab: &Lab, narrator: &Narrator) -> Result<()> {
     narrator.say("starting three controllers and three agents");
     let encrypts = has_hardware_virtualization();
     if !encrypts {
-        narrator.say("the hosts are emulated: live migrations are not encrypted, as that would take them many times as long");
+        narrator.say("migration encryption is off, because it is very slow on emulated hosts");
     }
     let mut cluster = Cluster::start(lab, OVERCOMMIT, encrypts, |line| narrator.say(line))?;
     // Guests boot twice as fast with late timers; the pauses are measured with exact ones.
@@ -89,11 +89,11 @@ fn story(lab: &Lab, narrator: &Narrator) -> Result<()> {
 
     let targets: Vec<_> = sites.iter().map(|s| (s.vps.name.clone(), s.address)).collect();
     let watch = Watch::start(&lab.netns(), &targets)?;
-    watch.wait_all_answer(BOOT_PATIENCE)?;
-    narrator.say("all of them answer pings (each 50 ms) and pages (each second)");
+    watch.wait_all_answer(BOOT_TIMEOUT)?;
+    narrator.say("both VPSes answer pings (every 50 ms) and HTTP requests (every second)");
     lab.set_timers_late(false)?;
-    watch.wait_calm(DOMAIN_PATIENCE)?;
-    narrator.say("they are done with their first boots; from now on it counts");
+    watch.wait_calm(DOMAIN_TIMEOUT)?;
+    narrator.say("first boot finished; measurement starts");
 
     let mut rows = drain_and_kill_the_leader(&mut cluster, narrator)?;
     rows.push(kill_an_agent(&cluster, narrator)?);
@@ -104,13 +104,13 @@ fn story(lab: &Lab, narrator: &Narrator) -> Result<()> {
     print_table(&sites, &rows, &seen);
     let faults = faults(&cluster, &sites, &rows, &seen)?;
     if faults.is_empty() {
-        narrator.say("no client lost its VPS: every page came, no counter went back, no guest rebooted, none ran twice");
+        narrator.say("passed: every page was served, counters and journals are intact, and no guest rebooted or ran twice");
         return Ok(());
     }
     Err(Error::other(format!("customers would have noticed:\n  {}", faults.join("\n  "))))
 }
 
-/// A customer's website, and what the network knows it by.
+/// A customer's website and its network addresses.
 struct Site {
     vps: Vps,
     address: Ipv4Addr,
@@ -129,20 +129,20 @@ fn create_sites(cluster: &Cluster, narrator: &Narrator) -> Result<Vec<Site>> {
     let begun: Vec<(Vps, String)> = LAYOUT.iter().enumerate().map(begin).collect::<Result<_>>()?;
     let mut sites = Vec::new();
     for (vps, operation) in begun {
-        succeeded(&cluster.wait_operation(&operation, DOMAIN_PATIENCE)?)
+        succeeded(&cluster.wait_operation(&operation, DOMAIN_TIMEOUT)?)
             .map_err(|e| Error::other(format!("{}: {e}", vps.name)))?;
         let (address, mac) = (vps.address(&vpsctl)?, vps.mac(&vpsctl)?);
         sites.push(Site { vps, address, mac });
     }
     narrator.say(&format!(
-        "{} VPSes boot from their disks: each Debian's own kernel, on our hypervisor\n{}",
+        "booting {} Debian VPSes from their disks on Drover's hypervisor\n{}",
         sites.len(),
         vpsctl.run(&["domain", "list"])?
     ));
     Ok(sites)
 }
 
-/// An operation that ended well, or its error.
+/// Returns the error of an operation that did not succeed.
 fn succeeded(operation: &Value) -> Result<()> {
     if operation["state"] == "succeeded" {
         return Ok(());
@@ -163,7 +163,7 @@ fn drain_and_kill_the_leader(cluster: &mut Cluster, narrator: &Narrator) -> Resu
     let drain = vpsctl.start(&["node", "drain", FIRST])?;
     narrator.say(&format!("vpsctl node drain {FIRST}: {drain}"));
 
-    wait_for("the middle of the drain", DRAIN_PATIENCE, || {
+    wait_for("the middle of the drain", DRAIN_TIMEOUT, || {
         let operation = vpsctl.json(&["operation", "show", &drain])?;
         if !matches!(operation["state"].as_str(), Some("pending" | "running")) {
             return Err(Error::other(format!("the drain ended before its middle: {operation}")));
@@ -177,16 +177,16 @@ fn drain_and_kill_the_leader(cluster: &mut Cluster, narrator: &Narrator) -> Resu
     })?;
     cluster.kill_controller(leader)?;
     let killed = Instant::now();
-    narrator.say(&format!("with a disk on its way: kill -9 of controller {leader}, which leads"));
+    narrator.say(&format!("kill -9 of the leader, controller {leader}, during the disk copy"));
     let next = wait_for("another leader", Duration::from_secs(60), || {
         Ok(cluster.wait_leader(Duration::from_secs(60)).ok().filter(|id| *id != leader))
     })?;
     narrator.say(&format!(
-        "controller {next} leads after {:.1} s and goes on with the drain",
+        "controller {next} became leader after {:.1} s and continues the drain",
         killed.elapsed().as_secs_f64()
     ));
 
-    let operation = cluster.wait_operation(&drain, DRAIN_PATIENCE)?;
+    let operation = cluster.wait_operation(&drain, DRAIN_TIMEOUT)?;
     succeeded(&operation)?;
     let rows: Vec<Row> = list(&operation["moves"]).map(Row::of_move).collect();
     if rows.len() != LAYOUT.iter().filter(|host| **host == FIRST).count() {
@@ -197,18 +197,18 @@ fn drain_and_kill_the_leader(cluster: &mut Cluster, narrator: &Narrator) -> Resu
         return Err(Error::other(format!("{FIRST} still has {left} VMMs after its drain")));
     }
     narrator.say(&format!(
-        "{FIRST} is drained: {} moved with its disk, no VMM is left there; {} leaders worked on it",
+        "{FIRST} is drained: {} VPS migrated with its disk, under {} successive leaders",
         rows.len(),
         1 + operation["resumed_count"].as_u64().unwrap_or(0)
     ));
     cluster.start_controller(leader)?;
-    narrator.say(&format!("controller {leader} is started again"));
+    narrator.say(&format!("restarted controller {leader}"));
     vpsctl.run(&["node", "uncordon", FIRST])?;
-    narrator.say(&format!("vpsctl node uncordon {FIRST}: it takes domains again"));
+    narrator.say(&format!("vpsctl node uncordon {FIRST}: the node accepts domains again"));
     Ok(rows)
 }
 
-/// Kills an agent, sees that its VMMs live, starts it again, and lets it move one of them.
+/// Kills an agent, checks that its VMMs survive, and migrates a domain with the restarted agent.
 fn kill_an_agent(cluster: &Cluster, narrator: &Narrator) -> Result<Row> {
     let before = cluster.vmm_pids(SECOND)?;
     let agent = cluster.agent_pid(SECOND)?;
@@ -231,14 +231,14 @@ fn kill_an_agent(cluster: &Cluster, narrator: &Narrator) -> Result<Row> {
     // The agent is back when it moves what it has found again.
     let vpsctl = cluster.vpsctl();
     let name = domain.name.trim_start_matches("domains/").to_owned();
-    let migration = wait_for("a migration by the agent that came back", DRAIN_PATIENCE, || {
+    let migration = wait_for("a migration by the agent that came back", DRAIN_TIMEOUT, || {
         Ok(vpsctl.start(&["domain", "migrate", &name]).ok())
     })?;
-    let operation = cluster.wait_operation(&migration, DRAIN_PATIENCE)?;
+    let operation = cluster.wait_operation(&migration, DRAIN_TIMEOUT)?;
     succeeded(&operation)?;
     let row = Row::of_migration(&name, &operation["migration"]);
     narrator.say(&format!(
-        "the agent is back, has found its VMMs (the same processes), and has moved {name} to {}",
+        "the agent restarted, reconnected to its running VMMs, and migrated {name} to {}",
         row.to
     ));
     Ok(row)
@@ -273,8 +273,16 @@ fn bare(name: &Value) -> String {
 }
 
 fn print_table(sites: &[Site], rows: &[Row], seen: &[Seen]) {
-    let header =
-        ["domain", "from", "to", "total", "pause", "longest gap", "slowest page", "counter"];
+    let header = [
+        "domain",
+        "from",
+        "to",
+        "total",
+        "downtime",
+        "longest ping gap",
+        "slowest page",
+        "counter",
+    ];
     let mut table = vec![header.map(str::to_owned)];
     for (site, seen) in sites.iter().zip(seen) {
         let row = rows.iter().find(|r| r.domain == site.vps.name);
@@ -341,7 +349,7 @@ fn print_what_to_try(name: &str) {
     let lab = paths::program("drover-lab");
     let lab = lab.display();
     println!(
-        "It is left running, with {} controllers at {}. Try:\n\
+        "The lab is still running, with {} controllers at {}. Try:\n\
          \n  {lab} --name {name} ctl cluster status\n\
          \x20 {lab} --name {name} ctl domain list\n\
          \x20 {lab} --name {name} ctl domain migrate web1 --to {FIRST}\n\

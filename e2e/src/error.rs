@@ -1,4 +1,4 @@
-//! The one error type here.
+//! The lab's error type.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,4 @@
-//! The lab's domains: stock kernel, our init, an address each.
+//! The small guest: a stock kernel with our own init, which boots in seconds.
 
 use std::net::Ipv4Addr;
 

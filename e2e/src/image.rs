@@ -1,8 +1,8 @@
-//! What every lab starts from: a root disk, a kernel, an initramfs, and a disk with our programs;
-//! and the image that domains with disks are made from.
+//! Builds the lab's images: the hosts' root disk, kernel and initramfs, a disk with Drover's
+//! programs, and the guests' cloud image.
 //!
-//! The root disk and the image take minutes and are kept in the cache under a hash of their recipe;
-//! the rest takes a second and is made again for each lab.
+//! The root disk and the cloud image take minutes, and are cached under a hash of their recipe. The
+//! others are rebuilt for each lab.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
-//! A lab: a switch, hosts, and a namespace, by name.
+//! A named lab: a switch, hosts and a network namespace.
 //!
-//! What runs is written to `state.json` in the lab's run folder after each change, so that
-//! another process can open the same lab; a lock there keeps two from changing it at once.
+//! Its processes are recorded in `state.json` in the run directory, under a lock, so that other
+//! programs can open the same lab.
 
 use std::fs;
 use std::path::PathBuf;
@@ -20,7 +20,7 @@ use crate::switch::{self, LinkState, Port, Segment};
 use crate::{Error, Result, paths};
 
 /// Longest time that an emulated host takes to boot on a machine that does much else.
-const BOOT_PATIENCE: Duration = Duration::from_secs(240);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(240);
 /// Five ticks of Debian's kernel.
 const TIMER_SLACK: Duration = Duration::from_millis(20);
 const NAME_LENGTH_MAX: usize = 20;
@@ -88,12 +88,12 @@ impl Lab {
             fs::create_dir_all(dir).map_err(Error::io("cannot create", dir))?;
         }
 
-        progress("guest init, initramfs and payload disk");
+        progress("building the initramfs and the disk with Drover's programs");
         let initramfs = image::make_initramfs(&image, &disk_dir)?;
         let payload = image::make_payload(&image, &initramfs, &disk_dir)?;
         let common = CommonDisks { kernel: image.kernel(), initramfs, root: image.disk(), payload };
 
-        progress("switch and namespace");
+        progress("starting the virtual switch");
         let netns = lab.netns();
         netns.create()?;
         let switch = switch::start(&lab.name)?;
@@ -115,15 +115,15 @@ impl Lab {
             let booted = snapshot.state().filter(|_| !options.boot && is_emulated);
             let files = HostFiles::of(&lab.name, &spec.name());
             if booted.is_some() {
-                progress(&format!("{}: goes on from where it was after its boot", spec.name()));
+                progress(&format!("{}: resuming from a cached snapshot", spec.name()));
                 snapshot.restore_disks(&files)?;
             } else {
-                progress(&format!("{}: boots", spec.name()));
+                progress(&format!("{}: booting", spec.name()));
                 host::make_disks(&lab.name, &spec, &state.common)?;
             }
             let process = Some(host::start(&lab.name, &spec, &state.common, booted.as_deref())?);
             if booted.is_some() {
-                Snapshot::go_on(&files)?;
+                Snapshot::resume(&files)?;
             }
             snapshots.push((snapshot, files, booted.is_some()));
             state.hosts.push(HostEntry { spec, process });
@@ -133,7 +133,7 @@ impl Lab {
             let name = entry.spec.name();
             let ssh = lab.wait_answers(&name)?;
             if !was_booted && is_emulated {
-                progress(&format!("{name}: has booted, and is kept so for the next time"));
+                progress(&format!("{name}: saving a snapshot for later runs"));
                 // Until all units have started; a failed one ends the wait as well.
                 ssh.run("systemctl is-system-running --wait || true")?;
                 ssh.disconnect();
@@ -141,7 +141,7 @@ impl Lab {
                 lab.wait_answers(&name)?;
             }
             lab.prepare(&ssh)?;
-            progress(&format!("{name}: is up after {:.1} s", begin.elapsed().as_secs_f64()));
+            progress(&format!("{name}: up after {:.1} s", begin.elapsed().as_secs_f64()));
         }
         Ok(lab)
     }
@@ -336,7 +336,7 @@ impl Lab {
 
     fn wait_answers(&self, host: &str) -> Result<Ssh> {
         let ssh = self.ssh(host)?;
-        match ssh.connect(BOOT_PATIENCE) {
+        match ssh.connect(BOOT_TIMEOUT) {
             Ok(()) => Ok(ssh),
             Err(error) => {
                 let console = self.console(host).unwrap_or_default();

@@ -1,9 +1,8 @@
-//! The lab: real hosts anywhere, and what is tested and measured in it.
+//! The lab, and the demo and benchmarks that run in it.
 //!
-//! A lab is a few Debian 13 machines in QEMU ([`host`]), each with its own kernel and KVM, a
-//! small switch between them ([`switch`]), and a network namespace in which this machine takes
-//! part: controllers and clients run there. Killing a host is killing its QEMU; cutting a cable
-//! is one call.
+//! A lab consists of Debian 13 hosts in QEMU ([`host`]), each with its own kernel and KVM, a
+//! virtual [`switch`], and a network namespace on this machine for controllers and clients. Tests
+//! can kill a host or cut a link with one call.
 //!
 //! ```text
 //!   namespace drover-NAME                      switch                    host1 (QEMU)
@@ -11,15 +10,10 @@
 //!   guest0 10.78.0.1                 ──tap──  [guest] ──unix socket──   eth1 ── br0 ── domains
 //! ```
 //!
-//! Data flows so: [`image`] makes, once, what every lab starts from (a root disk, a kernel, the
-//! guests' initramfs); [`lab::Lab`] starts a switch and hosts from it and keeps the processes'
-//! identities in a state file, so that another process (`drover-lab ssh host1`) finds them.
+//! [`image`] builds and caches the disks. [`lab::Lab`] starts the switch and the hosts, and
+//! [`cluster::Cluster`] installs Drover on them. [`client`] monitors guests from outside.
 //!
-//! On top of it, [`cluster::Cluster`] runs Drover there as a provider would, [`client`] is what
-//! its customers see, and [`demo`] tells the story of a drain. The same parts serve the tests
-//! and benchmarks.
-//!
-//! Start reading at [`lab`]. Nothing in the other crates depends on this one.
+//! Start reading at [`lab`]. No other crate depends on this one.
 
 pub mod bench;
 pub mod client;
@@ -38,6 +32,7 @@ pub mod process;
 mod qmp;
 pub mod secrets;
 pub(crate) mod snapshot;
+pub mod speed;
 pub mod ssh;
 pub mod switch;
 pub mod tunnel;

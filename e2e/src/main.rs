@@ -1,4 +1,4 @@
-//! `drover-lab`: the lab by hand. See the library's first page.
+//! `drover-lab`: the command line of the lab.
 
 use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
@@ -14,10 +14,11 @@ use drover_e2e::{Cluster, Error, Result};
 #[derive(Parser)]
 #[command(
     name = "drover-lab",
-    about = "Real hosts in QEMU, a switch between them, and this machine as a client"
+    version,
+    about = "Run Debian hosts in QEMU on a virtual switch, with this machine as their client"
 )]
 struct Cli {
-    /// Several labs live side by side under different names.
+    /// Name of the lab.
     #[arg(long, global = true, default_value = "lab", env = "DROVER_LAB")]
     name: String,
     #[command(subcommand)]
@@ -26,39 +27,39 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Cmd {
-    /// Start a lab and wait until its hosts answer.
+    /// Start a lab and wait until its hosts accept SSH connections.
     Up(UpArgs),
-    /// Take it down: hosts, switch, namespace, disks.
+    /// Stop a lab and delete its disks and network namespace.
     Down,
-    /// What runs.
+    /// Show the state of the hosts and their links.
     Status,
-    /// A command, or a shell, on a host.
+    /// Run a command or a shell on a host.
     Ssh {
         host: String,
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         command: Vec<String>,
     },
-    /// Copy a file to a host (replaces an old one, running or not).
+    /// Copy a file to a host, replacing any existing one.
     Push { host: String, file: PathBuf, to: String },
-    /// What a host said on its serial console.
+    /// Print a host's serial console log.
     Console { host: String },
-    /// Pull a host's power cable (SIGKILL to its QEMU).
+    /// Cut a host's power (SIGKILL to its QEMU).
     Kill { host: String },
-    /// Start a killed host again, with the disk it had.
+    /// Boot a killed host from its existing disks.
     Start { host: String },
-    /// Pull a host's network cables.
+    /// Disconnect a host from the network.
     Cut {
         host: String,
         #[arg(default_value = "both")]
         cable: Cable,
     },
-    /// Plug them in again.
+    /// Reconnect a host to the network.
     Join {
         host: String,
         #[arg(default_value = "both")]
         cable: Cable,
     },
-    /// Make a host's cables slow or lossy (both ways; 0 0 makes them good again).
+    /// Add delay or packet loss to a host's links, in both directions; without options, remove them.
     Link {
         host: String,
         #[arg(long, default_value_t = 0)]
@@ -79,22 +80,24 @@ enum Cmd {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
-    /// Make the console reachable for this machine's browser.
+    /// Forward a local port to the web UI.
     Web {
         #[arg(long, default_value_t = 7443)]
         port: u16,
     },
-    /// Drain a node under load, kill the leader and an agent, and count what the clients saw.
+    /// Drain a node under load, kill the leader and an agent, and report the downtime.
     Demo {
-        /// Leave it running.
+        /// Leave the lab running.
         #[arg(long)]
         keep: bool,
     },
-    /// Build the guests' Debian image, unless the cache has it, and say where it is.
+    /// Build the guests' Debian image if it is not cached, and print its path.
     Image,
-    /// Measure Drover and QEMU in turn, in one run; the last line is JSON.
+    /// Run a benchmark. The last line of output is JSON.
     Bench(drover_e2e::bench::BenchArgs),
-    /// The switch's own process.
+    /// Measure this machine, and print the factor by which the lab multiplies its deadlines.
+    TimeScale,
+    /// Run the virtual switch.
     #[command(hide = true)]
     Switch,
 }
@@ -109,7 +112,7 @@ struct UpArgs {
     /// Memory of each host.
     #[arg(long, default_value_t = 3072)]
     memory_mib: usize,
-    /// Boot them, also when the cache has them booted.
+    /// Boot the hosts instead of resuming cached snapshots.
     #[arg(long)]
     boot: bool,
     /// Start three controllers as well, and an agent on each host.
@@ -117,7 +120,7 @@ struct UpArgs {
     cluster: bool,
 }
 
-/// How many a host's core is promised to in a cluster that is started by hand.
+/// vCPU overcommit ratio of a cluster started by `up --cluster`.
 const VCPUS_PER_CORE: u32 = 4;
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -201,12 +204,13 @@ fn run(cli: &Cli) -> Result<ExitCode> {
             println!("{}\n{}", image.raw().display(), image.qcow2().display());
         }
         Cmd::Bench(args) => return drover_e2e::bench::main(&cli.name, args),
+        Cmd::TimeScale => println!("{:.1}", drover_e2e::speed::time_scale()),
         Cmd::Switch => drover_e2e::switch::serve(&cli.name)?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs it on this terminal; its exit code is ours.
+/// Runs a command on this terminal and returns its exit code.
 fn pass_through(mut command: Command) -> Result<ExitCode> {
     let status = command
         .stdin(Stdio::inherit())
@@ -216,7 +220,7 @@ fn pass_through(mut command: Command) -> Result<ExitCode> {
 }
 
 fn status(lab: &Lab) -> Result<()> {
-    let word = |runs: bool| if runs { "runs" } else { "down" };
+    let word = |runs: bool| if runs { "running" } else { "down" };
     println!("lab {}: namespace {}", lab.name(), lab.netns().name());
     println!("switch: {}", word(lab.switch_is_running()?));
     let links = lab.links().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The network namespace in which this machine takes part in the lab.
+//! The network namespace that connects this machine to the lab.
 
 use std::fs::File;
 use std::os::fd::AsFd as _;

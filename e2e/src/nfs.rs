@@ -1,5 +1,5 @@
-//! A pool that all hosts of a lab share: a directory of the first one, over NFS 4.2. The first
-//! host mounts it, too, so that all of them ask one server for their locks.
+//! A shared pool, exported by the first host over NFS 4.2. That host also mounts it, so that all
+//! locks go through the NFS server.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ pub const POOL: &str = "nfs";
 pub const MOUNT: &str = "/mnt/drover-shared";
 const EXPORT: &str = "/srv/drover-shared";
 /// For agents that look at their pools again.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Exports the directory, mounts it everywhere, and gives it to the agents as a further pool.
 pub fn start(cluster: &Cluster) -> Result<()> {
@@ -77,7 +77,7 @@ pub fn end(cluster: &Cluster) -> Result<()> {
 /// Waits until the host's agent says this of the pool; its row.
 pub fn wait_pool(cluster: &Cluster, host: &str, state: &str) -> Result<Value> {
     let name = format!("nodes/{host}/pools/{POOL}");
-    wait_for(&format!("{name} is {state}"), PATIENCE, || {
+    wait_for(&format!("{name} is {state}"), TIMEOUT, || {
         // An agent that has just started is not heard yet.
         let pools = cluster.vpsctl().json(&["pool", "list"]).unwrap_or_default();
         Ok(list(&pools).find(|pool| pool["name"] == name && pool["state"] == state).cloned())

@@ -1,4 +1,4 @@
-//! Paths of all that the lab reads and writes.
+//! Paths of the files that the lab reads and writes.
 
 use std::path::{Path, PathBuf};
 
@@ -14,17 +14,19 @@ pub fn cache_dir() -> PathBuf {
     home.join(".cache/drover")
 }
 
-/// Where cargo puts what it builds: `$CARGO_TARGET_DIR`, or `target` in the cache.
+/// Cargo's target directory: `$CARGO_TARGET_DIR`, or the one that contains this program.
 pub fn target_dir() -> PathBuf {
-    std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| cache_dir().join("target"), PathBuf::from)
+    if let Some(dir) = std::env::var_os("CARGO_TARGET_DIR") {
+        return dir.into();
+    }
+    let this = std::env::current_exe().unwrap_or_default();
+    let profile = this.ancestors().find(|dir| dir.join("deps").is_dir());
+    profile.and_then(Path::parent).map_or_else(|| "target".into(), Path::to_owned)
 }
 
-/// The same for the guests' own program. A clone with a folder of its own shares no guest either.
+/// The target directory of the small guest's init program, which is linked statically.
 pub fn guest_target_dir() -> PathBuf {
-    std::env::var_os("CARGO_TARGET_DIR").map_or_else(
-        || cache_dir().join("target-guest"),
-        |target| PathBuf::from(target).join("guest"),
-    )
+    target_dir().join("guest")
 }
 
 /// A program of the workspace, as the dev profile builds it.

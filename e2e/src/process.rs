@@ -1,7 +1,6 @@
-//! Processes that outlive the program that started them, found again without mistake.
+//! Starts, finds and waits for processes, including those that outlive this program.
 //!
-//! A process is known by its number and the time it started (in clock ticks since boot), so that
-//! a number used again by somebody else is never taken for ours, and never killed.
+//! A process is identified by its PID and start time, so that a reused PID is never signalled.
 
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -59,8 +58,8 @@ impl Process {
     }
 
     /// Waits until it is gone.
-    pub fn wait_gone(&self, patience: Duration) -> Result<()> {
-        wait_for(&format!("the end of process {}", self.pid), patience, || {
+    pub fn wait_gone(&self, timeout: Duration) -> Result<()> {
+        wait_for(&format!("the end of process {}", self.pid), timeout, || {
             Ok((!self.is_alive()).then_some(()))
         })
     }
@@ -68,10 +67,8 @@ impl Process {
 
 /// State letter and start time.
 fn stat(pid: u32) -> Option<(char, u64)> {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name, in brackets, may hold anything; the fields begin after the last bracket.
-    let fields: Vec<&str> = text.rsplit_once(')')?.1.split_whitespace().collect();
-    Some((fields.first()?.chars().next()?, fields.get(19)?.parse().ok()?))
+    let stat = procfs::process::Process::new(pid.cast_signed()).ok()?.stat().ok()?;
+    Some((stat.state, stat.starttime))
 }
 
 /// Starts a program that goes on when this one ends: its own session, nothing on its standard
@@ -111,21 +108,22 @@ pub fn run(command: &mut Command) -> Result<String> {
     Err(fail(format!("{}: {}{}", output.status, out, err.trim_end())))
 }
 
-/// Asks until there is an answer: every 20 ms, or less often if asking takes long. A question that starts a
-/// program would otherwise take one of two cores from the hosts whose work it waits for.
+/// Polls until there is a result, or until the timeout, [scaled](crate::speed) for this machine,
+/// has passed. Slow polls are repeated less often: one that starts a program would otherwise take
+/// a whole core from the hosts.
 pub fn wait_for<T>(
     what: &str,
-    patience: Duration,
+    timeout: Duration,
     mut ask: impl FnMut() -> Result<Option<T>>,
 ) -> Result<T> {
-    let start = Instant::now();
+    let (timeout, start) = (crate::speed::scaled(timeout), Instant::now());
     loop {
         let asked = Instant::now();
         if let Some(answer) = ask()? {
             return Ok(answer);
         }
-        if start.elapsed() > patience {
-            return Err(Error::Timeout { what: what.to_owned(), seconds: patience.as_secs() });
+        if start.elapsed() > timeout {
+            return Err(Error::Timeout { what: what.to_owned(), seconds: timeout.as_secs() });
         }
         let rest = asked.elapsed() * 4;
         std::thread::sleep(rest.clamp(Duration::from_millis(20), Duration::from_millis(500)));

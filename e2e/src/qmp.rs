@@ -11,9 +11,9 @@ use crate::process::wait_for;
 use crate::{Error, Result};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-const CONNECT_PATIENCE: Duration = Duration::from_secs(60);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Also between two events: a move on a busy machine takes long.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(300);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// An open connection.
 pub(crate) struct Qmp {
@@ -27,11 +27,13 @@ impl Qmp {
     /// Connects as soon as the socket is there, and agrees on the protocol; `still_runs` says
     /// whether it is worth waiting.
     pub(crate) fn connect(path: &Path, mut still_runs: impl FnMut() -> Result<()>) -> Result<Self> {
-        let stream = wait_for("QEMU's control socket", CONNECT_PATIENCE, || {
+        let stream = wait_for("QEMU's control socket", CONNECT_TIMEOUT, || {
             still_runs()?;
             Ok(UnixStream::connect(path).ok())
         })?;
-        stream.set_read_timeout(Some(ANSWER_PATIENCE)).map_err(Error::io("cannot use", path))?;
+        stream
+            .set_read_timeout(Some(crate::speed::scaled(ANSWER_TIMEOUT)))
+            .map_err(Error::io("cannot use", path))?;
         let writer = stream.try_clone().map_err(Error::io("cannot use", path))?;
         let mut qmp = Self { reader: BufReader::new(stream), writer, events: Vec::new() };
         qmp.read()?;
@@ -61,7 +63,7 @@ impl Qmp {
     /// Waits for an event, those included that came since the last wait.
     pub(crate) fn wait_event<T>(
         &mut self,
-        patience: Duration,
+        timeout: Duration,
         mut wanted: impl FnMut(&Value) -> Result<Option<T>>,
     ) -> Result<T> {
         let start = Instant::now();
@@ -70,18 +72,18 @@ impl Qmp {
                 return Ok(found);
             }
         }
-        while start.elapsed() < patience {
+        while start.elapsed() < timeout {
             let event = self.read()?;
             if let Some(found) = wanted(&event)? {
                 return Ok(found);
             }
         }
-        Err(Error::Timeout { what: "an event of QEMU".to_owned(), seconds: patience.as_secs() })
+        Err(Error::Timeout { what: "an event of QEMU".to_owned(), seconds: timeout.as_secs() })
     }
 
     /// Waits until a migration (to or from a file) is over.
-    pub(crate) fn wait_migration(&mut self, patience: Duration) -> Result<()> {
-        wait_for("the end of QEMU's migration", patience, || {
+    pub(crate) fn wait_migration(&mut self, timeout: Duration) -> Result<()> {
+        wait_for("the end of QEMU's migration", timeout, || {
             let state = self.execute("query-migrate", Value::Null)?;
             match state["status"].as_str() {
                 Some("completed") => Ok(Some(())),

@@ -1,5 +1,4 @@
-//! Who may do what in a lab's cluster: the authority for its machines' certificates, and an administrator's token.
-//! Both are files beside the controllers' data.
+//! The CA and administrator token of a lab's cluster, stored next to the controllers' data.
 
 use std::fs::{self, OpenOptions};
 use std::io::{Read, Write};

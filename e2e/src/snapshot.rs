@@ -1,9 +1,8 @@
-//! Booted hosts, kept in the cache: an emulated host takes 20 s of CPU to boot and one to go on
-//! from where it was.
+//! Caches booted hosts: an emulated host needs 20 s of CPU to boot, and 1 s to resume.
 //!
-//! A snapshot is what QEMU sends in a migration to a file, and the host's disks at that moment,
-//! taken when the host has booted and before it has mounted the disk with our programs. Its key
-//! is all that must not differ: kernel, initramfs, root disk, QEMU, the machine's shape.
+//! A snapshot holds QEMU's saved state and the host's disks, taken before the disk with Drover's
+//! programs is mounted. Its cache key covers the kernel, initramfs, root disk, QEMU version and
+//! machine configuration.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -20,7 +19,7 @@ use crate::{Error, Result, paths};
 
 /// Older ones beyond this are removed; a lab of three has three.
 const SNAPSHOTS_MAX: usize = 12;
-const SAVE_PATIENCE: Duration = Duration::from_secs(120);
+const SAVE_TIMEOUT: Duration = Duration::from_secs(120);
 /// QEMU limits the rate of a migration unless told otherwise.
 const BANDWIDTH_BYTES: u64 = 8 << 30;
 
@@ -60,9 +59,9 @@ impl Snapshot {
 
     /// Lets a host go on whose QEMU was started with the state: it was saved while stopped, and so
     /// it is when all is read.
-    pub(crate) fn go_on(files: &HostFiles) -> Result<()> {
+    pub(crate) fn resume(files: &HostFiles) -> Result<()> {
         let mut qmp = Qmp::connect(&files.qmp, || Ok(()))?;
-        wait_for("a host's saved state", SAVE_PATIENCE, || {
+        wait_for("a host's saved state", SAVE_TIMEOUT, || {
             let status = qmp.execute("query-status", Value::Null)?;
             Ok((status["status"] != "inmigrate").then_some(()))
         })?;
@@ -89,7 +88,7 @@ fn save_into(folder: &Path, files: &HostFiles) -> Result<()> {
     qmp.execute("migrate-set-parameters", json!({ "max-bandwidth": BANDWIDTH_BYTES }))?;
     let uri = format!("file:{}", folder.join("state").display());
     qmp.execute("migrate", json!({ "uri": uri }))?;
-    qmp.wait_migration(SAVE_PATIENCE)?;
+    qmp.wait_migration(SAVE_TIMEOUT)?;
     // QEMU has flushed the disks and released them.
     let copied = disks(files).into_iter().try_for_each(|(name, disk)| {
         fs::copy(disk, folder.join(name)).map(|_| ()).map_err(Error::io("cannot copy", disk))

@@ -55,11 +55,11 @@ impl Ssh {
     }
 
     /// Waits until the host answers and opens the connection.
-    pub fn connect(&self, patience: Duration) -> Result<()> {
+    pub fn connect(&self, timeout: Duration) -> Result<()> {
         let what = format!("SSH on {}", self.address);
         let target = (self.address.as_str(), 22);
         self.netns.run(|| {
-            wait_for(&what, patience, || {
+            wait_for(&what, timeout, || {
                 use std::net::{TcpStream, ToSocketAddrs as _};
                 let Some(address) = target.to_socket_addrs().ok().and_then(|mut a| a.next()) else {
                     return Err(Error::other(format!("{}: not an address", self.address)));
@@ -68,7 +68,7 @@ impl Ssh {
             })
         })?;
         self.disconnect();
-        wait_for(&what, patience, || {
+        wait_for(&what, timeout, || {
             let mut command = self.base()?;
             command.args(["-M", "-N", "-f", &format!("root@{}", self.address)]);
             // The connection outlives this program: it must not hold its pipes.

@@ -1,4 +1,4 @@
-//! Lets this machine's browser reach the console of a lab, whose controllers are in a network namespace.
+//! Forwards a local port to the web UI inside the lab's network namespace.
 
 use std::io;
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
@@ -8,12 +8,12 @@ use crate::cluster::{CONTROLLERS, web_address};
 use crate::secrets::Secrets;
 use crate::{Error, Lab, Result};
 
-/// Passes each connection to a port of loopback on to a controller that takes it, until the process ends.
+/// Forwards each connection on a loopback port to a reachable controller, until the process exits.
 pub fn run(lab: &Lab, port: u16) -> Result<()> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
         .map_err(|e| Error::other(format!("--port {port}: {e}")))?;
     let secrets = Secrets::of(lab.name());
-    println!("The console is at https://localhost:{port}/ until Ctrl-C.");
+    println!("The web UI is at https://localhost:{port}/ (Ctrl-C stops forwarding).");
     println!("The token is in {}", secrets.admin_token().display());
     println!("The certificate is signed by {}", secrets.ca().display());
     lab.netns().enter()?;
@@ -32,7 +32,7 @@ pub fn run(lab: &Lab, port: u16) -> Result<()> {
     Ok(())
 }
 
-/// Whatever ends one direction ends the connection.
+/// The connection ends when either direction does.
 fn copy(mut from: &TcpStream, mut to: &TcpStream) {
     let _ = to.set_nodelay(true).and_then(|()| io::copy(&mut from, &mut to));
     let _ = to.shutdown(Shutdown::Both);

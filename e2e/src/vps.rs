@@ -1,4 +1,4 @@
-//! Domains as customers have them: a Debian on a disk, logged into over SSH.
+//! A realistic VPS: Debian from a cloud image, reached over SSH.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -21,15 +21,15 @@ pub const NETWORK: &str = "lan";
 /// Every lab host's pool.
 pub const POOL: &str = "ssd";
 /// Agents look at their pools when they start.
-const POOL_PATIENCE: Duration = Duration::from_secs(120);
+const POOL_TIMEOUT: Duration = Duration::from_secs(120);
 /// For all that a guest does as it boots for the first time on an emulated core.
-pub const BOOT_PATIENCE: Duration = Duration::from_secs(600);
+pub const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Waits until each host can make volumes.
 pub fn wait_pools(cluster: &Cluster) -> Result<()> {
     let vpsctl = cluster.vpsctl();
     let hosts = cluster.lab().hosts()?.len();
-    wait_for("the hosts' pools", POOL_PATIENCE, || {
+    wait_for("the hosts' pools", POOL_TIMEOUT, || {
         let pools = vpsctl.json(&["pool", "list"])?;
         Ok((list(&pools).filter(|pool| pool["state"] == "ready").count() >= hosts).then_some(()))
     })
@@ -55,7 +55,7 @@ pub fn prepare(cluster: &Cluster, node: &str, mut progress: impl FnMut(&str)) ->
     let mut arguments = vec!["image", "import", IMAGE, "--file", &file];
     arguments.extend(format);
     vpsctl.run(&arguments)?;
-    progress(&format!("image {IMAGE} is imported: {:.0} s", begin.elapsed().as_secs_f64()));
+    progress(&format!("imported image {IMAGE} in {:.0} s", begin.elapsed().as_secs_f64()));
     Ok(())
 }
 
@@ -117,6 +117,8 @@ impl Vps {
     }
 
     fn ask_for(&self, vpsctl: &Vpsctl, how: &[&str]) -> Result<String> {
+        // An earlier VPS may have had the same name.
+        self.disconnect();
         let public = self.public_key()?;
         let memory = format!("{}MiB", self.memory_mib);
         let disk = format!("image={},size={}GiB,pool={POOL}", self.image, self.disk_gib);
@@ -153,13 +155,19 @@ impl Vps {
             .ok_or_else(|| Error::other(format!("{} has no address: {domain:#}", self.name)))
     }
 
-    /// `ssh` as its owner.
+    /// An `ssh` command that runs a script as the VPS's owner.
+    ///
+    /// Commands share one connection, because a login takes an emulated guest several seconds. If
+    /// that connection has died, `ssh` opens another.
     pub fn command(&self, cluster: &Cluster, script: &str) -> Result<Command> {
         let address = self.address(&cluster.vpsctl())?;
         let mut command = cluster.lab().netns().command("ssh")?;
         command.arg("-F").arg("none").arg("-i").arg(key(&self.lab)?);
-        // Its host key is made when it first boots: nobody can know it.
+        command.arg("-S").arg(self.control_socket());
+        // The host key is generated at the first boot, so it cannot be verified.
         for option in [
+            "ControlMaster=auto",
+            "ControlPersist=120",
             "BatchMode=yes",
             // Counts until the server's greeting, which a twice emulated guest is slow to send.
             "ConnectTimeout=60",
@@ -177,6 +185,17 @@ impl Vps {
         Ok(command)
     }
 
+    fn control_socket(&self) -> PathBuf {
+        paths::run_dir(&self.lab).join(format!("vps-{}.ssh", self.name))
+    }
+
+    /// Closes the shared connection, if there is one, so that the next command logs in again.
+    fn disconnect(&self) {
+        let mut ssh = Command::new("ssh");
+        ssh.args(["-F", "none", "-O", "exit", "-S"]).arg(self.control_socket()).arg(&self.name);
+        let _ = run(&mut ssh);
+    }
+
     /// Runs a shell command in the guest and returns its standard output.
     pub fn run(&self, cluster: &Cluster, script: &str) -> Result<String> {
         run(&mut self.command(cluster, script)?)
@@ -191,7 +210,8 @@ impl Vps {
 
     /// Waits until its owner can log in.
     pub fn wait_ssh(&self, cluster: &Cluster) -> Result<()> {
-        wait_for(&format!("SSH on {}", self.name), BOOT_PATIENCE, || {
+        self.disconnect();
+        wait_for(&format!("SSH on {}", self.name), BOOT_TIMEOUT, || {
             Ok(self.run(cluster, "true").ok())
         })
         .map(|_| ())
@@ -209,7 +229,8 @@ impl Vps {
         let before = self.run(cluster, BOOT_ID)?;
         // The guest may close the connection before the command has ended.
         let asked = self.run(cluster, "sudo systemctl reboot");
-        wait_for(&format!("the next boot of {}", self.name), BOOT_PATIENCE, || {
+        wait_for(&format!("the next boot of {}", self.name), BOOT_TIMEOUT, || {
+            self.disconnect();
             Ok(self.run(cluster, BOOT_ID).ok().filter(|now| *now != before).map(drop))
         })
         .map_err(|silent| asked.err().unwrap_or(silent))

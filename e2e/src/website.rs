@@ -1,4 +1,4 @@
-//! What a customer runs on a VPS: a website with a counter in memory and a journal on disk.
+//! The demo's workload: a website with a counter in memory and a journal on disk.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -9,7 +9,7 @@ use crate::{Error, Result, paths};
 
 const PROGRAM: &str = include_str!("website.py");
 /// For a check, which reads the whole journal from the disk.
-const CHECK_PATIENCE: std::time::Duration = std::time::Duration::from_secs(30);
+const CHECK_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
 
 /// The user data that set it up, as a file of this lab.
 pub fn user_data(lab: &str) -> Result<PathBuf> {
@@ -25,7 +25,7 @@ pub fn user_data(lab: &str) -> Result<PathBuf> {
 
 /// Has it read its memory and its journal again; asked from a thread in the namespace.
 pub fn check(name: &str, address: Ipv4Addr) -> Result<()> {
-    let body = fetch_slow(address, "/check", CHECK_PATIENCE)?;
+    let body = fetch_slow(address, "/check", crate::speed::scaled(CHECK_TIMEOUT))?;
     if body.ends_with("\nwrong_words 0\n") {
         return Ok(());
     }

@@ -1,11 +1,9 @@
-//! Finds public functions, methods, types and constants that only their own definition or tests use.
+//! Finds public functions, methods, types and constants that only tests use, or nothing does.
 //!
-//! The compiler says so of private items alone: a public one may have a user in another crate. This
-//! test reads the sources of the whole workspace and goes by names, so it never accuses an item that
-//! is used; one that shares its name with something that is used may escape it.
+//! The compiler reports only unused private items. This test matches names across the workspace, so
+//! it has no false positives, but misses an item that shares its name with a used one.
 //!
-//! `unused_items.txt` lists what is tolerated for now. A line there that is no longer needed fails
-//! the test as well.
+//! `unused_items.txt` lists exceptions. An exception that is no longer needed also fails the test.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs;

@@ -12,9 +12,9 @@ use drover_e2e::guests::Guest;
 use drover_e2e::lab::LabOptions;
 use drover_e2e::{Cluster, Error, Lab, Result, paths};
 
-const PATIENCE: Duration = Duration::from_secs(240);
+const TIMEOUT: Duration = Duration::from_secs(240);
 /// Controllers remember for five minutes who has called without TLS.
-const PLAIN_PATIENCE: Duration = Duration::from_secs(480);
+const PLAIN_TIMEOUT: Duration = Duration::from_secs(480);
 
 #[test]
 #[ignore = "needs the programs of a release, and root: scripts/test upgrade"]
@@ -45,13 +45,13 @@ fn story(lab: &Lab, release: &Path) -> Result<()> {
     }
     let targets: Vec<_> = guests.iter().map(|g| (g.name.clone(), g.address())).collect();
     let watch = Watch::start(&lab.netns(), &targets)?;
-    watch.wait_all_answer(PATIENCE)?;
-    watch.wait_calm(PATIENCE)?;
+    watch.wait_all_answer(TIMEOUT)?;
+    watch.wait_calm(TIMEOUT)?;
     watch.forget();
 
     for host in &hosts {
         cluster.upgrade_agent(host)?;
-        cluster.wait_nodes_ready(hosts.len(), PATIENCE)?;
+        cluster.wait_nodes_ready(hosts.len(), TIMEOUT)?;
     }
     println!("the agents are new");
     let current = paths::program("drover-controller");
@@ -62,7 +62,7 @@ fn story(lab: &Lab, release: &Path) -> Result<()> {
         replace_controllers(&mut cluster, &release.join("drover-controller"))?;
         replace_controllers(&mut cluster, &current)?;
     }
-    drover_e2e::process::wait_for("an answer to every ping", PATIENCE, || {
+    drover_e2e::process::wait_for("an answer to every ping", TIMEOUT, || {
         Ok(watch.seen().iter().all(|seen| seen.pings.answered >= seen.pings.sent).then_some(()))
     })
     .map_err(|error| Error::other(format!("{error}: {:?}", watch.seen())))?;
@@ -75,7 +75,7 @@ fn story(lab: &Lab, release: &Path) -> Result<()> {
     }
     start_empty_controllers(&mut cluster, &hosts)?;
     let before = watch.seen();
-    drover_e2e::process::wait_for("further answers of each guest", PATIENCE, || {
+    drover_e2e::process::wait_for("further answers of each guest", TIMEOUT, || {
         let answers =
             |(now, before): (&Seen, &Seen)| now.pings.answered > before.pings.answered + 20;
         Ok(watch.seen().iter().zip(&before).all(answers).then_some(()))
@@ -101,15 +101,15 @@ fn story(lab: &Lab, release: &Path) -> Result<()> {
 fn replace_controllers(cluster: &mut Cluster, program: &Path) -> Result<()> {
     for id in CONTROLLERS {
         cluster.replace_controller(id, program.to_owned(), true)?;
-        cluster.wait_leader(PATIENCE)?;
-        cluster.wait_nodes_ready(cluster.lab().hosts()?.len(), PATIENCE)?;
+        cluster.wait_leader(TIMEOUT)?;
+        cluster.wait_nodes_ready(cluster.lab().hosts()?.len(), TIMEOUT)?;
     }
     println!("the controllers run {}", program.display());
     Ok(())
 }
 
 fn require_tls(cluster: &mut Cluster, hosts: &[String]) -> Result<()> {
-    cluster.speak_tls();
+    cluster.use_tls();
     let vpsctl = cluster.vpsctl();
     let refused = vpsctl.call(&["cluster", "require-tls"])?;
     if refused.code == 0 || !refused.err.contains("host1") {
@@ -119,9 +119,9 @@ fn require_tls(cluster: &mut Cluster, hosts: &[String]) -> Result<()> {
     for host in hosts {
         cluster.join(host, 4)?;
     }
-    cluster.wait_nodes_ready(hosts.len(), PATIENCE)?;
+    cluster.wait_nodes_ready(hosts.len(), TIMEOUT)?;
     let mut said = String::new();
-    drover_e2e::process::wait_for("an end of what speaks without TLS", PLAIN_PATIENCE, || {
+    drover_e2e::process::wait_for("an end of what speaks without TLS", PLAIN_TIMEOUT, || {
         let answer = vpsctl.call(&["cluster", "require-tls"])?;
         said = answer.err;
         Ok((answer.code == 0).then_some(()))
@@ -138,7 +138,7 @@ fn start_empty_controllers(cluster: &mut Cluster, hosts: &[String]) -> Result<()
     CONTROLLERS.into_iter().try_for_each(|id| cluster.start_controller(id))?;
     for host in hosts {
         let ssh = cluster.lab().ssh(host)?;
-        drover_e2e::process::wait_for("the rejection of the empty cluster", PATIENCE, || {
+        drover_e2e::process::wait_for("the rejection of the empty cluster", TIMEOUT, || {
             let log = ssh.run("journalctl --unit drover-agent --lines 50")?;
             Ok(log.contains("another cluster of the same name").then_some(()))
         })?;
@@ -151,7 +151,7 @@ fn start_empty_controllers(cluster: &mut Cluster, hosts: &[String]) -> Result<()
 }
 
 fn succeeds(cluster: &Cluster, operation: &str) -> Result<()> {
-    let ended = cluster.wait_operation(operation, PATIENCE)?;
+    let ended = cluster.wait_operation(operation, TIMEOUT)?;
     match ended["state"] == "succeeded" {
         true => Ok(()),
         false => Err(Error::other(format!("{operation} should succeed: {ended:#}"))),

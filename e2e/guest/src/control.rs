@@ -1,4 +1,4 @@
-//! What tells the guest to end: the ACPI power button, and words typed at the console.
+//! Shutdown requests: the ACPI power button and commands on the serial console.
 
 use std::collections::HashSet;
 use std::fs::File;

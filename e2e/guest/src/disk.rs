@@ -1,11 +1,9 @@
-//! A process that writes to a disk at a steady rate, as a customer's database does: some blocks,
-//! one flush, a rest. It remembers what it wrote where, and reads some of it back from the disk
-//! itself before it is overwritten, so that a write that a migration lost is noticed.
+//! A disk workload that writes and flushes at a steady rate, like a database. It reads blocks back
+//! before overwriting them, to detect writes that a migration lost.
 //!
-//! Writes are numbered, which one goes to which block can be computed again, and a block tells by
-//! its content which write it holds. So a later boot can say how far what the disk holds goes:
-//! up to which number no write is missing, and goes on from there. What was flushed before power
-//! was lost must be part of that.
+//! Writes are numbered. The number determines the block, and each block records the number of its
+//! write. After a reboot the guest can therefore report the highest number up to which no write is
+//! missing, which must cover everything flushed before a power loss.
 
 use std::fs::File;
 use std::io;
@@ -26,7 +24,7 @@ const SECTOR_BYTES: usize = 512;
 /// No run has so many writes: what seems to be a later one is something else.
 const VERSION_MAX: u64 = 1 << 40;
 /// The driver may still be looking at the disk.
-const DEVICE_PATIENCE: Duration = Duration::from_secs(30);
+const DEVICE_TIMEOUT: Duration = Duration::from_secs(30);
 const DEVICE_RETRY: Duration = Duration::from_millis(20);
 
 /// Starts it: `kib_per_second` on the last quarter of `device`. What the rest holds stays. With
@@ -46,7 +44,7 @@ pub(crate) fn start_writing(
     let start = Instant::now();
     let file = loop {
         match open(device) {
-            Err(e) if wait(&e) && start.elapsed() < DEVICE_PATIENCE => {
+            Err(e) if wait(&e) && start.elapsed() < DEVICE_TIMEOUT => {
                 std::thread::sleep(DEVICE_RETRY);
             }
             other => break other.map_err(|e| format!("drover.disk={device}: {e}"))?,

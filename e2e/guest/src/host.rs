@@ -1,4 +1,4 @@
-//! The other use of this binary: the initramfs of a lab host, which has its system on a disk.
+//! Mounts the root disk when this program is the initramfs of a lab host.
 
 use std::ffi::CString;
 use std::io;
@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use crate::sys;
 
-const DEVICE_PATIENCE: Duration = Duration::from_secs(60);
+const DEVICE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Mounts `device` as the root and becomes its init. Comes back only with an error.
 pub(crate) fn hand_over(device: &str) -> Result<(), String> {
     let start = Instant::now();
     while !Path::new(device).exists() {
-        if start.elapsed() > DEVICE_PATIENCE {
+        if start.elapsed() > DEVICE_TIMEOUT {
             return Err(format!("drover.root={device}: no such device"));
         }
         std::thread::sleep(Duration::from_millis(10));

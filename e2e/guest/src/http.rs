@@ -1,5 +1,5 @@
-//! A page with the counter, and the buttons: `/`, `/check`, `/poweroff`, `/reboot`, `/panic`;
-//! and `/fio?--name=a&--rw=read…`, which runs fio with these arguments and answers what it says.
+//! The guest's HTTP server: `/` (counters), `/check`, `/poweroff`, `/reboot`, `/panic`, and
+//! `/fio?--name=a&--rw=read…`, which runs fio with these arguments and returns its output.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -15,7 +15,7 @@ const WORKERS: usize = 4;
 const REQUEST_BYTES_MAX: usize = 2048;
 /// There when the initramfs has it.
 const FIO: &str = "/usr/bin/fio";
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves on port 80. The threads are there beforehand: one that had to be made while the guest's
 /// writes are logged would pay for each page of its stack.
@@ -38,7 +38,7 @@ pub(crate) fn serve(shared: &Arc<Shared>, fill: &Arc<Fill>) -> Result<(), String
 
 fn answer(mut stream: TcpStream, shared: &Shared, fill: &Fill) -> std::io::Result<()> {
     // An answer always fits the socket's buffer: only reading can take for ever.
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     let Some(path) = read_path(&mut stream)? else {
         return respond(&mut stream, "400 Bad Request", "expected GET /path\n");
     };
@@ -57,7 +57,7 @@ fn answer(mut stream: TcpStream, shared: &Shared, fill: &Fill) -> std::io::Resul
         }
         (_, Some(end)) => {
             respond(&mut stream, "202 Accepted", &format!("{word}\n"))?;
-            // The client closes when it has the answer. The guest ends then, or after the patience.
+            // The client closes when it has the answer. The guest ends then, or after the timeout.
             let _ = stream.shutdown(Shutdown::Write);
             while stream.read(&mut [0; 64]).is_ok_and(|length| length > 0) {}
             end.run();

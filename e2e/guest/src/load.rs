@@ -1,5 +1,5 @@
-//! What the guest keeps in memory: the counter, memory that changes, memory that must not, and
-//! a watch over its clocks. All of it is there to notice a migration that went wrong.
+//! Memory workloads that detect a faulty migration: a counter, memory that is rewritten
+//! continuously, memory that must not change, and a check of the clocks.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

@@ -1,4 +1,4 @@
-//! The kernel's side: mounts, modules, the console, the network, the ways to end.
+//! System calls: mounts, kernel modules, console, network and shutdown.
 
 use std::ffi::CString;
 use std::fs::File;

@@ -1,13 +1,11 @@
-//! From starting a VMM to the guest's init, and what memory the VMM needs for itself.
+//! Measures boot time and the VMM's memory overhead.
 //!
-//! Time: from just before the program is started until the first line of the guest's init is
-//! read from its serial console. Kernel, initramfs and command line are the same for both. So is the
-//! firmware, where one boots them from a disk.
+//! Boot time runs from starting the VMM until init's first line on the serial console. Both VMMs
+//! get the same kernel, initramfs, command line and firmware.
 //!
-//! Memory: the sum of `Private_Dirty` over the mappings in `/proc/PID/smaps`, without the
-//! guest's memory (the mapping that is exactly as large as it), once the guest serves HTTP. That
-//! is anonymous memory and what was written of files' private copies; the program's text, which
-//! the page cache holds and processes share, is not in it, and neither is the kernel's memory.
+//! Memory overhead is the sum of `Private_Dirty` in `/proc/PID/smaps` once the guest serves HTTP,
+//! excluding guest RAM (the mapping of exactly that size). Shared program text and kernel memory
+//! are not counted.
 
 use std::io::Read as _;
 use std::process::Stdio;
@@ -28,7 +26,7 @@ use crate::{Error, Lab, Result, paths};
 /// How the guest's init begins its lines.
 const INIT_SAYS: &str = "drover-guest: ";
 const CONSOLE_BYTES_MAX: usize = 1 << 20;
-const BOOT_PATIENCE: std::time::Duration = std::time::Duration::from_secs(120);
+const BOOT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(120);
 
 /// One boot.
 struct Booted {
@@ -133,7 +131,7 @@ fn boot_drover(stage: &Stage) -> Result<Booted> {
         }
         Ok(start.elapsed())
     };
-    let time = runtime.block_on(async { tokio::time::timeout(BOOT_PATIENCE, reading).await });
+    let time = runtime.block_on(async { tokio::time::timeout(BOOT_TIMEOUT, reading).await });
     let time = time.map_err(|_| Error::other(format!("the guest does not boot: {said}")))??;
     guest::page(Who::Drover.address())?;
     let memory_kib = private_kib(vmm.process.pid(), stage)?;

@@ -1,4 +1,4 @@
-//! A program that does not outlive its owner.
+//! A child process that is killed when dropped.
 
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::process::wait_for;
 use crate::{Error, Result};
 
-const END_PATIENCE: Duration = Duration::from_secs(30);
+const END_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A child process; killed when dropped.
 pub(super) struct Owned {
@@ -55,7 +55,7 @@ impl Owned {
     pub(super) fn wait_end(&mut self) -> Result<()> {
         let what = format!("the end of {}", self.name);
         let child = &mut self.child;
-        wait_for(&what, END_PATIENCE, || {
+        wait_for(&what, END_TIMEOUT, || {
             child.try_wait().map_err(|e| Error::other(e.to_string())).map(|s| s.map(|_| ()))
         })
     }

@@ -1,15 +1,13 @@
-//! fio in the same guest on the same thin volume, under Drover and under QEMU in turn; then the same for
-//! Drover's guest of Xen against its virtio guest.
+//! Runs fio on one thin volume, comparing Drover with QEMU, and then a Xen guest with a virtio
+//! guest.
 //!
-//! Both guests are up all the time and have the volume as their disk; while one works the other
-//! stands still. (fio writes to the bare disk, so they cannot harm each other.) A round takes
-//! each kind of work once with each contestant, one right after the other, and who begins changes
-//! from round to round. Before each the host writes out what is dirty.
+//! Both guests stay up with the volume attached, and one is paused while the other is measured. fio
+//! uses the raw disk, so there is no filesystem to corrupt. Each round runs every workload on both,
+//! in alternating order, after the host has flushed its dirty pages.
 //!
-//! Drover's volumes go through the host's page cache, and so do QEMU's here (`cache=writeback`,
-//! `aio=io_uring`); `--qemu-direct` takes `cache=none` instead. Reads find the volume in that
-//! cache, so that what is measured is the way through the VMM and not the emulated disk under it;
-//! `--cold` empties the cache before each work.
+//! Both VMMs use the host's page cache (QEMU: `cache=writeback`, `aio=io_uring`, or `cache=none`
+//! with `--qemu-direct`). Reads hit that cache, so the result measures the VMM and not the emulated
+//! disk below it. `--cold` drops the cache before each workload.
 
 use std::path::Path;
 use std::time::Duration;
@@ -31,7 +29,7 @@ const GUEST_MEMORY_MIB: u64 = 384;
 const RUNTIME: &str = "2s";
 const RAMP: &str = "500ms";
 /// Many times what fio takes: a host with other work may stand still for a minute.
-const FIO_PATIENCE: Duration = Duration::from_secs(180);
+const FIO_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Of the program's options, those of this benchmark.
 #[derive(Debug, Clone)]
@@ -303,7 +301,7 @@ fn one(
     mover.resume()?;
     let address = mover.who().address();
     let disk = if stage.has_xen(mover.who()) { "/dev/xvda" } else { "/dev/vda" };
-    let text = fetch_slow(address, &work.path(disk, seed), FIO_PATIENCE).map_err(|error| {
+    let text = fetch_slow(address, &work.path(disk, seed), FIO_TIMEOUT).map_err(|error| {
         // Other threads of the guest answer this: they tell a guest that hangs from its disk.
         let page = match fetch_path(address, "/") {
             Ok(_) => "answers".to_owned(),

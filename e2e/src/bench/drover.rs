@@ -24,9 +24,9 @@ use crate::{Error, Result};
 
 /// Nobody's.
 const VMM_USER: &str = "1900000001";
-const CONNECT_PATIENCE: Duration = Duration::from_secs(60);
-const CALL_PATIENCE: Duration = Duration::from_secs(60);
-const MOVE_PATIENCE: Duration = Duration::from_secs(300);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+const MOVE_TIMEOUT: Duration = Duration::from_secs(300);
 const CONNECT_INTERVAL: Duration = Duration::from_millis(2);
 
 /// One VMM process and its API.
@@ -75,7 +75,7 @@ impl Vmm {
                 sleep(CONNECT_INTERVAL).await;
             }
         };
-        let client = within("drover-vmm's socket", CONNECT_PATIENCE, connecting).await??;
+        let client = within("drover-vmm's socket", CONNECT_TIMEOUT, connecting).await??;
         Ok(Self { process, client })
     }
 
@@ -86,14 +86,14 @@ impl Vmm {
             futures::stream::iter([ConsoleInput::default()]),
             futures::stream::pending(),
         );
-        let answer = within("AttachConsole", CALL_PATIENCE, self.client.attach_console(input));
+        let answer = within("AttachConsole", CALL_TIMEOUT, self.client.attach_console(input));
         Ok(answer.await?.map_err(refused)?.into_inner())
     }
 
     /// Ends it.
     pub(super) async fn quit(&mut self) -> Result<()> {
         // Its answer may be lost with it.
-        let _ = within("Quit", CALL_PATIENCE, self.client.quit(QuitRequest {})).await?;
+        let _ = within("Quit", CALL_TIMEOUT, self.client.quit(QuitRequest {})).await?;
         self.process.wait_end()
     }
 }
@@ -148,10 +148,10 @@ fn write_config(
     std::fs::write(path, config.to_string()).map_err(Error::io("cannot write", path))
 }
 
-async fn within<T>(what: &str, patience: Duration, work: impl Future<Output = T>) -> Result<T> {
-    timeout(patience, work)
+async fn within<T>(what: &str, limit: Duration, work: impl Future<Output = T>) -> Result<T> {
+    timeout(limit, work)
         .await
-        .map_err(|_| Error::Timeout { what: what.to_owned(), seconds: patience.as_secs() })
+        .map_err(|_| Error::Timeout { what: what.to_owned(), seconds: limit.as_secs() })
 }
 
 fn refused(status: tonic::Status) -> Error {
@@ -185,7 +185,7 @@ impl<'a> Drover<'a> {
             let watch = vmm.client.watch_status(GetStatusRequest {}).await.map_err(refused)?;
             // It may find something wrong, and end: better said now than as a silent guest.
             let running = wait_running(watch.into_inner());
-            within("drover-vmm to say that it runs", CALL_PATIENCE, running).await??;
+            within("drover-vmm to say that it runs", CALL_TIMEOUT, running).await??;
             Ok::<_, Error>(vmm)
         })?;
         Ok(Self { stage, who, runtime, end: 0, epoch: 1, vmm })
@@ -235,7 +235,7 @@ async fn migrate(
         listen_address: "127.0.0.1:0".to_owned(),
         epoch,
     };
-    let answer = within("PrepareIncoming", CALL_PATIENCE, to.client.prepare_incoming(prepare));
+    let answer = within("PrepareIncoming", CALL_TIMEOUT, to.client.prepare_incoming(prepare));
     let address = answer.await?.map_err(refused)?.into_inner().listen_address;
     let start = StartMigrationRequest {
         migration_id: migration_id.clone(),
@@ -248,11 +248,11 @@ async fn migrate(
         }),
     };
     let watch = from.client.watch_status(GetStatusRequest {}).await.map_err(refused)?.into_inner();
-    let answer = within("StartMigration", CALL_PATIENCE, from.client.start_migration(start));
+    let answer = within("StartMigration", CALL_TIMEOUT, from.client.start_migration(start));
     answer.await?.map_err(refused)?;
-    let status = within("the migration", MOVE_PATIENCE, wait_moved(watch, &migration_id)).await??;
+    let status = within("the migration", MOVE_TIMEOUT, wait_moved(watch, &migration_id)).await??;
     let watch = to.client.watch_status(GetStatusRequest {}).await.map_err(refused)?.into_inner();
-    within("the destination to say that it runs", CALL_PATIENCE, wait_running(watch)).await??;
+    within("the destination to say that it runs", CALL_TIMEOUT, wait_running(watch)).await??;
     let wall_ms = begin.elapsed().as_secs_f64() * 1000.0;
     Ok((to, moved(&status, wall_ms)?))
 }

@@ -1,4 +1,4 @@
-//! The guest's page, and what must hold of a guest before its figures count.
+//! Checks over HTTP that a guest is intact before its measurements are counted.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use crate::client::fetch_path;
 use crate::process::wait_for;
 use crate::{Error, Result};
 
-const ALIVE_PATIENCE: Duration = Duration::from_secs(120);
+const ALIVE_TIMEOUT: Duration = Duration::from_secs(120);
 /// A guest is at work when it has dirtied its memory so many times since it was looked at.
 const PASSES_AT_WORK: u64 = 10;
 /// And, where it writes to a disk, when it has written and flushed so many blocks: of more than one
@@ -68,7 +68,7 @@ impl Page {
 
 /// Waits until the guest answers.
 pub(super) fn page(address: Ipv4Addr) -> Result<Page> {
-    wait_for(&format!("an answer from the guest at {address}"), ALIVE_PATIENCE, || {
+    wait_for(&format!("an answer from the guest at {address}"), ALIVE_TIMEOUT, || {
         Ok(fetch_path(address, "/").ok().and_then(|text| Page::parse(&text)))
     })
 }
@@ -78,7 +78,7 @@ pub(super) fn wait_at_work(stage: &Stage, who: Who) -> Result<Page> {
     let address = who.address();
     let first = page(address)?;
     let writes = if stage.guest.disk(who, 0).is_some() { DISK_WRITES_AT_WORK } else { 0 };
-    wait_for(&format!("the guest at {address} to be at work"), ALIVE_PATIENCE, || {
+    wait_for(&format!("the guest at {address} to be at work"), ALIVE_TIMEOUT, || {
         let now = page(address)?;
         first.check_goes_on(&now)?;
         let is_at_work = now.dirty_passes >= first.dirty_passes + PASSES_AT_WORK

@@ -1,10 +1,9 @@
-//! The same guest is moved between two VMMs of one host, by Drover and by QEMU in turn.
+//! Compares live migration between two VMM processes on one host, for Drover and QEMU.
 //!
-//! Each contestant boots its guest once and moves it to a new process again and again, so that
-//! the guest also shows that it outlives that. While one is measured the other stands still. What
-//! each says of itself is taken: QEMU's `total-time` and `downtime` of `query-migrate` (which end
-//! when the source has sent everything), Drover's `total_us` and `pause_us` (which end when the
-//! destination has said that the guest runs). `--probe` adds what a client sees.
+//! Each guest boots once and is migrated repeatedly, while the other is paused. The times are those
+//! that the VMMs report: QEMU's `total-time` and `downtime` end when the source has sent
+//! everything; Drover's `total_us` and `pause_us` end when the destination confirms that the guest
+//! runs. `--probe` adds the downtime that a client observes.
 
 use std::time::Duration;
 

@@ -1,13 +1,10 @@
-//! The second part of the migration benchmark: a guest with a local disk, which a process writes
-//! to all the time, is moved to another process and another volume.
+//! Compares live migration of a guest that writes continuously to a local disk.
 //!
-//! Drover moves disk and memory as one migration; QEMU does it as virtualization managers have it
-//! do ([`super::qemu`]). Each move goes to a blank thin volume that is made for it; that, and the
-//! start of the new process, is before the clock starts for both. Measured are, the same way for
-//! both: the time until the destination says that the guest runs; the bytes that went over the
-//! loopback interface, which nothing else uses meanwhile; the longest silence between two replies
-//! to pings, sent every 10 ms. The guest checks its own writes as it goes on, and in the end the
-//! rest of the disk is read.
+//! Drover copies disk and memory in one migration; QEMU mirrors the disk first ([`super::qemu`]).
+//! The destination process and its empty thin volume are created before the clock starts. Three
+//! figures are measured in the same way for both: the time until the guest runs on the destination,
+//! the bytes sent over loopback, and the longest gap between replies to pings sent every 10 ms. The
+//! guest verifies its writes throughout, and the rest of the disk is verified at the end.
 
 use serde_json::{Map, Value, json};
 

@@ -1,8 +1,7 @@
-//! Benchmarks: Drover and a peer in turn, in one run, on one host.
+//! Benchmarks that compare Drover with another system in the same run.
 //!
-//! Times in an emulated host mean nothing by themselves; the ratio of two neighbours in the same
-//! run does. So a run is a row of pairs, Drover's and QEMU's, and the result is how the pairs'
-//! ratios spread ([`stats`]). The last line is one JSON object.
+//! Absolute times on an emulated host are meaningless, so measurements are taken in pairs, and the
+//! result is the distribution of their ratios ([`stats`]). The last line of output is JSON.
 //!
 //! ```text
 //!   drover-lab bench migration            here: a lab host, programs pushed, output passed on
@@ -11,8 +10,8 @@
 //!            └─ qemu-system  (QMP on its socket)    [qemu]
 //! ```
 //!
-//! Start reading at [`migration`], [`migration_disk`], [`disk`] and [`boot`]. Every guest that is measured is asked over HTTP
-//! whether it lives, is still the same and has lost nothing ([`guest`]).
+//! Start reading at [`migration`], [`migration_disk`], [`disk`] and [`boot`]. Every measured guest
+//! is checked for reboots and lost data ([`guest`]).
 
 mod boot;
 mod child;
@@ -42,22 +41,22 @@ use crate::lab::{Lab, LabOptions};
 use crate::process::run;
 use crate::{Error, Result, paths};
 
-/// Where the programs are on a host.
+/// Directory of the programs on a lab host.
 const REMOTE_LAB: &str = "/usr/local/bin/drover-lab";
 const REMOTE_VMM: &str = "/usr/local/bin/drover-vmm";
 const REMOTE_FIO: &str = "/usr/local/share/drover-fio.cpio";
 const HOST: &str = "host1";
 const RUNS_MAX: u32 = 1000;
 
-/// What `drover-lab bench` takes.
+/// Arguments of `drover-lab bench`.
 #[derive(Debug, Clone, Args)]
 pub struct BenchArgs {
     #[command(subcommand)]
     what: What,
-    /// Pairs that are measured.
+    /// Number of measured pairs.
     #[arg(long, global = true, default_value_t = 10)]
     runs: u32,
-    /// Pairs before them, which are not.
+    /// Number of unmeasured warm-up pairs.
     #[arg(long, global = true, default_value_t = 1)]
     warm_up: u32,
     /// Use the lab of that name if it is up, and leave it up.
@@ -78,32 +77,32 @@ pub struct BenchArgs {
     /// Start Drover's VMMs without their jail, to see what it costs.
     #[arg(long, global = true)]
     unjailed: bool,
-    /// Drover's guest knows Xen, and finds its hypercalls. Not for a guest that firmware boots.
+    /// Run Drover's guest on the Xen platform. Does not apply to firmware boots.
     #[arg(long, global = true)]
     xen: bool,
-    /// Of `migration` and `disk`, only this comparison.
+    /// For `migration` and `disk`: run only this comparison.
     #[arg(long, global = true, conflicts_with = "xen")]
     compare: Option<Comparison>,
 }
 
-/// Who is measured against whom.
+/// The two sides of a comparison.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Comparison {
     /// Drover against QEMU.
     Qemu,
-    /// Drover's guest of Xen against its virtio guest: `xen` in the last line.
+    /// A Xen guest against a virtio guest, both on Drover (`xen` in the JSON).
     Xen,
 }
 
 #[derive(Debug, Clone, Subcommand)]
 enum What {
-    /// Move a busy guest between two VMMs of one host, without a disk and with one: total time,
-    /// pause, bytes.
+    /// Migrate a busy guest between two VMMs on one host, with and without a disk: total time,
+    /// downtime and bytes sent.
     Migration {
-        /// QEMU's network device handled in the host's kernel (vhost).
+        /// Use vhost-net for QEMU's network device.
         #[arg(long)]
         vhost: bool,
-        /// Also ping the guest every 10 ms while it moves, and show the longest silence.
+        /// Also ping the guest every 10 ms during the migration, and show the longest gap.
         #[arg(long)]
         probe: bool,
         /// Only one of the two guests.
@@ -113,26 +112,26 @@ enum What {
         #[arg(long)]
         qemu_zeros: bool,
     },
-    /// fio in a guest on a thin volume: requests a second, MiB a second, fsync.
+    /// Run fio in a guest on a thin volume: IOPS, throughput and fsync latency.
     Disk {
         /// Empty the host's page cache before each measurement.
         #[arg(long)]
         cold: bool,
-        /// QEMU goes past the host's page cache (cache=none).
+        /// Make QEMU bypass the host's page cache (cache=none).
         #[arg(long)]
         qemu_direct: bool,
-        /// Only this kind of work; may be given several times.
+        /// Run only this workload; repeatable.
         #[arg(long, value_name = "WORK", value_parser = disk::work_names())]
         only: Vec<String>,
     },
-    /// From starting a VMM to the guest's init, and the VMM's own memory.
+    /// Measure boot time and the VMM's memory overhead.
     Boot {
-        /// Only with this loader of the guest's kernel.
+        /// Use only this boot method.
         #[arg(long)]
         only: Option<boot::Loader>,
     },
-    /// Three controllers with a thousand simulated agents, on this machine: calls a second, the leader's
-    /// memory and processor, how long writes wait when it dies.
+    /// Run three controllers with a thousand simulated agents on this machine: calls per second,
+    /// the leader's memory and CPU use, and failover time.
     Scale(scale::ScaleArgs),
     /// Committed writes, three members each, against etcd.
     Store,
@@ -152,7 +151,7 @@ enum Part {
 /// Runs a benchmark in the lab of that name, or on this machine.
 ///
 /// # Errors
-/// When a guest dies or comes to harm, or anything does not start or answer in time.
+/// If a guest dies or loses data, or a step times out.
 pub fn main(lab: &str, args: &BenchArgs) -> Result<ExitCode> {
     if !(1..=RUNS_MAX).contains(&args.runs) {
         return Err(Error::other(format!("--runs {}: 1 to {RUNS_MAX} are accepted", args.runs)));

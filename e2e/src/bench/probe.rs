@@ -1,4 +1,4 @@
-//! What a customer would notice: pings at a steady pace, and the longest silence between replies.
+//! Pings a guest at a fixed rate and records the longest gap between replies.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;

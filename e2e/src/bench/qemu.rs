@@ -1,4 +1,4 @@
-//! The peer: QEMU as a normal user starts it.
+//! Runs QEMU, with common settings, for comparison.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -15,7 +15,7 @@ use crate::{Error, Result};
 
 const PROGRAM: &str = "qemu-system-x86_64";
 const WHO: Who = Who::Qemu;
-const MOVE_PATIENCE: Duration = Duration::from_secs(300);
+const MOVE_TIMEOUT: Duration = Duration::from_secs(300);
 const MIGRATION_ADDRESS: &str = "tcp:127.0.0.1:47910";
 const NBD_HOST: &str = "127.0.0.1";
 const NBD_PORT: &str = "47911";
@@ -167,7 +167,7 @@ impl Qemu<'_> {
             "copy-mode": "background",
         });
         self.qmp.execute("blockdev-mirror", mirror)?;
-        self.qmp.wait_event(MOVE_PATIENCE, |event| match event["event"].as_str() {
+        self.qmp.wait_event(MOVE_TIMEOUT, |event| match event["event"].as_str() {
             Some("BLOCK_JOB_READY") => Ok(Some(())),
             Some("BLOCK_JOB_COMPLETED" | "BLOCK_JOB_ERROR" | "BLOCK_JOB_CANCELLED") => {
                 Err(Error::other(format!("QEMU's mirror: {event}")))
@@ -180,7 +180,7 @@ impl Qemu<'_> {
     fn finish_disk(&mut self, destination: &mut Qmp) -> Result<()> {
         // A mirror that is ready is ended so: its target then has all that the disk has.
         self.qmp.execute("block-job-cancel", json!({ "device": MIRROR }))?;
-        self.qmp.wait_event(MOVE_PATIENCE, |event| match event["event"].as_str() {
+        self.qmp.wait_event(MOVE_TIMEOUT, |event| match event["event"].as_str() {
             Some("BLOCK_JOB_COMPLETED") if event["data"]["error"].is_null() => Ok(Some(())),
             Some("BLOCK_JOB_COMPLETED" | "BLOCK_JOB_ERROR" | "BLOCK_JOB_CANCELLED") => {
                 Err(Error::other(format!("QEMU's mirror: {event}")))
@@ -192,7 +192,7 @@ impl Qemu<'_> {
     }
 
     fn wait_status(&mut self, wanted: &str) -> Result<()> {
-        self.qmp.wait_event(MOVE_PATIENCE, |event| match status(event) {
+        self.qmp.wait_event(MOVE_TIMEOUT, |event| match status(event) {
             Some(now) if now == wanted => Ok(Some(())),
             Some("failed" | "cancelled") => Err(Error::other(format!("QEMU's migration: {event}"))),
             _ => Ok(None),
@@ -233,7 +233,7 @@ impl Mover for Qemu<'_> {
             self.qmp.execute("migrate-continue", json!({ "state": "pre-switchover" }))?;
         }
         self.wait_status("completed")?;
-        qmp.wait_event(MOVE_PATIENCE, |event| Ok((event["event"] == "RESUME").then_some(())))?;
+        qmp.wait_event(MOVE_TIMEOUT, |event| Ok((event["event"] == "RESUME").then_some(())))?;
         let wall_ms = begin.elapsed().as_secs_f64() * 1000.0;
         let info = self.qmp.execute("query-migrate", Value::Null)?;
         let number = |value: &Value| value.as_f64().unwrap_or(f64::NAN);

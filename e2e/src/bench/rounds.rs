@@ -1,4 +1,4 @@
-//! The rounds of a benchmark in which both contestants keep their guests.
+//! Alternates measurements between two long-running guests.
 
 use crate::{Error, Result};
 

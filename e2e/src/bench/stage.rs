@@ -1,4 +1,4 @@
-//! What both contestants stand on: a bridge of the benchmark's own, taps, the guest's files.
+//! The environment that both VMMs share: a dedicated bridge, taps and the guest's files.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! How figures spread: pure.
+//! Percentiles of measurements and of their ratios.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Thin volumes in the lab host's own pool, as its agent would make them, and what they hold.
+//! Creates, fills and verifies thin volumes in the lab host's pool.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -10,7 +10,7 @@ use crate::{Error, Result};
 
 const GROUP: &str = "drover";
 const POOL: &str = "drover/thin";
-const UDEV_PATIENCE: &str = "--timeout=60";
+const UDEV_TIMEOUT: &str = "--timeout=60";
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// A thin volume; removed when dropped.
@@ -72,7 +72,7 @@ fn write_noise(path: &Path, bytes: u64) -> Result<()> {
 /// Whenever a volume has been made, or closed by one who wrote, udev looks at it, and locks it
 /// meanwhile: a VMM would find it in use.
 fn settle() -> Result<()> {
-    run(Command::new("udevadm").args(["settle", UDEV_PATIENCE])).map(|_| ())
+    run(Command::new("udevadm").args(["settle", UDEV_TIMEOUT])).map(|_| ())
 }
 
 /// Checks that it still holds that noise.

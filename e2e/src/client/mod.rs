@@ -1,8 +1,8 @@
-//! What a customer would notice: pings and pages, asked all along from outside.
+//! Monitors guests from outside, as their customers would see them.
 //!
-//! One thread a domain fetches its page each second, and a thread pings each 50 ms every domain that
-//! has answered with a page once (a guest that boots on an emulated core has enough to do), inside
-//! the lab's namespace. Nothing here knows of migrations: gaps are what was seen.
+//! One thread per domain fetches its web page every second. Another pings each domain every 50 ms,
+//! starting after its first page so that booting is not slowed. The client knows nothing about
+//! migrations; it only records gaps.
 
 mod page;
 mod ping;
@@ -125,12 +125,12 @@ impl Watch {
     }
 
     /// Waits until every domain has answered pings and pages.
-    pub fn wait_all_answer(&self, patience: Duration) -> Result<()> {
+    pub fn wait_all_answer(&self, timeout: Duration) -> Result<()> {
         let silent = |seen: &[Seen]| {
             let silent = seen.iter().filter(|s| s.pings.answered == 0 || s.pages.fetched == 0);
             silent.map(|s| s.name.clone()).collect::<Vec<_>>().join(", ")
         };
-        wait_for("an answer from every domain", patience, || {
+        wait_for("an answer from every domain", timeout, || {
             Ok(silent(&self.seen()).is_empty().then_some(()))
         })
         .map_err(|e| Error::other(format!("{e}: silent are {}", silent(&self.seen()))))
@@ -138,10 +138,10 @@ impl Watch {
 
     /// Waits until every domain is done with its boot: three pages in a row without haste. Forgets
     /// what was seen until then.
-    pub fn wait_calm(&self, patience: Duration) -> Result<()> {
+    pub fn wait_calm(&self, timeout: Duration) -> Result<()> {
         const CALM: Duration = Duration::from_millis(500);
         self.forget();
-        wait_for("three quick pages of every domain", patience, || {
+        wait_for("three quick pages of every domain", timeout, || {
             let seen = self.seen();
             if seen.iter().any(|s| s.pages.slowest > CALM) {
                 self.forget();

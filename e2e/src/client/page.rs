@@ -1,16 +1,18 @@
-//! Pages of the guests' counter, one each second.
+//! Fetches a guest's counter page every second.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::{Error, Result};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Longest wait for a page.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 const PAGE_BYTES_MAX: u64 = 64 << 10;
 
 /// What a guest's page said.
@@ -51,21 +53,17 @@ pub struct PageStats {
 
 pub(super) type Shared = Arc<Mutex<PageStats>>;
 
-fn lock(stats: &Shared) -> MutexGuard<'_, PageStats> {
-    stats.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 pub(super) fn snapshot(stats: &Shared) -> PageStats {
-    lock(stats).clone()
+    stats.lock().clone()
 }
 
 /// Has there been a page yet?
 pub(super) fn has_answered(stats: &Shared) -> bool {
-    lock(stats).last.is_some()
+    stats.lock().last.is_some()
 }
 
 pub(super) fn forget(stats: &Shared) {
-    let mut stats = lock(stats);
+    let mut stats = stats.lock();
     *stats = PageStats { last: stats.last.take(), ..PageStats::default() };
 }
 
@@ -93,7 +91,7 @@ pub(super) fn fetch_all_along(address: Ipv4Addr, stats: &Shared, stop: &AtomicBo
         let result = fetch(address);
         let took = begin.elapsed();
         {
-            let mut stats = lock(stats);
+            let mut stats = stats.lock();
             match result {
                 Ok(page) => stats.add(page, took),
                 Err(_) => {
@@ -119,16 +117,16 @@ pub fn fetch(address: Ipv4Addr) -> Result<Page> {
 
 /// The body of any of a guest's pages.
 pub fn fetch_path(address: Ipv4Addr, path: &str) -> Result<String> {
-    fetch_slow(address, path, PATIENCE)
+    fetch_slow(address, path, TIMEOUT)
 }
 
 /// The same, of one that the guest has to work for.
-pub fn fetch_slow(address: Ipv4Addr, path: &str, patience: Duration) -> Result<String> {
+pub fn fetch_slow(address: Ipv4Addr, path: &str, timeout: Duration) -> Result<String> {
     let failed = |e: std::io::Error| Error::other(format!("http://{address}{path}: {e}"));
     let target = SocketAddr::from((address, 80));
-    let mut stream = TcpStream::connect_timeout(&target, PATIENCE).map_err(failed)?;
-    stream.set_read_timeout(Some(patience)).map_err(failed)?;
-    stream.set_write_timeout(Some(PATIENCE)).map_err(failed)?;
+    let mut stream = TcpStream::connect_timeout(&target, TIMEOUT).map_err(failed)?;
+    stream.set_read_timeout(Some(timeout)).map_err(failed)?;
+    stream.set_write_timeout(Some(TIMEOUT)).map_err(failed)?;
     stream
         .write_all(format!("GET {path} HTTP/1.1\r\nHost: {address}\r\n\r\n").as_bytes())
         .map_err(failed)?;

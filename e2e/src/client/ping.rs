@@ -4,10 +4,11 @@ use std::collections::VecDeque;
 use std::mem::MaybeUninit;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 
@@ -62,12 +63,8 @@ pub(super) struct Track {
 
 pub(super) type Shared = Arc<Mutex<Track>>;
 
-fn lock(track: &Shared) -> MutexGuard<'_, Track> {
-    track.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 pub(super) fn snapshot(track: &Shared, now: Instant) -> PingStats {
-    let track = lock(track);
+    let track = track.lock();
     let mut stats = track.stats.clone();
     if let Some(begin) = track.last_answer {
         let length = now.saturating_duration_since(begin);
@@ -79,7 +76,7 @@ pub(super) fn snapshot(track: &Shared, now: Instant) -> PingStats {
 }
 
 pub(super) fn forget(track: &Shared) {
-    let mut track = lock(track);
+    let mut track = track.lock();
     track.stats = PingStats::default();
     // A gap that goes on is part of the new phase from now on.
     track.last_answer = track.last_answer.map(|_| Instant::now());
@@ -137,7 +134,7 @@ pub(super) fn ping_all_along(targets: &[Target], stop: &AtomicBool) -> Result<()
             // An unreachable target is a gap, not an error.
             let to = SocketAddrV4::new(*address, 0);
             let _ = net::sendto(&socket, &packet, net::SendFlags::empty(), &to);
-            lock(pings).stats.sent += 1;
+            pings.lock().stats.sent += 1;
         }
         next += INTERVAL;
         receive_until(&socket, next, identifier, targets).map_err(os("cannot receive answers"))?;
@@ -161,7 +158,7 @@ fn receive_until(
                     if let Some((from, number)) = parse_reply(packet, identifier)
                         && let Some(target) = targets.iter().find(|t| t.address == from)
                     {
-                        lock(&target.pings).answer(number, Instant::now());
+                        target.pings.lock().answer(number, Instant::now());
                     }
                 }
                 Err(rustix::io::Errno::AGAIN) => break,

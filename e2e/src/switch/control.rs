@@ -1,4 +1,4 @@
-//! The switch's control socket: one JSON request a line, one JSON answer a line.
+//! The switch's control socket, with one JSON request or response per line.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::net::UnixStream;
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::{AddressMove, LinkState, Port, PortReport};
 use crate::{Error, Result};
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn socket(run_dir: &Path) -> PathBuf {
     run_dir.join("switch.sock")
@@ -62,7 +62,7 @@ impl Control {
     fn ask<T: DeserializeOwned>(&self, request: &Request) -> Result<T> {
         let failed = |e| Error::io("cannot ask the switch at", &self.path)(e);
         let mut stream = UnixStream::connect(&self.path).map_err(failed)?;
-        stream.set_read_timeout(Some(PATIENCE)).map_err(failed)?;
+        stream.set_read_timeout(Some(TIMEOUT)).map_err(failed)?;
         let mut line = serde_json::to_string(request).map_err(|e| Error::other(e.to_string()))?;
         line.push('\n');
         stream.write_all(line.as_bytes()).map_err(failed)?;

@@ -1,4 +1,4 @@
-//! The switch's process: sockets, queues, time.
+//! The switch's event loop: sockets, queues and timers.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -28,7 +28,7 @@ const QUEUE_BYTES_MAX: usize = 1 << 20;
 const DELAYED_BYTES_MAX: usize = 64 << 20;
 /// Frames taken from a TAP before others get their turn.
 const TAP_BATCH: usize = 64;
-const CONTROL_PATIENCE: Duration = Duration::from_secs(2);
+const CONTROL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the switch of a lab; never returns unless something fails.
 pub fn serve(lab: &str) -> Result<()> {
@@ -367,8 +367,8 @@ impl Engine {
 
     fn answer(&mut self, mut stream: UnixStream) -> io::Result<()> {
         stream.set_nonblocking(false)?;
-        stream.set_read_timeout(Some(CONTROL_PATIENCE))?;
-        stream.set_write_timeout(Some(CONTROL_PATIENCE))?;
+        stream.set_read_timeout(Some(CONTROL_TIMEOUT))?;
+        stream.set_write_timeout(Some(CONTROL_TIMEOUT))?;
         let mut line = String::new();
         BufReader::new(io::Read::take(&stream, 4096)).read_line(&mut line)?;
         let mut text = match serde_json::from_str(&line)? {

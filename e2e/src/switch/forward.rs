@@ -1,4 +1,4 @@
-//! Where frames go: pure, no I/O.
+//! MAC learning and forwarding decisions, without I/O.
 
 use std::collections::HashMap;
 

@@ -1,13 +1,12 @@
-//! The switch between the hosts: a process of its own, two segments, one cable a port.
+//! The virtual switch between the hosts: a separate process with two Ethernet segments.
 //!
-//! QEMU's `-netdev stream` sends each Ethernet frame after its length (4 bytes, big endian) over
-//! a unix socket; this machine takes part through a TAP a segment. The switch learns who is
-//! where, floods what it does not know, and does to each cable what [`LinkState`] says: cut,
-//! delay, drop. [`Control`] changes that while it runs.
+//! QEMU's `-netdev stream` sends each frame over a Unix socket, prefixed by its length (4 bytes,
+//! big endian). This machine is connected by one TAP device per segment. The switch learns MAC
+//! addresses, floods unknown destinations, and can cut, delay or drop traffic on each link
+//! ([`LinkState`], changed through [`Control`]).
 //!
-//! One thread and epoll: the emulated cores and the switch share the machine's cores, so it reads
-//! and writes in batches. Every queue has a bound, and what does not fit is dropped, as a real
-//! switch does.
+//! It uses one thread and batches its I/O, because it shares the CPU with the emulated hosts.
+//! Queues are bounded and drop frames when full.
 
 mod control;
 mod engine;

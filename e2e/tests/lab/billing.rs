@@ -11,21 +11,30 @@ use drover_e2e::secrets::Secrets;
 use drover_e2e::vps::{self, Vps};
 use drover_e2e::{Error, Result, paths};
 
-use crate::world::{PATIENCE, World};
-use crate::{Test, ensure};
+use crate::ensure;
+use crate::scenario::{Scenario, scenario};
+use crate::world::{TIMEOUT, World};
 
-pub(crate) const TESTS: &[Test] = &[
-    ("billing::traffic_is_counted_once_whatever_dies", traffic_is_counted_once),
-    ("billing::the_console_in_a_browser", the_console_in_a_browser),
-    ("billing::the_manuals_commands_run", |world| {
-        client(world, &["python3"], "e2e/clients/manual.py")
-    }),
-    ("billing::a_life_by_whmcs", |world| {
-        let trust = format!("-dcurl.cainfo={}", Secrets::of(world.lab().name()).ca().display());
-        client(world, &["php", &trust], "e2e/clients/whmcs.php")
-    }),
-    ("billing::a_life_by_python", |world| client(world, &["python3"], "e2e/clients/life.py")),
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    scenario!(traffic_is_counted_once).long(),
+    scenario!(the_web_ui_in_a_browser).long(),
+    scenario!(the_manuals_commands_run).long(),
+    scenario!(a_lifecycle_through_whmcs).long(),
+    scenario!(a_lifecycle_through_python).long(),
 ];
+
+fn the_manuals_commands_run(world: &mut World) -> Result<()> {
+    client(world, &["python3"], "e2e/clients/manual.py")
+}
+
+fn a_lifecycle_through_whmcs(world: &mut World) -> Result<()> {
+    let trust = format!("-dcurl.cainfo={}", Secrets::of(world.lab().name()).ca().display());
+    client(world, &["php", &trust], "e2e/clients/whmcs.php")
+}
+
+fn a_lifecycle_through_python(world: &mut World) -> Result<()> {
+    client(world, &["python3"], "e2e/clients/life.py")
+}
 
 /// Runs a script of the source tree against a follower. Its output and what it makes stay in the cache's `logs`.
 fn client(world: &World, interpreter: &[&str], script: &str) -> Result<()> {
@@ -47,7 +56,7 @@ fn client(world: &World, interpreter: &[&str], script: &str) -> Result<()> {
     };
     let token = fs::read_to_string(secrets.admin_token())
         .map_err(Error::io("cannot read", secrets.admin_token()))?;
-    let follower = world.cluster.wait_leader(PATIENCE)? % CONTROLLERS.len() as u64 + 1;
+    let follower = world.cluster.wait_leader(TIMEOUT)? % CONTROLLERS.len() as u64 + 1;
     let path = format!(
         "{}/venv-clients/bin:{}:{}",
         paths::cache_dir().display(),
@@ -55,7 +64,11 @@ fn client(world: &World, interpreter: &[&str], script: &str) -> Result<()> {
         std::env::var("PATH").unwrap_or_default()
     );
     let mut command = world.lab().netns().command("timeout")?;
-    command.arg("40m").args(interpreter).arg(&script).current_dir(&folder);
+    command
+        .arg(format!("{:.0}m", 40.0 * drover_e2e::speed::time_scale()))
+        .args(interpreter)
+        .arg(&script)
+        .current_dir(&folder);
     // No proxy of this machine can reach the lab.
     command.env_clear().env("PATH", path).env("HOME", &folder).env("LANG", "C.UTF-8");
     command
@@ -76,7 +89,7 @@ fn client(world: &World, interpreter: &[&str], script: &str) -> Result<()> {
     Ok(())
 }
 
-fn the_console_in_a_browser(world: &mut World) -> Result<()> {
+fn the_web_ui_in_a_browser(world: &mut World) -> Result<()> {
     vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;
     let guests = [
         ("blog", "host1"),
@@ -105,7 +118,7 @@ fn traffic_is_counted_once(world: &mut World) -> Result<()> {
     let (guest, netns, vpsctl) = (Guest::new("metered", 11), world.lab().netns(), world.vpsctl());
     let send = || {
         netns.run(|| {
-            wait_for("the guest's answer", PATIENCE, || Ok(guest.check_memory().ok()))?;
+            wait_for("the guest's answer", TIMEOUT, || Ok(guest.check_memory().ok()))?;
             let failed = |error| Error::other(format!("a datagram: {error}"));
             let socket = UdpSocket::bind("0.0.0.0:0").map_err(failed)?;
             for _ in 0..DATAGRAMS {
@@ -117,7 +130,7 @@ fn traffic_is_counted_once(world: &mut World) -> Result<()> {
     };
     let counts = |rounds: u64| {
         let (sent, mut counted) = (rounds * DATAGRAMS * FRAME_BYTES, 0);
-        let waited = wait_for("its usage", PATIENCE, || {
+        let waited = wait_for("its usage", TIMEOUT, || {
             let hours = vpsctl.json(&["usage", "show", &guest.name])?;
             counted =
                 list(&hours).filter_map(|hour| hour["consumed"]["net_in_bytes"].as_u64()).sum();
@@ -138,7 +151,7 @@ fn traffic_is_counted_once(world: &mut World) -> Result<()> {
     world.cluster.kill_agent("host2")?;
     send()?;
     world.cluster.wait_agent("host2", agent)?;
-    let leader = world.cluster.wait_leader(PATIENCE)?;
+    let leader = world.cluster.wait_leader(TIMEOUT)?;
     world.cluster.kill_controller(leader)?;
     world.cluster.start_controller(leader)?;
     counts(3)?;

@@ -4,10 +4,11 @@ use drover_e2e::Result;
 use drover_e2e::guests::Guest;
 use drover_e2e::process::wait_for;
 
-use crate::world::{PATIENCE, World};
-use crate::{Test, ensure};
+use crate::ensure;
+use crate::scenario::{Scenario, scenario};
+use crate::world::{TIMEOUT, World};
 
-pub(crate) const TESTS: &[Test] = &[("bridge::a_guest_is_reattached", a_guest_is_reattached)];
+pub(crate) const SCENARIOS: &[Scenario] = &[scenario!(a_guest_is_reattached)];
 
 /// As a lab host creates it at boot.
 const CREATE_BRIDGE: &str = "ip link add br0 type bridge forward_delay 0 stp_state 0 mcast_snooping 0 \
@@ -30,6 +31,6 @@ fn a_guest_is_reattached(world: &mut World) -> Result<()> {
     ensure!(doctor.code == 1 && doctor.out.contains("web1 is disconnected"), "{doctor:?}");
 
     world.wait_domain("web1", "connected", |domain| domain.state_reason.is_empty())?;
-    let responds = || wait_for("the guest's response", PATIENCE, || Ok(guest.check_memory().ok()));
+    let responds = || wait_for("the guest's response", TIMEOUT, || Ok(guest.check_memory().ok()));
     world.lab().netns().run(responds).map(drop)
 }

@@ -3,16 +3,15 @@
 use std::fs::{self, File};
 
 use drover_e2e::process::{run, wait_for};
-use drover_e2e::vps::{self, BOOT_PATIENCE, Vps};
+use drover_e2e::vps::{self, BOOT_TIMEOUT, Vps};
 use drover_e2e::{Error, Result, paths};
 
+use crate::ensure;
+use crate::scenario::{Scenario, scenario};
 use crate::world::World;
-use crate::{Test, ensure};
 
-pub(crate) const TESTS: &[Test] = &[(
-    "cloud_image::the_agent_is_installed_and_a_password_needs_none",
-    the_agent_is_installed_and_a_password_needs_none,
-)];
+pub(crate) const SCENARIOS: &[Scenario] =
+    &[scenario!(the_agent_is_installed_and_a_password_needs_none).long()];
 
 /// Gives the guest a default route and a mirror, which the lab's network lacks.
 const USER_DATA: &str = "#cloud-config
@@ -35,7 +34,7 @@ fn the_agent_is_installed_and_a_password_needs_none(world: &mut World) -> Result
     vps.user_data = Some(write("mirror.yaml", USER_DATA)?);
     world.succeeds(&vps.create(&vpsctl, Some("host1"))?)?;
     vps.wait_ssh(cluster)?;
-    wait_for("the guest agent from vendor data", BOOT_PATIENCE, || {
+    wait_for("the guest agent from vendor data", BOOT_TIMEOUT, || {
         Ok(vpsctl.json(&["domain", "guest", "stock"]).ok())
     })?;
 

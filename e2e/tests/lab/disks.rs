@@ -1,5 +1,4 @@
-//! A VPS with a disk: made from an image, booted from its own kernel, moved with its data, and what
-//! its owner and its operators do with it.
+//! A VPS with a local disk: creation, migration, resize, rescue, snapshots and backups.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -9,18 +8,19 @@ use drover_e2e::process::wait_for;
 use drover_e2e::vps::{self, Vps};
 use drover_e2e::{Error, Result, image, paths};
 
-use crate::world::{PATIENCE, World};
-use crate::{Test, ensure};
+use crate::ensure;
+use crate::scenario::{Scenario, scenario};
+use crate::world::{TIMEOUT, World};
 
-pub(crate) const TESTS: &[Test] = &[
-    ("disks::a_vps_lives_on_its_disk", a_vps_lives_on_its_disk),
-    ("disks::its_operators_repair_it", its_operators_repair_it),
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    scenario!(a_disk_survives_a_crash_and_a_drain).long(),
+    scenario!(rescue_snapshots_and_backups).long(),
 ];
 
 /// For copying an image and disks on emulated cores.
-const COPY_PATIENCE: Duration = Duration::from_secs(900);
+const COPY_TIMEOUT: Duration = Duration::from_secs(900);
 
-fn a_vps_lives_on_its_disk(world: &mut World) -> Result<()> {
+fn a_disk_survives_a_crash_and_a_drain(world: &mut World) -> Result<()> {
     vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;
     let mut vps = Vps::new(&world.cluster, "vps1");
     // More than its image has.
@@ -29,7 +29,7 @@ fn a_vps_lives_on_its_disk(world: &mut World) -> Result<()> {
 
     // On a node that has no copy of the image: it travels there.
     let operation = vps.create(&vpsctl, Some("host2"))?;
-    let created = world.cluster.wait_operation(&operation, COPY_PATIENCE)?;
+    let created = world.cluster.wait_operation(&operation, COPY_TIMEOUT)?;
     ensure!(created["state"] == "succeeded", "it should be made: {created:#}");
     ten_from_one_image(world)?;
     vps.wait_ssh(&world.cluster)?;
@@ -62,7 +62,7 @@ fn a_vps_lives_on_its_disk(world: &mut World) -> Result<()> {
         .stdout(std::process::Stdio::piped())
         .spawn()
         .map_err(|e| Error::other(format!("cannot run ssh: {e}")))?;
-    wait_for("the writer", PATIENCE, || Ok(vps.run(&world.cluster, "test -s sum7").ok()))?;
+    wait_for("the writer", TIMEOUT, || Ok(vps.run(&world.cluster, "test -s sum7").ok()))?;
 
     // The destination dies in the middle of the disk: nothing has happened.
     let slow = ["domain", "migrate", "vps1", "--to", "host3", "--bandwidth-max", "4MiB"];
@@ -76,12 +76,12 @@ fn a_vps_lives_on_its_disk(world: &mut World) -> Result<()> {
     ensure!(why.contains("host3"), "the reason should name host3: {ended:#}");
     world.wait_domain("vps1", "runs on host2", |d| d.is_running() && d.host() == "host2")?;
     world.revive("host3")?;
-    wait_for("host3 without half a volume", PATIENCE, || {
+    wait_for("host3 without half a volume", TIMEOUT, || {
         Ok(world.volumes_on("host3")?.is_empty().then_some(()))
     })?;
 
     let operation = vpsctl.start(&["node", "drain", "host2"])?;
-    let drained = world.cluster.wait_operation(&operation, COPY_PATIENCE)?;
+    let drained = world.cluster.wait_operation(&operation, COPY_TIMEOUT)?;
     ensure!(drained["state"] == "succeeded", "host2 should be drained: {drained:#}");
     ensure!(drained["moves"][0]["state"] == "moved", "it should move: {drained:#}");
     vps.run(&world.cluster, "touch stop")?;
@@ -93,7 +93,7 @@ fn a_vps_lives_on_its_disk(world: &mut World) -> Result<()> {
     println!("  moved: {}", drained["moves"][0]);
 
     // And leaves nothing behind.
-    wait_for("host2 without its volume", PATIENCE, || {
+    wait_for("host2 without its volume", TIMEOUT, || {
         Ok(world.volumes_on("host2")?.is_empty().then_some(()))
     })?;
     Ok(())
@@ -105,10 +105,10 @@ fn ten_from_one_image(world: &World) -> Result<()> {
     let others: Vec<Vps> = (2..=10).map(|n| Vps::new(&world.cluster, &format!("vps{n}"))).collect();
     for vps in &others {
         let operation = vps.create_stopped(&vpsctl)?;
-        let created = world.cluster.wait_operation(&operation, COPY_PATIENCE)?;
+        let created = world.cluster.wait_operation(&operation, COPY_TIMEOUT)?;
         ensure!(created["state"] == "succeeded", "{} should be made: {created:#}", vps.name);
     }
-    wait_for("ten volumes", COPY_PATIENCE, || {
+    wait_for("ten volumes", COPY_TIMEOUT, || {
         let volumes = vpsctl.json(&["volume", "list"])?;
         let ready = list(&volumes).filter(|volume| volume["state"] == "ready").count();
         Ok((ready == 10).then_some(()))
@@ -126,25 +126,25 @@ fn ten_from_one_image(world: &World) -> Result<()> {
 
 /// Its disk grows, it is frozen for a snapshot, saved and woken, breaks, is rescued, loses its data
 /// and gets it back.
-fn its_operators_repair_it(world: &mut World) -> Result<()> {
+fn rescue_snapshots_and_backups(world: &mut World) -> Result<()> {
     vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;
     let vps = Vps::new(&world.cluster, "vps1");
     let vpsctl = world.vpsctl();
     let ends_well = |arguments: &[&str]| -> Result<()> {
         let operation = vpsctl.start(arguments)?;
-        let ended = world.cluster.wait_operation(&operation, COPY_PATIENCE)?;
+        let ended = world.cluster.wait_operation(&operation, COPY_TIMEOUT)?;
         ensure!(ended["state"] == "succeeded", "{arguments:?} should succeed: {ended:#}");
         Ok(())
     };
     let operation = vps.create(&vpsctl, Some("host1"))?;
-    let created = world.cluster.wait_operation(&operation, COPY_PATIENCE)?;
+    let created = world.cluster.wait_operation(&operation, COPY_TIMEOUT)?;
     ensure!(created["state"] == "succeeded", "it should be made: {created:#}");
     vps.wait_ssh(&world.cluster)?;
 
     // The agent inside speaks for it.
     vps.install_guest_agent(&world.cluster)?;
     let address = vps.address(&vpsctl)?.to_string();
-    let guest = wait_for("the guest's agent", PATIENCE, || {
+    let guest = wait_for("the guest's agent", TIMEOUT, || {
         Ok(vpsctl.json(&["domain", "guest", "vps1"]).ok())
     })?;
     ensure!(guest["host_name"] == "vps1", "{guest:#}");
@@ -262,7 +262,7 @@ fn another_disk(world: &World, vps: &Vps) -> Result<()> {
     let vpsctl = world.vpsctl();
     let begin = Instant::now();
     let made = vpsctl.start(&["volume", "create", "data", "--size", "1GiB", "--node", "host1"])?;
-    let made = world.cluster.wait_operation(&made, COPY_PATIENCE)?;
+    let made = world.cluster.wait_operation(&made, COPY_TIMEOUT)?;
     ensure!(made["state"] == "succeeded", "the volume should be made: {made:#}");
     vpsctl.run(&["volume", "attach", "data", "vps1"])?;
     let volume = vpsctl.json(&["volume", "show", "data"])?;

@@ -1,31 +1,28 @@
-//! Machines, processes and cables that fail in the middle of a migration. Afterwards the guest
-//! lives in one place, or is reported as lost with the reason; never two, never stuck.
+//! Hosts, agents and links fail during a migration. The operation must end, and the guest must run
+//! on exactly one host.
 
 use std::time::Duration;
 
 use drover_e2e::Result;
+use drover_e2e::client::Watch;
 use drover_e2e::guests::Guest;
 use drover_e2e::process::wait_for;
 use drover_e2e::switch::Segment;
 
-use crate::world::{PATIENCE, World};
-use crate::{Test, ensure};
+use crate::ensure;
+use crate::scenario::{Scenario, scenario};
+use crate::world::{TIMEOUT, World, slow_bandwidth};
 
-pub(crate) const TESTS: &[Test] = &[
-    ("faults::the_destination_is_killed", the_destination_is_killed),
-    ("faults::the_sources_agent_is_killed", the_sources_agent_is_killed),
-    ("faults::the_network_is_cut_for_ten_seconds", the_network_is_cut_for_ten_seconds),
-    ("faults::the_source_is_killed_after_the_hand_over", the_source_is_killed_after_the_hand_over),
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    scenario!(the_destination_is_killed, on_shared_guest),
+    scenario!(the_sources_agent_is_killed, on_shared_guest),
+    scenario!(the_network_is_cut_for_ten_seconds, on_shared_guest),
+    scenario!(the_source_is_killed_after_the_hand_over, on_shared_guest),
 ];
 
-/// Slow enough to have a middle: 48 MiB of noise at 4 MiB a second.
-fn guest() -> Guest {
-    Guest { fill_mib: 48, ..Guest::new("web1", 11) }
-}
-
 /// Starts a slow migration of web1 and waits until it copies.
-fn start_slowly(world: &World, to: &str) -> Result<String> {
-    let arguments = ["domain", "migrate", "web1", "--to", to, "--bandwidth-max", "4MiB"];
+pub(crate) fn start_slowly(world: &World, to: &str) -> Result<String> {
+    let arguments = ["domain", "migrate", "web1", "--to", to, "--bandwidth-max", &slow_bandwidth()];
     let operation = world.vpsctl().start(&arguments)?;
     world.wait_shown(&operation, "copying", |o| {
         (o["migration"]["phase"] == "copying" && o["migration"]["bytes_sent"].as_u64() > Some(0))
@@ -34,9 +31,7 @@ fn start_slowly(world: &World, to: &str) -> Result<String> {
     Ok(operation)
 }
 
-fn the_destination_is_killed(world: &mut World) -> Result<()> {
-    let guest = guest();
-    let watch = world.domain_with_client(&guest, "host1")?;
+fn the_destination_is_killed(world: &mut World, guest: Guest, watch: Watch) -> Result<()> {
     let operation = start_slowly(world, "host3")?;
     world.lab().kill("host3")?;
     let ended = world.fails(&operation)?;
@@ -50,9 +45,7 @@ fn the_destination_is_killed(world: &mut World) -> Result<()> {
     world.revive("host3")
 }
 
-fn the_sources_agent_is_killed(world: &mut World) -> Result<()> {
-    let guest = guest();
-    let watch = world.domain_with_client(&guest, "host1")?;
+fn the_sources_agent_is_killed(world: &mut World, guest: Guest, watch: Watch) -> Result<()> {
     let operation = start_slowly(world, "host2")?;
     let agent = world.cluster.agent_pid("host1")?;
     world.cluster.kill_agent("host1")?;
@@ -67,9 +60,7 @@ fn the_sources_agent_is_killed(world: &mut World) -> Result<()> {
     world.ran_only_on(&guest, hosts)
 }
 
-fn the_network_is_cut_for_ten_seconds(world: &mut World) -> Result<()> {
-    let guest = guest();
-    let watch = world.domain_with_client(&guest, "host1")?;
+fn the_network_is_cut_for_ten_seconds(world: &mut World, guest: Guest, watch: Watch) -> Result<()> {
     let operation = start_slowly(world, "host2")?;
     world.lab().set_cut("host2", &[Segment::Mgmt], true)?;
     // Not a wait for anything: the length of the cut is the test.
@@ -82,17 +73,19 @@ fn the_network_is_cut_for_ten_seconds(world: &mut World) -> Result<()> {
     world.unnoticed(watch)?;
     let hosts: &[&str] = if moved { &["host1", "host2"] } else { &["host1"] };
     world.ran_only_on(&guest, hosts)?;
-    world.cluster.wait_nodes_ready(3, PATIENCE)
+    world.cluster.wait_nodes_ready(3, TIMEOUT)
 }
 
 /// The destination's first frame tells that it runs; in that moment the source loses power,
 /// before it can tell anybody how it ended.
-fn the_source_is_killed_after_the_hand_over(world: &mut World) -> Result<()> {
-    let guest = Guest::new("web1", 11);
-    let watch = world.domain_with_client(&guest, "host1")?;
+fn the_source_is_killed_after_the_hand_over(
+    world: &mut World,
+    guest: Guest,
+    watch: Watch,
+) -> Result<()> {
     let operation = world.vpsctl().start(&["domain", "migrate", "web1", "--to", "host2"])?;
     let mac = guest.mac();
-    wait_for("the destination's first frame", PATIENCE, || {
+    wait_for("the destination's first frame", TIMEOUT, || {
         let hosts = world.lab().hosts_of_address(&mac)?;
         Ok((hosts.last().is_some_and(|h| h == "host2")).then_some(()))
     })?;

@@ -1,40 +1,34 @@
-//! Disks that are laid out as other systems have theirs, and firmware for those that the hypervisor
-//! cannot boot by itself.
+//! Boots the disk layouts of various distributions, directly or through BIOS and UEFI firmware.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use drover_e2e::Result;
 use drover_e2e::image;
 use drover_e2e::process::wait_for;
-use drover_e2e::vps::{self, BOOT_PATIENCE, Vps};
+use drover_e2e::vps::{self, BOOT_TIMEOUT, Vps};
 
 use crate::disks::upgrade_its_kernel;
+use crate::ensure;
+use crate::scenario::{Scenario, scenario};
 use crate::world::World;
-use crate::{Test, ensure};
 
-pub(crate) const TESTS: &[Test] = &[
-    (
-        "firmware::a_bios_boots_what_the_hypervisor_cannot_read",
-        a_bios_boots_what_the_hypervisor_cannot_read,
-    ),
-    (
-        "firmware::uefi_boots_it_too_and_keeps_its_variables",
-        uefi_boots_it_too_and_keeps_its_variables,
-    ),
-    ("firmware::a_disk_boots_by_each_firmware", a_disk_boots_by_each_firmware),
-    ("firmware::every_boot_loader_works", every_boot_loader_works),
-    ("firmware::windows_finds_its_machine", windows_finds_its_machine),
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    scenario!(a_bios_boots_what_the_hypervisor_cannot_read).long(),
+    scenario!(uefi_boots_it_too_and_keeps_its_variables).long(),
+    scenario!(a_disk_boots_by_each_firmware).long(),
+    scenario!(every_boot_loader_works).long(),
+    scenario!(the_windows_machine_boots_and_migrates).long(),
 ];
 
 /// For making a disk of an image, and copying one, on emulated cores.
-const COPY_PATIENCE: Duration = Duration::from_secs(900);
+const COPY_TIMEOUT: Duration = Duration::from_secs(900);
 /// For the agent in a guest to set its clock.
-const CLOCK_PATIENCE: Duration = Duration::from_secs(90);
+const CLOCK_TIMEOUT: Duration = Duration::from_secs(90);
 /// What a guest looks like to its owner: its boot, and its data.
 const LOOK: &str = "cat /proc/sys/kernel/random/boot_id; sha256sum data";
 
 fn succeeds(world: &World, operation: String) -> Result<()> {
-    let ended = world.cluster.wait_operation(&operation, COPY_PATIENCE)?;
+    let ended = world.cluster.wait_operation(&operation, COPY_TIMEOUT)?;
     ensure!(ended["state"] == "succeeded", "{operation} should succeed: {ended:#}");
     Ok(())
 }
@@ -81,10 +75,10 @@ fn lives_like_any_other(world: &World, vps: &Vps) -> Result<()> {
     succeeds(world, vpsctl.start(&["domain", "save", "vps1"])?)?;
     succeeds(world, vpsctl.start(&["domain", "restore", "vps1"])?)?;
     let woken =
-        wait_for("the restored guest", BOOT_PATIENCE, || Ok(vps.run(&world.cluster, LOOK).ok()))?;
+        wait_for("the restored guest", BOOT_TIMEOUT, || Ok(vps.run(&world.cluster, LOOK).ok()))?;
     ensure!(woken == before, "another boot or other data: {before} {woken}");
     // Its clock has stood still, and the agent in the guest sets it.
-    wait_for("its clock to be right", CLOCK_PATIENCE, || {
+    wait_for("its clock to be right", CLOCK_TIMEOUT, || {
         let its = vps.run(&world.cluster, "date +%s")?.trim().parse::<u64>().unwrap_or(0);
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         Ok((its.abs_diff(now) < 10).then_some(()))
@@ -155,7 +149,7 @@ fn every_boot_loader_works(world: &mut World) -> Result<()> {
 
 /// No Windows is at hand: a Linux shows that a machine with Hyper-V's interface boots and moves, and what
 /// its hardware clock says.
-fn windows_finds_its_machine(world: &mut World) -> Result<()> {
+fn the_windows_machine_boots_and_migrates(world: &mut World) -> Result<()> {
     const AHEAD_S: u64 = 9 * 3600;
     vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;
     let flags = ["--firmware", "uefi", "--guest", "windows", "--clock-zone", "asia/tokyo"];

@@ -1,4 +1,4 @@
-//! What a VPS reaches, and who reaches it, its owner first.
+//! Isolation of hosts from guests, anti-spoofing and the domain's firewall.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::Stdio;
@@ -7,13 +7,12 @@ use std::time::Duration;
 use drover_e2e::process::wait_for;
 use drover_e2e::{Error, Result};
 
-use crate::world::{PATIENCE, World};
-use crate::{Test, ensure, seeds};
+use crate::scenario::{Scenario, scenario};
+use crate::world::{TIMEOUT, World};
+use crate::{cloud_init, ensure};
 
-pub(crate) const TESTS: &[Test] = &[(
-    "guest_network::a_vps_reaches_no_host_and_speaks_for_itself_alone",
-    a_vps_reaches_no_host_and_speaks_for_itself_alone,
-)];
+pub(crate) const SCENARIOS: &[Scenario] =
+    &[scenario!(host_isolation_anti_spoofing_and_firewall).long()];
 
 /// What host2 has on the guests' own network.
 const HOST_ADDRESS: &str = "10.78.0.102";
@@ -34,9 +33,9 @@ timeout 4 bash -c 'exec 3<>/dev/tcp/10.78.0.1/9' 2>/dev/null
 if [ $? = 124 ]; then echo silence; else echo answered; fi
 sudo ip route delete 10.78.0.1/32 dev $nic";
 
-fn a_vps_reaches_no_host_and_speaks_for_itself_alone(world: &mut World) -> Result<()> {
+fn host_isolation_anti_spoofing_and_firewall(world: &mut World) -> Result<()> {
     let vpsctl = world.vpsctl();
-    let vps = seeds::seeded_vps(world, "vps1", "host1")?;
+    let vps = cloud_init::seeded_vps(world, "vps1", "host1")?;
 
     // As on a host that routes for its guests: without a way back it could not answer anyway.
     let hosts = ["host1", "host2"];
@@ -49,7 +48,7 @@ fn a_vps_reaches_no_host_and_speaks_for_itself_alone(world: &mut World) -> Resul
     };
     set_address("replace")?;
     let knows_it = || {
-        wait_for("host1 to know the address of host2", PATIENCE, || {
+        wait_for("host1 to know the address of host2", TIMEOUT, || {
             let known = world.lab().ssh("host1")?.run("nft list set bridge drover hosts4")?;
             Ok(known.contains(HOST_ADDRESS).then_some(()))
         })
@@ -67,7 +66,7 @@ fn a_vps_reaches_no_host_and_speaks_for_itself_alone(world: &mut World) -> Resul
     }
     for host in hosts {
         world.lab().ssh(host)?.run("systemctl start drover-agent")?;
-        wait_for(&format!("the firewall of {host}"), PATIENCE, || {
+        wait_for(&format!("the firewall of {host}"), TIMEOUT, || {
             let tables = world.lab().ssh(host)?.run("nft list tables")?;
             Ok(tables.contains("inet drover").then_some(()))
         })?;
@@ -79,12 +78,12 @@ fn a_vps_reaches_no_host_and_speaks_for_itself_alone(world: &mut World) -> Resul
 
     let heard = vps.run(&world.cluster, CONNECT_AS_ANOTHER)?;
     ensure!(heard == "silence\n", "it speaks as 10.78.0.200: {heard}");
-    wait_for("a count of what was dropped", PATIENCE, || {
+    wait_for("a count of what was dropped", TIMEOUT, || {
         let usage = vpsctl.json(&["domain", "show", "vps1"])?["usage"].clone();
         Ok((usage["net_foreign_source_frames"].as_u64() > Some(0)).then_some(()))
     })?;
     vpsctl.run(&["firewall", "set", "vps1", "--source-check", "off"])?;
-    wait_for("an answer to the other address", PATIENCE, || {
+    wait_for("an answer to the other address", TIMEOUT, || {
         Ok((vps.run(&world.cluster, CONNECT_AS_ANOTHER)? == "answered\n").then_some(()))
     })?;
     vpsctl.run(&["firewall", "set", "vps1", "--source-check", "on"])?;
@@ -113,14 +112,14 @@ fn a_vps_reaches_no_host_and_speaks_for_itself_alone(world: &mut World) -> Resul
             Ok(std::net::TcpStream::connect_timeout(&address, Duration::from_secs(2)).is_ok())
         })
     };
-    wait_for("a refusal of new connections", PATIENCE, || Ok((!connects()?).then_some(())))?;
+    wait_for("a refusal of new connections", TIMEOUT, || Ok((!connects()?).then_some(())))?;
     echo("closed")?;
     let operation = vpsctl.start(&["domain", "migrate", "vps1", "--to", "host2"])?;
     world.succeeds(&operation)?;
     echo("moved")?;
     ensure!(!connects()?, "its firewall has not moved with it");
     vpsctl.run(&["firewall", "allow", "vps1", "in", "tcp/22"])?;
-    wait_for("new connections", PATIENCE, || Ok(connects()?.then_some(())))?;
+    wait_for("new connections", TIMEOUT, || Ok(connects()?.then_some(())))?;
     drop(input);
     session.wait().map_err(io)?;
 
@@ -131,7 +130,7 @@ fn a_vps_reaches_no_host_and_speaks_for_itself_alone(world: &mut World) -> Resul
     let operation = vpsctl.start(&["domain", "delete", "vps1", "--force"])?;
     world.succeeds(&operation)?;
     for host in hosts {
-        wait_for("the end of its rules", PATIENCE, || {
+        wait_for("the end of its rules", TIMEOUT, || {
             let rules = world.lab().ssh(host)?.run("nft list table bridge drover")?;
             Ok((!rules.contains("from-dv")).then_some(()))
         })?;

@@ -1,5 +1,5 @@
-//! Hosts and controllers that are gone for good, hosts that are maintained, and load that evens out, while
-//! customers are served.
+//! Permanent loss of hosts and controllers, maintenance, balancing, and throttled or encrypted
+//! migration.
 
 use std::time::{Duration, Instant};
 
@@ -10,24 +10,25 @@ use drover_e2e::process::wait_for;
 use drover_e2e::switch::Segment;
 use drover_e2e::{Error, Result, paths};
 
-use crate::world::{PATIENCE, World, encrypts};
-use crate::{Test, ensure};
+use crate::ensure;
+use crate::scenario::{Scenario, scenario};
+use crate::world::{TIMEOUT, World, encrypts};
 
 /// Three hosts are emptied, started anew and filled again, one after the other.
-const MAINTENANCE_PATIENCE: &str = "25m";
+const MAINTENANCE_TIMEOUT: Duration = Duration::from_mins(25);
 /// Load counts when it was measured for minutes, and again after each move.
-const BALANCE_PATIENCE: Duration = Duration::from_secs(12 * 60);
+const BALANCE_TIMEOUT: Duration = Duration::from_secs(12 * 60);
 /// For several passes over a guest's memory at 1 MiB/s.
-const SLOW_MOVE_PATIENCE: Duration = Duration::from_secs(600);
+const SLOW_MOVE_TIMEOUT: Duration = Duration::from_secs(600);
 /// So long nothing more may move.
 const REST: Duration = Duration::from_secs(180);
 
-pub(crate) const TESTS: &[Test] = &[
-    ("hosts::a_controller_and_a_host_are_lost_for_good", a_controller_and_a_host_are_lost_for_good),
-    ("hosts::a_busy_guest_moves_slowed_down", a_busy_guest_moves_slowed_down),
-    ("hosts::nobody_reads_a_guest_that_moves", nobody_reads_a_guest_that_moves),
-    ("hosts::all_are_maintained_in_turn", all_are_maintained_in_turn),
-    ("hosts::the_policy_evens_out_and_rests", the_policy_evens_out_and_rests),
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    scenario!(a_controller_and_a_host_are_lost_for_good).long().exact_timers(),
+    scenario!(a_busy_guest_is_throttled_and_migrates).long().exact_timers(),
+    scenario!(migration_traffic_is_encrypted, on_shared_guest).exact_timers(),
+    scenario!(rolling_maintenance).long().exact_timers(),
+    scenario!(automatic_balancing_converges).long().exact_timers(),
 ];
 
 /// A controller loses its disk and a host its power, while a node is drained and domains are created.
@@ -43,18 +44,18 @@ fn a_controller_and_a_host_are_lost_for_good(world: &mut World) -> Result<()> {
     }
     let targets: Vec<_> = stay.iter().map(|g| (g.name.clone(), g.address())).collect();
     let watch = Watch::start(&world.lab().netns(), &targets)?;
-    watch.wait_all_answer(PATIENCE)?;
+    watch.wait_all_answer(TIMEOUT)?;
     watch.forget();
 
     vpsctl.run(&["node", "cordon", "host3"])?;
     let drain = vpsctl.start(&["node", "drain", "host1"])?;
-    let leader = world.cluster.wait_leader(PATIENCE)?;
+    let leader = world.cluster.wait_leader(TIMEOUT)?;
     let member = leader % 3 + 1;
     world.cluster.lose_controller(member)?;
     world.lab().kill("host3")?;
 
     let number = member.to_string();
-    wait_for("the member's silence", PATIENCE, || {
+    wait_for("the member's silence", TIMEOUT, || {
         let answer = vpsctl.call(&["cluster", "member", "replace", &number, "--detach"])?;
         Ok((answer.code == 0).then_some(()))
     })?;
@@ -62,7 +63,7 @@ fn a_controller_and_a_host_are_lost_for_good(world: &mut World) -> Result<()> {
     let next = Guest::new("web4", 14);
     let created = next.create(&vpsctl, None)?;
 
-    wait_for("host3 being lost", PATIENCE, || {
+    wait_for("host3 being lost", TIMEOUT, || {
         Ok((vpsctl.json(&["node", "show", "host3"])?["state"] == "lost").then_some(()))
     })?;
     world.refuses(&["node", "declare-dead", "host3"], 2, &["--is-off"])?;
@@ -70,7 +71,7 @@ fn a_controller_and_a_host_are_lost_for_good(world: &mut World) -> Result<()> {
     world.wait_domain("web3", "runs elsewhere", |d| d.is_running() && d.host() != "host3")?;
     world.succeeds(&created)?;
     world.succeeds(&drain)?;
-    wait_for("three members with a vote", PATIENCE, || {
+    wait_for("three members with a vote", TIMEOUT, || {
         let members = vpsctl.json(&["cluster", "member", "list"])?;
         let votes = |m: &&serde_json::Value| {
             m["reachable"] == true && (m["role"] == "follower" || m["role"] == "leader")
@@ -82,26 +83,26 @@ fn a_controller_and_a_host_are_lost_for_good(world: &mut World) -> Result<()> {
     world.lab().start("host3")?;
     world.cluster.wait_agent("host3", None)?;
     ensure!(world.cluster.vmm_pids("host3")?.is_empty(), "host3 runs what it has lost");
-    wait_for("host3's agent being heard", PATIENCE, || {
+    wait_for("host3's agent being heard", TIMEOUT, || {
         Ok((vpsctl.call(&["node", "readmit", "host3"])?.code == 0).then_some(()))
     })?;
-    world.cluster.wait_nodes_ready(3, PATIENCE)?;
+    world.cluster.wait_nodes_ready(3, TIMEOUT)?;
     ensure!(world.cluster.vmm_pids("host3")?.is_empty(), "host3 runs what it has lost");
     world.wait_domain("web3", "stays elsewhere", |d| d.is_running() && d.host() != "host3")?;
 
-    watch.wait_all_answer(PATIENCE)?;
+    watch.wait_all_answer(TIMEOUT)?;
     let faults: Vec<String> = watch.stop()?.iter().flat_map(Seen::faults).collect();
     ensure!(faults.is_empty(), "a customer would have noticed: {}", faults.join("; "));
     Ok(())
 }
 
 /// A guest that writes faster than the link carries stays with `--no-throttle`, and moves without it.
-fn a_busy_guest_moves_slowed_down(world: &mut World) -> Result<()> {
+fn a_busy_guest_is_throttled_and_migrates(world: &mut World) -> Result<()> {
     let guest = Guest { dirty_mib: 16, dirty_interval_ms: 1, ..Guest::new("busy", 15) };
     let watch = world.domain_with_client(&guest, "host1")?;
     let vpsctl = world.vpsctl();
     let ends =
-        |words: &[&str]| world.cluster.wait_operation(&vpsctl.start(words)?, SLOW_MOVE_PATIENCE);
+        |words: &[&str]| world.cluster.wait_operation(&vpsctl.start(words)?, SLOW_MOVE_TIMEOUT);
     let mut hosts = vec!["host1"];
     // How fast an emulated guest writes depends on the machine: a slow one does not outrun the first link.
     for (bandwidth, to) in [("4MiB", "host2"), ("1MiB", "host3")] {
@@ -123,9 +124,7 @@ fn a_busy_guest_moves_slowed_down(world: &mut World) -> Result<()> {
 }
 
 /// Whoever listens between the hosts reads a guest's memory when they do not encrypt, and nothing when they do.
-fn nobody_reads_a_guest_that_moves(world: &mut World) -> Result<()> {
-    let guest = Guest { mark_mib: 4, ..Guest::new("secret", 16) };
-    let watch = world.domain_with_client(&guest, "host1")?;
+fn migration_traffic_is_encrypted(world: &mut World, guest: Guest, watch: Watch) -> Result<()> {
     let vpsctl = world.vpsctl();
     let frames_read = |from: &str, to: &str, encrypted: bool| -> Result<u64> {
         for host in [from, to] {
@@ -137,7 +136,7 @@ fn nobody_reads_a_guest_that_moves(world: &mut World) -> Result<()> {
             Ok(between.map(|link| link.frames_marked).sum())
         };
         let before = marked()?;
-        world.succeeds(&vpsctl.start(&["domain", "migrate", "secret", "--to", to])?)?;
+        world.succeeds(&vpsctl.start(&["domain", "migrate", &guest.name, "--to", to])?)?;
         Ok(marked()? - before)
     };
     let plain = frames_read("host1", "host2", false)?;
@@ -154,7 +153,7 @@ fn nobody_reads_a_guest_that_moves(world: &mut World) -> Result<()> {
 }
 
 /// Each host is emptied, has its power cut and comes back, and gets its domains again.
-fn all_are_maintained_in_turn(world: &mut World) -> Result<()> {
+fn rolling_maintenance(world: &mut World) -> Result<()> {
     let guests: Vec<Guest> = (1..=3).map(|n| Guest::new(format!("web{n}"), 10 + n)).collect();
     let vpsctl = world.vpsctl();
     let hosts = ["host1", "host2", "host3"];
@@ -168,25 +167,26 @@ fn all_are_maintained_in_turn(world: &mut World) -> Result<()> {
     }
     let targets: Vec<_> = guests.iter().map(|g| (g.name.clone(), g.address())).collect();
     let watch = Watch::start(&world.lab().netns(), &targets)?;
-    watch.wait_all_answer(PATIENCE)?;
+    watch.wait_all_answer(TIMEOUT)?;
     watch.forget();
 
     let lab = format!("{} --name {}", paths::program("drover-lab").display(), world.lab().name());
     let reboot = format!("{lab} kill $DROVER_NODE && {lab} start $DROVER_NODE");
     let line = ["cluster", "maintenance", "--all", "--reboots", "--between", &reboot];
-    let said = vpsctl.run(&[&["--timeout", MAINTENANCE_PATIENCE], &line[..]].concat())?;
+    let timeout = format!("{}s", drover_e2e::speed::scaled(MAINTENANCE_TIMEOUT).as_secs());
+    let said = vpsctl.run(&[&["--timeout", &timeout], &line[..]].concat())?;
     ensure!(said.contains("3 hosts maintained"), "{said}");
     for (guest, host) in guests.iter().zip(hosts) {
         world.wait_domain(&guest.name, "is home", |d| d.is_running() && d.host() == host)?;
     }
-    watch.wait_all_answer(PATIENCE)?;
+    watch.wait_all_answer(TIMEOUT)?;
     let faults: Vec<String> = watch.stop()?.iter().flat_map(Seen::faults).collect();
     ensure!(faults.is_empty(), "a customer would have noticed: {}", faults.join("; "));
     Ok(())
 }
 
 /// Busy guests on one host: the policy moves some of them, says why, and then rests.
-fn the_policy_evens_out_and_rests(world: &mut World) -> Result<()> {
+fn automatic_balancing_converges(world: &mut World) -> Result<()> {
     let busy = |n: u8| Guest { dirty_interval_ms: 1, ..Guest::new(format!("busy{n}"), 20 + n) };
     let guests: Vec<Guest> = (1..=3).map(busy).collect();
     let vpsctl = world.vpsctl();
@@ -200,7 +200,7 @@ fn the_policy_evens_out_and_rests(world: &mut World) -> Result<()> {
         hosts.sort();
         Ok(hosts)
     };
-    wait_for("a busy guest on each host", BALANCE_PATIENCE, || {
+    wait_for("a busy guest on each host", BALANCE_TIMEOUT, || {
         Ok((hosts(world)? == ["host1", "host2", "host3"]).then_some(()))
     })?;
     let begun = Instant::now();

@@ -1,4 +1,4 @@
-//! Debian's installer, started from its medium and operated on its screen.
+//! Installs Debian from an ISO image through the VNC screen.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -9,12 +9,12 @@ use drover_e2e::process::{run, start_detached, wait_for};
 use drover_e2e::{Error, Result, paths, vps};
 use drover_rfb::Picture;
 
+use crate::ensure;
+use crate::scenario::{Scenario, scenario};
 use crate::screen::Owner;
 use crate::world::World;
-use crate::{Test, ensure};
 
-pub(crate) const TESTS: &[Test] =
-    &[("installer::debian_is_installed_on_its_screen", debian_is_installed_on_its_screen)];
+pub(crate) const SCENARIOS: &[Scenario] = &[scenario!(debian_is_installed_on_its_screen).long()];
 
 const NAME: &str = "vps1";
 /// The mirror's, as the installer's answers have it (`e2e/image/installer/initrd/preseed.cfg`).
@@ -22,8 +22,8 @@ const MIRROR: [&str; 2] = ["10.78.0.1", "8080"];
 const PASSWORD: &str = "Herd of 12 (oxen)";
 const TAB: u32 = 0xff09;
 /// Until the next question comes, on an emulated core.
-const QUESTION_PATIENCE: Duration = Duration::from_secs(900);
-const INSTALLATION_PATIENCE: Duration = Duration::from_secs(5400);
+const QUESTION_TIMEOUT: Duration = Duration::from_secs(900);
+const INSTALLATION_TIMEOUT: Duration = Duration::from_secs(5400);
 /// More pictures would take the guest's time.
 const PICTURE_INTERVAL: Duration = Duration::from_secs(1);
 /// While nobody is asked. At one a second, pictures take a third of the host's time.
@@ -86,7 +86,7 @@ fn install(world: &World) -> Result<()> {
     // From "No" to "Yes".
     owner.presses(TAB)?;
     owner.types("")?;
-    wait_for("the installed system", INSTALLATION_PATIENCE, || {
+    wait_for("the installed system", INSTALLATION_TIMEOUT, || {
         std::thread::sleep(GLANCE_INTERVAL);
         let seen = owner.sees()?;
         ensure!(!is_question(&seen, Some(&last))?, "the installer asks something unexpected");
@@ -103,7 +103,7 @@ fn address(world: &World) -> Result<String> {
 
 /// Waits for a question other than the last one.
 fn asks(owner: &mut Owner, question: &str, last: Option<&Picture>) -> Result<Picture> {
-    wait_for(&format!("the installer to ask for {question}"), QUESTION_PATIENCE, || {
+    wait_for(&format!("the installer to ask for {question}"), QUESTION_TIMEOUT, || {
         std::thread::sleep(PICTURE_INTERVAL);
         let seen = owner.sees()?;
         Ok(is_question(&seen, last)?.then_some(seen))
@@ -140,7 +140,7 @@ fn help_line(seen: &Picture) -> Option<[u8; 3]> {
 
 /// Runs a command in the installed system, as the user whose password was typed.
 fn log_in(world: &World, script: &str) -> Result<String> {
-    wait_for("SSH", vps::BOOT_PATIENCE, || Ok(log_in_once(world, script).ok()))
+    wait_for("SSH", vps::BOOT_TIMEOUT, || Ok(log_in_once(world, script).ok()))
 }
 
 fn log_in_once(world: &World, script: &str) -> Result<String> {

@@ -1,17 +1,18 @@
-//! What a guest finds that breaks out of its machine, and what its neighbours notice.
+//! The VMM's jail, as the host's kernel reports it, and the effect of a violation on other domains.
 
 use drover_e2e::guests::Guest;
 use drover_e2e::process::wait_for;
 use drover_e2e::{Error, Result};
 
-use crate::world::{PATIENCE, World};
-use crate::{Test, ensure};
+use crate::ensure;
+use crate::scenario::{Scenario, scenario};
+use crate::world::{TIMEOUT, World};
 
-pub(crate) const TESTS: &[Test] = &[
-    ("jail::a_vmm_sees_its_domain_alone", a_vmm_sees_its_domain_alone),
-    ("jail::a_vmm_that_breaks_out_ends_alone", a_vmm_that_breaks_out_ends_alone),
-    ("jail::the_host_does_not_probe_guest_disks", the_host_does_not_probe_guest_disks),
-    ("jail::no_vmm_was_suspected", no_vmm_was_suspected),
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    scenario!(a_vmm_sees_only_its_own_domain),
+    scenario!(a_forbidden_call_kills_only_that_vmm),
+    scenario!(the_host_does_not_probe_guest_disks),
+    scenario!(no_other_seccomp_violation_was_logged),
 ];
 
 const HOST: &str = "host1";
@@ -20,7 +21,7 @@ const VIOLATION: &str = "type=1326";
 
 /// Each wall, as the kernel tells of it: also around a VMM that has received its guest, and one that has got a
 /// further disk.
-fn a_vmm_sees_its_domain_alone(world: &mut World) -> Result<()> {
+fn a_vmm_sees_only_its_own_domain(world: &mut World) -> Result<()> {
     let guest = Guest { disk: Some("size=64MiB".into()), ..Guest::new("web1", 11) };
     let watch = world.domain_with_client(&guest, "host2")?;
     let vpsctl = world.vpsctl();
@@ -56,14 +57,14 @@ fn a_vmm_sees_its_domain_alone(world: &mut World) -> Result<()> {
     ensure!(files.lines().all(wanted) && files.lines().count() == 4, "it sees more: {files}");
     let limits = look("cd /sys/fs/cgroup$(cut -d: -f3 /proc/PID/cgroup); cat memory.max pids.max")?;
     ensure!(limits.lines().all(|limit| limit.parse::<u64>().is_ok()), "no limits: {limits}");
-    wait_for("the share of one vCPU, now that it has arrived", PATIENCE, || {
+    wait_for("the share of one vCPU, now that it has arrived", TIMEOUT, || {
         let weight = look("cat /sys/fs/cgroup$(cut -d: -f3 /proc/PID/cgroup)/cpu.weight")?;
         Ok((weight.trim() == "100").then_some(()))
     })?;
 
     // A volume that it gives back is not there any more.
     vpsctl.run(&["volume", "detach", "extra"])?;
-    wait_for("the VMM losing sight of the volume", PATIENCE, || {
+    wait_for("the VMM losing sight of the volume", TIMEOUT, || {
         let volumes = look("ls /proc/PID/root/dev/drover")?;
         Ok((volumes.lines().count() == 1).then_some(()))
     })?;
@@ -87,7 +88,7 @@ fn the_host_does_not_probe_guest_disks(world: &mut World) -> Result<()> {
 }
 
 /// A thread that runs a guest makes a system call that it has no reason to make.
-fn a_vmm_that_breaks_out_ends_alone(world: &mut World) -> Result<()> {
+fn a_forbidden_call_kills_only_that_vmm(world: &mut World) -> Result<()> {
     let set = |command: &str| {
         let set = format!("{command}; systemctl restart drover-agent");
         world.lab().ssh(HOST)?.run(&set).map(drop)
@@ -119,7 +120,7 @@ fn breaks_out(world: &World) -> Result<()> {
 }
 
 /// After all that the tests before did, the kernels know of no other call that a filter does not allow.
-fn no_vmm_was_suspected(world: &mut World) -> Result<()> {
+fn no_other_seccomp_violation_was_logged(world: &mut World) -> Result<()> {
     for host in world.lab().hosts()? {
         let look =
             format!("journalctl -k --no-pager | grep {VIOLATION} | grep -v syscall=110 || true");

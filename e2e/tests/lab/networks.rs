@@ -1,4 +1,4 @@
-//! Networks: whose address is whose, IPv6, gateways elsewhere.
+//! Dual-stack addresses with gateways outside their subnets.
 
 use std::mem::MaybeUninit;
 use std::net::{IpAddr, SocketAddr};
@@ -6,18 +6,17 @@ use std::time::{Duration, Instant};
 
 use drover_e2e::process::wait_for;
 use drover_e2e::switch::Segment;
-use drover_e2e::vps::{self, BOOT_PATIENCE, Vps};
+use drover_e2e::vps::{self, BOOT_TIMEOUT, Vps};
 use drover_e2e::{Error, Result};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketType, ipproto};
 
+use crate::ensure;
+use crate::scenario::{Scenario, scenario};
 use crate::world::World;
-use crate::{Test, ensure};
 
-pub(crate) const TESTS: &[Test] = &[(
-    "networks::a_vps_has_routed_addresses_of_both_ip_versions",
-    a_vps_has_routed_addresses_of_both_ip_versions,
-)];
+pub(crate) const SCENARIOS: &[Scenario] =
+    &[scenario!(a_vps_has_routed_addresses_of_both_ip_versions).long()];
 
 const NETWORK: &str = "routed";
 const SUBNETS: [&str; 2] = ["203.0.113.8/29", "2001:db8:78::/64"];
@@ -55,7 +54,7 @@ fn a_vps_has_routed_addresses_of_both_ip_versions(world: &mut World) -> Result<(
     );
     for address in ["203.0.113.9", "2001:db8:78::1"] {
         let address: IpAddr = address.parse().map_err(|e| Error::other(format!("{e}")))?;
-        wait_for(&format!("an answer from {address}"), BOOT_PATIENCE, || {
+        wait_for(&format!("an answer from {address}"), BOOT_TIMEOUT, || {
             Ok(netns.run(|| answers(address))?.then_some(()))
         })?;
     }
@@ -74,7 +73,7 @@ fn a_vps_has_routed_addresses_of_both_ip_versions(world: &mut World) -> Result<(
 
 /// Pings the address once, from the namespace that the calling thread is in.
 fn answers(address: IpAddr) -> Result<bool> {
-    const PATIENCE: Duration = Duration::from_secs(1);
+    const TIMEOUT: Duration = Duration::from_secs(1);
     const MARK: &[u8] = b"drover-networks";
     let (family, protocol, request, reply) = match address {
         IpAddr::V4(_) => (AddressFamily::INET, ipproto::ICMP, 8, 0),
@@ -82,7 +81,7 @@ fn answers(address: IpAddr) -> Result<bool> {
     };
     let os = |e| Error::other(format!("cannot ping {address}: {e}"));
     let socket = rustix::net::socket(family, SocketType::RAW, Some(protocol)).map_err(os)?;
-    set_socket_timeout(&socket, Timeout::Recv, Some(PATIENCE)).map_err(os)?;
+    set_socket_timeout(&socket, Timeout::Recv, Some(TIMEOUT)).map_err(os)?;
     let mut packet = [&[request, 0, 0, 0, 0, 0, 0, 0][..], MARK].concat();
     // The kernel fills in the checksum of ICMPv6 alone.
     let sum = packet.chunks(2).fold(0_u32, |sum, pair| {
@@ -96,7 +95,7 @@ fn answers(address: IpAddr) -> Result<bool> {
         return Ok(false);
     }
     let begin = Instant::now();
-    while begin.elapsed() < PATIENCE {
+    while begin.elapsed() < TIMEOUT {
         let mut buffer = [MaybeUninit::uninit(); 256];
         let Ok(((received, _), _, _)) =
             rustix::net::recvfrom(&socket, &mut buffer, RecvFlags::empty())

@@ -13,21 +13,22 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::runtime::Runtime;
 
-use crate::world::{PATIENCE, World};
-use crate::{Test, ensure};
+use crate::ensure;
+use crate::scenario::{Scenario, scenario};
+use crate::world::{TIMEOUT, World};
 
-pub(crate) const TESTS: &[Test] =
-    &[("screen::its_owner_sees_it_and_types", its_owner_sees_it_and_types)];
+pub(crate) const SCENARIOS: &[Scenario] =
+    &[scenario!(vnc_shows_the_screen_and_accepts_keys).long()];
 
 /// For making a disk of an image, and copying one, on emulated cores.
-const COPY_PATIENCE: Duration = Duration::from_secs(900);
+const COPY_TIMEOUT: Duration = Duration::from_secs(900);
 /// What OVMF draws on, and Linux after it.
 const SIZE: (u32, u32) = (800, 600);
 const RETURN: u32 = 0xff0d;
 const SCREENSHOTS: usize = 10;
 
 fn succeeds(world: &World, operation: String) -> Result<()> {
-    let ended = world.cluster.wait_operation(&operation, COPY_PATIENCE)?;
+    let ended = world.cluster.wait_operation(&operation, COPY_TIMEOUT)?;
     ensure!(ended["state"] == "succeeded", "{operation} should succeed: {ended:#}");
     Ok(())
 }
@@ -106,7 +107,7 @@ fn screenshot(world: &World, name: &str) -> Result<((u32, u32), Vec<u8>)> {
 
 /// The guest fills the upper half of its screen with one colour, which a screenshot shows. What its owner
 /// types arrives, also after the VPS has moved to another host under the viewer.
-fn its_owner_sees_it_and_types(world: &mut World) -> Result<()> {
+fn vnc_shows_the_screen_and_accepts_keys(world: &mut World) -> Result<()> {
     vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;
     let vpsctl = world.vpsctl();
     if vpsctl.call(&["image", "show", "layout-hybrid"])?.code != 0 {
@@ -148,7 +149,7 @@ fn its_owner_sees_it_and_types(world: &mut World) -> Result<()> {
         vps.run(&world.cluster, read)?;
         owner.sees()?;
         owner.types(text)?;
-        wait_for("what was typed", PATIENCE, || {
+        wait_for("what was typed", TIMEOUT, || {
             let typed = vps.run(&world.cluster, "cat typed")?;
             Ok((typed.trim_end() == text).then_some(()))
         })?;

@@ -5,11 +5,11 @@ use drover_e2e::guests::Guest;
 use drover_e2e::process::wait_for;
 use drover_e2e::{Result, nfs};
 
-use crate::world::{PATIENCE, World};
-use crate::{Test, ensure};
+use crate::ensure;
+use crate::scenario::{Scenario, scenario};
+use crate::world::{TIMEOUT, World};
 
-pub(crate) const TESTS: &[Test] =
-    &[("disks::a_shared_pool_moves_no_data", a_shared_pool_moves_no_data)];
+pub(crate) const SCENARIOS: &[Scenario] = &[scenario!(a_shared_pool_moves_no_data).long()];
 
 fn a_shared_pool_moves_no_data(world: &mut World) -> Result<()> {
     nfs::start(&world.cluster)?;
@@ -26,7 +26,7 @@ fn its_domain_moves(world: &World) -> Result<()> {
     let disk = format!("size=64MiB,pool={}", nfs::POOL);
     let guest = Guest { fill_mib: 48, disk: Some(disk), disk_kib: 512, ..Guest::new("web1", 11) };
     let watch = world.domain_with_client(&guest, "host1")?;
-    let begin = wait_for("the guest's writer", PATIENCE, || {
+    let begin = wait_for("the guest's writer", TIMEOUT, || {
         Ok(Some(look(world, &guest)?).filter(|page| page.writes > 0))
     })?;
     let volumes = files(world, "host3")?;
@@ -36,7 +36,7 @@ fn its_domain_moves(world: &World) -> Result<()> {
     let said = world.lab().ssh("host3")?.run(&lock)?;
     ensure!(said.trim() == "refused", "another host could lock its disk: {said:?}");
 
-    wait_for("the guests' unit being ordered after the mount", PATIENCE, || {
+    wait_for("the guests' unit being ordered after the mount", TIMEOUT, || {
         let look = "grep shared.mount /run/systemd/system/drover-guests.service.d/pools.conf";
         Ok(world.lab().ssh("host1")?.run(look).ok())
     })?;
@@ -48,7 +48,7 @@ fn its_domain_moves(world: &World) -> Result<()> {
         let report = &moved["migration"];
         ensure!(report["disk_bytes_sent"].as_u64().unwrap_or(0) == 0, "disk was sent: {moved:#}");
         println!("  moved: {} bytes, pause {} us", report["bytes_sent"], report["pause_us"]);
-        let now = wait_for("more writes", PATIENCE, || {
+        let now = wait_for("more writes", TIMEOUT, || {
             Ok(Some(look(world, &guest)?).filter(|page| page.writes > before.writes + 8))
         })?;
         ensure!(now.boot_id == begin.boot_id, "it has booted anew on {to}");
@@ -66,7 +66,7 @@ fn its_domain_moves(world: &World) -> Result<()> {
     world.lab().kill("host3")?;
     world.fails(&operation)?;
     world.wait_domain("web1", "runs on host1", |d| d.is_running() && d.host() == "host1")?;
-    let now = wait_for("more writes", PATIENCE, || {
+    let now = wait_for("more writes", TIMEOUT, || {
         Ok(Some(look(world, &guest)?).filter(|page| page.writes > before.writes + 8))
     })?;
     ensure!(now.wrong == 0 && now.boot_id == begin.boot_id, "its disk or boot: {now:?}");
@@ -93,7 +93,7 @@ fn its_domain_moves(world: &World) -> Result<()> {
     ensure!(files(world, "host1")? == volumes, "its volume is gone");
     let operation = world.vpsctl().start(&["domain", "delete", "web1"])?;
     world.succeeds(&operation)?;
-    wait_for("an empty pool", PATIENCE, || Ok(files(world, "host1")?.is_empty().then_some(())))
+    wait_for("an empty pool", TIMEOUT, || Ok(files(world, "host1")?.is_empty().then_some(())))
 }
 
 /// Everything that is in the pool, as a host sees it.

@@ -1,6 +1,5 @@
-//! A host loses power in the middle of all that copies disks: an image comes to it, one volume
-//! leaves it and another one arrives, a backup of a third has begun. Each ends with a reason or goes
-//! on when the host is back; nothing half made is left, and no flushed write is lost.
+//! A host loses power during an image transfer, two volume copies and a backup. Each must fail with
+//! a reason or resume, without leaving partial data or losing a flushed write.
 
 use std::collections::BTreeSet;
 use std::process::Stdio;
@@ -13,12 +12,13 @@ use drover_e2e::switch::Segment;
 use drover_e2e::{Error, Result, paths};
 use serde_json::Value;
 
-use crate::fragile::wait_disk;
-use crate::world::{PATIENCE, World};
-use crate::{Test, ensure};
+use crate::ensure;
+use crate::faulty_disk::wait_disk;
+use crate::scenario::{Scenario, scenario};
+use crate::world::{TIMEOUT, World};
 
-pub(crate) const TESTS: &[Test] =
-    &[("storage_crash::a_host_dies_amid_its_copies", a_host_dies_amid_its_copies)];
+pub(crate) const SCENARIOS: &[Scenario] =
+    &[scenario!(a_host_dies_during_copies).long().exact_timers()];
 
 /// The one that dies.
 const HOST: &str = "host3";
@@ -26,7 +26,7 @@ const IMAGE: &str = "noise";
 const IMAGE_BYTES: usize = 96 << 20;
 /// With this on its cables every copy has a middle.
 const DELAY_MS: u32 = 150;
-const COPY_PATIENCE: Duration = Duration::from_secs(300);
+const COPY_TIMEOUT: Duration = Duration::from_secs(300);
 
 fn guest(name: &str, number: u8) -> Guest {
     Guest {
@@ -36,7 +36,7 @@ fn guest(name: &str, number: u8) -> Guest {
     }
 }
 
-fn a_host_dies_amid_its_copies(world: &mut World) -> Result<()> {
+fn a_host_dies_during_copies(world: &mut World) -> Result<()> {
     let vpsctl = world.vpsctl();
     import_noise(world)?;
     // One that leaves, one that comes, one that runs.
@@ -85,7 +85,7 @@ fn a_host_dies_amid_its_copies(world: &mut World) -> Result<()> {
     for line in lines {
         operations.push(vpsctl.start(line)?);
     }
-    wait_for("drafts of an image and of two volumes", PATIENCE, || {
+    wait_for("drafts of an image and of two volumes", TIMEOUT, || {
         let drafts = |host: &str| -> Result<usize> {
             let volumes = world.volumes_on(host)?;
             Ok(volumes.iter().filter(|name| name.starts_with("drover_new_")).count())
@@ -94,7 +94,7 @@ fn a_host_dies_amid_its_copies(world: &mut World) -> Result<()> {
     })?;
     world.lab().kill(HOST)?;
     world.lab().set_link(HOST, &[Segment::Mgmt], |link| link.delay_ms = 0)?;
-    wait_for("the end of the backup", COPY_PATIENCE, || Ok(backup.try_wait().unwrap_or_default()))?;
+    wait_for("the end of the backup", COPY_TIMEOUT, || Ok(backup.try_wait().unwrap_or_default()))?;
     let output = backup.wait_with_output().map_err(|e| Error::other(format!("vpsctl: {e}")))?;
     let said = String::from_utf8_lossy(&output.stderr).trim_end().to_owned();
     println!("  the backup: {}: {said}", output.status);
@@ -103,7 +103,7 @@ fn a_host_dies_amid_its_copies(world: &mut World) -> Result<()> {
 
     world.revive(HOST)?;
     for (operation, line) in operations.iter().zip(lines) {
-        let ended = world.cluster.wait_operation(operation, COPY_PATIENCE)?;
+        let ended = world.cluster.wait_operation(operation, COPY_TIMEOUT)?;
         let why = ended["error"]["message"].as_str().unwrap_or_default();
         println!("  {}: {} {why}", line[..3].join(" "), ended["state"]);
         ensure!(ended["state"] == "succeeded" || !why.is_empty(), "no reason: {ended:#}");
@@ -153,7 +153,7 @@ fn nothing_half_made_is_left(world: &World) -> Result<()> {
     for host in world.lab().hosts()? {
         let node = format!("nodes/{host}");
         let mut seen = String::new();
-        wait_for(&format!("{host} without leftovers"), COPY_PATIENCE, || {
+        wait_for(&format!("{host} without leftovers"), COPY_TIMEOUT, || {
             let here = |what: &str| -> Result<Vec<Value>> {
                 let rows = world.vpsctl().json(&[what, "list"])?;
                 Ok(list(&rows).filter(|row| row["node"] == *node).cloned().collect())

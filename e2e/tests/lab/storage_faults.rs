@@ -1,30 +1,31 @@
-//! Disks and pools that fail under running guests: power lost during writes, a volume group that is
-//! missing at the agent's start, a disk that returns errors, a thin pool that is really full.
-//! No flushed write is lost, guests get errors and no silence, neighbours and agent go on.
+//! Storage fails under running guests: a power loss, a missing volume group, I/O errors and a full
+//! thin pool. No flushed write may be lost, guests must get errors instead of hanging, and other
+//! domains and the agent must keep running.
 
 use std::time::{Duration, Instant};
 
 use drover_e2e::guests::{DiskFigures, Guest};
 use drover_e2e::{Error, Result};
 
-use crate::fragile::{
+use crate::ensure;
+use crate::faulty_disk::{
     Disk, POOL, attach, break_disk, has_event, lost_nothing, repair_disk, wait_disk, wait_full,
     wait_pool, with_pool,
 };
+use crate::scenario::{Scenario, scenario};
 use crate::world::World;
-use crate::{Test, ensure};
 
-pub(crate) const TESTS: &[Test] = &[
-    ("storage_faults::power_is_lost_during_writes", power_is_lost_during_writes),
-    ("storage_faults::a_disk_returns_errors", a_disk_returns_errors),
-    ("storage_faults::a_thin_pool_is_full", a_thin_pool_is_full),
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    scenario!(power_is_lost_during_writes).long().exact_timers(),
+    scenario!(a_disk_returns_errors).long().exact_timers(),
+    scenario!(a_thin_pool_is_full).long().exact_timers(),
 ];
 
 const HOST: &str = "host3";
 /// vpsctl's exit code when no node has the room.
 const NO_ROOM: i32 = 5;
 /// A write for which there is no room fails within this; LVM's default would hold it back for 60 s.
-const FULL_PATIENCE: Duration = Duration::from_secs(30);
+const FULL_TIMEOUT: Duration = Duration::from_secs(30);
 const KERNEL: &str = "/var/lib/drover/boot/vmlinuz";
 
 fn guest(name: &str, number: u8, mib: u32, kib_per_second: u32) -> Guest {
@@ -191,7 +192,7 @@ fn a_thin_pool_is_full(world: &mut World) -> Result<()> {
         let full = wait_disk(world, &greedy, "errors", |d| d.failed > 0)?;
         let seconds = begin.elapsed().as_secs_f64();
         println!("  errors {seconds:.1} s after it was full: {full:?}");
-        ensure!(begin.elapsed() < FULL_PATIENCE, "its writes were held back: {full:?}");
+        ensure!(begin.elapsed() < FULL_TIMEOUT, "its writes were held back: {full:?}");
         lost_nothing(&full)?;
         let pool = wait_pool(world, HOST, "failed")?;
         println!("  the pool: {}", pool["state_reason"]);

@@ -1,24 +1,28 @@
-//! What every test is given: a lab with a cluster, and helpers that ask, wait and check.
+//! The lab and cluster that every scenario runs in, with helpers that wait and assert.
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
 use drover_e2e::client::{Seen, Watch};
-use drover_e2e::cluster::{CONTROLLERS, DomainView, list};
+use drover_e2e::cluster::{DomainView, list};
 use drover_e2e::guests::Guest;
-use drover_e2e::host::{HostFiles, has_hardware_virtualization};
+use drover_e2e::host::has_hardware_virtualization;
 use drover_e2e::lab::LabOptions;
 use drover_e2e::process::wait_for;
+use drover_e2e::speed::time_scale;
 use drover_e2e::vps::wait_pools;
 use drover_e2e::vpsctl::{Answer, Vpsctl};
 use drover_e2e::{Cluster, Error, Lab, Result};
 use serde_json::Value;
 
-/// For whatever a working cluster does within seconds, with room for an emulated machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+/// For anything that takes seconds on real hardware.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 /// How much of a console a failed test shows.
 const LAST_LINES: usize = 12;
+/// The host on which scenarios find the shared guest.
+const SHARED_GUEST_HOST: &str = "host1";
 /// The last parts of the addresses that tests give to domains.
 const ADDRESSES: std::ops::RangeInclusive<u8> = 11..=29;
 
@@ -39,25 +43,39 @@ pub(crate) struct World {
     moves_before: BTreeMap<String, usize>,
 }
 
+fn shared_guest() -> Guest {
+    Guest { mark_mib: 4, ..Guest::new("web1", 11) }
+}
+
 /// Whether migrations are encrypted in tests that are not about that: not where an emulated processor has to do it
 /// without hardware, which takes it several times as long as the copying.
 pub(crate) fn encrypts() -> bool {
     has_hardware_virtualization()
 }
 
+/// A `--bandwidth-max` at which migrating the shared guest lasts long enough to inject a fault.
+pub(crate) fn slow_bandwidth() -> String {
+    format!("{:.0}KiB", 8192.0 / time_scale())
+}
+
 impl World {
-    pub(crate) fn start() -> Result<Self> {
+    /// Starts the lab and its cluster. After a failure, their logs are in `logs`.
+    pub(crate) fn start(logs: &Path) -> Result<Self> {
+        println!("\n  deadlines are scaled by {:.1} for this machine", time_scale());
         let name = std::env::var("DROVER_LAB").unwrap_or_else(|_| "test".to_owned());
         let options = LabOptions { name, ..LabOptions::default() };
-        let lab = Lab::up(&options, |line| println!("  {line}"))?;
-        let cluster = Cluster::start(&lab, 4, encrypts(), |line| println!("  {line}"));
-        match cluster.and_then(|cluster| wait_pools(&cluster).map(|()| cluster)) {
-            Ok(cluster) => Ok(Self { cluster, moves_before: BTreeMap::new() }),
-            Err(error) => {
-                lab.down()?;
-                Err(error)
-            }
+        let started = Lab::up(&options, |line| println!("  {line}")).and_then(|lab| {
+            let cluster = Cluster::start(&lab, 4, encrypts(), |line| println!("  {line}"))?;
+            wait_pools(&cluster)?;
+            Ok(Self { cluster, moves_before: BTreeMap::new() })
+        });
+        if started.is_err()
+            && let Ok(lab) = Lab::open(&options.name)
+        {
+            let saved = lab.save_logs(logs);
+            lab.down().and(saved)?;
         }
+        started
     }
 
     pub(crate) fn end(self) -> Result<()> {
@@ -76,15 +94,30 @@ impl World {
     pub(crate) fn domain_with_client(&self, guest: &Guest, host: &str) -> Result<Watch> {
         let operation = guest.create(&self.vpsctl(), Some(host))?;
         self.succeeds(&operation)?;
+        self.watch(guest)
+    }
+
+    /// The shared guest with a new client. Boots it unless the previous scenario left it running.
+    pub(crate) fn shared_guest(&self) -> Result<(Guest, Watch)> {
+        let guest = shared_guest();
+        let watch = if self.cluster.domains()?.is_empty() {
+            self.domain_with_client(&guest, SHARED_GUEST_HOST)?
+        } else {
+            self.watch(&guest)?
+        };
+        Ok((guest, watch))
+    }
+
+    fn watch(&self, guest: &Guest) -> Result<Watch> {
         let watch = Watch::start(&self.lab().netns(), &[(guest.name.clone(), guest.address())])?;
-        watch.wait_all_answer(PATIENCE)?;
+        watch.wait_all_answer(TIMEOUT)?;
         watch.forget();
         Ok(watch)
     }
 
     /// Waits for the end of an operation, whatever it is.
     pub(crate) fn ends(&self, operation: &str) -> Result<Value> {
-        self.cluster.wait_operation(operation, PATIENCE)
+        self.cluster.wait_operation(operation, TIMEOUT)
     }
 
     pub(crate) fn succeeds(&self, operation: &str) -> Result<Value> {
@@ -107,7 +140,7 @@ impl World {
         good: impl Fn(&DomainView) -> bool,
     ) -> Result<DomainView> {
         let mut last = None;
-        wait_for(&format!("{name}: {what}"), PATIENCE, || {
+        wait_for(&format!("{name}: {what}"), TIMEOUT, || {
             last = self.cluster.domain(name).ok();
             Ok(last.clone().filter(|d| good(d)))
         })
@@ -122,7 +155,7 @@ impl World {
         look: impl Fn(&Value) -> Option<T>,
     ) -> Result<T> {
         let vpsctl = self.vpsctl();
-        wait_for(&format!("{operation}: {what}"), PATIENCE, || {
+        wait_for(&format!("{operation}: {what}"), TIMEOUT, || {
             let value = vpsctl.json(&["operation", "show", operation])?;
             let state = value["state"].as_str().unwrap_or_default();
             match look(&value) {
@@ -136,7 +169,7 @@ impl World {
     /// What was seen of the only domain watched must be spotless.
     pub(crate) fn unnoticed(&self, watch: Watch) -> Result<Seen> {
         // A last page tells that all is well now, too.
-        watch.wait_all_answer(PATIENCE)?;
+        watch.wait_all_answer(TIMEOUT)?;
         let seen = watch.stop()?;
         let faults: Vec<String> = seen.iter().flat_map(Seen::faults).collect();
         ensure!(faults.is_empty(), "a customer would have noticed: {}", faults.join("; "));
@@ -195,19 +228,45 @@ impl World {
     pub(crate) fn revive(&self, host: &str) -> Result<()> {
         self.lab().start(host)?;
         self.cluster.wait_agent(host, None)?;
-        self.cluster.wait_nodes_ready(self.lab().hosts()?.len(), PATIENCE)
+        self.cluster.wait_nodes_ready(self.lab().hosts()?.len(), TIMEOUT)
     }
 
-    /// After each test: no domain is left, all nodes take domains, all members run.
-    pub(crate) fn tidy(&mut self) -> Result<()> {
+    /// Migrates the shared guest back for the next scenario, and checks that nothing else is left.
+    pub(crate) fn reset_shared_guest(&mut self) -> Result<()> {
+        let (guest, vpsctl) = (shared_guest(), self.vpsctl());
+        let host = self.cluster.domain(&guest.name)?.host().to_owned();
+        // Before the migration, which could reuse and so hide what a host has leaked.
+        self.reset_hosts(Some(&host))?;
+        if host != SHARED_GUEST_HOST {
+            let back = ["domain", "migrate", &guest.name, "--to", SHARED_GUEST_HOST];
+            self.succeeds(&vpsctl.start(&back)?)?;
+            // The switch learns the guest's host from the response.
+            self.lab().netns().run(|| guest.check_memory())?;
+        }
+        self.forget_moves()
+    }
+
+    /// Deletes all domains, and checks that they leave nothing behind.
+    pub(crate) fn reset(&mut self) -> Result<()> {
         let vpsctl = self.vpsctl();
         for domain in self.cluster.domains()? {
             let operation = vpsctl.start(&["domain", "delete", &domain.name, "--force"])?;
             self.succeeds(&operation)?;
         }
+        self.reset_hosts(None)?;
+        self.forget_moves()
+    }
+
+    /// Uncordons all hosts, and checks that all but the `occupied` one are empty.
+    fn reset_hosts(&self, occupied: Option<&str>) -> Result<()> {
+        let vpsctl = self.vpsctl();
         for host in self.lab().hosts()? {
             vpsctl.run(&["node", "uncordon", &host])?;
-            let left = wait_for(&format!("{host} without VMMs"), PATIENCE, || {
+            if occupied == Some(&host) {
+                self.refused_no_calls(&host)?;
+                continue;
+            }
+            let left = wait_for(&format!("{host} without VMMs"), TIMEOUT, || {
                 Ok(self.cluster.vmm_pids(&host)?.is_empty().then_some(()))
             });
             left.map_err(|e| Error::other(format!("{e}; {:?}", self.cluster.vmm_pids(&host))))?;
@@ -217,6 +276,10 @@ impl World {
         let active = vpsctl.json(&["operation", "list", "--active"])?;
         let stuck: Vec<&Value> = list(&active).collect();
         ensure!(stuck.is_empty(), "operations are left: {stuck:?}");
+        Ok(())
+    }
+
+    fn forget_moves(&mut self) -> Result<()> {
         for number in ADDRESSES {
             let mac = Guest::new("any", number).mac();
             let moves = self.lab().hosts_of_address(&mac)?.len();
@@ -228,7 +291,7 @@ impl World {
     /// Without domains there are no volumes, seeds, loop devices or taps.
     fn leaks_nothing(&self, host: &str) -> Result<()> {
         let mut left = Vec::new();
-        wait_for(&format!("{host} without leaks"), PATIENCE, || {
+        wait_for(&format!("{host} without leaks"), TIMEOUT, || {
             left = self.volumes_on(host)?;
             let rest = "losetup -nO NAME; ip -o link | grep -oE ' dv[^:@]*' || true; \
                         ls -d /var/lib/drover/domains/* 2>/dev/null || true";
@@ -250,51 +313,33 @@ impl World {
         Ok(())
     }
 
-    /// After a failed test, before its domains are deleted: which hosts are down, and how far the guests came.
-    pub(crate) fn print_last_words(&self) {
-        let print = |subject: &str, text: &str| {
-            let lines: Vec<&str> = text.lines().collect();
-            for line in &lines[lines.len().saturating_sub(LAST_LINES)..] {
-                println!("    {subject}: {}", line.replace(char::is_control, ""));
-            }
+    /// Saves the lab's logs, the cluster's state and the serial consoles, and prints the end of
+    /// each console.
+    pub(crate) fn save_logs(&self, folder: &Path) -> Result<()> {
+        self.lab().save_logs(folder)?;
+        let save = |file: &str, arguments: &[&str]| -> Result<String> {
+            let (answer, path) = (self.vpsctl().call(arguments)?, folder.join(file));
+            let text = answer.out + &answer.err;
+            fs::write(&path, &text).map_err(Error::io("cannot write", &path))?;
+            Ok(text)
         };
-        for host in self.lab().hosts().unwrap_or_default() {
-            if self.lab().is_running(&host).is_ok_and(|runs| !runs) {
-                println!("    {host} is down");
-                let log = HostFiles::of(self.lab().name(), &host).qemu_log;
-                print(&format!("{host}'s QEMU"), &fs::read_to_string(log).unwrap_or_default());
-            }
-        }
-        for domain in self.cluster.domains().unwrap_or_default() {
-            let history = self.vpsctl().run(&["domain", "console", &domain.name, "--history-only"]);
-            print(&format!("{}'s console", domain.name), &history.unwrap_or_default());
-        }
-    }
-
-    /// After a failed test: everything that may be missing is started again.
-    pub(crate) fn repair(&mut self) -> Result<()> {
-        for id in CONTROLLERS {
-            if !self.cluster.controller_runs(id)? {
-                self.cluster.start_controller(id)?;
-            }
+        save("events.txt", &["events", "--limit", "500"])?;
+        for kind in ["node", "domain", "operation"] {
+            save(&format!("{kind}s.json"), &[kind, "list", "-o", "json"])?;
         }
         for host in self.lab().hosts()? {
-            self.lab().set_link(&host, &drover_e2e::switch::Segment::ALL, |link| {
-                *link = drover_e2e::switch::LinkState::default();
-            })?;
             if !self.lab().is_running(&host)? {
-                self.lab().start(&host)?;
+                println!("    {host} is down");
             }
-            self.cluster.wait_agent(&host, None)?;
-            // One that was declared dead accepts it once its agent is heard.
-            wait_for(&format!("{host} taking part"), PATIENCE, || {
-                let is_dead = self.vpsctl().json(&["node", "show", &host])?["state"] == "dead";
-                let answer =
-                    if is_dead { self.vpsctl().call(&["node", "readmit", &host])?.code } else { 0 };
-                Ok((answer == 0).then_some(()))
-            })?;
         }
-        self.cluster.wait_nodes_ready(self.lab().hosts()?.len(), PATIENCE)?;
-        self.tidy()
+        for domain in self.cluster.domains()? {
+            let name = domain.name.trim_start_matches("domains/");
+            let history = ["domain", "console", name, "--history-only"];
+            let console = save(&format!("{name}.console"), &history)?;
+            for line in console.lines().skip(console.lines().count().saturating_sub(LAST_LINES)) {
+                println!("    {name}: {}", line.replace(char::is_control, ""));
+            }
+        }
+        Ok(())
     }
 }

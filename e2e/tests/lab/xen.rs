@@ -1,5 +1,4 @@
-//! A VPS whose Debian knows Xen: it finds its disks, its interface and its clock by Xen's hypercalls, and does and
-//! suffers what the others do.
+//! A Debian VPS on the Xen platform, with paravirtual disks, network and clock.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -11,23 +10,22 @@ use drover_e2e::vps::{self, Vps};
 use drover_e2e::{Error, Result, paths, website};
 use serde_json::Value;
 
-use crate::world::{PATIENCE, World};
-use crate::{Test, ensure};
+use crate::ensure;
+use crate::scenario::{Scenario, scenario};
+use crate::world::{TIMEOUT, World};
 
-pub(crate) const TESTS: &[Test] = &[
-    ("xen::a_guest_of_xen_moves", a_guest_of_xen_moves),
-    ("xen::its_operators_repair_it", its_operators_repair_it),
-];
+pub(crate) const SCENARIOS: &[Scenario] =
+    &[scenario!(a_xen_guest_migrates).long(), scenario!(rescue_snapshots_and_backups).long()];
 
 /// For copying an image and disks on emulated cores.
-const COPY_PATIENCE: Duration = Duration::from_secs(900);
+const COPY_TIMEOUT: Duration = Duration::from_secs(900);
 /// What the log of a kernel has that has noticed a move.
 const COMPLAINTS: [&str; 6] =
     ["suspend", "reconnect", "warning:", "bug:", "i/o error", "disabled for"];
 
 /// Waits for a command that may copy disks; answers its operation.
 pub(crate) fn carry_out(world: &World, arguments: &[&str]) -> Result<Value> {
-    let ended = world.cluster.wait_operation(&world.vpsctl().start(arguments)?, COPY_PATIENCE)?;
+    let ended = world.cluster.wait_operation(&world.vpsctl().start(arguments)?, COPY_TIMEOUT)?;
     ensure!(ended["state"] == "succeeded", "{arguments:?} should succeed: {ended:#}");
     Ok(ended)
 }
@@ -35,11 +33,11 @@ pub(crate) fn carry_out(world: &World, arguments: &[&str]) -> Result<Value> {
 /// The first disk grows to 2 GiB while the guest runs, and its root filesystem with it.
 pub(crate) fn grow(world: &World, vps: &Vps) -> Result<()> {
     vps.install_guest_agent(&world.cluster)?;
-    wait_for("the guest's agent", PATIENCE, || {
+    wait_for("the guest's agent", TIMEOUT, || {
         Ok(world.vpsctl().json(&["domain", "guest", &vps.name]).ok())
     })?;
     let grown = carry_out(world, &["domain", "resize", &vps.name, "--disk", "0=2GiB"])?;
-    wait_for(&format!("a larger filesystem ({})", grown["status_message"]), PATIENCE, || {
+    wait_for(&format!("a larger filesystem ({})", grown["status_message"]), TIMEOUT, || {
         let mib = vps.run(&world.cluster, "df --output=size -m / | tail -1")?;
         Ok(mib.trim().parse().is_ok_and(|mib: u32| mib > 1800).then_some(()))
     })
@@ -50,16 +48,15 @@ fn create(world: &World, user_data: Option<PathBuf>) -> Result<Vps> {
     let mut vps = Vps::new(&world.cluster, "vps1");
     vps.flags = ["--platform", "xen"].map(str::to_owned).into();
     vps.user_data = user_data;
-    let created = world
-        .cluster
-        .wait_operation(&vps.create(&world.vpsctl(), Some("host1"))?, COPY_PATIENCE)?;
+    let created =
+        world.cluster.wait_operation(&vps.create(&world.vpsctl(), Some("host1"))?, COPY_TIMEOUT)?;
     ensure!(created["state"] == "succeeded", "it should be made: {created:#}");
     vps.wait_ssh(&world.cluster)?;
     Ok(vps)
 }
 
 /// A file that its owner has lost comes back from a snapshot, as a rescue shows, and from a backup.
-fn its_operators_repair_it(world: &mut World) -> Result<()> {
+fn rescue_snapshots_and_backups(world: &mut World) -> Result<()> {
     let (vps, vpsctl) = (create(world, None)?, world.vpsctl());
     let write = "dd if=/dev/urandom of=data bs=1M count=4 status=none; sync; sha256sum < data";
     let sum = vps.run(&world.cluster, write)?;
@@ -87,7 +84,7 @@ fn its_operators_repair_it(world: &mut World) -> Result<()> {
     Ok(())
 }
 
-fn a_guest_of_xen_moves(world: &mut World) -> Result<()> {
+fn a_xen_guest_migrates(world: &mut World) -> Result<()> {
     let vps = create(world, Some(website::user_data(world.lab().name())?))?;
     let vpsctl = world.vpsctl();
     let succeeds = |arguments: &[&str]| carry_out(world, arguments);
@@ -130,7 +127,7 @@ fn a_guest_of_xen_moves(world: &mut World) -> Result<()> {
     // It moves with its disk while it writes and serves its page, twice, and nobody's session breaks.
     let (netns, address) = (world.lab().netns(), vps.address(&vpsctl)?);
     let watch = Watch::start(&netns, &[(vps.name.clone(), address)])?;
-    watch.wait_all_answer(PATIENCE)?;
+    watch.wait_all_answer(TIMEOUT)?;
     watch.forget();
     let script = "i=0; while [ ! -e stop ]; do i=$((i+1)); \
                   dd if=/dev/urandom of=f$((i%8)) bs=64k count=4 conv=fsync status=none; \
@@ -140,7 +137,7 @@ fn a_guest_of_xen_moves(world: &mut World) -> Result<()> {
         .stdout(Stdio::piped())
         .spawn()
         .map_err(|e| Error::other(format!("cannot run ssh: {e}")))?;
-    wait_for("the writer", PATIENCE, || Ok(vps.run(&world.cluster, "test -s sum7").ok()))?;
+    wait_for("the writer", TIMEOUT, || Ok(vps.run(&world.cluster, "test -s sum7").ok()))?;
     for _ in 0..2 {
         let domain = vpsctl.json(&["domain", "show", "vps1"])?;
         let host =

@@ -1,4 +1,4 @@
-//! Guests come from a Xen host with their configuration files, and move on from here.
+//! Imports guests from Xen configuration files and migrates them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,17 +9,18 @@ use drover_e2e::client::{fetch_path, fetch_slow};
 use drover_e2e::guests::Guest;
 use drover_e2e::image::{GuestImage, ensure_fio};
 use drover_e2e::process::{run, wait_for};
-use drover_e2e::vps::{self, BOOT_PATIENCE, Vps};
+use drover_e2e::vps::{self, BOOT_TIMEOUT, Vps};
 use drover_e2e::{Error, Result, paths};
 
-use crate::world::{PATIENCE, World};
+use crate::ensure;
+use crate::scenario::{Scenario, scenario};
+use crate::world::{TIMEOUT, World};
 use crate::xen::{carry_out, grow};
-use crate::{Test, ensure};
 
-pub(crate) const TESTS: &[Test] = &[
-    ("xen_import::fio_verifies_over_twenty_moves", fio_verifies_over_twenty_moves),
-    ("xen_import::eight_vcpus_start_and_move", eight_vcpus_start_and_move),
-    ("xen_import::a_guest_of_xen_tools_moves_in", a_guest_of_xen_tools_moves_in),
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    scenario!(fio_verifies_over_twenty_moves).long(),
+    scenario!(eight_vcpus_start_and_move).long(),
+    scenario!(a_xen_tools_guest_is_imported).long(),
 ];
 
 const HOSTS: [&str; 2] = ["host1", "host2"];
@@ -27,7 +28,7 @@ const HOSTS: [&str; 2] = ["host1", "host2"];
 const FIO: &str = "/fio?--name=verify&--filename=/dev/xvda&--thread&--direct=1&--ioengine=io_uring&--iodepth=8&\
                    --rw=randwrite&--bsrange=4k-128k&--rate=512k&--verify=crc32c&--verify_backlog=32&--verify_fatal=1&\
                    --time_based&--runtime=60";
-const FIO_PATIENCE: Duration = Duration::from_secs(300);
+const FIO_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// As xen-tools writes it: a volume for the root filesystem and one for swap, each a partition to the guest.
 const XEN_TOOLS: &str = "\
@@ -77,7 +78,7 @@ fn write(path: &Path, content: impl AsRef<[u8]>) -> Result<String> {
     Ok(path.display().to_string())
 }
 
-fn a_guest_of_xen_tools_moves_in(world: &mut World) -> Result<()> {
+fn a_xen_tools_guest_is_imported(world: &mut World) -> Result<()> {
     vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;
     let (vps, vpsctl) = (Vps::new(&world.cluster, "shop-example-org"), world.vpsctl());
     let (folder, name) = (old_host(world)?, vps.name.as_str());
@@ -148,8 +149,7 @@ on_reboot = "destroy"
     world.vpsctl().run(&["domain", "import-xl", &file, "--node", HOSTS[0], "--start"])?;
     world.vpsctl().run(&["image", "delete", &format!("{name}-xvda")])?;
     let netns = world.lab().netns();
-    netns
-        .run(|| wait_for("its page", BOOT_PATIENCE, || Ok(fetch_path(address, "/").ok().map(drop))))
+    netns.run(|| wait_for("its page", BOOT_TIMEOUT, || Ok(fetch_path(address, "/").ok().map(drop))))
 }
 
 fn console(world: &World, guest: &Guest) -> Result<String> {
@@ -184,7 +184,8 @@ fn fio_verifies_over_twenty_moves(world: &mut World) -> Result<()> {
     std::thread::scope(|scope| {
         let moves = scope.spawn(moves);
         while !moves.is_finished() {
-            let said = netns.run(|| fetch_slow(guest.address(), FIO, FIO_PATIENCE))?;
+            let said = netns
+                .run(|| fetch_slow(guest.address(), FIO, drover_e2e::speed::scaled(FIO_TIMEOUT)))?;
             ensure!(
                 said.contains("err= 0") && said.contains("READ:"),
                 "fio has not verified its writes: {said}"
@@ -218,7 +219,7 @@ fn fail_restore_at(world: &World, guest: &Guest, step: u32) -> Result<()> {
     );
     world.lab().ssh(HOSTS[1])?.run(&fail)?;
     println!("  a restore that fails: {}", world.fails(&operation)?["error"]["message"]);
-    wait_for("a clean destination", PATIENCE, || {
+    wait_for("a clean destination", TIMEOUT, || {
         Ok(world.volumes_on(HOSTS[1])?.is_empty().then_some(()))
     })
 }
@@ -229,7 +230,7 @@ fn eight_vcpus_start_and_move(world: &mut World) -> Result<()> {
         HOSTS.into_iter().try_for_each(|host| {
             let set = format!("sed -i 's/OVERCOMMIT=.*/OVERCOMMIT={vcpus}/' /etc/drover/agent.env; systemctl restart drover-agent");
             world.lab().ssh(host)?.run(&set)?;
-            wait_for("the node's new capacity", PATIENCE, || {
+            wait_for("the node's new capacity", TIMEOUT, || {
                 let node = world.vpsctl().json(&["node", "show", host])?;
                 Ok((node["capacity"]["vcpus"] == vcpus).then_some(()))
             })

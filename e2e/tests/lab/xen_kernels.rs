@@ -5,14 +5,13 @@ use drover_e2e::image::ensure_stock_kernel;
 use drover_e2e::process::wait_for;
 use drover_e2e::{Error, Result};
 
-use crate::world::{PATIENCE, World};
+use crate::ensure;
+use crate::scenario::{Scenario, scenario};
+use crate::world::{TIMEOUT, World};
 use crate::xen::carry_out;
-use crate::{Test, ensure};
 
-pub(crate) const TESTS: &[Test] = &[
-    ("xen_kernels::alpine_boots_and_migrates", alpine_boots_and_migrates),
-    ("xen_kernels::debian_11_keeps_a_busy_disk", debian_11_keeps_a_busy_disk),
-];
+pub(crate) const SCENARIOS: &[Scenario] =
+    &[scenario!(alpine_boots_and_migrates).long(), scenario!(debian_11_keeps_a_busy_disk).long()];
 
 const HOSTS: [&str; 2] = ["host1", "host2"];
 const KERNEL: &str = "/var/tmp/stock-vmlinuz";
@@ -69,7 +68,7 @@ fn migrate(world: &World, guest: &Guest) -> Result<()> {
 }
 
 fn wait_for_writes(world: &World, guest: &Guest, more_than: u64) -> Result<DiskFigures> {
-    let written = wait_for("the guest's writes", PATIENCE, || {
+    let written = wait_for("the guest's writes", TIMEOUT, || {
         let figures = world.lab().netns().run(|| DiskFigures::of(guest));
         Ok(figures.ok().filter(|figures| figures.writes > more_than))
     });

@@ -1,4 +1,4 @@
-//! Agents that speak the session protocol and run nothing: whatever they are told to have, they have.
+//! Simulated agents, which use the real session protocol and report their desired state as reached.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -57,14 +57,14 @@ impl Agents {
     }
 
     /// Waits until so many domains run.
-    pub(super) async fn wait_running(&self, count: usize, patience: Duration) -> Result<()> {
+    pub(super) async fn wait_running(&self, count: usize, limit: Duration) -> Result<()> {
         let mut running = self.running.subscribe();
         let all_run = running.wait_for(|running| *running >= count);
-        if timeout(patience, all_run).await.is_ok() {
+        if timeout(limit, all_run).await.is_ok() {
             return Ok(());
         }
         let what = format!("{count} domains ({} run)", *self.running.borrow());
-        Err(Error::Timeout { what, seconds: patience.as_secs() })
+        Err(Error::Timeout { what, seconds: limit.as_secs() })
     }
 }
 

@@ -1,8 +1,8 @@
-//! Get, list and order, by gRPC and by REST in turn, with a billing system's token.
+//! Compares REST with gRPC for get, list and order calls, using a billing token.
 //!
-//! Each caller has a connection of its own to a web port, without TLS; in the row `get_multiplexed` all share one of
-//! HTTP/2. Callers take the answer's bytes without reading them: the figures are the controllers', which share this
-//! machine's cores with the callers and the agents.
+//! Each client has its own plaintext connection, except in `get_multiplexed`, where all share one
+//! HTTP/2 connection. Clients discard responses without parsing them, because they share this
+//! machine's cores with the controllers being measured.
 
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use super::calls::{NETWORK, failed};
-use super::{Agents, Calls, FILL_CALLERS, Group, SETTLE_PATIENCE, quantiles};
+use super::{Agents, Calls, FILL_CALLERS, Group, SETTLE_TIMEOUT, quantiles};
 use crate::bench::stats::{Spread, heading, row};
 use crate::{Error, Result, paths, process};
 
@@ -75,9 +75,9 @@ pub(in crate::bench) fn measure(args: &ApiArgs, runs: u32, warm_up: u32) -> Resu
     let agents = Agents::start(&runtime, group.addresses(), args.nodes)?;
     let measured = runtime.block_on(async {
         let calls = Calls::new(group.addresses())?;
-        calls.wait_ready(args.nodes, SETTLE_PATIENCE).await?;
+        calls.wait_ready(args.nodes, SETTLE_TIMEOUT).await?;
         let billing = token(&calls, Role::Billing).await?;
-        let leader = group.wait_leader(SETTLE_PATIENCE).await?;
+        let leader = group.wait_leader(SETTLE_TIMEOUT).await?;
         let (all, leader) = (&group.web_addresses[..], &group.web_addresses[leader..=leader]);
         let callers = |count, members: &[String], protocol| -> Vec<Caller> {
             members
@@ -93,8 +93,8 @@ pub(in crate::bench) fn measure(args: &ApiArgs, runs: u32, warm_up: u32) -> Resu
         while ordered() < args.domains.max(1) {
             round(&filling, Work::Order).await?;
         }
-        agents.wait_running(ordered(), SETTLE_PATIENCE).await?;
-        let memory = group.memory_mib(group.wait_leader(SETTLE_PATIENCE).await?)?;
+        agents.wait_running(ordered(), SETTLE_TIMEOUT).await?;
+        let memory = group.memory_mib(group.wait_leader(SETTLE_TIMEOUT).await?)?;
         println!("{} domains; the leader has {memory} MiB\n{}", ordered(), heading());
         let mut line =
             json!({ "bench": "api", "domains": ordered(), "leader_mib": memory, "runs": runs });
@@ -116,9 +116,9 @@ pub(in crate::bench) fn measure(args: &ApiArgs, runs: u32, warm_up: u32) -> Resu
             let mut rounds = Vec::new();
             for _ in 0..warm_up + runs {
                 let grpc = round(&by_grpc, work).await?;
-                agents.wait_running(ordered(), SETTLE_PATIENCE).await?;
+                agents.wait_running(ordered(), SETTLE_TIMEOUT).await?;
                 let rest = round(&by_rest, work).await?;
-                agents.wait_running(ordered(), SETTLE_PATIENCE).await?;
+                agents.wait_running(ordered(), SETTLE_TIMEOUT).await?;
                 rounds.push([grpc.0, grpc.1, rest.0, rest.1, rest.0 / grpc.0]);
             }
             println!("{name}");
@@ -134,7 +134,7 @@ pub(in crate::bench) fn measure(args: &ApiArgs, runs: u32, warm_up: u32) -> Resu
             }
         }
         if args.operations > 0 {
-            let leader = group.wait_leader(SETTLE_PATIENCE).await?;
+            let leader = group.wait_leader(SETTLE_TIMEOUT).await?;
             let bytes =
                 bytes_of_an_operation(&filling, args.operations, || group.memory_mib(leader))
                     .await?;

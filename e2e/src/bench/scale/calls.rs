@@ -23,7 +23,7 @@ use crate::{Error, Result};
 pub(super) const NETWORK: &str = "networks/customers";
 const TRY: Duration = Duration::from_secs(2);
 /// A call that was refused for a change of leader is made again, at most for so long.
-const CALL_PATIENCE: Duration = Duration::from_secs(60);
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 pub(super) struct Calls {
@@ -68,7 +68,7 @@ impl Calls {
             let Some(channel) = channels.next() else { return Err(Error::other("no controller")) };
             match call(channel.clone()).await {
                 Ok(answer) => return Ok(answer),
-                Err(status) if begun.elapsed() > CALL_PATIENCE => return Err(failed(status)),
+                Err(status) if begun.elapsed() > CALL_TIMEOUT => return Err(failed(status)),
                 Err(status) if status.code() == Code::Unavailable => {
                     sleep(Duration::from_millis(20)).await;
                 }
@@ -78,16 +78,16 @@ impl Calls {
     }
 
     /// Waits until so many nodes are ready.
-    pub(super) async fn wait_ready(&self, nodes: usize, patience: Duration) -> Result<()> {
-        self.lost_nodes(nodes, patience).await.map(drop)
+    pub(super) async fn wait_ready(&self, nodes: usize, limit: Duration) -> Result<()> {
+        self.lost_nodes(nodes, limit).await.map(drop)
     }
 
     /// Waits until all nodes are ready again; answers how many were lost at once, at most.
-    pub(super) async fn lost_nodes(&self, nodes: usize, patience: Duration) -> Result<u32> {
+    pub(super) async fn lost_nodes(&self, nodes: usize, limit: Duration) -> Result<u32> {
         let (begun, mut lost) = (Instant::now(), 0);
         // A lease after a change of leader, and some time.
         let until = Duration::from_secs(if self.made() > 0 { 20 } else { 0 });
-        while begun.elapsed() < patience {
+        while begun.elapsed() < limit {
             let status = self.call(|channel| async move {
                 let mut client = ClusterServiceClient::new(channel);
                 client.get_status(GetStatusRequest {}).await
@@ -100,7 +100,7 @@ impl Calls {
             }
             sleep(Duration::from_millis(200)).await;
         }
-        Err(Error::Timeout { what: format!("{nodes} ready nodes"), seconds: patience.as_secs() })
+        Err(Error::Timeout { what: format!("{nodes} ready nodes"), seconds: limit.as_secs() })
     }
 
     pub(super) async fn make_network(&self) -> Result<()> {
@@ -261,10 +261,10 @@ impl Calls {
     }
 
     /// One small write, whichever controller takes it.
-    pub(super) async fn write_once(&self, patience: Duration) -> Result<()> {
+    pub(super) async fn write_once(&self, limit: Duration) -> Result<()> {
         let begun = Instant::now();
         let name = "nodes/host0000".to_owned();
-        while begun.elapsed() < patience {
+        while begun.elapsed() < limit {
             for channel in &self.channels {
                 let mut client = NodeServiceClient::new(channel.clone());
                 let cordon = client.cordon_node(CordonNodeRequest { name: name.clone() });
@@ -280,6 +280,6 @@ impl Calls {
             }
             sleep(Duration::from_millis(20)).await;
         }
-        Err(Error::Timeout { what: "a write".into(), seconds: patience.as_secs() })
+        Err(Error::Timeout { what: "a write".into(), seconds: limit.as_secs() })
     }
 }

@@ -71,7 +71,7 @@ impl Etcd {
     }
 
     /// Waits until a write is committed; answers with the connections, one to each member.
-    pub(super) async fn connect(&self, patience: Duration) -> Result<Vec<Channel>> {
+    pub(super) async fn connect(&self, limit: Duration) -> Result<Vec<Channel>> {
         let channel = |url: &String| {
             let endpoint = Endpoint::from_shared(url.clone());
             endpoint.map(|endpoint| endpoint.connect_lazy())
@@ -79,13 +79,13 @@ impl Etcd {
         let channels: std::result::Result<Vec<_>, _> = self.clients.iter().map(channel).collect();
         let channels = channels.map_err(|e| Error::other(e.to_string()))?;
         let begun = Instant::now();
-        while begun.elapsed() < patience {
+        while begun.elapsed() < limit {
             if let Ok(Ok(())) = timeout(TRY, put(channels[0].clone(), "ready", Vec::new())).await {
                 return Ok(channels);
             }
             sleep(Duration::from_millis(100)).await;
         }
-        Err(Error::Timeout { what: "etcd".into(), seconds: patience.as_secs() })
+        Err(Error::Timeout { what: "etcd".into(), seconds: limit.as_secs() })
     }
 }
 

@@ -87,9 +87,9 @@ impl Group {
     }
 
     /// The member that leads, counted from 0.
-    pub(super) async fn wait_leader(&self, patience: Duration) -> Result<usize> {
+    pub(super) async fn wait_leader(&self, limit: Duration) -> Result<usize> {
         let begun = Instant::now();
-        while begun.elapsed() < patience {
+        while begun.elapsed() < limit {
             for address in &self.addresses {
                 let endpoint = Endpoint::from_shared(format!("http://{address}"))
                     .map_err(|e| Error::other(format!("{address}: {e}")))?;
@@ -105,7 +105,7 @@ impl Group {
             }
             sleep(Duration::from_millis(50)).await;
         }
-        Err(Error::Timeout { what: "a leader".into(), seconds: patience.as_secs() })
+        Err(Error::Timeout { what: "a leader".into(), seconds: limit.as_secs() })
     }
 
     fn process(&self, id: usize) -> Result<Process> {

@@ -1,4 +1,4 @@
-//! The service of the simulated agents: it says of any image that it is imported, so that domains can be ordered.
+//! The simulated agents' image service. Every import succeeds, so that domains can be ordered.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};

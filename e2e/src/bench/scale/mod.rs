@@ -1,9 +1,9 @@
-//! The control plane at size: three controllers on loopback, a thousand agents that run nothing.
+//! Measures three controllers on loopback with a thousand simulated agents.
 //!
-//! The agents speak the real protocol and report each second, so the controllers do all that they do for
-//! hosts; no domain runs. Domains have a disk and an address of a network. At each number of domains it is
-//! measured how fast calls are answered, what the leader needs, and how long writes wait when it dies.
-//! Callers, agents and controllers share this machine, so more cores give better figures.
+//! The agents use the real protocol and report every second, but run no guests. Each domain has a
+//! disk and an address. For each cluster size the benchmark measures call rate and latency, the
+//! leader's memory and CPU use, and failover time. Clients, agents and controllers share this
+//! machine, so more cores give better figures.
 
 mod agents;
 pub(super) mod api;
@@ -26,28 +26,28 @@ use calls::Calls;
 use group::Group;
 
 /// For all agents to be ready, and for the domains that were created to run.
-const SETTLE_PATIENCE: Duration = Duration::from_secs(300);
-/// The leader's processor time is taken over so long.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(300);
+/// Sampling period for the leader's CPU use.
 const IDLE: Duration = Duration::from_secs(10);
-/// Creates at a width last so long.
+/// Duration of the measurement at each concurrency.
 const CREATES: Duration = Duration::from_secs(5);
-/// Creates a second that callers order without waiting for one another, and how many callers there are.
+/// Creates per second in the open-loop measurement, and its number of clients.
 const STEADY_RATE: u32 = 1000;
 const STEADY_CALLERS: usize = 256;
 const READS: usize = 20;
-/// Callers while domains are made that are not measured.
+/// Concurrency while the cluster is filled between measurements.
 const FILL_CALLERS: usize = 64;
 
-/// What `drover-lab bench scale` takes.
+/// Arguments of `drover-lab bench scale`.
 #[derive(Debug, Clone, Args)]
 pub(super) struct ScaleArgs {
     /// Simulated agents.
     #[arg(long, default_value_t = 1000)]
     nodes: usize,
-    /// Measure when there are so many domains; may be given several times.
+    /// Measure at this number of domains; repeatable.
     #[arg(long, value_name = "COUNT", default_values_t = [1_000, 10_000, 100_000])]
     domains: Vec<usize>,
-    /// Calls at the same time; may be given several times.
+    /// Number of concurrent calls; repeatable.
     #[arg(long, value_name = "COUNT", default_values_t = [1, 16, 256])]
     callers: Vec<usize>,
 }
@@ -57,9 +57,9 @@ pub(super) fn measure(args: &ScaleArgs) -> Result<()> {
     let mut group = Group::start()?;
     let agents = Agents::start(&runtime, group.addresses(), args.nodes)?;
     let result = runtime.block_on(async {
-        group.wait_leader(SETTLE_PATIENCE).await?;
+        group.wait_leader(SETTLE_TIMEOUT).await?;
         let mut calls = Calls::new(group.addresses())?;
-        calls.wait_ready(args.nodes, SETTLE_PATIENCE).await?;
+        calls.wait_ready(args.nodes, SETTLE_TIMEOUT).await?;
         calls.make_network().await?;
         println!("{} nodes are ready", args.nodes);
         let mut levels = Vec::new();
@@ -73,7 +73,7 @@ pub(super) fn measure(args: &ScaleArgs) -> Result<()> {
     Ok(())
 }
 
-/// All figures with so many domains.
+/// Takes all measurements for one cluster size.
 async fn level(
     group: &mut Group,
     calls: &mut Calls,
@@ -83,7 +83,7 @@ async fn level(
 ) -> Result<Value> {
     let begun = Instant::now();
     let made = calls.create_up_to(count, FILL_CALLERS).await?;
-    agents.wait_running(calls.made(), SETTLE_PATIENCE).await?;
+    agents.wait_running(calls.made(), SETTLE_TIMEOUT).await?;
     let count = calls.made();
     println!(
         "\n{count} domains ({made} made and started in {:.1} s)",
@@ -100,11 +100,11 @@ async fn level(
     show("ListDomains 1000, ms", "list_domains_ms", ms(calls.list_domains(READS).await?));
     show("GetNode, ms", "get_node_ms", ms(calls.get_node(READS).await?));
     show("PlanDrain, ms", "plan_drain_ms", ms(calls.plan_drain(READS).await?));
-    let leader = group.wait_leader(SETTLE_PATIENCE).await?;
+    let leader = group.wait_leader(SETTLE_TIMEOUT).await?;
     let (cpu, memory) = (group.cpu(leader)?, group.memory_mib(leader)?);
     tokio::time::sleep(IDLE).await;
     let cores = (group.cpu(leader)? - cpu).as_secs_f64() / IDLE.as_secs_f64();
-    println!("the leader at rest: {memory} MiB, {cores:.2} cores");
+    println!("idle leader: {memory} MiB, {cores:.2} cores");
     figures["leader_mib"] = memory.into();
     figures["leader_idle_cores"] = rounded(cores).into();
     let mut creates = Vec::new();
@@ -112,7 +112,7 @@ async fn level(
         let begun = Instant::now();
         let times = calls.create_for(CREATES, *callers).await?;
         let answered = begun.elapsed().as_secs_f64();
-        agents.wait_running(calls.made(), SETTLE_PATIENCE).await?;
+        agents.wait_running(calls.made(), SETTLE_TIMEOUT).await?;
         let all_run = begun.elapsed().as_secs_f64();
         let (made, rate) = (times.len() as f64, times.len() as f64 / answered);
         let at = quantiles(times);
@@ -130,7 +130,7 @@ async fn level(
     }
     figures["creates"] = creates.into();
     let at = quantiles(calls.create_at(STEADY_RATE, STEADY_CALLERS, CREATES).await?);
-    agents.wait_running(calls.made(), SETTLE_PATIENCE).await?;
+    agents.wait_running(calls.made(), SETTLE_TIMEOUT).await?;
     println!(
         "a steady {STEADY_RATE} creates a second: answered in {:.1} ms (p50), {:.1} ms (p99)",
         at(0.5),
@@ -139,20 +139,20 @@ async fn level(
     figures["steady"] = json!({
         "creates_per_second": STEADY_RATE, "p50_ms": rounded(at(0.5)), "p99_ms": rounded(at(0.99)),
     });
-    let leader = group.wait_leader(SETTLE_PATIENCE).await?;
+    let leader = group.wait_leader(SETTLE_TIMEOUT).await?;
     group.kill(leader)?;
     let killed = Instant::now();
-    calls.write_once(SETTLE_PATIENCE).await?;
+    calls.write_once(SETTLE_TIMEOUT).await?;
     let silence = killed.elapsed().as_secs_f64();
     group.start_member(leader)?;
-    let lost = calls.lost_nodes(args.nodes, SETTLE_PATIENCE).await?;
-    println!("leader killed: the next write after {silence:.2} s; {lost} nodes were called lost");
+    let lost = calls.lost_nodes(args.nodes, SETTLE_TIMEOUT).await?;
+    println!("leader killed: next write after {silence:.2} s; {lost} nodes were marked lost");
     figures["failover_s"] = rounded(silence).into();
     figures["nodes_lost"] = lost.into();
     Ok(figures)
 }
 
-/// The time that a share of these, from 0 to 1, does not exceed, in milliseconds.
+/// A quantile (0 to 1) of the durations, in milliseconds.
 fn quantiles(mut times: Vec<Duration>) -> impl Fn(f64) -> f64 {
     times.sort();
     move |share| 1000.0 * times[(share * (times.len() - 1) as f64) as usize].as_secs_f64()

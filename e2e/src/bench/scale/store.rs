@@ -1,7 +1,7 @@
-//! Committed writes: Drover's controllers and etcd in turn, three members each, on this machine's disk.
+//! Compares committed writes per second with etcd, three members each, on this machine's disk.
 //!
-//! Drover's write is a call of its API that changes a row and adds an event (a node is cordoned, or no
-//! more); etcd's is a `Put` of as many bytes. Each caller has a key of its own.
+//! Drover's write cordons or uncordons a node, which changes a row and adds an event. etcd's is a
+//! `Put` of the same size. Each client has its own key.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use super::etcd::{self, Etcd};
 use super::group::Group;
 use crate::{Error, Result};
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const ROUND: Duration = Duration::from_secs(4);
 const WIDTHS: [usize; 3] = [1, 16, 256];
 /// About what a node's row and the event take.
@@ -35,9 +35,9 @@ pub(in crate::bench) fn measure(runs: u32, warm_up: u32) -> Result<()> {
     let _agents = Agents::start(&runtime, group.addresses(), nodes)?;
     runtime.block_on(async {
         let calls = Calls::new(group.addresses())?;
-        calls.wait_ready(nodes, PATIENCE).await?;
-        let peers = etcd.connect(PATIENCE).await?;
-        let leader = group.wait_leader(PATIENCE).await?;
+        calls.wait_ready(nodes, TIMEOUT).await?;
+        let peers = etcd.connect(TIMEOUT).await?;
+        let leader = group.wait_leader(TIMEOUT).await?;
         println!("{}", heading());
         let mut line = json!({ "bench": "store", "runs": runs });
         for width in WIDTHS {

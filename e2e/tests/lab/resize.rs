@@ -1,5 +1,4 @@
-//! The life of a running VPS that its owner and its operators change: its disk and its memory grow,
-//! and the agent inside it hangs.
+//! Resizes the disk and memory of a running VPS, and checks operations while its guest agent hangs.
 
 use std::time::Duration;
 
@@ -8,20 +7,21 @@ use drover_e2e::vps::{self, Vps};
 use drover_e2e::{Error, Result};
 use serde_json::Value;
 
-use crate::world::{PATIENCE, World};
-use crate::{Test, ensure};
+use crate::ensure;
+use crate::scenario::{Scenario, scenario};
+use crate::world::{TIMEOUT, World};
 
-pub(crate) const TESTS: &[Test] = &[("guest_life::a_vps_changes_its_size", a_vps_changes_its_size)];
+pub(crate) const SCENARIOS: &[Scenario] = &[scenario!(a_vps_changes_its_size).long()];
 
 /// For making a disk of an image, and copying one, on emulated cores.
-const COPY_PATIENCE: Duration = Duration::from_secs(900);
+const COPY_TIMEOUT: Duration = Duration::from_secs(900);
 
 fn a_vps_changes_its_size(world: &mut World) -> Result<()> {
     vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;
     let vps = Vps::new(&world.cluster, "vps1");
     let vpsctl = world.vpsctl();
     let succeeds = |operation: String| -> Result<Value> {
-        let ended = world.cluster.wait_operation(&operation, COPY_PATIENCE)?;
+        let ended = world.cluster.wait_operation(&operation, COPY_TIMEOUT)?;
         ensure!(ended["state"] == "succeeded", "{operation} should succeed: {ended:#}");
         Ok(ended)
     };
@@ -29,7 +29,7 @@ fn a_vps_changes_its_size(world: &mut World) -> Result<()> {
     vps.wait_ssh(&world.cluster)?;
     vps.install_guest_agent(&world.cluster)?;
     let agent_answers = || {
-        wait_for("the guest's agent", PATIENCE, || {
+        wait_for("the guest's agent", TIMEOUT, || {
             Ok(vpsctl.json(&["domain", "guest", "vps1"]).ok())
         })
     };
@@ -43,7 +43,7 @@ fn a_vps_changes_its_size(world: &mut World) -> Result<()> {
         Ok(mib.filter(|mib: &u32| *mib > 1800))
     };
     // The operation waits for a minute, which an emulated guest may need more than.
-    wait_for("a larger filesystem", PATIENCE, has_grown)
+    wait_for("a larger filesystem", TIMEOUT, has_grown)
         .map_err(|error| Error::other(format!("{error}: {grown:#}")))?;
     says(&grown, "/ has 2 GiB now").or_else(|_| says(&grown, "the guest is still growing"))?;
 

@@ -1,25 +1,26 @@
-//! Commands with what people type: a VPS is deleted and created again from its backup.
+//! A deleted VPS is recreated from its backup.
 
 use std::time::{Duration, Instant};
 
 use drover_e2e::vps::{self, Vps};
 use drover_e2e::{Result, paths};
 
+use crate::ensure;
+use crate::scenario::{Scenario, scenario};
 use crate::world::World;
-use crate::{Test, ensure};
 
-pub(crate) const TESTS: &[Test] = &[("verbs::a_deleted_vps_comes_back", a_deleted_vps_comes_back)];
+pub(crate) const SCENARIOS: &[Scenario] = &[scenario!(a_deleted_vps_is_restored).long()];
 
 /// For copying an image and disks on emulated cores.
-const COPY_PATIENCE: Duration = Duration::from_secs(900);
+const COPY_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// One command brings back its data, its addresses, its owner's key and its host keys.
-fn a_deleted_vps_comes_back(world: &mut World) -> Result<()> {
+fn a_deleted_vps_is_restored(world: &mut World) -> Result<()> {
     vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;
     let vps = Vps::new(&world.cluster, "vps1");
     let vpsctl = world.vpsctl();
     let operation = vps.create(&vpsctl, Some("host1"))?;
-    let created = world.cluster.wait_operation(&operation, COPY_PATIENCE)?;
+    let created = world.cluster.wait_operation(&operation, COPY_TIMEOUT)?;
     ensure!(created["state"] == "succeeded", "it should be made: {created:#}");
     vps.wait_ssh(&world.cluster)?;
     let write = "dd if=/dev/urandom of=data bs=1M count=16 status=none; sync";

@@ -1,4 +1,5 @@
-//! What a provider does each day.
+//! Everyday operations on the small guest: migration, drain, balance, shutdown and the serial
+//! console.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -9,25 +10,28 @@ use drover_e2e::guests::Guest;
 use drover_e2e::process::wait_for;
 use drover_e2e::{Error, Result};
 
-use crate::world::{PATIENCE, World};
-use crate::{Test, ensure};
+use crate::ensure;
+use crate::scenario::{Scenario, scenario};
+use crate::world::{TIMEOUT, World};
 
-pub(crate) const TESTS: &[Test] = &[
-    ("story::a_domain_moves_unnoticed", a_domain_moves_unnoticed),
-    ("story::four_vcpus_move_there_and_back", four_vcpus_move_there_and_back),
-    ("story::ends_are_told_apart", ends_are_told_apart),
-    ("story::the_console_has_a_history", the_console_has_a_history),
-    ("story::a_node_is_drained_while_the_leader_dies", a_node_is_drained_while_the_leader_dies),
-    ("story::an_agent_is_killed_and_comes_back", an_agent_is_killed_and_comes_back),
-    ("story::the_balancer_evens_out", the_balancer_evens_out),
-    ("story::a_migration_is_cancelled", a_migration_is_cancelled),
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    scenario!(a_migration_does_not_interrupt_clients, on_shared_guest),
+    scenario!(four_vcpus_migrate_there_and_back),
+    scenario!(exit_reasons_are_distinguished).long(),
+    scenario!(the_console_has_a_history),
+    scenario!(a_node_is_drained_while_the_leader_dies),
+    scenario!(an_agent_is_killed_and_comes_back, on_shared_guest),
+    scenario!(a_balance_spreads_the_load).long().exact_timers(),
+    scenario!(a_migration_is_cancelled, on_shared_guest),
 ];
 
 /// A running domain is moved; its client sees nothing, its memory is intact, and the report
 /// explains the pause.
-fn a_domain_moves_unnoticed(world: &mut World) -> Result<()> {
-    let guest = Guest::new("web1", 11);
-    let watch = world.domain_with_client(&guest, "host1")?;
+fn a_migration_does_not_interrupt_clients(
+    world: &mut World,
+    guest: Guest,
+    watch: Watch,
+) -> Result<()> {
     let operation = world.vpsctl().start(&["domain", "migrate", "web1", "--to", "host2"])?;
     let report = world.succeeds(&operation)?["migration"].clone();
     world.wait_domain("web1", "runs on host2", |d| d.is_running() && d.host() == "host2")?;
@@ -50,7 +54,7 @@ fn a_domain_moves_unnoticed(world: &mut World) -> Result<()> {
     Ok(())
 }
 
-fn four_vcpus_move_there_and_back(world: &mut World) -> Result<()> {
+fn four_vcpus_migrate_there_and_back(world: &mut World) -> Result<()> {
     let guest = Guest { vcpus: 4, ..Guest::new("web4", 14) };
     let watch = world.domain_with_client(&guest, "host1")?;
     for to in ["host3", "host1"] {
@@ -63,13 +67,13 @@ fn four_vcpus_move_there_and_back(world: &mut World) -> Result<()> {
 
 /// Power-off, reboot and panic of a guest, and a VMM killed from outside, each reach the
 /// operator under their own name.
-fn ends_are_told_apart(world: &mut World) -> Result<()> {
+fn exit_reasons_are_distinguished(world: &mut World) -> Result<()> {
     let guest = Guest::new("web1", 11);
     let watch = world.domain_with_client(&guest, "host1")?;
 
     press(world, guest.address(), "/reboot")?;
     let boot = |watch: &Watch| watch.seen().first().map_or(0, |s| s.pages.reboots);
-    wait_for("a page from the next boot", PATIENCE, || Ok((boot(&watch) == 1).then_some(())))?;
+    wait_for("a page from the next boot", TIMEOUT, || Ok((boot(&watch) == 1).then_some(())))?;
     world.wait_domain("web1", "runs again", |d| d.is_running())?;
     drop(watch);
 
@@ -109,7 +113,7 @@ fn start_again(world: &World, guest: &Guest) -> Result<()> {
     let operation = world.vpsctl().start(&["domain", "start", &guest.name])?;
     world.succeeds(&operation)?;
     let watch = Watch::start(&world.lab().netns(), &[(guest.name.clone(), guest.address())])?;
-    watch.wait_all_answer(PATIENCE)
+    watch.wait_all_answer(TIMEOUT)
 }
 
 /// Who attaches late still reads what was said at boot, and what is typed reaches the guest.
@@ -146,10 +150,10 @@ fn a_node_is_drained_while_the_leader_dies(world: &mut World) -> Result<()> {
     }
     let targets: Vec<_> = guests.iter().map(|g| (g.name.clone(), g.address())).collect();
     let watch = Watch::start(&world.lab().netns(), &targets)?;
-    watch.wait_all_answer(PATIENCE)?;
+    watch.wait_all_answer(TIMEOUT)?;
     watch.forget();
 
-    let leader = world.cluster.wait_leader(PATIENCE)?;
+    let leader = world.cluster.wait_leader(TIMEOUT)?;
     let drain = vpsctl.start(&["node", "drain", "host1"])?;
     world.wait_shown(&drain, "a domain that moves", |operation| {
         list(&operation["moves"]).any(|m| m["state"] == "moving").then_some(())
@@ -177,14 +181,12 @@ fn a_node_is_drained_while_the_leader_dies(world: &mut World) -> Result<()> {
 }
 
 /// The guest goes on without its agent, and the agent finds its VMM again.
-fn an_agent_is_killed_and_comes_back(world: &mut World) -> Result<()> {
-    let guest = Guest::new("web1", 11);
-    let watch = world.domain_with_client(&guest, "host2")?;
-    let before = world.cluster.vmm_pids("host2")?;
-    let agent = world.cluster.agent_pid("host2")?;
-    world.cluster.kill_agent("host2")?;
-    ensure!(world.cluster.vmm_pids("host2")? == before, "the VMM went with its agent");
-    world.cluster.wait_agent("host2", agent)?;
+fn an_agent_is_killed_and_comes_back(world: &mut World, guest: Guest, watch: Watch) -> Result<()> {
+    let before = world.cluster.vmm_pids("host1")?;
+    let agent = world.cluster.agent_pid("host1")?;
+    world.cluster.kill_agent("host1")?;
+    ensure!(world.cluster.vmm_pids("host1")? == before, "the VMM exited with its agent");
+    world.cluster.wait_agent("host1", agent)?;
     // It is in charge again when it moves the domain.
     let vpsctl = world.vpsctl();
     let operation = wait_for("a migration by the agent", Duration::from_secs(60), || {
@@ -192,11 +194,11 @@ fn an_agent_is_killed_and_comes_back(world: &mut World) -> Result<()> {
     })?;
     world.succeeds(&operation)?;
     world.unnoticed(watch)?;
-    world.ran_only_on(&guest, &["host2", "host3"])
+    world.ran_only_on(&guest, &["host1", "host3"])
 }
 
 /// The balancer proposes moves when one node is busy, and makes them when asked to.
-fn the_balancer_evens_out(world: &mut World) -> Result<()> {
+fn a_balance_spreads_the_load(world: &mut World) -> Result<()> {
     // Guests that never rest, all on one host.
     let guests: Vec<Guest> = (1..=3)
         .map(|n| Guest { dirty_interval_ms: 1, ..Guest::new(format!("busy{n}"), 20 + n) })
@@ -206,7 +208,7 @@ fn the_balancer_evens_out(world: &mut World) -> Result<()> {
         let operation = guest.create(&vpsctl, Some("host1"))?;
         world.succeeds(&operation)?;
     }
-    let plan = wait_for("a proposal of the balancer", PATIENCE, || {
+    let plan = wait_for("a proposal of the balancer", TIMEOUT, || {
         let plan = vpsctl.json(&["cluster", "balance", "--dry-run"])?;
         Ok((list(&plan["moves"]).count() > 0).then_some(plan))
     })?;
@@ -225,16 +227,9 @@ fn the_balancer_evens_out(world: &mut World) -> Result<()> {
 }
 
 /// Cancelled before its hand-over, a migration leaves the domain as it was.
-fn a_migration_is_cancelled(world: &mut World) -> Result<()> {
-    let guest = Guest { fill_mib: 48, ..Guest::new("web1", 11) };
-    let watch = world.domain_with_client(&guest, "host1")?;
+fn a_migration_is_cancelled(world: &mut World, guest: Guest, watch: Watch) -> Result<()> {
     let vpsctl = world.vpsctl();
-    let operation =
-        vpsctl.start(&["domain", "migrate", "web1", "--to", "host2", "--bandwidth-max", "2MiB"])?;
-    world.wait_shown(&operation, "copying", |o| {
-        (o["migration"]["phase"] == "copying" && o["migration"]["bytes_sent"].as_u64() > Some(0))
-            .then_some(())
-    })?;
+    let operation = crate::faults::start_slowly(world, "host2")?;
     vpsctl.start(&["operation", "cancel", &operation])?;
     let ended = world.ends(&operation)?;
     ensure!(ended["state"] == "cancelled", "it should be cancelled: {ended:#}");
@@ -242,7 +237,7 @@ fn a_migration_is_cancelled(world: &mut World) -> Result<()> {
         world.wait_domain("web1", "runs on host1", |d| d.is_running() && d.host() == "host1")?;
     ensure!(domain.epoch >= 1, "{domain:?}");
     // The destination is clean.
-    wait_for("host2 without VMMs", PATIENCE, || {
+    wait_for("host2 without VMMs", TIMEOUT, || {
         Ok(world.cluster.vmm_pids("host2")?.is_empty().then_some(()))
     })?;
     world.unnoticed(watch)?;

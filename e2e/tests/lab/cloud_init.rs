@@ -1,17 +1,21 @@
-//! What cloud-init in a VPS is told: the keys and user data that people bring.
+//! SSH keys and user data reach cloud-init in the forms that users supply them.
 
 use std::fs;
 use std::process::{Command, Stdio};
 
 use drover_e2e::process::{run, wait_for};
-use drover_e2e::vps::{self, BOOT_PATIENCE, Vps};
+use drover_e2e::vps::{self, BOOT_TIMEOUT, Vps};
 use drover_e2e::{Error, Result, paths};
 
+use crate::ensure;
+use crate::scenario::{Scenario, scenario};
 use crate::world::World;
-use crate::{Test, ensure};
 
-pub(crate) const TESTS: &[Test] =
-    &[("seeds::its_owner_logs_in", |world| seeded_vps(world, "seeded", "host1").map(drop))];
+pub(crate) const SCENARIOS: &[Scenario] = &[scenario!(keys_and_user_data_are_applied)];
+
+fn keys_and_user_data_are_applied(world: &mut World) -> Result<()> {
+    seeded_vps(world, "seeded", "host1").map(drop)
+}
 
 /// Creates a VPS with a key with options in front, user data as Windows saves it, and in that text a user who is
 /// not the image's own. One login shows all three, as the key's `command` tells what cloud-init did.
@@ -56,7 +60,7 @@ pub(crate) fn seeded_vps(world: &World, name: &str, host: &str) -> Result<Vps> {
         }
         Ok(run(ssh.arg(format!("deploy@{address}"))).ok())
     };
-    let said = wait_for("a login as deploy", BOOT_PATIENCE, login)?;
+    let said = wait_for("a login as deploy", BOOT_TIMEOUT, login)?;
     // The card has the name that the seed gives it, which is all that cloud-init before 22.2 has.
     ensure!(said == "yes\ndeploy\nenp0s1\nlo\n", "the guest is otherwise: {said}");
     Ok(vps)

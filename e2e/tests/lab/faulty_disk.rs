@@ -1,6 +1,5 @@
-//! A second pool of a host, on a disk that can be broken: the last GiB of the host's data disk,
-//! which the first pool's volume group leaves free. An operator's own steps: a volume group, a thin
-//! pool, one more flag of the agent.
+//! A second pool on a disk with fault injection. It uses the last GiB of the host's data disk,
+//! which the first volume group leaves free.
 
 use std::time::Duration;
 
@@ -11,7 +10,7 @@ use drover_e2e::{Error, Result};
 use serde_json::Value;
 
 use crate::ensure;
-use crate::world::{PATIENCE, World};
+use crate::world::{TIMEOUT, World};
 
 /// The pool, and its volume group.
 pub(crate) const POOL: &str = "fragile";
@@ -24,9 +23,9 @@ const FIND: &str =
     "disk=$(losetup -nO NAME -j /dev/vdc || true); disk=${disk:-/dev/mapper/lab_disk}; ";
 /// The kernel notices that a thin pool's disk is broken when it writes metadata the next time, which
 /// failing writes of a guest bring about by chance only: 60 to 100 s were seen.
-const POOL_PATIENCE: Duration = Duration::from_secs(300);
+const POOL_TIMEOUT: Duration = Duration::from_secs(300);
 /// For a guest's boot and some hundred flushed writes, on an emulated core that other guests share.
-const DISK_PATIENCE: Duration = Duration::from_secs(360);
+const DISK_TIMEOUT: Duration = Duration::from_secs(360);
 const SETTINGS: &str = "/etc/drover/agent.env";
 
 /// What the pool stands on.
@@ -89,7 +88,7 @@ pub(crate) fn attach(world: &World, host: &str, disk: Disk) -> Result<()> {
 }
 
 fn take_away(world: &World, host: &str) -> Result<()> {
-    wait_for("a pool without volumes", PATIENCE, || {
+    wait_for("a pool without volumes", TIMEOUT, || {
         Ok(world.volumes_in(host, POOL)?.is_empty().then_some(()))
     })
     .map_err(|e| Error::other(format!("{e}: {:?}", world.volumes_in(host, POOL))))?;
@@ -148,7 +147,7 @@ fn table(world: &World, host: &str, table: &str) -> Result<()> {
 pub(crate) fn wait_pool(world: &World, host: &str, state: &str) -> Result<Value> {
     let name = format!("nodes/{host}/pools/{POOL}");
     let mut last = Value::Null;
-    wait_for(&format!("{name}: {state}"), POOL_PATIENCE, || {
+    wait_for(&format!("{name}: {state}"), POOL_TIMEOUT, || {
         let pools = world.vpsctl().json(&["pool", "list"])?;
         last = list(&pools).find(|pool| pool["name"] == *name).cloned().unwrap_or_default();
         Ok((last["state"] == *state).then(|| last.clone()))
@@ -159,7 +158,7 @@ pub(crate) fn wait_pool(world: &World, host: &str, state: &str) -> Result<Value>
 /// Waits until the kernel says that the thin pool has no room left.
 pub(crate) fn wait_full(world: &World, host: &str) -> Result<()> {
     let status = format!("dmsetup status {POOL}-thin-tpool");
-    wait_for("a full thin pool", PATIENCE, || {
+    wait_for("a full thin pool", TIMEOUT, || {
         let status = world.lab().ssh(host)?.run(&status)?;
         Ok(status.contains("out_of_data_space").then_some(()))
     })
@@ -168,7 +167,7 @@ pub(crate) fn wait_full(world: &World, host: &str) -> Result<()> {
 /// There is an event of this kind about the host's pool.
 pub(crate) fn has_event(world: &World, host: &str, kind: &str) -> Result<()> {
     let subject = format!("nodes/{host}");
-    wait_for(&format!("an event {kind}"), PATIENCE, || {
+    wait_for(&format!("an event {kind}"), TIMEOUT, || {
         let events = world.vpsctl().run(&["events", "--subject", &subject])?;
         let found = events.lines().any(|line| line.contains(kind) && line.contains(POOL));
         Ok(found.then_some(()))
@@ -183,7 +182,7 @@ pub(crate) fn wait_disk(
     good: impl Fn(&DiskFigures) -> bool,
 ) -> Result<DiskFigures> {
     let mut last = None;
-    wait_for(&format!("{}: {what}", guest.name), DISK_PATIENCE, || {
+    wait_for(&format!("{}: {what}", guest.name), DISK_TIMEOUT, || {
         let now = world.lab().netns().run(|| Ok(DiskFigures::of(guest).ok()))?;
         last = now.or(last);
         Ok(now.filter(|figures| good(figures)))

@@ -1,0 +1,58 @@
+//! Scales the lab's deadlines with the measured speed of this machine.
+//!
+//! Emulated hosts are CPU-bound, so the same step takes several times longer on a slow machine.
+//! Deadlines in the source are those of the reference machine. Limits that Drover promises, such
+//! as the longest gap that a client may see, are not scaled.
+
+use std::hint::black_box;
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
+
+/// Duration of [`workload`] on the machine whose test times are in `CONTRIBUTING.md`.
+const REFERENCE: Duration = Duration::from_millis(30);
+/// Keeps a hung scenario from waiting for hours after one unlucky measurement.
+const SCALE_MAX: f64 = 8.0;
+const SAMPLES: usize = 5;
+
+/// The factor for deadlines, from 1 to 8. It is measured at the first call.
+pub fn time_scale() -> f64 {
+    static SCALE: LazyLock<f64> = LazyLock::new(|| scale_of([(); SAMPLES].map(|()| workload())));
+    *SCALE
+}
+
+/// Converts a deadline of the reference machine to one of this machine.
+pub fn scaled(timeout: Duration) -> Duration {
+    timeout.mul_f64(time_scale())
+}
+
+fn scale_of(mut samples: [Duration; SAMPLES]) -> f64 {
+    samples.sort();
+    samples[SAMPLES / 2].div_duration_f64(REFERENCE).clamp(1.0, SCALE_MAX)
+}
+
+/// Dependent lookups in a table larger than the L2 cache, like an emulator's address translation.
+fn workload() -> Duration {
+    const ENTRIES: usize = 1 << 19;
+    let mut table: Vec<usize> = (0..ENTRIES).collect();
+    let started = Instant::now();
+    let mut state = 1_usize;
+    for _ in 0..4 * ENTRIES {
+        let entry = &mut table[(state >> 32) % ENTRIES];
+        state = state.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(*entry | 1);
+        *entry = state;
+    }
+    black_box(state);
+    started.elapsed()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_scale_follows_the_median_within_its_bounds() {
+        assert_eq!(scale_of([3, 1, 3, 100, 3].map(|times| REFERENCE * times)), 3.0);
+        assert_eq!(scale_of([REFERENCE / 2; SAMPLES]), 1.0);
+        assert_eq!(scale_of([REFERENCE * 100; SAMPLES]), SCALE_MAX);
+    }
+}

@@ -1,0 +1,102 @@
+//! Selects scenarios from the command line and runs them in one lab.
+//!
+//! The lab starts with the first scenario. After a failure its logs are saved and it is replaced,
+//! so that whatever the failed scenario left behind cannot fail the next one.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::process::ExitCode;
+use std::time::Instant;
+
+use clap::Parser;
+use drover_e2e::{Error, Result, paths};
+use libtest_mimic::{Arguments, Failed, Trial};
+use parking_lot::Mutex;
+
+use crate::scenario::{Body, Scenario};
+use crate::world::World;
+
+/// The lab, between two scenarios.
+static WORLD: Mutex<Option<World>> = Mutex::new(None);
+
+#[derive(Parser)]
+struct Options {
+    #[command(flatten)]
+    libtest: Arguments,
+    /// Further filters. Scenarios run in the order of the filters that select them
+    more_filters: Vec<String>,
+    /// Run the scenarios of `make test`
+    #[arg(long)]
+    short: bool,
+    /// Run the scenarios of `make test-long`
+    #[arg(long, conflicts_with = "short")]
+    long: bool,
+}
+
+pub(crate) fn main(all: &[Scenario]) -> ExitCode {
+    let Options { mut libtest, more_filters, short, long } = Options::parse();
+    let filters = [vec![libtest.filter.take().unwrap_or_default()], more_filters].concat();
+    let rank = |scenario: &Scenario| {
+        let name = scenario.name();
+        filters.iter().position(|word| name == word || (!libtest.exact && name.contains(word)))
+    };
+    let mut selected = all.to_vec();
+    selected.retain(|scenario| {
+        rank(scenario).is_some() && if scenario.is_long { !short } else { !long }
+    });
+    selected.sort_by_key(|scenario| (rank(scenario), !scenario.uses_shared_guest()));
+
+    let trial = |(index, &scenario): (usize, &Scenario)| {
+        let keep_guest = scenario.uses_shared_guest()
+            && libtest.skip.is_empty()
+            && selected.get(index + 1).is_some_and(Scenario::uses_shared_guest);
+        Trial::test(scenario.name(), move || run(scenario, keep_guest))
+            .with_ignored_flag(!short && !long)
+    };
+    let trials = selected.iter().enumerate().map(trial).collect();
+    libtest.test_threads = Some(1);
+    let conclusion = libtest_mimic::run(&libtest, trials);
+    if let Some(Err(error)) = WORLD.lock().take().map(World::end) {
+        eprintln!("error: cannot stop the lab: {error}");
+        return ExitCode::FAILURE;
+    }
+    conclusion.exit_code()
+}
+
+fn run(scenario: Scenario, keep_guest: bool) -> Result<(), Failed> {
+    let name = scenario.name();
+    let logs = paths::cache_dir().join("logs/scenarios").join(name.replace("::", "-"));
+    let failed = |error: Error| {
+        let logs = logs.display();
+        let report = format!("{error}\nlogs: {logs}\nrepeat it alone: make scenario NAME={name}");
+        // The summary comes only at the end, which an interrupted run never reaches.
+        println!("\n{report}");
+        Failed::from(report)
+    };
+    let mut world = WORLD.lock().take().map_or_else(|| World::start(&logs), Ok).map_err(failed)?;
+    let started = Instant::now();
+    let result = catch_unwind(AssertUnwindSafe(|| run_in(&mut world, scenario, keep_guest)))
+        .unwrap_or_else(|_| Err(Error::other("the scenario panicked")));
+    println!("  {:.1} s", started.elapsed().as_secs_f64());
+    match result {
+        Ok(()) => *WORLD.lock() = Some(world),
+        Err(_) => {
+            let (saved, stopped) = (world.save_logs(&logs), world.end());
+            if let Err(error) = saved.and(stopped) {
+                println!("  cannot save the logs and stop the lab: {error}");
+            }
+        }
+    }
+    result.map_err(failed)
+}
+
+fn run_in(world: &mut World, scenario: Scenario, keep_guest: bool) -> Result<()> {
+    world.lab().set_timers_late(!scenario.needs_exact_timers)?;
+    match scenario.body {
+        Body::OnEmptyCluster(body) => body(world)?,
+        Body::OnSharedGuest(body) => {
+            let (guest, watch) = world.shared_guest()?;
+            body(world, guest, watch)?;
+        }
+    }
+    if keep_guest { world.reset_shared_guest() } else { world.reset() }
+}

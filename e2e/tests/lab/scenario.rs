@@ -1,0 +1,67 @@
+//! The description of a scenario: its name, its function, and what it needs from the lab.
+
+use drover_e2e::Result;
+use drover_e2e::client::Watch;
+use drover_e2e::guests::Guest;
+
+use crate::world::World;
+
+#[derive(Clone, Copy)]
+pub(crate) enum Body {
+    /// Starts on a cluster without domains.
+    OnEmptyCluster(fn(&mut World) -> Result<()>),
+    /// Starts with the small guest `web1` running on `host1`, and a client that watches it. The
+    /// guest must still be running at the end, on any host, because the next scenario reuses it.
+    OnSharedGuest(fn(&mut World, Guest, Watch) -> Result<()>),
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Scenario {
+    path: &'static str,
+    pub(crate) body: Body,
+    pub(crate) is_long: bool,
+    pub(crate) needs_exact_timers: bool,
+}
+
+impl Scenario {
+    pub(crate) const fn new(path: &'static str, body: Body) -> Self {
+        Self { path, body, is_long: false, needs_exact_timers: false }
+    }
+
+    /// Runs in `make test-long` instead of `make test`.
+    pub(crate) const fn long(self) -> Self {
+        Self { is_long: true, ..self }
+    }
+
+    /// For scenarios that throttle guests, measure load or time a fault. In all others the hosts'
+    /// timers may fire late, which doubles the speed of emulated guests.
+    pub(crate) const fn exact_timers(self) -> Self {
+        Self { needs_exact_timers: true, ..self }
+    }
+
+    /// `module::function`.
+    pub(crate) fn name(&self) -> &'static str {
+        self.path.trim_start_matches("lab::")
+    }
+
+    pub(crate) fn uses_shared_guest(&self) -> bool {
+        matches!(self.body, Body::OnSharedGuest(_))
+    }
+}
+
+/// A [`Scenario`] named after its module and function.
+macro_rules! scenario {
+    ($function:ident) => {
+        scenario!(@OnEmptyCluster $function)
+    };
+    ($function:ident, on_shared_guest) => {
+        scenario!(@OnSharedGuest $function)
+    };
+    (@$body:ident $function:ident) => {
+        Scenario::new(
+            concat!(module_path!(), "::", stringify!($function)),
+            $crate::scenario::Body::$body($function),
+        )
+    };
+}
+pub(crate) use scenario;
