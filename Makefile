@@ -1,78 +1,94 @@
-# Everything a newcomer and the CI call. `make help` lists the targets.
-# What is slow to make (cargo's target folder, the lab's images) is kept in $(CACHE).
+# The entry points for developers and CI. `make help` lists them.
+# Builds go to cargo's usual target directory; lab images, tools and logs go to $(CACHE).
 
 SHELL := /bin/bash
 CACHE := $(or $(DROVER_CACHE),$(HOME)/.cache/drover)
 export DROVER_CACHE := $(CACHE)
-export CARGO_TARGET_DIR ?= $(CACHE)/target
+export CARGO_TARGET_DIR ?= $(CURDIR)/target
 export PATH := $(HOME)/.cargo/bin:$(CACHE)/tools/bin:$(PATH)
 BIN := $(CARGO_TARGET_DIR)/debug
 LAB := $(BIN)/drover-lab
 
 .DEFAULT_GOAL := help
-.PHONY: help setup build build-lab packages image test test-long demo bench-migration bench-disk bench-boot \
-	bench-scale bench-store bench-api lab-up lab-down lint fmt
+.PHONY: help setup setup-build check scenario docs features build build-lab packages image test test-long demo \
+	bench-migration bench-disk bench-boot bench-scale bench-store bench-api lab-up lab-down lint fmt
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
-setup: ## Install what building and the lab need (Debian 12 or 13, as root)
+setup: ## Install the packages for building and for the lab (Debian 12 or 13, as root)
 	@scripts/setup
 	@scripts/console
 
-build: setup ## Build all programs
+setup-build:
+	@scripts/setup build
+	@scripts/console
+
+build: setup-build ## Build all programs
 	@scripts/build
 
 build-lab: setup
 	@scripts/build lab
 
-packages: setup ## Debian packages, the controller's OCI image and the Helm chart, in dist/
+packages: setup-build ## Build the Debian packages, the controller's OCI image and the Helm chart in dist/
 	@packaging/build dist
 
-image: setup ## Build the Debian 13 image that the lab's VPSes are made of, and say where it is
+image: setup ## Build the lab's Debian 13 cloud image and print its path
 	@ls "$$(e2e/image/ensure debian13)"/debian13.*
 
-test: setup ## All tests but the longest: format, lints, licences, unit tests, simulation, chart, lab
+check: setup-build ## Format, lints, unit tests and simulations; needs neither root nor QEMU
+	@scripts/test check
+
+test: setup ## Run the CI suite: all lints, unit tests, simulations, clients, chart and short lab scenarios
 	@scripts/test
 
-test-long: setup ## The longest tests, which `make test` leaves out: the setup on bare systems, an upgrade from each release, installations, and more of the lab
-	@scripts/test long
+test-long: setup ## Run or resume the long scenarios (ARGS=--report shows their results, ARGS=--help the options)
+	@scripts/test-long $(ARGS)
 
-demo: build-lab ## Drain a node of its VPSes under load, kill the leader, count what the clients saw (KEEP=1 leaves it running)
+scenario: build-lab ## Run the lab scenarios whose name contains a word of NAME
+	cargo test --workspace --test lab -- --ignored $(or $(NAME),$(error give NAME=WORD; NAME=--list lists the scenarios))
+
+demo: build-lab ## Drain a node under load while the leader is killed, and report the downtime (KEEP=1 keeps the lab)
 	$(LAB) --name demo demo $(if $(KEEP),--keep)
 
-bench-migration: build-lab ## Move a busy guest with Drover and with QEMU in turn, then a Xen and a virtio guest: time, pause, ratios (RUNS=10)
+bench-migration: build-lab ## Compare live migration with QEMU, and Xen with virtio guests (RUNS=10)
 	$(LAB) --name bench bench migration $(if $(RUNS),--runs $(RUNS))
 
-bench-disk: build-lab ## fio in a guest on a thin volume with Drover and with QEMU in turn, then in a Xen and a virtio guest: ratios (RUNS=10)
+bench-disk: build-lab ## Compare disk I/O with QEMU, and Xen with virtio guests (RUNS=10)
 	$(LAB) --name bench bench disk $(if $(RUNS),--runs $(RUNS))
 
-bench-boot: build-lab ## Boot a guest with Drover and with QEMU in turn, directly, by BIOS and by UEFI: time, memory, ratios (RUNS=10)
+bench-boot: build-lab ## Compare boot time and memory overhead with QEMU: direct, BIOS and UEFI (RUNS=10)
 	$(LAB) --name bench bench boot $(if $(RUNS),--runs $(RUNS))
 
-bench-scale: setup ## Three controllers, 1,000 simulated agents, up to 100,000 domains: calls a second, memory, failover
+bench-scale: setup ## Measure the controllers with 1,000 simulated agents and up to 100,000 domains
 	@scripts/build release
 	$(CARGO_TARGET_DIR)/release/drover-lab bench scale
 
-bench-store: setup ## Committed writes a second: three controllers and three members of etcd in turn (RUNS=10)
+bench-store: setup ## Compare committed writes per second with etcd (RUNS=10)
 	@scripts/tool etcd-server >/dev/null
 	@scripts/build release
 	$(CARGO_TARGET_DIR)/release/drover-lab bench store $(if $(RUNS),--runs $(RUNS))
 
-bench-api: setup ## Get, list and order by gRPC and by REST with 100,000 domains, and the console's first page (RUNS=10)
+bench-api: setup ## Compare REST with gRPC at 100,000 domains, and time the web UI's first page (RUNS=10)
 	@e2e/clients/setup
 	@scripts/build release
 	$(CARGO_TARGET_DIR)/release/drover-lab bench api $(if $(RUNS),--runs $(RUNS))
 
-lab-up: build-lab ## Start a lab of three hosts by hand
+lab-up: build-lab ## Start three empty lab hosts
 	$(LAB) up
 	@echo "try: $(LAB) status; $(LAB) ssh host1; $(LAB) console host1; $(LAB) cut host1; make lab-down"
 
-lab-down: ## Take down the labs that were started with lab-up or demo KEEP=1
+lab-down: ## Stop the labs of lab-up and demo KEEP=1
 	@for name in lab demo; do $(LAB) --name $$name down; done
 
-lint: setup ## Format check, clippy, licences and sources of dependencies
+lint: setup-build ## Run all static checks: those of check, plus rustdoc and dependencies
 	@scripts/test lint
 
 fmt: ## Format the code
 	cargo fmt --all
+
+docs: setup-build ## Regenerate the reference pages in docs/
+	UPDATE_EXPECT=1 cargo test --quiet --workspace --tests generated_page
+
+features: ## Regenerate build/features/Cargo.toml after changing dependencies
+	@. scripts/lib.sh && . scripts/env.sh && cargo_tool cargo-hakari && cargo hakari generate

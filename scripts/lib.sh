@@ -28,14 +28,14 @@ updated=no
 apt_update() {
     [ "$updated" = yes ] && return
     say "apt-get update"
-    apt-get update -qq
+    ${SUDO:-} apt-get update -qq
     updated=yes
 }
 apt_install() {
-    [ "$(id -u)" = 0 ] || die "needs root to install: $*"
+    [ "$(id -u)" = 0 ] || [ -n "${SUDO:-}" ] || die "missing packages: $*. Install them, or run this again as root or with SUDO=sudo"
     apt_update
     say "apt-get install $*"
-    DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends -o Dpkg::Use-Pty=0 "$@" 2>&1 |
+    ${SUDO:-} env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends -o Dpkg::Use-Pty=0 "$@" 2>&1 |
         sed -u -n 's/^Setting up \(.*\) \.\.\.$/    \1/p; /^[EW]: /p' >&2
 }
 
