@@ -57,8 +57,8 @@ impl AssignmentCache {
         }
     }
 
-    /// Stores these and removes all others but the `unassigned` ones; writes only what has changed.
-    /// A full disk costs no domain anything.
+    /// Stores these assignments and removes all others except the `unassigned` ones. Only changes
+    /// are written. Write errors are logged and do not affect domains.
     pub fn keep(&mut self, now: &[Assignment], unassigned: &BTreeSet<String>) {
         let now: BTreeMap<&str, &Assignment> =
             now.iter().filter(|a| is_uid(&a.uid)).map(|a| (a.uid.as_str(), a)).collect();

@@ -98,7 +98,7 @@ impl CertificateFile {
         let json = serde_json::to_vec_pretty(self)
             .map_err(|error| Error::Record { path: path.to_owned(), reason: error.to_string() })?;
         let new = path.with_extension("new");
-        // An older one might have other permissions.
+        // A leftover file might have the wrong permissions.
         let _ = fs::remove_file(&new);
         let write = || {
             let mut file =
@@ -258,7 +258,7 @@ struct CertificateManager {
     path: PathBuf,
     kept: CertificateFile,
     identity: Identity,
-    /// One that has not been used yet.
+    /// A join token that has not been used yet.
     token: Option<JoinToken>,
     controllers: Controllers,
     links: Links,
@@ -362,7 +362,8 @@ impl CertificateManager {
         Ok(())
     }
 
-    /// Gets a newer certificate for the same key. The old one is not shown, as it may have expired.
+    /// Renews the certificate for the same key. The old one is not presented, as it may have
+    /// expired.
     async fn renew(&mut self) -> Result<(), Error> {
         let request = RenewRequest {
             node: format!("nodes/{}", self.identity.node),
@@ -425,7 +426,7 @@ impl Call {
     }
 }
 
-/// Asks one controller after the other.
+/// Tries each controller in turn.
 async fn ask(
     controllers: &[String],
     channel: impl Fn(&Endpoint) -> Channel,

@@ -15,12 +15,11 @@ pub enum DesiredDomain {
     /// No `Desired` has come since the agent's process started: nothing is changed.
     #[default]
     Unknown,
-    /// It is not listed: all that is left of it is removed.
+    /// The domain is not assigned to this node, and is removed.
     Absent,
-    /// It is listed with an assignment that this agent does not understand, for this reason:
-    /// nothing is changed.
+    /// The assignment cannot be applied, for this reason. The domain is left unchanged.
     Invalid(String),
-    /// It is listed.
+    /// The domain is assigned to this node.
     Assigned(Box<DomainAssignment>),
 }
 
@@ -95,7 +94,7 @@ pub enum Role {
     Incoming {
         /// The migration, an operation's UUID.
         migration_id: String,
-        /// The secret by which the source is known.
+        /// The secret that authenticates the source.
         token: String,
     },
 }
@@ -326,7 +325,7 @@ fn parse_slot(field: &str, slot: u32) -> Result<Option<u8>, String> {
     }
 }
 
-/// As much of a volume's uid as a serial number holds.
+/// Derives a disk's serial number by truncating its volume's uid.
 fn serial_of(volume: &str) -> String {
     volume.chars().filter(|c| *c != '-').take(SERIAL_BYTES_MAX).collect()
 }

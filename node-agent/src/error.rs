@@ -163,7 +163,7 @@ impl Error {
     }
 }
 
-/// Runs what blocks (fsync, ioctl, fork) off the runtime's threads.
+/// Runs blocking work (fsync, ioctl, fork) on the blocking thread pool.
 pub(crate) async fn blocking<T, F>(work: F) -> Result<T, Error>
 where
     T: Send + 'static,

@@ -58,7 +58,7 @@ fn run_to_end(
         }
     };
     let result = runtime.block_on(work);
-    // A thread that still blocks, as on a disk that hangs, does not keep the process.
+    // Do not wait for threads that are blocked, for example on a hung disk.
     runtime.shutdown_background();
     match result {
         Ok(()) => ExitCode::SUCCESS,

@@ -29,8 +29,8 @@ const FILE_VERSION: u32 = 1;
 /// A host that loses power loses the usage of this time, and of the two seconds between a VMM's
 /// readings.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
-/// A batch is sent once in this time for each domain of the node, within the bounds below: a node
-/// writes a row every three seconds. A host that never comes back loses the usage of one interval.
+/// The batch interval is this time multiplied by the number of domains, within the bounds below, so
+/// a node writes about one row every three seconds. A node that never returns loses one interval.
 const BOOK_INTERVAL: Duration = Duration::from_secs(3);
 const BOOK_INTERVAL_MIN: Duration = Duration::from_secs(10);
 const BOOK_INTERVAL_MAX: Duration = Duration::from_secs(300);
@@ -182,7 +182,7 @@ impl Meter {
     /// Sends usage periodically for the duration of a session.
     pub(crate) async fn keep_booked(&self, node: &str, leader: Channel) -> Infallible {
         let mut last_error = None;
-        // A thousand agents come to a new leader at once.
+        // Add jitter: all agents connect to a new leader at once.
         let mut share = f64::from(uuid::Uuid::new_v4().as_bytes()[0]) / 255.0;
         loop {
             let domains = u32::try_from(self.lock().readings.len()).unwrap_or(u32::MAX);

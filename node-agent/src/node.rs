@@ -508,7 +508,7 @@ impl Node {
             let view = task.view.borrow().clone();
             let mut observed = match (view.observed, task.desired.borrow().assigned()) {
                 (Some(observed), _) => observed,
-                // Its task has not looked at it yet; its name is known from the assignment.
+                // The task has not observed the domain yet; take the name from the assignment.
                 (None, Some(assigned)) => ObservedDomain {
                     uid: uid.clone(),
                     name: assigned.name.clone(),

@@ -356,6 +356,6 @@ mod tests {
         assert!(DomainRecord::load(&files).is_err());
         drover_storage::write(&files.record, 99, b"{}").unwrap();
         let err = DomainRecord::load(&files).unwrap_err().to_string();
-        assert!(err.contains("version is 99"), "{err}");
+        assert!(err.contains("record version 99"), "{err}");
     }
 }

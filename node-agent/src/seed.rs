@@ -40,9 +40,9 @@ pub const DISK_BYTES: usize = 1 << 20;
 /// Longest instance id, bytes.
 pub const INSTANCE_ID_BYTES_MAX: usize = 64;
 
-/// By which cloud-init knows the disk; eleven bytes, as FAT has it.
+/// The FAT volume label (11 bytes) by which cloud-init finds the disk.
 const LABEL: [u8; 11] = *b"CIDATA     ";
-/// FAT wants a number; it means nothing here and must not change.
+/// The FAT volume id: arbitrary, but it must not change.
 const VOLUME_ID: u32 = 0xd20e_0001;
 
 /// The cloud-init configuration of a domain.

@@ -68,7 +68,7 @@ enum SessionEnd {
     Fatal(Error),
 }
 
-/// Holds sessions for ever; returns only when the controllers belong to another cluster.
+/// Reconnects forever. Returns only if the controllers belong to another cluster.
 pub async fn run(certificates: Certificates, hello: Hello, node: NodeHandle) -> Error {
     certificates.first_attempt().await;
     let mut next = 0;

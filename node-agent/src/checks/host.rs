@@ -13,7 +13,7 @@ use crate::{huge_pages, shutdown};
 const VALIDITY_MIN: Duration = Duration::from_secs(48 * 3600);
 const STATE_FREE_MIB_MIN: u64 = 512;
 
-/// Blocks.
+/// Runs all host checks. Blocks.
 pub(super) fn check(context: &NodeContext, credentials: Option<&Credentials>) -> Vec<Finding> {
     vec![
         kvm(),

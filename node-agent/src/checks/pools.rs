@@ -8,7 +8,7 @@ use drover_storage::pool::{FillThresholds, PoolUsage};
 
 use crate::storage::{PoolFlag, View};
 
-/// Before a pool stops taking volumes.
+/// Warn before the pool stops accepting new volumes.
 const WARNING_FRACTION: f64 = 0.70;
 const ARCHIVE: &str = "/etc/lvm/archive";
 const ARCHIVE_MIB_MAX: u64 = 100;
@@ -17,7 +17,7 @@ const CHUNKS_MAX: u64 = (15 << 30) / 64;
 const CHUNK_BYTES_MIN: u64 = 64 << 10;
 const UDEV_RULE: &str = "udev/rules.d/59-drover.rules";
 
-/// Blocks.
+/// Runs all pool checks. Blocks.
 pub(super) fn check(flags: &[PoolFlag], view: &View) -> Vec<Finding> {
     let mut findings = Vec::new();
     if flags.is_empty() {

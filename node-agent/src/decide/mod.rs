@@ -279,7 +279,7 @@ fn decide_owner(facts: Facts<'_>, assigned: &DomainAssignment, owner: &Owner) ->
         Vmm::Unresponsive { .. } if owner.power == Power::Stopped => end_vmm(facts),
         Vmm::Unresponsive { since_ms, .. } => wait_for_start(facts, *since_ms),
         Vmm::Live { state, migration, .. } => match state {
-            // The guest is this node's again only by a decision after the hand-over.
+            // After a handover, only a later epoch returns the guest to this node.
             VmmState::HandedOver if !later => Action::Nothing,
             VmmState::HandedOver if owner.power != Power::Stopped && !starts_anew(facts, owner) => {
                 take_over(facts, assigned)
@@ -422,7 +422,7 @@ fn decide_owner_without_vmm(
     if !owner.runs() {
         return adopt_if_new(record, assigned);
     }
-    // A guest that has ended by itself stays off: a new epoch alone is no start.
+    // A guest that stopped itself stays off: a new epoch alone does not start it.
     let stays_off = match end.reason {
         EndReason::Shutdown => true,
         EndReason::Reboot => assigned.ends_at_reboot(),
@@ -459,8 +459,8 @@ fn decide_owner_without_vmm(
     }
 }
 
-/// `action` when the domain's disks are there. Otherwise the record first gets this epoch and
-/// start, without the last VMM's end.
+/// Returns `action` if the disks are ready. Otherwise the pending start is recorded first, which
+/// clears the previous VMM's exit.
 fn start(facts: Facts<'_>, assigned: &DomainAssignment, action: Action) -> Action {
     if *facts.to_start(assigned) == Disks::Ready {
         return action;

@@ -27,8 +27,8 @@ pub struct LiveDisk {
     pub size_bytes: u64,
 }
 
-/// The next disk to detach or attach, until the VMM has those of the assignment; `None`: it has
-/// them. A disk without a slot of its own stays from the VMM's start to its end.
+/// The next attach or detach action; `None` if the VMM's disks match the assignment. Disks without
+/// their own PCI slot cannot be hot-plugged.
 pub fn plug(facts: Facts<'_>) -> Option<Action> {
     let Vmm::Live { state: VmmState::Running, .. } = facts.vmm else { return None };
     let is_wanted = |there: &&DiskStatus| {

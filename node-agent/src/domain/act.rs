@@ -45,7 +45,7 @@ impl Domain {
         self.vmm.client().ok_or_else(|| Error::Domain("the VMM is not responding".into()))
     }
 
-    /// The record as the assignment changes it, before anything is done under that.
+    /// The record updated for this assignment, to be persisted before acting on it.
     pub(super) fn record_for(&self, assigned: &DomainAssignment) -> DomainRecord {
         let mut record = self.record.clone().unwrap_or_default();
         record.uid.clone_from(&self.uid);
@@ -63,9 +63,8 @@ impl Domain {
         self.save(record).await
     }
 
-    /// Writes the record of a domain that starts when its disks are there. The end of its last VMM
-    /// is history then, and so is an earlier hand-over: the assignment's epoch is greater than the
-    /// one that the domain was handed over to.
+    /// Records a start that waits for its disks. This clears the previous exit and any handover,
+    /// which the assignment's higher epoch supersedes.
     async fn await_disks(&mut self) -> Result<(), Error> {
         let assigned = self.assigned()?;
         let mut record = self.record_for(&assigned);

@@ -137,7 +137,7 @@ fn delegated() -> io::Result<PathBuf> {
     if let Err(error) = fs::write(unit.join("cgroup.subtree_control"), "+cpu") {
         tracing::warn!(%error, "cannot enable CPU weights for VMMs: the agent's unit needs Delegate=cpu memory pids");
     } else if let Ok(earlier) = fs::read_to_string(unit.join(EARLIER).join("cgroup.procs")) {
-        // These VMMs are one group, which must not weigh as little as one of them.
+        // These VMMs share one cgroup, so weight it by their number.
         let weight = (earlier.lines().count() as u32 * VCPU_WEIGHT).clamp(VCPU_WEIGHT, WEIGHT_MAX);
         fs::write(unit.join(EARLIER).join("cpu.weight"), weight.to_string())?;
     }

@@ -45,7 +45,7 @@ impl Domain {
         Ok(())
     }
 
-    /// Gives the VMM the disk at this place of the assignment.
+    /// Attaches the assignment's disk at `index`.
     pub(super) async fn attach_disk(&mut self, index: usize) -> Result<(), Error> {
         let assigned = self.assigned()?;
         // decide() counts in the same assignment.

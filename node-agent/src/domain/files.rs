@@ -140,7 +140,7 @@ pub(crate) fn domain_config(
 ) -> Result<DomainConfig, Error> {
     let disks = &opened.disks;
     let spec = &assigned.spec;
-    // A rescue disk is booted as it is: what the domain asks for may be what keeps it from booting.
+    // Ignore the domain's boot settings in rescue mode: they may be the reason it fails to boot.
     let boot = spec.boot.clone().filter(|_| !assigned.rescue).unwrap_or_default();
     let interfaces = spec.interfaces.iter().zip(taps).map(|(interface, tap)| InterfaceConfig {
         mac: interface.mac.clone(),
@@ -224,7 +224,7 @@ pub(crate) fn domain_config(
         clock_zone: Some(spec.clock_zone.clone()).filter(|zone| !zone.is_empty()),
         interfaces: interfaces.collect(),
         disks: volumes.into_iter().map(volume).chain(seed).collect(),
-        // A guest that brings its own system may bring the agent for it, too.
+        // A guest that boots from its own disk may run a guest agent.
         guest_agent: boots_from_disk,
         generation_id: assigned.generation_id.clone(),
         restore: opened.memory.clone(),
@@ -310,7 +310,7 @@ pub(crate) fn open_log(path: &Path) -> Result<File, Error> {
         .map_err(|err| Error::io("open", path, err))
 }
 
-/// Cuts a log that has grown too long; its last part goes to `vmm.log.1`.
+/// Truncates an oversized log and moves its tail to `vmm.log.1`.
 pub(crate) fn bound_log(path: &Path) -> Result<(), Error> {
     let Ok(mut log) = OpenOptions::new().read(true).write(true).open(path) else { return Ok(()) };
     let length = log.metadata().map_or(0, |meta| meta.len());

@@ -176,11 +176,11 @@ impl Quiescer {
         Ok(())
     }
 
-    /// Undoes in the background what an earlier process of the node agent has left of its holds.
+    /// Releases, in the background, guests that a previous agent process left quiesced.
     pub(crate) fn release_leftovers(&self, domain_uids: &[String]) {
         for uid in domain_uids {
             let Ok(files) = self.files(uid) else { continue };
-            // Taken here, so that the domain's own task finds it taken.
+            // Lock before the domain's task can.
             let Ok(lock) = self.try_lock(uid) else { continue };
             if files.held.exists() {
                 tokio::spawn(self.clone().resume_later(uid.clone(), lock));
@@ -193,8 +193,8 @@ impl Quiescer {
         self.domains.of(domain_uid).try_lock_owned().map_err(|_| busy(domain_uid))
     }
 
-    /// Resumes a VMM that a hold has left paused, for as long as its process is there. Until then
-    /// the domain's lock is kept: a paused guest is neither saved nor sent away.
+    /// Retries resuming a paused VMM until it succeeds or exits. The domain's lock is held
+    /// meanwhile, so that a paused guest is neither saved nor migrated.
     async fn resume_later(self, uid: String, lock: DomainLock) {
         let mut pause = RETRY_MIN;
         let left = loop {
@@ -424,7 +424,7 @@ impl QuiesceGuard {
         if quiesced && let Some((vmm, _)) = connect_to_vmm(&files).await? {
             match GuestAgent::new(vmm).thaw().await {
                 Ok(thawed) => {
-                    // Somebody in the guest may have thawed some of them before.
+                    // A process in the guest may have thawed some filesystems early.
                     quiesced = thawed >= self.frozen;
                     self.note(&files, Mark::default()).await?;
                 }

@@ -61,8 +61,8 @@ fn ssh_keys(uid: &str, lines: &[String]) -> Vec<SshKey> {
     parsed.collect()
 }
 
-/// The text as cloud-init takes it. What cannot be read so is handed on as it is: something else in
-/// the guest may know it.
+/// Normalises user data for cloud-init. Unrecognised content is passed on unchanged, because other
+/// software in the guest may use it.
 fn user_data(text: &str) -> String {
     UserData::read(text.as_bytes())
         .map_or_else(|_| text.to_owned(), |data| data.as_str().to_owned())
@@ -119,8 +119,7 @@ fn configured(
     })
 }
 
-/// Puts the seed in its place, or takes an earlier one away. Needs no fsync: it is made again
-/// before each start.
+/// Writes or removes the seed. No fsync is needed: it is rebuilt before each start.
 pub(super) fn place(path: &Path, seed: Option<&[u8]>) -> Result<(), Error> {
     let Some(bytes) = seed else { return Ok(drover_storage::remove(path)?) };
     // A VMM that is just ending may have the old one open: that file is left to it.

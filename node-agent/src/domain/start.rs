@@ -31,7 +31,7 @@ impl Domain {
         };
         let mut record = self.record_for(&assigned);
         record.crash_restarts = self.crash_restarts_after(&assigned);
-        // Before the queue: a pool that hangs keeps no other domain from its start.
+        // Open the disks before taking a start slot, so that a hung pool blocks no other domain.
         let opened = match self.open_disks(&assigned).await {
             Ok(opened) => opened,
             Err(error) => return self.could_not_start(record, &assigned, incoming, &error).await,

@@ -161,8 +161,7 @@ impl VmmLink {
     }
 }
 
-/// The answer to a call and the stream may overtake each other. The sequence is 0 from an old VMM,
-/// which does not count.
+/// Call responses and stream messages can be reordered. Old VMMs always send sequence 0.
 fn is_older(status: &VmmStatus, than: &VmmStatus) -> bool {
     status.sequence != 0 && status.sequence < than.sequence
 }

@@ -32,8 +32,8 @@ pub(super) const NAME_SERVERS_MAX: usize = 8;
 /// One interface of the domain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Interface {
-    /// Its place among all interfaces of the domain, from 0: the VMM puts them into the PCI slots
-    /// from 1 on, after which udev names them.
+    /// The zero-based interface index. The VMM assigns PCI slots from 1, and udev derives names
+    /// from them.
     pub place: usize,
     /// The guest finds it in Xen's store, and not in a PCI slot.
     pub by_xen: bool,
@@ -142,8 +142,8 @@ impl Interface {
         at_most(&format!("{field}.name_servers"), name_servers.len(), NAME_SERVERS_MAX, "")
     }
 
-    /// As udev calls it in a guest: a card in this slot of the first PCI bus. It renames none of
-    /// Xen's before version 253; later ones are found by their addresses alone.
+    /// The name that udev derives from the PCI slot. Xen interfaces keep their kernel names before
+    /// udev 253; later systems match them by MAC address.
     fn name(&self) -> String {
         if self.by_xen {
             return format!("eth{}", self.place);

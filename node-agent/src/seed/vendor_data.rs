@@ -136,7 +136,7 @@ fn user_keys(users: &DefinedUsers, keys: &[&str]) -> Option<String> {
         return None;
     }
     let users = users.without_key.iter().take(KEYLESS_USERS_MAX).enumerate();
-    // The keys stand there once: YAML's anchor is the one thing that JSON lacks.
+    // A YAML anchor avoids repeating the keys for each user.
     let users = users.map(|(index, name)| {
         let keys = if index == 0 { format!("&keys {}", json!(keys)) } else { "*keys".to_owned() };
         format!("- {{\"name\": {}, \"ssh_authorized_keys\": {keys} }}\n", json!(name))

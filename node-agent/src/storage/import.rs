@@ -203,7 +203,7 @@ fn wrong_size(value: String) -> Error {
     PoolError::from(Rejection::new(value, "the file's size").at("file_bytes")).into()
 }
 
-/// Refuses what would carry a pool past its threshold. `bytes` is the least that will come.
+/// Rejects an import of at least `bytes` if it would fill the pool past its threshold.
 pub(super) fn check_free_space(pool: &str, usage: &PoolUsage, bytes: u64) -> Result<(), Error> {
     let limit = usage.bytes as f64 * FillThresholds::default().filling;
     let after = usage.used_bytes.saturating_add(bytes) as f64;

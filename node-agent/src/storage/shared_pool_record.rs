@@ -80,7 +80,7 @@ mod tests {
         let known = SharedPoolRecord::read(dir.path(), "nfs").unwrap();
         assert_eq!(known.uid(), "one");
         let error = known.verify("nfs", "two").unwrap_err().to_string();
-        assert!(error.contains("was one: mount the right"), "{error}");
+        assert!(error.contains("instead of one: mount the correct"), "{error}");
         assert_eq!(SharedPoolRecord::read(dir.path(), "nfs").unwrap().uid(), "one");
         assert_eq!(SharedPoolRecord::read(dir.path(), "main").unwrap().uid(), "");
     }

@@ -438,7 +438,7 @@ async fn flags_that_contradict_each_other_are_refused() {
         }
     };
     let twice = error(vec![here(), here()]).await;
-    assert!(twice.contains("main: is given twice"), "{twice}");
+    assert!(twice.contains("pool id main is given twice"), "{twice}");
     let other = flag(format!("b=dir:{}", dir.path().display()));
     let same = error(vec![here(), other]).await;
     assert!(same.contains("list each pool once"), "{same}");

@@ -186,7 +186,7 @@ fn bad_input_is_refused_by_its_field_and_leaves_nothing() {
         ),
         ("a regular file", file(dir.path(), &raw)),
         ("a regular file", file(Path::new("/dev/null"), &raw)),
-        ("missing: cannot look at", file(&dir.path().join("missing"), &raw)),
+        ("missing: cannot stat", file(&dir.path().join("missing"), &raw)),
     ];
     for (says, result) in cases {
         let error = result.unwrap_err().to_string();

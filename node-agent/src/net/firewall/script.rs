@@ -249,7 +249,7 @@ pub(super) fn remove(uid: &str, guard: &DomainFirewall) -> String {
     text
 }
 
-/// Each after those that it goes to.
+/// Ordered so that jump targets come first.
 const CHAINS: [&str; 6] = ["away", "toward", "opens", "opened", "from", "to"];
 
 fn has_rules(firewall: &Firewall) -> bool {

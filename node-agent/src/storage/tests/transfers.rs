@@ -429,7 +429,7 @@ async fn wrong_data_from_another_agent_is_refused_and_nothing_is_left() {
     for (what, answers, words) in [
         ("nothing", vec![], "empty response"),
         ("digest", vec![first(), Ok(good(0)), Ok(flipped)], "1048576 does not match its digest"),
-        ("no data", vec![first(), Ok(empty)], "has 0 bytes"),
+        ("no data", vec![first(), Ok(empty)], "unexpected length of 0 bytes"),
         ("no digest", vec![first(), Ok(undigested)], "has no digest"),
         ("zeros behind it", vec![first(), zeros(8 * MIB + 1)], "has no digest"),
         ("between", vec![first(), Ok(good(512))], "512 is misaligned or outside the disk"),
