@@ -1,13 +1,13 @@
-//! Reads the YAML of cloud-config: its syntax errors, and the users that it defines.
+//! Checks cloud-config YAML for syntax errors and finds the users that it defines.
 //!
-//! Only events are read, and no tree is made: an alias stays an alias, so that a small text cannot
-//! become a large one.
+//! Only parser events are read and aliases are never expanded, so a small document cannot consume a
+//! large amount of memory.
 
 use std::collections::BTreeMap;
 
 use saphyr_parser::{Event, Parser, StrInput};
 
-/// Deeper ones are nobody's configuration.
+/// Nesting limit, far above that of any real configuration.
 const DEPTH_MAX: usize = 64;
 
 /// The users that a cloud-config text defines (`users`, `user`).
@@ -20,7 +20,7 @@ pub struct DefinedUsers {
     pub without_key: Vec<String>,
 }
 
-/// By name. One that is given twice is one user, as for cloud-init.
+/// Users by name. Duplicates are merged, as in cloud-init.
 type Users = BTreeMap<String, User>;
 
 #[derive(Default)]
@@ -31,7 +31,7 @@ struct User {
 
 const DEFAULT: &str = "default";
 
-/// `None` when the text says nothing of users, or cannot be read.
+/// Returns `None` if the text defines no users or cannot be parsed.
 pub(crate) fn users(text: &str) -> Option<DefinedUsers> {
     let mut events = Events(Parser::new_from_str(text));
     loop {
@@ -94,7 +94,7 @@ impl<'a> Events<'a> {
         Some(self.0.next_event()?.ok()?.0)
     }
 
-    /// The next key of a mapping; empty for one that is no scalar, and nothing at the end.
+    /// The next key of a mapping: an empty string for a non-scalar key, `Some(None)` at the end.
     fn key(&mut self) -> Option<Option<String>> {
         match self.next()? {
             Event::MappingEnd => Some(None),
@@ -103,7 +103,7 @@ impl<'a> Events<'a> {
         }
     }
 
-    /// Passes over a value whose first event this is.
+    /// Skips the value that begins with `first`.
     fn skip(&mut self, first: &Event<'_>) -> Option<()> {
         let opens =
             |event: &Event<'_>| matches!(event, Event::MappingStart(..) | Event::SequenceStart(..));
@@ -143,7 +143,7 @@ impl<'a> Events<'a> {
         }
     }
 
-    /// One without a name describes the default user.
+    /// Parses one user. An entry without a name describes the default user.
     fn user(&mut self) -> Option<(String, User)> {
         let (mut name, mut user) = (DEFAULT.to_owned(), User::default());
         while let Some(key) = self.key()? {

@@ -1,4 +1,4 @@
-//! Hours of the day, such as those in which nothing shall be moved.
+//! A daily time range, such as the load balancer's quiet hours.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,7 +7,7 @@ use crate::Rejection;
 
 const DAY_MINUTES: i64 = 24 * 60;
 
-/// From one time of the day to another one, which may be on the next day.
+/// A range between two times of day. It may span midnight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DayHours {
     from: i64,
@@ -15,7 +15,7 @@ pub struct DayHours {
 }
 
 impl DayHours {
-    /// Whether the minute of the day is among them.
+    /// Whether the range includes this minute of the day.
     #[must_use]
     pub fn contains(&self, minute: i64) -> bool {
         match self.from <= self.to {
@@ -41,7 +41,7 @@ impl FromStr for DayHours {
         let ends = text.split_once(['-', '–', '—']).and_then(|(a, b)| Some((time(a)?, time(b)?)));
         match ends {
             Some((from, to)) if from != to => Ok(Self { from, to: to % DAY_MINUTES }),
-            _ => Err(Rejection::new(text, "two times of the day, such as 22:00-06:00")),
+            _ => Err(Rejection::new(text, "a time range, such as 22:00-06:00")),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Checksums that a file's publisher gives, as people paste them.
+//! Parses file checksums in the formats that common tools print.
 
 use std::fmt;
 use std::str::FromStr;
@@ -35,7 +35,7 @@ impl<const BYTES: usize> From<[u8; BYTES]> for Checksum<BYTES> {
 
 impl<const BYTES: usize> fmt::Display for Checksum<BYTES> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&hex::encode(self.0))
     }
 }
 
@@ -44,7 +44,7 @@ impl<const BYTES: usize> FromStr for Checksum<BYTES> {
 
     /// Reads the digits in either case, and what tools print around them:
     ///
-    /// - `DIGITS  debian.qcow2` (sha256sum; behind the digits the file's name is ignored)
+    /// - `DIGITS  debian.qcow2` (sha256sum; the file name is ignored)
     /// - `SHA256 (debian.qcow2) = DIGITS` (`sha256sum --tag`, BSD, Fedora)
     /// - `SHA256  DIGITS  C:\debian.qcow2` (PowerShell's Get-FileHash)
     /// - `sha256:DIGITS` (registries, releases on GitHub)
@@ -74,16 +74,13 @@ impl<const BYTES: usize> FromStr for Checksum<BYTES> {
         if digits.len() != Self::DIGITS {
             return Err(rejection(other_sum(digits.len())));
         }
-        let value = |digit: u8| char::from(digit).to_digit(16).unwrap_or_default() as u8;
         let mut sum = [0; BYTES];
-        for (byte, pair) in sum.iter_mut().zip(digits.as_bytes().chunks_exact(2)) {
-            *byte = value(pair[0]) << 4 | value(pair[1]);
-        }
+        hex::decode_to_slice(digits, &mut sum).map_err(|_| rejection(""))?;
         Ok(Self(sum))
     }
 }
 
-/// What is behind `SHA256 (…) =`, `SHA256 ` or `sha256:`.
+/// Strips a leading `SHA256 (…) =`, `SHA256 ` or `sha256:`.
 fn without_label(line: &str, bits: usize) -> &str {
     let labels = [format!("SHA{bits}"), format!("SHA-{bits}")];
     let label = labels.iter().find(|label| {
@@ -97,7 +94,7 @@ fn without_label(line: &str, bits: usize) -> &str {
     }
 }
 
-/// The checksum that has so many digits, when it is another one.
+/// A hint that names the algorithm whose digests have this length.
 fn other_sum(digits: usize) -> &'static str {
     match digits {
         32 => " (an MD5)",

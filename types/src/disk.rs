@@ -1,14 +1,14 @@
-//! Disks: how many, how large, and how much a guest may ask of them.
+//! Limits on the number, size and I/O rate of disks.
 
 use std::ops::RangeInclusive;
 
 use crate::{MIB, Rejection};
 
-/// Most disks of a domain's specification.
+/// Maximum number of disks in a domain's spec.
 pub const DISKS_MAX: usize = BLOCK_DISKS_MAX - 1;
-/// Most disks of a domain that is being rescued: the rescue disk takes a place.
+/// Maximum number of disks in rescue mode, where the rescue disk takes one slot.
 pub const RESCUE_DISKS_MAX: usize = DISKS_MAX - 1;
-/// Most block devices of a VMM: the domain's disks and the seed.
+/// Maximum number of block devices in a VMM: the domain's disks and the seed.
 pub const BLOCK_DISKS_MAX: usize = 8;
 /// Longest serial number of a disk, bytes: VIRTIO_BLK_ID_BYTES.
 pub const SERIAL_BYTES_MAX: usize = 20;
@@ -18,7 +18,7 @@ pub const SERIAL_BYTES_MAX: usize = 20;
 pub struct DiskBytes(u64);
 
 impl DiskBytes {
-    /// What ext4 with blocks of 4 KiB holds.
+    /// The limit of ext4 with 4 KiB blocks.
     pub const MAX: u64 = 16 << 40;
 
     /// The number.
@@ -39,12 +39,12 @@ impl TryFrom<u64> for DiskBytes {
     }
 }
 
-/// Requests a second; 0 is no limit. A burst of 0 is a tenth of a second's worth.
+/// An IOPS limit.
 pub type RequestLimit = Throttle<false>;
-/// Bytes a second; 0 is no limit. A burst of 0 is a tenth of a second's worth.
+/// A throughput limit in bytes per second.
 pub type ByteLimit = Throttle<true>;
 
-/// How much a guest may ask of a disk, and what it may use at once after a pause.
+/// A rate limit with a burst size. A rate of 0 is unlimited; a burst of 0 is a tenth of the rate.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Throttle<const BYTES: bool> {
     per_second: u64,
@@ -52,8 +52,8 @@ pub struct Throttle<const BYTES: bool> {
 }
 
 impl<const BYTES: bool> Throttle<BYTES> {
-    /// With fewer bytes a second a guest's kernel takes its disk for dead: its largest request
-    /// would take hours.
+    /// At a lower byte rate, the largest request would take hours and the guest kernel would
+    /// consider the disk failed.
     const PER_SECOND: RangeInclusive<u64> =
         if BYTES { 64 << 10..=1 << 40 } else { 1..=100_000_000 };
     const BURST_MAX: u64 = if BYTES { 1 << 50 } else { 1 << 30 };
@@ -61,8 +61,7 @@ impl<const BYTES: bool> Throttle<BYTES> {
     /// Checks a limit.
     ///
     /// # Errors
-    /// One of the two is out of its range, or there is a burst without a limit: which one, and what
-    /// it may be.
+    /// The rate or the burst is out of range, or a burst is given without a rate.
     pub fn new(per_second: u64, burst: u64) -> Result<Self, ThrottleRejection> {
         let range = Self::PER_SECOND;
         if per_second != 0 && !range.contains(&per_second) {
@@ -70,40 +69,40 @@ impl<const BYTES: bool> Throttle<BYTES> {
             return Err(ThrottleRejection::PerSecond(Rejection::new(per_second, accepted)));
         }
         if per_second == 0 && burst != 0 {
-            let accepted = "0 where there is no limit a second";
+            let accepted = "0, because no rate limit is set";
             return Err(ThrottleRejection::Burst(Rejection::new(burst, accepted)));
         }
         if burst > Self::BURST_MAX {
-            let accepted = format!("0 (a tenth of a second's worth), or 1 to {}", Self::BURST_MAX);
+            let accepted = format!("0 (a tenth of the rate), or 1 to {}", Self::BURST_MAX);
             return Err(ThrottleRejection::Burst(Rejection::new(burst, accepted)));
         }
         Ok(Self { per_second, burst })
     }
 
-    /// What is allowed each second; 0 is no limit.
+    /// The rate, or 0 for unlimited.
     #[must_use]
     pub const fn per_second(self) -> u64 {
         self.per_second
     }
 
-    /// What may be used at once.
+    /// The burst size.
     #[must_use]
     pub const fn burst(self) -> u64 {
         self.burst
     }
 }
 
-/// Which part of a limit is not accepted.
+/// The invalid part of a rate limit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ThrottleRejection {
-    /// What is allowed each second.
+    /// The rate is invalid.
     PerSecond(Rejection),
-    /// What may be used at once.
+    /// The burst size is invalid.
     Burst(Rejection),
 }
 
 impl ThrottleRejection {
-    /// The error for the field that holds the part, of these two.
+    /// Converts to an error for the rate's field or the burst's field.
     #[must_use]
     pub fn at(self, per_second: &str, burst: &str) -> crate::FieldError {
         match self {

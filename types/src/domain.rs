@@ -1,18 +1,18 @@
-//! What a domain is given: processors, memory, a kernel, interfaces; and the users in its guest.
+//! Validated domain settings: vCPUs, memory, boot files, bridges and guest accounts.
 
 use std::time::Duration;
 
 use crate::{MIB, Rejection};
 
-/// Most network interfaces of a domain.
+/// Maximum number of network interfaces per domain.
 pub const INTERFACES_MAX: usize = 4;
-/// Most addresses of one interface.
+/// Maximum number of addresses per interface.
 pub const ADDRESSES_MAX: usize = 16;
 /// Longest kernel command line, bytes: x86's COMMAND_LINE_SIZE without the final zero.
 pub const COMMAND_LINE_BYTES_MAX: usize = 2047;
-/// How long a guest may take after the power button, when nothing is said.
+/// Default time allowed for a guest shutdown.
 pub const GRACE_DEFAULT: Duration = Duration::from_secs(60);
-/// The longest that it may be given.
+/// Maximum time allowed for a guest shutdown.
 pub const GRACE_MAX: Duration = Duration::from_secs(3600);
 
 /// Virtual processors, 1 to 64.
@@ -20,7 +20,7 @@ pub const GRACE_MAX: Duration = Duration::from_secs(3600);
 pub struct Vcpus(u32);
 
 impl Vcpus {
-    /// Most of one domain.
+    /// Maximum per domain.
     pub const MAX: u32 = 64;
 
     /// The number.
@@ -74,7 +74,7 @@ impl TryFrom<u64> for MemoryBytes {
     }
 }
 
-/// What is added to a kernel's command line.
+/// Additional kernel command line arguments.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommandLine(String);
 
@@ -106,7 +106,7 @@ impl NodePath {
     /// PATH_MAX without the final zero.
     const BYTES_MAX: usize = 4095;
 
-    /// Checks a path; whether there is such a file is the node's to say.
+    /// Checks the syntax of a path. Only the node can check that the file exists.
     ///
     /// # Errors
     /// It is not absolute, too long, goes through `..`, or has a control character.
@@ -136,10 +136,10 @@ impl BridgeName {
     /// Linux' IFNAMSIZ without the final zero.
     const BYTES_MAX: usize = 15;
 
-    /// Checks a name; whether there is such a bridge is the node's to say.
+    /// Checks the syntax of a name. Only the node can check that the bridge exists.
     ///
     /// # Errors
-    /// It is empty, longer than 15 bytes, or no name of an interface.
+    /// The name is empty, longer than 15 bytes, or not a valid interface name.
     pub fn parse(name: &str) -> Result<Self, Rejection> {
         let is_char = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
         if (1..=Self::BYTES_MAX).contains(&name.len())
@@ -149,7 +149,7 @@ impl BridgeName {
             return Ok(Self(name.to_owned()));
         }
         let accepted = format!(
-            "the name of a bridge on the node: 1 to {} of letters, digits, '-', '_' and '.'",
+            "the name of a bridge on the node: 1 to {} letters, digits, '-', '_' and '.'",
             Self::BYTES_MAX
         );
         Err(Rejection::new(name, accepted))
@@ -167,10 +167,10 @@ impl BridgeName {
 pub struct GuestUser(String);
 
 impl GuestUser {
-    /// What useradd takes; Windows takes 20.
+    /// The limit of `useradd`. Windows allows only 20.
     const BYTES_MAX: usize = 32;
 
-    /// Checks a name; whether there is such a user is the guest's to say.
+    /// Checks the syntax of a name. Only the guest can check that the user exists.
     ///
     /// # Errors
     /// It is empty, too long, or has a character that separates fields of a guest's user database.
@@ -183,7 +183,7 @@ impl GuestUser {
             return Ok(Self(name.to_owned()));
         }
         let accepted = format!(
-            "the name of a user in the guest: 1 to {} bytes without blanks, ':' and '/'",
+            "the name of a user in the guest: 1 to {} bytes without spaces, ':' or '/'",
             Self::BYTES_MAX
         );
         Err(Rejection::new(name, accepted))
@@ -219,7 +219,7 @@ impl GuestPassword {
         Err(Rejection::new(wrong, accepted))
     }
 
-    /// The password itself, for the guest alone.
+    /// The plaintext password. Pass it only to the guest.
     #[must_use]
     pub fn reveal(&self) -> &str {
         &self.0

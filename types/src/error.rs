@@ -1,22 +1,22 @@
-//! A value that is not accepted, with what would be.
+//! Validation errors that name the invalid value and the accepted ones.
 
 use std::fmt;
 
-/// A longer value is shown in part.
+/// Longer values are truncated in messages.
 const VALUE_CHARS_MAX: usize = 200;
 
-/// A value that is not accepted. Which field it stands in is the caller's to say.
+/// An invalid value. The caller adds the field's name with [`Self::at`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{value} is not accepted: {accepted} is")]
+#[error("{value} is not valid; accepted: {accepted}")]
 pub struct Rejection {
     /// The value (shortened), or what is wrong with it.
     pub value: String,
-    /// What would have been accepted.
+    /// A description of the valid values.
     pub accepted: String,
 }
 
 impl Rejection {
-    /// A value, and the text of what it may be.
+    /// Rejects `value`, with a description of the valid values.
     pub fn new(value: impl fmt::Display, accepted: impl Into<String>) -> Self {
         let mut value = value.to_string();
         if value.is_empty() {
@@ -44,12 +44,12 @@ pub struct FieldError {
     pub field: String,
     /// The value that was given (shortened), or what is wrong with it.
     pub value: String,
-    /// What would have been accepted.
+    /// A description of the valid values.
     pub accepted: String,
 }
 
 impl FieldError {
-    /// An error for `field` with the value it had and the text of what it may be.
+    /// Rejects the value of `field`, with a description of the valid values.
     pub fn new(
         field: impl Into<String>,
         value: impl fmt::Display,

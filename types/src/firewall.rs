@@ -1,25 +1,25 @@
-//! What a rule of a domain's firewall is about: ports, and the machines on the other side.
+//! Port ranges, remote addresses and limits of a domain's firewall.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::str::FromStr;
 
-use crate::Rejection;
+use crate::{Rejection, cidr::Cidr};
 
-/// Most rules of one domain.
+/// Maximum number of rules per domain.
 pub const FIREWALL_RULES_MAX: usize = 64;
-/// Most port ranges, and most subnets, of one rule.
+/// Maximum number of port ranges, and of subnets, per rule.
 pub const FIREWALL_RULE_PARTS_MAX: usize = 32;
-/// Slowest limit of an interface, in bits a second: one full frame takes more than a second below it.
+/// Lowest bandwidth limit of an interface, in bits per second.
 pub const BITS_PER_SECOND_MIN: u64 = 64_000;
-/// Fastest limit of an interface, in bits a second: the kernel counts no faster.
+/// Highest bandwidth limit that the kernel can enforce.
 pub const BITS_PER_SECOND_MAX: u64 = 100_000_000_000;
 /// Lowest limit of an interface, in packets a second.
 pub const PACKETS_PER_SECOND_MIN: u64 = 10;
 /// Highest limit of an interface, in packets a second.
 pub const PACKETS_PER_SECOND_MAX: u64 = 100_000_000;
 
-/// One port, or several that follow each other.
+/// A single port or an inclusive range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PortRange {
     /// The first port, from 1.
@@ -54,7 +54,7 @@ impl fmt::Display for PortRange {
     }
 }
 
-/// The machines on the other side: one address, or all of a prefix of any length.
+/// The remote side of a connection: one address, or a prefix of any length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Remote {
     network: IpAddr,
@@ -62,7 +62,7 @@ pub struct Remote {
 }
 
 impl Remote {
-    /// Whether they speak IPv4.
+    /// Whether this is an IPv4 prefix.
     #[must_use]
     pub const fn is_ipv4(self) -> bool {
         self.network.is_ipv4()
@@ -72,33 +72,12 @@ impl Remote {
 impl FromStr for Remote {
     type Err = Rejection;
 
-    /// `203.0.113.7`, `10.0.0.0/8`, `2001:db8::/32`. Bits behind the prefix do not count.
+    /// Parses `203.0.113.7`, `10.0.0.0/8` or `2001:db8::/32`. Host bits are ignored.
     fn from_str(text: &str) -> Result<Self, Rejection> {
         let rejection =
             || Rejection::new(text, "an address or a subnet, such as 203.0.113.7 or 10.0.0.0/8");
-        let (address, prefix) = match text.trim().split_once('/') {
-            Some((address, prefix)) => (address, Some(prefix)),
-            None => (text.trim(), None),
-        };
-        let address: IpAddr = address.trim().parse().map_err(|_| rejection())?;
-        let bits = if address.is_ipv4() { 32 } else { 128 };
-        let length = match prefix {
-            None => bits,
-            Some(prefix) => {
-                prefix.trim().parse().ok().filter(|length| *length <= bits).ok_or_else(rejection)?
-            }
-        };
-        let network = match address {
-            IpAddr::V4(ip) => {
-                let mask = u32::MAX.checked_shl(u32::from(32 - length)).unwrap_or(0);
-                Ipv4Addr::from(u32::from(ip) & mask).into()
-            }
-            IpAddr::V6(ip) => {
-                let mask = u128::MAX.checked_shl(u32::from(128 - length)).unwrap_or(0);
-                Ipv6Addr::from(u128::from(ip) & mask).into()
-            }
-        };
-        Ok(Self { network, prefix_length: length })
+        let cidr = Cidr::parse(text).ok_or_else(rejection)?;
+        Ok(Self { network: cidr.network(), prefix_length: cidr.prefix_length })
     }
 }
 

@@ -1,10 +1,10 @@
-//! The name that a guest calls itself.
+//! Validation and normalisation of guest host names.
 
 use std::fmt;
 
 use crate::Rejection;
 
-/// A guest's host name, with or without a domain behind it: `web1` or `web1.example.org`.
+/// A short or fully qualified host name: `web1` or `web1.example.org`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostName(String);
 
@@ -15,11 +15,10 @@ impl HostName {
     /// Longest part between two dots, bytes: RFC 1035.
     const LABEL_BYTES_MAX: usize = 63;
 
-    /// Reads a name as people type it: capitals become small letters, and the dot that ends a name
-    /// in a zone file goes.
+    /// Parses a name, converting it to lowercase and removing a trailing dot.
     ///
     /// # Errors
-    /// It is empty, too long, or has a part that is no name of a host (RFC 1123).
+    /// The name is empty, too long, or has a label that RFC 1123 does not allow.
     pub fn parse(name: &str) -> Result<Self, Rejection> {
         let is_label = |label: &str| {
             (1..=Self::LABEL_BYTES_MAX).contains(&label.len())
@@ -33,8 +32,8 @@ impl HostName {
             return Ok(Self(given.to_ascii_lowercase()));
         }
         let accepted = format!(
-            "a host name such as web1.example.org: at most {} of letters, digits and '-', in parts \
-             joined by dots that begin and end with a letter or digit",
+            "a host name such as web1.example.org: at most {} characters, in dot-separated labels of \
+             letters, digits and '-' that begin and end with a letter or digit",
             Self::BYTES_MAX
         );
         Err(Rejection::new(name, accepted))
@@ -51,7 +50,7 @@ impl HostName {
         Self::parse(&labels.join(".")).map_err(|rejection| Rejection::new(name, rejection.accepted))
     }
 
-    /// The name, in small letters.
+    /// The name in lowercase.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0

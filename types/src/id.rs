@@ -1,4 +1,4 @@
-//! Ids that cannot be mistaken for one another, and their names in the API.
+//! A distinct id type for each resource, with conversion to and from API names (`domains/web1`).
 
 use std::fmt;
 
@@ -6,15 +6,15 @@ use smol_str::SmolStr;
 
 use crate::Rejection;
 
-/// The longest id of a node, a domain and so on, in bytes: a host name's part is no longer.
+/// Maximum length of an id: that of a DNS label.
 pub const ID_BYTES_MAX: usize = 63;
-/// The longest id of a volume: one that Drover makes is named after its domain, with `-memory`,
-/// `-rescue` or the disk's number behind.
+/// Maximum length of a volume id. Generated ones append `-memory`, `-rescue` or a disk index to the
+/// domain's id.
 pub const VOLUME_ID_BYTES_MAX: usize = ID_BYTES_MAX + MEMORY.len();
 const MEMORY: &str = "-memory";
 const RESCUE: &str = "-rescue";
 
-/// What such an id may be, for people.
+/// The syntax of an id, for error messages.
 pub const ID_SYNTAX: &str =
     "1 to 63 of a-z, 0-9 and '-', beginning and ending with a letter or digit";
 
@@ -51,7 +51,7 @@ macro_rules! id {
                 }
             }
 
-            /// Takes an id from a row of ours, where it was checked before it was written.
+            /// Wraps an id from the store, which was validated before it was written.
             #[must_use]
             pub fn trusted(id: &str) -> Self {
                 Self(id.into())
@@ -79,11 +79,11 @@ macro_rules! id {
 }
 
 id!(
-    /// A host, as its agent calls itself.
+    /// A hypervisor host.
     NodeId, "nodes", ID_SYNTAX, is_label
 );
 id!(
-    /// A virtual machine, as its owner calls it. Its `uid` is what is never used again.
+    /// A virtual machine. Unlike its `uid`, the id can be reused after deletion.
     DomainId, "domains", ID_SYNTAX, is_label
 );
 id!(
@@ -91,7 +91,7 @@ id!(
     VolumeId, "volumes", ID_SYNTAX, is_volume_label
 );
 id!(
-    /// Where a node keeps volumes. The same id on two nodes means: one may stand for the other.
+    /// A storage pool. Pools with the same id on different nodes are interchangeable.
     PoolId, "pools", ID_SYNTAX, is_label
 );
 id!(
@@ -99,11 +99,11 @@ id!(
     ImageId, "images", ID_SYNTAX, is_label
 );
 id!(
-    /// What a domain's disks held at one moment.
+    /// A point-in-time copy of a domain's disks.
     SnapshotId, "snapshots", ID_SYNTAX, is_label
 );
 id!(
-    /// Where domains get their addresses from.
+    /// A network from which domains receive IP addresses.
     NetworkId, "networks", ID_SYNTAX, is_label
 );
 id!(
@@ -130,7 +130,7 @@ id!(
 const UUID_SYNTAX: &str = "a UUID such as 0b0f4f0e-7c52-4a19-9f3e-0d6d3c8f5a11";
 
 impl OperationId {
-    /// A new one.
+    /// Generates a new id.
     #[must_use]
     pub fn random() -> Self {
         Self(uuid::Uuid::new_v4().to_string().into())
@@ -138,7 +138,7 @@ impl OperationId {
 }
 
 impl DomainId {
-    /// The volume of the domain's disk at this place, from 0.
+    /// The volume of the disk with this zero-based index.
     #[must_use]
     pub fn disk_volume(&self, index: usize) -> VolumeId {
         VolumeId(format!("{self}-{index}").into())

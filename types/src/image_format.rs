@@ -1,9 +1,9 @@
-//! What a file is that somebody imports as a disk image, told by its first bytes.
+//! Checks the first bytes of an imported file against its declared disk image format.
 //!
-//! An import states the file's format, which is never guessed: a raw disk's content is its guest's,
-//! who can write any header to its beginning. What is found here only refuses mistakes, before
-//! anything is sent or kept: a file that cannot be the disk that was meant. Whatever a boot loader
-//! could start from (a partition table, an ext filesystem) is a raw disk, however it begins.
+//! The format is never auto-detected, because a guest can write any header to the start of a raw
+//! disk. These checks only catch mistakes, such as importing an archive, before data is transferred
+//! or stored. A file with a partition table or an ext filesystem is always accepted as raw,
+//! whatever its first bytes are.
 
 mod layout;
 mod qcow2;
@@ -19,27 +19,27 @@ use crate::{ImageId, Rejection};
 /// The formats that images are imported from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ImageFormat {
-    /// The disk's bytes, one after the other.
+    /// A byte-for-byte copy of the disk.
     Raw,
-    /// QEMU's, versions 2 and 3: one file that needs no other, and is not encrypted.
+    /// QEMU's format, version 2 or 3, self-contained and unencrypted.
     Qcow2,
 }
 
 impl ImageFormat {
-    /// So much of a file's beginning tells what it is: up to the first descriptor of an ISO 9660
-    /// image.
+    /// The number of leading bytes needed to identify a file. It includes the first ISO 9660
+    /// descriptor.
     pub const HEAD_BYTES: usize = ISO_DESCRIPTOR + 2048;
 
     /// Checks that a file can be of this format. `head` is its beginning: [`Self::HEAD_BYTES`], or
     /// all of a shorter one.
     ///
     /// # Errors
-    /// It is of another format: which one, and what makes an image of it.
+    /// The file has another format. The error names it and explains how to convert it.
     pub fn check(self, head: &[u8]) -> Result<(), Rejection> {
         let is_qcow2 = head.starts_with(qcow2::MAGIC) && !QCOW1.is_in(head);
         let is_disk = has_partition_table(head) || has_ext_filesystem(head);
         let refuse = |found: &str, accepted: &str| {
-            let value = format!("{self} is stated, and the file is {found}");
+            let value = format!("the format is set to {self}, but the file is {found}");
             Err(Rejection::new(value, accepted))
         };
         match self {
@@ -57,7 +57,10 @@ impl ImageFormat {
                 refuse("text, such as a server's error page", &ANOTHER_ADDRESS.to_string())
             }
             None if self == Self::Raw => Ok(()),
-            None => refuse("none", "a qcow2 image; --format raw, if the file is a raw disk"),
+            None => refuse(
+                "not a qcow2 image",
+                "a qcow2 image; --format raw, if the file is a raw disk",
+            ),
         }
     }
 
@@ -74,7 +77,7 @@ impl ImageFormat {
                         "a truncated disk: it has {bytes} bytes, and its {structure} needs {needed}"
                     ),
                     format!(
-                        "the whole disk: copy or download it again (if it was cut on purpose: \
+                        "the whole disk: copy or download it again (if it was truncated on purpose: \
                      `truncate -s {needed} FILE`)"
                     ),
                 ))
@@ -88,14 +91,14 @@ impl ImageFormat {
     pub fn note(self, head: &[u8]) -> Option<&'static str> {
         let is_iso = head.get(ISO_DESCRIPTOR + 1..).is_some_and(|rest| rest.starts_with(b"CD001"));
         (self == Self::Raw && is_iso).then_some(
-            "the file is an ISO 9660 image (a CD or DVD): `vpsctl domain create --cdrom` gives it to a \
-             domain as its installation medium",
+            "the file is an ISO 9660 image (a CD or DVD): `vpsctl domain create --cdrom` attaches it to a \
+             domain as installation media",
         )
     }
 }
 
-/// Whether the image holds a disk that `vpsctl backup restore` sends, which names it `restore-` and
-/// a UUID without hyphens. Whatever the guest had written to its disk's beginning is right there.
+/// Whether the image was uploaded by `vpsctl backup restore`, which names it `restore-` and a UUID
+/// without hyphens. Such a disk may begin with any bytes.
 #[must_use]
 pub fn is_restored_disk(image: &ImageId) -> bool {
     const UUID_DIGITS: usize = 32;
@@ -125,20 +128,20 @@ impl fmt::Display for ImageFormat {
     }
 }
 
-/// A format that is not imported.
+/// The signature of an unsupported format.
 struct Signature {
     mark: Mark,
     name: &'static str,
     remedy: Remedy,
 }
 
-/// What makes something of a file that is imported.
+/// Advice for turning an unsupported file into an importable one.
 enum Remedy {
-    /// `qemu-img`, which knows the format by this name.
+    /// Convert it with `qemu-img`, using this format name.
     Convert(&'static str),
-    /// A command that takes out the disk that is in the file.
+    /// Extract the disk with this command.
     Unpack(&'static str),
-    /// What is to be imported instead.
+    /// Import the file described here instead.
     Other(&'static str),
 }
 
@@ -147,10 +150,9 @@ impl fmt::Display for Remedy {
         match self {
             Self::Convert(format) => write!(
                 f,
-                "a qcow2 image of it, which `qemu-img convert -f {format} -O qcow2 FILE NEW.qcow2` \
-                 makes"
+                "raw or qcow2: convert it with `qemu-img convert -f {format} -O qcow2 FILE NEW.qcow2`"
             ),
-            Self::Unpack(command) => write!(f, "the disk in it, which `{command}` takes out"),
+            Self::Unpack(command) => write!(f, "a disk image: extract it with `{command}`"),
             Self::Other(text) => f.write_str(text),
         }
     }
@@ -159,7 +161,7 @@ impl fmt::Display for Remedy {
 enum Mark {
     /// These bytes at this offset.
     Bytes(usize, &'static [u8]),
-    /// A text that begins so, in either case, behind blanks and a byte-order mark.
+    /// A case-insensitive text prefix, after any whitespace and byte-order mark.
     Text(&'static str),
 }
 
@@ -182,14 +184,14 @@ const fn signature(mark: Mark, name: &'static str, remedy: Remedy) -> Signature 
     Signature { mark, name, remedy }
 }
 
-/// Where the first volume descriptor lies (ECMA-119, 6.2.1): behind 16 sectors of 2048 bytes.
+/// The offset of the first volume descriptor (ECMA-119, 6.2.1).
 const ISO_DESCRIPTOR: usize = 16 * 2048;
 const QCOW1: Mark = Mark::Bytes(0, b"QFI\xfb\0\0\0\x01");
 const WEB_PAGE: &str = "a web page";
 const ANOTHER_ADDRESS: Remedy =
-    Remedy::Other("a disk: the server may want a login, or have the file at another address");
+    Remedy::Other("a disk image: check the URL, and whether the server requires a login");
 
-/// The marks are those by which QEMU's block drivers and the formats' specifications know them.
+/// Magic numbers from QEMU's block drivers and the formats' specifications.
 const SIGNATURES: &[Signature] = &[
     signature(QCOW1, "a qcow image of version 1", Remedy::Convert("qcow")),
     signature(Mark::Bytes(0, b"KDMV"), "a VMDK disk (VMware)", Remedy::Convert("vmdk")),
@@ -198,13 +200,13 @@ const SIGNATURES: &[Signature] = &[
         Mark::Bytes(0, b"\xbe\xba\xfe\xca\0\0\0\0"),
         "the data of a VMDK disk (VMware ESXi)",
         Remedy::Other(
-            "a qcow2 image of the small .vmdk file that belongs to it, which \
-             `qemu-img convert -f vmdk -O qcow2 FILE NEW.qcow2` makes",
+            "raw or qcow2: convert the small .vmdk file that describes it with \
+             `qemu-img convert -f vmdk -O qcow2 FILE NEW.qcow2`",
         ),
     ),
     signature(
         Mark::Text("# disk descriptorfile"),
-        "the description of a VMDK disk (VMware), whose data lies in the files that it names",
+        "the descriptor of a VMDK disk (VMware), whose data is in separate files",
         Remedy::Convert("vmdk"),
     ),
     signature(Mark::Bytes(0, b"conectix"), "a VHD disk (Hyper-V, Xen)", Remedy::Convert("vpc")),
@@ -227,14 +229,10 @@ const SIGNATURES: &[Signature] = &[
     signature(Mark::Bytes(0, b"QED\0"), "a QED image", Remedy::Convert("qed")),
     signature(
         Mark::Bytes(0, b"VMA\0"),
-        "a backup of Proxmox VE",
+        "a Proxmox VE backup",
         Remedy::Unpack("vma extract FILE FOLDER"),
     ),
-    signature(
-        Mark::Bytes(257, b"ustar"),
-        "an archive (tar; an OVA is one)",
-        Remedy::Unpack("tar xf FILE"),
-    ),
+    signature(Mark::Bytes(257, b"ustar"), "an archive (tar or OVA)", Remedy::Unpack("tar xf FILE")),
     signature(Mark::Bytes(0, b"PK\x03\x04"), "an archive (zip)", Remedy::Unpack("unzip FILE")),
     signature(
         Mark::Bytes(0, b"7z\xbc\xaf\x27\x1c"),
@@ -248,7 +246,7 @@ const SIGNATURES: &[Signature] = &[
         "compressed (zstd)",
         Remedy::Unpack("zstd -d FILE"),
     ),
-    // Behind `BZh` and the block size.
+    // Follows `BZh` and the block size.
     signature(Mark::Bytes(4, b"1AY&SY"), "compressed (bzip2)", Remedy::Unpack("bzip2 -d FILE")),
     signature(
         Mark::Bytes(0, b"\x04\x22\x4d\x18"),
@@ -264,10 +262,8 @@ const SIGNATURES: &[Signature] = &[
     signature(Mark::Text("<html"), WEB_PAGE, ANOTHER_ADDRESS),
     signature(
         Mark::Text("<?xml"),
-        "an XML text",
-        Remedy::Other(
-            "a disk: an .ovf file only describes a machine, whose disk is the .vmdk file beside it",
-        ),
+        "an XML document",
+        Remedy::Other("a disk image: for an .ovf file, convert the accompanying .vmdk file"),
     ),
 ];
 
@@ -283,7 +279,7 @@ fn is_message(head: &[u8]) -> bool {
 fn has_partition_table(head: &[u8]) -> bool {
     const MBR_TABLE: std::ops::Range<usize> = 446..510;
     const ENTRY_BYTES: usize = 16;
-    // Behind one sector of 512 or 4096 bytes.
+    // The GPT header follows one sector of 512 or 4096 bytes.
     let has_gpt = [512, 4096]
         .into_iter()
         .any(|at| head.get(at..).is_some_and(|rest| rest.starts_with(b"EFI PART")));

@@ -1,18 +1,21 @@
-//! Where a node fetches an image's file from.
+//! The URL from which a node downloads an image.
 
 use std::fmt;
 use std::str::FromStr;
 
 use http::Uri;
+use percent_encoding::{AsciiSet, utf8_percent_encode};
 
 use crate::Rejection;
 
-/// `http://…` or `https://…`, without a user and a password: it is written to logs.
+const SPACE: &AsciiSet = &AsciiSet::EMPTY.add(b' ');
+
+/// An HTTP or HTTPS URL. Credentials are not allowed, because URLs are logged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImageUrl(Uri);
 
 impl ImageUrl {
-    /// Longest URL, bytes: what servers and proxies commonly take.
+    /// A length limit that common servers and proxies support.
     const BYTES_MAX: usize = 4096;
 
     /// The URL in its parts.
@@ -58,20 +61,10 @@ impl ImageUrl {
 impl FromStr for ImageUrl {
     type Err = Rejection;
 
-    /// Blanks around it are left out, and those inside and letters beyond ASCII are encoded, as
-    /// browsers do when a URL is pasted.
+    /// Trims the text and percent-encodes spaces and non-ASCII characters, as browsers do.
     fn from_str(text: &str) -> Result<Self, Rejection> {
         let refuse = |accepted: &str| Err(Rejection::new(text, accepted));
-        let mut encoded = String::with_capacity(text.len());
-        for c in text.trim().chars() {
-            if c == ' ' || !c.is_ascii() {
-                let mut bytes = [0; 4];
-                let bytes = c.encode_utf8(&mut bytes).bytes();
-                encoded.extend(bytes.map(|byte| format!("%{byte:02X}")));
-            } else {
-                encoded.push(c);
-            }
-        }
+        let encoded = utf8_percent_encode(text.trim(), SPACE).to_string();
         if encoded.len() > Self::BYTES_MAX {
             return refuse(&format!("a URL of at most {} bytes", Self::BYTES_MAX));
         }
@@ -88,7 +81,7 @@ impl FromStr for ImageUrl {
                 );
                 Err(Rejection::new(
                     hidden,
-                    "a URL without user and password: it is written to logs",
+                    "a URL without user and password, because URLs are logged",
                 ))
             }
             Some(authority) if !authority.host().is_empty() => Ok(Self(uri)),

@@ -1,8 +1,8 @@
-//! Labels: a provider's own words on a domain.
+//! Validation of key-value labels and single-line free text.
 
 use crate::Rejection;
 
-/// Most labels of one domain.
+/// Maximum number of labels per domain.
 pub const LABELS_MAX: usize = 64;
 const KEY_BYTES_MAX: usize = 63;
 const VALUE_BYTES_MAX: usize = 255;

@@ -1,15 +1,18 @@
-//! What Drover accepts, decided once: names, sizes, keys, addresses and limits.
+//! Validated types shared by all Drover programs: names, sizes, keys, addresses and limits.
 //!
-//! `vpsctl`, the API, the agent and the VMM all parse their input into these types, so that what one
-//! of them accepts no other refuses later. A type cannot hold a value that is not accepted.
+//! `vpsctl`, the API, the agent and the VMM parse their input into these types, so a value that one
+//! accepts is never rejected by another. No type can hold an invalid value.
 //!
-//! - A refusal is a [`Rejection`]: the value, and what is accepted instead. The caller knows
-//!   the field's name, and turns it into a [`FieldError`] with [`Rejection::at`].
-//! - Limits are constants beside the type that they belong to, each with its reason.
-//! - This crate knows nothing else of ours: no protobuf, no files, no clock.
+//! - Parsing fails with a [`Rejection`], which describes the valid values. [`Rejection::at`] adds
+//!   the field's name and returns a [`FieldError`].
+//! - Limits are constants next to the type that they apply to.
+//! - [`Reason`] lists the reasons of all errors and events.
+//! - This crate uses no protobuf, files or clock.
 
+mod cidr;
 mod cloud_config;
 mod cloud_config_passwords;
+mod cluster_id;
 mod day_hours;
 mod digest;
 mod disk;
@@ -17,12 +20,15 @@ mod domain;
 mod error;
 mod firewall;
 mod host_name;
+mod host_port;
 mod id;
 mod image_format;
 mod image_url;
 mod label;
 mod mac;
 mod migration;
+mod reason;
+mod size;
 mod ssh_key;
 mod subnet;
 mod text;
@@ -31,6 +37,7 @@ mod user_data;
 mod xen_disk;
 
 pub use cloud_config::DefinedUsers;
+pub use cluster_id::ClusterId;
 pub use day_hours::DayHours;
 pub use digest::{Checksum, Sha256Sum, Sha512Sum};
 pub use disk::{
@@ -47,6 +54,7 @@ pub use firewall::{
     PACKETS_PER_SECOND_MAX, PACKETS_PER_SECOND_MIN, PortRange, Remote,
 };
 pub use host_name::HostName;
+pub use host_port::{CONTROLLER_PORT, HostPort};
 pub use id::{
     DomainId, ID_BYTES_MAX, ID_SYNTAX, ImageId, NetworkId, NodeId, OperationId, PlanId, PoolId,
     SnapshotId, TenantId, TokenId, VOLUME_ID_BYTES_MAX, VolumeId, WebhookId, is_request_id,
@@ -56,6 +64,8 @@ pub use image_url::ImageUrl;
 pub use label::{LABELS_MAX, Label, check_line, to_line};
 pub use mac::MacAddress;
 pub use migration::{MigrationLimits, MigrationRequest, SEALED_TOKEN};
+pub use reason::Reason;
+pub use size::{format_size, parse_size, parse_size_strict};
 pub use ssh_key::{SSH_KEY_BYTES_MAX, SSH_KEYS_BYTES_MAX, SSH_KEYS_MAX, SshKey};
 pub use subnet::{AddressPool, InterfaceAddress, Subnet};
 pub use text::{decode as decode_text, decode_lines};

@@ -1,25 +1,25 @@
-//! Bounds of a live migration, and what they are when nothing is said.
+//! The limits of a live migration, and their defaults.
 
 use std::time::Duration;
 
 use crate::{FieldError, Rejection};
 
-/// A migration's secret token that begins so is also the key by which both sides encrypt. Other tokens are only
-/// compared: an older side can do no more.
+/// A migration token with this prefix is also the encryption key. Other tokens only authenticate,
+/// for peers that do not support encryption.
 pub const SEALED_TOKEN: &str = "sealed-";
 
-/// What was asked for; 0 stands for the default.
+/// Requested limits. Zero selects the default.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct MigrationRequest {
-    /// Longest pause aimed at.
+    /// Target downtime.
     pub downtime: Duration,
-    /// Most passes over disks and memory, the last included.
+    /// Maximum number of copy rounds over disks and memory, including the final one.
     pub rounds_max: u32,
-    /// Most bytes of memory and disks sent.
+    /// Maximum number of memory and disk bytes sent.
     pub bytes_max: u64,
-    /// Longest time from the start to the pause.
+    /// Maximum time until the guest is paused.
     pub total_time: Duration,
-    /// Most bytes a second; 0 is unlimited.
+    /// Bandwidth limit in bytes per second, or 0 for none.
     pub bandwidth_max: u64,
     /// See [`MigrationLimits::no_throttle`].
     pub no_throttle: bool,
@@ -28,35 +28,35 @@ pub struct MigrationRequest {
 /// Bounds of one migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MigrationLimits {
-    /// Longest pause aimed at.
+    /// Target downtime.
     pub downtime: Duration,
-    /// Most passes over disks and memory, the last included.
+    /// Maximum number of copy rounds over disks and memory, including the final one.
     pub rounds_max: u32,
-    /// Most bytes of memory and disks sent.
+    /// Maximum number of memory and disk bytes sent.
     pub bytes_max: u64,
-    /// Longest time from the start to the pause.
+    /// Maximum time until the guest is paused.
     pub total_time: Duration,
-    /// Most bytes a second; 0 is unlimited.
+    /// Bandwidth limit in bytes per second, or 0 for none.
     pub bandwidth_max: u64,
-    /// The guest is never slowed down, and stays when it writes faster than it is sent.
+    /// Disables auto-converge. The migration fails if the guest writes faster than data can be
+    /// sent.
     pub no_throttle: bool,
 }
 
 impl MigrationLimits {
     /// A domain's downtime target when none is given.
     pub const DOWNTIME_DEFAULT: Duration = Duration::from_millis(100);
-    /// The longest that may be aimed at: clients give up on a longer silence.
+    /// Maximum target downtime. The guest's clients would time out during a longer one.
     pub const DOWNTIME_MAX: Duration = Duration::from_secs(10);
-    /// Most passes when nothing is said.
+    /// Default limit on copy rounds.
     pub const ROUNDS_DEFAULT: u32 = 30;
-    /// Most passes that may be asked for.
+    /// Highest accepted limit on copy rounds.
     pub const ROUNDS_MAX: u32 = 1000;
-    /// Besides the time for memory and disks.
+    /// Default time limit, excluding the transfer time of memory and disks.
     pub const TOTAL_TIME_DEFAULT: Duration = Duration::from_secs(600);
     /// The longest that a migration may take.
     pub const TOTAL_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
-    /// Memory and disks get so much more time by default, as if each byte of them went at this rate (or at
-    /// the bandwidth that is allowed, if that is less).
+    /// The transfer rate assumed for the default time limit, unless the bandwidth limit is lower.
     pub const RATE_MIN: u64 = 10 << 20;
     /// Bytes sent, in multiples of the domain's memory and disks.
     const BYTES_DEFAULT_FACTOR: u64 = 8;
@@ -64,8 +64,7 @@ impl MigrationLimits {
     /// The limits for a domain of this size.
     ///
     /// # Errors
-    /// The first that is out of its range; the field is named as `downtime`, `rounds_max` or
-    /// `total_time`.
+    /// `downtime`, `rounds_max` or `total_time` is out of range.
     pub fn new(
         request: MigrationRequest,
         memory_bytes: u64,
@@ -83,7 +82,7 @@ impl MigrationLimits {
             Duration::ZERO => Ok(default),
             _ if asked > max => {
                 let accepted = format!(
-                    "a duration above 0 and up to {} s; {} s when left out",
+                    "a duration above 0 and up to {} s (default: {} s)",
                     max.as_secs_f64(),
                     default.as_secs_f64()
                 );
@@ -110,7 +109,7 @@ impl MigrationLimits {
         })
     }
 
-    /// How long a migration may take that copies so much of memory and disks, when nothing is said.
+    /// The default time limit for copying `bytes` of memory and disks.
     #[must_use]
     pub fn total_time_default(bytes: u64, bandwidth_max: u64) -> Duration {
         let rate = match bandwidth_max {

@@ -1,19 +1,19 @@
-//! Public SSH keys: lines as in `authorized_keys`, and the files that people keep them in.
+//! Parses SSH public keys from `authorized_keys` lines and key files.
 //!
-//! The line is read as OpenSSH's `sshd` reads it (`auth2-pubkeyfile.c`): options may stand in front,
-//! with blanks and `#` inside their quotes. The crate `ssh-key` splits a line at its first blank and
-//! cuts it at a `#`, which breaks `command="ls -l"`.
+//! Lines are parsed as by OpenSSH's `sshd` (`auth2-pubkeyfile.c`): the key may be preceded by
+//! options whose quoted values contain spaces and `#`. The `ssh-key` crate is not used because it
+//! splits a line at the first space and truncates it at `#`, which breaks `command="ls -l"`.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 
 use crate::{Rejection, text};
 
-/// Most keys of a domain.
+/// Maximum number of keys per domain.
 pub const SSH_KEYS_MAX: usize = 32;
-/// Longest line, bytes: what `sshd` reads of one.
+/// Maximum line length, as in `sshd`.
 pub const SSH_KEY_BYTES_MAX: usize = 16 << 10;
-/// Most bytes of all keys of a domain together, so that they fit on the disk that cloud-init reads.
+/// Maximum total size of a domain's keys, so that they fit in the cloud-init seed.
 pub const SSH_KEYS_BYTES_MAX: usize = 128 << 10;
 
 const EXAMPLE: &str = "a public key in one line, such as 'ssh-ed25519 AAAA… name'";
@@ -22,7 +22,7 @@ const EXAMPLE: &str = "a public key in one line, such as 'ssh-ed25519 AAAA… na
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SshKey {
     line: String,
-    /// Where the key's type begins, behind the options.
+    /// The offset of the key type, after the options.
     key_at: usize,
 }
 
@@ -39,13 +39,13 @@ impl SshKey {
             return Err(private());
         }
         if line.len() > SSH_KEY_BYTES_MAX {
-            let accepted = format!("at most {SSH_KEY_BYTES_MAX} bytes a key");
+            let accepted = format!("at most {SSH_KEY_BYTES_MAX} bytes per key");
             return Err(Rejection::new(format!("a line of {} bytes", line.len()), accepted));
         }
         if line.contains(['\n', '\r']) {
             return reject("more than one line");
         }
-        // What a spreadsheet or a web page puts between words.
+        // Text pasted from spreadsheets and web pages contains tabs and no-break spaces.
         let line = line.replace(char::is_whitespace, " ");
         if !line.chars().all(is_text) {
             return reject("a line with control characters");
@@ -67,8 +67,8 @@ impl SshKey {
     /// the form of RFC 4716 that PuTTYgen saves.
     ///
     /// # Errors
-    /// It holds a private key, no key, or a line that is none. The rejection names the line's number
-    /// and never repeats what the file holds.
+    /// The file contains a private key, an invalid line, or no key. The error gives the line number
+    /// but never the content.
     pub fn read_file(bytes: &[u8]) -> Result<Vec<Self>, Rejection> {
         let text = text::decode_lines(bytes);
         if text.lines().any(is_private) {
@@ -81,8 +81,8 @@ impl SshKey {
                 let block = lines.by_ref().map(|(_, line)| line);
                 from_rfc4716(block.take_while(|line| *line != RFC4716_END))
             } else if line.starts_with("-----BEGIN ") {
-                let accepted = "OpenSSH's form (ssh-keygen -i -m PKCS8 -f FILE converts it)";
-                Err(Rejection::new("a key in PEM form", accepted))
+                let accepted = "OpenSSH format (ssh-keygen -i -m PKCS8 -f FILE converts it)";
+                Err(Rejection::new("a key in PEM format", accepted))
             } else if line.is_empty() || line.starts_with('#') {
                 continue;
             } else {
@@ -97,7 +97,9 @@ impl SshKey {
         }
         match keys.is_empty() {
             false => Ok(keys),
-            true => Err(Rejection::new("no public key", "one a line (as in authorized_keys)")),
+            true => {
+                Err(Rejection::new("no public key", "one key per line (as in authorized_keys)"))
+            }
         }
     }
 
@@ -113,21 +115,21 @@ impl SshKey {
         self.line[..self.key_at].trim_end()
     }
 
-    /// Why `sshd` will ignore the key, although it looks like one: for a warning, as such a key
-    /// beside others does no harm.
+    /// The defect for which `sshd` will ignore this key. It only merits a warning, because other
+    /// keys still work.
     #[must_use]
     pub fn flaw(&self) -> Option<&'static str> {
         let mut words = self.line[self.key_at..].split_ascii_whitespace();
         let (kind, blob) = (words.next()?, words.next()?);
-        let Ok(blob) = BASE64_STANDARD.decode(blob) else { return Some("is damaged or cut short") };
+        let Ok(blob) = BASE64_STANDARD.decode(blob) else { return Some("is damaged or truncated") };
         let mut fields = Fields(&blob);
         let inner = fields.next().unwrap_or_default();
         if is_known(kind) && kind.as_bytes() != inner {
-            return Some("is damaged, or not of the type that stands before it");
+            return Some("is damaged, or does not match its key type");
         }
         let (_, count) = KINDS.iter().find(|(name, _)| name.as_bytes() == inner)?;
         let whole = fields.by_ref().count() == *count && fields.0.is_empty();
-        (!whole).then_some("is damaged or cut short")
+        (!whole).then_some("is damaged or truncated")
     }
 }
 
@@ -148,7 +150,8 @@ fn is_known(kind: &str) -> bool {
     KINDS.iter().any(|(name, _)| *name == kind)
 }
 
-/// Fields of a key, each behind its length in four bytes; what is left is no whole field.
+/// Iterates over a key's fields, each prefixed by a 32-bit length. Stops before an incomplete
+/// field.
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Iterator for Fields<'a> {
@@ -164,7 +167,7 @@ impl<'a> Iterator for Fields<'a> {
 }
 
 fn private() -> Rejection {
-    Rejection::new("a private key", "its public part")
+    Rejection::new("a private key", "the public key (the .pub file)")
 }
 
 fn is_private(line: &str) -> bool {
@@ -186,7 +189,7 @@ fn is_key(text: &str) -> bool {
     if !key.starts_with("AAAA") || !key.bytes().all(is_base64) {
         return false;
     }
-    // A known type before a damaged key is told by `flaw`.
+    // `flaw` reports a damaged key of a known type.
     is_known(kind) || BASE64_STANDARD.decode(key).is_ok_and(|key| names(kind, &key))
 }
 
@@ -212,8 +215,8 @@ fn options_end(line: &str) -> Option<usize> {
     })
 }
 
-/// Names, some with a value in quotes, joined by commas. Which names there are is for `sshd` to say;
-/// a host's name or address, as in `known_hosts`, is none.
+/// Whether the text is a comma-separated list of names with optional quoted values. Unknown names
+/// are left to `sshd`, but a host name or address, as in `known_hosts`, does not match.
 fn is_options(text: &str) -> bool {
     let mut rest = text;
     loop {
@@ -245,8 +248,8 @@ fn is_options(text: &str) -> bool {
 const RFC4716_BEGIN: &str = "---- BEGIN SSH2 PUBLIC KEY ----";
 const RFC4716_END: &str = "---- END SSH2 PUBLIC KEY ----";
 
-/// Headers such as `Comment: "rsa-key-20261218"`, which go on in the next line behind a backslash,
-/// and then the key in base64, in several lines.
+/// Parses headers such as `Comment: "rsa-key-20261218"`, with backslash continuation lines,
+/// followed by the key in multi-line base64.
 fn from_rfc4716<'a>(lines: impl Iterator<Item = &'a str>) -> Result<SshKey, Rejection> {
     let (mut blob, mut header, mut comment) = (String::new(), String::new(), String::new());
     for line in lines {
@@ -342,10 +345,10 @@ mod tests {
     #[test]
     fn a_key_that_was_cut_short_is_told() {
         for (line, flaw) in [
-            (format!("ssh-ed25519 {}", &BLOB[..60]), "is damaged or cut short"),
-            (format!("ssh-ed25519 {}", &BLOB[..61]), "is damaged or cut short"),
-            (format!("ssh-rsa {BLOB}"), "is damaged, or not of the type that stands before it"),
-            ("ssh-rsa AAAA".to_owned(), "is damaged, or not of the type that stands before it"),
+            (format!("ssh-ed25519 {}", &BLOB[..60]), "is damaged or truncated"),
+            (format!("ssh-ed25519 {}", &BLOB[..61]), "is damaged or truncated"),
+            (format!("ssh-rsa {BLOB}"), "is damaged, or does not match its key type"),
+            ("ssh-rsa AAAA".to_owned(), "is damaged, or does not match its key type"),
         ] {
             assert_eq!(SshKey::parse(&line).unwrap().flaw(), Some(flaw), "{line}");
         }

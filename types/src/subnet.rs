@@ -1,18 +1,17 @@
-//! Subnets, and the addresses of them that interfaces are given.
+//! Subnets, interface addresses and address allocation.
 //!
-//! IPv4 and IPv6 share one line of numbers: an IPv4 address counts as its IPv4-mapped IPv6 address
-//! (`::ffff:10.0.0.1`), which no interface has. Ranges and sets of addresses are ranges and sets of
-//! these numbers, whatever the version.
+//! IPv4 and IPv6 share one 128-bit number space: an IPv4 address is represented by its IPv4-mapped
+//! IPv6 address (`::ffff:10.0.0.1`), which is never assigned to an interface. The same code
+//! therefore handles ranges and sets of both versions.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr};
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 
-use crate::{FieldError, Rejection};
+use crate::{FieldError, Rejection, cidr::Cidr};
 
-const ADDRESS_SYNTAX: &str =
-    "an IPv4 or IPv6 address of one machine, such as 10.0.0.5 or 2001:db8::5";
+const ADDRESS_SYNTAX: &str = "an IPv4 or IPv6 unicast address, such as 10.0.0.5 or 2001:db8::5";
 
 /// An address that one interface can have: no multicast, loopback or unspecified address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -31,13 +30,13 @@ impl InterfaceAddress {
         self.0.is_ipv4()
     }
 
-    /// Whether it is valid on its own link alone: fe80::/10.
+    /// Whether the address is in `fe80::/10`.
     #[must_use]
     pub const fn is_ipv6_link_local(self) -> bool {
         matches!(self.0, IpAddr::V6(address) if address.is_unicast_link_local())
     }
 
-    /// Its place among all addresses.
+    /// The address in the number space shared by IPv4 and IPv6.
     #[must_use]
     pub fn number(self) -> u128 {
         number(self.0)
@@ -80,7 +79,7 @@ impl fmt::Display for InterfaceAddress {
 /// A subnet of IPv4 or IPv6.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Subnet {
-    /// The network address: all bits behind the prefix are 0.
+    /// The network address, with all host bits zero.
     network: IpAddr,
     prefix_length: u8,
 }
@@ -97,7 +96,7 @@ impl Subnet {
         self.network.is_ipv4()
     }
 
-    /// How many bits all its addresses have in common.
+    /// The prefix length in bits.
     #[must_use]
     pub const fn prefix_length(self) -> u8 {
         self.prefix_length
@@ -151,9 +150,8 @@ impl FromStr for Subnet {
             );
             Rejection::new(text, accepted)
         };
-        let (address, prefix) = text.split_once('/').ok_or_else(rejection)?;
-        let address: IpAddr = address.trim().parse().map_err(|_| rejection())?;
-        let prefix_length = prefix_length(prefix.trim(), address).ok_or_else(rejection)?;
+        let cidr = Cidr::parse_subnet(text).ok_or_else(rejection)?;
+        let Cidr { address, prefix_length } = cidr;
         let shortest = match address {
             IpAddr::V4(_) => Self::IPV4_PREFIX_MIN,
             IpAddr::V6(_) => Self::IPV6_PREFIX_MIN,
@@ -161,16 +159,7 @@ impl FromStr for Subnet {
         if prefix_length < shortest || !is_for_interfaces(address) || is_link_local(address) {
             return Err(rejection());
         }
-        let network = match address {
-            IpAddr::V4(ip) => {
-                let bits = host_bits(address, prefix_length) as u32;
-                IpAddr::V4(Ipv4Addr::from(u32::from(ip) & !bits))
-            }
-            IpAddr::V6(ip) => {
-                let bits = host_bits(address, prefix_length);
-                IpAddr::V6(Ipv6Addr::from(u128::from(ip) & !bits))
-            }
-        };
+        let network = cidr.network();
         let subnet = Self { network, prefix_length };
         if network != address {
             return Err(Rejection::new(text, subnet.to_string()));
@@ -185,7 +174,7 @@ impl fmt::Display for Subnet {
     }
 }
 
-/// The addresses of one IP version that a network gives to interfaces, and their way out.
+/// A network's allocation range and gateway for one IP version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AddressPool {
     subnet: Subnet,
@@ -195,11 +184,10 @@ pub struct AddressPool {
 }
 
 impl AddressPool {
-    /// Checks what a network is made of. Empty texts: no gateway, and the whole subnet.
+    /// Validates a network's settings. Empty strings mean no gateway and the whole subnet.
     ///
     /// # Errors
-    /// The first that is not accepted; the field is named as `subnet`, `gateway`, `first_address` or
-    /// `last_address`.
+    /// `subnet`, `gateway`, `first_address` or `last_address` is invalid.
     pub fn new(
         subnet: &str,
         gateway: &str,
@@ -228,7 +216,7 @@ impl AddressPool {
             }
         };
         if lowest == highest && gateway.is_none() {
-            let accepted = format!("a gateway: the one address of {subnet} has no neighbours");
+            let accepted = format!("a gateway, because {subnet} has only one address");
             return Err(FieldError::new("gateway", "", accepted));
         }
         let bound = |field: &str, text: &str, default: u128, from: u128| match text {
@@ -253,7 +241,7 @@ impl AddressPool {
         self.subnet
     }
 
-    /// The way out.
+    /// The default gateway.
     #[must_use]
     pub const fn gateway(&self) -> Option<InterfaceAddress> {
         self.gateway
@@ -280,8 +268,8 @@ impl AddressPool {
 
     /// The lowest address that may be given to another interface; None when all are in use.
     ///
-    /// `in_use` tells of a number whether it is in use, by the last number of a run of such numbers:
-    /// the runs are passed in one step each.
+    /// For a used number, `in_use` returns the end of its run of used numbers, so that each run is
+    /// skipped in one step.
     pub fn lowest_free(&self, in_use: impl Fn(u128) -> Option<u128>) -> Option<InterfaceAddress> {
         let mut candidate = self.first;
         while candidate <= self.last {
@@ -293,16 +281,15 @@ impl AddressPool {
         None
     }
 
-    /// Whether each address is routed by itself, as its gateway lies outside of the subnet: its
-    /// interface has no neighbours but the gateway. A link-local IPv6 gateway is everybody's
-    /// neighbour.
+    /// Whether addresses are routed individually because the gateway is outside the subnet. A
+    /// link-local IPv6 gateway counts as on-link.
     #[must_use]
     pub fn is_routed_singly(&self) -> bool {
         self.gateway
             .is_some_and(|gateway| !gateway.is_ipv6_link_local() && !self.subnet.contains(gateway))
     }
 
-    /// The prefix length that interfaces are told.
+    /// The prefix length to configure on interfaces.
     #[must_use]
     pub fn interface_prefix_length(&self) -> u8 {
         match self.is_routed_singly() {
@@ -326,22 +313,10 @@ fn address(number: u128) -> IpAddr {
     IpAddr::V6(Ipv6Addr::from(number)).to_canonical()
 }
 
-/// The bits behind a prefix that is not empty.
+/// The host mask. The prefix length must not be 0.
 fn host_bits(address: IpAddr, prefix_length: u8) -> u128 {
     let length = if address.is_ipv4() { 32 } else { 128 };
     (1 << (length - prefix_length)) - 1
-}
-
-/// From a number of bits or, as older tools write it, from an IPv4 netmask.
-fn prefix_length(text: &str, address: IpAddr) -> Option<u8> {
-    if let (Ok(mask), IpAddr::V4(_)) = (text.parse::<Ipv4Addr>(), address) {
-        let mask = u32::from(mask);
-        let is_prefix = mask.leading_ones() + mask.trailing_zeros() == u32::BITS;
-        return is_prefix.then_some(mask.leading_ones() as u8);
-    }
-    let longest = if address.is_ipv4() { 32 } else { 128 };
-    let digits = text.bytes().all(|b| b.is_ascii_digit());
-    text.parse().ok().filter(|length| digits && *length <= longest)
 }
 
 /// Whether a machine can have the address: neither 0.0.0.0/8, 127.0.0.0/8, 224.0.0.0/3 nor ::/16
@@ -353,7 +328,7 @@ fn is_for_interfaces(address: IpAddr) -> bool {
     }
 }
 
-/// Interfaces give themselves IPv6 addresses there.
+/// Link-local IPv6 addresses are self-assigned, so they cannot be allocated.
 fn is_link_local(address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
@@ -492,7 +467,7 @@ mod tests {
             (["10.0.0.0/24", "10.0.0.255", "", ""], "gateway", "outside of 10.0.0.0/24"),
             (["10.0.0.0/24", "fe80::1", "", ""], "gateway", "an IPv4 address"),
             (["2001:db8::/64", "10.0.0.1", "", ""], "gateway", "an IPv6 address"),
-            (["10.0.0.7/32", "", "", ""], "gateway", "has no neighbours"),
+            (["10.0.0.7/32", "", "", ""], "gateway", "has only one address"),
             (["10.0.0.0/24", "", "10.0.1.1", ""], "first_address", "10.0.0.1 to 10.0.0.254"),
             (["10.0.0.0/24", "", "", "10.0.0.255"], "last_address", "10.0.0.1 to 10.0.0.254"),
             (["10.0.0.0/24", "", "10.0.0.9", "10.0.0.8"], "last_address", "10.0.0.9 to 10.0.0.254"),

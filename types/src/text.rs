@@ -1,4 +1,5 @@
-//! Text as files hold it: with a byte-order mark, or in UTF-16 as Windows PowerShell writes it.
+//! Decodes text files in UTF-8 or UTF-16 (as written by Windows PowerShell), with or without a
+//! byte-order mark.
 
 /// The text without its byte-order mark; `None` when the bytes are neither UTF-8 nor UTF-16.
 pub fn decode(bytes: &[u8]) -> Option<String> {
@@ -6,7 +7,7 @@ pub fn decode(bytes: &[u8]) -> Option<String> {
         [0xef, 0xbb, 0xbf, text @ ..] => String::from_utf8(text.to_vec()).ok(),
         [0xff, 0xfe, text @ ..] => utf16(text, u16::from_le_bytes),
         [0xfe, 0xff, text @ ..] => utf16(text, u16::from_be_bytes),
-        // Without a mark the first two characters tell: all that is read here begins in ASCII.
+        // Without a mark, detect UTF-16 from the first two characters, which are always ASCII here.
         [1..=0xff, 0, 1..=0xff, 0, ..] => utf16(bytes, u16::from_le_bytes),
         [0, 1..=0xff, 0, 1..=0xff, ..] => utf16(bytes, u16::from_be_bytes),
         _ => String::from_utf8(bytes.to_vec()).ok(),

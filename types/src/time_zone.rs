@@ -1,4 +1,4 @@
-//! Time zones, for clocks that show a local time.
+//! Time zones for guests whose hardware clock uses local time.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,7 +8,7 @@ use jiff::tz::{self, TimeZoneDatabase};
 
 use crate::Rejection;
 
-/// A time zone of the IANA's database, of which this program has its own copy.
+/// A time zone from the bundled IANA database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TimeZone(tz::TimeZone);
 
@@ -19,7 +19,7 @@ impl TimeZone {
         Self(tz::TimeZone::UTC)
     }
 
-    /// How many seconds its clocks are ahead of UTC at a time, which is given in seconds since 1970.
+    /// The UTC offset in seconds at the Unix time `at`.
     #[must_use]
     pub fn ahead_s(&self, at: i64) -> i64 {
         let at = Timestamp::from_second(at).unwrap_or(Timestamp::UNIX_EPOCH);

@@ -1,8 +1,8 @@
-//! User data: what a tenant hands to cloud-init, in the many ways that people save it.
+//! Decodes and classifies cloud-init user data.
 //!
-//! cloud-init tells the kinds of user data apart by their first line, of which it takes those in
-//! `FIRST_LINES` (its `handlers/__init__.py`, the same from 20.4 to 26.1); text with another one it
-//! ignores, with a warning in the guest's log.
+//! cloud-init identifies the type of user data by its first line. `FIRST_LINES` lists the
+//! recognised ones (from its `handlers/__init__.py`, unchanged from 20.4 to 26.1). It ignores any
+//! other text, with a warning in the guest's log.
 
 use std::io::Read as _;
 
@@ -11,19 +11,19 @@ use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 
 use crate::{DefinedUsers, Rejection, cloud_config, text};
 
-/// Text for cloud-init, as it takes it: no byte-order mark, lines that end in LF.
+/// User data normalised for cloud-init: LF line endings and no byte-order mark.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UserData(String);
 
-/// What cloud-init does with user data.
+/// Whether cloud-init recognises the user data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UserDataFormat {
-    /// Carries it out. Blank text is of this kind too.
+    /// A recognised format, or blank text.
     Known,
-    /// Ignores it, as the line `#cloud-config` is missing at its beginning:
+    /// Cloud-config that would be ignored because it lacks the `#cloud-config` line.
     /// [`UserData::with_first_line`] adds it.
     CloudConfigWithoutFirstLine,
-    /// Ignores it. Something else in the guest may read it.
+    /// Ignored by cloud-init. Other software in the guest may read it.
     Unknown,
 }
 
@@ -32,14 +32,14 @@ impl UserData {
     pub const BYTES_MAX: usize = 64 << 10;
     /// Largest file that is read: UTF-16 and base64 take more bytes than the text itself.
     pub const FILE_BYTES_MAX: usize = 4 * Self::BYTES_MAX;
-    /// How cloud-config begins.
+    /// The first line of cloud-config.
     pub const CLOUD_CONFIG_LINE: &str = "#cloud-config";
 
     /// Reads user data as people save it: UTF-8 or UTF-16 with a byte-order mark, lines that end in
     /// CR LF, packed with gzip, and base64 of any of these, as EC2's and OpenStack's tools want it.
     ///
     /// # Errors
-    /// It is no text, damaged, or longer than [`Self::BYTES_MAX`].
+    /// The data is not text, is damaged, or is longer than [`Self::BYTES_MAX`].
     pub fn read(bytes: &[u8]) -> Result<Self, Rejection> {
         if bytes.len() > Self::FILE_BYTES_MAX {
             return Err(too_long());
@@ -65,15 +65,15 @@ impl UserData {
             }
         };
         let Some(mut text) = text::decode(bytes) else {
-            let accepted = "UTF-8 and UTF-16, also packed with gzip and in base64,";
-            return Err(Rejection::new("no text", accepted));
+            let accepted = "UTF-8 or UTF-16 text, optionally gzip-compressed or base64-encoded";
+            return Err(Rejection::new("binary data", accepted));
         };
-        // The kernel starts no script whose first line ends in CR. Where the first line ends in LF
-        // alone, a CR behind it is meant: cloud-init's dos2unix decides so too.
+        // The kernel cannot run a script whose first line ends in CR. If that line ends in LF
+        // alone, later CRs are kept, as in cloud-init's dos2unix.
         if text.split('\n').next().is_some_and(|line| line.ends_with('\r')) {
             text = text.replace("\r\n", "\n");
         }
-        // Nor one that begins with an empty line.
+        // A script must not begin with an empty line either.
         if text.trim_start().starts_with("#!") {
             text = text.trim_start().to_owned();
         }
@@ -86,11 +86,11 @@ impl UserData {
         &self.0
     }
 
-    /// What cloud-init makes of it.
+    /// Classifies the text as cloud-init would.
     #[must_use]
     pub fn format(&self) -> UserDataFormat {
-        // As cloud-init looks: small letters, without blanks in front, and for MIME a header
-        // anywhere near the beginning.
+        // Like cloud-init, ignore case and leading whitespace, and accept a MIME header anywhere
+        // near the start.
         let start: String = self.0.trim_start().chars().take(4096).collect();
         let start = start.to_ascii_lowercase();
         if start.is_empty()
@@ -153,9 +153,9 @@ impl UserData {
 
 const FIRST_LINES: [&str; 7] = [
     "#!",
-    // With `-archive` and `-jsonp` behind it too.
+    // Also matches the suffixes `-archive` and `-jsonp`.
     UserData::CLOUD_CONFIG_LINE,
-    // With `-once` behind it too.
+    // Also matches the suffix `-once`.
     "#include",
     "#cloud-boothook",
     "#part-handler",
@@ -171,7 +171,7 @@ fn too_long() -> Rejection {
     Rejection::new("too large", format!("at most {} KiB", UserData::BYTES_MAX >> 10))
 }
 
-/// What gzip packed. A small file may unfold to any size: it is unpacked to the limit and no further.
+/// Decompresses gzip data, stopping at the size limit to guard against decompression bombs.
 fn unpack(bytes: &[u8]) -> Result<Vec<u8>, Rejection> {
     let mut unpacked = Vec::new();
     let reader = flate2::read::MultiGzDecoder::new(bytes);
@@ -181,11 +181,13 @@ fn unpack(bytes: &[u8]) -> Result<Vec<u8>, Rejection> {
     }
     match read {
         Ok(_) => Ok(unpacked),
-        Err(error) => Err(Rejection::new(format!("a damaged gzip file ({error})"), "whole ones")),
+        Err(error) => {
+            Err(Rejection::new(format!("a damaged gzip file ({error})"), "a complete gzip file"))
+        }
     }
 }
 
-/// What stands in base64, in one or several lines.
+/// Decodes single-line or multi-line base64.
 fn from_base64(text: &str) -> Option<Vec<u8>> {
     const ENGINE: GeneralPurpose = GeneralPurpose::new(
         &base64::alphabet::STANDARD,
@@ -287,7 +289,7 @@ mod tests {
         let mut damaged = gzip(CONFIG.as_bytes());
         damaged.truncate(20);
         for (bytes, wrong) in [
-            (&b"#!/bin/sh\n# caf\xe9"[..], "no text"),
+            (&b"#!/bin/sh\n# caf\xe9"[..], "binary data"),
             (long.as_bytes(), "too large"),
             (&gzip(long.as_bytes()), "too large"),
             (&bomb, "too large"),

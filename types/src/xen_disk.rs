@@ -1,4 +1,4 @@
-//! The names by which a guest of Xen knows its disks (Xen's `vbd-interface(7)`).
+//! Disk device names in Xen guests (see Xen's `vbd-interface(7)`).
 
 use std::fmt;
 
@@ -9,7 +9,8 @@ const LETTERS_CHOSEN: u8 = 15;
 /// Up to `xvdp` a device's number has four bits for the partition.
 const PARTITIONS_MAX: u8 = 15;
 
-/// A whole disk (`xvda`), or a volume that the guest takes for one partition (`xvda2`), as xen-tools makes them.
+/// A whole disk (`xvda`), or a volume presented as one partition (`xvda2`), as xen-tools creates
+/// them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct XenDisk {
     letter: u8,
@@ -17,10 +18,10 @@ pub struct XenDisk {
 }
 
 impl XenDisk {
-    /// Reads a name that somebody has chosen.
+    /// Parses a user-supplied device name.
     ///
     /// # Errors
-    /// When it is no such name.
+    /// The name is malformed or out of range.
     pub fn parse(text: &str) -> Result<Self, Rejection> {
         let read = || {
             let letter = text.strip_prefix("xvd")?.bytes().next()?.checked_sub(b'a')?;
@@ -32,19 +33,19 @@ impl XenDisk {
         read().filter(|name| name.to_string() == text).ok_or_else(|| Rejection::new(text, accepted))
     }
 
-    /// The whole disk at this place, below 26: 0 is `xvda`.
+    /// The whole disk with this index, which must be below 26. Index 0 is `xvda`.
     #[must_use]
     pub fn at(place: u8) -> Self {
         Self { letter: place, partition: 0 }
     }
 
-    /// The first whole disk that a guest can have beside these.
+    /// The first whole disk that does not overlap `taken`.
     #[must_use]
     pub fn first_free(taken: &[Self]) -> Option<Self> {
         (0..LETTERS_CHOSEN).map(Self::at).find(|name| name.check_beside(taken).is_ok())
     }
 
-    /// Checks that a guest can have this device beside the others.
+    /// Checks that this device does not overlap the others.
     ///
     /// # Errors
     /// One of them has the same name, or one of the two is a partition of the other.
@@ -58,7 +59,7 @@ impl XenDisk {
         match others.iter().find(overlaps) {
             Some(other) => Err(Rejection::new(
                 self,
-                format!("a name that does not overlap {other}, another disk's"),
+                format!("a name that does not overlap {other}, which another disk uses"),
             )),
             None => Ok(()),
         }

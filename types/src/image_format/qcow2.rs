@@ -5,12 +5,11 @@ use crate::{DiskBytes, Rejection};
 pub(super) const MAGIC: &[u8] = b"QFI\xfb";
 /// The header of version 2.
 const HEADER_BYTES_MIN: usize = 72;
-/// The fields of version 3 that are read here, in a header that says that it has them.
+/// The header length up to the last version 3 field that is read here.
 const HEADER_BYTES: usize = 112;
 const COMPRESSION_TYPE: usize = 104;
 
-/// What must be known of a qcow2 file to read it. Only files that need no other, and can be read
-/// without a key, have one.
+/// The header of a self-contained, unencrypted qcow2 file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Qcow2Header {
     /// 2 or 3.
@@ -21,13 +20,13 @@ pub struct Qcow2Header {
     pub size_bytes: u64,
     /// Entries of the L1 table.
     pub l1_entries: u32,
-    /// Where the L1 table lies in the file.
+    /// The file offset of the L1 table.
     pub l1_offset: u64,
-    /// How compressed clusters are.
+    /// The algorithm used for compressed clusters.
     pub compression: Qcow2Compression,
 }
 
-/// How a file's compressed clusters are.
+/// The algorithm used for compressed clusters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Qcow2Compression {
     /// Raw deflate.
@@ -37,22 +36,22 @@ pub enum Qcow2Compression {
 }
 
 impl Qcow2Header {
-    /// So much of a file's beginning is enough: the header, and the name of a backing file.
+    /// The number of leading bytes that covers the header and the backing file's name.
     pub const HEAD_BYTES: usize = 4096;
 
     /// Reads the header from a file's beginning.
     ///
     /// # Errors
-    /// It is no qcow2 image, or one that cannot be imported: why, and what makes one of it that can.
+    /// The file is not qcow2 or uses an unsupported feature. The error explains how to convert it.
     pub fn parse(head: &[u8]) -> Result<Self, Rejection> {
         if !head.starts_with(MAGIC) {
-            return Err(Rejection::new("the file is no qcow2 image", "a qcow2 image"));
+            return Err(Rejection::new("the file is not a qcow2 image", "a qcow2 image"));
         }
         if head.len() < HEADER_BYTES_MIN {
-            let value = format!("a qcow2 file of {} bytes, which is not whole", head.len());
+            let value = format!("a truncated qcow2 file of {} bytes", head.len());
             return Err(Rejection::new(value, "the whole file: copy or download it again"));
         }
-        // What a short file lacks reads as zeros, the defaults of the newer fields.
+        // Missing bytes read as zeros, the defaults of the newer fields.
         let mut bytes = [0; HEADER_BYTES];
         let present = head.len().min(HEADER_BYTES);
         bytes[..present].copy_from_slice(&head[..present]);
@@ -94,7 +93,7 @@ impl Qcow2Header {
             compression,
         };
         if !(9..=21).contains(&parsed.cluster_bits) {
-            let detail = format!("cluster_bits is {} and not 9 to 21", parsed.cluster_bits);
+            let detail = format!("cluster_bits is {} (expected 9 to 21)", parsed.cluster_bits);
             return Err(Self::damaged(detail));
         }
         if !(1..=DiskBytes::MAX).contains(&parsed.size_bytes) {
@@ -104,35 +103,35 @@ impl Qcow2Header {
         Ok(parsed)
     }
 
-    /// The rejection of a file that no program writes; `detail` goes on from "whose".
+    /// Rejects a malformed file. `detail` completes a clause that begins with "whose".
     pub fn damaged(detail: impl std::fmt::Display) -> Rejection {
         Rejection::new(format!("a damaged qcow2 image, whose {detail}"), REPAIRED)
     }
 }
 
 const CONVERTED: &str =
-    "a plain qcow2 image, which `qemu-img convert -O qcow2 FILE NEW.qcow2` makes";
+    "a plain qcow2 image: convert it with `qemu-img convert -O qcow2 FILE NEW.qcow2`";
 const REPAIRED: &str =
-    "a whole one: copy or download it again, or repair it with `qemu-img check -r all FILE`";
+    "an intact image: copy or download it again, or repair it with `qemu-img check -r all FILE`";
 
-/// A file that holds only what differs from another one.
+/// Rejects an image that has a backing file.
 fn backed(head: &[u8], name_offset: u64, name_bytes: u32) -> Rejection {
     let name = || {
         let rest = head.get(usize::try_from(name_offset).ok()?..)?;
         std::str::from_utf8(rest.get(..name_bytes as usize)?).ok()
     };
     let value = match name().filter(|name| !name.is_empty()) {
-        Some(name) => format!("a qcow2 image that only holds what differs from {name:?}"),
-        None => "a qcow2 image that only holds what differs from another file".into(),
+        Some(name) => format!("a qcow2 image with the backing file {name:?}"),
+        None => "a qcow2 image with a backing file".into(),
     };
     Rejection::new(
         value,
-        "one that needs no other: with both files in their places \
-         `qemu-img convert -O qcow2 FILE NEW.qcow2` makes it",
+        "a standalone image: with the backing file in place, run \
+         `qemu-img convert -O qcow2 FILE NEW.qcow2`",
     )
 }
 
-/// Features that a reader must know, or refuse the file.
+/// Rejects unsupported incompatible-feature bits.
 fn check_features(features: u64, compression: Qcow2Compression) -> Result<(), Rejection> {
     const DIRTY: u64 = 1;
     const CORRUPT: u64 = 1 << 1;
@@ -141,16 +140,16 @@ fn check_features(features: u64, compression: Qcow2Compression) -> Result<(), Re
     const EXTENDED_L2: u64 = 1 << 4;
     let (value, accepted) = match features & !COMPRESSION_TYPE {
         0 if (features != 0) == (compression != Qcow2Compression::Zlib) => return Ok(()),
-        0 => return Err(Qcow2Header::damaged("header contradicts itself about compression")),
+        0 => return Err(Qcow2Header::damaged("header has inconsistent compression fields")),
         other if other & DIRTY != 0 => {
-            ("a qcow2 image that was not closed, as by a crash or while a machine ran", REPAIRED)
+            ("a qcow2 image that was not closed cleanly, or was copied while in use", REPAIRED)
         }
         other if other & CORRUPT != 0 => ("a qcow2 image that is marked as corrupt", REPAIRED),
         other if other & EXTERNAL_DATA != 0 => {
-            ("a qcow2 image whose data lies in another file", CONVERTED)
+            ("a qcow2 image with an external data file", CONVERTED)
         }
         other if other & EXTENDED_L2 != 0 => ("a qcow2 image with subclusters", CONVERTED),
-        _ => ("a qcow2 image with features that are not known here", CONVERTED),
+        _ => ("a qcow2 image with unsupported features", CONVERTED),
     };
     Err(Rejection::new(value, accepted))
 }

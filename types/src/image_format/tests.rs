@@ -49,10 +49,13 @@ fn a_file_of_another_format_is_refused_with_its_name_and_what_to_do() {
         (b"BZh91AY&SY\0".to_vec(), "bzip2", "bzip2 -d"),
         (file(&[(0, b"PK\x03\x04")]), "zip", "unzip"),
         (b"\xef\xbb\xbf\r\n<!DOCTYPE html><title>Login".to_vec(), "a web page", "a login"),
-        (b"<HTML>".to_vec(), "a web page", "another address"),
+        (b"<HTML>".to_vec(), "a web page", "check the URL"),
     ] {
         let refusal = refusal(ImageFormat::Raw, &head);
-        assert!(refusal.starts_with("file: raw is stated, and the file is "), "{refusal}");
+        assert!(
+            refusal.starts_with("file: the format is set to raw, but the file is "),
+            "{refusal}"
+        );
         assert!(refusal.contains(name) && refusal.contains(command), "{name}: {refusal}");
     }
 }
@@ -99,7 +102,7 @@ fn what_is_no_qcow2_image_is_refused_as_one() {
         (file(&mbr()), "a raw disk; accepted: --format raw"),
         (file(&[]), "--format raw, if"),
         (b"\xfd7zXZ\0\0".to_vec(), "xz -d"),
-        (b"QFI\xfb\0\0\0\x03".to_vec(), "8 bytes, which is not whole"),
+        (b"QFI\xfb\0\0\0\x03".to_vec(), "truncated qcow2 file of 8 bytes"),
         (b"QFI\xfb\0\0\0\x01".to_vec(), "qemu-img convert -f qcow "),
     ] {
         let refusal = refusal(ImageFormat::Qcow2, &head);
@@ -113,20 +116,20 @@ fn a_qcow2_image_that_cannot_be_read_alone_says_why() {
         [(8, &[0, 0, 0, 0, 0, 0, 2, 0]), (16, &[0, 0, 0, 10]), (512, b"base.qcow2")];
     let nameless: [(usize, &[u8]); 1] = [(8, &[0xff; 8])];
     for (head, says) in [
-        (qcow2(&named), "differs from \"base.qcow2\"; accepted: one that needs no other"),
-        (qcow2(&nameless), "differs from another file"),
+        (qcow2(&named), "backing file \"base.qcow2\"; accepted: a standalone image"),
+        (qcow2(&nameless), "with a backing file"),
         (qcow2(&[(4, &[0, 0, 0, 4])]), "version 4"),
-        (qcow2(&[(20, &[0, 0, 0, 8])]), "cluster_bits is 8 and not 9 to 21"),
+        (qcow2(&[(20, &[0, 0, 0, 8])]), "cluster_bits is 8 (expected 9 to 21)"),
         (qcow2(&[(24, &[0; 8])]), "a disk of 0 bytes"),
         (qcow2(&[(24, &[0xff; 8])]), "up to 16 TiB"),
         (qcow2(&[(32, &[0, 0, 0, 1])]), "encrypted"),
         (qcow2(&[(79, &[1])]), "was not closed"),
         (qcow2(&[(79, &[2])]), "marked as corrupt"),
-        (qcow2(&[(79, &[4])]), "lies in another file"),
-        (qcow2(&[(79, &[8])]), "contradicts itself"),
+        (qcow2(&[(79, &[4])]), "external data file"),
+        (qcow2(&[(79, &[8])]), "inconsistent compression"),
         (qcow2(&[(79, &[16])]), "subclusters"),
-        (qcow2(&[(72, &[1])]), "features that are not known"),
-        (qcow2(&[(104, &[1])]), "contradicts itself"),
+        (qcow2(&[(72, &[1])]), "unsupported features"),
+        (qcow2(&[(104, &[1])]), "inconsistent compression"),
         (qcow2(&[(104, &[2])]), "compression type 2"),
     ] {
         let refusal = refusal(ImageFormat::Qcow2, &head);
