@@ -1,4 +1,4 @@
-//! Generates the Rust of every service below `drover/`, and the list of the public API's methods.
+//! Generates Rust code for the files under `drover/`, and an enum of the public API's methods.
 use std::fmt::Write;
 
 use prost::Message;
@@ -42,12 +42,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".")
-        // Seldom there, and large: controllers keep a hundred thousand of these messages in memory.
+        // Large and rarely set. Controllers keep 100,000 of these messages in memory.
         .boxed(".drover.agent.v1.ObservedDomain.assignment")
         .boxed(".drover.agent.v1.ObservedDomain.migration")
         .boxed(".drover.store.v1.DomainRecord.migration")
         .boxed(".drover.store.v1.DomainRecord.contract")
-        // A VMM leaves it in a file as its last act.
+        // A VMM writes this message to a file when it exits.
         .type_attribute(
             ".drover.v1.Consumed",
             "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]",
@@ -95,7 +95,7 @@ fn methods(descriptors: &FileDescriptorSet) -> Result<String, std::fmt::Error> {
             pub fn from_path(path: &str) -> Option<Method> {{
                 Some(match path {{ {found} _ => return None }})
             }}
-            /// Whether its answer is a stream.
+            /// Whether the response is a stream.
             pub fn is_streamed(self) -> bool {{ matches!(self, {streams}) }}
         }}"
     ))

@@ -1,4 +1,4 @@
-//! Sums and differences of usage, which agents and controllers make alike.
+//! Arithmetic on usage counters, shared by agents and controllers.
 
 use crate::v1::Consumed;
 

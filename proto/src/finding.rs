@@ -1,9 +1,9 @@
-//! Makes the findings of checks.
+//! Builder methods for health check findings.
 
 use crate::v1::{Finding, Verdict};
 
 impl Finding {
-    /// What a check has found; all is well unless a method below says otherwise.
+    /// Creates a passing finding. The other methods raise its severity.
     pub fn new(check: &str, message: impl Into<String>) -> Self {
         Self {
             check: check.to_owned(),

@@ -1,8 +1,9 @@
 //! The Drover API: the protobuf packages below `proto/drover/` and their generated Rust.
 //!
-//! `v1` is what billing systems, operators and `vpsctl` call. `agent::v1` joins agents and
-//! controllers, `vmm::v1` is the API of one VMM on its unix socket, and `raft::v1` carries
-//! opaque Raft messages between controllers. This crate depends on nothing else of ours.
+//! `v1` is the public API. `agent::v1` connects agents to controllers, `vmm::v1` controls one VMM
+//! over its Unix socket, and `raft::v1` carries Raft messages between controllers.
+//!
+//! Comments in `drover/v1` become the OpenAPI document and `docs/api-reference.md` (`make docs`).
 
 #![allow(missing_docs, clippy::pedantic)]
 
@@ -36,21 +37,21 @@ pub mod raft {
         tonic::include_proto!("drover.raft.v1");
     }
 }
-/// `drover.store.v1`: the rows that the controllers replicate; no service speaks it.
+/// `drover.store.v1`: the rows that the controllers replicate; not used by any service.
 pub mod store {
     pub mod v1 {
         tonic::include_proto!("drover.store.v1");
     }
 }
 
-/// Largest message that a client takes: a page of large objects, or all that one node should run.
-/// (gRPC's default, 4 MiB, would let a tenant's long labels cut off a node.)
+/// Maximum size of a received message, such as a page of large objects or a node's desired state.
+/// With gRPC's default of 4 MiB, a tenant's long labels could disconnect a node.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
-/// Most calls at the same time over one connection to a server: a client has more of them wait. Without a bound the
-/// server would end the connection of a client that opens thousands.
+/// Maximum number of concurrent calls per connection; clients queue the rest. Without a limit, the
+/// server would disconnect a client that opens thousands.
 pub const CALLS_AT_ONCE_MAX: u32 = 1000;
 
-/// Most entries in one batch of usage that an agent hands over.
+/// Maximum number of entries in a usage batch.
 pub const USAGE_ENTRIES_MAX: usize = 256;
 
 /// The encoded `FileDescriptorSet` of all packages, for the reflection service.
