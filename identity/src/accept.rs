@@ -1,8 +1,8 @@
-//! Accepts connections with and without TLS on one port.
+//! Accepts TLS and plaintext connections on one port.
 //!
-//! The first byte tells which it is. Nothing is waited for in the accepting task: each connection shows who it is in
-//! a task of its own, within a deadline. When too many are at it, the oldest one goes: honest ones take
-//! milliseconds, so a thousand connections that say nothing delay nobody.
+//! The first byte distinguishes them. The accept loop never waits for a client: each handshake runs
+//! in its own task, with a deadline. When too many handshakes are pending, the oldest is dropped.
+//! Legitimate handshakes take milliseconds, so idle connections cannot delay them.
 
 use std::collections::VecDeque;
 use std::io;
@@ -22,17 +22,17 @@ use crate::{Connection, Credentials, CredentialsWatch, Links, Peer, PeerIdentity
 
 /// From the connection to the end of the TLS handshake.
 const HANDSHAKE_TIME: Duration = Duration::from_secs(5);
-/// Connections that have not shown yet who they are.
+/// Maximum number of pending handshakes.
 const HANDSHAKES_MAX: usize = 512;
 /// Connections that wait for the server to take them.
 const READY_MAX: usize = 64;
-/// After an accept that failed for want of file descriptors or memory.
+/// Backoff after `accept` runs out of file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// The first byte of a TLS handshake. HTTP/2 begins with "PRI".
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// The connections that arrive at `listener`, for `serve_with_incoming`. The listener closes when this is dropped.
-/// While there are no credentials, only plain ones get through.
+/// The connections accepted on `listener`, for `serve_with_incoming`. Dropping the stream closes
+/// the listener. Without credentials, only plaintext connections succeed.
 pub fn incoming(
     listener: TcpListener,
     credentials: CredentialsWatch,
@@ -58,7 +58,7 @@ async fn accept_all(
         let stream = match accepted {
             Ok((stream, _)) => stream,
             Err(error) => {
-                tracing::debug!(%error, "a connection was not accepted");
+                tracing::debug!(%error, "cannot accept a connection");
                 sleep(ACCEPT_PAUSE).await;
                 continue;
             }
@@ -76,10 +76,10 @@ async fn accept_all(
         let handshake = tokio::spawn(async move {
             let connection = match timeout(HANDSHAKE_TIME, greet(stream, own, &links)).await {
                 Ok(Ok(connection)) => connection,
-                Ok(Err(error)) => return tracing::debug!(%error, "a connection began wrongly"),
-                Err(_) => return tracing::debug!("a connection has not said who it is in time"),
+                Ok(Err(error)) => return tracing::debug!(%error, "handshake failed"),
+                Err(_) => return tracing::debug!("handshake timed out"),
             };
-            // The server is ending when nobody takes it.
+            // Fails only when the server is shutting down.
             let _ = ready.send(Ok(connection)).await;
         });
         handshakes.push_back(handshake.abort_handle());
@@ -103,13 +103,13 @@ async fn greet(
         return Ok(Connection::new(Stream::Plain(stream), peer, link));
     }
     let credentials = credentials.ok_or_else(|| {
-        io::Error::other("the other side speaks TLS, and this one has no certificate")
+        io::Error::other("the peer uses TLS, but this machine has no certificate")
     })?;
     let stream = TlsAcceptor::from(credentials.server.clone()).accept(stream).await?;
     let shown = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let identity = identify(&credentials, shown);
     if let PeerIdentity::Refused(problem) = &identity {
-        tracing::warn!(peer = %address, %problem, "a certificate is not accepted");
+        tracing::warn!(peer = %address, %problem, "peer certificate rejected");
     }
     let peer = Peer { address, identity };
     let link = links.open(address, &peer.identity, None);

@@ -1,7 +1,7 @@
-//! Which machine may make which call: one table, and one place that looks at it.
+//! Access control for machines: a table of the gRPC methods that each kind of peer may call.
 //!
-//! Calls of people (`drover.v1`) are let through here, whoever makes them: their tokens decide, behind the forwarding
-//! to the leader. A node's certificate has no business there.
+//! Client calls to the public API (`drover.v1`) pass this layer and are authorised by their token
+//! after they are forwarded to the leader. A node certificate grants no access to the public API.
 
 use std::convert::Infallible;
 use std::future::{Ready, ready};
@@ -15,24 +15,24 @@ use tower::{Layer, Service};
 
 use crate::{Links, Machine, Peer, PeerIdentity, Policy};
 
-/// Who may make a call.
+/// The peers that may make a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Callers {
     /// Controllers.
     Controllers,
     /// Nodes.
     Nodes,
-    /// Controllers and nodes. Which node may read what, the call itself looks at.
+    /// Controllers and nodes. The handler checks which data a node may read.
     Machines,
-    /// People and programs, and controllers that pass their calls on.
-    People,
-    /// Anybody who speaks TLS: what the request holds decides.
+    /// API clients, and controllers that forward their calls.
+    Clients,
+    /// Any TLS peer. The request itself carries the credentials.
     Joining,
-    /// Anybody: nothing is told that others may not know.
+    /// Any peer. The response contains nothing confidential.
     Anybody,
 }
 
-/// The table: a service, or one method of it. The first entry that fits counts.
+/// Rules for a service or a single method. The first match applies.
 const TABLE: &[(&str, Callers)] = &[
     ("drover.raft.v1.RaftService", Callers::Controllers),
     ("drover.raft.v1.LinkService", Callers::Controllers),
@@ -42,15 +42,17 @@ const TABLE: &[(&str, Callers)] = &[
     ("drover.agent.v1.CheckService/Probe", Callers::Machines),
     ("drover.agent.v1.CheckService", Callers::Controllers),
     ("drover.agent.v1.EnrolmentService", Callers::Joining),
+    ("drover.agent.v1.JoinService", Callers::Joining),
     ("drover.agent.v1.AgentService/ReadImage", Callers::Machines),
     ("drover.agent.v1.AgentService/ReadVolume", Callers::Machines),
     ("drover.agent.v1.AgentService", Callers::Controllers),
-    ("drover.v1.", Callers::People),
+    ("drover.v1.", Callers::Clients),
     ("grpc.health.v1.Health", Callers::Anybody),
     ("grpc.reflection.", Callers::Anybody),
 ];
 
-/// Who may make the call with this path, `/package.Service/Method`. None: no entry, so no machine may.
+/// The peers that may call `/package.Service/Method`. `None` if there is no rule, which denies all
+/// machines.
 #[must_use]
 pub fn callers(path: &str) -> Option<Callers> {
     let path = path.strip_prefix('/')?;
@@ -64,30 +66,30 @@ pub fn callers(path: &str) -> Option<Callers> {
 /// Whether the peer may make the call.
 ///
 /// # Errors
-/// Says who may, or what is wrong with the peer's certificate.
+/// The peer lacks permission, or its certificate is invalid.
 pub fn check(path: &str, peer: &PeerIdentity, policy: &Policy) -> Result<(), Status> {
     let callers = callers(path);
     let open = matches!(callers, Some(Callers::Anybody));
     let verified = match peer {
         PeerIdentity::Plain if open => return Ok(()),
         PeerIdentity::Plain if callers == Some(Callers::Joining) => {
-            return Err(Status::unauthenticated("this call is only taken over TLS"));
+            return Err(Status::unauthenticated("this call requires TLS"));
         }
         PeerIdentity::Plain if policy.closed => {
             return Err(Status::unauthenticated(
-                "this cluster takes no calls without TLS: give vpsctl --ca FILE (the cluster's ca.crt), an agent a \
-                 join token (vpsctl node token NAME), a controller --tls-dir, a health check the port of \
-                 --health-listen",
+                "this cluster requires TLS: run vpsctl with --ca FILE (the cluster's ca.crt), \
+                 give agents a join token (vpsctl node token NAME), start controllers with \
+                 --tls-dir, and send health checks to the --health-listen port",
             ));
         }
         PeerIdentity::Plain => return Ok(()),
         PeerIdentity::Anonymous | PeerIdentity::Refused(_) => {
-            if matches!(callers, Some(Callers::People | Callers::Joining | Callers::Anybody)) {
+            if matches!(callers, Some(Callers::Clients | Callers::Joining | Callers::Anybody)) {
                 return Ok(());
             }
             let why = match peer {
                 PeerIdentity::Refused(problem) => problem.to_string(),
-                _ => "it needs the certificate of a machine of this cluster".to_owned(),
+                _ => "a node or controller certificate of this cluster is required".to_owned(),
             };
             return Err(Status::unauthenticated(format!("{}: {why}", shown(path))));
         }
@@ -100,21 +102,23 @@ pub fn check(path: &str, peer: &PeerIdentity, policy: &Policy) -> Result<(), Sta
             Machine::Controller { .. } => "NAME",
         };
         return Err(Status::permission_denied(format!(
-            "{machine} was revoked. To let it in again: vpsctl node token {name}, and give its agent the token"
+            "{machine} was revoked. To rejoin, run `vpsctl node token {name}` and give the token \
+             to its agent"
         )));
     }
     let is_controller = matches!(machine, Machine::Controller { .. });
     let may = match callers {
         None => false,
-        Some(Callers::Controllers | Callers::People) => is_controller,
+        Some(Callers::Controllers | Callers::Clients) => is_controller,
         Some(Callers::Nodes) => !is_controller,
         Some(Callers::Machines | Callers::Joining | Callers::Anybody) => true,
     };
     match may {
         true => Ok(()),
-        false => {
-            Err(Status::permission_denied(format!("{}: {machine} may not call this", shown(path))))
-        }
+        false => Err(Status::permission_denied(format!(
+            "{}: {machine} may not call this method",
+            shown(path)
+        ))),
     }
 }
 
@@ -122,15 +126,15 @@ fn shown(path: &str) -> &str {
     path.trim_start_matches('/')
 }
 
-/// Looks at each call before a service sees it. The innermost layer of a server whose connections are from
-/// [`incoming`](crate::incoming).
+/// Authorises each call before it reaches a service. The innermost layer of a server whose
+/// connections come from [`incoming`](crate::incoming).
 #[derive(Debug, Clone)]
 pub struct Gate {
     links: Links,
 }
 
 impl Gate {
-    /// Goes by the policy that these links have.
+    /// Enforces the policy of `links`.
     #[must_use]
     pub fn new(links: Links) -> Self {
         Self { links }
@@ -150,21 +154,21 @@ impl Gate {
 }
 
 impl<S> Layer<S> for Gate {
-    type Service = Gated<S>;
+    type Service = GateService<S>;
 
-    fn layer(&self, inner: S) -> Gated<S> {
-        Gated { inner, gate: self.clone() }
+    fn layer(&self, inner: S) -> GateService<S> {
+        GateService { inner, gate: self.clone() }
     }
 }
 
 /// The service that [`Gate`] makes.
 #[derive(Debug, Clone)]
-pub struct Gated<S> {
+pub struct GateService<S> {
     inner: S,
     gate: Gate,
 }
 
-impl<S> Service<Request<Body>> for Gated<S>
+impl<S> Service<Request<Body>> for GateService<S>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
 {

@@ -1,15 +1,16 @@
 //! Connection limits for a listening port, so that no client can lock the others out.
 //!
-//! A port has one pool for connections that have presented a valid token and one for the rest. A full pool still
-//! accepts new connections: it closes the least recently used one of the address that holds the most. Each address
-//! thus keeps a fair share, while a reverse proxy may use the whole pool as long as nobody else needs it.
+//! A port has one pool for connections that have presented a valid token and one for the rest. A
+//! full pool still accepts new connections: it closes the least recently used one of the address
+//! that holds the most. Each address thus keeps a fair share, while a reverse proxy may use the
+//! whole pool as long as nobody else needs it.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use futures::future::BoxFuture;
 use futures::{Stream, TryStreamExt};
 use http::{Request, Response};
 use http_body_util::BodyExt;
+use parking_lot::{Mutex, MutexGuard};
 use rustix::process::{Resource, getrlimit};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, sleep_until};
@@ -27,15 +29,18 @@ use tower::{Layer, Service};
 
 use crate::{Connection, Links, Peer, PeerIdentity};
 
-/// Pool sizes. They also get at most an eighth and a quarter of the file limit: nodes and the store need the rest.
+/// Pool sizes. They also get at most an eighth and a quarter of the file limit: nodes and the store
+/// need the rest.
 const ANONYMOUS_MAX: u64 = 1024;
 const AUTHENTICATED_MAX: u64 = 4096;
-/// Requests in flight on all anonymous connections together: one HTTP/2 connection can carry a thousand.
+/// Requests in flight on all anonymous connections together: one HTTP/2 connection can carry a
+/// thousand.
 const ANONYMOUS_REQUESTS_MAX: usize = 2048;
 /// A connection is idle after this long without a request. Pings do not count.
 const IDLE_TIME: Duration = Duration::from_secs(20);
 
-/// The connection pools of one port. As a layer of a gRPC server, it passes each request its [`Ticket`].
+/// The connection pools of one port. As a layer of a gRPC server, it passes each request its
+/// [`Ticket`].
 #[derive(Debug, Clone)]
 pub struct Admission(Arc<Mutex<Pools>>);
 
@@ -72,7 +77,7 @@ impl Admission {
     }
 
     /// Adds a new connection to the anonymous pool.
-    pub fn admit<S>(&self, stream: S, address: SocketAddr) -> (Admitted<S>, Ticket) {
+    pub fn admit<S>(&self, stream: S, address: SocketAddr) -> (AdmittedStream<S>, Ticket) {
         let (mut pools, closed) = (self.pools(), CancellationToken::new());
         pools.close(address);
         pools.make_space(false);
@@ -83,16 +88,16 @@ impl Admission {
         pools
             .entries
             .insert(address, Entry { id, is_authenticated: false, requests: 0, last_used, closed });
-        (Admitted { stream, slot }, ticket)
+        (AdmittedStream { stream, slot }, ticket)
     }
 
-    /// Limits the connections from [`incoming`](crate::incoming). The cluster's machines are exempt, and so are
-    /// plaintext connections while TLS is optional, as they may be machines.
+    /// Limits the connections from [`incoming`](crate::incoming). The cluster's machines are
+    /// exempt, and so are plaintext connections while TLS is optional, as they may be machines.
     pub fn limit<I>(
         self,
         incoming: I,
         links: Links,
-    ) -> impl Stream<Item = io::Result<Admitted<Connection>>>
+    ) -> impl Stream<Item = io::Result<AdmittedStream<Connection>>>
     where
         I: Stream<Item = io::Result<Connection>>,
     {
@@ -111,16 +116,17 @@ impl Admission {
     pub fn limit_tcp(
         self,
         incoming: TcpIncoming,
-    ) -> impl Stream<Item = io::Result<Admitted<tokio::net::TcpStream>>> {
+    ) -> impl Stream<Item = io::Result<AdmittedStream<tokio::net::TcpStream>>> {
         incoming.map_ok(move |stream| {
             let address = stream.peer_addr().ok();
             self.admit_grpc(stream, address)
         })
     }
 
-    /// Only anonymous connections are closed when idle: tonic cannot shut one connection down gracefully.
-    fn admit_grpc<S>(&self, stream: S, address: Option<SocketAddr>) -> Admitted<S> {
-        let Some(address) = address else { return Admitted { stream, slot: None } };
+    /// Only anonymous connections are closed when idle: tonic cannot shut one connection down
+    /// gracefully.
+    fn admit_grpc<S>(&self, stream: S, address: Option<SocketAddr>) -> AdmittedStream<S> {
+        let Some(address) = address else { return AdmittedStream { stream, slot: None } };
         let (stream, ticket) = self.admit(stream, address);
         tokio::spawn(async move {
             ticket.idle().await;
@@ -138,7 +144,7 @@ impl Admission {
     }
 
     fn pools(&self) -> MutexGuard<'_, Pools> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -271,13 +277,13 @@ impl Drop for InFlight {
 
 /// A stream whose reads and writes fail once its pool has closed it.
 #[derive(Debug)]
-pub struct Admitted<S> {
+pub struct AdmittedStream<S> {
     stream: S,
     /// None for an exempt connection.
     slot: Option<(Ticket, Pin<Box<WaitForCancellationFutureOwned>>)>,
 }
 
-impl<S: Unpin> Admitted<S> {
+impl<S: Unpin> AdmittedStream<S> {
     fn open(&mut self, cx: &mut Context<'_>) -> io::Result<Pin<&mut S>> {
         match self.slot.as_mut().is_some_and(|(_, closed)| closed.as_mut().poll(cx).is_ready()) {
             true => Err(io::ErrorKind::ConnectionAborted.into()),
@@ -286,7 +292,7 @@ impl<S: Unpin> Admitted<S> {
     }
 }
 
-impl<S> Drop for Admitted<S> {
+impl<S> Drop for AdmittedStream<S> {
     fn drop(&mut self) {
         if let Some((ticket, _)) = &self.slot {
             ticket.close();
@@ -294,7 +300,7 @@ impl<S> Drop for Admitted<S> {
     }
 }
 
-impl<S: Connected> Connected for Admitted<S> {
+impl<S: Connected> Connected for AdmittedStream<S> {
     type ConnectInfo = S::ConnectInfo;
 
     fn connect_info(&self) -> S::ConnectInfo {
@@ -302,7 +308,7 @@ impl<S: Connected> Connected for Admitted<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Admitted<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for AdmittedStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -312,7 +318,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Admitted<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Admitted<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for AdmittedStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -343,21 +349,21 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Admitted<S> {
 }
 
 impl<S> Layer<S> for Admission {
-    type Service = Tracked<S>;
+    type Service = AdmissionService<S>;
 
-    fn layer(&self, inner: S) -> Tracked<S> {
-        Tracked { inner, admission: self.clone() }
+    fn layer(&self, inner: S) -> AdmissionService<S> {
+        AdmissionService { inner, admission: self.clone() }
     }
 }
 
 /// The service that [`Admission`] makes.
 #[derive(Debug, Clone)]
-pub struct Tracked<S> {
+pub struct AdmissionService<S> {
     inner: S,
     admission: Admission,
 }
 
-impl<S> Service<Request<Body>> for Tracked<S>
+impl<S> Service<Request<Body>> for AdmissionService<S>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error: 'static, Future: Send + 'static>,
 {
@@ -385,7 +391,7 @@ where
 mod tests {
     use super::*;
 
-    fn open(connections: &[(Admitted<()>, Ticket)]) -> usize {
+    fn open(connections: &[(AdmittedStream<()>, Ticket)]) -> usize {
         connections.iter().filter(|(_, ticket)| !ticket.closed.is_cancelled()).count()
     }
 

@@ -1,4 +1,5 @@
-//! The authority: a root whose key the operator keeps, and an intermediate with which the controllers sign.
+//! The certificate authority (CA): a root whose key the operator keeps, and an intermediate CA that
+//! the controllers use to sign certificates.
 
 use std::fmt;
 use std::path::Path;
@@ -21,11 +22,12 @@ use crate::{Credentials, CredentialsWatch, Error, Identity};
 pub const LEAF_LIFE: Duration = Duration::from_secs(7 * 24 * 3600);
 const ROOT_LIFE: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
 const INTERMEDIATE_LIFE: Duration = Duration::from_secs(5 * 365 * 24 * 3600);
-/// Certificates begin earlier than they are made, for hosts whose clocks are behind.
+/// Certificates are backdated by this much, for hosts with slow clocks.
 const CLOCK_SKEW: Duration = Duration::from_secs(3600);
-/// How often the files are looked at. A mounted Secret changes by a link, which has no event to wait for.
-const LOOK_INTERVAL: Duration = Duration::from_secs(2);
-/// Before its end, the log speaks of the intermediate's.
+/// Polling interval for the CA files. Kubernetes updates a mounted Secret by swapping a symlink,
+/// which produces no event on the files.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// A warning is logged when the intermediate CA expires within this time.
 const WARN_TIME: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// The files' names, as in a Secret of cert-manager.
@@ -41,14 +43,16 @@ pub fn create_root(cluster: &str) -> Result<(String, String), Error> {
     let key = new_key()?;
     let mut params = authority_params(&format!("drover {cluster} root"), ROOT_LIFE);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
-    let certificate = params.self_signed(&key).map_err(|e| Error::material("the root", e))?;
+    let certificate =
+        params.self_signed(&key).map_err(|e| Error::material("root CA certificate", e))?;
     Ok((certificate.pem(), key.serialize_pem()))
 }
 
-/// Makes an intermediate for the controllers, signed by a root: its certificate and key, all in PEM.
+/// Makes an intermediate for the controllers, signed by a root: its certificate and key, all in
+/// PEM.
 ///
 /// # Errors
-/// The root's key is none, or not the root's.
+/// The key is invalid or does not match the root certificate.
 pub fn create_intermediate(
     cluster: &str,
     root_pem: &str,
@@ -59,13 +63,14 @@ pub fn create_intermediate(
     let mut params = authority_params(&format!("drover {cluster} controllers"), INTERMEDIATE_LIFE);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.use_authority_key_identifier_extension = true;
-    let certificate =
-        params.signed_by(&key, &issuer).map_err(|e| Error::material("the intermediate", e))?;
+    let certificate = params
+        .signed_by(&key, &issuer)
+        .map_err(|e| Error::material("intermediate CA certificate", e))?;
     Ok((certificate.pem(), key.serialize_pem()))
 }
 
 fn new_key() -> Result<KeyPair, Error> {
-    KeyPair::generate().map_err(|e| Error::material("a new key", e))
+    KeyPair::generate().map_err(|e| Error::material("cannot generate a key", e))
 }
 
 fn authority_params(name: &str, life: Duration) -> CertificateParams {
@@ -88,24 +93,24 @@ fn params(name: &str, now: Duration, life: Duration) -> CertificateParams {
 fn issuer(certificate_pem: &str, key_pem: &str) -> Result<Issuer<'static, KeyPair>, Error> {
     let key = key::read(key_pem).map_err(|e| {
         Error::Material(format!(
-            "no usable private key ({e}); with cert-manager: privateKey: {{algorithm: ECDSA}}"
+            "no usable private key ({e}); with cert-manager, set privateKey: {{algorithm: ECDSA}}"
         ))
     })?;
     let certificate = &certificates(certificate_pem).map_err(Error::Material)?[0];
     let is_authority = certificate::is_authority(certificate);
     if !is_authority.map_err(|e| Error::Material(e.to_string()))? {
         return Err(Error::Material(
-            "the certificate may not sign others; with cert-manager: isCA: true".into(),
+            "not a CA certificate; with cert-manager, set isCA: true".into(),
         ));
     }
     let key_of_certificate = certificate::public_key(certificate)?;
     if key_of_certificate != key.subject_public_key_info() {
-        return Err(Error::Material("the private key is not that of the certificate".into()));
+        return Err(Error::Material("the private key does not match the certificate".into()));
     }
-    Issuer::from_ca_cert_der(certificate, key).map_err(|e| Error::material("the certificate", e))
+    Issuer::from_ca_cert_der(certificate, key).map_err(|e| Error::material("CA certificate", e))
 }
 
-/// The intermediate: signs certificates of machines.
+/// The intermediate CA, which signs machine certificates.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
     /// The intermediate's certificate and those between it and the root, in PEM.
@@ -144,7 +149,7 @@ impl Authority {
     /// Reads `ca.crt`, `tls.crt` and `tls.key` of a directory.
     ///
     /// # Errors
-    /// A file is missing, or they do not make an authority.
+    /// A file is missing, or the files do not form a valid CA.
     pub fn load(dir: &Path) -> Result<Self, Error> {
         Self::of(dir, &Files::read(dir)?)
     }
@@ -166,26 +171,26 @@ impl Authority {
         Duration::from_secs(self.times.not_after).saturating_sub(now())
     }
 
-    /// Credentials for this process, with a new key that is in no file.
+    /// Issues credentials for this process. The new key exists only in memory.
     ///
     /// # Errors
     /// The files do not make a chain from the roots to the certificate.
     pub fn own_credentials(&self, identity: &Identity) -> Result<Credentials, Error> {
         let key = new_key()?;
         let leaf = self.sign(identity, &key, now())?;
-        // With the roots, though a chain can do without: a join token names one by its fingerprint.
+        // The roots are included because a join token identifies one by its fingerprint.
         let chain = [leaf.as_str(), &self.chain_pem, &self.roots_pem].join("\n");
         let credentials = Credentials::new(&chain, &key.serialize_pem(), &self.roots_pem)?;
         let chain = certificates(&chain).map_err(Error::Material)?;
         credentials.trust.check(&chain).map_err(|problem| {
             Error::Material(format!(
-                "{CHAIN_FILE} does not lead to a root in {ROOTS_FILE}, or its time is over: {problem}"
+                "{CHAIN_FILE} has expired or does not chain to a root in {ROOTS_FILE}: {problem}"
             ))
         })?;
         Ok(credentials)
     }
 
-    /// A certificate that begins now, for a machine that keeps its key to itself: with its chain, in PEM.
+    /// Signs a machine's request. Returns the certificate, valid from `now`, and its chain in PEM.
     ///
     /// # Errors
     /// It cannot be signed.
@@ -206,9 +211,9 @@ impl Authority {
         key: &impl PublicKeyData,
         now: Duration,
     ) -> Result<String, Error> {
-        let wrong = |e: rcgen::Error| Error::material("a certificate", e);
+        let wrong = |e: rcgen::Error| Error::material("cannot sign the certificate", e);
         let mut params = params(&identity.machine.to_string(), now, LEAF_LIFE);
-        // It cannot outlive the authority that signs it.
+        // A certificate cannot outlive its CA.
         let end = date_time_ymd(1970, 1, 1) + Duration::from_secs(self.times.not_after);
         params.not_after = params.not_after.min(end);
         let uri = identity.to_string().try_into().map_err(wrong)?;
@@ -220,13 +225,14 @@ impl Authority {
         Ok(params.signed_by(key, &self.issuer).map_err(wrong)?.pem())
     }
 
-    /// A certificate for browsers and HTTP clients that ask for these host names or IP addresses: its chain and its
-    /// key, in PEM. It names no machine, so the cluster's own ports do not accept it.
+    /// A certificate for browsers and HTTP clients that ask for these host names or IP addresses:
+    /// its chain and its key, in PEM. It names no machine, so the cluster's own ports do not accept
+    /// it.
     ///
     /// # Errors
-    /// A name is none, or the certificate cannot be signed.
+    /// A name is invalid, or signing failed.
     pub fn certify_web(&self, names: &[String]) -> Result<(String, String), Error> {
-        let wrong = |e: rcgen::Error| Error::material("the web port's certificate", e);
+        let wrong = |e: rcgen::Error| Error::material("cannot issue the HTTPS certificate", e);
         let key = new_key()?;
         let mut params = params("drover web", now(), LEAF_LIFE);
         params.subject_alt_names = CertificateParams::new(names).map_err(wrong)?.subject_alt_names;
@@ -237,11 +243,12 @@ impl Authority {
         Ok(([leaf.as_str(), &self.chain_pem].join("\n"), key.serialize_pem()))
     }
 
-    /// Keeps a controller's credentials: makes them from the files of `dir`, again when the files change, and again
-    /// at half of their life. The watches have the newest.
+    /// Maintains a controller's credentials. They are issued from the CA files in `dir`, and
+    /// reissued when the files change or half of their lifetime has passed.
     ///
     /// # Errors
-    /// The files cannot be used now. Later, what was used before stays in use, and the log says why.
+    /// The files are unusable at startup. Later failures are logged, and the previous CA stays in
+    /// use.
     pub fn keep(
         dir: &Path,
         identity: &Identity,
@@ -249,15 +256,15 @@ impl Authority {
         let mut files = Files::read(dir)?;
         let first = Self::of(dir, &files)?;
         let credentials = first.own_credentials(identity).map_err(|e| Error::file(dir, e))?;
-        first.warn_of_end(dir);
+        first.warn_of_expiry(dir);
         let mut renews_at = Instant::now() + credentials.renews_in();
         let (authorities, authority) = watch::channel(Arc::new(first));
         let (made, newest) = watch::channel(Some(Arc::new(credentials)));
         let (dir, identity) = (dir.to_owned(), identity.clone());
         tokio::spawn(async move {
-            let mut said = None;
+            let mut last_error = None;
             while !made.is_closed() {
-                sleep_until(Instant::now() + LOOK_INTERVAL).await;
+                sleep_until(Instant::now() + POLL_INTERVAL).await;
                 let is_due = Instant::now() >= renews_at;
                 let renewed = Files::read(&dir).and_then(|read| {
                     if read == files && !is_due {
@@ -269,22 +276,22 @@ impl Authority {
                     Ok(Some((read, authority, credentials)))
                 });
                 match renewed {
-                    Ok(None) => said = None,
+                    Ok(None) => last_error = None,
                     Ok(Some((read, authority, credentials))) => {
                         if read != files {
-                            tracing::info!(dir = %dir.display(), "the authority's files have changed: in use");
+                            tracing::info!(dir = %dir.display(), "reloaded the CA files");
                         }
-                        authority.warn_of_end(&dir);
-                        renews_at = Instant::now() + credentials.renews_in().max(LOOK_INTERVAL);
-                        (files, said) = (read, None);
+                        authority.warn_of_expiry(&dir);
+                        renews_at = Instant::now() + credentials.renews_in().max(POLL_INTERVAL);
+                        (files, last_error) = (read, None);
                         authorities.send_replace(Arc::new(authority));
                         made.send_replace(Some(Arc::new(credentials)));
                     }
-                    // Said once: files are also seen while they are being replaced.
-                    Err(error) if said.as_ref() == Some(&error) => {}
+                    // Logged once: the files may be read in the middle of an update.
+                    Err(error) if last_error.as_ref() == Some(&error) => {}
                     Err(error) => {
-                        tracing::error!(%error, "the authority's files cannot be used: those of before stay in use");
-                        said = Some(error);
+                        tracing::error!(%error, "cannot reload the CA files; keeping the previous CA");
+                        last_error = Some(error);
                     }
                 }
             }
@@ -292,13 +299,14 @@ impl Authority {
         Ok((authority, newest))
     }
 
-    fn warn_of_end(&self, dir: &Path) {
+    fn warn_of_expiry(&self, dir: &Path) {
         let left = Duration::from_secs(self.times.not_after).saturating_sub(now());
         if left < WARN_TIME {
             tracing::warn!(
                 dir = %dir.display(),
                 days_left = left.as_secs() / 86400,
-                "the controllers' authority ends soon: put a new tls.crt and tls.key there"
+                "the controllers' CA certificate expires soon: replace tls.crt and tls.key \
+                 (vpsctl cluster init --renew)"
             );
         }
     }

@@ -15,69 +15,72 @@ use x509_parser::time::ASN1Time;
 use crate::credentials::provider;
 use crate::{Error, Identity};
 
-/// Why a certificate is not accepted, for the person who can mend it.
+/// The reason why a certificate is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Problem {
-    /// Its time is over.
+    /// The certificate has expired.
     #[error(
         "the certificate of {name} expired on {since} (this host's date is {now}). If the clocks are right and \
          this persists, the controllers' certificate authority has expired: run vpsctl cluster init --renew, and \
          copy the new files to each controller"
     )]
     Expired {
-        /// Whose it was.
+        /// The subject.
         name: String,
-        /// Its end.
+        /// The expiry time.
         since: String,
         /// This host's time.
         now: String,
     },
-    /// Its time has not begun.
+    /// The certificate is not valid yet.
     #[error(
-        "the certificate of {name} begins on {from}, and the clock says {now}: set the clocks of both hosts"
+        "the certificate of {name} is not valid before {from}, and this host's time is {now}: \
+         synchronise the clocks of both hosts"
     )]
     NotYetValid {
-        /// Whose it is.
+        /// The subject.
         name: String,
-        /// Its begin.
+        /// The start of the validity period.
         from: String,
         /// This host's time.
         now: String,
     },
-    /// Another authority has made it.
-    #[error("the certificate of {name} is not from this cluster's authority ({reason})")]
+    /// Another CA issued the certificate.
+    #[error("the certificate of {name} was not issued by this cluster's CA ({reason})")]
     Foreign {
-        /// Whom it names.
+        /// The subject.
         name: String,
-        /// The verifier's words.
+        /// The verification error.
         reason: String,
     },
     /// It names no machine, or several.
-    #[error("the certificate names no machine of a cluster: {0}")]
+    #[error("the certificate does not identify a node or controller: {0}")]
     NoIdentity(String),
-    /// It is of another cluster.
-    #[error("the certificate of {name} is of cluster \"{theirs}\", and this is cluster \"{own}\"")]
+    /// The certificate belongs to another cluster.
+    #[error(
+        "the certificate of {name} belongs to cluster \"{theirs}\", but this is cluster \"{own}\""
+    )]
     OtherCluster {
         /// The machine.
         name: String,
         /// Its cluster.
         theirs: String,
-        /// This one.
+        /// The local cluster.
         own: String,
     },
-    /// The other side has none.
-    #[error("the other side has no certificate")]
+    /// The peer presented no certificate.
+    #[error("the peer presented no certificate")]
     Missing,
 }
 
-/// What an accepted certificate says.
+/// The contents of a verified certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Verified {
-    /// Whose it is.
+    /// The subject.
     pub identity: Identity,
-    /// SHA-256 of its public key, in hexadecimal digits: what is revoked is a key.
+    /// Hex-encoded SHA-256 of the public key. Revocation applies to keys, not certificates.
     pub key: String,
-    /// Its end, in seconds since 1970.
+    /// Expiry time, in seconds since 1970.
     pub not_after: u64,
 }
 
@@ -100,11 +103,7 @@ fn shown(seconds: u64) -> String {
 /// The SHA-256 of a certificate, in hexadecimal digits: how a join token names the root.
 #[must_use]
 pub fn fingerprint(certificate: &CertificateDer<'_>) -> String {
-    hex(&Sha256::digest(certificate))
-}
-
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(Sha256::digest(certificate))
 }
 
 fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, Problem> {
@@ -112,7 +111,7 @@ fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, Problem
         X509Certificate::from_der(der).map_err(|e| Problem::NoIdentity(e.to_string()))?;
     match rest.is_empty() {
         true => Ok(certificate),
-        false => Err(Problem::NoIdentity("data follows it".into())),
+        false => Err(Problem::NoIdentity("trailing data after the certificate".into())),
     }
 }
 
@@ -122,29 +121,30 @@ pub(crate) fn times(der: &CertificateDer<'_>) -> Result<Times, Problem> {
     Ok(Times { not_before: seconds(validity.not_before), not_after: seconds(validity.not_after) })
 }
 
-/// Whether the certificate is of an authority: whether it may sign others.
+/// Whether this is a CA certificate.
 pub(crate) fn is_authority(der: &CertificateDer<'_>) -> Result<bool, Problem> {
     Ok(parse(der)?.is_ca())
 }
 
-/// The machine that a certificate names, whoever has signed it.
+/// The identity in a certificate. The signature is not verified.
 pub(crate) fn identity(der: &CertificateDer<'_>) -> Result<Identity, Problem> {
     let certificate = parse(der)?;
     let none = |reason: &str| Problem::NoIdentity(reason.into());
     let names = certificate
         .subject_alternative_name()
         .map_err(|e| Problem::NoIdentity(e.to_string()))?
-        .ok_or_else(|| none("it has no URI"))?;
-    // One URI, so that nobody can choose which one counts.
+        .ok_or_else(|| none("no subject alternative name"))?;
+    // Exactly one URI, so that the identity is unambiguous.
     match names.value.general_names[..] {
         [GeneralName::URI(uri)] => {
             uri.parse().map_err(|e: crate::name::NotAnIdentity| Problem::NoIdentity(e.to_string()))
         }
-        _ => Err(none("it has other names than one URI")),
+        _ => Err(none("expected exactly one URI as subject alternative name")),
     }
 }
 
-/// Checks a machine's chain: signed by one of the roots, valid now, and of this cluster where one is given.
+/// Checks a machine's chain: signed by one of the roots, valid now, and of this cluster where one
+/// is given.
 pub(crate) fn check(
     chain: &[CertificateDer<'_>],
     roots: &RootCertStore,
@@ -183,12 +183,11 @@ pub(crate) fn check(
         let theirs = identity.cluster.clone();
         return Err(Problem::OtherCluster { name, theirs, own: own.to_owned() });
     }
-    let key = hex(&Sha256::digest(parse(leaf)?.public_key().raw));
+    let key = hex::encode(Sha256::digest(parse(leaf)?.public_key().raw));
     Ok(Verified { identity, key, not_after })
 }
 
-/// A node asks for a certificate: its public key, signed with the private one, so that nobody can ask for
-/// another's key.
+/// A node's certificate signing request (CSR). Its signature proves possession of the key.
 #[derive(Debug, Clone)]
 pub struct SigningRequest {
     pub(crate) key: rcgen::PublicKey,
@@ -197,28 +196,29 @@ pub struct SigningRequest {
 }
 
 impl SigningRequest {
-    /// Makes one for a private key in PEM.
+    /// Creates a request for a PEM private key.
     ///
     /// # Errors
-    /// It is no key.
+    /// The key is invalid.
     pub fn create(key_pem: &str) -> Result<String, Error> {
-        let key = rcgen::KeyPair::from_pem(key_pem).map_err(|e| Error::material("the key", e))?;
+        let key = rcgen::KeyPair::from_pem(key_pem)
+            .map_err(|e| Error::material("invalid private key", e))?;
         let request = rcgen::CertificateParams::default()
             .serialize_request(&key)
-            .map_err(|e| Error::material("the signing request", e))?;
-        request.pem().map_err(|e| Error::material("the signing request", e))
+            .map_err(|e| Error::material("cannot create the signing request", e))?;
+        request.pem().map_err(|e| Error::material("cannot encode the signing request", e))
     }
 
-    /// Reads one in PEM, and checks its signature. The names that it asks for do not count.
+    /// Parses a PEM request and verifies its signature. Requested names are ignored.
     ///
     /// # Errors
-    /// It is none, or not signed with its own key.
+    /// The request or its signature is invalid.
     pub fn parse(pem: &str) -> Result<Self, Error> {
         let request = rcgen::CertificateSigningRequestParams::from_pem(pem)
-            .map_err(|e| Error::material("the signing request", e))?;
+            .map_err(|e| Error::material("invalid signing request", e))?;
         let key = request.public_key;
         let spki = rcgen::PublicKeyData::subject_public_key_info(&key);
-        Ok(Self { key, key_fingerprint: hex(&Sha256::digest(&spki)) })
+        Ok(Self { key, key_fingerprint: hex::encode(Sha256::digest(&spki)) })
     }
 }
 

@@ -1,4 +1,4 @@
-//! An open connection, with or without TLS, and who is at its other end.
+//! An open TLS or plaintext connection, and the identity of its peer.
 
 use std::fmt;
 use std::io::{self, IoSlice};
@@ -14,30 +14,30 @@ use tonic::transport::server::Connected;
 use crate::links::OpenLink;
 use crate::{Machine, Problem, Verified};
 
-/// Who is at the other end. A server finds it in the extensions of each request.
+/// The remote end of a connection. Servers find it in the extensions of each request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// Where it calls from, or is called at.
+    /// The remote address.
     pub address: SocketAddr,
-    /// Who it is.
+    /// The result of authentication.
     pub identity: PeerIdentity,
 }
 
-/// What is known of the other end.
+/// The result of authenticating a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PeerIdentity {
-    /// It speaks without TLS.
+    /// A plaintext connection.
     Plain,
-    /// It speaks TLS and has shown no certificate: a person, a program, or a node that joins.
+    /// TLS without a client certificate: an API client or a joining node.
     Anonymous,
-    /// It has shown a certificate that is not accepted.
+    /// TLS with a certificate that was rejected.
     Refused(Arc<Problem>),
     /// A machine of this cluster.
     Machine(Verified),
 }
 
 impl Peer {
-    /// The machine, where it has proved to be one.
+    /// The authenticated machine, if any.
     #[must_use]
     pub fn machine(&self) -> Option<&Machine> {
         match &self.identity {
@@ -58,7 +58,7 @@ impl fmt::Display for PeerIdentity {
     }
 }
 
-/// A connection. It ends when [`Links`](crate::Links) says so.
+/// A connection that [`Links`](crate::Links) can close.
 #[derive(Debug)]
 pub struct Connection {
     stream: Stream,
@@ -77,7 +77,7 @@ impl Connection {
         Self { stream, peer, link }
     }
 
-    /// Who is at the other end.
+    /// The remote end.
     #[must_use]
     pub fn peer(&self) -> &Peer {
         &self.peer
@@ -98,7 +98,7 @@ impl AsyncRead for Connection {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // HTTP/2 always waits for something to read: this is where an end is noticed.
+        // HTTP/2 always has a read pending, so a forced close is noticed here.
         self.link.poll_ended(cx)?;
         match &mut self.stream {
             Stream::Plain(stream) => Pin::new(stream).poll_read(cx, buf),

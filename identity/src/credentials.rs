@@ -1,4 +1,4 @@
-//! A machine's own certificate and key, and whom it trusts.
+//! A machine's certificate, private key and trusted root CAs.
 
 use std::fmt;
 use std::sync::{Arc, LazyLock};
@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use crate::certificate::{self, Times, Verified};
 use crate::{Error, Identity, Problem};
 
-/// The newest credentials; None while the machine has none, and speaks plain.
+/// The current credentials; `None` while the machine has none and uses plaintext.
 pub type CredentialsWatch = watch::Receiver<Option<Arc<Credentials>>>;
 
 /// HTTP/2, as gRPC needs it.
@@ -32,17 +32,17 @@ pub(crate) fn provider() -> &'static Arc<CryptoProvider> {
     &PROVIDER
 }
 
-/// How signatures of a handshake are checked, which servers and clients do alike.
+/// Handshake signature verification, shared by the client and server verifiers.
 macro_rules! signatures {
     () => {
-        /// Only TLS 1.3 is spoken.
+        /// Only TLS 1.3 is supported.
         fn verify_tls12_signature(
             &self,
             _message: &[u8],
             _cert: &CertificateDer<'_>,
             _dss: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, rustls::Error> {
-            Err(rustls::Error::General("TLS 1.2 is not spoken".into()))
+            Err(rustls::Error::General("TLS 1.2 is not supported".into()))
         }
 
         fn verify_tls13_signature(
@@ -70,13 +70,13 @@ pub(crate) fn now() -> Duration {
 pub(crate) fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
     match found {
-        Ok(found) if found.is_empty() => Err("no certificate in PEM is in it".into()),
+        Ok(found) if found.is_empty() => Err("no certificate in PEM format found".into()),
         Ok(found) => Ok(found),
-        Err(error) => Err(format!("a damaged certificate is in it: {error}")),
+        Err(error) => Err(format!("invalid PEM certificate: {error}")),
     }
 }
 
-/// The authorities that are believed.
+/// The trusted root CAs.
 #[derive(Clone)]
 pub struct Trust {
     pub(crate) roots: Arc<RootCertStore>,
@@ -92,7 +92,7 @@ impl fmt::Debug for Trust {
 }
 
 impl Trust {
-    /// Believes these roots, in PEM, about machines of one cluster, or of any where None is given.
+    /// Trusts these PEM roots for machines of `cluster`, or of any cluster if it is `None`.
     ///
     /// # Errors
     /// There is no usable certificate in it.
@@ -100,7 +100,7 @@ impl Trust {
         let certificates = certificates(pem).map_err(Error::Material)?;
         let mut roots = RootCertStore::empty();
         for certificate in certificates {
-            roots.add(certificate).map_err(|e| Error::material("a root certificate", e))?;
+            roots.add(certificate).map_err(|e| Error::material("invalid root certificate", e))?;
         }
         Ok(Self {
             roots: Arc::new(roots),
@@ -114,11 +114,11 @@ impl Trust {
     }
 }
 
-/// What a machine proves itself with.
+/// The certificate and key with which a machine authenticates.
 pub struct Credentials {
-    /// Whose they are.
+    /// The identity in the certificate.
     pub identity: Identity,
-    /// Whom the machine believes.
+    /// The roots against which peers are verified.
     pub trust: Trust,
     pub(crate) server: Arc<ServerConfig>,
     pub(crate) key: Arc<SingleCertAndKey>,
@@ -132,21 +132,21 @@ impl fmt::Debug for Credentials {
 }
 
 impl Credentials {
-    /// Of a certificate with its chain, its key, and the trusted roots, all in PEM. They may have expired: a
-    /// machine that was off for long renews with them.
+    /// Loads a certificate chain, its key and the trusted roots from PEM. An expired certificate is
+    /// accepted, so that a machine can renew it after a long outage.
     ///
     /// # Errors
     /// They do not belong together, or name no machine.
     pub fn new(chain_pem: &str, key_pem: &str, roots_pem: &str) -> Result<Self, Error> {
         let chain = certificates(chain_pem).map_err(Error::Material)?;
         let key = PrivateKeyDer::from_pem_slice(key_pem.as_bytes())
-            .map_err(|e| Error::material("the private key", e))?;
+            .map_err(|e| Error::material("invalid private key", e))?;
         let no_machine = |problem: Problem| Error::Material(problem.to_string());
         let identity = certificate::identity(&chain[0]).map_err(no_machine)?;
         let times = certificate::times(&chain[0]).map_err(no_machine)?;
         let trust = Trust::new(roots_pem, Some(&identity.cluster))?;
         let key = CertifiedKey::from_der(chain, key, provider())
-            .map_err(|e| Error::material("the certificate and its key", e))?;
+            .map_err(|e| Error::material("cannot use the certificate with this key", e))?;
         let key = Arc::new(SingleCertAndKey::from(key));
         let server = server_config(key.clone())?;
         Ok(Self { identity, trust, server, key, times })
@@ -184,8 +184,8 @@ pub(crate) fn set_client_protocol(config: &mut rustls::ClientConfig) {
     config.resumption = rustls::client::Resumption::disabled();
 }
 
-/// Takes any certificate whose key the client has. Whether it is believed is decided after the handshake, so that
-/// the client can be told the reason.
+/// Accepts any certificate whose key the client holds. The chain is verified after the handshake,
+/// so that the client can receive a readable error.
 #[derive(Debug)]
 struct AskForCertificate;
 

@@ -1,12 +1,13 @@
-//! Makes connections: with TLS where the other side speaks it, and only to the machine that is meant.
+//! Outgoing connections: uses TLS where the peer supports it, and verifies the peer's identity.
 
 use std::fmt;
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
@@ -23,9 +24,9 @@ use crate::{
     Connection, Credentials, CredentialsWatch, Links, Machine, Peer, PeerIdentity, Problem, Trust,
 };
 
-/// Who has to be at the other end.
+/// The identity that the peer must prove.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Expect {
+pub enum ExpectedPeer {
     /// Any controller of the cluster.
     AnyController,
     /// Any node of the cluster.
@@ -34,7 +35,7 @@ pub enum Expect {
     Machine(Machine),
 }
 
-impl fmt::Display for Expect {
+impl fmt::Display for ExpectedPeer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::AnyController => f.write_str("a controller"),
@@ -44,26 +45,27 @@ impl fmt::Display for Expect {
     }
 }
 
-/// Whether TLS is spoken.
+/// Whether a connection uses TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Speech {
-    /// TLS. The connection fails where the other side does not speak it.
+pub enum TlsMode {
+    /// TLS is required.
     Tls,
-    /// TLS, and plain where the other side does not speak it, was never seen to, and the cluster is not closed.
+    /// Tries TLS first. Falls back to plaintext only if the peer has never used TLS and the cluster
+    /// does not require it.
     TlsFirst,
     /// No TLS.
     Plain,
 }
 
-/// Whom a client believes about the server's name.
+/// The basis for verifying a server's certificate.
 #[derive(Debug, Clone)]
-enum Believes {
+enum TrustAnchor {
     Trust(Trust),
-    /// A root with one of these fingerprints, which the server shows.
+    /// A root in the server's chain that has one of these fingerprints.
     Fingerprints(Vec<String>),
 }
 
-/// The other side is not the machine that is meant, or one of the two lacks a certificate: trying again does not help.
+/// The peer has the wrong identity, or one side lacks a certificate. Retrying does not help.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct WrongPeer(String);
@@ -72,8 +74,8 @@ fn wrong_peer(reason: String) -> io::Error {
     io::Error::other(WrongPeer(reason))
 }
 
-/// Whether a connection failed because of who is at the other end, or of a certificate that is missing: a person has to
-/// mend that.
+/// Whether a connection failed because of a wrong identity or a missing certificate, which an
+/// operator must fix.
 #[must_use]
 pub fn is_wrong_peer(error: &(dyn std::error::Error + 'static)) -> bool {
     let mut next = Some(error);
@@ -101,7 +103,7 @@ impl Dialer {
         Self { credentials, links }
     }
 
-    /// Has no certificate, and speaks plain.
+    /// A dialer without a certificate, which uses plaintext.
     #[must_use]
     pub fn plain() -> Self {
         Self::new(watch::channel(None).1, Links::default())
@@ -121,60 +123,71 @@ impl Dialer {
     /// Connects now.
     ///
     /// # Errors
-    /// Nobody answers there, or somebody else.
+    /// The peer is unreachable or has the wrong identity.
     pub async fn connect(
         &self,
         endpoint: &Endpoint,
-        expect: Expect,
-        speech: Speech,
+        expect: ExpectedPeer,
+        tls_mode: TlsMode,
     ) -> Result<Channel, tonic::transport::Error> {
         let dialer = self.clone();
-        let connect = move |uri| dialer.clone().dial(uri, expect.clone(), speech);
+        let connect = move |uri| dialer.clone().dial(uri, expect.clone(), tls_mode);
         endpoint.connect_with_connector(service_fn(connect)).await
     }
 
     /// Connects with the first call, and again when the connection is lost.
     #[must_use]
-    pub fn connect_lazy(&self, endpoint: &Endpoint, expect: Expect, speech: Speech) -> Channel {
+    pub fn connect_lazy(
+        &self,
+        endpoint: &Endpoint,
+        expect: ExpectedPeer,
+        tls_mode: TlsMode,
+    ) -> Channel {
         let dialer = self.clone();
-        let connect = move |uri| dialer.clone().dial(uri, expect.clone(), speech);
+        let connect = move |uri| dialer.clone().dial(uri, expect.clone(), tls_mode);
         endpoint.connect_with_connector_lazy(service_fn(connect))
     }
 
     fn dial(
         self,
         uri: Uri,
-        expect: Expect,
-        speech: Speech,
+        expect: ExpectedPeer,
+        tls_mode: TlsMode,
     ) -> Pin<Box<dyn Future<Output = io::Result<TokioIo<Connection>>> + Send>> {
-        Box::pin(async move { self.open(&uri, &expect, speech).await.map(TokioIo::new) })
+        Box::pin(async move { self.open(&uri, &expect, tls_mode).await.map(TokioIo::new) })
     }
 
-    async fn open(&self, uri: &Uri, expect: &Expect, speech: Speech) -> io::Result<Connection> {
+    async fn open(
+        &self,
+        uri: &Uri,
+        expect: &ExpectedPeer,
+        tls_mode: TlsMode,
+    ) -> io::Result<Connection> {
         let place = uri.authority().map(ToString::to_string).unwrap_or_default();
         let own = self.credentials.borrow().clone();
         let policy = self.links.policy();
         let stream = reach(uri).await?;
-        let own = match (speech, own) {
-            (Speech::Plain, _) | (Speech::TlsFirst, None) => {
+        let own = match (tls_mode, own) {
+            (TlsMode::Plain, _) | (TlsMode::TlsFirst, None) => {
                 return match policy.closed {
                     true => Err(wrong_peer(format!(
-                        "the cluster takes no connections without TLS, and there is no certificate for {place}"
+                        "cannot connect to {place}: the cluster requires TLS, but one side has no \
+                         certificate"
                     ))),
                     false => self.plain_connection(stream, expect),
                 };
             }
-            (Speech::Tls, None) => {
+            (TlsMode::Tls, None) => {
                 return Err(wrong_peer("this machine has no certificate yet".into()));
             }
             (_, Some(own)) => own,
         };
-        let believes = Believes::Trust(own.trust.clone());
-        let verifier = Verifier::new(believes, Some(expect.clone()));
+        let anchor = TrustAnchor::Trust(own.trust.clone());
+        let verifier = Verifier::new(anchor, Some(expect.clone()));
         let address = stream.peer_addr()?;
         match handshake(stream, &verifier, Some(&own)).await {
             Ok((stream, checked)) => {
-                self.links.note_speaks_tls(&place);
+                self.links.record_tls_use(&place);
                 if policy.is_revoked(&checked) {
                     let machine = checked.identity.machine;
                     return Err(wrong_peer(format!("{machine} at {place} was revoked")));
@@ -184,24 +197,24 @@ impl Dialer {
                 let peer = Peer { address, identity };
                 Ok(Connection::new(stream, peer, link))
             }
-            Err(Failed::NoTls(_))
-                if speech == Speech::TlsFirst
+            Err(HandshakeError::NoTls(_))
+                if tls_mode == TlsMode::TlsFirst
                     && !policy.closed
-                    && !self.links.speaks_tls(&place) =>
+                    && !self.links.uses_tls(&place) =>
             {
                 self.plain_connection(reach(uri).await?, expect)
             }
-            Err(Failed::NoTls(error)) => Err(wrong_peer(format!(
-                "{expect} at {place} does not speak TLS ({error}): is it of an older release, or without \
-                 --tls-dir or a join token?"
+            Err(HandshakeError::NoTls(error)) => Err(wrong_peer(format!(
+                "{expect} at {place} does not use TLS ({error}): check that it is up to date and \
+                 was started with --tls-dir or a join token"
             ))),
-            Err(Failed::Problem(problem)) => {
+            Err(HandshakeError::Problem(problem)) => {
                 Err(wrong_peer(format!("{place} is not {expect}: {problem}")))
             }
         }
     }
 
-    fn plain_connection(&self, stream: TcpStream, expect: &Expect) -> io::Result<Connection> {
+    fn plain_connection(&self, stream: TcpStream, expect: &ExpectedPeer) -> io::Result<Connection> {
         let address = stream.peer_addr()?;
         let peer = Peer { address, identity: PeerIdentity::Plain };
         let link = self.links.open(address, &peer.identity, Some(expect));
@@ -217,11 +230,11 @@ async fn reach(uri: &Uri) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// A channel for people and programs: they have no certificate, and make sure that a controller answers. It connects
-/// with the first call.
+/// A channel for API clients, which have no certificate but verify that the server is a controller.
+/// It connects on first use.
 #[must_use]
 pub fn client_channel(endpoint: &Endpoint, roots: &Trust) -> Channel {
-    anonymous(endpoint, Believes::Trust(roots.clone()))
+    anonymous(endpoint, TrustAnchor::Trust(roots.clone()))
 }
 
 /// A channel with TLS where roots are given, and plain without. It connects with the first call.
@@ -233,15 +246,15 @@ pub fn channel(endpoint: &Endpoint, roots: Option<&Trust>) -> Channel {
     }
 }
 
-/// A channel for a node that joins: it knows the fingerprints of roots, of which the server shows one.
+/// A channel for a joining node, which knows only the fingerprints of the root CAs.
 pub(crate) fn joining_channel(endpoint: &Endpoint, fingerprints: &[String]) -> Channel {
-    anonymous(endpoint, Believes::Fingerprints(fingerprints.to_vec()))
+    anonymous(endpoint, TrustAnchor::Fingerprints(fingerprints.to_vec()))
 }
 
-fn anonymous(endpoint: &Endpoint, believes: Believes) -> Channel {
+fn anonymous(endpoint: &Endpoint, anchor: TrustAnchor) -> Channel {
     let links = Links::default();
     endpoint.connect_with_connector_lazy(service_fn(move |uri: Uri| {
-        let verifier = Verifier::new(believes.clone(), Some(Expect::AnyController));
+        let verifier = Verifier::new(anchor.clone(), Some(ExpectedPeer::AnyController));
         let links = links.clone();
         async move {
             let stream = reach(&uri).await?;
@@ -250,24 +263,24 @@ fn anonymous(endpoint: &Endpoint, believes: Believes) -> Channel {
             match handshake(stream, &verifier, None).await {
                 Ok((stream, checked)) => {
                     let identity = PeerIdentity::Machine(checked);
-                    let link = links.open(address, &identity, Some(&Expect::AnyController));
+                    let link = links.open(address, &identity, Some(&ExpectedPeer::AnyController));
                     Ok(TokioIo::new(Connection::new(stream, Peer { address, identity }, link)))
                 }
-                Err(Failed::NoTls(error)) => Err(wrong_peer(format!(
-                    "{place} does not speak TLS ({error}): start that controller with --tls-dir"
+                Err(HandshakeError::NoTls(error)) => Err(wrong_peer(format!(
+                    "{place} does not use TLS ({error}): start that controller with --tls-dir"
                 ))),
-                Err(Failed::Problem(problem)) => Err(wrong_peer(format!(
-                    "{place} is not a controller of the cluster that is meant: {problem}"
+                Err(HandshakeError::Problem(problem)) => Err(wrong_peer(format!(
+                    "{place} is not a controller of the expected cluster: {problem}"
                 ))),
             }
         }
     }))
 }
 
-enum Failed {
-    /// The other side did not speak TLS, or broke off.
+enum HandshakeError {
+    /// The peer does not use TLS, or aborted the handshake.
     NoTls(io::Error),
-    /// It is not the one that is meant.
+    /// The peer's identity could not be verified.
     Problem(String),
 }
 
@@ -275,8 +288,8 @@ async fn handshake(
     stream: TcpStream,
     verifier: &Arc<Verifier>,
     own: Option<&Credentials>,
-) -> Result<(Stream, Verified), Failed> {
-    let wrong = |error: rustls::Error| Failed::Problem(error.to_string());
+) -> Result<(Stream, Verified), HandshakeError> {
+    let wrong = |error: rustls::Error| HandshakeError::Problem(error.to_string());
     let config = ClientConfig::builder_with_provider(provider().clone())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(wrong)?
@@ -287,51 +300,52 @@ async fn handshake(
         None => config.with_no_client_auth(),
     };
     set_client_protocol(&mut config);
-    // The name is not used: certificates have none of DNS.
+    // The name is unused: machine certificates have no DNS names.
     config.enable_sni = false;
-    let name = ServerName::try_from("drover").map_err(|e| Failed::Problem(e.to_string()))?;
+    let name =
+        ServerName::try_from("drover").map_err(|e| HandshakeError::Problem(e.to_string()))?;
     let connected = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
     match (connected, verifier.outcome()) {
         (Ok(stream), Some(Ok(checked))) => Ok((Stream::Tls(Box::new(stream.into())), checked)),
-        (_, Some(Err(problem))) => Err(Failed::Problem(problem)),
-        (Ok(_), None) => Err(Failed::Problem("it has shown no certificate".into())),
-        (Err(error), _) => Err(Failed::NoTls(error)),
+        (_, Some(Err(problem))) => Err(HandshakeError::Problem(problem)),
+        (Ok(_), None) => Err(HandshakeError::Problem("the peer presented no certificate".into())),
+        (Err(error), _) => Err(HandshakeError::NoTls(error)),
     }
 }
 
-/// Checks who the server is, and remembers the outcome in words.
+/// Verifies the server's identity, and keeps the result for the error message.
 #[derive(Debug)]
 struct Verifier {
-    believes: Believes,
-    expect: Option<Expect>,
+    anchor: TrustAnchor,
+    expect: Option<ExpectedPeer>,
     outcome: Mutex<Option<Result<Verified, String>>>,
 }
 
 impl Verifier {
-    fn new(believes: Believes, expect: Option<Expect>) -> Arc<Self> {
-        Arc::new(Self { believes, expect, outcome: Mutex::default() })
+    fn new(anchor: TrustAnchor, expect: Option<ExpectedPeer>) -> Arc<Self> {
+        Arc::new(Self { anchor, expect, outcome: Mutex::default() })
     }
 
     fn outcome(&self) -> Option<Result<Verified, String>> {
-        self.outcome.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.outcome.lock().clone()
     }
 
     fn check(&self, chain: &[CertificateDer<'_>]) -> Result<Verified, String> {
-        let checked = match &self.believes {
-            Believes::Trust(trust) => trust.check(chain),
-            Believes::Fingerprints(known) => check_by_fingerprint(chain, known),
+        let checked = match &self.anchor {
+            TrustAnchor::Trust(trust) => trust.check(chain),
+            TrustAnchor::Fingerprints(known) => check_by_fingerprint(chain, known),
         }
         .map_err(|problem| problem.to_string())?;
         let machine = &checked.identity.machine;
-        let is_meant = match &self.expect {
+        let is_expected = match &self.expect {
             None => true,
-            Some(Expect::AnyController) => matches!(machine, Machine::Controller { .. }),
-            Some(Expect::AnyNode) => matches!(machine, Machine::Node { .. }),
-            Some(Expect::Machine(meant)) => meant == machine,
+            Some(ExpectedPeer::AnyController) => matches!(machine, Machine::Controller { .. }),
+            Some(ExpectedPeer::AnyNode) => matches!(machine, Machine::Node { .. }),
+            Some(ExpectedPeer::Machine(meant)) => meant == machine,
         };
-        match is_meant {
+        match is_expected {
             true => Ok(checked),
-            false => Err(format!("{machine} answers there")),
+            false => Err(format!("the peer is {machine}")),
         }
     }
 }
@@ -361,7 +375,7 @@ impl ServerCertVerifier for Verifier {
             Ok(_) => Ok(ServerCertVerified::assertion()),
             Err(problem) => Err(rustls::Error::General(problem.clone())),
         };
-        *self.outcome.lock().unwrap_or_else(PoisonError::into_inner) = Some(outcome);
+        *self.outcome.lock() = Some(outcome);
         answer
     }
 

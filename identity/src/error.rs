@@ -1,4 +1,4 @@
-//! The crate's errors: each names the file, and what to do.
+//! Errors about keys, certificates and join tokens.
 
 use std::path::{Path, PathBuf};
 
@@ -13,11 +13,11 @@ pub enum Error {
         /// The reason, and what is accepted.
         reason: String,
     },
-    /// A key or certificate that is in no file.
+    /// An in-memory key or certificate is invalid.
     #[error("{0}")]
     Material(String),
-    /// A join token that is none.
-    #[error("the join token {0}; get one with: vpsctl node token NAME")]
+    /// A join token is malformed.
+    #[error("the join token {0}; create one with: vpsctl node token NAME")]
     JoinToken(&'static str),
 }
 
@@ -31,7 +31,7 @@ impl Error {
     }
 }
 
-/// An error and what it comes from, on one line: "transport error" alone says nothing.
+/// Formats an error with its causes on one line, since "transport error" alone is not helpful.
 #[must_use]
 pub fn with_causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();

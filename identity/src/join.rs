@@ -1,4 +1,4 @@
-//! A join token: lets one new node in, once.
+//! Join tokens: the credentials with which a new machine obtains its certificate.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -7,15 +7,15 @@ use sha2::{Digest, Sha256};
 use tonic::transport::{Channel, Endpoint};
 
 use crate::Error;
-use crate::certificate::{fingerprint, hex};
+use crate::certificate::fingerprint;
 use crate::credentials::certificates;
 use crate::dial::joining_channel;
 
-/// What a token begins with, so that people and scanners for secrets know it.
+/// Makes tokens recognisable to people and secret scanners.
 const PREFIX: &str = "drover-join-1.";
 const TOKEN_BYTES_MAX: usize = 16 << 10;
 
-/// What a node must know to join: a secret, and how to be sure that it gives it to the right controllers.
+/// A secret, and the data that a node needs to verify the controllers before sending it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinToken {
     /// The cluster's id.
@@ -26,12 +26,15 @@ pub struct JoinToken {
     pub controllers: Vec<String>,
     /// SHA-256 of the roots, in hexadecimal digits.
     pub roots: Vec<String>,
-    /// Known to whoever has the token, and to nobody else: the controllers keep its hash.
+    /// The secret. Controllers store only its hash.
     pub secret: String,
 }
 
 impl JoinToken {
-    /// As text on one line.
+    /// The `node` of a reusable token, which `vpsctl join` exchanges for a single-use one.
+    pub const ANY_NODE: &str = "*";
+
+    /// Encodes the token as one line of text.
     #[must_use]
     pub fn encode(&self) -> String {
         // Strings and lists of strings always become JSON.
@@ -42,23 +45,23 @@ impl JoinToken {
     /// Reads what [`JoinToken::encode`] wrote.
     ///
     /// # Errors
-    /// It is no token, or not a whole one.
+    /// The token is malformed or truncated.
     pub fn decode(text: &str) -> Result<Self, Error> {
         let text = text.trim();
         if text.len() > TOKEN_BYTES_MAX {
-            return Err(Error::JoinToken("is too long to be one"));
+            return Err(Error::JoinToken("is too long"));
         }
         let body = text.strip_prefix(PREFIX);
         let body = body.ok_or(Error::JoinToken("does not begin with \"drover-join-1.\""))?;
-        let damaged = Error::JoinToken("is damaged or cut short");
+        let damaged = Error::JoinToken("is corrupt or truncated");
         let json = URL_SAFE_NO_PAD.decode(body).map_err(|_| damaged.clone())?;
         serde_json::from_slice(&json).map_err(|_| damaged)
     }
 
-    /// What the controllers keep of a secret.
+    /// The hash under which controllers store a secret.
     #[must_use]
     pub fn hash(secret: &str) -> String {
-        hex(&Sha256::digest(secret))
+        hex::encode(Sha256::digest(secret))
     }
 
     /// The fingerprints of roots in PEM.
@@ -70,14 +73,14 @@ impl JoinToken {
         Ok(roots.iter().map(fingerprint).collect())
     }
 
-    /// Whether one of the token's roots is among those that a controller has answered with.
+    /// Whether `roots_pem` contains one of the token's roots.
     #[must_use]
     pub fn names_one_of(&self, roots_pem: &str) -> bool {
         Self::fingerprints(roots_pem)
             .is_ok_and(|shown| shown.iter().any(|root| self.roots.contains(root)))
     }
 
-    /// A channel to a controller that shows one of the token's roots.
+    /// A channel that verifies the controller against the token's roots.
     #[must_use]
     pub fn channel(&self, endpoint: &Endpoint) -> Channel {
         joining_channel(endpoint, &self.roots)
@@ -102,7 +105,7 @@ mod tests {
         for (text, expected) in [
             ("", "does not begin with"),
             ("eyJ", "does not begin with"),
-            (&text[..text.len() - 5], "damaged or cut short"),
+            (&text[..text.len() - 5], "corrupt or truncated"),
             (&"x".repeat(20_000), "too long"),
         ] {
             let error = JoinToken::decode(text).unwrap_err().to_string();

@@ -1,4 +1,4 @@
-//! Private keys as other programs write them.
+//! Parses private keys in the formats that other tools write.
 
 use rcgen::KeyPair;
 use rustls::pki_types::pem::PemObject;
@@ -11,21 +11,22 @@ const CURVES: [&[u8]; 2] = [
     &[0x06, 0x05, 0x2b, 0x81, 0x04, 0x00, 0x22],
 ];
 
-/// Reads a private key: PKCS#8, or for ECDSA also SEC 1 (`BEGIN EC PRIVATE KEY`), as Helm, OpenSSL and by default
-/// cert-manager write it.
+/// Reads a private key: PKCS#8, or for ECDSA also SEC 1 (`BEGIN EC PRIVATE KEY`), as Helm, OpenSSL
+/// and by default cert-manager write it.
 pub(crate) fn read(pem: &str) -> Result<KeyPair, String> {
     let key = PrivateKeyDer::from_pem_slice(pem.as_bytes());
-    let key = key.map_err(|_| "there is none in PEM")?;
+    let key = key.map_err(|_| "no key in PEM format found")?;
     let pkcs8 = match key {
-        PrivateKeyDer::Sec1(key) => pkcs8_of(key.secret_sec1_der())
-            .ok_or("it is neither of the curve P-256 nor P-384, or does not say so")?,
+        PrivateKeyDer::Sec1(key) => {
+            pkcs8_of(key.secret_sec1_der()).ok_or("expected the named curve P-256 or P-384")?
+        }
         PrivateKeyDer::Pkcs8(key) => key.secret_pkcs8_der().to_vec(),
-        _ => return Err("it is an RSA key in PKCS#1".into()),
+        _ => return Err("RSA keys in PKCS#1 format are not supported".into()),
     };
     KeyPair::try_from(&PrivatePkcs8KeyDer::from(pkcs8)).map_err(|e| e.to_string())
 }
 
-/// PKCS#8 has the same key behind the name of its kind.
+/// Wraps a SEC 1 key in PKCS#8, which prefixes an algorithm identifier.
 fn pkcs8_of(sec1: &[u8]) -> Option<Vec<u8>> {
     let is_in = |curve: &&[u8]| sec1.windows(curve.len()).any(|part| part == *curve);
     let curve = CURVES.into_iter().find(is_in)?;

@@ -1,8 +1,8 @@
-//! Who a machine is, and what it may call.
+//! Machine identity and access control.
 //!
-//! Controllers and nodes prove who they are with certificates of the cluster's own authority, in both directions
-//! of each connection. People and programs prove it with tokens, which are not of this crate: they use TLS to be
-//! sure that they speak to their controllers.
+//! Controllers and nodes authenticate each other with mutual TLS (mTLS), using certificates from
+//! the cluster's own certificate authority (CA). API clients authenticate with tokens, which this
+//! crate does not handle. They use TLS only to verify the controllers.
 //!
 //! ```text
 //!  root (the operator keeps its key)
@@ -11,20 +11,22 @@
 //!       └─ spiffe://CLUSTER/node/host1/UID      key made on the node, certificate by a controller
 //! ```
 //!
-//! - [`Identity`] is the name in a certificate, [`Credentials`] a certificate with its key and the trusted roots.
-//! - [`incoming`] accepts connections, with and without TLS on one port; [`Dialer`] makes them.
-//! - [`Links`] knows all open connections, and ends those of a machine that is revoked, or that speaks plain when
-//!   the cluster is closed.
-//! - [`access`] says which machine may make which call.
+//! - [`Identity`] is the name in a certificate. [`Credentials`] holds a certificate, its key and
+//!   the trusted roots.
+//! - [`incoming`] accepts TLS and plaintext connections on one port. [`Dialer`] opens connections.
+//! - [`Links`] tracks open connections. It closes those of revoked machines, and plaintext ones
+//!   once the cluster requires TLS.
+//! - [`access`] defines which machine may call which method.
 //! - [`admission`] limits the connections of all other clients.
-//! - [`JoinToken`] lets a new node in, once.
+//! - [`JoinToken`] admits a new node, once.
 //!
-//! A server ends no handshake because of a certificate that it does not accept: the connection has no identity
-//! then, and each call is refused with the reason. So a person reads "expired on …", not "alert 45". The other way
-//! round, a client sends nothing before it knows who the server is.
+//! A server does not abort the handshake when it rejects a certificate. The connection remains
+//! unauthenticated and its calls fail with the reason, so an operator reads "expired on …" instead
+//! of "alert 45". A client sends nothing until it has verified the server.
 //!
-//! There are no lists of revoked certificates (CRLs): the controllers' rows say who is revoked, and a certificate
-//! lasts a week. Sessions are never resumed, as a resumed one would not be looked at again.
+//! There are no certificate revocation lists: revocations are stored in the controllers' replicated
+//! state, and certificates expire after a week. TLS session resumption is disabled, because a
+//! resumed session would skip verification.
 
 mod accept;
 pub mod access;
@@ -49,7 +51,7 @@ pub use authority::{Authority, LEAF_LIFE, create_intermediate, create_root, new_
 pub use certificate::{Problem, SigningRequest, Verified, fingerprint};
 pub use connection::{Connection, Peer, PeerIdentity};
 pub use credentials::{Credentials, CredentialsWatch, Trust};
-pub use dial::{Dialer, Expect, Speech, channel, client_channel, is_wrong_peer};
+pub use dial::{Dialer, ExpectedPeer, TlsMode, channel, client_channel, is_wrong_peer};
 pub use error::{Error, with_causes};
 pub use join::JoinToken;
 pub use links::{Link, Links, PlainCaller, Policy};

@@ -1,37 +1,38 @@
-//! All open connections of this process, and who is allowed to have one.
+//! The registry of this process's open connections, and the policy that they must satisfy.
 //!
-//! A call is checked when it begins ([`Gate`](crate::Gate)). A stream may last for weeks, so a change of the
-//! [`Policy`] also ends the connections that it forbids.
+//! [`Gate`](crate::Gate) authorises a call when it starts. Streams can last for weeks, so a change
+//! of the [`Policy`] also closes the connections that it forbids.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Context;
 use std::time::{Duration, Instant};
 
 use futures::task::AtomicWaker;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use crate::credentials::now;
-use crate::{Expect, Peer, PeerIdentity, Verified};
+use crate::{ExpectedPeer, Peer, PeerIdentity, Verified};
 
 /// Callers without TLS that are remembered.
 const PLAIN_CALLERS_MAX: usize = 256;
-/// What a caller without TLS has called lately is remembered for so long.
+/// Retention time of a plaintext caller's activity.
 const PLAIN_CALLER_TIME: Duration = Duration::from_secs(300);
 /// Services that are remembered of a caller without TLS.
 const SERVICES_MAX: usize = 8;
-/// Addresses that are remembered to speak TLS.
-const SPEAKERS_MAX: usize = 1024;
+/// Maximum number of addresses recorded as using TLS.
+const TLS_ADDRESSES_MAX: usize = 1024;
 
-/// Who is served.
+/// The rules for accepting connections.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Policy {
-    /// Nobody is served without TLS.
+    /// TLS is required.
     pub closed: bool,
-    /// Keys whose certificates do not count any more, by their SHA-256 in hexadecimal digits.
+    /// Hex-encoded SHA-256 of each revoked key.
     pub revoked_keys: BTreeSet<String>,
 }
 
@@ -52,22 +53,22 @@ impl Policy {
 /// One open connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Link {
-    /// Who is at the other end.
+    /// The remote end.
     pub peer: Peer,
     /// The other end has opened it.
     pub incoming: bool,
-    /// Of one that was opened here: who was meant, such as `controller 2`.
-    pub meant: String,
+    /// For an outgoing connection, the expected peer, such as `controller 2`.
+    pub expected: String,
 }
 
-/// Somebody who has called without TLS lately.
+/// A client that recently called without TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PlainCaller {
-    /// Where from.
+    /// The client's address.
     pub address: IpAddr,
     /// The services called, such as `drover.v1.NodeService`.
     pub services: BTreeSet<String>,
-    /// How long ago.
+    /// Time since the last call.
     pub ago: Duration,
 }
 
@@ -78,32 +79,32 @@ pub struct Links(Arc<Shared>);
 #[derive(Debug, Default)]
 struct Shared {
     policy: watch::Sender<Policy>,
-    known: Mutex<Known>,
+    registry: Mutex<Registry>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct Registry {
     last: u64,
-    open: BTreeMap<u64, Open>,
-    plain: BTreeMap<IpAddr, Seen>,
-    /// Addresses where TLS was spoken: never taken plain again.
-    speaks_tls: BTreeSet<String>,
+    open: BTreeMap<u64, LinkEntry>,
+    plain: BTreeMap<IpAddr, PlainActivity>,
+    /// Addresses that have used TLS. Connections to them never fall back to plaintext.
+    uses_tls: BTreeSet<String>,
 }
 
 #[derive(Debug)]
-struct Open {
+struct LinkEntry {
     link: Link,
-    end: Arc<End>,
+    end: Arc<CloseSignal>,
 }
 
 #[derive(Debug)]
-struct Seen {
+struct PlainActivity {
     services: BTreeSet<String>,
     last: Instant,
 }
 
 #[derive(Debug, Default)]
-struct End {
+struct CloseSignal {
     ended: AtomicBool,
     waker: AtomicWaker,
 }
@@ -113,28 +114,27 @@ struct End {
 pub(crate) struct OpenLink {
     links: Links,
     id: u64,
-    end: Arc<End>,
+    end: Arc<CloseSignal>,
 }
 
 impl Links {
-    fn known(&self) -> MutexGuard<'_, Known> {
-        // What it holds is valid between any two statements.
-        self.0.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn registry(&self) -> MutexGuard<'_, Registry> {
+        self.0.registry.lock()
     }
 
-    /// Who is served.
+    /// The current policy.
     #[must_use]
     pub fn policy(&self) -> Policy {
         self.0.policy.borrow().clone()
     }
 
-    /// Hears of changes.
+    /// Subscribes to policy changes.
     #[must_use]
     pub fn policy_changes(&self) -> watch::Receiver<Policy> {
         self.0.policy.subscribe()
     }
 
-    /// Sets who is served, and ends the connections of all others.
+    /// Sets the policy and closes the connections that violate it.
     pub fn set_policy(&self, policy: Policy) {
         let changed = self.0.policy.send_if_modified(|held| {
             let changed = *held != policy;
@@ -146,7 +146,7 @@ impl Links {
         }
     }
 
-    /// Ends connections whose certificate has expired meanwhile. The other side has a newer one, and comes back.
+    /// Closes connections whose certificate has expired. The peer reconnects with its renewed one.
     pub fn end_expired(&self) {
         let now = now().as_secs();
         self.end_where(|open| match &open.link.peer.identity {
@@ -155,12 +155,12 @@ impl Links {
         });
     }
 
-    fn end_where(&self, is_over: impl Fn(&Open) -> bool) {
-        for open in self.known().open.values().filter(|open| is_over(open)) {
+    fn end_where(&self, is_over: impl Fn(&LinkEntry) -> bool) {
+        for open in self.registry().open.values().filter(|open| is_over(open)) {
             tracing::info!(
                 peer = %open.link.peer.address,
                 identity = %open.link.peer.identity,
-                "a connection is ended: it is not allowed any more"
+                "closing a connection that is no longer authorised"
             );
             open.end.ended.store(true, Ordering::Release);
             open.end.waker.wake();
@@ -170,14 +170,15 @@ impl Links {
     /// The open connections.
     #[must_use]
     pub fn open_links(&self) -> Vec<Link> {
-        self.known().open.values().map(|open| open.link.clone()).collect()
+        self.registry().open.values().map(|open| open.link.clone()).collect()
     }
 
-    /// Who has called without TLS in the last minutes.
+    /// The clients that called without TLS in the last five minutes.
     #[must_use]
     pub fn plain_callers(&self) -> Vec<PlainCaller> {
-        let known = self.known();
-        let recent = known.plain.iter().filter(|(_, seen)| seen.last.elapsed() < PLAIN_CALLER_TIME);
+        let registry = self.registry();
+        let recent =
+            registry.plain.iter().filter(|(_, seen)| seen.last.elapsed() < PLAIN_CALLER_TIME);
         recent
             .map(|(address, seen)| PlainCaller {
                 address: *address,
@@ -188,16 +189,16 @@ impl Links {
     }
 
     pub(crate) fn note_plain_call(&self, address: IpAddr, service: &str) {
-        let mut known = self.known();
-        if !known.plain.contains_key(&address) && known.plain.len() >= PLAIN_CALLERS_MAX {
-            known.plain.retain(|_, seen| seen.last.elapsed() < PLAIN_CALLER_TIME);
-            if known.plain.len() >= PLAIN_CALLERS_MAX {
-                // So many are enough to refuse closing the cluster.
+        let mut registry = self.registry();
+        if !registry.plain.contains_key(&address) && registry.plain.len() >= PLAIN_CALLERS_MAX {
+            registry.plain.retain(|_, seen| seen.last.elapsed() < PLAIN_CALLER_TIME);
+            if registry.plain.len() >= PLAIN_CALLERS_MAX {
+                // The recorded callers already block `require-tls`.
                 return;
             }
         }
-        let new = || Seen { services: BTreeSet::new(), last: Instant::now() };
-        let seen = known.plain.entry(address).or_insert_with(new);
+        let new = || PlainActivity { services: BTreeSet::new(), last: Instant::now() };
+        let seen = registry.plain.entry(address).or_insert_with(new);
         if seen.last.elapsed() >= PLAIN_CALLER_TIME {
             seen.services.clear();
         }
@@ -207,34 +208,35 @@ impl Links {
         }
     }
 
-    pub(crate) fn note_speaks_tls(&self, address: &str) {
-        let mut known = self.known();
-        if known.speaks_tls.len() < SPEAKERS_MAX && !known.speaks_tls.contains(address) {
-            known.speaks_tls.insert(address.to_owned());
+    pub(crate) fn record_tls_use(&self, address: &str) {
+        let mut registry = self.registry();
+        if registry.uses_tls.len() < TLS_ADDRESSES_MAX && !registry.uses_tls.contains(address) {
+            registry.uses_tls.insert(address.to_owned());
         }
     }
 
-    pub(crate) fn speaks_tls(&self, address: &str) -> bool {
-        self.known().speaks_tls.contains(address)
+    pub(crate) fn uses_tls(&self, address: &str) -> bool {
+        self.registry().uses_tls.contains(address)
     }
 
     pub(crate) fn open(
         &self,
         address: SocketAddr,
         identity: &PeerIdentity,
-        meant: Option<&Expect>,
+        expected: Option<&ExpectedPeer>,
     ) -> OpenLink {
-        let end = Arc::new(End::default());
+        let end = Arc::new(CloseSignal::default());
         let peer = Peer { address, identity: identity.clone() };
-        let is_outgoing = meant.is_some();
-        let mut known = self.known();
-        known.last += 1;
-        let id = known.last;
-        let meant = meant.map(ToString::to_string);
-        let link = Link { peer, incoming: meant.is_none(), meant: meant.unwrap_or_default() };
-        known.open.insert(id, Open { link, end: end.clone() });
-        drop(known);
-        // The policy may have changed since the other side was looked at. (Whoever has called is told by the gate.)
+        let is_outgoing = expected.is_some();
+        let mut registry = self.registry();
+        registry.last += 1;
+        let id = registry.last;
+        let expected = expected.map(ToString::to_string);
+        let link =
+            Link { peer, incoming: expected.is_none(), expected: expected.unwrap_or_default() };
+        registry.open.insert(id, LinkEntry { link, end: end.clone() });
+        drop(registry);
+        // The policy may have changed since the handshake. Incoming calls are rejected by the gate.
         if is_outgoing && !self.0.policy.borrow().allows(identity) {
             end.ended.store(true, Ordering::Release);
         }
@@ -252,7 +254,7 @@ impl OpenLink {
         match self.end.ended.load(Ordering::Acquire) {
             true => Err(io::Error::new(
                 io::ErrorKind::ConnectionAborted,
-                "the cluster does not allow this connection any more",
+                "the connection is no longer authorised",
             )),
             false => Ok(()),
         }
@@ -261,6 +263,6 @@ impl OpenLink {
 
 impl Drop for OpenLink {
     fn drop(&mut self) {
-        self.links.known().open.remove(&self.id);
+        self.links.registry().open.remove(&self.id);
     }
 }

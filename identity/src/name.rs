@@ -1,9 +1,10 @@
-//! The name in a certificate: one SPIFFE id.
+//! The SPIFFE ID that identifies a machine in its certificate.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// A machine of a cluster. Written as `spiffe://CLUSTER/controller/2` or `spiffe://CLUSTER/node/host1/UID`.
+/// A machine of a cluster. Written as `spiffe://CLUSTER/controller/2` or
+/// `spiffe://CLUSTER/node/host1/UID`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Identity {
     /// The cluster's id.
@@ -24,19 +25,19 @@ pub enum Machine {
     Node {
         /// Its id, without `nodes/`.
         node: String,
-        /// The UUID that it made with its state directory.
+        /// The UUID stored in the node's state directory.
         uid: String,
     },
 }
 
 impl Identity {
-    /// A controller's.
+    /// The identity of a controller.
     #[must_use]
     pub fn controller(cluster: &str, member: u64) -> Self {
         Self { cluster: cluster.to_owned(), machine: Machine::Controller { member } }
     }
 
-    /// A node's.
+    /// The identity of a node.
     #[must_use]
     pub fn node(cluster: &str, node: &str, uid: &str) -> Self {
         let machine = Machine::Node { node: node.to_owned(), uid: uid.to_owned() };
@@ -66,7 +67,7 @@ impl fmt::Display for Machine {
 
 /// A URI that names no machine.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("\"{0}\" names no machine of a cluster")]
+#[error("\"{0}\" is not the SPIFFE ID of a node or controller")]
 pub struct NotAnIdentity(String);
 
 impl FromStr for Identity {

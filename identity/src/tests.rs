@@ -24,7 +24,7 @@ use crate::*;
 const LONG: Duration = Duration::from_secs(30);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// A cluster's authority, in files.
+/// A cluster's CA files.
 struct Site {
     dir: tempfile::TempDir,
     root: (String, String),
@@ -50,7 +50,7 @@ impl Site {
         self.authority.own_credentials(identity).unwrap()
     }
 
-    /// Made when the clock said something else.
+    /// Issued at a different time.
     fn made_at(&self, identity: &Identity, now: Duration) -> Credentials {
         let key = rcgen::KeyPair::generate().unwrap();
         let leaf = self.authority.sign(identity, &key, now).unwrap();
@@ -95,8 +95,8 @@ async fn ask_links(channel: Channel) -> Status {
     asked.unwrap_err()
 }
 
-/// The table is complete, and says who may call what. The nodes' list is written out: what is added to it by mistake
-/// is found here.
+/// The access table covers every method. The methods allowed to nodes are listed explicitly, so
+/// that an accidental addition fails this test.
 #[test]
 fn every_machine_makes_its_own_calls_alone() {
     let site = Site::new("lab");
@@ -141,6 +141,8 @@ fn every_machine_makes_its_own_calls_alone() {
             "agent.v1.AgentService/ReadVolume",
             "agent.v1.EnrolmentService/Enrol",
             "agent.v1.EnrolmentService/Renew",
+            "agent.v1.JoinService/GetJoinProgress",
+            "agent.v1.JoinService/Join",
             "agent.v1.MeterService/BookUsage",
             "agent.v1.SessionService/OpenSession",
             "agent.v1.ShutdownService/SetShutdown",
@@ -157,46 +159,54 @@ fn every_machine_makes_its_own_calls_alone() {
             "agent.v1.ShutdownService/SetShutdown"
         ]
     );
-    // Whoever has no accepted certificate may do what people may, who have tokens, and join.
+    // Without a valid certificate, only the public API and joining are allowed.
     for peer in [&PeerIdentity::Anonymous, &refused] {
         let may = may(peer, &policy);
-        let joins = |call: &&&str| call.starts_with("agent.v1.EnrolmentService/");
-        assert_eq!(may.iter().filter(joins).count(), 2);
+        let joins = |call: &&&str| {
+            call.starts_with("agent.v1.EnrolmentService/")
+                || call.starts_with("agent.v1.JoinService/")
+        };
+        assert_eq!(may.iter().filter(joins).count(), 4);
         assert!(may.iter().all(|call| call.starts_with("v1.") || joins(&call)), "{may:?}");
     }
-    // Without TLS all is as it was, until the cluster is closed: then nothing is left.
+    // Plaintext peers may call everything until TLS is required, and nothing afterwards.
     assert_eq!(may(&PeerIdentity::Plain, &policy).len(), calls.len() - 2);
     let closed = Policy { closed: true, ..Policy::default() };
     assert_eq!(may(&PeerIdentity::Plain, &closed), BTreeSet::new());
     let revoked = Policy { revoked_keys: BTreeSet::from(["k".into()]), ..Policy::default() };
-    let joins =
-        BTreeSet::from(["agent.v1.EnrolmentService/Enrol", "agent.v1.EnrolmentService/Renew"]);
+    let joins = BTreeSet::from([
+        "agent.v1.EnrolmentService/Enrol",
+        "agent.v1.EnrolmentService/Renew",
+        "agent.v1.JoinService/GetJoinProgress",
+        "agent.v1.JoinService/Join",
+    ]);
     assert_eq!(may(&node, &revoked), joins);
     assert!(check("/drover.new.v1.Service/Call", &controller, &policy).is_err());
 }
 
-/// Each certificate that is not accepted is told why, in the answer to its call.
+/// The reason for rejecting a certificate is returned in the response to the call.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_refused_certificate_is_told_why() {
+async fn a_rejected_certificate_gets_a_reason() {
     let site = Site::new("lab");
     let links = Links::default();
     let server = serve(fixed(site.credentials(&Identity::controller("lab", 1))), &links).await;
     let two = Identity::controller("lab", 2);
     let now = credentials::now();
     let foreign = Site::new("lab");
-    // It trusts the server, as it would not speak to it otherwise.
+    // The client must trust the server, or it would abort the handshake.
     let mut stranger = foreign.credentials(&two);
     stranger.trust = Trust::new(&site.root.0, Some("lab")).unwrap();
     let mut other_cluster = site.credentials(&Identity::controller("other", 2));
     other_cluster.trust = Trust::new(&site.root.0, Some("lab")).unwrap();
     for (credentials, expected) in [
         (site.made_at(&two, now - 30 * DAY), "the certificate of controller 2 expired on"),
-        (site.made_at(&two, now + 365 * DAY), "set the clocks"),
-        (stranger, "is not from this cluster's authority"),
-        (other_cluster, "is of cluster \"other\", and this is cluster \"lab\""),
+        (site.made_at(&two, now + 365 * DAY), "synchronise the clocks"),
+        (stranger, "was not issued by this cluster's CA"),
+        (other_cluster, "belongs to cluster \"other\", but this is cluster \"lab\""),
     ] {
         let dialer = dialer(credentials);
-        let connected = dialer.connect(&endpoint(server), Expect::AnyController, Speech::Tls).await;
+        let connected =
+            dialer.connect(&endpoint(server), ExpectedPeer::AnyController, TlsMode::Tls).await;
         let channel = connected.unwrap();
         is_healthy(channel.clone()).await.unwrap();
         let status = ask_links(channel).await;
@@ -205,36 +215,37 @@ async fn a_refused_certificate_is_told_why() {
     }
     let roots = Trust::new(&site.root.0, None).unwrap();
     let status = ask_links(client_channel(&endpoint(server), &roots)).await;
-    assert!(status.message().contains("needs the certificate of a machine"), "{status}");
+    assert!(status.message().contains("certificate of this cluster is required"), "{status}");
     // The right one gets through.
     let dialer = dialer(site.credentials(&two));
-    let channel = dialer.connect(&endpoint(server), Expect::AnyController, Speech::Tls).await;
+    let channel =
+        dialer.connect(&endpoint(server), ExpectedPeer::AnyController, TlsMode::Tls).await;
     assert_eq!(ask_links(channel.unwrap()).await.code(), Code::Unimplemented);
 }
 
-/// A client says nothing to a server that is not the one that is meant, and says who answers.
+/// A client sends nothing to an unexpected server, and its error names that server.
 #[tokio::test(flavor = "multi_thread")]
-async fn only_the_machine_that_is_meant_is_spoken_to() {
+async fn a_client_connects_only_to_the_expected_peer() {
     let (site, foreign) = (Site::new("lab"), Site::new("lab"));
     let links = Links::default();
     let one = Identity::controller("lab", 1);
     let server = serve(fixed(site.credentials(&one)), &links).await;
     let node = dialer(site.credentials(&Identity::node("lab", "host1", "u")));
     let stranger = dialer(foreign.credentials(&Identity::node("lab", "host1", "u")));
-    let two = Expect::Machine(Machine::Controller { member: 2 });
+    let two = ExpectedPeer::Machine(Machine::Controller { member: 2 });
     for (dialer, expect, expected) in [
-        (&node, two, "is not controller 2: controller 1 answers there"),
-        (&node, Expect::AnyNode, "is not a node: controller 1 answers there"),
-        (&stranger, Expect::AnyController, "is not from this cluster's authority"),
+        (&node, two, "is not controller 2: the peer is controller 1"),
+        (&node, ExpectedPeer::AnyNode, "is not a node: the peer is controller 1"),
+        (&stranger, ExpectedPeer::AnyController, "was not issued by this cluster's CA"),
     ] {
-        let error = dialer.connect(&endpoint(server), expect, Speech::TlsFirst).await.unwrap_err();
+        let error = dialer.connect(&endpoint(server), expect, TlsMode::TlsFirst).await.unwrap_err();
         let error = with_causes(&error);
         assert!(error.contains(expected), "{expected}: {error}");
     }
     let roots = Trust::new(&foreign.root.0, None).unwrap();
     let status = is_healthy(client_channel(&endpoint(server), &roots)).await.unwrap_err();
     let error = with_causes(&status);
-    assert!(error.contains("is not a controller of the cluster that is meant"), "{error}");
+    assert!(error.contains("is not a controller of the expected cluster"), "{error}");
 
     // A node that joins knows the root's fingerprint alone.
     let token = |site: &Site| JoinToken {
@@ -248,9 +259,9 @@ async fn only_the_machine_that_is_meant_is_spoken_to() {
     is_healthy(token(&foreign).channel(&endpoint(server))).await.unwrap_err();
 }
 
-/// More connections than there is room for say nothing, and nobody waits for them.
+/// Idle connections beyond the limit do not delay other clients.
 #[tokio::test(flavor = "multi_thread")]
-async fn connections_that_say_nothing_delay_nobody() {
+async fn idle_connections_do_not_delay_others() {
     let site = Site::new("lab");
     let links = Links::default();
     let server = serve(fixed(site.credentials(&Identity::controller("lab", 1))), &links).await;
@@ -260,8 +271,9 @@ async fn connections_that_say_nothing_delay_nobody() {
     }
     let dialer = dialer(site.credentials(&Identity::controller("lab", 2)));
     let begun = Instant::now();
-    for speech in [Speech::Tls, Speech::Plain] {
-        let channel = dialer.connect(&endpoint(server), Expect::AnyController, speech).await;
+    for tls_mode in [TlsMode::Tls, TlsMode::Plain] {
+        let channel =
+            dialer.connect(&endpoint(server), ExpectedPeer::AnyController, tls_mode).await;
         is_healthy(channel.unwrap()).await.unwrap();
     }
     // Their own deadline is 5 s.
@@ -269,8 +281,8 @@ async fn connections_that_say_nothing_delay_nobody() {
     drop(silent);
 }
 
-/// A stream that was opened with a certificate ends when that is revoked, and so does a plain one when the cluster is
-/// closed: both within a second.
+/// Revocation closes a certificate's streams, and requiring TLS closes plaintext streams, each
+/// within a second.
 #[tokio::test(flavor = "multi_thread")]
 async fn open_streams_end_when_they_are_not_allowed_any_more() {
     let site = Site::new("lab");
@@ -284,28 +296,29 @@ async fn open_streams_end_when_they_are_not_allowed_any_more() {
         });
         BTreeSet::from([open.unwrap()])
     };
-    for speech in [Speech::Tls, Speech::Plain] {
+    for tls_mode in [TlsMode::Tls, TlsMode::Plain] {
         let channel =
-            dialer.connect(&endpoint(server), Expect::AnyController, speech).await.unwrap();
+            dialer.connect(&endpoint(server), ExpectedPeer::AnyController, tls_mode).await.unwrap();
         let request = HealthCheckRequest::default();
         let mut stream = HealthClient::new(channel).watch(request).await.unwrap().into_inner();
         assert!(stream.message().await.unwrap().is_some());
         let begun = Instant::now();
-        links.set_policy(match speech {
-            Speech::Plain => Policy { closed: true, ..Policy::default() },
+        links.set_policy(match tls_mode {
+            TlsMode::Plain => Policy { closed: true, ..Policy::default() },
             _ => Policy { revoked_keys: key(), ..Policy::default() },
         });
         timeout(LONG, stream.message()).await.unwrap().unwrap_err();
         assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
     }
-    // A new connection is told why its calls are refused.
-    let channel = dialer.connect(&endpoint(server), Expect::AnyController, Speech::Plain).await;
+    // Calls on a new connection fail with the reason.
+    let channel =
+        dialer.connect(&endpoint(server), ExpectedPeer::AnyController, TlsMode::Plain).await;
     let status = ask_links(channel.unwrap()).await;
-    assert!(status.message().contains("takes no calls without TLS"), "{status}");
+    assert!(status.message().contains("cluster requires TLS"), "{status}");
     assert_eq!(links.plain_callers()[0].services.len(), 2);
 }
 
-/// An older release speaks plain. That is taken as long as it was never seen with TLS, and the cluster is open.
+/// A plaintext peer is accepted only if it has never used TLS and the cluster does not require it.
 #[tokio::test(flavor = "multi_thread")]
 async fn plain_is_spoken_where_nothing_else_is_understood() {
     let site = Site::new("lab");
@@ -322,14 +335,16 @@ async fn plain_is_spoken_where_nothing_else_is_understood() {
         let links = Links::default();
         let dialer = Dialer::new(dialer_credentials(&dialer), links.clone());
         let there = endpoint(server);
-        let connect = |speech| dialer.connect(&there, Expect::AnyController, speech);
-        is_healthy(timeout(LONG, connect(Speech::TlsFirst)).await.unwrap().unwrap()).await.unwrap();
-        let error = with_causes(&connect(Speech::Tls).await.unwrap_err());
-        assert!(error.contains("does not speak TLS"), "{error}");
-        links.note_speaks_tls(&server.to_string());
-        connect(Speech::TlsFirst).await.unwrap_err();
+        let connect = |tls_mode| dialer.connect(&there, ExpectedPeer::AnyController, tls_mode);
+        is_healthy(timeout(LONG, connect(TlsMode::TlsFirst)).await.unwrap().unwrap())
+            .await
+            .unwrap();
+        let error = with_causes(&connect(TlsMode::Tls).await.unwrap_err());
+        assert!(error.contains("does not use TLS"), "{error}");
+        links.record_tls_use(&server.to_string());
+        connect(TlsMode::TlsFirst).await.unwrap_err();
         links.set_policy(Policy { closed: true, ..Policy::default() });
-        connect(Speech::Plain).await.unwrap_err();
+        connect(TlsMode::Plain).await.unwrap_err();
     }
 }
 
@@ -337,10 +352,10 @@ fn dialer_credentials(dialer: &Dialer) -> CredentialsWatch {
     dialer.credentials()
 }
 
-/// The controllers' authority gets a new key, then a new root, while connections are made: none fails. Files that do
-/// not fit together change nothing.
+/// No connection fails while the intermediate CA and then the root are rotated. Mismatched files
+/// are ignored.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_authority_is_replaced_under_load() {
+async fn the_ca_is_rotated_under_load() {
     let site = Site::new("lab");
     let one = Identity::controller("lab", 1);
     let two = Identity::controller("lab", 2);
@@ -355,7 +370,7 @@ async fn the_authority_is_replaced_under_load() {
         async move {
             let (there, mut calls) = (endpoint(server), 0);
             while !stop.load(Ordering::Relaxed) {
-                let connect = dialer.connect(&there, Expect::AnyController, Speech::Tls);
+                let connect = dialer.connect(&there, ExpectedPeer::AnyController, TlsMode::Tls);
                 let status = ask_links(connect.await.unwrap()).await;
                 assert_eq!(status.code(), Code::Unimplemented, "{status}");
                 calls += 1;
@@ -394,7 +409,7 @@ async fn the_authority_is_replaced_under_load() {
 
 /// Each file that cannot be used is named, with what is accepted.
 #[test]
-fn files_that_make_no_authority_are_refused() {
+fn invalid_ca_files_are_rejected() {
     let site = Site::new("lab");
     let dir = site.dir.path();
     let good = create_intermediate("lab", &site.root.0, &site.root.1).unwrap();
@@ -414,10 +429,10 @@ fn files_that_make_no_authority_are_refused() {
     for (roots, chain, key, expected) in [
         ("", good.0.as_str(), good.1.as_str(), "ca.crt: no certificate"),
         (&site.root.0, "x", &good.1, "tls.crt: no certificate"),
-        (&site.root.0, &good.0, rsa, "RSA key in PKCS#1"),
-        (&site.root.0, &good.0, &site.root.1, "is not that of the certificate"),
+        (&site.root.0, &good.0, rsa, "RSA keys in PKCS#1"),
+        (&site.root.0, &good.0, &site.root.1, "does not match the certificate"),
         (&site.root.0, leaf.as_ref().unwrap(), &good.1, "isCA: true"),
-        (&foreign.0, &good.0, &good.1, "does not lead to a root in ca.crt"),
+        (&foreign.0, &good.0, &good.1, "does not chain to a root in ca.crt"),
     ] {
         let error = error(roots, chain, key);
         assert!(error.contains(expected), "{expected}: {error}");
