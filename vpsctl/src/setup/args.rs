@@ -1,0 +1,169 @@
+//! The flags of `vpsctl setup`, `vpsctl join` and `vpsctl join-command`.
+
+use std::{
+    fs::File,
+    io::Read,
+    net::IpAddr,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use clap::{Args, ValueEnum};
+use drover_types::{ClusterId, NodeId};
+
+use crate::{error::Error, parse};
+
+/// Larger than any token, also in UTF-16.
+const TOKEN_FILE_BYTES_MAX: u64 = 64 << 10;
+
+/// Create a cluster on this machine
+///
+/// Creates the certificate authority (CA), the admin token and a storage pool, starts the
+/// controller and the agent, logs you in, and prints the commands that add more machines. Run it as
+/// root after installing the packages. On a terminal it asks for settings that no flag gives.
+///
+/// It is safe to run again, also after an interruption. It never overwrites an existing
+/// configuration, and does not change the host's network configuration.
+#[derive(Args, Debug)]
+#[command(
+    after_help = "Examples:\n  vpsctl setup\n  vpsctl setup --disk /dev/sdb --address 10.0.0.1 --yes"
+)]
+pub(crate) struct SetupArgs {
+    /// Name of the new cluster [default: main]
+    #[arg(long, value_name = "NAME")]
+    pub(super) cluster_id: Option<ClusterId>,
+    /// Run only a controller on this machine, and no guests
+    #[arg(long)]
+    pub(super) controller_only: bool,
+    #[command(flatten)]
+    pub(super) machine: MachineArgs,
+}
+
+/// Add this machine to a cluster as a node, a controller or both
+///
+/// `vpsctl setup` and `vpsctl join-command` print this command with a token. Run it as root after
+/// installing the packages. On a terminal it asks for settings that no flag gives.
+///
+/// It is safe to run again, also after an interruption or to add the other role.
+#[derive(Args, Debug)]
+#[command(after_help = "Example:\n  vpsctl join --role both --token-file token --disk /dev/sdb")]
+pub(crate) struct JoinArgs {
+    /// The join token. Other users of this machine can see it in the process list
+    #[arg(required_unless_present = "token_file", conflicts_with = "token_file")]
+    token: Option<String>,
+    /// Read the token, or a printed join command, from this file; - is standard input
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+    /// Role of this machine
+    #[arg(long, default_value = "node")]
+    pub(super) role: Role,
+    #[command(flatten)]
+    pub(super) machine: MachineArgs,
+}
+
+/// Print a command that adds machines to this cluster
+///
+/// Any number of machines can use the command until its token expires. A token for nodes can only
+/// add nodes with new names. A token for controllers gives full control of the cluster, and creating
+/// one requires the admin token in /etc/drover/controller.
+#[derive(Args, Debug)]
+#[command(after_help = "Example:\n  vpsctl join-command --role both --expires 10m")]
+pub(crate) struct JoinCommandArgs {
+    /// Role of the new machines
+    #[arg(long, default_value = "node")]
+    pub(super) role: Role,
+    /// Lifetime of the token, at most 24h [default: 1h]
+    #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
+    pub(super) expires: Option<Duration>,
+    /// Revoke the tokens of all earlier join commands
+    #[arg(long)]
+    pub(super) revoke_others: bool,
+}
+
+#[derive(Args, Clone, Debug, Default)]
+pub(super) struct MachineArgs {
+    /// IP address at which other machines reach this one [default: detected]
+    #[arg(long, value_name = "IP")]
+    pub(super) address: Option<IpAddr>,
+    /// Name of this node [default: the short host name]
+    #[arg(long, value_parser = node_name)]
+    pub(super) name: Option<String>,
+    /// Empty disk or partition for an LVM thin pool. Without it, a directory pool is used
+    #[arg(long, value_name = "DEVICE", conflicts_with = "pool_dir")]
+    pub(super) disk: Option<PathBuf>,
+    /// Confirm that all data on --disk may be destroyed, by naming the device again
+    #[arg(long, value_name = "DEVICE", requires = "disk")]
+    pub(super) wipe_disk: Option<PathBuf>,
+    /// New or empty directory for a directory pool [default: /var/lib/drover/pool]
+    #[arg(long, value_name = "DIRECTORY", value_parser = pool_dir)]
+    pub(super) pool_dir: Option<PathBuf>,
+    /// Name of the pool. Domains migrate between pools of the same name [default: local]
+    #[arg(long, value_name = "NAME", value_parser = parse::pool)]
+    pub(super) pool_name: Option<String>,
+    /// Bridge that connects guests to the network [default: br0]
+    #[arg(long, value_name = "NAME", value_parser = bridge_name)]
+    pub(super) bridge: Option<String>,
+    /// Accept the defaults without asking. This does not confirm wiping a disk
+    #[arg(long)]
+    pub(super) yes: bool,
+    /// Prefix of the system's files, so that tests can set up several machines on one host
+    #[arg(long, hide = true, default_value = "/")]
+    pub(super) root: PathBuf,
+}
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
+pub(super) enum Role {
+    /// Runs guests
+    Node,
+    /// Stores the cluster's state and serves the API
+    Controller,
+    /// Node and controller
+    Both,
+}
+
+impl Role {
+    pub(super) fn has_node(self) -> bool {
+        self != Self::Controller
+    }
+
+    pub(super) fn has_controller(self) -> bool {
+        self != Self::Node
+    }
+}
+
+impl JoinArgs {
+    pub(super) fn read_token(&self) -> Result<String, Error> {
+        let Some(path) = &self.token_file else {
+            return Ok(self.token.clone().unwrap_or_default());
+        };
+        let mut bytes = Vec::new();
+        let read = if path == Path::new("-") {
+            std::io::stdin().take(TOKEN_FILE_BYTES_MAX).read_to_end(&mut bytes)
+        } else {
+            File::open(path)
+                .and_then(|file| file.take(TOKEN_FILE_BYTES_MAX).read_to_end(&mut bytes))
+        };
+        // The path is not printed: it may be the token itself, given by mistake.
+        read.map_err(|error| Error::Usage(format!("cannot read --token-file: {error}")))?;
+        let text = drover_types::decode_lines(&bytes);
+        Ok(text.split_whitespace().last().unwrap_or_default().to_owned())
+    }
+}
+
+pub(super) fn node_name(text: &str) -> Result<String, String> {
+    NodeId::parse(text).map(|id| id.as_str().to_owned()).map_err(|error| error.to_string())
+}
+
+pub(super) fn bridge_name(text: &str) -> Result<String, String> {
+    drover_types::BridgeName::parse(text)
+        .map(|_| text.to_owned())
+        .map_err(|error| error.to_string())
+}
+
+/// Accepts only characters that have no special meaning to systemd or in `DROVER_POOLS`.
+pub(super) fn pool_dir(text: &str) -> Result<PathBuf, String> {
+    if text.starts_with('/') && text.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c)) {
+        return Ok(text.into());
+    }
+    Err("expected an absolute path of letters, digits, '.', '_' and '-'".into())
+}

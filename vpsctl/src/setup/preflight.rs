@@ -1,0 +1,119 @@
+//! Builds the plan and checks that this machine can carry it out. Changes nothing.
+
+use std::{fs::File, io::ErrorKind, path::Path};
+
+use drover_identity::JoinToken;
+use drover_types::CONTROLLER_PORT;
+use uuid::Uuid;
+
+use super::{
+    args::{MachineArgs, Role},
+    disk::{Disk, DiskAction},
+    host::{Host, at, controller_user},
+    network,
+    plan::{AGENT_PORT, Defaults, Plan, Storage, Target, WEB_PORT, check_flags, check_ownership},
+    prompt,
+};
+use crate::{error::Error, login::Login};
+
+/// Returns a plan that has passed all local checks except those of [`storage`].
+pub(super) async fn plan(
+    host: &Host,
+    target: Target<'_>,
+    role: Role,
+    args: &MachineArgs,
+    login: &str,
+) -> Result<Plan, Error> {
+    let (saved, installed) = (host.saved_plan()?, host.installed());
+    check_flags(role, args)?;
+    check_ownership(saved.as_ref(), &installed, target, role)?;
+    if role.has_node() {
+        check_kvm(host)?;
+    }
+    let defaults = Defaults {
+        address: match args.address {
+            None => network::detect_address(target).await,
+            given => given,
+        },
+        name: host.short_name(),
+        // 244 random bits.
+        secret: format!("{}{}", Uuid::new_v4().simple(), Uuid::new_v4().simple()),
+    };
+    let args = prompt::complete(args.clone(), role, saved.as_ref(), &defaults).await?;
+    let plan = Plan::new(target, role, &args, saved.as_ref(), &installed, &defaults)?;
+
+    network::check_address(plan.address, target)?;
+    if plan.controller {
+        controller_user().await?;
+        check_login(&plan, login)?;
+        if !installed.controller_env {
+            network::check_port(plan.address, CONTROLLER_PORT)?;
+            network::check_port(plan.address, WEB_PORT)?;
+        }
+    }
+    if let Some(node) = plan.node.as_ref().filter(|_| !installed.agent_env) {
+        network::check_port(plan.address, AGENT_PORT)?;
+        network::check_bridge(host, &node.bridge)?;
+    }
+    Ok(plan)
+}
+
+/// Checks the disk or directory of a new pool. It is the last check, so that the operator confirms
+/// a wipe only when everything else has passed.
+pub(super) async fn storage(
+    host: &Host,
+    plan: &Plan,
+    args: &MachineArgs,
+) -> Result<Option<(Disk, DiskAction)>, Error> {
+    let Some(node) = plan.node.as_ref().filter(|_| !host.installed().agent_env) else {
+        return Ok(None);
+    };
+    let path = match &node.storage {
+        Storage::Directory(path) => return check_directory(host, path).map(|()| None),
+        Storage::Disk(path) => path,
+    };
+    let saved = host.saved_plan()?.and_then(|plan| plan.node);
+    let disk = Disk::inspect(path).await?;
+    let action = disk.decide(saved.is_some_and(|saved| saved.storage == node.storage))?;
+    if action == DiskAction::WipeAndCreate {
+        prompt::confirm_wipe(args, path, &disk.contents)?;
+    }
+    Ok(Some((disk, action)))
+}
+
+fn check_directory(host: &Host, path: &Path) -> Result<(), Error> {
+    let entries = match host.path(path).read_dir() {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        entries => entries.map_err(at(path))?,
+    };
+    if entries.flatten().any(|entry| entry.file_name() != "lost+found") {
+        return Err(Error::Conflict(format!(
+            "the pool directory {} is not empty: move its contents away, or set --pool-dir or --disk",
+            path.display()
+        )));
+    }
+    Ok(())
+}
+
+fn check_kvm(host: &Host) -> Result<(), Error> {
+    File::options().read(true).write(true).open(host.path("/dev/kvm")).map(drop).map_err(|error| {
+        Error::Local(format!(
+            "cannot open /dev/kvm: {error}. A node needs KVM: enable VT-x or AMD-V in the firmware, or \
+             nested virtualization if this is a virtual machine"
+        ))
+    })
+}
+
+/// A saved login may hold the only copy of another cluster's token.
+fn check_login(plan: &Plan, context: &str) -> Result<(), Error> {
+    let Some(login) = Login::all().remove(context) else { return Ok(()) };
+    let roots = JoinToken::fingerprints(&login.ca).unwrap_or_default();
+    if roots.iter().any(|root| plan.roots.contains(root)) {
+        return Ok(());
+    }
+    Err(Error::Conflict(format!(
+        "the context {context} is logged in to another cluster ({}): run vpsctl logout, or add \
+         --context NAME to save the new login under another name",
+        login.servers.join(", ")
+    )))
+}
