@@ -1,86 +1,87 @@
 # The control plane of Drover: a group of controllers that replicate the cluster's state.
-# values.schema.json refuses what is not here.
+# values.schema.json rejects unknown values.
 
-# Replaces the chart's name, or the whole name, in the objects' names.
+# Override the chart name, or the whole prefix, in object names.
 nameOverride: ""
 fullnameOverride: ""
 
 image:
   repository: drover-controller
-  # The chart's appVersion when empty.
+  # Defaults to the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# How many controllers: 3 survive the loss of one, 5 of two. Fixed at the first start.
+# Number of controllers: 3 tolerate one failure, 5 tolerate two. Cannot be changed after installation.
 members: 3
 
-# The cluster's name, which agents must know. The release's full name when empty. Fixed at the
-# first start: controllers and agents of another cluster are refused.
+# Name of the cluster; defaults to the full name of the release. Cannot be changed after installation,
+# because controllers and agents with a different name are rejected.
 clusterId: ""
 
-# A member with an empty volume waits for `vpsctl cluster member add`, and begins no cluster. Set it for a restore,
-# and keep it.
+# A controller with an empty volume waits for `vpsctl cluster member add` instead of creating a cluster.
+# Enable this for a restore, and leave it enabled.
 join: false
 
-# The one port of everything: API, agents, other controllers.
+# gRPC port for API clients, agents and the other controllers.
 port: 7400
-# The address inside the pod to listen at: 0.0.0.0, or [::] where pods have IPv6.
+# Listen address inside the pod: 0.0.0.0, or [::] for IPv6.
 listenAddress: 0.0.0.0
 
-# Where agents and the other controllers reach each member, HOST:PORT in the order of the
-# members. Empty: the pods' own names, which only the Kubernetes cluster's DNS knows. Hosts
+# HOST:PORT of each controller, in member order, as used by agents and the other controllers.
+# Defaults to the pods' DNS names, which resolve only inside Kubernetes. Nodes
 # outside Kubernetes need addresses that they can reach.
 addresses: []
-# How those addresses lead to the members:
-#   none          you see to it
-#   LoadBalancer  a service for each member; where HOST is an IP address, it asks for that one
-#   NodePort      a service for each member, at its PORT of every Kubernetes node
-#   externalIP    a service for each member, at its HOST: an IP address that is routed to Kubernetes' nodes.
+# How traffic to those addresses reaches the controllers:
+#   none          you configure the routing yourself
+#   LoadBalancer  one Service per controller, which requests HOST if that is an IP address
+#   NodePort      one Service per controller, on PORT of every Kubernetes node
+#   externalIP    one Service per controller, on HOST: an IP address routed to the Kubernetes nodes.
 #                 Kubernetes 1.36 deprecates externalIPs: prefer LoadBalancer or NodePort.
-#   hostNetwork   the pods use their nodes' network. HOST must follow the pod, or a local volume keep the pod
-#                 at HOST. Restricted pod security forbids it.
+#   hostNetwork   the pods use the host network. HOST must move with the pod, or a local volume must pin
+#                 the pod to HOST. The restricted Pod Security Standard forbids this.
 expose: none
-# For each member's service; MEMBER_HOST in a value stands for its HOST.
+# Annotations for each controller's Service. MEMBER_HOST in a value is replaced with its HOST.
 exposeAnnotations: {}
 
 tls:
-  # Make the controllers' authority for certificates, and an administrator's token, when the release is installed, and
-  # keep both in Secrets. Programs that render the chart again and again without asking the cluster (Argo CD, helm
-  # template) would make new ones each time: give them secretName. A release that began without TLS stays so.
+  # Generate a certificate authority (CA) and an admin token at installation, and store both in Secrets.
+  # Tools that render the chart without access to Kubernetes (Argo CD, helm template) would generate new
+  # ones every time: set secretName for them. Upgrading a release that has no TLS does not enable it.
   generate: true
-  # Or a Secret with ca.crt, tls.crt and tls.key: an authority as `vpsctl cluster init` makes it in its folder
-  # `controller`, or a Certificate of cert-manager with isCA and an ECDSA key, whose root never changes.
-  # With neither the parts speak without TLS, and whoever reaches the port may do everything.
+  # Alternatively, a Secret with the CA's ca.crt, tls.crt and tls.key: the `controller` directory from
+  # `vpsctl cluster init`, or a cert-manager Certificate with isCA, an ECDSA key and a root that never changes.
+  # Without a CA there is no TLS, and any client that can reach the port has full access.
   secretName: ""
-  # Or have cert-manager make a root, and below it the authority, which it renews. Fixed at the first start.
+  # Alternatively, let cert-manager create a root CA and renew an intermediate CA.
+  # Cannot be changed after installation.
   certManager: false
-  # Serve nobody without TLS and a token from the start. For new clusters; one that exists is closed by `vpsctl
-  # cluster require-tls`.
+  # Reject plaintext connections and unauthenticated API calls. This is for new clusters;
+  # secure an existing one with `vpsctl cluster require-tls`.
   required: true
 
 adminToken:
-  # A Secret whose entry `token` is an administrator's token, with which the first other ones are made. Empty: the
-  # one that the chart makes with the authority.
+  # A Secret whose `token` key holds the admin token, which you use to create other tokens.
+  # Defaults to the Secret that the chart generates with the CA.
   secretName: ""
 
-# Where health checks alone are answered when TLS is on: Kubernetes' probes speak none.
+# Plaintext port for health checks when TLS is enabled. Kubernetes gRPC probes do not support TLS.
 healthPort: 7480
 
-# REST and the console, behind the service NAME-web.
+# The REST API and the web UI, exposed by the Service NAME-web.
 web:
   enabled: true
   port: 7443
   serviceType: ClusterIP
-  # A Secret with tls.crt and tls.key that browsers trust. Without it the cluster's authority makes a certificate, for
-  # the service's name, localhost, and these names.
+  # A Secret with a tls.crt and tls.key that browsers trust. By default, the cluster's CA issues a
+  # certificate for the Service name, localhost and the entries in `names`.
   secretName: ""
   names: []
 
 metrics:
   enabled: true
   port: 7490
-  # For the Prometheus Operator, with the labels by which it selects them.
+  # Resources for the Prometheus Operator, and the labels that it selects them by.
   serviceMonitor: false
   prometheusRule: false
   labels: {}
@@ -89,47 +90,48 @@ metrics:
 
 # A CronJob that runs `vpsctl cluster backup`.
 backup:
-  # A PersistentVolumeClaim of yours, on other disks than the members'. No backups are made when empty.
+  # An existing PersistentVolumeClaim, on storage separate from the controllers'. Empty disables backups.
   claimName: ""
   schedule: "17 * * * *"
-  # Earlier backups beside the newest, cluster.bak.
+  # Number of older backups to keep in addition to the latest, cluster.bak.
   keep: 48
-  # Only for `helm template`, as docs/chart.md shows: the file that a Job makes the first member's data of.
+  # Backup file that a Job restores into the first controller's volume.
+  # Set it only with `helm template`: see docs/chart.md.
   restore: ""
 
-# A node whose agent is not heard for this long is lost (3s to 10m).
+# A node is marked LOST when its agent is unreachable for this long (3s to 10m).
 nodeLease: 15s
-# How often agents report at least (100ms to a third of nodeLease).
+# Maximum time between an agent's reports (100ms to a third of nodeLease).
 reportInterval: 1s
 
-# Most operations and request ids that are kept. Raise the memory limit with it: docs/capacity.md.
+# Maximum number of retained operations and request ids. More need more memory: see docs/capacity.md.
 historyMax: 2000000
 
-# Collector of traces, http[s]://HOST:PORT; none are sent when empty.
+# OTLP trace collector, http[s]://HOST:PORT. Empty disables tracing.
 otlpEndpoint: ""
 
 log:
-  # As DROVER_LOG: a level, or a list such as "info,drover_controller=debug".
+  # A log level, or a filter such as "info,drover_controller=debug" (DROVER_LOG).
   filter: info
   # json or compact.
   format: json
 
 persistence:
-  # Each controller's volume. What is acknowledged is on it: take a class that honours fsync.
+  # Size of each controller's volume. Use a storage class that honours fsync, or acknowledged writes can be lost.
   size: 4Gi
-  # The cluster's default class when empty.
+  # Empty selects the default storage class.
   storageClassName: ""
 
-# The clients' service: vpsctl, billing systems.
+# The Service for API clients, such as vpsctl and billing systems.
 service:
   type: ClusterIP
   annotations: {}
 
 podDisruptionBudget:
-  # More than one at a time would stop the cluster.
+  # Evict one controller at a time, to preserve the quorum.
   enabled: true
 
-# Keep members apart: soft prefers different machines, hard insists, none does not care.
+# Run the controllers on different Kubernetes nodes: soft (preferred), hard (required) or none.
 antiAffinity: soft
 
 # The limit is enough for 100,000 domains with a full history; docs/capacity.md has the figures.

@@ -199,7 +199,7 @@ class Render(unittest.TestCase):
         service = objects["Service", name]
         self.assertEqual(service["spec"]["type"], "LoadBalancer")
         self.assertEqual(service["metadata"]["annotations"], {"a": "b"})
-        self.assertIn("--join-token-file token", objects["Notes", ""])
+        self.assertIn("vpsctl join-command", objects["Notes", ""])
 
     def test_notes_say_how_to_go_on(self):
         notes = render()["Notes", ""]

@@ -1,4 +1,4 @@
-# Prometheus' rules for a Drover cluster. The package vpsctl has the runbooks in /usr/share/doc/vpsctl.
+# Prometheus alerting rules for Drover. The vpsctl package installs the runbooks in /usr/share/doc/vpsctl.
 groups:
   - name: drover
     rules:
@@ -7,49 +7,49 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "No controller leads. Guests run on, but nothing can be changed."
+          summary: "The cluster has no leader. Guests keep running, but no changes are possible."
           runbook: alerts.md#drovernoleader
       - alert: DroverControllerDown
         expr: max by (job, drover_member_id) (drover_raft_member_reachable) == 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The leader does not reach controller {{ $labels.drover_member_id }}."
+          summary: "Controller {{ $labels.drover_member_id }} is unreachable from the leader."
           runbook: alerts.md#drovercontrollerdown
       - alert: DroverControllerBehind
         expr: drover_raft_ready == 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The controller at {{ $labels.instance }} runs, but has not caught up."
+          summary: "The controller at {{ $labels.instance }} is running but has not caught up with the leader."
           runbook: alerts.md#drovercontrollerbehind
       - alert: DroverControllerDiskLow
         expr: drover_store_disk_free_bytes < 1.5 * 2^30
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The controller at {{ $labels.instance }} has less than 1.5 GiB of disk left."
+          summary: "The controller at {{ $labels.instance }} has less than 1.5 GiB of free disk space."
           runbook: alerts.md#drovercontrollerdisklow
       - alert: DroverCommitsSlow
         expr: histogram_quantile(0.9, sum by (job, le) (rate(drover_raft_commit_duration_seconds_bucket[5m]))) > 0.5
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "One in ten writes of the controllers takes more than half a second."
+          summary: "The 90th percentile of Raft commit latency is above 500 ms."
           runbook: alerts.md#drovercommitsslow
       - alert: DroverApiErrors
         expr: sum by (job) (rate(rpc_server_call_duration_seconds_count{rpc_method=~"drover.*", rpc_response_status_code=~"INTERNAL|UNAVAILABLE|UNKNOWN|DATA_LOSS"}[5m])) / sum by (job) (rate(rpc_server_call_duration_seconds_count{rpc_method=~"drover.*"}[5m])) > 0.05
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "More than 5 % of the calls of the API fail by no fault of their callers."
+          summary: "More than 5 % of API calls are failing with server errors."
           runbook: alerts.md#droverapierrors
       - alert: DroverHistoryFilling
         expr: max by (job) (drover_cluster_history_utilization_ratio) >= 0.8
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The controllers keep 80 % of the operations that they may. At 100 % they refuse billing and tenants."
+          summary: "The operation history is at least 80 % full. At 100 %, changes by billing systems and tenants are rejected."
           runbook: alerts.md#droverhistoryfilling
       - alert: DroverWebhookFailing
         expr: max by (job) (drover_cluster_failing_webhooks) > 0
@@ -63,7 +63,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The controllers' authority expires within 30 days."
+          summary: "The controllers' CA certificate expires within 30 days."
           runbook: alerts.md#droverauthorityexpires
       - alert: DroverNodeCertificateExpires
         expr: drover_node_certificate_validity_seconds < 2 * 86400
@@ -77,7 +77,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.drover_node_name }} has domains, and its agent is not heard."
+          summary: "Node {{ $labels.drover_node_name }} has domains and is unreachable."
           runbook: alerts.md#drovernodelost
       - alert: DroverDomainsFailed
         expr: max by (job) (drover_cluster_domains{drover_domain_state="failed"}) > 0
@@ -98,7 +98,7 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "Without its largest node the cluster has no room for all domains."
+          summary: "The cluster lacks the spare memory to drain its largest node."
           runbook: alerts.md#drovernoroomtodrain
       - alert: DroverPoolFilling
         expr: drover_pool_utilization_ratio > 0.8

@@ -1,4 +1,4 @@
-{{/* The chart's name, at most 63 characters as Kubernetes wants them. */}}
+{{/* The chart name, truncated to the Kubernetes limit of 63 characters. */}}
 {{- define "drover.name" -}}
 {{- default .Chart.Name .Values.nameOverride | trunc 63 | trimSuffix "-" -}}
 {{- end -}}
@@ -28,7 +28,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- default (include "drover.fullname" .) .Values.clusterId -}}
 {{- end -}}
 
-{{/* Where a member is reached, HOST:PORT. Takes a list: the root, the member's number from 1. */}}
+{{/* A member's HOST:PORT. Takes a list: the root context and the member id, starting at 1. */}}
 {{- define "drover.address" -}}
 {{- $root := index . 0 -}}
 {{- $member := index . 1 -}}
@@ -40,8 +40,8 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- end -}}
 {{- end -}}
 
-{{/* Not empty when the chart or cert-manager makes the authority: for a new release, and for one that began so. A release that
-began without TLS stays as it is. */}}
+{{/* Not empty if the chart or cert-manager generates the CA: at installation, and in upgrades of such a release.
+Upgrading a release that has no TLS does not enable it. */}}
 {{- define "drover.generates" -}}
 {{- if .Values.tls.certManager -}}yes
 {{- else if and .Values.tls.generate (not .Values.tls.secretName) -}}
@@ -50,7 +50,7 @@ began without TLS stays as it is. */}}
 {{- end -}}
 {{- end -}}
 
-{{/* The Secret with the authority's files; empty without TLS. */}}
+{{/* The Secret with the CA files; empty without TLS. */}}
 {{- define "drover.authority" -}}
 {{- if include "drover.generates" . -}}{{ include "drover.fullname" . }}-authority
 {{- else -}}{{ .Values.tls.secretName }}{{- end -}}
@@ -62,7 +62,7 @@ began without TLS stays as it is. */}}
 {{- else if include "drover.generates" . -}}{{ include "drover.fullname" . }}-admin{{- end -}}
 {{- end -}}
 
-{{/* An object's name, namespace and labels. Takes a list: the root, what follows the release's name. */}}
+{{/* An object's name, namespace and labels. Takes a list: the root context and the name suffix. */}}
 {{- define "drover.metadata" -}}
 {{- $root := index . 0 -}}
 name: {{ include "drover.fullname" $root }}{{ index . 1 }}
@@ -70,10 +70,10 @@ namespace: {{ $root.Release.Namespace }}
 labels: {{- include "drover.labels" $root | nindent 2 }}
 {{- end -}}
 
-{{/* What all pods have in common. With "drover.container" it meets the restricted Pod Security Standard. */}}
+{{/* Settings shared by all pods. With "drover.container" they meet the restricted Pod Security Standard. */}}
 {{- define "drover.pod" -}}
 automountServiceAccountToken: false
-# Their variables would begin with DROVER_, as the programs' own do.
+# Service link variables would start with DROVER_ and collide with the controller's settings.
 enableServiceLinks: false
 securityContext:
   runAsNonRoot: true
@@ -115,7 +115,7 @@ resources:
     storage: {{ .Values.persistence.size }}
 {{- end -}}
 
-{{/* What the schema cannot say. */}}
+{{/* Validation that the JSON schema cannot express. */}}
 {{- define "drover.check" -}}
 {{- $given := len .Values.addresses -}}
 {{- $expose := .Values.expose | default "none" -}}
@@ -124,11 +124,11 @@ resources:
 {{- end -}}
 {{- range .Values.addresses -}}
 {{- if and (eq $expose "hostNetwork") (not (hasSuffix (printf ":%d" (int $.Values.port)) .)) -}}
-{{- fail (printf "addresses: %s: with expose=hostNetwork its port must be the value port, %d" . (int $.Values.port)) -}}
+{{- fail (printf "addresses: %s: with expose=hostNetwork the port must equal .Values.port (%d)" . (int $.Values.port)) -}}
 {{- end -}}
 {{- end -}}
 {{- if and .Values.tls.certManager .Values.tls.secretName -}}
-{{- fail "tls: give certManager or secretName, not both" -}}
+{{- fail "tls: set certManager or secretName, not both" -}}
 {{- end -}}
 {{- if and (.Values.metrics).serviceMonitor (not .Values.metrics.enabled) -}}
 {{- fail "metrics.serviceMonitor: needs metrics.enabled" -}}
@@ -136,10 +136,10 @@ resources:
 {{- range $name := list "web" "metrics" -}}
 {{- $its := index $.Values $name | default dict -}}
 {{- if and $its.enabled (has (int $its.port) (list (int $.Values.port) (int $.Values.healthPort))) -}}
-{{- fail (printf "%s.port: %d is port or healthPort already; give another" $name (int $its.port)) -}}
+{{- fail (printf "%s.port: %d is already used as port or healthPort; choose another" $name (int $its.port)) -}}
 {{- end -}}
 {{- end -}}
 {{- if and $given (ne $given (int .Values.members)) -}}
-{{- fail (printf "addresses: %d given; none, or one for each of the %d members is accepted" $given (int .Values.members)) -}}
+{{- fail (printf "addresses: %d given; expected none, or one for each of the %d members" $given (int .Values.members)) -}}
 {{- end -}}
 {{- end -}}

@@ -2,7 +2,7 @@
 {{- $full := include "drover.fullname" . }}
 {{- $held := lookup "v1" "Secret" .Release.Namespace (printf "%s-authority" $full) }}
 {{- if and $held (not (dig "metadata" "annotations" "cert-manager.io/certificate-name" "" $held)) }}
-{{- fail "tls.certManager: this release has an authority of the chart's, and its nodes would trust no other" }}
+{{- fail "tls.certManager: cannot be enabled, because the nodes already trust a CA that the chart generated" }}
 {{- end }}
 apiVersion: cert-manager.io/v1
 kind: Issuer
@@ -10,7 +10,7 @@ metadata: {{- include "drover.metadata" (list . "-self") | nindent 2 }}
 spec:
   selfSigned: {}
 ---
-# What nodes and clients trust, for twenty years.
+# The root CA that nodes and clients trust, valid for twenty years.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata: {{- include "drover.metadata" (list . "-root") | nindent 2 }}
@@ -29,7 +29,7 @@ spec:
   ca:
     secretName: {{ $full }}-root
 ---
-# What the controllers sign with. They read it again when cert-manager has renewed it.
+# The intermediate CA that the controllers sign with. They reload it after each renewal.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata: {{- include "drover.metadata" (list . "-authority") | nindent 2 }}

@@ -6,7 +6,7 @@ kind: ServiceMonitor
 metadata: {{- include "drover.metadata" (list . "") | nindent 2 }}
     {{- with $metrics.labels }}{{ toYaml . | nindent 4 }}{{ end }}
 spec:
-  # Of the services, the headless one alone has this port: each member is scraped once, ready or not.
+  # Only the headless Service has this port, so each controller is scraped once, ready or not.
   selector:
     matchLabels: {{- include "drover.selector" . | nindent 6 }}
   endpoints:

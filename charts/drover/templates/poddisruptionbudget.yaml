@@ -1,5 +1,5 @@
 {{- if .Values.podDisruptionBudget.enabled }}
-# One member at a time: a majority goes on.
+# Evicting one controller at a time preserves the quorum.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -29,7 +29,7 @@ spec:
       volumes:
         - name: backup
           persistentVolumeClaim:
-            claimName: {{ required "backup.claimName: give the claim that holds the backup" .Values.backup.claimName | quote }}
+            claimName: {{ required "backup.claimName: set it to the claim that holds the backup" .Values.backup.claimName | quote }}
         - name: data
           persistentVolumeClaim:
             claimName: {{ $claim }}

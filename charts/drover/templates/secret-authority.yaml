@@ -8,7 +8,7 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels: {{- include "drover.labels" . | nindent 4 }}
   annotations:
-    # The controllers' volumes stay when the release is removed, and so does what its nodes trust.
+    # The controllers' volumes survive an uninstall, so the CA that the nodes trust must survive too.
     helm.sh/resource-policy: keep
 type: Opaque
 data:

@@ -5,7 +5,7 @@
 {{- $host := trimSuffix (print ":" $port) $address | trimAll "[]" }}
 {{- $isIP := regexMatch "^[0-9.]+$|:" $host }}
 ---
-# One member, for agents and the other members: ready or not, because it needs them to become ready.
+# Exposes one controller. Includes an unready pod, which needs its peers to become ready.
 apiVersion: v1
 kind: Service
 metadata: {{- include "drover.metadata" (list $ $suffix) | nindent 2 }}

@@ -1,4 +1,4 @@
-# Headless: gives each member the name by which the others know it, ready or not, because they
+# Headless Service that gives each controller a DNS name. Includes unready pods, because they
 # need each other to become ready.
 apiVersion: v1
 kind: Service

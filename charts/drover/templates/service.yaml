@@ -1,4 +1,4 @@
-# For clients: any member that is ready; it forwards to the leader.
+# For API clients. Any ready controller accepts a call and forwards it to the leader.
 apiVersion: v1
 kind: Service
 metadata:

@@ -2,7 +2,7 @@
 {{- $full := include "drover.fullname" . -}}
 {{- $authority := include "drover.authority" . -}}
 {{- $admin := include "drover.admin" . -}}
-{{- /* An upgrade with --reuse-values brings none of the values that are newer than its release. */ -}}
+{{- /* After an upgrade with --reuse-values, values added in newer chart versions are missing. */ -}}
 {{- $web := .Values.web | default dict -}}
 {{- $metrics := .Values.metrics | default dict -}}
 apiVersion: apps/v1
@@ -14,12 +14,12 @@ metadata:
 spec:
   serviceName: {{ $full }}-members
   replicas: {{ .Values.members }}
-  # A member that waits for the others must not keep them from starting.
+  # Pods must start in parallel, because none is ready without a quorum.
   podManagementPolicy: Parallel
   # Members are numbered from 1, and so are the pods.
   ordinals:
     start: 1
-  # One at a time, each when the one before is ready. A leader hands over at SIGTERM, before it ends.
+  # Replaces one pod at a time. A leader transfers leadership on SIGTERM before it exits.
   updateStrategy:
     type: RollingUpdate
   selector:
@@ -98,7 +98,7 @@ spec:
               value: {{ .Values.log.filter | quote }}
             - name: DROVER_LOG_FORMAT
               value: {{ .Values.log.format | quote }}
-            # As variables, which an older image ignores.
+            # Passed as environment variables, which an older image ignores.
             {{- with .Values.historyMax }}
             - name: DROVER_HISTORY_MAX
               value: {{ int64 . | quote }}
@@ -133,14 +133,14 @@ spec:
             - name: metrics
               containerPort: {{ $metrics.port }}
             {{- end }}
-          # The process runs. Opening the store after a crash takes its time.
+          # Allows time for recovering the store after a crash.
           startupProbe:
             grpc:
               port: {{ ternary .Values.healthPort .Values.port (ne $authority "") }}
               service: live
             periodSeconds: 2
             failureThreshold: 90
-          # It still runs. Says nothing about the others: no restart mends a lost majority.
+          # Checks only this process, because a restart cannot restore a lost quorum.
           livenessProbe:
             grpc:
               port: {{ ternary .Values.healthPort .Values.port (ne $authority "") }}
@@ -148,7 +148,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # It has a vote, and has caught up with the leader.
+          # Ready when the controller is a voting member and has caught up with the leader.
           readinessProbe:
             grpc:
               port: {{ ternary .Values.healthPort .Values.port (ne $authority "") }}
@@ -160,7 +160,7 @@ spec:
             - name: data
               mountPath: /var/lib/drover
             {{- if $authority }}
-            # Whole folders: files that are mounted one by one never change.
+            # No subPath mounts: they are not updated when a Secret changes.
             - name: tls
               mountPath: /etc/drover/tls
               readOnly: true
