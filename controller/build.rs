@@ -1,4 +1,4 @@
-//! Puts the console into the controller: its own files, and those of its libraries, which `scripts/console` fetches.
+//! Embeds the web UI in the controller, with the libraries that `scripts/console` downloads.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -38,7 +38,7 @@ fn main() -> Outcome {
         }
     } else {
         println!(
-            "cargo:warning=the controller is built without its console: run scripts/console first"
+            "cargo:warning=building the controller without the web UI: run scripts/console first"
         );
     }
     Ok(fs::write(PathBuf::from(env::var("OUT_DIR")?).join("console.rs"), format!("&[{list}]"))?)

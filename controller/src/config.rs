@@ -1,59 +1,60 @@
-//! The command line of `drover-controller`, and what it must be to make sense.
+//! The command line of `drover-controller` and its validation.
 //!
-//! [`Args`] is what was typed (flags first, then the environment), [`Config`] what it means.
+//! [`Args`] holds the raw flags and environment variables, [`Config`] the validated settings.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::str::FromStr;
 use std::time::Duration;
 
 use clap::Parser;
+use drover_types::{ClusterId, HostPort, Rejection};
 
-use crate::api::HISTORY_MAX;
 use crate::api::access::take_admin_token;
+use crate::api::{HISTORY_MAX, SecretFiles};
 use crate::raft::MEMBERS_MAX;
 use crate::store::MemberId;
 
-const CLUSTER_ID_LENGTH_MAX: usize = 63;
 const NODE_LEASE_MIN: Duration = Duration::from_secs(3);
 const NODE_LEASE_MAX: Duration = Duration::from_secs(600);
 const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// The controller of a Drover cluster: one of (usually) three members that replicate the
-/// cluster's state with Raft. Any member answers any call.
+/// Runs a Drover controller: one of usually three members that replicate the cluster state with
+/// Raft. Clients can connect to any member.
 ///
-/// It ends with 0 after SIGTERM or SIGINT, 2 when the flags make no sense, 1 when it cannot go
-/// on; the last line says why.
+/// Exit status: 0 after SIGTERM or SIGINT, 1 after a fatal error, 2 for invalid flags. The last
+/// line of output gives the reason.
 ///
-/// `drover-controller restore --help` tells how a cluster is brought back from a backup, and
-/// `drover-controller backup --help` how to make one after the quorum is lost.
+/// See `drover-controller restore --help` to restore a cluster from a backup, and
+/// `drover-controller backup --help` to create a backup after the quorum is lost.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "drover-controller", version = drover_telemetry::VERSION, max_term_width = 100)]
 pub struct Args {
-    /// This member's number, 1 or more; one of those that --member names.
+    /// Member id of this controller, 1 or more. Must appear in --member, if that is set.
     #[arg(long, env = "DROVER_ID", value_name = "NUMBER")]
     pub id: MemberId,
 
-    /// Directory of its data. Made at the first start, for this member of this cluster.
+    /// Data directory. Created on first start, and tied to this member and cluster.
     #[arg(long, env = "DROVER_DATA_DIR", value_name = "DIRECTORY")]
     pub data_dir: PathBuf,
 
-    /// Where it listens, for gRPC: API, agents, other members. The default is 0.0.0.0:7400.
+    /// Listen address for gRPC from clients, agents and other controllers. Default: 0.0.0.0:7400.
     #[arg(long, env = "DROVER_LISTEN", value_name = "IP:PORT")]
     pub listen: Option<String>,
 
-    /// Where others reach it. The address that --member gives this member unless set; the
-    /// two must be equal.
+    /// Address at which other machines reach this controller. Defaults to its --member address, and
+    /// must match it.
     #[arg(long, env = "DROVER_ADVERTISE", value_name = "HOST:PORT")]
     pub advertise: Option<String>,
 
-    /// The cluster's name; members and agents with another one are refused.
+    /// Cluster name. Controllers and agents with a different name are rejected.
     #[arg(long, env = "DROVER_CLUSTER_ID", value_name = "NAME")]
     pub cluster_id: String,
 
-    /// A member and where it is reached, itself included; once for each (in the environment:
-    /// separated by commas). None means that this member is alone. They make the group when the cluster is
-    /// started; later they only help to find it.
+    /// Id and address of a member. Repeat for each member, including this one (comma-separated in
+    /// the variable); omit for a single controller. Defines the membership of a new cluster, and is
+    /// used only for discovery afterwards.
     #[arg(
         long = "member",
         env = "DROVER_MEMBERS",
@@ -62,80 +63,88 @@ pub struct Args {
     )]
     pub members: Vec<String>,
 
-    /// The cluster runs already: with an empty --data-dir this member waits until `vpsctl cluster member
-    /// add` has told the others of it, and gets everything from them. Name some of them with --member.
+    /// Join an existing cluster. With an empty --data-dir, wait for `vpsctl cluster member add`,
+    /// then copy the state from the leader. List existing members with --member.
     #[arg(long, env = "DROVER_JOIN")]
     pub join: bool,
 
-    /// Directory of the cluster's authority for certificates: ca.crt, tls.crt and tls.key, as `vpsctl cluster
-    /// init` makes them, or a mounted Secret of cert-manager. With it, TLS is spoken with all who can. Files that
-    /// change are read again.
+    /// Directory with the cluster's certificate authority (CA): ca.crt, tls.crt and tls.key from
+    /// `vpsctl cluster init` or a cert-manager Secret. Enables mutual TLS (mTLS) with peers that
+    /// support it. Changed files are reloaded.
     #[arg(long, env = "DROVER_TLS_DIR", value_name = "DIRECTORY")]
     pub tls_dir: Option<PathBuf>,
 
-    /// Serves nobody without TLS, and no call without a token, as after `vpsctl cluster require-tls`: for new
-    /// clusters, with --admin-token-file, and for members that join a closed one. Needs --tls-dir.
+    /// Reject plaintext connections and unauthenticated API calls, as `vpsctl cluster require-tls`
+    /// does. Use it for a new cluster (with --admin-token-file), or to join one that requires TLS.
+    /// Requires --tls-dir.
     #[arg(long, env = "DROVER_REQUIRE_TLS")]
     pub require_tls: bool,
 
-    /// Where health checks are answered without TLS and nothing else is, for Kubernetes' probes. They are
-    /// answered at --listen too.
+    /// Additional plaintext address that serves only gRPC health checks, for Kubernetes probes.
     #[arg(long, env = "DROVER_HEALTH_LISTEN", value_name = "IP:PORT")]
     pub health_listen: Option<String>,
 
-    /// Where /metrics is served, without TLS and to whoever asks; nowhere without it.
+    /// Address that serves Prometheus metrics at /metrics, without TLS or authentication. Disabled
+    /// by default.
     #[arg(long, env = "DROVER_METRICS_LISTEN", value_name = "IP:PORT")]
     pub metrics_listen: Option<SocketAddr>,
 
-    /// Where billing systems and browsers are served: the API as REST and gRPC, and the console; nowhere without it.
-    /// It speaks HTTPS with the
-    /// certificate of --web-tls-dir, or else with one of --tls-dir's authority. At a loopback address, which is for a
-    /// proxy or a tunnel, it speaks plain HTTP unless --web-tls-dir or --web-name is given.
+    /// Address for the web UI and the public API (REST and gRPC). Disabled by default. Uses HTTPS
+    /// with the certificate in --web-tls-dir, or one issued by the CA in --tls-dir. A loopback
+    /// address, for a proxy or tunnel, uses plain HTTP unless --web-tls-dir or --web-name is set.
     #[arg(long, env = "DROVER_WEB_LISTEN", value_name = "IP:PORT")]
     pub web_listen: Option<String>,
 
-    /// Directory with tls.crt and tls.key for --web-listen, which browsers trust. They are read again each minute.
+    /// Directory with a browser-trusted tls.crt and tls.key for --web-listen. Reloaded every
+    /// minute.
     #[arg(long, env = "DROVER_WEB_TLS_DIR", value_name = "DIRECTORY", requires = "web_listen")]
     pub web_tls_dir: Option<PathBuf>,
 
-    /// A further host name or IP address in the certificate that the cluster's authority makes for --web-listen,
-    /// beside this member's own; once for each (in the environment: separated by commas).
+    /// Additional host name or IP address for the --web-listen certificate issued by the cluster
+    /// CA. Can be repeated (comma-separated in the variable).
     #[arg(long = "web-name", env = "DROVER_WEB_NAMES", value_name = "HOST", value_delimiter = ',', requires_all = ["web_listen", "tls_dir"], conflicts_with = "web_tls_dir")]
     pub web_names: Vec<String>,
 
-    /// Collector of traces, http[s]://HOST:PORT; none are sent without it.
+    /// OpenTelemetry trace collector, as an HTTP or HTTPS URL. Tracing is disabled by default.
     #[arg(long, env = "OTEL_EXPORTER_OTLP_ENDPOINT", value_name = "URL")]
     pub otlp_endpoint: Option<String>,
 
-    /// A node that is not heard for so long is lost (3s to 10m).
+    /// Time without a heartbeat after which a node is marked LOST (3s to 10m).
     #[arg(long, env = "DROVER_NODE_LEASE", value_name = "DURATION", default_value = "15s")]
     pub node_lease: String,
 
-    /// How often agents report at least (100ms to a third of the lease).
+    /// Maximum time between agent heartbeats (100ms to a third of --node-lease).
     #[arg(long, env = "DROVER_REPORT_INTERVAL", value_name = "DURATION", default_value = "1s")]
     pub report_interval: String,
 
-    /// Most operations (of 30 days) and request ids (of a day) that are kept. At this number, only administrators and
-    /// operators can add more, though domains can still be stopped, suspended and terminated.
-    /// Each takes about 1 KiB of every member's memory; give all the same number.
+    /// Maximum number of stored operations (kept for 30 days) and request ids (kept for one day).
+    /// At the limit, only administrators and operators can add more, but domains can still be
+    /// stopped, suspended and terminated. Each entry uses about 1 KiB of memory. Set the same value
+    /// on all controllers.
     #[arg(long, env = "DROVER_HISTORY_MAX", value_name = "NUMBER", default_value_t = HISTORY_MAX, value_parser = clap::value_parser!(u32).range(1..))]
     pub history_max: u32,
 
-    /// File with an administrator's token, which needs no row in the cluster: give all members the same one.
+    /// File with an administrator token that is accepted in addition to the tokens stored in the
+    /// cluster. Use the same token on all controllers.
     #[arg(long, env = "DROVER_ADMIN_TOKEN_FILE", value_name = "FILE")]
     pub admin_token_file: Option<PathBuf>,
+
+    /// Let `vpsctl join` add controllers. A machine with a join token for controllers then receives
+    /// the files in --tls-dir and the admin token.
+    #[arg(long, env = "DROVER_ALLOW_CONTROLLER_JOIN")]
+    pub allow_controller_join: bool,
 }
 
-/// How a controller runs.
+/// The validated settings of a controller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     /// This member.
     pub id: MemberId,
     /// Its data.
     pub data_dir: PathBuf,
-    /// Where it listens.
+    /// The gRPC listen address.
     pub listen: SocketAddr,
-    /// Where others reach it, `host:port`.
+    /// The advertised `host:port`.
     pub advertise: String,
     /// The cluster.
     pub cluster_id: String,
@@ -143,15 +152,15 @@ pub struct Config {
     pub members: BTreeMap<MemberId, String>,
     /// An empty data directory waits for the group's state.
     pub join: bool,
-    /// The authority for certificates; plain without it.
+    /// The CA directory. TLS is disabled without it.
     pub tls_dir: Option<PathBuf>,
-    /// Nobody is served without TLS.
+    /// TLS and authentication are required.
     pub require_tls: bool,
     /// Where health checks alone are answered.
     pub health_listen: Option<SocketAddr>,
     /// Where `/metrics` is served.
     pub metrics_listen: Option<SocketAddr>,
-    /// The port of the REST API and the console.
+    /// The port of the REST API and the web UI.
     pub web: Option<WebConfig>,
     /// Collector of traces.
     pub otlp_endpoint: Option<String>,
@@ -159,16 +168,18 @@ pub struct Config {
     pub node_lease: Duration,
     /// How often agents report at least.
     pub report_interval: Duration,
-    /// Most operations and request ids that are kept.
+    /// Maximum number of stored operations and request ids.
     pub history_max: u32,
+    /// The files that joining controllers receive, if they may join.
+    pub secret_files: Option<SecretFiles>,
 }
 
 /// The web port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WebConfig {
-    /// Where it listens.
+    /// The listen address.
     pub listen: SocketAddr,
-    /// Plain HTTP without it.
+    /// The certificate source; `None` for plain HTTP.
     pub tls: Option<WebTls>,
 }
 
@@ -177,11 +188,11 @@ pub struct WebConfig {
 pub enum WebTls {
     /// A directory with `tls.crt` and `tls.key`.
     Files(PathBuf),
-    /// The cluster's authority makes one for these names.
+    /// Issued by the cluster CA for these names.
     Authority(Vec<String>),
 }
 
-/// A flag that makes no sense: which one, its value, and what is accepted.
+/// An invalid flag, with its value and the accepted values.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{flag} \"{value}\": {expected}")]
 pub struct ConfigError {
@@ -195,7 +206,7 @@ fn wrong(flag: &'static str, value: impl ToString, expected: impl Into<String>) 
 }
 
 impl ConfigError {
-    /// Of a flag with a value that makes no sense; `expected` says what does.
+    /// An error for `flag`; `expected` describes the accepted values.
     #[must_use]
     pub fn new(flag: &'static str, value: &str, expected: &str) -> Self {
         wrong(flag, value, expected)
@@ -203,33 +214,29 @@ impl ConfigError {
 }
 
 impl Args {
-    /// What the flags mean.
+    /// Validates the flags.
     ///
     /// # Errors
-    /// The first flag that makes no sense.
+    /// The first invalid flag.
     pub fn validate(self) -> Result<Config, ConfigError> {
         if self.id == 0 {
             return Err(wrong("--id", 0, "members are numbered from 1"));
         }
-        let name = &self.cluster_id;
-        let fits = (1..=CLUSTER_ID_LENGTH_MAX).contains(&name.len())
-            && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
-        if !fits {
-            let expected = format!(
-                "1 to {CLUSTER_ID_LENGTH_MAX} letters, digits, '-', '_' and '.' are accepted"
-            );
-            return Err(wrong("--cluster-id", name, expected));
-        }
+        parse_value::<ClusterId>("--cluster-id", &self.cluster_id)?;
         if self.data_dir.as_os_str().is_empty() {
-            return Err(wrong("--data-dir", "", "give the path of a directory"));
+            return Err(wrong("--data-dir", "", "expected the path of a directory"));
         }
         let listen = self.listen.as_deref().unwrap_or("0.0.0.0:7400");
         let listen: SocketAddr = listen
             .parse()
-            .map_err(|_| wrong("--listen", listen, "give IP:PORT, like 0.0.0.0:7400"))?;
+            .map_err(|_| wrong("--listen", listen, "expected IP:PORT, such as 0.0.0.0:7400"))?;
         let (advertise, members) = self.addresses(listen)?;
         if self.join && members.len() < 2 {
-            return Err(wrong("--join", "", "name a member that runs with --member, and this one"));
+            return Err(wrong(
+                "--join",
+                "",
+                "requires --member for this controller and for at least one running member",
+            ));
         }
         let (node_lease, report_interval) = self.times()?;
         if let Some(file) = &self.admin_token_file {
@@ -237,13 +244,14 @@ impl Args {
                 .map_err(|expected| wrong("--admin-token-file", file.display(), expected))?;
         }
         if self.require_tls && self.tls_dir.is_none() {
-            return Err(wrong("--require-tls", "", "give --tls-dir too"));
+            return Err(wrong("--require-tls", "", "requires --tls-dir"));
         }
         let web = self.web(&advertise)?;
+        let secret_files = self.secret_files()?;
         let health_listen = self.health_listen.filter(|listen| !listen.is_empty());
         let health_listen = health_listen
             .map(|listen| {
-                let expected = "give IP:PORT, like 0.0.0.0:7480";
+                let expected = "expected IP:PORT, such as 0.0.0.0:7480";
                 listen.parse().map_err(|_| wrong("--health-listen", &listen, expected))
             })
             .transpose()?;
@@ -264,7 +272,22 @@ impl Args {
             node_lease,
             report_interval,
             history_max: self.history_max,
+            secret_files,
         })
+    }
+
+    fn secret_files(&self) -> Result<Option<SecretFiles>, ConfigError> {
+        match (self.allow_controller_join, self.tls_dir.clone(), self.admin_token_file.clone()) {
+            (false, ..) => Ok(None),
+            (true, Some(tls_dir), Some(admin_token_file)) => {
+                Ok(Some(SecretFiles { tls_dir, admin_token_file }))
+            }
+            _ => Err(wrong(
+                "--allow-controller-join",
+                "",
+                "requires --tls-dir and --admin-token-file",
+            )),
+        }
     }
 
     fn web(&self, advertise: &str) -> Result<Option<WebConfig>, ConfigError> {
@@ -273,7 +296,7 @@ impl Args {
         };
         let listen: SocketAddr = text
             .parse()
-            .map_err(|_| wrong("--web-listen", text, "give IP:PORT, like 0.0.0.0:7443"))?;
+            .map_err(|_| wrong("--web-listen", text, "expected IP:PORT, such as 0.0.0.0:7443"))?;
         let tls = match &self.web_tls_dir {
             Some(dir) => Some(WebTls::Files(dir.clone())),
             None if self.tls_dir.is_none()
@@ -282,13 +305,13 @@ impl Args {
                 None
             }
             None => {
-                let own = advertise.rsplit_once(':').unwrap_or_default().0.trim_matches(['[', ']']);
+                let own = advertise.parse::<HostPort>().ok();
                 let names = self
                     .web_names
                     .iter()
                     .map(|name| name.trim())
                     .filter(|name| !name.is_empty())
-                    .chain([own]);
+                    .chain(own.as_ref().map(HostPort::host));
                 Some(WebTls::Authority(names.map(str::to_owned).collect()))
             }
         };
@@ -313,8 +336,8 @@ impl Args {
             check_address("--advertise", address)?;
         }
         if members.is_empty() {
-            // Existing installations and the default address work on one machine, and must still start.
-            // `doctor` reports their address.
+            // Existing installations and the default address work on one machine, and must still
+            // start. `doctor` reports their address.
             let is_new = !self.data_dir.join("db").exists();
             if is_new
                 && self.listen.is_some()
@@ -333,7 +356,7 @@ impl Args {
         }
         let ids: Vec<_> = members.keys().collect();
         let own = members.get(&self.id).ok_or_else(|| {
-            wrong("--id", self.id, format!("--member names {ids:?}; name this member too"))
+            wrong("--id", self.id, format!("--member names {ids:?}; add this member to the list"))
         })?;
         match &self.advertise {
             Some(address) if address != own => {
@@ -348,12 +371,12 @@ impl Args {
         let lease = humantime::parse_duration(&self.node_lease)
             .ok()
             .filter(|lease| (NODE_LEASE_MIN..=NODE_LEASE_MAX).contains(lease))
-            .ok_or_else(|| wrong("--node-lease", &self.node_lease, "give 3s to 10m"))?;
+            .ok_or_else(|| wrong("--node-lease", &self.node_lease, "expected 3s to 10m"))?;
         let interval = humantime::parse_duration(&self.report_interval)
             .ok()
             .filter(|interval| (REPORT_INTERVAL_MIN..=lease / 3).contains(interval))
             .ok_or_else(|| {
-                let expected = "give 100ms to a third of --node-lease";
+                let expected = "expected 100ms to a third of --node-lease";
                 wrong("--report-interval", &self.report_interval, expected)
             })?;
         Ok((lease, interval))
@@ -361,7 +384,7 @@ impl Args {
 }
 
 fn parse_member(text: &str) -> Result<(MemberId, String), ConfigError> {
-    let expected = "give NUMBER=HOST:PORT, like 1=10.0.0.1:7400; numbers begin with 1";
+    let expected = "expected NUMBER=HOST:PORT with a number of 1 or more, such as 1=10.0.0.1:7400";
     let (id, address) = text.split_once('=').ok_or_else(|| wrong("--member", text, expected))?;
     let id: MemberId = id.parse().map_err(|_| wrong("--member", text, expected))?;
     if id == 0 {
@@ -378,18 +401,17 @@ pub fn is_address(address: &str) -> bool {
 }
 
 fn check_address(flag: &'static str, address: &str) -> Result<(), ConfigError> {
-    let good = address.rsplit_once(':').is_some_and(|(host, port)| {
-        let bracketed = host.starts_with('[') && host.ends_with(']');
-        let plain = !host.is_empty() && !host.contains([':', '/', ' ', '@']);
-        (bracketed || plain) && port.parse::<u16>().is_ok_and(|port| port != 0)
-    });
-    // A wildcard is a place to listen at, not one to call.
-    let wildcard = address.parse::<SocketAddr>().is_ok_and(|a| a.ip().is_unspecified());
-    match (good, wildcard) {
-        (true, false) => Ok(()),
-        (true, true) => Err(wrong(flag, address, "nobody can be reached at a wildcard address")),
-        (false, _) => Err(wrong(flag, address, "give HOST:PORT, like 10.0.0.1:7400")),
+    if parse_value::<HostPort>(flag, address)?.is_wildcard() {
+        return Err(wrong(flag, address, "other machines cannot connect to a wildcard address"));
     }
+    Ok(())
+}
+
+fn parse_value<T: FromStr<Err = Rejection>>(
+    flag: &'static str,
+    text: &str,
+) -> Result<T, ConfigError> {
+    T::from_str(text).map_err(|error| wrong(flag, text, format!("expected {}", error.accepted)))
 }
 
 #[cfg(test)]
@@ -433,24 +455,25 @@ mod tests {
 
     /// Each error names the flag and what would be accepted.
     #[test]
-    fn nonsense() {
+    fn invalid_flags_are_rejected() {
         let cases = [
             ("--id 0", "--id \"0\": members are numbered from 1"),
             ("--id 4", "--id \"4\": --member names [1, 2, 3]"),
-            ("--cluster-id a/b", "--cluster-id \"a/b\": 1 to 63 letters"),
-            ("--listen lab", "--listen \"lab\": give IP:PORT"),
+            ("--cluster-id a/b", "--cluster-id \"a/b\": expected 1 to 63 letters"),
+            ("--listen lab", "--listen \"lab\": expected IP:PORT"),
             ("--advertise 10.0.0.9:7400", "--advertise \"10.0.0.9:7400\": --member gives member 2"),
-            ("--member 4", "--member \"4\": give NUMBER=HOST:PORT"),
-            ("--member 0=a:1", "--member \"0=a:1\": give NUMBER=HOST:PORT"),
+            ("--member 4", "--member \"4\": expected NUMBER=HOST:PORT"),
+            ("--member 0=a:1", "--member \"0=a:1\": expected NUMBER=HOST:PORT"),
             ("--member 3=b:1", "--member \"3=b:1\": this member is named twice"),
             ("--member 4=10.0.0.1:7400", "two members have this address"),
-            ("--member 4=a:0", "--member \"a:0\": give HOST:PORT"),
+            ("--member 4=a:0", "--member \"a:0\": expected HOST:PORT"),
             ("--member 4=0.0.0.0:7400", "wildcard"),
-            ("--require-tls", "--require-tls \"\": give --tls-dir too"),
-            ("--health-listen 80", "--health-listen \"80\": give IP:PORT"),
-            ("--node-lease 1s", "--node-lease \"1s\": give 3s to 10m"),
+            ("--require-tls", "--require-tls \"\": requires --tls-dir"),
+            ("--allow-controller-join", "requires --tls-dir and --admin-token-file"),
+            ("--health-listen 80", "--health-listen \"80\": expected IP:PORT"),
+            ("--node-lease 1s", "--node-lease \"1s\": expected 3s to 10m"),
             ("--node-lease soon", "--node-lease \"soon\""),
-            ("--report-interval 10s", "--report-interval \"10s\": give 100ms to a third"),
+            ("--report-interval 10s", "--report-interval \"10s\": expected 100ms to a third"),
         ];
         for (flags, expected) in cases {
             let mut args = THREE.to_owned();

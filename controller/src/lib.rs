@@ -1,16 +1,16 @@
-//! The replicated controller of a Drover cluster, on one page.
+//! The replicated controller of a Drover cluster.
 //!
-//! Three members (one works too) keep the same tables with Raft. One of them leads: it decides
-//! where domains run, and carries operations out. What is replicated is not business logic but its
-//! results: transactions of guards and writes.
+//! Three members (or just one) replicate the same tables with Raft. The leader places domains and
+//! runs operations. Raft replicates the results of these decisions, as transactions of guards and
+//! writes, and not the logic that made them.
 //!
 //! ```text
-//!    billing, vpsctl                                                   agents, one a node
-//!          │ gRPC, any member (followers pass it on)                      ▲      │
+//!    billing, vpsctl                                                   agents, one per node
+//!          │ gRPC, any member (followers forward it)                      ▲      │
 //!          ▼                                                       desired│      │reports
 //!  ┌───────────────┐   ┌────────────────────────────────────────┐  ┌──────┴──────▼─────┐
-//!  │ api           │   │ workflows, on the leader alone         │  │ session           │
-//!  │ checks, begins│   │ plan(rows, reports, now) → transactions│◄─┤ reports, in memory│
+//!  │ api           │   │ workflows, on the leader only          │  │ session           │
+//!  │ validation    │   │ reconcile(rows, reports) → transactions│◄─┤ reports, in memory│
 //!  └──────┬────────┘   └────────┬──────────────────────▲────────┘  └─────────▲─────────┘
 //!         │ Store::commit(Txn)  │                      │ Store::watch        │
 //!         ▼                     ▼                      │                     │
@@ -20,62 +20,59 @@
 //!         │ applies committed entries, the same way on every member
 //!  ┌──────┴────────────────────────────────┐          ┌──────────────────────┐
 //!  │ raft: one thread owns log and state   │◄────────►│ the other members    │
-//!  │ one batch and one fsync a turn        │          └──────────────────────┘
+//!  │ one batch and one fsync per turn      │          └──────────────────────┘
 //!  └──────┬────────────────────────────────┘
 //!         ▼ RocksDB
 //! ```
 //!
-//! # A write
-//! 1. A call of the [`api`], or a pass of the [`workflows`], reads the rows and decides. The result
-//!    is a [`Txn`](store::Txn): "these rows still have these revisions, I still lead this term;
-//!    then write that".
-//! 2. [`raft`] appends it to the log. It is committed once a majority has it on disk.
-//! 3. Every member applies it to its [`State`](store::State). If a guard does not hold, nothing is
-//!    written, on any member, and the caller decides again from the newer rows.
-//! 4. The caller is answered. An answered write survives as long as a majority does (I2).
+//! # Writes
+//! 1. An [`api`] call or a reconcile pass of the [`workflows`] reads the rows and produces a
+//!    [`Txn`](store::Txn): "if these rows are unchanged and this term still holds, write this".
+//! 2. [`raft`] appends it to the log. It is committed once a quorum has it on disk.
+//! 3. Every member applies it to its [`State`](store::State). If a guard fails, no member writes
+//!    anything, and the caller retries with the newer rows.
+//! 4. The caller gets its response. An acknowledged write survives as long as a quorum does (I2).
 //!
-//! Applying reads no clock and no randomness, and means the same in each version: members of two
-//! releases stay equal, and only the leader's release decides.
+//! Applying a transaction is deterministic and identical in every version, so members of different
+//! versions hold the same state. Only the leader's version affects decisions.
 //!
-//! # A read
-//! The member asks the leader which entry was committed last (the leader confirms with a majority
-//! that it still leads), waits until it has applied that entry itself, and reads its own memory.
+//! # Reads
+//! A member requests the commit index from the leader, which confirms its leadership with a quorum.
+//! The member waits until it has applied that index, then reads from memory.
 //!
-//! # An operation
-//! Accepting one writes an operation's row and marks the domain as held by it, in one transaction.
-//! From then on the leader's workflows look at it whenever its rows or what the agents report of it change,
-//! and commit what brings them together. A new leader looks at everything once and goes on where the
-//! last one stopped. What nodes shall run is derived from the rows and sent to the agents whole.
+//! # Operations
+//! One transaction stores a new operation and locks its domain. The leader then reconciles the
+//! operation whenever its rows or the agents' reports change. A new leader examines everything once
+//! and continues where its predecessor stopped. Each node's desired state is derived from the rows
+//! and sent to its agent: in full when a session starts, and as deltas afterwards.
 //!
-//! # When something fails
-//! - A member restarts: rows and log come from its disk, what it missed from the leader, as log
-//!   entries or as a snapshot.
-//! - The leader is lost: the others elect another one within 2 s. Who waited for an answer may not
-//!   know whether the write was made; a repeated call with the same request id is answered the
-//!   same.
-//! - Agents reconnect to the new leader. Until a lease has passed it calls no node lost.
-//! - A disk fails, or an entry cannot be read: the process ends. A member whose disk is gone comes back
-//!   with an empty one ([`raft`]).
-//! - The majority is gone for good: [`restore`] makes a new group of a backup.
+//! # Failures
+//! - A restarted member loads its rows and log from disk, and catches up from the leader through
+//!   log entries or a snapshot.
+//! - If the leader fails, another is elected within 2 s. A write in flight has an unknown outcome;
+//!   retrying with the same request id is safe.
+//! - Agents reconnect to the new leader, which waits one lease before marking any node lost.
+//! - After a disk error or an unreadable log entry, the process exits. A member that has lost its
+//!   disk can be replaced with an empty one ([`raft`]).
+//! - If the quorum is permanently lost, [`restore`] creates a new Raft group from a backup.
 //!
 //! # Where to start reading
-//! [`store`] (what is kept, and how it changes), [`raft`] (how it is replicated), [`workflows`]
-//! (how operations are carried out). [`web`] serves the API as REST, and the console;
-//! [`monitoring`] has what operators watch.
-//! [`model`] has the rows and the picture of the cluster made of
-//! them, [`scheduler`] chooses nodes: pure functions without I/O or a clock. Nothing here knows the
-//! hypervisor or an agent's inside, only their protos.
+//! Read [`store`] (tables and transactions), [`raft`] (replication) and [`workflows`] (operations).
+//! [`web`] serves REST and the web UI; [`monitoring`] provides metrics and readiness. [`model`]
+//! indexes the rows and [`scheduler`] chooses nodes, both without I/O or clocks. This crate knows
+//! agents and the hypervisor only through their protobuf definitions.
 
 pub mod api;
 pub mod config;
-pub mod machines;
 pub mod model;
 pub mod monitoring;
+pub mod mtls;
 pub mod offline_backup;
 pub mod raft;
 pub mod restore;
 pub mod scheduler;
 pub mod session;
 pub mod store;
+pub mod version;
 pub mod web;
 pub mod workflows;

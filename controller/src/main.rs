@@ -1,4 +1,4 @@
-//! `drover-controller`: one member of the controllers' group.
+//! The `drover-controller` program: startup, listeners and shutdown.
 
 use std::io::Write as _;
 use std::net::SocketAddr;
@@ -7,15 +7,18 @@ use std::time::Duration;
 
 use drover_controller::api::{self, Service, ServiceOptions, access::ANONYMOUS_BYTES_MAX};
 use drover_controller::config::{Args, Config, is_address};
-use drover_controller::machines::Machines;
 use drover_controller::monitoring::{metrics, readiness};
+use drover_controller::mtls::Mtls;
 use drover_controller::offline_backup::{self, BackupArgs};
-use drover_controller::raft::{self, Claim, Failure, Limits, Running, StartError, StartOptions};
+use drover_controller::raft::{
+    self, Claim, Failure, Limits, RunningMember, StartError, StartOptions,
+};
 use drover_controller::restore::{self, RestoreArgs, RestoreError};
 use drover_controller::scheduler::Strategy;
 use drover_controller::session::Hub;
 use drover_controller::web;
-use drover_controller::workflows::{Settings, driver};
+use drover_controller::workflows::Settings;
+use drover_controller::workflows::engine::driver;
 use drover_identity::Gate;
 use drover_identity::admission::Admission;
 use drover_telemetry::TraceServer;
@@ -28,11 +31,11 @@ use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic_health::ServingStatus;
 
-/// The flags make no sense; clap's own code for that, too.
+/// Exit status for invalid flags, the same as clap's.
 const EXIT_USAGE: u8 = 2;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_TIME: Duration = Duration::from_secs(5);
-/// For the calls that are under way when the process is told to end.
+/// Grace period for calls in progress at shutdown.
 const DRAIN_TIME: Duration = Duration::from_secs(2);
 
 #[global_allocator]
@@ -101,7 +104,7 @@ fn end(error: &dyn std::error::Error, code: u8) -> ExitCode {
 /// Why the process ends.
 #[derive(Debug, thiserror::Error)]
 enum Error {
-    #[error("the runtime: {0}")]
+    #[error("cannot start the async runtime: {0}")]
     Runtime(std::io::Error),
     #[error(transparent)]
     Start(#[from] StartError),
@@ -111,19 +114,19 @@ enum Error {
     Identity(#[from] drover_identity::Error),
     #[error("{0}")]
     WebTls(String),
-    #[error("the server: {0}")]
+    #[error("the gRPC server failed: {0}")]
     Serve(#[from] tonic::transport::Error),
-    #[error("the reflection service: {0}")]
+    #[error("cannot start the gRPC reflection service: {0}")]
     Reflection(#[from] tonic_reflection::server::Error),
     #[error(transparent)]
     Failed(#[from] Failure),
-    #[error("the workflows: {0}")]
+    #[error("the reconcile loop failed: {0}")]
     Workflows(JoinError),
 }
 
 async fn run(config: Config) -> Result<(), Error> {
     let mut signals = Signals::new().map_err(Error::Runtime)?;
-    // First the address: a process that cannot have it must not touch the data.
+    // Bind first, so that a process that cannot listen never touches the data directory.
     let listener = listen("--listen", config.listen).await?;
     let health_listener = match config.health_listen {
         Some(address) => Some(listen("--health-listen", address).await?),
@@ -133,14 +136,14 @@ async fn run(config: Config) -> Result<(), Error> {
         Some(address) => Some(listen("--metrics-listen", address).await?),
         None => None,
     };
-    let machines = match &config.tls_dir {
-        Some(dir) => Machines::open(dir, &config.cluster_id, config.id, config.require_tls)?,
-        None => Machines::default(),
+    let mtls = match &config.tls_dir {
+        Some(dir) => Mtls::open(dir, &config.cluster_id, config.id, config.require_tls)?,
+        None => Mtls::default(),
     };
     let web_port = match &config.web {
         Some(port) => Some((
             listen("--web-listen", port.listen).await?,
-            web::tls::keep(port, &machines).map_err(Error::WebTls)?,
+            web::tls::keep(port, &mtls).map_err(Error::WebTls)?,
         )),
         None => None,
     };
@@ -158,20 +161,20 @@ async fn run(config: Config) -> Result<(), Error> {
     };
     let options =
         StartOptions { claim, data_dir: config.data_dir.clone(), limits: Limits::default() };
-    let mut running = raft::start_with(options, machines.dialer.clone())?;
-    tokio::spawn(machines.clone().follow(running.store.clone()));
+    let mut running = raft::start_with(options, mtls.dialer.clone())?;
+    tokio::spawn(mtls.clone().follow(running.store.clone()));
     tracing::info!(
         member = config.id,
         cluster = config.cluster_id,
         listen = %config.listen,
         tls = config.tls_dir.is_some(),
         storage = running.identity.storage_id,
-        "drover-controller is up"
+        "drover-controller started"
     );
 
     let (health, health_service) = tonic_health::server::health_reporter();
     let health_service = health_service.max_decoding_message_size(ANONYMOUS_BYTES_MAX);
-    // The process lives; "" says whether it has caught up. Kubernetes asks both.
+    // "live" is the liveness probe and "" the readiness probe.
     health.set_service_status("live", ServingStatus::Serving).await;
     health.set_service_status("", ServingStatus::NotServing).await;
     let readiness = tokio::spawn(readiness::report(health.clone(), running.store.clone()));
@@ -181,12 +184,12 @@ async fn run(config: Config) -> Result<(), Error> {
         .build_v1()?
         .max_decoding_message_size(ANONYMOUS_BYTES_MAX);
     if let Some(listener) = health_listener {
-        // It ends with the process. What else it could be asked is nobody's business without TLS.
+        // This port has no TLS, so it serves only health checks.
         let admission = Admission::default();
         let server = Server::builder().layer(admission.clone()).add_service(health_service.clone());
         tokio::spawn(server.serve_with_incoming(admission.limit_tcp(TcpIncoming::from(listener))));
     }
-    let (service, mut workflows) = serve(&config, &running, &machines);
+    let (service, mut workflows) = serve(&config, &running, &mtls);
     let routes = api::routes(&service);
     if let Some(listener) = metrics_listener {
         tokio::spawn(drover_telemetry::metrics::serve(listener, move || {
@@ -202,33 +205,33 @@ async fn run(config: Config) -> Result<(), Error> {
         .add_service(reflection);
     let (shutdown, shut_down) = oneshot::channel::<()>();
     let incoming =
-        drover_identity::incoming(listener, machines.credentials.clone(), machines.links.clone());
+        drover_identity::incoming(listener, mtls.credentials.clone(), mtls.links.clone());
     let admission = Admission::default();
-    let incoming = admission.clone().limit(incoming, machines.links.clone());
+    let incoming = admission.clone().limit(incoming, mtls.links.clone());
     let mut server = tokio::spawn(
         Server::builder()
             .layer(TraceServer)
             .layer(admission)
-            .layer(Gate::new(machines.links.clone()))
+            .layer(Gate::new(mtls.links.clone()))
             .max_concurrent_streams(drover_proto::CALLS_AT_ONCE_MAX)
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_TIME))
             .add_routes(routes)
             .serve_with_incoming_shutdown(incoming, async {
-                // Dropped or sent, it is the end.
+                // Dropping the sender also triggers shutdown.
                 let _ = shut_down.await;
             }),
     );
 
     tokio::select! {
-        name = signals.next() => tracing::info!(signal = name, "drover-controller ends"),
+        name = signals.next() => tracing::info!(signal = name, "drover-controller is shutting down"),
         failure = running.failed() => {
             running.abandon().await;
             return Err(failure.into());
         }
         ended = &mut workflows => {
-            // They end well when the store closes, for which there is a reason; otherwise this
-            // member would lead and do nothing.
+            // A clean exit means that the store has failed. Exit in either case, or this member
+            // could remain the leader without doing any work.
             let why = match ended {
                 Ok(()) => running.failed().await.into(),
                 Err(error) => Error::Workflows(error),
@@ -239,7 +242,7 @@ async fn run(config: Config) -> Result<(), Error> {
         served = &mut server => {
             return match served {
                 Ok(Err(error)) => Err(error.into()),
-                // It ends only when it is told to.
+                // The server stops only on request.
                 Ok(Ok(())) | Err(_) => Err(Failure::Panicked.into()),
             };
         }
@@ -259,8 +262,8 @@ async fn listen(flag: &'static str, address: SocketAddr) -> Result<TcpListener, 
     TcpListener::bind(address).await.map_err(refused)
 }
 
-/// The API and the agents' sessions, and the workflows, which begin to run behind them.
-fn serve(config: &Config, running: &Running, machines: &Machines) -> (Service, JoinHandle<()>) {
+/// Creates the API service and starts the workflows and background tasks.
+fn serve(config: &Config, running: &RunningMember, mtls: &Mtls) -> (Service, JoinHandle<()>) {
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let settings = Settings {
         lease_ms: millis(config.node_lease),
@@ -275,12 +278,13 @@ fn serve(config: &Config, running: &Running, machines: &Machines) -> (Service, J
         strategy: Strategy::default(),
     };
     let mut service = Service::new(running.store.clone(), hub, options);
-    service.machines = machines.clone();
+    service.mtls = mtls.clone();
     service.history_max = config.history_max;
-    tokio::spawn(service.clone().tell_low_disks());
+    service.secret_files.clone_from(&config.secret_files);
+    tokio::spawn(service.clone().report_low_disks());
     tokio::spawn(service.clone().serve_billing());
     if config.require_tls {
-        tokio::spawn(service.clone().close_from_start());
+        tokio::spawn(service.clone().require_tls_from_start());
     }
     (service, workflows)
 }

@@ -14,9 +14,9 @@ use crate::store::{OpenError, RocksEngine, View};
 
 /// Writes a cluster backup from the data directory of a stopped controller.
 ///
-/// Use it when the quorum is lost for good and one member's directory is intact: `vpsctl cluster backup` needs a
-/// quorum. Then give the file to `drover-controller restore`. If no directory is intact, restore the latest regular
-/// backup instead. The database is only read.
+/// Use it when the quorum is permanently lost and one member's directory is intact: `vpsctl cluster
+/// backup` needs a quorum. Then pass the file to `drover-controller restore`. If no directory is
+/// intact, restore the latest regular backup instead. The database is not modified.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "drover-controller backup", bin_name = "drover-controller backup")]
 #[command(version = drover_telemetry::VERSION, max_term_width = 100)]

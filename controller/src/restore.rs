@@ -1,7 +1,8 @@
-//! `drover-controller restore`: makes the data directory of a new group from a backup of the cluster.
+//! `drover-controller restore`: creates the data directory of a new Raft group from a backup.
 //!
-//! The new group has one member; others are added to it. What was under way when the backup was taken has
-//! ended, and each node is awaited: see [`workflows::recovery`](crate::workflows::recovery).
+//! The group starts with one member. Operations that were running at the time of the backup are
+//! marked as failed, and changes wait until every node has reported (see `recovery` in
+//! [`workflows`](crate::workflows)).
 
 mod checklist;
 
@@ -14,44 +15,47 @@ use clap::Parser;
 use drover_proto::raft::v1::{GroupRecord, MemberRecord};
 use drover_proto::store::v1::EnrolmentRecord;
 use drover_proto::v1::{DomainState, DrainState, NodeState, OperationState, SnapshotState};
+use drover_types::Reason;
 
 use crate::config::ConfigError;
 use crate::model::{
     CLUSTER_KEY, ClusterRecord, ConsoleRecord, DomainRecord, GarbageRecord, NodeRecord,
     OperationRecord, SnapshotRecord, is_active,
 };
-use crate::raft::{IdentityError, Restored, SnapshotError, SnapshotReader, VERSION};
+use crate::raft::{IdentityError, RestoredGroup, SnapshotError, SnapshotReader};
 use crate::store::{MemberId, OpenError, Record, RocksEngine, State, Txn, View};
-use crate::workflows::{recovery, timestamp};
+use crate::version::ClusterVersion;
+use crate::workflows::node::recovery::metadata::hold_deletion;
+use crate::workflows::timestamp;
 
-/// What a backup of the cluster begins with. The rest is one zstd frame: a snapshot's data.
+/// The header of a cluster backup. A Raft snapshot in one zstd frame follows.
 pub const MAGIC: &[u8] = b"drover cluster backup 1\n";
 const READ_BYTES: usize = 256 << 10;
 
-/// Makes the data of a new group of controllers from a backup of the cluster.
+/// Restores a cluster backup into the data directory of a new controller.
 ///
-/// For when a majority of the controllers is gone for good. Stop those that are left first: they are no part of
-/// the new group. The new group has one member, this one; start it as before with the flags of drover-controller,
-/// and add others with `vpsctl cluster member add`. No guest is touched: the controllers ask every node what runs
-/// there before they change anything. A host that is gone for good has to be declared dead.
+/// Use it when the quorum is permanently lost. Stop any remaining controllers first: they are not
+/// part of the restored cluster. Then start this controller with its usual flags, and add others
+/// with `vpsctl cluster member add`. Guests keep running: the controllers make no changes until
+/// every node has reported its domains. Declare permanently lost nodes dead.
 ///
-/// Prints a list of what may be out of date, such as tokens that were revoked after the backup.
+/// Prints a list of state that may be out of date, such as tokens revoked after the backup.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "drover-controller restore", bin_name = "drover-controller restore")]
 #[command(version = drover_telemetry::VERSION, max_term_width = 100)]
 pub struct RestoreArgs {
-    /// What `vpsctl cluster backup` has written.
+    /// Backup file from `vpsctl cluster backup` or `drover-controller backup`.
     pub file: PathBuf,
 
-    /// Directory of the new member's data; it must be empty, or not there.
+    /// Data directory of the new controller. Must be empty or not exist.
     #[arg(long, env = "DROVER_DATA_DIR", value_name = "DIRECTORY")]
     pub data_dir: PathBuf,
 
-    /// The new member's number, 1 or more.
+    /// Member id of the new controller, 1 or more.
     #[arg(long, env = "DROVER_ID", value_name = "NUMBER")]
     pub id: MemberId,
 
-    /// The cluster's name, if it shall be checked: it is in the backup.
+    /// Fail unless the backup belongs to this cluster.
     #[arg(long, env = "DROVER_CLUSTER_ID", value_name = "NAME")]
     pub cluster_id: Option<String>,
 }
@@ -59,30 +63,30 @@ pub struct RestoreArgs {
 /// Why nothing was restored.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    /// A flag makes no sense.
+    /// A flag is invalid.
     #[error(transparent)]
     Flag(#[from] ConfigError),
     /// The file cannot be read.
     #[error("{}: {source}", path.display())]
     File {
-        /// Which.
+        /// The backup file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: std::io::Error,
     },
-    /// It is something else.
-    #[error("{}: no backup of a cluster: `vpsctl cluster backup` writes them", .0.display())]
+    /// The file is not a cluster backup.
+    #[error("{}: not a cluster backup: create one with `vpsctl cluster backup`", .0.display())]
     Other(PathBuf),
-    /// It is damaged or has no end.
+    /// The backup is damaged or truncated.
     #[error("{}: {source}", path.display())]
     Damaged {
-        /// Which.
+        /// The backup file.
         path: PathBuf,
-        /// How.
+        /// The cause.
         source: SnapshotError,
     },
-    /// It is another cluster's.
-    #[error("--cluster-id \"{flag}\": the backup is of cluster \"{file}\"")]
+    /// The backup belongs to another cluster.
+    #[error("--cluster-id \"{flag}\": the backup belongs to cluster \"{file}\"")]
     Cluster {
         /// The flag's.
         flag: String,
@@ -91,14 +95,16 @@ pub enum RestoreError {
     },
     /// A newer release has written it.
     #[error(
-        "the backup has cluster version {file}, this drover-controller knows up to {VERSION}: run the newer one"
+        "the backup has cluster version {file}, but this drover-controller supports only up to \
+         {}: upgrade it",
+        ClusterVersion::LATEST
     )]
     Version {
         /// The backup's.
-        file: u32,
+        file: ClusterVersion,
     },
     /// There is something in the data directory.
-    #[error("--data-dir {}: has data: move it away, or name another directory", .0.display())]
+    #[error("--data-dir {}: not empty: move its contents away, or use another directory", .0.display())]
     HasData(PathBuf),
     /// The data directory does not open.
     #[error(transparent)]
@@ -108,10 +114,10 @@ pub enum RestoreError {
     Write(#[from] IdentityError),
 }
 
-/// Makes the data directory, and says what it has made.
+/// Creates the data directory and returns a summary.
 ///
 /// # Errors
-/// See [`RestoreError`]. The data directory is as it was, or cannot be started from and says so.
+/// See [`RestoreError`]. The directory is either unchanged or marked as an unfinished restore.
 pub fn restore(args: &RestoreArgs) -> Result<String, RestoreError> {
     if args.id == 0 {
         return Err(ConfigError::new("--id", "0", "members are numbered from 1").into());
@@ -121,8 +127,8 @@ pub fn restore(args: &RestoreArgs) -> Result<String, RestoreError> {
         return Err(RestoreError::Cluster { flag, file: cluster_id });
     }
     let group = View::from(state.clone()).get::<GroupRecord>(crate::raft::GROUP_KEY);
-    let file = group.map_or(0, |row| row.value.version);
-    if file > VERSION {
+    let file = ClusterVersion::from(group.map_or(0, |row| row.value.version));
+    if file > ClusterVersion::LATEST {
         return Err(RestoreError::Version { file });
     }
     if has_data(&args.data_dir) {
@@ -132,11 +138,12 @@ pub fn restore(args: &RestoreArgs) -> Result<String, RestoreError> {
     let view = View::from(state.clone());
     let (nodes, domains) = (view.count::<NodeRecord>(), view.count::<DomainRecord>());
     let engine = RocksEngine::open(&args.data_dir)?;
-    let restored = Restored { cluster_id: cluster_id.clone(), member: args.id, state };
+    let restored = RestoredGroup { cluster_id: cluster_id.clone(), member: args.id, state };
     restored.write(&engine, wall_ms())?;
     Ok(format!(
-        "cluster {cluster_id} is restored as of revision {}: {nodes} nodes, {domains} domains. Start this member, \
-         and look at `vpsctl cluster status`: it says which nodes are awaited.\n\n{}",
+        "cluster {cluster_id} was restored at revision {}: {nodes} nodes, {domains} domains. \
+         Start this controller, then run `vpsctl cluster status` to see which nodes have yet to \
+         report.\n\n{}",
         view.revision(),
         checklist::checklist(&view)
     ))
@@ -148,7 +155,7 @@ fn wall_ms() -> u64 {
 }
 
 fn has_data(dir: &Path) -> bool {
-    // A new filesystem has this one.
+    // A new filesystem contains `lost+found`.
     let is_data = |name: &std::ffi::OsStr| name != "lost+found";
     std::fs::read_dir(dir).is_ok_and(|mut entries| {
         entries.any(|entry| entry.is_ok_and(|entry| is_data(&entry.file_name())))
@@ -189,7 +196,7 @@ fn read(path: &Path) -> Result<(String, State), RestoreError> {
     reader.finish().map_err(damaged)
 }
 
-/// Ends what was under way, and has every node awaited.
+/// Fails unfinished operations and marks every node as awaited.
 pub(crate) fn prepare(mut state: State) -> State {
     let view = View::from(state.clone());
     let now = Some(timestamp(i64::try_from(wall_ms()).unwrap_or(i64::MAX)));
@@ -210,7 +217,8 @@ pub(crate) fn prepare(mut state: State) -> State {
     }
     for row in view.all::<SnapshotRecord>() {
         let mut snapshot = SnapshotRecord { transfer: None, ..row.value.clone() };
-        // Left CREATING, it would be removed as abandoned. It becomes READY when its node reports it.
+        // Left CREATING, it would be removed as abandoned. It becomes READY when its node reports
+        // it.
         if snapshot.state() == SnapshotState::Creating {
             snapshot.set_state(SnapshotState::Failed);
             snapshot.state_reason = "it was incomplete when the cluster was backed up".into();
@@ -221,10 +229,10 @@ pub(crate) fn prepare(mut state: State) -> State {
     }
     for row in view.all::<OperationRecord>().filter(|row| is_active(&row.value)) {
         let mut operation = row.value;
-        let message = "the cluster was restored from a backup while it was under way";
+        let message = "interrupted: the cluster was restored from a backup";
         operation.set_state(OperationState::Failed);
         operation.error = Some(drover_proto::v1::OperationError {
-            reason: "RESTORED".into(),
+            reason: Reason::Restored.into(),
             message: message.into(),
         });
         message.clone_into(&mut operation.status_message);
@@ -235,7 +243,7 @@ pub(crate) fn prepare(mut state: State) -> State {
         let mut domain = row.value.clone();
         domain.operation.clear();
         domain.migration = None;
-        recovery::hold_deletion(&mut domain);
+        hold_deletion(&mut domain);
         if domain.state() == DomainState::Deleting {
             domain.set_state(DomainState::Lost);
         }
@@ -249,8 +257,7 @@ pub(crate) fn prepare(mut state: State) -> State {
         node.awaited = true;
         if node.state() != NodeState::Dead {
             node.set_state(NodeState::Lost);
-            node.state_reason =
-                "the cluster was restored, and its agent has not been heard since".into();
+            node.state_reason = "the agent has not connected since the cluster was restored".into();
         }
         if node.drain_state() == DrainState::Draining {
             node.set_drain_state(DrainState::Incomplete);
@@ -260,7 +267,10 @@ pub(crate) fn prepare(mut state: State) -> State {
     }
     let held = view.get::<ClusterRecord>(CLUSTER_KEY).map(|row| row.value).unwrap_or_default();
     let cluster = ClusterRecord { balance_operation: String::new(), restored: true, ..held };
-    let group = GroupRecord { version: VERSION, group: uuid::Uuid::new_v4().to_string() };
+    let group = GroupRecord {
+        version: ClusterVersion::LATEST.number(),
+        group: uuid::Uuid::new_v4().to_string(),
+    };
     txn = txn.put(&cluster).put(&group);
     state.apply(0, &txn, |_, _| {});
     state

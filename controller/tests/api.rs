@@ -1,16 +1,17 @@
-//! The API as callers meet it: real controllers, real gRPC, agents that speak the protocol.
+//! Integration tests of the public API, with real controllers, real gRPC and fake agents.
 
 #![allow(clippy::unwrap_used)] // helpers of tests are tests
 
 mod access;
 mod billing;
+mod configuration;
+mod domain_actions;
 mod images;
 mod model;
 mod nodes;
 mod released;
 mod service;
 mod snapshots;
-mod verbs;
 
 use std::sync::{Arc, Mutex};
 
@@ -120,7 +121,7 @@ async fn bad_input_is_refused_with_its_field() {
     let status = domains.create_domain(large).await.unwrap_err();
     assert_eq!(status.code(), Code::ResourceExhausted);
     let text = status.message();
-    assert!(text.contains("a: needs 64.0 GiB of memory, 2048 MiB of 2048 MiB free"), "{text}");
+    assert!(text.contains("a: needs 64 GiB of memory, 2 GiB of 2 GiB free"), "{text}");
 
     let status = domains.create_domain(create("web", "nowhere")).await.unwrap_err();
     assert_eq!((status.code(), status.message()), (Code::NotFound, "there is no nodes/nowhere"));
@@ -141,7 +142,7 @@ async fn bad_input_is_refused_with_its_field() {
     };
     let status = domains.migrate_domain(there).await.unwrap_err();
     assert_eq!(status.code(), Code::FailedPrecondition);
-    assert!(status.message().contains("is on nodes/a already"), "{status}");
+    assert!(status.message().contains("is already on nodes/a"), "{status}");
     let status = domains.create_domain(create("web", "a")).await.unwrap_err();
     assert_eq!(status.code(), Code::AlreadyExists);
     let forget = DeleteNodeRequest { name: "nodes/a".into(), ..Default::default() };
@@ -263,7 +264,7 @@ async fn events_are_watched_from_a_revision_without_a_gap() {
     assert!(status.message().starts_with("from_revision: "), "{status}");
 }
 
-/// An agent that is not ours, or claims another's name, is told so and nothing is written.
+/// A foreign or impersonating agent is rejected without any write.
 #[tokio::test(flavor = "multi_thread")]
 async fn strangers_are_refused() {
     let controllers = Controllers::start(1).await;
@@ -286,7 +287,7 @@ async fn strangers_are_refused() {
     assert_eq!(status.code(), Code::NotFound);
 }
 
-/// The main job: a drain, the leader killed in the middle, the next one goes on.
+/// A drain continues after its leader is killed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_drain_survives_its_leader_and_any_member_answers() {
     let mut controllers = Controllers::start(3).await;

@@ -22,7 +22,7 @@ use group::{Group, Row, deadline, put, within};
 use tokio::time::{sleep, timeout};
 use tonic::Code;
 
-/// What is committed on the leader is read on every member, and its changes are told.
+/// A commit is visible to reads and watches on every member.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_is_seen_everywhere() {
     let mut group = Group::new(3);
@@ -96,14 +96,14 @@ async fn a_member_that_was_away_catches_up() {
     within(group::reaches(&store, expected.revision())).await;
     assert_eq!(store.view().content_hash(), expected.content_hash());
     assert_eq!(store.view().all::<Row>().count(), 60);
-    // It has the rows but not how they came: so it was a snapshot.
+    // Rows without change history prove that a snapshot was installed.
     assert!(store.watch(1).is_err());
     // And it is a member like any other.
     store.barrier(deadline()).await.unwrap();
     group.stop_all().await;
 }
 
-/// The leader goes, in an orderly way: another one leads before it is gone.
+/// A graceful shutdown transfers leadership first.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_stops_hands_over() {
     let mut group = Group::new(3);
@@ -121,9 +121,9 @@ async fn a_leader_that_stops_hands_over() {
     group.stop_all().await;
 }
 
-/// Without a majority nothing is acknowledged, and nobody waits for ever.
+/// Without a quorum, nothing is acknowledged and every call times out.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_minority_says_so() {
+async fn calls_fail_without_a_quorum() {
     let mut group = Group::new(3);
     group.start_all().await;
     let leader = group.leader().await;
@@ -135,7 +135,7 @@ async fn a_minority_says_so() {
     let result = store.commit(put("a", 1), soon()).await;
     assert_eq!(result, Err(CommitError::Unknown));
     assert!(store.barrier(soon()).await.is_err());
-    // It notices that it leads nobody.
+    // The leader steps down.
     let mut leadership = store.leadership();
     within(leadership.wait_for(|now| now.leader.is_none())).await.unwrap();
     let refused = store.commit(put("a", 1), soon()).await;
@@ -162,7 +162,7 @@ async fn strangers_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         let mut stranger = group::start_member(claim, dir.path()).unwrap();
         let failure = within(stranger.failed()).await;
-        assert!(matches!(failure, Failure::Refused(_)), "{failure}");
+        assert!(matches!(failure, Failure::PeerRejection(_)), "{failure}");
         assert!(failure.to_string().contains(expected), "{failure}");
         stranger.abandon().await;
     }
@@ -188,7 +188,7 @@ async fn a_member_in_error_is_alone_in_it() {
     group.stop_all().await;
 }
 
-/// A data directory is one member's of one cluster.
+/// A data directory belongs to one member of one cluster.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_data_directory_belongs_to_one() {
     let dir = tempfile::tempdir().unwrap();
@@ -265,7 +265,7 @@ async fn acknowledged_writes_survive_kill_9() {
         assert_eq!(processes.nodes(id).await, acknowledged, "member {id}");
     }
 
-    // Asked to end, the leader does, well, and another one leads.
+    // On SIGTERM the leader exits cleanly and another member takes over.
     let leader = processes.leader().await;
     let status = processes.terminate(leader).await;
     assert!(status.success(), "{status}");
@@ -273,9 +273,9 @@ async fn acknowledged_writes_survive_kill_9() {
     assert_eq!(processes.nodes(leader % 3 + 1).await, acknowledged);
 }
 
-/// What cannot be is said in one line, with the exit code for it.
+/// Startup errors are reported in one line, with the matching exit status.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_process_that_cannot_run_says_why() {
+async fn startup_errors_name_their_cause() {
     let mut processes = Processes::new(3);
     let dir = tempfile::tempdir().unwrap();
     let nonsense = processes.command_as(4, dir.path(), "127.0.0.1:0", "c");
@@ -289,6 +289,16 @@ async fn a_process_that_cannot_run_says_why() {
     // Every storage is recorded with the first writes of the first leader.
     processes.leader().await;
     processes.register("n-1").await;
+    processes.shows(3, 3, |member| member.is_some()).await;
+    let (code, line) = Processes::ends(processes.command(3)).await;
+    assert_eq!(code, Some(1), "{line}");
+    assert!(line.contains("--listen") && line.contains("Address already in use"), "{line}");
+
+    let locked = processes.command_as(3, &processes.data_dir(3), "127.0.0.1:0", "process-test");
+    let (code, line) = Processes::ends(locked).await;
+    assert_eq!(code, Some(1), "{line}");
+    assert!(line.contains("--data-dir") && line.contains("in use by another process"), "{line}");
+
     let taken = processes.command_as(3, &dir.path().join("taken"), "127.0.0.1:0", "process-test");
     let (code, line) = Processes::ends(taken).await;
     assert_eq!(code, Some(1), "{line}");
@@ -305,7 +315,8 @@ fn follows(member: Option<&Member>) -> bool {
     member.is_some_and(|member| member.role == "follower")
 }
 
-/// Members come and go while nodes register: one whose disk is lost, a new one, and the leader itself.
+/// Members come and go while nodes register: one whose disk is lost, a new one, and the leader
+/// itself.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_outlives_its_members() {
     let mut processes = Processes::with_more(3, 1);
@@ -318,21 +329,21 @@ async fn a_group_outlives_its_members() {
     let other = (1..=3).find(|id| ![lost, leader].contains(id)).unwrap();
     let id_of = |member: usize| u64::try_from(member).unwrap();
 
-    // What would leave no majority is refused; so is to replace one that runs.
+    // Changes that would lose the quorum or replace a running member are rejected.
     let replace = |id| ReplaceMemberRequest { id, address: String::new() };
     let runs = processes.cluster(other).replace_member(replace(id_of(lost))).await.unwrap_err();
-    assert!(runs.message().contains("runs, with its data directory"), "{runs}");
+    assert!(runs.message().contains("is running and still has its data directory"), "{runs}");
     processes.kill(lost);
     std::fs::remove_dir_all(processes.data_dir(lost)).unwrap();
 
-    // With an empty directory it is a stranger, until somebody says that it is not.
+    // With an empty directory, the member is rejected until it is replaced.
     processes.start(lost);
     let (code, line) = processes.has_ended(lost).await;
     assert_eq!(code, Some(1), "{line}");
     assert!(line.contains(&format!("vpsctl cluster member replace {lost}")), "{line}");
     let remove = |id| RemoveMemberRequest { id };
     let last = processes.cluster(leader).remove_member(remove(id_of(other))).await.unwrap_err();
-    assert!(last.message().contains("nothing could be written any more"), "{last}");
+    assert!(last.message().contains("would lose the quorum"), "{last}");
     let is_gone = |member: Option<&Member>| member.is_some_and(|member| !member.reachable);
     processes.shows(leader, id_of(lost), is_gone).await;
     processes.cluster(other).replace_member(replace(id_of(lost))).await.unwrap();
@@ -341,7 +352,7 @@ async fn a_group_outlives_its_members() {
     processes.start(lost);
     processes.shows(leader, id_of(lost), follows).await;
 
-    // A new one; its flags need not name all, and the others' flags do not name it.
+    // A new member needs only some peers in its flags, and need not appear in theirs.
     let address = processes.address(4).to_owned();
     let add = AddMemberRequest { id: 4, address: address.clone() };
     processes.start_with(4, &["--join"]);
@@ -356,7 +367,7 @@ async fn a_group_outlives_its_members() {
         assert!(refused.message().starts_with(expected), "{refused}");
     }
 
-    // The leader is removed: another one leads, and the one that is gone says why it ends.
+    // A removed leader hands over and exits with the reason.
     processes.cluster(other).remove_member(remove(id_of(leader))).await.unwrap();
     let (code, line) = processes.has_ended(leader).await;
     assert_eq!(code, Some(1), "{line}");
@@ -368,7 +379,7 @@ async fn a_group_outlives_its_members() {
     assert_eq!(gone.code(), tonic::Code::NotFound, "{gone}");
 }
 
-/// All controllers are lost but for a backup. A new group is made of it, and the old members are strangers.
+/// A group restored from a backup rejects the old members.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_becomes_a_new_group() {
     let mut processes = Processes::new(3);
@@ -400,17 +411,17 @@ async fn a_backup_becomes_a_new_group() {
     };
     let new = dir.path().join("new");
     for (content, expected) in [
-        (&content[..content.len() - 9], "is cut short or damaged"),
-        (&content[..content.len() / 2], "is cut short or damaged"),
-        (&content[..5], "no backup of a cluster"),
-        (b"PK\x03\x04 something else, and more of it", "no backup of a cluster"),
+        (&content[..content.len() - 9], "is truncated or damaged"),
+        (&content[..content.len() / 2], "is truncated or damaged"),
+        (&content[..5], "not a cluster backup"),
+        (b"PK\x03\x04 something else, and more of it", "not a cluster backup"),
     ] {
         let (code, text) = restore(content, &new);
         assert!(code == Some(1) && text.contains(expected), "{expected}: {code:?} {text}");
         assert!(!new.exists(), "{text}");
     }
     let (code, text) = restore(&content, &processes.data_dir(1));
-    assert!(code == Some(1) && text.contains("has data"), "{text}");
+    assert!(code == Some(1) && text.contains("not empty"), "{text}");
     std::fs::remove_dir_all(processes.data_dir(1)).unwrap();
     let (code, text) = restore(&content, &processes.data_dir(1));
     assert!(code == Some(0) && text.contains("1 nodes, 0 domains"), "{text}");
@@ -433,8 +444,7 @@ async fn a_backup_becomes_a_new_group() {
     assert_eq!(processes.nodes(2).await, ["nodes/n-1", "nodes/n-3"]);
 }
 
-/// A leader that is stopped for longer than an election, and wakes, does no harm: the others have gone on, and it
-/// follows them.
+/// A leader that is paused for longer than an election resumes as a follower.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_frozen_leader_wakes() {
     let mut processes = Processes::new(3);
@@ -459,9 +469,9 @@ async fn a_frozen_leader_wakes() {
     })
     .await;
     let status = within(forwarded).await.unwrap().unwrap_err();
-    assert!(status.message().contains("the leader was replaced"), "{status}");
+    assert!(status.message().contains("the leader changed before responding"), "{status}");
     processes.register("n-2").await;
-    // What it is asked now it can only answer when it wakes, and not from what it had.
+    // After resuming, it must not serve this request from its stale state.
     let asked = tokio::spawn({
         let mut client = NodeServiceClient::new(processes.channel(frozen));
         async move { client.list_nodes(ListNodesRequest::default()).await }
@@ -478,8 +488,8 @@ async fn a_frozen_leader_wakes() {
     processes.shows(frozen, u64::try_from(frozen).unwrap(), follows).await;
 }
 
-/// One client opens ten thousand calls at once. Each is answered or clearly refused, and others are served
-/// meanwhile.
+/// One client opens ten thousand calls at once. Each is answered or clearly refused, and others are
+/// served meanwhile.
 #[tokio::test(flavor = "multi_thread")]
 async fn ten_thousand_calls_at_once_harm_nobody() {
     let mut processes = Processes::new(1);
@@ -515,8 +525,7 @@ async fn ten_thousand_calls_at_once_harm_nobody() {
     assert_eq!((status.leader_id, status.nodes_ready + status.nodes_lost), (1, 1));
 }
 
-/// Makes networks one after the other, asking each member in turn, until it is told to stop: those that were
-/// acknowledged.
+/// Creates networks through each member in turn until stopped. Returns the acknowledged ones.
 async fn make_networks(members: Vec<group::process::Rpc>, stop: Arc<AtomicBool>) -> Vec<String> {
     let mut made = Vec::new();
     let mut clients: Vec<_> = members.into_iter().map(NetworkServiceClient::new).collect();
@@ -539,8 +548,8 @@ async fn make_networks(members: Vec<group::process::Rpc>, stop: Arc<AtomicBool>)
     made
 }
 
-/// Controllers of a release are replaced by this version's, one by one, while they are written to. What
-/// is new is refused until all know it.
+/// A rolling upgrade from a released version, under write load. New features are rejected until all
+/// members support them.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the programs of a release: scripts/test upgrade"]
 async fn a_group_is_upgraded_while_it_works() {
@@ -569,7 +578,7 @@ async fn a_group_is_upgraded_while_it_works() {
             .await;
         processes.leader().await;
         if id < 3 && is_first_release {
-            // An old leader does not know the call, a new one knows that others do not.
+            // An old leader lacks the method; a new one rejects it because of the old members.
             let refused = processes.cluster(id).add_member(add.clone()).await.unwrap_err();
             assert!(
                 refused.code() != Code::FailedPrecondition || refused.message().contains("upgrade"),

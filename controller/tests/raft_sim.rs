@@ -1,16 +1,15 @@
-//! The Raft core under a simulator: one thread, one seed, no clock but the simulated one.
+//! Deterministic simulation of the production Raft core, with one thread and a simulated clock.
 //!
-//! A seed decides how long each message takes, which connections break and when, which
-//! processes die (also in the middle of a write, losing what was not synced), which links are
-//! cut, which disk is lost for good and replaced, and what the clients do. The code under test is the one that runs. Checked all along:
+//! The seed determines message delays, broken connections, crashes (which lose unsynced writes),
+//! partitions, disk replacements and client requests. The invariants are:
 //!
-//! - one leader a term at most
-//! - the same entry and the same state hash at an index, on every member, in every life
-//! - the clients' histories are linearizable, key by key; what was acknowledged stays
-//! - once the faults stop, the group works again and all members become equal
+//! - at most one leader per term
+//! - the same entry and state hash at each index, on every member and across restarts
+//! - client histories are linearizable per key, and acknowledged writes are never lost
+//! - once the faults stop, the group recovers and all members converge
 //!
-//! `DROVER_SIM_SEEDS=1000` (or `1000..2000`) runs more seeds, `DROVER_SIM_SEED=17` replays one
-//! and prints what happens.
+//! `DROVER_SIM_SEEDS=1000` (or `1000..2000`) runs more seeds. `DROVER_SIM_SEED=17` replays one and
+//! prints its events.
 
 #![allow(clippy::unwrap_used)]
 
@@ -29,7 +28,7 @@ fn seed_to_replay() -> Option<u64> {
     Some(value.parse().unwrap_or_else(|_| panic!("DROVER_SIM_SEED={value}: not a number")))
 }
 
-/// The seeds to run: so many, or from one to (without) another.
+/// The seeds to run: a count, or a half-open range.
 fn seeds() -> Range<u64> {
     let Ok(value) = std::env::var("DROVER_SIM_SEEDS") else { return SEEDS_DEFAULT };
     let (from, to) = value.split_once("..").unwrap_or(("0", &value));
@@ -80,8 +79,7 @@ fn a_seed_decides_everything() {
     assert_ne!(one.trace_hash, other.trace_hash);
 }
 
-/// The checks do see what they are for: a disk that says "synced" and is not loses
-/// acknowledged writes, and some check must say so.
+/// Tests the checks themselves: they must detect a disk that ignores syncs.
 #[test]
 fn a_disk_that_lies_is_found_out() {
     let found = (0..40)

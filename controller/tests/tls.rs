@@ -1,5 +1,5 @@
-//! Controllers with certificates, as processes on loopback; nodes that join, renew and are revoked; and a cluster
-//! that goes over to TLS while it works.
+//! Mutual TLS with controller processes: node enrolment, renewal and revocation, and enabling TLS
+//! on a running cluster.
 
 #![allow(clippy::unwrap_used)]
 #![allow(dead_code)] // the group's helpers are shared with other tests
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use drover_identity::{
-    Credentials, Dialer, Expect, JoinToken, Links, SigningRequest, Speech, Trust,
+    Credentials, Dialer, ExpectedPeer, JoinToken, Links, SigningRequest, TlsMode, Trust,
     create_intermediate, create_root, new_key_pem,
 };
 use drover_proto::agent::v1::enrolment_service_client::EnrolmentServiceClient;
@@ -36,7 +36,7 @@ use tonic::{Code, Status, Streaming};
 
 const CLUSTER: &str = "process-test";
 
-/// Writes an authority's files for controllers; answers the root.
+/// Writes the controllers' CA files and returns the root.
 fn authority(dir: &Path) -> String {
     let root = create_root(CLUSTER).unwrap();
     let (chain, key) = create_intermediate(CLUSTER, &root.0, &root.1).unwrap();
@@ -46,7 +46,7 @@ fn authority(dir: &Path) -> String {
     root.0
 }
 
-/// A node, as its agent proves to be it.
+/// A node's credentials.
 struct Node {
     name: String,
     key: String,
@@ -85,7 +85,7 @@ async fn count_nodes(processes: &Processes, id: usize) -> usize {
 
 async fn token(processes: &Processes, node: &str) -> JoinToken {
     let mut client = admin(processes, 1);
-    let request = CreateJoinTokenRequest { node: format!("nodes/{node}"), replace: false };
+    let request = CreateJoinTokenRequest { node: format!("nodes/{node}"), ..Default::default() };
     JoinToken::decode(&within(client.create_join_token(request)).await.unwrap().into_inner().token)
         .unwrap()
 }
@@ -122,14 +122,16 @@ impl Node {
         Dialer::new(watch::channel(Some(Arc::new(credentials))).1, Links::default())
     }
 
-    /// A session with whoever leads.
+    /// Opens a session with the leader.
     async fn session(&self, processes: &Processes, hello: &Hello) -> Result<Session, Status> {
         within(async {
             for id in (1..=3).cycle() {
                 let endpoint =
                     Endpoint::from_shared(format!("http://{}", processes.address(id))).unwrap();
-                let connected =
-                    self.dialer().connect(&endpoint, Expect::AnyController, Speech::Tls).await;
+                let connected = self
+                    .dialer()
+                    .connect(&endpoint, ExpectedPeer::AnyController, TlsMode::Tls)
+                    .await;
                 match open(connected.unwrap(), hello).await {
                     Err(status) if status.code() == Code::Unavailable => sleep(TRY_INTERVAL).await,
                     other => return other,
@@ -160,8 +162,8 @@ async fn require_tls(processes: &Processes) -> Result<(), Status> {
     within(client.require_tls(RequireTlsRequest {})).await.map(drop)
 }
 
-/// A cluster without certificates gets them member by member, its node joins, and it is closed. At each step it
-/// works, and whatever is missing is named.
+/// Enables TLS member by member, enrols the node, then requires TLS. The cluster works at each
+/// step, and errors name the missing steps.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_goes_over_to_tls_while_it_works() {
     let files = tempfile::tempdir().unwrap();
@@ -182,8 +184,8 @@ async fn a_cluster_goes_over_to_tls_while_it_works() {
         processes.leader().await;
         processes.register(&format!("n-{}", id + 1)).await;
     }
-    // Who has called without TLS is remembered for minutes: not by a member that has just started. From now on this
-    // process speaks TLS, too.
+    // A restart clears a member's list of plaintext callers. From here on this process uses TLS
+    // too.
     processes.trust = Some(Trust::new(&root, None).unwrap());
     for id in 1..=3 {
         assert!(processes.terminate(id).await.success());
@@ -214,7 +216,9 @@ async fn a_cluster_goes_over_to_tls_while_it_works() {
     let refused = require_tls(&processes).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition);
     assert!(
-        refused.message().contains("node n-1: has no certificate: vpsctl node token n-1"),
+        refused
+            .message()
+            .contains("node n-1: has no certificate: pass a token from `vpsctl node token n-1`"),
         "{refused}"
     );
 
@@ -228,7 +232,7 @@ async fn a_cluster_goes_over_to_tls_while_it_works() {
     };
     assert_eq!((trust.closed, trust.roots.as_str()), (false, root.as_str()));
     require_tls(&processes).await.unwrap();
-    // The open session goes on, and is told.
+    // The session stays open and receives the new policy.
     loop {
         let message = within(session.messages.message()).await.unwrap().unwrap();
         if let Some(controller_message::Message::Trust(trust)) = message.message {
@@ -241,7 +245,7 @@ async fn a_cluster_goes_over_to_tls_while_it_works() {
         loop {
             match processes.status(3).await {
                 Err(status) if status.code() == Code::Unauthenticated => {
-                    assert!(status.message().contains("vpsctl --ca FILE"), "{status}");
+                    assert!(status.message().contains("vpsctl with --ca FILE"), "{status}");
                     return;
                 }
                 // Not yet applied there.
@@ -252,7 +256,7 @@ async fn a_cluster_goes_over_to_tls_while_it_works() {
     .await;
     processes.trust = with_tls;
     assert_eq!(count_nodes(&processes, 3).await, 4);
-    // One that starts anew is in a closed cluster.
+    // A restarted member still requires TLS.
     processes.kill(1);
     processes.start_with(1, &flags);
     processes.leader().await;
@@ -282,7 +286,7 @@ async fn a_node_joins_renews_and_is_revoked() {
     // The same key again: an answer was lost. Another key: another machine.
     Node::join_with("n-1", &good, node.key.clone()).await.unwrap();
     let refused = Node::join("n-1", &good).await.err().unwrap();
-    assert!(refused.message().contains("was used already"), "{refused}");
+    assert!(refused.message().contains("was already used"), "{refused}");
     assert!(refused.message().contains("vpsctl node token n-1"), "{refused}");
 
     let mut session = node.session(&processes, &hello("n-1")).await.unwrap();
@@ -314,9 +318,9 @@ async fn a_node_joins_renews_and_is_revoked() {
     node.session(&processes, &hello("n-1")).await.err().unwrap();
 }
 
-/// A controller without certificates, with foreign ones, or with files that make no authority.
+/// Controllers with no CA, a foreign CA or invalid CA files.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_controller_of_another_authority_stays_out() {
+async fn a_controller_with_another_ca_is_rejected() {
     let (files, foreign) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let root = authority(files.path());
     authority(foreign.path());
@@ -337,7 +341,7 @@ async fn a_controller_of_another_authority_stays_out() {
     processes.start_with(3, &["--tls-dir", foreign.path().to_str().unwrap()]);
     let (code, line) = processes.has_ended(3).await;
     assert!(code == Some(1) && line.contains("--tls-dir") && line.contains("tls.key"), "{line}");
-    // The right files, and it is one of them.
+    // With the right files, the controller joins.
     processes.start_with(3, &["--tls-dir", files.path().to_str().unwrap()]);
     processes.shows(1, 3, |member| member.is_some_and(|member| member.reachable)).await;
 }

@@ -1,4 +1,4 @@
-//! Connections from the leader to the agent of one node, for calls that the agent answers.
+//! Connections from the leader to a node's agent, for calls that the agent handles.
 
 use std::time::Duration;
 
@@ -23,11 +23,11 @@ impl Service {
         let NodeRecord { address, uid, .. } =
             row.ok_or_else(|| Refusal::NotFound { name: format!("nodes/{node}") })?.value;
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|e| Status::unavailable(format!("the agent's address {address}: {e}")))?
+            .map_err(|e| Status::unavailable(format!("invalid agent address {address}: {e}")))?
             .connect_timeout(CONNECT_WAIT)
             .http2_keep_alive_interval(KEEPALIVE)
             .keep_alive_timeout(KEEPALIVE);
-        self.machines.agent(&view, (node, &uid), &endpoint).await.map_err(|error| {
+        self.mtls.agent(&view, (node, &uid), &endpoint).await.map_err(|error| {
             let reason = drover_identity::with_causes(&error);
             Status::unavailable(format!("the agent at {address} cannot be reached: {reason}"))
         })

@@ -1,4 +1,4 @@
-//! A backup of the cluster: what the controllers keep, as a file that `drover-controller restore` reads.
+//! Streams a backup of the replicated state, in the format that `drover-controller restore` reads.
 
 use std::io::Write;
 
@@ -28,7 +28,7 @@ pub(super) fn stream(
     // A caller that takes nothing more has dropped the receiver, or its connection dies.
     tokio::task::spawn_blocking(move || {
         if let Err(error) = write(pieces, &messages) {
-            tracing::debug!(%error, "the backup was not taken to its end");
+            tracing::debug!(%error, "cluster backup interrupted");
         }
     });
     ReceiverStream::new(receiver)
@@ -40,7 +40,9 @@ fn write(
 ) -> std::io::Result<()> {
     let send = |data: Vec<u8>| {
         let message = BackupClusterResponse { data: Bytes::from(data) };
-        messages.blocking_send(Ok(message)).map_err(|_| std::io::Error::other("the caller is gone"))
+        messages
+            .blocking_send(Ok(message))
+            .map_err(|_| std::io::Error::other("the client disconnected"))
     };
     send(MAGIC.to_vec())?;
     let mut encoder = zstd::Encoder::new(Vec::new(), LEVEL)?;

@@ -1,8 +1,8 @@
 //! Counts a tenant's backups against its plan, in the transaction that admits each.
 //!
-//! One backup reads each disk of one snapshot to its end once. A receipt lists the finished disks, so that a broken
-//! stream resumes without counting again, also at a new leader. It is stored like a request id, and so expires after
-//! a day.
+//! One backup reads each disk of one snapshot to its end once. A receipt lists the finished disks,
+//! so that a broken stream resumes without counting again, also at a new leader. It is stored like
+//! a request id, and so expires after a day.
 
 use drover_proto::agent::v1::UsageEntry;
 use drover_proto::v1::Consumed;
@@ -44,7 +44,7 @@ impl DiskRead {
             return Ok(Txn::new());
         }
         let made = ledger::month_so_far(view, domain, cx.now).backups;
-        tenancy::check_plan(cx.world, domain, "backups in a month", |plan| plan.backups, made)?;
+        tenancy::check_plan(cx.world, domain, "backups per month", |plan| plan.backups, made)?;
         let receipt = RequestRecord {
             id: self.receipt.clone(),
             time: Some(timestamp(cx.now.wall_ms)),

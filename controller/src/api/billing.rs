@@ -1,4 +1,4 @@
-//! `drover.v1.BillingService`.
+//! Handlers of `drover.v1.BillingService`: orders, plan changes, suspension and termination.
 
 use std::mem::take;
 use std::time::Duration;
@@ -22,8 +22,10 @@ use super::requests::Call;
 use super::service::Service;
 use super::validate::{self, at};
 use crate::model::{Collection, PlanRecord, TENANT_LABEL};
-use crate::workflows::billing::{self, address, contract, external_id, plan, tenant};
-use crate::workflows::{Begun, Context, NewDomain, Refusal, create_domain};
+use crate::workflows::billing::admission::admit;
+use crate::workflows::billing::{address, contract, external_id, plan};
+use crate::workflows::domain::create::{NewDomain, create_domain};
+use crate::workflows::{AcceptedOperation, Context, Refusal, known_tenant};
 
 /// How long a termination can be undone.
 const UNDO_DEFAULT: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -35,12 +37,12 @@ impl BillingService for Service {
         &self,
         request: Request<OrderDomainRequest>,
     ) -> Result<Response<Operation>, Status> {
-        self.has_room()?;
+        self.check_disk_space()?;
         let mut request = request.into_inner();
         let request_id = take(&mut request.request_id);
         let order = |cx: &Context<'_>| self.order(cx, &request).map_err(in_order);
         Ok(Response::new(match request.validate_only {
-            true => self.look(|cx| unsaved(cx, order(cx)?)).await?,
+            true => self.dry_run(|cx| unsaved(cx, order(cx)?)).await?,
             false => self.begin("OrderDomain", &request_id, &request, order).await?,
         }))
     }
@@ -54,7 +56,9 @@ impl BillingService for Service {
         let id = validate::domain("name", &request.name)?;
         let reason = &drover_types::to_line(&request.reason);
         if reason.is_empty() {
-            return Err(invalid("reason", "", "a reason that the tenant can read").into());
+            return Err(
+                invalid("reason", "", "a non-empty reason, which is shown to the tenant").into()
+            );
         }
         Ok(Response::new(
             self.answer_once(&call, |cx, _| contract::suspend(cx, &id, reason)).await?,
@@ -87,10 +91,9 @@ impl BillingService for Service {
         if !request.validate_only {
             return Ok(Response::new(self.answer_once(&call, change).await?));
         }
-        let answer = self.look(|cx| {
+        let answer = self.dry_run(|cx| {
             let (txn, answer) = change(cx, &self.view())?;
-            billing::admit(cx, txn)
-                .map(|_| ChangePlanResponse { operation: String::new(), ..answer })
+            admit(cx, txn).map(|_| ChangePlanResponse { operation: String::new(), ..answer })
         });
         Ok(Response::new(answer.await?))
     }
@@ -209,7 +212,7 @@ impl BillingService for Service {
             "" => (String::new(), "no tenant"),
             name => (validate::tenant_id("tenant", name)?.to_string(), name),
         };
-        let world = self.picture().await?.world;
+        let world = self.cluster_snapshot().await?.world;
         let missing = || Refusal::NotFound {
             name: format!(
                 "{}/… of {whose} with the external id {:?}",
@@ -227,15 +230,20 @@ impl BillingService for Service {
 
 impl Service {
     /// Creates the domain that an order describes.
-    fn order(&self, cx: &Context<'_>, order: &OrderDomainRequest) -> Result<Begun, Refusal> {
+    fn order(
+        &self,
+        cx: &Context<'_>,
+        order: &OrderDomainRequest,
+    ) -> Result<AcceptedOperation, Refusal> {
         let (tenant_id, plan_id) = (
             validate::tenant_id("tenant", &order.tenant)?,
             validate::plan_id("plan", &order.plan)?,
         );
         validate::image("image", &order.image)?;
         let id = validate::maybe_domain("name", &order.name)?.unwrap_or_else(|| unused_id(cx));
-        tenant::known(cx.world, &tenant_id)?;
-        // Before quota, room and addresses, of which the first order may have taken the last.
+        known_tenant(cx.world, &tenant_id)?;
+        // Check for a duplicate first: the original order may have used up the quota, capacity or
+        // addresses.
         if let Some(held) =
             cx.world.find_external_id(Collection::Domains, tenant_id.as_str(), &order.external_id)
         {
@@ -250,7 +258,7 @@ impl Service {
             return Err(invalid(
                 "network",
                 "",
-                &format!("networks/{{id}}, as {} names none", plan.name),
+                &format!("networks/{{id}}, because {} has no default network", plan.name),
             ));
         }
         let mut labels = order.labels.clone();
@@ -288,7 +296,7 @@ impl Service {
             contract: Some(contract),
         };
         let begun = create_domain(cx, &new)?;
-        Ok(Begun { txn: begun.txn.present::<PlanRecord>(plan_id.as_str()), ..begun })
+        Ok(AcceptedOperation { txn: begun.txn.present::<PlanRecord>(plan_id.as_str()), ..begun })
     }
 }
 

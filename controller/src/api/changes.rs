@@ -1,10 +1,11 @@
-//! `drover.v1.ChangeService`.
+//! Handlers of `drover.v1.ChangeService`: a stream of changed domains, operations and nodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use drover_proto::v1::change_service_server::ChangeService;
 use drover_proto::v1::{Changes, WatchChangesRequest};
+use drover_types::Reason;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
@@ -16,11 +17,11 @@ use super::console::Outputs;
 use super::errors::{Fault, invalid, not_leading, with};
 use super::present;
 use super::service::Service;
-use crate::session::Picture;
+use crate::session::ClusterSnapshot;
 use crate::store::{Change, ChangeSet, ChangeStream, Record, Table, Versioned, WatchError};
 
 const QUEUE: usize = 4;
-/// A watch without changes is told its cursor so often.
+/// Interval at which an idle watch receives its cursor.
 const HEARTBEAT: Duration = Duration::from_secs(10);
 
 #[tonic::async_trait]
@@ -37,9 +38,12 @@ impl ChangeService for Service {
         let names: Vec<_> = tables.iter().map(|(_, name)| *name).collect();
         if let Some(other) = request.collections.iter().find(|name| !names.contains(&name.as_str()))
         {
-            return Err(
-                invalid("collections", other, &format!("some of {}", names.join(", "))).into()
-            );
+            return Err(invalid(
+                "collections",
+                other,
+                &format!("one or more of {}", names.join(", ")),
+            )
+            .into());
         }
         tables.retain(|(_, name)| {
             request.collections.is_empty() || request.collections.iter().any(|asked| asked == name)
@@ -54,7 +58,7 @@ impl ChangeService for Service {
             .ok_or_else(|| out_of_range(cursor))?;
         let (messages, stream) = mpsc::channel(QUEUE);
         let service = self.clone();
-        tokio::spawn(caller::carried(caller::current(), async move {
+        tokio::spawn(caller::with_caller(caller::current(), async move {
             if let Err(status) = service.send_changes(changes, cursor, &tables, &messages).await {
                 // The reader may be gone.
                 let _ = messages.send(Err(status)).await;
@@ -85,7 +89,7 @@ impl Service {
                 (cursor, message) = (set.revision, self.present_changes(&set, tables)?);
                 tokio::task::consume_budget().await;
             }
-            // A member that is cut off would say for ever that nothing happens.
+            // A partitioned member would otherwise report no changes forever.
             if !self.leads() {
                 return Err(not_leading(None));
             }
@@ -106,13 +110,13 @@ impl Service {
                 tables.iter().find(|(table, _)| table.number() == change.table)?;
             Some((format!("{collection}/{}", change.key), change))
         });
-        // Of two writes of one row the later one counts.
+        // The last write to a row wins.
         let named: BTreeMap<_, _> = named.collect();
         let mut message = Changes::default();
         if named.is_empty() {
             return Ok(message);
         }
-        let Picture { view, world, observed } = self.hub.picture(&self.store)?;
+        let ClusterSnapshot { view, world, observed } = self.hub.cluster_snapshot(&self.store)?;
         for (name, change) in named {
             message
                 .domains
@@ -131,7 +135,8 @@ impl Service {
 
 fn out_of_range(cursor: u64) -> Status {
     let message = format!(
-        "cursor: the changes behind {cursor} are not kept here: watch from 0, and list again"
+        "cursor: changes after {cursor} are not available: watch from 0 and list the resources \
+         again"
     );
-    with(tonic::Code::OutOfRange, message, "CURSOR_NOT_KEPT", ErrorDetails::new())
+    with(tonic::Code::OutOfRange, message, Reason::CursorNotKept, ErrorDetails::new())
 }

@@ -1,4 +1,4 @@
-//! `drover.v1.ClusterService`.
+//! Handlers of `drover.v1.ClusterService`: status, balancing, backups and membership.
 
 use std::pin::Pin;
 
@@ -18,7 +18,8 @@ use super::errors::{Fault, invalid};
 use super::service::{CALL_WAIT, Service};
 use super::{access, backup, present, validate};
 use crate::model::CLUSTER_KEY;
-use crate::workflows::{Refusal, balance, drain, recovery};
+use crate::workflows::Refusal;
+use crate::workflows::node::{balance, drain, recovery};
 
 const MOVES_DEFAULT: u32 = 5;
 const MOVES_MAX: u32 = 100;
@@ -32,7 +33,7 @@ impl ClusterService for Service {
         &self,
         _request: Request<GetStatusRequest>,
     ) -> Result<Response<ClusterStatus>, Status> {
-        // Answered from this controller's own rows, so that it works without a majority too.
+        // Served from local state, so that it works without a quorum.
         let status = self.store.status();
         if !access::sees_cluster(self) {
             // Enough to find the controllers' leader.
@@ -43,7 +44,7 @@ impl ClusterService for Service {
                 ..ClusterStatus::default()
             }));
         }
-        let world = self.hub.picture(&self.store).map_err(Fault::from)?.world;
+        let world = self.hub.cluster_snapshot(&self.store).map_err(Fault::from)?.world;
         let members = status.members.iter().map(|member| present::member(member, &world));
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
         let nodes = || world.nodes.values();
@@ -60,7 +61,7 @@ impl ClusterService for Service {
             domains_running: world.running(),
             domains_total: count(world.domains.size()),
             operations_active: count(world.operations.size()),
-            version: world.version(),
+            version: world.version().number(),
             nodes_awaited: recovery::awaited(&world).map(|(id, _)| id.name()).collect(),
         }))
     }
@@ -70,7 +71,7 @@ impl ClusterService for Service {
         request: Request<PlanBalanceRequest>,
     ) -> Result<Response<BalancePlan>, Status> {
         let moves_max = moves(request.get_ref().moves_max)?;
-        let plan = self.look(|cx| Ok(balance::propose_balance(cx, moves_max))).await?;
+        let plan = self.dry_run(|cx| Ok(balance::propose_balance(cx, moves_max))).await?;
         Ok(Response::new(BalancePlan {
             moves: plan.moves.iter().map(drain::balance_move).collect(),
             imbalance_before: plan.before,
@@ -107,7 +108,7 @@ impl ClusterService for Service {
         &self,
         _request: Request<GetPolicyRequest>,
     ) -> Result<Response<ClusterPolicy>, Status> {
-        Ok(Response::new(present::policy(&self.picture().await?.world)))
+        Ok(Response::new(present::policy(&self.cluster_snapshot().await?.world)))
     }
 
     async fn set_policy(
@@ -120,7 +121,7 @@ impl ClusterService for Service {
             Ok((balance::set_policy(cx, &policy, &etag)?, ()))
         })
         .await?;
-        let world = self.hub.picture(&self.store).map_err(Fault::from)?.world;
+        let world = self.hub.cluster_snapshot(&self.store).map_err(Fault::from)?.world;
         Ok(Response::new(present::policy(&world)))
     }
 
@@ -136,7 +137,7 @@ impl ClusterService for Service {
         &self,
         request: Request<RemoveMemberRequest>,
     ) -> Result<Response<RemoveMemberResponse>, Status> {
-        // Another member may have to carry it out, for the same caller.
+        // The call may have to be forwarded to a new leader, with the same token.
         let token = request.metadata().get(AUTHORIZATION.as_str()).cloned();
         self.remove(request.into_inner().id, token).await?;
         Ok(Response::new(RemoveMemberResponse {}))

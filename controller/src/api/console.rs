@@ -1,11 +1,11 @@
-//! The serial console and the screen: connects a client through the leader and the node's agent with the
-//! VMM.
+//! Relays the serial console and the VNC screen between a client and the domain's agent.
 
 use std::pin::Pin;
 use std::time::Duration;
 
 use drover_proto::agent::v1::agent_service_client::AgentServiceClient;
 use drover_proto::v1::{ConsoleInput, ConsoleOutput, DomainState, ScreenInput, ScreenOutput};
+use drover_types::Reason;
 use futures::stream::{self, Stream, StreamExt};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -67,13 +67,13 @@ impl Service {
     {
         let mut first = timeout(FIRST_WAIT, input.message())
             .await
-            .map_err(|_| Status::deadline_exceeded("the first message did not come within 10 s"))??
+            .map_err(|_| Status::deadline_exceeded("no first message received within 10 s"))??
             .ok_or_else(|| invalid("name", "", "domains/{id} in the first message"))?;
         let id = validate::domain("name", name(&mut first))?;
         let view = self.read().await?;
         let (uid, node) = target(&view, id.as_str(), &id.name())?;
 
-        let permit = self.shares.console(&node, &uid)?;
+        let permit = self.stream_limits.console(&node, &uid)?;
         let channel = self.connect_agent(&node).await?;
         self.audit_use(&id.name());
         caller::hold(&id, &uid);
@@ -99,9 +99,9 @@ fn target(view: &View, id: &str, name: &str) -> Result<(String, String), Refusal
     if domain.state() == DomainState::Lost {
         return Err(Refusal::Precondition {
             subject: name.to_owned(),
-            reason: "WRONG_STATE",
+            reason: Reason::WrongState,
             message: format!(
-                "{name} is LOST ({}): it cannot be reached before its node is back",
+                "{name} is LOST ({}): it is unreachable until its node reconnects",
                 domain.state_reason
             ),
         });

@@ -1,4 +1,5 @@
-//! `drover.v1.DoctorService`: the leader checks the controllers itself, and asks a node's agent about its host.
+//! Handlers of `drover.v1.DoctorService`. The leader checks the controllers and delegates host
+//! checks to each node's agent.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
@@ -7,7 +8,7 @@ use drover_proto::agent::v1::check_service_client::CheckServiceClient;
 use drover_proto::agent::v1::{CheckHostRequest, ProbeRequest};
 use drover_proto::v1::doctor_service_server::DoctorService;
 use drover_proto::v1::{Finding, ListFindingsRequest, ListFindingsResponse, Member, NodeState};
-use drover_types::NodeId;
+use drover_types::{NodeId, format_size};
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Request, Response, Status};
 
@@ -16,19 +17,22 @@ use super::{present, validate};
 use crate::config::is_address;
 use crate::model::{CLUSTER_KEY, NodeRecord, World};
 use crate::raft::TICK;
-use crate::session::Picture;
+use crate::session::ClusterSnapshot;
 use crate::store::{MemberStatus, Role, Status as RaftStatus};
-use crate::workflows::{Refusal, orphans, unknown_data};
+use crate::workflows::Refusal;
+use crate::workflows::node::orphans;
+use crate::workflows::storage::unknown_data;
 
 const AGENT_WAIT: Duration = Duration::from_secs(8);
 /// A member that lags must replicate at least one entry within this many Raft ticks.
 const PROGRESS_TICKS: u32 = 30;
-/// Each node probes so many of those that follow it by name: all pairs would be a million in a large cluster.
+/// Each node probes this many successors in name order. All pairs would be a million probes in a
+/// large cluster.
 const PEERS: usize = 3;
 /// Unknown volumes and snapshots that are listed for one node.
 const UNKNOWN_MAX: usize = 100;
 const AUTHORITY_DAYS_MIN: u64 = 30;
-/// Seconds by which a clock may be off: logs and traces are out of order; usage is booked for the wrong hours.
+/// Clock skew in seconds. The first disorders logs and traces; the second bills the wrong hours.
 const SKEW_WARNING: f64 = 2.0;
 const SKEW_ERROR: f64 = 60.0;
 
@@ -38,8 +42,8 @@ impl DoctorService for Service {
         &self,
         request: Request<ListFindingsRequest>,
     ) -> Result<Response<ListFindingsResponse>, Status> {
-        let (picture, node) = (self.picture().await?, request.into_inner().node);
-        let world = picture.world.clone();
+        let (cluster, node) = (self.cluster_snapshot().await?, request.into_inner().node);
+        let world = cluster.world.clone();
         let (subject, mut findings) = if node.is_empty() {
             (
                 CLUSTER_KEY.to_owned(),
@@ -49,7 +53,7 @@ impl DoctorService for Service {
             let id = validate::node("node", &node)?;
             let row = world.nodes.get(&id).ok_or_else(|| Refusal::NotFound { name: id.name() })?;
             let host = self.check_node(&row.value, peers(&world, &id)).await;
-            (id.name(), [host, check_orphans(&picture, &id)].concat())
+            (id.name(), [host, check_orphans(&cluster, &id)].concat())
         };
         findings.iter_mut().for_each(|finding| finding.subject.clone_from(&subject));
         Ok(Response::new(ListFindingsResponse { findings }))
@@ -65,22 +69,23 @@ impl Service {
             .iter()
             .map(|member| present::member(member, world))
             .collect();
-        let is_closed = self.machines.links.policy().closed;
+        let is_closed = self.mtls.links.policy().closed;
         let mut findings = vec![
             Finding::new("members", format!("controllers: {}", members.len())).warn_if(
                 members.len() < 3,
-                "three survive the loss of one: vpsctl cluster member add --help",
+                "run three controllers to tolerate one failure: vpsctl cluster member add --help",
             ),
             Finding::new(
                 "tls",
                 if is_closed {
                     "TLS and tokens are required"
                 } else {
-                    "whoever reaches a port may do everything"
+                    "TLS and tokens are not required: any client that reaches the API has full \
+                     access"
                 },
             )
-            .warn_if(!is_closed, "close the cluster: vpsctl cluster require-tls --help"),
-            room(world),
+            .warn_if(!is_closed, "require TLS and tokens: vpsctl cluster require-tls --help"),
+            check_capacity(world),
             crate::workflows::network::conflicts_finding(world),
             self.history_finding(&self.store.view()),
         ];
@@ -89,20 +94,22 @@ impl Service {
         findings.extend(self.webhook_findings());
         let foreign = self.hub.foreign_nodes().join(", ");
         if !foreign.is_empty() {
-            let message = format!("refused as part of another cluster of the same name: {foreign}");
+            let message = format!(
+                "rejected nodes that belong to another cluster of the same name: {foreign}"
+            );
             let advice = "if this controller started on an empty data directory, stop it and see \
                           drover-controller restore --help, or vpsctl cluster member replace --help";
             findings.push(Finding::new("agent", message).fail(advice));
         }
-        if let Some(authority) = self.machines.authority() {
+        if let Some(authority) = self.mtls.authority() {
             let (days, advice) = (
                 authority.expires_in().as_secs() / 86_400,
-                "vpsctl cluster init --renew, and copy the new files to each controller",
+                "run vpsctl cluster init --renew, and copy the new files to each controller",
             );
             findings.push(
                 Finding::new(
                     "certificate",
-                    format!("the controllers' authority is valid for {days} more days"),
+                    format!("the controllers' CA certificate is valid for {days} more days"),
                 )
                 .warn_if(days < AUTHORITY_DAYS_MIN, advice)
                 .fail_if(days < 2, advice),
@@ -111,7 +118,8 @@ impl Service {
         findings
     }
 
-    /// Finds members that answer heartbeats but do not replicate: they do not count towards a quorum for writes.
+    /// Finds members that answer heartbeats but do not replicate: they do not count towards a
+    /// quorum for writes.
     async fn check_progress(&self) -> Vec<Finding> {
         let before = self.store.status();
         for _ in 0..PROGRESS_TICKS {
@@ -135,8 +143,9 @@ impl Service {
         }
         if node.state() == NodeState::Lost {
             let advice = format!(
-                "systemctl status drover-agent there; if the host was reinstalled: vpsctl node token {id} --replace; \
-                 if the host is off for good: vpsctl node declare-dead {id}"
+                "check systemctl status drover-agent on the node; if it was reinstalled: vpsctl \
+                 node token {id} --replace; if it is permanently off: vpsctl node declare-dead \
+                 {id}"
             );
             return vec![Finding::new("agent", &node.state_reason).fail(&advice)];
         }
@@ -145,7 +154,7 @@ impl Service {
             Finding::new(
                 "version",
                 format!(
-                    "agent {} on Linux {}; the leading controller is {own}",
+                    "agent {} on Linux {}; the leader runs {own}",
                     node.agent_version, node.kernel_version
                 ),
             )
@@ -159,11 +168,11 @@ impl Service {
             Err(status) if status.code() == Code::Unimplemented => {
                 findings.push(
                     Finding::new("agent", "the agent is too old to check its host")
-                        .warn_if(true, "upgrade it"),
+                        .warn_if(true, "upgrade the agent"),
                 );
             }
             Err(status) => findings.push(Finding::new("network", status.message()).fail(&format!(
-                "let the controllers reach {}, or set DROVER_ADVERTISE there",
+                "allow the controllers to connect to {}, or set DROVER_ADVERTISE on the node",
                 node.address
             ))),
         }
@@ -176,7 +185,7 @@ impl Service {
         peers: BTreeMap<String, String>,
     ) -> Result<Vec<Finding>, Status> {
         let deadline = Instant::now() + AGENT_WAIT;
-        let silent = |_| Status::deadline_exceeded("the agent does not answer the controller");
+        let silent = |_| Status::deadline_exceeded("the agent does not respond to the controller");
         let channel = timeout_at(deadline, self.connect_agent(node)).await.map_err(silent)??;
         let mut agent = CheckServiceClient::new(channel);
         let now = || UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64();
@@ -188,19 +197,22 @@ impl Service {
         let advice = "run an NTP client on all hosts and controllers: timedatectl set-ntp true";
         let clock = Finding::new(
             "clock",
-            format!("its clock differs from the leading controller's by {skew:.1} s"),
+            format!("the node's clock differs from the leader's by {skew:.1} s"),
         )
         .warn_if(skew > SKEW_WARNING, advice)
         .fail_if(skew > SKEW_ERROR, advice);
         let checks = match timeout_at(deadline, agent.check_host(CheckHostRequest { peers })).await
         {
             Ok(answer) => answer?.into_inner().findings,
-            // The network is not to blame: the agent has told its time.
+            // The network works: the agent responded to the probe.
             Err(_) => {
                 let seconds = AGENT_WAIT.as_secs();
                 let late =
-                    format!("the agent answers, but has not checked its host within {seconds} s");
-                vec![Finding::new("agent", late).fail("ask again; if it stays so, look there for a high load (top) or a disk that hangs (dmesg)")]
+                    format!("the agent responds, but its host checks timed out after {seconds} s");
+                vec![Finding::new("agent", late).fail(
+                    "try again; if this persists, check the \
+                     node for high load (top) or a hung disk (dmesg)",
+                )]
             }
         };
         Ok([vec![clock], checks].concat())
@@ -213,9 +225,10 @@ fn stalled(before: &RaftStatus, now: &RaftStatus) -> Vec<Finding> {
         let index = member.index.filter(|index| member.reachable && *index < goal)?;
         before.members.iter().find(|earlier| earlier.id == id && earlier.index == Some(index))?;
         let advice = format!(
-            "check its log and its disk; if it stays behind, stop it and: vpsctl cluster member replace {id}"
+            "check its log and disk; if it still lags, stop it and run: vpsctl cluster member \
+             replace {id}"
         );
-        let message = format!("controller {id} does not advance: log entry {index} of {goal}");
+        let message = format!("controller {id} is not replicating: at log entry {index} of {goal}");
         // A new member makes no visible progress while it receives its snapshot.
         Some(
             Finding::new("members", message)
@@ -226,18 +239,24 @@ fn stalled(before: &RaftStatus, now: &RaftStatus) -> Vec<Finding> {
     now.members.iter().filter_map(finding).collect()
 }
 
-fn check_orphans(picture: &Picture, node: &NodeId) -> Vec<Finding> {
-    let found = orphans::classify(&picture.world, &picture.view, &picture.observed, node);
+fn check_orphans(cluster: &ClusterSnapshot, node: &NodeId) -> Vec<Finding> {
+    let found = orphans::classify(&cluster.world, &cluster.view, &cluster.observed, node);
     let findings = found.orphans.into_iter().map(|orphan| {
         let (name, uid) = (&orphan.name, &orphan.uid);
         let state = format!("{:?}", orphan.state()).to_lowercase();
-        let advice = format!("vpsctl node orphan adopt {node} {uid}, or delete instead of adopt");
-        Finding::new("orphans", format!("the controllers have no record of {name} ({state}) here"))
-            .fail(&advice)
+        let advice = format!(
+            "keep it with vpsctl node orphan adopt {node} {uid}, or use delete in place of adopt"
+        );
+        Finding::new(
+            "orphans",
+            format!("the controllers have no record of {name} ({state}) on this node"),
+        )
+        .fail(&advice)
     });
-    let unknown = unknown_data::find(&picture.world, &picture.observed, node);
+    let unknown = unknown_data::find(&cluster.world, &cluster.observed, node);
     let warnings = unknown.into_iter().take(UNKNOWN_MAX).map(|data| {
-        let advice = format!("if nobody needs it: vpsctl node orphan delete {node} {}", data.uid);
+        let advice =
+            format!("if it is no longer needed: vpsctl node orphan delete {node} {}", data.uid);
         Finding::new("orphans", format!("the controllers have no record of {}", data.description))
             .warn_if(true, &advice)
     });
@@ -247,7 +266,7 @@ fn check_orphans(picture: &Picture, node: &NodeId) -> Vec<Finding> {
 fn check_member(member: &Member, newest: u32) -> Vec<Finding> {
     let Member { id, address, .. } = member;
     if !member.reachable || !member.refusal.is_empty() {
-        let why = if member.refusal.is_empty() { "it does not answer" } else { &member.refusal };
+        let why = if member.refusal.is_empty() { "unreachable" } else { &member.refusal };
         let advice = format!(
             "start it; if its log reports lost or diverged data, or its disk is gone: vpsctl cluster member replace {id}"
         );
@@ -258,37 +277,45 @@ fn check_member(member: &Member, newest: u32) -> Vec<Finding> {
     vec![
         Finding::new(
             "disk",
-            format!("controller {id} has {} MiB free", member.disk_free_bytes >> 20),
+            format!(
+                "controller {id} has {} of free disk space",
+                format_size(member.disk_free_bytes)
+            ),
         )
-        .fail_if(member.disk_low, "grow the disk of its data directory"),
+        .fail_if(member.disk_low, "free up or enlarge the disk that holds its data directory"),
         Finding::new(
             "version",
-            format!("controller {id} knows cluster version {}", member.version),
+            format!("controller {id} supports cluster version {}", member.version),
         )
-        .warn_if(member.version < newest, "upgrade it, as the others were"),
+        .warn_if(member.version < newest, "upgrade it to match the other controllers"),
         Finding::new("members", format!("controller {id} advertises {address}"))
             .warn_if(!is_address(address), "restart it with --advertise HOST:PORT"),
     ]
 }
 
 /// Whether the domains' memory fits without the largest node.
-fn room(world: &World) -> Finding {
+fn check_capacity(world: &World) -> Finding {
     let open = world
         .nodes
         .values()
         .map(|row| &row.value)
         .filter(|node| node.state() == NodeState::Ready && !node.cordoned);
-    let sizes: Vec<u64> =
-        open.map(|node| node.capacity.unwrap_or_default().memory_bytes >> 20).collect();
-    let rest = sizes.iter().sum::<u64>() - sizes.iter().max().unwrap_or(&0);
-    let promised: u64 = world
+    let sizes: Vec<u64> = open.map(|node| node.capacity.unwrap_or_default().memory_bytes).collect();
+    let rest =
+        sizes.iter().copied().fold(0, u64::saturating_add) - sizes.iter().max().unwrap_or(&0);
+    let allocated: u64 = world
         .nodes
         .keys()
         .filter_map(|id| world.load_of(id))
-        .map(|load| load.reserved.memory_bytes >> 20)
+        .map(|load| load.reserved.memory_bytes)
         .sum();
-    Finding::new("capacity", format!("domains have {promised} MiB of memory; without its largest node the cluster has {rest} MiB"))
-        .warn_if(promised > rest, "add or uncordon a node, so that each can be drained")
+    let message = format!(
+        "{} of memory is allocated; without its largest node the cluster has {}",
+        format_size(allocated),
+        format_size(rest)
+    );
+    Finding::new("capacity", message)
+        .warn_if(allocated > rest, "add or uncordon a node, so that any one node can be drained")
 }
 
 fn peers(world: &World, node: &NodeId) -> BTreeMap<String, String> {

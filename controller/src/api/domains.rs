@@ -1,4 +1,4 @@
-//! `drover.v1.DomainService`.
+//! Handlers of `drover.v1.DomainService`: the domain lifecycle, migration and guest access.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -20,17 +20,21 @@ use super::requests::Call;
 use super::service::Service;
 use super::{guest, page, present, validate};
 use crate::model::{DomainRecord, ip_addresses};
-use crate::session::Picture;
+use crate::session::ClusterSnapshot;
 use crate::store::Versioned;
-use crate::workflows::reinstall::{self, Reinstall};
-use crate::workflows::update::update_domain;
-use crate::workflows::{
-    Begun, Context, NewDomain, Refusal, billing, create_domain, delete_domain, migrate_domain,
-    rescue, resize, save, start_domain, stop_domain,
-};
+use crate::workflows::billing::admission::admit;
+use crate::workflows::domain::create::{NewDomain, create_domain};
+use crate::workflows::domain::delete::delete_domain;
+use crate::workflows::domain::reinstall::{self, Reinstall};
+use crate::workflows::domain::start::start_domain;
+use crate::workflows::domain::stop::stop_domain;
+use crate::workflows::domain::update::update_domain;
+use crate::workflows::domain::{rescue, resize, save};
+use crate::workflows::migration::migrate_domain;
+use crate::workflows::{AcceptedOperation, Context, Refusal, billing};
 use drover_types::{DomainId, GRACE_DEFAULT, GRACE_MAX, NodeId, check_line};
 
-/// One page of a search looks at so many domains.
+/// Maximum number of domains scanned for one page of a search.
 const SEARCHED_MAX: usize = 20_000;
 
 #[tonic::async_trait]
@@ -42,14 +46,14 @@ impl DomainService for Service {
         &self,
         request: Request<CreateDomainRequest>,
     ) -> Result<Response<Operation>, Status> {
-        self.has_room()?;
+        self.check_disk_space()?;
         let mut request = request.into_inner();
         let request_id = std::mem::take(&mut request.request_id);
         let given = request.domain.clone().unwrap_or_default();
         let id = validate::domain("domain.name", &given.name)?;
         let only = validate::maybe_node("node", &request.node)?;
         privileged::check_new_domain(&request)?;
-        let create = |cx: &Context<'_>| -> Result<Begun, Refusal> {
+        let create = |cx: &Context<'_>| -> Result<AcceptedOperation, Refusal> {
             let (spec, addresses) = validate::spec(cx, given.spec.as_ref())?;
             let contract = given.contract.as_ref().filter(|contract| !contract.plan.is_empty());
             let new = NewDomain {
@@ -67,7 +71,7 @@ impl DomainService for Service {
             billing::plan::create_domain_on(cx, new, &plan, contract.plan_version)
         };
         if request.validate_only {
-            return Ok(Response::new(self.look(|cx| unsaved(cx, create(cx)?)).await?));
+            return Ok(Response::new(self.dry_run(|cx| unsaved(cx, create(cx)?)).await?));
         }
         let operation = self.begin("CreateDomain", &request_id, &request, create).await?;
         Ok(Response::new(operation))
@@ -120,7 +124,7 @@ impl DomainService for Service {
         check_line(search).map_err(validate::at("search"))?;
         let filter = if search.is_empty() { filter } else { format!("{filter} like {search}") };
         let after = page::after(&request.page_token, &filter)?;
-        let Picture { world, observed, .. } = self.picture().await?;
+        let ClusterSnapshot { world, observed, .. } = self.cluster_snapshot().await?;
         let has = |row: &Versioned<DomainRecord>, label: &String| {
             row.value.spec.as_ref().is_some_and(|spec| validate::has_label(spec, label))
         };
@@ -315,8 +319,8 @@ impl DomainService for Service {
         &self,
         request: Request<GetGuestRequest>,
     ) -> Result<Response<Guest>, Status> {
-        let said = self.call_guest(&request.get_ref().name, guest::get()).await?;
-        Ok(Response::new(said.guest.unwrap_or_default()))
+        let message = self.call_guest(&request.get_ref().name, guest::get()).await?;
+        Ok(Response::new(message.guest.unwrap_or_default()))
     }
 
     async fn set_guest_password(
@@ -363,9 +367,9 @@ fn domain_id(row: &Versioned<DomainRecord>) -> DomainId {
 }
 
 /// The answer to `validate_only`: the operation as it would be, without a name.
-pub(super) fn unsaved(cx: &Context<'_>, begun: Begun) -> Result<Operation, Refusal> {
+pub(super) fn unsaved(cx: &Context<'_>, begun: AcceptedOperation) -> Result<Operation, Refusal> {
     privileged::check_change(cx.world, &begun.txn)?;
-    drop(billing::admit(cx, begun.txn)?);
+    drop(admit(cx, begun.txn)?);
     let record = &begun.operation;
     Ok(Operation {
         kind: record.kind,

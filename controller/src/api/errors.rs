@@ -1,4 +1,4 @@
-//! Turns every error into the gRPC status that clients get.
+//! Converts errors to the gRPC statuses that clients receive.
 //!
 //! | error | code, and details |
 //! | --- | --- |
@@ -7,7 +7,7 @@
 //! | the resource exists already | ALREADY_EXISTS, `ResourceInfo` |
 //! | another operation works on the resource; the etag is out of date | ABORTED, `ResourceInfo` |
 //! | the resource's state does not allow the call | FAILED_PRECONDITION, `PreconditionFailure` |
-//! | no node has room | RESOURCE_EXHAUSTED, `PreconditionFailure` with each node's reason |
+//! | no node has capacity | RESOURCE_EXHAUSTED, `PreconditionFailure` with each node's reason |
 //! | a quota or a plan allows no more | RESOURCE_EXHAUSTED, `QuotaFailure` |
 //! | no leader, a new leader, overload | UNAVAILABLE, `RetryInfo`: try again |
 //!
@@ -16,6 +16,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use drover_types::Reason;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
@@ -37,25 +38,25 @@ pub enum Fault {
     #[error(transparent)]
     Refused(#[from] Refusal),
     /// Another controller leads, or none.
-    #[error("this controller does not lead the cluster: try again")]
+    #[error("this controller is not the leader: try again")]
     NotLeading {
         /// The leader's address, if known.
         leader_address: Option<String>,
     },
     /// The change may have been committed, or not.
     #[error(
-        "it is not known whether the change was made: repeat the call with the same request_id, or \
-         look at the resource"
+        "the change may or may not have been applied: retry with the same request_id, or check \
+         the resource"
     )]
     Unknown,
     /// Too many changes are waiting.
     #[error("this controller is overloaded: try again")]
     Busy,
     /// The rows on which the decision rests kept changing.
-    #[error("other changes kept coming in between: try again")]
+    #[error("the request conflicted with concurrent changes: try again")]
     Contended,
-    /// There may be room on a node that this leader has not heard yet.
-    #[error("the leading controller has not heard of all nodes' pools yet: try again")]
+    /// A node that has not yet reported to this leader may have capacity.
+    #[error("not all nodes have reported their pools to the leader yet: try again")]
     AwaitsNodes,
     /// The controller's process is ending.
     #[error("this controller is stopping: try again")]
@@ -91,7 +92,7 @@ impl From<CommitError> for Fault {
             CommitError::Busy => Self::Busy,
             CommitError::Closed => Self::Stopping,
             CommitError::Members(_) | CommitError::MembersChange => {
-                let (subject, reason) = (CLUSTER_KEY.to_owned(), "MEMBERS");
+                let (subject, reason) = (CLUSTER_KEY.to_owned(), Reason::Members);
                 let message = error.to_string();
                 Self::Refused(Refusal::Precondition { subject, reason, message })
             }
@@ -103,7 +104,7 @@ impl From<WatchError> for Fault {
     fn from(error: WatchError) -> Self {
         match error {
             WatchError::Compacted(_) => Self::Busy,
-            // A member whose disk fails ends.
+            // A member exits after a disk error.
             WatchError::Engine(_) | WatchError::Closed => Self::Stopping,
         }
     }
@@ -125,14 +126,14 @@ impl From<Fault> for Status {
         let (reason, leader) = match fault {
             Fault::Refused(refusal) => return refusal.into(),
             Fault::TooLarge { .. } => {
-                return with(Code::InvalidArgument, message, "TOO_LARGE", ErrorDetails::new());
+                return with(Code::InvalidArgument, message, Reason::TooLarge, ErrorDetails::new());
             }
-            Fault::NotLeading { leader_address } => ("NOT_LEADING", leader_address),
-            Fault::Unknown => ("OUTCOME_UNKNOWN", None),
-            Fault::Busy => ("OVERLOADED", None),
-            Fault::Contended => ("CONTENDED", None),
-            Fault::AwaitsNodes => ("AWAITS_NODES", None),
-            Fault::Stopping => ("STOPPING", None),
+            Fault::NotLeading { leader_address } => (Reason::NotLeading, leader_address),
+            Fault::Unknown => (Reason::OutcomeUnknown, None),
+            Fault::Busy => (Reason::Overloaded, None),
+            Fault::Contended => (Reason::Contended, None),
+            Fault::AwaitsNodes => (Reason::AwaitsNodes, None),
+            Fault::Stopping => (Reason::Stopping, None),
         };
         let mut details = ErrorDetails::new();
         details.set_retry_info(Some(RETRY_AFTER));
@@ -144,8 +145,8 @@ impl From<Fault> for Status {
     }
 }
 
-/// Errors are sent in HTTP/2 headers, of which clients accept 16 KiB in all. Some texts are in them twice,
-/// and encoded. So every text is bounded here, wherever it comes from.
+/// Errors are sent in HTTP/2 headers, of which clients accept 16 KiB in all. Some texts are in them
+/// twice, and encoded. So every text is bounded here, wherever it comes from.
 const MESSAGE_BYTES_MAX: usize = 1024;
 const VIOLATIONS_MAX: usize = 16;
 const VIOLATION_BYTES_MAX: usize = 200;
@@ -180,34 +181,34 @@ impl From<Refusal> for Status {
         let mut details = ErrorDetails::new();
         let (code, reason) = match &refusal {
             Refusal::Invalid { field, value, expected } => {
-                let text = format!("{value:?} is not accepted: {expected}");
+                let text = format!("{value:?} is not accepted: expected {expected}");
                 details.add_bad_request_violation(field.clone(), cut(&text, MESSAGE_BYTES_MAX));
-                (Code::InvalidArgument, "INVALID_FIELD")
+                (Code::InvalidArgument, Reason::InvalidField)
             }
-            Refusal::Forbidden { .. } => (Code::PermissionDenied, "ROLE"),
+            Refusal::Forbidden { .. } => (Code::PermissionDenied, Reason::Role),
             Refusal::NotFound { name } => {
                 details.set_resource_info(kind_of(name), name.clone(), "", message.clone());
-                (Code::NotFound, "NOT_FOUND")
+                (Code::NotFound, Reason::NotFound)
             }
             Refusal::AlreadyExists { name } => {
                 details.set_resource_info(kind_of(name), name.clone(), "", message.clone());
-                (Code::AlreadyExists, "ALREADY_EXISTS")
+                (Code::AlreadyExists, Reason::AlreadyExists)
             }
             Refusal::ExternalIdTaken { name, .. } => {
                 details.set_resource_info(kind_of(name), name.clone(), "", message.clone());
-                (Code::AlreadyExists, "EXTERNAL_ID_TAKEN")
+                (Code::AlreadyExists, Reason::ExternalIdTaken)
             }
             Refusal::Quota { subject, .. } => {
                 details.add_quota_failure_violation(subject.clone(), message.clone());
-                (Code::ResourceExhausted, "QUOTA_EXCEEDED")
+                (Code::ResourceExhausted, Reason::QuotaExceeded)
             }
             Refusal::Busy { name, .. } => {
                 details.set_resource_info(kind_of(name), name.clone(), "", message.clone());
-                (Code::Aborted, "OPERATION_RUNNING")
+                (Code::Aborted, Reason::OperationRunning)
             }
             Refusal::Changed { name, .. } => {
                 details.set_resource_info(kind_of(name), name.clone(), "", message.clone());
-                (Code::Aborted, "ETAG_MISMATCH")
+                (Code::Aborted, Reason::EtagMismatch)
             }
             Refusal::Precondition { subject, reason, .. } => {
                 details.add_precondition_failure_violation(
@@ -219,23 +220,23 @@ impl From<Refusal> for Status {
             }
             Refusal::NoRoomThere { node, reason, .. } => {
                 let reason = cut(reason, VIOLATION_BYTES_MAX);
-                details.add_precondition_failure_violation("NO_ROOM", node.clone(), reason);
-                (Code::ResourceExhausted, "NO_ROOM")
+                details.add_precondition_failure_violation(Reason::NoRoom, node.clone(), reason);
+                (Code::ResourceExhausted, Reason::NoRoom)
             }
             Refusal::NoRoom { no_room, .. } => {
                 let rejected = no_room.telling();
                 for rejected in rejected.iter().take(VIOLATIONS_MAX) {
                     details.add_precondition_failure_violation(
-                        "NO_ROOM",
+                        Reason::NoRoom,
                         rejected.node.name(),
                         cut(&rejected.reason, VIOLATION_BYTES_MAX),
                     );
                 }
                 if let Some(more @ 1..) = rejected.len().checked_sub(VIOLATIONS_MAX) {
-                    let text = format!("and {more} more nodes, each with its reason");
-                    details.add_precondition_failure_violation("NO_ROOM", "nodes", text);
+                    let text = format!("and {more} more nodes");
+                    details.add_precondition_failure_violation(Reason::NoRoom, "nodes", text);
                 }
-                (Code::ResourceExhausted, "NO_ROOM")
+                (Code::ResourceExhausted, Reason::NoRoom)
             }
         };
         let mut info = HashMap::new();
@@ -247,7 +248,12 @@ impl From<Refusal> for Status {
     }
 }
 
-pub(crate) fn with(code: Code, message: String, reason: &str, mut details: ErrorDetails) -> Status {
+pub(crate) fn with(
+    code: Code,
+    message: String,
+    reason: Reason,
+    mut details: ErrorDetails,
+) -> Status {
     details.set_error_info(reason, ERROR_DOMAIN, HashMap::new());
     Status::with_error_details(code, message, details)
 }
@@ -256,11 +262,12 @@ pub(crate) fn with(code: Code, message: String, reason: &str, mut details: Error
 #[must_use]
 pub fn ahead(from: u64, revision: u64) -> Status {
     let message = format!(
-        "from_revision: {from} is not accepted: the latest revision is {revision}; 0 begins there"
+        "from_revision: {from} is in the future: the latest revision is {revision}; use 0 to \
+         start there"
     );
     let mut details = ErrorDetails::new();
     let info = HashMap::from([("revision".to_owned(), revision.to_string())]);
-    details.set_error_info("REVISION_IN_FUTURE", ERROR_DOMAIN, info);
+    details.set_error_info(Reason::RevisionInFuture, ERROR_DOMAIN, info);
     Status::with_error_details(Code::OutOfRange, message, details)
 }
 
@@ -268,11 +275,11 @@ pub fn ahead(from: u64, revision: u64) -> Status {
 #[must_use]
 pub fn compacted(from: u64, oldest: u64) -> Status {
     let message = format!(
-        "from_revision: {from} is not kept any more: the oldest accepted revision is {oldest}"
+        "from_revision: {from} has been compacted: the oldest available revision is {oldest}"
     );
     let mut details = ErrorDetails::new();
     let info = HashMap::from([("oldest_revision".to_owned(), oldest.to_string())]);
-    details.set_error_info("REVISION_COMPACTED", ERROR_DOMAIN, info);
+    details.set_error_info(Reason::RevisionCompacted, ERROR_DOMAIN, info);
     Status::with_error_details(Code::OutOfRange, message, details)
 }
 
@@ -310,7 +317,7 @@ mod tests {
     use crate::scheduler::{NoRoom, OTHER_NODE, Rejection, Resources};
     use drover_types::NodeId;
 
-    /// What hyper takes of all headers together, with room for the other ones.
+    /// hyper's total header limit, minus space for the other headers.
     const HEADERS_BYTES_MAX: usize = 15 << 10;
 
     fn header_bytes(status: &Status) -> usize {
@@ -331,7 +338,7 @@ mod tests {
         let long = "€".repeat(100_000);
         let precondition = Refusal::Precondition {
             subject: "nodes/a".into(),
-            reason: "NODE_NOT_EMPTY",
+            reason: Reason::NodeNotEmpty,
             message: long.clone(),
         };
         let changed =
@@ -352,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shortened_error_says_that_it_is() {
+    fn a_truncated_error_is_marked() {
         let status = Status::from(no_room(60, "cordoned"));
         assert!(status.message().ends_with("(cut)"), "{status}");
         assert!(status.message().len() <= MESSAGE_BYTES_MAX);

@@ -1,4 +1,4 @@
-//! `drover.v1.EventService`.
+//! Handlers of `drover.v1.EventService`: listing and watching cluster events.
 
 use std::pin::Pin;
 
@@ -94,8 +94,8 @@ fn since(view: &View, revision: u64, filter: &EventFilter) -> Vec<Event> {
     rows.iter().map(Event::from).collect()
 }
 
-/// Sends the backlog, and then new events. The store keeps its history for a while; a client that is too
-/// slow for that must watch again.
+/// Sends the backlog, and then new events. The store keeps its history for a while; a client that
+/// is too slow for that must watch again.
 async fn send(
     backlog: Vec<Event>,
     mut changes: ChangeStream,
@@ -115,8 +115,9 @@ async fn send(
         let set = match set {
             Ok(set) => set,
             Err(error) => {
-                let status =
-                    Status::unavailable(format!("the watch has ended, begin a new one: {error}"));
+                let status = Status::unavailable(format!(
+                    "the watch was interrupted, start a new one: {error}"
+                ));
                 // The reader may be gone.
                 let _ = events.send(Err(status)).await;
                 return;

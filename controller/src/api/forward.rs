@@ -1,18 +1,19 @@
 //! Forwards calls to the leader, so that clients may call any controller.
 //!
-//! The HTTP/2 request is passed on unparsed, streams in both directions included. Two headers are added:
-//! the trace that it belongs to, and a mark that keeps it from being forwarded again. When no leader is
-//! known, the call waits some seconds for an election.
+//! The HTTP/2 request is proxied unparsed, including bidirectional streams. Two headers are added:
+//! the trace context, and a marker that prevents a second forwarding. If no leader is known, the
+//! call waits a few seconds for an election.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use drover_proto::Method;
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderValue, Request, Response};
@@ -24,8 +25,8 @@ use tower::{Service, ServiceExt};
 use tracing::debug;
 
 use super::errors::not_leading;
-use crate::machines::Machines;
 use crate::monitoring::metrics::count_call;
+use crate::mtls::Mtls;
 use crate::store::{Leadership, MemberId, Store};
 
 /// The header of a forwarded request: the id of the controller that forwarded it.
@@ -34,7 +35,7 @@ const FORWARDED_BY: &str = "drover-forwarded-by";
 const LEADER_WAIT: Duration = Duration::from_secs(5);
 const CONNECT_WAIT: Duration = Duration::from_secs(2);
 const KEEPALIVE: Duration = Duration::from_secs(5);
-/// How long a leader that leads no more has to answer the calls that it was at.
+/// Time for a deposed leader to finish its calls in progress.
 const OLD_LEADER_WAIT: Duration = Duration::from_secs(1);
 
 /// Calls that are not forwarded: every controller answers for itself.
@@ -45,7 +46,7 @@ const LOCAL: [&str; 1] = ["/drover.v1.ClusterService/GetStatus"];
 pub(super) struct Forwarder {
     store: Store,
     member: MemberId,
-    machines: Machines,
+    mtls: Mtls,
     channels: Arc<Mutex<BTreeMap<String, Channel>>>,
 }
 
@@ -57,8 +58,8 @@ pub(super) struct Forward<S> {
 }
 
 impl Forwarder {
-    pub(super) fn new(store: Store, member: MemberId, machines: Machines) -> Self {
-        Self { store, member, machines, channels: Arc::default() }
+    pub(super) fn new(store: Store, member: MemberId, mtls: Mtls) -> Self {
+        Self { store, member, mtls, channels: Arc::default() }
     }
 
     pub(super) fn wrap<S>(&self, inner: S) -> Forward<S> {
@@ -75,7 +76,7 @@ impl Forwarder {
             Ok(Ok(held)) => held.clone(),
             _ => {
                 return Err(Status::unavailable(format!(
-                    "no controller leads; waited {} s for an election",
+                    "the cluster has no leader; waited {} s for an election",
                     LEADER_WAIT.as_secs()
                 )));
             }
@@ -94,23 +95,23 @@ impl Forwarder {
     }
 
     fn channel(&self, address: &str) -> Result<Channel, Status> {
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = self.channels.lock();
         if let Some(channel) = channels.get(address) {
             return Ok(channel.clone());
         }
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|e| Status::unavailable(format!("the leader's address {address}: {e}")))?
+            .map_err(|e| Status::unavailable(format!("invalid leader address {address}: {e}")))?
             .connect_timeout(CONNECT_WAIT)
             .http2_keep_alive_interval(KEEPALIVE)
             .keep_alive_timeout(KEEPALIVE)
             .keep_alive_while_idle(true);
-        let channel = self.machines.controller(&endpoint);
+        let channel = self.mtls.controller(&endpoint);
         channels.insert(address.to_owned(), channel.clone());
         Ok(channel)
     }
 
-    /// Waits until the leader of this moment leads no more, and has had its time to answer. One that hangs is
-    /// otherwise noticed only when its connection is.
+    /// Resolves shortly after the current leader is replaced. A hung leader would otherwise be
+    /// detected only by the keepalive timeout.
     async fn leader_is_replaced(&self) {
         let mut leadership = self.store.leadership();
         let leader = leadership.borrow_and_update().leader;
@@ -131,7 +132,8 @@ impl Forwarder {
                 tokio::select! {
                     answer = channel.call(request) => answer,
                     () = self.leader_is_replaced() => {
-                        let message = "the leader was replaced before it answered: what it had begun may be done";
+                        let message = "the leader changed before responding: the request may have \
+                             been applied";
                         return Status::unavailable(message).into_http();
                     }
                 }
@@ -139,8 +141,8 @@ impl Forwarder {
             Err(error) => Err(error),
         };
         sent.unwrap_or_else(|error| {
-            debug!(%error, "a call could not be forwarded to the leader");
-            Status::unavailable(format!("the leader did not answer: {error}")).into_http()
+            debug!(%error, "cannot forward a call to the leader");
+            Status::unavailable(format!("the leader did not respond: {error}")).into_http()
         })
     }
 }

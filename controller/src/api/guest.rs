@@ -1,5 +1,5 @@
-//! What is asked of the agent inside a guest: from the caller, over the leader and the node's
-//! agent, to the VMM. A password that the guest agent cannot set may go into the seed instead.
+//! Calls to the QEMU guest agent, relayed through the node's agent and the VMM. If the guest agent
+//! cannot set a password, the cloud-init seed can serve as a fallback.
 
 use std::time::Duration;
 
@@ -18,19 +18,21 @@ use super::service::Service;
 use super::{password_hash, requests, validate};
 use crate::model::{DomainRecord, NodeRecord};
 use crate::store::View;
-use crate::workflows::{Refusal, password};
-use drover_types::{DomainId, GuestPassword, GuestUser};
+use crate::workflows::Refusal;
+use crate::workflows::domain::password;
+use drover_types::{DomainId, GuestPassword, GuestUser, Reason};
 
-/// A guest that is asked several things, each of which its node bounds.
+/// Covers several guest agent commands, each with its own timeout on the node.
 const GUEST_WAIT: Duration = Duration::from_secs(30);
-/// What a guest says is bounded by its node; this is far above.
+/// Far above the limit that nodes apply to guest responses.
 const ANSWER_BYTES_MAX: usize = 256 << 10;
 /// Ends the refusal of a password for a domain that does not run.
 pub(super) const STOPPED_HINT: &str =
     "with allow_restart (--allow-restart), cloud-init sets the password at the next boot";
 
 impl Service {
-    /// Sets a password, unless a call with this request id has: a late repetition must not undo a later change.
+    /// Sets a password, unless a call with this request id has: a late repetition must not undo a
+    /// later change.
     pub(super) async fn set_password(
         &self,
         mut request: SetGuestPasswordRequest,
@@ -56,7 +58,8 @@ impl Service {
         Ok(response.await?)
     }
 
-    /// Whether the guest agent has set the password. False: the caller allows the seed as a fallback.
+    /// Whether the guest agent has set the password. False: the caller allows the seed as a
+    /// fallback.
     async fn try_guest_agent(
         &self,
         id: &DomainId,
@@ -65,7 +68,11 @@ impl Service {
     ) -> Result<bool, Status> {
         match target(&self.read().await?, id) {
             Err(_) if request.allow_restart => return Ok(false),
-            Err(Refusal::Precondition { subject, reason: reason @ "WRONG_STATE", message }) => {
+            Err(Refusal::Precondition {
+                subject,
+                reason: reason @ Reason::WrongState,
+                message,
+            }) => {
                 let message = format!("{message}; {STOPPED_HINT}");
                 return Err(Refusal::Precondition { subject, reason, message }.into());
             }
@@ -121,7 +128,7 @@ impl Service {
         };
         let silent = |_| {
             let wait = GUEST_WAIT.as_secs();
-            Status::deadline_exceeded(format!("{}: no answer within {wait} s", id.name()))
+            Status::deadline_exceeded(format!("{}: no response within {wait} s", id.name()))
         };
         timeout(GUEST_WAIT, asked).await.map_err(silent)?
     }
@@ -132,17 +139,17 @@ fn with_reason(status: Status) -> Status {
     if status.code() != Code::Unavailable || !status.message().starts_with("no agent") {
         return status;
     }
-    let details = ErrorDetails::with_error_info("NO_GUEST_AGENT", ERROR_DOMAIN, []);
+    let details = ErrorDetails::with_error_info(Reason::NoGuestAgent, ERROR_DOMAIN, []);
     Status::with_error_details(status.code(), status.message(), details)
 }
 
-/// The name in it is the caller's; the agent knows the domain by its uid.
+/// The request has no domain name, because agents identify domains by uid.
 pub(super) fn get() -> Call {
     Call::Get(GetGuestRequest::default())
 }
 
 /// # Errors
-/// A user or password that no guest takes; the text never has the password.
+/// The user or password is invalid. The message never contains the password.
 fn set_password(request: SetGuestPasswordRequest) -> Result<Call, Refusal> {
     let SetGuestPasswordRequest { user, password, .. } = request;
     GuestUser::parse(&user).map_err(|error| error.at("user"))?;
@@ -165,9 +172,9 @@ fn target(view: &View, id: &DomainId) -> Result<(String, String), Refusal> {
         let state = domain.state().as_str_name().trim_start_matches("DOMAIN_STATE_");
         return Err(Refusal::Precondition {
             subject: id.name(),
-            reason: "WRONG_STATE",
+            reason: Reason::WrongState,
             message: format!(
-                "{} is {state}: only the guest of one that is RUNNING can be asked",
+                "{} is {state}: the guest agent is available only while the domain is RUNNING",
                 id.name()
             ),
         });

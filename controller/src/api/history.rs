@@ -1,11 +1,12 @@
-//! Bounds the operations and request ids that every controller keeps in memory.
+//! Limits the number of operations and request ids that each controller keeps in memory.
 //!
-//! None of them is forgotten early. So at the bound only those who run the cluster add more, and the doctor and a
-//! metric tell long before. One tenant cannot reach the bound, and the calls that stop a customer always pass.
+//! Entries are never dropped before their retention ends. At the limit, only administrators and
+//! operators can add more; `vpsctl doctor` and a metric warn well in advance. A single tenant
+//! cannot exhaust the limit, and calls that stop or suspend a customer's domain are exempt.
 
 use drover_proto::Method;
 use drover_proto::v1::{Finding, Role};
-use drover_types::OperationId;
+use drover_types::{OperationId, Reason};
 
 use super::access::{caller, tenancy};
 use super::service::Service;
@@ -13,14 +14,14 @@ use crate::model::{CLUSTER_KEY, OperationRecord, RequestRecord, TENANT_LABEL, Wo
 use crate::store::View;
 use crate::workflows::Refusal;
 
-/// The default of `--history-max`. docs/capacity.md says how much memory that is.
+/// The default of `--history-max`. See docs/capacity.md for its memory use.
 pub const HISTORY_MAX: u32 = 2_000_000;
 /// The doctor warns from this part of the bound on, as the alert `DroverHistoryFilling` does.
 const WARNING_RATIO: f64 = 0.8;
-/// From this part of the bound on, a tenant may hold at most one of [`SHARES`] equal parts of it.
+/// Above this utilisation, each tenant may use at most 1/[`SHARES`] of the limit.
 const SHARING_RATIO: f64 = 0.5;
 const SHARES: usize = 20;
-const ADVICE: &str = "give the controllers a larger --history-max, and the memory for it";
+const ADVICE: &str = "raise --history-max on the controllers (and add memory if needed)";
 
 fn rows(view: &View) -> usize {
     view.count::<OperationRecord>() + view.count::<RequestRecord>()
@@ -62,16 +63,21 @@ impl Service {
             return Ok(());
         }
         let message = format!(
-            "the cluster keeps {} operations of the last 30 days and request ids of the last day: until some are \
-             older, only administrators and operators can make this change; or {ADVICE}",
+            "the history limit of {} operations (kept for 30 days) and request ids (kept for one \
+             day) is reached: only administrators and operators can make this change. Wait for \
+             entries to expire, or {ADVICE}",
             self.history_max
         );
-        Err(Refusal::Precondition { subject: CLUSTER_KEY.into(), reason: "HISTORY_FULL", message })
+        Err(Refusal::Precondition {
+            subject: CLUSTER_KEY.into(),
+            reason: Reason::HistoryFull,
+            message,
+        })
     }
 
     pub(super) fn history_finding(&self, view: &View) -> Finding {
         let message = format!(
-            "{} of at most {} operations and request ids are kept",
+            "the history holds {} of at most {} operations and request ids",
             rows(view),
             self.history_max
         );

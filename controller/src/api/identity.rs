@@ -1,9 +1,9 @@
-//! `drover.v1.IdentityService` and `drover.agent.v1.EnrolmentService`: how nodes are let in and put out, and how
-//! the cluster is closed to those who speak without TLS.
+//! Handlers of `drover.v1.IdentityService` and `drover.agent.v1.EnrolmentService`: enrolling and
+//! revoking nodes, and switching the cluster to mandatory TLS.
 //!
-//! A node makes its key itself and keeps it for life; the rows name it by its hash. So renewing is nothing but
-//! another certificate for a known key, which works with an expired one too, and writes nothing. What would change
-//! the key, a join, needs a token.
+//! A node generates its own key and never changes it; the store records the key's hash. Renewal
+//! issues another certificate for a known key, so it writes nothing and works even after the old
+//! certificate has expired. Registering a new key requires a join token.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,32 +32,31 @@ use super::access::caller::{Identity as CallerIdentity, current};
 use super::errors::{Fault, invalid};
 use super::service::{CALL_WAIT, Service};
 use super::validate;
-use crate::machines::{self, EnrolmentRecord, MachineRecord, VERSION, is_revoked};
 use crate::model::{CLUSTER_KEY, NodeRecord, SECURITY_KEY, SecurityRecord};
+use crate::mtls::{self, EnrolmentRecord, MachineRecord, is_revoked};
 use crate::store::{MemberStatus, Txn, View};
-use crate::workflows::{Context, Refusal, millis, timestamp, version};
-use drover_types::{NodeId, is_request_id};
+use crate::version::ClusterVersion;
+use crate::workflows::{Context, Refusal, millis, require_version, timestamp};
+use drover_types::{NodeId, Reason, is_request_id};
 
-/// The cluster version that knows tokens which replace a node.
-const REPLACE_VERSION: u32 = 6;
-/// How long a join token is good.
+/// Lifetime of a join token.
 const TOKEN_TIME_MS: i64 = 3_600_000;
 /// Tokens that have not been used.
-const TOKENS_MAX: usize = 10_000;
-/// Rows of tokens are kept for so long after their end, to tell why one is refused.
+pub(super) const TOKENS_MAX: usize = 10_000;
+/// Expired tokens are kept this long, so that errors can state the reason.
 const TOKEN_KEPT_MS: i64 = 24 * 3_600_000;
 /// Longer than any certificate lasts: then a revoked key needs no row.
 const REVOKED_KEPT_MS: i64 = 30 * 24 * 3_600_000;
 /// Old rows removed by one call.
 const SWEPT_MAX: usize = 100;
-/// Between attempts to close a new cluster.
+/// Retry interval for making a new cluster require TLS.
 const CLOSE_PAUSE: Duration = Duration::from_secs(1);
-/// For another controller to tell of its connections.
+/// Timeout for listing another controller's connections.
 const LINKS_WAIT: Duration = Duration::from_secs(3);
-/// A refusal names so many who speak without TLS.
+/// Maximum number of plaintext peers named in an error.
 const NAMED_MAX: usize = 20;
 
-fn precondition(subject: String, reason: &'static str, message: impl Into<String>) -> Refusal {
+pub(super) fn precondition(subject: String, reason: Reason, message: impl Into<String>) -> Refusal {
     Refusal::Precondition { subject, reason, message: message.into() }
 }
 
@@ -67,6 +66,9 @@ impl IdentityService for Service {
         &self,
         request: Request<CreateJoinTokenRequest>,
     ) -> Result<Response<CreatedToken>, Status> {
+        if super::join::is_reusable(request.get_ref())? {
+            return self.create_reusable_token(request.get_ref()).await.map(Response::new);
+        }
         let node = validate::node("node", &request.get_ref().node)?;
         let roots = JoinToken::fingerprints(&self.authority()?.roots_pem)
             .map_err(|e| Status::internal(e.to_string()))?;
@@ -110,7 +112,7 @@ impl IdentityService for Service {
         _request: Request<ListLinksRequest>,
     ) -> Result<Response<ListLinksResponse>, Status> {
         let links = self.all_links().await?;
-        Ok(Response::new(ListLinksResponse { links, closed: self.machines.links.policy().closed }))
+        Ok(Response::new(ListLinksResponse { links, closed: self.mtls.links.policy().closed }))
     }
 
     async fn require_tls(
@@ -118,11 +120,12 @@ impl IdentityService for Service {
         _request: Request<RequireTlsRequest>,
     ) -> Result<Response<RequireTlsResponse>, Status> {
         self.authority()?;
-        // The right to this call is an administrator's: a token that gets here is one's.
-        if current().is_none_or(|caller| matches!(caller.identity, CallerIdentity::Nobody)) {
-            let message = "this call came without a token, and from then on each call needs one: first make an \
-                           administrator's (vpsctl token create NAME --role administrator), and vpsctl login with it";
-            return Err(precondition(CLUSTER_KEY.into(), "NO_TOKEN", message).into());
+        // Only administrators may make this call, so any token here is an administrator's.
+        if current().is_none_or(|caller| matches!(caller.identity, CallerIdentity::Anonymous)) {
+            let message = "requiring authentication now would lock you out: create an \
+                 administrator token (vpsctl token create NAME --role administrator) and log in \
+                 with it (vpsctl login) first";
+            return Err(precondition(CLUSTER_KEY.into(), Reason::NoToken, message).into());
         }
         let plain: Vec<_> = self.all_links().await?.into_iter().filter(|link| !link.tls).collect();
         if !plain.is_empty() {
@@ -132,8 +135,8 @@ impl IdentityService for Service {
             if plain.len() > NAMED_MAX {
                 named.push(format!("and {} more: vpsctl cluster status", plain.len() - NAMED_MAX));
             }
-            let message = format!("not everybody speaks TLS yet. {}", named.join("; "));
-            return Err(precondition(CLUSTER_KEY.into(), "PLAIN_PEERS", message).into());
+            let message = format!("some peers do not use TLS yet. {}", named.join("; "));
+            return Err(precondition(CLUSTER_KEY.into(), Reason::PlainPeers, message).into());
         }
         self.close().await?;
         Ok(Response::new(RequireTlsResponse {}))
@@ -141,14 +144,14 @@ impl IdentityService for Service {
 }
 
 impl Service {
-    /// Closes a cluster whose controllers were started with `--require-tls`, once this member leads it.
-    pub async fn close_from_start(self) {
+    /// Records `--require-tls` in the replicated state once this member becomes the leader.
+    pub async fn require_tls_from_start(self) {
         let mut lead = self.hub.lead();
         loop {
             if lead.borrow_and_update().is_some() {
                 match self.close().await {
                     Ok(()) => return,
-                    Err(error) => tracing::debug!(%error, "the cluster is not closed yet"),
+                    Err(error) => tracing::debug!(%error, "cannot record the TLS requirement yet"),
                 }
                 sleep(CLOSE_PAUSE).await;
             } else if lead.changed().await.is_err() {
@@ -164,9 +167,10 @@ impl Service {
                 return Ok((Txn::new(), ()));
             }
             let txn = change_security(Txn::new().term_is(cx.term), view, |held| held.closed = true);
-            let message = "nobody is served without TLS any more".to_owned();
-            let event = cx.event(EventSeverity::Info, CLUSTER_KEY.into(), "TLS_REQUIRED", message);
-            Ok((version::needs(cx, VERSION, txn.put(&event))?, ()))
+            let message = "the cluster now requires TLS and authentication".to_owned();
+            let event =
+                cx.event(EventSeverity::Info, CLUSTER_KEY.into(), Reason::TlsRequired, message);
+            Ok((require_version(cx, ClusterVersion::Security, txn.put(&event))?, ()))
         });
         decide.await.map(drop)
     }
@@ -178,11 +182,13 @@ impl EnrolmentService for Service {
         let EnrolRequest { node, node_uid, secret, signing_request } = request.into_inner();
         let node = validate::node("node", &node)?;
         if !is_request_id(&node_uid) {
-            return Err(invalid("node_uid", &node_uid, "a UUID, kept on the node's disk").into());
+            return Err(
+                invalid("node_uid", &node_uid, "a UUID that is stored on the node's disk").into()
+            );
         }
         let signing = parse_signing_request(&signing_request)?;
         let authority = self.authority()?;
-        self.check_members_speak_tls()?;
+        self.check_members_use_tls()?;
         let machine = MachineRecord {
             node: node.as_str().to_owned(),
             key: signing.key_fingerprint.clone(),
@@ -204,14 +210,14 @@ impl EnrolmentService for Service {
         let authority = self.authority()?;
         let view = self.read().await?;
         let key = format!("{node}/{}", signing.key_fingerprint);
-        let again = format!("vpsctl node token {node}, and give the agent the token");
+        let again = format!("run `vpsctl node token {node}` and give the token to the agent");
         let machine = view.get::<MachineRecord>(&key).ok_or_else(|| {
             let message = format!("{} has not joined with this key: {again}", node.name());
-            precondition(node.name(), "NODE_NOT_JOINED", message)
+            precondition(node.name(), Reason::NodeNotJoined, message)
         })?;
         if is_revoked(&machine.value) {
-            let message = format!("{} was revoked. To let it in again: {again}", node.name());
-            return Err(precondition(node.name(), "NODE_REVOKED", message).into());
+            let message = format!("{} was revoked. To rejoin, {again}", node.name());
+            return Err(precondition(node.name(), Reason::NodeRevoked, message).into());
         }
         self.certify(&authority, &machine.value, &signing)
     }
@@ -228,14 +234,14 @@ impl LinkService for Service {
 }
 
 impl Service {
-    fn authority(&self) -> Result<Arc<Authority>, Refusal> {
-        self.machines.authority().ok_or_else(|| {
+    pub(super) fn authority(&self) -> Result<Arc<Authority>, Refusal> {
+        self.mtls.authority().ok_or_else(|| {
             let message = format!(
-                "controller {} has no authority for certificates: make one with vpsctl cluster init, and start all \
-                 controllers with --tls-dir",
+                "controller {} has no certificate authority (CA): create one with vpsctl cluster \
+                 init, and start all controllers with --tls-dir",
                 self.member
             );
-            precondition(CLUSTER_KEY.into(), "NO_AUTHORITY", message)
+            precondition(CLUSTER_KEY.into(), Reason::NoAuthority, message)
         })
     }
 
@@ -251,13 +257,13 @@ impl Service {
         Ok(Response::new(Certificate { chain, roots: authority.roots_pem.clone() }))
     }
 
-    /// A node that has a certificate speaks TLS alone: it could not hold a session with a leader that does not.
-    fn check_members_speak_tls(&self) -> Result<(), Refusal> {
+    /// A node with a certificate uses only TLS, so it could not connect to a plaintext leader.
+    fn check_members_use_tls(&self) -> Result<(), Refusal> {
         let members = self.store.status().members;
-        let links = self.machines.links.open_links();
+        let links = self.mtls.links.open_links();
         let plain = links.iter().find(|link| {
             let is_member =
-                |member: &MemberStatus| link.meant == format!("controller {}", member.id);
+                |member: &MemberStatus| link.expected == format!("controller {}", member.id);
             !link.incoming
                 && link.peer.identity == PeerIdentity::Plain
                 && members.iter().any(is_member)
@@ -266,23 +272,23 @@ impl Service {
             None => Ok(()),
             Some(link) => {
                 let message = format!(
-                    "{} does not speak TLS yet: start it with --tls-dir first, or nodes could not follow it when it \
-                     leads",
-                    link.meant
+                    "{} does not use TLS yet: start it with --tls-dir first, or nodes cannot \
+                     connect when it becomes the leader",
+                    link.expected
                 );
-                Err(precondition(CLUSTER_KEY.into(), "PLAIN_MEMBER", message))
+                Err(precondition(CLUSTER_KEY.into(), Reason::PlainMember, message))
             }
         }
     }
 
-    /// How everybody speaks with this controller.
+    /// This controller's peers, and whether each uses TLS.
     fn own_links(&self) -> Vec<Link> {
         let mut links = BTreeMap::new();
         let mut add = |peer: String, tls: bool, detail: String| {
             let link = Link { peer: peer.clone(), controller: self.member, tls, detail };
             links.insert((peer, tls), link);
         };
-        for OpenLink { peer, incoming, meant } in self.machines.links.open_links() {
+        for OpenLink { peer, incoming, expected } in self.mtls.links.open_links() {
             match &peer.identity {
                 PeerIdentity::Machine(verified) => {
                     add(verified.identity.machine.to_string(), true, String::new());
@@ -292,25 +298,25 @@ impl Service {
                     add(peer.address.ip().to_string(), true, problem.to_string());
                 }
                 PeerIdentity::Plain if !incoming => {
-                    let detail = format!("is called without TLS at {}", peer.address);
-                    add(meant, false, detail);
+                    let detail = format!("connected without TLS at {}", peer.address);
+                    add(expected, false, detail);
                 }
-                // What it calls says more than that it is there.
+                // Listed below, together with the services that it called.
                 PeerIdentity::Plain => {}
             }
         }
-        for caller in self.machines.links.plain_callers() {
-            // Machines are asked themselves, or have no certificate: it does not matter how they spoke before.
-            let is_people = |service: &&str| {
+        for caller in self.mtls.links.plain_callers() {
+            // Ignore past calls by machines: their current state is checked directly.
+            let is_public = |service: &&str| {
                 !["drover.raft.", "drover.agent."].iter().any(|of| service.starts_with(of))
             };
             let services: Vec<_> =
-                caller.services.iter().map(String::as_str).filter(is_people).collect();
+                caller.services.iter().map(String::as_str).filter(is_public).collect();
             if services.is_empty() {
                 continue;
             }
             let detail = format!(
-                "called {} of controller {} without TLS {} s ago (remembered for 5 minutes)",
+                "called {} on controller {} without TLS {} s ago (listed for 5 minutes)",
                 services.join(", "),
                 self.member,
                 caller.ago.as_secs()
@@ -320,7 +326,7 @@ impl Service {
         links.into_values().collect()
     }
 
-    /// How everybody speaks with any controller, and which nodes have no certificate.
+    /// The peers of all controllers, and the nodes without a certificate.
     async fn all_links(&self) -> Result<Vec<Link>, Status> {
         let view = self.read().await?;
         let members = self.store.status().members;
@@ -328,23 +334,25 @@ impl Service {
         let asked = others.map(|member| async move {
             let asked = timeout(LINKS_WAIT, self.links_of(member)).await;
             let failed = |reason: &str| {
-                let detail = format!("cannot be asked who speaks with it: {reason}");
+                let detail = format!("cannot list its connections: {reason}");
                 let peer = format!("controller {}", member.id);
                 vec![Link { peer, controller: member.id, tls: false, detail }]
             };
             match asked {
                 Ok(Ok(links)) => links,
                 Ok(Err(status)) => failed(status.message()),
-                Err(_) => failed("no answer"),
+                Err(_) => failed("no response"),
             }
         });
         let mut links = self.own_links();
         links.extend(join_all(asked).await.into_iter().flatten());
         for row in view.all::<NodeRecord>() {
             let id = &row.value.id;
-            if machines::machine(&view, id).is_none() {
-                let detail =
-                    format!("has no certificate: vpsctl node token {id}, for --join-token-file");
+            if mtls::machine(&view, id).is_none() {
+                let detail = format!(
+                    "has no certificate: pass a token from `vpsctl node token {id}` to \
+                         --join-token-file"
+                );
                 links.push(Link { peer: format!("node {id}"), controller: 0, tls: false, detail });
             }
         }
@@ -354,7 +362,7 @@ impl Service {
     async fn links_of(&self, member: &MemberStatus) -> Result<Vec<Link>, Status> {
         let endpoint = Endpoint::from_shared(format!("http://{}", member.address))
             .map_err(|e| Status::unavailable(format!("{}: {e}", member.address)))?;
-        let mut client = LinkServiceClient::new(self.machines.controller(&endpoint));
+        let mut client = LinkServiceClient::new(self.mtls.controller(&endpoint));
         Ok(client.list_own_links(ListOwnLinksRequest {}).await?.into_inner().links)
     }
 }
@@ -375,7 +383,7 @@ fn change_security(txn: Txn, view: &View, change: impl FnOnce(&mut SecurityRecor
     txn.put(&security)
 }
 
-/// Writes the token's hash; answers when it ends, on this host's clock.
+/// Stores the token's hash and returns its wall-clock expiry time.
 fn create_token(
     cx: &Context<'_>,
     view: &View,
@@ -387,9 +395,11 @@ fn create_token(
     }
     let swept = sweep(cx, view, Txn::new());
     if view.count::<EnrolmentRecord>() >= TOKENS_MAX && swept.is_empty() {
-        let message =
-            format!("there are {TOKENS_MAX} join tokens already: they go a day after their end");
-        return Err(precondition(CLUSTER_KEY.into(), "JOIN_TOKENS", message).into());
+        let message = format!(
+            "the limit of {TOKENS_MAX} join tokens is reached: tokens are deleted one day \
+                 after they expire"
+        );
+        return Err(precondition(CLUSTER_KEY.into(), Reason::JoinTokens, message).into());
     }
     let record = EnrolmentRecord {
         hash: JoinToken::hash(&token.secret),
@@ -397,10 +407,11 @@ fn create_token(
         expire_clock_ms: cx.clock_ms() + TOKEN_TIME_MS,
         used_by: String::new(),
         replace,
+        allow_controller: false,
     };
     let txn = swept.term_is(cx.term).put(&record);
-    let version = if replace { REPLACE_VERSION } else { VERSION };
-    Ok((version::needs(cx, version, txn)?, cx.now.wall_ms + TOKEN_TIME_MS))
+    let version = if replace { ClusterVersion::Recovery } else { ClusterVersion::Security };
+    Ok((require_version(cx, version, txn)?, cx.now.wall_ms + TOKEN_TIME_MS))
 }
 
 /// Refuses to replace a node whose agent still runs: its domains would run twice (I1).
@@ -417,13 +428,13 @@ fn check_replaceable(cx: &Context<'_>, node: &NodeId) -> Result<(), Refusal> {
             "the agent of {} is still connected: only a host that was reinstalled can be replaced",
             node.name()
         );
-        return Err(precondition(node.name(), "NODE_CONNECTED", message));
+        return Err(precondition(node.name(), Reason::NodeConnected, message));
     }
     Ok(())
 }
 
-/// Removes rows that tell nobody anything any more.
-fn sweep(cx: &Context<'_>, view: &View, mut txn: Txn) -> Txn {
+/// Deletes expired tokens and revoked keys after their retention time.
+pub(super) fn sweep(cx: &Context<'_>, view: &View, mut txn: Txn) -> Txn {
     let is_old = |row: &EnrolmentRecord| cx.clock_ms() > row.expire_clock_ms + TOKEN_KEPT_MS;
     for row in view.all::<EnrolmentRecord>().filter(|row| is_old(&row.value)).take(SWEPT_MAX) {
         txn = txn.delete::<EnrolmentRecord>(&row.value.hash);
@@ -438,7 +449,7 @@ fn sweep(cx: &Context<'_>, view: &View, mut txn: Txn) -> Txn {
     txn
 }
 
-/// Lets a node in with a token.
+/// Registers a node's key in exchange for a join token.
 fn enrol(
     cx: &Context<'_>,
     view: &View,
@@ -453,20 +464,20 @@ fn enrol(
     };
     let token = view.get::<EnrolmentRecord>(hash);
     let token =
-        token.ok_or_else(|| refuse("JOIN_TOKEN_UNKNOWN", "is not known to this cluster"))?;
+        token.ok_or_else(|| refuse(Reason::JoinTokenUnknown, "is not known to this cluster"))?;
     if token.value.node != *node {
         let message = format!("is for node {}, and this is node {node}", token.value.node);
-        return Err(refuse("JOIN_TOKEN_OTHER_NODE", &message));
+        return Err(refuse(Reason::JoinTokenOtherNode, &message));
     }
     if token.value.used_by == machine.key {
-        // The answer was lost.
+        // A retry after a lost response.
         return Ok(Txn::new());
     }
     if !token.value.used_by.is_empty() {
-        return Err(refuse("JOIN_TOKEN_USED", "was used already, and is good once"));
+        return Err(refuse(Reason::JoinTokenUsed, "was already used"));
     }
     if cx.clock_ms() > token.value.expire_clock_ms {
-        return Err(refuse("JOIN_TOKEN_EXPIRED", "has expired: it is good for an hour"));
+        return Err(refuse(Reason::JoinTokenExpired, "has expired (it is valid for one hour)"));
     }
     let (id, mut txn) = (NodeId::trusted(node), Txn::new().term_is(cx.term));
     if let Some(held) = cx.world.nodes.get(&id).filter(|held| held.value.uid != machine.uid) {
@@ -477,11 +488,11 @@ fn enrol(
                  another machine, give it another name",
                 held.value.uid, machine.uid
             );
-            return Err(precondition(name, "NODE_UID_MISMATCH", message));
+            return Err(precondition(name, Reason::NodeUidMismatch, message));
         }
         check_replaceable(cx, &id)?;
-        let message = "a new installation has taken over its domains and volumes".into();
-        let event = cx.event(EventSeverity::Warning, id.name(), "NODE_REPLACED", message);
+        let message = "a new installation has taken over the node's domains and volumes".into();
+        let event = cx.event(EventSeverity::Warning, id.name(), Reason::NodeReplaced, message);
         let replaced = NodeRecord { uid: machine.uid.clone(), ..held.value.clone() };
         txn = txn.unchanged(held).put(&replaced).put(&event);
     }
@@ -491,18 +502,18 @@ fn enrol(
     let event = cx.event(
         EventSeverity::Info,
         name,
-        "NODE_JOINED",
-        "it has a certificate from now on".into(),
+        Reason::NodeJoined,
+        "the node joined and received a certificate".into(),
     );
-    // A machine has one key: the one of before may be in other hands.
+    // A node has one valid key. The previous one may be compromised.
     let txn = revoke_keys(cx, view, node, &machine.key, txn);
     let txn = txn.unchanged(&token).put(&used).put(&joined).put(&event);
-    version::needs(cx, VERSION, txn)
+    require_version(cx, ClusterVersion::Security, txn)
 }
 
 /// Adds the revocation of a node's keys but `kept`.
 fn revoke_keys(cx: &Context<'_>, view: &View, node: &str, kept: &str, mut txn: Txn) -> Txn {
-    let valid = machines::machines(view, node).into_iter();
+    let valid = mtls::machines(view, node).into_iter();
     let valid: Vec<_> =
         valid.filter(|row| !is_revoked(&row.value) && row.value.key != kept).collect();
     if valid.is_empty() {
@@ -516,12 +527,12 @@ fn revoke_keys(cx: &Context<'_>, view: &View, node: &str, kept: &str, mut txn: T
 }
 
 fn revoke(cx: &Context<'_>, view: &View, node: &NodeId) -> Result<Txn, Refusal> {
-    if machines::machines(view, node.as_str()).is_empty() {
+    if mtls::machines(view, node.as_str()).is_empty() {
         return match cx.world.nodes.get(node) {
             None => Err(Refusal::NotFound { name: node.name() }),
             Some(_) => {
-                let message = format!("{} has no certificate that could be revoked", node.name());
-                Err(precondition(node.name(), "NODE_NOT_JOINED", message))
+                let message = format!("{} has no certificate to revoke", node.name());
+                Err(precondition(node.name(), Reason::NodeNotJoined, message))
             }
         };
     }
@@ -529,9 +540,9 @@ fn revoke(cx: &Context<'_>, view: &View, node: &NodeId) -> Result<Txn, Refusal> 
     if txn.writes().is_empty() {
         return Ok(Txn::new());
     }
-    let message = "its certificate does not count any more; its domains run on".to_owned();
-    let event = cx.event(EventSeverity::Warning, node.name(), "NODE_REVOKED", message);
-    version::needs(cx, VERSION, txn.put(&event))
+    let message = "the node's certificate was revoked; its domains keep running".to_owned();
+    let event = cx.event(EventSeverity::Warning, node.name(), Reason::NodeRevoked, message);
+    require_version(cx, ClusterVersion::Security, txn.put(&event))
 }
 
 #[cfg(test)]
@@ -558,7 +569,7 @@ mod tests {
             let cx = Context {
                 world: &world,
                 observed: &observed,
-                room: None,
+                cached_view: None,
                 now,
                 term: 1,
                 leader_since_ms: 0,
@@ -637,7 +648,7 @@ mod tests {
         assert_eq!(View::from(cluster.state).get::<NodeRecord>("host1").unwrap().value.uid, "u");
     }
 
-    /// A machine has one key: with a new one, the one of before does not count any more.
+    /// Enrolling a new key revokes the previous one.
     #[test]
     fn joining_again_revokes_the_key_of_before() {
         let mut cluster = Cluster { state: State::default(), clock_ms: 1_000_000 };
@@ -646,12 +657,12 @@ mod tests {
             cluster.enrol(secret, key).unwrap();
         }
         let view = View::from(cluster.state.clone());
-        let rows = machines::machines(&view, "host1");
+        let rows = mtls::machines(&view, "host1");
         let revoked: Vec<_> = rows.iter().map(|row| is_revoked(&row.value)).collect();
         assert_eq!(revoked, [true, false]);
-        assert_eq!(machines::machine(&view, "host1").unwrap().value.key, "k2");
+        assert_eq!(mtls::machine(&view, "host1").unwrap().value.key, "k2");
         assert_eq!(view.get::<SecurityRecord>(SECURITY_KEY).unwrap().value.revocations, 1);
-        // Those keys go with time, and the valid one stays.
+        // Revoked keys are eventually deleted; the valid key stays.
         cluster.clock_ms += REVOKED_KEPT_MS + 1;
         cluster.token("c");
         assert_eq!(View::from(cluster.state.clone()).count::<MachineRecord>(), 1);

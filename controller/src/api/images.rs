@@ -1,5 +1,5 @@
-//! `drover.v1.ImageService`. The leader passes the file of an import on to the agent of one node, which
-//! writes the image into a pool. The image's row is written when the agent has finished.
+//! Handlers of `drover.v1.ImageService`. The leader relays an import to one node's agent, which
+//! writes the image to a pool. The image is registered when the agent has finished.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -26,13 +26,13 @@ use super::{page, validate};
 use crate::model::ImageRecord;
 use crate::scheduler::NodeView;
 use crate::store::Versioned;
-use crate::workflows::image::ImageAccess;
-use crate::workflows::{Context, Refusal, etag, image};
-use drover_types::{ImageId, NodeId, TenantId};
+use crate::workflows::storage::image::{self, ImageAccess};
+use crate::workflows::{Context, Refusal, etag};
+use drover_types::{ImageId, NodeId, Reason, TenantId};
 
 /// The client's first message must come within this time.
 const FIRST_WAIT: Duration = Duration::from_secs(10);
-/// An import without any progress for so long has failed.
+/// An import fails after this long without progress.
 const SILENCE_MAX: Duration = Duration::from_secs(120);
 /// Messages that wait for the client, or for the agent.
 const QUEUE: usize = 4;
@@ -47,7 +47,7 @@ impl ImageService for Service {
         &self,
         request: Request<Streaming<ImportImageRequest>>,
     ) -> Result<Response<Progress>, Status> {
-        self.has_room()?;
+        self.check_disk_space()?;
         self.import(request.into_inner()).await.map(Response::new)
     }
 
@@ -108,9 +108,9 @@ struct Import {
 
 impl Service {
     async fn import(&self, mut input: Streaming<ImportImageRequest>) -> Result<Progress, Status> {
-        let first = timeout(FIRST_WAIT, input.message()).await.map_err(|_| {
-            Status::deadline_exceeded("the first message did not come within 10 s")
-        })??;
+        let first = timeout(FIRST_WAIT, input.message())
+            .await
+            .map_err(|_| Status::deadline_exceeded("no first message received within 10 s"))??;
         let Some(Message::Spec(spec)) = first.and_then(|first| first.message) else {
             return Err(invalid("message", "", "spec, in the first message").into());
         };
@@ -120,11 +120,11 @@ impl Service {
         if call.is_done(&self.read().await?)? {
             let (image, bytes) = (self.image(&id).await?, spec.file_bytes);
             let image = Some(image);
-            let said = ImportImageResponse { bytes_done: bytes, bytes_total: bytes, image };
-            return Ok(Box::pin(stream::iter([Ok(said)])));
+            let message = ImportImageResponse { bytes_done: bytes, bytes_total: bytes, image };
+            return Ok(Box::pin(stream::iter([Ok(message)])));
         }
         let access = import_access(&spec)?;
-        let target = self.look(|cx| {
+        let target = self.dry_run(|cx| {
             // Fail before the upload, which may take hours.
             drop(
                 access
@@ -136,8 +136,8 @@ impl Service {
         let spec = ImportImageSpec { pool, ..spec };
 
         let channel = self.connect_agent(node.as_str()).await?;
-        // An error of the client's stream ends the agent's stream like its normal end. The agent notices
-        // that fewer bytes came than announced.
+        // An error of the client's stream ends the agent's stream like its normal end. The agent
+        // notices that fewer bytes came than announced.
         let first = ImportImageRequest { message: Some(Message::Spec(spec)) };
         let rest = input.take_while(|message| std::future::ready(message.is_ok()));
         let rest = rest.filter_map(|message| async { message.ok() });
@@ -146,7 +146,7 @@ impl Service {
         let outputs = AgentServiceClient::new(channel).import_image(inputs).await?.into_inner();
         let (answers, receiver) = mpsc::channel(QUEUE);
         let relay = self.clone().relay(Import { call, id, node, access }, outputs, answers, stop);
-        tokio::spawn(caller::carried(caller::current(), relay));
+        tokio::spawn(caller::with_caller(caller::current(), relay));
         Ok(Box::pin(ReceiverStream::new(receiver)))
     }
 
@@ -161,11 +161,11 @@ impl Service {
     ) {
         let node = &import.node;
         loop {
-            let said = tokio::select! {
-                said = timeout(SILENCE_MAX, outputs.message()) => said,
+            let message = tokio::select! {
+                message = timeout(SILENCE_MAX, outputs.message()) => message,
                 () = answers.closed() => return,
             };
-            let answer = match said {
+            let answer = match message {
                 Err(_) => Err(Status::deadline_exceeded(format!(
                     "{}: the import made no progress for {} s",
                     node.name(),
@@ -176,16 +176,16 @@ impl Service {
                     "{} ended the import without an image",
                     node.name()
                 ))),
-                Ok(Ok(Some(said))) => match &said.image {
-                    None => Ok(said),
+                Ok(Ok(Some(message))) => match &message.image {
+                    None => Ok(message),
                     Some(image) => self
                         .register(&import, image)
                         .await
-                        .map(|image| ImportImageResponse { image: Some(image), ..said })
+                        .map(|image| ImportImageResponse { image: Some(image), ..message })
                         .map_err(Status::from),
                 },
             };
-            let last = answer.as_ref().map_or(true, |said| said.image.is_some());
+            let last = answer.as_ref().map_or(true, |message| message.image.is_some());
             // When the client has gone, the agent's stream is dropped, which cancels the import.
             if answers.send(answer).await.is_err() || last {
                 return;
@@ -193,9 +193,9 @@ impl Service {
         }
     }
 
-    async fn register(&self, import: &Import, said: &Image) -> Result<Image, Fault> {
+    async fn register(&self, import: &Import, message: &Image) -> Result<Image, Fault> {
         let Import { call, id, node, access } = import;
-        self.once(call, |cx| image::register(cx, id, node, said, access)).await?;
+        self.once(call, |cx| image::register(cx, id, node, message, access)).await?;
         self.image(id).await
     }
 
@@ -239,8 +239,7 @@ fn owner(field: &str, name: &str) -> Result<Option<TenantId>, Refusal> {
     (!name.is_empty()).then(|| validate::tenant_id(field, name)).transpose()
 }
 
-/// The node that takes the import, its pool, and its agent's address: the node that was asked for, or the
-/// one with most free space.
+/// The node and pool for an import: the requested node, or the one with the most free space.
 fn import_target(
     cx: &Context<'_>,
     id: &ImageId,
@@ -248,36 +247,36 @@ fn import_target(
 ) -> Result<(NodeId, String), Refusal> {
     image::absent(cx, id)?;
     let only = validate::maybe_node("spec.node", &spec.node)?;
-    let view = cx.room();
-    let room = |node: &NodeView| {
+    let view = cx.cluster_view();
+    let free_space = |node: &NodeView| {
         let id = node.pool_id(&spec.pool)?;
         let pool = node.pools.get(&id)?;
-        let free = pool.capacity_bytes.saturating_sub(pool.promised_bytes);
+        let free = pool.capacity_bytes.saturating_sub(pool.allocated_bytes);
         (node.ready && pool.closed.is_none()).then_some((free, id))
     };
     let candidates = view.nodes.iter().filter(|(id, _)| only.as_ref().is_none_or(|o| o == *id));
-    let best = candidates.filter_map(|(id, node)| Some((room(node)?, id))).max();
+    let best = candidates.filter_map(|(id, node)| Some((free_space(node)?, id))).max();
     if let Some(((_, pool), id)) = best
         && cx.world.nodes.contains_key(id)
     {
         return Ok((id.clone(), pool));
     }
     let Some(only) = only else {
-        let message = "no READY node has a pool that takes images: see vpsctl pool list";
+        let message = "no READY node has a pool that accepts images: see vpsctl pool list";
         return Err(Refusal::Precondition {
             subject: id.name(),
-            reason: "NO_POOL",
+            reason: Reason::NoPool,
             message: message.into(),
         });
     };
     let row = cx.world.nodes.get(&only).ok_or_else(|| Refusal::NotFound { name: only.name() })?;
     let why = match row.value.state() {
-        NodeState::Ready => "has no such pool, or it takes no images now",
-        _ => "is lost",
+        NodeState::Ready => "has no such pool, or the pool is unavailable",
+        _ => "is unreachable",
     };
     Err(Refusal::Precondition {
         subject: only.name(),
-        reason: "NO_POOL",
+        reason: Reason::NoPool,
         message: format!("{} {why}: see vpsctl pool list", only.name()),
     })
 }

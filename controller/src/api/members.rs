@@ -1,8 +1,10 @@
-//! Changes of the controllers' group. Each is two or three writes, which a repeated call completes.
+//! Adds, removes and replaces controllers. Each change takes two or three writes; repeating an
+//! interrupted call completes it.
 
 use drover_proto::v1::Member;
 use drover_proto::v1::RemoveMemberRequest;
 use drover_proto::v1::cluster_service_client::ClusterServiceClient;
+use drover_types::Reason;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::codegen::http::header::AUTHORIZATION;
 use tonic::metadata::{Ascii, MetadataValue};
@@ -15,18 +17,17 @@ use crate::config::is_address;
 use crate::model::{CLUSTER_KEY, MemberRecord};
 use crate::raft::member_key;
 use crate::store::{CommitError, MemberChange, MemberId, MemberStatus, Txn};
-use crate::workflows::{Refusal, version};
+use crate::version::ClusterVersion;
+use crate::workflows::{Refusal, require_version};
 
-/// The cluster version that members can be changed with.
-const VERSION: u32 = 1;
-/// Another change of the members is over within this, mostly: the leader gives a learner its vote.
+/// Retry interval while another membership change, usually a promotion, is in progress.
 const BUSY_PAUSE: std::time::Duration = std::time::Duration::from_millis(200);
 
 fn name(id: MemberId) -> String {
     format!("members/{id}")
 }
 
-fn refuse(id: MemberId, reason: &'static str, message: String) -> Refusal {
+fn refuse(id: MemberId, reason: Reason, message: String) -> Refusal {
     Refusal::Precondition { subject: name(id), reason, message }
 }
 
@@ -34,7 +35,7 @@ impl Service {
     /// Adds a member, without a vote at first.
     pub(super) async fn add(&self, id: MemberId, address: &str) -> Result<Member, Status> {
         if id == 0 {
-            return Err(invalid("id", "0", "members are numbered from 1").into());
+            return Err(invalid("id", "0", "a member id of 1 or more").into());
         }
         check_address(address)?;
         if let Some(held) = self.member_status(id) {
@@ -48,7 +49,7 @@ impl Service {
         self.present_member(id).await
     }
 
-    /// Removes a member. The leader has another one remove it, with the caller's token.
+    /// Removes a member. To remove itself, the leader transfers leadership and forwards the call.
     pub(super) async fn remove(
         &self,
         id: MemberId,
@@ -69,7 +70,7 @@ impl Service {
         if is_member {
             self.change_members(MemberChange::Remove(id)).await?;
         }
-        // From now on it is told so, if it still runs.
+        // If the member is still running, its peers now reject it with this reason.
         self.record(|held| MemberRecord { id, removed: true, ..held }, id).await?;
         Ok(())
     }
@@ -87,17 +88,17 @@ impl Service {
         if let Some(status) = status {
             if status.reachable && !held.value.storage_id.is_empty() {
                 let message = format!(
-                    "member {id} runs, with its data directory: only one that has lost it is replaced. Stop it \
-                     first if its data shall go"
+                    "member {id} is running and still has its data directory: stop it first if \
+                     you want to discard its data"
                 );
-                return Err(refuse(id, "MEMBER_RUNS", message).into());
+                return Err(refuse(id, Reason::MemberRuns, message).into());
             }
-            // It waits for the new one already.
+            // The replacement is already pending.
             if held.value.storage_id.is_empty() && (address.is_empty() || status.address == address)
             {
                 return self.present_member(id).await;
             }
-            // First of all: whoever knows that its data is new also knows that it has no vote.
+            // Remove it first, so that no member accepts the empty data directory as a voter.
             self.change_members(MemberChange::Remove(id)).await?;
         }
         let address = if address.is_empty() { &held.value.address } else { address };
@@ -106,12 +107,12 @@ impl Service {
         self.present_member(id).await
     }
 
-    /// Records that a member comes whose data directory is not known yet.
+    /// Records a new member whose data directory is not known yet.
     async fn expect(&self, id: MemberId, address: &str) -> Result<(), Fault> {
         let others = self.store.status().members;
         if let Some(other) = others.iter().find(|other| other.id != id && other.address == address)
         {
-            let expected = format!("an address of its own: this is member {}'s", other.id);
+            let expected = format!("a unique address (member {} uses this one)", other.id);
             return Err(invalid("address", address, &expected).into());
         }
         let address = address.to_owned();
@@ -132,12 +133,12 @@ impl Service {
             };
             let held = row.map(|row| row.value).unwrap_or_default();
             let txn = txn.term_is(cx.term).put(&change(held));
-            Ok((version::needs(cx, VERSION, txn)?, ()))
+            Ok((require_version(cx, ClusterVersion::ClusterManagement, txn)?, ()))
         });
         decide.await.map(drop)
     }
 
-    /// Changes the group, after a change that is under way.
+    /// Changes the membership, waiting for any change in progress.
     async fn change_members(&self, change: MemberChange) -> Result<(), Fault> {
         let deadline = Instant::now() + CALL_WAIT;
         loop {
@@ -154,7 +155,7 @@ impl Service {
         self.store.status().members.into_iter().find(|member| member.id == id)
     }
 
-    /// The member once this controller's status shows it, which takes a tick.
+    /// Waits for the member to appear in the local status, which takes a tick.
     async fn present_member(&self, id: MemberId) -> Result<Member, Status> {
         let shown = timeout(CALL_WAIT, async {
             loop {
@@ -165,32 +166,34 @@ impl Service {
             }
         });
         let status = shown.await.map_err(|_| Fault::Busy)?;
-        let world = self.hub.picture(&self.store).map_err(Fault::from)?.world;
+        let world = self.hub.cluster_snapshot(&self.store).map_err(Fault::from)?.world;
         Ok(present::member(&status, &world))
     }
 
-    /// Gives leadership away; a client of the member that leads then.
+    /// Transfers leadership and returns a client for the new leader.
     async fn hand_over(&self) -> Result<ClusterServiceClient<tonic::transport::Channel>, Status> {
         let mut leadership = self.store.leadership();
         self.store.transfer_leadership().await;
         let another = leadership.wait_for(|now| !now.is_leader && now.leader_address.is_some());
         let Ok(Ok(now)) = timeout(CALL_WAIT / 2, another).await else {
-            let message = "no other member can take the leadership: bring one back first".into();
+            let message = "no other member can become the leader: start one first".into();
             let subject = CLUSTER_KEY.into();
-            return Err(Refusal::Precondition { subject, reason: "MEMBERS", message }.into());
+            return Err(Refusal::Precondition { subject, reason: Reason::Members, message }.into());
         };
         let address = now.leader_address.clone().unwrap_or_default();
         let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}"))
             .map_err(|_| not_leading(Some(&address)))?
             .connect_timeout(CALL_WAIT / 2)
             .timeout(CALL_WAIT);
-        Ok(ClusterServiceClient::new(self.machines.controller(&endpoint)))
+        Ok(ClusterServiceClient::new(self.mtls.controller(&endpoint)))
     }
 }
 
 fn check_address(address: &str) -> Result<(), Refusal> {
     match is_address(address) {
         true => Ok(()),
-        false => Err(invalid("address", address, "HOST:PORT, like 10.0.0.4:7400, no wildcard")),
+        false => {
+            Err(invalid("address", address, "HOST:PORT without a wildcard, such as 10.0.0.4:7400"))
+        }
     }
 }

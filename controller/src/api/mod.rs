@@ -1,23 +1,23 @@
 //! The public API, `drover.v1`.
 //!
-//! Clients may call any controller. One that does not lead forwards the call to the leader
-//! ([`forward`]), so that the calls below run there. A call's request is checked first ([`validate`]). A
-//! change is then decided on the current rows and committed ([`Service::decide`], `desk`); a read waits until the
-//! leader has confirmed that the rows are current ([`Service::read`]). The answer is made of the rows
-//! ([`present`]).
+//! Clients may call any controller. Followers forward calls to the leader (`forward`), where the
+//! handlers run. A handler first validates the request (`validate`). A change is then decided on
+//! the current rows and committed ([`Service::decide`], `group_commit`). A read waits until the
+//! leader has confirmed that its rows are current ([`Service::read`]). `present` builds the
+//! responses.
 //!
-//! - [`access`]: who calls, whether they may, and who did what
-//! - [`nodes`], [`domains`], [`volumes`], [`snapshots`], [`images`], [`networks`], [`operations`],
-//!   [`events`], [`cluster`], [`members`], [`console`], [`guest`], [`identity`], [`doctor`]: the calls
-//! - [`tenants`], [`plans`], [`billing`], [`usage`], [`webhooks`], [`changes`]: the calls of billing systems
-//! - [`errors`]: turns every error into a gRPC status with details
-//! - [`requests`]: request ids, by which a repeated call is carried out once
-//! - [`history`]: how many operations and request ids are kept
-//! - [`backup_quota`]: counts tenants' backups against their plans
-//! - [`page`]: pages of lists
-//! - [`room`]: refuses what makes the data grow while the controllers' disks run full
-//! - [`backup`]: the file that a backup of the cluster is
-//! - [`agents`]: connections to nodes' agents, for calls that they answer
+//! - [`access`]: authentication, authorisation and the audit log
+//! - `nodes`, `domains`, `volumes`, `snapshots`, `images`, `networks`, `operations`, `events`,
+//!   `cluster`, `members`, `console`, `guest`, `identity`, `join`, `doctor`: the handlers
+//! - `tenants`, `plans`, `billing`, `usage`, `webhooks`, `changes`: handlers for billing systems
+//! - [`errors`]: conversion of errors to gRPC statuses
+//! - `requests`: request ids, which make calls idempotent
+//! - `history`: the limit on stored operations and request ids
+//! - `backup_quota`: counts tenants' backups against their plans
+//! - `page`: pagination
+//! - `disk_space`: rejects create requests while the controllers are low on disk space
+//! - `backup`: cluster backups
+//! - `agents`: connections to node agents
 
 pub mod access;
 mod agents;
@@ -27,16 +27,18 @@ mod billing;
 mod changes;
 mod cluster;
 mod console;
-mod desk;
+mod disk_space;
 mod doctor;
 mod domains;
 pub mod errors;
 mod events;
 mod forward;
+mod group_commit;
 mod guest;
 mod history;
 mod identity;
 mod images;
+mod join;
 mod members;
 mod networks;
 mod nodes;
@@ -46,7 +48,6 @@ mod password_hash;
 mod plans;
 mod present;
 mod requests;
-mod room;
 mod service;
 mod snapshots;
 mod tenants;
@@ -56,4 +57,5 @@ mod volumes;
 mod webhooks;
 
 pub use history::HISTORY_MAX;
+pub use join::SecretFiles;
 pub use service::{Service, ServiceOptions, routes};

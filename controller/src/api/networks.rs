@@ -1,4 +1,4 @@
-//! `drover.v1.NetworkService`.
+//! Handlers of `drover.v1.NetworkService`: the subnets from which domains get addresses.
 
 use drover_proto::v1::network_service_server::NetworkService;
 use drover_proto::v1::{
@@ -12,7 +12,7 @@ use super::requests::Call;
 use super::service::Service;
 use super::{page, validate};
 use crate::model::{Collection, NetworkRecord};
-use crate::session::Picture;
+use crate::session::ClusterSnapshot;
 use crate::workflows::billing::external_id;
 use crate::workflows::{Refusal, network};
 use drover_types::NetworkId;
@@ -23,7 +23,7 @@ impl NetworkService for Service {
         &self,
         request: Request<CreateNetworkRequest>,
     ) -> Result<Response<Network>, Status> {
-        self.has_room()?;
+        self.check_disk_space()?;
         let mut request = request.into_inner();
         let request_id = std::mem::take(&mut request.request_id);
         let call = Call::new("CreateNetwork", request_id, &request)?;
@@ -56,7 +56,7 @@ impl NetworkService for Service {
         let request = request.into_inner();
         let size = page::size(request.page_size);
         let after = page::after(&request.page_token, "networks")?;
-        let Picture { view, world, .. } = self.picture().await?;
+        let ClusterSnapshot { view, world, .. } = self.cluster_snapshot().await?;
         let rows = view.list::<NetworkRecord>("", &after, size + 1);
         let (rows, next_page_token) = page::cut(rows, size, "networks", |row| row.value.id.clone());
         let networks = rows.iter().map(|row| network::present(&world, row)).collect();
@@ -78,7 +78,7 @@ impl NetworkService for Service {
 
 impl Service {
     async fn network(&self, id: &NetworkId) -> Result<Network, Fault> {
-        let world = self.picture().await?.world;
+        let world = self.cluster_snapshot().await?.world;
         let row = world.networks.get(id.as_str());
         let row = row.ok_or_else(|| Refusal::NotFound { name: id.name() })?;
         Ok(network::present(&world, row))

@@ -1,4 +1,4 @@
-//! `drover.v1.NodeService`.
+//! Handlers of `drover.v1.NodeService`: cordoning, draining, maintenance and dead nodes.
 
 use std::time::Duration;
 
@@ -16,15 +16,15 @@ use super::errors::{Fault, invalid};
 use super::service::{CALL_WAIT, Service};
 use super::{page, present, validate};
 use crate::model::NodeRecord;
-use crate::session::Picture;
+use crate::session::ClusterSnapshot;
 use crate::store::Txn;
-use crate::workflows::desired::duration;
-use crate::workflows::{Context, Refusal, dead, drain, nodes, orphans};
+use crate::workflows::node::{dead, drain, orphans, registry};
+use crate::workflows::{Context, Refusal, duration};
 use drover_types::NodeId;
 
 const DRAIN_DEFAULT: Duration = Duration::from_secs(3600);
 const DRAIN_MAX: Duration = Duration::from_secs(24 * 3600);
-/// Of what somebody calls a maintenance of many nodes.
+/// Maximum length of the name of a rolling maintenance run.
 const RUN_BYTES_MAX: usize = 100;
 
 #[tonic::async_trait]
@@ -41,7 +41,7 @@ impl NodeService for Service {
         let request = request.into_inner();
         let size = page::size(request.page_size);
         let after = page::after(&request.page_token, "nodes")?;
-        let Picture { view, world, observed } = self.picture().await?;
+        let ClusterSnapshot { view, world, observed } = self.cluster_snapshot().await?;
         let rows = view.list::<NodeRecord>("", &after, size + 1);
         let (rows, next_page_token) = page::cut(rows, size, "nodes", |row| row.value.id.clone());
         let nodes = rows.iter().map(|row| present::node(row, &world, &observed)).collect();
@@ -70,7 +70,7 @@ impl NodeService for Service {
     ) -> Result<Response<DrainPlan>, Status> {
         let id = validate::node("name", &request.get_ref().name)?;
         let limits = validate::limits(None)?;
-        let plan = self.look(|cx| drain::propose_drain(cx, &id, &limits, self.strategy)).await?;
+        let plan = self.dry_run(|cx| drain::propose_drain(cx, &id, &limits, self.strategy)).await?;
         let moves = plan.moves.iter().map(|line| drain::planned_move(line, &id)).collect();
         Ok(Response::new(DrainPlan {
             node: id.name(),
@@ -122,7 +122,7 @@ impl NodeService for Service {
         let given = node.unwrap_or_default();
         let id = validate::node("node.name", &given.name)?;
         validate::labels("node.labels", &given.labels)?;
-        self.change(&id, |cx| nodes::set_labels(cx, &id, &given.labels, &etag)).await
+        self.change(&id, |cx| registry::set_labels(cx, &id, &given.labels, &etag)).await
     }
 
     async fn declare_node_dead(
@@ -136,7 +136,10 @@ impl NodeService for Service {
             Ok((dead::declare(cx, &id, is_off)?, ()))
         })
         .await?;
-        Ok(Response::new(known(&self.hub.picture(&self.store).map_err(Fault::from)?, &id)?))
+        Ok(Response::new(known(
+            &self.hub.cluster_snapshot(&self.store).map_err(Fault::from)?,
+            &id,
+        )?))
     }
 
     async fn readmit_node(
@@ -167,7 +170,7 @@ impl NodeService for Service {
         let request = request.into_inner();
         let id = validate::node("name", &request.name)?;
         self.decide(Instant::now() + CALL_WAIT, |cx, _| {
-            Ok((nodes::delete_node(cx, &id, &request.etag)?, ()))
+            Ok((registry::delete_node(cx, &id, &request.etag)?, ()))
         })
         .await?;
         Ok(Response::new(DeleteNodeResponse {}))
@@ -193,29 +196,31 @@ impl Service {
         Ok(self.begin(method, &request_id, &request, begin).await?)
     }
 
-    /// Changes a node's row, and answers with it.
+    /// Updates a node and returns its new state.
     async fn change(
         &self,
         id: &NodeId,
         change: impl Fn(&Context<'_>) -> Result<Txn, Refusal>,
     ) -> Result<Response<Node>, Status> {
         self.decide(Instant::now() + CALL_WAIT, |cx, _| Ok((change(cx)?, ()))).await?;
-        Ok(Response::new(known(&self.hub.picture(&self.store).map_err(Fault::from)?, id)?))
+        Ok(Response::new(known(&self.hub.cluster_snapshot(&self.store).map_err(Fault::from)?, id)?))
     }
 
     async fn node(&self, id: &NodeId) -> Result<Node, Fault> {
-        known(&self.picture().await?, id)
+        known(&self.cluster_snapshot().await?, id)
     }
 
     async fn set_cordon(&self, id: &NodeId, cordoned: bool) -> Result<Node, Fault> {
-        self.decide(Instant::now() + CALL_WAIT, |cx, _| Ok(nodes::set_cordon(cx, id, cordoned)?))
-            .await?;
-        // What was written is applied here.
-        known(&self.hub.picture(&self.store)?, id)
+        self.decide(Instant::now() + CALL_WAIT, |cx, _| {
+            Ok(registry::set_cordon(cx, id, cordoned)?)
+        })
+        .await?;
+        // The write is already applied locally, so no read barrier is needed.
+        known(&self.hub.cluster_snapshot(&self.store)?, id)
     }
 }
 
-fn known(picture: &Picture, id: &NodeId) -> Result<Node, Fault> {
-    let row = picture.world.nodes.get(id).ok_or_else(|| Refusal::NotFound { name: id.name() })?;
-    Ok(present::node(row, &picture.world, &picture.observed))
+fn known(cluster: &ClusterSnapshot, id: &NodeId) -> Result<Node, Fault> {
+    let row = cluster.world.nodes.get(id).ok_or_else(|| Refusal::NotFound { name: id.name() })?;
+    Ok(present::node(row, &cluster.world, &cluster.observed))
 }

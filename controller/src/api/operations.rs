@@ -1,4 +1,4 @@
-//! `drover.v1.OperationService`.
+//! Handlers of `drover.v1.OperationService`: listing, watching and cancelling operations.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use super::errors::{Fault, invalid, not_leading};
 use super::service::{CALL_WAIT, Service};
 use super::{page, present, validate};
 use crate::model::{HistoryKey, OperationRecord, World, is_active};
-use crate::session::Picture;
+use crate::session::ClusterSnapshot;
 use crate::store::{Versioned, View};
 use crate::workflows::{Refusal, cancel_operation};
 use drover_types::OperationId;
@@ -56,7 +56,7 @@ impl OperationService for Service {
         validate::subject("target", &request.target)?;
         let filter = format!("operations on {} {}", request.target, request.active_only);
         let after = page::after(&request.page_token, &filter)?;
-        let Picture { view, world, observed } = self.picture().await?;
+        let ClusterSnapshot { view, world, observed } = self.cluster_snapshot().await?;
         let is_tenant = tenancy::is_tenant();
         // Revisions count everybody's changes: a tenant's page token has the operation's id alone.
         let end = match after.split_once('-') {
@@ -66,7 +66,7 @@ impl OperationService for Service {
             }
             parts => parts.and_then(|(revision, id)| Some((revision.parse().ok()?, id))),
         };
-        let expected = "that of the page before; its last operation is not kept any more";
+        let expected = "a current page token (this one has expired: start the list again)";
         let (revision, id) =
             end.ok_or_else(|| invalid("page_token", &request.page_token, expected))?;
         let keys = newest(&world, &request, &(revision, OperationId::trusted(id)), size + 1);
@@ -103,7 +103,7 @@ impl OperationService for Service {
                 return Ok(Response::new(present::operation(&row, &view, &self.hub.observed())));
             }
             tokio::select! {
-                () = changes.rung() => {}
+                () = changes.notified() => {}
                 changed = lead.changed() => changed.map_err(|_| not_leading(None))?,
                 () = sleep_until(deadline) => {}
             }
@@ -143,7 +143,7 @@ impl OperationService for Service {
                 let _ = updates.send(Err(status)).await;
             }
         };
-        tokio::spawn(caller::carried(caller::current(), followed));
+        tokio::spawn(caller::with_caller(caller::current(), followed));
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 }
@@ -178,7 +178,7 @@ impl Service {
                 return Ok(());
             }
             tokio::select! {
-                () = changes.rung() => {}
+                () = changes.notified() => {}
                 changed = lead.changed() => changed.map_err(|_| not_leading(None))?,
                 _ = reports.changed() => sleep(WATCH_PACE).await,
             }
@@ -200,7 +200,7 @@ fn known(view: &View, id: &OperationId) -> Result<Versioned<OperationRecord>, Fa
     Ok(row.ok_or_else(|| Refusal::NotFound { name: id.name() })?)
 }
 
-/// The newest operations of a list before a place. For a tenant, only its own domains' are looked at.
+/// The newest matching operations before `end`. For a tenant, only its own domains are scanned.
 fn newest(
     world: &World,
     request: &ListOperationsRequest,
@@ -247,8 +247,8 @@ mod tests {
 
     const ID: &str = "11111111-2222-4333-8444-555555555555";
 
-    /// When another controller begins to lead between the first read and the watch, the watch must end: no
-    /// update would ever come.
+    /// When another controller begins to lead between the first read and the watch, the watch must
+    /// end: no update would ever come.
     #[tokio::test]
     async fn a_watch_that_begins_when_leadership_has_moved_ends() {
         let dir = tempfile::tempdir().unwrap();

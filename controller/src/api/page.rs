@@ -1,5 +1,5 @@
-//! Pages of lists. A page token is the last key of the page before, together with the list's filter, so
-//! that it continues no other list.
+//! Pagination. A page token holds the last key of the previous page and the list's filter, so it
+//! cannot be used with a different list.
 
 use super::errors::invalid;
 use crate::workflows::Refusal;
@@ -13,15 +13,13 @@ pub(super) fn size(asked: u32) -> usize {
     usize::try_from(size).unwrap_or(usize::MAX)
 }
 
-/// The key behind which the page begins, from a token of the list with this filter. Without a token it is
-/// empty.
+/// The key after which the page starts; empty without a token.
 pub(super) fn after(token: &str, filter: &str) -> Result<String, Refusal> {
     if token.is_empty() {
         return Ok(String::new());
     }
     let read = || {
-        let bytes = (0..token.len()).step_by(2).map(|at| token.get(at..at + 2).and_then(hex_byte));
-        let text = String::from_utf8(bytes.collect::<Option<Vec<u8>>>()?).ok()?;
+        let text = String::from_utf8(hex::decode(token).ok()?).ok()?;
         let (its_filter, key) = text.rsplit_once('\n')?;
         (its_filter == filter).then(|| key.to_owned())
     };
@@ -31,26 +29,20 @@ pub(super) fn after(token: &str, filter: &str) -> Result<String, Refusal> {
     })
 }
 
-/// Texts of a filter, which may be long, as a number for [`after`] and [`cut`].
+/// Hashes filter values, which may be long, for [`after`] and [`cut`].
 pub(super) fn short(texts: &[String]) -> String {
     let bytes = texts.iter().flat_map(|text| text.bytes().chain([0]));
     format!("{:032x}", u128::from_be_bytes(fnv1a(bytes)))
 }
 
-/// FNV-1a, 128 bits: it tells a caller's mistake, and keeps nobody out.
+/// 128-bit FNV-1a. It detects client mistakes and is not a security measure.
 pub(super) fn fnv1a(bytes: impl Iterator<Item = u8>) -> [u8; 16] {
     const BASIS: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
     const PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
     bytes.fold(BASIS, |hash, byte| (hash ^ u128::from(byte)).wrapping_mul(PRIME)).to_be_bytes()
 }
 
-/// Two hex digits, and nothing else: integers may also begin with a sign.
-pub(super) fn hex_byte(pair: &str) -> Option<u8> {
-    let digits = pair.len() == 2 && pair.bytes().all(|byte| byte.is_ascii_hexdigit());
-    digits.then(|| u8::from_str_radix(pair, 16).ok()).flatten()
-}
-
-/// Cuts `rows`, which begin behind [`after`], to one page, and answers the next page's token with it.
+/// Truncates `rows` to one page, and returns it with the token of the next page.
 pub(super) fn cut<T>(
     mut rows: Vec<T>,
     size: usize,
@@ -65,9 +57,9 @@ pub(super) fn cut<T>(
     (rows, token(filter, &last))
 }
 
-/// The token of the page that begins behind this key.
+/// The token of the page that starts after this key.
 pub(super) fn token(filter: &str, last: &str) -> String {
-    format!("{filter}\n{last}").bytes().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(format!("{filter}\n{last}"))
 }
 
 #[cfg(test)]

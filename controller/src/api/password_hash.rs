@@ -46,7 +46,8 @@ pub(super) async fn for_guest(password: String) -> Result<String, Status> {
         .ok_or_else(|| Status::internal("cannot hash the password"))
 }
 
-/// Validates and hashes a request's optional `root_password`, and leaves its fingerprint in the request.
+/// Validates and hashes a request's optional `root_password`, and leaves its fingerprint in the
+/// request.
 pub(super) async fn take_root_password(
     request_id: &str,
     password: &mut String,

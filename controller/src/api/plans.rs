@@ -1,4 +1,4 @@
-//! `drover.v1.PlanService`.
+//! Handlers of `drover.v1.PlanService`: the versioned products that a provider sells.
 
 use std::mem::take;
 use std::ops::Bound;
@@ -22,7 +22,7 @@ impl PlanService for Service {
         &self,
         request: Request<CreatePlanRequest>,
     ) -> Result<Response<Plan>, Status> {
-        self.has_room()?;
+        self.check_disk_space()?;
         let mut request = request.into_inner();
         let call = Call::new("CreatePlan", take(&mut request.request_id), &request)?;
         let given = request.plan.unwrap_or_default();
@@ -33,7 +33,7 @@ impl PlanService for Service {
     async fn get_plan(&self, request: Request<GetPlanRequest>) -> Result<Response<Plan>, Status> {
         let request = request.into_inner();
         let id = validate::plan_id("name", &request.name)?;
-        Ok(Response::new(plan::get(&self.picture().await?.world, &id, request.version)?))
+        Ok(Response::new(plan::get(&self.cluster_snapshot().await?.world, &id, request.version)?))
     }
 
     async fn list_plans(
@@ -43,7 +43,7 @@ impl PlanService for Service {
         let request = request.into_inner();
         let (size, after) =
             (page::size(request.page_size), page::after(&request.page_token, "plans")?);
-        let world = self.picture().await?.world;
+        let world = self.cluster_snapshot().await?.world;
         let rows =
             world.sales.plans.range((Bound::Excluded(after), Bound::Unbounded)).take(size + 1);
         let (rows, next_page_token) =
@@ -57,7 +57,7 @@ impl PlanService for Service {
         &self,
         request: Request<UpdatePlanRequest>,
     ) -> Result<Response<Plan>, Status> {
-        self.has_room()?;
+        self.check_disk_space()?;
         let mut request = request.into_inner();
         let call = Call::new("UpdatePlan", take(&mut request.request_id), &request)?;
         let given = request.plan.unwrap_or_default();

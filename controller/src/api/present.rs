@@ -1,4 +1,4 @@
-//! Turns rows and agents' reports into the messages that clients get.
+//! Builds API responses from stored rows and agent reports.
 
 use drover_proto::v1::{
     ClusterPolicy, Domain, DomainState, Member, MigrationPhase, MigrationReport, MoveState, Node,
@@ -6,15 +6,14 @@ use drover_proto::v1::{
 };
 
 use super::access::redact;
-use super::room;
+use super::disk_space;
 use crate::model::{
     DomainRecord, MigrationStage, MoveRecord, NodeRecord, Observed, OperationRecord, VolumeRecord,
     World,
 };
 use crate::store::{MemberStatus, Versioned, View};
-use crate::workflows::cancel::is_cancellable;
-use crate::workflows::migration::{figures, merge_report};
-use crate::workflows::{etag, migration::cold};
+use crate::workflows::migration::{cold, figures, merge_report};
+use crate::workflows::{etag, is_cancellable};
 use drover_types::{DomainId, NodeId, OperationId};
 
 /// The part of a migration's progress bar for its first pass, which takes most of the time.
@@ -32,7 +31,7 @@ pub(super) fn member(status: &MemberStatus, world: &World) -> Member {
         refusal: status.refusal.clone(),
         disk_free_bytes: disk.free_bytes,
         disk_bytes: disk.bytes,
-        disk_low: status.disk.as_ref().is_some_and(room::is_low),
+        disk_low: status.disk.as_ref().is_some_and(disk_space::is_low),
     }
 }
 
@@ -147,7 +146,8 @@ pub(super) fn operation(
     })
 }
 
-/// The operation's status, and how much of a stopped domain's volumes is copied, which is not in the rows.
+/// The operation's status, and how much of a stopped domain's volumes is copied, which is not in
+/// the rows.
 fn status(record: &OperationRecord, view: &View, observed: &Observed) -> String {
     let held = record.status_message.clone();
     if record.kind() != OperationKind::MigrateDomain || !is_running(record) {
@@ -191,8 +191,8 @@ fn live_report(
     let Some(migration) = domain.value.migration.filter(|m| m.id == record.id) else {
         return held;
     };
-    let said = figures(observed, &migration, &domain.value.uid);
-    Some(merge_report(held.unwrap_or_default(), said, &migration))
+    let reported = figures(observed, &migration, &domain.value.uid);
+    Some(merge_report(held.unwrap_or_default(), reported, &migration))
 }
 
 fn live_move(row: &MoveRecord, view: &View, observed: &Observed) -> Option<PlannedMove> {

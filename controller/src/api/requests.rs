@@ -1,5 +1,5 @@
-//! Request ids: a client that repeats a call with the same id gets the same operation, from whichever
-//! controller. A call that begins no operation is carried out once; repeated, it gets the first answer.
+//! Idempotent calls. A retry with the same request id returns the original operation or response,
+//! on any controller, and does not repeat the change.
 
 use drover_proto::v1::Operation;
 use prost::Message;
@@ -12,8 +12,8 @@ use super::present;
 use super::service::{CALL_WAIT, Service};
 use crate::model::{OperationRecord, RequestRecord};
 use crate::store::{Txn, View};
-use crate::workflows::{Begun, Context, Refusal, timestamp};
-use drover_types::{OperationId, is_request_id};
+use crate::workflows::{AcceptedOperation, Context, Refusal, timestamp};
+use drover_types::{OperationId, Reason, is_request_id};
 
 impl Service {
     /// Begins an operation, once for each request id. `request` is the request without its id.
@@ -22,7 +22,7 @@ impl Service {
         method: &str,
         request_id: &str,
         request: &impl Message,
-        mut begin: impl FnMut(&Context<'_>) -> Result<Begun, Refusal>,
+        mut begin: impl FnMut(&Context<'_>) -> Result<AcceptedOperation, Refusal>,
     ) -> Result<Operation, Fault> {
         check(request_id)?;
         let (request_id, digest) =
@@ -40,9 +40,9 @@ impl Service {
                     return Ok((Txn::new(), held));
                 }
                 self.check_history(cx.world, view)?;
-                let Begun { txn, operation } = begin(cx)?;
-                // An operation that existed before and is only changed here does not show whether an
-                // earlier try was committed.
+                let AcceptedOperation { txn, operation } = begin(cx)?;
+                // An operation that existed before and is only changed here does not show whether
+                // an earlier try was committed.
                 let is_new = view.get::<OperationRecord>(&operation.id).is_none();
                 begun = is_new.then(|| OperationId::trusted(&operation.id));
                 let row =
@@ -52,7 +52,7 @@ impl Service {
             .await;
         let (id, view) = match (decided, begun) {
             (Ok((_, operation)), _) => (OperationId::trusted(&operation.id), self.store.view()),
-            // It may have been committed all the same, and is the answer then.
+            // The operation may have been committed anyway.
             (Err(Fault::Unknown), Some(id)) => (id, self.read().await?),
             (Err(fault), _) => return Err(fault),
         };
@@ -96,7 +96,7 @@ impl Service {
         self.answer_once(call, |cx, _| Ok((decide(cx)?, ()))).await
     }
 
-    /// The same for a call with an answer, which is kept for those who repeat it.
+    /// Like `once`, and stores the response for retries.
     pub(super) async fn answer_once<T: Message + Default>(
         &self,
         call: &Call,
@@ -125,7 +125,7 @@ impl Service {
             })
             .await;
         match decided {
-            // It may have been committed all the same.
+            // The change may have been committed anyway.
             Err(Fault::Unknown) => kept(&self.read().await?)?.ok_or(Fault::Unknown),
             decided => decided.map(|(_, answer)| answer),
         }
@@ -160,7 +160,7 @@ fn known(view: &View, request_id: &str, digest: &[u8]) -> Result<Option<RequestR
     }
     let Some(row) = view.get::<RequestRecord>(request_id) else { return Ok(None) };
     if row.value.digest != digest {
-        let expected = "a new UUID: this one was used for another request";
+        let expected = "a new UUID (this one was used for another request)";
         let given = request_id.rsplit('/').next().unwrap_or_default();
         return Err(invalid("request_id", given, expected));
     }
@@ -185,17 +185,17 @@ fn answered(
         Some(operation) => Ok(Some(operation.value)),
         None => Err(Refusal::Precondition {
             subject: format!("operations/{}", row.operation),
-            reason: "REQUEST_DONE",
+            reason: Reason::RequestDone,
             message: format!(
-                "request_id: the request was accepted before as operations/{}, which has ended and is \
-                 no longer kept: look at the resource itself",
+                "request_id: the request was already accepted as operations/{}, which has \
+                 finished and is no longer stored: check the resource instead",
                 row.operation
             ),
         }),
     }
 }
 
-/// Tells one request from another. It is kept in rows, so that it never changes.
+/// Distinguishes requests. Digests are stored, so the algorithm must never change.
 fn digest(method: &str, request: &[u8]) -> [u8; 16] {
     fnv1a(method.bytes().chain([0]).chain(request.iter().copied()))
 }
@@ -226,7 +226,7 @@ mod tests {
         state.apply(1, &Txn::new().delete::<OperationRecord>("op"), |_, _| {});
         let view = View::from(state);
         let refusal = answered(&view, ID, &digest).unwrap_err();
-        assert!(matches!(refusal, Refusal::Precondition { reason: "REQUEST_DONE", .. }));
+        assert!(matches!(refusal, Refusal::Precondition { reason: Reason::RequestDone, .. }));
         assert!(refusal.to_string().starts_with("request_id: "), "{refusal}");
         assert!(refusal.to_string().contains("operations/op"), "{refusal}");
         let other = answered(&view, ID, b"another request").unwrap_err();

@@ -1,10 +1,11 @@
-//! What all calls share: the store's rows, the agents' reports, and the ways to read and change them.
+//! The state shared by all API handlers, and their methods for reading and changing the store.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use drover_proto::MESSAGE_BYTES_MAX;
 use drover_proto::agent::v1::enrolment_service_server::EnrolmentServiceServer;
+use drover_proto::agent::v1::join_service_server::JoinServiceServer;
 use drover_proto::agent::v1::meter_service_server::MeterServiceServer;
 use drover_proto::agent::v1::session_service_server::SessionServiceServer;
 use drover_proto::agent::v1::shutdown_service_server::ShutdownServiceServer;
@@ -32,26 +33,30 @@ use tokio::time::Instant;
 
 use super::access::audit::{Audit, audited};
 use super::access::{
-    ANONYMOUS_BYTES_MAX, Gate, Origin, Precheck, Rates, Shares, admin_token, privileged, tenancy,
+    ANONYMOUS_BYTES_MAX, Gate, Origin, Precheck, RateLimits, StreamLimits, admin_token, privileged,
+    tenancy,
 };
-use super::desk::Desk;
 use super::errors::Fault;
 use super::forward::Forwarder;
+use super::group_commit::GroupCommit;
 use super::history::HISTORY_MAX;
-use crate::machines::Machines;
+use super::join::SecretFiles;
 use crate::model::{CLUSTER_KEY, OperationRecord};
+use crate::mtls::Mtls;
 use crate::scheduler::{Strategy, listed};
-use crate::session::{Hub, Picture, Sessions};
+use crate::session::{ClusterSnapshot, Hub, Sessions};
 use crate::store::{CommitError, MemberId, Revision, Store, Txn, View};
-use crate::workflows::{Context, RandomIds, Refusal, Settings, billing, recovery};
-use drover_types::NodeId;
+use crate::workflows::billing::admission::admit;
+use crate::workflows::node::recovery;
+use crate::workflows::{Context, RandomIds, Refusal, Settings};
+use drover_types::{NodeId, Reason};
 
-/// A call gets its answer within this time.
+/// The deadline of a call.
 pub(super) const CALL_WAIT: Duration = Duration::from_secs(10);
-/// A decision is made anew at most so often, when rows on which it rests have changed meanwhile.
+/// Maximum number of attempts when a decision conflicts with concurrent writes.
 const TRIES_MAX: usize = 20;
 
-/// A refusal names so many of the nodes that are awaited.
+/// Maximum number of awaited nodes named in an error.
 const AWAITED_NAMED_MAX: usize = 10;
 
 /// Shared by all calls; cheap to clone.
@@ -67,21 +72,23 @@ pub struct Service {
     pub cluster_id: String,
     /// This controller's id in the Raft group.
     pub member: MemberId,
-    /// How nodes are ranked.
+    /// The scheduler's ranking strategy.
     pub strategy: Strategy,
     /// Certificates and connections; plain until they are set.
-    pub machines: Machines,
-    /// Most operations and request ids that are kept.
+    pub mtls: Mtls,
+    /// Maximum number of stored operations and request ids.
     pub history_max: u32,
-    pub(super) desk: Arc<Desk>,
+    /// The files that joining controllers receive; `None` without `--allow-controller-join`.
+    pub secret_files: Option<SecretFiles>,
+    pub(super) group_commit: Arc<GroupCommit>,
     /// SHA-256 of the administrator's token of this process's configuration.
     pub(super) admin_token: Option<String>,
     pub(super) audit: Arc<Audit>,
-    pub(super) rates: Arc<Rates>,
-    pub(super) shares: Shares,
+    pub(super) rate_limits: Arc<RateLimits>,
+    pub(super) stream_limits: StreamLimits,
 }
 
-/// How a controller's API is set up.
+/// The settings of the API service.
 #[derive(Clone, Debug)]
 pub struct ServiceOptions {
     /// The cluster's id; agents of another cluster are refused.
@@ -90,16 +97,16 @@ pub struct ServiceOptions {
     pub member: MemberId,
     /// Leases and intervals.
     pub settings: Settings,
-    /// How nodes are ranked.
+    /// The scheduler's ranking strategy.
     pub strategy: Strategy,
 }
 
 impl Service {
-    /// Over a store and a hub; [`routes`] serves it.
+    /// Creates the service, which [`routes`] exposes over gRPC.
     #[must_use]
     pub fn new(store: Store, hub: Arc<Hub>, options: ServiceOptions) -> Self {
         let ServiceOptions { cluster_id, member, settings, strategy } = options;
-        let (machines, desk, audit) = (Machines::default(), Arc::default(), Arc::default());
+        let (mtls, group_commit, audit) = (Mtls::default(), Arc::default(), Arc::default());
         let admin_token = admin_token();
         Self {
             store,
@@ -108,13 +115,14 @@ impl Service {
             cluster_id,
             member,
             strategy,
-            machines,
+            mtls,
             history_max: HISTORY_MAX,
-            desk,
+            secret_files: None,
+            group_commit,
             admin_token,
             audit,
-            rates: Arc::default(),
-            shares: Shares::default(),
+            rate_limits: Arc::default(),
+            stream_limits: StreamLimits::default(),
         }
     }
 
@@ -132,31 +140,31 @@ impl Service {
         Ok(self.view())
     }
 
-    /// The same with the agents' reports, indexed.
+    /// Like [`Service::read`], with indexes and the agents' reports.
     ///
     /// # Errors
     /// The leader did not confirm in time that the rows are current.
-    pub async fn picture(&self) -> Result<Picture, Fault> {
+    pub async fn cluster_snapshot(&self) -> Result<ClusterSnapshot, Fault> {
         self.store.barrier(Instant::now() + CALL_WAIT).await?;
-        Ok(tenancy::picture(self.hub.picture(&self.store)?))
+        Ok(tenancy::cluster_snapshot(self.hub.cluster_snapshot(&self.store)?))
     }
 
     /// Makes a decision on the current rows without changing anything.
-    pub(super) async fn look<T>(
+    pub(super) async fn dry_run<T>(
         &self,
         decide: impl Fn(&Context<'_>) -> Result<T, Refusal>,
     ) -> Result<T, Fault> {
-        let picture = self.picture().await?;
-        let cx = self.context(&picture);
+        let cluster = self.cluster_snapshot().await?;
+        let cx = self.context(&cluster);
         decide(&cx).map_err(|refusal| unless_premature(&cx, refusal.into()))
     }
 
-    /// What a decision on this picture is made from.
-    pub(super) fn context<'a>(&'a self, picture: &'a Picture) -> Context<'a> {
+    /// The context for a decision on this snapshot.
+    pub(super) fn context<'a>(&'a self, cluster: &'a ClusterSnapshot) -> Context<'a> {
         Context {
-            world: &picture.world,
-            observed: &picture.observed,
-            room: None,
+            world: &cluster.world,
+            observed: &cluster.observed,
+            cached_view: None,
             now: self.hub.now(),
             term: self.store.leadership().borrow().term,
             leader_since_ms: 0,
@@ -170,15 +178,15 @@ impl Service {
         tokio::join!(self.close_hours(), self.post_events());
     }
 
-    /// Makes a decision of the leader's own on the committed rows, and commits it without keeping callers waiting.
-    /// False when nothing was written: there was nothing to do, or it is to be decided again.
+    /// Commits a background decision outside the group commit, so that it does not delay callers.
+    /// Returns false if there was nothing to write or the commit failed.
     pub(super) async fn commit_alone(
         &self,
         decide: impl FnOnce(&Context<'_>, &View) -> Txn,
     ) -> bool {
-        let txn = match self.hub.picture(&self.store) {
-            Ok(picture) if picture.world.awaited().next().is_none() => {
-                decide(&self.context(&picture), &picture.view)
+        let txn = match self.hub.cluster_snapshot(&self.store) {
+            Ok(cluster) if cluster.world.awaited().next().is_none() => {
+                decide(&self.context(&cluster), &cluster.view)
             }
             _ => return false,
         };
@@ -187,7 +195,7 @@ impl Service {
         }
         let committed = self.store.commit(txn, Instant::now() + CALL_WAIT).await;
         if let Err(error @ CommitError::TooLarge { .. }) = &committed {
-            tracing::error!(%error, "usage or a webhook's queue cannot be written");
+            tracing::error!(%error, "cannot store usage or webhook deliveries");
         }
         committed.is_ok()
     }
@@ -196,16 +204,16 @@ impl Service {
         self.store.leadership().borrow().is_leader
     }
 
-    /// Whether the node has yet to say what is on it, after a restore.
+    /// Whether the node has yet to report its domains after a restore.
     pub(crate) fn is_awaited(&self, node: &NodeId) -> Result<bool, Fault> {
-        let world = self.hub.picture(&self.store)?.world;
+        let world = self.hub.cluster_snapshot(&self.store)?.world;
         Ok(world.nodes.get(node).is_some_and(|row| row.value.awaited))
     }
 
-    /// As [`Service::decide_always`], but keeps quotas, and refuses while the rows may be older than what runs.
+    /// Like [`Service::decide_always`], but enforces quotas and waits for recovery after a restore.
     ///
     /// # Errors
-    /// After a restore: nodes have yet to say what is on them.
+    /// Also fails while nodes have yet to report after a restore.
     pub async fn decide<T>(
         &self,
         deadline: Instant,
@@ -217,21 +225,22 @@ impl Service {
                 let (txn, answer) = decide(cx, view)?;
                 tenancy::check_change(cx.world, &txn)?;
                 privileged::check_change(cx.world, &txn)?;
-                return Ok((billing::admit(cx, txn)?, answer));
+                return Ok((admit(cx, txn)?, answer));
             }
             let names = listed(awaited, AWAITED_NAMED_MAX, ", ");
             let message = format!(
-                "the cluster was restored from a backup, and nothing is changed before each node has said what \
-                 runs there: awaited are {names}. One that is gone for good: vpsctl node declare-dead NAME"
+                "the cluster was restored from a backup and rejects changes until every node has \
+                 reported its domains. Waiting for {names}. If a node is permanently gone: vpsctl \
+                 node declare-dead NAME"
             );
-            let (subject, reason) = (CLUSTER_KEY.to_owned(), "RESTORING");
+            let (subject, reason) = (CLUSTER_KEY.to_owned(), Reason::Restoring);
             Err(Refusal::Precondition { subject, reason, message }.into())
         };
         self.decide_always(deadline, decide).await
     }
 
-    /// Makes a decision on the current rows, and commits its transaction. When rows on which it rests have
-    /// changed meanwhile, `decide` is called again. An empty transaction is not committed.
+    /// Makes a decision on the current rows and commits its transaction, unless it is empty. After
+    /// a conflict with a concurrent write, `decide` is called again.
     ///
     /// # Errors
     /// The error of `decide`, or why the transaction could not be committed.
@@ -240,8 +249,8 @@ impl Service {
         deadline: Instant,
         mut decide: impl FnMut(&Context<'_>, &View) -> Result<(Txn, T), Fault>,
     ) -> Result<(Revision, T), Fault> {
-        // What is committed under this term rests on the newest rows. For a refusal, or where there is nothing
-        // to write, the leader has to confirm first that it still leads.
+        // A commit in this term proves that the rows were current. Before returning a rejection or
+        // an empty transaction, the leader must confirm that it still leads.
         let mut is_confirmed = false;
         let trace_parent = drover_telemetry::trace_parent();
         for _ in 0..TRIES_MAX {
@@ -267,8 +276,8 @@ impl Service {
     }
 }
 
-/// A new leader knows no pools before their agents report, which takes at most a lease. Until then "no room" would
-/// make a billing system give up an order that it only has to repeat.
+/// A new leader knows no pools until the agents report, which takes up to one lease. Until then,
+/// `NO_ROOM` would make a billing system abandon an order that only needs a retry.
 fn unless_premature(cx: &Context<'_>, fault: Fault) -> Fault {
     let is_awaited = |id: &NodeId| {
         !cx.is_lost(id.as_str()) && cx.observed.nodes.get(id).is_none_or(|seen| !seen.reported)
@@ -277,7 +286,7 @@ fn unless_premature(cx: &Context<'_>, fault: Fault) -> Fault {
         Fault::Refused(
             Refusal::NoRoom { .. }
             | Refusal::NoRoomThere { .. }
-            | Refusal::Precondition { reason: "NO_POOL", .. },
+            | Refusal::Precondition { reason: Reason::NoPool, .. },
         ) if cx.world.nodes.keys().any(is_awaited) => Fault::AwaitsNodes,
         fault => fault,
     }
@@ -296,9 +305,10 @@ fn traced(txn: Txn, view: &View, trace_parent: Option<&str>) -> Txn {
 /// All services of the API and the agents' sessions, to be added to a server.
 #[must_use]
 pub fn routes(service: &Service) -> tonic::service::Routes {
-    let forwarder = Forwarder::new(service.store.clone(), service.member, service.machines.clone());
+    let forwarder = Forwarder::new(service.store.clone(), service.member, service.mtls.clone());
     let uploads = Arc::default();
     let enrolment = EnrolmentServiceServer::new(service.clone());
+    let join = JoinServiceServer::new(service.clone());
     macro_rules! public {
         ($server:ident) => {{
             let gate = Gate::new(service, $server::new(service.clone()));
@@ -327,6 +337,7 @@ pub fn routes(service: &Service) -> tonic::service::Routes {
         .add_service(ShutdownServiceServer::new(Sessions::new(service.clone())))
         .add_service(MeterServiceServer::new(Sessions::new(service.clone())))
         .add_service(forwarder.wrap(enrolment.max_decoding_message_size(ANONYMOUS_BYTES_MAX)))
+        .add_service(forwarder.wrap(join.max_decoding_message_size(ANONYMOUS_BYTES_MAX)))
         .add_service(LinkServiceServer::new(service.clone()))
         .add_service(
             SessionServiceServer::new(Sessions::new(service.clone()))

@@ -1,5 +1,5 @@
-//! `drover.v1.SnapshotService`. The content of a snapshot is read by its node's agent; the leader passes
-//! it on block by block, and keeps nothing of it.
+//! Handlers of `drover.v1.SnapshotService`. The node's agent reads a snapshot's content, and the
+//! leader relays it block by block without storing it.
 
 use std::ops::Bound;
 use std::pin::Pin;
@@ -29,14 +29,15 @@ use super::requests::Call;
 use super::service::{CALL_WAIT, Service};
 use super::{page, validate};
 use crate::model::{Observed, SnapshotPart, SnapshotRecord};
-use crate::session::Picture;
+use crate::session::ClusterSnapshot;
 use crate::store::Versioned;
-use crate::workflows::{Context, Refusal, etag, snapshot};
-use drover_types::NodeId;
+use crate::workflows::domain::snapshot;
+use crate::workflows::{Context, Refusal, etag};
+use drover_types::{NodeId, Reason};
 
 /// The client's first message must come within this time.
 const FIRST_WAIT: Duration = Duration::from_secs(10);
-/// A read without any progress for so long has failed.
+/// A read fails after this long without progress.
 const SILENCE_MAX: Duration = Duration::from_secs(120);
 /// Messages that wait for the client, or for the agent; each has a little more than 1 MiB at most.
 const QUEUE: usize = 4;
@@ -55,7 +56,7 @@ impl SnapshotService for Service {
         &self,
         request: Request<CreateSnapshotRequest>,
     ) -> Result<Response<Operation>, Status> {
-        self.has_room()?;
+        self.check_disk_space()?;
         let mut request = request.into_inner();
         let request_id = std::mem::take(&mut request.request_id);
         let id = validate::snapshot("name", &request.name)?;
@@ -104,7 +105,7 @@ impl SnapshotService for Service {
         let of_domain = |row: &Versioned<SnapshotRecord>| {
             domain.as_ref().is_none_or(|domain| row.value.domain == domain.as_str())
         };
-        let Picture { world, observed, .. } = self.picture().await?;
+        let ClusterSnapshot { world, observed, .. } = self.cluster_snapshot().await?;
         let rows = world.snapshots.range::<str, _>((Bound::Excluded(&*after), Bound::Unbounded));
         let rows = rows.map(|(_, row)| row).filter(|row| of_domain(row));
         let rows: Vec<_> = rows.take(size + 1).collect();
@@ -144,14 +145,14 @@ impl SnapshotService for Service {
         request: Request<Streaming<ReadSnapshotRequest>>,
     ) -> Result<Response<Blocks>, Status> {
         let mut input = request.into_inner();
-        let first = timeout(FIRST_WAIT, input.message()).await.map_err(|_| {
-            Status::deadline_exceeded("the first message did not come within 10 s")
-        })??;
+        let first = timeout(FIRST_WAIT, input.message())
+            .await
+            .map_err(|_| Status::deadline_exceeded("no first message received within 10 s"))??;
         let Some(Message::Spec(spec)) = first.and_then(|first| first.message) else {
             return Err(invalid("message", "", "spec, in the first message").into());
         };
-        let source = self.look(|cx| source(cx, &spec)).await?;
-        let permit = self.shares.backup(source.node.as_str())?;
+        let source = self.dry_run(|cx| source(cx, &spec)).await?;
+        let permit = self.stream_limits.backup(source.node.as_str())?;
         let channel = self.connect_agent(source.node.as_str()).await?;
         let counted = source.counted.clone();
         if let Some(read) = &counted {
@@ -174,7 +175,7 @@ impl SnapshotService for Service {
                     Ok((read.end(cx, view, bytes, is_complete)?, ()))
                 });
                 if let Err(error) = booked.await {
-                    tracing::warn!(domain = %read.domain, %error, "a backup's bytes may be missing in the usage");
+                    tracing::warn!(domain = %read.domain, %error, "cannot record a backup's bytes as usage");
                 }
             }
             drop(permit);
@@ -201,21 +202,17 @@ fn source(cx: &Context<'_>, spec: &ReadSnapshotSpec) -> Result<SnapshotSource, R
     let record = &snapshot::known(cx, &id)?.value;
     let refuse = |reason, message| Refusal::Precondition { subject: id.name(), reason, message };
     if record.state() != SnapshotState::Ready {
-        return Err(refuse("SNAPSHOT_NOT_READY", snapshot::not_ready(record)));
+        return Err(refuse(Reason::SnapshotNotReady, snapshot::not_ready(record)));
     }
     let index = usize::try_from(spec.disk).unwrap_or(usize::MAX);
     let part: &SnapshotPart = record.parts.get(index).ok_or_else(|| {
         let last = record.parts.len().saturating_sub(1);
-        invalid(
-            "spec.disk",
-            &spec.disk.to_string(),
-            &format!("0 to {last}, the place of a disk in the snapshot"),
-        )
+        invalid("spec.disk", &spec.disk.to_string(), &format!("a disk index from 0 to {last}"))
     })?;
     let node = NodeId::trusted(&record.node);
     if !cx.world.nodes.contains_key(&node) || cx.is_lost(node.as_str()) {
-        let message = format!("{} is on {}, which is lost", id.name(), node.name());
-        return Err(refuse("NODE_LOST", message));
+        let message = format!("{} is on {}, which is unreachable", id.name(), node.name());
+        return Err(refuse(Reason::NodeLost, message));
     }
     Ok(SnapshotSource {
         counted: tenancy::is_tenant().then(|| DiskRead::new(record, spec.disk)),
@@ -229,7 +226,8 @@ fn source(cx: &Context<'_>, spec: &ReadSnapshotSpec) -> Result<SnapshotSource, R
     })
 }
 
-/// Passes the digests that the client knows on to the agent, and the agent's blocks on to the client.
+/// Passes the digests that the client knows on to the agent, and the agent's blocks on to the
+/// client.
 async fn relay(
     channel: Channel,
     source: SnapshotSource,
@@ -280,8 +278,8 @@ fn silence(node: &NodeId) -> Status {
     Status::deadline_exceeded(format!("{}: the read made no progress for {seconds} s", node.name()))
 }
 
-/// Sends the agent what to read, and the digests that the client knows. Ends when the client has ended its
-/// stream, or when the agent takes no more, whose own answer says why.
+/// Sends the agent the volume to read and the client's known digests. Returns when either side
+/// closes the stream; the agent reports its errors in its response.
 async fn send_known(
     mut input: Streaming<ReadSnapshotRequest>,
     first: read_volume_request::Message,
@@ -294,34 +292,37 @@ async fn send_known(
         if feed.send(ReadVolumeRequest { message: Some(message) }).await.is_err() {
             return Ok(());
         }
-        let said = timeout(SILENCE_MAX, input.message()).await.map_err(|_| {
+        let request = timeout(SILENCE_MAX, input.message()).await.map_err(|_| {
             Status::deadline_exceeded("known: the stream of known digests did not end in time")
         })??;
-        message = match said.map(|said| said.message) {
+        message = match request.map(|request| request.message) {
             None => return Ok(()),
             Some(Some(Message::Known(known))) => {
                 next = check_known(&known, next, blocks)?;
                 read_volume_request::Message::Known(known)
             }
-            Some(_) => return Err(invalid("message", "", "known, after the first one").into()),
+            Some(_) => {
+                return Err(
+                    invalid("message", "", "known, in every message after the first").into()
+                );
+            }
         };
     }
 }
 
-/// Checks one message of known digests, and answers the block behind them. Blocks must ascend, so that
-/// there are no more digests than blocks.
+/// Validates one message of digests and returns the next block. Blocks must ascend, which bounds
+/// the number of digests.
 fn check_known(known: &KnownBlocks, next: u64, blocks: u64) -> Result<u64, Refusal> {
     let bytes = known.digests.len();
     let count = bytes / DIGEST_BYTES;
     if !bytes.is_multiple_of(DIGEST_BYTES) || !(1..=DIGESTS_MAX).contains(&count) {
-        let expected =
-            format!("1 to {DIGESTS_MAX} digests of {DIGEST_BYTES} bytes, one behind the other");
+        let expected = format!("1 to {DIGESTS_MAX} concatenated digests of {DIGEST_BYTES} bytes");
         return Err(invalid("known.digests", &format!("{bytes} bytes"), &expected));
     }
     let end = known.first_block.saturating_add(u64::try_from(count).unwrap_or(u64::MAX));
     if known.first_block < next || end > blocks {
         let value = format!("{} and {count} blocks", known.first_block);
-        let expected = format!("{next} or more, and no block behind the last of {blocks}");
+        let expected = format!("{next} or more, within the disk's {blocks} blocks");
         return Err(invalid("known.first_block", &value, &expected));
     }
     Ok(end)

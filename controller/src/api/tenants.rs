@@ -1,4 +1,4 @@
-//! `drover.v1.TenantService`.
+//! Handlers of `drover.v1.TenantService`: customers and their quotas.
 
 use std::mem::take;
 use std::ops::Bound;
@@ -15,8 +15,8 @@ use super::errors::invalid;
 use super::requests::Call;
 use super::service::Service;
 use super::{page, validate};
-use crate::workflows::Refusal;
 use crate::workflows::billing::tenant;
+use crate::workflows::{Refusal, known_tenant};
 
 #[tonic::async_trait]
 impl TenantService for Service {
@@ -24,7 +24,7 @@ impl TenantService for Service {
         &self,
         request: Request<CreateTenantRequest>,
     ) -> Result<Response<Tenant>, Status> {
-        self.has_room()?;
+        self.check_disk_space()?;
         let mut request = request.into_inner();
         let call = Call::new("CreateTenant", take(&mut request.request_id), &request)?;
         let given = request.tenant.unwrap_or_default();
@@ -41,8 +41,8 @@ impl TenantService for Service {
         if tenancy::tenant().is_some_and(|own| own != id.as_str()) {
             return Err(Refusal::NotFound { name: id.name() }.into());
         }
-        let world = self.picture().await?.world;
-        let tenant = tenant::present(&world, &tenant::known(&world, &id)?.value);
+        let world = self.cluster_snapshot().await?.world;
+        let tenant = tenant::present(&world, &known_tenant(&world, &id)?.value);
         Ok(Response::new(redact::tenant(tenant)))
     }
 
@@ -53,7 +53,7 @@ impl TenantService for Service {
         let request = request.into_inner();
         let (size, after) =
             (page::size(request.page_size), page::after(&request.page_token, "tenants")?);
-        let world = self.picture().await?.world;
+        let world = self.cluster_snapshot().await?.world;
         let rows =
             world.sales.tenants.range((Bound::Excluded(after), Bound::Unbounded)).take(size + 1);
         let (rows, next_page_token) =

@@ -1,4 +1,4 @@
-//! `drover.v1.UsageService`.
+//! Handlers of `drover.v1.UsageService`: hourly and monthly usage for billing.
 
 use std::ops::Bound;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use drover_proto::v1::{
     ExportRequest, ExportResponse, GetUsageRequest, GetUsageResponse, ListMonthlyUsageRequest,
     ListMonthlyUsageResponse, MonthlyUsage, UsageRecord,
 };
-use drover_types::DomainId;
+use drover_types::{DomainId, Reason};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tokio_stream::wrappers::ReceiverStream;
@@ -21,7 +21,7 @@ use super::errors::{invalid, with};
 use super::service::Service;
 use super::{page, validate};
 use crate::model::{DomainRecord, LedgerPageRecord, disk_bytes, domain_id, tenant_name};
-use crate::session::Picture;
+use crate::session::ClusterSnapshot;
 use crate::workflows::billing::{ledger, traffic};
 use crate::workflows::{Now, Refusal};
 
@@ -47,21 +47,22 @@ impl UsageService for Service {
         let expected = "the cursor of an export with the same tenant";
         let after = page::after(&request.cursor, &filter(&request))
             .map_err(|_| invalid("cursor", &request.cursor, expected))?;
-        let (picture, now) = (self.picture().await?, self.hub.now());
-        if !after.is_empty() && after < ledger::state(&picture.view, now).dropped {
-            let message = "cursor: records behind it are no longer kept; an empty one begins with the oldest that is";
+        let (cluster, now) = (self.cluster_snapshot().await?, self.hub.now());
+        if !after.is_empty() && after < ledger::state(&cluster.view, now).dropped {
+            let message = "cursor: the records after this cursor have expired; use an empty \
+                 cursor to start at the oldest record";
             return Err(with(
                 tonic::Code::OutOfRange,
                 message.into(),
-                "CURSOR_TOO_OLD",
+                Reason::CursorTooOld,
                 ErrorDetails::new(),
             ));
         }
         let (responses, stream) = mpsc::channel(2);
         tokio::spawn(async move {
-            // Without it, an export that was broken off would look complete.
+            // Reserve a slot for the error, or an aborted export would look complete.
             let Ok(last_word) = responses.reserve().await else { return };
-            if let Err(status) = export(picture, now, &request, after, &responses).await {
+            if let Err(status) = export(cluster, now, &request, after, &responses).await {
                 last_word.send(Err(status));
             }
         });
@@ -83,16 +84,16 @@ impl UsageService for Service {
                 );
             }
         };
-        let (picture, now) = (self.picture().await?, self.hub.now());
-        let domain = &picture
+        let (cluster, now) = (self.cluster_snapshot().await?, self.hub.now());
+        let domain = &cluster
             .world
             .domains
             .get(&id)
             .ok_or_else(|| Refusal::NotFound { name: id.name() })?
             .value;
-        let records = ledger::last_hours(&picture.world, &picture.view, domain, hours.into(), now)
+        let records = ledger::last_hours(&cluster.world, &cluster.view, domain, hours.into(), now)
             .map_err(damaged)?;
-        let month = Some(month(&picture, domain, now));
+        let month = Some(month(&cluster, domain, now));
         Ok(Response::new(redact::usage(GetUsageResponse { records, month })))
     }
 
@@ -103,14 +104,14 @@ impl UsageService for Service {
         let request = request.into_inner();
         let (size, after) =
             (page::size(request.page_size), page::after(&request.page_token, "month")?);
-        let (picture, now) = (self.picture().await?, self.hub.now());
-        let rows = picture
+        let (cluster, now) = (self.cluster_snapshot().await?, self.hub.now());
+        let rows = cluster
             .world
             .domains
             .range((Bound::Excluded(DomainId::trusted(&after)), Bound::Unbounded));
         let (rows, next_page_token) =
             page::cut(rows.take(size + 1).collect(), size, "month", |(id, _)| id.to_string());
-        let usage = rows.iter().map(|(_, row)| month(&picture, &row.value, now)).collect();
+        let usage = rows.iter().map(|(_, row)| month(&cluster, &row.value, now)).collect();
         Ok(Response::new(ListMonthlyUsageResponse { usage, next_page_token }))
     }
 }
@@ -131,15 +132,15 @@ fn filter(request: &ExportRequest) -> String {
     format!("usage of {}", request.tenant)
 }
 
-/// Sends the pages behind `after`. The last message has the cursor from which the next export goes on.
+/// Sends the pages after `after`. The last message holds the cursor for the next export.
 async fn export(
-    picture: Picture,
+    cluster: ClusterSnapshot,
     now: Now,
     request: &ExportRequest,
     mut after: String,
     responses: &mpsc::Sender<Result<ExportResponse, Status>>,
 ) -> Result<(), Status> {
-    let Picture { view, world, .. } = &picture;
+    let ClusterSnapshot { view, world, .. } = &cluster;
     let send = |records, after: &str, open| {
         let response =
             ExportResponse { records, cursor: page::token(&filter(request), after), open };
@@ -147,7 +148,7 @@ async fn export(
             let sent = responses.send_timeout(Ok(response), SEND_WAIT).await;
             sent.map_err(|_| {
                 Status::deadline_exceeded(
-                    "the export was not read for a minute: go on from its last cursor",
+                    "the client did not read the export for a minute: resume from the last cursor",
                 )
             })
         }
@@ -177,13 +178,13 @@ async fn export(
     send(Vec::new(), &after, false).await
 }
 
-fn month(picture: &Picture, domain: &DomainRecord, now: Now) -> MonthlyUsage {
+fn month(cluster: &ClusterSnapshot, domain: &DomainRecord, now: Now) -> MonthlyUsage {
     let (plan, consumed) =
-        (picture.world.sales.plan_of(domain), ledger::month_so_far(&picture.view, domain, now));
-    let volumes = picture
+        (cluster.world.sales.plan_of(domain), ledger::month_so_far(&cluster.view, domain, now));
+    let volumes = cluster
         .world
         .disks_of(domain)
-        .filter_map(|(_, row)| picture.observed.volume(&domain.node, &row.value.uid));
+        .filter_map(|(_, row)| cluster.observed.volume(&domain.node, &row.value.uid));
     MonthlyUsage {
         domain: domain_id(domain).name(),
         tenant: tenant_name(domain),
@@ -192,10 +193,12 @@ fn month(picture: &Picture, domain: &DomainRecord, now: Now) -> MonthlyUsage {
         traffic_bytes: traffic::counted(plan, consumed),
         traffic_limit_bytes: plan.map_or(0, |plan| plan.traffic_bytes),
         disk_bytes: disk_bytes(domain),
-        disk_allocated_bytes: volumes.map(|said| said.allocated_bytes).fold(0, u64::saturating_add),
+        disk_allocated_bytes: volumes
+            .map(|reported| reported.allocated_bytes)
+            .fold(0, u64::saturating_add),
     }
 }
 
 fn damaged(error: std::io::Error) -> Status {
-    Status::data_loss(format!("a page of usage cannot be read: {error}"))
+    Status::data_loss(format!("cannot read stored usage records: {error}"))
 }

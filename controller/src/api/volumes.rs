@@ -1,4 +1,4 @@
-//! `drover.v1.PoolService` and `drover.v1.VolumeService`.
+//! Handlers of `drover.v1.PoolService` and `drover.v1.VolumeService`.
 
 use std::ops::Bound;
 
@@ -17,9 +17,10 @@ use super::requests::Call;
 use super::service::Service;
 use super::{page, validate};
 use crate::model::{Observed, VolumeRecord, World};
-use crate::session::Picture;
+use crate::session::ClusterSnapshot;
 use crate::store::Versioned;
-use crate::workflows::volumes::{self, Attached, NewVolume};
+use crate::workflows::domain::attach::{AttachOptions, attach_volume, detach_volume};
+use crate::workflows::storage::volumes::{self, NewVolume};
 use crate::workflows::{Refusal, etag};
 use drover_types::{DomainId, NodeId, OperationId, VolumeId};
 
@@ -30,7 +31,7 @@ impl PoolService for Service {
         request: Request<ListPoolsRequest>,
     ) -> Result<Response<ListPoolsResponse>, Status> {
         let only = validate::maybe_node("node", &request.get_ref().node)?;
-        let Picture { world, observed, .. } = self.picture().await?;
+        let ClusterSnapshot { world, observed, .. } = self.cluster_snapshot().await?;
         if let Some(only) = &only
             && !world.nodes.contains_key(only)
         {
@@ -56,12 +57,12 @@ impl PoolService for Service {
                     used_bytes: pool.used_bytes,
                     promised_bytes: match uid {
                         "" => promised.and_then(|p| p.get(&pool.id)).copied().unwrap_or_default(),
-                        uid => world.promised_shared(uid).bytes,
+                        uid => world.shared_allocation(uid).bytes,
                     },
                     overcommit: pool.overcommit,
                     volume_count: match uid {
                         "" => u32::try_from(inside.count()).unwrap_or(u32::MAX),
-                        uid => world.promised_shared(uid).volumes,
+                        uid => world.shared_allocation(uid).volumes,
                     },
                     shared_uid: uid.to_owned(),
                     shared_with: others.map(NodeId::name).collect(),
@@ -91,7 +92,7 @@ impl VolumeService for Service {
         let domain = validate::maybe_domain("domain", &request.domain)?;
         let filter = format!("volumes of {}", request.domain);
         let after = page::after(&request.page_token, &filter)?;
-        let Picture { world, observed, .. } = self.picture().await?;
+        let ClusterSnapshot { world, observed, .. } = self.cluster_snapshot().await?;
         let rows: Vec<&Versioned<VolumeRecord>> = match &domain {
             None => {
                 let rows =
@@ -115,7 +116,7 @@ impl VolumeService for Service {
         &self,
         request: Request<CreateVolumeRequest>,
     ) -> Result<Response<Operation>, Status> {
-        self.has_room()?;
+        self.check_disk_space()?;
         let mut request = request.into_inner();
         let request_id = std::mem::take(&mut request.request_id);
         let given = request.volume.clone().unwrap_or_default();
@@ -164,8 +165,8 @@ impl VolumeService for Service {
         if let Some(limits) = &limits {
             validate::disk_limits("limits", limits)?;
         }
-        let how = Attached { read_only: read_only || cdrom, limits, cdrom };
-        self.once(&call, |cx| volumes::attach_volume(cx, &id, &domain, &how, &etag)).await?;
+        let how = AttachOptions { read_only: read_only || cdrom, limits, cdrom };
+        self.once(&call, |cx| attach_volume(cx, &id, &domain, &how, &etag)).await?;
         Ok(Response::new(self.volume(&id).await?))
     }
 
@@ -176,14 +177,14 @@ impl VolumeService for Service {
         let mut request = request.into_inner();
         let call = Call::new("DetachVolume", std::mem::take(&mut request.request_id), &request)?;
         let id = validate::volume("name", &request.name)?;
-        self.once(&call, |cx| volumes::detach_volume(cx, &id, &request.etag)).await?;
+        self.once(&call, |cx| detach_volume(cx, &id, &request.etag)).await?;
         Ok(Response::new(self.volume(&id).await?))
     }
 }
 
 impl Service {
     async fn volume(&self, id: &VolumeId) -> Result<Volume, Fault> {
-        let Picture { world, observed, .. } = self.picture().await?;
+        let ClusterSnapshot { world, observed, .. } = self.cluster_snapshot().await?;
         let row = world.volumes.get(id.as_str());
         let row = row.ok_or_else(|| Refusal::NotFound { name: id.name() })?;
         Ok(present(row, &world, &observed))
@@ -203,7 +204,7 @@ fn present(row: &Versioned<VolumeRecord>, world: &World, observed: &Observed) ->
     let domain = DomainId::trusted(&record.domain);
     // A domain's volume lies on the domain's node; the row of any other volume names its node.
     let node = world.domains.get(&domain).map_or(&record.node, |row| &row.value.node).clone();
-    let said = observed.volume(&node, &record.uid);
+    let reported = observed.volume(&node, &record.uid);
     let creating = record.state() == VolumeState::Creating;
     let full = |collection: &str, id: &str| match id {
         "" => String::new(),
@@ -213,15 +214,15 @@ fn present(row: &Versioned<VolumeRecord>, world: &World, observed: &Observed) ->
         name: format!("volumes/{}", record.id),
         uid: record.uid.clone(),
         state: record.state,
-        state_reason: match said.filter(|_| creating) {
-            Some(said) => said.state_reason.clone(),
+        state_reason: match reported.filter(|_| creating) {
+            Some(reported) => reported.state_reason.clone(),
             None => record.state_reason.clone(),
         },
         domain: full("domains", &record.domain),
         node: full("nodes", &node),
         pool: record.pool.clone(),
         size_bytes: record.size_bytes,
-        allocated_bytes: said.map_or(0, |said| said.allocated_bytes),
+        allocated_bytes: reported.map_or(0, |reported| reported.allocated_bytes),
         image: full("images", &record.image),
         create_time: record.create_time,
         etag: etag(row.mod_revision),

@@ -1,4 +1,5 @@
-//! What a controller's `/metrics` says: each member of itself, and the leader alone of the cluster.
+//! The controller's Prometheus metrics. Every member reports its own state; only the leader reports
+//! cluster-wide metrics.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,25 +16,25 @@ use crate::model::World;
 
 static CALLS: Durations<3> = Durations::new(
     "rpc_server_call_duration_seconds",
-    "Time until a call of the API, by gRPC or REST, is answered or its stream is open",
+    "Latency of gRPC and REST calls, until the response or the start of the stream",
     ["rpc_system_name", "rpc_method", "rpc_response_status_code"],
     Duration::from_millis(1),
 );
 pub(super) static COMMITS: Durations<0> = Durations::new(
     "drover_raft_commit_duration_seconds",
-    "Time until a majority has a write on disk",
+    "Time until a write is on disk on a quorum of controllers",
     [],
     Duration::from_micros(500),
 );
 pub(super) static OPERATIONS: Durations<2> = Durations::new(
     "drover_operation_duration_seconds",
-    "Time that operations took which this member ended",
+    "Duration of operations completed by this controller",
     ["drover_operation_kind", "drover_operation_state"],
     Duration::from_millis(250),
 );
 pub(super) static PAUSES: Durations<0> = Durations::new(
     "drover_migration_pause_duration_seconds",
-    "Time for which live migrations paused their guests",
+    "Guest downtime during live migrations",
     [],
     Duration::from_millis(1),
 );
@@ -54,17 +55,22 @@ pub async fn read(service: Service) -> Scrape {
             OPERATIONS.announce([&word(kind.as_str_name()), state]);
         }
     }
-    scrape.add("drover_raft_leader", "1 while this member leads", &[], leads);
+    scrape.add("drover_raft_leader", "1 if this controller is the leader", &[], leads);
     scrape.add(
         "drover_raft_ready",
-        "1 while this member has a vote and has caught up",
+        "1 if this controller is a voter and has caught up with the leader",
         &[],
         readiness::is_ready(&service.store).await,
     );
-    scrape.add("drover_raft_term", "Grows with each election", &[], status.term as f64);
+    scrape.add(
+        "drover_raft_term",
+        "Current Raft term; increases with each election",
+        &[],
+        status.term as f64,
+    );
     scrape.add(
         "drover_store_revision",
-        "The last write that this member has applied",
+        "Latest store revision applied by this controller",
         &[],
         status.revision as f64,
     );
@@ -73,42 +79,42 @@ pub async fn read(service: Service) -> Scrape {
     {
         scrape.add(
             "drover_store_disk_free_bytes",
-            "Room on the disk of this member's data",
+            "Free space on the filesystem of the data directory",
             &[],
             disk.free_bytes as f64,
         );
     }
-    if let Some(authority) = service.machines.authority() {
+    if let Some(authority) = service.mtls.authority() {
         scrape.add(
             "drover_authority_certificate_validity_seconds",
-            "Time until the certificate in --tls-dir expires",
+            "Time until the CA certificate in --tls-dir expires",
             &[],
             authority.expires_in().as_secs_f64(),
         );
     }
-    if leads && let Ok(picture) = service.hub.picture(&service.store) {
+    if leads && let Ok(cluster) = service.hub.cluster_snapshot(&service.store) {
         for member in &status.members {
             scrape.add(
                 "drover_raft_member_reachable",
-                "1 while the leader reaches the member",
+                "1 if the leader can reach the member",
                 &[("drover_member_id", &member.id.to_string())],
                 member.reachable,
             );
         }
         scrape.add(
             "drover_cluster_history_utilization_ratio",
-            "Operations and request ids that are kept, as a part of --history-max",
+            "Stored operations and request ids, as a fraction of --history-max",
             &[],
-            service.history_ratio(&picture.view),
+            service.history_ratio(&cluster.view),
         );
         scrape.add(
             "drover_cluster_failing_webhooks",
-            "Webhooks with a delivery that has failed five times or was given up",
+            "Webhooks with a delivery that has failed five times or was abandoned",
             &[],
             service.webhook_findings().len() as f64,
         );
-        nodes(&mut scrape, &picture.world);
-        domains(&mut scrape, &picture.world);
+        nodes(&mut scrape, &cluster.world);
+        domains(&mut scrape, &cluster.world);
     }
     scrape
 }
@@ -119,7 +125,7 @@ fn nodes(scrape: &mut Scrape, world: &World) {
         for state in [NodeState::Ready, NodeState::Lost, NodeState::Dead] {
             scrape.add(
                 "drover_node_status",
-                "1 for the state that the node is in",
+                "1 for the node's current state",
                 &[own, ("drover_node_state", &word(state.as_str_name()))],
                 node.state() == state,
             );
@@ -128,27 +134,32 @@ fn nodes(scrape: &mut Scrape, world: &World) {
         let reserved = load.map(|load| load.reserved).unwrap_or_default();
         scrape.add(
             "drover_node_cordoned",
-            "1 while the node takes no new domains",
+            "1 if the node is cordoned and accepts no new domains",
             &[own],
             node.cordoned,
         );
         scrape.add(
             "drover_node_domains",
-            "Domains that the node owns",
+            "Domains assigned to the node",
             &[own],
             load.map_or(0, |load| load.owned),
         );
-        scrape.add("drover_node_vcpu_limit", "vCPUs that may be promised", &[own], capacity.vcpus);
-        scrape.add("drover_node_vcpu_reserved", "vCPUs that are promised", &[own], reserved.vcpus);
+        scrape.add("drover_node_vcpu_limit", "Allocatable vCPUs", &[own], capacity.vcpus);
+        scrape.add(
+            "drover_node_vcpu_reserved",
+            "vCPUs allocated to domains",
+            &[own],
+            reserved.vcpus,
+        );
         scrape.add(
             "drover_node_memory_limit_bytes",
-            "Memory that may be promised",
+            "Allocatable memory",
             &[own],
             capacity.memory_bytes as f64,
         );
         scrape.add(
             "drover_node_memory_reserved_bytes",
-            "Memory that is promised",
+            "Memory allocated to domains",
             &[own],
             reserved.memory_bytes as f64,
         );
@@ -171,7 +182,7 @@ fn domains(scrape: &mut Scrape, world: &World) {
     }
     scrape.add(
         "drover_cluster_active_operations",
-        "Operations under way",
+        "Operations in progress",
         &[],
         world.operations.size() as f64,
     );

@@ -1,5 +1,4 @@
-//! What operators watch of a controller: its [`metrics`], its [`readiness`], and each operation in the log and in a
-//! trace (`operations`).
+//! Observability: [`metrics`], [`readiness`], and logs and traces of operations.
 
 pub mod metrics;
 mod operations;
@@ -7,7 +6,7 @@ pub mod readiness;
 
 pub(crate) use operations::commit;
 
-/// `lost` of `NODE_STATE_LOST`: the names of these enums have two words.
+/// Converts `NODE_STATE_LOST` to `lost`. These enums all have a two-word prefix.
 fn word(value: &str) -> String {
     value.splitn(3, '_').last().unwrap_or_default().to_ascii_lowercase()
 }

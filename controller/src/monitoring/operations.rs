@@ -1,7 +1,8 @@
-//! Operations in the log, in metrics and in traces, as the transactions that write them are committed.
+//! Emits logs, metrics and traces for operations as their transactions commit.
 //!
-//! An operation's row has the span of the call that began it. Its own span has an id that follows from its UUID, so
-//! that agents and later leaders can add children; the leader that ends the operation exports it.
+//! An operation stores the trace context of the call that started it. Its own span id is derived
+//! from its UUID, so agents and later leaders can add child spans. The leader that completes the
+//! operation exports the span.
 
 use std::time::{Duration, SystemTime};
 
@@ -47,7 +48,7 @@ pub(crate) async fn commit(
             subject = event.subject,
             reason = event.reason,
             detail = event.message,
-            "the cluster has recorded an event"
+            "cluster event recorded"
         );
     }
     Ok(revision)
@@ -66,7 +67,7 @@ fn ended(operation: &OperationRecord, end: SystemTime) {
         subject = operation.target,
         ?took,
         error,
-        "the operation {kind} has ended: {state}"
+        "operation {kind} finished: {state}"
     );
     OPERATIONS.observe([&kind, &state], took);
     if let Some(report) = &operation.migration

@@ -1,5 +1,5 @@
-//! Whether this member is ready: it has a vote, and has applied all that the leader had committed a moment ago. Only
-//! then may a rolling upgrade stop the next one.
+//! The readiness check. A member is ready when it is a voter and has caught up with the leader's
+//! commit index. Only then may a rolling upgrade stop the next member.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -16,10 +16,10 @@ const INTERVAL: Duration = Duration::from_millis(500);
 
 /// Keeps the health service's answer for the service "" up to date.
 pub async fn report(health: HealthReporter, store: Store) -> Infallible {
-    let mut said = None;
+    let mut reported = None;
     loop {
         let is_ready = is_ready(&store).await;
-        if said.replace(is_ready) != Some(is_ready) {
+        if reported.replace(is_ready) != Some(is_ready) {
             health
                 .set_service_status(
                     "",

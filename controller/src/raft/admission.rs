@@ -1,8 +1,8 @@
 //! Decides from the replicated member records whether another controller may send Raft messages.
 //!
-//! The receiver's records can be out of date: it may have been down while the caller was added or replaced. It
-//! learns of that change only through Raft, perhaps from this very caller. So a missing or older record is no
-//! reason to reject a caller that holds the group's state.
+//! The receiver's records can be out of date: it may have been down while the caller was added or
+//! replaced. It learns of that change only through Raft, perhaps from this very caller. So a
+//! missing or older record is no reason to reject a caller that holds the group's state.
 
 use drover_proto::raft::v1::MemberRecord;
 

@@ -1,19 +1,19 @@
-//! Room on the disk of the data directory.
+//! Free space on the filesystem of the data directory.
 
 use std::path::PathBuf;
-use std::sync::Mutex;
-use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
-use crate::store::DiskRoom;
+use parking_lot::Mutex;
 
-/// The filesystem is asked at most so often.
+use crate::store::DiskSpace;
+
+/// Time for which a measurement is cached.
 const ASK_EVERY: Duration = Duration::from_secs(5);
 
 /// The disk of one data directory.
 pub(crate) struct Disk {
     data_dir: PathBuf,
-    seen: Mutex<Option<(Instant, Option<DiskRoom>)>>,
+    seen: Mutex<Option<(Instant, Option<DiskSpace>)>>,
 }
 
 impl Disk {
@@ -21,17 +21,17 @@ impl Disk {
         Self { data_dir, seen: Mutex::default() }
     }
 
-    /// Its room, not older than [`ASK_EVERY`]; None when the filesystem does not say.
-    pub(crate) fn room(&self) -> Option<DiskRoom> {
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, room)) = seen.as_ref().filter(|(at, _)| at.elapsed() < ASK_EVERY) {
-            return *room;
+    /// The disk space, at most [`ASK_EVERY`] old; `None` if `statvfs` fails.
+    pub(crate) fn space(&self) -> Option<DiskSpace> {
+        let mut seen = self.seen.lock();
+        if let Some((_, space)) = seen.as_ref().filter(|(at, _)| at.elapsed() < ASK_EVERY) {
+            return *space;
         }
-        let room = rustix::fs::statvfs(&self.data_dir).ok().map(|stat| DiskRoom {
+        let space = rustix::fs::statvfs(&self.data_dir).ok().map(|stat| DiskSpace {
             free_bytes: stat.f_bavail.saturating_mul(stat.f_frsize),
             bytes: stat.f_blocks.saturating_mul(stat.f_frsize),
         });
-        *seen = Some((Instant::now(), room));
-        room
+        *seen = Some((Instant::now(), space));
+        space
     }
 }

@@ -1,15 +1,14 @@
-//! Whose data directory this is.
+//! The identity of a data directory.
 //!
-//! A Raft member is its disk: one that votes from an empty disk under an old name can undo an
-//! acknowledged write. So a data directory is made once, for one member of one cluster, and
-//! gets a **storage id**, a UUID. The leader records the storage id of each member at first
-//! contact (table META); from then on a member that calls itself by the same number from
-//! another storage is refused, until somebody says that it takes the old one's place.
+//! A member that votes from an empty disk under its old id can undo acknowledged writes. A data
+//! directory is therefore tied to one member of one cluster and has a random **storage id**. The
+//! leader records it on first contact (table META). Another directory that claims the same member
+//! id is rejected until an operator replaces the member.
 //!
-//! A data directory begins in one of three ways: as one of the first members, which all begin with the same
-//! state and votes; as one that joins, which waits for the group's state; or made of a backup, as the only
-//! member of a new **group**. Members of different groups refuse each other, as their logs have nothing in
-//! common.
+//! A directory is initialised in one of three ways: as a founding member, with the same state and
+//! voters as the other founders; as a joining member, which waits for a snapshot; or from a backup,
+//! as the only member of a new **group**. Members of different groups reject each other, because
+//! their logs are unrelated.
 
 use std::collections::BTreeMap;
 
@@ -23,18 +22,6 @@ use super::log::{Log, Position};
 use crate::store::{Batch, Engine, EngineError, Family, MemberId, Record, State, Table, data_key};
 
 const FORMAT: u32 = 1;
-/// The newest cluster version that this release knows: see [`GroupRecord`](pb::GroupRecord).
-///
-/// | version | rows may hold |
-/// | --- | --- |
-/// | 0 | what releases before this row know |
-/// | 1 | members that change, a group made of a backup, nodes' labels, maintenance and death, rules of placement, the balance's policy |
-/// | 2 | domains' firewalls, certificates of nodes, join tokens, whether the cluster is closed to those without TLS |
-/// | 3 | domains with Xen's platform |
-/// | 4 | the names of their disks |
-/// | 5 | tenants, plans, domains' contracts and added addresses, external ids, tokens' rates, webhooks |
-/// | 6 | owners and visibility of images, holds after a restore, rotated webhook secrets |
-pub const VERSION: u32 = 6;
 /// The key of the only [`GroupRecord`](pb::GroupRecord).
 pub const GROUP_KEY: &str = "group";
 /// Rows written at a time.
@@ -64,7 +51,7 @@ pub fn member_key(id: MemberId) -> String {
     format!("members/{id}")
 }
 
-/// Which member of which cluster a controller is, as its flags say.
+/// The identity that a controller's flags claim.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claim {
     /// `--cluster-id`.
@@ -77,7 +64,7 @@ pub struct Claim {
     pub join: bool,
 }
 
-/// The same, as its data directory says.
+/// The identity stored in the data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster.
@@ -95,34 +82,34 @@ pub struct Identity {
 pub enum IdentityError {
     /// Made for another cluster.
     #[error(
-        "--cluster-id \"{flag}\": the data directory belongs to cluster \"{disk}\"; give that id, \
+        "--cluster-id \"{flag}\": the data directory belongs to cluster \"{disk}\"; use that id \
          or another --data-dir"
     )]
     Cluster {
-        /// What the flag says.
+        /// The flag's value.
         flag: String,
-        /// What the disk says.
+        /// The stored value.
         disk: String,
     },
     /// Made for another member.
     #[error(
-        "--id {flag}: the data directory belongs to member {disk}; give that id, or another \
+        "--id {flag}: the data directory belongs to member {disk}; use that id or another \
          --data-dir"
     )]
     Member {
-        /// What the flag says.
+        /// The flag's value.
         flag: MemberId,
-        /// What the disk says.
+        /// The stored value.
         disk: MemberId,
     },
     /// Written by a newer version.
     #[error(
-        "--data-dir: its format is {0}, this version reads {FORMAT}; it was written by a newer \
-         drover-controller, run that one"
+        "--data-dir: format {0} was written by a newer drover-controller, and this version \
+         supports format {FORMAT}: upgrade drover-controller"
     )]
     Format(u32),
     /// A restore was broken off.
-    #[error("--data-dir: a restore was not finished there: empty the directory, and restore again")]
+    #[error("--data-dir: contains an unfinished restore: empty the directory and restore again")]
     Unfinished,
     /// The disk failed.
     #[error(transparent)]
@@ -207,7 +194,7 @@ impl Identity {
 }
 
 /// A group that is made of a backup.
-pub struct Restored {
+pub struct RestoredGroup {
     /// The cluster.
     pub cluster_id: String,
     /// Its only member.
@@ -216,9 +203,9 @@ pub struct Restored {
     pub state: State,
 }
 
-impl Restored {
-    /// Writes the data directory of its first member. Agents remember the greatest term that they have seen, and
-    /// refuse lower ones: so terms go on from the time, which no group has reached by elections.
+impl RestoredGroup {
+    /// Writes the first member's data directory. Agents reject terms below the highest they have
+    /// seen, so the new term is the current time in milliseconds, which elections never reach.
     ///
     /// # Errors
     /// The disk failed. A member does not start from what is there then.
@@ -244,14 +231,14 @@ impl Restored {
         };
         put_beginning(&mut batch, first, &identity.voters, &self.state);
         batch.delete(Family::State, KEY_RESTORING);
-        // Last of all: without it the directory belongs to nobody.
+        // Written last: the directory is unusable without it.
         identity.put(&mut batch);
         engine.write(batch, true)?;
         Ok(())
     }
 }
 
-/// What is applied in a new data directory.
+/// Writes the initial applied position.
 fn put_beginning(batch: &mut Batch, at: Position, voters: &[MemberId], state: &State) {
     let conf_state = ConfState { voters: voters.to_vec(), ..ConfState::default() };
     let applied = pb::Applied {

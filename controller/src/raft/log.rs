@@ -1,4 +1,4 @@
-//! Raft's log and hard state: in memory whole, on disk in the engine.
+//! The Raft log and hard state, held in memory and persisted through the storage engine.
 //!
 //! Compaction bounds the log (see [`Limits`](super::Limits)), so all of it fits in memory and Raft
 //! never waits for a read. [`Log`] adds its changes to the core's next batch and writes nothing
@@ -24,7 +24,7 @@ const KEY_TRUNCATED: &[u8] = b"truncated";
 
 /// The log, as Raft reads it.
 pub(crate) struct Log {
-    /// From the one behind `truncated`, without a gap.
+    /// The contiguous entries after `truncated`.
     entries: VecDeque<Entry>,
     bytes: usize,
     truncated: Position,
@@ -41,8 +41,8 @@ pub(crate) struct Position {
     pub(crate) term: u64,
 }
 
-/// Raft asks for a snapshot and is told "not yet"; the core offers one, which waits here for it to ask
-/// again. Raft sees only what it is of: its rows are sent beside Raft's message.
+/// Holds the snapshot that the core prepares after raft-rs has requested one, until raft-rs
+/// retries. raft-rs sees only the metadata; the rows are sent separately.
 #[derive(Default)]
 struct SnapshotSlot {
     is_wanted: bool,
@@ -50,21 +50,20 @@ struct SnapshotSlot {
 }
 
 impl Log {
-    /// What the very first batch of a data directory holds: a log that begins behind entry 1
-    /// of term 1, so that a member that comes later always gets a snapshot, and so that no
-    /// term is ever 0.
+    /// Initialises a log that starts after entry 1 of term 1, so that later members always receive
+    /// a snapshot and no term is 0.
     pub(crate) fn bootstrap(batch: &mut Batch) -> Position {
         Self::bootstrap_at(batch, 1)
     }
 
-    /// The same for a member that joins a group: it has nothing at all and waits for a snapshot.
+    /// Initialises an empty log for a joining member, which waits for a snapshot.
     pub(crate) fn bootstrap_blank(batch: &mut Batch) -> Position {
         batch.put(Family::State, KEY_HARD_STATE, HardState::default().encode_to_vec());
         put_truncated(batch, Position::default());
         Position::default()
     }
 
-    /// The same for the first member of a group that is made of a backup: terms go on behind `term`.
+    /// Initialises the log of a restored group, starting at `term`.
     pub(crate) fn bootstrap_at(batch: &mut Batch, term: u64) -> Position {
         let first = Position { index: 1, term };
         let hard_state = HardState { term, vote: 0, commit: first.index };
@@ -81,9 +80,9 @@ impl Log {
             .map_err(|e| EngineError(format!("the hard state is damaged: {e}")))?;
         let truncated = engine
             .get(Family::State, KEY_TRUNCATED)?
-            .ok_or_else(|| missing("the log's beginning"))?;
+            .ok_or_else(|| missing("the log's start position"))?;
         let truncated = pb::Truncated::decode(Bytes::from(truncated))
-            .map_err(|e| EngineError(format!("the log's beginning is damaged: {e}")))?;
+            .map_err(|e| EngineError(format!("the log's start position is damaged: {e}")))?;
         let mut log = Self {
             entries: VecDeque::new(),
             bytes: 0,
@@ -132,7 +131,7 @@ impl Log {
         self.hard_state = hard_state;
     }
 
-    /// Adds entries; those that they conflict with go.
+    /// Appends entries, removing any that conflict with them.
     pub(crate) fn append(&mut self, entries: &[Entry], batch: &mut Batch) {
         let Some(first) = entries.first() else { return };
         assert!(first.index > self.truncated.index, "entry {} was compacted", first.index);
@@ -190,7 +189,7 @@ impl Log {
         put_truncated(batch, at);
     }
 
-    /// Whether Raft wants a snapshot; said once.
+    /// Whether raft-rs has requested a snapshot. Clears the request.
     pub(crate) fn wants_snapshot(&self) -> bool {
         std::mem::take(&mut self.snapshot.borrow_mut().is_wanted)
     }
@@ -281,7 +280,7 @@ impl Storage for Log {
 
     fn snapshot(&self, request_index: u64, _to: u64) -> raft::Result<Snapshot> {
         let mut slot = self.snapshot.borrow_mut();
-        // It must reach what is asked for, and the entries behind it must still be here.
+        // The snapshot must cover the requested index, and the log must continue where it ends.
         let at_least = request_index.max(self.truncated.index);
         if let Some((offered, _)) = &slot.offered
             && offered.get_metadata().index >= at_least

@@ -1,7 +1,7 @@
-//! raft-rs logs with slog; here it goes on to `tracing`, as target `raft`.
+//! Forwards the slog output of raft-rs to `tracing`, under the target `raft`.
 //!
-//! Its information (each vote, each role) becomes debug output here: the node logs what operators
-//! need.
+//! Its info messages (votes, role changes) become debug messages, because the Raft thread already
+//! logs the changes that matter to operators.
 
 use std::fmt::{Arguments, Write as _};
 

@@ -1,40 +1,37 @@
-//! Replication: one Raft group, on one thread that owns it.
+//! Replication: a single Raft group, driven by a dedicated thread.
 //!
 //! ```text
 //!   Store::commit ─┐                          ┌─► published state, leadership, status
-//!   Store::barrier ┼─► inbox ─► node ─► Core ─┼─► answers to those who wait
-//!   peers' streams ┘  (bounded)  (thread)  │  └─► transport: a queue and a stream a peer
+//!   Store::barrier ┼─► inbox ─► node ─► Core ─┼─► responses to waiting callers
+//!   peers' streams ┘  (bounded)  (thread)  │  └─► transport: a queue and a stream per peer
 //!                                          ▼
-//!                                  Engine: one batch, at most one fsync a turn
+//!                                  Engine: one batch, at most one fsync per turn
 //! ```
 //!
-//! [`Core`] is everything that decides: Raft itself, the log, the state machine, the waiting
-//! callers. It does no I/O but through the [`Engine`](crate::store::Engine), knows no clock but
-//! ticks and no randomness but its seed, so that the simulator in `tests/` drives the very code
-//! that runs. The node feeds it: it drains its inbox before each turn, so that proposals which
-//! arrive together share a batch and an fsync (group commit).
+//! [`Core`] holds all the logic: raft-rs, the log, the state machine and the waiting callers. Its
+//! only I/O is the [`Engine`](crate::store::Engine), its only clock is ticks, and its randomness is
+//! seeded, so the simulator in `tests/` runs the production code. The thread drains its inbox
+//! before each turn, so concurrent proposals share one batch and one fsync.
 //!
-//! One turn, in an order on which durability rests: nothing is sent before what it depends on is on
-//! disk.
-//! 1. A leader's messages go out: followers write while it writes.
-//! 2. What is committed is applied to the state in memory, and joins the batch.
-//! 3. One batch (log entries, hard state, rows, change sets, applied position) is written,
-//!    with a sync if Raft asks for one.
-//! 4. Only now: the new state is published, waiters are answered, and the messages that
-//!    promise what was just written (votes, acknowledgements) go out.
+//! Durability depends on the order within a turn: no message is sent before the state that it
+//! depends on is on disk.
+//! 1. The leader sends its messages, so that followers write in parallel with it.
+//! 2. Committed entries are applied in memory and added to the batch.
+//! 3. The batch (log entries, hard state, rows, change sets, applied position) is written, and
+//!    synced if Raft requires it.
+//! 4. The new state is published, callers are notified, and votes and acknowledgements are sent.
 //!
-//! A failing disk, or an entry that cannot be read, ends the process: a member that goes on
-//! in doubt is worse than one that is gone.
+//! A disk error or an unreadable entry terminates the process: a member with uncertain state is
+//! more dangerous than a missing one.
 //!
-//! # raft-rs 0.7.0 as released
-//! Its traps, each handled where the code names it:
-//! - Its flow control is wrong when messages are reordered, so each peer has one ordered stream
+//! # Pitfalls of raft-rs 0.7.0
+//! - Flow control breaks when messages are reordered, so each peer has one ordered stream
 //!   (`transport`).
-//! - It forwards proposals silently, so only the leader proposes.
-//! - It drops read requests without an answer, so they are repeated (`reads`).
-//! - The entry that ends a joint configuration change is empty and must be applied ([`Core`]).
-//! - Its defaults are unsafe, so none is used.
-//! - Its messages are of prost 0.11; they cross tonic as opaque bytes.
+//! - Proposals are forwarded silently, so only the leader proposes.
+//! - Read requests can be dropped silently, so they are retried (`reads`).
+//! - The entry that ends a joint configuration is empty but must be applied ([`Core`]).
+//! - The default settings are unsafe, so we override them.
+//! - Messages use prost 0.11, so they cross tonic as opaque bytes.
 //!
 //! Start reading at [`Core::turn`], then [`start`].
 
@@ -54,8 +51,10 @@ mod transport;
 pub use admission::{Caller, Standing};
 pub(crate) use core::read_offline;
 pub use core::{Core, Fatal, Input, Limits, MEMBERS_MAX, Options, Output, Waiter};
-pub use identity::{Claim, GROUP_KEY, Identity, IdentityError, Restored, VERSION, member_key};
-pub use node::{Failure, Running, StartError, StartOptions, TICK, start, start_alone, start_with};
-pub use peers::Refused;
-pub use service::{Incoming, RaftServer};
+pub use identity::{Claim, GROUP_KEY, Identity, IdentityError, RestoredGroup, member_key};
+pub use node::{
+    Failure, RunningMember, StartError, StartOptions, TICK, start, start_alone, start_with,
+};
+pub use peers::PeerRejection;
+pub use service::{RaftReceiver, RaftServer};
 pub use snapshot::{SnapshotError, SnapshotPieces, SnapshotReader};

@@ -1,4 +1,4 @@
-//! The thread that owns the core, and the channels that connect it to the process and the peers.
+//! The Raft thread, and the channels that connect it to the rest of the process and to peers.
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
@@ -15,18 +15,19 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 
 use super::core::{Core, Fatal, Input, Limits, Options, Output, Waiter};
 use super::disk::Disk;
-use super::identity::{Claim, GROUP_KEY, Identity, IdentityError, VERSION};
-use super::peers::{Peers, Refused};
+use super::identity::{Claim, GROUP_KEY, Identity, IdentityError};
+use super::peers::{PeerRejection, Peers};
 use super::service::{self, RaftServer};
 use super::transport::Transport;
 use crate::store::{
     CommitError, Engine, Leadership, MemberId, OpenError, RaftChannels, ReadError, Request,
     Revision, RocksEngine, State, Status, Store, View,
 };
+use crate::version::ClusterVersion;
 
 /// Raft's clock: heartbeats each tick, elections after 10 to 14.
 pub const TICK: Duration = Duration::from_millis(100);
-/// Followers are told of a commit after this time, unless another entry has come that tells them.
+/// Delay before followers are notified of a commit, unless another entry notifies them first.
 const ANNOUNCE_TIME: Duration = Duration::from_millis(3);
 /// Messages from peers that wait for a turn.
 const INBOX_MAX: usize = 4096;
@@ -34,10 +35,10 @@ const INBOX_MAX: usize = 4096;
 const REQUESTS_MAX: usize = 4096;
 /// Inputs of either kind taken into one turn: they share its fsync.
 const TURN_INPUTS_MAX: usize = 512;
-/// For the leadership to go to another member when this one stops.
+/// Timeout for the leadership transfer at shutdown.
 const TRANSFER_TIME: Duration = Duration::from_secs(3);
 
-/// For the thread to end after a failure.
+/// Timeout for the thread to stop after a failure.
 const ABANDON_TIME: Duration = Duration::from_secs(2);
 
 type CommitReply = oneshot::Sender<Result<Revision, CommitError>>;
@@ -56,14 +57,14 @@ pub(crate) enum Inbound {
     SnapshotSent { to: MemberId, arrived: bool },
 }
 
-/// How to start a member.
+/// The startup options of a member.
 #[derive(Clone, Debug)]
 pub struct StartOptions {
-    /// Which member of which cluster it is.
+    /// The identity claimed by the flags.
     pub claim: Claim,
     /// Where its data is.
     pub data_dir: PathBuf,
-    /// How much is kept.
+    /// Retention and queue limits.
     pub limits: Limits,
 }
 
@@ -80,11 +81,11 @@ pub enum StartError {
     #[error(transparent)]
     Fatal(#[from] Fatal),
     /// The thread was not started.
-    #[error("the Raft thread: {0}")]
+    #[error("cannot start the Raft thread: {0}")]
     Thread(std::io::Error),
 }
 
-/// Why a running member cannot go on. The process must end.
+/// A fatal error of a running member. The process must exit.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
     /// Its disk has failed, or its data is damaged.
@@ -92,22 +93,22 @@ pub enum Failure {
     Fatal(#[from] Fatal),
     /// The other members refuse it.
     #[error(transparent)]
-    Refused(#[from] Refused),
+    PeerRejection(#[from] PeerRejection),
     /// A broken invariant; the panic's own message is in the log.
     #[error("the Raft thread panicked")]
     Panicked,
 }
 
 /// A running member.
-pub struct Running {
-    /// Everyone's handle.
+pub struct RunningMember {
+    /// The handle to the store.
     pub store: Store,
     /// Its data directory's identity.
     pub identity: Identity,
     /// To be served at the member's address.
     pub server: RaftServer,
-    refusals: mpsc::Receiver<Refused>,
-    /// How the thread ended, until that is known.
+    refusals: mpsc::Receiver<PeerRejection>,
+    /// Receives the thread's result; `None` once consumed.
     ended: Option<oneshot::Receiver<Result<(), Failure>>>,
     stop: watch::Sender<bool>,
     registrar: JoinHandle<()>,
@@ -118,7 +119,7 @@ pub struct Running {
 ///
 /// # Errors
 /// See [`StartError`]; nothing runs then.
-pub fn start(options: StartOptions) -> Result<Running, StartError> {
+pub fn start(options: StartOptions) -> Result<RunningMember, StartError> {
     start_with(options, Dialer::plain())
 }
 
@@ -126,7 +127,7 @@ pub fn start(options: StartOptions) -> Result<Running, StartError> {
 ///
 /// # Errors
 /// See [`StartError`]; nothing runs then.
-pub fn start_with(options: StartOptions, dialer: Dialer) -> Result<Running, StartError> {
+pub fn start_with(options: StartOptions, dialer: Dialer) -> Result<RunningMember, StartError> {
     let engine: Arc<dyn Engine> = Arc::new(RocksEngine::open(&options.data_dir)?);
     let storage_id = uuid::Uuid::new_v4().to_string();
     let identity = Identity::establish(engine.as_ref(), &options.claim, &storage_id)?;
@@ -143,9 +144,9 @@ pub fn start_with(options: StartOptions, dialer: Dialer) -> Result<Running, Star
     )?;
 
     let group = View::from(core.state().clone()).get::<GroupRecord>(GROUP_KEY);
-    let cluster = group.map_or(0, |row| row.value.version);
-    if cluster > VERSION {
-        return Err(Fatal::Version { cluster, known: VERSION }.into());
+    let cluster = ClusterVersion::from(group.map_or(0, |row| row.value.version));
+    if cluster > ClusterVersion::LATEST {
+        return Err(Fatal::Version { cluster, known: ClusterVersion::LATEST }.into());
     }
     let disk = Arc::new(Disk::new(options.data_dir));
 
@@ -185,35 +186,35 @@ pub fn start_with(options: StartOptions, dialer: Dialer) -> Result<Running, Star
                 Ok(result) => result.map_err(Failure::from),
                 Err(_) => Err(Failure::Panicked),
             };
-            // Nobody listens when the process ends anyway.
+            // The receiver is gone if the process is already exiting.
             let _ = end.send(result);
         })
         .map_err(StartError::Thread)?;
     let (registering, registered) = (peers.clone(), store.clone());
     let registrar = tokio::spawn(async move { registering.register(&registered).await });
     let server = service::server(peers, inbox, disk);
-    Ok(Running { store, identity, server, refusals, ended: Some(ended), stop, registrar })
+    Ok(RunningMember { store, identity, server, refusals, ended: Some(ended), stop, registrar })
 }
 
-impl Running {
-    /// Resolves when the member cannot go on. Cancel-safe.
+impl RunningMember {
+    /// Resolves on a fatal error. Cancel-safe.
     pub async fn failed(&mut self) -> Failure {
         tokio::select! {
             Some(refused) = self.refusals.recv() => refused.into(),
             ended = ended(&mut self.ended) => match ended {
                 Err(failure) => failure,
-                // It only ends well when it is stopped, and that takes `self`.
+                // A clean exit requires `stop`, which consumes `self`.
                 Ok(()) => Failure::Panicked,
             },
         }
     }
 
-    /// Ends the thread as it is. The data directory is closed once every clone of the store
-    /// is dropped, too.
+    /// Stops the thread without transferring leadership. The data directory is closed once every
+    /// clone of the store is dropped.
     pub async fn abandon(mut self) {
         self.stop.send_replace(true);
         if timeout(ABANDON_TIME, self.finish()).await.is_err() {
-            tracing::warn!("the Raft thread has not ended in time");
+            tracing::warn!("the Raft thread did not stop in time");
         }
     }
 
@@ -225,8 +226,8 @@ impl Running {
         result
     }
 
-    /// Gives leadership away, if it has it and somebody can take it, and ends the thread. The
-    /// service should be served until this returns.
+    /// Transfers leadership if possible, then stops the thread. Keep serving the Raft service until
+    /// this returns.
     ///
     /// # Errors
     /// The thread had failed.
@@ -236,7 +237,7 @@ impl Running {
             self.store.transfer_leadership().await;
             let gone = leadership.wait_for(|now| !now.is_leader && now.leader.is_some());
             if timeout(TRANSFER_TIME, gone).await.is_err() {
-                tracing::warn!("no other member took the leadership");
+                tracing::warn!("leadership transfer timed out");
             }
         }
         self.stop.send_replace(true);
@@ -244,7 +245,7 @@ impl Running {
     }
 }
 
-/// How the thread ended. That is reported once; later calls return Ok.
+/// Waits for the thread's result. Later calls return `Ok`.
 async fn ended(
     receiver: &mut Option<oneshot::Receiver<Result<(), Failure>>>,
 ) -> Result<(), Failure> {
@@ -269,14 +270,13 @@ impl Node {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
             .build()
-            .map_err(|e| Fatal::Damaged(format!("the Raft thread's timer: {e}")))?;
+            .map_err(|e| Fatal::Damaged(format!("cannot create the Raft thread's timer: {e}")))?;
         runtime.block_on(self.turns())
     }
 
     async fn turns(&mut self) -> Result<(), Fatal> {
         let mut ticks = interval(TICK);
-        // After a long turn, one tick: a stall of this process must not look like silence of
-        // the others.
+        // Skip missed ticks, so that a local stall is not mistaken for unresponsive peers.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let mut inbound = Vec::with_capacity(TURN_INPUTS_MAX);
         let mut requested = Vec::with_capacity(TURN_INPUTS_MAX);
@@ -317,7 +317,7 @@ impl Node {
         }
     }
 
-    /// Tells Raft which messages were not sent.
+    /// Reports undelivered messages to Raft.
     fn report_losses(&mut self) -> Result<(), Fatal> {
         let unreachable = std::mem::take(&mut self.sink.unreachable);
         let snapshots = std::mem::take(&mut self.sink.undelivered_snapshots);
@@ -336,7 +336,7 @@ impl Node {
         self.sink.transport.follow(&status.members);
         for member in &mut status.members {
             match member.id == status.member {
-                true => member.disk = self.disk.room(),
+                true => member.disk = self.disk.space(),
                 false => self.sink.transport.describe(member),
             }
         }
@@ -424,14 +424,14 @@ impl OutputSink {
     }
 }
 
-/// A member alone, for tests of what is built upon the store: it leads when this returns.
+/// Starts a single-member group for tests, and waits until it is the leader.
 ///
 /// # Errors
 /// It did not start.
 ///
 /// # Panics
 /// It does not lead within 30 s.
-pub async fn start_alone(data_dir: PathBuf) -> Result<Running, StartError> {
+pub async fn start_alone(data_dir: PathBuf) -> Result<RunningMember, StartError> {
     let members = BTreeMap::from([(1, "127.0.0.1:1".to_owned())]);
     let claim = Claim { cluster_id: "alone".to_owned(), member: 1, members, join: false };
     let running = start(StartOptions { claim, data_dir, limits: Limits::default() })?;

@@ -1,33 +1,32 @@
-//! Which members may exchange messages with this one.
+//! The handshake between Raft members.
 //!
-//! Every stream between members names its ends (see `raft.proto`). The receiver checks them
-//! before it reads anything; the sender, refused, decides whether that is its own fault:
+//! Each stream identifies its sender and receiver in metadata (see `raft.proto`), which the
+//! receiver checks before reading any message. A rejected sender reacts according to the reason:
 //!
-//! - Another data directory is recorded for its member id (it is a second controller with the same id, or has
-//!   lost its data), it was removed, or is too old for the cluster: it ends.
-//! - Another cluster, or other first members: one of the two is wrong, and none can tell which. A
-//!   member that so many refuse that it could never be part of a majority ends; one that is
-//!   refused by a minority is the right one, says so in its log, and goes on.
-//! - It is about to create a cluster that exists already (`--join` is missing): it ends.
-//! - It is no member yet: it tries again until somebody adds it.
+//! - Its member id belongs to another data directory, it was removed, or it is too old for the
+//!   cluster: it exits.
+//! - The cluster id or the founding members differ: either side may be wrong. It exits if so many
+//!   peers reject it that it cannot reach a quorum. Otherwise it logs the error and retries.
+//! - It is about to create a cluster that already exists (`--join` is missing): it exits.
+//! - It is not a member yet: it retries until an operator adds it.
 //!
-//! The leader records of each member what it says of itself: its data directory, its address, and the newest
-//! cluster version that it knows.
+//! The leader records each member's storage id, address and highest supported cluster version.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use drover_proto::raft::v1 as pb;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
 use super::admission::{Caller, Standing};
-use super::identity::{GROUP_KEY, Identity, VERSION, member_key};
+use super::identity::{GROUP_KEY, Identity, member_key};
 use crate::config::is_address;
 use crate::store::{MemberId, MemberStatus, REPLACE_MEMBER, State, Store, Txn, Versioned, View};
+use crate::version::ClusterVersion;
 
 const CLUSTER: &str = "drover-cluster";
 pub(super) const FROM: &str = "drover-from";
@@ -45,46 +44,46 @@ const REFUSED: &str = "drover-refused";
 /// In a refusal: the receiver holds the data of the cluster that the sender is about to create.
 const ESTABLISHED: &str = "drover-established";
 
-/// For one registration; it is tried again.
+/// Timeout and retry interval for recording a member.
 const REGISTER_TIME: Duration = Duration::from_secs(5);
-/// A member ends when a peer has refused it for so long, for the same reason.
+/// A member exits after a peer has rejected it this long for the same reason.
 const REFUSED_TIME: Duration = Duration::from_secs(1);
 
-/// Why a peer refuses a stream, as it says in the status' metadata.
+/// The reason for rejecting a stream, sent in the status metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Reason {
+enum RejectionKind {
     /// The sender is of another cluster, or knows other members.
     Cluster,
     /// The sender's member id is another data directory's.
     Storage,
-    /// The receiver is not whom the sender means.
+    /// The sender expected a different receiver.
     Receiver,
     /// The sender was removed.
     Removed,
-    /// The rows hold what the sender does not know.
+    /// The sender does not support the cluster version.
     Version,
     /// The sender is no member yet.
     Unknown,
 }
 
-impl Reason {
-    const ALL: [Reason; 6] = [
-        Reason::Cluster,
-        Reason::Storage,
-        Reason::Receiver,
-        Reason::Removed,
-        Reason::Version,
-        Reason::Unknown,
+impl RejectionKind {
+    const ALL: [RejectionKind; 6] = [
+        RejectionKind::Cluster,
+        RejectionKind::Storage,
+        RejectionKind::Receiver,
+        RejectionKind::Removed,
+        RejectionKind::Version,
+        RejectionKind::Unknown,
     ];
 
     fn name(self) -> &'static str {
         match self {
-            Reason::Cluster => "cluster",
-            Reason::Storage => "storage",
-            Reason::Receiver => "receiver",
-            Reason::Removed => "removed",
-            Reason::Version => "version",
-            Reason::Unknown => "unknown",
+            RejectionKind::Cluster => "cluster",
+            RejectionKind::Storage => "storage",
+            RejectionKind::Receiver => "receiver",
+            RejectionKind::Removed => "removed",
+            RejectionKind::Version => "version",
+            RejectionKind::Unknown => "unknown",
         }
     }
 
@@ -102,11 +101,11 @@ impl Reason {
 
 /// The peers refuse this member: it cannot be part of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("member {by} at {address} refuses this controller: {message}")]
-pub struct Refused {
+#[error("member {by} at {address} rejected this controller: {message}")]
+pub struct PeerRejection {
     /// The member that refuses.
     pub by: MemberId,
-    /// Where it is.
+    /// The rejecting member's address.
     pub address: String,
     /// Its reason.
     pub message: String,
@@ -115,44 +114,45 @@ pub struct Refused {
 /// The other members, as this one knows them. Streams in both directions use it.
 pub(crate) struct Peers {
     pub(crate) identity: Identity,
-    /// As this member's flags say.
+    /// The addresses from `--member`.
     pub(crate) members: BTreeMap<MemberId, String>,
     state: watch::Receiver<State>,
-    known: Mutex<Known>,
-    /// A peer was heard for the first time.
+    known: Mutex<PeerState>,
+    /// Notified when a peer connects.
     contact: Notify,
-    failures: mpsc::Sender<Refused>,
+    failures: mpsc::Sender<PeerRejection>,
 }
 
 #[derive(Default)]
-struct Known {
-    /// What each peer has said of itself last. Its storage is that of its first stream, until one is
-    /// recorded.
+struct PeerState {
+    /// Each peer's latest handshake. Until a storage id is recorded, that of its first stream
+    /// applies.
     contacts: BTreeMap<MemberId, Contact>,
     /// Counts the incoming streams of each peer: only the newest one counts.
     streams: BTreeMap<MemberId, u64>,
     /// Peers whose newest incoming stream is open.
     callers: BTreeMap<MemberId, Caller>,
-    /// Peers that take this member for a stranger.
+    /// Peers that reject this member as part of another cluster.
     refused_by: BTreeSet<MemberId>,
-    /// What each peer has said last when it took no stream, and since when it takes none.
+    /// Each peer's latest rejection, and when it began.
     refusals: BTreeMap<MemberId, (Instant, String)>,
 }
 
-/// What a member says of itself.
+/// The data from a member's handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Contact {
     storage_id: String,
-    /// Empty when it is too old to say so.
+    /// Empty for versions that do not send it.
     address: String,
     version: u32,
-    /// The revision of its record then. A record that has been emptied since waits for another data directory.
+    /// The revision of its record then. A record that has been emptied since waits for another data
+    /// directory.
     record: u64,
 }
 
 /// An accepted stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Accepted {
+pub(crate) struct AcceptedStream {
     pub(crate) from: MemberId,
     stream: u64,
 }
@@ -162,14 +162,13 @@ impl Peers {
         identity: Identity,
         members: BTreeMap<MemberId, String>,
         state: watch::Receiver<State>,
-        failures: mpsc::Sender<Refused>,
+        failures: mpsc::Sender<PeerRejection>,
     ) -> Self {
         Self { identity, members, state, known: Mutex::default(), contact: Notify::new(), failures }
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
-        // What it holds is valid between any two statements.
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn known(&self) -> MutexGuard<'_, PeerState> {
+        self.known.lock()
     }
 
     fn view(&self) -> View {
@@ -196,7 +195,7 @@ impl Peers {
         let mut metadata = MetadataMap::new();
         let mut put = |key: &'static str, value: String| {
             let value = MetadataValue::try_from(value)
-                .map_err(|_| Status::internal(format!("{key} is no header value")))?;
+                .map_err(|_| Status::internal(format!("{key} is not a valid header value")))?;
             metadata.insert(key, value);
             Ok::<_, Status>(())
         };
@@ -207,7 +206,7 @@ impl Peers {
         put(VOTERS, self.voters())?;
         put(GROUP, self.group())?;
         put(ADDRESS, self.own_address())?;
-        put(KNOWS, VERSION.to_string())?;
+        put(KNOWS, ClusterVersion::LATEST.to_string())?;
         let view = self.view();
         let own = Caller::new(self.identity.member, &self.identity.storage_id, &view);
         put(RECORDED, own.recorded_at.to_string())?;
@@ -237,7 +236,7 @@ impl Peers {
     }
 
     /// Checks a stream's metadata; an accepted stream takes the place of the one before.
-    pub(crate) fn accept(&self, metadata: &MetadataMap) -> Result<Accepted, Status> {
+    pub(crate) fn accept(&self, metadata: &MetadataMap) -> Result<AcceptedStream, Status> {
         let from = self.check(metadata)?;
         let storage = text(metadata, STORAGE)?;
         let caller = caller(metadata)?;
@@ -250,10 +249,11 @@ impl Peers {
         let first = known.contacts.get(&from).filter(|contact| contact.record >= record);
         let is_second = !is_recorded && first.is_some_and(|first| first.storage_id != storage);
         if standing == Standing::OtherStorage || is_second {
-            return Err(Reason::Storage.status(format!(
+            return Err(RejectionKind::Storage.status(format!(
                 "--id {from}: member {from} of cluster \"{}\" has another data directory; start \
-                 this controller with that one, or with an id of its own. If the old one is gone for good: \
-                 vpsctl cluster member replace {from}, then start it with an empty --data-dir and --join",
+                 this controller with that directory, or with an unused id. If the directory is \
+                 lost, run `vpsctl cluster member replace {from}`, then start with an empty \
+                 --data-dir and --join",
                 self.identity.cluster_id
             )));
         }
@@ -267,41 +267,43 @@ impl Peers {
         known.callers.insert(from, caller);
         let stream = known.streams.entry(from).or_default();
         *stream += 1;
-        let accepted = Accepted { from, stream: *stream };
+        let accepted = AcceptedStream { from, stream: *stream };
         drop(known);
         self.contact.notify_one();
         Ok(accepted)
     }
 
-    /// The sender, when it is of this cluster and means this member.
+    /// Validates the handshake and returns the sender's member id.
     pub(crate) fn check(&self, metadata: &MetadataMap) -> Result<MemberId, Status> {
         let me = self.identity.member;
         let cluster = text(metadata, CLUSTER)?;
         if cluster != self.identity.cluster_id {
-            return Err(Reason::Cluster.status(format!(
-                "--cluster-id \"{cluster}\": this is cluster \"{}\"; give that id, or the \
-                 addresses of the cluster's own members",
+            return Err(RejectionKind::Cluster.status(format!(
+                "--cluster-id \"{cluster}\": this is cluster \"{}\"; correct --cluster-id or the \
+                 member addresses",
                 self.identity.cluster_id
             )));
         }
         let (from, to) = (number(metadata, FROM)?, number(metadata, TO)?);
         if to != me {
-            return Err(Reason::Receiver.status(format!(
-                "--member {to}: member {me} answers at this address; give each member its own"
+            return Err(RejectionKind::Receiver.status(format!(
+                "--member {to}: this address belongs to member {me}; each member needs its own \
+                 address"
             )));
         }
         let (theirs, own) = (optional(metadata, GROUP), self.group());
         if theirs != own && ![theirs, &own].contains(&NO_GROUP) {
-            return Err(Reason::Cluster.status(format!(
-                "--data-dir: cluster \"{cluster}\" was made of a backup, and this data is not of the same \
-                 group; start this controller with an empty --data-dir and --join"
+            return Err(RejectionKind::Cluster.status(format!(
+                "--data-dir: cluster \"{cluster}\" was restored from a backup, and this data \
+                 belongs to a different Raft group; start this controller with an empty \
+                 --data-dir and --join"
             )));
         }
         let (voters, own) = (text(metadata, VOTERS)?, self.voters());
         if from == me || !voters.is_empty() && !own.is_empty() && voters != own {
-            let mut status = Reason::Cluster.status(format!(
-                "--member: the cluster was started with members {own}, this controller names {voters}. To add \
-                 it to the cluster, start it with an empty --data-dir and --join"
+            let mut status = RejectionKind::Cluster.status(format!(
+                "--member: the cluster was started with members {own}, but this controller lists \
+                 {voters}. To add it to the cluster, start it with an empty --data-dir and --join"
             ));
             if self.view().revision() > 0 {
                 status.metadata_mut().insert(ESTABLISHED, MetadataValue::from_static("true"));
@@ -313,26 +315,29 @@ impl Peers {
             && storage.as_bytes() != self.identity.storage_id.as_bytes()
         {
             self.end_if_duplicate(from, optional(metadata, ADDRESS));
-            return Err(Reason::Receiver.status(format!(
-                "this member {me} runs from another data directory than the cluster knows"
+            return Err(RejectionKind::Receiver.status(format!(
+                "member {me} is not using the data directory that the cluster has recorded for it"
             )));
         }
         Ok(from)
     }
 
-    /// Ends a member that has created a cluster of its own in the place of a lost data directory, which `from`
-    /// still expects here. Such a member calls no peer, so no peer could refuse it.
+    /// Ends a member that has created a cluster of its own in the place of a lost data directory,
+    /// which `from` still expects here. Such a member calls no peer, so no peer could refuse it.
     fn end_if_duplicate(&self, from: MemberId, address: &str) {
         let Identity { member, storage_id, voters, .. } = &self.identity;
         let has_led = self.recorded_storage(*member).as_ref() == Some(storage_id);
         if *voters == [*member] && has_led && self.view().count::<pb::MemberRecord>() == 1 {
             let message = format!(
-                "it knows member {member} with another data directory, so this controller has created a second \
-                 cluster of the same name. {REPLACE_MEMBER}"
+                "member {member} is registered with another data directory, so this controller \
+                 has created a second cluster of the same name. {REPLACE_MEMBER}"
             );
             // A full queue holds a failure already.
-            let _ =
-                self.failures.try_send(Refused { by: from, address: address.to_owned(), message });
+            let _ = self.failures.try_send(PeerRejection {
+                by: from,
+                address: address.to_owned(),
+                message,
+            });
         }
     }
 
@@ -344,21 +349,25 @@ impl Peers {
         }
         let group = view.get::<pb::GroupRecord>(GROUP_KEY).map_or(0, |row| row.value.version);
         if knows < group {
-            return Err(Reason::Version.status(format!(
-                "cluster \"{}\" has version {group}, this drover-controller knows up to {knows}: run the \
-                 newer one",
+            return Err(RejectionKind::Version.status(format!(
+                "cluster \"{}\" has version {group}, but this drover-controller supports only up \
+                 to {knows}: upgrade it",
                 self.identity.cluster_id
             )));
         }
         match caller.standing(&view) {
-            Standing::Removed => Err(Reason::Removed.status(format!(
-                "--id {from}: member {from} was removed from cluster \"{}\". To add it again, empty its \
-                 --data-dir, start it with --join, and: vpsctl cluster member add {from}",
+            Standing::Removed => Err(RejectionKind::Removed.status(format!(
+                "--id {from}: member {from} was removed from cluster \"{}\". To add it again, \
+                 empty its --data-dir, start it with --join, and run: vpsctl cluster member add \
+                 {from} --address HOST:PORT",
                 self.identity.cluster_id
             ))),
-            Standing::Unknown if !self.identity.voters.contains(&from) && !self.members.contains_key(&from) => {
-                Err(Reason::Unknown.status(format!(
-                    "member {from} is none of cluster \"{}\" yet: vpsctl cluster member add {from}",
+            Standing::Unknown
+                if !self.identity.voters.contains(&from) && !self.members.contains_key(&from) =>
+            {
+                Err(RejectionKind::Unknown.status(format!(
+                    "member {from} has not been added to cluster \"{}\" yet: run vpsctl cluster \
+                     member add {from} --address HOST:PORT",
                     self.identity.cluster_id
                 )))
             }
@@ -366,16 +375,16 @@ impl Peers {
         }
     }
 
-    /// The peers to keep a stream to, with their addresses: the members, and all accepted callers, whose addition
-    /// or new address this member may have missed. Ends the streams of removed members: when they reconnect, they
-    /// get the reason.
+    /// The peers to keep a stream to, with their addresses: the members, and all accepted callers,
+    /// whose addition or new address this member may have missed. Ends the streams of removed
+    /// members: when they reconnect, they get the reason.
     pub(crate) fn reconcile(&self, members: &[MemberStatus]) -> BTreeMap<MemberId, String> {
         let mut peers: BTreeMap<_, _> =
             members.iter().map(|member| (member.id, member.address.clone())).collect();
         peers.remove(&self.identity.member);
         let view = self.view();
         let mut known = self.known();
-        let Known { callers, streams, contacts, .. } = &mut *known;
+        let PeerState { callers, streams, contacts, .. } = &mut *known;
         callers.retain(|id, caller| {
             if matches!(caller.standing(&view), Standing::Removed | Standing::OtherStorage) {
                 *streams.entry(*id).or_default() += 1;
@@ -399,7 +408,7 @@ impl Peers {
     }
 
     /// An incoming stream has ended.
-    pub(crate) fn closed(&self, accepted: Accepted) {
+    pub(crate) fn closed(&self, accepted: AcceptedStream) {
         let mut known = self.known();
         if known.streams.get(&accepted.from) == Some(&accepted.stream) {
             known.callers.remove(&accepted.from);
@@ -407,8 +416,12 @@ impl Peers {
     }
 
     /// Runs `deliver` unless a newer stream has taken this one's place.
-    pub(crate) fn deliver<T>(&self, accepted: Accepted, deliver: impl FnOnce() -> T) -> Option<T> {
-        // Held, so that nothing of an older stream comes behind something of a newer one.
+    pub(crate) fn deliver<T>(
+        &self,
+        accepted: AcceptedStream,
+        deliver: impl FnOnce() -> T,
+    ) -> Option<T> {
+        // Hold the lock, so that messages of an old stream cannot follow those of a new one.
         let known = self.known();
         let current = known.streams.get(&accepted.from) == Some(&accepted.stream);
         current.then(deliver)
@@ -421,51 +434,53 @@ impl Peers {
         known.refusals.remove(&peer);
     }
 
-    /// Why a peer took no stream, where it has said so.
+    /// The reason why a peer rejected this member's stream, if known.
     pub(crate) fn refusal(&self, peer: MemberId) -> String {
-        self.known().refusals.get(&peer).map(|(_, said)| said.clone()).unwrap_or_default()
+        self.known().refusals.get(&peer).map(|(_, reported)| reported.clone()).unwrap_or_default()
     }
 
-    /// A peer did not take a stream: looks whether that is this member's own fault.
+    /// Handles a rejected stream, and stops this member if it is at fault.
     pub(crate) fn refused_by(&self, peer: MemberId, address: &str, status: &Status) {
-        let Some(reason) = Reason::of(status) else {
-            // Because of a certificate: a person has to mend that.
+        let Some(reason) = RejectionKind::of(status) else {
+            // A certificate problem, which an operator must fix.
             if matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) {
-                let said = status.message().to_owned();
-                let held = self.known().refusals.insert(peer, (Instant::now(), said));
-                if held.is_none_or(|(_, said)| said != status.message()) {
+                let reported = status.message().to_owned();
+                let held = self.known().refusals.insert(peer, (Instant::now(), reported));
+                if held.is_none_or(|(_, reported)| reported != status.message()) {
                     tracing::error!(
                         peer,
                         address,
                         reason = status.message(),
-                        "this controller has no Raft stream to another member; it tries again"
+                        "cannot open a Raft stream to a peer; retrying"
                     );
                 }
             }
-            tracing::debug!(peer, address, %status, "this controller has no Raft stream to another member");
+            tracing::debug!(peer, address, %status, "cannot open a Raft stream to a peer");
             return;
         };
         let same = self
             .known()
             .refusals
             .get(&peer)
-            .filter(|(_, said)| said == status.message())
+            .filter(|(_, reported)| reported == status.message())
             .map(|(since, _)| *since);
         let since = same.unwrap_or_else(Instant::now);
         if same.is_none() {
             self.known().refusals.insert(peer, (since, status.message().to_owned()));
         }
         let fatal = match reason {
-            // The peer may not have heard yet that this member is to come.
-            Reason::Storage | Reason::Removed | Reason::Version => since.elapsed() >= REFUSED_TIME,
-            Reason::Receiver | Reason::Unknown => false,
+            // The peer may not yet have applied the change that admits this member.
+            RejectionKind::Storage | RejectionKind::Removed | RejectionKind::Version => {
+                since.elapsed() >= REFUSED_TIME
+            }
+            RejectionKind::Receiver | RejectionKind::Unknown => false,
             // Together with other empty members it would elect the leader of a second cluster.
-            Reason::Cluster
+            RejectionKind::Cluster
                 if status.metadata().contains_key(ESTABLISHED) && self.view().revision() == 0 =>
             {
                 true
             }
-            Reason::Cluster => {
+            RejectionKind::Cluster => {
                 let mut known = self.known();
                 known.refused_by.insert(peer);
                 let all = self.members.len();
@@ -478,12 +493,12 @@ impl Peers {
                     peer,
                     address,
                     reason = status.message(),
-                    "a member refuses this controller; it tries again"
+                    "a peer rejected this controller; retrying"
                 );
             }
         } else {
-            // One is enough; a full queue holds one.
-            let _ = self.failures.try_send(Refused {
+            // If the queue is full, a failure is already pending.
+            let _ = self.failures.try_send(PeerRejection {
                 by: peer,
                 address: address.to_owned(),
                 message: status.message().to_owned(),
@@ -491,7 +506,7 @@ impl Peers {
         }
     }
 
-    /// While this member leads, records what each member heard says of itself, and the same of this one.
+    /// While this member leads, records the handshake data of every member, including itself.
     pub(crate) async fn register(&self, store: &Store) {
         let mut leadership = store.leadership();
         loop {
@@ -520,7 +535,7 @@ impl Peers {
         let own = Contact {
             storage_id: self.identity.storage_id.clone(),
             address: self.own_address(),
-            version: VERSION,
+            version: ClusterVersion::LATEST.number(),
             record: u64::MAX,
         };
         contacts.insert(self.identity.member, own);
@@ -604,5 +619,5 @@ fn number(metadata: &MetadataMap, key: &str) -> Result<MemberId, Status> {
     let value = text(metadata, key)?;
     value
         .parse()
-        .map_err(|_| Status::invalid_argument(format!("metadata {key}: {value:?} is no number")))
+        .map_err(|_| Status::invalid_argument(format!("metadata {key}: {value:?} is not a number")))
 }

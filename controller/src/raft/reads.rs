@@ -1,31 +1,30 @@
-//! Linearizable reads: many callers wait, one request at a time asks the leader.
+//! Linearizable reads with Raft's ReadIndex. Waiting readers share one request to the leader.
 //!
-//! A read is safe once this member has applied the index that a leader, confirmed by a
-//! majority after the read arrived, had committed. Raft drops the question without a word
-//! when there is no leader, when the leader is too new, or when a message is lost; so each
-//! question has a time limit in ticks, and is asked again under a new name. Asking again is
-//! always right: a later answer covers an earlier read.
+//! A read is safe once this member has applied the commit index of a leader that a quorum confirmed
+//! after the read arrived. raft-rs silently drops the request if there is no leader, the leader is
+//! too new, or a message is lost. Requests therefore time out and are retried under a new id. This
+//! is always safe, because a later response also covers earlier reads.
 
 use std::collections::BTreeMap;
 
 use super::Waiter;
 
-/// Ticks after which a question is taken for lost.
+/// Ticks after which a request is considered lost.
 const QUESTION_TICKS: u32 = 5;
 
-/// Reads on their way.
+/// Pending reads.
 pub(crate) struct Reads<R> {
     /// Makes names unique across members and restarts.
     prefix: [u8; 16],
     asked: u64,
     waiting: Vec<R>,
-    question: Option<Question<R>>,
+    question: Option<ReadIndexRequest<R>>,
     /// Answered with an index that is not applied here yet.
     answered: BTreeMap<u64, Vec<R>>,
     limit: usize,
 }
 
-struct Question<R> {
+struct ReadIndexRequest<R> {
     name: Vec<u8>,
     readers: Vec<R>,
     ticks: u32,
@@ -40,7 +39,7 @@ impl<R: Waiter> Reads<R> {
         Self { prefix, asked: 0, waiting, question: None, answered, limit }
     }
 
-    /// Takes a read in; gives it back when too many wait.
+    /// Queues a reader, or returns it if the queue is full.
     pub(crate) fn push(&mut self, reader: R) -> Result<(), R> {
         if self.waiting.len() >= self.limit {
             return Err(reader);
@@ -49,7 +48,7 @@ impl<R: Waiter> Reads<R> {
         Ok(())
     }
 
-    /// The name of a question to ask now, when there is one.
+    /// The id of the next request to send, if any.
     pub(crate) fn next_question(&mut self) -> Option<Vec<u8>> {
         if self.question.is_some() || self.waiting.is_empty() {
             return None;
@@ -58,26 +57,26 @@ impl<R: Waiter> Reads<R> {
         let mut name = self.prefix.to_vec();
         name.extend_from_slice(&self.asked.to_be_bytes());
         let readers = std::mem::take(&mut self.waiting);
-        self.question = Some(Question { name: name.clone(), readers, ticks: 0 });
+        self.question = Some(ReadIndexRequest { name: name.clone(), readers, ticks: 0 });
         Some(name)
     }
 
     /// The leader had committed `index`.
     pub(crate) fn answer(&mut self, name: &[u8], index: u64) {
-        // An answer to an abandoned question is of no use: its readers wait for another one.
+        // Ignore responses to abandoned requests: their readers have been requeued.
         if let Some(question) = self.question.take_if(|question| question.name == name) {
             self.answered.entry(index).or_default().extend(question.readers);
         }
     }
 
-    /// Those that may read now.
+    /// Removes and returns the readers whose index has been applied.
     pub(crate) fn take_ready(&mut self, applied: u64) -> Vec<R> {
         let later = self.answered.split_off(&(applied + 1));
         let ready = std::mem::replace(&mut self.answered, later);
         ready.into_values().flatten().collect()
     }
 
-    /// Gives the open question up, so that it is asked again.
+    /// Abandons the pending request and requeues its readers.
     pub(crate) fn ask_again(&mut self) {
         if let Some(question) = self.question.take() {
             self.waiting.extend(question.readers);

@@ -1,4 +1,4 @@
-//! Receives the peers' streams and snapshots, and passes them to the node's inbox.
+//! Receives Raft messages and snapshots from peers and passes them to the Raft thread.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,23 +18,23 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::disk::Disk;
 use super::node::Inbound;
-use super::peers::{Accepted, FROM, Peers};
+use super::peers::{AcceptedStream, FROM, Peers};
 use super::snapshot::SnapshotReader;
 use super::transport::FRAME_BYTES_MAX;
 use crate::store::{MemberId, State};
 
-/// Between two chunks of a snapshot.
+/// Timeout between two snapshot chunks.
 const CHUNK_TIME: Duration = Duration::from_secs(30);
-/// A stream that is quiet for so long is looked at.
+/// Interval for checking whether an idle stream is still authorised.
 const QUIET_TIME: Duration = Duration::from_secs(1);
-/// For the node to take a snapshot in.
+/// Timeout for queuing a snapshot for the Raft thread.
 const INBOX_TIME: Duration = Duration::from_secs(30);
 
 /// The service that the peers call.
-pub type RaftServer = RaftServiceServer<Incoming>;
+pub type RaftServer = RaftServiceServer<RaftReceiver>;
 
 /// See [`RaftServer`].
-pub struct Incoming {
+pub struct RaftReceiver {
     peers: Arc<Peers>,
     inbox: mpsc::Sender<Inbound>,
     disk: Arc<Disk>,
@@ -47,12 +47,12 @@ pub(crate) fn server(
     inbox: mpsc::Sender<Inbound>,
     disk: Arc<Disk>,
 ) -> RaftServer {
-    let incoming = Incoming { peers, inbox, disk, snapshots: Semaphore::new(1) };
+    let incoming = RaftReceiver { peers, inbox, disk, snapshots: Semaphore::new(1) };
     RaftServiceServer::new(incoming).max_decoding_message_size(FRAME_BYTES_MAX)
 }
 
 #[tonic::async_trait]
-impl RaftService for Incoming {
+impl RaftService for RaftReceiver {
     type OpenStreamStream = Pin<Box<dyn Stream<Item = Result<Received, Status>> + Send>>;
 
     async fn open_stream(
@@ -64,14 +64,14 @@ impl RaftService for Incoming {
         }
         check_certificate(&request)?;
         let accepted = self.peers.accept(request.metadata())?;
-        tracing::info!(peer = accepted.from, "the Raft stream from another member is open");
+        tracing::info!(peer = accepted.from, "incoming Raft stream opened");
         let (answers, received) = mpsc::channel(1);
         let (peers, inbox, disk) = (self.peers.clone(), self.inbox.clone(), self.disk.clone());
         let mut frames = request.into_inner();
         tokio::spawn(async move {
-            let mut told = None;
+            let mut last_sent = None;
             let end = loop {
-                // One that was removed may have nothing to say, and has to be told.
+                // Check idle streams too, so that a removed member is notified.
                 let taken = match timeout(QUIET_TIME, frames.message()).await {
                     Ok(Ok(Some(frame))) => take_in(&peers, &inbox, accepted, frame),
                     Ok(Ok(None)) => break Status::ok("the stream ended"),
@@ -79,22 +79,24 @@ impl RaftService for Incoming {
                     Err(_) => peers.deliver(accepted, || ()).ok_or_else(superseded),
                 };
                 if let Err(status) = taken {
-                    // The peer may be gone; then there is nobody to tell.
+                    // The peer may have disconnected.
                     let _ = answers.send(Err(status.clone())).await;
                     break status;
                 }
-                // An answer to each frame would double the packets. HTTP/2's pings show that the stream lives.
-                let room = disk.room().unwrap_or_default();
-                let answer = Received { disk_free_bytes: room.free_bytes, disk_bytes: room.bytes };
-                if told != Some(room) && answers.try_send(Ok(answer)).is_ok() {
-                    told = Some(room);
+                // Acknowledging each frame would double the packets. HTTP/2 pings detect dead
+                // streams.
+                let space = disk.space().unwrap_or_default();
+                let answer =
+                    Received { disk_free_bytes: space.free_bytes, disk_bytes: space.bytes };
+                if last_sent != Some(space) && answers.try_send(Ok(answer)).is_ok() {
+                    last_sent = Some(space);
                 }
             };
             peers.closed(accepted);
             tracing::info!(
                 peer = accepted.from,
                 reason = end.message(),
-                "the Raft stream from another member has ended"
+                "incoming Raft stream closed"
             );
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(received))))
@@ -109,7 +111,7 @@ impl RaftService for Incoming {
         let _one = self
             .snapshots
             .try_acquire()
-            .map_err(|_| Status::resource_exhausted("another snapshot is coming in"))?;
+            .map_err(|_| Status::resource_exhausted("another snapshot is being received"))?;
         let (message, state) = self.assemble(request.into_inner()).await?;
         check_ends(&message, from, self.peers.identity.member)?;
         let snapshot = Inbound::Snapshot { message, state: Box::new(state) };
@@ -126,14 +128,14 @@ impl RaftService for Incoming {
 fn take_in(
     peers: &Peers,
     inbox: &mpsc::Sender<Inbound>,
-    accepted: Accepted,
+    accepted: AcceptedStream,
     frame: RaftFrame,
 ) -> Result<(), Status> {
     let me = peers.identity.member;
     let mut messages = Vec::with_capacity(frame.messages.len());
     for bytes in frame.messages {
         let message = Message::decode(bytes)
-            .map_err(|e| Status::invalid_argument(format!("no Raft message: {e}")))?;
+            .map_err(|e| Status::invalid_argument(format!("invalid Raft message: {e}")))?;
         check_ends(&message, accepted.from, me)?;
         messages.push(message);
     }
@@ -150,7 +152,7 @@ fn take_in(
     peers.deliver(accepted, deliver).unwrap_or_else(|| Err(superseded()))
 }
 
-/// Whoever has a certificate speaks for the member that it names, and for no other one.
+/// A peer with a certificate may act only as the member named in it.
 fn check_certificate<T>(request: &Request<T>) -> Result<(), Status> {
     let machine = request.extensions().get::<Peer>().and_then(Peer::machine);
     let Some(Machine::Controller { member }) = machine else { return Ok(()) };
@@ -158,14 +160,14 @@ fn check_certificate<T>(request: &Request<T>) -> Result<(), Status> {
     match claimed == Some(member.to_string().as_str()) {
         true => Ok(()),
         false => Err(Status::permission_denied(format!(
-            "controller {member}, by its certificate, speaks as member {}",
-            claimed.unwrap_or("without a number")
+            "the certificate identifies controller {member}, but the peer claims to be member {}",
+            claimed.unwrap_or("(none)")
         ))),
     }
 }
 
 fn superseded() -> Status {
-    Status::aborted("a newer stream took this one's place, or the member was removed")
+    Status::aborted("the stream was superseded, or the member was removed")
 }
 
 fn stopping() -> Status {
@@ -187,8 +189,8 @@ fn check_ends(message: &Message, from: MemberId, to: MemberId) -> Result<(), Sta
     Ok(())
 }
 
-impl Incoming {
-    /// Reads a snapshot: a damaged one must not be promised to Raft.
+impl RaftReceiver {
+    /// Receives and verifies a snapshot before Raft can acknowledge it.
     async fn assemble(
         &self,
         mut chunks: Streaming<SnapshotChunk>,
@@ -199,11 +201,11 @@ impl Incoming {
         loop {
             let next = timeout(CHUNK_TIME, chunks.message())
                 .await
-                .map_err(|_| Status::deadline_exceeded("the snapshot stopped coming"))?;
+                .map_err(|_| Status::deadline_exceeded("timed out waiting for snapshot data"))?;
             let Some(chunk) = next? else { break };
             if message.is_none() {
                 let first = Message::decode(chunk.message.clone())
-                    .map_err(|e| Status::invalid_argument(format!("no Raft message: {e}")))?;
+                    .map_err(|e| Status::invalid_argument(format!("invalid Raft message: {e}")))?;
                 (message, missing) = (Some(first), chunk.total_bytes);
             }
             if crc32fast::hash(&chunk.data) != chunk.crc {
@@ -213,7 +215,7 @@ impl Incoming {
             missing = missing.saturating_sub(chunk.data.len() as u64);
         }
         if missing > 0 {
-            return Err(Status::data_loss("the snapshot ended early"));
+            return Err(Status::data_loss("the snapshot is truncated"));
         }
         let message = message.ok_or_else(|| Status::invalid_argument("the snapshot is empty"))?;
         if message.snapshot.is_none() {
@@ -222,7 +224,7 @@ impl Incoming {
         let (cluster_id, state) = reader.finish().map_err(|e| damaged(&e))?;
         if cluster_id != self.peers.identity.cluster_id {
             return Err(Status::invalid_argument(format!(
-                "the snapshot is of cluster {cluster_id:?}"
+                "the snapshot belongs to cluster {cluster_id:?}"
             )));
         }
         Ok((message, state))

@@ -1,8 +1,8 @@
-//! A snapshot's data: every row, sorted, with the digest that the receiver checks.
+//! The Raft snapshot format: all rows in key order, with a digest that the receiver verifies.
 //!
-//! It is written and read piece by piece, so its size has no limit but memory. All pieces together are one
-//! `SnapshotContent`: members of earlier releases read and write it whole. A backup of the cluster has the
-//! same content.
+//! Snapshots are streamed in pieces, so only memory limits their size. The concatenated pieces form
+//! one `SnapshotContent` message, which older versions read and write in one piece. Cluster backups
+//! use the same format.
 
 use bytes::Bytes;
 use drover_proto::raft::v1 as pb;
@@ -11,7 +11,7 @@ use prost::Message as _;
 use crate::store::{Row, RowKey, State};
 
 const FORMAT: u32 = 1;
-/// A piece is closed when its rows have so many bytes.
+/// The target size of a piece.
 const PIECE_BYTES: usize = 256 << 10;
 /// The largest field that a reader waits for: transactions are far smaller.
 const FIELD_BYTES_MAX: usize = 64 << 20;
@@ -25,7 +25,7 @@ pub struct SnapshotPieces {
 }
 
 impl SnapshotPieces {
-    /// Of that state of the cluster. Cheap: the state is shared.
+    /// Starts a snapshot of `state`, without copying it.
     #[must_use]
     pub fn new(cluster_id: &str, state: State) -> Self {
         let header = pb::SnapshotContent {
@@ -38,21 +38,21 @@ impl SnapshotPieces {
         Self { state, header: Some(header), last: None }
     }
 
-    /// The length of all pieces that are left. It looks at every row.
+    /// The total length of the remaining pieces. Scans every row.
     #[must_use]
     pub fn bytes_left(&self) -> u64 {
         let mut bytes = self.header.as_ref().map_or(0, |header| header.encoded_len() as u64);
         let mut last = self.last.clone();
-        while let Some((piece, next)) = self.rows_behind(last.as_ref()) {
+        while let Some((piece, next)) = self.rows_after(last.as_ref()) {
             bytes += piece.encoded_len() as u64;
             last = Some(next);
         }
         bytes
     }
 
-    fn rows_behind(&self, last: Option<&RowKey>) -> Option<(pb::SnapshotContent, RowKey)> {
+    fn rows_after(&self, last: Option<&RowKey>) -> Option<(pb::SnapshotContent, RowKey)> {
         let (mut rows, mut bytes, mut end) = (Vec::new(), 0, None);
-        for (key, row) in self.state.rows_behind(last) {
+        for (key, row) in self.state.rows_after(last) {
             bytes += key.1.len() + row.value.len();
             rows.push(pb::SnapshotRow {
                 table: key.0.into(),
@@ -77,7 +77,7 @@ impl Iterator for SnapshotPieces {
         if let Some(header) = self.header.take() {
             return Some(header.encode_to_vec().into());
         }
-        let (piece, last) = self.rows_behind(self.last.as_ref())?;
+        let (piece, last) = self.rows_after(self.last.as_ref())?;
         self.last = Some(last);
         Some(piece.encode_to_vec().into())
     }
@@ -90,13 +90,13 @@ pub enum SnapshotError {
     #[error("the snapshot is damaged")]
     Encoding(#[from] prost::DecodeError),
     /// Its end is missing, or something is too long.
-    #[error("the snapshot is cut short or damaged")]
+    #[error("the snapshot is truncated or damaged")]
     Cut,
     /// Written by another version.
-    #[error("the snapshot has format {0}, this version reads {FORMAT}")]
+    #[error("the snapshot has format {0}, but this version supports format {FORMAT}")]
     Format(u32),
     /// Its rows are not those that were sent.
-    #[error("the snapshot's rows do not match their digest: it is cut short or damaged")]
+    #[error("checksum mismatch: the snapshot is truncated or damaged")]
     Digest,
 }
 
@@ -113,7 +113,7 @@ impl SnapshotReader {
     /// Takes the next bytes in.
     ///
     /// # Errors
-    /// They are none of a snapshot.
+    /// The data is not a valid snapshot.
     pub fn add(&mut self, data: &[u8]) -> Result<(), SnapshotError> {
         self.rest.extend_from_slice(data);
         let mut read = 0;
@@ -132,7 +132,7 @@ impl SnapshotReader {
         Ok(())
     }
 
-    /// The state, and the cluster that it is of.
+    /// Returns the cluster id and the state.
     ///
     /// # Errors
     /// It is not whole.
@@ -198,7 +198,7 @@ mod tests {
         state
     }
 
-    /// However it is cut on its way, and in one piece as earlier releases read and write it.
+    /// Any chunking works, including the single piece that older versions use.
     #[test]
     fn it_is_read_as_it_was_written() {
         for (rows, value) in [(0, 0), (1, 0), (5, 300_000), (3_000, 200)] {
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_whole_is_refused() {
+    fn an_incomplete_snapshot_is_rejected() {
         let mut pieces = SnapshotPieces::new("lab", state(50, 100));
         let header = pieces.next().unwrap();
         let all: Vec<u8> = header.iter().copied().chain(pieces.flat_map(|p| p.to_vec())).collect();
@@ -232,14 +232,14 @@ mod tests {
             reader.add(bytes).and_then(|()| reader.finish().map(drop))
         };
         assert!(read(&all).is_ok());
-        // (A part of the header is a state without rows: whoever sends it says the length, too.)
+        // A partial header parses as an empty state, which is why senders also transmit the length.
         for length in header.len()..all.len() {
             assert!(read(&all[..length]).is_err(), "{length} of {} bytes", all.len());
         }
         for at in (0..all.len()).step_by(13) {
             let mut damaged = all.clone();
             damaged[at] ^= 0x10;
-            // A row's number of a table may be read, and then the digest shows it.
+            // A corrupt table number may parse, but then the digest does not match.
             assert!(read(&damaged).is_err(), "byte {at}");
         }
     }

@@ -1,19 +1,19 @@
-//! Sends messages to the peers: one task, one bounded queue and one ordered stream each.
+//! Sends Raft messages to peers, with one task, bounded queue and ordered stream per peer.
 //!
-//! Raft bears the loss of messages, not their reordering. So a message is sent on the one
-//! stream to its peer or not at all: while the stream is down, or its queue is full, it is
-//! dropped and Raft is told that the peer is unreachable. A stream that breaks takes what was
-//! queued with it; the next one begins empty.
+//! raft-rs tolerates lost messages, but not reordered ones. While a stream is down or its queue is
+//! full, messages are dropped and the peer is reported as unreachable. When a stream breaks, its
+//! queue is discarded.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use drover_identity::{Dialer, Expect, Machine, Speech, is_wrong_peer, with_causes};
+use drover_identity::{Dialer, ExpectedPeer, Machine, TlsMode, is_wrong_peer, with_causes};
 use drover_proto::raft::v1::raft_service_client::RaftServiceClient;
 use drover_proto::raft::v1::{RaftFrame, Received, SnapshotChunk};
+use parking_lot::Mutex;
 use prost_raft::Message as _;
 use raft::eraftpb::Message;
 use rand::RngExt as _;
@@ -27,7 +27,7 @@ use tonic::{Request, Status, Streaming};
 use super::node::Inbound;
 use super::peers::Peers;
 use super::snapshot::SnapshotPieces;
-use crate::store::{DiskRoom, MemberId, MemberStatus, State};
+use crate::store::{DiskSpace, MemberId, MemberStatus, State};
 
 /// Messages that wait for a peer's stream.
 const QUEUE_MESSAGES_MAX: usize = 1024;
@@ -43,7 +43,7 @@ pub(crate) const FRAME_BYTES_MAX: usize = 16 << 20;
 const CONNECT_TIME: Duration = Duration::from_secs(2);
 const OPEN_TIME: Duration = Duration::from_secs(3);
 const FRAME_TIME: Duration = Duration::from_secs(5);
-/// For each piece of a snapshot to be taken, and for the answer at its end.
+/// Timeout for sending each snapshot piece, and for the final response.
 const SNAPSHOT_PIECE_TIME: Duration = Duration::from_secs(60);
 /// Pieces of a snapshot on their way into the connection.
 const SNAPSHOT_PIECES_MAX: usize = 4;
@@ -69,7 +69,7 @@ struct Peer {
 /// The connection to one peer.
 struct Link {
     id: MemberId,
-    /// Where it is said to be. While it is not reached there, the flags' address is tried in turn.
+    /// The recorded address. After a failure, attempts alternate with the `--member` address.
     address: Mutex<String>,
     /// Counts the attempts that failed.
     tries: AtomicU64,
@@ -78,7 +78,7 @@ struct Link {
     inbox: mpsc::Sender<Inbound>,
     connected: AtomicBool,
     sending_snapshot: AtomicBool,
-    /// As the peer said last.
+    /// As last reported by the peer.
     disk_free_bytes: AtomicU64,
     disk_bytes: AtomicU64,
 }
@@ -118,13 +118,13 @@ impl Transport {
         }
     }
 
-    /// Adds to a peer's status what its stream shows.
+    /// Adds the rejection reason and disk space to a peer's status.
     pub(crate) fn describe(&self, member: &mut MemberStatus) {
         let Some(Peer { link, .. }) = self.links.get(&member.id) else { return };
         member.refusal = self.peers.refusal(member.id);
         let bytes = link.disk_bytes.load(Ordering::Relaxed);
         let free_bytes = link.disk_free_bytes.load(Ordering::Relaxed);
-        member.disk = (bytes > 0).then_some(DiskRoom { free_bytes, bytes });
+        member.disk = (bytes > 0).then_some(DiskSpace { free_bytes, bytes });
     }
 
     /// The peer's stream is up.
@@ -148,7 +148,7 @@ impl Transport {
         self.runtime.spawn(async move {
             let result = link.send_snapshot(message, state).await;
             if let Err(status) = &result {
-                tracing::warn!(peer = link.id, %status, "snapshot not sent");
+                tracing::warn!(peer = link.id, %status, "cannot send a snapshot");
             }
             link.sending_snapshot.store(false, Ordering::Relaxed);
             let report = Inbound::SnapshotSent { to: link.id, arrived: result.is_ok() };
@@ -170,11 +170,7 @@ impl Link {
             let address = self.address();
             if opened {
                 backoff = BACKOFF_MIN;
-                tracing::info!(
-                    peer = self.id,
-                    address,
-                    "the Raft stream to another member has ended"
-                );
+                tracing::info!(peer = self.id, address, "outgoing Raft stream closed");
             } else {
                 self.tries.fetch_add(1, Ordering::Relaxed);
             }
@@ -191,7 +187,7 @@ impl Link {
     }
 
     fn set_address(&self, address: &str) {
-        let mut held = self.address.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.address.lock();
         if *held != address {
             address.clone_into(&mut held);
         }
@@ -199,10 +195,10 @@ impl Link {
 
     /// The address to try now.
     fn address(&self) -> String {
-        let said = self.address.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let told = self.peers.members.get(&self.id);
+        let reported = self.address.lock().clone();
+        let configured = self.peers.members.get(&self.id);
         let is_odd = self.tries.load(Ordering::Relaxed) % 2 == 1;
-        told.filter(|_| is_odd || said.is_empty()).cloned().unwrap_or(said)
+        configured.filter(|_| is_odd || reported.is_empty()).cloned().unwrap_or(reported)
     }
 
     async fn connect(&self) -> Result<RaftServiceClient<Channel>, Status> {
@@ -213,11 +209,11 @@ impl Link {
             .keep_alive_while_idle(true)
             .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
             .keep_alive_timeout(KEEPALIVE_TIME);
-        let member = Expect::Machine(Machine::Controller { member: self.id });
-        let connect = self.dialer.connect(&endpoint, member, Speech::TlsFirst);
+        let member = ExpectedPeer::Machine(Machine::Controller { member: self.id });
+        let connect = self.dialer.connect(&endpoint, member, TlsMode::TlsFirst);
         let channel = timeout(CONNECT_TIME, connect)
             .await
-            .map_err(|_| Status::unavailable("connecting takes too long"))?
+            .map_err(|_| Status::unavailable("connection timed out"))?
             .map_err(|e| match is_wrong_peer(&e) {
                 true => Status::unauthenticated(with_causes(&e)),
                 false => Status::unavailable(with_causes(&e)),
@@ -242,16 +238,12 @@ impl Link {
         let request = self.request(ReceiverStream::new(outgoing))?;
         let mut received = timeout(OPEN_TIME, client.open_stream(request))
             .await
-            .map_err(|_| Status::unavailable("opening the stream takes too long"))??
+            .map_err(|_| Status::unavailable("timed out opening the stream"))??
             .into_inner();
         *opened = true;
         self.peers.accepted_by(self.id);
         self.connected.store(true, Ordering::Relaxed);
-        tracing::info!(
-            peer = self.id,
-            address = self.address(),
-            "the Raft stream to another member is open"
-        );
+        tracing::info!(peer = self.id, address = self.address(), "outgoing Raft stream opened");
         self.pump(messages, &frames, &mut received).await
     }
 
@@ -267,10 +259,10 @@ impl Link {
             let request = self.request(ReceiverStream::new(outgoing))?;
             async move { client.install_snapshot(request).await }
         });
-        // The first one says what it is.
+        // Only the first chunk carries the Raft message and the size.
         let (mut first, mut total) = (Bytes::from(message.encode_to_vec()), total);
-        let slow = || Status::deadline_exceeded("the peer takes nothing in");
-        // (A piece takes about a millisecond to be made.)
+        let slow = || Status::deadline_exceeded("timed out sending to the peer");
+        // Encoding a piece blocks for about a millisecond.
         for data in pieces {
             let crc = crc32fast::hash(&data);
             let chunk = SnapshotChunk {
@@ -281,7 +273,7 @@ impl Link {
             };
             match timeout(SNAPSHOT_PIECE_TIME, chunks.send(chunk)).await {
                 Ok(Ok(())) => {}
-                // The call has ended early: it says why.
+                // The call failed; its status is returned below.
                 Ok(Err(_)) => break,
                 Err(_) => {
                     sent.abort();
@@ -312,7 +304,7 @@ impl Link {
                         match timeout(FRAME_TIME, frames.send(frame)).await {
                             Ok(Ok(())) => {}
                             Ok(Err(_)) => return Ok(()),
-                            Err(_) => return Err(Status::unavailable("the peer takes nothing in")),
+                            Err(_) => return Err(Status::unavailable("timed out sending to the peer")),
                         }
                     }
                 }

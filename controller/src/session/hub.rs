@@ -1,28 +1,31 @@
-//! This member's picture of the cluster: the rows, kept up with the store, and the agents' reports.
+//! This member's in-memory model of the cluster: the indexed rows and the agents' latest reports.
 //!
-//! Sessions, workflows and the API share it. A look at it costs no more than the changes since the last
-//! one, and a change wakes only those who wait for the rows that it concerns.
+//! Sessions, workflows and the API share it. It is updated incrementally, so a snapshot costs only
+//! the changes since the previous one. A change wakes only the tasks that wait for the affected
+//! rows.
 
 use std::collections::BTreeMap;
 use std::mem;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use drover_proto::agent::v1::Report;
 use drover_types::{NodeId, OperationId};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::bells::{Bells, Listener};
 use super::foreign::ForeignNodes;
-use crate::model::{News, NodeObservation, NodeRecord, Observed, OperationRecord, Touched, World};
+use super::keyed_notify::{KeyedNotify, Listener};
+use crate::model::{
+    DirtyNodes, NodeObservation, NodeRecord, Observed, OperationRecord, ReportChanges, World,
+};
 use crate::store::{Change, ChangeSet, ChangeStream, Store, View, WatchError};
-use crate::workflows::clock::ClusterClock;
-use crate::workflows::{Agenda, Now};
+use crate::workflows::{ClusterClock, Now, WorkQueue};
 
-/// Everything at one moment. Cheap to clone.
+/// The rows and reports at one point in time. Cheap to clone.
 #[derive(Clone)]
-pub struct Picture {
+pub struct ClusterSnapshot {
     /// All tables.
     pub view: View,
     /// The same rows, typed and indexed.
@@ -38,19 +41,19 @@ pub struct Hub {
     inner: Mutex<Inner>,
     /// Counts reports.
     reports: watch::Sender<u64>,
-    /// Something is on the agenda.
-    agenda: watch::Sender<()>,
+    /// Notified when the work queue has new items.
+    work_queue: watch::Sender<()>,
     /// The term in which this member leads.
     lead: watch::Sender<Option<u64>>,
-    /// Rung when a node may have to be told something else.
-    told: Bells<NodeId>,
-    /// Rung when an operation's row has changed.
-    operations: Bells<OperationId>,
-    /// The addresses that nodes have where domains are.
+    /// Notified when a node's desired state may have changed.
+    desired: KeyedNotify<NodeId>,
+    /// Notified when an operation's row changes.
+    operations: KeyedNotify<OperationId>,
+    /// The nodes' own addresses on guest networks.
     host_addresses: watch::Sender<Arc<HostAddresses>>,
 }
 
-/// By node; those without any are not here.
+/// Addresses by node. Nodes without any are omitted.
 pub(super) type HostAddresses = BTreeMap<NodeId, Vec<String>>;
 
 struct Inner {
@@ -62,10 +65,10 @@ struct Inner {
     /// When the sessions that have opened so far have had their turns.
     turns_end: Instant,
     rows: Option<(World, ChangeStream)>,
-    /// What the workflows have to look at since their last pass.
-    agenda: Agenda,
-    /// Nodes that the scheduler may see differently since it looked last.
-    moved: Touched,
+    /// Work queued since the last reconcile pass.
+    work_queue: WorkQueue,
+    /// Nodes whose cached scheduler view may be stale.
+    moved: DirtyNodes,
 }
 
 struct Session {
@@ -91,7 +94,7 @@ impl Hub {
         Self::with_wall_clock(SystemTime::now)
     }
 
-    /// The same with another calendar time than the system's.
+    /// Creates a hub with a custom wall clock.
     #[must_use]
     pub fn with_wall_clock(wall_clock: fn() -> SystemTime) -> Arc<Self> {
         let inner = Inner {
@@ -102,18 +105,18 @@ impl Hub {
             foreign: ForeignNodes::default(),
             turns_end: Instant::now(),
             rows: None,
-            agenda: Agenda::everything(),
-            moved: Touched { all: true, ..Touched::default() },
+            work_queue: WorkQueue::everything(),
+            moved: DirtyNodes { all: true, ..DirtyNodes::default() },
         };
         Arc::new(Self {
             started: Instant::now(),
             wall_clock,
             inner: Mutex::new(inner),
             reports: watch::Sender::new(0),
-            agenda: watch::Sender::new(()),
+            work_queue: watch::Sender::new(()),
             lead: watch::Sender::new(None),
-            told: Bells::default(),
-            operations: Bells::default(),
+            desired: KeyedNotify::default(),
+            operations: KeyedNotify::default(),
             host_addresses: watch::Sender::default(),
         })
     }
@@ -130,7 +133,7 @@ impl Hub {
         }
     }
 
-    /// Takes in the cluster's clock as the store has it.
+    /// Synchronises the cluster clock with its stored value.
     pub fn see_clock(&self, stored_ms: i64) {
         let mono_ms = self.now().mono_ms;
         self.lock().clock.see(stored_ms, mono_ms);
@@ -158,18 +161,18 @@ impl Hub {
     ///
     /// # Errors
     /// The store's change history cannot be read.
-    pub fn picture(&self, store: &Store) -> Result<Picture, WatchError> {
+    pub fn cluster_snapshot(&self, store: &Store) -> Result<ClusterSnapshot, WatchError> {
         self.catch_up(&mut self.lock(), store)
     }
 
-    /// The same, with what the workflows have to look at since the last call.
-    pub(crate) fn turn(&self, store: &Store) -> Result<(Picture, Agenda), WatchError> {
+    /// Takes a snapshot together with the queued work.
+    pub(crate) fn turn(&self, store: &Store) -> Result<(ClusterSnapshot, WorkQueue), WatchError> {
         let mut inner = self.lock();
-        let picture = self.catch_up(&mut inner, store)?;
-        Ok((picture, mem::take(&mut inner.agenda)))
+        let cluster = self.catch_up(&mut inner, store)?;
+        Ok((cluster, mem::take(&mut inner.work_queue)))
     }
 
-    fn catch_up(&self, inner: &mut Inner, store: &Store) -> Result<Picture, WatchError> {
+    fn catch_up(&self, inner: &mut Inner, store: &Store) -> Result<ClusterSnapshot, WatchError> {
         let view = store.view();
         let (world, mut changes) = match inner.rows.take() {
             Some(rows) => rows,
@@ -181,16 +184,16 @@ impl Hub {
                 Ok(Some(set)) => self.apply(inner, &mut world, &set),
                 Ok(None) => break,
                 Err(WatchError::Compacted(error)) => {
-                    tracing::warn!(%error, "the rows are loaded again: the change history is shorter");
+                    tracing::warn!(%error, "the change history was compacted; reloading all rows");
                     (world, changes) = self.load(inner, store, &view)?;
                 }
                 Err(error) => return Err(error),
             }
         }
         let mut observed = inner.observed.clone();
-        observed.told = Some(world.told().clone());
+        observed.desired_revisions = Some(world.desired_revisions().clone());
         inner.rows = Some((world.clone(), changes));
-        Ok(Picture { view, world, observed })
+        Ok(ClusterSnapshot { view, world, observed })
     }
 
     fn load(
@@ -201,31 +204,31 @@ impl Hub {
     ) -> Result<(World, ChangeStream), WatchError> {
         let world = World::load(view);
         let changes = store.watch(world.revision)?;
-        inner.agenda = Agenda::everything();
+        inner.work_queue = WorkQueue::everything();
         inner.moved.all = true;
-        self.told.ring_all();
-        self.operations.ring_all();
+        self.desired.notify_all();
+        self.operations.notify_all();
         Ok((world, changes))
     }
 
     fn apply(&self, inner: &mut Inner, world: &mut World, set: &ChangeSet) {
         // While a copy is held, each change copies its path in the maps. Followers need none.
-        let before = (!inner.agenda.is_everything()).then(|| world.clone());
+        let before = (!inner.work_queue.is_everything()).then(|| world.clone());
         let touched = world.apply(set);
         if let Some(before) = before {
-            inner.agenda.see_rows(&before, set, world);
+            inner.work_queue.add_row_changes(&before, set, world);
         }
         match touched.all {
-            true => self.told.ring_all(),
-            false => self.told.ring(&touched.nodes),
+            true => self.desired.notify_all(),
+            false => self.desired.notify(&touched.nodes),
         }
         let operations = set.changes.iter().filter(|change| change.is::<OperationRecord>());
         let operations: Vec<_> = operations.map(|c| OperationId::trusted(&c.key)).collect();
-        self.operations.ring(&operations);
+        self.operations.notify(&operations);
         let nodes = set.changes.iter().filter(|change| change.is::<NodeRecord>());
         inner.moved.nodes.extend(nodes.map(|change| NodeId::trusted(&change.key)));
         inner.moved.add(touched);
-        // Its addresses may be a guest's next.
+        // A deleted node's addresses may be assigned to guests.
         let is_gone = |change: &&Change| change.is::<NodeRecord>() && change.value.is_none();
         for change in set.changes.iter().filter(is_gone) {
             self.see_host_addresses(&NodeId::trusted(&change.key), Vec::new());
@@ -233,23 +236,23 @@ impl Hub {
     }
 
     /// The nodes that the scheduler may see differently since the last call.
-    pub(crate) fn take_moved(&self) -> Touched {
+    pub(crate) fn take_moved(&self) -> DirtyNodes {
         mem::take(&mut self.lock().moved)
     }
 
-    /// The workflows have to look at what waits for time to pass.
+    /// Queues the work that depends on timers.
     pub(crate) fn pass_time(&self) {
-        self.lock().agenda.pass_time();
+        self.lock().work_queue.pass_time();
     }
 
-    /// Has the workflows look at something again.
-    pub(crate) fn put_back(&self, agenda: Agenda) {
-        self.lock().agenda.add(agenda);
+    /// Requeues unfinished work.
+    pub(crate) fn put_back(&self, work_queue: WorkQueue) {
+        self.lock().work_queue.add(work_queue);
     }
 
-    /// Changes when the workflows have something to look at.
+    /// Subscribes to additions to the work queue.
     pub(crate) fn agenda(&self) -> watch::Receiver<()> {
-        self.agenda.subscribe()
+        self.work_queue.subscribe()
     }
 
     /// Changes with each report.
@@ -264,20 +267,20 @@ impl Hub {
         self.lead.subscribe()
     }
 
-    /// Hears when an operation's row changes.
+    /// Subscribes to changes of an operation.
     #[must_use]
     pub fn operation(&self, id: &OperationId) -> Listener<OperationId> {
         self.operations.listen(id.clone())
     }
 
-    /// Hears when what the node is told may have changed.
-    pub(super) fn told(&self, node: &NodeId) -> Listener<NodeId> {
-        self.told.listen(node.clone())
+    /// Subscribes to possible changes of a node's desired state.
+    pub(super) fn desired(&self, node: &NodeId) -> Listener<NodeId> {
+        self.desired.listen(node.clone())
     }
 
-    /// This member leads: its workflows have to look at everything.
+    /// Marks this member as the leader and queues a full reconcile.
     pub fn start_leading(&self, term: u64) {
-        self.lock().agenda = Agenda::everything();
+        self.lock().work_queue = WorkQueue::everything();
         self.lead.send_replace(Some(term));
     }
 
@@ -288,39 +291,39 @@ impl Hub {
         let mut inner = self.lock();
         inner.observed = Observed::default();
         inner.sessions.clear();
-        inner.agenda = Agenda::everything();
+        inner.work_queue = WorkQueue::everything();
         inner.moved.all = true;
     }
 
-    /// The addresses that nodes have where domains are.
+    /// The nodes' own addresses on guest networks.
     pub(super) fn host_addresses(&self) -> watch::Receiver<Arc<HostAddresses>> {
         self.host_addresses.subscribe()
     }
 
-    fn see_host_addresses(&self, node: &NodeId, said: Vec<String>) {
+    fn see_host_addresses(&self, node: &NodeId, reported: Vec<String>) {
         self.host_addresses.send_if_modified(|all| {
-            if all.get(node).map_or(&[][..], Vec::as_slice) == said {
+            if all.get(node).map_or(&[][..], Vec::as_slice) == reported {
                 return false;
             }
             let all = Arc::make_mut(all);
-            match said.is_empty() {
+            match reported.is_empty() {
                 true => drop(all.remove(node)),
-                false => drop(all.insert(node.clone(), said)),
+                false => drop(all.insert(node.clone(), reported)),
             }
             true
         });
     }
 
-    /// A node's agent has said Hello. It is heard from now on, though it has yet to report:
-    /// otherwise the workflows would call the node lost again as soon as its registration says
-    /// READY.
-    pub(super) fn hear(&self, node: &NodeId) {
+    /// Renews a node's lease on Hello, before its first report. Otherwise the node would be marked
+    /// lost again as soon as it is registered as READY.
+    pub(super) fn renew_lease(&self, node: &NodeId) {
         let now_ms = self.now().mono_ms;
-        self.lock().observed.node_mut(node).heard_ms = now_ms;
+        self.lock().observed.node_mut(node).last_seen_ms = now_ms;
     }
 
-    /// When a new session may exchange its node's full state, for which it is given `time`. All agents come to a new
-    /// leader at once, and the API's callers would wait behind them. None waits longer than `wait_max`.
+    /// Schedules a slot of length `time` for a new session's full state exchange, at most
+    /// `wait_max` away. All agents reconnect to a new leader at once, and would otherwise delay API
+    /// calls.
     pub(super) fn first_turn(&self, time: Duration, wait_max: Duration) -> Instant {
         let (now, mut inner) = (Instant::now(), self.lock());
         let turn = inner.turns_end.clamp(now, now + wait_max);
@@ -341,8 +344,8 @@ impl Hub {
         self.observe(inner, node, |observation| {
             observation.connected = true;
             observation.reported = false;
-            observation.taken_in = 0;
-            observation.heard_ms = now_ms;
+            observation.acked_revision = 0;
+            observation.last_seen_ms = now_ms;
             if rebooted {
                 observation.forget();
             }
@@ -350,7 +353,7 @@ impl Hub {
         OpenSession { hub: self.clone(), node: node.clone(), id, replaced }
     }
 
-    /// Changes what is known of a node, and has the workflows look at what is new.
+    /// Updates a node's observed state and queues work for the differences.
     fn observe(
         &self,
         mut inner: MutexGuard<'_, Inner>,
@@ -360,29 +363,28 @@ impl Hub {
         let before = inner.observed.nodes.get(node).cloned().unwrap_or_default();
         change(inner.observed.node_mut(node));
         let now = inner.observed.nodes.get(node).cloned().unwrap_or_default();
-        self.see(inner, node, &now.news(&before));
+        self.see(inner, node, &now.changes(&before));
     }
 
-    fn see(&self, mut inner: MutexGuard<'_, Inner>, node: &NodeId, news: &News) {
+    fn see(&self, mut inner: MutexGuard<'_, Inner>, node: &NodeId, changes: &ReportChanges) {
         // Unassigned domains take up capacity.
-        if news.pools || !news.domains.is_empty() {
+        if changes.pools || !changes.domains.is_empty() {
             inner.moved.nodes.insert(node.clone());
         }
-        let Inner { agenda, rows, observed, .. } = &mut *inner;
+        let Inner { work_queue, rows, observed, .. } = &mut *inner;
         match rows {
-            Some((world, _)) => agenda.see_news(world, observed, node, news),
-            None => *agenda = Agenda::everything(),
+            Some((world, _)) => work_queue.add_report_changes(world, observed, node, changes),
+            None => *work_queue = WorkQueue::everything(),
         }
         drop(inner);
-        if !news.is_empty() {
-            self.agenda.send_replace(());
+        if !changes.is_empty() {
+            self.work_queue.send_replace(());
         }
         self.reports.send_modify(|count| *count += 1);
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // A panic leaves nothing half done: each report replaces the one before as a whole.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 }
 
@@ -395,18 +397,22 @@ impl OpenSession {
             return;
         }
         self.hub.see_host_addresses(&self.node, mem::take(&mut report.host_addresses));
-        let news = inner.observed.node_mut(&self.node).take(report, taken_in, now_ms);
-        self.hub.see(inner, &self.node, &news);
+        let changes = inner.observed.node_mut(&self.node).take(report, taken_in, now_ms);
+        self.hub.see(inner, &self.node, &changes);
     }
 
     /// The desired state that the agent knew when it reported has not changed up to this revision.
     pub(super) fn knows_until(&self, taken_in: u64) {
         let mut inner = self.hub.lock();
         let held = inner.observed.nodes.get(&self.node);
-        let knew = held.map_or(taken_in, |held| held.taken_in);
+        let knew = held.map_or(taken_in, |held| held.acked_revision);
         if self.is_current(&inner) && knew < taken_in {
-            inner.observed.node_mut(&self.node).taken_in = taken_in;
-            self.hub.see(inner, &self.node, &News { learned: Some(knew), ..News::default() });
+            inner.observed.node_mut(&self.node).acked_revision = taken_in;
+            self.hub.see(
+                inner,
+                &self.node,
+                &ReportChanges { acked_since: Some(knew), ..ReportChanges::default() },
+            );
         }
     }
 

@@ -1,23 +1,23 @@
-//! Sessions with the agents: each agent has one ordered stream to the leader.
+//! Agent sessions: each agent keeps one ordered stream to the leader.
 //!
-//! The agent reports everything that is on its node, the controller sends everything that should
-//! be. Each message is complete, so a lost message, a restart or a new leader needs no recovery:
-//! the next message has it all.
+//! The agent reports the node's actual state, and the controller sends its desired state. A session
+//! starts with the full state and continues with deltas. After a broken stream, a restart or a
+//! leader change, the next session resynchronises both sides.
 //!
-//! - [`Hub`]: the rows and the agents' last reports, as this member knows them
+//! - [`Hub`]: the rows and the agents' latest reports
 //! - [`Sessions`]: the gRPC service
-//! - `run`: one session, from the agent's Hello to its end
-//! - `usage`: the batches of usage that agents hand over beside it
-//! - `shutdown`: their word that a host shuts down
+//! - `run`: the lifecycle of one session
+//! - `usage`: usage batches from agents
+//! - `shutdown`: notifications that a node is shutting down
 
-mod bells;
 mod foreign;
 mod hello;
 mod hub;
+mod keyed_notify;
 mod run;
 mod shutdown;
 mod usage;
 
-pub use bells::Listener;
-pub use hub::{Hub, Picture};
+pub use hub::{ClusterSnapshot, Hub};
+pub use keyed_notify::Listener;
 pub use run::Sessions;

@@ -1,4 +1,4 @@
-//! One session, from Hello to its end.
+//! One agent session: registration, then the exchange of reports and desired state.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::pin::Pin;
@@ -18,29 +18,30 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{Instrument, info, info_span, warn};
 
-use super::bells::Listener;
 use super::hello;
-use super::hub::{HostAddresses, OpenSession, Picture};
+use super::hub::{ClusterSnapshot, HostAddresses, OpenSession};
+use super::keyed_notify::Listener;
 use crate::api::Service;
 use crate::api::errors::{Fault, not_leading};
 use crate::config::is_address;
 use crate::model::{MigrationStage, NodeRecord, World};
 use crate::store::{Leadership, Revision};
-use crate::workflows::desired::{Derived, Level, duration};
-use crate::workflows::{Refusal, cluster_identity, nodes, orphans};
+use crate::workflows::engine::desired::{DesiredTracker, NodeDesiredState};
+use crate::workflows::node::{cluster_identity, orphans, registry};
+use crate::workflows::{Refusal, duration};
 use drover_types::NodeId;
 
-/// Hello must come within this, and be taken in within this.
+/// Timeout for receiving Hello, and again for processing it.
 const HELLO_WAIT: Duration = Duration::from_secs(10);
 /// An agent that has not taken a message after this long is gone.
 const SEND_WAIT: Duration = Duration::from_secs(10);
 /// Messages to an agent that wait for its connection.
 const QUEUE: usize = 4;
-/// Between two messages with desired states: what changes meanwhile comes together.
-const TELL_PACE: Duration = Duration::from_millis(50);
-/// Between two messages with other hosts' addresses: a thousand hosts may come at the same time.
+/// Minimum interval between desired states. Changes in between are coalesced.
+const DESIRED_PACE: Duration = Duration::from_millis(50);
+/// Minimum interval between host address updates, since a thousand nodes may connect at once.
 const HOSTS_PACE: Duration = Duration::from_secs(1);
-/// A new session's turn, for each domain of its node: about twice what telling and hearing of one takes.
+/// Length of a new session's slot per domain: about twice the cost of exchanging its state.
 const TURN_PER_DOMAIN: Duration = Duration::from_micros(40);
 /// Desired states that an agent was sent and has not confirmed.
 const UNANSWERED_MAX: usize = 256;
@@ -87,13 +88,13 @@ impl Sessions {
                 let admitted = cluster_identity::admit(cx, view, node, hello, has_certificate);
                 self.service.hub.record_foreign(node, admitted.is_err());
                 let (txn, identity) = admitted?;
-                let txn = txn.and(nodes::register(cx, node, hello)?.unwrap_or_default());
-                self.service.hub.hear(node);
+                let txn = txn.and(registry::register(cx, node, hello)?.unwrap_or_default());
+                self.service.hub.renew_lease(node);
                 Ok::<_, Fault>((txn, identity))
             })
             .await
             .map(|(_, identity)| identity)
-            .inspect_err(|error| warn!(%node, %error, "an agent is not registered"))
+            .inspect_err(|error| warn!(%node, %error, "cannot register an agent"))
             .map_err(Status::from)
     }
 }
@@ -111,12 +112,12 @@ impl SessionService for Sessions {
             return Err(not_leading(leadership.leader_address.as_deref()));
         }
         let peer = request.extensions().get::<Peer>().cloned();
-        let speaks_tls = peer.as_ref().is_some_and(|peer| peer.identity != PeerIdentity::Plain);
+        let uses_tls = peer.as_ref().is_some_and(|peer| peer.identity != PeerIdentity::Plain);
         let has_certificate = peer.as_ref().is_some_and(|peer| peer.machine().is_some());
         let mut inbound = request.into_inner();
         let first = timeout(HELLO_WAIT, inbound.message())
             .await
-            .map_err(|_| Status::deadline_exceeded("Hello did not come within 10 s"))??;
+            .map_err(|_| Status::deadline_exceeded("no Hello received within 10 s"))??;
         let Some(agent_message::Message::Hello(hello)) = first.and_then(|first| first.message)
         else {
             return Err(Status::invalid_argument("message: the first message must be hello"));
@@ -127,7 +128,7 @@ impl SessionService for Sessions {
         }
         let identity = self.register(&node, &hello, has_certificate).await?;
 
-        let told = self.service.hub.told(&node);
+        let desired = self.service.hub.desired(&node);
         let open = self.service.hub.open(&node, &hello.boot_id);
         let (outbound, messages) = mpsc::channel(QUEUE);
         let settings = self.service.settings;
@@ -143,21 +144,21 @@ impl SessionService for Sessions {
         };
         let session = Session {
             service: self.service.clone(),
-            told,
+            desired,
             open,
             node: node.clone(),
             term: leadership.term,
             silence_max: Duration::from_millis(settings.lease_ms),
             leadership: self.service.store.leadership(),
-            policy: self.service.machines.links.policy_changes(),
-            credentials: self.service.machines.credentials.clone(),
-            speaks_tls,
+            policy: self.service.mtls.links.policy_changes(),
+            credentials: self.service.mtls.credentials.clone(),
+            uses_tls,
             readers: None,
             hosts: Vec::new(),
             controllers: Vec::new(),
             orphans: BTreeSet::new(),
             outbound,
-            levels: Levels { by_parts: hello.takes_changes, ..Levels::default() },
+            states: SentStates { by_parts: hello.takes_changes, ..SentStates::default() },
             has_reported: false,
         };
         let span = info_span!(parent: None, "session", node = node.as_str());
@@ -168,8 +169,8 @@ impl SessionService for Sessions {
 
 struct Session {
     service: Service,
-    /// Rung when the node may have to be told something else.
-    told: Listener<NodeId>,
+    /// Notified when the node's desired state may have changed.
+    desired: Listener<NodeId>,
     open: OpenSession,
     node: NodeId,
     term: u64,
@@ -177,20 +178,20 @@ struct Session {
     silence_max: Duration,
     /// Watched here, too, as the workflows may be busy when leadership changes.
     leadership: watch::Receiver<Leadership>,
-    /// With these changes what the agent is told of whom it serves and believes.
+    /// A change of the policy or the credentials triggers a trust update.
     policy: watch::Receiver<Policy>,
     credentials: CredentialsWatch,
-    speaks_tls: bool,
-    /// As the agent was told last; None before.
+    uses_tls: bool,
+    /// The volume readers sent last; `None` initially.
     readers: Option<Vec<Reader>>,
-    /// Of other hosts, as the agent was told last.
+    /// The other nodes' addresses sent last.
     hosts: Vec<String>,
     /// The controllers' addresses that were sent last.
     controllers: Vec<String>,
     /// The uids of the orphans that this session has reported in an event.
     orphans: BTreeSet<String>,
     outbound: mpsc::Sender<Result<ControllerMessage, Status>>,
-    levels: Levels,
+    states: SentStates,
     has_reported: bool,
 }
 
@@ -215,10 +216,10 @@ impl Session {
     ) -> Result<(), Status> {
         self.check_leadership()?;
         self.send(controller_message::Message::Welcome(welcome)).await?;
-        self.tell_trust().await?;
+        self.send_trust().await?;
         tokio::time::sleep_until(self.first_turn()?).await;
-        self.tell().await?;
-        let (mut heard, mut told, mut is_due) = (Instant::now(), Instant::now(), false);
+        self.send_desired().await?;
+        let (mut last_report, mut last_sent, mut is_due) = (Instant::now(), Instant::now(), false);
         let mut hosts = self.service.hub.host_addresses();
         hosts.mark_changed();
         let mut hosts_due: Option<Instant> = None;
@@ -227,24 +228,24 @@ impl Session {
                 message = inbound.message() => match message? {
                     None => return Ok(()),
                     Some(message) => {
-                        heard = Instant::now();
+                        last_report = Instant::now();
                         is_due |= self.needs_review(&message);
                         self.take(message)?;
                         self.send_controllers().await?;
                     }
                 },
-                () = self.told.rung(), if !is_due => is_due = true,
-                () = tokio::time::sleep_until(told + TELL_PACE), if is_due => {
-                    self.tell().await?;
-                    (told, is_due) = (Instant::now(), false);
+                () = self.desired.notified(), if !is_due => is_due = true,
+                () = tokio::time::sleep_until(last_sent + DESIRED_PACE), if is_due => {
+                    self.send_desired().await?;
+                    (last_sent, is_due) = (Instant::now(), false);
                 }
                 Ok(()) = hosts.changed(), if hosts_due.is_none() => {
                     hosts_due = Some(Instant::now() + HOSTS_PACE);
                 }
-                () = tokio::time::sleep_until(hosts_due.unwrap_or(heard)), if hosts_due.is_some() => {
+                () = tokio::time::sleep_until(hosts_due.unwrap_or(last_report)), if hosts_due.is_some() => {
                     hosts_due = None;
                     let all = hosts.borrow_and_update().clone();
-                    self.tell_hosts(&all).await?;
+                    self.send_hosts(&all).await?;
                 }
                 changed = self.leadership.changed() => {
                     changed.map_err(|_| not_leading(None))?;
@@ -252,14 +253,14 @@ impl Session {
                 }
                 changed = self.policy.changed() => {
                     changed.map_err(|_| not_leading(None))?;
-                    self.tell_trust().await?;
+                    self.send_trust().await?;
                 }
-                Ok(()) = self.credentials.changed() => self.tell_trust().await?,
+                Ok(()) = self.credentials.changed() => self.send_trust().await?,
                 _ = self.open.replaced.changed() => {
-                    return Err(Status::aborted("a newer session of this node has taken over"));
+                    return Err(Status::aborted("superseded by a newer session of this node"));
                 }
-                () = tokio::time::sleep_until(heard + self.silence_max) => {
-                    return Err(Status::deadline_exceeded("no report for a lease"));
+                () = tokio::time::sleep_until(last_report + self.silence_max) => {
+                    return Err(Status::deadline_exceeded("no report received within the node lease"));
                 }
             }
         }
@@ -268,7 +269,8 @@ impl Session {
     /// Comes well within the lease that began with Hello.
     fn first_turn(&self) -> Result<Instant, Fault> {
         let Service { hub, store, .. } = &self.service;
-        let domains = hub.picture(store)?.world.load_of(&self.node).map_or(0, |load| load.owned);
+        let domains =
+            hub.cluster_snapshot(store)?.world.load_of(&self.node).map_or(0, |load| load.owned);
         Ok(hub.first_turn(TURN_PER_DOMAIN * domains, self.silence_max / 3))
     }
 
@@ -284,16 +286,17 @@ impl Session {
         match message.message {
             Some(agent_message::Message::Report(report)) => {
                 if report.only_changes && !self.has_reported {
-                    let message = "report.only_changes: a stream's first report says everything";
+                    let message =
+                        "report.only_changes: the first report of a session must be complete";
                     return Err(Status::invalid_argument(message));
                 }
                 self.has_reported = true;
-                let taken_in = self.levels.taken_in(&report);
+                let taken_in = self.states.taken_in(&report);
                 self.open.report(report, taken_in);
                 Ok(())
             }
             Some(agent_message::Message::Hello(_)) => {
-                Err(Status::invalid_argument("message: hello comes once, as the first message"))
+                Err(Status::invalid_argument("message: hello is allowed only as the first message"))
             }
             // A kind of message that only newer controllers know.
             None => Ok(()),
@@ -306,11 +309,11 @@ impl Session {
         !self.orphans.is_empty() || report.domains.iter().any(|domain| domain.unassigned)
     }
 
-    /// Releases the node's unassigned domains that have moved or were deleted, and reports new orphans. The desired
-    /// state of the same picture must have been sent: it may assign one of them again.
-    async fn review_unassigned(&mut self, picture: &Picture) -> Result<(), Status> {
+    /// Releases the node's unassigned domains that have moved or were deleted, and reports new
+    /// orphans. Send the desired state of the same snapshot first: it may reassign one of them.
+    async fn review_unassigned(&mut self, cluster: &ClusterSnapshot) -> Result<(), Status> {
         let mut found =
-            orphans::classify(&picture.world, &picture.view, &picture.observed, &self.node);
+            orphans::classify(&cluster.world, &cluster.view, &cluster.observed, &self.node);
         if !found.released.is_empty() {
             self.send(controller_message::Message::Release(Release {
                 domain_uids: found.released,
@@ -343,19 +346,19 @@ impl Session {
         self.send(controller_message::Message::Controllers(Controllers { addresses })).await
     }
 
-    /// Tells an agent that has a certificate whom it serves and believes.
-    async fn tell_trust(&mut self) -> Result<(), Status> {
+    /// Sends the trusted roots and the connection policy to an agent that uses TLS.
+    async fn send_trust(&mut self) -> Result<(), Status> {
         self.policy.mark_unchanged();
-        match self.service.machines.trust() {
-            Some(trust) if self.speaks_tls => {
+        match self.service.mtls.trust() {
+            Some(trust) if self.uses_tls => {
                 self.send(controller_message::Message::Trust(trust)).await
             }
             _ => Ok(()),
         }
     }
 
-    /// Tells the agent which addresses other hosts have where domains are.
-    async fn tell_hosts(&mut self, all: &HostAddresses) -> Result<(), Status> {
+    /// Sends the other nodes' addresses on guest networks.
+    async fn send_hosts(&mut self, all: &HostAddresses) -> Result<(), Status> {
         let others = all.iter().filter(|(node, _)| **node != self.node);
         let addresses: Vec<String> = others.flat_map(|(_, listed)| listed.clone()).collect();
         if self.hosts == addresses {
@@ -366,27 +369,27 @@ impl Session {
     }
 
     /// Sends the node's desired state if it has changed.
-    async fn tell(&mut self) -> Result<(), Status> {
+    async fn send_desired(&mut self) -> Result<(), Status> {
         self.check_leadership()?;
         let Service { hub, store, .. } = &self.service;
-        let picture = hub.picture(store).map_err(Fault::from)?;
-        // What the rows say may be older than what runs there.
-        if picture.world.nodes.get(&self.node).is_some_and(|row| row.value.awaited) {
+        let cluster = hub.cluster_snapshot(store).map_err(Fault::from)?;
+        // After a restore, the rows may be older than the node's actual state.
+        if cluster.world.nodes.get(&self.node).is_some_and(|row| row.value.awaited) {
             return Ok(());
         }
-        let readers = readers(&picture.world, &self.node);
-        if self.speaks_tls && self.readers.as_ref() != Some(&readers) {
+        let readers = readers(&cluster.world, &self.node);
+        if self.uses_tls && self.readers.as_ref() != Some(&readers) {
             self.readers = Some(readers.clone());
             self.send(controller_message::Message::Readers(Readers { readers })).await?;
         }
-        match self.levels.next(&picture.world, &self.node) {
+        match self.states.next(&cluster.world, &self.node) {
             Some(desired) => {
                 let desired = Desired { term: self.term, ..desired };
                 self.send(controller_message::Message::Desired(desired)).await?;
             }
-            None => self.open.knows_until(self.levels.known()),
+            None => self.open.knows_until(self.states.known()),
         }
-        self.review_unassigned(&picture).await
+        self.review_unassigned(&cluster).await
     }
 
     async fn send(&self, message: controller_message::Message) -> Result<(), Status> {
@@ -394,14 +397,15 @@ impl Session {
         match timeout(SEND_WAIT, self.outbound.send(Ok(message))).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(Status::cancelled("the agent has disconnected")),
-            Err(_) => Err(Status::deadline_exceeded("the agent does not take messages")),
+            Err(_) => Err(Status::deadline_exceeded("timed out sending to the agent")),
         }
     }
 }
 
-/// Which other nodes copy volumes of this one: clones of its snapshots, and those of stopped domains that move away.
+/// The nodes that may read this node's volumes, for snapshot clones and cold migrations.
 fn readers(world: &World, node: &NodeId) -> Vec<Reader> {
-    let mut readers: Vec<_> = crate::workflows::snapshot::transfer::readers(world, node).collect();
+    let mut readers: Vec<_> =
+        crate::workflows::domain::snapshot::transfer::readers(world, node).collect();
     for domain in world.concerning(node) {
         let Some(migration) = domain.value.migration.as_deref() else { continue };
         if migration.stage() == MigrationStage::ColdCopying && migration.from == node.as_str() {
@@ -415,24 +419,24 @@ fn readers(world: &World, node: &NodeId) -> Vec<Reader> {
     readers
 }
 
-fn in_full(level: Level) -> Desired {
-    let Level { domains, volumes, garbage, snapshots } = level;
+fn in_full(level: NodeDesiredState) -> Desired {
+    let NodeDesiredState { domains, volumes, garbage, snapshots } = level;
     Desired { domains, volumes, garbage, snapshots, ..Desired::default() }
 }
 
 /// The desired states that were sent: each one's sequence number, and the newest revision up to
 /// which it had not changed.
 #[derive(Default)]
-struct Levels {
-    last: Derived,
-    /// The agent is told what has changed, not everything.
+struct SentStates {
+    last: DesiredTracker,
+    /// The agent accepts deltas.
     by_parts: bool,
     sequence: u64,
     sent: VecDeque<(u64, Revision)>,
     answered: u64,
 }
 
-impl Levels {
+impl SentStates {
     /// The desired state at the world's revision, if it differs from the last one sent.
     fn next(&mut self, world: &World, node: &NodeId) -> Option<Desired> {
         let next = match self.by_parts {
@@ -483,19 +487,19 @@ mod tests {
     #[test]
     fn an_unchanged_level_is_known_at_the_newer_revision() {
         let node = NodeId::parse("host1").unwrap();
-        let mut levels = Levels::default();
+        let mut states = SentStates::default();
         let world = |revision| {
             let mut world = World::default();
             world.revision = revision;
             world
         };
-        assert_eq!(levels.next(&world(5), &node).map(|desired| desired.sequence), Some(1));
-        assert_eq!(levels.known(), 0);
+        assert_eq!(states.next(&world(5), &node).map(|desired| desired.sequence), Some(1));
+        assert_eq!(states.known(), 0);
         let report = Report { desired_sequence: 1, ..Report::default() };
-        assert_eq!(levels.taken_in(&report), 5);
-        assert!(levels.next(&world(9), &node).is_none());
-        assert_eq!(levels.known(), 9);
+        assert_eq!(states.taken_in(&report), 5);
+        assert!(states.next(&world(9), &node).is_none());
+        assert_eq!(states.known(), 9);
         let stale = Report { desired_sequence: 0, ..Report::default() };
-        assert_eq!(levels.taken_in(&stale), 0);
+        assert_eq!(states.taken_in(&stale), 0);
     }
 }

@@ -1,4 +1,4 @@
-//! `drover.agent.v1.ShutdownService`.
+//! Handler of `drover.agent.v1.ShutdownService`, with which agents coordinate a host shutdown.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use tonic::{Request, Response, Status};
 use super::Sessions;
 use crate::api::validate;
 use crate::store::Txn;
-use crate::workflows::shutdown::{self, Next};
+use crate::workflows::node::shutdown::{self, Next};
 
 const CALL_WAIT: Duration = Duration::from_secs(10);
 /// Each is a commit; the agent calls again for more.

@@ -1,4 +1,4 @@
-//! `drover.agent.v1.MeterService`.
+//! Handler of `drover.agent.v1.MeterService`, which records the agents' usage batches.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ impl MeterService for Sessions {
             let expected = format!("a journal's UUID, and at most {USAGE_ENTRIES_MAX} entries");
             return Err(invalid("batch", &batch.journal, &expected).into());
         }
-        // An agent repeats a batch that is refused for ever, so an entry of no domain must not hold up the others.
+        // An agent retries a rejected batch forever, so drop invalid entries instead of failing.
         batch.entries.retain(|entry| {
             DomainId::from_name(&entry.domain).is_ok() && is_uuid(&entry.domain_uid)
         });

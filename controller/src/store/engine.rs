@@ -1,9 +1,7 @@
-//! What the store needs from the disk: ordered key families, atomic batches, and a sync that
-//! survives a power cut.
+//! The storage engine interface: ordered column families, atomic batches and durable syncs.
 //!
-//! Two things implement it: [`RocksEngine`](super::RocksEngine), and the simulator's, which
-//! loses what was not synced when its process "crashes". The same conformance tests run on
-//! both.
+//! It is implemented by [`RocksEngine`](super::RocksEngine) and by the simulator's engine, which
+//! loses unsynced writes in a simulated crash. Both pass the same conformance tests.
 
 /// The families of keys. One batch may touch several.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -34,7 +32,7 @@ impl Family {
     }
 }
 
-/// Sorts behind every key that is ever written.
+/// Sorts after every valid key.
 pub const KEY_END: &[u8] = &[0xff; 9];
 
 /// One change of a family.
@@ -42,23 +40,23 @@ pub const KEY_END: &[u8] = &[0xff; 9];
 pub enum Op {
     /// Writes a key.
     Put {
-        /// Where.
+        /// The column family.
         family: Family,
         /// The key.
         key: Vec<u8>,
-        /// What.
+        /// The value.
         value: Vec<u8>,
     },
     /// Removes a key.
     Delete {
-        /// Where.
+        /// The column family.
         family: Family,
         /// The key.
         key: Vec<u8>,
     },
     /// Removes the keys `from <= key < to`.
     DeleteRange {
-        /// Where.
+        /// The column family.
         family: Family,
         /// First key removed.
         from: Vec<u8>,
@@ -136,7 +134,7 @@ pub trait Engine: Send + Sync + 'static {
 
 /// The disk failed. The process must end and start again from what the disk has.
 #[derive(Debug, thiserror::Error)]
-#[error("the data directory failed: {}. {}", .0, remedy(.0))]
+#[error("storage error in the data directory: {}. {}", .0, remedy(.0))]
 pub struct EngineError(pub String);
 
 /// The next step for a member whose data directory cannot be used any more.

@@ -1,4 +1,4 @@
-//! The handle on the replicated store: commit, read, watch.
+//! The handle to the replicated store: commit, read and watch.
 
 use std::sync::Arc;
 
@@ -14,8 +14,7 @@ pub type Revision = u64;
 
 /// The largest transaction, encoded.
 pub const TXN_BYTES_MAX: usize = 1 << 20;
-/// Where many rows may be put into one transaction, no more are added from here on: one row more
-/// and the operation's own still fit.
+/// The size at which batching stops, leaving space for one more row and the operation's own.
 pub const TXN_BYTES_ENOUGH: usize = TXN_BYTES_MAX / 2;
 
 /// The leader, as this member knows it.
@@ -32,10 +31,10 @@ pub struct Leadership {
     pub is_leader: bool,
 }
 
-/// What a member does in the group.
+/// A member's Raft role.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Role {
-    /// Not known to the member that answers.
+    /// Unknown to the reporting member.
     #[default]
     Unknown,
     /// Leads.
@@ -44,7 +43,7 @@ pub enum Role {
     Follower,
     /// Asks for votes.
     Candidate,
-    /// Gets everything and has no vote yet.
+    /// Receives the log but does not vote.
     Learner,
 }
 
@@ -65,7 +64,7 @@ impl Role {
 /// The group, as this member knows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
-    /// The member that answers.
+    /// The reporting member.
     pub member: MemberId,
     /// The leader, if known.
     pub leader: Option<MemberId>,
@@ -79,7 +78,7 @@ pub struct Status {
     pub members: Vec<MemberStatus>,
 }
 
-/// One member, as the answering one knows it.
+/// One member, as seen by the reporting member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberStatus {
     /// Its number.
@@ -91,18 +90,18 @@ pub struct MemberStatus {
     /// The log index that it holds, where known: the leader knows everyone's, others only
     /// their own (which is the applied one).
     pub index: Option<u64>,
-    /// What it does, where known.
+    /// Its role, if known.
     pub role: Role,
-    /// Why it takes no messages from the answering member, where it has said so.
+    /// The reason why it rejects the reporting member, if known.
     pub refusal: String,
-    /// Room on the disk of its data directory, where known.
-    pub disk: Option<DiskRoom>,
+    /// The disk space of its data directory, if known.
+    pub disk: Option<DiskSpace>,
 }
 
-/// Room on a disk.
+/// The size and free space of a filesystem.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DiskRoom {
-    /// What can still be written.
+pub struct DiskSpace {
+    /// Available bytes.
     pub free_bytes: u64,
     /// Its size.
     pub bytes: u64,
@@ -111,11 +110,11 @@ pub struct DiskRoom {
 /// A change of one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberChange {
-    /// A new one, without a vote until it has caught up.
+    /// Adds a member that does not vote until it has caught up.
     AddLearner(MemberId),
     /// A learner gets a vote. The leader does so by itself.
     Promote(MemberId),
-    /// It is none any more.
+    /// Removes the member.
     Remove(MemberId),
 }
 
@@ -123,25 +122,24 @@ pub enum MemberChange {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CommitError {
     /// A guard did not hold: nothing was written.
-    #[error("the row was changed meanwhile (guard {index})")]
+    #[error("the row was modified concurrently (guard {index})")]
     Guard {
-        /// Which guard, counted from 0 in the order they were added.
+        /// The index of the failed guard, in insertion order.
         index: usize,
         /// The guarded row's last write; 0 when there is none.
         mod_revision: Revision,
     },
     /// Nothing was written: this member does not lead.
-    #[error("this controller does not lead")]
+    #[error("this controller is not the leader")]
     NotLeader {
         /// The leader's address, if known.
         leader_address: Option<String>,
     },
-    /// The deadline passed, or leadership was lost, before the end was known: it may be
-    /// written, now or later, or not.
-    #[error("it is not known whether the write was made")]
+    /// The deadline passed or leadership was lost. The transaction may still be committed.
+    #[error("the outcome of the write is unknown")]
     Unknown,
     /// Nothing was written: it is larger than allowed.
-    #[error("the transaction has {bytes} bytes, {TXN_BYTES_MAX} are allowed")]
+    #[error("the transaction has {bytes} bytes; the limit is {TXN_BYTES_MAX}")]
     TooLarge {
         /// Its encoded size.
         bytes: usize,
@@ -149,10 +147,10 @@ pub enum CommitError {
     /// Nothing was changed: the group cannot do without that member.
     #[error("{0}")]
     Members(String),
-    /// Nothing was changed: the group changes already, one member at a time.
-    #[error("another change of the members is under way: try again")]
+    /// Nothing was changed: another membership change is in progress.
+    #[error("another membership change is in progress: try again")]
     MembersChange,
-    /// Nothing was written: too much is under way.
+    /// Nothing was written: too many writes are pending.
     #[error("this controller is overloaded")]
     Busy,
     /// Nothing was written: the store is closed.
@@ -163,7 +161,7 @@ pub enum CommitError {
 /// Why a read might miss a write that was acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// No leader confirmed in time that this member's picture is the newest.
+    /// No leader confirmed the read index in time.
     #[error("no leader could be reached in time")]
     NoLeader,
     /// Too many reads are waiting.
@@ -174,28 +172,28 @@ pub enum ReadError {
     Closed,
 }
 
-/// What the handle asks of the Raft thread.
+/// A request to the Raft thread.
 pub enum Request {
     /// Commit an encoded transaction.
     Commit {
         /// [`Txn::encode`].
         command: Vec<u8>,
-        /// Where to answer. Dropped unanswered, the end is unknown.
+        /// Receives the result. If it is dropped, the outcome is unknown.
         reply: oneshot::Sender<Result<Revision, CommitError>>,
     },
     /// Answer when this member's state shows every write that was acknowledged before.
     Barrier {
-        /// Where to answer.
+        /// Receives the result.
         reply: oneshot::Sender<Result<(), ReadError>>,
     },
-    /// Change who is a member.
+    /// Change the membership.
     ChangeMembers {
-        /// How.
+        /// The change.
         change: MemberChange,
-        /// Where to answer. Dropped unanswered, the end is unknown.
+        /// Receives the result. If it is dropped, the outcome is unknown.
         reply: oneshot::Sender<Result<Revision, CommitError>>,
     },
-    /// Give leadership to the member that is furthest, if this one leads.
+    /// Transfer leadership to the most up-to-date member.
     TransferLeadership,
 }
 
@@ -206,7 +204,7 @@ pub struct RaftChannels {
     pub engine: Arc<dyn Engine>,
     /// The newest state applied and written.
     pub state: watch::Receiver<State>,
-    /// Who leads.
+    /// The current leader.
     pub leadership: watch::Receiver<Leadership>,
     /// The group.
     pub status: watch::Receiver<Status>,
@@ -244,7 +242,7 @@ impl Store {
         self.propose(deadline, |reply| Request::Commit { command, reply }).await
     }
 
-    /// Changes who is a member of the group.
+    /// Changes the membership.
     ///
     /// # Errors
     /// See [`CommitError`]; only `Unknown` leaves open whether it is changed.
@@ -274,8 +272,8 @@ impl Store {
         }
     }
 
-    /// Makes sure that a [`Store::view`] taken afterwards shows every write that anyone was
-    /// told of before this call, on whatever member. Concurrent calls share one round trip.
+    /// Ensures that a later [`Store::view`] shows every write that any member acknowledged before
+    /// this call. Concurrent calls share one round trip.
     ///
     /// # Errors
     /// See [`ReadError`]; views can still be taken, and may be old.
@@ -306,7 +304,7 @@ impl Store {
         self.channels.state.clone()
     }
 
-    /// The changes of all revisions greater than `from`, in order, then what comes.
+    /// Streams all changes after revision `from`, in order.
     ///
     /// # Errors
     /// The history does not reach back that far.
@@ -320,14 +318,14 @@ impl Store {
         self.channels.leadership.clone()
     }
 
-    /// The group as this member knows it, now and later.
+    /// This member's current view of the group.
     #[must_use]
     pub fn status(&self) -> Status {
         self.channels.status.borrow().clone()
     }
 
-    /// Gives leadership to another member, if this one leads: watch [`Store::leadership`] for
-    /// the end.
+    /// Starts a leadership transfer if this member leads. Watch [`Store::leadership`] for the
+    /// result.
     pub async fn transfer_leadership(&self) {
         // A closed store leads nothing.
         let _ = self.channels.requests.send(Request::TransferLeadership).await;

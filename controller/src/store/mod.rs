@@ -1,21 +1,19 @@
-//! The replicated store: typed tables that change by guarded transactions.
+//! The replicated store: typed tables that change through guarded transactions.
 //!
-//! What is replicated is not business logic but a transaction ([`Txn`]): guards ("this row still
-//! has this revision") and writes. Applying one is trivial and the same in every version, so
-//! members of different versions stay equal. All decisions are made before, by the leader, from a
-//! [`View`]. When a row has changed meanwhile, a guard fails, nothing is written, and the caller
-//! decides again.
+//! The unit of replication is a [`Txn`]: guards ("this row still has this revision") and writes.
+//! Applying one is trivial and identical in every version, so members of different versions hold
+//! the same state. The leader makes all decisions beforehand, from a [`View`]. If a row has changed
+//! since, a guard fails, nothing is written, and the caller retries.
 //!
-//! Each transaction that writes gets the next **revision**. A row knows the revisions of its
-//! creation and of its last write ([`Versioned`]). The change sets of the newest revisions are
-//! kept, so that a [`ChangeStream`] can start at any of them; a stream that is slow reads from
-//! disk at its own pace and never holds up an apply.
+//! Each transaction that writes gets the next **revision**. A row records the revisions of its
+//! creation and last write ([`Versioned`]). Recent change sets are retained, so a [`ChangeStream`]
+//! can start at any of them. A slow stream reads from disk and never blocks writes.
 //!
-//! - [`Table`], [`Record`]: the tables and their rows
-//! - [`Txn`], [`Guard`], [`Write`]: what is replicated
-//! - [`Store`]: the handle that everyone clones: commit, barrier, view, watch, leadership
-//! - [`State`]: all rows, in memory, as a persistent map: a view is a clone of its root
-//! - [`Engine`]: what the store needs from the disk; [`RocksEngine`] implements it
+//! - [`Table`], [`Record`]: tables and their rows
+//! - [`Txn`], [`Guard`], [`Write`]: transactions
+//! - [`Store`]: the shared handle for commits, read barriers, views, watches and leadership
+//! - [`State`]: all rows, in a persistent in-memory map; a view is a clone of its root
+//! - [`Engine`]: the storage interface, implemented by [`RocksEngine`]
 
 mod engine;
 mod handle;
@@ -30,7 +28,7 @@ mod watch;
 pub(crate) use engine::REPLACE_MEMBER;
 pub use engine::{Batch, Engine, EngineError, Family, KEY_END, KeyValue, Op};
 pub use handle::{
-    CommitError, DiskRoom, Leadership, MemberChange, MemberId, MemberStatus, RaftChannels,
+    CommitError, DiskSpace, Leadership, MemberChange, MemberId, MemberStatus, RaftChannels,
     ReadError, Request, Revision, Role, Status, Store, TXN_BYTES_ENOUGH, TXN_BYTES_MAX,
 };
 pub use rocks::{OpenError, RocksEngine};

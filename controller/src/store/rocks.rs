@@ -1,4 +1,4 @@
-//! The engine on disk: one RocksDB, a column family each.
+//! The RocksDB storage engine: one database, with a column family per [`Family`].
 
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -12,18 +12,19 @@ use super::engine::{Batch, Engine, EngineError, Family, KeyValue, Op, remedy};
 
 /// Write buffers of a family. Ours are small records; RocksDB's own default is 64 MiB.
 const WRITE_BUFFER_BYTES: usize = 16 << 20;
-/// A family's flushed buffers are merged with all that it had before when there are so many. RocksDB's own default, 4,
-/// makes reads fast; we read everything once, at the start, and would write it again and again.
+/// Level-0 files that trigger a compaction. The default, 4, favours reads, but we read everything
+/// only once, at startup, and want less write amplification.
 const FLUSHES_MERGED: i32 = 16;
-/// Write buffers that wait to be flushed while the disk is slow: with RocksDB's default, 2, writes would wait for it.
+/// Write buffers that wait to be flushed while the disk is slow: with RocksDB's default, 2, writes
+/// would wait for it.
 const WRITE_BUFFERS_MAX: i32 = 6;
-/// What is flushed goes to the disk in such steps: a whole file at once would hold up the log's next write.
+/// Flushes are synced in steps of this size. Syncing a whole file would delay the next log write.
 const FLUSH_STEP_BYTES: u64 = 1 << 20;
-/// Flushes and merges write no faster, in steps of so many microseconds. All members flush at the same entry, and at
-/// the disk's full speed no majority would commit anything meanwhile.
+/// Rate limit for flushes and compactions. All members flush at the same entry, so at full disk
+/// speed they would stall commits together.
 const BACKGROUND_BYTES_PER_SECOND: i64 = 40 << 20;
 const BACKGROUND_STEP_US: i64 = 10_000;
-/// One step in so many goes to merges while a flush waits: RocksDB's default.
+/// Compactions get one in this many steps while a flush waits: RocksDB's default.
 const MERGE_FAIRNESS: i32 = 10;
 /// A family that is seldom written would keep old write-ahead logs alive without this.
 const WAL_BYTES_MAX: u64 = 128 << 20;
@@ -43,10 +44,9 @@ pub struct RocksEngine {
 /// Why a data directory could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Another process has it.
+    /// Another process holds the lock.
     #[error(
-        "--data-dir {}: in use by another process; stop that one, or give this controller a \
-         directory of its own", .0.display()
+        "--data-dir {}: in use by another process; stop that process or use another directory", .0.display()
     )]
     Locked(PathBuf),
     /// It cannot be made, read or written.
@@ -54,19 +54,19 @@ pub enum OpenError {
     Io {
         /// The path that failed.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: std::io::Error,
     },
     /// RocksDB refuses it.
     #[error(
-        "--data-dir {}: the database does not open: {source}. {}",
+        "--data-dir {}: cannot open the database: {source}. {}",
         path.display(),
         remedy(.source)
     )]
     Database {
         /// The database's directory.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: rocksdb::Error,
     },
 }
@@ -133,7 +133,7 @@ fn database_options() -> Options {
     // log that means forgetting entries that were acknowledged. This one forgives only the
     // torn end that a crash leaves, and refuses to open otherwise.
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
-    // A batch spans families: what is flushed must be one moment of all of them.
+    // Batches span column families, so all of them must be flushed at the same point.
     options.set_atomic_flush(true);
     options.set_max_total_wal_size(WAL_BYTES_MAX);
     options.set_bytes_per_sync(FLUSH_STEP_BYTES);

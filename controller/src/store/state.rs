@@ -1,9 +1,8 @@
-//! All rows, in memory, and the one way they change.
+//! The Raft state machine: all rows in memory, changed only by applying transactions.
 //!
-//! Pure: no clock, no randomness, no map whose order depends on anything but its keys. The
-//! same entries give the same state on every member, and [`State::content_hash`] shows it.
-//! The map is persistent (a copy shares its nodes), so a view costs a pointer and never holds
-//! up an apply.
+//! It is deterministic: no clock, randomness or unordered maps. The same entries produce the same
+//! state on every member, which [`State::content_hash`] verifies. The map is persistent (copies
+//! share their nodes), so a view is cheap and never blocks writes.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -25,7 +24,7 @@ pub struct Row {
     pub create_revision: u64,
     /// The revision that last wrote it.
     pub mod_revision: u64,
-    /// The encoded record, in memory of its own: a part of a message would keep the whole message.
+    /// The encoded record, in its own allocation: a slice would keep the whole message alive.
     pub value: Bytes,
 }
 
@@ -43,17 +42,17 @@ pub struct State {
 /// More than there are tables.
 const TABLES: usize = 32;
 
-/// What applying a transaction did.
+/// The result of applying a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The writes were made. Without writes, the revision is the one it was.
+    /// The writes were applied. An empty transaction leaves the revision unchanged.
     Committed {
         /// The state's revision now.
         revision: u64,
     },
     /// A guard did not hold; nothing was written.
     Rejected {
-        /// Which guard, counted from 0.
+        /// The index of the failed guard.
         guard: usize,
         /// The guarded row's last write; 0 when there is no such row.
         mod_revision: u64,
@@ -99,8 +98,8 @@ impl State {
         self.rows.iter()
     }
 
-    /// Those that sort behind a row; all without one.
-    pub(crate) fn rows_behind(
+    /// The rows after `last`, or all rows.
+    pub(crate) fn rows_after(
         &self,
         last: Option<&RowKey>,
     ) -> impl Iterator<Item = (&RowKey, &Row)> {
@@ -112,8 +111,8 @@ impl State {
         self.rows.get(&(table, SmolStr::new(key)))
     }
 
-    /// Applies a transaction from an entry of `term`. Every row changed is told to `changed`,
-    /// in the order of the writes, with what it is now.
+    /// Applies a transaction from an entry of `term`. Calls `changed` with each new row, in write
+    /// order.
     pub(crate) fn apply(
         &mut self,
         term: u64,
@@ -202,7 +201,7 @@ impl State {
 /// Whether a row, of the table with this number, is seen.
 pub type RowFilter = Arc<dyn Fn(u8, &Row) -> bool + Send + Sync>;
 
-/// A consistent picture of all tables at one revision. Cheap to make and to keep.
+/// A consistent snapshot of all tables at one revision. Cheap to create and keep.
 #[derive(Clone)]
 pub struct View {
     state: State,
@@ -230,8 +229,7 @@ impl Row {
 }
 
 impl View {
-    /// The same picture without the rows that the filter does not let through; [`View::count`] counts them all the
-    /// same.
+    /// Hides the rows that the filter rejects. [`View::count`] still includes them.
     #[must_use]
     pub fn only(self, filter: RowFilter) -> Self {
         Self { only: Some(filter), ..self }
@@ -266,8 +264,7 @@ impl View {
         self.state.row(table, key).filter(|row| self.sees(table, row)).map(decode)
     }
 
-    /// At most `limit` rows whose keys begin with `prefix` and sort behind `after` (empty:
-    /// from the first), ascending by key.
+    /// At most `limit` rows with `prefix` whose keys sort after `after`, in ascending order.
     #[must_use]
     pub fn list<T: Record>(&self, prefix: &str, after: &str, limit: usize) -> Vec<Versioned<T>> {
         let table = T::TABLE.number();
@@ -305,8 +302,8 @@ impl View {
             .collect()
     }
 
-    /// The keys of the table's rows that were created after a revision, each behind the revision that created it, the
-    /// oldest first. No row is decoded.
+    /// The creation revision and key of each row created after `revision`, oldest first. Decodes no
+    /// rows.
     #[must_use]
     pub fn created_after<T: Record>(&self, revision: u64) -> Vec<(u64, &str)> {
         let table = T::TABLE.number();
@@ -336,7 +333,7 @@ impl View {
 fn decode<T: Record>(row: &Row) -> Versioned<T> {
     // One table holds one record type, and protobuf reads every version of it.
     let value = T::decode(row.value.clone())
-        .unwrap_or_else(|e| panic!("a row of table {:?} is no such record: {e}", T::TABLE));
+        .unwrap_or_else(|e| panic!("cannot decode a row of table {:?}: {e}", T::TABLE));
     Versioned { value, create_revision: row.create_revision, mod_revision: row.mod_revision }
 }
 

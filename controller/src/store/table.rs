@@ -38,7 +38,7 @@ pub enum Table {
     Security = 15,
     /// Tokens of people and programs.
     Tokens = 16,
-    /// Who did what.
+    /// The audit log.
     Audit = 17,
     /// Certificates of nodes and controllers.
     Machines = 18,
@@ -46,23 +46,23 @@ pub enum Table {
     Enrolments = 19,
     /// Customers, with their quotas.
     Tenants = 20,
-    /// What is sold.
+    /// Products that are sold.
     Plans = 21,
-    /// Links to the console, and the tokens that they were redeemed for.
+    /// Sign-on links, and the tokens that they were redeemed for.
     Consoles = 22,
     /// Each node's last batch of usage.
     Bookings = 23,
     /// Each domain's usage in the open hours and in this month.
     Meters = 24,
-    /// Whose the domains were that were deleted in the last days.
+    /// The owners of recently deleted domains.
     DeletedDomains = 25,
     /// Usage in the hours that are closed.
     LedgerPages = 26,
-    /// How far hours are closed: one row.
+    /// Progress of closing usage hours: one row.
     Ledger = 27,
     /// URLs that events are posted to.
     Webhooks = 28,
-    /// Events that a webhook has not taken yet.
+    /// Events awaiting delivery to a webhook.
     Deliveries = 29,
     /// The cluster's random identity: one row.
     ClusterIdentity = 31,

@@ -45,7 +45,7 @@ fn item(key: &str, value: u64) -> Item {
 }
 
 fn apply(state: &mut State, txn: Txn) -> Outcome {
-    // As it comes out of the log.
+    // Round-trip through the log encoding.
     let txn = Txn::decode(txn.encode().into()).unwrap();
     state.apply(7, &txn, |_, _| {})
 }
@@ -106,7 +106,7 @@ fn guards() {
 }
 
 #[test]
-fn a_transaction_is_never_larger_than_it_says() {
+fn the_size_estimate_is_an_upper_bound() {
     let mut txn = Txn::new().term_is(u64::MAX);
     for n in 0..200 {
         let key = "k".repeat(n);
@@ -142,7 +142,7 @@ fn views_do_not_change() {
 }
 
 #[test]
-fn what_is_no_command_is_refused() {
+fn malformed_commands_are_rejected() {
     assert!(Txn::decode(Bytes::from_static(b"\xff\xff")).is_err());
     let newer = pb::Command { guards: vec![pb::Guard::default()], writes: Vec::new() };
     assert!(Txn::decode(newer.encode_to_vec().into()).is_err());
@@ -180,7 +180,7 @@ proptest! {
         prop_assert_eq!(again.content_hash(), state.content_hash());
     }
 
-    /// What is encoded is read back the same.
+    /// Encoding round-trips.
     #[test]
     fn transactions_round_trip(keys in prop::collection::vec(".{0,8}", 0..5), term in any::<u64>()) {
         let mut txn = Txn::new().term_is(term);
@@ -219,7 +219,7 @@ async fn a_watch_misses_noitem() {
     let (publish, state) = watch::channel(at(600));
     let open = |from| ChangeStream::open(engine.clone(), state.clone(), from);
 
-    // From the past, over more than one read, into what comes.
+    // Replays history over several reads, then follows new writes.
     let mut changes = open(10).unwrap();
     for revision in 11..=600 {
         let set = changes.next().await.unwrap();
@@ -246,7 +246,7 @@ async fn a_watch_misses_noitem() {
 }
 
 #[tokio::test]
-async fn a_watch_says_what_is_gone() {
+async fn a_watch_reports_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let engine: Arc<dyn Engine> = Arc::new(RocksEngine::open(dir.path()).unwrap());
     history(engine.as_ref(), 1, 1000);
@@ -260,7 +260,7 @@ async fn a_watch_says_what_is_gone() {
     assert_eq!(open(899).err(), Some(Compacted { oldest: 901 }));
     assert_eq!(open(900).unwrap().next().await.unwrap().revision, 901);
 
-    // A reader whose next revision went away is told, and no gap is hidden.
+    // A reader whose next revision was compacted gets an error instead of a gap.
     let mut last = 0;
     let error = loop {
         match slow.next().await {
@@ -273,7 +273,7 @@ async fn a_watch_says_what_is_gone() {
     };
     assert!(matches!(error, WatchError::Compacted(Compacted { oldest: 901 })), "{error}");
 
-    // A snapshot takes the whole history.
+    // Installing a snapshot discards the history.
     let mut batch = Batch::default();
     batch.clear(Family::Events);
     engine.write(batch, true).unwrap();

@@ -1,4 +1,4 @@
-//! The replicated unit: guards and writes.
+//! Transactions, the unit of replication: a list of guards and a list of writes.
 
 use bytes::Bytes;
 use drover_proto::raft::v1 as pb;
@@ -60,7 +60,7 @@ pub enum Write {
 
 /// A transaction: when all guards hold, all writes are made, under one revision.
 ///
-/// The writes are made in their order; of two writes of one row the later one stays.
+/// Writes are applied in order, so the last write to a row wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[must_use]
 pub struct Txn {
@@ -148,7 +148,7 @@ impl Txn {
         self
     }
 
-    /// Adds all guards and writes of another transaction behind its own.
+    /// Appends the guards and writes of another transaction.
     pub fn and(mut self, other: Txn) -> Self {
         self.guards.extend(other.guards);
         self.writes.extend(other.writes);
@@ -223,10 +223,10 @@ impl Txn {
 #[derive(Debug, thiserror::Error)]
 pub enum MalformedCommand {
     /// No protobuf of this shape.
-    #[error("the entry is no command")]
+    #[error("the entry is not a valid command")]
     Encoding(#[from] prost::DecodeError),
     /// Written by a newer version.
-    #[error("the entry holds a {0} that this version does not know")]
+    #[error("the entry contains a {0} that this version does not support")]
     Unknown(&'static str),
 }
 

@@ -13,7 +13,7 @@ use super::{Engine, EngineError, Family, Record, State};
 /// Revisions read from disk at a time.
 const READ_REVISIONS: usize = 256;
 
-/// What one revision changed.
+/// The changes of one revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangeSet {
     /// The revision.
@@ -113,7 +113,7 @@ impl ChangeStream {
         }
     }
 
-    /// The next change set up to that revision, which this member has applied; None behind it.
+    /// The next change set up to `revision`, which must be applied locally; `None` once caught up.
     ///
     /// # Errors
     /// After an error the stream is of no more use.
@@ -126,8 +126,8 @@ impl ChangeStream {
 
     /// Reads on from `position`, up to `revision`.
     fn fill(&mut self, revision: u64) -> Result<(), WatchError> {
-        // One by one, as the newest are found in memory: a scan would seek in every file. A change on disk that is not
-        // published yet waits, as a reader must find in a view what it is told of.
+        // Point lookups find recent entries in memory, whereas a scan would seek in every file.
+        // Stop at the published revision, so that every reported change is visible in a view.
         for next in (self.position.saturating_add(1)..=revision).take(READ_REVISIONS) {
             let key = next.to_be_bytes();
             let Some(value) = self.engine.get(Family::Events, &key)? else {
@@ -155,7 +155,7 @@ fn parse(key: &[u8], value: Vec<u8>) -> Result<ChangeSet, EngineError> {
         .map_err(|e| EngineError(format!("change set {revision}: {e}")))?;
     let changes = set.changes.into_iter().map(|change| {
         let value = match change.action {
-            // What is kept of a record must not keep the whole set.
+            // Copy, so that a retained record does not keep the whole set alive.
             Some(pb::change::Action::Put(value)) => Some(Bytes::copy_from_slice(&value)),
             Some(pb::change::Action::Delete(_)) | None => None,
         };

@@ -1,4 +1,4 @@
-//! The console's files, which `build.rs` puts into the program.
+//! Serves the web UI files that `build.rs` embeds in the program.
 
 use std::sync::LazyLock;
 
@@ -14,12 +14,12 @@ static FILES: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/console.rs")
 
 /// No script runs but these files and the page's import map. The terminal writes its own styles.
 static POLICY: LazyLock<String> = LazyLock::new(|| {
-    let behind = file("/")
+    let after = file("/")
         .and_then(|page| page.split_once(r#"<script type="importmap">"#))
         .unwrap_or_default()
         .1;
-    let import_map = BASE64_STANDARD
-        .encode(Sha256::digest(behind.split("</script>").next().unwrap_or_default()));
+    let import_map =
+        BASE64_STANDARD.encode(Sha256::digest(after.split("</script>").next().unwrap_or_default()));
     format!(
         "default-src 'self'; script-src 'self' 'sha256-{import_map}'; style-src 'self' 'unsafe-inline'; \
          img-src 'self' data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
@@ -36,9 +36,10 @@ pub(super) fn answer(request: &Request) -> Response {
     let Some(text) = file(path) else {
         let why = match FILES {
             [] => {
-                "This controller was built without its console: run scripts/console, and build it again.\n"
+                "This controller was built without the web UI: run scripts/console and rebuild \
+                 it.\n"
             }
-            _ => "There is no such page. The console is at /, the API below /v1/.\n",
+            _ => "Page not found. The web UI is at /, and the API is under /v1/.\n",
         };
         return (StatusCode::NOT_FOUND, why).into_response();
     };

@@ -1,4 +1,4 @@
-//! Messages as protobuf defines their JSON, and errors as Google's AIP-193 does.
+//! JSON responses: messages in the protobuf JSON mapping, and errors in Google's AIP-193 format.
 
 use axum::body::Body;
 use axum::response::Response;

@@ -1,14 +1,17 @@
-//! The web port: the public API as REST and as gRPC, under a certificate that ordinary clients can check, and
-//! the console in the browser.
+//! The web port: the web UI and the public API (REST and gRPC), with a certificate that ordinary
+//! clients can verify.
 //!
-//! Nothing is decided here. A request becomes a gRPC call to this process's own services, and so passes the same
-//! forwarding, rights, rates and audit. Unlike there, a call always needs a token, also in a cluster that is not
-//! closed: any web page could have a browser call this port.
+//! Each request becomes an in-process gRPC call, so it passes the same forwarding, authorisation,
+//! rate limits and audit. A token is always required here, even if the cluster allows anonymous
+//! calls, because any web page could make a browser call this port.
 //!
-//! - `routes`: which path is which method, from the `google.api.http` options
-//! - `rest`: a request becomes a call; [`transcode`], `json`: messages and errors as JSON; `openapi`: their document
-//! - `socket`: the serial console and the screen over WebSockets
-//! - `assets`: the console's files; [`tls`]: the port's certificate
+//! - `routes`: maps paths to methods, using the `google.api.http` options
+//! - `rest`: translates requests to gRPC calls
+//! - [`transcode`], `json`: messages and errors as JSON
+//! - `openapi`: the OpenAPI document
+//! - `socket`: the serial console and the VNC screen over WebSockets
+//! - `assets`: the web UI files
+//! - [`tls`]: the HTTPS certificate
 
 mod assets;
 pub(crate) mod json;
@@ -30,6 +33,7 @@ use drover_identity::admission::{Admission, Ticket};
 use drover_identity::{Peer, PeerIdentity};
 use drover_proto::Method;
 use drover_telemetry::{TraceServer, TraceService};
+use drover_types::Reason;
 use futures::TryFutureExt;
 use hyper::HeaderMap;
 use hyper::header::{
@@ -53,12 +57,12 @@ use crate::api::errors::with;
 
 /// An HTTP/1 connection's buffer, which must hold a request's head.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
-/// For a TLS handshake, a request's head, and a WebSocket's token.
+/// Timeout for a TLS handshake, request headers, and a WebSocket's token.
 const READ_WAIT: Duration = Duration::from_secs(20);
-/// After an accept that failed for want of file descriptors or memory.
+/// Backoff after `accept` runs out of file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// One connection's way to the API.
+/// A connection's handle to the in-process API.
 #[derive(Clone)]
 struct Gateway {
     api: TraceService<Routes>,
@@ -84,7 +88,7 @@ pub async fn serve(listener: TcpListener, tls: Option<watch::Receiver<TlsAccepto
             sleep(ACCEPT_PAUSE).await;
             continue;
         };
-        // Without it the connection is slower, and no more.
+        // A failure only increases latency.
         let _ = stream.set_nodelay(true);
         let (stream, ticket) = admission.admit(stream, address);
         let gateway = Gateway { api: api.clone(), address, ticket };
@@ -129,7 +133,7 @@ async fn connection(
         tokio::select! {
             biased;
             end = &mut serving => {
-                return tracing::debug!(?end, "a connection to the web port has ended");
+                return tracing::debug!(?end, "web connection closed");
             }
             () = ticket.idle() => serving.as_mut().graceful_shutdown(),
         }
@@ -159,7 +163,7 @@ async fn grpc(
     method: Method,
     mut request: Request,
 ) -> Result<Response, Infallible> {
-    *request.headers_mut() = match passed_on(method, request.headers()) {
+    *request.headers_mut() = match forwarded_headers(method, request.headers()) {
         Ok(headers) => headers,
         Err(status) => return Ok(status.into_http()),
     };
@@ -169,11 +173,18 @@ async fn grpc(
     Ok(gateway.api.oneshot(request).await?.map(Body::new))
 }
 
-/// The headers that the API gets: the token, which must be there, and the trace. Of the others, some are the controllers' own.
-fn passed_on(method: Method, headers: &HeaderMap) -> Result<HeaderMap, Status> {
+/// Keeps only the required token and the trace context, so that clients cannot set internal
+/// headers.
+fn forwarded_headers(method: Method, headers: &HeaderMap) -> Result<HeaderMap, Status> {
     if !headers.contains_key(AUTHORIZATION) && method != Method::RedeemConsoleLink {
-        let message = "the header \"Authorization: Bearer TOKEN\" is missing: vpsctl token create makes a token";
-        return Err(with(Code::Unauthenticated, message.into(), "NO_TOKEN", ErrorDetails::new()));
+        let message = "the header \"Authorization: Bearer TOKEN\" is missing: create a token with \
+             vpsctl token create";
+        return Err(with(
+            Code::Unauthenticated,
+            message.into(),
+            Reason::NoToken,
+            ErrorDetails::new(),
+        ));
     }
     let passed =
         headers.iter().filter(|(name, _)| *name == AUTHORIZATION || *name == "traceparent");

@@ -1,4 +1,4 @@
-//! The OpenAPI 3.1 document, made of the API's descriptors and their comments.
+//! Generates the OpenAPI 3.1 document from the protobuf descriptors and their comments.
 
 use std::sync::LazyLock;
 
@@ -12,12 +12,9 @@ use crate::api::access::rights::{Right, right, role_name};
 pub(super) static DOCUMENT: LazyLock<String> = LazyLock::new(|| {
     let (mut paths, mut schemas) = (Value::Null, Schemas::default());
     for route in ROUTES.iter() {
-        let path = [
-            route.before.as_str(),
-            if route.field.is_empty() { "" } else { "{id}" },
-            &route.behind,
-        ]
-        .concat();
+        let path =
+            [route.before.as_str(), if route.field.is_empty() { "" } else { "{id}" }, &route.after]
+                .concat();
         paths[path][route.verb.to_ascii_lowercase()] = operation(route, &mut schemas);
     }
     let error = json!({
@@ -66,10 +63,8 @@ fn operation(route: &Route, schemas: &mut Schemas) -> Value {
         );
     }
     let (media, answer) = match route.method.is_streamed() {
-        true => {
-            ("application/x-ndjson", "One of these on each line. The last line may be an Error.")
-        }
-        false => ("application/json", "Fields that have their default value are left out."),
+        true => ("application/x-ndjson", "One message per line. The last line may be an Error."),
+        false => ("application/json", "Fields with default values are omitted."),
     };
     let mut operation = json!({
         "operationId": method.name(),
@@ -108,14 +103,14 @@ impl Schemas {
             _ => {}
         }
         if !self.0.contains_key(message.name()) {
-            // A message may have itself in it.
+            // Messages can be recursive.
             self.0.insert(message.name().into(), Value::Null);
             let properties: Map<_, _> = message
                 .fields()
                 .map(|field| (field.json_name().to_owned(), self.field(&field)))
                 .collect();
             let mut schema = json!({"type": "object", "properties": properties});
-            // An answer may get more fields with the next release; a request with an unknown one is refused.
+            // Responses may gain fields in later versions. Unknown request fields are rejected.
             if message.name().ends_with("Request") {
                 schema["additionalProperties"] = false.into();
             }

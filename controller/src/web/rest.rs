@@ -1,4 +1,5 @@
-//! A REST request becomes a gRPC call, and its answer JSON. A stream becomes one line of JSON for each message.
+//! Translates REST requests to gRPC calls, and responses to JSON. Streams become newline-delimited
+//! JSON.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -8,6 +9,7 @@ use axum::extract::Request;
 use axum::response::Response;
 use bytes::{Buf, BufMut, Bytes};
 use drover_proto::MESSAGE_BYTES_MAX;
+use drover_types::Reason;
 use futures::StreamExt;
 use hyper::StatusCode;
 use hyper::header::{ALLOW, CONTENT_TYPE, HeaderValue};
@@ -23,7 +25,7 @@ use tonic_types::ErrorDetails;
 
 use super::routes::{ROUTES, Route};
 use super::transcode::to_json;
-use super::{Gateway, json, passed_on};
+use super::{Gateway, forwarded_headers, json};
 use crate::api::access::Transcoder;
 use crate::api::errors::{excerpt, invalid, with};
 use crate::workflows::{Refusal, cut};
@@ -38,17 +40,16 @@ pub(super) async fn answer(gateway: Gateway, request: Request) -> Response {
     }
     let verbs = found().map(|route| route.verb.as_str()).collect::<Vec<_>>().join(", ");
     if verbs.is_empty() {
-        let message =
-            format!("{} is no path of the API: /v1/openapi.json lists them", excerpt(path));
+        let message = format!("unknown API path {}: see /v1/openapi.json", excerpt(path));
         return json::refusal(
             StatusCode::NOT_FOUND,
-            &with(Code::NotFound, message, "NO_SUCH_PATH", ErrorDetails::new()),
+            &with(Code::NotFound, message, Reason::NoSuchPath, ErrorDetails::new()),
         );
     }
     let status = with(
         Code::Unimplemented,
-        format!("{} takes {verbs}", excerpt(path)),
-        "NO_SUCH_METHOD",
+        format!("{} supports only {verbs}", excerpt(path)),
+        Reason::NoSuchMethod,
         ErrorDetails::new(),
     );
     let mut response = json::refusal(StatusCode::METHOD_NOT_ALLOWED, &status);
@@ -62,7 +63,7 @@ async fn call(
     request: Request,
 ) -> Result<Response, Status> {
     let (head, body) = request.into_parts();
-    let tokens = passed_on(route.method, &head.headers)?;
+    let tokens = forwarded_headers(route.method, &head.headers)?;
     let mut call = tonic::Request::new(Bytes::new());
     *call.metadata_mut() = MetadataMap::from_headers(tokens);
     gateway.annotate(call.extensions_mut());
@@ -79,18 +80,19 @@ async fn call(
     let (path, output) =
         (PathAndQuery::from_static(route.method.path()), route.descriptor.output());
     if !route.method.is_streamed() {
-        let answer = client.unary(call, path, Encoded).await?.into_inner();
+        let answer = client.unary(call, path, PassthroughCodec).await?.into_inner();
         return Ok(json::response(to_json(output.full_name(), &answer)?));
     }
-    let lines =
-        client.server_streaming(call, path, Encoded).await?.into_inner().map(move |message| {
+    let lines = client.server_streaming(call, path, PassthroughCodec).await?.into_inner().map(
+        move |message| {
             let line = message.and_then(|encoded| to_json(output.full_name(), &encoded));
             let mut line = line.unwrap_or_else(|status| {
                 json::error(json::http_code(&status), &status).to_string().into_bytes()
             });
             line.push(b'\n');
             Ok::<_, Infallible>(line)
-        });
+        },
+    );
     let mut response = Response::new(Body::from_stream(lines));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson"));
     Ok(response)
@@ -100,9 +102,9 @@ async fn call(
 fn message(route: &Route, uri: &hyper::Uri, body: &[u8]) -> Result<DynamicMessage, Refusal> {
     let input = route.descriptor.input();
     let text = drover_types::decode_text(body)
-        .ok_or_else(|| invalid("body", "bytes that are no text", "JSON in UTF-8"))?;
+        .ok_or_else(|| invalid("body", "binary data", "JSON in UTF-8"))?;
     let mut fields: Map<String, Value> = match text.trim() {
-        // The second one is what PHP makes of an empty array.
+        // PHP encodes an empty map as `[]`.
         "" | "[]" => Map::new(),
         text => serde_json::from_str(text).map_err(|error| {
             invalid("body", text, &format!("a JSON object ({})", cut(&error.to_string(), 200)))
@@ -130,7 +132,10 @@ fn message(route: &Route, uri: &hyper::Uri, body: &[u8]) -> Result<DynamicMessag
             invalid(
                 &field,
                 &given,
-                &format!("what /v1/openapi.json describes ({})", cut(&error.to_string(), 200)),
+                &format!(
+                    "a value that matches the schema in /v1/openapi.json ({})",
+                    cut(&error.to_string(), 200)
+                ),
             )
         })
 }
@@ -157,8 +162,9 @@ fn set(
             if held.is_null() {
                 *held = Map::new().into();
             }
-            let object =
-                held.as_object_mut().ok_or_else(|| invalid(name, "no object", "a JSON object"))?;
+            let object = held
+                .as_object_mut()
+                .ok_or_else(|| invalid(name, "not an object", "a JSON object"))?;
             return set(object, &inner, rest, text);
         }
         _ if !rest.is_empty() => return Err(unknown()),
@@ -176,14 +182,14 @@ fn set(
 }
 
 /// Passes messages that are encoded already.
-struct Encoded;
+struct PassthroughCodec;
 
 /// Most requests and answers are small.
 fn small_buffers() -> BufferSettings {
     BufferSettings::new(1024, 32 << 10)
 }
 
-impl Codec for Encoded {
+impl Codec for PassthroughCodec {
     type Encode = Bytes;
     type Decode = Bytes;
     type Encoder = Self;
@@ -198,7 +204,7 @@ impl Codec for Encoded {
     }
 }
 
-impl Encoder for Encoded {
+impl Encoder for PassthroughCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -212,7 +218,7 @@ impl Encoder for Encoded {
     }
 }
 
-impl Decoder for Encoded {
+impl Decoder for PassthroughCodec {
     type Item = Bytes;
     type Error = Status;
 

@@ -1,4 +1,4 @@
-//! Which path is which method, as the `google.api.http` options of the API's descriptors say.
+//! Maps REST paths to gRPC methods, using the `google.api.http` options of the descriptors.
 
 use std::sync::LazyLock;
 
@@ -14,7 +14,8 @@ pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     methods.filter_map(Route::new).collect()
 });
 
-/// A path has at most one variable, which is one segment: `/v1/{name=domains/*}:start`, `/v1/members/{id}`.
+/// A path has at most one variable, which is one segment: `/v1/{name=domains/*}:start`,
+/// `/v1/members/{id}`.
 pub(super) struct Route {
     pub(super) method: Method,
     pub(super) descriptor: MethodDescriptor,
@@ -22,12 +23,12 @@ pub(super) struct Route {
     pub(super) verb: String,
     /// Otherwise the request's fields come from the query.
     pub(super) has_body: bool,
-    /// The path before the variable, and behind it.
+    /// The path before and after the variable.
     pub(super) before: String,
-    pub(super) behind: String,
+    pub(super) after: String,
     /// The variable's field, such as `domain.name`; empty without one.
     pub(super) field: String,
-    /// What the field has before the variable: `domains/`.
+    /// The prefix of the field's value, such as `domains/`.
     pub(super) collection: String,
 }
 
@@ -44,7 +45,7 @@ impl Route {
         let (verb, template) = rule.fields().find(|(field, _)| field.name() != "body")?;
         let template = template.as_str()?;
         let (before, rest) = template.split_once('{').unwrap_or((template, "}"));
-        let (variable, behind) = rest.split_once('}')?;
+        let (variable, after) = rest.split_once('}')?;
         let (field, pattern) = variable.split_once('=').unwrap_or((variable, ""));
         let collection = pattern.trim_end_matches('*').to_owned();
         Some(Self {
@@ -53,7 +54,7 @@ impl Route {
             verb: verb.name().to_ascii_uppercase(),
             has_body: rule.has_field_by_name("body"),
             before: format!("{before}{collection}"),
-            behind: behind.to_owned(),
+            after: after.to_owned(),
             field: field.to_owned(),
             collection,
         })
@@ -61,7 +62,7 @@ impl Route {
 
     /// The variable, still percent-encoded, if the path is this route's.
     pub(super) fn matches<'a>(&self, path: &'a str) -> Option<&'a str> {
-        let variable = path.strip_prefix(&self.before)?.strip_suffix(&self.behind)?;
+        let variable = path.strip_prefix(&self.before)?.strip_suffix(&self.after)?;
         (variable.is_empty() == self.field.is_empty() && !variable.contains(['/', ':']))
             .then_some(variable)
     }
@@ -85,7 +86,7 @@ mod tests {
             let path = [
                 route.before.as_str(),
                 if route.field.is_empty() { "" } else { "x" },
-                &route.behind,
+                &route.after,
             ]
             .concat();
             let found = ROUTES

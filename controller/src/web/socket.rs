@@ -1,7 +1,9 @@
-//! `/ws/domains/{id}/console` and `/ws/domains/{id}/screen`: AttachConsole and AttachScreen over a WebSocket.
+//! `/ws/domains/{id}/console` and `/ws/domains/{id}/screen`: AttachConsole and AttachScreen over a
+//! WebSocket.
 //!
-//! A browser cannot give a WebSocket a header, and a URL is written to logs: so the first message is the token, as
-//! text. All others are the stream's bytes. A refusal closes it with 4000 plus the gRPC code, and the message.
+//! Browsers cannot set WebSocket headers, and URLs end up in logs, so the client sends its token as
+//! the first (text) message. All later messages carry stream data. An error closes the socket with
+//! code 4000 plus the gRPC code, and the error message as the reason.
 
 use std::time::Duration;
 
@@ -26,7 +28,7 @@ const MESSAGE_BYTES_MAX: usize = 64 << 10;
 /// Allocated before the token arrives; the default is 128 KiB.
 const READ_BUFFER_BYTES: usize = 4 << 10;
 const QUEUE: usize = 4;
-/// A silent socket gets a ping so often: proxies keep it then, and one whose other end is gone fails.
+/// Ping interval for idle sockets, to keep proxies from closing them and to detect dead peers.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 /// RFC 6455, section 5.5.
 const CLOSE_REASON_BYTES_MAX: usize = 123;

@@ -1,4 +1,4 @@
-//! The web port's certificate: the provider's own, or one of the cluster's authority.
+//! The HTTPS certificate of the web port: supplied by the operator, or issued by the cluster CA.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,32 +11,36 @@ use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 
 use crate::config::{WebConfig, WebTls};
-use crate::machines::Machines;
+use crate::mtls::Mtls;
 
-/// Files are read again so often: whoever renews them does not restart the controller.
+/// Reload interval, so that renewing the certificate needs no restart.
 const FILES_INTERVAL: Duration = Duration::from_secs(60);
-/// The authority's certificates last for a week.
+/// Certificates from the cluster CA are valid for a week.
 const AUTHORITY_INTERVAL: Duration = Duration::from_secs(3 * 24 * 3600);
 
 /// The newest certificate, now and later; None for a port without TLS.
 ///
 /// # Errors
-/// Why there is none to begin with. Later, the one before stays in use, and the log says why.
+/// No certificate is available at startup. Later failures are logged, and the previous certificate
+/// stays in use.
 pub fn keep(
     config: &WebConfig,
-    machines: &Machines,
+    mtls: &Mtls,
 ) -> Result<Option<watch::Receiver<TlsAcceptor>>, String> {
-    let (Some(source), machines) = (config.tls.clone(), machines.clone()) else { return Ok(None) };
-    let (renewed, newest) = watch::channel(acceptor(&source, &machines)?);
+    let (Some(source), mtls) = (config.tls.clone(), mtls.clone()) else { return Ok(None) };
+    let (renewed, newest) = watch::channel(acceptor(&source, &mtls)?);
     let interval =
         if matches!(source, WebTls::Files(_)) { FILES_INTERVAL } else { AUTHORITY_INTERVAL };
     tokio::spawn(async move {
         loop {
             tokio::time::sleep(interval).await;
-            match acceptor(&source, &machines) {
+            match acceptor(&source, &mtls) {
                 Ok(acceptor) => drop(renewed.send_replace(acceptor)),
                 Err(error) => {
-                    tracing::warn!(error, "the web port keeps the certificate that it has")
+                    tracing::warn!(
+                        error,
+                        "cannot reload the HTTPS certificate; keeping the previous one"
+                    )
                 }
             }
         }
@@ -44,19 +48,21 @@ pub fn keep(
     Ok(Some(newest))
 }
 
-fn acceptor(source: &WebTls, machines: &Machines) -> Result<TlsAcceptor, String> {
+fn acceptor(source: &WebTls, mtls: &Mtls) -> Result<TlsAcceptor, String> {
     let (chain, key) = match source {
         WebTls::Files(dir) => (read(&dir.join("tls.crt"))?, read(&dir.join("tls.key"))?),
         WebTls::Authority(names) => {
-            let authority = machines.authority().ok_or("there is no authority: give --tls-dir")?;
+            let authority = mtls.authority().ok_or("no CA is configured: set --tls-dir")?;
             authority.certify_web(names).map_err(|error| format!("--web-name: {error}"))?
         }
     };
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(chain.as_bytes()).collect();
-    let chain = chain
-        .map_err(|error| format!("--web-tls-dir: tls.crt has no certificates in PEM: {error}"))?;
-    let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
-        .map_err(|error| format!("--web-tls-dir: tls.key has no private key in PEM: {error}"))?;
+    let chain = chain.map_err(|error| {
+        format!("--web-tls-dir: tls.crt is not a valid PEM certificate: {error}")
+    })?;
+    let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|error| {
+        format!("--web-tls-dir: tls.key is not a valid PEM private key: {error}")
+    })?;
     let mut config =
         ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
             .with_safe_default_protocol_versions()
@@ -73,5 +79,5 @@ fn read(path: &Path) -> Result<String, String> {
     let bytes = std::fs::read(path)
         .map_err(|error| format!("--web-tls-dir: {}: {error}", path.display()))?;
     drover_types::decode_text(&bytes)
-        .ok_or_else(|| format!("--web-tls-dir: {} is no text in PEM", path.display()))
+        .ok_or_else(|| format!("--web-tls-dir: {} is not a PEM file", path.display()))
 }

@@ -1,7 +1,8 @@
-//! An encoded message becomes the JSON that protobuf defines for it, in one pass and without building it.
+//! Converts an encoded protobuf message to JSON in one pass, without building the message.
 //!
-//! `prost-reflect` allocates for each field, which held lists by REST at 0.4 of gRPC's rate. This reads what prost
-//! writes, and no other encoder: the entries of a repeated field stand together, and no other field stands twice.
+//! `prost-reflect` allocates for each field, which limited REST lists to 0.4 times the gRPC rate.
+//! This code relies on how prost encodes: the entries of a repeated field are contiguous, and no
+//! other field occurs twice.
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -33,13 +34,14 @@ static FIELDS: LazyLock<Vec<Vec<Option<Field>>>> = LazyLock::new(|| {
     POOL.all_messages().map(by_number).collect()
 });
 
-/// The JSON of the message with this full name. Fields that this version does not know are left out.
+/// The JSON of the message with this full name. Fields that this version does not know are left
+/// out.
 ///
 /// # Errors
 /// `encoded` is not such a message.
 pub fn to_json(name: &str, encoded: &[u8]) -> Result<Vec<u8>, Status> {
     let mut text = Vec::with_capacity(3 * encoded.len());
-    let index = INDEXES.get(name).ok_or_else(|| "it is not described".into());
+    let index = INDEXES.get(name).ok_or_else(|| "unknown message type".into());
     index
         .and_then(|index| write_message(*index, encoded, &mut text))
         .map_err(|error| Status::internal(format!("{name} as JSON: {error}")))?;
@@ -62,7 +64,7 @@ enum Value {
     WellKnown(MessageDescriptor),
     /// The API's maps are of strings.
     MapEntry,
-    /// What a repeated field packs.
+    /// A scalar, which is packed in repeated fields.
     Scalar(Kind),
 }
 
@@ -123,7 +125,7 @@ fn write_message(index: usize, mut encoded: &[u8], text: &mut Vec<u8>) -> Outcom
                 let length = decode_varint(&mut encoded)? as usize;
                 write_delimited(
                     value,
-                    encoded.split_off(..length).ok_or("it ends within a field")?,
+                    encoded.split_off(..length).ok_or("truncated field")?,
                     text,
                 )?;
             }
@@ -186,7 +188,8 @@ fn write_scalar(kind: &Kind, encoded: &mut &[u8], text: &mut Vec<u8>) -> Outcome
     Ok(())
 }
 
-/// Whether it is ASCII that needs no escape. Without an early end the compiler checks many bytes at once.
+/// Whether it is ASCII that needs no escape. Without an early end the compiler checks many bytes at
+/// once.
 fn is_plain(bytes: &[u8]) -> bool {
     bytes.iter().fold(true, |plain, byte| {
         plain & (b' '..=b'~').contains(byte) & (*byte != b'"') & (*byte != b'\\')

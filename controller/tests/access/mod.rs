@@ -1,4 +1,4 @@
-//! Who may call what: real controllers, and each method of the public API with each role.
+//! Authorisation: calls every public method with every role, on real controllers.
 
 mod tenants;
 
@@ -77,7 +77,8 @@ pub(crate) fn reason(status: &Status) -> String {
     status.get_error_details().error_info().map(|info| info.reason.clone()).unwrap_or_default()
 }
 
-/// Calls a method with an empty request, whatever it takes, and answers whether the gate let it pass.
+/// Calls a method with an empty request, whatever it takes, and answers whether the gate let it
+/// pass.
 pub(crate) async fn passes(rpc: &Rpc, method: Method) -> Result<(), Status> {
     let mut grpc = tonic::client::Grpc::new(rpc.clone());
     grpc.ready().await.unwrap();
@@ -96,7 +97,7 @@ pub(crate) async fn passes(rpc: &Rpc, method: Method) -> Result<(), Status> {
     }
 }
 
-/// The table is what callers meet, for each method that the descriptors have.
+/// Every method in the descriptors enforces the rights table.
 #[tokio::test(flavor = "multi_thread")]
 async fn each_method_serves_the_roles_of_the_table() {
     let controllers = Controllers::start(1).await;
@@ -107,7 +108,7 @@ async fn each_method_serves_the_roles_of_the_table() {
     }
     let nobody = rpc(&controllers, 1, "");
     for method in Method::ALL {
-        // Nobody closes a cluster who could not call it afterwards.
+        // An anonymous caller cannot lock itself out.
         let passed = passes(&nobody, *method).await;
         assert_eq!(passed.is_ok(), *method != Method::RequireTls, "open: {method:?}");
     }
@@ -140,7 +141,7 @@ async fn each_method_serves_the_roles_of_the_table() {
 
 /// A header that is no valid token is refused always, also while calls without one are served.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_no_valid_token_is_refused_with_its_reason() {
+async fn invalid_tokens_are_rejected_with_a_reason() {
     let controllers = Controllers::start(1).await;
     let mut open = access(&controllers, 1, "");
     let token = create(&mut open, "ci", Role::Support).await.unwrap();
@@ -212,7 +213,7 @@ async fn open_streams_end_with_their_token() {
     let silent = timeout(Duration::from_millis(900), others.message()).await;
     assert!(silent.is_err(), "another token's stream goes on: {silent:?}");
 
-    // Any member answers this one, and tells a stranger little.
+    // Every member serves this call, with a reduced response for anonymous callers.
     let mut status = ClusterServiceClient::new(rpc(&controllers, follower, ""));
     let little = status.get_status(GetStatusRequest {}).await.unwrap().into_inner();
     assert_eq!((little.leader_id, little.members.len(), little.revision), (leader, 0, 0));
@@ -236,7 +237,7 @@ async fn a_leader_is_removed_with_a_token() {
     assert_eq!(status.code(), Code::Unauthenticated);
     let mut cluster = ClusterServiceClient::new(rpc(&controllers, follower, &boss));
     cluster.remove_member(remove).await.unwrap();
-    // The member that answers is told a little later.
+    // The responding member may lag briefly.
     within("a group of two", async {
         let status = || cluster.clone();
         while status().get_status(GetStatusRequest {}).await.unwrap().get_ref().members.len() != 2 {
@@ -255,9 +256,9 @@ fn found<'a>(entries: &'a [AuditEntry], method: &str, outcome: &str) -> Vec<&'a 
     entries.iter().filter(|entry| entry.method == method && entry.outcome == outcome).collect()
 }
 
-/// Changes and refusals with who, what and how it ended; no reads, and never a secret.
+/// Changes and rejections are recorded with caller, target and outcome. Reads and secrets are not.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_audit_says_who_did_what_and_holds_no_secret() {
+async fn the_audit_log_records_calls_without_secrets() {
     const PASSWORD: &str = "correct-horse-battery";
     let world = world().await;
     let controllers = &world.controllers;
@@ -342,7 +343,7 @@ async fn the_audit_says_who_did_what_and_holds_no_secret() {
     assert!(tokens.tokens.iter().all(|token| token.last_use_time.is_some()), "{tokens:?}");
 }
 
-/// Among a thousand tokens a call costs what it does among one.
+/// The cost of a call does not depend on the number of tokens.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_thousand_tokens_are_listed_in_pages_and_cost_a_call_nothing() {
     let controllers = Controllers::start(1).await;

@@ -1,4 +1,5 @@
-//! Tenants see nothing of others: random calls of one tenant get equal answers, whether others have domains or not.
+//! Tenant isolation: random calls return the same responses whether or not other tenants have
+//! domains.
 
 use std::fmt::Debug;
 
@@ -51,7 +52,7 @@ async fn own(world: &World, id: &str, tenant: &str) {
     assert_eq!(client.wait(&made.name).await.state(), OperationState::Succeeded);
 }
 
-/// An answer without what differs each time: UUIDs, times, long numbers.
+/// Normalises UUIDs, times and long numbers in a response.
 fn normal(text: &str) -> String {
     let mut out = String::new();
     let mut word = String::new();
@@ -61,11 +62,8 @@ fn normal(text: &str) -> String {
             continue;
         }
         let is_uuid = word.len() == 36 && word.matches('-').count() == 4;
-        // A page token: what it says is compared, too.
-        let bytes = (0..word.len())
-            .step_by(2)
-            .map(|at| word.get(at..at + 2).and_then(|pair| u8::from_str_radix(pair, 16).ok()));
-        let bytes: Option<Vec<u8>> = if word.len() > 40 { bytes.collect() } else { None };
+        // Page tokens are decoded and compared too.
+        let bytes = hex::decode(&word).ok().filter(|_| word.len() > 40);
         if let Some(text) = bytes.and_then(|bytes| String::from_utf8(bytes).ok()) {
             word = normal(&text);
         }

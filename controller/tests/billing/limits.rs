@@ -1,11 +1,12 @@
-//! The work that the web port does for a caller before it knows the token.
+//! Resource limits for unauthenticated clients of the web port.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::*;
 
-/// Announces a body of 1 MiB and sends none of it. The status is 100 if the server starts to read it.
+/// Announces a body of 1 MiB and sends none of it. The status is 100 if the server starts to read
+/// it.
 async fn announce(address: &str, token: &str, path: &str) -> (String, TcpStream) {
     let mut stream = TcpStream::connect(address).await.unwrap();
     let token =

@@ -1,7 +1,7 @@
-//! What billing systems rely on: real controllers, called through their web ports.
+//! The billing API, tested through the web ports of real controllers.
 
 mod clients;
-mod life;
+mod lifecycle;
 mod limits;
 mod month;
 mod random;

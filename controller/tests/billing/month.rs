@@ -1,4 +1,5 @@
-//! A month of made usage goes through the agents' own journals and three controllers, whose calendar runs fast.
+//! Sends a month of synthetic usage through the agent's journal to three controllers with an
+//! accelerated clock.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! Random messages for each method of the API, made by its descriptors.
+//! Calls every API method with random messages generated from its descriptor.
 
 use drover_controller::web::transcode::to_json;
 use drover_proto::Method;

@@ -1,4 +1,4 @@
-//! REST itself: what people send, refusals, rates, and the watch.
+//! The REST gateway: request formats, errors, rate limits and watches.
 
 use super::*;
 
@@ -92,7 +92,7 @@ async fn a_watch_has_whole_revisions_and_goes_on_at_the_next_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_leader_that_has_heard_no_node_does_not_say_that_there_is_no_room() {
+async fn a_new_leader_waits_for_reports_before_rejecting_for_capacity() {
     let mut controllers = Controllers::start(3).await;
     let (admin, hosts, agents) = shop(&controllers).await;
     drop(agents);

@@ -154,7 +154,7 @@ async fn customers_disks_and_private_images_are_not_offered() {
     store.commit(Txn::new().put(&old), Instant::now() + PATIENCE).await.unwrap();
     world.import(&restored).await;
     world.import("images/db-xvdb2").await;
-    assert_eq!(Rows::load(&store.view()).version(), 5, "a rollback is still possible");
+    assert_eq!(Rows::load(&store.view()).version().number(), 5, "a rollback is still possible");
     assert_eq!(images(acme).await, ["images/debian"]);
     assert_eq!(images(billing).await, ["images/debian"]);
     assert_eq!(images(admin).await.len(), 4);
@@ -184,7 +184,7 @@ async fn customers_disks_and_private_images_are_not_offered() {
     admin.refuses(update, set("owner", "tenants/typo"), "404").await;
     admin.refuses(update, json!({"updateMask": "visibility"}), "400").await;
     admin.ok(update, set("owner", "tenants/acme")).await;
-    assert_eq!(Rows::load(&store.view()).version(), 6);
+    assert_eq!(Rows::load(&store.view()).version().number(), 6);
     acme.run("POST domains/acme:reinstall", private).await;
     assert_eq!((images(acme).await.len(), images(bob).await.len()), (2, 1));
     admin.ok(update, set("visibility", "IMAGE_VISIBILITY_PUBLIC")).await;

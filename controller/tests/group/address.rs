@@ -3,8 +3,8 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicU16, Ordering};
 
-/// An address that stays free while its server is down. A port that the kernel has chosen does not: the next test may
-/// be given the same. So each process has a loopback address of its own, and counts ports below the kernel's range.
+/// An address that stays free while its server is down. A kernel-assigned port could be reused by
+/// another test, so each process uses its own loopback address and ports below the ephemeral range.
 pub(crate) fn reserve() -> SocketAddr {
     static NEXT_PORT: AtomicU16 = AtomicU16::new(21_000);
     // Process ids have 22 bits.

@@ -9,7 +9,9 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use drover_controller::raft::{self, Claim, Limits, Running, StartError, StartOptions, member_key};
+use drover_controller::raft::{
+    self, Claim, Limits, RunningMember, StartError, StartOptions, member_key,
+};
 use drover_controller::store::{Record, Store, Table, Txn};
 use drover_proto::raft::v1::MemberRecord;
 use tokio::task::JoinHandle;
@@ -17,7 +19,7 @@ use tokio::time::timeout;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 
-/// For anything that should happen at once, on a machine that is busy.
+/// A generous timeout, for busy machines.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Small, so that a short test sees compaction.
@@ -30,7 +32,7 @@ const LIMITS: Limits = Limits {
     reads_waiting_max: 100,
 };
 
-/// What the tests write.
+/// The record type used by the tests.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Row {
     #[prost(string, tag = "1")]
@@ -86,7 +88,7 @@ pub(crate) async fn all_recorded(store: &Store, members: u64) {
     }
 }
 
-pub(crate) fn start_member(claim: Claim, data_dir: &Path) -> Result<Running, StartError> {
+pub(crate) fn start_member(claim: Claim, data_dir: &Path) -> Result<RunningMember, StartError> {
     raft::start(StartOptions { claim, data_dir: data_dir.to_owned(), limits: LIMITS })
 }
 
@@ -98,7 +100,7 @@ struct Member {
     address: SocketAddr,
     text: String,
     dir: tempfile::TempDir,
-    running: Option<(Running, JoinHandle<()>)>,
+    running: Option<(RunningMember, JoinHandle<()>)>,
 }
 
 impl Group {
@@ -164,7 +166,7 @@ impl Group {
         }
     }
 
-    pub(crate) fn running(&mut self, id: u64) -> &mut Running {
+    pub(crate) fn running(&mut self, id: u64) -> &mut RunningMember {
         &mut self.members.get_mut(&id).unwrap().running.as_mut().unwrap().0
     }
 
@@ -176,7 +178,7 @@ impl Group {
         &self.members[&id].text
     }
 
-    /// Waits until one leads and all who run know it.
+    /// Waits until all running members agree on a leader.
     pub(crate) async fn leader(&self) -> u64 {
         within(async {
             loop {

@@ -1,4 +1,4 @@
-//! Members as processes: the very binary, killed as a machine would kill it.
+//! Runs controllers as real processes, which tests can kill.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ use tonic::{Code, Request, Status};
 
 /// One try of a call; a member may hang or be gone.
 const TRY_TIME: Duration = Duration::from_secs(5);
-/// Between two tries: not a wait for anything, only not a busy loop.
+/// The retry interval.
 pub(crate) const TRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// An administrator's token, which each member is started with.
@@ -42,7 +42,7 @@ pub(crate) type Rpc = InterceptedService<Channel, AdminToken>;
 pub(crate) struct Processes {
     dir: tempfile::TempDir,
     addresses: Vec<String>,
-    /// So many of them begin the group; the others join it.
+    /// The number of founding members; the others join later.
     first: usize,
     running: Vec<Option<Child>>,
     /// Set: calls are made with TLS, and go to controllers that this root vouches for.
@@ -80,7 +80,7 @@ impl Processes {
     }
 
     /// The command of member `id` (from 1), with its own port and directory.
-    fn command(&self, id: usize) -> Command {
+    pub(crate) fn command(&self, id: usize) -> Command {
         let data_dir = self.dir.path().join(id.to_string());
         self.command_as(id, &data_dir, &self.addresses[id - 1], "process-test")
     }
@@ -172,7 +172,7 @@ impl Processes {
         (code, log.lines().last().unwrap_or_default().to_owned())
     }
 
-    /// Waits until the member asked shows another one so.
+    /// Waits until the status of member `id`, as reported by `asked`, satisfies the predicate.
     pub(crate) async fn shows(&self, asked: usize, id: u64, so: impl Fn(Option<&Member>) -> bool) {
         super::within(async {
             loop {
@@ -204,7 +204,7 @@ impl Processes {
         assert!(Command::new("kill").args([&format!("-{name}"), &pid]).status().unwrap().success());
     }
 
-    /// SIGTERM; how it ends.
+    /// Sends SIGTERM and returns the exit status.
     pub(crate) async fn terminate(&mut self, id: usize) -> ExitStatus {
         let mut child = self.running[id - 1].take().unwrap();
         let pid = child.id().to_string();
@@ -277,7 +277,7 @@ impl Processes {
         let message = AgentMessage { message: Some(agent_message::Message::Hello(hello(node))) };
         let mut client = SessionServiceClient::new(self.channel(id));
         let mut answers = client.open_session(tokio_stream::once(message)).await?.into_inner();
-        // Welcome: it is written down.
+        // Welcome means that the registration is committed.
         answers.message().await?.map(drop).ok_or_else(|| Status::unavailable("no welcome"))
     }
 
@@ -300,7 +300,7 @@ impl Processes {
     }
 }
 
-/// What the agent of a node says first.
+/// An agent's first message.
 pub(crate) fn hello(node: &str) -> Hello {
     Hello {
         cluster_id: "process-test".into(),

@@ -1,5 +1,4 @@
-//! Images as callers meet them: an import goes through a real controller to an agent that speaks
-//! the protocol and keeps nothing but what it was sent.
+//! The image API. Imports go through a real controller to a fake agent that records the data.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -30,10 +29,10 @@ use crate::service::{Controllers, agent, within};
 /// How imports ended at the agent: the bytes, or that the stream broke.
 type Ends = watch::Sender<Vec<Result<Vec<u8>, Code>>>;
 
-/// What the agent was asked of guests.
+/// The guest agent calls received.
 type Guests = Arc<Mutex<Vec<CallGuestRequest>>>;
 
-/// What the agent was told of imports.
+/// The imports received.
 type Specs = Arc<Mutex<Vec<ImportImageSpec>>>;
 
 #[derive(Clone)]
@@ -131,7 +130,7 @@ impl AgentService for Receiver {
                     ..Image::default()
                 };
                 let said = ImportImageResponse { image: Some(image), ..Default::default() };
-                // Nobody may be there to hear it.
+                // The receiver may be gone.
                 drop(answers.send(Ok(said)).await);
             }
             ends.send_modify(|ends| ends.push(end));
@@ -237,9 +236,9 @@ async fn an_image_is_imported_and_deleted() {
     assert_eq!(missing.code(), Code::NotFound);
 }
 
-/// A second try after a lost answer does nothing twice, and is not taken for something else.
+/// A retry after a lost response is idempotent.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_makes_no_operation_is_carried_out_once() {
+async fn calls_without_an_operation_are_idempotent() {
     const ID: &str = "11111111-2222-4333-8444-555555555555";
     let world = world().await;
     let import = async |spec: &ImportImageSpec, data: Option<&'static [u8]>| {
@@ -302,14 +301,14 @@ async fn a_caller_that_goes_away_ends_the_import() {
     messages.send(message(Message::Spec(spec("images/deb")))).await.unwrap();
     messages.send(message(Message::Data(b"abc".as_slice().into()))).await.unwrap();
     let mut call = client.import_image(ReceiverStream::new(rest)).await.unwrap().into_inner();
-    // Progress has come: the agent is at it.
+    // The agent has started the import.
     within("progress", call.next()).await.unwrap().unwrap();
     drop((call, messages));
     let end = within("the agent's end", ends.wait_for(|ends| !ends.is_empty())).await.unwrap();
     assert!(end[0].as_ref().is_ok_and(|bytes| bytes.len() < 6), "{end:?}");
 }
 
-/// What people paste reaches the node in its one spelling.
+/// Pasted values reach the node in canonical form.
 #[tokio::test(flavor = "multi_thread")]
 async fn checksums_and_urls_are_read_as_people_write_them() {
     let world = world().await;

@@ -65,7 +65,8 @@ pub(super) const ACTIONS: &[(usize, Action)] = &[
     (3, |c| c.verb("operator", "migrate", json!({}))),
 ];
 
-/// The backup follows the first of these: it has a pending deletion, and a domain whose address is soon reused.
+/// The backup follows the first of these: it has a pending deletion, and a domain whose address is
+/// soon reused.
 pub(super) const AROUND_BACKUP: &[Action] = &[terminate, delete, order];
 
 pub(super) struct Call {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use drover_controller::model::{ImageRecord, World, is_at_rest, is_out_of_service};
 use drover_controller::restore::{RestoreArgs, restore};
 use drover_controller::store::Txn;
-use drover_controller::workflows::desired::desired;
+use drover_controller::workflows::engine::desired::desired;
 use drover_proto::v1::cluster_service_client::ClusterServiceClient;
 use drover_proto::v1::{BackupClusterRequest, NodeState};
 use serde_json::{Value, json};
@@ -60,7 +60,8 @@ impl Cluster {
         Self { controllers, hosts, agents: agents.into(), clients }
     }
 
-    /// Calls the first member, which forwards the call if it does not lead. Repeats it while it is unavailable.
+    /// Calls the first member, which forwards the call if it does not lead. Repeats it while it is
+    /// unavailable.
     pub(super) async fn call(&self, caller: &str, request: &str, body: &Value) -> Value {
         let mut client = self.clients[caller].clone();
         client.address = self.controllers.web_address(1);

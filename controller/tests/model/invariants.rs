@@ -92,7 +92,8 @@ pub(super) async fn owner(cluster: &Cluster, model: &Model, name: &str) -> Optio
     model.private.get(resource["uid"].as_str()?).copied()
 }
 
-/// A restore leaves every domain as it was. Domains that were deleted after the backup come back, stopped.
+/// A restore leaves every domain as it was. Domains that were deleted after the backup come back,
+/// stopped.
 pub(super) async fn check_restore(cluster: &Cluster, model: &mut Model, before: &[Value]) {
     const KEPT: [&str; 9] = [
         "/name",

@@ -1,16 +1,19 @@
 //! A model-based test of tenant isolation (I8) and of address ownership (I9).
 //!
-//! Two tenants, billing and staff make random REST calls to three real controllers with simulated agents. Backups,
-//! restores and leader changes come in between. After each step the cluster settles and is compared with the model.
+//! Two tenants, billing and staff make random REST calls to three real controllers with simulated
+//! agents. Backups, restores and leader changes come in between. After each step the cluster
+//! settles and is compared with the model.
 //!
-//! To cover a new feature, add a line to [`actions::ACTIONS`], and any new read call or rule to [`invariants`].
+//! To cover a new feature, add a line to [`actions::ACTIONS`], and any new read call or rule to
+//! [`invariants`].
 //!
 //! | variable | effect |
 //! | --- | --- |
 //! | `DROVER_MODEL_SEED=n` | runs only this seed, or starts with it |
 //! | `DROVER_MODEL_TIME=15m` | runs seed after seed for this long |
 //!
-//! A seed fixes the calls, but not their timing or the generated uids. A failure prints the calls so far.
+//! A seed fixes the calls, but not their timing or the generated uids. A failure prints the calls
+//! so far.
 
 mod actions;
 mod cluster;
@@ -40,7 +43,8 @@ const ROUNDS: usize = 2;
 struct Model {
     /// The tenant of each existing domain, by the domain's name.
     domains: BTreeMap<String, &'static str>,
-    /// The tenant of each private value that ever existed: uids, operation names, image digests and secrets.
+    /// The tenant of each private value that ever existed: uids, operation names, image digests and
+    /// secrets.
     private: BTreeMap<String, &'static str>,
 }
 

@@ -1,7 +1,7 @@
-//! Data directories that released controllers have written, opened by this one.
+//! Opens data directories written by released versions.
 //!
-//! `stores/` has one for each release that counts. Each was written by [`a_store_is_kept`], as that release
-//! had it, and was left by a process that was killed in the middle of a migration.
+//! `stores/` holds one per supported version. Each was written by that version's
+//! [`a_store_is_kept`], which kills the controller in the middle of a migration.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -100,7 +100,7 @@ async fn a_store_is_kept() {
     tar(&["--exclude=LOG*", "-cJf"], &file, world.controllers.data_dir(1));
 }
 
-/// All that was stored is there, and what was under way goes on to its end.
+/// All stored data is readable, and unfinished operations complete.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_store_of_each_release_opens_whole() {
     let mut count = 0;

@@ -1,7 +1,7 @@
-//! Agents that speak the session protocol and run nothing: peers for the controller.
+//! Fake agents that implement the session protocol without running guests.
 //!
-//! All of them share one [`Hosts`], so that a hand-over on one side is a resume on the other;
-//! it holds every copy back until it is let go, and counts who runs what.
+//! They share one [`Hosts`], so a migration's handover on the source resumes the domain on the
+//! destination. It blocks each copy until the test releases it, and tracks where each domain runs.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -28,13 +28,14 @@ use super::CLUSTER;
 
 const REPORT_EVERY: Duration = Duration::from_millis(50);
 
-/// What is on all hosts.
+/// The state of all fake hosts.
 #[derive(Default)]
 pub(crate) struct Hosts {
     domains: BTreeMap<(String, String), ObservedDomain>,
     /// The last desired state that each node has reached.
     pub(crate) desired: BTreeMap<String, Desired>,
-    /// For each volume's uid, the source of its content: an image's digest, or the uid of a snapshot's volume.
+    /// For each volume's uid, the source of its content: an image's digest, or the uid of a
+    /// snapshot's volume.
     pub(crate) origins: BTreeMap<String, String>,
     /// Migrations do not get beyond copying while this is set.
     pub(crate) hold: bool,
@@ -184,7 +185,7 @@ pub(crate) fn start_at(node: &str, own: String, addresses: Vec<String>, hosts: &
     Agent { task, sessions }
 }
 
-/// What shall be there is there.
+/// Desired resources appear immediately.
 fn made(wanted: &WantedVolume) -> ObservedVolume {
     ObservedVolume {
         uid: wanted.uid.clone(),

@@ -11,11 +11,12 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use drover_controller::api::{self, Service, ServiceOptions};
-use drover_controller::raft::{self, Claim, Limits, Running, StartOptions};
+use drover_controller::raft::{self, Claim, Limits, RunningMember, StartOptions};
 use drover_controller::scheduler::Strategy;
 use drover_controller::session::Hub;
 use drover_controller::store::Store;
-use drover_controller::workflows::{Settings, driver};
+use drover_controller::workflows::Settings;
+use drover_controller::workflows::engine::driver;
 use drover_proto::v1::domain_service_client::DomainServiceClient;
 use drover_proto::v1::node_service_client::NodeServiceClient;
 use drover_proto::v1::operation_service_client::OperationServiceClient;
@@ -30,7 +31,7 @@ use tonic::transport::{Channel, Endpoint, Server};
 use tonic::{Code, Status};
 
 pub(crate) const CLUSTER: &str = "test";
-/// For anything that should happen at once, on a machine that is busy.
+/// A generous timeout, for busy machines.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(crate) async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
@@ -42,7 +43,7 @@ pub(crate) async fn within<T>(what: &str, future: impl Future<Output = T>) -> T 
 
 /// A member that runs.
 struct Member {
-    running: Running,
+    running: RunningMember,
     tasks: Vec<JoinHandle<()>>,
     web: SocketAddr,
 }
@@ -157,7 +158,7 @@ impl Controllers {
         self.dirs[&id].path()
     }
 
-    /// Who leads.
+    /// The current leader.
     pub(crate) async fn leader(&self) -> u64 {
         let mut waiting = tokio::task::JoinSet::new();
         for (id, member) in &self.members {

@@ -1,4 +1,4 @@
-//! A disk in memory that forgets what was not synced.
+//! An in-memory disk that loses unsynced writes in a crash.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

@@ -1,4 +1,4 @@
-//! The disk on which the simulator runs the core behaves as the one that really is there.
+//! Conformance tests for the simulated disk and RocksDB.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ fn all(engine: &dyn Engine, family: Family) -> Vec<KeyValue> {
     engine.scan(family, &[], usize::MAX).unwrap()
 }
 
-/// What any engine must do.
+/// The contract of every engine.
 fn conforms(engine: &dyn Engine) {
     let pair = |key: &str, value: &str| (key.as_bytes().to_vec(), value.as_bytes().to_vec());
     let mut batch = Batch::default();
@@ -136,7 +136,7 @@ fn with_write_ahead_log(dir: &Path) -> PathBuf {
     logs.max_by_key(|path| path.metadata().unwrap().len()).unwrap()
 }
 
-/// What a crash leaves at the log's end is forgiven, and what came before it is there.
+/// A torn tail of the write-ahead log is tolerated, and earlier records survive.
 #[test]
 fn a_torn_tail_is_forgiven() {
     let dir = tempfile::tempdir().unwrap();
@@ -148,8 +148,8 @@ fn a_torn_tail_is_forgiven() {
     assert_eq!(all(&rocks, Family::Log).len(), 99);
 }
 
-/// Damage before the end is not: RocksDB's default would silently forget all behind it, which
-/// may have been acknowledged.
+/// Corruption before the tail is an error. RocksDB's default would silently drop later,
+/// acknowledged records.
 #[test]
 fn a_damaged_middle_is_not() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,9 +1,8 @@
-//! Is this history of a register linearizable? (Wing and Gong's search, with Lowe's memory of
-//! what was tried.)
+//! A linearizability checker for one register: Wing and Gong's search with Lowe's memoisation.
 
 use std::collections::HashSet;
 
-/// What an operation did, as its client saw it. Written values are never written twice.
+/// An operation as observed by its client. Written values are unique.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     Write(u64),
@@ -17,7 +16,7 @@ pub(crate) enum Action {
     },
 }
 
-/// One operation. Without an `end` nobody knows whether, or when, it took effect.
+/// One operation. Without an `end`, it may have taken effect at any later time, or never.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Operation {
     pub(crate) start: u64,
@@ -25,7 +24,7 @@ pub(crate) struct Operation {
     pub(crate) action: Action,
 }
 
-/// What the action makes of the register; None when it could not have seen that.
+/// The register's value after the action; `None` if the action contradicts the current value.
 fn step(value: Option<u64>, operation: &Operation) -> Option<Option<u64>> {
     match operation.action {
         Action::Write(new) => Some(Some(new)),
@@ -66,7 +65,7 @@ impl<'a> Search<'a> {
             events.push((operation.start, false, i));
             events.push((operation.end.unwrap_or(u64::MAX), true, i));
         }
-        // At one instant, starts come first: what touches overlaps.
+        // Starts sort before ends, so adjacent operations overlap.
         events.sort_unstable();
         let mut place_of_end = vec![0; operations.len()];
         for (place, (_, is_end, i)) in events.iter().enumerate() {
@@ -130,8 +129,8 @@ impl<'a> Search<'a> {
                 }
                 continue;
             }
-            // The end of an operation that is not taken yet. If nobody saw it end, all that
-            // did end are explained.
+            // The end of an operation that is not linearized yet. If it never completed, all
+            // completed operations are linearized.
             if self.operations[i].end.is_none() {
                 return true;
             }

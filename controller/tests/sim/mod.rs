@@ -1,4 +1,4 @@
-//! The simulator of `raft_sim.rs`: a disk, a network, clients, and what must hold.
+//! The simulator for `raft_sim.rs`: disk, network, clients and invariants.
 
 pub(crate) mod disk;
 pub(crate) mod engines;
@@ -6,13 +6,13 @@ pub(crate) mod linearizable;
 pub(crate) mod network;
 pub(crate) mod world;
 
-/// What a run is made of.
+/// The parameters of a run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Settings {
     /// Decides everything that chance does.
     pub(crate) seed: u64,
     pub(crate) members: u64,
-    /// Syncs are said to be done and are not.
+    /// The disk acknowledges syncs without performing them.
     pub(crate) disks_lie: bool,
     /// Print what happens.
     pub(crate) trace: bool,

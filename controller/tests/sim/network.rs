@@ -1,5 +1,5 @@
-//! Links between members: each direction is a connection that keeps its order, until it
-//! breaks and takes what was under way with it.
+//! The simulated network. Each direction is an ordered connection that loses its messages in flight
+//! when it breaks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,20 +8,20 @@ use rand::rngs::SmallRng;
 
 type Way = (u64, u64);
 
-/// How one run's network behaves.
+/// The network parameters of a run.
 pub(crate) struct Network {
     links: BTreeMap<Way, Link>,
     cut: BTreeSet<Way>,
     delay_ms: u64,
-    /// Of a message to break its connection.
+    /// The probability that a message breaks its connection.
     breaks: f64,
-    /// Of a message to come twice.
+    /// The probability that a message is duplicated.
     doubles: f64,
 }
 
 #[derive(Default)]
 struct Link {
-    /// Counts the connections; what belongs to an older one never arrives.
+    /// The connection's generation. Messages of older generations are lost.
     connection: u64,
     busy_until: u64,
     down_until: u64,

@@ -1,4 +1,4 @@
-//! Members, clients and faults in one seeded queue of events. Here are the queue and the members.
+//! The simulator's seeded event queue and its Raft members.
 
 mod checks;
 mod clients;
@@ -98,7 +98,7 @@ struct Client {
     seen: BTreeMap<u64, Option<Versioned<Register>>>,
 }
 
-/// An operation as it goes.
+/// An operation in progress.
 struct Live {
     key: u64,
     client: usize,
@@ -108,12 +108,12 @@ struct Live {
     swap_from: Option<Versioned<Register>>,
     /// Sent to a member that may have proposed it.
     sent: bool,
-    /// Nobody knows what became of it, or it never happened at all.
+    /// The outcome is unknown, or the operation had no effect.
     over: bool,
     never: bool,
 }
 
-/// What happened, in numbers.
+/// Statistics of a run.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Summary {
     pub(crate) acknowledged: u64,
@@ -127,7 +127,7 @@ pub(crate) struct Summary {
     pub(crate) replaced: u64,
     pub(crate) applied: u64,
     pub(crate) events: u64,
-    /// Of everything that happened, in order.
+    /// A digest of all events, in order.
     pub(crate) trace_hash: u64,
 }
 
@@ -368,7 +368,7 @@ impl World {
         self.summary.crashes += 1;
         for other in 1..=self.settings.members {
             self.network.reset((other, id));
-            // What it had sent may still be in the wires.
+            // Its messages may still be in flight.
             if self.rng.random_bool(0.5) {
                 self.network.reset((id, other));
             }

@@ -1,5 +1,4 @@
-//! Snapshots and volumes as callers meet them: through a real controller, with an agent that has
-//! whatever it shall have, and in it one block.
+//! The snapshot and volume API, with a real controller and a fake agent that serves one block.
 
 use drover_proto::agent::v1::{ReadVolumeRequest, read_volume_request};
 use drover_proto::v1::read_snapshot_request::Message;
@@ -21,11 +20,11 @@ use crate::images::{World, world};
 use crate::service::{create, within};
 
 const MIB: u64 = 1 << 20;
-/// Of the only block that is not zeros.
+/// The digest of the only non-zero block.
 const DIGEST: [u8; 32] = [7; 32];
 
-/// What the agent answers: a disk of 2 MiB, zeros first, then one block, whose data it leaves out
-/// when the caller knows it. It must be asked for a part of a snapshot.
+/// Serves a 2 MiB snapshot disk: a zero block, then a data block whose content is omitted if the
+/// caller has its digest.
 pub(crate) async fn blocks(
     mut input: Streaming<ReadVolumeRequest>,
 ) -> Result<Vec<ReadSnapshotResponse>, Status> {

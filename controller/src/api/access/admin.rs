@@ -1,7 +1,7 @@
-//! The administrator's token that the controllers' configuration names. It needs no row, so that a cluster can begin
-//! closed, and so that nobody is ever locked out.
+//! The admin token from `--admin-token-file`. It is not stored in the cluster, so a new cluster can
+//! require authentication from the start, and an administrator can always regain access.
 //!
-//! It belongs to the process and not to its `Config`, which is printed and copied.
+//! It is kept in a static and not in `Config`, which is printed and copied.
 
 use std::io::Read;
 use std::path::Path;
@@ -17,7 +17,7 @@ static HASH: OnceLock<String> = OnceLock::new();
 /// Reads the administrator's token, once for the life of the process.
 ///
 /// # Errors
-/// The file cannot be read or holds no token: what is accepted.
+/// The file is unreadable or does not contain a valid token.
 pub fn take_admin_token(file: &Path) -> Result<(), String> {
     let mut bytes = Vec::new();
     // Enough for UTF-16 and white space, and to detect a token that is too long.
@@ -37,8 +37,8 @@ fn check(text: &str) -> Result<&str, String> {
     match fits && token.bytes().all(|byte| byte.is_ascii_graphic()) {
         true => Ok(token),
         false => Err(format!(
-            "holds no token: {BYTES_MIN} to {TOKEN_BYTES_MAX} letters, digits and signs are accepted, such as \
-             the output of: head -c 32 /dev/urandom | sha256sum | sed 's/ .*//;s/^/drover_/'"
+            "expected a token of {BYTES_MIN} to {TOKEN_BYTES_MAX} printable ASCII characters \
+             without spaces, such as the output of: openssl rand -hex 32"
         )),
     }
 }

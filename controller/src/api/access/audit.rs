@@ -1,17 +1,17 @@
-//! Who did what.
+//! The audit log.
 //!
-//! A change is written down in the transaction that makes it. What changes no row (a console, a guest's password, a
-//! backup) and what was refused is collected, and written about once a second in a transaction of its own: a leader
-//! that fails may take the last second with it. Reads are not audited, as a write for each would be the store's main
-//! load. Nor are calls without a token, which a cluster serves until it is closed: they have no name.
+//! A change is recorded in the transaction that makes it. Rejected calls, and calls that change no
+//! row (consoles, guest passwords, backups), are buffered and written about once a second, so a
+//! leader crash can lose the last second of them. Reads are not audited: a write for each would
+//! dominate the store's load. Neither are anonymous calls in a cluster that allows them.
 //!
-//! Of a request only the name of its resource is written, never a value.
+//! An entry names the resource, but never contains values from the request.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use drover_proto::v1::AuditEntry;
+use parking_lot::{Mutex, MutexGuard};
 use prost_types::Timestamp;
 use tokio::time::{Instant, sleep};
 use tonic::body::Body;
@@ -36,17 +36,17 @@ const COLLECT: Duration = Duration::from_secs(1);
 const BATCH_MAX: usize = 256;
 /// Attempts to write one transaction.
 const TRIES_MAX: usize = 3;
-/// Tokens whose last use is written at once; others follow with their next call.
+/// Maximum number of last-use updates per batch. Other tokens are updated on their next call.
 const USED_MAX: usize = 32;
-/// A token's last use is written at most so often.
+/// Minimum interval between updates of a token's last use.
 const USE_EVERY_MS: i64 = 3_600_000;
 
-/// What is to be written soon.
+/// Audit entries and token usage waiting to be written.
 #[derive(Default)]
-pub(in crate::api) struct Audit(Mutex<Pending>);
+pub(in crate::api) struct Audit(Mutex<PendingWrites>);
 
 #[derive(Default)]
-struct Pending {
+struct PendingWrites {
     entries: AuditBuffer,
     /// Hashes of tokens that were used.
     used: BTreeSet<String>,
@@ -55,8 +55,8 @@ struct Pending {
 }
 
 impl Audit {
-    fn lock(&self) -> MutexGuard<'_, Pending> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, PendingWrites> {
+        self.0.lock()
     }
 }
 
@@ -64,7 +64,7 @@ fn entry(caller: &Caller, time: Timestamp, target: String, outcome: String) -> A
     let (token, tenant) = match &caller.identity {
         Identity::Token(token) => (format!("tokens/{}", token.id), token.tenant.clone()),
         Identity::Console(link) => ("a console link".to_owned(), link.tenant.clone()),
-        Identity::Nobody | Identity::Configured => Default::default(),
+        Identity::Anonymous | Identity::Configured => Default::default(),
     };
     AuditEntry {
         time: Some(time),
@@ -88,9 +88,9 @@ fn record_id(clock_ms: i64, ids: &dyn Ids) -> String {
     format!("{clock_ms:015}-{}", ids.uuid())
 }
 
-/// The transaction of a call, which says whose it is.
+/// Adds an audit entry for the current caller to a transaction.
 pub(in crate::api) fn audited(cx: &Context<'_>, txn: Txn) -> Txn {
-    let caller = current().filter(|caller| !matches!(caller.identity, Identity::Nobody));
+    let caller = current().filter(|caller| !matches!(caller.identity, Identity::Anonymous));
     match caller {
         Some(caller) if !txn.is_empty() => {
             let now = timestamp(cx.now.wall_ms);
@@ -102,7 +102,8 @@ pub(in crate::api) fn audited(cx: &Context<'_>, txn: Txn) -> Txn {
     }
 }
 
-/// The resource that a transaction changes: that of its operation, or else of its first row with a name.
+/// The resource that a transaction changes: that of its operation, or else of its first row with a
+/// name.
 fn target(txn: &Txn) -> String {
     let mut named = String::new();
     for write in txn.writes() {
@@ -148,20 +149,20 @@ fn target(txn: &Txn) -> String {
 }
 
 impl Service {
-    /// Writes down that the present caller was let at something that is in no row.
+    /// Records an access by the current caller that changes no row.
     pub(in crate::api) fn audit_use(&self, target: &str) {
-        let caller = current().filter(|caller| !matches!(caller.identity, Identity::Nobody));
+        let caller = current().filter(|caller| !matches!(caller.identity, Identity::Anonymous));
         if let Some(caller) = caller {
             self.collect(&caller, entry(&caller, wall_time(), target.to_owned(), "OK".to_owned()));
         }
     }
 
-    /// Writes down how a call ended, if it was to change something and was refused.
+    /// Records the use of the token, and the failure of a mutating call.
     pub(super) fn audit_answer(&self, caller: &Caller, answer: &Response<Body>) {
         if let Identity::Token(token) = &caller.identity {
             self.note_use(token);
         }
-        if is_read(caller.method) || matches!(caller.identity, Identity::Nobody) {
+        if is_read(caller.method) || matches!(caller.identity, Identity::Anonymous) {
             return;
         }
         // An error has no body: its status is in the headers.
@@ -182,7 +183,7 @@ impl Service {
         let subject = violations.and_then(|found| found.first()).map(|found| found.subject.clone());
         let target = target.or(subject).unwrap_or_default();
         let mut entry = entry(caller, wall_time(), target, outcome.trim_end().to_owned());
-        // One that is not accepted any more.
+        // A revoked or expired token.
         if let Some(token) = info.and_then(|info| info.metadata.get("token")) {
             entry.token = format!("tokens/{token}");
         }
@@ -203,7 +204,7 @@ impl Service {
 
     fn collect(&self, caller: &Caller, entry: AuditEntry) {
         let actor = match (&caller.identity, caller.identity.customer()) {
-            (Identity::Nobody, _) => Actor::Anonymous,
+            (Identity::Anonymous, _) => Actor::Anonymous,
             (_, Some(tenant)) => Actor::Tenant(tenant),
             (staff, None) => Actor::Staff(staff.id().to_owned()),
         };
@@ -213,7 +214,7 @@ impl Service {
         self.schedule(&mut pending);
     }
 
-    fn schedule(&self, pending: &mut Pending) {
+    fn schedule(&self, pending: &mut PendingWrites) {
         if !std::mem::replace(&mut pending.is_scheduled, true) {
             let service = self.clone();
             tokio::spawn(async move {
@@ -236,7 +237,7 @@ impl Service {
         };
         for entry in rows.iter().flat_map(|row| &row.entry).filter(|entry| entry.outcome != "OK") {
             let AuditEntry { token, method, target, outcome, address, count, .. } = entry;
-            tracing::info!(token, method, target, outcome, address, count, "a call was refused");
+            tracing::info!(token, method, target, outcome, address, count, "API call rejected");
         }
         let mut batches = rows.chunks(BATCH_MAX);
         self.write_batch(batches.next().unwrap_or_default(), &used).await;
@@ -245,10 +246,11 @@ impl Service {
         }
     }
 
-    /// Writes entries and tokens' last use. Successful calls that cannot be stored go to the controller's log.
+    /// Writes entries and tokens' last use. Successful calls that cannot be stored go to the
+    /// controller's log.
     async fn write_batch(&self, rows: &[AuditRecord], used: &BTreeSet<String>) {
         for _ in 0..TRIES_MAX {
-            // Followers answer little, and can write nothing.
+            // Only the leader can write.
             if !self.leads() {
                 break;
             }
@@ -273,7 +275,7 @@ impl Service {
                 target,
                 address,
                 count,
-                "a call is missing in the audit log"
+                "cannot record a call in the audit log"
             );
         }
     }

@@ -1,4 +1,5 @@
-//! Audit entries that wait to be written, merged so that no caller can push others' entries out of the audit log.
+//! Audit entries that wait to be written, merged so that no caller can push others' entries out of
+//! the audit log.
 //!
 //! | calls | entries in an hour |
 //! | --- | --- |
@@ -6,7 +7,8 @@
 //! | successful, by a tenant | the same up to [`TENANT_USES_MAX`], then one for each token, method and target |
 //! | refused | one for each kind up to a limit for each caller, then one for all the rest |
 //!
-//! Every call is counted in some entry. The buffer is bounded by the number of tokens and domains, and by call rates.
+//! Every call is counted in some entry. The buffer is bounded by the number of tokens and domains,
+//! and by call rates.
 
 use std::collections::BTreeMap;
 
@@ -15,8 +17,8 @@ use drover_proto::v1::AuditEntry;
 use crate::model::AuditRecord;
 
 const WINDOW_MS: u64 = 3_600_000;
-/// For all callers without a valid token together. Over the 90 days that entries are kept, they can fill about a
-/// fifth of the audit log.
+/// For all callers without a valid token together. Over the 90 days that entries are kept, they can
+/// fill about a fifth of the audit log.
 const ANONYMOUS_REFUSALS_MAX: usize = 4;
 const REFUSALS_MAX: usize = 16;
 const TENANT_USES_MAX: usize = 32;

@@ -1,4 +1,4 @@
-//! Who makes the call that is being served. The calls' code need not pass it on.
+//! The caller of the current request, kept in a task-local so that handlers need not pass it on.
 
 use std::future::Future;
 use std::sync::{Arc, OnceLock};
@@ -13,30 +13,31 @@ tokio::task_local! {
     static CALLER: Arc<Caller>;
 }
 
-/// Whose call it is.
+/// The authenticated identity of a caller.
 #[derive(Clone, Debug)]
 pub(in crate::api) enum Identity {
-    /// It has no token.
-    Nobody,
-    /// It has the administrator's token of the controllers' configuration.
+    /// No token.
+    Anonymous,
+    /// The token from `--admin-token-file`.
     Configured,
-    /// It has this token, which is valid.
+    /// A valid stored token.
     Token(TokenRecord),
-    /// It has the token that a link to the console was redeemed for: a tenant's rights on one domain.
+    /// A token from a sign-on link, with a tenant's permissions on one domain.
     Console(ConsoleRecord),
 }
 
 impl Identity {
     pub(in crate::api) fn role(&self) -> Option<Role> {
         match self {
-            Self::Nobody => None,
+            Self::Anonymous => None,
             Self::Configured => Some(Role::Administrator),
             Self::Token(token) => Some(token.role()),
             Self::Console(_) => Some(Role::Tenant),
         }
     }
 
-    /// The key under which limits count all tokens and console links of one tenant; `None` for staff.
+    /// The key under which limits count all tokens and console links of one tenant; `None` for
+    /// staff.
     pub(in crate::api) fn customer(&self) -> Option<String> {
         match self {
             Self::Token(token) if token.role() == Role::Tenant => {
@@ -50,13 +51,13 @@ impl Identity {
         }
     }
 
-    /// The token's id, for people.
+    /// The token's name in error messages.
     pub(in crate::api) fn id(&self) -> &str {
         match self {
-            Self::Nobody => "",
-            Self::Configured => "of the configuration",
+            Self::Anonymous => "",
+            Self::Configured => "from --admin-token-file",
             Self::Token(token) => &token.id,
-            Self::Console(_) => "of a console link",
+            Self::Console(_) => "from a sign-on link",
         }
     }
 }
@@ -97,7 +98,7 @@ pub(super) fn scope<F: Future>(caller: Arc<Caller>, call: F) -> impl Future<Outp
     CALLER.scope(caller, call)
 }
 
-/// The caller; `None` for what controllers do by themselves.
+/// The caller; `None` in the controller's background tasks.
 pub(in crate::api) fn current() -> Option<Arc<Caller>> {
     CALLER.try_with(Arc::clone).ok()
 }
@@ -107,8 +108,11 @@ pub(in crate::api) fn role() -> Option<Role> {
     current().and_then(|caller| caller.identity.role())
 }
 
-/// Work that goes on in a task of its own, as the same caller's.
-pub(in crate::api) async fn carried<F: Future>(caller: Option<Arc<Caller>>, work: F) -> F::Output {
+/// Runs a spawned task on behalf of `caller`.
+pub(in crate::api) async fn with_caller<F: Future>(
+    caller: Option<Arc<Caller>>,
+    work: F,
+) -> F::Output {
     match caller {
         Some(caller) => CALLER.scope(caller, work).await,
         None => work.await,

@@ -1,35 +1,35 @@
-//! Who calls, and whether they may.
+//! Authentication and authorisation of API calls.
 //!
-//! Every call of `drover.v1` passes [`Gate`], on the controller that carries it out: the header with the token
-//! travels with a forwarded request. The gate finds the token's row by its hash, and asks the table in [`rights`]
-//! whether the role may call this method. While the cluster is not closed, calls without a token are served. A
-//! token that is wrong, expired or revoked is refused always, and ends the calls and streams that are under way.
+//! Every `drover.v1` call passes through `Gate` on the controller that executes it; a forwarded
+//! request keeps its authorization header. The gate looks up the token by its hash and checks the
+//! role against [`rights`]. Anonymous calls are allowed until the cluster requires authentication.
+//! An unknown, expired or revoked token is always rejected, also in calls and streams in progress.
 //!
-//! - [`rights`]: the table of methods and roles
-//! - [`privileged`]: values that only an administrator may set
-//! - [`redact`]: the fields of a response that each role receives
-//! - [`shares`]: how many streams a tenant may have open
-//! - [`caller`]: who makes the call that is being served
-//! - [`precheck`]: how much of a request's body is read
-//! - [`rates`]: how often a token may call
-//! - [`links`]: links that open one domain in the console, once
-//! - [`audit`]: who did what
-//! - [`tenancy`]: what a tenant sees
-//! - [`tokens`]: the calls of `drover.v1.AccessService`
+//! - [`rights`]: the roles that may call each method
+//! - `privileged`: values that only administrators and operators may set
+//! - `redact`: the response fields that each role receives
+//! - `stream_limits`: limits on a tenant's concurrent streams
+//! - `caller`: the caller of the current request
+//! - `precheck`: limits on request bodies before authentication
+//! - `rate_limits`: call rates per token
+//! - `sign_on`: one-time links to the web UI
+//! - `audit`: the audit log
+//! - `tenancy`: tenant isolation
+//! - `tokens`: the handlers of `drover.v1.AccessService`
 
 mod admin;
 pub(super) mod audit;
 mod audit_buffer;
 pub(super) mod caller;
-pub(super) mod links;
 mod precheck;
 pub(super) mod privileged;
-mod rates;
+mod rate_limits;
 pub(super) mod redact;
 mod refusals;
 pub mod rights;
-mod shares;
+pub(super) mod sign_on;
 mod stream;
+mod stream_limits;
 pub(super) mod tenancy;
 mod tokens;
 
@@ -58,9 +58,9 @@ use self::caller::{Caller, Identity};
 pub use self::precheck::ANONYMOUS_BYTES_MAX;
 pub(super) use self::precheck::Precheck;
 pub(crate) use self::precheck::Transcoder;
-pub(super) use self::rates::Rates;
+pub(super) use self::rate_limits::RateLimits;
 use self::rights::{Right, right};
-pub(super) use self::shares::{Permit, Shares};
+pub(super) use self::stream_limits::{Permit, StreamLimits};
 use super::service::Service;
 use crate::model::{
     CLOCK_KEY, ClockRecord, ConsoleRecord, SECURITY_KEY, SecurityRecord, TokenRecord,
@@ -68,12 +68,13 @@ use crate::model::{
 use crate::store::View;
 use crate::workflows::tokens::{Validity, validity};
 
-/// What every token begins with, so that people and scanners of secrets recognise one.
+/// The prefix that makes tokens recognisable to people and secret scanners.
 pub const TOKEN_PREFIX: &str = "drover_";
-/// Longer headers are no token of ours.
+/// The maximum length of a token.
 const TOKEN_BYTES_MAX: usize = 256;
-/// How often the token of a call that is under way is looked at again. It ends within a second of its token.
-const LOOK_EVERY: Duration = Duration::from_millis(400);
+/// Interval for revalidating the token of a running call, which must end within a second of the
+/// token's revocation.
+const CHECK_INTERVAL: Duration = Duration::from_millis(400);
 /// The addresses that a request came through, the caller's first. Set by the controllers.
 const CLIENT: &str = "drover-client";
 const CLIENT_BYTES_MAX: usize = 120;
@@ -81,9 +82,7 @@ const CLIENT_BYTES_MAX: usize = 120;
 /// SHA-256 of a token, in hexadecimal.
 #[must_use]
 pub fn hash(token: &str) -> String {
-    let digits =
-        Sha256::digest(token.as_bytes()).into_iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
+    hex::encode(Sha256::digest(token))
 }
 
 /// The hash of the token that a call carries.
@@ -117,21 +116,20 @@ impl Bearer {
 }
 
 impl Service {
-    /// Whether calls without a token are refused: the cluster was closed, or this controller was started so.
+    /// Whether authentication is required, by the cluster's state or by `--require-tls`.
     pub(super) fn is_closed(&self) -> bool {
         let row = self.store.view().get::<SecurityRecord>(SECURITY_KEY);
-        row.is_some_and(|row| row.value.closed)
-            || self.machines.links.policy_changes().borrow().closed
+        row.is_some_and(|row| row.value.closed) || self.mtls.links.policy_changes().borrow().closed
     }
 
-    /// Who has this token.
+    /// Authenticates a token.
     fn identify(&self, bearer: &Bearer) -> Result<Identity, Status> {
         let hash = match bearer {
-            Bearer::None => return Ok(Identity::Nobody),
+            Bearer::None => return Ok(Identity::Anonymous),
             Bearer::Malformed => return Err(refusals::malformed()),
             Bearer::Hash(hash) => hash,
         };
-        // Of two hashes that differ, the time of this comparison tells nothing about a token.
+        // Hashes are compared, so the timing reveals nothing about the token.
         if self.admin_token.as_deref() == Some(hash) {
             return Ok(Identity::Configured);
         }
@@ -139,7 +137,7 @@ impl Service {
         let Some(row) = view.get::<TokenRecord>(hash) else {
             let link = view.get::<ConsoleRecord>(hash).filter(|row| row.value.is_redeemed);
             let link = link.ok_or_else(refusals::unknown)?.value;
-            let is_valid = links::is_valid(&view, &link, self.hub.now().clock_ms);
+            let is_valid = sign_on::is_valid(&view, &link, self.hub.now().clock_ms);
             return if is_valid {
                 Ok(Identity::Console(link))
             } else {
@@ -162,7 +160,7 @@ impl Service {
         self.hub.now().clock_ms.max(stored)
     }
 
-    /// Who makes the call, if they may.
+    /// Authenticates the caller and authorises the call.
     fn admit(&self, method: Method, bearer: &Bearer) -> Result<Identity, Status> {
         let identity = self.identify(bearer)?;
         // Billing can redeem its own links, and must not download disks with them.
@@ -174,7 +172,7 @@ impl Service {
             Some(role) if right.includes(role) => Ok(identity),
             Some(role) => Err(refusals::forbidden(&identity, role, method, right)),
             None if right == Right::Everyone => Ok(identity),
-            // Whoever closes the cluster shows that somebody can still call it afterwards.
+            // Requiring a token here prevents a lockout.
             None if method == Method::RequireTls => Err(refusals::closing()),
             None if !self.is_closed() => Ok(identity),
             None => Err(refusals::missing()),
@@ -183,9 +181,9 @@ impl Service {
 
     /// Returns when the caller may not make the call any more.
     async fn until_refused(self, caller: Arc<Caller>, bearer: Bearer) -> Status {
-        let mut ticks = interval(LOOK_EVERY);
+        let mut ticks = interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // The first one comes at once.
+        // The first tick completes immediately.
         ticks.tick().await;
         loop {
             ticks.tick().await;
@@ -199,7 +197,7 @@ impl Service {
     }
 }
 
-/// A service whose calls are made by those alone who may.
+/// Authenticates and authorises the calls of a service.
 #[derive(Clone)]
 pub(super) struct Gate<S> {
     inner: S,
@@ -212,7 +210,7 @@ impl<S> Gate<S> {
     }
 }
 
-type Answer = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
+type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
 
 impl<S> tower::Service<Request<Body>> for Gate<S>
 where
@@ -224,7 +222,7 @@ where
 {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Answer;
+    type Future = ResponseFuture;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         self.inner.poll_ready(cx)
@@ -236,32 +234,33 @@ where
             return Box::pin(self.inner.call(request));
         };
         let bearer = Bearer::read(request.headers());
-        // Nothing behind this gate needs the token, so that nothing can write it anywhere. But a leader that is
-        // removed passes the call on to the next one.
+        // Strip the token so that no handler can leak it. `RemoveMember` needs it: a leader that
+        // removes itself forwards the call to its successor.
         if method != Method::RemoveMember {
             request.headers_mut().remove(AUTHORIZATION);
         }
         let address = request.headers().get(CLIENT).and_then(|value| value.to_str().ok());
         let address = address.unwrap_or_default().to_owned();
         let admitted = self.service.admit(method, &bearer);
-        let identity = match admitted
-            .and_then(|identity| self.service.rates.take(&identity, method).map(|()| identity))
-        {
+        let identity = match admitted.and_then(|identity| {
+            self.service.rate_limits.take(&identity, method).map(|()| identity)
+        }) {
             Ok(identity) => identity,
             Err(status) => {
-                let who = self.service.identify(&bearer).unwrap_or(Identity::Nobody);
+                let who = self.service.identify(&bearer).unwrap_or(Identity::Anonymous);
                 self.service.audit_refusal(&Caller::new(method, who, address), &status);
                 return Box::pin(std::future::ready(Ok(status.into_http())));
             }
         };
-        let permit = match self.service.shares.call(&identity) {
+        let permit = match self.service.stream_limits.call(&identity) {
             Ok(permit) => permit,
             Err(status) => return Box::pin(std::future::ready(Ok(status.into_http()))),
         };
         let caller = Arc::new(Caller::new(method, identity, address));
         let service = self.service.clone();
         if method.is_streamed() {
-            // The response is not polled while the client does not read it, so the input needs a check of its own.
+            // The response is not polled while the client does not read it, so the input needs a
+            // check of its own.
             let refused = service.clone().until_refused(caller.clone(), bearer.clone());
             request = request.map(|body| stream::until(body, caller.clone(), refused));
         }
@@ -294,7 +293,7 @@ impl<S: NamedService> NamedService for Gate<S> {
     const NAME: &'static str = S::NAME;
 }
 
-/// Writes down where a request came from, before it may be forwarded.
+/// Records the client's address in a request before it is forwarded.
 #[derive(Clone)]
 pub(super) struct Origin<S>(pub(super) S);
 
@@ -313,9 +312,9 @@ impl<S: tower::Service<Request<Body>>> tower::Service<Request<Body>> for Origin<
             Some(peer) => Some(peer.address),
             None => extensions.get::<TcpConnectInfo>().and_then(|info| info.remote_addr),
         };
-        let said = request.headers().get(CLIENT).and_then(|value| value.to_str().ok());
-        let address = came_through(said, peer.map(|peer| peer.ip().to_canonical()));
-        // It is made of addresses alone.
+        let claimed = request.headers().get(CLIENT).and_then(|value| value.to_str().ok());
+        let address = address_chain(claimed, peer.map(|peer| peer.ip().to_canonical()));
+        // Cannot fail: the text consists of IP addresses.
         if let Ok(value) = HeaderValue::try_from(address) {
             request.headers_mut().insert(CLIENT, value);
         }
@@ -327,16 +326,16 @@ impl<S: NamedService> NamedService for Origin<S> {
     const NAME: &'static str = S::NAME;
 }
 
-/// The address of a connection, behind those that the request says it came through: `10.0.0.9 via 10.0.0.2`.
-/// What a caller says of itself is seen to be that.
-fn came_through(said: Option<&str>, peer: Option<IpAddr>) -> String {
+/// Appends the connection's address to those claimed by the request: `10.0.0.9 via 10.0.0.2`. A
+/// caller can prepend addresses, but cannot hide its own.
+fn address_chain(claimed: Option<&str>, peer: Option<IpAddr>) -> String {
     let peer = peer.map(|ip| ip.to_string()).unwrap_or_default();
-    let is_said = |said: &&str| {
-        said.len() <= CLIENT_BYTES_MAX
-            && said.split(" via ").all(|address| address.parse::<IpAddr>().is_ok())
+    let is_valid = |claimed: &&str| {
+        claimed.len() <= CLIENT_BYTES_MAX
+            && claimed.split(" via ").all(|address| address.parse::<IpAddr>().is_ok())
     };
-    match said.filter(is_said) {
-        Some(said) => format!("{said} via {peer}"),
+    match claimed.filter(is_valid) {
+        Some(claimed) => format!("{claimed} via {peer}"),
         None => peer,
     }
 }
@@ -379,12 +378,12 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_a_caller_says_is_seen_to_be_that() {
+    fn a_caller_cannot_hide_its_address() {
         let peer = Some("10.0.0.2".parse().unwrap());
-        assert_eq!(came_through(None, peer), "10.0.0.2");
-        assert_eq!(came_through(Some("10.0.0.9"), peer), "10.0.0.9 via 10.0.0.2");
+        assert_eq!(address_chain(None, peer), "10.0.0.2");
+        assert_eq!(address_chain(Some("10.0.0.9"), peer), "10.0.0.9 via 10.0.0.2");
         for odd in ["", "x", "10.0.0.9 via x", &"1.1.1.1 via ".repeat(40)] {
-            assert_eq!(came_through(Some(odd), peer), "10.0.0.2", "{odd}");
+            assert_eq!(address_chain(Some(odd), peer), "10.0.0.2", "{odd}");
         }
     }
 }

@@ -1,11 +1,12 @@
 //! Decides how much of a request's body is read, on the controller that received it.
 //!
-//! The leader's [`Gate`](super::Gate) still refuses and audits calls. This layer looks the token up in the local
-//! replica, so that a caller who will be refused, or who needs no token, costs at most a small buffer.
+//! The leader's [`Gate`](super::Gate) still refuses and audits calls. This layer looks the token up
+//! in the local replica, so that a caller who will be refused, or who needs no token, costs at most
+//! a small buffer.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -13,10 +14,12 @@ use bytes::{BufMut, Bytes};
 use drover_identity::admission::Ticket;
 use drover_proto::Method;
 use drover_proto::v1::Role;
+use drover_types::Reason;
 use http_body::Body as _;
 use http_body_util::{BodyExt, Full};
 use hyper::http::request::Parts;
 use hyper::{Request, Response};
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 use tonic::body::Body;
 use tonic::server::NamedService;
@@ -26,7 +29,7 @@ use tower::ServiceExt;
 
 use super::caller::Identity;
 use super::rights::{Right, right};
-use super::{Answer, Bearer, Rates};
+use super::{Bearer, RateLimits, ResponseFuture};
 use crate::api::Service;
 use crate::api::errors::{invalid, with};
 
@@ -43,21 +46,22 @@ pub(crate) type Transcoder = Arc<dyn Fn(&[u8]) -> Result<Vec<u8>, Status> + Send
 /// Limits on large bodies, shared by all services.
 #[derive(Default)]
 pub(in crate::api) struct Uploads {
-    /// The leader counts a call only after its body was read here, so large ones are also counted beforehand.
-    rates: Rates,
+    /// The leader counts a call only after its body was read here, so large ones are also counted
+    /// beforehand.
+    rate_limits: RateLimits,
     /// Each upload holds a reference to its tenant's entry.
     by_tenant: Mutex<HashMap<String, Arc<()>>>,
 }
 
 impl Uploads {
     fn begin(&self, identity: &Identity, method: Method) -> Result<Option<Arc<()>>, Status> {
-        self.rates.take(identity, method)?;
+        self.rate_limits.take(identity, method)?;
         let key = match identity {
             Identity::Token(token) if token.role() == Role::Tenant => &token.tenant,
             Identity::Console(link) => &link.tenant,
             _ => return Ok(None),
         };
-        let mut by_tenant = self.by_tenant.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut by_tenant = self.by_tenant.lock();
         by_tenant.retain(|_, uploads| Arc::strong_count(uploads) > 1);
         let uploads = by_tenant.entry(key.clone()).or_default();
         if Arc::strong_count(uploads) > TENANT_UPLOADS_MAX {
@@ -65,7 +69,7 @@ impl Uploads {
                 "a tenant may send {TENANT_UPLOADS_MAX} large requests at a time: try again when one has finished"
             );
             let retry = ErrorDetails::with_retry_info(Some(Duration::from_secs(1)));
-            return Err(with(Code::ResourceExhausted, message, "RATE_LIMITED", retry));
+            return Err(with(Code::ResourceExhausted, message, Reason::RateLimited, retry));
         }
         Ok(Some(uploads.clone()))
     }
@@ -104,7 +108,8 @@ where
         if !is_anonymous && let Some(ticket) = head.extensions.get::<Ticket>() {
             ticket.authenticate();
         }
-        // tonic reserves the size that a message announces, and then waits for it without a deadline.
+        // tonic reserves the size that a message announces, and then waits for it without a
+        // deadline.
         let is_untrusted = is_anonymous || identity.role() == Some(Role::Tenant);
         let is_rest = head.extensions.get::<Transcoder>().is_some();
         if !is_rest && (!is_untrusted || method.is_streamed()) {
@@ -138,7 +143,8 @@ where
         {
             return Ok(self.pass(head, body).await);
         }
-        // A call without a message does nothing. If it passes the gate, tonic fails it with INTERNAL.
+        // A call without a message does nothing. If it passes the gate, tonic fails it with
+        // INTERNAL.
         let probe = self.pass(head.clone(), Body::empty()).await;
         if code(&probe) != Code::Internal {
             return Ok(probe);
@@ -164,13 +170,13 @@ where
 {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Answer;
+    type Future = ResponseFuture;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request<Body>) -> Answer {
+    fn call(&mut self, request: Request<Body>) -> ResponseFuture {
         let this = self.clone();
         Box::pin(async move { Ok(this.serve(request).await.unwrap_or_else(Status::into_http)) })
     }

@@ -1,5 +1,6 @@
-//! Values that only those who run the cluster may set, because they reach a node's files and networks or another
-//! customer's data. [`rights`](super::rights) decides on whole methods.
+//! Values that only administrators and operators may set, because they give access to a node's
+//! files and networks or to another customer's data. [`rights`](super::rights) covers whole
+//! methods.
 
 use drover_proto::v1::{CreateDomainRequest, Role, SourceCheck};
 
@@ -8,7 +9,9 @@ use crate::model::{
     Collection, DomainRecord, ImageRecord, VolumeRecord, World, domain_id, tenant_of,
 };
 use crate::store::Txn;
-use crate::workflows::{Refusal, image, update};
+use crate::workflows::Refusal;
+use crate::workflows::domain::update;
+use crate::workflows::storage::image;
 
 /// A call without a role is the controller's own, or made in a cluster that requires no tokens.
 fn is_privileged() -> bool {
@@ -60,8 +63,8 @@ pub(in crate::api) fn check_new_domain(request: &CreateDomainRequest) -> Result<
     )
 }
 
-/// Checks a transaction, whichever call made it: anti-spoofing stays on, a detached volume returns only to its
-/// tenant, and a volume is filled only from an image that is offered to its tenant.
+/// Checks a transaction, whichever call made it: anti-spoofing stays on, a detached volume returns
+/// only to its tenant, and a volume is filled only from an image that is offered to its tenant.
 pub(in crate::api) fn check_change(world: &World, txn: &Txn) -> Result<(), Refusal> {
     if is_privileged() {
         return Ok(());

@@ -1,7 +1,7 @@
 //! The fields of a response that each role receives.
 //!
-//! Tenants' responses are built from allow-lists: a new field of the API stays hidden until it is listed here. Etags
-//! are omitted where they are revisions, which count everybody's changes.
+//! Tenants' responses are built from allow-lists: a new field of the API stays hidden until it is
+//! listed here. Etags are omitted where they are revisions, which count everybody's changes.
 
 // The default also covers fields that a message does not have yet.
 #![allow(clippy::needless_update)]
@@ -15,7 +15,8 @@ use drover_proto::v1::{
 use super::caller;
 use super::tenancy::{self, is_tenant};
 
-/// A function that copies the listed fields of a message. `field: filter` filters each message in that field.
+/// A function that copies the listed fields of a message. `field: filter` filters each message in
+/// that field.
 macro_rules! allow {
     ($message:ident: $($field:ident $(: $filter:expr)?),+ $(,)?) => {
         |from: $message| $message { $($field: from.$field$(.each($filter))?,)+ ..$message::default() }
@@ -94,7 +95,7 @@ pub(in crate::api) fn contract(contract: Contract) -> Contract {
 pub(in crate::api) fn operation(operation: Operation) -> Operation {
     let error = |error: OperationError| OperationError {
         reason: error.reason,
-        message: "the provider can say more".to_owned(),
+        message: "ask the provider for details".to_owned(),
     };
     let filter = allow!(Operation:
         name, kind, target, state, progress_percent, create_time, update_time, finish_time, deadline, cancel_requested,

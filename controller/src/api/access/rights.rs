@@ -1,14 +1,14 @@
-//! What each role may call: one table, in which a method without an entry does not compile.
+//! The roles that may call each method. A method without an entry is a compile error.
 
 use drover_proto::Method;
 use drover_proto::v1::Role;
 
-/// Who may make a call.
+/// The permission required for a method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Right {
-    /// Everyone, also without a token in a closed cluster.
+    /// Any caller, even without a token in a cluster that requires authentication.
     Everyone,
-    /// An administrator, and these.
+    /// Administrators and these roles.
     Roles(&'static [Role]),
 }
 
@@ -26,31 +26,31 @@ impl Right {
 const ADMINISTRATOR: Right = Right::Roles(&[]);
 const OPERATOR: Right = Right::Roles(&[Role::Operator]);
 const BILLING: Right = Right::Roles(&[Role::Billing]);
-/// What nodes are and do is of no concern to billing.
+/// Excludes billing, which has no need to see nodes.
 const STAFF: Right = Right::Roles(&[Role::Operator, Role::Support]);
 const ALL_BUT_TENANTS: Right = Right::Roles(&[Role::Operator, Role::Support, Role::Billing]);
 const ALL_ROLES: Right =
     Right::Roles(&[Role::Operator, Role::Support, Role::Billing, Role::Tenant]);
 const POWER: Right = Right::Roles(&[Role::Support, Role::Billing, Role::Tenant]);
-/// Shows or changes what a guest works on.
+/// Interactive access to a guest.
 const CONSOLE: Right = Right::Roles(&[Role::Support, Role::Tenant]);
 const RESCUE: Right = Right::Roles(&[Role::Support]);
 const OWNER: Right = Right::Roles(&[Role::Billing, Role::Tenant]);
-/// A backup makes, reads and deletes them.
+/// Includes operators, because backups create, read and delete snapshots.
 const SNAPSHOTS: Right = Right::Roles(&[Role::Operator, Role::Tenant]);
 
-/// Who may call the method.
+/// The permission required to call `method`.
 #[must_use]
 pub fn right(method: Method) -> Right {
     use Method as M;
     match method {
-        // Without a token, or with a role that has no business there, it says little.
+        // Unprivileged callers get a reduced response.
         M::GetStatus | M::WhoAmI => Right::Everyone,
 
         M::CreateToken | M::ListTokens | M::RevokeToken | M::ListAudit => ADMINISTRATOR,
         // A backup holds everything that the cluster knows.
         M::BackupCluster | M::AddMember | M::RemoveMember | M::ReplaceMember => ADMINISTRATOR,
-        // Said of a node that runs, it starts its guests a second time.
+        // Declaring a live node dead would start its domains a second time.
         M::DeclareNodeDead | M::ReadmitNode => ADMINISTRATOR,
 
         M::RequireTls | M::ResolveOrphan => ADMINISTRATOR,
@@ -96,7 +96,7 @@ pub fn right(method: Method) -> Right {
         M::OrderDomain | M::ChangePlan | M::AddAddress | M::RemoveAddress => BILLING,
         M::SuspendDomain | M::UnsuspendDomain | M::TerminateDomain | M::UndoTermination => BILLING,
         M::SetReverseDns | M::CreateConsoleLink => OWNER,
-        // The link's secret decides.
+        // Authorised by the link's secret.
         M::RedeemConsoleLink => Right::Everyone,
 
         // The controllers call whatever address a webhook names.

@@ -14,22 +14,22 @@ use tonic::codegen::http::HeaderMap;
 use super::caller::Caller;
 use super::tenancy;
 
-struct Until<F> {
+struct RevocableBody<F> {
     caller: Arc<Caller>,
     answers: Option<Body>,
     refused: Pin<Box<F>>,
 }
 
-/// The body, which ends with a status as soon as there is one.
+/// Wraps `body` so that it ends with the status of `refused` as soon as that resolves.
 pub(super) fn until(
     body: Body,
     caller: Arc<Caller>,
     refused: impl Future<Output = Status> + Send + 'static,
 ) -> Body {
-    Body::new(Until { caller, answers: Some(body), refused: Box::pin(refused) })
+    Body::new(RevocableBody { caller, answers: Some(body), refused: Box::pin(refused) })
 }
 
-impl<F: Future<Output = Status>> http_body::Body for Until<F> {
+impl<F: Future<Output = Status>> http_body::Body for RevocableBody<F> {
     type Data = Bytes;
     type Error = Status;
 
@@ -40,17 +40,17 @@ impl<F: Future<Output = Status>> http_body::Body for Until<F> {
         let this = &mut *self;
         let Some(answers) = &mut this.answers else { return Poll::Ready(None) };
         if let Poll::Ready(status) = this.refused.as_mut().poll(cx) {
-            // What makes the answers notices that nobody reads them any more.
+            // Dropping the body cancels its producer.
             this.answers = None;
             let mut trailers = HeaderMap::new();
             let added = status.add_header(&mut trailers);
             return Poll::Ready(Some(added.map(|()| Frame::trailers(trailers))));
         }
         let frame = ready!(Pin::new(answers).poll_frame(cx));
-        let told = |frame: Frame<Bytes>| match frame.into_trailers() {
+        let redact = |frame: Frame<Bytes>| match frame.into_trailers() {
             Ok(trailers) => Frame::trailers(tenancy::trailers(&this.caller, trailers)),
             Err(data) => data,
         };
-        Poll::Ready(frame.map(|frame| frame.map(told)))
+        Poll::Ready(frame.map(|frame| frame.map(redact)))
     }
 }

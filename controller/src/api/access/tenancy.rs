@@ -1,15 +1,15 @@
-//! A tenant sees its own domains and nothing else.
+//! Tenant isolation.
 //!
-//! A domain is the tenant's whom its label `tenant` names. Calls with a tenant's token are served from a [`View`] and
-//! a [`World`] that lack the other domains, their snapshots and operations, and others' private images. So a name of
-//! another tenant is missing in the same way as one that nobody has. Errors are reworded here to name nothing else;
-//! [`redact`](super::redact) selects the fields of responses.
+//! A domain belongs to the tenant named by its `tenant` label. A tenant's calls are served from a
+//! [`View`] and a [`World`] without other tenants' domains, snapshots, operations and private
+//! images, so those are indistinguishable from resources that do not exist. This module also
+//! removes internal details from errors; [`redact`](super::redact) filters the fields of responses.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use drover_proto::v1::{Plan, Role};
-use drover_types::{DomainId, SnapshotId};
+use drover_types::{DomainId, Reason, SnapshotId};
 use tonic::codegen::http::HeaderMap;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
@@ -22,18 +22,19 @@ use crate::model::{
     DomainRecord, ImageRecord, OperationRecord, Rows, SnapshotRecord, TENANT_LABEL, World,
     domain_id, tenant_of,
 };
-use crate::session::Picture;
+use crate::session::ClusterSnapshot;
 use crate::store::{Table, Txn, Versioned, View, Write};
-use crate::workflows::billing::contract;
-use crate::workflows::{Refusal, image};
+use crate::workflows::storage::image;
+use crate::workflows::{self, Refusal};
 
-/// Behind a tenant's id in the ids of its snapshots. No tenant's id has it, so that two tenants never want the same.
+/// Follows the tenant id in a snapshot id. Tenant ids cannot contain it, so the snapshot ids of two
+/// tenants never collide.
 pub(in crate::api) const SEPARATOR: &str = "--";
 
-/// What a tenant's token reaches.
+/// The resources that a tenant token can access.
 struct Scope {
     tenant: String,
-    /// Of a console link: the one domain, and its uid.
+    /// For a sign-on link: the id and uid of its domain.
     only: Option<(DomainId, String)>,
 }
 
@@ -64,18 +65,19 @@ pub(in crate::api) fn is_tenant() -> bool {
 }
 
 fn owns(scope: &Scope, domain: &DomainRecord) -> bool {
-    // A token without a tenant would own what has none.
+    // An empty tenant id must not match unlabelled domains.
     let is_reached =
         scope.only.as_ref().map_or(!scope.tenant.is_empty(), |(_, uid)| *uid == domain.uid);
     is_reached && tenant_of(domain) == scope.tenant
 }
 
-/// A tenant may look at a domain that is suspended or terminated, and nothing more.
+/// A suspended or terminated domain is read-only for its tenant.
 pub(in crate::api) fn check_in_service(domain: &DomainRecord) -> Result<(), Refusal> {
-    if is_tenant() { contract::check_in_service(domain) } else { Ok(()) }
+    if is_tenant() { workflows::check_in_service(domain) } else { Ok(()) }
 }
 
-/// The same for each domain whose row, volumes or snapshots a transaction writes or deletes.
+/// Applies [`check_in_service`] to each domain whose row, volumes or snapshots a transaction
+/// changes.
 pub(in crate::api) fn check_change(world: &World, txn: &Txn) -> Result<(), Refusal> {
     if !is_tenant() {
         return Ok(());
@@ -90,14 +92,15 @@ pub(in crate::api) fn check_change(world: &World, txn: &Txn) -> Result<(), Refus
             _ => None,
         };
         if let Some(row) = id.and_then(|id| world.domains.get(&DomainId::trusted(id))) {
-            contract::check_in_service(&row.value)?;
+            workflows::check_in_service(&row.value)?;
         }
         if matches!(write, Write::Delete { .. })
             && is(Table::Snapshots)
             && is_for_provider_backup(key)
         {
-            let message =
-                format!("snapshots/{key} belongs to a backup by the provider, who deletes it");
+            let message = format!(
+                "snapshots/{key} belongs to a provider backup: only the provider can delete it"
+            );
             return Err(Refusal::Forbidden { field: "name".into(), message });
         }
     }
@@ -109,7 +112,7 @@ pub(in crate::api) fn is_for_provider_backup(snapshot: &str) -> bool {
     snapshot.strip_prefix("backup-").is_some_and(|id| uuid::Uuid::try_parse(id).is_ok())
 }
 
-/// Refuses a tenant one more of something than its domain's plan allows. The provider's own do not need the plan.
+/// Enforces a limit of the domain's plan. Staff are exempt.
 pub(in crate::api) fn check_plan(
     world: &World,
     domain: &DomainRecord,
@@ -121,7 +124,7 @@ pub(in crate::api) fn check_plan(
         Some(limit) if is_tenant() && held >= limit.into() => {
             let subject = domain_id(domain).name();
             Err(Refusal::Quota {
-                message: format!("the plan of {subject} allows no more {what} than {limit}"),
+                message: format!("the plan of {subject} limits {what} to {limit}"),
                 subject,
             })
         }
@@ -153,7 +156,7 @@ pub(in crate::api) fn view(view: View) -> View {
         _ if table == Table::Operations.number() => {
             let operation = row.read::<OperationRecord>();
             let target = operation.value.target.strip_prefix("domains/");
-            // One of an earlier domain of this name is none of its own.
+            // Hide operations on an earlier domain with the same name.
             target
                 .and_then(&own)
                 .is_some_and(|domain| operation.create_revision >= domain.create_revision)
@@ -161,12 +164,12 @@ pub(in crate::api) fn view(view: View) -> View {
         _ if table == Table::Images.number() => {
             image::is_offered(&row.read::<ImageRecord>().value, &tenant_id)
         }
-        // The calls that show other rows are not a tenant's.
+        // Tenants cannot call the methods that return other rows.
         _ => true,
     }))
 }
 
-/// What decisions for the caller are made from. `None`: everything.
+/// The part of the world that the caller may see. `None` means all of it.
 pub(in crate::api) fn world(world: &World) -> Option<World> {
     let tenant = scope()?;
     let ids = match &tenant.only {
@@ -189,24 +192,27 @@ pub(in crate::api) fn world(world: &World) -> Option<World> {
     Some(seen)
 }
 
-pub(in crate::api) fn picture(picture: Picture) -> Picture {
-    match world(&picture.world) {
-        Some(world) => Picture { world, view: view(picture.view), observed: picture.observed },
-        None => picture,
+pub(in crate::api) fn cluster_snapshot(cluster: ClusterSnapshot) -> ClusterSnapshot {
+    match world(&cluster.world) {
+        Some(world) => {
+            ClusterSnapshot { world, view: view(cluster.view), observed: cluster.observed }
+        }
+        None => cluster,
     }
 }
 
-/// Why a stream that a tenant has open ends: its domain is another tenant's now, suspended, terminated or gone.
+/// The error that ends a tenant's stream once its domain is reassigned, suspended, terminated or
+/// deleted.
 pub(super) fn lost(caller: &Caller, all: &View) -> Option<Status> {
     let (tenant, held) = (scope_of(caller)?, caller.held.get()?);
     let row = all.get::<DomainRecord>(held.id.as_str());
     match row.filter(|row| row.value.uid == held.uid && owns(&tenant, &row.value)) {
-        Some(row) => contract::check_in_service(&row.value).err().map(Status::from),
+        Some(row) => workflows::check_in_service(&row.value).err().map(Status::from),
         None => Some(Refusal::NotFound { name: held.id.name() }.into()),
     }
 }
 
-/// The key of a request's row: one tenant's request ids say nothing to another one.
+/// The row key for a request id. Each tenant has its own namespace.
 pub(in crate::api) fn request_key(request_id: &str) -> String {
     let request_id = request_id.to_ascii_lowercase();
     match tenant() {
@@ -215,41 +221,43 @@ pub(in crate::api) fn request_key(request_id: &str) -> String {
     }
 }
 
-/// Refuses an id that another tenant's snapshot may have: the answer would tell of it.
+/// Rejects ids outside the tenant's namespace: a conflict would reveal another tenant's snapshot.
 pub(in crate::api) fn check_snapshot(id: &SnapshotId) -> Result<(), Refusal> {
     let Some(tenant) = tenant() else { return Ok(()) };
     let prefix = format!("{tenant}{SEPARATOR}");
     if id.as_str().starts_with(&prefix) {
         return Ok(());
     }
-    let expected = format!("snapshots/{prefix}…: a tenant's snapshots begin with its own id");
+    let expected =
+        format!("snapshots/{prefix}… (a tenant's snapshot names start with the tenant id)");
     Err(invalid("name", &id.name(), &expected))
 }
 
-/// Refuses filters by what tenants are not shown.
+/// Rejects filters on fields that are hidden from tenants.
 pub(in crate::api) fn check_filter(field: &str, is_set: bool) -> Result<(), Refusal> {
     match is_set && tenant().is_some() {
-        true => Err(invalid(field, "a filter", "none with a tenant's token")),
+        true => Err(invalid(field, "a filter", "no filter when using a tenant token")),
         false => Ok(()),
     }
 }
 
-/// The error that a tenant or billing gets in place of a response with these headers. `None`: it gets the response.
+/// The error that a tenant or billing gets in place of a response with these headers. `None`: it
+/// gets the response.
 pub(super) fn refusal(caller: &Caller, headers: &HeaderMap) -> Option<Status> {
     let status = Status::from_header_map(headers).filter(|status| status.code() != Code::Ok)?;
     match caller.identity.role()? {
         Role::Tenant => Some(reworded(&status)),
-        Role::Billing if status.get_details_error_info()?.reason == "NO_ROOM" => {
+        Role::Billing if status.get_details_error_info()?.reason == Reason::NoRoom => {
             // Nodes and their free capacity follow the colon.
             let summary = status.message().split(": ").next().unwrap_or_default();
             let message = format!("{summary}: ask an operator to check the nodes' capacity");
-            Some(with(status.code(), message, "NO_ROOM", ErrorDetails::new()))
+            Some(with(status.code(), message, Reason::NoRoom, ErrorDetails::new()))
         }
         _ => None,
     }
 }
 
-/// The same for an error at the end of a stream.
+/// Redacts an error in the trailers of a tenant's stream.
 pub(super) fn trailers(caller: &Caller, trailers: HeaderMap) -> HeaderMap {
     let status = Status::from_header_map(&trailers).filter(|status| status.code() != Code::Ok);
     let (Some(_), Some(status)) = (scope_of(caller), status) else { return trailers };
@@ -260,7 +268,8 @@ pub(super) fn trailers(caller: &Caller, trailers: HeaderMap) -> HeaderMap {
     }
 }
 
-/// Keeps the code, the reason and the tenant's own words; says nothing of nodes, room or others.
+/// Rewrites an error for a tenant. Keeps the code, the reason and the tenant's own input, and hides
+/// nodes, capacity and other tenants.
 fn reworded(status: &Status) -> Status {
     let given = status.get_error_details();
     let reason = given.error_info().map(|info| info.reason.clone()).unwrap_or_default();
@@ -268,46 +277,46 @@ fn reworded(status: &Status) -> Status {
     let resource = given.resource_info().map(|info| &info.resource_name);
     let violations = given.precondition_failure().map(|failure| &failure.violations);
     let subject = violations.and_then(|all| all.first()).map(|violation| &violation.subject);
-    let name = resource.or(subject).filter(is_own).map_or("this", String::as_str);
+    let name = resource.or(subject).filter(is_own).map_or("the resource", String::as_str);
     let is_named = matches!(status.code(), Code::NotFound)
         && resource
             .is_some_and(|name| !name.starts_with("nodes/") && !name.starts_with("volumes/"));
     if is_named || matches!(status.code(), Code::InvalidArgument | Code::Unauthenticated) {
         return status.clone();
     }
-    let message = match (status.code(), reason.as_str()) {
+    let message = match (status.code(), reason.parse().ok()) {
         (Code::PermissionDenied, _)
-        | (_, "SUSPENDED" | "TERMINATED" | "QUOTA_EXCEEDED" | "TOO_MANY_STREAMS") => {
+        | (_, Some(Reason::Suspended | Reason::Terminated | Reason::QuotaExceeded | Reason::TooManyStreams)) => {
             status.message().to_owned()
         }
-        (_, "HISTORY_FULL") => "too many changes were made recently: ask the provider".to_owned(),
-        (_, "DISKS_LEFT") => format!(
+        (_, Some(Reason::HistoryFull)) => "too many changes were made recently: ask the provider".to_owned(),
+        (_, Some(Reason::DisksLeft)) => format!(
             "the disks of {name} were lost with their host: restore a snapshot or reinstall it"
         ),
-        (_, "NO_CLOUD_INIT" | "TOO_MANY_USERS") => status.message().to_owned(),
-        (_, "AGENT_TOO_OLD") => format!("{name} does not support this yet: ask the provider"),
-        (_, "NO_GUEST_AGENT") => {
+        (_, Some(Reason::NoCloudInit | Reason::TooManyUsers)) => status.message().to_owned(),
+        (_, Some(Reason::AgentTooOld)) => format!("{name} does not support this yet: ask the provider"),
+        (_, Some(Reason::NoGuestAgent)) => {
             "no guest agent responds: install qemu-guest-agent or, to set a password, allow a restart"
                 .to_owned()
         }
-        (_, "WRONG_STATE") if status.message().contains(STOPPED_HINT) => {
+        (_, Some(Reason::WrongState)) if status.message().contains(STOPPED_HINT) => {
             format!("{name} is not running: {STOPPED_HINT}")
         }
-        (_, "SAVED") => format!("{name} is saved: start it, then stop it"),
-        (_, "NODE_LOST" | "POOL_CLOSED" | "CLUSTER_VERSION") => {
-            format!("{name} does not allow this now: try again later, or ask the provider")
+        (_, Some(Reason::Saved)) => format!("{name} is saved: start it, then stop it"),
+        (_, Some(Reason::NodeLost | Reason::PoolClosed | Reason::ClusterVersion)) => {
+            format!("{name} is temporarily unavailable: try again later, or ask the provider")
         }
-        (_, "OPERATION_RUNNING") => format!("something works on {name}: try again when it is done"),
-        (_, "NO_ROOM") => format!("there is no room for {name} now: ask the provider"),
-        (Code::AlreadyExists, _) => format!("{name} exists already"),
-        (Code::FailedPrecondition, reason) if name != "this" && !reason.is_empty() => {
-            format!("{name} does not allow this now ({reason}): look at its state")
+        (_, Some(Reason::OperationRunning)) => format!("another operation is running on {name}: try again when it has finished"),
+        (_, Some(Reason::NoRoom)) => format!("not enough capacity for {name}: ask the provider"),
+        (Code::AlreadyExists, _) => format!("{name} already exists"),
+        (Code::FailedPrecondition, _) if name != "the resource" && !reason.is_empty() => {
+            format!("the current state of {name} does not allow this request ({reason})")
         }
         (Code::FailedPrecondition | Code::Unavailable | Code::Aborted, _) => {
-            "this cannot be done now: try again".to_owned()
+            "the request cannot be processed now: try again".to_owned()
         }
-        (Code::DeadlineExceeded, _) => format!("{name} did not answer in time"),
-        _ => "this could not be done: ask the provider".to_owned(),
+        (Code::DeadlineExceeded, _) => format!("{name} did not respond in time"),
+        _ => "the request failed: ask the provider".to_owned(),
     };
     let details = ErrorDetails::with_error_info(reason, ERROR_DOMAIN, HashMap::new());
     Status::with_error_details(status.code(), message, details)
@@ -317,7 +326,7 @@ fn reworded(status: &Status) -> Status {
 mod tests {
     use super::*;
 
-    /// Whatever a refusal says to staff, a tenant's names no node, address or figure.
+    /// Errors for tenants contain no node names, addresses or capacity figures.
     #[test]
     fn refusals_are_reworded() {
         let secret = "nodes/host7 at 10.0.0.7 has 12 domains";
@@ -328,8 +337,8 @@ mod tests {
         };
         let gone = Refusal::NotFound { name: "nodes/host7".into() };
         for status in [
-            Status::from(refuse("NODE_LOST")),
-            Status::from(refuse("WRONG_STATE")),
+            Status::from(refuse(Reason::NodeLost)),
+            Status::from(refuse(Reason::WrongState)),
             Status::from(gone),
             Status::unavailable(secret),
             Status::deadline_exceeded(secret),
@@ -350,7 +359,7 @@ mod tests {
     fn the_hint_for_a_stopped_domain_is_kept() {
         let refusal = Refusal::Precondition {
             subject: "domains/web".into(),
-            reason: "WRONG_STATE",
+            reason: Reason::WrongState,
             message: format!("domains/web is STOPPED; {STOPPED_HINT}"),
         };
         assert!(reworded(&refusal.into()).message().contains("--allow-restart"));

@@ -1,4 +1,4 @@
-//! `drover.v1.AccessService`.
+//! Handlers of `drover.v1.AccessService`: API tokens and the audit log.
 
 use std::time::Duration;
 
@@ -80,7 +80,7 @@ impl AccessService for Service {
         _request: Request<WhoAmIRequest>,
     ) -> Result<Response<WhoAmIResponse>, Status> {
         let token = match current().as_deref().map(|caller| &caller.identity) {
-            None | Some(Identity::Nobody) => None,
+            None | Some(Identity::Anonymous) => None,
             Some(Identity::Configured) => {
                 let role = Role::Administrator.into();
                 Some(Token { role, valid: true, ..Token::default() })
@@ -132,12 +132,16 @@ fn check(request: &CreateTokenRequest, hash: String) -> Result<NewToken, Refusal
             return Err(invalid("token.role", &given.role.to_string(), expected));
         }
         (Role::Tenant, tenant) if tenant.contains(SEPARATOR) => {
-            return Err(invalid("token.tenant", tenant, "an id without two dashes in a row"));
+            return Err(invalid("token.tenant", tenant, "an id without consecutive dashes"));
         }
         (Role::Tenant, tenant) => Some(TenantId::parse(tenant).map_err(at("token.tenant"))?),
         (_, "") => None,
         (_, tenant) => {
-            return Err(invalid("token.tenant", tenant, "a tenant with the role tenant alone"));
+            return Err(invalid(
+                "token.tenant",
+                tenant,
+                "an empty value unless the role is tenant",
+            ));
         }
     };
     let lifetime_ms = match &request.lifetime {

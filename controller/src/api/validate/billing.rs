@@ -1,4 +1,4 @@
-//! Tenants, plans and webhooks.
+//! Validates tenants, plans and webhooks.
 
 use drover_proto::v1::{Plan, Tenant, TrafficAction, Webhook};
 use drover_types::{
@@ -30,7 +30,7 @@ pub(in crate::api) fn plan_id(field: &str, name: &str) -> Result<PlanId, Refusal
 
 pub(in crate::api) fn tenant(given: &Tenant) -> Result<TenantId, Refusal> {
     if given.name.contains(SEPARATOR) {
-        return Err(invalid("tenant.name", &given.name, "an id without two dashes in a row"));
+        return Err(invalid("tenant.name", &given.name, "an id without consecutive dashes"));
     }
     check_line(&given.display_name).map_err(at("tenant.display_name"))?;
     tenant_id("tenant.name", &given.name)
@@ -56,21 +56,22 @@ pub(in crate::api) fn plan(given: &Plan) -> Result<PlanId, Refusal> {
         return Err(invalid(
             "plan.traffic_bytes",
             "0",
-            "the traffic that the thresholds are percents of",
+            "a traffic allowance, because thresholds are percentages of it",
         ));
     }
     let mut least = 1;
     for (index, threshold) in given.thresholds.iter().enumerate() {
         let field = |name: &str| format!("plan.thresholds[{index}].{name}");
         if !(least..=PERCENT_MAX).contains(&threshold.percent) {
-            let expected = format!("{least} to {PERCENT_MAX}: each is higher than the one before");
+            let expected =
+                format!("{least} to {PERCENT_MAX} (thresholds must be in ascending order)");
             return Err(invalid(&field("percent"), &threshold.percent.to_string(), &expected));
         }
         least = threshold.percent + 1;
         policy::<TrafficAction>(&field("action"), threshold.action)?;
         limit(&field("bits_per_second"), threshold.bits_per_second, &speeds)?;
         if (threshold.action() == TrafficAction::Slow) != (threshold.bits_per_second != 0) {
-            let expected = "a speed with TRAFFIC_ACTION_SLOW, and 0 with other actions";
+            let expected = "a bandwidth limit with TRAFFIC_ACTION_SLOW, and 0 with other actions";
             return Err(invalid(
                 &field("bits_per_second"),
                 &threshold.bits_per_second.to_string(),
@@ -84,12 +85,12 @@ pub(in crate::api) fn plan(given: &Plan) -> Result<PlanId, Refusal> {
 /// Puts the URL and the reasons into the form in which they are used.
 pub(in crate::api) fn webhook(given: &mut Webhook) -> Result<WebhookId, Refusal> {
     let id = WebhookId::from_name(&given.name).map_err(at("webhook.name"))?;
-    // What is accepted is the same as of an image's.
+    // The same rules as for image URLs.
     let url = given.url.parse::<ImageUrl>().map_err(|rejection| {
         invalid(
             "webhook.url",
             &rejection.value,
-            "http://… or https://…, of at most 4096 bytes, without user and password",
+            "an http:// or https:// URL of at most 4096 bytes, without credentials",
         )
     });
     given.url = url?.to_string();
@@ -102,7 +103,7 @@ pub(in crate::api) fn webhook(given: &mut Webhook) -> Result<WebhookId, Refusal>
             return Err(invalid(
                 "webhook.reasons",
                 reason,
-                "reasons of events, such as DOMAIN_SUSPENDED",
+                "event reasons, such as DOMAIN_SUSPENDED",
             ));
         }
     }

@@ -1,4 +1,4 @@
-//! What cloud-init in a guest is told: at a domain's creation, and anew at its reinstallation.
+//! Validates the cloud-init configuration of a new or reinstalled domain.
 
 use drover_proto::v1::CloudInit;
 use drover_types::{
@@ -9,8 +9,8 @@ use crate::workflows::Refusal;
 
 /// Checks host name, keys and user data; `field` is where they stand in the request.
 ///
-/// The answer has the host name and the keys in the form that the guest gets. User data stays as it
-/// was given, for clients that compare it with theirs: the agent reads it by the same rules.
+/// The host name and keys are normalised. User data is stored unchanged, so that clients can
+/// compare it with their copy; the agent parses it by the same rules.
 pub(in crate::api) fn cloud_init(field: &str, given: &CloudInit) -> Result<CloudInit, Refusal> {
     let at = |name: &str| {
         let field = format!("{field}.{name}");
@@ -25,8 +25,8 @@ pub(in crate::api) fn cloud_init(field: &str, given: &CloudInit) -> Result<Cloud
     Ok(CloudInit { host_name, ssh_authorized_keys: keys, user_data: given.user_data.clone() })
 }
 
-/// The entries are read together like one file, so that a client can pass on what a customer pasted,
-/// whole or line by line.
+/// The entries are read together like one file, so that a client can pass on what a customer
+/// pasted, whole or line by line.
 fn ssh_keys(entries: &[String]) -> Result<Vec<String>, Rejection> {
     let text = entries.join("\n");
     if text.trim().is_empty() {
@@ -42,7 +42,7 @@ fn ssh_keys(entries: &[String]) -> Result<Vec<String>, Rejection> {
     let keys: Vec<String> = keys.iter().map(|key| key.as_str().to_owned()).collect();
     let bytes: usize = keys.iter().map(String::len).sum();
     if bytes > SSH_KEYS_BYTES_MAX {
-        let accepted = format!("at most {SSH_KEYS_BYTES_MAX} bytes of keys together");
+        let accepted = format!("at most {SSH_KEYS_BYTES_MAX} bytes of keys in total");
         return Err(Rejection::new(format!("{bytes} bytes"), accepted));
     }
     Ok(keys)
@@ -54,11 +54,11 @@ fn user_data(text: &str) -> Result<(), Rejection> {
         return Err(Rejection::new(format!("{} bytes", text.len()), accepted));
     }
     match UserData::read(text.as_bytes())?.format() {
-        // Of an unknown kind it may be for something else in the guest.
+        // An unknown format may be meant for another program in the guest.
         UserDataFormat::Known | UserDataFormat::Unknown => Ok(()),
         UserDataFormat::CloudConfigWithoutFirstLine => Err(Rejection::new(
-            "cloud-config without its first line, which cloud-init would ignore",
-            format!("the same text behind the line '{}'", UserData::CLOUD_CONFIG_LINE),
+            "cloud-config without its header, which cloud-init would ignore",
+            format!("the same text with '{}' as its first line", UserData::CLOUD_CONFIG_LINE),
         )),
     }
 }
@@ -73,9 +73,9 @@ mod tests {
         cloud_init("cloud_init", given).unwrap_err().to_string()
     }
 
-    /// As people type and save it; the guest's form is what is stored, but for user data.
+    /// Pasted input is normalised, except for user data.
     #[test]
-    fn what_works_in_a_guest_is_accepted() {
+    fn usable_configuration_is_accepted() {
         let given = CloudInit {
             host_name: "Web1.Example.ORG".into(),
             ssh_authorized_keys: vec![format!("no-pty\t{KEY}\r\n"), KEY.into()],
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_work_names_its_field_and_what_would() {
+    fn errors_name_the_field_and_the_accepted_values() {
         let keys =
             |keys: Vec<String>| CloudInit { ssh_authorized_keys: keys, ..Default::default() };
         let user_data = |text: &str| CloudInit { user_data: text.into(), ..Default::default() };
@@ -120,7 +120,11 @@ mod tests {
             ),
             (keys(vec![KEY.into(); 33]), "ssh_authorized_keys", "at most 32"),
             (keys(vec![long; 9]), "ssh_authorized_keys", "at most 131072 bytes"),
-            (user_data("packages: [nginx]\n"), "user_data", "behind the line '#cloud-config'"),
+            (
+                user_data("packages: [nginx]\n"),
+                "user_data",
+                "with '#cloud-config' as its first line",
+            ),
             (user_data(&"#".repeat(65_537)), "user_data", "at most 65536 bytes"),
         ] {
             let error = refused(&given);

@@ -1,4 +1,4 @@
-//! What the cluster does by itself.
+//! Validates the cluster policy for automatic balancing.
 
 use drover_proto::v1::{BalancePolicy, ClusterPolicy};
 use drover_types::DayHours;

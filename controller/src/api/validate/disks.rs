@@ -1,4 +1,4 @@
-//! Disks of a domain, and volumes.
+//! Validates disks and volumes.
 
 use drover_proto::v1::{Disk, DiskLimits, Platform};
 use drover_types::{ByteLimit, DISKS_MAX, DiskBytes, PoolId, RequestLimit, XenDisk};
@@ -17,7 +17,7 @@ pub(super) fn disks(given: &[Disk]) -> Result<(), Refusal> {
     for (index, disk) in given.iter().enumerate() {
         let field = |name: &str| format!("domain.spec.disks[{index}].{name}");
         if !disk.volume.is_empty() {
-            let expected = "empty: a new volume is made";
+            let expected = "an empty value (a new volume is created for each disk)";
             return Err(invalid(&field("volume"), &excerpt(&disk.volume), expected));
         }
         let at = format!("domain.spec.disks[{index}]");
@@ -26,12 +26,12 @@ pub(super) fn disks(given: &[Disk]) -> Result<(), Refusal> {
             disk_limits(&field("limits"), limits)?;
         }
         if disk.cdrom && (disk.image.is_empty() || disk.uefi_variables) {
-            let expected = "an image with cdrom, as images/{id}";
+            let expected = "images/{id}, which a cdrom disk requires";
             return Err(invalid(&field("image"), &excerpt(&disk.image), expected));
         }
         let is_second = given[..index].iter().any(|before| before.uefi_variables);
         if disk.uefi_variables && (index == 0 || is_second || !disk.image.is_empty()) {
-            let expected = "true for one blank disk, which is not the first";
+            let expected = "true for at most one blank disk, which must not be the first";
             return Err(invalid(&field("uefi_variables"), "true", expected));
         }
     }
@@ -48,7 +48,7 @@ pub(super) fn xen_devices(given: &[Disk], platform: Platform) -> Result<(), Refu
         return Err(invalid(
             &field(first),
             &excerpt(&given[first].xen_device),
-            "none without PLATFORM_XEN",
+            "an empty value unless the platform is PLATFORM_XEN",
         ));
     }
     let mut names = Vec::new();
@@ -57,7 +57,7 @@ pub(super) fn xen_devices(given: &[Disk], platform: Platform) -> Result<(), Refu
             return Err(invalid(
                 &field(index),
                 "",
-                "a name such as xvdb: all disks have one, or none has",
+                "a name such as xvdb (name either all disks or none)",
             ));
         }
         let name = XenDisk::parse(&disk.xen_device)
@@ -86,7 +86,7 @@ pub(in crate::api) fn volume_spec(
     Ok(())
 }
 
-/// What a guest may ask of a disk.
+/// Validates the I/O limits of a disk.
 pub(in crate::api) fn disk_limits(holder: &str, limits: &DiskLimits) -> Result<(), Refusal> {
     let field = |name: &str| format!("{holder}.{name}");
     RequestLimit::new(limits.requests_per_second, limits.requests_burst).map_err(|rejection| {

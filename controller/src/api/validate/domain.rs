@@ -1,4 +1,4 @@
-//! What a domain is made of, and what it becomes when it is resized.
+//! Validates domain specifications, updates and resize requests.
 
 use std::collections::BTreeMap;
 
@@ -14,11 +14,11 @@ use drover_types::{
 use super::super::errors::{excerpt, invalid};
 use super::{at, cloud_init, disks, firewall, network};
 use crate::store::Txn;
-use crate::workflows::resize::Resize;
-use crate::workflows::update::Fields;
+use crate::workflows::domain::resize::Resize;
+use crate::workflows::domain::update::Fields;
 use crate::workflows::{Context, Refusal};
 
-/// Most labels that a domain asks of its node, and most groups that it is in.
+/// Maximum number of node labels, and of groups, in a domain's placement rules.
 const RULES_MAX: usize = 8;
 
 /// Checks a new domain's spec and fills in what was left out.
@@ -55,10 +55,10 @@ pub(in crate::api) fn spec(
     Ok((spec, addresses))
 }
 
-/// What a domain shall be given; whether it fits it is not known here.
+/// Validates a resize request. The workflow checks it against the domain's current size.
 pub(in crate::api) fn resize(given: &ResizeDomainRequest) -> Result<Resize, Refusal> {
     if given.vcpus == 0 && given.memory_bytes == 0 && given.disks.is_empty() {
-        let expected = "a change: one of vcpus, memory_bytes and disks at least";
+        let expected = "a value for at least one of vcpus, memory_bytes and disks";
         return Err(invalid("vcpus", "0", expected));
     }
     if given.vcpus != 0 {
@@ -83,7 +83,7 @@ pub(in crate::api) fn resize(given: &ResizeDomainRequest) -> Result<Resize, Refu
         match &disk.limits {
             Some(limits) => disks::disk_limits(&field("limits"), limits)?,
             None if disk.size_bytes == 0 => {
-                let expected = "a size, or limits: nothing is to be changed";
+                let expected = "a new size or new limits";
                 return Err(invalid(&field("size_bytes"), "0", expected));
             }
             None => {}
@@ -93,10 +93,10 @@ pub(in crate::api) fn resize(given: &ResizeDomainRequest) -> Result<Resize, Refu
     Ok(Resize { vcpus, memory_bytes, disks })
 }
 
-/// Checks what domains are listed by: `KEY=VALUE`, or `KEY` with any value.
+/// Validates label filters: `KEY=VALUE`, or `KEY` for any value.
 pub(in crate::api) fn label_filters(given: &[String]) -> Result<(), Refusal> {
     if given.len() > LABELS_MAX {
-        let expected = format!("at most {LABELS_MAX}, as a domain has no more");
+        let expected = format!("at most {LABELS_MAX}, the label limit of a domain");
         return Err(invalid("labels", &given.len().to_string(), &expected));
     }
     for (index, filter) in given.iter().enumerate() {
@@ -126,7 +126,7 @@ fn boot(boot: Option<&Boot>, has_disks: bool) -> Result<(), Refusal> {
             ("command_line", &boot.command_line),
         ];
         if let Some((field, value)) = others.iter().find(|(_, value)| !value.is_empty()) {
-            let expected = "none with firmware, which boots what is on the disks";
+            let expected = "an empty value with firmware, which boots from the disks";
             return Err(invalid(&format!("domain.spec.boot.{field}"), &excerpt(value), expected));
         }
         if !has_disks {
@@ -142,10 +142,10 @@ fn boot(boot: Option<&Boot>, has_disks: bool) -> Result<(), Refusal> {
     if !boot.kernel.is_empty() {
         NodePath::parse(&boot.kernel).map_err(at("domain.spec.boot.kernel"))?;
     } else if !has_disks {
-        let expected = "an absolute path of a file on the node; empty with a disk to boot from";
+        let expected = "an absolute path on the node, because the domain has no disk to boot from";
         return Err(invalid("domain.spec.boot.kernel", "", expected));
     } else if !boot.initramfs.is_empty() {
-        let expected = "none without a kernel: the disk has its own";
+        let expected = "an empty value unless a kernel is set (the disk provides both)";
         return Err(invalid("domain.spec.boot.initramfs", &excerpt(&boot.initramfs), expected));
     }
     if !boot.initramfs.is_empty() {
@@ -155,7 +155,7 @@ fn boot(boot: Option<&Boot>, has_disks: bool) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// A guest of Xen has neither firmware nor what Windows needs.
+/// Xen guests support neither firmware boot nor Windows.
 fn platform(spec: &DomainSpec) -> Result<(), Refusal> {
     policy::<Platform>("domain.spec.platform", spec.platform)?;
     super::disks::xen_devices(&spec.disks, spec.platform())?;
@@ -164,11 +164,11 @@ fn platform(spec: &DomainSpec) -> Result<(), Refusal> {
     }
     let firmware = spec.boot.as_ref().map(Boot::firmware).unwrap_or_default();
     if firmware != Firmware::Unspecified {
-        let expected = "none with PLATFORM_XEN, whose kernels the hypervisor loads";
+        let expected = "no firmware with PLATFORM_XEN, which boots the kernel directly";
         return Err(invalid("domain.spec.boot.firmware", firmware.as_str_name(), expected));
     }
     if spec.guest_system() != GuestSystem::Unspecified {
-        let expected = "none with PLATFORM_XEN, which is for Linux";
+        let expected = "no guest system with PLATFORM_XEN, which supports only Linux";
         let given = spec.guest_system().as_str_name();
         return Err(invalid("domain.spec.guest_system", given, expected));
     }
@@ -208,7 +208,7 @@ fn placement(field: &str, rules: Option<&PlacementRules>) -> Result<(), Refusal>
     for (index, label) in node_labels.iter().enumerate() {
         let field = format!("{field}.node_labels[{index}]");
         let Some((key, value)) = label.split_once('=') else {
-            return Err(invalid(&field, &excerpt(label), "a label that nodes have, KEY=VALUE"));
+            return Err(invalid(&field, &excerpt(label), "a node label, KEY=VALUE"));
         };
         Label::new(key, value).map_err(at(&field))?;
     }
@@ -222,17 +222,19 @@ fn placement(field: &str, rules: Option<&PlacementRules>) -> Result<(), Refusal>
             .iter()
             .any(|other| (&other.group, &other.node_label) == (&rule.group, &rule.node_label));
         if again {
-            let expected = "each group once for each label: apart, or together";
+            let expected =
+                "one rule per group and label: anti-affinity (apart) or affinity (together)";
             return Err(invalid(&field("group"), &rule.group, expected));
         }
     }
     Ok(())
 }
 
-/// Which fields of a specification a mask names, and whether what is given for them is accepted.
+/// Validates an update and returns the fields that its mask selects.
 pub(in crate::api) fn update(given: &mut DomainSpec, paths: &[String]) -> Result<Fields, Refusal> {
-    let accepted = "one or more of spec.labels, spec.placement, spec.on_reboot, spec.on_crash, spec.drain_policy and \
-                    spec.firewall (or spec.firewall.rules); sizes change with ResizeDomain";
+    let accepted = "one or more of spec.labels, spec.placement, spec.on_reboot, spec.on_crash, \
+         spec.drain_policy and spec.firewall (or spec.firewall.rules); use ResizeDomain to change \
+         sizes";
     let mut fields = Fields::default();
     for path in paths {
         match path.strip_prefix("spec.").unwrap_or(path) {

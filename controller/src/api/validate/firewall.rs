@@ -1,4 +1,4 @@
-//! What a domain's interfaces let through.
+//! Validates a domain's firewall rules and traffic limits.
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;
@@ -17,7 +17,7 @@ use super::at;
 use super::domain::policy;
 use crate::workflows::Refusal;
 
-/// A new domain's: its source is checked, unless it says otherwise.
+/// The firewall of a new domain. Anti-spoofing is on by default.
 pub(super) fn new(given: Option<Firewall>) -> Result<Option<Firewall>, Refusal> {
     let mut given = given.unwrap_or_default();
     if given.source_check() == SourceCheck::Unspecified {
@@ -62,7 +62,7 @@ fn rule(field: &str, given: &mut FirewallRule) -> Result<(), Refusal> {
         return Err(invalid(
             &format!("{field}.ports"),
             &given.ports.join(","),
-            "none: only TCP and UDP have ports",
+            "no ports unless the protocol is TCP or UDP",
         ));
     }
     canonical::<PortRange>(&format!("{field}.ports"), &mut given.ports)?;
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_domain_is_checked_unless_it_says_otherwise() {
+    fn anti_spoofing_is_on_by_default() {
         assert_eq!(new(None).unwrap().unwrap().source_check(), SourceCheck::On);
         let off = Firewall { source_check: SourceCheck::Off.into(), ..Firewall::default() };
         assert_eq!(new(Some(off.clone())), Ok(Some(off)));

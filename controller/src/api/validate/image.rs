@@ -1,4 +1,4 @@
-//! An image that is imported.
+//! Validates image imports.
 
 use std::str::FromStr;
 
@@ -9,7 +9,7 @@ use super::super::errors::invalid;
 use super::{at, image, maybe_node};
 use crate::workflows::Refusal;
 
-/// Checks an import, and brings what it says into the form in which the node gets it.
+/// Validates an import and normalises its fields for the agent.
 pub(in crate::api) fn import(
     mut spec: ImportImageSpec,
 ) -> Result<(ImageId, ImportImageSpec), Refusal> {
@@ -17,7 +17,7 @@ pub(in crate::api) fn import(
     match ImageFormat::try_from(spec.format) {
         Ok(ImageFormat::Raw | ImageFormat::Qcow2) => {}
         _ => {
-            let accepted = "RAW or QCOW2: a format is never guessed";
+            let accepted = "RAW or QCOW2 (the format is not auto-detected)";
             return Err(invalid("spec.format", &spec.format.to_string(), accepted));
         }
     }
@@ -25,7 +25,7 @@ pub(in crate::api) fn import(
     canonical::<Sha512Sum>("spec.sha512", &mut spec.sha512)?;
     canonical::<ImageUrl>("spec.url", &mut spec.url)?;
     if spec.url.is_empty() && spec.file_bytes == 0 {
-        let accepted = "the file's size: without a URL its bytes follow";
+        let accepted = "the size of the uploaded file, which is required without a URL";
         return Err(invalid("spec.file_bytes", "0", accepted));
     }
     maybe_node("spec.node", &spec.node)?;
@@ -35,7 +35,7 @@ pub(in crate::api) fn import(
     Ok((id, spec))
 }
 
-/// Reads a value as people write it, and puts its one spelling in its place. Empty is none.
+/// Replaces a non-empty value with its canonical form.
 fn canonical<T>(field: &str, text: &mut String) -> Result<(), Refusal>
 where
     T: FromStr<Err = Rejection> + ToString,

@@ -1,13 +1,13 @@
-//! What requests may hold. Each refusal names the field, the value, and what is accepted.
+//! Request validation. Each error names the field, its value and the accepted values.
 //!
-//! What is accepted is decided by the types of [`drover_types`]. The functions here find the values
-//! in the messages of the API, and fill in what was left out.
+//! The types of [`drover_types`] define the rules. The functions here apply them to API messages
+//! and fill in defaults.
 //!
-//! - `domain`: a new domain's specification, its changes, another size, labels
-//! - `cluster`: what the cluster does by itself
-//! - `disks`, `cloud_init`, `network`, `firewall`: the parts of a specification, and messages with the same parts
+//! - `domain`: domain specifications, updates, resizing and labels
+//! - `cluster`: the balancing policy
+//! - `disks`, `cloud_init`, `network`, `firewall`: parts of a specification, and related resources
 //! - `billing`: tenants, plans and webhooks
-//! - `image`: an import
+//! - `image`: image imports
 
 mod billing;
 mod cloud_init;
@@ -27,8 +27,7 @@ use drover_types::{
 };
 
 use super::errors::invalid;
-use crate::workflows::Refusal;
-use crate::workflows::desired::duration as proto_duration;
+use crate::workflows::{Refusal, duration as proto_duration};
 
 pub(super) use billing::{plan, plan_id, tenant, tenant_id, webhook};
 pub(super) use cloud_init::cloud_init;
@@ -38,7 +37,7 @@ pub(super) use domain::{has_label, label_filters, labels, resize, spec, update};
 pub(super) use image::import;
 pub(super) use network::network;
 
-/// A value that is not accepted, where it stands in the request.
+/// Attaches a field name to a validation error.
 pub(super) fn at(field: &str) -> impl FnOnce(Rejection) -> Refusal {
     move |rejection| rejection.at(field).into()
 }
@@ -88,7 +87,7 @@ pub(super) fn operation(field: &str, name: &str) -> Result<OperationId, Refusal>
     OperationId::from_name(name).map_err(at(field))
 }
 
-/// What an event or an operation may be about; empty means anything.
+/// Validates the subject of an event or operation. Empty matches any.
 pub(super) fn subject(field: &str, name: &str) -> Result<(), Refusal> {
     let known = name.is_empty()
         || name == "cluster"
@@ -106,8 +105,8 @@ pub(super) fn subject(field: &str, name: &str) -> Result<(), Refusal> {
     ))
 }
 
-/// Checks limits and fills in what was left out, but for what depends on the domain: `bytes_max`
-/// on its memory (its agent knows that), `total_time` on its memory and disks.
+/// Validates migration limits and fills in defaults, except those that depend on the domain:
+/// `bytes_max` (its memory, applied by the agent) and `total_time` (its memory and disks).
 pub(crate) fn limits(given: Option<&MigrationLimits>) -> Result<MigrationLimits, Refusal> {
     let given = given.copied().unwrap_or_default();
     let request = MigrationRequest {
@@ -141,7 +140,7 @@ pub(super) fn duration(
         wanted if wanted <= max => Ok(wanted),
         wanted => {
             let accepted = format!(
-                "a duration above 0 and up to {} s; {} s when left out",
+                "a positive duration of at most {} s (default: {} s)",
                 max.as_secs_f64(),
                 default.as_secs_f64()
             );
@@ -153,7 +152,7 @@ pub(super) fn duration(
 /// A duration of the API; nothing is zero.
 fn not_negative(field: &str, given: Option<&prost_types::Duration>) -> Result<Duration, Refusal> {
     let given = given.copied().unwrap_or_default();
-    // prost negates a negative one, which overflows for the least.
+    // prost negates negative durations, which overflows for `i64::MIN`.
     (given.normalized().seconds >= 0).then(|| Duration::try_from(given).ok()).flatten().ok_or_else(
         || {
             let value = format!("{} s and {} ns", given.seconds, given.nanos);
@@ -168,6 +167,6 @@ pub(super) fn ms(duration: Duration) -> u64 {
 }
 
 fn to_proto(duration: Duration) -> prost_types::Duration {
-    // Shorter than a millisecond is as good as nothing, but nothing means the default.
+    // Round up to 1 ms, because zero selects the default.
     proto_duration(ms(duration).max(1))
 }

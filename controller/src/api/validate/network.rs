@@ -1,4 +1,4 @@
-//! Interfaces of a domain, and networks.
+//! Validates networks and the network interfaces of domains.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -78,8 +78,8 @@ struct Field<'a> {
 /// Where a pool's subnet stands among its fields.
 const SUBNET: usize = 0;
 
-/// The fields of IPv4 and those of IPv6. What stands in a field without `ipv6_` and is of IPv6 counts
-/// as if it stood in the one with it.
+/// Splits the fields into IPv4 and IPv6. An IPv6 value in an unprefixed field is treated as the
+/// value of its `ipv6_` counterpart.
 fn by_version(given: &Network) -> Result<[[Field<'_>; 4]; 2], Refusal> {
     let field = |name, value| Field { name, value };
     let mut ipv4 = [
@@ -98,8 +98,10 @@ fn by_version(given: &Network) -> Result<[[Field<'_>; 4]; 2], Refusal> {
         if !ipv6.value.is_empty() {
             let expected = match (is_ipv6(ipv6), is_ipv6(either)) {
                 (true, false) => continue,
-                (true, true) => format!("none, as {} has one of IPv6 already", either.name),
-                (false, _) => format!("one of IPv6: one of IPv4 stands in {}", either.name),
+                (true, true) => {
+                    format!("an empty value, because {} already has an IPv6 value", either.name)
+                }
+                (false, _) => format!("an IPv6 value (use {} for IPv4)", either.name),
             };
             return Err(invalid(ipv6.name, &excerpt(ipv6.value), &expected));
         }
@@ -116,16 +118,15 @@ fn is_ipv6(field: &Field<'_>) -> bool {
     field.value.contains(':')
 }
 
-/// What a network gives in one version of IP: subnet, gateway, first and last address in their
-/// canonical form; nothing where no subnet is given.
+/// The canonical subnet, gateway, first and last address of one IP version; empty without a subnet.
 fn pool(fields: &[Field<'_>; 4], name_servers: &[IpAddr]) -> Result<[String; 4], Refusal> {
     let [subnet, gateway, first, last] = fields.map(|field| field.value);
     if subnet.is_empty() {
         return match fields.iter().find(|field| !field.value.is_empty()) {
             Some(field) => {
                 let expected = match is_ipv6(field) {
-                    true => "one of IPv4, as the network has no IPv6 subnet",
-                    false => "one of IPv6, as the network has no IPv4 subnet",
+                    true => "an IPv4 address, because the network has no IPv6 subnet",
+                    false => "an IPv6 address, because the network has no IPv4 subnet",
                 };
                 Err(invalid(field.name, &excerpt(field.value), expected))
             }
@@ -141,7 +142,7 @@ fn pool(fields: &[Field<'_>; 4], name_servers: &[IpAddr]) -> Result<[String; 4],
     let reserved: BTreeSet<u128> =
         name_servers.chain(pool.gateway()).map(InterfaceAddress::number).collect();
     if pool.lowest_free(|number| reserved.get(&number).copied()).is_none() {
-        let expected = "one with an address besides those of the gateway and the name servers";
+        let expected = "a subnet with a free address besides the gateway and the name servers";
         return Err(invalid(fields[SUBNET].name, &excerpt(subnet), expected));
     }
     let canonical = |text: &str, address: IpAddr| match text {
@@ -156,7 +157,7 @@ fn pool(fields: &[Field<'_>; 4], name_servers: &[IpAddr]) -> Result<[String; 4],
     ])
 }
 
-/// Empty is the agent's own.
+/// An empty name selects the agent's default bridge.
 fn bridge(field: &str, name: &str) -> Result<(), Refusal> {
     if !name.is_empty() {
         BridgeName::parse(name).map_err(at(field))?;
@@ -189,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_of_ipv6_moves_to_its_fields() {
+    fn ipv6_values_move_to_the_ipv6_fields() {
         let ipv6 = given(&[("subnet6", "2001:db8::/64"), ("gateway6", "fe80::1")]);
         let typed = given(&[("subnet", "2001:DB8::/64"), ("gateway", "FE80::1")]);
         assert_eq!(network(Some(&typed)), Ok(ipv6.clone()));
@@ -217,31 +218,31 @@ mod tests {
             (&[][..], "network.subnet: \"\""),
             (
                 &[("subnet", "10.0.0.5/24")],
-                "network.subnet: \"10.0.0.5/24\" is not accepted: 10.0.0.0/24",
+                "network.subnet: \"10.0.0.5/24\" is not accepted: expected 10.0.0.0/24",
             ),
             (
                 &[("subnet6", "10.0.0.0/24")],
-                "network.ipv6_subnet: \"10.0.0.0/24\" is not accepted: one of IPv6",
+                "network.ipv6_subnet: \"10.0.0.0/24\" is not accepted: expected an IPv6",
             ),
             (
                 &[("subnet", "2001:db8::/64"), ("subnet6", "2001:db8:1::/64")],
-                "network.ipv6_subnet: \"2001:db8:1::/64\" is not accepted: none",
+                "network.ipv6_subnet: \"2001:db8:1::/64\" is not accepted: expected an empty value",
             ),
             (
                 &[("subnet", "10.0.0.0/24"), ("gateway", "fe80::1")],
-                "network.gateway: \"fe80::1\" is not accepted: one of IPv4",
+                "network.gateway: \"fe80::1\" is not accepted: expected an IPv4",
             ),
             (
                 &[("subnet", "2001:db8::/64"), ("first", "10.0.0.9")],
-                "network.first_address: \"10.0.0.9\" is not accepted: one of IPv6",
+                "network.first_address: \"10.0.0.9\" is not accepted: expected an IPv6",
             ),
             (
                 &[("subnet", "2001:db8::/64"), ("first", "2001:db8:1::1")],
-                "network.first_address: \"2001:db8:1::1\" is not accepted: an address from 2001:db8::1",
+                "network.first_address: \"2001:db8:1::1\" is not accepted: expected an address from 2001:db8::1",
             ),
             (
                 &[("subnet", "10.0.0.0/30"), ("gateway", "10.0.0.1"), ("server", "10.0.0.2")],
-                "network.subnet: \"10.0.0.0/30\" is not accepted: one with an address besides",
+                "network.subnet: \"10.0.0.0/30\" is not accepted: expected a subnet with a free address besides",
             ),
             (&[("subnet", "10.0.0.0/24"), ("server", "dns")], "network.name_servers: \"dns\""),
         ] {

@@ -1,4 +1,4 @@
-//! `drover.v1.WebhookService`.
+//! Handlers of `drover.v1.WebhookService`: webhooks and their delivery queues.
 
 mod post;
 
@@ -30,7 +30,7 @@ impl WebhookService for Service {
         &self,
         request: Request<CreateWebhookRequest>,
     ) -> Result<Response<CreateWebhookResponse>, Status> {
-        self.has_room()?;
+        self.check_disk_space()?;
         let mut request = request.into_inner();
         let call = Call::new("CreateWebhook", take(&mut request.request_id), &request)?;
         let mut given = request.webhook.unwrap_or_default();

@@ -1,4 +1,5 @@
-//! The leader posts each webhook's deliveries, signed as <https://www.standardwebhooks.com> specifies.
+//! The leader posts each webhook's deliveries, signed as <https://www.standardwebhooks.com>
+//! specifies.
 
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
@@ -30,7 +31,7 @@ use crate::workflows::{Context, Now};
 
 /// How often new events and due deliveries are looked for.
 const TICK: Duration = Duration::from_millis(250);
-/// A receiver must answer within this.
+/// Timeout for a receiver's response.
 const ANSWER_WAIT: Duration = Duration::from_secs(30);
 /// After this long, a round stops and records what it has delivered.
 const ROUND_TIME: Duration = Duration::from_secs(10);
@@ -38,12 +39,12 @@ const ROUND_TIME: Duration = Duration::from_secs(10);
 const THROTTLE_SECONDS: u32 = 5;
 /// A requested pause also holds the webhook's other deliveries back, for at most this long.
 const THROTTLE_MAX: Duration = Duration::from_secs(60);
-/// The ends of attempts are written in so many tries; otherwise they are made again.
+/// Attempts to store delivery results. If all fail, the events are delivered again.
 const SETTLE_TRIES: usize = 8;
 
 type HttpClient = Client<HttpsConnector<HttpConnector>, Full<Bytes>>;
 
-/// Trusts the system's authorities. A system that has none can still post to `http://`.
+/// Trusts the system's root CAs. Without any, `http://` URLs still work.
 static TLS: LazyLock<Result<ClientConfig, rustls::Error>> = LazyLock::new(|| {
     let builder =
         ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
@@ -56,7 +57,8 @@ static TLS: LazyLock<Result<ClientConfig, rustls::Error>> = LazyLock::new(|| {
 });
 
 impl Service {
-    /// Queues and posts events while this member leads. A receiver that hangs holds up only its own webhook.
+    /// Queues and posts events while this member leads. A receiver that hangs holds up only its own
+    /// webhook.
     pub(in crate::api) async fn post_events(&self) {
         let (mut rounds, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
         let mut pause = TICK;
@@ -69,7 +71,8 @@ impl Service {
             if !self.leads() {
                 continue;
             }
-            // One transaction for each, and then the posts: in a busy cluster there are always more events.
+            // Only one transaction per webhook before posting, since a busy cluster always has more
+            // events.
             let hooks: Vec<WebhookRecord> = self.store.view().all().map(|row| row.value).collect();
             if join_all(hooks.iter().map(|hook| self.enqueue(&hook.id))).await.contains(&true) {
                 pause = Duration::ZERO;
@@ -91,7 +94,8 @@ impl Service {
         }
     }
 
-    /// Queues a webhook's next events. True when that has filled a transaction, so that more may wait.
+    /// Queues a webhook's next events. True when that has filled a transaction, so that more may
+    /// wait.
     async fn enqueue(&self, id: &str) -> bool {
         let mut is_full = false;
         let queued = self.change_queue(id, |cx, view, row| {
@@ -129,7 +133,7 @@ impl Service {
                 tracing::info!(
                     webhook = hook.id,
                     error = failure.message,
-                    "an event was not delivered"
+                    "webhook delivery failed"
                 );
                 pause = Some(Duration::from_secs(failure.retry_after_seconds.into()));
             }
@@ -182,7 +186,7 @@ async fn post(
         Ok(Ok(answer)) => Err(rejection(&answer, now_seconds)),
         Ok(Err(error)) => Err(failed(with_causes(&error))),
         Err(_) => {
-            Err(failed(format!("the receiver does not answer within {} s", ANSWER_WAIT.as_secs())))
+            Err(failed(format!("the receiver did not respond within {} s", ANSWER_WAIT.as_secs())))
         }
     }
 }
@@ -197,7 +201,7 @@ fn rejection<B>(response: &Response<B>, now_seconds: i64) -> Failure {
     });
     let default = if matches!(status.as_u16(), 429 | 502 | 504) { THROTTLE_SECONDS } else { 0 };
     Failure {
-        message: format!("the receiver answers {status}"),
+        message: format!("the receiver returned {status}"),
         retry_after_seconds: requested.unwrap_or(default),
         is_permanent: status == StatusCode::GONE,
     }

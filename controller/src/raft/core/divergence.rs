@@ -1,15 +1,16 @@
 //! Detects that this member's history contradicts the leader's.
 //!
-//! Raft assumes that a disk keeps what was synced. A member that is reverted to a VM snapshot breaks this: it can
-//! help elect a leader that lacks committed entries. Raft itself never looks at committed entries again, so a
-//! follower checks three things:
+//! Raft assumes that a disk keeps what was synced. A member that is reverted to a VM snapshot
+//! breaks this: it can help elect a leader that lacks committed entries. Raft itself never looks at
+//! committed entries again, so a follower checks three things:
 //!
 //! - It still has the entries that it acknowledged to this leader.
 //! - The leader's entries have the same terms as its own committed ones.
 //! - Its rows have the leader's hash at the same index. Two histories can use the same terms.
 //!
-//! A member that fails a check is quarantined: it exits and does not start again. Otherwise it would vote after a
-//! restart, or a snapshot would overwrite what may be the only copy of acknowledged writes.
+//! A member that fails a check is quarantined: it exits and does not start again. Otherwise it
+//! would vote after a restart, or a snapshot would overwrite what may be the only copy of
+//! acknowledged writes.
 
 use raft::eraftpb::{Message, MessageType};
 
@@ -33,8 +34,8 @@ pub(super) fn check_quarantine(engine: &dyn Engine) -> Result<(), Fatal> {
 }
 
 impl<C: Waiter, R: Waiter> Core<C, R> {
-    /// Adds the applied position and hash to a heartbeat. raft-rs neither sets nor reads these fields of a
-    /// heartbeat, so older members ignore them, and send index 0.
+    /// Adds the applied position and hash to a heartbeat. raft-rs neither sets nor reads these
+    /// fields of a heartbeat, so older members ignore them, and send index 0.
     pub(super) fn add_checkpoint(&self, message: &mut Message) {
         if message.msg_type() == MessageType::MsgHeartbeat {
             (message.index, message.log_term) = (self.applied.index, self.applied.term);
@@ -79,7 +80,7 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
             return Ok(());
         }
         self.check_term(message.index, message.log_term)?;
-        // An earlier one stays, or a member that always lags would never reach any.
+        // Keep an earlier checkpoint, or a member that always lags would never reach one.
         self.checkpoint
             .get_or_insert(Checkpoint { index: message.index, content_hash: message.reject_hint });
         self.compare_checkpoint()

@@ -1,4 +1,4 @@
-//! A core's inputs and outputs.
+//! The inputs, outputs and options of the Raft core.
 
 use std::collections::BTreeMap;
 
@@ -9,15 +9,16 @@ use crate::store::{
     CommitError, EngineError, Leadership, MalformedCommand, MemberChange, MemberId, REPLACE_MEMBER,
     ReadError, Revision, State,
 };
+use crate::version::ClusterVersion;
 
-/// How much is kept.
+/// Retention and queue limits.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// Entries that a compaction leaves for slow followers.
     pub log_entries_keep: u64,
     /// Entries at which the log is compacted.
     pub log_entries_max: u64,
-    /// Bytes at which the log is compacted, to half of it.
+    /// Log size in bytes that triggers compaction to half that size.
     pub log_bytes_max: usize,
     /// Revisions whose changes are kept for watches.
     pub history_revisions: u64,
@@ -40,18 +41,18 @@ impl Default for Limits {
     }
 }
 
-/// What a [`Core`] is started with.
+/// The startup options of a [`Core`](super::Core).
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Which member of which cluster it is.
+    /// The member's identity.
     pub identity: Identity,
     /// The `host:port` of this member, and of others by which it finds the group.
     pub members: BTreeMap<MemberId, String>,
-    /// Another one at each start: it keeps read questions apart.
+    /// Random at each start, so that read request ids are unique across restarts.
     pub nonce: u64,
-    /// Of the random election timeouts.
+    /// Seed for the election timeouts.
     pub seed: u64,
-    /// How much is kept.
+    /// Retention and queue limits.
     pub limits: Limits,
 }
 
@@ -61,7 +62,7 @@ pub trait Waiter {
     fn is_abandoned(&self) -> bool;
 }
 
-/// What happens to a member. `C` waits for a commit, `R` for a read.
+/// An input to the core. `C` waits for a commit, `R` for a read.
 pub enum Input<C, R> {
     /// Time has passed: one tick.
     Tick,
@@ -74,14 +75,14 @@ pub enum Input<C, R> {
         /// The rows.
         state: State,
     },
-    /// Commit this [`Txn`], encoded.
+    /// Commit an encoded [`Txn`](crate::store::Txn).
     Propose {
-        /// [`Txn::encode`].
+        /// The encoded transaction.
         command: Vec<u8>,
         /// The caller.
         waiter: C,
     },
-    /// Say when a read here sees everything acknowledged until now.
+    /// Notify the caller once local reads reflect all writes acknowledged so far.
     Read {
         /// The caller.
         waiter: R,
@@ -90,14 +91,14 @@ pub enum Input<C, R> {
     Unreachable(MemberId),
     /// The end of an [`Output::SendSnapshot`]; each one must be reported.
     SnapshotSent {
-        /// To whom.
+        /// The recipient.
         to: MemberId,
         /// It arrived.
         arrived: bool,
     },
-    /// Change who is a member.
+    /// Change the membership.
     ChangeMembers {
-        /// How.
+        /// The change.
         change: MemberChange,
         /// The caller.
         waiter: C,
@@ -106,7 +107,7 @@ pub enum Input<C, R> {
     TransferLeadership,
 }
 
-/// What a member does.
+/// An action or result produced by the core.
 pub enum Output<C, R> {
     /// Send to the peer named in it; in order, or not at all.
     Send(Message),
@@ -114,7 +115,7 @@ pub enum Output<C, R> {
     SendSnapshot {
         /// Raft's message.
         message: Message,
-        /// The rows; None when they are no longer here, and it is as good as lost.
+        /// The rows. `None` if they are no longer cached, which counts as a failed send.
         state: Option<Box<State>>,
     },
     /// An entry was applied. (For checks: equal entries must give equal hashes.)
@@ -126,9 +127,10 @@ pub enum Output<C, R> {
         /// [`State::content_hash`] after it.
         content_hash: u64,
     },
-    /// The newest state; written before this was said.
+    /// The latest state, already written to disk.
     Publish(State),
-    /// The end of a [`Input::Propose`]. A waiter that is dropped instead does not know.
+    /// The result of an [`Input::Propose`]. If the waiter is dropped instead, the outcome is
+    /// unknown.
     Committed {
         /// The caller.
         waiter: C,
@@ -146,32 +148,33 @@ pub enum Output<C, R> {
     Leadership(Leadership),
 }
 
-/// The member cannot go on. Its process must end.
+/// An unrecoverable error. The process must exit.
 #[derive(Debug, thiserror::Error)]
 pub enum Fatal {
     /// The disk failed.
     #[error(transparent)]
     Engine(#[from] EngineError),
     /// An entry that this version cannot read.
-    #[error("log entry {index}: {source}; run the newer version of drover-controller")]
+    #[error("log entry {index}: {source}; upgrade drover-controller")]
     Malformed {
         /// The entry.
         index: u64,
-        /// What is wrong with it.
+        /// The decoding error.
         source: MalformedCommand,
     },
     /// Raft's own state is broken.
     #[error("raft: {0}")]
     Raft(#[from] raft::Error),
-    /// The group's rows hold what only newer versions know.
+    /// The cluster version is newer than this controller supports.
     #[error(
-        "the cluster has version {cluster}, this drover-controller knows up to {known}: run the newer one"
+        "the cluster has version {cluster}, but this drover-controller supports only up to \
+         {known}: upgrade it"
     )]
     Version {
-        /// The group's.
-        cluster: u32,
-        /// This release's.
-        known: u32,
+        /// The cluster's version.
+        cluster: ClusterVersion,
+        /// The highest supported version.
+        known: ClusterVersion,
     },
     /// Records that contradict each other.
     #[error("the data directory is damaged: {0}. {REPLACE_MEMBER}")]

@@ -1,8 +1,8 @@
-//! The members of the group: who they are, where they are, and how that changes.
+//! Raft membership: the members, their addresses, and membership changes.
 //!
-//! A new member is a learner first: it gets everything and has no vote, so a slow or absent one holds nothing
-//! up. The leader makes it a voter once it has nearly all. One member changes at a time. A change that would
-//! leave the group without a majority that answers is refused.
+//! A new member starts as a learner. It receives the log but does not vote, so it cannot block
+//! commits. The leader promotes it once it has nearly caught up. Members change one at a time, and
+//! a change that would leave no responsive quorum is rejected.
 
 use std::collections::BTreeSet;
 
@@ -16,15 +16,16 @@ use crate::store::{CommitError, MemberChange, MemberId, MemberStatus, Record as 
 
 /// A learner becomes a voter when it lacks no more entries than this.
 const LEARNER_LACKS_MAX: u64 = 200;
-/// So long the leader waits for the answers of those who would vote after a change; it speaks to all at each tick.
+/// Ticks that the leader waits for responses from the future voters. It sends a heartbeat each
+/// tick.
 const ANSWER_TICKS: u64 = 5;
 /// More members make every write slower and no cluster of ours needs them.
 pub const MEMBERS_MAX: usize = 7;
 
-/// A change of the members that somebody waits for, and that is not proposed yet.
-pub(super) struct Asked<C> {
+/// A requested membership change that has not been proposed yet.
+pub(super) struct PendingChange<C> {
     change: MemberChange,
-    /// Who would vote then.
+    /// The voters after the change.
     voters: BTreeSet<MemberId>,
     /// When it was asked for.
     tick: u64,
@@ -32,18 +33,19 @@ pub(super) struct Asked<C> {
 }
 
 impl<C: Waiter, R: Waiter> Core<C, R> {
-    /// The group as this member knows it. `connected` says which peers' streams are up.
+    /// This member's view of the group. `connected` returns whether a peer's stream is up.
     #[must_use]
     pub fn status(&self, connected: impl Fn(MemberId) -> bool) -> Status {
         let me = self.options.identity.member;
         let raft = &self.raw.raft;
         let leads = raft.state == StateRole::Leader;
         let members = self.members().into_iter().map(|id| {
-            let speaks_to_me = leads || raft.leader_id == id;
+            let expects_contact = leads || raft.leader_id == id;
             MemberStatus {
                 id,
                 address: self.address(id).unwrap_or_default(),
-                reachable: id == me || connected(id) && (!speaks_to_me || self.hears(id)),
+                reachable: id == me
+                    || connected(id) && (!expects_contact || self.is_responsive(id)),
                 index: match id {
                     id if id == me => Some(self.applied.index),
                     id if leads => raft.prs().get(id).map(|progress| progress.matched),
@@ -81,34 +83,35 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
         voters.iter().chain(learners).chain(voters_outgoing).copied().collect()
     }
 
-    /// Whether it has got the group's state: it was there when the group began, or has had a snapshot.
+    /// Whether this member has the group's state, as a founder or from a snapshot.
     pub(super) fn knows_group(&self) -> bool {
         !self.conf_state.voters.is_empty()
     }
 
-    /// Where a member is reached: as it says itself, or else as this member's flags say.
+    /// A member's recorded address, or else the one from `--member`.
     pub(super) fn address(&self, id: MemberId) -> Option<String> {
-        let told = self.options.members.get(&id);
+        let configured = self.options.members.get(&id);
         if id == self.options.identity.member {
-            return told.cloned();
+            return configured.cloned();
         }
         let row = self.state.row(pb::MemberRecord::TABLE.number(), &member_key(id));
         let record = row.and_then(|row| prost::Message::decode(row.value.clone()).ok());
-        let said = record.map(|record: pb::MemberRecord| record.address);
-        said.filter(|address| !address.is_empty()).or_else(|| told.cloned())
+        let reported = record.map(|record: pb::MemberRecord| record.address);
+        reported.filter(|address| !address.is_empty()).or_else(|| configured.cloned())
     }
 
-    /// Whether a member was heard within two elections' time.
-    fn hears(&self, id: MemberId) -> bool {
-        self.heard_after(id, self.ticks.saturating_sub(2 * ELECTION_TICKS as u64))
+    /// Whether a member sent a message within the last two election timeouts.
+    fn is_responsive(&self, id: MemberId) -> bool {
+        self.responded_after(id, self.ticks.saturating_sub(2 * ELECTION_TICKS as u64))
     }
 
-    /// Whether a member was heard after that tick.
-    fn heard_after(&self, id: MemberId, tick: u64) -> bool {
-        id == self.options.identity.member || self.heard.get(&id).is_some_and(|at| *at > tick)
+    /// Whether a member sent a message after `tick`.
+    fn responded_after(&self, id: MemberId, tick: u64) -> bool {
+        id == self.options.identity.member
+            || self.last_contact.get(&id).is_some_and(|at| *at > tick)
     }
 
-    /// Takes in a change of the members; its waiter is answered when it is applied.
+    /// Queues a membership change. The waiter is notified once it is applied.
     pub(super) fn change_members(
         &mut self,
         change: MemberChange,
@@ -122,23 +125,25 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
         }
         match self.voters_after(change) {
             Ok(voters) => {
-                self.asked = Some(Asked { change, voters, tick: self.ticks, waiter });
+                self.asked = Some(PendingChange { change, voters, tick: self.ticks, waiter });
                 Ok(())
             }
             Err(refusal) => Err((waiter, refusal)),
         }
     }
 
-    /// Proposes the change that was asked for once a majority of those who would vote then has answered since. A
-    /// member that has died a moment ago must not count: nothing could be written after the change, nor could it
-    /// be taken back.
+    /// Proposes the pending change once a quorum of the future voters has responded since it was
+    /// requested. Counting a member that has just died could cost the quorum, and the change could
+    /// then not be undone.
     pub(super) fn settle_change(&mut self, out: &mut dyn FnMut(Output<C, R>)) {
-        let Some(Asked { change, voters, tick, waiter }) = self.asked.take() else { return };
-        let answered = voters.iter().filter(|id| self.heard_after(**id, tick)).count();
+        let Some(PendingChange { change, voters, tick, waiter }) = self.asked.take() else {
+            return;
+        };
+        let answered = voters.iter().filter(|id| self.responded_after(**id, tick)).count();
         let refusal = if self.raw.raft.state != StateRole::Leader {
             self.not_leader()
         } else if answered > voters.len() / 2 || matches!(change, MemberChange::AddLearner(_)) {
-            // Another one may have come between.
+            // Revalidate: another change may have been proposed meanwhile.
             match self.voters_after(change).map(|_| self.propose_change(change)) {
                 Ok(Some(index)) => {
                     self.proposals.insert(index, (self.raw.raft.term, waiter));
@@ -148,37 +153,39 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
                 Err(refusal) => refusal,
             }
         } else if self.ticks <= tick + ANSWER_TICKS {
-            self.asked = Some(Asked { change, voters, tick, waiter });
+            self.asked = Some(PendingChange { change, voters, tick, waiter });
             return;
         } else {
             CommitError::Members(format!(
-                "of the members {voters:?}, which would vote then, only {answered} answer: nothing could be \
-                 written any more. Bring others back first"
+                "the change would lose the quorum: only {answered} of the resulting voters \
+                 {voters:?} respond. Start the unreachable members first"
             ))
         };
         out(Output::Committed { waiter, result: Err(refusal) });
     }
 
-    /// Who has a vote after a change; or why it cannot be.
+    /// Validates a change and returns the resulting voters.
     fn voters_after(&self, change: MemberChange) -> Result<BTreeSet<MemberId>, CommitError> {
         let refuse = |why| Err(CommitError::Members(why));
         let voters = self.conf_state.voters.iter().copied();
-        // Raft would put an empty entry in the place of a second change, and say nothing.
+        // raft-rs would silently replace a second change with an empty entry.
         if self.raw.raft.has_pending_conf() || !self.conf_state.voters_outgoing.is_empty() {
             return Err(CommitError::MembersChange);
         }
         let (id, after) = match change {
             MemberChange::AddLearner(id) if self.members().contains(&id) => {
-                return refuse(format!("member {id} is one already"));
+                return refuse(format!("member {id} already exists"));
             }
             MemberChange::AddLearner(_) if self.members().len() >= MEMBERS_MAX => {
-                return refuse(format!("there are {MEMBERS_MAX} members: more are not accepted"));
+                return refuse(format!(
+                    "the cluster already has the maximum of {MEMBERS_MAX} members"
+                ));
             }
-            // It has no vote: nobody waits for it.
+            // A learner does not affect the quorum.
             MemberChange::AddLearner(_) => return Ok(voters.collect()),
             MemberChange::Promote(id) => (id, voters.chain([id]).collect()),
             MemberChange::Remove(id) if id == self.options.identity.member => {
-                return refuse(format!("member {id} leads: another one has to remove it"));
+                return refuse(format!("member {id} is the leader and cannot remove itself"));
             }
             MemberChange::Remove(id) => (id, voters.filter(|voter| *voter != id).collect()),
         };
@@ -188,7 +195,7 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
         Ok(after)
     }
 
-    /// The index of its entry; None when Raft takes nothing in now.
+    /// Returns the entry's index, or `None` if Raft dropped the proposal.
     fn propose_change(&mut self, change: MemberChange) -> Option<u64> {
         let (change_type, node_id) = match change {
             MemberChange::AddLearner(id) => (ConfChangeType::AddLearnerNode, id),
@@ -204,7 +211,7 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
         Some(index)
     }
 
-    /// Makes a learner a voter that has nearly everything.
+    /// Promotes a learner that has nearly caught up.
     pub(super) fn promote(&mut self) {
         let raft = &self.raw.raft;
         if raft.state != StateRole::Leader || !self.leadership.is_leader {
@@ -213,18 +220,19 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
         let last = raft.raft_log.last_index();
         let is_near = |id: &&MemberId| {
             raft.prs().get(**id).is_some_and(|progress| {
-                // After a snapshot it stays in `Probe` until the next write, which an idle cluster does not make.
+                // After a snapshot it stays in `Probe` until the next write, which an idle cluster
+                // does not make.
                 progress.matched == last
                     || progress.state == ProgressState::Replicate
                         && progress.matched + LEARNER_LACKS_MAX >= last
-            }) && self.hears(**id)
+            }) && self.is_responsive(**id)
         };
         let Some(id) = self.conf_state.learners.iter().find(is_near).copied() else { return };
         let change = MemberChange::Promote(id);
         let Ok(voters) = self.voters_after(change) else { return };
-        let answer = voters.iter().filter(|id| self.hears(**id)).count();
+        let answer = voters.iter().filter(|id| self.is_responsive(**id)).count();
         if answer > voters.len() / 2 && self.propose_change(change).is_some() {
-            tracing::info!(member = id, "the new member has caught up and gets a vote");
+            tracing::info!(member = id, "promoting a learner that has caught up");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The member, without its threads and sockets: inputs in, one turn, outputs out.
+//! The deterministic core of a Raft member, without threads or sockets. [`Core::step`] accepts
+//! inputs, and [`Core::turn`] persists their effects and emits outputs.
 
 mod divergence;
 mod interface;
@@ -37,15 +38,15 @@ pub(crate) use offline::read_offline;
 const HEARTBEAT_TICKS: usize = 1;
 /// Ticks without a leader before an election, at least; at most twice as many.
 const ELECTION_TICKS: usize = 10;
-/// Of entries in one message to a peer. The default, 0, sends entries one by one.
+/// Entry bytes per message. The default, 0, sends entries one at a time.
 const MESSAGE_BYTES_MAX: u64 = 512 << 10;
-/// Messages to a peer that it has not answered.
+/// Maximum number of unacknowledged messages per peer.
 const MESSAGES_INFLIGHT_MAX: usize = 64;
-/// Of proposals that are not committed; more are refused as "busy".
+/// Bytes of uncommitted proposals above which new ones are rejected as busy.
 const UNCOMMITTED_BYTES_MAX: u64 = 16 << 20;
-/// Of entries applied in one turn.
+/// Entry bytes applied per turn.
 const APPLY_BYTES_MAX: u64 = 4 << 20;
-/// Ticks that a snapshot is kept although nobody is being sent one.
+/// Ticks for which an unused snapshot stays cached.
 const SNAPSHOT_KEEP_TICKS: u64 = 600;
 /// Rows read at a time when a member starts.
 const LOAD_ROWS: usize = 1024;
@@ -59,22 +60,22 @@ pub struct Core<C, R> {
     applied: Position,
     conf_state: ConfState,
     compacted_revision: u64,
-    /// Committed entries that Raft has handed over and the state has not taken in.
+    /// Committed entries that have not been applied yet.
     committed: VecDeque<Entry>,
     /// Callers that wait for their entry to be committed, by its index, with the term of the
     /// proposal.
     proposals: BTreeMap<u64, (u64, C)>,
     reads: Reads<R>,
-    /// The rows of snapshots that Raft sees in this turn, by index. A snapshot is of committed entries: of
-    /// two with one index either will do.
+    /// The rows of snapshots received in this turn, by index. Snapshots with the same index are
+    /// identical.
     incoming: BTreeMap<u64, State>,
     /// When a snapshot was offered last.
     offered_tick: u64,
     leadership: Leadership,
     rng: SmallRng,
     ticks: u64,
-    heard: BTreeMap<MemberId, u64>,
-    asked: Option<members::Asked<C>>,
+    last_contact: BTreeMap<MemberId, u64>,
+    asked: Option<members::PendingChange<C>>,
     /// A state of the leader, to be compared when this member has applied as much.
     checkpoint: Option<divergence::Checkpoint>,
 }
@@ -83,12 +84,12 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
     /// Loads a member from its disk.
     ///
     /// # Errors
-    /// The disk fails or holds what cannot be.
+    /// The disk failed or its data is inconsistent.
     pub fn open(engine: Arc<dyn Engine>, options: Options) -> Result<Self, Fatal> {
         divergence::check_quarantine(engine.as_ref())?;
         let applied = load_applied(engine.as_ref())?;
         let conf_state = ConfState::decode(applied.conf_state.as_ref())
-            .map_err(|e| Fatal::Damaged(format!("the configuration: {e}")))?;
+            .map_err(|e| Fatal::Damaged(format!("invalid Raft configuration: {e}")))?;
         let state = load_state(engine.as_ref(), &applied)?;
         let log = Log::open(engine.as_ref(), conf_state.clone())?;
         let config = Config {
@@ -101,7 +102,8 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
             // A leader that is cut off steps down, and one that comes back does not disturb.
             check_quorum: true,
             pre_vote: true,
-            // Followers learn of a commit with the next entry or heartbeat: half of the messages and writes.
+            // Followers learn of a commit with the next entry or heartbeat: half of the messages
+            // and writes.
             skip_bcast_commit: true,
             read_only_option: ReadOnlyOption::Safe,
             max_uncommitted_size: UNCOMMITTED_BYTES_MAX,
@@ -126,7 +128,7 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
             leadership: Leadership::default(),
             rng: SmallRng::seed_from_u64(options.seed),
             ticks: 0,
-            heard: BTreeMap::new(),
+            last_contact: BTreeMap::new(),
             asked: None,
             checkpoint: None,
             engine,
@@ -136,11 +138,11 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
         Ok(core)
     }
 
-    /// Takes one input in. Its results are outputs of the next [`Core::turn`]; only refusals are
-    /// output at once.
+    /// Processes one input. Rejections are emitted immediately, and all other results by the next
+    /// [`Core::turn`].
     ///
     /// # Errors
-    /// The member cannot go on.
+    /// An unrecoverable error occurred.
     pub fn step(
         &mut self,
         input: Input<C, R>,
@@ -176,11 +178,10 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
         Ok(())
     }
 
-    /// Does all that is due: writes, applies, sends, answers. See the module's page for the
-    /// order.
+    /// Writes, applies, sends and responds, in the order documented in [`raft`](crate::raft).
     ///
     /// # Errors
-    /// The member cannot go on; nothing may be sent any more.
+    /// An unrecoverable error occurred; no further messages may be sent.
     pub fn turn(&mut self, out: &mut dyn FnMut(Output<C, R>)) -> Result<(), Fatal> {
         self.settle_change(out);
         while self.ask() || self.raw.has_ready() || !self.committed.is_empty() {
@@ -195,7 +196,7 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
         Ok(())
     }
 
-    /// Has a leader's next turn tell the followers what is committed, without waiting for the next heartbeat.
+    /// Sends the commit index to followers in the next turn, ahead of the next heartbeat.
     pub(super) fn announce_commit(&mut self) {
         self.raw.ping();
     }
@@ -240,20 +241,21 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
 
     fn message(&mut self, message: Message) -> Result<(), Fatal> {
         let from = message.from;
-        self.heard.insert(from, self.ticks);
+        self.last_contact.insert(from, self.ticks);
         match message.msg_type() {
             // A follower would forward it under its own name. Callers propose to the leader itself.
             MessageType::MsgPropose => return Ok(()),
             // A snapshot comes with its rows, by itself.
             MessageType::MsgSnapshot => return Ok(()),
-            // A diverged member of an older release acknowledges entries that this leader never had.
+            // A diverged member of an older release acknowledges entries that this leader never
+            // had.
             MessageType::MsgAppendResponse
                 if message.term == self.raw.raft.term
                     && message.index > self.raw.raft.raft_log.last_index() =>
             {
                 return Ok(());
             }
-            // It cannot know who is a voter, nor what it has promised from an earlier disk.
+            // A member without state knows neither the voters nor its votes from an earlier disk.
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote if !self.knows_group() => {
                 return Ok(());
             }
@@ -262,8 +264,8 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
         let acknowledges = message.msg_type() == MessageType::MsgAppendResponse;
         self.step_raft(message)?;
         if acknowledges && let Some(progress) = self.raw.raft.mut_prs().get_mut(from) {
-            // raft-rs 0.7.0 (#555): a stale rejection may take `next_idx` back behind what is
-            // known to match. One ordered stream a peer makes it unlikely, this harmless.
+            // raft-rs 0.7.0 (#555): a stale rejection can move `next_idx` below the matched index.
+            // Ordered streams make that unlikely, and this makes it harmless.
             progress.next_idx = progress.next_idx.max(progress.matched + 1);
         }
         Ok(())
@@ -274,7 +276,7 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
         match self.raw.step(message) {
             Err(error @ raft::Error::Store(_)) => Err(error.into()),
             Err(error) => {
-                tracing::debug!(%error, "message not taken");
+                tracing::debug!(%error, "Raft message ignored");
                 Ok(())
             }
             Ok(()) => Ok(()),
@@ -282,9 +284,9 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
     }
 
     fn snapshot(&mut self, message: Message, state: State) -> Result<(), Fatal> {
-        self.heard.insert(message.from, self.ticks);
+        self.last_contact.insert(message.from, self.ticks);
         let index = message.get_snapshot().get_metadata().index;
-        // Of an older one Raft will only confirm what is here already.
+        // Raft does not install an outdated snapshot, so its rows are not needed.
         if index > self.applied.index {
             self.incoming.insert(index, state);
         }
@@ -333,8 +335,8 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
     /// Asks the leader for the reads that wait; false when there is nothing to ask now.
     fn ask(&mut self) -> bool {
         let raft = &self.raw.raft;
-        // Raft drops a question without a word when there is no leader, or one that has
-        // committed nothing in its term: then the readers wait here.
+        // raft-rs silently drops the request unless a leader has committed an entry in its term, so
+        // readers wait here until then.
         let can_answer = match raft.state {
             StateRole::Leader => raft.commit_to_current_term(),
             _ => raft.leader_id != 0,
@@ -347,8 +349,8 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
         asked
     }
 
-    /// Raft draws its election timeouts from the thread's randomness; draw again, from ours. Half of its range is
-    /// enough to keep two members from asking for votes in the same millisecond, and writes go on within 2 s.
+    /// Replaces the election timeout that raft-rs draws from the thread RNG with one from our seed.
+    /// Half of its range is enough to avoid split votes, and writes resume within 2 s.
     fn retime(&mut self) {
         if self.raw.raft.election_elapsed == 0 {
             let ticks = self.rng.random_range(ELECTION_TICKS..ELECTION_TICKS * 3 / 2);
@@ -390,13 +392,13 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
             self.apply(&mut batch, &mut results)?;
         }
         self.compact(compactable, &mut batch);
-        // A member that has forgotten who votes may wait for one that is gone for good.
+        // A member that forgot a membership change could wait forever for a removed voter.
         sync |= results.members_changed;
         if !batch.is_empty() {
             self.engine.write(batch, sync)?;
         }
 
-        self.tell(results, out);
+        self.publish_results(results, out);
         if let Some(mut ready) = ready {
             self.send(ready.take_persisted_messages(), out);
             let mut light = self.raw.advance_append(ready);
@@ -421,7 +423,7 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
     }
 
     /// Announces a round's results, now that they are on disk.
-    fn tell(&self, results: RoundResults<C>, out: &mut dyn FnMut(Output<C, R>)) {
+    fn publish_results(&self, results: RoundResults<C>, out: &mut dyn FnMut(Output<C, R>)) {
         if results.applied.is_empty() {
             return;
         }
@@ -464,7 +466,7 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
             self.compare_checkpoint()?;
             results.applied.push((self.applied, self.state.content_hash()));
             if let Some((term, waiter)) = self.proposals.remove(&entry.index) {
-                // An entry of another term at this index: the proposal was overwritten for good.
+                // A different term at this index means that the proposal was overwritten.
                 let result = if term == entry.term {
                     commit_result(outcome)
                 } else {
@@ -508,7 +510,7 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
 
     fn change_conf(&mut self, conf_state: ConfState) {
         self.conf_state = conf_state;
-        // A new member would refuse a snapshot in which it is none.
+        // A new member would reject a snapshot whose configuration does not include it.
         self.raw.store().drop_snapshot();
     }
 
@@ -598,14 +600,14 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
         let begins = now.is_leader && !self.leadership.is_leader;
         self.leadership = now.clone();
         out(Output::Leadership(now));
-        // A leader that fell before it left a joint configuration leaves that to the next.
+        // The previous leader may have failed before leaving a joint configuration.
         if begins
             && !self.conf_state.voters_outgoing.is_empty()
             && self.conf_state.auto_leave
             && !self.raw.raft.has_pending_conf()
         {
             if let Err(error) = self.raw.propose_conf_change(Vec::new(), ConfChangeV2::default()) {
-                tracing::warn!(%error, "the joint configuration is not left yet");
+                tracing::warn!(%error, "cannot leave the joint configuration yet");
             }
             while self.raw.has_ready() || !self.committed.is_empty() {
                 self.round(out)?;
@@ -614,7 +616,7 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
         Ok(())
     }
 
-    /// Gives Raft a snapshot of what is applied, if it wants one. It asks again for it.
+    /// Prepares a snapshot of the applied state if raft-rs has requested one.
     fn offer_snapshot(&mut self) {
         if !self.raw.store().wants_snapshot() {
             return;
@@ -659,15 +661,15 @@ fn change(key: &RowKey, row: Option<&Row>) -> pb::Change {
 }
 
 fn codec(error: prost_raft::DecodeError) -> Fatal {
-    Fatal::Damaged(format!("a configuration change: {error}"))
+    Fatal::Damaged(format!("invalid configuration change: {error}"))
 }
 
 fn load_applied(engine: &dyn Engine) -> Result<pb::Applied, Fatal> {
     let bytes = engine
         .get(Family::State, KEY_APPLIED)?
-        .ok_or_else(|| Fatal::Damaged("what is applied is missing".to_owned()))?;
+        .ok_or_else(|| Fatal::Damaged("the applied index is missing".to_owned()))?;
     pb::Applied::decode(Bytes::from(bytes))
-        .map_err(|e| Fatal::Damaged(format!("what is applied: {e}")))
+        .map_err(|e| Fatal::Damaged(format!("invalid applied index record: {e}")))
 }
 
 fn load_state(engine: &dyn Engine, applied: &pb::Applied) -> Result<State, Fatal> {
@@ -677,8 +679,8 @@ fn load_state(engine: &dyn Engine, applied: &pb::Applied) -> Result<State, Fatal
         let read = engine.scan(Family::Data, &from, LOAD_ROWS)?;
         let full = read.len() == LOAD_ROWS;
         for (bytes, value) in read {
-            let key =
-                parse_data_key(&bytes).ok_or_else(|| Fatal::Damaged("a row's key".to_owned()))?;
+            let key = parse_data_key(&bytes)
+                .ok_or_else(|| Fatal::Damaged("invalid row key".to_owned()))?;
             let row = pb::Row::decode(Bytes::from(value))
                 .map_err(|e| Fatal::Damaged(format!("row {}: {e}", key.1)))?;
             rows.push((key, row.into()));
@@ -692,7 +694,7 @@ fn load_state(engine: &dyn Engine, applied: &pb::Applied) -> Result<State, Fatal
     }
     let state = State::restore(applied.revision, rows);
     if state.content_hash() != applied.content_hash {
-        return Err(Fatal::Damaged(format!("its rows are not those of index {}", applied.index)));
+        return Err(Fatal::Damaged(format!("checksum mismatch at log index {}", applied.index)));
     }
     Ok(state)
 }

@@ -9,8 +9,9 @@ use super::super::identity::KEY_IDENTITY;
 use super::{Fatal, Log, load_applied, load_state};
 use crate::store::{Engine, Family, State, Txn};
 
-/// The cluster's name, and the rows after the last log entry. Entries that are not known to be committed count
-/// too: a follower learns of a commit only after the leader has acknowledged the write.
+/// The cluster's name, and the rows after the last log entry. Entries that are not known to be
+/// committed count too: a follower learns of a commit only after the leader has acknowledged the
+/// write.
 pub(crate) fn read_offline(engine: &dyn Engine) -> Result<(String, State), Fatal> {
     let identity = engine
         .get(Family::State, KEY_IDENTITY)?

@@ -1,4 +1,4 @@
-//! What the simulator does not reach: joint configurations, and changes of members that are refused.
+//! Cases that the simulator does not cover: joint configurations and rejected membership changes.
 
 use std::sync::Arc;
 
@@ -52,7 +52,7 @@ fn a_joint_change_ends() {
     let expected = ConfState { voters: vec![1], learners: vec![2], ..ConfState::default() };
     assert_eq!(core.conf_state, expected);
 
-    // It is on disk as of what is applied: a new process begins with it.
+    // The applied configuration is durable and survives a restart.
     drop(core);
     let mut core = open(dir.path());
     assert_eq!(core.conf_state, expected);
@@ -86,16 +86,16 @@ fn changes_that_cannot_be_are_refused() {
     };
     refused(ask(&mut core, MemberChange::AddLearner(2)), "does not lead");
     lead(&mut core);
-    refused(ask(&mut core, MemberChange::Remove(1)), "member 1 leads");
+    refused(ask(&mut core, MemberChange::Remove(1)), "member 1 is the leader");
     refused(ask(&mut core, MemberChange::Remove(2)), "there is no member 2");
     ask(&mut core, MemberChange::AddLearner(2)).unwrap();
-    refused(ask(&mut core, MemberChange::AddLearner(2)), "member 2 is one already");
-    // It has never answered: with its vote nothing could be written any more.
-    refused(ask(&mut core, MemberChange::Promote(2)), "only 1 answer");
+    refused(ask(&mut core, MemberChange::AddLearner(2)), "member 2 already exists");
+    // The learner has never responded, so promoting it would lose the quorum.
+    refused(ask(&mut core, MemberChange::Promote(2)), "only 1 of the resulting voters");
     for id in 3..=7 {
         ask(&mut core, MemberChange::AddLearner(id)).unwrap();
     }
-    refused(ask(&mut core, MemberChange::AddLearner(8)), "there are 7 members");
+    refused(ask(&mut core, MemberChange::AddLearner(8)), "maximum of 7 members");
     ask(&mut core, MemberChange::Remove(2)).unwrap();
     assert_eq!(core.status(|_| false).members.len(), 6);
 }

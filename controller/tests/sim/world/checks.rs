@@ -1,4 +1,4 @@
-//! What must hold, all the time and at the end.
+//! Invariants checked during and after a simulation.
 
 use drover_controller::store::{Engine as _, Family};
 

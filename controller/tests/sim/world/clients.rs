@@ -1,4 +1,4 @@
-//! What clients ask, and what they are answered.
+//! Simulated clients and their request histories.
 
 use drover_controller::raft::Input;
 use drover_controller::store::{CommitError, Txn, View};
@@ -142,7 +142,7 @@ impl World {
             return;
         }
         live.over = true;
-        // A read that was not answered, or a write that nobody took, is nothing at all.
+        // Unanswered reads and writes that no member accepted have no effect.
         live.never = !live.sent || matches!(live.action, Action::Read(_));
         let client = live.client;
         self.summary.unknown += 1;

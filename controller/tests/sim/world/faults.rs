@@ -1,4 +1,4 @@
-//! What goes wrong, and its end.
+//! Fault injection and recovery.
 
 use drover_controller::raft::Input;
 use rand::RngExt as _;

@@ -1,5 +1,5 @@
-//! Incidents that random faults do not produce: disks that go back in time, and members that miss a change of
-//! the membership. The seed decides the timing and the lengths of the histories.
+//! Incidents that random faults do not produce: disks that go back in time, and members that miss a
+//! change of the membership. The seed decides the timing and the lengths of the histories.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! An operator who replaces a member whose disk is lost: removes it, says that another disk takes its place,
-//! adds it, and starts it with an empty one.
+//! A simulated operator who replaces a member after disk loss: removes it, clears its storage id,
+//! adds it again and starts it with an empty disk.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::sim::disk::SimDisk;
 
 /// The operator's own calls.
 pub(super) const WAITS: usize = usize::MAX;
-/// Between two looks at the group.
+/// The polling interval.
 const LOOK_MS: u64 = 250;
 
 impl World {
@@ -61,8 +61,8 @@ impl World {
         self.at(next, Event::Operator);
     }
 
-    /// All are up and know who votes. A disk that is lost while the others do not is one too many: they may be
-    /// a majority and not know it.
+    /// Whether all members are up and know the voters. Otherwise, after a disk loss, the survivors
+    /// might not recognise that they form a quorum.
     fn know_who_votes(&self) -> bool {
         let voters = |member: &super::Member| {
             let members = member.core.as_ref()?.status(|_| false).members;

@@ -1,5 +1,5 @@
-//! Operators' verbs on one domain as callers meet them: what is refused, and what reaches the agent
-//! inside a guest. What becomes of what is accepted is shown in `workflows/tests/verbs.rs`.
+//! Actions on a single domain: request validation and calls to the guest agent. The workflow unit
+//! tests cover the resulting operations.
 
 use drover_proto::agent::v1::call_guest_request::Call;
 use drover_proto::v1::{
@@ -58,7 +58,7 @@ async fn bad_verbs_are_refused_with_their_field() {
     let large = ResizeDomainRequest { memory_bytes: 64 << 30, ..resize() };
     let (code, text) = refused(domains.resize_domain(large).await);
     assert_eq!(code, Code::ResourceExhausted, "{text}");
-    assert!(text.contains("is on nodes/a, which has no room: it needs"), "{text}");
+    assert!(text.contains("is on nodes/a, which lacks capacity: needs"), "{text}");
 
     let image = |image: &str| RescueDomainRequest {
         name: WEB.into(),

@@ -1,7 +1,7 @@
-//! Links that open one domain in the console, once: a billing system's single sign-on.
+//! Single sign-on for billing systems: one-time links that open one domain in the web UI.
 //!
-//! The link's secret is exchanged for a token that has a tenant's rights on that domain alone. Neither outlives the
-//! token that made the link.
+//! The link's secret is exchanged for a token with a tenant's permissions on that domain only. Both
+//! become invalid together with the token that created the link.
 
 use drover_proto::v1::{ConsoleLink, RedeemConsoleLinkResponse};
 use drover_types::DomainId;
@@ -36,7 +36,7 @@ impl Service {
     ) -> Result<ConsoleLink, Status> {
         let made_by = match current().as_deref().map(|caller| &caller.identity) {
             Some(Identity::Token(token)) => token.hash.clone(),
-            // Its hour would never end.
+            // Otherwise a session could extend itself indefinitely.
             Some(Identity::Console(_)) => return Err(refusals::link_from_link()),
             _ => String::new(),
         };
@@ -71,10 +71,10 @@ impl Service {
         secret: &str,
     ) -> Result<RedeemConsoleLinkResponse, Status> {
         if secret.is_empty() {
-            return Err(invalid("secret", "", "what stands behind #link= in the link").into());
+            return Err(invalid("secret", "", "the text after #link= in the sign-on link").into());
         }
         let key = hash(secret);
-        // Anybody may guess: that must cost no decision.
+        // This call is unauthenticated, so reject wrong guesses cheaply.
         self.store.view().get::<ConsoleRecord>(&key).ok_or_else(refusals::link_ended)?;
         let redeemed = self.decide(Instant::now() + CALL_WAIT, |cx, view| {
             let row = view

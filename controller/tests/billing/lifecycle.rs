@@ -208,7 +208,7 @@ async fn a_vps_keeps_its_plan_until_it_is_changed_and_gets_addresses() {
     admin.ok("POST domains/web:removeAddress", json!({"address": "2001:db8::1"})).await;
     assert!(admin.get("domains/web").await["spec"]["interfaces"][0]["ipv6Gateway"].is_null());
 
-    let failed = |delivery: &&Value| delivery["error"] == "the receiver answers 404 Not Found";
+    let failed = |delivery: &&Value| delivery["error"] == "the receiver returned 404 Not Found";
     let listed = admin
         .until("webhooks/dns/deliveries", |list| {
             items(&list["deliveries"]).iter().filter(failed).count() == 2

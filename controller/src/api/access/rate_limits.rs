@@ -1,13 +1,15 @@
-//! How often a token may call, so that one caller does not slow the others down.
+//! Rate limits per token, so that one caller cannot slow down the others.
 //!
-//! Counted in the leader's memory, by the generic cell rate algorithm: one point in time for each token.
+//! The leader enforces them in memory with the generic cell rate algorithm (GCRA), which needs one
+//! timestamp per token.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use drover_proto::Method;
 use drover_proto::v1::Role;
+use drover_types::Reason;
+use parking_lot::Mutex;
 use tonic::{Code, Status};
 use tonic_types::ErrorDetails;
 
@@ -15,26 +17,27 @@ use super::caller::Identity;
 use super::rights::is_read;
 use crate::api::errors::with;
 
-/// Calls a second of a token without a rate of its own. An administrator's has no limit.
+/// Default calls per second. Administrators are unlimited by default.
 const TENANT_RATE: u32 = 100;
 const STAFF_RATE: u32 = 500;
-/// After a pause, the calls of so much time may come at once.
+/// An idle caller may use this much of its allowance in one burst.
 const BURST: Duration = Duration::from_secs(2);
-/// A tenant's changes are kept for 30 days, so they have a rate of their own: 300 at once, then one a minute.
+/// A tenant's changes are kept for 30 days, so they have a rate of their own: 300 at once, then one
+/// a minute.
 const TENANT_CHANGE_INTERVAL: Duration = Duration::from_secs(60);
 const TENANT_CHANGE_BURST: Duration = Duration::from_secs(300 * 60);
 
-/// Until when each caller's earlier calls count; the flag marks a tenant's changes.
+/// The GCRA arrival time of each caller. The flag selects a tenant's limit for changes.
 #[derive(Default)]
-pub(in crate::api) struct Rates(Mutex<HashMap<(String, bool), Instant>>);
+pub(in crate::api) struct RateLimits(Mutex<HashMap<(String, bool), Instant>>);
 
-impl Rates {
+impl RateLimits {
     /// Counts a call, or refuses it.
     pub(super) fn take(&self, identity: &Identity, method: Method) -> Result<(), Status> {
         // More links do not make more calls, and more tokens do not make more changes.
         let customer = identity.customer().unwrap_or_default();
         let (key, own_rate) = match identity {
-            Identity::Nobody | Identity::Configured => return Ok(()),
+            Identity::Anonymous | Identity::Configured => return Ok(()),
             Identity::Token(token) => (&token.hash, token.calls_per_second),
             Identity::Console(_) => (&customer, 0),
         };
@@ -46,20 +49,20 @@ impl Rates {
         };
         let refuse = |limit: &str, wait: Duration| {
             let message = format!(
-                "the token {} may make {limit}: try again in {} ms",
+                "the token {} is limited to {limit}: try again in {} ms",
                 identity.id(),
                 wait.as_millis() + 1
             );
             with(
                 Code::ResourceExhausted,
                 message,
-                "RATE_LIMITED",
+                Reason::RateLimited,
                 ErrorDetails::with_retry_info(Some(wait)),
             )
         };
         let (interval, now) = (Duration::from_secs(1) / rate, Instant::now());
         self.count((key.clone(), false), interval, BURST, now)
-            .map_err(|wait| refuse(&format!("{rate} calls a second"), wait))?;
+            .map_err(|wait| refuse(&format!("{rate} calls per second"), wait))?;
         if own_rate == 0
             && identity.role() == Some(Role::Tenant)
             && !is_read(method)
@@ -67,7 +70,7 @@ impl Rates {
         {
             let counted =
                 self.count((customer, true), TENANT_CHANGE_INTERVAL, TENANT_CHANGE_BURST, now);
-            counted.map_err(|wait| refuse("300 changes at once, and then one a minute", wait))?;
+            counted.map_err(|wait| refuse("a burst of 300 changes, then one per minute", wait))?;
         }
         Ok(())
     }
@@ -80,7 +83,7 @@ impl Rates {
         burst: Duration,
         now: Instant,
     ) -> Result<(), Duration> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         if all.len() == all.capacity() {
             all.retain(|_, until| *until > now);
             let held = all.len();
@@ -103,7 +106,7 @@ mod tests {
 
     #[test]
     fn links_and_tokens_share_their_tenants_changes() {
-        let rates = Rates::default();
+        let rate_limits = RateLimits::default();
         let token = |number: u32| {
             let (hash, role) = (number.to_string(), Role::Tenant.into());
             Identity::Token(TokenRecord { hash, role, tenant: "acme".into(), ..Default::default() })
@@ -111,17 +114,19 @@ mod tests {
         let link = |tenant: &str| {
             Identity::Console(ConsoleRecord { tenant: tenant.into(), ..Default::default() })
         };
-        assert!((0..400).any(|number| rates.take(&token(number), Method::StopDomain).is_err()));
-        assert!(rates.take(&link("acme"), Method::StopDomain).is_err());
-        assert!(rates.take(&link("acme"), Method::GetDomain).is_ok());
-        assert!(rates.take(&link("bob"), Method::StopDomain).is_ok());
+        assert!(
+            (0..400).any(|number| rate_limits.take(&token(number), Method::StopDomain).is_err())
+        );
+        assert!(rate_limits.take(&link("acme"), Method::StopDomain).is_err());
+        assert!(rate_limits.take(&link("acme"), Method::GetDomain).is_ok());
+        assert!(rate_limits.take(&link("bob"), Method::StopDomain).is_ok());
     }
 
     #[test]
     fn a_thousand_calls_a_second_get_the_rate_and_one_burst() {
-        let (rates, start) = (Rates::default(), Instant::now());
+        let (rate_limits, start) = (RateLimits::default(), Instant::now());
         let call = |key: &str, ms| {
-            rates.count(
+            rate_limits.count(
                 (key.into(), false),
                 Duration::from_millis(10),
                 BURST,

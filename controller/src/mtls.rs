@@ -1,14 +1,16 @@
-//! Identities of machines, as a controller knows them: its own certificate and authority, its connections, and the
-//! rows that say who is let in.
+//! A controller's mutual TLS state: its certificate, the CA, its open connections, and the records
+//! of enrolled and revoked nodes.
 //!
-//! Without `--tls-dir` a controller has neither, and speaks plain. How nodes join is in `api/identity.rs`.
+//! Without `--tls-dir`, a controller has no certificate and uses plaintext. Enrolment is
+//! implemented in `api/identity.rs`.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use drover_identity::{
-    Authority, CredentialsWatch, Dialer, Error, Expect, Identity, Links, Machine, Policy, Speech,
+    Authority, CredentialsWatch, Dialer, Error, ExpectedPeer, Identity, Links, Machine, Policy,
+    TlsMode,
 };
 use drover_proto::agent::v1::Trust;
 pub use drover_proto::store::v1::{EnrolmentRecord, MachineRecord};
@@ -19,8 +21,6 @@ use tonic::transport::{Channel, Endpoint};
 use crate::model::{SECURITY_KEY, SecurityRecord};
 use crate::store::{MemberId, Record, Store, Table, Versioned, View};
 
-/// The cluster version that knows the rows of this module.
-pub const VERSION: u32 = 2;
 /// How often connections with expired certificates are looked for.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -38,33 +38,32 @@ impl Record for EnrolmentRecord {
     }
 }
 
-/// Everything that a controller needs to know machines and to be known. Cheap to clone.
+/// Authenticates this controller and its peers. Cheap to clone.
 #[derive(Clone)]
-pub struct Machines {
-    /// All connections of this process, and who may have one.
+pub struct Mtls {
+    /// The open connections and their policy.
     pub links: Links,
     /// Makes connections to other machines.
     pub dialer: Dialer,
-    /// This controller's own.
+    /// This controller's certificate and key.
     pub credentials: CredentialsWatch,
     authority: Option<watch::Receiver<Arc<Authority>>>,
     /// `--require-tls`
     closed: bool,
 }
 
-impl Default for Machines {
-    /// Without a certificate: speaks plain.
+impl Default for Mtls {
+    /// Plaintext only, without a certificate.
     fn default() -> Self {
         Self::of(None, watch::channel(None).1, false)
     }
 }
 
-impl Machines {
-    /// With the authority in `dir`, whose files are followed. `closed`: nobody is served without TLS, whatever the
-    /// rows say.
+impl Mtls {
+    /// Loads and watches the CA in `dir`. `closed` requires TLS regardless of the stored policy.
     ///
     /// # Errors
-    /// The files make no authority.
+    /// The files do not form a valid CA.
     pub fn open(dir: &Path, cluster: &str, member: MemberId, closed: bool) -> Result<Self, Error> {
         let (authority, credentials) =
             Authority::keep(dir, &Identity::controller(cluster, member))?;
@@ -88,8 +87,7 @@ impl Machines {
         self.authority.as_ref().map(|newest| newest.borrow().clone())
     }
 
-    /// Goes by what the rows say about who is served, until the store closes. On every member: each has connections
-    /// of its own.
+    /// Applies the stored policy to this member's connections until the store closes.
     pub async fn follow(self, store: Store) {
         let mut applied = store.applied();
         let mut expiry = interval(EXPIRY_INTERVAL);
@@ -97,7 +95,7 @@ impl Machines {
         loop {
             let view = View::from(applied.borrow_and_update().clone());
             let row = view.get::<SecurityRecord>(SECURITY_KEY);
-            // It is written with each revocation, so that the table need not be looked at with each change of others.
+            // Every revocation updates this row, so other writes need no scan of the keys.
             let revision = row.as_ref().map_or(0, |row| row.mod_revision);
             if seen != Some(revision) {
                 seen = Some(revision);
@@ -114,7 +112,7 @@ impl Machines {
         }
     }
 
-    /// What an agent is told of whom it serves and believes; None without an authority.
+    /// The trusted roots and the policy to send to agents; `None` without a CA.
     #[must_use]
     pub fn trust(&self) -> Option<Trust> {
         let Policy { closed, revoked_keys } = self.links.policy();
@@ -125,22 +123,22 @@ impl Machines {
     /// A channel to another controller, which connects with the first call.
     #[must_use]
     pub fn controller(&self, endpoint: &Endpoint) -> Channel {
-        self.dialer.connect_lazy(endpoint, Expect::AnyController, Speech::TlsFirst)
+        self.dialer.connect_lazy(endpoint, ExpectedPeer::AnyController, TlsMode::TlsFirst)
     }
 
-    /// Connects to the agent of a node: with TLS if it has joined with a certificate, and only to it.
+    /// Connects to a node's agent. If the node is enrolled, uses TLS and verifies its identity.
     pub(crate) async fn agent(
         &self,
         view: &View,
         (node, uid): (&str, &str),
         endpoint: &Endpoint,
     ) -> Result<Channel, tonic::transport::Error> {
-        let speech = match self.authority.is_some() && machine(view, node).is_some() {
-            true => Speech::Tls,
-            false => Speech::Plain,
+        let tls_mode = match self.authority.is_some() && machine(view, node).is_some() {
+            true => TlsMode::Tls,
+            false => TlsMode::Plain,
         };
         let machine = Machine::Node { node: node.to_owned(), uid: uid.to_owned() };
-        self.dialer.connect(endpoint, Expect::Machine(machine), speech).await
+        self.dialer.connect(endpoint, ExpectedPeer::Machine(machine), tls_mode).await
     }
 }
 
@@ -153,7 +151,7 @@ pub(crate) fn machines(view: &View, node: &str) -> Vec<Versioned<MachineRecord>>
     view.list::<MachineRecord>(&format!("{node}/"), "", usize::MAX)
 }
 
-/// The row of the key with which a node is let in.
+/// The record of a node's current key.
 pub(crate) fn machine(view: &View, node: &str) -> Option<Versioned<MachineRecord>> {
     machines(view, node).into_iter().find(|row| !is_revoked(&row.value))
 }

@@ -1,24 +1,24 @@
-//! Decisions that callers make at the same time, committed together.
+//! Group commit: combines the decisions of concurrent calls into one transaction.
 //!
-//! Many calls want the same rows: a network's next address, room on the best node. Committed one by one,
-//! each would make the others' decisions outdated. So while one transaction is being committed, the
-//! decisions that follow wait for it, and are then made one after the other, each on the rows as the ones
-//! before it leave them. All of them are one transaction, which is committed as a whole or not at all.
+//! Many calls contend for the same rows, such as a network's next free address or the capacity of
+//! the best node. Committed separately, each would invalidate the others. Instead, calls wait while
+//! a commit is in flight and then decide in sequence, each seeing the writes of those before it.
+//! The resulting batch commits atomically.
 //!
-//! A refusal may rest on what an earlier decision has written. It is told to its caller only when that is
-//! committed.
+//! A rejection may depend on an earlier write in its batch, so it is returned only after the
+//! commit.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use drover_types::NodeId;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use super::access::tenancy;
 use super::errors::Fault;
 use super::service::Service;
-use crate::model::{NodeRecord, Observed, Touched, World};
+use crate::model::{DirtyNodes, NodeRecord, Observed, World};
 use crate::monitoring;
 use crate::scheduler::ClusterView;
 use crate::store::{
@@ -27,29 +27,29 @@ use crate::store::{
 };
 use crate::workflows::{Context, RandomIds};
 
-/// Most decisions in one transaction. After one that was outdated it is half as many, down to one.
-const TOGETHER_MAX: usize = 512;
-/// Room in a transaction for what encoding adds.
+/// Maximum number of decisions per transaction. The limit is halved after a failed commit.
+const BATCH_MAX: usize = 512;
+/// Leaves space for encoding overhead.
 const BYTES_MAX: usize = TXN_BYTES_MAX - 4096;
 
-/// The end of a transaction, once it is known.
-type End = watch::Receiver<Option<Result<Revision, CommitError>>>;
+/// Receives the result of a commit.
+type CommitWatch = watch::Receiver<Option<Result<Revision, CommitError>>>;
 
-/// Where decisions are made.
+/// The group commit state shared by all calls.
 #[derive(Default)]
-pub(super) struct Desk(Mutex<Inner>);
+pub(super) struct GroupCommit(Mutex<Inner>);
 
 struct Inner {
     open: Option<Batch>,
-    /// The end of the transaction that is being committed.
-    committing: Option<End>,
-    /// Callers that wait for it, or are about to decide after it.
+    /// The commit in flight.
+    committing: Option<CommitWatch>,
+    /// Callers that have yet to add their decision to the next batch.
     waiting: usize,
-    together_max: usize,
+    batch_max: usize,
     /// The nodes as the scheduler sees them, kept between transactions.
-    room: ClusterView,
-    /// Nodes whose picture in `room` is not that of the rows.
-    moved: Touched,
+    cached_view: ClusterView,
+    /// Nodes whose cached view is stale.
+    moved: DirtyNodes,
 }
 
 impl Default for Inner {
@@ -58,14 +58,14 @@ impl Default for Inner {
             open: None,
             committing: None,
             waiting: 0,
-            together_max: TOGETHER_MAX,
-            room: ClusterView::default(),
-            moved: Touched { all: true, ..Touched::default() },
+            batch_max: BATCH_MAX,
+            cached_view: ClusterView::default(),
+            moved: DirtyNodes { all: true, ..DirtyNodes::default() },
         }
     }
 }
 
-/// A transaction in the making.
+/// A transaction being assembled.
 struct Batch {
     /// The rows with all that was decided so far.
     state: State,
@@ -83,31 +83,30 @@ struct Batch {
     end: watch::Sender<Option<Result<Revision, CommitError>>>,
 }
 
-/// What became of one decision.
-enum Made<T> {
-    /// Its answer counts when the transaction ends so.
-    Answer(Result<T, Fault>, End),
-    /// It has to wait for the end of this transaction.
-    Later(End),
-    /// It rests on rows that have changed.
+/// The result of adding a decision to a batch.
+enum DecisionOutcome<T> {
+    /// The response, which is valid only if the batch commits.
+    Answer(Result<T, Fault>, CommitWatch),
+    /// The decision must be retried after this commit.
+    Later(CommitWatch),
+    /// The decision is based on rows that have changed.
     Outdated,
 }
 
-/// A caller that waits. It is counted, so that a transaction is not committed before all have decided.
-struct Waiting<'a>(&'a Service);
+/// Counts a waiting caller, so that the batch is not committed before all callers have decided.
+struct WaitGuard<'a>(&'a Service);
 
-impl Drop for Waiting<'_> {
+impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        let mut inner = self.0.desk.lock();
+        let mut inner = self.0.group_commit.lock();
         inner.waiting -= 1;
         self.0.commit_if_complete(&mut inner);
     }
 }
 
-impl Desk {
+impl GroupCommit {
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // A decision that panics is not in the transaction yet.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -120,10 +119,10 @@ impl Service {
     ) -> Result<Option<(Revision, T)>, Fault> {
         loop {
             let waiting = {
-                self.desk.lock().waiting += 1;
-                Waiting(self)
+                self.group_commit.lock().waiting += 1;
+                WaitGuard(self)
             };
-            let committing = self.desk.lock().committing.clone();
+            let committing = self.group_commit.lock().committing.clone();
             if let Some(end) = committing {
                 // Nothing was decided yet.
                 drop(wait(end, deadline).await.map_err(|_| Fault::Busy)?);
@@ -131,9 +130,11 @@ impl Service {
             let made = self.make(decide);
             drop(waiting);
             match made? {
-                Made::Outdated => return Ok(None),
-                Made::Later(end) => drop(wait(end, deadline).await.map_err(|_| Fault::Busy)?),
-                Made::Answer(answer, end) => {
+                DecisionOutcome::Outdated => return Ok(None),
+                DecisionOutcome::Later(end) => {
+                    drop(wait(end, deadline).await.map_err(|_| Fault::Busy)?)
+                }
+                DecisionOutcome::Answer(answer, end) => {
                     return match wait(end, deadline).await? {
                         Ok(revision) => answer.map(|answer| Some((revision, answer))),
                         Err(CommitError::Guard { .. }) => Ok(None),
@@ -144,16 +145,16 @@ impl Service {
         }
     }
 
-    /// Makes one decision, and adds it to the transaction in the making.
+    /// Makes one decision and adds it to the open batch.
     fn make<T>(
         &self,
         decide: &mut impl FnMut(&Context<'_>, &View) -> Result<(Txn, T), Fault>,
-    ) -> Result<Made<T>, Fault> {
-        let mut guard = self.desk.lock();
+    ) -> Result<DecisionOutcome<T>, Fault> {
+        let mut guard = self.group_commit.lock();
         let inner = &mut *guard;
-        // Another one may have begun while this caller woke.
+        // Another commit may have started while this task was waking up.
         if let Some(end) = &inner.committing {
-            return Ok(Made::Later(end.clone()));
+            return Ok(DecisionOutcome::Later(end.clone()));
         }
         let mut batch = match inner.open.take() {
             Some(batch) => batch,
@@ -164,7 +165,7 @@ impl Service {
         let cx = Context {
             world: own.as_ref().unwrap_or(&batch.world),
             observed: &batch.observed,
-            room: Some(&inner.room),
+            cached_view: Some(&inner.cached_view),
             now: self.hub.now(),
             term: batch.term,
             leader_since_ms: 0,
@@ -178,13 +179,13 @@ impl Service {
         let end = batch.end.subscribe();
         let is_full = batch.decisions > 0 && batch.bytes + txn.bytes() > BYTES_MAX;
         let made = if is_full {
-            Made::Later(end)
-        } else if batch.add(txn, &mut inner.room, &mut inner.moved) {
-            Made::Answer(answer, end)
+            DecisionOutcome::Later(end)
+        } else if batch.add(txn, &mut inner.cached_view, &mut inner.moved) {
+            DecisionOutcome::Answer(answer, end)
         } else {
-            Made::Outdated
+            DecisionOutcome::Outdated
         };
-        let is_full = is_full || batch.decisions >= inner.together_max;
+        let is_full = is_full || batch.decisions >= inner.batch_max;
         inner.open = Some(batch);
         if is_full {
             self.commit(inner);
@@ -199,19 +200,19 @@ impl Service {
             let leader_address = leadership.leader_address;
             return Err(Fault::NotLeading { leader_address });
         }
-        let picture = self.hub.picture(&self.store)?;
+        let cluster = self.hub.cluster_snapshot(&self.store)?;
         inner.moved.add(self.hub.take_moved());
         let moved = std::mem::take(&mut inner.moved);
-        let (world, observed) = (&picture.world, &picture.observed);
+        let (world, observed) = (&cluster.world, &cluster.observed);
         match moved.all {
-            true => inner.room = world.cluster_view(observed, std::iter::empty()),
-            false => refresh(&mut inner.room, world, observed, &moved.nodes),
+            true => inner.cached_view = world.cluster_view(observed, std::iter::empty()),
+            false => refresh(&mut inner.cached_view, world, observed, &moved.nodes),
         }
         Ok(Batch {
-            base: picture.view.revision(),
-            state: picture.view.into(),
-            world: picture.world,
-            observed: picture.observed,
+            base: cluster.view.revision(),
+            state: cluster.view.into(),
+            world: cluster.world,
+            observed: cluster.observed,
             term: leadership.term,
             guards: Vec::new(),
             writes: Vec::new(),
@@ -222,7 +223,7 @@ impl Service {
         })
     }
 
-    /// Commits the transaction when nobody else is about to add to it.
+    /// Commits the batch if no other caller is about to add to it.
     fn commit_if_complete(&self, inner: &mut Inner) {
         if inner.waiting == 0 {
             self.commit(inner);
@@ -235,7 +236,7 @@ impl Service {
         }
         let Some(batch) = inner.open.take() else { return };
         if batch.writes.is_empty() {
-            // The answers rest on committed rows alone.
+            // The responses depend only on committed rows.
             batch.end.send_replace(Some(Ok(batch.base)));
             return;
         }
@@ -243,16 +244,16 @@ impl Service {
         inner.committing = Some(end.subscribe());
         let txn = guards.into_iter().fold(Txn::new(), Txn::guard);
         let txn = writes.into_iter().fold(txn, Txn::write);
-        let (store, desk) = (self.store.clone(), self.desk.clone());
-        // A caller that goes away takes nobody else's decision with it.
+        let (store, group_commit) = (self.store.clone(), self.group_commit.clone());
+        // A separate task, so that a cancelled call cannot cancel the whole batch.
         tokio::spawn(async move {
             let result =
                 monitoring::commit(&store, txn, Instant::now() + super::service::CALL_WAIT).await;
             {
-                let mut inner = desk.lock();
+                let mut inner = group_commit.lock();
                 inner.committing = None;
-                inner.together_max = match result {
-                    Ok(_) => inner.together_max.saturating_mul(2).min(TOGETHER_MAX),
+                inner.batch_max = match result {
+                    Ok(_) => inner.batch_max.saturating_mul(2).min(BATCH_MAX),
                     Err(_) => (decisions / 2).max(1),
                 };
             }
@@ -262,8 +263,8 @@ impl Service {
 }
 
 impl Batch {
-    /// Adds a decision; false when its guards do not hold, as it was made on other rows than these.
-    fn add(&mut self, txn: Txn, room: &mut ClusterView, moved: &mut Touched) -> bool {
+    /// Adds a decision to the batch. Returns false if one of its guards fails.
+    fn add(&mut self, txn: Txn, cached_view: &mut ClusterView, moved: &mut DirtyNodes) -> bool {
         self.decisions += 1;
         if txn.is_empty() {
             return true;
@@ -277,11 +278,11 @@ impl Batch {
             return false;
         }
         let touched = self.world.apply(&set);
-        refresh(room, &self.world, &self.observed, &touched.nodes);
+        refresh(cached_view, &self.world, &self.observed, &touched.nodes);
         let nodes = set.changes.iter().filter(|change| change.is::<NodeRecord>());
         let nodes: BTreeSet<NodeId> = nodes.map(|change| NodeId::trusted(&change.key)).collect();
-        refresh(room, &self.world, &self.observed, &nodes);
-        moved.add(Touched { nodes, all: false });
+        refresh(cached_view, &self.world, &self.observed, &nodes);
+        moved.add(DirtyNodes { nodes, all: false });
         moved.add(touched);
         self.bytes += txn.bytes();
         let (guards, writes) = txn.into_parts();
@@ -307,7 +308,7 @@ impl Batch {
         }
     }
 
-    /// Of several versions of a row only the last one is written.
+    /// Adds a write, merging it with an earlier put of the same row.
     fn write(&mut self, write: Write) {
         let (Write::Put { table, key, .. } | Write::Delete { table, key }) = &write;
         let row = (*table, key.clone());
@@ -322,11 +323,19 @@ impl Batch {
     }
 }
 
-fn refresh(room: &mut ClusterView, world: &World, observed: &Observed, nodes: &BTreeSet<NodeId>) {
-    nodes.iter().for_each(|node| world.refresh_node(room, observed, node));
+fn refresh(
+    cached_view: &mut ClusterView,
+    world: &World,
+    observed: &Observed,
+    nodes: &BTreeSet<NodeId>,
+) {
+    nodes.iter().for_each(|node| world.refresh_node(cached_view, observed, node));
 }
 
-async fn wait(mut end: End, deadline: Instant) -> Result<Result<Revision, CommitError>, Fault> {
+async fn wait(
+    mut end: CommitWatch,
+    deadline: Instant,
+) -> Result<Result<Revision, CommitError>, Fault> {
     match timeout_at(deadline, end.wait_for(Option::is_some)).await {
         Ok(Ok(end)) => Ok(end.clone().unwrap_or(Err(CommitError::Unknown))),
         Ok(Err(_)) | Err(_) => Err(Fault::Unknown),

@@ -1,11 +1,13 @@
-//! Tenants' shares of the streams that a node or controller serves at once. The rest is reserved for staff and for
-//! copies between nodes.
+//! Limits on tenants' concurrent streams per node and controller. The remaining capacity is
+//! reserved for staff and for copies between nodes.
 //!
 //! All streams pass through the leader, which counts them in memory.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use drover_types::Reason;
+use parking_lot::{Mutex, MutexGuard};
 use tonic::{Code, Status};
 use tonic_types::ErrorDetails;
 
@@ -31,12 +33,12 @@ type Counter = (Limit, String);
 
 /// The streams that tenants have open.
 #[derive(Clone, Debug, Default)]
-pub(in crate::api) struct Shares(Arc<Mutex<HashMap<Counter, usize>>>);
+pub(in crate::api) struct StreamLimits(Arc<Mutex<HashMap<Counter, usize>>>);
 
 /// Counts one stream until it is dropped.
 #[derive(Debug)]
 pub(in crate::api) struct Permit {
-    shares: Shares,
+    stream_limits: StreamLimits,
     counters: Vec<Counter>,
 }
 
@@ -44,7 +46,7 @@ fn customer() -> Option<String> {
     current().and_then(|caller| caller.identity.customer())
 }
 
-impl Shares {
+impl StreamLimits {
     /// Counts any call. Staff need no permit.
     pub(super) fn call(&self, identity: &Identity) -> Result<Option<Permit>, Status> {
         identity.customer().map(|tenant| self.take(vec![(CALLS_OF_TENANT, tenant)])).transpose()
@@ -84,7 +86,7 @@ impl Shares {
                 return Err(with(
                     Code::ResourceExhausted,
                     message,
-                    "TOO_MANY_STREAMS",
+                    Reason::TooManyStreams,
                     ErrorDetails::new(),
                 ));
             }
@@ -92,17 +94,17 @@ impl Shares {
         for counter in &counters {
             *open.entry(counter.clone()).or_default() += 1;
         }
-        Ok(Permit { shares: self.clone(), counters })
+        Ok(Permit { stream_limits: self.clone(), counters })
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Counter, usize>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let mut open = self.shares.lock();
+        let mut open = self.stream_limits.lock();
         for counter in self.counters.drain(..) {
             if let Some(count @ 2..) = open.remove(&counter) {
                 open.insert(counter, count - 1);
@@ -120,8 +122,9 @@ mod tests {
     use crate::model::ConsoleRecord;
 
     #[tokio::test]
-    async fn tenants_leave_room_for_each_other_and_for_staff() {
-        let (shares, mut permits, mut granted) = (Shares::default(), Vec::new(), Vec::new());
+    async fn a_tenant_cannot_exhaust_the_streams() {
+        let (stream_limits, mut permits, mut granted) =
+            (StreamLimits::default(), Vec::new(), Vec::new());
         for tenant in 0..7 {
             let link = Identity::Console(ConsoleRecord {
                 tenant: tenant.to_string(),
@@ -131,10 +134,12 @@ mod tests {
             let taken: [Vec<_>; 3] = scope(caller, async {
                 [
                     (0..300)
-                        .flat_map(|domain| shares.console("a", &format!("{tenant}-{domain}")))
+                        .flat_map(|domain| {
+                            stream_limits.console("a", &format!("{tenant}-{domain}"))
+                        })
                         .collect(),
-                    (0..300).flat_map(|_| shares.backup("a")).collect(),
-                    (0..300).flat_map(|_| shares.call(&link)).collect(),
+                    (0..300).flat_map(|_| stream_limits.backup("a")).collect(),
+                    (0..300).flat_map(|_| stream_limits.call(&link)).collect(),
                 ]
             })
             .await;
@@ -142,8 +147,8 @@ mod tests {
             permits.push(taken);
         }
         assert_eq!([granted[1], granted[5], granted[6]], [[32, 1, 256], [32, 0, 256], [0, 0, 256]]);
-        assert!(shares.console("a", "0-0").is_ok() && shares.backup("a").is_ok());
+        assert!(stream_limits.console("a", "0-0").is_ok() && stream_limits.backup("a").is_ok());
         drop(permits);
-        assert!(shares.lock().is_empty());
+        assert!(stream_limits.lock().is_empty());
     }
 }
