@@ -1,0 +1,198 @@
+//! The cluster version that each stored field and enum value requires.
+//!
+//! Add a new field to [`GATED`] under a new [`ClusterVersion`], and call
+//! `require_version` in every transaction that sets it. If an older leader can safely drop the
+//! field, add it to `EXEMPT` with the reason instead. `initial_fields.txt` lists the fields of
+//! version 0 and never changes.
+
+use super::ClusterVersion;
+
+/// Fields that need a version gate. Each entry is `Message: field …` or `Enum: VALUE …`.
+pub(super) const GATED: &[(ClusterVersion, &[&str])] = &[
+    (
+        ClusterVersion::ClusterManagement,
+        &[
+            "BalancePolicy: enabled moves_per_hour moves_at_once rest gain_percent quiet_hours",
+            "ClusterPolicy: balance etag",
+            "ClusterRecord: policy restored balance_moves_clock_ms",
+            "DomainRecord: left_on home moved_clock_ms",
+            "DomainSpec: placement",
+            "GroupRecord: group",
+            "GroupRule: group together soft node_label",
+            "NodeRecord: labels in_maintenance maintenance_run readmitted awaited",
+            "NodeState: NODE_STATE_DEAD",
+            "OperationKind: OPERATION_KIND_END_MAINTENANCE",
+            "PlacementRules: node_labels groups",
+            "VolumeRecord: unfilled",
+        ],
+    ),
+    (
+        ClusterVersion::Security,
+        &[
+            "EnrolmentRecord: hash node expire_clock_ms used_by",
+            "Firewall: incoming outgoing rules bits_per_second packets_per_second",
+            "FirewallAction: FIREWALL_ACTION_UNSPECIFIED FIREWALL_ACTION_ACCEPT",
+            "FirewallAction: FIREWALL_ACTION_DROP",
+            "FirewallDirection: FIREWALL_DIRECTION_UNSPECIFIED FIREWALL_DIRECTION_INCOMING",
+            "FirewallDirection: FIREWALL_DIRECTION_OUTGOING",
+            "FirewallProtocol: FIREWALL_PROTOCOL_UNSPECIFIED FIREWALL_PROTOCOL_TCP",
+            "FirewallProtocol: FIREWALL_PROTOCOL_UDP FIREWALL_PROTOCOL_ICMP",
+            "FirewallRule: direction action protocol ports remotes",
+            "MachineRecord: node key uid join_time revoke_time",
+            "SecurityRecord: closed revocations",
+        ],
+    ),
+    (ClusterVersion::XenPlatform, &["Platform: PLATFORM_XEN"]),
+    (ClusterVersion::XenDiskNames, &["Disk: xen_device"]),
+    (
+        ClusterVersion::Billing,
+        &[
+            "Address: address network prefix_length gateway",
+            "Contract: plan plan_version suspension terminate_time delete_time bits_per_second",
+            "Contract: traffic_percent reverse_dns",
+            "Delivery: id event attempts error next_attempt_time",
+            "DeliveryRecord: id delivery",
+            "DomainRecord: external_id contract delete_clock_ms resumes",
+            "Event: revision time severity subject reason message data",
+            "ImageRecord: external_id",
+            "Network: external_id",
+            "NetworkInterface: from_other_networks",
+            "NetworkRecord: external_id",
+            "NodeRecord: external_id",
+            "Plan: name version display_name external_id vcpus memory_bytes disk_bytes pool",
+            "Plan: network bits_per_second traffic_bytes incoming_is_free thresholds snapshots",
+            "Plan: backups metadata create_time etag",
+            "PlanRecord: id versions external_id",
+            "Quota: domains vcpus memory_bytes disk_bytes ipv4_addresses",
+            "SnapshotRecord: external_id",
+            "Suspension: reason time for_traffic",
+            "Tenant: name display_name external_id quota used create_time etag",
+            "TenantRecord: id tenant edition",
+            "TokenRecord: calls_per_second",
+            "TrafficAction: TRAFFIC_ACTION_UNSPECIFIED TRAFFIC_ACTION_SLOW TRAFFIC_ACTION_SUSPEND",
+            "TrafficThreshold: percent action bits_per_second",
+            "VolumeRecord: external_id",
+            "Webhook: name url reasons create_time pending failed dropped",
+            "WebhookRecord: id webhook secret uid revision event",
+        ],
+    ),
+    (
+        ClusterVersion::Recovery,
+        &[
+            "DomainRecord: password_hashes",
+            "EnrolmentRecord: replace",
+            "ImageRecord: visibility owner",
+            "ImageVisibility: IMAGE_VISIBILITY_UNSPECIFIED IMAGE_VISIBILITY_PUBLIC",
+            "ImageVisibility: IMAGE_VISIBILITY_PRIVATE",
+            "OperationRecord: awaits_stop",
+            "SnapshotRecord: transfer",
+            "SnapshotTransfer: to clones copying",
+            "WebhookRecord: previous_secret previous_secret_expire_clock_ms",
+        ],
+    ),
+    (ClusterVersion::ReusableJoinTokens, &["EnrolmentRecord: allow_controller"]),
+];
+
+/// Fields that are stored without a version gate, and why.
+#[cfg(test)]
+pub(super) const EXEMPT: &[(&str, &[&str])] = &[
+    (
+        "These implement the version check itself.",
+        &["GroupRecord: version", "MemberRecord: address version removed"],
+    ),
+    (
+        "Separate tables, which older controllers replicate but never rewrite.",
+        &[
+            "AuditEntry: time token role tenant method target outcome address count",
+            "AuditRecord: id entry",
+            "BookingRecord: id journal sequence",
+            "ClusterIdentityRecord: uid after_restore previous_uid",
+            "ConsoleRecord: id domain domain_uid tenant is_redeemed expire_clock_ms made_by",
+            "Consumed: running_ms vcpu_ms memory_mib_ms cpu_ms disk_written_bytes net_in_bytes",
+            "Consumed: net_out_bytes backups backup_bytes",
+            "DeletedDomainRecord: id last create_hour delete_hour",
+            "LedgerPageRecord: id records",
+            "LedgerRecord: id hour closed_up_to bytes dropped",
+            "MeterRecord: id open month of_month",
+            "Provisioned: plan plan_version vcpus memory_bytes disk_bytes snapshots",
+            "Provisioned: ipv4_addresses ipv6_addresses suspended terminated",
+            "Role: ROLE_UNSPECIFIED ROLE_ADMINISTRATOR ROLE_OPERATOR ROLE_SUPPORT ROLE_BILLING",
+            "Role: ROLE_TENANT",
+            "TokenRecord: hash id role tenant create_time expire_time expire_clock_ms revoke_time",
+            "TokenRecord: last_use_time revoke_clock_ms",
+            "UsageRecord: domain domain_uid tenant external_id hour consumed provisioned",
+        ],
+    ),
+    (
+        "Written once, in rows that older controllers do not rewrite afterwards.",
+        &["EventRecord: data", "OperationRecord: finish_clock_ms", "RequestRecord: answer"],
+    ),
+    (
+        "The agent reports these again to every new leader.",
+        &["NodeCapacity: xen", "NodeRecord: default_bridge"],
+    ),
+    (
+        "Informational: dropping them loses only a trace or a detail of a report.",
+        &[
+            "MigrationReport: throttle_percent",
+            "OperationRecord: trace_parent",
+            "Placement: reason",
+        ],
+    ),
+    (
+        "Written at every reboot. If dropped, an operator uncordons the node and starts its \
+         domains.",
+        &["NodeRecord: shutdown", "Shutdown: cordoned began_maintenance saved"],
+    ),
+    (
+        "Written at every detach. If dropped, the volume belongs to the provider, as in 0.2.0.",
+        &["VolumeRecord: last_tenant"],
+    ),
+    (
+        "Anti-spoofing is the default for new domains, so a gate would prevent every rollback. \
+         A 0.1.0 leader drops the setting.",
+        &[
+            "DomainSpec: firewall",
+            "Firewall: source_check",
+            "SourceCheck: SOURCE_CHECK_UNSPECIFIED SOURCE_CHECK_ON SOURCE_CHECK_OFF",
+        ],
+    ),
+    (
+        "Only PLATFORM_XEN is gated: the other values select the default platform.",
+        &["DomainSpec: platform", "Platform: PLATFORM_UNSPECIFIED PLATFORM_VIRTIO"],
+    ),
+    (
+        "Released in 0.2.0 without a gate. If dropped, one migration may throttle its guest.",
+        &["MigrationLimits: no_throttle"],
+    ),
+    (
+        "Added after 0.1.0 but before cluster versions existed. A 0.1.0 leader drops them.",
+        &[
+            "Boot: firmware",
+            "ClockRecord: clock_ms",
+            "CpuFeatureWord: leaf subleaf register bits",
+            "CpuFeatures: vendor words",
+            "Disk: uefi_variables cdrom",
+            "DomainRecord: instance_id firmware firmware_reason cpu has_booted_directly",
+            "DomainSpec: guest_system clock_zone",
+            "Firmware: FIRMWARE_UNSPECIFIED FIRMWARE_BIOS FIRMWARE_UEFI",
+            "GarbageRecord: keep_until_clock_ms",
+            "GuestSystem: GUEST_SYSTEM_UNSPECIFIED GUEST_SYSTEM_WINDOWS",
+            "Migration: stage_clock_ms",
+            "MigrationStage: MIGRATION_STAGE_CLEARING",
+            "Network: ipv6_subnet ipv6_gateway ipv6_first_address ipv6_last_address",
+            "NetworkInterface: ipv6_prefix_length ipv6_gateway",
+            "NodeCapacity: bios uefi",
+            "NodeRecord: cpu",
+            "OperationRecord: deadline_clock_ms stalled_clock_ms",
+            "RequestRecord: clock_ms",
+            "VolumeRecord: blank",
+        ],
+    ),
+];
+
+/// Splits entries into pairs of type name and field name.
+pub(super) fn fields<'a>(entries: &[&'a str]) -> impl Iterator<Item = (&'a str, &'a str)> {
+    let types = entries.iter().filter_map(|entry| entry.split_once(':'));
+    types.flat_map(|(name, fields)| fields.split_whitespace().map(move |field| (name, field)))
+}
