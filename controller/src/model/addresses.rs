@@ -1,8 +1,8 @@
-//! Which addresses are in use on each bridge, as the rows of domains and networks say.
+//! An index of the addresses in use on each bridge, built from domain and network rows.
 //!
-//! Machines on one bridge reach each other directly, so an address may be in use there once. The
-//! agents' default bridge counts as one bridge, whether its name is left empty or spelled out. That
-//! holds even if nodes name it differently, because domains migrate between them.
+//! Guests on one bridge reach each other directly, so addresses must be unique per bridge. The
+//! agents' default bridge counts as one bridge, whether its name is omitted or given. This holds
+//! even if nodes name it differently, because domains migrate between them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -15,7 +15,7 @@ use super::{DomainRecord, NetworkRecord, NodeRecord, records};
 /// Assumed for an agent that is too old to report its default bridge: the default of `--bridge`.
 const UNREPORTED_BRIDGE: &str = "br0";
 
-/// Who uses an address.
+/// The holder of an address.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AddressUser {
     /// An interface of this domain.
@@ -65,7 +65,7 @@ impl AddressIndex {
         })
     }
 
-    /// Who uses the address on the bridge.
+    /// The holders of the address on the bridge.
     #[must_use]
     pub fn users(&self, bridge: &str, address: InterfaceAddress) -> &[AddressUser] {
         let users = self.get(bridge).and_then(|held| held.users.get(&address.number()));
@@ -189,7 +189,7 @@ impl AddressIndex {
     }
 }
 
-/// Numbers as runs without a gap: the last one by the first. A copy shares them.
+/// Numbers as runs without a gap: the last one by the first. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Runs(RedBlackTreeMapSync<u128, u128>);
 
@@ -256,8 +256,8 @@ impl Bridge {
     }
 }
 
-/// The addresses of a domain's interfaces, each with its bridge. Those that no interface can have
-/// (earlier releases accepted them) are in nobody's way.
+/// The addresses of a domain's interfaces, each with its bridge. Invalid ones, which earlier
+/// releases accepted, are skipped.
 fn addresses_of(domain: &DomainRecord) -> impl Iterator<Item = (&str, InterfaceAddress)> {
     let interfaces = domain.spec.iter().flat_map(|spec| &spec.interfaces);
     interfaces.flat_map(|nic| {

@@ -1,4 +1,4 @@
-//! The cluster as the scheduler sees it, made of the rows and the agents' reports.
+//! Builds the scheduler's view of the cluster from the rows and the agents' reports.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use drover_proto::v1::{
 };
 use drover_types::NodeId;
 
+use super::apply::nodes_of;
 use super::cpu;
-use super::follow::nodes_of;
 use super::records::{self, needs};
 use super::{DomainRecord, NodeObservation, NodeRecord, Observed, VolumeRecord, World};
 use crate::scheduler::{
@@ -21,7 +21,7 @@ use crate::scheduler::{
 };
 use crate::store::Versioned;
 
-/// Why nodes cannot take a domain, whatever room they have.
+/// Nodes that cannot accept a domain regardless of capacity, with the reasons.
 type Excluded = BTreeMap<NodeId, String>;
 
 impl World {
@@ -49,16 +49,16 @@ impl World {
         if needs.is_zero() { 0.0 } else { took as f64 / 1000.0 / needs.as_secs_f64() }
     }
 
-    /// Brings the view's picture of one node up to date.
+    /// Updates one node in the view.
     pub fn refresh_node(&self, view: &mut ClusterView, observed: &Observed, id: &NodeId) {
         let Some(row) = self.nodes.get(id) else { return drop(view.nodes.remove(id)) };
         view.nodes.insert(id.clone(), self.node_view(id, &row.value, observed));
-        // What is promised in a shared pool is so for all nodes that share it.
+        // Allocations in a shared pool apply to all nodes that share it.
         for uid in row.value.shared_pools.values() {
-            let promised_bytes = self.promised_shared(uid).bytes;
+            let allocated_bytes = self.shared_allocation(uid).bytes;
             let pools = view.nodes.values_mut().flat_map(|node| node.pools.values_mut());
             for pool in pools.filter(|pool| pool.shared_uid == *uid) {
-                pool.promised_bytes = promised_bytes;
+                pool.allocated_bytes = allocated_bytes;
             }
         }
     }
@@ -101,10 +101,13 @@ impl World {
                 let node = &snapshot.node;
                 snapshots_shared += usize::from(self.snapshot_is_shared(snapshot, node, node));
             }
-            let usage = observed.domain(&domain.node, &domain.uid).and_then(|said| said.usage);
+            let usage =
+                observed.domain(&domain.node, &domain.uid).and_then(|reported| reported.usage);
             let mobility = match domain.spec.as_ref().map(|spec| spec.drain_policy()) {
                 Some(DrainPolicy::Stay) => Mobility::Fixed(
-                    "its drain policy is STAY: stop and delete it, or wait for its owner".into(),
+                    "its drain policy is STAY: change the policy, or migrate or delete the \
+                     domain manually"
+                        .into(),
                 ),
                 _ => self.mobility(domain, observed),
             };
@@ -129,14 +132,14 @@ impl World {
         }
     }
 
-    /// Where a domain may be, for the scheduler.
+    /// The domain's placement rules.
     #[must_use]
     pub fn rules_of(&self, domain: &DomainRecord) -> Option<Arc<Rules>> {
         let rules = domain.spec.as_ref()?.placement.clone()?;
         Some(Arc::new(Rules { domain: Some(records::domain_id(domain)), rules }))
     }
 
-    /// Adds where the domains of the groups are that the rules name.
+    /// Adds the locations of all domains in the groups that the rules name.
     pub fn add_groups(&self, view: &mut ClusterView, rules: &PlacementRules) {
         for rule in &rules.groups {
             if view.groups.contains_key(&rule.group) {
@@ -178,17 +181,17 @@ impl World {
             let closed = match pool.state() {
                 // Decisions rest on the node's row, which does not have the pool's uid yet.
                 _ if pool.shared_uid != self.shared_uid(node.as_str(), id) => {
-                    Some("is not known well enough yet".to_owned())
+                    Some("is still being registered".to_owned())
                 }
                 PoolState::Ready => None,
-                PoolState::Filling => Some("is past its threshold".to_owned()),
+                PoolState::Filling => Some("is above its usage threshold".to_owned()),
                 _ => Some(format!("cannot be used: {}", pool.state_reason)),
             };
             let view = PoolView {
                 capacity_bytes: (pool.size_bytes as f64 * pool.overcommit.max(0.0)) as u64,
-                promised_bytes: match pool.shared_uid.as_str() {
+                allocated_bytes: match pool.shared_uid.as_str() {
                     "" => promised.and_then(|pools| pools.get(id)).copied().unwrap_or_default(),
-                    uid => self.promised_shared(uid).bytes,
+                    uid => self.shared_allocation(uid).bytes,
                 },
                 broken: !matches!(pool.state(), PoolState::Ready | PoolState::Filling)
                     || pool.shared_uid != self.shared_uid(node.as_str(), id),
@@ -210,7 +213,7 @@ impl World {
             };
             let nodes = self.nodes.iter().filter(|(_, row)| lacks(row)).map(|(id, _)| id.clone());
             const WHY: &str =
-                "cannot run guests of Xen: it needs Linux 6.9 or later with CONFIG_KVM_XEN";
+                "cannot run Xen guests: requires Linux 6.9 or later with CONFIG_KVM_XEN";
             excluded.extend(nodes.map(|id| (id, WHY.to_owned())));
         }
         excluded
@@ -227,13 +230,17 @@ impl World {
         };
         let nodes = self.nodes.iter().filter(|(_, row)| lacks(row));
         let why = match is_uefi {
-            true => "has no UEFI: install the package ovmf there and restart its agent",
-            false => "has no BIOS: install the package seabios there and restart its agent",
+            true => {
+                "has no UEFI firmware: install the ovmf package on the node and restart its agent"
+            }
+            false => {
+                "has no BIOS firmware: install the seabios package on the node and restart its agent"
+            }
         };
         nodes.map(|(id, _)| (id.clone(), why.to_owned())).collect()
     }
 
-    /// Nodes on which a guest cannot go on that was shown this CPU.
+    /// Nodes that lack any of the guest's CPU features.
     fn without_cpu(&self, guest: &CpuFeatures) -> Excluded {
         let lacks = |(id, row): (&NodeId, &Versioned<NodeRecord>)| {
             Some((id.clone(), cpu::cpu_lacks(row.value.cpu.as_ref()?, guest)?))
@@ -250,8 +257,10 @@ impl World {
             if row.volume_uid.is_empty() || self.answers(&node) {
                 continue;
             }
-            let why =
-                format!("{} does not answer and has an earlier copy of its disks", node.name());
+            let why = format!(
+                "{} is unreachable and has an earlier copy of the domain's disks",
+                node.name()
+            );
             let sharers = self.sharers(&row.shared_uid).filter(|_| !row.shared_uid.is_empty());
             let nodes = sharers.cloned().chain([node]).map(|node| (node, why.clone()));
             blocked.entry(&row.volume_uid).or_default().extend(nodes);
@@ -262,8 +271,9 @@ impl World {
     /// Bytes that a migration copies: what the volumes take up, if that is known, else their sizes.
     fn disk_bytes(&self, domain: &DomainRecord, observed: &Observed) -> u64 {
         let of = |volume: &VolumeRecord| {
-            let said = observed.volume(&domain.node, &volume.uid);
-            let taken = said.map(|said| said.allocated_bytes).filter(|bytes| *bytes > 0);
+            let reported = observed.volume(&domain.node, &volume.uid);
+            let taken =
+                reported.map(|reported| reported.allocated_bytes).filter(|bytes| *bytes > 0);
             taken.map_or(volume.size_bytes, |bytes| bytes.min(volume.size_bytes))
         };
         self.volumes_of(domain).map(|row| of(&row.value)).fold(0, u64::saturating_add)
@@ -278,20 +288,20 @@ impl World {
         let copies = self.volumes_of(domain).next().is_some();
         if !self.answers(&NodeId::trusted(node)) && (!rests || copies) {
             return Mobility::Unreachable(format!(
-                "nodes/{node} does not answer, and nothing can be moved from it until it does: is \
-                 its host up, does drover-agent run there?"
+                "nodes/{node} is unreachable, so its domains cannot be migrated: check that the \
+                 node is up and drover-agent is running"
             ));
         }
         if domain.state() == DomainState::Lost {
             let why = &domain.state_reason;
             return Mobility::Busy(format!(
-                "it is lost ({why}): its nodes have to say who runs it"
+                "the domain is LOST ({why}): waiting for its nodes to report where it runs"
             ));
         }
         if !domain.operation.is_empty() {
-            return Mobility::Busy(format!("operations/{} works on it", domain.operation));
+            return Mobility::Busy(format!("operations/{} is in progress", domain.operation));
         }
-        let said = observed.domain(node, &domain.uid).map(|said| said.state());
+        let reported = observed.domain(node, &domain.uid).map(|reported| reported.state());
         match domain.state() {
             _ if rests => match self.unready(domain) {
                 Some(volume) if volume.state() == VolumeState::Failed => {
@@ -301,9 +311,9 @@ impl World {
                 None => Mobility::Cold,
             },
             DomainState::Running if records::has_memory(domain) => {
-                Mobility::Busy("the volume that it was saved to is about to be removed".into())
+                Mobility::Busy("its saved state is still being removed".into())
             }
-            DomainState::Running if said == Some(ObservedState::Paused) => {
+            DomainState::Running if reported == Some(ObservedState::Paused) => {
                 Mobility::Busy("its guest is paused".into())
             }
             DomainState::Running if domain.migration.is_none() => Mobility::Live,
@@ -322,7 +332,7 @@ fn words(state: DomainState) -> String {
     name.to_ascii_lowercase()
 }
 
-/// What a domain boots by: as its specification says, or as it was booted last.
+/// The configured firmware, or else that of the last boot.
 fn firmware_of(domain: &DomainRecord) -> Firmware {
     let boot = domain.spec.as_ref().and_then(|spec| spec.boot.as_ref());
     match boot.map(Boot::firmware) {

@@ -1,13 +1,13 @@
-//! What guests are shown of a CPU, so that they can move live: no feature that another node lacks.
+//! CPU baselines, which hide features from guests that would prevent live migration.
 //!
-//! The *baseline* is what all nodes with CPUs of one vendor have in common; guests never move live
-//! between vendors. A domain gets the baseline of its node's vendor at each start and keeps it until the
-//! next, wherever it runs. Nodes whose agents do not say what they have are left out.
+//! A *baseline* is the set of features common to all nodes of one CPU vendor; guests never migrate
+//! live between vendors. A domain gets its node's baseline at each start and keeps it across
+//! migrations. Nodes that do not report their CPU features are ignored.
 
 use drover_proto::v1::{CpuFeatureWord, CpuFeatures};
 
 /// Names of the features in a register.
-struct Named {
+struct FeatureNames {
     leaf: u32,
     register: u32,
     /// By their bits.
@@ -15,8 +15,8 @@ struct Named {
 }
 
 /// The features that programs look for, as Linux names them (`arch/x86/include/asm/cpufeatures.h`).
-const NAMES: [Named; 5] = [
-    Named {
+const NAMES: [FeatureNames; 5] = [
+    FeatureNames {
         leaf: 1,
         register: 2,
         features: &[
@@ -37,7 +37,7 @@ const NAMES: [Named; 5] = [
             (30, "rdrand"),
         ],
     },
-    Named {
+    FeatureNames {
         leaf: 7,
         register: 1,
         features: &[
@@ -60,19 +60,19 @@ const NAMES: [Named; 5] = [
             (24, "clwb"),
         ],
     },
-    Named {
+    FeatureNames {
         leaf: 0x8000_0001,
         register: 2,
         features: &[(0, "lahf_lm"), (5, "abm"), (6, "sse4a"), (8, "3dnowprefetch")],
     },
-    Named {
+    FeatureNames {
         leaf: 0x8000_0001,
         register: 3,
         features: &[(20, "nx"), (26, "pdpe1gb"), (27, "rdtscp")],
     },
-    Named { leaf: 1, register: 3, features: &[(25, "sse"), (26, "sse2")] },
+    FeatureNames { leaf: 1, register: 3, features: &[(25, "sse"), (26, "sse2")] },
 ];
-/// Most features that a message names.
+/// The maximum number of features named in a message.
 const NAMED_MAX: usize = 4;
 
 fn place(word: &CpuFeatureWord) -> (u32, u32, u32) {
@@ -83,7 +83,7 @@ fn bits_at(cpu: &CpuFeatures, at: (u32, u32, u32)) -> u32 {
     cpu.words.iter().find(|word| place(word) == at).map_or(0, |word| word.bits)
 }
 
-/// What all these CPUs have in common; `None` for none.
+/// The features common to all these CPUs; `None` if there are no CPUs.
 pub(super) fn common<'a>(mut cpus: impl Iterator<Item = &'a CpuFeatures>) -> Option<CpuFeatures> {
     let first = cpus.next()?.clone();
     Some(cpus.fold(first, |mut common, cpu| {
@@ -94,19 +94,19 @@ pub(super) fn common<'a>(mut cpus: impl Iterator<Item = &'a CpuFeatures>) -> Opt
     }))
 }
 
-/// What keeps a guest that was shown `guest` from running on `node`, for people.
+/// Explains why a guest with the features `guest` cannot run on `node`, if it cannot.
 #[must_use]
 pub fn cpu_lacks(node: &CpuFeatures, guest: &CpuFeatures) -> Option<String> {
     if node.vendor != guest.vendor {
         return Some(format!(
-            "has a CPU of {}, and the guest runs on {}: stop the domain first",
+            "its CPU vendor is {}, but the guest runs on {}: stop the domain first",
             node.vendor, guest.vendor
         ));
     }
     let missing = cpu_missing(node, guest);
     (!missing.is_empty()).then(|| {
         let what = names(&missing);
-        format!("its CPU lacks {what}, which the guest was shown: restart the domain first")
+        format!("its CPU lacks {what}, which the guest may be using: restart the domain first")
     })
 }
 
@@ -124,7 +124,7 @@ pub fn cpu_missing(node: &CpuFeatures, guest: &CpuFeatures) -> Vec<CpuFeatureWor
 pub(crate) fn names(words: &[CpuFeatureWord]) -> String {
     let count: u32 = words.iter().map(|word| word.bits.count_ones()).sum();
     let mut named = Vec::new();
-    for Named { leaf, register, features } in NAMES {
+    for FeatureNames { leaf, register, features } in NAMES {
         let here = words.iter().find(|word| place(word) == (leaf, 0, register));
         let bits = here.map_or(0, |word| word.bits);
         named
@@ -182,6 +182,6 @@ mod tests {
         let text = says(cpu("a", 0, 0), cpu("a", 1 << 28, u32::MAX));
         assert!(text.contains("lacks avx, fsgsbase, bmi1, hle and 29 more,"), "{text}");
         assert!(says(cpu("a", 0, 0), cpu("a", 1 << 31, 0)).contains("lacks a feature,"));
-        assert!(says(cpu("a", 1, 0), cpu("b", 1, 0)).contains("has a CPU of a"));
+        assert!(says(cpu("a", 1, 0), cpu("b", 1, 0)).contains("its CPU vendor is a"));
     }
 }

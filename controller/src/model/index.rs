@@ -1,4 +1,4 @@
-//! An index from what rows belong to (a node, a domain) to their keys.
+//! An index from a group, such as a node or a domain, to the keys of its rows.
 
 use std::borrow::Borrow;
 use std::collections::BTreeSet;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use rpds::RedBlackTreeMapSync;
 
-/// Keys of one table's rows, by their group. A copy shares them.
+/// Keys of one table's rows, by their group. Cheap to clone.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Index<G: Ord, K: Ord>(RedBlackTreeMapSync<G, Arc<BTreeSet<K>>>);
 

@@ -1,4 +1,4 @@
-//! What is promised on each node and in each shared pool: sums, kept up to date with the rows.
+//! Running totals of the resources allocated on each node and in each shared pool.
 
 use std::collections::BTreeSet;
 
@@ -7,12 +7,12 @@ use rpds::RedBlackTreeMapSync;
 
 use crate::scheduler::{PoolNeeds, Resources};
 
-/// What is promised on a node.
+/// The resources allocated on a node.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Load {
     /// vCPUs and memory of the domains that it owns, and of those that are moving to it or away.
     pub reserved: Resources,
-    /// The sizes of their volumes and of volumes that no domain has, by the pool's id.
+    /// The sizes of their volumes and of detached volumes, by the pool's id.
     pub pools: PoolNeeds,
     /// Domains that it owns.
     pub owned: u32,
@@ -20,16 +20,16 @@ pub struct Load {
     pub migrations: u32,
 }
 
-/// Room that is promised in a shared pool.
+/// The space allocated in a shared pool.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Promised {
+pub struct PoolAllocation {
     /// Sum of its volumes' sizes.
     pub bytes: u64,
     /// How many there are.
     pub volumes: u32,
 }
 
-/// What one domain adds to the sums, or one volume that no domain has.
+/// The contribution of one domain or detached volume to the totals.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Share {
     /// The nodes that it concerns.
@@ -48,11 +48,11 @@ pub(super) struct SharedVolume {
     pub(super) uids: BTreeSet<String>,
 }
 
-/// The sums. A copy shares them.
+/// The sums. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Loads {
     nodes: RedBlackTreeMapSync<NodeId, Load>,
-    shared: RedBlackTreeMapSync<String, Promised>,
+    shared: RedBlackTreeMapSync<String, PoolAllocation>,
 }
 
 impl Loads {
@@ -60,7 +60,7 @@ impl Loads {
         self.nodes.get(node)
     }
 
-    pub(super) fn shared(&self, uid: &str) -> Promised {
+    pub(super) fn shared(&self, uid: &str) -> PoolAllocation {
         self.shared.get(uid).copied().unwrap_or_default()
     }
 
@@ -79,12 +79,13 @@ impl Loads {
             for uid in &volume.uids {
                 let held = self.shared(uid);
                 let bytes = held.bytes + volume.bytes;
-                self.shared.insert_mut(uid.clone(), Promised { bytes, volumes: held.volumes + 1 });
+                self.shared
+                    .insert_mut(uid.clone(), PoolAllocation { bytes, volumes: held.volumes + 1 });
             }
         }
     }
 
-    /// Takes out what was added.
+    /// Reverses `add`.
     pub(super) fn take(&mut self, share: &Share) {
         for node in &share.nodes {
             let Some(load) = self.nodes.get_mut(node) else { continue };
@@ -108,7 +109,7 @@ impl Loads {
                     0 | 1 => drop(self.shared.remove_mut(uid)),
                     volumes => {
                         let bytes = held.bytes.saturating_sub(volume.bytes);
-                        let less = Promised { bytes, volumes: volumes - 1 };
+                        let less = PoolAllocation { bytes, volumes: volumes - 1 };
                         self.shared.insert_mut(uid.clone(), less);
                     }
                 }

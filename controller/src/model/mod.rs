@@ -1,32 +1,32 @@
-//! The rows, the agents' reports, and the cluster as one indexed picture of both.
+//! The in-memory model of the cluster: stored rows and agent reports.
 //!
-//! - [`records`](NodeRecord): the rows, as the store keeps them
-//! - [`World`]: all rows that decisions are made from, indexed, with sums such as promised memory;
-//!   `follow` keeps it up with the store, `cluster_view` shows it as the scheduler sees it
-//! - [`Observed`]: the agents' last reports, in the leader's memory only
+//! - [`records`](NodeRecord): the row types
+//! - [`World`]: the rows that decisions need, with indexes and totals such as allocated memory.
+//!   `apply` keeps it in sync with the store, and `cluster_view` converts it for the scheduler.
+//! - [`Observed`]: the agents' latest reports, kept only in the leader's memory
 
 mod addresses;
+mod apply;
 mod cluster_view;
 mod cpu;
-mod follow;
+mod desired_revisions;
 mod history;
 mod index;
 mod loads;
 mod observed;
 mod records;
-mod said;
+mod report_entries;
 mod sales;
-mod told;
 mod world;
 
 pub use addresses::{AddressIndex, AddressUser};
+pub use apply::DirtyNodes;
 pub(crate) use cpu::names as cpu_feature_names;
 pub use cpu::{cpu_lacks, cpu_missing};
-pub use follow::Touched;
+pub use desired_revisions::DesiredRevisions;
 pub use history::{History, HistoryKey};
-pub use loads::{Load, Promised};
-pub use observed::{News, NodeObservation, Observed, Side};
+pub use loads::{Load, PoolAllocation};
+pub use observed::{DomainReport, NodeObservation, Observed, ReportChanges};
 pub use records::*;
 pub use sales::{Amounts, Collection, Sales, disk_bytes};
-pub use told::Told;
 pub use world::{Rows, World};

@@ -1,7 +1,7 @@
-//! The agents' last reports: in the leader's memory, never written.
+//! The agents' latest reports. They are kept in the leader's memory and never stored.
 //!
-//! A report is complete and replaces the one before. Whether it answers a row depends on whether
-//! the agent knew that row when it wrote the report: see [`NodeObservation::taken_in`].
+//! Full and incremental reports are merged into one observation per node. It reflects a row only if
+//! the agent had received that row's revision: see [`NodeObservation::acked_revision`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -15,60 +15,60 @@ use drover_proto::v1::{DomainSpec, NodeUsage};
 use drover_types::NodeId;
 use rpds::RedBlackTreeMapSync;
 
-use super::said::{Keyed, Said};
-use super::{GarbageRecord, Told};
+use super::report_entries::{Keyed, ReportEntries};
+use super::{DesiredRevisions, GarbageRecord};
 
 /// The last report of one node's agent.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NodeObservation {
     /// A session is open.
     pub connected: bool,
-    /// When it was last heard, on the leader's monotonic clock, in milliseconds.
-    pub heard_ms: u64,
+    /// The time of the last contact, in milliseconds of the leader's monotonic clock.
+    pub last_seen_ms: u64,
     /// It has reported since the session opened: `domains` is complete.
     pub reported: bool,
-    /// The store's revision that the agent knew when it reported. The report does not answer rows
-    /// that were written later.
-    pub taken_in: u64,
+    /// The store revision that the agent had received when it reported. The report does not reflect
+    /// later writes.
+    pub acked_revision: u64,
     /// The host as a whole.
     pub usage: NodeUsage,
-    /// Its clock, in seconds since 1970; 0 where its agent does not say.
+    /// Its clock, in seconds since 1970; 0 if not reported.
     pub wall_seconds: i64,
     /// Its kernel can encrypt migrations.
     pub seals_migrations: bool,
     /// Everything on the node, by the domain's uid.
-    pub domains: Said<ObservedDomain>,
+    pub domains: ReportEntries<ObservedDomain>,
     /// Its pools, by their ids; the first one is what a disk that names none gets.
-    pub pools: Said<ObservedPool>,
+    pub pools: ReportEntries<ObservedPool>,
     /// Every volume in them, by uid.
-    pub volumes: Said<ObservedVolume>,
+    pub volumes: ReportEntries<ObservedVolume>,
     /// Every image in them.
     pub images: Vec<ObservedImage>,
     /// Every part of a snapshot in them, and parts that should be in them, by uid.
-    pub snapshots: Said<ObservedSnapshot>,
-    /// What its domains use of its CPU, over minutes.
+    pub snapshots: ReportEntries<ObservedSnapshot>,
+    /// The smoothed CPU usage of its domains.
     pub(crate) smooth: SmoothLoads,
     /// The uids of the domains that it reports as unassigned.
     pub(crate) unassigned_uids: BTreeSet<String>,
 }
 
-/// Domains' CPU use in thousandths of a core: each new value counts the more, the longer it has held.
+/// Exponential moving averages of the domains' CPU usage, in millicores.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct SmoothLoads {
     /// When the first value came.
     since_ms: u64,
     /// When the last ones came.
     taken_ms: u64,
-    /// Of each domain with its uid, in their order; none of one whose use is not reported.
+    /// Sorted by domain uid; `None` if the usage is not reported.
     millicores: Vec<(String, Option<f32>)>,
 }
 
-/// A change of load is taken in by two thirds after this time.
+/// The time constant of the moving average.
 const SMOOTH_MS: f32 = 120_000.0;
 
 impl SmoothLoads {
-    /// Takes in what the domains use now. `are_others`: they may be other domains than before.
-    fn take(&mut self, domains: &Said<ObservedDomain>, are_others: bool, now_ms: u64) {
+    /// Adds the current usage. `are_others`: the set of domains may have changed.
+    fn take(&mut self, domains: &ReportEntries<ObservedDomain>, are_others: bool, now_ms: u64) {
         if are_others {
             let held: BTreeMap<String, Option<f32>> =
                 mem::take(&mut self.millicores).into_iter().collect();
@@ -77,9 +77,10 @@ impl SmoothLoads {
         }
         let passed = now_ms.saturating_sub(mem::replace(&mut self.taken_ms, now_ms)) as f32;
         let weight = 1.0 - (-passed / SMOOTH_MS).exp();
-        for ((_, held), said) in self.millicores.iter_mut().zip(domains.values()) {
-            // A VMM that waits for its guest uses nothing of what the guest will.
-            let usage = said.usage.as_ref().filter(|_| said.state() != ObservedState::Incoming);
+        for ((_, held), reported) in self.millicores.iter_mut().zip(domains.values()) {
+            // The usage of a VMM that is receiving a migration does not represent its guest.
+            let usage =
+                reported.usage.as_ref().filter(|_| reported.state() != ObservedState::Incoming);
             let now = usage.map(|usage| usage.cpu_millicores as f32);
             *held = now.map(|now| held.map_or(now, |held| held + (now - held) * weight));
         }
@@ -95,47 +96,47 @@ impl SmoothLoads {
 }
 
 impl NodeObservation {
-    /// Takes in a new report. Returns what the workflows have to look at.
+    /// Merges a report and returns its changes.
     ///
-    /// A report that says everything says mostly what the last one did: that is compared, and neither copied nor
-    /// kept.
-    pub fn take(&mut self, report: Report, taken_in: u64, now_ms: u64) -> News {
-        let (standing, knew) = (self.standing(), self.taken_in);
-        self.heard_ms = now_ms;
+    /// A full report mostly repeats the previous one, so unchanged entries are compared but not
+    /// copied.
+    pub fn take(&mut self, report: Report, acked_revision: u64, now_ms: u64) -> ReportChanges {
+        let (session_changed, knew) = (self.session_state(), self.acked_revision);
+        self.last_seen_ms = now_ms;
         self.reported = true;
-        self.taken_in = taken_in;
+        self.acked_revision = acked_revision;
         self.usage = report.usage.unwrap_or_default();
         self.wall_seconds = report.wall_seconds;
         self.seals_migrations = report.seals_migrations;
         let gone = report.only_changes.then_some(report.gone.as_slice());
         let has_loads = gone.is_none() || !report.domains.is_empty();
-        let news = News {
-            standing: self.standing() != standing,
-            learned: self.learned(knew),
+        let changes = ReportChanges {
+            session_changed: self.session_state() != session_changed,
+            acked_since: self.acked_since(knew),
             domains: self.domains.take(report.domains, gone, replace_domain),
             volumes: self.volumes.take(report.volumes, gone, replace_volume),
             snapshots: self.snapshots.take(report.snapshots, gone, replace_any),
             images: !report.same_images && replace_any(&mut self.images, report.images),
             pools: !self.pools.take(report.pools, None, replace_pool).is_empty(),
         };
-        for uid in &news.domains {
+        for uid in &changes.domains {
             match self.domains.get(uid).is_some_and(|domain| domain.unassigned) {
                 true => self.unassigned_uids.insert(uid.clone()),
                 false => self.unassigned_uids.remove(uid),
             };
         }
-        if has_loads || !news.domains.is_empty() {
-            self.smooth.take(&self.domains, !news.domains.is_empty(), now_ms);
+        if has_loads || !changes.domains.is_empty() {
+            self.smooth.take(&self.domains, !changes.domains.is_empty(), now_ms);
         }
-        news
+        changes
     }
 
-    /// What the workflows have to look at after another change than a report.
+    /// The differences from an earlier observation.
     #[must_use]
-    pub fn news(&self, before: &Self) -> News {
-        News {
-            standing: self.standing() != before.standing(),
-            learned: self.learned(before.taken_in),
+    pub fn changes(&self, before: &Self) -> ReportChanges {
+        ReportChanges {
+            session_changed: self.session_state() != before.session_state(),
+            acked_since: self.acked_since(before.acked_revision),
             domains: changed(&before.domains, &self.domains),
             volumes: changed(&before.volumes, &self.volumes),
             snapshots: changed(&before.snapshots, &self.snapshots),
@@ -157,22 +158,22 @@ impl NodeObservation {
     /// How long the load of its domains has been measured without a break.
     #[must_use]
     pub fn measured_ms(&self) -> u64 {
-        if self.smooth.since_ms == 0 { 0 } else { self.heard_ms - self.smooth.since_ms }
+        if self.smooth.since_ms == 0 { 0 } else { self.last_seen_ms - self.smooth.since_ms }
     }
 
-    /// What a domain uses of its CPU, over minutes, in thousandths of a core.
+    /// A domain's smoothed CPU usage, in millicores.
     #[must_use]
     pub fn smooth_millicores(&self, uid: &str) -> u32 {
         self.smooth.of(uid) as u32
     }
 
-    fn standing(&self) -> (bool, bool) {
+    fn session_state(&self) -> (bool, bool) {
         (self.connected, self.reported)
     }
 
-    /// Since which revision its agent has taken in more rows than before.
-    fn learned(&self, before: u64) -> Option<u64> {
-        (self.taken_in != before).then_some(before.min(self.taken_in))
+    /// The start of the newly acknowledged revisions, if any.
+    fn acked_since(&self, before: u64) -> Option<u64> {
+        (self.acked_revision != before).then_some(before.min(self.acked_revision))
     }
 
     /// Clears everything that was observed before the host rebooted.
@@ -187,18 +188,18 @@ impl NodeObservation {
     }
 }
 
-/// What a node's report says that the one before did not.
+/// The differences between a node's report and its previous one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct News {
+pub struct ReportChanges {
     /// Its session has opened or closed.
-    pub standing: bool,
-    /// Its agent has taken in what it was told since this revision.
-    pub learned: Option<u64>,
-    /// Domains of which it says something else, by uid.
+    pub session_changed: bool,
+    /// The agent has acknowledged the desired-state changes since this revision.
+    pub acked_since: Option<u64>,
+    /// The uids of changed domains.
     pub domains: BTreeSet<String>,
-    /// The same of volumes.
+    /// The uids of changed volumes.
     pub volumes: BTreeSet<String>,
-    /// The same of parts of snapshots.
+    /// The uids of changed snapshot parts.
     pub snapshots: BTreeSet<String>,
     /// It has other images.
     pub images: bool,
@@ -206,7 +207,7 @@ pub struct News {
     pub pools: bool,
 }
 
-impl News {
+impl ReportChanges {
     /// Whether there are any.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -214,50 +215,53 @@ impl News {
     }
 }
 
-fn changed<T: Keyed + PartialEq>(before: &Said<T>, now: &Said<T>) -> BTreeSet<String> {
+fn changed<T: Keyed + PartialEq>(
+    before: &ReportEntries<T>,
+    now: &ReportEntries<T>,
+) -> BTreeSet<String> {
     let gone = before.keys().filter(|name| !now.contains_key(name));
     let other = now.values().filter(|one| before.get(one.key()) != Some(one));
     gone.chain(other.map(Keyed::key)).map(str::to_owned).collect()
 }
 
-/// True when it is something else.
-fn replace_any<T: PartialEq>(held: &mut T, said: T) -> bool {
-    let is_other = *held != said;
+/// Replaces the value, and returns whether it changed.
+fn replace_any<T: PartialEq>(held: &mut T, reported: T) -> bool {
+    let is_other = *held != reported;
     if is_other {
-        *held = said;
+        *held = reported;
     }
     is_other
 }
 
-/// The same, whatever its guest uses: nothing is decided by that but balances, which look at all domains.
-fn replace_domain(held: &mut ObservedDomain, said: ObservedDomain) -> bool {
-    held.usage = said.usage;
-    replace_any(held, said)
+/// Usage does not count as a change: only balancing reads it, and that scans all domains.
+fn replace_domain(held: &mut ObservedDomain, reported: ObservedDomain) -> bool {
+    held.usage = reported.usage;
+    replace_any(held, reported)
 }
 
-fn replace_volume(held: &mut ObservedVolume, said: ObservedVolume) -> bool {
-    held.allocated_bytes = said.allocated_bytes;
-    replace_any(held, said)
+fn replace_volume(held: &mut ObservedVolume, reported: ObservedVolume) -> bool {
+    held.allocated_bytes = reported.allocated_bytes;
+    replace_any(held, reported)
 }
 
-fn replace_pool(held: &mut ObservedPool, said: ObservedPool) -> bool {
-    held.used_bytes = said.used_bytes;
-    replace_any(held, said)
+fn replace_pool(held: &mut ObservedPool, reported: ObservedPool) -> bool {
+    held.used_bytes = reported.used_bytes;
+    replace_any(held, reported)
 }
 
 /// The last reports of all nodes. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Observed {
-    /// By node; a node that this leader has not heard is not here.
+    /// By node. Nodes that have not contacted this leader are missing.
     pub nodes: RedBlackTreeMapSync<NodeId, Arc<NodeObservation>>,
-    /// When what each node is told has changed last, as far as that is known: an agent that knows what it
-    /// was told then knows all that has been written since.
-    pub told: Option<Told>,
+    /// The revision at which each node's desired state last changed, if known. An agent that has
+    /// acknowledged that revision is up to date with all later ones too.
+    pub desired_revisions: Option<DesiredRevisions>,
 }
 
-/// What a node reports about one domain.
+/// A node's report of one domain.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Side<'a> {
+pub enum DomainReport<'a> {
     /// The node has not reported since the row was written.
     Unknown,
     /// The node knows the row, and nothing of the domain is on it.
@@ -267,14 +271,16 @@ pub enum Side<'a> {
 }
 
 impl Observed {
-    /// What `node` reports about the domain `uid`, whose row was last written at `mod_revision`.
+    /// The node's report of the domain `uid`, whose row was last written at `mod_revision`.
     #[must_use]
-    pub fn side(&self, node_id: &str, uid: &str, mod_revision: u64) -> Side<'_> {
-        let Some(node) = self.nodes.get(&NodeId::trusted(node_id)) else { return Side::Unknown };
+    pub fn side(&self, node_id: &str, uid: &str, mod_revision: u64) -> DomainReport<'_> {
+        let Some(node) = self.nodes.get(&NodeId::trusted(node_id)) else {
+            return DomainReport::Unknown;
+        };
         match node.domains.get(uid) {
-            Some(domain) => Side::Present(domain),
-            None if self.knows(node_id, mod_revision) => Side::Absent,
-            None => Side::Unknown,
+            Some(domain) => DomainReport::Present(domain),
+            None if self.knows(node_id, mod_revision) => DomainReport::Absent,
+            None => DomainReport::Unknown,
         }
     }
 
@@ -283,13 +289,17 @@ impl Observed {
     pub fn knows(&self, node: &str, revision: u64) -> bool {
         let id = NodeId::trusted(node);
         self.nodes.get(&id).is_some_and(|node| {
-            let is_current = || self.told.as_ref().is_some_and(|t| node.taken_in >= t.changed(&id));
-            node.reported && (node.taken_in >= revision || is_current())
+            let is_current = || {
+                self.desired_revisions
+                    .as_ref()
+                    .is_some_and(|t| node.acked_revision >= t.changed(&id))
+            };
+            node.reported && (node.acked_revision >= revision || is_current())
         })
     }
 
-    /// Whether the garbage's node has reported without it, knowing its row, which was last written at
-    /// that revision.
+    /// Whether the garbage's node has reported without it, knowing its row, which was last written
+    /// at that revision.
     #[must_use]
     pub fn is_without(&self, garbage: &GarbageRecord, mod_revision: u64) -> bool {
         let Some(node) = self.nodes.get(&NodeId::trusted(&garbage.node)) else { return false };
@@ -308,36 +318,36 @@ impl Observed {
         Arc::make_mut(self.nodes.get_mut(id).unwrap_or_else(|| unreachable!()))
     }
 
-    /// What a node reports about a volume, whichever revision it knew.
+    /// A node's latest report of a volume, regardless of revision.
     #[must_use]
     pub fn volume(&self, node: &str, uid: &str) -> Option<&ObservedVolume> {
         self.nodes.get(&NodeId::trusted(node))?.volumes.get(uid)
     }
 
-    /// What a node reports about a snapshot's part, whichever revision it knew.
+    /// A node's latest report of a snapshot part, regardless of revision.
     #[must_use]
     pub fn snapshot(&self, node: &str, part: &str) -> Option<&ObservedSnapshot> {
         self.nodes.get(&NodeId::trusted(node))?.snapshots.get(part)
     }
 
-    /// Whether a domain's memory can be encrypted on its way from one node to another; otherwise who cannot.
+    /// Checks that the domain's migration between these nodes can be encrypted.
     ///
     /// # Errors
-    /// The names of those that cannot.
+    /// A message naming the node or VMM that does not support encryption.
     pub fn can_seal(&self, uid: &str, from: &str, to: &str) -> Result<(), String> {
         let lacks = |node: &&str| {
             !self.nodes.get(&NodeId::trusted(node)).is_some_and(|node| node.seals_migrations)
         };
         if let Some(node) = [from, to].into_iter().find(lacks) {
-            return Err(format!("nodes/{node} cannot, or is told not to"));
+            return Err(format!("encryption is unsupported or disabled on nodes/{node}"));
         }
         match self.domain(from, uid).is_some_and(|domain| domain.seals_migrations) {
             true => Ok(()),
-            false => Err("its VMM is of an older release".into()),
+            false => Err("the domain's VMM is too old to support encryption".into()),
         }
     }
 
-    /// What a node reports about a domain, whichever revision it knew.
+    /// A node's latest report of a domain, regardless of revision.
     #[must_use]
     pub fn domain(&self, node: &str, uid: &str) -> Option<&ObservedDomain> {
         self.nodes.get(&NodeId::trusted(node))?.domains.get(uid)
@@ -350,8 +360,8 @@ mod tests {
 
     use super::*;
 
-    /// Its new node is as busy with it as the old one was, from its first moment there: a balance would otherwise
-    /// move another one after it.
+    /// Its new node is as busy with it as the old one was, from its first moment there: a balance
+    /// would otherwise move another one after it.
     #[test]
     fn a_guest_that_arrives_is_busy_at_once() {
         let mut seen = NodeObservation::default();
@@ -368,8 +378,8 @@ mod tests {
         assert!((800..900).contains(&report(ObservedState::Running, 100, 70_000)));
     }
 
-    /// Whatever reports say, in whatever order: what is held is what the last one said, and what has changed is
-    /// what a comparison of the two finds. So it is when they say only what is other than before.
+    /// For any sequence of full or incremental reports, the observation equals the latest state,
+    /// and the returned changes equal the difference.
     #[test]
     fn a_report_replaces_the_one_before() {
         let (mut seen, mut random) = (NodeObservation::default(), 1_u32);
@@ -392,29 +402,30 @@ mod tests {
                 domains.insert(place, domain);
             }
             let before = seen.clone();
-            let news =
+            let changes =
                 seen.take(Report { domains: domains.clone(), ..Report::default() }, 1, now_ms);
-            let said: BTreeMap<_, _> = domains.into_iter().map(|d| (d.uid.clone(), d)).collect();
+            let reported: BTreeMap<_, _> =
+                domains.into_iter().map(|d| (d.uid.clone(), d)).collect();
             let is_new = |domain: &&ObservedDomain| before.domains.get(&domain.uid) != Some(domain);
-            let gone = before.domains.keys().filter(|uid| !said.contains_key(*uid));
+            let gone = before.domains.keys().filter(|uid| !reported.contains_key(*uid));
             let report = Report {
-                domains: said.values().filter(is_new).cloned().collect(),
+                domains: reported.values().filter(is_new).cloned().collect(),
                 gone: gone.map(str::to_owned).collect(),
                 only_changes: now_ms > 1,
                 ..Report::default()
             };
-            assert_eq!(by_changes.take(report, 1, now_ms), news);
+            assert_eq!(by_changes.take(report, 1, now_ms), changes);
             assert_eq!(by_changes.domains, seen.domains);
-            assert!(seen.domains.values().eq(said.values()));
-            assert!(seen.smooth.millicores.iter().map(|(uid, _)| uid).eq(said.keys()));
+            assert!(seen.domains.values().eq(reported.values()));
+            assert!(seen.smooth.millicores.iter().map(|(uid, _)| uid).eq(reported.keys()));
             let before: BTreeMap<_, _> =
                 before.domains.values().map(|d| (d.uid.clone(), d.clone())).collect();
             let epoch = |domains: &BTreeMap<String, ObservedDomain>, uid: &String| {
                 domains.get(uid).map(|domain| domain.epoch)
             };
-            let uids: BTreeSet<_> = before.keys().chain(said.keys()).cloned().collect();
-            let other = uids.into_iter().filter(|uid| epoch(&before, uid) != epoch(&said, uid));
-            assert_eq!(news.domains, other.collect());
+            let uids: BTreeSet<_> = before.keys().chain(reported.keys()).cloned().collect();
+            let other = uids.into_iter().filter(|uid| epoch(&before, uid) != epoch(&reported, uid));
+            assert_eq!(changes.domains, other.collect());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The rows, and small questions that one row answers.
+//! The row types, and helper functions on single rows.
 
 pub use drover_proto::raft::v1::{GroupRecord, MemberRecord};
 pub use drover_proto::store::v1::{
@@ -8,13 +8,15 @@ pub use drover_proto::store::v1::{
     OperationRecord, PlanRecord, RequestRecord, SecurityRecord, SnapshotPart, SnapshotRecord,
     TenantRecord, TokenRecord, VolumeRecord, WebhookRecord,
 };
-use drover_proto::v1::{DomainState, Event, OperationState, PowerState, VolumeState};
+use drover_proto::v1::{
+    DomainState, Event, OperationKind, OperationState, PowerState, VolumeState,
+};
 use drover_types::{DomainId, NodeId, OperationId};
 
 use crate::scheduler::Resources;
 use crate::store::{Record, Table, Versioned};
 
-/// The label that says whose a domain is.
+/// The label that names a domain's tenant.
 pub const TENANT_LABEL: &str = "tenant";
 /// The key of the only [`ClusterRecord`].
 pub const CLUSTER_KEY: &str = "cluster";
@@ -118,8 +120,33 @@ pub fn is_active(record: &OperationRecord) -> bool {
     matches!(record.state(), OperationState::Pending | OperationState::Running)
 }
 
-/// The vCPUs and memory promised to a domain: its present size, or the next start's where that is
-/// larger.
+/// Whether the operation moves several domains, each with a migration of its own.
+#[must_use]
+pub fn moves_many(record: &OperationRecord) -> bool {
+    match record.kind() {
+        OperationKind::DrainNode
+        | OperationKind::BalanceCluster
+        | OperationKind::EndMaintenance => true,
+        OperationKind::CreateDomain
+        | OperationKind::StartDomain
+        | OperationKind::StopDomain
+        | OperationKind::DeleteDomain
+        | OperationKind::MigrateDomain
+        | OperationKind::ResizeDomain
+        | OperationKind::ReinstallDomain
+        | OperationKind::RescueDomain
+        | OperationKind::EndRescue
+        | OperationKind::SaveDomain
+        | OperationKind::CreateSnapshot
+        | OperationKind::RestoreSnapshot
+        | OperationKind::CreateVolume
+        | OperationKind::AttachVolume
+        | OperationKind::DetachVolume
+        | OperationKind::Unspecified => false,
+    }
+}
+
+/// The vCPUs and memory allocated to a domain: the larger of its current and pending size.
 #[must_use]
 pub fn needs(record: &DomainRecord) -> Resources {
     record.spec.as_ref().map_or_else(Resources::default, |spec| Resources {
@@ -148,7 +175,7 @@ pub fn serial(uid: &str) -> String {
     uid.chars().filter(|c| *c != '-').take(SERIAL_CHARS).collect()
 }
 
-/// Why a volume cannot be read, for people.
+/// Why a volume cannot be read, as a message.
 #[must_use]
 pub fn unready(volume: &VolumeRecord) -> String {
     match volume.state() {
@@ -156,7 +183,7 @@ pub fn unready(volume: &VolumeRecord) -> String {
             "volumes/{} has failed ({}): restore or reinstall it, detach it (which keeps its data), or delete the domain",
             volume.id, volume.state_reason
         ),
-        _ => format!("volumes/{} is being made: wait for it", volume.id),
+        _ => format!("volumes/{} is being created: wait until it is READY", volume.id),
     }
 }
 
@@ -202,7 +229,7 @@ pub fn is_at_rest(record: &DomainRecord) -> bool {
         && matches!(record.state(), DomainState::Stopped | DomainState::Failed | DomainState::Saved)
 }
 
-/// Whether nothing works on the domain, and it is as it should be.
+/// Whether the domain is in its desired state with no operation in progress.
 #[must_use]
 pub fn is_settled(record: &DomainRecord) -> bool {
     let runs = record.desired_power() == PowerState::Running
@@ -248,7 +275,8 @@ pub fn span_id(operation: &OperationRecord) -> u64 {
     uuid::Uuid::try_parse(&operation.id).map_or(0, |id| id.as_u64_pair().1)
 }
 
-/// That span as a W3C `traceparent`, for what is done for the operation; empty where it is not traced.
+/// That span as a W3C `traceparent`, for what is done for the operation; empty where it is not
+/// traced.
 #[must_use]
 pub fn span_of(operation: &OperationRecord) -> String {
     drover_telemetry::with_span_id(&operation.trace_parent, span_id(operation))

@@ -24,7 +24,7 @@ pub struct Sales {
     external_ids: RedBlackTreeSetSync<(Collection, SmolStr, SmolStr)>,
 }
 
-/// What quotas count, in the order of [`Amounts::NAMES`].
+/// The quantities that quotas limit, in the order of [`Amounts::NAMES`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Amounts(pub [u64; 5]);
 
@@ -33,7 +33,7 @@ impl Amounts {
     pub const NAMES: [&str; 5] =
         ["domains", "vcpus", "memory_bytes", "disk_bytes", "ipv4_addresses"];
 
-    /// What one domain has, or will have with its next start.
+    /// The resources of one domain, including a pending resize.
     #[must_use]
     pub fn of(domain: &DomainRecord) -> Self {
         let needs = records::needs(domain);
@@ -108,7 +108,7 @@ impl Collection {
 }
 
 impl Sales {
-    /// What a tenant's domains have together.
+    /// The total resources of a tenant's domains.
     #[must_use]
     pub fn used_by(&self, tenant: &str) -> Amounts {
         self.used.get(tenant).copied().unwrap_or_default()
@@ -133,7 +133,7 @@ impl Sales {
         self.terminated.iter().take_while(move |(at, _)| *at <= clock_ms).map(|(_, id)| id)
     }
 
-    /// Takes in a change of a domain's row.
+    /// Applies a change of a domain's row.
     pub(super) fn change_domain(
         &mut self,
         before: Option<&DomainRecord>,
@@ -168,7 +168,8 @@ impl Sales {
 }
 
 impl World {
-    /// The id of the tenant's resource that has this external id; with an empty tenant, of the provider's.
+    /// The id of the tenant's resource that has this external id; with an empty tenant, of the
+    /// provider's.
     #[must_use]
     pub fn find_external_id(
         &self,

@@ -8,16 +8,17 @@ use drover_types::{DomainId, NodeId, OperationId};
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
 use super::addresses::AddressIndex;
+use super::desired_revisions::DesiredRevisions;
 use super::index::Index;
-use super::loads::{Load, Loads, Promised};
+use super::loads::{Load, Loads, PoolAllocation};
 use super::records;
-use super::told::Told;
 use super::{
     ClusterRecord, DomainRecord, GarbageRecord, GroupRecord, History, ImageRecord, MemberRecord,
     NetworkRecord, NodeRecord, OperationRecord, Sales, SnapshotRecord, VolumeRecord,
 };
 use crate::scheduler::{Origin, PoolNeeds, stays_behind};
 use crate::store::{MemberId, Versioned};
+use crate::version::ClusterVersion;
 
 /// A table's rows. A copy shares them, and costs nothing until it is changed.
 pub type Rows<K, T> = RedBlackTreeMapSync<K, Versioned<T>>;
@@ -49,7 +50,7 @@ pub struct World {
     pub volumes: Rows<String, VolumeRecord>,
     /// All images, by id.
     pub images: Rows<String, ImageRecord>,
-    /// What nodes have to remove, by `{node}/{uid or digest}`.
+    /// Data that nodes must remove, by `{node}/{uid or digest}`.
     pub garbage: Rows<String, GarbageRecord>,
     /// All networks, by id.
     pub networks: Rows<String, NetworkRecord>,
@@ -57,20 +58,20 @@ pub struct World {
     pub snapshots: Rows<String, SnapshotRecord>,
     /// Tenants and plans.
     pub sales: Sales,
-    /// Where the operations are, the ended ones too.
+    /// An index of all operations, including finished ones.
     pub history: History,
-    /// Which addresses are in use.
+    /// The addresses in use.
     pub addresses: AddressIndex,
     /// The domains that a node owns, or that are moving to it or away from it.
     pub(super) by_node: Index<NodeId, DomainId>,
-    /// Volumes that no domain has, by their node.
+    /// Detached volumes, by node.
     pub(super) left: Index<NodeId, String>,
     pub(super) snapshots_by_node: Index<NodeId, String>,
     /// By the uid of their domain.
     pub(super) snapshots_by_domain: Index<String, String>,
     /// By each of their labels, as `key=value`.
     pub(super) by_label: Index<String, DomainId>,
-    /// By the groups that their rules of placement name.
+    /// By the groups that their placement rules name.
     pub(super) by_group: Index<String, DomainId>,
     /// Domains whose guests run.
     pub(super) running: u32,
@@ -78,25 +79,25 @@ pub struct World {
     pub(super) volume_ids: RedBlackTreeMapSync<String, String>,
     /// Ids of the volumes that nodes are still making.
     pub(super) creating: RedBlackTreeSetSync<String>,
-    /// Domains that something works on, or that are not as they should be.
+    /// Domains that have an operation in progress or are not in their desired state.
     pub(super) unsettled: RedBlackTreeSetSync<DomainId>,
     pub(super) loads: Loads,
-    /// The last live migrations that ended well, by their end: for how long others will take.
-    pub(super) moved: RedBlackTreeMapSync<(i64, OperationId), Moved>,
-    /// By the CPU's vendor, what all its nodes have.
+    /// Recent successful live migrations by end time, for time estimates.
+    pub(super) moved: RedBlackTreeMapSync<(i64, OperationId), MigrationSample>,
+    /// The CPU baseline of each vendor.
     pub(super) baselines: RedBlackTreeMapSync<String, Arc<CpuFeatures>>,
-    /// Nodes that have yet to say what is on them, after a restore.
+    /// Nodes that have yet to complete recovery after a restore.
     pub(super) awaited: RedBlackTreeSetSync<NodeId>,
-    /// The revisions that last changed what nodes are told.
-    pub(super) told: Told,
+    /// The revisions at which desired states last changed.
+    pub(super) desired_revisions: DesiredRevisions,
 }
 
-/// A live migration that ended well.
+/// The size and duration of a successful live migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Moved {
+pub(super) struct MigrationSample {
     /// Memory, and what was sent of disks.
     pub(super) bytes: u64,
-    /// From the order to its end.
+    /// From the request to completion.
     pub(super) took_ms: u64,
 }
 
@@ -144,10 +145,10 @@ impl World {
         same.into_iter().filter(|(_, same)| !same).map(|(name, _)| name).collect()
     }
 
-    /// What the rows may hold: see [`workflows::version`](crate::workflows::version).
+    /// The current cluster version.
     #[must_use]
-    pub fn version(&self) -> u32 {
-        self.group.as_ref().map_or(0, |row| row.value.version)
+    pub fn version(&self) -> ClusterVersion {
+        self.group.as_ref().map_or(0, |row| row.value.version).into()
     }
 
     /// An operation that has not ended, or a migration of a drain or balance that has not.
@@ -156,7 +157,8 @@ impl World {
         self.operations.get(id).or_else(|| self.ended_moves.get(id)).map(|row| &row.value)
     }
 
-    /// The span of the active operation with this bare id, as a W3C `traceparent`; empty without one.
+    /// The span of the active operation with this bare id, as a W3C `traceparent`; empty without
+    /// one.
     #[must_use]
     pub fn span_of(&self, operation: &str) -> String {
         self.operations
@@ -170,7 +172,7 @@ impl World {
         self.concerning_by_id(node).map(|(_, row)| row)
     }
 
-    /// The same, each with its id.
+    /// Like [`World::concerning`], with each domain's id.
     pub fn concerning_by_id(
         &self,
         node: &NodeId,
@@ -181,7 +183,7 @@ impl World {
     /// A domain by its id, if it concerns the node.
     #[must_use]
     pub fn concerning_id(&self, node: &NodeId, id: &DomainId) -> Option<&Versioned<DomainRecord>> {
-        self.domains.get(id).filter(|row| super::follow::nodes_of(&row.value).contains(node))
+        self.domains.get(id).filter(|row| super::apply::nodes_of(&row.value).contains(node))
     }
 
     /// The domains that a node owns.
@@ -189,7 +191,8 @@ impl World {
         self.concerning(node).filter(move |row| row.value.node == node.as_str())
     }
 
-    /// A domain by its uid, looking only at those that concern the node. `name` is what the node calls it.
+    /// A domain by its uid, looking only at those that concern the node. `name` is what the node
+    /// calls it.
     #[must_use]
     pub fn by_uid(&self, node: &NodeId, uid: &str, name: &str) -> Option<&Versioned<DomainRecord>> {
         let named = DomainId::from_name(name).ok().and_then(|id| self.concerning_id(node, &id));
@@ -197,21 +200,21 @@ impl World {
         named.or_else(|| self.concerning(node).find(|row| row.value.uid == uid))
     }
 
-    /// What is promised on a node to all domains of [`World::concerning`], and to volumes that no domain
-    /// has. Snapshots are promised nothing: nobody writes to them, and what they hold back from being
-    /// freed shows in what their pool has in use.
+    /// The resources allocated on a node to the domains of [`World::concerning`] and to detached
+    /// volumes. Snapshots are read-only and have no allocation; their space counts in the pool's
+    /// usage.
     #[must_use]
     pub fn load_of(&self, node: &NodeId) -> Option<&Load> {
         self.loads.on(node)
     }
 
-    /// Room that is promised in a shared pool. Each volume counts once, however many nodes share it.
+    /// The space allocated in a shared pool. Each volume counts once.
     #[must_use]
-    pub fn promised_shared(&self, uid: &str) -> Promised {
+    pub fn shared_allocation(&self, uid: &str) -> PoolAllocation {
         self.loads.shared(uid)
     }
 
-    /// What a guest that starts on this node is shown of its CPU.
+    /// The CPU features exposed to a guest that starts on this node.
     #[must_use]
     pub fn cpu_baseline(&self, node: &str) -> Option<CpuFeatures> {
         let vendor = &self.nodes.get(&NodeId::trusted(node))?.value.cpu.as_ref()?.vendor;
@@ -238,20 +241,20 @@ impl World {
         self.volumes.get(self.volume_ids.get(uid)?)
     }
 
-    /// The nodes that have yet to say what is on them, after a restore.
+    /// The nodes that have yet to complete recovery after a restore.
     pub fn awaited(&self) -> impl Iterator<Item = &NodeId> {
         self.awaited.iter()
     }
 
-    /// Domains that something works on, or that are not as they should be.
+    /// Domains that have an operation in progress or are not in their desired state.
     pub fn unsettled(&self) -> impl Iterator<Item = &DomainId> {
         self.unsettled.iter()
     }
 
-    /// Since when nodes are told what they are told.
+    /// The revisions at which the nodes' desired states last changed.
     #[must_use]
-    pub fn told(&self) -> &Told {
-        &self.told
+    pub fn desired_revisions(&self) -> &DesiredRevisions {
+        &self.desired_revisions
     }
 
     /// All of a domain's volumes: its disks in their order, and its saved memory.
@@ -289,12 +292,12 @@ impl World {
         self.volumes.get(&domain.memory_volume)
     }
 
-    /// The volumes on a node that no domain has.
+    /// The detached volumes on a node.
     pub fn left_on(&self, node: &NodeId) -> impl Iterator<Item = &Versioned<VolumeRecord>> {
         self.left.of(node).filter_map(|id| self.volumes.get(id))
     }
 
-    /// What a node has to remove.
+    /// The data that a node must remove.
     pub fn garbage_on(&self, node: &NodeId) -> impl Iterator<Item = &Versioned<GarbageRecord>> {
         let of_node = format!("{node}/");
         let rows = self.garbage.range(of_node.clone()..);
@@ -314,7 +317,7 @@ impl World {
         self.snapshots_by_domain.of(&domain.uid).filter_map(|id| self.snapshots.get(id))
     }
 
-    /// How many snapshots a migration leaves on the old node, for people; empty when it leaves
+    /// How many snapshots a migration leaves on the old node, as a message; empty when it leaves
     /// none.
     #[must_use]
     pub fn stays_behind(&self, domain: &DomainRecord, from: &str, to: &str) -> String {
@@ -397,8 +400,8 @@ impl World {
         self.volumes.get(&id).map(|row| &row.value)
     }
 
-    /// Whether the node still has to remove earlier copies of the domain's volumes. Until then it
-    /// must not be told of the domain: it would remove a new copy, or take an old one for it.
+    /// Whether the node has yet to remove earlier copies of the domain's volumes. Until then it
+    /// must not receive the assignment, or it could confuse old and new copies.
     #[must_use]
     pub fn removes_copies_of(&self, domain: &DomainRecord, node: &NodeId) -> bool {
         self.volumes_of(domain).any(|row| self.is_garbage_on(&row.value.uid, node))

@@ -1,37 +1,37 @@
-//! Evening out measured load with few moves.
+//! Plans a few migrations that balance the measured CPU load.
 //!
-//! Greedy over single moves, best first. The imbalance is the standard deviation of the nodes'
-//! load (CPU used by their domains, in thousandths of what the node may promise). Sums of
-//! loads and of their squares are kept, so a candidate costs O(1). Candidates are the domains of the busiest
-//! nodes, each with the idlest nodes that have room for it: a step costs no more in a large cluster than in a
-//! small one, but for a look at each node's load.
+//! The algorithm is greedy over single moves. The imbalance is the standard deviation of the nodes'
+//! load: the CPU used by their domains, in thousandths of their vCPU capacity. Running sums of the
+//! loads and their squares make each candidate O(1). Candidates pair the domains of the busiest
+//! nodes with the idlest nodes that have capacity, so apart from ranking the nodes, a step's cost
+//! does not depend on the cluster's size.
 //!
-//! It must not fidget: below [`BalanceOptions::imbalance_min`] nothing is proposed, a move must
-//! win at least [`BalanceOptions::gain_min`], and a domain moves once at most.
+//! To avoid oscillation, nothing is proposed below [`BalanceOptions::imbalance_min`], a move must
+//! gain at least [`BalanceOptions::gain_min`], and each domain moves at most once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::place::shortage;
-use super::view::{ClusterView, DomainView, Mobility, promise, stays_behind};
+use super::view::{ClusterView, DomainView, Mobility, allocate, stays_behind};
 use drover_types::{DomainId, NodeId};
 
-/// Domains of so many nodes are looked at, the busiest first.
+/// The number of busiest nodes considered as sources.
 pub const SOURCES_MAX: usize = 16;
-/// Each with so many nodes that can take it, the idlest first.
+/// The number of idlest eligible nodes considered for each domain.
 const TARGETS_MAX: usize = 4;
-/// Copying so much halves what a move is worth.
-const DEAR_BYTES: f64 = 100e9;
+/// Copying this many bytes halves the value of a move.
+const HALF_VALUE_BYTES: f64 = 100e9;
 
 /// When to propose, and how much.
 #[derive(Clone, Debug)]
 pub struct BalanceOptions {
-    /// At most so many moves.
+    /// The maximum number of moves.
     pub moves_max: usize,
     /// Leave the cluster alone below this imbalance, in thousandths.
     pub imbalance_min: f64,
     /// A move must lower the imbalance by at least this share of what it was.
     pub gain_min: f64,
-    /// These stay where they are.
+    /// Domains in their cooldown, which must not move.
     pub rests: BTreeSet<DomainId>,
 }
 
@@ -44,13 +44,13 @@ impl Default for BalanceOptions {
 /// One move.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BalanceMove {
-    /// Which domain.
+    /// The domain to move.
     pub domain: DomainId,
-    /// From where.
+    /// The source node.
     pub from: NodeId,
-    /// Where to.
+    /// The destination node.
     pub to: NodeId,
-    /// For people: what it wins.
+    /// A description of the gain.
     pub reason: String,
     /// Its memory.
     pub memory_bytes: u64,
@@ -59,16 +59,16 @@ pub struct BalanceMove {
 /// The moves, best first, and what they change.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BalanceProposal {
-    /// In the order in which they are to be made.
+    /// In execution order.
     pub moves: Vec<BalanceMove>,
     /// Standard deviation of the nodes' load before, in thousandths of their capacity.
     pub before: f64,
-    /// The same after all moves.
+    /// The standard deviation after all moves.
     pub after: f64,
 }
 
-/// Proposes moves; none when the cluster is even enough. `loads` has what the domains of each node use, in
-/// thousandths of a core; `view` need only have the domains of the busiest nodes.
+/// Proposes moves; none when the cluster is even enough. `loads` has what the domains of each node
+/// use, in thousandths of a core; `view` need only have the domains of the busiest nodes.
 #[must_use]
 pub fn plan_balance(
     view: &ClusterView,
@@ -95,7 +95,7 @@ pub fn plan_balance(
         }
         let to = &room.nodes[&best.to];
         let (stays, shared) = (domain.left_behind(to), domain.disks_words(to));
-        promise(&mut room.nodes, &best.to, domain.needs, &domain.disks, &domain.origin);
+        allocate(&mut room.nodes, &best.to, domain.needs, &domain.disks, &domain.origin);
         room.note(domain.rules.as_deref(), &best.to);
         moved.insert(best.domain.clone());
         moves.push(BalanceMove {
@@ -120,7 +120,7 @@ struct Candidate {
     from: NodeId,
     to: NodeId,
     deviation: f64,
-    /// What it wins, less the more it copies.
+    /// The gain, discounted by the bytes to copy.
     worth: f64,
 }
 
@@ -148,7 +148,7 @@ fn best_move(
             let copied =
                 room.nodes[*to].copied(&domain.disks, &domain.origin).values().sum::<u64>();
             let bytes = domain.disk_bytes.min(copied) + domain.needs.memory_bytes;
-            let worth = (now - deviation) / (1.0 + bytes as f64 / DEAR_BYTES);
+            let worth = (now - deviation) / (1.0 + bytes as f64 / HALF_VALUE_BYTES);
             if best.as_ref().is_none_or(|held| worth > held.worth) {
                 let (domain, from, to) = (id.clone(), from.clone(), (*to).clone());
                 best = Some(Candidate { domain, from, to, deviation, worth });
@@ -163,7 +163,7 @@ fn takes(room: &ClusterView, to: &NodeId, domain: &DomainView) -> bool {
     !domain.excluded.contains_key(to)
         && shortage(node, domain.needs, &domain.disks, Some(&domain.origin)).is_none()
         && domain.rules.as_ref().is_none_or(|rules| {
-            rules.forbid(room, to, node).is_none() && rules.unkept(room, to, node).is_empty()
+            rules.forbid(room, to, node).is_none() && rules.violated(room, to, node).is_empty()
         })
 }
 
@@ -176,7 +176,7 @@ struct Loads {
 }
 
 impl Loads {
-    /// Of the nodes that take part: whatever is on the others, it stays there.
+    /// The loads of schedulable nodes. Domains on other nodes are not moved.
     fn of(view: &ClusterView, loads: &BTreeMap<NodeId, u64>) -> Self {
         let open = view.nodes.iter().filter(|(_, node)| {
             node.ready && !node.cordoned && !node.draining && node.capacity.vcpus > 0
@@ -199,7 +199,7 @@ impl Loads {
         nodes.into_iter().map(|(id, _)| id).collect()
     }
 
-    /// What a node uses of what it may promise.
+    /// A node's CPU usage as a percentage of its capacity.
     fn percent(&self, node: &NodeId) -> f64 {
         self.nodes.get(node).map_or(0.0, |(load, _)| load / 10.0)
     }

@@ -1,61 +1,58 @@
-//! Emptying a node: the complete plan, before anything moves.
+//! Plans a complete drain before any domain moves.
 //!
-//! Domains are assigned largest first (best-fit decreasing), each taking room from the picture
-//! as it is assigned, so the plan as a whole fits and not only each line of it. How many move
-//! at once is [`parallel_moves`].
+//! Domains are assigned largest first (best-fit decreasing). Each assignment reserves capacity in a
+//! copy of the cluster view, so the plan fits as a whole. [`parallel_moves`] limits the number of
+//! concurrent migrations.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::place::{PlaceOptions, Strategy, place, shortage};
-use super::view::{
-    ClusterView, DomainView, Mobility, NodeView, Resources, size, stays_behind, vcpus,
-};
-use drover_types::{DomainId, NodeId};
+use super::view::{ClusterView, DomainView, Mobility, NodeView, Resources, stays_behind, vcpus};
+use drover_types::{DomainId, NodeId, format_size};
 
-/// Below this rate a migration is not worth starting beside others: with 100 ms of pause it
-/// leaves 5 MiB to the last pass, and a guest that dirties faster never converges.
+/// The minimum bandwidth per concurrent migration. With 100 ms of downtime it allows 5 MiB in the
+/// last round; a guest that dirties memory faster does not converge.
 pub const RATE_FLOOR_BYTES_PER_SECOND: u64 = 50 << 20;
 
-/// Promised vCPUs for each migration at once: what nodes commonly promise of one core.
+/// The vCPU capacity per concurrent migration: one core at a typical overcommit ratio.
 const VCPUS_A_MOVE: u32 = 4;
 
 /// However fast the link: each migration also costs CPU on both sides.
 pub const PARALLEL_MOVES_MAX: u32 = 16;
 
-/// Fixed cost of a move beside its copying: preparing, switching over, settling.
+/// The fixed cost of a migration: preparation, switchover and cleanup.
 const MOVE_OVERHEAD: Duration = Duration::from_secs(1);
 
-/// Pre-copy sends more than once what a guest goes on writing: this share of memory and disks on
-/// top, in percent.
+/// The estimated share of memory and disks that pre-copy sends again, in percent.
 const RESENT_PERCENT: u64 = 20;
 
-/// A line that is blocked names so many nodes with their reasons: it is kept with each domain.
+/// The maximum number of nodes named in a blocked line, which is stored for each domain.
 const NODES_NAMED_MAX: usize = 5;
 
-/// What the operator chose.
+/// The options of a drain.
 #[derive(Clone, Debug, Default)]
 pub struct DrainOptions {
     /// How destinations are ranked.
     pub strategy: Strategy,
     /// A cap on each migration's bandwidth; 0 for none.
     pub bandwidth_max: u64,
-    /// Destinations already tried in vain, by domain, each with what happened.
+    /// Destinations that have already failed, by domain, with the errors.
     pub failed: BTreeMap<DomainId, BTreeMap<NodeId, String>>,
 }
 
 /// One line of the plan.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ProposedMove {
-    /// Which domain.
+    /// The domain to move.
     pub domain: DomainId,
-    /// Where to; None when it cannot move now.
+    /// The destination; `None` if the domain cannot move now.
     pub to: Option<NodeId>,
     /// It is planned again by itself: when other work has ended, or its node answers again.
     pub waits: bool,
     /// Its node does not answer.
     pub unreachable: bool,
-    /// Why there, or why it cannot move and what would help.
+    /// The reason for the destination, or the obstacle and a suggested fix.
     pub reason: String,
     /// Its memory.
     pub memory_bytes: u64,
@@ -64,7 +61,7 @@ pub struct ProposedMove {
 }
 
 impl ProposedMove {
-    /// Nothing that goes on by itself lets it move.
+    /// Whether the move is unlikely to proceed without operator action.
     #[must_use]
     pub fn is_blocked(&self) -> bool {
         self.to.is_none() && (!self.waits || self.unreachable)
@@ -74,25 +71,20 @@ impl ProposedMove {
 /// The whole plan, in the order in which moves are to start.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DrainProposal {
-    /// One line a domain.
+    /// One line per domain.
     pub moves: Vec<ProposedMove>,
-    /// How many at once.
+    /// The number of concurrent migrations.
     pub parallel: u32,
-    /// Of all that can move.
+    /// The estimated duration of all possible moves.
     pub expected_time: Duration,
 }
 
-/// How many migrations a node's link and its processors carry at once:
+/// The number of concurrent migrations that a node's link and CPUs support.
 ///
-/// ```text
-/// clamp(floor(link / share), 1, PARALLEL_MOVES_MAX)      share = RATE_FLOOR_BYTES_PER_SECOND,
-///                                                        or the operator's cap when lower
-/// and at most one for each VCPUS_A_MOVE that it may promise, which are about one core's: a copy
-/// takes up to a core, and the guests should not be left without one
-/// ```
-///
-/// So each of them gets at least `share`. 1 Gbit/s gives 2, 10 Gbit/s gives 16 (23 by
-/// bandwidth). The same holds at the destination, so one node is not flooded by many.
+/// Each migration gets at least [`RATE_FLOOR_BYTES_PER_SECOND`], or `bandwidth_max` if that is
+/// lower. A migration also uses up to one core, so at most one runs per `VCPUS_A_MOVE` of capacity.
+/// The result is between 1 and [`PARALLEL_MOVES_MAX`]: 2 at 1 Gbit/s, and 16 at 10 Gbit/s (23 by
+/// bandwidth). The same limit applies to destinations.
 #[must_use]
 pub fn parallel_moves(node: &NodeView, bandwidth_max: u64) -> u32 {
     let share = match bandwidth_max {
@@ -161,7 +153,7 @@ fn plan_move(
     };
     let mut excluded = domain.excluded.clone();
     excluded.extend(options.failed.get(id).cloned().unwrap_or_default());
-    excluded.insert(from.clone(), "it is there now".into());
+    excluded.insert(from.clone(), "the domain's current node".into());
     let choice = PlaceOptions {
         strategy: options.strategy,
         only: None,
@@ -178,18 +170,18 @@ fn plan_move(
                 copied = target.copied(&domain.disks, &domain.origin);
                 (stays, shared) = (domain.left_behind(target), domain.disks_words(target));
             }
-            room.promise(&decision.node, domain.needs, &domain.disks, &domain.origin);
+            room.allocate(&decision.node, domain.needs, &domain.disks, &domain.origin);
             room.note(domain.rules.as_deref(), &decision.node);
-            let unkept = match decision.unkept.as_slice() {
+            let violated = match decision.violated.as_slice() {
                 [] => String::new(),
-                rules => format!("; not kept: {}", rules.join(", ")),
+                rules => format!("; soft placement rules not met: {}", rules.join(", ")),
             };
             let how = match options.strategy {
                 Strategy::BestFit => "best fit",
-                Strategy::Spread => "emptiest",
+                Strategy::Spread => "least allocated",
             };
             let link = room.nodes.get(from).map_or(rate, |node| node.link_bytes_per_second);
-            // What is allocated is known of all disks together.
+            // Space usage is only known for all disks together.
             let (all, some) = (domain.disks.values().sum::<u64>(), copied.values().sum());
             let disk_bytes =
                 if some < all { domain.disk_bytes.min(some) } else { domain.disk_bytes };
@@ -200,14 +192,14 @@ fn plan_move(
                     ("", live_move_time(bytes, rate).max(alone))
                 }
                 false if disk_bytes > 0 => {
-                    ("; not running, its disks are copied", copy_time(disk_bytes, rate))
+                    ("; cold migration, disks are copied", copy_time(disk_bytes, rate))
                 }
-                false => ("; not running, only its record moves", Duration::ZERO),
+                false => ("; cold migration, no data to copy", Duration::ZERO),
             };
             ProposedMove {
                 domain: id.clone(),
                 reason: format!(
-                    "{how}, then {:.0} % promised{what}{shared}{}{unkept}",
+                    "{how}, {:.0} % allocated afterwards{what}{shared}{}{violated}",
                     decision.score * 100.0,
                     stays_behind(stays, from.as_str())
                 ),
@@ -225,12 +217,12 @@ fn plan_move(
                 names if names.is_empty() => "there is no other node".into(),
                 names => format!("no node fits ({names})"),
             };
-            blocked(format!("{why}; {}", what_would_help(room, domain.needs, &choice)))
+            blocked(format!("{why}; {}", suggest_fix(room, domain.needs, &choice)))
         }
     }
 }
 
-/// The first few for people, and how many more there are; empty when there are none.
+/// Joins the first `lines_max` items, and appends the number of omitted ones.
 pub(crate) fn listed(
     mut lines: impl Iterator<Item = String>,
     lines_max: usize,
@@ -243,8 +235,8 @@ pub(crate) fn listed(
     }
 }
 
-/// The cheapest thing that an operator can do about it.
-fn what_would_help(room: &ClusterView, needs: Resources, choice: &PlaceOptions) -> String {
+/// The cheapest operator action that would unblock the move.
+fn suggest_fix(room: &ClusterView, needs: Resources, choice: &PlaceOptions) -> String {
     let open = |id: &&NodeId| !choice.excluded.contains_key(*id);
     let candidates =
         || room.nodes.iter().filter(|(id, n)| open(id) && n.ready && n.capacity.holds(needs));
@@ -259,18 +251,18 @@ fn what_would_help(room: &ClusterView, needs: Resources, choice: &PlaceOptions) 
         .filter(|(_, n)| !n.cordoned && !n.draining && shortage(n, needs, disks, origin).is_some())
         .min_by_key(|(_, n)| (needs.less(n.free()).memory_bytes, needs.less(n.free()).vcpus));
     let Some((id, node)) = least else {
-        return "add a node with room for it, or stop it and start it later".into();
+        return "add a node with enough capacity, or stop the domain and start it later".into();
     };
     let lacks = needs.less(node.free());
     let mut parts = Vec::new();
     if lacks.memory_bytes > 0 {
-        parts.push(size(lacks.memory_bytes));
+        parts.push(format_size(lacks.memory_bytes));
     }
     if lacks.vcpus > 0 {
         parts.push(vcpus(lacks.vcpus));
     }
     if parts.is_empty() {
-        return "make room in a pool of its disks' ids on another node".into();
+        return "free space on another node, in pools with the same names as the domain's".into();
     }
     format!("free {} on {id}, or add a node", parts.join(" and "))
 }
@@ -280,7 +272,7 @@ fn rate_of_one(link: u64, parallel: u32, bandwidth_max: u64) -> u64 {
     if bandwidth_max == 0 { share } else { share.min(bandwidth_max) }
 }
 
-/// How long a live move takes whose memory and disks have so many bytes.
+/// The estimated duration of a live migration of `bytes` of memory and disks.
 pub(crate) fn live_move_time(bytes: u64, rate: u64) -> Duration {
     copy_time(bytes.saturating_mul(100 + RESENT_PERCENT) / 100, rate)
 }

@@ -1,15 +1,15 @@
-//! Where domains go: pure functions from a picture of the cluster to a decision.
+//! The scheduler: pure functions that choose nodes for domains.
 //!
-//! No I/O, no clock, no randomness: the same [`ClusterView`] gives the same answer on every
-//! member, and a test can own the world. Three questions are answered here:
+//! They use no I/O, clock or randomness, so the same [`ClusterView`] gives the same result on every
+//! member and in tests.
 //!
-//! - [`place`]: which node takes a new domain, or a migrating one? Filter, then rank; every
-//!   node that was passed over has a reason, which is kept with the decision.
-//! - [`plan_drain`]: where does everything on a node go? Complete before anything moves: what
-//!   cannot move says why, and what would help.
-//! - [`plan_balance`]: which few moves would even out the measured load?
+//! - [`place()`] chooses a node for a new or migrating domain. It filters, then ranks, and records
+//!   why nodes were rejected.
+//! - [`plan_drain`] assigns all domains of a node before any moves, and gives a reason and a fix
+//!   for each one that cannot move.
+//! - [`plan_balance`] proposes a few moves that balance the measured load.
 //!
-//! Start with [`view`], the words of the question.
+//! Start with `view.rs`, which defines the inputs.
 
 mod balance;
 mod drain;
@@ -32,4 +32,4 @@ pub use view::{
     ClusterView, DomainView, LINK_BYTES_PER_SECOND, Mobility, NodeView, Origin, PoolNeeds,
     PoolView, Resources,
 };
-pub(crate) use view::{size, stays_behind, vcpus};
+pub(crate) use view::{stays_behind, vcpus};

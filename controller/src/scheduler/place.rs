@@ -1,21 +1,21 @@
-//! One domain, one node: filter, then rank.
+//! Chooses a node for one domain: filters the nodes, then ranks them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::rules::Rules;
-use super::view::{ClusterView, NodeView, Origin, PoolNeeds, PoolView, Resources, size, vcpus};
-use drover_types::NodeId;
+use super::view::{ClusterView, NodeView, Origin, PoolNeeds, PoolView, Resources, vcpus};
+use drover_types::{NodeId, format_size};
 
-/// Why the nodes that the caller did not ask for were passed over.
-pub const OTHER_NODE: &str = "another node was asked for";
+/// The rejection reason for all nodes other than the requested one.
+pub const OTHER_NODE: &str = "another node was requested";
 
 /// A decision names all nodes that were passed over where there are no more nodes than this.
 const NODES_NAMED_MAX: usize = 32;
 /// In a larger cluster it names the first ones, as examples: each domain keeps them.
 const EXAMPLES: usize = 2;
 
-/// How the nodes that have room are ranked.
+/// The ranking of nodes that have enough capacity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Strategy {
     /// The fullest first: keeps whole nodes free for large domains and for maintenance.
@@ -25,7 +25,7 @@ pub enum Strategy {
     Spread,
 }
 
-/// What the caller wants beyond room.
+/// Placement constraints other than vCPUs and memory.
 #[derive(Clone, Debug, Default)]
 pub struct PlaceOptions {
     /// How to rank.
@@ -34,11 +34,11 @@ pub struct PlaceOptions {
     pub only: Option<NodeId>,
     /// Nodes ruled out, each with the reason.
     pub excluded: BTreeMap<NodeId, String>,
-    /// Room that its disks need.
+    /// The space that its disks need.
     pub disks: PoolNeeds,
-    /// Of one that moves: where they lie now.
+    /// For a migration, the current location of the disks.
     pub origin: Option<Origin>,
-    /// Where it may be.
+    /// The domain's placement rules.
     pub rules: Option<Arc<Rules>>,
     /// The caller does not ask which nodes were ruled out when there is one that fits.
     pub is_terse: bool,
@@ -49,34 +49,34 @@ pub struct PlaceOptions {
 pub struct Rejection {
     /// The node.
     pub node: NodeId,
-    /// For people.
+    /// The human-readable reason.
     pub reason: String,
 }
 
 /// A node was found.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Decision {
-    /// Where to.
+    /// The chosen node.
     pub node: NodeId,
-    /// 0 to 1: how much of the node is promised then, vCPUs and memory alike.
+    /// The node's allocation after the placement, from 0 to 1: the mean of vCPUs and memory.
     pub score: f64,
-    /// The soft rules of placement that are not kept there.
-    pub unkept: Vec<String>,
-    /// The first of the other nodes that were ruled out. Those that were merely ranked lower, or not asked
-    /// for, are not here.
+    /// The soft placement rules that are not kept there.
+    pub violated: Vec<String>,
+    /// The first of the other nodes that were ruled out. Those that were merely ranked lower, or
+    /// not asked for, are not here.
     pub rejected: Vec<Rejection>,
 }
 
 /// No node was found: every node is here with its reason.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no node has room: {}", self.reasons())]
+#[error("no node is available: {}", self.reasons())]
 pub struct NoRoom {
-    /// One line a node.
+    /// One entry per node.
     pub rejected: Vec<Rejection>,
 }
 
 impl NoRoom {
-    /// `host1: cordoned; host2: …`, for people.
+    /// `host1: cordoned; host2: …`, as a message.
     #[must_use]
     pub fn reasons(&self) -> String {
         if self.rejected.is_empty() {
@@ -94,10 +94,10 @@ impl NoRoom {
     }
 }
 
-/// Chooses a node that has room for `needs`.
+/// Chooses a node with capacity for `needs`.
 ///
 /// # Errors
-/// None has; each says why not.
+/// No node fits. The error gives the reason for each node.
 pub fn place(
     view: &ClusterView,
     needs: Resources,
@@ -108,15 +108,15 @@ pub fn place(
     let mut rejected = Vec::new();
     // The fewer soft rules are broken, the better; then the score decides.
     let mut best: Option<(NodeId, usize, f64)> = None;
-    let unkept = |id: &NodeId, node: &NodeView| {
-        options.rules.as_ref().map(|rules| rules.unkept(view, id, node)).unwrap_or_default()
+    let violated = |id: &NodeId, node: &NodeView| {
+        options.rules.as_ref().map(|rules| rules.violated(view, id, node)).unwrap_or_default()
     };
     let reject = |id: &NodeId, node| {
         let reason = unfit(view, id, node, needs, options)?;
         Some(Rejection { node: id.clone(), reason })
     };
     for (id, node) in &view.nodes {
-        let (broken, score) = (unkept(id, node).len(), fullness(node, needs));
+        let (broken, score) = (violated(id, node).len(), fullness(node, needs));
         // Strictly better only: ties go to the first id, always.
         let better = match (&best, options.strategy) {
             (None, _) => true,
@@ -138,8 +138,8 @@ pub fn place(
     }
     match best {
         Some((node, _, score)) => {
-            let unkept = view.nodes.get(&node).map(|chosen| unkept(&node, chosen));
-            Ok(Decision { node, score, unkept: unkept.unwrap_or_default(), rejected })
+            let violated = view.nodes.get(&node).map(|chosen| violated(&node, chosen));
+            Ok(Decision { node, score, violated: violated.unwrap_or_default(), rejected })
         }
         None => {
             let rejected = view.nodes.iter().filter_map(|(id, node)| reject(id, node)).collect();
@@ -152,7 +152,7 @@ fn is_asked_for(id: &NodeId, options: &PlaceOptions) -> bool {
     options.only.as_ref().is_none_or(|only| only == id)
 }
 
-/// Whether a node can take it: [`unfit`] has no reason. Of a thousand nodes most are asked only this.
+/// Equivalent to `unfit(..).is_none()`, but faster because it builds no message.
 fn fits(
     view: &ClusterView,
     id: &NodeId,
@@ -187,7 +187,7 @@ fn unfit(
         return Some(reason.clone());
     }
     if !node.ready {
-        return Some("lost: its agent has not been heard".into());
+        return Some("unreachable".into());
     }
     if node.draining {
         return Some("draining or drained".into());
@@ -199,7 +199,7 @@ fn unfit(
     rules.or_else(|| shortage(node, needs, &options.disks, options.origin.as_ref()))
 }
 
-/// What a node lacks, for people: "needs 512 MiB, 130 of 2048 MiB free".
+/// Describes a node's missing capacity: "needs 512 MiB of memory, 130 MiB of 2 GiB free".
 pub(crate) fn shortage(
     node: &NodeView,
     needs: Resources,
@@ -217,12 +217,11 @@ pub(crate) fn shortage(
         ));
     }
     if free.memory_bytes < needs.memory_bytes {
-        lacks.push(format!(
-            "needs {} of memory, {} of {} free",
-            size(needs.memory_bytes),
-            // Rounded down: it must not read as enough.
-            size(free.memory_bytes & !((1 << 20) - 1)),
-            size(node.capacity.memory_bytes)
+        lacks.push(byte_shortage(
+            "of memory",
+            needs.memory_bytes,
+            free.memory_bytes,
+            node.capacity.memory_bytes,
         ));
     }
     lacks.extend(disks.iter().filter_map(|(id, bytes)| pool_shortage(node, id, *bytes, origin)));
@@ -247,15 +246,21 @@ fn pool_shortage(node: &NodeView, id: &str, bytes: u64, origin: Option<&Origin>)
     if let Some(why) = &pool.closed {
         return Some(format!("pool {id} {why}"));
     }
-    let free = pool.capacity_bytes.saturating_sub(pool.promised_bytes);
-    (free < bytes).then(|| {
-        format!(
-            "needs {} in pool {id}, {} of {} free",
-            size(bytes),
-            size(free & !((1 << 20) - 1)),
-            size(pool.capacity_bytes)
-        )
-    })
+    let free = pool.capacity_bytes.saturating_sub(pool.allocated_bytes);
+    (free < bytes)
+        .then(|| byte_shortage(&format!("in pool {id}"), bytes, free, pool.capacity_bytes))
+}
+
+fn byte_shortage(resource: &str, needed: u64, free: u64, total: u64) -> String {
+    // Sizes are rounded, so a small shortage could read as enough.
+    let missing = needed - free;
+    let detail = if missing < needed / 10 {
+        format!(" ({} short)", format_size(missing))
+    } else {
+        String::new()
+    };
+    let [needed, free, total] = [needed, free, total].map(format_size);
+    format!("needs {needed} {resource}, {free} of {total} free{detail}")
 }
 
 /// Why a running domain cannot go from its pool to this one, though they have one id.
@@ -265,13 +270,17 @@ fn is_another(id: &str, there: &PoolView, origin: &Origin) -> Option<String> {
         return None;
     }
     Some(match (here.is_empty(), there.shared_uid.is_empty()) {
-        (false, false) => format!("pool {id} is another shared pool there; stop the domain first"),
-        (false, true) => format!("pool {id} is shared, but not with it; stop the domain first"),
-        _ => format!("pool {id} is a shared one there, and not here; stop the domain first"),
+        (false, false) => {
+            format!("its pool {id} is a different shared pool; stop the domain first")
+        }
+        (false, true) => {
+            format!("its pool {id} is local, but the domain's is shared; stop the domain first")
+        }
+        _ => format!("its pool {id} is shared, but the domain's is local; stop the domain first"),
     })
 }
 
-/// The share that is promised once `needs` is there, mean of vCPUs and memory.
+/// The allocated fraction after adding `needs`, as the mean of vCPUs and memory.
 fn fullness(node: &NodeView, needs: Resources) -> f64 {
     let then = node.reserved.plus(needs);
     let share = |used: f64, of: f64| if of > 0.0 { used / of } else { 1.0 };

@@ -1,4 +1,4 @@
-//! Rules of placement: nodes by their labels, and groups of domains apart or together.
+//! Placement rules: required node labels, and affinity or anti-affinity within groups of domains.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,13 +7,13 @@ use drover_types::{DomainId, NodeId};
 
 use super::view::{ClusterView, NodeView};
 
-/// Which node each domain of a group is on, or moves to.
+/// The current and destination nodes of each domain in a group.
 pub type Group = BTreeMap<DomainId, BTreeSet<NodeId>>;
 
 /// The rules of one domain.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Rules {
-    /// Whose they are: it does not keep itself away.
+    /// The domain itself, which is ignored when its groups are checked.
     pub domain: Option<DomainId>,
     /// The rules.
     pub rules: PlacementRules,
@@ -36,7 +36,7 @@ impl Rules {
 
     /// The soft rules that are not kept on this node, in words.
     #[must_use]
-    pub fn unkept(&self, view: &ClusterView, id: &NodeId, node: &NodeView) -> Vec<String> {
+    pub fn violated(&self, view: &ClusterView, id: &NodeId, node: &NodeView) -> Vec<String> {
         let soft = self.rules.groups.iter().filter(|rule| rule.soft);
         soft.filter_map(|rule| self.breaks(rule, view, id, node)).collect()
     }
@@ -54,7 +54,7 @@ impl Rules {
         };
         let Some(here) = zone(id, node) else {
             return Some(format!(
-                "has no label {}, which group {} goes by",
+                "has no label {}, which group {} requires",
                 rule.node_label, rule.group
             ));
         };
@@ -66,22 +66,22 @@ impl Rules {
             })
         };
         let place = match rule.node_label.as_str() {
-            "" => "there".to_owned(),
+            "" => "on this node".to_owned(),
             label => format!("on a node with {label}={here}"),
         };
         match rule.together {
             false => {
                 let (other, _) = others.find(|(_, at)| is_here(at))?;
-                Some(format!("{} of group {} is {place}", other.name(), rule.group))
+                Some(format!("anti-affinity: {} of group {} is {place}", other.name(), rule.group))
             }
             true => {
                 let (other, _) = others.find(|(_, at)| !at.is_empty() && !is_here(at))?;
-                Some(format!("{} of group {} is not {place}", other.name(), rule.group))
+                Some(format!("affinity: {} of group {} is not {place}", other.name(), rule.group))
             }
         }
     }
 
-    /// The domain is there from now on, or will be.
+    /// Records the domain's new node in its groups.
     pub(super) fn note(&self, groups: &mut BTreeMap<String, Group>, to: &NodeId) {
         let Some(domain) = &self.domain else { return };
         for rule in &self.rules.groups {

@@ -357,11 +357,11 @@ fn rules_of_placement_are_kept_or_said() {
     assert!(both.contains("host6: has no label rack=a"), "{both}");
     let soft = GroupRule { soft: true, ..by_rack };
     let placed = ask(rules(9, &["rack=a"], vec![soft])).unwrap();
-    assert_eq!((placed.node, placed.unkept.len()), (node_id(1), 1));
+    assert_eq!((placed.node, placed.violated.len()), (node_id(1), 1));
 
     let together = GroupRule { together: true, ..apart };
     let none = ask(rules(9, &[], vec![together.clone()])).unwrap_err().reasons();
-    assert!(none.contains("of group db is not there"), "they are not together: {none}");
+    assert!(none.contains("of group db is not on this node"), "they are not together: {none}");
     let mut view = racks();
     view.groups.get_mut("db").unwrap().retain(|id, _| *id == domain_id(2));
     let options = PlaceOptions { rules: rules(9, &[], vec![together]), ..Default::default() };
@@ -383,7 +383,7 @@ fn a_drain_keeps_a_group_apart() {
     assert_eq!(to.len(), 3);
     let left: Vec<_> = plan.moves.iter().filter(|line| line.to.is_none()).collect();
     assert_eq!(left.len(), 1);
-    assert!(left[0].reason.contains("of group web is there"), "{}", left[0].reason);
+    assert!(left[0].reason.contains("of group web is on this node"), "{}", left[0].reason);
 }
 
 /// The busy node's domain goes to the idle one, with words that say why; its disks make it dear.

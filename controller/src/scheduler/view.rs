@@ -6,10 +6,10 @@ use std::sync::Arc;
 use super::rules::{Group, Rules};
 use drover_types::{DomainId, NodeId};
 
-/// What a link is taken to carry when nobody has told: 1 Gbit/s.
+/// The assumed link bandwidth: 1 Gbit/s.
 pub const LINK_BYTES_PER_SECOND: u64 = 125_000_000;
 
-/// What a domain needs and a node has.
+/// An amount of vCPUs and memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Resources {
     /// Virtual CPUs.
@@ -25,7 +25,7 @@ impl Resources {
         self.vcpus >= needs.vcpus && self.memory_bytes >= needs.memory_bytes
     }
 
-    /// What is left after `other`, never below nothing.
+    /// Saturating subtraction.
     #[must_use]
     pub fn less(self, other: Resources) -> Resources {
         Resources {
@@ -34,7 +34,7 @@ impl Resources {
         }
     }
 
-    /// Both together.
+    /// Saturating addition.
     #[must_use]
     pub fn plus(self, other: Resources) -> Resources {
         Resources {
@@ -47,75 +47,75 @@ impl Resources {
 /// Bytes by pool id. A disk that names no pool is under the empty id: the node's first pool.
 pub type PoolNeeds = BTreeMap<String, u64>;
 
-/// A pool of a node and what is promised in it.
+/// A node's pool and its allocation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PoolView {
-    /// What may be promised in all: its size times its overcommit.
+    /// The allocatable space: the pool's size times its overcommit ratio.
     pub capacity_bytes: u64,
     /// The sizes of all volumes in it, and of those on their way to it.
-    pub promised_bytes: u64,
-    /// Why it takes nothing new.
+    pub allocated_bytes: u64,
+    /// The reason why it accepts no new volumes, if any.
     pub closed: Option<String>,
     /// The volumes in it cannot be used either.
     pub broken: bool,
-    /// Which pool it is, where several nodes share it; empty for the node's own.
+    /// The uid of a shared pool; empty for a local one.
     pub shared_uid: String,
 }
 
-/// Where the volumes of a domain that moves lie now.
+/// The current location of a migrating domain's volumes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Origin {
-    /// The shared ones among its pools, by id: which they are.
+    /// The uids of its shared pools, by pool id.
     pub shared: BTreeMap<String, String>,
     /// It runs. Then its VMM knows which of its disks are shared, and both sides must agree.
     pub live: bool,
 }
 
 impl Origin {
-    /// Which pool this id means where the domain is; empty for its node's own.
+    /// The uid of this pool on the source node; empty for a local pool.
     #[must_use]
     pub fn uid(&self, pool: &str) -> &str {
         self.shared.get(pool).map_or("", String::as_str)
     }
 
-    /// Whether what lies in it is in its place at the other node already.
+    /// Whether the destination's pool is the same shared pool.
     #[must_use]
     pub fn shares(&self, id: &str, there: &PoolView) -> bool {
         !there.shared_uid.is_empty() && self.uid(id) == there.shared_uid
     }
 }
 
-/// A node and what is promised on it.
+/// A node and its allocation.
 #[derive(Clone, Debug, PartialEq)]
 pub struct NodeView {
-    /// Its agent is heard.
+    /// The node is reachable.
     pub ready: bool,
     /// Takes no new domains.
     pub cordoned: bool,
     /// Is being emptied, or has been.
     pub draining: bool,
-    /// What may be promised in all.
+    /// The allocatable resources.
     pub capacity: Resources,
-    /// What is promised: domains that it owns, and migrations on their way to it.
+    /// The resources allocated to its domains and to incoming migrations.
     pub reserved: Resources,
-    /// Its pools, by id. Empty as well while its agent has not said which it has.
+    /// Its pools, by id. Empty until its agent has reported them.
     pub pools: BTreeMap<String, PoolView>,
-    /// What its link for migrations carries.
+    /// The bandwidth available for migrations.
     pub link_bytes_per_second: u64,
     /// Migrations that come in or go out now.
     pub migrations: u32,
-    /// For rules of placement.
+    /// For placement rules.
     pub labels: Arc<BTreeMap<String, String>>,
 }
 
 impl NodeView {
-    /// Room that is not promised yet.
+    /// The unallocated capacity.
     #[must_use]
     pub fn free(&self) -> Resources {
         self.capacity.less(self.reserved)
     }
 
-    /// Those of the needs that are not in their place here already.
+    /// The disks that must be copied to this node, by pool.
     #[must_use]
     pub fn copied(&self, disks: &PoolNeeds, origin: &Origin) -> PoolNeeds {
         let stays = |id: &str| self.pools.get(id).is_some_and(|pool| origin.shares(id, pool));
@@ -146,42 +146,42 @@ pub enum Mobility {
     Live,
     /// Nothing runs: its disks are copied, if it has any, and its record moves.
     Cold,
-    /// Not now, but later: something else works on it.
+    /// Temporarily blocked, for example by another operation.
     Busy(String),
-    /// Not before its node answers again.
+    /// Blocked until its node is reachable.
     Unreachable(String),
-    /// Not as things are, for this reason (and what would help).
+    /// Blocked until an operator acts, with the reason and a suggested fix.
     Fixed(String),
 }
 
-/// A domain, as far as placing goes.
+/// The properties of a domain that affect placement.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DomainView {
     /// Its owner, when it has one.
     pub node: Option<NodeId>,
-    /// What it is promised.
+    /// Its allocated vCPUs and memory.
     pub needs: Resources,
-    /// Of the pools.
+    /// Its allocated space in each pool.
     pub disks: PoolNeeds,
-    /// What a move copies of its disks: what they take, as far as that is known, else their sizes.
+    /// The bytes that a migration copies: the disks' used space if known, otherwise their sizes.
     pub disk_bytes: u64,
     /// Whether it can be moved.
     pub mobility: Mobility,
-    /// Nodes that cannot take it whatever room they have, each with the reason.
+    /// Nodes that cannot accept it regardless of capacity, with the reasons.
     pub excluded: BTreeMap<NodeId, String>,
-    /// Where its volumes lie.
+    /// The location of its volumes.
     pub origin: Origin,
-    /// How many of its snapshots lie on its node: they stay there when it moves,
+    /// The number of its snapshots on its node.
     pub snapshots: usize,
-    /// but for these, which lie in shared pools alone: they stay only when it leaves those.
+    /// The number of those that are entirely in shared pools, and can follow a migration.
     pub snapshots_shared: usize,
     /// Measured, in thousandths of a core.
     pub cpu_millicores: u32,
-    /// Where it may be; None for anywhere.
+    /// Its placement rules, if any.
     pub rules: Option<Arc<Rules>>,
 }
 
-/// All that the scheduler knows. Maps are ordered, so that every member iterates in the same order.
+/// The scheduler's input. Maps are ordered, so that every member iterates in the same order.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ClusterView {
     /// All nodes.
@@ -190,19 +190,18 @@ pub struct ClusterView {
     pub domains: BTreeMap<DomainId, DomainView>,
     /// The groups that rules of these domains name, with all their domains.
     pub groups: BTreeMap<String, Group>,
-    /// How much longer moves have taken lately than a link needs that they have for themselves; 0 when there were
-    /// none.
+    /// The ratio of recent migrations' duration to the estimate for an idle link; 0 without any.
     pub slower: f64,
 }
 
 impl ClusterView {
-    /// One more domain is promised its room on a node. What is shared is promised on all who share
-    /// it, and not again where it lies there already.
-    pub fn promise(&mut self, to: &NodeId, needs: Resources, disks: &PoolNeeds, origin: &Origin) {
-        promise(&mut self.nodes, to, needs, disks, origin);
+    /// Allocates a domain's resources on a node. Space in a shared pool counts on all nodes that
+    /// share it, unless the disks are already in that pool.
+    pub fn allocate(&mut self, to: &NodeId, needs: Resources, disks: &PoolNeeds, origin: &Origin) {
+        allocate(&mut self.nodes, to, needs, disks, origin);
     }
 
-    /// A domain with rules is on that node, or will be: others of its groups go by that.
+    /// Records a domain's new node for the affinity rules of its groups.
     pub fn note(&mut self, rules: Option<&Rules>, to: &NodeId) {
         if let Some(rules) = rules {
             rules.note(&mut self.groups, to);
@@ -218,8 +217,8 @@ impl ClusterView {
     }
 }
 
-/// See [`ClusterView::promise`].
-pub(super) fn promise(
+/// See [`ClusterView::allocate`].
+pub(super) fn allocate(
     nodes: &mut BTreeMap<NodeId, NodeView>,
     to: &NodeId,
     needs: Resources,
@@ -232,13 +231,13 @@ pub(super) fn promise(
         let Some(node) = nodes.get_mut(to) else { return };
         let Some(pool) = node.pool_id(&id).and_then(|id| node.pools.get_mut(&id)) else { continue };
         if pool.shared_uid.is_empty() {
-            pool.promised_bytes = pool.promised_bytes.saturating_add(bytes);
+            pool.allocated_bytes = pool.allocated_bytes.saturating_add(bytes);
             continue;
         }
         let uid = pool.shared_uid.clone();
         let all = nodes.values_mut().flat_map(|node| node.pools.values_mut());
         for pool in all.filter(|pool| pool.shared_uid == uid) {
-            pool.promised_bytes = pool.promised_bytes.saturating_add(bytes);
+            pool.allocated_bytes = pool.allocated_bytes.saturating_add(bytes);
         }
     }
 }
@@ -255,20 +254,20 @@ impl DomainView {
         }
     }
 
-    /// What becomes of its disks on that node, to be put behind other words.
+    /// A message suffix about disks that need no copying to that node.
     #[must_use]
     pub fn disks_words(&self, to: &NodeView) -> &'static str {
         let copied = to.copied(&self.disks, &self.origin).len();
         match (self.disks.len(), copied) {
             (0, _) => "",
-            (_, 0) => "; its disks are shared, none is copied",
+            (_, 0) => "; its disks are shared and not copied",
             (all, some) if some < all => "; some of its disks are shared and not copied",
             _ => "",
         }
     }
 }
 
-/// What a move leaves behind, to be put behind other words; nothing where it leaves nothing.
+/// A message suffix about snapshots that a migration leaves behind; empty if there are none.
 pub(crate) fn stays_behind(snapshots: usize, from: &str) -> String {
     match snapshots {
         0 => String::new(),
@@ -277,18 +276,8 @@ pub(crate) fn stays_behind(snapshots: usize, from: &str) -> String {
     }
 }
 
-/// vCPUs for people.
+/// Formats a number of vCPUs.
 pub(crate) fn vcpus(count: u32) -> String {
     let plural = if count == 1 { "" } else { "s" };
     format!("{count} vCPU{plural}")
-}
-
-/// Bytes for people: whole MiB, or GiB with one decimal from 10 GiB on.
-pub(crate) fn size(bytes: u64) -> String {
-    const MIB: u64 = 1 << 20;
-    if bytes >= 10 << 30 {
-        format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30))
-    } else {
-        format!("{} MiB", bytes.div_ceil(MIB))
-    }
 }

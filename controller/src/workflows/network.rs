@@ -1,42 +1,41 @@
-//! Networks, and the addresses that interfaces get.
+//! Networks and address allocation.
 //!
-//! A domain has an address from the moment that its row says so until its row is gone. On one bridge
-//! no two domains have the same address, whether a network chose it or a person typed it;
-//! [`AddressIndex`](crate::model::AddressIndex) tells which are in use. A network chooses none that
-//! is a gateway or a name server of any network on its bridge.
+//! A domain holds an address for as long as its row lists it. Addresses are unique per bridge,
+//! whether allocated or specified by the user; [`AddressIndex`](crate::model::AddressIndex) tracks
+//! those in use. The gateways and name servers of all networks on the bridge are never allocated.
 //!
-//! # Two creates at once
+//! # Concurrent allocation
 //!
-//! Domains are created side by side, each decided from the rows as they were, and a transaction can
-//! guard rows only, not addresses. So a transaction that gives an address also writes rows that every
-//! other transaction which could give the same address writes too:
+//! Transactions can guard rows, but not addresses. A transaction that assigns an address therefore
+//! also writes rows that any competing transaction would write:
 //!
-//! - the rows of all networks on the bridge whose subnet has the address;
-//! - where there is no such network, and for an Ethernet address that was typed, the cluster's row.
+//! - the rows of all networks on the bridge whose subnet contains the address;
+//! - the cluster's row, if there is no such network or the user specified a MAC address.
 //!
-//! A new network writes the cluster's row as well, so that a decision which did not know the network
-//! is made again. Of two transactions that give the same address, the second finds one of these rows
-//! changed, is refused, and is decided anew with the first one's domain in sight.
+//! Creating a network also writes the cluster's row, which invalidates decisions made without it.
+//! If two transactions assign the same address, the second fails its guard and is retried on the
+//! updated rows.
 
 use std::collections::BTreeSet;
 
 use drover_proto::v1::{Address, Finding, Network, NetworkInterface};
 use drover_types::{
-    ADDRESSES_MAX, AddressPool, DomainId, InterfaceAddress, MacAddress, NetworkId, Rejection,
+    ADDRESSES_MAX, AddressPool, DomainId, InterfaceAddress, MacAddress, NetworkId, Reason,
+    Rejection,
 };
 
-use super::checks::{check_etag, etag};
-use super::context::{Context, timestamp};
-use super::refusal::Refusal;
+use super::base::checks::{check_etag, etag};
+use super::base::context::Context;
+use super::base::refusal::Refusal;
+use super::base::time::timestamp;
 use crate::model::{AddressUser, CLUSTER_KEY, ClusterRecord, NetworkRecord, World};
 use crate::scheduler::listed;
 use crate::store::{Txn, Versioned};
 
-/// A refusal names so many of the domains that are in the way.
+/// The maximum number of domains named in an error.
 const NAMED_MAX: usize = 20;
 
-/// What a network gives to interfaces: addresses of IPv4, of IPv6, or of both in this order. The
-/// network was checked when it was made.
+/// The address pools of a validated network, IPv4 first.
 #[must_use]
 pub fn pools(network: &Network) -> Vec<AddressPool> {
     let ipv4 = AddressPool::new(
@@ -58,11 +57,11 @@ pub fn pools(network: &Network) -> Vec<AddressPool> {
 pub struct Addressing<'a> {
     cx: Context<'a>,
     macs: BTreeSet<MacAddress>,
-    /// What the domain's interfaces were given so far: bridge and address.
+    /// The bridges and addresses assigned to this domain so far.
     given: Vec<(String, InterfaceAddress)>,
     /// The interfaces of orphans, which hold addresses without a record.
     orphans: Vec<&'a NetworkInterface>,
-    /// Whose rows the transaction writes.
+    /// The networks whose rows the transaction writes.
     networks: BTreeSet<NetworkId>,
     /// Whether the transaction writes the cluster's row.
     writes_cluster: bool,
@@ -129,7 +128,9 @@ impl<'a> Addressing<'a> {
             return Err(Refusal::Invalid {
                 field: format!("{field}.addresses"),
                 value: addresses.len().to_string(),
-                expected: format!("at most {ADDRESSES_MAX}, with those that the network chooses"),
+                expected: format!(
+                    "at most {ADDRESSES_MAX}, including those that the network allocates"
+                ),
             });
         }
         addresses.sort_by_key(|address| !address.is_ipv4());
@@ -138,8 +139,8 @@ impl<'a> Addressing<'a> {
         Ok(())
     }
 
-    /// One more address for an interface on `bridge`, from `networks/{id}`: the one that is wanted, or else the lowest
-    /// free one of a version.
+    /// Allocates an additional address on `bridge` from `network`: the requested one, or else the
+    /// lowest free one of the IP version.
     ///
     /// # Errors
     /// There is no such network on the bridge, or it does not have the address free.
@@ -188,12 +189,12 @@ impl<'a> Addressing<'a> {
         if self.writes_cluster { write_cluster(&self.cx, txn) } else { txn }
     }
 
-    /// The Ethernet address that was typed, or one that no interface has.
+    /// Validates the specified MAC address, or generates an unused one.
     fn mac(&mut self, field: &str, typed: &str) -> Result<MacAddress, Refusal> {
         let used = &self.cx.world.addresses;
         if typed.is_empty() {
             loop {
-                // At random, so that no other decision need be asked.
+                // Random, so that concurrent decisions need no coordination.
                 let uuid: uuid::Uuid = self.cx.ids.uuid().parse().unwrap_or_default();
                 let [.., a, b, c] = uuid.into_bytes();
                 let mac = MacAddress::of_kvm([a, b, c]);
@@ -215,13 +216,12 @@ impl<'a> Addressing<'a> {
             field: field.to_owned(),
             value: mac.to_string(),
             expected: format!(
-                "an address that no other interface has ({user} has this one); empty to have one \
-                 chosen"
+                "an unused MAC address ({user} has this one), or empty to generate one"
             ),
         })
     }
 
-    /// Fills in what the interface's network says. The answer is what the network gives.
+    /// Applies the network's settings to the interface, and returns the network's address pools.
     fn complete(
         &mut self,
         field: &str,
@@ -236,7 +236,7 @@ impl<'a> Addressing<'a> {
             return Err(Refusal::Invalid {
                 field: format!("{field}.bridge"),
                 value: nic.bridge.clone(),
-                expected: format!("empty: {} says which bridge", id.name()),
+                expected: format!("empty, because {} determines the bridge", id.name()),
             });
         }
         nic.bridge.clone_from(&network.bridge);
@@ -277,7 +277,7 @@ impl<'a> Addressing<'a> {
         })
     }
 
-    /// The lowest address that nobody on the bridge uses.
+    /// The lowest address that is unused on the bridge.
     fn choose(
         &self,
         nic: &NetworkInterface,
@@ -292,7 +292,7 @@ impl<'a> Addressing<'a> {
         });
         free.ok_or_else(|| Refusal::Precondition {
             subject: nic.network.clone(),
-            reason: "NO_ADDRESS",
+            reason: Reason::NoAddress,
             message: format!(
                 "{} has no address left from {} to {}",
                 nic.network,
@@ -336,8 +336,8 @@ impl<'a> Addressing<'a> {
     }
 }
 
-/// Refuses an address that a network does not give to interfaces. That of a name server is accepted
-/// from a person who asks for it: the domain is to be the name server.
+/// Rejects an address outside the network's ranges. A name server's address may be requested
+/// explicitly, for the domain that is the name server.
 fn check_given_by(
     pools: &[AddressPool],
     field: &str,
@@ -354,7 +354,7 @@ fn check_given_by(
         field: field.to_owned(),
         value: address.to_string(),
         expected: format!(
-            "an address {} that is not the gateway's",
+            "an address {} other than the gateway",
             ranges.collect::<Vec<_>>().join(" or ")
         ),
     })
@@ -367,7 +367,7 @@ fn domain_of(user: &AddressUser) -> Option<&DomainId> {
     }
 }
 
-/// Writes the cluster's row as it is: other transactions that guard it are decided anew.
+/// Writes the cluster's row as it is: other transactions that guard it are retried.
 pub(super) fn write_cluster(cx: &Context<'_>, txn: Txn) -> Txn {
     match &cx.world.cluster {
         Some(row) => txn.unchanged(row).put(&row.value),
@@ -375,7 +375,7 @@ pub(super) fn write_cluster(cx: &Context<'_>, txn: Txn) -> Txn {
     }
 }
 
-/// Makes a network, which was checked.
+/// Creates a network from a validated request.
 ///
 /// # Errors
 /// The name is taken, or another network on the bridge has some of the addresses.
@@ -415,7 +415,7 @@ pub fn create(cx: &Context<'_>, id: &NetworkId, network: &Network) -> Result<Txn
 /// Deletes a network in which no domain has an interface.
 ///
 /// # Errors
-/// No such network, it has changed, or domains are in it.
+/// No such network, the etag is stale, or domains are in it.
 pub fn delete(cx: &Context<'_>, id: &NetworkId, given: &str) -> Result<Txn, Refusal> {
     let row = cx.world.networks.get(id.as_str());
     let row = row.ok_or_else(|| Refusal::NotFound { name: id.name() })?;
@@ -426,9 +426,9 @@ pub fn delete(cx: &Context<'_>, id: &NetworkId, given: &str) -> Result<Txn, Refu
     if !inside.is_empty() {
         return Err(Refusal::Precondition {
             subject: id.name(),
-            reason: "NETWORK_IN_USE",
+            reason: Reason::NetworkInUse,
             message: format!(
-                "{name} has interfaces of {}: delete them first",
+                "{name} is in use by {}: delete these domains first",
                 listed(inside.into_iter(), NAMED_MAX, ", ")
             ),
         });
@@ -466,14 +466,14 @@ pub fn conflicts_finding(world: &World) -> Finding {
     };
     let conflicts: Vec<String> = world.addresses.conflicts().map(names).collect();
     if conflicts.is_empty() {
-        return Finding::new("addresses", "no address has two holders");
+        return Finding::new("addresses", "no address is assigned twice");
     }
     let conflicts = listed(conflicts.into_iter(), NAMED_MAX, "; ");
-    Finding::new("addresses", format!("domains hold the same address on one bridge: {conflicts}"))
+    Finding::new("addresses", format!("domains have the same address on one bridge: {conflicts}"))
         .fail("renumber the one that is in a network: vpsctl vps add-address, then vpsctl vps remove-address")
 }
 
-/// As callers see it.
+/// The network's API representation.
 #[must_use]
 pub fn present(world: &World, row: &Versioned<NetworkRecord>) -> Network {
     let mut network = row.value.network.clone().unwrap_or_default();
@@ -493,7 +493,7 @@ pub fn present(world: &World, row: &Versioned<NetworkRecord>) -> Network {
     network
 }
 
-/// Of the addresses that a network can choose: how many domains have, and how many there are.
+/// The used and total number of allocatable addresses.
 fn count(world: &World, bridge: &str, pool: &AddressPool) -> (u32, u32) {
     let (first, last) = pool.addresses().into_inner();
     let (mut used, mut total) = (0_u32, last - first + 1);

@@ -1,43 +1,45 @@
-//! Tokens of people and programs: made, found and revoked.
+//! Creation, lookup and revocation of API tokens.
 //!
-//! Their rows are in a table of their own, which older releases keep and replicate without knowing it. Until the
-//! cluster is closed such a release serves every call, with or without a token; once it is closed none can lead. So
-//! tokens need no newer cluster version, unless they have a rate of their own.
+//! Tokens have their own table, which older controllers replicate without interpreting it. Until
+//! TLS is required, such a controller accepts calls without a token; afterwards it cannot be a
+//! member. Tokens therefore need no version gate unless they have a custom rate limit.
 
 use drover_proto::v1::Role;
-use drover_types::{TenantId, TokenId};
+use drover_types::{Reason, TenantId, TokenId};
 
-use super::context::{Context, timestamp};
-use super::refusal::Refusal;
+use super::base::context::Context;
+use super::base::refusal::Refusal;
+use super::base::time::timestamp;
+use super::billing::needs_version;
 use crate::model::{CLUSTER_KEY, TokenRecord};
 use crate::store::{Txn, Versioned, View};
 
-/// Most tokens that are kept, those included that are no longer valid.
+/// The maximum number of stored tokens, including expired and revoked ones.
 pub const TOKENS_MAX: usize = 10_000;
 /// How long a token that expired or was revoked is still listed.
 pub const KEPT_MS: i64 = 30 * 24 * 3_600_000;
 
-/// A token to be made.
+/// The parameters of a new token.
 #[derive(Clone, Debug)]
 pub struct NewToken {
     /// Its id.
     pub id: TokenId,
     /// SHA-256 of the token, in hexadecimal.
     pub hash: String,
-    /// What it may do.
+    /// Its role.
     pub role: Role,
-    /// Whose it is; only with [`Role::Tenant`].
+    /// Its tenant; only with [`Role::Tenant`].
     pub tenant: Option<TenantId>,
     /// It expires after this time.
     pub lifetime_ms: Option<i64>,
-    /// That of its role when 0.
+    /// The rate limit; 0 selects the role's default.
     pub calls_per_second: u32,
 }
 
 /// Whether a token is accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Validity {
-    /// It is.
+    /// The token is accepted.
     Valid,
     /// It was revoked.
     Revoked,
@@ -73,7 +75,7 @@ pub fn find(view: &View, id: &TokenId) -> Option<Versioned<TokenRecord>> {
     view.all::<TokenRecord>().find(|row| row.value.id == id.as_str())
 }
 
-/// Makes a token. One of the same id that is not valid any more gives way.
+/// Creates a token, replacing an expired or revoked one with the same id.
 ///
 /// # Errors
 /// There is a valid one of this id, or there are too many.
@@ -93,10 +95,10 @@ pub fn create(
     } else if view.count::<TokenRecord>() >= TOKENS_MAX {
         return Err(Refusal::Precondition {
             subject: CLUSTER_KEY.into(),
-            reason: "TOO_MANY_TOKENS",
+            reason: Reason::TooManyTokens,
             message: format!(
-                "there are {TOKENS_MAX} tokens, and no more are kept: revoked and expired ones go after \
-                 {} days (vpsctl token revoke NAME)",
+                "the limit of {TOKENS_MAX} tokens is reached: revoke unused ones (vpsctl token \
+                 revoke NAME); revoked and expired tokens count for another {} days",
                 KEPT_MS / (24 * 3_600_000)
             ),
         });
@@ -114,12 +116,12 @@ pub fn create(
         ..TokenRecord::default()
     };
     if new.calls_per_second != 0 {
-        txn = super::billing::needs_version(cx, txn)?;
+        txn = needs_version(cx, txn)?;
     }
     Ok((txn.put(&record), record))
 }
 
-/// Revokes a token. Repeated, it changes nothing.
+/// Revokes a token. This is idempotent.
 ///
 /// # Errors
 /// There is none of this id.

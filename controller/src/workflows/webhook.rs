@@ -1,24 +1,29 @@
-//! The queue of each webhook: events become deliveries, which are tried with growing pauses until they are taken or
-//! given up. It is all in rows, so the next leader goes on; an attempt whose end was not written is made again.
+//! Webhook delivery queues. Each event becomes a delivery, which is retried with backoff until it
+//! succeeds or is abandoned. The queues are stored in rows, so a new leader continues them and
+//! repeats any attempt whose result was not recorded.
 
 use drover_proto::v1::{Delivery, Event, Webhook};
-use drover_types::WebhookId;
+use drover_types::{Reason, WebhookId};
 
+use super::base::context::Context;
+use super::base::refusal::{Refusal, cut};
+use super::base::time::timestamp;
+use super::base::version_gate::require_version;
 use super::billing::needs_version;
-use super::{Context, Refusal, cut, timestamp, version};
 use crate::model::{DeliveryRecord, EventRecord, WebhookRecord};
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned, View};
+use crate::version::ClusterVersion;
 
 const WEBHOOKS_MAX: usize = 16;
-/// Of one webhook, pending and failed together.
+/// The maximum number of pending and failed deliveries per webhook.
 pub const DELIVERIES_MAX: u32 = 10_000;
-/// Most deliveries that are tried in one round, or retried or removed in one transaction.
+/// The maximum number of deliveries handled in one round or transaction.
 pub const BATCH_MAX: usize = 128;
 const DAY_SECONDS: i64 = 24 * 3600;
 /// Seconds between the twelve attempts: 94 hours in all, which covers a long weekend.
 const PAUSES: [i64; 11] =
     [5, 30, 120, 600, 3600, 3 * 3600, 6 * 3600, 12 * 3600, DAY_SECONDS, DAY_SECONDS, DAY_SECONDS];
-/// After so many failed attempts (13 minutes), a delivery's webhook is reported as failing.
+/// A webhook is reported as failing after this many failed attempts (13 minutes).
 const ATTEMPTS_REPORTED: usize = 5;
 /// Keeps a batch within a transaction.
 const TEXT_BYTES_MAX: usize = 1024;
@@ -42,7 +47,7 @@ pub fn known(view: &View, id: &WebhookId) -> Result<Versioned<WebhookRecord>, Re
     view.get(id.as_str()).ok_or_else(|| Refusal::NotFound { name: id.name() })
 }
 
-/// Makes a webhook, which was checked, for the events to come.
+/// Creates a validated webhook, which receives future events.
 ///
 /// # Errors
 /// Its id is taken, or there are too many.
@@ -57,11 +62,10 @@ pub fn create(
         return Err(Refusal::AlreadyExists { name: id.name() });
     }
     if view.count::<WebhookRecord>() >= WEBHOOKS_MAX {
-        let message =
-            format!("there are {WEBHOOKS_MAX} webhooks, and no more are kept: delete one");
+        let message = format!("the limit of {WEBHOOKS_MAX} webhooks is reached: delete one first");
         return Err(Refusal::Precondition {
             subject: id.name(),
-            reason: "TOO_MANY_WEBHOOKS",
+            reason: Reason::TooManyWebhooks,
             message,
         });
     }
@@ -97,7 +101,7 @@ pub fn update(
     if let Some(secret) = secret {
         record.previous_secret = std::mem::replace(&mut record.secret, secret.to_vec().into());
         record.previous_secret_expire_clock_ms = cx.clock_ms() + DAY_SECONDS * 1000;
-        txn = version::needs(cx, 6, txn)?;
+        txn = require_version(cx, ClusterVersion::Recovery, txn)?;
     }
     Ok(txn.put(&record))
 }
@@ -127,8 +131,8 @@ pub fn failing(view: &View, clock_ms: i64) -> Vec<(String, String)> {
     view.all::<WebhookRecord>().map(|row| row.value).filter_map(failure).collect()
 }
 
-/// Queues the next events that the webhook has not looked at, as many as a transaction takes: it has to keep up with
-/// all callers together, as old events are removed. `view` must be committed rows: it gives the revisions.
+/// Queues as many unprocessed events as fit in a transaction, to keep up before old events expire.
+/// `view` must contain only committed rows, because it supplies the revisions.
 pub fn enqueue(cx: &Context<'_>, view: &View, row: &Versioned<WebhookRecord>) -> Txn {
     let mut record = row.value.clone();
     let webhook = record.webhook.get_or_insert_default();
@@ -240,7 +244,7 @@ pub fn remove_orphans(view: &View) -> Txn {
     Txn::new()
 }
 
-/// The row of a delivery that is tried in so many seconds, or is given up.
+/// The row of a delivery that is due in `pause` seconds, or abandoned if that is `None`.
 fn queue(
     cx: &Context<'_>,
     uid: &str,

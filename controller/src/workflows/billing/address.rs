@@ -1,14 +1,17 @@
-//! Addresses that are added to a domain or taken from it, and their reverse DNS names.
+//! Adds and removes a domain's IP addresses, and sets their reverse DNS names.
 
 use drover_proto::v1::{AddAddressRequest, Address, Contract, EventSeverity};
-use drover_types::{ADDRESSES_MAX, DomainId, FieldError, InterfaceAddress, NetworkId, Rejection};
+use drover_types::{
+    ADDRESSES_MAX, DomainId, FieldError, InterfaceAddress, NetworkId, Reason, Rejection,
+};
 
 use super::needs_version;
 use crate::model::{DomainRecord, EventRecord, domain_id, ip_addresses};
 use crate::store::Txn;
-use crate::workflows::checks::{free_domain, known_domain};
+use crate::workflows::base::checks::{free_domain, known_domain};
+use crate::workflows::base::context::Context;
+use crate::workflows::base::refusal::Refusal;
 use crate::workflows::network::Addressing;
-use crate::workflows::{Context, Refusal};
 
 /// Gives one of a domain's interfaces another address.
 ///
@@ -27,7 +30,8 @@ pub fn add(
     let mut domain = row.value.clone();
     let interfaces = &mut domain.spec.get_or_insert_default().interfaces;
     let accepted = format!(
-        "the place, from 0, of one of the domain's {} interfaces that is in a network and has fewer than {ADDRESSES_MAX} addresses",
+        "the zero-based index of one of the domain's {} interfaces; it must belong to a network \
+         and have fewer than {ADDRESSES_MAX} addresses",
         interfaces.len()
     );
     let nic = interfaces.get_mut(request.interface as usize);
@@ -37,7 +41,7 @@ pub fn add(
     let network = NetworkId::from_name(network).map_err(|rejection| rejection.at("network"))?;
     let mut addressing = Addressing::new(cx);
     let added = addressing.another(&nic.bridge, &network, wanted, request.ipv6)?;
-    // The first address of its version brings the route.
+    // The first address of an IP version determines the route.
     match is_ipv6(&added.address) {
         version if nic.addresses.iter().any(|held| is_ipv6(held) == version) => {}
         true => {
@@ -54,9 +58,9 @@ pub fn add(
     let event = event(
         cx,
         &domain,
-        "ADDRESS_ADDED",
+        Reason::AddressAdded,
         &added.address,
-        format!("it has {} now", added.address),
+        format!("added {}", added.address),
     );
     Ok((
         needs_version(
@@ -67,7 +71,7 @@ pub fn add(
     ))
 }
 
-/// Takes an address from a domain, with its reverse DNS name.
+/// Removes an address and its reverse DNS name from a domain.
 ///
 /// # Errors
 /// An operation holds the domain; it does not have the address, or needs it.
@@ -83,14 +87,15 @@ pub fn remove(cx: &Context<'_>, id: &DomainId, address: &str) -> Result<Txn, Ref
     {
         nic.addresses.retain(|held| *held != address);
         nic.from_other_networks.retain(|other| other.address != address);
-        // Without any, its source would not be checked any more.
+        // Anti-spoofing does not check an interface without addresses.
         if nic.addresses.len() == nic.from_other_networks.len() {
             let message = format!(
-                "{address} is the last address that its interface has of its own network: add another one first"
+                "{address} is the interface's last address from its primary network: add another \
+                 one first"
             );
             return Err(Refusal::Precondition {
                 subject: id.name(),
-                reason: "LAST_ADDRESS",
+                reason: Reason::LastAddress,
                 message,
             });
         }
@@ -113,9 +118,9 @@ pub fn remove(cx: &Context<'_>, id: &DomainId, address: &str) -> Result<Txn, Ref
     Ok(txn.put(&domain).put(&event(
         cx,
         &domain,
-        "ADDRESS_REMOVED",
+        Reason::AddressRemoved,
         &address,
-        format!("it no longer has {address}"),
+        format!("removed {address}"),
     )))
 }
 
@@ -148,10 +153,10 @@ pub(super) fn reverse_dns_event(
     host_name: &str,
 ) -> EventRecord {
     let message = match host_name {
-        "" => format!("{address} has no name"),
-        name => format!("{address} is {name}"),
+        "" => format!("removed the reverse DNS name of {address}"),
+        name => format!("set the reverse DNS name of {address} to {name}"),
     };
-    let mut event = event(cx, domain, "REVERSE_DNS_CHANGED", address, message);
+    let mut event = event(cx, domain, Reason::ReverseDnsChanged, address, message);
     event.data.insert("host_name".into(), host_name.to_owned());
     event
 }
@@ -159,7 +164,7 @@ pub(super) fn reverse_dns_event(
 fn event(
     cx: &Context<'_>,
     domain: &DomainRecord,
-    reason: &str,
+    reason: Reason,
     address: &str,
     message: String,
 ) -> EventRecord {

@@ -1,22 +1,26 @@
-//! A sold domain is suspended, terminated, or gets another plan.
+//! Suspension, termination and plan changes of a VPS.
 //!
-//! Suspension and termination are no operations, but a state beside the domain's power: a billing system must be able
-//! to set it while the domain migrates or its node is lost. [`step`] makes the power follow. Drains, balances and
-//! restarts then find a domain that is meant to be stopped.
+//! Suspension and termination are states, not operations, because a billing system must be able to
+//! set them while the domain is migrating or its node is unreachable. A reconcile step adjusts the
+//! desired power state to match, so drains, balancing and restarts see an ordinary stopped domain.
 
 use drover_proto::v1::{
     ChangePlanResponse, Contract, DiskResize, DomainState, EventSeverity, Plan, PowerState,
     Suspension,
 };
-use drover_types::{DomainId, Rejection};
+use drover_types::{DomainId, Reason, Rejection};
 
 use super::{address, ledger, needs_version, traffic};
-use crate::model::{DomainRecord, domain_id, has_memory, is_at_rest, is_out_of_service};
+use crate::model::{DomainRecord, has_memory, is_at_rest, is_out_of_service};
 use crate::store::{Txn, View};
-use crate::workflows::checks::{known_domain, wrong_state};
-use crate::workflows::domain_update::DomainUpdate;
-use crate::workflows::resize::{Resize, resize_domain};
-use crate::workflows::{Context, Refusal, dead, power, stop, timestamp};
+use crate::workflows::base::checks::{known_domain, wrong_state};
+use crate::workflows::base::context::Context;
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::base::time::timestamp;
+use crate::workflows::domain::changes::DomainUpdate;
+use crate::workflows::domain::resize::{Resize, resize_domain};
+use crate::workflows::domain::{power, stop};
+use crate::workflows::storage::stranded::check_disks_available;
 
 /// How long the guest of a suspended or terminated domain may take to shut down.
 const GRACE_MS: u64 = 30_000;
@@ -26,7 +30,7 @@ const GRACE_MS: u64 = 30_000;
 /// # Errors
 /// It does not exist, or is being deleted.
 pub fn suspend(cx: &Context<'_>, id: &DomainId, reason: &str) -> Result<(Txn, Contract), Refusal> {
-    change(cx, id, "DOMAIN_SUSPENDED", |domain| {
+    change(cx, id, Reason::DomainSuspended, |domain| {
         let held = &mut domain.contract.get_or_insert_default().suspension;
         let time = held.as_ref().map_or_else(|| Some(timestamp(cx.now.wall_ms)), |held| held.time);
         *held = Some(Suspension { reason: reason.to_owned(), time, for_traffic: false });
@@ -39,13 +43,13 @@ pub fn suspend(cx: &Context<'_>, id: &DomainId, reason: &str) -> Result<(Txn, Co
 /// # Errors
 /// It does not exist, or is being deleted.
 pub fn unsuspend(cx: &Context<'_>, id: &DomainId) -> Result<(Txn, Contract), Refusal> {
-    change(cx, id, "DOMAIN_UNSUSPENDED", |domain| {
+    change(cx, id, Reason::DomainUnsuspended, |domain| {
         let held = domain.contract.as_mut().and_then(|contract| contract.suspension.take());
-        format!("it was suspended for: {}", held.unwrap_or_default().reason)
+        format!("suspension lifted; its reason was: {}", held.unwrap_or_default().reason)
     })
 }
 
-/// Has a domain deleted in `undo_ms` at the latest.
+/// Schedules the domain's deletion in `undo_ms` at the latest.
 ///
 /// # Errors
 /// It does not exist.
@@ -55,7 +59,7 @@ pub fn terminate(
     undo_ms: i64,
 ) -> Result<(Txn, Contract), Refusal> {
     let delete_time = timestamp((cx.now.wall_ms + undo_ms) / 1000 * 1000);
-    change(cx, id, "DOMAIN_TERMINATED", |domain| {
+    change(cx, id, Reason::DomainTerminated, |domain| {
         let due = (cx.clock_ms() + undo_ms).max(1);
         if (domain.delete_clock_ms == 0 || due < domain.delete_clock_ms)
             && domain.state() != DomainState::Deleting
@@ -65,29 +69,29 @@ pub fn terminate(
             contract.terminate_time.get_or_insert_with(|| timestamp(cx.now.wall_ms));
             contract.delete_time = Some(delete_time);
         }
-        format!("it is deleted at {delete_time}, unless this is undone")
+        format!("the domain will be deleted at {delete_time} unless the termination is undone")
     })
 }
 
-/// Keeps a terminated domain.
+/// Cancels the termination of a domain.
 ///
 /// # Errors
 /// It does not exist, or is being deleted.
 pub fn undo_termination(cx: &Context<'_>, id: &DomainId) -> Result<(Txn, Contract), Refusal> {
-    change(cx, id, "DOMAIN_TERMINATION_UNDONE", |domain| {
+    change(cx, id, Reason::DomainTerminationUndone, |domain| {
         domain.delete_clock_ms = 0;
         if let Some(contract) = &mut domain.contract {
             (contract.terminate_time, contract.delete_time) = (None, None);
         }
-        "it is not deleted".to_owned()
+        "the scheduled deletion was cancelled".to_owned()
     })
 }
 
-/// Writes what `edit` changes, if anything, with an event whose message it answers.
+/// Writes the changes made by `edit`, if any, and an event with the message that it returns.
 fn change(
     cx: &Context<'_>,
     id: &DomainId,
-    reason: &str,
+    reason: Reason,
     edit: impl FnOnce(&mut DomainRecord) -> String,
 ) -> Result<(Txn, Contract), Refusal> {
     let row = known_domain(cx, id)?;
@@ -98,7 +102,11 @@ fn change(
         return Ok((Txn::new(), contract));
     }
     if domain.state() == DomainState::Deleting {
-        return Err(wrong_state(id, &row.value, "it is too late for this"));
+        return Err(wrong_state(
+            id,
+            &row.value,
+            "a domain that is being deleted cannot be changed",
+        ));
     }
     let event = cx.event(EventSeverity::Info, id.name(), reason, message);
     Ok((needs_version(cx, Txn::new().unchanged(row).put(&domain).put(&event))?, contract))
@@ -121,7 +129,8 @@ pub fn change_plan(
         spec.disks.first().filter(|_| !keep_disk).map_or(plan.disk_bytes, |disk| disk.size_bytes);
     if plan.disk_bytes < disk_bytes {
         let accepted = format!(
-            "a plan with a disk of at least {disk_bytes} bytes, or keep_disk: a disk never shrinks"
+            "a plan with a disk of at least {disk_bytes} bytes, or set keep_disk: disks cannot \
+             shrink"
         );
         return Err(Rejection::new(&plan.name, accepted).at("plan").into());
     }
@@ -135,13 +144,14 @@ pub fn change_plan(
         memory_bytes: plan.memory_bytes,
         disks: grown.into_iter().collect(),
     };
-    let begun = resize_domain(cx, id, &resize)?;
+    let accepted = resize_domain(cx, id, &resize)?;
 
     let mut contract = before.contract.clone().unwrap_or_default();
     (contract.plan, contract.plan_version, contract.traffic_percent) =
         (plan.name.clone(), plan.version, 0);
-    let message = format!("to {} in version {}", plan.name, plan.version);
-    let txn = begun.txn.put(&cx.event(EventSeverity::Info, id.name(), "PLAN_CHANGED", message));
+    let message = format!("changed to {} version {}", plan.name, plan.version);
+    let txn =
+        accepted.txn.put(&cx.event(EventSeverity::Info, id.name(), Reason::PlanChanged, message));
     let txn = traffic::apply(
         cx,
         txn,
@@ -170,34 +180,15 @@ pub fn change_plan(
             .collect()
     };
     let answer = ChangePlanResponse {
-        operation: format!("operations/{}", begun.operation.id),
+        operation: format!("operations/{}", accepted.operation.id),
         changed_now: changed(false),
         changed_at_restart: changed(true),
     };
     Ok((txn.amend(|domain: &mut DomainRecord| domain.contract = Some(contract.clone())), answer))
 }
 
-/// Refuses a domain that is suspended or terminated.
-///
-/// # Errors
-/// Says which, and why.
-pub fn check_in_service(domain: &DomainRecord) -> Result<(), Refusal> {
-    let Some(contract) = domain.contract.as_ref().filter(|_| is_out_of_service(domain)) else {
-        return Ok(());
-    };
-    let subject = domain_id(domain).name();
-    let (reason, message) = match &contract.suspension {
-        Some(held) if contract.terminate_time.is_none() => (
-            "SUSPENDED",
-            format!("{subject} is suspended ({}): billing must unsuspend it first", held.reason),
-        ),
-        _ => ("TERMINATED", format!("{subject} is terminated: billing must undo that first")),
-    };
-    Err(Refusal::Precondition { subject, reason, message })
-}
-
-/// Makes a domain's power follow its contract, and settles what is left when its row goes.
-pub(in crate::workflows) fn step(update: &mut DomainUpdate<'_>) {
+/// Reconciles the power state with the contract, and records a deletion for billing.
+pub(crate) fn step(update: &mut DomainUpdate<'_>) {
     let (cx, row) = (update.cx, &update.row.value);
     if update.is_removed() {
         let names = row.contract.iter().flat_map(|contract| contract.reverse_dns.keys());
@@ -210,7 +201,7 @@ pub(in crate::workflows) fn step(update: &mut DomainUpdate<'_>) {
     if is_out_of_service(row) {
         stop::limit_grace(update, GRACE_MS);
     }
-    // What this pass has changed is on the next one's agenda.
+    // A domain that changed in this pass is queued for the next one.
     let is_free =
         row.operation.is_empty() && row.migration.is_none() && row.state() != DomainState::Deleting;
     if row.contract.is_none() || !is_free || update.domain != *row {
@@ -227,7 +218,7 @@ pub(in crate::workflows) fn step(update: &mut DomainUpdate<'_>) {
                 update.drop_memory();
             }
         }
-    } else if row.resumes && (shall_run || dead::has_disks(&cx, row).is_err()) {
+    } else if row.resumes && (shall_run || check_disks_available(&cx, row).is_err()) {
         update.domain.resumes = false;
     } else if row.resumes && is_at_rest(row) && !cx.is_lost(&row.node) {
         update.domain.resumes = false;

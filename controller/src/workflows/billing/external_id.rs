@@ -1,4 +1,4 @@
-//! The billing system's own ids of resources: unique among those of one kind and one tenant.
+//! External ids: the billing system's identifiers, unique per resource type and tenant.
 
 use drover_types::check_line;
 
@@ -8,8 +8,9 @@ use crate::model::{
     TenantRecord, VolumeRecord,
 };
 use crate::store::{Record, Txn, View};
+use crate::workflows::base::context::Context;
+use crate::workflows::base::refusal::Refusal;
 use crate::workflows::network::write_cluster;
-use crate::workflows::{Context, Refusal};
 
 /// Gives a resource an external id; an empty one removes it.
 ///
@@ -50,7 +51,8 @@ pub fn set(
     claim(cx, txn.term_is(cx.term), (collection, id), cx.world.owner(collection, id), external_id)
 }
 
-/// Guards a transaction in which a resource of this tenant has this external id, which may be empty.
+/// Guards a transaction in which a resource of this tenant has this external id, which may be
+/// empty.
 ///
 /// # Errors
 /// It is no line of text, or another resource has it.
@@ -71,7 +73,8 @@ pub fn claim(
             name: format!("{}/{holder}", collection.name()),
             external_id: external_id.to_owned(),
         }),
-        // Two transactions that claim the same id write the same row, so that one of them is decided anew.
+        // Two transactions that claim the same id write the same row, so that one of them is
+        // retried.
         None => match cx.world.sales.tenants.get(tenant) {
             Some(row) => Ok(txn.unchanged(row).put(&row.value)),
             None => needs_version(cx, write_cluster(cx, txn)),

@@ -1,19 +1,20 @@
-//! Usage, from the agents' batches to the records that billing exports.
+//! Usage accounting, from the agents' batches to the records that billing exports.
 //!
 //! ```text
 //!   agent's batch ──book──► a meter for each domain ──close──► pages of the ledger ──► Export
 //!   (numbered: once)        (open hours, this month)  (hourly)  (compressed, never changed)
 //! ```
 //!
-//! Each arrow is one transaction that takes from the left what it adds to the right, so a change of leader neither
-//! loses nor repeats anything. An hour is closed page by page, in the order of the meters' keys. A page's key is the
-//! hour and its first meter's key: that is the export's cursor, and finds a domain's record of an hour at once.
+//! Each arrow is one transaction that moves usage from left to right, so a change of leader neither
+//! loses nor duplicates any. An hour is closed page by page, in the order of the meters' keys. A
+//! page's key consists of the hour and its first meter's key. It serves as the export cursor, and
+//! locates a domain's record for an hour in one lookup.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::agent::v1::{UsageBatch, UsageEntry};
 use drover_proto::v1::{Consumed, ExportResponse, OperationKind, Provisioned, UsageRecord};
-use drover_types::{DomainId, NodeId, OperationId};
+use drover_types::{DomainId, NodeId, OperationId, Reason};
 use jiff::tz::Offset;
 use prost::Message;
 
@@ -23,18 +24,20 @@ use crate::model::{
     NodeObservation, World, disk_bytes, ip_addresses, tenant_name,
 };
 use crate::store::{Record, TXN_BYTES_ENOUGH, Txn, Versioned, View};
-use crate::workflows::{Context, Now, Refusal, millis, timestamp};
+use crate::workflows::base::context::{Context, Now};
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::base::time::{millis, timestamp};
 
 const LEDGER_KEY: &str = "ledger";
 const HOUR_MS: i64 = 3_600_000;
-/// An hour is closed so long after its end: agents send their batches every five minutes at least.
+/// The delay before an hour is closed. Agents send batches at least every five minutes.
 const CLOSE_DELAY_MS: i64 = 6 * 60_000;
-/// Pages are kept so long, unless they take more bytes than this: every controller has them in memory.
+/// Retention limits for pages, which every controller keeps in memory.
 const KEPT_HOURS: i64 = 100 * 24;
 const KEPT_BYTES: u64 = 256 << 20;
-/// So long after a domain's deletion, usage that comes late still finds its tenant.
+/// Late usage is attributed to a deleted domain's tenant for this long.
 const DELETED_KEPT_HOURS: i64 = 7 * 24;
-/// A page ends with so many domains, or when it has so many records.
+/// The size limits of a page.
 const PAGE_DOMAINS: usize = 256;
 const PAGE_RECORDS: usize = 2048;
 
@@ -65,7 +68,7 @@ pub fn book(
 /// Adds usage to the domains' meters.
 ///
 /// # Errors
-/// They hold so many open hours that one transaction cannot write them.
+/// The meters have too many open hours for one transaction.
 pub fn add(cx: &Context<'_>, view: &View, entries: &[UsageEntry]) -> Result<Txn, Refusal> {
     let mut by_meter: BTreeMap<String, Vec<&UsageEntry>> = BTreeMap::new();
     for entry in entries {
@@ -94,10 +97,12 @@ pub fn add(cx: &Context<'_>, view: &View, entries: &[UsageEntry]) -> Result<Txn,
     }
     if txn.bytes() > TXN_BYTES_ENOUGH {
         let message =
-            "too many hours are open: more usage is booked when the next one is closed".to_owned();
+            "the usage ledger is behind: new usage is accepted once the next hour has been \
+             closed"
+                .to_owned();
         return Err(Refusal::Precondition {
             subject: LEDGER_KEY.into(),
-            reason: "LEDGER_BEHIND",
+            reason: Reason::LedgerBehind,
             message,
         });
     }
@@ -158,7 +163,7 @@ pub fn close(cx: &Context<'_>, view: &View) -> Txn {
     if keys.len() < PAGE_DOMAINS && keys.last().is_none_or(|last| *last == ledger.closed_up_to) {
         (ledger.hour, ledger.closed_up_to) = (hour + 1, String::new());
     }
-    // More pages can go than come.
+    // Remove pages faster than they are added.
     for old in view.list::<LedgerPageRecord>("", "", 16).into_iter().map(|row| row.value) {
         if ledger.bytes > KEPT_BYTES || old.id < page_key(hour - KEPT_HOURS, "") {
             ledger.bytes = ledger.bytes.saturating_sub(old.records.len() as u64);
@@ -169,7 +174,7 @@ pub fn close(cx: &Context<'_>, view: &View) -> Txn {
     replace(txn, row.as_ref(), &ledger)
 }
 
-/// How far hours are closed.
+/// The ledger's progress in closing hours.
 #[must_use]
 pub fn state(view: &View, now: Now) -> LedgerRecord {
     let new =
@@ -246,7 +251,7 @@ pub fn last_hours(
     Ok(hours.split_off(&first).into_values().collect())
 }
 
-/// What a domain has used in the present calendar month.
+/// A domain's usage in the current calendar month.
 #[must_use]
 pub fn month_so_far(view: &View, domain: &DomainRecord, now: Now) -> Consumed {
     let meter = view.get::<MeterRecord>(&key(&domain.id, &domain.uid));
@@ -259,7 +264,7 @@ pub fn hour_of(now: Now) -> i64 {
     now.wall_ms / HOUR_MS
 }
 
-/// What is kept of a domain that is deleted now.
+/// The record that remains after the domain is deleted.
 pub(super) fn deleted(cx: &Context<'_>, domain: &DomainRecord) -> DeletedDomainRecord {
     let mut record = describe(cx.world, domain, hour_of(cx.now));
     // A domain whose creation has failed was never provided.
@@ -270,7 +275,7 @@ pub(super) fn deleted(cx: &Context<'_>, domain: &DomainRecord) -> DeletedDomainR
     record
 }
 
-/// Whose a domain is, what it has, and in which hours it exists.
+/// A domain's tenant, resources and lifetime in hours.
 fn describe(world: &World, domain: &DomainRecord, delete_hour: i64) -> DeletedDomainRecord {
     let contract = domain.contract.clone().unwrap_or_default();
     let addresses =
@@ -321,7 +326,7 @@ impl<'a> Account<'a> {
         Self { key, domain, described, meter: view.get(key) }
     }
 
-    /// What was provided from the first hour to the last, and all that was counted up to the last.
+    /// Records of the resources provisioned from `first` to `last`, and of all usage up to `last`.
     fn records(&self, first: i64, last: i64) -> Vec<UsageRecord> {
         let provided = first.max(self.described.create_hour)..=last.min(self.described.delete_hour);
         let mut hours: BTreeMap<i64, Consumed> =
@@ -342,7 +347,7 @@ impl<'a> Account<'a> {
         hours.into_iter().map(record).collect()
     }
 
-    /// Takes what was counted up to this hour out of the meter.
+    /// Removes the usage up to this hour from the meter.
     fn close(&self, cx: &Context<'_>, mut txn: Txn, hour: i64) -> Txn {
         if self.described.delete_hour < hour - DELETED_KEPT_HOURS {
             txn = txn.delete::<DeletedDomainRecord>(self.key);
@@ -351,7 +356,7 @@ impl<'a> Account<'a> {
         let mut meter = row.value.clone();
         meter.open = meter.open.split_off(&(hour + 1));
         match self.domain {
-            // A new month ends what the last one's traffic has done.
+            // A new month lifts the previous month's traffic restrictions.
             Some(domain) => txn = traffic::enforce(cx, txn, domain, of_month(&meter, cx.now)),
             None if meter.open.is_empty() => {
                 return txn.unchanged(row).delete::<MeterRecord>(self.key);

@@ -1,14 +1,18 @@
 //! Plans and their versions. A version never changes.
 
 use drover_proto::v1::Plan;
-use drover_types::PlanId;
+use drover_types::{PlanId, Reason, format_size};
 use prost::Message;
 
 use super::{external_id, needs_version};
 use crate::model::{Collection, PlanRecord, World};
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
-use crate::workflows::checks::{check_etag, etag};
-use crate::workflows::{Begun, Context, NewDomain, Refusal, create_domain, timestamp};
+use crate::workflows::base::checks::{check_etag, etag};
+use crate::workflows::base::context::Context;
+use crate::workflows::base::operation::AcceptedOperation;
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::base::time::timestamp;
+use crate::workflows::domain::create::{NewDomain, create_domain};
 
 fn known<'a>(world: &'a World, id: &PlanId) -> Result<&'a Versioned<PlanRecord>, Refusal> {
     world.sales.plans.get(id.as_str()).ok_or_else(|| Refusal::NotFound { name: id.name() })
@@ -21,12 +25,13 @@ fn known<'a>(world: &'a World, id: &PlanId) -> Result<&'a Versioned<PlanRecord>,
 pub fn get(world: &World, id: &PlanId, version: u32) -> Result<Plan, Refusal> {
     let record = &known(world, id)?.value;
     let plan = record.versions.iter().rfind(|plan| version == 0 || plan.version == version);
-    let plan = plan
-        .ok_or_else(|| Refusal::NotFound { name: format!("{} in version {version}", id.name()) })?;
+    let plan =
+        plan.ok_or_else(|| Refusal::NotFound { name: format!("{} version {version}", id.name()) })?;
     Ok(Plan { external_id: record.external_id.clone(), ..plan.clone() })
 }
 
-/// Creates a domain that is billed by a version of a plan (the newest when 0), with the sizes of its own specification.
+/// Creates a domain that is billed by a version of a plan (the newest when 0), with the sizes of
+/// its own specification.
 ///
 /// # Errors
 /// There is no such plan or version, or the domain cannot be created.
@@ -35,7 +40,7 @@ pub fn create_domain_on(
     new: NewDomain,
     id: &PlanId,
     version: u32,
-) -> Result<Begun, Refusal> {
+) -> Result<AcceptedOperation, Refusal> {
     let plan = get(cx.world, id, version)?;
     let contract = drover_proto::v1::Contract {
         plan: plan.name,
@@ -43,11 +48,11 @@ pub fn create_domain_on(
         bits_per_second: plan.bits_per_second,
         ..Default::default()
     };
-    let begun = create_domain(cx, &NewDomain { contract: Some(contract), ..new })?;
-    Ok(Begun { txn: begun.txn.present::<PlanRecord>(id.as_str()), ..begun })
+    let accepted = create_domain(cx, &NewDomain { contract: Some(contract), ..new })?;
+    Ok(AcceptedOperation { txn: accepted.txn.present::<PlanRecord>(id.as_str()), ..accepted })
 }
 
-/// Makes a plan, which was checked.
+/// Creates a plan from a validated request.
 ///
 /// # Errors
 /// Its id or its external id is taken, or its network does not exist.
@@ -59,10 +64,10 @@ pub fn create(cx: &Context<'_>, id: &PlanId, given: &Plan) -> Result<(Txn, Plan)
     add_version(cx, Txn::new().absent::<PlanRecord>(id.as_str()), record, given)
 }
 
-/// Makes a plan's next version, which was checked.
+/// Adds a validated version to a plan.
 ///
 /// # Errors
-/// It does not exist, has changed, or has no room for another version.
+/// The plan does not exist, the etag is stale, or the plan has reached its size limit.
 pub fn update(
     cx: &Context<'_>,
     id: &PlanId,
@@ -73,13 +78,13 @@ pub fn update(
     check_etag(&id.name(), etag, row.value.versions.len() as u64)?;
     if row.value.encoded_len() > TXN_BYTES_ENOUGH {
         let message = format!(
-            "the versions of {} fill the {} KiB that a plan may have: make a new plan",
+            "the versions of {} exceed the limit of {} per plan: create a new plan",
             id.name(),
-            TXN_BYTES_ENOUGH >> 10
+            format_size(TXN_BYTES_ENOUGH as u64)
         );
         return Err(Refusal::Precondition {
             subject: id.name(),
-            reason: "TOO_MANY_VERSIONS",
+            reason: Reason::TooManyVersions,
             message,
         });
     }
@@ -124,10 +129,14 @@ pub fn delete(cx: &Context<'_>, id: &PlanId, etag: &str) -> Result<Txn, Refusal>
     check_etag(&id.name(), etag, row.value.versions.len() as u64)?;
     if let count @ 1.. = cx.world.sales.sold_of(&id.name()) {
         let message = format!(
-            "domains still have {} ({count}): change their plan, or delete them first",
+            "{} is still used by domains ({count}): change their plan or delete them first",
             id.name()
         );
-        return Err(Refusal::Precondition { subject: id.name(), reason: "PLAN_IN_USE", message });
+        return Err(Refusal::Precondition {
+            subject: id.name(),
+            reason: Reason::PlanInUse,
+            message,
+        });
     }
     Ok(Txn::new().term_is(cx.term).unchanged(row).delete::<PlanRecord>(id.as_str()))
 }

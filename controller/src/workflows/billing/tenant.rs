@@ -1,37 +1,32 @@
 //! Tenants and their quotas.
 
 use drover_proto::v1::Tenant;
-use drover_types::TenantId;
+use drover_types::{Reason, TenantId};
 
 use super::{external_id, needs_version};
 use crate::model::{
     Amounts, Collection, DomainRecord, TenantRecord, TokenRecord, VolumeRecord, World, tenant_of,
 };
-use crate::store::{Txn, Versioned, View};
-use crate::workflows::checks::{check_etag, etag};
-use crate::workflows::{Context, Refusal, image, timestamp};
+use crate::store::{Txn, View};
+use crate::workflows::base::checks::{check_etag, etag, known_tenant};
+use crate::workflows::base::context::Context;
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::base::time::timestamp;
+use crate::workflows::storage::image;
 
-/// A tenant's row.
-///
-/// # Errors
-/// There is none.
-pub fn known<'a>(world: &'a World, id: &TenantId) -> Result<&'a Versioned<TenantRecord>, Refusal> {
-    world.sales.tenants.get(id.as_str()).ok_or_else(|| Refusal::NotFound { name: id.name() })
-}
-
-/// As callers see it.
+/// The tenant's API representation.
 #[must_use]
 pub fn present(world: &World, record: &TenantRecord) -> Tenant {
     let used = Some(world.sales.used_by(&record.id).into());
     Tenant { used, etag: etag(record.edition), ..record.tenant.clone().unwrap_or_default() }
 }
 
-/// Makes a tenant, which was checked. Domains that have its label already are its own.
+/// Creates a tenant from a validated request. It owns any domains that already have its label.
 ///
 /// # Errors
 /// Its id or its external id is taken.
 pub fn create(cx: &Context<'_>, id: &TenantId, given: &Tenant) -> Result<(Txn, Tenant), Refusal> {
-    if known(cx.world, id).is_ok() {
+    if known_tenant(cx.world, id).is_ok() {
         return Err(Refusal::AlreadyExists { name: id.name() });
     }
     let tenant = Tenant {
@@ -57,26 +52,30 @@ pub fn update(
     etag: &str,
     change: impl FnOnce(&mut Tenant),
 ) -> Result<(Txn, Tenant), Refusal> {
-    let row = known(cx.world, id)?;
+    let row = known_tenant(cx.world, id)?;
     check_etag(&id.name(), etag, row.value.edition)?;
     let mut record = TenantRecord { edition: row.value.edition + 1, ..row.value.clone() };
     change(record.tenant.get_or_insert_default());
     Ok((Txn::new().term_is(cx.term).unchanged(row).put(&record), present(cx.world, &record)))
 }
 
-/// Deletes a tenant, and revokes its tokens: the next tenant of this id is somebody else.
+/// Deletes a tenant and revokes its tokens, because the id may be reused.
 ///
 /// # Errors
 /// It does not exist, has changed, or has domains.
 pub fn delete(cx: &Context<'_>, view: &View, id: &TenantId, etag: &str) -> Result<Txn, Refusal> {
-    let row = known(cx.world, id)?;
+    let row = known_tenant(cx.world, id)?;
     check_etag(&id.name(), etag, row.value.edition)?;
     if let count @ 1.. = cx.world.sales.used_by(id.as_str()).domains() {
         let message = format!(
             "{} still has domains ({count}), terminated ones included: delete them first",
             id.name()
         );
-        return Err(Refusal::Precondition { subject: id.name(), reason: "TENANT_IN_USE", message });
+        return Err(Refusal::Precondition {
+            subject: id.name(),
+            reason: Reason::TenantInUse,
+            message,
+        });
     }
     let mut txn = Txn::new().term_is(cx.term).unchanged(row).delete::<TenantRecord>(id.as_str());
     for token in view
@@ -117,7 +116,8 @@ pub(super) fn use_quota(
             (has.0[at].saturating_sub(had.0[at]), used.0[at], allowed.0[at]);
         if more > 0 && used.saturating_add(more) > allowed {
             let message = format!(
-                "quota.{name} of tenants/{id} is {allowed}: it uses {used}, and this needs {more} more"
+                "quota.{name} of tenants/{id} is {allowed}: {used} in use, and the request needs \
+                 {more} more"
             );
             return Err(Refusal::Quota { subject: format!("tenants/{id}"), message });
         }

@@ -1,14 +1,15 @@
-//! What a month's traffic does to a domain: its plan's thresholds raise events, slow its port down, or suspend it.
+//! Enforces a plan's monthly traffic thresholds, which emit events, limit bandwidth or suspend the
+//! domain.
 
 use drover_proto::v1::{
     Consumed, Contract, EventSeverity, Plan, Suspension, TrafficAction, TrafficThreshold,
 };
-use drover_types::DomainId;
+use drover_types::{DomainId, Reason, format_size};
 
 use crate::model::{DomainRecord, domain_id};
-use crate::scheduler::size;
 use crate::store::{Txn, Versioned};
-use crate::workflows::{Context, timestamp};
+use crate::workflows::base::context::Context;
+use crate::workflows::base::time::timestamp;
 
 /// The bytes that count as traffic.
 #[must_use]
@@ -18,7 +19,7 @@ pub fn counted(plan: Option<&Plan>, month: Consumed) -> u64 {
 }
 
 /// The lower of two limits, of which 0 is none.
-pub(in crate::workflows) fn lower_limit(a: u64, b: u64) -> u64 {
+pub(crate) fn lower_limit(a: u64, b: u64) -> u64 {
     if a == 0 || b == 0 { a.max(b) } else { a.min(b) }
 }
 
@@ -40,8 +41,8 @@ pub(super) fn enforce(
     txn.unchanged(row).put(&DomainRecord { contract: Some(contract), ..row.value.clone() })
 }
 
-/// Makes a contract agree with the month's usage, and adds the events to the transaction. A threshold suspends only
-/// when it is crossed, so that billing can overrule it.
+/// Makes a contract agree with the month's usage, and adds the events to the transaction. A
+/// threshold suspends only when it is crossed, so that billing can overrule it.
 pub(super) fn apply(
     cx: &Context<'_>,
     mut txn: Txn,
@@ -59,10 +60,10 @@ pub(super) fn apply(
         let message = format!(
             "this month's traffic has reached {} % of {}",
             crossed.percent,
-            size(plan.traffic_bytes)
+            format_size(plan.traffic_bytes)
         );
         let mut event =
-            cx.event(EventSeverity::Warning, id.name(), "TRAFFIC_THRESHOLD", message.clone());
+            cx.event(EventSeverity::Warning, id.name(), Reason::TrafficThreshold, message.clone());
         event.data.insert("percent".into(), crossed.percent.to_string());
         event.data.insert("traffic_bytes".into(), bytes.to_string());
         txn = txn.put(&event);
@@ -70,7 +71,7 @@ pub(super) fn apply(
             txn = txn.put(&cx.event(
                 EventSeverity::Warning,
                 id.name(),
-                "DOMAIN_SUSPENDED",
+                Reason::DomainSuspended,
                 message.clone(),
             ));
             contract.suspension = Some(Suspension {
@@ -85,8 +86,8 @@ pub(super) fn apply(
         txn = txn.put(&cx.event(
             EventSeverity::Info,
             id.name(),
-            "DOMAIN_UNSUSPENDED",
-            "it has traffic left again".into(),
+            Reason::DomainUnsuspended,
+            "traffic is below the suspension threshold again".into(),
         ));
     }
     contract.traffic_percent = reached().map(|at| at.percent).max().unwrap_or(0);

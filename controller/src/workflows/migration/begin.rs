@@ -6,49 +6,49 @@ use drover_proto::v1::{
     DomainState, EventSeverity, MigrationLimits, MigrationPhase, MigrationReport, OperationKind,
     OperationState, Placement,
 };
+use drover_types::{DomainId, NodeId, Reason, SEALED_TOKEN};
 use prost::Message;
 
-use super::super::checks::{free_domain, known_node, wrong_state};
-use super::super::context::{Context, timestamp};
-use super::super::desired::duration;
-use super::super::drain::ms;
-use super::super::operation::{Begun, end, new_operation};
-use super::super::placement::{placement, reserve};
-use super::super::refusal::Refusal;
-use super::super::{garbage, ownership};
 use crate::model::{
     DomainRecord, EventRecord, GarbageRecord, Migration, MigrationStage, NodeRecord,
     OperationRecord, is_at_rest, needs,
 };
 use crate::scheduler::{ClusterView, Mobility, PlaceOptions, PoolNeeds, place};
 use crate::store::{Txn, Versioned};
-use drover_types::{DomainId, NodeId, SEALED_TOKEN};
+use crate::version::ClusterVersion;
+use crate::workflows::base::checks::{free_domain, known_node, wrong_state};
+use crate::workflows::base::context::Context;
+use crate::workflows::base::operation::{AcceptedOperation, end, new_operation};
+use crate::workflows::base::ownership;
+use crate::workflows::base::placement::{placement, reserve};
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::base::time::{duration, ms, timestamp};
+use crate::workflows::storage::garbage;
 
-/// What a migration may take beside the copying: preparing and switching over.
+/// The time allowed for preparation and switchover, in addition to copying.
 const MIGRATE_WAIT_MS: i64 = 60_000;
 
 /// Begins to move a domain to another node: live when it runs, by copying its volumes when it does
 /// not.
 ///
 /// # Errors
-/// The domain or the node does not exist, another operation holds the domain, it is on that node
-/// already, it cannot move now (see [`World::mobility`](crate::model::World::mobility)), or no node
-/// has room.
+/// The domain or node does not exist, the domain is busy, already on that node or cannot move now
+/// (see [`World::mobility`](crate::model::World::mobility)), or no node has capacity.
 pub fn migrate_domain(
     cx: &Context<'_>,
     id: &DomainId,
     to: Option<&NodeId>,
     limits: &MigrationLimits,
-) -> Result<Begun, Refusal> {
+) -> Result<AcceptedOperation, Refusal> {
     let row = free_domain(cx, id)?;
     if let Some(to) = to {
         known_node(cx, to)?;
         if to.as_str() == row.value.node {
             return Err(Refusal::Precondition {
                 subject: id.name(),
-                reason: "ALREADY_THERE",
+                reason: Reason::AlreadyThere,
                 message: format!(
-                    "to_node: {} is on {} already: name another node, or none to let the \
+                    "to_node: {} is already on {}: specify another node, or omit it to let the \
                      scheduler choose",
                     id.name(),
                     to.name()
@@ -60,17 +60,20 @@ pub fn migrate_domain(
     match cx.world.mobility(&row.value, cx.observed) {
         Mobility::Live | Mobility::Cold => {}
         Mobility::Unreachable(why) => {
-            return Err(refuse("NODE_LOST", format!("{} cannot move: {why}", id.name())));
+            return Err(refuse(
+                Reason::NodeLost,
+                format!("{} cannot be migrated: {why}", id.name()),
+            ));
         }
         Mobility::Busy(why) | Mobility::Fixed(why) if is_at_rest(&row.value) => {
             let message = format!("{} cannot be copied: {why}", id.name());
-            return Err(refuse("VOLUME_NOT_READY", message));
+            return Err(refuse(Reason::VolumeNotReady, message));
         }
         Mobility::Busy(why) if row.value.state() == DomainState::Running => {
             return Err(wrong_state(id, &row.value, &format!("{why}: try again in a moment")));
         }
         Mobility::Busy(_) | Mobility::Fixed(_) => {
-            let accepted = "only a domain that is RUNNING, STOPPED, SAVED or FAILED moves";
+            let accepted = "only a RUNNING, STOPPED, SAVED or FAILED domain can be migrated";
             return Err(wrong_state(id, &row.value, accepted));
         }
     }
@@ -78,48 +81,48 @@ pub fn migrate_domain(
         only: to.cloned(),
         excluded: BTreeMap::from([(
             NodeId::trusted(&row.value.node),
-            "the domain is on it".to_owned(),
+            "the domain's current node".to_owned(),
         )]),
         ..PlaceOptions::default()
     };
-    let mut moving = MigrationBatch::new(cx, cx.room_with([row].into_iter()));
+    let mut moving = MigrationBatch::new(cx, cx.cluster_view_with([row].into_iter()));
     let operation = moving.add(row, &options, limits, i64::MAX, "")?;
-    Ok(Begun { txn: moving.finish(Txn::new().term_is(cx.term)), operation })
+    Ok(AcceptedOperation { txn: moving.finish(Txn::new().term_is(cx.term)), operation })
 }
 
-/// Migrations that begin in one transaction. Each takes room that the next one does not have.
-pub(in crate::workflows) struct MigrationBatch<'a> {
+/// Migrations that start in one transaction. Each reserves capacity before the next is placed.
+pub(crate) struct MigrationBatch<'a> {
     cx: Context<'a>,
     view: ClusterView,
     domains: Vec<(&'a Versioned<DomainRecord>, DomainRecord)>,
     operations: Vec<OperationRecord>,
     events: Vec<EventRecord>,
     destinations: BTreeMap<NodeId, &'a Versioned<NodeRecord>>,
-    /// What the destinations remove before they hear of the domains.
+    /// Earlier copies that the destinations must remove first.
     garbage: Vec<GarbageRecord>,
     bytes: usize,
-    /// Why domains move that nobody has asked for.
-    pub(in crate::workflows) why: Why,
-    /// The same for people, of the next one.
-    pub(in crate::workflows) reason: String,
+    /// The cause of these migrations.
+    pub(crate) why: MoveCause,
+    /// The explanation shown for the next migration that is added.
+    pub(crate) reason: String,
 }
 
-/// What sends a domain away, and what it has to remember of that.
+/// The cause of a migration, which determines whether the domain remembers its node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::workflows) enum Why {
-    /// A person, or a drain.
+pub(crate) enum MoveCause {
+    /// An API request or a drain.
     #[default]
     Asked,
-    /// The maintenance of its node: it comes home after that.
+    /// Node maintenance, after which the domain migrates back.
     Maintenance,
-    /// It comes home.
-    Homecoming,
-    /// The nodes' load.
+    /// The end of maintenance.
+    MigrateBack,
+    /// Load balancing.
     Balance,
 }
 
 impl<'a> MigrationBatch<'a> {
-    pub(in crate::workflows) fn new(cx: &Context<'a>, view: ClusterView) -> Self {
+    pub(crate) fn new(cx: &Context<'a>, view: ClusterView) -> Self {
         Self {
             cx: *cx,
             view,
@@ -129,19 +132,19 @@ impl<'a> MigrationBatch<'a> {
             destinations: BTreeMap::new(),
             garbage: Vec::new(),
             bytes: 0,
-            why: Why::default(),
+            why: MoveCause::default(),
             reason: String::new(),
         }
     }
 
-    /// The cluster, with the room that the migrations added so far will take.
-    pub(in crate::workflows) fn view(&self) -> &ClusterView {
+    /// The cluster, including the capacity reserved by this batch.
+    pub(crate) fn view(&self) -> &ClusterView {
         &self.view
     }
 
     /// Adds a migration. The domain must be able to move, and no operation may hold it. The
     /// migration ends within `wait_max_ms`, whatever its limits allow.
-    pub(in crate::workflows) fn add(
+    pub(crate) fn add(
         &mut self,
         row: &'a Versioned<DomainRecord>,
         options: &PlaceOptions,
@@ -160,7 +163,7 @@ impl<'a> MigrationBatch<'a> {
             options.rules.clone_from(&domain.rules);
         }
         let decision = place(&self.view, needs, &options).map_err(|mut no_room| {
-            // Of several nodes the domain's own need not be named: it is no destination.
+            // Omit the domain's own node, unless it is the only one.
             if no_room.rejected.len() > 1 {
                 no_room.rejected.retain(|rejection| rejection.node.as_str() != row.value.node);
             }
@@ -168,7 +171,7 @@ impl<'a> MigrationBatch<'a> {
         })?;
         let node = known_node(&cx, &decision.node)?;
         let to = decision.node.clone();
-        self.view.promise(&to, needs, &options.disks, &origin);
+        self.view.allocate(&to, needs, &options.disks, &origin);
         self.view.note(options.rules.as_deref(), &to);
         let mut copied = options.disks.clone();
         if let Some(target) = self.view.nodes.get_mut(&to) {
@@ -198,12 +201,16 @@ impl<'a> MigrationBatch<'a> {
         let reason = self.reason.clone();
         domain.placement = Some(Placement { reason, ..placement(&cx, &decision) });
         self.remember(&mut domain);
-        let to_epoch = ownership::promise_epoch(&mut domain);
+        let to_epoch = ownership::reserve_epoch(&mut domain);
         let stays = cx.world.stays_behind(&row.value, &row.value.node, to.as_str());
         let disk_bytes = copied.values().sum::<u64>();
         // Volumes in shared pools are not copied, but the destination must see them first.
         if is_at_rest(&row.value) && !options.disks.is_empty() {
-            let what = if disk_bytes > 0 { "copies its volumes" } else { "looks for its volumes" };
+            let what = if disk_bytes > 0 {
+                "is copying the volumes"
+            } else {
+                "is checking access to the shared volumes"
+            };
             operation.status_message = format!("{} {what}{stays}", to.name());
             if let Some(report) = &mut operation.migration {
                 report.set_phase(MigrationPhase::CopyingDisks);
@@ -213,23 +220,28 @@ impl<'a> MigrationBatch<'a> {
             domain.operation.clone_from(&operation.id);
             domain.migration = Some(Box::new(Migration {
                 stage: first(MigrationStage::ColdCopying).into(),
-                ..begun(&cx, row, &operation, (&to, to_epoch), limits)
+                ..new_migration(&cx, row, &operation, (&to, to_epoch), limits)
             }));
             self.log_start(row, &to, "");
         } else if is_at_rest(&row.value) {
             ownership::hand_over(&mut domain, to.as_str(), to_epoch);
             end(&mut operation, OperationState::Succeeded, None, cx.now);
-            let message = format!("not running: from nodes/{} to {}", row.value.node, to.name());
-            self.events.push(cx.event(EventSeverity::Info, id.name(), "DOMAIN_MIGRATED", message));
+            let message = format!("cold migration from nodes/{} to {}", row.value.node, to.name());
+            self.events.push(cx.event(
+                EventSeverity::Info,
+                id.name(),
+                Reason::DomainMigrated,
+                message,
+            ));
         } else {
-            operation.status_message = format!("{} prepares{stays}", to.name());
+            operation.status_message = format!("preparing {}{stays}", to.name());
             domain.operation.clone_from(&operation.id);
             let sealed = cx.observed.can_seal(&row.value.uid, &row.value.node, to.as_str());
             let seal = if sealed.is_ok() { SEALED_TOKEN } else { "" };
             domain.migration = Some(Box::new(Migration {
                 token: format!("{seal}{}", cx.ids.token()),
                 stage: first(MigrationStage::Preparing).into(),
-                ..begun(&cx, row, &operation, (&to, to_epoch), limits)
+                ..new_migration(&cx, row, &operation, (&to, to_epoch), limits)
             }));
             domain.set_state(DomainState::Migrating);
             domain.state_reason = format!("to {}", to.name());
@@ -244,15 +256,17 @@ impl<'a> MigrationBatch<'a> {
         Ok(operation)
     }
 
-    /// Older controllers would drop this.
+    /// Records the home node and the time of the move, if the cluster version allows these fields.
     fn remember(&self, domain: &mut DomainRecord) {
-        if self.cx.world.version() == 0 {
+        if self.cx.world.version() < ClusterVersion::ClusterManagement {
             return;
         }
         match self.why {
-            Why::Asked | Why::Homecoming => domain.home.clear(),
-            Why::Maintenance if domain.home.is_empty() => domain.home.clone_from(&domain.node),
-            Why::Maintenance | Why::Balance => {}
+            MoveCause::Asked | MoveCause::MigrateBack => domain.home.clear(),
+            MoveCause::Maintenance if domain.home.is_empty() => {
+                domain.home.clone_from(&domain.node)
+            }
+            MoveCause::Maintenance | MoveCause::Balance => {}
         }
         domain.moved_clock_ms = self.cx.clock_ms();
     }
@@ -267,20 +281,20 @@ impl<'a> MigrationBatch<'a> {
             self.reason
         );
         let subject = format!("domains/{}", row.value.id);
-        let event = self.cx.event(EventSeverity::Info, subject, "MIGRATION_STARTED", message);
+        let event = self.cx.event(EventSeverity::Info, subject, Reason::MigrationStarted, message);
         self.events.push(event);
     }
 
-    pub(in crate::workflows) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.domains.is_empty()
     }
 
     /// About the size of the transaction so far.
-    pub(in crate::workflows) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    pub(in crate::workflows) fn finish(self, mut txn: Txn) -> Txn {
+    pub(crate) fn finish(self, mut txn: Txn) -> Txn {
         for (row, domain) in &self.domains {
             txn = txn.unchanged(row).put(domain);
         }
@@ -298,7 +312,7 @@ impl<'a> MigrationBatch<'a> {
 }
 
 /// The fields that every migration begins with.
-fn begun(
+fn new_migration(
     cx: &Context<'_>,
     row: &Versioned<DomainRecord>,
     operation: &OperationRecord,
@@ -326,7 +340,7 @@ fn shared_volumes(cx: &Context<'_>, domain: &DomainRecord, to: &NodeId) -> Vec<S
     stays.map(|volume| volume.uid.clone()).collect()
 }
 
-/// Where the caller gives no total time, it follows from the memory and the disks that are copied.
+/// Defaults the total time from the size of the memory and disks to copy.
 fn with_total_time(
     limits: &MigrationLimits,
     memory_bytes: u64,

@@ -1,37 +1,38 @@
-//! Cold migration: a domain that does not run moves. Its volumes are copied first, then its owner
-//! changes.
+//! Cold migration: copies the volumes of a domain that is not running, then changes its owner.
 //!
 //! ```text
 //!            source                    controller                      destination
-//!               │        begin: room on `to`: COLD_COPYING                  │
+//!               │        begin: reserve `to`: COLD_COPYING                  │
 //!    owner(e),  │                         ── volumes: create, copy_from ──► │
 //!    stopped    │ ◄═══════════════════ AgentService.ReadVolume ════════════ │
 //!               │                         ◄── all volumes READY ─────────── │
 //!               │     owner = to, epoch = to_epoch, source's copies garbage │
 //! ```
 //!
-//! One transaction changes the owner. Until then the source has the domain, and if the migration
-//! fails only the destination's copies are removed. The operation holds the domain meanwhile, so
-//! nobody starts it. The domain keeps its state: STOPPED, FAILED or SAVED.
+//! One transaction changes the owner. Until then the source owns the domain, and a failure removes
+//! only the destination's copies. The operation holds the domain so that it cannot be started. The
+//! domain keeps its state: STOPPED, FAILED or SAVED.
 //!
-//! Volumes in a pool that both nodes share are not copied. The destination reports that it sees
-//! them, and they stay in place however the migration ends.
+//! Volumes in a pool that both nodes share are not copied. The destination confirms that it can
+//! access them, and they stay in place whatever the outcome.
 //!
-//! An agent repeats an interrupted copy a few times, as after a restart of either agent. The
-//! migration fails when the destination reports FAILED, when a node is lost, on a cancel and at the
-//! deadline.
+//! An agent retries an interrupted copy a few times, for example after either agent restarts. The
+//! migration ends without moving the domain if the destination reports FAILED, a node is lost, it
+//! is cancelled, or the deadline passes.
 
 use drover_proto::v1::{
     EventSeverity, MigrationPhase, OperationError, OperationState, VolumeState,
 };
+use drover_types::{NodeId, Reason};
 
-use super::super::domain_update::DomainUpdate;
-use super::super::operation::{error, resource_is_gone};
-use super::super::{ownership, snapshot};
+use super::live;
 use crate::model::{Migration, MigrationStage, Observed, VolumeRecord};
-use drover_types::NodeId;
+use crate::workflows::base::operation::{error, resource_is_gone};
+use crate::workflows::base::ownership;
+use crate::workflows::domain::changes::DomainUpdate;
+use crate::workflows::domain::snapshot;
 
-/// Takes the move as far as the destination's report allows.
+/// Advances the migration as far as the destination's report allows.
 pub(super) fn step(update: &mut DomainUpdate<'_>) {
     let Some(m) = update.domain.migration.as_deref().cloned() else { return };
     let cx = update.cx;
@@ -41,16 +42,18 @@ pub(super) fn step(update: &mut DomainUpdate<'_>) {
     let why = match &update.operation {
         None => Some(resource_is_gone()),
         _ if cx.is_lost(&m.to) => {
-            Some(error("DESTINATION_LOST", format!("nodes/{} is lost", m.to)))
+            Some(error(Reason::DestinationLost, format!("nodes/{} is unreachable", m.to)))
         }
-        _ if cx.is_lost(&m.from) => Some(error("SOURCE_LOST", format!("nodes/{} is lost", m.from))),
+        _ if cx.is_lost(&m.from) => {
+            Some(error(Reason::SourceLost, format!("nodes/{} is unreachable", m.from)))
+        }
         _ if update.is_overdue(0) => {
             let left = remaining(update, &m);
             let message = format!(
-                "the migration did not end by its deadline; {}",
+                "the migration did not finish by its deadline; {}",
                 progress_message(&m, &left)
             );
-            Some(error("DEADLINE_EXCEEDED", message))
+            Some(error(Reason::DeadlineExceeded, message))
         }
         _ => None,
     };
@@ -59,10 +62,10 @@ pub(super) fn step(update: &mut DomainUpdate<'_>) {
     }
     if m.stage() == MigrationStage::Clearing {
         if cx.world.removes_copies_of(&update.row.value, &NodeId::trusted(&m.to)) {
-            let message = format!("nodes/{} removes an earlier copy of its disks first", m.to);
+            let message = format!("removing an earlier copy of the disks from nodes/{}", m.to);
             return update.status(message);
         }
-        return super::live::enter(update, m, MigrationStage::ColdCopying);
+        return live::enter(update, m, MigrationStage::ColdCopying);
     }
     // Reports older than this row are about no copy of this migration.
     if !cx.observed.knows(&m.to, update.row.mod_revision) {
@@ -71,7 +74,7 @@ pub(super) fn step(update: &mut DomainUpdate<'_>) {
     let left = remaining(update, &m);
     if let Some((volume, why)) = left.failed {
         let message = format!("nodes/{}: volumes/{volume}: {why}", m.to);
-        return over(update, &m, Some(error("DESTINATION_FAILED", message)));
+        return over(update, &m, Some(error(Reason::DestinationFailed, message)));
     }
     if left.volumes == 0 {
         return arrive(update, &m);
@@ -98,11 +101,12 @@ fn remaining(update: &DomainUpdate<'_>, m: &Migration) -> Remaining {
     let mut left = Remaining::default();
     for row in update.cx.world.volumes_of(&update.row.value) {
         left.of += 1;
-        let said = update.cx.observed.volume(&m.to, &row.value.uid);
-        match said.map(|said| said.state()) {
+        let reported = update.cx.observed.volume(&m.to, &row.value.uid);
+        match reported.map(|reported| reported.state()) {
             Some(VolumeState::Ready) => continue,
             Some(VolumeState::Failed) => {
-                let why = said.map(|said| said.state_reason.clone()).unwrap_or_default();
+                let why =
+                    reported.map(|reported| reported.state_reason.clone()).unwrap_or_default();
                 left.failed = Some((row.value.id.clone(), why));
             }
             _ => {}
@@ -117,7 +121,7 @@ fn remaining(update: &DomainUpdate<'_>, m: &Migration) -> Remaining {
 
 fn progress_message(m: &Migration, left: &Remaining) -> String {
     let there = left.of - left.volumes;
-    format!("nodes/{} copies its volumes: {there} of {} are there", m.to, left.of)
+    format!("copying volumes to nodes/{}: {there} of {} done", m.to, left.of)
 }
 
 /// How far each copy is, as the destination reports it, for the API: this changes too often to be
@@ -129,9 +133,9 @@ pub fn progress<'a>(
     volumes: impl Iterator<Item = &'a VolumeRecord>,
 ) -> Option<String> {
     let lines = volumes.filter_map(|volume| {
-        let said = observed.volume(&m.to, &volume.uid)?;
-        let open = said.state() == VolumeState::Creating && !said.state_reason.is_empty();
-        open.then(|| format!("volumes/{}: {}", volume.id, said.state_reason))
+        let reported = observed.volume(&m.to, &volume.uid)?;
+        let open = reported.state() == VolumeState::Creating && !reported.state_reason.is_empty();
+        open.then(|| format!("volumes/{}: {}", volume.id, reported.state_reason))
     });
     let text = lines.collect::<Vec<_>>().join("; ");
     (!text.is_empty()).then_some(text)
@@ -144,8 +148,8 @@ fn arrive(update: &mut DomainUpdate<'_>, m: &Migration) {
     update.domain.migration = None;
     update.discard_volumes(&m.from);
     snapshot::follow_domain(update, &m.from, &m.to);
-    let message = format!("not running: from nodes/{} to nodes/{}", m.from, m.to);
-    update.event(EventSeverity::Info, "DOMAIN_MIGRATED", message);
+    let message = format!("cold migration from nodes/{} to nodes/{}", m.from, m.to);
+    update.event(EventSeverity::Info, Reason::DomainMigrated, message);
     if let Some(report) = update.operation.as_mut().and_then(|op| op.migration.as_mut()) {
         report.set_phase(MigrationPhase::Done);
         report.disk_remaining_bytes = 0;
@@ -158,12 +162,14 @@ fn over(update: &mut DomainUpdate<'_>, m: &Migration, why: Option<OperationError
     update.domain.migration = None;
     update.discard_volumes(&m.to);
     let what = why.as_ref().map_or("cancelled", |why| why.message.as_str());
-    let message = format!("to nodes/{}, stays on nodes/{}: {what}", m.to, m.from);
+    let message =
+        format!("not migrated to nodes/{}; the domain stays on nodes/{}: {what}", m.to, m.from);
     if why.is_some() {
-        update.event(EventSeverity::Warning, "MIGRATION_FAILED", message);
+        update.event(EventSeverity::Warning, Reason::MigrationFailed, message);
         update.end(OperationState::Failed, why);
     } else {
-        update.event(EventSeverity::Info, "MIGRATION_CANCELLED", message);
-        update.end(OperationState::Cancelled, Some(error("CANCELLED", "cancelled on request")));
+        update.event(EventSeverity::Info, Reason::MigrationCancelled, message);
+        update
+            .end(OperationState::Cancelled, Some(error(Reason::Cancelled, "cancelled on request")));
     }
 }

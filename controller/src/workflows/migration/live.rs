@@ -1,25 +1,25 @@
 //! Live migration: the controller's side of the protocol.
 //!
-//! The two VMMs copy and switch over between themselves. The controller decides which migration
-//! begins, and who runs the domain where the VMMs cannot know. It decides from the rows and from
-//! the two agents' reports, never from time alone. Of a report only what is about *this* migration
-//! counts (its id, its epoch). These rules keep the domain from running twice (I1):
+//! The two VMMs copy the guest and switch over directly. The controller starts the migration, and
+//! decides which node runs the domain when the VMMs cannot. It decides from the rows and both
+//! agents' reports, never from a timeout alone, and ignores reports with another migration id or
+//! epoch. These rules keep the domain from running twice (I1):
 //!
 //! - A source that has reported `HANDED_OVER` does not resume by itself, and a destination that has
-//!   not received COMMIT does not run by itself. Either goes on only as the owner under an epoch
-//!   greater than all before, and such an epoch is given to **one** of them, once the other is
-//!   known not to run.
-//! - A grant is final: the node's agent may start the guest again at any moment.
-//! - The destination is dropped only when the source has reported that it stays (`FAILED`), or when
-//!   the destination has reported that it never ran and has ended.
-//! - A volume in a pool that both nodes share (`shared_volumes`) is not a copy. The node that runs
-//!   the domain has it open, and a failure of either node removes nothing.
-//! - While the reports do not tell who runs the domain, nothing is granted. The domain is LOST,
-//!   with the reason, until a later report decides.
+//!   not received COMMIT does not run by itself. Either continues only as the owner under a new,
+//!   greater epoch. That epoch is granted to **one** of them, once the other is known not to run
+//!   the guest.
+//! - A grant is final: the node's agent may start the guest at any moment.
+//! - The destination is dropped only when the source has reported that it keeps the guest
+//!   (`FAILED`), or when the destination has reported that it exited without running it.
+//! - A volume in a shared pool (`shared_volumes`) is not a copy. The node that runs the domain has
+//!   it open, and a failure of either node removes nothing.
+//! - While the reports are inconclusive, nothing is granted. The domain is LOST, with the reason,
+//!   until a later report decides.
 //!
 //! ```text
 //!            source                    controller                      destination
-//!               │           begin: room on `to`, to_epoch = epoch_max+1     │
+//!               │           begin: reserve `to`, to_epoch = epoch_max+1     │
 //!  owner(e)     │                     PREPARING  ── incoming(to_epoch) ───► │ VMM that waits
 //!               │                         │ ◄── LISTENING, address ──────── │
 //!  owner(e)+    │ ◄── outgoing(address) ── COPYING                          │
@@ -32,25 +32,26 @@
 //!               ▼ ends                                       any more       ▼
 //! ```
 //!
-//! A node that a person has declared dead (`workflows/dead`) runs nothing. As the source it has handed over, if
-//! the destination has received everything. As the destination of a guest that was handed over it may have run
-//! it: the source's memory and disks are older then, so the domain counts as one of the dead node.
+//! A node that was declared dead (`node/dead.rs`) runs nothing. A dead source counts as having
+//! handed over if the destination has received everything. A destination that died after the
+//! handover may have run the guest, which makes the source's memory and disks stale, so the domain
+//! is treated like the dead node's other domains.
 //!
-//! All other cases, by stage. "Gone": the destination reports that it never ran and has ended.
-//! "Stays": the source reports FAILED, or, asked to cancel, that it runs the domain and has begun
-//! nothing.
+//! The table lists all other cases. "Gone": the destination reports that it exited without running
+//! the guest. "Stays": the source reports FAILED or, when cancelled, that it never began.
+//! "Forward": the destination becomes the owner. "Over": the migration ends.
 //!
 //! | stage | ran at `to` | source handed over | source stays | destination gone or its node lost, cancel, deadline |
 //! | --- | --- | --- | --- | --- |
-//! | CLEARING, PREPARING | | | | over at once: the source has not been told of anything |
+//! | CLEARING, PREPARING | | | | over at once: the source has received no instructions |
 //! | COPYING | forward | HANDED_OVER | over | CANCELLING: `outgoing.cancel`, the destination is kept |
 //! | CANCELLING | forward | HANDED_OVER | over | waits for the source; over when it is lost *and* the destination is gone |
 //! | HANDED_OVER | forward | READY for [`COMMIT_WAIT_MS`]: GRANTED, owner = to under a new epoch | (no more) | gone: owner = from under a new epoch; lost: LOST, wait; declared dead: owner = to |
 //! | GRANTED | forward | | | gone: forward, its agent starts the guest anew; lost: LOST, wait; declared dead: owner = to |
 //! | SETTLING | | over | over | over after [`SETTLE_WAIT_MS`] |
 //!
-//! The stage is in the domain's row, not in the operation's. The operation ends at its deadline
-//! whatever happens (I3); the migration stays until the reports have settled it.
+//! The stage is stored in the domain's row. The operation always ends at its deadline (I3), while
+//! the migration remains until the reports resolve it.
 
 use drover_proto::agent::v1::{
     MigrationProgress, MigrationRole, ObservedDomain, ObservedMigration, ObservedState,
@@ -58,13 +59,14 @@ use drover_proto::agent::v1::{
 use drover_proto::v1::{
     DomainState, EventSeverity, MigrationPhase, MigrationReport, OperationError, OperationState,
 };
+use drover_types::{NodeId, Reason};
 
-use super::super::context::timestamp;
-use super::super::domain_update::DomainUpdate;
-use super::super::operation::error;
-use super::super::{ownership, snapshot};
-use crate::model::{Migration, MigrationStage, Side};
-use drover_types::NodeId;
+use crate::model::{DomainReport, Migration, MigrationStage};
+use crate::workflows::base::operation::error;
+use crate::workflows::base::ownership;
+use crate::workflows::base::time::timestamp;
+use crate::workflows::domain::changes::DomainUpdate;
+use crate::workflows::domain::snapshot;
 
 /// How long the destination has until it listens.
 pub const PREPARE_WAIT_MS: i64 = 60_000;
@@ -75,17 +77,17 @@ pub const SETTLE_WAIT_MS: i64 = 3_000;
 /// How long after its deadline the operation waits for the source to report that it stays.
 pub const CANCEL_WAIT_MS: i64 = 30_000;
 
-/// What the source reports about this migration.
+/// The source's state in this migration.
 enum SourceReport {
     /// Nothing conclusive.
     Unknown,
     /// It has handed the guest over. `settled`: it knows that the destination runs it.
     HandedOver { settled: bool },
-    /// It goes on running the guest, for this reason.
+    /// It keeps the guest, for this reason.
     Stays(String),
 }
 
-/// What the destination reports about this migration.
+/// The destination's state in this migration.
 enum DestinationReport {
     /// Nothing conclusive.
     Unknown,
@@ -101,11 +103,11 @@ enum DestinationReport {
     Dead,
 }
 
-/// Takes the domain's migration as far as the reports allow.
+/// Advances the domain's migration as far as the reports allow.
 pub(super) fn step(update: &mut DomainUpdate<'_>) {
     let Some(mut migration) = update.domain.migration.as_deref().cloned() else { return };
     if migration.stage_clock_ms == 0 {
-        // A release without the cluster's clock has entered the stage: it waits anew.
+        // The stage was entered by 0.1.0, without the cluster clock: restart the wait.
         migration.stage_clock_ms = update.cx.clock_ms();
         update.domain.migration = Some(Box::new(migration.clone()));
     }
@@ -145,28 +147,30 @@ fn preparing(
     }
     let why = match destination {
         DestinationReport::Gone(why) => {
-            Some(error("DESTINATION_FAILED", format!("nodes/{to}: {why}")))
+            Some(error(Reason::DestinationFailed, format!("nodes/{to}: {why}")))
         }
         DestinationReport::Dead => Some(declared_dead(to)),
         _ if update.is_cancelled() => return over(update, &m, None, true),
         _ if update.operation.is_none() || update.is_overdue(0) => Some(deadline()),
-        _ if update.cx.is_lost(to) => {
-            Some(error("DESTINATION_LOST", format!("nodes/{to} is lost before anything was sent")))
-        }
-        _ if update.cx.is_lost(from) => {
-            Some(error("SOURCE_LOST", format!("nodes/{from} is lost before anything was sent")))
-        }
+        _ if update.cx.is_lost(to) => Some(error(
+            Reason::DestinationLost,
+            format!("nodes/{to} became unreachable before any data was sent"),
+        )),
+        _ if update.cx.is_lost(from) => Some(error(
+            Reason::SourceLost,
+            format!("nodes/{from} became unreachable before any data was sent"),
+        )),
         _ if since(update, &m) > PREPARE_WAIT_MS => {
             let what = match m.stage() {
-                MigrationStage::Clearing => "has not removed an earlier copy of its disks",
-                _ => "did not get ready",
+                MigrationStage::Clearing => "did not remove an earlier copy of the disks",
+                _ => "did not become ready",
             };
             let message = format!("nodes/{to} {what} within {} s", PREPARE_WAIT_MS / 1000);
-            Some(error("DESTINATION_FAILED", message))
+            Some(error(Reason::DestinationFailed, message))
         }
         _ => match source {
             SourceReport::Stays(why) => {
-                Some(error("SOURCE_FAILED", format!("nodes/{from}: {why}")))
+                Some(error(Reason::SourceFailed, format!("nodes/{from}: {why}")))
             }
             _ => None,
         },
@@ -189,7 +193,7 @@ fn copying(
     match source {
         SourceReport::HandedOver { .. } => return enter(update, m, MigrationStage::HandedOver),
         SourceReport::Stays(why) => {
-            let failed = error("MIGRATION_FAILED", format!("nodes/{from}: {why}"));
+            let failed = error(Reason::MigrationFailed, format!("nodes/{from}: {why}"));
             let why = if m.cancelled { None } else { m.error.clone().or(Some(failed)) };
             return over(update, &m, why, m.cancelled);
         }
@@ -202,19 +206,20 @@ fn copying(
         _ => None,
     };
     if let Some(why) = given_up {
-        let message = format!("nodes/{from} is lost, and nodes/{to} gave up: {why}");
-        return over(update, &m, Some(error("SOURCE_LOST", message)), false);
+        let message =
+            format!("nodes/{from} is unreachable, and nodes/{to} aborted the migration: {why}");
+        return over(update, &m, Some(error(Reason::SourceLost, message)), false);
     }
     if m.stage() == MigrationStage::Copying {
         let why = match destination {
             DestinationReport::Gone(why) => {
-                Some(error("DESTINATION_FAILED", format!("nodes/{to}: {why}")))
+                Some(error(Reason::DestinationFailed, format!("nodes/{to}: {why}")))
             }
             DestinationReport::Dead => Some(declared_dead(&to)),
             _ if update.is_cancelled() => None,
             _ if update.operation.is_none() || update.is_overdue(0) => Some(deadline()),
             _ if update.cx.is_lost(&to) => {
-                Some(error("DESTINATION_LOST", format!("nodes/{to} is lost")))
+                Some(error(Reason::DestinationLost, format!("nodes/{to} is unreachable")))
             }
             _ => return,
         };
@@ -223,12 +228,12 @@ fn copying(
     }
     if update.is_overdue(CANCEL_WAIT_MS) {
         let message = format!(
-            "nodes/{from} does not say whether it still runs the domain; it is settled when its \
-             agent reports"
+            "nodes/{from} has not reported whether it still runs the domain; the migration will \
+             be resolved when its agent reports"
         );
         update.end(
             OperationState::Failed,
-            Some(m.error.unwrap_or_else(|| error("SOURCE_LOST", message))),
+            Some(m.error.unwrap_or_else(|| error(Reason::SourceLost, message))),
         );
     }
 }
@@ -249,21 +254,24 @@ fn handed_over(
         DestinationReport::Ready
             if m.stage() == MigrationStage::HandedOver
                 && since(update, &m) >= COMMIT_WAIT_MS
-                && is_heard(update, &m.to) =>
+                && is_reachable(update, &m.to) =>
         {
             // The source does not resume by itself, and the destination has received everything.
-            m.granted_epoch = ownership::promise_epoch(&mut update.domain);
-            let message = format!("nodes/{} takes over: COMMIT did not reach it", m.to);
-            update.event(EventSeverity::Warning, "DOMAIN_TAKE_OVER", message);
+            m.granted_epoch = ownership::reserve_epoch(&mut update.domain);
+            let message = format!(
+                "nodes/{} did not receive COMMIT from the source and is taking over the domain",
+                m.to
+            );
+            update.event(EventSeverity::Warning, Reason::DomainTakeOver, message);
             enter(update, m, MigrationStage::Granted);
         }
         _ if update.is_overdue(CANCEL_WAIT_MS) => {
             let message = format!(
-                "nodes/{} has handed the domain over and nodes/{} does not say whether it runs; \
-                 it is settled when its agent reports",
+                "nodes/{} has handed the domain over, but nodes/{} has not reported whether it \
+                 is running; the migration will be resolved when its agent reports",
                 m.from, m.to
             );
-            update.end(OperationState::Failed, Some(error("DESTINATION_LOST", message)));
+            update.end(OperationState::Failed, Some(error(Reason::DestinationLost, message)));
         }
         _ => {}
     }
@@ -286,7 +294,7 @@ fn forward(update: &mut DomainUpdate<'_>, m: Migration, source: &SourceReport) {
     update.domain.boot_id = update.cx.boot_id(&m.to);
     update.set_state(DomainState::Running, "");
     let message = format!("from nodes/{} to nodes/{}, epoch {epoch}", m.from, m.to);
-    update.event(EventSeverity::Info, "DOMAIN_MIGRATED", message);
+    update.event(EventSeverity::Info, Reason::DomainMigrated, message);
     keep_report(update, &m);
     if matches!(source, SourceReport::HandedOver { settled: true }) || update.cx.is_lost(&m.from) {
         succeed(update);
@@ -311,14 +319,18 @@ fn succeed(update: &mut DomainUpdate<'_>) {
 fn grant_back(update: &mut DomainUpdate<'_>, m: &Migration, why: &str) {
     // The source has stayed the owner.
     ownership::renew(&mut update.domain);
-    let message = format!("nodes/{} is gone after the hand-over ({why})", m.to);
-    let failed = error("DESTINATION_FAILED", format!("{message}; nodes/{} goes on", m.from));
+    let message = format!("nodes/{} failed after the handover ({why})", m.to);
+    let failed = error(
+        Reason::DestinationFailed,
+        format!("{message}; the guest resumes on nodes/{}", m.from),
+    );
     over(update, m, m.error.clone().or(Some(failed)), false);
-    update.set_state(DomainState::Starting, format!("nodes/{} takes it back: {message}", m.from));
+    update.set_state(DomainState::Starting, format!("resuming on nodes/{}: {message}", m.from));
 }
 
-/// The destination was declared dead after the hand-over, and may have run the guest before: the domain goes with
-/// that node's others, and the source's copies of its disks stay, but nothing starts from them.
+/// The destination was declared dead after the hand-over, and may have run the guest before: the
+/// domain goes with that node's others, and the source's copies of its disks stay, but nothing
+/// starts from them.
 fn died_there(update: &mut DomainUpdate<'_>, m: &Migration) {
     ownership::hand_over(&mut update.domain, &m.to, runs_under(m));
     keep_report(update, m);
@@ -327,13 +339,13 @@ fn died_there(update: &mut DomainUpdate<'_>, m: &Migration) {
     snapshot::follow_domain(update, &m.from, &m.to);
     let why = declared_dead(&m.to);
     let message = format!("{} after nodes/{} had handed the domain over", why.message, m.from);
-    update.event(EventSeverity::Error, "MIGRATION_FAILED", message.clone());
+    update.event(EventSeverity::Error, Reason::MigrationFailed, message.clone());
     update.set_state(DomainState::Lost, message);
     update.end(OperationState::Failed, Some(why));
 }
 
 fn declared_dead(node: &str) -> OperationError {
-    error("DESTINATION_LOST", format!("nodes/{node} was declared dead"))
+    error(Reason::DestinationLost, format!("nodes/{node} was declared dead"))
 }
 
 /// The epoch under which the destination runs the guest.
@@ -350,10 +362,13 @@ fn start_anew(update: &mut DomainUpdate<'_>, m: &Migration, why: &str) {
     // Both nodes have all writes from before the hand-over. Only the owner may have later ones.
     update.discard_volumes(&m.from);
     snapshot::follow_domain(update, &m.from, &m.to);
-    let message = format!("nodes/{} failed as it took over ({why}); it starts anew there", m.to);
-    update.event(EventSeverity::Error, "MIGRATION_FAILED", message.clone());
+    let message = format!(
+        "nodes/{} failed while taking over ({why}); the guest is rebooting on that node",
+        m.to
+    );
+    update.event(EventSeverity::Error, Reason::MigrationFailed, message.clone());
     update.set_state(DomainState::Starting, message.clone());
-    update.end(OperationState::Failed, Some(error("DESTINATION_FAILED", message)));
+    update.end(OperationState::Failed, Some(error(Reason::DestinationFailed, message)));
 }
 
 /// Ends the migration: the domain stays on the source.
@@ -367,16 +382,18 @@ fn over(
     update.domain.migration = None;
     update.discard_volumes(&m.to);
     let what = why.as_ref().map_or("cancelled", |why| why.message.as_str());
-    let message = format!("to nodes/{}, stays on nodes/{}: {what}", m.to, m.from);
+    let message =
+        format!("not migrated to nodes/{}; the domain stays on nodes/{}: {what}", m.to, m.from);
     if cancelled {
-        update.event(EventSeverity::Info, "MIGRATION_CANCELLED", message);
-        update.end(OperationState::Cancelled, Some(error("CANCELLED", "cancelled on request")));
+        update.event(EventSeverity::Info, Reason::MigrationCancelled, message);
+        update
+            .end(OperationState::Cancelled, Some(error(Reason::Cancelled, "cancelled on request")));
     } else {
-        update.event(EventSeverity::Warning, "MIGRATION_FAILED", message);
+        update.event(EventSeverity::Warning, Reason::MigrationFailed, message);
         update.end(OperationState::Failed, why);
     }
     if update.cx.is_lost(&m.from) {
-        update.set_state(DomainState::Lost, format!("nodes/{} is lost", m.from));
+        update.set_state(DomainState::Lost, format!("nodes/{} is unreachable", m.from));
     } else {
         update.set_state(DomainState::Running, "");
     }
@@ -390,7 +407,7 @@ pub(super) fn enter(update: &mut DomainUpdate<'_>, mut m: Migration, stage: Migr
     update.domain.migration = Some(Box::new(m));
 }
 
-/// Updates the domain's state and the operation's message while the migration goes on.
+/// Updates the domain's state and the operation's status message during the migration.
 fn report_progress(update: &mut DomainUpdate<'_>) {
     let Some(m) = update.domain.migration.clone() else { return };
     let (from_lost, to_lost) = (update.cx.is_lost(&m.from), update.cx.is_lost(&m.to));
@@ -398,16 +415,22 @@ fn report_progress(update: &mut DomainUpdate<'_>) {
     let copies_disks = disks.any(|(_, disk)| !m.shared_volumes.contains(&disk.value.uid));
     let words = match m.stage() {
         MigrationStage::Clearing => {
-            format!("nodes/{} removes an earlier copy of its disks first", m.to)
+            format!("removing an earlier copy of the disks from nodes/{}", m.to)
         }
-        MigrationStage::Preparing => format!("nodes/{} prepares", m.to),
-        MigrationStage::Copying if copies_disks => "disks and memory are copied".into(),
-        MigrationStage::Copying => "memory is copied".into(),
-        MigrationStage::Cancelling => format!("nodes/{} is asked to stay the owner", m.from),
-        MigrationStage::HandedOver => format!("handed over; waits for nodes/{} to run it", m.to),
-        MigrationStage::Granted => format!("nodes/{} takes over", m.to),
-        MigrationStage::Settling => "runs there; waits for the last figures".into(),
-        MigrationStage::ColdCopying => "its volumes are copied".into(),
+        MigrationStage::Preparing => format!("preparing nodes/{}", m.to),
+        MigrationStage::Copying if copies_disks => "copying disks and memory".into(),
+        MigrationStage::Copying => "copying memory".into(),
+        MigrationStage::Cancelling => {
+            format!("cancelling; waiting for nodes/{} to confirm", m.from)
+        }
+        MigrationStage::HandedOver => {
+            format!("handed over; waiting for nodes/{} to resume the guest", m.to)
+        }
+        MigrationStage::Granted => format!("nodes/{} is taking over", m.to),
+        MigrationStage::Settling => {
+            "running on the destination; waiting for final statistics".into()
+        }
+        MigrationStage::ColdCopying => "copying volumes".into(),
         MigrationStage::Unspecified => String::new(),
     };
     let stays = update.cx.world.stays_behind(&update.row.value, &m.from, &m.to);
@@ -418,11 +441,12 @@ fn report_progress(update: &mut DomainUpdate<'_>) {
     let after = matches!(m.stage(), MigrationStage::HandedOver | MigrationStage::Granted);
     let lost = match (after, from_lost, to_lost) {
         (true, _, true) => Some(format!(
-            "handed over to nodes/{}, which is lost before it said that it runs",
+            "handed over to nodes/{}, which became unreachable before it confirmed that the \
+             guest is running",
             m.to
         )),
         (false, true, _) => Some(format!(
-            "nodes/{} is lost in the middle of the migration to nodes/{}",
+            "nodes/{} became unreachable during the migration to nodes/{}",
             m.from, m.to
         )),
         _ => None,
@@ -430,7 +454,7 @@ fn report_progress(update: &mut DomainUpdate<'_>) {
     match lost {
         Some(reason) => {
             if update.domain.state() != DomainState::Lost {
-                update.event(EventSeverity::Error, "DOMAIN_LOST", reason.clone());
+                update.event(EventSeverity::Error, Reason::DomainLost, reason.clone());
             }
             update.set_state(DomainState::Lost, reason);
         }
@@ -444,10 +468,10 @@ fn report_progress(update: &mut DomainUpdate<'_>) {
 /// Copies the agents' figures into the operation's row, when a stage ends. Between two stages the
 /// API takes them from the leader's memory.
 fn keep_report(update: &mut DomainUpdate<'_>, m: &Migration) {
-    let said = figures(update.cx.observed, m, &update.domain.uid);
+    let reported = figures(update.cx.observed, m, &update.domain.uid);
     let Some(operation) = &mut update.operation else { return };
     let held = operation.migration.take().unwrap_or_default();
-    operation.migration = Some(merge_report(held, said, m));
+    operation.migration = Some(merge_report(held, reported, m));
 }
 
 /// The migration's figures as its agents reported them: the source's if there are any, as the
@@ -469,7 +493,7 @@ pub fn figures(
 #[must_use]
 pub fn merge_report(
     held: MigrationReport,
-    said: Option<MigrationReport>,
+    reported: Option<MigrationReport>,
     m: &Migration,
 ) -> MigrationReport {
     let phase = match m.stage() {
@@ -477,7 +501,7 @@ pub fn merge_report(
         MigrationStage::Clearing | MigrationStage::Preparing => MigrationPhase::Preparing,
         // Only the VMM knows whether it copies disks or memory.
         MigrationStage::Copying
-            if said.as_ref().is_some_and(|s| s.phase() == MigrationPhase::CopyingDisks) =>
+            if reported.as_ref().is_some_and(|s| s.phase() == MigrationPhase::CopyingDisks) =>
         {
             MigrationPhase::CopyingDisks
         }
@@ -487,7 +511,7 @@ pub fn merge_report(
         MigrationStage::ColdCopying => MigrationPhase::CopyingDisks,
         MigrationStage::Settling => MigrationPhase::Done,
     };
-    let mut report = said.unwrap_or(held);
+    let mut report = reported.unwrap_or(held);
     report.from_node = format!("nodes/{}", m.from);
     report.to_node = format!("nodes/{}", m.to);
     report.set_phase(phase);
@@ -500,10 +524,10 @@ fn source_report(update: &DomainUpdate<'_>, m: &Migration) -> SourceReport {
     // If the owner's agent reports nothing about the domain it has lost its records: that tells
     // nothing about where the guest runs.
     let side = update.cx.side(&m.from, &update.domain.uid, row.mod_revision);
-    let Side::Present(domain) = side else {
-        // One that was declared dead does not run it.
+    let DomainReport::Present(domain) = side else {
+        // A dead source does not run the guest.
         let settled = true;
-        let is_dead = side == Side::Absent && update.cx.is_dead(&m.from);
+        let is_dead = side == DomainReport::Absent && update.cx.is_dead(&m.from);
         let has_all = matches!(m.stage(), MigrationStage::Copying | MigrationStage::Cancelling)
             && matches!(destination_report(update, m), DestinationReport::Ready);
         return match is_dead && has_all {
@@ -529,12 +553,12 @@ fn source_report(update: &DomainUpdate<'_>, m: &Migration) -> SourceReport {
         return SourceReport::Unknown;
     }
     match domain.state() {
-        // It was told to cancel before it had begun.
+        // The cancellation arrived before the source began.
         _ if m.stage() == MigrationStage::Cancelling => {
             SourceReport::Stays("cancelled before it began".into())
         }
         ObservedState::Stopped | ObservedState::Failed => {
-            SourceReport::Stays(format!("the guest has ended: {}", domain.state_reason))
+            SourceReport::Stays(format!("the guest has stopped: {}", domain.state_reason))
         }
         _ => SourceReport::Unknown,
     }
@@ -542,20 +566,20 @@ fn source_report(update: &DomainUpdate<'_>, m: &Migration) -> SourceReport {
 
 fn destination_report(update: &DomainUpdate<'_>, m: &Migration) -> DestinationReport {
     let domain = match update.cx.side(&m.to, &update.domain.uid, update.row.mod_revision) {
-        Side::Unknown => return DestinationReport::Unknown,
-        Side::Absent if update.cx.is_dead(&m.to) => {
+        DomainReport::Unknown => return DestinationReport::Unknown,
+        DomainReport::Absent if update.cx.is_dead(&m.to) => {
             return DestinationReport::Dead;
         }
         // The agent may not have begun yet.
-        Side::Absent
+        DomainReport::Absent
             if matches!(m.stage(), MigrationStage::Clearing | MigrationStage::Preparing) =>
         {
             return DestinationReport::Unknown;
         }
-        Side::Absent => {
-            return DestinationReport::Gone("its agent reports nothing about the domain".into());
+        DomainReport::Absent => {
+            return DestinationReport::Gone("its agent does not report the domain".into());
         }
-        Side::Present(domain) => domain,
+        DomainReport::Present(domain) => domain,
     };
     let its = this_migration(domain, m, MigrationRole::Destination);
     let progress = its.map_or(MigrationProgress::Unspecified, ObservedMigration::progress);
@@ -585,10 +609,10 @@ fn this_migration<'a>(
 }
 
 /// Whether the node's last report is recent. READY from before a silence may be outdated.
-fn is_heard(update: &DomainUpdate<'_>, node: &str) -> bool {
+fn is_reachable(update: &DomainUpdate<'_>, node: &str) -> bool {
     let seen = update.cx.observed.nodes.get(&NodeId::trusted(node));
     seen.is_some_and(|seen| {
-        let silent_ms = update.cx.now.mono_ms.saturating_sub(seen.heard_ms);
+        let silent_ms = update.cx.now.mono_ms.saturating_sub(seen.last_seen_ms);
         seen.connected && seen.reported && silent_ms < COMMIT_WAIT_MS.unsigned_abs()
     })
 }
@@ -602,5 +626,5 @@ fn since(update: &DomainUpdate<'_>, m: &Migration) -> i64 {
 }
 
 fn deadline() -> OperationError {
-    error("DEADLINE_EXCEEDED", "the migration did not end by its deadline")
+    error(Reason::DeadlineExceeded, "the migration did not finish by its deadline")
 }

@@ -1,34 +1,33 @@
-//! Migrations: a domain moves to another node.
+//! Migration of domains between nodes.
 //!
-//! - `begin`: accepts one migration, or many in one transaction, and promises room at the
-//!   destination
-//! - `live`: the protocol for a domain that runs, and why it never runs twice
-//! - [`cold`]: the same for a domain that does not run: its volumes are copied
+//! - `begin`: accepts one or many migrations, and reserves capacity on the destination
+//! - `live`: the protocol for a running domain; the ownership rules are in `base/ownership.rs`
+//! - [`cold`]: copies the volumes of a domain that is not running
 //!
-//! A domain's volumes are always on the domain's node, so their rows do not change when it moves.
-//! Snapshots stay on the node where they were taken, except those in pools that both nodes share.
+//! Attached volumes are always on their domain's node, so a migration does not change their rows.
+//! Snapshots stay on the node where they were taken, unless both nodes share their pools.
 //!
-//! A running domain only goes from a shared pool to nodes that share that pool: its VMM is told at
-//! its start whether a disk is copied or changes hands. One that does not run can be copied to any
-//! node.
+//! A running domain in a shared pool can only migrate to nodes that share the pool, because its VMM
+//! is configured at start to either copy or hand over each disk. A stopped domain can be copied to
+//! any node.
 //!
-//! A destination may still have copies from an earlier migration. The next one is accepted all the
-//! same and begins with the stage CLEARING, until the destination has removed them.
+//! If the destination still has copies from an earlier migration, the new one starts in the stage
+//! CLEARING and waits for their removal.
 
 mod begin;
 pub mod cold;
 mod live;
 
 pub use begin::migrate_domain;
-pub(in crate::workflows) use begin::{MigrationBatch, Why};
+pub(crate) use begin::{MigrationBatch, MoveCause};
 pub use live::{
     CANCEL_WAIT_MS, COMMIT_WAIT_MS, PREPARE_WAIT_MS, SETTLE_WAIT_MS, figures, merge_report,
 };
 
-use super::domain_update::DomainUpdate;
+use super::domain::changes::DomainUpdate;
 use crate::model::MigrationStage;
 
-/// Takes the domain's migration as far as the reports allow.
+/// Advances the domain's migration as far as the reports allow.
 pub(super) fn step(update: &mut DomainUpdate<'_>) {
     let Some(migration) = &update.domain.migration else { return };
     match migration.stage() {

@@ -6,46 +6,48 @@ use drover_types::{DomainId, WebhookId};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::lab::{Lab, split};
+use super::harness::{SimCluster, split};
 use crate::model::{DeliveryRecord, DomainRecord, LedgerPageRecord, WebhookRecord};
 use crate::store::{Txn, Versioned, View};
+use crate::workflows::base::context::Context;
 use crate::workflows::billing::{contract, ledger};
-use crate::workflows::{Context, stop_domain, webhook};
+use crate::workflows::domain::stop::stop_domain;
+use crate::workflows::webhook;
 
 const HOUR_MS: i64 = 3_600_000;
 
 /// Commits a decision; false when there was nothing to write.
-fn decide(lab: &mut Lab, decide: impl FnOnce(&Context<'_>, &View) -> Txn) -> bool {
-    let txn = decide(&lab.context(&lab.world()), &lab.view());
-    !txn.is_empty() && lab.commit(&txn)
+fn decide(sim: &mut SimCluster, decide: impl FnOnce(&Context<'_>, &View) -> Txn) -> bool {
+    let txn = decide(&sim.context(&sim.world()), &sim.view());
+    !txn.is_empty() && sim.commit(&txn)
 }
 
 #[test]
 fn a_hosts_reboot_does_not_start_what_was_suspended_meanwhile() {
-    let mut lab = Lab::with_nodes(&["a"]);
-    lab.running("vm", "a");
+    let mut sim = SimCluster::with_nodes(&["a"]);
+    sim.running("vm", "a");
     let id = DomainId::trusted("vm");
-    lab.observe("a", |seen| seen.connected = false);
-    lab.pass_time(lab.settings.lease_ms + 1);
-    lab.settle();
-    lab.with(|cx| contract::suspend(cx, &id, "overdue")).unwrap();
-    lab.settle();
-    lab.hello("a", "another boot");
-    lab.report("a", vec![]);
-    lab.settle();
-    assert_eq!(lab.domain("vm").desired_power(), PowerState::Stopped);
-    lab.with(|cx| contract::unsuspend(cx, &id)).unwrap();
-    lab.settle();
-    assert_eq!(lab.domain("vm").desired_power(), PowerState::Running);
+    sim.observe("a", |seen| seen.connected = false);
+    sim.pass_time(sim.settings.lease_ms + 1);
+    sim.settle();
+    sim.with(|cx| contract::suspend(cx, &id, "overdue")).unwrap();
+    sim.settle();
+    sim.hello("a", "another boot");
+    sim.report("a", vec![]);
+    sim.settle();
+    assert_eq!(sim.domain("vm").desired_power(), PowerState::Stopped);
+    sim.with(|cx| contract::unsuspend(cx, &id)).unwrap();
+    sim.settle();
+    assert_eq!(sim.domain("vm").desired_power(), PowerState::Running);
 }
 
 #[test]
 fn a_suspension_or_termination_cuts_the_grace_period_of_a_stop() {
     for terminates in [false, true] {
-        let (mut lab, id) = (Lab::with_nodes(&["a"]), DomainId::trusted("vm"));
-        lab.running("vm", "a");
-        let stop = lab.with(|cx| stop_domain(cx, &id, 3_600_000).map(split)).unwrap();
-        lab.with(|cx| {
+        let (mut sim, id) = (SimCluster::with_nodes(&["a"]), DomainId::trusted("vm"));
+        sim.running("vm", "a");
+        let stop = sim.with(|cx| stop_domain(cx, &id, 3_600_000).map(split)).unwrap();
+        sim.with(|cx| {
             if terminates {
                 contract::terminate(cx, &id, 0)
             } else {
@@ -53,15 +55,15 @@ fn a_suspension_or_termination_cuts_the_grace_period_of_a_stop() {
             }
         })
         .unwrap();
-        lab.settle();
-        assert_eq!(lab.domain("vm").grace_ms, 30_000);
-        assert_eq!(lab.operation(&stop.id).deadline_clock_ms - lab.now.clock_ms, 90_000);
+        sim.settle();
+        assert_eq!(sim.domain("vm").grace_ms, 30_000);
+        assert_eq!(sim.operation(&stop.id).deadline_clock_ms - sim.now.clock_ms, 90_000);
     }
 }
 
 #[test]
 fn each_domain_is_in_one_page_of_an_hour_and_old_pages_go() {
-    let mut lab = Lab::with_nodes(&["a"]);
+    let mut sim = SimCluster::with_nodes(&["a"]);
     let mut random = StdRng::seed_from_u64(1);
     let mut uuid = || uuid::Uuid::from_u128(random.random()).to_string();
     let domain = |n| DomainRecord {
@@ -71,9 +73,9 @@ fn each_domain_is_in_one_page_of_an_hour_and_old_pages_go() {
         ..Default::default()
     };
     let domains: Vec<_> = (0..600).map(domain).collect();
-    lab.commit(&domains.iter().fold(Txn::new(), Txn::put));
-    assert!(decide(&mut lab, ledger::close));
-    let hour = ledger::hour_of(lab.now);
+    sim.commit(&domains.iter().fold(Txn::new(), Txn::put));
+    assert!(decide(&mut sim, ledger::close));
+    let hour = ledger::hour_of(sim.now);
     let entry = |domain: &DomainRecord| {
         let [cpu_ms, net_in_bytes, net_out_bytes, disk_written_bytes] =
             random.random::<[u32; 4]>().map(u64::from);
@@ -92,71 +94,76 @@ fn each_domain_is_in_one_page_of_an_hour_and_old_pages_go() {
         }
     };
     let entries: Vec<_> = domains.iter().map(entry).collect();
-    decide(&mut lab, |cx, view| ledger::add(cx, view, &entries).unwrap());
+    decide(&mut sim, |cx, view| ledger::add(cx, view, &entries).unwrap());
 
     // The leader's clock alone closes no hour.
-    let seconds = lab.now.wall_ms / 1000;
-    lab.observe("a", |seen| seen.wall_seconds = seconds);
-    lab.now.wall_ms += 2 * HOUR_MS;
-    assert!(!decide(&mut lab, ledger::close));
-    lab.observe("a", |seen| seen.wall_seconds = seconds + 3600);
+    let seconds = sim.now.wall_ms / 1000;
+    sim.observe("a", |seen| seen.wall_seconds = seconds);
+    sim.now.wall_ms += 2 * HOUR_MS;
+    assert!(!decide(&mut sim, ledger::close));
+    sim.observe("a", |seen| seen.wall_seconds = seconds + 3600);
     // Half way through, too, a domain's hour is either open or in a page.
-    while decide(&mut lab, ledger::close) {
-        let (world, view) = (lab.world(), lab.view());
+    while decide(&mut sim, ledger::close) {
+        let (world, view) = (sim.world(), sim.view());
         for (domain, entry) in domains.iter().zip(&entries) {
             assert_eq!(
-                ledger::last_hours(&world, &view, domain, 3, lab.now).unwrap()[0].consumed,
+                ledger::last_hours(&world, &view, domain, 3, sim.now).unwrap()[0].consumed,
                 entry.consumed
             );
         }
     }
     let counts: Vec<_> =
-        lab.view().all().map(|page| ledger::read(&page.value).unwrap().len()).collect();
+        sim.view().all().map(|page| ledger::read(&page.value).unwrap().len()).collect();
     assert_eq!(counts, [256, 256, 88]);
     // docs/billing.md says how many records are kept.
-    let mut state = ledger::state(&lab.view(), lab.now);
+    let mut state = ledger::state(&sim.view(), sim.now);
     assert!((40..70).contains(&(state.bytes / 600)), "{}", state.bytes / 600);
 
     state.hour += 100 * 24;
-    lab.commit(&Txn::new().put(&state));
-    lab.now.wall_ms += 101 * 24 * HOUR_MS;
-    lab.observe("a", |seen| seen.wall_seconds = 0);
-    decide(&mut lab, ledger::close);
-    assert_eq!(lab.view().count::<LedgerPageRecord>(), 1);
-    assert!(!ledger::state(&lab.view(), lab.now).dropped.is_empty());
+    sim.commit(&Txn::new().put(&state));
+    sim.now.wall_ms += 101 * 24 * HOUR_MS;
+    sim.observe("a", |seen| seen.wall_seconds = 0);
+    decide(&mut sim, ledger::close);
+    assert_eq!(sim.view().count::<LedgerPageRecord>(), 1);
+    assert!(!ledger::state(&sim.view(), sim.now).dropped.is_empty());
 }
 
 #[test]
 fn deliveries_are_tried_with_growing_pauses_and_given_up_and_bounded() {
-    let (mut lab, id) = (Lab::new(), WebhookId::trusted("hook"));
+    let (mut sim, id) = (SimCluster::new(), WebhookId::trusted("hook"));
     let row = |view: &View| -> Versioned<WebhookRecord> { webhook::known(view, &id).unwrap() };
-    let counts = |lab: &Lab| {
-        let Webhook { pending, failed, dropped, .. } = row(&lab.view()).value.webhook.unwrap();
-        assert_eq!(lab.view().count::<DeliveryRecord>(), (pending + failed) as usize);
+    let counts = |sim: &SimCluster| {
+        let Webhook { pending, failed, dropped, .. } = row(&sim.view()).value.webhook.unwrap();
+        assert_eq!(sim.view().count::<DeliveryRecord>(), (pending + failed) as usize);
         (pending, failed, dropped)
     };
     // Answers how many transactions queue them.
-    let happen = |lab: &mut Lab, count| {
+    let happen = |sim: &mut SimCluster, count| {
         let event = |cx: &Context<'_>| {
-            cx.event(EventSeverity::Info, "cluster".into(), "ANY", String::new())
+            cx.event(
+                EventSeverity::Info,
+                "cluster".into(),
+                drover_types::Reason::BalanceStarted,
+                String::new(),
+            )
         };
-        decide(lab, |cx, _| (0..count).fold(Txn::new(), |txn, _| txn.put(&event(cx))));
-        (0..).take_while(|_| decide(lab, |cx, view| webhook::enqueue(cx, view, &row(view)))).count()
+        decide(sim, |cx, _| (0..count).fold(Txn::new(), |txn, _| txn.put(&event(cx))));
+        (0..).take_while(|_| decide(sim, |cx, view| webhook::enqueue(cx, view, &row(view)))).count()
     };
-    decide(&mut lab, |cx, view| {
+    decide(&mut sim, |cx, view| {
         webhook::create(cx, view, &id, &Webhook::default(), b"key").unwrap().0
     });
-    happen(&mut lab, 1);
+    happen(&mut sim, 1);
     let mut attempts = Vec::new();
     for second in (0..350_000).step_by(5) {
-        lab.now.clock_ms += 5000;
+        sim.now.clock_ms += 5000;
         if let Some(due) =
-            webhook::due(&lab.view(), &row(&lab.view()).value, lab.now.clock_ms).pop()
+            webhook::due(&sim.view(), &row(&sim.view()).value, sim.now.clock_ms).pop()
         {
-            let failing = webhook::failing(&lab.view(), lab.now.clock_ms);
+            let failing = webhook::failing(&sim.view(), sim.now.clock_ms);
             assert_eq!(failing.len(), usize::from(attempts.len() >= 5));
             attempts.push(second);
-            decide(&mut lab, |cx, view| {
+            decide(&mut sim, |cx, view| {
                 webhook::settle(cx, view, &row(view), &[(due.id, Err(Default::default()))])
             });
         }
@@ -165,31 +172,31 @@ fn deliveries_are_tried_with_growing_pauses_and_given_up_and_bounded() {
         attempts,
         [0, 5, 35, 155, 755, 4355, 15_155, 36_755, 79_955, 166_355, 252_755, 339_155]
     );
-    assert_eq!(counts(&lab), (0, 1, 0));
-    decide(&mut lab, |cx, view| webhook::retry(cx, view, &row(view)));
-    assert_eq!(counts(&lab), (1, 0, 0));
+    assert_eq!(counts(&sim), (0, 1, 0));
+    decide(&mut sim, |cx, view| webhook::retry(cx, view, &row(view)));
+    assert_eq!(counts(&sim), (1, 0, 0));
 
     // The events of a busy second are queued at once.
-    assert_eq!(happen(&mut lab, 1000), 1);
+    assert_eq!(happen(&mut sim, 1000), 1);
     // One revision has more of them than a transaction takes.
     for _ in 0..2 {
-        assert!(happen(&mut lab, webhook::DELIVERIES_MAX / 2 - 499) > 1);
+        assert!(happen(&mut sim, webhook::DELIVERIES_MAX / 2 - 499) > 1);
     }
-    assert_eq!(counts(&lab), (webhook::DELIVERIES_MAX, 0, 3));
+    assert_eq!(counts(&sim), (webhook::DELIVERIES_MAX, 0, 3));
 
     // In a full queue, those that were given up make room first.
-    let given_up = webhook::due(&lab.view(), &row(&lab.view()).value, lab.now.clock_ms);
+    let given_up = webhook::due(&sim.view(), &row(&sim.view()).value, sim.now.clock_ms);
     let ends: Vec<_> =
         given_up.iter().take(2).map(|due| (due.id.clone(), Err(Default::default()))).collect();
     for mut due in given_up.into_iter().take(2) {
         due.delivery.get_or_insert_default().attempts = 11;
-        lab.commit(&Txn::new().put(&due));
+        sim.commit(&Txn::new().put(&due));
     }
-    decide(&mut lab, |cx, view| webhook::settle(cx, view, &row(view), &ends));
-    assert_eq!(counts(&lab), (webhook::DELIVERIES_MAX - 2, 2, 3));
-    happen(&mut lab, 3);
-    assert_eq!(counts(&lab), (webhook::DELIVERIES_MAX, 0, 6));
-    lab.commit(&Txn::new().delete::<WebhookRecord>("hook"));
-    while decide(&mut lab, |_, view| webhook::remove_orphans(view)) {}
-    assert_eq!(lab.view().count::<DeliveryRecord>(), 0);
+    decide(&mut sim, |cx, view| webhook::settle(cx, view, &row(view), &ends));
+    assert_eq!(counts(&sim), (webhook::DELIVERIES_MAX - 2, 2, 3));
+    happen(&mut sim, 3);
+    assert_eq!(counts(&sim), (webhook::DELIVERIES_MAX, 0, 6));
+    sim.commit(&Txn::new().delete::<WebhookRecord>("hook"));
+    while decide(&mut sim, |_, view| webhook::remove_orphans(view)) {}
+    assert_eq!(sim.view().count::<DeliveryRecord>(), 0);
 }

@@ -1,5 +1,5 @@
-//! Every stage of a migration against what either side can report: where it goes from there, and
-//! what both nodes are told. The table is the one in [`migration`](crate::workflows::migration).
+//! Every live migration stage against every report: the next stage, and both nodes' desired state.
+//! The cases follow the table in `migration/live.rs`.
 
 use drover_proto::agent::v1::assignment::Role;
 use drover_proto::agent::v1::{
@@ -8,32 +8,35 @@ use drover_proto::agent::v1::{
 use drover_proto::v1::{
     CpuFeatureWord, CpuFeatures, DomainState, ExitReason, Firmware, OperationState, Platform,
 };
+use drover_types::{DomainId, NodeId, Reason};
 
-use super::lab::{Lab, Observe, ended, hello, split};
+use super::harness::{Observe, SimCluster, ended, hello, split};
 use crate::model::MigrationStage as Stage;
 use crate::store::Txn;
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::domain::start::start_domain;
+use crate::workflows::domain::stop::stop_domain;
 use crate::workflows::migration::{
     CANCEL_WAIT_MS, COMMIT_WAIT_MS, PREPARE_WAIT_MS, SETTLE_WAIT_MS,
 };
-use crate::workflows::{Refusal, dead, nodes, start_domain, stop_domain};
-use drover_types::{DomainId, NodeId};
+use crate::workflows::node::{dead, registry};
 
 const SOURCE: MigrationRole = MigrationRole::Source;
 const DESTINATION: MigrationRole = MigrationRole::Destination;
 
 /// `vm` runs on `a` under epoch 1 and is asked to go to `b`, where it will have epoch 2.
 struct Case {
-    lab: Lab,
+    sim: SimCluster,
     id: String,
 }
 
 impl Case {
     fn begun() -> Self {
-        let mut lab = Lab::with_nodes(&["a", "b"]);
-        lab.running("vm", "a");
-        let id = lab.migrate("vm", "b").unwrap().id;
-        lab.settle();
-        Self { lab, id }
+        let mut sim = SimCluster::with_nodes(&["a", "b"]);
+        sim.running("vm", "a");
+        let id = sim.migrate("vm", "b").unwrap().id;
+        sim.settle();
+        Self { sim, id }
     }
 
     fn copying() -> Self {
@@ -47,8 +50,8 @@ impl Case {
         let mut case = Self::copying();
         case.source(S::Running, P::Copying);
         let id = case.id.clone();
-        case.lab.cancel(&id).unwrap();
-        case.lab.settle();
+        case.sim.cancel(&id).unwrap();
+        case.sim.settle();
         assert_eq!(case.stage(), Some(Stage::Cancelling));
         case
     }
@@ -69,44 +72,44 @@ impl Case {
     }
 
     fn says(&mut self, node: &str, domain: ObservedDomain) {
-        self.lab.report(node, vec![domain]);
-        self.lab.settle();
+        self.sim.report(node, vec![domain]);
+        self.sim.settle();
     }
 
     fn source(&mut self, state: S, progress: P) {
-        let domain = self.lab.observed("vm", 1, state).migrating(&self.id, SOURCE, progress);
+        let domain = self.sim.observed("vm", 1, state).migrating(&self.id, SOURCE, progress);
         self.says("a", domain);
     }
 
     fn destination(&mut self, state: S, progress: P) {
-        let domain = self.lab.observed("vm", 2, state).migrating(&self.id, DESTINATION, progress);
+        let domain = self.sim.observed("vm", 2, state).migrating(&self.id, DESTINATION, progress);
         self.says("b", domain);
     }
 
     /// Time passes, both agents are heard.
     fn after(&mut self, ms: u64) {
-        self.lab.pass_time(ms);
-        self.lab.beat("a");
-        self.lab.beat("b");
-        self.lab.settle();
+        self.sim.pass_time(ms);
+        self.sim.beat("a");
+        self.sim.beat("b");
+        self.sim.settle();
     }
 
     /// One node is silent until it is lost.
     fn lose(&mut self, lost: &str) {
         let heard = if lost == "a" { "b" } else { "a" };
         for _ in 0..2 {
-            self.lab.pass_time(10_000);
-            self.lab.beat(heard);
-            self.lab.settle();
+            self.sim.pass_time(10_000);
+            self.sim.beat(heard);
+            self.sim.settle();
         }
     }
 
     fn stage(&self) -> Option<Stage> {
-        self.lab.domain("vm").migration.map(|m| m.stage())
+        self.sim.domain("vm").migration.map(|m| m.stage())
     }
 
     fn outcome(&self) -> (OperationState, String) {
-        ended(&self.lab.operation(&self.id))
+        ended(&self.sim.operation(&self.id))
     }
 
     /// Who is told to own it now, with the epoch; both only while nobody may resume by itself.
@@ -114,14 +117,14 @@ impl Case {
         ["a", "b"]
             .into_iter()
             .filter_map(|node| {
-                let assignment = self.lab.assignment(node, "vm")?;
+                let assignment = self.sim.assignment(node, "vm")?;
                 matches!(assignment.role, Some(Role::Owner(_))).then_some((node, assignment.epoch))
             })
             .collect()
     }
 
     fn on(&self) -> (String, u64, DomainState) {
-        let domain = self.lab.domain("vm");
+        let domain = self.sim.domain("vm");
         (domain.node.clone(), domain.epoch, domain.state())
     }
 
@@ -130,8 +133,8 @@ impl Case {
         assert_eq!(self.outcome(), (state, reason.to_owned()));
         assert_eq!(self.on(), ("a".into(), 1, DomainState::Running));
         assert_eq!(self.owners(), [("a", 1)]);
-        assert!(self.lab.assignment("b", "vm").is_none(), "the destination is dropped");
-        assert!(self.lab.domain("vm").operation.is_empty());
+        assert!(self.sim.assignment("b", "vm").is_none(), "the destination is dropped");
+        assert!(self.sim.domain("vm").operation.is_empty());
     }
 
     fn moved(&self, epoch: u64) {
@@ -145,14 +148,14 @@ impl Case {
 fn the_straight_way() {
     let mut case = Case::begun();
     assert_eq!(case.stage(), Some(Stage::Preparing));
-    let source = case.lab.assignment("a", "vm").unwrap();
+    let source = case.sim.assignment("a", "vm").unwrap();
     assert_eq!(source.outgoing, None, "the source hears of it once the destination listens");
-    let incoming = case.lab.assignment("b", "vm").unwrap();
+    let incoming = case.sim.assignment("b", "vm").unwrap();
     assert_eq!(incoming.epoch, 2);
     assert!(matches!(incoming.role, Some(Role::Incoming(_))));
 
     case.destination(S::Incoming, P::Listening);
-    let outgoing = case.lab.assignment("a", "vm").unwrap().outgoing.unwrap();
+    let outgoing = case.sim.assignment("a", "vm").unwrap().outgoing.unwrap();
     assert_eq!((outgoing.address.as_str(), outgoing.to_epoch), ("b:4000", 2));
     assert!(!outgoing.cancel && outgoing.token.starts_with("token-"));
 
@@ -167,7 +170,7 @@ fn the_straight_way() {
     assert_eq!(case.owners(), [("a", 1), ("b", 2)], "the source waits, handed over, for its word");
     case.source(S::HandedOver, P::Succeeded);
     case.moved(2);
-    assert!(case.lab.assignment("a", "vm").is_none(), "the source's VMM is ended");
+    assert!(case.sim.assignment("a", "vm").is_none(), "the source's VMM is ended");
 }
 
 #[test]
@@ -188,8 +191,8 @@ fn preparing_is_over_at_once_when_it_cannot_be() {
 
     let mut case = Case::begun();
     let id = case.id.clone();
-    case.lab.cancel(&id).unwrap();
-    case.lab.settle();
+    case.sim.cancel(&id).unwrap();
+    case.sim.settle();
     case.stayed(OperationState::Cancelled, "CANCELLED");
 
     let mut case = Case::begun();
@@ -212,7 +215,7 @@ fn the_source_stays_and_the_destination_is_dropped_only_then() {
         [(Case::copying as fn() -> Case, P::Failed), (Case::cancelling as fn() -> Case, P::Failed)]
     {
         let mut case = make();
-        assert!(case.lab.assignment("b", "vm").is_some(), "kept until the source has spoken");
+        assert!(case.sim.assignment("b", "vm").is_some(), "kept until the source has spoken");
         let cancelled = case.stage() == Some(Stage::Cancelling);
         case.source(S::Running, progress);
         match cancelled {
@@ -228,7 +231,7 @@ fn a_destination_that_fails_or_is_lost_makes_the_source_be_asked() {
     case.source(S::Running, P::Copying);
     case.destination(S::Failed, P::Failed);
     assert_eq!(case.stage(), Some(Stage::Cancelling));
-    assert!(case.lab.assignment("a", "vm").unwrap().outgoing.unwrap().cancel);
+    assert!(case.sim.assignment("a", "vm").unwrap().outgoing.unwrap().cancel);
     case.source(S::Running, P::Failed);
     case.stayed(OperationState::Failed, "DESTINATION_FAILED");
 
@@ -245,13 +248,13 @@ fn a_destination_that_fails_or_is_lost_makes_the_source_be_asked() {
 fn a_source_that_never_began_answers_a_cancel_by_running() {
     let mut case = Case::copying();
     let id = case.id.clone();
-    case.lab.cancel(&id).unwrap();
-    case.lab.settle();
-    let plain = case.lab.observed("vm", 1, S::Running);
+    case.sim.cancel(&id).unwrap();
+    case.sim.settle();
+    let plain = case.sim.observed("vm", 1, S::Running);
     // It does not know of the cancel yet: it may still begin.
-    let before = case.lab.state.revision() - 1;
-    case.lab.report_knowing("a", before, vec![plain.clone()]);
-    case.lab.settle();
+    let before = case.sim.state.revision() - 1;
+    case.sim.report_knowing("a", before, vec![plain.clone()]);
+    case.sim.settle();
     assert_eq!(case.stage(), Some(Stage::Cancelling));
     case.says("a", plain);
     case.stayed(OperationState::Cancelled, "CANCELLED");
@@ -263,10 +266,10 @@ fn a_source_that_never_began_answers_a_cancel_by_running() {
 fn a_source_that_has_not_looked_vouches_for_nothing() {
     for state in [S::Unspecified, S::Running, S::Stopped] {
         let mut case = Case::cancelling();
-        let unseen = case.lab.observed("vm", 0, state);
+        let unseen = case.sim.observed("vm", 0, state);
         case.says("a", unseen);
         assert_eq!(case.stage(), Some(Stage::Cancelling), "{state:?}");
-        assert!(case.lab.assignment("b", "vm").is_some(), "the destination may run it");
+        assert!(case.sim.assignment("b", "vm").is_some(), "the destination may run it");
         case.source(S::HandedOver, P::HandedOver);
         assert_eq!(case.stage(), Some(Stage::HandedOver));
         case.destination(S::Running, P::Succeeded);
@@ -282,8 +285,8 @@ fn a_cancel_that_comes_too_late_goes_forward() {
     assert_eq!(case.stage(), Some(Stage::HandedOver));
     let id = case.id.clone();
     assert!(matches!(
-        case.lab.cancel(&id),
-        Err(Refusal::Precondition { reason: "POINT_OF_NO_RETURN", .. })
+        case.sim.cancel(&id),
+        Err(Refusal::Precondition { reason: Reason::PointOfNoReturn, .. })
     ));
     case.destination(S::Running, P::Succeeded);
     case.source(S::HandedOver, P::Succeeded);
@@ -298,7 +301,7 @@ fn a_lost_commit_is_made_good_by_a_grant() {
     case.after(1);
     assert_eq!(case.stage(), Some(Stage::Granted));
     assert_eq!(case.owners(), [("a", 1), ("b", 3)], "the source's epoch is the one it gave up");
-    let running = case.lab.observed("vm", 3, S::Running);
+    let running = case.sim.observed("vm", 3, S::Running);
     case.says("b", running);
     case.source(S::HandedOver, P::Succeeded);
     case.moved(3);
@@ -322,7 +325,7 @@ fn a_destination_gone_after_the_hand_over_gives_the_guest_back() {
     // The old word of the source is no news; that it runs under the new epoch is.
     case.source(S::HandedOver, P::HandedOver);
     assert_eq!(case.on(), ("a".into(), 3, DomainState::Starting));
-    let resumed = case.lab.observed("vm", 3, S::Running);
+    let resumed = case.sim.observed("vm", 3, S::Running);
     case.says("a", resumed);
     assert_eq!(case.on(), ("a".into(), 3, DomainState::Running));
 }
@@ -331,14 +334,14 @@ fn a_destination_gone_after_the_hand_over_gives_the_guest_back() {
 #[test]
 fn a_guest_handed_over_to_a_dead_host_starts_anew() {
     let mut case = Case::handed_over();
-    let before = case.lab.domain("vm").start_generation;
+    let before = case.sim.domain("vm").start_generation;
     case.lose("b");
-    case.lab.observe("b", |seen| seen.connected = false);
+    case.sim.observe("b", |seen| seen.connected = false);
     let dead = NodeId::trusted("b");
-    case.lab.with(|cx| dead::declare(cx, &dead, true).map(|txn| (txn, ()))).unwrap();
-    case.lab.settle();
+    case.sim.with(|cx| dead::declare(cx, &dead, true).map(|txn| (txn, ()))).unwrap();
+    case.sim.settle();
     assert_eq!(case.outcome(), (OperationState::Failed, "DESTINATION_LOST".into()));
-    let vm = case.lab.domain("vm");
+    let vm = case.sim.domain("vm");
     assert_eq!((vm.node.as_str(), vm.state()), ("a", DomainState::Starting));
     assert!(vm.epoch > 2 && vm.start_generation > before, "{vm:?}");
 }
@@ -356,23 +359,23 @@ fn a_grant_is_not_taken_back() {
 fn nobody_is_granted_what_cannot_be_known() {
     let mut case = Case::handed_over();
     // READY was said before the node fell silent; COMMIT may have reached it since.
-    let incoming = case.lab.observed("vm", 2, S::Incoming);
-    case.lab.report("b", vec![incoming.migrating(&case.id.clone(), DESTINATION, P::Copying)]);
+    let incoming = case.sim.observed("vm", 2, S::Incoming);
+    case.sim.report("b", vec![incoming.migrating(&case.id.clone(), DESTINATION, P::Copying)]);
     case.lose("b");
     assert_eq!(case.stage(), Some(Stage::HandedOver));
     assert_eq!(case.on().2, DomainState::Lost);
     assert_eq!(case.owners(), [("a", 1)]);
     // The operation ends at its deadline, the question stays open.
     for _ in 0..80 {
-        case.lab.pass_time(10_000);
-        case.lab.beat("a");
-        case.lab.settle();
+        case.sim.pass_time(10_000);
+        case.sim.beat("a");
+        case.sim.settle();
     }
     assert_eq!(case.outcome(), (OperationState::Failed, "DESTINATION_LOST".into()));
     assert_eq!(case.stage(), Some(Stage::HandedOver));
     // Its agent comes back and says what is so.
-    case.lab.hello("b", "boot-1");
-    let running = case.lab.observed("vm", 2, S::Running);
+    case.sim.hello("b", "boot-1");
+    let running = case.sim.observed("vm", 2, S::Running);
     case.says("b", running.migrating(&case.id.clone(), DESTINATION, P::Succeeded));
     case.after(u64::try_from(SETTLE_WAIT_MS).unwrap());
     assert_eq!(case.on(), ("b".into(), 2, DomainState::Running));
@@ -396,7 +399,7 @@ fn a_source_lost_in_the_middle() {
     case.destination(S::Failed, P::Failed);
     assert_eq!(case.outcome(), (OperationState::Failed, "SOURCE_LOST".into()));
     assert_eq!(case.on(), ("a".into(), 1, DomainState::Lost));
-    assert!(case.lab.assignment("b", "vm").is_none());
+    assert!(case.sim.assignment("b", "vm").is_none());
 }
 
 /// The host died right after the hand-over and came back: its record on disk decides.
@@ -405,11 +408,11 @@ fn a_rebooted_source_that_had_handed_over_lets_the_destination_take_over() {
     let mut case = Case::copying();
     case.destination(S::Incoming, P::Ready);
     case.lose("a");
-    case.lab.hello("a", "boot-2");
+    case.sim.hello("a", "boot-2");
     case.source(S::HandedOver, P::HandedOver);
     case.after(u64::try_from(COMMIT_WAIT_MS).unwrap());
     assert_eq!(case.owners(), [("a", 1), ("b", 3)]);
-    let running = case.lab.observed("vm", 3, S::Running);
+    let running = case.sim.observed("vm", 3, S::Running);
     case.says("b", running);
     case.after(u64::try_from(SETTLE_WAIT_MS).unwrap());
     case.moved(3);
@@ -421,8 +424,8 @@ fn a_rebooted_source_that_had_handed_over_lets_the_destination_take_over() {
 fn a_rebooted_source_that_had_not_handed_over_keeps_the_domain() {
     let mut case = Case::copying();
     case.destination(S::Incoming, P::Ready);
-    case.lab.hello("a", "boot-2");
-    let ended = case.lab.observed("vm", 1, S::Stopped);
+    case.sim.hello("a", "boot-2");
+    let ended = case.sim.observed("vm", 1, S::Stopped);
     case.says("a", ended.because(ExitReason::Killed, "the host rebooted"));
     assert_eq!(case.outcome(), (OperationState::Failed, "MIGRATION_FAILED".into()));
     assert_eq!(case.owners(), [("a", 1)]);
@@ -440,14 +443,14 @@ fn a_deadline_asks_the_source_and_ends_the_operation_even_if_it_is_silent() {
     assert_eq!(case.stage(), Some(Stage::Cancelling), "the question stays open");
     case.source(S::Running, P::Failed);
     assert_eq!(case.on(), ("a".into(), 1, DomainState::Running));
-    assert!(case.lab.assignment("b", "vm").is_none());
+    assert!(case.sim.assignment("b", "vm").is_none());
 }
 
 /// A guest that stops in the middle of being copied takes its migration with it.
 #[test]
 fn a_guest_that_ends_while_it_is_copied() {
     let mut case = Case::copying();
-    let off = case.lab.observed("vm", 1, S::Stopped).because(ExitReason::Shutdown, "off");
+    let off = case.sim.observed("vm", 1, S::Stopped).because(ExitReason::Shutdown, "off");
     case.says("a", off.migrating(&case.id.clone(), SOURCE, P::Failed));
     assert_eq!(case.outcome(), (OperationState::Failed, "MIGRATION_FAILED".into()));
     assert_eq!(case.on(), ("a".into(), 1, DomainState::Stopped));
@@ -457,10 +460,10 @@ fn a_guest_that_ends_while_it_is_copied() {
 #[test]
 fn an_older_migration_is_not_this_one() {
     let mut case = Case::copying();
-    let stale = case.lab.observed("vm", 1, S::Running).migrating("older", SOURCE, P::Failed);
+    let stale = case.sim.observed("vm", 1, S::Running).migrating("older", SOURCE, P::Failed);
     case.says("a", stale);
     assert_eq!(case.stage(), Some(Stage::Copying));
-    let stale = case.lab.observed("vm", 1, S::Failed).migrating("older", DESTINATION, P::Failed);
+    let stale = case.sim.observed("vm", 1, S::Failed).migrating("older", DESTINATION, P::Failed);
     case.says("b", stale);
     assert_eq!(case.stage(), Some(Stage::Copying));
 }
@@ -468,25 +471,28 @@ fn an_older_migration_is_not_this_one() {
 #[test]
 fn one_migration_at_a_time_and_never_to_where_it_is() {
     let mut case = Case::begun();
-    let second = case.lab.migrate("vm", "b");
+    let second = case.sim.migrate("vm", "b");
     let id = case.id.clone();
     let busy = Refusal::Busy { name: "domains/vm".into(), operation: id, cancellable: true };
     assert_eq!(second.unwrap_err(), busy);
-    let mut lab = Lab::with_nodes(&["a", "b"]);
-    lab.running("vm", "a");
-    let refusal = lab.migrate("vm", "a").unwrap_err();
-    assert!(matches!(refusal, Refusal::Precondition { reason: "ALREADY_THERE", .. }), "{refusal}");
-    assert!(matches!(lab.migrate("vm", "c"), Err(Refusal::NotFound { .. })));
+    let mut sim = SimCluster::with_nodes(&["a", "b"]);
+    sim.running("vm", "a");
+    let refusal = sim.migrate("vm", "a").unwrap_err();
+    assert!(
+        matches!(refusal, Refusal::Precondition { reason: Reason::AlreadyThere, .. }),
+        "{refusal}"
+    );
+    assert!(matches!(sim.migrate("vm", "c"), Err(Refusal::NotFound { .. })));
 }
 
 /// A node registers with a CPU that has these features.
-fn registers(lab: &mut Lab, node: &str, bits: u32) {
+fn registers(sim: &mut SimCluster, node: &str, bits: u32) {
     let word = CpuFeatureWord { leaf: 7, subleaf: 0, register: 1, bits };
     let cpu = CpuFeatures { vendor: "GenuineIntel".into(), words: vec![word] };
     let hello = Hello { cpu: Some(cpu), ..hello(node, "boot-1") };
     let id = NodeId::trusted(node);
-    lab.with(|cx| Ok((nodes::register(cx, &id, &hello)?.unwrap_or_default(), ()))).unwrap();
-    lab.report(node, vec![]);
+    sim.with(|cx| Ok((registry::register(cx, &id, &hello)?.unwrap_or_default(), ()))).unwrap();
+    sim.report(node, vec![]);
 }
 
 /// A guest that was started before an older node joined saw more than that node has. After its next
@@ -494,67 +500,67 @@ fn registers(lab: &mut Lab, node: &str, bits: u32) {
 #[test]
 fn a_guest_moves_to_cpus_that_have_what_it_was_shown() {
     const AVX2: u32 = 1 << 5;
-    let mut lab = Lab::with_nodes(&["a", "b", "c"]);
-    registers(&mut lab, "a", AVX2 | 1);
-    registers(&mut lab, "b", AVX2 | 3);
-    assert!(!lab.events().contains(&"CPU_BASELINE_LOWERED".to_owned()));
-    lab.running("vm", "a");
-    let shown = |lab: &Lab| lab.domain("vm").cpu.unwrap().words[0].bits;
-    assert_eq!(shown(&lab), AVX2 | 1);
-    registers(&mut lab, "c", 1);
-    assert!(lab.events().contains(&"CPU_BASELINE_LOWERED".to_owned()));
-    let Err(Refusal::NoRoom { no_room, .. }) = lab.migrate("vm", "c") else {
+    let mut sim = SimCluster::with_nodes(&["a", "b", "c"]);
+    registers(&mut sim, "a", AVX2 | 1);
+    registers(&mut sim, "b", AVX2 | 3);
+    assert!(!sim.events().contains(&"CPU_BASELINE_LOWERED".to_owned()));
+    sim.running("vm", "a");
+    let shown = |sim: &SimCluster| sim.domain("vm").cpu.unwrap().words[0].bits;
+    assert_eq!(shown(&sim), AVX2 | 1);
+    registers(&mut sim, "c", 1);
+    assert!(sim.events().contains(&"CPU_BASELINE_LOWERED".to_owned()));
+    let Err(Refusal::NoRoom { no_room, .. }) = sim.migrate("vm", "c") else {
         panic!("node c has no AVX2");
     };
     assert!(no_room.to_string().contains("its CPU lacks avx2"), "{no_room}");
 
     let id = DomainId::trusted("vm");
-    lab.with(|cx| stop_domain(cx, &id, 0).map(split)).unwrap();
-    let mut stopped = lab.observed("vm", 1, S::Stopped);
+    sim.with(|cx| stop_domain(cx, &id, 0).map(split)).unwrap();
+    let mut stopped = sim.observed("vm", 1, S::Stopped);
     stopped.set_exit_reason(ExitReason::Shutdown);
-    lab.report("a", vec![stopped]);
-    lab.settle();
-    lab.with(|cx| start_domain(cx, &id, false).map(split)).unwrap();
-    let runs = lab.observed("vm", lab.domain("vm").epoch, S::Running);
-    lab.report("a", vec![runs]);
-    lab.settle();
-    assert_eq!(shown(&lab), 1);
-    assert_eq!(lab.assignment("a", "vm").unwrap().cpu.unwrap().words[0].bits, 1);
-    lab.migrate("vm", "c").unwrap();
+    sim.report("a", vec![stopped]);
+    sim.settle();
+    sim.with(|cx| start_domain(cx, &id, false).map(split)).unwrap();
+    let runs = sim.observed("vm", sim.domain("vm").epoch, S::Running);
+    sim.report("a", vec![runs]);
+    sim.settle();
+    assert_eq!(shown(&sim), 1);
+    assert_eq!(sim.assignment("a", "vm").unwrap().cpu.unwrap().words[0].bits, 1);
+    sim.migrate("vm", "c").unwrap();
 }
 
 #[test]
 fn a_guest_of_xen_needs_a_node_that_can_run_it() {
-    let mut lab = Lab::with_nodes(&["a", "b", "c"]);
-    lab.running("vm", "a");
-    let mut row = lab.domain("vm");
+    let mut sim = SimCluster::with_nodes(&["a", "b", "c"]);
+    sim.running("vm", "a");
+    let mut row = sim.domain("vm");
     row.spec.get_or_insert_default().set_platform(Platform::Xen);
-    assert!(lab.commit(&Txn::new().put(&row)));
-    let Err(Refusal::NoRoom { no_room, .. }) = lab.migrate("vm", "c") else {
+    assert!(sim.commit(&Txn::new().put(&row)));
+    let Err(Refusal::NoRoom { no_room, .. }) = sim.migrate("vm", "c") else {
         panic!("node c has no Xen");
     };
     assert!(no_room.to_string().contains("CONFIG_KVM_XEN"), "{no_room}");
-    lab.migrate("vm", "b").unwrap();
+    sim.migrate("vm", "b").unwrap();
 }
 
 /// Which guests those are is only known when they run: their disks decide.
 #[test]
 fn a_guest_that_a_bios_booted_needs_one_elsewhere() {
-    let mut lab = Lab::with_nodes(&["a", "b", "c"]);
-    lab.running("vm", "a");
-    let mut domain = lab.observed("vm", 1, S::Running);
+    let mut sim = SimCluster::with_nodes(&["a", "b", "c"]);
+    sim.running("vm", "a");
+    let mut domain = sim.observed("vm", 1, S::Running);
     domain.set_firmware(Firmware::Bios);
     domain.firmware_reason = "has btrfs".into();
-    lab.report("a", vec![domain]);
-    lab.settle();
-    assert_eq!(lab.domain("vm").firmware_reason, "has btrfs");
-    let Err(Refusal::NoRoom { no_room, .. }) = lab.migrate("vm", "c") else {
+    sim.report("a", vec![domain]);
+    sim.settle();
+    assert_eq!(sim.domain("vm").firmware_reason, "has btrfs");
+    let Err(Refusal::NoRoom { no_room, .. }) = sim.migrate("vm", "c") else {
         panic!("node c has no BIOS");
     };
-    assert!(no_room.to_string().contains("install the package seabios"), "{no_room}");
-    lab.migrate("vm", "b").unwrap();
-    lab.settle();
-    let boot = |node| lab.assignment(node, "vm").unwrap().spec.unwrap().boot.unwrap();
+    assert!(no_room.to_string().contains("install the seabios package"), "{no_room}");
+    sim.migrate("vm", "b").unwrap();
+    sim.settle();
+    let boot = |node| sim.assignment(node, "vm").unwrap().spec.unwrap().boot.unwrap();
     assert_eq!((boot("b").firmware(), boot("b").kernel.as_str()), (Firmware::Bios, ""));
     assert_eq!(
         (boot("a").firmware(), boot("a").kernel.as_str()),

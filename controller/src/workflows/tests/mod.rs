@@ -1,30 +1,24 @@
-//! The workflows without a network or a clock.
+//! Tests of the workflows, without a network or a real clock.
 //!
-//! - [`lab`]: a store, rows and reports in memory; time is a number
-//! - [`migrations`]: every stage of a migration against every report
-//! - [`lives`]: domains, nodes and operations through their lives
-//! - [`clock`]: deadlines across changes of leader
-//! - [`drains`]: drains and balances; [`hosts`]: dead ones, maintenance, load, and a restore
-//! - [`disks`]: volumes; [`verbs`]: what operators do to a domain with disks
-//! - [`copies`]: moves of what does not run; [`snapshots`], [`volumes`]: what lies on nodes
-//! - [`billing`]: contracts, the ledger, webhooks' queues
-//! - [`chaos`]: agents that behave as agents do, and a seed that crashes, cuts, loses and
-//!   changes leaders: a domain never runs twice, and every operation ends
+//! [`harness`] is an in-memory cluster that checks ownership rules and version gates on every
+//! transaction. [`chaos`] runs it with simulated agents ([`sim_agents`]) and seeded faults. Each of
+//! the other modules covers one subject.
 
-mod agents;
 mod billing;
 mod chaos;
 mod clock;
-mod copies;
+mod cold_migrations;
 mod disks;
+mod domain_operations;
 mod drains;
-mod hosts;
-mod lab;
-mod lives;
+mod harness;
+mod lifecycle;
 mod migrations;
 mod networks;
+mod node_management;
 mod recovery;
-mod shared;
+mod shared_pools;
+mod sim_agents;
 mod snapshots;
-mod verbs;
+mod version_gates;
 mod volumes;

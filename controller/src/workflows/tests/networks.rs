@@ -1,5 +1,4 @@
-//! Addresses: one user each on a bridge, chosen only where nobody else can have them, and free again
-//! when the domain is gone.
+//! Address allocation: uniqueness per bridge, concurrent requests, and release on deletion.
 
 use std::collections::BTreeSet;
 
@@ -9,14 +8,18 @@ use drover_types::{InterfaceAddress, NetworkId, NodeId};
 use proptest::prelude::*;
 use prost::Message as _;
 
-use super::lab::{Lab, hello, new_domain, split};
+use super::harness::{SimCluster, hello, new_domain, split};
 use crate::model::{DomainRecord, NetworkRecord, World};
 use crate::store::{Change, ChangeSet, Txn, Write};
+use crate::workflows::base::context::Context;
+use crate::workflows::base::operation::AcceptedOperation;
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::domain::create::{NewDomain, create_domain};
 use crate::workflows::network::{self, Addressing};
-use crate::workflows::{Begun, Context, NewDomain, Refusal, create_domain, nodes};
+use crate::workflows::node::registry;
 
-fn lab() -> Lab {
-    let mut lab = Lab::with_nodes(&["a"]);
+fn sim() -> SimCluster {
+    let mut sim = SimCluster::with_nodes(&["a"]);
     let network = Network {
         subnet: "10.0.0.0/29".into(),
         gateway: "10.0.0.1".into(),
@@ -25,13 +28,13 @@ fn lab() -> Lab {
         bridge: "br7".into(),
         ..Network::default()
     };
-    make(&mut lab, "lan", &network).unwrap();
-    lab
+    make(&mut sim, "lan", &network).unwrap();
+    sim
 }
 
-fn make(lab: &mut Lab, id: &str, network: &Network) -> Result<(), Refusal> {
+fn make(sim: &mut SimCluster, id: &str, network: &Network) -> Result<(), Refusal> {
     let id = NetworkId::trusted(id);
-    lab.with(|cx| Ok((network::create(cx, &id, network)?, ())))
+    sim.with(|cx| Ok((network::create(cx, &id, network)?, ())))
 }
 
 fn of_ipv4(subnet: &str, gateway: &str) -> Network {
@@ -49,7 +52,11 @@ fn by_hand(bridge: &str, address: &str) -> NetworkInterface {
 }
 
 /// As the API does it: addresses and domain are decided from one look at the rows.
-fn decide(cx: &Context<'_>, id: &str, nics: &mut [NetworkInterface]) -> Result<Begun, Refusal> {
+fn decide(
+    cx: &Context<'_>,
+    id: &str,
+    nics: &mut [NetworkInterface],
+) -> Result<AcceptedOperation, Refusal> {
     let mut addressing = Addressing::new(cx);
     for nic in nics.iter_mut() {
         addressing.interface("nic", nic)?;
@@ -60,60 +67,64 @@ fn decide(cx: &Context<'_>, id: &str, nics: &mut [NetworkInterface]) -> Result<B
     create_domain(cx, &new)
 }
 
-fn create(lab: &mut Lab, id: &str, nic: NetworkInterface) -> Result<NetworkInterface, Refusal> {
+fn create(
+    sim: &mut SimCluster,
+    id: &str,
+    nic: NetworkInterface,
+) -> Result<NetworkInterface, Refusal> {
     let mut nics = [nic];
-    lab.with(|cx| decide(cx, id, &mut nics).map(split))?;
+    sim.with(|cx| decide(cx, id, &mut nics).map(split))?;
     let [nic] = nics;
     Ok(nic)
 }
 
-fn refused(lab: &mut Lab, nic: NetworkInterface) -> String {
-    create(lab, "refused", nic).unwrap_err().to_string()
+fn refused(sim: &mut SimCluster, nic: NetworkInterface) -> String {
+    create(sim, "refused", nic).unwrap_err().to_string()
 }
 
-fn remove(lab: &mut Lab, id: &str) {
-    assert!(lab.commit(&Txn::new().delete::<DomainRecord>(id)));
+fn remove(sim: &mut SimCluster, id: &str) {
+    assert!(sim.commit(&Txn::new().delete::<DomainRecord>(id)));
 }
 
-fn shown(lab: &Lab, id: &str) -> Network {
-    let world = lab.world();
+fn shown(sim: &SimCluster, id: &str) -> Network {
+    let world = sim.world();
     network::present(&world, &world.networks[id])
 }
 
 #[test]
 fn each_domain_gets_an_address_of_its_own_until_none_is_left() {
-    let mut lab = lab();
-    let first = create(&mut lab, "one", interface("")).unwrap();
+    let mut sim = sim();
+    let first = create(&mut sim, "one", interface("")).unwrap();
     assert_eq!(first.addresses, ["10.0.0.2"], "the gateway's is not given away");
     assert_eq!((first.prefix_length, first.gateway.as_str()), (29, "10.0.0.1"));
     assert_eq!((first.bridge.as_str(), &first.name_servers[..]), ("br7", &["9.9.9.9".into()][..]));
 
-    let asked = create(&mut lab, "three", interface("10.0.0.4")).unwrap();
+    let asked = create(&mut sim, "three", interface("10.0.0.4")).unwrap();
     assert_eq!(asked.addresses, ["10.0.0.4"]);
     for taken in ["10.0.0.4", "10.0.0.1", "10.0.0.5", "10.0.1.2", "web"] {
-        let refused = refused(&mut lab, interface(taken));
+        let refused = refused(&mut sim, interface(taken));
         assert!(refused.contains("nic.addresses[0]") && refused.contains(taken), "{refused}");
     }
-    assert_eq!(create(&mut lab, "two", interface("")).unwrap().addresses, ["10.0.0.3"]);
-    let none_left = refused(&mut lab, interface(""));
+    assert_eq!(create(&mut sim, "two", interface("")).unwrap().addresses, ["10.0.0.3"]);
+    let none_left = refused(&mut sim, interface(""));
     assert!(none_left.contains("no address left from 10.0.0.1 to 10.0.0.4"), "{none_left}");
 
-    let network = shown(&lab, "lan");
+    let network = shown(&sim, "lan");
     assert_eq!((network.addresses_used, network.addresses_total), (3, 3));
-    let refused = lab
+    let refused = sim
         .with(|cx| Ok((network::delete(cx, &NetworkId::trusted("lan"), "")?, ())))
         .unwrap_err()
         .to_string();
     assert!(refused.contains("domains/one, domains/three, domains/two"), "{refused}");
 
-    remove(&mut lab, "three");
-    assert_eq!(create(&mut lab, "four", interface("")).unwrap().addresses, ["10.0.0.4"]);
+    remove(&mut sim, "three");
+    assert_eq!(create(&mut sim, "four", interface("")).unwrap().addresses, ["10.0.0.4"]);
 }
 
-fn set_default_bridge(lab: &mut Lab, bridge: &str) {
+fn set_default_bridge(sim: &mut SimCluster, bridge: &str) {
     let hello = Hello { default_bridge: bridge.into(), ..hello("a", "boot-1") };
     let id = NodeId::trusted("a");
-    lab.with(|cx| Ok((nodes::register(cx, &id, &hello)?.unwrap_or_default(), ()))).unwrap();
+    sim.with(|cx| Ok((registry::register(cx, &id, &hello)?.unwrap_or_default(), ()))).unwrap();
 }
 
 #[test]
@@ -121,122 +132,122 @@ fn the_default_bridge_is_one_bridge_under_both_spellings() {
     // An older agent reports no name.
     for (reported, name) in [("xenbr0", "xenbr0"), ("", "br0")] {
         for (of_network, typed) in [("", name), (name, "")] {
-            let mut lab = Lab::with_nodes(&["a"]);
-            set_default_bridge(&mut lab, reported);
+            let mut sim = SimCluster::with_nodes(&["a"]);
+            set_default_bridge(&mut sim, reported);
             let on = |bridge: &str| Network {
                 bridge: bridge.into(),
                 ..of_ipv4("10.0.0.0/24", "10.0.0.1")
             };
-            make(&mut lab, "lan", &on(of_network)).unwrap();
-            make(&mut lab, "overlapping", &on(typed)).unwrap_err();
-            create(&mut lab, "old", by_hand(typed, "10.0.0.2")).unwrap();
-            assert_eq!(create(&mut lab, "new", interface("")).unwrap().addresses, ["10.0.0.3"]);
-            assert!(refused(&mut lab, by_hand(typed, "10.0.0.3")).contains("domains/new has"));
-            create(&mut lab, "elsewhere", by_hand("br9", "10.0.0.3")).unwrap();
+            make(&mut sim, "lan", &on(of_network)).unwrap();
+            make(&mut sim, "overlapping", &on(typed)).unwrap_err();
+            create(&mut sim, "old", by_hand(typed, "10.0.0.2")).unwrap();
+            assert_eq!(create(&mut sim, "new", interface("")).unwrap().addresses, ["10.0.0.3"]);
+            assert!(refused(&mut sim, by_hand(typed, "10.0.0.3")).contains("domains/new has"));
+            create(&mut sim, "elsewhere", by_hand("br9", "10.0.0.3")).unwrap();
         }
     }
 }
 
 #[test]
 fn an_address_that_already_has_two_holders_is_reported() {
-    let mut lab = Lab::with_nodes(&["a"]);
-    create(&mut lab, "one", by_hand("", "10.0.0.2")).unwrap();
-    create(&mut lab, "two", by_hand("br9", "10.0.0.2")).unwrap();
-    assert_eq!(lab.world().addresses.conflicts().count(), 0);
-    set_default_bridge(&mut lab, "br9");
-    let finding = format!("{:?}", network::conflicts_finding(&lab.world()));
+    let mut sim = SimCluster::with_nodes(&["a"]);
+    create(&mut sim, "one", by_hand("", "10.0.0.2")).unwrap();
+    create(&mut sim, "two", by_hand("br9", "10.0.0.2")).unwrap();
+    assert_eq!(sim.world().addresses.conflicts().count(), 0);
+    set_default_bridge(&mut sim, "br9");
+    let finding = format!("{:?}", network::conflicts_finding(&sim.world()));
     assert!(finding.contains("domains/one and domains/two"), "{finding}");
-    remove(&mut lab, "two");
-    assert_eq!(lab.world().addresses.conflicts().count(), 0);
+    remove(&mut sim, "two");
+    assert_eq!(sim.world().addresses.conflicts().count(), 0);
 }
 
 /// Name servers are other machines, also where they serve another network of the bridge; so is what
 /// a domain has without a network.
 #[test]
 fn what_others_use_on_the_bridge_is_not_chosen() {
-    let mut lab = Lab::with_nodes(&["a"]);
+    let mut sim = SimCluster::with_nodes(&["a"]);
     let lan = Network {
         name_servers: vec!["10.0.0.1".into(), "10.0.0.3".into()],
         ..of_ipv4("10.0.0.0/29", "10.0.0.2")
     };
-    make(&mut lab, "lan", &lan).unwrap();
+    make(&mut sim, "lan", &lan).unwrap();
     let dmz = Network { name_servers: vec!["10.0.0.4".into()], ..of_ipv4("10.0.1.0/24", "") };
-    make(&mut lab, "dmz", &dmz).unwrap();
-    create(&mut lab, "by-hand", by_hand("", "10.0.0.5")).unwrap();
-    create(&mut lab, "elsewhere", by_hand("br1", "10.0.0.6")).unwrap();
+    make(&mut sim, "dmz", &dmz).unwrap();
+    create(&mut sim, "by-hand", by_hand("", "10.0.0.5")).unwrap();
+    create(&mut sim, "elsewhere", by_hand("br1", "10.0.0.6")).unwrap();
 
-    let network = shown(&lab, "lan");
+    let network = shown(&sim, "lan");
     assert_eq!((network.addresses_used, network.addresses_total), (1, 2));
-    assert_eq!(create(&mut lab, "one", interface("")).unwrap().addresses, ["10.0.0.6"]);
-    assert!(refused(&mut lab, interface("")).contains("no address left"));
+    assert_eq!(create(&mut sim, "one", interface("")).unwrap().addresses, ["10.0.0.6"]);
+    assert!(refused(&mut sim, interface("")).contains("no address left"));
     // A domain may be the name server, when somebody says so.
-    assert_eq!(create(&mut lab, "dns", interface("10.0.0.3")).unwrap().addresses, ["10.0.0.3"]);
+    assert_eq!(create(&mut sim, "dns", interface("10.0.0.3")).unwrap().addresses, ["10.0.0.3"]);
 }
 
 #[test]
 fn an_address_that_a_domain_has_is_refused_and_names_it() {
-    let mut lab = lab();
-    create(&mut lab, "one", interface("")).unwrap();
-    create(&mut lab, "six", by_hand("br7", "2001:db8::6")).unwrap();
+    let mut sim = sim();
+    create(&mut sim, "one", interface("")).unwrap();
+    create(&mut sim, "six", by_hand("br7", "2001:db8::6")).unwrap();
     for (address, domain) in [("10.0.0.2", "domains/one"), ("2001:DB8:0::6", "domains/six")] {
-        let refused = refused(&mut lab, by_hand("br7", address));
+        let refused = refused(&mut sim, by_hand("br7", address));
         assert!(refused.contains(&format!("{domain} has this one")), "{refused}");
-        create(&mut lab, &format!("{}-elsewhere", &domain[8..]), by_hand("br8", address)).unwrap();
+        create(&mut sim, &format!("{}-elsewhere", &domain[8..]), by_hand("br8", address)).unwrap();
     }
     let twice = NetworkInterface {
         addresses: vec!["10.9.0.1".into(), " 10.9.0.1".into()],
         ..by_hand("br7", "")
     };
-    assert!(refused(&mut lab, twice).contains("this domain has this one"));
+    assert!(refused(&mut sim, twice).contains("this domain has this one"));
 
     let mac = "52-54-00-AB-00-01";
     let typed = NetworkInterface { mac: mac.into(), ..by_hand("", "") };
-    assert_eq!(create(&mut lab, "mac", typed.clone()).unwrap().mac, "52:54:00:ab:00:01");
-    assert!(refused(&mut lab, typed).contains("domains/mac has this one"));
+    assert_eq!(create(&mut sim, "mac", typed.clone()).unwrap().mac, "52:54:00:ab:00:01");
+    assert!(refused(&mut sim, typed).contains("domains/mac has this one"));
 }
 
 #[test]
 fn networks_on_one_bridge_do_not_overlap() {
-    let mut lab = lab();
+    let mut sim = sim();
     let on = |bridge: &str, subnet: &str| Network { bridge: bridge.into(), ..of_ipv4(subnet, "") };
-    let refused = make(&mut lab, "two", &on("br7", "10.0.0.0/16")).unwrap_err().to_string();
+    let refused = make(&mut sim, "two", &on("br7", "10.0.0.0/16")).unwrap_err().to_string();
     assert!(refused.starts_with("network.subnet: \"10.0.0.0/16\""), "{refused}");
     assert!(refused.contains("networks/lan has 10.0.0.0/29"), "{refused}");
-    make(&mut lab, "two", &on("br7", "10.0.1.0/24")).unwrap();
-    make(&mut lab, "three", &on("", "10.0.0.0/16")).unwrap();
+    make(&mut sim, "two", &on("br7", "10.0.1.0/24")).unwrap();
+    make(&mut sim, "three", &on("", "10.0.0.0/16")).unwrap();
     let six = Network { ipv6_subnet: "2001:db8::/64".into(), ..on("br7", "") };
-    make(&mut lab, "six", &six).unwrap();
-    let refused = make(&mut lab, "seven", &six).unwrap_err().to_string();
+    make(&mut sim, "six", &six).unwrap();
+    let refused = make(&mut sim, "seven", &six).unwrap_err().to_string();
     assert!(refused.starts_with("network.ipv6_subnet"), "{refused}");
 }
 
 #[test]
 fn an_interface_gets_an_address_of_both_ip_versions() {
-    let mut lab = Lab::with_nodes(&["a"]);
+    let mut sim = SimCluster::with_nodes(&["a"]);
     let both = Network {
         ipv6_subnet: "2001:db8::/64".into(),
         ipv6_gateway: "fe80::1".into(),
         name_servers: vec!["2001:db8::1".into()],
         ..of_ipv4("203.0.113.8/29", "198.51.100.1")
     };
-    make(&mut lab, "lan", &both).unwrap();
-    let one = create(&mut lab, "one", interface("")).unwrap();
+    make(&mut sim, "lan", &both).unwrap();
+    let one = create(&mut sim, "one", interface("")).unwrap();
     assert_eq!(one.addresses, ["203.0.113.9", "2001:db8::2"]);
     assert_eq!((one.prefix_length, one.gateway.as_str()), (32, "198.51.100.1"));
     assert_eq!((one.ipv6_prefix_length, one.ipv6_gateway.as_str()), (64, "fe80::1"));
-    let two = create(&mut lab, "two", interface("2001:db8::80")).unwrap();
+    let two = create(&mut sim, "two", interface("2001:db8::80")).unwrap();
     assert_eq!(two.addresses, ["203.0.113.10", "2001:db8::80"]);
-    let network = shown(&lab, "lan");
+    let network = shown(&sim, "lan");
     assert_eq!((network.addresses_used, network.addresses_total), (2, 6));
     assert_eq!(network.ipv6_last_address, "2001:db8::ffff:ffff:ffff:ffff");
 
     let six = Network { ipv6_subnet: "2001:db8:6::/64".into(), ..Network::default() };
-    make(&mut lab, "six", &six).unwrap();
+    make(&mut sim, "six", &six).unwrap();
     let nic = NetworkInterface { network: "networks/six".into(), ..by_hand("", "") };
-    let three = create(&mut lab, "three", nic).unwrap();
+    let three = create(&mut sim, "three", nic).unwrap();
     assert_eq!(three.addresses, ["2001:db8:6::1"]);
     assert_eq!((three.prefix_length, three.ipv6_prefix_length), (0, 64));
-    let network = shown(&lab, "six");
+    let network = shown(&sim, "six");
     assert_eq!((network.addresses_used, network.addresses_total), (1, u32::MAX));
 }
 
@@ -252,15 +263,15 @@ fn two_creates_at_once_do_not_get_the_same_address() {
         (by_hand("", "10.9.0.1"), by_hand("", "10.9.0.1")),
         (typed.clone(), typed),
     ] {
-        let mut lab = lab();
-        let world = lab.world();
+        let mut sim = sim();
+        let world = sim.world();
         let begun = |id, nic: &NetworkInterface| {
-            decide(&lab.context(&world), id, &mut [nic.clone()]).unwrap().txn
+            decide(&sim.context(&world), id, &mut [nic.clone()]).unwrap().txn
         };
         // The node's row, which both write as well, is not what refuses the second.
         let (first, second) = (begun("one", &one), without_node(&begun("two", &two)));
-        assert!(lab.commit(&first));
-        assert!(!lab.commit(&second), "{one:?} {two:?}");
+        assert!(sim.commit(&first));
+        assert!(!sim.commit(&second), "{one:?} {two:?}");
     }
 }
 
@@ -288,19 +299,19 @@ const OLD_ROW: &[u8] = b"\x0a\x03lan\x12K\
 
 #[test]
 fn a_network_of_an_earlier_release_works_on() {
-    let mut lab = Lab::with_nodes(&["a"]);
+    let mut sim = SimCluster::with_nodes(&["a"]);
     let old = NetworkRecord::decode(OLD_ROW).unwrap();
     assert_eq!(old.encode_to_vec(), OLD_ROW, "nothing in the row is unknown");
     // It allowed a second network with the same addresses.
     let other = NetworkRecord { id: "dmz".into(), ..old.clone() };
-    assert!(lab.commit(&Txn::new().put(&old).put(&other)));
+    assert!(sim.commit(&Txn::new().put(&old).put(&other)));
 
-    let nic = create(&mut lab, "one", interface("")).unwrap();
+    let nic = create(&mut sim, "one", interface("")).unwrap();
     assert_eq!(nic.addresses, ["10.78.0.2"]);
     assert_eq!((nic.prefix_length, nic.gateway.as_str()), (24, "10.78.0.1"));
     let dmz = NetworkInterface { network: "networks/dmz".into(), ..by_hand("", "") };
-    assert_eq!(create(&mut lab, "two", dmz).unwrap().addresses, ["10.78.0.4"]);
-    let network = shown(&lab, "lan");
+    assert_eq!(create(&mut sim, "two", dmz).unwrap().addresses, ["10.78.0.4"]);
+    let network = shown(&sim, "lan");
     assert_eq!(
         (network.first_address.as_str(), network.last_address.as_str()),
         ("10.78.0.2", "10.78.0.254")
@@ -382,7 +393,7 @@ fn some_step() -> impl Strategy<Value = Step> {
 
 /// A cluster, and beside it the picture that the driver keeps by applying each change.
 struct History {
-    lab: Lab,
+    sim: SimCluster,
     kept: World,
 }
 
@@ -390,7 +401,7 @@ impl History {
     /// Commits what was decided, if it was and if its guards hold.
     fn commit(&mut self, decided: Result<Txn, Refusal>) {
         let Ok(txn) = decided else { return };
-        if !self.lab.commit(&txn) {
+        if !self.sim.commit(&txn) {
             return;
         }
         let change = |write: &Write| match write.clone() {
@@ -398,12 +409,12 @@ impl History {
             Write::Delete { table, key } => Change { table, key, value: None },
         };
         let changes = txn.writes().iter().map(change).collect();
-        self.kept.apply(&ChangeSet { revision: self.lab.state.revision(), changes });
+        self.kept.apply(&ChangeSet { revision: self.sim.state.revision(), changes });
     }
 
     fn take(&mut self, step: Step) {
-        let world = self.lab.world();
-        let cx = self.lab.context(&world);
+        let world = self.sim.world();
+        let cx = self.sim.context(&world);
         let create = |id: usize, nics: &[Nic]| -> Result<Txn, Refusal> {
             let mut nics: Vec<_> = nics.iter().map(|nic| nic.message()).collect();
             let begun = decide(&cx, &format!("d{id}"), &mut nics)?;
@@ -424,7 +435,7 @@ impl History {
     }
 
     fn check(&self) {
-        let world = self.lab.world();
+        let world = self.sim.world();
         assert_eq!(self.kept.addresses, world.addresses, "the index has drifted from the rows");
         let mut seen = BTreeSet::new();
         let specs = world.domains.values().filter_map(|row| row.value.spec.as_ref());
@@ -466,9 +477,9 @@ proptest! {
         overlapping in any::<bool>(),
         steps in prop::collection::vec(some_step(), 1..40),
     ) {
-        let lab = Lab::with_nodes(&["a"]);
-        let kept = lab.world();
-        let mut history = History { lab, kept };
+        let sim = SimCluster::with_nodes(&["a"]);
+        let kept = sim.world();
+        let mut history = History { sim, kept };
         if overlapping {
             let old = |id: &str, index| NetworkRecord { external_id: String::new(),
                 id: id.into(),

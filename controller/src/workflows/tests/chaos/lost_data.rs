@@ -5,30 +5,31 @@ use drover_proto::v1::NetworkInterface;
 
 use super::*;
 use crate::model::DomainRecord;
+use crate::workflows::base::ownership;
 use crate::workflows::network::Addressing;
-use crate::workflows::{cluster_identity, orphans};
+use crate::workflows::node::{cluster_identity, orphans};
 
 /// Offers a host to a cluster; returns the identity that its agent would pin.
-fn connect(lab: &mut Lab, name: &str, host: &Host) -> Result<String, Refusal> {
+fn connect(sim: &mut SimCluster, name: &str, host: &Host) -> Result<String, Refusal> {
     let hello = Hello {
         cluster_uid: host.cluster_uid.clone(),
         has_domains: !host.records.is_empty(),
         ..hello(name, "boot")
     };
-    let (view, node) = (lab.view(), NodeId::trusted(name));
-    Ok(lab.with(|cx| cluster_identity::admit(cx, &view, &node, &hello, false))?.uid)
+    let (view, node) = (sim.view(), NodeId::trusted(name));
+    Ok(sim.with(|cx| cluster_identity::admit(cx, &view, &node, &hello, false))?.uid)
 }
 
 impl Chaos {
     pub(super) fn pin_cluster(&mut self, host: usize) {
         self.hosts[host].cluster_uid =
-            connect(&mut self.lab, NODES[host], &self.hosts[host]).unwrap();
+            connect(&mut self.sim, NODES[host], &self.hosts[host]).unwrap();
         self.hosts[host].is_new_session = true;
     }
 
     pub(super) fn release_unassigned(&mut self, host: usize) {
-        let (lab, node) = (&self.lab, NodeId::trusted(NODES[host]));
-        for uid in orphans::classify(&lab.world(), &lab.view(), &lab.observed, &node).released {
+        let (sim, node) = (&self.sim, NodeId::trusted(NODES[host]));
+        for uid in orphans::classify(&sim.world(), &sim.view(), &sim.observed, &node).released {
             self.hosts[host].unassigned.remove(&uid);
         }
     }
@@ -36,13 +37,13 @@ impl Chaos {
     /// The agent reaches a controller that was started on an empty data directory.
     pub(super) fn meet_empty_controller(&self, host: usize) {
         let (name, host) = (NODES[host], &self.hosts[host]);
-        if !host.cluster_uid.is_empty() && connect(&mut Lab::new(), name, host).is_ok() {
+        if !host.cluster_uid.is_empty() && connect(&mut SimCluster::new(), name, host).is_ok() {
             self.fail(&format!("an empty cluster has taken over {name}"));
         }
     }
 
-    /// The rows of a running domain are lost, as after a rolled-back disk. Its guest runs on through restarts of
-    /// agents, until the operator adopts or deletes it.
+    /// The rows of a running domain are lost, as after a rolled-back disk. Its guest runs on
+    /// through restarts of agents, until the operator adopts or deletes it.
     pub(super) fn lose_a_record(&mut self) {
         let mut new = new_domain("forgotten", Some("c"));
         new.spec.disks = vec![Disk { size_bytes: MIB, ..Disk::default() }];
@@ -53,49 +54,49 @@ impl Chaos {
         };
         new.spec.interfaces = vec![nic.clone()];
         let node = NodeId::trusted("c");
-        self.lab.with(|cx| nodes::set_cordon(cx, &node, false)).unwrap();
-        self.lab.with(|cx| create_domain(cx, &new).map(split)).unwrap();
+        self.sim.with(|cx| registry::set_cordon(cx, &node, false)).unwrap();
+        self.sim.with(|cx| create_domain(cx, &new).map(split)).unwrap();
         self.run_until("it starts", |chaos| {
-            chaos.lab.domain("forgotten").state() == DomainState::Running
+            chaos.sim.domain("forgotten").state() == DomainState::Running
         });
-        let uid = self.lab.domain("forgotten").uid;
-        let reserved = self.lab.cluster_view().nodes[&node].reserved;
+        let uid = self.sim.domain("forgotten").uid;
+        let reserved = self.sim.cluster_view().nodes[&node].reserved;
         let Vmm { life, volume, .. } = self.hosts[2].vmms[&uid].clone();
         let guest = |chaos: &Self| chaos.hosts[2].vmms.get(&uid).map(|vmm| vmm.life);
 
-        assert!(self.lab.commit(
+        assert!(self.sim.commit(
             &Txn::new().delete::<DomainRecord>("forgotten").delete::<VolumeRecord>("forgotten-0")
         ));
         for _ in 0..=self.dice.below(2) {
             self.hosts[self.dice.below(3)].restart();
-            self.lab.another_leader(0);
-            self.lab.forget_reports();
+            self.sim.another_leader(0);
+            self.sim.forget_reports();
             self.sessions = vec![None; 3];
             self.run_until("it is reported", |chaos| {
-                chaos.lab.observed.domain("c", &uid).is_some_and(|domain| domain.unassigned)
+                chaos.sim.observed.domain("c", &uid).is_some_and(|domain| domain.unassigned)
             });
             (0..3).for_each(|_| self.step());
             assert_eq!(guest(self), Some(life), "seed {}: the orphan was stopped", self.seed);
         }
 
-        assert_eq!(self.lab.cluster_view().nodes[&node].reserved, reserved);
-        let world = self.lab.world();
+        assert_eq!(self.sim.cluster_view().nodes[&node].reserved, reserved);
+        let world = self.sim.world();
         for mut other in [
             NetworkInterface { mac: String::new(), ..nic.clone() },
             NetworkInterface { addresses: Vec::new(), ..nic },
         ] {
-            let taken = Addressing::new(&self.lab.context(&world)).interface("nic", &mut other);
+            let taken = Addressing::new(&self.sim.context(&world)).interface("nic", &mut other);
             assert!(taken.unwrap_err().to_string().contains("an orphan has"));
         }
 
-        let others = self.lab.domain_count();
-        let (view, discard) = (self.lab.view(), self.dice.once_in(2));
-        self.lab.with(|cx| Ok((orphans::resolve(cx, &view, &node, &uid, discard)?, ()))).unwrap();
+        let others = self.sim.domain_count();
+        let (view, discard) = (self.sim.view(), self.dice.once_in(2));
+        self.sim.with(|cx| Ok((orphans::resolve(cx, &view, &node, &uid, discard)?, ()))).unwrap();
         self.run_until("it is resolved", |chaos| match discard {
             true => {
-                chaos.lab.domain_count() == others && !chaos.hosts[2].volumes.contains_key(&volume)
+                chaos.sim.domain_count() == others && !chaos.hosts[2].volumes.contains_key(&volume)
             }
-            false => chaos.lab.domain("forgotten").state() == DomainState::Running,
+            false => chaos.sim.domain("forgotten").state() == DomainState::Running,
         });
         assert_eq!(guest(self), (!discard).then_some(life), "seed {}", self.seed);
     }
@@ -117,16 +118,17 @@ fn a_cluster_restored_from_a_backup_without_identity_accepts_pinned_agents() {
     let mut pinned = Host::booted();
     pinned.cluster_uid = "pinned after the backup".into();
     for backup_has_identity in [false, true] {
-        let mut lab = Lab::with_nodes(&["a", "b"]);
+        let mut sim = SimCluster::with_nodes(&["a", "b"]);
         if backup_has_identity {
-            connect(&mut lab, "b", &Host::booted()).unwrap();
+            connect(&mut sim, "b", &Host::booted()).unwrap();
         }
-        assert!(lab.commit(&Txn::new().put(&restored)));
-        let uid = connect(&mut lab, "b", &Host::booted()).unwrap();
-        assert_eq!(connect(&mut lab, "a", &pinned).ok(), (!backup_has_identity).then_some(uid));
+        sim.raise_version();
+        assert!(sim.commit(&Txn::new().put(&restored)));
+        let uid = connect(&mut sim, "b", &Host::booted()).unwrap();
+        assert_eq!(connect(&mut sim, "a", &pinned).ok(), (!backup_has_identity).then_some(uid));
         let mut foreign = Host::booted();
         foreign.cluster_uid = "a third cluster".into();
-        assert!(connect(&mut lab, "c", &foreign).is_err());
+        assert!(connect(&mut sim, "c", &foreign).is_err());
     }
 }
 
@@ -135,16 +137,16 @@ fn a_guest_and_its_disk_survive_a_lost_migration() {
     let mut chaos = Chaos::new(1);
     chaos.heal();
     // The rows place it on `b`, as before a migration to `a`.
-    let mut domain = chaos.lab.domain("one");
+    let mut domain = chaos.sim.domain("one");
     let Vmm { life, volume, .. } = chaos.hosts[0].vmms[&domain.uid].clone();
-    crate::workflows::ownership::assign(&mut domain, &NodeId::trusted("b"));
-    assert!(chaos.lab.commit(&Txn::new().put(&domain)));
+    ownership::assign(&mut domain, &NodeId::trusted("b"));
+    assert!(chaos.sim.commit(&Txn::new().put(&domain)));
     chaos.sessions = vec![None; 3];
     (0..20).for_each(|_| chaos.step());
-    let (view, node) = (chaos.lab.view(), NodeId::trusted("a"));
-    chaos.lab.with(|cx| Ok((orphans::resolve(cx, &view, &node, &domain.uid, false)?, ()))).unwrap();
+    let (view, node) = (chaos.sim.view(), NodeId::trusted("a"));
+    chaos.sim.with(|cx| Ok((orphans::resolve(cx, &view, &node, &domain.uid, false)?, ()))).unwrap();
     chaos.heal();
-    assert_eq!(chaos.lab.domain("one").node, "a");
+    assert_eq!(chaos.sim.domain("one").node, "a");
     assert_eq!(chaos.hosts[0].vmms[&domain.uid].life, life);
     assert!(chaos.hosts[0].volumes.contains_key(&volume));
 }

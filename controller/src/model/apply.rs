@@ -1,0 +1,718 @@
+//! Keeps the [`World`] in sync with the store: loads all rows once, then applies each revision's
+//! changes to the rows, indexes and totals.
+//!
+//! The cost of a change depends on the affected rows, not on the size of the cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use drover_proto::v1::{CpuFeatures, DomainState, NodeState, OperationState, VolumeState};
+use drover_types::{DomainId, NodeId, OperationId};
+
+use super::loads::{Share, SharedVolume};
+use super::world::{MigrationSample, Rows, World};
+use super::{
+    ClockRecord, ClusterRecord, Collection, DomainRecord, GarbageRecord, GroupRecord, ImageRecord,
+    MemberRecord, NetworkRecord, NodeRecord, OperationRecord, PlanRecord, SnapshotRecord,
+    TenantRecord, VolumeRecord, cpu, records,
+};
+use crate::raft::GROUP_KEY;
+use crate::store::{Change, ChangeSet, MemberId, Record, Table, Versioned, View};
+
+/// The number of recent migrations used for time estimates.
+const MOVES_MEASURED: usize = 32;
+
+/// The nodes whose desired state may have changed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DirtyNodes {
+    /// All nodes are affected.
+    pub all: bool,
+    /// The affected nodes, unless `all` is set.
+    pub nodes: BTreeSet<NodeId>,
+}
+
+impl DirtyNodes {
+    /// Merges another set into this one.
+    pub fn add(&mut self, other: Self) {
+        self.all |= other.all;
+        match self.all {
+            true => self.nodes = BTreeSet::new(),
+            false => self.nodes.extend(other.nodes),
+        }
+    }
+}
+
+/// A change of a row that the world holds; `None` where it was removed.
+enum RowChange {
+    Node(NodeId, Option<NodeRecord>),
+    Domain(DomainId, Option<Box<DomainRecord>>),
+    Operation(OperationId, Option<Box<OperationRecord>>),
+    Volume(String, Option<VolumeRecord>),
+    Snapshot(String, Option<SnapshotRecord>),
+    Image(String, Option<ImageRecord>),
+    Garbage(String, Option<GarbageRecord>),
+    Network(String, Option<NetworkRecord>),
+    Cluster(Option<ClusterRecord>),
+    Member(MemberId, Option<MemberRecord>),
+    Group(Option<GroupRecord>),
+    Clock(Option<ClockRecord>),
+    Tenant(String, Option<TenantRecord>),
+    Plan(String, Option<PlanRecord>),
+}
+
+impl RowChange {
+    fn read(change: &Change) -> Option<Self> {
+        let key = &change.key;
+        Some(match change.table {
+            table if table == Table::Nodes.number() => {
+                Self::Node(NodeId::trusted(key), change.record())
+            }
+            table if table == Table::Domains.number() => {
+                Self::Domain(DomainId::trusted(key), change.record().map(Box::new))
+            }
+            table if table == Table::Operations.number() => {
+                Self::Operation(OperationId::trusted(key), change.record().map(Box::new))
+            }
+            table if table == Table::Volumes.number() => Self::Volume(key.clone(), change.record()),
+            table if table == Table::Snapshots.number() => {
+                Self::Snapshot(key.clone(), change.record())
+            }
+            table if table == Table::Images.number() => Self::Image(key.clone(), change.record()),
+            table if table == Table::Garbage.number() => {
+                Self::Garbage(key.clone(), change.record())
+            }
+            table if table == Table::Networks.number() => {
+                Self::Network(key.clone(), change.record())
+            }
+            table if table == Table::Cluster.number() => Self::Cluster(change.record()),
+            table if table == Table::Clock.number() => Self::Clock(change.record()),
+            table if table == Table::Meta.number() => {
+                let id = key.strip_prefix("members/")?.parse().ok()?;
+                Self::Member(id, change.record())
+            }
+            table if table == Table::Group.number() => Self::Group(change.record()),
+            table if table == Table::Tenants.number() => Self::Tenant(key.clone(), change.record()),
+            table if table == Table::Plans.number() => Self::Plan(key.clone(), change.record()),
+            _ => return None,
+        })
+    }
+
+    /// The resource, and the external id that it has after the change.
+    fn external_id(&self) -> Option<(Collection, &str, Option<&String>)> {
+        use Collection as C;
+        Some(match self {
+            Self::Node(id, now) => (C::Nodes, id.as_str(), now.as_ref().map(|r| &r.external_id)),
+            Self::Domain(id, now) => {
+                (C::Domains, id.as_str(), now.as_ref().map(|r| &r.external_id))
+            }
+            Self::Volume(id, now) => {
+                (C::Volumes, id.as_str(), now.as_ref().map(|r| &r.external_id))
+            }
+            Self::Snapshot(id, now) => {
+                (C::Snapshots, id.as_str(), now.as_ref().map(|r| &r.external_id))
+            }
+            Self::Image(id, now) => (C::Images, id.as_str(), now.as_ref().map(|r| &r.external_id)),
+            Self::Network(id, now) => {
+                (C::Networks, id.as_str(), now.as_ref().map(|r| &r.external_id))
+            }
+            Self::Plan(id, now) => (C::Plans, id.as_str(), now.as_ref().map(|r| &r.external_id)),
+            Self::Tenant(id, now) => {
+                let tenant = now.as_ref().and_then(|record| record.tenant.as_ref());
+                (C::Tenants, id.as_str(), tenant.map(|tenant| &tenant.external_id))
+            }
+            _ => return None,
+        })
+    }
+}
+
+/// Frees the spare capacity that decoding leaves in a record's lists: a quarter of all memory.
+fn shrink(domain: &mut DomainRecord) {
+    if let Some(spec) = &mut domain.spec {
+        spec.disks.shrink_to_fit();
+        spec.interfaces.shrink_to_fit();
+        for nic in &mut spec.interfaces {
+            nic.addresses.shrink_to_fit();
+            nic.name_servers.shrink_to_fit();
+        }
+    }
+    if let Some(placement) = &mut domain.placement {
+        placement.rejected.shrink_to_fit();
+    }
+}
+
+/// The domains whose desired state may change in a revision.
+#[derive(Default)]
+struct DesiredChanges {
+    domains: BTreeMap<DomainId, BTreeSet<NodeId>>,
+    /// Any domain on a dirty node may be affected.
+    anything: bool,
+}
+
+/// The domains and detached volumes whose allocations change in a revision.
+#[derive(Default)]
+struct LoadDelta {
+    domains: BTreeSet<DomainId>,
+    volumes: BTreeSet<String>,
+}
+
+impl World {
+    /// Reads everything.
+    #[must_use]
+    pub fn load(view: &View) -> Self {
+        let mut world = Self { revision: view.revision(), ..Self::default() };
+        world.desired_revisions.change_all(world.revision);
+        for row in view.all::<NodeRecord>() {
+            let id = records::node_id(&row.value);
+            if is_awaited(&row.value) {
+                world.awaited.insert_mut(id.clone());
+            }
+            world.nodes.insert_mut(id, row);
+        }
+        world.find_baselines();
+        world.find_default_bridges();
+        for row in view.all::<DomainRecord>() {
+            world.running += runs(&row.value);
+            world.sales.change_domain(None, Some(&row.value));
+            world.put_domain(row);
+        }
+        for row in view.all::<OperationRecord>() {
+            world
+                .history
+                .put((row.create_revision, records::operation_id(&row.value)), &row.value.target);
+            world.put_operation(row);
+        }
+        world.forget_ended_moves();
+        world.clock_ms =
+            view.get::<ClockRecord>(super::CLOCK_KEY).map_or(0, |row| row.value.clock_ms);
+        world.cluster = view.get(super::CLUSTER_KEY);
+        world.members = view.all::<MemberRecord>().map(|row| (row.value.id, row)).collect();
+        world.group = view.get(GROUP_KEY);
+        view.all::<VolumeRecord>().for_each(|row| world.put_volume(row));
+        view.all::<SnapshotRecord>().for_each(|row| world.put_snapshot(row));
+        world.images = by_key(view.all());
+        world.garbage = by_key(view.all());
+        world.networks = by_key(view.all());
+        world.sales.tenants = by_key(view.all());
+        world.sales.plans = by_key(view.all());
+        world.index_external_ids();
+        world.networks.values().for_each(|row| world.addresses.put_network(&row.value));
+        for row in world.domains.clone().values() {
+            let share = world.share_of(&row.value);
+            world.loads.add(&share);
+        }
+        for row in world.volumes.clone().values() {
+            if let Some(share) = world.share_of_left(&row.value) {
+                world.loads.add(&share);
+            }
+        }
+        world
+    }
+
+    /// Applies the next revision. Returns the nodes whose desired state may have changed.
+    pub fn apply(&mut self, set: &ChangeSet) -> DirtyNodes {
+        let mut dirty = DirtyNodes::default();
+        let changes: Vec<RowChange> = set.changes.iter().filter_map(RowChange::read).collect();
+        let load_delta = self.load_delta(&changes);
+        let mut desired_changes = self.desired_changes(&changes);
+        for share in self.shares(&load_delta) {
+            self.loads.take(&share);
+            dirty.nodes.extend(share.nodes);
+        }
+        self.revision = set.revision;
+        for change in changes {
+            self.change(change, &mut dirty);
+        }
+        for share in self.shares(&load_delta) {
+            self.loads.add(&share);
+            dirty.nodes.extend(share.nodes);
+        }
+        if dirty.all {
+            self.desired_revisions.change_all(set.revision);
+        }
+        for (id, nodes) in &mut desired_changes.domains {
+            nodes.extend(self.domains.get(id).iter().flat_map(|row| nodes_of(&row.value)));
+            nodes
+                .iter()
+                .for_each(|node| self.desired_revisions.change_domain(node, id, set.revision));
+        }
+        for node in &dirty.nodes {
+            match desired_changes.anything {
+                true => self.desired_revisions.change_node(node, set.revision),
+                false => self.desired_revisions.change_rest(node, set.revision),
+            }
+        }
+        dirty
+    }
+
+    /// The domains affected by these changes, each with its nodes before the changes.
+    fn desired_changes(&self, changes: &[RowChange]) -> DesiredChanges {
+        let mut desired_changes = DesiredChanges::default();
+        for change in changes {
+            match change {
+                RowChange::Domain(id, _) => {
+                    desired_changes.domains.entry(id.clone()).or_default();
+                }
+                RowChange::Volume(id, now) => {
+                    let held = self.volumes.get(id).map(|row| &row.value);
+                    let domains = held.into_iter().chain(now).map(|volume| &volume.domain);
+                    for id in domains.filter(|id| !id.is_empty()) {
+                        desired_changes.domains.entry(DomainId::trusted(id)).or_default();
+                    }
+                }
+                // The desired state of a new volume lists the nodes that have its image.
+                RowChange::Image(..) => desired_changes.anything = true,
+                RowChange::Node(id, now) => {
+                    desired_changes.anything |= now.is_none() || !self.nodes.contains_key(id);
+                }
+                _ => {}
+            }
+        }
+        for (id, nodes) in &mut desired_changes.domains {
+            nodes.extend(self.domains.get(id).iter().flat_map(|row| nodes_of(&row.value)));
+        }
+        desired_changes
+    }
+
+    fn change(&mut self, change: RowChange, dirty: &mut DirtyNodes) {
+        let revision = self.revision;
+        if let Some((collection, id, next)) = change.external_id() {
+            self.index_external_id(collection, id, next);
+        }
+        match change {
+            RowChange::Tenant(id, record) => replace(&mut self.sales.tenants, id, record, revision),
+            RowChange::Plan(id, record) => replace(&mut self.sales.plans, id, record, revision),
+            RowChange::Node(id, record) => self.change_node(&id, record, dirty),
+            RowChange::Domain(id, record) => {
+                self.change_domain(&id, record.map(|record| *record), dirty);
+            }
+            RowChange::Operation(id, record) => {
+                self.change_operation(&id, record.map(|record| *record));
+            }
+            RowChange::Volume(id, record) => {
+                self.change_volume(id, record);
+            }
+            RowChange::Snapshot(id, record) => {
+                let held = self.remove_snapshot(&id);
+                let created = held.as_ref().map(|held| held.create_revision);
+                let row = versioned(record, created, revision);
+                let nodes = held.iter().chain(&row).map(|row| NodeId::trusted(&row.value.node));
+                dirty.nodes.extend(nodes);
+                if let Some(row) = row {
+                    self.put_snapshot(row);
+                }
+            }
+            RowChange::Image(id, record) => {
+                dirty.nodes.extend(self.filled_from(&id, record.as_ref()));
+                replace(&mut self.images, id, record, revision);
+            }
+            RowChange::Garbage(id, record) => {
+                let node = id.split_once('/').map_or("", |(node, _)| node);
+                dirty.nodes.insert(NodeId::trusted(node));
+                replace(&mut self.garbage, id, record, revision);
+            }
+            RowChange::Network(id, record) => {
+                if let Some(held) = self.networks.get(&id) {
+                    self.addresses.remove_network(&held.value);
+                }
+                if let Some(record) = &record {
+                    self.addresses.put_network(record);
+                }
+                replace(&mut self.networks, id, record, revision);
+            }
+            RowChange::Cluster(record) => {
+                let created = self.cluster.take().map(|row| row.create_revision);
+                self.cluster = versioned(record, created, revision);
+            }
+            RowChange::Member(id, record) => replace(&mut self.members, id, record, revision),
+            RowChange::Group(record) => {
+                let created = self.group.take().map(|row| row.create_revision);
+                self.group = versioned(record, created, revision);
+            }
+            RowChange::Clock(record) => self.clock_ms = record.map_or(0, |clock| clock.clock_ms),
+        }
+    }
+
+    fn change_node(&mut self, id: &NodeId, record: Option<NodeRecord>, dirty: &mut DirtyNodes) {
+        let held = self.nodes.get(id).map(|row| &row.value);
+        let cpu = |row: Option<&NodeRecord>| row.and_then(|row| row.cpu.clone());
+        let same_cpu = cpu(held) == cpu(record.as_ref());
+        let same_bridge =
+            held.map(|row| &row.default_bridge) == record.as_ref().map(|row| &row.default_bridge);
+        // Desired states include other nodes' addresses and the uids of shared pools.
+        dirty.all |= held.is_some_and(|held| {
+            record.as_ref().is_none_or(|now| {
+                let is_dead = |row: &NodeRecord| row.state() == NodeState::Dead;
+                now.address != held.address
+                    || now.shared_pools != held.shared_pools
+                    || now.awaited != held.awaited
+                    || is_dead(now) != is_dead(held)
+            })
+        });
+        if held.is_none() || record.is_none() {
+            dirty.nodes.insert(id.clone());
+        }
+        match record.as_ref().is_some_and(is_awaited) {
+            true => self.awaited.insert_mut(id.clone()),
+            false => drop(self.awaited.remove_mut(id)),
+        }
+        replace(&mut self.nodes, id.clone(), record, self.revision);
+        if !same_cpu {
+            self.find_baselines();
+        }
+        if !same_bridge {
+            self.find_default_bridges();
+        }
+    }
+
+    fn find_default_bridges(&mut self) {
+        if self.addresses.reset_for(self.nodes.values().map(|row| &row.value)) {
+            self.domains.values().for_each(|row| self.addresses.put_domain(&row.value));
+            self.networks.values().for_each(|row| self.addresses.put_network(&row.value));
+        }
+    }
+
+    fn find_baselines(&mut self) {
+        let cpus = || self.nodes.values().filter_map(|row| row.value.cpu.as_ref());
+        let vendors: BTreeSet<&String> = cpus().map(|cpu| &cpu.vendor).collect();
+        let common = |vendor: &String| -> Option<Arc<CpuFeatures>> {
+            cpu::common(cpus().filter(|cpu| cpu.vendor == *vendor)).map(Arc::new)
+        };
+        let found =
+            vendors.into_iter().filter_map(|vendor| Some((vendor.clone(), common(vendor)?)));
+        self.baselines = found.collect();
+    }
+
+    /// The nodes that are creating volumes from the image, and so depend on its sources.
+    fn filled_from(&self, id: &str, image: Option<&ImageRecord>) -> BTreeSet<NodeId> {
+        let held = self.images.get(id).map(|row| &row.value);
+        let digests: Vec<&String> = held.into_iter().chain(image).map(|row| &row.digest).collect();
+        let volumes = self.creating.iter().filter_map(|id| self.volumes.get(id));
+        let volumes = volumes.filter(|row| digests.contains(&&row.value.image_digest));
+        let nodes = volumes.flat_map(|row| {
+            let domain = self.domains.get(&DomainId::trusted(&row.value.domain));
+            let its = domain.map(|row| nodes_of(&row.value)).unwrap_or_default();
+            its.into_iter().chain([NodeId::trusted(&row.value.node)])
+        });
+        nodes.filter(|node| !node.as_str().is_empty()).collect()
+    }
+
+    fn load_delta(&self, changes: &[RowChange]) -> LoadDelta {
+        let mut load_delta = LoadDelta::default();
+        for change in changes {
+            match change {
+                RowChange::Domain(id, now) => {
+                    let held = self.domains.get(id).map(|row| &row.value);
+                    let both = held.zip(now.as_deref());
+                    if !both.is_some_and(|(held, now)| has_same_load(held, now)) {
+                        load_delta.domains.insert(id.clone());
+                    }
+                }
+                RowChange::Volume(id, now) => {
+                    let held = self.volumes.get(id).map(|row| &row.value);
+                    let domains = held.into_iter().chain(now).map(|volume| &volume.domain);
+                    let domains = domains.filter(|id| !id.is_empty());
+                    load_delta.domains.extend(domains.map(|id| DomainId::trusted(id)));
+                    load_delta.volumes.insert(id.clone());
+                }
+                RowChange::Node(id, now) => {
+                    let held = self.nodes.get(id).map(|row| &row.value.shared_pools);
+                    let now = now.as_ref().map(|node| &node.shared_pools);
+                    let is_none =
+                        |pools: Option<&BTreeMap<_, _>>| pools.is_none_or(BTreeMap::is_empty);
+                    if held != now && !(is_none(held) && is_none(now)) {
+                        load_delta.domains.extend(self.by_node.of(id).cloned());
+                        load_delta.volumes.extend(self.left.of(id).cloned());
+                    }
+                }
+                _ => {}
+            }
+        }
+        load_delta
+    }
+
+    fn shares(&self, load_delta: &LoadDelta) -> Vec<Share> {
+        let domains = load_delta.domains.iter().filter_map(|id| self.domains.get(id));
+        let volumes = load_delta.volumes.iter().filter_map(|id| self.volumes.get(id));
+        let left = volumes.filter_map(|row| self.share_of_left(&row.value));
+        domains.map(|row| self.share_of(&row.value)).chain(left).collect()
+    }
+
+    /// A domain's contribution to the totals.
+    fn share_of(&self, domain: &DomainRecord) -> Share {
+        let nodes = nodes_of(domain);
+        let volumes = self.volumes_of(domain).map(|row| self.weigh(&row.value, &nodes)).collect();
+        Share {
+            owner: Some(NodeId::trusted(&domain.node)).filter(|id| !id.as_str().is_empty()),
+            needs: records::needs(domain),
+            moves: domain.migration.is_some(),
+            volumes,
+            nodes,
+        }
+    }
+
+    /// A detached volume's contribution to the totals; `None` for an attached one.
+    fn share_of_left(&self, volume: &VolumeRecord) -> Option<Share> {
+        if volume.node.is_empty() {
+            return None;
+        }
+        let nodes = BTreeSet::from([NodeId::trusted(&volume.node)]);
+        Some(Share { volumes: vec![self.weigh(volume, &nodes)], nodes, ..Share::default() })
+    }
+
+    fn weigh(&self, volume: &VolumeRecord, nodes: &BTreeSet<NodeId>) -> SharedVolume {
+        let uids = nodes.iter().map(|node| self.shared_uid(node.as_str(), &volume.pool));
+        let uids = uids.filter(|uid| !uid.is_empty()).map(str::to_owned).collect();
+        SharedVolume { pool: volume.pool.clone(), bytes: volume.size_bytes, uids }
+    }
+
+    fn change_operation(&mut self, id: &OperationId, record: Option<OperationRecord>) {
+        let created = self.operations.get(id).map(|row| row.create_revision);
+        // A finished operation is never written again.
+        match &record {
+            Some(new) if created.is_none() => {
+                self.history.put((self.revision, id.clone()), &new.target)
+            }
+            Some(_) => {}
+            None => self.history.remove(id),
+        }
+        self.operations.remove_mut(id);
+        self.ended_moves.remove_mut(id);
+        if let Some(row) = versioned(record, created, self.revision) {
+            let is_parent = !records::is_active(&row.value) && !row.value.moves.is_empty();
+            self.put_operation(row);
+            if is_parent {
+                self.forget_ended_moves();
+            }
+        }
+    }
+
+    fn put_operation(&mut self, row: Versioned<OperationRecord>) {
+        let id = records::operation_id(&row.value);
+        self.measure_move(&id, &row.value);
+        if records::is_active(&row.value) {
+            self.operations.insert_mut(id, row);
+        } else if !row.value.parent.is_empty() {
+            self.ended_moves.insert_mut(id, row);
+        }
+    }
+
+    /// Remembers how long a live migration took.
+    fn measure_move(&mut self, id: &OperationId, record: &OperationRecord) {
+        let ms = |time: &Option<prost_types::Timestamp>| {
+            let time = time.as_ref()?;
+            Some(time.seconds * 1000 + i64::from(time.nanos / 1_000_000))
+        };
+        let (Some(report), Some(start), Some(end)) =
+            (&record.migration, ms(&record.create_time), ms(&record.finish_time))
+        else {
+            return;
+        };
+        // Cold migrations send no memory.
+        if record.state() != OperationState::Succeeded || report.pages_sent == 0 {
+            return;
+        }
+        let moved = MigrationSample {
+            bytes: report.memory_bytes.saturating_add(report.disk_bytes_sent),
+            took_ms: u64::try_from(end - start).unwrap_or(0),
+        };
+        self.moved.insert_mut((end, id.clone()), moved);
+        if self.moved.size() > MOVES_MEASURED
+            && let Some(oldest) = self.moved.first().map(|(key, _)| key.clone())
+        {
+            self.moved.remove_mut(&oldest);
+        }
+    }
+
+    fn forget_ended_moves(&mut self) {
+        let goes_on = |row: &Versioned<OperationRecord>| {
+            self.operations.contains_key(&OperationId::trusted(&row.value.parent))
+        };
+        let ended = self.ended_moves.iter().filter(|(_, row)| !goes_on(row));
+        let ended: Vec<_> = ended.map(|(id, _)| id.clone()).collect();
+        for id in &ended {
+            self.ended_moves.remove_mut(id);
+        }
+    }
+
+    fn put_domain(&mut self, mut row: Versioned<DomainRecord>) {
+        shrink(&mut row.value);
+        let id = records::domain_id(&row.value);
+        for node in nodes_of(&row.value) {
+            self.by_node.put(node, id.clone());
+        }
+        for label in labels_of(&row.value) {
+            self.by_label.put(label, id.clone());
+        }
+        for group in groups_of(&row.value) {
+            self.by_group.put(group.clone(), id.clone());
+        }
+        if !records::is_settled(&row.value) {
+            self.unsettled.insert_mut(id.clone());
+        }
+        self.addresses.put_domain(&row.value);
+        self.domains.insert_mut(id, row);
+    }
+
+    fn change_domain(
+        &mut self,
+        id: &DomainId,
+        record: Option<DomainRecord>,
+        dirty: &mut DirtyNodes,
+    ) {
+        let held = self.domains.get(id);
+        self.sales.change_domain(held.map(|row| &row.value), record.as_ref());
+        let row = versioned(record, held.map(|row| row.create_revision), self.revision);
+        dirty.nodes.extend(row.iter().flat_map(|row| nodes_of(&row.value)));
+        self.unsettled.remove_mut(id);
+        let count = |row: Option<&Versioned<DomainRecord>>| row.map_or(0, |row| runs(&row.value));
+        self.running = self.running + count(row.as_ref()) - count(held);
+        let both = held.zip(row.as_ref());
+        let is_state = both.is_some_and(|(held, row)| has_same_load(&held.value, &row.value));
+        if let Some(held) = held.filter(|_| !is_state) {
+            self.addresses.remove_domain(&held.value);
+            for node in nodes_of(&held.value) {
+                self.by_node.remove(&node, id);
+            }
+            for label in labels_of(&held.value) {
+                self.by_label.remove(&label, id);
+            }
+            for group in groups_of(&held.value) {
+                self.by_group.remove(group, id);
+            }
+        }
+        match row {
+            // Most changes are of a domain's state: they leave the indexes alone.
+            Some(mut row) if is_state => {
+                shrink(&mut row.value);
+                if !records::is_settled(&row.value) {
+                    self.unsettled.insert_mut(id.clone());
+                }
+                self.domains.insert_mut(id.clone(), row);
+            }
+            Some(row) => self.put_domain(row),
+            None => {
+                self.domains.remove_mut(id);
+            }
+        }
+    }
+
+    fn put_volume(&mut self, row: Versioned<VolumeRecord>) {
+        let volume = &row.value;
+        if !volume.node.is_empty() {
+            self.left.put(NodeId::trusted(&volume.node), volume.id.clone());
+        }
+        if volume.state() == VolumeState::Creating {
+            self.creating.insert_mut(volume.id.clone());
+        }
+        self.volume_ids.insert_mut(volume.uid.clone(), volume.id.clone());
+        self.volumes.insert_mut(volume.id.clone(), row);
+    }
+
+    fn change_volume(&mut self, id: String, record: Option<VolumeRecord>) {
+        let held = self.volumes.get(&id);
+        let row = versioned(record, held.map(|row| row.create_revision), self.revision);
+        match (held, row) {
+            // Most changes only mark the volume READY, and need not update the large indexes.
+            (Some(held), Some(row))
+                if (&held.value.uid, &held.value.node) == (&row.value.uid, &row.value.node)
+                    && row.value.state() != VolumeState::Creating =>
+            {
+                self.creating.remove_mut(&id);
+                self.volumes.insert_mut(id, row);
+            }
+            (_, row) => {
+                self.remove_volume(&id);
+                row.into_iter().for_each(|row| self.put_volume(row));
+            }
+        }
+    }
+
+    fn remove_volume(&mut self, id: &str) {
+        let Some(row) = self.volumes.get(id) else { return };
+        self.creating.remove_mut(id);
+        // The uid may have passed to another row in the same transaction.
+        if self.volume_ids.get(&row.value.uid) == Some(&row.value.id) {
+            self.volume_ids.remove_mut(&row.value.uid);
+        }
+        self.left.remove(&NodeId::trusted(&row.value.node), id);
+        self.volumes.remove_mut(id);
+    }
+
+    fn put_snapshot(&mut self, row: Versioned<SnapshotRecord>) {
+        let snapshot = &row.value;
+        self.snapshots_by_node.put(NodeId::trusted(&snapshot.node), snapshot.id.clone());
+        self.snapshots_by_domain.put(snapshot.domain_uid.clone(), snapshot.id.clone());
+        self.snapshots.insert_mut(snapshot.id.clone(), row);
+    }
+
+    fn remove_snapshot(&mut self, id: &str) -> Option<Versioned<SnapshotRecord>> {
+        let row = self.snapshots.get(id)?.clone();
+        self.snapshots.remove_mut(id);
+        self.snapshots_by_node.remove(&NodeId::trusted(&row.value.node), id);
+        self.snapshots_by_domain.remove(&row.value.domain_uid, id);
+        Some(row)
+    }
+}
+
+/// Whether a change leaves the domain's totals and index entries the same.
+fn has_same_load(before: &DomainRecord, now: &DomainRecord) -> bool {
+    let ends =
+        |domain: &DomainRecord| domain.migration.as_ref().map(|m| (m.from.clone(), m.to.clone()));
+    before.node == now.node
+        && before.uid == now.uid
+        && before.memory_volume == now.memory_volume
+        && before.rescue_image == now.rescue_image
+        && ends(before) == ends(now)
+        && before.spec == now.spec
+        && records::needs(before) == records::needs(now)
+}
+
+/// Whether the node has yet to complete recovery after a restore.
+fn is_awaited(node: &NodeRecord) -> bool {
+    node.awaited && node.state() != NodeState::Dead
+}
+
+/// 1 for a domain whose guest runs.
+fn runs(domain: &DomainRecord) -> u32 {
+    u32::from(matches!(domain.state(), DomainState::Running | DomainState::Migrating))
+}
+
+fn labels_of(domain: &DomainRecord) -> impl Iterator<Item = String> {
+    let labels = domain.spec.iter().flat_map(|spec| &spec.labels);
+    labels.map(|(key, value)| format!("{key}={value}"))
+}
+
+/// The groups that its placement rules name.
+pub(super) fn groups_of(domain: &DomainRecord) -> impl Iterator<Item = &String> {
+    let rules = domain.spec.as_ref().and_then(|spec| spec.placement.as_ref());
+    rules.into_iter().flat_map(|rules| &rules.groups).map(|rule| &rule.group)
+}
+
+/// The nodes that a domain concerns.
+pub(super) fn nodes_of(domain: &DomainRecord) -> BTreeSet<NodeId> {
+    let migration = domain.migration.iter().flat_map(|m| [m.from.as_str(), m.to.as_str()]);
+    let all = migration.chain([domain.node.as_str()]);
+    all.filter(|id| !id.is_empty()).map(NodeId::trusted).collect()
+}
+
+fn by_key<T: Record>(rows: impl Iterator<Item = Versioned<T>>) -> Rows<String, T> {
+    rows.map(|row| (row.value.key(), row)).collect()
+}
+
+fn replace<K: Ord, T: Record>(rows: &mut Rows<K, T>, key: K, value: Option<T>, revision: u64) {
+    let created = rows.get(&key).map(|row| row.create_revision);
+    match versioned(value, created, revision) {
+        Some(row) => rows.insert_mut(key, row),
+        None => drop(rows.remove_mut(&key)),
+    }
+}
+
+/// A row that was created at `created`, or is new.
+fn versioned<T: Record>(
+    value: Option<T>,
+    created: Option<u64>,
+    revision: u64,
+) -> Option<Versioned<T>> {
+    let create_revision = created.unwrap_or(revision);
+    value.map(|value| Versioned { value, create_revision, mod_revision: revision })
+}

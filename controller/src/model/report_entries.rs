@@ -1,0 +1,149 @@
+//! A sorted collection of the domains, volumes, snapshots or pools that an agent reports.
+
+use std::cmp::Ordering;
+use std::collections::BTreeSet;
+
+use drover_proto::agent::v1::{ObservedDomain, ObservedPool, ObservedSnapshot, ObservedVolume};
+
+/// A report entry with a unique key.
+pub trait Keyed {
+    /// Its uid, or the id of a pool.
+    fn key(&self) -> &str;
+}
+
+impl Keyed for ObservedDomain {
+    fn key(&self) -> &str {
+        &self.uid
+    }
+}
+
+impl Keyed for ObservedVolume {
+    fn key(&self) -> &str {
+        &self.uid
+    }
+}
+
+impl Keyed for ObservedSnapshot {
+    fn key(&self) -> &str {
+        &self.uid
+    }
+}
+
+impl Keyed for ObservedPool {
+    fn key(&self) -> &str {
+        &self.id
+    }
+}
+
+/// Entries sorted by key. A vector keeps a hundred thousand entries compact while a thousand nodes
+/// report every second.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ReportEntries<T>(Vec<T>);
+
+impl<T> Default for ReportEntries<T> {
+    fn default() -> Self {
+        Self(Vec::new())
+    }
+}
+
+impl<T: Keyed> ReportEntries<T> {
+    /// The entry with this key.
+    #[must_use]
+    pub fn get(&self, name: &str) -> Option<&T> {
+        self.0.binary_search_by(|one| one.key().cmp(name)).ok().and_then(|at| self.0.get(at))
+    }
+
+    /// Whether there is one with this key.
+    #[must_use]
+    pub fn contains_key(&self, name: &str) -> bool {
+        self.get(name).is_some()
+    }
+
+    /// All keys, in their order.
+    pub fn keys(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().map(Keyed::key)
+    }
+
+    /// All entries, in the order of their keys.
+    pub fn values(&self) -> std::slice::Iter<'_, T> {
+        self.0.iter()
+    }
+
+    /// Whether there are no entries.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Forgets everything.
+    pub fn clear(&mut self) {
+        self.0.clear();
+    }
+
+    /// Merges a full report, or an incremental one with the removed keys in `gone`. Returns the
+    /// changed keys.
+    pub(super) fn take(
+        &mut self,
+        reported: Vec<T>,
+        gone: Option<&[String]>,
+        replace: impl Fn(&mut T, T) -> bool,
+    ) -> BTreeSet<String> {
+        let Some(gone) = gone else { return self.replace(reported, replace) };
+        let mut changed = BTreeSet::new();
+        for one in reported {
+            let key = one.key().to_owned();
+            let is_other = match self.0.binary_search_by(|held| held.key().cmp(&key)) {
+                Ok(at) => replace(&mut self.0[at], one),
+                Err(at) => {
+                    self.0.insert(at, one);
+                    true
+                }
+            };
+            if is_other {
+                changed.insert(key);
+            }
+        }
+        for key in gone {
+            if let Ok(at) = self.0.binary_search_by(|held| held.key().cmp(key)) {
+                self.0.remove(at);
+                changed.insert(key.clone());
+            }
+        }
+        changed
+    }
+
+    /// Replaces all entries. Returns the keys that were added, removed, or changed according to
+    /// `replace`.
+    fn replace(
+        &mut self,
+        mut reported: Vec<T>,
+        replace: impl Fn(&mut T, T) -> bool,
+    ) -> BTreeSet<String> {
+        reported.sort_by(|a, b| a.key().cmp(b.key()));
+        let (mut changed, mut new) = (BTreeSet::new(), Vec::new());
+        let mut reported = reported.into_iter().peekable();
+        self.0.retain_mut(|held| {
+            let is_other = loop {
+                match reported.peek().map(|one| one.key().cmp(held.key())) {
+                    Some(Ordering::Less) => new.extend(reported.next()),
+                    Some(Ordering::Equal) => break reported.next().map(|one| replace(held, one)),
+                    Some(Ordering::Greater) | None => break None,
+                }
+            };
+            if is_other != Some(false) {
+                changed.insert(held.key().to_owned());
+            }
+            is_other.is_some()
+        });
+        new.extend(reported);
+        if !new.is_empty() {
+            changed.extend(new.iter().map(|one| one.key().to_owned()));
+            self.0.reserve_exact(new.len());
+            self.0.append(&mut new);
+            self.0.sort_by(|a, b| a.key().cmp(b.key()));
+            // Keep one entry if an agent reports a key twice.
+            self.0.dedup_by(|a, b| a.key() == b.key());
+        }
+        changed
+    }
+}

@@ -1,0 +1,121 @@
+//! Common request checks: the resource exists, its etag matches, and its state allows the request.
+
+use drover_proto::v1::DomainState;
+use drover_types::{DomainId, NodeId, OperationId, Reason, TenantId};
+
+use super::cancel::{is_cancellable, target};
+use super::context::Context;
+use super::refusal::Refusal;
+use crate::model::{DomainRecord, NodeRecord, TenantRecord, World, domain_id, is_out_of_service};
+use crate::store::Versioned;
+
+/// The etag of a row.
+#[must_use]
+pub fn etag(mod_revision: u64) -> String {
+    format!("{mod_revision:x}")
+}
+
+/// Refuses an etag that is not the row's. An empty one is accepted.
+pub(crate) fn check_etag(name: &str, given: &str, mod_revision: u64) -> Result<(), Refusal> {
+    let etag = etag(mod_revision);
+    if given.is_empty() || given == etag {
+        return Ok(());
+    }
+    Err(Refusal::Changed { name: name.to_owned(), given: given.to_owned(), etag })
+}
+
+/// A node's row, if there is such a node.
+pub(crate) fn known_node<'a>(
+    cx: &Context<'a>,
+    id: &NodeId,
+) -> Result<&'a Versioned<NodeRecord>, Refusal> {
+    cx.world.nodes.get(id).ok_or_else(|| Refusal::NotFound { name: id.name() })
+}
+
+/// A domain's row, if there is such a domain.
+pub(crate) fn known_domain<'a>(
+    cx: &Context<'a>,
+    id: &DomainId,
+) -> Result<&'a Versioned<DomainRecord>, Refusal> {
+    cx.world.domains.get(id).ok_or_else(|| Refusal::NotFound { name: id.name() })
+}
+
+/// A domain's row, if no operation holds the domain.
+pub(crate) fn free_domain<'a>(
+    cx: &Context<'a>,
+    id: &DomainId,
+) -> Result<&'a Versioned<DomainRecord>, Refusal> {
+    let row = known_domain(cx, id)?;
+    if row.value.operation.is_empty() {
+        return Ok(row);
+    }
+    Err(busy(cx, id.name(), &row.value.operation))
+}
+
+/// The error for a resource that an operation holds, including whether that can be cancelled.
+pub(crate) fn busy(cx: &Context<'_>, name: String, operation: &str) -> Refusal {
+    let held = cx.world.operation(&OperationId::trusted(operation));
+    let cancellable = held.is_some_and(|held| is_cancellable(held, target(cx, held)));
+    Refusal::Busy { name, operation: operation.to_owned(), cancellable }
+}
+
+/// The next step for a request that needs an unreachable node.
+pub(crate) fn lost_node_hint(node: &str) -> String {
+    format!(
+        "wait until nodes/{node} is reachable or, if it is permanently powered off, run vpsctl \
+         node declare-dead {node} --is-off {node}"
+    )
+}
+
+/// The refusal for a domain whose state does not allow the request; `accepted` is what would.
+pub(crate) fn wrong_state(id: &DomainId, domain: &DomainRecord, accepted: &str) -> Refusal {
+    let state = domain.state().as_str_name().trim_start_matches("DOMAIN_STATE_");
+    // A domain in these states cannot be stopped, which is the step that most callers suggest.
+    let accepted = match domain.state() {
+        DomainState::Lost => &lost_node_hint(&domain.node),
+        DomainState::Deleting => "a domain that is being deleted cannot be changed",
+        _ => accepted,
+    };
+    let why = match domain.state_reason.as_str() {
+        "" => String::new(),
+        reason => format!(" ({reason})"),
+    };
+    Refusal::Precondition {
+        subject: id.name(),
+        reason: Reason::WrongState,
+        message: format!("{} is {state}{why}: {accepted}", id.name()),
+    }
+}
+
+/// Refuses a domain that is suspended or terminated.
+///
+/// # Errors
+/// The domain is suspended or terminated.
+pub fn check_in_service(domain: &DomainRecord) -> Result<(), Refusal> {
+    let Some(contract) = domain.contract.as_ref().filter(|_| is_out_of_service(domain)) else {
+        return Ok(());
+    };
+    let subject = domain_id(domain).name();
+    let (reason, message) = match &contract.suspension {
+        Some(held) if contract.terminate_time.is_none() => (
+            Reason::Suspended,
+            format!("{subject} is suspended ({}): billing must unsuspend it first", held.reason),
+        ),
+        _ => (
+            Reason::Terminated,
+            format!("{subject} is terminated: billing must undo the termination first"),
+        ),
+    };
+    Err(Refusal::Precondition { subject, reason, message })
+}
+
+/// A tenant's row.
+///
+/// # Errors
+/// There is none.
+pub fn known_tenant<'a>(
+    world: &'a World,
+    id: &TenantId,
+) -> Result<&'a Versioned<TenantRecord>, Refusal> {
+    world.sales.tenants.get(id.as_str()).ok_or_else(|| Refusal::NotFound { name: id.name() })
+}

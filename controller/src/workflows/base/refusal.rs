@@ -1,0 +1,138 @@
+//! The errors with which workflows reject a request. Each message names the resource or field, its
+//! state or value, and the accepted alternative. The API maps each variant to one gRPC status.
+
+use drover_types::{FieldError, Reason, format_size};
+
+use crate::scheduler::{NoRoom, Resources, vcpus};
+
+/// A request that was refused. Nothing was changed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    /// A field of the request has a value that is not accepted.
+    #[error("{field}: {value:?} is not accepted: {expected}")]
+    Invalid {
+        /// Its path in the request: `domain.spec.vcpus`.
+        field: String,
+        /// The rejected value.
+        value: String,
+        /// A description of the accepted values.
+        expected: String,
+    },
+    /// The caller's role may make the call, but not with this value.
+    #[error("{field}: {message}")]
+    Forbidden {
+        /// Its path in the request.
+        field: String,
+        /// The required role, and an alternative.
+        message: String,
+    },
+    /// The resource does not exist.
+    #[error("{name} does not exist")]
+    NotFound {
+        /// Its name.
+        name: String,
+    },
+    /// A resource of this name exists already.
+    #[error("{name} already exists")]
+    AlreadyExists {
+        /// Its name.
+        name: String,
+    },
+    /// An operation holds the resource.
+    #[error(
+        "operations/{operation} is in progress on {name}: wait for it{}",
+        if *cancellable { " or cancel it" } else { " (it cannot be cancelled)" }
+    )]
+    Busy {
+        /// The resource.
+        name: String,
+        /// The operation that holds it, a bare uuid.
+        operation: String,
+        /// A cancel would be accepted.
+        cancellable: bool,
+    },
+    /// The resource's state does not allow the request.
+    #[error("{message}")]
+    Precondition {
+        /// The resource.
+        subject: String,
+        /// The machine-readable reason.
+        reason: Reason,
+        /// The human-readable message.
+        message: String,
+    },
+    /// The resource has changed since the caller looked.
+    #[error("{name} has changed: its etag is {etag}, not {given}")]
+    Changed {
+        /// The resource.
+        name: String,
+        /// The etag in the request.
+        given: String,
+        /// The current etag.
+        etag: String,
+    },
+    /// A tenant's quota, or a plan, does not allow more.
+    #[error("{message}")]
+    Quota {
+        /// The tenant or the domain.
+        subject: String,
+        /// The human-readable message.
+        message: String,
+    },
+    /// Another resource has the external id.
+    #[error("external_id: {name} already uses {external_id:?}")]
+    ExternalIdTaken {
+        /// That resource.
+        name: String,
+        /// The requested external id.
+        external_id: String,
+    },
+    /// The domain's current node lacks capacity.
+    #[error(
+        "{name} is on {node}, which lacks capacity: {reason}; migrate the domain to another node \
+         first"
+    )]
+    NoRoomThere {
+        /// The domain.
+        name: String,
+        /// Its node.
+        node: String,
+        /// The missing resources.
+        reason: String,
+    },
+    /// No node can accept the request.
+    #[error(
+        "no node is available for {}: {}", what(*needs), no_room.reasons()
+    )]
+    NoRoom {
+        /// The requested resources.
+        needs: Resources,
+        /// Each node with its reason.
+        no_room: NoRoom,
+    },
+}
+
+impl From<FieldError> for Refusal {
+    fn from(FieldError { field, value, accepted }: FieldError) -> Self {
+        Self::Invalid { field, value, expected: accepted }
+    }
+}
+
+/// The vCPUs and memory that were asked for.
+fn what(needs: Resources) -> String {
+    if needs == Resources::default() {
+        return "the request".into();
+    }
+    format!("{} and {} of memory", vcpus(needs.vcpus), format_size(needs.memory_bytes))
+}
+
+/// A text, shortened to at most `bytes_max` with a mark at its end.
+#[must_use]
+pub(crate) fn cut(text: &str, bytes_max: usize) -> String {
+    const MARK: &str = " … (cut)";
+    if text.len() <= bytes_max {
+        return text.to_owned();
+    }
+    let end = text.floor_char_boundary(bytes_max.saturating_sub(MARK.len()));
+    format!("{}{MARK}", &text[..end])
+}

@@ -1,0 +1,173 @@
+//! Attaches volumes to a domain and detaches them.
+//!
+//! For a stopped domain this is one transaction. For a running one, `hotplug` waits for the guest.
+
+use drover_proto::v1::{Disk, DiskLimits, EventSeverity, OperationKind, VolumeState};
+use drover_types::{DISKS_MAX, DomainId, RESCUE_DISKS_MAX, Reason, VolumeId, XenDisk};
+
+use super::{hotplug, uefi};
+use crate::model::{DomainRecord, VolumeRecord, is_rescued};
+
+use crate::store::{Txn, Versioned};
+use crate::workflows::base::checks::{check_etag, known_domain};
+use crate::workflows::base::context::Context;
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::storage::volumes::{check_unused, known_volume};
+use crate::workflows::storage::{content, stranded};
+
+/// Options for attaching a volume.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct AttachOptions {
+    /// The guest may not write to it.
+    pub read_only: bool,
+    /// Validated I/O limits.
+    pub limits: Option<DiskLimits>,
+    /// The volume is an installation ISO.
+    pub cdrom: bool,
+}
+
+/// Attaches a volume as the last disk of a running or stopped domain on the same node.
+///
+/// # Errors
+/// There is no such volume or domain; the etag is stale, is not READY, or a domain has it; the
+/// domain is held, between two states, on another node, or has all the disks that it can have.
+pub fn attach_volume(
+    cx: &Context<'_>,
+    id: &VolumeId,
+    domain: &DomainId,
+    how: &AttachOptions,
+    etag: &str,
+) -> Result<Txn, Refusal> {
+    let row = known_volume(cx, id)?;
+    check_etag(&id.name(), etag, row.mod_revision)?;
+    let refuse =
+        |reason, message| Err(Refusal::Precondition { subject: id.name(), reason, message });
+    known_domain(cx, domain)?;
+    check_unused(cx, id, row)?;
+    if row.value.state() != VolumeState::Ready {
+        let message = format!("{} has failed: {}", id.name(), row.value.state_reason);
+        return refuse(Reason::VolumeNotReady, message);
+    }
+    let (owner, runs) = hotplug::owner(cx, domain)?;
+    let (here, there) = (&row.value.node, &owner.value.node);
+    if here != there && !cx.world.is_shared(&row.value.pool, here, there) {
+        if cx.is_lost(here) {
+            let message = format!(
+                "{} is on nodes/{here}, which is unreachable: try again when the node is READY",
+                id.name()
+            );
+            return refuse(Reason::OtherNode, message);
+        }
+        let message = format!(
+            "{} is on nodes/{here}, but {} is on nodes/{there}: migrate the {}domain to \
+             nodes/{here} first",
+            id.name(),
+            domain.name(),
+            if runs { "" } else { "stopped " }
+        );
+        return refuse(Reason::OtherNode, message);
+    }
+    let disks_max = if is_rescued(&owner.value) { RESCUE_DISKS_MAX } else { DISKS_MAX };
+    let mut record = owner.value.clone();
+    let disks = &mut record.spec.get_or_insert_default().disks;
+    let count = uefi::disks_of_guest(disks);
+    if count >= disks_max {
+        let message =
+            format!("{} already has the maximum of {count} disks: detach one first", domain.name());
+        return refuse(Reason::TooManyDisks, message);
+    }
+    let mut volume = row.value.clone();
+    // If disks have explicit Xen names, the default name for this slot may be taken.
+    let named: Vec<_> =
+        disks.iter().filter_map(|disk| XenDisk::parse(&disk.xen_device).ok()).collect();
+    let xen_device = XenDisk::first_free(&named).filter(|_| !named.is_empty());
+    disks.push(Disk {
+        xen_device: xen_device.map(|name| name.to_string()).unwrap_or_default(),
+        volume: id.name(),
+        pool: volume.pool.clone(),
+        size_bytes: volume.size_bytes,
+        image: match volume.image.as_str() {
+            "" => String::new(),
+            image => format!("images/{image}"),
+        },
+        read_only: how.read_only,
+        limits: how.limits,
+        cdrom: how.cdrom,
+        ..Disk::default()
+    });
+    domain.as_str().clone_into(&mut volume.domain);
+    volume.node.clear();
+    volume.slot = hotplug::free_slot(cx, &owner.value);
+    // Another guest may have filled it.
+    volume.blank = false;
+    if runs {
+        return Ok(hotplug::begin(cx, OperationKind::AttachVolume, (row, volume), owner, record));
+    }
+    let mut txn = written(cx, row, &volume, owner, &record, Reason::VolumeAttached);
+    // An installer booted from the ISO may write to the blank disks.
+    let others = cx.world.disks_of(&owner.value).map(|(_, disk)| disk);
+    for disk in others.filter(|disk| how.cdrom && disk.value.blank) {
+        txn = txn.unchanged(disk).put(&VolumeRecord { blank: false, ..disk.value.clone() });
+    }
+    Ok(txn)
+}
+
+/// Detaches a volume from a running or stopped domain. It stays on the node.
+///
+/// # Errors
+/// The volume does not exist or is not attached, the etag is stale, the domain is busy, or the disk
+/// is the first of several or cannot be hot-unplugged.
+pub fn detach_volume(cx: &Context<'_>, id: &VolumeId, etag: &str) -> Result<Txn, Refusal> {
+    let row = known_volume(cx, id)?;
+    check_etag(&id.name(), etag, row.mod_revision)?;
+    let refuse =
+        |reason, message| Err(Refusal::Precondition { subject: id.name(), reason, message });
+    if row.value.domain.is_empty() {
+        return refuse(Reason::NotAttached, format!("{} is not attached to a domain", id.name()));
+    }
+    let domain = DomainId::trusted(&row.value.domain);
+    let (owner, runs) = hotplug::owner(cx, &domain)?;
+    let mut record = owner.value.clone();
+    let disks = &mut record.spec.get_or_insert_default().disks;
+    let name = id.name();
+    let Some(place) = disks.iter().position(|disk| disk.volume == name) else {
+        let message =
+            format!("{name} is the rescue disk of {}: end the rescue instead", domain.name());
+        return refuse(Reason::NotADisk, message);
+    };
+    if runs {
+        hotplug::check_detachable(&owner.value, &row.value, place)?;
+    }
+    if place == 0 && disks.len() > 1 {
+        let message =
+            format!("{name} is the first disk of {}: detach the others first", domain.name());
+        return refuse(Reason::FirstDisk, message);
+    }
+    let mut volume = row.value.clone();
+    volume.last_tenant = crate::model::tenant_of(&owner.value).to_owned();
+    if runs {
+        volume.detaching = true;
+        return Ok(hotplug::begin(cx, OperationKind::DetachVolume, (row, volume), owner, record));
+    }
+    disks.remove(place);
+    volume.slot = 0;
+    volume.domain.clear();
+    let holder = stranded::holder(cx, &owner.value, &row.value);
+    holder.unwrap_or(&owner.value.node).clone_into(&mut volume.node);
+    let txn = written(cx, row, &volume, owner, &record, Reason::VolumeDetached);
+    Ok(if holder.is_some() { content::discard_left(cx, txn, &row.value, holder) } else { txn })
+}
+
+fn written(
+    cx: &Context<'_>,
+    row: &Versioned<VolumeRecord>,
+    volume: &VolumeRecord,
+    owner: &Versioned<DomainRecord>,
+    domain: &DomainRecord,
+    reason: Reason,
+) -> Txn {
+    let (subject, message) = (format!("domains/{}", domain.id), format!("volumes/{}", volume.id));
+    let event = cx.event(EventSeverity::Info, subject, reason, message);
+    let txn = Txn::new().term_is(cx.term).unchanged(row).put(volume);
+    txn.unchanged(owner).put(domain).put(&event)
+}

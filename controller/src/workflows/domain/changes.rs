@@ -1,0 +1,200 @@
+//! Collects one reconcile pass's changes to a domain, its operation, volumes and snapshots into a
+//! single transaction.
+
+use std::collections::BTreeSet;
+
+use drover_proto::v1::{DomainState, EventSeverity, OperationError, OperationState};
+use drover_types::{OperationId, Reason};
+
+use crate::model::{DomainRecord, EventRecord, OperationRecord, VolumeRecord, garbage};
+use crate::store::{Txn, Versioned};
+use crate::workflows::base::context::{Context, Step};
+use crate::workflows::base::operation::{end, is_overdue};
+use crate::workflows::base::time::timestamp;
+use crate::workflows::storage::content::discard;
+use crate::workflows::storage::garbage::{discard_snapshot, gone_volume};
+
+/// A domain in one pass: its row as it is, and the changes so far.
+pub(crate) struct DomainUpdate<'a> {
+    pub(crate) cx: Context<'a>,
+    /// The stored row.
+    pub(crate) row: &'a Versioned<DomainRecord>,
+    /// The row to be written.
+    pub(crate) domain: DomainRecord,
+    operation_row: Option<&'a Versioned<OperationRecord>>,
+    /// The operation that holds the domain, as it will be. None when none does, or it has ended.
+    pub(crate) operation: Option<OperationRecord>,
+    ended: Option<OperationRecord>,
+    removed: bool,
+    /// Nodes that have to remove their copies of the domain's volumes.
+    discards: BTreeSet<String>,
+    /// Volumes that are deleted while the domain stays.
+    drops: Vec<&'a Versioned<VolumeRecord>>,
+    /// Guards and writes of other rows.
+    rows: Txn,
+    events: Vec<EventRecord>,
+}
+
+impl<'a> DomainUpdate<'a> {
+    pub(crate) fn new(cx: Context<'a>, row: &'a Versioned<DomainRecord>) -> Self {
+        let id = &row.value.operation;
+        let operation_row =
+            (!id.is_empty()).then(|| cx.world.operations.get(&OperationId::trusted(id))).flatten();
+        let mut domain = row.value.clone();
+        if operation_row.is_none() {
+            domain.operation.clear();
+        }
+        Self {
+            cx,
+            row,
+            domain,
+            operation_row,
+            operation: operation_row.map(|row| row.value.clone()),
+            ended: None,
+            removed: false,
+            discards: BTreeSet::new(),
+            drops: Vec::new(),
+            rows: Txn::new(),
+            events: Vec::new(),
+        }
+    }
+
+    pub(crate) fn name(&self) -> String {
+        format!("domains/{}", self.domain.id)
+    }
+
+    pub(crate) fn event(&mut self, severity: EventSeverity, reason: Reason, message: String) {
+        let event = self.cx.event(severity, self.name(), reason, message);
+        self.events.push(event);
+    }
+
+    pub(crate) fn set_state(&mut self, state: DomainState, reason: impl Into<String>) {
+        self.domain.set_state(state);
+        self.domain.state_reason = reason.into();
+    }
+
+    pub(crate) fn status(&mut self, message: impl Into<String>) {
+        if let Some(operation) = &mut self.operation {
+            operation.status_message = message.into();
+        }
+    }
+
+    /// Ends the operation that holds the domain, if any. The domain is free then.
+    pub(crate) fn end(&mut self, state: OperationState, error: Option<OperationError>) {
+        if let Some(mut operation) = self.operation.take() {
+            end(&mut operation, state, error, self.cx.now);
+            self.ended = Some(operation);
+        }
+        self.domain.operation.clear();
+    }
+
+    /// Adds guards and writes of other rows to the transaction.
+    pub(crate) fn write(&mut self, write: impl FnOnce(Txn) -> Txn) {
+        self.rows = write(std::mem::take(&mut self.rows));
+    }
+
+    /// Deletes the domain's row, with its volumes and snapshots.
+    pub(super) fn remove(&mut self) {
+        self.removed = true;
+        self.event(EventSeverity::Info, Reason::DomainDeleted, self.domain.state_reason.clone());
+        let migration = self.row.value.migration.iter();
+        let ends = migration.flat_map(|m| [m.from.clone(), m.to.clone()]);
+        let left_on = self.row.value.left_on.iter().cloned();
+        self.discards.extend(ends.chain([self.row.value.node.clone()]).chain(left_on));
+    }
+
+    /// Has a node remove its copies of the domain's volumes: the domain is not on that node.
+    pub(crate) fn discard_volumes(&mut self, node: &str) {
+        self.discards.insert(node.to_owned());
+    }
+
+    /// Deletes the volume that the domain's memory was saved to.
+    pub(crate) fn drop_memory(&mut self) {
+        self.drops.extend(self.cx.world.memory_of(&self.row.value));
+        self.domain.memory_volume.clear();
+    }
+
+    /// Deletes the rescue disk: the next start is from the domain's own disks.
+    pub(super) fn drop_rescue(&mut self) {
+        self.drops.extend(self.cx.world.rescue_of(&self.row.value));
+        self.domain.rescue_image.clear();
+    }
+
+    pub(crate) fn is_removed(&self) -> bool {
+        self.removed
+    }
+
+    /// Whether the operation's deadline passed more than `grace_ms` ago.
+    pub(crate) fn is_overdue(&self, grace_ms: i64) -> bool {
+        self.operation.as_ref().is_some_and(|op| is_overdue(op, self.cx.now, grace_ms))
+    }
+
+    pub(crate) fn is_cancelled(&self) -> bool {
+        self.operation.as_ref().is_some_and(|op| op.cancel_requested)
+    }
+
+    /// Whether the volume lies in a pool that the node shares with the domain's owner. It is no
+    /// copy then, and only the owner may remove it.
+    fn is_shared_with_owner(&self, volume: &VolumeRecord, node: &str) -> bool {
+        let owner = if self.removed { &self.row.value.node } else { &self.domain.node };
+        let mut stays = self.row.value.migration.iter().flat_map(|m| &m.shared_volumes);
+        node != owner
+            && (stays.any(|uid| *uid == volume.uid)
+                || self.cx.world.is_shared(&volume.pool, node, owner))
+    }
+
+    /// The transaction; None when nothing changed.
+    pub(crate) fn finish(self) -> Option<Step> {
+        let subject = self.name();
+        let mut txn = Txn::new().term_is(self.cx.term);
+        let mut changed = !self.events.is_empty() || !self.rows.is_empty();
+        if self.removed {
+            txn = txn.unchanged(self.row).delete::<DomainRecord>(self.domain.id.clone());
+            changed = true;
+        } else if self.domain != self.row.value {
+            txn = txn.unchanged(self.row).put(&self.domain);
+            changed = true;
+        } else {
+            txn = txn.unchanged(self.row);
+        }
+        if let Some(row) = self.operation_row
+            && let Some(mut operation) = self.ended.as_ref().or(self.operation.as_ref()).cloned()
+            && operation != row.value
+        {
+            operation.update_time = Some(timestamp(self.cx.now.wall_ms));
+            txn = txn.unchanged(row).put(&operation);
+            changed = true;
+        }
+        for volume in self.cx.world.volumes_of(&self.row.value) {
+            let (pool, world) = (&volume.value.pool, self.cx.world);
+            for node in self.discards.iter().filter(|node| self.cx.node(node).is_some()) {
+                if self.is_shared_with_owner(&volume.value, node) {
+                    continue;
+                }
+                txn = txn.put(&match self.removed {
+                    true => gone_volume(&self.cx, node, &volume.value),
+                    // The volume lives on elsewhere, and may come back as soon as this copy is
+                    // gone.
+                    false => {
+                        let pool = (pool.as_str(), world.shared_uid(node, pool));
+                        garbage(node, pool, &volume.value.uid, "")
+                    }
+                });
+            }
+            if self.removed {
+                txn = txn.delete::<VolumeRecord>(volume.value.id.clone());
+            }
+        }
+        for volume in self.drops.iter().filter(|_| !self.removed) {
+            txn = discard(&self.cx, txn, &self.row.value.node, volume);
+        }
+        for row in self.cx.world.snapshots_of(&self.row.value).filter(|_| self.removed) {
+            txn = discard_snapshot(&self.cx, txn, row);
+        }
+        txn = txn.and(self.rows);
+        for event in &self.events {
+            txn = txn.put(event);
+        }
+        changed.then_some(Step { subject, txn })
+    }
+}

@@ -1,0 +1,285 @@
+//! Creates a domain: schedules it on a node, creates its volumes and starts it.
+//!
+//! A failed creation is rolled back completely.
+
+use std::sync::Arc;
+
+use drover_proto::v1::{
+    CloudInit, Contract, Disk, DomainSpec, DomainState, EventSeverity, Firewall, OperationKind,
+    OperationState, Platform, PowerState, VolumeState,
+};
+use drover_types::{DomainId, NodeId, Reason, UserData};
+
+use super::changes::DomainUpdate;
+use super::progress::{report_progress, why_not_started};
+use super::{hotplug, uefi};
+use crate::model::{DomainRecord, ImageRecord, VolumeRecord, serial};
+use crate::scheduler::{NodeView, PlaceOptions, PoolNeeds, Resources, Rules, Strategy, place};
+use crate::store::Txn;
+use crate::version::ClusterVersion;
+use crate::workflows::base::checks::{busy, known_node};
+use crate::workflows::base::context::{Context, event_data};
+use crate::workflows::base::operation::{
+    AcceptedOperation, FILL_WAIT_MS, START_WAIT_MS, end, new_operation, state_after,
+};
+use crate::workflows::base::ownership;
+use crate::workflows::base::placement::{placement, reserve};
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::base::time::timestamp;
+use crate::workflows::base::version_gate::require_version;
+use crate::workflows::storage::content::source;
+
+/// The time that a failed creation waits for its node to roll back.
+const ROLLBACK_WAIT_MS: i64 = 60_000;
+
+/// A domain to be created.
+#[derive(Clone, Debug)]
+pub struct NewDomain {
+    /// Its id.
+    pub id: DomainId,
+    /// The validated specification, with defaults applied.
+    pub spec: DomainSpec,
+    /// Guards the addresses of its interfaces (`workflows/network` makes it).
+    pub addresses: Txn,
+    /// The only node that may take it; any node when None.
+    pub only: Option<NodeId>,
+    /// It is not started.
+    pub leave_stopped: bool,
+    /// How nodes are ranked.
+    pub strategy: Strategy,
+    /// The billing system's own id of it, or empty.
+    pub external_id: String,
+    /// The contract, if the domain was ordered with a plan.
+    pub contract: Option<Contract>,
+}
+
+/// Places a domain on a node and makes the rows of the domain and its volumes. A domain that has
+/// nothing to boot is left stopped.
+///
+/// # Errors
+/// The name is taken, no node has capacity, or the requested node does not exist.
+pub fn create_domain(cx: &Context<'_>, new: &NewDomain) -> Result<AcceptedOperation, Refusal> {
+    if let Some(row) = cx.world.domains.get(&new.id) {
+        let name = new.id.name();
+        // A failed creation keeps the name until it has been rolled back.
+        let held = row.value.operation.clone();
+        return Err(match row.value.state() {
+            DomainState::Deleting if !held.is_empty() => busy(cx, name, &held),
+            _ => Refusal::AlreadyExists { name },
+        });
+    }
+    if let Some(only) = &new.only {
+        known_node(cx, only)?;
+    }
+    let mut spec = new.spec.clone();
+    uefi::add_to(&mut spec);
+    spec.disks.iter_mut().for_each(|disk| disk.read_only |= disk.cdrom);
+    let mut volumes = new_volumes(cx, &new.id, &spec.disks)?;
+    let needs = Resources { vcpus: spec.vcpus, memory_bytes: spec.memory_bytes };
+    let mut view = cx.cluster_view();
+    let rules = spec.placement.clone().map(|rules| Rules { domain: Some(new.id.clone()), rules });
+    if let Some(rules) = &rules {
+        cx.world.add_groups(view.to_mut(), &rules.rules);
+    }
+    let options = PlaceOptions {
+        strategy: new.strategy,
+        only: new.only.clone(),
+        disks: pool_needs(&volumes),
+        excluded: cx
+            .world
+            .without_machine(spec.boot.clone().unwrap_or_default().firmware(), spec.platform()),
+        rules: rules.map(Arc::new),
+        ..PlaceOptions::default()
+    };
+    let decision =
+        place(&view, needs, &options).map_err(|no_room| Refusal::NoRoom { needs, no_room })?;
+    let node = known_node(cx, &decision.node)?;
+    if let Some(chosen) = view.nodes.get(&decision.node) {
+        name_pools(&mut volumes, &mut spec.disks, chosen);
+    }
+
+    let wait_ms = if volumes.is_empty() { START_WAIT_MS } else { FILL_WAIT_MS };
+    let mut operation = new_operation(cx, OperationKind::CreateDomain, new.id.name(), wait_ms);
+    let mut placed = format!("placed on {}", decision.node.name());
+    if !decision.violated.is_empty() {
+        placed =
+            format!("{placed}; soft placement rules not met: {}", decision.violated.join(", "));
+    }
+    operation.status_message.clone_from(&placed);
+    let mut domain = DomainRecord {
+        id: new.id.as_str().to_owned(),
+        uid: cx.ids.uuid(),
+        generation_id: cx.ids.uuid(),
+        spec: Some(spec),
+        external_id: new.external_id.clone(),
+        contract: new.contract.clone().map(Box::new),
+        start_generation: 1,
+        placement: Some(placement(cx, &decision)),
+        create_time: Some(timestamp(cx.now.wall_ms)),
+        boot_id: node.value.boot_id.clone(),
+        seed_slot: hotplug::SEED_SLOT,
+        cpu: cx.world.cpu_baseline(decision.node.as_str()),
+        ..DomainRecord::default()
+    };
+    ownership::assign(&mut domain, &decision.node);
+    let nothing_boots = volumes.first().is_some_and(|first| boots_from_blank(&domain, first));
+    if new.leave_stopped || nothing_boots {
+        domain.set_state(DomainState::Stopped);
+        domain.set_desired_power(PowerState::Stopped);
+        end(&mut operation, OperationState::Succeeded, None, cx.now);
+        operation.status_message = format!("{placed}, not started");
+        if nothing_boots {
+            domain.state_reason = fill_first_disk(&new.id);
+            operation.status_message =
+                format!("{}: {}", operation.status_message, domain.state_reason);
+        }
+    } else {
+        domain.set_state(DomainState::Pending);
+        domain.set_desired_power(PowerState::Running);
+        domain.operation.clone_from(&operation.id);
+    }
+    let mut event = cx.event(EventSeverity::Info, new.id.name(), Reason::DomainCreated, placed);
+    event.data = event_data(&domain);
+    let mut txn = Txn::new()
+        .term_is(cx.term)
+        .absent::<DomainRecord>(new.id.as_str())
+        .put(&domain)
+        .put(&operation)
+        .put(&event);
+    for volume in &volumes {
+        txn = txn.absent::<VolumeRecord>(volume.id.clone()).put(volume);
+        if !volume.image.is_empty() {
+            txn = txn.present::<ImageRecord>(volume.image.clone());
+        }
+    }
+    txn = warn_of_user_data(cx, &new.id, new.spec.cloud_init.as_ref(), txn);
+    if new.spec.placement.is_some() {
+        txn = require_version(cx, ClusterVersion::ClusterManagement, txn)?;
+    }
+    // Anti-spoofing alone is the default, and must not prevent the rollback of an upgrade.
+    let only_checked = |held: &Firewall| {
+        *held == Firewall { source_check: held.source_check, ..Firewall::default() }
+    };
+    if new.spec.firewall.as_ref().is_some_and(|held| !only_checked(held)) {
+        txn = require_version(cx, ClusterVersion::Security, txn)?;
+    }
+    if new.spec.platform() == Platform::Xen {
+        let names_disks = new.spec.disks.iter().any(|disk| !disk.xen_device.is_empty());
+        let version =
+            if names_disks { ClusterVersion::XenDiskNames } else { ClusterVersion::XenPlatform };
+        txn = require_version(cx, version, txn)?;
+    }
+    Ok(AcceptedOperation { txn: reserve(txn.and(new.addresses.clone()), node), operation })
+}
+
+/// Adds a warning event if the user data is invalid YAML. The request is not refused, because
+/// cloud-init's parser accepts some text that the YAML specification does not.
+pub(super) fn warn_of_user_data(
+    cx: &Context<'_>,
+    id: &DomainId,
+    cloud_init: Option<&CloudInit>,
+    txn: Txn,
+) -> Txn {
+    let data = cloud_init.and_then(|given| UserData::read(given.user_data.as_bytes()).ok());
+    let Some(warning) = data.and_then(|data| data.syntax_warning()) else { return txn };
+    txn.put(&cx.event(EventSeverity::Warning, id.name(), Reason::UserDataInvalid, warning))
+}
+
+/// Whether there is nothing to boot: no kernel is configured, and the first disk is blank.
+pub(super) fn boots_from_blank(domain: &DomainRecord, first_disk: &VolumeRecord) -> bool {
+    let boot = domain.spec.as_ref().and_then(|spec| spec.boot.as_ref());
+    first_disk.blank && boot.is_none_or(|boot| boot.kernel.is_empty())
+}
+
+/// The hint for a domain whose first disk is blank.
+pub(super) fn fill_first_disk(id: &DomainId) -> String {
+    format!(
+        "its first disk is blank, so there is nothing to boot: restore a backup to it, reinstall \
+         {name} from an image, or install a system in rescue mode; then start {name}",
+        name = id.name()
+    )
+}
+
+/// The rows of a new domain's volumes. Their pools are as they were asked for: empty for any.
+///
+/// # Errors
+/// An image does not exist or does not fit the size; a volume's name is taken.
+fn new_volumes(
+    cx: &Context<'_>,
+    domain: &DomainId,
+    disks: &[Disk],
+) -> Result<Vec<VolumeRecord>, Refusal> {
+    // An installer booted from an ISO may write to the disks.
+    let has_medium = disks.iter().any(|disk| disk.cdrom);
+    let make = |(index, disk): (usize, &Disk)| {
+        let field = |name: &str| format!("domain.spec.disks[{index}].{name}");
+        let (image, size_bytes) = source(cx, field, &disk.image, disk.size_bytes)?;
+        let id = domain.disk_volume(index);
+        if cx.world.volumes.contains_key(id.as_str()) {
+            return Err(Refusal::AlreadyExists { name: id.name() });
+        }
+        let uid = cx.ids.uuid();
+        Ok(VolumeRecord {
+            id: id.as_str().to_owned(),
+            serial: serial(&uid),
+            uid,
+            state: VolumeState::Creating.into(),
+            domain: domain.as_str().to_owned(),
+            pool: disk.pool.clone(),
+            size_bytes,
+            image: image.map(|image| image.id.clone()).unwrap_or_default(),
+            image_digest: image.map(|image| image.digest.clone()).unwrap_or_default(),
+            image_size_bytes: image.map_or(0, |image| image.size_bytes),
+            create_time: Some(timestamp(cx.now.wall_ms)),
+            slot: hotplug::slot_at(index),
+            blank: image.is_none() && !has_medium,
+            ..VolumeRecord::default()
+        })
+    };
+    disks.iter().enumerate().map(make).collect()
+}
+
+fn pool_needs(volumes: &[VolumeRecord]) -> PoolNeeds {
+    let mut needs = PoolNeeds::new();
+    for volume in volumes {
+        *needs.entry(volume.pool.clone()).or_default() += volume.size_bytes;
+    }
+    needs
+}
+
+/// Names the pools of disks that asked for none, now that the node is known.
+fn name_pools(volumes: &mut [VolumeRecord], disks: &mut [Disk], node: &NodeView) {
+    for (volume, disk) in volumes.iter_mut().zip(disks) {
+        volume.pool = node.pool_id(&volume.pool).unwrap_or_default();
+        disk.volume = format!("volumes/{}", volume.id);
+        disk.pool.clone_from(&volume.pool);
+        disk.size_bytes = volume.size_bytes;
+    }
+}
+
+/// Succeeds once the domain has run. After a failure, ends when the rollback is complete.
+pub(crate) fn step(update: &mut DomainUpdate<'_>, removed: bool) {
+    match update.domain.state() {
+        DomainState::Deleting => {
+            if removed || update.is_overdue(ROLLBACK_WAIT_MS) {
+                let error = update.operation.as_ref().and_then(|op| op.error.clone());
+                let state = error.as_ref().map_or(OperationState::Failed, state_after);
+                update.end(state, error);
+            }
+        }
+        // STOPPED: it has run, and its guest has powered itself off.
+        DomainState::Running | DomainState::Stopped => update.end(OperationState::Succeeded, None),
+        _ => match why_not_started(update) {
+            Some(error) => {
+                let message = error.message.clone();
+                update.event(EventSeverity::Error, Reason::DomainCreateFailed, message.clone());
+                if let Some(operation) = &mut update.operation {
+                    operation.error = Some(error);
+                    operation.status_message = format!("rolling back: {message}");
+                }
+                update.set_state(DomainState::Deleting, message);
+            }
+            None => report_progress(update),
+        },
+    }
+}

@@ -1,0 +1,214 @@
+//! Hot plug: attaches disks to a running domain and detaches them.
+//!
+//! The rows are updated first: an attached volume is added to the domain's disks, and a detached
+//! one is marked and left out of the desired state. The operation then waits until the VMM has
+//! attached or released the disk, and reverts the rows on failure. If the guest reacts late, the
+//! agent reconciles the VMM's disks with the rows.
+
+use drover_proto::v1::{DomainState, EventSeverity, OperationKind, OperationState, PowerState};
+use drover_types::{DomainId, Reason};
+
+use super::changes::DomainUpdate;
+use crate::model::{DomainRecord, VolumeRecord, is_at_rest, serial};
+use crate::store::{Txn, Versioned};
+use crate::workflows::base::checks::{free_domain, wrong_state};
+use crate::workflows::base::context::Context;
+use crate::workflows::base::operation::{error, hold, new_operation, resource_is_gone};
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::storage::content::not_saved;
+
+/// PCI slots for disks; the machine's own devices lie below, the seed above.
+const SLOTS: std::ops::RangeInclusive<u32> = 16..=30;
+/// The seed disk's slot.
+pub(super) const SEED_SLOT: u32 = 31;
+/// The hot-plug timeout, which allows for a busy guest or a brief agent outage.
+const PLUG_WAIT_MS: i64 = 60_000;
+
+/// The slot of a new domain's disk.
+pub(super) fn slot_at(index: usize) -> u32 {
+    SLOTS.clone().nth(index).unwrap_or(0)
+}
+
+/// A free slot for another disk of the domain: behind the others, so that the guest finds it last,
+/// or else one from which a disk was detached.
+pub(super) fn free_slot(cx: &Context<'_>, domain: &DomainRecord) -> u32 {
+    let taken: Vec<u32> = cx.world.volumes_of(domain).map(|row| row.value.slot).collect();
+    let last = taken.iter().copied().max().unwrap_or(0);
+    let behind = SLOTS.filter(|slot| *slot > last);
+    behind.chain(SLOTS).find(|slot| !taken.contains(slot)).unwrap_or(0)
+}
+
+/// A domain to which disks may be attached, or from which they may be detached; and whether it
+/// runs.
+///
+/// # Errors
+/// It does not exist, another operation holds it, it is saved, or it is starting or stopping.
+pub(super) fn owner<'a>(
+    cx: &Context<'a>,
+    id: &DomainId,
+) -> Result<(&'a Versioned<DomainRecord>, bool), Refusal> {
+    let row = free_domain(cx, id)?;
+    let domain = &row.value;
+    not_saved(domain)?;
+    if is_at_rest(domain) {
+        return Ok((row, false));
+    }
+    let runs = domain.state() == DomainState::Running
+        && domain.migration.is_none()
+        && domain.desired_power() == PowerState::Running;
+    if !runs {
+        return Err(wrong_state(id, domain, "wait until it is RUNNING, or stop it first"));
+    }
+    Ok((row, true))
+}
+
+/// Checks that a disk can be detached while the domain runs.
+///
+/// # Errors
+/// The guest boots from it, or it has no slot of its own.
+pub(super) fn check_detachable(
+    domain: &DomainRecord,
+    volume: &VolumeRecord,
+    place: usize,
+) -> Result<(), Refusal> {
+    let boot = domain.spec.as_ref().and_then(|spec| spec.boot.as_ref());
+    let boots_from_disk = boot.is_none_or(|boot| boot.kernel.is_empty());
+    let (subject, name) = (format!("volumes/{}", volume.id), format!("domains/{}", domain.id));
+    let refuse = |reason, why: String| {
+        Err(Refusal::Precondition { subject: subject.clone(), reason, message: why })
+    };
+    if place == 0 && boots_from_disk {
+        return refuse(
+            Reason::BootDisk,
+            format!("{name} boots from {subject}: stop the domain first"),
+        );
+    }
+    let disks = domain.spec.iter().flat_map(|spec| &spec.disks);
+    if disks.clone().any(|disk| disk.uefi_variables && disk.volume == subject) {
+        let why = format!("{subject} stores the UEFI variables of {name}: stop the domain first");
+        return refuse(Reason::UefiVariables, why);
+    }
+    if volume.slot == 0 {
+        let why = "was attached without hot-plug support";
+        return refuse(Reason::NoSlot, format!("{subject} {why}: stop {name} first"));
+    }
+    Ok(())
+}
+
+/// Writes the goal into the rows, and begins the operation that waits for it.
+pub(super) fn begin(
+    cx: &Context<'_>,
+    kind: OperationKind,
+    (row, volume): (&Versioned<VolumeRecord>, VolumeRecord),
+    owner: &Versioned<DomainRecord>,
+    domain: DomainRecord,
+) -> Txn {
+    let target = format!("domains/{}", domain.id);
+    let mut operation = new_operation(cx, kind, target, PLUG_WAIT_MS);
+    operation.volume.clone_from(&volume.id);
+    operation.status_message = format!("waiting for nodes/{}", domain.node);
+    hold(cx, Txn::new().unchanged(row).put(&volume), owner, domain, operation).txn
+}
+
+/// Succeeds when the domain's VMM has attached or released the disk, or when the domain has
+/// stopped.
+pub(crate) fn step(update: &mut DomainUpdate<'_>, kind: OperationKind) {
+    let id =
+        update.operation.as_ref().map(|operation| operation.volume.clone()).unwrap_or_default();
+    let Some(row) = update.cx.world.volumes.get(id.as_str()) else {
+        let why = resource_is_gone();
+        return update.end(OperationState::Failed, Some(why));
+    };
+    let attaches = kind == OperationKind::AttachVolume;
+    let serial = match row.value.serial.as_str() {
+        "" => serial(&row.value.uid),
+        held => held.to_owned(),
+    };
+    let node = update.domain.node.clone();
+    let observed = update.cx.observed;
+    let reported = observed.domain(&node, &update.domain.uid);
+    let reported = reported.filter(|_| observed.knows(&node, update.row.mod_revision));
+    let there = reported.filter(|reported| reported.disks_known).map(|reported| {
+        let mut disks = reported.disks.iter();
+        disks.find(|disk| disk.serial == serial).map(|disk| disk.detaching)
+    });
+    let rests = matches!(update.domain.state(), DomainState::Stopped | DomainState::Failed);
+    let done = match there {
+        _ if rests => true,
+        Some(disk) if attaches => disk == Some(false),
+        Some(disk) => disk.is_none(),
+        None => false,
+    };
+    if done {
+        return succeed(update, row, attaches);
+    }
+    let trouble = reported.map_or("", |reported| reported.disk_error.as_str());
+    let why = if !trouble.is_empty() {
+        error(Reason::DiskFailed, format!("nodes/{node}: volumes/{id}: {trouble}"))
+    } else if update.is_cancelled() {
+        error(Reason::Cancelled, "cancelled on request")
+    } else if update.is_overdue(0) {
+        let what = match there {
+            Some(Some(_)) if !attaches => {
+                format!("the guest has not released volumes/{id}: check that it is unmounted")
+            }
+            _ => format!("nodes/{node} has not reported the change"),
+        };
+        error(Reason::DeadlineExceeded, format!("{what}; nothing was changed"))
+    } else {
+        let lost = if update.cx.is_lost(&node) { " (unreachable)" } else { "" };
+        return update.status(match (attaches, there) {
+            (false, Some(Some(true))) => format!("waiting for the guest to release volumes/{id}"),
+            _ => format!("waiting for nodes/{node}{lost}"),
+        });
+    };
+    fail(update, row, attaches, why);
+}
+
+fn succeed(update: &mut DomainUpdate<'_>, row: &Versioned<VolumeRecord>, attaches: bool) {
+    let name = format!("volumes/{}", row.value.id);
+    if attaches {
+        update.event(EventSeverity::Info, Reason::VolumeAttached, name);
+    } else {
+        release(update, row);
+        update.event(EventSeverity::Info, Reason::VolumeDetached, name);
+    }
+    update.end(OperationState::Succeeded, None);
+}
+
+/// The volume no longer belongs to the domain. It stays on the domain's node.
+fn release(update: &mut DomainUpdate<'_>, row: &Versioned<VolumeRecord>) {
+    let name = format!("volumes/{}", row.value.id);
+    if let Some(spec) = &mut update.domain.spec {
+        spec.disks.retain(|disk| disk.volume != name);
+    }
+    let volume = VolumeRecord {
+        domain: String::new(),
+        node: update.domain.node.clone(),
+        slot: 0,
+        detaching: false,
+        ..row.value.clone()
+    };
+    update.write(|txn| txn.unchanged(row).put(&volume));
+}
+
+fn fail(
+    update: &mut DomainUpdate<'_>,
+    row: &Versioned<VolumeRecord>,
+    attaches: bool,
+    why: drover_proto::v1::OperationError,
+) {
+    let (state, reason) = match (why.reason == Reason::Cancelled, attaches) {
+        (true, _) => (OperationState::Cancelled, Reason::VolumeChangeCancelled),
+        (_, true) => (OperationState::Failed, Reason::VolumeAttachFailed),
+        (_, false) => (OperationState::Failed, Reason::VolumeDetachFailed),
+    };
+    if attaches {
+        release(update, row);
+    } else {
+        let volume = VolumeRecord { detaching: false, ..row.value.clone() };
+        update.write(|txn| txn.unchanged(row).put(&volume));
+    }
+    update.event(EventSeverity::Warning, reason, why.message.clone());
+    update.end(state, Some(why));
+}

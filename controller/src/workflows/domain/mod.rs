@@ -1,0 +1,24 @@
+//! Operations on a single domain.
+//!
+//! Each operation has a public function that accepts the request, and a `step` that reconcile
+//! passes call until the operation ends. Steps collect their writes in a `DomainUpdate`
+//! (`changes`). Before a step runs, `power` updates the domain's state from its node's report.
+
+pub mod attach;
+pub(super) mod changes;
+pub mod create;
+pub mod delete;
+pub(super) mod hotplug;
+pub mod password;
+pub(super) mod power;
+mod progress;
+pub mod reinstall;
+pub mod rescue;
+pub mod resize;
+mod restart;
+pub mod save;
+pub mod snapshot;
+pub mod start;
+pub mod stop;
+mod uefi;
+pub mod update;

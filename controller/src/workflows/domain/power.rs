@@ -1,0 +1,291 @@
+//! Updates the state of a domain that is not migrating from its owner's reports.
+//!
+//! A report that the domain is *running* applies immediately. A report that it is stopped may
+//! predate the last start, so it applies only under the current epoch, which every start renews.
+
+use drover_proto::agent::v1::{ObservedDomain, ObservedState};
+use drover_proto::v1::{DomainState, EventSeverity, ExitReason, PowerState, RestartPolicy};
+use drover_types::Reason;
+
+use super::changes::DomainUpdate;
+use super::resize::{has_next_size, size_of, take_next};
+use super::{save, uefi};
+use crate::model::{DomainRecord, DomainReport, has_memory, is_at_rest, is_rescued};
+use crate::workflows::base::context::Context;
+use crate::workflows::base::operation::error;
+use crate::workflows::base::ownership;
+
+/// Begins the state reason of a running domain with a disconnected interface.
+const NETWORK_DOWN: &str = "network is down";
+
+/// Starts a domain whose guest does not run: under a new epoch, so that reports of earlier runs do
+/// not count for this one.
+pub(crate) fn starts(cx: &Context<'_>, domain: &mut DomainRecord) {
+    // A saved guest is restored with the size that it had.
+    if !has_memory(domain) {
+        take_next(domain);
+        domain.cpu = cx.world.cpu_baseline(&domain.node);
+    }
+    domain.has_booted_directly |=
+        domain.firmware == 0 && domain.last_exit() != ExitReason::Unspecified;
+    ownership::renew(domain);
+    domain.start_generation += 1;
+    domain.set_desired_power(PowerState::Running);
+    domain.grace_ms = 0;
+    domain.boot_id = cx.boot_id(&domain.node);
+    domain.set_state(DomainState::Starting);
+    domain.state_reason.clear();
+}
+
+/// Applies the owner's latest report.
+pub(crate) fn step(update: &mut DomainUpdate<'_>) {
+    let node = update.domain.node.clone();
+    let side = update.cx.side(&node, &update.domain.uid, update.row.mod_revision);
+    if update.domain.state() == DomainState::Deleting {
+        if side == DomainReport::Absent && nothing_left_elsewhere(update) {
+            update.remove();
+        }
+        return;
+    }
+    if is_at_rest(&update.domain) && !matches!(side, DomainReport::Present(_)) {
+        return;
+    }
+    if update.cx.is_dead(&node) {
+        // `dead` takes it from there.
+        return;
+    }
+    if update.cx.is_lost(&node) {
+        return lose(update);
+    }
+    match side {
+        DomainReport::Unknown => {}
+        DomainReport::Absent => absent(update),
+        DomainReport::Present(domain) => present(update, domain),
+    }
+}
+
+/// Whether both ends of a migration that was never settled have nothing of the domain.
+fn nothing_left_elsewhere(update: &DomainUpdate<'_>) -> bool {
+    let ends = update.domain.migration.iter().flat_map(|m| [&m.from, &m.to]);
+    let (uid, revision) = (&update.domain.uid, update.row.mod_revision);
+    ends.into_iter().all(|node| {
+        update.cx.node(node).is_none()
+            || update.cx.side(node, uid, revision) == DomainReport::Absent
+    })
+}
+
+fn lose(update: &mut DomainUpdate<'_>) {
+    if is_at_rest(&update.domain) {
+        return;
+    }
+    let reason = format!("nodes/{} is unreachable", update.domain.node);
+    if update.domain.state() != DomainState::Lost {
+        let message = format!("{reason}: the state of the guest is unknown");
+        update.event(EventSeverity::Error, Reason::DomainLost, message);
+    }
+    update.set_state(DomainState::Lost, reason);
+}
+
+/// The owner's agent knows of the assignment, and has nothing of the domain yet.
+fn absent(update: &mut DomainUpdate<'_>) {
+    if update.domain.desired_power() == PowerState::Saved {
+        save::fail_not_running(update, "the node's agent does not report the domain");
+    }
+    match update.domain.desired_power() {
+        PowerState::Stopped => stopped(update, None),
+        _ if update.domain.state() == DomainState::Pending => {}
+        _ => update.set_state(DomainState::Starting, ""),
+    }
+}
+
+fn present(update: &mut DomainUpdate<'_>, domain: &ObservedDomain) {
+    let wanted = update.domain.desired_power();
+    let about_this_start = domain.epoch >= update.domain.epoch;
+    let knows = update.cx.observed.knows(&update.domain.node, update.row.mod_revision);
+    match domain.state() {
+        ObservedState::Running | ObservedState::Paused => runs(update, domain),
+        ObservedState::Starting if wanted == PowerState::Running => {
+            update.set_state(DomainState::Starting, domain.state_reason.clone());
+        }
+        ObservedState::Starting | ObservedState::Stopping if wanted == PowerState::Stopped => {
+            update.set_state(DomainState::Stopping, "");
+        }
+        // An agent that does not know yet that the domain shall stop may be about to start it.
+        ObservedState::Stopped | ObservedState::Failed
+            if wanted == PowerState::Stopped && knows =>
+        {
+            stopped(update, Some(domain));
+        }
+        ObservedState::Stopped | ObservedState::Failed if wanted == PowerState::Stopped => {}
+        ObservedState::Stopped | ObservedState::Failed
+            if update.domain.state() == DomainState::Saved => {}
+        ObservedState::Stopped | ObservedState::Failed if about_this_start => {
+            ended_by_itself(update, domain);
+        }
+        // The migration has failed after the hand-over: the source runs the guest on, under an
+        // epoch beyond the one that it was handed over to.
+        ObservedState::HandedOver if domain.epoch == update.domain.epoch && knows => {
+            ownership::renew(&mut update.domain);
+            let message =
+                format!("resuming on nodes/{}, epoch {}", update.domain.node, update.domain.epoch);
+            update.event(EventSeverity::Warning, Reason::DomainResumed, message);
+            update.set_state(DomainState::Starting, "resuming after a failed migration");
+        }
+        _ => {}
+    }
+}
+
+fn runs(update: &mut DomainUpdate<'_>, domain: &ObservedDomain) {
+    update.domain.boot_id = update.cx.boot_id(&update.domain.node);
+    let is_other = update.domain.firmware != domain.firmware || !domain.firmware_reason.is_empty();
+    // The firmware of a rescue system does not apply to the domain's own disks.
+    if is_other && !is_rescued(&update.domain) {
+        update.domain.firmware = domain.firmware;
+        update.domain.firmware_reason.clone_from(&domain.firmware_reason);
+    }
+    uefi::keep_variables(update);
+    let knows = update.cx.observed.knows(&update.domain.node, update.row.mod_revision);
+    let mut saves = false;
+    match update.domain.desired_power() {
+        PowerState::Stopped => return update.set_state(DomainState::Stopping, ""),
+        PowerState::Saved if knows && !domain.save_error.is_empty() => {
+            save::give_up(update, error(Reason::SaveFailed, domain.save_error.clone()));
+        }
+        PowerState::Saved => saves = true,
+        // The guest has used its saved state up, or was never saved.
+        _ if has_memory(&update.domain)
+            && domain.epoch >= update.domain.epoch
+            && domain.state() == ObservedState::Running =>
+        {
+            update.drop_memory();
+        }
+        _ => {}
+    }
+    match update.domain.state() {
+        DomainState::Running | DomainState::Migrating => {}
+        DomainState::Lost => {
+            let message = format!("running on nodes/{}", update.domain.node);
+            update.event(EventSeverity::Info, Reason::DomainFound, message);
+        }
+        _ => {
+            let message = format!("on nodes/{}, epoch {}", update.domain.node, update.domain.epoch);
+            update.event(EventSeverity::Info, Reason::DomainStarted, message);
+        }
+    }
+    record_network_change(update, &domain.network_error);
+    let reason = match domain.state() {
+        _ if !domain.network_error.is_empty() => {
+            format!("{NETWORK_DOWN}: {}", domain.network_error)
+        }
+        _ if saves => "its state is being saved".to_owned(),
+        ObservedState::Paused => "paused".to_owned(),
+        _ if !domain.state_reason.is_empty() => domain.state_reason.clone(),
+        _ if has_next_size(&update.domain) && !domain.can_end_at_reboot => {
+            "stop and start the domain to apply its new size: a reboot inside the guest keeps \
+             the old one"
+                .into()
+        }
+        _ => String::new(),
+    };
+    update.set_state(DomainState::Running, reason);
+}
+
+fn record_network_change(update: &mut DomainUpdate<'_>, error: &str) {
+    let was_down = update.domain.state_reason.starts_with(NETWORK_DOWN);
+    if was_down && error.is_empty() {
+        let message = "all interfaces are connected again".to_owned();
+        update.event(EventSeverity::Info, Reason::DomainNetworkRestored, message);
+    } else if !was_down && !error.is_empty() {
+        let message = format!("on nodes/{}: {error}", update.domain.node);
+        update.event(EventSeverity::Error, Reason::DomainNetworkDown, message);
+    }
+}
+
+/// The domain has stopped, as the operator asked.
+fn stopped(update: &mut DomainUpdate<'_>, domain: Option<&ObservedDomain>) {
+    if matches!(update.domain.state(), DomainState::Stopped | DomainState::Failed) {
+        return;
+    }
+    if let Some(domain) = domain {
+        update.domain.last_exit = domain.exit_reason;
+    }
+    update.event(EventSeverity::Info, Reason::DomainStopped, "stopped on request".into());
+    // It was stopped before its agent reported that the saved guest was restored.
+    let kept = if has_memory(&update.domain) { "its saved state is kept" } else { "" };
+    update.set_state(DomainState::Stopped, kept);
+}
+
+/// Handles an unrequested VMM exit. The agent restarts the domain if its policies require it.
+fn ended_by_itself(update: &mut DomainUpdate<'_>, domain: &ObservedDomain) {
+    if matches!(update.domain.state(), DomainState::Stopped | DomainState::Failed) {
+        return;
+    }
+    if update.domain.desired_power() == PowerState::Saved {
+        if domain.exit_reason() == ExitReason::Saved {
+            return saved(update);
+        }
+        save::fail_not_running(update, &domain.state_reason);
+    }
+    let restarts_after_reboot =
+        update.domain.spec.as_ref().is_some_and(|spec| spec.on_reboot() != RestartPolicy::Stop);
+    let why = domain.state_reason.clone();
+    update.domain.last_exit = domain.exit_reason;
+    match domain.exit_reason() {
+        ExitReason::Shutdown => powered_off(update, "the guest powered itself off"),
+        ExitReason::Reboot if !restarts_after_reboot => {
+            powered_off(update, "the guest rebooted; its policy is to stop");
+        }
+        // Unless its agent knows of the new size, it may start the domain with the old one.
+        ExitReason::Reboot if has_next_size(&update.domain) => {
+            if update.cx.observed.knows(&update.domain.node, update.row.mod_revision) {
+                start_resized(update);
+            }
+        }
+        // Between two runs: the agent starts the domain again.
+        ExitReason::Reboot => update.set_state(DomainState::Starting, why),
+        _ if domain.state() == ObservedState::Stopped => {
+            update.set_state(DomainState::Starting, why);
+        }
+        exit => {
+            let reason = if exit == ExitReason::Crash {
+                Reason::DomainCrashed
+            } else {
+                Reason::DomainFailed
+            };
+            // The agent would try again under a new epoch: only the operator may ask for that.
+            update.domain.set_desired_power(PowerState::Stopped);
+            update.event(EventSeverity::Error, reason, why.clone());
+            update.set_state(DomainState::Failed, why);
+        }
+    }
+}
+
+/// The guest has rebooted, and its VMM has ended so that the next one has the new size.
+fn start_resized(update: &mut DomainUpdate<'_>) {
+    // A save was cancelled before: what it wrote is of no use to a guest that boots.
+    if has_memory(&update.domain) {
+        update.drop_memory();
+    }
+    let cx = update.cx;
+    starts(&cx, &mut update.domain);
+    let message = format!("the guest rebooted: restarting with {}", size_of(&update.domain));
+    update.event(EventSeverity::Info, Reason::DomainRestarted, message);
+}
+
+fn saved(update: &mut DomainUpdate<'_>) {
+    update.domain.set_last_exit(ExitReason::Saved);
+    let message = format!("to volumes/{}", update.domain.memory_volume);
+    update.event(EventSeverity::Info, Reason::DomainSaved, message);
+    update.set_state(DomainState::Saved, "");
+}
+
+/// The guest has ended by itself, and stays off until the operator starts it.
+fn powered_off(update: &mut DomainUpdate<'_>, message: &str) {
+    update.domain.set_desired_power(PowerState::Stopped);
+    // Left by a cancelled save; the guest has run on since, and ended.
+    if has_memory(&update.domain) {
+        update.drop_memory();
+    }
+    update.event(EventSeverity::Info, Reason::DomainStopped, message.into());
+    update.set_state(DomainState::Stopped, message);
+}

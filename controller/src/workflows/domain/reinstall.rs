@@ -1,0 +1,175 @@
+//! Reinstalls a disk of a stopped domain from an image.
+//!
+//! The transaction that accepts the operation already replaces the content (`storage/content.rs`)
+//! and turns the old volume into garbage. The operation only waits for the node to create the new
+//! one.
+
+use drover_proto::v1::{CloudInit, EventSeverity, OperationKind, OperationState, VolumeState};
+use drover_types::{DomainId, ImageId, Reason};
+
+use super::changes::DomainUpdate;
+use super::create::warn_of_user_data;
+use super::password;
+use crate::model::{DomainRecord, ImageRecord, VolumeRecord};
+use crate::store::Txn;
+use crate::workflows::base::checks::wrong_state;
+use crate::workflows::base::context::Context;
+use crate::workflows::base::operation::{
+    AcceptedOperation, FILL_WAIT_MS, error, hold, new_operation,
+};
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::storage::content::{MIB, NewContent, replace_content, resting, volume_at};
+
+/// The parameters of a reinstall.
+#[derive(Clone, Debug, Default)]
+pub struct Reinstall {
+    /// The index of the disk.
+    pub disk: u32,
+    /// Defaults to the disk's original image.
+    pub image: Option<ImageId>,
+    /// Use the image's content, but keep the disk's reference to its original image.
+    pub keep_image: bool,
+    /// New host name, keys and user data for cloud-init, already checked. What is empty in it stays
+    /// as it was.
+    pub cloud_init: Option<CloudInit>,
+    /// The crypt(3) hash of root's new password.
+    pub root_password_hash: Option<String>,
+}
+
+/// Puts an image's content on a disk.
+///
+/// # Errors
+/// There is no such domain, disk or image; the domain is held, or not at rest; its node is lost;
+/// the image is larger than the disk.
+pub fn reinstall_domain(
+    cx: &Context<'_>,
+    id: &DomainId,
+    reinstall: &Reinstall,
+) -> Result<AcceptedOperation, Refusal> {
+    let &Reinstall { disk, keep_image, .. } = reinstall;
+    let row = resting(cx, id)?;
+    if cx.is_lost(&row.value.node) {
+        return Err(wrong_state(
+            id,
+            &row.value,
+            "its node is unreachable: try again when the node is READY",
+        ));
+    }
+    let mut domain = row.value.clone();
+    let disks = domain.spec.as_mut().map(|spec| &mut spec.disks);
+    let volume = volume_at(cx, disks.as_ref().map_or(&[], |disks| disks), "disk", disk)?;
+    let image = source(cx, &volume.value, reinstall.image.as_ref())?;
+    if image.size_bytes > volume.value.size_bytes {
+        return Err(Refusal::Invalid {
+            field: "image".into(),
+            value: format!("images/{}", image.id),
+            expected: format!(
+                "an image of at most {} bytes, the size of volumes/{}: this one has {} (resize the \
+                 disk to {} or more first)",
+                volume.value.size_bytes,
+                volume.value.id,
+                image.size_bytes,
+                image.size_bytes.next_multiple_of(MIB)
+            ),
+        });
+    }
+    let source = if keep_image { NewContent::Carrier(image) } else { NewContent::Image(image) };
+    if let Some(disk) = disks.and_then(|disks| disks.get_mut(disk as usize))
+        && !keep_image
+    {
+        disk.image = format!("images/{}", image.id);
+    }
+    let is_new_system = disk == 0 && !keep_image;
+    // A blank disk has never booted, so its passwords are still to be set.
+    if (is_new_system || reinstall.cloud_init.is_some()) && !(disk == 0 && volume.value.blank) {
+        password::forget_all(&mut domain);
+    }
+    if let Some(cloud_init) = &reinstall.cloud_init {
+        configure_anew(cx, &mut domain, cloud_init);
+    }
+    let txn = match &reinstall.root_password_hash {
+        Some(hash) => password::add_to_seed(cx, &mut domain, password::ROOT, hash)?,
+        None => Txn::new(),
+    };
+    if is_new_system {
+        // A new system may boot in a different way.
+        domain.firmware = 0;
+        domain.has_booted_directly = false;
+        domain.firmware_reason.clear();
+    }
+    let (txn, new) = replace_content(cx, txn, &mut domain, volume, source);
+    let mut operation = new_operation(cx, OperationKind::ReinstallDomain, id.name(), FILL_WAIT_MS);
+    let message = format!("installing images/{} on volumes/{}", image.id, new.id);
+    operation.status_message.clone_from(&message);
+    let event = cx.event(EventSeverity::Info, id.name(), Reason::DiskReinstalled, message);
+    let txn = warn_of_user_data(cx, id, reinstall.cloud_init.as_ref(), txn);
+    Ok(hold(cx, txn.put(&event), row, domain, operation))
+}
+
+/// Updates the cloud-init data under a new instance id; an existing system would ignore it
+/// otherwise. Nothing else may change that id, because cloud-init then regenerates the SSH host
+/// keys.
+fn configure_anew(cx: &Context<'_>, domain: &mut DomainRecord, given: &CloudInit) {
+    let CloudInit { host_name, ssh_authorized_keys, user_data } = given;
+    let told = domain.spec.get_or_insert_default().cloud_init.get_or_insert_default();
+    if !host_name.is_empty() {
+        told.host_name.clone_from(host_name);
+    }
+    if !ssh_authorized_keys.is_empty() {
+        told.ssh_authorized_keys.clone_from(ssh_authorized_keys);
+    }
+    if !user_data.is_empty() {
+        told.user_data.clone_from(user_data);
+    }
+    domain.instance_id = cx.ids.uuid();
+}
+
+fn source<'a>(
+    cx: &Context<'a>,
+    volume: &VolumeRecord,
+    given: Option<&ImageId>,
+) -> Result<&'a ImageRecord, Refusal> {
+    if let Some(given) = given {
+        let row = cx.world.images.get(given.as_str());
+        return Ok(&row.ok_or_else(|| Refusal::NotFound { name: given.name() })?.value);
+    }
+    let expected = match volume.image.as_str() {
+        "" => format!("an image name, because volumes/{} was not created from an image", volume.id),
+        image => match cx.world.images.get(image) {
+            Some(row) => return Ok(&row.value),
+            None => format!(
+                "give another image's name (--image), because the image of volumes/{} was deleted or is private",
+                volume.id
+            ),
+        },
+    };
+    Err(Refusal::Invalid { field: "image".into(), value: String::new(), expected })
+}
+
+/// Ends the operation when the node has created all pending volumes.
+pub(crate) fn step(update: &mut DomainUpdate<'_>) {
+    let node = update.domain.node.clone();
+    let (world, row) = (update.cx.world, update.row);
+    let mut rest =
+        world.volumes_of(&row.value).filter(|volume| volume.value.state() == VolumeState::Creating);
+    let Some(volume) = rest.next() else {
+        return update.end(OperationState::Succeeded, None);
+    };
+    let name = format!("volumes/{}", volume.value.id);
+    let reported = update.cx.observed.volume(&node, &volume.value.uid);
+    let reason = reported.map_or("", |reported| reported.state_reason.as_str());
+    if reported.is_some_and(|reported| reported.state() == VolumeState::Failed) {
+        let message = format!("nodes/{node}: {name}: {reason} (the agent keeps retrying)");
+        return update.end(OperationState::Failed, Some(error(Reason::VolumeFailed, message)));
+    }
+    if update.is_overdue(0) {
+        let message = format!(
+            "nodes/{node} did not create {name} in time: {} (the agent keeps retrying)",
+            if reason.is_empty() { "no status reported" } else { reason }
+        );
+        return update.end(OperationState::Failed, Some(error(Reason::DeadlineExceeded, message)));
+    }
+    let lost = if update.cx.is_lost(&node) { " (unreachable)" } else { "" };
+    let how = if reason.is_empty() { "creating" } else { reason };
+    update.status(format!("nodes/{node}{lost}: {name}: {how}"));
+}

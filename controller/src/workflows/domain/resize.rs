@@ -1,0 +1,304 @@
+//! Resizes a domain. Disk sizes and limits change immediately; vCPUs and memory change with the
+//! next VMM process.
+//!
+//! A guest reboot normally keeps the VMM. While a new size is pending, the agent makes the VMM exit
+//! at the next reboot (`Owner.end_at_reboot`), and `power` restarts the domain with the new size.
+//! Older VMMs do not support this; the operation then reports that a stop and start are needed.
+//!
+//! The node reserves capacity for the larger of the two sizes.
+//!
+//! After growing a volume, the agent asks the guest to grow its filesystem. The operation waits up
+//! to a minute for this. Its final message reports the result, or the commands to run in the guest.
+
+use drover_proto::agent::v1::{FilesystemGrowth, ObservedDisk};
+use drover_proto::v1::{DiskResize, DomainState, OperationKind, OperationState, VolumeState};
+use drover_types::{DomainId, OperationId, Reason, format_size};
+
+use super::changes::DomainUpdate;
+use crate::model::{DomainRecord, VolumeRecord, is_at_rest, needs, serial};
+use crate::scheduler::{PoolNeeds, Resources, vcpus};
+use crate::store::{Txn, Versioned};
+use crate::workflows::base::checks::{free_domain, wrong_state};
+use crate::workflows::base::context::Context;
+use crate::workflows::base::operation::{
+    AcceptedOperation, end, error, hold, new_operation, shorten_deadline,
+};
+use crate::workflows::base::placement::reserve_more;
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::storage::content::{not_saved, volume_at};
+
+/// Growing a volume takes no time; its agent may be busy.
+const GROW_WAIT_MS: i64 = 5 * 60_000;
+/// How long a guest may take to grow its filesystem before the operation ends without it.
+const FILESYSTEM_WAIT_MS: i64 = 60_000;
+
+/// The requested size. A value of 0 keeps the current one.
+#[derive(Clone, Debug, Default)]
+pub struct Resize {
+    /// Virtual CPUs.
+    pub vcpus: u32,
+    /// Bytes.
+    pub memory_bytes: u64,
+    /// Each disk at most once.
+    pub disks: Vec<DiskResize>,
+}
+
+/// Changes a domain's vCPUs, memory or disks.
+///
+/// # Errors
+/// There is no such domain or disk; it is held, saved or between two states; a disk would shrink;
+/// its node lacks capacity.
+pub fn resize_domain(
+    cx: &Context<'_>,
+    id: &DomainId,
+    resize: &Resize,
+) -> Result<AcceptedOperation, Refusal> {
+    let row = free_domain(cx, id)?;
+    not_saved(&row.value)?;
+    let rests = is_at_rest(&row.value);
+    let runs = row.value.state() == DomainState::Running && row.value.migration.is_none();
+    if !rests && !runs {
+        let accepted = "only a RUNNING, STOPPED or FAILED domain can be resized";
+        return Err(wrong_state(id, &row.value, accepted));
+    }
+    let mut domain = row.value.clone();
+    let spec = domain.spec.get_or_insert_default();
+    // Requesting the current value cancels a pending change.
+    if resize.vcpus != 0 {
+        domain.next_vcpus = if resize.vcpus == spec.vcpus { 0 } else { resize.vcpus };
+    }
+    if resize.memory_bytes != 0 {
+        let same = resize.memory_bytes == spec.memory_bytes;
+        domain.next_memory_bytes = if same { 0 } else { resize.memory_bytes };
+    }
+    if rests {
+        take_next(&mut domain);
+    }
+    let (grown, more) = disks(cx, &mut domain, &resize.disks)?;
+
+    let mut operation = new_operation(cx, OperationKind::ResizeDomain, id.name(), GROW_WAIT_MS);
+    let mut txn = Txn::new();
+    for (held, volume) in &grown {
+        txn = txn.unchanged(held).put(volume);
+    }
+    let before = needs(&row.value);
+    let after = needs(&domain);
+    let grows = after.less(before);
+    if grows != Resources::default() || !more.is_empty() {
+        txn = reserve_more(cx, txn, &row.value, grows, &more)?;
+    }
+    if grown.is_empty() {
+        end(&mut operation, OperationState::Succeeded, None, cx.now);
+        if resize.vcpus != 0 || resize.memory_bytes != 0 {
+            operation.status_message = when(cx, &domain);
+        }
+        let txn = txn.term_is(cx.term).unchanged(row).put(&domain).put(&operation);
+        return Ok(AcceptedOperation { txn, operation });
+    }
+    operation.status_message = format!("waiting for nodes/{}", domain.node);
+    Ok(hold(cx, txn, row, domain, operation))
+}
+
+/// Whether the domain runs with another size than its next VMM will have.
+pub(crate) fn has_next_size(domain: &DomainRecord) -> bool {
+    domain.next_vcpus != 0 || domain.next_memory_bytes != 0
+}
+
+/// vCPUs and memory that a domain has now, as a message.
+pub(super) fn size_of(domain: &DomainRecord) -> String {
+    let spec = domain.spec.as_ref();
+    let (count, bytes) = spec.map_or((0, 0), |spec| (spec.vcpus, spec.memory_bytes));
+    format!("{} and {}", vcpus(count), format_size(bytes))
+}
+
+/// Describes when the requested vCPUs and memory take effect.
+fn when(cx: &Context<'_>, domain: &DomainRecord) -> String {
+    if !has_next_size(domain) {
+        return format!("now has {}", size_of(domain));
+    }
+    let next = [
+        (domain.next_vcpus != 0).then(|| vcpus(domain.next_vcpus)),
+        (domain.next_memory_bytes != 0).then(|| format_size(domain.next_memory_bytes)),
+    ];
+    let next = next.into_iter().flatten().collect::<Vec<_>>().join(" and ");
+    let reported = cx.observed.domain(&domain.node, &domain.uid);
+    match reported.is_some_and(|reported| reported.can_end_at_reboot) {
+        true => format!("{next} after the next start or reboot"),
+        false => format!(
+            "{next} after the next stop and start; a reboot inside the guest keeps the old size"
+        ),
+    }
+}
+
+/// Applies the pending size.
+pub(super) fn take_next(domain: &mut DomainRecord) {
+    let Some(spec) = &mut domain.spec else { return };
+    if domain.next_vcpus != 0 {
+        spec.vcpus = std::mem::take(&mut domain.next_vcpus);
+    }
+    if domain.next_memory_bytes != 0 {
+        spec.memory_bytes = std::mem::take(&mut domain.next_memory_bytes);
+    }
+}
+
+type Grown<'a> = Vec<(&'a Versioned<VolumeRecord>, VolumeRecord)>;
+
+/// The volumes that grow, and the additional bytes needed in each pool.
+fn disks<'a>(
+    cx: &Context<'a>,
+    domain: &mut DomainRecord,
+    wanted: &[DiskResize],
+) -> Result<(Grown<'a>, PoolNeeds), Refusal> {
+    let (mut grown, mut more) = (Vec::new(), PoolNeeds::new());
+    let Some(spec) = &mut domain.spec else { return Ok((grown, more)) };
+    for (index, resize) in wanted.iter().enumerate() {
+        let held = volume_at(cx, &spec.disks, &format!("disks[{index}].disk"), resize.disk)?;
+        let Some(disk) = spec.disks.get_mut(resize.disk as usize) else { continue };
+        if let Some(limits) = resize.limits {
+            disk.limits = (limits != Default::default()).then_some(limits);
+        }
+        let has = held.value.size_bytes;
+        if resize.size_bytes == 0 || resize.size_bytes == has {
+            continue;
+        }
+        if disk.uefi_variables {
+            return Err(Refusal::Invalid {
+                field: format!("disks[{index}].size_bytes"),
+                value: resize.size_bytes.to_string(),
+                expected: format!(
+                    "{has}: volumes/{} stores UEFI variables and cannot be resized",
+                    held.value.id
+                ),
+            });
+        }
+        if resize.size_bytes < has {
+            return Err(Refusal::Invalid {
+                field: format!("disks[{index}].size_bytes"),
+                value: resize.size_bytes.to_string(),
+                expected: format!(
+                    "at least {has}, the current size of volumes/{}: volumes cannot shrink",
+                    held.value.id
+                ),
+            });
+        }
+        if held.value.state() == VolumeState::Failed {
+            let name = format!("volumes/{}", held.value.id);
+            return Err(Refusal::Precondition {
+                message: format!(
+                    "{name} is FAILED ({}) and cannot be resized: reinstall the disk first",
+                    held.value.state_reason
+                ),
+                subject: name,
+                reason: Reason::WrongState,
+            });
+        }
+        disk.size_bytes = resize.size_bytes;
+        *more.entry(held.value.pool.clone()).or_default() += resize.size_bytes - has;
+        grown.push((held, VolumeRecord { size_bytes: resize.size_bytes, ..held.value.clone() }));
+    }
+    Ok((grown, more))
+}
+
+/// Ends the operation when the node reports that the volumes and filesystems have grown.
+pub(crate) fn step(update: &mut DomainUpdate<'_>) {
+    let node = update.domain.node.clone();
+    let (world, row, observed) = (update.cx.world, update.row, update.cx.observed);
+    // Failed volumes cannot be resized, so do not wait for them.
+    let there = |volume: &&Versioned<VolumeRecord>| volume.value.state() != VolumeState::Failed;
+    let mut waits = world.volumes_of(&row.value).filter(there).filter_map(|volume| {
+        let reported = observed.volume(&node, &volume.value.uid);
+        let has = reported.map_or(0, |reported| reported.size_bytes);
+        (has < volume.value.size_bytes).then_some((volume, reported))
+    });
+    let Some((volume, reported)) = waits.next() else { return filesystems(update) };
+    let name = format!("volumes/{}", volume.value.id);
+    let reason = reported.map_or("", |reported| reported.state_reason.as_str());
+    if !reason.is_empty() && volume.value.state() == VolumeState::Ready {
+        let message = format!("nodes/{node}: {name}: {reason} (the agent keeps retrying)");
+        return update.end(OperationState::Failed, Some(error(Reason::VolumeFailed, message)));
+    }
+    if update.is_overdue(0) {
+        let message = format!(
+            "nodes/{node} has not confirmed the resize of {name}; the volume will grow when the \
+             agent reconnects"
+        );
+        return update.end(OperationState::Failed, Some(error(Reason::DeadlineExceeded, message)));
+    }
+    let lost = if update.cx.is_lost(&node) { " (unreachable)" } else { "" };
+    update.status(format!("growing {name} on nodes/{node}{lost}"));
+}
+
+/// The volumes have grown; the filesystems on them are waited for, but not for long.
+fn filesystems(update: &mut DomainUpdate<'_>) {
+    let (cx, row) = (update.cx, update.row);
+    let held = cx.world.operations.get(&OperationId::trusted(&row.value.operation));
+    let start_revision = held.map_or(0, |held| held.create_revision);
+    let reported =
+        cx.observed.domain(&row.value.node, &row.value.uid).filter(|reported| reported.disks_known);
+    let runs = update.domain.state() == DomainState::Running;
+    let (mut words, mut waits) = (Vec::new(), false);
+    // The volumes that grow were written together with the operation.
+    let disks = cx.world.disks_of(&row.value).map(|(_, volume)| volume).enumerate();
+    for (place, volume) in disks.filter(|(_, volume)| volume.mod_revision >= start_revision) {
+        let is_it = |disk: &&ObservedDisk| disk.serial == serial_of(&volume.value);
+        let disk = reported.and_then(|reported| reported.disks.iter().find(is_it));
+        let growth = disk.map_or(FilesystemGrowth::Unspecified, ObservedDisk::growth);
+        let message = disk.map_or("", |disk| disk.growth_message.as_str());
+        let has =
+            format!("volumes/{} is now {}", volume.value.id, format_size(volume.value.size_bytes));
+        words.push(match growth {
+            _ if !runs => format!("{has}; cloud-init grows the filesystem when the guest boots"),
+            FilesystemGrowth::Grown => message.to_owned(),
+            FilesystemGrowth::Asking => {
+                waits = true;
+                format!("{has}; the guest is still growing the filesystem on it")
+            }
+            FilesystemGrowth::NotGrown => {
+                format!("{has}, but its filesystem has not grown: {message}; {}", by_hand(place))
+            }
+            FilesystemGrowth::Unspecified => format!("{has}; {}", by_hand(place)),
+        });
+    }
+    if waits {
+        if let Some(operation) = &mut update.operation {
+            shorten_deadline(&cx, operation, FILESYSTEM_WAIT_MS);
+        }
+        if !update.is_overdue(0) {
+            return update.status("waiting for the guest to grow its filesystem");
+        }
+    }
+    if has_next_size(&update.domain) {
+        words.push(when(&cx, &update.domain));
+    }
+    succeed(update, words.join("; "));
+}
+
+/// Ends the operation with a custom status message.
+fn succeed(update: &mut DomainUpdate<'_>, message: String) {
+    if let Some(operation) = &mut update.operation {
+        end(operation, OperationState::Succeeded, None, update.cx.now);
+        if !message.is_empty() {
+            operation.status_message = message;
+        }
+    }
+    update.domain.operation.clear();
+}
+
+/// The commands that grow the filesystem on the disk with this index.
+fn by_hand(place: usize) -> String {
+    let letter = char::from(b'a' + u8::try_from(place % 26).unwrap_or_default());
+    let disk = format!("/dev/vd{letter}");
+    let otherwise = match place {
+        0 => "or reboot the guest so that cloud-init grows the filesystem".to_owned(),
+        _ => format!("or resize2fs {disk} if the disk has no partitions"),
+    };
+    format!("run in the guest: growpart {disk} 1 && resize2fs {disk}1, {otherwise}")
+}
+
+/// The serial number that identifies the volume to the VMM.
+fn serial_of(volume: &VolumeRecord) -> String {
+    match volume.serial.as_str() {
+        "" => serial(&volume.uid),
+        held => held.to_owned(),
+    }
+}

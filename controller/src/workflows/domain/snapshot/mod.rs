@@ -1,0 +1,485 @@
+//! Snapshots: point-in-time copies of all of a domain's disks, with one part per disk.
+//!
+//! The agent takes the parts only while the row is CREATING. The operation holds the domain, so it
+//! cannot migrate meanwhile. On failure the row is deleted and the parts become garbage. Those
+//! garbage rows are kept for a minimum time, because the agent may finish a part late.
+//!
+//! Parts are independent of their volumes, which may be replaced, deleted or migrated. They stay on
+//! the node where they were taken until the snapshot or domain is deleted. A snapshot follows a
+//! migrating domain only if the destination shares its pools. Drain and balance plans list the
+//! snapshots that stay behind.
+//!
+//! A restore replaces the volumes with new ones created from the parts (`storage/content.rs`), and
+//! keeps the snapshot. A snapshot on another node is copied first (`transfer`).
+
+pub(crate) mod transfer;
+
+use std::collections::BTreeSet;
+
+use drover_proto::store::v1::SnapshotTransfer;
+use drover_proto::v1::{
+    DomainState, EventSeverity, OperationError, OperationKind, OperationState, PoolState,
+    SnapshotState, VolumeState,
+};
+use drover_types::{DomainId, MigrationLimits, NodeId, OperationId, Reason, SnapshotId};
+
+use super::changes::DomainUpdate;
+use crate::model::{DomainRecord, SnapshotPart, SnapshotRecord, VolumeRecord, is_at_rest, unready};
+use crate::scheduler::listed;
+use crate::store::{Txn, Versioned};
+use crate::version::ClusterVersion;
+use crate::workflows::base::checks::{busy, check_etag, free_domain, lost_node_hint, wrong_state};
+use crate::workflows::base::context::{Context, Step};
+use crate::workflows::base::operation::{
+    AcceptedOperation, error, hold, new_operation, resource_is_gone,
+};
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::base::time::timestamp;
+use crate::workflows::base::version_gate::require_version;
+use crate::workflows::base::work_queue::WorkQueue;
+use crate::workflows::storage::content::{NewContent, replace_content, resting};
+use crate::workflows::storage::garbage::discard_snapshot;
+
+/// Taking a snapshot takes seconds: freezing the guest is bounded, and nothing is copied.
+const TAKE_WAIT_MS: i64 = 2 * 60_000;
+/// The maximum number of snapshots per domain, since the desired state lists all of them.
+pub const SNAPSHOTS_MAX: usize = 64;
+
+/// Takes a snapshot of a domain, whether it runs or not.
+///
+/// # Errors
+/// The name is taken; the domain does not exist, another operation holds it, or it has no disks; a
+/// disk is not READY; its node is lost, or one of the node's pools takes nothing new.
+pub fn create_snapshot(
+    cx: &Context<'_>,
+    id: &SnapshotId,
+    domain: &DomainId,
+) -> Result<AcceptedOperation, Refusal> {
+    if cx.world.snapshots.contains_key(id.as_str()) {
+        return Err(Refusal::AlreadyExists { name: id.name() });
+    }
+    let row = free_domain(cx, domain)?;
+    let record = &row.value;
+    let running = record.state() == DomainState::Running && record.migration.is_none();
+    if !running && !is_at_rest(record) {
+        let accepted = "a snapshot requires a RUNNING, STOPPED, FAILED or SAVED domain";
+        return Err(wrong_state(domain, record, accepted));
+    }
+    let refuse =
+        |reason, message| Err(Refusal::Precondition { subject: domain.name(), reason, message });
+    let node = &record.node;
+    if cx.is_lost(node) {
+        return refuse(
+            Reason::NodeLost,
+            format!("{} is on nodes/{node}, which is unreachable", domain.name()),
+        );
+    }
+    let held = cx.world.snapshots_of(record).count();
+    if held >= SNAPSHOTS_MAX {
+        let message = format!(
+            "{} has {held} snapshots, and the limit is {SNAPSHOTS_MAX}: delete one first",
+            domain.name()
+        );
+        return refuse(Reason::TooManySnapshots, message);
+    }
+    let volumes: Vec<&VolumeRecord> = own_disks(cx, record).map(|row| &row.value).collect();
+    if volumes.is_empty() {
+        return refuse(Reason::NoDisks, format!("{} has no disks", domain.name()));
+    }
+    for volume in &volumes {
+        if volume.state() != VolumeState::Ready {
+            return refuse(Reason::VolumeNotReady, unready(volume));
+        }
+        // Blocks that the guest overwrites from now on need additional space.
+        check_pool(cx, record, &volume.pool)?;
+    }
+
+    let part = |volume: &VolumeRecord| SnapshotPart {
+        uid: cx.ids.uuid(),
+        volume: volume.id.clone(),
+        volume_uid: volume.uid.clone(),
+        pool: volume.pool.clone(),
+        size_bytes: volume.size_bytes,
+    };
+    let snapshot = SnapshotRecord {
+        id: id.as_str().to_owned(),
+        uid: cx.ids.uuid(),
+        domain: record.id.clone(),
+        domain_uid: record.uid.clone(),
+        node: node.clone(),
+        state: SnapshotState::Creating.into(),
+        parts: volumes.into_iter().map(part).collect(),
+        create_time: Some(timestamp(cx.now.wall_ms)),
+        ..SnapshotRecord::default()
+    };
+    let kind = OperationKind::CreateSnapshot;
+    let mut operation = new_operation(cx, kind, domain.name(), TAKE_WAIT_MS);
+    operation.status_message = format!("taking {} on nodes/{node}", id.name());
+    let txn = Txn::new().absent::<SnapshotRecord>(id.as_str()).put(&snapshot);
+    Ok(hold(cx, txn, row, record.clone(), operation))
+}
+
+/// Refuses a pool of the domain's node that accepts no new volumes.
+fn check_pool(cx: &Context<'_>, domain: &DomainRecord, pool: &str) -> Result<(), Refusal> {
+    let node = &domain.node;
+    let pool = cx.observed.nodes.get(&NodeId::trusted(node)).and_then(|seen| seen.pools.get(pool));
+    let Some(pool) = pool.filter(|pool| pool.state() != PoolState::Ready) else { return Ok(()) };
+    let why = match pool.state() {
+        PoolState::Filling => "its usage threshold is exceeded",
+        _ => pool.state_reason.as_str(),
+    };
+    Err(Refusal::Precondition {
+        subject: format!("domains/{}", domain.id),
+        reason: Reason::PoolClosed,
+        message: format!(
+            "pool {} of nodes/{node} accepts no new volumes or snapshots: {why}",
+            pool.id
+        ),
+    })
+}
+
+/// The disks of the domain's specification, without a rescue disk or saved memory.
+fn own_disks<'a>(
+    cx: &Context<'a>,
+    domain: &'a DomainRecord,
+) -> impl Iterator<Item = &'a Versioned<VolumeRecord>> {
+    let disks = cx.world.disks_of(domain);
+    disks.filter_map(|(disk, volume)| disk.map(|_| volume))
+}
+
+/// Puts the disks of a domain that does not run back to the snapshot. Disks that are not in the
+/// snapshot stay as they are; a disk that has grown keeps its size.
+///
+/// # Errors
+/// The snapshot does not exist or is not READY; another operation holds the domain, it runs or is
+/// saved; its node or the snapshot's is lost; none of its disks is in the snapshot.
+pub fn restore_snapshot(cx: &Context<'_>, id: &SnapshotId) -> Result<AcceptedOperation, Refusal> {
+    let snapshot = known(cx, id)?;
+    let record = &snapshot.value;
+    let refuse =
+        |reason, message| Err(Refusal::Precondition { subject: id.name(), reason, message });
+    let domain_id = DomainId::trusted(&record.domain);
+    owner(cx, record).ok_or_else(|| Refusal::NotFound { name: domain_id.name() })?;
+    let row = resting(cx, &domain_id)?;
+    if record.state() != SnapshotState::Ready {
+        return refuse(Reason::SnapshotNotReady, not_ready(record));
+    }
+    let node = &row.value.node;
+    if cx.is_lost(node) {
+        return refuse(
+            Reason::NodeLost,
+            format!("the node of {} is unreachable: {}", domain_id.name(), lost_node_hint(node)),
+        );
+    }
+    let Some(source) = source_node(cx, record, node) else {
+        let state = match cx.is_dead(&record.node) {
+            true => format!(
+                "was declared dead: once its host is back, run vpsctl node readmit {}",
+                record.node
+            ),
+            false => "is unreachable: wait until the node is READY".to_owned(),
+        };
+        let message = format!(
+            "{} is on nodes/{}, which {state}, or restore another snapshot or a backup",
+            id.name(),
+            record.node
+        );
+        return refuse(Reason::NodeLost, message);
+    };
+    let disk = |part: &SnapshotPart| {
+        own_disks(cx, &row.value).find(|volume| volume.value.id == part.volume)
+    };
+    let disks: Vec<_> = record.parts.iter().filter_map(|part| Some((part, disk(part)?))).collect();
+    if disks.is_empty() {
+        let parts = record.parts.iter().map(|part| format!("volumes/{}", part.volume));
+        let message = format!(
+            "{} contains {}, none of which is still attached to {}",
+            id.name(),
+            listed(parts, record.parts.len(), ", "),
+            domain_id.name()
+        );
+        return refuse(Reason::NoSuchDisks, message);
+    }
+    begin_restore(cx, snapshot, source, row, &disks)
+}
+
+/// A reachable node that has all parts of the snapshot, if possible the preferred one.
+fn source_node<'a>(
+    cx: &Context<'a>,
+    snapshot: &'a SnapshotRecord,
+    preferred: &'a str,
+) -> Option<&'a str> {
+    let shares = |node| {
+        snapshot.parts.iter().all(|part| cx.world.is_shared(&part.pool, &snapshot.node, node))
+    };
+    let mut nodes =
+        [preferred, &snapshot.node].into_iter().chain(cx.world.nodes.keys().map(NodeId::as_str));
+    nodes.find(|node| !cx.is_lost(node) && (*node == snapshot.node || shares(node)))
+}
+
+fn begin_restore(
+    cx: &Context<'_>,
+    snapshot: &Versioned<SnapshotRecord>,
+    source: &str,
+    row: &Versioned<DomainRecord>,
+    disks: &[(&SnapshotPart, &Versioned<VolumeRecord>)],
+) -> Result<AcceptedOperation, Refusal> {
+    let (mut domain, name) = (row.value.clone(), format!("domains/{}", row.value.id));
+    let mut record = SnapshotRecord { node: source.to_owned(), ..snapshot.value.clone() };
+    let names: Vec<_> = disks.iter().map(|(part, _)| format!("volumes/{}", part.volume)).collect();
+    let what = format!("{} from snapshots/{}", names.join(", "), record.id);
+    let mut bytes: u64 = disks.iter().map(|(_, volume)| volume.value.size_bytes).sum();
+    let mut txn = Txn::new().unchanged(snapshot);
+    if source == domain.node {
+        for (part, volume) in disks {
+            (txn, _) = replace_content(cx, txn, &mut domain, volume, NewContent::Snapshot(part));
+        }
+        txn = txn.put(&cx.event(
+            EventSeverity::Info,
+            name.clone(),
+            Reason::SnapshotRestored,
+            what.clone(),
+        ));
+    } else {
+        disks.iter().try_for_each(|(part, _)| check_pool(cx, &domain, &part.pool))?;
+        let clones = disks.iter().map(|(part, _)| (part.uid.clone(), cx.ids.uuid())).collect();
+        record.transfer =
+            Some(SnapshotTransfer { to: domain.node.clone(), clones, copying: false });
+        txn = require_version(cx, ClusterVersion::Recovery, txn)?;
+        bytes = bytes.saturating_mul(2);
+    }
+    if record != snapshot.value {
+        txn = txn.put(&record);
+    }
+    // A pool that cannot clone copies, so allow as much time as for a migration.
+    let wait_ms = MigrationLimits::total_time_default(bytes, 0).as_millis();
+    let wait_ms = i64::try_from(wait_ms).unwrap_or(i64::MAX);
+    let mut operation = new_operation(cx, OperationKind::RestoreSnapshot, name, wait_ms);
+    operation.status_message = format!("restoring {what} on nodes/{source}");
+    Ok(hold(cx, txn, row, domain, operation))
+}
+
+/// Deletes a snapshot. Its node's agent removes a part that is being read once that has ended.
+///
+/// # Errors
+/// It does not exist, the etag is stale, it is being taken, or a volume is being filled from it.
+pub fn delete_snapshot(cx: &Context<'_>, id: &SnapshotId, etag: &str) -> Result<Txn, Refusal> {
+    let row = known(cx, id)?;
+    check_etag(&id.name(), etag, row.mod_revision)?;
+    let mut txn = Txn::new().term_is(cx.term);
+    if let Some(domain) = owner(cx, &row.value) {
+        if row.value.state() == SnapshotState::Creating || row.value.transfer.is_some() {
+            return Err(busy(cx, id.name(), &domain.value.operation));
+        }
+        let filling = cx.world.volumes.values().find(|volume| {
+            volume.value.state() == VolumeState::Creating
+                && row.value.parts.iter().any(|part| part.uid == volume.value.snapshot_part)
+        });
+        if let Some(volume) = filling {
+            return Err(Refusal::Precondition {
+                subject: id.name(),
+                reason: Reason::SnapshotInUse,
+                message: format!(
+                    "{} is being restored to volumes/{}: wait until that has finished",
+                    id.name(),
+                    volume.value.id
+                ),
+            });
+        }
+        // A restore that begins at the same time writes the domain's row.
+        txn = txn.unchanged(domain);
+    }
+    let subject = format!("domains/{}", row.value.domain);
+    let event = cx.event(EventSeverity::Info, subject, Reason::SnapshotDeleted, id.name());
+    Ok(discard_snapshot(cx, txn.put(&event), row))
+}
+
+/// A snapshot's row.
+///
+/// # Errors
+/// There is no such snapshot.
+pub fn known<'a>(
+    cx: &Context<'a>,
+    id: &SnapshotId,
+) -> Result<&'a Versioned<SnapshotRecord>, Refusal> {
+    let row = cx.world.snapshots.get(id.as_str());
+    row.ok_or_else(|| Refusal::NotFound { name: id.name() })
+}
+
+/// Why a snapshot cannot be read, as a message.
+#[must_use]
+pub fn not_ready(snapshot: &SnapshotRecord) -> String {
+    match snapshot.state() {
+        SnapshotState::Creating => format!("snapshots/{} is being taken: wait for it", snapshot.id),
+        _ => format!("snapshots/{} has failed: {}", snapshot.id, snapshot.state_reason),
+    }
+}
+
+/// After a migration: snapshots in pools that both nodes share belong to the domain's new node.
+pub(crate) fn follow_domain(update: &mut DomainUpdate<'_>, from: &str, to: &str) {
+    for row in update.cx.world.goes_along(&update.row.value, from, to) {
+        let snapshot = SnapshotRecord { node: to.to_owned(), ..row.value.clone() };
+        update.write(|txn| txn.unchanged(row).put(&snapshot));
+    }
+}
+
+/// The domain that the snapshot is of, if it still exists.
+fn owner<'a>(cx: &Context<'a>, snapshot: &SnapshotRecord) -> Option<&'a Versioned<DomainRecord>> {
+    let row = cx.world.domains.get(&DomainId::trusted(&snapshot.domain));
+    row.filter(|row| row.value.uid == snapshot.domain_uid)
+}
+
+/// The reported state of a snapshot's parts.
+enum Parts {
+    /// Nothing conclusive about some of them.
+    Unknown,
+    /// All are taken. `quiesced`: while the guest's filesystems were frozen.
+    Ready { quiesced: bool },
+    /// One could not be taken or is lost, for this reason.
+    Failed(String),
+}
+
+fn reported(cx: &Context<'_>, row: &Versioned<SnapshotRecord>) -> Parts {
+    let snapshot = &row.value;
+    let mut all = Parts::Ready { quiesced: true };
+    for part in &snapshot.parts {
+        let seen = cx.observed.snapshot(&snapshot.node, &part.uid);
+        match (seen.map(|seen| seen.state()), &all) {
+            // Ignore reports older than this row.
+            (Some(SnapshotState::Failed), _)
+                if cx.observed.knows(&snapshot.node, row.mod_revision) =>
+            {
+                let why = seen.map_or("", |seen| seen.state_reason.as_str());
+                return Parts::Failed(format!("volumes/{}: {why}", part.volume));
+            }
+            (Some(SnapshotState::Ready), Parts::Ready { quiesced }) => {
+                let frozen = seen.is_some_and(|seen| seen.quiesced);
+                all = Parts::Ready { quiesced: *quiesced && frozen };
+            }
+            _ => all = Parts::Unknown,
+        }
+    }
+    all
+}
+
+/// Ends the operation that takes a snapshot when its node reports all parts, or a failure.
+pub(crate) fn step_create(update: &mut DomainUpdate<'_>) {
+    let cx = update.cx;
+    let creating = |row: &&Versioned<SnapshotRecord>| row.value.state() == SnapshotState::Creating;
+    let Some(row) = cx.world.snapshots_of(&update.row.value).find(creating) else {
+        return update.end(OperationState::Failed, Some(resource_is_gone()));
+    };
+    let node = &row.value.node;
+    let reported = reported(&cx, row);
+    if let Parts::Ready { quiesced } = reported {
+        let mut snapshot = row.value.clone();
+        snapshot.set_state(SnapshotState::Ready);
+        snapshot.quiesced = quiesced;
+        update.write(|txn| txn.unchanged(row).put(&snapshot));
+        let how = if quiesced { "with frozen filesystems" } else { "crash-consistent" };
+        let message = format!("snapshots/{} on nodes/{node}, {how}", snapshot.id);
+        update.event(EventSeverity::Info, Reason::SnapshotTaken, message);
+        return update.end(OperationState::Succeeded, None);
+    }
+    let why = match reported {
+        _ if update.is_cancelled() => error(Reason::Cancelled, "cancelled on request"),
+        Parts::Failed(why) => error(Reason::SnapshotFailed, format!("nodes/{node}: {why}")),
+        _ if cx.is_lost(node) => error(Reason::NodeLost, format!("nodes/{node} is unreachable")),
+        _ if update.is_overdue(0) => error(
+            Reason::DeadlineExceeded,
+            format!("nodes/{node} did not take the snapshot in time"),
+        ),
+        _ => return,
+    };
+    update.write(|txn| discard_snapshot(&cx, txn, row));
+    give_up(update, &row.value.id, why);
+}
+
+fn give_up(update: &mut DomainUpdate<'_>, id: &str, why: OperationError) {
+    if why.reason == Reason::Cancelled {
+        return update.end(OperationState::Cancelled, Some(why));
+    }
+    let message = format!("snapshots/{id}: {}", why.message);
+    update.event(EventSeverity::Error, Reason::SnapshotFailed, message);
+    update.end(OperationState::Failed, Some(why));
+}
+
+/// Ends the operation that restores a snapshot when the node has filled all disks.
+pub(crate) fn step_restore(update: &mut DomainUpdate<'_>) {
+    let cx = update.cx;
+    for row in cx.world.snapshots_of(&update.row.value) {
+        if let Some(held) = &row.value.transfer {
+            return transfer::step(update, row, held);
+        }
+    }
+    let node = &update.row.value.node;
+    let open = own_disks(&cx, &update.row.value)
+        .find(|volume| volume.value.state() == VolumeState::Creating)
+        .map(|volume| &volume.value);
+    let Some(volume) = open else { return update.end(OperationState::Succeeded, None) };
+    let reported = cx.observed.volume(node, &volume.uid);
+    let failed = reported.filter(|reported| {
+        reported.state() == VolumeState::Failed && cx.observed.knows(node, update.row.mod_revision)
+    });
+    let (id, later) = (
+        &volume.id,
+        "the agent keeps retrying, and the domain can start once the volume is restored",
+    );
+    let why = match failed {
+        Some(reported) => {
+            let message = format!("nodes/{node}: volumes/{id}: {}; {later}", reported.state_reason);
+            error(Reason::RestoreFailed, message)
+        }
+        None if update.is_overdue(0) => {
+            let message = format!("nodes/{node} did not restore volumes/{id} in time; {later}");
+            error(Reason::DeadlineExceeded, message)
+        }
+        None => return,
+    };
+    update.event(EventSeverity::Error, Reason::RestoreFailed, why.message.clone());
+    update.end(OperationState::Failed, Some(why));
+}
+
+/// Updates snapshots whose state has changed. Those of `busy` domains wait for the next pass.
+pub(crate) fn steps(cx: &Context<'_>, queue: &WorkQueue, busy: &BTreeSet<&DomainId>) -> Vec<Step> {
+    let free =
+        |row: &&Versioned<SnapshotRecord>| !busy.contains(&DomainId::trusted(&row.value.domain));
+    let rows = queue.rows(&queue.snapshots, &cx.world.snapshots).map(|(_, row)| row);
+    rows.filter(free).filter_map(|row| follow(cx, row)).collect()
+}
+
+fn follow(cx: &Context<'_>, row: &Versioned<SnapshotRecord>) -> Option<Step> {
+    let subject = format!("snapshots/{}", row.value.id);
+    let txn = Txn::new().term_is(cx.term);
+    let mut snapshot = row.value.clone();
+    let (severity, reason, message) = match (row.value.state(), reported(cx, row)) {
+        // The operation that takes it decides. Without one, the snapshot is abandoned.
+        (SnapshotState::Creating, _) if is_taken(cx, &row.value) => return None,
+        (SnapshotState::Creating, _) => {
+            return Some(Step { subject, txn: discard_snapshot(cx, txn, row) });
+        }
+        (SnapshotState::Ready | SnapshotState::Failed, Parts::Failed(why)) => {
+            snapshot.set_state(SnapshotState::Failed);
+            snapshot.state_reason.clone_from(&why);
+            (EventSeverity::Error, Reason::SnapshotFailed, format!("{subject}: {why}"))
+        }
+        (SnapshotState::Failed, Parts::Ready { .. }) => {
+            snapshot.set_state(SnapshotState::Ready);
+            snapshot.state_reason.clear();
+            (EventSeverity::Info, Reason::SnapshotFound, format!("{subject} is available again"))
+        }
+        _ => return None,
+    };
+    if snapshot == row.value {
+        return None;
+    }
+    let event = cx.event(severity, format!("domains/{}", snapshot.domain), reason, message);
+    Some(Step { subject, txn: txn.unchanged(row).put(&snapshot).put(&event) })
+}
+
+/// Whether an operation is taking the snapshot.
+fn is_taken(cx: &Context<'_>, snapshot: &SnapshotRecord) -> bool {
+    let operation = owner(cx, snapshot).map(|row| OperationId::trusted(&row.value.operation));
+    let operation = operation.and_then(|id| cx.world.operation(&id));
+    operation.is_some_and(|held| held.kind() == OperationKind::CreateSnapshot)
+}

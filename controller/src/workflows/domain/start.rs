@@ -1,0 +1,103 @@
+//! Starting a domain that does not run. One that is saved continues from its saved memory.
+
+use drover_proto::v1::{
+    DomainState, EventSeverity, OperationError, OperationKind, OperationState, PowerState,
+    VolumeState,
+};
+use drover_types::{DomainId, Reason};
+
+use super::changes::DomainUpdate;
+use super::create::{boots_from_blank, fill_first_disk};
+use super::power::starts;
+use super::progress::{report_progress, why_not_started};
+use super::{restart, save};
+use crate::model::{VolumeRecord, has_memory, is_at_rest};
+use crate::store::{Txn, Versioned};
+use crate::workflows::base::checks::{check_in_service, free_domain, known_domain, wrong_state};
+use crate::workflows::base::context::Context;
+use crate::workflows::base::operation::{
+    AcceptedOperation, FILL_WAIT_MS, hold, new_operation, state_after,
+};
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::storage::content;
+use crate::workflows::storage::stranded::check_disks_available;
+
+/// Starts a domain. With `discard_saved` it boots even if it is saved, and its saved memory is
+/// deleted.
+///
+/// # Errors
+/// It does not exist, another operation holds it, it runs, its node is lost, or there is nothing to
+/// boot.
+pub fn start_domain(
+    cx: &Context<'_>,
+    id: &DomainId,
+    discard_saved: bool,
+) -> Result<AcceptedOperation, Refusal> {
+    check_in_service(&known_domain(cx, id)?.value)?;
+    let row = free_domain(cx, id)?;
+    if !is_at_rest(&row.value) {
+        let accepted = "only a STOPPED, SAVED or FAILED domain can be started";
+        return Err(wrong_state(id, &row.value, accepted));
+    }
+    let refuse = |reason, message| Refusal::Precondition { subject: id.name(), reason, message };
+    if cx.is_lost(&row.value.node) {
+        let (name, node) = (id.name(), &row.value.node);
+        let message = format!(
+            "{name} is on nodes/{node}, which is unreachable: start it when the node is \
+                 READY"
+        );
+        return Err(refuse(Reason::NodeLost, message));
+    }
+    check_disks_available(cx, &row.value)?;
+    let first_disk = cx.world.disks_of(&row.value).next().map(|(_, volume)| &volume.value);
+    if first_disk.is_some_and(|first| boots_from_blank(&row.value, first)) {
+        let message = format!("{} cannot start: {}", id.name(), fill_first_disk(id));
+        return Err(refuse(Reason::DiskBlank, message));
+    }
+    let mut domain = row.value.clone();
+    let mut txn = Txn::new();
+    if discard_saved && let Some(volume) = cx.world.memory_of(&row.value) {
+        txn = content::discard(cx, txn, &domain.node, volume);
+        domain.memory_volume.clear();
+    }
+    let is_filled =
+        |volume: &Versioned<VolumeRecord>| volume.value.state() != VolumeState::Creating;
+    let wait_ms = match cx.world.volumes_of(&row.value).all(is_filled) {
+        true => save::wait_ms(&domain),
+        false => FILL_WAIT_MS,
+    };
+    let operation = new_operation(cx, OperationKind::StartDomain, id.name(), wait_ms);
+    starts(cx, &mut domain);
+    Ok(hold(cx, txn, row, domain, operation))
+}
+
+/// Succeeds once the domain has run. After a failure the domain stays stopped, so that it does not
+/// start unexpectedly later.
+pub(crate) fn step(update: &mut DomainUpdate<'_>, kind: OperationKind) {
+    if update.operation.as_ref().is_some_and(|operation| operation.awaits_stop) {
+        return restart::step(update);
+    }
+    // STOPPED: it has run, and its guest has powered itself off.
+    if matches!(update.domain.state(), DomainState::Running | DomainState::Stopped) {
+        return update.end(OperationState::Succeeded, None);
+    }
+    let Some(why) = why_not_started(update) else { return report_progress(update) };
+    // A FAILED domain already has an event with the cause.
+    if update.domain.state() != DomainState::Failed && why.reason != Reason::Cancelled {
+        update.event(EventSeverity::Error, Reason::DomainStartFailed, why.message.clone());
+    }
+    if has_memory(&update.domain) && update.domain.state() != DomainState::Failed {
+        // The guest may run already and have used its saved memory up: stopping it would lose both.
+        let message = format!(
+            "{}; the guest will resume from its saved memory when the node's agent can start it",
+            why.message
+        );
+        return update.end(OperationState::Failed, Some(OperationError { message, ..why }));
+    }
+    update.domain.set_desired_power(PowerState::Stopped);
+    update.domain.grace_ms = 0;
+    if kind == OperationKind::RescueDomain {
+        update.drop_rescue();
+    }
+    update.end(state_after(&why), Some(why));
+}

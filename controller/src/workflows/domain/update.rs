@@ -1,0 +1,150 @@
+//! Updates that are allowed in any domain state: labels, placement rules, policies and the
+//! firewall.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use drover_proto::v1::{DomainSpec, EventSeverity, NodeRejection, Placement, SourceCheck};
+use drover_types::{DomainId, LABELS_MAX, NodeId, Reason, Rejection};
+
+use crate::model::{DomainRecord, TENANT_LABEL, tenant_of};
+use crate::scheduler::Rules;
+use crate::store::Txn;
+use crate::version::ClusterVersion;
+use crate::workflows::base::checks::{check_etag, known_domain};
+use crate::workflows::base::context::Context;
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::base::time::timestamp;
+use crate::workflows::base::version_gate::require_version;
+
+/// The fields of a specification that an update changes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Fields {
+    /// `labels`.
+    pub labels: bool,
+    /// `placement`.
+    pub placement: bool,
+    /// `on_reboot`.
+    pub on_reboot: bool,
+    /// `on_crash`.
+    pub on_crash: bool,
+    /// `drain_policy`.
+    pub drain_policy: bool,
+    /// `firewall`.
+    pub firewall: bool,
+    /// Only `firewall.rules`.
+    pub firewall_rules: bool,
+}
+
+/// Copies the selected fields from the validated `given`. A domain that violates its new placement
+/// rules is not moved; its placement records the violation.
+///
+/// # Errors
+/// It does not exist, has changed, or a controller is too old.
+pub fn update_domain(
+    cx: &Context<'_>,
+    id: &DomainId,
+    given: &DomainSpec,
+    fields: Fields,
+    etag: &str,
+) -> Result<Txn, Refusal> {
+    let row = known_domain(cx, id)?;
+    check_etag(&id.name(), etag, row.mod_revision)?;
+    let mut domain = row.value.clone();
+    let mut spec = domain.spec.take().unwrap_or_default();
+    if fields.labels {
+        spec.labels = labels(&row.value, &given.labels)?;
+    }
+    if fields.on_reboot {
+        spec.on_reboot = given.on_reboot;
+    }
+    if fields.on_crash {
+        spec.on_crash = given.on_crash;
+    }
+    if fields.drain_policy {
+        spec.drain_policy = given.drain_policy;
+    }
+    let mut txn = Txn::new().term_is(cx.term);
+    let mut firewall = if fields.firewall { given.firewall.clone() } else { spec.firewall.clone() };
+    if fields.firewall_rules {
+        firewall.get_or_insert_default().rules = given.firewall.clone().unwrap_or_default().rules;
+    }
+    // Only an explicit SOURCE_CHECK_OFF ends anti-spoofing.
+    if source_check(&row.value) != SourceCheck::Unspecified
+        && firewall.as_ref().is_none_or(|new| new.source_check() == SourceCheck::Unspecified)
+    {
+        firewall.get_or_insert_default().set_source_check(source_check(&row.value));
+    }
+    if spec.firewall != firewall {
+        spec.firewall = firewall;
+        txn = require_version(cx, ClusterVersion::Security, txn)?;
+    }
+    if fields.placement {
+        spec.placement.clone_from(&given.placement);
+        if let Some(rules) = spec.placement.clone() {
+            domain.placement =
+                Some(checked(cx, &row.value, Rules { domain: Some(id.clone()), rules }));
+            txn = require_version(cx, ClusterVersion::ClusterManagement, txn)?;
+        }
+    }
+    domain.spec = Some(spec);
+    if domain == row.value {
+        return Ok(Txn::new());
+    }
+    if ends_source_check(&row.value, &domain) {
+        let message = "anti-spoofing is off: the guest can send from any MAC and IP address";
+        txn = txn.put(&cx.event(
+            EventSeverity::Warning,
+            id.name(),
+            Reason::SourceCheckOff,
+            message.into(),
+        ));
+    }
+    if tenant_of(&row.value) != tenant_of(&domain) {
+        let message = format!("from {:?} to {:?}", tenant_of(&row.value), tenant_of(&domain));
+        txn = txn.put(&cx.event(EventSeverity::Info, id.name(), Reason::TenantChanged, message));
+    }
+    Ok(txn.unchanged(row).put(&domain))
+}
+
+/// Whether a change turns a domain's anti-spoofing off.
+#[must_use]
+pub fn ends_source_check(before: &DomainRecord, after: &DomainRecord) -> bool {
+    source_check(before) == SourceCheck::On && source_check(after) != SourceCheck::On
+}
+
+fn source_check(domain: &DomainRecord) -> SourceCheck {
+    let firewall = domain.spec.as_ref().and_then(|spec| spec.firewall.as_ref());
+    firewall.map(|firewall| firewall.source_check()).unwrap_or_default()
+}
+
+/// The domain's new labels. Access and billing depend on the label `tenant`, so it is kept when
+/// omitted; an empty value removes it.
+fn labels(
+    domain: &DomainRecord,
+    given: &BTreeMap<String, String>,
+) -> Result<BTreeMap<String, String>, Refusal> {
+    let mut labels = given.clone();
+    if labels.entry(TENANT_LABEL.into()).or_insert_with(|| tenant_of(domain).into()).is_empty() {
+        labels.remove(TENANT_LABEL);
+    }
+    if labels.len() > LABELS_MAX {
+        let accepted = format!("at most {LABELS_MAX} labels, including {TENANT_LABEL}");
+        return Err(Rejection::new(labels.len(), accepted).at("domain.spec.labels").into());
+    }
+    Ok(labels)
+}
+
+/// Evaluates the rules for the current node, which is listed as rejected for each violation.
+fn checked(cx: &Context<'_>, domain: &DomainRecord, rules: Rules) -> Placement {
+    let mut view = cx.cluster_view().into_owned();
+    cx.world.add_groups(&mut view, &rules.rules);
+    let (rules, id) = (Arc::new(rules), NodeId::trusted(&domain.node));
+    let held = domain.placement.clone().unwrap_or_default();
+    let broken = view.nodes.get(&id).into_iter().flat_map(|node| {
+        let hard = rules.forbid(&view, &id, node);
+        hard.into_iter().chain(rules.violated(&view, &id, node)).collect::<Vec<_>>()
+    });
+    let rejected = broken.map(|reason| NodeRejection { node: id.name(), reason }).collect();
+    Placement { node: id.name(), rejected, time: Some(timestamp(cx.now.wall_ms)), ..held }
+}

@@ -1,0 +1,448 @@
+//! The desired state of each node. It is always derived from the rows, so the two cannot diverge.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, RandomState};
+
+use drover_proto::agent::v1::assignment::Role;
+use drover_proto::agent::v1::{
+    AssignedDisk, Assignment, DesiredPart, Garbage, Incoming, Outgoing, Owner, VolumeSource,
+    WantedSnapshot, WantedSnapshotPart, WantedVolume,
+};
+use drover_proto::v1::{
+    Boot, Disk, DomainSpec, DomainState, NodeState, SnapshotState, VolumeState,
+};
+use drover_types::{DomainId, NodeId};
+use prost::Message as _;
+
+use crate::model::{
+    DomainRecord, Migration, MigrationStage, SnapshotPart, SnapshotRecord, VolumeRecord, World,
+    has_memory, is_rescued, serial,
+};
+use crate::store::Versioned;
+use crate::workflows::base::time::duration;
+use crate::workflows::billing::traffic::lower_limit;
+use crate::workflows::domain::resize::has_next_size;
+use crate::workflows::domain::snapshot::transfer;
+use crate::workflows::node::recovery::metadata;
+
+/// The complete desired state of a node.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct NodeDesiredState {
+    /// In the order of the domains' ids. A VMM of a domain that is not listed is ended there.
+    pub domains: Vec<Assignment>,
+    /// The domains' volumes, and those on the node that no domain has.
+    pub volumes: Vec<WantedVolume>,
+    /// Existing and requested snapshots on the node.
+    pub snapshots: Vec<WantedSnapshot>,
+    /// Volumes, images and snapshots to be removed.
+    pub garbage: Vec<Garbage>,
+}
+
+/// The desired state of one domain on a node.
+#[derive(Default)]
+struct Part {
+    assignment: Option<Assignment>,
+    volumes: Vec<WantedVolume>,
+}
+
+impl Part {
+    /// A canonical encoding, for hashing.
+    fn encoded(&self) -> Vec<u8> {
+        let mut bytes = vec![u8::from(self.assignment.is_some())];
+        if let Some(assignment) = &self.assignment {
+            bytes.extend(assignment.encode_length_delimited_to_vec());
+        }
+        for volume in &self.volumes {
+            bytes.extend(volume.encode_length_delimited_to_vec());
+        }
+        bytes
+    }
+}
+
+/// Derives the node's complete desired state.
+#[must_use]
+pub fn desired(world: &World, node: &NodeId) -> NodeDesiredState {
+    let mut level = NodeDesiredState::default();
+    for row in world.concerning(node) {
+        let part = part(world, node, &row.value);
+        level.domains.extend(part.assignment);
+        level.volumes.extend(part.volumes);
+    }
+    let rest = rest(world, node);
+    level.volumes.extend(rest.volumes);
+    NodeDesiredState { snapshots: rest.snapshots, garbage: rest.garbage, ..level }
+}
+
+/// Tracks the desired state last sent to a node, so that only changed domains are derived again. It
+/// keeps digests, because the parts would take more memory than the rows.
+#[derive(Default)]
+pub struct DesiredTracker {
+    parts: BTreeMap<DomainId, (Option<Basis>, u64)>,
+    digests: RandomState,
+    /// All but the domains.
+    rest: Option<NodeDesiredState>,
+    /// The world's revision at the last look.
+    seen: u64,
+}
+
+/// Detects changes to the rows that a [`Part`] is derived from: any write raises the newest
+/// revision.
+#[derive(Clone, Copy, PartialEq)]
+struct Basis {
+    newest: u64,
+    rows: usize,
+}
+
+impl DesiredTracker {
+    /// The node's current desired state; `None` if it is unchanged since the last call.
+    pub fn next(&mut self, world: &World, node: &NodeId) -> Option<NodeDesiredState> {
+        self.changes(world, node).map(|_| desired(world, node))
+    }
+
+    /// The parts that changed since the last call; `None` if there are none.
+    pub fn changes(&mut self, world: &World, node: &NodeId) -> Option<Vec<DesiredPart>> {
+        let rest = rest(world, node);
+        let (is_first, mut parts) = (self.rest.is_none(), Vec::new());
+        if self.rest.as_ref() != Some(&rest) {
+            self.rest = Some(rest.clone());
+            let NodeDesiredState { domains, volumes, snapshots, garbage } = rest;
+            let key = String::new();
+            parts.push(DesiredPart { key, domains, volumes, garbage, snapshots });
+        }
+        let seen = std::mem::replace(&mut self.seen, world.revision);
+        let changed = world.desired_revisions().since(node, seen).filter(|_| !is_first);
+        if let Some(changed) = changed {
+            for id in changed {
+                match world.concerning_id(node, id) {
+                    Some(row) => parts.extend(self.derive(world, node, id, row)),
+                    None if self.parts.remove(id).is_some() => parts.push(gone(id)),
+                    None => {}
+                }
+            }
+            return (!parts.is_empty()).then_some(parts);
+        }
+        let mut count = 0;
+        for (id, row) in world.concerning_by_id(node) {
+            count += 1;
+            parts.extend(self.derive(world, node, id, row));
+        }
+        if self.parts.len() > count {
+            let here: BTreeSet<&DomainId> =
+                world.concerning_by_id(node).map(|(id, _)| id).collect();
+            self.parts.retain(|id, _| {
+                let is_here = here.contains(id);
+                if !is_here {
+                    parts.push(gone(id));
+                }
+                is_here
+            });
+        }
+        (is_first || !parts.is_empty()).then_some(parts)
+    }
+
+    /// A domain's part of the desired state, if it has changed.
+    fn derive(
+        &mut self,
+        world: &World,
+        node: &NodeId,
+        id: &DomainId,
+        row: &Versioned<DomainRecord>,
+    ) -> Option<DesiredPart> {
+        let basis = basis(world, row);
+        let held = self.parts.get_mut(id);
+        if basis.is_some() && held.as_ref().is_some_and(|(held, _)| *held == basis) {
+            return None;
+        }
+        let part = part(world, node, &row.value);
+        let digest = self.digests.hash_one(part.encoded());
+        let is_same = held.as_ref().is_some_and(|held| held.1 == digest);
+        match held {
+            Some(held) => *held = (basis, digest),
+            None => drop(self.parts.insert(id.clone(), (basis, digest))),
+        }
+        let domains = part.assignment.into_iter().collect();
+        let (key, volumes) = (id.as_str().to_owned(), part.volumes);
+        (!is_same).then(|| DesiredPart { key, domains, volumes, ..DesiredPart::default() })
+    }
+}
+
+/// The empty part, which removes a domain from the desired state.
+fn gone(id: &DomainId) -> DesiredPart {
+    DesiredPart { key: id.as_str().to_owned(), ..DesiredPart::default() }
+}
+
+/// `None` while a volume is being created, because its image sources depend on other rows.
+fn basis(world: &World, row: &Versioned<DomainRecord>) -> Option<Basis> {
+    let mut basis =
+        Basis { newest: row.mod_revision.max(world.desired_revisions().all()), rows: 1 };
+    for volume in world.volumes_of(&row.value) {
+        if volume.value.state() == VolumeState::Creating {
+            return None;
+        }
+        basis.newest = basis.newest.max(volume.mod_revision);
+        basis.rows += 1;
+    }
+    Some(basis)
+}
+
+/// The desired state other than domains: detached volumes, snapshots and garbage.
+fn rest(world: &World, node: &NodeId) -> NodeDesiredState {
+    // A node that was declared dead and is back removes nothing before an administrator has
+    // readmitted it.
+    let takes_part = !is_dead(world, node);
+    let garbage = world.garbage_on(node).map(|row| Garbage {
+        pool: row.value.pool.clone(),
+        volume_uid: row.value.volume_uid.clone(),
+        image_digest: row.value.image_digest.clone(),
+        snapshot_uid: row.value.snapshot_uid.clone(),
+        shared_uid: row.value.shared_uid.clone(),
+    });
+    NodeDesiredState {
+        domains: Vec::new(),
+        volumes: world
+            .left_on(node)
+            .map(|volume| owned(world, node, &volume.value))
+            .chain(transfer::source_volumes(world, node))
+            .collect(),
+        snapshots: world.snapshots_on(node).map(|row| snapshot(&row.value)).collect(),
+        garbage: garbage.filter(|_| takes_part).collect(),
+    }
+}
+
+fn is_dead(world: &World, node: &NodeId) -> bool {
+    world.nodes.get(node).is_some_and(|row| row.value.state() == NodeState::Dead)
+}
+
+fn part(world: &World, node: &NodeId, domain: &DomainRecord) -> Part {
+    if is_dead(world, node) {
+        return Part::default();
+    }
+    // The destination must remove earlier copies before it receives the assignment.
+    let clears = |m: &Migration| m.stage() == MigrationStage::Clearing && m.to == node.as_str();
+    if domain.migration.as_deref().is_some_and(clears) {
+        return Part::default();
+    }
+    if let Some(source) = copied_from(world, domain, node) {
+        let copies = world.volumes_of(domain).map(|volume| {
+            let here = wanted(world, node, &volume.value);
+            match stays(domain, &volume.value) {
+                true => here,
+                false => WantedVolume { create: true, copy_from: source.clone(), ..here },
+            }
+        });
+        return Part { assignment: None, volumes: copies.collect() };
+    }
+    let Some(mut assignment) = assignment(domain, node.as_str()) else { return Part::default() };
+    assignment.trace_parent = world.span_of(&domain.operation);
+    let comes = matches!(assignment.role, Some(Role::Incoming(_)));
+    // A volume that is being detached is the domain's until the guest has released it.
+    let (stay, go): (Vec<_>, Vec<_>) =
+        world.disks_of(domain).partition(|(_, volume)| !volume.value.detaching);
+    assignment.disks.extend(stay.into_iter().map(|(disk, row)| assigned(disk, &row.value)));
+    let goes = |disk: &Disk| go.iter().any(|(other, _)| *other == Some(disk));
+    assignment.spec.iter_mut().for_each(|spec| spec.disks.retain(|disk| !goes(disk)));
+    assignment.rescue = world.rescue_of(domain).is_some();
+    if assignment.rescue {
+        // The rescue disk is `xvda`, and the domain's own follow it.
+        assignment.disks.iter_mut().for_each(|disk| disk.xen_device.clear());
+    }
+    let memory = world.memory_of(domain).filter(|_| !comes);
+    assignment.memory = memory.map(|volume| assigned(None, &volume.value));
+    let volumes = world.volumes_of(domain).map(|volume| match comes {
+        true => arriving(world, node, domain, &volume.value),
+        false => owned(world, node, &volume.value),
+    });
+    let volumes = volumes.chain(transfer::destination_volumes(world, domain));
+    Part { assignment: Some(assignment), volumes: volumes.collect() }
+}
+
+/// The agent from which the node copies the volumes of a domain that moves there while it is
+/// stopped.
+fn copied_from(world: &World, domain: &DomainRecord, node: &NodeId) -> Option<String> {
+    let m = domain.migration.as_ref().filter(|m| m.to == node.as_str())?;
+    if m.stage() != MigrationStage::ColdCopying || domain.state() == DomainState::Deleting {
+        return None;
+    }
+    let source = world.nodes.get(&NodeId::trusted(&m.from));
+    Some(source.map(|row| row.value.address.clone()).unwrap_or_default())
+}
+
+fn snapshot(snapshot: &SnapshotRecord) -> WantedSnapshot {
+    let part = |part: &SnapshotPart| WantedSnapshotPart {
+        uid: part.uid.clone(),
+        volume_uid: part.volume_uid.clone(),
+        pool: part.pool.clone(),
+    };
+    WantedSnapshot {
+        domain_uid: snapshot.domain_uid.clone(),
+        parts: snapshot.parts.iter().map(part).collect(),
+        create: snapshot.state() == SnapshotState::Creating,
+    }
+}
+
+fn assigned(disk: Option<&Disk>, volume: &VolumeRecord) -> AssignedDisk {
+    AssignedDisk {
+        volume_uid: volume.uid.clone(),
+        pool: volume.pool.clone(),
+        read_only: disk.is_some_and(|disk| disk.read_only),
+        limits: disk.and_then(|disk| disk.limits),
+        serial: match volume.serial.as_str() {
+            // Made before volumes had serials of their own.
+            "" => serial(&volume.uid),
+            held => held.to_owned(),
+        },
+        slot: volume.slot,
+        uefi_variables: disk.is_some_and(|disk| disk.uefi_variables),
+        xen_device: disk.map(|disk| disk.xen_device.clone()).unwrap_or_default(),
+    }
+}
+
+fn owned(world: &World, node: &NodeId, volume: &VolumeRecord) -> WantedVolume {
+    let create = volume.state() == VolumeState::Creating;
+    // Match by digest, because the image name may have been reused.
+    let images =
+        world.images.values().filter(|row| create && row.value.digest == volume.image_digest);
+    let holders: BTreeSet<&String> = images.flat_map(|row| &row.value.nodes).collect();
+    let addresses = holders.into_iter().filter_map(|node| world.nodes.get(&NodeId::trusted(node)));
+    WantedVolume {
+        create,
+        image_digest: volume.image_digest.clone(),
+        image_size_bytes: volume.image_size_bytes,
+        image_sources: addresses.map(|row| row.value.address.clone()).collect(),
+        snapshot: (create && !volume.snapshot_part.is_empty()).then(|| VolumeSource {
+            pool: volume.pool.clone(),
+            volume_uid: volume.snapshot_volume_uid.clone(),
+            snapshot_uid: volume.snapshot_part.clone(),
+        }),
+        ..wanted(world, node, volume)
+    }
+}
+
+/// A volume of a domain that migrates to the node: a blank one, which the migration fills, or one
+/// in a shared pool, which is opened when the source has closed it.
+fn arriving(
+    world: &World,
+    node: &NodeId,
+    domain: &DomainRecord,
+    volume: &VolumeRecord,
+) -> WantedVolume {
+    let stage = domain.migration.as_ref().map(|m| m.stage());
+    let create = stage == Some(MigrationStage::Preparing) && !stays(domain, volume);
+    WantedVolume { create, ..wanted(world, node, volume) }
+}
+
+/// Whether a migration leaves the volume in its place, in a pool that both nodes share.
+fn stays(domain: &DomainRecord, volume: &VolumeRecord) -> bool {
+    let migration = domain.migration.iter();
+    migration.flat_map(|m| &m.shared_volumes).any(|uid| *uid == volume.uid)
+}
+
+fn wanted(world: &World, node: &NodeId, volume: &VolumeRecord) -> WantedVolume {
+    WantedVolume {
+        uid: volume.uid.clone(),
+        pool: volume.pool.clone(),
+        size_bytes: volume.size_bytes,
+        shared_uid: world.shared_uid(node.as_str(), &volume.pool).to_owned(),
+        ..WantedVolume::default()
+    }
+}
+
+/// A domain's assignment without its disks; `None` if the domain does not belong on the node.
+#[must_use]
+pub fn assignment(domain: &DomainRecord, node: &str) -> Option<Assignment> {
+    if domain.state() == DomainState::Deleting {
+        return None;
+    }
+    let Some(m) = &domain.migration else {
+        return (domain.node == node).then(|| assign(domain, domain.epoch, owner(domain), None));
+    };
+    if m.stage() == MigrationStage::ColdCopying {
+        let stays = domain.node == node;
+        return stays.then(|| assign(domain, domain.epoch, owner(domain), None));
+    }
+    if m.from == node {
+        return Some(assign(domain, m.from_epoch, owner(domain), outgoing(m)));
+    }
+    if m.to != node {
+        return None;
+    }
+    Some(match m.stage() {
+        MigrationStage::Granted => assign(domain, m.granted_epoch, owner(domain), None),
+        MigrationStage::Settling => assign(domain, domain.epoch, owner(domain), None),
+        _ => {
+            let incoming = Incoming { migration_id: m.id.clone(), token: m.token.clone() };
+            assign(domain, m.to_epoch, Role::Incoming(incoming), None)
+        }
+    })
+}
+
+fn owner(domain: &DomainRecord) -> Role {
+    Role::Owner(Owner {
+        power: domain.desired_power,
+        grace_period: Some(duration(domain.grace_ms)),
+        start_generation: domain.start_generation,
+        end_at_reboot: has_next_size(domain),
+    })
+}
+
+/// The source's instructions. They are sent from when the destination listens until the migration
+/// ends, so that a restarted agent receives them again.
+fn outgoing(m: &Migration) -> Option<Outgoing> {
+    let begins = matches!(m.stage(), MigrationStage::Clearing | MigrationStage::Preparing);
+    (!begins).then(|| Outgoing {
+        migration_id: m.id.clone(),
+        address: m.address.clone(),
+        token: m.token.clone(),
+        to_epoch: m.to_epoch,
+        limits: m.limits,
+        cancel: m.stage() == MigrationStage::Cancelling,
+    })
+}
+
+fn assign(domain: &DomainRecord, epoch: u64, role: Role, outgoing: Option<Outgoing>) -> Assignment {
+    // Labels are for people and billing: no node needs them.
+    let mut spec = domain.spec.clone().map(|spec| DomainSpec {
+        labels: BTreeMap::new(),
+        placement: None,
+        ..spec
+    });
+    let port_speed = domain.contract.as_ref().map_or(0, |contract| contract.bits_per_second);
+    if let Some(spec) = spec.as_mut().filter(|_| port_speed != 0) {
+        let firewall = spec.firewall.get_or_insert_default();
+        firewall.bits_per_second = lower_limit(firewall.bits_per_second, port_speed);
+    }
+    // A resumed guest needs the machine type that it booted in. So does a system that has only ever
+    // booted through firmware: it may identify its network interface by PCI address.
+    let goes_on = matches!(role, Role::Incoming(_)) || has_memory(domain);
+    if let Some(spec) = spec.as_mut()
+        && domain.firmware != 0
+        && (goes_on || stays_with_firmware(domain, spec))
+    {
+        spec.boot = Some(Boot { firmware: domain.firmware, ..Boot::default() });
+    }
+    Assignment {
+        uid: domain.uid.clone(),
+        name: format!("domains/{}", domain.id),
+        epoch,
+        spec,
+        outgoing,
+        role: Some(role),
+        disks: Vec::new(),
+        rescue: false,
+        recovery: Some(metadata::of(domain)),
+        memory: None,
+        seed_slot: domain.seed_slot,
+        instance_id: domain.instance_id.clone(),
+        password_hashes: domain.password_hashes.clone(),
+        cpu: domain.cpu.clone(),
+        operation: domain.operation.clone(),
+        trace_parent: String::new(),
+        generation_id: domain.generation_id.clone(),
+    }
+}
+
+/// Whether the domain's disks decide how it is booted, and have had it booted by firmware alone.
+fn stays_with_firmware(domain: &DomainRecord, spec: &DomainSpec) -> bool {
+    let is_chosen = |boot: &Boot| !boot.kernel.is_empty() || boot.firmware != 0;
+    !spec.boot.as_ref().is_some_and(is_chosen) && !domain.has_booted_directly && !is_rescued(domain)
+}

@@ -1,0 +1,13 @@
+//! The leader's reconcile loop. No other part of `workflows` depends on this folder.
+//!
+//! - [`driver`]: the loop, and the only module that reads a clock or waits
+//! - [`reconcile`]: one pass, from rows and reports to transactions
+//! - `batch`: merges the steps of a pass into a few transactions
+//! - [`desired`]: derives the desired state of each node from the rows
+//! - [`housekeeping`]: removes expired rows
+
+pub(super) mod batch;
+pub mod desired;
+pub mod driver;
+pub mod housekeeping;
+pub mod reconcile;

@@ -1,0 +1,201 @@
+//! The reconcile pass: a pure function from rows and agent reports to transactions.
+
+use std::collections::BTreeSet;
+
+use drover_proto::v1::{OperationKind, OperationState};
+use drover_types::DomainId;
+use prost::Message;
+
+use crate::model::{DomainRecord, OperationRecord, moves_many};
+use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
+use crate::workflows::base::clock;
+use crate::workflows::base::context::{Context, Step};
+use crate::workflows::base::operation::{self, end};
+use crate::workflows::base::time::timestamp;
+use crate::workflows::base::work_queue::WorkQueue;
+use crate::workflows::billing::contract;
+use crate::workflows::domain::changes::DomainUpdate;
+use crate::workflows::domain::{
+    create, delete, hotplug, power, reinstall, resize, save, snapshot, start, stop,
+};
+use crate::workflows::migration;
+use crate::workflows::node::{balance, dead, drain, recovery, registry};
+use crate::workflows::storage::{garbage, image, pool, volume_state, volumes};
+
+/// The maximum number of operations that a new leader resumes in one transaction.
+const TAKE_OVER_MAX: usize = 200;
+
+/// The result of one reconcile pass.
+#[derive(Clone, Debug, Default)]
+pub struct ReconcileResult {
+    /// Each is guarded by the rows that it depends on, and no two write the same row, so they can
+    /// be committed in any order or at the same time. A step whose guard fails is decided again.
+    pub steps: Vec<Step>,
+    /// Work to requeue for the next pass.
+    pub rest: WorkQueue,
+}
+
+/// Computes all steps that are possible now for the queued resources. If any step fails to commit,
+/// the caller must requeue the whole queue.
+#[must_use]
+pub fn reconcile(cx: &Context<'_>, mut queue: WorkQueue) -> ReconcileResult {
+    if let Some(steps) = recovery::steps(cx) {
+        return ReconcileResult { steps, rest: WorkQueue::everything() };
+    }
+    if let Some(step) = take_over(cx).filter(|_| queue.time) {
+        return ReconcileResult { steps: vec![step], rest: queue };
+    }
+    if queue.time {
+        queue.nodes.extend(cx.world.nodes.keys().cloned());
+        queue.domains.extend(cx.world.unsettled().cloned());
+        queue.domains.extend(cx.world.sales.due(cx.clock_ms()).cloned());
+        queue.garbage.extend(cx.world.garbage.keys().cloned());
+    }
+    let node = |(id, row)| registry::step(cx, id, row).or_else(|| pool::step(cx, id, row));
+    let nodes: Vec<Step> = queue.rows(&queue.nodes, &cx.world.nodes).filter_map(node).collect();
+    if !nodes.is_empty() {
+        // Nearly everything else depends on whether nodes are lost.
+        return ReconcileResult { steps: nodes, rest: queue };
+    }
+    let mut steps: Vec<Step> = clock::step(cx).into_iter().collect();
+    let mut rest = WorkQueue::default();
+    if queue.time || queue.drains {
+        rest.domains = drains(cx, &mut steps);
+    }
+    // A domain's step may write rows of its volumes and snapshots, too.
+    let mut busy = BTreeSet::new();
+    let domains = queue.rows(&queue.domains, &cx.world.domains);
+    for (id, row) in domains.filter(|(id, _)| !rest.domains.contains(id)) {
+        if let Some(step) = domain(cx, row) {
+            busy.insert(id);
+            steps.push(step);
+        }
+    }
+    steps.extend(volume_state::steps(cx, &queue, &busy));
+    steps.extend(garbage::steps(cx, &queue, &mut rest));
+    steps.extend(image::steps(cx, &queue));
+    steps.extend(snapshot::steps(cx, &queue, &busy));
+    if queue.time || queue.volume_creations {
+        steps.extend(volumes::steps(cx));
+    }
+    if queue.time {
+        steps.extend(balance::step(cx));
+        let lost = cx.world.operations.values().filter(|row| is_orphan(cx, &row.value));
+        steps.extend(lost.map(|row| end_orphan(cx, row)));
+    }
+    rest.domains.extend(busy.into_iter().cloned());
+    ReconcileResult { steps, rest }
+}
+
+/// Steps of drains and balance operations. Returns the domains whose rows they write.
+///
+/// They compete for capacity, so only the one that has waited longest starts migrations in a pass.
+/// The others write only their own rows.
+fn drains(cx: &Context<'_>, steps: &mut Vec<Step>) -> BTreeSet<DomainId> {
+    let mut rows: Vec<_> =
+        cx.world.operations.values().filter(|row| moves_many(&row.value)).collect();
+    rows.sort_by_key(|row| row.mod_revision);
+    let mut claimed = BTreeSet::new();
+    // Domains of a dead node come first: they run nowhere.
+    if let Some(taken) = dead::step(cx) {
+        claimed = taken.claimed;
+        steps.push(taken.step);
+    }
+    for pass in rows.into_iter().filter_map(|row| drain::step(cx, row)) {
+        if pass.claimed.is_empty() {
+            steps.push(pass.step);
+        } else if claimed.is_empty() {
+            claimed = pass.claimed;
+            steps.push(pass.step);
+        }
+    }
+    claimed
+}
+
+fn domain(cx: &Context<'_>, row: &Versioned<DomainRecord>) -> Option<Step> {
+    let mut update = DomainUpdate::new(*cx, row);
+    let deleting = row.value.state() == drover_proto::v1::DomainState::Deleting;
+    if row.value.migration.is_some() && !deleting {
+        migration::step(&mut update);
+    } else {
+        power::step(&mut update);
+        dead::forget_copies(&mut update);
+    }
+    let removed = update.is_removed();
+    step_operation(&mut update, removed);
+    contract::step(&mut update);
+    update.finish()
+}
+
+/// A new leader takes over the operations of the one before, and counts that in their rows.
+fn take_over(cx: &Context<'_>) -> Option<Step> {
+    let others = cx.world.operations.values().filter(|row| row.value.term != cx.term);
+    let mut txn = Txn::new().term_is(cx.term);
+    let mut taken = false;
+    for row in others.take(TAKE_OVER_MAX) {
+        let mut operation = row.value.clone();
+        clock::adopt(cx, &mut operation);
+        operation.term = cx.term;
+        operation.resumed_count += 1;
+        operation.update_time = Some(timestamp(cx.now.wall_ms));
+        if taken && txn.bytes() + operation.encoded_len() > TXN_BYTES_ENOUGH {
+            break;
+        }
+        txn = txn.unchanged(row).put(&operation);
+        taken = true;
+    }
+    taken.then(|| Step { subject: "operations".into(), txn: txn.put(&clock::record(cx)) })
+}
+
+/// Whether the operation's resource is not held by it. Such an operation would never end.
+fn is_orphan(cx: &Context<'_>, operation: &OperationRecord) -> bool {
+    if moves_many(operation) {
+        return false;
+    }
+    if operation.kind() == OperationKind::CreateVolume {
+        return volumes::made_by(cx, operation).is_none();
+    }
+    let domain =
+        DomainId::from_name(&operation.target).ok().and_then(|id| cx.world.domains.get(&id));
+    domain.is_none_or(|row| row.value.operation != operation.id)
+}
+
+fn end_orphan(cx: &Context<'_>, row: &Versioned<OperationRecord>) -> Step {
+    let mut operation = row.value.clone();
+    end(&mut operation, OperationState::Failed, Some(operation::resource_is_gone()), cx.now);
+    let subject = format!("operations/{}", operation.id);
+    Step { subject, txn: Txn::new().term_is(cx.term).unchanged(row).put(&operation) }
+}
+
+/// Ends the operation that holds the domain when its goal is reached, or cannot be. `removed`: the
+/// domain's row is deleted in this pass.
+#[deny(clippy::wildcard_enum_match_arm)]
+fn step_operation(update: &mut DomainUpdate<'_>, removed: bool) {
+    let Some(operation) = &update.operation else { return };
+    match operation.kind() {
+        OperationKind::CreateDomain => create::step(update, removed),
+        kind @ (OperationKind::StartDomain | OperationKind::RescueDomain) => {
+            start::step(update, kind);
+        }
+        OperationKind::StopDomain => stop::step(update),
+        OperationKind::DeleteDomain => delete::step(update, removed),
+        OperationKind::CreateSnapshot => snapshot::step_create(update),
+        OperationKind::RestoreSnapshot => snapshot::step_restore(update),
+        OperationKind::ReinstallDomain => reinstall::step(update),
+        OperationKind::ResizeDomain => resize::step(update),
+        OperationKind::SaveDomain => save::step(update),
+        kind @ (OperationKind::AttachVolume | OperationKind::DetachVolume) => {
+            hotplug::step(update, kind);
+        }
+        // `migration::step` ends this operation.
+        OperationKind::MigrateDomain => {}
+        // These hold no domain: see `drain::step` and `volumes::steps`.
+        OperationKind::DrainNode
+        | OperationKind::BalanceCluster
+        | OperationKind::EndMaintenance
+        | OperationKind::CreateVolume => {}
+        // This ends in the transaction that accepts it.
+        OperationKind::EndRescue => {}
+        OperationKind::Unspecified => {}
+    }
+}

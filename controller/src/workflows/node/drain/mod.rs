@@ -1,0 +1,629 @@
+//! Operations that migrate several domains: drains, balancing and the return from maintenance.
+//!
+//! The operation's row contains the plan, with one line per domain. Each reconcile pass records
+//! finished migrations, replans the remaining lines (drains only), and starts as many migrations as
+//! the nodes' bandwidth allows. A failed move is retried with another destination, up to
+//! [`ATTEMPTS_MAX`] attempts. A node is DRAINED when its agent reports that it is empty.
+//!
+//! After a cancellation or the deadline, running migrations may finish but no new ones start. A
+//! drain never stops a domain. If the remaining domains cannot move for [`STALL_WAIT_MS`], it ends
+//! INCOMPLETE, and each line gives the cause and a fix. If the drained node is unreachable, the
+//! drain waits until its deadline. While the node is shutting down, the drain also retries failed
+//! migrations and waits for unreachable destinations until the deadline.
+
+mod lines;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use drover_proto::v1::{
+    DrainState, EventSeverity, MigrationLimits, MoveState, NodeState, OperationError,
+    OperationKind, OperationState, PlannedMove,
+};
+use drover_types::{DomainId, NodeId, OperationId, Reason};
+use prost::Message;
+
+use crate::model::{
+    CLUSTER_KEY, DomainRecord, MoveRecord, NodeObservation, NodeRecord, OperationRecord, is_active,
+    needs,
+};
+use crate::scheduler::{
+    ClusterView, DrainOptions, DrainProposal, Mobility, PlaceOptions, Strategy, listed,
+    parallel_moves, plan_drain,
+};
+use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
+use crate::version::ClusterVersion;
+use crate::workflows::base::checks::{busy, known_node};
+use crate::workflows::base::context::{Context, Step};
+use crate::workflows::base::operation::{AcceptedOperation, end, error, is_overdue, new_operation};
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::base::time::{duration, ms, timestamp};
+use crate::workflows::base::version_gate::require_version;
+use crate::workflows::migration::{MigrationBatch, MoveCause};
+use lines::{domain_of, end_move, fits, is, planned, return_move, rows};
+
+pub use lines::{balance_move, planned_move};
+pub(super) use lines::{balance_rows, summary};
+
+/// How many migrations of a domain may fail before its move is FAILED.
+pub const ATTEMPTS_MAX: u32 = 3;
+/// The time that a blocked drain waits for capacity before it fails.
+pub const STALL_WAIT_MS: i64 = 20_000;
+/// How long after its deadline a drain waits for the migrations under way.
+const LAST_MOVES_WAIT_MS: i64 = 60_000;
+/// The maximum number of remaining domains named in a drain's error.
+const LEFT_NAMED_MAX: usize = 20;
+/// The timeout for migrating domains back after maintenance.
+const MIGRATE_BACK_WAIT_MS: i64 = 24 * 60 * 60_000;
+
+/// The plan of a drain for the cluster as it is now.
+///
+/// # Errors
+/// The node does not exist.
+pub fn propose_drain(
+    cx: &Context<'_>,
+    node: &NodeId,
+    limits: &MigrationLimits,
+    strategy: Strategy,
+) -> Result<DrainProposal, Refusal> {
+    known_node(cx, node)?;
+    let options =
+        DrainOptions { strategy, bandwidth_max: limits.bandwidth_max, ..DrainOptions::default() };
+    Ok(plan_drain(&cx.cluster_view_with(cx.world.owned(node)), node, &options))
+}
+
+/// Cordons the node and begins to move its domains to others. With `maintenance` they remember
+/// where they were.
+///
+/// # Errors
+/// The node does not exist, is being drained already, or has more domains than one drain can hold.
+pub fn begin_drain(
+    cx: &Context<'_>,
+    id: &NodeId,
+    limits: &MigrationLimits,
+    wait_ms: i64,
+    strategy: Strategy,
+    maintenance: bool,
+) -> Result<AcceptedOperation, Refusal> {
+    let row = known_node(cx, id)?;
+    if !row.value.drain_operation.is_empty() {
+        return Err(busy(cx, id.name(), &row.value.drain_operation));
+    }
+    let proposal = propose_drain(cx, id, limits, strategy)?;
+    let mut operation = new_operation(cx, OperationKind::DrainNode, id.name(), wait_ms);
+    operation.limits = Some(*limits);
+    operation.moves = rows(&proposal, id);
+    operation.status_message = summary(&operation.moves);
+    if !fits(&mut operation) {
+        return Err(Refusal::Precondition {
+            subject: id.name(),
+            reason: Reason::TooManyDomains,
+            message: format!(
+                "{} has {} domains, too many for one drain: migrate some of them first",
+                id.name(),
+                operation.moves.len()
+            ),
+        });
+    }
+    let mut node = row.value.clone();
+    node.cordoned = true;
+    node.set_drain_state(DrainState::Draining);
+    node.drain_operation.clone_from(&operation.id);
+    node.in_maintenance |= maintenance;
+    let message = format!("{} domains to move", operation.moves.len());
+    let event = cx.event(EventSeverity::Info, id.name(), Reason::DrainStarted, message);
+    let txn = Txn::new().term_is(cx.term).unchanged(row).put(&node).put(&operation).put(&event);
+    let txn = if maintenance {
+        require_version(cx, ClusterVersion::ClusterManagement, txn)?
+    } else {
+        txn
+    };
+    Ok(AcceptedOperation { txn, operation })
+}
+
+/// Ends maintenance: uncordons the node and migrates its domains back. `run` is stored in the
+/// node's row.
+///
+/// # Errors
+/// The node does not exist, is not in maintenance, is not back yet, or is still being drained.
+pub fn end_maintenance(
+    cx: &Context<'_>,
+    id: &NodeId,
+    limits: &MigrationLimits,
+    run: &str,
+    leave_domains: bool,
+) -> Result<AcceptedOperation, Refusal> {
+    let row = known_node(cx, id)?;
+    let refuse = |reason, message| Refusal::Precondition { subject: id.name(), reason, message };
+    if !row.value.in_maintenance {
+        let message = format!("{} is not in maintenance", id.name());
+        return Err(refuse(Reason::NotInMaintenance, message));
+    }
+    if !row.value.drain_operation.is_empty() {
+        return Err(busy(cx, id.name(), &row.value.drain_operation));
+    }
+    if row.value.state() != NodeState::Ready {
+        let message = format!("{} is not ready: {}", id.name(), row.value.state_reason);
+        return Err(refuse(Reason::NodeLost, message));
+    }
+    let mut operation =
+        new_operation(cx, OperationKind::EndMaintenance, id.name(), MIGRATE_BACK_WAIT_MS);
+    operation.limits = Some(*limits);
+    let away = cx.world.domains.values().map(|row| &row.value);
+    let away = away.filter(|domain| !leave_domains && domain.home == id.as_str());
+    let mut away: Vec<&DomainRecord> = away.filter(|domain| domain.node != domain.home).collect();
+    // The largest first: so they fit as they did.
+    away.sort_by_key(|domain| Reverse((needs(domain).memory_bytes, &domain.id)));
+    operation.moves = away.into_iter().map(|domain| return_move(domain, id)).collect();
+    operation.status_message = summary(&operation.moves);
+    fits(&mut operation);
+    if operation.moves.is_empty() {
+        end(&mut operation, OperationState::Succeeded, None, cx.now);
+    }
+    let mut node = row.value.clone();
+    (node.in_maintenance, node.cordoned) = (false, false);
+    node.set_drain_state(DrainState::Unspecified);
+    run.clone_into(&mut node.maintenance_run);
+    let message = format!("{} domains to migrate back", operation.moves.len());
+    let event = cx.event(EventSeverity::Info, id.name(), Reason::MaintenanceEnded, message);
+    let txn = Txn::new().term_is(cx.term).unchanged(row).put(&node).put(&operation).put(&event);
+    Ok(AcceptedOperation { txn, operation })
+}
+
+/// The result of one pass over a drain, a balance or a dead node.
+pub(crate) struct MovesStep {
+    pub(crate) step: Step,
+    /// Domains whose rows the step writes.
+    pub(crate) claimed: BTreeSet<DomainId>,
+}
+
+/// One pass over a drain or a balance; None when there is nothing to write.
+pub(crate) fn step<'a>(cx: &Context<'a>, row: &'a Versioned<OperationRecord>) -> Option<MovesStep> {
+    let mut run = MovesPass::new(cx, row);
+    run.follow_moves();
+    if run.operation.kind() == OperationKind::DrainNode {
+        run.plan_again();
+    }
+    run.start_moves();
+    run.conclude();
+    run.finish()
+}
+
+struct MovesPass<'a> {
+    cx: Context<'a>,
+    row: &'a Versioned<OperationRecord>,
+    operation: OperationRecord,
+    /// The node that is drained; None for the others.
+    node: Option<NodeId>,
+    moving: MigrationBatch<'a>,
+    claimed: BTreeSet<DomainId>,
+    /// Domains that are blocked temporarily and need no operator action.
+    waiting: BTreeSet<String>,
+    /// The node's row at the end of its drain.
+    outcome: Option<(DrainState, NodeRecord)>,
+    done: bool,
+}
+
+impl<'a> MovesPass<'a> {
+    fn new(cx: &Context<'a>, row: &'a Versioned<OperationRecord>) -> Self {
+        let kind = row.value.kind();
+        let node = NodeId::from_name(&row.value.target).ok();
+        let node = node.filter(|_| kind == OperationKind::DrainNode);
+        let moves =
+            row.value.moves.iter().filter_map(|row| DomainId::from_name(domain_of(row)).ok());
+        let mut domains: BTreeSet<DomainId> = moves.collect();
+        let owned = node.iter().flat_map(|node| cx.world.owned(node));
+        domains.extend(owned.map(|row| DomainId::trusted(&row.value.id)));
+        let domains = domains.iter().filter_map(|id| cx.world.domains.get(id));
+        let mut moving = MigrationBatch::new(cx, cx.cluster_view_with(domains));
+        let is_maintained =
+            node.iter().any(|id| cx.node(id.as_str()).is_some_and(|row| row.value.in_maintenance));
+        moving.why = match kind {
+            OperationKind::EndMaintenance => MoveCause::MigrateBack,
+            OperationKind::BalanceCluster => MoveCause::Balance,
+            _ if is_maintained => MoveCause::Maintenance,
+            _ => MoveCause::Asked,
+        };
+        Self {
+            cx: *cx,
+            row,
+            operation: row.value.clone(),
+            moving,
+            node,
+            claimed: BTreeSet::new(),
+            waiting: BTreeSet::new(),
+            outcome: None,
+            done: false,
+        }
+    }
+
+    fn view(&self) -> &ClusterView {
+        self.moving.view()
+    }
+
+    fn is_ending(&self) -> bool {
+        self.operation.cancel_requested || is_overdue(&self.operation, self.cx.now, 0)
+    }
+
+    fn in_flight(&self) -> usize {
+        self.operation.moves.iter().filter(|row| is(row, MoveState::Moving)).count()
+    }
+
+    /// Updates the lines whose migrations have ended, or whose domains are not on the node any
+    /// more.
+    fn follow_moves(&mut self) {
+        let last_try = self.is_ending() || self.node.is_none();
+        let cx = self.cx;
+        for row in &mut self.operation.moves {
+            let Some(line) = row.r#move.as_mut() else { continue };
+            if line.state() == MoveState::Moving {
+                let child = OperationId::from_name(&line.operation).ok();
+                let child = child.and_then(|id| cx.world.operation(&id));
+                match child {
+                    Some(child) if is_active(child) => {}
+                    child => end_move(row, child, last_try),
+                }
+                continue;
+            }
+            let Ok(id) = DomainId::from_name(&line.domain) else { continue };
+            let at = cx.world.domains.get(&id).map(|row| format!("nodes/{}", row.value.node));
+            let open = matches!(line.state(), MoveState::Planned | MoveState::Blocked);
+            if open && at.as_ref() != Some(&line.from_node) {
+                line.set_state(MoveState::Skipped);
+                line.reason = match at {
+                    Some(at) => format!("the domain is now on {at}"),
+                    None => "the domain was deleted".into(),
+                };
+            }
+        }
+    }
+
+    /// Plans the lines that have not been moved for the cluster as it is now.
+    fn plan_again(&mut self) {
+        let Some(node) = self.node.clone() else { return };
+        if self.is_ending() {
+            return;
+        }
+        let options = DrainOptions {
+            strategy: Strategy::default(),
+            bandwidth_max: self.operation.limits.map_or(0, |limits| limits.bandwidth_max),
+            failed: self.failed_destinations(),
+        };
+        let plan = plan_drain(self.view(), &node, &options);
+        for line in plan.moves {
+            let name = line.domain.name();
+            if line.waits {
+                self.waiting.insert(name.clone());
+            }
+            let state = if line.is_blocked() { MoveState::Blocked } else { MoveState::Planned };
+            let held = self.operation.moves.iter_mut().find(|row| domain_of(row) == name);
+            let Some(row) = held else {
+                self.operation.moves.push(planned(&line, &node));
+                continue;
+            };
+            let Some(held) = row.r#move.as_mut() else { continue };
+            if matches!(held.state(), MoveState::Planned | MoveState::Blocked) {
+                held.to_node = line.to.as_ref().map(NodeId::name).unwrap_or_default();
+                held.reason = line.reason;
+                held.expected_time = Some(duration(ms(line.expected_time)));
+                held.set_state(state);
+            }
+        }
+    }
+
+    fn failed_destinations(&self) -> BTreeMap<DomainId, BTreeMap<NodeId, String>> {
+        let mut failed = BTreeMap::new();
+        for row in &self.operation.moves {
+            let Ok(id) = DomainId::from_name(domain_of(row)) else { continue };
+            let why = row.r#move.as_ref().map(|line| line.error.clone()).unwrap_or_default();
+            let nodes: BTreeMap<_, _> = row
+                .failed_nodes
+                .iter()
+                .map(|node| {
+                    (
+                        NodeId::trusted(node),
+                        format!("an earlier migration to this node failed: {why}"),
+                    )
+                })
+                .collect();
+            if !nodes.is_empty() {
+                failed.insert(id, nodes);
+            }
+        }
+        failed
+    }
+
+    fn start_moves(&mut self) {
+        if self.is_ending() {
+            return;
+        }
+        let limits = self.operation.limits.unwrap_or_default();
+        let left_ms = self.operation.deadline_clock_ms - self.cx.clock_ms();
+        for index in 0..self.operation.moves.len() {
+            // The transaction is full: the rest begins in the next pass.
+            if !self.moving.is_empty()
+                && self.operation.encoded_len() + self.moving.bytes() > TXN_BYTES_ENOUGH
+            {
+                break;
+            }
+            let Some(line) = self.operation.moves[index].r#move.clone() else { continue };
+            let (Ok(id), Ok(to)) =
+                (DomainId::from_name(&line.domain), NodeId::from_name(&line.to_node))
+            else {
+                continue;
+            };
+            if line.state() != MoveState::Planned || !self.may_start(&id, &line, &to) {
+                continue;
+            }
+            let Some(row) = self.cx.world.domains.get(&id) else { continue };
+            let options = PlaceOptions { only: Some(to), ..PlaceOptions::default() };
+            let parent = self.operation.id.clone();
+            if self.operation.kind() == OperationKind::BalanceCluster {
+                self.moving.reason.clone_from(&line.reason);
+            }
+            let result = self.moving.add(row, &options, &limits, left_ms, &parent);
+            let Some(line) = self.operation.moves[index].r#move.as_mut() else { continue };
+            match result {
+                Ok(child) => {
+                    line.operation = format!("operations/{}", child.id);
+                    line.set_state(MoveState::Moving);
+                    line.error.clear();
+                    self.claimed.insert(id);
+                }
+                // A drain plans the line again in the next pass. A balance gives it up.
+                Err(refusal) if self.node.is_none() => {
+                    line.set_state(MoveState::Failed);
+                    line.error = refusal.to_string();
+                }
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Whether the domain can move now, and both nodes' links carry one more migration.
+    fn may_start(&mut self, id: &DomainId, line: &PlannedMove, to: &NodeId) -> bool {
+        let bandwidth = self.operation.limits.map_or(0, |limits| limits.bandwidth_max);
+        let domain = self.view().domains.get(id);
+        let copies = domain.is_some_and(|domain| !domain.disks.is_empty());
+        match domain.map(|domain| domain.mobility.clone()) {
+            Some(Mobility::Cold) if !copies => return true,
+            Some(Mobility::Live | Mobility::Cold) => {}
+            Some(Mobility::Busy(_) | Mobility::Unreachable(_)) => {
+                self.waiting.insert(line.domain.clone());
+                return false;
+            }
+            Some(Mobility::Fixed(_)) | None => return false,
+        }
+        let room = |node: &NodeId, more: u32| {
+            self.view()
+                .nodes
+                .get(node)
+                .is_some_and(|view| view.migrations + more < parallel_moves(view, bandwidth))
+        };
+        // The source's count does not have the migrations that began in this pass.
+        let started = u32::try_from(self.claimed.len()).unwrap_or(u32::MAX);
+        let from = NodeId::from_name(&line.from_node).is_ok_and(|from| room(&from, started));
+        let may = from && room(to, 0);
+        if !may {
+            self.waiting.insert(line.domain.clone());
+        }
+        may
+    }
+
+    fn conclude(&mut self) {
+        self.operation.status_message = summary(&self.operation.moves);
+        if self.in_flight() > 0 && !is_overdue(&self.operation, self.cx.now, LAST_MOVES_WAIT_MS) {
+            self.operation.stalled_clock_ms = 0;
+            return;
+        }
+        match self.node.clone() {
+            Some(node) => self.conclude_drain(&node),
+            None => self.conclude_balance(),
+        }
+    }
+
+    fn conclude_drain(&mut self, node: &NodeId) {
+        let world = self.cx.world;
+        let left: Vec<String> =
+            world.owned(node).map(|row| format!("domains/{}", row.value.id)).collect();
+        let is_free = left.is_empty();
+        // Domains in a migration that involves this node: they may still come to it, or have left
+        // data.
+        let between: Vec<String> = world
+            .concerning(node)
+            .filter(|row| row.value.node != node.as_str())
+            .map(|row| format!("domains/{}", row.value.id))
+            .collect();
+        let on_its_way = !between.is_empty();
+        if is_free && !on_its_way && self.is_confirmed(node) {
+            return self.end_drain(node, DrainState::Drained, OperationState::Succeeded, None);
+        }
+        if is_free {
+            let waits = if on_its_way {
+                "for migrations that still involve the node"
+            } else {
+                "for the agent to confirm"
+            };
+            self.operation.status_message =
+                format!("{}; waiting {waits}", self.operation.status_message);
+        }
+        let what = if is_free && on_its_way {
+            let names = listed(between.into_iter(), LEFT_NAMED_MAX, ", ");
+            format!("still migrating to or from {}: {names}", node.name())
+        } else if is_free {
+            format!("the agent of {} has not confirmed that the node is empty", node.name())
+        } else {
+            let names = listed(left.into_iter(), LEFT_NAMED_MAX, ", ");
+            format!("left on {}: {names}; see the operation's moves for the reasons", node.name())
+        };
+        if self.operation.cancel_requested {
+            let why = error(Reason::Cancelled, format!("cancelled on request; {what}"));
+            return self.end_drain(
+                node,
+                DrainState::Incomplete,
+                OperationState::Cancelled,
+                Some(why),
+            );
+        }
+        if self.is_ending() {
+            let why = error(Reason::DeadlineExceeded, format!("the deadline has passed; {what}"));
+            return self.fail_drain(node, why);
+        }
+        let open = |row: &MoveRecord| is(row, MoveState::Planned);
+        let progress = self.operation.moves.iter().any(open) || !self.waiting.is_empty();
+        if is_free || on_its_way || progress {
+            self.operation.stalled_clock_ms = 0;
+            return;
+        }
+        let now = self.cx.clock_ms();
+        if self.operation.stalled_clock_ms == 0 {
+            self.operation.stalled_clock_ms = now;
+        }
+        let stalled_ms = now - self.operation.stalled_clock_ms;
+        if self.retries_until_deadline(node) {
+            if stalled_ms >= STALL_WAIT_MS {
+                self.forget_failures();
+            }
+        } else if self.nothing_can_change() || stalled_ms >= STALL_WAIT_MS {
+            self.fail_drain(node, error(Reason::Blocked, what));
+        }
+    }
+
+    /// Whether the host is shutting down and the obstacle may be temporary: a failed migration or
+    /// an unreachable node. Giving up would shut down the remaining guests.
+    fn retries_until_deadline(&self, node: &NodeId) -> bool {
+        let nodes = &self.cx.world.nodes;
+        let may_return = |node: &NodeRecord| node.state() == NodeState::Lost && !node.cordoned;
+        nodes.get(node).is_some_and(|row| row.value.shutdown.is_some())
+            && (self.operation.moves.iter().any(is_stuck_after_failure)
+                || (!self.nothing_can_change() && nodes.values().any(|row| may_return(&row.value))))
+    }
+
+    /// Lets the next pass plan the failed moves again, with all nodes as candidates.
+    fn forget_failures(&mut self) {
+        for row in self.operation.moves.iter_mut().filter(|row| is_stuck_after_failure(row)) {
+            row.attempts = 0;
+            row.failed_nodes.clear();
+            if let Some(line) = &mut row.r#move {
+                line.set_state(MoveState::Planned);
+            }
+            self.operation.stalled_clock_ms = 0;
+        }
+    }
+
+    /// Whether the node's agent reports that nothing is left, knowing the drain's last changes.
+    fn is_confirmed(&self, node: &NodeId) -> bool {
+        let observed = self.cx.observed;
+        let empty = |seen: &Arc<NodeObservation>| seen.connected && seen.domains.is_empty();
+        observed.nodes.get(node).is_some_and(empty)
+            && observed.knows(node.as_str(), self.row.mod_revision)
+    }
+
+    /// Whether waiting is pointless, because more capacity would not unblock any remaining domain.
+    fn nothing_can_change(&self) -> bool {
+        self.operation.moves.iter().filter(|row| is(row, MoveState::Blocked)).all(|row| {
+            DomainId::from_name(domain_of(row))
+                .ok()
+                .and_then(|id| self.view().domains.get(&id))
+                .is_none_or(|domain| matches!(domain.mobility, Mobility::Fixed(_)))
+        })
+    }
+
+    fn fail_drain(&mut self, node: &NodeId, why: OperationError) {
+        self.end_drain(node, DrainState::Incomplete, OperationState::Failed, Some(why));
+    }
+
+    fn end_drain(
+        &mut self,
+        node: &NodeId,
+        drain: DrainState,
+        state: OperationState,
+        why: Option<OperationError>,
+    ) {
+        end(&mut self.operation, state, why, self.cx.now);
+        if state == OperationState::Succeeded {
+            self.operation.status_message = format!("{} is drained", node.name());
+        }
+        self.done = true;
+        if let Some(row) = self.cx.world.nodes.get(node) {
+            let mut record = row.value.clone();
+            record.set_drain_state(drain);
+            record.drain_operation.clear();
+            self.outcome = Some((drain, record));
+        }
+    }
+
+    fn conclude_balance(&mut self) {
+        if self.is_ending() {
+            let (state, why) = if self.operation.cancel_requested {
+                (OperationState::Cancelled, error(Reason::Cancelled, "cancelled on request"))
+            } else {
+                (OperationState::Failed, error(Reason::DeadlineExceeded, "the deadline has passed"))
+            };
+            end(&mut self.operation, state, Some(why), self.cx.now);
+            self.done = true;
+            return;
+        }
+        if self.operation.moves.iter().any(|row| is(row, MoveState::Planned)) {
+            return;
+        }
+        let failed = self.operation.moves.iter().filter(|row| is(row, MoveState::Failed)).count();
+        if failed == 0 {
+            end(&mut self.operation, OperationState::Succeeded, None, self.cx.now);
+        } else {
+            let why = error(Reason::MovesFailed, format!("{failed} moves failed"));
+            end(&mut self.operation, OperationState::Failed, Some(why), self.cx.now);
+        }
+        self.done = true;
+    }
+
+    fn finish(mut self) -> Option<MovesStep> {
+        fits(&mut self.operation);
+        if self.operation == self.row.value && self.moving.is_empty() {
+            return None;
+        }
+        let mut operation = self.operation;
+        operation.update_time = Some(timestamp(self.cx.now.wall_ms));
+        let subject = operation.target.clone();
+        let mut txn = Txn::new().term_is(self.cx.term).unchanged(self.row).put(&operation);
+        if let Some((drain, record)) = self.outcome
+            && let Some(row) = self.cx.world.nodes.get(&NodeId::trusted(&record.id))
+        {
+            let (severity, reason, message) = match drain {
+                DrainState::Drained => (
+                    EventSeverity::Info,
+                    Reason::DrainFinished,
+                    "the node has no domains left".to_owned(),
+                ),
+                _ => (
+                    EventSeverity::Warning,
+                    Reason::DrainIncomplete,
+                    operation.status_message.clone(),
+                ),
+            };
+            let event = self.cx.event(severity, subject.clone(), reason, message);
+            txn = txn.unchanged(row).put(&record).put(&event);
+        }
+        if self.done
+            && operation.kind() == OperationKind::BalanceCluster
+            && let Some(row) = &self.cx.world.cluster
+        {
+            let mut cluster = row.value.clone();
+            cluster.balance_operation.clear();
+            let (severity, reason) = match operation.state() {
+                OperationState::Succeeded => (EventSeverity::Info, Reason::BalanceFinished),
+                _ => (EventSeverity::Warning, Reason::BalanceIncomplete),
+            };
+            let moves = summary(&operation.moves);
+            let event = self.cx.event(severity, CLUSTER_KEY.into(), reason, moves);
+            txn = txn.unchanged(row).put(&cluster).put(&event);
+        }
+        let txn = self.moving.finish(txn);
+        Some(MovesStep { step: Step { subject, txn }, claimed: self.claimed })
+    }
+}
+
+fn is_stuck_after_failure(row: &MoveRecord) -> bool {
+    row.attempts > 0 && (is(row, MoveState::Blocked) || is(row, MoveState::Failed))
+}

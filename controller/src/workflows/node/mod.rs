@@ -1,0 +1,15 @@
+//! Node management, and operations that move many domains.
+//!
+//! - [`registry`], `cluster_identity`: registration, leases, cordons and deletion
+//! - [`drain`], [`balance`], [`shutdown`]: maintenance and load balancing, built from migrations
+//! - [`dead`]: nodes that an administrator has declared dead
+//! - [`recovery`], `orphans`: rebuild rows from agent reports after a restore or data loss
+
+pub mod balance;
+pub(crate) mod cluster_identity;
+pub mod dead;
+pub mod drain;
+pub(crate) mod orphans;
+pub mod recovery;
+pub mod registry;
+pub mod shutdown;

@@ -1,0 +1,81 @@
+//! The tenant and the contract of a domain: stored on its node, and taken back from there after a
+//! restore.
+
+use drover_proto::agent::v1::RecoveryMetadata;
+use drover_proto::v1::PowerState;
+
+use crate::model::{DomainRecord, TENANT_LABEL, World, is_out_of_service, tenant_of};
+
+/// The metadata that the domain's node stores with its assignment.
+pub(crate) fn of(domain: &DomainRecord) -> RecoveryMetadata {
+    let firewall = domain.spec.as_ref().and_then(|spec| spec.firewall.as_ref());
+    RecoveryMetadata {
+        tenant: tenant_of(domain).to_owned(),
+        external_id: domain.external_id.clone(),
+        contract: domain.contract.as_deref().cloned(),
+        resumes: domain.resumes,
+        firewall_bits_per_second: firewall.map_or(0, |firewall| firewall.bits_per_second),
+        next_vcpus: domain.next_vcpus,
+        next_memory_bytes: domain.next_memory_bytes,
+        rescue_image: domain.rescue_image.clone(),
+    }
+}
+
+/// Replaces the backup's values with the node's.
+pub(super) fn apply(domain: &mut DomainRecord, stored: &RecoveryMetadata) {
+    let spec = domain.spec.get_or_insert_default();
+    match stored.tenant.as_str() {
+        "" => spec.labels.remove(TENANT_LABEL),
+        tenant => spec.labels.insert(TENANT_LABEL.into(), tenant.into()),
+    };
+    if let Some(firewall) = &mut spec.firewall {
+        firewall.bits_per_second = stored.firewall_bits_per_second;
+    }
+    domain.external_id.clone_from(&stored.external_id);
+    domain.contract = stored.contract.clone().map(Box::new);
+    domain.resumes = stored.resumes;
+    (domain.next_vcpus, domain.next_memory_bytes) = (stored.next_vcpus, stored.next_memory_bytes);
+    domain.rescue_image.clone_from(&stored.rescue_image);
+    // The node may have missed an undo.
+    hold_deletion(domain);
+}
+
+/// For a node whose agent is too old to store metadata: a domain that it was assigned to run is in
+/// service.
+pub(super) fn infer(domain: &mut DomainRecord) {
+    if domain.desired_power() == PowerState::Running
+        && let Some(contract) = &mut domain.contract
+    {
+        (contract.suspension, contract.terminate_time) = (None, None);
+        hold_deletion(domain);
+    }
+    domain.resumes &= is_out_of_service(domain);
+}
+
+/// The values that an operator compares with the billing system.
+pub(super) fn summary(world: &World, domain: &DomainRecord) -> String {
+    let contract = domain.contract.as_deref().cloned().unwrap_or_default();
+    let tenant = match tenant_of(domain) {
+        "" => "no tenant".to_owned(),
+        id => format!("tenants/{id}"),
+    };
+    let plan = match (contract.plan.as_str(), world.sales.plan_of(domain)) {
+        ("", _) => "no plan".to_owned(),
+        (plan, Some(_)) => format!("{plan} version {}", contract.plan_version),
+        (plan, None) => format!("{plan} version {} (not in the backup)", contract.plan_version),
+    };
+    let state = match (contract.terminate_time, contract.suspension) {
+        (Some(_), _) => "terminated",
+        (None, Some(_)) => "suspended",
+        (None, None) => "in service",
+    };
+    format!("{tenant}, {plan}, {state}")
+}
+
+/// Cancels the scheduled deletion of a terminated domain, which stays terminated.
+pub(crate) fn hold_deletion(domain: &mut DomainRecord) {
+    domain.delete_clock_ms = 0;
+    if let Some(contract) = &mut domain.contract {
+        contract.delete_time = None;
+    }
+}

@@ -1,0 +1,323 @@
+//! Node registration, leases, cordons and deletion.
+//!
+//! Heartbeats stay out of Raft: reports are kept in the leader's memory, and only changes of a
+//! node's state are written. A new leader has no reports yet, so it waits a full lease before it
+//! marks a node LOST.
+//!
+//! The domains of a lost node become LOST and are not restarted elsewhere, because without fencing
+//! they may still be running (I1). The node's next report resolves their state.
+
+use std::collections::BTreeMap;
+
+use drover_proto::agent::v1::Hello;
+use drover_proto::v1::{DomainState, DrainState, EventSeverity, NodeState, PowerState};
+use drover_types::{NodeId, Reason};
+
+use crate::model::{
+    EventRecord, NodeRecord, SnapshotRecord, VolumeRecord, cpu_feature_names, cpu_missing,
+};
+use crate::scheduler::listed;
+use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
+use crate::version::ClusterVersion;
+use crate::workflows::base::checks::{busy, check_etag, known_node, lost_node_hint};
+use crate::workflows::base::context::{Context, Step};
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::base::time::timestamp;
+use crate::workflows::base::version_gate::require_version;
+use crate::workflows::domain::power::starts;
+
+/// The maximum number of domains named in an error.
+const NAMED_MAX: usize = 20;
+
+/// READY when the node's agent reports, LOST when it has been silent for a lease.
+pub(crate) fn step(cx: &Context<'_>, id: &NodeId, row: &Versioned<NodeRecord>) -> Option<Step> {
+    let observation = cx.observed.nodes.get(id);
+    let heard = observation.map_or(0, |o| o.last_seen_ms).max(cx.leader_since_ms);
+    let silent_ms = cx.now.mono_ms.saturating_sub(heard);
+    let reports = observation.is_some_and(|o| o.connected && o.reported);
+    let is_silent = silent_ms > cx.settings.lease_ms;
+    let is_lost = match row.value.state() {
+        NodeState::Ready if is_silent => true,
+        NodeState::Lost if reports && !is_silent => false,
+        // The common case, several times a second per node, so return before cloning the row.
+        _ => return None,
+    };
+    let mut node = row.value.clone();
+    let event = match is_lost {
+        true => {
+            let message = format!("no heartbeat from its agent for {} s", silent_ms / 1000);
+            node.set_state(NodeState::Lost);
+            node.state_reason.clone_from(&message);
+            cx.event(EventSeverity::Error, id.name(), Reason::NodeLost, message)
+        }
+        false => {
+            node.set_state(NodeState::Ready);
+            node.state_reason.clear();
+            cx.event(
+                EventSeverity::Info,
+                id.name(),
+                Reason::NodeReady,
+                "the node is reachable again".into(),
+            )
+        }
+    };
+    node.state_time = Some(timestamp(cx.now.wall_ms));
+    let txn = Txn::new().term_is(cx.term).unchanged(row).put(&node).put(&event);
+    Some(Step { subject: id.name(), txn })
+}
+
+/// Registers the node whose agent has connected; None when its row is up to date.
+///
+/// A new boot id means that everything that ran on the host has ended. Domains that should run are
+/// started again under a new epoch in the same transaction, so that it is in the first desired
+/// state that the agent is sent.
+///
+/// # Errors
+/// Another machine is registered under the node's name.
+pub fn register(cx: &Context<'_>, id: &NodeId, hello: &Hello) -> Result<Option<Txn>, Refusal> {
+    let row = cx.world.nodes.get(id);
+    if let Some(row) = row.filter(|row| row.value.uid != hello.node_uid) {
+        return Err(Refusal::Precondition {
+            subject: id.name(),
+            reason: Reason::NodeUidMismatch,
+            message: format!(
+                "{} is registered with node_uid {}, but this agent has {}: another machine uses \
+                 the name, or the agent's state directory was removed. Give this machine another \
+                 name. If the node was reinstalled, keep its domains and disks with vpsctl node \
+                 token {id} --replace, or remove the old registration with vpsctl node delete \
+                 {id}",
+                id.name(),
+                row.value.uid,
+                hello.node_uid
+            ),
+        });
+    }
+    let now = Some(timestamp(cx.now.wall_ms));
+    let held = row.map(|row| row.value.clone()).unwrap_or_default();
+    let is_dead = held.state() == NodeState::Dead;
+    let is_restored = cx.world.cluster.as_ref().is_some_and(|row| row.value.restored);
+    if (held.awaited || row.is_none() && is_restored) && !hello.can_recover {
+        return Err(Refusal::Precondition {
+            subject: id.name(),
+            reason: Reason::AgentTooOld,
+            message: format!(
+                "the cluster was restored from a backup, and drover-agent on {} is too old to \
+                 report its domains for recovery: upgrade it; the domains keep running",
+                id.name()
+            ),
+        });
+    }
+    let mut node = NodeRecord {
+        id: id.as_str().to_owned(),
+        uid: hello.node_uid.clone(),
+        address: hello.address.clone(),
+        capacity: hello.capacity,
+        cpu: hello.cpu.clone(),
+        default_bridge: hello.default_bridge.clone(),
+        boot_id: hello.boot_id.clone(),
+        agent_version: hello.agent_version.clone(),
+        kernel_version: hello.kernel_version.clone(),
+        // A dead node stays dead until an administrator readmits it.
+        state: if is_dead { held.state } else { NodeState::Ready.into() },
+        state_reason: if is_dead { held.state_reason.clone() } else { String::new() },
+        // It may have what the backup does not know.
+        awaited: held.awaited || row.is_none() && is_restored,
+        ..held.clone()
+    };
+    if node == held {
+        return Ok(None);
+    }
+    let mut txn = Txn::new().term_is(cx.term);
+    let rebooted = row.is_some() && held.boot_id != node.boot_id;
+    match row {
+        None => {
+            node.register_time = now;
+            node.state_time = now;
+            let message = format!("at {}", node.address);
+            let event = cx.event(EventSeverity::Info, id.name(), Reason::NodeRegistered, message);
+            txn = txn.absent::<NodeRecord>(id.as_str()).put(&event);
+        }
+        Some(row) => {
+            txn = txn.unchanged(row);
+            if held.state() == NodeState::Lost {
+                node.state_time = now;
+                let message = "the node is reachable again".into();
+                txn =
+                    txn.put(&cx.event(EventSeverity::Info, id.name(), Reason::NodeReady, message));
+            }
+            if rebooted {
+                let message = "the node has rebooted".into();
+                txn = txn.put(&cx.event(
+                    EventSeverity::Warning,
+                    id.name(),
+                    Reason::NodeRebooted,
+                    message,
+                ));
+            }
+        }
+    }
+    if let Some(event) = lowers_baseline(cx, id, &node) {
+        txn = txn.put(&event);
+    }
+    txn = txn.put(&node);
+    Ok(Some(if rebooted && !is_dead && !node.awaited {
+        restart_all(cx, id, &node.boot_id, txn)
+    } else {
+        txn
+    }))
+}
+
+/// An event if the node lowers its vendor's CPU baseline, which affects domains started later.
+fn lowers_baseline(cx: &Context<'_>, id: &NodeId, node: &NodeRecord) -> Option<EventRecord> {
+    let cpu = node.cpu.as_ref()?;
+    let others = cx.world.nodes.iter().filter(|(other, _)| *other != id);
+    let same = |row: &&NodeRecord| row.cpu.as_ref().is_some_and(|other| other.vendor == cpu.vendor);
+    let other = others.map(|(_, row)| &row.value).find(same)?;
+    // The baseline before this registration.
+    let before = cx.world.cpu_baseline(&other.id)?;
+    let lost = cpu_missing(cpu, &before);
+    let message = format!(
+        "the node's CPU lacks {}: these features are hidden from domains started from now on; \
+         running domains cannot migrate to this node until they are restarted",
+        cpu_feature_names(&lost)
+    );
+    let severity = EventSeverity::Warning;
+    (!lost.is_empty()).then(|| cx.event(severity, id.name(), Reason::CpuBaselineLowered, message))
+}
+
+/// Restarts the domains stopped by a node's reboot, as many as fit in one transaction. The agent
+/// restarts any others under their current epoch.
+fn restart_all(cx: &Context<'_>, id: &NodeId, boot_id: &str, mut txn: Txn) -> Txn {
+    for row in cx.world.owned(id) {
+        let mut domain = row.value.clone();
+        let ran = matches!(
+            domain.state(),
+            DomainState::Starting | DomainState::Running | DomainState::Lost
+        );
+        // The migration decides about a domain that is between two nodes.
+        let shall_run = domain.desired_power() == PowerState::Running;
+        if !ran || !shall_run || domain.migration.is_some() {
+            continue;
+        }
+        if txn.bytes() > TXN_BYTES_ENOUGH {
+            break;
+        }
+        starts(cx, &mut domain);
+        domain.boot_id = boot_id.to_owned();
+        domain.state_reason = "the node has rebooted".into();
+        let message =
+            format!("{} has rebooted: restarting the domain, epoch {}", id.name(), domain.epoch);
+        let subject = format!("domains/{}", domain.id);
+        let event = cx.event(EventSeverity::Warning, subject, Reason::DomainRestarted, message);
+        txn = txn.unchanged(row).put(&domain).put(&event);
+    }
+    txn
+}
+
+/// Cordons a node, or uncordons it, which also ends its state DRAINED or INCOMPLETE.
+///
+/// # Errors
+/// It does not exist, or a drain that is under way needs the cordon.
+pub fn set_cordon(
+    cx: &Context<'_>,
+    id: &NodeId,
+    cordoned: bool,
+) -> Result<(Txn, NodeRecord), Refusal> {
+    let row = known_node(cx, id)?;
+    let mut node = row.value.clone();
+    node.cordoned = cordoned;
+    if let Some(shutdown) = &mut node.shutdown {
+        // The operator's setting takes precedence when the node returns.
+        (shutdown.cordoned, shutdown.began_maintenance) =
+            (false, shutdown.began_maintenance && !cordoned);
+    }
+    if !cordoned {
+        if !node.drain_operation.is_empty() {
+            return Err(busy(cx, id.name(), &node.drain_operation));
+        }
+        node.set_drain_state(DrainState::Unspecified);
+    }
+    if node == row.value {
+        return Ok((Txn::new(), node));
+    }
+    let reason = if cordoned { Reason::NodeCordoned } else { Reason::NodeUncordoned };
+    let event = cx.event(EventSeverity::Info, id.name(), reason, String::new());
+    let txn = Txn::new().term_is(cx.term).unchanged(row).put(&node).put(&event);
+    Ok((txn, node))
+}
+
+/// Gives a node other labels.
+///
+/// # Errors
+/// It does not exist, has changed, or a controller is too old.
+pub fn set_labels(
+    cx: &Context<'_>,
+    id: &NodeId,
+    labels: &BTreeMap<String, String>,
+    etag: &str,
+) -> Result<Txn, Refusal> {
+    let row = known_node(cx, id)?;
+    check_etag(&id.name(), etag, row.mod_revision)?;
+    let node = NodeRecord { labels: labels.clone(), ..row.value.clone() };
+    if node == row.value {
+        return Ok(Txn::new());
+    }
+    require_version(
+        cx,
+        ClusterVersion::ClusterManagement,
+        Txn::new().term_is(cx.term).unchanged(row).put(&node),
+    )
+}
+
+/// Deletes a node that has nothing on it. What a dead one had is forgotten with it.
+///
+/// # Errors
+/// It does not exist, the etag is stale, its agent is connected, or a domain, a volume or a
+/// snapshot is on it or on its way there.
+pub fn delete_node(cx: &Context<'_>, id: &NodeId, etag: &str) -> Result<Txn, Refusal> {
+    let row = known_node(cx, id)?;
+    check_etag(&id.name(), etag, row.mod_revision)?;
+    let refuse = |reason, message| Refusal::Precondition { subject: id.name(), reason, message };
+    let held: Vec<String> =
+        cx.world.concerning(id).map(|row| format!("domains/{}", row.value.id)).collect();
+    if !held.is_empty() {
+        // Neither a drain nor a deletion completes on an unreachable node.
+        let hint = match row.value.state() {
+            NodeState::Lost => format!("First {}", lost_node_hint(id.as_str())),
+            NodeState::Dead => "Free capacity for them on other nodes, or delete them".to_owned(),
+            _ => "Drain it first, or delete them".to_owned(),
+        };
+        let message = format!(
+            "{} still has {} domains: {}. {hint}. To keep them on a reinstalled node, run vpsctl \
+             node token {id} --replace",
+            id.name(),
+            held.len(),
+            listed(held.iter().cloned(), NAMED_MAX, ", ")
+        );
+        return Err(refuse(Reason::NodeNotEmpty, message));
+    }
+    let volumes = cx.world.left_on(id).map(|row| format!("volumes/{}", row.value.id));
+    let snapshots = cx.world.snapshots_on(id).map(|row| format!("snapshots/{}", row.value.id));
+    let left = listed(volumes.chain(snapshots), NAMED_MAX, ", ");
+    let is_dead = row.value.state() == NodeState::Dead;
+    if !left.is_empty() && !is_dead {
+        let message = format!("{} still has {left}: delete them first", id.name());
+        return Err(refuse(Reason::NodeNotEmpty, message));
+    }
+    if cx.observed.nodes.get(id).is_some_and(|node| node.connected) {
+        let message = format!("{}'s agent is connected: stop drover-agent there first", id.name());
+        return Err(refuse(Reason::NodeConnected, message));
+    }
+    if !row.value.drain_operation.is_empty() {
+        return Err(busy(cx, id.name(), &row.value.drain_operation));
+    }
+    let event = cx.event(EventSeverity::Info, id.name(), Reason::NodeDeleted, left);
+    let mut txn = Txn::new().term_is(cx.term).unchanged(row).delete::<NodeRecord>(id.as_str());
+    for volume in cx.world.left_on(id) {
+        txn = txn.unchanged(volume).delete::<VolumeRecord>(volume.value.id.clone());
+    }
+    for snapshot in cx.world.snapshots_on(id) {
+        txn = txn.unchanged(snapshot).delete::<SnapshotRecord>(snapshot.value.id.clone());
+    }
+    Ok(txn.put(&event))
+}

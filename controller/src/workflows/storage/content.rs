@@ -1,0 +1,279 @@
+//! Replaces the content of disks, and adds volumes to existing domains.
+//!
+//! A volume's uid identifies its content. A snapshot restore, reinstall or backup restore replaces
+//! it in one transaction: the row gets a new uid and returns to CREATING, and the old uid becomes
+//! garbage. After a crash the disk has either the old or the new content; nothing is rolled back in
+//! place.
+//!
+//! The volume keeps its name, slot and serial number, so the guest sees the same disk. The domain
+//! gets a new generation id (vmgenid), which signals the rollback to the guest.
+//!
+//! A backup arrives as a temporary image ([`NewContent::Carrier`]). In that case the disk still
+//! refers to its original image.
+
+use drover_proto::v1::VolumeState;
+use drover_types::{DomainId, ImageId, Reason, VolumeId};
+
+use super::garbage::gone_volume;
+use super::stranded::{self, check_disks_available};
+use crate::model::{
+    DomainRecord, ImageRecord, SnapshotPart, VolumeRecord, has_memory, is_at_rest, serial,
+};
+use crate::store::{Txn, Versioned};
+use crate::workflows::base::checks::{free_domain, wrong_state};
+use crate::workflows::base::context::Context;
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::base::time::timestamp;
+
+pub(crate) use drover_types::MIB;
+
+/// The source of a volume's content. An image or snapshot must not be larger than the volume.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum NewContent<'a> {
+    /// An image, which becomes the volume's source image.
+    Image(&'a ImageRecord),
+    /// A temporary image. The volume still refers to its previous source image.
+    Carrier(&'a ImageRecord),
+    /// A snapshot of a volume, on the same node and in the same pool.
+    Snapshot(&'a SnapshotPart),
+    /// The complete volume with this uid, on the same node and in the same pool.
+    Copy(&'a str),
+    /// Zeros.
+    Blank,
+}
+
+/// Replaces a volume's content and gives its domain, which must not run, a new generation id. The
+/// caller writes the domain's row; the transaction is guarded by the volume's.
+pub(crate) fn replace_content(
+    cx: &Context<'_>,
+    txn: Txn,
+    domain: &mut DomainRecord,
+    volume: &Versioned<VolumeRecord>,
+    source: NewContent<'_>,
+) -> (Txn, VolumeRecord) {
+    let mut new = volume.value.clone();
+    if new.serial.is_empty() {
+        new.serial = serial(&new.uid);
+    }
+    new.uid = cx.ids.uuid();
+    new.set_state(VolumeState::Creating);
+    new.state_reason.clear();
+    new.unfilled = false;
+    fill(&mut new, source);
+    domain.generation_id = cx.ids.uuid();
+    if volume.value.blank {
+        // The reason was that there was nothing to boot.
+        domain.state_reason.clear();
+    }
+    let old = &volume.value;
+    let txn = txn.unchanged(volume).put(&new);
+    let mut txn = match stranded::holder(cx, domain, old) {
+        Some(node) => stranded::keep(cx, discard_left(cx, txn, old, Some(node)), domain, old, node),
+        None => discard_left(cx, txn, old, None).put(&gone_volume(cx, &domain.node, old)),
+    };
+    if let NewContent::Image(image) | NewContent::Carrier(image) = source {
+        txn = txn.present::<ImageRecord>(image.id.clone());
+    }
+    // Saved memory that is on a dead node does not fit the new content.
+    if let Some(memory) = cx.world.memory_of(domain) {
+        txn = discard(cx, txn, &domain.node, memory);
+        domain.memory_volume.clear();
+    }
+    (txn, new)
+}
+
+fn fill(volume: &mut VolumeRecord, source: NewContent<'_>) {
+    volume.image_digest.clear();
+    volume.image_size_bytes = 0;
+    volume.snapshot_part.clear();
+    volume.snapshot_volume_uid.clear();
+    volume.blank = false;
+    if let NewContent::Image(image) | NewContent::Carrier(image) = source {
+        volume.image_digest.clone_from(&image.digest);
+        volume.image_size_bytes = image.size_bytes;
+    }
+    match source {
+        NewContent::Image(image) => volume.image.clone_from(&image.id),
+        NewContent::Carrier(_) => {}
+        // The volume still refers to its original image.
+        NewContent::Snapshot(part) => {
+            volume.snapshot_part.clone_from(&part.uid);
+            volume.snapshot_volume_uid.clone_from(&part.volume_uid);
+        }
+        NewContent::Copy(uid) => {
+            uid.clone_into(&mut volume.uid);
+            volume.set_state(VolumeState::Ready);
+        }
+        NewContent::Blank => volume.image.clear(),
+    }
+}
+
+/// Adds the row of a new volume that belongs to a domain without being one of its disks.
+///
+/// # Errors
+/// Its name is taken.
+pub(crate) fn new_volume(
+    cx: &Context<'_>,
+    txn: Txn,
+    domain: &DomainRecord,
+    id: &VolumeId,
+    (pool, size_bytes): (&str, u64),
+    source: NewContent<'_>,
+) -> Result<(Txn, VolumeRecord), Refusal> {
+    if cx.world.volumes.contains_key(id.as_str()) {
+        return Err(Refusal::AlreadyExists { name: id.name() });
+    }
+    let uid = cx.ids.uuid();
+    let mut volume = VolumeRecord {
+        id: id.as_str().to_owned(),
+        serial: serial(&uid),
+        uid,
+        state: VolumeState::Creating.into(),
+        domain: domain.id.clone(),
+        pool: pool.to_owned(),
+        size_bytes,
+        create_time: Some(timestamp(cx.now.wall_ms)),
+        ..VolumeRecord::default()
+    };
+    fill(&mut volume, source);
+    let mut txn = txn.absent::<VolumeRecord>(id.as_str()).put(&volume);
+    if let NewContent::Image(image) | NewContent::Carrier(image) = source {
+        txn = txn.present::<ImageRecord>(image.id.clone());
+    }
+    Ok((txn, volume))
+}
+
+/// Deletes a volume's row, and has `node` remove its data.
+pub(crate) fn discard(
+    cx: &Context<'_>,
+    txn: Txn,
+    node: &str,
+    volume: &Versioned<VolumeRecord>,
+) -> Txn {
+    let txn = txn.unchanged(volume).delete::<VolumeRecord>(volume.value.id.clone());
+    let garbage = gone_volume(cx, node, &volume.value);
+    discard_left(cx, txn, &volume.value, None).put(&garbage)
+}
+
+/// Has nodes that were declared dead remove the volume's data, should they come back. The copy on
+/// `keeper` stays.
+pub(crate) fn discard_left(
+    cx: &Context<'_>,
+    txn: Txn,
+    volume: &VolumeRecord,
+    keeper: Option<&str>,
+) -> Txn {
+    let domain = cx.world.domains.get(&DomainId::trusted(&volume.domain));
+    let left_on = domain.into_iter().flat_map(|row| &row.value.left_on);
+    // A stray copy that has not been removed yet could not be recognised once the volume's row is
+    // gone.
+    let strays = cx.observed.nodes.keys().map(|node| node.as_str()).filter(|node| {
+        cx.observed.volume(node, &volume.uid).is_some()
+            && cx.world.shared_uid(node, &volume.pool).is_empty()
+    });
+    let known = left_on.map(String::as_str).chain(strays).filter(|node| cx.node(node).is_some());
+    let is_kept = |node: &str| {
+        keeper
+            .is_some_and(|keeper| keeper == node || cx.world.is_shared(&volume.pool, keeper, node))
+    };
+    known
+        .filter(|node| !is_kept(node))
+        .fold(txn, |txn, node| txn.put(&gone_volume(cx, node, volume)))
+}
+
+/// A domain whose disks may be changed: it does not run, is not saved, and no operation holds it.
+///
+/// # Errors
+/// It does not exist, or one of these is not so.
+pub(crate) fn resting<'a>(
+    cx: &Context<'a>,
+    id: &DomainId,
+) -> Result<&'a Versioned<DomainRecord>, Refusal> {
+    let row = free_domain(cx, id)?;
+    // A domain whose disks are on a dead node cannot start, which is the only other way to discard
+    // saved memory.
+    if check_disks_available(cx, &row.value).is_ok() {
+        not_saved(&row.value)?;
+    }
+    if !is_at_rest(&row.value) {
+        return Err(wrong_state(id, &row.value, "stop it first"));
+    }
+    Ok(row)
+}
+
+/// Refuses a domain whose memory is saved: the saved guest expects its disks and devices as they
+/// were.
+///
+/// # Errors
+/// The domain is saved.
+pub(crate) fn not_saved(domain: &DomainRecord) -> Result<(), Refusal> {
+    if !has_memory(domain) {
+        return Ok(());
+    }
+    let name = format!("domains/{}", domain.id);
+    Err(Refusal::Precondition {
+        reason: Reason::Saved,
+        message: format!(
+            "{name} is saved (volumes/{}), so its disks and size cannot change: start it (with \
+             discard_saved for a fresh boot), then stop it",
+            domain.memory_volume
+        ),
+        subject: name,
+    })
+}
+
+/// The image that a new volume is filled with, if any, and the volume's size: the image's when none
+/// is given. `field` gives a field's path in the request.
+///
+/// # Errors
+/// The image does not exist or does not fit the size; a blank volume was given no size.
+pub(crate) fn source<'a>(
+    cx: &Context<'a>,
+    field: impl Fn(&str) -> String,
+    image: &str,
+    size_bytes: u64,
+) -> Result<(Option<&'a ImageRecord>, u64), Refusal> {
+    let image = match image {
+        "" => None,
+        name => {
+            let id = ImageId::from_name(name).map(|id| id.as_str().to_owned());
+            let row = id.ok().and_then(|id| cx.world.images.get(&id));
+            let row = row.ok_or_else(|| Refusal::NotFound { name: name.to_owned() })?;
+            Some(&row.value)
+        }
+    };
+    let least = image.map_or(0, |image| image.size_bytes.next_multiple_of(MIB));
+    let size = if size_bytes == 0 { least } else { size_bytes };
+    if size < least || size == 0 {
+        return Err(Refusal::Invalid {
+            field: field("size_bytes"),
+            value: size_bytes.to_string(),
+            expected: match image {
+                Some(image) => format!("at least {least}, the size of images/{}", image.id),
+                None => "a size greater than 0, which a blank disk requires".into(),
+            },
+        });
+    }
+    Ok((image, size))
+}
+
+/// The volume of the disk at `index`.
+pub(crate) fn volume_at<'a>(
+    cx: &Context<'a>,
+    disks: &[drover_proto::v1::Disk],
+    field: &str,
+    index: u32,
+) -> Result<&'a Versioned<VolumeRecord>, Refusal> {
+    let Some(disk) = disks.get(index as usize) else {
+        return Err(Refusal::Invalid {
+            field: field.into(),
+            value: index.to_string(),
+            expected: match disks.len() {
+                0 => "the index of a disk, but the domain has no disks".into(),
+                count => format!("a disk index from 0 to {}", count - 1),
+            },
+        });
+    };
+    let id = disk.volume.strip_prefix("volumes/").unwrap_or_default();
+    cx.world.volumes.get(id).ok_or_else(|| Refusal::NotFound { name: disk.volume.clone() })
+}

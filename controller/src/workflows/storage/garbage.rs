@@ -1,0 +1,167 @@
+//! Garbage collection of volumes, images and snapshot parts on nodes.
+//!
+//! The transaction that makes data obsolete also writes a [`GarbageRecord`], which remains until
+//! the node reports that the data is gone. Data is therefore never deleted because a row is
+//! missing, and never leaked because a node was unreachable.
+//!
+//! # Shared pools
+//!
+//! Node rows record which pools are shared (`shared_pools`), so this is known even while an agent
+//! is unreachable. A volume in a shared pool exists once, and any of the nodes can remove it. If
+//! the assigned node is unreachable, the removal is also assigned to another one. A node may still
+//! be creating the volume from an older desired state, so the rows are kept for a minimum time and
+//! until every node has acknowledged the change.
+
+use drover_proto::v1::{SnapshotState, VolumeState};
+use drover_types::{DomainId, NodeId};
+
+use crate::model::{
+    DomainRecord, GarbageRecord, SnapshotRecord, VolumeRecord, garbage, snapshot_garbage,
+};
+use crate::store::{Txn, Versioned};
+use crate::workflows::base::context::{Context, Step};
+use crate::workflows::base::time::timestamp;
+use crate::workflows::base::work_queue::WorkQueue;
+
+/// A node may still create data this long after it was removed from the desired state.
+const LATE_MS_MAX: i64 = 5 * 60_000;
+
+/// Keeps a garbage row for a minimum time, because the node may not have created the data yet.
+pub(crate) fn may_come_late(cx: &Context<'_>, garbage: GarbageRecord) -> GarbageRecord {
+    GarbageRecord {
+        keep_until: Some(timestamp(cx.now.wall_ms.saturating_add(LATE_MS_MAX))),
+        keep_until_clock_ms: cx.clock_ms().saturating_add(LATE_MS_MAX),
+        ..garbage
+    }
+}
+
+/// The garbage row for a deleted volume. In a shared pool, a node with an outdated desired state
+/// may still create the volume.
+pub(crate) fn gone_volume(cx: &Context<'_>, node: &str, volume: &VolumeRecord) -> GarbageRecord {
+    let shared_uid = cx.world.shared_uid(node, &volume.pool);
+    let row = garbage(node, (volume.pool.as_str(), shared_uid), &volume.uid, "");
+    if shared_uid.is_empty() { row } else { may_come_late(cx, row) }
+}
+
+/// Deletes the rows of garbage that is gone, and finds volumes that are garbage without a row.
+pub(crate) fn steps(cx: &Context<'_>, queue: &WorkQueue, rest: &mut WorkQueue) -> Vec<Step> {
+    let nodes = cx.observed.nodes.keys().filter(|id| queue.all || queue.strays.contains(*id));
+    let mut steps: Vec<Step> = nodes.flat_map(|node| stray_copies(cx, node, rest)).collect();
+    let rows = queue.rows(&queue.garbage, &cx.world.garbage).map(|(_, row)| row);
+    steps.extend(rows.filter_map(|row| removed(cx, row).or_else(|| delegate(cx, row))));
+    steps
+}
+
+/// Finds copies of volumes on a node that neither owns nor receives their domain, for example after
+/// the node was deleted and registered again. Requeues the node in `rest` until it has acknowledged
+/// that the domain left.
+fn stray_copies(cx: &Context<'_>, node: &NodeId, rest: &mut WorkQueue) -> Vec<Step> {
+    // Data on a dead node may be the only copy.
+    let takes_part = cx.world.nodes.contains_key(node) && !cx.is_dead(node.as_str());
+    let seen = cx.observed.nodes.get(node).filter(|_| takes_part);
+    let uids = seen.into_iter().flat_map(|seen| seen.volumes.keys());
+    let mut steps = Vec::new();
+    for volume in uids.filter_map(|uid| cx.world.volume_by_uid(uid)).map(|row| &row.value) {
+        let Some(row) = cx.world.domains.get(&DomainId::trusted(&volume.domain)) else { continue };
+        let pool = (volume.pool.as_str(), cx.world.shared_uid(node.as_str(), &volume.pool));
+        let listed = garbage(node.as_str(), pool, &volume.uid, "");
+        let is_stray = node.as_str() != row.value.node
+            && row.value.migration.is_none()
+            && volume.state() == VolumeState::Ready
+            && !cx.world.is_shared(&volume.pool, node.as_str(), &row.value.node)
+            && !cx.world.garbage.contains_key(&listed.id);
+        if !is_stray {
+            continue;
+        }
+        // If the controllers have lost the record of a migration, this copy is the only one.
+        let at_owner = cx.observed.volume(&row.value.node, &volume.uid);
+        let is_duplicate = at_owner.is_some_and(|copy| copy.state() == VolumeState::Ready);
+        if !is_duplicate || !cx.observed.knows(node.as_str(), row.mod_revision) {
+            rest.strays.insert(node.clone());
+            continue;
+        }
+        // Not guarded by the domain's row: a migration to a node removes such copies first.
+        let txn = Txn::new().term_is(cx.term).put(&listed);
+        steps.push(Step { subject: node.name(), txn });
+    }
+    steps
+}
+
+/// Assigns an unreachable node's garbage in a shared pool to another node as well.
+fn delegate(cx: &Context<'_>, row: &Versioned<GarbageRecord>) -> Option<Step> {
+    let GarbageRecord { id, node, shared_uid, passed_on, .. } = &row.value;
+    if *passed_on || shared_uid.is_empty() || !cx.is_lost(node) {
+        return None;
+    }
+    let mut ready = cx.world.sharers(shared_uid).filter(|node| !cx.is_lost(node.as_str()));
+    let to = cx.node(ready.next()?.as_str())?;
+    // The pool may have another id there.
+    let pool = to.value.shared_pools.iter().find(|(_, uid)| *uid == shared_uid)?.0;
+    let uid = id.strip_prefix(&format!("{node}/"))?;
+    let mut other = row.value.clone();
+    other.id = format!("{}/{uid}", to.value.id);
+    other.node.clone_from(&to.value.id);
+    other.pool.clone_from(pool);
+    let told = GarbageRecord { passed_on: true, ..row.value.clone() };
+    let txn = Txn::new().term_is(cx.term).unchanged(row).put(&told).put(&other);
+    Some(Step { subject: NodeId::trusted(&other.node).name(), txn })
+}
+
+/// Deletes the row when the node has reported without the garbage, or does not exist any more and
+/// no other node can remove it.
+fn removed(cx: &Context<'_>, row: &Versioned<GarbageRecord>) -> Option<Step> {
+    let garbage = &row.value;
+    let node = NodeId::trusted(&garbage.node);
+    let txn = Txn::new().term_is(cx.term).unchanged(row);
+    if garbage.keep_until.is_some() && garbage.keep_until_clock_ms == 0 {
+        // Written by 0.1.0, without the cluster clock: restart the wait.
+        let txn = txn.put(&may_come_late(cx, garbage.clone()));
+        return Some(Step { subject: node.name(), txn });
+    }
+    let has_acked = |node: &NodeId| {
+        cx.is_dead(node.as_str()) || cx.observed.knows(node.as_str(), row.mod_revision)
+    };
+    let may_come = garbage.keep_until_clock_ms > cx.clock_ms()
+        || garbage.keep_until.is_some() && !cx.world.sharers(&garbage.shared_uid).all(has_acked);
+    let nobody_can = !cx.world.nodes.contains_key(&node)
+        && (garbage.passed_on || cx.world.sharers(&garbage.shared_uid).next().is_none());
+    // A dead node receives no garbage list, so its report proves nothing.
+    let speaks = !may_come && !cx.is_dead(&garbage.node);
+    let gone = nobody_can || speaks && cx.observed.is_without(garbage, row.mod_revision);
+    let txn = txn.delete::<GarbageRecord>(garbage.id.clone());
+    gone.then(|| Step { subject: node.name(), txn })
+}
+
+/// Garbage rows for copies of the domain's volumes that a migration's destination still has from
+/// before, and that have no row yet.
+pub(crate) fn earlier_copies(
+    cx: &Context<'_>,
+    domain: &DomainRecord,
+    to: &NodeId,
+) -> Vec<GarbageRecord> {
+    let volumes = cx.world.volumes_of(domain).map(|row| &row.value);
+    let copies = volumes.filter(|volume| {
+        cx.observed.volume(to.as_str(), &volume.uid).is_some()
+            && !cx.world.is_shared(&volume.pool, to.as_str(), &domain.node)
+    });
+    let rows = copies.map(|volume| {
+        let pool = (volume.pool.as_str(), cx.world.shared_uid(to.as_str(), &volume.pool));
+        garbage(to.as_str(), pool, &volume.uid, "")
+    });
+    rows.filter(|row| !cx.world.garbage.contains_key(&row.id)).collect()
+}
+
+/// Deletes a snapshot's row, and has its node remove the parts.
+pub(crate) fn discard_snapshot(cx: &Context<'_>, txn: Txn, row: &Versioned<SnapshotRecord>) -> Txn {
+    let SnapshotRecord { id, node, parts, .. } = &row.value;
+    let txn = txn.unchanged(row).delete::<SnapshotRecord>(id.clone());
+    if cx.node(node).is_none() {
+        return txn;
+    }
+    // The agent may take a part after it has reported without it.
+    let is_open = row.value.state() == SnapshotState::Creating;
+    parts.iter().fold(txn, |txn, part| {
+        let garbage = snapshot_garbage(node, cx.world.shared_uid(node, &part.pool), part);
+        txn.put(&if is_open { may_come_late(cx, garbage) } else { garbage })
+    })
+}

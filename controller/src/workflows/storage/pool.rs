@@ -1,0 +1,63 @@
+//! Tracks pool health, with an event when a pool fills up, fails or recovers.
+
+use std::collections::BTreeMap;
+
+use drover_proto::agent::v1::ObservedPool;
+use drover_proto::v1::{EventSeverity, PoolState};
+use drover_types::{NodeId, Reason};
+
+use crate::model::NodeRecord;
+use crate::store::{Txn, Versioned};
+use crate::workflows::base::context::{Context, Step};
+
+/// Records which of a node's pools are not READY, and which are shared.
+pub(crate) fn step(cx: &Context<'_>, id: &NodeId, row: &Versioned<NodeRecord>) -> Option<Step> {
+    let seen = cx.observed.nodes.get(id).filter(|seen| seen.reported)?;
+    let troubled: Vec<String> = seen
+        .pools
+        .values()
+        .filter(|pool| pool.state() != PoolState::Ready)
+        .map(|pool| pool.id.clone())
+        .collect();
+    let held = &row.value.troubled_pools;
+    let shared = seen.pools.values().filter(|pool| !pool.shared_uid.is_empty());
+    let shared: BTreeMap<_, _> =
+        shared.map(|pool| (pool.id.clone(), pool.shared_uid.clone())).collect();
+    // An agent that has just started reports no pools until it has opened them.
+    let is_known = seen.pools.is_empty() || shared == row.value.shared_pools;
+    if *held == troubled && is_known {
+        return None;
+    }
+    let mut node = row.value.clone();
+    node.troubled_pools.clone_from(&troubled);
+    if !is_known {
+        node.shared_pools = shared;
+    }
+    let mut txn = Txn::new().term_is(cx.term).unchanged(row).put(&node);
+    for pool in troubled.iter().filter(|pool| !held.contains(pool)) {
+        let message = seen.pools.get(pool).map(trouble).unwrap_or_default();
+        txn = txn.put(&cx.event(EventSeverity::Warning, id.name(), Reason::PoolTroubled, message));
+    }
+    for pool in held.iter().filter(|pool| !troubled.contains(pool)) {
+        let message = format!("pool {pool} accepts new volumes again");
+        txn = txn.put(&cx.event(EventSeverity::Info, id.name(), Reason::PoolReady, message));
+    }
+    Some(Step { subject: id.name(), txn })
+}
+
+fn trouble(pool: &ObservedPool) -> String {
+    match pool.state() {
+        PoolState::Filling => {
+            let percent = 100.0 * pool.used_bytes as f64 / (pool.size_bytes as f64).max(1.0);
+            let message =
+                format!("pool {} is {percent:.0} % full and accepts no new volumes", pool.id);
+            // It may be its metadata that fills.
+            if pool.state_reason.is_empty() {
+                message
+            } else {
+                format!("{message} ({})", pool.state_reason)
+            }
+        }
+        _ => format!("pool {}: {}", pool.id, pool.state_reason),
+    }
+}

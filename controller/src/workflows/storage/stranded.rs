@@ -1,0 +1,97 @@
+//! Stranded disks: data on a dead node whose domain continues without it.
+//!
+//! Such a disk holds everything written since the last backup. When its domain restores, reinstalls
+//! or detaches it, the data becomes a detached volume on the dead node, which is usable again once
+//! the node is readmitted.
+
+use drover_proto::v1::{EventSeverity, VolumeState};
+use drover_types::{DomainId, ID_BYTES_MAX, NodeId, Reason};
+
+use crate::model::{DomainRecord, VolumeRecord, tenant_of};
+use crate::store::{Txn, Versioned};
+use crate::workflows::base::context::Context;
+use crate::workflows::base::refusal::Refusal;
+
+/// The node with the newest data of a volume that was left behind.
+pub(crate) fn holder<'a>(
+    cx: &Context<'_>,
+    domain: &'a DomainRecord,
+    volume: &VolumeRecord,
+) -> Option<&'a str> {
+    if volume.state() != VolumeState::Failed || volume.unfilled {
+        return None;
+    }
+    let may_hold = |node: &&str| {
+        // An agent reports the volumes of a shared pool only while they are assigned to it.
+        let lists_all = cx.world.shared_uid(node, &volume.pool).is_empty()
+            && cx.observed.nodes.get(&NodeId::trusted(node)).is_some_and(|seen| seen.reported);
+        cx.node(node).is_some() && (!lists_all || cx.observed.volume(node, &volume.uid).is_some())
+    };
+    domain.left_on.iter().map(String::as_str).rfind(may_hold)
+}
+
+/// Keeps the data of a volume that gets new content as a detached volume on `node`.
+pub(super) fn keep(
+    cx: &Context<'_>,
+    txn: Txn,
+    domain: &DomainRecord,
+    volume: &VolumeRecord,
+    node: &str,
+) -> Txn {
+    let unique = cx.ids.uuid();
+    let suffix = format!("-old-{}", &unique[unique.len().saturating_sub(8)..]);
+    let kept = VolumeRecord {
+        id: format!("{:.*}{suffix}", ID_BYTES_MAX - suffix.len(), volume.id),
+        node: node.to_owned(),
+        last_tenant: tenant_of(domain).to_owned(),
+        domain: String::new(),
+        slot: 0,
+        // The new content keeps these two.
+        serial: crate::model::serial(&unique),
+        external_id: String::new(),
+        ..volume.clone()
+    };
+    let message = format!("holds the previous data of volumes/{} on nodes/{node}", volume.id);
+    let event = cx.event(
+        EventSeverity::Warning,
+        format!("volumes/{}", kept.id),
+        Reason::VolumeKept,
+        message,
+    );
+    txn.absent::<VolumeRecord>(kept.id.as_str()).put(&kept).put(&event)
+}
+
+/// Checks that none of the domain's disks is stranded on a dead node.
+///
+/// # Errors
+/// They are on a node that was declared dead.
+pub(crate) fn check_disks_available(
+    cx: &Context<'_>,
+    domain: &DomainRecord,
+) -> Result<(), Refusal> {
+    let is_lost = |volume: &Versioned<VolumeRecord>| volume.value.state() == VolumeState::Failed;
+    if domain.left_on.is_empty() || !cx.world.volumes_of(domain).any(is_lost) {
+        return Ok(());
+    }
+    let name = DomainId::trusted(&domain.id).name();
+    let nodes = domain.left_on.iter().map(|node| NodeId::trusted(node).name());
+    let lost = cx.world.volumes_of(domain).filter(|volume| is_lost(volume));
+    let lost =
+        lost.map(|volume| format!("volumes/{}", volume.value.id)).collect::<Vec<_>>().join(", ");
+    // A readmitted node takes back only domains that have no new disk.
+    let hint = if cx.world.volumes_of(domain).all(is_lost) {
+        "restore a snapshot or a backup, reinstall the first disk and detach the others, or readmit the node \
+         when it is back"
+    } else {
+        "restore or detach these volumes. A detached one keeps its data: once the node is readmitted, migrate the \
+         domain there and attach it again"
+    };
+    Err(Refusal::Precondition {
+        message: format!(
+            "the disks of {name} are on {}, declared dead ({lost}): {hint}",
+            nodes.collect::<Vec<_>>().join(", ")
+        ),
+        subject: name,
+        reason: Reason::DisksLeft,
+    })
+}

@@ -1,0 +1,872 @@
+//! Random faults over the real workflows, in three hosts that keep an agent's rules.
+//!
+//! A seed decides everything: which message is lost, which host crashes, when leadership moves,
+//! where the switch-over of a migration breaks. After each step no domain runs twice (I1), and
+//! what runs has every write of its disk that any node has acknowledged (since the snapshot that it
+//! was put back to), and a guest that was saved is not lost; when the faults end, every operation
+//! ends (I3), every domain that should run does, and no node holds a volume or a snapshot that is
+//! not its own.
+//!
+//! The controllers' wall clocks differ by hours and jump. No operation is past its deadline before
+//! that much time has really passed.
+//!
+//! In every other world hosts `a` and `b` share their pool: what one of them writes, takes or
+//! removes is so for both.
+
+mod lost_data;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use drover_proto::agent::v1::{MigrationProgress as P, MigrationRole, ObservedPool};
+use drover_proto::v1::{
+    Disk, DiskResize, DomainState, ExitReason, OperationKind, OperationState, PoolState,
+    PowerState, VolumeState,
+};
+use drover_types::{DomainId, ImageId, NodeId, OperationId, SnapshotId, VolumeId};
+
+use super::harness::{MIB, SimCluster, ended, hello, limits, new_domain, split};
+use super::sim_agents::{Host, Vmm, VmmState};
+use crate::model::{
+    ImageRecord, NodeObservation, OperationRecord, SnapshotRecord, VolumeRecord, World, is_at_rest,
+};
+use crate::scheduler::Strategy;
+use crate::store::Txn;
+use crate::workflows::base::clock::ClusterClock;
+use crate::workflows::base::context::Now;
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::base::time::millis;
+use crate::workflows::base::work_queue::WorkQueue;
+use crate::workflows::domain::create::create_domain;
+use crate::workflows::domain::reinstall::{Reinstall, reinstall_domain};
+use crate::workflows::domain::rescue::{end_rescue, rescue_domain};
+use crate::workflows::domain::resize::{Resize, resize_domain};
+use crate::workflows::domain::save::save_domain;
+use crate::workflows::domain::snapshot::{create_snapshot, delete_snapshot, restore_snapshot};
+use crate::workflows::domain::start::start_domain;
+use crate::workflows::domain::stop::stop_domain;
+use crate::workflows::engine::batch::into_batches;
+use crate::workflows::engine::reconcile::reconcile;
+use crate::workflows::migration::migrate_domain;
+use crate::workflows::node::{dead, drain, registry};
+use crate::workflows::storage::volumes::{NewVolume, create_volume, delete_volume};
+
+const NODES: [&str; 3] = ["a", "b", "c"];
+const SNAPSHOTS: [&str; 3] = ["s1", "s2", "s3"];
+const DOMAINS: [&str; 3] = ["one", "two", "three"];
+/// Each takes about a second; DROVER_CHAOS_SEEDS=n runs more, DROVER_CHAOS_SEED=n that one.
+const SEEDS: u64 = 100;
+const STEPS: usize = 400;
+
+/// SplitMix64: a few lines, and the same everywhere.
+struct Dice(u64);
+
+impl Dice {
+    fn next(&mut self) -> u64 {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        z ^ (z >> 31)
+    }
+    fn below(&mut self, n: usize) -> usize {
+        usize::try_from(self.next() % n as u64).unwrap()
+    }
+    /// Once in `n`.
+    fn once_in(&mut self, n: usize) -> bool {
+        self.below(n) == 0
+    }
+}
+
+/// What a controller knows of the time.
+#[derive(Clone, Copy, Default)]
+struct Member {
+    /// Its wall clock is ahead of the true time by so much.
+    ahead_ms: i64,
+    clock: ClusterClock,
+}
+
+struct Chaos {
+    seed: u64,
+    /// No domain is made or deleted: these are all, in the order of `DOMAINS`.
+    uids: [String; 3],
+    sim: SimCluster,
+    hosts: Vec<Host>,
+    /// Whether the agent's session is open, and the revision it has taken in.
+    sessions: Vec<Option<u64>>,
+    /// No packets between the controller and the host until then.
+    cut_until: [u64; 3],
+    /// No packets between hosts until then.
+    wire_until: u64,
+    dice: Dice,
+    members: [Member; 3],
+    leader: usize,
+    /// Operations that have not ended: since when, on the true clock, and how long they may take.
+    running: BTreeMap<OperationId, (u64, i64)>,
+    faults: bool,
+    log: Vec<String>,
+    /// How many writes each disk has seen, by the volume's uid.
+    writes: BTreeMap<String, u64>,
+    /// Saved guests that somebody did not want any more, by the volume's uid.
+    unwanted: BTreeSet<String>,
+    /// How often a host was declared dead.
+    deaths: usize,
+    /// The rows as they were noted last.
+    last: BTreeMap<String, String>,
+}
+
+impl Chaos {
+    fn new(seed: u64) -> Self {
+        let mut sim = SimCluster::new();
+        let shared = seed.is_multiple_of(2);
+        let hosts = NODES.map(|name| {
+            let mut host = Host::booted();
+            host.is_shared = shared && name != "c";
+            host
+        });
+        for name in NODES {
+            let (id, size_bytes) = ("ssd".to_owned(), 4096 * MIB);
+            let state = PoolState::Ready.into();
+            let shared_uid = if shared && name != "c" { "one pool" } else { "" }.to_owned();
+            let pool = ObservedPool {
+                id,
+                state,
+                size_bytes,
+                overcommit: 1.0,
+                shared_uid,
+                ..Default::default()
+            };
+            sim.pools.insert(name.into(), vec![pool]);
+            sim.hello(name, "boot-1");
+        }
+        sim.settle();
+        let image = ImageRecord {
+            id: "image".into(),
+            digest: "digest".into(),
+            size_bytes: MIB,
+            ..ImageRecord::default()
+        };
+        assert!(sim.commit(&Txn::new().put(&image)));
+        for (domain, node) in DOMAINS.iter().zip(NODES) {
+            let mut new = new_domain(domain, Some(node));
+            new.spec.disks = vec![Disk { size_bytes: MIB, ..Disk::default() }];
+            sim.with(|cx| create_domain(cx, &new).map(split)).unwrap();
+        }
+        let uids = DOMAINS.map(|id| sim.domain(id).uid);
+        Self {
+            seed,
+            uids,
+            sim,
+            hosts: hosts.into_iter().collect(),
+            sessions: vec![None; 3],
+            cut_until: [0; 3],
+            wire_until: 0,
+            dice: Dice(seed),
+            members: [Member::default(); 3],
+            leader: 0,
+            running: BTreeMap::new(),
+            faults: true,
+            log: Vec::new(),
+            writes: BTreeMap::new(),
+            unwanted: BTreeSet::new(),
+            deaths: 0,
+            last: BTreeMap::new(),
+        }
+    }
+
+    fn note(&mut self, text: String) {
+        self.log.push(format!("{:>8} {text}", self.sim.now.mono_ms - 1_000_000));
+    }
+
+    fn reached(&self, host: usize) -> bool {
+        self.hosts[host].up && self.sim.now.mono_ms >= self.cut_until[host]
+    }
+
+    fn step(&mut self) {
+        let ms = if self.faults { 50 + self.dice.below(800) } else { 1000 } as u64;
+        self.sim.pass_time(ms);
+        self.tell_time();
+        if self.faults {
+            self.fault();
+            self.operator();
+        }
+        for host in 0..3 {
+            self.session(host);
+        }
+        self.switch_over();
+        self.copy();
+        for host in 0..3 {
+            if self.hosts[host].up && !self.dice.once_in(4) {
+                self.hosts[host].luck = self.dice.below(4);
+                self.see(host);
+                self.hosts[host].work();
+                self.seen(host);
+                self.forgive(host);
+                self.check();
+            }
+        }
+        self.leader();
+        self.check();
+        self.guests_write();
+    }
+
+    /// Members read the cluster's clock from the store, each for itself, and the leader has its own
+    /// wall clock.
+    fn tell_time(&mut self) {
+        let (mono_ms, stored_ms) = (self.sim.now.mono_ms, self.sim.world().clock_ms);
+        for (id, member) in self.members.iter_mut().enumerate() {
+            if id == self.leader || !self.dice.once_in(3) {
+                member.clock.see(stored_ms, mono_ms);
+            }
+        }
+        let leader = &self.members[self.leader];
+        self.sim.now = Now {
+            wall_ms: 1_700_000_000_000_i64.saturating_add_unsigned(mono_ms) + leader.ahead_ms,
+            mono_ms,
+            clock_ms: leader.clock.now_ms(mono_ms),
+        };
+    }
+
+    /// Whatever the leaders' clocks say.
+    fn check_deadlines(&mut self, world: &World) {
+        let now = self.sim.now.mono_ms;
+        for (id, row) in &world.operations {
+            let times = row.value.create_time.as_ref().zip(row.value.deadline.as_ref());
+            let wait_ms = times.map_or(0, |(create, deadline)| millis(deadline) - millis(create));
+            self.running.entry(id.clone()).or_insert((now, wait_ms));
+        }
+        let is_over = |id: &OperationId| !world.operations.contains_key(id);
+        let over: Vec<_> = self.running.extract_if(.., |id, _| is_over(id)).collect();
+        for (id, (since, wait_ms)) in over {
+            let (_, reason) = ended(&self.sim.operation(id.as_str()));
+            let took_ms = i64::try_from(now - since).unwrap();
+            // It was made up to a step before it was first seen.
+            if reason == "DEADLINE_EXCEEDED" && took_ms + 1_000 < wait_ms {
+                self.fail(&format!("{id} was overdue after {took_ms} of {wait_ms} ms"));
+            }
+        }
+    }
+
+    fn guests_write(&mut self) {
+        for host in 0..3 {
+            self.see(host);
+            let host = &mut self.hosts[host];
+            for vmm in host.vmms.values_mut().filter(|vmm| vmm.state == VmmState::Running) {
+                let writes = self.writes.entry(vmm.volume.clone()).or_default();
+                *writes += 1;
+                vmm.knows = *writes;
+                host.volumes.insert(vmm.volume.clone(), *writes);
+            }
+        }
+        self.seen(1);
+    }
+
+    /// The leader plans once; what it decided may be outdated or come too late.
+    fn leader(&mut self) {
+        let world = self.sim.world();
+        self.check_deadlines(&world);
+        for row in world.domains.values() {
+            let d = &row.value;
+            let m = d.migration.as_ref();
+            let text = format!(
+                "  {}: {} on {} epoch {} {}",
+                d.id,
+                d.state().as_str_name(),
+                d.node,
+                d.epoch,
+                m.map(|m| format!(
+                    "{} {}→{} {}",
+                    m.stage().as_str_name(),
+                    m.from,
+                    m.to,
+                    m.to_epoch
+                ))
+                .unwrap_or_default()
+            );
+            if self.last.insert(d.id.clone(), text.clone()).as_ref() != Some(&text) {
+                self.note(text);
+            }
+        }
+        self.sim.observed.desired_revisions = Some(world.desired_revisions().clone());
+        for batch in into_batches(self.sim.pass()) {
+            if self.faults && self.dice.once_in(12) || !self.sim.commit_batch(batch) {
+                self.sim.look_again();
+            }
+        }
+    }
+
+    fn session(&mut self, host: usize) {
+        let name = NODES[host];
+        if !self.reached(host) {
+            if self.sessions[host].take().is_some() {
+                self.disconnect(host);
+            }
+            return;
+        }
+        if self.sessions[host].is_none() {
+            if self.faults && self.dice.once_in(3) {
+                return;
+            }
+            let boot = format!("boot-{}", self.hosts[host].boot);
+            let (id, hello) = (NodeId::trusted(name), hello(name, &boot));
+            let registered = self
+                .sim
+                .with(|cx| Ok((registry::register(cx, &id, &hello)?.unwrap_or_default(), ())));
+            registered.unwrap();
+            let last_seen_ms = self.sim.now.mono_ms;
+            let fresh = NodeObservation { connected: true, last_seen_ms, ..Default::default() };
+            self.sim.observe(name, |seen| *seen = fresh);
+            self.pin_cluster(host);
+            self.sessions[host] = Some(0);
+        }
+        // The level arrives, and a report leaves; either may be late.
+        if !self.faults || !self.dice.once_in(3) {
+            let level = self.sim.level(name);
+            if self.hosts[host].take(self.sim.term, level) {
+                self.sessions[host] = Some(self.sim.state.revision());
+                self.release_unassigned(host);
+            }
+        }
+        if !self.faults || !self.dice.once_in(3) {
+            let acked_revision = self.sessions[host].unwrap_or(0);
+            let report = self.hosts[host].report();
+            self.sim.volumes.insert(name.into(), self.hosts[host].report_volumes());
+            self.sim.snapshots.insert(name.into(), self.hosts[host].report_snapshots());
+            self.sim.report_knowing(name, acked_revision, report);
+        }
+    }
+
+    fn disconnect(&mut self, host: usize) {
+        self.sim.observe(NODES[host], |seen| seen.connected = false);
+    }
+
+    fn fault(&mut self) {
+        let host = self.dice.below(3);
+        let now = self.sim.now.mono_ms;
+        match self.dice.below(60) {
+            0 if self.hosts[host].up => {
+                self.note(format!("host {} crashes", NODES[host]));
+                self.hosts[host].crash();
+            }
+            1..=6 if !self.hosts[host].up => {
+                self.note(format!("host {} boots", NODES[host]));
+                self.hosts[host].up = true;
+                self.hosts[host].boot += 1;
+                self.hosts[host].restart();
+                self.sessions[host] = None;
+            }
+            7 => {
+                self.note(format!("agent {} restarts", NODES[host]));
+                self.hosts[host].restart();
+                self.sessions[host] = None;
+                self.disconnect(host);
+            }
+            8 => {
+                self.note(format!("no packets to {}", NODES[host]));
+                self.cut_until[host] = now + 1000 * self.dice.below(40) as u64;
+            }
+            9 | 10 => self.wire_until = now + 500 * self.dice.below(30) as u64,
+            11 => {
+                self.leader = self.dice.below(3);
+                self.note(format!("member {} leads", self.leader));
+                self.tell_time();
+                self.sim.term += 1;
+                self.sim.leader_since_ms = now;
+                self.sim.forget_reports();
+                self.sessions = vec![None; 3];
+            }
+            12 => {
+                let uids: Vec<String> = self.hosts[host].vmms.keys().cloned().collect();
+                if !uids.is_empty() {
+                    let uid = uids[self.dice.below(uids.len())].clone();
+                    self.note(format!("a VMM on {} is killed", NODES[host]));
+                    self.hosts[host].end(&uid, ExitReason::Killed);
+                }
+            }
+            13 | 14 => {
+                let member = self.dice.below(3);
+                // Up to six hours either way.
+                self.members[member].ahead_ms = 1000 * (self.dice.below(43_200) as i64 - 21_600);
+            }
+            // A follower's process starts anew, and sees the store's clock when it does.
+            15 => {
+                let member = self.dice.below(3);
+                if member != self.leader {
+                    self.members[member].clock = ClusterClock::default();
+                }
+            }
+            // Somebody has seen that it is off; it may come back all the same.
+            16..=18 if !self.hosts[host].up => {
+                let id = NodeId::trusted(NODES[host]);
+                let declared =
+                    self.sim.with(|cx| dead::declare(cx, &id, true).map(|txn| (txn, ())));
+                if declared.is_ok() {
+                    self.deaths += 1;
+                    // What nobody has heard to be saved counts as not saved.
+                    let world = self.sim.world();
+                    let memories = world.owned(&id).filter_map(|row| world.memory_of(&row.value));
+                    let open = memories.filter(|row| row.value.state() == VolumeState::Creating);
+                    self.unwanted.extend(open.map(|row| row.value.uid.clone()));
+                    self.note(format!("{} is declared dead", NODES[host]));
+                }
+            }
+            19 => self.readmit(host),
+            59 => self.meet_empty_controller(host),
+            _ => {}
+        }
+    }
+
+    /// A dead host takes part again, if it is heard.
+    fn readmit(&mut self, host: usize) {
+        let id = NodeId::trusted(NODES[host]);
+        if self.sim.with(|cx| dead::readmit(cx, &id).map(|txn| (txn, ()))).is_ok() {
+            self.note(format!("{} is readmitted", NODES[host]));
+        }
+    }
+
+    /// Somebody uses the API; most is refused, as it should be.
+    fn operator(&mut self) {
+        let domain = DomainId::trusted(DOMAINS[self.dice.below(3)]);
+        let node = NodeId::trusted(NODES[self.dice.below(3)]);
+        let done = match self.dice.below(40) {
+            0..=5 => self
+                .sim
+                .with(|cx| migrate_domain(cx, &domain, Some(&node), &limits()).map(split))
+                .map(|_| format!("migrate {domain} to {node}")),
+            6 => self
+                .sim
+                .with(|cx| start_domain(cx, &domain, false).map(split))
+                .map(|_| format!("start {domain}")),
+            8 => {
+                let wait = 120_000;
+                self.sim
+                    .with(|cx| {
+                        drain::begin_drain(cx, &node, &limits(), wait, Strategy::BestFit, false)
+                            .map(split)
+                    })
+                    .map(|_| format!("drain {node}"))
+            }
+            9 => self
+                .sim
+                .with(|cx| registry::set_cordon(cx, &node, false))
+                .map(|_| format!("uncordon {node}")),
+            10..=12 => {
+                let world = self.sim.world();
+                let ids: Vec<_> = world.operations.keys().cloned().collect();
+                if ids.is_empty() {
+                    return;
+                }
+                let id = ids[self.dice.below(ids.len())].clone();
+                self.sim.cancel(id.as_str()).map(|()| format!("cancel {id}"))
+            }
+            7 | 13..=19 => self.verb(&domain),
+            20..=27 => self.keep(&domain, &node),
+            _ => return,
+        };
+        if let Ok(text) = done {
+            self.note(text);
+        }
+    }
+
+    /// Snapshots, and a volume that no domain has.
+    fn keep(&mut self, domain: &DomainId, node: &NodeId) -> Result<String, Refusal> {
+        let id = SnapshotId::trusted(SNAPSHOTS[self.dice.below(3)]);
+        let spare = VolumeId::trusted("spare");
+        match self.dice.below(8) {
+            0..=2 => self
+                .sim
+                .with(|cx| create_snapshot(cx, &id, domain).map(split))
+                .map(|_| format!("take {id} of {domain}")),
+            3 => self
+                .sim
+                .with(|cx| delete_snapshot(cx, &id, "").map(|txn| (txn, ())))
+                .map(|()| format!("delete {id}")),
+            4 | 5 => {
+                let before = self.sim.world();
+                let operation = self.sim.with(|cx| restore_snapshot(cx, &id).map(split))?;
+                // It gives up saved memory that is on a dead host.
+                let domain = &before.domains[&DomainId::from_name(&operation.target).unwrap()];
+                let left = before
+                    .memory_of(&domain.value)
+                    .filter(|row| row.value.state() == VolumeState::Failed);
+                self.unwanted.extend(left.map(|row| row.value.uid.clone()));
+                Ok(self.restored(&id))
+            }
+            6 => {
+                let (pool, image) = (String::new(), String::new());
+                let only = Some(node.clone());
+                let new =
+                    NewVolume { id: spare, pool, size_bytes: MIB, image, node: only, domain: None };
+                self.sim
+                    .with(|cx| create_volume(cx, &new).map(split))
+                    .map(|_| "make the spare volume".to_owned())
+            }
+            _ => self
+                .sim
+                .with(|cx| delete_volume(cx, &spare, "").map(|txn| (txn, ())))
+                .map(|()| "delete the spare volume".to_owned()),
+        }
+    }
+
+    /// The domain's new disk holds what the snapshot does.
+    fn restored(&mut self, id: &SnapshotId) -> String {
+        let view = self.sim.view();
+        let row = view.get::<SnapshotRecord>(id.as_str()).unwrap().value;
+        let host = NODES.iter().position(|name| *name == row.node).unwrap();
+        let Some(writes) = self.hosts[host].parts.get(&row.parts[0].uid).copied() else {
+            self.fail(&format!("{id} is READY and not there"));
+        };
+        let volume = view.get::<VolumeRecord>(&row.parts[0].volume).unwrap().value;
+        let clone = row.transfer.and_then(|transfer| transfer.clones.into_values().next());
+        self.writes.insert(clone.unwrap_or(volume.uid), writes);
+        format!("put {} back to {id}, {writes} writes", row.domain)
+    }
+
+    fn verb(&mut self, domain: &DomainId) -> Result<String, Refusal> {
+        let id = domain.as_str();
+        let image = ImageId::trusted("image");
+        let memory = self.sim.view().get::<VolumeRecord>(&format!("{id}-memory"));
+        let verb = self.dice.below(7);
+        let size_bytes = MIB * (1 + self.dice.below(8) as u64);
+        let disks = vec![DiskResize { size_bytes, ..DiskResize::default() }];
+        let resize = Resize { vcpus: 1 + self.dice.below(2) as u32, disks, ..Resize::default() };
+        let reinstall = Reinstall { image: Some(image.clone()), ..Reinstall::default() };
+        let begun = self.sim.with(|cx| {
+            let begun = match verb {
+                0 => resize_domain(cx, domain, &resize),
+                1 => reinstall_domain(cx, domain, &reinstall),
+                2 => rescue_domain(cx, domain, &image),
+                3 => end_rescue(cx, domain),
+                4 => save_domain(cx, domain),
+                5 => start_domain(cx, domain, true),
+                _ => stop_domain(cx, domain, 0),
+            };
+            begun.map(split)
+        })?;
+        // A reinstall gives up saved memory that is on a dead host.
+        let is_left = memory.as_ref().is_some_and(|row| row.value.state() == VolumeState::Failed);
+        if verb > 4 || verb == 1 && is_left {
+            self.unwanted.extend(memory.map(|row| row.value.uid));
+        }
+        Ok(format!("{} {domain}", begun.kind().as_str_name()))
+    }
+
+    /// What the other host has done to the disks that this one shares.
+    fn see(&mut self, host: usize) {
+        if let [a, b, _] = self.hosts.as_mut_slice()
+            && a.is_shared
+        {
+            match host {
+                0 => a.see_disks_of(b),
+                1 => b.see_disks_of(a),
+                _ => {}
+            }
+        }
+    }
+
+    /// And the other one sees what this one has done.
+    fn seen(&mut self, host: usize) {
+        match host {
+            0 => self.see(1),
+            1 => self.see(0),
+            _ => {}
+        }
+    }
+
+    /// Volumes of domains that do not run go from agent to agent, each at once or not at all.
+    fn copy(&mut self) {
+        for to in 0..3 {
+            for (uid, from) in self.hosts[to].copies() {
+                let wire = self.hosts[to].up && self.sim.now.mono_ms >= self.wire_until;
+                let from = NODES.iter().position(|name| from == format!("{name}:7401"));
+                let read = from.and_then(|from| self.hosts[from].read(&uid));
+                if let Some(read) = read.filter(|_| wire)
+                    && !self.dice.once_in(3)
+                {
+                    self.hosts[to].copied(uid, read);
+                    self.seen(to);
+                }
+            }
+        }
+    }
+
+    /// What was removed from a host is not lost while another one has it.
+    fn forgive(&mut self, host: usize) {
+        let lost = std::mem::take(&mut self.hosts[host].lost);
+        let nowhere = |uid: &String| !self.hosts.iter().any(|host| host.has_saved(uid));
+        let lost = lost.into_iter().filter(nowhere).collect();
+        self.hosts[host].lost = lost;
+    }
+
+    /// What goes on between two VMMs, a step at a time; each may be the last.
+    fn switch_over(&mut self) {
+        for from in 0..3 {
+            let uids: Vec<String> = self.hosts[from].vmms.keys().cloned().collect();
+            for uid in uids {
+                self.send(from, &uid);
+            }
+        }
+    }
+
+    fn send(&mut self, from: usize, uid: &str) {
+        let Some(source) = self.hosts[from].vmms.get(uid) else { return };
+        let Some(m) = source.migration.clone().filter(|m| m.role == MigrationRole::Source) else {
+            return;
+        };
+        let ends = matches!(m.progress, P::Failed | P::Succeeded);
+        if ends || self.dice.once_in(3) {
+            return;
+        }
+        let wire = self.hosts[from].up && self.sim.now.mono_ms >= self.wire_until;
+        let to = (0..3).find(|to| {
+            self.hosts[*to].up
+                && self.hosts[*to].vmms.get(uid).is_some_and(|vmm| {
+                    vmm.migration
+                        .as_ref()
+                        .is_some_and(|d| d.id == m.id && d.role == MigrationRole::Destination)
+                })
+        });
+        let life = source.life;
+        let broken = !wire || to.is_none() || (self.faults && self.dice.once_in(15));
+        let set_source = |hosts: &mut Vec<Host>, state: Option<VmmState>, progress: P| {
+            if let Some(vmm) = hosts[from].vmms.get_mut(uid) {
+                vmm.state = state.unwrap_or(vmm.state);
+                if let Some(m) = &mut vmm.migration {
+                    m.progress = progress;
+                }
+            }
+        };
+        if source.state == VmmState::HandedOver {
+            return;
+        }
+        let Some(to) = to.filter(|_| !broken) else {
+            // Before the hand-over: the guest goes on here, and the destination knows nothing
+            // more (one that is READY waits).
+            set_source(&mut self.hosts, None, P::Failed);
+            return;
+        };
+        let Some(destination) = self.hosts[to].vmms.get_mut(uid) else { return };
+        let Some(d) = destination.migration.as_mut() else { return };
+        match d.progress {
+            P::Listening => d.progress = P::Copying,
+            P::Copying => {
+                d.progress = P::Ready;
+                destination.life = life;
+            }
+            P::Ready => {
+                // The line: written down first, then COMMIT, which may be lost.
+                let lost = self.faults && self.dice.once_in(3);
+                set_source(&mut self.hosts, Some(VmmState::HandedOver), P::HandedOver);
+                let record = self.hosts[from].records.entry(uid.to_owned()).or_default();
+                record.handover = Some((m.id.clone(), m.to_epoch));
+                // READY said that the disk is all there, too.
+                let volume = self.hosts[to].vmms.get(uid).map(|vmm| vmm.volume.clone());
+                let volume = volume.unwrap_or_default();
+                let writes = self.writes.get(&volume).copied().unwrap_or_default();
+                self.hosts[to].volumes.insert(volume, writes);
+                self.seen(to);
+                if lost {
+                    self.note(format!("COMMIT of {} is lost", m.id));
+                    return;
+                }
+                let Some(destination) = self.hosts[to].vmms.get_mut(uid) else { return };
+                // Granted meanwhile, it runs already.
+                if destination.state == VmmState::Incoming {
+                    destination.state = VmmState::Running;
+                }
+                if let Some(d) = &mut destination.migration {
+                    d.progress = P::Succeeded;
+                }
+                if !self.faults || !self.dice.once_in(4) {
+                    set_source(&mut self.hosts, None, P::Succeeded);
+                }
+            }
+            _ => set_source(&mut self.hosts, None, P::Failed),
+        }
+    }
+
+    /// I1.
+    fn check(&self) {
+        for host in &self.hosts {
+            let lost = host.lost.iter().find(|uid| !self.unwanted.contains(*uid));
+            if let Some(lost) = lost.or_else(|| host.wrong.first()) {
+                self.fail(&format!("a guest that was saved or handed over: {lost}"));
+            }
+        }
+        for (id, uid) in DOMAINS.iter().zip(&self.uids) {
+            let runs: Vec<&str> = (0..3)
+                .filter(|host| {
+                    let vmm: Option<&Vmm> = self.hosts[*host].vmms.get(uid);
+                    vmm.is_some_and(Vmm::is_alive)
+                })
+                .map(|host| NODES[host])
+                .collect();
+            if runs.len() > 1 {
+                self.fail(&format!("{id} runs on {runs:?}"));
+            }
+            for host in &self.hosts {
+                let Some(vmm) = host.vmms.get(uid) else { continue };
+                let written = self.writes.get(&vmm.volume).copied().unwrap_or_default();
+                let held = host.volumes.get(&vmm.volume);
+                if vmm.is_alive() && held != Some(&written) {
+                    self.fail(&format!("{id} runs with {held:?} of {written} writes"));
+                }
+                let row = self.sim.view().get::<VolumeRecord>(&format!("{id}-0"));
+                if vmm.is_alive() && row.is_none_or(|row| row.value.uid != vmm.volume) {
+                    self.fail(&format!("{id} runs with a disk that was replaced"));
+                }
+            }
+        }
+    }
+
+    /// The faults end: everything comes to rest.
+    fn heal(&mut self) {
+        self.faults = false;
+        self.cut_until = [0; 3];
+        self.wire_until = 0;
+        for host in 0..3 {
+            if !self.hosts[host].up {
+                self.hosts[host].up = true;
+                self.hosts[host].boot += 1;
+                self.hosts[host].restart();
+                self.sessions[host] = None;
+            }
+        }
+        // Longer than any deadline that is set here.
+        let until = self.sim.now.mono_ms + 900_000;
+        loop {
+            for _ in 0..60 {
+                self.step();
+            }
+            (0..3).for_each(|host| self.readmit(host));
+            if self.is_calm() || self.sim.now.mono_ms > until {
+                break;
+            }
+        }
+        if let Some(row) = self.sim.world().operations.values().next() {
+            self.fail(&format!("an operation hangs: {:?}", row.value));
+        }
+        for (host, node) in self.hosts.iter().zip(NODES) {
+            let held: Vec<&String> = host.volumes.keys().collect();
+            let mut level = self.sim.level(node);
+            if host.is_shared {
+                // What is in the pool is the one's or the other's.
+                let other = self.sim.level(if node == "a" { "b" } else { "a" });
+                level.volumes.extend(other.volumes);
+                level.snapshots.extend(other.snapshots);
+                level.garbage.extend(other.garbage);
+            }
+            // What was being filled when its host was declared dead is nowhere.
+            let view = self.sim.view();
+            let unfilled = view.all::<VolumeRecord>().filter(|row| row.value.unfilled);
+            let unfilled: BTreeSet<String> = unfilled.map(|row| row.value.uid).collect();
+            let wanted = level.volumes.iter().map(|wanted| &wanted.uid);
+            let own: BTreeSet<&String> = wanted.filter(|uid| !unfilled.contains(*uid)).collect();
+            if held != own.into_iter().collect::<Vec<_>>() || !level.garbage.is_empty() {
+                self.fail(&format!("{node} holds {held:?}, should {level:?}"));
+            }
+            let parts = level.snapshots.iter().flat_map(|wanted| &wanted.parts);
+            let parts: BTreeSet<&String> = parts.map(|part| &part.uid).collect();
+            if host.parts.keys().collect::<BTreeSet<_>>() != parts {
+                self.fail(&format!("{node} holds {:?}, should {level:?}", host.parts));
+            }
+        }
+        for row in self.sim.world().domains.values() {
+            let domain = &row.value;
+            let state = domain.state();
+            let runs = self
+                .hosts
+                .iter()
+                .zip(NODES)
+                .filter(|(host, _)| host.vmms.contains_key(&domain.uid))
+                .map(|(_, node)| node)
+                .collect::<Vec<_>>();
+            let fine = match domain.desired_power() {
+                PowerState::Running => {
+                    state == DomainState::Running && runs == [domain.node.as_str()]
+                }
+                _ => is_at_rest(domain) && runs.is_empty(),
+            };
+            if !fine || domain.migration.is_some() || !domain.operation.is_empty() {
+                self.fail(&format!("VMMs on {runs:?}, row {domain:?}"));
+            }
+        }
+    }
+
+    /// Nothing is under way; what is wrong now stays wrong.
+    fn is_calm(&self) -> bool {
+        let world = self.sim.world();
+        world.operations.is_empty()
+            && world.garbage.is_empty()
+            && world.domains.values().all(|row| row.value.migration.is_none())
+            && reconcile(&self.sim.context(&world), WorkQueue::everything()).steps.is_empty()
+    }
+
+    fn fail(&self, what: &str) -> ! {
+        let hosts = self.hosts.iter().zip(NODES).map(|(host, name)| {
+            format!("{name} up {}: {:#?} {:#?}", host.up, host.records, host.vmms)
+        });
+        let hosts = hosts.collect::<Vec<_>>().join("\n");
+        let world = self.sim.world();
+        let nodes = world.nodes.values().map(|row| {
+            let node = &row.value;
+            format!("{}: {} readmitted {}", node.id, node.state().as_str_name(), node.readmitted)
+        });
+        let domains = world.domains.values().map(|row| {
+            let domain = &row.value;
+            let volumes =
+                world.volumes_of(domain).map(|volume| (&volume.value.uid, volume.value.state()));
+            let volumes = volumes.collect::<Vec<_>>();
+            format!("{}: left on {:?}, {volumes:?}", domain.id, domain.left_on)
+        });
+        let rows = nodes.chain(domains).collect::<Vec<_>>().join("\n");
+        panic!("seed {}: {what}\n{}\n{hosts}\n{rows}", self.seed, self.log.join("\n"));
+    }
+
+    /// How many operations of each kind ended well, and how many did not. Moves of what does not
+    /// run are counted by themselves (true).
+    fn count(&self, sums: &mut BTreeMap<(OperationKind, bool), (usize, usize)>) {
+        for row in self.sim.view().all::<OperationRecord>() {
+            let stopped = row.value.migration.as_ref().is_some_and(|m| m.disk_bytes_total > 0);
+            let (good, bad) = sums.entry((row.value.kind(), stopped)).or_default();
+            match row.value.state() {
+                OperationState::Succeeded => *good += 1,
+                _ => *bad += 1,
+            }
+        }
+    }
+}
+
+#[test]
+fn whatever_happens_a_domain_runs_once_and_every_operation_ends() {
+    let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
+    let only = number("DROVER_CHAOS_SEED");
+    let many = number("DROVER_CHAOS_SEEDS").unwrap_or(SEEDS);
+    let seeds = only.map_or(1..=many, |seed| seed..=seed);
+    let (mut sums, mut deaths) = (BTreeMap::new(), 0);
+    for seed in seeds {
+        let mut chaos = Chaos::new(seed);
+        for _ in 0..STEPS {
+            chaos.step();
+        }
+        chaos.heal();
+        chaos.count(&mut sums);
+        deaths += chaos.deaths;
+        chaos.lose_a_record();
+    }
+    println!("succeeded, did not: {sums:?}; hosts declared dead: {deaths}");
+    assert!(only.is_some() || deaths >= 20, "{deaths}");
+    // A simulation in which nothing is done, or nothing breaks, shows nothing.
+    for (kind, good_min, bad_min) in [
+        ((OperationKind::MigrateDomain, false), 100, 100),
+        ((OperationKind::MigrateDomain, true), 50, 50),
+        ((OperationKind::ResizeDomain, false), 100, 0),
+        ((OperationKind::ReinstallDomain, false), 100, 0),
+        ((OperationKind::RescueDomain, false), 50, 10),
+        ((OperationKind::SaveDomain, false), 50, 50),
+        ((OperationKind::CreateSnapshot, false), 100, 10),
+        ((OperationKind::RestoreSnapshot, false), 20, 0),
+        ((OperationKind::CreateVolume, false), 20, 0),
+    ] {
+        let (good, bad) = sums.get(&kind).copied().unwrap_or_default();
+        assert!(only.is_some() || (good >= good_min && bad >= bad_min), "{kind:?}: {good}, {bad}");
+    }
+}
