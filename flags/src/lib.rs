@@ -83,7 +83,8 @@ fn try_parse<T: Parser>(
         } else if matches!(arg.get_action(), ArgAction::SetTrue) {
             let Ok(is_on) = BoolishValueParser::new().parse_ref(&declared, None, value.as_ref())
             else {
-                let message = format!("{flag} \"{value}\": give true or false, 1 or 0, on or off");
+                let message =
+                    format!("{flag} \"{value}\": expected true or false, 1 or 0, on or off");
                 return Err(command.error(ErrorKind::InvalidValue, message));
             };
             flags.extend(is_on.then_some(flag));

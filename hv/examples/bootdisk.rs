@@ -1,4 +1,4 @@
-//! Says what a disk would boot: `bootdisk DISK [COMMAND LINE]`. Nothing is written.
+//! Prints the kernel that a disk would boot: `bootdisk DISK [COMMAND LINE]`. The disk is only read.
 
 use drover_hv::bootdisk::{DiskFile, SizeLimits, find};
 use drover_hv::loader::{DISK_INITRD_BYTES_MAX, KERNEL_FILE_BYTES_MAX};

@@ -1,9 +1,9 @@
-//! How long a migration's bytes take over loopback, by the number of connections: a machine of
-//! plain memory and one disk, both sides in this process, no guest.
+//! Measures migration throughput over loopback for different numbers of connections. Both sides run
+//! in this process, with plain memory, one disk and no guest.
 //!
-//! `migration_loopback DIR MEMORY_MIB DISK_MIB ROUNDS CONNECTIONS…` makes two files in DIR, half
-//! of the disk filled, and takes the numbers in turn, each plain and, where the kernel can do it, encrypted. Prints time from start to end, the pause, and
-//! the processor time of both sides.
+//! `migration_loopback DIR MEMORY_MIB DISK_MIB ROUNDS CONNECTIONS…` creates two files in DIR and
+//! fills half of the disk. It migrates with each connection count, unencrypted and (if the kernel
+//! has kTLS) encrypted, and prints the total time, the downtime and the CPU time of both sides.
 
 #![allow(clippy::unwrap_used)] // a measurement
 

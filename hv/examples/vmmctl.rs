@@ -24,16 +24,16 @@ use tonic::transport::{Channel, Endpoint, Uri};
 
 const COMMANDS: &str = "commands:
   status | watch | pause | resume | power-button | reset | quit
-  save PATH                   write the guest to a file or block device, and end
-  on-reboot end|restart       what the guest's next reboots do
+  save PATH                   write the guest to a file or block device, and exit
+  on-reboot end|restart       set the action taken when the guest reboots
   limit INDEX IOPS IOPS_BURST BYTES_PER_SECOND BYTES_BURST
-  grow INDEX                  the disk's volume is larger now
+  grow INDEX                  notify the guest that the volume has grown
   attach PATH SERIAL SLOT | detach SERIAL
   agent COMMAND               a command of the guest agent protocol, JSON
   generation UUID             change the VM generation id
   console SECONDS             show the console's history and its output
   type TEXT                   send a line to the console
-  screenshot FILE.png         save the screen's picture
+  screenshot FILE.png         save a screenshot
   keys TEXT                   type a line on the keyboard
   prepare ID TOKEN ADDR EPOCH
   migrate ID TOKEN ADDR EPOCH [DOWNTIME_MS]

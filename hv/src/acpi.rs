@@ -7,10 +7,10 @@
 //! generation id go to generic event devices (ACPI 6.5, 5.6.9), whose method `_EVT` notifies the
 //! drivers.
 //!
-//! For a kernel that the VMM loads, [`write`] places them in the reserved area below 1 MiB. The tables
-//! then also say that legacy PC hardware is missing (VGA, CMOS clock, 8042), so that guests do not
-//! spend time probing for it. [Firmware](crate::firmware) places them itself, by [`Tables::pointers`]
-//! and [`Tables::summed`].
+//! For a kernel that the VMM loads, [`write()`] places them in the reserved area below 1 MiB. The
+//! tables then also declare legacy PC hardware absent (VGA, CMOS clock, 8042), so that guests do
+//! not spend time probing for it. [Firmware](crate::firmware) places them itself, using
+//! [`Tables::pointers`] and [`Tables::summed`].
 //!
 //! Field offsets are those of the ACPI specification 6.5: FADT 5.2.9, FACS 5.2.10, MADT 5.2.12.
 
@@ -33,8 +33,8 @@ use crate::platform::ports;
 
 /// Address of the RSDP; the other tables follow it. The area is reserved in the memory map.
 const RSDP_START: GuestAddress = GuestAddress(0xe_0000);
-/// Address of the VM generation id (16 bytes) when the VMM loads the kernel: a page of its own in the
-/// reserved area.
+/// Address of the VM generation id (16 bytes) when the VMM loads the kernel: a page of its own in
+/// the reserved area.
 pub const GENERATION_START: GuestAddress = GuestAddress(0xf_f000);
 /// First address behind the area for tables.
 const TABLES_END: u64 = GENERATION_START.0;
@@ -49,7 +49,7 @@ const OEM_REVISION: u32 = 1;
 /// Length of the header of a system description table, bytes.
 const HEADER_BYTES: u32 = 36;
 
-/// What the tables describe.
+/// The hardware that the tables describe.
 #[derive(Debug, Clone, Copy)]
 pub struct Hardware {
     /// The number of vCPUs.
@@ -77,9 +77,9 @@ pub struct Tables {
 
 /// The FACS must be aligned so, and all other tables are too.
 pub const TABLE_ALIGNMENT: u64 = 64;
-/// Where the RSDP has the address of the XSDT, eight bytes.
+/// Offset of the 8-byte XSDT address in the RSDP.
 pub const RSDP_XSDT: usize = 24;
-/// Where a table has its checksum.
+/// Offset of the checksum in a table.
 pub const TABLE_CHECKSUM: usize = 9;
 
 impl Tables {
@@ -186,7 +186,7 @@ fn fadt(facs: u64, dsdt: u64, is_pc: bool) -> Sdt {
     table
 }
 
-/// A generic address structure for a register of so many bytes at a port.
+/// A generic address structure for a register of this many bytes at a port.
 fn io_register(port: u16, bytes: u8) -> [u8; 12] {
     let mut register = [0; 12];
     register[0] = 1;
@@ -276,7 +276,7 @@ fn dsdt(hardware: &Hardware) -> Sdt {
         ],
     )
     .bytes();
-    // QEMU's id, by which Linux' pvpanic driver finds the device.
+    // QEMU's id, by which Linux's pvpanic driver finds the device.
     let panic = Device::new(
         "_SB_.PEVT".into(),
         vec![

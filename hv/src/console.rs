@@ -19,8 +19,8 @@ const HISTORY_BYTES: usize = 256 << 10;
 const LINE_BYTES_MAX: usize = 400;
 /// The text with which Linux reports a panic (`kernel/panic.c`).
 const PANIC_TEXT: &str = "Kernel panic - not syncing: ";
-/// Most panics that are reported for one boot. A kernel panics once; more come from a user who
-/// writes the text to the console.
+/// Maximum number of panics that are reported for one boot. A kernel panics once; more come from a
+/// user who writes the text to the console.
 const PANICS_MAX: u32 = 8;
 /// The text with which Linux reports a regular restart (`kernel/reboot.c`). A kernel that prints it
 /// has not panicked, even if a panic's text was on the console before.
@@ -55,7 +55,7 @@ struct Ring {
 pub struct OutputChunk {
     /// The bytes.
     pub bytes: Vec<u8>,
-    /// The position behind the last byte, where the next read goes on.
+    /// The position after the last byte, where the next read continues.
     pub next: u64,
 }
 
@@ -121,7 +121,7 @@ impl Console {
         OutputChunk { next: start + bytes.len() as u64, bytes }
     }
 
-    /// The last bytes of the output, at most so many.
+    /// The last bytes of the output, at most this many.
     pub fn tail(&self, bytes_max: usize) -> Vec<u8> {
         let ring = self.ring();
         ring.bytes.iter().skip(ring.bytes.len().saturating_sub(bytes_max)).copied().collect()

@@ -31,7 +31,8 @@ mod tests;
 pub const COMMAND_BYTES_MAX: usize = 256 << 10;
 /// Longest answer.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
-/// Most bytes that are skipped in one call until the agent has answered `guest-sync-delimited`.
+/// Maximum number of bytes that are skipped in one call until the agent has answered
+/// `guest-sync-delimited`.
 const STALE_BYTES_MAX: usize = 4 << 20;
 /// Shortest timeout of a call.
 pub const TIMEOUT_MIN: Duration = Duration::from_millis(1);
@@ -49,34 +50,34 @@ pub enum AgentError {
     #[error(transparent)]
     Field(#[from] FieldError),
     /// Other calls occupied the agent until the deadline.
-    #[error("the guest's agent was busy with other calls for {waited:?}")]
+    #[error("the guest agent was busy with other calls for {waited:?}")]
     Busy {
         /// The call's timeout.
         waited: Duration,
     },
-    /// The agent did not answer.
+    /// The guest agent did not respond. Node agents match on the prefix "no agent".
     #[error("no agent in the guest answered within {waited:?}")]
     NoAnswer {
         /// The call's timeout.
         waited: Duration,
     },
     /// No program in the guest has the port open.
-    #[error("the guest's agent does not run: the guest has not opened its port")]
+    #[error("the guest agent is not running: install and start qemu-guest-agent in the guest")]
     Closed,
     /// The answer is too long.
-    #[error("the guest's agent answered with more than {limit} bytes")]
+    #[error("the guest agent answered with more than {limit} bytes")]
     TooLarge {
         /// The limit.
         limit: usize,
     },
     /// The answer is not one of the protocol.
-    #[error("the guest's agent sent an invalid answer: {reason}")]
+    #[error("the guest agent sent an invalid response: {reason}")]
     Malformed {
-        /// What is wrong with it.
+        /// A description of the problem.
         reason: String,
     },
     /// The agent returned an error.
-    #[error("the guest's agent refused: {class}: {description}")]
+    #[error("the guest agent returned an error: {class}: {description}")]
     Refused {
         /// The agent's class of error.
         class: String,
@@ -121,7 +122,8 @@ impl GuestAgent {
         timeout_at(deadline, self.exchange(command)).await.map_err(|_| silent)?
     }
 
-    /// Sets the wall clock of a guest that was restored from a file. It still has the time of the save.
+    /// Sets the wall clock of a guest that was restored from a file. It still has the time of the
+    /// save.
     pub async fn set_wall_clock(&self) {
         const TIMEOUT: Duration = Duration::from_secs(30);
         // The time is in the command, so the agent must not be busy when it is sent.
@@ -133,10 +135,10 @@ impl GuestAgent {
         }
         match set {
             // It refuses after it has set the time, as there is no hardware clock to set as well.
-            Ok(_) | Err(AgentError::Refused { .. }) => tracing::info!("the guest's clock is set"),
+            Ok(_) | Err(AgentError::Refused { .. }) => tracing::info!("set the guest's clock"),
             Err(error) => tracing::warn!(
                 %error,
-                "the guest's clock has the time of its save until it is synchronised"
+                "cannot set the guest's clock: it stays behind until the guest synchronises it"
             ),
         }
     }

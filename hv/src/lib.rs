@@ -16,11 +16,13 @@
 //!        of dirty pages    console                           state, used by all devices
 //! ```
 //!
-//! [`jail`] is what a guest finds that breaks out of all this. `xen` answers the hypercalls of guests that know Xen.
+//! Devices never import the machine; the types they share with it are in [`platform`] and
+//! [`state`]. [`jail`] sandboxes the process, and `xen` handles the hypercalls of Xen guests. The
+//! contract with the node agent is in [`drover_vmm_api`].
 //!
-//! Start reading at [`vmm`], which explains the life of a VMM, and [`machine`], which owns everything
-//! that the guest can see. Live migration and saved guests use the machine through the trait
-//! [`MigratableVm`](migratable::MigratableVm), so that their tests need no KVM; devices can
+//! Start reading at [`vmm`], which explains the lifecycle of a VMM, and [`machine`], which owns
+//! everything that the guest can see. Live migration and saved guests use the machine through the
+//! trait [`MigratableVm`](migratable::MigratableVm), so that their tests need no KVM; devices can
 //! be tested without KVM too.
 
 pub mod acpi;

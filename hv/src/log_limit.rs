@@ -1,10 +1,12 @@
-//! A cap on log messages that a guest can trigger at will, which would otherwise fill the host's disk (I6).
+//! A cap on log messages that a guest can trigger at will, which would otherwise fill the host's
+//! disk (I6).
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
 const MESSAGES_MAX: u32 = 8;
 
-/// `limited!(warn, …)` is `tracing::warn!(…)` for the first [`MESSAGES_MAX`] times that this line runs in a process.
+/// `limited!(warn, …)` is `tracing::warn!(…)` for the first [`MESSAGES_MAX`] times that this line
+/// runs in a process.
 macro_rules! limited {
     ($level:ident, $($message:tt)+) => {{
         static LOGGED: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);

@@ -28,7 +28,7 @@ use tokio_stream::wrappers::UnixListenerStream;
 use tonic::transport::Server as Transport;
 use tracing_subscriber::EnvFilter;
 
-/// Runs one domain on KVM and serves its API on a unix socket.
+/// Run one domain on KVM and serve its API on a Unix socket.
 #[derive(Debug, Parser)]
 #[command(name = "drover-vmm", version)]
 struct Cli {
@@ -38,24 +38,24 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Boot the domain, restore it, or wait for its live migration, and run it until it ends.
+    /// Boot the domain, restore it or receive it by live migration, and run it until it stops.
     ///
-    /// Exit status: 0 when the guest shut down, rebooted or was saved or the VMM was told to end, 1
-    /// when the guest crashed or the machine failed, 2 when the command line is wrong. The reason
-    /// is in exit.json in the state directory.
+    /// Exit status: 0 if the guest shut down, rebooted or was saved, or the VMM was asked to stop;
+    /// 1 if the guest crashed or the machine failed; 2 on a usage error. The reason is written to
+    /// exit.json in the state directory.
     Run(RunArgs),
 }
 
 #[derive(Debug, Args)]
 struct RunArgs {
-    /// The domain's configuration, JSON.
+    /// Domain configuration file (JSON).
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// Unix socket for drover.vmm.v1.VmmService. It accepts connections when the guest runs, or when
-    /// the VMM waits for a migration. Without a jail it appears then.
+    /// Unix socket for drover.vmm.v1.VmmService. Accepts connections once the guest is running or
+    /// the VMM is waiting for a migration. Without a jail, the path is created only then.
     #[arg(long, value_name = "PATH")]
     socket: PathBuf,
-    /// Unix socket on which the VMM receives sockets for its migrations. Without it the VMM makes them itself.
+    /// Unix socket on which to receive migration sockets. If omitted, the VMM opens its own.
     #[arg(long, value_name = "PATH")]
     socket_receiver: Option<PathBuf>,
     /// Existing directory for exit.json and handover.json.
@@ -64,21 +64,21 @@ struct RunArgs {
     /// Wait for a migration instead of booting.
     #[arg(long)]
     incoming: bool,
-    /// Shut the process, which must be root, into a jail before the guest starts, and run it as the
-    /// user with this number. Its root directory shows the domain's own files and nothing else.
+    /// Enter a jail and switch to this user id before starting the guest. Requires root. Only the
+    /// domain's own files are visible in the jail.
     #[arg(long, value_name = "UID")]
     jail_user: Option<u32>,
-    /// With a jail: the network namespace for it, which should be empty. Its own: that of the caller.
+    /// Network namespace for the jail, which should be empty. Default: the caller's namespace.
     #[arg(long, value_name = "FILE", requires = "jail_user")]
     jail_network: Option<PathBuf>,
-    /// With a jail: what happens at a system call that VMMs were not seen to make.
-    #[arg(long, value_name = "WHAT", default_value = "refuse")]
+    /// Action to take when a jailed VMM makes a system call that is not in the seccomp allow-list.
+    #[arg(long, value_name = "ACTION", default_value = "refuse")]
     jail_violation: Violation,
 }
 
-/// Most connections that wait to be accepted.
+/// The listen backlog.
 const CONNECTIONS_WAITING_MAX: i32 = 128;
-/// How long open calls may still run after the VMM has ended.
+/// Grace period for open calls after the VMM has stopped.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
 fn main() -> ExitCode {
@@ -93,11 +93,11 @@ fn main() -> ExitCode {
     let record = run(args);
     match record.reason {
         ExitReason::Shutdown | ExitReason::Reboot | ExitReason::Killed | ExitReason::Saved => {
-            tracing::info!(reason = ?record.reason, detail = record.detail, "the VMM ends");
+            tracing::info!(reason = ?record.reason, detail = record.detail, "the VMM is exiting");
             ExitCode::SUCCESS
         }
         ExitReason::Crash | ExitReason::Error => {
-            tracing::error!(reason = ?record.reason, detail = record.detail, "the VMM ends");
+            tracing::error!(reason = ?record.reason, detail = record.detail, "the VMM is exiting");
             ExitCode::FAILURE
         }
     }
@@ -160,10 +160,10 @@ fn run(args: RunArgs) -> ExitRecord {
     })
 }
 
-/// The options, the API's socket, and the one that receives others.
+/// The options, the API socket, and the socket that receives migration sockets.
 type Startup = (Options, Socket, Option<Socket>);
 
-/// Opens what the VMM needs of the host, and enters the jail. No other thread may exist yet.
+/// Opens the host resources and enters the jail. Must be called before any other thread exists.
 fn prepare(args: &RunArgs, config: DomainConfig) -> Result<Startup, String> {
     let failed = |error: std::io::Error| format!("socket: {}: {error}", args.socket.display());
     let mut socket = Socket::bind(&args.socket).map_err(failed)?;
@@ -171,12 +171,12 @@ fn prepare(args: &RunArgs, config: DomainConfig) -> Result<Startup, String> {
     let mut receiver = receiver.transpose().map_err(failed)?;
     let devices = Arc::new(HostDevices::open(&config).map_err(|error| error.to_string())?);
     if let Some(user) = args.jail_user {
-        // Their paths are not seen from inside.
+        // The socket paths are not visible inside the jail.
         receiver.iter_mut().chain([&mut socket]).try_for_each(Socket::appear).map_err(failed)?;
         let workplace = args.socket.parent().unwrap_or_else(|| Path::new("/"));
         let network = args.jail_network.as_deref();
         jail::enter(user, &config, &args.state_dir, network, args.jail_violation, workplace)
-            .map_err(|error| format!("the VMM's jail: {error}"))?;
+            .map_err(|error| format!("setting up the VMM's jail: {error}"))?;
     }
     let (state_dir, incoming) = (args.state_dir.clone(), args.incoming);
     let sockets = Arc::new(PassedSockets::new(args.socket_receiver.is_some()));
@@ -196,7 +196,7 @@ fn refuse(state_dir: &Path, detail: String) -> ExitRecord {
 struct Socket {
     socket: OwnedFd,
     path: PathBuf,
-    /// Its path until it appears, ready and with its permissions.
+    /// A temporary path, used until the socket is ready and has its permissions.
     temporary: Option<PathBuf>,
 }
 
@@ -212,7 +212,7 @@ impl Socket {
         Ok(Self { socket, path: path.to_owned(), temporary: Some(temporary.into()) })
     }
 
-    /// Gives it its path. It replaces a socket that an earlier process has left.
+    /// Moves the socket to its final path, replacing any socket left by an earlier process.
     fn appear(&mut self) -> std::io::Result<()> {
         match self.temporary.take() {
             Some(temporary) => std::fs::rename(temporary, &self.path),
@@ -251,9 +251,9 @@ async fn serve(
                 });
             }
             name = terminated() => {
-                tracing::info!(signal = name, "received a signal to end");
+                tracing::info!(signal = name, "received a termination signal");
                 if let Err(error) = vmm.request(Request::Quit(format!("{name} received"))).await {
-                    tracing::warn!(%error, "the signal is ignored: the supervisor does not answer");
+                    tracing::warn!(%error, "ignoring the signal: the supervisor is not responding");
                 }
             }
             // The guest runs on without the API.

@@ -2,8 +2,9 @@
 //!
 //! RAM is one memfd, mapped shared. It begins at guest-physical address 0 and reaches up to
 //! [`LOW_RAM_END`]; the rest begins at 4 GiB. The hole between the two is for PCI windows, the I/O
-//! APIC and the local APICs. A machine with [firmware](crate::firmware) has its ROM at the hole's end:
-//! a region like those of RAM, so that it moves with the guest, but one that the guest cannot write.
+//! APIC and the local APICs. A machine with [firmware](crate::firmware) has its ROM at the hole's
+//! end: a region like those of RAM, so that it moves with the guest, but one that the guest cannot
+//! write.
 //!
 //! Pages are written by the guest, which KVM logs, and by the VMM itself (DMA of devices), which
 //! KVM does not see. [`GuestMemory`] marks the latter in a bitmap of its own, for all writes
@@ -48,7 +49,8 @@ const HIGH_RAM_START: u64 = 1 << 32;
 pub const ROM_END: u64 = HIGH_RAM_START;
 /// No ROM begins below.
 const ROM_START_MIN: u64 = ROM_END - (16 << 20);
-/// Pages that a guest shares with Xen: between the PCI windows and the I/O APIC. They move with the guest.
+/// Pages that a guest shares with Xen: between the PCI windows and the I/O APIC. They move with the
+/// guest.
 pub(crate) const XEN_START: u64 = 0xfeb0_0000;
 
 /// Guest memory could not be allocated or tracked.
@@ -71,7 +73,7 @@ pub enum MemoryError {
         reason: String,
     },
     /// An operation on KVM's dirty log failed.
-    #[error("the log of dirty pages failed while {step}: {source}")]
+    #[error("dirty page logging failed while {step}: {source}")]
     DirtyLog {
         /// The operation.
         step: &'static str,
@@ -96,7 +98,8 @@ fn is_rom(start: u64) -> bool {
     (ROM_START_MIN..ROM_END).contains(&start)
 }
 
-/// Whether memory at this address is no RAM of the guest, but lies in the hole between its two parts.
+/// Whether memory at this address is no RAM of the guest, but lies in the hole between its two
+/// parts.
 pub(crate) fn is_in_hole(start: u64) -> bool {
     (LOW_RAM_END..HIGH_RAM_START).contains(&start)
 }
@@ -110,7 +113,7 @@ pub fn create(memory_bytes: u64) -> Result<GuestMemory, MemoryError> {
     create_with_rom(memory_bytes, 0)
 }
 
-/// The same, with a ROM of so many bytes.
+/// Like [`create`], with a ROM of `rom_bytes` bytes.
 ///
 /// # Errors
 /// As [`create`].
@@ -119,7 +122,7 @@ pub fn create_with_rom(memory_bytes: u64, rom_bytes: u64) -> Result<GuestMemory,
     create_with(memory_bytes, (ROM_END - rom_bytes, rom_bytes))
 }
 
-/// The same as [`create`], with so many pages from [`XEN_START`] on.
+/// Like [`create`], with `pages` extra pages at [`XEN_START`].
 pub(crate) fn create_for_xen(memory_bytes: u64, pages: u64) -> Result<GuestMemory, MemoryError> {
     create_with(memory_bytes, (XEN_START, pages * PAGE_BYTES))
 }
@@ -143,23 +146,23 @@ fn create_with(memory_bytes: u64, hole: (u64, u64)) -> Result<GuestMemory, Memor
     let file = Arc::new(File::from(file));
     let mut regions = Vec::new();
     for (start, length) in layout(memory_bytes, hole) {
-        // What is in the hole comes last in the file: behind it, RAM would not be aligned to huge pages.
+        // Regions in the hole come last in the file, so that RAM stays aligned to huge pages.
         let offset = if is_in_hole(start.0) { memory_bytes } else { start.0.min(LOW_RAM_END) };
         let bytes = usize::try_from(length).map_err(|error| map(error.to_string()))?;
         let backing = FileOffset::from_arc(Arc::clone(&file), offset);
         let region = GuestRegionMmap::from_range(start, bytes, Some(backing))
             .map_err(|error| map(error.to_string()))?;
         // Huge pages need fewer steps of address translation. This has an effect only where the
-        // host's /sys/kernel/mm/transparent_hugepage/shmem_enabled allows it, which the node's agent
-        // sets. SAFETY: advice on our own fresh mapping, which spans these bytes.
+        // host's /sys/kernel/mm/transparent_hugepage/shmem_enabled allows it, which the node's
+        // agent sets. SAFETY: advice on our own fresh mapping, which spans these bytes.
         unsafe { libc::madvise(region.as_ptr().cast(), bytes, libc::MADV_HUGEPAGE) };
         regions.push(region);
     }
     GuestMemory::from_regions(regions).map_err(|error| map(error.to_string()))
 }
 
-/// Marks a range as written. The kernel wrote it without a note in its own log, which `vm-memory` does not see
-/// either. Parts outside of memory are ignored.
+/// Marks a range as written. The kernel wrote it without a note in its own log, which `vm-memory`
+/// does not see either. Parts outside of memory are ignored.
 pub(crate) fn mark_written(memory: &GuestMemory, start: GuestAddress, bytes: usize) {
     let (mut at, mut left) = (start, bytes);
     while left > 0 {
@@ -346,8 +349,8 @@ impl DirtyTracker {
         self.read(true)
     }
 
-    /// The same for a paused guest, before the switch-over of a migration. It is faster, as the
-    /// pages are not write-protected again. If the guest runs on after all, the next `take` returns
+    /// Like `take`, for a paused guest, before the switch-over of a migration. It is faster, as the
+    /// pages are not write-protected again. If the guest resumes here, the next `take` returns
     /// these pages once more.
     pub fn take_last(&mut self) -> Result<DirtyPages, MemoryError> {
         self.read(false)
@@ -388,9 +391,9 @@ impl DirtyTracker {
     }
 }
 
-/// Most pages of one KVM_CLEAR_DIRTY_LOG (256 MiB), a multiple of [`WORD_BITS`]. KVM holds the lock
-/// of its page tables meanwhile, for which every vCPU with a page fault waits. But each call also
-/// interrupts all vCPUs.
+/// Maximum number of pages of one KVM_CLEAR_DIRTY_LOG (256 MiB), a multiple of [`WORD_BITS`]. KVM
+/// holds the lock of its page tables meanwhile, for which every vCPU with a page fault waits. But
+/// each call also interrupts all vCPUs.
 const CLEARED_PAGES_MAX: u64 = 1 << 16;
 
 /// An ioctl that `kvm-ioctls` lacks.
@@ -486,9 +489,9 @@ impl KvmDirtyLog {
     }
 }
 
-/// The calls of KVM_CLEAR_DIRTY_LOG that clear these bits of a slot with so many pages: first page,
-/// number of pages, and their bits. KVM accepts multiples of 64 pages, and any number up to the
-/// slot's end.
+/// The calls of KVM_CLEAR_DIRTY_LOG that clear these bits of a slot with this many pages: first
+/// page, number of pages, and their bits. KVM accepts multiples of 64 pages, and any number up to
+/// the slot's end.
 fn clear_ranges(pages: u64, words: &[u64]) -> impl Iterator<Item = (u64, u32, &[u64])> {
     let first_pages = (0..pages).step_by(CLEARED_PAGES_MAX as usize);
     let parts = first_pages.zip(words.chunks((CLEARED_PAGES_MAX / WORD_BITS) as usize));

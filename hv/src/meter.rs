@@ -1,7 +1,7 @@
-//! What this process's guest has used, for billing.
+//! Resource usage counters of the guest, for billing.
 //!
-//! A process has one guest, whose machine and devices come and go with reboots and hot plug. So the counters belong to
-//! the process: they begin at zero, only grow, and do not migrate.
+//! Reboots and hot-plug replace the machine and its devices, so the counters belong to the process.
+//! They start at zero, only increase, and do not migrate.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +17,7 @@ pub(crate) static NET_OUT: ByteCounter = ByteCounter(AtomicU64::new(0));
 /// Its writes to disks.
 pub(crate) static DISK_WRITTEN: ByteCounter = ByteCounter(AtomicU64::new(0));
 
-/// How long the guest ran before its last pause, and since when it runs now.
+/// Total run time up to the last pause, and the time of the last resume.
 static RUNNING: Mutex<(Duration, Option<Instant>)> = Mutex::new((Duration::ZERO, None));
 static STARTED: LazyLock<Duration> = LazyLock::new(|| UNIX_EPOCH.elapsed().unwrap_or_default());
 
@@ -38,7 +38,8 @@ pub(crate) fn set_running(runs: bool) {
     *since = runs.then(Instant::now);
 }
 
-/// Microseconds since 1970 at which the counters were first asked for: tells them from another process's.
+/// The time of the first read of the counters, in microseconds since the Unix epoch. It
+/// distinguishes them from another process's counters.
 pub(crate) fn started_us() -> u64 {
     STARTED.as_micros() as u64
 }

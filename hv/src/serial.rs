@@ -13,7 +13,7 @@ use vmm_sys_util::eventfd::EventFd;
 use crate::console::Console;
 use crate::state::{self, MachineState, StateError, StateSection, kind};
 
-/// Most input that waits for the guest, bytes; more is dropped.
+/// Maximum number of input that waits for the guest, bytes; more is dropped.
 const INPUT_BYTES_MAX: usize = 4096;
 /// The data register (while the divisor latch is not selected).
 const DATA: u8 = 0;
@@ -21,7 +21,7 @@ const DATA: u8 = 0;
 const NONE_PENDING: u8 = 1;
 /// Length of the UART's FIFO in `vm-superio`, bytes.
 const FIFO_BYTES_MAX: usize = 0x40;
-/// How much of the console's history moves with the guest, bytes.
+/// Bytes of console history that migrate with the guest.
 const HISTORY_SAVED_BYTES: usize = 64 << 10;
 
 /// The serial port.
@@ -184,7 +184,7 @@ impl SerialPort {
 }
 
 impl UartState {
-    /// Moves waiting input into the UART's FIFO; false when there is none or no room.
+    /// Moves waiting input into the UART's FIFO; false when there is none or no space.
     fn feed(&mut self) -> bool {
         // At most a quarter of the FIFO, as drivers that poll expect short bursts.
         const BURST_BYTES: usize = FIFO_BYTES_MAX / 4;

@@ -110,7 +110,7 @@ impl VmmService for Server {
     }
 
     async fn quit(&self, _: tonic::Request<QuitRequest>) -> Result<Response<QuitResponse>, Status> {
-        self.vmm.request(Request::Quit("stopped by a call of Quit".into())).await?;
+        self.vmm.request(Request::Quit("stopped by a Quit request".into())).await?;
         Ok(Response::new(QuitResponse {}))
     }
 
@@ -190,16 +190,18 @@ impl VmmService for Server {
         let GuestAgentCallRequest { command, timeout } = request.into_inner();
         let timeout = agent_timeout(timeout).map_err(VmmError::from)?;
         let refuse = |state: &str| VmmError::State {
-            request: "call the guest's agent",
+            request: "call the guest agent",
             state: state.to_owned(),
         };
         let view = self.vmm.view();
         let state = view.status().state();
         if state != VmmState::Running {
-            return Err(refuse(&format!("the guest does not run ({})", state.as_str_name())).into());
+            return Err(
+                refuse(&format!("the guest is not running ({})", state.as_str_name())).into()
+            );
         }
         let agent = view.guest_agent().ok_or_else(|| {
-            refuse("the domain has no port for one (guest_agent in its configuration)")
+            refuse("the domain has no guest agent port (guest_agent in its configuration)")
         })?;
         let result = agent.call(&command, timeout).await.map_err(VmmError::from)?;
         Ok(Response::new(GuestAgentCallResponse { result }))
@@ -227,7 +229,7 @@ impl VmmService for Server {
         let view = self.vmm.view();
         let status = view.status();
         if is_gone(&status) || status.state() == VmmState::Incoming {
-            return Err(Status::unavailable("the guest does not run here, or not yet"));
+            return Err(Status::unavailable("the guest is not running on this node"));
         }
         let is_bios = status.firmware() == Firmware::Bios;
         if let Some(reason) = screen::missing(view.pc().as_deref(), is_bios) {
@@ -235,7 +237,9 @@ impl VmmService for Server {
         }
         let place = view.screen.enter().ok_or_else(|| {
             let most = screen::VIEWERS_MAX;
-            Status::resource_exhausted(format!("{most} viewers look at the screen; close one"))
+            Status::resource_exhausted(format!(
+                "the limit of {most} viewers is reached; disconnect one"
+            ))
         })?;
         let (output, messages) = mpsc::channel(viewer::PIECES_MAX);
         let viewer = {
@@ -421,7 +425,7 @@ fn console_input(
                     if taken < message.data.len() {
                         tracing::debug!(
                             taken,
-                            "console input was dropped: the guest does not read it"
+                            "console input was dropped: the guest is not reading it"
                         );
                     }
                     None

@@ -341,7 +341,7 @@ fn a_guest_that_writes_its_disk_too_fast_stays_at_the_source() {
     tight.limits.bandwidth_max = 10 << 20;
     let (outcome, report) = send(&mut vm, &tight);
     let SourceOutcome::Failed(MigrationError::Limits(why)) = outcome else { panic!("{outcome:?}") };
-    assert!(why.contains("4 passes (limits.rounds_max)"), "{why}");
+    assert!(why.contains("4 rounds (limits.rounds_max)"), "{why}");
     assert_eq!((report.stop_reason.as_str(), report.pause_us), ("ROUNDS", 0));
     assert_works(&mut vm);
     assert!(matches!(there.thread.join().unwrap().1, DestinationOutcome::Failed(_)));
@@ -376,11 +376,14 @@ fn a_read_error_fails_the_migration() {
     seed.set_len(DISK_BYTES / 2 - 512).unwrap();
     let (outcome, _) = nodes.send(&mut vm, &there.address);
     let SourceOutcome::Failed(error) = outcome else { panic!("{outcome:?}") };
-    assert!(error.to_string().starts_with("disks[1]: reading it: "), "{error}");
+    assert!(error.to_string().starts_with("disks[1]: reading the volume: "), "{error}");
     assert_works(&mut vm);
     let (_, outcome) = there.thread.join().unwrap();
     let DestinationOutcome::Failed(error) = outcome else { panic!("{outcome:?}") };
-    assert!(error.to_string().contains("aborted the migration: disks[1]: reading it"), "{error}");
+    assert!(
+        error.to_string().contains("aborted the migration: disks[1]: reading the volume"),
+        "{error}"
+    );
 }
 
 /// A short message can describe a large hole, which takes a destination long to zero if its volume

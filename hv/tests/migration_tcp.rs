@@ -196,7 +196,7 @@ fn a_guest_that_writes_too_fast_stays_at_the_source() {
     tight.limits.bandwidth_max = 20 << 20;
     let (outcome, last) = send(&mut vm, &tight);
     let SourceOutcome::Failed(MigrationError::Limits(why)) = outcome else { panic!("{outcome:?}") };
-    assert!(why.contains("3 passes (limits.rounds_max)"), "{why}");
+    assert!(why.contains("3 rounds (limits.rounds_max)"), "{why}");
     let report = last.report.unwrap();
     assert_eq!((report.stop_reason.as_str(), report.pause_us), ("ROUNDS", 0));
     assert!(vm.is_running());
@@ -482,7 +482,7 @@ fn strangers_cannot_join() {
     let unknown = "this migration is not expected here";
     assert_eq!(refused("m", "guess", 1), unknown);
     assert_eq!(refused("another", "secret", 1), unknown);
-    assert_eq!(refused("m", "secret", 0), "index: 0; accepted: one that is not taken");
+    assert_eq!(refused("m", "secret", 0), "index: 0; accepted: an unused index");
     assert_eq!(refused("m", "secret", 3), "index: 3; accepted: 1 to 2");
     assert_eq!(refused("m", "secret", u16::MAX), "index: 65535; accepted: 1 to 2");
     let mut loud = Peer::connect(&there.address);
@@ -493,7 +493,7 @@ fn strangers_cannot_join() {
 
     let (second, kind, _) = join("m", "secret", 2);
     assert_eq!(kind, MessageKind::Joined as u8);
-    assert_eq!(refused("m", "secret", 2), "index: 2; accepted: one that is not taken");
+    assert_eq!(refused("m", "secret", 2), "index: 2; accepted: an unused index");
     let (third, kind, _) = join("m", "secret", 1);
     assert_eq!(kind, MessageKind::Joined as u8);
     // All connections have joined. The destination confirms a ROUND after which nothing was sent.

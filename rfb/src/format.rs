@@ -1,4 +1,4 @@
-//! How a pixel becomes bytes.
+//! Pixel formats and their byte encoding.
 
 use crate::RfbError;
 
@@ -8,7 +8,7 @@ pub struct PixelFormat {
     bytes: u8,
     depth: u8,
     big_endian: bool,
-    /// Of red, green and blue: the greatest value, and where it stands.
+    /// The maximum values and bit positions of red, green and blue.
     maxima: [u16; 3],
     shifts: [u8; 3],
 }
@@ -67,14 +67,22 @@ impl PixelFormat {
             return Err(RfbError::value("bits-per-pixel", bits, "8, 16 or 32"));
         }
         if true_colour == 0 {
-            return Err(RfbError::value("true-colour-flag", true_colour, "1: no colour map"));
+            return Err(RfbError::value(
+                "true-colour-flag",
+                true_colour,
+                "1 (colour maps are not supported)",
+            ));
         }
         let max = |at: usize| u16::from_be_bytes([bytes[at], bytes[at + 1]]);
         let (maxima, shifts) = ([max(4), max(6), max(8)], [bytes[10], bytes[11], bytes[12]]);
         for (max, shift) in maxima.into_iter().zip(shifts) {
             if u32::from(shift) + (16 - max.leading_zeros()) > bits.into() {
                 let value = format!("{max} shifted by {shift}");
-                return Err(RfbError::value("a colour's maximum", value, "one within the pixel"));
+                return Err(RfbError::value(
+                    "a colour's maximum",
+                    value,
+                    "a value that fits in the pixel",
+                ));
             }
         }
         Ok(Self { bytes: bits / 8, depth, big_endian: big_endian != 0, maxima, shifts })

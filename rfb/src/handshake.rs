@@ -1,5 +1,5 @@
-//! The beginning of a connection: both sides name their version, agree on a security type, which is
-//! None here, and the server describes its screen.
+//! The RFB handshake: both sides exchange versions and agree on a security type (always None), then
+//! the server describes its framebuffer.
 
 use tokio::io::{AsyncRead, AsyncReadExt};
 
@@ -7,12 +7,12 @@ use crate::message::read_array;
 use crate::{Output, PixelFormat, RfbError};
 
 const VERSION: &[u8; 12] = b"RFB 003.008\n";
-/// The security type None: whoever carries the stream has authenticated the viewer.
+/// Security type None: the transport has already authenticated the viewer.
 const NONE: u8 = 1;
 /// Longest text that a server is listened to, bytes.
 const TEXT_BYTES_MAX: u32 = 4096;
 
-/// What a server says of its screen.
+/// The server's description of its framebuffer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerInit {
     /// Pixels.
@@ -28,7 +28,7 @@ pub struct ServerInit {
 /// Begins a connection with a viewer.
 ///
 /// # Errors
-/// When the viewer goes, or speaks no version from 3.8 on.
+/// If the viewer disconnects or its protocol version is older than 3.8.
 pub async fn accept(
     from: &mut (impl AsyncRead + Unpin),
     to: &mut impl Output,
@@ -36,7 +36,7 @@ pub async fn accept(
 ) -> Result<(), RfbError> {
     to.send(VERSION.to_vec()).await?;
     let version = read_array::<12>(from).await?;
-    // Some say 3.889 and mean 3.8.
+    // Some viewers report 3.889 for 3.8.
     if version[..8] != VERSION[..8] || version[8..11] < VERSION[8..11] {
         let version = String::from_utf8_lossy(&version).trim_end().to_owned();
         return Err(RfbError::value("the viewer's version", version, "RFB 003.008"));
@@ -47,7 +47,7 @@ pub async fn accept(
         return Err(RfbError::value("the viewer's security type", chosen, "1, None"));
     }
     to.send(vec![0; 4]).await?;
-    // Whether others may go on viewing: they always may.
+    // The shared flag is ignored: other viewers always stay connected.
     from.read_u8().await?;
     let mut bytes = [init.width.to_be_bytes(), init.height.to_be_bytes()].concat();
     bytes.extend(init.format.encode());
@@ -74,7 +74,7 @@ pub async fn refuse(
 /// Begins a connection with a server.
 ///
 /// # Errors
-/// When the server goes, refuses the viewer, or wants a password.
+/// If the server disconnects, rejects the viewer or requires a password.
 pub async fn connect(
     from: &mut (impl AsyncRead + Unpin),
     to: &mut impl Output,
@@ -82,7 +82,7 @@ pub async fn connect(
     let version = read_array::<12>(from).await?;
     if version != *VERSION {
         let version = String::from_utf8_lossy(&version).trim_end().to_owned();
-        return Err(RfbError::value("the screen's version", version, "RFB 003.008"));
+        return Err(RfbError::value("the server's version", version, "RFB 003.008"));
     }
     to.send(VERSION.to_vec()).await?;
     let count = from.read_u8().await?;
@@ -93,7 +93,7 @@ pub async fn connect(
     from.read_exact(&mut types).await?;
     if !types.contains(&NONE) {
         return Err(RfbError::value(
-            "the screen's security types",
+            "the server's security types",
             format!("{types:?}"),
             "1, None",
         ));
@@ -111,7 +111,7 @@ pub async fn connect(
 async fn read_text(from: &mut (impl AsyncRead + Unpin)) -> Result<String, RfbError> {
     let length = from.read_u32().await?;
     if length > TEXT_BYTES_MAX {
-        return Err(RfbError::value("a text's length", length, "at most 4096"));
+        return Err(RfbError::value("the text length", length, "at most 4096"));
     }
     let mut text = vec![0; length as usize];
     from.read_exact(&mut text).await?;

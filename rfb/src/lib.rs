@@ -1,11 +1,11 @@
-//! The RFB protocol 3.8 (VNC, RFC 6143), as a domain's screen and its viewers speak it.
+//! The RFB protocol 3.8 (VNC, RFC 6143), used between a domain's screen and its viewers.
 //!
-//! - [`handshake`] begins a connection, at either end.
-//! - [`ClientMessage`] is what a viewer says after that.
-//! - [`Viewer`] is a small viewer: it takes pictures, and types.
+//! - [`handshake`] opens a connection, as client or server.
+//! - [`ClientMessage`] is a message from the viewer after the handshake.
+//! - [`Viewer`] is a minimal client that takes screenshots and sends keys.
 //!
-//! The picture's encodings are the server's business (`hv/src/screen`). Everything that is read is
-//! checked: neither side trusts the other.
+//! The server (`hv/src/screen`) implements the framebuffer encodings. All input is validated,
+//! because neither side trusts the other.
 
 use std::io;
 
@@ -20,24 +20,24 @@ pub use format::PixelFormat;
 pub use message::{ClientMessage, Rectangle, encoding};
 pub use viewer::{Picture, Viewer};
 
-/// Why a connection cannot go on.
+/// An error that ends a connection.
 #[derive(Debug, thiserror::Error)]
 pub enum RfbError {
     /// The connection broke, or has ended.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// The other side said something that is not accepted.
+    /// The peer sent an invalid value.
     #[error("{field} is {value}; accepted: {accepted}")]
     Value {
-        /// What it is about.
+        /// The protocol field.
         field: &'static str,
-        /// What was said.
+        /// The received value.
         value: String,
-        /// What would have been accepted.
+        /// A description of the accepted values.
         accepted: &'static str,
     },
     /// The server refused the viewer.
-    #[error("the screen refuses the viewer: {0}")]
+    #[error("the VNC server rejected the connection: {0}")]
     Refused(String),
 }
 
@@ -53,7 +53,7 @@ impl RfbError {
 
 /// Takes the bytes for the other side.
 pub trait Output: Send {
-    /// Sends bytes, and waits for room.
+    /// Sends bytes, waiting for buffer space if necessary.
     fn send(&mut self, bytes: Vec<u8>) -> impl Future<Output = io::Result<()>> + Send;
 }
 

@@ -1,10 +1,10 @@
-//! What a viewer says once the connection stands.
+//! Client-to-server messages, sent after the handshake.
 
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use crate::{PixelFormat, RfbError};
 
-/// Numbers of encodings; negative ones say what a viewer understands beside pictures.
+/// Encoding numbers. Negative ones are pseudo-encodings, which advertise viewer capabilities.
 pub mod encoding {
     /// Pixels as they are.
     pub const RAW: i32 = 0;
@@ -16,7 +16,7 @@ pub mod encoding {
     pub const EXTENDED_KEYS: i32 = -258;
 }
 
-/// Most encodings that a viewer may list.
+/// Maximum number of encodings that a viewer may list.
 const ENCODINGS_MAX: u16 = 1024;
 
 /// Numbers of messages.
@@ -80,20 +80,21 @@ pub enum ClientMessage {
     SetPixelFormat(PixelFormat),
     /// The encodings that the viewer understands, the best first.
     SetEncodings(Vec<i32>),
-    /// Send the picture: what has changed since the last update, or all of it.
+    /// Requests a full or incremental framebuffer update.
     UpdateRequest {
         /// Only what has changed; wait for a change if there is none.
         incremental: bool,
-        /// Of this part.
+        /// The requested area.
         area: Rectangle,
     },
     /// A key is pressed or released.
     Key {
         /// Pressed.
         down: bool,
-        /// What is printed on it, as X11 counts symbols.
+        /// The X11 keysym.
         symbol: u32,
-        /// Where it is, if the viewer knows: scan code set 1, with 0x80 for the prefix 0xe0.
+        /// The physical key, if the viewer sends it: scan code set 1, with 0x80 for the prefix
+        /// 0xe0.
         scan_code: Option<u32>,
     },
     /// The mouse. There is none: it is read and forgotten.
@@ -141,7 +142,8 @@ impl ClientMessage {
             }
             kind::CUT_TEXT => {
                 read_array::<3>(from).await?;
-                // A negative length is an extension's, and says the same.
+                // A negative length marks the extended clipboard format; its absolute value is the
+                // length.
                 let length = from.read_i32().await?.unsigned_abs();
                 let skipped =
                     tokio::io::copy(&mut from.take(length.into()), &mut tokio::io::sink()).await?;
@@ -153,7 +155,11 @@ impl ClientMessage {
             kind::QEMU => {
                 let message = from.read_u8().await?;
                 if message != QEMU_KEY {
-                    return Err(RfbError::value("QEMU's message", message, "0, a key"));
+                    return Err(RfbError::value(
+                        "the QEMU message subtype",
+                        message,
+                        "0 (key event)",
+                    ));
                 }
                 let down = from.read_u16().await? != 0;
                 let symbol = from.read_u32().await?;

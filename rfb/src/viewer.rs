@@ -1,4 +1,4 @@
-//! A viewer for programs: it takes pictures of a screen and types.
+//! A minimal VNC client for programs: it takes screenshots and sends keys.
 
 use tokio::io::{AsyncRead, AsyncReadExt};
 
@@ -9,7 +9,7 @@ use crate::{Output, PixelFormat, RfbError};
 /// The largest screen that is listened to, pixels: 4096 by 4096.
 const PIXELS_MAX: usize = 1 << 24;
 
-/// A picture of a screen.
+/// A screenshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Picture {
     /// Pixels.
@@ -57,14 +57,14 @@ impl<R: AsyncRead + Unpin, W: Output> Viewer<R, W> {
         Ok(Self { from, to, picture: Picture::black(width, height)? })
     }
 
-    /// Takes a picture of the whole screen.
+    /// Takes a screenshot of the whole screen.
     ///
     /// # Errors
     /// When the connection ends, or the server breaks the protocol.
     pub async fn picture(&mut self) -> Result<&Picture, RfbError> {
         let request = ClientMessage::UpdateRequest { incremental: false, area: Rectangle::ALL };
         self.to.send(request.encode()).await?;
-        // The server may say the size first, in an update of its own.
+        // The server may send the size first, in an update of its own.
         while !self.read_update().await? {}
         Ok(&self.picture)
     }
@@ -109,7 +109,13 @@ impl<R: AsyncRead + Unpin, W: Output> Viewer<R, W> {
             0 => {}
             // A bell.
             2 => return Ok(false),
-            other => return Err(RfbError::value("the screen's message", other, "0, an update")),
+            other => {
+                return Err(RfbError::value(
+                    "the server's message",
+                    other,
+                    "0 (framebuffer update)",
+                ));
+            }
         }
         self.from.read_u8().await?;
         let mut pixels = 0;
@@ -135,7 +141,7 @@ impl<R: AsyncRead + Unpin, W: Output> Viewer<R, W> {
         let row = usize::from(self.picture.width);
         if x + width > row || y + height > self.picture.height.into() {
             let area = format!("{area:?}");
-            return Err(RfbError::value("a rectangle", area, "one within the screen"));
+            return Err(RfbError::value("a rectangle", area, "a rectangle within the screen"));
         }
         let mut line = vec![0; 4 * width];
         for y in y..y + height {

@@ -9,16 +9,18 @@
 //! # Ok(()) }
 //! ```
 //!
-//! From there on `tracing` has two readers. Log lines go to stderr: `DROVER_LOG` filters them
-//! (`info` by default, e.g. `info,drover_controller=debug`), `DROVER_LOG_FORMAT` is `compact`
-//! (the default) or `json`. Spans go to an OTLP collector when an endpoint is given or
-//! `OTEL_EXPORTER_OTLP_ENDPOINT` is set; without one nothing of OpenTelemetry runs.
+//! After that, `tracing` has two outputs. Log lines go to stderr: `DROVER_LOG` filters them (`info`
+//! by default, e.g. `info,drover_controller=debug`), `DROVER_LOG_FORMAT` is `compact` (the default)
+//! or `json`. Spans go to an OTLP collector when an endpoint is given or
+//! `OTEL_EXPORTER_OTLP_ENDPOINT` is set; otherwise OpenTelemetry is disabled.
 //!
 //! A trace crosses processes in the W3C `traceparent` header: [`TraceClient`] writes the current
-//! span into a call's metadata, [`TraceServer`] opens a span for each call received, as a child
-//! of the caller's. Where work outlives a call, the header's value is kept with it ([`trace_parent`], [`PastSpan`]).
+//! span into a call's metadata, [`TraceServer`] opens a span for each call received, as a child of
+//! the caller's. Where work outlives a call, the header's value is kept with it ([`trace_parent`],
+//! [`PastSpan`]).
 //!
-//! Start reading at [`init`]; `otlp` has the exporter, `transport` its connection, `propagation` the header.
+//! Start reading at [`init`]; `otlp` has the exporter, `transport` its connection, `propagation`
+//! the header.
 
 pub mod metrics;
 mod otlp;
@@ -56,17 +58,22 @@ const LOG_FILTER_DEFAULT: &str = "info";
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The log filter does not parse.
-    #[error("DROVER_LOG: \"{value}\" is no filter ({reason}); use for example \"info,h2=warn\"")]
+    #[error(
+        "DROVER_LOG: \"{value}\" is not a valid filter ({reason}); use for example \
+     \"info,h2=warn\""
+    )]
     Filter {
-        /// What the variable holds.
+        /// The rejected value.
         value: String,
         /// The parser's words.
         reason: String,
     },
     /// The log format is unknown.
-    #[error("DROVER_LOG_FORMAT: \"{value}\" is not known; use \"compact\" or \"json\"")]
+    #[error(
+        "DROVER_LOG_FORMAT: \"{value}\" is not a supported format; use \"compact\" or \"json\""
+    )]
     Format {
-        /// What the variable holds.
+        /// The rejected value.
         value: String,
     },
     /// The endpoint is not an `http://` or `https://` URL.
@@ -74,9 +81,9 @@ pub enum Error {
         "otlp-endpoint: \"{value}\" is not accepted ({reason}); use http://HOST:PORT or https://HOST:PORT"
     )]
     Endpoint {
-        /// What was given.
+        /// The rejected value.
         value: String,
-        /// What is wrong with it.
+        /// A description of the problem.
         reason: String,
     },
     /// The exporter could not be built.
@@ -134,8 +141,8 @@ impl Drop for Guard {
 /// Starts logs, and traces when there is an endpoint: `otlp_endpoint` first, then
 /// `OTEL_EXPORTER_OTLP_ENDPOINT`; an empty one counts as none. `service` becomes `service.name`.
 ///
-/// Works inside and outside a tokio runtime, of any flavour. An endpoint that does not answer is
-/// no error: spans are dropped, and the log says so. An unusable value of the variable is only a
+/// Works inside and outside a tokio runtime, of any flavour. An endpoint that does not respond is
+/// not an error: spans are dropped, and this is logged. An unusable value of the variable is only a
 /// warning, as it may be set for other programs.
 ///
 /// # Errors

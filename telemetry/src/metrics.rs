@@ -1,8 +1,8 @@
-//! `/metrics`, as Prometheus reads it. Names follow OpenTelemetry's conventions, in their spelling for Prometheus:
-//! underscores for dots, then the unit, then `_total` for a counter.
+//! The Prometheus `/metrics` endpoint. Names follow the OpenTelemetry conventions, translated for
+//! Prometheus: underscores for dots, then the unit, then `_total` for counters.
 //!
-//! States are read anew for each [`Scrape`], so a domain that has gone leaves no series behind. [`Durations`] are
-//! counted as they happen.
+//! State is collected for each [`Scrape`], so a deleted domain leaves no stale series.
+//! [`Durations`] are recorded as they occur.
 
 use std::{
     collections::BTreeMap,
@@ -29,10 +29,10 @@ use tokio::{
 const CONNECTIONS_MAX: usize = 8;
 /// A connection has this long for its one request.
 const SCRAPE_TIME_MAX: Duration = Duration::from_secs(10);
-/// After an accept that failed for want of file descriptors.
+/// Delay after `accept` fails for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// The answer to one request.
+/// The metrics collected for one scrape.
 #[derive(Debug, Default)]
 pub struct Scrape {
     families: BTreeMap<&'static str, MetricFamily>,
@@ -79,7 +79,7 @@ impl Scrape {
     fn text(mut self) -> String {
         self.add(
             "drover_build_info",
-            "1, with the version of this program",
+            "Build information: always 1, with the version as a label",
             &[("service_version", crate::VERSION)],
             1,
         );
@@ -116,7 +116,8 @@ pub struct Durations<const N: usize> {
 }
 
 impl<const N: usize> Durations<N> {
-    /// With 15 buckets, of which the first ends at `least` and each further one at twice the one before.
+    /// With 15 buckets, of which the first ends at `least` and each further one at twice the one
+    /// before.
     pub const fn new(
         name: &'static str,
         help: &'static str,
@@ -131,7 +132,8 @@ impl<const N: usize> Durations<N> {
         self.histogram().with_label_values(&values).observe(time.as_secs_f64());
     }
 
-    /// Shows a series with a count of 0: Prometheus sees no increase in a series that has just appeared.
+    /// Shows a series with a count of 0: Prometheus sees no increase in a series that has just
+    /// appeared.
     pub fn announce(&self, values: [&str; N]) {
         self.histogram().with_label_values(&values);
     }
@@ -146,7 +148,7 @@ impl<const N: usize> Durations<N> {
     }
 }
 
-/// Answers `/metrics` for ever, to whoever asks.
+/// Serves `/metrics` indefinitely, without authentication.
 pub async fn serve<F>(listener: TcpListener, read: impl Fn() -> F + Send + Sync + 'static)
 where
     F: Future<Output = Scrape> + Send + 'static,
@@ -176,7 +178,7 @@ async fn answer(
 ) -> Result<Response<String>, Infallible> {
     let (status, text) = match scrape {
         Some(scrape) => (StatusCode::OK, scrape.await.text()),
-        None => (StatusCode::NOT_FOUND, "this port serves /metrics alone\n".to_owned()),
+        None => (StatusCode::NOT_FOUND, "this port serves only /metrics\n".to_owned()),
     };
     let mut response = Response::new(text);
     *response.status_mut() = status;

@@ -1,5 +1,5 @@
-//! The OTLP exporter, with a thread and a runtime of its own: it works whatever runtime the
-//! process has, also while that one is busy or ending.
+//! The OTLP exporter. It has its own thread and runtime, so it works with any main runtime, even
+//! one that is busy or shutting down.
 
 use std::time::Duration;
 
@@ -13,9 +13,9 @@ use tracing_subscriber::{Layer, filter::Targets, registry::LookupSpan};
 
 use crate::Error;
 
-/// What waits at the end of the process has this long to leave.
+/// Time allowed to flush pending spans at exit.
 const SHUTDOWN_TIME_MAX: Duration = Duration::from_secs(3);
-/// What carries spans is not traced: exporting would make more to export.
+/// The exporter's own transport is not traced, because each export would create more spans.
 const UNTRACED: [&str; 5] = ["h2", "hyper", "hyper_util", "tonic", "tower"];
 
 #[derive(Debug)]
@@ -62,10 +62,10 @@ impl Exporter {
         tracing_opentelemetry::layer().with_tracer(self.tracer.clone()).with_filter(traced)
     }
 
-    /// Sends what waits, within the deadline; what does not leave in time is lost.
+    /// Flushes pending spans. Spans that are not sent by the deadline are dropped.
     pub(crate) fn shutdown(self) {
         if let Err(error) = self.provider.shutdown_with_timeout(SHUTDOWN_TIME_MAX) {
-            tracing::warn!(%error, "the last traces were not exported");
+            tracing::warn!(%error, "cannot export the remaining traces at shutdown");
         }
         // Not dropped: a runtime may not be dropped inside another one.
         self.runtime.shutdown_background();

@@ -1,5 +1,5 @@
-//! Spans that are written when they are over, by a process that need not have seen them begin: an operation outlives
-//! its leader, and a jailed VMM has no way to a collector.
+//! Spans that are recorded after they have ended, possibly by another process than the one that
+//! started them: an operation can outlive a leader, and a jailed VMM cannot reach a collector.
 
 use std::{cell::Cell, ops::Range, sync::OnceLock, time::SystemTime};
 
@@ -22,7 +22,7 @@ thread_local! {
 pub struct PastSpan<'a> {
     /// The span that it is part of, as a W3C `traceparent`.
     pub parent: &'a str,
-    /// What it is called.
+    /// The span name.
     pub name: &'a str,
     /// Its beginning and its end.
     pub time: Range<SystemTime>,
@@ -35,13 +35,13 @@ pub struct PastSpan<'a> {
 }
 
 impl<'a> PastSpan<'a> {
-    /// One that has succeeded, without attributes.
+    /// Creates a successful span without attributes.
     pub fn new(parent: &'a str, name: &'a str, time: Range<SystemTime>) -> Self {
         Self { parent, name, time, id: None, attributes: &[], error: "" }
     }
 
-    /// Exports it, and answers the `traceparent` for its children. Does nothing without a parent, or without
-    /// [`Guard::with_past_spans`](crate::Guard::with_past_spans).
+    /// Exports the span and returns the `traceparent` for its children. Does nothing without a
+    /// parent, or without [`Guard::with_past_spans`](crate::Guard::with_past_spans).
     pub fn export(self) -> Option<String> {
         let (tracer, parent) = (TRACER.get()?, context_of(self.parent)?);
         let attributes =

@@ -33,7 +33,7 @@ use tokio::{runtime::Handle, time::timeout};
 use tonic::transport::Endpoint;
 use tower::BoxError;
 
-/// One export may take this long.
+/// Timeout of one export.
 const EXPORT_TIME_MAX: Duration = Duration::from_secs(2);
 const GRPC_PORT: u16 = 4317;
 const HTTP_PORT: u16 = 4318;
@@ -58,7 +58,8 @@ fn setting(name: &str) -> Option<String> {
     ["TRACES_", ""].into_iter().filter_map(read).find(|value| !value.is_empty())
 }
 
-/// The gRPC port overrides the protocol variable, which may be set for other programs. gRPC URLs have no path.
+/// The gRPC port overrides the protocol variable, which may be set for other programs. gRPC URLs
+/// have no path.
 fn uses_http(endpoint: &Uri, protocol: Option<&str>) -> bool {
     match (endpoint.port_u16(), protocol) {
         (Some(GRPC_PORT), _) => false,
@@ -95,7 +96,8 @@ fn read_roots(file: &str) -> Result<RootCertStore, BoxError> {
     if roots.is_empty() { Err("it contains no PEM certificate".into()) } else { Ok(roots) }
 }
 
-/// OTLP/HTTP with binary protobuf. The library's hyper client needs a runtime on the batch thread, which has none.
+/// OTLP/HTTP with binary protobuf. The library's hyper client needs a runtime on the batch thread,
+/// which has none.
 #[derive(Debug)]
 struct HttpExporter {
     client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,

@@ -1,4 +1,5 @@
-//! OpenTelemetry's variables, each case in a child process: a process has one environment and one subscriber.
+//! OpenTelemetry's variables, each case in a child process: a process has one environment and one
+//! subscriber.
 
 #![expect(clippy::unwrap_used, reason = "a test")]
 

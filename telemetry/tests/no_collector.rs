@@ -1,5 +1,5 @@
-//! A collector that does not answer, and a process that ends inside a single-threaded runtime:
-//! the guard gives up at its deadline.
+//! Tests that the guard stops waiting at its deadline when the collector is unresponsive and the
+//! process exits inside a single-threaded runtime.
 
 use std::time::{Duration, Instant};
 

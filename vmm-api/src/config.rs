@@ -23,7 +23,7 @@ mod tests;
 pub use disk::{DiskConfig, DiskLimits, HOT_PLUG_SLOTS, validate_limits, xen_disk_in_slot};
 pub use drover_types::MacAddress;
 
-/// Longest interface name, bytes: Linux' IFNAMSIZ without the final zero.
+/// Longest interface name, bytes: Linux's IFNAMSIZ without the final zero.
 const TAP_NAME_BYTES_MAX: usize = 15;
 /// Largest configuration file, bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -40,11 +40,11 @@ pub enum ConfigError {
         source: std::io::Error,
     },
     /// The file is not valid JSON, or has wrong fields.
-    #[error("config: {path} is no valid domain configuration: {source}")]
+    #[error("config: {path} is not a valid domain configuration: {source}")]
     Parse {
         /// The file.
         path: PathBuf,
-        /// Where and why.
+        /// The parser's error, with its position.
         source: serde_json::Error,
     },
     /// A field has a value that is not accepted.
@@ -52,7 +52,7 @@ pub enum ConfigError {
     Field(#[from] FieldError),
 }
 
-/// What the machine does when the guest reboots.
+/// The action taken when the guest reboots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum OnReboot {
@@ -69,15 +69,15 @@ pub enum OnReboot {
 pub struct DomainConfig {
     /// The domain's UUID.
     pub uid: String,
-    /// `domains/{id}`, for people.
+    /// `domains/{id}`, for display.
     pub name: String,
     /// The epoch under which this VMM runs it (for `--incoming`: will run it).
     pub epoch: u64,
     /// 1 to [`Vcpus::MAX`].
     pub vcpus: u32,
-    /// As [`MemoryBytes`] has it.
+    /// Validated by [`MemoryBytes`].
     pub memory_bytes: u64,
-    /// The guest is shown no other features of the CPU. None: all that its first host has.
+    /// The CPU features exposed to the guest. None: all features of the node on which it boots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu_features: Option<Vec<FeatureWord>>,
     /// The kernel: a bzImage or an ELF `vmlinux`. This or `boot_disk`, not both. Not read with
@@ -87,22 +87,22 @@ pub struct DomainConfig {
     /// The initramfs for `kernel`, if any. Not read with `--incoming`.
     #[serde(default)]
     pub initramfs: Option<PathBuf>,
-    /// A disk whose own boot loader entries say which of its kernels boots. It is read again each
-    /// time the domain starts. Not read with `--incoming`.
+    /// A disk whose own boot loader entries select the kernel. It is read again each time the
+    /// domain starts. Not read with `--incoming`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub boot_disk: Option<BootDiskConfig>,
-    /// Firmware that boots what is on `disks`. With `boot_disk` it is only used when no kernel can be
-    /// loaded from there, and never with `--incoming`. Such a machine has the hardware of a PC.
+    /// Firmware that boots what is on `disks`. With `boot_disk` it is only used when no kernel can
+    /// be loaded from there, and never with `--incoming`. Such a machine has the hardware of a PC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub firmware: Option<FirmwareConfig>,
-    /// The kernel's command line, as [`CommandLine`] has it; with `boot_disk`,
-    /// what goes behind the entry's own.
+    /// The kernel's command line, validated by [`CommandLine`]; with `boot_disk`,
+    /// it is appended to the boot entry's.
     #[serde(default)]
     pub command_line: String,
-    /// The guest finds Microsoft Hyper-V's clocks and timers, which Windows needs.
+    /// Expose Microsoft Hyper-V's clocks and timers, which Windows needs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub hyper_v: bool,
-    /// The guest finds Xen's hypercalls. Only for a kernel that the VMM loads.
+    /// Expose Xen's hypercalls. Only for a kernel that the VMM loads.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub xen: bool,
     /// The time zone of the hardware clock that a machine with firmware has, as the IANA names it.
@@ -127,7 +127,7 @@ pub struct DomainConfig {
     /// from there before, boot instead. Not with `--incoming`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<PathBuf>,
-    /// What a reboot by the guest does.
+    /// The action taken when the guest reboots.
     #[serde(default)]
     pub on_reboot: OnReboot,
 }
@@ -155,7 +155,8 @@ pub enum FirmwareConfig {
     },
     /// UEFI.
     Uefi(UefiConfig),
-    /// With `boot_disk` only: the one that this disk has a boot loader for. The node may lack either.
+    /// With `boot_disk` only: the one that this disk has a boot loader for. The node may lack
+    /// either.
     #[serde(rename = "by_disk")]
     ByDisk {
         /// SeaBIOS for QEMU, which is preferred.
@@ -175,8 +176,8 @@ pub struct UefiConfig {
     pub code: PathBuf,
     /// The variables of a new domain.
     pub variables: PathBuf,
-    /// The volume that keeps this domain's. It gets the new domain's when it is blank. None: changes
-    /// are lost when the guest is reset or ends.
+    /// The volume that keeps this domain's. It gets the new domain's when it is blank. None:
+    /// changes are lost when the guest is reset or ends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store: Option<DiskConfig>,
 }
@@ -230,7 +231,7 @@ impl DomainConfig {
             .map_err(|rejection| rejection.at("memory_bytes"))?;
         self.validate_boot()?;
         if self.xen && (self.hyper_v || self.firmware.is_some()) {
-            let accepted = "false with hyper_v or firmware";
+            let accepted = "false when hyper_v or firmware is set";
             return Err(FieldError::new("xen", true, accepted));
         }
         CommandLine::parse(&self.command_line).map_err(|rejection| rejection.at("command_line"))?;
@@ -256,7 +257,7 @@ impl DomainConfig {
                 return Err(FieldError::new(
                     format!("interfaces[{index}].{part}"),
                     value,
-                    "one that no other interface of the domain has",
+                    "a value that no other interface of the domain uses",
                 ));
             }
         }
@@ -269,7 +270,7 @@ impl DomainConfig {
     /// The hardware clock's time zone.
     ///
     /// # Errors
-    /// When nobody knows it.
+    /// If the time zone is unknown.
     pub fn zone(&self) -> Result<TimeZone, FieldError> {
         let zone = self.clock_zone.as_deref().map(str::parse).transpose();
         Ok(zone
@@ -280,7 +281,7 @@ impl DomainConfig {
     /// The VM generation id, if the domain has one.
     ///
     /// # Errors
-    /// When it is no UUID.
+    /// If it is not a UUID.
     pub fn generation(&self) -> Result<Option<Uuid>, FieldError> {
         self.generation_id.as_deref().map(parse_generation).transpose()
     }
@@ -295,13 +296,14 @@ impl DomainConfig {
         self.firmware.as_ref()?.uefi()?.store.as_ref()
     }
 
-    /// The name that a disk's position gives it in a guest of Xen. `index` counts for one without a slot.
+    /// A disk's default name in a Xen guest, derived from its slot, or from `index` if it has no
+    /// slot.
     pub fn xen_place(&self, disk: &DiskConfig, index: usize) -> XenDisk {
         let without = self.disks.iter().filter(|disk| disk.slot.is_none()).count();
         disk.slot.map_or_else(|| XenDisk::at(index as u8), |slot| xen_disk_in_slot(slot, without))
     }
 
-    /// The name by which a guest of Xen knows a disk.
+    /// A disk's name in a Xen guest.
     pub fn xen_name(&self, disk: &DiskConfig, index: usize) -> XenDisk {
         XenDisk::parse(&disk.xen_device).unwrap_or_else(|_| self.xen_place(disk, index))
     }
@@ -325,7 +327,7 @@ impl DomainConfig {
     }
 
     /// The name in the guest of the disk that must have its root filesystem, if `own_root` is set.
-    /// The first is `vda`, for a guest that knows Xen `xvda`.
+    /// The first is `vda`, or `xvda` in a Xen guest.
     pub fn own_root(&self) -> Option<String> {
         let disk = self.boot_disk.as_ref().filter(|disk| disk.own_root)?;
         let index = self.disks.iter().position(|other| other.path == disk.path)?;
@@ -335,7 +337,7 @@ impl DomainConfig {
         })
     }
 
-    /// Checks that the kernel comes either from a file, or from a disk, or is firmware's business.
+    /// Checks the boot source: a kernel file, a boot disk or firmware.
     fn validate_boot(&self) -> Result<(), FieldError> {
         if let Some(firmware) = &self.firmware {
             let bios = match firmware {
@@ -353,7 +355,7 @@ impl DomainConfig {
                 disk::validate_unique(&disks)?;
             }
             if matches!(firmware, FirmwareConfig::ByDisk { .. }) && self.boot_disk.is_none() {
-                let accepted = "by_disk together with boot_disk; else bios or uefi";
+                let accepted = "bios or uefi; by_disk requires boot_disk";
                 return Err(FieldError::new("firmware", "by_disk", accepted));
             }
         }
@@ -364,7 +366,8 @@ impl DomainConfig {
                 ("command_line", !self.command_line.is_empty()),
             ];
             if let Some((field, _)) = others.iter().find(|(_, is_given)| *is_given) {
-                let accepted = "none with firmware, which boots what is on the disks";
+                let accepted =
+                    "none when firmware is set, because the firmware boots from the disks";
                 return Err(FieldError::new(*field, "given together with firmware", accepted));
             }
             return Ok(());
@@ -379,7 +382,8 @@ impl DomainConfig {
                     return Err(FieldError::new(
                         "initramfs",
                         initramfs.display(),
-                        "none with boot_disk: the disk has its own",
+                        "none when boot_disk is set, because the initramfs is read from \
+                         that disk",
                     ));
                 }
                 validate_path("boot_disk.path", &disk.path)?;
@@ -392,19 +396,19 @@ impl DomainConfig {
             (Some(_), Some(_)) => Err(FieldError::new(
                 "boot_disk",
                 "given together with kernel",
-                "one of the two: kernel, or boot_disk",
+                "either kernel or boot_disk",
             )),
             (None, None) => Err(FieldError::new(
                 "kernel",
-                "neither kernel nor boot_disk nor firmware is given",
-                "one of the three: kernel, boot_disk, or firmware",
+                "no boot source is set",
+                "one of kernel, boot_disk or firmware",
             )),
         }
     }
 }
 
 impl FirmwareConfig {
-    /// UEFI's part.
+    /// The UEFI configuration, if any.
     pub fn uefi(&self) -> Option<&UefiConfig> {
         match self {
             Self::Bios { .. } => None,
@@ -413,7 +417,7 @@ impl FirmwareConfig {
         }
     }
 
-    /// The same, to change it.
+    /// Mutable access to the UEFI configuration.
     pub fn uefi_mut(&mut self) -> Option<&mut UefiConfig> {
         match self {
             Self::Bios { .. } => None,
@@ -490,7 +494,7 @@ fn validate_uid(uid: &str) -> Result<(), FieldError> {
 /// Parses a VM generation id.
 ///
 /// # Errors
-/// When it is no UUID.
+/// If it is not a UUID.
 pub fn parse_generation(text: &str) -> Result<Uuid, FieldError> {
     const HYPHENATED_BYTES: usize = 36;
     match Uuid::try_parse(text) {

@@ -1,4 +1,4 @@
-//! How a guest ends, and `exit.json`, in which the agent reads why the VMM has ended.
+//! The exit record, `exit.json`, from which the agent learns why a VMM exited.
 
 use std::io;
 use std::path::Path;
@@ -19,7 +19,7 @@ pub enum ExitReason {
     Reboot,
     /// The guest panicked or triple-faulted.
     Crash,
-    /// An API call or a signal told the VMM to end.
+    /// An API call or a signal stopped the VMM.
     Killed,
     /// The guest was saved to disk, and can be restored from there.
     Saved,
@@ -40,17 +40,17 @@ pub struct ExitRecord {
     pub usage: Option<Box<FinalUsage>>,
 }
 
-/// What a VMM had counted at its end, as in `VmmStatus`.
+/// The VMM's usage counters at exit, as in `VmmStatus`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FinalUsage {
-    /// Microseconds since 1970.
+    /// The start of counting, in microseconds since the Unix epoch.
     pub started_us: u64,
-    /// Since then.
+    /// Resources consumed since `started_us`.
     pub consumed: Consumed,
 }
 
 impl ExitRecord {
-    /// A record.
+    /// Creates a record without usage counters.
     pub fn new(reason: ExitReason, detail: impl Into<String>) -> Self {
         Self { reason, detail: detail.into(), usage: None }
     }

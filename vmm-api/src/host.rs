@@ -22,12 +22,12 @@ pub struct KvmError {
     source: kvm_ioctls::Error,
 }
 
-/// Whether this host's KVM can run guests that know Xen.
+/// Whether this host's KVM can run Xen guests.
 pub fn has_xen() -> bool {
     Kvm::new().is_ok_and(|system| missing_xen_support(&system).is_none())
 }
 
-/// What this host's KVM lacks for such a guest, if it does.
+/// Describes the Xen capabilities that KVM lacks, if any.
 pub fn missing_xen_support(system: &Kvm) -> Option<String> {
     const NEEDED: u32 = KVM_XEN_HVM_CONFIG_INTERCEPT_HCALL
         | KVM_XEN_HVM_CONFIG_RUNSTATE
@@ -35,7 +35,7 @@ pub fn missing_xen_support(system: &Kvm) -> Option<String> {
         | KVM_XEN_HVM_CONFIG_SHARED_INFO_HVA;
     let has = system.check_extension_raw(KVM_CAP_XEN_HVM.into()) as u32;
     (has & NEEDED != NEEDED)
-        .then(|| format!("KVM lacks what such a guest needs ({has:#x} of {NEEDED:#x})"))
+        .then(|| format!("KVM lacks required Xen capabilities (has {has:#x}, needs {NEEDED:#x})"))
 }
 
 /// Reads the features that a new guest would see here.
@@ -63,8 +63,8 @@ pub fn cpu() -> Result<CpuFeatures, KvmError> {
     Ok(CpuFeatures { vendor: vendor.unwrap_or_default(), words: words.collect() })
 }
 
-/// Whether this host's kernel can encrypt connections: tried with one to itself. A caller that may load modules
-/// has the kernel load what VMMs need, which may not.
+/// Whether the kernel supports kTLS, tested on a loopback connection. With a privileged caller this
+/// also loads the kernel modules, which jailed VMMs cannot do.
 #[must_use]
 pub fn has_kernel_tls() -> bool {
     let try_it = || -> io::Result<()> {
@@ -77,7 +77,7 @@ pub fn has_kernel_tls() -> bool {
     match try_it() {
         Ok(()) => true,
         Err(error) => {
-            tracing::debug!(%error, "the kernel cannot encrypt connections");
+            tracing::debug!(%error, "kernel TLS is not available");
             false
         }
     }

@@ -10,8 +10,8 @@ const AES_GCM_128: u16 = 51;
 const TLS_TX: libc::c_int = 1;
 const TLS_RX: libc::c_int = 2;
 
-/// `tls12_crypto_info_aes_gcm_128` of `linux/tls.h`. Each key is used for one direction of one connection, so that
-/// all can begin with the same nonce.
+/// `tls12_crypto_info_aes_gcm_128` of `linux/tls.h`. Each key is used for one direction of one
+/// connection, so that all can begin with the same nonce.
 #[repr(C)]
 struct CryptoInfo {
     version: u16,
@@ -22,7 +22,7 @@ struct CryptoInfo {
     sequence: [u8; 8],
 }
 
-/// Has the kernel encrypt what is sent with one key, and decrypt what is received with the other.
+/// Makes the kernel encrypt outgoing data with `out` and decrypt incoming data with `back`.
 pub fn encrypt(stream: &TcpStream, out: &[u8; 32], back: &[u8; 32]) -> io::Result<()> {
     set(stream, libc::IPPROTO_TCP, libc::TCP_ULP, b"tls")?;
     for (direction, key) in [(TLS_TX, out), (TLS_RX, back)] {

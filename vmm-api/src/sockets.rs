@@ -16,21 +16,20 @@ use rustix::net::{
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
 
-/// Most sockets of one migration.
+/// Maximum number of sockets of one migration.
 const SOCKETS_MAX: usize = 16;
 /// Longest id of a migration, bytes.
 const ID_BYTES_MAX: usize = 256;
-/// The VMM's answer when it has taken the sockets.
+/// The VMM's acknowledgement that it has received the sockets.
 pub const ACK: u8 = b'\n';
 /// Longest time for a message and its answer.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest wait for a connection to be made.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Most connections by default.
+/// Maximum number of connections by default.
 const CONNECTIONS_DEFAULT_MAX: u16 = 4;
 
-/// How many connections this host can use: one for each processor, at most 4. With one processor a
-/// second thread would not help.
+/// The number of migration connections for this host: one per CPU, at most 4.
 pub fn connections() -> u16 {
     let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     u16::try_from(processors).unwrap_or(u16::MAX).min(CONNECTIONS_DEFAULT_MAX)

@@ -8,14 +8,14 @@ use std::cmp::{Ordering, Reverse};
 
 use super::grub::Variables;
 
-/// Most entries that are read.
+/// Maximum number of entries that are read.
 pub(super) const ENTRIES_MAX: usize = 256;
 /// Largest entry, bytes.
 pub(super) const ENTRY_BYTES_MAX: u64 = 64 << 10;
 /// `options` lines are joined until they have about this many bytes, which is more than any
 /// kernel accepts.
 const OPTIONS_BYTES_MAX: usize = 8 << 10;
-/// Most initrds of one entry.
+/// Maximum number of initrds of one entry.
 pub(super) const INITRDS_MAX: usize = 16;
 
 /// An entry that boots Linux.
@@ -27,7 +27,7 @@ pub(super) struct BlsEntry {
     version: String,
     machine_id: String,
     sort_key: String,
-    /// The boot counter says that no attempt to boot this entry succeeded.
+    /// The boot counter reports that no attempt to boot this entry succeeded.
     is_bad: bool,
     pub(super) linux: String,
     pub(super) initrds: Vec<String>,

@@ -16,7 +16,7 @@ const MAGIC_OFFSET: usize = 0x38;
 const MAGIC: u16 = 0xef53;
 /// Blocks are at most 64 KiB (2^(10+6)).
 const LOG_BLOCK_BYTES_MAX: u32 = 6;
-/// Most block groups: 64 TiB in groups of 128 MiB.
+/// Maximum number of block groups: 64 TiB in groups of 128 MiB.
 const GROUPS_MAX: u64 = 1 << 19;
 const INODE_BYTES_MIN: u16 = 128;
 const FEATURES_INCOMPATIBLE: usize = 0x60;
@@ -123,7 +123,7 @@ impl Ext4 {
         let mut done = 0;
         while done < content.len() {
             match file.read_bytes(&mut content[done..])? {
-                0 => return Err(FsError::Damaged("a file ends early".into())),
+                0 => return Err(FsError::Damaged("a file is truncated".into())),
                 read => done += read,
             }
         }
@@ -191,7 +191,7 @@ fn check_superblock(superblock: &[u8; 1024]) -> Result<(), FsError> {
     let fields = Fields(superblock);
     let check = |is_valid: bool, what: &str| match is_valid {
         true => Ok(()),
-        false => Err(FsError::Damaged(format!("its superblock has an impossible {what}"))),
+        false => Err(FsError::Damaged(format!("its superblock has an invalid {what}"))),
     };
     let log_block_bytes = fields.u32(0x18);
     check(log_block_bytes <= LOG_BLOCK_BYTES_MAX, "block size")?;

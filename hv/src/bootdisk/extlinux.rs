@@ -1,8 +1,8 @@
-//! The configuration of EXTLINUX and SYSLINUX, as Alpine has it: labels with a kernel each, and which of them
-//! is the default. Keywords may have any case, and a file without a leading slash lies beside the
-//! configuration.
+//! Parser for the EXTLINUX and SYSLINUX configuration that Alpine uses: a list of labels, each with
+//! a kernel, and a default label. Keywords are case-insensitive, and relative paths start at the
+//! directory of the configuration file.
 
-/// Where it is, on the filesystem with `/boot` in it or on one of its own.
+/// Possible paths of the configuration, on a root filesystem or a separate `/boot` filesystem.
 pub(super) const PATHS: [&str; 8] = [
     "/boot/extlinux/extlinux.conf",
     "/boot/extlinux.conf",
@@ -15,7 +15,7 @@ pub(super) const PATHS: [&str; 8] = [
 ];
 /// Largest configuration, bytes.
 pub(super) const CONFIG_BYTES_MAX: u64 = 64 << 10;
-/// Most labels that are read, and most initrds of one.
+/// Maximum number of labels that are read, and most initrds of one.
 const LABELS_MAX: usize = 256;
 const INITRDS_MAX: usize = 16;
 
@@ -30,7 +30,7 @@ pub(super) struct Label {
     is_menu_default: bool,
 }
 
-/// The label that is booted when nobody chooses. `path` is the configuration's own.
+/// Returns the default label. `path` is the path of the configuration file.
 pub(super) fn default_label(text: &str, path: &str) -> Option<Label> {
     let directory = path.rsplit_once('/').map_or("", |(directory, _)| directory);
     let absolute = |file: &str| match file.starts_with('/') {

@@ -1,4 +1,4 @@
-//! One interface to the filesystems that hold kernels, which are told apart by magic numbers.
+//! A common interface to the supported boot filesystems, which are detected by magic number.
 
 use std::io;
 
@@ -6,13 +6,13 @@ use super::ext4::{self, Ext4};
 use super::fat::Fat;
 use super::read::Window;
 
-/// Most names in a directory that is listed or searched.
+/// Maximum number of names in a directory that is listed or searched.
 pub(super) const NAMES_MAX: usize = 4096;
-/// Most components of a path, including those of the symbolic links in it.
+/// Maximum number of components of a path, including those of the symbolic links in it.
 pub(super) const PATH_STEPS_MAX: usize = 64;
 /// Longest path or symbolic link, bytes.
 pub(super) const PATH_BYTES_MAX: usize = 4096;
-/// Most symbolic links that one path may lead through.
+/// Maximum number of symbolic links that one path may lead through.
 pub(super) const LINKS_MAX: usize = 16;
 
 /// Filesystems and other formats that Drover names in messages but cannot read: offset of the
@@ -58,7 +58,7 @@ pub(super) enum Filesystem {
     Fat(Fat),
 }
 
-/// What a partition contains.
+/// The detected content of a partition.
 pub(super) enum Content {
     Readable(Filesystem),
     /// A format that Drover knows by name only.

@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 
 /// Largest `grub.cfg`, bytes.
 pub(super) const CONFIG_BYTES_MAX: u64 = 256 << 10;
-/// Most tokens of a script: a syntax tree takes many times the memory of its text.
+/// Maximum number of tokens of a script: a syntax tree takes many times the memory of its text.
 const TOKENS_MAX: usize = 1 << 16;
 /// Largest environment block that is read, bytes; GRUB writes 1024.
 pub(super) const ENVIRONMENT_BYTES_MAX: u64 = 64 << 10;
 /// Deepest nesting of blocks.
 const DEPTH_MAX: u32 = 16;
-/// Most variables, the longest value, and the sum of all names and values, bytes.
+/// Maximum number of variables, the longest value, and the sum of all names and values, bytes.
 const VARIABLES_MAX: usize = 1024;
 const VALUE_BYTES_MAX: usize = 4096;
 const VARIABLES_BYTES_MAX: usize = 64 << 10;
@@ -134,7 +134,7 @@ pub(super) struct SyntaxError {
     what: &'static str,
 }
 
-const UNEXPECTED_END: &str = "the end of a block that was not begun";
+const UNEXPECTED_END: &str = "unexpected end of block";
 
 #[derive(Debug)]
 enum Token {
@@ -311,7 +311,7 @@ impl Parser {
     /// Statements up to one that begins with one of the words in `ends`, which is not consumed.
     fn block(&mut self, ends: &[&str], depth: u32) -> Result<Vec<Node>, SyntaxError> {
         if depth > DEPTH_MAX {
-            return Err(self.error("blocks are nested too deep"));
+            return Err(self.error("blocks are nested too deeply"));
         }
         let mut nodes = Vec::new();
         loop {

@@ -13,7 +13,7 @@ use super::MountedVolume;
 use super::bls::{self, INITRDS_MAX};
 use super::grub::{self, Node, Piece, Variables, Word};
 
-/// Most entries of a menu.
+/// Maximum number of entries of a menu.
 const ITEMS_MAX: usize = bls::ENTRIES_MAX;
 /// Deepest submenu.
 const SUBMENUS_MAX: u32 = 4;

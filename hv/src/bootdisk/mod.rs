@@ -56,7 +56,7 @@ const LINKS: [(&str, &str); 3] = [
     ("/boot/vmlinuz", "/boot/initrd.img"),
     ("/boot/vmlinuz-linux", "/boot/initramfs-linux.img"),
 ];
-/// Most filesystems that are mounted; further partitions are ignored.
+/// Maximum number of filesystems that are mounted; further partitions are ignored.
 const VOLUMES_MAX: usize = 16;
 /// Longest title of a boot entry in a message, characters.
 const TITLE_CHARS_MAX: usize = 50;
@@ -70,7 +70,7 @@ pub struct SizeLimits {
     pub initrd_bytes_max: u64,
 }
 
-/// What a disk boots.
+/// The boot entry selected from a disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Boot {
     /// The kernel file.
@@ -96,13 +96,13 @@ pub enum BootDiskError {
     #[error("{0}")]
     Table(String),
     /// No partition has a filesystem that Drover reads. The text lists those that it knows by name.
-    #[error("no partition has a filesystem that can be read (ext4, vfat); found: {0}")]
+    #[error("no partition has a supported filesystem (ext4, vfat); found: {0}")]
     NoFilesystem(String),
     /// The filesystems have no boot entry.
     #[error("no boot entry (loader/entries, grub.cfg, extlinux.conf, /vmlinuz) on {0}")]
     NoEntry(String),
     /// A boot entry names a file that does not exist.
-    #[error("{place}: boot entry '{entry}' names {path}, which does not exist")]
+    #[error("{place}: boot entry '{entry}' refers to {path}, which does not exist")]
     Missing {
         /// The partition.
         place: String,
@@ -116,7 +116,7 @@ pub enum BootDiskError {
     Filesystem {
         /// The partition.
         place: String,
-        /// What is wrong with it.
+        /// A description of the problem.
         what: String,
     },
     /// A file cannot be read or makes no sense.
@@ -126,11 +126,11 @@ pub enum BootDiskError {
         place: String,
         /// The file.
         path: String,
-        /// What is wrong with it.
+        /// A description of the problem.
         what: String,
     },
     /// The entry's root file system must be on this disk, and is not.
-    #[error("boot entry '{entry}' has its root at {root}, which is not on this disk")]
+    #[error("boot entry '{entry}' uses the root filesystem {root}, which is not on this disk")]
     Root {
         /// The entry's title.
         entry: String,
@@ -142,7 +142,7 @@ pub enum BootDiskError {
     CommandLine {
         /// The entry's title.
         entry: String,
-        /// What is wrong with it.
+        /// A description of the problem.
         what: String,
     },
 }
@@ -267,7 +267,8 @@ struct GrubConfig {
 }
 
 /// The entry to boot, by the first rule that applies: entries of the Boot Loader Specification
-/// (unless GRUB has a menu without them), GRUB's menu, EXTLINUX's default, a kernel with a well-known name.
+/// (unless GRUB has a menu without them), GRUB's menu, EXTLINUX's default, a kernel with a
+/// well-known name.
 fn choose(volumes: &[MountedVolume]) -> Result<Option<Choice>, BootDiskError> {
     let mut configs = Vec::new();
     for volume in volumes {
@@ -467,7 +468,8 @@ fn load(
     if command_line.len() > COMMAND_LINE_BYTES_MAX {
         let length = command_line.len();
         let what = format!(
-            "has {length} bytes with what the domain adds; at most {COMMAND_LINE_BYTES_MAX} fit"
+            "is {length} bytes long including the domain's arguments; the limit is \
+             {COMMAND_LINE_BYTES_MAX}"
         );
         return Err(wrong(what));
     }

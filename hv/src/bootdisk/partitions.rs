@@ -5,9 +5,9 @@ use std::io;
 use super::read::{Fields, Window};
 use super::root;
 
-/// Most partitions of a GPT that are read.
+/// Maximum number of partitions of a GPT that are read.
 const PARTITIONS_MAX: usize = 128;
-/// Most entries of a GPT; 128 are usual.
+/// Maximum number of entries of a GPT; 128 are usual.
 const GPT_ENTRIES_MAX: u32 = 1024;
 /// Largest entry of a GPT, bytes; 128 are usual.
 const GPT_ENTRY_BYTES_MAX: u32 = 1024;
@@ -26,7 +26,7 @@ const MBR_GPT: u8 = 0xee;
 const MBR_EXTENDED: [u8; 3] = [0x05, 0x0f, 0x85];
 /// The first logical partition's number.
 const LOGICAL_FIRST: u32 = 5;
-/// Most links of the chain of logical partitions.
+/// Maximum number of links of the chain of logical partitions.
 const LOGICAL_MAX: u32 = 64;
 
 /// A part of the disk.
@@ -45,7 +45,7 @@ pub(super) struct Partition {
 /// Why a partition table cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum TableError {
-    #[error("the partition table (GPT) is damaged, and so is its copy at the end of the disk")]
+    #[error("the partition table (GPT) is damaged, and so is its backup at the end of the disk")]
     Gpt,
     #[error("the disk cannot be read: {0}")]
     Read(#[from] io::Error),

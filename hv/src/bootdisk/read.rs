@@ -8,10 +8,11 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// Most bytes that are read from one disk; a kernel with its initrd needs a small part of it.
+/// Maximum number of bytes that are read from one disk; a kernel with its initrd needs a small part
+/// of it.
 const BYTES_READ_MAX: u64 = 4 << 30;
-/// Most reads of one disk. The structures of a damaged filesystem may form circles; the limit ends
-/// them.
+/// Maximum number of reads of one disk. The structures of a damaged filesystem may form circles;
+/// the limit ends them.
 const READS_MAX: u64 = 1 << 21;
 
 /// A disk that can be read at any offset.
@@ -137,7 +138,7 @@ impl Window {
         );
         let (Some(bytes_left), Some(reads_left)) = left else {
             return Err(io::Error::other(
-                "its structures lead to more reads than an intact disk needs",
+                "the read limit was exceeded; the disk is probably damaged",
             ));
         };
         self.disk.bytes_left.set(bytes_left);

@@ -1,4 +1,4 @@
-//! Which firmware a disk has a boot loader for.
+//! Detects whether a disk has a BIOS or a UEFI boot loader.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -7,14 +7,15 @@ use std::path::Path;
 use drover_vmm_api::config::FirmwareConfig;
 
 const SECTOR_BYTES: usize = 512;
-/// Behind the code of a BIOS' boot loader lie the disk's signature and the partition table.
+/// Size of the boot code in the MBR. The disk signature and the partition table follow it.
 const CODE_BYTES: usize = 440;
 const TABLE: usize = 446;
 const ENTRY_BYTES: usize = 16;
 const ENTRIES: usize = 4;
 /// An EFI system partition in an MBR.
 const MBR_EFI: u8 = 0xef;
-/// The same in a GPT, C12A7328-F81F-11D2-BA4B-00A0C93EC93B, as the entry has it.
+/// The GPT type of an EFI system partition, C12A7328-F81F-11D2-BA4B-00A0C93EC93B, in on-disk byte
+/// order.
 const GPT_EFI: [u8; 16] = [
     0x28, 0x73, 0x2a, 0xc1, 0x1f, 0xf8, 0xd2, 0x11, 0xba, 0x4b, 0x00, 0xa0, 0xc9, 0x3e, 0xc9, 0x3b,
 ];
@@ -24,7 +25,7 @@ const GPT_ENTRIES: u64 = 2 * SECTOR_BYTES as u64;
 const GPT_ENTRY_BYTES: usize = 128;
 const GPT_TABLE_BYTES: usize = 128 * GPT_ENTRY_BYTES;
 
-/// The firmware that boots this disk, of those that the configuration names.
+/// Selects the configured firmware that can boot this disk.
 pub(crate) fn for_disk(config: &FirmwareConfig, disk: &Path) -> Option<FirmwareConfig> {
     let disk = File::open(disk).ok()?;
     let bios = |image| FirmwareConfig::Bios { image };
@@ -38,8 +39,8 @@ pub(crate) fn for_disk(config: &FirmwareConfig, disk: &Path) -> Option<FirmwareC
     }
 }
 
-/// The disks, each with its PCI slot, in the order in which the firmware should try them. A BIOS tries
-/// none but the first, which may be empty while an installation medium lies behind it.
+/// The disks, each with its PCI slot, in the order in which the firmware should try them. A BIOS
+/// tries only the first, which may be an empty disk that is followed by an ISO.
 pub(crate) fn boot_order(firmware: &FirmwareConfig, disks: &[(u8, &Path)]) -> Vec<u8> {
     let mut disks = disks.to_vec();
     if let FirmwareConfig::Bios { .. } = firmware {

@@ -1,10 +1,11 @@
 //! The PC's battery-backed clock with its memory (Motorola's MC146818, "CMOS" or "RTC"): an index
 //! register and a data register.
 //!
-//! The clock shows the node's time in the domain's time zone, plus what the guest has set it forward or
-//! back. So a guest that reads it after a migration sees the right time.
+//! The clock reports the node's time in the domain's time zone, plus any offset that the guest has
+//! set. It is therefore still correct after a migration.
 //!
-//! It raises no interrupts, which the ACPI tables say: Linux reads it when it boots, and sets it.
+//! It raises no interrupts, and the ACPI tables declare none: Linux only reads it at boot and sets
+//! it.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -51,7 +52,7 @@ const TIME_REGISTERS: [u8; 8] = [
 
 /// Register A: the time is about to change; a program that reads it may see parts of two seconds.
 const UPDATING: u8 = 0x80;
-/// For how long that is shown before each second.
+/// Duration of the update-in-progress flag before each second.
 const UPDATE: Duration = Duration::from_millis(2);
 /// Register A after power-on: a clock of 32,768 Hz.
 const OSCILLATOR: u8 = 0x26;
@@ -80,7 +81,7 @@ struct Registers {
 }
 
 impl Cmos {
-    /// The device after power-on, in a machine with so many vCPUs.
+    /// The device after power-on, in a machine with this many vCPUs.
     pub fn new(vcpus: u32, zone: TimeZone) -> Self {
         let mut bytes = [0; BYTES];
         bytes[usize::from(register::A)] = OSCILLATOR;
@@ -172,7 +173,7 @@ impl Registers {
             register::A => *self.at(register::A) = value & !UPDATING,
             register::B => {
                 if !setting {
-                    // The registers stand still from now on.
+                    // Freeze the time registers.
                     self.show_time(now);
                 }
                 *self.at(register::B) = value;
@@ -225,7 +226,7 @@ impl Registers {
         }
     }
 
-    /// Sets the clock to what the registers show. An impossible time changes nothing.
+    /// Sets the clock from the registers. An invalid time is ignored.
     fn take_time(&mut self, now: Duration) {
         let hours = *self.at(register::HOURS);
         let hours = match *self.at(register::B) & HOURS_24 != 0 {
@@ -251,7 +252,7 @@ impl Registers {
         self.offset_s = seconds.saturating_sub(now.as_secs().cast_signed());
     }
 
-    /// A number from 0 to 99 as the guest wants to read it.
+    /// Encodes a number from 0 to 99 in the format that the guest selected (BCD or binary).
     fn number(&mut self, value: i32) -> u8 {
         let value = value as u8;
         if *self.at(register::B) & BINARY != 0 { value } else { ((value / 10) << 4) | (value % 10) }

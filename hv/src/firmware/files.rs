@@ -1,9 +1,8 @@
-//! The files that firmware reads: the memory map, the ACPI tables with the commands that place them, and
-//! from which disk to boot.
+//! The fw_cfg files that firmware reads: the memory map, the ACPI tables with their loader
+//! commands, and the boot order.
 
 use std::fs::File;
 use std::io::Read;
-use std::path::Path;
 
 use drover_vmm_api::config::{FirmwareConfig, video_rom};
 use vm_memory::GuestAddress;
@@ -13,21 +12,21 @@ use crate::acpi::{Hardware, RSDP_XSDT, TABLE_ALIGNMENT, TABLE_CHECKSUM, Tables};
 use crate::memory::{LOW_RAM_END, PAGE_BYTES};
 use crate::platform::ports;
 
-/// At the end of the RAM below 4 GiB, what neither firmware nor guest may use. It holds the VM
-/// generation id. So much is left out that the RAM still ends at a round address.
+/// Reserved area at the end of the RAM below 4 GiB, which holds the VM generation id. Its size
+/// keeps the end of usable RAM aligned.
 const RESERVED_BYTES: u64 = 64 << 10;
 /// Pages that KVM needs on Intel CPUs for real mode: one for page tables, three for a task state.
 pub const IDENTITY_MAP_START: u64 = 0xfeff_c000;
-/// The task state's.
+/// Address of the task state segment.
 pub const TASK_STATE_START: u64 = IDENTITY_MAP_START + PAGE_BYTES;
 const KVM_BYTES: u64 = 4 * PAGE_BYTES;
 
 /// Files of QEMU's firmware configuration device have these names.
 const TABLES: &str = "etc/acpi/tables";
 const RSDP: &str = "etc/acpi/rsdp";
-/// The program by which a BIOS draws on the [screen](crate::screen); UEFI has its own.
+/// The VGA option ROM that a BIOS needs for the [screen](crate::screen); UEFI has its own.
 pub const VIDEO_ROM: &str = "vgaroms/vgabios-ramfb.bin";
-/// Longest such program, bytes. QEMU's has 28 KiB.
+/// Maximum size of the ROM in bytes. QEMU's has 28 KiB.
 const VIDEO_ROM_BYTES_MAX: u64 = 64 << 10;
 
 /// The address of the VM generation id in a domain with so much memory.
@@ -55,15 +54,14 @@ pub fn files(hardware: &Hardware, memory_bytes: u64, disks: &[u8]) -> Vec<(&'sta
         (RSDP, tables.rsdp),
         ("etc/table-loader", loader),
         ("bootorder", boot_order.into_bytes()),
-        // The BIOS shows its screen on the serial port too, and does not try again and again.
+        // The BIOS mirrors its screen to the serial port, and does not retry a failed boot.
         ("etc/sercon-port", u64::from(ports::SERIAL).to_le_bytes().to_vec()),
         ("etc/boot-fail-wait", u64::MAX.to_le_bytes().to_vec()),
     ]
 }
 
-/// What the guest's picture needs: the file in which the guest says where it lies, and for a BIOS the
-/// program that draws, which Debian's package `seabios` has beside the BIOS. Without that program there
-/// is no picture.
+/// The files for the screen: the framebuffer configuration that the guest writes and, for a BIOS,
+/// the VGA option ROM from Debian's `seabios` package. Without that ROM there is no screen.
 pub fn screen_files(firmware: &FirmwareConfig) -> Vec<(&'static str, Vec<u8>)> {
     let mut files = vec![(RAMFB, vec![0; RAMFB_BYTES])];
     if let FirmwareConfig::Bios { image } = firmware {
@@ -74,7 +72,7 @@ pub fn screen_files(firmware: &FirmwareConfig) -> Vec<(&'static str, Vec<u8>)> {
         match read {
             Ok(_) => files.push((VIDEO_ROM, program)),
             Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "the domain's BIOS draws no picture");
+                tracing::warn!(path = %path.display(), %error, "cannot load the VGA BIOS: the domain has no screen");
             }
         }
     }
@@ -112,8 +110,8 @@ struct Checksum {
 const RSDP_CHECKSUMS: [Checksum; 2] =
     [Checksum { at: 8, start: 0, bytes: 20 }, Checksum { at: 32, start: 0, bytes: 36 }];
 
-/// The commands by which firmware places the tables (QEMU's `hw/acpi/bios-linker-loader.c` describes
-/// them). Each has 128 bytes.
+/// The commands by which firmware places the tables (QEMU's `hw/acpi/bios-linker-loader.c`
+/// describes them). Each has 128 bytes.
 fn loader(tables: &Tables) -> Vec<u8> {
     let mut commands = Vec::new();
     // Anywhere; below 1 MiB, where guests search.
@@ -227,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bios_needs_a_program_that_draws() {
+    fn a_bios_needs_a_video_rom() {
         let folder = tempfile::tempdir().unwrap();
         let bios = FirmwareConfig::Bios { image: folder.path().join("bios-256k.bin") };
         assert_eq!(screen_files(&bios), [(RAMFB, vec![0; 28])]);

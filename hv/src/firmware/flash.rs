@@ -1,14 +1,15 @@
-//! The flash memory in which a UEFI firmware keeps its variables: boot entries, and what the guest's
-//! system sets.
+//! The flash device that holds the UEFI variables, such as boot entries and settings of the guest
+//! OS.
 //!
-//! It lies before the firmware's code, in the same read-only memory: the guest reads it directly, and
-//! each write is a command to the device (Intel's CFI command set, as in QEMU's `pflash_cfi01`). So
-//! its content moves with the guest's memory. It is also kept in a volume of the domain, the *store*,
-//! from which the next boot reads it.
+//! The flash is mapped just below the firmware code, in the same read-only region. The guest reads
+//! it directly, and each write is a device command (Intel's CFI command set, as in QEMU's
+//! `pflash_cfi01`). Its content therefore migrates with guest memory. It is also persisted in a
+//! volume of the domain, the *store*, for the next boot.
 //!
-//! The firmware programs byte after byte, and says when it is done; only then are the bytes written to
-//! the store, durably, as its order of writes is what keeps variables whole when a host dies. These commits
-//! bypass the disks' rate limits, so they have a limit of their own ([`VariableFlash::delay`]).
+//! The firmware programs one byte at a time and then signals completion. Only then are the bytes
+//! written to the store and synced, because the order of writes keeps the variables consistent if
+//! the host crashes. These commits bypass the disk rate limits, so they have their own limit
+//! ([`VariableFlash::delay`]).
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -30,12 +31,15 @@ const ERASED: u8 = 0xff;
 
 /// The cost of a commit per block: a guest sustains 100 blocks a second.
 const BLOCK_COST: Duration = Duration::from_millis(10);
-/// The cost that may be outstanding before the guest waits: 2,000 blocks, so that a boot is not slowed down.
+/// The cost that may be outstanding before the guest waits: 2,000 blocks, so that a boot is not
+/// slowed down.
 const BURST: Duration = Duration::from_secs(20);
 
-/// Largest store, bytes: a volume of 1 MiB in LVM's largest usual units. So a disk is not taken for one.
+/// Largest store, bytes: a volume of 1 MiB in LVM's largest usual units. So a disk is not taken for
+/// one.
 pub const STORE_BYTES_MAX: u64 = 64 << 20;
-/// A firmware volume's header (UEFI PI specification, volume 3, 3.2.1): its length, and a signature.
+/// A firmware volume's header (UEFI PI specification, volume 3, 3.2.1): its length, and a
+/// signature.
 const HEADER_LENGTH: Range<usize> = 32..40;
 const HEADER_SIGNATURE: Range<usize> = 40..44;
 const SIGNATURE: [u8; 4] = *b"_FVH";
@@ -67,9 +71,9 @@ pub struct VariableFlash {
 struct Registers {
     /// A command whose second byte is still to come.
     command: Option<u8>,
-    /// Where the guest reads the status, and the byte that belongs there.
+    /// The address that temporarily holds the status, and its original byte.
     status_at: Option<(u64, u8)>,
-    /// What is not in the store yet.
+    /// The range not yet written to the store.
     changed: Range<u64>,
 }
 
@@ -80,8 +84,8 @@ impl std::fmt::Debug for VariableFlash {
 }
 
 impl VariableFlash {
-    /// The flash in these addresses of read-only memory. Without a store its content is lost when the
-    /// machine ends.
+    /// The flash in these addresses of read-only memory. Without a store its content is lost when
+    /// the machine ends.
     pub fn new(memory: GuestMemory, at: Range<u64>, store: Option<Arc<Volume>>) -> Self {
         let (start, bytes) = (GuestAddress(at.start), at.end - at.start);
         let store = store.map_or_else(OnceLock::new, OnceLock::from);
@@ -95,8 +99,8 @@ impl VariableFlash {
         }
     }
 
-    /// Before the guest boots: replaces the variables of a new domain, which are in memory, by those in
-    /// the store. A store that is blank or damaged gets the new domain's.
+    /// Before boot, replaces the default variables in memory with those in the store. A blank or
+    /// damaged store is initialised with the defaults.
     ///
     /// # Errors
     /// When the store has no size of one, or cannot be read or written.
@@ -105,7 +109,7 @@ impl VariableFlash {
         self.check_size(store)?;
         let wrong = |what: String| {
             let value = format!("{}: {what}", store.path().display());
-            FieldError::new("firmware.uefi.store.path", value, "a volume that can be written")
+            FieldError::new("firmware.uefi.store.path", value, "a writable volume")
         };
         let mut stored = vec![0; self.bytes as usize];
         store.read_at(&mut stored, 0).map_err(|error| wrong(error.to_string()))?;
@@ -119,7 +123,7 @@ impl VariableFlash {
         }
         if !is_zero(&stored) {
             tracing::warn!(
-                "the domain's UEFI variables are damaged: it gets those of a new domain"
+                "the domain's UEFI variables are damaged: resetting them to the defaults"
             );
         }
         let mut registers = self.registers();
@@ -139,7 +143,7 @@ impl VariableFlash {
         self.check_size(&store)?;
         let mut registers = self.registers();
         self.store.set(store).map_err(|store| {
-            let accepted = "none: the domain's UEFI variables have another volume";
+            let accepted = "none: the domain already has a volume for its UEFI variables";
             FieldError::new("uefi_variables", store.path().display(), accepted)
         })?;
         registers.change(0..self.bytes);

@@ -22,7 +22,7 @@ const DMA_LOW: u16 = DMA + 4;
 /// Bytes of the register above.
 const DMA_BYTES: u16 = 8;
 
-/// The file in which the guest says where in its memory its picture lies, for [`crate::screen`].
+/// The file to which the guest writes its framebuffer configuration, for [`crate::screen`].
 pub const RAMFB: &str = "etc/ramfb";
 /// Its length.
 pub const RAMFB_BYTES: usize = 28;
@@ -36,7 +36,7 @@ mod item {
     pub(super) const DIRECTORY: u16 = 0x19;
     pub(super) const FIRST_FILE: u16 = 0x20;
 }
-/// What the DMA register reads as.
+/// The value returned by reads of the DMA register.
 const DMA_SIGNATURE: [u8; DMA_BYTES as usize] = *b"QEMU CFG";
 /// The device has the classic interface and DMA.
 const FEATURES: u32 = 1 | 2;
@@ -49,12 +49,13 @@ mod control {
     pub(super) const SELECT: u32 = 1 << 3;
     pub(super) const WRITE: u32 = 1 << 4;
 }
-/// Most bytes of one DMA request. The largest file has some 10 KiB; a guest may ask for 4 GiB.
+/// Maximum number of bytes of one DMA request. The largest file has some 10 KiB; a guest may ask
+/// for 4 GiB.
 const TRANSFER_BYTES_MAX: u32 = 1 << 20;
-/// Longest name of a file, with a zero behind it.
+/// Maximum length of a file name, including the terminating zero.
 const NAME_BYTES: usize = 56;
-/// A file's entry in the directory: its length, its item's number, two bytes without meaning, its name.
-/// The number of entries stands before the first.
+/// A directory entry: length, selector, two reserved bytes and name. The entry count precedes the
+/// first entry.
 const ENTRY_BYTES: usize = 8 + NAME_BYTES;
 const DIRECTORY_HEADER_BYTES: usize = 4;
 /// Bounds of a state.
@@ -168,7 +169,7 @@ impl FwCfg {
     fn transfer(&self, request: GuestAddress) {
         let mut fields = [0; 16];
         if self.memory.read_slice(&mut fields, request).is_err() {
-            // Nobody could read an answer.
+            // There is nowhere to write the status.
             return;
         }
         let word = |at: usize| u32::from_be_bytes(std::array::from_fn(|i| fields[at + i]));

@@ -1,16 +1,16 @@
-//! The keyboard: a PS/2 keyboard behind an 8042 controller, at ports 0x60 and 0x64 with interrupt 1, as
-//! every PC has it. There is no mouse.
+//! The keyboard: a PS/2 keyboard behind an 8042 controller, at ports 0x60 and 0x64 with interrupt
+//! 1, as every PC has it. There is no mouse.
 //!
 //! ```text
 //! press() ─► keyboard: scan codes (16 bytes) ─► controller: translation ─► data register ─► guest
 //!                       answers to commands      its own answers first     interrupt 1
 //! ```
 //!
-//! The commands are those that SeaBIOS, OVMF (`Ps2KeyboardDxe`), GRUB (`at_keyboard`) and Linux
-//! (`i8042`, `atkbd`) use, and their neighbours.
+//! The device implements the commands that SeaBIOS, OVMF (`Ps2KeyboardDxe`), GRUB (`at_keyboard`)
+//! and Linux (`i8042`, `atkbd`) use, and closely related ones.
 //!
-//! A guest that was started by a VMM without this device must not find one later: for it the ports read
-//! as nothing, until it reboots.
+//! A guest that was started by a VMM without this device must not see it appear after a migration,
+//! so the ports stay unassigned until that guest reboots.
 
 use std::collections::VecDeque;
 
@@ -24,8 +24,8 @@ pub const DATA: u16 = ports::KEYBOARD_DATA;
 /// Reads as the status, and takes the controller's commands.
 pub const STATUS: u16 = ports::KEYBOARD_COMMAND;
 
-/// Bytes that wait in the keyboard, as in a real one. Linux takes a controller for absent that still has
-/// some after 16.
+/// Bytes that wait in the keyboard, as in a real one. Linux takes a controller for absent that
+/// still has some after 16.
 const QUEUE_BYTES_MAX: usize = 16;
 /// Answers of the controller that wait. A guest reads each before it asks on.
 const ANSWERS_MAX: usize = 16;
@@ -49,7 +49,7 @@ mod configuration {
     pub(super) const TRANSLATED: u8 = 1 << 6;
 }
 
-/// What the keyboard says.
+/// Responses of the keyboard.
 mod response {
     pub(super) const ACKNOWLEDGED: u8 = 0xfa;
     pub(super) const AGAIN: u8 = 0xfe;
@@ -61,13 +61,13 @@ mod response {
 const FIRST_COMMAND: u8 = 0xed;
 /// Before the code of a key that is released, in set 2.
 const RELEASED: u8 = 0xf0;
-/// The same in set 1: a bit of the code.
+/// The bit that marks a key release in scan code set 1.
 const RELEASED_BIT: u8 = 0x80;
 /// Before the code of a key that the first PCs did not have.
 const EXTENDED: u8 = 0xe0;
 
-/// The codes of set 2 by those of set 1, which begin with 1. They are the same for the keys behind
-/// [`EXTENDED`].
+/// Scan code set 2, indexed by set 1 codes starting at 1. The table also applies after the
+/// [`EXTENDED`] prefix.
 #[rustfmt::skip]
 const SET_2: [u8; 0x58] = [
     // Escape, the digits, '-', '=', backspace, tab.
@@ -137,7 +137,7 @@ struct Registers {
     command: Option<u8>,
     /// The last byte came as a command.
     was_command: bool,
-    /// What the guest reads next.
+    /// The next byte that the guest reads.
     data: Option<u8>,
     /// The byte above is from the mouse's port.
     from_mouse: bool,
@@ -145,7 +145,7 @@ struct Registers {
     answers: VecDeque<u8>,
     /// The keyboard's command that waits for its data.
     keyboard_command: Option<u8>,
-    /// What the keyboard has said, in the scan code set `set`.
+    /// Pending keyboard output, in scan code set `set`.
     queue: VecDeque<u8>,
     /// The keyboard reports keys.
     reports: bool,
@@ -202,8 +202,8 @@ impl Keyboard {
         let answer = change(registers);
         let taken = had_data && registers.data.is_none();
         registers.load();
-        // Under the lock, so that the line changes in the same order as the registers. Each byte has an
-        // edge of its own.
+        // Under the lock, so that the line changes in the same order as the registers. Each byte
+        // has an edge of its own.
         if before && (taken || !registers.level()) {
             self.line.set(false);
         }
@@ -213,7 +213,7 @@ impl Keyboard {
         Some(answer)
     }
 
-    /// Presses or releases a key. False when the keyboard has no room before the guest has read on.
+    /// Presses or releases a key. Returns false if the keyboard buffer is full.
     pub fn press(&self, key: Key, down: bool) -> bool {
         self.with(|registers| registers.press(key, down)).unwrap_or(true)
     }
@@ -248,7 +248,8 @@ impl Keyboard {
         .unwrap_or(Ok(()))
     }
 
-    /// Raises a pending interrupt again after a pause or a migration, as its edge may have been lost.
+    /// Raises a pending interrupt again after a pause or a migration, as its edge may have been
+    /// lost.
     pub fn resume(&self) {
         if self.registers().as_ref().is_some_and(Registers::level) {
             self.line.set(false);
@@ -277,8 +278,8 @@ impl Keyboard {
         }))
     }
 
-    /// Restores a state. Without a section for it, the guest has no keyboard. Keys that were pressed are
-    /// released: who held them is not here.
+    /// Restores a state. Without a section for it, the guest has no keyboard. Keys that were
+    /// pressed are released: who held them is not here.
     ///
     /// # Errors
     /// When the section is malformed.
@@ -377,7 +378,7 @@ impl Registers {
         }
     }
 
-    /// A byte from the mouse's port, where nobody is.
+    /// Delivers a byte from the mouse port, which has no device attached.
     fn answer_of_mouse(&mut self, byte: u8) {
         if self.data.is_none() {
             (self.data, self.from_mouse) = (Some(byte), true);
@@ -419,7 +420,7 @@ impl Registers {
             Some(0x60) => self.configuration = byte,
             // The output port's lowest bit holds the CPU's reset line.
             Some(0xd1) if byte & 1 == 0 => return Err(ResetRequested),
-            // As if the keyboard had said it; and as if the mouse had, which has no port.
+            // Echo the byte as keyboard output (0xd2) or mouse output (0xd3; there is no mouse).
             Some(0xd2 | 0xd3) => self.answer(byte),
             Some(0xd4) => self.answer_of_mouse(response::AGAIN),
             Some(_) => {}
@@ -427,11 +428,11 @@ impl Registers {
         Ok(())
     }
 
-    /// The keyboard's answer to a command goes before keys that wait, which are forgotten.
+    /// Handles a keyboard command. Its response replaces any pending key events.
     fn ask_keyboard(&mut self, byte: u8) {
         self.queue.clear();
         self.releasing = false;
-        // A command in place of a value begins anew: the guest has rebooted.
+        // A command in place of a parameter starts over: the guest has rebooted.
         let command = self.keyboard_command.take().filter(|_| byte < FIRST_COMMAND);
         let answer: &[u8] = match command {
             // Lights, and the rate of repetition, which a viewer has.
@@ -613,7 +614,7 @@ mod tests {
         assert_eq!(all(&keyboard), [0x1c, 0x9c]);
     }
 
-    /// As Linux' `i8042.c` and `atkbd.c` do it.
+    /// As Linux's `i8042.c` and `atkbd.c` do it.
     #[test]
     fn linux_finds_a_keyboard_and_no_mouse() {
         let (keyboard, line) = device();
@@ -700,8 +701,8 @@ mod tests {
         assert_eq!(keyboard.write(STATUS, &[0xfe]), Err(ResetRequested));
     }
 
-    /// Whatever a guest writes, the device's queues stay bounded, its state can be saved and restored,
-    /// and the next driver finds a keyboard.
+    /// Whatever a guest writes, the device's queues stay bounded, its state can be saved and
+    /// restored, and the next driver finds a keyboard.
     #[test]
     fn rubbish_does_no_harm() {
         let mut random = StdRng::seed_from_u64(42);

@@ -1,5 +1,5 @@
-//! Full virtualization: what a machine needs beside its virtio devices so that a PC's firmware, BIOS or
-//! UEFI, runs in it, unmodified, and starts the boot loader on the guest's disk.
+//! Firmware boot: the devices, in addition to virtio, that unmodified BIOS or UEFI firmware needs
+//! to start the boot loader on the guest's disk.
 //!
 //! ```text
 //!  reset ─► ROM ─► fw_cfg: memory map, ACPI tables, boot order ─► virtio disk ─► boot loader
@@ -7,19 +7,19 @@
 //!             └─► chipset (pci::chipset), CMOS clock, power management timer
 //! ```
 //!
-//! The machine is a PC with Intel's 440FX, which both SeaBIOS 1.16 and OVMF (edk2 2022.11 and 2025.02)
-//! know, as Debian's packages `seabios` and `ovmf` have them. What they ask of a machine was read in
-//! their source.
+//! The machine is a PC with Intel's 440FX chipset, which SeaBIOS 1.16 and OVMF (edk2 2022.11 and
+//! 2025.02) support as packaged by Debian (`seabios`, `ovmf`). The hardware requirements come from
+//! their source code.
 //!
-//! - [`boot_loader`] finds out which firmware a disk is made for.
+//! - `boot_loader` detects which firmware a disk needs.
 //! - [`rom`] places the firmware's image in memory. It moves with the guest, as nodes may have
 //!   different versions.
-//! - [`flash`] keeps UEFI's variables, before the code.
-//! - [`fw_cfg`] is QEMU's firmware configuration device. Through it the firmware reads what
-//!   [`files`] made.
+//! - [`flash`] holds the UEFI variables, below the code.
+//! - [`fw_cfg`] is QEMU's firmware configuration device. Through it the firmware reads the
+//!   [`files`].
 //! - [`cmos`] is the battery-backed clock and memory.
-//! - [`keyboard`] is the keyboard with its controller. The [screen](crate::screen) is guest memory, of
-//!   which the guest tells through [`fw_cfg`].
+//! - [`keyboard`] is the keyboard with its controller. The [screen](crate::screen) is a framebuffer
+//!   in guest memory, which the guest configures through [`fw_cfg`].
 //! - [`ports`](PcPorts) routes the accesses to them.
 
 mod boot_loader;

@@ -1,4 +1,4 @@
-//! The devices that a PC with firmware has beside those of every machine, and the ports to them.
+//! The legacy PC devices that only machines with firmware have, and the routing of their I/O ports.
 
 use std::time::Duration;
 
@@ -12,17 +12,16 @@ use crate::memory::GuestMemory;
 use crate::platform::{GuestExit, LevelLine, ports};
 use crate::state::{MachineState, StateError, StateSection};
 
-/// SeaBIOS writes its log here. A read tells that somebody listens.
+/// The SeaBIOS debug port. SeaBIOS reads it to detect that logging is available.
 const LOG: u16 = 0x402;
 const LOG_IS_READ: u8 = 0xe9;
 /// Longest line of the log that is kept, bytes.
 const LOG_LINE_BYTES_MAX: usize = 200;
-/// What SeaBIOS says when it has tried every disk.
+/// The SeaBIOS log message after all disks have failed to boot.
 const NOTHING_BOOTS: &[u8] = b"No bootable device.";
-/// Where a PIIX4 has the registers of its power management until somebody moves them: firmware uses
-/// this address before it knows another one.
+/// Default ports of the PIIX4 power management registers, which firmware uses during early boot.
 const PIIX4_POWER: std::ops::Range<u16> = 0xb000..0xb010;
-/// Ticks of the power management timer in a second, of which it shows 24 bits.
+/// Frequency of the 24-bit power management timer.
 const TIMER_HZ: u128 = 3_579_545;
 const TIMER_MASK: u32 = 0xff_ffff;
 
@@ -31,7 +30,7 @@ type GuestClock = Box<dyn Fn() -> Duration + Send + Sync>;
 
 /// The devices behind the ports.
 pub struct PcPorts {
-    /// What firmware asks the VMM for.
+    /// The firmware configuration device.
     pub fw_cfg: FwCfg,
     /// The keyboard, on which viewers of the screen type.
     pub keyboard: Keyboard,
@@ -65,7 +64,7 @@ impl PcPorts {
         }
     }
 
-    /// The port by which the other devices know this one.
+    /// Maps a port alias to the port that the devices use.
     pub fn canonical(port: u16) -> u16 {
         if PIIX4_POWER.contains(&port) { port - PIIX4_POWER.start + ports::PM1_EVENT } else { port }
     }
@@ -90,8 +89,8 @@ impl PcPorts {
         true
     }
 
-    /// Handles a write; `None` when the port does not belong to these devices, and else how the guest
-    /// ends, if the write ends it.
+    /// Handles a write; `None` when the port does not belong to these devices, and else how the
+    /// guest ends, if the write ends it.
     pub fn write(&self, port: u16, data: &[u8]) -> Option<Option<GuestExit>> {
         match port {
             _ if FwCfg::owns(port) => self.fw_cfg.write(port, data),
@@ -114,7 +113,7 @@ impl PcPorts {
                 let ends = line.starts_with(NOTHING_BOOTS);
                 line.clear();
                 if ends {
-                    let why = "the BIOS found nothing that boots on the domain's disks";
+                    let why = "the BIOS found no bootable disk";
                     return Some(GuestExit::Crash(why.into()));
                 }
             } else if line.len() < LOG_LINE_BYTES_MAX {

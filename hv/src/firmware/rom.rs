@@ -13,7 +13,8 @@ use crate::memory::{GuestMemory, PAGE_BYTES, ROM_END};
 
 /// Largest image, bytes.
 const BYTES_MAX: u64 = 16 << 20;
-/// Shortest code. Of a BIOS so much is also expected below 1 MiB, where programs of 16 bits call it.
+/// Shortest code. Of a BIOS so much is also expected below 1 MiB, where programs of 16 bits call
+/// it.
 const CODE_BYTES_MIN: usize = 128 << 10;
 const LOW_COPY_END: u64 = 1 << 20;
 /// The jump that a CPU executes first lies 16 bytes before the end.
@@ -22,7 +23,7 @@ const RESET_VECTOR_BYTES: usize = 16;
 /// The image of a domain's firmware.
 pub struct Rom {
     bytes: Vec<u8>,
-    /// UEFI's variables come first, so many bytes; 0 for a BIOS.
+    /// Size of the UEFI variables at the start of the ROM; 0 for a BIOS.
     variables_bytes: usize,
 }
 
@@ -34,7 +35,8 @@ impl Rom {
     pub fn read(config: &FirmwareConfig) -> Result<Self, FieldError> {
         match config {
             FirmwareConfig::Bios { image } => {
-                let accepted = "a BIOS for QEMU, such as bios-256k.bin of Debian's package seabios";
+                let accepted =
+                    "a BIOS for QEMU, such as bios-256k.bin from the Debian package seabios";
                 let bytes = read_code("firmware.bios.image", image, accepted)?;
                 Ok(Self { bytes, variables_bytes: 0 })
             }
@@ -43,9 +45,10 @@ impl Rom {
                 Err(FieldError::new("firmware", "by_disk", accepted))
             }
             FirmwareConfig::Uefi(uefi) => {
-                let accepted = "OVMF's code, such as OVMF_CODE_4M.fd of Debian's package ovmf";
+                let accepted = "OVMF's code, such as OVMF_CODE_4M.fd from the Debian package ovmf";
                 let code = read_code("firmware.uefi.code", &uefi.code, accepted)?;
-                let accepted = "OVMF's variables, such as OVMF_VARS_4M.fd of Debian's package ovmf";
+                let accepted =
+                    "OVMF's variables, such as OVMF_VARS_4M.fd from the Debian package ovmf";
                 let mut bytes = read("firmware.uefi.variables", &uefi.variables, accepted)?;
                 let variables_bytes = bytes.len();
                 bytes.extend(code);
@@ -87,12 +90,15 @@ fn read_code(field: &str, path: &Path, accepted: &str) -> Result<Vec<u8>, FieldE
         Err(FieldError::new(field, format!("{}: {reason}", path.display()), accepted))
     };
     if code.len() < CODE_BYTES_MIN {
-        return wrong(&format!("has {} bytes: it is cut short, or no firmware", code.len()));
+        return wrong(&format!(
+            "has {} bytes: it is truncated or not a firmware image",
+            code.len()
+        ));
     }
     // Erased flash or a hole in the file: the file is damaged.
     let vector = &code[code.len() - RESET_VECTOR_BYTES..];
     if vector.iter().all(|byte| *byte == 0) || vector.iter().all(|byte| *byte == 0xff) {
-        return wrong("has no code at its end");
+        return wrong("has no code at the reset vector");
     }
     Ok(code)
 }
@@ -111,7 +117,7 @@ fn read(field: &str, path: &Path, accepted: &str) -> Result<Vec<u8>, FieldError>
         .map_err(|error| wrong(format!("cannot be read: {error}")))?;
     let length = bytes.len() as u64;
     if length == 0 || length > BYTES_MAX / 2 || !length.is_multiple_of(PAGE_BYTES) {
-        return Err(wrong(format!("has {length} bytes: it is cut short, or no firmware")));
+        return Err(wrong(format!("has {length} bytes: it is truncated or not a firmware image")));
     }
     Ok(bytes)
 }
@@ -173,8 +179,8 @@ mod tests {
             Rom::read(&bios(&path)).err().unwrap().to_string()
         };
         assert!(refused(&[1; 100]).contains("has 100 bytes"));
-        assert!(refused(&vec![1; (256 << 10) - 7]).contains("cut short"));
-        assert!(refused(&vec![0xff; 256 << 10]).contains("no code at its end"));
+        assert!(refused(&vec![1; (256 << 10) - 7]).contains("truncated"));
+        assert!(refused(&vec![0xff; 256 << 10]).contains("no code at the reset vector"));
         let missing = Rom::read(&bios(&folder.path().join("none"))).err().unwrap().to_string();
         assert!(missing.contains("does not exist") && missing.contains("seabios"), "{missing}");
     }

@@ -1,6 +1,7 @@
 //! Checks that a Xen disk is unmounted before it is detached.
 //!
-//! From Linux 5.14 on, blkfront drops a disk as soon as it is asked to, together with all unwritten data.
+//! From Linux 5.14 on, blkfront drops a disk as soon as it is asked to, together with all unwritten
+//! data.
 
 use std::time::Duration;
 
@@ -29,7 +30,8 @@ struct BackingDevice {
 }
 
 impl GuestAgent {
-    /// Fails if the disk is mounted, or if a running guest agent does not answer. A guest without an agent passes.
+    /// Fails if the disk is mounted, or if a running guest agent does not answer. A guest without
+    /// an agent passes.
     pub(crate) async fn check_unmounted(&self, disk: XenDisk) -> Result<(), String> {
         verdict(self.call(r#"{"execute":"guest-get-fsinfo"}"#, TIMEOUT).await, disk)
     }

@@ -29,7 +29,8 @@ fn with_agent<T>(
                 while let Some(end) = received.iter().position(|byte| *byte == b'\n') {
                     let line: Vec<u8> =
                         received.drain(..=end).filter(|byte| *byte != 0xff).collect();
-                    // What is left of a line that the closing of the port has cut; an agent skips it, too.
+                    // What is left of a line that the closing of the port has cut; an agent skips
+                    // it, too.
                     if serde_json::from_slice::<serde_json::Value>(&line).is_err() {
                         continue;
                     }
@@ -139,7 +140,7 @@ fn errors_of_the_agent_are_passed_on() {
     let error = with_agent(answering(text), async |agent, _| agent.call(PING, PATIENCE).await)
         .unwrap_err()
         .to_string();
-    assert_eq!(error, "the guest's agent refused: CommandNotFound: no  [31m way");
+    assert_eq!(error, "the guest agent returned an error: CommandNotFound: no  [31m way");
 }
 
 #[test]
@@ -189,7 +190,8 @@ fn a_call_fails_at_once_when_the_port_is_closed() {
         let closing = async { close.store(true, Ordering::SeqCst) };
         assert_eq!(tokio::join!(call, closing).0, Err(AgentError::Closed));
         let again = agent.call(PING, PATIENCE).await.unwrap_err().to_string();
-        let text = "the guest's agent does not run: the guest has not opened its port";
+        let text =
+            "the guest agent is not running: install and start qemu-guest-agent in the guest";
         assert_eq!(again, text);
     });
 }

@@ -1,6 +1,6 @@
-//! Landlock: what the VMM may do with the files that its jail shows. It is a second wall, which also stands where
-//! the first has a gap: nothing can be run, no device, link or pipe be made, and no file outside of the state
-//! directory.
+//! Landlock rules for the files that are visible in the jail. As a second layer of defence behind
+//! the mount namespace, they forbid executing files, creating devices, links or pipes, and creating
+//! files outside the state directory.
 
 use std::error::Error;
 use std::path::Path;
@@ -13,13 +13,14 @@ use landlock::{
 /// Later versions, which are not tried here, restrict more.
 const VERSION: ABI = ABI::V6;
 
-/// Restricts the calling thread, and all that it starts. An older kernel enforces what it knows.
+/// Restricts the calling thread and its future children. Older kernels enforce the rules they
+/// support.
 pub(super) fn restrict(state_dir: &Path, has_network: bool) -> Result<(), Box<dyn Error>> {
     let mut rules = Ruleset::default().handle_access(AccessFs::from_all(VERSION))?;
     if !has_network {
         rules = rules.handle_access(AccessNet::from_all(VERSION))?;
     }
-    // Below the root directory, so that it holds for volumes that are shown later, too.
+    // The rule covers the whole root directory, so it also applies to hot-plugged volumes.
     let open = make_bitflags!(AccessFs::{ReadFile | WriteFile | ReadDir | Truncate | IoctlDev});
     let keep = make_bitflags!(AccessFs::{MakeReg | RemoveFile});
     rules

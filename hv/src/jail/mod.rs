@@ -1,25 +1,26 @@
-//! The jail of a VMM: what a guest that has broken out of its virtual machine finds.
+//! The VMM's jail: a sandbox that contains a guest that escapes from its virtual machine.
 //!
-//! The node's agent starts `drover-vmm run --jail-user` as root, first in a PID namespace of its own. While
-//! the process still has one thread and no guest, [`enter`] builds the walls around it:
+//! The node agent starts `drover-vmm run --jail-user` as root, as the first process of a new PID
+//! namespace. While the process still has one thread and no guest, [`enter`] applies these layers:
 //!
-//! | wall | what stays |
+//! | layer | remaining access |
 //! | --- | --- |
-//! | root directory ([`root`]) | the domain's disks, the files that it boots from (read-only), a directory for what the VMM tells the agent |
-//! | network namespace | no interface. All VMMs of a node share it |
-//! | IPC and UTS namespaces | nothing of the host's |
-//! | user | one for each domain ([`user_of`]), who owns its disks ([`volumes`]) |
-//! | capabilities | none, and no way to get any |
-//! | Landlock ([`files`]) | opening the files that are shown, making some in that directory |
-//! | system calls ([`seccomp`]) | those that VMMs make; fewer for a thread that works for the guest |
+//! | root directory ([`root`]) | the domain's disks, boot files (read-only) and state directory |
+//! | network namespace | no interfaces; shared by all VMMs of a node |
+//! | IPC and UTS namespaces | nothing on the host |
+//! | user | one per domain, which owns the domain's disks ([`volumes`]) |
+//! | capabilities | none, and none can be gained |
+//! | Landlock ([`files`]) | opening visible files, and creating files in the state directory |
+//! | system calls ([`seccomp`]) | an allow-list, which is narrower for vCPU and device threads |
 //!
-//! What a VMM needs of the host beside that, it holds as open descriptors: KVM, its taps, its API's socket, and
-//! the connections of a migration, which the agent passes to it ([`sockets`](crate::vmm::sockets)). So it works,
-//! its guest reboots, and a migration goes on, without an agent. A disk that is attached later is shown to it by the
-//! agent ([`root::show_to`]).
+//! The VMM holds all other host resources as open descriptors: KVM, its taps, its API socket, and
+//! the migration connections that the agent passes in ([`sockets`](crate::vmm::sockets)). The guest
+//! can therefore run, reboot and finish a migration while the agent is down. The agent mounts
+//! hot-plugged disks into the jail ([`root::show_to`]).
 //!
-//! The jail fails closed: a VMM that cannot get its own user and root directory, leave the host's network or install
-//! its system call filter refuses to start. Landlock is optional; the agent logs when a host lacks it.
+//! The jail fails closed: a VMM that cannot get its own user and root directory, leave the host's
+//! network or install its system call filter refuses to start. Landlock is optional; the agent logs
+//! when a host lacks it.
 
 pub mod files;
 pub mod seccomp;
@@ -38,12 +39,13 @@ use rustix::thread::{
 
 pub use seccomp::{ThreadKind, Violation, restrict};
 
-/// The lowest nice value that a thread may take is 20 less this: the threads of a migration and the vCPUs
-/// of a guest that has arrived raise their priority ([`machine`](crate::machine)).
+/// The lowest nice value that a thread may take is 20 less this: the threads of a migration and the
+/// vCPUs of a guest that has arrived raise their priority ([`machine`](crate::machine)).
 const NICE_LIMIT: u64 = 30;
 
-/// Puts the calling process into its jail, as `user`. The process must be root and have one thread. Its root
-/// directory is built on `workplace`, an existing directory of the host that it needs no more by its path.
+/// Puts the calling process into its jail, as `user`. The process must be root and have one thread.
+/// Its root directory is built on `mount_point`, an existing directory of the host that it needs no
+/// more by its path.
 ///
 /// # Errors
 /// When the jail is incomplete: the process must not run a guest then.
@@ -60,18 +62,20 @@ pub fn enter(
     for (resource, limit) in limits {
         let limit = Rlimit { current: Some(limit), maximum: Some(limit) };
         if let Err(error) = setrlimit(resource, limit) {
-            tracing::warn!(?resource, %error, "a limit of the jail cannot be set");
+            tracing::warn!(?resource, %error, "cannot set a resource limit for the jail");
         }
     }
     load_time_zone();
-    // What lies in /proc is not seen from inside.
+    // /proc is not visible inside the jail.
     let groups = Vec::from_iter(ring_group());
     let volumes = volumes_of(config);
     volumes.iter().try_for_each(|path| volumes::give(path, user))?;
     root::pivot(&volumes, &boot_files(config), state_dir, mount_point)?;
     let owner = (Some(Uid::from_raw(user)), Some(Gid::from_raw(user)));
-    rustix::fs::chown(state_dir, owner.0, owner.1)
-        .map_err(JailError::at(format!("giving {} to the VMM", state_dir.display())))?;
+    rustix::fs::chown(state_dir, owner.0, owner.1).map_err(JailError::at(format!(
+        "changing the owner of {} to the VMM's user",
+        state_dir.display()
+    )))?;
     drop_rights(user, &groups)?;
     let has_network = network.is_none();
     if let Err(error) = files::restrict(state_dir, has_network) {
@@ -81,8 +85,8 @@ pub fn enter(
         .map_err(JailError::at("installing the system call filter"))
 }
 
-/// Joins the empty network namespace at this path. The path vanishes if the agent has just exited; a new namespace
-/// isolates as well.
+/// Joins the empty network namespace at this path. The path vanishes if the agent has just exited;
+/// a new namespace isolates as well.
 fn leave_network(network: &Path) -> Result<(), JailError> {
     let left = match File::open(network) {
         Ok(shared) => move_into_link_name_space(shared.as_fd(), Some(LinkNameSpaceType::Network)),
@@ -92,8 +96,8 @@ fn leave_network(network: &Path) -> Result<(), JailError> {
     left.map_err(JailError::at("leaving the host's network namespace"))
 }
 
-/// Has the C library read the host's time zone. It does so once, when it first converts a time, and that would be
-/// the thread of a vCPU, whose guest asks for the hardware clock.
+/// Makes the C library load the host's time zone now. Otherwise it would open the file on a vCPU
+/// thread, when the guest first reads the hardware clock.
 fn load_time_zone() {
     // SAFETY: all zeros are a valid `tm`, and the call writes to nothing else.
     unsafe {
@@ -107,16 +111,16 @@ fn ring_group() -> Option<Gid> {
     let read = |name: &str| -> Option<i64> {
         std::fs::read_to_string(format!("/proc/sys/kernel/{name}")).ok()?.trim().parse().ok()
     };
-    // 1: only those and privileged processes; 2: nobody.
+    // 1: only that group and privileged processes; 2: disabled for all.
     let is_limited = read("io_uring_disabled") == Some(1);
     let group = if is_limited { read("io_uring_group") } else { None };
     group.and_then(|group| u32::try_from(group).ok()).map(Gid::from_raw)
 }
 
-/// Becomes `user`, without any capability and for good.
+/// Switches permanently to `user` and drops all capabilities.
 fn drop_rights(user: u32, groups: &[Gid]) -> Result<(), JailError> {
     use rustix::thread as own;
-    let failed = || JailError::at::<rustix::io::Errno>("giving up the rights of root");
+    let failed = || JailError::at::<rustix::io::Errno>("dropping root privileges");
     for capability in CapabilitySet::all().iter() {
         match own::remove_capability_from_bounding_set(capability) {
             // An older kernel, which does not know it.
@@ -136,7 +140,7 @@ fn drop_rights(user: u32, groups: &[Gid]) -> Result<(), JailError> {
     rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable).map_err(failed())
 }
 
-/// What the VMM reads and writes.
+/// The volumes that the VMM reads and writes.
 fn volumes_of(config: &DomainConfig) -> Vec<&Path> {
     let disks = config.disks.iter().chain(config.variables_store()).map(|disk| &disk.path);
     let boot_disk = config.boot_disk.as_ref().map(|disk| &disk.path);
@@ -181,7 +185,7 @@ mod tests {
         for (mode, has_mount_point, expected) in [
             (0o600, true, "user 1879048192, host visible: false, volume writable: true"),
             (0o400, true, "refused: giving user 1879048192 read and write access"),
-            (0o600, false, "refused: making an empty root directory"),
+            (0o600, false, "refused: creating an empty root directory"),
         ] {
             let dir = tempfile::tempdir().unwrap();
             let volume = File::create(dir.path().join("volume")).unwrap();

@@ -1,13 +1,13 @@
-//! Which system calls each kind of thread may make.
+//! Seccomp filters: the system calls that each kind of thread may make.
 //!
-//! A filter can only be narrowed. The process gets the widest one while it has one thread; each thread that works
-//! for the guest or for the API then takes its own with [`restrict`]. The lists of what a thread may do were made
-//! from traces of running VMMs. A path of the code that was not traced, or a new version of the C library, may make
-//! another call, and a guest must not die of that: by default the kernel logs such a call and answers it with ENOSYS, as
-//! an older kernel would. A thread that works for the guest and opens a file ends the process.
+//! A filter can only be narrowed. The process installs the widest one while it has a single thread,
+//! and each vCPU, device, volume or API thread then adds its own with [`restrict`]. The allow-lists
+//! come from traces of running VMMs. An untraced code path or a new C library may make other calls,
+//! and that must not kill a guest: by default the kernel logs the call and returns ENOSYS, as an
+//! older kernel would. Opening a file from a thread that serves the guest kills the process.
 //!
-//! [`NEVER`] has the calls that would only help a guest that has taken over its VMM. They end the whole process.
-//! The kernel logs which call it was, and the node's agent why the VMM has ended.
+//! `NEVER` lists the calls that are useful only to an attacker who controls the VMM. They kill the
+//! process. The kernel logs the call, and the node agent logs why the VMM exited.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,21 +19,21 @@ use seccompiler::{
     SeccompRule,
 };
 
-/// What happens at a call that is not allowed.
+/// The action taken on a system call that is not in the allow-list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub enum Violation {
-    /// The kernel logs the call, and it fails; but one that no VMM ever needs ends the process.
+    /// Log and fail the call; calls that are always forbidden kill the process.
     #[default]
     Refuse,
-    /// The same, but a call that is logged is executed.
+    /// Log and allow the call; calls that are always forbidden kill the process.
     Log,
-    /// The process ends.
+    /// Kill the process.
     Kill,
-    /// There are no filters.
+    /// Disable the seccomp filters.
     Off,
 }
 
-/// What a thread does.
+/// The role of a thread, which selects its filter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ThreadKind {
     /// Serves the API.
@@ -46,7 +46,8 @@ pub enum ThreadKind {
     Volume,
 }
 
-/// What Rust's and C's libraries do in any thread: memory, locks, signals, the log, and an end.
+/// Calls that the Rust and C libraries make on any thread: memory, locks, signals, logging and
+/// exit.
 const COMMON: &[c_long] = &[
     libc::SYS_brk,
     libc::SYS_clock_getres,
@@ -83,10 +84,11 @@ const COMMON: &[c_long] = &[
     libc::SYS_seccomp,
 ];
 
-/// For a thread that starts others. [`allow_only_threads`] narrows both calls for the whole process.
+/// For a thread that starts others. [`allow_only_threads`] narrows both calls for the whole
+/// process.
 const THREADS: &[c_long] = &[libc::SYS_clone, libc::SYS_clone3];
 
-/// What a volume's requests are made of.
+/// Volume I/O.
 const VOLUME: &[c_long] = &[
     libc::SYS_fallocate,
     libc::SYS_fdatasync,
@@ -99,7 +101,7 @@ const VOLUME: &[c_long] = &[
     libc::SYS_pwritev2,
 ];
 
-/// What serves queues, also when a vCPU resets the device or waits for it.
+/// Queue processing, which a vCPU also does when it resets or waits for a device.
 const DEVICE: &[c_long] = &[
     libc::SYS_epoll_ctl,
     libc::SYS_epoll_pwait,
@@ -113,7 +115,7 @@ const DEVICE: &[c_long] = &[
 ];
 const SYS_CACHESTAT: c_long = 451;
 
-/// What speaks over sockets that are open.
+/// I/O on sockets that are already open.
 const SOCKETS: &[c_long] = &[
     libc::SYS_accept4,
     libc::SYS_epoll_ctl,
@@ -130,7 +132,7 @@ const SOCKETS: &[c_long] = &[
     libc::SYS_shutdown,
 ];
 
-/// What else makes a machine, moves it, and starts the API.
+/// The remaining calls needed to create and migrate a machine and to start the API.
 const PROCESS: &[c_long] = &[
     libc::SYS_dup3,
     libc::SYS_epoll_create1,
@@ -165,7 +167,8 @@ const PROCESS: &[c_long] = &[
 /// For a VMM that has a network, and so makes its connections itself.
 const NETWORK: &[c_long] = &[libc::SYS_bind, libc::SYS_connect, libc::SYS_socket];
 
-/// What no VMM needs: other programs, processes and namespaces, mounts, and the system's own settings.
+/// Always forbidden: running programs, accessing other processes, namespaces, mounts and system
+/// settings.
 const NEVER: &[c_long] = &[
     libc::SYS_acct,
     libc::SYS_add_key,
@@ -212,7 +215,7 @@ const NEVER: &[c_long] = &[
     libc::SYS_vfork,
 ];
 
-/// What opens a file. Threads that work for the guest were given all that they need.
+/// Calls that open files. Threads that serve the guest already have all the descriptors they need.
 const OPEN: &[c_long] = &[libc::SYS_creat, libc::SYS_open, libc::SYS_openat, libc::SYS_openat2];
 
 /// The last two bytes of a request of `ioctl`: the kind of device, and the number.
@@ -230,10 +233,10 @@ const TAP_OFFLOADS: u64 = 0x54d0;
 /// BLKSSZGET, BLKDISCARD and BLKZEROOUT.
 const BLOCK_DEVICE: [u64; 3] = [0x1268, 0x1277, 0x127f];
 
-/// How violations are treated, from the moment on when the process has its filter.
+/// The violation policy; set when the process-wide filter is installed.
 static VIOLATION: OnceLock<Violation> = OnceLock::new();
 
-/// Restricts the calling thread and all that it starts to what a VMM ever does.
+/// Installs the process-wide filter on the calling thread and its future children.
 pub(super) fn restrict_process(violation: Violation, has_network: bool) -> io::Result<()> {
     if violation == Violation::Off {
         return Ok(());
@@ -252,10 +255,11 @@ pub(super) fn restrict_process(violation: Violation, has_network: bool) -> io::R
     Ok(())
 }
 
-/// Keeps `clone` from creating a process, and with it a user namespace, which the kernel denies to a new thread.
+/// Keeps `clone` from creating a process, and with it a user namespace, which the kernel denies to
+/// a new thread.
 ///
-/// A filter cannot read the flags of `clone3`, so that call fails with ENOSYS and glibc falls back to `clone`. This
-/// happens for ordinary threads, and is therefore not logged.
+/// A filter cannot read the flags of `clone3`, so that call fails with ENOSYS and glibc falls back
+/// to `clone`. This happens for ordinary threads, and is therefore not logged.
 fn allow_only_threads() -> io::Result<()> {
     let filters = || -> Result<[BpfProgram; 2], seccompiler::BackendError> {
         let architecture = std::env::consts::ARCH.try_into()?;
@@ -285,7 +289,7 @@ pub fn restrict(kind: ThreadKind) {
     let api = [(KIND, KVM), (NUMBER, NON_BLOCKING), (NUMBER, IS_TERMINAL)];
     let result = match kind {
         ThreadKind::Api => {
-            // With what starts its signal handlers, and removes its socket in the end.
+            // Also allow setting up signal handlers and removing the socket at exit.
             let own = [
                 libc::SYS_epoll_create1,
                 libc::SYS_eventfd2,
@@ -306,7 +310,7 @@ pub fn restrict(kind: ThreadKind) {
         _ => Ok(()),
     });
     if let Err(error) = result {
-        tracing::warn!(?kind, %error, "a thread keeps the system calls of the whole process");
+        tracing::warn!(?kind, %error, "cannot install the thread's seccomp filter: only the process-wide filter applies");
     }
 }
 
@@ -340,7 +344,8 @@ fn forbid(calls: &[&[c_long]]) -> Result<BpfProgram, seccompiler::BackendError> 
     SeccompFilter::new(rules, other, these, architecture)?.try_into()
 }
 
-/// A program that allows these system calls, and `ioctl` with these requests: a mask, and what is behind it.
+/// Compiles a filter that allows these system calls, and `ioctl` requests that match one of the
+/// (mask, value) pairs.
 fn compile(
     violation: Violation,
     calls: &[&[c_long]],

@@ -31,24 +31,26 @@ const NOTE_NAME: &[u8] = b"Xen\0";
 pub(super) enum ElfError {
     #[error("{0}")]
     Read(#[source] io::Error),
-    #[error("it is no 64-bit ELF file for x86-64")]
+    #[error("it is not a 64-bit ELF file for x86-64")]
     NoElf,
     #[error("its ELF headers are damaged: {0}")]
     Header(&'static str),
     #[error(
-        "the kernel needs {start:#x} to {end:#x}, memory reaches from \
+        "the kernel needs {start:#x} to {end:#x}, but memory ranges from \
          {KERNEL_START_MIN:#x} to {ram_end:#x}"
     )]
     OutsideMemory { start: u64, end: u64, ram_end: u64 },
-    #[error("its entry point is outside of it")]
+    #[error("its entry point is outside the kernel image")]
     Entry,
     #[error("it has no PVH entry (CONFIG_PVH)")]
     NoPvhEntry,
-    #[error("has no support for Xen (CONFIG_XEN), so it would find neither disks nor network")]
+    #[error(
+        "has no support for Xen (CONFIG_XEN), so it cannot use Xen disks or network interfaces"
+    )]
     NoXen,
-    #[error("has no PVH entry, so it runs only as a PV guest of Xen itself")]
+    #[error("has no PVH entry, and Xen PV mode is not supported")]
     OnlyPv,
-    #[error("its table of relocations is damaged: it has the place {0:#x}, outside of the kernel")]
+    #[error("its relocation table is damaged: address {0:#x} is outside the kernel")]
     Relocation(u32),
     #[error("more than {TRAILER_BYTES_MAX} bytes follow its ELF file")]
     Trailer,
@@ -60,18 +62,18 @@ pub(super) struct LoadedElf {
     pub(super) start: u64,
     /// First guest-physical address behind the kernel.
     pub(super) end: u64,
-    /// How far it lies above the addresses for which it was linked.
+    /// Offset of the load address from the link address.
     pub(super) physical_offset: u64,
     /// The entry point in the ELF header.
     entry: u64,
     pvh_entry: Option<u64>,
     knows_xen: bool,
-    /// What followed the ELF file in the stream.
+    /// The data after the ELF file in the stream.
     pub(super) trailer: Vec<u8>,
 }
 
 impl LoadedElf {
-    /// The address of Linux' 64-bit entry point.
+    /// The address of Linux's 64-bit entry point.
     pub(super) fn linux_entry(&self) -> Result<GuestAddress, ElfError> {
         let entry = self.entry.checked_add(self.physical_offset);
         entry.and_then(|entry| self.inside(entry)).ok_or(ElfError::Entry)
@@ -168,7 +170,7 @@ fn read_headers(stream: &mut CountedStream<'_, impl Read>) -> Result<ElfHeaders,
         return Err(ElfError::Header("the number of program headers"));
     }
     if !(HEADER_BYTES as u64..=PROGRAM_HEADERS_OFFSET_MAX).contains(&offset) {
-        return Err(ElfError::Header("the place of the program headers"));
+        return Err(ElfError::Header("the offset of the program headers"));
     }
     stream.skip_to(offset)?;
     let mut segments = Vec::with_capacity(usize::from(count));
@@ -261,7 +263,7 @@ impl<R: Read> CountedStream<'_, R> {
             .checked_sub(self.position)
             .ok_or(ElfError::Header("segments overlap in the file"))?;
         if offset > KERNEL_IMAGE_BYTES_MAX {
-            return Err(ElfError::Header("a segment lies too far back in the file"));
+            return Err(ElfError::Header("a segment's file offset is too large"));
         }
         let skipped = io::copy(&mut self.source.by_ref().take(bytes), &mut io::sink())
             .map_err(ElfError::Read)?;

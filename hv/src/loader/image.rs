@@ -1,10 +1,10 @@
 //! Kernel files: a bzImage with a compressed payload, or a plain ELF file.
 //!
-//! bzImage, after Linux' `Documentation/arch/x86/boot.rst`: at 0x1f1 the number of 512-byte
-//! sectors of the real-mode stub behind the first, at 0x1f4 the length of the decompressor, which
-//! follows it, at 0x202 "HdrS", at 0x248 and 0x24c where the payload lies in the decompressor, and
-//! its length. The payload ends with four bytes, the decompressed length, for compressors whose
-//! format does not carry it (`size_append` in Linux' `scripts/Makefile.lib`).
+//! The bzImage header (Linux, `Documentation/arch/x86/boot.rst`) holds the number of additional
+//! 512-byte sectors of the real-mode stub at 0x1f1, the length of the decompressor that follows the
+//! stub at 0x1f4, "HdrS" at 0x202, and the payload's offset in the decompressor and its length at
+//! 0x248 and 0x24c. If the compression format does not record the decompressed length, the last
+//! four bytes of the payload do (`size_append` in `scripts/Makefile.lib`).
 
 use std::io::{self, Read};
 
@@ -23,14 +23,14 @@ const LZ4_LEGACY_MAGIC: &[u8] = &[0x02, 0x21, 0x4c, 0x18];
 /// A block of the legacy LZ4 format decompresses to at most this.
 const LZ4_BLOCK_BYTES: usize = 8 << 20;
 const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
-/// Linux' dictionary has up to 128 MiB.
+/// Linux's dictionary has up to 128 MiB.
 const XZ_MEMORY_KIB_MAX: u32 = 130 << 10;
 const XZ_MAGIC: &[u8] = b"\xfd7zXZ\0";
 
 /// Why a file has no kernel that can be loaded.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ImageError {
-    #[error("is no kernel: neither a bzImage nor an ELF file")]
+    #[error("is not a kernel: neither a bzImage nor an ELF file")]
     NoKernel,
     #[error("is a bzImage of boot protocol {major}.{minor:02}, older than 2.12", major = .0 >> 8, minor = .0 & 0xff)]
     TooOld(u16),
@@ -44,7 +44,7 @@ pub(super) enum ImageError {
     Damaged(String),
 }
 
-/// What a kernel file contains.
+/// The parsed content of a kernel file.
 pub(super) enum KernelFile<'a> {
     Elf(Vmlinux<'a>),
     BzImage {
@@ -96,7 +96,8 @@ pub(super) fn open(file: &[u8], platform: Platform) -> Result<KernelFile<'_>, Im
 }
 
 /// The kernel in a bzImage's payload; `None` when only the bzImage's own decompressor knows the
-/// format. The slow formats are left to that, too, except for a guest of Xen, whose kernel's notes have to be read.
+/// format. The slow formats are left to that, too, except for a Xen guest, whose kernel's notes
+/// have to be read.
 fn vmlinux(payload: &[u8], platform: Platform) -> Result<Option<Vmlinux<'_>>, ImageError> {
     if payload.starts_with(ELF_MAGIC) {
         return Ok(Some(Vmlinux::plain(payload)));
@@ -156,7 +157,7 @@ impl Read for Vmlinux<'_> {
             // The compressed stream must end here as well. Reading its end checks its checksum.
             return match self.read_stream(&mut [0])? {
                 0 => Ok(0),
-                _ => Err(io::Error::other("it is longer than the length that it states")),
+                _ => Err(io::Error::other("it is longer than its declared length")),
             };
         }
         let read = self.read_stream(&mut target[..length])?;

@@ -4,11 +4,11 @@
 //! decompressor chooses both at random. Then it adds the offset of the virtual address to every
 //! absolute address in the kernel. This module does the same.
 //!
-//! The places are in a table behind the ELF file (`handle_relocations` in Linux'
-//! `arch/x86/boot/compressed/misc.c`): lists of 32-bit words, each after a zero. The first has the
-//! places of 64-bit addresses, the last those of 32-bit addresses. Up to Linux 6.14 there is one in
-//! between, with the places of 32-bit numbers from which the offset is subtracted. A place is given
-//! by the lower half of its virtual address.
+//! The relocation table follows the ELF file (`handle_relocations` in Linux's
+//! `arch/x86/boot/compressed/misc.c`). It consists of lists of 32-bit words, each list preceded by
+//! a zero. The first list locates 64-bit addresses and the last 32-bit addresses. Up to Linux 6.14,
+//! a list in between locates 32-bit values from which the offset is subtracted. Each entry is the
+//! lower half of a virtual address.
 
 use super::elf::{ElfError, LoadedElf, change};
 use crate::memory::GuestMemory;
@@ -48,7 +48,7 @@ impl Randomness {
         offset(self.physical, end, self.room_end, alignment)
     }
 
-    /// The same for its virtual address.
+    /// The random offset of the kernel's virtual address.
     pub(super) fn virtual_offset(&self, end: u64, alignment: u64) -> u64 {
         offset(self.virtual_, end, KERNEL_MAP_BYTES, alignment)
     }
@@ -83,7 +83,7 @@ pub(super) fn relocate(
     Ok(true)
 }
 
-/// Adds the offset to the numbers of so many bytes in these places of a kernel, which was linked
+/// Adds the offset to the numbers of this many bytes in these places of a kernel, which was linked
 /// for the physical address `linked_start`.
 fn add(
     kernel: &mut [u8],

@@ -1,4 +1,4 @@
-//! Linux' 64-bit boot protocol, after its `Documentation/arch/x86/boot.rst` and `zero-page.rst`.
+//! The Linux 64-bit boot protocol (`Documentation/arch/x86/boot.rst` and `zero-page.rst`).
 //!
 //! The kernel gets a page of parameters (`struct boot_params`): the setup header of its own file,
 //! in which the loader fills in some fields, and the memory map. It is entered in 64-bit mode with

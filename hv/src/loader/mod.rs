@@ -1,17 +1,17 @@
 //! Loads a kernel into guest memory.
 //!
 //! A distribution's kernel is a bzImage: a real-mode stub, a decompressor, and the compressed ELF
-//! file `vmlinux`. [`image`] finds these parts. There are three ways to start a kernel:
+//! file `vmlinux`. `image` finds these parts. There are three ways to start a kernel:
 //!
 //! - The host decompresses it, if it knows the format: so a damaged kernel is an error that names
-//!   the file, not a guest that hangs. [`elf`] copies its segments from the stream to guest memory,
-//!   [`kaslr`] gives it random addresses, and the guest starts at its 64-bit entry point
-//!   ([`linux`]).
+//!   the file, not a guest that hangs. `elf` copies its segments from the stream to guest memory,
+//!   `kaslr` gives it random addresses, and the guest starts at its 64-bit entry point
+//!   (`linux`).
 //! - Otherwise the guest starts at the 64-bit entry point of the decompressor, which does the same.
-//! - A plain ELF file starts at its PVH entry point ([`pvh`]), which other systems have as well.
+//! - A plain ELF file starts at its PVH entry point (`pvh`), which other systems have as well.
 //!
 //! The kernel comes from files that an operator named, or from a disk of the domain
-//! ([`crate::bootdisk`]), which is read anew at each boot. Each error names the field (`kernel`,
+//! ([`crate::bootdisk`]), which is read again at each boot. Each error names the field (`kernel`,
 //! `initramfs` or `boot_disk`), the file, what is wrong, and what is accepted. All sizes are
 //! bounded.
 
@@ -61,8 +61,8 @@ const DISK_STACK_BYTES: usize = 1 << 20;
 /// The accepted kernels, for error messages.
 const KERNEL_ACCEPTED: &str =
     "a bzImage of Linux 3.8 or later, or an ELF file with a PVH entry, for x86-64";
-const XEN_KERNEL_ACCEPTED: &str = "a Linux kernel with CONFIG_XEN_PVH: install a current one of the guest's \
-                                   distribution, or create the domain without platform XEN";
+const XEN_KERNEL_ACCEPTED: &str = "a Linux kernel with CONFIG_XEN_PVH: install a current kernel from the guest's \
+ distribution, or create the domain without platform XEN";
 const INITRAMFS_ACCEPTED: &str = "a readable file that fits into memory next to the kernel";
 
 /// Address of the GDT.
@@ -94,7 +94,7 @@ pub struct LoadedKernel {
     pub protocol: BootProtocol,
 }
 
-/// How a kernel is entered.
+/// The protocol used to enter a kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BootProtocol {
     /// In 64-bit mode.
@@ -182,12 +182,14 @@ pub fn load(
         }
     };
     let entry = loaded.entry;
-    let protocol = write_structures(memory, loaded, &command_line, initramfs, rsdp)
-        .map_err(|error| FieldError::new("memory_bytes", error, "room for the boot structures"))?;
+    let protocol =
+        write_structures(memory, loaded, &command_line, initramfs, rsdp).map_err(|error| {
+            FieldError::new("memory_bytes", error, "enough memory for the boot structures")
+        })?;
     Ok(LoadedKernel { entry, protocol })
 }
 
-/// Decides about the addresses of a kernel that leaves room for an initramfs of so many bytes.
+/// Chooses the kernel's address randomisation, leaving space for an initramfs of the given size.
 fn randomness(
     memory: &GuestMemory,
     command_line: &str,
@@ -235,7 +237,7 @@ fn memory_map(memory: &GuestMemory) -> Vec<MemoryRange> {
     map
 }
 
-/// Where the kernel is.
+/// The source of the kernel.
 enum KernelLocation<'a> {
     Files { kernel: &'a Path, initramfs: Option<&'a Path> },
     Disk(&'a BootDiskConfig),
@@ -260,7 +262,7 @@ fn read_disk(disk: &BootDiskConfig, config: &DomainConfig) -> Result<Boot, Field
     let path = &disk.path;
     let wrong = |what: String| {
         let value = format!("{}: {what}", path.display());
-        FieldError::new("boot_disk", value, "a disk with a Linux system that boots")
+        FieldError::new("boot_disk", value, "a disk with a bootable Linux system")
     };
     let limits = SizeLimits {
         kernel_bytes_max: KERNEL_FILE_BYTES_MAX.min(config.memory_bytes),
@@ -280,7 +282,7 @@ fn read_disk(disk: &BootDiskConfig, config: &DomainConfig) -> Result<Boot, Field
             // Fails when the time limit has passed.
             let _ = send.send(boot);
         })
-        .map_err(|error| wrong(format!("no thread to read it: {error}")))?;
+        .map_err(|error| wrong(format!("cannot start the reader thread: {error}")))?;
     match receive.recv_timeout(DISK_TIMEOUT) {
         Ok(boot) => boot.map_err(|error| wrong(error.to_string())),
         Err(RecvTimeoutError::Timeout) => {
@@ -337,7 +339,7 @@ fn load_kernel(
             FieldError { accepted: XEN_KERNEL_ACCEPTED.into(), ..wrong(error.to_string()) }
         }
         ElfError::Read(source) => wrong(format!("is damaged: {source}")),
-        other => wrong(format!("is no kernel that can be booted: {other}")),
+        other => wrong(format!("is not a bootable kernel: {other}")),
     })
 }
 
@@ -412,7 +414,7 @@ fn load_initramfs(
     Ok((start, length))
 }
 
-/// The address for an initramfs of so many bytes, or why it does not fit.
+/// The address for an initramfs of this many bytes, or why it does not fit.
 fn initramfs_start(
     memory: &GuestMemory,
     length: u64,
@@ -422,11 +424,11 @@ fn initramfs_start(
     let start = ram_end.checked_sub(length).map(|start| start & !(PAGE_BYTES - 1));
     start.filter(|start| *start >= kernel_end).map(GuestAddress).ok_or_else(|| {
         let room = ram_end.saturating_sub(kernel_end);
-        format!("has {length} bytes, {room} are free above the kernel")
+        format!("has {length} bytes, but only {room} are free above the kernel")
     })
 }
 
-/// Opens a regular, non-empty file of at most so many bytes.
+/// Opens a regular, non-empty file of at most this many bytes.
 fn open(path: &Path, bytes_max: u64) -> Result<(File, u64), String> {
     // Non-blocking, as opening a FIFO would wait for its writer.
     let file =
@@ -438,7 +440,7 @@ fn open(path: &Path, bytes_max: u64) -> Result<(File, u64), String> {
         })?;
     let metadata = file.metadata().map_err(|error| format!("cannot be read: {error}"))?;
     if !metadata.is_file() {
-        return Err("is no regular file".into());
+        return Err("is not a regular file".into());
     }
     match metadata.len() {
         0 => Err("is empty".into()),

@@ -1,5 +1,5 @@
-//! The boot structures that a kernel's PVH entry point expects in memory, after Xen's public
-//! `arch-x86/hvm/start_info.h`.
+//! The boot structures that a kernel's PVH entry point expects in memory, as defined in Xen's
+//! public `arch-x86/hvm/start_info.h`.
 
 use vm_memory::{Bytes, GuestAddress, GuestMemoryError};
 

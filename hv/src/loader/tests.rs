@@ -194,10 +194,12 @@ fn a_guest_of_xen_needs_a_kernel_that_knows_xen_and_pvh() {
             .unwrap()
             .stdout
     };
-    for (elf, refusal) in
-        [(good, None), (no_xen, Some("no support for Xen")), (only_pv, Some("only as a PV guest"))]
-    {
-        // As Linux' scripts/xz_wrap.sh calls it.
+    for (elf, refusal) in [
+        (good, None),
+        (no_xen, Some("no support for Xen")),
+        (only_pv, Some("Xen PV mode is not supported")),
+    ] {
+        // As Linux's scripts/xz_wrap.sh calls it.
         let xz = pack(&["xz", "-c", "--check=crc32", "--x86", "--lzma2=dict=32MiB"], &elf);
         let packed =
             [zstd(&elf), lz4(&elf), pack(&["gzip", "-cn"], &elf), with_size(xz, elf.len())];
@@ -334,20 +336,20 @@ fn bad_kernels_are_explained() {
     let mut too_large = bzimage(b"BZh9");
     too_large[0x260..0x264].copy_from_slice(&(256u32 << 20).to_le_bytes());
     let cases: &[(&[u8], &str, &str)] = &[
-        (b"#!/bin/sh\n", "kernel", "is no kernel: neither"),
+        (b"#!/bin/sh\n", "kernel", "is not a kernel: neither"),
         (b"", "kernel", "is empty"),
-        (&[0; 4096], "kernel", "is no kernel: neither"),
+        (&[0; 4096], "kernel", "is not a kernel: neither"),
         (&packed[..packed.len() - 20], "kernel", "is truncated: it ends at byte"),
         (&packed[..0x210], "kernel", "is truncated"),
         (&changed(0x206, &[11]), "kernel", "boot protocol 2.11, older than 2.12"),
         (&changed(0x236, &[0]), "kernel", "is a kernel for 32-bit CPUs"),
-        (&bzimage(&outside), "kernel", "the place 0x81004ffd, outside of the kernel"),
+        (&bzimage(&outside), "kernel", "address 0x81004ffd is outside the kernel"),
         (&damaged, "kernel", "is damaged: its ZSTD payload"),
         (&bzimage(&huge), "kernel", "would decompress to 4294967295 bytes"),
         (&bzimage(&with_size(zstd(&elf), 100)), "kernel", "is damaged"),
         (&elf[..SEGMENT_OFFSET + 10], "kernel", "is damaged"),
         (&no_note, "kernel", "no PVH entry"),
-        (&arm, "kernel", "no 64-bit ELF file for x86-64"),
+        (&arm, "kernel", "not a 64-bit ELF file for x86-64"),
         (&low, "memory_bytes", "the kernel needs 0x1000"),
         (&too_large, "memory_bytes", "the kernel needs 0x1000000 to 0x11000000"),
     ];
@@ -366,7 +368,7 @@ fn missing_files_are_explained() {
         load(&memory, &config("/nonexistent/vmlinuz".into(), None), GuestAddress(0)).unwrap_err();
     assert!(error.to_string().starts_with("kernel: /nonexistent/vmlinuz: does not exist"));
     let error = load(&memory, &config("/".into(), None), GuestAddress(0)).unwrap_err();
-    assert!(error.to_string().contains("no regular file"), "{error}");
+    assert!(error.to_string().contains("not a regular file"), "{error}");
     let large = tempfile::tempfile().unwrap();
     large.set_len(60 << 20).unwrap();
     let path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&large));
@@ -426,7 +428,7 @@ fn a_disk_boots_its_own_kernel_and_is_read_at_each_boot() {
     std::fs::copy(disk(b"no kernel at all", b"").path(), &path).unwrap();
     let error = start().map(|_| ()).unwrap_err();
     assert_eq!(error.field, "boot_disk");
-    assert!(error.value.contains("is no kernel: neither a bzImage"), "{error}");
+    assert!(error.value.contains("is not a kernel: neither a bzImage"), "{error}");
     std::fs::write(&path, vec![0; 1 << 20]).unwrap();
     let error = start().map(|_| ()).unwrap_err();
     assert!(error.to_string().contains("neither a partition table nor a filesystem"), "{error}");

@@ -32,7 +32,7 @@
 //! the guest's clocks fall behind by the time that PAUSED takes to arrive: it has 12 bytes, and
 //! nothing else is in transit on its connection, so this is half a round trip.
 //!
-//! VMMs of commit ebf75c0 and earlier speak the same protocol, but measure the pause differently:
+//! VMMs of version 0.1.0 use the same protocol, but measure the downtime differently:
 //!
 //! - As a source, such a VMM reads kvmclock after it has saved all vCPUs. The guest's clocks get
 //!   ahead by the time that this takes, some milliseconds.
@@ -40,19 +40,17 @@
 //!   if that is between 0 and 10 s. To prevent this, the state contains no wall clock time. The
 //!   guest's clocks fall behind by the pause.
 //!
-//! # Saved guests: the clocks stand still
+//! # Saved guests: the clocks stop
 //!
-//! A guest that goes on from a file finds kvmclock and TSC as they were when it was stopped,
-//! however long ago that was: so does Linux' CLOCK_MONOTONIC during a suspend. Were they set
-//! forward, every timer in the guest would expire at once, and systemd would kill services that
-//! have not reported to their watchdog for that time. It would also add the difference of two
-//! hosts' wall clocks, which nobody can tell from the time in the file. QEMU does the same, and
-//! Firecracker by default.
+//! A guest that is restored from a file resumes with kvmclock and TSC unchanged, however long it
+//! was stopped, like CLOCK_MONOTONIC across a suspend. Advancing them would expire every timer in
+//! the guest at once, and systemd would kill services for missing their watchdog deadline. It would
+//! also add the skew between two hosts' wall clocks, which cannot be distinguished from elapsed
+//! time. QEMU behaves the same way, as does Firecracker by default.
 //!
-//! The guest's wall clock is therefore late by the time for which it was stopped. A guest that
-//! suspends itself sets its wall clock when it wakes, but this one has not noticed that it was
-//! stopped. So it has to be told: by the command `guest-set-time` of its
-//! [agent](crate::guest_agent), or by NTP.
+//! The guest's wall clock is therefore behind by the time it was stopped. Unlike after its own
+//! suspend, the guest is unaware of the gap, so the clock must be corrected by NTP or by the
+//! `guest-set-time` command of the [guest agent](crate::guest_agent).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -141,7 +139,7 @@ pub struct UptimeClock(pub(super) Arc<VmFd>);
 
 impl UptimeClock {
     /// The time since the guest's last reset, wherever it ran, without the time for which it was
-    /// saved. `None` when KVM does not say.
+    /// saved. `None` when KVM does not report.
     pub fn uptime(&self) -> Option<Duration> {
         self.0.get_clock().ok().map(|clock| Duration::from_nanos(clock.clock))
     }

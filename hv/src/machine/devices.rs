@@ -22,11 +22,11 @@ pub struct Devices {
     pub power: Power,
     /// The PCI bus with the virtio devices.
     pub pci: PciBus,
-    /// What only a machine with firmware has.
+    /// Legacy PC devices; only on machines with firmware.
     pub pc: Option<Arc<PcPorts>>,
     /// UEFI's variables.
     pub flash: Option<VariableFlash>,
-    /// The hypervisor of a guest that knows Xen.
+    /// Hypervisor state; only for Xen guests.
     pub(super) xen: Option<Arc<XenGuest>>,
 }
 

@@ -17,7 +17,7 @@ use drover_types::FieldError;
 /// so that there are some only when the host's disk hangs. Then the removal is tried again later.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How a machine gets its guest.
+/// The way a machine's guest is started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StartMode {
     /// The guest boots here, or is restored from a file.
@@ -27,7 +27,7 @@ pub enum StartMode {
     Incoming,
 }
 
-/// How a guest reaches a disk.
+/// The transport through which the guest accesses a disk.
 #[derive(Debug)]
 pub(super) enum DiskAttachment {
     /// As a function of the PCI bus.
@@ -153,8 +153,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Keeps the UEFI variables of a guest that was started without a volume for them. Returns false
-    /// when UEFI did not boot it.
+    /// Keeps the UEFI variables of a guest that was started without a volume for them. Returns
+    /// false when UEFI did not boot it.
     ///
     /// # Errors
     /// When the volume cannot be opened or does not fit; then nothing has changed.
@@ -219,7 +219,8 @@ impl Machine {
         }
     }
 
-    /// Cancels a removal request. Returns false when it is too late, as the guest has ejected the disk.
+    /// Cancels a removal request. Returns false when it is too late, as the guest has ejected the
+    /// disk.
     pub fn cancel_removal(&self, slot: u8) -> bool {
         match (&self.xen, self.disk_in(slot).map(|index| &self.disks[index])) {
             (Some(xen), Some(DiskAttachment::Xen(device, _))) => xen.cancel_removal(*device),

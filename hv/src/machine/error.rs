@@ -1,4 +1,4 @@
-//! Errors of making and starting a machine.
+//! Errors from creating and starting a machine.
 
 use std::io;
 use std::path::PathBuf;
@@ -46,7 +46,7 @@ pub enum MachineError {
     #[error("starting the guest: {0}")]
     Start(#[source] MigratableError),
     /// A device could not be made.
-    #[error("making {device}: {source}")]
+    #[error("creating {device}: {source}")]
     Device {
         /// The device.
         device: String,

@@ -1,12 +1,12 @@
-//! The VM generation id (vmgenid), after Microsoft's "Virtual Machine Generation ID": 16 bytes in
-//! guest memory that change when the guest is a clone of another one, or was restored from an
-//! earlier state. Its kernel then reseeds its random number generator, and programs can replace ids
-//! that are not unique any more.
+//! The VM generation id (vmgenid), as specified in Microsoft's "Virtual Machine Generation ID": 16
+//! bytes in guest memory that change when the guest is a clone of another one, or was restored from
+//! an earlier state. Its kernel then reseeds its random number generator, and programs can replace
+//! ids that are not unique any more.
 //!
 //! The id lies in guest memory, at an address that the tables of [`acpi`](crate::acpi) name. So it
-//! moves with the guest, and does not change in a live migration. It is set from the configuration when the
-//! guest boots. A later change raises an interrupt, for which the ACPI event device notifies the
-//! guest's driver. The device has no registers, and so no state of its own.
+//! moves with the guest, and does not change in a live migration. It is set from the configuration
+//! when the guest boots. A later change raises an interrupt, for which the ACPI event device
+//! notifies the guest's driver. The device has no registers, and so no state of its own.
 
 use vm_memory::{Bytes, GuestAddress, GuestMemoryError};
 use vmm_sys_util::eventfd::EventFd;

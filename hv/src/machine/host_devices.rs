@@ -1,6 +1,5 @@
-//! The host's devices that a VMM uses: KVM and the taps. They are opened once, when the process starts,
-//! because in its jail it finds neither of them: a guest that reboots gets them again from here, also
-//! when the node's agent does not run.
+//! The host devices that a VMM uses: KVM and the taps. They are not visible in the jail, so they
+//! are opened once at startup and reused when the guest reboots, even if the node agent is down.
 
 use drover_vmm_api::config::{DomainConfig, InterfaceConfig};
 use kvm_ioctls::Kvm;
@@ -39,7 +38,7 @@ impl HostDevices {
 
 fn tap_error(index: usize, error: &TapError) -> FieldError {
     let field = format!("interfaces[{index}].tap");
-    FieldError::new(field, error, "a tap device that exists and is free")
+    FieldError::new(field, error, "an existing tap device that is not in use")
 }
 
 #[cfg(test)]

@@ -1,31 +1,31 @@
-//! Microsoft Hyper-V's interface, as KVM implements it, for guests that know no other: Windows. Without
-//! its clock and timers Windows programs the PC's devices thousands of times a second.
+//! Hyper-V enlightenments for Windows guests, as implemented by KVM. Without the Hyper-V clock and
+//! timers, Windows programs the legacy PC devices thousands of times per second.
 //!
-//! Leaves, bits and registers are those of Microsoft's "Hypervisor Top-Level Functional Specification".
-//! KVM's own leaves move up, as in QEMU: Linux finds them there and prefers them.
+//! Leaves, bits and registers are those of Microsoft's "Hypervisor Top-Level Functional
+//! Specification". KVM's own leaves move up, as in QEMU: Linux finds them there and prefers them.
 
 use kvm_bindings::{
     KVM_CAP_HYPERV_SYNIC2, KVM_EXIT_HYPERV_HCALL, kvm_cpuid_entry2, kvm_enable_cap, kvm_run,
 };
 use kvm_ioctls::{Error, VcpuFd};
 
-/// The first leaf of a hypervisor, and how far KVM's lie behind Hyper-V's.
+/// The first hypervisor leaf, and the offset of KVM's leaves from Hyper-V's.
 const FIRST: u32 = 0x4000_0000;
 const KVM_OFFSET: u32 = 0x100;
 const LAST: u32 = FIRST + 5;
 
-/// What a guest may use, EAX of the third leaf: its running time, the clock, the interrupt controller,
-/// timers, the APIC's registers, calls, its vCPUs' numbers, the clock's page, and frequencies.
+/// Guest privileges (EAX of the third leaf): run time, reference counter, synthetic interrupt
+/// controller and timers, APIC MSRs, hypercalls, vCPU index, reference TSC page and frequency MSRs.
 const ACCESS: u32 = 1 | 1 << 1 | 1 << 2 | 1 << 3 | 1 << 4 | 1 << 5 | 1 << 6 | 1 << 9 | 1 << 11;
 /// EDX of the same: the registers with the frequencies exist.
 const FREQUENCIES: u32 = 1 << 8;
-/// What it should do: reach the APIC by registers, and not be surprised when time passes.
+/// Recommendations to the guest: access the APIC through MSRs, and use relaxed timing.
 const ADVICE: u32 = 1 << 3 | 1 << 5;
-/// It never tells that it waits for a lock.
+/// The guest should never report spinlock waits.
 const NO_SPIN_NOTICE: u32 = u32::MAX;
 
-/// Registers of the interrupt controller and the timers. Of these KVM lists only two among those to be
-/// saved. They are restored in this order: timers send messages by the controller.
+/// MSRs of the synthetic interrupt controller and timers; KVM lists only two of them for saving.
+/// They are restored in this order, because timers send messages through the controller.
 const REGISTERS: [std::ops::RangeInclusive<u32>; 4] = [
     0x4000_0080..=0x4000_0080,
     0x4000_0082..=0x4000_0083,
@@ -73,13 +73,13 @@ pub(super) fn add_registers(saved: &mut Vec<u32>) {
     saved.extend(REGISTERS.into_iter().flatten());
 }
 
-/// After an exit for Hyper-V: the guest has moved the controller's pages, which KVM has seen to, or has
-/// called a service that it was not shown.
+/// Handles a Hyper-V exit: either the guest moved the interrupt controller's pages, which KVM has
+/// handled, or it made a hypercall that was not advertised.
 pub(super) fn answer(run: &mut kvm_run) {
     /// HV_STATUS_INVALID_HYPERCALL_CODE.
     const NO_SUCH_CALL: u64 = 2;
-    // SAFETY: after this exit KVM has filled this member of the union, and for a call also the inner one.
-    // Both consist of numbers.
+    // SAFETY: after this exit KVM has filled this member of the union, and for a call also the
+    // inner one. Both consist of numbers.
     unsafe {
         let exit = &mut run.__bindgen_anon_1.hyperv;
         if exit.type_ == KVM_EXIT_HYPERV_HCALL {

@@ -1,10 +1,10 @@
-//! The machine: a VM of KVM with its vCPUs and devices.
+//! The machine: a KVM virtual machine with its vCPUs and devices.
 //!
-//! A [`Machine`] is made from a [`DomainConfig`] and is paused. Then either [`Machine::boot`] loads
-//! a kernel, or a migration fills its memory and restores its state. [`resume`] lets it run, each
-//! vCPU on a thread of its own ([`vcpu`]). The guest's accesses to ports and addresses go to
-//! [`Devices`]. When the guest ends, each vCPU that notices calls the machine's `OnExit`. A guest
-//! that reboots gets a new machine.
+//! A [`Machine`] is created from a [`DomainConfig`] and starts out paused. Then either
+//! [`Machine::boot`] loads a kernel, or a migration fills its memory and restores its state.
+//! [`resume`] lets it run, each vCPU on a thread of its own ([`vcpu`]). The guest's accesses to
+//! ports and addresses go to [`Devices`]. When the guest exits, each vCPU that notices calls the
+//! machine's `OnExit`. A guest that reboots gets a new machine.
 //!
 //! A machine has one owner, which may move it to another thread; the vCPUs share only its devices.
 //! Live migration and saving use it through [`MigratableVm`].
@@ -86,7 +86,7 @@ pub struct Machine {
     disks: Vec<disks::DiskAttachment>,
     guest_agent: Option<Arc<GuestAgent>>,
     generation: Option<Generation>,
-    /// The hypervisor of a guest that knows Xen.
+    /// Hypervisor state; only for Xen guests.
     xen: Option<XenService>,
     /// The firmware's image, until the guest runs. A guest that arrives brings its own.
     rom: Option<Rom>,
@@ -98,8 +98,8 @@ pub struct Machine {
     /// CPUID of the first vCPU, as the guest sees it.
     cpuid: Vec<kvm_cpuid_entry2>,
     counters: Vec<Arc<NetCounters>>,
-    /// The disks as migrations use them, in the same order as `disks`; behind them the volume of UEFI's
-    /// variables.
+    /// The disks as migrations use them, in the same order as `disks`; behind them the volume of
+    /// UEFI's variables.
     volumes: Vec<MigratableDisk>,
     /// The guest has ended.
     ended: Arc<AtomicBool>,
@@ -241,7 +241,7 @@ impl Machine {
         }
         let generation = match config.generation()? {
             Some(_) => {
-                let line = interrupt(&vm, "the generation's device", ports::GENERATION_LINE)?;
+                let line = interrupt(&vm, "the VM generation id device", ports::GENERATION_LINE)?;
                 let address = match rom {
                     None => acpi::GENERATION_START,
                     Some(_) => firmware::files::generation_start(config.memory_bytes),
@@ -371,7 +371,7 @@ impl Machine {
         for device in &self.device_handles {
             if let Err(error) = device.pause() {
                 std::mem::forget(self);
-                return Err(step("ending the machine", error));
+                return Err(step("stopping the machine", error));
             }
         }
         Ok(())
@@ -586,7 +586,7 @@ impl MigratableVm for Machine {
         self.paused = true;
         if self.ended.load(Ordering::SeqCst) {
             // That the guest has ended is part of no state: a restored machine would run on.
-            return Err(step("pausing the guest", "the guest has ended meanwhile"));
+            return Err(step("pausing the guest", "the guest has already exited"));
         }
         Ok(())
     }

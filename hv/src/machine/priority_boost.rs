@@ -1,7 +1,7 @@
-//! A higher priority for the vCPUs of a guest that has just arrived by live migration. It has to
-//! catch up: its memory is not in the page tables yet, the CPU's caches are cold, and packets that
-//! arrived during the pause wait. So for one second its vCPUs are preferred to those of other
-//! guests. Between control groups a nice value counts for nothing: there the agent raises the group's weight.
+//! Raises vCPU priority for one second after a live migration. The guest has to catch up: its
+//! memory is not in the page tables yet, the CPU caches are cold, and packets have queued up during
+//! the downtime. Nice values have no effect across cgroups, so there the agent raises the cgroup's
+//! CPU weight instead.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ pub(super) fn boost_priority(threads: Vec<Pid>) {
     if let Err(error) = ends {
         tracing::warn!(
             %error,
-            "no timer thread: the priority boost after a migration ends at once"
+            "cannot start the timer thread: skipping the priority boost after migration"
         );
         give_back(&before);
     }

@@ -1,8 +1,9 @@
-//! Slows busy vCPUs down, for a guest that writes faster than a migration can send.
+//! vCPU throttling (auto-converge), for a guest that dirties memory faster than a migration can
+//! send it.
 //!
-//! A vCPU pays for the CPU time that it takes: it runs for a slice, and waits for as long as leaves it the wanted
-//! share. So one that idles waits for nothing, and none waits for long at a time. The machine's thread beside
-//! them gets the vCPUs out of the guest at the end of each slice; it exists as long as they are slowed down.
+//! Each vCPU runs for a time slice and then sleeps in proportion to the CPU time it used. Idle
+//! vCPUs are therefore not delayed, and no single sleep is long. While throttling is active, a
+//! helper thread kicks the vCPUs out of guest mode at the end of each slice.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -21,7 +22,7 @@ const SLICE_MAX: Duration = Duration::from_millis(10);
 /// The longest wait, however much a vCPU owes.
 const WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// By how many percent the vCPUs are slowed down, as their threads see it.
+/// The throttle percentage, shared with the vCPU threads.
 pub(super) type Percent = Arc<AtomicU32>;
 
 /// The machine's side.
@@ -39,7 +40,7 @@ impl Slowdown {
             return;
         }
         if let Some(ended) = self.thread.take() {
-            // It sees the new value and goes on, or has ended within a slice.
+            // The thread either sees the new value and continues, or exits within one slice.
             if !ended.is_finished() {
                 self.thread = Some(ended);
                 return;
@@ -61,7 +62,7 @@ impl Slowdown {
             Ok(thread) => self.thread = Some(thread),
             Err(error) => {
                 self.percent.store(0, Ordering::Relaxed);
-                tracing::warn!(%error, "no thread to slow the guest down: it runs at its own pace");
+                tracing::warn!(%error, "cannot start the throttling thread: the guest's vCPUs are not throttled");
             }
         }
     }
@@ -77,7 +78,7 @@ fn slice(percent: u32) -> Duration {
     (WAIT * (100 - percent) / percent.max(1)).clamp(SLICE_MIN, SLICE_MAX)
 }
 
-/// One vCPU's side.
+/// The throttling state of one vCPU.
 #[derive(Debug)]
 pub(super) struct VcpuThrottle {
     percent: Percent,

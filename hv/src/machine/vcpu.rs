@@ -186,9 +186,9 @@ impl Vcpu {
 
     /// Lets the vCPU run. It must be parked, or have been asked to.
     pub fn run(&self) {
-        // Without a signal, which would interrupt the guest at once. Fails when the thread has ended,
-        // which the next command reports, and when it has not even taken earlier commands, the last of
-        // which is this one.
+        // Without a signal, which would interrupt the guest at once. Fails when the thread has
+        // ended, which the next command reports, and when it has not even taken earlier commands,
+        // the last of which is this one.
         let _ = self.commands.try_send(VcpuCommand::Run);
     }
 
@@ -271,8 +271,8 @@ impl<T> PendingReply<T> {
     }
 }
 
-/// Waits until all vCPUs are parked. When one does not answer, `run_on` is called: the guest must not
-/// stand still while it counts as running.
+/// Waits until all vCPUs are parked. When one does not answer, `run_on` is called: the guest must
+/// not stand still while it counts as running.
 ///
 /// # Errors
 /// As [`PendingReply::wait`].
@@ -295,7 +295,7 @@ struct Runner {
     states: VcpuStates,
     bus: Arc<dyn Bus>,
     on_exit: OnExit,
-    /// The hypervisor of a guest that knows Xen.
+    /// Hypervisor state; only for Xen guests.
     xen: Option<Arc<XenGuest>>,
     immediate_exit: Arc<Mutex<Option<FlagPointer>>>,
     receiver: Receiver<VcpuCommand>,
@@ -304,15 +304,15 @@ struct Runner {
 }
 
 fn answer<T>(reply: &SyncSender<T>, value: T) {
-    // Fails when the caller has stopped waiting. The channel has room for one value.
+    // Fails when the caller has stopped waiting. The channel has space for one value.
     let _ = reply.try_send(value);
 }
 
-/// How a call of KVM_RUN ended.
+/// The result of one KVM_RUN call.
 enum RunResult {
     /// The exit was handled: run on.
     Continue,
-    /// The same after a delay. A command ends the delay, so that it cannot hold up a migration.
+    /// Continue after a delay. A command ends the delay, so that it cannot hold up a migration.
     ContinueAfter(Duration),
     /// A signal or `immediate_exit` interrupted it.
     Interrupted,
@@ -344,8 +344,8 @@ impl Runner {
         *self.immediate_exit.lock() = None;
     }
 
-    /// Executes commands while the vCPU is parked. Returns true for [`VcpuCommand::Run`] and false for
-    /// [`VcpuCommand::End`].
+    /// Executes commands while the vCPU is parked. Returns true for [`VcpuCommand::Run`] and false
+    /// for [`VcpuCommand::End`].
     fn execute_commands(&mut self, first: Option<VcpuCommand>) -> bool {
         let mut next = first;
         loop {
@@ -406,7 +406,7 @@ impl Runner {
         }
     }
 
-    /// Has KVM complete the instruction whose exit was handled last.
+    /// Makes KVM complete the instruction whose exit was handled last.
     fn complete(&mut self) -> Option<GuestExit> {
         self.flag.set(1);
         loop {
@@ -450,11 +450,11 @@ impl Runner {
                 )));
             }
             Ok(VcpuExit::FailEntry(reason, cpu)) => {
-                return failed(format!("the CPU refused to enter the guest: {reason:#x} on {cpu}"));
+                return failed(format!("VM entry failed with reason {reason:#x} on CPU {cpu}"));
             }
             Ok(VcpuExit::InternalError) => return failed(self.internal_error()),
             Ok(VcpuExit::MemoryFault { gpa, .. }) => {
-                return failed(format!("guest memory at {gpa:#x} failed"));
+                return failed(format!("guest memory fault at {gpa:#x}"));
             }
             Ok(other) => return failed(format!("unexpected exit {other:?}")),
             Err(error) if matches!(error.errno(), libc::EINTR | libc::EAGAIN) => {

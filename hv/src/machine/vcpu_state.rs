@@ -51,7 +51,7 @@ impl From<StateError> for VcpuStateError {
     }
 }
 
-/// What saving and restoring a vCPU needs beside its file descriptor.
+/// The context needed to save and restore a vCPU, apart from its file descriptor.
 #[derive(Debug, Clone)]
 pub(super) struct VcpuStates {
     /// The MSRs that belong to the state. Those that KVM refuses to read are removed from the list.
@@ -91,7 +91,7 @@ pub(super) fn set_up(fd: &VcpuFd) -> Result<(), VcpuStateError> {
 }
 
 /// The first vCPU's registers at a kernel's entry: flat segments, and either 64-bit mode with RSI
-/// at the kernel's parameters (Linux' `Documentation/arch/x86/boot.rst`), or 32-bit mode without
+/// at the kernel's parameters (Linux's `Documentation/arch/x86/boot.rst`), or 32-bit mode without
 /// paging and with EBX at the start info (Xen's `docs/misc/pvh.pandoc`).
 pub(super) fn set_entry(fd: &VcpuFd, kernel: &LoadedKernel) -> Result<(), VcpuStateError> {
     const PROTECTED_MODE: u64 = 1;
@@ -139,8 +139,9 @@ pub(super) fn set_entry(fd: &VcpuFd, kernel: &LoadedKernel) -> Result<(), VcpuSt
 }
 
 impl VcpuStates {
-    /// Xen's hypercall MSR has the number of Hyper-V's guest OS id, so older VMMs save it for Xen guests. Writing it
-    /// makes KVM overwrite guest page 0 and, on a vCPU that has not started, switch to Xen's 32-bit layout.
+    /// Xen's hypercall MSR has the number of Hyper-V's guest OS id, so older VMMs save it for Xen
+    /// guests. Writing it makes KVM overwrite guest page 0 and, on a vCPU that has not started,
+    /// switch to Xen's 32-bit layout.
     fn is_restored(&self, msr: u32) -> bool {
         msr != HYPERCALL_MSR || self.msrs.contains(&msr)
     }
@@ -294,8 +295,8 @@ fn set_tsc_rate(fd: &VcpuFd, index: u32, khz: u32) {
     if let Err(error) = fd.set_tsc_khz(khz) {
         tracing::warn!(
             vcpu = index, khz, here, %error,
-            "the CPU cannot scale the TSC to the guest's rate: a guest that takes its time \
-             from the TSC will be wrong"
+            "the CPU cannot scale the TSC to the guest's frequency: a guest that uses the \
+             TSC as its clock source will drift"
         );
     }
 }
@@ -339,7 +340,7 @@ fn set_msrs(fd: &VcpuFd, msrs: &[kvm_msr_entry]) -> Result<(), VcpuStateError> {
             && refused.data != 0
         {
             let (index, value) = (refused.index, refused.data);
-            let reason = format!("KVM refuses {value:#x} in MSR {index:#x}");
+            let reason = format!("KVM rejected {value:#x} in MSR {index:#x}");
             return Err(VcpuStateError { step: step.into(), reason });
         }
         rest = &rest[(count + 1).min(rest.len())..];

@@ -1,5 +1,5 @@
-//! What KVM keeps for the VM as a whole: interrupt controllers and the timer. Its clock is in
-//! [`clock`](super::clock).
+//! Saves and restores KVM's VM-wide state: the interrupt controllers and the interval timer. The
+//! clock is handled in [`clock`](super::clock).
 
 use kvm_bindings::{
     KVM_IRQCHIP_IOAPIC, KVM_IRQCHIP_PIC_MASTER, KVM_IRQCHIP_PIC_SLAVE, kvm_irqchip, kvm_pit_state2,

@@ -1,12 +1,13 @@
-//! A guest that knows Xen, on KVM. [`Xen`] decides how hypercalls are answered; this tells KVM what follows from it,
-//! after Linux' `Documentation/virt/kvm/api.rst` (4.126 and following).
+//! Xen guest support on KVM. [`Xen`] handles the hypercalls, and this module applies the resulting
+//! actions to KVM (Linux, `Documentation/virt/kvm/api.rst`, 4.126 onwards).
 //!
-//! KVM's calls for a vCPU wait while it runs. What one vCPU sets for another therefore waits in a list, from which the
-//! other one's thread takes it before it enters the guest ([`XenGuest::catch_up`]): two vCPUs that set something for
-//! each other would wait for ever.
+//! A vCPU ioctl blocks while that vCPU runs, so two vCPUs that configure each other would deadlock.
+//! Such changes are queued instead, and the target vCPU's thread applies them before it enters the
+//! guest ([`XenGuest::catch_up`]).
 //!
-//! The flag `EVTCHN_SEND` stays off: with it a guest that polls for events sleeps in the kernel, and keeps KVM from
-//! starting its log of dirty pages. Events that one vCPU sends to another are delivered by KVM without it.
+//! The flag `EVTCHN_SEND` stays off: with it a guest that polls for events sleeps in the kernel,
+//! and keeps KVM from starting its log of dirty pages. Events that one vCPU sends to another are
+//! delivered by KVM without it.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -54,18 +55,20 @@ use crate::xen::{
 };
 use drover_types::FieldError;
 
-/// The kind of event channels that KVM knows (KVM_IRQ_ROUTING_XEN_EVTCHN_PRIO_2LEVEL).
+/// The event channel ABI that KVM supports (KVM_IRQ_ROUTING_XEN_EVTCHN_PRIO_2LEVEL).
 pub(super) const TWO_LEVELS: u32 = u32::MAX;
 /// EVTCHNSTAT_ipi.
 const IPI: u32 = 5;
 /// EVTCHNSTAT_interdomain.
 const INTERDOMAIN: u32 = 2;
-/// KVM's slots for pages that the guest wants to see in other places. Those below are its memory's.
+/// First KVM memory slot for pages that the guest maps at other addresses. Lower slots hold guest
+/// memory.
 const FIRST_SLOT: u32 = 16;
-/// The first leaf of a hypervisor, and the register by which a guest asks for its page of hypercalls.
+/// The first leaf of a hypervisor, and the register by which a guest asks for its page of
+/// hypercalls.
 const FIRST_LEAF: u32 = 0x4000_0000;
 pub(super) const HYPERCALL_MSR: u32 = 0x4000_0000;
-/// Where a message to the local APIC of vCPU 0 goes.
+/// The MSI address of vCPU 0's local APIC.
 const APIC_MESSAGE: u32 = 0xfee0_0000;
 const VERSION_OF_SECTIONS: u32 = 1;
 
@@ -78,7 +81,7 @@ pub(super) mod request {
     ioctl_iow_nr!(KVM_XEN_HVM_EVTCHN_SEND, KVMIO, 0xd0, kvm_irq_routing_xen_evtchn);
 }
 
-/// How long a vCPU has been in which state, and when its timer expires.
+/// A vCPU's time in each run state, and its timer deadline.
 #[derive(Debug, Clone, Copy, Default)]
 struct Times {
     runstate: [u64; 6],
@@ -88,7 +91,7 @@ struct Times {
 struct XenVcpu {
     /// The vCPU, for calls while its thread does not run it.
     fd: OwnedFd,
-    /// What others have set for it.
+    /// Actions queued by other vCPUs.
     orders: Mutex<Vec<VcpuAction>>,
     has_orders: AtomicBool,
 }
@@ -101,7 +104,7 @@ pub(super) struct XenGuest {
     console: Arc<Console>,
     vcpus: Vec<OnceLock<XenVcpu>>,
     interrupters: OnceLock<Vec<Interrupter>>,
-    /// Of the stopped guest: set when it goes on, here or after it has arrived.
+    /// State of the paused guest; applied when it resumes, here or after a migration.
     stopped: Mutex<Option<ResumeState>>,
     events: Arc<EventPorts>,
     devices: XenDevices,
@@ -155,10 +158,10 @@ impl Drop for XenService {
     }
 }
 
-/// What KVM has to be told before the guest goes on.
+/// State to load into KVM before the guest resumes.
 struct ResumeState {
     times: Vec<Times>,
-    /// It comes from elsewhere, and KVM knows nothing of it.
+    /// The state was restored from an image and is not loaded into KVM yet.
     has_arrived: bool,
 }
 
@@ -179,7 +182,7 @@ impl XenGuest {
             FieldError::new(
                 "xen",
                 reason,
-                "a host with Linux 6.9 or later whose KVM has Xen's interface (CONFIG_KVM_XEN)",
+                "a node with Linux 6.9 or later and Xen support in KVM (CONFIG_KVM_XEN)",
             )
         };
         if let Some(missing) = drover_vmm_api::host::missing_xen_support(system) {
@@ -219,14 +222,14 @@ impl XenGuest {
         attribute.u.xen_version = VERSION;
         guest.set(&attribute).map_err(failed)?;
         for order in guest.xen().orders(&guest.memory) {
-            if matches!(order, MachineAction::PortBinder(_)) {
+            if matches!(order, MachineAction::Listen(_)) {
                 guest.carry_out(None, &order).map_err(failed)?;
             }
         }
         Ok(Arc::new(guest))
     }
 
-    /// Adds a disk or an interface, paused, which the guest finds in its store.
+    /// Adds a paused device and publishes it in XenStore.
     pub(super) fn add_device(
         &self,
         device: Device,
@@ -237,7 +240,7 @@ impl XenGuest {
         added
     }
 
-    /// Asks the guest to let a device go.
+    /// Asks the guest to release a device.
     pub(super) fn request_removal(&self, device: Device) {
         self.xen().request_removal(device);
         self.events.wake();
@@ -256,28 +259,29 @@ impl XenGuest {
         self.xen().removal(device)
     }
 
-    /// Forgets a device that the guest has let go.
+    /// Removes a device that the guest has released.
     pub(super) fn remove_device(&self, device: Device) {
         self.devices.remove(device);
     }
 
-    /// Serves store, console and what the guest asks of its devices, unless the guest is paused.
+    /// Processes XenStore, the console and device negotiation, unless the guest is paused.
     fn serve(&self) {
         let mut xen = self.xen();
         if self.is_paused.load(Ordering::SeqCst) {
             return;
         }
         let mut orders = xen.serve(&self.memory);
-        self.devices.look_after(&mut xen, &|port, kick| self.listen(port, kick));
-        // What the guest is told of its devices.
+        self.devices.negotiate(&mut xen, &|port, kick| self.listen(port, kick));
+        // Deliver the device changes to the guest.
         orders.extend(xen.serve(&self.memory));
         if !orders.is_empty() {
-            // Linux tells only of the first bytes that it puts into an empty ring: more may have come meanwhile.
+            // Linux notifies only when it writes to an empty ring, and more data may have arrived
+            // since.
             self.events.wake();
         }
         for order in orders {
             if let Err(error) = self.carry_out(None, &order) {
-                limited!(warn, ?order, %error, "KVM refuses what a Xen guest needs");
+                limited!(warn, ?order, %error, "KVM rejected a setting that the Xen guest requires");
             }
         }
     }
@@ -321,9 +325,11 @@ impl XenGuest {
         vcpu.ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    /// Answers the hypercall by which a vCPU has left the guest. Returns how the guest ends, if it does.
+    /// Answers the hypercall by which a vCPU has left the guest. Returns how the guest ends, if it
+    /// does.
     pub(super) fn answer(&self, index: u32, fd: &mut VcpuFd) -> Option<GuestExit> {
-        // SAFETY: after this exit KVM has filled this member of the union, which consists of numbers.
+        // SAFETY: after this exit KVM has filled this member of the union, which consists of
+        // numbers.
         let asked = unsafe { fd.get_kvm_run().__bindgen_anon_1.xen.u.hcall };
         let call = Call {
             number: asked.input,
@@ -342,13 +348,14 @@ impl XenGuest {
         let mut result = outcome.result;
         for order in outcome.orders {
             if let Err(error) = self.carry_out(Some(index), &order) {
-                limited!(warn, vcpu = index, ?order, %error, "KVM refuses what a Xen guest asks for");
+                limited!(warn, vcpu = index, ?order, %error, "KVM rejected a request from the Xen guest");
                 result = -i64::from(libc::EINVAL);
             }
         }
         if let Some(frames) = frames {
             if result < 0 {
-                // Another machine could not show them there either, and the guest would not move.
+                // Another machine could not map the frames there either, which would block
+                // migration.
                 xen.put_back_grant_frames(frames);
             }
             self.devices.show_grants(&xen);
@@ -358,8 +365,8 @@ impl XenGuest {
         outcome.end
     }
 
-    /// Tells KVM. `running` is the vCPU whose thread this is. Orders for a vCPU come without one only while all are
-    /// parked.
+    /// Tells KVM. `running` is the vCPU whose thread this is. Orders for a vCPU come without one
+    /// only while all are parked.
     fn carry_out(&self, running: Option<u32>, order: &MachineAction) -> io::Result<()> {
         match order {
             MachineAction::SharedInfo(address) => {
@@ -379,7 +386,7 @@ impl XenGuest {
             }
             MachineAction::Connect { port, vcpu } => self.connect(*port, *vcpu, 0),
             MachineAction::Disconnect(port) => self.connect(*port, 0, KVM_XEN_EVTCHN_DEASSIGN),
-            MachineAction::PortBinder(port) => self.listen(*port, &self.events.kick),
+            MachineAction::Listen(port) => self.listen(*port, &self.events.kick),
             MachineAction::Turn { port, vcpu } => {
                 self.events.turn(*port, *vcpu);
                 Ok(())
@@ -392,7 +399,8 @@ impl XenGuest {
                     memory_size: PAGE_BYTES,
                     userspace_addr: self.host_address(*page)?,
                 };
-                // SAFETY: the page is a part of the guest's memory, which stays mapped as long as the VM exists.
+                // SAFETY: the page is a part of the guest's memory, which stays mapped as long as
+                // the VM exists.
                 Ok(unsafe { self.vm.set_user_memory_region(region) }?)
             }
             MachineAction::Send { port, vcpu } => self.events.send_to(*port, *vcpu),
@@ -415,7 +423,7 @@ impl XenGuest {
         }
     }
 
-    /// Before a vCPU enters the guest: sets what others have set for it.
+    /// Applies the actions that other vCPUs queued, before this vCPU enters the guest.
     pub(super) fn catch_up(&self, index: u32) {
         let Ok(vcpu) = self.vcpu(index) else { return };
         if !vcpu.has_orders.swap(false, Ordering::SeqCst) {
@@ -424,7 +432,7 @@ impl XenGuest {
         let orders = std::mem::take(&mut *vcpu.orders.lock());
         for order in orders {
             if let Err(error) = self.set_up(vcpu, order) {
-                limited!(warn, vcpu = index, ?order, %error, "KVM refuses what a Xen guest asks for");
+                limited!(warn, vcpu = index, ?order, %error, "KVM rejected a request from the Xen guest");
             }
         }
     }
@@ -449,8 +457,8 @@ impl XenGuest {
                 self.memory.write_slice(&info, address).map_err(io::Error::other)?;
                 attribute.u.hva = self.host_address(address)?;
                 set_vcpu(vcpu.fd.as_fd(), &attribute)?;
-                // An event that came between the two stands in the old place. It has interrupted the vCPU already,
-                // which looks when it goes on.
+                // An event that arrived in between is recorded at the old address. It has already
+                // interrupted the vCPU, which checks for events when it resumes.
                 let selector = |at: GuestAddress| GuestAddress(at.0 + 8);
                 let missed: u64 =
                     self.memory.read_obj(selector(before)).map_err(io::Error::other)?;
@@ -478,8 +486,9 @@ impl XenGuest {
         }
     }
 
-    /// Sets PVCLOCK_GUEST_STOPPED in a parked vCPU's clock, as KVM_KVMCLOCK_CTRL does for KVM's own clock alone. Linux
-    /// then resets its watchdogs: TSC and clock are set one after the other, and it would call the TSC unstable.
+    /// Sets PVCLOCK_GUEST_STOPPED in a parked vCPU's clock, as KVM_KVMCLOCK_CTRL does for KVM's own
+    /// clock alone. Linux then resets its watchdogs: TSC and clock are set one after the other, and
+    /// it would call the TSC unstable.
     fn tell_of_pause(&self, info: GuestAddress) {
         /// `vcpu_info.time.flags`.
         const FLAGS: u64 = 32 + 29;
@@ -492,7 +501,7 @@ impl XenGuest {
             .and_then(|flags| self.memory.write_obj(flags | GUEST_STOPPED, at));
     }
 
-    /// Has a vCPU look at these words of ports.
+    /// Sets these bits in a vCPU's pending-event selector.
     fn select(&self, info: GuestAddress, words: u64) {
         if let Ok(slice) = self.memory.get_slice(info, VCPU_INFO_BYTES as usize) {
             if let Ok(selector) = slice.get_atomic_ref::<AtomicU64>(8) {
@@ -504,8 +513,9 @@ impl XenGuest {
         }
     }
 
-    /// Interrupts a vCPU that has to look at these words of ports. Never for none: KVM interrupts a vCPU only for the
-    /// first event since it has looked, and one that takes no interrupts yet would hear of no other.
+    /// Interrupts a vCPU for these selector bits, but never for an empty set: KVM interrupts only
+    /// for the first event since the vCPU last checked, so a vCPU that does not accept interrupts
+    /// yet would miss all later events.
     fn interrupt(&self, index: u32, info: GuestAddress, vector: u8, words: u64) {
         if words == 0 {
             return;
@@ -522,7 +532,7 @@ impl XenGuest {
         }
     }
 
-    /// Has KVM signal this eventfd when the guest sends to the port.
+    /// Makes KVM signal this eventfd when the guest sends to the port.
     fn listen(&self, port: u32, kick: &EventFd) -> io::Result<()> {
         // A driver that begins again may have kept its port.
         let _ = self.connect(port, 0, KVM_XEN_EVTCHN_DEASSIGN);
@@ -564,8 +574,9 @@ impl XenGuest {
         })
     }
 
-    /// Saves the guest's state. All vCPUs are parked, and stay so: their timers stop. Without `is_final` the guest
-    /// runs, and the state has none of the times that only a stopped guest has.
+    /// Saves the guest's state. All vCPUs are parked, and stay so: their timers stop. Without
+    /// `is_final` the guest runs, and the state has none of the times that only a stopped guest
+    /// has.
     pub(super) fn save(&self, is_final: bool) -> Result<Vec<StateSection>, MigratableError> {
         let xen = self.xen();
         let mut times = vec![Times::default(); self.vcpus.len()];
@@ -622,7 +633,7 @@ impl XenGuest {
         Ok(Times { runstate, timer: expires })
     }
 
-    /// Reads a saved state. KVM is told when the guest goes on.
+    /// Decodes a saved state, which is loaded into KVM when the guest resumes.
     pub(super) fn restore(&self, state: &MachineState) -> Result<(), MigratableError> {
         let mut fields =
             state::fields(state::find(state, kind::XEN, 0).map_err(mismatch)?, VERSION_OF_SECTIONS)
@@ -630,7 +641,7 @@ impl XenGuest {
         let xen = Xen::restore(self.vcpus.len() as u32, &mut fields).map_err(mismatch)?;
         fields.finish("xen").map_err(mismatch)?;
         if !xen.fits(&self.memory) {
-            return Err(mismatch("a Xen guest's data lies outside of its memory"));
+            return Err(mismatch("a shared Xen structure is outside guest memory"));
         }
         let mut all = Vec::new();
         for index in 0..self.vcpus.len() as u32 {
@@ -650,18 +661,18 @@ impl XenGuest {
         Ok(())
     }
 
-    /// Before the guest goes on after it was stopped. All vCPUs are parked, and its clock is set.
+    /// Prepares a paused guest to resume. All vCPUs are parked, and the clock is already set.
     pub(super) fn resume(&self) -> Result<(), MigratableError> {
         let failed = |error| step("resuming a Xen guest", error);
         let xen = self.xen();
         self.is_paused.store(false, Ordering::SeqCst);
-        // What was left when it was paused.
+        // Process the work that was pending at the pause.
         self.events.wake();
         let Some(stopped) = self.stopped().take() else { return Ok(()) };
         if stopped.has_arrived {
             for order in xen.orders(&self.memory) {
                 // The new machine listens already.
-                if !matches!(order, MachineAction::PortBinder(_)) {
+                if !matches!(order, MachineAction::Listen(_)) {
                     self.carry_out(None, &order).map_err(failed)?;
                 }
             }
@@ -690,7 +701,7 @@ impl XenGuest {
                     time_offline,
                 };
                 if let Err(error) = set_vcpu(fd, &attribute) {
-                    tracing::warn!(vcpu = index, %error, "a Xen guest's stolen time begins anew");
+                    tracing::warn!(vcpu = index, %error, "cannot restore the Xen guest's steal time: it restarts from zero");
                 }
             }
             let mut timer = vcpu_attribute(KVM_XEN_VCPU_ATTR_TYPE_TIMER);
@@ -730,12 +741,13 @@ fn get_vcpu(fd: BorrowedFd<'_>, attribute: &mut kvm_xen_vcpu_attr) -> io::Result
     done(unsafe { ioctl_with_mut_ref(&fd, request::KVM_XEN_VCPU_GET_ATTR(), attribute) })
 }
 
-/// Shows Xen to vCPU `index` instead of KVM (Xen's `arch-x86/cpuid.h`): with both, Linux takes the other one.
+/// Shows Xen to vCPU `index` instead of KVM (Xen's `arch-x86/cpuid.h`): with both, Linux takes the
+/// other one.
 pub(super) fn show(cpuid: &mut Vec<kvm_cpuid_entry2>, index: u32) {
     /// The leaf of the clock has three parts, of which KVM fills two.
     const CLOCK: u32 = FIRST_LEAF + 3;
     const PARTS: u32 = 1;
-    /// The guest finds its vCPU's number and its own, and may have a vector for each vCPU.
+    /// Advertises the vCPU id, the domain id and per-vCPU upcall vectors.
     const FEATURES: u32 = 1 << 3 | 1 << 4 | 1 << 6;
     let word = |text: &[u8; 4]| u32::from_le_bytes(*text);
     cpuid.retain(|entry| !(FIRST_LEAF..FIRST_LEAF + 0x100).contains(&entry.function));

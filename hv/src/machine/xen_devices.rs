@@ -1,5 +1,6 @@
-//! The disks and interfaces of a guest that knows Xen: the same devices as on the PCI bus, which it finds in its store
-//! and reaches by rings and event channels.
+//! The disks and network interfaces of a Xen guest. They are the same devices as on the PCI bus,
+//! but the guest discovers them in XenStore and accesses them through shared rings and event
+//! channels.
 
 use std::io;
 use std::sync::Arc;
@@ -7,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
 use kvm_bindings::kvm_irq_routing_xen_evtchn;
 use kvm_ioctls::VmFd;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use virtio_bindings::virtio_blk::{VIRTIO_BLK_F_DISCARD, VIRTIO_BLK_F_FLUSH, VIRTIO_BLK_F_RO};
 use virtio_bindings::virtio_net::{
     VIRTIO_NET_F_GUEST_CSUM, VIRTIO_NET_F_GUEST_TSO4, VIRTIO_NET_F_GUEST_TSO6,
@@ -30,7 +31,7 @@ use crate::xen::{
 /// The ports of a guest, as the threads of its devices send events to them.
 pub(super) struct EventPorts {
     vm: Arc<VmFd>,
-    /// By port: the vCPU that is interrupted.
+    /// The target vCPU of each port.
     vcpus: Vec<AtomicU8>,
     /// Signalled when the guest's store, its console or a device needs the service thread.
     pub(super) kick: EventFd,
@@ -52,7 +53,7 @@ impl EventPorts {
         let _ = self.kick.write(1);
     }
 
-    /// Has a device's events on this port interrupt this vCPU.
+    /// Routes a device's events on this port to this vCPU.
     pub(super) fn turn(&self, port: u32, vcpu: u32) {
         if let Some(held) = self.vcpus.get(port as usize) {
             held.store(vcpu as u8, Ordering::SeqCst);
@@ -72,7 +73,7 @@ impl EventPorts {
 impl Events for EventPorts {
     fn send(&self, port: u16) {
         if let Some(vcpu) = self.vcpus.get(usize::from(port)) {
-            // Fails when the guest has no place for events any more, and then it looks for none.
+            // Fails if the guest no longer has an area for events, in which case it expects none.
             let _ = self.send_to(port.into(), vcpu.load(Ordering::SeqCst).into());
         }
     }
@@ -83,31 +84,31 @@ impl Events for EventPorts {
     }
 }
 
-/// One device.
+/// A disk or network interface of a Xen guest.
 struct XenDevice {
     device: Device,
     handle: Arc<DeviceHandle>,
-    /// Those that the guest uses, by queue.
+    /// The connected rings, indexed by queue.
     rings: Vec<GuestRing>,
 }
 
-/// All of them.
+/// All devices of a Xen guest.
 pub(super) struct XenDevices {
     all: Mutex<Vec<XenDevice>>,
     events: Arc<EventPorts>,
     grants: Arc<GrantTable>,
     memory: GuestMemory,
-    /// The guest comes from elsewhere and has not been told yet to announce its addresses.
+    /// The guest was restored here and has not yet been asked to announce its addresses.
     has_arrived: AtomicBool,
     /// The guest has disks, and has connected to none of them.
     pub(super) disks_await_driver: AtomicBool,
     on_eject: OnEject,
 }
 
-/// Called when the guest has let a disk go.
+/// Called when the guest has released a disk.
 pub(super) type OnEject = Arc<dyn Fn() + Send + Sync>;
 
-/// Has KVM signal an eventfd when the guest sends to a port.
+/// Makes KVM signal an eventfd when the guest sends to a port.
 pub(super) type PortBinder<'a> = &'a dyn Fn(u32, &EventFd) -> io::Result<()>;
 
 impl XenDevices {
@@ -124,7 +125,7 @@ impl XenDevices {
         }
     }
 
-    fn all(&self) -> std::sync::MutexGuard<'_, Vec<XenDevice>> {
+    fn all(&self) -> MutexGuard<'_, Vec<XenDevice>> {
         self.all.lock()
     }
 
@@ -133,7 +134,7 @@ impl XenDevices {
         xen.show_grants(&self.memory, &self.grants);
     }
 
-    /// Adds a device, paused, which the guest finds in its store.
+    /// Adds a paused device and publishes it in XenStore.
     pub(super) fn add(
         &self,
         xen: &mut Xen,
@@ -153,13 +154,14 @@ impl XenDevices {
         Ok(handle)
     }
 
-    /// Forgets a device that the guest has let go.
+    /// Removes a device that the guest has released.
     pub(super) fn remove(&self, device: Device) {
         self.all().retain(|held| held.device != device);
     }
 
-    /// Goes on with what the guest has written about its devices, and tells it what has changed.
-    pub(super) fn look_after(&self, xen: &mut Xen, listen: PortBinder<'_>) {
+    /// Advances device negotiation after the guest has written to XenStore, and notifies it of
+    /// changes.
+    pub(super) fn negotiate(&self, xen: &mut Xen, listen: PortBinder<'_>) {
         let has_changed = self.events.has_changed.swap(false, Ordering::SeqCst);
         let has_arrived = self.has_arrived.swap(false, Ordering::SeqCst);
         for held in self.all().iter_mut() {
@@ -175,12 +177,12 @@ impl XenDevices {
                     xen.resize_disk(device, disk_offer(features, &config).sectors);
                 }
             }
-            xen.agree(device, &mut |step| match step {
+            xen.negotiate(device, &mut |step| match step {
                 Step::Connect(connection) => {
                     let (queues, features) = self.queues(held, &connection);
                     held.rings = connection.rings;
                     if let Err(error) = self.listen(held, listen) {
-                        limited!(warn, ?device, %error, "KVM refuses a port of a Xen guest's device");
+                        limited!(warn, ?device, %error, "KVM rejected an event channel of a Xen device");
                         return false;
                     }
                     held.handle.connect(queues, features);
@@ -198,7 +200,7 @@ impl XenDevices {
         self.disks_await_driver.store(unused, Ordering::Relaxed);
     }
 
-    /// Has KVM pass on what the guest sends to the device's ports.
+    /// Makes KVM forward the guest's notifications on the device's ports.
     fn listen(&self, held: &XenDevice, listen: PortBinder<'_>) -> io::Result<()> {
         for (ring, kick) in held.rings.iter().zip(held.handle.kicks()) {
             let is_shared = held.rings.iter().filter(|other| other.port == ring.port).count() > 1;
@@ -208,7 +210,7 @@ impl XenDevices {
         Ok(())
     }
 
-    /// The queues and virtio's features for what a guest uses.
+    /// The queues and virtio features that correspond to a frontend's connection.
     fn queues(&self, held: &XenDevice, connection: &Connection) -> (Vec<ForeignQueue>, u64) {
         let (offered, _) = held.handle.describe();
         let rings = connection.rings.iter().enumerate();
@@ -237,15 +239,15 @@ impl XenDevices {
         self.all().iter().map(|held| held.handle.save(held.device.number)).collect()
     }
 
-    /// Restores the devices of this guest. KVM hears of their ports by [`resume`](Self::resume).
+    /// Restores the devices of this guest. Their ports are registered with KVM in
+    /// [`resume`](Self::resume).
     pub(super) fn restore(&self, xen: &Xen, state: &MachineState) -> Result<(), MigratableError> {
         self.show_grants(xen);
         for held in self.all().iter_mut() {
             let device = held.device;
-            // A guest that has spoilt what it wrote of its rings loses the device, but keeps no host from being drained.
-            let spoilt = |reason: &&str| {
-                tracing::warn!(?device, reason, "a Xen guest's device is not served any more")
-            };
+            // A guest that has corrupted its ring parameters loses the device, but cannot block a
+            // drain.
+            let spoilt = |reason: &&str| tracing::warn!(?device, reason, "stopped a Xen device");
             let connection =
                 xen.is_served(device).then(|| xen.connection(device).inspect_err(spoilt));
             let connected = if let Some(Ok(connection)) = connection {
@@ -261,14 +263,14 @@ impl XenDevices {
         Ok(())
     }
 
-    /// After an arrival, before the guest goes on.
+    /// Registers the ports after a restore, before the guest resumes.
     pub(super) fn resume(&self, listen: PortBinder<'_>) -> io::Result<()> {
         self.has_arrived.store(true, Ordering::SeqCst);
         self.all().iter().try_for_each(|held| self.listen(held, listen))
     }
 }
 
-/// Which frames a guest takes as they are, in virtio's features.
+/// The offloads that the guest accepts, as virtio feature bits.
 fn offloads(connection: &Connection) -> u64 {
     let checks = !connection.wants("no-csum-offload") && connection.wants("ipv6-csum-offload");
     let joins = |name| checks && connection.wants("sg") && connection.wants(name);
@@ -283,7 +285,7 @@ fn mac_of(config: &[u8]) -> String {
     bytes.join(":")
 }
 
-/// What Xen's protocol tells of a disk, out of virtio's configuration.
+/// Derives the Xen disk parameters from the virtio configuration.
 fn disk_offer(features: u64, config: &[u8]) -> DiskOffer {
     let word = |at: usize| {
         let bytes = config.get(at..at + 4).and_then(|bytes| bytes.try_into().ok());

@@ -34,17 +34,17 @@ pub use shape::{DiskShape, Shape};
 /// A vCPU is slowed down by no more than this, in percent.
 pub(crate) const SLOWDOWN_MAX: u32 = 99;
 
-/// What a state is restored for, and since when its guest has been stopped.
+/// The reason for restoring a state, which determines how the guest's clocks continue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RestorePurpose {
     /// The guest still runs at the source of a live migration, and this is not its last state.
     Rehearsal,
     /// The guest is to run here.
     LiveMigration {
-        /// When the source said that the guest is stopped, on this host's monotonic clock.
+        /// The time at which the source reported the pause, on this host's monotonic clock.
         paused_at: Instant,
     },
-    /// The guest is to go on from a file or block device, whose state says when it was stopped.
+    /// The guest resumes from a saved state in a file or block device.
     File,
 }
 
@@ -85,7 +85,7 @@ pub enum MigratableError {
         reason: String,
     },
     /// The state does not fit this machine.
-    #[error("the state does not fit this machine: {0}")]
+    #[error("the state is incompatible with this machine: {0}")]
     Mismatch(String),
     /// Guest memory failed.
     #[error(transparent)]
@@ -109,8 +109,7 @@ pub trait MigratableVm: Send {
     /// Lets devices and vCPUs run. Does nothing when the machine runs.
     fn resume(&mut self) -> Result<(), MigratableError>;
 
-    /// Has busy vCPUs wait for so many percent of the time, until it is called with 0. Idle ones are not
-    /// delayed.
+    /// Throttles busy vCPUs by this percentage until called with 0. Idle vCPUs are not delayed.
     fn slow_down(&mut self, percent: u32);
 
     /// Saves the state of a paused machine. This may write guest memory, which is then dirty.
@@ -137,8 +136,8 @@ pub trait MigratableVm: Send {
     /// Returns the pages written since the last call, and clears them.
     fn take_dirty(&mut self) -> Result<DirtyPages, MigratableError>;
 
-    /// The same for a paused machine, before the switch-over. It is faster, as pages are not
-    /// write-protected again.
+    /// Like `take_dirty`, for a paused machine, before the switch-over. It is faster, as pages are
+    /// not write-protected again.
     fn take_last_dirty(&mut self) -> Result<DirtyPages, MigratableError>;
 
     /// Marks pages as dirty again that were taken and not sent.
@@ -147,8 +146,8 @@ pub trait MigratableVm: Send {
     /// Stops the log; does nothing when it is off. As it is slow, it is called after `resume`.
     fn stop_dirty_log(&mut self) -> Result<(), MigratableError>;
 
-    /// Has the network send the guest's frames to this host, where they wait until the guest runs.
-    /// For a destination whose source has paused the guest. Failures are only logged.
+    /// Redirects the guest's frames to this host, where they wait until the guest runs. For a
+    /// destination whose source has paused the guest. Failures are only logged.
     fn redirect_traffic(&mut self);
 
     /// Raises the priority of the vCPUs for one second, after `resume` at the destination: see

@@ -5,12 +5,12 @@ use drover_vmm_api::cpu::FeatureWord;
 
 use crate::state::{Decoder, Encoder, StateError};
 
-/// Most CPUID registers in a shape.
+/// Maximum number of CPUID registers in a shape.
 const WORDS_MAX: usize = 64;
-/// Most network interfaces in a shape.
+/// Maximum number of network interfaces in a shape.
 const INTERFACES_MAX: usize = 16;
 const UID_BYTES_MAX: usize = 64;
-/// Most disks in a shape.
+/// Maximum number of disks in a shape.
 pub(crate) const DISKS_MAX: usize = 16;
 const SERIAL_BYTES_MAX: usize = 64;
 
@@ -71,7 +71,8 @@ impl Shape {
             if missing != 0 {
                 let register = ["eax", "ebx", "ecx", "edx"][usize::from(word.register & 3)];
                 return Err(format!(
-                    "cpu: CPUID {:#x}.{} {register} lacks bits {missing:#010x} that the guest was shown",
+                    "cpu: CPUID {:#x}.{} {register} lacks bits {missing:#010x} that the \
+                     guest requires",
                     word.leaf, word.subleaf
                 ));
             }
@@ -216,7 +217,7 @@ mod tests {
         assert_eq!(refuse(&|s| s.disks[0].shared = true), "disks[0].shared: true; accepted: false");
         assert_eq!(
             refuse(&|s| s.cpu_features[0].bits = 0b110),
-            "cpu: CPUID 0x7.0 ebx lacks bits 0x00000004 that the guest was shown"
+            "cpu: CPUID 0x7.0 ebx lacks bits 0x00000004 that the guest requires"
         );
         let mut fewer = shape();
         fewer.cpu_features[0].bits = 0b10;

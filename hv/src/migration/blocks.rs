@@ -1,4 +1,4 @@
-//! Passes over a disk: which of its blocks are sent, packed into DISK messages.
+//! Disk pre-copy: selects the blocks to send in each round and packs them into DISK messages.
 
 use std::io;
 use std::ops::Range;
@@ -9,14 +9,14 @@ use crate::virtio::blk::{DirectIo, Volume, is_zero};
 
 /// Length of one read from a disk.
 const READ_BYTES: u64 = 512 << 10;
-/// Most bytes that are read for one message, whether they are sent or zero: the mover checks for a
-/// cancellation between two messages.
+/// Maximum number of bytes that are read for one message, whether they are sent or zero: the mover
+/// checks for a cancellation between two messages.
 const BATCH_READ_BYTES_MAX: u64 = 4 << 20;
 /// Longest hole that one message tells of, as the destination may have to read and zero the range.
 const HOLE_BYTES_MAX: u64 = 32 << 20;
 /// When zeros need not be sent, ranges of this length are checked for them.
 const ZERO_SCAN_BYTES: usize = 4096;
-/// Most extents that one read can add.
+/// Maximum number of extents that one read can add.
 const EXTENTS_A_READ: usize = READ_BYTES as usize / ZERO_SCAN_BYTES;
 
 /// The content of one DISK message, whose data are in a buffer.
@@ -62,13 +62,13 @@ impl BlockBatch {
             || self.hole_bytes >= HOLE_BYTES_MAX
     }
 
-    /// How many bytes of the disk the message tells of.
+    /// The number of disk bytes that the message covers.
     pub(super) fn disk_bytes(&self) -> u64 {
         self.extents.iter().map(|extent| extent.bytes).sum()
     }
 }
 
-/// What a pass sends.
+/// The blocks that a round sends.
 #[derive(Debug)]
 enum PassScope {
     /// All of the disk. `zeroed`: the destination reads as zeros, so that zeros are left out.

@@ -12,7 +12,9 @@ use vmm_sys_util::eventfd::EventFd;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ControlError {
     /// `handover.json` is on disk: only the controller can decide that the guest runs here.
-    #[error("the guest is handed over to the destination: the migration cannot be cancelled")]
+    #[error(
+        "the guest was already handed over to the destination: the migration cannot be cancelled"
+    )]
     HandedOver,
     /// Only a destination that is READY can take over.
     #[error("the migration is not ready: this VMM cannot take over")]

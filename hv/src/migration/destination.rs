@@ -1,9 +1,8 @@
 //! The destination of a live migration. [`DestinationMachine`] decides what happens next; this
 //! module carries it out with the machine, the network and the disks.
 //!
-//! Pages and blocks arrive on all connections. The [`receivers`] are the threads of the further
-//! ones. All put the data where they belong through the [`inbox`], and [`disks`] fills the guest's
-//! disks.
+//! Pages and blocks arrive on all connections; `receivers` has the threads of the additional ones.
+//! Every connection stores its data through the `inbox`, and `disks` writes the guest's disks.
 
 mod disks;
 mod inbox;
@@ -32,8 +31,8 @@ use disks::DestinationDisks;
 use inbox::Inbox;
 use receivers::Receivers;
 
-/// Most connections that are rejected because they are not from the source; then the migration
-/// fails.
+/// Maximum number of connections that are rejected because they are not from the source; then the
+/// migration fails.
 const REJECTED_MAX: u32 = 64;
 /// Longest wait for the first message of a connection.
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,11 +46,12 @@ pub struct DestinationConfig {
     pub token: String,
     /// The shape of the machine that waits for the guest.
     pub shape: Shape,
-    /// Most connections. The source may offer fewer. See [`drover_vmm_api::sockets::connections`].
+    /// Maximum number of connections. The source may offer fewer. See
+    /// [`drover_vmm_api::sockets::connections`].
     pub connections: u16,
 }
 
-/// How a migration ended at the destination.
+/// The outcome of a migration on the destination.
 #[derive(Debug)]
 pub enum DestinationOutcome {
     /// The guest runs here.
@@ -145,7 +145,7 @@ struct DestinationSession<'a, 'o> {
     error: Option<MigrationError>,
 }
 
-/// How long the destination's parts of the pause took.
+/// Durations of the destination's steps during the downtime.
 #[derive(Debug, Default)]
 struct PauseTimes {
     restore: Duration,
@@ -233,7 +233,7 @@ impl DestinationSession<'_, '_> {
                 if let Some(link) = &mut self.link
                     && let Err(error) = link.send(MessageKind::Running, &[])
                 {
-                    tracing::warn!(%error, "the source cannot be told that the guest runs here");
+                    tracing::warn!(%error, "cannot notify the source that the guest is running here");
                 }
                 self.vm.boost_after_arrival();
                 Ok(DestinationEvent::Resumed)
@@ -250,7 +250,7 @@ impl DestinationSession<'_, '_> {
             MigrationError::Link { .. } => DestinationEvent::LinkLost,
             _ => DestinationEvent::Failed,
         };
-        tracing::warn!(%error, "the migration to this host: an operation has failed");
+        tracing::warn!(%error, "a step of the incoming migration failed");
         self.error = Some(error);
         event
     }
@@ -269,7 +269,7 @@ impl DestinationSession<'_, '_> {
             }
             match self.incoming.listener.accept() {
                 Ok((stream, peer)) => {
-                    tracing::info!(%peer, "accepted a connection for the migration to this host");
+                    tracing::info!(%peer, "accepted a connection for the incoming migration");
                     self.link = Some(Link::new(stream)?);
                     return Ok(DestinationEvent::Connected);
                 }
@@ -340,7 +340,7 @@ impl DestinationSession<'_, '_> {
 
     /// Accepts the further connections that WELCOME allowed.
     fn join(&mut self) -> Result<DestinationEvent, MigrationError> {
-        let step = "waiting for the further connections";
+        let step = "waiting for the additional connections";
         let failed = MigrationError::link(step);
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         let inbox = Arc::clone(self.inbox()?);
@@ -361,7 +361,7 @@ impl DestinationSession<'_, '_> {
                 Ok((stream, peer)) => {
                     tracing::debug!(
                         %peer,
-                        "accepted a further connection for the migration to this host"
+                        "accepted an additional connection for the incoming migration"
                     );
                     // Counted whether it turns out to be valid or not, as their number has to be
                     // bounded.
@@ -394,7 +394,7 @@ impl DestinationSession<'_, '_> {
         Ok(DestinationEvent::Failed)
     }
 
-    /// Rejects a connection that is not from the source, and goes on listening.
+    /// Rejects a connection that is not from the source, and keeps listening.
     fn reject(&mut self, why: &str) -> DestinationEvent {
         self.rejected += 1;
         tracing::warn!(why, "rejected a connection that is not from the migration's source");
@@ -455,7 +455,7 @@ impl DestinationSession<'_, '_> {
                 }
                 kind => {
                     return Err(MigrationError::Protocol(format!(
-                        "unexpected {kind:?} while data are copied"
+                        "unexpected {kind:?} during pre-copy"
                     )));
                 }
             }
@@ -544,7 +544,7 @@ impl DestinationSession<'_, '_> {
 
     fn finish(&mut self, state: DestinationState) -> DestinationOutcome {
         if state == DestinationState::Running {
-            tracing::info!(times = ?self.times, "the guest has migrated and runs on this host");
+            tracing::info!(times = ?self.times, "migration complete: the guest is running on this node");
             return DestinationOutcome::Running;
         }
         self.control.set_ready(false);

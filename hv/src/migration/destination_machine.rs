@@ -1,4 +1,4 @@
-//! The state machine of a destination. It does no I/O, as that of the source.
+//! The destination's state machine. Like the source's, it does no I/O.
 //!
 //! ```text
 //! Idle ─► Listening ◄─► Greeting ─► Joining ─► Receiving ─► Restoring ─► Syncing ─► Ready ─┐
@@ -6,7 +6,7 @@
 //! └► Locking ─► Resuming ─► Running
 //! ```
 //!
-//! A failure leads to `Failed`, but for two states. In `Greeting` it only rejects the connection.
+//! A failure leads to `Failed`, except in two states. In `Greeting` it only rejects the connection.
 //! In `Ready` the source may have handed the guest over: the destination then waits for the
 //! controller's decision, unless the source itself has aborted the migration.
 

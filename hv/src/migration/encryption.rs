@@ -1,12 +1,14 @@
 //! Encryption of a migration's connections.
 //!
-//! The controller gives both sides the same secret token. One that begins with [`SEALED_TOKEN`] is also a key:
-//! each connection begins with a Noise handshake under it (`NNpsk0`), whose two keys go into the kernel, which
-//! encrypts and authenticates from then on (kTLS, AES-128-GCM). So the guest's memory is written to the socket as it
-//! is without encryption, and a recorded connection cannot be read later, even with the token.
+//! The controller gives both sides the same secret token. A token that starts with [`SEALED_TOKEN`]
+//! is also the pre-shared key for a Noise handshake (`NNpsk0`) on each connection. The two session
+//! keys are installed in the kernel, which then encrypts and authenticates the stream (kTLS,
+//! AES-128-GCM). Guest memory is thus written to the socket exactly as without encryption. The
+//! handshake gives forward secrecy: recorded traffic cannot be decrypted, even with the token.
 //!
-//! TLS changes such a key after 2^24.5 records (RFC 8446, 5.5), which keeps an attacker's advantage below 2^-57. It
-//! grows with the square of the data: a migration of 4 TiB, which is 2^28 records, stays below 2^-50.
+//! TLS changes such a key after 2^24.5 records (RFC 8446, 5.5), which keeps an attacker's advantage
+//! below 2^-57. It grows with the square of the data: a migration of 4 TiB, which is 2^28 records,
+//! stays below 2^-50.
 
 use drover_types::SEALED_TOKEN;
 use drover_vmm_api::ktls::encrypt;
@@ -68,7 +70,7 @@ fn write(noise: &mut HandshakeState) -> Result<Vec<u8>, MigrationError> {
 fn read(noise: &mut HandshakeState, message: &[u8]) -> Result<(), MigrationError> {
     let mut payload = [0; SEAL_BYTES];
     noise.read_message(message, &mut payload).map_err(|_| {
-        let text = "the other side does not have this migration's token".to_owned();
+        let text = "the peer does not have this migration's token".to_owned();
         MigrationError::Protocol(text)
     })?;
     Ok(())
@@ -82,7 +84,8 @@ fn failed(error: snow::Error) -> MigrationError {
 mod tests {
     use super::*;
 
-    /// Both sides derive the same two keys, new ones each time; a side with another token derives none.
+    /// Both sides derive the same two keys, new ones each time; a side with another token derives
+    /// none.
     #[test]
     fn the_token_is_the_key() {
         let shake = |source: &str, destination: &str| {

@@ -1,5 +1,5 @@
-//! A signal from the threads of a migration's further connections to the thread that leads the
-//! migration: the attempt has failed, or there is something to check.
+//! Lets the threads of the additional connections wake the main migration thread, to report a
+//! failure or a change of state.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -63,7 +63,7 @@ impl FailureSignal {
             return Ok(());
         }
         let again = || MigrationError::Link {
-            step: "using the further connections",
+            step: "using the additional connections",
             source: io::ErrorKind::ConnectionAborted.into(),
         };
         Err(failure.error.take().unwrap_or_else(again))

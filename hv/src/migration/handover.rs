@@ -1,4 +1,4 @@
-//! `handover.json`: the durable line between source and destination.
+//! `handover.json`: the durable record that the guest now belongs to the destination.
 //!
 //! **Invariant (I1):** the source resumes the guest only while `handover.json` is not on disk. When
 //! it is, only the controller can let the guest run here again, under a greater epoch.

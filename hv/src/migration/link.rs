@@ -13,11 +13,11 @@ use super::failure_signal::FailureSignal;
 use super::wire::{self, HEADER_BYTES, MessageKind};
 use super::{IDLE_TIMEOUT, MigrationError};
 
-/// How often it is checked whether the migration was cancelled, while the connection is being made.
+/// Interval between cancellation checks while connecting.
 const CONNECT_POLL: Duration = Duration::from_millis(100);
 /// Idle time after which the kernel sends keepalive probes, and the interval between them.
 const KEEPALIVE: Duration = Duration::from_secs(5);
-/// Most messages that are searched for the peer's ABORT after an error.
+/// Maximum number of messages that are searched for the peer's ABORT after an error.
 const ABORT_SEARCH_MAX: u32 = 8;
 
 /// A connection to the peer.
@@ -112,7 +112,7 @@ impl Link {
         &self.stream
     }
 
-    /// How long ago something was sent.
+    /// Time since the last send.
     pub(super) fn idle_for(&self) -> Duration {
         self.last_sent.elapsed()
     }
@@ -188,7 +188,7 @@ impl Link {
         self.receive_if(|_| true, timeout)
     }
 
-    /// The same, but fails at the header of a message that is not `wanted`.
+    /// Receives a message, but fails after the header if it is not `wanted`.
     fn receive_if(
         &mut self,
         wanted: impl Fn(MessageKind) -> bool,
@@ -229,7 +229,7 @@ impl Link {
         Ok(self.expect_message(wanted, timeout)?.payload)
     }
 
-    /// The same, with the fields of the header.
+    /// Like `expect`, but also returns the header fields.
     pub(super) fn expect_message(
         &mut self,
         wanted: MessageKind,

@@ -1,7 +1,7 @@
-//! A low priority for the threads that copy a guest. The first pass over disks and memory is by far the
-//! longest, and should use only CPU time that the guests of both hosts leave over. That has an end: a host
-//! whose guests leave nothing over is the one that has to be emptied. In a control group of its own, a VMM copies
-//! out of its domain's share of CPU time, and yields to its own guest alone.
+//! Lowers the priority of the migration threads. The first round over disks and memory is by far
+//! the longest, and should use only spare CPU time on both hosts. The low priority is time-limited,
+//! because an overloaded host must still be able to migrate guests away. A VMM with its own cgroup
+//! copies within its domain's CPU share and yields only to its own guest.
 
 use std::time::{Duration, Instant};
 
@@ -54,7 +54,7 @@ impl LowPriorityGuard {
         {
             tracing::warn!(
                 %error,
-                "a thread of the migration keeps its low priority: the guest's pause may be longer"
+                "cannot restore the priority of a migration thread: downtime may be longer"
             );
         }
     }

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! source                                      destination (a paused machine of the same shape)
-//!   (each connection first) SEAL ◄───────────►  SEAL: from here on the kernels encrypt, if the token says so
+//!   (each connection first) SEAL ◄───────────►  SEAL: start kTLS, if the token requires it
 //!   connect ─────────────── HELLO ───────────►  check token, shape, CPU: WELCOME or REFUSE
 //!   further connections ─── JOIN ────────────►  check token: JOINED or REFUSE
 //!   passes over the disks ── DISK … ROUND ───►  write, sync: ROUND_ACK
@@ -22,7 +22,7 @@
 //!           ◄─────────────── RUNNING ─────────
 //! ```
 //!
-//! # Who runs the guest
+//! # Ownership of the guest
 //!
 //! **Invariant (I1):** the source resumes the guest only before `handover.json` is on disk, and
 //! after that only when the controller has decided so under a greater epoch.
@@ -46,11 +46,11 @@
 //!
 //! # Other guests come first
 //!
-//! The first pass over memory is by far the longest. Meanwhile the threads at both ends have a low
-//! priority (`low_priority`), though not for long: from a host whose guests leave no CPU time over, one could
-//! never be moved away. Disks are read and written past the page cache, which would evict
-//! data of guests. When the guest has arrived, its vCPUs are preferred for one second, as its
-//! caches are cold.
+//! The first pre-copy round is by far the longest, so the threads at both ends start at a low
+//! priority (`low_priority`). This is time-limited, or a guest could never leave a host without
+//! spare CPU time. Disk I/O bypasses the page cache, to avoid evicting other guests' data. After
+//! the migration the guest's vCPUs get a higher priority for one second, because its caches are
+//! cold.
 //!
 //! # Structure
 //!
@@ -105,7 +105,8 @@ pub const LISTEN_TIMEOUT: Duration = Duration::from_secs(120);
 /// Receives a migration's progress. It is called from the migration's thread and must not block.
 pub type Observer<'a> = &'a mut dyn FnMut(&drover_proto::agent::v1::ObservedMigration);
 
-/// An event that is impossible in the present state of a state machine, which is a defect of the VMM.
+/// An event that is impossible in the present state of a state machine, which is a defect of the
+/// VMM.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{side}: {event} in state {state}")]
 pub struct IllegalTransition {

@@ -1,4 +1,4 @@
-//! Passes over guest memory: pages, packed into PAGES messages.
+//! Memory pre-copy: packs the pages of each round into PAGES messages.
 
 use std::io;
 use std::os::fd::AsRawFd;

@@ -1,17 +1,17 @@
-//! When to stop copying and pause the guest. These are pure functions of the copy's progress.
+//! Convergence policy: pure functions that decide when to end pre-copy and pause the guest.
 //!
-//! The copy ends when the rest fits the downtime target at the measured rate *and* another pass
-//! would not make it much smaller: a further pass is cheap then, while customers notice the pause.
-//! When a limit on passes, bytes or time is reached first, the guest still moves if the rest fits
-//! four times the target, as an operator who drains a host prefers a longer pause to a guest that
-//! stays. With more left, the migration fails and the guest stays where it is.
+//! Pre-copy ends when the remaining data can be sent within the downtime target at the measured
+//! rate *and* another round would not reduce it much: rounds are cheap by then, while customers
+//! notice downtime. If a limit on rounds, bytes or time is reached first, the guest still migrates
+//! if the remainder fits in four times the target, because an operator who drains a node prefers
+//! longer downtime to a failure. Otherwise the migration fails and the guest stays on the source.
 //!
-//! Disks are copied first, as they take longest: pass by pass, until the rest is small or does not
-//! shrink. Memory follows. Blocks that are written meanwhile are sent in the same passes, and count
-//! like pages: the sum has to fit the target and the limits.
+//! Disks take longest and are copied first, in rounds, until the remainder is small or stops
+//! shrinking. Memory follows. Blocks written in the meantime are sent in the memory rounds and
+//! count towards the same target and limits.
 //!
-//! A guest that writes faster than its memory is sent would never arrive. When passes over memory do not
-//! shrink, its vCPUs are slowed down step by step, until what is left does: see [`slow_down`].
+//! A guest that dirties memory faster than it is sent would never converge. If rounds stop
+//! shrinking, its vCPUs are throttled in steps until they shrink again: see [`slow_down`].
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use drover_types::{FieldError, MigrationLimits, MigrationRequest};
 
 use crate::migratable::SLOWDOWN_MAX;
 
-/// Most passes over disks alone, and the part of `rounds_max` that they may use.
+/// Maximum number of passes over disks alone, and the part of `rounds_max` that they may use.
 const DISK_ROUNDS_MAX: u32 = 8;
 const DISK_ROUNDS_PART: u32 = 2;
 /// No further pass over disks alone is made for what can be sent in this time.
@@ -47,7 +47,7 @@ pub fn limits(
     let duration = |field: &str, value: Option<prost_types::Duration>| {
         let value = value.unwrap_or_default();
         Duration::try_from(value)
-            .map_err(|_| FieldError::new(field, format!("{value:?}"), "a duration from 0"))
+            .map_err(|_| FieldError::new(field, format!("{value:?}"), "a non-negative duration"))
     };
     let request = MigrationRequest {
         downtime: duration("limits.downtime", request.downtime)?,
@@ -68,7 +68,7 @@ pub struct CopyProgress {
     pub rounds: u32,
     /// Bytes of pages and blocks that were written meanwhile and are left to send.
     pub remaining: u64,
-    /// The same after the previous pass, if there was one.
+    /// The bytes that remained after the previous round, if any.
     pub remaining_before: Option<u64>,
     /// Bytes sent so far.
     pub sent: u64,
@@ -103,7 +103,7 @@ impl StopReason {
     }
 }
 
-/// What to do after a pass over memory.
+/// The next step after a memory round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Decision {
     /// Another pass.
@@ -114,7 +114,7 @@ pub enum Decision {
     GiveUp(StopReason),
 }
 
-/// What to do after a pass over disks.
+/// The next step after a disk round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskDecision {
     /// Another pass over disks alone.
@@ -144,10 +144,11 @@ fn shrinks(progress: &CopyProgress) -> bool {
     progress.remaining_before.is_none_or(|before| progress.remaining < before / 4 * 3)
 }
 
-/// By how many percent the guest's vCPUs are slowed down for the next pass; `percent` is how much they are
-/// now. As the guest writes while a pass is sent, what is left shrinks from pass to pass once it writes more
-/// slowly than that. A step is as large as it takes for a quarter to be left, as measured; but where all of memory
-/// is written, that measures too little, and a vCPU keeps a quarter of its time at least in each step.
+/// By how many percent the guest's vCPUs are slowed down for the next pass; `percent` is how much
+/// they are now. As the guest writes while a pass is sent, what is left shrinks from pass to pass
+/// once it writes more slowly than that. A step is as large as it takes for a quarter to be left,
+/// as measured; but where all of memory is written, that measures too little, and a vCPU keeps a
+/// quarter of its time at least in each step.
 pub fn slow_down(percent: u32, progress: &CopyProgress, limits: &MigrationLimits) -> u32 {
     let before = progress.remaining_before.unwrap_or(0);
     if limits.no_throttle || before == 0 || shrinks(progress) || fits(progress, limits) {
@@ -277,8 +278,8 @@ mod tests {
         );
     }
 
-    /// However fast a guest writes, it is slowed down until it moves, within the default limits, and by no
-    /// more than it takes.
+    /// However fast a guest writes, it is slowed down until it moves, within the default limits,
+    /// and by no more than it takes.
     #[test]
     fn a_busy_guest_moves_slowed_down() {
         let (memory, limits) = (128 << 20, defaults());

@@ -1,9 +1,9 @@
 //! The source of a live migration. [`SourceMachine`] decides what happens next; this module carries
 //! it out with the machine, the network and the disks.
 //!
-//! The migration's thread (the *mover*) reads what has to be sent and sends a share of it on the
-//! first connection. The threads of the further connections are the [`senders`]. [`disks`] holds
-//! what is left to send of the guest's disks.
+//! The main migration thread (the *mover*) reads the data and sends part of it on the first
+//! connection. `senders` has the threads of the additional connections, and `disks` tracks the
+//! blocks that remain to be sent.
 
 mod disks;
 mod senders;
@@ -36,18 +36,17 @@ use crate::state;
 use disks::SourceDisks;
 use senders::{BufferPool, DataMessage, Senders};
 
-/// How often the counters alone are reported.
+/// Interval between reports in which only the counters change.
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// Longest sleep while the bandwidth limit delays the copy.
 const PACE_MAX: Duration = Duration::from_millis(100);
 /// When the first connection was idle for so long, an empty message shows that the source is alive:
 /// the destination gives up after [`IDLE_TIMEOUT`].
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// The destination is asked to acknowledge each time it was told of this many bytes of disks. One
-/// acknowledgement may be outstanding while the next bytes are sent, so that the destination is
-/// never more than twice this behind. Otherwise, as its disk may be slower than the network, and a
-/// short message may tell of many zeros, the acknowledgement at the end of a pass could take too
-/// long.
+/// The source requests an acknowledgement after this many disk bytes. One may be outstanding, so
+/// the destination lags by at most twice this amount. Without this bound, the acknowledgement at
+/// the end of a round could time out: the destination's disk may be slower than the network, and a
+/// short message can cover many zeros.
 const ROUND_BYTES: u64 = 16 << 20;
 
 /// The parameters of a source.
@@ -63,7 +62,8 @@ pub struct SourceConfig {
     pub to_epoch: u64,
     /// The bounds of the migration.
     pub limits: MigrationLimits,
-    /// Most connections. The destination may accept fewer. See [`drover_vmm_api::sockets::connections`].
+    /// Maximum number of connections. The destination may accept fewer. See
+    /// [`drover_vmm_api::sockets::connections`].
     pub connections: u16,
     /// The directory for `handover.json`.
     pub state_dir: PathBuf,
@@ -71,10 +71,10 @@ pub struct SourceConfig {
     pub shape: Shape,
 }
 
-/// How a migration ended at the source.
+/// The outcome of a migration on the source.
 #[derive(Debug)]
 pub enum SourceOutcome {
-    /// The destination runs the guest. The machine here stays paused for good.
+    /// The destination runs the guest. The machine here stays paused permanently.
     Succeeded,
     /// The guest runs here as if nothing had happened.
     Failed(MigrationError),
@@ -89,8 +89,8 @@ pub enum SourceOutcome {
 /// Migrates a machine to the destination. Returns when the migration has ended; the outcome tells
 /// in which state the machine is.
 ///
-/// `sockets` are connected to the destination, as many as the config has connections, in the order in which
-/// they were made. Without any, they are made here.
+/// `sockets` are connected to the destination, as many as the config has connections, in the order
+/// in which they were made. Without any, they are made here.
 pub fn run(
     vm: &mut dyn MigratableVm,
     config: &SourceConfig,
@@ -171,7 +171,7 @@ struct SourceSession<'a, 'o> {
     broken: bool,
 }
 
-/// What the passes have done so far.
+/// Totals of all rounds so far.
 #[derive(Default)]
 struct CopyTotals {
     /// Passes over disks and memory.
@@ -405,7 +405,7 @@ impl SourceSession<'_, '_> {
                     handover_us = self.pause.as_ref().map_or(0, |pause| pause.handover_us),
                     rounds = report.rounds,
                     last_bytes = self.pause.as_ref().map_or(0, |pause| pause.last_bytes),
-                    "the guest has migrated and runs at the destination"
+                    "migration complete: the guest is running on the destination"
                 );
                 return SourceOutcome::Succeeded;
             }
@@ -426,7 +426,7 @@ impl SourceSession<'_, '_> {
         {
             tracing::warn!(
                 %error,
-                "the log of dirty pages cannot be stopped: the guest runs more slowly"
+                "cannot stop dirty page logging: guest performance is reduced"
             );
         }
         if self.pause.is_some()
@@ -456,7 +456,7 @@ impl SourceSession<'_, '_> {
             }
             error => error,
         };
-        tracing::warn!(%error, "the migration to another host has failed");
+        tracing::warn!(%error, "the outgoing migration failed");
         self.error.get_or_insert(error);
     }
 
@@ -482,7 +482,7 @@ impl SourceSession<'_, '_> {
         let progress = self.progress(remaining, remaining_before);
         self.report.remaining_bytes = remaining;
         self.report.disk_remaining_bytes = remaining;
-        tracing::debug!(?progress, "finished a pass over the disks");
+        tracing::debug!(?progress, "finished a disk pre-copy round");
         match policy::decide_disks(&progress, &self.config.limits) {
             DiskDecision::Copy => Ok(SourceEvent::RoundDone),
             DiskDecision::Memory => Ok(SourceEvent::DisksCopied),
@@ -532,7 +532,7 @@ impl SourceSession<'_, '_> {
         self.report.remaining_bytes = remaining;
         self.report.disk_remaining_bytes = disk_bytes;
         self.dirty = Some(dirty);
-        tracing::debug!(?progress, "finished a pass over memory");
+        tracing::debug!(?progress, "finished a memory pre-copy round");
         match policy::decide(&progress, &self.config.limits) {
             Decision::Copy => {
                 let percent = policy::slow_down(self.throttle, &progress, &self.config.limits);
@@ -552,7 +552,7 @@ impl SourceSession<'_, '_> {
         if std::mem::replace(&mut self.throttle, percent) != percent {
             tracing::info!(
                 percent,
-                "the guest's vCPUs are slowed down: it writes faster than it is sent"
+                "throttling the guest's vCPUs: it dirties memory faster than it can be sent"
             );
             self.vm.slow_down(percent);
             self.report.throttle_percent = self.report.throttle_percent.max(percent);
@@ -577,21 +577,22 @@ impl SourceSession<'_, '_> {
         let left = progress.remaining >> 10;
         let rate = progress.rate >> 10;
         let limit = match reason {
-            StopReason::Rounds => format!("{} passes (limits.rounds_max)", limits.rounds_max),
+            StopReason::Rounds => format!("{} rounds (limits.rounds_max)", limits.rounds_max),
             StopReason::Bytes => format!("{} bytes (limits.bytes_max)", limits.bytes_max),
             StopReason::Time | StopReason::Converged => {
                 format!("{:?} (limits.total_time)", limits.total_time)
             }
         };
         MigrationError::Limits(format!(
-            "the copy does not fit {limit}: the guest writes faster than it is copied; {left} KiB \
-             are left at {rate} KiB/s, for a pause of {:?}",
+            "the migration did not converge within {limit}: the guest writes faster than \
+             it is copied; {left} KiB remain at {rate} KiB/s, with a downtime target of \
+             {:?}; raise the limit or the downtime target",
             limits.downtime
         ))
     }
 
-    /// Has the destination restore a state while the guest still runs here. What is slow only the
-    /// first time, or cannot work at all, is found before the pause.
+    /// Makes the destination restore a state while the guest still runs here, so that errors and
+    /// one-time costs occur before the downtime.
     fn rehearse(&mut self) -> Result<(), MigrationError> {
         let Some(state) = self.vm.rehearsal_state()? else { return Ok(()) };
         let image = state::encode(&state)?;
@@ -626,7 +627,8 @@ impl SourceSession<'_, '_> {
                 let disk = pass.disk() as usize;
                 let before = pass.left();
                 let next = pass.next(&mut buffer);
-                let Some(batch) = next.map_err(MigrationError::disk(disk, "reading it"))? else {
+                let Some(batch) = next.map_err(MigrationError::disk(disk, "reading the volume"))?
+                else {
                     break;
                 };
                 left = left.saturating_sub(before.saturating_sub(pass.left()));

@@ -54,7 +54,7 @@ pub enum SourceState {
     HandedOver,
     /// The controller has decided that the guest runs here, and its disks are being locked.
     Relocking,
-    /// The same, and the guest is being resumed.
+    /// The controller has returned the guest to this VMM, which is resuming it.
     TakingOver,
     /// The guest runs here again by the controller's decision.
     Owner,

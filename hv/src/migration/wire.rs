@@ -13,13 +13,14 @@ const MAGIC: [u8; 4] = *b"DRVM";
 pub const HEADER_BYTES: usize = 12;
 /// Length of a run in a PAGES message: start, pages, content.
 pub const RUN_BYTES: usize = 16;
-/// Most runs in a message. With the header these are fewer buffers than one `writev` accepts.
+/// Maximum number of runs in a message. With the header these are fewer buffers than one `writev`
+/// accepts.
 pub const RUNS_MAX: usize = 512;
-/// Most bytes of data in a message.
+/// Maximum number of bytes of data in a message.
 pub const DATA_BYTES_MAX: usize = 1 << 20;
 /// Length of an extent in a DISK message: disk, content, offset, bytes.
 pub const EXTENT_BYTES: usize = 24;
-/// Most extents in a message.
+/// Maximum number of extents in a message.
 pub const EXTENTS_MAX: usize = 512;
 /// Longest reason in REFUSE and ABORT.
 const REASON_BYTES_MAX: usize = 1024;
@@ -29,7 +30,7 @@ const HELLO_BYTES_MAX: usize = 8192;
 /// Length of SEAL: an ephemeral key, and the tag of nothing.
 pub const SEAL_BYTES: usize = 32 + 16;
 const JOIN_BYTES_MAX: usize = 4 + ID_BYTES_MAX + 4 + TOKEN_BYTES_MAX + 2;
-/// Most connections of a migration.
+/// Maximum number of connections of a migration.
 pub const CONNECTIONS_MAX: u16 = 16;
 /// The unit of extents.
 const SECTOR_BYTES: u64 = 512;
@@ -252,7 +253,7 @@ pub fn parse_header(header: [u8; HEADER_BYTES]) -> Result<(MessageKind, usize), 
         return Err(StateError::value(
             "message magic",
             format_args!("{magic:02x?}"),
-            "\"DRVM\": the peer does not speak the migration protocol",
+            "\"DRVM\": the peer does not use the migration protocol",
         ));
     }
     let number = fields.u16("message kind")?;
@@ -391,7 +392,7 @@ pub fn encode_welcome(zeroed: &[bool]) -> Vec<u8> {
     out.into_bytes()
 }
 
-/// Reads the payload of WELCOME for so many disks.
+/// Reads the payload of WELCOME for this many disks.
 pub fn decode_welcome(payload: &[u8], disks: usize) -> Result<Vec<bool>, StateError> {
     let mut fields = Decoder::new(payload);
     let count = fields.u8("disks")?;

@@ -25,8 +25,8 @@ pub trait PciFunction: Send + Sync {
     fn read_window(&self, offset: u64, data: &mut [u8]);
     /// Handles a write to the window.
     fn write_window(&self, offset: u64, data: &[u8]);
-    /// Saves the state as sections whose instance is `id`: the slot, and the number of a function that
-    /// is not its first from bit 8 on. The machine is paused.
+    /// Saves the state as sections whose instance is `id`: the slot, and the number of a function
+    /// that is not its first from bit 8 on. The machine is paused.
     fn save(&self, id: u32) -> Vec<StateSection>;
     /// Restores a state. The machine is paused. The bus commits the interrupt routes afterwards.
     fn restore(&self, id: u32, state: &MachineState) -> Result<(), StateError>;
@@ -245,6 +245,6 @@ pub enum PciRestoreError {
     #[error(transparent)]
     State(#[from] StateError),
     /// KVM refused the interrupt routes.
-    #[error("pci: KVM refused the interrupt routes: {0}")]
+    #[error("pci: KVM rejected the interrupt routes: {0}")]
     Routes(io::Error),
 }

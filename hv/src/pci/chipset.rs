@@ -1,9 +1,9 @@
-//! The functions that a machine has beside its devices: the host bridge, and on a PC with firmware
-//! those by which the firmware knows the chipset.
+//! The chipset's PCI functions: the host bridge and, on a machine with firmware, the functions that
+//! identify the chipset to the firmware.
 //!
-//! That is Intel's 440FX with a PIIX3 and the power management of a PIIX4, as in QEMU's `pc`. The
-//! functions have registers that firmware sets, and do nothing with them: all memory can be written
-//! from the beginning, interrupts are MSI-X only, and the power management's ports are fixed.
+//! The chipset is Intel's 440FX with a PIIX3 and PIIX4 power management, as in QEMU's `pc`.
+//! Firmware can write the registers, but they have no effect: all memory is writable from the
+//! start, interrupts are MSI-X only, and the power management ports are fixed.
 
 use parking_lot::Mutex;
 
@@ -16,7 +16,7 @@ use crate::state::{self, MachineState, StateError, StateSection, kind};
 const SUBSYSTEM: (u16, u16) = (0x1af4, 0x1100);
 const INTEL: u16 = 0x8086;
 
-/// Where the functions of a PC's second slot are.
+/// The functions in a PC's second slot.
 pub(super) const ISA_BRIDGE: FunctionId = FunctionId::new(1, 0);
 pub(super) const POWER_MANAGEMENT: FunctionId = FunctionId::new(1, 3);
 
@@ -47,8 +47,8 @@ pub(super) fn generic_host_bridge() -> PlainFunction {
     plain(0x1b36, 0x0008, 0, ClassCode(0x06, 0x00, 0x00), |_| ())
 }
 
-/// The 440FX. Firmware opens and closes memory below 1 MiB in the registers 0x59 to 0x5f, and that of
-/// the system management mode in 0x72.
+/// The 440FX. Firmware opens and closes memory below 1 MiB in the registers 0x59 to 0x5f, and that
+/// of the system management mode in 0x72.
 pub(super) fn pc_host_bridge() -> PlainFunction {
     plain(INTEL, 0x1237, 2, ClassCode(0x06, 0x00, 0x00), |config| {
         config.allow(0x59, &[0x33; 7]);

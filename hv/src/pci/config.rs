@@ -5,7 +5,7 @@ use crate::state::{Decoder, Encoder, StateError};
 
 /// Bytes in a conventional configuration space.
 const BYTES: usize = 256;
-/// Where capabilities begin.
+/// Offset of the first capability.
 const CAPABILITIES_START: u8 = 0x40;
 
 /// Bits of the command register.

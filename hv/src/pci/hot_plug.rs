@@ -15,11 +15,11 @@
 //! | 4 | slots whose removal was requested since the last read | |
 //! | 8 | 0 | the guest has ejected the functions in these slots |
 //!
-//! A guest decides when it ejects a function, or never does. It can eject only what it was asked
-//! for: a guest that writes other bits changes nothing. From the ejection on it does not find the
-//! function; the VMM takes it off the bus when no migration has the machine. When a removal request
-//! was cancelled and the guest ejects the function all the same, it is reported as inserted again,
-//! so that the guest finds it.
+//! The guest decides when to eject a function, and may never do so. It can eject only functions
+//! whose removal was requested; other bits are ignored. An ejected function is hidden from the
+//! guest at once, and the VMM removes it from the bus when no migration owns the machine. If the
+//! guest ejects a function after the request was cancelled, the function is reported as inserted
+//! again.
 //!
 //! The interrupt is edge triggered, and an edge is lost while the guest has masked the line: before
 //! it has loaded its driver, or during a migration. So the VMM [raises it

@@ -18,7 +18,7 @@ use super::{MsiMessage, Wiring};
 const IOAPIC_LINES: u32 = 24;
 /// Lines of the two PICs.
 const PIC_LINES: u32 = 16;
-/// Most lines of a VM (KVM's limit is 4096).
+/// Maximum number of lines of a VM (KVM's limit is 4096).
 const LINES_MAX: u32 = 1024;
 
 /// The wiring of a VM with an in-kernel irqchip. Lines 0 to 23 keep KVM's default routes: they are
@@ -56,7 +56,7 @@ impl Wiring for KvmWiring {
         let mut table = self.table();
         let line = table.free.last().copied().unwrap_or(table.next_line);
         if line >= LINES_MAX {
-            return Err(io::Error::other(format!("all {LINES_MAX} interrupt lines are taken")));
+            return Err(io::Error::other(format!("all {LINES_MAX} interrupt lines are in use")));
         }
         self.vm.register_irqfd(fd, line)?;
         if table.free.pop().is_none() {

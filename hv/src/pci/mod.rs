@@ -1,8 +1,8 @@
-//! PCI: one bus with a [chipset] and functions with one memory window (BAR 0) each.
+//! PCI: one bus with a `chipset` and functions with one memory window (BAR 0) each.
 //!
 //! A guest accesses configuration space through mechanism #1 (ports 0xcf8 to 0xcff) and a
 //! function's registers through its BAR. [`PciBus`] routes both to the [`PciFunction`]. The VMM
-//! assigns the BARs. Firmware assigns them anew, and a guest may move them: Linux does so with those
+//! assigns the BARs. Firmware reassigns them, and a guest may move them: Linux does so with those
 //! of functions that are inserted while it runs ([`HotPlug`]).
 //!
 //! Interrupts are MSI-X only ([`Msix`]): each vector is an eventfd, which KVM turns into a message.
@@ -30,13 +30,13 @@ pub use kvm::KvmWiring;
 pub use msix::{MSIX_CAPABILITY_BYTES, Msix};
 pub use wiring::{MsiMessage, Wiring};
 
-/// Where the VMM puts the functions' windows; the ACPI tables name this range to a kernel that the VMM
-/// loads.
+/// Start of the range in which the VMM assigns BARs. For direct kernel boot, the ACPI tables
+/// declare this range.
 pub const MMIO_START: u64 = 0xe000_0000;
 /// First address behind these.
 pub const MMIO_END: u64 = 0xfeb0_0000;
-/// Where firmware may put them. (SeaBIOS goes down from the end.)
-/// The end is the I/O APIC's address. RAM in this range hides what is behind it.
+/// The range in which firmware may assign BARs (SeaBIOS allocates downwards). It ends at the I/O
+/// APIC. RAM in this range takes precedence over BARs.
 pub const WINDOWS: std::ops::Range<u64> = 0x8000_0000..0xfec0_0000;
 /// First port of configuration mechanism #1.
 pub const CONFIG_PORT_START: u16 = 0xcf8;

@@ -12,7 +12,7 @@ use crate::state::{Decoder, Encoder, StateError};
 
 /// Length of the capability in configuration space.
 pub const MSIX_CAPABILITY_BYTES: usize = 12;
-/// Most vectors of a function: the bits of one word of the pending bit array.
+/// Maximum number of vectors of a function: the bits of one word of the pending bit array.
 const VECTORS_MAX: u16 = 64;
 /// Bytes in a table entry.
 const ENTRY_BYTES: usize = 16;
@@ -162,7 +162,7 @@ impl Msix {
             // The guest wrote an address that belongs to no APIC: it gets no interrupts.
             if table.refusals < REFUSALS_LOGGED_MAX {
                 table.refusals += 1;
-                tracing::warn!(%error, "KVM refused an MSI-X message that the guest has set");
+                tracing::warn!(%error, "KVM rejected an MSI-X message configured by the guest");
             }
             return;
         }

@@ -1,4 +1,4 @@
-//! What PCI functions need of the hypervisor.
+//! The hypervisor services that PCI functions need: interrupt routes and ioeventfds.
 
 use std::io;
 
@@ -31,7 +31,7 @@ pub trait Wiring: Send + Sync {
     /// Commits the staged changes; does nothing when there are none.
     fn commit_msi(&self) -> io::Result<()>;
 
-    /// Has writes of the guest to this address, of any length, signal the eventfd.
+    /// Signals the eventfd on guest writes of any length to this address.
     fn add_ioeventfd(&self, fd: &EventFd, address: u64) -> io::Result<()>;
 
     /// Undoes [`add_ioeventfd`](Self::add_ioeventfd).

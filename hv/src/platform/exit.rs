@@ -2,15 +2,15 @@
 
 use drover_vmm_api::exit::{ExitReason, ExitRecord};
 
-/// How a guest ended.
+/// The reason why a guest stopped.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GuestExit {
     /// The guest powered off.
     Shutdown,
     /// The guest reset the machine.
     Reboot,
-    /// A Xen guest is about to start another kernel (kexec or kdump). It is rebooted instead, even after a panic:
-    /// kdump would have ended in a reboot, too.
+    /// A Xen guest is about to start another kernel (kexec or kdump). It is rebooted instead, even
+    /// after a panic: kdump would have ended in a reboot, too.
     SoftReset,
     /// The guest panicked or triple-faulted; the text is for the operator.
     Crash(String),

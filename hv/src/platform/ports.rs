@@ -37,7 +37,7 @@ pub const PM_TIMER_BYTES: u8 = 4;
 pub const SCI_LINE: u32 = 9;
 /// The sleep type that turns the machine off (S5).
 pub const SLEEP_TYPE_OFF: u16 = 5;
-/// The same on Intel's PIIX4, which firmware writes without a look at the tables.
+/// The S5 sleep type of Intel's PIIX4, which firmware writes without consulting the ACPI tables.
 pub const SLEEP_TYPE_OFF_PIIX4: u16 = 0;
 
 /// The reset register. It lies within PCI's configuration ports, which take accesses of 4 bytes

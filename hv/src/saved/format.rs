@@ -115,11 +115,11 @@ impl Header {
     }
 }
 
-/// What a record holds.
+/// The type of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 pub(super) enum RecordKind {
-    /// What the machine has to be like.
+    /// The properties that the restoring machine must match.
     Shape = 1,
     /// A state image.
     State = 2,
@@ -146,7 +146,7 @@ impl RecordKind {
     }
 }
 
-/// What stands in front of a record's payload.
+/// Encodes the header that precedes a record's payload.
 pub(super) fn record_header(kind: RecordKind, length: usize) -> [u8; RECORD_HEADER_BYTES] {
     let mut header = [0; RECORD_HEADER_BYTES];
     header[..4].copy_from_slice(&(kind as u32).to_le_bytes());

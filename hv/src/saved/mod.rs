@@ -13,16 +13,16 @@
 //!
 //! **Invariants**, whenever the power fails:
 //!
-//! - An incomplete state is never restored, as the header says COMPLETE only when all else is on
-//!   disk.
+//! - An incomplete state is never restored, as the header is set to COMPLETE only when all else is
+//!   on disk.
 //! - A state is restored once. As soon as the guest runs it changes its disks, and its saved memory
-//!   does not fit them any more: restoring it again would corrupt the filesystems. So the header
-//!   says RESTORED before the guest runs, and a VMM that finds that boots the domain instead.
+//!   no longer matches them: restoring it again would corrupt the filesystems. So the header is set
+//!   to RESTORED before the guest runs, and a VMM that finds that boots the domain instead.
 //!
-//! If anything fails in [`save`], the guest runs on as if nothing had been requested.
+//! If [`save`] fails, the guest keeps running unaffected.
 //!
-//! [`write`] and [`read`] do not depend on a machine. Their tests cut the power at every write, on
-//! a disk that loses what was not synced.
+//! The `write` and `read` modules do not depend on a machine. Their tests cut the power at every
+//! write, on a disk that loses what was not synced.
 
 mod format;
 mod read;
@@ -64,7 +64,9 @@ pub enum SaveError {
     #[error("path: {0}; accepted: {accepted}", accepted = .0.accepted())]
     Volume(#[from] VolumeError),
     /// The file or device is too small.
-    #[error("path: has only {bytes} bytes; accepted: {wanted}, which are always enough")]
+    #[error(
+        "path: has only {bytes} bytes; accepted: {wanted}, the maximum size of the saved state"
+    )]
     TooSmall {
         /// Its length.
         bytes: u64,
@@ -80,7 +82,7 @@ pub enum SaveError {
         source: io::Error,
     },
     /// A disk of the domain could not be synced.
-    #[error("disks[{disk}]: making it durable: {source}")]
+    #[error("disks[{disk}]: syncing the volume: {source}")]
     Disk {
         /// The disk's index.
         disk: usize,
@@ -88,9 +90,9 @@ pub enum SaveError {
         source: io::Error,
     },
     /// The time limit has passed.
-    #[error("writing the guest's state takes longer than {0:?}")]
+    #[error("writing the guest's state timed out after {0:?}")]
     Time(Duration),
-    /// The save was cancelled, as the VMM was told to end.
+    /// The save was cancelled because the VMM was asked to stop.
     #[error("cancelled")]
     Cancelled,
     /// An operation on the machine failed.
@@ -136,13 +138,13 @@ pub enum RestoreError {
         accepted: String,
     },
     /// The state does not fit this machine.
-    #[error("the saved state does not fit this machine: {0}")]
+    #[error("the saved state is incompatible with this machine: {0}")]
     Mismatch(String),
     /// The content is damaged.
     #[error("the saved state is damaged: {0}")]
     Damaged(String),
     /// The time limit has passed.
-    #[error("reading the saved state takes longer than {0:?}")]
+    #[error("reading the saved state timed out after {0:?}")]
     Time(Duration),
     /// A part of the content cannot be decoded.
     #[error("the saved state is damaged: {0}")]
@@ -233,10 +235,10 @@ impl SaveStats {
     }
 }
 
-/// How a save ended.
+/// The outcome of a save.
 #[derive(Debug)]
 pub enum SaveOutcome {
-    /// The state is on disk. The machine stays paused for good.
+    /// The state is on disk. The machine stays paused permanently.
     Saved(SaveStats),
     /// The guest runs on as if nothing had been requested.
     Failed(SaveError),
@@ -255,7 +257,7 @@ pub fn save(
         Ok(saved) => return SaveOutcome::Saved(saved),
         Err(error) => error,
     };
-    tracing::warn!(%error, "the guest could not be saved: it is resumed");
+    tracing::warn!(%error, "cannot save the guest: resuming it");
     match vm.resume() {
         Ok(()) => SaveOutcome::Failed(error),
         Err(resume) => {
@@ -306,11 +308,11 @@ fn try_save(
     }
     write::commit(&target, &complete)?;
     let saved = SaveStats::new(&complete, began);
-    tracing::info!(?saved, path = %path.display(), "the guest is saved");
+    tracing::info!(?saved, path = %path.display(), "saved the guest");
     Ok(saved)
 }
 
-/// How a restore ended.
+/// The outcome of a restore.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RestoreOutcome {
     /// The machine has the saved state and can be resumed.
@@ -340,6 +342,6 @@ pub fn restore(
     vm.restore_state(state, RestorePurpose::File)?;
     write::mark_restored(&target, &header).map_err(RestoreError::MarkRestored)?;
     let saved = SaveStats::new(&header, began);
-    tracing::info!(?saved, path = %path.display(), "the guest is restored from its saved state");
+    tracing::info!(?saved, path = %path.display(), "restored the guest from its saved state");
     Ok(RestoreOutcome::Restored(saved))
 }

@@ -48,7 +48,7 @@ pub(super) fn read(
     let end = RECORDS_START.checked_add(header.record_bytes);
     let Some(end) = end.filter(|end| *end <= target.bytes()) else {
         let (has, needs) = (target.bytes(), header.record_bytes);
-        let what = format!("its records have {needs} bytes, in a volume of {has}");
+        let what = format!("its records need {needs} bytes, but the volume has {has}");
         return Err(RestoreError::Damaged(what));
     };
     let id = header.id;
@@ -85,7 +85,7 @@ pub(super) fn read(
     }
     if !reader.is_at_end() || pages != header.pages {
         let wanted = header.pages;
-        let what = format!("{pages} pages; accepted: {wanted}, with nothing behind them");
+        let what = format!("{pages} pages; accepted: {wanted}, with no trailing data");
         return Err(RestoreError::Damaged(what));
     }
     Ok(state)
@@ -170,7 +170,7 @@ impl RecordReader<'_> {
     fn take(&mut self, mut length: usize, out: &mut Vec<u8>) -> Result<(), RestoreError> {
         let ahead = (self.buffer.len() - self.taken) as u64 + (self.end - self.at);
         if (length as u64) > ahead {
-            return Err(self.damaged("is cut short"));
+            return Err(self.damaged("is truncated"));
         }
         out.clear();
         while length > 0 {

@@ -250,8 +250,9 @@ fn a_small_target_is_refused() {
     for bytes in [0, 512, 4096, 4608, 1 << 20, needed / 512 * 512, needed - 1] {
         let disk = Disk::new(vec![0; bytes]);
         let error = write_to(&disk, 1).unwrap_err();
-        let text =
-            format!("path: has only {bytes} bytes; accepted: 69730304, which are always enough");
+        let text = format!(
+            "path: has only {bytes} bytes; accepted: 69730304, the maximum size of the saved state"
+        );
         assert_eq!(error.to_string(), text);
         assert!(read_from(&disk).is_err());
     }
@@ -324,7 +325,7 @@ fn a_mismatch_is_named() {
         let memory = memory::create(mine.memory_bytes).unwrap();
         read::read(&disk, &header, &mine, &memory, &|| Ok(())).unwrap_err().to_string()
     };
-    let begin = "the saved state does not fit this machine: ";
+    let begin = "the saved state is incompatible with this machine: ";
     for (change, text) in [
         (&(|s: &mut Shape| s.memory_bytes *= 2) as &dyn Fn(&mut Shape), "memory_bytes: 2621440; "),
         (&|s| s.vcpus = 1, "vcpus: 2; accepted: 1"),

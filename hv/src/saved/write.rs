@@ -19,7 +19,7 @@ pub(super) const CHUNK_BYTES: usize = 1 << 20;
 /// and the last sync is short.
 const UNSYNCED_BYTES_MAX: u64 = 64 << 20;
 
-/// What is saved of a paused guest.
+/// The parts of a paused guest that are saved.
 pub(super) struct PausedGuest<'a> {
     pub(super) shape: &'a Shape,
     pub(super) image: &'a [u8],
@@ -82,7 +82,7 @@ pub(super) fn commit(target: &dyn StateFile, header: &Header) -> Result<(), Save
     assert_eq!(header.stage, Stage::Complete);
     let Err(error) = put_header(target, header) else { return Ok(()) };
     if let Err(again) = put_header(target, &Header { stage: Stage::Writing, ..header.clone() }) {
-        tracing::error!(%again, "a saved state may be complete on disk while its guest runs on: it must not be restored");
+        tracing::error!(%again, "the guest keeps running, but a complete saved state may be on disk: do not restore it");
     }
     Err(error)
 }
@@ -104,9 +104,7 @@ fn put_header(target: &dyn StateFile, header: &Header) -> Result<(), SaveError> 
 }
 
 fn sync(target: &dyn StateFile) -> Result<(), SaveError> {
-    target
-        .sync()
-        .map_err(|source| SaveError::Write { step: "making the saved state durable", source })
+    target.sync().map_err(|source| SaveError::Write { step: "syncing the saved state", source })
 }
 
 fn too_small(target: &dyn StateFile, wanted: u64) -> SaveError {

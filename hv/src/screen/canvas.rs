@@ -1,4 +1,4 @@
-//! A copy of the guest's picture, which knows what has changed since when.
+//! A copy of the guest's framebuffer that records when each tile last changed.
 
 use std::time::{Duration, Instant};
 
@@ -10,14 +10,14 @@ use crate::firmware::fw_cfg::{FwCfg, RAMFB, RAMFB_BYTES};
 use crate::log_limit::limited;
 use crate::memory::GuestMemory;
 
-/// The picture is read at most so often, whoever asks.
+/// Minimum interval between framebuffer reads, across all viewers.
 pub(super) const FRAME_TIME: Duration = Duration::from_millis(50);
 /// The parts in which changes are found, pixels. A character of text is 8 by 16 or 19.
 const TILE_WIDTH: usize = 64;
 const TILE_HEIGHT: usize = 16;
-/// Most pixels of a rectangle: some viewers have buffers for no more.
+/// Maximum number of pixels of a rectangle: some viewers have buffers for no more.
 const RECTANGLE_PIXELS_MAX: usize = 1 << 16;
-/// What a guest without a picture shows: black, in the size that a PC begins with.
+/// Size of the black screen shown until the guest configures a framebuffer.
 const SIZE_BEFORE: (u16, u16) = (640, 480);
 
 /// The copy.
@@ -27,12 +27,12 @@ pub struct Canvas {
     pub(super) height: u16,
     /// As in guest memory, without gaps between the lines.
     bytes: Vec<u8>,
-    /// The number of the picture in which each tile changed last.
+    /// The number of the frame in which each tile changed last.
     tiles: Vec<u64>,
-    /// The number of this picture; the first has 1.
+    /// The number of this frame; the first has 1.
     pub(super) number: u64,
     read_at: Option<Instant>,
-    /// What the guest said last of its picture, if that was refused.
+    /// The guest's last framebuffer configuration, if it was rejected.
     refused: Option<[u8; RAMFB_BYTES]>,
 }
 
@@ -54,7 +54,7 @@ impl Default for Canvas {
 }
 
 impl Canvas {
-    /// Reads the guest's picture, unless that was done a moment ago.
+    /// Reads the guest's framebuffer, unless that was done a moment ago.
     pub(super) fn refresh(&mut self, fw_cfg: &FwCfg, now: Instant) {
         if self.read_at.is_some_and(|at| now < at + FRAME_TIME) {
             return;
@@ -77,14 +77,14 @@ impl Canvas {
             Ok(mode) => mode,
             Err(reason) => {
                 if self.refused.replace(file) != Some(file) {
-                    limited!(warn, %reason, "the guest's picture cannot be shown");
+                    limited!(warn, %reason, "cannot display the guest's framebuffer");
                 }
                 None
             }
         }
     }
 
-    /// Begins anew with a black picture.
+    /// Starts over with a black frame.
     fn resize(&mut self, width: u16, height: u16) {
         (self.width, self.height) = (width, height);
         self.number += 1;
@@ -127,7 +127,7 @@ impl Canvas {
         }
     }
 
-    /// What has changed after the picture with this number.
+    /// The rectangles that changed since frame `after`.
     pub(super) fn changes(&self, after: u64) -> Vec<Rectangle> {
         if after >= self.number {
             return vec![];

@@ -1,8 +1,7 @@
-//! Packs parts of the picture for a viewer: Tight, with palettes and zlib, or Raw.
+//! Encodes framebuffer rectangles for a viewer: Tight (palettes and zlib) or Raw.
 //!
-//! Most of a text screen has two colours a rectangle, which takes an eighth of a byte a pixel before
-//! zlib. Tight can also begin its zlib stream anew, so that a viewer stays connected when its domain has
-//! moved to another VMM.
+//! Most rectangles of a text screen have two colours and need one bit per pixel before zlib. Tight
+//! can also reset its zlib stream, which lets a viewer stay connected across a live migration.
 
 use drover_rfb::{PixelFormat, Rectangle, encoding};
 use flate2::{Compress, Compression, FlushCompress};
@@ -12,13 +11,13 @@ use super::canvas::Canvas;
 /// Control bytes of Tight: one colour, and a filter that is named. With neither, pixels follow.
 const FILL: u8 = 0x80;
 const FILTERED: u8 = 0x40;
-/// Begin stream 0 anew, the only one here.
+/// Resets zlib stream 0, the only one in use.
 const RESET: u8 = 1;
 const PALETTE_FILTER: u8 = 1;
 const PALETTE_MAX: usize = 256;
 /// Shorter data is not compressed.
 const COMPRESSED_MIN: usize = 12;
-/// Longest length that Tight can tell, bytes.
+/// Maximum length that Tight can encode, in bytes.
 const LENGTH_MAX: usize = (1 << 22) - 1;
 
 /// The state of a viewer's encoding.
@@ -34,7 +33,7 @@ struct Stream {
 }
 
 impl Encoder {
-    /// For a viewer that has not said what it understands.
+    /// Creates an encoder for a viewer that has not listed its encodings yet.
     pub(super) fn new() -> Self {
         Self { format: PixelFormat::XRGB, tight: None }
     }
@@ -49,7 +48,7 @@ impl Encoder {
         }
     }
 
-    /// Appends a rectangle of the picture.
+    /// Appends a rectangle of the framebuffer.
     pub(super) fn rectangle(&mut self, canvas: &Canvas, area: Rectangle, out: &mut Vec<u8>) {
         let Some(stream) = &mut self.tight else {
             header(area, encoding::RAW, out);
@@ -139,8 +138,8 @@ fn palette(canvas: &Canvas, area: Rectangle) -> Vec<u32> {
     colours
 }
 
-/// Pixels by their colours' places in the palette: bits if there are two, else bytes. Each line begins
-/// with a new byte.
+/// Pixels by their colours' places in the palette: bits if there are two, else bytes. Each line
+/// begins with a new byte.
 fn indexes(canvas: &Canvas, area: Rectangle, palette: &[u32], out: &mut Vec<u8>) {
     if let [_, second] = *palette {
         let mut column = 0;

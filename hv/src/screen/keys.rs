@@ -1,7 +1,8 @@
-//! The key for a symbol, on an American keyboard.
+//! Maps X11 keysyms to the keys of a US keyboard.
 //!
-//! Viewers that know where a key is say so, and then it works with every layout. Others say only what is
-//! printed on it. Shift is a key of its own, so that the symbols above and below are the same key.
+//! Viewers that send scan codes work with any layout; this table is for those that send only
+//! keysyms. Shift arrives as a separate key event, so shifted and unshifted symbols map to the same
+//! key.
 
 use crate::firmware::keyboard::Key;
 

@@ -6,14 +6,14 @@
 //!  └───────────────────────── keyboard ◄─────────────────────────────┘ keys
 //! ```
 //!
-//! The guest draws into its own memory, and says where by the file [`RAMFB`] of the firmware
-//! configuration device. The machine does not see the drawing. So while somebody looks, the picture is
-//! read some times a second ([`canvas`]) and compared with the last one. When nobody looks, the screen
-//! costs nothing.
+//! The guest draws into a framebuffer in its own memory and writes the address to the fw_cfg file
+//! [`RAMFB`]. Drawing causes no VM exits, so while a viewer is connected, `canvas` polls the
+//! framebuffer several times per second and compares it with the previous frame. Without viewers
+//! the screen has no overhead.
 //!
-//! A guest that writes text to the memory of a VGA card (0xB8000) draws nothing: there is no such card.
+//! There is no VGA card, so text written to VGA memory (0xB8000) is not displayed.
 //!
-//! [`viewer`] speaks the protocol, [`encode`] packs pictures, and [`keys`] finds the key for a symbol.
+//! `viewer` implements the protocol, `encode` compresses updates, and `keys` maps keysyms to keys.
 
 pub mod canvas;
 mod encode;
@@ -33,7 +33,7 @@ use crate::firmware::files::VIDEO_ROM;
 use crate::firmware::fw_cfg::RAMFB;
 use canvas::Canvas;
 
-/// Most viewers of a domain. Each may have a picture of some MiB on its way.
+/// Maximum number of viewers of a domain. Each may have a picture of some MiB on its way.
 pub const VIEWERS_MAX: usize = 8;
 
 /// A domain's screen. It stays when the guest reboots.
@@ -46,7 +46,7 @@ pub struct Screen {
 }
 
 impl Screen {
-    /// Of the domain with this name.
+    /// Creates the screen of the named domain.
     pub fn new(name: &str) -> Self {
         Self {
             name: name.trim_start_matches("domains/").to_owned(),
@@ -55,12 +55,12 @@ impl Screen {
         }
     }
 
-    /// Locked for as long as a picture is read or packed: only other viewers wait for it.
+    /// The lock is held while a frame is read or encoded; only other viewers wait for it.
     fn canvas(&self) -> MutexGuard<'_, Canvas> {
         self.canvas.lock()
     }
 
-    /// A place among the viewers, if one is free.
+    /// Reserves a viewer slot, if one is free.
     pub fn enter(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.viewers).try_acquire_owned().ok()
     }
@@ -69,16 +69,13 @@ impl Screen {
 /// Why a machine has no screen.
 pub fn missing(pc: Option<&PcPorts>, is_bios: bool) -> Option<&'static str> {
     let Some(pc) = pc else {
-        return Some("it was booted without firmware, and has a serial console only");
+        return Some("it was booted without firmware and has only a serial console");
     };
     if pc.fw_cfg.file(RAMFB).is_none() {
-        return Some("it was started by an older version: it gets a screen when it reboots");
+        return Some("it was started by an older version; reboot it to get a screen");
     }
     if is_bios && pc.fw_cfg.file(VIDEO_ROM).is_none() {
-        return Some(
-            "its BIOS draws no picture, as the node lacks vgabios-ramfb.bin (Debian's package \
-             seabios)",
-        );
+        return Some("the node lacks the VGA BIOS vgabios-ramfb.bin (Debian package seabios)");
     }
     None
 }

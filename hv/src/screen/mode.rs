@@ -1,11 +1,12 @@
-//! Where a guest's picture lies: what it wrote to the file `etc/ramfb`.
+//! The framebuffer's address, size and format, as the guest wrote them to the fw_cfg file
+//! `etc/ramfb`.
 
 use vm_memory::{GuestAddress, GuestMemoryBackend};
 
 use crate::firmware::fw_cfg::RAMFB_BYTES;
 use crate::memory::{GuestMemory, LOW_RAM_END, ROM_END};
 
-/// The largest picture, pixels. OVMF and SeaBIOS draw at most 1024 by 768.
+/// The largest framebuffer, pixels. OVMF and SeaBIOS draw at most 1024 by 768.
 pub(super) const WIDTH_MAX: u32 = 1920;
 pub(super) const HEIGHT_MAX: u32 = 1200;
 /// Bytes of a pixel.
@@ -13,7 +14,7 @@ pub(super) const PIXEL_BYTES: u32 = 4;
 /// DRM's name for pixels of blue, green, red and a byte without meaning: "XR24".
 const XRGB: u32 = u32::from_le_bytes(*b"XR24");
 
-/// A picture in guest memory.
+/// A framebuffer in guest memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Mode {
     pub(super) width: u16,
@@ -27,7 +28,7 @@ impl Mode {
     /// Reads the file; `None` when the guest has not written it yet.
     ///
     /// # Errors
-    /// Why such a picture is not shown.
+    /// The reason why this framebuffer cannot be displayed.
     pub(super) fn read(
         file: &[u8; RAMFB_BYTES],
         memory: &GuestMemory,
@@ -53,7 +54,7 @@ impl Mode {
         let is_ram =
             address.checked_add(bytes).is_some_and(|end| end <= LOW_RAM_END) || address >= ROM_END;
         if !is_ram || !memory.check_range(GuestAddress(address), bytes as usize) {
-            return Err(format!("{bytes} bytes at {address:#x}; accepted: within the memory"));
+            return Err(format!("{bytes} bytes at {address:#x}; accepted: within guest memory"));
         }
         Ok(Some(Self { width: width as u16, height: height as u16, address, stride }))
     }

@@ -1,4 +1,4 @@
-//! Viewers that connect to a guest's picture, as real ones do and as none should.
+//! Tests of the VNC server with well-behaved and misbehaving viewers.
 
 use std::io;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! One viewer of the screen: what it asks for, and what it gets.
+//! The server side of one VNC connection.
 //!
-//! Three loops share the connection: one reads the viewer's messages, one types its keys, one sends it
-//! pictures. The last one waits for the viewer, never the guest.
+//! Three loops share the connection: one reads the viewer's messages, one injects its key events,
+//! and one sends framebuffer updates. A slow viewer blocks only that last loop, never the guest.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -29,14 +29,14 @@ use crate::firmware::keyboard::Key;
 /// Messages that wait for a slow viewer, and the length of each, bytes.
 pub const PIECES_MAX: usize = 4;
 const PIECE_BYTES: usize = 64 << 10;
-/// While nothing changes and nobody types, the guest's picture is looked at ever more seldom, up to this.
+/// While the screen and keyboard are idle, the polling interval grows up to this limit.
 const IDLE_TIME: Duration = Duration::from_millis(250);
 /// Keys that wait for the guest; more are dropped. Enough for a pasted line.
 const KEYS_MAX: usize = 512;
 /// A key is dropped when the guest has not read its keyboard for so long.
 const KEY_TIME_MAX: Duration = Duration::from_secs(1);
-/// Between two keys. A BIOS keeps 15 that its guest has not read, and drops the rest of a text that is
-/// typed at once.
+/// Between two keys. A BIOS keeps 15 that its guest has not read, and drops the rest of a text that
+/// is typed at once.
 const KEY_PAUSE: Duration = Duration::from_millis(10);
 
 /// The present machine's devices; `None` when there is no machine at the moment.
@@ -47,9 +47,9 @@ pub struct Viewer {
     source: Arc<Source>,
     output: mpsc::Sender<Result<ScreenOutput, Status>>,
     requests: Mutex<ViewerRequests>,
-    /// There are new wishes.
+    /// Signalled when the viewer sends a request.
     asked: Notify,
-    /// A key was typed, and the picture will change.
+    /// Signalled on a key press, after which the screen is likely to change.
     typed: Notify,
 }
 
@@ -73,14 +73,14 @@ impl Output for Pieces<'_> {
     }
 }
 
-/// What a viewer has asked for since the last update.
+/// A viewer's requests since the last update.
 #[derive(Default)]
 struct ViewerRequests {
     format: Option<PixelFormat>,
     encodings: Option<Vec<i32>>,
-    /// It waits for an update.
+    /// The viewer is waiting for an update.
     update: bool,
-    /// It wants the whole picture.
+    /// The viewer requested a full frame.
     whole: bool,
 }
 
@@ -153,9 +153,9 @@ impl Viewer {
             }
         }
         match served {
-            // That a viewer goes is how it ends.
+            // A disconnect is the normal end of a session.
             Err(RfbError::Io(error)) => {
-                tracing::debug!(%error, "a viewer of the screen has gone");
+                tracing::debug!(%error, "a VNC viewer disconnected");
                 Ok(())
             }
             served => served,
@@ -171,7 +171,7 @@ impl Viewer {
             match ClientMessage::read(from).await? {
                 ClientMessage::SetPixelFormat(format) => self.requests().format = Some(format),
                 ClientMessage::SetEncodings(list) => self.requests().encodings = Some(list),
-                // All of the screen: viewers ask for parts only to get them again.
+                // Always update the whole screen: viewers request parts only to refresh them.
                 ClientMessage::UpdateRequest { incremental, .. } => {
                     let mut requests = self.requests();
                     requests.update = true;
@@ -195,7 +195,7 @@ impl Viewer {
     async fn type_keys(&self, mut typed: mpsc::Receiver<(Key, bool)>, held: &mut BTreeSet<Key>) {
         while let Some((key, down)) = typed.recv().await {
             if !self.press(key, down).await {
-                tracing::debug!("a key was dropped: the guest does not read its keyboard");
+                tracing::debug!("a key was dropped: the guest is not reading its keyboard");
             } else if down {
                 held.insert(key);
             } else {
@@ -204,11 +204,11 @@ impl Viewer {
             self.typed.notify_one();
             sleep(KEY_PAUSE).await;
         }
-        // The connection's other half tells why it ends.
+        // The other half of the connection reports the error.
         std::future::pending().await
     }
 
-    /// Waits until the keyboard has room; false when that takes too long.
+    /// Waits for space in the keyboard buffer; returns false on timeout.
     async fn press(&self, key: Key, down: bool) -> bool {
         let until = Instant::now() + KEY_TIME_MAX;
         while (self.source.pc)().is_some_and(|pc| !pc.keyboard.press(key, down)) {
@@ -236,7 +236,8 @@ impl Viewer {
                 }
             };
             let began = Instant::now();
-            // Reading and packing a picture takes milliseconds, which the API's thread has not.
+            // Reading and encoding a frame takes milliseconds, which is too long to block the API
+            // thread.
             let source = Arc::clone(&self.source);
             let updated = tokio::task::spawn_blocking(move || {
                 let messages = painter.update(&source, requests);
@@ -262,7 +263,7 @@ impl Viewer {
         }
     }
 
-    /// What the viewer wants, if it waits for an update.
+    /// Takes the viewer's requests, if it is waiting for an update.
     fn take_requests(&self) -> Option<ViewerRequests> {
         let mut requests = self.requests();
         requests.update.then(|| std::mem::take(&mut *requests))
@@ -270,7 +271,7 @@ impl Viewer {
 }
 
 impl Source {
-    /// The canvas with the guest's present picture.
+    /// The canvas with the guest's present framebuffer.
     fn canvas(&self) -> MutexGuard<'_, Canvas> {
         let mut canvas = self.screen.canvas();
         if let Some(pc) = (self.pc)() {
@@ -280,10 +281,10 @@ impl Source {
     }
 }
 
-/// What the viewer has, and how it wants the rest.
+/// Per-viewer update state: the last frame sent and the encoding.
 struct Painter {
     encoder: Encoder,
-    /// The number of the picture that the viewer has.
+    /// The number of the frame that the viewer has.
     seen: u64,
     /// The screen's size, as the viewer knows it.
     size: (u16, u16),
@@ -303,7 +304,7 @@ impl Painter {
             let has = |number| encodings.contains(&number);
             self.encoder.set_tight(has(encoding::TIGHT));
             self.resizes = has(encoding::DESKTOP_SIZE);
-            // One that has come from another VMM may know another size.
+            // A viewer that was connected to another VMM may have a different size.
             tells_size = self.resizes;
             if has(encoding::EXTENDED_KEYS) {
                 messages.push(remark(Rectangle::NONE, encoding::EXTENDED_KEYS));
@@ -334,7 +335,7 @@ impl Painter {
     }
 }
 
-/// The head of an update with so many rectangles.
+/// The head of an update with this many rectangles.
 fn begin(rectangles: usize) -> Vec<u8> {
     [&[0, 0][..], &(rectangles as u16).to_be_bytes()].concat()
 }

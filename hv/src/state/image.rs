@@ -8,7 +8,7 @@ use super::{Decoder, Encoder, SECTION_BYTES_MAX, SECTIONS_MAX, STATE_BYTES_MAX, 
 pub struct StateSection {
     /// The part's name: `vm`, `vcpu`, `serial`, `pci`, `virtio-net` ….
     pub kind: String,
-    /// Which one of several: a vCPU's index, a PCI slot.
+    /// Distinguishes sections of the same kind: a vCPU index or a PCI slot.
     pub instance: u32,
     /// Version of the format of `data`, from 1. Unknown versions are refused.
     pub version: u32,

@@ -52,11 +52,11 @@ pub const FW_CFG: SectionKind = kind(24, "fw_cfg");
 /// The flash of a UEFI firmware's variables: a command that is not complete.
 pub const VARIABLE_FLASH: SectionKind = kind(25, "variable-flash");
 
-/// The keyboard and its controller, of a machine with firmware. One that an older version started has
-/// none.
+/// The keyboard and its controller, of a machine with firmware. One that an older version started
+/// has none.
 pub const KEYBOARD: SectionKind = kind(26, "keyboard");
 
-/// What the hypervisor remembers of a guest that knows Xen: where its data lies, and its event channels.
+/// Hypervisor state of a Xen guest: the addresses of its shared structures, and its event channels.
 pub const XEN: SectionKind = kind(27, "xen");
 
 /// The run state and the timer of one vCPU of such a guest; the instance is its index.

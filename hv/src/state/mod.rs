@@ -22,7 +22,7 @@ pub use kind::SectionKind;
 pub const STATE_BYTES_MAX: usize = 16 << 20;
 /// Longest payload of a section, bytes.
 pub const SECTION_BYTES_MAX: usize = 4 << 20;
-/// Most sections in an image.
+/// Maximum number of sections in an image.
 pub const SECTIONS_MAX: usize = 1024;
 
 /// Why a state image, or a section of it, was refused.
@@ -77,7 +77,9 @@ pub enum StateError {
         found: u32,
     },
     /// A mandatory section has an unknown kind.
-    #[error("state: section kind {kind} (instance {instance}) is mandatory and unknown here")]
+    #[error(
+        "state: section kind {kind} (instance {instance}) is mandatory and unknown to this VMM"
+    )]
     UnknownMandatory {
         /// Its kind.
         kind: u16,
@@ -115,7 +117,7 @@ pub enum StateError {
     /// There are bytes behind the last field.
     #[error("state: {left} bytes after the last field of {field}")]
     Trailing {
-        /// What was read.
+        /// The structure being decoded.
         field: &'static str,
         /// The number of these bytes.
         left: usize,

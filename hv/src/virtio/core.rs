@@ -180,7 +180,7 @@ impl TransportState {
         self.is_live() || self.resetting
     }
 
-    /// Has the device handle an event. A violation by the guest stops the device.
+    /// Passes an event to the device. A violation by the guest stops the device.
     pub(super) fn turn(&mut self, core: &Core, event: Event, now: Instant) -> TurnEnd {
         if !self.is_live() || matches!(event, Event::Queue(i) if !self.queues[i].ready()) {
             return TurnEnd::Idle;
@@ -225,8 +225,8 @@ impl TransportState {
             let device = self.device.kind().name;
             tracing::warn!(
                 device, %violation,
-                "the guest broke the virtio specification: its device is stopped until the guest \
-                 resets it"
+                "the guest violated the virtio specification: the device is stopped until \
+                 the guest resets it"
             );
         }
         self.status |= status::NEEDS_RESET;

@@ -1,4 +1,4 @@
-//! Rings of other protocols than virtio: a device serves them as it serves its virtqueues.
+//! Adapts rings of other protocols (Xen's) so that a virtio device can serve them like virtqueues.
 
 use std::fmt::Debug;
 use std::io;
@@ -12,10 +12,11 @@ use super::{DeviceHandle, Interrupt, Segment, VirtioDevice};
 use crate::memory::GuestMemory;
 use crate::state::{self, MachineState, StateError, StateSection};
 
-/// A ring that shows its requests as the chains of buffers that a virtio driver would have put into a queue, and turns
-/// what is written into them into its own answers. An error says how the guest broke the protocol, and stops the device.
+/// A ring that presents its requests as virtio descriptor chains and translates the results into
+/// its own responses. An error describes the guest's protocol violation and stops the device.
 pub(crate) trait ForeignRing: Send + Debug {
-    /// Takes the next request: a number for it until it is completed, and its buffers into `segments`.
+    /// Takes the next request: a number for it until it is completed, and its buffers into
+    /// `segments`.
     fn pop(
         &mut self,
         memory: &GuestMemory,
@@ -25,24 +26,24 @@ pub(crate) trait ForeignRing: Send + Debug {
     /// Puts the last `count` requests back that were taken and not completed.
     fn rewind(&mut self, count: u16);
 
-    /// Answers a request, into whose buffers `len` bytes were written. The guest sees it after the next
-    /// [`publish`](Self::publish).
+    /// Answers a request, into whose buffers `len` bytes were written. The guest sees it after the
+    /// next [`publish`](Self::publish).
     fn complete(&mut self, memory: &GuestMemory, head: u16, len: u32) -> Result<(), &'static str>;
 
-    /// Shows the guest all answers. Returns whether it wants an interrupt for them.
+    /// Publishes the responses. Returns whether the guest requested a notification.
     fn publish(&mut self, memory: &GuestMemory) -> Result<bool, &'static str>;
 
     /// Asks the guest to notify of the next request. Returns true when there are some already.
     fn enable_kicks(&mut self, memory: &GuestMemory) -> Result<bool, &'static str>;
 }
 
-/// What a guest uses instead of one of a device's virtqueues.
+/// A foreign ring that replaces one of a device's virtqueues.
 #[derive(Debug)]
 pub(crate) struct ForeignQueue {
     /// The virtqueue.
     pub(crate) index: usize,
     pub(crate) ring: Box<dyn ForeignRing>,
-    /// Where its events go.
+    /// The event channel for its notifications.
     pub(crate) port: u16,
 }
 
@@ -62,7 +63,8 @@ impl DeviceHandle {
         &self.core.kicks
     }
 
-    /// The same for a guest that does not say which queue it is.
+    /// The eventfd that notifies all queues, for a guest that shares one event channel between
+    /// them.
     pub(crate) fn kick_all(&self) -> &EventFd {
         &self.core.kick_all
     }
@@ -83,8 +85,8 @@ impl DeviceHandle {
         self.core.wake();
     }
 
-    /// The guest's driver is gone. Returns whether no request of it is in flight any more; otherwise
-    /// [`Events::device_changed`] is called when that is so.
+    /// The guest's driver is gone. Returns whether no request of it is in flight any more;
+    /// otherwise [`Events::device_changed`] is called when that is so.
     pub(crate) fn disconnect(&self) -> bool {
         let mut inner = self.core.lock();
         if inner.status != 0 && !inner.resetting {

@@ -1,4 +1,4 @@
-//! A device with the thread that serves it. How the guest reaches it is up to its transport.
+//! A handle to a device and its worker thread, independent of the transport (PCI or Xen).
 
 use std::any::Any;
 use std::io;
@@ -26,7 +26,8 @@ impl std::fmt::Debug for DeviceHandle {
 }
 
 impl DeviceHandle {
-    /// Starts the device's worker. `number` tells devices of the same kind apart in the names of threads.
+    /// Starts the device's worker. `number` tells devices of the same kind apart in the names of
+    /// threads.
     pub(super) fn new(
         device: Box<dyn VirtioDevice>,
         number: u32,
@@ -50,7 +51,7 @@ impl DeviceHandle {
     /// As [`pause`](Self::pause), waiting at most so long.
     ///
     /// # Errors
-    /// The same.
+    /// If requests are still in flight after `wait_max`.
     pub fn pause_within(&self, wait_max: Duration) -> Result<(), DrainTimeout> {
         self.core.pause(wait_max)
     }

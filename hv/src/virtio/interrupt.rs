@@ -9,7 +9,8 @@ use crate::pci::Msix;
 const ISR_QUEUE: u8 = 1;
 const ISR_CONFIG: u8 = 2;
 
-/// Event channels, by which a guest of another hypervisor is interrupted. A queue's vector is its port.
+/// Event channels, by which a guest of another hypervisor is interrupted. A queue's vector is its
+/// port.
 pub(crate) trait Events: Send + Sync {
     /// Sends an event to this port.
     fn send(&self, port: u16);

@@ -1,9 +1,9 @@
 //! Virtio 1.2 devices over PCI.
 //!
 //! A device's behaviour is a [`VirtioDevice`]. Its worker thread calls it with one event at a time,
-//! and each call (a *turn*) does a bounded amount of work. The device knows neither threads nor PCI
-//! nor KVM, so that a test can drive it with plain memory. [`VirtioPci`] is the transport around
-//! it: registers, features, queues, MSI-X. The worker is woken by the guest's notifications
+//! and each call (a *turn*) does a bounded amount of work. The device is independent of threads,
+//! PCI and KVM, so that a test can drive it with plain memory. [`VirtioPci`] is the transport
+//! around it: registers, features, queues, MSI-X. The worker is woken by the guest's notifications
 //! (ioeventfd), by the device's backend (a tap, for example), or by a timer. It holds one lock
 //! during each turn; pausing a device is taking that lock.
 //!
@@ -13,7 +13,7 @@
 //!                                                  └─► MSI-X ── irqfd ──► guest
 //! ```
 //!
-//! A guest that knows Xen reaches the same devices by other rings ([`foreign`]), without PCI.
+//! Xen guests access the same devices through Xen rings (`foreign`) instead of PCI.
 //!
 //! **Invariant (I6):** a guest that breaks the virtio specification ([`Violation`]) stops its own
 //! device, which reports DEVICE_NEEDS_RESET until the guest resets it. It never makes the VMM
@@ -53,7 +53,7 @@ use crate::memory::GuestMemory;
 use crate::pci::ClassCode;
 use crate::state::{Decoder, Encoder, SectionKind, StateError};
 
-/// A device's number, and what PCI says of it.
+/// A device's virtio type and PCI identity.
 #[derive(Debug, Clone, Copy)]
 pub struct DeviceKind {
     /// Virtio's device number.
@@ -68,7 +68,7 @@ pub struct DeviceKind {
     pub section_version: u32,
 }
 
-/// What a device is to handle in a turn.
+/// The event that a device handles in a turn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Event {
     /// The driver may have put chains into this queue.
@@ -79,7 +79,7 @@ pub enum Event {
     Timer,
 }
 
-/// What a device works with during a turn.
+/// The resources available to a device during a turn.
 #[derive(Debug)]
 pub struct Turn<'a> {
     /// The guest's memory.

@@ -46,7 +46,7 @@ impl Notifications {
         }
     }
 
-    /// Removes the ioeventfds for good.
+    /// Removes the ioeventfds permanently.
     pub(super) fn release(&self, kicks: &[EventFd]) {
         let mut wired = self.wired.lock();
         self.change(&mut wired, kicks, None);
@@ -63,7 +63,7 @@ impl Notifications {
                 if let Err(error) = change(kick, address) {
                     tracing::debug!(
                         %error, slot = self.slot, queue,
-                        "a queue's ioeventfd was refused"
+                        "KVM rejected a queue's ioeventfd"
                     );
                 }
             }

@@ -12,19 +12,19 @@ use crate::state::{Decoder, Encoder, StateError};
 /// No vector: the queue raises no interrupt.
 pub(crate) const NO_VECTOR: u16 = 0xffff;
 
-/// How a guest broke the virtio specification. Its device stops until the guest resets it.
+/// A guest's violation of the virtio specification. Its device stops until the guest resets it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
     /// The queue's rings are not in memory.
-    #[error("queue {queue}: its rings do not lie in guest memory")]
+    #[error("queue {queue}: its rings are outside guest memory")]
     Rings {
-        /// Which queue.
+        /// The queue index.
         queue: usize,
     },
     /// The available index is further ahead than the queue is long.
     #[error("queue {queue}: available ring cannot be read: {reason}")]
     Available {
-        /// Which queue.
+        /// The queue index.
         queue: usize,
         /// The queue's error.
         reason: String,
@@ -32,7 +32,7 @@ pub enum Violation {
     /// A chain loops, is too long, or a descriptor of it cannot be read.
     #[error("queue {queue}: the chain at {head} does not end within {limit} descriptors")]
     Chain {
-        /// Which queue.
+        /// The queue index.
         queue: usize,
         /// The chain's first descriptor.
         head: u16,
@@ -44,11 +44,11 @@ pub enum Violation {
         "queue {queue}: the chain at {head} has a buffer of {len} bytes at {addr:#x}, outside of memory"
     )]
     Buffer {
-        /// Which queue.
+        /// The queue index.
         queue: usize,
         /// The chain's first descriptor.
         head: u16,
-        /// Where the buffer is said to lie.
+        /// The buffer address given by the guest.
         addr: u64,
         /// Its length.
         len: u32,
@@ -56,17 +56,17 @@ pub enum Violation {
     /// A chain does not have the layout that this device requires.
     #[error("queue {queue}: the chain at {head} {what}")]
     Shape {
-        /// Which queue.
+        /// The queue index.
         queue: usize,
         /// The chain's first descriptor.
         head: u16,
-        /// What is wrong with it.
+        /// A description of the problem.
         what: &'static str,
     },
     /// The used ring could not be written.
     #[error("queue {queue}: used ring cannot be written: {reason}")]
     Used {
-        /// Which queue.
+        /// The queue index.
         queue: usize,
         /// The queue's error.
         reason: String,
@@ -74,9 +74,9 @@ pub enum Violation {
     /// A ring of another protocol is not as it has to be.
     #[error("queue {queue}: {reason}")]
     Foreign {
-        /// Which queue.
+        /// The queue index.
         queue: usize,
-        /// What is wrong with it.
+        /// A description of the problem.
         reason: &'static str,
     },
 }

@@ -18,7 +18,7 @@ use crate::memory::GuestMemory;
 use crate::pci::{ConfigSpace, Identity, Msix, PciFunction, WINDOW_BYTES, Wiring, window_start};
 use crate::state::{self, Encoder, MachineState, StateError, StateSection, kind};
 
-/// Where the structures lie in BAR 0's window.
+/// Offsets of the structures in BAR 0.
 mod window {
     use std::ops::Range;
     pub(super) const COMMON: Range<u64> = 0..0x40;
@@ -126,7 +126,7 @@ impl VirtioPci {
         self.notifications.wire(&self.core.kicks, config.window().map(|(start, _)| start));
     }
 
-    /// Gives the function's interrupt lines and ioeventfds back: it leaves the bus for good.
+    /// Gives the function's interrupt lines and ioeventfds back: it leaves the bus permanently.
     pub fn release(&self) {
         self.notifications.release(&self.core.kicks);
         self.msix.release();
@@ -506,7 +506,7 @@ impl VirtioPci {
             return Err(StateError::value(
                 "virtio features",
                 format_args!("{:#x}", inner.driver_features),
-                format!("those that are offered here, {:#x}", self.features),
+                format!("a subset of the supported features, {:#x}", self.features),
             ));
         }
         inner.device_features_select = fields.u32("virtio device_features_select")?;

@@ -48,7 +48,7 @@ pub(super) fn spawn(core: Arc<Core>, name: String) -> io::Result<JoinHandle<()>>
             deadline: None,
         };
         if let Err(error) = worker.run() {
-            tracing::error!(%error, "a virtio device's worker thread failed: the device is dead");
+            tracing::error!(%error, "a virtio device's worker thread failed: the device has stopped");
         }
     })
 }
@@ -169,7 +169,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Has epoll watch the backend only while the device can handle its events. The descriptor is
+    /// Makes epoll watch the backend only while the device can handle its events. The descriptor is
     /// removed rather than left without events, as a broken one reports its error in any case.
     fn watch_backend(&mut self, inner: &TransportState) -> io::Result<()> {
         let wanted = inner.needs_worker() && inner.device.wants_backend_event();

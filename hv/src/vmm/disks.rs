@@ -1,11 +1,11 @@
 //! Requests about disks: rate limits, grown volumes, attaching and detaching.
 //!
-//! An attached disk is in the machine when the call returns. Detaching a disk only asks the guest
-//! to eject it, which the guest does when it likes: then a vCPU's write to the hot-plug registers
-//! notifies the supervisor, which removes the disk, and the caller sees that in the status. While a
-//! migration or a save has the machine, nothing is removed: ejected disks are part of the state,
-//! and are removed where the guest runs on. Attaching a disk whose removal the guest has not
-//! carried out cancels the removal, so that a guest that never answers leaves nothing half done.
+//! Attaching is complete when the call returns. Detaching only asks the guest to eject the disk.
+//! When the guest does so, its write to the hot-plug registers notifies the supervisor, which
+//! removes the disk and updates the status. No disk is removed while a migration or save owns the
+//! machine: ejected disks are part of the state, and the VMM that resumes the guest removes them.
+//! Attaching a disk with a pending removal cancels the removal, so an unresponsive guest leaves no
+//! partial state.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -25,7 +25,7 @@ use crate::pci::HOT_PLUG_SLOTS;
 
 /// While the guest has not read a hot-plug event, it is notified again after this interval.
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(1);
-/// How often it is notified again: it may be booting, or never load a driver.
+/// Maximum repeats of a notification: the guest may be booting, or may never load a driver.
 pub(super) const NOTIFICATIONS_MAX: u32 = 120;
 
 impl Supervisor {
@@ -68,7 +68,7 @@ impl Supervisor {
             limits: disk_limits(request.limits.unwrap_or_default())?,
         };
         if disk.serial.is_empty() {
-            return Err(FieldError::new("serial", "", "a serial number of its own").into());
+            return Err(FieldError::new("serial", "", "a unique serial number").into());
         }
         if request.uefi_variables {
             return self.keep_variables(disk);
@@ -102,13 +102,13 @@ impl Supervisor {
 
     /// Keeps the guest's UEFI variables in a volume.
     fn keep_variables(&mut self, disk: DiskConfig) -> Result<(), VmmError> {
-        const REQUEST: &str = "keep UEFI variables";
+        const REQUEST: &str = "store UEFI variables";
         let VmPhase::Active(machine) = &mut self.phase else { return Err(self.refuse(REQUEST)) };
         let config = &mut self.options.config;
         // The call may be repeated.
         if config.variables_store() != Some(&disk) {
             if !machine.keep_variables(&disk)? {
-                let state = "UEFI did not boot the guest".to_owned();
+                let state = "the guest was not booted with UEFI".to_owned();
                 return Err(VmmError::State { request: REQUEST, state });
             }
             // For the machine that is made when the guest reboots.
@@ -129,8 +129,8 @@ impl Supervisor {
         let mut disks = self.options.config.disks.iter();
         let Some(disk) = disks.find(|disk| disk.serial == request.serial) else { return Ok(()) };
         let Some(slot) = disk.slot else {
-            let state = "the guest runs: this disk has no hot-plug slot until the domain is \
-                         stopped and started again";
+            let state = "the guest is running: this disk has no hot-plug slot until the domain is \
+             stopped and started again";
             return Err(VmmError::State { request: REQUEST, state: state.into() });
         };
         if machine.is_paused() {

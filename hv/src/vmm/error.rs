@@ -39,7 +39,7 @@ pub enum VmmError {
     #[error(transparent)]
     Agent(#[from] AgentError),
     /// Too many requests wait, or the VMM is ending.
-    #[error("the VMM is busy or ending")]
+    #[error("the VMM is busy or shutting down")]
     Busy,
     /// The request was tried and failed.
     #[error("{0}")]

@@ -1,4 +1,4 @@
-//! Requests about live migrations, and the threads of tasks, which own the machine meanwhile.
+//! Handles live migration requests, and runs the task threads that temporarily own the machine.
 
 use std::net::TcpStream;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ pub(super) struct DestinationTask {
     pub(super) control: DestinationControl,
 }
 
-/// How a migration or a save has ended, with the machine.
+/// The outcome of a migration or save, which returns the machine.
 pub(super) enum TaskResult {
     Source { machine: Box<Machine>, to_epoch: u64, outcome: SourceOutcome },
     Destination { machine: Box<Machine>, epoch: u64, outcome: DestinationOutcome },
@@ -133,7 +133,11 @@ impl Supervisor {
         };
         let incoming = incoming.map_err(|error| {
             let value = format!("{}: {error}", request.listen_address);
-            FieldError::new("listen_address", value, "host:port of this node, port 0 to choose")
+            FieldError::new(
+                "listen_address",
+                value,
+                "host:port of this node (port 0 selects a free port)",
+            )
         })?;
         let address = incoming.address().to_owned();
         let failed = |error: std::io::Error| VmmError::Failed(error.to_string());
@@ -232,7 +236,7 @@ impl Supervisor {
     pub(super) fn start_task(&mut self, worker: &SyncSender<Box<Machine>>, phase: VmPhase) {
         match std::mem::replace(&mut self.phase, phase) {
             VmPhase::Active(machine) | VmPhase::AwaitingMigration(machine) => {
-                // The channel has room for one, and the worker waits for it.
+                // The channel has capacity 1, and the worker is waiting on it.
                 if worker.send(machine).is_err() {
                     unreachable!("the thread receives the machine before it ends");
                 }

@@ -12,7 +12,7 @@
 //! All changes of the machine's state are made by the supervisor, one after the other, so that no
 //! locks are needed. A live migration or a save is a *task*: it runs on a thread of its own and
 //! owns the machine meanwhile. The supervisor keeps only the control handle, by which the task is
-//! cancelled or told the controller's decision. So there is at most one task at a time.
+//! cancelled or receives the controller's decision. So there is at most one task at a time.
 //!
 //! The API reads the status, the console and the counters from the [`VmmView`], without the
 //! supervisor. A call of the guest's agent does not go through the supervisor either, as it waits

@@ -23,7 +23,7 @@ pub(super) struct SaveTask {
     replies: Vec<oneshot::Sender<Answer>>,
 }
 
-/// Most calls that wait for the same save: an agent repeats its call after a restart.
+/// Maximum number of calls that wait for the same save: an agent repeats its call after a restart.
 const REPLIES_MAX: usize = 8;
 
 impl Supervisor {
@@ -114,7 +114,7 @@ impl Supervisor {
         if restored == RestoreOutcome::RestoredBefore {
             self.boot_machine(machine)?;
             let reason = format!(
-                "booted instead of restored: the saved state in {} was restored before",
+                "booted instead of restored: the saved state in {} has already been used",
                 path.display()
             );
             tracing::warn!("{reason}");

@@ -1,6 +1,5 @@
-//! Sockets for live migrations. A VMM in its jail has no network: the node's agent makes the connections to a
-//! destination, or the socket on which a destination listens, and passes them before it asks for the
-//! migration. They work on when the agent has ended.
+//! Receives the sockets for live migrations. A jailed VMM has no network, so the node agent passes
+//! them in before it requests a migration. [`drover_vmm_api::sockets`] defines the protocol.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
@@ -37,8 +36,8 @@ impl PassedSockets {
             return Ok(std::mem::take(&mut last.1));
         }
         if self.is_needed {
-            let reason = "the VMM has no network, and the node's agent has passed it no connections: it may be \
-                          of an older release";
+            let reason = "the jailed VMM received no migration sockets from the node agent; the agent \
+             may need an upgrade";
             return Err(VmmError::Failed(reason.into()));
         }
         Ok(Vec::new())

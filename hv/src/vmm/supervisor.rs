@@ -21,12 +21,12 @@ use crate::migration::{DestinationOutcome, SourceOutcome, remove_handover};
 use crate::platform::GuestExit;
 use drover_types::FieldError;
 
-/// Most events that wait for the supervisor.
+/// Maximum number of events that wait for the supervisor.
 const EVENTS_MAX: usize = 32;
 /// Enough to load a kernel, as its headers are on the heap.
 const STACK_BYTES: usize = 256 << 10;
 
-/// What the supervisor reacts to.
+/// An event that the supervisor handles.
 pub(super) enum SupervisorEvent {
     Request(Request, oneshot::Sender<Answer>),
     /// The guest may have ended, panicked, or ejected a disk: the supervisor checks.
@@ -35,7 +35,7 @@ pub(super) enum SupervisorEvent {
     TaskEnded(TaskResult),
 }
 
-/// What the VMM does with its machine, and which thread owns it.
+/// The machine's lifecycle phase, which determines the thread that owns it.
 pub(super) enum VmPhase {
     /// This VMM runs the guest, or has paused it. The supervisor owns the machine.
     Active(Box<Machine>),
@@ -47,7 +47,7 @@ pub(super) enum VmPhase {
     Receiving(DestinationTask),
     /// The guest is written to a file by a task that owns the machine.
     Saving(SaveTask),
-    /// The guest was handed over to the destination and is paused here for good, unless the
+    /// The guest was handed over to the destination and is paused here permanently, unless the
     /// controller decides otherwise. `succeeded`: the destination has confirmed that it runs there.
     HandedOver { machine: Box<Machine>, to_epoch: u64, succeeded: bool },
     /// There is no machine, or an incoming migration has failed.
@@ -61,14 +61,14 @@ impl VmPhase {
             Self::Active(machine) if machine.is_paused() => "the guest is paused",
             Self::Active(_) => "the guest is running",
             Self::AwaitingMigration(_) => "the VMM is waiting for a migration",
-            Self::Sending(_) => "the guest is migrating to another host",
-            Self::Receiving(_) => "the guest is migrating to this host",
+            Self::Sending(_) => "the guest is migrating to another node",
+            Self::Receiving(_) => "the guest is migrating to this node",
             Self::Saving(_) => "the guest is being saved",
             Self::HandedOver { succeeded: false, .. } => {
-                "the guest is handed over to another host, which has not confirmed it"
+                "the guest is handed over to another node, which has not confirmed it"
             }
-            Self::HandedOver { succeeded: true, .. } => "the guest is running on another host",
-            Self::Unusable => "the migration to this host has failed",
+            Self::HandedOver { succeeded: true, .. } => "the guest is running on another node",
+            Self::Unusable => "the incoming migration has failed",
         }
     }
 }
@@ -79,10 +79,9 @@ pub(super) struct Supervisor {
     pub(super) events: SyncSender<SupervisorEvent>,
     pub(super) phase: VmPhase,
     pub(super) epoch: u64,
-    /// How the guest has ended, until the supervisor has handled it. Of several vCPUs the first
-    /// counts.
+    /// The guest's exit, until the supervisor handles it. The first vCPU to report one wins.
     exit: Arc<Mutex<Option<GuestExit>>>,
-    /// How often the guest is still notified again of unread hot-plug events.
+    /// Remaining repeats of the notification about unread hot-plug events.
     pub(super) notifications_left: u32,
     /// Calls of `Save`, which are answered when the exit record is on disk.
     pub(super) save_replies: Vec<oneshot::Sender<Answer>>,
@@ -155,7 +154,7 @@ impl Supervisor {
                 FieldError::new(
                     "state-dir",
                     format!("{directory}: {error}"),
-                    "a directory that can be written",
+                    "a writable directory",
                 )
                 .to_string(),
             )
@@ -219,8 +218,8 @@ impl Supervisor {
         Ok(Box::new(machine))
     }
 
-    /// Boots the domain in a new machine. If no kernel can be loaded from its disk, but that has a boot
-    /// loader, the domain's firmware boots it: now, and after each reboot of the guest.
+    /// Boots the domain in a new machine. If no kernel can be loaded from its disk, but that has a
+    /// boot loader, the domain's firmware boots it: now, and after each reboot of the guest.
     fn boot(&mut self) -> Result<(), MachineError> {
         self.view.console.forget_panic();
         let machine = self.machine(StartMode::Boot)?;
@@ -235,7 +234,7 @@ impl Supervisor {
         // The first that has a boot loader: it may be an installation medium behind an empty disk.
         let chosen = config.disks.iter().find_map(|disk| firmware::for_disk(known, &disk.path));
         let Some(chosen) = chosen else { return Err(error.into()) };
-        tracing::info!(%error, "the firmware boots the domain's disks");
+        tracing::info!(%error, "falling back to firmware boot");
         let path = format!("{}: ", disk.path.display());
         config.firmware = Some(chosen);
         config.boot_disk = None;
@@ -273,7 +272,7 @@ impl Supervisor {
                     continue;
                 }
                 Err(RecvTimeoutError::Disconnected) => {
-                    return ExitRecord::new(ExitReason::Error, "the API has ended");
+                    return ExitRecord::new(ExitReason::Error, "the API server has stopped");
                 }
             };
             match event {
@@ -442,7 +441,7 @@ impl Supervisor {
                 if let Err(error) = machine.stop_dirty_log() {
                     tracing::warn!(
                         %error,
-                        "the log of dirty pages cannot be stopped: the guest runs more slowly"
+                        "cannot stop dirty page logging: guest performance is reduced"
                     );
                 }
                 if let VmPhase::HandedOver { machine, .. } =
@@ -477,12 +476,15 @@ impl Supervisor {
                 }
                 SourceOutcome::Succeeded => {
                     self.phase = VmPhase::HandedOver { machine, to_epoch, succeeded: true };
-                    self.view.set_state(VmmState::HandedOver, "the guest runs at the destination");
+                    self.view
+                        .set_state(VmmState::HandedOver, "the guest is running on the destination");
                 }
                 SourceOutcome::HandedOver(error) => {
                     self.phase = VmPhase::HandedOver { machine, to_epoch, succeeded: false };
-                    let reason =
-                        format!("unknown whether the guest runs at the destination: {error}");
+                    let reason = format!(
+                        "cannot determine whether the guest is running on the \
+                         destination: {error}"
+                    );
                     self.view.set_state(VmmState::HandedOver, reason);
                 }
                 SourceOutcome::Broken(error) => {
@@ -499,7 +501,7 @@ impl Supervisor {
                 DestinationOutcome::Failed(error) => {
                     self.view.forget_machine();
                     self.phase = VmPhase::Unusable;
-                    let reason = format!("the migration to this host has failed: {error}");
+                    let reason = format!("the incoming migration has failed: {error}");
                     self.view.set_state(VmmState::Incoming, reason);
                 }
             },
@@ -523,14 +525,14 @@ impl Supervisor {
         }
         let exit = self.exit.lock().take()?;
         let exit = with_panic(exit, self.view.console.panic());
-        tracing::info!(?exit, "the guest has ended");
+        tracing::info!(?exit, "the guest exited");
         match self.end_after(exit) {
             Some(record) => Some(record),
             None => self.restart().err(),
         }
     }
 
-    /// How the VMM ends after this exit of the guest; `None` when the machine starts again.
+    /// The VMM's exit record for this guest exit, or `None` if the machine restarts.
     fn end_after(&self, exit: GuestExit) -> Option<ExitRecord> {
         match (&exit, self.options.config.on_reboot) {
             (GuestExit::Reboot | GuestExit::SoftReset, OnReboot::Restart) => None,
@@ -550,7 +552,7 @@ impl Supervisor {
     }
 }
 
-/// How the guest has ended, given a panic on its console: a panicked kernel resets the machine,
+/// Corrects the exit reason after a panic on the console: a panicked kernel resets the machine,
 /// which would look like a reboot.
 fn with_panic(exit: GuestExit, panic: Option<String>) -> GuestExit {
     match (exit, panic) {

@@ -1,4 +1,4 @@
-//! What the API reads and uses of a VMM without its supervisor: status, console, counters.
+//! The state that the API accesses without the supervisor: status, serial console and counters.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -116,7 +116,7 @@ impl VmmView {
         self.parts.lock().devices.clone()
     }
 
-    /// What the present machine has for firmware, if it has any: picture and keyboard.
+    /// The current machine's PC devices (screen and keyboard), if it has firmware.
     pub fn pc(&self) -> Option<Arc<PcPorts>> {
         self.devices()?.pc.clone()
     }
@@ -194,11 +194,11 @@ impl VmmView {
 /// Describes the most serious fault of a guest that counts as running.
 fn fault(panic: Option<String>, has_failed_disk: bool, disks_unused_ms: u64) -> Option<String> {
     if let Some(panic) = panic {
-        return Some(format!("the guest's console says: {panic}"));
+        return Some(format!("the serial console reports: {panic}"));
     }
     let fault = if has_failed_disk {
-        "a disk has had I/O errors on the host (failed storage, or a lost NFS lock): check the \
-         pool, then stop and start the domain"
+        "a disk had I/O errors on the node (failed storage, or a lost NFS lock): check \
+         the pool, then stop and start the domain"
     } else if disks_unused_ms >= DISK_DRIVER_WAIT_MS {
         "the guest has connected none of its Xen disks: it needs a kernel with CONFIG_XEN_PVH and \
          xen-blkfront in its initramfs, or a domain with virtio devices"

@@ -1,7 +1,8 @@
 //! The hypercalls of the balloon driver (`struct xen_memory_reservation` in Xen's `memory.h`).
 //!
-//! A domain's memory is fixed, so released pages stay mapped. The calls must succeed all the same: Linux without
-//! `CONFIG_XEN_UNPOPULATED_ALLOC` releases pages at boot to place its grant table there, and panics if that fails.
+//! A domain's memory is fixed, so released pages stay mapped. The calls must succeed all the same:
+//! Linux without `CONFIG_XEN_UNPOPULATED_ALLOC` releases pages at boot to place its grant table
+//! there, and panics if that fails.
 
 use vm_memory::GuestAddress;
 
@@ -41,8 +42,8 @@ pub(super) fn decrease_reservation(memory: &CallerMemory<'_>, pointer: u64) -> R
 
 /// `XENMEM_populate_physmap`: returns how many leading extents are RAM.
 ///
-/// Linux replaces released pages by hot-plugging a range outside its RAM. That must fail, as it does at Xen's
-/// `maxmem`: the guest would store data where no memory exists.
+/// Linux replaces released pages by hot-plugging a range outside its RAM. That must fail, as it
+/// does at Xen's `maxmem`: the guest would store data where no memory exists.
 pub(super) fn populate_physmap(memory: &CallerMemory<'_>, pointer: u64) -> Reply {
     let request = Reservation::read(memory, pointer)?;
     let mut frames = vec![0; request.extents.min(EXTENTS_MAX) as usize * 8];

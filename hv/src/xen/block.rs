@@ -1,7 +1,8 @@
-//! The ring of a Xen disk (`io/blkif.h`), shown as the requests of a virtio disk.
+//! Translates the ring of a Xen disk (`io/blkif.h`) into virtio-blk requests.
 //!
-//! Virtio has a request's header and its status in guest memory. They have their places in the ring's notes, one for
-//! each request: the guest can write there, and gets no more by it than a virtio driver that changes its header.
+//! Virtio keeps a request's header and status in guest memory, so each request has a slot for them
+//! in the ring's scratch area (its *notes*). The guest can write there, but gains no more than a
+//! virtio driver that modifies its own header.
 
 use std::sync::Arc;
 
@@ -18,7 +19,8 @@ use crate::memory::{GuestMemory, PAGE_BYTES};
 use crate::virtio::{ForeignRing, Segment};
 
 const ENTRY_BYTES: usize = 112;
-/// Most pages of one request: those in the request itself, and those in a page that it names.
+/// Maximum number of pages of one request: those in the request itself, and those in a page that it
+/// names.
 const SEGMENTS_MAX: usize = 11;
 pub(super) const INDIRECT_SEGMENTS_MAX: usize = 256;
 const SEGMENT_BYTES: usize = 8;
@@ -32,14 +34,14 @@ mod operation {
     pub(super) const INDIRECT: u8 = 6;
 }
 
-/// What the guest is answered.
+/// Response status codes.
 mod answer {
     pub(super) const OK: i16 = 0;
     pub(super) const ERROR: i16 = -1;
     pub(super) const UNSUPPORTED: i16 = -2;
 }
 
-/// A request's place for what virtio has in memory: its header, the range of a discard, its status.
+/// Scratch space per request, for the virtio header, discard range and status.
 const NOTE_BYTES: u64 = 64;
 const HEADER_BYTES: u32 = 16;
 const RANGE: u64 = 16;
@@ -86,7 +88,7 @@ impl BlockRing {
         self.notes + index as u64 * NOTE_BYTES
     }
 
-    /// What a request asks for; `None` when it cannot be.
+    /// Translates a request; returns `None` if it is invalid.
     fn translate(
         &self,
         memory: &GuestMemory,
@@ -113,7 +115,7 @@ impl BlockRing {
                 if count > INDIRECT_SEGMENTS_MAX {
                     return None;
                 }
-                // All that are allowed fit into one page.
+                // The maximum number of segments fits in one page.
                 const { assert!(INDIRECT_SEGMENTS_MAX * SEGMENT_BYTES <= PAGE_BYTES as usize) };
                 let page = self.ring.grants().page(memory, u32_at(request, 28), false)?;
                 let mut list = vec![0; count * SEGMENT_BYTES];
@@ -121,7 +123,8 @@ impl BlockRing {
                 let data = self.pages(memory, &list, writable)?;
                 Some(VirtioRequest { kind, sector, sectors: 0, data })
             }
-            // One with data would have to write them behind the flush. No driver sends it to a disk without barriers.
+            // A flush with data would have to write it after flushing. Drivers send that only to
+            // disks with barriers.
             operation::FLUSH if request[1] == 0 => Some(VirtioRequest {
                 kind: VIRTIO_BLK_T_FLUSH,
                 sector: 0,
@@ -180,7 +183,7 @@ impl ForeignRing for BlockRing {
         for _ in 0..self.ring.available(memory)? {
             let request: [u8; ENTRY_BYTES] = self.ring.look(memory, 0)?;
             self.ring.take(1);
-            // One that names its pages elsewhere is answered as what it does.
+            // The response to an indirect request carries the underlying operation.
             let operation = request[usize::from(request[0] == operation::INDIRECT)];
             let taken = PendingRequest { id: u64_at(&request, 8), operation };
             let Some(wanted) = self.translate(memory, &request) else {
@@ -189,7 +192,7 @@ impl ForeignRing for BlockRing {
                 self.answer(memory, taken, status)?;
                 continue;
             };
-            // The ring has no more requests than there are places.
+            // There is a slot for every request that the ring can hold.
             let free = self.taken.iter().position(Option::is_none);
             let index = free.ok_or("its ring has more requests than entries")?;
             let note = self.note(index);

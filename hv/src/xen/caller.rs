@@ -1,4 +1,4 @@
-//! Guest memory as the vCPU that makes a hypercall sees it: by virtual addresses.
+//! Access to guest memory through the virtual addresses of the vCPU that made a hypercall.
 
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend};
 
@@ -17,7 +17,8 @@ impl CallerMemory<'_> {
         self.memory.get_slice(address, bytes as usize).is_ok()
     }
 
-    /// Calls `each` with the physical address and the range of `0..length` for each page that is touched.
+    /// Calls `each` with the physical address and the range of `0..length` for each page that is
+    /// touched.
     fn pages(
         &self,
         address: u64,
@@ -46,7 +47,7 @@ impl CallerMemory<'_> {
         Ok(bytes)
     }
 
-    /// Returns 0, as a call does that has nothing else to say.
+    /// Returns 0, the result of a successful hypercall.
     pub(super) fn write(&self, address: u64, bytes: &[u8]) -> Reply {
         self.pages(address, bytes.len(), |to, range| {
             self.memory.write_slice(&bytes[range], to).map_err(|_| libc::EFAULT)
@@ -54,7 +55,8 @@ impl CallerMemory<'_> {
         Ok(0)
     }
 
-    /// The physical address of something that the hypervisor writes from now on. Its pages have to follow each other.
+    /// The physical address of something that the hypervisor writes from now on. Its pages have to
+    /// follow each other.
     pub(super) fn physical(&self, address: u64, bytes: u64) -> Result<GuestAddress, Errno> {
         let mut start = None;
         self.pages(address, bytes as usize, |at, range| {

@@ -1,4 +1,5 @@
-//! The rings of disks and interfaces, with a driver that is written after Linux' and one that writes anything.
+//! Tests of the disk and network rings, with a frontend modelled on Linux's and one that writes
+//! arbitrary data.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -81,7 +82,8 @@ impl Frontend {
     }
 }
 
-/// A disk's request: a number for it, what it does, from which sector, and pages with their first and last sector.
+/// A disk's request: a number for it, what it does, from which sector, and pages with their first
+/// and last sector.
 fn block(id: u64, operation: u8, sector: u64, pages: &[(u32, u8, u8)]) -> Vec<u8> {
     let mut request = vec![0; 112];
     (request[0], request[1]) = (operation, pages.len() as u8);
@@ -114,8 +116,8 @@ impl Events for CountedEvents {
     fn device_changed(&self) {}
 }
 
-/// The same device as virtio's, on a volume: what is written is read again, through pages in the request and in a page
-/// that it names; a flush, a discard, and what cannot be.
+/// The same device as virtio's, on a volume: what is written is read again, through pages in the
+/// request and in a page that it names; a flush, a discard, and what cannot be.
 #[test]
 fn a_disk_serves_xens_ring() {
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -175,8 +177,8 @@ fn a_disk_serves_xens_ring() {
     front.memory.read_slice(&mut read, GuestAddress(page(8).0 + 1024)).unwrap();
     assert_eq!(read, written);
 
-    // Behind the end; a page that is not granted, one that can only be read, sectors in the wrong order, an operation
-    // that does not exist.
+    // Behind the end; a page that is not granted, one that can only be read, sectors in the wrong
+    // order, an operation that does not exist.
     front.grant(FIRST_REFERENCE + 11, 0, DATA);
     front.grant(FIRST_REFERENCE + 12, 1 | 4, DATA);
     let wrong = [
@@ -321,16 +323,16 @@ impl Store {
             let path = format!("device/{class}/{}/{name}\0{value}", device.number);
             let header = [11, 1, 0, path.len() as u32].map(u32::to_le_bytes).concat();
             let store = self.0.store.as_mut().unwrap();
-            store.hear(&[&header, path.as_bytes()].concat()).unwrap();
+            store.receive(&[&header, path.as_bytes()].concat()).unwrap();
             let unread = store.unread().len();
             assert_eq!(store.unread()[..4], [11, 0, 0, 0], "{path}");
             store.has_read(unread);
         }
     }
 
-    fn agree(&mut self, device: Device, is_done: bool) -> Vec<Step> {
+    fn negotiate(&mut self, device: Device, is_done: bool) -> Vec<Step> {
         let mut steps = Vec::new();
-        self.0.agree(device, &mut |step| {
+        self.0.negotiate(device, &mut |step| {
             steps.push(step);
             is_done
         });
@@ -360,18 +362,18 @@ fn a_disk_comes_and_goes() {
     assert!(notes(Device::disk(23), 3) < notes(Device::interface(0), 0));
     let offer = DiskOffer { sectors: 8, block_bytes: 512, rings: 2, is_read_only: false };
     guest.0.add_disk(disk, &offer);
-    assert_eq!((guest.agree(disk, true), guest.state(disk)), (vec![], "2"));
+    assert_eq!((guest.negotiate(disk, true), guest.state(disk)), (vec![], "2"));
     let port = guest.0.ports.open(Port::Unbound { remote: 0, vcpu: 1 }).unwrap();
     let other = guest.0.ports.open(Port::Ipi { vcpu: 0 }).unwrap();
     // A port that belongs to something else.
     guest.write(disk, &[("ring-ref", 8), ("event-channel", other), ("state", 3)]);
-    assert_eq!((guest.agree(disk, true), guest.state(disk)), (vec![], "5"));
+    assert_eq!((guest.negotiate(disk, true), guest.state(disk)), (vec![], "5"));
     guest.write(disk, &[("event-channel", port), ("state", 6)]);
-    assert_eq!((guest.agree(disk, true), guest.state(disk)), (vec![Step::Disconnect], "6"));
+    assert_eq!((guest.negotiate(disk, true), guest.state(disk)), (vec![Step::Disconnect], "6"));
     guest.write(disk, &[("state", 1)]);
-    assert_eq!((guest.agree(disk, true), guest.state(disk)), (vec![Step::Disconnect], "2"));
+    assert_eq!((guest.negotiate(disk, true), guest.state(disk)), (vec![Step::Disconnect], "2"));
     guest.write(disk, &[("state", 3)]);
-    let connect = guest.agree(disk, true);
+    let connect = guest.negotiate(disk, true);
     let [Step::Connect(connection)] = &connect[..] else { panic!("{connect:?}") };
     assert_eq!(connection.rings, [GuestRing { reference: 8, port, vcpu: 1 }]);
     assert_eq!((guest.state(disk), guest.0.ports.get(port)), ("4", Some(Port::Device { vcpu: 1 })));
@@ -379,17 +381,17 @@ fn a_disk_comes_and_goes() {
     assert_eq!(guest.0.connection(disk).as_ref(), Ok(connection));
     // Requests are still in flight: it has to wait.
     guest.write(disk, &[("state", 1)]);
-    assert_eq!((guest.agree(disk, false), guest.state(disk)), (vec![Step::Disconnect], "4"));
-    assert_eq!((guest.agree(disk, true), guest.state(disk)), (vec![Step::Disconnect], "2"));
+    assert_eq!((guest.negotiate(disk, false), guest.state(disk)), (vec![Step::Disconnect], "4"));
+    assert_eq!((guest.negotiate(disk, true), guest.state(disk)), (vec![Step::Disconnect], "2"));
     guest.write(disk, &[("state", 3)]);
-    assert_eq!(guest.agree(disk, true).len(), 1);
+    assert_eq!(guest.negotiate(disk, true).len(), 1);
 
     assert_eq!(guest.0.removal(disk), Removal::None);
     guest.0.request_removal(disk);
     assert_eq!((guest.state(disk), guest.0.removal(disk)), ("5", Removal::Requested));
     guest.write(disk, &[("state", 6)]);
     assert!(!guest.0.remove_closed(disk));
-    guest.agree(disk, true);
+    guest.negotiate(disk, true);
     assert!(guest.0.remove_closed(disk));
     assert_eq!((guest.state(disk), guest.0.removal(disk)), ("gone", Removal::Done));
     assert!(guest.0.fits(&guest.1));
@@ -407,12 +409,12 @@ fn a_disk_that_the_guest_keeps_is_served_after_a_migration() {
         let port = guest.0.ports.open(Port::Unbound { remote: 0, vcpu: 0 }).unwrap();
         guest.write(device, &[("ring-ref", 8), ("event-channel", port), ("state", 3)]);
     }
-    guest.agree(disk, true);
+    guest.negotiate(disk, true);
     assert!(!guest.0.awaits_driver(disk) && guest.0.awaits_driver(unused));
     guest.0.request_removal(disk);
     guest.0.request_removal(unused);
     guest.write(disk, &[("state", 5)]);
-    assert_eq!(guest.agree(disk, true), []);
+    assert_eq!(guest.negotiate(disk, true), []);
     assert!(guest.0.cancel_removal(disk));
 
     guest.0 = tests::restored(&guest.0);
@@ -424,7 +426,7 @@ fn a_disk_that_the_guest_keeps_is_served_after_a_migration() {
 
     guest.write(disk, &[("state", 6)]);
     assert!(!guest.0.is_served(disk));
-    guest.agree(disk, true);
+    guest.negotiate(disk, true);
     assert!(guest.0.remove_closed(disk) && !guest.0.cancel_removal(disk));
 }
 

@@ -1,5 +1,6 @@
-//! How a guest and its hypervisor agree on a device (Xen's `io/xenbus.h`): each writes a state into the store, and what
-//! the other has to know before. The guest's driver begins with a new device, says which rings it uses, and ends.
+//! XenBus device negotiation (`io/xenbus.h`). Frontend and backend each write their parameters to
+//! XenStore, followed by their state. The guest's frontend driver initialises a new device,
+//! publishes its rings, and finally closes it.
 
 use drover_types::XenDisk;
 
@@ -20,15 +21,15 @@ mod state {
     pub(super) const CLOSED: u32 = 6;
 }
 
-/// Most rings of a disk.
+/// Maximum number of rings of a disk.
 pub(crate) const DISK_RINGS_MAX: u32 = 4;
-/// Of `xvda`; each disk has room for 15 partitions.
+/// Of `xvda`; each disk has space for 15 partitions.
 const FIRST_DISK: u32 = 202 << 8;
 const DISK_NUMBERS: u32 = 16;
 /// From `xvdq` on the numbers are others (Xen's `vbd-interface(7)`).
 const SHORT_DISKS: u32 = 16;
 const LATER_DISKS: u32 = 1 << 28;
-/// One for each slot, and those without.
+/// One disk per hot-plug slot, plus the fixed disks.
 const DISKS_MAX: u32 = 24;
 /// One for each direction.
 const INTERFACE_RINGS: u32 = 2;
@@ -38,7 +39,7 @@ pub(super) const NOTES_PAGES: u64 =
     (DISKS_MAX * DISK_RINGS_MAX + INTERFACES_MAX * INTERFACE_RINGS) as u64 * NOTES_BYTES
         / PAGE_BYTES;
 
-/// What kind of device it is.
+/// The type of a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Class {
     Disk,
@@ -50,12 +51,12 @@ pub(crate) enum Class {
 pub(crate) struct Device {
     pub(crate) class: Class,
     pub(crate) number: u32,
-    /// Which one of its class it is, whatever its name: says where its notes are.
+    /// Its index within its class, independent of its name. Selects its scratch area.
     place: u32,
 }
 
 impl Device {
-    /// The disk at this place: `xvda` is the first.
+    /// The disk at this index; `xvda` is the first.
     pub(crate) fn disk(place: u8) -> Self {
         Self { class: Class::Disk, number: 0, place: place.into() }.named(XenDisk::at(place))
     }
@@ -80,7 +81,7 @@ impl Device {
         }
     }
 
-    /// Where the guest writes.
+    /// The frontend's XenStore directory, which the guest writes.
     fn front(self) -> String {
         format!("/local/domain/1/device/{}/{}", self.name(), self.number)
     }
@@ -90,7 +91,7 @@ impl Device {
         format!("{}/removal-cancelled", self.back())
     }
 
-    /// Where the hypervisor writes.
+    /// The backend's XenStore directory, which the hypervisor writes.
     fn back(self) -> String {
         format!("/local/domain/0/backend/{}/1/{}", self.name(), self.number)
     }
@@ -101,18 +102,19 @@ impl Device {
 pub(crate) struct GuestRing {
     /// The grant of its page.
     pub(crate) reference: u32,
-    /// The port by which both ends are told of something new in it.
+    /// The event channel for notifications in both directions.
     pub(crate) port: u32,
     /// The vCPU that is interrupted.
     pub(crate) vcpu: u32,
 }
 
-/// What the guest's driver uses.
+/// The parameters that the frontend driver negotiated.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Connection {
-    /// A disk's rings. Of an interface, first the one in which it receives, then that in which it sends.
+    /// A disk's rings. Of an interface, first the one in which it receives, then that in which it
+    /// sends.
     pub(crate) rings: Vec<GuestRing>,
-    /// The names of the features that it wants, without `feature-`.
+    /// The requested features, without the prefix `feature-`.
     features: Vec<&'static str>,
 }
 
@@ -122,7 +124,7 @@ impl Connection {
     }
 }
 
-/// How far the removal of a device is.
+/// The progress of a device's removal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Removal {
     None,
@@ -130,7 +132,7 @@ pub(crate) enum Removal {
     Done,
 }
 
-/// What a device has to do.
+/// An action for a device's backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Step {
     /// Serve these rings.
@@ -147,7 +149,7 @@ fn number(store: &Store, path: &str) -> Option<u32> {
     store.value(path)?.trim().parse().ok()
 }
 
-/// What the guest is told of a disk.
+/// The disk parameters advertised to the guest.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DiskOffer {
     /// Its length, in units of 512 bytes.
@@ -159,7 +161,7 @@ pub(crate) struct DiskOffer {
     pub(crate) is_read_only: bool,
 }
 
-/// Where a ring's notes are, for which the guest's protocol has no place in memory.
+/// Address of a ring's scratch area, which holds the virtio fields that the Xen protocol lacks.
 pub(crate) fn notes(device: Device, ring: usize) -> u64 {
     let index = match device.class {
         Class::Disk => device.place * DISK_RINGS_MAX,
@@ -174,7 +176,7 @@ impl Xen {
         self.grants.show(memory, table);
     }
 
-    /// Adds a disk, which the guest finds in its store.
+    /// Publishes a disk in XenStore.
     pub(crate) fn add_disk(&mut self, device: Device, offer: &DiskOffer) {
         const READ_ONLY: u32 = 4;
         let front =
@@ -198,7 +200,7 @@ impl Xen {
         self.add_device(device, &front, &back);
     }
 
-    /// Adds an interface with this address, which the guest finds in its store.
+    /// Publishes a network interface in XenStore.
     pub(crate) fn add_interface(&mut self, device: Device, mac: &str) {
         let yes = |name| (name, "1".to_owned());
         let front = [("handle", device.number.to_string()), ("mac", mac.to_owned())];
@@ -216,7 +218,8 @@ impl Xen {
         self.add_device(device, &front, &back);
     }
 
-    /// Has the guest look at a device that it uses. An interface then tells the network of its addresses.
+    /// Triggers the guest's watch on a connected device. A network interface then announces its
+    /// addresses.
     pub(crate) fn touch_device(&mut self, device: Device) {
         if self.is_connected(device)
             && let Some(store) = &mut self.store
@@ -230,7 +233,8 @@ impl Xen {
         self.change_device(device, "sectors", &sectors.to_string());
     }
 
-    /// Adds a device. `front` and `back` are what guest and hypervisor find of each other.
+    /// Publishes a device. `front` and `back` are the entries of its frontend and backend
+    /// directories.
     fn add_device(&mut self, device: Device, front: &[(&str, String)], back: &[(&str, String)]) {
         let Some(store) = &mut self.store else { return };
         let (front_path, back_path) = (device.front(), device.back());
@@ -248,13 +252,13 @@ impl Xen {
             ("backend-id", "0".to_owned()),
             ("state", state::INITIALISING.to_string()),
         ];
-        // The state last: a guest that runs already looks at the device when it comes.
+        // Write the state last: a running guest probes the device as soon as the state appears.
         for (name, value) in front.iter().chain(&common_front) {
             store.put(format!("{front_path}/{name}"), value);
         }
     }
 
-    /// Changes what the guest finds of a device, and has it look.
+    /// Changes a device's XenStore entry and notifies the guest.
     fn change_device(&mut self, device: Device, name: &str, value: &str) {
         let Some(store) = &mut self.store else { return };
         let path = format!("{}/{name}", device.back());
@@ -264,7 +268,7 @@ impl Xen {
         }
     }
 
-    /// Asks the guest to let a device go for good.
+    /// Asks the guest to release a device permanently.
     pub(crate) fn request_removal(&mut self, device: Device) {
         if let Some(store) = &mut self.store {
             store.put(format!("{}/online", device.back()), "0");
@@ -275,8 +279,8 @@ impl Xen {
 
     /// Counts a device as attached again. Returns false if the guest has already released it.
     ///
-    /// Xenbus has no way back from Closing: the guest still releases the device when it last closes it. The agent then
-    /// attaches it again.
+    /// Xenbus has no way back from Closing: the guest still releases the device when it last closes
+    /// it. The agent then attaches it again.
     pub(crate) fn cancel_removal(&mut self, device: Device) -> bool {
         let removal = self.removal(device);
         if let (Removal::Requested, Some(store)) = (removal, &mut self.store) {
@@ -285,7 +289,7 @@ impl Xen {
         removal != Removal::Done
     }
 
-    /// Whether the guest was asked to let a device go, and whether it has.
+    /// The progress of a device's removal.
     pub(crate) fn removal(&self, device: Device) -> Removal {
         let Some(store) = &self.store else { return Removal::None };
         match number(store, &format!("{}/online", device.back())) {
@@ -304,7 +308,7 @@ impl Xen {
         }
     }
 
-    /// Removes a device that the guest was asked to let go, when it has. Returns whether it had.
+    /// Completes a requested removal if the guest has released the device. Returns whether it has.
     pub(crate) fn remove_closed(&mut self, device: Device) -> bool {
         let Some(store) = &mut self.store else { return false };
         let back = device.back();
@@ -317,9 +321,9 @@ impl Xen {
         is_closed
     }
 
-    /// Goes on with a device as its guest has asked for in the store. `act` does what it has to do, and returns whether
-    /// that is done; it is asked again later otherwise.
-    pub(crate) fn agree(&mut self, device: Device, act: &mut dyn FnMut(Step) -> bool) {
+    /// Advances a device's XenBus state to follow the frontend. `act` performs the backend's step
+    /// and returns whether it is complete; if not, it is called again later.
+    pub(crate) fn negotiate(&mut self, device: Device, act: &mut dyn FnMut(Step) -> bool) {
         let Some(store) = &self.store else { return };
         let state_of = |path: String| number(store, &format!("{path}/state"));
         let (front, back) = (state_of(device.front()), state_of(device.back()));
@@ -336,7 +340,7 @@ impl Xen {
                         }
                     }
                     Err(reason) => {
-                        limited!(warn, ?device, reason, "a Xen guest's device cannot be used");
+                        limited!(warn, ?device, reason, "cannot connect a Xen device");
                         state::CLOSING
                     }
                 }
@@ -375,8 +379,8 @@ impl Xen {
         self.state_at(&device.back()) == Some(state::INIT_WAIT)
     }
 
-    /// Whether the device's rings must be served. That includes a device that was connected and is being removed: Linux
-    /// before 5.14 keeps using a disk until it is unmounted.
+    /// Whether the device's rings must be served. That includes a device that was connected and is
+    /// being removed: Linux before 5.14 keeps using a disk until it is unmounted.
     pub(crate) fn is_served(&self, device: Device) -> bool {
         let is_bound =
             |ring: &GuestRing| matches!(self.ports.get(ring.port), Some(Port::Device { .. }));
@@ -391,9 +395,9 @@ impl Xen {
         number(self.store.as_ref()?, &format!("{end}/state"))
     }
 
-    /// What the guest's driver has written of its rings.
+    /// Reads the ring parameters that the frontend wrote to XenStore.
     pub(crate) fn connection(&self, device: Device) -> Result<Connection, &'static str> {
-        let store = self.store.as_ref().ok_or("its store is broken")?;
+        let store = self.store.as_ref().ok_or("XenStore has failed")?;
         let front = device.front();
         let value = |name: &str| number(store, &format!("{front}/{name}"));
         let ring = |reference: &str, port: &str| {
@@ -409,7 +413,7 @@ impl Xen {
             Class::Disk => {
                 let protocol = store.value(&format!("{front}/protocol")).unwrap_or("x86_64-abi");
                 if protocol != "x86_64-abi" {
-                    return Err("it uses a ring of another architecture");
+                    return Err("it uses the ring layout of another architecture");
                 }
                 match value("multi-queue-num-queues").unwrap_or(1) {
                     0 => None,
@@ -425,7 +429,7 @@ impl Xen {
             }
             Class::Interface => {
                 if value("request-rx-copy") != Some(1) {
-                    return Err("it wants pages of others, not copies");
+                    return Err("it requires page flipping, but only copying is supported");
                 }
                 let both = value("event-channel").is_some();
                 let name = |name: &'static str| if both { "event-channel" } else { name };
@@ -436,7 +440,8 @@ impl Xen {
         };
         let wanted = |name: &&str| value(&format!("feature-{name}")) == Some(1);
         let features = FEATURES.into_iter().filter(wanted).collect();
-        let rings = rings.ok_or("it has no rings, or more than were offered, or without ports")?;
+        let rings =
+            rings.ok_or("it has no rings, too many rings, or rings without event channels")?;
         Ok(Connection { rings, features })
     }
 

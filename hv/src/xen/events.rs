@@ -1,5 +1,5 @@
-//! Event channels: the ports by which a guest is interrupted. Which events are pending or masked stands in the shared
-//! page, one bit for each port.
+//! Event channels: the ports through which a Xen guest receives interrupts. The shared info page
+//! has one pending bit and one mask bit per port.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,16 +12,16 @@ use crate::state::{Decoder, Encoder, StateError};
 
 /// Ports of a 64-bit guest: 64 words of bits. There is no port 0.
 pub(crate) const PORTS: u32 = 4096;
-/// Where the shared page has these bits.
+/// Offsets of the bitmaps in the shared info page.
 const PENDING: u64 = 2048;
 const MASKED: u64 = PENDING + PORTS as u64 / 8;
 
-/// What a port is for.
+/// The binding of a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Port {
     /// Another domain may connect to it.
     Unbound { remote: u16, vcpu: u32 },
-    /// One of the hypervisor's own events.
+    /// A virtual interrupt from the hypervisor.
     Virq { virq: u32, vcpu: u32 },
     /// vCPUs interrupt one of them.
     Ipi { vcpu: u32 },
@@ -61,11 +61,11 @@ impl Ports {
         Ok(free)
     }
 
-    /// Has a device's port interrupt another vCPU.
+    /// Rebinds a device's port to another vCPU.
     pub(super) fn turn_to(&mut self, port: u32, vcpu: u32) -> Result<(), Errno> {
         match self.0.get_mut(&port) {
             Some(Port::Device { vcpu: held } | Port::Unbound { vcpu: held, .. }) => *held = vcpu,
-            // The others belong to their vCPU for good.
+            // The others belong to their vCPU permanently.
             _ => return Err(libc::EINVAL),
         }
         Ok(())
@@ -103,7 +103,9 @@ impl Ports {
     }
 
     pub(super) fn restore(vcpus: u32, fields: &mut Decoder<'_>) -> Result<Self, StateError> {
-        let wrong = |what, value: u32| StateError::value(what, value, "what a guest can have");
+        let wrong = |what, value: u32| {
+            StateError::value(what, value, "a valid event channel configuration")
+        };
         let mut ports = BTreeMap::new();
         for _ in 0..fields.u32("xen ports")?.min(PORTS) {
             let port = fields.u32("xen port")?;
@@ -125,7 +127,7 @@ impl Ports {
     }
 }
 
-/// What `evtchn_status` says behind the port: its state, its vCPU, and more by its kind.
+/// The output fields of `evtchn_status`: state, vCPU and type-specific data.
 pub(super) fn status(port: Option<Port>) -> [u8; 16] {
     let (state, vcpu, more) = match port {
         None => (0, 0, 0),
@@ -151,7 +153,8 @@ fn clear(memory: &GuestMemory, shared_info: u64, field: u64, port: u32) -> bool 
     word.is_ok_and(|word| word.fetch_and(!bit, Ordering::SeqCst) & bit != 0)
 }
 
-/// Unmasks a port. Returns true when an event was pending: it is not any more, and has to be sent again.
+/// Unmasks a port. Returns true when an event was pending: it is not any more, and has to be sent
+/// again.
 pub(super) fn unmask(memory: &GuestMemory, shared_info: u64, port: u32) -> bool {
     clear(memory, shared_info, MASKED, port);
     clear(memory, shared_info, PENDING, port)

@@ -1,9 +1,9 @@
-//! The grant table, by which a guest lets others see pages of its memory: each entry names a page, and the number of an
-//! entry is what devices are given.
+//! The grant table, through which a guest shares memory pages with backends. Each entry identifies
+//! a page, and requests refer to entries by index.
 //!
-//! The guest says where in its addresses the table's frames are to be. Linux takes an unused place outside of its RAM
-//! for them: there the machine shows it pages of [`XEN_START`]. Other kernels release pages of their RAM
-//! ([`balloon`](super::balloon)), which then are the frames themselves.
+//! The guest chooses the addresses of the table's frames. Linux uses a free range outside its RAM,
+//! where the machine maps pages from [`XEN_START`]. Other kernels release pages of their RAM
+//! ([`balloon`](super::balloon)), which then serve as the frames.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -13,7 +13,8 @@ use super::{Errno, MachineAction};
 use crate::memory::{GuestMemory, PAGE_BYTES, XEN_START};
 use crate::state::{Decoder, Encoder, StateError};
 
-/// Most frames of the table: entries for the rings of all disks and interfaces, and what they carry.
+/// Maximum number of frames of the table: entries for the rings of all disks and interfaces, and
+/// what they carry.
 pub(super) const FRAMES_MAX: u32 = 64;
 
 /// Bytes of an entry (`grant_entry_v1`): flags, who may use the page, its number.
@@ -57,15 +58,15 @@ impl GrantTable {
     }
 }
 
-/// Where the frames are.
+/// The addresses of the grant table frames.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Grants {
-    /// By their numbers: the guest's address.
+    /// The guest address of each frame.
     pub(super) frames: Vec<Option<u64>>,
 }
 
 impl Grants {
-    /// The guest wants a frame at this address.
+    /// Maps a frame at the address that the guest requested.
     pub(super) fn map(
         &mut self,
         memory: &GuestMemory,
@@ -85,12 +86,12 @@ impl Grants {
         Ok(order)
     }
 
-    /// How many there are.
+    /// The number of frames.
     pub(super) fn frames(&self) -> u32 {
         self.frames.len() as u32
     }
 
-    /// What a new machine has to show the guest.
+    /// The actions that map the frames in a new machine.
     pub(super) fn orders<'a>(
         &'a self,
         memory: &'a GuestMemory,

@@ -1,18 +1,20 @@
-//! Xen's hypercalls, for guests that know Xen: they ask the hypervisor for their clock, their timers and their
-//! interrupts instead of emulated hardware.
+//! Xen hypercalls. Xen guests get their clock, timers and interrupts from the hypervisor instead of
+//! from emulated hardware.
 //!
-//! [`Xen`] is what the hypervisor remembers of such a guest, and decides how each call is answered. It knows neither
-//! KVM nor devices: what has to happen outside is an [`MachineAction`], which [`machine`](crate::machine) carries out. KVM
-//! itself answers the calls that a guest makes all the time (sending events, timers, yielding).
+//! [`Xen`] holds the hypervisor's state for the guest and handles each hypercall. It is independent
+//! of KVM and the devices: side effects are returned as [`MachineAction`]s, which
+//! [`machine`](crate::machine) executes. KVM itself handles the frequent hypercalls (sending
+//! events, timers, yielding).
 //!
-//! Disks and interfaces are virtio's: a guest finds them in its store ([`devices`]), and its rings are shown to them as
-//! virtqueues ([`block`], [`net`]).
+//! Disks and network interfaces reuse the virtio devices. The guest discovers them in XenStore
+//! ([`devices`]), and its rings are translated to virtqueues ([`block`], [`net`]).
 //!
-//! Linux starts by its ordinary entry. It finds Xen by CPUID, and by the ACPI tables, which have no VGA and no CMOS
-//! clock, that its machine is one of those that Xen calls PVH: only then it uses the devices without Xen's PCI card.
+//! Linux starts at its normal entry point and detects Xen through CPUID. Because the ACPI tables
+//! declare no VGA and no CMOS clock, it treats the machine as PVH, the only mode in which it uses
+//! Xen devices without the Xen platform PCI device.
 //!
-//! Numbers and layouts are those of Xen's public headers (`xen/include/public`), for 64-bit guests. Linux makes these
-//! calls in `arch/x86/xen` and `drivers/xen`.
+//! Numbers and layouts are those of Xen's public headers (`xen/include/public`), for 64-bit guests.
+//! Linux makes these calls in `arch/x86/xen` and `drivers/xen`.
 
 mod balloon;
 mod block;
@@ -47,22 +49,22 @@ pub(crate) use net::{ReceiveRing, SendRing};
 use ring::{BrokenRing, ByteRing};
 use store::Store;
 
-/// Xen 4.17: the version that guests are told.
+/// Xen 4.17, the version reported to guests.
 pub(crate) const VERSION: u32 = 4 << 16 | 17;
 
-/// The call by which a guest says where it wants pages of its hypervisor.
+/// The hypercall with which a guest maps hypervisor pages.
 pub(crate) const MEMORY_OP: u64 = 12;
 
 /// Xen's error numbers, which are Linux'.
 type Errno = i32;
-/// 0 or more: what a call returns.
+/// The result of a hypercall; non-negative on success.
 type Reply = Result<i64, Errno>;
 
 /// A domain's name for itself (DOMID_SELF).
 const SELF: u16 = 0x7ff0;
-/// The number by which others would know the guest.
+/// The guest's Xen domain id.
 const GUEST: u16 = 1;
-/// vCPUs whose data has a place in the shared page from the start.
+/// The number of `vcpu_info` slots in the shared info page.
 const VCPUS_MAX: u32 = 32;
 
 /// `struct vcpu_info`: pending, then the selector of pending words, then the clock.
@@ -76,8 +78,8 @@ const PRINT_BYTES_MAX: u64 = 4096;
 const VIRQ_TIMER: u32 = 0;
 const VIRQ_DEBUG: u32 = 1;
 
-/// The pages that the guest shares with its hypervisor: frames of the grant table, the store's and the console's, and
-/// the devices' notes.
+/// The pages that the guest shares with its hypervisor: frames of the grant table, the store's and
+/// the console's, and the devices' notes.
 pub(crate) const SHARED_PAGES: u64 = FRAMES_MAX as u64 + 2 + NOTES_PAGES;
 const STORE_PAGE: u64 = XEN_START + FRAMES_MAX as u64 * PAGE_BYTES;
 const CONSOLE_PAGE: u64 = STORE_PAGE + PAGE_BYTES;
@@ -86,13 +88,14 @@ const NOTES_START: u64 = CONSOLE_PAGE + PAGE_BYTES;
 const STORE_PORT: u32 = 1;
 const CONSOLE_PORT: u32 = 2;
 
-/// `struct xenstore_domain_interface`: what the guest asks, and what it is answered.
-const QUESTIONS: ByteRing = ByteRing { data: 0, bytes: 1024, consumer: 2048, producer: 2052 };
-const ANSWERS: ByteRing = ByteRing { data: 1024, bytes: 1024, consumer: 2056, producer: 2060 };
-/// `struct xencons_interface`: what is typed, and what the guest writes.
+/// `struct xenstore_domain_interface`: the request and response rings.
+const STORE_REQUESTS: ByteRing = ByteRing { data: 0, bytes: 1024, consumer: 2048, producer: 2052 };
+const STORE_RESPONSES: ByteRing =
+    ByteRing { data: 1024, bytes: 1024, consumer: 2056, producer: 2060 };
+/// `struct xencons_interface`: the console input and output rings.
 const TYPED: ByteRing = ByteRing { data: 0, bytes: 1024, consumer: 3072, producer: 3076 };
 const WRITTEN: ByteRing = ByteRing { data: 1024, bytes: 2048, consumer: 3080, producer: 3084 };
-/// What was typed and not read yet.
+/// Maximum unread console input.
 const TYPED_BYTES_MAX: usize = 4096;
 
 /// HVM_PARAM_CALLBACK_IRQ, and the kind of its value that names a vector.
@@ -111,24 +114,24 @@ pub(crate) struct Call {
     pub(crate) is_64_bit: bool,
 }
 
-/// What the machine has to do.
+/// A side effect that the machine must execute.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum MachineAction {
     /// The shared page is at this address.
     SharedInfo(GuestAddress),
-    /// All vCPUs are interrupted by this vector. 0: by none.
+    /// Sets the interrupt vector of all vCPUs; 0 disables it.
     Callback(u8),
-    /// Whether the guest is told while its run state is being written.
+    /// Whether a flag marks the run state while it is being updated.
     RunstateFlag(bool),
-    /// What the guest sends to this port interrupts this vCPU.
+    /// Guest events on this port interrupt this vCPU.
     Connect { port: u32, vcpu: u32 },
-    /// What the guest sends to this port wakes the hypervisor ([`Xen::serve`]).
+    /// Guest events on this port wake the hypervisor ([`Xen::serve`]).
     Listen(u32),
     /// Devices send their events on this port to this vCPU.
     Turn { port: u32, vcpu: u32 },
-    /// Nothing comes of what the guest sends to this port.
+    /// Guest events on this port are ignored.
     Disconnect(u32),
-    /// At this address the guest finds that page. A later order with the same slot replaces it.
+    /// Maps `page` at guest address `at`, replacing any earlier mapping in `slot`.
     Show { slot: u32, at: u64, page: GuestAddress },
     /// An event on this port, for this vCPU.
     Send { port: u32, vcpu: u32 },
@@ -138,7 +141,7 @@ pub(crate) enum MachineAction {
     Vcpu(u32, VcpuAction),
 }
 
-/// What has to be set for one vCPU.
+/// A setting to apply to one vCPU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum VcpuAction {
     /// Its `vcpu_info` is at this address; it was at the other one before.
@@ -147,24 +150,24 @@ pub(crate) enum VcpuAction {
     Time(GuestAddress),
     /// Its run state is at this address.
     Runstate(GuestAddress),
-    /// It is interrupted by this vector.
+    /// Sets the vCPU's interrupt vector.
     Vector(u8),
     /// Its timer sends events to this port. 0: it has none.
     Timer(u32),
 }
 
-/// What comes of a call.
+/// The outcome of a hypercall.
 #[derive(Debug)]
 pub(crate) struct Outcome {
-    /// What the guest is told: a negative number is an error.
+    /// The return value; negative values are errors.
     pub(crate) result: i64,
-    /// To be carried out before the guest goes on.
+    /// Actions to execute before the guest continues.
     pub(crate) orders: Vec<MachineAction>,
     /// The guest ends here.
     pub(crate) end: Option<GuestExit>,
 }
 
-/// Where a vCPU has its data, and how it is interrupted.
+/// The addresses of a vCPU's shared structures, and its interrupt settings.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct VcpuAreas {
     info: Option<u64>,
@@ -173,7 +176,7 @@ struct VcpuAreas {
     vector: u8,
 }
 
-/// A guest, as its hypervisor knows it.
+/// The hypervisor's state for one Xen guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Xen {
     shared_info: Option<u64>,
@@ -231,12 +234,12 @@ impl Xen {
         Outcome { result, orders: now.orders, end: now.end }
     }
 
-    /// Where the guest has the frames of its grant table.
+    /// The guest addresses of the grant table frames.
     pub(crate) fn grant_frames(&self) -> Vec<Option<u64>> {
         self.grants.frames.clone()
     }
 
-    /// It has them where it had them before: they cannot be where it wanted them.
+    /// Restores the previous grant frame addresses after a failed mapping.
     pub(crate) fn put_back_grant_frames(&mut self, frames: Vec<Option<u64>>) {
         self.grants.frames = frames;
     }
@@ -271,7 +274,7 @@ impl Xen {
             .map_err(|_| libc::EINVAL)?;
         self.shared_info = Some(address);
         now.orders.push(MachineAction::SharedInfo(GuestAddress(address)));
-        // Linux divides by the clock's rate in there before it says where it wants its own.
+        // Linux divides by the clock rate in this page before it registers its own `vcpu_info`.
         for (index, vcpu) in (0..VCPUS_MAX).zip(&mut self.vcpus) {
             let info = address + u64::from(index) * VCPU_INFO_BYTES;
             vcpu.info = Some(info);
@@ -304,8 +307,8 @@ impl Xen {
         }
     }
 
-    /// `vcpu_op`: the guest says where a vCPU's data is to be. Its periodic timer does not exist: Linux then uses the
-    /// calls for the other one that KVM answers itself.
+    /// `vcpu_op`: registers a vCPU's shared structures. There is no periodic timer, so Linux uses
+    /// the single-shot timer, which KVM handles.
     fn vcpu_op(
         &mut self,
         now: &mut CallContext<'_>,
@@ -321,7 +324,8 @@ impl Xen {
                 let is_time = command == 13;
                 let bytes = if is_time { TIME_BYTES } else { RUNSTATE_BYTES };
                 let address = now.memory.physical(target, bytes)?;
-                // KVM refuses a clock that spans two pages, and would do so again after a migration.
+                // KVM refuses a clock that spans two pages, and would do so again after a
+                // migration.
                 if is_time && address.0 % PAGE_BYTES + bytes > PAGE_BYTES {
                     return Err(libc::EINVAL);
                 }
@@ -354,7 +358,7 @@ impl Xen {
         Ok(0)
     }
 
-    /// `hvm_op`: by which vectors the guest wants to be interrupted.
+    /// `hvm_op`: configures the guest's interrupt vectors.
     fn hvm_op(&mut self, now: &mut CallContext<'_>, command: u64, pointer: u64) -> Reply {
         match command {
             0 => {
@@ -421,7 +425,7 @@ impl Xen {
                 let port = u32_at(&now.memory.read::<4>(pointer)?, 0);
                 self.close(now, port)
             }
-            // KVM sends those that come from somewhere.
+            // KVM handles sends on connected ports.
             4 => {
                 let port = u32_at(&now.memory.read::<4>(pointer)?, 0);
                 match self.ports.get(port).ok_or(libc::EINVAL)? {
@@ -501,7 +505,7 @@ impl Xen {
         Ok(0)
     }
 
-    /// Answers what the guest has asked its store, and takes and gives what its console has.
+    /// Processes pending XenStore requests and console I/O.
     pub(crate) fn serve(&mut self, memory: &GuestMemory) -> Vec<MachineAction> {
         let mut orders = Vec::new();
         if let Some(store) = &mut self.store {
@@ -511,14 +515,15 @@ impl Xen {
                 Err(reason) => {
                     tracing::warn!(
                         reason,
-                        "a Xen guest has broken its store, and finds no more devices"
+                        "the guest violated the XenStore protocol and can no longer \
+                         discover devices"
                     );
                     self.store = None;
                 }
             }
         }
         let mut text = Vec::new();
-        // What is left there is there next time; one that is broken is the guest's own loss.
+        // Remaining data is read next time. A corrupt ring affects only the guest.
         let written = WRITTEN.take(memory, CONSOLE_PAGE, usize::MAX, &mut text).unwrap_or(0);
         let read = TYPED.put(memory, CONSOLE_PAGE, &self.typed).unwrap_or(0);
         self.typed.drain(..read);
@@ -545,7 +550,7 @@ impl Xen {
         })
     }
 
-    /// All that a new machine has to be told for this guest.
+    /// The actions that configure a new machine for this guest.
     pub(crate) fn orders(&self, memory: &GuestMemory) -> Vec<MachineAction> {
         let mut orders = vec![MachineAction::RunstateFlag(self.has_runstate_flag)];
         orders.extend(
@@ -572,7 +577,7 @@ impl Xen {
         orders
     }
 
-    /// The areas that the kernel writes, as address and length: it tells no log of dirty pages.
+    /// The areas (address, length) that KVM writes without marking them dirty.
     fn written_by_kernel(&self) -> impl Iterator<Item = (GuestAddress, u64)> + '_ {
         let vcpus = self.vcpus.iter().flat_map(|vcpu| {
             let areas = [
@@ -586,18 +591,18 @@ impl Xen {
         shared.into_iter().chain(vcpus).map(|(address, bytes)| (GuestAddress(address), bytes))
     }
 
-    /// All that was written without a note in the log of dirty pages.
+    /// All areas that are written without being marked dirty.
     pub(crate) fn written_unseen(&self, memory: &GuestMemory) -> Vec<(GuestAddress, u64)> {
         let frames = self.grants.pages(memory).map(|page| (page, PAGE_BYTES));
         self.written_by_kernel().chain(frames).collect()
     }
 
-    /// The words of ports with an event that the guest wants to hear of, one bit each.
+    /// One bit for each word of ports that has a pending, unmasked event.
     pub(crate) fn pending(&self, memory: &GuestMemory) -> u64 {
         self.shared_info.map_or(0, |shared| events::pending(memory, shared))
     }
 
-    /// Where a vCPU's `vcpu_info` is, and by which vector it is interrupted.
+    /// A vCPU's `vcpu_info` address and interrupt vector.
     pub(crate) fn interrupt_of(&self, vcpu: u32) -> Option<(GuestAddress, u8)> {
         let vcpu = self.vcpus.get(vcpu as usize)?;
         Some((GuestAddress(vcpu.info?), vcpu.vector))
@@ -643,7 +648,7 @@ impl Xen {
         Ok(xen)
     }
 
-    /// Whether all that the guest has named lies in its memory. A state from elsewhere may say anything.
+    /// Whether all registered addresses are within guest memory. Restored state is untrusted.
     pub(crate) fn fits(&self, memory: &GuestMemory) -> bool {
         let view = CallerMemory { memory, translate: &|_| None };
         self.written_by_kernel().all(|(address, bytes)| view.is_ram(address, bytes))
@@ -652,16 +657,17 @@ impl Xen {
 
 /// Moves bytes between a guest and its store. Returns whether any were moved.
 fn serve_store(store: &mut Store, memory: &GuestMemory) -> Result<bool, String> {
-    let broken = |_: BrokenRing| "its ring's indexes cannot be".to_owned();
+    let broken = |_: BrokenRing| "its ring indexes are invalid".to_owned();
     let mut asked = Vec::new();
-    let taken = QUESTIONS.take(memory, STORE_PAGE, store.room(), &mut asked).map_err(broken)?;
-    store.hear(&asked)?;
-    let told = ANSWERS.put(memory, STORE_PAGE, store.unread()).map_err(broken)?;
+    let taken =
+        STORE_REQUESTS.take(memory, STORE_PAGE, store.room(), &mut asked).map_err(broken)?;
+    store.receive(&asked)?;
+    let told = STORE_RESPONSES.put(memory, STORE_PAGE, store.unread()).map_err(broken)?;
     store.has_read(told);
     Ok(taken + told > 0)
 }
 
-/// One call, while it is answered.
+/// The context of the hypercall being handled.
 struct CallContext<'a> {
     vcpu: u32,
     memory: &'a CallerMemory<'a>,
@@ -669,7 +675,7 @@ struct CallContext<'a> {
     end: Option<GuestExit>,
 }
 
-/// A guest may name itself, and nobody else.
+/// A guest may refer only to its own domain.
 fn is_self(domain: u16) -> Result<(), Errno> {
     if matches!(domain, SELF | GUEST) { Ok(()) } else { Err(libc::ESRCH) }
 }
@@ -683,7 +689,8 @@ fn vector(value: u64) -> Result<u8, Errno> {
 
 /// `xen_version`: the rest of the version's name, and the features.
 fn version(now: &CallContext<'_>, command: u64, pointer: u64) -> Reply {
-    /// The guest has page tables of its own; events come by a vector; the clock is good on each vCPU.
+    /// The guest has page tables of its own; events come by a vector; the clock is good on each
+    /// vCPU.
     const FEATURES: u32 = 1 << 2 | 1 << 8 | 1 << 9;
     match command {
         0 => Ok(VERSION.into()),
@@ -697,7 +704,7 @@ fn version(now: &CallContext<'_>, command: u64, pointer: u64) -> Reply {
     }
 }
 
-/// `console_io`: what a kernel says before it has a console.
+/// `console_io`: early kernel output, before a console exists.
 fn print(now: &mut CallContext<'_>, command: u64, count: u64, pointer: u64) -> Reply {
     if command != 0 {
         return Err(libc::ENOSYS);
@@ -711,7 +718,7 @@ fn print(now: &mut CallContext<'_>, command: u64, count: u64, pointer: u64) -> R
     Ok(0)
 }
 
-/// `sched_op`: the guest ends. KVM answers the others.
+/// `sched_op`: handles shutdown. KVM handles the other commands.
 fn schedule(now: &mut CallContext<'_>, command: u64, pointer: u64) -> Reply {
     if command != 2 {
         return Err(libc::ENOSYS);
@@ -722,7 +729,7 @@ fn schedule(now: &mut CallContext<'_>, command: u64, pointer: u64) -> Reply {
         1 => GuestExit::Reboot,
         3 => GuestExit::Crash("the guest's kernel has crashed".into()),
         5 => GuestExit::SoftReset,
-        other => GuestExit::Crash(format!("vCPU {vcpu} ended the guest for the reason {other}")),
+        other => GuestExit::Crash(format!("vCPU {vcpu} shut down the guest with reason {other}")),
     });
     Ok(0)
 }

@@ -1,5 +1,5 @@
-//! The rings of a Xen interface (`io/netif.h`), shown as the buffers of a virtio interface. What virtio has in front of
-//! each frame, its header, is in the notes.
+//! Translates the rings of a Xen network interface (`io/netif.h`) into virtio-net buffers. The
+//! virtio header of each frame is kept in the ring's scratch area (its *notes*).
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ const HEADER_BYTES: usize = 12;
 /// As much of a frame as its headers take, with all of IPv6's that are usual.
 const HEADERS_BYTES: usize = 192;
 
-/// The additional slot by which a frame says that it is to be cut into segments.
+/// The extra slot that requests segmentation offload (GSO) for a frame.
 mod segmented {
     pub(super) const KIND: u8 = 1;
     pub(super) const TCP4: u8 = 1;
@@ -35,7 +35,7 @@ mod send_flag {
     pub(super) const MORE: u16 = 4;
     pub(super) const EXTRA: u16 = 8;
 }
-/// The answer to an additional slot.
+/// The response status of an extra slot.
 const NO_ANSWER: i16 = 1;
 
 /// The ring in which the guest sends.
@@ -43,7 +43,7 @@ const NO_ANSWER: i16 = 1;
 pub(crate) struct SendRing {
     ring: SharedRing,
     header: GuestAddress,
-    /// Of the frame that was taken: a number for each slot, or none for an additional one.
+    /// The request id of each slot of the current frame; `None` for an extra slot.
     taken: Vec<Option<u16>>,
 }
 
@@ -61,7 +61,7 @@ impl ForeignRing for SendRing {
         memory: &GuestMemory,
         segments: &mut Vec<Segment>,
     ) -> Result<Option<u16>, &'static str> {
-        const CUT: &str = "a frame in its ring has no end";
+        const CUT: &str = "a frame in its ring is incomplete";
         let available = self.ring.available(memory)?.min(SEND_SLOTS_MAX);
         if available == 0 {
             return Ok(None);
@@ -87,7 +87,7 @@ impl ForeignRing for SendRing {
             is_good &= page.is_some();
             segments.push(Segment { addr, len: size.into(), writable: false });
             if is_first {
-                // The first one says how long the whole frame is.
+                // The first slot holds the length of the whole frame.
                 (flags, whole, start) = (u16_at(&request, 6), u32::from(size), u32::from(offset));
                 let mut has_extra = flags & send_flag::EXTRA != 0;
                 while has_extra {
@@ -116,10 +116,10 @@ impl ForeignRing for SendRing {
         }
         self.ring.take(slot);
         let first =
-            whole.checked_sub(rest).ok_or("a frame in its ring is shorter than its parts")?;
+            whole.checked_sub(rest).ok_or("a frame in its ring is shorter than its fragments")?;
         segments[1].len = first;
         if !is_good || !is_in_page(start, first) {
-            // Without a frame behind its header, it is dropped.
+            // Keep only the header, so that the device drops the frame.
             segments.truncate(1);
         } else if flags & send_flag::NO_CHECKSUM != 0 {
             let mut headers = Vec::with_capacity(HEADERS_BYTES);
@@ -168,7 +168,8 @@ fn is_in_page(offset: u32, bytes: u32) -> bool {
     u64::from(offset) + u64::from(bytes) <= PAGE_BYTES
 }
 
-/// From where on a frame's checksum counts, and where it stands behind that: for TCP and UDP over both versions of IP.
+/// The checksum start of a TCP or UDP frame (IPv4 or IPv6), and the offset of the checksum field
+/// from there.
 fn checksum(frame: &[u8]) -> Option<(u16, u16)> {
     let byte = |at: usize| frame.get(at).copied();
     let kind = |at: usize| Some(u16::from_be_bytes([byte(at)?, byte(at + 1)?]));
@@ -225,7 +226,8 @@ pub(crate) struct ReceiveRing {
 }
 
 impl ReceiveRing {
-    /// The ring in the page of this grant. Its note is at `note`. `has_parts`: a frame may take several pages.
+    /// The ring in the page of this grant. Its note is at `note`. `has_parts`: a frame may take
+    /// several pages.
     pub(crate) fn new(grants: Arc<GrantTable>, reference: u32, note: u64, has_parts: bool) -> Self {
         let ring = SharedRing::new(grants, reference, RECEIVE_ENTRY_BYTES as u64);
         let slots = if has_parts { RECEIVE_SLOTS } else { 1 };
@@ -234,7 +236,7 @@ impl ReceiveRing {
 
     /// Moves the data of a frame together that has left its second page out.
     fn close_gap(&self, memory: &GuestMemory, pages: usize) -> Result<(), &'static str> {
-        const GONE: &str = "a page of its ring is no memory";
+        const GONE: &str = "its ring refers to a page outside guest memory";
         let mut page = [0; PAGE_BYTES as usize];
         for index in 1..pages {
             memory.read_slice(&mut page, self.next[index + 1].1).map_err(|_| GONE)?;
@@ -263,7 +265,7 @@ impl ForeignRing for ReceiveRing {
         }
         segments.clear();
         segments.push(Segment { addr: self.header, len: HEADER_BYTES as u32, writable: true });
-        // The second one is for what a frame says in addition.
+        // The second slot is reserved for the frame's extra information.
         let pages = self.next.iter().enumerate().filter(|(index, _)| *index != 1);
         segments.extend(pages.map(|(_, (_, addr))| Segment {
             addr: *addr,

@@ -1,4 +1,4 @@
-//! Rings of bytes in a page that guest and hypervisor share, as Xen's store and console have them.
+//! Byte rings in a page shared with the guest, as used by XenStore and the Xen console.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -6,7 +6,7 @@ use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, VolatileMemory};
 
 use crate::memory::GuestMemory;
 
-/// Where a ring has its parts in its page. Indexes count on for ever; their low bits are the place.
+/// The layout of a ring in its page. Indexes are free-running; their low bits are the offset.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ByteRing {
     pub(super) data: u64,
@@ -39,7 +39,7 @@ impl ByteRing {
         if used > self.bytes { Err(BrokenRing) } else { Ok((consumer, producer, used)) }
     }
 
-    /// Takes out all that there is, but no more than `most`; returns how much that was.
+    /// Reads up to `most` bytes from the ring.
     pub(super) fn take(
         &self,
         memory: &GuestMemory,
@@ -61,7 +61,7 @@ impl ByteRing {
         Ok(count as usize)
     }
 
-    /// Puts in as much as there is room for; returns how much that was.
+    /// Writes as many bytes as fit, and returns their number.
     pub(super) fn put(
         &self,
         memory: &GuestMemory,

@@ -1,5 +1,5 @@
-//! Rings of requests and answers in a page of the guest, as Xen's `io/ring.h` lays them out: four indexes, then entries
-//! that hold a request or, later, the answer to one.
+//! Shared request/response rings (Xen's `io/ring.h`): a guest page with four indexes, followed by
+//! entries that hold a request and later a response.
 
 use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
@@ -9,7 +9,7 @@ use vm_memory::{Bytes, GuestAddress};
 use super::grants::GrantTable;
 use crate::memory::{GuestMemory, PAGE_BYTES};
 
-/// Where the page has its indexes and its entries.
+/// Offsets of the indexes and entries in the page.
 const REQUESTS: u64 = 0;
 const REQUEST_EVENT: u64 = 4;
 const ANSWERS: u64 = 8;
@@ -17,10 +17,10 @@ const ANSWER_EVENT: u64 = 12;
 const ENTRIES: u64 = 64;
 
 /// Why a ring cannot be used.
-const NO_PAGE: &str = "its ring is no page that the guest has granted";
+const NO_PAGE: &str = "its ring is not in a page that the guest has granted";
 const OVERFULL: &str = "its ring has more requests than entries";
 
-/// One ring, at the hypervisor's end.
+/// The backend side of a shared ring.
 #[derive(Debug)]
 pub(super) struct SharedRing {
     grants: Arc<GrantTable>,
@@ -57,7 +57,8 @@ impl SharedRing {
         self.entries
     }
 
-    /// When its guest was last stopped, each request that was taken had been answered. So the answers tell where to go on.
+    /// All requests in flight were completed when the guest was last paused, so the response index
+    /// is the position at which to continue.
     fn position(&mut self, memory: &GuestMemory) -> Result<&mut Position, &'static str> {
         if self.position.is_none() {
             let page = self.grants.page(memory, self.reference, true).ok_or(NO_PAGE)?.0;
@@ -106,7 +107,7 @@ impl SharedRing {
         }
     }
 
-    /// Writes the next answer. The guest sees it after [`publish`](Self::publish).
+    /// Writes the next response. The guest sees it after [`publish`](Self::publish).
     pub(super) fn answer(
         &mut self,
         memory: &GuestMemory,
@@ -119,7 +120,7 @@ impl SharedRing {
         Ok(())
     }
 
-    /// Shows the guest the answers. Returns whether it wants an event for them.
+    /// Publishes the responses. Returns whether the guest requested a notification.
     pub(super) fn publish(&mut self, memory: &GuestMemory) -> Result<bool, &'static str> {
         let position = self.position(memory)?;
         let (before, now) = (position.published, position.answered);
@@ -129,13 +130,14 @@ impl SharedRing {
         position.published = now;
         let page = position.page;
         memory.store(now, GuestAddress(page + ANSWERS), Ordering::Release).map_err(|_| NO_PAGE)?;
-        // The guest writes its wish, then looks for answers once more: one of both sees the other.
+        // The guest writes its event index and then checks for responses again, so at least one
+        // side sees the other's update.
         fence(Ordering::SeqCst);
         let wanted = load(memory, page + ANSWER_EVENT)?;
         Ok(now.wrapping_sub(wanted) < now.wrapping_sub(before))
     }
 
-    /// Asks for an event when so many requests can be taken. Returns whether that is so already.
+    /// Asks for an event when this many requests can be taken. Returns whether that is so already.
     pub(super) fn listen(
         &mut self,
         memory: &GuestMemory,

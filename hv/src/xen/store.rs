@@ -1,8 +1,8 @@
-//! Xen's store: a small tree of values, by which a guest finds its devices and agrees with them on how to work. Each
-//! VMM has one, which its guest alone reads.
+//! XenStore: a small key-value tree through which a guest discovers and negotiates its devices.
+//! Each VMM has a private store for its guest.
 //!
-//! Messages are those of Xen's `io/xs_wire.h` and `docs/misc/xenstore.txt`: a header of four words (type, request,
-//! transaction, length), then at most 4096 bytes.
+//! Messages are those of Xen's `io/xs_wire.h` and `docs/misc/xenstore.txt`: a header of four words
+//! (type, request, transaction, length), then at most 4096 bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,24 +11,25 @@ use crate::state::{Decoder, Encoder, StateError};
 
 const HEADER_BYTES: usize = 16;
 const PAYLOAD_BYTES_MAX: usize = 4096;
-/// The quota of the tree, and of each transaction's copy with its changed paths (I6). All limits together must fit in
-/// one section of the machine's state, or a guest could make its own migration fail.
+/// The quota of the tree, and of each transaction's copy with its changed paths (I6). All limits
+/// together must fit in one section of the machine's state, or a guest could make its own migration
+/// fail.
 const TREE_BYTES_MAX: usize = 256 << 10;
 /// The overhead of a node in the quota, in addition to its path and value.
 const NODE_BYTES: usize = 64;
 const PATH_BYTES_MAX: usize = 1024;
 const WATCHES_MAX: usize = 128;
 const TRANSACTIONS_MAX: usize = 8;
-/// Most paths that one transaction changes.
+/// Maximum number of paths that one transaction changes.
 const WRITTEN_MAX: usize = 1024;
-/// More answers than this wait for the guest to read them, before it is heard again.
+/// New requests are not processed while more than this many response bytes are unread.
 const UNREAD_BYTES_MAX: usize = 64 << 10;
 /// A guest that changes more at once than it reads loses the news of it.
 const NEWS_BYTES_MAX: usize = 256 << 10;
 
 /// The guest's own part of the tree.
 const HOME: &str = "/local/domain/1";
-/// Where it may write there.
+/// The subdirectories that the guest may write.
 const WRITABLE: [&str; 7] = ["attr", "control", "data", "device", "drivers", "error", "feature"];
 
 /// Types of messages.
@@ -37,7 +38,7 @@ mod kind {
     pub(super) const ERROR: u32 = 16;
 }
 
-/// The names by which errors are told.
+/// An error name, as sent to the guest.
 type Refusal = &'static str;
 type Tree = BTreeMap<String, Vec<u8>>;
 
@@ -51,9 +52,9 @@ struct Watch {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Transaction {
     tree: Tree,
-    /// Of the store when it began.
+    /// The store's change counter when the transaction began.
     changes: u64,
-    /// What it has changed.
+    /// The paths that the transaction changed.
     written: BTreeSet<String>,
 }
 
@@ -68,7 +69,7 @@ pub(super) struct Store {
     next_transaction: u32,
     /// The beginning of a message.
     heard: Vec<u8>,
-    /// What the guest has not read yet.
+    /// Output that the guest has not read yet.
     unread: Vec<u8>,
 }
 
@@ -77,7 +78,7 @@ fn text(bytes: &[u8]) -> Result<&str, Refusal> {
     std::str::from_utf8(bytes).map_err(|_| "EINVAL")
 }
 
-/// Splits behind the first zero.
+/// Splits after the first zero byte.
 fn first(bytes: &[u8]) -> Result<(&str, &[u8]), Refusal> {
     let end = bytes.iter().position(|byte| *byte == 0).ok_or("EINVAL")?;
     Ok((text(&bytes[..end])?, &bytes[end + 1..]))
@@ -128,7 +129,7 @@ fn growth_max(tree: &Tree, path: &str) -> usize {
     new.map(|path| path.len() + NODE_BYTES).sum::<usize>() + PAYLOAD_BYTES_MAX
 }
 
-/// The names of a node's children, each with a zero behind it.
+/// The zero-terminated names of a node's children.
 fn names(tree: &Tree, path: &str) -> Result<Vec<u8>, Refusal> {
     if path != "/" && !tree.contains_key(path) {
         return Err("ENOENT");
@@ -173,7 +174,7 @@ fn path(fields: &mut Decoder<'_>) -> Result<String, StateError> {
 }
 
 impl Store {
-    /// What a guest with so many vCPUs finds when it starts.
+    /// Creates the initial store for a guest.
     pub(super) fn new(vcpus: u32, name: &str, uid: &str) -> Self {
         let mut tree = Tree::new();
         let machine = format!("/vm/{uid}");
@@ -209,7 +210,7 @@ impl Store {
         std::str::from_utf8(self.tree.get(path)?).ok()
     }
 
-    /// The host sets a value. The guest is told if it watches it.
+    /// Sets a value on behalf of the host, and fires the guest's watches.
     pub(super) fn put(&mut self, path: String, value: &str) {
         set(&mut self.tree, &path, value.into());
         self.changes += 1;
@@ -223,7 +224,7 @@ impl Store {
         self.tell(&[path]);
     }
 
-    /// How much more it takes from the guest now.
+    /// The number of bytes that the store can accept from the guest now.
     pub(super) fn room(&self) -> usize {
         let is_behind = self.unread.len() > UNREAD_BYTES_MAX;
         if is_behind {
@@ -233,7 +234,7 @@ impl Store {
         }
     }
 
-    /// What the guest has to read; the caller says how much of it it has got.
+    /// Pending output for the guest. The caller reports how much of it was delivered.
     pub(super) fn unread(&self) -> &[u8] {
         &self.unread
     }
@@ -242,17 +243,17 @@ impl Store {
         self.unread.drain(..bytes);
     }
 
-    /// Takes in what the guest has written, and answers each message that is complete.
+    /// Consumes input from the guest and responds to each complete message.
     ///
     /// # Errors
-    /// A message that is too long: what follows it cannot be found.
-    pub(super) fn hear(&mut self, bytes: &[u8]) -> Result<(), String> {
+    /// If a message is too long, because the start of the next one is then unknown.
+    pub(super) fn receive(&mut self, bytes: &[u8]) -> Result<(), String> {
         self.heard.extend(bytes);
         while let Some(header) = self.heard.first_chunk::<HEADER_BYTES>().copied() {
             let [kind, request, transaction, length] = [0, 4, 8, 12].map(|at| u32_at(&header, at));
             let length = length as usize;
             if length > PAYLOAD_BYTES_MAX {
-                return Err(format!("a message to the store has {length} bytes"));
+                return Err(format!("a XenStore message has {length} bytes"));
             }
             if self.heard.len() < HEADER_BYTES + length || self.unread.len() > UNREAD_BYTES_MAX {
                 break;
@@ -284,7 +285,7 @@ impl Store {
         'all: for path in changed {
             for watch in &self.watches {
                 let Ok(watched) = absolute(&watch.path) else { continue };
-                // A node that is gone takes those below it along.
+                // Removing a node also removes its descendants.
                 if is_below(path, &watched)
                     || is_below(&watched, path) && !self.tree.contains_key(&watched)
                 {
@@ -322,7 +323,7 @@ impl Store {
                 let path = absolute(text(payload)?)?;
                 self.tree(transaction)?.get(&path).cloned().ok_or("ENOENT")
             }
-            // All belongs to the host, and the guest reads it.
+            // The host owns all nodes, and the guest may read them.
             3 => {
                 let path = absolute(text(payload)?)?;
                 self.tree(transaction)?.get(&path).ok_or("ENOENT")?;
@@ -339,7 +340,7 @@ impl Store {
                 if self.watches.len() >= WATCHES_MAX {
                     return Err("E2BIG");
                 }
-                // Each is told of once at the beginning.
+                // Every watch fires once when it is registered.
                 let event = [path.as_bytes(), &[0], &watch.token, &[0]].concat();
                 self.say(kind::EVENT, 0, 0, &event);
                 self.watches.push(watch);

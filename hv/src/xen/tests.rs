@@ -1,4 +1,4 @@
-//! Hypercalls on plain memory, whose virtual addresses are the physical ones.
+//! Tests of hypercalls on plain, identity-mapped memory.
 
 use proptest::prelude::*;
 
@@ -65,7 +65,8 @@ pub(super) fn restored(xen: &Xen) -> Xen {
     restored
 }
 
-/// Linux' calls as it starts on two vCPUs, and what a new machine is told of them after a migration.
+/// Linux's calls as it starts on two vCPUs, and what a new machine is told of them after a
+/// migration.
 #[test]
 fn linux_starts_and_moves() {
     let mut guest = Guest::new(2);
@@ -78,7 +79,8 @@ fn linux_starts_and_moves() {
 
     let mut told = Vec::new();
     for vcpu in 0..2 {
-        // Its own place for the data, a vector, the timer, its run state, and what others interrupt it by.
+        // Its own place for the data, a vector, the timer, its run state, and what others interrupt
+        // it by.
         let placed = guest.call(24, &[10, vcpu.into()], &[2 + vcpu, 0, 0x80, 0]);
         let before = Some(GuestAddress(0x1000 + u64::from(vcpu) * 64));
         let order = info(0x2080 + u64::from(vcpu) * 0x1000, before);
@@ -169,7 +171,8 @@ fn a_clock_that_spans_two_pages_is_not_recorded() {
     assert_eq!(guest.call(24, &[13, 0], &[0x6fe0, 0]).result, 0);
 }
 
-/// I6: the tree and eight transactions of 256 KiB each fit in a section of the machine's state, which has 4 MiB.
+/// I6: the tree and eight transactions of 256 KiB each fit in a section of the machine's state,
+/// which has 4 MiB.
 #[test]
 fn a_transaction_adds_no_more_than_its_quota_to_the_state() {
     let begin = || Messages(Vec::new()).add(6, 0, b"\0");
@@ -220,15 +223,17 @@ impl Messages {
 }
 
 impl Guest {
-    /// Writes to the store's ring as much as fits each time, and reads what is answered: type and payload.
+    /// Writes to the store's ring as much as fits each time, and reads what is answered: type and
+    /// payload.
     fn ask(&mut self, messages: &[u8], piece: usize) -> Vec<(u32, Vec<u8>)> {
         let (mut said, mut sent) = (Vec::new(), 0);
         loop {
             let end = messages.len().min(sent + piece);
-            let now = QUESTIONS.put(&self.memory, STORE_PAGE, &messages[sent..end]).unwrap();
+            let now = STORE_REQUESTS.put(&self.memory, STORE_PAGE, &messages[sent..end]).unwrap();
             sent += now;
             self.xen.serve(&self.memory);
-            let read = ANSWERS.take(&self.memory, STORE_PAGE, usize::MAX, &mut said).unwrap();
+            let read =
+                STORE_RESPONSES.take(&self.memory, STORE_PAGE, usize::MAX, &mut said).unwrap();
             if now + read == 0 {
                 break;
             }
@@ -303,7 +308,8 @@ fn transactions_notice_each_other() {
     assert_eq!(answers[3..], [answer(16, "EAGAIN\0"), answer(16, "ENOENT\0")]);
 }
 
-/// What the guest writes is printed, and what is typed it reads, but only when it uses this console.
+/// What the guest writes is printed, and what is typed it reads, but only when it uses this
+/// console.
 #[test]
 fn the_console_speaks_and_listens() {
     let mut guest = Guest::new(1);
@@ -342,8 +348,8 @@ fn the_grant_table_is_where_the_guest_wants_it() {
 }
 
 proptest! {
-    /// I6: whatever a guest calls with whatever is in its memory, all that is remembered lies in that memory, and
-    /// another machine can take it over.
+    /// I6: whatever a guest calls with whatever is in its memory, all that is remembered lies in
+    /// that memory, and another machine can take it over.
     #[test]
     fn no_call_does_harm(
         calls in prop::collection::vec(

@@ -4,12 +4,12 @@
 //! step, when a message arrives, when a connection or the whole network is cut, when a side is
 //! killed, when a disk fails, and when the controller acts. After each step the simulator checks:
 //!
-//! - I1: never do both machines run. More strictly, never *may* both sides resume the guest by
-//!   themselves.
+//! - I1: at most one machine runs. More strictly, at most one side is *allowed* to resume the guest
+//!   on its own.
 //! - I5: after a failure before the hand-over the source runs, and the destination never will.
-//! - Disks: a side that runs has its disks open, and never do both sides have a shared disk open.
-//!   At the hand-over, no flushed write of the guest would be lost in a power failure of either
-//!   node, and the disk has the content of the pause. A source that resumes the guest stops
+//! - Disks: a side that runs has its disks open, and at most one side has a shared disk open. At
+//!   the hand-over, no flushed write of the guest would be lost in a power failure of either node,
+//!   and the disk has the content it had at the pause. A source that resumes the guest stops
 //!   tracking its writes.
 //! - Progress: when no step is possible, each side has ended or waits for the controller. The
 //!   controller's decision then lets the guest run again, unless its only copy was killed.

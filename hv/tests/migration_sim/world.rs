@@ -17,7 +17,7 @@ use super::SeededRng;
 use super::disk::Disk;
 use network::{Message, Network, Read};
 
-/// How often each fault happens: once in so many steps, or never for 0.
+/// How often each fault happens: once in this many steps, or never for 0.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Faults {
     pub(crate) cut: usize,

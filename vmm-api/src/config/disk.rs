@@ -30,7 +30,7 @@ pub struct DiskConfig {
     /// None: the next slot behind the network interfaces, without hot-plug.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slot: Option<u8>,
-    /// Its name in a guest of Xen, such as `xvda2`. Empty: the name that goes with its slot.
+    /// Its name in a Xen guest, such as `xvda2`. If empty, the name is derived from the slot.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub xen_device: String,
     /// The destination of a live migration accesses the same volume, so that its content is not
@@ -71,8 +71,8 @@ fn is_false(value: &bool) -> bool {
     !value
 }
 
-/// The name that goes with a slot in a guest of Xen. Behind the disks without a slot, which stay, each slot has its
-/// own, so that a disk keeps its name when others go.
+/// The default Xen name of the disk in `slot`. Fixed disks (without a slot) come first, then one
+/// name per slot, so a disk keeps its name when others are detached.
 #[must_use]
 pub fn xen_disk_in_slot(slot: u8, disks_without_slot: usize) -> XenDisk {
     XenDisk::at(slot.saturating_sub(*HOT_PLUG_SLOTS.start()) + disks_without_slot as u8)
@@ -95,7 +95,7 @@ pub(super) fn validate_unique(disks: &[DiskConfig]) -> Result<(), FieldError> {
     for (index, disk) in disks.iter().enumerate() {
         let at = format!("disks[{index}]");
         let others = &disks[..index];
-        let accepted = "one that no other disk of the domain has";
+        let accepted = "a value that no other disk of the domain uses";
         if others.iter().any(|other| other.path == disk.path) {
             return Err(FieldError::new(format!("{at}.path"), disk.path.display(), accepted));
         }

@@ -2,7 +2,7 @@
 //! cannot be migrated, and with the machine's own topology.
 //!
 //! Leaf and bit numbers are those of AMD's APM volume 3 appendix E, Intel's SDM volume 2 (CPUID),
-//! and Linux' `Documentation/virt/kvm/x86/cpuid.rst`.
+//! and Linux's `Documentation/virt/kvm/x86/cpuid.rst`.
 
 use kvm_bindings::kvm_cpuid_entry2;
 

@@ -64,8 +64,8 @@ pub fn cpu_features(entries: &[kvm_cpuid_entry2]) -> Vec<FeatureWord> {
     FEATURE_REGISTERS.into_iter().filter_map(word).collect()
 }
 
-/// Hides the features that are not among `shown`, so that the guest can move to other CPUs. It never
-/// adds one.
+/// Hides the features that are not among `shown`, so that the guest can move to other CPUs. It
+/// never adds one.
 pub fn limit_features(entries: &mut [kvm_cpuid_entry2], shown: &[FeatureWord]) {
     for (leaf, subleaf, register) in FEATURE_REGISTERS {
         let is_it = |e: &&mut kvm_cpuid_entry2| e.function == leaf && e.index == subleaf;

@@ -1,17 +1,17 @@
 //! The parts of a VMM's jail that both the agent and the VMM set up: its user, the volumes that
-//! this user may open, and its root directory. The VMM builds them at startup, and the agent updates
-//! them when a disk is attached or detached. `hv/src/jail/mod.rs` describes the whole jail.
+//! this user may open, and its root directory. The VMM builds them at startup, and the agent
+//! updates them when a disk is attached or detached. `hv/src/jail/mod.rs` describes the whole jail.
 
 pub mod root;
 pub mod volumes;
 
 use std::io;
 
-/// Users of domains: systemd's list of ranges has this one as unused, and so have distributions.
+/// The user id range for domains, which systemd and the distributions list as unused.
 const FIRST_USER: u32 = 0x7000_0000;
 const USERS: u32 = 1 << 27;
 
-/// Why a wall could not be built.
+/// A failure to set up or modify the jail.
 #[derive(Debug, thiserror::Error)]
 #[error("{step}: {source}")]
 pub struct JailError {
@@ -27,9 +27,9 @@ impl JailError {
     }
 }
 
-/// The user of a domain's VMM, for files on pools that nodes share the same on each of them. The domain is
-/// named by its UUID, whose last digits are random. If two domains have the same user, their namespaces
-/// still keep them apart.
+/// The user id of a domain's VMM. It is derived from the random last digits of the domain's UUID,
+/// so it is the same on all nodes that share a pool. If two domains get the same id, their
+/// namespaces still isolate them.
 pub fn user_of(domain_uid: &str) -> u32 {
     let digits = domain_uid.bytes().rev().filter_map(|byte| char::from(byte).to_digit(16));
     let number = digits.take(7).fold(0, |number, digit| number << 4 | digit);

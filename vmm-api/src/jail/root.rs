@@ -1,5 +1,5 @@
-//! The root directory of a jailed VMM. It lies in memory, belongs to root, and shows files and devices of the
-//! host at the paths that they have there, by mounts that exist in the jail alone.
+//! The root directory of a jailed VMM: a root-owned tmpfs. Host files and devices are bind-mounted
+//! into it at their host paths, in the jail's private mount namespace.
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
@@ -16,11 +16,12 @@ use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space,
 
 use super::JailError;
 
-/// No program can be run from what is shown. A device stays one where it is shown as such.
+/// Mount flags that forbid executables and device nodes. Block devices are mounted without them.
 const FILE_FLAGS: MountFlags =
     MountFlags::NOSUID.union(MountFlags::NODEV).union(MountFlags::NOEXEC);
 
-/// Leaves the host's root directory for an empty one that shows only these paths. `files` are read-only.
+/// Switches to a new root directory, built on `mount_point`, that contains only these paths.
+/// `files` are read-only. The process must have a single thread.
 pub fn pivot(
     volumes: &[&Path],
     files: &[PathBuf],
@@ -30,10 +31,10 @@ pub fn pivot(
     let private = UnshareFlags::NEWNS | UnshareFlags::NEWIPC | UnshareFlags::NEWUTS;
     // SAFETY: the process has one thread, and keeps its descriptors.
     unsafe { unshare_unsafe(private) }.map_err(JailError::at("leaving the host's namespaces"))?;
-    let failed = || JailError::at("making an empty root directory");
+    let failed = || JailError::at("creating an empty root directory");
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
         .map_err(failed())?;
-    // All are found before the new root covers `workplace`.
+    // Resolve all paths before the new root hides `mount_point`.
     let mut shown = Vec::new();
     for path in volumes.iter().copied().chain([state_dir]) {
         shown.push((path, JailEntry::find(path, Access::Write)?));
@@ -48,13 +49,13 @@ pub fn pivot(
         }
     }
     rustix::process::chdir(mount_point).map_err(failed())?;
-    // The old root lies on the new one for a moment, and is taken away.
+    // This stacks the old root on top of the new one, from where it is unmounted.
     rustix::process::pivot_root(".", ".").map_err(failed())?;
     unmount(".", UnmountFlags::DETACH).map_err(failed())?;
     rustix::process::chdir("/").map_err(failed())
 }
 
-/// Shows a further volume to a VMM that is in its jail, whose mount namespace this is.
+/// Mounts a volume into the mount namespace of a jailed VMM.
 ///
 /// # Errors
 /// When the volume does not exist, or cannot be mounted there.
@@ -65,7 +66,7 @@ pub fn show_to(namespace: &File, path: &Path) -> Result<(), JailError> {
     inside(namespace, || found.attach(path, Path::new("/"))).map_err(showing(path))
 }
 
-/// Takes a volume away from a VMM that is in its jail. One that it does not see is no error.
+/// Unmounts a volume from a VMM's jail. Succeeds if it is not mounted.
 ///
 /// # Errors
 /// When it cannot be unmounted there.
@@ -78,14 +79,15 @@ pub fn hide_from(namespace: &File, path: &Path) -> Result<(), JailError> {
         std::fs::remove_file(path)
     };
     inside(namespace, hide)
-        .map_err(JailError::at(format!("hiding {} from the VMM", path.display())))
+        .map_err(JailError::at(format!("unmounting {} from the VMM's jail", path.display())))
 }
 
-/// Does something in another mount namespace, on a thread that ends with it.
+/// Runs `work` in another mount namespace, on a temporary thread.
 fn inside<T: Send>(namespace: &File, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
-            // SAFETY: the thread keeps its descriptors, and has its root and working directory for itself.
+            // SAFETY: the thread keeps its descriptors, and has its root and working directory for
+            // itself.
             unsafe { unshare_unsafe(UnshareFlags::FS) }?;
             move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))?;
             work()
@@ -95,7 +97,7 @@ fn inside<T: Send>(namespace: &File, work: impl FnOnce() -> io::Result<T> + Send
 }
 
 fn showing(path: &Path) -> impl FnOnce(io::Error) -> JailError {
-    JailError::at(format!("showing {} to the VMM", path.display()))
+    JailError::at(format!("mounting {} in the VMM's jail", path.display()))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,17 +106,17 @@ enum Access {
     Write,
 }
 
-/// Something of the host that is going to be shown at the same path in a jail.
+/// A host file, directory or device to expose at the same path in a jail.
 enum JailEntry {
-    /// A mount of it that is nowhere yet.
+    /// A detached bind mount.
     Mount { mount: OwnedFd, kind: FileType, access: Access },
-    /// A file that only root may read, as some systems keep their kernels. Its owner on the host must stay what
-    /// it is, so that the jail has a copy.
+    /// A file that only root can read, such as the kernel on some distributions. The jail gets a
+    /// copy, so that its owner on the host is unchanged.
     Copy(File),
 }
 
 impl JailEntry {
-    /// `None` when it does not exist: the VMM has the better message for that.
+    /// Returns `None` if the path does not exist; the VMM reports a better error later.
     fn find(path: &Path, access: Access) -> Result<Option<Self>, JailError> {
         let metadata = match std::fs::metadata(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -129,7 +131,7 @@ impl JailEntry {
         Ok(Some(Self::Mount { mount, kind, access }))
     }
 
-    /// Shows it at `path` below `root`. Does nothing when it is there.
+    /// Exposes the entry at `path` below `root`, unless it is already mounted there.
     fn attach(&mut self, path: &Path, root: &Path) -> io::Result<()> {
         let target = root.join(path.strip_prefix("/").unwrap_or(path));
         let directory = |path: &Path| DirBuilder::new().recursive(true).mode(0o755).create(path);
@@ -153,7 +155,7 @@ impl JailEntry {
             return Ok(());
         }
         move_mount(mount.as_fd(), "", CWD, &target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
-        // What the host mounts there later is its own business.
+        // Later mounts on the host must not propagate into the jail.
         mount_change(&target, MountPropagationFlags::PRIVATE)?;
         if kind == FileType::BlockDevice {
             return Ok(());

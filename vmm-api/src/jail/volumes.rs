@@ -1,4 +1,4 @@
-//! Who may open a volume: the user of the one VMM that it was given to last, and root.
+//! Volume permissions: a volume can be opened by root and by the VMM user it was last assigned to.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -17,11 +17,11 @@ const ACL_VERSION: u32 = 2;
 const ACL_UNDEFINED_ID: u32 = u32::MAX;
 const READ_WRITE: u16 = 6;
 
-/// Lets `user` read and write the file or block device at `path`; the user before it can no more. Does
-/// nothing when there is none: the VMM has the better message for that.
+/// Grants `user` read and write access to the file or block device at `path`, and revokes the
+/// previous user's. A missing path is ignored; the VMM reports a better error later.
 ///
 /// # Errors
-/// When the user cannot open it then either. A server of network files may let nobody but one user in.
+/// If the user still cannot open it, for example because an NFS server admits only one user.
 pub fn give(path: &Path, user: u32) -> Result<(), JailError> {
     try_give(path, user).map_err(JailError::at(format!(
         "giving user {user} read and write access to {} (check its mode, and that its filesystem is \
@@ -36,14 +36,15 @@ fn try_give(path: &Path, user: u32) -> io::Result<()> {
         metadata => metadata?,
     };
     match FileType::from_raw_mode(metadata.mode()) {
-        // udev sets the node's owner and mode at its own times, and leaves this list alone.
+        // udev may reset the device's owner and mode at any time, but leaves the ACL alone.
         FileType::BlockDevice => {
             rustix::fs::setxattr(path, ACL_NAME, &access_list(user), XattrFlags::empty())?;
         }
         FileType::RegularFile if metadata.uid() != user => {
             let owner = (Some(Uid::from_raw(user)), Some(Gid::from_raw(user)));
             match rustix::fs::chown(path, owner.0, owner.1) {
-                // A server takes root for the user that owns the file. Its directory keeps others out.
+                // The NFS server maps root to the file's owner. The directory's mode keeps other
+                // users out.
                 Err(Errno::PERM | Errno::ACCESS | Errno::INVAL) => {
                     rustix::fs::chmod(path, Mode::from_raw_mode(0o666))?;
                 }
@@ -55,7 +56,7 @@ fn try_give(path: &Path, user: u32) -> io::Result<()> {
     may_open(&rustix::fs::openat(CWD, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?, user)
 }
 
-/// The access list of a block device: as udev's mode 0660 has it, and one user more.
+/// The ACL of a block device: udev's mode 0660 plus one user.
 fn access_list(user: u32) -> Vec<u8> {
     let mut list = ACL_VERSION.to_le_bytes().to_vec();
     let entries = [
@@ -73,11 +74,11 @@ fn access_list(user: u32) -> Vec<u8> {
     list
 }
 
-/// Asks the filesystem whether `user` may read and write, which a server of network files decides itself.
+/// Asks the filesystem whether `user` may read and write, which an NFS server decides itself.
 fn may_open(found: &OwnedFd, user: u32) -> io::Result<()> {
     let flags = libc::AT_EACCESS | libc::AT_EMPTY_PATH;
-    // SAFETY: setfsuid and setfsgid take numbers, and change the calling thread's access to files alone.
-    // faccessat2 reads an empty string that lives for ever.
+    // SAFETY: setfsuid and setfsgid take numbers, and change the calling thread's access to files
+    // alone. faccessat2 reads an empty string that lives for ever.
     unsafe {
         let before = (libc::setfsgid(user), libc::setfsuid(user));
         let (descriptor, wanted) = (found.as_raw_fd(), libc::R_OK | libc::W_OK);

@@ -285,7 +285,7 @@ fn disks_that_make_no_sense_are_explained() {
         (
             "no kernel",
             gpt(&[ext4(&broken_entry)]),
-            "partition 1 (ext4): boot entry 'Debian GNU/Linux' names /boot/vmlinuz-6.1.0-40-cloud-amd64, which does not exist",
+            "partition 1 (ext4): boot entry 'Debian GNU/Linux' refers to /boot/vmlinuz-6.1.0-40-cloud-amd64, which does not exist",
         ),
         (
             "no initrd",
@@ -295,12 +295,12 @@ fn disks_that_make_no_sense_are_explained() {
         (
             "damaged",
             gpt(&[vec![0; 4096], damaged]),
-            "partition 2: the filesystem is damaged: its superblock has an impossible block size",
+            "partition 2: the filesystem is damaged: its superblock has an invalid block size",
         ),
         (
             "xfs",
             gpt(&[xfs]),
-            "no partition has a filesystem that can be read (ext4, vfat); found: XFS on partition 1",
+            "no partition has a supported filesystem (ext4, vfat); found: XFS on partition 1",
         ),
         ("rocky", rocky, "on partition 1 (vfat); Drover cannot read XFS on partition 2"),
         ("circle", ext4(&circle), "/vmlinuz: has too many directories or symbolic links"),
@@ -323,7 +323,7 @@ fn upper_bits_of_the_size_are_checked_without_the_64_bit_feature() {
     let options = "^has_journal,^metadata_csum,^64bit";
     let mut disk = ext4(&debian_root().options(options));
     disk[1024 + 0x150..1024 + 0x154].copy_from_slice(&0x7fff_u32.to_le_bytes());
-    assert!(error(&disk).contains("its superblock has an impossible size"), "{}", error(&disk));
+    assert!(error(&disk).contains("its superblock has an invalid size"), "{}", error(&disk));
 }
 
 /// Variables cannot expand a small script or entry to an unbounded text.
@@ -335,7 +335,7 @@ fn expanded_texts_are_bounded() {
     let image = Ext4Image::new()
         .file("boot/grub/grubenv", environment.as_bytes())
         .file("boot/loader/entries/a.conf", entry.as_bytes());
-    assert!(error(&ext4(&image)).contains("at most 2047 fit"), "{}", error(&ext4(&image)));
+    assert!(error(&ext4(&image)).contains("the limit is 2047"), "{}", error(&ext4(&image)));
     let script = format!("a={value}\nlinux {}\n", "$a".repeat(1000));
     let image = Ext4Image::new().file("boot/grub/grub.cfg", script.as_bytes());
     assert!(error(&ext4(&image)).contains("a command is too long"), "{}", error(&ext4(&image)));

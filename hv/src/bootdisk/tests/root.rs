@@ -96,7 +96,8 @@ fn a_root_that_is_elsewhere_is_refused() {
         "PARTLABEL=nothing",
     ] {
         let refused = line(&gpt(&parts(root)), "vda").unwrap_err();
-        let wanted = format!("boot entry 'x' has its root at {root}, which is not on this disk");
+        let wanted =
+            format!("boot entry 'x' uses the root filesystem {root}, which is not on this disk");
         assert_eq!(refused, wanted);
     }
 }

@@ -52,8 +52,8 @@ fn bad_scripts_name_the_line() {
     for (script, text) in [
         ("set a='x\n", "line 2: a quote is not closed"),
         ("\nif true; then\n", "line 2: a block is not closed"),
-        ("fi\n", "line 1: the end of a block that was not begun"),
-        (&"if true; then\n".repeat(40), "line 17: blocks are nested too deep"),
+        ("fi\n", "line 1: unexpected end of block"),
+        (&"if true; then\n".repeat(40), "line 17: blocks are nested too deeply"),
     ] {
         assert_eq!(parse(script).unwrap_err().to_string(), text);
     }

@@ -12,8 +12,8 @@ use crate::migratable::{MigratableDisk, MigratableVm};
 use crate::virtio::blk::tracker::{BLOCK_BYTES, BlockSet};
 use crate::virtio::blk::{DirectIo, Volume};
 
-/// Most bytes that are in the page cache only. A sync must be short: the source waits for it, in
-/// the pause too.
+/// Maximum number of bytes that are in the page cache only. A sync must be short: the source waits
+/// for it, in the pause too.
 const UNSYNCED_BYTES_MAX: u64 = 32 << 20;
 /// Writeback of a range of at least this length starts at once. Shorter ones wait for the sync.
 const WRITEBACK_BYTES_MIN: u64 = 64 << 10;
@@ -120,7 +120,7 @@ impl DestinationDisks {
             let target = targets.get(index).and_then(Option::as_ref);
             let end = extent.offset + extent.bytes;
             let Some(target) = target.filter(|target| end <= target.volume.bytes()) else {
-                let what = format!("{extent:?} lies on no disk that is copied");
+                let what = format!("{extent:?} is outside the disks being copied");
                 return Err(MigrationError::Protocol(what));
             };
             let written = if extent.zero {
@@ -130,7 +130,7 @@ impl DestinationDisks {
                 data = later;
                 target.write(now, extent.offset)
             };
-            written.map_err(MigrationError::disk(index, "writing it"))?;
+            written.map_err(MigrationError::disk(index, "writing the volume"))?;
             unsynced += if extent.zero { 1 } else { extent.bytes };
         }
         drop(targets);
@@ -148,7 +148,7 @@ impl DestinationDisks {
         let targets = self.targets.read();
         for (index, target) in targets.iter().enumerate() {
             let Some(target) = target else { continue };
-            target.volume.sync().map_err(MigrationError::disk(index, "making it durable"))?;
+            target.volume.sync().map_err(MigrationError::disk(index, "syncing the volume"))?;
         }
         Ok(())
     }

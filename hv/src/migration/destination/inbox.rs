@@ -76,7 +76,7 @@ impl Inbox {
             MessageKind::Disk => self.receive_blocks(link, message.length, buffer)?,
             kind => {
                 return Err(MigrationError::Protocol(format!(
-                    "unexpected {kind:?} while data are copied"
+                    "unexpected {kind:?} during pre-copy"
                 )));
             }
         };

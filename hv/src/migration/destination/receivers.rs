@@ -1,6 +1,5 @@
-//! The destination's further connections. Each has a thread from the beginning, which also receives
-//! and checks JOIN. So a connection that sends nothing, or a wrong token, does not delay the
-//! others.
+//! The destination's additional connections. Each gets its own thread before JOIN is received and
+//! checked, so a silent connection or a wrong token does not delay the others.
 
 use std::net::{Shutdown, TcpStream};
 use std::os::fd::AsFd;
@@ -44,7 +43,7 @@ impl JoinCheck {
                 *here = true;
                 Ok(())
             }
-            Some(_) => Err(format!("index: {}; accepted: one that is not taken", join.index)),
+            Some(_) => Err(format!("index: {}; accepted: an unused index", join.index)),
             None => Err(format!("index: {}; accepted: 1 to {last}", join.index)),
         }
     }
@@ -57,7 +56,7 @@ pub(super) struct Receivers {
 }
 
 impl Receivers {
-    /// Expects so many connections, including the first.
+    /// Expects this many connections, including the first.
     pub(super) fn new(migration_id: &str, token: &str, connections: u16) -> Self {
         let mut joined = vec![false; usize::from(connections.max(1))];
         joined[0] = true;
@@ -106,7 +105,7 @@ impl Drop for Receivers {
             // Ends a thread that waits for the network. Fails when the connection is broken.
             let _ = socket.shutdown(Shutdown::Both);
             if thread.join().is_err() {
-                tracing::error!("the thread of a migration's connection has panicked");
+                tracing::error!("a migration connection thread panicked");
             }
         }
     }
@@ -119,7 +118,7 @@ fn receive(mut link: Link, check: &JoinCheck, inbox: &Inbox, priority: LowPriori
     if let Err(why) = first.and_then(|message| check.accept(&message.payload)) {
         tracing::warn!(
             why,
-            "rejected a further connection that is not from the migration's source"
+            "rejected an additional connection that is not from the migration's source"
         );
         // Fails when the connection is broken.
         let _ = link.send(MessageKind::Refuse, &wire::encode_reason(&why));

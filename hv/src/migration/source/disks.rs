@@ -27,7 +27,7 @@ pub(super) struct SourceDisks {
     all: Vec<MigratableDisk>,
     /// The blocks that the next pass sends, for each local disk; `None` before the first pass.
     dirty: Option<Vec<BlockSet>>,
-    /// What was left after the last pass over disks alone.
+    /// The bytes that remained after the last disk-only round.
     pub(super) remaining_before: Option<u64>,
     /// Former descriptors of closed volumes, kept until the destination runs.
     closed: Vec<ClosedVolume>,
@@ -93,7 +93,7 @@ impl SourceDisks {
     pub(super) fn sync_shared(&self) -> Result<(), MigrationError> {
         let shared = self.all.iter().enumerate().filter(|(_, disk)| disk.shared);
         for (index, disk) in shared.filter(|(_, disk)| !disk.volume.is_read_only()) {
-            disk.volume.sync().map_err(MigrationError::disk(index, "making it durable"))?;
+            disk.volume.sync().map_err(MigrationError::disk(index, "syncing the volume"))?;
         }
         Ok(())
     }
@@ -104,7 +104,7 @@ impl SourceDisks {
     pub(super) fn close(&mut self) -> Result<(), MigrationError> {
         for (index, disk) in self.all.iter().enumerate() {
             let closed = disk.volume.close();
-            let closed = closed.map_err(MigrationError::disk(index, "closing it"))?;
+            let closed = closed.map_err(MigrationError::disk(index, "closing the volume"))?;
             if !disk.shared {
                 self.closed.push(closed);
             }

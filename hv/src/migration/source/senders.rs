@@ -1,5 +1,5 @@
-//! The source's further connections. Each has a thread, which sends messages that the mover (the
-//! migration's own thread) has prepared. All take from one short queue, so that a slow connection
+//! The source's additional connections. Each has a thread, which sends messages that the mover (the
+//! migration's own thread) has prepared. All read from one short queue, so that a slow connection
 //! takes fewer messages and none waits for another. When the queue is full, the mover sends on its
 //! own connection.
 //!
@@ -22,8 +22,8 @@ use super::super::wire::{self, DATA_BYTES_MAX, HEADER_BYTES, MessageKind, PageRu
 use super::super::{MigrationError, blocks, pages};
 use crate::memory::GuestMemory;
 
-/// Most messages in the queue for each thread, so that the threads are busy while the mover reads
-/// from a disk or sends a message itself.
+/// Maximum number of messages in the queue for each thread, so that the threads are busy while the
+/// mover reads from a disk or sends a message itself.
 const WAITING_MAX: usize = 2;
 const STACK_BYTES: usize = 128 << 10;
 
@@ -235,7 +235,7 @@ impl Drop for Senders {
             // Ends a thread that waits for the network. Fails when the connection is broken.
             let _ = socket.shutdown(Shutdown::Both);
             if thread.join().is_err() {
-                tracing::error!("the thread of a migration's connection has panicked");
+                tracing::error!("a migration connection thread panicked");
             }
         }
     }

@@ -31,23 +31,23 @@ use crate::virtio::{
     VirtioDevice,
 };
 
-/// Most queues: more than this many vCPUs share them.
+/// Maximum number of queues: more than this many vCPUs share them.
 pub(super) const QUEUES_MAX: usize = 4;
 const QUEUE_SIZE: u16 = 256;
 const QUEUE_SIZES: [u16; QUEUES_MAX] = [QUEUE_SIZE; QUEUES_MAX];
-/// Most data buffers of one request: all but its header and its status.
+/// Maximum number of data buffers of one request: all but its header and its status.
 const SEGMENTS_MAX: u32 = QUEUE_SIZE as u32 - 2;
-/// Most requests that begin in one turn, and their bytes. Both are bounded, as data in the page
-/// cache are copied within the turn.
+/// Maximum number of requests that begin in one turn, and their bytes. Both are bounded, as data in
+/// the page cache are copied within the turn.
 const TURN_REQUESTS_MAX: usize = 64;
 const TURN_BYTES_MAX: u64 = 16 << 20;
-/// Requests are submitted each time they have this many bytes, so that the driver can go on with
+/// Requests are submitted each time they have this many bytes, so that the driver can continue with
 /// the first ones while the data of the others are copied.
 const SUBMIT_BYTES: u64 = 256 << 10;
 /// When this many bytes are in flight, no further request begins: a pause or a reset has to wait
 /// for them. The last request that began may exceed it.
 pub(super) const IN_FLIGHT_BYTES_MAX: u64 = 256 << 20;
-/// Time after which requests are submitted again that io_uring had no room for.
+/// Delay before resubmitting requests that io_uring could not accept.
 const RETRY: Duration = Duration::from_millis(10);
 /// Errors of one volume that are logged while its machine exists: a guest must not fill the log.
 const ERRORS_LOGGED_MAX: u32 = 8;
@@ -67,7 +67,7 @@ pub struct Blk {
     bytes_in_flight: u64,
     /// Queues whose requests wait until fewer bytes are in flight, one bit each.
     throttled_queues: u8,
-    /// When to submit again, after the system had no room for all requests.
+    /// The time of the next attempt after an incomplete submission.
     retry: Option<Instant>,
     throttle: Throttle,
     segments: Vec<Segment>,
@@ -157,7 +157,7 @@ impl Blk {
         self.features & 1 << feature != 0
     }
 
-    /// The protocol of a foreign queue cannot say how much may be discarded at once.
+    /// The protocol of a foreign queue cannot advertise a discard limit.
     fn rules(&self, queue: &GuestQueue) -> Rules {
         Rules {
             sectors: self.volume.sectors(),
@@ -258,7 +258,7 @@ impl Blk {
         Ok(())
     }
 
-    /// Whether there are throttled queues that may go on.
+    /// Whether there are throttled queues that may continue.
     fn can_resume_queues(&self) -> bool {
         self.throttled_queues != 0 && self.bytes_in_flight < IN_FLIGHT_BYTES_MAX
     }

@@ -1,7 +1,8 @@
-//! Tracks whether the host has failed requests of any disk of this process, for the domain's status.
+//! Tracks whether the host has failed requests of any disk of this process, for the domain's
+//! status.
 //!
-//! Later successes do not clear a failure: after an NFS server has revoked a lock, writes still reach the page cache,
-//! but not the server until the file is reopened (fcntl(2), "Lost locks").
+//! Later successes do not clear a failure: after an NFS server has revoked a lock, writes still
+//! reach the page cache, but not the server until the file is reopened (fcntl(2), "Lost locks").
 
 use std::sync::atomic::{AtomicU32, Ordering};
 

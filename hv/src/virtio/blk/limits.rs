@@ -1,4 +1,4 @@
-//! Rate limits of a disk: requests and bytes a second, each a token bucket with a burst.
+//! Disk rate limits: token buckets for requests per second and bytes per second, each with a burst.
 //!
 //! A request that the limits do not allow yet stays in the guest's queue, and a timer is set for
 //! the moment when they will. So it is not in flight: a pause does not wait for it, and in a
@@ -78,8 +78,8 @@ impl Bucket {
         self.at = self.at.max(to);
     }
 
-    /// When so many tokens may be taken. For more than the burst the bucket has to be full, and its
-    /// level becomes negative.
+    /// When this many tokens may be taken. For more than the burst the bucket has to be full, and
+    /// its level becomes negative.
     fn ready(&self, cost: u64) -> Instant {
         let needed = i128::from(cost.min(self.burst)) * i128::from(NANOS_PER_SECOND) - self.level;
         let Ok(missing @ 1..) = u128::try_from(needed) else { return self.at };
@@ -206,7 +206,7 @@ impl Throttle {
         }
     }
 
-    /// Has the first waiting queue tried again at once.
+    /// Schedules an immediate retry of the first waiting queue.
     pub(super) fn retry_first(&mut self, now: Instant) {
         self.until = self.line.front().map(|_| now);
         self.budget.waiting = self.until.is_some();

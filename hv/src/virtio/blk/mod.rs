@@ -1,8 +1,8 @@
 //! The block device (virtio 1.2, 5.2). Its content is a *volume* of the host: a raw file or a block
 //! device, which the VMM opens and locks.
 //!
-//! [`device`] implements the device, [`requests`] parses the guest's requests, [`limits`] delays
-//! them to the disk's rate limits, [`backend`] executes them, [`volume`] is the open file.
+//! `device` implements the device, `requests` parses the guest's requests, `limits` delays
+//! them to the disk's rate limits, `backend` executes them, `volume` is the open file.
 //! [`tracker`] records for live migration which blocks are written.
 //!
 //! ```text

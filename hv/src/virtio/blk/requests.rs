@@ -1,7 +1,7 @@
 //! Parses requests of the guest. This is the one place where untrusted fields are checked: a
 //! [`Request`] lies within the volume and its limits.
 //!
-//! A chain consists of a header of 16 bytes and data for the device, then room for data from the
+//! A chain consists of a header of 16 bytes and data for the device, then space for data from the
 //! device and one status byte. Descriptors may split these anywhere. A chain without a status byte
 //! violates the specification, and stops the device; every other error is returned to the driver as
 //! a status.
@@ -21,14 +21,14 @@ use crate::virtio::Segment;
 const HEADER_BYTES: usize = 16;
 /// One range of a discard: sector u64, sectors u32, flags u32.
 const RANGE_BYTES: usize = 16;
-/// Most data of one request. Stock drivers stay below 4 MiB; without a bound one request could
-/// keep the disk busy for minutes, and a pause would wait for it.
+/// Maximum number of data of one request. Stock drivers stay below 4 MiB; without a bound one
+/// request could keep the disk busy for minutes, and a pause would wait for it.
 pub(super) const REQUEST_BYTES_MAX: u64 = 64 << 20;
-/// Most ranges of one discard or write-zeroes request, as told in the configuration.
+/// Maximum ranges per discard or write-zeroes request, as advertised in the configuration.
 pub(super) const RANGES_MAX: usize = 16;
-/// Most sectors of one range to discard: 1 GiB.
+/// Maximum number of sectors of one range to discard: 1 GiB.
 pub(super) const DISCARD_SECTORS_MAX: u32 = 1 << 21;
-/// Most sectors of one range to zero: 16 MiB, as the zeros may have to be written.
+/// Maximum number of sectors of one range to zero: 16 MiB, as the zeros may have to be written.
 pub(super) const ZERO_SECTORS_MAX: u32 = 1 << 15;
 /// The serial number's length.
 pub(super) const ID_BYTES: usize = VIRTIO_BLK_ID_BYTES as usize;
@@ -52,7 +52,7 @@ impl Status {
     }
 }
 
-/// What this device supports.
+/// The device's capabilities and limits.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Rules {
     /// The volume's length.
@@ -62,7 +62,7 @@ pub(super) struct Rules {
     pub(super) discard: bool,
     /// The driver accepted VIRTIO_BLK_F_WRITE_ZEROES.
     pub(super) write_zeroes: bool,
-    /// Most sectors of one range to discard.
+    /// Maximum number of sectors of one range to discard.
     pub(super) discard_sectors_max: u32,
 }
 
@@ -115,7 +115,7 @@ pub(super) fn parse(
     let first = segments.iter().position(|segment| segment.writable).unwrap_or(segments.len());
     let (readable, writable) = segments.split_at(first);
     if writable.iter().any(|segment| !segment.writable) {
-        return Err("has a readable buffer behind a writable one");
+        return Err("has a readable buffer after a writable one");
     }
     let (mut output, mut room) = (readable.to_vec(), writable.to_vec());
     let mut header = [0; HEADER_BYTES];
@@ -162,7 +162,7 @@ fn parse_request(
     }
 }
 
-/// The offset in the volume of a transfer of so many bytes from `sector` on.
+/// The offset in the volume of a transfer of this many bytes from `sector` on.
 fn transfer(sector: u64, bytes: u64, rules: &Rules) -> Result<u64, Status> {
     if bytes > REQUEST_BYTES_MAX || !bytes.is_multiple_of(SECTOR_BYTES) {
         return Err(Status::IoError);

@@ -1,5 +1,5 @@
 //! Tests with an ordinary and with a hostile driver, on both backends and on one that completes
-//! requests only when the test says so.
+//! requests only when the test releases them.
 
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::fd::{AsRawFd, RawFd};

@@ -8,9 +8,9 @@
 //!         ▲ migration takes the marks and reads the block: it may contain part of the write
 //! ```
 //!
-//! If a migration reads a block while it is written, the second mark has it sent again. So when no
-//! write is in flight, each block whose mark was taken is either correct in the copy or marked
-//! again.
+//! If a migration reads a block while it is written, the second mark causes it to be sent again. So
+//! when no write is in flight, each block whose mark was taken is either correct in the copy or
+//! marked again.
 
 use parking_lot::{Mutex, MutexGuard};
 
@@ -65,7 +65,7 @@ impl BlockSet {
         self.bytes_from(0)
     }
 
-    /// The same for the blocks from `offset` on, a multiple of [`BLOCK_BYTES`].
+    /// Total bytes of the blocks from `offset` on, a multiple of [`BLOCK_BYTES`].
     pub fn bytes_from(&self, offset: u64) -> u64 {
         let block = offset / BLOCK_BYTES;
         let words = self.words.iter().skip((block / WORD_BITS) as usize);

@@ -85,7 +85,7 @@ pub enum VolumeError {
 }
 
 impl VolumeError {
-    /// What would have been accepted.
+    /// A description of the accepted values.
     pub fn accepted(&self) -> &'static str {
         match self {
             Self::Open { .. } => "a file or block device that this process may open and lock",

@@ -31,10 +31,10 @@ const TRANSMIT: usize = 5;
 const QUEUE_SIZE: u16 = 32;
 const QUEUE_SIZES: [u16; 6] = [QUEUE_SIZE; 6];
 
-/// Most chains of one queue in one turn.
+/// Maximum number of chains of one queue in one turn.
 const TURN_CHAINS_MAX: usize = 32;
-/// Most bytes that are read of one chain; the rest is dropped. Linux' driver makes chains of at
-/// most 32 KiB, other drivers put a whole answer into one.
+/// Maximum number of bytes that are read of one chain; the rest is dropped. Linux's driver makes
+/// chains of at most 32 KiB, other drivers put a whole answer into one.
 const CHAIN_BYTES_MAX: usize = 1 << 20;
 
 /// Control messages (5.3.6.2): id u32, event u16, value u16; a name behind them.
@@ -47,7 +47,7 @@ mod event {
     pub(super) const PORT_NAME: u16 = 7;
 }
 
-/// Control messages that the guest has asked for and that wait for room in its queue, as bits: so
+/// Control messages that the guest has asked for and that wait for space in its queue, as bits: so
 /// their number is bounded, however often it asks.
 mod pending {
     pub(super) const ADD: u8 = 1;
@@ -151,7 +151,7 @@ impl VirtioConsole {
             message.raw(name.as_bytes());
             let message = message.into_bytes();
             if device.room() < message.len() {
-                let what = "has no room for a control message";
+                let what = "is too short for a control message";
                 return Err(Violation::Shape { queue: CONTROL_IN, head, what });
             }
             device.pending &= !bit;
@@ -170,7 +170,7 @@ impl VirtioConsole {
         })
     }
 
-    /// Reads the guest's data, as far as the port has room for them.
+    /// Reads the guest's data, as far as the port has space for them.
     fn receive_data(&mut self, turn: &mut Turn<'_>) -> Result<TurnEnd, Violation> {
         self.for_each_chain(turn, TRANSMIT, |device, memory, _| {
             if !device.port.has_room() {

@@ -1,7 +1,7 @@
 //! The console device (virtio 1.2, 5.3). It is not used as a console (that is the serial port) but
 //! for one named port, [`AGENT_PORT`], on which QEMU's guest agent listens in the guest.
 //!
-//! [`device`] implements the device, [`port`] is the host's end of the port.
+//! `device` implements the device, `port` is the host's end of the port.
 //!
 //! ```text
 //!   GuestAgent ─ send ───► Port ─► receive queue ──► qemu-ga in the guest

@@ -108,7 +108,7 @@ impl Port {
     }
 
     /// Whether the guest's next bytes can be taken now. Without a connection they are dropped, and
-    /// there is always room.
+    /// the result is always true.
     pub(super) fn has_room(&self) -> bool {
         let state = self.state();
         !state.connected || state.from_guest.len() < UNREAD_BYTES_MAX
@@ -155,7 +155,7 @@ impl Connection<'_> {
                 (std::mem::take(&mut state.from_guest), state.open)
             };
             if !received.is_empty() {
-                // The device may have stopped taking buffers for want of room.
+                // The device may have stopped taking buffers because the port was full.
                 self.port.wake_device();
                 return Ok(received);
             }

@@ -1,9 +1,9 @@
-//! Frames that tell switches and neighbours to which port a guest has moved.
+//! Frames that announce a migrated guest's new location to switches and neighbours.
 //!
 //! A switch learns from any frame's source address; hosts with the address in their caches learn
-//! from gratuitous ARP (RFC 5227) and unsolicited neighbour advertisements (RFC 4861, 7.2.6).
-//! RARP is what switches have been sent by hypervisors for twenty years, for guests whose
-//! addresses are not known. Everything here is pure.
+//! from gratuitous ARP (RFC 5227) and unsolicited neighbour advertisements (RFC 4861, 7.2.6). RARP
+//! is the traditional announcement for guests whose IP addresses are unknown. These functions do no
+//! I/O.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

@@ -40,9 +40,9 @@ const FRAME_BYTES_MAX: usize = 65536 + 18;
 const FRAME_BYTES_MIN: usize = 14;
 /// Frames in one turn and direction.
 const TURN_FRAMES_MAX: usize = 64;
-/// Most stale frames that are dropped when a guest arrives by migration.
+/// Maximum number of stale frames that are dropped when a guest arrives by migration.
 const DISCARD_FRAMES_MAX: usize = 4096;
-/// Most buffers of one system call (the kernel's UIO_MAXIOV).
+/// Maximum number of buffers of one system call (the kernel's UIO_MAXIOV).
 const BUFFERS_MAX: usize = 1024;
 
 /// Longest frame with its virtio header.
@@ -318,7 +318,7 @@ impl Net {
             segments.retain(|segment| segment.writable);
             let bytes: u64 = segments.iter().map(|segment| u64::from(segment.len)).sum();
             if bytes < HEADER_BYTES as u64 {
-                let what = "has no room for a frame's header";
+                let what = "is too short for a frame header";
                 return Err(Violation::Shape { queue: RECEIVE, head, what });
             }
             let bytes = bytes as usize;
@@ -494,7 +494,7 @@ impl Net {
             let buffer = libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: bytes.len() };
             // SAFETY: the buffer is `bytes`, which lives until the end of the loop's turn.
             if let Err(error) = unsafe { self.backend.write(&[buffer]) } {
-                tracing::warn!(%error, mac = %self.mac, "an announcement could not be sent");
+                tracing::warn!(%error, mac = %self.mac, "cannot announce the guest's addresses");
             }
         }
     }
@@ -512,7 +512,7 @@ impl Net {
             ecn: self.has(VIRTIO_NET_F_GUEST_ECN),
         };
         if let Err(error) = self.backend.set_offloads(offloads) {
-            limited!(warn, %error, ?offloads, "the tap refused these offloads");
+            limited!(warn, %error, ?offloads, "the tap device rejected the offload settings");
         }
     }
 

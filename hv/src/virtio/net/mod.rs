@@ -1,13 +1,13 @@
 //! The network device (virtio 1.2, 5.1): frames go between the guest's queues and a tap of the
 //! host, without a copy.
 //!
-//! [`device`] implements the device, [`tap`] is its backend. Guest and tap use the same virtio
+//! `device` implements the device, [`tap`] is its backend. Guest and tap use the same virtio
 //! header of 12 bytes (checksum and segmentation offloads), so that one `readv` or `writev`
 //! transfers a frame with its header.
 //!
 //! Frames wait in the tap's queue while the guest has no receive buffers. A frame's length is known
-//! only when it has been read, so one for which the buffers do not suffice waits in the device, and
-//! the others behind it.
+//! only when it has been read, so a frame that does not fit the available buffers is held in the
+//! device and blocks later frames.
 //!
 //! # Live migration
 //!

@@ -15,14 +15,14 @@ pub struct Offloads {
     pub checksum: bool,
     /// The guest accepts TCP segments over IPv4 that are larger than a frame.
     pub tso4: bool,
-    /// The same for IPv6.
+    /// TCP segmentation offload for IPv6.
     pub tso6: bool,
-    /// The same for segments with ECN bits.
+    /// TCP segmentation offload for segments with ECN bits.
     pub ecn: bool,
 }
 
-/// Where a network device reads and writes frames. A virtio header of 12 bytes precedes each frame
-/// in both directions.
+/// The host side of a network device. A virtio header of 12 bytes precedes each frame in both
+/// directions.
 pub trait Backend: Send {
     /// A descriptor that is readable when a frame can be read.
     fn fd(&self) -> RawFd;
@@ -48,7 +48,7 @@ pub trait Backend: Send {
 #[derive(Debug, thiserror::Error)]
 pub enum TapError {
     /// There is no such interface.
-    #[error("tap: {name}: no such network interface; accepted: a tap device that exists")]
+    #[error("tap: {name}: no such network interface; accepted: an existing tap device")]
     Missing {
         /// The name.
         name: String,
@@ -58,9 +58,9 @@ pub enum TapError {
     Open {
         /// The name.
         name: String,
-        /// What was tried.
+        /// The failed operation.
         step: &'static str,
-        /// What the system said.
+        /// The OS error.
         source: io::Error,
     },
 }
@@ -100,8 +100,9 @@ impl Tap {
         request.ifr_ifru.ifru_flags =
             (libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR) as libc::c_short;
         let tap = Self { name: name.to_owned(), file };
-        tap.ioctl(libc::TUNSETIFF as _, (&raw mut request).cast())
-            .map_err(|source| open("TUNSETIFF (is it a tap, and free?)", source))?;
+        tap.ioctl(libc::TUNSETIFF as _, (&raw mut request).cast()).map_err(|source| {
+            open("TUNSETIFF (check that it is a tap device and not in use)", source)
+        })?;
         let mut header = HEADER_BYTES as libc::c_int;
         tap.ioctl(libc::TUNSETVNETHDRSZ as _, (&raw mut header).cast())
             .map_err(|source| open("TUNSETVNETHDRSZ", source))?;
@@ -116,7 +117,7 @@ impl Tap {
         let name = self.name.clone();
         match self.file.try_clone() {
             Ok(file) => Ok(Self { name, file }),
-            Err(source) => Err(TapError::Open { name, step: "sharing it", source }),
+            Err(source) => Err(TapError::Open { name, step: "duplicating the descriptor", source }),
         }
     }
 

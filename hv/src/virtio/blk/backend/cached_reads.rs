@@ -20,8 +20,8 @@ use super::{FinishedJob, Job};
 use crate::virtio::DeferredWork;
 use crate::virtio::blk::volume::Volume;
 
-/// Most bytes of jobs that the worker takes at a time, so that the driver can go on with the first
-/// ones. The last job may exceed it.
+/// Maximum number of bytes of jobs that the worker takes at a time, so that the driver can continue
+/// with the first ones. The last job may exceed it.
 const DEFERRED_BYTES_MAX: u64 = 256 << 10;
 
 /// Jobs that wait for the worker, and those that it has taken.
@@ -34,7 +34,7 @@ pub(super) struct CachedReads {
     signals: bool,
 }
 
-/// Where the worker puts finished jobs.
+/// The jobs that the worker has finished.
 struct Results {
     volume: Arc<Volume>,
     event: Arc<EventFd>,

@@ -4,7 +4,7 @@
 //! A backend takes jobs and returns them when they are finished, in any order. Its file descriptor
 //! is readable when there are finished ones. Reads, writes and flushes go through io_uring.
 //! Discards and zeroing always go through a thread, as they block inside of the kernel.
-//! [`cached_reads`] executes reads for which io_uring would be slower.
+//! `cached_reads` executes reads for which io_uring would be slower.
 
 mod cached_reads;
 mod threads;
@@ -56,14 +56,14 @@ pub(super) enum Operation {
     Zero { spans: Vec<Span>, durable: bool },
 }
 
-/// What is needed to return a request to the driver.
+/// The data needed to return a request to the driver.
 #[derive(Debug)]
 pub(super) struct Completion {
     /// The queue that it came from.
     pub(super) queue: usize,
     /// The first descriptor of its chain.
     pub(super) head: u16,
-    /// Where its status byte goes.
+    /// Address of the status byte.
     pub(super) status: GuestAddress,
     /// Length of its writable buffers without the status.
     pub(super) room_bytes: u64,
@@ -145,8 +145,8 @@ pub(super) trait Backend: Send {
     /// is dropped.
     unsafe fn start(&mut self, job: Job);
 
-    /// Submits the jobs that were started. Returns false when the system had no room for all of
-    /// them: then it is to be called again soon.
+    /// Submits the started jobs. Returns false if the kernel could not accept all of them; the
+    /// caller must then retry soon.
     fn submit(&mut self) -> bool;
 
     /// Returns the finished jobs, and makes the descriptor unreadable.

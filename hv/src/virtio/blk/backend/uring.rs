@@ -27,18 +27,19 @@ use crate::virtio::blk::volume::Volume;
 
 /// Entries of the submission queue; further jobs wait for the next call of `submit`.
 const ENTRIES_MAX: u32 = 128;
-/// Most kernel threads of one ring, for bounded and for unbounded work. The kernel's default grows
-/// with the number of CPUs.
+/// Maximum number of kernel threads of one ring, for bounded and for unbounded work. The kernel's
+/// default grows with the number of CPUs.
 const KERNEL_WORKERS_MAX: [u32; 2] = [8, 8];
-/// How often a job is submitted again after the kernel was interrupted or short of memory.
+/// Maximum retries of a job after the kernel was interrupted or short of memory.
 const RETRIES_MAX: u32 = 16;
-/// Interval between attempts to submit, while the system has no room.
+/// Interval between submission attempts while the kernel is short of resources.
 const RETRY: Duration = Duration::from_millis(10);
 /// User data of the entry that polls `event`. That of a job is its index.
 const EVENT: u64 = u64::MAX;
 
-/// A ring that does only what this backend asks of it. Filters of system calls do not see what a ring does:
-/// without the restrictions a guest that has taken over its VMM could open files and sockets through it.
+/// A ring that does only what this backend asks of it. Filters of system calls do not see what a
+/// ring does: without the restrictions a guest that has taken over its VMM could open files and
+/// sockets through it.
 pub(super) fn restricted_ring(entries: u32, completions: u32) -> io::Result<IoUring> {
     let mut builder = IoUring::builder();
     builder.setup_cqsize(completions);
@@ -146,7 +147,7 @@ impl UringBackend {
         self.jobs.len() - self.free.len()
     }
 
-    /// Moves waiting jobs into the submission queue, as far as there is room.
+    /// Moves waiting jobs into the submission queue, as far as there is space.
     fn fill(&mut self) {
         if self.needs_event() && !self.watches_event {
             let event = types::Fd(self.event.as_raw_fd());

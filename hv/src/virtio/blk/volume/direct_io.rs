@@ -1,8 +1,8 @@
 //! Direct I/O (O_DIRECT) on a volume, for the first pass of a live migration. It reads and writes
 //! each byte once: through the page cache it would evict data that guests use, and take longer.
 //!
-//! It uses a second file descriptor beside that of the guest's I/O; the kernel keeps both coherent.
-//! Unaligned requests have to use the volume itself.
+//! It uses a second file descriptor in addition to the one for the guest's I/O; the kernel keeps
+//! both coherent. Unaligned requests have to use the volume itself.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -47,7 +47,7 @@ impl DirectIo {
             && offset.is_multiple_of(ALIGN_BYTES as u64)
     }
 
-    /// Reads so many bytes; `None` when they have to be read from the volume itself.
+    /// Reads this many bytes; `None` when they have to be read from the volume itself.
     pub(crate) fn read(&mut self, offset: u64, length: usize) -> io::Result<Option<&[u8]>> {
         if !self.is_aligned(offset, length) {
             return Ok(None);

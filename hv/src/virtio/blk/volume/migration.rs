@@ -1,9 +1,9 @@
-//! What live migration does with a volume: it reads the allocated parts, fills the copy, and passes
-//! the right to write from one VMM to the other.
+//! Volume operations for live migration: reading allocated ranges, writing the copy, and
+//! transferring write access from one VMM to the other.
 //!
-//! That right is the open file descriptor itself. [`Volume::close`] replaces it, under the same
-//! number, by one that allows no I/O. So a source that has handed the guest over cannot write to
-//! the disk any more, whatever goes wrong, and a destination cannot write before its time.
+//! Write access is the open file descriptor itself. [`Volume::close`] replaces it, under the same
+//! number, with one that allows no I/O. Whatever goes wrong, a source cannot write to the disk
+//! after the hand-over, and a destination cannot write too early.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -158,7 +158,7 @@ impl Volume {
         };
         let file = file.map_err(open)?;
         if self.is_other_file(&file).map_err(open)? {
-            return Err(open(io::Error::other("the path leads to another file than before")));
+            return Err(open(io::Error::other("the path now refers to a different file")));
         }
         let (path, tracker) = (path.clone(), WriteTracker::default());
         let bytes = AtomicU64::new(self.bytes());
@@ -184,8 +184,7 @@ impl Volume {
         self.file.write_all_at(bytes, offset)
     }
 
-    /// Has the host begin to write a range from its cache to the disk, so that a later
-    /// [`sync`](Self::sync) is short. Only a hint.
+    /// Starts writeback of a range, so that a later [`sync`](Self::sync) is short. Only a hint.
     pub(crate) fn start_writeback(&self, offset: u64, bytes: u64) {
         let (fd, flags) = (self.fd(), libc::SYNC_FILE_RANGE_WRITE);
         // SAFETY: the call takes no pointers.
