@@ -9,7 +9,7 @@ use crate::scheduler::{NoRoom, Resources, vcpus};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// A field of the request has a value that is not accepted.
-    #[error("{field}: {value:?} is not accepted: {expected}")]
+    #[error("{field}: {value:?} is not accepted: expected {expected}")]
     Invalid {
         /// Its path in the request: `domain.spec.vcpus`.
         field: String,

@@ -138,7 +138,8 @@ fn source<'a>(
         image => match cx.world.images.get(image) {
             Some(row) => return Ok(&row.value),
             None => format!(
-                "give another image's name (--image), because the image of volumes/{} was deleted or is private",
+                "another image's name (--image), because the image of volumes/{} \
+                 was deleted or is private",
                 volume.id
             ),
         },
