@@ -7,7 +7,8 @@ import subprocess
 import time
 from pathlib import Path
 
-from desk import HOSTS, PATIENCE, add_hosts, begin, each, manual, page, say, sh, take, troubles, vpsctl, wait
+import manual_tasks
+from desk import DISK, HOSTS, PATIENCE, each, manual, page, run_steps, say, sh, succeeds, take, troubles, vpsctl, wait
 from watchers import Client, Collector, Prometheus
 
 HERE = Path(__file__).parent
@@ -34,13 +35,22 @@ def start_kubernetes():
     return process
 
 
+def add_host(host):
+    if host == "host3":
+        manual("hosts.md#Configuration management", HOST=host, ADDRESS=HOSTS[host], DISK=DISK)
+    else:
+        manual("hosts.md#Adding a host", HOST=host, DISK=DISK)
+    wait(f"{host} to join", lambda: f"nodes/{host}/" in sh("vpsctl -o json pool list"))
+    # As in the demonstration: encryption takes emulated hosts many times as long. three_machines has it on.
+    sh(f"printf '%s\\n' {TRACED} DROVER_MIGRATION_ENCRYPTION=off >> /etc/drover/agent.env", host)
+    manual("monitoring.md#Metrics", host, blocks=[1], ADDRESS=HOSTS[host])
+
+
 def install():
     Path("values.yaml").write_text(f"otlpEndpoint: http://{Collector.ADDRESS}\nmetrics: {{dashboard: true}}\n")
     manual("chart.md#Install", IMAGE=IMAGE)
-    # As in the demonstration: encryption takes emulated hosts many times as long. three_machines has it on.
-    settings = f"{TRACED} DROVER_MIGRATION_ENCRYPTION=off"
-    each(lambda host: sh(f"mkdir /etc/drover; printf '%s\\n' {settings} > /etc/drover/agent.env", host), HOSTS)
-    add_hosts()
+    each(add_host, HOSTS)
+    wait("all checks to pass", lambda: succeeds("vpsctl doctor"))
     sh("tar -xf drover-*.tgz")
 
 
@@ -94,7 +104,7 @@ def images():
 
 def upgrade_and_rollback_under_load():
     before, version = images(), take("next")
-    manual("upgrading.md#Agents")
+    manual_tasks.upgrade("Agents")
     writer = Client(lambda number: vpsctl(f"tenant create t{number}", check=False), 0.1)
     manual("chart.md#Upgrade")
     assert images() == [f"{IMAGE}:{version}"] * 3
@@ -126,8 +136,7 @@ def other_exposures_work():
         say(f"a member is reached by {how}")
 
 
-if __name__ == "__main__":
-    begin(HOSTS)
+def the_chart_runs_a_cluster():
     collector = Collector()
     kubernetes = start_kubernetes()
     install()
@@ -144,3 +153,7 @@ if __name__ == "__main__":
     sh(f"curl -sS http://{HOSTS['host2']}:7491/metrics | promtool check metrics")
     a_backup_is_restored()
     other_exposures_work()
+
+
+if __name__ == "__main__":
+    run_steps(HOSTS, [the_chart_runs_a_cluster])

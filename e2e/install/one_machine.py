@@ -1,18 +1,33 @@
-"""The quick start, a volume group with more than a thousand volumes, and the removal of it all."""
+"""The quick start, images and networks, a volume group with more than a thousand volumes, and the removal of it all."""
 
 import time
 import uuid
+from functools import partial, update_wrapper
+from pathlib import Path
 
-from desk import DISK, begin, manual, say, sh, troubles, vpsctl, wait
+import manual_tasks
+import setup_checks
+from desk import DISK, manual, run_steps, say, sh, troubles, vpsctl, wait
 
 HOST = "host1"
 FILES = "find /etc /usr /var/lib /run -xdev \\( -ipath '*drover*' -o -path '*vpsctl*' \\) | grep -v -e /lvm/ -e /udev/ -e /run/systemd/ | sort"
 
 
-def a_vps_runs():
+def on_host(step):
+    return update_wrapper(partial(step, HOST), step)
+
+
+def copy_files():
+    Path("files-before").write_text(sh(FILES, HOST))
     sh(f"scp *.deb key.pub debian13.qcow2 {HOST}:")
+
+
+def install():
     manual("quick-start.md#Install", HOST, DISK=DISK)
     assert sh("sysctl -n vm.swappiness", HOST) == "10"
+
+
+def a_vps_runs():
     manual("quick-start.md#A first VPS", HOST)
     login = "ssh -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null debian@10.78.0.100 hostname"
     wait("its owner's login", lambda: sh(login, check=False) == "web1")
@@ -38,7 +53,6 @@ def create(name):
 
 
 def lvm_has_no_room_and_gets_more():
-    vpsctl("domain stop web1 --force", HOST)
     small, large = (sh(f"truncate -s 64M {name}; modprobe loop; losetup --find --show {name}", HOST) for name in ("small", "large"))
     # As if the volume group had been made with LVM's default.
     sh(f"vgextend drover {small}; pvchange --yes --metadataignore y {DISK}", HOST)
@@ -64,20 +78,30 @@ def lvm_has_no_room_and_gets_more():
     vpsctl("domain start web1", HOST)
 
 
-def nothing_but_disks_is_left(before):
+def nothing_but_disks_is_left():
+    before = Path("files-before").read_text()
     volumes = sh("vgs --noheadings -o lv_count drover", HOST)
     # The guest still boots, and does not notice its power button.
     sh("echo DROVER_SHUTDOWN_TIME=10s >> /etc/drover/agent.env", HOST)
     manual("quick-start.md#Remove", HOST)
-    assert "is powered off" in sh("journalctl -u drover-guests", HOST)
+    assert "forcing power-off" in sh("journalctl -u drover-guests", HOST)
     assert sh("set +e; pgrep drover; nft list tables; ls /sys/class/net | grep ^dv", HOST, check=False) == ""
     assert (after := sh(FILES, HOST)) == before, set(after.split()) ^ set(before.split())
     assert sh("vgs --noheadings -o lv_count drover", HOST) == volumes
 
 
 if __name__ == "__main__":
-    begin([HOST])
-    files = sh(FILES, HOST)
-    a_vps_runs()
-    lvm_has_no_room_and_gets_more()
-    nothing_but_disks_is_left(files)
+    steps = [
+        copy_files,
+        on_host(setup_checks.before_setup),
+        install,
+        on_host(setup_checks.repeat_setup),
+        a_vps_runs,
+        on_host(manual_tasks.images),
+        on_host(manual_tasks.rescue),
+        on_host(manual_tasks.image_from_url),
+        on_host(manual_tasks.networks),
+        lvm_has_no_room_and_gets_more,
+        nothing_but_disks_is_left,
+    ]
+    run_steps([HOST], steps)

@@ -1,17 +1,20 @@
 """Three machines that are controllers and hosts, through all that the manual says of their life."""
 
-import re
+import functools
 
-from desk import HOSTS, add_hosts, begin, each, manual, page, say, sh, take, troubles, vpsctl, wait
+import manual_tasks
+import setup_checks
+from desk import DISK, HOSTS, each, manual, page, run_steps, say, sh, take, troubles, vpsctl, wait
 
 GUESTS = {"web1": ("10.78.0.11", "host3"), "web2": ("10.78.0.12", "host1")}
 
 
-def create(name):
+def create(name, client=None):
     address, host = GUESTS[name]
     vpsctl(
         f"domain create {name} --node {host} --memory 128MiB --disk size=16MiB --net address={address} --kernel /srv/boot/vmlinuz "
-        f"--initramfs /srv/boot/initramfs.img --command-line 'console=ttyS0 quiet drover.ip={address}/24'"
+        f"--initramfs /srv/boot/initramfs.img --command-line 'console=ttyS0 quiet drover.ip={address}/24'",
+        client,
     )
 
 
@@ -24,6 +27,47 @@ def runs_at_home(name):
     return (domain["state"], domain["node"]) == ("running", f"nodes/{host}") and not vpsctl(f"node show {host}")["cordoned"]
 
 
+def reboots_no_guest(step):
+    @functools.wraps(step)
+    def checked():
+        boots = each(boot_of, GUESTS)
+        step()
+        assert each(boot_of, GUESTS) == boots
+
+    return checked
+
+
+def the_first_machine():
+    each(lambda host: sh(f"scp *.deb {host}:"), HOSTS)
+    manual("three-machines.md#The first machine", "host1", DISK=DISK)
+
+
+def bad_tokens_are_rejected():
+    setup_checks.bad_tokens("host1", "host2")
+
+
+def the_cluster_grows():
+    """A guest runs on the first machine while the others join."""
+    create("web2", "host1")
+    boot = boot_of("web2")
+    token = vpsctl("join-command --role both", "host1")["token"]
+    for host in ("host2", "host3"):
+        manual("three-machines.md#The other machines", host, DISK=DISK, TOKEN=token)
+    assert boot_of("web2") == boot
+
+
+def a_workstation_logs_in():
+    manual("three-machines.md#Check the cluster", "host1")
+    manual("three-machines.md#Log in from a workstation")
+    create("web1")
+    boot_of("web1")
+
+
+@reboots_no_guest
+def the_first_machine_is_lost():
+    setup_checks.first_machine_is_lost("web2")
+
+
 def the_doctor_finds_faults():
     each(lambda host: sh(f"ssh {host} date -s @$(($(date +%s) + 1))"), HOSTS)
     assert not (found := {it for it in troubles() if "clock" not in it}), found
@@ -34,7 +78,7 @@ def the_doctor_finds_faults():
     expected = {"clock": "error", "huge-pages": "warning", "kvm": "error", "lvm-archive": "warning"}
     expected = {f"{follower} {check}": verdict for check, verdict in expected.items()} | {"host1 network": "error"}
     assert expected.items() <= (found := troubles()).items(), found
-    print(sh("! vpsctl doctor"))
+    manual("troubleshooting.md#First steps", blocks=[1], status=1)
     sh(f"date -s '-5 min'; echo advise > {huge}; mv /dev/gone /dev/kvm; nft delete table inet wall; rm /etc/lvm/archive/old.vg", follower)
 
 
@@ -56,7 +100,7 @@ def a_reboot_is_no_power_cut(policy, before=""):
     wait("the host's reboot", lambda: vpsctl("node show host1")["boot_id"] != host)
     wait("the guest at home", lambda: runs_at_home("web2"))
     said = sh("journalctl --boot -1 --unit drover-guests --output cat", "host1")
-    assert "no guest runs on this host any more" in said and "powered off" not in said, said
+    assert "no guests are left running on this node" in said and "forcing power-off" not in said, said
     return boot_of("web2") == guest
 
 
@@ -83,52 +127,78 @@ def misspelt_settings_cut_no_power():
         wait("the guest's start", lambda: runs_at_home("web2"))
         assert boot_of("web2") != guest
     sh("systemctl restart drover-agent", "host1")
-    wait("the doctor's warning", lambda: 'POLICY is "sotp"' in sh("vpsctl doctor --node host1", check=False))
+    wait("the doctor's warning", lambda: "sotp" in sh("vpsctl doctor --node host1", check=False))
     sh("cp good.env /etc/drover/agent.env; systemctl restart drover-agent", "host1")
     wait("the doctor's consent", lambda: not {"host1 shutdown", "host1 agent"} & troubles("--node host1").keys())
 
 
-def no_guest_notices():
-    boots = each(boot_of, GUESTS)
+@reboots_no_guest
+def maintenance():
     manual("hosts.md#Maintenance")
-    manual("security.md#Renew the authority")
-    manual("security.md#A token has leaked")
+    manual("security.md#Renew the CA")
+
+
+@reboots_no_guest
+def upgrade():
     version = take("next")
-    manual("upgrading.md#Agents")
-    manual("upgrading.md#Controllers")
+    manual_tasks.upgrade("Agents")
+    manual_tasks.upgrade("Controllers")
     for host in HOSTS:
         assert sh("dpkg-query -W -f '${Version} ' drover-agent drover-controller", host) == f"{version} {version}"
         assert "deleted" not in sh("for pid in $(pidof drover-agent drover-controller); do readlink /proc/$pid/exe; done", host)
+
+
+@reboots_no_guest
+def a_controller_is_lost():
     manual("recovery.md#Backup")
-    manual("recovery.md#Losing a controller")
+    manual("recovery.md#Losing a controller", blocks=[1, 2, 3])
+    wait("three voters", lambda: sorted(str(it["role"]) for it in vpsctl("cluster status")["members"]) == ["follower", "follower", "leader"])
+    manual("recovery.md#Losing a controller", blocks=[4])
+
+
+@reboots_no_guest
+def all_controllers_are_lost():
     each(lambda host: sh("systemctl stop drover-controller; rm -r /var/lib/drover-controller", host), ["host1", "host2"])
     assert troubles() == {"cluster members": "error"}
-    manual("recovery.md#Losing all controllers")
+    manual("recovery.md#Losing all controllers", blocks=[1, 2, 3])
     wait("all nodes' reports", lambda: not vpsctl("cluster status")["nodes_awaited"])
-    assert each(boot_of, GUESTS) == boots
+    manual("recovery.md#Losing all controllers", blocks=[4])
 
 
 def a_host_is_lost():
     sh("./drover-lab kill host3")
     wait("the node's loss", lambda: vpsctl("node show host3")["state"] == "lost")
     assert troubles().items() >= {"host3 agent": "error", "cluster members": "error"}.items()
-    manual("recovery.md#Losing a host")
+    manual("troubleshooting.md#A node is lost")
+    manual("recovery.md#Losing a host", blocks=[1])
+    wait("web1 to fail", lambda: vpsctl("domain show web1")["state"] == "failed")
+    manual("recovery.md#Losing a host", blocks=[2, 3])
     say(f"web1 is back, in boot {boot_of('web1')}")
 
 
 if __name__ == "__main__":
-    begin(HOSTS)
-    manual("three-machines.md#The controllers")
-    add_hosts()
-    each(create, GUESTS)
-    each(boot_of, GUESTS)
-    manual("capacity.md#What is left")
-    said = manual("monitoring.md#A look by hand", HOST="host3", ADDRESS=HOSTS["host3"])
-    assert re.search("storage work finished.* operation=", said) and re.search("starts the domain's VMM.* operation=", said), said
-    assert not re.search(" domain=.* domain=", said), said
-    the_doctor_finds_faults()
-    a_slow_host_is_no_broken_network()
-    hosts_shut_down()
-    misspelt_settings_cut_no_power()
-    no_guest_notices()
-    a_host_is_lost()
+    steps = [
+        the_first_machine,
+        bad_tokens_are_rejected,
+        the_cluster_grows,
+        a_workstation_logs_in,
+        manual_tasks.monitoring,
+        manual_tasks.firewall,
+        manual_tasks.pools,
+        manual_tasks.volumes,
+        manual_tasks.snapshots_and_backups,
+        manual_tasks.migration_and_placement,
+        manual_tasks.troubleshooting,
+        manual_tasks.leaked_token,
+        the_first_machine_is_lost,
+        the_doctor_finds_faults,
+        a_slow_host_is_no_broken_network,
+        hosts_shut_down,
+        misspelt_settings_cut_no_power,
+        maintenance,
+        upgrade,
+        a_controller_is_lost,
+        all_controllers_are_lost,
+        a_host_is_lost,
+    ]
+    run_steps(HOSTS, steps)
