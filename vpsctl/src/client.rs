@@ -1,8 +1,8 @@
-//! Calls of the cluster: each goes to the member that answered last, and to the next member when that
-//! one cannot answer.
+//! The API client, with failover. Each call goes to the controller that responded last, and moves
+//! to the next controller if that one is unavailable.
 //!
-//! What becomes an operation, and what makes or deletes a network or an image, carries a request id,
-//! so that asking again after a lost answer is safe.
+//! Requests that start an operation, or create or delete a resource, carry a request ID. This makes
+//! them idempotent, so retrying after a lost response is safe.
 
 use std::{
     error::Error as _,
@@ -11,22 +11,25 @@ use std::{
 };
 
 use drover_identity::Trust;
+use drover_types::Reason;
 use tokio::time::Instant;
 use tonic::{
     Code, Response, Status,
     service::interceptor::InterceptedService,
     transport::{Channel, Endpoint},
 };
-use tonic_types::StatusExt;
 
-use crate::{error::Error, login::Credentials};
+use crate::{
+    error::{self, Error},
+    login::Credentials,
+};
 
 /// A channel to one member, which carries the token and the trace's context.
 pub(crate) type Rpc = InterceptedService<Channel, Credentials>;
 
-/// How long a call is tried, and how long one member may take to answer before the next is asked.
+/// Time limits for a whole call and for each attempt.
 #[derive(Clone, Copy)]
-struct Patience {
+struct RetryPolicy {
     whole: Duration,
     attempt: Duration,
     /// Prints a line when no member has answered at first.
@@ -34,17 +37,17 @@ struct Patience {
 }
 
 const ATTEMPT_TIME_MAX: Duration = Duration::from_secs(10);
-/// For an answer that a guest gives: a controller waits 30 s for it.
+/// The limit for guest agent calls, for which a controller waits up to 30 s.
 const GUEST_TIME_MAX: Duration = Duration::from_secs(40);
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(3);
 /// A silent connection is found dead after twice this.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 pub(crate) use drover_proto::MESSAGE_BYTES_MAX;
 
-/// How long a call is tried at one member after the other: longer than an election.
-const CALL_PATIENCE: Duration = Duration::from_secs(10);
+/// The total time for retrying a call; longer than a leader election.
+const CALL_TIME_MAX: Duration = Duration::from_secs(10);
 /// The same for operations and streams under way: longer than a rolling restart of the members.
-const FOLLOW_PATIENCE: Duration = Duration::from_secs(60);
+const FOLLOW_TIME_MAX: Duration = Duration::from_secs(60);
 const ROUND_PAUSE: Duration = Duration::from_millis(300);
 
 /// The members, and the deadline that `--timeout` sets.
@@ -63,6 +66,18 @@ impl Cluster {
         credentials: Credentials,
         trust: Option<&Trust>,
     ) -> Result<Self, Error> {
+        Self::with_connector(servers, timeout, credentials, |endpoint| {
+            drover_identity::channel(endpoint, trust)
+        })
+    }
+
+    /// Like [`Self::new`], with a custom way to open each channel.
+    pub(crate) fn with_connector(
+        servers: &[String],
+        timeout: Option<Duration>,
+        credentials: Credentials,
+        connect: impl Fn(&Endpoint) -> Channel,
+    ) -> Result<Self, Error> {
         let mut members = Vec::new();
         for server in servers {
             let endpoint = Endpoint::from_shared(format!("http://{server}"))
@@ -72,7 +87,7 @@ impl Cluster {
                 .keep_alive_timeout(KEEP_ALIVE)
                 .keep_alive_while_idle(true)
                 .tcp_nodelay(true);
-            members.push((server.clone(), drover_identity::channel(&endpoint, trust)));
+            members.push((server.clone(), connect(&endpoint)));
         }
         let deadline = timeout.map(|t| Instant::now() + t);
         Ok(Self { members, current: AtomicUsize::new(0), deadline, credentials })
@@ -93,7 +108,8 @@ impl Cluster {
         self.members.iter().map(|(server, _)| server.clone()).collect()
     }
 
-    /// The same members with another deadline: cleaning up is also done when `--timeout` has passed.
+    /// The same members with another deadline: cleaning up is also done when `--timeout` has
+    /// passed.
     pub(crate) fn for_clean_up(&self, time_max: Duration) -> Self {
         Self {
             members: self.members.clone(),
@@ -121,7 +137,7 @@ impl Cluster {
         R: Future<Output = Result<Response<T>, Status>>,
     {
         let attempt = ATTEMPT_TIME_MAX;
-        self.call_for(Patience { whole: CALL_PATIENCE, attempt, announce: true }, call).await
+        self.call_for(RetryPolicy { whole: CALL_TIME_MAX, attempt, announce: true }, call).await
     }
 
     /// As [`Self::call`], for calls that wait for a guest.
@@ -131,7 +147,7 @@ impl Cluster {
         R: Future<Output = Result<Response<T>, Status>>,
     {
         let attempt = GUEST_TIME_MAX;
-        self.call_for(Patience { whole: GUEST_TIME_MAX, attempt, announce: true }, call).await
+        self.call_for(RetryPolicy { whole: GUEST_TIME_MAX, attempt, announce: true }, call).await
     }
 
     /// As [`Self::call`], for operations and streams under way: tries longer, and prints nothing.
@@ -141,10 +157,10 @@ impl Cluster {
         R: Future<Output = Result<Response<T>, Status>>,
     {
         let attempt = ATTEMPT_TIME_MAX;
-        self.call_for(Patience { whole: FOLLOW_PATIENCE, attempt, announce: false }, call).await
+        self.call_for(RetryPolicy { whole: FOLLOW_TIME_MAX, attempt, announce: false }, call).await
     }
 
-    async fn call_for<T, F, R>(&self, patience: Patience, call: F) -> Result<T, Error>
+    async fn call_for<T, F, R>(&self, policy: RetryPolicy, call: F) -> Result<T, Error>
     where
         F: Fn(Rpc) -> R,
         R: Future<Output = Result<Response<T>, Status>>,
@@ -153,29 +169,29 @@ impl Cluster {
             let end = Instant::now() + time;
             self.deadline.map_or(end, |deadline| deadline.min(end))
         };
-        let mut until = within_timeout(patience.whole);
+        let mut until = within_timeout(policy.whole);
         let mut attempts = 0;
         let mut no_guest_agent: Option<Status> = None;
         loop {
             let index = self.current.load(Ordering::Relaxed);
             let (server, channel) = &self.members[index];
             let rpc = InterceptedService::new(channel.clone(), self.credentials.clone());
-            let attempt_end = within_timeout(patience.attempt).min(until);
+            let attempt_end = within_timeout(policy.attempt).min(until);
             let reason = match tokio::time::timeout_at(attempt_end, call(rpc)).await {
                 Ok(Ok(answer)) => return Ok(answer.into_inner()),
-                // A long list has more pages than a token may ask for at once.
+                // Paging through a long list can exceed the token's rate limit.
                 Ok(Err(status))
-                    if has_reason(&status, "RATE_LIMITED")
+                    if error::reason(&status) == Some(Reason::RateLimited)
                         && Instant::now() + 2 * ROUND_PAUSE < until =>
                 {
                     tokio::time::sleep(ROUND_PAUSE).await;
                     continue;
                 }
                 // The guest may still be booting. No other controller would know better.
-                Ok(Err(status)) if has_reason(&status, "NO_GUEST_AGENT") => {
+                Ok(Err(status)) if error::reason(&status) == Some(Reason::NoGuestAgent) => {
                     if no_guest_agent.is_none() {
                         let seconds = until.saturating_duration_since(Instant::now()).as_secs();
-                        eprintln!("waiting for the guest agent, {seconds} s at most");
+                        eprintln!("waiting up to {seconds} s for the guest agent");
                     }
                     if Instant::now() + 2 * ROUND_PAUSE >= until {
                         return Err(status.into());
@@ -184,21 +200,23 @@ impl Cluster {
                     tokio::time::sleep(ROUND_PAUSE).await;
                     continue;
                 }
-                Ok(Err(status)) if !another_may_answer(&status) => return Err(status.into()),
+                Ok(Err(status)) if !is_retryable(&status) => return Err(status.into()),
                 Ok(Err(status)) => format!("{server}: {}", root_cause(&status)),
-                Err(_) => format!("{server}: no answer in time"),
+                Err(_) => format!("{server}: timed out"),
             };
-            tracing::debug!(%reason, "asking the next member");
-            self.turn_from(index);
+            tracing::debug!(%reason, "trying the next controller");
+            self.advance_from(index);
             attempts += 1;
             // A member that hangs must not use up the time of those that were not asked yet.
             if attempts < self.members.len() {
-                until = until.max(within_timeout(patience.attempt));
+                until = until.max(within_timeout(policy.attempt));
             }
             if attempts % self.members.len() == 0 {
-                if patience.announce && attempts == self.members.len() {
+                if policy.announce && attempts == self.members.len() {
                     let seconds = until.saturating_duration_since(Instant::now()).as_secs();
-                    eprintln!("waiting for a controller ({reason}), {seconds} s at most");
+                    eprintln!(
+                        "waiting for a controller ({reason}); retrying for up to {seconds} s"
+                    );
                 }
                 tokio::time::sleep_until((Instant::now() + ROUND_PAUSE).min(until)).await;
             }
@@ -208,29 +226,25 @@ impl Cluster {
         }
     }
 
-    /// The next call goes to another member, unless a call beside this one has seen to that.
-    fn turn_from(&self, index: usize) {
+    /// Advances to the next controller, unless a concurrent call already has.
+    fn advance_from(&self, index: usize) {
         let next = (index + 1) % self.members.len();
         let _ = self.current.compare_exchange(index, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 
     /// Whether a stream that broke with this status can be opened again, at the next member.
-    pub(crate) fn turn_after(&self, status: &Status) -> bool {
-        let again = another_may_answer(status);
+    pub(crate) fn fail_over(&self, status: &Status) -> bool {
+        let again = is_retryable(status);
         if again {
-            self.turn_from(self.current.load(Ordering::Relaxed));
+            self.advance_from(self.current.load(Ordering::Relaxed));
         }
         again
     }
 }
 
-fn has_reason(status: &Status, reason: &str) -> bool {
-    status.get_details_error_info().is_some_and(|info| info.reason == reason)
-}
-
-/// Whether the member cannot be reached or knows no leader. A broken connection is a status of tonic
-/// that has a source.
-fn another_may_answer(status: &Status) -> bool {
+/// Whether the member cannot be reached or knows no leader. A broken connection is a status of
+/// tonic that has a source.
+fn is_retryable(status: &Status) -> bool {
     match status.code() {
         Code::Unavailable => true,
         Code::Unknown | Code::Cancelled | Code::Internal => status.source().is_some(),
@@ -238,7 +252,7 @@ fn another_may_answer(status: &Status) -> bool {
     }
 }
 
-/// "transport error" says little; what lies below it says "connection refused".
+/// The innermost cause, such as "connection refused" instead of "transport error".
 pub(crate) fn root_cause(status: &Status) -> String {
     let mut cause = status.source();
     while let Some(below) = cause.and_then(|e| e.source()) {

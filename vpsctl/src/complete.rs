@@ -1,4 +1,5 @@
-//! Completion in shells. Their script calls `vpsctl` with the line so far, which asks the cluster for names.
+//! Dynamic shell completion. The shell's script runs `vpsctl` with the partial command line, and
+//! `vpsctl` queries the cluster for resource names.
 
 use std::ffi::OsStr;
 
@@ -15,7 +16,7 @@ use crate::{
 /// Set by the script.
 const VARIABLE: &str = "VPSCTL_COMPLETE";
 
-/// Answers and ends the process, if a shell has called it.
+/// Prints completions and exits if the process was started by a completion script.
 pub(crate) fn answer_shell() {
     CompleteEnv::with_factory(|| with_names(Cli::command())).var(VARIABLE).complete();
 }
@@ -24,7 +25,7 @@ pub(crate) fn print_script(shell: Shell) -> Result<(), Error> {
     let (shells, mut script) = (Shells::builtins(), Vec::new());
     let completer = shells
         .completer(&shell.to_string())
-        .ok_or_else(|| Error::Usage(format!("{shell} has no completion")))?;
+        .ok_or_else(|| Error::Usage(format!("completion is not supported for {shell}")))?;
     let written = completer.write_registration(VARIABLE, "vpsctl", "vpsctl", "vpsctl", &mut script);
     written.map_err(|error| Error::Local(error.to_string()))?;
     out::print_bytes(&script)
@@ -34,7 +35,7 @@ fn with_names(command: Command) -> Command {
     let creates = command.get_name() == "create";
     let complete = |arg: Arg| {
         let noun = match (arg.get_id().as_str(), arg.get_value_names()) {
-            // The name of what is to be made.
+            // A new resource's name cannot be completed.
             _ if creates && arg.is_positional() => return arg,
             ("to", Some([value])) if value == "NODE" => "node",
             ("for_domain", _) => "domain",
@@ -55,9 +56,9 @@ fn with_names(command: Command) -> Command {
     command.mut_args(complete).mut_subcommands(with_names)
 }
 
-/// What `vpsctl NOUN list` finds within a second, at the cluster that the line names.
+/// The names from `vpsctl NOUN list`, using the connection flags typed so far and a 1 s timeout.
 fn names(noun: &str, typed: &str) -> Option<Vec<CompletionCandidate>> {
-    // A word on stderr would land in the middle of the line.
+    // Output on stderr would corrupt the line being edited.
     rustix::stdio::dup2_stderr(std::fs::File::create("/dev/null").ok()?).ok()?;
     let mut line =
         ["vpsctl", noun, "list", "--output=name", "--timeout=1s"].map(str::to_owned).to_vec();

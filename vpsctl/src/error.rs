@@ -1,6 +1,7 @@
-//! One error for all commands, and the exit code and the line that each becomes.
+//! The error type of all commands, with each error's message, hint and exit code.
 
 use drover_proto::v1::{Operation, OperationState};
+use drover_types::Reason;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
@@ -14,53 +15,53 @@ pub(crate) enum Exit {
     Ok = 0,
     /// An error that has no code of its own.
     Error = 1,
-    /// The command line, or an argument that the controller refused.
+    /// Invalid usage or argument.
     Usage = 2,
     /// A resource that was named does not exist.
     NotFound = 3,
-    /// It exists already, or its state forbids what was asked.
+    /// The resource already exists, is busy, or is in the wrong state.
     Conflict = 4,
-    /// No node has the room.
+    /// Insufficient capacity, or an exceeded quota or rate limit.
     NoRoom = 5,
-    /// `--timeout` has passed; operations go on, imports and backups are ended.
+    /// `--timeout` expired; operations continue, imports and backups are aborted.
     Timeout = 6,
     /// A plan has blockers, or a drain ended with domains left.
     Left = 7,
-    /// No controller answers, or none leads.
+    /// No controller is reachable, or there is no leader.
     Unavailable = 8,
     /// There is no valid token, or its role may not do this.
     Denied = 9,
-    /// Ctrl-C; operations go on, imports and backups are ended.
+    /// Ctrl-C; operations continue, imports and backups are aborted.
     Interrupted = 130,
 }
 
-/// Why a command did not succeed.
+/// A command failure.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     /// A controller refused.
     #[error("{}", status_lines(.0))]
     Refused(Box<Status>),
     /// No member answered, or none knew a leader.
-    #[error("no controller could answer: {reason}")]
+    #[error("no controller is available: {reason}")]
     Unavailable {
         /// The address of the member that was asked last, and why it could not answer.
         reason: String,
     },
     /// The member asked for the cluster's status knows no leader.
-    #[error("member {0} knows no leader: nothing can be changed until a majority is back")]
+    #[error("controller {0} has no leader: changes are rejected until quorum is restored")]
     NoLeader(u64),
-    /// An operation ended otherwise than wanted.
+    /// An operation failed or was cancelled.
     #[error("{}", operation_line(.0))]
     Failed(Box<Operation>),
     /// A drain or a balance left domains where they were, or a plan would.
     #[error("{0}")]
     Left(String),
     /// `--timeout` passed during a wait.
-    #[error("timeout: {operation} is not done after {after}; it goes on")]
+    #[error("timeout: {operation} is still running after {after}")]
     Timeout {
         /// The operation's name.
         operation: String,
-        /// How long was waited.
+        /// The time spent waiting.
         after: String,
         /// As in [`Error::Interrupted`].
         cancellable: bool,
@@ -69,11 +70,12 @@ pub(crate) enum Error {
     #[error("timeout: stopped after {0}")]
     TimeoutFollowing(String),
     /// Ctrl-C during a wait.
-    #[error("interrupted: {operation} goes on")]
+    #[error("interrupted: {operation} is still running")]
     Interrupted {
         /// The operation's name.
         operation: String,
-        /// The controller would accept a cancel. An older one does not say: then it is false.
+        /// Whether the operation can be cancelled. Always false with controllers that predate the
+        /// field.
         cancellable: bool,
     },
     /// A conflict that only the command can see.
@@ -82,26 +84,26 @@ pub(crate) enum Error {
     /// An argument that cannot be used, found before anything was sent.
     #[error("{0}")]
     Usage(String),
-    /// An import ended before its end: nothing of it is kept.
+    /// An import was aborted and its data discarded.
     #[error("the import of {image} {how}")]
-    ImportEnded {
+    ImportAborted {
         /// The image's id.
         image: String,
-        /// Why.
-        how: ImportEnd,
+        /// The cause.
+        how: ImportAbortCause,
     },
-    /// Work of this process, not of the cluster, ended before its end.
+    /// Client-side work, such as a backup, was aborted.
     #[error("{what} {how}")]
-    Broken {
-        /// What it was, with the article: "the backup of web1".
+    Aborted {
+        /// The subject of the message, such as "the backup of web1".
         what: String,
-        /// Why.
-        how: Broken,
+        /// The cause.
+        how: AbortCause,
     },
-    /// What was named exists neither in a directory of this machine nor in the cluster.
+    /// A local backup or a cluster resource does not exist.
     #[error("{0}")]
     Missing(String),
-    /// So many checks of `vpsctl doctor` have failed.
+    /// The number of failed `vpsctl doctor` checks, as text.
     #[error("{0} failed")]
     Unhealthy(String),
     /// A failure of this machine: its terminal, its files.
@@ -112,31 +114,31 @@ pub(crate) enum Error {
     PipeClosed,
 }
 
-/// What ends an import, other than its end and a refusal.
+/// The cause of an aborted import.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ImportEnd {
+pub(crate) enum ImportAbortCause {
     /// Ctrl-C.
-    #[error("was interrupted: nothing of it is kept")]
+    #[error("was interrupted; the partial image is discarded")]
     Interrupted,
-    /// `--timeout`, or a controller that says nothing.
-    #[error("is not done after {0}: it was ended and nothing of it is kept")]
+    /// `--timeout` expired, or the controller stopped responding.
+    #[error("timed out after {0}; the partial image is discarded")]
     Timeout(String),
     /// The connection broke.
-    #[error("broke off: {0}; nothing of it is kept")]
+    #[error("failed: {0}; the partial image is discarded")]
     Lost(String),
 }
 
-/// What ends the work of this process, other than its end and a refusal.
+/// The cause of aborted client-side work.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Broken {
+pub(crate) enum AbortCause {
     /// Ctrl-C, or a signal that ends processes.
     #[error("was interrupted")]
     Interrupted,
-    /// `--timeout`, or a controller that says nothing.
-    #[error("is not done after {0}: it was ended")]
+    /// `--timeout` expired, or the controller stopped responding.
+    #[error("timed out after {0}")]
     Timeout(String),
-    /// The connection broke, again and again.
-    #[error("broke off: {0}")]
+    /// The connection was lost and could not be resumed.
+    #[error("failed: {0}")]
     Lost(String),
 }
 
@@ -158,12 +160,12 @@ impl Error {
             Self::Interrupted { .. } => Exit::Interrupted,
             Self::Conflict(_) => Exit::Conflict,
             Self::Usage(_) => Exit::Usage,
-            Self::ImportEnded { how: ImportEnd::Interrupted, .. } => Exit::Interrupted,
-            Self::ImportEnded { how: ImportEnd::Timeout(_), .. } => Exit::Timeout,
-            Self::ImportEnded { how: ImportEnd::Lost(_), .. } => Exit::Unavailable,
-            Self::Broken { how: Broken::Interrupted, .. } => Exit::Interrupted,
-            Self::Broken { how: Broken::Timeout(_), .. } => Exit::Timeout,
-            Self::Broken { how: Broken::Lost(_), .. } => Exit::Unavailable,
+            Self::ImportAborted { how: ImportAbortCause::Interrupted, .. } => Exit::Interrupted,
+            Self::ImportAborted { how: ImportAbortCause::Timeout(_), .. } => Exit::Timeout,
+            Self::ImportAborted { how: ImportAbortCause::Lost(_), .. } => Exit::Unavailable,
+            Self::Aborted { how: AbortCause::Interrupted, .. } => Exit::Interrupted,
+            Self::Aborted { how: AbortCause::Timeout(_), .. } => Exit::Timeout,
+            Self::Aborted { how: AbortCause::Lost(_), .. } => Exit::Unavailable,
             Self::Missing(_) => Exit::NotFound,
             Self::Local(_) | Self::Unhealthy(_) => Exit::Error,
             Self::PipeClosed => Exit::Ok,
@@ -175,7 +177,7 @@ impl Error {
         matches!(self, Self::Refused(status) if status.code() == Code::PermissionDenied)
     }
 
-    /// What to do about it, where the message does not say it.
+    /// A next step, for errors whose message does not include one.
     pub(crate) fn hint(&self) -> Option<String> {
         match self {
             // A controller was reached, and the message names the next step.
@@ -184,8 +186,8 @@ impl Error {
                 "--server takes a controller's API port (7400 by default), not its web port; --ca takes that \
                  cluster's ca.crt".to_owned()),
             Self::Unavailable { .. } => Some(
-                "name the cluster's members with --server A,B,C or DROVER_SERVER; if their quorum is lost for \
-                 good, see drover-controller backup --help".to_owned()),
+                "specify the controllers with --server A,B,C or DROVER_SERVER; if quorum is \
+                 permanently lost, see drover-controller backup --help".to_owned()),
             Self::Timeout { operation, cancellable, .. }
             | Self::Interrupted { operation, cancellable } => {
                 let id = short(operation);
@@ -195,14 +197,14 @@ impl Error {
                     false => watch,
                 })
             }
-            Self::ImportEnded { image, .. } => Some(format!(
-                "vpsctl image show {image} says whether it was done at that very moment"
+            Self::ImportAborted { image, .. } => Some(format!(
+                "the import may have just completed; check with vpsctl image show {image}"
             )),
             Self::Refused(status) => refusal_hint(status),
             Self::Failed(operation) => {
                 let error = operation.error.as_ref()?;
-                (error.reason == "NO_ROOM").then(|| {
-                    "vpsctl node list shows the room; --dry-run tries a placement".to_owned()
+                (error.reason == Reason::NoRoom).then(|| {
+                    "check capacity with vpsctl node list, and test a placement with --dry-run".to_owned()
                 })
             }
             _ => None,
@@ -210,12 +212,13 @@ impl Error {
     }
 }
 
-fn reason(status: &Status) -> Option<String> {
-    Some(status.get_details_error_info()?.reason)
+/// The reason in a status's details; `None` if it is absent or unknown to this version.
+pub(crate) fn reason(status: &Status) -> Option<Reason> {
+    status.get_details_error_info()?.reason.parse().ok()
 }
 
 fn status_exit(status: &Status) -> Exit {
-    if reason(status).as_deref() == Some("NO_ROOM") {
+    if reason(status) == Some(Reason::NoRoom) {
         return Exit::NoRoom;
     }
     match status.code() {
@@ -231,9 +234,9 @@ fn status_exit(status: &Status) -> Exit {
 }
 
 fn operation_exit(operation: &Operation) -> Exit {
-    match operation.error.as_ref().map(|e| e.reason.as_str()) {
-        Some("NO_ROOM") => Exit::NoRoom,
-        Some("NOT_FOUND") => Exit::NotFound,
+    match operation.error.as_ref().and_then(|e| e.reason.parse().ok()) {
+        Some(Reason::NoRoom) => Exit::NoRoom,
+        Some(Reason::NotFound) => Exit::NotFound,
         _ => Exit::Error,
     }
 }
@@ -246,13 +249,13 @@ fn status_lines(status: &Status) -> String {
         .filter(|f| !f.field.is_empty())
         .map(|f| {
             let prefix = format!("{}: ", f.field);
-            let said = f.description.strip_prefix(&prefix).unwrap_or(&f.description);
-            format!("{prefix}{said}")
+            let detail = f.description.strip_prefix(&prefix).unwrap_or(&f.description);
+            format!("{prefix}{detail}")
         })
         .collect();
     match (lines.is_empty(), status.message()) {
         (false, _) => lines.join("\nerror: "),
-        (true, "") => format!("the controller says {:?} and nothing more", status.code()),
+        (true, "") => format!("the controller returned {:?} without a message", status.code()),
         (true, message) => message.to_owned(),
     }
 }
@@ -261,15 +264,14 @@ fn refusal_hint(status: &Status) -> Option<String> {
     let info = status.get_details_error_info();
     if let Some(running) = info.as_ref().and_then(|i| i.metadata.get("operation")) {
         let id = short(running);
-        // Whether it can be cancelled stands in the message.
+        // The message already states whether it can be cancelled.
         return Some(format!("vpsctl operation wait {id}"));
     }
-    let reason = info.map(|i| i.reason).unwrap_or_default();
-    let hint = match (status.code(), reason.as_str()) {
-        (_, "NO_ROOM") => "vpsctl node list shows the room",
+    let hint = match (status.code(), reason(status)) {
+        (_, Some(Reason::NoRoom)) => "check capacity with vpsctl node list",
         (Code::NotFound, _) => return missing_hint(status.message()),
-        (Code::Aborted, _) => "vpsctl operation list --active shows what runs",
-        (Code::OutOfRange, _) => "vpsctl events without --since shows what is kept",
+        (Code::Aborted, _) => "vpsctl operation list --active shows the operations in progress",
+        (Code::OutOfRange, _) => "vpsctl events without --since shows the most recent events",
         _ => return None,
     };
     Some(hint.to_owned())
@@ -280,7 +282,7 @@ fn missing_hint(message: &str) -> Option<String> {
     const NOUNS: [&str; 8] =
         ["snapshot", "domain", "image", "volume", "network", "node", "operation", "token"];
     let noun = NOUNS.iter().find(|noun| message.contains(&format!("{noun}s/")))?;
-    Some(format!("vpsctl {noun} list shows those that exist"))
+    Some(format!("vpsctl {noun} list shows the existing {noun}s"))
 }
 
 fn operation_line(operation: &Operation) -> String {
@@ -303,7 +305,7 @@ mod tests {
     use drover_proto::v1::{OperationError, OperationKind};
     use tonic_types::ErrorDetails;
 
-    /// A refusal names its fields, each on one line, and says the field once.
+    /// Each invalid field gets one line, without a repeated field name.
     #[test]
     fn fields_come_first() {
         let mut details = ErrorDetails::new();

@@ -1,7 +1,6 @@
-//! Which controllers are called, and with which token: from the command line, the environment, or what
-//! `vpsctl login` has kept.
+//! Resolves the controller addresses and credentials from flags, the environment and saved logins.
 //!
-//! A token that was kept goes to no other servers than those it was given for.
+//! A saved token is sent only to the servers that it was saved for.
 
 use std::{
     collections::BTreeMap,
@@ -20,19 +19,19 @@ use tonic::{
 
 use crate::error::Error;
 
-/// Called when nothing says otherwise.
+/// Used without `--server` or a saved login.
 const SERVER_DEFAULT: &str = "127.0.0.1:7400";
-/// The login that has no other name.
+/// The name of the default login.
 const CONTEXT_DEFAULT: &str = "default";
 /// Names the context that `vpsctl context use` has chosen.
 const CHOSEN_FILE: &str = "context";
 const TOKEN_BYTES_MAX: usize = 256;
 /// A root certificate and a token are a few KiB.
 const FILE_BYTES_MAX: u64 = 256 << 10;
-/// What may be between the lines of a file of certificates is a person's business.
+/// Any other text in a certificate file is ignored.
 const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----";
 
-/// What `vpsctl login` keeps.
+/// A login saved by `vpsctl login`.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 pub(crate) struct Login {
     pub(crate) servers: Vec<String>,
@@ -60,10 +59,9 @@ impl Credentials {
     /// None, for calls that need no token.
     pub(crate) fn new(token: Option<&str>) -> Result<Self, Error> {
         let header = |token: &str| {
-            let mut value = MetadataValue::try_from(format!("Bearer {token}")).map_err(|_| {
-                Error::Usage("the token is none: it has signs that none has".into())
-            })?;
-            // It shows in no log.
+            let mut value = MetadataValue::try_from(format!("Bearer {token}"))
+                .map_err(|_| Error::Usage("the token contains invalid characters".into()))?;
+            // Keeps the token out of logs.
             value.set_sensitive(true);
             Ok(value)
         };
@@ -78,13 +76,13 @@ fn directory() -> Option<PathBuf> {
     Some(named("XDG_CONFIG_HOME").or_else(home)?.join("drover"))
 }
 
-/// Which login is meant: the one that is given, or else the one that was chosen.
+/// The active context: `--context`, or else the one selected with `context use`.
 pub(crate) fn context(given: Option<String>) -> String {
     let chosen = || crate::parse::context(read(&directory()?.join(CHOSEN_FILE)).ok()?.trim()).ok();
     given.or_else(chosen).unwrap_or_else(|| CONTEXT_DEFAULT.to_owned())
 }
 
-/// Has this login be used from now on.
+/// Selects the context for later commands.
 pub(crate) fn choose(context: &str) -> Result<(), Error> {
     let is_known = context == CONTEXT_DEFAULT || Login::load(context)?.is_some();
     let path = directory().filter(|_| is_known).ok_or_else(|| no_login(context))?.join(CHOSEN_FILE);
@@ -93,12 +91,13 @@ pub(crate) fn choose(context: &str) -> Result<(), Error> {
 
 fn no_login(context: &str) -> Error {
     Error::Usage(format!(
-        "the context {context} has no login: vpsctl login --context {context} makes one, vpsctl context list shows the others"
+        "context {context} has no login: create one with vpsctl login --context {context}, or \
+         see vpsctl context list"
     ))
 }
 
-/// The servers, the token and, if it was kept, the root certificate of this call of `vpsctl`. `given` are the servers
-/// of the command line.
+/// The servers, the token and, if it was kept, the root certificate of this call of `vpsctl`.
+/// `given` are the servers of the command line.
 ///
 /// # Errors
 /// A file cannot be read, or holds no token.
@@ -122,7 +121,8 @@ pub(crate) fn find(
     Ok((servers, Credentials::new(token.as_deref())?, ca))
 }
 
-/// The servers to log in at: those of the command line, or those of the last login if it can be read.
+/// The servers to log in at: those of the command line, or those of the last login if it can be
+/// read.
 pub(crate) fn servers_to_log_in(
     context: &str,
     given: &[String],
@@ -152,19 +152,21 @@ fn environment() -> Result<Option<String>, Error> {
 pub(crate) fn read_token(file: &Path) -> Result<String, String> {
     if file.try_exists().is_ok_and(|exists| !exists) {
         // The value may be the token itself, so it is not printed.
-        return Err("names no existing file: a path is expected, not the token".to_owned());
+        return Err(
+            "does not name an existing file: expected a path, not the token itself".to_owned()
+        );
     }
     let token = read(file).map_err(|error| error.to_string()).and_then(|text| check(&text));
     token.map_err(|why| format!("{}: {why}", file.display()))
 }
 
-/// A token without what is around it. A refusal never repeats it.
+/// Trims and validates a token. Errors never include it.
 pub(crate) fn check(text: &str) -> Result<String, String> {
     let token = text.trim_start_matches('\u{feff}').trim();
     match token {
         "" => Err("is empty: a token is expected".to_owned()),
         _ if token.len() > TOKEN_BYTES_MAX || !token.bytes().all(|b| b.is_ascii_graphic()) => {
-            Err("holds no token: one word is expected, such as drover_1f0c…".to_owned())
+            Err("is not a valid token: expected one word, such as drover_1f0c…".to_owned())
         }
         token => Ok(token.to_owned()),
     }
@@ -175,7 +177,7 @@ pub(crate) fn read_certificate(file: &Path) -> Result<String, String> {
     let text = read(file).map_err(|error| error.to_string())?;
     match text.contains(CERTIFICATE) {
         true => Ok(text),
-        false => Err(format!("holds no certificate: PEM is expected ({CERTIFICATE})")),
+        false => Err(format!("contains no PEM certificate ({CERTIFICATE})")),
     }
 }
 
@@ -193,7 +195,7 @@ impl Login {
         })
     }
 
-    /// All that can be read, by context.
+    /// All readable logins, by context name.
     pub(crate) fn all() -> BTreeMap<String, Self> {
         let files = directory().and_then(|directory| directory.join("contexts").read_dir().ok());
         let names = files.into_iter().flatten().filter_map(|file| {
@@ -210,7 +212,7 @@ impl Login {
         let failed = |why: &dyn std::fmt::Display| {
             let path = path.display();
             Error::Local(format!(
-                "{path}: {why}; vpsctl login writes it anew, vpsctl logout removes it"
+                "{path}: {why}; overwrite it with vpsctl login, or remove it with vpsctl logout"
             ))
         };
         match read(&path) {
@@ -225,7 +227,7 @@ impl Login {
         servers.iter().all(|server| self.servers.contains(server))
     }
 
-    /// Keeps it for this user alone.
+    /// Saves the login, readable only by the current user.
     pub(crate) fn save(&self, context: &str) -> Result<PathBuf, Error> {
         let path = Self::path(context)
             .ok_or_else(|| Error::Local("neither XDG_CONFIG_HOME nor HOME is set".to_owned()))?;
@@ -245,7 +247,7 @@ impl Login {
     }
 }
 
-/// Replaces the file as a whole: nobody reads a half, and an older file's mode is of no matter.
+/// Replaces the file atomically with mode 0600, regardless of the old file's mode.
 fn write(path: &Path, text: &str) -> std::io::Result<()> {
     if let Some(directory) = path.parent() {
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
@@ -262,7 +264,7 @@ fn write(path: &Path, text: &str) -> std::io::Result<()> {
         })
         .and_then(|()| std::fs::rename(&new, path));
     if written.is_err() {
-        // Nothing of it stays.
+        // Do not leave a copy of the token.
         let _ = std::fs::remove_file(&new);
     }
     written

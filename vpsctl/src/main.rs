@@ -1,17 +1,18 @@
-//! `vpsctl`: the command line of Drover.
+//! `vpsctl`, the Drover command-line client.
 //!
-//! - [`args`] defines every command and flag with its help, and [`parse`] what their values may be.
+//! - [`args`] defines every command and flag with its help, and [`parse`] validates values.
 //! - [`commands`] turns them into calls of the API, and answers into text through [`out`]: tables and
 //!   sentences, or JSON.
-//! - [`client`] makes the calls, at one of the cluster's members after the other.
-//! - [`login`] knows the servers and the token.
-//! - [`wait`] follows the operation that a change becomes, with [`progress`] on stderr; [`transfer`]
+//! - [`client`] sends API calls and fails over between controllers.
+//! - [`login`] resolves the controller addresses and the token.
+//! - [`wait`] waits for a long-running operation, with [`progress`] on stderr; [`transfer`]
 //!   shows the progress of an import or a backup there.
+//! - [`setup`] creates a cluster on this machine, or joins it to one.
 //! - [`backup`] reads and writes a directory of backups.
-//! - [`watch`] repeats a command, and [`complete`] answers shells.
+//! - [`watch`] repeats a command, and [`complete`] provides shell completion.
 //! - [`error`] maps every failure to one line and an exit code.
 //!
-//! It uses the public API alone (`drover-proto`): a billing system can do all that it does.
+//! It uses only the public API (`drover-proto`), which is equally available to other clients.
 
 mod args;
 mod backup;
@@ -23,6 +24,7 @@ mod login;
 mod out;
 mod parse;
 mod progress;
+mod setup;
 mod transfer;
 mod wait;
 mod watch;
@@ -94,7 +96,7 @@ fn run(cli: Cli) -> Result<(), Error> {
     runtime.block_on(watch::run(cli).instrument(tracing::info_span!("vpsctl")))
 }
 
-/// Logs and traces only where the environment asks for them: stderr is for people.
+/// Enables logs and traces only if the environment requests them, to keep stderr readable.
 fn telemetry() -> Result<Option<drover_telemetry::Guard>, Error> {
     let wanted = [drover_telemetry::ENV_LOG, drover_telemetry::ENV_OTLP_ENDPOINT]
         .iter()

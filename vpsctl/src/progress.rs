@@ -1,17 +1,26 @@
-//! The progress of an operation on stderr: bars on a terminal, a line for each change elsewhere.
+//! Operation progress on stderr: bars on a terminal, otherwise one line per phase and an occasional
+//! update during a long phase.
 
-use std::{collections::BTreeMap, io::IsTerminal, time::Duration};
+use std::{
+    collections::BTreeMap,
+    io::IsTerminal,
+    time::{Duration, Instant},
+};
 
 use drover_proto::v1::{MigrationPhase, MigrationReport, MoveState, Operation, PlannedMove};
+use drover_types::format_size;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 
-use crate::out::human::{enum_name, operation_title, short, short_or_dash, size, time_us};
+use crate::out::human::{enum_name, operation_title, short, short_or_dash, time_us};
+
+/// The minimum time between two lines about the same phase, when stderr is not a terminal.
+pub(crate) const LINE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Shows one operation until it is dropped.
 pub(crate) enum Progress {
     /// On a terminal: one bar for the operation and one for each move.
     Bars(Bars),
-    /// Elsewhere: what changed, a line each.
+    /// Otherwise: one line per phase.
     Lines(Lines),
 }
 
@@ -30,7 +39,7 @@ impl Progress {
         match self {
             Self::Bars(bars) => bars.update(operation),
             Self::Lines(lines) => {
-                for line in lines.changes(operation) {
+                for line in lines.changes(operation, Instant::now()) {
                     eprintln!("{line}");
                 }
             }
@@ -66,30 +75,30 @@ fn migration_numbers(report: &MigrationReport) -> String {
         MigrationPhase::Copying if report.rounds > 0 => format!(
             "round {}, {} sent, {} left",
             report.rounds,
-            size(report.bytes_sent),
-            size(report.remaining_bytes)
+            format_size(report.bytes_sent),
+            format_size(report.remaining_bytes)
         ),
         MigrationPhase::CopyingDisks if report.disk_bytes_total > 0 => format!(
-            "pass {}, {} sent, {} left",
+            "disk round {}, {} sent, {} left",
             report.disk_rounds,
-            size(report.disk_bytes_sent),
-            size(report.disk_remaining_bytes)
+            format_size(report.disk_bytes_sent),
+            format_size(report.disk_remaining_bytes)
         ),
         _ => String::new(),
     }
 }
 
-/// `moved from host1 to host2 in 3.2 s, paused 45.1 ms`.
+/// `moved host1 -> host2 in 3.2 s, downtime 45.1 ms`.
 fn move_text(planned: &PlannedMove) -> String {
     let (from, to) = (short_or_dash(&planned.from_node), short_or_dash(&planned.to_node));
     let why = if planned.error.is_empty() { &planned.reason } else { &planned.error };
     match planned.state() {
-        MoveState::Planned | MoveState::Unspecified => format!("waits to move {from} -> {to}"),
+        MoveState::Planned | MoveState::Unspecified => format!("waiting to move {from} -> {to}"),
         MoveState::Moving => format!("moving {from} -> {to}"),
         // A stopped domain moves without a migration.
         MoveState::Moved if planned.total_us == 0 => format!("moved {from} -> {to}"),
         MoveState::Moved => format!(
-            "moved {from} -> {to} in {}, paused {}",
+            "moved {from} -> {to} in {}, downtime {}",
             time_us(planned.total_us),
             time_us(planned.pause_us)
         ),
@@ -99,16 +108,30 @@ fn move_text(planned: &PlannedMove) -> String {
     }
 }
 
-/// What was printed last, so that each change is printed once.
+/// A status message without its percentages. The API has no separate field for the phase: agents
+/// report progress within the text, as in "copying the image, 40 %".
+fn phase(message: &str) -> String {
+    let is_figure = |c: char| c.is_ascii_digit() || c == '.';
+    message
+        .split_inclusive('%')
+        .map(|part| match part.strip_suffix('%') {
+            Some(text) => text.trim_end().trim_end_matches(is_figure).trim_end_matches([',', ' ']),
+            None => part,
+        })
+        .collect()
+}
+
+/// The last printed state, used to suppress repeated lines.
 #[derive(Default)]
 pub(crate) struct Lines {
-    message: String,
+    /// The phase of the last status line, and when that line was printed.
+    last: Option<(String, Instant)>,
     moves: BTreeMap<String, String>,
 }
 
 impl Lines {
-    /// The lines that are new since the last call. Numbers that only grow make no new line.
-    fn changes(&mut self, operation: &Operation) -> Vec<String> {
+    /// The lines to print for this update.
+    fn changes(&mut self, operation: &Operation, now: Instant) -> Vec<String> {
         let mut lines = Vec::new();
         for planned in &operation.moves {
             let text = move_text(planned);
@@ -121,10 +144,18 @@ impl Lines {
             "" => enum_name(operation.state().as_str_name(), "OPERATION_STATE_"),
             message => message.to_owned(),
         };
-        if operation.finish_time.is_none() && message != self.message {
-            let percent = operation.progress_percent;
-            lines.push(format!("{}: {message} ({percent}%)", operation_title(operation)));
-            self.message = message;
+        let phase = phase(&message);
+        let is_due = self.last.as_ref().is_none_or(|(last, printed)| {
+            *last != phase || now.duration_since(*printed) >= LINE_INTERVAL
+        });
+        if operation.finish_time.is_none() && is_due {
+            // Two different percentages on one line would be confusing.
+            let percent = match message.contains('%') {
+                true => String::new(),
+                false => format!(" ({}%)", operation.progress_percent),
+            };
+            lines.push(format!("{}: {message}{percent}", operation_title(operation)));
+            self.last = Some((phase, now));
         }
         lines
     }
@@ -138,7 +169,7 @@ pub(crate) struct Bars {
     moves: BTreeMap<String, ProgressBar>,
 }
 
-/// How often the elapsed time is drawn.
+/// The redraw interval.
 pub(crate) const TICK: Duration = Duration::from_millis(200);
 
 pub(crate) fn style(template: &str) -> ProgressStyle {
@@ -211,19 +242,42 @@ mod tests {
         operation
     }
 
+    #[test]
+    fn percentages_print_a_line_per_phase_and_rarely_within_one() {
+        let (mut lines, start) = (Lines::default(), Instant::now());
+        let mut operation = Operation { name: "op".to_owned(), ..Operation::default() };
+        let mut printed = Vec::new();
+        // Disk 0 takes 50 s, and disk 1 takes 10 s.
+        for (disk, start_ms, step_ms) in [(0, 0, 500), (1, 50_000, 100)] {
+            for percent in 0..=100 {
+                operation.status_message = format!("copying disk {disk}, {percent} %");
+                let now = start + Duration::from_millis(start_ms + percent * step_ms);
+                printed.extend(lines.changes(&operation, now));
+            }
+        }
+        assert_eq!(
+            printed,
+            ["op: copying disk 0, 0 %", "op: copying disk 0, 60 %", "op: copying disk 1, 0 %"]
+        );
+        assert_eq!(
+            phase("a: from host1, 7%; b: from host2, 12.5 %"),
+            "a: from host1; b: from host2"
+        );
+    }
+
     /// A log gets each step of each domain once, not each percent.
     #[test]
     fn lines_are_steps() {
-        let mut lines = Lines::default();
+        let (mut lines, now) = (Lines::default(), Instant::now());
         assert_eq!(
-            lines.changes(&drain(MoveState::Moving, 1)),
+            lines.changes(&drain(MoveState::Moving, 1), now),
             ["web1: moving host1 -> host2", "drain node host1: 1 of 1 moves (0%)"]
         );
-        assert!(lines.changes(&drain(MoveState::Moving, 50)).is_empty());
+        assert!(lines.changes(&drain(MoveState::Moving, 50), now).is_empty());
         assert_eq!(
-            lines.changes(&drain(MoveState::Moved, 100)),
-            ["web1: moved host1 -> host2 in 3.2 s, paused 45.1 ms"]
+            lines.changes(&drain(MoveState::Moved, 100), now),
+            ["web1: moved host1 -> host2 in 3.2 s, downtime 45.1 ms"]
         );
-        assert!(lines.changes(&drain(MoveState::Moved, 100)).is_empty());
+        assert!(lines.changes(&drain(MoveState::Moved, 100), now).is_empty());
     }
 }

@@ -1,5 +1,5 @@
-//! Waiting for an operation: watches it and shows its progress, at the next member when the one that
-//! was asked is gone.
+//! Waits for an operation and shows its progress, failing over to another controller if the watch
+//! stream breaks.
 
 use std::{cell::Cell, time::Duration};
 
@@ -51,7 +51,7 @@ pub(crate) async fn accepted(
 /// Waits until the operation has ended, and returns it as it ended.
 ///
 /// # Errors
-/// `Interrupted` at Ctrl-C and `Timeout` at `--timeout`; the operation goes on in both.
+/// `Interrupted` at Ctrl-C and `Timeout` at `--timeout`; the operation continues in both cases.
 pub(crate) async fn finished(cluster: &Cluster, operation: Operation) -> Result<Operation, Error> {
     if is_done(&operation) {
         return Ok(operation);
@@ -77,7 +77,7 @@ pub(crate) async fn finished(cluster: &Cluster, operation: Operation) -> Result<
     })
 }
 
-/// Ctrl-C, from now on.
+/// Starts catching Ctrl-C.
 pub(crate) fn interrupts() -> Result<Signal, Error> {
     signal(SignalKind::interrupt()).map_err(|e| Error::Local(format!("cannot catch Ctrl-C: {e}")))
 }
@@ -111,8 +111,8 @@ async fn watched(
                         return Ok(operation);
                     }
                 }
-                Err(status) if cluster.turn_after(&status) => {
-                    progress.note("the controller that was watched is gone: asking the others");
+                Err(status) if cluster.fail_over(&status) => {
+                    progress.note("lost the connection to the controller; reconnecting");
                     break;
                 }
                 Err(status) => return Err(status.into()),

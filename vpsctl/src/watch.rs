@@ -1,4 +1,4 @@
-//! `--watch`: a command that only reads is run again and again, and its answer is printed when it has changed.
+//! `--watch`: polls a read-only command and prints its output whenever it changes.
 
 use std::{io::IsTerminal, time::Duration};
 
@@ -56,8 +56,8 @@ fn check_reads() -> Result<(), Error> {
     let matches = Cli::command().get_matches();
     match std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand()).last() {
         Some(("list" | "show" | "status" | "top" | "events" | "audit", _)) => Ok(()),
-        _ => {
-            Err(Error::Usage("--watch goes with list, show, status, top, events and audit".into()))
-        }
+        _ => Err(Error::Usage(
+            "--watch is supported only by list, show, status, top, events and audit".into(),
+        )),
     }
 }

@@ -9,8 +9,8 @@ mod access;
 #[path = "../../controller/tests/group/address.rs"]
 mod address;
 mod common;
-#[path = "controller/people.rs"]
-mod people;
+#[path = "controller/usability.rs"]
+mod usability;
 
 use std::{
     path::PathBuf,
@@ -103,7 +103,7 @@ fn an_empty_cluster_answers_everything() {
         status.stdout.starts_with("cluster       test\nleader        member 1, term "),
         "{status:#?}"
     );
-    assert!(status.stdout.contains("1 (answered)"), "{status:#?}");
+    assert!(status.stdout.contains("1 (queried)"), "{status:#?}");
     let json = cluster.run(&["cluster", "status", "-o", "json"]).json();
     assert_eq!(json["leader_id"], 1);
     assert_eq!(json["members"][0]["address"], cluster.address);
@@ -148,9 +148,11 @@ fn what_does_not_exist_is_not_found() {
         ["node", "drain", "nope"],
         ["node", "delete", "nope"],
     ] {
-        cluster.run(&args).says(3, "error: there is no nodes/nope\nhint: vpsctl node list");
+        cluster.run(&args).says(3, "error: nodes/nope does not exist\nhint: vpsctl node list");
     }
-    cluster.run(&["node", "drain", "nope", "--dry-run"]).says(3, "error: there is no nodes/nope");
+    cluster
+        .run(&["node", "drain", "nope", "--dry-run"])
+        .says(3, "error: nodes/nope does not exist");
     for args in [
         ["domain", "show", "nope"],
         ["domain", "start", "nope"],
@@ -159,7 +161,7 @@ fn what_does_not_exist_is_not_found() {
         ["domain", "migrate", "nope"],
         ["domain", "console", "nope"],
     ] {
-        cluster.run(&args).says(3, "error: there is no domains/nope\nhint: vpsctl domain list");
+        cluster.run(&args).says(3, "error: domains/nope does not exist\nhint: vpsctl domain list");
     }
     for args in [
         ["volume", "show", "nope"],
@@ -169,17 +171,17 @@ fn what_does_not_exist_is_not_found() {
         ["network", "delete", "nope"],
     ] {
         let noun = args[0];
-        let expected = format!("error: there is no {noun}s/nope\nhint: vpsctl {noun} list");
+        let expected = format!("error: {noun}s/nope does not exist\nhint: vpsctl {noun} list");
         cluster.run(&args).says(3, &expected);
     }
-    cluster.run(&["pool", "list", "--node=nope"]).says(3, "error: there is no nodes/nope");
+    cluster.run(&["pool", "list", "--node=nope"]).says(3, "error: nodes/nope does not exist");
     let fetched = ["image", "import", "a", "--format=raw", "--url=http://127.0.0.1/a"];
     let at_nowhere = [&fetched[..], &["--node=nope"]].concat();
-    cluster.run(&at_nowhere).says(3, "error: there is no nodes/nope");
+    cluster.run(&at_nowhere).says(3, "error: nodes/nope does not exist");
     let in_nothing = [&CREATE[..], &["--network=nope"]].concat();
-    cluster.run(&in_nothing).says(3, "error: there is no networks/nope");
+    cluster.run(&in_nothing).says(3, "error: networks/nope does not exist");
     for verb in ["show", "wait", "cancel"] {
-        let text = format!("error: there is no operations/{NOBODY}");
+        let text = format!("error: operations/{NOBODY} does not exist");
         cluster.run(&["operation", verb, NOBODY]).says(3, &text);
     }
     let with_node = [&CREATE[..], &["--node=nope"]].concat();
@@ -187,13 +189,15 @@ fn what_does_not_exist_is_not_found() {
 }
 
 /// Bad input is exit code 2 and one line that names the flag or the field, and what is accepted;
-/// nothing is done. vpsctl refuses what is wrong by itself, the controller what does not fit the rest.
+/// nothing is done. vpsctl refuses what is wrong by itself, the controller what does not fit the
+/// rest.
 #[test]
 fn bad_input_is_named_and_changes_nothing() {
     let cluster = Controller::start();
     for (flag, expected) in [
         ("--vcpus=0", "'0' for '--vcpus <N>': accepted: 1 to 64"),
         ("--memory=16MiB", "'16MiB' for '--memory <SIZE>': accepted: a multiple of 1 MiB"),
+        ("--memory=3MiB", "at least 32 MiB"),
         ("--memory=33554433", "accepted: a multiple of 1 MiB"),
         ("--kernel=vmlinuz", "'vmlinuz' for '--kernel <PATH>': accepted: an absolute path"),
         ("--net=address=here", "address: an IPv4 or IPv6 address"),
@@ -237,16 +241,16 @@ fn a_network_is_checked_created_and_deleted() {
     assert_eq!(cluster.run(&["network", "list", "-o=json"]).stdout, "[]\n");
     let create = ["network", "create", "lan", "--subnet=10.0.0.0/24", "--gateway=10.0.0.1"];
     let created = cluster.run(&create);
-    let said = "lan is created: 253 addresses to give away\n";
+    let said = "lan is created: 253 addresses available\n";
     assert_eq!((created.code, created.stdout.as_str()), (0, said), "{created:#?}");
-    cluster.run(&create).says(4, "error: networks/lan exists already");
+    cluster.run(&create).says(4, "error: networks/lan already exists");
     let twin = ["network", "create", "twin", "--subnet=10.0.0.0/16"];
     cluster.run(&twin).says(2, "networks/lan has 10.0.0.0/24");
     let json = cluster.run(&["network", "show", "lan", "-o=json"]).json();
     assert_eq!((&json["gateway"], &json["addresses_used"]), (&"10.0.0.1".into(), &0.into()));
     let gone = cluster.run(&["network", "delete", "lan"]);
     assert_eq!((gone.code, gone.stdout.as_str()), (0, "lan is deleted\n"), "{gone:#?}");
-    cluster.run(&["network", "show", "lan"]).says(3, "error: there is no networks/lan");
+    cluster.run(&["network", "show", "lan"]).says(3, "error: networks/lan does not exist");
 }
 
 /// Members, the controllers' backup, the policy: what one controller alone can show.
@@ -257,7 +261,7 @@ fn a_cluster_is_run_by_its_commands() {
     assert_eq!((&members[0]["role"], &members[0]["reachable"]), (&"leader".into(), &true.into()));
     let own = format!("--address={}", cluster.address);
     cluster.run(&["cluster", "member", "add", "2", &own]).says(2, "error: address: ");
-    cluster.run(&["cluster", "member", "replace", "7"]).says(3, "error: there is no members/7");
+    cluster.run(&["cluster", "member", "replace", "7"]).says(3, "error: members/7 does not exist");
     let last = ["cluster", "member", "remove", "1", "--yes"];
     cluster.run(&last).says(4, "member 1 leads: another one has to remove it");
 
@@ -290,16 +294,27 @@ fn a_cluster_is_run_by_its_commands() {
     cluster.run(&nobody).says(3, "no node has these labels");
 }
 
-/// What the command line itself refuses is exit code 2 as well, without asking anybody.
+/// Client-side validation also exits with status 2, without an API call.
 #[test]
 fn wrong_usage_asks_nobody() {
     let nobody = "127.0.0.1:1";
     for (args, expected) in [
-        (&["domain", "show", "a/b"][..], "'a/b' for '<DOMAIN>': has a slash"),
-        (&["domain", "show", "nodes/a"], "'nodes/a' for '<DOMAIN>': is one of nodes"),
-        (&["operation", "show", "domains/a"], "'domains/a' for '<OPERATION>': is one of domains"),
+        (&["domain", "show", "a/b"][..], "'a/b' for '<DOMAIN>': contains an unexpected slash"),
+        (
+            &["domain", "show", "nodes/a"],
+            "'nodes/a' for '<DOMAIN>': has the wrong resource type (nodes)",
+        ),
+        (
+            &["operation", "show", "domains/a"],
+            "'domains/a' for '<OPERATION>': has the wrong resource type (domains)",
+        ),
+        (&["operation", "cancel", "nodes/host1"], "'nodes/host1' for '<OPERATION>'"),
+        (&["domain", "create", "a/b", "--kernel=/k", "--memory=1G"], "web1 or domains/web1"),
         (&["operation", "show", "web1"], "a UUID is expected"),
-        (&["domain", "create", "a", "--kernel=/k", "--memory=512X"], "use a number with KiB, MiB"),
+        (
+            &["domain", "create", "a", "--kernel=/k", "--memory=512X"],
+            "accepted: a number with KiB, MiB",
+        ),
         (&["domain", "create", "a", "--kernel=/k"], "--memory <SIZE>"),
         (&["node", "drain", "a", "--deadline=10"], "use a number with ms, s, m or h"),
         (&["cluster", "balance"], "<--dry-run|--apply>"),
@@ -308,17 +323,17 @@ fn wrong_usage_asks_nobody() {
     ] {
         run(nobody, args).says(2, expected);
     }
-    run("http://a:1", &["node", "list"]).says(2, "is a URL: HOST:PORT is expected");
+    run("http://a:1", &["node", "list"]).says(2, "HOST:PORT (not a URL)");
 }
 
-/// No node has the room: exit code 5, and nothing is left behind.
+/// Insufficient capacity exits with status 5 and creates nothing.
 #[test]
 fn no_room_is_said_before_anything_is_done() {
     let cluster = Controller::start();
     let dry_run = [&CREATE[..], &["--dry-run"]].concat();
     let detached = [&CREATE[..], &["--detach"]].concat();
     for args in [&CREATE[..], &dry_run, &detached] {
-        cluster.run(args).says(5, "error: no node can take 1 vCPU and 128 MiB of memory");
+        cluster.run(args).says(5, "error: no node is available for 1 vCPU and 128 MiB of memory");
     }
     for noun in ["domain", "operation"] {
         assert_eq!(cluster.run(&[noun, "list", "-o", "json"]).stdout, "[]\n");
@@ -333,8 +348,8 @@ fn the_next_member_is_asked() {
     let ended = run(&servers, &["node", "list", "-o", "json"]);
     assert_eq!((ended.code, ended.stdout.as_str(), ended.stderr.as_str()), (0, "[]\n", ""));
     run("127.0.0.1:1", &["--timeout=1s", "node", "list"])
-        .says(8, "error: no controller could answer: 127.0.0.1:1: ")
-        .says(8, "hint: name the cluster's members with --server");
+        .says(8, "error: no controller is available: 127.0.0.1:1: ")
+        .says(8, "hint: specify the controllers with --server");
 }
 
 /// One of three alone knows no leader: its status can be read, and is exit code 8.
@@ -348,9 +363,9 @@ fn without_a_leader_the_status_can_still_be_read() {
             break ended;
         }
     };
-    ended.says(8, "error: member 1 knows no leader");
-    assert!(ended.stdout.contains("leader        none is known"), "{ended:#?}");
-    alone.run(&["--timeout=2s", "node", "list"]).says(8, "error: no controller could answer");
+    ended.says(8, "error: controller 1 has no leader");
+    assert!(ended.stdout.contains("leader        none\n"), "{ended:#?}");
+    alone.run(&["--timeout=2s", "node", "list"]).says(8, "error: no controller is available");
 }
 
 /// A reader that goes away (`| head`) is no error.

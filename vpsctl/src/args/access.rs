@@ -9,27 +9,27 @@ use crate::parse;
 
 #[derive(Args, Debug)]
 #[command(after_help = "\
-The token is typed at a prompt, or read from stdin or a file. It is kept in
-$XDG_CONFIG_HOME/drover/login.json (~/.config), readable by this user alone, and is sent to these
-servers only; so is the certificate of --ca. Programs set DROVER_TOKEN or DROVER_TOKEN_FILE instead.
+Reads the token from a prompt, stdin or a file. The token and the --ca certificate are saved in
+$XDG_CONFIG_HOME/drover/login.json (under ~/.config by default), readable only by you, and are used
+only with these servers. Scripts can set DROVER_TOKEN or DROVER_TOKEN_FILE instead.
 
 Examples:
   vpsctl login --server 10.0.0.1,10.0.0.2,10.0.0.3
   vpsctl login --context staging --server 10.1.0.1     a second cluster: see vpsctl context
   vpsctl login --token-file /run/secrets/drover")]
 pub(crate) struct LoginArgs {
-    /// A file with the token
+    /// Read the token from this file
     #[arg(long, value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ContextCommand {
-    /// List the logins that are kept
+    /// List saved logins
     List,
-    /// Use this login wherever --context names no other
+    /// Select the login to use when --context is not given
     Use {
-        /// As it was given to vpsctl login --context, or default
+        /// The name given to vpsctl login --context, or default
         #[arg(value_name = "NAME", value_parser = parse::context)]
         chosen: String,
     },
@@ -37,9 +37,9 @@ pub(crate) enum ContextCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenCommand {
-    /// Make a token and print it: it is shown this once
+    /// Create a token and print its secret, which is shown only once
     #[command(after_help = "\
-What a token of each role may do:
+Permissions by role:
   administrator  everything
   operator       nodes, drains, migrations, images, networks, snapshots; reads everything
   support        power, rescue and consoles of domains; reads everything
@@ -52,9 +52,9 @@ Examples:
   vpsctl token create panel-acme --role tenant --tenant acme
   vpsctl -o json token create ci --role support | jq -r .secret")]
     Create(CreateTokenArgs),
-    /// List the tokens, without what is secret
+    /// List tokens, without their secrets
     List,
-    /// Refuse a token from now on; its open consoles and watches end
+    /// Revoke a token and close its open console and watch streams
     Revoke(TokenName),
 }
 
@@ -69,21 +69,22 @@ pub(crate) struct TokenName {
 pub(crate) struct CreateTokenArgs {
     #[command(flatten)]
     pub(crate) name: TokenName,
-    /// What it may do
+    /// The role that determines its permissions
     #[arg(long)]
     pub(crate) role: Role,
-    /// Whose domains it is for; with the role tenant
+    /// The tenant whose domains it can access; required with --role tenant
     #[arg(long, value_name = "TENANT", required_if_eq("role", "tenant"))]
     pub(crate) tenant: Option<String>,
-    /// It ends after this long, such as 12h or 30d [default: it does not]
+    /// Lifetime, such as 12h or 30d [default: never expires]
     #[arg(long, value_name = "DURATION", value_parser = parse::lifetime)]
     pub(crate) expires: Option<Duration>,
-    /// Calls that it may make in a second [default: 100 as tenant, no limit as administrator, else 500]
+    /// Rate limit in API calls per second [default: 100 for tenants, unlimited for administrators,
+    /// otherwise 500]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) rate: Option<u32>,
 }
 
-/// What a token may do.
+/// A token's role.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum Role {
     Administrator,
@@ -107,16 +108,16 @@ impl From<Role> for v1::Role {
 
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Changes and refused calls are written down, reads are not; nor are calls without a token.
+The audit log records changes and denied calls. It omits reads and calls without a token.
 
 Examples:
   vpsctl audit --since 2h
   vpsctl -o json audit --since 7d | jq '.[] | select(.token == \"tokens/ci\")'")]
 pub(crate) struct AuditArgs {
-    /// Everything since then, such as 2h or 7d ago [default: the newest]
+    /// Show all entries newer than this, such as 2h or 7d [default: only the most recent]
     #[arg(long, value_name = "DURATION", value_parser = parse::lifetime)]
     pub(crate) since: Option<Duration>,
-    /// How many of the newest, 1 to 1000
+    /// Number of recent entries to show, 1 to 1000
     #[arg(
         long,
         value_name = "N",

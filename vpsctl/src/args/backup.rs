@@ -13,44 +13,42 @@ use crate::parse;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackupCommand {
-    /// Copy all of a domain's disks, and its specification, into a directory of this machine
+    /// Back up a domain's disks and specification to a local directory
     ///
-    /// A snapshot is taken, read and deleted. Only blocks that the directory does not have are
-    /// transferred: the second backup of a domain is an incremental one, and still complete by
-    /// itself.
+    /// Reads the disks from a temporary snapshot. Later backups are incremental: only changed
+    /// blocks are transferred, but each backup can be restored on its own.
     #[command(after_help = "\
 Examples:
   vpsctl backup create web1 /backup/web1
   vpsctl backup list /backup/web1
   vpsctl backup restore /backup/web1 web1-20261123-020000")]
     Create(CreateBackupArgs),
-    /// List the backups of a directory, oldest first
+    /// List the backups in a directory, oldest first
     List(Directory),
-    /// Restore a domain from a backup: create it again, or replace its disks' content
+    /// Restore a domain from a backup
     ///
-    /// A domain that does not exist any more is created again as it was, with its addresses if they
-    /// are free, and started. The disks of one that exists, which must be stopped, get the backup's
-    /// content; what they hold is lost.
+    /// A deleted domain is recreated and started, with its previous addresses if they are free. An
+    /// existing domain must be stopped; its disks are overwritten and their current data is lost.
     #[command(after_help = "\
 Examples:
-  vpsctl backup restore /backup/web1 web1-20261123-020000              web1, which was deleted
-  vpsctl backup restore /backup/web1 web1-20261123-020000 --name web2  a copy beside it
+  vpsctl backup restore /backup/web1 web1-20261123-020000              recreate the deleted web1
+  vpsctl backup restore /backup/web1 web1-20261123-020000 --name web2  create a copy
   vpsctl backup restore /backup/web1 web1-20261123-020000 web1 --disk 1")]
     Restore(Box<RestoreBackupArgs>),
-    /// Delete a backup, and the blocks that no other one needs
+    /// Delete a backup and the blocks that no other backup uses
     Delete {
         #[command(flatten)]
         directory: Directory,
         #[command(flatten)]
         name: BackupName,
     },
-    /// Read every block of a backup, or of all, and compare it with its digest
+    /// Verify the checksum of every block in one backup or all backups
     ///
-    /// Needs no controller. Exit code 1 when a block is damaged or missing.
+    /// Works without a controller. Exits with status 1 if a block is damaged or missing.
     Verify {
         #[command(flatten)]
         directory: Directory,
-        /// Only this one
+        /// The backup to verify [default: all]
         #[arg(value_name = "BACKUP", value_parser = parse::backup)]
         backup: Option<String>,
         /// Delete damaged blocks, so that the next backup can write them again
@@ -61,7 +59,7 @@ Examples:
 
 #[derive(Args, Debug)]
 pub(crate) struct Directory {
-    /// The directory
+    /// The backup directory
     #[arg(value_name = "DIR", value_parser = parse::directory)]
     pub(crate) directory: PathBuf,
 }
@@ -79,7 +77,7 @@ pub(crate) struct CreateBackupArgs {
     pub(crate) domain: DomainName,
     #[command(flatten)]
     pub(crate) directory: Directory,
-    /// The backup's name [default: the domain's, and the time in UTC]
+    /// The backup's name [default: the domain's name followed by the time in UTC]
     #[arg(long, value_name = "NAME", value_parser = parse::backup)]
     pub(crate) name: Option<String>,
 }
@@ -93,7 +91,7 @@ pub(crate) struct RestoreBackupArgs {
     /// The domain to restore [default: the one that was backed up]
     #[arg(value_name = "DOMAIN", value_parser = parse::domain)]
     pub(crate) domain: Option<String>,
-    /// Only this disk of an existing domain, counted from 0 [default: all that the backup has]
+    /// Restore only this disk of an existing domain, counted from 0 [default: all disks]
     #[arg(long, value_name = "N", conflicts_with = "new")]
     pub(crate) disk: Option<u32>,
     #[command(flatten)]
@@ -104,24 +102,24 @@ pub(crate) struct RestoreBackupArgs {
 
 /// How a domain that is created from a backup differs from the one that was backed up.
 #[derive(Args, Debug)]
-#[command(next_help_heading = "Domains that are created again")]
+#[command(next_help_heading = "Options for a recreated domain")]
 pub(crate) struct NewDomainArgs {
-    /// Create a new domain of this name, whether or not the one that was backed up exists
+    /// Restore to a new domain with this name
     #[arg(long = "name", value_name = "NAME", value_parser = parse::domain, conflicts_with = "domain")]
     pub(crate) new: Option<String>,
-    /// Leave it stopped
+    /// Do not start the domain
     #[arg(long)]
     pub(crate) stopped: bool,
-    /// Only on this node [default: the scheduler chooses]
+    /// Place the domain on this node [default: chosen by the scheduler]
     #[arg(long, value_name = "NODE", value_parser = parse::node)]
     pub(crate) node: Option<String>,
-    /// Its disks in this pool [default: pools of the same id as before]
+    /// Create its disks in this pool [default: the pool names in the backup]
     #[arg(long, value_name = "POOL", value_parser = parse::pool)]
     pub(crate) pool: Option<String>,
-    /// Memory [default: as before]
+    /// Memory [default: from the backup]
     #[arg(long, value_name = "SIZE", value_parser = parse::memory)]
     pub(crate) memory: Option<MemoryBytes>,
-    /// Virtual CPUs [default: as before]
+    /// Virtual CPUs [default: from the backup]
     #[arg(long, value_name = "N", value_parser = parse::vcpus)]
     pub(crate) vcpus: Option<Vcpus>,
     #[command(flatten)]
@@ -134,7 +132,7 @@ pub(crate) struct NewDomainArgs {
 }
 
 impl NewDomainArgs {
-    /// The first flag that was given; these are of use for a new domain only.
+    /// The first flag given that applies only to a new domain.
     pub(crate) fn given(&self) -> Option<&'static str> {
         let SeedArgs { cloud_init, ssh_key, user_data, host_name } = &self.seed;
         let flags = [

@@ -11,12 +11,12 @@ use crate::parse;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TenantCommand {
-    /// Create a tenant; domains with the label tenant=NAME are its own
+    /// Create a tenant, which owns the domains labelled tenant=NAME
     #[command(after_help = "Example:\n  vpsctl tenant create acme --quota domains=5,memory=64GiB")]
     Create(TenantArgs),
     /// Change a tenant
     Set(TenantArgs),
-    /// List the tenants with what they use of their quotas
+    /// List tenants and their quota usage
     List,
     /// Show one tenant
     Show(TenantName),
@@ -35,10 +35,10 @@ pub(crate) struct TenantName {
 pub(crate) struct TenantArgs {
     #[command(flatten)]
     pub(crate) name: TenantName,
-    /// Its name for people
+    /// Human-readable name
     #[arg(long, value_name = "TEXT")]
     pub(crate) display_name: Option<String>,
-    /// The whole quota: some of domains=N,vcpus=N,memory=SIZE,disk=SIZE,ipv4=N; or none
+    /// Replace the quota: any of domains=N,vcpus=N,memory=SIZE,disk=SIZE,ipv4=N, or none
     #[arg(long, value_name = "LIMITS", value_parser = parse::billing::quota)]
     pub(crate) quota: Option<Quota>,
 }
@@ -55,19 +55,19 @@ Example:
       --traffic 1TiB --threshold 80 --threshold 100=10Mbit --metadata month=4.00"
     )]
     Create(Box<PlanArgs>),
-    /// Make a plan's next version; domains keep the one that they were sold
+    /// Create a new version of a plan; existing domains keep their version
     Set(Box<PlanArgs>),
-    /// List the plans in their newest versions
+    /// List the latest version of each plan
     List,
     /// Show one plan
     Show {
         #[command(flatten)]
         name: PlanName,
-        /// Which version [default: the newest]
+        /// The version to show [default: the latest]
         #[arg(value_name = "VERSION")]
         number: Option<u32>,
     },
-    /// Delete a plan that no domain has
+    /// Delete a plan that no domain uses
     Delete(PlanName),
 }
 
@@ -82,141 +82,142 @@ pub(crate) struct PlanName {
 pub(crate) struct PlanArgs {
     #[command(flatten)]
     pub(crate) name: PlanName,
-    /// Its name for people
+    /// Human-readable name
     #[arg(long, value_name = "TEXT")]
     pub(crate) display_name: Option<String>,
-    /// Virtual CPUs; a new plan has 1 otherwise
+    /// Virtual CPUs [default for a new plan: 1]
     #[arg(long, value_name = "N", value_parser = parse::vcpus)]
     pub(crate) vcpus: Option<Vcpus>,
     /// Memory, such as 1GiB
     #[arg(long, value_name = "SIZE", value_parser = parse::memory)]
     pub(crate) memory: Option<MemoryBytes>,
-    /// Its disk, such as 20GiB
+    /// Disk size, such as 20GiB
     #[arg(long, value_name = "SIZE", value_parser = parse::disk_bytes)]
     pub(crate) disk: Option<u64>,
-    /// The disk's pool
+    /// Storage pool for the disk
     #[arg(long, value_name = "POOL", value_parser = parse::pool)]
     pub(crate) pool: Option<String>,
-    /// The network that gives its addresses
+    /// Network to assign addresses from
     #[arg(long, value_name = "NETWORK", value_parser = parse::network)]
     pub(crate) network: Option<String>,
-    /// The port's speed, such as 1Gbit, or off
+    /// Bandwidth limit (port speed), such as 1Gbit, or off
     #[arg(long, value_name = "RATE", value_parser = parse::firewall::bandwidth)]
     pub(crate) port: Option<u64>,
-    /// Traffic in a month, such as 1TiB
+    /// Monthly traffic allowance, such as 1TiB
     #[arg(long, value_name = "SIZE", value_parser = parse::bytes)]
     pub(crate) traffic: Option<u64>,
-    /// Whether only what is sent counts as traffic
+    /// Count only outgoing traffic against the allowance
     #[arg(long, value_name = "BOOL")]
     pub(crate) incoming_is_free: Option<bool>,
-    /// At a percent of the traffic: an event (80), a slower port (100=10Mbit) or 150=suspend; may be repeated
+    /// Action at a percentage of the allowance: emit an event (80), throttle (100=10Mbit) or
+    /// suspend (150=suspend); may be repeated
     #[arg(long, value_name = "PERCENT[=ACTION]", value_parser = parse::billing::threshold)]
     pub(crate) threshold: Vec<TrafficThreshold>,
-    /// Snapshots that the tenant may keep
+    /// Maximum number of snapshots that the tenant can keep
     #[arg(long, value_name = "N")]
     pub(crate) snapshots: Option<u32>,
-    /// Backups that the tenant may make in a month
+    /// Maximum number of backups that the tenant can create per month
     #[arg(long, value_name = "N")]
     pub(crate) backups: Option<u32>,
-    /// A price, or whatever else the billing system reads; may be repeated
+    /// Metadata for the billing system, such as a price; may be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse::label)]
     pub(crate) metadata: Vec<(String, String)>,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum VpsCommand {
-    /// Create and start a tenant's domain by a plan
+    /// Create and start a VPS for a tenant from a plan
     #[command(
         after_help = "Example:\n  vpsctl vps order --tenant acme --plan small --image debian13 --ssh-key key.pub"
     )]
     Order(Box<OrderArgs>),
-    /// Stop a domain, and let nobody start it
+    /// Stop a domain and prevent it from being started
     Suspend {
         #[command(flatten)]
         name: DomainName,
-        /// What its tenant is told
+        /// The reason shown to the tenant
         #[arg(long, value_name = "TEXT")]
         reason: String,
     },
-    /// End a suspension; a domain that ran starts again
+    /// Lift a suspension, and start the domain if it was running before
     Unsuspend(DomainName),
-    /// Give a domain the newest version of a plan, and say what waits for its restart
+    /// Switch a domain to the latest version of a plan, and list the changes that need a restart
     ChangePlan {
         #[command(flatten)]
         name: DomainName,
         /// The plan
         #[arg(value_parser = parse::plan)]
         plan: String,
-        /// Leave the disk as it is; needed for a plan with a smaller one
+        /// Keep the current disk size; required if the plan's disk is smaller
         #[arg(long)]
         keep_disk: bool,
-        /// Say what would change, and change nothing
+        /// Show the changes without applying them
         #[arg(long)]
         dry_run: bool,
     },
-    /// Stop a domain now, and delete it later
+    /// Stop a domain and schedule its deletion
     Terminate {
         #[command(flatten)]
         name: DomainName,
-        /// How long this can be undone [default: 7d]
+        /// Time until deletion, during which the termination can be undone [default: 7d]
         #[arg(long, value_name = "DURATION", value_parser = parse::lifetime)]
         undo_period: Option<Duration>,
         #[command(flatten)]
         yes: Yes,
     },
-    /// Keep a terminated domain; one that ran starts again
+    /// Undo a termination, and start the domain if it was running before
     Undo(DomainName),
-    /// Give a domain's first interface another address, and print it
+    /// Add an IP address to a domain's first interface and print it
     AddAddress {
         #[command(flatten)]
         name: DomainName,
-        /// The address [default: the network chooses]
+        /// The address [default: assigned from the network]
         address: Option<String>,
-        /// From this network [default: the interface's own]
+        /// Network to assign it from [default: the interface's network]
         #[arg(long, value_parser = parse::network)]
         network: Option<String>,
-        /// Choose one of IPv6
+        /// Assign an IPv6 address
         #[arg(long, conflicts_with = "address")]
         ipv6: bool,
     },
-    /// Take an address from a domain
+    /// Remove an IP address from a domain
     RemoveAddress {
         #[command(flatten)]
         name: DomainName,
         /// The address
         address: String,
     },
-    /// Set the reverse DNS name of an address; a webhook hands it on
+    /// Set the reverse DNS (PTR) name of an address; a webhook delivers it to your DNS system
     ReverseDns {
         #[command(flatten)]
         name: DomainName,
         /// One of the domain's addresses
         address: String,
-        /// Its name [default: none any more]
+        /// The host name; omit it to remove the entry
         host_name: Option<String>,
     },
-    /// Print the path of a link that opens the domain in the browser, once
+    /// Print the path of a single-use sign-in link to the domain's page in the web UI
     Link(DomainName),
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct OrderArgs {
-    /// The domain's name [default: one is chosen]
+    /// The domain's name [default: generated]
     #[arg(value_parser = parse::domain)]
     pub(crate) name: Option<String>,
-    /// Whose it is
+    /// The tenant that owns the VPS
     #[arg(long, value_parser = parse::tenant)]
     pub(crate) tenant: String,
-    /// What it gets
+    /// The plan that defines its resources
     #[arg(long, value_parser = parse::plan)]
     pub(crate) plan: String,
-    /// What its disk is filled with
+    /// The image to install
     #[arg(long, value_parser = parse::image)]
     pub(crate) image: String,
-    /// Where its addresses come from [default: the plan's network]
+    /// Network to assign addresses from [default: the plan's network]
     #[arg(long, value_parser = parse::network)]
     pub(crate) network: Option<String>,
-    /// The billing system's id of it
+    /// The ID of this VPS in the billing system
     #[arg(long, value_name = "TEXT")]
     pub(crate) external_id: Option<String>,
     #[command(flatten)]
@@ -227,19 +228,19 @@ pub(crate) struct OrderArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum UsageCommand {
-    /// List what each domain has used in this month
+    /// List each domain's usage in the current month
     List,
-    /// Show a domain's last 24 hours
+    /// Show a domain's hourly usage for the last 24 hours
     Show(DomainName),
-    /// Print the records of all closed hours as CSV, or as JSON lines; the next cursor goes to stderr
+    /// Export final hourly usage records as CSV or JSON lines; prints the next cursor to stderr
     Export {
-        /// Go on behind this cursor
+        /// Resume after this cursor
         #[arg(long)]
         cursor: Option<String>,
-        /// Only this tenant's
+        /// Export only this tenant's records
         #[arg(long, value_parser = parse::tenant)]
         tenant: Option<String>,
-        /// Also the hours that are not closed yet; they come again
+        /// Include hours that are not final yet; the next export repeats them
         #[arg(long)]
         include_open: bool,
     },
@@ -247,7 +248,7 @@ pub(crate) enum UsageCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum WebhookCommand {
-    /// Have events posted to a URL, and print the secret of their signatures: it is shown this once
+    /// Create a webhook and print its signing secret, which is shown only once
     Create {
         #[command(flatten)]
         name: WebhookName,
@@ -277,11 +278,11 @@ pub(crate) enum WebhookCommand {
     },
     /// List the webhooks
     List,
-    /// Show what a webhook has not delivered, and why
+    /// Show a webhook's undelivered events and their errors
     Show(WebhookName),
-    /// Try all that is not delivered now
+    /// Retry all undelivered events now
     Retry(WebhookName),
-    /// Delete a webhook, with what it has not delivered
+    /// Delete a webhook and its undelivered events
     Delete(WebhookName),
 }
 

@@ -3,6 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
+use drover_types::ClusterId;
 
 use super::{Detach, Limits, Yes};
 use crate::parse::{self, PolicyChange};
@@ -11,27 +12,27 @@ use crate::parse::{self, PolicyChange};
 pub(crate) enum OperationCommand {
     /// List operations, newest first
     List {
-        /// Only those under way
+        /// Only operations in progress
         #[arg(long)]
         active: bool,
-        /// Only those on this resource: domains/NAME, nodes/NAME, volumes/NAME or cluster
+        /// Only operations on this resource: domains/NAME, nodes/NAME, volumes/NAME or cluster
         #[arg(long, value_name = "RESOURCE", value_parser = parse::subject)]
         target: Option<String>,
     },
     /// Show one operation
     Show(OperationName),
-    /// Wait until an operation has ended, and show its progress
+    /// Wait for an operation to finish and show its progress
     #[command(after_help = "\
 Example:
   vpsctl operation wait 6f1c7b0e-8f3c-4c59-9d5e-0d6a3f0c1f1a --timeout 5m
 
-The exit code is that of the operation: 0 when it succeeded, 6 when it is not done in time.")]
+The exit code reflects the result: 0 if the operation succeeded, 6 if the timeout expired.")]
     Wait(OperationName),
-    /// Cancel an operation, and wait until it has ended
+    /// Cancel an operation and wait for it to stop
     ///
-    /// A drain starts no more migrations and waits for those under way; domains that have moved stay
-    /// on their new nodes. Stopping and deleting cannot be cancelled, nor an operation past its point
-    /// of no return (exit code 4).
+    /// A cancelled drain finishes the migrations in progress and starts no more; migrated domains
+    /// stay on their new nodes. Stop and delete operations cannot be cancelled, nor can an
+    /// operation past its point of no return (exit code 4).
     Cancel {
         #[command(flatten)]
         name: OperationName,
@@ -49,50 +50,53 @@ pub(crate) struct OperationName {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Show the leader, the members, the numbers of nodes and domains, and who speaks TLS; needs no leader
+    /// Show the leader, members, node and domain counts, and TLS status; works without a leader
     Status,
-    /// Make the authority from which machines get their certificates, as files; asks no controller
+    /// Generate the cluster's certificate authority (CA) and admin token as local files
     ///
-    /// DIR/controller is for all controllers (--tls-dir), DIR/ca.crt for vpsctl (--ca). DIR/root.key is only needed to
-    /// renew the first: keep it off all hosts.
+    /// Copy DIR/controller to every controller (--tls-dir), and pass DIR/ca.crt to vpsctl (--ca).
+    /// The token is written to DIR/controller/admin-token unless that file exists. DIR/root.key is
+    /// needed only for --renew: store it outside the cluster. No controller is contacted.
     #[command(after_help = "\
 Examples:
   vpsctl cluster init /root/drover-ca --cluster-id lab
-  vpsctl cluster init /root/drover-ca --cluster-id lab --renew     new files for the controllers, of the same root")]
+  vpsctl cluster init /root/drover-ca --cluster-id lab --renew     renew the intermediate CA")]
     Init(InitArgs),
-    /// Serve nobody without TLS any more, and no call without a token; refused while somebody speaks without TLS
+    /// Require TLS and a token for all API calls; fails while any peer still connects without TLS
     RequireTls,
-    /// Balance the nodes' measured load by migrations
+    /// Balance the measured load of the nodes by migrating domains
     #[command(after_help = "\
 Examples:
-  vpsctl cluster balance --dry-run                 the moves it proposes, best first
-  vpsctl cluster balance --apply --moves-max 2     make the best two")]
+  vpsctl cluster balance --dry-run                 list proposed migrations, best first
+  vpsctl cluster balance --apply --moves-max 2     run the best two")]
     Balance(BalanceArgs),
-    /// The controllers: list, add, remove, replace
+    /// Manage the controllers (Raft members)
     #[command(subcommand)]
     Member(MemberCommand),
-    /// Save everything that the controllers keep to a file; the cluster goes on meanwhile
+    /// Back up the cluster state to a file while the cluster is running
     ///
-    /// `drover-controller restore` makes a new group of controllers of it. Guests' disks are not in it: see
-    /// `vpsctl backup`.
+    /// Restore it with `drover-controller restore`. The file does not include the disks of domains:
+    /// use `vpsctl backup` for those.
     #[command(after_help = "Example:\n  vpsctl cluster backup /var/backups/drover/cluster.bak")]
     Backup {
-        /// The file, which is replaced once the new one is whole; - for the standard output
+        /// The output file, replaced only when the new backup is complete; - for stdout
         #[arg(value_name = "FILE")]
         file: PathBuf,
-        /// Keep so many earlier backups beside it, as FILE.1 (the newest) to FILE.N
+        /// Number of previous backups to keep, as FILE.1 (the newest) to FILE.N
         #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u16).range(..=1000))]
         keep: u16,
     },
-    /// What the cluster does by itself: balancing
+    /// Manage the automatic load balancing policy
     #[command(subcommand)]
     Policy(PolicyCommand),
-    /// Maintain many hosts, some at a time: empty each, run a command, bring its domains home
+    /// Run rolling maintenance: drain each node, run a command, and migrate its domains back
     ///
-    /// The command runs on this machine, in a shell, once for each host, with its name in DROVER_NODE and its
-    /// agent's address in DROVER_NODE_ADDRESS. It stops at the first host that cannot be emptied, whose command
-    /// fails, or that does not come back. Ctrl-C pauses: hosts that are being maintained stay so. The same line
-    /// with --run NAME goes on where it was. `node maintenance end` gives one host back.
+    /// The command runs in a local shell once per node, with the node's name in DROVER_NODE and its
+    /// agent's address in DROVER_NODE_ADDRESS. The run stops if a drain is incomplete, the command
+    /// fails, or a node does not become ready again.
+    ///
+    /// Ctrl-C pauses the run and leaves the current nodes in maintenance. To resume, repeat the
+    /// command with --run NAME. `node maintenance end` returns a single node to service.
     #[command(after_help = "\
 Examples:
   vpsctl cluster maintenance --label rack=a --between 'ssh $DROVER_NODE apt-get -y upgrade'
@@ -102,13 +106,14 @@ Examples:
 
 #[derive(Args, Debug)]
 pub(crate) struct InitArgs {
-    /// The directory, which is made
+    /// The output directory; created if missing
     #[arg(value_name = "DIR")]
     pub(crate) dir: PathBuf,
-    /// The cluster's id, as its controllers are started with
+    /// The cluster ID; must match the controllers' --cluster-id
     #[arg(long, env = "DROVER_CLUSTER_ID", value_name = "NAME")]
-    pub(crate) cluster_id: String,
-    /// Make a new certificate and key for the controllers, signed by the root that is there
+    pub(crate) cluster_id: ClusterId,
+    /// Issue a new intermediate CA certificate and key for the controllers from the existing root
+    /// CA
     #[arg(long)]
     pub(crate) renew: bool,
 }
@@ -117,40 +122,41 @@ pub(crate) struct InitArgs {
 pub(crate) enum MemberCommand {
     /// List the controllers
     List,
-    /// Add a controller, and wait until it has a vote
+    /// Add a controller and wait until it is a voting member
     ///
-    /// Start it with an empty data directory and --join: it gets everything from the others first.
+    /// Start the new controller with an empty data directory and --join. It replicates the cluster
+    /// state before it can vote.
     #[command(after_help = "\
 Example:
   vpsctl cluster member add 4 --address 10.0.0.4:7400")]
     Add {
-        /// Its number, 1 or more
+        /// The member ID, 1 or higher
         #[arg(value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..))]
         id: u64,
-        /// Where the others reach it
+        /// The address at which other controllers reach it
         #[arg(long, value_name = "HOST:PORT")]
         address: String,
         /// Do not wait
         #[arg(long)]
         detach: bool,
     },
-    /// Remove a controller; one that leads hands over first
+    /// Remove a controller; a leader transfers leadership first
     Remove {
-        /// Its number
+        /// The member ID
         #[arg(value_name = "NUMBER")]
         id: u64,
         #[command(flatten)]
         yes: Yes,
     },
-    /// Let a controller come back under its number that has lost its data directory
+    /// Re-add a controller that lost its data directory, under the same member ID
     ///
     /// Also use it after the directory was damaged or rolled back. Then start the controller with an empty
     /// --data-dir, --join, and the other members in --member.
     Replace {
-        /// Its number
+        /// The member ID
         #[arg(value_name = "NUMBER")]
         id: u64,
-        /// Where the others reach it from now on [default: as before]
+        /// The address at which other controllers reach it [default: unchanged]
         #[arg(long, value_name = "HOST:PORT")]
         address: Option<String>,
         /// Do not wait
@@ -161,9 +167,9 @@ Example:
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum PolicyCommand {
-    /// Show the policy
+    /// Show the load balancing policy
     Show,
-    /// Change the policy; what is not named stays
+    /// Change the load balancing policy; omitted settings are unchanged
     #[command(after_help = "\
 Examples:
   vpsctl cluster policy set balance=on
@@ -172,13 +178,13 @@ Examples:
 
 Settings:
   balance          on or off: live migrations even out the nodes' CPU load, measured over minutes
-  moves-per-hour   at most so many [6]
-  at-once          so many at the same time [1]
-  rest             how long a domain stays where it was moved to [6h]
-  gain             what a move must win, in percent of the imbalance [10]
-  quiet            hours of the day in UTC in which nothing is moved, or none")]
+  moves-per-hour   maximum migrations per hour [6]
+  at-once          maximum concurrent migrations [1]
+  rest             cooldown before a domain can be migrated again [6h]
+  gain             minimum reduction of the imbalance per migration, in percent [10]
+  quiet            daily window in UTC without migrations, or none")]
     Set {
-        /// KEY=VALUE, joined by commas
+        /// Comma-separated KEY=VALUE pairs
         #[arg(value_name = "SETTINGS", value_parser = parse::policy)]
         settings: PolicyChange,
     },
@@ -187,28 +193,28 @@ Settings:
 #[derive(Args, Debug)]
 #[command(group = clap::ArgGroup::new("which").args(["label", "all"]).required(true))]
 pub(crate) struct ClusterMaintenanceArgs {
-    /// Hosts with this label, KEY=VALUE; may be repeated, and all must match
+    /// Select nodes with this label; may be repeated, and all must match
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse::node_label)]
     pub(crate) label: Vec<String>,
-    /// All hosts
+    /// Select all nodes
     #[arg(long)]
     pub(crate) all: bool,
-    /// So many at the same time
+    /// Number of nodes to maintain concurrently
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub(crate) at_once: u32,
-    /// What is done with each host while it is empty
+    /// Shell command to run for each node once it is drained
     #[arg(long, value_name = "COMMAND")]
     pub(crate) between: String,
-    /// The command reboots the host: wait until it has
+    /// The command reboots the node: ignore its exit status and wait for the reboot
     #[arg(long)]
     pub(crate) reboots: bool,
-    /// How long a host may take to come back
+    /// Maximum time to wait for a node to become ready again
     #[arg(long, value_name = "DURATION", default_value = "15m", value_parser = parse::duration)]
     pub(crate) back_within: Duration,
-    /// A name for this maintenance: hosts that it is done with are left out [default: a new one]
+    /// Name of this run; nodes that it has already completed are skipped [default: generated]
     #[arg(long, value_name = "NAME")]
     pub(crate) run: Option<String>,
-    /// Leave the domains where they went
+    /// Do not migrate the domains back
     #[arg(long)]
     pub(crate) leave_domains: bool,
     #[command(flatten)]
@@ -218,13 +224,13 @@ pub(crate) struct ClusterMaintenanceArgs {
 #[derive(Args, Debug)]
 #[command(group = clap::ArgGroup::new("what").args(["dry_run", "apply"]).required(true))]
 pub(crate) struct BalanceArgs {
-    /// Print the moves and change nothing
+    /// Print the proposed migrations without running them
     #[arg(long, conflicts_with_all = ["detach", "Limits"])]
     pub(crate) dry_run: bool,
-    /// Make the moves
+    /// Run the migrations
     #[arg(long)]
     pub(crate) apply: bool,
-    /// At most so many moves [default: 5]
+    /// Maximum number of migrations [default: 5]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100))]
     pub(crate) moves_max: Option<u32>,
     #[command(flatten)]
@@ -237,19 +243,20 @@ pub(crate) struct BalanceArgs {
 #[command(after_help = "\
 Examples:
   vpsctl events --subject domains/web1
-  vpsctl events --follow                  the newest, then new ones, until Ctrl-C
-  vpsctl events --since 1200 -o json      one JSON object a line")]
+  vpsctl events --follow                  recent events, then new ones, until Ctrl-C
+  vpsctl events --since 1200 -o json      one JSON object per line")]
 pub(crate) struct EventsArgs {
     /// Print new events as they happen, until Ctrl-C or --timeout
     #[arg(long, short)]
     pub(crate) follow: bool,
-    /// Begin after this revision instead of with the newest events
+    /// Show the events after this revision instead of the most recent ones
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) since: Option<u64>,
-    /// Only events about this: domains/NAME, nodes/NAME, volumes/NAME, operations/UUID or cluster
+    /// Only events about this resource: domains/NAME, nodes/NAME, volumes/NAME, operations/UUID or
+    /// cluster
     #[arg(long, value_name = "RESOURCE", value_parser = parse::subject)]
     pub(crate) subject: Option<String>,
-    /// How many of the newest, 1 to 1000
+    /// Number of recent events to show, 1 to 1000
     #[arg(
         long,
         value_name = "N",

@@ -16,8 +16,8 @@ use crate::{
 pub(crate) enum DomainCommand {
     /// Create a domain on a node and start it
     ///
-    /// Its first disk boots, as its own boot loader says, or --kernel does. A domain whose first
-    /// disk is blank is left stopped.
+    /// The domain boots from its first disk unless --kernel is given. If that disk is blank and
+    /// there is no --cdrom or --kernel, the domain is left stopped.
     #[command(after_help = "\
 Examples:
   vpsctl domain create web1 --memory 1GiB --disk image=debian13,size=10GiB --network lan \\
@@ -28,60 +28,61 @@ Examples:
       --initramfs /var/lib/drover/boot/initramfs.img --net address=10.78.0.11
   vpsctl domain create big --memory 64GiB --vcpus 8 --disk image=debian13 --dry-run")]
     Create(Box<CreateArgs>),
-    /// Create a domain out of a Xen guest's configuration, with the disks that it has there
+    /// Import a Xen guest and its disks from an xl or xm configuration file
     ///
-    /// Reads what `xl` and `xm` take, says what is not taken over and why, and leaves the domain stopped. Its disks
-    /// must not change meanwhile: shut the guest down on its old host first.
+    /// Reports any settings that are ignored, and leaves the domain stopped. Shut the guest down on
+    /// its Xen host first: its disks must not change during the import.
     #[command(after_help = "\
 Examples:
   vpsctl domain import-xl web1.cfg --network lan --dry-run     on its old host, where the disks are
   vpsctl domain import-xl web1.cfg --network lan --address 192.0.2.10 --address 2001:db8::10
   vpsctl domain import-xl web1.cfg --network lan --start
   vpsctl domain import-xl web1.cfg --disk xvda=web1.img --disk xvdb=web1-data
-                                                               a file here, and an image of the cluster")]
+                                                               a local file and an imported image")]
     ImportXl(Box<ImportXlArgs>),
     /// List the domains and where they run
     #[command(after_help = "\
 Examples:
   vpsctl domain list --label tier=gold --label customer=4711
-  vpsctl domain list --label backup         whatever the label's value is")]
+  vpsctl domain list --label backup         match any value of the label")]
     List {
-        /// Only those on this node
+        /// Only domains on this node
         #[arg(long, value_name = "NODE", value_parser = parse::node)]
         node: Option<String>,
-        /// Only those with this label, KEY=VALUE or KEY; may be repeated, and all must match
+        /// Only domains with this label; may be repeated, and all must match
         #[arg(long, value_name = "KEY[=VALUE]", value_parser = parse::label_filter)]
         label: Vec<String>,
-        /// Only those with this text in their name, external id, host name, an address or a label's value
+        /// Only domains with this text in their name, external ID, host name, addresses or label
+        /// values
         #[arg(long, value_name = "TEXT")]
         search: Option<String>,
     },
     /// Show one domain, and how its node was chosen
     Show(DomainName),
-    /// Change a domain's labels, rules of placement and policies; it may run, and stays where it is
+    /// Change a domain's labels, placement rules and policies, without restarting or migrating it
     #[command(after_help = "\
 Examples:
   vpsctl domain set web1 --label tier=gold --unset-label trial
-  vpsctl domain set db2 --apart db,by=rack          not in the rack of another domain of the group db
-  vpsctl domain set db2 --anywhere                  any node will do again")]
+  vpsctl domain set db2 --apart db,by=rack          avoid racks with other domains of group db
+  vpsctl domain set db2 --anywhere                  remove all placement rules")]
     Set(Box<SetDomainArgs>),
     /// Start a stopped or failed domain, or resume a saved one
     Start {
         #[command(flatten)]
         name: DomainName,
-        /// Delete the saved memory, and boot
+        /// Discard the saved state and boot from disk
         #[arg(long)]
         discard_saved: bool,
         #[command(flatten)]
         detach: Detach,
     },
-    /// Shut a domain down by its power button; power it off when it has not stopped in time
+    /// Shut a domain down gracefully, and power it off if the grace period expires
     Stop(StopArgs),
-    /// Delete a domain with its disks and snapshots; a running one only with --force
+    /// Delete a domain with its disks and snapshots
     Delete {
         #[command(flatten)]
         name: DomainName,
-        /// Also when it runs: it is powered off
+        /// Power the domain off first if it is running
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -89,41 +90,41 @@ Examples:
         #[command(flatten)]
         detach: Detach,
     },
-    /// Move a domain to another node, a running one live, and report what it took
+    /// Migrate a domain to another node; a running domain is migrated live
     Migrate(MigrateArgs),
-    /// Give a domain larger disks, other limits, vCPUs or memory
+    /// Change a domain's disk sizes, I/O limits, vCPUs or memory
     ///
-    /// Disks grow and get their limits at once, also while it runs; they never shrink. vCPUs and
-    /// memory change with its next start.
+    /// Disk sizes and I/O limits change immediately, even while the domain is running. Disks cannot
+    /// shrink. Changes to vCPUs and memory take effect at the next start.
     #[command(after_help = "\
 Examples:
   vpsctl domain resize web1 --disk 0=20GiB
   vpsctl domain resize web1 --vcpus 4 --memory 8GiB
   vpsctl domain resize web1 --limit 0=iops=500,bps=100MiB --limit 1=none")]
     Resize(ResizeArgs),
-    /// Replace a disk's content by an image's; what the disk holds is lost
+    /// Overwrite a disk with an image; all data on the disk is lost
     ///
-    /// The domain must be stopped, and stays so. Passwords in its earlier cloud-config are removed:
-    /// set a new one with `domain set-password --allow-restart`.
+    /// The domain must be stopped and remains stopped. Passwords in its previous cloud-config are
+    /// removed: set a new one with `domain set-password --allow-restart`.
     #[command(after_help = "\
 Examples:
-  vpsctl domain reinstall web1                            the image that the disk was made of
+  vpsctl domain reinstall web1                            use the disk's original image
   vpsctl domain reinstall web1 --image debian13 --ssh-key new-owner.pub --user-data web.yaml")]
     Reinstall(ReinstallArgs),
-    /// Boot a stopped domain from a rescue image, with its own disks behind it
+    /// Boot a stopped domain from a rescue image, with its own disks attached as additional disks
     #[command(after_help = "\
 Examples:
   vpsctl domain rescue web1 --image rescue    start it from the image
   vpsctl domain stop web1
-  vpsctl domain rescue web1 --end             its own disks boot again")]
+  vpsctl domain rescue web1 --end             leave rescue mode")]
     Rescue(RescueArgs),
-    /// Change a domain's installation medium, or eject it; the domain may run
+    /// Change or eject a domain's installation media (ISO), even while it is running
     ///
-    /// A medium that was made for the domain is deleted. A volume that was attached by `volume attach
-    /// --cdrom` stays, without a domain.
+    /// The previous media volume is deleted if it was created for this domain. A volume attached
+    /// with `volume attach --cdrom` is only detached.
     #[command(after_help = "\
 Examples:
-  vpsctl domain cdrom web1 drivers     the image drivers, in place of the medium that is there
+  vpsctl domain cdrom web1 drivers     replace the current ISO with the image named drivers
   vpsctl domain cdrom web1 --eject")]
     Cdrom(CdromArgs),
     /// Write a running domain's memory to a volume, and stop it
@@ -140,12 +141,12 @@ Examples:
         #[command(flatten)]
         detach: Detach,
     },
-    /// Show what the agent inside the guest reports: its system, its addresses
+    /// Show the operating system and addresses reported by the QEMU guest agent
     Guest(DomainName),
     /// Set a user's password inside the guest
     ///
-    /// The password is asked for on a terminal, and otherwise read from the standard input, where
-    /// one line is expected. The guest agent sets it at once, and it is stored nowhere.
+    /// Prompts for the password on a terminal, and otherwise reads one line from stdin. The QEMU
+    /// guest agent applies it immediately, and Drover does not store it.
     #[command(after_help = "Example:\n  vpsctl domain set-password web1 --user debian < password")]
     SetPassword {
         #[command(flatten)]
@@ -153,32 +154,32 @@ Examples:
         /// The user inside the guest
         #[arg(long, value_name = "USER", default_value = "root", value_parser = parse::user)]
         user: String,
-        /// Without a guest agent, store a hash for cloud-init and restart the domain if it is running
+        /// Without a guest agent, store a hash for cloud-init and restart the domain if it is
+        /// running
         #[arg(long)]
         allow_restart: bool,
     },
-    /// Attach to the serial console: its history first, then what it prints
+    /// Attach to a domain's serial console
     ///
-    /// On a terminal every key goes to the guest; Ctrl-] leaves. Input that is no terminal is typed
-    /// into the console; behind its end the command leaves once the console has been silent for
-    /// --linger.
+    /// Prints the console history, then live output. On a terminal all keys go to the guest; press
+    /// Ctrl-] to detach. Piped input is sent to the console, and the command exits once the input
+    /// has ended and there has been no output for --linger.
     #[command(after_help = "\
 Examples:
-  vpsctl domain console web1                   attach; Ctrl-] leaves
-  vpsctl domain console web1 --history-only    print what it has printed so far
-  echo reboot | vpsctl domain console web1     type a line and print the answer")]
+  vpsctl domain console web1                   attach; Ctrl-] detaches
+  vpsctl domain console web1 --history-only    print the output so far
+  echo reboot | vpsctl domain console web1     send a line and print the response")]
     Console(ConsoleArgs),
-    /// Let VNC viewers on this machine see the screen and type
+    /// Open a local VNC port for a domain's screen
     ///
-    /// Opens a port on 127.0.0.1 and prints its address, which a viewer takes; no password is asked
-    /// for. Viewers stay connected when the domain moves. A domain has a screen when it was booted by
-    /// firmware, and no mouse.
+    /// Listens on 127.0.0.1 without a password and prints the address. Viewers stay connected
+    /// during live migration. Only domains booted with firmware have a screen. There is no mouse.
     #[command(after_help = "\
 Examples:
   vpsctl domain vnc web1                       prints 127.0.0.1:5900, or the next free port
   vncviewer 127.0.0.1:5900")]
     Vnc(VncArgs),
-    /// Save a picture of the screen as a PNG file
+    /// Save a screenshot of a domain as a PNG file
     #[command(after_help = "\
 Examples:
   vpsctl domain screenshot web1 web1.png
@@ -209,19 +210,19 @@ pub(crate) struct SetDomainArgs {
     /// Remove a label; may be repeated
     #[arg(long, value_name = "KEY")]
     pub(crate) unset_label: Vec<String>,
-    /// When the guest reboots
+    /// Action when the guest reboots
     #[arg(long, value_name = "POLICY")]
     pub(crate) on_reboot: Option<Restart>,
-    /// When the guest crashes
+    /// Action when the guest crashes
     #[arg(long, value_name = "POLICY")]
     pub(crate) on_crash: Option<Restart>,
-    /// When its node is drained
+    /// Action when its node is drained
     #[arg(long, value_name = "POLICY")]
     pub(crate) drain_policy: Option<OnDrain>,
-    /// Remove all rules of placement
+    /// Remove all placement rules
     #[arg(long, conflicts_with = "PlacementArgs")]
     pub(crate) anywhere: bool,
-    /// In place of all rules that it has
+    /// Replaces all existing placement rules
     #[command(flatten)]
     pub(crate) placement: PlacementArgs,
 }
@@ -238,27 +239,27 @@ pub(crate) struct CreateArgs {
     /// Virtual CPUs, 1 to 64
     #[arg(long, value_name = "N", default_value = "1", value_parser = parse::vcpus)]
     pub(crate) vcpus: Vcpus,
-    /// Add a disk, up to 7: image=…, size=…, pool=…, read-only, iops=…, bps=… by commas
+    /// Add a disk (up to 7), with comma-separated image=…, size=…, pool=…, read-only, iops=…, bps=…
     ///
-    /// image= fills it, and says its size where size= does not; without image= it is blank. pool=
-    /// is the node's first when left out. iops= and bps= limit its requests and its bytes a second.
-    /// The guest finds the disks in the order given.
+    /// Without image= the disk is blank. size= defaults to the image's size, and pool= to the
+    /// node's first pool. iops= and bps= limit requests and bytes per second. The guest sees the
+    /// disks in the order given.
     #[arg(long, value_name = "SETTINGS", value_parser = parse::disk)]
     pub(crate) disk: Vec<Disk>,
-    /// An installation medium: an image, such as one made of an ISO file
+    /// Attach an image as installation media (ISO)
     ///
-    /// The guest finds it as a read-only disk behind the others. It is booted while the disks before it
-    /// have no boot loader. `domain cdrom` changes it, also while the guest runs.
+    /// The guest sees it as a read-only disk after the other disks, and boots from it as long as
+    /// they have no boot loader. Change it with `domain cdrom`.
     #[arg(long, value_name = "IMAGE", requires = "disk", value_parser = parse::image)]
     pub(crate) cdrom: Option<String>,
-    /// The kernel's path on the node: a bzImage or an ELF vmlinux
-    /// [default: the one that lies in the first disk]
+    /// Path of a kernel on the node: a bzImage or an ELF vmlinux [default: the kernel on the first
+    /// disk]
     #[arg(long, value_name = "PATH", value_parser = parse::node_path)]
     pub(crate) kernel: Option<String>,
-    /// The initramfs's path on the node
+    /// Path of an initramfs on the node
     #[arg(long, value_name = "PATH", requires = "kernel", value_parser = parse::node_path)]
     pub(crate) initramfs: Option<String>,
-    /// The kernel's command line; without --kernel it is appended to the disk's own
+    /// Kernel command line; without --kernel it is appended to that of the disk's boot entry
     /// [default: console=ttyS0 with --kernel]
     #[arg(
         long,
@@ -267,30 +268,29 @@ pub(crate) struct CreateArgs {
         value_parser = parse::command_line
     )]
     pub(crate) command_line: Option<String>,
-    /// Boot what is on the disks by firmware, whatever system it is
-    /// [default: only where the hypervisor cannot load the first disk's kernel]
+    /// Boot with BIOS or UEFI firmware [default: only if the hypervisor cannot load the kernel from
+    /// the first disk]
     #[arg(long, value_name = "KIND", requires = "disk", conflicts_with_all = ["kernel", "command_line"])]
     pub(crate) firmware: Option<FirmwareKind>,
-    /// The operating system, where it needs another machine than the others
+    /// Adapt the virtual hardware to this guest operating system
     #[arg(long, value_name = "SYSTEM")]
     pub(crate) guest: Option<GuestKind>,
-    /// What the guest's drivers speak to
-    /// [default: virtio]
+    /// The type of paravirtual devices that the guest sees [default: virtio]
     #[arg(long, value_name = "PLATFORM", conflicts_with_all = ["firmware", "guest"])]
     pub(crate) platform: Option<PlatformKind>,
-    /// The time zone of its hardware clock, such as Europe/Berlin; Windows expects its own there
+    /// Time zone of the hardware clock (RTC), such as Europe/Berlin; Windows expects local time
     /// [default: UTC]
     #[arg(long, value_name = "ZONE", value_parser = parse::time_zone)]
     pub(crate) clock_zone: Option<TimeZone>,
     #[command(flatten)]
     pub(crate) interfaces: Interfaces,
-    /// When the guest reboots [default: restart]
+    /// Action when the guest reboots [default: restart]
     #[arg(long, value_name = "POLICY")]
     pub(crate) on_reboot: Option<Restart>,
-    /// When the guest crashes [default: stop, as failed]
+    /// Action when the guest crashes [default: stop, and mark the domain as failed]
     #[arg(long, value_name = "POLICY")]
     pub(crate) on_crash: Option<Restart>,
-    /// When its node is drained [default: migrate]
+    /// Action when its node is drained [default: migrate]
     #[arg(long, value_name = "POLICY")]
     pub(crate) drain_policy: Option<OnDrain>,
     /// A label, KEY=VALUE; may be repeated
@@ -298,13 +298,14 @@ pub(crate) struct CreateArgs {
     pub(crate) label: Vec<(String, String)>,
     #[command(flatten)]
     pub(crate) placement: PlacementArgs,
-    /// Only on this node [default: the scheduler chooses]
+    /// Place the domain on this node [default: chosen by the scheduler]
     #[arg(long, value_name = "NODE", value_parser = parse::node)]
     pub(crate) node: Option<String>,
-    /// Create it stopped. Returns before its disks exist: `vpsctl volume list --watch` shows when they are ready
+    /// Do not start the domain. Returns before its disks exist: `vpsctl volume list --watch` shows
+    /// when they are ready
     #[arg(long)]
     pub(crate) stopped: bool,
-    /// Check and place it, and change nothing
+    /// Validate the request and show the placement without creating the domain
     #[arg(long, conflicts_with = "detach")]
     pub(crate) dry_run: bool,
     #[command(flatten)]
@@ -318,38 +319,38 @@ pub(crate) struct ImportXlArgs {
     /// The configuration, such as /etc/xen/web1.cfg
     #[arg(value_name = "FILE")]
     pub(crate) file: PathBuf,
-    /// Where a disk has its content: an image, or a file here; may be repeated
-    /// [default: what the configuration names, if it is here]
+    /// Source of a disk's data: an image or a local file; may be repeated [default: the path in the
+    /// configuration]
     #[arg(long, value_name = "NAME=IMAGE|PATH", value_parser = parse::xl_disk)]
     pub(crate) disk: Vec<(String, Content)>,
-    /// The domain's name [default: the guest's]
+    /// The domain's name [default: the name in the configuration]
     #[arg(long, value_name = "DOMAIN", value_parser = parse::domain)]
     pub(crate) name: Option<String>,
-    /// Its interfaces are in this network, with the addresses that they have
-    /// [default: on bridges of the same names]
+    /// Attach the interfaces to this network, keeping their addresses [default: the bridges in the
+    /// configuration]
     #[arg(long, value_name = "NETWORK", value_parser = parse::network)]
     pub(crate) network: Option<String>,
-    /// An address that the guest uses and the vif's ip= does not list, for vif N (default 0); may be
-    /// repeated. `new` lets --network assign one, which you then configure in the guest
+    /// An address that the guest uses and the vif's ip= does not list, for vif N (default 0); may
+    /// be repeated. `new` lets --network assign one, which you then configure in the guest
     #[arg(long, value_name = "[N=]ADDRESS|new")]
     pub(crate) address: Vec<GuestAddress>,
     /// Anti-spoofing: drop the guest's packets from any other address [default: on]
     #[arg(long, value_name = "on|off", hide_possible_values = true)]
     pub(crate) source_check: Option<Switch>,
-    /// Skip the check of the boot disk. With virtio, BIOS or UEFI boots it, as the configuration says
-    /// [default: xen]
+    /// Choose the platform and skip the boot disk check. With virtio, the guest boots with BIOS or
+    /// UEFI, depending on the configuration [default: xen]
     #[arg(long)]
     pub(crate) platform: Option<PlatformKind>,
     /// The guest's operating system, with virtio drivers installed; implies --platform virtio
     #[arg(long)]
     pub(crate) guest: Option<GuestKind>,
-    /// The pool for its disks [default: the node's first]
+    /// Storage pool for the disks [default: the node's first pool]
     #[arg(long, value_name = "POOL", value_parser = parse::pool)]
     pub(crate) pool: Option<String>,
-    /// Only on this node [default: the scheduler chooses]
+    /// Place the domain on this node [default: chosen by the scheduler]
     #[arg(long, value_name = "NODE", value_parser = parse::node)]
     pub(crate) node: Option<String>,
-    /// Start it
+    /// Start the domain after the import
     #[arg(long)]
     pub(crate) start: bool,
     /// Run all checks, print the domain's specification as JSON, and change nothing
@@ -359,20 +360,20 @@ pub(crate) struct ImportXlArgs {
     pub(crate) detach: Detach,
 }
 
-/// What cloud-init in the guest is told; any of these gives the guest a seed disk.
+/// cloud-init settings. Any of them gives the guest a seed disk.
 #[derive(Args, Debug)]
 #[command(next_help_heading = "cloud-init")]
 pub(crate) struct SeedArgs {
-    /// Give the guest a seed disk even if nothing below is given
+    /// Attach a cloud-init seed disk even without other cloud-init options
     #[arg(long)]
     pub(crate) cloud_init: bool,
-    /// A file of public SSH keys, one a line; may be repeated, up to 32 keys
+    /// A file of public SSH keys, one per line; may be repeated, up to 32 keys
     #[arg(long, value_name = "FILE")]
     pub(crate) ssh_key: Vec<PathBuf>,
     /// A file of user data (#cloud-config, #!/bin/sh …), at most 64 KiB
     #[arg(long, value_name = "FILE")]
     pub(crate) user_data: Option<PathBuf>,
-    /// The guest's host name [default: as before, or the domain's name]
+    /// The guest's host name [default: its previous host name, or the domain's name]
     #[arg(long, value_name = "NAME", value_parser = parse::host_name)]
     pub(crate) host_name: Option<String>,
 }
@@ -380,8 +381,8 @@ pub(crate) struct SeedArgs {
 /// The two flags that add an interface, as clap sees them.
 #[derive(Args, Debug)]
 struct InterfaceFlags {
-    /// Add a network interface, up to 4: alone, or with network=…, mac=…, bridge=…, address=… by
-    /// commas
+    /// Add a network interface (up to 4), optionally with comma-separated network=…, mac=…,
+    /// bridge=…, address=…
     #[arg(
         long,
         value_name = "SETTINGS",
@@ -390,7 +391,7 @@ struct InterfaceFlags {
         value_parser = parse::interface
     )]
     net: Vec<NetworkInterface>,
-    /// Add an interface in this network, which gives it an address; as --net network=NETWORK
+    /// Add an interface with an address from this network; same as --net network=NETWORK
     #[arg(long, value_name = "NETWORK", value_parser = parse::interface_in)]
     network: Vec<NetworkInterface>,
 }
@@ -426,39 +427,39 @@ impl FromArgMatches for Interfaces {
     }
 }
 
-/// What starts a domain's operating system.
+/// The firmware that boots a guest.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum FirmwareKind {
-    /// A PC's BIOS
+    /// Legacy BIOS
     Bios,
-    /// UEFI, with variables that the domain keeps
+    /// UEFI with persistent variables
     Uefi,
 }
 
-/// What a guest's drivers speak to.
+/// The family of paravirtual devices.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum PlatformKind {
     /// Virtio devices: vda, and so on
     Virtio,
-    /// Xen's devices, for Linux guests that come from there: xvda, hvc0, and so on
+    /// Xen devices, for Linux guests imported from Xen: xvda, hvc0, and so on
     Xen,
 }
 
-/// An operating system that needs another machine than the others.
+/// An operating system that needs adapted virtual hardware.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum GuestKind {
-    /// It finds Microsoft Hyper-V's clocks and timers
+    /// Provide Hyper-V clocks and timers (enlightenments)
     Windows,
 }
 
-/// What happens to a domain whose guest has rebooted or crashed.
+/// The action after a guest reboots or crashes.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum Restart {
     Restart,
     Stop,
 }
 
-/// What a drain does with a domain.
+/// A domain's drain policy.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum OnDrain {
     Migrate,
@@ -469,7 +470,7 @@ pub(crate) enum OnDrain {
 pub(crate) struct StopArgs {
     #[command(flatten)]
     pub(crate) name: DomainName,
-    /// Power it off at once
+    /// Power the domain off immediately
     #[arg(long, conflicts_with = "grace")]
     pub(crate) force: bool,
     /// How long the guest has to shut down, at most 1h [default: 60s]
@@ -483,7 +484,7 @@ pub(crate) struct StopArgs {
 pub(crate) struct MigrateArgs {
     #[command(flatten)]
     pub(crate) name: DomainName,
-    /// The destination [default: the scheduler chooses]
+    /// The destination node [default: chosen by the scheduler]
     #[arg(long, value_name = "NODE", value_parser = parse::node)]
     pub(crate) to: Option<String>,
     #[command(flatten)]
@@ -507,7 +508,7 @@ pub(crate) struct ResizeArgs {
     /// A disk's new size; the disks are counted from 0
     #[arg(long, value_name = "N=SIZE", value_parser = parse::disk_size)]
     pub(crate) disk: Vec<DiskResize>,
-    /// A disk's new limits: N=iops=…,bps=… with one or both, or N=none
+    /// Replace a disk's I/O limits: N=iops=…,bps=… (an omitted limit is removed), or N=none
     #[arg(long, value_name = "N=LIMITS", value_parser = parse::disk_limits)]
     pub(crate) limit: Vec<DiskResize>,
     #[command(flatten)]
@@ -518,10 +519,10 @@ pub(crate) struct ResizeArgs {
 pub(crate) struct ReinstallArgs {
     #[command(flatten)]
     pub(crate) name: DomainName,
-    /// Which disk, counted from 0
+    /// The disk to overwrite, counted from 0
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub(crate) disk: u32,
-    /// The image [default: the one that the disk was made of]
+    /// The image to install [default: the disk's original image]
     #[arg(long, value_name = "IMAGE", value_parser = parse::image)]
     pub(crate) image: Option<String>,
     #[command(flatten)]
@@ -552,10 +553,10 @@ pub(crate) struct RescueArgs {
 pub(crate) struct CdromArgs {
     #[command(flatten)]
     pub(crate) name: DomainName,
-    /// The new medium: an image, such as one made of an ISO file
+    /// The image to insert, usually an imported ISO file
     #[arg(value_name = "IMAGE", value_parser = parse::image)]
     pub(crate) image: Option<String>,
-    /// Take the medium away
+    /// Eject the installation media
     #[arg(long)]
     pub(crate) eject: bool,
 }
@@ -564,10 +565,10 @@ pub(crate) struct CdromArgs {
 pub(crate) struct ConsoleArgs {
     #[command(flatten)]
     pub(crate) name: DomainName,
-    /// Print the history and leave
+    /// Print the history and exit
     #[arg(long)]
     pub(crate) history_only: bool,
-    /// With piped input: leave when the console has been silent for this long
+    /// With piped input, exit after this long without console output
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = parse::duration)]
     pub(crate) linger: Duration,
 }
@@ -576,7 +577,7 @@ pub(crate) struct ConsoleArgs {
 pub(crate) struct VncArgs {
     #[command(flatten)]
     pub(crate) name: DomainName,
-    /// The port [default: the first free one from 5900 on]
+    /// The local port [default: the first free port from 5900]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) port: Option<u16>,
 }

@@ -9,23 +9,23 @@ use crate::parse::firewall::Service;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum FirewallCommand {
-    /// Show a domain's firewall: its rules with their numbers, its limits, and what it has dropped
+    /// Show a domain's firewall rules, rate limits and dropped packet counts
     Show(DomainName),
-    /// Set what no rule names, the check of the domain's source addresses, and limits
+    /// Set a domain's default firewall actions, anti-spoofing and rate limits
     #[command(after_help = "\
 Examples:
   vpsctl firewall set web1 --incoming drop
   vpsctl firewall set web1 --bandwidth 200Mbit --packets 50000
   vpsctl firewall set router1 --source-check off")]
     Set(SetFirewallArgs),
-    /// Let new connections through
+    /// Add a rule that accepts new connections
     #[command(after_help = "\
 Examples:
   vpsctl firewall allow web1 in tcp/80,443
   vpsctl firewall allow web1 in tcp/22 --remote 203.0.113.0/24
   vpsctl firewall allow web1 in icmp")]
     Allow(AddRuleArgs),
-    /// Drop new connections
+    /// Add a rule that drops new connections
     #[command(after_help = "\
 Example:
   vpsctl firewall deny web1 out tcp/25")]
@@ -34,7 +34,7 @@ Example:
     Remove {
         #[command(flatten)]
         name: DomainName,
-        /// The numbers that `firewall show` gives
+        /// Rule numbers, as listed by `firewall show`
         #[arg(required = true, value_name = "NUMBER")]
         number: Vec<usize>,
     },
@@ -44,19 +44,19 @@ Example:
 pub(crate) struct SetFirewallArgs {
     #[command(flatten)]
     pub(crate) name: DomainName,
-    /// New connections to the domain that no rule names
+    /// Default action for incoming connections that match no rule
     #[arg(long, value_name = "ACTION")]
     pub(crate) incoming: Option<Action>,
-    /// New connections from the domain that no rule names
+    /// Default action for outgoing connections that match no rule
     #[arg(long, value_name = "ACTION")]
     pub(crate) outgoing: Option<Action>,
-    /// Whether the domain speaks only with its own MAC and IP addresses
+    /// Anti-spoofing: drop packets that are not from the domain's own MAC and IP addresses
     #[arg(long, value_name = "on|off")]
     pub(crate) source_check: Option<Switch>,
-    /// Bits a second for each interface, each way, such as 200Mbit; off for no limit
+    /// Bandwidth limit per interface and direction, such as 200Mbit; off for no limit
     #[arg(long, value_name = "RATE", value_parser = parse::firewall::bandwidth)]
     pub(crate) bandwidth: Option<u64>,
-    /// Packets a second for each interface, each way; off for no limit
+    /// Limit in packets per second, per interface and direction; off for no limit
     #[arg(long, value_name = "N", value_parser = parse::firewall::packets)]
     pub(crate) packets: Option<u64>,
 }
@@ -65,16 +65,16 @@ pub(crate) struct SetFirewallArgs {
 pub(crate) struct AddRuleArgs {
     #[command(flatten)]
     pub(crate) name: DomainName,
-    /// Connections to the domain, or from it
+    /// Direction of the connections
     #[arg(value_name = "DIRECTION")]
     pub(crate) direction: Direction,
     /// PROTOCOL or PROTOCOL/PORTS: tcp/80,443, udp/5000-5010, icmp (pings), any
     #[arg(value_name = "SERVICE", value_parser = parse::firewall::service)]
     pub(crate) service: Service,
-    /// Only with these on the other side: an address or a subnet; several by commas
+    /// Match only these remote addresses or subnets, comma-separated
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = parse::firewall::remote)]
     pub(crate) remote: Vec<String>,
-    /// Its place among the rules, of which the first that fits decides [default: the last]
+    /// Insert the rule at this position; the first matching rule applies [default: last]
     #[arg(long, value_name = "NUMBER")]
     pub(crate) at: Option<usize>,
 }

@@ -1,5 +1,5 @@
-//! Every command and flag, defined once with the text of its help; one module for the nouns that
-//! belong together.
+//! The clap definitions of all commands and flags, grouped by resource. Their doc comments become
+//! `--help`, the man pages and the command list in `docs/vpsctl.md`.
 
 mod access;
 mod backup;
@@ -10,6 +10,8 @@ mod firewall;
 mod network;
 mod node;
 mod placement;
+#[cfg(test)]
+mod reference;
 mod storage;
 
 use std::time::Duration;
@@ -42,21 +44,21 @@ pub(crate) use self::{
         SnapshotCommand, VolumeCommand,
     },
 };
-use crate::{error::Error, parse};
+use crate::{error::Error, parse, setup};
 
 const EXIT_CODES: &str = "\
 Exit codes:
-  0    done
-  1    any other error
-  2    wrong usage, or an argument that the controller refused
-  3    a resource that was named does not exist
-  4    conflict: it exists already, is busy, or its state forbids this
-  5    no node has the room, or a quota or the token's rate is used up
-  6    --timeout has passed; operations go on, imports and backups are ended
-  7    the plan has blockers, or the drain left domains where they were
-  8    unavailable: no controller answers, or none leads
-  9    not allowed: no valid token, or its role may not do this
-  130  interrupted by Ctrl-C; operations go on, imports and backups are ended
+  0    success
+  1    other error, or a failed doctor check
+  2    invalid usage or argument
+  3    resource not found
+  4    conflict: the resource already exists, is busy, or is in the wrong state
+  5    insufficient capacity, or a quota or rate limit was exceeded
+  6    --timeout expired; operations continue, imports and backups are aborted
+  7    some domains were not migrated, or a dry run found that they cannot be
+  8    unavailable: no controller is reachable, or there is no leader
+  9    access denied: no valid token, or its role lacks the permission
+  130  interrupted by Ctrl-C; operations continue, imports and backups are aborted
 
 Examples:
   vpsctl cluster status
@@ -65,11 +67,11 @@ Examples:
   vpsctl node drain host1 --dry-run
   vpsctl -o json domain list | jq -r '.[] | select(.state == \"running\").name'";
 
-/// Manages a Drover cluster: nodes, the domains (virtual machines) on them, and the operations
-/// that change them.
+/// Manage a Drover cluster: nodes (hypervisor hosts), domains (virtual machines), storage and
+/// networks.
 ///
-/// Commands that change something wait until it is done and show the progress on stderr; --detach
-/// prints the operation's name instead. Results are on stdout.
+/// Commands that start an operation wait for it and show its progress on stderr; --detach prints
+/// the operation's name instead. Results go to stdout.
 #[derive(Debug, Parser)]
 #[command(version = drover_telemetry::VERSION, name = "vpsctl", after_help = EXIT_CODES, max_term_width = 100)]
 pub(crate) struct Cli {
@@ -82,8 +84,8 @@ pub(crate) struct Cli {
 #[derive(Args, Debug)]
 #[command(next_help_heading = "Global options")]
 pub(crate) struct Global {
-    /// Controllers, HOST:PORT each; when one does not answer, the next is asked [default: those of
-    /// vpsctl login, else 127.0.0.1:7400]
+    /// Controller addresses (HOST:PORT), tried in turn [default: the saved login, otherwise
+    /// 127.0.0.1:7400]
     #[arg(
         long,
         global = true,
@@ -94,29 +96,28 @@ pub(crate) struct Global {
     )]
     pub(crate) server: Vec<String>,
 
-    /// The cluster's root certificate (ca.crt of `vpsctl cluster init`): TLS is spoken, and only with the cluster's
-    /// own controllers
+    /// CA certificate of the cluster (ca.crt). Enables TLS and verifies the controllers against it
     #[arg(long, global = true, env = "DROVER_CA", value_name = "FILE")]
     pub(crate) ca: Option<std::path::PathBuf>,
 
-    /// Which login to use or to make [default: that of vpsctl context use, else default]
+    /// The saved login to use or create [default: the one selected by vpsctl context use]
     #[arg(long, global = true, env = "DROVER_CONTEXT", value_name = "NAME", value_parser = parse::context)]
     pub(crate) context: Option<String>,
 
-    /// With list, show, status and top: print again whenever the answer changes, until Ctrl-C or --timeout
+    /// With list, show, status, top, events and audit: print updates until Ctrl-C or --timeout
     #[arg(short, long, global = true)]
     pub(crate) watch: bool,
 
-    /// A table for people, JSON or YAML for programs, or the names alone
+    /// Output format
     #[arg(short, long, global = true, value_name = "FORMAT", default_value = "table")]
     pub(crate) output: Output,
 
-    /// Give up after this long, such as 30s [default: when the operation ends]
+    /// Stop waiting after this long, such as 30s [default: no limit]
     #[arg(long, global = true, value_name = "DURATION", value_parser = parse::duration)]
     pub(crate) timeout: Option<Duration>,
 }
 
-/// How answers are written to stdout.
+/// The output format on stdout.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
 pub(crate) enum Output {
     Table,
@@ -127,95 +128,100 @@ pub(crate) enum Output {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Hosts that run domains: list, cordon, drain, maintain
+    Setup(setup::SetupArgs),
+    Join(setup::JoinArgs),
+    #[command(name = "join-command")]
+    PrintJoin(setup::JoinCommandArgs),
+    /// Manage nodes (hypervisor hosts)
     #[command(subcommand)]
     Node(NodeCommand),
-    /// Virtual machines: create, list, set, start, stop, migrate, resize, reinstall, rescue, save
+    /// Manage domains (virtual machines)
     #[command(subcommand)]
     Domain(DomainCommand),
-    /// Disk images that volumes are made of: import, list, delete
+    /// Manage disk images
     #[command(subcommand)]
     Image(ImageCommand),
-    /// Block devices of domains: create, list, attach, detach, delete
+    /// Manage volumes (virtual disks)
     #[command(subcommand)]
     Volume(VolumeCommand),
-    /// Snapshots of a domain's disks: create, list, restore, delete
+    /// Manage disk snapshots
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
-    /// Backups of domains in a directory of this machine: create, list, restore, verify
+    /// Back up domains to a local directory and restore them
     #[command(subcommand)]
     Backup(BackupCommand),
-    /// The storage pools in which nodes keep volumes: list
+    /// Inspect storage pools
     #[command(subcommand)]
     Pool(PoolCommand),
-    /// Networks that give domains their addresses: create, list, delete
+    /// Manage networks and their IP address ranges
     #[command(subcommand)]
     Network(NetworkCommand),
-    /// What a domain's network interfaces let through: rules, the source check, limits
+    /// Manage a domain's firewall rules, anti-spoofing and rate limits
     #[command(subcommand)]
     Firewall(FirewallCommand),
-    /// Customers and their quotas: create, list, set, delete
+    /// Manage tenants (customers) and their quotas
     #[command(subcommand)]
     Tenant(TenantCommand),
-    /// What is sold: create, list, set, delete
+    /// Manage VPS plans
     #[command(subcommand)]
     Plan(PlanCommand),
-    /// The life of a sold domain: order, suspend, change the plan, terminate, addresses
+    /// Order, suspend, upgrade and terminate customers' VPSes
     #[command(subcommand)]
     Vps(VpsCommand),
-    /// What domains have used: this month, the last day, an export
+    /// Show and export metered usage
     #[command(subcommand)]
     Usage(UsageCommand),
-    /// URLs that events are posted to: create, list, retry, delete
+    /// Manage webhooks, which post events to a URL
     #[command(subcommand)]
     Webhook(WebhookCommand),
-    /// The busiest nodes and domains; on a terminal it keeps itself up to date
+    /// Show the busiest nodes and domains; refreshes automatically on a terminal
     Top {
         /// Only this node and its domains
         #[arg(long, value_parser = parse::node)]
         node: Option<String>,
-        /// So many of each
+        /// Maximum number of nodes and of domains to show
         #[arg(long, value_name = "N", default_value_t = 10)]
         limit: usize,
     },
-    /// Check the controllers and each host, and say what to do; ends with 1 when a check fails
+    /// Check the health of controllers and nodes, and suggest fixes; exits with status 1 if a check
+    /// fails
     Doctor {
         /// Only this node
         #[arg(long, value_parser = parse::node)]
         node: Option<String>,
-        /// Also show what is well
+        /// Also list checks that passed
         #[arg(long)]
         all: bool,
     },
-    /// Changes under way and done: list, wait, cancel
+    /// Track and cancel long-running operations
     #[command(subcommand)]
     Operation(OperationCommand),
-    /// The cluster as a whole: members, backup, balance, policy, maintenance
+    /// Manage controllers, cluster backups, load balancing and rolling maintenance
     #[command(subcommand)]
     Cluster(ClusterCommand),
-    /// What happened in the cluster, in the order in which it was committed
+    /// Show cluster events in commit order
     Events(EventsArgs),
-    /// Keep a token and the controllers that it is for
+    /// Save a token and the controller addresses for later commands
     Login(LoginArgs),
-    /// Remove the token that was kept
+    /// Remove the saved login
     Logout,
-    /// Logins to several clusters: list, use
+    /// Switch between saved logins for different clusters
     #[command(subcommand)]
     Context(ContextCommand),
-    /// Show whose token is used, and its role
+    /// Show the current token's name and role
     Whoami,
-    /// Tokens of people and programs: create, list, revoke
+    /// Manage API tokens
     #[command(subcommand)]
     Token(TokenCommand),
-    /// Who changed what, and whose calls were refused
+    /// Show the audit log of changes and denied calls
     Audit(AuditArgs),
     /// Write a man page for each command
     #[command(after_help = "Example:\n  vpsctl man /usr/local/share/man/man1")]
     Man {
-        /// Where to
+        /// The output directory
         directory: std::path::PathBuf,
     },
-    /// Print the completion script of a shell; it completes the cluster's names, too
+    /// Print a shell completion script, which also completes resource names
     #[command(after_help = "Example:\n  vpsctl completions bash > /etc/bash_completion.d/vpsctl")]
     Completions {
         /// The shell
@@ -232,7 +238,7 @@ pub(crate) struct Detach {
 
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct Yes {
-    /// Do not ask for confirmation; needed where there is no terminal
+    /// Skip the confirmation prompt; use this in scripts
     #[arg(long)]
     pub(crate) yes: bool,
 }
@@ -240,33 +246,35 @@ pub(crate) struct Yes {
 #[derive(Args, Debug)]
 #[command(next_help_heading = "Migration limits")]
 pub(crate) struct Limits {
-    /// Longest pause of the guest to aim at [default: 100ms]
+    /// Target for the maximum downtime [default: 100ms]
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
     pub(crate) downtime: Option<Duration>,
-    /// Passes over memory and disks; after these the domain moves if its pause would be at most 4
-    /// times --downtime, and stays where it is otherwise [default: 30]
+    /// Maximum pre-copy rounds. At the limit the migration completes if the expected downtime is at
+    /// most 4 times --downtime, and is aborted otherwise [default: 30]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) rounds_max: Option<u32>,
-    /// Bytes to send; after these as with --rounds-max [default: 8 times its memory and disks]
+    /// Maximum bytes to send; enforced like --rounds-max [default: 8 times the size of memory and
+    /// disks]
     #[arg(long, value_name = "SIZE", value_parser = parse::bytes)]
     pub(crate) bytes_max: Option<u64>,
-    /// Time to copy; after this as with --rounds-max [default: 10m, and the time that its memory
-    /// and disks take at 10MiB a second]
+    /// Maximum pre-copy time; enforced like --rounds-max [default: 10m plus the time to copy memory
+    /// and disks at 10MiB/s]
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
     pub(crate) time_max: Option<Duration>,
-    /// Bytes a second, such as 100MiB [default: no limit]
+    /// Bandwidth limit in bytes per second, such as 100MiB [default: no limit]
     #[arg(long, value_name = "SIZE", value_parser = parse::bytes)]
     pub(crate) bandwidth_max: Option<u64>,
-    /// Never slow a guest down that writes faster than it can be sent: it stays where it is then
+    /// Disable auto-converge: do not throttle a guest that writes faster than its data can be sent,
+    /// even if the migration then fails
     #[arg(long)]
     pub(crate) no_throttle: bool,
 }
 
 impl Limits {
-    /// As the API has them; `None` when the defaults are wanted.
+    /// Converts the limits to their API message; `None` if all are defaults.
     ///
     /// # Errors
-    /// One is out of the range that the API accepts.
+    /// A limit is outside the range that the API accepts.
     pub(crate) fn message(&self) -> Result<Option<MigrationLimits>, Error> {
         let request = MigrationRequest {
             downtime: self.downtime.unwrap_or_default(),
@@ -294,7 +302,7 @@ impl Limits {
     }
 }
 
-/// A duration as the API has it; far below its limit of 10,000 years.
+/// Converts a duration to protobuf. Parsed durations are far below its limit of 10,000 years.
 pub(crate) fn proto_duration(duration: Duration) -> prost_types::Duration {
     prost_types::Duration {
         seconds: i64::try_from(duration.as_secs()).unwrap_or(i64::MAX),

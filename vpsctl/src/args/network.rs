@@ -6,28 +6,28 @@ use crate::parse;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum NetworkCommand {
-    /// Create a network: which addresses domains get, and on which bridge
+    /// Create a network: an IP address range for domains, and the bridge they attach to
     #[command(after_help = "\
 Examples:
   vpsctl network create lan --subnet 10.0.0.0/24 --gateway 10.0.0.1 --dns 10.0.0.53
   vpsctl network create dmz --subnet 192.0.2.0/24 --first 192.0.2.100 --last 192.0.2.199 \\
       --bridge br-dmz
 
-Each interface gets an IPv4 and an IPv6 address:
+Dual stack, with an IPv4 and an IPv6 address per interface:
   vpsctl network create dual --subnet 198.51.100.0/24 --gateway 198.51.100.1 \\
       --ipv6-subnet 2001:db8::/64 --ipv6-gateway fe80::1
 
-Addresses that are routed to the nodes one by one: the gateway lies outside of the subnet.
+Individually routed addresses, with a gateway outside the subnet:
   vpsctl network create single --subnet 203.0.113.8/29 --gateway 10.0.0.1
 
 A domain in a network:
   vpsctl domain create web1 --memory 1GiB --disk image=debian13,size=10GiB --network lan")]
     Create(Box<CreateNetworkArgs>),
-    /// List the networks and how many of their addresses are taken
+    /// List networks and their address usage
     List,
     /// Show one network
     Show(NetworkName),
-    /// Delete a network in which no domain has an interface
+    /// Delete a network that no domain uses
     Delete(NetworkName),
 }
 
@@ -50,32 +50,32 @@ pub(crate) struct CreateNetworkArgs {
         required_unless_present = "ipv6_subnet"
     )]
     pub(crate) subnet: Option<String>,
-    /// The gateway. When it lies outside of the subnet, each address is routed by itself [default:
-    /// none]
+    /// The default gateway. If it is outside the subnet, each address is routed individually
+    /// [default: none]
     #[arg(long, value_name = "ADDRESS", value_parser = parse::interface_address)]
     pub(crate) gateway: Option<String>,
-    /// A name server; up to 4, repeated or joined by commas. One in the subnet keeps its address
+    /// DNS server (up to 4), repeated or comma-separated. Its address is never assigned to a domain
     #[arg(long, value_name = "ADDRESS", value_parser = parse::name_server, value_delimiter = ',')]
     pub(crate) dns: Vec<String>,
-    /// First address that domains get [default: the subnet's first for interfaces]
+    /// First address to assign [default: the subnet's first usable address]
     #[arg(long, value_name = "ADDRESS", value_parser = parse::interface_address)]
     pub(crate) first: Option<String>,
-    /// Last address that domains get [default: the subnet's last for interfaces]
+    /// Last address to assign [default: the subnet's last usable address]
     #[arg(long, value_name = "ADDRESS", value_parser = parse::interface_address)]
     pub(crate) last: Option<String>,
-    /// An IPv6 subnet beside an IPv4 one: each interface gets an address of both
+    /// IPv6 subnet for dual stack: each interface gets an address from both subnets
     #[arg(long, value_name = "SUBNET", value_parser = parse::ipv6_subnet)]
     pub(crate) ipv6_subnet: Option<String>,
-    /// The IPv6 gateway; a link-local one, such as fe80::1, is a neighbour of all addresses
+    /// The IPv6 gateway; a link-local address such as fe80::1 is always on-link
     #[arg(long, value_name = "ADDRESS", value_parser = parse::ipv6_address)]
     pub(crate) ipv6_gateway: Option<String>,
-    /// First IPv6 address that domains get
+    /// First IPv6 address to assign
     #[arg(long, value_name = "ADDRESS", value_parser = parse::ipv6_address)]
     pub(crate) ipv6_first: Option<String>,
-    /// Last IPv6 address that domains get
+    /// Last IPv6 address to assign
     #[arg(long, value_name = "ADDRESS", value_parser = parse::ipv6_address)]
     pub(crate) ipv6_last: Option<String>,
-    /// The bridge on the nodes [default: the agent's own]
+    /// The bridge on the nodes [default: the agent's --bridge]
     #[arg(long, value_name = "BRIDGE")]
     pub(crate) bridge: Option<String>,
 }

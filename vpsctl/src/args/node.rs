@@ -9,46 +9,47 @@ use crate::parse;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeCommand {
-    /// List the nodes with their state and room
+    /// List nodes with their state and capacity
     List,
     /// Show one node
     Show(NodeName),
-    /// Place no new domains on a node; those that it has stay
+    /// Mark a node unschedulable; its current domains are not affected
     Cordon(NodeName),
-    /// Place domains on a node again, also after a drain
+    /// Mark a node schedulable again after a cordon or drain
     Uncordon(NodeName),
-    /// Migrate every domain off a node, running ones live
+    /// Migrate all domains off a node; running domains are migrated live
     ///
-    /// The node is cordoned first. Ctrl-C stops watching: the drain goes on, and the message says
-    /// how to watch it again or cancel it. Exit code 7 when domains are left on the node.
+    /// The node is cordoned first. Ctrl-C only stops waiting: the drain continues, and vpsctl
+    /// prints the commands to watch or cancel it. Exits with status 7 if domains remain on the
+    /// node.
     #[command(after_help = "\
 Examples:
   vpsctl node drain host1 --dry-run    show where each domain would go, and which cannot move
   vpsctl node drain host1              drain it, and watch
   vpsctl node drain host1 --detach     drain it, and print the operation's name")]
     Drain(DrainArgs),
-    /// Remove a node that has no domain from the cluster
+    /// Remove an empty node from the cluster
     Delete(NodeName),
-    /// Change a node's labels, by which domains are placed and maintenance goes
+    /// Change a node's labels, which placement rules and rolling maintenance select on
     #[command(after_help = "Example:\n  vpsctl node set host1 --label rack=a --label class=nvme")]
     Set(SetNodeArgs),
-    /// Empty a node for work on it, and bring its domains home afterwards
+    /// Drain a node for maintenance, and migrate its domains back afterwards
     #[command(subcommand)]
     Maintenance(MaintenanceCommand),
-    /// Say that a lost host is off for good, so that its domains are free
+    /// Declare a lost node permanently down, so that its domains can be recovered
     ///
-    /// Nobody but a person can know that a silent host is off. If it runs on, its domains run twice, and may
-    /// ruin disks that they share. See that it has no power, or cut it.
+    /// Power the host off (fence it) first: Drover cannot tell a dead host from an unreachable one.
+    /// If it is still running, its domains can run twice and corrupt shared disks.
     ///
-    /// Domains without disks on the host start elsewhere. The others can be deleted, reinstalled, or have a
-    /// backup restored onto them; their disks on the host are kept. Should the host come back, its agent ends
-    /// what runs there, until `node readmit`.
+    /// Domains without local disks start on other nodes. The others can be deleted, reinstalled or
+    /// restored from a backup; their disks on the node are kept. If the node reconnects, its agent
+    /// stops all its guests, and it stays out of service until `node readmit`.
     #[command(after_help = "\
 Examples:
-  vpsctl node declare-dead host3                       asks what must be checked
-  vpsctl node declare-dead host3 --is-off host3        where there is no terminal: the name, typed again")]
+  vpsctl node declare-dead host3                       prompt for confirmation
+  vpsctl node declare-dead host3 --is-off host3        confirm without a prompt")]
     DeclareDead(DeclareDeadArgs),
-    /// Print a token with which a node joins: good once, for an hour, for this name
+    /// Print a single-use join token for a node, valid for one hour
     ///
     /// The node keeps its domains if it has joined before.
     #[command(after_help = "\
@@ -57,19 +58,20 @@ Example:
     Token {
         #[command(flatten)]
         name: NodeName,
-        /// For a reinstalled host: take over the registered node with its domains and disks. The old
-        /// installation must be gone, or its domains run twice
+        /// For a reinstalled host: take over the registered node with its domains and disks. The
+        /// old installation must be gone, or its domains run twice
         #[arg(long)]
         replace: bool,
     },
     /// Adopt or delete a domain that the controllers have no record of; `vpsctl doctor` lists them
     #[command(subcommand)]
     Orphan(OrphanCommand),
-    /// Take a node's certificate away: within a second no machine serves its agent. Its domains run on
+    /// Revoke a node's certificate; its agent is locked out within a second, and its domains keep
+    /// running
     Revoke(NodeName),
-    /// Let a node take part again that was declared dead, and is back
+    /// Return a node that was declared dead to the cluster
     ///
-    /// Domains whose disks are still only there go back to it, stopped.
+    /// Domains whose disks exist only on this node are reassigned to it, stopped.
     Readmit(NodeName),
 }
 
@@ -77,7 +79,7 @@ Example:
 pub(crate) struct DeclareDeadArgs {
     #[command(flatten)]
     pub(crate) name: NodeName,
-    /// The node's name once more: its host is off
+    /// Repeat the node's name to confirm that it is powered off
     #[arg(long, value_name = "NODE", value_parser = parse::node)]
     pub(crate) is_off: Option<String>,
 }
@@ -96,13 +98,13 @@ pub(crate) struct SetNodeArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum MaintenanceCommand {
-    /// Drain a node; its domains remember where they were
+    /// Drain a node and record which domains to migrate back
     Start(DrainArgs),
-    /// Place domains on the node again, and bring those home that were moved away
+    /// Uncordon a node and migrate its domains back
     End {
         #[command(flatten)]
         name: NodeName,
-        /// Leave the domains where they are
+        /// Do not migrate the domains back
         #[arg(long)]
         leave_domains: bool,
         #[command(flatten)]
@@ -123,10 +125,10 @@ pub(crate) struct NodeName {
 pub(crate) struct DrainArgs {
     #[command(flatten)]
     pub(crate) name: NodeName,
-    /// Print the whole plan and change nothing
+    /// Print the migration plan without running it
     #[arg(long, conflicts_with_all = ["detach", "deadline", "Limits"])]
     pub(crate) dry_run: bool,
-    /// End the drain after this long, and leave the other domains on the node [default: 1h]
+    /// Stop the drain after this long, leaving the remaining domains on the node [default: 1h]
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
     pub(crate) deadline: Option<Duration>,
     #[command(flatten)]

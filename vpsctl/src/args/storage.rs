@@ -11,9 +11,9 @@ use crate::parse;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum PoolCommand {
-    /// List every node's pools with their room, and why one cannot take volumes
+    /// List storage pools with their capacity and health
     List {
-        /// Only those of this node
+        /// Only pools on this node
         #[arg(long, value_name = "NODE", value_parser = parse::node)]
         node: Option<String>,
     },
@@ -23,57 +23,57 @@ pub(crate) enum PoolCommand {
 pub(crate) enum VolumeCommand {
     /// List the volumes with their domain, node and pool
     List {
-        /// Only those of this domain
+        /// Only volumes of this domain
         #[arg(long, value_name = "DOMAIN", value_parser = parse::domain)]
         domain: Option<String>,
-        /// Only those that no domain has
+        /// Only volumes that are not attached to a domain
         #[arg(long, conflicts_with = "domain")]
         unattached: bool,
-        /// Only those on this node
+        /// Only volumes on this node
         #[arg(long, value_name = "NODE", value_parser = parse::node)]
         node: Option<String>,
-        /// Only those in pools of this id
+        /// Only volumes in pools with this name
         #[arg(long, value_name = "POOL", value_parser = parse::pool)]
         pool: Option<String>,
     },
     /// Show one volume
     Show(VolumeName),
-    /// Create a volume that no domain has yet
+    /// Create an unattached volume
     ///
-    /// A domain can have a volume of its own node only: --for chooses that node.
+    /// A volume can be attached only to a domain on the same node: use --for to select that node.
     #[command(after_help = "\
 Examples:
   vpsctl volume create archive --size 100GiB --for web1
   vpsctl volume attach archive web1")]
     Create(CreateVolumeArgs),
-    /// Delete a volume that no domain has, with its data
+    /// Delete an unattached volume and its data
     Delete {
         #[command(flatten)]
         name: VolumeName,
         #[command(flatten)]
         yes: Yes,
     },
-    /// Attach a volume to a domain of its node, as its last disk; the domain may run
+    /// Attach a volume as the last disk of a domain on the same node; supports hot-plug
     Attach {
         #[command(flatten)]
         name: VolumeName,
         #[command(flatten)]
         domain: DomainName,
-        /// The guest may not write to it
+        /// Attach it read-only
         #[arg(long)]
         read_only: bool,
-        /// It is an installation medium, such as one made of an ISO image
+        /// Attach it as installation media (ISO)
         #[arg(long)]
         cdrom: bool,
-        /// Limits of the disk: iops=…,bps=… with one or both [default: none]
+        /// I/O limits: iops=…, bps=… or both, comma-separated [default: none]
         #[arg(long, value_name = "LIMITS", value_parser = parse::limits)]
         limits: Option<DiskLimits>,
     },
     /// Detach a volume from its domain; it stays on the node with its data
     ///
-    /// The guest of a running domain is asked to release the disk: unmount it there first. A guest
-    /// that has not released it within a minute keeps it. A Xen guest's mounted disk is refused
-    /// if the QEMU guest agent runs there; without the agent, unwritten data can be lost.
+    /// Unmount the disk in a running guest first. If the guest does not release it within a minute,
+    /// it stays attached. For a Xen guest, detaching a mounted disk is rejected if the QEMU guest
+    /// agent is running; without the agent, unwritten data can be lost.
     Detach(VolumeName),
 }
 
@@ -90,19 +90,19 @@ pub(crate) struct VolumeName {
 pub(crate) struct CreateVolumeArgs {
     #[command(flatten)]
     pub(crate) name: VolumeName,
-    /// Its size, a multiple of 1 MiB [default: the image's]
+    /// Size, a multiple of 1 MiB [default: the image's size]
     #[arg(long, value_name = "SIZE", value_parser = parse::disk_bytes)]
     pub(crate) size: Option<u64>,
-    /// The image that fills it [default: it is blank]
+    /// The image to copy into the volume [default: a blank volume]
     #[arg(long, value_name = "IMAGE", value_parser = parse::image)]
     pub(crate) image: Option<String>,
-    /// On the node of this domain, so that it can have the volume
+    /// Create it on this domain's node
     #[arg(long = "for", value_name = "DOMAIN", value_parser = parse::domain)]
     pub(crate) for_domain: Option<String>,
-    /// On this node [default: the one with most room]
+    /// Create it on this node [default: the node with the most free space]
     #[arg(long, value_name = "NODE", value_parser = parse::node, conflicts_with = "for_domain")]
     pub(crate) node: Option<String>,
-    /// In this pool of the node [default: its first]
+    /// The storage pool [default: the node's first pool]
     #[arg(long, value_name = "POOL", value_parser = parse::pool)]
     pub(crate) pool: Option<String>,
     #[command(flatten)]
@@ -113,8 +113,8 @@ pub(crate) struct CreateVolumeArgs {
 pub(crate) enum SnapshotCommand {
     /// Take a snapshot of all of a domain's disks
     ///
-    /// The agent inside a running guest freezes its filesystems meanwhile; without an agent the
-    /// snapshot is as after a power cut, and says so. A snapshot stays on the node where it was
+    /// The QEMU guest agent freezes a running guest's filesystems during the snapshot. Without the
+    /// agent the snapshot is only crash-consistent. A snapshot stays on the node where it was
     /// taken, and is deleted with its domain.
     Create {
         #[command(flatten)]
@@ -126,16 +126,16 @@ pub(crate) enum SnapshotCommand {
     },
     /// List the snapshots with their domain and node
     List {
-        /// Only those of this domain
+        /// Only snapshots of this domain
         #[arg(long, value_name = "DOMAIN", value_parser = parse::domain)]
         domain: Option<String>,
-        /// Only those on this node
+        /// Only snapshots on this node
         #[arg(long, value_name = "NODE", value_parser = parse::node)]
         node: Option<String>,
     },
     /// Show one snapshot
     Show(SnapshotName),
-    /// Put a stopped domain's disks back to a snapshot; what they hold now is lost
+    /// Revert a stopped domain's disks to a snapshot; their current data is lost
     Restore {
         #[command(flatten)]
         name: SnapshotName,
@@ -144,7 +144,7 @@ pub(crate) enum SnapshotCommand {
         #[command(flatten)]
         detach: Detach,
     },
-    /// Delete a snapshot; the domain's disks stay as they are
+    /// Delete a snapshot; the domain's disks are not affected
     Delete {
         #[command(flatten)]
         name: SnapshotName,
@@ -162,10 +162,10 @@ pub(crate) struct SnapshotName {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ImageCommand {
-    /// Import an image from a file here, or from a URL that a node fetches
+    /// Import an image from a local file or a URL
     ///
-    /// It goes into a pool of one node; other nodes get it from there when they need it. Ctrl-C or
-    /// --timeout ends the import, and nothing of it is kept.
+    /// The image is stored in a pool on one node, and other nodes copy it on demand. Ctrl-C or
+    /// --timeout aborts the import and discards the partial image.
     ///
     /// By default every tenant may install the image, unless it is named like a Xen guest's disk
     /// (web1-xvda). Import a customer's data with --visibility private.
@@ -191,7 +191,7 @@ Examples:
         #[arg(long, conflicts_with = "owner")]
         no_owner: bool,
     },
-    /// Delete an image; volumes made of it stay as they are
+    /// Delete an image; volumes created from it are not affected
     Delete {
         #[command(flatten)]
         name: ImageName,
@@ -212,25 +212,25 @@ pub(crate) struct ImageName {
 pub(crate) struct ImportArgs {
     #[command(flatten)]
     pub(crate) name: ImageName,
-    /// The file here
+    /// A local file to upload
     #[arg(long, value_name = "PATH", value_parser = parse::image_file)]
     pub(crate) file: Option<PathBuf>,
-    /// Where the node fetches it, http:// or https://
+    /// An http:// or https:// URL for the node to download
     #[arg(long, value_name = "URL", value_parser = parse::url)]
     pub(crate) url: Option<String>,
-    /// The file's format [default: what a --file begins with, where that leaves no doubt]
+    /// The image format; required with --url [default: detected from --file]
     #[arg(long, value_name = "FORMAT")]
     pub(crate) format: Option<Format>,
-    /// Check the file's SHA-256: the digits, what sha256sum prints, or a file of either
+    /// Expected SHA-256: a hex digest, a line of sha256sum output, or a checksum file
     #[arg(long, value_name = "SUM")]
     pub(crate) sha256: Option<String>,
-    /// Check the file's SHA-512, given likewise
+    /// Expected SHA-512, in the same forms as --sha256
     #[arg(long, value_name = "SUM")]
     pub(crate) sha512: Option<String>,
-    /// Onto this node [default: the one with most room]
+    /// Store it on this node [default: the node with the most free space]
     #[arg(long, value_name = "NODE", value_parser = parse::node)]
     pub(crate) node: Option<String>,
-    /// Into this pool of the node [default: its first]
+    /// The storage pool [default: the node's first pool]
     #[arg(long, value_name = "POOL", value_parser = parse::pool)]
     pub(crate) pool: Option<String>,
     #[command(flatten)]
@@ -265,17 +265,17 @@ impl ImageAccessArgs {
     }
 }
 
-/// What an image's file is.
+/// The format of an image file.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum Format {
-    /// The disk's bytes as they are
+    /// A raw disk image or ISO file
     Raw,
-    /// QEMU's qcow2, without backing file, external data file and encryption
+    /// QEMU qcow2, without a backing file, external data file or encryption
     Qcow2,
 }
 
 impl Format {
-    /// As the type that knows what files of the format begin with.
+    /// Converts to the shared type, which can validate a file's header.
     pub(crate) fn checked(self) -> ImageFormat {
         match self {
             Self::Raw => ImageFormat::Raw,

@@ -1,11 +1,12 @@
-//! The plan and external id in a backup, with which a deleted VPS is billed again after a restore.
+//! The plan and external ID stored in a backup, so that billing resumes for a restored VPS.
 
 use drover_proto::v1::{Contract, Domain};
+use drover_types::Reason;
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
-use crate::out::human::short;
+use crate::{error::reason, out::human::short};
 
 /// A field is empty if the domain had no such value, or if the backup is older than the field.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -31,11 +32,11 @@ impl Billing {
         })
     }
 
-    /// Drops a plan that is gone or an external id that is taken. Returns whether that was the refusal's cause.
+    /// Drops a plan that is gone or an external id that is taken. Returns whether that was the
+    /// refusal's cause.
     pub(crate) fn drop_refused(&mut self, status: &Status) -> bool {
-        let reason = status.get_details_error_info().map(|info| info.reason);
         let resource = status.get_details_resource_info().map(|info| info.resource_name);
-        let refused = if reason.as_deref() == Some("EXTERNAL_ID_TAKEN") {
+        let refused = if reason(status) == Some(Reason::ExternalIdTaken) {
             &mut self.external_id
         } else if status.code() == Code::NotFound
             && resource.is_some_and(|name| name.starts_with("plans/"))
@@ -47,13 +48,14 @@ impl Billing {
         !std::mem::take(refused).is_empty()
     }
 
-    /// Warns about each value that the new domain lacks. An older controller ignores the plan without an error.
+    /// Warns about each value that the new domain lacks. An older controller ignores the plan
+    /// without an error.
     pub(crate) fn warn_of_missing(&self, domain: &Domain) {
         let (id, now) = (short(&domain.name), Self::of(domain));
         let has_tenant = domain.spec.iter().any(|spec| spec.labels.contains_key("tenant"));
         if now.plan.is_empty() && (has_tenant || !self.plan.is_empty()) {
             let before = match self.plan.as_str() {
-                "" => "the backup names none".to_owned(),
+                "" => "the backup has no plan".to_owned(),
                 plan => format!("the backup has {plan:?}, version {}", self.plan_version),
             };
             eprintln!("warning: {id} has no plan and is not billed ({before})");

@@ -1,4 +1,5 @@
-//! The blocks of a directory: a file each, compressed, called after the SHA-256 of what it holds.
+//! The block store of a backup directory: one compressed file per block, named by the SHA-256 of
+//! its uncompressed content.
 
 use std::{
     collections::HashSet,
@@ -19,15 +20,15 @@ const LEVEL: i32 = 3;
 /// A block that does not compress grows a little; a larger file is damaged.
 const FILE_BYTES_MAX: u64 = 2 * BLOCK_BYTES as u64;
 
-/// The folder `blocks`. Clones are the same folder.
+/// A handle to the `blocks` directory.
 #[derive(Clone, Debug)]
 pub(crate) struct Blocks {
     root: PathBuf,
-    /// Two threads may write the same block at once.
+    /// Numbers temporary files, because two threads may write the same block at once.
     temporaries: Arc<AtomicU64>,
 }
 
-/// What is wrong with a block's file.
+/// The reason a block cannot be read.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub(crate) enum BlockError {
     /// There is no such file.
@@ -46,7 +47,7 @@ impl Blocks {
         Self { root, temporaries: Arc::default() }
     }
 
-    /// Where a block's file is.
+    /// The path of a block's file.
     pub(crate) fn path(&self, digest: &Digest) -> PathBuf {
         let name = digest.to_string();
         self.root.join(&name[..2]).join(name)
@@ -72,12 +73,12 @@ impl Blocks {
                 Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e),
                 _ => {}
             }
-            // The folder above says who may read it.
+            // The parent directory's mode restricts access.
             write_synced(&temporary, &zstd::bulk::compress(data, LEVEL)?, 0o666)?;
             fs::rename(&temporary, &path)
         };
         write().map_err(|e| {
-            // Only for its room: readers ignore it.
+            // Best effort: readers ignore temporary files.
             let _ = fs::remove_file(&temporary);
             failed(&path, &e)
         })?;
@@ -92,7 +93,7 @@ impl Blocks {
         sync_folder(Some(&self.root))
     }
 
-    /// A block, compared with its digest.
+    /// Reads a block and verifies its digest.
     pub(crate) fn get(&self, digest: &Digest) -> Result<Vec<u8>, BlockError> {
         let unreadable = |e: io::Error| match e.kind() {
             io::ErrorKind::NotFound => BlockError::Missing,
@@ -103,9 +104,9 @@ impl Blocks {
             .and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes))
             .map_err(unreadable)?;
         let data = zstd::bulk::decompress(&bytes, BLOCK_BYTES)
-            .map_err(|e| BlockError::Damaged(format!("it does not unpack to 1 MiB ({e})")))?;
+            .map_err(|e| BlockError::Damaged(format!("cannot decompress it to 1 MiB ({e})")))?;
         if data.len() != BLOCK_BYTES || Digest::of(&data) != *digest {
-            return Err(BlockError::Damaged("it does not hold what its name says".to_owned()));
+            return Err(BlockError::Damaged("checksum mismatch".to_owned()));
         }
         Ok(data)
     }
@@ -136,7 +137,7 @@ impl Blocks {
         Ok(freed)
     }
 
-    /// Those of `00` to `ff` that exist.
+    /// The existing subdirectories, `00` to `ff`.
     fn folders(&self) -> Result<Vec<PathBuf>, Error> {
         let mut folders = Vec::new();
         let entries = match fs::read_dir(&self.root) {

@@ -1,11 +1,11 @@
-//! What a block is called, and what an image made of blocks is called.
+//! SHA-256 digests that identify blocks and whole images.
 
 use std::fmt;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use sha2::{Digest as _, Sha256};
 
-/// The unit of everything here. Part of the format, and of images' digests: never to be changed.
+/// The block size. The backup format and image digests depend on it, so it must never change.
 pub(crate) const BLOCK_BYTES: usize = 1 << 20;
 
 /// SHA-256 of a block.
@@ -13,28 +13,21 @@ pub(crate) const BLOCK_BYTES: usize = 1 << 20;
 pub(crate) struct Digest(pub(crate) [u8; 32]);
 
 impl Digest {
-    /// Of these bytes.
+    /// Hashes `data`.
     pub(crate) fn of(data: &[u8]) -> Self {
         Self(Sha256::digest(data).into())
     }
 
-    /// From 64 hexadecimal digits in lower case, as they are written.
+    /// Parses 64 lower-case hexadecimal digits.
     pub(crate) fn parse(text: &str) -> Option<Self> {
-        let is_digit = |b: u8| matches!(b, b'0'..=b'9' | b'a'..=b'f');
-        if text.len() != 64 || !text.bytes().all(is_digit) {
-            return None;
-        }
-        let mut bytes = [0; 32];
-        for (index, byte) in bytes.iter_mut().enumerate() {
-            *byte = u8::from_str_radix(&text[2 * index..2 * index + 2], 16).ok()?;
-        }
-        Some(Self(bytes))
+        let is_lower_case = !text.bytes().any(|byte| byte.is_ascii_uppercase());
+        hex::FromHex::from_hex(text).ok().filter(|_| is_lower_case).map(Self)
     }
 }
 
 impl fmt::Display for Digest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&hex::encode(self.0))
     }
 }
 
@@ -54,7 +47,7 @@ impl<'de> Deserialize<'de> for Digest {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
         Self::parse(&text).ok_or_else(|| {
-            D::Error::custom(format!("\"{text}\" is no digest: 64 hexadecimal digits are expected"))
+            D::Error::custom(format!("invalid digest \"{text}\": expected 64 hexadecimal digits"))
         })
     }
 }
@@ -66,7 +59,7 @@ pub(crate) struct ImageDigester {
 }
 
 impl ImageDigester {
-    /// For an image of so many bytes.
+    /// Starts the digest of an image of this size.
     pub(crate) fn new(bytes: u64) -> Self {
         Self { list: Sha256::new_with_prefix(format!("drover-image-1 {bytes}\n")) }
     }

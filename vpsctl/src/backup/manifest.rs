@@ -1,8 +1,6 @@
-//! The manifest of a backup: a domain's specification, and its disks at one moment as digests of
-//! blocks.
+//! The backup manifest: a domain's specification and the block digests of its disks.
 //!
-//! A manifest is read from a file that anybody may have changed: every number is checked before it is
-//! used.
+//! Manifest files are untrusted input, so every number is validated before use.
 
 use std::{
     fs::File,
@@ -15,9 +13,9 @@ use serde::{Deserialize, Serialize};
 use super::{BLOCK_BYTES, Digest, billing::Billing, failed, specification};
 use crate::error::Error;
 
-/// Of the format. Another number is another format.
+/// The format version. Any other version is rejected.
 pub(super) const VERSION: u32 = 1;
-/// A line of it is a block: more than 16 TiB of disks.
+/// At one line per block, this allows more than 16 TiB of disks.
 const FILE_BYTES_MAX: u64 = 2 << 30;
 const DISKS_MAX: usize = 64;
 const DISK_BYTES_MAX: u64 = 64 << 40;
@@ -26,7 +24,7 @@ const DISK_BYTES_MAX: u64 = 64 << 40;
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct Manifest {
     pub(crate) version: u32,
-    /// As the file is called.
+    /// Must match the file name.
     pub(crate) name: String,
     /// `domains/{id}` and its uid.
     pub(crate) domain: String,
@@ -35,7 +33,7 @@ pub(crate) struct Manifest {
     pub(crate) snapshot_time: String,
     /// The guest's agent had frozen its filesystems.
     pub(crate) quiesced: bool,
-    /// As [`specification`] writes it. None in backups that older releases made.
+    /// Encoded by [`specification`]. Absent in backups from older versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) specification: Option<serde_json::Value>,
     #[serde(default)]
@@ -43,10 +41,10 @@ pub(crate) struct Manifest {
     pub(crate) disks: Vec<ManifestDisk>,
 }
 
-/// One disk of it.
+/// One disk of a backup.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct ManifestDisk {
-    /// `volumes/{id}` that it was.
+    /// The source volume, `volumes/{id}`.
     pub(crate) volume: String,
     pub(crate) pool: String,
     pub(crate) size_bytes: u64,
@@ -54,7 +52,7 @@ pub(crate) struct ManifestDisk {
     runs: Vec<Run>,
 }
 
-/// Blocks that follow one another.
+/// Consecutive non-zero blocks.
 #[derive(Debug, Deserialize, Serialize)]
 struct Run {
     first_block: u64,
@@ -62,7 +60,7 @@ struct Run {
 }
 
 impl Manifest {
-    /// Without disks yet.
+    /// Creates a manifest without disks.
     pub(crate) fn new(
         name: String,
         domain: &drover_proto::v1::Domain,
@@ -82,7 +80,7 @@ impl Manifest {
         })
     }
 
-    /// Oldest first; a name tells those of one moment apart.
+    /// Sort key: snapshot time, then name.
     pub(super) fn age_key(&self) -> (String, String) {
         (self.snapshot_time.clone(), self.name.clone())
     }
@@ -102,22 +100,22 @@ impl Manifest {
             file.consume(3);
         }
         let manifest: Self = serde_json::from_reader(file)
-            .map_err(|e| wrong(format!("is no manifest of a backup: {e}")))?;
+            .map_err(|e| wrong(format!("invalid backup manifest: {e}")))?;
         manifest.checked(name).map_err(wrong)
     }
 
     fn checked(self, name: &str) -> Result<Self, String> {
         if self.version != VERSION {
             return Err(format!(
-                "version: {} is not known: {VERSION} is, a newer vpsctl may read it",
+                "version: {} is not supported (expected {VERSION}); try a newer vpsctl",
                 self.version
             ));
         }
         if self.name != name {
-            return Err(format!("name: {:?} is not what the file is called", self.name));
+            return Err(format!("name: {:?} does not match the file name", self.name));
         }
         if self.disks.len() > DISKS_MAX {
-            return Err(format!("disks: {} are too many: at most {DISKS_MAX}", self.disks.len()));
+            return Err(format!("disks: {} exceeds the maximum of {DISKS_MAX}", self.disks.len()));
         }
         for (place, disk) in self.disks.iter().enumerate() {
             disk.check().map_err(|e| format!("disks[{place}].{e}"))?;
@@ -126,23 +124,24 @@ impl Manifest {
     }
 
     pub(super) fn to_bytes(&self) -> Result<Vec<u8>, Error> {
-        let mut bytes = serde_json::to_vec_pretty(self)
-            .map_err(|e| Error::Local(format!("the manifest of {}: {e}", self.name)))?;
+        let mut bytes = serde_json::to_vec_pretty(self).map_err(|e| {
+            Error::Local(format!("cannot encode the manifest of {}: {e}", self.name))
+        })?;
         bytes.push(b'\n');
         Ok(bytes)
     }
 
-    /// Of all disks.
+    /// The total size of all disks.
     pub(crate) fn size_bytes(&self) -> u64 {
         self.disks.iter().map(|disk| disk.size_bytes).sum()
     }
 
-    /// How many blocks it names, those of zeros left out.
+    /// The number of non-zero blocks.
     pub(crate) fn block_count(&self) -> u64 {
         self.disks.iter().map(|disk| disk.digests().count() as u64).sum()
     }
 
-    /// For programs: all but the digests and the user data, which may hold secrets.
+    /// The JSON output. Omits the digests, and the user data, which may contain secrets.
     pub(crate) fn view(&self) -> serde_json::Value {
         let disks: Vec<_> = self
             .disks
@@ -209,7 +208,7 @@ impl ManifestDisk {
                 Some(end) => next = end,
                 None => {
                     return Err(format!(
-                        "runs: {} blocks from {} are out of order or behind the disk's end",
+                        "runs: {} blocks from {} are out of order or beyond the end of the disk",
                         run.digests.len(),
                         run.first_block
                     ));
@@ -219,7 +218,7 @@ impl ManifestDisk {
         Ok(())
     }
 
-    /// How many blocks it has, those of zeros too.
+    /// The number of blocks, including zero blocks.
     pub(crate) fn block_total(&self) -> u64 {
         self.size_bytes.div_ceil(BLOCK_BYTES as u64)
     }
@@ -285,14 +284,14 @@ mod tests {
         assert_eq!(Manifest::read(&path, "a").unwrap().view(), manifest.view());
         let hex = digest(1).to_string();
         for (from, to, expected) in [
-            ("{", "", "is no manifest of a backup"),
-            ("\"version\": 1", "\"version\": 2", "version: 2 is not known: 1 is"),
-            ("\"name\": \"a\"", "\"name\": \"b\"", "name: \"b\" is not what the file is called"),
+            ("{", "", "invalid backup manifest"),
+            ("\"version\": 1", "\"version\": 2", "version: 2 is not supported (expected 1)"),
+            ("\"name\": \"a\"", "\"name\": \"b\"", "name: \"b\" does not match the file name"),
             ("2097152", "0", "disks[0].size_bytes: 0 is not in 1 to"),
             ("2097152", "18446744073709551615", "disks[0].size_bytes: "),
             ("\"first_block\": 0", "\"first_block\": 2", "disks[0].runs: 1 blocks from 2"),
             ("\"first_block\": 0", "\"first_block\": 18446744073709551615", "disks[0].runs: "),
-            (&hex, "01", "\"01\" is no digest"),
+            (&hex, "01", "invalid digest \"01\""),
         ] {
             std::fs::write(&path, good.replacen(from, to, 1)).unwrap();
             let error = Manifest::read(&path, "a").unwrap_err().to_string();

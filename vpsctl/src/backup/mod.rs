@@ -1,10 +1,10 @@
-//! A directory of backups, as `docs/backup-format.md` specifies it: blocks of disks by their
-//! digests, and one manifest a backup.
+//! A backup directory, as specified in `docs/backup-format.md`: content-addressed blocks and one
+//! manifest per backup.
 //!
-//! An incomplete file is never read: every file is written under a temporary name, synced and
-//! renamed, and a manifest only after all its blocks. So a backup that breaks off leaves blocks that
-//! no manifest names, and nothing else. One process at a time writes: it holds a lock on the
-//! directory's file `lock`, which ends with the process.
+//! Readers never see an incomplete file. Each file is written under a temporary name, synced and
+//! renamed, and a manifest is written after all its blocks. An interrupted backup therefore leaves
+//! only unreferenced blocks. A writer holds an exclusive lock on the file `lock`, which is released
+//! when the process exits.
 
 pub(crate) mod billing;
 mod blocks;
@@ -42,20 +42,20 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    /// For a new backup: creates what is missing. No other process uses it meanwhile.
+    /// Opens the directory with an exclusive lock, creating it if necessary.
     pub(crate) fn make(path: &Path) -> Result<Self, Error> {
         // Disks and user data hold secrets.
         match DirBuilder::new().mode(0o700).create(path) {
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
-            Err(e) => return Err(refused(path, &format!("cannot be made: {e}"))),
+            Err(e) => return Err(refused(path, &format!("cannot be created: {e}"))),
             Ok(()) => sync_folder(path.parent().filter(|p| !p.as_os_str().is_empty()))?,
         }
         let mut entries = fs::read_dir(path).map_err(|e| unusable(path, &e))?;
         if entries.next().is_some() && !is_one(path) && !path.join(LOCK).exists() {
-            return Err(refused(path, "holds other files: a new or empty directory is expected"));
+            return Err(refused(path, "contains other files: use a new or empty directory"));
         }
         let lock = lock(path, FlockOperation::NonBlockingLockExclusive)?;
-        // In a directory that everybody may read, everybody could read the disks.
+        // Never grant access to other users, even in a world-readable directory.
         let mode = 0o700 | (mode(path)? & 0o050);
         for folder in [BLOCKS, BACKUPS] {
             match DirBuilder::new().mode(mode).create(path.join(folder)) {
@@ -67,18 +67,18 @@ impl Directory {
         Ok(Self::opened(path, Some(lock)))
     }
 
-    /// To list the backups, also while another one is made.
+    /// Opens the directory without a lock, for listing.
     pub(crate) fn look(path: &Path) -> Result<Self, Error> {
         known(path)?;
         Ok(Self::opened(path, None))
     }
 
-    /// To read blocks; other processes may read too.
+    /// Opens the directory with a shared lock, for reading blocks.
     pub(crate) fn read(path: &Path) -> Result<Self, Error> {
         Self::open(path, FlockOperation::NonBlockingLockShared)
     }
 
-    /// To delete from it; no other process uses it meanwhile.
+    /// Opens the directory with an exclusive lock, for deleting.
     pub(crate) fn change(path: &Path) -> Result<Self, Error> {
         Self::open(path, FlockOperation::NonBlockingLockExclusive)
     }
@@ -86,8 +86,8 @@ impl Directory {
     fn open(path: &Path, operation: FlockOperation) -> Result<Self, Error> {
         known(path)?;
         let lock = match lock(path, operation) {
-            // Some programs that copy directories leave out empty files. On a read-only filesystem no
-            // other process changes a block.
+            // Some programs that copy directories leave out empty files. On a read-only filesystem
+            // no other process changes a block.
             Err(_) if is_read_only(path) && !path.join(LOCK).exists() => None,
             lock => Some(lock?),
         };
@@ -98,19 +98,19 @@ impl Directory {
         Self { path: path.to_owned(), blocks: Blocks::new(path.join(BLOCKS)), _lock: lock }
     }
 
-    /// Where it is.
+    /// The directory's path.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The names of the backups, in the order of the alphabet.
+    /// The names of the backups, sorted alphabetically.
     pub(crate) fn names(&self) -> Result<Vec<String>, Error> {
         let folder = self.path.join(BACKUPS);
         let mut names = Vec::new();
         for entry in fs::read_dir(&folder).map_err(|e| failed(&folder, &e))? {
             let name = entry.map_err(|e| failed(&folder, &e))?.file_name();
             let name = name.to_str().and_then(|name| name.strip_suffix(".json"));
-            // What begins with a dot was being written when its writer broke off.
+            // Dot files are temporary files left by an interrupted writer.
             names.extend(name.filter(|name| !name.starts_with('.')).map(str::to_owned));
         }
         names.sort();
@@ -122,7 +122,7 @@ impl Directory {
         Manifest::read(&self.manifest_path(name), name)
     }
 
-    /// All backups, oldest first, and what cannot be read.
+    /// All readable backups, oldest first, and an error for each unreadable one.
     pub(crate) fn manifests(&self) -> Result<(Vec<Manifest>, Vec<Error>), Error> {
         let (mut manifests, mut broken) = (Vec::new(), Vec::new());
         for name in self.names()? {
@@ -139,7 +139,7 @@ impl Directory {
     pub(crate) fn add(&self, manifest: &Manifest) -> Result<(), Error> {
         let path = self.manifest_path(&manifest.name);
         if path.exists() {
-            return Err(Error::Conflict(format!("backup {} exists already", manifest.name)));
+            return Err(Error::Conflict(format!("backup {} already exists", manifest.name)));
         }
         self.blocks.sync()?;
         let folder = self.path.join(BACKUPS);
@@ -152,8 +152,9 @@ impl Directory {
         sync_folder(Some(&folder))
     }
 
-    /// Deletes a backup, then the blocks that no other one names; returns how many bytes that freed.
-    /// Nothing is deleted when another backup's manifest cannot be read: its blocks are not known.
+    /// Deletes a backup, then the blocks that no other one names; returns how many bytes that
+    /// freed. Nothing is deleted when another backup's manifest cannot be read: its blocks are not
+    /// known.
     pub(crate) fn delete(&self, name: &str) -> Result<u64, Error> {
         let path = self.manifest_path(name);
         if !path.exists() {
@@ -183,7 +184,7 @@ fn known(path: &Path) -> Result<(), Error> {
         true => Ok(()),
         false if !path.exists() => Err(refused(path, "does not exist")),
         false => {
-            let why = "holds no backups: one that 'vpsctl backup create' made is expected";
+            let why = "is not a backup directory: use one created by 'vpsctl backup create'";
             Err(refused(path, why))
         }
     }
@@ -210,7 +211,7 @@ fn lock(path: &Path, operation: FlockOperation) -> Result<File, Error> {
     match flock(&lock, operation) {
         Ok(()) => Ok(lock),
         Err(rustix::io::Errno::WOULDBLOCK) => Err(Error::Conflict(format!(
-            "\"{}\" is in use by another vpsctl: try again when that has ended",
+            "\"{}\" is in use by another vpsctl process: try again when it has finished",
             path.display()
         ))),
         Err(e) => Err(failed(&file, &e.into())),
@@ -223,7 +224,7 @@ fn refused(path: &Path, why: &str) -> Error {
 
 fn unusable(path: &Path, error: &io::Error) -> Error {
     match error.kind() {
-        io::ErrorKind::NotADirectory => refused(path, "is no directory"),
+        io::ErrorKind::NotADirectory => refused(path, "is not a directory"),
         _ => refused(path, &format!("cannot be read: {error}")),
     }
 }
@@ -313,7 +314,7 @@ mod tests {
         assert!(directory.blocks.has(&a) && directory.manifest("one").is_ok());
     }
 
-    /// One writer, or many readers; and never somebody else's directory.
+    /// One writer or many readers; unrelated directories are rejected.
     #[test]
     fn a_directory_is_locked_and_known() {
         let folder = tempfile::tempdir().unwrap();
@@ -330,9 +331,9 @@ mod tests {
         let foreign = tempfile::tempdir().unwrap();
         fs::write(foreign.path().join("letter"), b"x").unwrap();
         let error = Directory::make(foreign.path()).unwrap_err().to_string();
-        assert!(error.contains("holds other files"), "{error}");
+        assert!(error.contains("contains other files"), "{error}");
         let error = Directory::make(&foreign.path().join("letter")).unwrap_err().to_string();
-        assert!(error.contains("is no directory"), "{error}");
+        assert!(error.contains("is not a directory"), "{error}");
     }
 
     /// Disks and user data hold secrets. A group that may read the directory may read them.

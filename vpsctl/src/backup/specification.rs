@@ -1,7 +1,7 @@
 //! A domain's specification in its backup: the API's `DomainSpec` in protobuf's JSON mapping, with
 //! the names of the fields as in `proto/drover/v1/domain.proto`.
 //!
-//! Fields that this vpsctl does not know are left out when a backup of a newer one is read.
+//! Unknown fields, written by a newer vpsctl, are ignored when reading.
 
 use drover_proto::v1::{Boot, Domain, DomainSpec};
 use prost::Message;
@@ -21,12 +21,12 @@ pub(crate) fn to_json(domain: &Domain) -> Result<Option<Value>, Error> {
     if domain.next_memory_bytes > 0 {
         spec.memory_bytes = domain.next_memory_bytes;
     }
-    // The system on its disks may know its network interface by its place in that machine.
+    // Keep the same firmware: the guest may name its network interface by its PCI address.
     let is_chosen = |boot: &Boot| boot.firmware != 0 || !boot.kernel.is_empty();
     if domain.firmware != 0 && !spec.boot.as_ref().is_some_and(is_chosen) {
         spec.boot = Some(Boot { firmware: domain.firmware, ..Boot::default() });
     }
-    let failed = |e: String| Error::Local(format!("the specification as JSON: {e}"));
+    let failed = |e: String| Error::Local(format!("cannot encode the specification as JSON: {e}"));
     let message = DynamicMessage::decode(descriptor(MESSAGE)?, spec.encode_to_vec().as_slice())
         .map_err(|e| failed(e.to_string()))?;
     let options =
@@ -37,13 +37,13 @@ pub(crate) fn to_json(domain: &Domain) -> Result<Option<Value>, Error> {
         .map_err(|e| failed(e.to_string()))
 }
 
-/// Reads what [`to_json`] wrote; anybody may have changed it since.
+/// Parses the output of [`to_json`], treating it as untrusted.
 pub(crate) fn from_json(json: &Value) -> Result<DomainSpec, Error> {
     let options = DeserializeOptions::new().deny_unknown_fields(false);
     DynamicMessage::deserialize_with_options(descriptor(MESSAGE)?, json, &options)
         .map_err(|e| e.to_string())
         .and_then(|message| message.transcode_to().map_err(|e| e.to_string()))
-        .map_err(|e| Error::Local(format!("the backup's specification: {e}")))
+        .map_err(|e| Error::Local(format!("invalid specification in the backup: {e}")))
 }
 
 #[cfg(test)]
@@ -102,7 +102,7 @@ mod tests {
         assert_eq!(from_json(&newer).unwrap().vcpus, 2);
         for bad in [serde_json::json!([]), serde_json::json!({ "vcpus": "many" })] {
             let error = from_json(&bad).unwrap_err().to_string();
-            assert!(error.starts_with("the backup's specification: "), "{error}");
+            assert!(error.starts_with("invalid specification in the backup: "), "{error}");
         }
     }
 }

@@ -10,7 +10,7 @@ use drover_proto::v1::{
     WhoAmIRequest, access_service_client::AccessServiceClient,
 };
 
-use super::{Context, all_pages, ask, call};
+use super::{Context, all_pages, call, prompt};
 use crate::{
     args::{AuditArgs, ContextCommand, LoginArgs, TokenCommand, proto_duration},
     error::Error,
@@ -21,7 +21,7 @@ use crate::{
 /// Longer than any token.
 const INPUT_BYTES_MAX: u64 = 4096;
 
-/// Asks a controller whether the token is good, and keeps it then.
+/// Verifies the token with a controller, then saves it.
 pub(super) async fn login(
     context: &Context,
     args: &LoginArgs,
@@ -39,14 +39,14 @@ pub(super) async fn login(
     let context = Context { cluster: context.cluster.with(credentials), json: context.json };
     let me = call!(context, AccessServiceClient::who_am_i, WhoAmIRequest {})?;
     let path = Login { servers, token, ca: ca.unwrap_or_default() }.save(kept_as)?;
-    let page = || format!("{}kept in       {}\n", pages::who(&me), path.display());
+    let page = || format!("{}saved in      {}\n", pages::who(&me), path.display());
     context.answer(|| json::object(&me), page)
 }
 
-/// From the terminal, unseen, or from the standard input.
+/// Reads the token from the terminal without echo, or from stdin.
 async fn typed() -> Result<String, Error> {
     let bytes = match std::io::stdin().is_terminal() {
-        true => ask::unseen("Token (not shown): ").await?,
+        true => prompt::read_secret("Token (not shown): ").await?,
         false => {
             let mut bytes = Vec::new();
             std::io::stdin()
@@ -58,10 +58,10 @@ async fn typed() -> Result<String, Error> {
         }
     };
     let text = drover_types::decode_lines(&bytes);
-    login::check(&text).map_err(|why| Error::Usage(format!("what was given {why}")))
+    login::check(&text).map_err(|why| Error::Usage(format!("the input {why}")))
 }
 
-/// The token is valid as before: an administrator revokes it.
+/// Removes the saved login. The token stays valid until it is revoked or expires.
 pub(super) fn logout(kept_as: &str) -> Result<(), Error> {
     print(match Login::remove(kept_as)? {
         true => "logged out; the token itself stays valid until it is revoked or expires\n",
@@ -104,7 +104,10 @@ pub(super) async fn token(context: &Context, command: TokenCommand) -> Result<()
             context.answer(|| json::object(&created), || format!("{}\n", created.secret))?;
             if !context.json {
                 let token = created.token.unwrap_or_default();
-                eprintln!("{}: this is shown once", pages::token_line(&token));
+                eprintln!(
+                    "{}: save the secret now, it is shown only once",
+                    pages::token_line(&token)
+                );
             }
             Ok(())
         }
@@ -134,7 +137,7 @@ pub(super) async fn audit(context: &Context, args: &AuditArgs) -> Result<(), Err
             call!(context, AccessServiceClient::list_audit, request)?.entries
         }
     };
-    // As events: what came last is at the end.
+    // Oldest first, like events.
     entries.reverse();
     context.answer(|| json::array(&entries), || pages::audit(&entries))
 }

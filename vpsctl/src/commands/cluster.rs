@@ -6,18 +6,19 @@ use drover_proto::v1::{
     BackupClusterRequest, BalanceClusterRequest, ClusterPolicy, GetPolicyRequest, GetStatusRequest,
     PlanBalanceRequest, SetPolicyRequest, cluster_service_client::ClusterServiceClient,
 };
+use drover_types::format_size;
 use tokio::time::timeout;
 
 use super::{Context, call, identity, maintenance, member, node::moves_ended, request_id};
 use crate::{
     args::{BalanceArgs, ClusterCommand, PolicyCommand},
-    error::{Broken, Error},
-    out::{human::size, json, pages, print_bytes},
+    error::{AbortCause, Error},
+    out::{json, pages, print_bytes},
     wait::{self, interrupts},
 };
 
-/// Between two parts of a backup.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// Idle timeout of the backup stream.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(context: &Context, command: ClusterCommand) -> Result<(), Error> {
     match command {
@@ -48,7 +49,7 @@ async fn policy(context: &Context, command: PolicyCommand) -> Result<(), Error> 
     context.answer(|| json::object(&policy), || pages::policy(&policy))
 }
 
-/// The file of before stays until the new one is whole.
+/// Keeps the previous file until the new one is complete.
 async fn backup(context: &Context, file: &Path, keep: u16) -> Result<(), Error> {
     let to_stdout = file == Path::new("-");
     let mut partial = file.as_os_str().to_owned();
@@ -68,14 +69,14 @@ async fn backup(context: &Context, file: &Path, keep: u16) -> Result<(), Error> 
         }
         (Err(error), _) => {
             if !to_stdout {
-                // It is of no use, and the error says why there is none.
+                // A partial backup is useless.
                 let _ = std::fs::remove_file(partial);
             }
             return Err(error);
         }
     };
     let json = || Ok(format!("{}\n", serde_json::json!({ "file": file, "bytes": bytes })));
-    context.answer(json, || format!("{} saved, {}\n", file.display(), size(bytes)))
+    context.answer(json, || format!("{} saved, {}\n", file.display(), format_size(bytes)))
 }
 
 /// Renames FILE to FILE.1, that to FILE.2, and so on; the one that was FILE.`keep` is replaced.
@@ -97,13 +98,13 @@ async fn save(context: &Context, mut out: Option<&mut File>, path: &Path) -> Res
     let mut bytes = 0;
     loop {
         let part = tokio::select! {
-            part = timeout(SILENCE_MAX, parts.message()) => part,
+            part = timeout(IDLE_TIMEOUT, parts.message()) => part,
             _ = interrupt.recv() => {
-                return Err(Error::Broken { what: what(), how: Broken::Interrupted });
+                return Err(Error::Aborted { what: what(), how: AbortCause::Interrupted });
             }
         };
-        let lost = |how: String| Error::Broken { what: what(), how: Broken::Lost(how) };
-        let part = part.map_err(|_| lost("the controller says nothing more".to_owned()))?;
+        let lost = |how: String| Error::Aborted { what: what(), how: AbortCause::Lost(how) };
+        let part = part.map_err(|_| lost("the controller stopped responding".to_owned()))?;
         let Some(part) = part.map_err(|status| lost(status.message().to_owned()))? else { break };
         bytes += part.data.len() as u64;
         match &mut out {
@@ -118,7 +119,7 @@ async fn save(context: &Context, mut out: Option<&mut File>, path: &Path) -> Res
 
 async fn status(context: &Context) -> Result<(), Error> {
     let status = call!(context, ClusterServiceClient::get_status, GetStatusRequest {})?;
-    // They are the leader's to tell.
+    // Only the leader can list the connections.
     let links = if status.leader_id == 0 { None } else { identity::links(context).await };
     context.answer(
         || json::status(&status, links.as_ref()),

@@ -1,7 +1,7 @@
-//! `vpsctl domain console`: a terminal, or a pipe, at a domain's serial console.
+//! `vpsctl domain console`: connects a terminal or pipe to a domain's serial console.
 //!
-//! The console outlives its stream: when a domain moves, or the member that carried the stream
-//! is gone, it is attached again and what was said before is not repeated.
+//! The session reconnects when the domain migrates or the controller fails, without printing the
+//! console history again.
 
 use std::{
     io::{IsTerminal, Read},
@@ -40,11 +40,11 @@ const REATTACH_MAX: u32 = 60;
 const INPUT_CHUNK: usize = 4096;
 const QUEUE: usize = 16;
 
-/// Why a stream was left.
+/// The reason a stream ended.
 enum End {
     /// The user, the end of the input or `--history-only`.
-    Wanted,
-    /// The other side ended it; whether it had carried anything.
+    Detached,
+    /// The server closed it; `carried` is true if it delivered any output.
     Closed { carried: bool },
 }
 
@@ -62,7 +62,7 @@ pub(super) async fn run(context: &Context, args: ConsoleArgs) -> Result<(), Erro
         }
     }
     if session.raw.take().is_some() {
-        eprintln!("\nleft the console of {}", short(&name));
+        eprintln!("\ndetached from the serial console of {}", short(&name));
     }
     Ok(())
 }
@@ -71,7 +71,7 @@ struct Session<'a> {
     context: &'a Context,
     name: String,
     history_only: bool,
-    /// How long to wait for output behind the end of the input.
+    /// The time to wait for output after the input ends.
     linger: Duration,
     /// `None` once it has ended, and with `--history-only`.
     input: Option<mpsc::Receiver<Vec<u8>>>,
@@ -98,7 +98,7 @@ impl<'a> Session<'a> {
         loop {
             let (output, typed) = match self.attach().await {
                 Ok(streams) => streams,
-                // It may be on its way: between two VMMs, or starting again.
+                // The domain may be migrating or restarting.
                 Err(error)
                     if self.attached_before
                         && empty_streams + 1 < REATTACH_MAX
@@ -117,7 +117,7 @@ impl<'a> Session<'a> {
             let end = self.carry(output, typed).await?;
             self.attached_before = true;
             match end {
-                End::Wanted => return Ok(()),
+                End::Detached => return Ok(()),
                 End::Closed { carried: true } => empty_streams = 0,
                 End::Closed { carried: false } => empty_streams += 1,
             }
@@ -126,13 +126,15 @@ impl<'a> Session<'a> {
             }
             if empty_streams >= REATTACH_MAX {
                 let id = short(&self.name);
-                return Err(Error::Local(format!("the console of {id} ends as soon as it opens")));
+                return Err(Error::Local(format!(
+                    "the serial console of {id} keeps disconnecting"
+                )));
             }
             tokio::time::sleep(REATTACH_PAUSE).await;
         }
     }
 
-    /// Why there is none: a domain that does not run has no console.
+    /// Replaces the error with a clearer one if the domain is not running.
     async fn without_console(&self, error: Error) -> Error {
         match get(self.context, &self.name).await {
             Ok(domain) if !has_console(&domain) => {
@@ -143,7 +145,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Opens the stream, at whatever member can.
+    /// Opens the stream through any available controller.
     async fn attach(
         &self,
     ) -> Result<(Streaming<ConsoleOutput>, mpsc::Sender<ConsoleInput>), Error> {
@@ -151,7 +153,7 @@ impl<'a> Session<'a> {
             let hello = ConsoleInput { name: self.name.clone(), ..ConsoleInput::default() };
             async move {
                 let (sender, typed) = mpsc::channel(QUEUE);
-                // The queue is new and has room.
+                // Cannot fail: the channel is empty.
                 let _ = sender.try_send(hello);
                 let opened = DomainServiceClient::new(rpc)
                     .attach_console(ReceiverStream::new(typed))
@@ -166,13 +168,16 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// From here on keys go to the guest: not before there is a console.
+    /// Starts forwarding stdin. Called only once the console is attached.
     fn take_input(&mut self) -> Result<(), Error> {
         if self.history_only {
             return Ok(());
         }
         if std::io::stdin().is_terminal() {
-            eprintln!("console of {}: Ctrl-] leaves", short(&self.name));
+            eprintln!(
+                "connected to the serial console of {}; press Ctrl-] to detach",
+                short(&self.name)
+            );
             self.raw = Some(RawTerminal::enter()?);
         }
         self.input = Some(read_stdin()?);
@@ -186,26 +191,26 @@ impl<'a> Session<'a> {
         typed: mpsc::Sender<ConsoleInput>,
     ) -> Result<End, Error> {
         let mut carried = false;
-        let mut last_heard = Instant::now();
+        let mut last_output = Instant::now();
         loop {
             let leave_at = match self.input {
                 Some(_) => None,
-                None => Some(last_heard + self.linger),
+                None => Some(last_output + self.linger),
             };
             tokio::select! {
                 message = output.message() => match message {
-                    Ok(Some(said)) => {
-                        if self.history_only && !said.history {
-                            return Ok(End::Wanted);
+                    Ok(Some(chunk)) => {
+                        if self.history_only && !chunk.history {
+                            return Ok(End::Detached);
                         }
-                        if !(said.history && self.attached_before) {
-                            print_bytes(&said.data)?;
+                        if !(chunk.history && self.attached_before) {
+                            print_bytes(&chunk.data)?;
                         }
                         carried = true;
-                        last_heard = Instant::now();
+                        last_output = Instant::now();
                     }
                     Ok(None) => return Ok(End::Closed { carried }),
-                    Err(status) if self.context.cluster.turn_after(&status) => {
+                    Err(status) if self.context.cluster.fail_over(&status) => {
                         return Ok(End::Closed { carried });
                     }
                     Err(status) => return Err(status.into()),
@@ -220,20 +225,20 @@ impl<'a> Session<'a> {
                             return Ok(End::Closed { carried });
                         }
                         if escape.is_some() {
-                            return Ok(End::Wanted);
+                            return Ok(End::Detached);
                         }
                     }
                     None => {
                         self.input = None;
-                        last_heard = Instant::now();
+                        last_output = Instant::now();
                     }
                 },
-                () = sleep_or_never(leave_at) => return Ok(End::Wanted),
+                () = sleep_or_never(leave_at) => return Ok(End::Detached),
             }
         }
     }
 
-    /// Whether the domain has stopped, which is why its console ended; says so.
+    /// Checks whether the domain has stopped, and prints its state if so.
     async fn ended(&self) -> Result<bool, Error> {
         let domain = get(self.context, &self.name).await?;
         if has_console(&domain) {
@@ -271,8 +276,7 @@ async fn sleep_or_never(until: Option<Instant>) {
     }
 }
 
-/// Stdin from a thread of its own, which ends with the process: a read of a terminal cannot be
-/// called off.
+/// Reads stdin on a detached thread, because a terminal read cannot be cancelled.
 fn read_stdin() -> Result<mpsc::Receiver<Vec<u8>>, Error> {
     let (sender, receiver) = mpsc::channel(QUEUE);
     let read = move || {
@@ -290,14 +294,14 @@ fn read_stdin() -> Result<mpsc::Receiver<Vec<u8>>, Error> {
     Ok(receiver)
 }
 
-/// The terminal without echo, lines and signals; as it was when dropped.
+/// Keeps the terminal in raw mode until dropped.
 struct RawTerminal {
     before: Termios,
 }
 
 impl RawTerminal {
     fn enter() -> Result<Self, Error> {
-        let failed = |e| Error::Local(format!("cannot make the terminal raw: {e}"));
+        let failed = |e| Error::Local(format!("cannot switch the terminal to raw mode: {e}"));
         let before = tcgetattr(rustix::stdio::stdin()).map_err(failed)?;
         let mut raw = before.clone();
         raw.make_raw();

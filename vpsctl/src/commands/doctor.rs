@@ -46,7 +46,7 @@ async fn check(context: &Context, only: Option<String>) -> Result<Vec<Finding>, 
         .await
 }
 
-/// What a controller can say by itself; None when none answers, or one leads.
+/// The finding for a lost quorum; `None` if there is a leader or no controller responds.
 async fn without_leader(context: &Context) -> Option<Finding> {
     let status = call!(context, ClusterServiceClient::get_status, GetStatusRequest {})
         .ok()
@@ -58,10 +58,11 @@ async fn without_leader(context: &Context) -> Option<Finding> {
         .map(|member| member.address)
         .collect();
     let message = format!(
-        "no controller leads; controller {} does not reach: {}",
+        "the cluster has no leader; controller {} cannot reach: {}",
         status.answered_by,
         away.join(", ")
     );
-    let advice = "guests run on. Start a majority of the controllers; if they are gone for good: drover-controller restore --help";
+    let advice = "guests keep running. Start enough controllers for a quorum; if they are permanently lost, \
+     see drover-controller restore --help";
     Some(Finding { subject: "cluster".into(), ..Finding::new("members", message).fail(advice) })
 }

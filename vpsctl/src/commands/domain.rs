@@ -8,11 +8,11 @@ use drover_proto::v1::{
     Operation, OperationState, Platform, RestartPolicy, StartDomainRequest, StopDomainRequest,
     UpdateDomainRequest, domain_service_client::DomainServiceClient,
 };
-use drover_types::{DISKS_MAX, INTERFACES_MAX, LABELS_MAX};
+use drover_types::{DISKS_MAX, INTERFACES_MAX, LABELS_MAX, format_size};
 
 use super::{
-    Context, all_pages, ask::confirm_or_warn, call, console, files, import_xl, lifecycle, medium,
-    operation::ended, request_id, screen,
+    Context, all_pages, call, cdrom, console, files, import_xl, lifecycle, operation::ended,
+    prompt::confirm_or_warn, request_id, screen,
 };
 use crate::{
     args::{
@@ -21,13 +21,13 @@ use crate::{
     },
     error::Error,
     out::{
-        human::{enum_name, plural, short, short_or_dash, size},
+        human::{enum_name, plural, short, short_or_dash},
         json, pages, print,
     },
     wait,
 };
 
-/// As `--help` has it.
+/// Also stated in `--help`.
 const COMMAND_LINE_DEFAULT: &str = "console=ttyS0";
 
 pub(super) async fn run(context: &Context, command: DomainCommand) -> Result<(), Error> {
@@ -93,7 +93,7 @@ pub(super) async fn run(context: &Context, command: DomainCommand) -> Result<(),
         DomainCommand::Resize(args) => lifecycle::resize(context, args).await,
         DomainCommand::Reinstall(args) => lifecycle::reinstall(context, args).await,
         DomainCommand::Rescue(args) => lifecycle::rescue(context, args).await,
-        DomainCommand::Cdrom(args) => medium::change(context, args).await,
+        DomainCommand::Cdrom(args) => cdrom::change(context, args).await,
         DomainCommand::Save { name, detach } => {
             lifecycle::save(context, name.domain, &detach).await
         }
@@ -166,11 +166,11 @@ async fn set(context: &Context, args: SetDomainArgs) -> Result<(), Error> {
     }
     if paths.is_empty() {
         return Err(Error::Usage(
-            "nothing is to be changed: name a label, a rule or a policy".into(),
+            "nothing to change: specify a label, placement rule or policy".into(),
         ));
     }
     let paths = paths.into_iter().map(str::to_owned).collect();
-    // (Its etag changes with its state, which is not what is changed here.)
+    // No etag: it also changes with the domain's state, which this update does not touch.
     let request = UpdateDomainRequest {
         domain: Some(Domain { spec: Some(spec), ..domain }),
         update_mask: Some(prost_types::FieldMask { paths }),
@@ -179,11 +179,12 @@ async fn set(context: &Context, args: SetDomainArgs) -> Result<(), Error> {
     };
     let domain = call!(context, DomainServiceClient::update_domain, request)?;
     let id = short(&domain.name);
-    context.answer(|| json::object(&domain), || format!("{id} is changed\n"))?;
+    context.answer(|| json::object(&domain), || format!("{id} is updated\n"))?;
     let rejected = domain.placement.iter().flat_map(|placement| &placement.rejected);
     for rejected in rejected.filter(|rejected| rejected.node == domain.node) {
         eprintln!(
-            "{id} stays on {}, against its rules: {}. To move it: vpsctl domain migrate {id}",
+            "warning: {id} stays on {}, which violates its placement rules: {}. To migrate it: \
+             vpsctl domain migrate {id}",
             short(&domain.node),
             rejected.reason
         );
@@ -212,7 +213,7 @@ async fn confirm_delete(context: &Context, name: &str, yes: Yes) -> Result<(), E
     }
     let bytes = disks.iter().map(|disk| disk.size_bytes).sum();
     let (id, disks) = (short(name), plural(disks.len(), "disk"));
-    let what = format!("{id}, its {disks} of {} and its snapshots will be lost", size(bytes));
+    let what = format!("{id}, its {disks} ({}) and its snapshots will be lost", format_size(bytes));
     confirm_or_warn(yes, &what)
 }
 
@@ -237,16 +238,16 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Error> {
     print(&format!("{id} is {state} on {node}\n"))?;
     if is_blank {
         eprintln!(
-            "its first disk is blank. To fill it:\n  \
-             vpsctl domain reinstall {id} --image IMAGE     with an image's content\n  \
-             vpsctl backup restore DIR BACKUP {id}          with a backup\n  \
-             vpsctl domain rescue {id} --image IMAGE        by hand, from a rescue system"
+            "The first disk is blank. To install a system:\n  \
+             vpsctl domain reinstall {id} --image IMAGE     from an image\n  \
+             vpsctl backup restore DIR BACKUP {id}          from a backup\n  \
+             vpsctl domain rescue {id} --image IMAGE        manually, from a rescue system"
         );
     }
     Ok(())
 }
 
-/// Its first disk is blank, and it has neither a kernel of its own nor a medium.
+/// Whether the first disk is blank and there is no kernel or ISO to boot.
 fn boots_nothing(domain: &Domain) -> bool {
     let Some(spec) = &domain.spec else { return false };
     let has_kernel = spec.boot.as_ref().is_some_and(|boot| !boot.kernel.is_empty());
@@ -254,7 +255,8 @@ fn boots_nothing(domain: &Domain) -> bool {
     !has_kernel && !has_medium && spec.disks.first().is_some_and(|disk| disk.image.is_empty())
 }
 
-/// A dry run's operation is not saved: it names the node that would be chosen, or why there is none.
+/// A dry run's operation is not saved: it names the node that would be chosen, or why there is
+/// none.
 fn tried(context: &Context, operation: Operation) -> Result<(), Error> {
     let page = || match operation.status_message.as_str() {
         "" => format!("{} can be created\n", short(&operation.target)),
@@ -328,7 +330,7 @@ fn boot(args: &CreateArgs) -> Boot {
     }
 }
 
-/// What cloud-init in the guest is told, when any flag of it is given.
+/// The cloud-init settings, if any of their flags is given.
 pub(super) fn seed(args: SeedArgs) -> Result<Option<CloudInit>, Error> {
     let anything = args.host_name.is_some() || args.user_data.is_some();
     if !args.cloud_init && !anything && args.ssh_key.is_empty() {

@@ -1,4 +1,4 @@
-//! `vpsctl events`: what happened, and what comes.
+//! `vpsctl events`: lists past events and follows new ones.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::{
 };
 
 const REOPEN_PAUSE: Duration = Duration::from_millis(300);
-/// What is kept is read within this time.
+/// The time limit for reading retained events.
 const KEPT_TIME_MAX: Duration = Duration::from_secs(120);
 
 pub(super) async fn run(context: &Context, args: &EventsArgs) -> Result<(), Error> {
@@ -75,8 +75,8 @@ async fn until_interrupted(
     }
 }
 
-/// Where a watch is, so that it goes on at the next member with nothing missed or shown twice:
-/// one revision may carry several events, and a watch can break between them.
+/// A position in the event stream, for resuming without gaps or duplicates. One revision can
+/// contain several events, and the stream can break between them.
 struct Cursor {
     revision: u64,
     /// Events of `revision` that were shown.
@@ -86,7 +86,7 @@ struct Cursor {
 impl Cursor {
     /// The revision to watch from: before the last one when part of it was seen.
     fn watch_from(&self) -> u64 {
-        // 0 would mean: only what comes.
+        // Revision 0 would request only future events.
         if self.seen.is_empty() { self.revision } else { (self.revision - 1).max(1) }
     }
 
@@ -130,8 +130,8 @@ async fn follow(
                     }
                 }
                 Ok(_) => {}
-                Err(status) if context.cluster.turn_after(&status) => {
-                    eprintln!("the controller that was watched is gone: asking the others");
+                Err(status) if context.cluster.fail_over(&status) => {
+                    eprintln!("lost the connection to the controller; reconnecting");
                     break;
                 }
                 Err(status) => return Err(status.into()),

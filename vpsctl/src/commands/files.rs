@@ -1,10 +1,10 @@
-//! Files of this machine that become part of a request: SSH keys, user data, images.
+//! Reads local files that become part of a request: SSH keys, user data and images.
 //!
-//! Each is looked at before anything is sent: what cannot be used is wrong usage, and nothing is
-//! half done. What a file that was refused holds is never repeated: it may be a secret.
+//! Each file is validated before anything is sent, so an unusable file is a usage error without
+//! side effects. Errors never quote a file's content, which may be secret.
 //!
-//! Keys and user data are read as people save them ([`SshKey::read_file`], [`UserData::read`]).
-//! [`cloud_init`] is for commands that take both: it also says when the keys would let nobody in.
+//! [`SshKey::read_file`] and [`UserData::read`] accept the encodings that common editors produce.
+//! [`cloud_init`] reads both, and warns if the keys would not be installed for any user.
 
 use std::{
     fs::File,
@@ -18,7 +18,7 @@ use drover_types::{SSH_KEYS_MAX, SshKey, UserData, UserDataFormat};
 
 use crate::error::Error;
 
-/// A line of keys is a few hundred bytes; what is larger is no file of keys.
+/// A key is a few hundred bytes, so a larger file cannot be a key file.
 const KEYS_BYTES_MAX: usize = 256 << 10;
 /// With the message around it well below the 1 MiB that the API allows.
 pub(super) const CHUNK_BYTES: usize = 512 << 10;
@@ -35,11 +35,9 @@ fn unreadable(flag: &str, path: &Path, error: &io::Error) -> Error {
     }
 }
 
-/// What cloud-init in a guest is told by `--ssh-key`, `--user-data` and `--host-name`. What was not
-/// given is empty.
+/// Builds the cloud-init settings from `--ssh-key`, `--user-data` and `--host-name`.
 ///
-/// Warns when the user data leaves nobody to whom cloud-init would give the keys, and asks or refuses
-/// as [`user_data`] does.
+/// Warns if the user data defines no user who would get the keys. May prompt: see [`user_data`].
 pub(super) fn cloud_init(
     ssh_key: &[PathBuf],
     user_data: Option<&Path>,
@@ -57,18 +55,17 @@ pub(super) fn cloud_init(
     })
 }
 
-/// Why the keys of `--ssh-key` may let nobody in, beside this user data.
+/// A warning if this user data may prevent the `--ssh-key` keys from being installed.
 fn warning_about_keys(text: &str) -> Option<&'static str> {
     let data = UserData::read(text.as_bytes()).ok()?;
     match data.users() {
         Some(users) if !users.has_default && users.without_key.is_empty() => Some(
-            "the user data defines its users without \"default\", and with SSH keys of their own: \
-             the keys of --ssh-key are given to nobody",
+            "the keys will not be installed for any user: the user data omits the \"default\" \
+             user, and its users have their own SSH keys",
         ),
         None if data.may_define_other_users() => Some(
-            "the user data seems to define users in a template or a part of several, which only \
-             cloud-init can read: unless \"default\" is among them, the keys of --ssh-key are given \
-             to nobody",
+            "the keys may not be installed for any user: the user data appears to define users \
+             in a template or multipart archive; make sure that they include \"default\"",
         ),
         _ => None,
     }
@@ -81,14 +78,15 @@ pub(super) fn public_keys(paths: &[PathBuf]) -> Result<Vec<String>, Error> {
     for path in paths {
         let bytes = read(FLAG, path, KEYS_BYTES_MAX)?;
         let found = SshKey::read_file(&bytes).map_err(|rejection| {
-            let why = format!("holds {}: {} is expected", rejection.value, rejection.accepted);
+            let why = format!("contains {}; expected {}", rejection.value, rejection.accepted);
             refused(FLAG, path, &why)
         })?;
         for (index, key) in found.into_iter().enumerate() {
             if let Some(flaw) = key.flaw() {
                 let (path, number) = (path.display(), index + 1);
                 eprintln!(
-                    "warning: {FLAG}: \"{path}\": key {number} {flaw}: nobody can log in by it"
+                    "warning: {FLAG}: \"{path}\": key {number} {flaw}: it cannot be used to \
+                     log in"
                 );
             }
             keys.push(key.as_str().to_owned());
@@ -96,7 +94,7 @@ pub(super) fn public_keys(paths: &[PathBuf]) -> Result<Vec<String>, Error> {
     }
     if keys.len() > SSH_KEYS_MAX {
         return Err(Error::Usage(format!(
-            "--ssh-key: {} keys are too many: at most {SSH_KEYS_MAX} are accepted",
+            "--ssh-key: too many keys ({}): at most {SSH_KEYS_MAX} are accepted",
             keys.len()
         )));
     }
@@ -111,7 +109,7 @@ pub(super) fn user_data(path: &Path) -> Result<String, Error> {
     user_data_with(path, confirm_first_line)
 }
 
-/// `confirm` gets a question, and says yes or no, or nothing when there is nobody to ask.
+/// `confirm` prompts the user, and returns `None` if there is no terminal.
 fn user_data_with(
     path: &Path,
     confirm: impl FnOnce(&str) -> io::Result<Option<bool>>,
@@ -119,7 +117,7 @@ fn user_data_with(
     const FLAG: &str = "--user-data";
     const LINE: &str = UserData::CLOUD_CONFIG_LINE;
     let refuse = |rejection: drover_types::Rejection| {
-        let why = format!("is {}: {} are accepted", rejection.value, rejection.accepted);
+        let why = format!("is {}; accepted: {}", rejection.value, rejection.accepted);
         refused(FLAG, path, &why)
     };
     let bytes = read(FLAG, path, UserData::FILE_BYTES_MAX)?;
@@ -127,19 +125,18 @@ fn user_data_with(
     match data.format() {
         UserDataFormat::Known => {}
         UserDataFormat::Unknown => eprintln!(
-            "warning: {FLAG}: cloud-init ignores \"{}\", which begins with none of the lines that it \
-             knows, such as {LINE} or #!/bin/sh",
+            "warning: {FLAG}: cloud-init ignores \"{}\" because it does not start with a known \
+             header such as {LINE} or #!/bin/sh",
             path.display()
         ),
         UserDataFormat::CloudConfigWithoutFirstLine => {
-            let lacks =
-                format!("lacks its first line, {LINE}, without which cloud-init ignores it");
+            let lacks = format!("does not start with {LINE}, so cloud-init would ignore it");
             let question =
-                format!("\"{}\" {lacks}. Send it with this line? [y/N] ", path.display());
+                format!("\"{}\" {lacks}. Add this line to the request? [y/N] ", path.display());
             let answer = confirm(&question)
                 .map_err(|error| Error::Local(format!("cannot read the terminal: {error}")))?;
             if answer != Some(true) {
-                return Err(refused(FLAG, path, &format!("{lacks}: add the line {LINE} on top")));
+                return Err(refused(FLAG, path, &format!("{lacks}: add {LINE} as the first line")));
             }
             data = data.with_first_line().map_err(refuse)?;
         }
@@ -168,7 +165,7 @@ fn read(flag: &str, path: &Path, bytes_max: usize) -> Result<Vec<u8>, Error> {
         .and_then(|file| file.take(bytes_max as u64 + 1).read_to_end(&mut bytes))
         .map_err(|e| unreadable(flag, path, &e))?;
     if bytes.is_empty() {
-        return Err(refused(flag, path, "is empty: a text is expected"));
+        return Err(refused(flag, path, "is empty"));
     }
     if bytes.len() > bytes_max {
         let why = format!("is too large: at most {} KiB are accepted", bytes_max >> 10);
@@ -177,11 +174,11 @@ fn read(flag: &str, path: &Path, bytes_max: usize) -> Result<Vec<u8>, Error> {
     Ok(bytes)
 }
 
-/// An image's file, open and with a length that was not zero.
+/// An open, non-empty image file.
 pub(super) struct ImageFile {
     file: File,
     path: PathBuf,
-    /// What it had when it was opened; what is written behind that is not read.
+    /// The size when it was opened. Data appended later is not read.
     pub(super) bytes: u64,
 }
 
@@ -199,12 +196,12 @@ impl ImageFile {
             return Err(refused(flag, path, "is a directory: a file is expected"));
         }
         if !metadata.is_file() && !metadata.file_type().is_block_device() {
-            let why = "is a device or a pipe: a file with a length, or a disk, is expected";
+            let why = "is not a regular file or block device";
             return Err(refused(flag, path, why));
         }
         let open = || {
             let mut file = File::open(path)?;
-            // A disk says how long it is by its end alone.
+            // A block device's metadata has no length, so seek to its end.
             let bytes = file.seek(io::SeekFrom::End(0))?;
             Ok(Self { file, path: path.to_owned(), bytes })
         };
@@ -251,7 +248,7 @@ mod tests {
         let expected = [KEY, &with_options, "ecdsa-sha2-nistp256 AAAAE2Vj x"];
         assert_eq!(public_keys(std::slice::from_ref(&path)).unwrap(), expected);
         let error = public_keys(&vec![path; 11]).unwrap_err().to_string();
-        assert_eq!(error, "--ssh-key: 33 keys are too many: at most 32 are accepted");
+        assert_eq!(error, "--ssh-key: too many keys (33): at most 32 are accepted");
     }
 
     /// The one mistake that would tell a secret; the error must not repeat it either.
@@ -264,7 +261,7 @@ mod tests {
         for text in armoured.iter().chain([&putty, &beside]) {
             let (_folder, path) = written(text.as_bytes());
             let error = public_keys(&[path]).unwrap_err().to_string();
-            assert!(error.contains("holds a private key: its public part"), "{error}");
+            assert!(error.contains("contains a private key; expected the public key"), "{error}");
             assert!(!error.contains("c2VjcmV0"), "{error}");
         }
     }
@@ -272,10 +269,10 @@ mod tests {
     #[test]
     fn files_that_are_refused_say_why() {
         for (content, expected) in [
-            (&b""[..], "is empty: a text is expected"),
-            (b"# none\n", "holds no public key: one a line"),
-            (b"\nssh-ed25519\n", "holds a line without a public key (line 2)"),
-            (b"hello AAAA\n", "holds a line without a public key (line 1)"),
+            (&b""[..], "is empty"),
+            (b"# none\n", "contains no public key; expected one key per line"),
+            (b"\nssh-ed25519\n", "contains a line without a public key (line 2)"),
+            (b"hello AAAA\n", "contains a line without a public key (line 1)"),
             (&[b'#'; KEYS_BYTES_MAX + 1], "is too large: at most 256 KiB"),
         ] {
             let (_folder, path) = written(content);
@@ -283,8 +280,8 @@ mod tests {
             assert!(error.contains(expected), "{expected}: {error}");
         }
         for (content, expected) in [
-            (&b"caf\xe9"[..], "is no text: UTF-8 and UTF-16"),
-            (&[b'#'; UserData::BYTES_MAX + 1], "is too large: at most 64 KiB are accepted"),
+            (&b"caf\xe9"[..], "is binary data; accepted: "),
+            (&[b'#'; UserData::BYTES_MAX + 1], "is too large; accepted: at most 64 KiB"),
             (&[0; UserData::FILE_BYTES_MAX + 1], "is too large: at most 256 KiB are accepted"),
         ] {
             let (_folder, path) = written(content);
@@ -299,18 +296,18 @@ mod tests {
         assert_eq!(error, "--user-data: \"/none/here\" does not exist");
     }
 
-    /// A person decides; where there is none the error says what to add.
+    /// Without confirmation, the error names the missing line.
     #[test]
     fn the_first_line_is_added_when_a_person_wants_it() {
         let (_folder, path) = written(b"packages: [nginx]\n");
         let text = user_data_with(&path, |question| {
-            assert!(question.contains("lacks its first line, #cloud-config"), "{question}");
+            assert!(question.contains("does not start with #cloud-config"), "{question}");
             Ok(Some(true))
         });
         assert_eq!(text.unwrap(), "#cloud-config\npackages: [nginx]\n");
         for answer in [None, Some(false)] {
             let error = user_data_with(&path, |_| Ok(answer)).unwrap_err().to_string();
-            assert!(error.ends_with("add the line #cloud-config on top"), "{error}");
+            assert!(error.ends_with("add #cloud-config as the first line"), "{error}");
         }
         let (_folder, path) = written(b"#!/bin/sh\r\ntrue\r\n");
         let text = user_data_with(&path, |_| panic!("there is nothing to ask"));
@@ -332,7 +329,7 @@ mod tests {
         assert_eq!(["#!/bin/sh\n", ""].map(warning_about_keys), [None; 2]);
     }
 
-    /// Chunks join to the file as it was opened, whatever is added behind it.
+    /// Data appended after opening is not read.
     #[test]
     fn an_image_is_read_in_chunks() {
         let content: Vec<u8> = (0..CHUNK_BYTES as u32 * 2 + 7).map(|n| (n % 251) as u8).collect();

@@ -13,7 +13,7 @@ use crate::{
     out::{json, pages},
 };
 
-/// A change is made on what the domain has at that moment; so often when others change it meanwhile.
+/// Attempts at the read-modify-write when other clients update the domain concurrently.
 const TRIES_MAX: usize = 10;
 
 pub(super) async fn run(context: &Context, command: FirewallCommand) -> Result<(), Error> {
@@ -56,7 +56,9 @@ fn set(firewall: &mut Firewall, args: &SetFirewallArgs) -> Result<(), Error> {
         && args.packets.is_none();
     match names_none && *firewall == before {
         true => Err(Error::Usage(
-            "nothing is to be changed: name a default, the source check or a limit".into(),
+            "nothing to change: specify --incoming, --outgoing, --source-check, --bandwidth or \
+             --packets"
+                .into(),
         )),
         false => Ok(()),
     }
@@ -87,9 +89,9 @@ fn remove(firewall: &mut Firewall, numbers: &[usize]) -> Result<(), Error> {
     let count = firewall.rules.len();
     if let Some(number) = numbers.iter().find(|number| !(1..=count).contains(*number)) {
         return Err(Error::Usage(match count {
-            0 => format!("{number}: the domain has no rules"),
+            0 => format!("rule {number}: the domain has no rules"),
             _ => format!(
-                "{number}: accepted: 1 to {count}, as `vpsctl firewall show` numbers the rules"
+                "rule {number}: accepted: 1 to {count}, as listed by `vpsctl firewall show`"
             ),
         }));
     }

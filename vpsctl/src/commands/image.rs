@@ -8,7 +8,7 @@ use drover_proto::v1::{
     image_service_client::ImageServiceClient,
 };
 
-use super::{Context, all_pages, ask::confirm_or_warn, call, import, request_id};
+use super::{Context, all_pages, call, import, prompt::confirm_or_warn, request_id};
 use crate::{
     args::ImageCommand,
     error::Error,
@@ -54,7 +54,7 @@ pub(super) async fn run(context: &Context, command: ImageCommand) -> Result<(), 
         }
         ImageCommand::Delete { name, yes } => {
             let id = short(&name.image);
-            let what = format!("image {id} will be lost; volumes made of it stay");
+            let what = format!("image {id} will be lost; volumes created from it are not affected");
             confirm_or_warn(yes, &what)?;
             let request = DeleteImageRequest {
                 name: name.image.clone(),
@@ -62,7 +62,10 @@ pub(super) async fn run(context: &Context, command: ImageCommand) -> Result<(), 
                 request_id: request_id(),
             };
             call!(context, ImageServiceClient::delete_image, request)?;
-            context.gone(&name.image, &format!("{id} is deleted; volumes made of it stay"))
+            context.gone(
+                &name.image,
+                &format!("{id} is deleted; volumes created from it are not affected"),
+            )
         }
     }
 }

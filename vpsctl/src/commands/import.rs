@@ -1,8 +1,8 @@
-//! `vpsctl image import`: one call that carries the file to the controller and its progress back.
+//! `vpsctl image import`: one streaming call that uploads the file and receives progress.
 //!
-//! The end of the messages tells the controller that the file is complete. So they end behind the
-//! file's last byte and nowhere else: when the file cannot be read, or at Ctrl-C, no message follows
-//! and the whole call is dropped, which the controller takes as a cancellation and keeps nothing.
+//! The controller treats the end of the request stream as the end of the file, so the stream must
+//! end only after the last byte. On a read error or Ctrl-C the whole call is dropped instead, which
+//! cancels the import and discards the partial image.
 
 use std::{fmt::Display, fs::File, io::Read, path::Path, str::FromStr, sync::Arc, time::Duration};
 
@@ -21,7 +21,7 @@ use super::{Context, files::ImageFile, request_id};
 use crate::{
     args::{Format, ImportArgs},
     client::{MESSAGE_BYTES_MAX, root_cause},
-    error::{Error, ImportEnd},
+    error::{Error, ImportAbortCause},
     out::{
         human::{short, time},
         json, pages,
@@ -30,12 +30,11 @@ use crate::{
     wait::interrupts,
 };
 
-/// An import is given up when nothing comes from the controller for so long. Writing the last of a
-/// large image out takes a slow pool some minutes.
-const SILENCE_MAX: Duration = Duration::from_secs(600);
-/// A controller that has carried an import out already answers its image within this.
+/// Idle timeout of an import. A slow pool can take minutes to flush a large image.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// The time limit for checking whether an import has already completed.
 const DONE_TIME_MAX: Duration = Duration::from_secs(10);
-/// Of a file of checksums: Debian's have some hundred lines.
+/// The size limit of a checksum file; Debian's have a few hundred lines.
 const SUMS_BYTES_MAX: u64 = 1 << 20;
 
 pub(super) async fn run(context: &Context, args: ImportArgs) -> Result<(), Error> {
@@ -46,10 +45,10 @@ pub(super) async fn run(context: &Context, args: ImportArgs) -> Result<(), Error
     let title = format!("import image {}", short(&spec.name));
     let image = tokio::select! {
         biased;
-        image = sent(context, &spec, file, title) => image?,
-        _ = interrupt.recv() => return Err(ended(&spec, ImportEnd::Interrupted)),
+        image = upload(context, &spec, file, title) => image?,
+        _ = interrupt.recv() => return Err(ended(&spec, ImportAbortCause::Interrupted)),
         () = context.cluster.deadline_passed() => {
-            return Err(ended(&spec, ImportEnd::Timeout(time(started.elapsed()))));
+            return Err(ended(&spec, ImportAbortCause::Timeout(time(started.elapsed()))));
         }
     };
     context.answer(|| json::object(&image), || pages::imported(&image))
@@ -64,9 +63,10 @@ fn spec(args: &ImportArgs, file: Option<&ImageFile>) -> Result<ImportImageSpec, 
     let sha512 = args.sha512.as_ref().map(|sum| checksum::<Sha512Sum>("--sha512", sum, &file_name));
     let format = match file {
         Some(file) => format_of(file, args.format)?,
-        None => args.format.map(Format::checked).ok_or_else(|| {
-            Error::Usage("--format: is missing: with --url it must be stated".to_owned())
-        })?,
+        None => args
+            .format
+            .map(Format::checked)
+            .ok_or_else(|| Error::Usage("--format is required with --url".to_owned()))?,
     };
     let mut spec = ImportImageSpec {
         name: args.name.image.clone(),
@@ -88,12 +88,12 @@ fn spec(args: &ImportArgs, file: Option<&ImageFile>) -> Result<ImportImageSpec, 
     Ok(spec)
 }
 
-/// Whether a file that begins so is of QEMU's format.
+/// Whether the header has the qcow2 magic number.
 pub(super) fn is_qcow2(head: &[u8]) -> bool {
     head.starts_with(b"QFI\xfb")
 }
 
-/// The format that was stated, or the one that the file's beginning leaves no doubt of.
+/// The format from `--format`, or the detected format if it is unambiguous.
 ///
 /// # Errors
 /// The file is of another format, before any of it is sent.
@@ -112,8 +112,8 @@ fn format_of(file: &ImageFile, stated: Option<Format>) -> Result<ImageFormat, Er
     let truncated = |rejection: Rejection| Error::Usage(rejection.at("--file").to_string());
     format.check_length(&head, file.bytes).map_err(truncated)?;
     if !is_certain {
-        let text = "--format: is missing: the file begins like no disk image; --format raw, if it is \
-                    the bytes of a disk";
+        let text = "--format is required: cannot detect the file's format; use --format raw for a raw \
+         disk image";
         return Err(Error::Usage(text.to_owned()));
     }
     if let Some(note) = format.note(&head) {
@@ -140,7 +140,7 @@ where
             let text = decode_text(&bytes);
             (
                 format!("\"{given}\": "),
-                text.ok_or_else(|| refused(format!("\"{given}\" is no text")))?,
+                text.ok_or_else(|| refused(format!("\"{given}\" is not a text file")))?,
             )
         }
         false => (String::new(), given.to_owned()),
@@ -150,7 +150,10 @@ where
         [] => "",
         [line] => line,
         lines => lines.iter().find(|line| names_file(line, file_name)).ok_or_else(|| {
-            refused(format!("{from}none of {} lines names {file_name}", lines.len()))
+            refused(format!(
+                "{from}none of the {} lines has a checksum for {file_name}",
+                lines.len()
+            ))
         })?,
     };
     let sum: Result<Sum, Rejection> = line.parse();
@@ -184,8 +187,8 @@ fn names_file(line: &str, name: &str) -> bool {
         })
 }
 
-fn ended(spec: &ImportImageSpec, how: ImportEnd) -> Error {
-    Error::ImportEnded { image: short(&spec.name).to_owned(), how }
+fn ended(spec: &ImportImageSpec, how: ImportAbortCause) -> Error {
+    Error::ImportAborted { image: short(&spec.name).to_owned(), how }
 }
 
 /// Something of a known length that is sent in chunks.
@@ -205,8 +208,8 @@ impl Source for ImageFile {
     }
 }
 
-/// Sends what an import needs and shows what the controller says of it, up to the image.
-pub(super) async fn sent<S: Source>(
+/// Uploads the source, shows progress, and returns the imported image.
+pub(super) async fn upload<S: Source>(
     context: &Context,
     spec: &ImportImageSpec,
     source: Option<Arc<S>>,
@@ -215,12 +218,12 @@ pub(super) async fn sent<S: Source>(
     let (failed, mut failure) = mpsc::channel(1);
     tokio::select! {
         biased;
-        image = carried(context, spec, source, failed, title) => image,
+        image = run_stream(context, spec, source, failed, title) => image,
         Some(error) = failure.recv() => Err(error),
     }
 }
 
-async fn carried<S: Source>(
+async fn run_stream<S: Source>(
     context: &Context,
     spec: &ImportImageSpec,
     file: Option<Arc<S>>,
@@ -238,35 +241,38 @@ async fn carried<S: Source>(
             }
         })
         .await?;
-    let mut progress = Transfer::new(title, "read, being made an image");
+    let mut progress = Transfer::new(title, "read, finalizing the image");
     loop {
-        match timeout(SILENCE_MAX, answers.message()).await {
+        match timeout(IDLE_TIMEOUT, answers.message()).await {
             Ok(Ok(Some(ImportImageResponse { image: Some(image), .. }))) => return Ok(image),
-            Ok(Ok(Some(said))) => {
-                let total = if said.bytes_total > 0 { said.bytes_total } else { spec.file_bytes };
-                progress.update(said.bytes_done, total);
+            Ok(Ok(Some(update))) => {
+                let total =
+                    if update.bytes_total > 0 { update.bytes_total } else { spec.file_bytes };
+                progress.update(update.bytes_done, total);
             }
             Ok(Ok(None)) => {
                 let image = short(&spec.name);
-                let text = format!("the controller ended the import of {image} without an image");
+                let text = format!(
+                    "the controller finished the import of {image} without returning an image"
+                );
                 return Err(Error::Local(text));
             }
             // The next member would need the whole file again.
-            Ok(Err(status)) if context.cluster.turn_after(&status) => {
-                let lost = || ended(spec, ImportEnd::Lost(root_cause(&status)));
+            Ok(Err(status)) if context.cluster.fail_over(&status) => {
+                let lost = || ended(spec, ImportAbortCause::Lost(root_cause(&status)));
                 return done_already(context, spec).await.ok_or_else(lost);
             }
             Ok(Err(status)) => return Err(status.into()),
             Err(_) => {
-                let silent = format!("{} without an answer", time(SILENCE_MAX));
-                return Err(ended(spec, ImportEnd::Timeout(silent)));
+                let silent = format!("{} without a response", time(IDLE_TIMEOUT));
+                return Err(ended(spec, ImportAbortCause::Timeout(silent)));
             }
         }
     }
 }
 
-/// The image, when the import was completed and only its answer was lost: a controller that knows the
-/// request's id answers it without the file.
+/// The image, when the import was completed and only its answer was lost: a controller that knows
+/// the request's id answers it without the file.
 async fn done_already(context: &Context, spec: &ImportImageSpec) -> Option<Image> {
     let asked = context.cluster.call(|rpc| {
         let spec = Message::Spec(spec.clone());
@@ -278,7 +284,8 @@ async fn done_already(context: &Context, spec: &ImportImageSpec) -> Option<Image
     first.ok()?.ok()??.image
 }
 
-/// The spec, then the file. Ends only behind the file's last byte; an error goes to `failed`.
+/// The request stream: the spec, then the file. A read error goes to `failed` and stalls the
+/// stream.
 fn messages<S: Source>(
     spec: ImportImageSpec,
     file: Option<Arc<S>>,

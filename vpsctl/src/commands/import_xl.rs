@@ -25,11 +25,11 @@ pub(super) async fn run(context: &Context, args: ImportXlArgs) -> Result<(), Err
     let bytes = read(&args.file).map_err(|error| Error::Local(format!("{shown}: {error}")))?;
     let guest = xl::read(&bytes, options(&args)).map_err(|wrong| {
         let lines: String = wrong.iter().map(|reason| format!("\n  {reason}")).collect();
-        Error::Usage(format!("{shown} cannot become a domain:{lines}"))
+        Error::Usage(format!("cannot import {shown}:{lines}"))
     })?;
     let named = guest.name.as_deref().map(parse::domain).transpose();
     let name = args.name.clone().or(named.map_err(Error::Usage)?).ok_or_else(|| {
-        Error::Usage(format!("--name: is missing: {shown} has none that a domain could have"))
+        Error::Usage(format!("--name is required: {shown} contains no valid domain name"))
     })?;
     let mut spec = guest.spec;
     for note in &guest.notes {
@@ -47,7 +47,7 @@ pub(super) async fn run(context: &Context, args: ImportXlArgs) -> Result<(), Err
     if args.dry_run {
         print(&json::object(&spec)?)?;
     }
-    // Disks take hours to send: what can be refused without them is refused first.
+    // Uploading disks can take hours, so run every other check first.
     let (mut trial, mut imports) = (spec.clone(), Vec::new());
     for (disk, (device, content)) in trial.disks.iter_mut().zip(guest.disks) {
         let Content::File(file) = content else { continue };
@@ -96,7 +96,8 @@ pub(super) async fn run(context: &Context, args: ImportXlArgs) -> Result<(), Err
     for image in sent.iter().filter(|_| result.is_err()) {
         let (image, device) = (short(image), image.rsplit('-').next().unwrap_or_default());
         eprintln!(
-            "note: {device} has arrived: use it with --disk {device}={image}, or: vpsctl image delete {image}"
+            "note: {device} was uploaded: reuse it with --disk {device}={image}, or run vpsctl \
+             image delete {image}"
         );
     }
     result
@@ -154,7 +155,8 @@ async fn check_image_name(context: &Context, device: &str, image: &str) -> Resul
         Err(Error::Refused(status)) if status.code() == Code::NotFound => Ok(()),
         Err(error) => Err(error),
         Ok(_) => Err(Error::from(Status::already_exists(format!(
-            "{image} exists already: use it with --disk {device}={image}, or: vpsctl image delete {id}"
+            "{image} already exists: reuse it with --disk {device}={image}, or run vpsctl \
+             image delete {id}"
         )))),
     }
 }
@@ -165,7 +167,7 @@ fn read(path: &std::path::Path) -> std::io::Result<Vec<u8>> {
     std::fs::File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > FILE_BYTES_MAX {
         return Err(std::io::Error::other(
-            "is longer than 1 MiB; accepted: the configuration of a Xen guest",
+            "is larger than 1 MiB; expected a Xen guest configuration file",
         ));
     }
     Ok(bytes)

@@ -1,5 +1,5 @@
-//! Changes of an existing domain: resize, reinstall, rescue, save and restore, and calls of the agent
-//! inside the guest.
+//! Commands on an existing domain: resize, reinstall, rescue, save, restore, and QEMU guest agent
+//! calls.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +12,9 @@ use drover_proto::v1::{
 use drover_types::{MemoryBytes, Vcpus};
 
 use super::{
-    Context,
-    ask::{confirm, new_password},
-    call,
+    Context, call,
     domain::{follow, get, seed},
+    prompt::{confirm, new_password},
     request_id,
 };
 use crate::{
@@ -40,7 +39,7 @@ pub(super) async fn resize(context: &Context, args: ResizeArgs) -> Result<(), Er
     follow(context, operation, &args.detach).await
 }
 
-/// One entry a disk, with its size and its limits.
+/// Merges sizes and limits into one entry per disk.
 fn disk_changes(sizes: Vec<DiskResize>, limits: Vec<DiskResize>) -> Result<Vec<DiskResize>, Error> {
     let mut changes: BTreeMap<u32, DiskResize> = BTreeMap::new();
     for size in sizes {
@@ -61,13 +60,13 @@ fn disk_changes(sizes: Vec<DiskResize>, limits: Vec<DiskResize>) -> Result<Vec<D
 }
 
 fn given_twice(flag: &str, disk: u32) -> Error {
-    Error::Usage(format!("{flag}: disk {disk} is given twice: once is expected"))
+    Error::Usage(format!("{flag}: disk {disk} is given twice"))
 }
 
 pub(super) async fn reinstall(context: &Context, args: ReinstallArgs) -> Result<(), Error> {
     let (disk, id) = (args.disk, short(&args.name.domain));
     let cloud_init = seed(args.seed)?;
-    confirm(args.yes, &format!("what disk {disk} of {id} holds will be lost"))?;
+    confirm(args.yes, &format!("all data on disk {disk} of {id} will be lost"))?;
     let request = ReinstallDomainRequest {
         name: args.name.domain.clone(),
         request_id: request_id(),
@@ -147,7 +146,7 @@ pub(super) async fn set_password(
     } else if set.at_next_boot {
         format!("cloud-init sets the password of {user} when {id} next boots\n")
     } else {
-        format!("{user} has a new password in {id}\n")
+        format!("changed the password of {user} in {id}\n")
     };
     let json = serde_json::json!({ "name": name, "user": user, "at_next_boot": set.at_next_boot });
     context.answer(|| Ok(format!("{json}\n")), || text)
@@ -168,8 +167,8 @@ mod tests {
         assert_eq!((changes[1].size_bytes, changes[1].limits), (2 << 30, limits[0].limits));
         assert_eq!((changes[2].size_bytes, changes[2].limits), (0, limits[1].limits));
         let twice = disk_changes([sizes.clone(), sizes].concat(), vec![]).unwrap_err();
-        assert_eq!(twice.to_string(), "--disk: disk 1 is given twice: once is expected");
+        assert_eq!(twice.to_string(), "--disk: disk 1 is given twice");
         let twice = disk_changes(vec![], [limits.clone(), limits].concat()).unwrap_err();
-        assert_eq!(twice.to_string(), "--limit: disk 1 is given twice: once is expected");
+        assert_eq!(twice.to_string(), "--limit: disk 1 is given twice");
     }
 }

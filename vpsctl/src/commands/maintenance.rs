@@ -1,7 +1,7 @@
-//! `vpsctl cluster maintenance`: hosts are maintained some at a time, each in the same steps.
+//! `vpsctl cluster maintenance`: rolling maintenance of many nodes.
 //!
-//! What is done stands with the nodes: which are in maintenance, and which the run has finished. So it goes on
-//! after any break, here or at a controller.
+//! Progress is stored in the cluster: each node records whether it is in maintenance and which run
+//! last completed it. A run can therefore resume after vpsctl or a controller fails.
 
 use std::{process::Stdio, time::Duration};
 
@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::{Context, all_pages, call, request_id};
 use crate::{
     args::ClusterMaintenanceArgs,
-    error::{Broken, Error},
+    error::{AbortCause, Error},
     out::{
         human::{plural, short, time},
         pages,
@@ -24,9 +24,9 @@ use crate::{
     wait::{interrupts, is_done, succeeded},
 };
 
-/// Between two looks at a host that is to come back.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// Less than a call may take.
+/// The polling interval while waiting for a node to become ready.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Shorter than the timeout of a call.
 const WAIT_SECONDS: i64 = 8;
 
 pub(super) async fn run(context: &Context, args: ClusterMaintenanceArgs) -> Result<(), Error> {
@@ -45,9 +45,9 @@ pub(super) async fn run(context: &Context, args: ClusterMaintenanceArgs) -> Resu
     if chosen.is_empty() && done == 0 {
         return Err(Error::Missing("no node has these labels: see vpsctl node show".to_owned()));
     }
-    // Those that an earlier try has begun with come first.
+    // Nodes left in maintenance by an earlier attempt come first.
     chosen.sort_by_key(|node| !node.in_maintenance);
-    eprintln!("run {run}: {} to maintain, {done} done", plural(chosen.len(), "host"));
+    eprintln!("run {run}: {} to maintain, {done} done", plural(chosen.len(), "node"));
     let job = Job { context, args: &args, limits: args.limits.message()?, run: &run };
     let (job, total) = (&job, chosen.len());
     let mut interrupt = interrupts()?;
@@ -63,24 +63,25 @@ pub(super) async fn run(context: &Context, args: ClusterMaintenanceArgs) -> Resu
                     finished += 1;
                     eprintln!("{}: done, {finished} of {total}", short(&name));
                 }
-                // No other one is begun; those under way stay as they are.
+                // Start no more nodes. Those in progress stay in maintenance.
                 Some((_, Err(error))) => break Err(error),
             },
             _ = interrupt.recv() => {
-                let what = format!("the maintenance {run}");
-                break Err(Error::Broken { what, how: Broken::Interrupted });
+                let what = format!("maintenance run {run}");
+                break Err(Error::Aborted { what, how: AbortCause::Interrupted });
             }
         }
     };
     drop(results);
     if end.is_err() {
         eprintln!(
-            "go on with the same line and --run {run}; give a host back with: vpsctl node maintenance end NODE"
+            "to resume, repeat the command with --run {run}; to return one node to service, \
+             run vpsctl node maintenance end NODE"
         );
     }
     end?;
     let json = || Ok(format!("{}\n", serde_json::json!({ "run": run, "maintained": finished })));
-    context.answer(json, || format!("{} maintained\n", plural(finished, "host")))
+    context.answer(json, || format!("{} maintained\n", plural(finished, "node")))
 }
 
 struct Job<'a> {
@@ -93,27 +94,27 @@ struct Job<'a> {
 impl Job<'_> {
     async fn maintain(&self, node: &Node) -> Result<(), Error> {
         let (context, id) = (self.context, short(&node.name));
-        eprintln!("{id}: is emptied");
+        eprintln!("{id}: draining");
         let request = DrainNodeRequest {
             name: node.name.clone(),
             request_id: request_id(),
             deadline: None,
             limits: self.limits,
         };
-        // One that was begun before and is empty is emptied at once.
+        // Completes immediately if an earlier attempt already drained the node.
         let started = call!(context, NodeServiceClient::start_maintenance, request)?;
         let emptied = self.wait(started).await?;
         if let left @ 1.. = pages::left(&emptied.moves) {
             let what = plural(left, "domain");
             return Err(Error::Left(format!(
-                "{id}: {what} left, see vpsctl node drain {id} --dry-run"
+                "{id}: {what} not migrated; see vpsctl node drain {id} --dry-run"
             )));
         }
         succeeded(emptied)?;
-        eprintln!("{id}: {}", self.args.between);
+        eprintln!("{id}: running {}", self.args.between);
         self.work(node).await?;
         self.is_back(node).await?;
-        eprintln!("{id}: is back, its domains come home");
+        eprintln!("{id}: ready, ending maintenance");
         let request = EndMaintenanceRequest {
             name: node.name.clone(),
             request_id: request_id(),
@@ -124,7 +125,7 @@ impl Job<'_> {
         let ending = call!(context, NodeServiceClient::end_maintenance, request)?;
         let home = self.wait(ending).await?;
         if let left @ 1.. = pages::left(&home.moves) {
-            eprintln!("{id}: {} stayed where they went", plural(left, "domain"));
+            eprintln!("{id}: {} not migrated back", plural(left, "domain"));
         }
         Ok(())
     }
@@ -159,7 +160,7 @@ impl Job<'_> {
             return Ok(());
         }
         Err(Error::Local(format!(
-            "{id}: the command failed ({status}); the host stays in maintenance"
+            "{id}: the command failed ({status}); the node stays in maintenance"
         )))
     }
 
@@ -174,11 +175,11 @@ impl Job<'_> {
                 return Ok(());
             }
             if started.elapsed() >= self.args.back_within {
-                let what = if has_rebooted { "is not back" } else { "has not rebooted" };
+                let what = if has_rebooted { "is not ready" } else { "has not rebooted" };
                 let after = time(started.elapsed());
                 return Err(Error::Conflict(format!("{id} {what} after {after}")));
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }

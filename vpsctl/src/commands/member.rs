@@ -7,16 +7,16 @@ use drover_proto::v1::{
     ReplaceMemberRequest, cluster_service_client::ClusterServiceClient,
 };
 
-use super::{Context, ask::confirm_or_warn, call};
+use super::{Context, call, prompt::confirm_or_warn};
 use crate::{
     args::MemberCommand,
-    error::{Broken, Error},
+    error::{AbortCause, Error},
     out::{json, pages},
     wait::interrupts,
 };
 
-/// Between two looks at a member that is to get a vote.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// The polling interval while waiting for a member to become a voter.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(context: &Context, command: MemberCommand) -> Result<(), Error> {
     match command {
@@ -36,8 +36,10 @@ pub(super) async fn run(context: &Context, command: MemberCommand) -> Result<(),
             joined(context, member, detach).await
         }
         MemberCommand::Remove { id, yes } => {
-            let what =
-                format!("controller {id} takes part no more, and its data is of no more use");
+            let what = format!(
+                "controller {id} will be removed from the cluster, and its data directory \
+                 cannot be reused"
+            );
             confirm_or_warn(yes, &what)?;
             call!(context, ClusterServiceClient::remove_member, RemoveMemberRequest { id })?;
             context.gone(&format!("members/{id}"), &format!("controller {id} is removed"))
@@ -49,7 +51,7 @@ async fn status(context: &Context) -> Result<ClusterStatus, Error> {
     call!(context, ClusterServiceClient::get_status, GetStatusRequest {})
 }
 
-/// Waits until a new member has a vote.
+/// Waits until a new member is a voter.
 async fn joined(context: &Context, member: Member, detach: bool) -> Result<(), Error> {
     let id = member.id;
     if !member.reachable {
@@ -58,35 +60,36 @@ async fn joined(context: &Context, member: Member, detach: bool) -> Result<(), E
         );
     }
     if detach {
-        let page =
-            || format!("controller {id} is a member and gets its vote when it has caught up\n");
+        let page = || {
+            format!("controller {id} was added and becomes a voting member once it has caught up\n")
+        };
         return context.answer(|| json::object(&member), page);
     }
     let mut interrupt = interrupts()?;
     let what = || format!("waiting for controller {id}");
     let started = tokio::time::Instant::now();
-    let mut said = String::new();
+    let mut last_error = String::new();
     loop {
-        // The leader knows who has a vote first; the one that answers may have to hear of it.
+        // The responding controller may learn of the promotion later than the leader.
         let now = status(context).await?.members.into_iter().find(|member| member.id == id);
         if let Some(now) = now {
             if !now.role.is_empty() && now.role != "learner" {
-                let page = || format!("controller {id} has a vote\n");
+                let page = || format!("controller {id} is now a voting member\n");
                 return context.answer(|| json::object(&now), page);
             }
-            if !now.refusal.is_empty() && now.refusal != said {
-                eprintln!("controller {id} refuses the others: {}", now.refusal);
-                said = now.refusal;
+            if !now.refusal.is_empty() && now.refusal != last_error {
+                eprintln!("controller {id} rejects messages from its peers: {}", now.refusal);
+                last_error = now.refusal;
             }
         }
         tokio::select! {
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
             _ = interrupt.recv() => {
-                return Err(Error::Broken { what: what(), how: Broken::Interrupted });
+                return Err(Error::Aborted { what: what(), how: AbortCause::Interrupted });
             }
             () = context.cluster.deadline_passed() => {
                 let after = crate::out::human::time(started.elapsed());
-                return Err(Error::Broken { what: what(), how: Broken::Timeout(after) });
+                return Err(Error::Aborted { what: what(), how: AbortCause::Timeout(after) });
             }
         }
     }

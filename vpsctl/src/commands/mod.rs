@@ -1,8 +1,8 @@
-//! The commands, one module a noun.
+//! Command dispatch, and helpers shared by the command modules.
 
 mod access;
-mod ask;
 mod backup;
+mod cdrom;
 mod cluster;
 mod console;
 mod doctor;
@@ -10,18 +10,18 @@ mod domain;
 mod events;
 mod files;
 mod firewall;
-mod identity;
+pub(crate) mod identity;
 mod image;
 mod import;
 mod import_xl;
 mod lifecycle;
 mod maintenance;
-mod medium;
 mod member;
 mod network;
 mod node;
 mod operation;
 mod plan;
+pub(crate) mod prompt;
 mod screen;
 mod snapshot;
 mod storage;
@@ -37,9 +37,10 @@ use crate::{
     error::Error,
     login,
     out::{print, print_data},
+    setup,
 };
 
-/// What every command needs.
+/// The API client and output mode shared by all commands.
 pub(crate) struct Context {
     pub(crate) cluster: Cluster,
     pub(crate) json: bool,
@@ -55,7 +56,7 @@ impl Context {
         if self.json { print_data(&json()?) } else { print(&page()) }
     }
 
-    /// The answer after a deletion: the name for programs, a sentence for people.
+    /// Reports a deletion: the name as JSON, or a sentence.
     fn gone(&self, name: &str, sentence: &str) -> Result<(), Error> {
         let json = || Ok(format!("{}\n", serde_json::json!({ "name": name })));
         self.answer(json, || format!("{sentence}\n"))
@@ -105,7 +106,7 @@ pub(crate) use call;
 
 pub(crate) const PAGE_SIZE: u32 = 100;
 
-/// The id of a change: the same with each attempt, so that the change is made once.
+/// A new idempotency key. Retries of a request must reuse it.
 pub(crate) fn request_id() -> String {
     uuid::Uuid::new_v4().to_string()
 }
@@ -114,6 +115,12 @@ pub(crate) fn request_id() -> String {
 pub(crate) async fn run(cli: Cli) -> Result<(), Error> {
     let (kept_as, json) = (login::context(cli.global.context), cli.global.output != Output::Table);
     match &cli.command {
+        Command::Setup(args) => {
+            return Box::pin(setup::setup(args, &kept_as, json, cli.global.timeout)).await;
+        }
+        Command::Join(args) => {
+            return Box::pin(setup::join(args, &kept_as, json, cli.global.timeout)).await;
+        }
         Command::Logout => return access::logout(&kept_as),
         Command::Context(command) => return access::context(command, &kept_as, json),
         // It calls no controller, and creates the files that the environment may already name.
@@ -124,7 +131,7 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Error> {
         _ => {}
     }
     let (servers, credentials, kept_ca) = match &cli.command {
-        // What was kept before may be what is wrong.
+        // Logging in must work even if the saved login is broken.
         Command::Login(_) => login::servers_to_log_in(&kept_as, &cli.global.server)?,
         _ => login::find(&kept_as, &cli.global.server)?,
     };
@@ -156,7 +163,10 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Error> {
         Command::Webhook(command) => webhook::run(&context, command).await,
         Command::Top { node, limit } => top::run(&context, node, limit).await,
         Command::Doctor { node, all } => doctor::run(&context, node, all).await,
-        Command::Logout
+        Command::PrintJoin(args) => setup::join_command(&context, &args).await,
+        Command::Setup(_)
+        | Command::Join(_)
+        | Command::Logout
         | Command::Context(_)
         | Command::Man { .. }
         | Command::Completions { .. } => Ok(()),

@@ -48,21 +48,22 @@ pub(super) async fn run(context: &Context, command: NetworkCommand) -> Result<()
     }
 }
 
-/// What a person is told of a new network. A gateway outside of the subnet may be meant or mistyped.
+/// Summarizes a new network. Points out a gateway outside the subnet, which may be a typo.
 fn created(network: &Network) -> String {
     let count = match network.addresses_total {
         1 => "1 address".to_owned(),
         u32::MAX => "over 4 billion addresses".to_owned(),
         total => format!("{total} addresses"),
     };
-    let mut text = format!("{} is created: {count} to give away\n", short(&network.name));
+    let mut text = format!("{} is created: {count} available\n", short(&network.name));
     for (subnet, gateway) in
         [(&network.subnet, &network.gateway), (&network.ipv6_subnet, &network.ipv6_gateway)]
     {
         let pool = AddressPool::new(subnet, gateway, "", "");
         if pool.is_ok_and(|pool| pool.is_routed_singly()) {
             text.push_str(&format!(
-                "each is routed by itself, as the gateway {gateway} lies outside of {subnet}\n"
+                "addresses are routed individually, because the gateway {gateway} is outside \
+                 {subnet}\n"
             ));
         }
     }

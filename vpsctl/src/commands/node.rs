@@ -10,9 +10,9 @@ use drover_proto::v1::{
 };
 
 use super::{
-    Context, all_pages,
-    ask::{confirm, typed_again},
-    call, identity, request_id,
+    Context, all_pages, call, identity,
+    prompt::{confirm, confirm_powered_off},
+    request_id,
 };
 use crate::{
     args::{
@@ -42,17 +42,17 @@ pub(super) async fn run(context: &Context, command: NodeCommand) -> Result<(), E
         NodeCommand::Cordon(name) => {
             let request = CordonNodeRequest { name: name.node };
             let node = call!(context, NodeServiceClient::cordon_node, request)?;
-            changed(context, &node, "is cordoned: it gets no new domains")
+            changed(context, &node, "is cordoned: no new domains will be placed on it")
         }
         NodeCommand::Uncordon(name) => {
             let request = UncordonNodeRequest { name: name.node };
             let node = call!(context, NodeServiceClient::uncordon_node, request)?;
-            changed(context, &node, "takes domains again")
+            changed(context, &node, "is uncordoned")
         }
         NodeCommand::Delete(name) => {
             let request = DeleteNodeRequest { name: name.node.clone(), etag: String::new() };
             call!(context, NodeServiceClient::delete_node, request)?;
-            context.gone(&name.node, &format!("{} is forgotten", short(&name.node)))
+            context.gone(&name.node, &format!("{} is deleted", short(&name.node)))
         }
         NodeCommand::Drain(args) if args.dry_run => plan(context, args).await,
         NodeCommand::Drain(args) => drain(context, args, false).await,
@@ -89,17 +89,19 @@ pub(super) async fn run(context: &Context, command: NodeCommand) -> Result<(), E
         NodeCommand::Readmit(name) => {
             let request = ReadmitNodeRequest { name: name.node };
             let node = call!(context, NodeServiceClient::readmit_node, request)?;
-            changed(context, &node, "takes part again")
+            changed(context, &node, "is readmitted")
         }
     }
 }
 
 async fn resolve_orphan(context: &Context, command: OrphanCommand) -> Result<(), Error> {
     let (orphan, discard, outcome) = match command {
-        OrphanCommand::Adopt(orphan) => (orphan, false, "keeps the orphan as a regular domain"),
+        OrphanCommand::Adopt(orphan) => {
+            (orphan, false, "now manages the orphan as a regular domain")
+        }
         OrphanCommand::Delete { orphan, yes } => {
             confirm(yes, &format!("orphan {} and all its data will be deleted", orphan.uid))?;
-            (orphan, true, "deletes the orphan")
+            (orphan, true, "will delete the orphan")
         }
     };
     let request = ResolveOrphanRequest { name: orphan.name.node, uid: orphan.uid, discard };
@@ -112,32 +114,34 @@ async fn set(context: &Context, args: SetNodeArgs) -> Result<(), Error> {
     let mut node = call!(context, NodeServiceClient::get_node, request)?;
     node.labels.retain(|key, _| !args.unset_label.contains(key));
     node.labels.extend(args.label);
-    // A node's other fields change by themselves: only its labels are sent, and they are a person's.
+    // No etag: the node's status changes constantly, and only its labels are updated.
     let request = UpdateNodeRequest { node: Some(node), etag: String::new() };
     let node = call!(context, NodeServiceClient::update_node, request)?;
-    changed(context, &node, "has its labels")
+    changed(context, &node, "is updated")
 }
 
-/// Shows what will become of the domains, and has the name typed again.
+/// Explains the consequences for the node's domains and asks for confirmation.
 async fn declare_dead(context: &Context, args: DeclareDeadArgs) -> Result<(), Error> {
     let name = args.name.node;
     let id = short(&name).to_owned();
     let request = GetNodeRequest { name: name.clone() };
     let node = call!(context, NodeServiceClient::get_node, request)?;
     if args.is_off.as_ref().is_some_and(|typed| *typed != name) {
-        return Err(Error::Usage(format!("--is-off: it does not name {id}: nothing was changed")));
+        return Err(Error::Usage(format!(
+            "--is-off: must match the node name {id}; nothing was changed"
+        )));
     }
     if args.is_off.is_none() {
         let since = crate::out::human::age(node.state_time.as_ref(), SystemTime::now());
         let state = crate::out::human::enum_name(node.state().as_str_name(), "NODE_STATE_");
         let domains = plural(node.domain_count as usize, "domain");
         eprintln!(
-            "{id} is {state} since {since}, with {domains}.\n\
-             Check that its host is off: its power button, its management board, or the plug. If it runs on, its \
-             domains run twice, and may ruin disks that they share.\n\
-             Domains without disks on it start elsewhere. The others fail; their disks there are kept."
+            "{id} has been {state} for {since}, with {domains}.\nMake sure that the host is \
+             powered off, for example through its BMC. If it is still running, its domains can \
+             run twice and corrupt shared disks.\nDomains without local disks will start on \
+             other nodes. The others will be marked as failed; their disks are kept."
         );
-        typed_again(&id)?;
+        confirm_powered_off(&id)?;
     }
     let request = DeclareNodeDeadRequest { name, is_off: true };
     let node = call!(context, NodeServiceClient::declare_node_dead, request)?;
@@ -154,9 +158,10 @@ async fn plan(context: &Context, args: DrainArgs) -> Result<(), Error> {
     context.answer(|| json::object(&plan), || pages::drain_plan(&plan))?;
     match pages::blocked(&plan.moves) {
         0 => Ok(()),
-        n => {
-            Err(Error::Left(format!("{} cannot move; a drain would leave it", plural(n, "domain"))))
-        }
+        n => Err(Error::Left(format!(
+            "{} cannot move; the drain would be incomplete",
+            plural(n, "domain")
+        ))),
     }
 }
 
@@ -175,7 +180,7 @@ async fn drain(context: &Context, args: DrainArgs, maintenance: bool) -> Result<
     ended.map_or(Ok(()), |operation| moves_ended(context, operation))
 }
 
-/// Prints what became of a drain or a balance; domains that are left are exit code 7.
+/// Prints the result of a drain or balance. Unmigrated domains cause exit code 7.
 pub(super) fn moves_ended(context: &Context, operation: Operation) -> Result<(), Error> {
     let succeeded = operation.state() == OperationState::Succeeded;
     let page = || {
@@ -192,7 +197,10 @@ pub(super) fn moves_ended(context: &Context, operation: Operation) -> Result<(),
     let left = pages::left(&operation.moves);
     match wait::succeeded(operation) {
         Ok(_) if left == 0 => Ok(()),
-        Ok(_) => Err(Error::Left(format!("{} left, see above", plural(left, "domain")))),
+        Ok(_) => Err(Error::Left(format!(
+            "{} not migrated; see the reasons above",
+            plural(left, "domain")
+        ))),
         Err(error) if left == 0 => Err(error),
         Err(error) => Err(Error::Left(error.to_string())),
     }

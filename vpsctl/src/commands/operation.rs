@@ -72,7 +72,7 @@ pub(super) fn ended(context: &Context, operation: Operation) -> Result<(), Error
     wait::succeeded(operation).map(|_| ())
 }
 
-/// Cancelled is what was wanted; an operation that ended otherwise had succeeded before, or failed.
+/// Reports the result of a cancel request. Any final state other than cancelled is an error.
 fn cancelled(context: &Context, operation: Operation) -> Result<(), Error> {
     let title = operation_title(&operation);
     context.answer(|| json::object(&operation), String::new)?;
@@ -80,7 +80,7 @@ fn cancelled(context: &Context, operation: Operation) -> Result<(), Error> {
         OperationState::Cancelled if context.json => Ok(()),
         OperationState::Cancelled => crate::out::print(&format!("{title}: cancelled\n")),
         OperationState::Succeeded => {
-            Err(Error::Conflict(format!("{title}: it was done before it could be cancelled")))
+            Err(Error::Conflict(format!("{title}: finished before it could be cancelled")))
         }
         _ => Err(Error::Failed(Box::new(operation))),
     }

@@ -57,7 +57,7 @@ pub(super) async fn run(context: &Context, command: PlanCommand) -> Result<(), E
     context.answer(|| json::object(&plan), || pages::plan(&plan))
 }
 
-/// The plan with what the flags say.
+/// Applies the flags to the plan.
 fn changed(mut plan: Plan, mut args: PlanArgs) -> Plan {
     plan.metadata.extend(args.metadata);
     args.threshold.sort_by_key(|threshold| threshold.percent);

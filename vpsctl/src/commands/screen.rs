@@ -1,9 +1,8 @@
-//! `vpsctl domain vnc` and `vpsctl domain screenshot`: a domain's screen for people.
+//! `vpsctl domain vnc` and `vpsctl domain screenshot`.
 //!
-//! `vnc` stands between the viewers on this machine and the screen. Each viewer has a stream of its own
-//! through the API. When the domain moves to another node, the stream ends between two messages, and
-//! the viewer gets another one without noticing: the new screen is told what the viewer has asked of the
-//! old one, and the viewer the picture's size.
+//! `vnc` is a local proxy that opens one API stream per viewer. When the domain migrates, the
+//! stream ends at a message boundary and the proxy reconnects transparently: it replays the
+//! viewer's pixel format and encodings to the new VMM, which sends the screen size again.
 
 use std::{
     cell::RefCell,
@@ -47,14 +46,13 @@ use crate::{
     wait::interrupts,
 };
 
-/// Where viewers look for screens; the first that is free is taken.
+/// The conventional VNC ports; the first free one is used.
 const PORTS: std::ops::RangeInclusive<u16> = 5900..=5999;
 const QUEUE: usize = 16;
 const REATTACH_PAUSE: Duration = Duration::from_millis(500);
-/// A domain that moves has a screen again after a moment; one that does not after so many attempts has
-/// none.
+/// Reconnect attempts while a domain migrates or restarts.
 const REATTACH_MAX: u32 = 60;
-/// A picture comes within this time, or not at all.
+/// The time limit for a screenshot.
 const PICTURE_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Opens a port for viewers until Ctrl-C.
@@ -62,27 +60,27 @@ pub(super) async fn vnc(context: &Context, args: VncArgs) -> Result<(), Error> {
     let started = Instant::now();
     let mut interrupt = interrupts()?;
     let name = &args.name.domain;
-    // What cannot be shown is said before there is a port.
+    // Fail before listening if the domain has no screen.
     drop(Screen::attach(context, name, false).await?);
     let listener = listen(args.port).await?;
     let address = listener.local_addr().map_err(no_port)?.to_string();
     let json = || Ok(format!("{}\n", serde_json::json!({ "address": address })));
     let page = || format!("{address}\n");
     context.answer(json, page)?;
-    eprintln!("the screen of {} is at that address for VNC viewers; Ctrl-C ends", short(name));
+    eprintln!("connect a VNC viewer to this address to see {}; press Ctrl-C to stop", short(name));
     let mut viewers = FuturesUnordered::new();
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok((viewer, _)) => viewers.push(serve(context, name, viewer)),
-                // Too many open files, for one: others may go.
+                // May be transient, such as too many open files.
                 Err(error) => {
-                    eprintln!("a viewer cannot connect: {error}");
+                    eprintln!("cannot accept a viewer: {error}");
                     tokio::time::sleep(REATTACH_PAUSE).await;
                 }
             },
             Some(ended) = viewers.next() => match ended {
-                Ok(()) => eprintln!("a viewer has left"),
+                Ok(()) => eprintln!("a viewer closed its connection"),
                 Err(error) => eprintln!("a viewer was disconnected: {error}"),
             },
             _ = interrupt.recv() => return Ok(()),
@@ -93,7 +91,7 @@ pub(super) async fn vnc(context: &Context, args: VncArgs) -> Result<(), Error> {
     }
 }
 
-/// The port that was asked for, or one where viewers look.
+/// Binds the requested port, or a free VNC port.
 async fn listen(port: Option<u16>) -> Result<TcpListener, Error> {
     if let Some(port) = port {
         let bound = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
@@ -109,20 +107,20 @@ async fn listen(port: Option<u16>) -> Result<TcpListener, Error> {
 }
 
 fn no_port(error: io::Error) -> Error {
-    Error::Local(format!("no port can be opened: {error}"))
+    Error::Local(format!("cannot open a local port: {error}"))
 }
 
-/// A stream of a domain's screen, behind the handshake.
+/// A screen stream after the RFB handshake.
 struct Screen {
     init: ServerInit,
     output: Streaming<ScreenOutput>,
-    input: ToScreen,
+    input: ScreenSender,
 }
 
 #[derive(Clone)]
-struct ToScreen(mpsc::Sender<ScreenInput>);
+struct ScreenSender(mpsc::Sender<ScreenInput>);
 
-impl Output for ToScreen {
+impl Output for ScreenSender {
     async fn send(&mut self, data: Vec<u8>) -> io::Result<()> {
         let input = ScreenInput { data: data.into(), ..ScreenInput::default() };
         self.0.send(input).await.map_err(|_| io::ErrorKind::BrokenPipe.into())
@@ -138,21 +136,21 @@ impl Screen {
     }
 }
 
-/// Opens the stream, at whatever member can.
+/// Opens the stream through any available controller.
 async fn open(
     context: &Context,
     name: &str,
     again: bool,
-) -> Result<(Streaming<ScreenOutput>, ToScreen), Error> {
+) -> Result<(Streaming<ScreenOutput>, ScreenSender), Error> {
     let open = |rpc| {
         let hello = ScreenInput { name: name.to_owned(), ..ScreenInput::default() };
         async move {
             let (sender, input) = mpsc::channel(QUEUE);
-            // The queue is new and has room.
+            // Cannot fail: the channel is empty.
             let _ = sender.try_send(hello);
             let opened =
                 DomainServiceClient::new(rpc).attach_screen(ReceiverStream::new(input)).await?;
-            Ok(opened.map(|output| (output, ToScreen(sender))))
+            Ok(opened.map(|output| (output, ScreenSender(sender))))
         }
     };
     let opened = match again {
@@ -165,7 +163,7 @@ async fn open(
     }
 }
 
-/// Why there is none: the domain does not run, or was booted without firmware.
+/// Explains a missing screen: the domain is not running, or was booted without firmware.
 async fn without_screen(context: &Context, name: &str, error: Error) -> Error {
     let id = short(name);
     match (get(context, name).await, &error) {
@@ -186,9 +184,10 @@ fn bytes(output: &mut Streaming<ScreenOutput>) -> impl AsyncRead + Unpin {
     StreamReader::new(output.map_ok(|output| output.data).map_err(io::Error::other))
 }
 
-/// The error of a stream that broke: the controller's, if it said one.
+/// Converts a stream error, preferring the controller's status if there is one.
 fn broken(error: RfbError) -> Error {
-    let lost = |reason: &dyn std::fmt::Display| Error::Local(format!("the screen: {reason}"));
+    let lost =
+        |reason: &dyn std::fmt::Display| Error::Local(format!("VNC connection failed: {reason}"));
     match error {
         RfbError::Io(error) => match error.downcast::<Status>() {
             Ok(status) => status.into(),
@@ -198,22 +197,21 @@ fn broken(error: RfbError) -> Error {
     }
 }
 
-/// What a viewer has asked of the screen, which another screen must be told.
+/// The viewer's settings, which are replayed after a reconnect.
 #[derive(Default)]
-struct Wishes {
+struct ViewerRequests {
     format: Option<PixelFormat>,
     encodings: Vec<i32>,
 }
 
-impl Wishes {
-    /// Whether the viewer can go on with another stream: it learns the size anew, and its decompression
-    /// can begin anew.
-    fn can_go_on(&self) -> bool {
+impl ViewerRequests {
+    /// Whether the viewer supports resizing, which switching to a new stream requires.
+    fn can_resume(&self) -> bool {
         self.encodings.contains(&encoding::DESKTOP_SIZE)
     }
 
-    /// Asks another screen for the same, and for the whole picture.
-    async fn repeat(&self, to: &mut ToScreen) -> io::Result<()> {
+    /// Replays the settings and requests a full update.
+    async fn repeat(&self, to: &mut ScreenSender) -> io::Result<()> {
         if let Some(format) = self.format {
             to.send(ClientMessage::SetPixelFormat(format).encode()).await?;
         }
@@ -225,7 +223,7 @@ impl Wishes {
 
 /// Serves one viewer until it goes, or the domain has stopped.
 async fn serve(context: &Context, name: &str, viewer: TcpStream) -> Result<(), Error> {
-    // Keys must not wait for each other.
+    // Send keystrokes without delay.
     let _ = viewer.set_nodelay(true);
     let (mut from, mut to) = viewer.into_split();
     let screen = match Screen::attach(context, name, false).await {
@@ -239,21 +237,21 @@ async fn serve(context: &Context, name: &str, viewer: TcpStream) -> Result<(), E
     let gone = |error: RfbError| Error::Local(error.to_string());
     handshake::accept(&mut from, &mut to, &screen.init).await.map_err(gone)?;
     let input = RefCell::new(screen.input);
-    let wishes = RefCell::default();
+    let requests = RefCell::default();
     tokio::select! {
-        ended = listen_to(&mut from, &input, &wishes) => match ended {
+        ended = listen_to(&mut from, &input, &requests) => match ended {
             RfbError::Io(_) => Ok(()),
             error => Err(gone(error)),
         },
-        ended = show(context, name, screen.output, &mut to, &input, &wishes) => ended,
+        ended = show(context, name, screen.output, &mut to, &input, &requests) => ended,
     }
 }
 
-/// Passes on what a viewer says. Returns why it ended.
+/// Forwards the viewer's messages until reading fails, and returns that error.
 async fn listen_to(
     from: &mut OwnedReadHalf,
-    input: &RefCell<ToScreen>,
-    wishes: &RefCell<Wishes>,
+    input: &RefCell<ScreenSender>,
+    requests: &RefCell<ViewerRequests>,
 ) -> RfbError {
     loop {
         let message = match ClientMessage::read(from).await {
@@ -261,26 +259,26 @@ async fn listen_to(
             Err(error) => return error,
         };
         match &message {
-            ClientMessage::SetPixelFormat(format) => wishes.borrow_mut().format = Some(*format),
-            ClientMessage::SetEncodings(list) => wishes.borrow_mut().encodings.clone_from(list),
+            ClientMessage::SetPixelFormat(format) => requests.borrow_mut().format = Some(*format),
+            ClientMessage::SetEncodings(list) => requests.borrow_mut().encodings.clone_from(list),
             // A guest has neither mouse nor clipboard.
             ClientMessage::Pointer | ClientMessage::CutText => continue,
             _ => {}
         }
         let mut input = input.borrow().clone();
-        // While there is no screen, keys are lost, and the other wishes are repeated.
+        // During a reconnect keystrokes are lost; settings are replayed afterwards.
         let _ = input.send(message.encode()).await;
     }
 }
 
-/// Shows a viewer the screen, also when it moves.
+/// Forwards screen updates to the viewer, reconnecting after a migration.
 async fn show(
     context: &Context,
     name: &str,
     mut output: Streaming<ScreenOutput>,
     to: &mut OwnedWriteHalf,
-    input: &RefCell<ToScreen>,
-    wishes: &RefCell<Wishes>,
+    input: &RefCell<ScreenSender>,
+    requests: &RefCell<ViewerRequests>,
 ) -> Result<(), Error> {
     loop {
         let whole = pass_on(context, &mut output, to).await?;
@@ -289,22 +287,25 @@ async fn show(
         if !has_console(&domain) {
             return Err(Error::Conflict(format!("{id} is {}", state_and_reason(&domain))));
         }
-        if !whole || !wishes.borrow().can_go_on() {
-            let why = "the connection to the screen broke: the viewer has to connect again";
+        if !whole || !requests.borrow().can_resume() {
+            let why = "lost the connection to the screen: reconnect the viewer";
             return Err(Error::Local(why.to_owned()));
         }
         let mut screen = reattach(context, name).await?;
-        let asked =
-            Wishes { format: wishes.borrow().format, encodings: wishes.borrow().encodings.clone() };
+        let asked = ViewerRequests {
+            format: requests.borrow().format,
+            encodings: requests.borrow().encodings.clone(),
+        };
         // If it is gone again, its stream ends at once.
         let _ = asked.repeat(&mut screen.input).await;
         *input.borrow_mut() = screen.input;
         output = screen.output;
-        eprintln!("{id} is shown again, by {}", short(&get(context, name).await?.node));
+        eprintln!("reconnected to {id} on {}", short(&get(context, name).await?.node));
     }
 }
 
-/// Writes a stream to a viewer until the stream ends. Returns whether its last message was complete.
+/// Writes a stream to a viewer until the stream ends. Returns whether its last message was
+/// complete.
 async fn pass_on(
     context: &Context,
     output: &mut Streaming<ScreenOutput>,
@@ -316,18 +317,18 @@ async fn pass_on(
             Ok(Some(piece)) => {
                 whole = !piece.continued;
                 if to.write_all(&piece.data).await.is_err() {
-                    // The other half of the connection says that the viewer has gone.
+                    // The read half detects the disconnect and ends the session.
                     std::future::pending::<()>().await;
                 }
             }
             Ok(None) => return Ok(whole),
-            Err(status) if context.cluster.turn_after(&status) => return Ok(whole),
+            Err(status) if context.cluster.fail_over(&status) => return Ok(whole),
             Err(status) => return Err(status.into()),
         }
     }
 }
 
-/// Attaches to the screen of a domain that is on its way, or starts again.
+/// Reconnects to a domain that is migrating or restarting.
 async fn reattach(context: &Context, name: &str) -> Result<Screen, Error> {
     let mut attempts = 0;
     loop {
@@ -357,7 +358,8 @@ pub(super) async fn screenshot(context: &Context, name: &str, file: &Path) -> Re
     if picture.is_blank() {
         eprintln!("note: the screen of {id} is blank");
     }
-    let png = encode(&picture).map_err(|e| Error::Local(format!("the picture: {e}")))?;
+    let png =
+        encode(&picture).map_err(|e| Error::Local(format!("cannot encode the screenshot: {e}")))?;
     if file == Path::new("-") {
         return print_bytes(&png);
     }
@@ -366,8 +368,8 @@ pub(super) async fn screenshot(context: &Context, name: &str, file: &Path) -> Re
     let (width, height) = (picture.width, picture.height);
     let json = || {
         let file = file.to_string_lossy();
-        let said = serde_json::json!({ "file": file, "width": width, "height": height });
-        Ok(format!("{said}\n"))
+        let result = serde_json::json!({ "file": file, "width": width, "height": height });
+        Ok(format!("{result}\n"))
     };
     context.answer(json, || format!("{}: {width}x{height} pixels\n", file.display()))
 }
@@ -388,7 +390,7 @@ fn encode(picture: &Picture) -> Result<Vec<u8>, png::EncodingError> {
     Ok(bytes)
 }
 
-/// Writes beside the file first, so that it is the old one or the new one at any moment.
+/// Replaces the file atomically.
 fn write_whole(file: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut temporary = PathBuf::from(file).into_os_string();
     temporary.push(format!(".{}.part", std::process::id()));

@@ -7,7 +7,7 @@ use drover_proto::v1::{
     RestoreSnapshotRequest, Snapshot, snapshot_service_client::SnapshotServiceClient,
 };
 
-use super::{Context, all_pages, ask::confirm, call, domain::follow, request_id};
+use super::{Context, all_pages, call, domain::follow, prompt::confirm, request_id};
 use crate::{
     args::SnapshotCommand,
     error::Error,
@@ -41,7 +41,10 @@ pub(super) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
         }
         SnapshotCommand::Restore { name, yes, detach } => {
             let id = short(&name.snapshot);
-            confirm(yes, &format!("what the disks of {id}'s domain hold now will be lost"))?;
+            confirm(
+                yes,
+                &format!("all changes to the domain's disks since snapshot {id} will be lost"),
+            )?;
             let request =
                 RestoreSnapshotRequest { name: name.snapshot.clone(), request_id: request_id() };
             let operation = call!(context, SnapshotServiceClient::restore_snapshot, request)?;

@@ -9,7 +9,7 @@ use drover_proto::v1::{
     volume_service_client::VolumeServiceClient,
 };
 
-use super::{Context, all_pages, ask::confirm_or_warn, call, operation::ended, request_id};
+use super::{Context, all_pages, call, operation::ended, prompt::confirm_or_warn, request_id};
 use crate::{
     args::{CreateVolumeArgs, PoolCommand, VolumeCommand},
     error::Error,
@@ -70,7 +70,7 @@ pub(super) async fn volume(context: &Context, command: VolumeCommand) -> Result<
             };
             let volume = call!(context, VolumeServiceClient::attach_volume, request)?;
             plugged(context, &volume).await?;
-            let what = format!("is the last disk of {} now", short(&volume.domain));
+            let what = format!("is attached to {} as its last disk", short(&volume.domain));
             changed(context, &volume, &what)
         }
         VolumeCommand::Detach(name) => {
@@ -81,7 +81,7 @@ pub(super) async fn volume(context: &Context, command: VolumeCommand) -> Result<
             };
             let volume = call!(context, VolumeServiceClient::detach_volume, request)?;
             plugged(context, &volume).await?;
-            let what = format!("belongs to no domain now and stays on {}", short(&volume.node));
+            let what = format!("is detached and remains on {}", short(&volume.node));
             changed(context, &volume, &what)
         }
     }
@@ -127,10 +127,10 @@ async fn create(context: &Context, args: CreateVolumeArgs) -> Result<(), Error> 
     if context.json {
         return Ok(());
     }
-    // The volume is created: without these answers there is only less to say.
+    // The volume exists. These lookups only provide a hint, so their errors are ignored.
     let Ok(volume) = get_volume(context, &args.name.volume).await else { return Ok(()) };
     let Ok(neighbours) = domains_on(context, &volume.node).await else { return Ok(()) };
-    who_can_have_it(&volume, &neighbours, args.for_domain.as_deref()).and_then(|text| print(&text))
+    attach_hint(&volume, &neighbours, args.for_domain.as_deref()).and_then(|text| print(&text))
 }
 
 async fn domains_on(context: &Context, node: &str) -> Result<Vec<Domain>, Error> {
@@ -138,8 +138,8 @@ async fn domains_on(context: &Context, node: &str) -> Result<Vec<Domain>, Error>
     Ok(all_pages!(context, DomainServiceClient::list_domains, request, domains))
 }
 
-/// A domain can have a volume of its own node only.
-fn who_can_have_it(
+/// A hint on attaching the volume, which requires a domain on the same node.
+fn attach_hint(
     volume: &Volume,
     neighbours: &[Domain],
     wanted: Option<&str>,
@@ -149,17 +149,18 @@ fn who_can_have_it(
     match (wanted.map(short), ids.as_slice()) {
         // A controller that is older than --for ignores it; or the domain has moved.
         (Some(wanted), ids) if !ids.contains(&wanted) => Err(Error::Conflict(format!(
-            "{id} is on {node}, and {wanted} is not: vpsctl domain migrate {wanted} --to {node}"
+            "{id} was created on {node}, but {wanted} is on another node: run vpsctl domain \
+             migrate {wanted} --to {node}"
         ))),
-        (Some(wanted), _) => {
-            Ok(format!("it is on {node}, as {wanted} is: vpsctl volume attach {id} {wanted}\n"))
-        }
+        (Some(wanted), _) => Ok(format!(
+            "The volume is on {node}. To attach it: vpsctl volume attach {id} {wanted}\n"
+        )),
         (None, []) => Ok(format!(
-            "it is on {node}, where no domain is that could have it (--for DOMAIN creates a volume on \
-             a domain's node)\n"
+            "The volume is on {node}, which has no domains. Use --for DOMAIN to create a \
+             volume on a domain's node.\n"
         )),
         (None, [first, ..]) => Ok(format!(
-            "it is on {node}, where {} can have it: vpsctl volume attach {id} {first}\n",
+            "The volume is on {node}, with {}. To attach it: vpsctl volume attach {id} {first}\n",
             some_of(&ids)
         )),
     }

@@ -30,7 +30,7 @@ pub(super) async fn run(context: &Context, command: TenantCommand) -> Result<(),
             let paths: Vec<_> = given.into_iter().flatten().map(str::to_owned).collect();
             if paths.is_empty() {
                 return Err(Error::Usage(
-                    "nothing to change: give --display-name or --quota".into(),
+                    "nothing to change: specify --display-name or --quota".into(),
                 ));
             }
             let tenant = Tenant {

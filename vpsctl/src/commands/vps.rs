@@ -7,7 +7,7 @@ use drover_proto::v1::{
     billing_service_client::BillingServiceClient, operation_service_client::OperationServiceClient,
 };
 
-use super::{Context, ask, call, domain, request_id};
+use super::{Context, call, domain, prompt, request_id};
 use crate::{
     args::{VpsCommand, proto_duration},
     error::Error,
@@ -61,10 +61,10 @@ pub(super) async fn run(context: &Context, command: VpsCommand) -> Result<(), Er
             context.answer(|| json::object(&changed), || pages::plan_change(&changed))
         }
         VpsCommand::Terminate { name, undo_period, yes } => {
-            ask::confirm(
+            prompt::confirm(
                 yes,
                 &format!(
-                    "{} is stopped now, and deleted with its disks later",
+                    "{} will be stopped now, and deleted with its disks after the undo period",
                     short(&name.domain)
                 ),
             )?;

@@ -5,6 +5,7 @@ use drover_proto::v1::{
     RetryDeliveriesRequest, UpdateWebhookRequest, Webhook,
     webhook_service_client::WebhookServiceClient,
 };
+use drover_types::Reason;
 
 use super::{Context, all_pages, call, request_id};
 use crate::{
@@ -13,20 +14,14 @@ use crate::{
     out::{human::short, json, pages},
 };
 
-/// Every reason in the controller's code that writes events, including those of errors. A test keeps it complete.
-const REASONS: &str = include_str!("reasons.txt");
-
-fn is_known(reason: &str) -> bool {
-    REASONS.lines().any(|known| known == reason)
-}
-
 pub(super) async fn run(context: &Context, command: WebhookCommand) -> Result<(), Error> {
     if let WebhookCommand::Create { reason, .. } | WebhookCommand::Update { reason, .. } = &command
     {
         // Not an error: the controllers may be newer.
-        for unknown in reason.iter().filter(|reason| !is_known(reason)) {
+        for unknown in reason.iter().filter(|reason| !reason.parse().is_ok_and(Reason::is_event)) {
             eprintln!(
-                "warning: --reason: no event of this release has the reason {unknown:?}; compare with vpsctl events"
+                "warning: --reason: unknown event reason {unknown:?}; compare it with the \
+                 output of vpsctl events"
             );
         }
     }
@@ -90,36 +85,6 @@ pub(super) async fn run(context: &Context, command: WebhookCommand) -> Result<()
                 DeleteWebhookRequest { name: name.webhook.clone(), request_id: request_id() };
             call!(context, WebhookServiceClient::delete_webhook, request)?;
             context.gone(&name.webhook, &format!("{} is deleted", short(&name.webhook)))
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_reason_of_the_controller_is_known() {
-        assert!(is_known("DOMAIN_SUSPENDED") && !is_known("DOMAIN_SUSPEND"));
-        let is_reason = |word: &&str| {
-            word.len() > 3
-                && word.split('_').all(|part| {
-                    !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_uppercase())
-                })
-        };
-        let mut paths = vec![std::path::PathBuf::from("../controller/src")];
-        while let Some(path) = paths.pop() {
-            if path.is_dir() {
-                let entries = path.read_dir().unwrap().map(|entry| entry.unwrap().path());
-                paths.extend(entries.filter(|entry| !entry.ends_with("tests")));
-                continue;
-            }
-            let text = std::fs::read_to_string(&path).unwrap();
-            if path.starts_with("../controller/src/workflows") || text.contains("EventSeverity") {
-                for word in text.split('"').filter(is_reason) {
-                    assert!(is_known(word), "add {word} of {} to reasons.txt", path.display());
-                }
-            }
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Records of usage as CSV (RFC 4180).
+//! Usage records as CSV (RFC 4180).
 
 use drover_proto::v1::UsageRecord;
 
@@ -41,7 +41,7 @@ fn cells(record: &UsageRecord) -> [(&'static str, String); 24] {
     ]
 }
 
-/// Quoted; and behind an apostrophe where a spreadsheet would take it for a formula.
+/// Quotes a field, and prefixes an apostrophe if a spreadsheet would evaluate it as a formula.
 fn text(text: &str) -> String {
     let guard = if text.trim_start().starts_with(['=', '+', '-', '@']) { "'" } else { "" };
     format!("\"{guard}{}\"", text.replace('"', "\"\""))

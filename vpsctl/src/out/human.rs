@@ -1,4 +1,4 @@
-//! Sizes, durations, ages and names as people read them.
+//! Human-readable durations, ages, counts and names.
 
 use std::time::{Duration, SystemTime};
 
@@ -17,22 +17,6 @@ pub(crate) fn short_or_dash(name: &str) -> String {
 /// `-` for an empty text.
 pub(crate) fn or_dash(text: &str) -> String {
     if text.is_empty() { "-".to_owned() } else { text.to_owned() }
-}
-
-/// `512 MiB`, `1.5 GiB`: whole numbers where they are exact, otherwise one decimal.
-pub(crate) fn size(bytes: u64) -> String {
-    const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
-    let mut unit = 0;
-    let mut value = bytes as f64;
-    while value >= 1024.0 && unit + 1 < UNITS.len() {
-        value /= 1024.0;
-        unit += 1;
-    }
-    if value.fract() == 0.0 {
-        format!("{value:.0} {}", UNITS[unit])
-    } else {
-        format!("{value:.1} {}", UNITS[unit])
-    }
 }
 
 /// `0 s`, `85.3 ms`, `4.2 s`, `1 min 20 s`, `3 h 5 min`.
@@ -58,7 +42,7 @@ pub(crate) fn time_of(duration: Option<&prost_types::Duration>) -> String {
     duration.map_or_else(|| "-".to_owned(), time)
 }
 
-/// How long ago: `12s`, `5m`, `3h`, `2d`; `-` when it never was.
+/// The time since `then`: `12s`, `5m`, `3h`, `2d`; `-` if unset.
 pub(crate) fn age(then: Option<&prost_types::Timestamp>, now: SystemTime) -> String {
     let Some(elapsed) = elapsed(then, now) else { return "-".to_owned() };
     let seconds = elapsed.as_secs();
@@ -103,7 +87,7 @@ pub(crate) fn enum_name(value: &str, prefix: &str) -> String {
     }
 }
 
-/// What an operation is, for people: `migrate domain web1`.
+/// An operation's title, such as `migrate domain web1`.
 pub(crate) fn operation_title(operation: &Operation) -> String {
     let target = short(&operation.target);
     match operation.kind() {
@@ -133,15 +117,6 @@ pub(crate) fn operation_title(operation: &Operation) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn sizes_are_short() {
-        assert_eq!(size(0), "0 B");
-        assert_eq!(size(1023), "1023 B");
-        assert_eq!(size(512 << 20), "512 MiB");
-        assert_eq!(size(3 << 29), "1.5 GiB");
-        assert_eq!(size(u64::MAX), "16384 PiB");
-    }
 
     #[test]
     fn times_are_short() {

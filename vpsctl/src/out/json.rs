@@ -1,6 +1,6 @@
-//! JSON for programs, made from the API's own descriptors, so that a field added there is here.
+//! JSON output, driven by the API's protobuf descriptors so that new fields appear automatically.
 //!
-//! Fields are named as in the proto, all of them always there. Enums are their short lower-case
+//! Fields are named as in the proto, and are always present. Enums are their short lower-case
 //! names (`DOMAIN_STATE_RUNNING` is `"running"`), times RFC 3339, durations seconds, sizes bytes;
 //! bytes are an array of numbers. An enum or message that is not set is `null`.
 
@@ -75,7 +75,7 @@ pub(crate) fn object<M: View>(message: &M) -> Result<String, Error> {
     Ok(format!("{:#}\n", view(message)?))
 }
 
-/// The cluster's status, with how everybody speaks; null where nobody could say.
+/// The cluster status plus the TLS status of connections, which is null if unavailable.
 pub(crate) fn status(
     status: &v1::ClusterStatus,
     links: Option<&v1::ListLinksResponse>,
@@ -93,7 +93,7 @@ pub(crate) fn array<M: View>(messages: &[M]) -> Result<String, Error> {
     Ok(format!("{:#}\n", Value::Array(values?)))
 }
 
-/// Values that are no messages of the API, as one array.
+/// Formats arbitrary JSON values as one array.
 pub(crate) fn values(values: Vec<Value>) -> String {
     format!("{:#}\n", Value::Array(values))
 }
@@ -103,7 +103,8 @@ pub(crate) fn line<M: View>(message: &M) -> Result<String, Error> {
     Ok(format!("{}\n", view(message)?))
 }
 
-/// The same JSON with DEL and the C1 control characters escaped: JSON allows them in strings, but terminals obey them.
+/// The same JSON with DEL and the C1 control characters escaped: JSON allows them in strings, but
+/// terminals obey them.
 pub(super) fn escape_controls(json: &str) -> String {
     let mut escaped = String::with_capacity(json.len());
     for letter in json.chars() {
@@ -119,7 +120,7 @@ pub(super) fn escape_controls(json: &str) -> String {
 pub(crate) fn descriptor(name: &str) -> Result<MessageDescriptor, Error> {
     let broken = |e: &str| Error::Local(format!("{name} as JSON: {e}"));
     let pool = POOL.as_ref().map_err(|e| broken(e))?;
-    pool.get_message_by_name(name).ok_or_else(|| broken("not described"))
+    pool.get_message_by_name(name).ok_or_else(|| broken("no protobuf descriptor"))
 }
 
 pub(crate) fn view<M: View>(message: &M) -> Result<Value, Error> {
@@ -176,7 +177,7 @@ fn one_value(value: &Field, kind: &Kind) -> Value {
         (Field::F64(v), _) => (*v).into(),
         (Field::String(v), _) => v.as_str().into(),
         (Field::Bytes(v), _) => v.as_ref().into(),
-        // An enum or a map whose kind says otherwise: the descriptors are our own.
+        // Unreachable with our own descriptors: the value does not match its kind.
         (Field::EnumNumber(number), _) => (*number).into(),
         (Field::Map(_), _) => Value::Null,
     }

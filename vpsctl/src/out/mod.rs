@@ -1,4 +1,4 @@
-//! The output on stdout: tables and sentences for people, JSON, YAML or names for programs.
+//! Output on stdout: human-readable text, or JSON, YAML and names for scripts.
 
 pub(crate) mod csv;
 pub(crate) mod human;
@@ -18,12 +18,12 @@ tokio::task_local! {
     static CAPTURED: RefCell<String>;
 }
 
-/// Says once what [`print_data`] makes of JSON.
+/// Sets the format of [`print_data`]. Only the first call has an effect.
 pub(crate) fn set_format(format: Output) {
     FORMAT.get_or_init(|| format);
 }
 
-/// Prints an answer for programs, which is given as JSON.
+/// Prints a JSON result in the selected format.
 pub(crate) fn print_data(json: &str) -> Result<(), Error> {
     let value =
         || serde_json::from_str::<Value>(json).map_err(|error| Error::Local(error.to_string()));
@@ -37,7 +37,7 @@ pub(crate) fn print_data(json: &str) -> Result<(), Error> {
             let value = value()?;
             let items =
                 value.as_array().map_or_else(|| std::slice::from_ref(&value), Vec::as_slice);
-            // What has no name, such as a new token with its secret, must not get lost.
+            // Print a nameless item in full: it may contain a secret that is shown only once.
             let line = |item: &Value| {
                 item["name"].as_str().map_or_else(|| item.to_string(), str::to_owned) + "\n"
             };
@@ -47,7 +47,7 @@ pub(crate) fn print_data(json: &str) -> Result<(), Error> {
     }
 }
 
-/// Runs a command, and answers what it would have printed.
+/// Runs a command and returns its output instead of printing it.
 pub(crate) fn captured(
     command: impl Future<Output = Result<(), Error>>,
 ) -> impl Future<Output = Result<String, Error>> {
@@ -63,7 +63,7 @@ pub(crate) fn print(text: &str) -> Result<(), Error> {
         .or_else(|_| print_bytes(text.as_bytes()))
 }
 
-/// The same for what need not be text (a console).
+/// Writes raw bytes, such as serial console output.
 pub(crate) fn print_bytes(bytes: &[u8]) -> Result<(), Error> {
     let mut stdout = std::io::stdout().lock();
     stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(|e| match e.kind() {

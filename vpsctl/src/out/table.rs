@@ -1,5 +1,7 @@
-//! Columns aligned by blanks: no borders, no wrapping, no blanks at the end of a line, so that
-//! a pipe gets the same lines that a terminal shows.
+//! Tables aligned with spaces. There are no borders, wrapping or trailing spaces, so the output is
+//! easy to process in a pipe. Widths are in terminal columns: a CJK character takes two.
+
+use unicode_width::UnicodeWidthStr;
 
 const GAP: &str = "   ";
 /// A terminal that reports fewer columns does not know its width.
@@ -16,10 +18,10 @@ impl Table {
         Self { rows: vec![header.iter().map(|h| (*h).to_owned()).collect()] }
     }
 
-    /// Adds a row; one cell for each column.
+    /// Adds a row; one cell for each column. Line breaks and tabs become spaces.
     pub(crate) fn row(&mut self, cells: Vec<String>) {
         assert_eq!(cells.len(), self.rows[0].len(), "a row has as many cells as the header");
-        self.rows.push(cells);
+        self.rows.push(cells.iter().map(|cell| cell.replace(['\n', '\r', '\t'], " ")).collect());
     }
 
     /// The lines, each with its newline; cut at the terminal's width when stdout is one.
@@ -27,10 +29,9 @@ impl Table {
         self.cut_at(terminal_width())
     }
 
-    /// A cell's own line breaks become blanks.
     fn cut_at(&self, width_max: usize) -> String {
         let columns = self.rows[0].len();
-        let width = |c: usize| self.rows.iter().map(|r| r[c].chars().count()).max().unwrap_or(0);
+        let width = |c: usize| self.rows.iter().map(|r| r[c].width()).max().unwrap_or(0);
         let widths: Vec<_> = (0..columns).map(width).collect();
         let mut text = String::new();
         for row in &self.rows {
@@ -39,16 +40,16 @@ impl Table {
                 if !line.is_empty() {
                     line.push_str(GAP);
                 }
-                line.push_str(&cell.replace(['\n', '\r', '\t'], " "));
-                line.extend(std::iter::repeat_n(' ', width - cell.chars().count()));
+                line.push_str(cell);
+                line.extend(std::iter::repeat_n(' ', width - cell.width()));
             }
             let line = line.trim_end();
-            match line.char_indices().nth(width_max) {
-                Some(_) => {
-                    text.extend(line.chars().take(width_max - 1));
-                    text.push('…');
-                }
-                None => text.push_str(line),
+            if line.width() > width_max {
+                let prefixes = line.char_indices().map(|(end, _)| &line[..end]);
+                text.extend(prefixes.take_while(|prefix| prefix.width() < width_max).last());
+                text.push('…');
+            } else {
+                text.push_str(line);
             }
             text.push('\n');
         }
@@ -56,7 +57,7 @@ impl Table {
     }
 }
 
-/// Characters in a line; no limit where stdout is no terminal.
+/// The terminal's width in columns; unlimited if stdout is not a terminal.
 fn terminal_width() -> usize {
     // The tests look at whole lines, wherever they run.
     if cfg!(test) {
@@ -71,6 +72,15 @@ fn terminal_width() -> usize {
 #[cfg(test)]
 mod tests {
     use super::Table;
+
+    #[test]
+    fn wide_and_combining_characters_align() {
+        let mut table = Table::new(&["NAME", "AGE"]);
+        table.row(vec!["東京都".into(), "1d".into()]);
+        table.row(vec!["e\u{301}".into(), "2d".into()]);
+        assert_eq!(table.cut_at(usize::MAX), "NAME     AGE\n東京都   1d\ne\u{301}        2d\n");
+        assert_eq!(table.cut_at(6).lines().nth(1), Some("東京…"));
+    }
 
     #[test]
     fn columns_align_and_lines_end_clean() {

@@ -1,4 +1,4 @@
-//! Quotas, and thresholds of traffic.
+//! Parsers for quotas and traffic thresholds.
 
 use drover_proto::v1::{Quota, TrafficAction, TrafficThreshold};
 
@@ -31,7 +31,7 @@ pub(crate) fn quota(text: &str) -> Result<Quota, String> {
 /// `80` for an event alone, `100=10Mbit`, or `150=suspend`.
 pub(crate) fn threshold(text: &str) -> Result<TrafficThreshold, String> {
     let expected = || {
-        "a percent is expected, alone or with what happens then: 80, 100=10Mbit, 150=suspend"
+        "expected a percentage with an optional action, such as 80, 100=10Mbit or 150=suspend"
             .to_owned()
     };
     let (percent, action) = text.split_once('=').unwrap_or((text, ""));

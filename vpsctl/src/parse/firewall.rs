@@ -1,4 +1,4 @@
-//! Services, remotes and rates of a firewall. What is accepted is `drover_types`' to say.
+//! Parsers for firewall services, remote addresses and rates, built on `drover_types`.
 
 use drover_proto::v1::FirewallProtocol;
 use drover_types::{PortRange, Remote};
@@ -22,7 +22,8 @@ pub(crate) fn service(text: &str) -> Result<Service, String> {
         "any" | "all" => FirewallProtocol::Unspecified,
         _ => {
             return Err(
-                "tcp, udp, icmp or any is expected, tcp and udp with ports: tcp/80,443".into()
+                "expected tcp, udp, icmp or any; tcp and udp can have ports, as in tcp/80,443"
+                    .into(),
             );
         }
     };
@@ -42,8 +43,8 @@ pub(crate) fn remote(text: &str) -> Result<String, String> {
     text.parse::<Remote>().map(|remote| remote.to_string()).map_err(|e| accepted(&e))
 }
 
-/// `200Mbit`, `1.5Gbit/s`, `10Gbps`, `125MB/s` or `off`, in bits a second. Prefixes are decimal, and a
-/// capital `B` means bytes.
+/// `200Mbit`, `1.5Gbit/s`, `10Gbps`, `125MB/s` or `off`, in bits a second. Prefixes are decimal,
+/// and a capital `B` means bytes.
 pub(crate) fn bandwidth(text: &str) -> Result<u64, String> {
     let expected = || "a rate such as 200Mbit, 1Gbit or 125MB/s is expected, or off".to_owned();
     if is_off(text) {
@@ -81,7 +82,7 @@ pub(crate) fn packets(text: &str) -> Result<u64, String> {
     if is_off(text) {
         return Ok(0);
     }
-    let expected = |_| "a number of packets a second is expected, or off".to_owned();
+    let expected = |_| "expected a number of packets per second, or off".to_owned();
     text.trim().parse().map_err(expected)
 }
 

@@ -1,14 +1,14 @@
-//! What people type: sizes, durations, names, addresses. Every refusal says what would be accepted.
+//! Parsers for flag values: sizes, durations, names and addresses. Each error lists accepted
+//! values.
 //!
-//! What a value may be is `drover_types`' to say, for the API as well: what it would refuse is
-//! refused here, before anything is sent.
+//! The validation rules are in `drover_types`, shared with the controller, so invalid input is
+//! rejected before anything is sent.
 
 pub(crate) mod billing;
 pub(crate) mod firewall;
 mod name;
 mod network;
 mod settings;
-mod size;
 
 use std::{
     path::{Path, PathBuf},
@@ -16,9 +16,9 @@ use std::{
 };
 
 use drover_types::{
-    CommandLine, GRACE_MAX, GuestUser, HostName, ImageUrl, NodePath, Rejection, TimeZone, Vcpus,
+    CONTROLLER_PORT, CommandLine, DiskBytes, GRACE_MAX, GuestUser, HostName, HostPort, ImageUrl,
+    MemoryBytes, NodePath, Rejection, TimeZone, Vcpus, parse_size_strict,
 };
-use tonic::transport::Uri;
 
 use crate::xl::Content;
 
@@ -32,20 +32,17 @@ pub(crate) use self::{
         PolicyChange, disk, disk_limits, disk_size, group_apart, group_together, interface,
         interface_in, label, label_filter, limits, node_label, policy,
     },
-    size::{bytes, disk_bytes, memory},
 };
 
-const PORT_DEFAULT: u16 = 7400;
-
-/// The value itself stands in front already, in clap's words.
+/// Formats a rejection without the value, which clap already prints.
 fn accepted(rejection: &Rejection) -> String {
     format!("accepted: {}", rejection.accepted)
 }
 
-/// Longer ones are a slip of the hand, and do not fit the clock.
+/// Longer durations are probably typos, and could overflow the clock.
 const DURATION_MAX: Duration = Duration::from_secs(366 * 86_400);
 
-/// How long a token lives, or how far back to look: `30d`, or a duration.
+/// A token lifetime or look-back period: days such as `30d`, or a duration.
 pub(crate) fn lifetime(text: &str) -> Result<Duration, String> {
     let refuse = || "use a number with m, h or d, such as 12h or 30d; at most 3650d".to_owned();
     let days = text.trim().strip_suffix('d').map(|days| days.parse::<u64>().map_err(|_| refuse()));
@@ -87,11 +84,11 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     Ok(total)
 }
 
-/// How long a guest may take to shut down.
+/// The grace period for a guest shutdown.
 pub(crate) fn grace(text: &str) -> Result<Duration, String> {
     let grace = duration(text)?;
     if grace.is_zero() {
-        return Err("more than 0 is expected: --force powers it off at once".to_owned());
+        return Err("must be greater than 0; use --force to power off immediately".to_owned());
     }
     if grace > GRACE_MAX {
         return Err(format!("accepted: at most {} s", GRACE_MAX.as_secs()));
@@ -108,21 +105,23 @@ fn split_unit(text: &str) -> (&str, &str) {
 
 /// `host:port` of a controller; the port is 7400 when left out.
 pub(crate) fn server(text: &str) -> Result<String, String> {
-    let expected = "HOST:PORT is expected, such as 10.77.0.11:7400";
-    let text = text.trim();
-    if text.is_empty() {
-        return Err(format!("an address is empty: {expected}"));
-    }
-    if text.contains("//") {
-        return Err(format!("\"{text}\" is a URL: {expected}"));
-    }
-    let bare = text.rsplit_once(':').is_none() || text.ends_with(']');
-    let address = if bare { format!("{text}:{PORT_DEFAULT}") } else { text.to_owned() };
-    let uri: Result<Uri, _> = format!("http://{address}").parse();
-    match uri {
-        Ok(uri) if uri.port_u16().is_some() && uri.path() == "/" => Ok(address),
-        _ => Err(format!("\"{text}\" is no address: {expected}")),
-    }
+    let address = HostPort::with_default_port(text.trim(), CONTROLLER_PORT);
+    address.map(|address| address.to_string()).map_err(|e| accepted(&e))
+}
+
+/// A domain's memory size.
+pub(crate) fn memory(text: &str) -> Result<MemoryBytes, String> {
+    text.parse().map_err(|e| accepted(&e))
+}
+
+/// A disk's size in bytes.
+pub(crate) fn disk_bytes(text: &str) -> Result<u64, String> {
+    text.parse().map(DiskBytes::get).map_err(|e| accepted(&e))
+}
+
+/// A byte count or rate, which needs an unambiguous unit.
+pub(crate) fn bytes(text: &str) -> Result<u64, String> {
+    parse_size_strict(text).map_err(|e| accepted(&e))
 }
 
 /// `http://…` or `https://…`, which a node fetches.
@@ -130,7 +129,7 @@ pub(crate) fn url(text: &str) -> Result<String, String> {
     text.parse().map(|url: ImageUrl| url.to_string()).map_err(|e| accepted(&e))
 }
 
-/// A backup's name: a file of it is called so.
+/// A backup name, which is also used as a file name.
 pub(crate) fn backup(text: &str) -> Result<String, String> {
     const LENGTH_MAX: usize = 100;
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
@@ -183,10 +182,10 @@ pub(crate) fn command_line(text: &str) -> Result<String, String> {
     CommandLine::parse(text).map(|line| line.as_str().to_owned()).map_err(|e| accepted(&e))
 }
 
-/// Where a disk of a Xen guest has its content: `xvda=IMAGE`, or `xvda=PATH` of a file that is here.
+/// The source of a Xen guest's disk: `xvda=IMAGE`, or `xvda=PATH` for a local file.
 pub(crate) fn xl_disk(text: &str) -> Result<(String, Content), String> {
     let Some((name, content)) = text.split_once('=').filter(|(name, _)| !name.is_empty()) else {
-        return Err("a disk and its content are expected, such as xvda=web1.img".to_owned());
+        return Err("expected a disk name and its source, such as xvda=web1.img".to_owned());
     };
     let is_file =
         !content.starts_with("images/") && (content.contains('/') || Path::new(content).exists());
@@ -195,13 +194,14 @@ pub(crate) fn xl_disk(text: &str) -> Result<(String, Content), String> {
     Ok((name.to_owned(), content))
 }
 
-/// A file with an end: its length is said before its bytes.
+/// The path of an image file. Stdin is rejected, because the size is sent before the data.
 pub(crate) fn image_file(text: &str) -> Result<PathBuf, String> {
     match text {
         "" => Err("is empty: a file's path is expected".to_owned()),
-        "-" => Err("stands for the standard input, whose length nobody knows: a file's path is \
-                    expected"
-            .to_owned()),
+        "-" => {
+            Err("cannot import from standard input, because its size is unknown: specify a file"
+                .to_owned())
+        }
         path => Ok(path.into()),
     }
 }

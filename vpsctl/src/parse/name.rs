@@ -1,4 +1,4 @@
-//! Names of resources: `web1` or `domains/web1`, checked as the controller does.
+//! Parsers for resource names (`web1` or `domains/web1`), with the controller's validation rules.
 
 use drover_types::{
     DomainId, ImageId, NetworkId, NodeId, OperationId, PlanId, PoolId, SnapshotId, TenantId,
@@ -7,7 +7,7 @@ use drover_types::{
 
 use super::accepted;
 
-/// One function a collection: the resource's name in the API, from its id or the whole name.
+/// Defines one parser per collection, which returns the full resource name.
 macro_rules! names {
     ($($function:ident: $id:ident in $collection:literal, such as $example:literal;)*) => {$(
         #[doc = concat!("`", $collection, "/{id}`, from `{id}` or the whole name.")]
@@ -35,7 +35,7 @@ pub(crate) fn operation(text: &str) -> Result<String, String> {
     let id = id_in("operations", "UUID", text)?.to_ascii_lowercase();
     OperationId::parse(&id)
         .map(|id| id.name())
-        .map_err(|_| "is no operation: a UUID is expected (vpsctl operation list)".to_owned())
+        .map_err(|_| "invalid operation: a UUID is expected (see vpsctl operation list)".to_owned())
 }
 
 /// The name of a login. It names a file, too.
@@ -46,7 +46,7 @@ pub(crate) fn context(text: &str) -> Result<String, String> {
 /// A pool's id, which is the same on every node that has one of its kind.
 pub(crate) fn pool(text: &str) -> Result<String, String> {
     if text.contains('/') {
-        return Err("has a slash: a pool's id is expected, such as ssd".to_owned());
+        return Err("must not contain a slash: a pool's id is expected, such as ssd".to_owned());
     }
     PoolId::parse(text).map(|id| id.as_str().to_owned()).map_err(|rejection| {
         format!("a pool's id is expected, such as ssd; {}", accepted(&rejection))
@@ -67,7 +67,7 @@ const COLLECTIONS: [&str; 11] = [
     "webhooks",
 ];
 
-/// The id alone, which may stand behind its collection.
+/// Strips the optional collection prefix.
 fn id_in<'a>(collection: &str, example: &str, text: &'a str) -> Result<&'a str, String> {
     let expected = format!("{example} or {collection}/{example} is expected");
     match text.trim().split_once('/') {
@@ -75,13 +75,13 @@ fn id_in<'a>(collection: &str, example: &str, text: &'a str) -> Result<&'a str, 
         None => Ok(text.trim()),
         Some((c, id)) if c == collection && !id.is_empty() && !id.contains('/') => Ok(id),
         Some((c, _)) if c != collection && COLLECTIONS.contains(&c) => {
-            Err(format!("is one of {c}: {expected}"))
+            Err(format!("has the wrong resource type ({c}): {expected}"))
         }
-        Some(_) => Err(format!("has a slash where none belongs: {expected}")),
+        Some(_) => Err(format!("contains an unexpected slash: {expected}")),
     }
 }
 
-/// What an event or an operation is about, as the API accepts it.
+/// The subject of an event or the target of an operation.
 pub(crate) fn subject(text: &str) -> Result<String, String> {
     match text.split_once('/') {
         None if text == "cluster" => Ok(text.to_owned()),
@@ -109,10 +109,13 @@ mod tests {
         assert_eq!(pool("ssd"), Ok("ssd".to_owned()));
         for (text, expected) in [
             ("", "is empty: host1 or nodes/host1 is expected"),
-            ("domains/web1", "is one of domains: host1 or nodes/host1 is expected"),
-            ("nodes/", "has a slash where none belongs"),
-            ("nodes/a/b", "has a slash where none belongs"),
-            ("a/b", "has a slash where none belongs"),
+            (
+                "domains/web1",
+                "has the wrong resource type (domains): host1 or nodes/host1 is expected",
+            ),
+            ("nodes/", "contains an unexpected slash"),
+            ("nodes/a/b", "contains an unexpected slash"),
+            ("a/b", "contains an unexpected slash"),
         ] {
             assert!(node(text).unwrap_err().starts_with(expected), "{text}");
         }

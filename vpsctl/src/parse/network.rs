@@ -1,4 +1,4 @@
-//! Subnets and addresses. What is accepted is `drover_types`' to say.
+//! Parsers for subnets and IP addresses, built on `drover_types`.
 
 use std::net::IpAddr;
 
@@ -15,7 +15,7 @@ pub(crate) fn subnet(text: &str) -> Result<String, String> {
 pub(crate) fn ipv6_subnet(text: &str) -> Result<String, String> {
     match text.parse::<Subnet>() {
         Ok(subnet) if subnet.is_ipv4() => {
-            Err("an IPv6 subnet is expected, such as 2001:db8::/64; IPv4 is for --subnet"
+            Err("an IPv6 subnet is expected, such as 2001:db8::/64; use --subnet for IPv4"
                 .to_owned())
         }
         subnet => canonical(subnet),
@@ -60,7 +60,7 @@ mod tests {
             assert!(subnet(bad).unwrap_err().contains("a subnet such as 10.0.0.0/24"), "{bad}");
         }
         assert_eq!(ipv6_subnet("2001:db8::/64"), Ok("2001:db8::/64".to_owned()));
-        assert!(ipv6_subnet("10.0.0.0/24").unwrap_err().ends_with("IPv4 is for --subnet"));
+        assert!(ipv6_subnet("10.0.0.0/24").unwrap_err().ends_with("use --subnet for IPv4"));
         assert_eq!(interface_address("fd00::1"), Ok("fd00::1".to_owned()));
         let error = interface_address("10.0.0.1/24").unwrap_err();
         assert_eq!(error, "accepted: 10.0.0.1 without a prefix length");

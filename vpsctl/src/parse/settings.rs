@@ -1,4 +1,5 @@
-//! What is typed as settings joined by commas: interfaces and disks; and labels.
+//! Parsers for labels and for comma-separated settings: interfaces, disks, placement groups and the
+//! load balancing policy.
 
 use std::net::IpAddr;
 
@@ -22,12 +23,12 @@ pub(crate) fn node_label(text: &str) -> Result<String, String> {
     label(text).map(|(key, value)| format!("{key}={value}"))
 }
 
-/// A group that a domain keeps away from.
+/// An anti-affinity rule.
 pub(crate) fn group_apart(text: &str) -> Result<GroupRule, String> {
     group(text, false)
 }
 
-/// A group that a domain stays with.
+/// An affinity rule.
 pub(crate) fn group_together(text: &str) -> Result<GroupRule, String> {
     group(text, true)
 }
@@ -43,13 +44,13 @@ fn group(text: &str, together: bool) -> Result<GroupRule, String> {
             Some(("by", key)) => {
                 rule.node_label = Label::new(key, "").map_err(|e| accepted(&e))?.key;
             }
-            _ => return Err(format!("\"{part}\" is not known: by=LABEL and soft are")),
+            _ => return Err(format!("unknown setting \"{part}\"; accepted: by=LABEL, soft")),
         }
     }
     Ok(rule)
 }
 
-/// What a domain's labels must have: `key=value`, or `key` with any value.
+/// A label selector: `key=value`, or `key` for any value.
 pub(crate) fn label_filter(text: &str) -> Result<String, String> {
     let (key, value) = text.split_once('=').unwrap_or((text, ""));
     Label::new(key, value).map(|_| text.to_owned()).map_err(|e| accepted(&e))
@@ -72,7 +73,7 @@ pub(crate) fn policy(text: &str) -> Result<PolicyChange, String> {
 }
 
 impl PolicyChange {
-    /// Changes what is named, and leaves the rest.
+    /// Applies the given settings and leaves the others unchanged.
     pub(crate) fn apply(&self, policy: &mut BalancePolicy) -> Result<(), String> {
         for (key, value) in &self.0 {
             let number = || {
@@ -83,7 +84,10 @@ impl PolicyChange {
                     .ok()
                     .filter(|number: &u32| *number > 0)
                     .ok_or_else(|| {
-                        format!("{key}: a number from 1 is expected (balance=off stops all)")
+                        format!(
+                            "{key}: must be a number of at least 1 (use balance=off to disable \
+                         balancing)"
+                        )
                     })
             };
             match key.as_str() {
@@ -110,7 +114,8 @@ impl PolicyChange {
                 }
                 _ => {
                     return Err(format!(
-                        "\"{key}\" is not known: balance, moves-per-hour, at-once, rest, gain and quiet are"
+                        "unknown setting \"{key}\"; accepted: balance, moves-per-hour, \
+                         at-once, rest, gain, quiet"
                     ));
                 }
             }
@@ -144,8 +149,8 @@ pub(crate) fn interface(text: &str) -> Result<NetworkInterface, String> {
             }
             _ => {
                 return Err(format!(
-                    "\"{part}\" is not known: network=, mac=, bridge= and address= are, such as \
-                     address=10.78.0.11,bridge=br0"
+                    "unknown setting \"{part}\"; accepted: network=, mac=, bridge= and \
+                     address=, such as address=10.78.0.11,bridge=br0"
                 ));
             }
         }
@@ -170,7 +175,7 @@ pub(crate) fn disk(text: &str) -> Result<Disk, String> {
             None => (part, None),
         };
         if seen.contains(&key) {
-            return Err(format!("\"{key}\" is given twice: once is expected"));
+            return Err(format!("\"{key}\" is given twice"));
         }
         seen.push(key);
         match (key, value) {
@@ -186,16 +191,14 @@ pub(crate) fn disk(text: &str) -> Result<Disk, String> {
             }
             _ => {
                 return Err(format!(
-                    "\"{part}\" is not known: image=, size=, pool=, read-only, iops= and bps= \
-                     are, such as image=debian13,size=10GiB,pool=ssd"
+                    "unknown setting \"{part}\"; accepted: image=, size=, pool=, read-only, \
+                     iops= and bps=, such as image=debian13,size=10GiB,pool=ssd"
                 ));
             }
         }
     }
     if disk.image.is_empty() && disk.size_bytes == 0 {
-        return Err("size: is missing: a disk without image= is blank and needs one, such as \
-                    size=5GiB"
-            .to_owned());
+        return Err("size: is required for a disk without image=, such as size=5GiB".to_owned());
     }
     disk.limits = (limits != DiskLimits::default()).then_some(limits);
     Ok(disk)
@@ -205,7 +208,7 @@ pub(crate) fn disk(text: &str) -> Result<Disk, String> {
 pub(crate) fn disk_size(text: &str) -> Result<DiskResize, String> {
     let (disk, value) = place(text, "0=20GiB")?;
     if value.starts_with('+') {
-        return Err("the disk's whole new size is expected, not what is added".to_owned());
+        return Err("expected the new total size, not an increment".to_owned());
     }
     Ok(DiskResize { disk, size_bytes: disk_bytes(value)?, limits: None })
 }
@@ -232,10 +235,14 @@ fn some_limits(text: &str, others: &str) -> Result<DiskLimits, String> {
         let (limit, value) = match part.split_once('=') {
             Some(("iops", n)) => (&mut limits.requests_per_second, requests_a_second(n)?),
             Some(("bps", n)) => (&mut limits.bytes_per_second, bytes_a_second(n)?),
-            _ => return Err(format!("\"{part}\" is not known: iops= and bps= are, {others}")),
+            _ => {
+                return Err(format!(
+                    "unknown setting \"{part}\"; accepted: iops= and bps=, {others}"
+                ));
+            }
         };
         if *limit > 0 {
-            return Err(format!("\"{part}\" is given twice: once is expected"));
+            return Err(format!("\"{part}\" is given twice"));
         }
         *limit = value;
     }
@@ -259,10 +266,12 @@ fn accepted_limit(error: FieldError) -> String {
     format!("{}: accepted: {}", error.field, error.accepted)
 }
 
-/// `N=…`: a disk's place, from 0, and what follows.
+/// Splits `N=…` into the zero-based disk index and the value.
 fn place<'a>(text: &'a str, example: &str) -> Result<(u32, &'a str), String> {
     let parts = text.split_once('=').and_then(|(n, rest)| Some((n.parse().ok()?, rest)));
-    parts.ok_or_else(|| format!("a disk's number from 0 and '=' are expected, such as {example}"))
+    parts.ok_or_else(|| {
+        format!("a disk number (counted from 0) and '=' are expected, such as {example}")
+    })
 }
 
 fn checked<T>(value: Result<T, Rejection>) -> Result<T, String> {
@@ -276,7 +285,7 @@ fn of_key<T>(key: &str, value: Result<T, String>) -> Result<T, String> {
 /// 0 would mean no limit: for that the setting is left out.
 fn above_zero(number: Result<u64, String>) -> Result<u64, String> {
     match number? {
-        0 => Err("more than 0 is expected".to_owned()),
+        0 => Err("must be greater than 0".to_owned()),
         number => Ok(number),
     }
 }
@@ -295,7 +304,7 @@ mod tests {
         assert_eq!(full.addresses, ["10.0.0.1", "fd00::1"]);
         assert_eq!(interface("network=lan"), interface_in("networks/lan"));
         assert_eq!(interface_in("lan").unwrap().network, "networks/lan");
-        assert!(interface("ip=10.0.0.1").unwrap_err().contains("\"ip=10.0.0.1\" is not known"));
+        assert!(interface("ip=10.0.0.1").unwrap_err().contains("unknown setting \"ip=10.0.0.1\""));
         assert_eq!(interface("mac=52-54-00-AB-00-01").unwrap().mac, "52:54:00:ab:00:01");
         for (text, expected) in [
             ("mac=", "mac: accepted: a unicast address"),
@@ -353,7 +362,7 @@ mod tests {
         assert_eq!(limits("iops=500,bps=1MiB"), Ok(both));
         assert_eq!(
             limits("none").unwrap_err(),
-            "\"none\" is not known: iops= and bps= are, such as iops=500,bps=100MiB"
+            "unknown setting \"none\"; accepted: iops= and bps=, such as iops=500,bps=100MiB"
         );
     }
 
@@ -371,23 +380,23 @@ mod tests {
             1 << 20
         );
         for (text, expected) in [
-            ("20GiB", "a disk's number from 0 and '=' are expected, such as 0=20GiB"),
-            ("a=20GiB", "a disk's number"),
-            ("-1=20GiB", "a disk's number"),
-            ("0=+10GiB", "the disk's whole new size is expected"),
-            ("0=20X", "use a number with KiB"),
+            ("20GiB", "a disk number (counted from 0) and '=' are expected, such as 0=20GiB"),
+            ("a=20GiB", "a disk number"),
+            ("-1=20GiB", "a disk number"),
+            ("0=+10GiB", "expected the new total size"),
+            ("0=20X", "accepted: a number with KiB"),
             ("0=0", "accepted: a multiple of 1 MiB"),
         ] {
             assert!(disk_size(text).unwrap_err().starts_with(expected), "{text}");
         }
         for (text, expected) in [
-            ("none", "a disk's number"),
-            ("0=", "\"\" is not known: iops= and bps= are, or none"),
-            ("0=cache=1", "\"cache=1\" is not known"),
-            ("0=iops=0", "iops: more than 0 is expected"),
+            ("none", "a disk number"),
+            ("0=", "unknown setting \"\"; accepted: iops= and bps=, or none"),
+            ("0=cache=1", "unknown setting \"cache=1\""),
+            ("0=iops=0", "iops: must be greater than 0"),
             ("0=iops=1,iops=2", "\"iops=2\" is given twice"),
-            ("0=bps=x", "bps: use a number"),
-            ("0=bps=100M", "bps: may mean powers of 1000 or of 1024: write 100MiB"),
+            ("0=bps=x", "bps: accepted: a number"),
+            ("0=bps=100M", "bps: accepted: an unambiguous unit: write 100MiB"),
             ("0=bps=1KiB", "bps: accepted: 0 (no limit), or 65536"),
         ] {
             assert!(disk_limits(text).unwrap_err().starts_with(expected), "{text}");
@@ -398,14 +407,14 @@ mod tests {
     #[test]
     fn a_disk_that_is_refused_says_why() {
         for (text, expected) in [
-            ("", "\"\" is not known: image=, size="),
-            ("debian13", "\"debian13\" is not known"),
-            ("image=a,", "\"\" is not known"),
-            ("disk=a", "\"disk=a\" is not known"),
+            ("", "unknown setting \"\"; accepted: image=, size="),
+            ("debian13", "unknown setting \"debian13\""),
+            ("image=a,", "unknown setting \"\""),
+            ("disk=a", "unknown setting \"disk=a\""),
             ("image", "image: image=VALUE is expected"),
             ("image=", "image: is empty: debian13 or images/debian13 is expected"),
-            ("image=volumes/a", "image: is one of volumes"),
-            ("size=10X", "size: use a number with KiB, MiB"),
+            ("image=volumes/a", "image: has the wrong resource type (volumes)"),
+            ("size=10X", "size: accepted: a number with KiB, MiB"),
             ("size=0", "size: accepted: a multiple of 1 MiB"),
             (
                 "size=1000",
@@ -413,13 +422,13 @@ mod tests {
             ),
             ("image=a,size=1GiB,size=2GiB", "\"size\" is given twice"),
             ("image=a,pool=", "pool: a pool's id is expected"),
-            ("image=a,pool=x/y", "pool: has a slash"),
+            ("image=a,pool=x/y", "pool: must not contain a slash"),
             ("image=a,read-only=yes", "read-only: takes no value"),
             ("image=a,iops=many", "iops: a whole number is expected"),
-            ("image=a,iops=0", "iops: more than 0 is expected"),
-            ("image=a,bps=1e9", "bps: use a number with KiB, MiB"),
-            ("pool=ssd", "size: is missing: a disk without image= is blank"),
-            ("read-only", "size: is missing"),
+            ("image=a,iops=0", "iops: must be greater than 0"),
+            ("image=a,bps=1e9", "bps: accepted: a number with KiB, MiB"),
+            ("pool=ssd", "size: is required for a disk without image="),
+            ("read-only", "size: is required"),
         ] {
             let refused = disk(text).unwrap_err();
             assert!(refused.starts_with(expected), "\"{text}\": {refused}");

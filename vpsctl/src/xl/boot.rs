@@ -1,17 +1,17 @@
 //! Decides how an imported guest boots: on the Xen platform, where the hypervisor loads a Linux
 //! kernel, or on the virtio platform with firmware.
 //!
-//! Virtio renames the guest's disks and interfaces and needs drivers, so it is never chosen silently:
-//! a guest that needs it is refused with the flag to give.
+//! Virtio renames the guest's disks and interfaces and needs drivers, so it is never chosen
+//! silently: a guest that needs it is refused with the flag to give.
 
 use drover_proto::v1::{Boot, DomainSpec, Firmware, GuestSystem, Platform};
 
 use super::probe::{self, System};
 use super::{Content, Import, disk, disk::XlDisk};
 
-const AS_VIRTIO: &str = "give --platform virtio to boot it with firmware (it needs a boot loader and \
+const AS_VIRTIO: &str = "use --platform virtio to boot it with firmware (it needs a boot loader and \
                          virtio drivers), or --platform xen if it is Linux with /boot on ext4 or FAT";
-const AS_WINDOWS: &str = "install the virtio-win drivers in the guest, then give --guest windows";
+const AS_WINDOWS: &str = "install the virtio-win drivers in the guest, then use --guest windows";
 
 impl Import<'_> {
     /// Sets the platform and the boot method, and may move the boot disk to the front.
@@ -47,7 +47,7 @@ impl Import<'_> {
         let device = &disks[0].0.device;
         match system(&disks[0]) {
             Some(System::Windows) => {
-                self.wrong.push(format!("disk {device} holds Windows: {AS_WINDOWS}"));
+                self.wrong.push(format!("disk {device} contains Windows: {AS_WINDOWS}"));
             }
             Some(System::Unreadable(name)) => self.wrong.push(format!(
                 "disk {device}: no kernel can be loaded from {name}: {AS_VIRTIO}, or add kernel= and \
@@ -60,7 +60,7 @@ impl Import<'_> {
             )),
             None if is_hvm => self.notes.push(format!(
                 "type: hvm: the system on {device} was not recognised and is assumed to be Linux with \
-                 /boot on ext4 or FAT; otherwise give --platform virtio or --guest windows"
+                 /boot on ext4 or FAT; otherwise use --platform virtio or --guest windows"
             )),
             _ if is_hvm => {
                 self.notes.push("type: hvm: the guest's kernel is loaded without firmware".into());
@@ -92,8 +92,8 @@ impl Import<'_> {
         if ["grub", "pvboot", "hvmloader"].iter().any(|name| kernel.contains(name)) {
             if let Some(arguments) = cmdline.or(extra) {
                 self.notes.push(format!(
-                    "\"{arguments}\" is not taken: it is meant for {kernel}, which is not run; the \
-                     kernel on the first disk boots"
+                    "\"{arguments}\" is ignored: it is meant for {kernel}, which is not run; \
+                     the kernel on the first disk is booted instead"
                 ));
             }
             return Boot::default();
@@ -104,8 +104,8 @@ impl Import<'_> {
             return Boot { command_line, ..Boot::default() };
         }
         self.notes.push(format!(
-            "kernel: {kernel} has to be on each node that may run it; without this line the kernel on its first disk \
-             boots"
+            "kernel: {kernel} must exist on every node that may run the domain; remove this \
+             setting to boot the kernel on the first disk"
         ));
         let joined = || [root, extra].into_iter().flatten().collect::<Vec<_>>().join(" ");
         let command_line = rename_disks(&cmdline.unwrap_or_else(joined));

@@ -1,4 +1,5 @@
-//! A disk of a Xen guest, in the words of `xl-disk-configuration(5)` and in the older ones of `xm`.
+//! Parses a Xen disk specification, in the syntax of `xl-disk-configuration(5)` or of the older
+//! `xm`.
 
 use drover_types::XenDisk;
 
@@ -7,9 +8,9 @@ use drover_types::XenDisk;
 pub(super) struct XlDisk {
     /// The file or device on its old host.
     pub(super) target: String,
-    /// As the configuration calls it: `xvda`, `hda`.
+    /// The device name in the configuration: `xvda`, `hda`.
     pub(super) device: String,
-    /// As its guest calls it.
+    /// The device name in the guest.
     pub(super) name: XenDisk,
     pub(super) read_only: bool,
     pub(super) is_cdrom: bool,
@@ -22,7 +23,7 @@ const FORMATS: [&str; 7] = ["raw", "qcow", "qcow2", "vhd", "qed", "phy", "aio"];
 /// Reads one entry of `disk`.
 ///
 /// # Errors
-/// Why it cannot be taken.
+/// The device name is invalid.
 pub(super) fn read(text: &str) -> Result<XlDisk, String> {
     let mut disk = XlDisk {
         target: String::new(),
@@ -47,7 +48,7 @@ pub(super) fn read(text: &str) -> Result<XlDisk, String> {
             ("access", value) => disk.read_only = value.starts_with('r') && value != "rw",
             ("devtype", value) => disk.is_cdrom = value == "cdrom",
             ("", "cdrom") => disk.is_cdrom = true,
-            // With positions: the target, its format, the device, how it is used.
+            // Positional syntax: target, format, device, access mode.
             ("", value) if !has_target => {
                 has_target = true;
                 value.clone_into(&mut disk.target);
@@ -96,6 +97,6 @@ pub(super) fn name(device: &str) -> Result<XenDisk, String> {
     let bare = lower.trim_start_matches("/dev/");
     let letters = ["xvd", "sd", "hd"].iter().find_map(|bus| bare.strip_prefix(bus));
     XenDisk::parse(&format!("xvd{}", letters.unwrap_or_default())).map_err(|rejection| {
-        format!("\"{device}\" is no disk's name; accepted: {}; or sda, hda", rejection.accepted)
+        format!("invalid disk name \"{device}\"; accepted: {}; or sda, hda", rejection.accepted)
     })
 }

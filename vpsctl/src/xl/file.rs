@@ -1,5 +1,5 @@
-//! Reads the configuration of a Xen guest as `xl` takes it (Xen's `xl.cfg(5)`): `NAME = VALUE`, one after the other,
-//! where a value is a number, a text in quotes, or a list of values over any number of lines.
+//! Parses a Xen guest configuration (`xl.cfg(5)`): a sequence of `NAME = VALUE`, where a value is a
+//! number, a quoted string, or a list that may span several lines.
 
 use std::collections::BTreeMap;
 use std::iter::Peekable;
@@ -14,7 +14,7 @@ pub(super) enum Value {
 }
 
 impl Value {
-    /// As a text, which a number is, too.
+    /// The value as a string; numbers are converted.
     pub(super) fn text(&self) -> Option<String> {
         match self {
             Self::Text(text) => Some(text.clone()),
@@ -33,7 +33,7 @@ const DEPTH_MAX: usize = 4;
 /// Reads a file's text.
 ///
 /// # Errors
-/// What is not understood, with its line.
+/// A syntax error, with its line number.
 pub(super) fn read(text: &str) -> Result<Settings, String> {
     let mut reader = Reader { rest: text.chars().peekable(), line: 1 };
     let mut settings = Settings::new();
@@ -55,7 +55,7 @@ pub(super) fn read(text: &str) -> Result<Settings, String> {
         reader.skip_blanks(false);
         if !matches!(reader.rest.peek(), None | Some('\n' | ';')) {
             let accepted =
-                "accepted: nothing behind a value, which is a number, a text in quotes or a list";
+                "unexpected text after the value; accepted: a number, a quoted string, or a list";
             return Err(format!("line {}: {name}: {accepted}", reader.line));
         }
         let value = match (adds, settings.remove(&name), value) {
@@ -111,7 +111,7 @@ impl Reader<'_> {
 
     fn value(&mut self, depth: usize) -> Result<Value, String> {
         let wrong = |line: usize, what: &str| {
-            Err(format!("line {line}: {what}; accepted: a number, a text in quotes, or a list"))
+            Err(format!("line {line}: {what}; accepted: a number, a quoted string, or a list"))
         };
         match self.rest.peek().copied() {
             Some('\'' | '"') => self.text().map(Value::Text),
@@ -126,7 +126,7 @@ impl Reader<'_> {
                     values.push(self.value(depth + 1)?);
                     self.skip_blanks(true);
                     if self.rest.next_if_eq(&',').is_none() && self.rest.peek() != Some(&']') {
-                        return wrong(self.line, "a list has no comma or end here");
+                        return wrong(self.line, "missing comma or ] in a list");
                     }
                 }
             }
@@ -142,10 +142,10 @@ impl Reader<'_> {
                     // Python's, from the time of `xm`.
                     (None, "True") => Ok(Value::Number(1)),
                     (None, "False" | "None") => Ok(Value::Number(0)),
-                    _ => wrong(self.line, &format!("{word} has no quotes")),
+                    _ => wrong(self.line, &format!("{word} is not quoted")),
                 }
             }
-            _ => wrong(self.line, "there is no value"),
+            _ => wrong(self.line, "missing value"),
         }
     }
 
@@ -155,13 +155,13 @@ impl Reader<'_> {
         loop {
             match self.next() {
                 next if next == quote => return Ok(text),
-                None | Some('\n') => return Err(format!("line {line}: a text has no end")),
+                None | Some('\n') => return Err(format!("line {line}: unterminated string")),
                 Some('\\') => match self.next() {
                     Some('n') => text.push('\n'),
                     Some('t') => text.push('\t'),
                     Some(next @ ('\\' | '\'' | '"')) => text.push(next),
                     Some(next) => text.extend(['\\', next]),
-                    None => return Err(format!("line {line}: a text has no end")),
+                    None => return Err(format!("line {line}: unterminated string")),
                 },
                 Some(next) => text.push(next),
             }
@@ -200,13 +200,13 @@ mod tests {
     fn what_is_not_understood_has_its_line() {
         for (text, line, words) in [
             ("a = 1\nimport os\n", 2, "NAME = VALUE"),
-            ("\n\nname = web1", 3, "web1 has no quotes"),
-            ("a = 'x", 1, "no end"),
-            ("a = ['x' 'y']", 1, "no comma"),
-            ("a = 'x' + 'y'", 1, "nothing behind a value"),
-            ("a = [\n'x',\n", 3, "no value"),
-            ("a =", 1, "no value"),
-            (&format!("a = {}", "[".repeat(9)), 1, "no value"),
+            ("\n\nname = web1", 3, "web1 is not quoted"),
+            ("a = 'x", 1, "unterminated string"),
+            ("a = ['x' 'y']", 1, "missing comma"),
+            ("a = 'x' + 'y'", 1, "unexpected text after the value"),
+            ("a = [\n'x',\n", 3, "missing value"),
+            ("a =", 1, "missing value"),
+            (&format!("a = {}", "[".repeat(9)), 1, "missing value"),
         ] {
             let error = read(text).unwrap_err();
             assert!(

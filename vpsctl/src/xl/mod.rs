@@ -1,4 +1,5 @@
-//! Makes a domain of a Xen guest's configuration: what is taken over, what is not, and why.
+//! Translates a Xen guest configuration into a domain specification, with a note for each setting
+//! that is ignored or changed.
 
 mod boot;
 mod disk;
@@ -35,16 +36,16 @@ impl Options<'_> {
     }
 }
 
-/// Where a disk's content comes from.
+/// The source of a disk's data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Content {
     /// An image that the cluster has.
     Image(String),
-    /// A file or device here, which becomes one.
+    /// A local file or block device, to be imported as an image.
     File(PathBuf),
 }
 
-/// What becomes of a configuration.
+/// The result of translating a configuration.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Guest {
     /// The domain's name, if the configuration has one that can be made into such a name.
@@ -53,12 +54,12 @@ pub(crate) struct Guest {
     pub(crate) spec: DomainSpec,
     /// By the disks of `spec`: the name in the guest, and the content.
     pub(crate) disks: Vec<(String, Content)>,
-    /// What is not taken over, or otherwise.
+    /// Notes on settings that were ignored or changed.
     pub(crate) notes: Vec<String>,
 }
 
-/// Settings that say nothing about the guest itself, or what every domain has.
-const WITHOUT_A_WORD: [&str; 12] = [
+/// Settings that need no note: they concern only the Xen host, or apply to every domain.
+const SILENTLY_IGNORED: [&str; 12] = [
     "acpi",
     "apic",
     "arch",
@@ -76,11 +77,11 @@ const WITHOUT_A_WORD: [&str; 12] = [
 /// Reads a configuration.
 ///
 /// # Errors
-/// All reasons for which it cannot become a domain.
+/// Every problem that prevents the import.
 pub(crate) fn read(bytes: &[u8], options: Options<'_>) -> Result<Guest, Vec<String>> {
     let text = decode_lines(bytes);
     if text.contains('\0') {
-        return Err(vec!["is no text".to_owned()]);
+        return Err(vec!["not a text file".to_owned()]);
     }
     let settings = file::read(&text).map_err(|wrong| vec![wrong])?;
     let mut import = Import { options, settings, notes: Vec::new(), wrong: Vec::new() };
@@ -100,7 +101,7 @@ impl Import<'_> {
         let value = self.settings.remove(name)?;
         let text = value.text().filter(|text| !text.trim().is_empty());
         if text.is_none() && !matches!(&value, Value::Text(_)) {
-            self.wrong.push(format!("{name}: accepted: a text"));
+            self.wrong.push(format!("{name}: accepted: a string"));
         }
         text.map(|text| text.trim().to_owned())
     }
@@ -124,7 +125,7 @@ impl Import<'_> {
 
     fn guest(&mut self) -> Guest {
         if self.list("pci").iter().any(|device| device != "0") {
-            self.wrong.push("pci: devices of the host cannot be passed on".to_owned());
+            self.wrong.push("pci: PCI passthrough is not supported".to_owned());
         }
         let mut spec = DomainSpec::default();
         let memory = self.number("memory").unwrap_or(128);
@@ -132,13 +133,13 @@ impl Import<'_> {
             Some(bytes) => spec.memory_bytes = bytes.get(),
             None => self.wrong.push(format!("memory: {memory}; accepted: at least 32, in MiB")),
         }
-        self.no_more_than("maxmem", memory, "a domain's memory does not change while it runs");
+        self.no_more_than("maxmem", memory, "memory cannot be hot-plugged");
         let vcpus = self.number("vcpus").unwrap_or(1);
         match u32::try_from(vcpus).ok().and_then(|vcpus| Vcpus::try_from(vcpus).ok()) {
             Some(vcpus) => spec.vcpus = vcpus.get(),
             None => self.wrong.push(format!("vcpus: {vcpus}; accepted: 1 to {}", Vcpus::MAX)),
         }
-        self.no_more_than("maxvcpus", vcpus, "a domain's vCPUs do not change while it runs");
+        self.no_more_than("maxvcpus", vcpus, "vCPUs cannot be hot-plugged");
         spec.interfaces = self.interfaces();
         if self.options.no_source_check {
             spec.firewall.get_or_insert_default().set_source_check(SourceCheck::Off);
@@ -151,21 +152,23 @@ impl Import<'_> {
         spec.set_on_reboot(self.policy("on_reboot", RestartPolicy::Restart));
         spec.set_on_crash(self.policy("on_crash", RestartPolicy::Stop));
         if let Some(other) = self.text("on_poweroff").filter(|policy| policy != "destroy") {
-            self.notes.push(format!("on_poweroff: {other} is not taken: it stays stopped"));
+            self.notes.push(format!(
+                "on_poweroff: {other} is ignored: the domain stays stopped after a power-off"
+            ));
         }
         let name = self.text("name").and_then(|name| self.domain_name(&name));
         let rest: Vec<&str> = self.settings.keys().map(String::as_str).collect();
         let rest: Vec<&str> =
-            rest.into_iter().filter(|name| !WITHOUT_A_WORD.contains(name)).collect();
+            rest.into_iter().filter(|name| !SILENTLY_IGNORED.contains(name)).collect();
         if !rest.is_empty() {
-            self.notes.push(format!("not taken: {}", rest.join(", ")));
+            self.notes.push(format!("ignored settings: {}", rest.join(", ")));
         }
         Guest { name, spec, disks, notes: std::mem::take(&mut self.notes) }
     }
 
     fn no_more_than(&mut self, name: &str, now: u64, why: &str) {
         if let Some(most) = self.number(name).filter(|most| *most != now) {
-            self.notes.push(format!("{name}: {most} is not taken, but {now}: {why}"));
+            self.notes.push(format!("{name}: {most} is ignored, using {now}: {why}"));
         }
     }
 
@@ -187,7 +190,7 @@ impl Import<'_> {
             Some("destroy") => RestartPolicy::Stop,
             Some(other) => {
                 let instead = if usual == RestartPolicy::Restart { "restart" } else { "destroy" };
-                self.notes.push(format!("{name}: {other} is not taken, but {instead}"));
+                self.notes.push(format!("{name}: {other} is not supported, using {instead}"));
                 usual
             }
         }
@@ -199,7 +202,7 @@ impl Import<'_> {
             match disk::read(text) {
                 Ok(disk) if disk.is_cdrom => {
                     self.notes
-                        .push(format!("disk[{index}]: the medium {} is not taken", disk.target));
+                        .push(format!("disk[{index}]: the CD-ROM {} is not imported", disk.target));
                 }
                 Ok(disk) => {
                     let names: Vec<_> = disks.iter().map(|other| other.name).collect();
@@ -237,11 +240,12 @@ impl Import<'_> {
             (Some((_, content)), _) => return Some(content.clone()),
             (None, Some(format)) => format!(
                 "disk {name}: {target} has the format {format}; accepted: raw and qcow2. Convert it with \
-                 qemu-img convert -O qcow2, and give --disk {name}=FILE"
+                 qemu-img convert -O qcow2, and pass --disk {name}=FILE"
             ),
             (None, None) if here.exists() => return Some(Content::File(here)),
             (None, None) => format!(
-                "disk {name}: {target} is not on this machine; say where its content is: --disk {name}=IMAGE, or a file"
+                "disk {name}: {target} is not on this machine; specify its source with --disk \
+                 {name}=IMAGE or --disk {name}=FILE"
             ),
         };
         self.wrong.push(wrong);
@@ -260,7 +264,8 @@ impl Import<'_> {
             }
             let name = if is_virtio { format!("vd{letter}") } else { disk.name.to_string() };
             if *device != name && !self.options.is_windows {
-                self.notes.push(format!("disk {device} becomes {name}: its fstab may name it"));
+                self.notes
+                    .push(format!("disk {device} becomes {name}: check the guest's /etc/fstab"));
             }
             let xen_device = if are_in_order || is_virtio { String::new() } else { name };
             specs.push(Disk { read_only: disk.read_only, xen_device, ..Disk::default() });

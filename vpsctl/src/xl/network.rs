@@ -79,7 +79,7 @@ impl Import<'_> {
             }
         }
         if !others.is_empty() {
-            self.notes.push(format!("vif[{index}]: not taken: {}", others.join(", ")));
+            self.notes.push(format!("vif[{index}]: ignored settings: {}", others.join(", ")));
         }
         let text = if taken.is_empty() { "default".to_owned() } else { taken.join(",") };
         let mut interface = parse::interface(&text)?;
@@ -113,8 +113,9 @@ impl Import<'_> {
                 format!("ip={word}; accepted: addresses or subnets, separated by spaces")
             })?;
             if !prefix.is_empty() {
-                self.notes
-                    .push(format!("vif[{index}]: {word} is taken as the one address {address}"));
+                self.notes.push(format!(
+                    "vif[{index}]: {word} is imported as the single address {address}"
+                ));
             }
             return Ok(vec![address]);
         };
@@ -126,14 +127,11 @@ impl Import<'_> {
             }
             None => {
                 // A network needs an address even without anti-spoofing.
-                let alternative = if self.options.network.is_some() {
-                    ""
-                } else {
-                    ", or give --source-check off"
-                };
+                let alternative =
+                    if self.options.network.is_some() { "" } else { ", or use --source-check off" };
                 return Err(format!(
                     "{word} has more than the {ADDRESSES_MAX} addresses that an interface can hold, so \
-                     anti-spoofing would drop them; give those in use with --address {index}=ADDRESS{alternative}"
+                     anti-spoofing would drop them; list those in use with --address {index}=ADDRESS{alternative}"
                 ));
             }
         };
@@ -152,17 +150,17 @@ impl Import<'_> {
             }
             (Some(_), []) => {
                 return Err(format!(
-                    "ip= names no single address, so --network would assign another one; give \
+                    "ip= names no single address, so --network would assign another one; pass \
                      {flag} for each address that the guest uses, or --address {index}=new"
                 ));
             }
             (None, []) => format!(
                 "the guest's addresses are unknown, so they are neither checked nor reserved, and a \
-                 network may assign them to another domain; give {flag}"
+                 network may assign them to another domain; pass {flag}"
             ),
             _ if self.options.no_source_check || (has(true) && has(false)) => return Ok(()),
             _ => format!(
-                "anti-spoofing will drop the guest's own {} addresses; if it has any, give {flag} for \
+                "anti-spoofing will drop the guest's own {} addresses; if it has any, pass {flag} for \
                  each, or --source-check off",
                 if has(true) { "IPv6" } else { "IPv4" }
             ),

@@ -31,8 +31,8 @@ const MAGIC: [(u64, &[u8], System); 8] = [
     (0x1_0040, b"_BHRfS_M", System::Unreadable("Btrfs")),
 ];
 
-/// Judges a disk by its first recognised partition, which is where installers put `/boot`. `None` if
-/// nothing is recognised or the disk cannot be read.
+/// Judges a disk by its first recognised partition, which is where installers put `/boot`. `None`
+/// if nothing is recognised or the disk cannot be read.
 pub(super) fn system(path: &Path) -> Option<System> {
     let disk = Disk::open(path)?;
     let sectors = (0..ImageFormat::HEAD_BYTES as u64).step_by(512);

@@ -1,4 +1,4 @@
-//! Configurations as people have them.
+//! Tests with realistic Xen configurations.
 
 use drover_proto::v1::{Boot, Firmware, GuestSystem, NetworkInterface};
 
@@ -16,7 +16,7 @@ fn image(name: &str) -> Content {
     Content::Image(name.to_owned())
 }
 
-/// As xen-tools writes it, and people go on from there.
+/// A xen-tools configuration with typical manual edits.
 const XEN_TOOLS: &str = "\
 #
 # Configuration file for the Xen instance web1.example.org, created
@@ -64,13 +64,13 @@ fn a_guest_of_xen_tools_becomes_a_domain() {
     assert_eq!(guest.disks, [named("xvda", "images/web"), named("xvdc", "images/data")]);
     assert_eq!([&spec.disks[0].xen_device, &spec.disks[1].xen_device], ["xvda", "xvdc"]);
     let notes = guest.notes.join("\n");
-    for words in ["maxmem: 4096", "the medium", "rate", "web1-example-org", "dhcp"] {
+    for words in ["maxmem: 4096", "the CD-ROM", "rate", "web1-example-org", "dhcp"] {
         assert!(notes.contains(words), "{words}: {notes}");
     }
     assert!(!notes.contains("bootloader"), "{notes}");
 }
 
-/// What xen-tools makes unless it is told otherwise: a volume for each partition, the root first.
+/// The xen-tools default: one volume per partition, root first.
 #[test]
 fn partitions_keep_their_names_and_their_order() {
     let text = "disk = ['phy:/dev/vg0/web-disk,xvda2,w', 'phy:/dev/vg0/web-swap,ioemu:sda1,w']";
@@ -102,7 +102,7 @@ fn a_guest_with_a_kernel_of_its_host_becomes_a_domain() {
     assert!(notes.contains("sda becomes xvda") && notes.contains("on_crash: preserve"), "{notes}");
 }
 
-/// All reasons are told at once.
+/// All problems are reported together.
 #[test]
 fn what_cannot_come_along_is_said() {
     let text = "name = 'w'\nmemory = 16\npci = ['01:00.0']\nviridian = 1\nvif = ['mac=zz']\n\
@@ -120,7 +120,7 @@ fn what_cannot_come_along_is_said() {
     ] {
         assert!(wrong.contains(words), "{words}: {wrong}");
     }
-    assert_eq!(read(b"\x00\x01\xff", &[]), Err(vec!["is no text".to_owned()]));
+    assert_eq!(read(b"\x00\x01\xff", &[]), Err(vec!["not a text file".to_owned()]));
 }
 
 #[test]
@@ -182,7 +182,7 @@ fn the_disk_decides_whether_an_hvm_guest_needs_firmware() {
         (disk_with(0, b""), "viridian = 1", None),
         (disk_with(0, b""), "bios = 'ovmf'", Some("--platform virtio")),
         (disk_with(0, b"XFSB"), "", Some("from XFS")),
-        (disk_with(3, b"NTFS    "), "", Some("holds Windows")),
+        (disk_with(3, b"NTFS    "), "", Some("contains Windows")),
     ] {
         let text = format!("type = 'hvm'; disk = ['{},,xvda']; {setting}", disk.path().display());
         match (import(&text, Options::default()), refusal) {

@@ -1,4 +1,4 @@
-//! Runs the real `vpsctl` and looks at what an operator or a program would see.
+//! Runs the real `vpsctl` binary and captures its output and exit code.
 
 // Each test program uses its part of this.
 #![allow(dead_code)]
@@ -53,7 +53,7 @@ impl Ended {
         serde_json::from_str(&self.stdout).unwrap_or_else(|e| panic!("{e}: {self:?}"))
     }
 
-    /// Fails unless the command ended with this code and said this on stderr.
+    /// Asserts the exit code, and that stderr contains this text.
     #[track_caller]
     pub(crate) fn says(&self, code: i32, text: &str) -> &Self {
         assert!(self.code == code && self.stderr.contains(text), "{code}, \"{text}\": {self:#?}");

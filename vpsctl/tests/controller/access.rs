@@ -1,4 +1,4 @@
-//! Logging in, tokens and the audit, as people and programs use them.
+//! Login, tokens and the audit log.
 
 use std::{
     io::Write,
@@ -50,7 +50,7 @@ fn a_person_logs_in_and_makes_tokens_for_programs() {
 
     // A token that no controller knows is not kept.
     vpsctl(&["login", "--server", server], "drover_mistyped\n").says(9, "this token is not known");
-    vpsctl(&["login", "--server", server], "two words\n").says(2, "one word is expected");
+    vpsctl(&["login", "--server", server], "two words\n").says(2, "expected one word");
     vpsctl(&["login", "--server", server], "\n").says(2, "is empty");
     vpsctl(&["login", "--server", server, "--token-file", "/none"], "").says(2, "--token-file");
     assert!(!config.join("drover").exists());
@@ -67,10 +67,10 @@ fn a_person_logs_in_and_makes_tokens_for_programs() {
     let who = vpsctl(&["-o", "json", "whoami"], "").json();
     assert_eq!((&who["token"]["role"], &who["closed"]), (&"administrator".into(), &false.into()));
     let token = vpsctl(&["token", "create", "ci", "--role", "support", "--expires", "30d"], "");
-    token.says(0, "ci, role support, until 20");
+    token.says(0, "ci, role support, expires 20");
     let secret = token.stdout.trim();
     assert!(secret.starts_with("drover_") && !secret.contains(' '), "{token:?}");
-    vpsctl(&["token", "create", "ci", "--role", "support"], "").says(4, "tokens/ci exists already");
+    vpsctl(&["token", "create", "ci", "--role", "support"], "").says(4, "tokens/ci already exists");
     vpsctl(&["token", "create", "a\nb", "--role", "support"], "").says(2, "accepted: ");
     vpsctl(&["token", "create", "x", "--role", "king"], "").says(2, "possible values");
     vpsctl(&["token", "create", "x", "--role", "tenant"], "").says(2, "--tenant");
@@ -92,7 +92,7 @@ fn a_person_logs_in_and_makes_tokens_for_programs() {
     std::fs::write(&xl, format!("name = 'web'; disk = ['{},,xvda']", disk.display())).unwrap();
     program(secret, &["domain", "import-xl", xl.to_str().unwrap(), "--dry-run"])
         .says(9, "may not call ImportImage");
-    program("no token", &["node", "list"]).says(2, "DROVER_TOKEN holds no token");
+    program("no token", &["node", "list"]).says(2, "DROVER_TOKEN is not a valid token");
     let file = home.path().join("ci");
     std::fs::write(&file, format!("\n{secret}\r\n")).unwrap();
     let by_file = [("DROVER_TOKEN_FILE", file.to_str().unwrap())];
@@ -113,7 +113,7 @@ fn a_person_logs_in_and_makes_tokens_for_programs() {
 
     assert_eq!(vpsctl(&["token", "revoke", "ci"], "").stdout, "ci is revoked\n");
     program(secret, &["node", "list"]).says(9, "ci was revoked at 20");
-    vpsctl(&["token", "revoke", "nobody"], "").says(3, "there is no tokens/nobody");
+    vpsctl(&["token", "revoke", "nobody"], "").says(3, "tokens/nobody does not exist");
     let list = vpsctl(&["token", "list"], "").stdout;
     assert!(list.contains("revoked") && list.contains("acme") && !list.contains(secret), "{list}");
     let audit = vpsctl(&["-o", "json", "audit", "--since", "1h"], "").json();
@@ -147,4 +147,34 @@ fn an_administrators_token_must_be_long() {
     let said = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(2), "{said}");
     assert!(said.contains("--admin-token-file") && said.contains("32 to 256"), "{said}");
+}
+
+#[test]
+fn cluster_init_writes_an_admin_token_and_never_replaces_one() {
+    let home = tempfile::tempdir().unwrap();
+    let path = |name: &str| home.path().join(name).to_str().unwrap().to_owned();
+    let read = |file: &str| std::fs::read_to_string(file).unwrap();
+    let init = |dir: &str, flags: &[&str]| {
+        let dir = path(dir);
+        let args = [&["cluster", "init", "--cluster-id=test", &dir], flags].concat();
+        user(home.path(), &[], &args, "").says(0, "");
+        format!("{dir}/controller/admin-token")
+    };
+
+    let file = init("a", &[]);
+    let token = read(&file);
+    assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
+    assert_ne!(read(&init("b", &[])), token);
+    let controller = Controller::spawn_with(&["--admin-token-file", &file]);
+    controller.wait_for_leader();
+    let args = ["--server", &controller.address, "whoami"];
+    let caller = user(home.path(), &[("DROVER_TOKEN_FILE", &file)], &args, "");
+    assert!(caller.stdout.contains("administrator"), "{caller:?}");
+
+    assert_eq!(read(&init("a", &["--renew"])), token);
+    std::fs::remove_file(path("b/controller/admin-token")).unwrap();
+    assert!(!Path::new(&init("b", &["--renew"])).exists());
+    std::fs::create_dir_all(path("c/controller")).unwrap();
+    std::fs::write(path("c/controller/admin-token"), ADMIN).unwrap();
+    assert_eq!(read(&init("c", &[])), ADMIN);
 }

@@ -1,5 +1,5 @@
-//! Backups into a real directory, of a node that really keeps blocks: what comes over, what comes
-//! back, and what is left when it is broken off in the middle.
+//! Backup and restore with a real directory and real block data, including incremental transfers
+//! and cleanup after an interruption.
 
 use std::path::{Path, PathBuf};
 
@@ -7,10 +7,10 @@ use drover_proto::v1::{Disk, Domain, DomainSpec, DomainState, OperationKind, Ope
 
 use crate::{
     common::{Ended, Running, run},
-    disks::{BLOCK, Content},
-    member::{Member, Script},
+    fake_controller::{Member, Script},
+    fake_snapshots::{BLOCK, Content},
+    fake_storage::End,
     operation,
-    stored::End,
 };
 
 /// A member with a stopped domain, and a directory for its backups.
@@ -147,7 +147,7 @@ fn what_was_backed_up_comes_back_and_the_second_sends_what_changed() {
     for (name, content) in [("one", &before), ("two", &after), ("three", &after)] {
         world.member.node().disks = vec![vec![7; before[0].len()], vec![7; before[1].len()]];
         let restored = world.restore(name, &["--yes"]);
-        let said = format!("disks 0 and 1 of web1 have the content of {name}\n");
+        let said = format!("disks 0 and 1 of web1 have been restored from {name}\n");
         assert_eq!((restored.code, restored.stdout), (0, said), "{}", restored.stderr);
         assert!(world.member.node().disks == *content, "{name}");
         let asked = world.member.asked().did;
@@ -186,7 +186,7 @@ fn backups_are_listed_verified_and_deleted() {
     let json = world.backup(&["list", path, "-o=json"]).json();
     assert_eq!((&json[0]["name"], &json[1]["domain"]), (&"one".into(), &"domains/web1".into()));
     let whole = world.backup(&["verify", path]);
-    assert_eq!((whole.code, whole.stdout.matches(" whole ").count()), (0, 2), "{whole:#?}");
+    assert_eq!((whole.code, whole.stdout.matches(" ok ").count()), (0, 2), "{whole:#?}");
 
     world.restore(&name, &["--yes", "--disk=0"]);
     assert_eq!(block_files(&world.path()).len(), 4);
@@ -210,7 +210,7 @@ fn one_disk_can_be_restored() {
     let lost = vec![vec![7; BLOCK], vec![8; BLOCK]];
     world.member.node().disks = lost.clone();
     let ended = world.restore("one", &["--yes", "--disk=1"]);
-    assert_eq!((ended.code, &*ended.stdout), (0, "disk 1 of web1 has the content of one\n"));
+    assert_eq!((ended.code, &*ended.stdout), (0, "disk 1 of web1 has been restored from one\n"));
     assert!(world.member.node().disks == [lost[0].clone(), before[1].clone()]);
 }
 
@@ -252,7 +252,7 @@ fn a_timeout_ends_a_backup() {
     let path = world.path();
     let ended =
         world.backup(&["create", "web1", path.to_str().unwrap(), "--name=one", "--timeout=1s"]);
-    ended.says(6, "error: the backup of web1 is not done after ");
+    ended.says(6, "error: the backup of web1 timed out after ");
     world.nothing_is_left();
     assert_eq!(manifests(&path), 0);
 }
@@ -281,7 +281,7 @@ fn an_interrupt_while_the_snapshot_is_taken() {
     assert_eq!(did.iter().filter(|what| what.starts_with("delete snapshots/")).count(), 1);
 }
 
-/// A leader that dies in the middle: the next stream goes on, and nothing comes twice.
+/// After a leader failure the backup resumes without transferring a block twice.
 #[test]
 fn a_stream_that_breaks_goes_on() {
     let content = disk(&[1, 2, 0, 3, 4, 5, 6], 0);
@@ -289,7 +289,7 @@ fn a_stream_that_breaks_goes_on() {
     world.member.node().break_after = Some(4);
     let ended = world.create("one");
     assert_eq!(ended.code, 0, "{ended:#?}");
-    assert!(ended.stderr.contains("disk 0: the stream broke (the leader is gone): going on"));
+    assert!(ended.stderr.contains("disk 0: connection lost (the leader is gone); resuming"));
     assert_eq!(world.sent_bytes(), 6 * BLOCK);
     world.member.node().disks[0].fill(7);
     assert_eq!(world.restore("one", &["--yes"]).code, 0);
@@ -306,7 +306,7 @@ fn a_node_that_is_busy_is_waited_for() {
     assert!(ended.stderr.contains("disk 0: nodes/host1 gives 4 volumes out already: waiting"));
 }
 
-/// A domain that was made anew, with a smaller disk, is not told of blocks that it cannot have.
+/// Known digests beyond the end of a recreated, smaller disk are not sent.
 #[test]
 fn a_disk_may_be_smaller_than_in_the_backup_before() {
     let world = World::new(vec![disk(&[1, 2, 3], 0)]);
@@ -317,12 +317,12 @@ fn a_disk_may_be_smaller_than_in_the_backup_before() {
     assert_eq!((ended.code, world.sent_bytes()), (0, BLOCK), "{ended:#?}");
 }
 
-/// A block that is not what its digest says is neither kept nor named.
+/// A corrupt block is neither stored nor referenced.
 #[test]
 fn a_block_that_lies_is_refused() {
     let world = World::new(vec![disk(&[1, 2], 0)]);
     world.member.node().lies = true;
-    world.create("one").says(1, "error: disk 0: block 0 is not what its digest says");
+    world.create("one").says(1, "error: disk 0: block 0 does not match its digest");
     world.nothing_is_left();
     assert_eq!(manifests(&world.path()), 0);
 }
@@ -390,8 +390,8 @@ fn one_at_a_time() {
     assert_eq!(world.backup(&["list", path, "-o=json"]).json()[1]["name"], "one");
 }
 
-/// Ctrl-C when a disk is being put back: the cluster goes on with it, so its image stays, and the
-/// operator is told; the other image goes.
+/// After Ctrl-C the running reinstall continues, so its image is kept and reported.
+/// The other image is deleted.
 #[test]
 fn an_interrupt_in_the_middle_of_a_restore() {
     let disks = vec![disk(&[1], 0), disk(&[2], 0)];
@@ -414,20 +414,20 @@ fn an_interrupt_in_the_middle_of_a_restore() {
     let images: Vec<_> = member.node().images.keys().cloned().collect();
     assert_eq!(images.len(), 1, "the one that is needed");
     let id = images[0].strip_prefix("images/").unwrap();
-    let said = format!("disk 0 of web1 may still be restored, which needs image {id}");
+    let said = format!("disk 0 of web1 may still be in progress, so image {id} was kept");
     assert!(lines.contains(&said), "{lines:#?}");
 }
 
-/// What cannot be is said before anything is sent, and nothing is changed or left.
+/// Invalid requests fail early and without side effects.
 #[test]
 fn what_cannot_be_is_said_first() {
     let disks = vec![disk(&[1], 0), disk(&[2], 0)];
     let world = World::new(disks.clone());
     assert_eq!(world.create("one").code, 0);
-    world.create("one").says(4, "error: backup one exists already");
+    world.create("one").says(4, "error: backup one already exists");
     world
         .restore("one", &[])
-        .says(2, "error: --yes: is missing: what disks 0 and 1 of web1 hold now");
+        .says(2, "error: --yes is required without a terminal: all data on disks 0 and 1 of web1");
     world.restore("none", &["--yes"]).says(3, "error: there is no backup none");
     world
         .restore("one", &["--yes", "--disk=2"])
@@ -448,14 +448,13 @@ fn what_cannot_be_is_said_first() {
     refused(
         domain(DomainState::Saved, &disks),
         4,
-        "error: web1 is saved, and its saved memory needs",
+        "error: web1 is saved, and its saved state depends on",
     );
     let small = [disk(&[1], 0), vec![0; BLOCK / 2]];
-    let expected =
-        "error: disk 1 of web1 has 512 KiB, the backup's 1 MiB: vpsctl domain resize web1";
+    let expected = "error: disk 1 of web1 is 512 KiB, but the backup needs 1 MiB: run vpsctl domain resize web1";
     refused(domain(DomainState::Stopped, &small), 4, expected);
     let one_disk = domain(DomainState::Failed, &disks[..1]);
-    refused(one_disk, 4, "error: web1 has 1 disk, so there is none for disk 1 of the backup");
+    refused(one_disk, 4, "error: web1 has 1 disk, so disk 1 of the backup cannot be restored");
 
     let diskless = domain(DomainState::Running, &[]);
     let (member, _) = world.another(diskless, Content::default());
@@ -464,7 +463,10 @@ fn what_cannot_be_is_said_first() {
     run(member.address(), &args).says(4, "error: web1 has no disks: there is nothing to back up");
     assert!(!new.exists(), "nothing half done");
     let foreign = world.folder.path().to_str().unwrap();
-    world.backup(&["create", "web1", foreign]).says(2, "error: DIR: ").says(2, "holds other files");
+    world
+        .backup(&["create", "web1", foreign])
+        .says(2, "error: DIR: ")
+        .says(2, "contains other files");
 }
 
 #[test]

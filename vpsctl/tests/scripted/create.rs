@@ -1,5 +1,4 @@
-//! `domain create` with disks, networks and a seed: what the API is asked, and what is refused
-//! before it is asked.
+//! `domain create` with disks, networks and cloud-init: the request, and client-side validation.
 
 use drover_proto::v1::{
     Boot, CloudInit, Disk, DiskLimits, Domain, DomainSpec, Firmware, NetworkInterface,
@@ -8,7 +7,7 @@ use drover_proto::v1::{
 
 use crate::{
     common::run,
-    member::{Member, Script},
+    fake_controller::{Member, Script},
     operation, running_domain,
 };
 
@@ -102,7 +101,7 @@ fn a_blank_first_disk_is_filled_later() {
     let ended = run(member.address(), &[&LINE[..], &["--disk=size=10GB"]].concat());
     assert_eq!(ended.code, 0, "{ended:#?}");
     for next in [
-        "its first disk is blank",
+        "The first disk is blank",
         "vpsctl domain reinstall web1 --image IMAGE",
         "vpsctl backup restore DIR BACKUP web1",
         "vpsctl domain rescue web1 --image IMAGE",
@@ -114,7 +113,7 @@ fn a_blank_first_disk_is_filled_later() {
     assert_eq!((request.leave_stopped, disk.size_bytes), (true, 10 << 30));
 }
 
-/// The domain is made, as somebody may log in otherwise.
+/// Only a warning: the guest may allow other ways to log in.
 #[test]
 fn keys_that_nobody_gets_are_warned_of() {
     let folder = tempfile::tempdir().unwrap();
@@ -123,8 +122,8 @@ fn keys_that_nobody_gets_are_warned_of() {
     let (key, user_data) = (path("key.pub"), path("user"));
     let own_key = format!("#cloud-config\nusers:\n- name: a\n  ssh_authorized_keys: [{KEY}]\n");
     for (text, warning) in [
-        (own_key.as_str(), "with SSH keys of their own"),
-        ("## template: jinja\n#cloud-config\nusers: [a]\n", "only cloud-init can read"),
+        (own_key.as_str(), "have their own SSH keys"),
+        ("## template: jinja\n#cloud-config\nusers: [a]\n", "a template or multipart archive"),
         ("#cloud-config\nusers: [a]\n", ""),
     ] {
         std::fs::write(&user_data, text).unwrap();
@@ -132,7 +131,7 @@ fn keys_that_nobody_gets_are_warned_of() {
         let flags = ["--disk=image=a", "--ssh-key", &key, "--user-data", &user_data];
         let ended = run(member.address(), &[&LINE[..], &flags].concat());
         assert_eq!(ended.code, 0, "{ended:#?}");
-        let warned = ended.stderr.contains("warning: --ssh-key: the user data");
+        let warned = ended.stderr.contains("warning: --ssh-key: the keys");
         assert_eq!(warned, !warning.is_empty(), "{ended:#?}");
         assert!(ended.stderr.contains(warning), "{ended:#?}");
     }
@@ -149,18 +148,21 @@ fn what_cannot_be_is_refused_before_anything_is_asked() {
     let boots = "--disk=image=a";
     for (flags, expected) in [
         (&[][..], "<--disk <SETTINGS>|--kernel <PATH>>"),
-        (&["--disk=image=a,size=10X"], "size: use a number with KiB, MiB"),
+        (&["--disk=image=a,size=10X"], "size: accepted: a number with KiB, MiB"),
         (&[boots; 8], "error: --disk: 8; accepted: at most 7"),
         (&[boots, "--net", "--net", "--net", "--net", "--net"], "accepted: at most 4"),
-        (&["--disk=image=a,cache=none"], "\"cache=none\" is not known: image=, size="),
+        (&["--disk=image=a,cache=none"], "unknown setting \"cache=none\"; accepted: image=, size="),
         (&[boots, "--initramfs=/i"], "--kernel <PATH>"),
         (&["--firmware=bios", "--kernel=/k"], "--firmware <KIND>"),
-        (&[boots, "--network=nodes/a"], "is one of nodes: lan or networks/lan is expected"),
+        (
+            &[boots, "--network=nodes/a"],
+            "has the wrong resource type (nodes): lan or networks/lan is expected",
+        ),
         (&[boots, "--net=network="], "network: is empty"),
         (&[boots, "--host-name="], "--host-name <NAME>"),
-        (&[boots, "--ssh-key", &private], "holds a private key: its public part"),
+        (&[boots, "--ssh-key", &private], "contains a private key; expected the public key"),
         (&[boots, "--ssh-key", &none], "error: --ssh-key: \""),
-        (&[boots, "--user-data", &large], "is too large: at most 64 KiB are accepted"),
+        (&[boots, "--user-data", &large], "is too large; accepted: at most 64 KiB"),
     ] {
         let ended = run("127.0.0.1:1", &[&LINE[..], flags].concat());
         ended.says(2, expected);

@@ -1,6 +1,5 @@
-//! Imports: what the controller gets of a file, and what an operator is told when the file, the
-//! controller or the operator breaks it off. What must never be is a file that looks whole and is
-//! not.
+//! Image imports, and their errors when the file, the controller or the user interrupts them. A
+//! truncated upload must never look complete.
 
 use std::path::PathBuf;
 
@@ -10,8 +9,8 @@ use tonic_types::{ErrorDetails, StatusExt};
 
 use crate::{
     common::{Running, run},
-    member::{Member, Script},
-    stored::{End, ImportScript},
+    fake_controller::{Member, Script},
+    fake_storage::{End, ImportScript},
 };
 
 const MIB: usize = 1 << 20;
@@ -133,7 +132,7 @@ fn a_url_is_sent_without_bytes() {
     assert_eq!((spec.sha256.as_str(), spec.file_bytes), ("", 0));
 }
 
-/// What the command line can see is said before anybody is asked.
+/// Invalid arguments are rejected before any API call.
 #[test]
 fn what_cannot_be_imported_asks_nobody() {
     let folder = tempfile::tempdir().unwrap();
@@ -153,8 +152,8 @@ fn what_cannot_be_imported_asks_nobody() {
         (of_file(&path("none")), "none\" does not exist"),
         (of_file(folder.path().to_str().unwrap()), "is a directory: a file is expected"),
         (of_file(&empty), "empty\" is empty: an image is expected"),
-        (of_file(&pipe), "pipe\" is a device or a pipe"),
-        (of_file("-"), "stands for the standard input"),
+        (of_file(&pipe), "pipe\" is not a regular file or block device"),
+        (of_file("-"), "cannot import from standard input"),
         (of_file(""), "is empty: a file's path is expected"),
         (with("--sha256=abc"), "error: --sha256: abc; accepted: the 64 hexadecimal digits"),
         (with("--sha256="), "--sha256: (empty); accepted: the 64 hexadecimal digits"),
@@ -163,15 +162,18 @@ fn what_cannot_be_imported_asks_nobody() {
         (with(&format!("--sha512={fine}")), "fine\": x; accepted: the 128 hexadecimal digits"),
         (
             of_file(&qcow2),
-            "error: --format: raw is stated, and the file is a qcow2 image; accepted",
+            "error: --format: the format is set to raw, but the file is a qcow2 image; accepted",
         ),
-        (vec![format!("--file={vmdk}")], "a VMDK disk (VMware); accepted: a qcow2 image of it"),
+        (
+            vec![format!("--file={vmdk}")],
+            "a VMDK disk (VMware); accepted: raw or qcow2: convert it with",
+        ),
         (with("--pool=nodes/host1/pools/ssd"), "a pool's id is expected"),
         (with("--url=http://a/x"), "cannot be used with"),
         (owned(&["--format=raw"]), "<--file <PATH>|--url <URL>>"),
         (owned(&["--url=ftp://a/x", "--format=raw"]), "accepted: http://… or https://…"),
-        (vec![format!("--file={fine}")], "error: --format: is missing: the file begins like no"),
-        (owned(&["--url=http://a/x"]), "error: --format: is missing: with --url it must be stated"),
+        (vec![format!("--file={fine}")], "error: --format is required: cannot detect"),
+        (owned(&["--url=http://a/x"]), "error: --format is required with --url"),
         (vec![format!("--file={fine}"), "--format=vmdk".to_owned()], "possible values: raw, qcow2"),
     ] {
         let args: Vec<_> = args.iter().map(String::as_str).collect();
@@ -179,7 +181,8 @@ fn what_cannot_be_imported_asks_nobody() {
     }
 }
 
-/// A file that begins like an image needs no --format; a file of checksums has those of other files.
+/// A file that begins like an image needs no --format; a file of checksums has those of other
+/// files.
 #[test]
 fn a_file_says_its_format_and_its_checksum_is_looked_up() {
     let folder = tempfile::tempdir().unwrap();
@@ -205,7 +208,7 @@ fn a_file_says_its_format_and_its_checksum_is_looked_up() {
     std::fs::write(&renamed, disk).unwrap();
     let args = ["image", "import", "a", "--file", renamed.to_str().unwrap(), "--sha512"];
     run(NOBODY, &[&args[..], &[sums.to_str().unwrap()]].concat())
-        .says(2, "SHA512SUMS\": none of 2 lines names renamed.img");
+        .says(2, "SHA512SUMS\": none of the 2 lines has a checksum for renamed.img");
 }
 
 /// A refusal at the beginning and one in the middle: its own words and its own exit code.
@@ -245,7 +248,7 @@ fn ctrl_c_ends_it_and_the_file_never_looks_whole() {
     import.signal("INT");
     let (code, lines) = import.end();
     assert_eq!(code, 130, "{lines:#?}");
-    let said = "error: the import of debian13 was interrupted: nothing of it is kept";
+    let said = "error: the import of debian13 was interrupted; the partial image is discarded";
     assert!(lines.iter().any(|line| line == said), "{lines:#?}");
     member.go_on();
     let seen = member.wait_for_an_import();
@@ -257,12 +260,12 @@ fn a_timeout_ends_it_as_well() {
     let file = ImageFile::new();
     let member = pausing_member();
     let args = [file.arguments(), vec!["--timeout=1s"]].concat();
-    run(member.address(), &args).says(6, "error: the import of debian13 is not done after 1.");
+    run(member.address(), &args).says(6, "error: the import of debian13 timed out after 1.");
     member.go_on();
     assert_eq!(member.wait_for_an_import().end, End::Broken);
 }
 
-/// The controller dies in the middle: said, and not begun again behind the operator's back.
+/// A controller failure is reported, and the upload is not silently restarted.
 #[test]
 fn a_member_that_dies_breaks_it_off() {
     let file = ImageFile::new();
@@ -274,8 +277,8 @@ fn a_member_that_dies_breaks_it_off() {
     let (code, lines) = import.end();
     assert_eq!(code, 8, "{lines:#?}");
     let said = |text: &str| lines.iter().any(|line| line.starts_with(text));
-    assert!(said("error: the import of debian13 broke off: "), "{lines:#?}");
-    assert!(said("hint: vpsctl image show debian13 says"), "{lines:#?}");
+    assert!(said("error: the import of debian13 failed: "), "{lines:#?}");
+    assert!(said("check with vpsctl image show debian13"), "{lines:#?}");
 }
 
 /// All was done, and the answer alone was lost: the file is not sent again, and nothing is wrong.
@@ -312,7 +315,7 @@ fn a_file_that_becomes_shorter_breaks_it_off() {
 fn no_image_is_no_success() {
     let file = ImageFile::new();
     let silent = Member::start(Script::default());
-    let said = "error: the controller ended the import of debian13 without an image";
+    let said = "error: the controller finished the import of debian13 without returning an image";
     run(silent.address(), &file.arguments()).says(1, said);
     assert_eq!(silent.wait_for_an_import().end, End::Whole);
 }

@@ -1,9 +1,7 @@
-//! How `vpsctl` behaves when the world does not: members that die in the middle of a wait, a
-//! watch, a console or an import, Ctrl-C, timeouts, drains that leave domains; and what it asks and
-//! shows of storage and networks.
-//!
-//! The members here are gRPC servers with a script, because a real controller cannot be told to
-//! die between two events of one revision. What the API answers for real is `controller.rs`'s.
+//! Tests of `vpsctl` against scripted gRPC servers: requests and output, controller failures in the
+//! middle of a stream, Ctrl-C, timeouts and incomplete drains. The servers are fakes because a real
+//! controller cannot be made to fail between two events of one revision. `controller.rs` tests
+//! against a real one.
 
 #![expect(clippy::unwrap_used, reason = "a test")]
 
@@ -11,21 +9,21 @@ mod backup;
 #[path = "../common/mod.rs"]
 mod common;
 mod create;
-mod disks;
+mod fake_controller;
+mod fake_snapshots;
+mod fake_storage;
 mod import;
-mod member;
+mod lifecycle;
 mod recreate;
 mod screen;
 mod storage;
-mod stored;
-mod verbs;
 
 use common::{Running, run};
 use drover_proto::v1::{
     ConsoleOutput, Domain, DomainState, Event, MigrationPhase, MigrationReport, MoveState,
     Operation, OperationError, OperationKind, OperationState, PlannedMove,
 };
-use member::{Member, Script};
+use fake_controller::{Member, Script};
 
 const UUID: &str = "6f1c7b0e-8f3c-4c59-9d5e-0d6a3f0c1f1a";
 
@@ -60,7 +58,7 @@ fn migration(state: OperationState, message: &str) -> Operation {
     operation
 }
 
-/// A member that knows a migration that runs, and says no more.
+/// A controller with a migration that never finishes.
 fn member_with_a_running_migration() -> Member {
     let mut running = migration(OperationState::Running, "copying memory");
     running.cancellable = true;
@@ -80,7 +78,7 @@ fn a_wait_goes_on_at_the_next_member() {
     wait.wait_for("migrate domain web1: handing over");
     let (code, lines) = wait.end();
     assert_eq!(code, 0, "{lines:#?}");
-    assert!(lines.iter().any(|l| l == "pause         30.0 ms"), "{lines:#?}");
+    assert!(lines.iter().any(|l| l == "downtime      30.0 ms"), "{lines:#?}");
 }
 
 #[test]
@@ -92,7 +90,7 @@ fn ctrl_c_leaves_the_operation_running_and_says_so() {
     let (code, lines) = wait.end();
     assert_eq!(code, 130, "{lines:#?}");
     for text in [
-        format!("error: interrupted: operations/{UUID} goes on"),
+        format!("error: interrupted: operations/{UUID} is still running"),
         format!("hint: watch it again: vpsctl operation wait {UUID}"),
         format!("      cancel it:      vpsctl operation cancel {UUID}"),
     ] {
@@ -110,7 +108,7 @@ fn a_cancel_is_offered_only_where_it_is_accepted() {
     assert!(!ended.stderr.contains("cancel"), "{ended:#?}");
 }
 
-/// What was copied before a cancel is of no use to anybody.
+/// A cancelled migration has no report.
 #[test]
 fn a_cancelled_migration_has_no_report() {
     let mut cancelled = migration(OperationState::Cancelled, "");
@@ -127,7 +125,7 @@ fn a_cancelled_migration_has_no_report() {
 fn a_timeout_leaves_the_operation_running_and_says_so() {
     let member = member_with_a_running_migration();
     let ended = run(member.address(), &["operation", "wait", UUID, "--timeout", "500ms"]);
-    ended.says(6, &format!("error: timeout: operations/{UUID} is not done after"));
+    ended.says(6, &format!("error: timeout: operations/{UUID} is still running after"));
     ended.says(6, &format!("vpsctl operation cancel {UUID}"));
 }
 
@@ -165,7 +163,7 @@ fn a_drain_that_leaves_a_domain_is_its_own_exit_code() {
     assert_eq!(ended.code, 7, "{ended:#?}");
     for text in [
         "web1: moving host1 -> host2",
-        "web1: moved host1 -> host2 in 3.0 s, paused 45.0 ms",
+        "web1: moved host1 -> host2 in 3.0 s, downtime 45.0 ms",
         "db1: cannot move: its drain policy is stay",
         "error: drain node host1: failed: 1 domain could not move (DOMAINS_LEFT)",
     ] {
@@ -191,7 +189,7 @@ fn no_room_is_its_own_exit_code() {
     ended.says(5, "error: start domain web1: failed: full (NO_ROOM)");
 }
 
-/// A cancel that came too late says so: the domain has moved.
+/// Cancelling a finished migration is an error.
 #[test]
 fn a_late_cancel_is_a_conflict() {
     let running = migration(OperationState::Running, "handing over");
@@ -199,7 +197,7 @@ fn a_late_cancel_is_a_conflict() {
     let script = Script { accepted: running.clone(), watch: vec![done], ..Script::default() };
     let member = Member::start(script);
     let ended = run(member.address(), &["operation", "cancel", UUID]);
-    ended.says(4, "migrate domain web1: it was done before it could be cancelled");
+    ended.says(4, "migrate domain web1: finished before it could be cancelled");
     let cancelled = migration(OperationState::Cancelled, "");
     let member =
         Member::start(Script { accepted: running, watch: vec![cancelled], ..Script::default() });
@@ -281,7 +279,7 @@ fn a_console_can_show_its_history_only() {
     assert_eq!((ended.code, ended.stdout.as_str()), (0, "booting\nlogin: \n"), "{ended:#?}");
 }
 
-/// The guest powered off: its console ends, and the command says why.
+/// When the guest powers off, the command exits and prints the reason.
 #[test]
 fn a_console_ends_with_its_domain() {
     let mut domain = running_domain();

@@ -1,5 +1,4 @@
-//! `backup restore` of a domain that was deleted: one command creates it again from its backup, with
-//! its specification; what breaks it off leaves nothing incomplete.
+//! `backup restore` recreates a deleted domain from its backup, and cleans up if it is interrupted.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -11,8 +10,8 @@ use drover_proto::v1::{
 
 use crate::{
     common::{Ended, Running, run},
-    disks::{BLOCK, Content},
-    member::{Member, Script},
+    fake_controller::{Member, Script},
+    fake_snapshots::{BLOCK, Content},
     operation,
 };
 
@@ -133,7 +132,7 @@ fn a_deleted_domain_comes_back_as_it_was() {
     let ended = world.restore(&[]);
     let said = "web1 is created from one: running on host1, 10.0.0.5\n";
     assert_eq!((ended.code, ended.stdout.as_str()), (0, said), "{ended:#?}");
-    assert!(ended.stderr.contains("cloud-init does not run the backup's user data again"));
+    assert!(ended.stderr.contains("cloud-init will not run the backup's user data again"));
     assert!(world.member.node().disks == world.disks);
     let domain = world.domain("domains/web1").unwrap();
     assert_eq!(domain.state(), DomainState::Running);
@@ -153,7 +152,7 @@ fn a_deleted_domain_comes_back_as_it_was() {
 
     // It exists now: the same command asks before it replaces its disks.
     world.restore(&[]).says(4, "web1 is running: only a stopped domain can be restored");
-    world.restore(&["--memory=1G"]).says(2, "error: --memory: web1 exists, and only its disks");
+    world.restore(&["--memory=1G"]).says(2, "error: --memory: web1 exists, so only its disks");
     let listed = world.backup(&["list", world.path().to_str().unwrap(), "-o=json"]);
     assert_eq!(listed.json()[0]["specification"]["labels"]["tier"], "gold");
     assert!(!listed.stdout.contains("s3cret"), "{listed:#?}");
@@ -202,12 +201,10 @@ fn a_copy_may_differ() {
     assert!(spec.disks.iter().all(|disk| disk.pool == "hdd"));
     let seed = spec.cloud_init.unwrap();
     assert_eq!((&*seed.host_name, &*seed.user_data), ("new", USER_DATA));
-    world
-        .restore(&["--name=web2"])
-        .says(4, "error: web2 exists already: --name expects a new name");
+    world.restore(&["--name=web2"]).says(4, "error: web2 already exists: choose another --name");
 }
 
-/// What is taken or gone since is replaced, and each change is said.
+/// Unavailable addresses and images are replaced, and the changes are reported.
 #[test]
 fn what_is_taken_meanwhile_is_replaced() {
     let world = Deleted::new();
@@ -216,8 +213,8 @@ fn what_is_taken_meanwhile_is_replaced() {
     let ended = world.restore(&[]);
     assert_eq!(ended.code, 0, "{ended:#?}");
     for said in [
-        "interface 0: 52:54:00:00:00:01 is taken, its MAC address is 52:54:00:00:00:99 now",
-        "interface 0: 10.0.0.5 is not free, it has 10.0.0.99 now",
+        "interface 0: 52:54:00:00:00:01 is in use; the new MAC address is 52:54:00:00:00:99",
+        "interface 0: 10.0.0.5 is not available; it now has 10.0.0.99",
     ] {
         assert!(ended.stderr.contains(said), "no \"{said}\": {ended:#?}");
     }
@@ -226,7 +223,10 @@ fn what_is_taken_meanwhile_is_replaced() {
 
     let world = Deleted::new();
     world.member.node().taken = vec!["networks/lan".to_owned()];
-    world.restore(&[]).says(3, "error: there is no networks/lan").says(3, "--network or --net");
+    world
+        .restore(&[])
+        .says(3, "error: the backup uses networks/lan, which does not exist")
+        .says(3, "--network or --net");
     world.nothing_is_left();
 }
 
@@ -240,7 +240,7 @@ fn an_older_backup_needs_flags() {
     assert!(manifest.as_object_mut().unwrap().remove("specification").is_some());
     std::fs::write(&file, manifest.to_string()).unwrap();
     let refused = world.restore(&[]);
-    refused.says(2, "error: --memory: is missing: one was made by an older vpsctl");
+    refused.says(2, "error: --memory is required: one was created by an older vpsctl");
     let ended = world.restore(&["--memory=1GiB", "--network=lan", "--cloud-init"]);
     assert_eq!(ended.code, 0, "{ended:#?}");
     assert!(world.member.node().disks == world.disks);

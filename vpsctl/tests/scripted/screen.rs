@@ -1,4 +1,4 @@
-//! Screens: what a picture becomes, and what happens to viewers when their domain moves.
+//! Screenshots, and VNC viewers that stay connected during a migration.
 
 use std::io;
 
@@ -15,7 +15,7 @@ use tonic::{Status, Streaming};
 
 use crate::{
     common::{Running, run},
-    member::{Flow, Member, Script, Scripted},
+    fake_controller::{Flow, Member, Script, Scripted},
     running_domain,
 };
 
@@ -131,14 +131,14 @@ fn a_viewer_goes_on_at_the_next_member() {
         let mut viewer = Viewer::connect(from, to).await.unwrap();
         assert_eq!(viewer.picture().await.unwrap().rgb[..3], [0x11; 3]);
         first.kill();
-        vnc.wait_for("web1 is shown again");
+        vnc.wait_for("reconnected to web1");
         while viewer.picture().await.unwrap().rgb[..3] != [0x22; 3] {}
         viewer.tap(0x61).await.unwrap();
         while second.asked().did != ["key 0x61"] {
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
     });
-    vnc.wait_for("a viewer has left");
+    vnc.wait_for("a viewer closed its connection");
     vnc.signal("INT");
     assert_eq!(vnc.end().0, 0);
 }

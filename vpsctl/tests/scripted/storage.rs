@@ -1,10 +1,10 @@
-//! Pools, volumes, images and networks as people and programs see them.
+//! Text and JSON output for pools, volumes, images and networks.
 
 use drover_proto::v1::{Image, Network, Pool, PoolKind, PoolState, Volume, VolumeState};
 
 use crate::{
     common::run,
-    member::{Member, Script},
+    fake_controller::{Member, Script},
 };
 
 fn pool(node: &str, state: PoolState, reason: &str) -> Pool {
@@ -104,7 +104,7 @@ fn volumes_are_listed_and_shown() {
     assert!(table.stdout.contains(row), "{table:#?}");
     assert_eq!(member.asked().names, ["domains/web1"; 2]);
     let page = run(member.address(), &["volume", "show", "web1-0"]);
-    assert!(page.stdout.contains("size          10 GiB, takes 1.5 GiB in the pool"), "{page:#?}");
+    assert!(page.stdout.contains("size          10 GiB, 1.5 GiB used in the pool"), "{page:#?}");
     let json = run(member.address(), &["volume", "show", "web1-0", "-o=json"]).json();
     assert_eq!(json["allocated_bytes"], 3_u64 << 29);
     run(member.address(), &["volume", "show", "none"])
@@ -120,7 +120,7 @@ fn images_are_listed_shown_and_deleted() {
     let page = run(member.address(), &["image", "show", "images/debian13"]);
     assert!(page.stdout.contains(&"0123456789abcdef".repeat(4)), "{page:#?}");
     let gone = run(member.address(), &["image", "delete", "debian13"]);
-    let said = "debian13 is deleted; volumes made of it stay\n";
+    let said = "debian13 is deleted; volumes created from it are not affected\n";
     assert_eq!((gone.code, gone.stdout.as_str()), (0, said));
     let gone = run(member.address(), &["image", "delete", "debian13", "-o=json"]);
     assert_eq!(gone.json(), serde_json::json!({"name": "images/debian13"}));
@@ -136,7 +136,7 @@ fn networks_are_created_as_typed() {
     let member = member();
     let line = ["network", "create", "lan", "--subnet=10.0.0.0/24"];
     let created = run(member.address(), &line);
-    let said = "lan is created: 253 addresses to give away\n";
+    let said = "lan is created: 253 addresses available\n";
     assert_eq!((created.code, created.stdout.as_str()), (0, said), "{created:#?}");
     let more = ["--gateway=10.0.0.1", "--dns=10.0.0.53", "--dns=10.0.0.54", "--first=10.0.0.100"];
     let rest = ["--last=10.0.0.199", "--bridge=br1", "-o=json"];
@@ -163,7 +163,7 @@ fn networks_are_created_as_typed() {
         ("--subnet=10.0.0.5/24", "accepted: 10.0.0.0/24"),
         ("--gateway=10.0.0.1/24", "accepted: 10.0.0.1 without a prefix length"),
         ("--dns=here", "an IP address is expected"),
-        ("--first=10.0.0.256", "an IPv4 or IPv6 address of one machine"),
+        ("--first=10.0.0.256", "an IPv4 or IPv6 unicast address"),
         ("--ipv6-subnet=10.0.0.0/24", "an IPv6 subnet is expected"),
         ("--ipv6-gateway=10.0.0.1", "an IPv6 address is expected"),
     ] {
@@ -177,7 +177,7 @@ fn networks_are_created_as_typed() {
     let ipv6 = ["--ipv6-subnet=2001:DB8::/64", "--ipv6-gateway=fe80::1", "--dns=9.9.9.9,1.1.1.1"];
     let first = ["--ipv6-first=2001:db8::100", "--ipv6-last=2001:db8::1ff"];
     let created = run(member.address(), &[&line[..3], &ipv6, &first].concat());
-    assert_eq!(created.stdout, "lan is created: 253 addresses to give away\n", "{created:#?}");
+    assert_eq!(created.stdout, "lan is created: 253 addresses available\n", "{created:#?}");
     let expected = Network {
         name: "networks/lan".to_owned(),
         name_servers: vec!["9.9.9.9".to_owned(), "1.1.1.1".to_owned()],
@@ -190,7 +190,7 @@ fn networks_are_created_as_typed() {
     assert_eq!(member.asked().networks[2], expected);
     let single = ["network", "create", "one", "--subnet=203.0.113.7/32", "--gateway=10.0.0.1"];
     let created = run(member.address(), &single);
-    let note = "each is routed by itself, as the gateway 10.0.0.1 lies outside of 203.0.113.7/32";
+    let note = "routed individually, because the gateway 10.0.0.1 is outside 203.0.113.7/32";
     assert!(created.stdout.ends_with(&format!("{note}\n")), "{created:#?}");
 }
 
@@ -201,8 +201,8 @@ fn networks_are_listed_shown_and_deleted() {
     let row = "lan    10.0.0.0/24   10.0.0.1   10.0.0.53 10.0.0.54   -        2 / 253     -";
     assert_eq!(table.stdout.lines().last(), Some(row), "{table:#?}");
     let page = run(member.address(), &["network", "show", "lan"]);
-    assert!(page.stdout.contains("addresses     2 of 253 taken\n"), "{page:#?}");
-    assert!(page.stdout.contains("bridge        the node's own\n"), "{page:#?}");
+    assert!(page.stdout.contains("addresses     2 of 253 in use\n"), "{page:#?}");
+    assert!(page.stdout.contains("bridge        the node's default\n"), "{page:#?}");
     let gone = run(member.address(), &["network", "delete", "dmz"]);
     assert_eq!((gone.code, gone.stdout.as_str()), (0, "dmz is deleted\n"));
     run(member.address(), &["network", "delete", "lan"]).says(4, "networks/lan is used by");

@@ -1,8 +1,8 @@
 //! `vpsctl backup create`.
 //!
-//! In this order, so that a manifest is only there when the backup is complete: take a snapshot,
-//! write its blocks, write the manifest that names them, delete the snapshot. Whatever ends this
-//! before, the snapshot is deleted too, and blocks are left that no manifest names.
+//! Takes a snapshot, writes its blocks, writes the manifest, and deletes the snapshot. In this
+//! order a manifest exists only for a complete backup. After an error or interruption the snapshot
+//! is still deleted, and only unreferenced blocks remain.
 
 use std::{
     cell::{Cell, RefCell},
@@ -17,16 +17,16 @@ use drover_proto::v1::{
     operation_service_client::OperationServiceClient,
     snapshot_service_client::SnapshotServiceClient,
 };
+use drover_types::Reason;
 use tokio::{
     task::JoinHandle,
     time::{Instant, sleep, timeout},
 };
 use tonic::{Code, Status};
-use tonic_types::StatusExt;
 
 use super::{
     Context, blocking,
-    stream::{Reader, Said, messages},
+    stream::{Reader, SnapshotMessage, messages},
     until_stopped,
 };
 use crate::{
@@ -34,7 +34,7 @@ use crate::{
     backup::{BLOCK_BYTES, Digest, Directory, Manifest, ManifestDisk},
     client::{MESSAGE_BYTES_MAX, root_cause},
     commands::{call, domain::get, request_id, snapshot},
-    error::{Broken, Error},
+    error::{AbortCause, Error, reason},
     out::{
         human::{short, time},
         pages,
@@ -43,18 +43,18 @@ use crate::{
     wait,
 };
 
-/// So many blocks are packed and written at once, each on a thread of its own.
+/// The number of blocks compressed and written in parallel.
 const WRITERS_MAX: usize = 4;
-/// A stream is given up when nothing comes for so long: a node that reads only zeros reports every
-/// few seconds. The controller's own limit is shorter, and its error says more.
-const SILENCE_MAX: Duration = Duration::from_secs(180);
-/// A disk's stream may break so often. What had come over by then does not come again.
+/// Idle timeout of a stream. A node reports every few seconds even while it reads only zeros. The
+/// controller's own timeout is shorter, because its error is more specific.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(180);
+/// Maximum reconnects per disk. Blocks already received are not sent again.
 const BREAKS_MAX: u32 = 10;
 const BREAK_PAUSE: Duration = Duration::from_secs(1);
 /// A node reads a few disks at once: other backups may take a while.
 const BUSY_TIME_MAX: Duration = Duration::from_secs(1800);
 const BUSY_PAUSE: Duration = Duration::from_secs(2);
-/// Deleting the snapshot is tried for so long: longer than an election, and than taking it lasts.
+/// The time allowed for deleting the snapshot; longer than an election or taking a snapshot.
 const CLEAN_UP_TIME_MAX: Duration = Duration::from_secs(60);
 const CLEAN_UP_PAUSE: Duration = Duration::from_millis(500);
 
@@ -68,10 +68,10 @@ pub(super) async fn run(context: &Context, args: CreateBackupArgs) -> Result<(),
     if let Some(name) = &args.name
         && directory.names()?.contains(name)
     {
-        return Err(Error::Conflict(format!("backup {name} exists already")));
+        return Err(Error::Conflict(format!("backup {name} already exists")));
     }
-    let temporary = Temporary::new(&own_tenant(context).await?);
-    let work = Work {
+    let temporary = TemporarySnapshot::new(&own_tenant(context).await?);
+    let work = BackupJob {
         context,
         domain: &domain,
         directory: &directory,
@@ -81,7 +81,7 @@ pub(super) async fn run(context: &Context, args: CreateBackupArgs) -> Result<(),
     };
     let made = until_stopped(context, &format!("the backup of {id}"), work.run(args.name)).await;
     let gone = temporary.end(context).await;
-    let manifest = match (made, gone) {
+    let error = match (made, gone) {
         (Ok(manifest), gone) => {
             work.answer(&manifest)?;
             return gone;
@@ -92,7 +92,7 @@ pub(super) async fn run(context: &Context, args: CreateBackupArgs) -> Result<(),
             error
         }
     };
-    Err(manifest)
+    Err(error)
 }
 
 /// The tenant of the caller's token; empty for staff, and with controllers that have no tokens.
@@ -105,14 +105,14 @@ async fn own_tenant(context: &Context) -> Result<String, Error> {
 }
 
 /// The temporary snapshot that is read. Its name is unique.
-struct Temporary {
+struct TemporarySnapshot {
     name: String,
     asked: Cell<bool>,
-    /// What takes it, while it may be under way.
+    /// The operation that takes the snapshot, while it may be in progress.
     operation: RefCell<String>,
 }
 
-impl Temporary {
+impl TemporarySnapshot {
     fn new(tenant: &str) -> Self {
         let random = uuid::Uuid::new_v4().simple().to_string();
         let name = match tenant {
@@ -147,7 +147,7 @@ impl Temporary {
         }
     }
 
-    /// Deletes it, also when it is still being taken, and whatever has ended the backup.
+    /// Deletes the snapshot, cancelling its creation if necessary.
     async fn end(&self, context: &Context) -> Result<(), Error> {
         if !self.asked.get() {
             return Ok(());
@@ -181,18 +181,18 @@ impl Temporary {
     }
 }
 
-struct Work<'a> {
+struct BackupJob<'a> {
     context: &'a Context,
     domain: &'a Domain,
     directory: &'a Directory,
-    snapshot: &'a Temporary,
-    /// Of blocks' data that came over.
+    snapshot: &'a TemporarySnapshot,
+    /// Block data received from the node.
     received_bytes: Cell<u64>,
-    /// That the directory did not have.
+    /// Blocks that were new to the directory.
     added_blocks: Cell<u64>,
 }
 
-impl Work<'_> {
+impl BackupJob<'_> {
     async fn run(&self, name: Option<String>) -> Result<Manifest, Error> {
         let before = self.newest()?;
         let snapshot = self.snapshot.take(self.context, &self.domain.name).await?;
@@ -205,7 +205,7 @@ impl Work<'_> {
         )?;
         let total = snapshot.disks.iter().map(|disk| disk.size_bytes).sum();
         let title = format!("backup {}", short(&self.domain.name));
-        let mut shown = Shown { progress: Transfer::new(title, "read"), before: 0, total };
+        let mut shown = BackupProgress { progress: Transfer::new(title, "read"), before: 0, total };
         for (place, disk) in snapshot.disks.iter().enumerate() {
             let known = self.known(before.as_ref(), disk).await?;
             let disk = self.disk(place, disk, known, &mut shown).await?;
@@ -220,13 +220,13 @@ impl Work<'_> {
     fn newest(&self) -> Result<Option<Manifest>, Error> {
         let (mut manifests, broken) = self.directory.manifests()?;
         for error in broken {
-            eprintln!("not used: {error}");
+            eprintln!("warning: skipping an unreadable backup: {error}");
         }
         manifests.retain(|manifest| manifest.domain == self.domain.name);
         Ok(manifests.pop())
     }
 
-    /// What a disk held at the newest backup, as far as its blocks are still there.
+    /// The disk's digests in the latest backup, limited to blocks that still exist.
     async fn known(
         &self,
         before: Option<&Manifest>,
@@ -245,28 +245,28 @@ impl Work<'_> {
         .await
     }
 
-    /// One disk, through as many streams as it takes.
+    /// Backs up one disk, reconnecting as needed.
     async fn disk(
         &self,
         place: usize,
         disk: &SnapshotDisk,
         mut known: Vec<Option<Digest>>,
-        shown: &mut Shown,
+        shown: &mut BackupProgress,
     ) -> Result<ManifestDisk, Error> {
         // A domain made anew under the name may have a smaller disk.
         known.truncate(usize::try_from(disk.size_bytes.div_ceil(BLOCK_BYTES as u64)).unwrap_or(0));
         let lost = |how| {
             let what = format!("the backup of {}", short(&self.domain.name));
-            Err(Error::Broken { what, how: Broken::Lost(how) })
+            Err(Error::Aborted { what, how: AbortCause::Lost(how) })
         };
         let mut breaks = 0;
         let mut busy_since = None;
         loop {
             match self.stream(place, &mut known, shown).await? {
-                Ended::Whole { size_bytes, blocks } => {
+                StreamOutcome::Whole { size_bytes, blocks } => {
                     return Ok(ManifestDisk::new(&disk.volume, &disk.pool, size_bytes, &blocks));
                 }
-                Ended::Busy(how) => {
+                StreamOutcome::Busy(how) => {
                     let since = *busy_since.get_or_insert_with(|| {
                         eprintln!("disk {place}: {how}: waiting");
                         Instant::now()
@@ -276,9 +276,9 @@ impl Work<'_> {
                     }
                     sleep(BUSY_PAUSE).await;
                 }
-                Ended::Broken(how) if breaks == BREAKS_MAX => return lost(how),
-                Ended::Broken(how) => {
-                    eprintln!("disk {place}: the stream broke ({how}): going on");
+                StreamOutcome::Disconnected(how) if breaks == BREAKS_MAX => return lost(how),
+                StreamOutcome::Disconnected(how) => {
+                    eprintln!("disk {place}: connection lost ({how}); resuming");
                     breaks += 1;
                     sleep(BREAK_PAUSE).await;
                 }
@@ -286,16 +286,16 @@ impl Work<'_> {
         }
     }
 
-    /// One stream. What it brings is known to the next.
+    /// Reads one stream, adding received blocks to `known` so that a retry skips them.
     async fn stream(
         &self,
         place: usize,
         known: &mut Vec<Option<Digest>>,
-        shown: &mut Shown,
-    ) -> Result<Ended, Error> {
-        let said = Arc::new(known.clone());
+        shown: &mut BackupProgress,
+    ) -> Result<StreamOutcome, Error> {
+        let announced = Arc::new(known.clone());
         let open = |rpc| {
-            let messages = messages(&self.snapshot.name, place, said.clone());
+            let messages = messages(&self.snapshot.name, place, announced.clone());
             async move {
                 let client = SnapshotServiceClient::new(rpc);
                 client.max_decoding_message_size(MESSAGE_BYTES_MAX).read_snapshot(messages).await
@@ -306,30 +306,33 @@ impl Work<'_> {
             Err(Error::Refused(status)) => return self.ended_by(*status),
             Err(error) => return Err(error),
         };
-        let mut reader = Reader { place, said: &said, size_bytes: None, next: 0 };
+        let mut reader = Reader { place, announced: &announced, size_bytes: None, next: 0 };
         let mut blocks = Vec::new();
         let mut writers = VecDeque::new();
         let end = loop {
-            let answer = match timeout(SILENCE_MAX, answers.message()).await {
+            let answer = match timeout(IDLE_TIMEOUT, answers.message()).await {
                 Ok(Ok(Some(answer))) => answer,
                 Ok(Ok(None)) => break None,
                 Ok(Err(status)) => break Some(self.ended_by(status)?),
                 Err(_) => {
-                    break Some(Ended::Broken(format!("{} without an answer", time(SILENCE_MAX))));
+                    break Some(StreamOutcome::Disconnected(format!(
+                        "no response for {}",
+                        time(IDLE_TIMEOUT)
+                    )));
                 }
             };
             let block = match reader.take(answer).map_err(Error::Local)? {
-                Said::Size => {
+                SnapshotMessage::Size => {
                     let count = reader.block_total();
                     blocks = vec![None; count];
                     known.resize(count, None);
                     continue;
                 }
-                Said::Zeros { until } => {
+                SnapshotMessage::Zeros { until } => {
                     shown.at(until);
                     continue;
                 }
-                Said::Block(block) => block,
+                SnapshotMessage::Block(block) => block,
             };
             blocks[block.index] = Some(block.digest);
             shown.at(((block.index + 1) * BLOCK_BYTES) as u64);
@@ -338,7 +341,7 @@ impl Work<'_> {
             }
             self.received_bytes.set(self.received_bytes.get() + block.data.len() as u64);
             let (index, digest) = (block.index, block.digest);
-            // The same content at another place, and on its way: once is enough.
+            // An identical block is already being written.
             if writers.iter().any(|writer: &Writer| writer.digest == digest) {
                 known[index] = Some(digest);
                 continue;
@@ -357,34 +360,35 @@ impl Work<'_> {
         }
         Ok(match (end, reader.size_bytes) {
             (Some(end), _) => end,
-            (None, Some(size_bytes)) => Ended::Whole { size_bytes, blocks },
+            (None, Some(size_bytes)) => StreamOutcome::Whole { size_bytes, blocks },
             (None, None) => {
                 let text =
-                    format!("disk {place}: the controller ended its stream without an answer");
+                    format!("disk {place}: the controller closed the stream without a response");
                 return Err(Error::Local(text));
             }
         })
     }
 
-    /// What a status means: try again, or a refusal.
-    fn ended_by(&self, status: Status) -> Result<Ended, Error> {
-        self.context.cluster.turn_after(&status);
-        let is_quota =
-            status.get_details_error_info().is_some_and(|info| info.reason == "QUOTA_EXCEEDED");
+    /// Classifies a status as retryable or fatal.
+    fn ended_by(&self, status: Status) -> Result<StreamOutcome, Error> {
+        self.context.cluster.fail_over(&status);
+        let is_quota = reason(&status) == Some(Reason::QuotaExceeded);
         match status.code() {
-            Code::ResourceExhausted if !is_quota => Ok(Ended::Busy(status.message().to_owned())),
+            Code::ResourceExhausted if !is_quota => {
+                Ok(StreamOutcome::Busy(status.message().to_owned()))
+            }
             // Between the node and here there may be a member or two, each of which can be gone.
             Code::Unavailable
             | Code::Unknown
             | Code::Internal
             | Code::Cancelled
             | Code::Aborted
-            | Code::DeadlineExceeded => Ok(Ended::Broken(root_cause(&status))),
+            | Code::DeadlineExceeded => Ok(StreamOutcome::Disconnected(root_cause(&status))),
             _ => Err(status.into()),
         }
     }
 
-    /// Waits for the block that was given to a thread first.
+    /// Waits for the oldest pending block write.
     async fn written(
         &self,
         writers: &mut VecDeque<Writer>,
@@ -412,33 +416,33 @@ impl Work<'_> {
     }
 }
 
-/// How a disk's stream ended.
-enum Ended {
+/// The outcome of a disk's stream.
+enum StreamOutcome {
     Whole {
         size_bytes: u64,
         blocks: Vec<Option<Digest>>,
     },
-    Broken(String),
-    /// The node has others to read for.
+    Disconnected(String),
+    /// The node is at its limit of concurrent snapshot reads.
     Busy(String),
 }
 
-/// A block on its way to its file.
+/// A pending block write.
 struct Writer {
     index: usize,
     digest: Digest,
     task: JoinHandle<Result<bool, Error>>,
 }
 
-/// How far all disks are.
-struct Shown {
+/// Progress across all disks.
+struct BackupProgress {
     progress: Transfer,
-    /// Of the disks that are done.
+    /// Total size of the completed disks.
     before: u64,
     total: u64,
 }
 
-impl Shown {
+impl BackupProgress {
     fn at(&mut self, bytes: u64) {
         self.progress.update((self.before + bytes).min(self.total), self.total);
     }

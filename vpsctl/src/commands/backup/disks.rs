@@ -1,19 +1,16 @@
-//! Puts a backup's disks in place of those of a stopped domain: the blocks of each become an image,
-//! and the image becomes the disk's content.
+//! Restores a backup's disks into a stopped domain. Each disk is uploaded as a temporary image, and
+//! the domain's disk is then reinstalled from that image.
 //!
 //! All images are imported, and compared with the digests of the backup, before the first disk is
 //! changed. Each disk has its old content or its new one, never a mixture.
 
-use std::{
-    cell::RefCell,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{cell::RefCell, sync::Arc, time::Duration};
 
 use drover_proto::v1::{
     DeleteImageRequest, Domain, ImageFormat, ImportImageSpec, ReinstallDomainRequest,
     domain_service_client::DomainServiceClient, image_service_client::ImageServiceClient,
 };
+use parking_lot::Mutex;
 use tonic::Code;
 
 use super::{Context, blocking};
@@ -22,7 +19,7 @@ use crate::{
     commands::{
         call,
         files::CHUNK_BYTES,
-        import::{Source, sent},
+        import::{Source, upload},
         request_id,
     },
     error::Error,
@@ -30,7 +27,7 @@ use crate::{
     wait,
 };
 
-/// Deleting the images is tried for so long: longer than an election.
+/// The time allowed for deleting the temporary images; longer than a leader election.
 const CLEAN_UP_TIME_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
@@ -55,7 +52,7 @@ impl<'a> DiskRestore<'a> {
         Self { context, domain, images: RefCell::default(), state: RefCell::default() }
     }
 
-    /// Restores the disks at these places.
+    /// Restores the disks with these indexes.
     pub(super) async fn run(
         &self,
         directory: &Directory,
@@ -90,7 +87,7 @@ impl<'a> DiskRestore<'a> {
         };
         let mut blocks = disk.blocks();
         blocks.truncate(bytes.div_ceil(BLOCK_BYTES as u64) as usize);
-        let assembled = Arc::new(Assembled::new(&directory.blocks, blocks, bytes, place));
+        let assembled = Arc::new(DiskSource::new(&directory.blocks, blocks, bytes, place));
         let expected = {
             let assembled = assembled.clone();
             blocking(move || assembled.digest()).await?
@@ -112,7 +109,7 @@ impl<'a> DiskRestore<'a> {
         self.images.borrow_mut().push(name.clone());
         let title = format!("disk {place} of {}", manifest.name);
         let image =
-            sent(self.context, &spec, Some(assembled), title).await.inspect_err(|error| {
+            upload(self.context, &spec, Some(assembled), title).await.inspect_err(|error| {
                 if error.is_forbidden() {
                     self.images.borrow_mut().pop();
                 }
@@ -121,8 +118,8 @@ impl<'a> DiskRestore<'a> {
             return Ok(name);
         }
         Err(Error::Local(format!(
-            "disk {place}: what arrived is not what was sent: an image of {} bytes and digest {}, \
-             where {} bytes and {expected} are expected",
+            "disk {place}: the upload is corrupt: the image has {} bytes and digest {}, \
+             expected {} bytes and digest {expected}",
             image.size_bytes, image.digest, bytes
         )))
     }
@@ -133,7 +130,7 @@ impl<'a> DiskRestore<'a> {
             request_id: request_id(),
             disk: u32::try_from(place).unwrap_or(u32::MAX),
             image: image.clone(),
-            // It is deleted afterwards: the disk must not be said to be made of it.
+            // The image is temporary, so it must not be recorded as the disk's origin.
             keep_image: true,
             cloud_init: None,
             root_password: String::new(),
@@ -143,7 +140,7 @@ impl<'a> DiskRestore<'a> {
         let operation = match call!(self.context, DomainServiceClient::reinstall_domain, request) {
             Ok(operation) => operation,
             Err(error) => {
-                // A refusal has begun nothing; a lost answer may have been an acceptance.
+                // A rejected request started nothing, but one with a lost response may have.
                 if matches!(error, Error::Refused(_)) {
                     self.state.borrow_mut().under_way = None;
                 }
@@ -158,20 +155,23 @@ impl<'a> DiskRestore<'a> {
         Ok(())
     }
 
-    /// Says which disks were restored when the rest was not: the disks of a domain should be of one
-    /// moment.
-    pub(super) fn say_what_is_restored(&self, places: &[usize]) {
+    /// Reports a partial restore, which leaves the disks inconsistent with each other.
+    pub(super) fn report_partial_restore(&self, places: &[usize]) {
         let state = self.state.borrow();
         let id = short(&self.domain.name);
         if let Some((place, operation, image)) = &state.under_way {
             let (operation, image) = (short(operation), short(image));
-            eprintln!("disk {place} of {id} may still be restored, which needs image {image}");
+            eprintln!(
+                "the restore of disk {place} of {id} may still be in progress, so image {image} \
+             was kept"
+            );
             eprintln!("hint: vpsctl operation wait {operation}; vpsctl image delete {image} --yes");
         }
         if !state.done.is_empty() {
             let rest: Vec<_> = places.iter().copied().filter(|p| !state.done.contains(p)).collect();
             eprintln!(
-                "{} of {id} {} the backup's content, {} not: restore again before it is started",
+                "{} of {id} {} been restored, but not {}: repeat the restore before starting \
+                 the domain",
                 named(&state.done),
                 has(&state.done),
                 named(&rest)
@@ -222,13 +222,13 @@ pub(super) fn named(places: &[usize]) -> String {
     }
 }
 
-/// The verb behind [`named`].
+/// The verb form that agrees with [`named`].
 pub(super) fn has(places: &[usize]) -> &'static str {
     if places.len() == 1 { "has" } else { "have" }
 }
 
 /// A disk of a backup, put together from its blocks as a raw image.
-struct Assembled {
+struct DiskSource {
     blocks: Blocks,
     digests: Vec<Option<Digest>>,
     bytes: u64,
@@ -237,7 +237,7 @@ struct Assembled {
     last: Mutex<Option<(usize, Vec<u8>)>>,
 }
 
-impl Assembled {
+impl DiskSource {
     fn new(blocks: &Blocks, digests: Vec<Option<Digest>>, bytes: u64, place: usize) -> Self {
         Self { blocks: blocks.clone(), digests, bytes, place, last: Mutex::default() }
     }
@@ -273,7 +273,7 @@ impl Assembled {
     }
 }
 
-impl Source for Assembled {
+impl Source for DiskSource {
     fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -286,7 +286,7 @@ impl Source for Assembled {
         let Some(digest) = self.digests.get(index).copied().flatten() else {
             return Ok(vec![0; length]);
         };
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.lock();
         let data = match last.take().filter(|(held, _)| *held == index) {
             Some((_, data)) => data,
             None => self.block(index, &digest)?,
@@ -314,7 +314,7 @@ mod tests {
         directory.blocks.put(&last, &tail).unwrap();
         let bytes = 3 * BLOCK_BYTES as u64 + 512;
         let digests = vec![Some(first), None, Some(first), Some(last)];
-        let disk = Assembled::new(&directory.blocks, digests, bytes, 0);
+        let disk = DiskSource::new(&directory.blocks, digests, bytes, 0);
         let mut whole = Vec::new();
         while (whole.len() as u64) < bytes {
             whole.extend(disk.chunk(whole.len() as u64).unwrap());

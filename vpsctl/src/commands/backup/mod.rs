@@ -1,9 +1,8 @@
-//! `vpsctl backup`: copies domains into a directory of this machine, and back.
+//! `vpsctl backup`: backs domains up to a local directory and restores them.
 //!
-//! All of it is done here, with calls that any client may make: a snapshot is taken, read and
-//! deleted ([`create`]); the blocks become images, which become the content of disks and are deleted
-//! ([`disks`]), of an existing domain ([`restore`]) or of a new one ([`recreate`]). `crate::backup`
-//! has the directory.
+//! Backups run in the client and use only public API calls. [`create`] reads a temporary snapshot.
+//! [`disks`] uploads the blocks as temporary images and installs them, either in an existing domain
+//! ([`restore`]) or in a new one ([`recreate`]). [`crate::backup`] implements the directory format.
 
 mod create;
 mod disks;
@@ -16,6 +15,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use drover_types::format_size;
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::Instant,
@@ -25,11 +25,11 @@ use super::Context;
 use crate::{
     args::BackupCommand,
     backup::{BLOCK_BYTES, BlockError, Digest, Directory, Manifest, ManifestDisk},
-    error::{Broken, Error},
+    error::{AbortCause, Error},
     out::{
-        human::{plural, size, time},
+        human::{plural, time},
         json::values,
-        pages::{self, Verified},
+        pages::{self, VerifyReport},
     },
     transfer::Transfer,
 };
@@ -71,10 +71,10 @@ fn all_readable(broken: Vec<Error>) -> Result<(), Error> {
 fn delete(context: &Context, path: &Path, name: &str) -> Result<(), Error> {
     let freed = Directory::change(path)?.delete(name)?;
     let json = || Ok(format!("{}\n", serde_json::json!({ "name": name, "freed_bytes": freed })));
-    context.answer(json, || format!("{name} is deleted: {} freed\n", size(freed)))
+    context.answer(json, || format!("{name} is deleted: {} freed\n", format_size(freed)))
 }
 
-/// Reads every block once, whatever number of backups need it.
+/// Reads each block once, even if several backups share it.
 async fn verify(
     context: &Context,
     path: PathBuf,
@@ -87,10 +87,11 @@ async fn verify(
         Some(name) => (vec![directory.manifest(&name)?], Vec::new()),
         None => directory.manifests()?,
     };
-    let damaged = until_stopped(context, "the check", damaged(&directory, &manifests)).await?;
+    let damaged =
+        until_stopped(context, "the verification", damaged(&directory, &manifests)).await?;
     let verified: Vec<_> = manifests.iter().map(|manifest| of_one(manifest, &damaged)).collect();
     context.answer(
-        || Ok(values(verified.iter().map(Verified::view).collect())),
+        || Ok(values(verified.iter().map(VerifyReport::view).collect())),
         || pages::verified(&verified),
     )?;
     if remove_damaged {
@@ -125,12 +126,12 @@ async fn damaged(directory: &Directory, manifests: &[Manifest]) -> Result<Damage
     Ok(damaged)
 }
 
-fn of_one(manifest: &Manifest, damaged: &Damaged) -> Verified {
+fn of_one(manifest: &Manifest, damaged: &Damaged) -> VerifyReport {
     let digests = manifest.disks.iter().flat_map(ManifestDisk::digests);
     let bad: BTreeMap<_, _> = digests
         .filter_map(|digest| Some((digest.to_string(), damaged.get(&digest)?.to_string())))
         .collect();
-    Verified {
+    VerifyReport {
         name: manifest.name.clone(),
         block_count: manifest.block_count(),
         damaged: bad.into_iter().collect(),
@@ -142,11 +143,11 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
     let done = tokio::task::spawn_blocking(work).await;
-    done.unwrap_or_else(|e| Err(Error::Local(format!("a thread of this process ended: {e}"))))
+    done.unwrap_or_else(|e| Err(Error::Local(format!("worker thread failed: {e}"))))
 }
 
-/// Runs work up to its end, a signal or `--timeout`. The caller cleans up after each of these: so
-/// the signals of a closed terminal and of a service manager are caught like Ctrl-C.
+/// Runs `work` until it finishes, a signal arrives or `--timeout` expires. SIGHUP and SIGTERM are
+/// handled like Ctrl-C, so that the caller can clean up.
 async fn until_stopped<T>(
     context: &Context,
     what: &str,
@@ -157,15 +158,15 @@ async fn until_stopped<T>(
     let mut terminate = catch(SignalKind::terminate())?;
     let mut hang_up = catch(SignalKind::hangup())?;
     let started = Instant::now();
-    let broken = |how| Err(Error::Broken { what: what.to_owned(), how });
+    let broken = |how| Err(Error::Aborted { what: what.to_owned(), how });
     // Signals first: the work may wait for the same signal, and would report it in its own words.
     tokio::select! {
         biased;
-        _ = interrupt.recv() => broken(Broken::Interrupted),
-        _ = terminate.recv() => broken(Broken::Interrupted),
-        _ = hang_up.recv() => broken(Broken::Interrupted),
+        _ = interrupt.recv() => broken(AbortCause::Interrupted),
+        _ = terminate.recv() => broken(AbortCause::Interrupted),
+        _ = hang_up.recv() => broken(AbortCause::Interrupted),
         () = context.cluster.deadline_passed() => {
-            broken(Broken::Timeout(time(started.elapsed())))
+            broken(AbortCause::Timeout(time(started.elapsed())))
         }
         done = work => done,
     }

@@ -2,12 +2,12 @@
 //! the backup.
 //!
 //! 1. The domain is created, stopped: the controller places it and reserves its addresses. A MAC or
-//!    IP address that is not free any more is left to the controller's choice.
+//!    IP address that is now in use is replaced by a new one.
 //! 2. Its disks get the backup's content, as those of an existing domain do.
 //! 3. It is started.
 //!
-//! Whatever ends this before the third step deletes the domain again. A process that is killed
-//! outright leaves it, stopped: the same command then restores its disks.
+//! An error or interruption before step 3 deletes the domain. If the process is killed, the domain
+//! remains stopped, and repeating the command restores its disks.
 
 use std::{
     cell::{Cell, RefCell},
@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
-use super::{Context, disks::DiskRestore, restore::all_there, until_stopped};
+use super::{Context, disks::DiskRestore, restore::check_blocks_exist, until_stopped};
 use crate::{
     args::NewDomainArgs,
     backup::{Directory, Manifest, ManifestDisk, billing::Billing, specification},
@@ -36,7 +36,7 @@ use crate::{
     wait,
 };
 
-/// Deleting an incomplete domain is tried for so long: a disk that is being filled holds it.
+/// The time allowed for deleting an incomplete domain, which is busy while a disk is written.
 const CLEAN_UP_TIME_MAX: Duration = Duration::from_secs(120);
 const CLEAN_UP_PAUSE: Duration = Duration::from_secs(1);
 
@@ -53,11 +53,11 @@ pub(super) async fn run(
 ) -> Result<(), Error> {
     let (id, stopped) = (short(name), args.stopped);
     let places: Vec<usize> = (0..manifest.disks.len()).collect();
-    all_there(directory, manifest, &places)?;
+    check_blocks_exist(directory, manifest, &places)?;
     let node = args.node.clone().unwrap_or_default();
     let wanted = wanted(manifest, name, args)?;
     let interfaces = wanted.interfaces.clone();
-    // Nobody has ordered a copy, so it is not billed.
+    // A copy was not ordered, so it is not billed.
     let billing =
         if name == manifest.domain { manifest.billing.clone() } else { Billing::default() };
     let new = NewDomain {
@@ -88,10 +88,10 @@ pub(super) async fn run(
         return Err(error);
     }
     let deleted = restore.delete_images().await;
-    say_what_changed(&interfaces, &domain);
+    report_changed_addresses(&interfaces, &domain);
     manifest.billing.warn_of_missing(&domain);
     if !stopped && let Err(error) = start(context, name).await {
-        eprintln!("{id} is created from {}; only its start remains", manifest.name);
+        eprintln!("{id} is created from {}, but has not started yet", manifest.name);
         return Err(error);
     }
     let domain = get(context, name).await?;
@@ -126,7 +126,7 @@ async fn start(context: &Context, name: &str) -> Result<(), Error> {
 struct NewDomain<'a> {
     context: &'a Context,
     name: &'a str,
-    /// Only there, unless it is empty.
+    /// The requested node; empty lets the scheduler choose.
     node: String,
     spec: RefCell<DomainSpec>,
     /// The call that may have created it; none when there is nothing to delete.
@@ -162,7 +162,7 @@ impl NewDomain<'_> {
                 Err(Error::Refused(status)) => {
                     self.request.take();
                     if !billing.drop_refused(&status)
-                        && give_way(&mut self.spec.borrow_mut(), &status).is_none()
+                        && clear_rejected_field(&mut self.spec.borrow_mut(), &status).is_none()
                     {
                         return Err(refused(*status));
                     }
@@ -186,8 +186,8 @@ impl NewDomain<'_> {
         let context =
             Context { cluster: self.context.cluster.for_clean_up(CLEAN_UP_TIME_MAX), json: false };
         if !self.is_created.get() {
-            // The same request is answered the same operation. Where the first call created nothing,
-            // this one does, or is refused because another domain has got the name.
+            // Repeat the idempotent request to learn whether the domain is ours. It returns the
+            // original operation, creates the domain now, or fails because the name is taken.
             match call!(&context, DomainServiceClient::create_domain, request) {
                 Ok(_) => {}
                 Err(Error::Refused(_)) => {
@@ -234,9 +234,9 @@ fn wanted(manifest: &Manifest, name: &str, args: NewDomainArgs) -> Result<Domain
         }
         (None, None) => {
             return Err(Error::Usage(format!(
-                "--memory: is missing: {} was made by an older vpsctl and has no specification of \
-                 {}; give --memory and, as the domain had them, --vcpus, --network or --net, \
-                 --cloud-init and --ssh-key",
+                "--memory is required: {} was created by an older vpsctl and has no \
+                 specification of {}; also pass --vcpus, --network or --net, --cloud-init and \
+                 --ssh-key to match the original domain",
                 manifest.name,
                 short(&manifest.domain)
             )));
@@ -261,14 +261,15 @@ fn wanted(manifest: &Manifest, name: &str, args: NewDomainArgs) -> Result<Domain
         .is_some_and(|kept| !["", KEEP_HOST_KEYS].contains(&kept.user_data.as_str()));
     if has_user_data && !args.run_user_data && args.seed.user_data.is_none() {
         eprintln!(
-            "cloud-init does not run the backup's user data again: --run-user-data makes it do so"
+            "note: cloud-init will not run the backup's user data again; pass --run-user-data \
+             to run it"
         );
     }
     spec.cloud_init = new_seed(spec.cloud_init, seed(args.seed)?, args.run_user_data, is_copy);
     Ok(spec)
 }
 
-/// A disk without what the API only shows.
+/// Copies a disk without its output-only fields.
 fn new_disk(kept: &ManifestDisk, before: &[Disk], pool: Option<&str>) -> Disk {
     let before = before.iter().find(|disk| disk.volume == kept.volume).cloned().unwrap_or_default();
     Disk {
@@ -279,15 +280,15 @@ fn new_disk(kept: &ManifestDisk, before: &[Disk], pool: Option<&str>) -> Disk {
     }
 }
 
-/// An interface without what the API only shows. A network says its bridge itself.
+/// Copies an interface without its output-only fields. A network determines its own bridge.
 fn new_interface(before: NetworkInterface) -> NetworkInterface {
     let NetworkInterface { mac, bridge, addresses, network, .. } = before;
     let bridge = if network.is_empty() { bridge } else { String::new() };
     NetworkInterface { mac, bridge, addresses, network, ..NetworkInterface::default() }
 }
 
-/// What cloud-init is told. The user data has been carried out on these disks: run again it could
-/// overwrite what they hold.
+/// The new cloud-init settings. The user data has already run on these disks, and running it again
+/// could overwrite their data.
 fn new_seed(
     kept: Option<CloudInit>,
     given: Option<CloudInit>,
@@ -313,9 +314,9 @@ fn new_seed(
     Some(seed)
 }
 
-/// Leaves to the controller what it refused for being taken or gone: an address, or the image that
-/// a disk was first made of. None when it is something else.
-fn give_way(spec: &mut DomainSpec, status: &Status) -> Option<()> {
+/// Clears the field that the controller rejected: an address in use, or a disk's original image.
+/// Returns `None` for any other error.
+fn clear_rejected_field(spec: &mut DomainSpec, status: &Status) -> Option<()> {
     if status.code() == Code::NotFound {
         let missing = status.get_details_resource_info()?.resource_name;
         let mut disks = spec.disks.iter_mut().filter(|disk| disk.image == missing).peekable();
@@ -352,33 +353,33 @@ fn give_up_address(addresses: &mut Vec<String>, place: &str) -> bool {
     given > 0
 }
 
-/// What the caller can do about a specification that cannot be had any more.
+/// Adds advice to the error if the backup's network no longer exists.
 fn refused(status: Status) -> Error {
     let missing = status.get_details_resource_info().map(|info| info.resource_name);
     match missing.filter(|name| status.code() == Code::NotFound && name.starts_with("networks/")) {
         Some(network) => Error::Missing(format!(
-            "there is no {network}, in which the domain had an interface: create it, or choose others \
+            "the backup uses {network}, which does not exist: create it, or choose another \
              with --network or --net"
         )),
         None => status.into(),
     }
 }
 
-/// Names each MAC and IP address that the domain could not have again.
-fn say_what_changed(wanted: &[NetworkInterface], domain: &Domain) {
+/// Reports each MAC and IP address that had to be replaced.
+fn report_changed_addresses(wanted: &[NetworkInterface], domain: &Domain) {
     let got = domain.spec.iter().flat_map(|spec| &spec.interfaces);
     for (place, (wanted, got)) in wanted.iter().zip(got).enumerate() {
         let (before, now) = (wanted.addresses.join(" "), got.addresses.join(" "));
         if !wanted.mac.is_empty() && wanted.mac != got.mac {
             eprintln!(
-                "interface {place}: {} is taken, its MAC address is {} now",
+                "interface {place}: {} is in use; the new MAC address is {}",
                 wanted.mac, got.mac
             );
         }
         if !before.is_empty() && before != now {
             let now =
-                if now.is_empty() { "it has no address now" } else { &format!("it has {now} now") };
-            eprintln!("interface {place}: {before} is not free, {now}");
+                if now.is_empty() { "it has no address now" } else { &format!("it now has {now}") };
+            eprintln!("interface {place}: {before} is not available; {now}");
         }
     }
 }

@@ -4,6 +4,7 @@ use drover_proto::v1::{
     DiskResize, Domain, DomainState, ResizeDomainRequest,
     domain_service_client::DomainServiceClient,
 };
+use drover_types::format_size;
 use tonic::Code;
 
 use super::{
@@ -14,9 +15,9 @@ use super::{
 use crate::{
     args::RestoreBackupArgs,
     backup::{Directory, Manifest, specification},
-    commands::{ask::confirm, call, domain::get, request_id},
+    commands::{call, domain::get, prompt::confirm, request_id},
     error::Error,
-    out::human::{enum_name, plural, short, size},
+    out::human::{enum_name, plural, short},
     wait,
 };
 
@@ -33,17 +34,17 @@ pub(super) async fn run(context: &Context, args: RestoreBackupArgs) -> Result<()
     match (domain, &args.new.new) {
         (Some(domain), None) => in_place(context, &args, &directory, &manifest, &domain).await,
         (Some(_), Some(_)) => Err(Error::Conflict(format!(
-            "{id} exists already: --name expects a new name (without --name its disks are restored)"
+            "{id} already exists: choose another --name, or omit --name to overwrite its disks"
         ))),
         // A name that was mistyped must not become a domain.
         (None, None) if name != manifest.domain => Err(Error::Missing(format!(
-            "there is no domain {id}, and {} is a backup of {}: --name {id} creates a domain of this \
-             name from it",
+            "there is no domain {id}, and {} is a backup of {}: use --name {id} to restore it \
+             as a new domain",
             manifest.name,
             short(&manifest.domain)
         ))),
         (None, _) if args.disk.is_some() => Err(Error::Usage(format!(
-            "--disk: there is no domain {id}, and a new one gets all disks of the backup"
+            "--disk: there is no domain {id}; omit --disk to recreate it with all its disks"
         ))),
         (None, _) => Box::pin(recreate::run(context, &directory, &manifest, &name, args.new)).await,
     }
@@ -60,14 +61,15 @@ async fn in_place(
     let id = short(&domain.name);
     if let Some(flag) = args.new.given() {
         return Err(Error::Usage(format!(
-            "{flag}: {id} exists, and only its disks are restored: --name creates another domain"
+            "{flag}: {id} exists, so only its disks can be restored; use --name to create a \
+             new domain"
         )));
     }
     let places = places(manifest, args.disk)?;
     let rounded = fits(domain, manifest, &places)?;
-    all_there(directory, manifest, &places)?;
+    check_blocks_exist(directory, manifest, &places)?;
     let disks = named(&places);
-    confirm(args.yes, &format!("what {disks} of {id} {} now will be lost", holds(&places)))?;
+    confirm(args.yes, &format!("all data on {disks} of {id} will be lost"))?;
     grow(context, domain, rounded).await?;
 
     let restore = DiskRestore::new(context, domain);
@@ -75,7 +77,7 @@ async fn in_place(
     let done = until_stopped(context, &what, restore.run(directory, manifest, &places)).await;
     let deleted = restore.delete_images().await;
     if let Err(error) = done {
-        restore.say_what_is_restored(&places);
+        restore.report_partial_restore(&places);
         if let Err(left) = deleted {
             eprintln!("error: {left}");
         }
@@ -87,7 +89,8 @@ async fn in_place(
         });
         Ok(format!("{view:#}\n"))
     };
-    let page = || format!("{disks} of {id} {} the content of {}\n", has(&places), manifest.name);
+    let page =
+        || format!("{disks} of {id} {} been restored from {}\n", has(&places), manifest.name);
     context.answer(json, page)?;
     deleted
 }
@@ -100,7 +103,7 @@ async fn grow(context: &Context, domain: &Domain, disks: Vec<DiskResize>) -> Res
     for DiskResize { disk, size_bytes, .. } in &disks {
         eprintln!(
             "note: resizing disk {disk} to {}, as its pool had rounded it up",
-            size(*size_bytes)
+            format_size(*size_bytes)
         );
     }
     let request = ResizeDomainRequest {
@@ -120,10 +123,6 @@ fn nominal_bytes(manifest: &Manifest, place: usize) -> Option<u64> {
     Some(spec.disks.get(place)?.size_bytes).filter(|bytes| *bytes > 0)
 }
 
-fn holds(places: &[usize]) -> &'static str {
-    if places.len() == 1 { "holds" } else { "hold" }
-}
-
 fn places(manifest: &Manifest, disk: Option<u32>) -> Result<Vec<usize>, Error> {
     let count = manifest.disks.len();
     let Some(disk) = disk else { return Ok((0..count).collect()) };
@@ -137,15 +136,16 @@ fn places(manifest: &Manifest, disk: Option<u32>) -> Result<Vec<usize>, Error> {
     }
 }
 
-/// The domain is at rest and has a disk for each, large enough. Returns those that lack only a pool's rounding.
+/// Checks that the domain is stopped and its disks are large enough. Returns the disks that are too
+/// small only because a pool rounded their size up.
 fn fits(domain: &Domain, manifest: &Manifest, places: &[usize]) -> Result<Vec<DiskResize>, Error> {
     let id = short(&domain.name);
     match domain.state() {
         DomainState::Stopped | DomainState::Failed => {}
         DomainState::Saved => {
             return Err(Error::Conflict(format!(
-                "{id} is saved, and its saved memory needs the disks as they are: start it (with \
-                 --discard-saved to boot it) and stop it first"
+                "{id} is saved, and its saved state depends on the current disks: start it \
+                 (optionally with --discard-saved) and stop it first"
             )));
         }
         state => {
@@ -160,8 +160,8 @@ fn fits(domain: &Domain, manifest: &Manifest, places: &[usize]) -> Result<Vec<Di
     for place in places {
         let Some(disk) = disks.get(*place) else {
             return Err(Error::Conflict(format!(
-                "{id} has {}, so there is none for disk {place} of the backup: --disk N restores \
-                 one of them",
+                "{id} has {}, so disk {place} of the backup cannot be restored: use --disk N \
+                 to restore a single disk",
                 plural(disks.len(), "disk")
             )));
         };
@@ -171,10 +171,10 @@ fn fits(domain: &Domain, manifest: &Manifest, places: &[usize]) -> Result<Vec<Di
         }
         if nominal_bytes(manifest, *place).is_none_or(|nominal| disk.size_bytes < nominal) {
             return Err(Error::Conflict(format!(
-                "disk {place} of {id} has {}, the backup's {}: vpsctl domain resize {id} --disk \
-                 {place}={needed}",
-                size(disk.size_bytes),
-                size(needed)
+                "disk {place} of {id} is {}, but the backup needs {}: run vpsctl domain resize \
+                 {id} --disk {place}={needed}",
+                format_size(disk.size_bytes),
+                format_size(needed)
             )));
         }
         if !disk.uefi_variables {
@@ -186,7 +186,7 @@ fn fits(domain: &Domain, manifest: &Manifest, places: &[usize]) -> Result<Vec<Di
 }
 
 /// Missing blocks are found before anything is sent; damaged ones, when they are read.
-pub(super) fn all_there(
+pub(super) fn check_blocks_exist(
     directory: &Directory,
     manifest: &Manifest,
     places: &[usize],

@@ -1,5 +1,5 @@
-//! The messages of `ReadSnapshot`: the digests that are known are sent, and the blocks that come are
-//! checked before anything is computed from them.
+//! The client side of `ReadSnapshot`: sends the digests of known blocks, and validates each
+//! response before it is used.
 
 use std::sync::Arc;
 
@@ -14,12 +14,12 @@ use crate::{
     error::Error,
 };
 
-/// Half of what the API takes in one message.
+/// Digests per message: half the API's limit.
 const KNOWN_MAX: usize = 16_384;
 /// A larger size of a disk is taken for an error.
 const DISK_BYTES_MAX: u64 = 64 << 40;
 
-/// The spec, then what is known.
+/// The request stream: the spec, then the known digests.
 pub(super) fn messages(
     snapshot: &str,
     place: usize,
@@ -40,7 +40,7 @@ pub(super) fn messages(
     stream::iter(std::iter::once(spec).chain(parts).map(message))
 }
 
-/// A block as it came.
+/// A received block.
 #[derive(Debug)]
 pub(super) struct Block {
     pub(super) index: usize,
@@ -50,21 +50,21 @@ pub(super) struct Block {
 }
 
 impl Block {
-    /// With the zeros behind the disk's end, and compared with its digest.
+    /// Pads the block to full size and verifies its digest.
     pub(super) fn whole(&self, place: usize) -> Result<Vec<u8>, Error> {
         let mut data = self.data.to_vec();
         data.resize(BLOCK_BYTES, 0);
         if Digest::of(&data) == self.digest {
             return Ok(data);
         }
-        let text = format!("disk {place}: block {} is not what its digest says", self.index);
+        let text = format!("disk {place}: block {} does not match its digest", self.index);
         Err(Error::Local(text))
     }
 }
 
-/// What one message means.
+/// A validated response message.
 #[derive(Debug)]
-pub(super) enum Said {
+pub(super) enum SnapshotMessage {
     /// The first one: how large the disk is.
     Size,
     /// Nothing but zeros up to here.
@@ -77,7 +77,7 @@ pub(super) enum Said {
 /// Checks the messages of one disk's stream.
 pub(super) struct Reader<'a> {
     pub(super) place: usize,
-    pub(super) said: &'a [Option<Digest>],
+    pub(super) announced: &'a [Option<Digest>],
     pub(super) size_bytes: Option<u64>,
     /// The first block that may come.
     pub(super) next: u64,
@@ -88,28 +88,33 @@ impl Reader<'_> {
         usize::try_from(self.size_bytes.unwrap_or(0).div_ceil(BLOCK_BYTES as u64)).unwrap_or(0)
     }
 
-    pub(super) fn take(&mut self, answer: ReadSnapshotResponse) -> Result<Said, String> {
+    pub(super) fn take(&mut self, answer: ReadSnapshotResponse) -> Result<SnapshotMessage, String> {
         const STEP: u64 = BLOCK_BYTES as u64;
         let place = self.place;
         let Some(size_bytes) = self.size_bytes else {
             if answer.size_bytes == 0 || answer.size_bytes > DISK_BYTES_MAX {
-                return Err(format!("disk {place}: a size of {} bytes", answer.size_bytes));
+                return Err(format!(
+                    "disk {place}: received an invalid size of {} bytes",
+                    answer.size_bytes
+                ));
             }
             self.size_bytes = Some(answer.size_bytes);
-            return Ok(Said::Size);
+            return Ok(SnapshotMessage::Size);
         };
         let offset = answer.offset;
         let index = offset / STEP;
         if answer.digest.is_empty() && answer.data.is_empty() {
             if offset > size_bytes || offset < self.next.saturating_mul(STEP).min(size_bytes) {
-                return Err(format!("disk {place}: zeros up to {offset}, out of order"));
+                return Err(format!(
+                    "disk {place}: received an out-of-order zero range ending at {offset}"
+                ));
             }
             self.next = offset.div_ceil(STEP);
-            return Ok(Said::Zeros { until: offset });
+            return Ok(SnapshotMessage::Zeros { until: offset });
         }
         if !offset.is_multiple_of(STEP) || offset >= size_bytes || index < self.next {
             return Err(format!(
-                "disk {place}: a block at {offset}, out of order or no place of one"
+                "disk {place}: received a block at an invalid or out-of-order offset {offset}"
             ));
         }
         self.next = index + 1;
@@ -119,13 +124,17 @@ impl Reader<'_> {
             .map_err(|_| format!("disk {place}: block {index} has no SHA-256"))?;
         let digest = Digest(digest);
         let length = (size_bytes - offset).min(STEP) as usize;
-        let known = self.said.get(index).copied().flatten() == Some(digest);
+        let known = self.announced.get(index).copied().flatten() == Some(digest);
         match answer.data.len() {
             0 if known => {}
             n if n == length => {}
-            n => return Err(format!("disk {place}: block {index} has {n} bytes of {length}")),
+            n => {
+                return Err(format!(
+                    "disk {place}: block {index} has {n} bytes, expected {length}"
+                ));
+            }
         }
-        Ok(Said::Block(Block { index, digest, data: answer.data }))
+        Ok(SnapshotMessage::Block(Block { index, digest, data: answer.data }))
     }
 }
 
@@ -144,16 +153,16 @@ mod tests {
     fn a_stream_is_checked() {
         const MIB: u64 = 1 << 20;
         let known = Digest([1; 32]);
-        let said = [Some(known), None];
+        let announced = [Some(known), None];
         let reader = || {
-            let mut reader = Reader { place: 0, said: &said, size_bytes: None, next: 0 };
+            let mut reader = Reader { place: 0, announced: &announced, size_bytes: None, next: 0 };
             let first = ReadSnapshotResponse { size_bytes: MIB + 512, ..Default::default() };
-            assert!(matches!(reader.take(first).unwrap(), Said::Size));
+            assert!(matches!(reader.take(first).unwrap(), SnapshotMessage::Size));
             assert_eq!(reader.block_total(), 2);
             reader
         };
-        let block = |said: Said| match said {
-            Said::Block(block) => block,
+        let block = |message| match message {
+            SnapshotMessage::Block(block) => block,
             other => panic!("{other:?}"),
         };
         assert!(block(reader().take(answer(0, known, &[])).unwrap()).data.is_empty());
@@ -165,7 +174,9 @@ mod tests {
         assert!(reader_at_end.take(answer(0, known, &[])).is_err(), "out of order");
         tail[0] = 6;
         let other = Block { data: tail.clone().into(), ..last };
-        assert!(other.whole(0).unwrap_err().to_string().contains("block 1 is not what its digest"));
+        assert!(
+            other.whole(0).unwrap_err().to_string().contains("block 1 does not match its digest")
+        );
         for (offset, digest, data) in [
             (512, known, &[][..]),
             (2 * MIB, known, &[]),
@@ -179,8 +190,11 @@ mod tests {
         let zeros = |offset| ReadSnapshotResponse { offset, ..Default::default() };
         let mut waiting = reader();
         for until in [MIB, MIB, MIB + 512] {
-            let said = waiting.take(zeros(until)).unwrap();
-            assert!(matches!(said, Said::Zeros { until: at } if at == until), "{said:?}");
+            let message = waiting.take(zeros(until)).unwrap();
+            assert!(
+                matches!(message, SnapshotMessage::Zeros { until: at } if at == until),
+                "{message:?}"
+            );
         }
         assert!(waiting.take(zeros(MIB)).is_err(), "it goes back");
         assert!(waiting.take(answer(MIB, Digest::of(&padded), &tail)).is_err(), "not zeros then");
@@ -188,7 +202,7 @@ mod tests {
         let odd = ReadSnapshotResponse { digest: vec![1; 31].into(), ..Default::default() };
         assert!(reader().take(odd).unwrap_err().contains("no SHA-256"));
         for size_bytes in [0, u64::MAX] {
-            let mut reader = Reader { place: 0, said: &[], size_bytes: None, next: 0 };
+            let mut reader = Reader { place: 0, announced: &[], size_bytes: None, next: 0 };
             assert!(
                 reader.take(ReadSnapshotResponse { size_bytes, ..Default::default() }).is_err()
             );

@@ -1,4 +1,4 @@
-//! Tokens and the audit.
+//! Text output for tokens and the audit log.
 
 use std::time::SystemTime;
 
@@ -26,8 +26,8 @@ pub(crate) fn token_line(token: &Token) -> String {
         line.push_str(&format!(" of {}", token.tenant));
     }
     match token.expire_time.as_ref() {
-        Some(end) => line.push_str(&format!(", until {}", time(Some(end)))),
-        None => line.push_str(", without an end"),
+        Some(end) => line.push_str(&format!(", expires {}", time(Some(end)))),
+        None => line.push_str(", never expires"),
     }
     line
 }
@@ -54,12 +54,12 @@ pub(crate) fn tokens(tokens: &[Token], now: SystemTime) -> String {
     table.render()
 }
 
-/// Who calls.
+/// The caller's identity.
 pub(crate) fn who(me: &WhoAmIResponse) -> String {
     let mut page = Page::default();
     match &me.token {
         Some(token) => {
-            let name = if token.name.is_empty() { "of the controllers' configuration" } else { "" };
+            let name = if token.name.is_empty() { "admin token (--admin-token-file)" } else { "" };
             page.line("token", if name.is_empty() { short(&token.name) } else { name });
             page.line("role", &role(token.role()));
             page.line("tenant", &token.tenant);
@@ -67,12 +67,12 @@ pub(crate) fn who(me: &WhoAmIResponse) -> String {
         }
         None => page.line("token", "none"),
     }
-    let closed = if me.closed { "calls need a token" } else { "calls are served without a token" };
+    let closed = if me.closed { "authentication required" } else { "authentication not required" };
     page.line("cluster", closed);
     page.text
 }
 
-/// Who did what, in the order in which it happened.
+/// The audit log, oldest first.
 pub(crate) fn audit(entries: &[AuditEntry]) -> String {
     let mut table = Table::new(&["TIME", "TOKEN", "ROLE", "CALL", "TARGET", "OUTCOME", "FROM"]);
     for entry in entries {

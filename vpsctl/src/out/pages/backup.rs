@@ -1,9 +1,11 @@
-//! Backups in a directory.
+//! Text output for backups.
+
+use drover_types::format_size;
 
 use crate::{
     backup::Manifest,
     out::{
-        human::{plural, short, size},
+        human::{plural, short},
         table::Table,
     },
 };
@@ -18,8 +20,8 @@ pub(crate) fn backups(manifests: &[Manifest]) -> String {
             manifest.snapshot_time.clone(),
             if manifest.quiesced { "yes" } else { "no" }.to_owned(),
             manifest.disks.len().to_string(),
-            size(manifest.size_bytes()),
-            size(data_bytes(manifest.block_count())),
+            format_size(manifest.size_bytes()),
+            format_size(data_bytes(manifest.block_count())),
         ]);
     }
     table.render()
@@ -34,25 +36,25 @@ pub(crate) fn backed_up(manifest: &Manifest, received_bytes: u64, added_blocks: 
     let disks = plural(manifest.disks.len(), "disk");
     let frozen = if manifest.quiesced { "frozen" } else { "not frozen" };
     format!(
-        "{} has {disks} of {}, {}, filesystems {frozen}: {} transferred, {} new\n",
+        "{} contains {disks} of {}, {}, filesystems {frozen}: {} transferred, {} new\n",
         manifest.name,
         short(&manifest.domain),
-        size(manifest.size_bytes()),
-        size(received_bytes),
-        size(data_bytes(added_blocks)),
+        format_size(manifest.size_bytes()),
+        format_size(received_bytes),
+        format_size(data_bytes(added_blocks)),
     )
 }
 
 /// The result of checking one backup.
-pub(crate) struct Verified {
+pub(crate) struct VerifyReport {
     pub(crate) name: String,
     pub(crate) block_count: u64,
     /// Digests of blocks, each with its fault.
     pub(crate) damaged: Vec<(String, String)>,
 }
 
-impl Verified {
-    /// For programs.
+impl VerifyReport {
+    /// The JSON output.
     pub(crate) fn view(&self) -> serde_json::Value {
         let damaged: Vec<_> = self
             .damaged
@@ -69,11 +71,11 @@ impl Verified {
 }
 
 /// The backups, and below them each damaged block.
-pub(crate) fn verified(backups: &[Verified]) -> String {
+pub(crate) fn verified(backups: &[VerifyReport]) -> String {
     let mut table = Table::new(&["NAME", "STATE", "BLOCKS", "DAMAGED"]);
     let mut troubles = String::new();
     for backup in backups {
-        let state = if backup.damaged.is_empty() { "whole" } else { "DAMAGED" };
+        let state = if backup.damaged.is_empty() { "ok" } else { "DAMAGED" };
         table.row(vec![
             backup.name.clone(),
             state.to_owned(),

@@ -1,12 +1,13 @@
-//! Tenants, plans, contracts and webhooks.
+//! Text output for tenants, plans, contracts and webhooks.
 
 use drover_proto::v1::{
     ChangePlanResponse, Contract, Delivery, Plan, Tenant, TrafficAction, Webhook,
 };
+use drover_types::format_size;
 
 use super::{Page, firewall::bandwidth};
 use crate::out::{
-    human::{count, or_dash, short, short_or_dash, size},
+    human::{count, or_dash, short, short_or_dash},
     table::Table,
 };
 
@@ -27,8 +28,8 @@ pub(crate) fn tenants(all: &[Tenant]) -> String {
             short(&tenant.name).to_owned(),
             of(used.domains(), quota.domains, count),
             of(used.vcpus(), quota.vcpus, count),
-            of(used.memory_bytes(), quota.memory_bytes, size),
-            of(used.disk_bytes(), quota.disk_bytes, size),
+            of(used.memory_bytes(), quota.memory_bytes, format_size),
+            of(used.disk_bytes(), quota.disk_bytes, format_size),
             of(used.ipv4_addresses(), quota.ipv4_addresses, count),
             or_dash(&tenant.external_id),
             or_dash(&tenant.display_name),
@@ -45,9 +46,9 @@ pub(crate) fn plans(all: &[Plan]) -> String {
             short(&plan.name).to_owned(),
             plan.version.to_string(),
             plan.vcpus.to_string(),
-            size(plan.memory_bytes),
-            size(plan.disk_bytes),
-            limit(plan.traffic_bytes, size),
+            format_size(plan.memory_bytes),
+            format_size(plan.disk_bytes),
+            limit(plan.traffic_bytes, format_size),
             limit(plan.bits_per_second, bandwidth),
             short_or_dash(&plan.network),
         ]);
@@ -65,8 +66,8 @@ pub(crate) fn plan(plan: &Plan) -> String {
         &format!(
             "{} vCPU, {}, disk {}",
             plan.vcpus,
-            size(plan.memory_bytes),
-            size(plan.disk_bytes)
+            format_size(plan.memory_bytes),
+            format_size(plan.disk_bytes)
         ),
     );
     page.line("pool", &plan.pool);
@@ -74,18 +75,18 @@ pub(crate) fn plan(plan: &Plan) -> String {
     page.line("port", &limit(plan.bits_per_second, bandwidth));
     page.line(
         if plan.incoming_is_free { "traffic out" } else { "traffic" },
-        &limit(plan.traffic_bytes, size),
+        &limit(plan.traffic_bytes, format_size),
     );
     for threshold in &plan.thresholds {
         let action = match threshold.action() {
-            TrafficAction::Unspecified => "an event".to_owned(),
-            TrafficAction::Slow => format!("slowed to {}", bandwidth(threshold.bits_per_second)),
+            TrafficAction::Unspecified => "event only".to_owned(),
+            TrafficAction::Slow => format!("throttled to {}", bandwidth(threshold.bits_per_second)),
             TrafficAction::Suspend => "suspended".to_owned(),
         };
         page.line(&format!("at {} %", threshold.percent), &action);
     }
     page.line("snapshots", &plan.snapshots.map(|most| most.to_string()).unwrap_or_default());
-    page.line("backups", &plan.backups.map(|most| format!("{most} a month")).unwrap_or_default());
+    page.line("backups", &plan.backups.map(|most| format!("{most} per month")).unwrap_or_default());
     for (key, value) in &plan.metadata {
         page.line("metadata", &format!("{key}={value}"));
     }
@@ -97,7 +98,7 @@ pub(crate) fn contract(contract: &Contract) -> String {
     page.line(
         "contract",
         &match (&contract.delete_time, &contract.suspension) {
-            (Some(time), _) => format!("terminated: it is deleted at {time}"),
+            (Some(time), _) => format!("terminated: will be deleted at {time}"),
             (None, Some(suspension)) => format!("suspended: {}", suspension.reason),
             (None, None) => "in service".to_owned(),
         },
@@ -108,7 +109,9 @@ pub(crate) fn contract(contract: &Contract) -> String {
     page.line("port", &limit(contract.bits_per_second, bandwidth));
     page.line(
         "traffic",
-        &limit(contract.traffic_percent.into(), |percent| format!("has reached {percent} %")),
+        &limit(contract.traffic_percent.into(), |percent| {
+            format!("reached {percent} % of the allowance")
+        }),
     );
     for (address, name) in &contract.reverse_dns {
         page.line("reverse DNS", &format!("{address} is {name}"));
@@ -119,7 +122,7 @@ pub(crate) fn contract(contract: &Contract) -> String {
 pub(crate) fn plan_change(change: &ChangePlanResponse) -> String {
     let mut page = Page::default();
     for (label, fields) in
-        [("at once", &change.changed_now), ("at restart", &change.changed_at_restart)]
+        [("immediately", &change.changed_now), ("at restart", &change.changed_at_restart)]
     {
         page.line(label, &if fields.is_empty() { "nothing".to_owned() } else { fields.join(", ") });
     }
@@ -151,7 +154,7 @@ pub(crate) fn deliveries(all: &[Delivery]) -> String {
             delivery.attempts.to_string(),
             delivery
                 .next_attempt_time
-                .map_or_else(|| "given up".to_owned(), |time| time.to_string()),
+                .map_or_else(|| "none (failed)".to_owned(), |time| time.to_string()),
             or_dash(&delivery.error),
         ]);
     }

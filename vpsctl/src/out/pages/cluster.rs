@@ -1,10 +1,11 @@
-//! The cluster's status, and events.
+//! Text output for cluster status, the load balancing policy and events.
 
 use drover_proto::v1::{ClusterPolicy, ClusterStatus, Event, ListLinksResponse};
+use drover_types::format_size;
 
 use super::Page;
 use crate::out::{
-    human::{enum_name, or_dash, short, size, time_of},
+    human::{enum_name, or_dash, short, time_of},
     table::Table,
 };
 
@@ -13,7 +14,7 @@ pub(crate) fn cluster(status: &ClusterStatus) -> String {
     let mut page = Page::default();
     page.line("cluster", &status.cluster_id);
     let leader = match status.leader_id {
-        0 => "none is known".to_owned(),
+        0 => "none".to_owned(),
         id => format!("member {id}, term {}", status.term),
     };
     page.line("leader", &leader);
@@ -27,7 +28,7 @@ pub(crate) fn cluster(status: &ClusterStatus) -> String {
         let names = awaited.join(", ");
         page.line(
             "restored",
-            &format!("nothing is changed before these have said what they run: {names}"),
+            &format!("changes are blocked until these nodes report their domains: {names}"),
         );
     }
     format!("{}\n{}", page.text, members(status))
@@ -36,14 +37,14 @@ pub(crate) fn cluster(status: &ClusterStatus) -> String {
 /// The controllers.
 pub(crate) fn members(status: &ClusterStatus) -> String {
     let mut table =
-        Table::new(&["MEMBER", "ADDRESS", "ROLE", "REACHABLE", "APPLIED", "DISK FREE", "REFUSES"]);
+        Table::new(&["MEMBER", "ADDRESS", "ROLE", "REACHABLE", "APPLIED", "DISK FREE", "ERROR"]);
     for member in &status.members {
         let applied = if member.applied_index == 0 {
             "-".to_owned()
         } else {
             member.applied_index.to_string()
         };
-        let answered = if member.id == status.answered_by { " (answered)" } else { "" };
+        let answered = if member.id == status.answered_by { " (queried)" } else { "" };
         table.row(vec![
             format!("{}{answered}", member.id),
             member.address.clone(),
@@ -52,8 +53,8 @@ pub(crate) fn members(status: &ClusterStatus) -> String {
             applied,
             match member.disk_bytes {
                 0 => "-".to_owned(),
-                _ if member.disk_low => format!("{}, low", size(member.disk_free_bytes)),
-                _ => size(member.disk_free_bytes),
+                _ if member.disk_low => format!("{}, low", format_size(member.disk_free_bytes)),
+                _ => format_size(member.disk_free_bytes),
             },
             member.refusal.clone(),
         ]);
@@ -61,10 +62,10 @@ pub(crate) fn members(status: &ClusterStatus) -> String {
     table.render()
 }
 
-/// How everybody speaks with the controllers: whoever speaks without TLS comes first.
+/// The TLS status of connections to the controllers, plaintext connections first.
 pub(crate) fn links(answer: &ListLinksResponse) -> String {
     if !answer.closed && answer.links.iter().all(|link| !link.tls) {
-        return "\nnobody speaks TLS: vpsctl cluster init makes certificates\n".to_owned();
+        return "\nTLS is not in use: create a CA with vpsctl cluster init\n".to_owned();
     }
     let mut links: Vec<_> = answer.links.iter().collect();
     links.sort_by_key(|link| (link.tls, &link.peer, link.controller));
@@ -78,13 +79,13 @@ pub(crate) fn links(answer: &ListLinksResponse) -> String {
         ]);
     }
     let closed = match answer.closed {
-        true => "nobody is served without TLS",
-        false => "also spoken without TLS: vpsctl cluster require-tls ends that",
+        true => "TLS is required",
+        false => "TLS is optional: enforce it with vpsctl cluster require-tls",
     };
     format!("\n{closed}\n{}", table.render())
 }
 
-/// What the cluster does by itself.
+/// The load balancing policy.
 pub(crate) fn policy(policy: &ClusterPolicy) -> String {
     let balance = policy.balance.clone().unwrap_or_default();
     let or = |value: u32, default: &str| match value {

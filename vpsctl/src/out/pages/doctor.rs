@@ -1,10 +1,10 @@
-//! What `vpsctl doctor` has found.
+//! Text output for `vpsctl doctor`.
 
 use drover_proto::v1::{Finding, Verdict};
 
 use crate::out::human::{enum_name, plural, short};
 
-/// What is well is only counted, unless `all`.
+/// Lists the findings. Passed checks are only counted unless `all` is set.
 pub(crate) fn findings(findings: &[Finding], all: bool) -> String {
     let mut text = String::new();
     for found in findings.iter().filter(|found| all || found.verdict() != Verdict::Ok) {
@@ -16,7 +16,7 @@ pub(crate) fn findings(findings: &[Finding], all: bool) -> String {
             found.message
         );
         if !found.advice.is_empty() {
-            text += &format!("{:<8} to do: {}\n", "", found.advice);
+            text += &format!("{:<8} hint: {}\n", "", found.advice);
         }
     }
     let count = |verdict| findings.iter().filter(|found| found.verdict() == verdict).count();

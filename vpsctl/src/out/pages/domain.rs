@@ -1,12 +1,13 @@
-//! Domains.
+//! Text output for domains and guest agent reports.
 
 use std::time::SystemTime;
 
 use drover_proto::v1::{CloudInit, Disk, Domain, DomainSpec, Firmware, Guest, NetworkInterface};
+use drover_types::format_size;
 
 use super::{Page, cores, with_reason};
 use crate::out::{
-    human::{age, enum_name, or_dash, plural, short, short_or_dash, size, time_of},
+    human::{age, enum_name, or_dash, plural, short, short_or_dash, time_of},
     table::Table,
 };
 
@@ -21,7 +22,7 @@ pub(crate) fn domains(domains: &[Domain], now: SystemTime) -> String {
             state_text(domain),
             short_or_dash(&domain.node),
             spec.vcpus.to_string(),
-            size(spec.memory_bytes),
+            format_size(spec.memory_bytes),
             or_dash(&domain.addresses.join(" ")),
             age(domain.create_time.as_ref(), now),
             domain.state_reason.clone(),
@@ -39,10 +40,10 @@ pub(crate) fn domain(domain: &Domain, now: SystemTime) -> String {
     page.line("state", &with_reason(&state_text(domain), &domain.state_reason));
     page.line("rescue", &rescue_text(domain));
     page.line("node", &format!("{}, epoch {}", short_or_dash(&domain.node), domain.epoch));
-    page.line("wanted", &enum_name(domain.desired_power().as_str_name(), "POWER_STATE_"));
+    page.line("desired state", &enum_name(domain.desired_power().as_str_name(), "POWER_STATE_"));
     page.line("external id", &domain.external_id);
     page.text.extend(domain.contract.as_ref().map(super::contract));
-    page.line("size", &format!("{} vCPU, {}", spec.vcpus, size(spec.memory_bytes)));
+    page.line("size", &format!("{} vCPU, {}", spec.vcpus, format_size(spec.memory_bytes)));
     page.line("next start", &next_text(domain, &spec));
     page.line("addresses", &domain.addresses.join(" "));
     for disk in &spec.disks {
@@ -51,13 +52,15 @@ pub(crate) fn domain(domain: &Domain, now: SystemTime) -> String {
     for interface in &spec.interfaces {
         page.line("interface", &interface_text(interface));
     }
-    page.line("seed", &spec.cloud_init.as_ref().map(seed_text).unwrap_or_default());
+    page.line("cloud-init", &spec.cloud_init.as_ref().map(seed_text).unwrap_or_default());
     let firmware = match boot.firmware() {
         Firmware::Unspecified => domain.firmware(),
         firmware => firmware,
     };
     match firmware {
-        Firmware::Unspecified if boot.kernel.is_empty() => page.line("kernel", "the first disk's"),
+        Firmware::Unspecified if boot.kernel.is_empty() => {
+            page.line("kernel", "from the first disk")
+        }
         Firmware::Unspecified => page.line("kernel", &boot.kernel),
         firmware => {
             let name = enum_name(firmware.as_str_name(), "FIRMWARE_");
@@ -71,9 +74,9 @@ pub(crate) fn domain(domain: &Domain, now: SystemTime) -> String {
     page.line("clock zone", &spec.clock_zone);
     page.line("drain policy", &enum_name(spec.drain_policy().as_str_name(), "DRAIN_POLICY_"));
     if let Some(usage) = &domain.usage {
-        let memory = size(usage.memory_resident_bytes);
+        let memory = format_size(usage.memory_resident_bytes);
         let uptime = time_of(usage.uptime.as_ref());
-        page.line("measured", &format!("{}, {memory}, up {uptime}", cores(usage.cpu_millicores)));
+        page.line("usage", &format!("{}, {memory}, up {uptime}", cores(usage.cpu_millicores)));
     }
     page.line("last exit", &enum_name(domain.last_exit().as_str_name(), "EXIT_REASON_"));
     for (key, value) in &spec.labels {
@@ -81,15 +84,15 @@ pub(crate) fn domain(domain: &Domain, now: SystemTime) -> String {
     }
     let rules = spec.placement.clone().unwrap_or_default();
     for label in &rules.node_labels {
-        page.line("only on", &format!("nodes with {label}"));
+        page.line("node selector", label);
     }
     for rule in &rules.groups {
         let by = match rule.node_label.as_str() {
             "" => String::new(),
             label => format!(", by {label}"),
         };
-        let soft = if rule.soft { ", where it can be" } else { "" };
-        let label = if rule.together { "together with" } else { "apart from" };
+        let soft = if rule.soft { ", soft" } else { "" };
+        let label = if rule.together { "affinity" } else { "anti-affinity" };
         page.line(label, &format!("group {}{by}{soft}", rule.group));
     }
     page.line("operation", short(&domain.operation));
@@ -100,9 +103,9 @@ pub(crate) fn domain(domain: &Domain, now: SystemTime) -> String {
         let when = age(placement.time.as_ref(), now);
         let chosen = short_or_dash(&placement.node);
         page.line("placed", &format!("{chosen}, score {:.3}, {when} ago", placement.score));
-        page.line("why", &placement.reason);
+        page.line("reason", &placement.reason);
         for rejected in &placement.rejected {
-            page.line("not", &format!("{}: {}", short(&rejected.node), rejected.reason));
+            page.line("rejected", &format!("{}: {}", short(&rejected.node), rejected.reason));
         }
     }
     page.text
@@ -122,7 +125,7 @@ fn state_text(domain: &Domain) -> String {
 fn rescue_text(domain: &Domain) -> String {
     match short(&domain.rescue_image) {
         "" => String::new(),
-        image => format!("boots {image}, its own disks behind it"),
+        image => format!("boots from {image}, with its own disks attached"),
     }
 }
 
@@ -136,12 +139,11 @@ fn next_text(domain: &Domain, spec: &DomainSpec) -> String {
     };
     match (vcpus, memory) == (spec.vcpus, spec.memory_bytes) {
         true => String::new(),
-        false => format!("{vcpus} vCPU, {}", size(memory)),
+        false => format!("{vcpus} vCPU, {}", format_size(memory)),
     }
 }
 
-/// What the agent inside a guest reports. Control characters, which could move the terminal's cursor,
-/// are left out.
+/// The guest agent's report. Control characters are removed, because the guest is untrusted.
 pub(crate) fn guest(domain: &str, guest: &Guest) -> String {
     let plain = |text: &str| text.chars().filter(|c| !c.is_control()).collect::<String>();
     let mut page = Page::default();
@@ -161,14 +163,14 @@ pub(crate) fn guest(domain: &str, guest: &Guest) -> String {
 fn disk_text(disk: &Disk) -> String {
     let size = match disk.size_bytes {
         0 => "the image's size".to_owned(),
-        bytes => size(bytes),
+        bytes => format_size(bytes),
     };
     let pool = if disk.pool.is_empty() { "the node's first pool" } else { &disk.pool };
     let mut parts = vec![format!("{}: {size} in {pool}", short_or_dash(&disk.volume))];
     parts.push(match disk.image.as_str() {
         _ if disk.uefi_variables => "for UEFI variables".to_owned(),
-        image if disk.cdrom => format!("installation medium {}", short(image)),
-        "" => "made blank".to_owned(),
+        image if disk.cdrom => format!("installation media {}", short(image)),
+        "" => "created blank".to_owned(),
         image => format!("from {}", short(image)),
     });
     if !disk.xen_device.is_empty() {
@@ -182,7 +184,7 @@ fn disk_text(disk: &Disk) -> String {
         parts.push(format!("{} requests/s", limits.requests_per_second));
     }
     if limits.bytes_per_second > 0 {
-        parts.push(format!("{}/s", self::size(limits.bytes_per_second)));
+        parts.push(format!("{}/s", format_size(limits.bytes_per_second)));
     }
     parts.join(", ")
 }
@@ -221,7 +223,7 @@ fn seed_text(seed: &CloudInit) -> String {
     }
     parts.push(plural(seed.ssh_authorized_keys.len(), "SSH key"));
     if !seed.user_data.is_empty() {
-        parts.push(format!("{} of user data", size(seed.user_data.len() as u64)));
+        parts.push(format!("{} of user data", format_size(seed.user_data.len() as u64)));
     }
     parts.join(", ")
 }
@@ -250,7 +252,7 @@ mod tests {
         let text = domain(&changed, SystemTime::UNIX_EPOCH);
         for line in [
             "state         running (rescue)",
-            "rescue        boots rescue, its own disks behind it",
+            "rescue        boots from rescue, with its own disks attached",
             "next start    2 vCPU, 4 GiB",
         ] {
             assert!(text.lines().any(|l| l == line), "no \"{line}\" in\n{text}");
@@ -331,13 +333,13 @@ mod tests {
         let text = domain(&domain_with_all, SystemTime::UNIX_EPOCH);
         for line in [
             "disk          web1-0: 10 GiB in ssd, from debian13",
-            "disk          web1-1: 5 GiB in the node's first pool, made blank, read-only, \
+            "disk          web1-1: 5 GiB in the node's first pool, created blank, read-only, \
              500 requests/s, 100 MiB/s",
             "interface     52:54:00:00:00:01 in lan on br0: 10.0.0.5/24, 2001:db8::5/64, \
              gateway 10.0.0.1, gateway fe80::1, name servers 10.0.0.53",
             "interface     52:54:00:00:00:02 on the node's bridge",
-            "seed          host name www, 1 SSH key, 31 B of user data",
-            "kernel        the first disk's",
+            "cloud-init    host name www, 1 SSH key, 31 B of user data",
+            "kernel        from the first disk",
         ] {
             assert!(text.lines().any(|l| l == line), "no \"{line}\" in\n{text}");
         }

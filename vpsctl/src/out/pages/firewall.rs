@@ -1,4 +1,4 @@
-//! A domain's firewall.
+//! Text output for a domain's firewall.
 
 use drover_proto::v1::{
     Domain, Firewall, FirewallAction, FirewallDirection, FirewallProtocol, FirewallRule,
@@ -8,30 +8,30 @@ use drover_proto::v1::{
 use super::Page;
 use crate::out::{human::short, table::Table};
 
-/// What it lets through, its rules by number, and what it has dropped.
+/// The default actions, limits, drop counters and numbered rules.
 pub(crate) fn firewall(domain: &Domain, firewall: &Firewall) -> String {
     let mut page = Page::default();
     page.line("domain", short(&domain.name));
-    page.line("incoming", &format!("{} what no rule names", action(firewall.incoming())));
-    page.line("outgoing", &format!("{} what no rule names", action(firewall.outgoing())));
+    page.line("incoming", &format!("{} by default", action(firewall.incoming())));
+    page.line("outgoing", &format!("{} by default", action(firewall.outgoing())));
     page.line(
-        "source",
+        "anti-spoofing",
         match firewall.source_check() {
-            SourceCheck::On => "only the domain's own addresses",
-            SourceCheck::Off | SourceCheck::Unspecified => "not checked",
+            SourceCheck::On => "on",
+            SourceCheck::Off | SourceCheck::Unspecified => "off",
         },
     );
     if firewall.bits_per_second > 0 {
         page.line("bandwidth", &format!("{} each way", bandwidth(firewall.bits_per_second)));
     }
     if firewall.packets_per_second > 0 {
-        page.line("packets", &format!("{} a second each way", firewall.packets_per_second));
+        page.line("packets", &format!("{} per second each way", firewall.packets_per_second));
     }
     if let Some(usage) = &domain.usage {
         let dropped = [
-            (usage.net_foreign_source_frames, "from foreign addresses"),
+            (usage.net_foreign_source_frames, "by anti-spoofing"),
             (usage.net_denied_frames, "by rules"),
-            (usage.net_over_limit_frames, "over a limit"),
+            (usage.net_over_limit_frames, "by rate limits"),
         ];
         let dropped = dropped.iter().filter(|(count, _)| *count > 0);
         let dropped: Vec<String> = dropped.map(|(count, what)| format!("{count} {what}")).collect();
@@ -66,7 +66,7 @@ fn action(action: FirewallAction) -> &'static str {
     }
 }
 
-/// As it is typed.
+/// Formats a service in command-line syntax.
 fn service(rule: &FirewallRule) -> String {
     let protocol = match rule.protocol() {
         FirewallProtocol::Unspecified => "any",

@@ -1,5 +1,4 @@
-//! Answers as text for people: lists as tables, one object as a page, plans and reports as text
-//! around a table.
+//! Human-readable output: a table for a list, and a page of labelled lines for a single resource.
 
 mod access;
 mod backup;
@@ -20,7 +19,7 @@ use std::fmt::Write;
 
 pub(crate) use self::{
     access::{audit, token_line, tokens, who},
-    backup::{Verified, backed_up, backups, verified},
+    backup::{VerifyReport, backed_up, backups, verified},
     billing::{contract, deliveries, plan, plan_change, plans, tenants, webhooks},
     cluster::{cluster, event, links, members, policy},
     doctor::findings,

@@ -1,11 +1,12 @@
-//! Plans of drains and balances, and what became of them.
+//! Text output for the plans and results of drains and load balancing.
 
 use std::fmt::Write;
 
 use drover_proto::v1::{BalancePlan, DrainPlan, MoveState, PlannedMove};
+use drover_types::format_size;
 
 use crate::out::{
-    human::{enum_name, plural, short, short_or_dash, size, time_of, time_us},
+    human::{enum_name, plural, short, short_or_dash, time_of, time_us},
     table::Table,
 };
 
@@ -13,7 +14,7 @@ use crate::out::{
 pub(crate) fn drain_plan(plan: &DrainPlan) -> String {
     let node = short(&plan.node);
     if plan.moves.is_empty() {
-        return format!("{node} holds no domain: a drain would only cordon it.\n");
+        return format!("{node} has no domains: a drain would only cordon it.\n");
     }
     let blocked = blocked(&plan.moves);
     let going = plan.moves.len() - blocked;
@@ -30,23 +31,23 @@ pub(crate) fn drain_plan(plan: &DrainPlan) -> String {
     text
 }
 
-/// How many rows of a plan cannot move.
+/// The number of domains in a plan that cannot be migrated.
 pub(crate) fn blocked(moves: &[PlannedMove]) -> usize {
     moves.iter().filter(|m| m.state() == MoveState::Blocked).count()
 }
 
-/// How many domains a drain or balance that has ended left where they were.
+/// The number of domains that a finished drain or balance did not migrate.
 pub(crate) fn left(moves: &[PlannedMove]) -> usize {
     moves.iter().filter(|m| !matches!(m.state(), MoveState::Moved | MoveState::Skipped)).count()
 }
 
 fn moves_planned(moves: &[PlannedMove]) -> String {
-    let mut table = Table::new(&["DOMAIN", "MEMORY", "FROM", "TO", "TIME", "WHY"]);
+    let mut table = Table::new(&["DOMAIN", "MEMORY", "FROM", "TO", "TIME", "REASON"]);
     for planned in moves {
         let cannot = planned.state() == MoveState::Blocked;
         table.row(vec![
             short(&planned.domain).to_owned(),
-            size(planned.memory_bytes),
+            format_size(planned.memory_bytes),
             short_or_dash(&planned.from_node),
             if cannot { "cannot move".to_owned() } else { short_or_dash(&planned.to_node) },
             if cannot { "-".to_owned() } else { time_of(planned.expected_time.as_ref()) },
@@ -56,9 +57,9 @@ fn moves_planned(moves: &[PlannedMove]) -> String {
     table.render()
 }
 
-/// What became of each move.
+/// The result of each migration.
 pub(crate) fn moves_done(moves: &[PlannedMove]) -> String {
-    let mut table = Table::new(&["DOMAIN", "FROM", "TO", "STATE", "TOTAL", "PAUSE", "WHY"]);
+    let mut table = Table::new(&["DOMAIN", "FROM", "TO", "STATE", "TOTAL", "DOWNTIME", "REASON"]);
     let measured = |us| if us == 0 { "-".to_owned() } else { time_us(us) };
     for done in moves {
         let why = if done.error.is_empty() { &done.reason } else { &done.error };
@@ -80,13 +81,13 @@ pub(crate) fn balance_plan(plan: &BalancePlan) -> String {
     if plan.moves.is_empty() {
         let imbalance = plan.imbalance_before;
         return format!(
-            "Nothing to move: no migration would even out the load ({imbalance:.1}).\n"
+            "Nothing to move: no migration would reduce the imbalance ({imbalance:.1}).\n"
         );
     }
     format!(
         "{} would bring the imbalance from {:.1} to {:.1} (standard deviation of the nodes' load, \
          in thousandths of their capacity).\n\n{}",
-        plural(plan.moves.len(), "move"),
+        plural(plan.moves.len(), "migration"),
         plan.imbalance_before,
         plan.imbalance_after,
         moves_planned(&plan.moves)
@@ -108,7 +109,7 @@ mod tests {
         planned
     }
 
-    /// The plan says what goes where, for how long, and what cannot go and why.
+    /// The plan shows destinations, estimated times and blockers.
     #[test]
     fn a_drain_plan_reads_whole() {
         let mut web = planned("web1", MoveState::Planned);
@@ -126,7 +127,7 @@ mod tests {
         let expected = "\
 Drain of host1: 1 domain can move, 1 cannot; about 5.0 s, 2 at a time.
 
-DOMAIN   MEMORY    FROM    TO            TIME    WHY
+DOMAIN   MEMORY    FROM    TO            TIME    REASON
 web1     256 MiB   host1   host2         4.2 s   best fit
 db1      256 MiB   host1   cannot move   -       its drain policy is stay
 ";

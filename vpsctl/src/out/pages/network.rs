@@ -1,4 +1,4 @@
-//! Networks.
+//! Text output for networks.
 
 use std::time::SystemTime;
 
@@ -35,23 +35,23 @@ pub(crate) fn network(network: &Network, now: SystemTime) -> String {
     page.line("subnet", &both(&network.subnet, &network.ipv6_subnet));
     page.line("gateway", &both(&network.gateway, &network.ipv6_gateway));
     page.line("name servers", &network.name_servers.join(" "));
-    let bridge = if network.bridge.is_empty() { "the node's own" } else { &network.bridge };
+    let bridge = if network.bridge.is_empty() { "the node's default" } else { &network.bridge };
     page.line("bridge", bridge);
     for (first, last) in [
         (&network.first_address, &network.last_address),
         (&network.ipv6_first_address, &network.ipv6_last_address),
     ] {
         if !first.is_empty() || !last.is_empty() {
-            page.line("gives away", &format!("{} to {}", or_dash(first), or_dash(last)));
+            page.line("range", &format!("{} to {}", or_dash(first), or_dash(last)));
         }
     }
-    let taken = format!("{} of {} taken", network.addresses_used, total(network));
+    let taken = format!("{} of {} in use", network.addresses_used, total(network));
     page.line("addresses", &taken);
     page.line("created", &format!("{} ago", age(network.create_time.as_ref(), now)));
     page.text
 }
 
-/// What the network has of IPv4 and of IPv6.
+/// Joins the IPv4 and IPv6 values.
 fn both(ipv4: &str, ipv6: &str) -> String {
     or_dash(format!("{ipv4} {ipv6}").trim())
 }

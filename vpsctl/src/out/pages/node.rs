@@ -1,27 +1,32 @@
-//! Nodes.
+//! Text output for nodes.
 
 use std::time::SystemTime;
 
 use drover_proto::v1::{CpuFeatureWord, CpuFeatures, DrainState, Node, NodeCapacity, NodeState};
+use drover_types::format_size;
 
 use super::{Page, cores, with_reason};
 use crate::out::{
-    human::{age, enum_name, or_dash, short, size},
+    human::{age, enum_name, or_dash, short},
     table::Table,
 };
 
-/// The nodes with their state and room.
+/// The nodes with their state and capacity.
 pub(crate) fn nodes(nodes: &[Node], now: SystemTime) -> String {
     let mut table =
         Table::new(&["NAME", "STATE", "DOMAINS", "VCPUS", "MEMORY", "CPU", "ADDRESS", "AGE"]);
     for node in nodes {
-        let (reserved, capacity) = room(node);
+        let (reserved, capacity) = allocation(node);
         table.row(vec![
             short(&node.name).to_owned(),
             node_state(node),
             node.domain_count.to_string(),
             format!("{} / {}", reserved.vcpus, capacity.vcpus),
-            format!("{} / {}", size(reserved.memory_bytes), size(capacity.memory_bytes)),
+            format!(
+                "{} / {}",
+                format_size(reserved.memory_bytes),
+                format_size(capacity.memory_bytes)
+            ),
             node.usage.as_ref().map_or_else(|| "-".to_owned(), |u| cores(u.cpu_millicores)),
             or_dash(&node.address),
             age(node.register_time.as_ref(), now),
@@ -30,11 +35,11 @@ pub(crate) fn nodes(nodes: &[Node], now: SystemTime) -> String {
     table.render()
 }
 
-fn room(node: &Node) -> (NodeCapacity, NodeCapacity) {
+fn allocation(node: &Node) -> (NodeCapacity, NodeCapacity) {
     (node.reserved.unwrap_or_default(), node.capacity.unwrap_or_default())
 }
 
-/// `ready`, `lost`, and what else holds: `ready, draining`.
+/// The node's state with any qualifiers, such as `ready, draining`.
 fn node_state(node: &Node) -> String {
     let mut states = vec![enum_name(node.state().as_str_name(), "NODE_STATE_")];
     match node.drain_state() {
@@ -51,22 +56,26 @@ fn node_state(node: &Node) -> String {
 
 /// One node.
 pub(crate) fn node(node: &Node, now: SystemTime) -> String {
-    let (reserved, capacity) = room(node);
+    let (reserved, capacity) = allocation(node);
     let mut page = Page::default();
     page.line("node", short(&node.name));
     page.line("state", &with_reason(&node_state(node), &node.state_reason));
     if node.state() == NodeState::Lost {
-        page.line("lost since", &format!("{} ago", age(node.state_time.as_ref(), now)));
+        page.line("lost", &format!("{} ago", age(node.state_time.as_ref(), now)));
     }
     page.line("domains", &node.domain_count.to_string());
-    page.line("vcpus", &format!("{} promised of {}", reserved.vcpus, capacity.vcpus));
+    page.line("vcpus", &format!("{} of {} allocated", reserved.vcpus, capacity.vcpus));
     page.line(
         "memory",
-        &format!("{} promised of {}", size(reserved.memory_bytes), size(capacity.memory_bytes)),
+        &format!(
+            "{} of {} allocated",
+            format_size(reserved.memory_bytes),
+            format_size(capacity.memory_bytes)
+        ),
     );
     if let Some(usage) = &node.usage {
-        let memory = size(usage.memory_used_bytes);
-        page.line("measured", &format!("{}, {memory}", cores(usage.cpu_millicores)));
+        let memory = format_size(usage.memory_used_bytes);
+        page.line("usage", &format!("{}, {memory}", cores(usage.cpu_millicores)));
     }
     if let Some(cpu) = &node.cpu {
         page.line("cpu", &format!("{}, {}", cpu.vendor, level(cpu)));
@@ -83,7 +92,7 @@ pub(crate) fn node(node: &Node, now: SystemTime) -> String {
     page.text
 }
 
-/// The highest of the levels in which programs are compiled for x86-64 (x86-64 psABI, 3.1.1).
+/// The highest x86-64 microarchitecture level that the CPU supports (x86-64 psABI, 3.1.1).
 fn level(cpu: &CpuFeatures) -> &'static str {
     /// Leaf, register, and bits that a level needs.
     type Needs = &'static [(u32, u32, u32)];

@@ -1,21 +1,23 @@
-//! Operations, and what a migration was.
+//! Text output for operations and migration reports.
 
 use std::time::SystemTime;
 
 use drover_proto::v1::{MigrationReport, Operation, OperationKind, OperationState};
+use drover_types::format_size;
 
 use super::{Page, moves::moves_done};
 use crate::out::{
     human::{
         age, count, elapsed, enum_name, operation_title, or_dash, plural, short, short_or_dash,
-        size, time, time_us,
+        time, time_us,
     },
     table::Table,
 };
 
 /// The operations, as the controller orders them.
 pub(crate) fn operations(operations: &[Operation], now: SystemTime) -> String {
-    let mut table = Table::new(&["ID", "WHAT", "STATE", "DONE", "AGE", "TOOK", "MESSAGE"]);
+    let mut table =
+        Table::new(&["ID", "ACTION", "STATE", "PROGRESS", "AGE", "DURATION", "MESSAGE"]);
     for operation in operations {
         table.row(vec![
             short(&operation.name).to_owned(),
@@ -38,7 +40,7 @@ fn operation_message(operation: &Operation) -> String {
     }
 }
 
-/// How long a finished operation took.
+/// The duration of a finished operation.
 fn took(operation: &Operation, now: SystemTime) -> Option<String> {
     let whole = elapsed(operation.create_time.as_ref(), now)?;
     let since_end = elapsed(Some(operation.finish_time.as_ref()?), now)?;
@@ -49,7 +51,7 @@ fn took(operation: &Operation, now: SystemTime) -> Option<String> {
 pub(crate) fn operation(operation: &Operation, now: SystemTime) -> String {
     let mut page = Page::default();
     page.line("operation", short(&operation.name));
-    page.line("what", &operation_title(operation));
+    page.line("action", &operation_title(operation));
     let state = enum_name(operation.state().as_str_name(), "OPERATION_STATE_");
     page.line("state", &format!("{state}, {}%", operation.progress_percent));
     page.line("message", &operation_message(operation));
@@ -65,8 +67,8 @@ pub(crate) fn operation(operation: &Operation, now: SystemTime) -> String {
         );
     }
     page.line("part of", short(&operation.parent));
-    page.line("began", &format!("{} ago", age(operation.create_time.as_ref(), now)));
-    page.line("took", &took(operation, now).unwrap_or_default());
+    page.line("started", &format!("{} ago", age(operation.create_time.as_ref(), now)));
+    page.line("duration", &took(operation, now).unwrap_or_default());
     if operation.resumed_count > 0 {
         page.line("resumed", &format!("{}, by a new leader", times(operation.resumed_count)));
     }
@@ -81,7 +83,8 @@ pub(crate) fn operation(operation: &Operation, now: SystemTime) -> String {
     page.text
 }
 
-/// Whether an operation has figures of a live migration to show. A stopped domain moves without one.
+/// Whether an operation has figures of a live migration to show. A stopped domain moves without
+/// one.
 pub(crate) fn has_report(operation: &Operation) -> bool {
     operation.migration.as_ref().is_some_and(|report| match operation.state() {
         OperationState::Succeeded => report.memory_bytes > 0,
@@ -94,7 +97,7 @@ fn times(number: u32) -> String {
     plural(number as usize, "time")
 }
 
-/// What a migration did: size, rate, and the pause in its parts.
+/// A migration report: data sent, transfer rate, and a breakdown of the downtime.
 pub(crate) fn migration(domain: &str, report: &MigrationReport) -> String {
     let mut page = Page::default();
     let phase = enum_name(report.phase().as_str_name(), "MIGRATION_PHASE_");
@@ -102,49 +105,49 @@ pub(crate) fn migration(domain: &str, report: &MigrationReport) -> String {
     page.line("migration", &format!("{} from {from} to {to}, {phase}", short(domain)));
     page.line("total time", &time_us(report.total_us));
     let sent = format!(
-        "{} of {} in {}: {} pages, {} zero pages left out",
-        size(report.bytes_sent),
-        size(report.memory_bytes),
+        "{} of {} in {}: {} pages, {} zero pages skipped",
+        format_size(report.bytes_sent),
+        format_size(report.memory_bytes),
         plural(report.rounds as usize, "round"),
         count(report.pages_sent),
         count(report.zero_pages),
     );
     page.line("sent", &sent);
     let why = enum_name(&report.stop_reason, "");
-    let rate =
-        format!("{}/s, pre-copy ended: {}", size(report.rate_bytes_per_second), or_dash(&why));
+    let rate = format!(
+        "{}/s, pre-copy ended: {}",
+        format_size(report.rate_bytes_per_second),
+        or_dash(&why)
+    );
     page.line("rate", &rate);
     page.line("disks", &disks_text(report));
-    page.line("pause", &time_us(report.pause_us));
+    page.line("downtime", &time_us(report.pause_us));
     for (part, us) in [
         ("stop the vCPUs and devices", report.pause_stop_us),
-        ("last pages", report.pause_memory_us),
-        ("device state, until ready", report.pause_state_us),
-        ("hand over, until running", report.pause_commit_us),
+        ("send the remaining pages", report.pause_memory_us),
+        ("transfer the device state", report.pause_state_us),
+        ("hand over and resume", report.pause_commit_us),
     ] {
         page.line("", &format!("{:>9}  {part}", time_us(us)));
     }
     page.text
 }
 
-/// `3.2 GiB of 10 GiB in 4 passes, 7 GiB of zeros left out`; empty where no disk was copied.
+/// `3.2 GiB of 10 GiB in 4 rounds, 7 GiB of zeros skipped`; empty if no disk was copied.
 fn disks_text(report: &MigrationReport) -> String {
     if report.disk_bytes_total == 0 {
         return String::new();
     }
-    let passes = match report.disk_rounds {
-        1 => "1 pass".to_owned(),
-        number => format!("{number} passes"),
-    };
+    let rounds = plural(report.disk_rounds as usize, "round");
     format!(
-        "{} of {} in {passes}, {} of zeros left out",
-        size(report.disk_bytes_sent),
-        size(report.disk_bytes_total),
-        size(report.disk_zero_bytes),
+        "{} of {} in {rounds}, {} of zeros skipped",
+        format_size(report.disk_bytes_sent),
+        format_size(report.disk_bytes_total),
+        format_size(report.disk_zero_bytes),
     )
 }
 
-/// One sentence on what an operation that succeeded has done.
+/// A one-line summary of a successful operation.
 pub(crate) fn done(operation: &Operation, now: SystemTime) -> String {
     let target = short(&operation.target);
     let what = match operation.kind() {
@@ -155,24 +158,26 @@ pub(crate) fn done(operation: &Operation, now: SystemTime) -> String {
             let report = operation.migration.clone().unwrap_or_default();
             let to = short(&report.to_node);
             match report.disk_bytes_total {
-                0 => format!("{target} is on {to} now; it does not run"),
+                0 => format!("{target} was migrated offline to {to}"),
                 bytes => format!(
-                    "{target} is on {to} now, with its disks of {}; it does not run",
-                    size(bytes)
+                    "{target} was migrated offline to {to}, with {} of disks",
+                    format_size(bytes)
                 ),
             }
         }
-        // When it has its new size, and what became of its filesystems.
+        // The message states when the new size applies and whether filesystems were grown.
         OperationKind::ResizeDomain => match operation.status_message.as_str() {
             "" | "done" => format!("{target} is resized"),
             words => format!("{target}: {words}"),
         },
-        OperationKind::ReinstallDomain => format!("{target} has a new disk, and is stopped"),
-        OperationKind::RescueDomain => format!("{target} runs from its rescue disk"),
-        OperationKind::EndRescue => format!("{target} starts from its own disks again"),
+        OperationKind::ReinstallDomain => format!("{target} is reinstalled and remains stopped"),
+        OperationKind::RescueDomain => format!("{target} is running in rescue mode"),
+        OperationKind::EndRescue => format!("{target} has left rescue mode"),
         OperationKind::SaveDomain => format!("{target} is saved"),
-        OperationKind::CreateSnapshot => format!("the snapshot of {target} is taken"),
-        OperationKind::RestoreSnapshot => format!("the disks of {target} are put back"),
+        OperationKind::CreateSnapshot => format!("created a snapshot of {target}"),
+        OperationKind::RestoreSnapshot => {
+            format!("restored the disks of {target} from the snapshot")
+        }
         OperationKind::CreateVolume => format!("{target} is created"),
         OperationKind::BalanceCluster if operation.moves.is_empty() => {
             return "nothing to move\n".to_owned();
@@ -219,11 +224,11 @@ mod tests {
         for line in [
             "migration     web1 from host1 to host2, done",
             "total time    1.8 s",
-            "sent          140 MiB of 128 MiB in 3 rounds: 35,840 pages, 12,000 zero pages left out",
+            "sent          140 MiB of 128 MiB in 3 rounds: 35,840 pages, 12,000 zero pages skipped",
             "rate          100 MiB/s, pre-copy ended: converged",
-            "disks         3 GiB of 10 GiB in 4 passes, 7 GiB of zeros left out",
-            "pause         30.0 ms",
-            "                12.0 ms  last pages",
+            "disks         3 GiB of 10 GiB in 4 rounds, 7 GiB of zeros skipped",
+            "downtime      30.0 ms",
+            "                12.0 ms  send the remaining pages",
         ] {
             assert!(text.lines().any(|l| l == line), "no \"{line}\" in\n{text}");
         }

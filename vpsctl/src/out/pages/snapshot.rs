@@ -1,20 +1,21 @@
-//! Snapshots.
+//! Text output for snapshots.
 
 use std::time::SystemTime;
 
 use drover_proto::v1::{Snapshot, SnapshotDisk, SnapshotState};
+use drover_types::format_size;
 
 use super::storage::takes;
 use super::{Page, with_reason};
 use crate::out::{
-    human::{age, enum_name, short, short_or_dash, size},
+    human::{age, enum_name, short, short_or_dash},
     table::Table,
 };
 
 /// The snapshots with their domain and node.
 pub(crate) fn snapshots(snapshots: &[Snapshot], now: SystemTime) -> String {
     let header =
-        ["NAME", "STATE", "DOMAIN", "NODE", "DISKS", "SIZE", "TAKES", "FROZEN", "AGE", "REASON"];
+        ["NAME", "STATE", "DOMAIN", "NODE", "DISKS", "SIZE", "USED", "FROZEN", "AGE", "REASON"];
     let mut table = Table::new(&header);
     for snapshot in snapshots {
         table.row(vec![
@@ -23,7 +24,7 @@ pub(crate) fn snapshots(snapshots: &[Snapshot], now: SystemTime) -> String {
             short_or_dash(&snapshot.domain),
             short_or_dash(&snapshot.node),
             snapshot.disks.len().to_string(),
-            size(snapshot.disks.iter().map(|disk| disk.size_bytes).sum()),
+            format_size(snapshot.disks.iter().map(|disk| disk.size_bytes).sum()),
             takes(snapshot.disks.iter().map(|disk| disk.allocated_bytes).sum()),
             frozen(snapshot).to_owned(),
             age(snapshot.create_time.as_ref(), now),
@@ -51,8 +52,8 @@ pub(crate) fn snapshot(snapshot: &Snapshot, now: SystemTime) -> String {
     page.line("domain", &short_or_dash(&snapshot.domain));
     page.line("node", &short_or_dash(&snapshot.node));
     let filesystems = match frozen(snapshot) {
-        "yes" => "frozen by the guest's agent while it was taken",
-        "no" => "not frozen: what the guest had flushed is there",
+        "yes" => "frozen by the guest agent",
+        "no" => "not frozen (crash-consistent)",
         _ => "",
     };
     page.line("filesystems", filesystems);
@@ -66,5 +67,5 @@ pub(crate) fn snapshot(snapshot: &Snapshot, now: SystemTime) -> String {
 
 fn disk_text(disk: &SnapshotDisk) -> String {
     let (volume, takes) = (short_or_dash(&disk.volume), takes(disk.allocated_bytes));
-    format!("{volume}: {} in {}, takes {takes}", size(disk.size_bytes), disk.pool)
+    format!("{volume}: {} in {}, used: {takes}", format_size(disk.size_bytes), disk.pool)
 }

@@ -1,23 +1,24 @@
-//! Pools, volumes and images.
+//! Text output for pools, volumes and images.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fmt::Write, time::SystemTime};
 
 use drover_proto::v1::{Image, ImageVisibility, Pool, PoolState, Volume};
+use drover_types::format_size;
 
 use super::{Page, with_reason};
 use crate::out::{
-    human::{age, enum_name, or_dash, short, short_or_dash, size},
+    human::{age, enum_name, or_dash, short, short_or_dash},
     table::Table,
 };
 
-/// So many digits of a digest tell images apart.
+/// Enough digest digits to distinguish images.
 const DIGEST_SHOWN: usize = 12;
 
-/// The pools with their room, and below them why some take no volumes.
+/// The pools with their capacity, followed by notes on shared and unhealthy pools.
 pub(crate) fn pools(pools: &[Pool]) -> String {
     let mut table =
-        Table::new(&["NODE", "POOL", "KIND", "STATE", "SIZE", "USED", "PROMISED", "VOLUMES"]);
+        Table::new(&["NODE", "POOL", "KIND", "STATE", "SIZE", "USED", "ALLOCATED", "VOLUMES"]);
     let mut troubles = String::new();
     let mut shared = BTreeMap::new();
     for pool in pools {
@@ -27,8 +28,8 @@ pub(crate) fn pools(pools: &[Pool]) -> String {
             let all: BTreeSet<String> = others.chain([node.clone()]).collect();
             let all = all.into_iter().collect::<Vec<_>>().join(", ");
             let words = match pool.shared_with.len() {
-                0 => format!("pool {id} can be shared, and only {all} has it so far"),
-                _ => format!("pool {id} is one pool, shared by {all}: its figures count once"),
+                0 => format!("pool {id} is a shared pool, currently used only by {all}"),
+                _ => format!("pool {id} is shared by {all}: their rows show the same storage"),
             };
             shared.entry(&pool.shared_uid).or_insert(words);
         }
@@ -42,8 +43,12 @@ pub(crate) fn pools(pools: &[Pool]) -> String {
             id,
             kind(pool),
             state,
-            size(pool.size_bytes),
-            format!("{}, {}", size(pool.used_bytes), percent(pool.used_bytes, pool.size_bytes)),
+            format_size(pool.size_bytes),
+            format!(
+                "{}, {}",
+                format_size(pool.used_bytes),
+                percent(pool.used_bytes, pool.size_bytes)
+            ),
             promised(pool),
             pool.volume_count.to_string(),
         ]);
@@ -85,8 +90,10 @@ fn pool_state(pool: &Pool) -> String {
 fn promised(pool: &Pool) -> String {
     // A product of floats that does not fit becomes the largest number; none, 0.
     match (pool.size_bytes as f64 * pool.overcommit) as u64 {
-        0 => size(pool.promised_bytes),
-        promisable => format!("{} of {}", size(pool.promised_bytes), size(promisable)),
+        0 => format_size(pool.promised_bytes),
+        promisable => {
+            format!("{} of {}", format_size(pool.promised_bytes), format_size(promisable))
+        }
     }
 }
 
@@ -99,13 +106,13 @@ fn percent(part: u64, whole: u64) -> String {
 
 /// `-` where it is not known: LVM cannot tell it of a volume that is not open.
 pub(super) fn takes(allocated_bytes: u64) -> String {
-    if allocated_bytes == 0 { "-".to_owned() } else { size(allocated_bytes) }
+    if allocated_bytes == 0 { "-".to_owned() } else { format_size(allocated_bytes) }
 }
 
 /// The volumes with their domain, node and pool.
 pub(crate) fn volumes(volumes: &[Volume], now: SystemTime) -> String {
     let header =
-        ["NAME", "STATE", "DOMAIN", "NODE", "POOL", "SIZE", "TAKES", "IMAGE", "AGE", "REASON"];
+        ["NAME", "STATE", "DOMAIN", "NODE", "POOL", "SIZE", "USED", "IMAGE", "AGE", "REASON"];
     let mut table = Table::new(&header);
     for volume in volumes {
         table.row(vec![
@@ -114,7 +121,7 @@ pub(crate) fn volumes(volumes: &[Volume], now: SystemTime) -> String {
             short_or_dash(&volume.domain),
             short_or_dash(&volume.node),
             or_dash(&volume.pool),
-            size(volume.size_bytes),
+            format_size(volume.size_bytes),
             takes(volume.allocated_bytes),
             short_or_dash(&volume.image),
             age(volume.create_time.as_ref(), now),
@@ -135,9 +142,9 @@ pub(crate) fn volume(volume: &Volume, now: SystemTime) -> String {
     page.line("pool", &volume.pool);
     let takes = match volume.allocated_bytes {
         0 => String::new(),
-        bytes => format!(", takes {} in the pool", size(bytes)),
+        bytes => format!(", {} used in the pool", format_size(bytes)),
     };
-    page.line("size", &format!("{}{takes}", size(volume.size_bytes)));
+    page.line("size", &format!("{}{takes}", format_size(volume.size_bytes)));
     page.line("image", &short_or_dash(&volume.image));
     page.line("created", &format!("{} ago", age(volume.create_time.as_ref(), now)));
     page.line("uid", &volume.uid);
@@ -150,7 +157,7 @@ pub(crate) fn images(images: &[Image], now: SystemTime) -> String {
     for image in images {
         table.row(vec![
             short(&image.name).to_owned(),
-            size(image.size_bytes),
+            format_size(image.size_bytes),
             or_dash(&image.digest.chars().take(DIGEST_SHOWN).collect::<String>()),
             or_dash(&nodes(image)),
             age(image.create_time.as_ref(), now),
@@ -174,7 +181,7 @@ fn nodes(image: &Image) -> String {
 pub(crate) fn image(image: &Image, now: SystemTime) -> String {
     let mut page = Page::default();
     page.line("image", short(&image.name));
-    page.line("size", &size(image.size_bytes));
+    page.line("size", &format_size(image.size_bytes));
     page.line("digest", &image.digest);
     page.line("visibility", visibility(image));
     page.line("owner", short(&image.owner));
@@ -186,7 +193,7 @@ pub(crate) fn image(image: &Image, now: SystemTime) -> String {
 /// One sentence on an image that has been imported.
 pub(crate) fn imported(image: &Image) -> String {
     let on = if image.nodes.is_empty() { String::new() } else { format!(" on {}", nodes(image)) };
-    let (name, size) = (short(&image.name), size(image.size_bytes));
+    let (name, size) = (short(&image.name), format_size(image.size_bytes));
     format!("{name} is imported{on}: {size}, digest {}\n", image.digest)
 }
 
@@ -210,13 +217,13 @@ mod tests {
         pool
     }
 
-    /// What cannot take volumes stands out and says why; else the table is all.
+    /// Only unhealthy pools get a note below the table.
     #[test]
     fn a_pool_in_trouble_stands_out() {
         let ready = pool("host1", PoolState::Ready, "");
         let filling = pool("host2", PoolState::Filling, "its data is 85% full,\nits limit is 80%");
         let expected = "\
-NODE    POOL   KIND   STATE     SIZE    USED           PROMISED           VOLUMES
+NODE    POOL   KIND   STATE     SIZE    USED           ALLOCATED          VOLUMES
 host1   ssd    lvm    ready     1 TiB   400 GiB, 39%   1.5 TiB of 2 TiB   12
 host2   ssd    lvm    FILLING   1 TiB   400 GiB, 39%   1.5 TiB of 2 TiB   12
 
@@ -236,7 +243,7 @@ host2: pool ssd is FILLING: its data is 85% full, its limit is 80%
         };
         let text = pools(&[one("host1", "host2"), one("host2", "host1")]);
         assert_eq!(text.matches("lvm, shared").count(), 2, "{text}");
-        let words = "\npool ssd is one pool, shared by host1, host2: its figures count once\n";
+        let words = "\npool ssd is shared by host1, host2: their rows show the same storage\n";
         assert!(text.ends_with(words), "{text}");
         assert_eq!(text.matches("shared by").count(), 1, "{text}");
     }
@@ -247,7 +254,7 @@ host2: pool ssd is FILLING: its data is 85% full, its limit is 80%
         let mut failed = pool("host1", PoolState::Failed, "no volume group vg0");
         (failed.size_bytes, failed.used_bytes, failed.overcommit) = (0, 0, f64::NAN);
         let text = pools(&[failed]);
-        assert!(text.contains("FAILED   0 B    0 B, -   1.5 TiB    12"), "{text}");
+        assert!(text.contains("FAILED   0 B    0 B, -   1.5 TiB     12"), "{text}");
         assert!(text.ends_with("\nhost1: pool ssd is FAILED: no volume group vg0\n"), "{text}");
     }
 

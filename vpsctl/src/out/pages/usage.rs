@@ -1,18 +1,19 @@
-//! What nodes and domains use now, and have used.
+//! Text output for `vpsctl top` and metered usage.
 
 use std::time::Duration;
 
 use drover_proto::v1::{Domain, MonthlyUsage, Node, UsageRecord};
+use drover_types::format_size;
 
 use super::{billing::of, cores};
 use crate::out::{
-    human::{short, short_or_dash, size, time, time_of},
+    human::{short, short_or_dash, time, time_of},
     table::Table,
 };
 
 pub(crate) fn months(all: &[MonthlyUsage]) -> String {
     let mut table =
-        Table::new(&["DOMAIN", "TENANT", "RAN", "CPU", "WRITTEN", "IN", "OUT", "TRAFFIC"]);
+        Table::new(&["DOMAIN", "TENANT", "UPTIME", "CPU", "WRITTEN", "IN", "OUT", "TRAFFIC"]);
     for month in all {
         let used = month.consumed.unwrap_or_default();
         table.row(vec![
@@ -20,13 +21,13 @@ pub(crate) fn months(all: &[MonthlyUsage]) -> String {
             short_or_dash(&month.tenant),
             time(Duration::from_millis(used.running_ms)),
             time(Duration::from_millis(used.cpu_ms)),
-            size(used.disk_written_bytes),
-            size(used.net_in_bytes),
-            size(used.net_out_bytes),
+            format_size(used.disk_written_bytes),
+            format_size(used.net_in_bytes),
+            format_size(used.net_out_bytes),
             of(
                 month.traffic_bytes,
                 Some(month.traffic_limit_bytes).filter(|limit| *limit > 0),
-                size,
+                format_size,
             ),
         ]);
     }
@@ -34,16 +35,16 @@ pub(crate) fn months(all: &[MonthlyUsage]) -> String {
 }
 
 pub(crate) fn hours(all: &[UsageRecord]) -> String {
-    let mut table = Table::new(&["HOUR", "RAN", "CPU", "WRITTEN", "IN", "OUT"]);
+    let mut table = Table::new(&["HOUR", "UPTIME", "CPU", "WRITTEN", "IN", "OUT"]);
     for record in all {
         let used = record.consumed.unwrap_or_default();
         table.row(vec![
             record.hour.unwrap_or_default().to_string(),
             time(Duration::from_millis(used.running_ms)),
             time(Duration::from_millis(used.cpu_ms)),
-            size(used.disk_written_bytes),
-            size(used.net_in_bytes),
-            size(used.net_out_bytes),
+            format_size(used.disk_written_bytes),
+            format_size(used.net_in_bytes),
+            format_size(used.net_out_bytes),
         ]);
     }
     table.render()
@@ -63,7 +64,7 @@ fn busy_nodes(all: &[Node]) -> String {
             (usage.cpu_millicores / 10)
                 .checked_div(usage.cpu_cores)
                 .map_or_else(|| "-".to_owned(), |percent| format!("{percent} %")),
-            size(usage.memory_used_bytes),
+            format_size(usage.memory_used_bytes),
             node.domain_count.to_string(),
         ]);
     }
@@ -71,16 +72,16 @@ fn busy_nodes(all: &[Node]) -> String {
 }
 
 fn busy_domains(all: &[Domain]) -> String {
-    let mut table = Table::new(&["DOMAIN", "NODE", "CPU", "MEMORY", "IN", "OUT", "UP"]);
+    let mut table = Table::new(&["DOMAIN", "NODE", "CPU", "MEMORY", "IN", "OUT", "UPTIME"]);
     for domain in all {
         let usage = domain.usage.unwrap_or_default();
         table.row(vec![
             short(&domain.name).to_owned(),
             short_or_dash(&domain.node),
             cores(usage.cpu_millicores),
-            size(usage.memory_resident_bytes),
-            size(usage.net_rx_bytes),
-            size(usage.net_tx_bytes),
+            format_size(usage.memory_resident_bytes),
+            format_size(usage.net_rx_bytes),
+            format_size(usage.net_tx_bytes),
             time_of(usage.uptime.as_ref()),
         ]);
     }

@@ -13,11 +13,11 @@ use crate::{
     wait,
 };
 
-/// How the volumes that this command makes are called.
+/// The name prefix of volumes that this command creates.
 const OWN_PREFIX: &str = "cdrom-";
 
-/// Changes the medium. The new one is made before the old one goes, so that an image that does not exist
-/// or finds no room changes nothing.
+/// Changes the ISO. The new volume is created first, so that a missing image or a full pool changes
+/// nothing.
 pub(super) async fn change(context: &Context, args: CdromArgs) -> Result<(), Error> {
     let name = args.name.domain;
     let disks = domain::get(context, &name).await?.spec.unwrap_or_default().disks;
@@ -26,7 +26,7 @@ pub(super) async fn change(context: &Context, args: CdromArgs) -> Result<(), Err
         None => None,
     };
     for old in disks.iter().filter(|disk| disk.cdrom) {
-        if let Err(error) = take_away(context, &old.volume, &name).await {
+        if let Err(error) = eject(context, &old.volume, &name).await {
             if let Some(new) = new {
                 discard(context, &new).await;
             }
@@ -42,8 +42,10 @@ pub(super) async fn change(context: &Context, args: CdromArgs) -> Result<(), Err
     let domain = domain::get(context, &name).await?;
     let medium = domain.spec.iter().flat_map(|spec| &spec.disks).find(|disk| disk.cdrom);
     let page = || match medium {
-        Some(disk) => format!("{} has {} as its medium\n", short(&name), short(&disk.image)),
-        None => format!("{} has no installation medium\n", short(&name)),
+        Some(disk) => {
+            format!("{} now has {} as its installation media\n", short(&name), short(&disk.image))
+        }
+        None => format!("{} has no installation media\n", short(&name)),
     };
     context.answer(|| json::object(&domain), page)
 }
@@ -74,8 +76,8 @@ async fn insert(context: &Context, volume: &str, domain: &str) -> Result<(), Err
     plugged(context, &volume).await
 }
 
-/// Detaches a medium. One that was made for the domain is deleted, any other volume stays.
-async fn take_away(context: &Context, volume: &str, domain: &str) -> Result<(), Error> {
+/// Detaches an ISO volume, and deletes it if it was created for this domain.
+async fn eject(context: &Context, volume: &str, domain: &str) -> Result<(), Error> {
     let request = DetachVolumeRequest {
         name: volume.to_owned(),
         etag: String::new(),
@@ -93,10 +95,10 @@ fn is_made_for(volume: &str, domain: &str) -> bool {
     id.starts_with(OWN_PREFIX) || place.is_some_and(|place| place.parse::<u8>().is_ok())
 }
 
-/// Deletes a new medium that cannot be used. What went wrong before is what the caller reports.
+/// Deletes a new volume after a failure. The caller reports the original error.
 async fn discard(context: &Context, volume: &str) {
     if let Err(error) = delete(context, volume).await {
-        eprintln!("note: {} is left: {error}", short(volume));
+        eprintln!("warning: cannot delete volume {}: {error}", short(volume));
     }
 }
 
@@ -113,7 +115,7 @@ async fn delete(context: &Context, volume: &str) -> Result<(), Error> {
 mod tests {
     use super::*;
 
-    /// A volume that somebody has attached may hold the only copy of its data.
+    /// A manually attached volume may hold the only copy of its data.
     #[test]
     fn only_its_own_media_are_deleted() {
         for own in ["volumes/cdrom-0123456789ab", "volumes/web1-1", "volumes/web1-12"] {

@@ -1,4 +1,4 @@
-//! One member: a gRPC server on loopback that says what its script has.
+//! A fake controller: a gRPC server on loopback that returns scripted responses.
 
 use std::{
     pin::Pin,
@@ -25,11 +25,11 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, Streaming, transport::Server};
 
 use crate::{
-    disks::{Content, missing},
-    stored::{ImportScript, Imported},
+    fake_snapshots::{Content, missing},
+    fake_storage::{ImportScript, Imported},
 };
 
-/// What a member says.
+/// The scripted responses.
 #[derive(Clone, Default)]
 pub(crate) struct Script {
     /// The answer to what starts, cancels or shows an operation; the first of `watch` if unset.
@@ -56,9 +56,9 @@ pub(crate) struct Script {
     pub(crate) networks: Vec<Network>,
     /// What an import is answered.
     pub(crate) import: ImportScript,
-    /// What the node behind it holds at the beginning.
+    /// The node's initial data.
     pub(crate) node: Content,
-    /// What the guest's agent says.
+    /// The guest agent's report.
     pub(crate) guest: Guest,
 }
 
@@ -122,7 +122,7 @@ impl Member {
         &self.address
     }
 
-    /// Waits until somebody has attached to the console here.
+    /// Waits until a client has attached to the console.
     pub(crate) fn wait_for_a_console(&self) {
         self.consoles.recv_timeout(crate::common::WAIT_MAX).unwrap();
     }
@@ -137,7 +137,7 @@ impl Member {
         self.pauses.recv_timeout(crate::common::WAIT_MAX).unwrap();
     }
 
-    /// What the node behind it holds now.
+    /// The node's current data.
     pub(crate) fn node(&self) -> std::sync::MutexGuard<'_, Content> {
         self.scripted.node.lock().unwrap()
     }

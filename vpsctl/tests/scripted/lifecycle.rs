@@ -1,5 +1,5 @@
-//! The operators' verbs on domains, volumes and snapshots: what the controller is asked, what an
-//! operator reads, and what is refused before anything is asked.
+//! Lifecycle commands on domains, volumes and snapshots: their requests, their output, and client-
+//! side validation.
 
 use drover_proto::v1::{
     Disk, DiskLimits, DiskResize, Domain, DomainSpec, DomainState, Guest, GuestInterface, Image,
@@ -9,8 +9,8 @@ use drover_proto::v1::{
 use crate::{
     UUID,
     common::{Ended, Running, run, run_with_input},
-    disks::Content,
-    member::{Member, Script},
+    fake_controller::{Member, Script},
+    fake_snapshots::Content,
     operation,
 };
 
@@ -29,38 +29,38 @@ fn done(does: OperationKind, args: &[&str]) -> (String, Vec<String>) {
     (ended.stdout, member.asked().did)
 }
 
-/// Each verb asks for one thing and says in one sentence what has become of it.
+/// Each command sends one request and prints a one-line result.
 #[test]
 fn a_verb_is_one_request() {
     for (kind, args, said, did) in [
         (
             OperationKind::ReinstallDomain,
             &["domain", "reinstall", "web1", "--yes"][..],
-            "web1 has a new disk, and is stopped\n",
+            "web1 is reinstalled and remains stopped\n",
             "reinstall disk 0 of domains/web1 from \"\"",
         ),
         (
             OperationKind::ReinstallDomain,
             &["domain", "reinstall", "web1", "--disk=1", "--image=debian13", "--yes"],
-            "web1 has a new disk, and is stopped\n",
+            "web1 is reinstalled and remains stopped\n",
             "reinstall disk 1 of domains/web1 from \"images/debian13\"",
         ),
         (
             OperationKind::ReinstallDomain,
             &["domain", "reinstall", "web1", "--host-name=www", "--yes"],
-            "web1 has a new disk, and is stopped\n",
+            "web1 is reinstalled and remains stopped\n",
             "reinstall disk 0 of domains/web1 from \"\", as \"www\" with 0 keys and 0 bytes",
         ),
         (
             OperationKind::RescueDomain,
             &["domain", "rescue", "web1", "--image", "rescue"],
-            "web1 runs from its rescue disk\n",
+            "web1 is running in rescue mode\n",
             "rescue domains/web1 with images/rescue",
         ),
         (
             OperationKind::EndRescue,
             &["domain", "rescue", "web1", "--end"],
-            "web1 starts from its own disks again\n",
+            "web1 has left rescue mode\n",
             "end rescue of domains/web1",
         ),
         (
@@ -84,7 +84,7 @@ fn a_verb_is_one_request() {
         (
             OperationKind::CreateSnapshot,
             &["snapshot", "create", "web1", "before"],
-            "the snapshot of web1 is taken\n",
+            "created a snapshot of web1\n",
             "snapshot domains/web1 as snapshots/before",
         ),
         (
@@ -136,7 +136,7 @@ fn a_resize_changes_what_it_names() {
     assert!(!both.request_id.is_empty());
 }
 
-/// Only a saved domain is restored; the sentence says what it is.
+/// Restoring a domain that is not saved reports its actual state.
 #[test]
 fn a_restore_needs_a_saved_domain() {
     let member = |state| {
@@ -209,12 +209,12 @@ fn a_password_is_one_line_of_the_input() {
         (ended, member.asked().did)
     };
     let (ended, did) = set(b"s3cret word\n");
-    assert_eq!((ended.code, &*ended.stdout), (0, "debian has a new password in web1\n"));
+    assert_eq!((ended.code, &*ended.stdout), (0, "changed the password of debian in web1\n"));
     assert_eq!(did, ["password of debian in domains/web1: s3cret word"]);
     for (input, expected) in [
         (&b""[..], "error: password: is empty"),
-        (b"s3cret\ns3cret\n", "error: password: has more than one line"),
-        (b"s3cret\xff", "error: password: is no text"),
+        (b"s3cret\ns3cret\n", "error: password: must be a single line"),
+        (b"s3cret\xff", "error: password: is not valid UTF-8"),
         (&[b'a'; 1025], "error: password: has 1025 bytes; accepted: 1 to 1024 bytes"),
     ] {
         let (ended, did) = set(input);
@@ -234,31 +234,36 @@ fn a_password_is_typed_unseen() {
     let typed = |first: &str, again: &str| {
         let args = ["domain", "set-password", "web1"];
         let mut command = Running::on_a_terminal(member.address(), &args);
-        command.wait_for("what is typed is not shown");
+        command.wait_for("The password is not shown");
         command.type_in(&format!("{first}\n{again}\n"));
         command
     };
     let mut set = typed("s3cret", "s3cret");
-    set.wait_for("root has a new password in web1");
+    set.wait_for("changed the password of root in web1");
     let (code, lines) = set.end();
     assert_eq!(code, 0, "{lines:#?}");
     assert!(!lines.concat().contains("s3cret"), "{lines:#?}");
     assert_eq!(member.asked().did, ["password of root in domains/web1: s3cret"]);
     let mut differ = typed("one", "two");
-    differ.wait_for("error: password: the two are not the same");
+    differ.wait_for("error: password: the entries do not match");
     assert_eq!(differ.end().0, 2);
 }
 
-/// What loses content asks; who cannot be asked must have said --yes.
+/// Destructive commands prompt on a terminal, and otherwise require --yes.
 #[test]
 fn what_is_lost_is_asked_first() {
     let member = member_that(OperationKind::ReinstallDomain);
     for (args, expected) in [
-        (&["domain", "reinstall", "web1"][..], "what disk 0 of web1 holds will be lost"),
-        (&["snapshot", "restore", "before"], "what the disks of before's domain hold now will be"),
+        (&["domain", "reinstall", "web1"][..], "all data on disk 0 of web1 will be lost"),
+        (
+            &["snapshot", "restore", "before"],
+            "all changes to the domain's disks since snapshot before will be",
+        ),
         (&["snapshot", "delete", "before"], "snapshot before will be lost"),
     ] {
-        run(member.address(), args).says(2, "error: --yes: is missing: ").says(2, expected);
+        run(member.address(), args)
+            .says(2, "error: --yes is required without a terminal: ")
+            .says(2, expected);
         let mut asked = Running::on_a_terminal(member.address(), args);
         asked.type_in("n\n");
         asked.wait_for("error: not confirmed: nothing was changed");
@@ -267,7 +272,7 @@ fn what_is_lost_is_asked_first() {
     assert!(member.asked().did.is_empty());
     let mut asked = Running::on_a_terminal(member.address(), &["domain", "reinstall", "web1"]);
     asked.type_in("yes\n");
-    asked.wait_for("web1 has a new disk, and is stopped");
+    asked.wait_for("web1 is reinstalled and remains stopped");
     assert_eq!(asked.end().0, 0);
     assert_eq!(member.asked().did.len(), 1);
 }
@@ -286,9 +291,12 @@ fn what_was_deleted_without_a_question_warns_first() {
         ..Script::default()
     };
     for (args, lost) in [
-        (["domain", "delete", "web1"], "web1, its 1 disk of 10 GiB and its snapshots will be lost"),
+        (["domain", "delete", "web1"], "web1, its 1 disk (10 GiB) and its snapshots will be lost"),
         (["volume", "delete", "data"], "volume data and its data will be lost"),
-        (["image", "delete", "old"], "image old will be lost; volumes made of it stay"),
+        (
+            ["image", "delete", "old"],
+            "image old will be lost; volumes created from it are not affected",
+        ),
     ] {
         let member = Member::start(script());
         let warning = format!("warning: {lost} (--yes hides this warning)");
@@ -342,7 +350,7 @@ fn domains_are_listed_by_label() {
     run(NOBODY, &["domain", "list", "--label==x"]).says(2, "accepted: keys of 1 to 63 bytes");
 }
 
-/// A new volume says which domains can have it, and that one cannot.
+/// Creating a volume lists the domains that can attach it.
 #[test]
 fn a_new_volume_says_who_can_have_it() {
     let volume = Volume {
@@ -364,15 +372,22 @@ fn a_new_volume_says_who_can_have_it() {
         run(member.address(), &[&["volume", "create", "data", "--size=1G"], flags].concat())
     };
     for (neighbours, flags, expected) in [
-        (&["web1", "web2"][..], &[][..], "it is on host1, where web1 and web2 can have it: vpsctl"),
-        (&[], &[], "it is on host1, where no domain is that could have it (--for DOMAIN creates"),
-        (&["web2"], &["--for=web2"], "it is on host1, as web2 is: vpsctl volume attach data web2"),
+        (
+            &["web1", "web2"][..],
+            &[][..],
+            "The volume is on host1, with web1 and web2. To attach it: vpsctl",
+        ),
+        (&[], &[], "The volume is on host1, which has no domains. Use --for DOMAIN"),
+        (
+            &["web2"],
+            &["--for=web2"],
+            "The volume is on host1. To attach it: vpsctl volume attach data web2",
+        ),
     ] {
         let ended = create(neighbours, flags);
         assert!(ended.code == 0 && ended.stdout.contains(expected), "{ended:#?}");
     }
-    let expected =
-        "error: data is on host1, and web1 is not: vpsctl domain migrate web1 --to host1";
+    let expected = "error: data was created on host1, but web1 is on another node: run vpsctl domain migrate web1 --to host1";
     create(&["web2"], &["--for=web1"]).says(4, expected);
     run(NOBODY, &["volume", "create", "a", "--size=1G", "--for=a", "--node=b"])
         .says(2, "cannot be used with");
@@ -393,21 +408,24 @@ fn a_snapshot_is_seen_restored_and_deleted() {
     assert!(lines[1].starts_with(row), "{table:#?}");
     let page = vpsctl(&["show", "before"]).stdout;
     for line in [
-        "filesystems   frozen by the guest's agent while it was taken",
-        "disk          web1-1: 2 MiB in ssd, takes 1 MiB",
+        "filesystems   frozen by the guest agent",
+        "disk          web1-1: 2 MiB in ssd, used: 1 MiB",
     ] {
         assert!(page.lines().any(|l| l == line), "no \"{line}\" in\n{page}");
     }
     assert_eq!(vpsctl(&["list", "-o=json"]).json()[0]["quiesced"], true);
     member.node().disks[0] = vec![9; 1 << 20];
     let restored = vpsctl(&["restore", "before", "--yes"]);
-    assert_eq!((restored.code, &*restored.stdout), (0, "the disks of web1 are put back\n"));
+    assert_eq!(
+        (restored.code, &*restored.stdout),
+        (0, "restored the disks of web1 from the snapshot\n")
+    );
     assert!(member.node().disks[0] == vec![1; 1 << 20]);
     let gone = vpsctl(&["delete", "snapshots/before", "--yes"]);
     assert_eq!((gone.code, gone.stdout.as_str()), (0, "before is deleted\n"));
     vpsctl(&["show", "before"])
         .says(3, "error: there is no snapshots/before")
-        .says(3, "hint: vpsctl snapshot list shows those that exist");
+        .says(3, "hint: vpsctl snapshot list shows the existing snapshots");
     assert!(member.asked().did.contains(&"list snapshots of \"domains/web1\"".to_owned()));
 }
 
@@ -425,12 +443,12 @@ fn volumes_come_and_go() {
     for (args, said, did) in [
         (
             &["attach", "data", "web2", "--read-only", "--limits", "iops=500"][..],
-            "data is the last disk of web2 now\n",
+            "data is attached to web2 as its last disk\n",
             "attach volumes/data to domains/web2, read-only true, iops 500",
         ),
         (
             &["detach", "web1-0"],
-            "web1-0 belongs to no domain now and stays on host1\n",
+            "web1-0 is detached and remains on host1\n",
             "detach volumes/web1-0",
         ),
         (&["delete", "data"], "data is deleted\n", "delete volumes/data"),
@@ -455,48 +473,57 @@ fn a_cold_move_says_what_went_along() {
     });
     let member = Member::start(Script { watch: vec![moved], ..Script::default() });
     let ended = run(member.address(), &["operation", "wait", UUID]);
-    let said = "web1 is on host2 now, with its disks of 10 GiB; it does not run\n";
+    let said = "web1 was migrated offline to host2, with 10 GiB of disks\n";
     assert_eq!((ended.code, ended.stdout.as_str()), (0, said), "{ended:#?}");
 }
 
-/// Each mistake is named, with what would be accepted, and nobody is asked.
+/// Invalid arguments are rejected locally, with the accepted values.
 #[test]
 fn wrong_usage_asks_nobody() {
     for (line, expected) in [
         ("domain resize web1", "<--vcpus <N>|--memory <SIZE>|--disk <N=SIZE>|--limit <N=LIMITS>>"),
         ("domain resize web1 --vcpus 0", "accepted: 1 to 64"),
-        ("domain resize web1 --memory 1X", "use a number with KiB, MiB"),
+        ("domain resize web1 --memory 1X", "accepted: a number with KiB, MiB"),
         ("domain resize web1 --memory 1024", "(a number alone is in bytes)"),
         ("domain create Web_1 --memory 1G --kernel /k", "accepted: an id: 1 to 63 of a-z"),
         ("domain create web1 --memory 1G --kernel k", "accepted: an absolute path of a file on"),
         ("domain stop web1 --grace 2h", "accepted: at most 3600 s"),
         ("domain migrate web1 --downtime 20s", "error: --downtime: 20 s; accepted: a duration"),
         ("domain migrate web1 --bandwidth-max 100M", "write 100MiB, or a number of bytes"),
-        ("domain resize web1 --disk 20GiB", "a disk's number from 0 and '=' are expected"),
+        ("domain resize web1 --disk 20GiB", "a disk number (counted from 0) and '=' are expected"),
         ("domain resize web1 --disk 0=1GiB --disk 0=2GiB", "--disk: disk 0 is given twice"),
-        ("domain resize web1 --limit 0=iops", "\"iops\" is not known: iops= and bps= are, or none"),
+        (
+            "domain resize web1 --limit 0=iops",
+            "unknown setting \"iops\"; accepted: iops= and bps=, or none",
+        ),
         ("domain reinstall web1 --disk one", "invalid digit"),
-        ("domain reinstall web1 --image volumes/a", "is one of volumes"),
+        ("domain reinstall web1 --image volumes/a", "has the wrong resource type (volumes)"),
         ("domain rescue web1", "<--image <IMAGE>|--end>"),
         ("domain rescue web1 --image a --end", "cannot be used with"),
-        ("domain save nodes/a", "is one of nodes: web1 or domains/web1 is expected"),
-        ("domain restore a/b", "has a slash"),
+        (
+            "domain save nodes/a",
+            "has the wrong resource type (nodes): web1 or domains/web1 is expected",
+        ),
+        ("domain restore a/b", "unexpected slash"),
         ("domain guest", "<DOMAIN>"),
         ("volume create data", "<--size <SIZE>|--image <IMAGE>>"),
-        ("volume create a/b --size 1GiB", "has a slash"),
+        ("volume create a/b --size 1GiB", "unexpected slash"),
         ("volume create data --size 1000", "accepted: a multiple of 1 MiB"),
-        ("volume delete domains/web1", "is one of domains"),
+        ("volume delete domains/web1", "has the wrong resource type (domains)"),
         ("volume attach data", "<DOMAIN>"),
-        ("volume detach snapshots/a", "is one of snapshots"),
+        ("volume detach snapshots/a", "has the wrong resource type (snapshots)"),
         ("snapshot create web1", "<SNAPSHOT>"),
-        ("snapshot create snapshots/a web1", "is one of snapshots: web1 or"),
-        ("snapshot restore volumes/a --yes", "is one of volumes: before-upgrade or"),
-        ("snapshot show a/b", "has a slash"),
+        ("snapshot create snapshots/a web1", "has the wrong resource type (snapshots): web1 or"),
+        (
+            "snapshot restore volumes/a --yes",
+            "has the wrong resource type (volumes): before-upgrade or",
+        ),
+        ("snapshot show a/b", "unexpected slash"),
         ("backup create web1", "<DIR>"),
         ("backup create web1 /tmp/x --name ../x", "1 to 100 of a-z"),
         ("backup delete /tmp a/b", "1 to 100 of a-z"),
         ("backup list /no/such/directory", "error: DIR: \"/no/such/directory\" does not exist"),
-        ("backup list /usr", "error: DIR: \"/usr\" holds no backups"),
+        ("backup list /usr", "error: DIR: \"/usr\" is not a backup directory"),
         ("backup verify /no/such/directory", "does not exist"),
         ("backup restore /no/such/directory a web1", "does not exist"),
     ] {

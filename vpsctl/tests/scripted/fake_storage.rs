@@ -1,4 +1,4 @@
-//! The member's side of pools, volumes, images and networks.
+//! The fake controller's pool, volume, image and network services.
 
 use drover_proto::v1::{
     image_service_server::ImageService, import_image_request::Message,
@@ -11,8 +11,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::{
     common::WAIT_MAX,
-    disks::image_digest,
-    member::{Answer, Flow, Scripted},
+    fake_controller::{Answer, Flow, Scripted},
+    fake_snapshots::image_digest,
 };
 
 /// How an import goes at the member.
@@ -22,7 +22,7 @@ pub(crate) struct ImportScript {
     pub(crate) refused: Option<Status>,
     /// Once so many bytes have come: this refusal.
     pub(crate) refused_after: Option<(usize, Status)>,
-    /// Once so many bytes have come, it reads no more until it is told to go on.
+    /// Pauses after this many bytes until it is resumed.
     pub(crate) pause_after: Option<usize>,
     /// The answer at the end; none when it has no name.
     pub(crate) image: Image,
@@ -112,7 +112,7 @@ impl Scripted {
         let _ = self.imported.try_send(seen);
     }
 
-    /// A node keeps what was imported, and says what that is.
+    /// Stores the upload and returns the resulting image.
     fn kept(&self, seen: &Imported) -> Option<Image> {
         let spec = seen.specs.first()?;
         let mut node = self.node.lock().unwrap();

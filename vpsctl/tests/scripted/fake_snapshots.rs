@@ -1,5 +1,5 @@
-//! The member's side of snapshots, and a node behind it that really keeps the blocks: what is read
-//! of a snapshot, imported and put in place of a disk is content, not a script.
+//! The fake controller's snapshot service. It stores real block data, so tests can compare disk
+//! contents after a backup and restore.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use tonic_types::{ErrorDetails, StatusExt};
 
 use crate::{
     common::WAIT_MAX,
-    member::{Answer, Flow, Scripted},
+    fake_controller::{Answer, Flow, Scripted},
 };
 
 pub(crate) const BLOCK: usize = 1 << 20;
@@ -32,9 +32,9 @@ pub(crate) struct Content {
     pub(crate) sent_bytes: usize,
     /// The next stream breaks when so many blocks have been sent.
     pub(crate) break_after: Option<usize>,
-    /// The next stream stops there until it is told to go on.
+    /// The next stream pauses at this point until it is resumed.
     pub(crate) pause_after: Option<usize>,
-    /// The first block of the next stream is not what its digest says.
+    /// Corrupts the first block of the next stream.
     pub(crate) lies: bool,
     /// Refusals of the next streams: others come first.
     pub(crate) crowded: u32,
@@ -80,7 +80,7 @@ impl Content {
     }
 }
 
-/// As the controller says it.
+/// Matches the real controller's response.
 pub(crate) fn missing(name: &str) -> Status {
     let mut details = ErrorDetails::new();
     details.set_resource_info("", name, "", "");

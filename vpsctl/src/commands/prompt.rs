@@ -1,4 +1,4 @@
-//! Questions to the person at the terminal: confirmation before data is deleted, and passwords.
+//! Terminal prompts: confirmation of destructive commands, and passwords.
 
 use std::io::{BufRead, IsTerminal, Read, Write};
 
@@ -8,25 +8,23 @@ use tokio::sync::oneshot;
 
 use crate::{args::Yes, error::Error, wait::interrupts};
 
-/// With room for a byte-order mark and the line's end in UTF-16, and one to see that it is too much.
+/// Allows for UTF-16 with a byte-order mark and a line ending, plus one byte to detect overflow.
 const INPUT_BYTES_MAX: u64 = 2 * GuestPassword::BYTES_MAX as u64 + 7;
 
-/// Goes on with `--yes`, or when a person confirms. `what` says what is lost.
+/// Succeeds with `--yes` or after confirmation. `what` describes the consequence.
 ///
 /// # Errors
-/// Wrong usage where there is no terminal; otherwise any answer but yes.
-pub(super) fn confirm(yes: Yes, what: &str) -> Result<(), Error> {
+/// A usage error without a terminal; otherwise any answer other than yes.
+pub(crate) fn confirm(yes: Yes, what: &str) -> Result<(), Error> {
     match yes.yes {
         true => Ok(()),
         false if is_terminal() => ask(what),
-        false => {
-            Err(Error::Usage(format!("--yes: is missing: {what}, and there is no terminal to ask")))
-        }
+        false => Err(Error::Usage(format!("--yes is required without a terminal: {what}"))),
     }
 }
 
 /// As [`confirm`], for commands that scripts may run without `--yes`: those get a warning.
-pub(super) fn confirm_or_warn(yes: Yes, what: &str) -> Result<(), Error> {
+pub(crate) fn confirm_or_warn(yes: Yes, what: &str) -> Result<(), Error> {
     if !yes.yes && !is_terminal() {
         eprintln!("warning: {what} (--yes hides this warning)");
         return Ok(());
@@ -34,19 +32,20 @@ pub(super) fn confirm_or_warn(yes: Yes, what: &str) -> Result<(), Error> {
     confirm(yes, what)
 }
 
-/// Whether somebody can read a question and answer it.
-pub(super) fn is_terminal() -> bool {
+/// Whether prompting is possible.
+pub(crate) fn is_terminal() -> bool {
     std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
 }
 
-/// Has a name typed again, where there is a terminal.
-pub(super) fn typed_again(name: &str) -> Result<(), Error> {
+/// Asks the user to confirm by typing the node's name.
+pub(crate) fn confirm_powered_off(name: &str) -> Result<(), Error> {
     if !is_terminal() {
         return Err(Error::Usage(format!(
-            "no terminal to ask on: give --is-off {name} when its host is off; nothing was changed"
+            "--is-off {name} is required without a terminal, to confirm that the host is \
+             powered off; nothing was changed"
         )));
     }
-    match line(&format!("Type {name} if its host is off: "))?.trim() == name {
+    match line(&format!("Type {name} to confirm that the host is powered off: "))?.trim() == name {
         true => Ok(()),
         false => Err(Error::Local("not confirmed: nothing was changed".to_owned())),
     }
@@ -64,15 +63,15 @@ fn line(question: &str) -> Result<String, Error> {
 }
 
 fn ask(what: &str) -> Result<(), Error> {
-    let answer = line(&format!("{what}. Go on? [y/N] "))?;
+    let answer = line(&format!("{what}. Continue? [y/N] "))?;
     match answer.trim().to_ascii_lowercase().as_str() {
         "y" | "yes" => Ok(()),
         _ => Err(Error::Local("not confirmed: nothing was changed".to_owned())),
     }
 }
 
-/// A new password: typed twice and unseen on a terminal, else one line of the standard input.
-pub(super) async fn new_password() -> Result<String, Error> {
+/// Reads a new password: twice without echo on a terminal, otherwise one line from stdin.
+pub(crate) async fn new_password() -> Result<String, Error> {
     if !std::io::stdin().is_terminal() {
         let mut bytes = Vec::new();
         std::io::stdin()
@@ -83,21 +82,21 @@ pub(super) async fn new_password() -> Result<String, Error> {
         return checked(&bytes);
     }
     let mut interrupt = interrupts()?;
-    let hidden = Hidden::enter()?;
-    eprintln!("what is typed is not shown");
+    let hidden = EchoGuard::enter()?;
+    eprintln!("The password is not shown as you type.");
     let first = typed("New password: ", &mut interrupt).await?;
-    let again = typed("Once more: ", &mut interrupt).await?;
+    let again = typed("Retype new password: ", &mut interrupt).await?;
     drop(hidden);
     if first != again {
-        return Err(Error::Usage("password: the two are not the same; try again".to_owned()));
+        return Err(Error::Usage("password: the entries do not match; try again".to_owned()));
     }
     checked(&first)
 }
 
 /// One line of the terminal that is not shown while it is typed.
-pub(super) async fn unseen(prompt: &str) -> Result<Vec<u8>, Error> {
+pub(crate) async fn read_secret(prompt: &str) -> Result<Vec<u8>, Error> {
     let mut interrupt = interrupts()?;
-    let _hidden = Hidden::enter()?;
+    let _hidden = EchoGuard::enter()?;
     typed(prompt, &mut interrupt).await
 }
 
@@ -121,9 +120,9 @@ async fn typed(
         line = line => line,
         _ = interrupt.recv() => {
             eprintln!();
-            return Err(Error::Broken {
+            return Err(Error::Aborted {
                 what: "reading the terminal".to_owned(),
-                how: crate::error::Broken::Interrupted,
+                how: crate::error::AbortCause::Interrupted,
             });
         }
     };
@@ -136,12 +135,12 @@ async fn typed(
 fn checked(bytes: &[u8]) -> Result<String, Error> {
     let refused = |why: &str| Err(Error::Usage(format!("password: {why}")));
     let Some(text) = decode_text(bytes) else {
-        return refused("is no text: UTF-8 is expected");
+        return refused("is not valid UTF-8");
     };
     let line = text.strip_suffix('\n').unwrap_or(&text);
     let line = line.strip_suffix('\r').unwrap_or(line);
     if line.contains('\n') {
-        return refused("has more than one line: one is expected");
+        return refused("must be a single line");
     }
     match GuestPassword::parse(line) {
         Ok(password) => Ok(password.reveal().to_owned()),
@@ -151,14 +150,14 @@ fn checked(bytes: &[u8]) -> Result<String, Error> {
     }
 }
 
-/// The terminal without echo; as it was when dropped.
-struct Hidden {
+/// Disables terminal echo until dropped.
+struct EchoGuard {
     before: Termios,
 }
 
-impl Hidden {
+impl EchoGuard {
     fn enter() -> Result<Self, Error> {
-        let failed = |e| Error::Local(format!("cannot hide what is typed: {e}"));
+        let failed = |e| Error::Local(format!("cannot disable terminal echo: {e}"));
         let before = tcgetattr(rustix::stdio::stdin()).map_err(failed)?;
         let mut hidden = before.clone();
         hidden.local_modes.remove(LocalModes::ECHO);
@@ -167,7 +166,7 @@ impl Hidden {
     }
 }
 
-impl Drop for Hidden {
+impl Drop for EchoGuard {
     fn drop(&mut self) {
         let _ = tcsetattr(rustix::stdio::stdin(), OptionalActions::Drain, &self.before);
     }
@@ -190,8 +189,8 @@ mod tests {
         for (bad, expected) in [
             (&b""[..], "password: is empty"),
             (b"\n", "password: is empty"),
-            (b"secret\nmore\n", "password: has more than one line"),
-            (b"secret\xff", "password: is no text"),
+            (b"secret\nmore\n", "password: must be a single line"),
+            (b"secret\xff", "password: is not valid UTF-8"),
             (b"secret\0", "password: has a control character; accepted: 1 to 1024 bytes"),
             (&[b'a'; 1025], "password: has 1025 bytes; accepted: 1 to 1024 bytes"),
         ] {

@@ -1,4 +1,4 @@
-//! What makes `vpsctl` pleasant: contexts, formats, watching, completion and man pages, shown on tenants and plans.
+//! Contexts, output formats, `--watch`, completion and man pages, tested with tenants and plans.
 
 use std::{
     io::{BufRead, BufReader},
@@ -31,10 +31,10 @@ fn contexts_keep_two_clusters_apart() {
     assert_eq!(vpsctl("tenant list -o name", "").stdout, "tenants/of-default\n");
     vpsctl("context use staging", "").says(0, "");
     assert_eq!(vpsctl("tenant list -o name", "").stdout, "tenants/of-staging\n");
-    vpsctl("context use typo", "").says(2, "the context typo has no login");
+    vpsctl("context use typo", "").says(2, "context typo has no login");
     vpsctl("--context ../x tenant list", "").says(2, "--context");
     vpsctl("logout", "").says(0, "");
-    vpsctl("tenant list", "").says(2, "the context staging has no login");
+    vpsctl("tenant list", "").says(2, "context staging has no login");
     assert_eq!(vpsctl("context list -o name", "").stdout, "default\n");
 }
 
@@ -43,10 +43,10 @@ fn plans_are_shown_watched_and_completed() {
     let controller = controller();
     let vpsctl = |line: &str| common::run(&controller.address, &words(line));
     vpsctl("plan create small --memory 1GiB --disk 9GiB --traffic 1TiB --threshold 100%=10Mbit --metadata a=no").says(0, "");
-    assert!(vpsctl("plan set small --vcpus 2").stdout.contains("slowed to 10"));
+    assert!(vpsctl("plan set small --vcpus 2").stdout.contains("throttled to 10"));
     let yaml = vpsctl("plan show small 1 -o yaml").stdout;
     assert!(yaml.contains("\nvcpus: 1\n") && yaml.contains("a: \"no\""), "{yaml}");
-    vpsctl("plan delete small --watch").says(2, "--watch goes with list");
+    vpsctl("plan delete small --watch").says(2, "--watch is supported only by list");
     assert!(vpsctl("top").stdout.contains("DOMAIN"));
 
     let mut watch =
@@ -84,7 +84,7 @@ fn the_doctor_says_what_to_do_and_warnings_are_no_failure() {
     let said = vpsctl("doctor");
     said.says(0, "");
     assert!(
-        said.stdout.contains("to do: close the cluster: vpsctl cluster require-tls"),
+        said.stdout.contains("hint: close the cluster: vpsctl cluster require-tls"),
         "{}",
         said.stdout
     );
@@ -106,7 +106,7 @@ fn the_doctor_warns_before_a_full_history_refuses_changes() {
     assert!(vpsctl("doctor").says(0, "").stdout.contains("4 of at most 5 operations"));
     vpsctl("tenant create t5").says(0, "");
     vpsctl("tenant create t6").says(4, "a larger --history-max");
-    assert!(vpsctl("doctor").says(1, "").stdout.contains("to do: give the controllers a larger"));
+    assert!(vpsctl("doctor").says(1, "").stdout.contains("hint: give the controllers a larger"));
 }
 
 #[test]
