@@ -124,7 +124,7 @@ async fn bad_input_is_refused_with_its_field() {
     assert!(text.contains("a: needs 64 GiB of memory, 2 GiB of 2 GiB free"), "{text}");
 
     let status = domains.create_domain(create("web", "nowhere")).await.unwrap_err();
-    assert_eq!((status.code(), status.message()), (Code::NotFound, "there is no nodes/nowhere"));
+    assert_eq!((status.code(), status.message()), (Code::NotFound, "nodes/nowhere does not exist"));
 
     let wrong = GetOperationRequest { name: "domains/web".into() };
     let status = client.operations().get_operation(wrong).await.unwrap_err();

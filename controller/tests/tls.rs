@@ -307,7 +307,16 @@ async fn a_node_joins_renews_and_is_revoked() {
     client.revoke_node(RevokeNodeRequest { name: "nodes/n-1".into() }).await.unwrap();
     while let Ok(Some(_)) = within(session.messages.message()).await {}
     assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
-    let refused = node.session(&processes, &hello("n-1")).await.err().unwrap();
+    // A follower applies the revocation slightly later, and resets any connection opened until then.
+    let refused = within(async {
+        loop {
+            let status = node.session(&processes, &hello("n-1")).await.err().unwrap();
+            if std::error::Error::source(&status).is_none() {
+                break status;
+            }
+        }
+    })
+    .await;
     assert!(refused.message().contains("node n-1 was revoked"), "{refused}");
     let refused = node.renew(&processes).await.unwrap_err();
     assert!(refused.message().contains("was revoked"), "{refused}");

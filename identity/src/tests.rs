@@ -170,7 +170,7 @@ fn every_machine_makes_its_own_calls_alone() {
         assert!(may.iter().all(|call| call.starts_with("v1.") || joins(&call)), "{may:?}");
     }
     // Plaintext peers may call everything until TLS is required, and nothing afterwards.
-    assert_eq!(may(&PeerIdentity::Plain, &policy).len(), calls.len() - 2);
+    assert_eq!(may(&PeerIdentity::Plain, &policy).len(), calls.len() - 4);
     let closed = Policy { closed: true, ..Policy::default() };
     assert_eq!(may(&PeerIdentity::Plain, &closed), BTreeSet::new());
     let revoked = Policy { revoked_keys: BTreeSet::from(["k".into()]), ..Policy::default() };

@@ -258,5 +258,8 @@ async fn a_volume_is_made_given_taken_and_deleted() {
     };
     let refused = client.create_volume(request).await.unwrap_err();
     assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
-    assert!(refused.message().starts_with("no node can take it: a: needs"), "{refused}");
+    assert!(
+        refused.message().starts_with("no node is available for the request: a: needs"),
+        "{refused}"
+    );
 }

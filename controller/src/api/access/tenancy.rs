@@ -352,7 +352,7 @@ mod tests {
             assert!(!told.message().is_empty());
         }
         let own = Status::from(Refusal::NotFound { name: "domains/web".into() });
-        assert_eq!(reworded(&own).message(), "there is no domains/web");
+        assert_eq!(reworded(&own).message(), "domains/web does not exist");
     }
 
     #[test]

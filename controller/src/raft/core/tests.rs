@@ -84,7 +84,7 @@ fn changes_that_cannot_be_are_refused() {
         let text = result.unwrap_err().to_string();
         assert!(text.contains(expected), "{expected}: {text}");
     };
-    refused(ask(&mut core, MemberChange::AddLearner(2)), "does not lead");
+    refused(ask(&mut core, MemberChange::AddLearner(2)), "is not the leader");
     lead(&mut core);
     refused(ask(&mut core, MemberChange::Remove(1)), "member 1 is the leader");
     refused(ask(&mut core, MemberChange::Remove(2)), "there is no member 2");
