@@ -263,7 +263,7 @@ fn a_cluster_is_run_by_its_commands() {
     cluster.run(&["cluster", "member", "add", "2", &own]).says(2, "error: address: ");
     cluster.run(&["cluster", "member", "replace", "7"]).says(3, "error: members/7 does not exist");
     let last = ["cluster", "member", "remove", "1", "--yes"];
-    cluster.run(&last).says(4, "member 1 leads: another one has to remove it");
+    cluster.run(&last).says(4, "member 1 is the leader and cannot remove itself");
 
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("cluster.bak");
@@ -276,7 +276,7 @@ fn a_cluster_is_run_by_its_commands() {
     };
     assert!(restore().status.success());
     let again = String::from_utf8(restore().stderr).unwrap();
-    assert!(again.contains("has data: move it away"), "{again}");
+    assert!(again.contains("not empty: move its contents away"), "{again}");
 
     for (settings, expected) in [
         ("balance=maybe", "balance"),

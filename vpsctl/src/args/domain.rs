@@ -296,11 +296,6 @@ pub(crate) struct CreateArgs {
     /// A label, KEY=VALUE; may be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse::label)]
     pub(crate) label: Vec<(String, String)>,
-    #[command(flatten)]
-    pub(crate) placement: PlacementArgs,
-    /// Place the domain on this node [default: chosen by the scheduler]
-    #[arg(long, value_name = "NODE", value_parser = parse::node)]
-    pub(crate) node: Option<String>,
     /// Do not start the domain. Returns before its disks exist: `vpsctl volume list --watch` shows
     /// when they are ready
     #[arg(long)]
@@ -310,6 +305,11 @@ pub(crate) struct CreateArgs {
     pub(crate) dry_run: bool,
     #[command(flatten)]
     pub(crate) detach: Detach,
+    #[command(flatten)]
+    pub(crate) placement: PlacementArgs,
+    /// Place the domain on this node [default: chosen by the scheduler]
+    #[arg(long, value_name = "NODE", value_parser = parse::node)]
+    pub(crate) node: Option<String>,
     #[command(flatten)]
     pub(crate) seed: SeedArgs,
 }

@@ -11,16 +11,16 @@ pub(crate) struct PlacementArgs {
     /// Only nodes with this label, KEY=VALUE; may be repeated, and all must match
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse::node_label)]
     pub(crate) node_label: Vec<String>,
-    /// Anti-affinity: avoid nodes with other domains of this group; GROUP[,by=LABEL][,soft]; may be
+    /// Anti-affinity: avoid nodes with other domains of this group. May be
     /// repeated
     ///
     /// by=rack spreads the group over different values of the node label rack. soft makes the rule
     /// a preference instead of a requirement.
-    #[arg(long, value_name = "GROUP", value_parser = parse::group_apart)]
+    #[arg(long, value_name = "GROUP[,by=LABEL][,soft]", value_parser = parse::group_apart)]
     pub(crate) apart: Vec<GroupRule>,
-    /// Affinity: place with the other domains of this group; GROUP[,by=LABEL][,soft]; may be
+    /// Affinity: place with the other domains of this group. May be
     /// repeated
-    #[arg(long, value_name = "GROUP", value_parser = parse::group_together)]
+    #[arg(long, value_name = "GROUP[,by=LABEL][,soft]", value_parser = parse::group_together)]
     pub(crate) together: Vec<GroupRule>,
 }
 

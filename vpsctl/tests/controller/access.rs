@@ -49,7 +49,7 @@ fn a_person_logs_in_and_makes_tokens_for_programs() {
     let vpsctl = |args: &[&str], input: &str| user(&config, &[], args, input);
 
     // A token that no controller knows is not kept.
-    vpsctl(&["login", "--server", server], "drover_mistyped\n").says(9, "this token is not known");
+    vpsctl(&["login", "--server", server], "drover_mistyped\n").says(9, "unknown token");
     vpsctl(&["login", "--server", server], "two words\n").says(2, "expected one word");
     vpsctl(&["login", "--server", server], "\n").says(2, "is empty");
     vpsctl(&["login", "--server", server, "--token-file", "/none"], "").says(2, "--token-file");

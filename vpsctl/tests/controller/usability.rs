@@ -84,7 +84,7 @@ fn the_doctor_says_what_to_do_and_warnings_are_no_failure() {
     let said = vpsctl("doctor");
     said.says(0, "");
     assert!(
-        said.stdout.contains("hint: close the cluster: vpsctl cluster require-tls"),
+        said.stdout.contains("hint: require TLS and tokens: vpsctl cluster require-tls"),
         "{}",
         said.stdout
     );
@@ -105,8 +105,8 @@ fn the_doctor_warns_before_a_full_history_refuses_changes() {
     }
     assert!(vpsctl("doctor").says(0, "").stdout.contains("4 of at most 5 operations"));
     vpsctl("tenant create t5").says(0, "");
-    vpsctl("tenant create t6").says(4, "a larger --history-max");
-    assert!(vpsctl("doctor").says(1, "").stdout.contains("hint: give the controllers a larger"));
+    vpsctl("tenant create t6").says(4, "raise --history-max");
+    assert!(vpsctl("doctor").says(1, "").stdout.contains("hint: raise --history-max"));
 }
 
 #[test]

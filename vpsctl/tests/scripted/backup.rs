@@ -351,7 +351,7 @@ fn a_damaged_block_is_found_before_anything_is_changed() {
     let digest = file.file_name().unwrap().to_str().unwrap();
     assert!(found.stdout.contains(&format!("two: block {digest} is damaged: ")), "{found:#?}");
     assert_eq!(
-        (found.stdout.matches("whole").count(), found.stdout.matches("DAMAGED").count()),
+        (found.stdout.matches(" ok ").count(), found.stdout.matches("DAMAGED").count()),
         (1, 2)
     );
     world.backup(&["verify", path, "one"]).says(0, "");
@@ -414,7 +414,8 @@ fn an_interrupt_in_the_middle_of_a_restore() {
     let images: Vec<_> = member.node().images.keys().cloned().collect();
     assert_eq!(images.len(), 1, "the one that is needed");
     let id = images[0].strip_prefix("images/").unwrap();
-    let said = format!("disk 0 of web1 may still be in progress, so image {id} was kept");
+    let said =
+        format!("the restore of disk 0 of web1 may still be in progress, so image {id} was kept");
     assert!(lines.contains(&said), "{lines:#?}");
 }
 

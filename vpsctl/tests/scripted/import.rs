@@ -278,7 +278,10 @@ fn a_member_that_dies_breaks_it_off() {
     assert_eq!(code, 8, "{lines:#?}");
     let said = |text: &str| lines.iter().any(|line| line.starts_with(text));
     assert!(said("error: the import of debian13 failed: "), "{lines:#?}");
-    assert!(said("check with vpsctl image show debian13"), "{lines:#?}");
+    assert!(
+        said("hint: the import may have just completed; check with vpsctl image show debian13"),
+        "{lines:#?}"
+    );
 }
 
 /// All was done, and the answer alone was lost: the file is not sent again, and nothing is wrong.
