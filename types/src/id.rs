@@ -46,7 +46,7 @@ macro_rules! id {
                     Some(id) if $check(id) => Ok(Self(id.into())),
                     _ => Err(Rejection::new(
                         name,
-                        format!(concat!("of the form ", $collection, "/{{id}} (id: {})"), $syntax),
+                        format!(concat!("a name of the form ", $collection, "/{{id}} (id: {})"), $syntax),
                     )),
                 }
             }

@@ -388,7 +388,7 @@ mod tests {
             ("", "no public key"),
             ("# none\n", "no public key"),
             ("\nsecret\n", "a line without a public key (line 2)"),
-            ("-----BEGIN PUBLIC KEY-----\nsecret\n", "a key in PEM form (line 1)"),
+            ("-----BEGIN PUBLIC KEY-----\nsecret\n", "a key in PEM format (line 1)"),
             ("-----BEGIN RSA PRIVATE KEY-----\nsecret\n", "a private key"),
             ("---- BEGIN SSH2 ENCRYPTED PRIVATE KEY ----\nsecret\n", "a private key"),
             ("PuTTY-User-Key-File-3: ssh-ed25519\nsecret\n", "a private key"),

@@ -408,7 +408,10 @@ mod tests {
             .chain(["::", "::1", "ff02::1", "fe80::1%eth0", "224.0.0.1", "a/24"])
         {
             let error = bad.parse::<InterfaceAddress>().unwrap_err();
-            assert!(error.accepted.starts_with("an IPv4 or IPv6 address"), "{bad}: {error}");
+            assert!(
+                error.accepted.starts_with("an IPv4 or IPv6 unicast address"),
+                "{bad}: {error}"
+            );
         }
     }
 
