@@ -107,8 +107,8 @@ $params = [
     'configoption2' => 'debian13',
 ];
 same(true, drover_TestConnection($params)['success']);
-has('not known here', drover_TestConnection(['serveraccesshash' => 'wrong'] + $params)['error']);
-has('there is no plans/none', drover_CreateAccount(['configoption1' => 'none'] + $params));
+has('unknown token', drover_TestConnection(['serveraccesshash' => 'wrong'] + $params)['error']);
+has('plans/none does not exist', drover_CreateAccount(['configoption1' => 'none'] + $params));
 has('&lt;b&gt;', drover_CreateAccount(['configoption1' => '<b>'] + $params));
 
 same('success', drover_CreateAccount($params));
@@ -131,7 +131,7 @@ has('domains/whmcs-42', shell($redeem));
 same(null, shell($redeem));
 
 same('success', drover_ChangePackage(['configoption1' => 'whmcs-m'] + $params));
-has('restart it for its new size', $page($params));
+has('restart to apply the new size', $page($params));
 
 same('success', drover_SuspendAccount(['suspendreason' => '<b>overdue</b>'] + $params));
 until('suspended, it stops', fn () => $state() === 'stopped');

@@ -1,11 +1,11 @@
-"""A client of Drover's API. Each call of the .proto files is a method that takes its request's fields:
+"""Python client for the Drover API. Each API call is a method that takes the request's fields as keyword arguments:
 
     drover = Client.from_environment()
     order = drover.OrderDomain(tenant="tenants/acme", plan="plans/small", image="images/debian13")
     print(drover.GetDomain(name=drover.wait(order).target).addresses)
 
-A change gets a request id, unless it is given one, and is repeated while no controller can answer. The generated
-stubs in `drover.v1` work on `Client.channel`, for the calls that send a stream.
+The client adds a request id where a call supports one, and retries while the cluster is unavailable or rate-limited.
+For client-streaming calls, use the generated stubs in `drover.v1` with `Client.channel`.
 """
 
 import functools
@@ -46,7 +46,7 @@ _METHODS = {
 
 
 class Error(Exception):
-    """A refused call or a failed operation. `reason` is what the API calls it, such as QUOTA_EXCEEDED."""
+    """A rejected call or a failed operation. `reason` is a stable identifier, such as QUOTA_EXCEEDED."""
 
     def __init__(self, reason, message):
         super().__init__(message)
@@ -71,7 +71,7 @@ def _read_certificates(path):
 
 class Client:
     def __init__(self, url, token, ca=None):
-        """`url` is a controller's --web-listen; `ca` a file with its root certificate, unless that is a public one."""
+        """Connects to a controller's web port. `ca` is the path of the CA certificate, unless it is publicly trusted."""
         parts = urlsplit(url.strip())
         if parts.scheme == "https":
             roots = grpc.ssl_channel_credentials(_read_certificates(ca) if ca else None)
@@ -79,19 +79,19 @@ class Client:
         elif parts.scheme == "http":
             self.channel = grpc.insecure_channel(parts.netloc, _CHANNEL_OPTIONS)
         else:
-            raise Error("INVALID_FIELD", f"{url!r} is no URL such as https://drover.example:7443")
+            raise Error("INVALID_FIELD", f"invalid URL {url!r}: expected one such as https://drover.example:7443")
         self.metadata = [("authorization", f"Bearer {token.strip()}")]
 
     @classmethod
     def from_environment(cls):
-        """With DROVER_URL, DROVER_TOKEN and, if it is set, DROVER_CA."""
+        """Creates a client from DROVER_URL, DROVER_TOKEN and the optional DROVER_CA."""
         try:
             return cls(os.environ["DROVER_URL"], os.environ["DROVER_TOKEN"], os.environ.get("DROVER_CA"))
         except KeyError as name:
-            raise Error("INVALID_FIELD", f"the variable {name} is not set") from None
+            raise Error("INVALID_FIELD", f"the environment variable {name} is not set") from None
 
     def wait(self, operation):
-        """The operation when it has succeeded; raises its error otherwise."""
+        """Waits for an operation and returns it. Raises Error if it fails or is cancelled."""
         while not operation.HasField("finish_time"):
             operation = self.WaitOperation(name=operation.name, timeout={"seconds": 30})
         if operation.HasField("error"):

@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
-"""Settles a month: fetches the usage that is new since the last run, and prints each domain's bill as CSV.
+"""Fetches new usage records and prints each domain's bill for one month as CSV.
 
-Run it every day. Records and cursor are stored in one transaction, so a run that is killed loses nothing and counts
-nothing twice. Prices come from the plans' metadata: `hour` for each hour in which a domain ran, or existed and was
-not terminated; without it, `month`, prorated by those hours; and `extra_gib` for each GiB of traffic beyond what its
-last plan includes. A domain whose plan has no usable price, or was deleted before any run fetched it, has no amount;
-the plan is named, the other bills are whole, and the exit code is 1.
+Run it daily. Records and the cursor are stored in one transaction, so an interrupted run neither loses nor duplicates
+usage. Prices come from plan metadata: `hour` for each hour in which a domain ran, or existed and was not terminated;
+otherwise `month`, prorated by those hours; and `extra_gib` per GiB of traffic above its last plan's allowance. If a
+plan has no usable price, or was deleted before it was fetched, the script names the plan, leaves the affected amounts
+empty and exits with status 1.
 """
 
 import argparse
@@ -119,9 +119,9 @@ def month(text):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("month", type=month, help="such as 2026-12, in UTC")
-    parser.add_argument("--books", default="usage.sqlite", help="the file that keeps records and cursor")
-    parser.add_argument("--preview", action="store_true", help="count the hours that are not closed yet, too")
+    parser.add_argument("month", type=month, help="the month to bill (UTC), such as 2026-12")
+    parser.add_argument("--books", default="usage.sqlite", help="SQLite database for the records and the cursor")
+    parser.add_argument("--preview", action="store_true", help="include hours that are not yet closed")
     arguments = parser.parse_args()
     books = sqlite3.connect(arguments.books)
     books.executescript(SCHEMA)

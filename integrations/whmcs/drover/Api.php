@@ -104,7 +104,7 @@ final class Api
                 return;
             }
         }
-        throw new ApiError("$name is still under way: run this command again in a while", 504, 'STILL_RUNNING');
+        throw new ApiError("$name is still in progress: run this command again later", 504, 'STILL_RUNNING');
     }
 
     private function remaining(): float
@@ -166,7 +166,7 @@ final class Api
             return $answer;
         }
         throw new ApiError(
-            $error['message'] ?? "$this->url answers HTTP $status, and not as Drover does",
+            $error['message'] ?? "$this->url returned an unexpected response (HTTP $status): check the host and port",
             $status,
             array_column($error['details'] ?? [], 'reason')[0] ?? '',
             array_column($error['details'] ?? [], 'fieldViolations')[0][0]['field'] ?? '',

@@ -25,15 +25,15 @@ function drover_MetaData(): array
         'RequiresServer' => true,
         'DefaultNonSSLPort' => '7443',
         'DefaultSSLPort' => '7443',
-        'ServiceSingleSignOnLabel' => 'Open the console',
+        'ServiceSingleSignOnLabel' => 'Open the web UI',
     ];
 }
 
 function drover_ConfigOptions(): array
 {
     return [
-        'Plan' => ['Type' => 'text', 'Description' => 'One of vpsctl plan list'],
-        'Image' => ['Type' => 'text', 'Description' => 'One of vpsctl image list, unless an option "Image" names it'],
+        'Plan' => ['Type' => 'text', 'Description' => 'A plan name from vpsctl plan list'],
+        'Image' => ['Type' => 'text', 'Description' => 'An image name from vpsctl image list. The option "Image" overrides it'],
     ];
 }
 
@@ -41,7 +41,7 @@ function drover_TestConnection(array $params): array
 {
     $outcome = _drover_run(__FUNCTION__, $params, function (Api $api) {
         if (!in_array('OrderDomain', $api->get('whoami')['methods'], true)) {
-            throw new ApiError('the token may not order: make one with vpsctl token create whmcs --role billing');
+            throw new ApiError('the token cannot place orders: create one with vpsctl token create whmcs --role billing');
         }
     });
     return ['success' => $outcome === 'success', 'error' => $outcome === 'success' ? '' : $outcome];
@@ -178,7 +178,7 @@ function drover_UsageUpdate(array $params): string
 function drover_ClientArea(array $params): array
 {
     // Errors are for the staff's log.
-    $facts = ['State' => 'not known at the moment'];
+    $facts = ['State' => 'temporarily unavailable'];
     _drover_run(__FUNCTION__, $params, function (Api $api, string $name) use (&$facts, $params) {
         [$domain, $month] = [$api->get($name), $api->get("$name/usage", ['hours' => 1])['month']];
         $gib = fn (string|int $bytes) => round($bytes / 2 ** 30, 1) . ' GiB';
@@ -191,8 +191,8 @@ function drover_ClientArea(array $params): array
             'Suspended' => $domain['contract']['suspension']['reason'] ?? null,
             'Addresses' => implode(', ', $domain['addresses']),
             'Size' => "{$domain['spec']['vcpus']} vCPU, {$gib($domain['spec']['memoryBytes'])}"
-                . ($waits ? ' (restart it for its new size)' : ''),
-            'Image' => $image . ($chosen === $image ? '' : " (to get $chosen, reinstall in the console)"),
+                . ($waits ? ' (restart to apply the new size)' : ''),
+            'Image' => $image . ($chosen === $image ? '' : " (to get $chosen, reinstall in the web UI)"),
             'Disk' => $gib($month['diskBytes']),
             'Traffic this month' => $gib($month['trafficBytes'] ?? 0) . $limit,
         ]);
