@@ -1,0 +1,178 @@
+# shellcheck shell=bash
+# Makes every REST call at least once. manual.py runs it after prelude.sh, and fails if the OpenAPI
+# document has a call that is missing here.
+
+api() {
+    echo "$1 /v1/$2" >>calls
+    curl -X "$1" "$DROVER_URL/v1/$2" -sSN --fail-with-body -H "Authorization: Bearer $DROVER_TOKEN" ${3:+-d "$3"}
+}
+
+# Waits for the operation on standard input, which must succeed.
+finished() { api GET "$(jq -r .name):wait" | jq -e '.state == "OPERATION_STATE_SUCCEEDED"'; }
+
+# rejected ERROR METHOD PATH [BODY]: the call must fail with this gRPC code or reason.
+rejected() {
+    local response
+    response=$(api "${@:2}" 2>/dev/null || true)
+    echo "$response"
+    jq -en --arg error "$1" 'input.error | any(.status, .details[]?.reason; . == $error)' <<<"$response"
+}
+
+# Authentication
+api GET whoami
+api GET openapi.json > ./openapi.json
+
+# Networks and images
+api POST networks '{"network": {"name": "networks/back", "subnet": "192.168.7.0/24"}}'
+api GET networks
+api GET networks/back
+api DELETE networks/back
+api GET images
+api GET images/debian13
+head -c 1M /dev/urandom > noise.raw
+vpsctl image import noise --file noise.raw --format raw
+api PATCH images/noise '{"image": {"visibility": "IMAGE_VISIBILITY_PRIVATE"}, "updateMask": "visibility"}'
+api DELETE images/noise
+
+# Domains
+api POST domains '{"domain": {"name": "domains/web2", "spec": {"vcpus": 1, "memoryBytes": 268435456,
+  "disks": [{"image": "images/debian13"}], "interfaces": [{"network": "networks/lan"}], "cloudInit": {}}}}' | finished
+api GET domains/web2
+api PATCH domains/web2 '{"domain": {"spec": {"labels": {"tier": "gold"}}}, "updateMask": "spec.labels"}'
+api GET 'domains?labels=tier=gold&search=web'
+api POST domains/web2:save | finished
+api POST domains/web2:start | finished
+api POST domains/web2:stop '{"force": true}' | finished
+api POST domains/web2:resize '{"vcpus": 2}' | finished
+api POST domains/web2:rescue '{"image": "images/debian13"}' | finished
+api POST domains/web2:stop '{"force": true}' | finished
+api POST domains/web2:endRescue | finished
+api POST domains/web2:migrate | finished
+
+# Volumes and snapshots
+api GET pools
+api POST volumes '{"volume": {"name": "volumes/data", "sizeBytes": 1073741824}, "domain": "domains/web2"}' | finished
+api POST volumes/data:attach '{"domain": "domains/web2"}'
+api GET 'volumes?domain=domains/web2'
+api POST volumes/data:detach
+api GET volumes/data
+api DELETE volumes/data
+api POST snapshots '{"name": "snapshots/monday", "domain": "domains/web2"}' | finished
+api GET 'snapshots?domain=domains/web2'
+api GET snapshots/monday
+api POST snapshots/monday:restore | finished
+api DELETE snapshots/monday
+api DELETE domains/web2 | finished
+
+# Nodes and operations
+api GET nodes
+api GET nodes/host3
+api PATCH nodes/host3 '{"node": {"labels": {"rack": "b"}}}'
+api POST nodes/host3:cordon
+api GET nodes/host3/drainPlan
+drain=$(api POST nodes/host3:drain | jq -r .name)
+api GET "$drain:watch"
+api GET "$drain"
+rejected FAILED_PRECONDITION POST "$drain:cancel"
+api GET 'operations?target=nodes/host3'
+api POST nodes/host3:uncordon
+api POST nodes/host3:startMaintenance | finished
+api POST nodes/host3:endMaintenance | finished
+rejected FAILED_PRECONDITION POST nodes/host3:declareDead '{"isOff": true}'
+rejected NOT_FOUND POST nodes/host9:readmit
+rejected NO_ORPHAN POST nodes/host3:resolveOrphan '{"uid": "none"}'
+api POST nodes/host9:createJoinToken
+rejected NOT_FOUND POST nodes/host8:revoke
+rejected NOT_FOUND DELETE nodes/host9
+
+# The cluster and its tokens
+api GET cluster
+api GET 'findings?node=nodes/host3'
+api GET cluster/balancePlan
+api POST cluster:balance | finished
+api GET cluster/policy
+api PUT cluster/policy '{"policy": {"balance": {"enabled": false, "movesPerHour": 6}}}'
+api GET cluster/links
+api POST cluster:requireTls
+rejected ALREADY_EXISTS POST members '{"id": 1, "address": "localhost:7400"}'
+rejected NOT_FOUND POST members/4:replace
+rejected NOT_FOUND DELETE members/4
+api POST tokens '{"token": {"name": "tokens/panel", "role": "ROLE_SUPPORT"}, "lifetime": "86400s"}'
+api GET tokens
+api POST tokens/panel:revoke
+api GET 'audit?pageSize=5'
+vpsctl cluster backup cluster.backup
+
+# Events and changes
+revision=$(api GET 'events?pageSize=10' | jq -r .revision)
+api POST nodes/host3:cordon
+head -n 1 <(api GET "events:watch?fromRevision=$revision")
+head -n 2 <(api GET "changes:watch?cursor=$revision&collections=nodes")
+api POST nodes/host3:uncordon
+
+# Plans and tenants
+plan='{"plan": {"name": "plans/coverage", "vcpus": 1, "memoryBytes": 536870912, "diskBytes": 1073741824,
+  "network": "networks/lan", "bitsPerSecond": 1000000000, "snapshots": 2, "backups": 4, "metadata": {"hour": "0.006"},
+  "trafficBytes": 1099511627776, "thresholds": [{"percent": 80},
+    {"percent": 100, "action": "TRAFFIC_ACTION_SLOW", "bitsPerSecond": 10000000},
+    {"percent": 150, "action": "TRAFFIC_ACTION_SUSPEND"}]}}'
+api POST plans "$plan"
+api GET plans
+api POST tenants '{"tenant": {"name": "tenants/coverage", "displayName": "Acme Ltd", "externalId": "client 7"}}'
+api PATCH tenants/coverage '{"tenant": {"quota": {"domains": 5, "vcpus": 20}}, "updateMask": "quota"}'
+api GET tenants/coverage
+api GET tenants
+
+# Webhooks
+api POST webhooks '{"webhook": {"name": "webhooks/coverage", "url": "http://localhost:8053/drover",
+  "reasons": ["REVERSE_DNS_CHANGED"]}}' | jq -r .secret
+api GET webhooks
+api PATCH webhooks/coverage '{"rotateSecret": true}' | jq -r .secret
+
+# Orders
+order='{"tenant": "tenants/coverage", "plan": "plans/coverage", "image": "images/debian13", "externalId": "service-42",
+  "cloudInit": {"hostName": "shop.example.org"}, "requestId": "'$(cat /proc/sys/kernel/random/uuid)'"}'
+api POST domains:order "$(jq '.validateOnly = true' <<< "$order")"
+api POST domains:order "$order"
+api POST domains:order "$order" | finished
+vps=$(api GET 'externalIds:find?collection=domains&tenant=tenants/coverage&externalId=service-42' | jq -r .name)
+api POST externalIds:set '{"name": "plans/coverage", "externalId": "product 3"}'
+
+# Changes to a VPS
+api GET "$vps/guest" || echo "no guest agent"
+restart=$(api POST "$vps:setGuestPassword" '{"user": "root", "password": "correct horse", "allowRestart": true}' | jq -r '.operation // empty')
+[ -z "$restart" ] || api GET "$restart" | finished
+path=$(api POST "$vps:createConsoleLink" | jq -r .path)
+api POST consoleLinks:redeem '{"secret": "'"${path#*=}"'"}'
+
+address=$(api POST "$vps:addAddress" | jq -r .address)
+api POST "$vps:setReverseDns" '{"address": "'"$address"'", "hostName": "mail.example.org"}'
+api POST "$vps:removeAddress" '{"address": "'"$address"'"}'
+api GET webhooks/coverage/deliveries
+api POST webhooks/coverage:retry
+
+api PUT plans/coverage "$(jq '.plan.vcpus = 2' <<< "$plan")"
+api GET 'plans/coverage?version=1'
+api POST "$vps:changePlan" '{"plan": "plans/coverage"}' | jq -e '.changedAtRestart == ["vcpus"]'
+api POST "$vps:stop" '{"force": true}' | finished
+ssh-keygen -q -t ed25519 -N '' -f coverage-key
+api POST "$vps:reinstall" '{"cloudInit": {"sshAuthorizedKeys": ["'"$(cat coverage-key.pub)"'"]}}' | finished
+
+api POST "$vps:suspend" '{"reason": "invoice 1042 is overdue"}'
+rejected SUSPENDED POST "$vps:start"
+api POST "$vps:unsuspend"
+
+# Usage
+api GET "$vps/usage?hours=24"
+api GET usage/month
+cursor=$(api GET usage:export | tee usage.ndjson | tail -n 1 | jq -r .cursor)
+api GET "usage:export?cursor=$cursor&includeOpen=true"
+vpsctl usage export --include-open > usage.csv
+
+# Termination
+api POST "$vps:terminate"
+api POST "$vps:undoTermination"
+api POST "$vps:terminate" '{"undoPeriod": "0s"}'
+delete_tenant tenants/coverage
+api DELETE plans/coverage
+api DELETE webhooks/coverage
