@@ -212,7 +212,7 @@ fn reasons_name_the_shortage() {
     assert_eq!(
         none.reasons(),
         "host1: needs 4 vCPUs, 2 of 2 free; host2: needs 512 MiB of memory, 256 MiB of 256 MiB \
-         free; host3: cordoned; host4: lost: its agent has not been heard"
+         free; host3: cordoned; host4: unreachable"
     );
 }
 
@@ -353,7 +353,10 @@ fn rules_of_placement_are_kept_or_said() {
     assert_eq!(ask(rules(9, &[], vec![by_rack.clone()])).unwrap().node, node_id(5));
 
     let both = ask(rules(9, &["rack=a"], vec![by_rack.clone()])).unwrap_err().reasons();
-    assert!(both.contains("host1: domains/vm000 of group db is on a node with rack=a"), "{both}");
+    assert!(
+        both.contains("host1: anti-affinity: domains/vm000 of group db is on a node with rack=a"),
+        "{both}"
+    );
     assert!(both.contains("host6: has no label rack=a"), "{both}");
     let soft = GroupRule { soft: true, ..by_rack };
     let placed = ask(rules(9, &["rack=a"], vec![soft])).unwrap();

@@ -64,6 +64,7 @@ fn a_suspension_or_termination_cuts_the_grace_period_of_a_stop() {
 #[test]
 fn each_domain_is_in_one_page_of_an_hour_and_old_pages_go() {
     let mut sim = SimCluster::with_nodes(&["a"]);
+    sim.raise_version();
     let mut random = StdRng::seed_from_u64(1);
     let mut uuid = || uuid::Uuid::from_u128(random.random()).to_string();
     let domain = |n| DomainRecord {

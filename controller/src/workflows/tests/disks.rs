@@ -391,7 +391,7 @@ fn the_longest_domain_has_disks_and_can_be_saved_and_rescued() {
     sim.report("a", vec![runs]);
     sim.settle();
     let saved = sim.with(|cx| save_domain(cx, &domain).map(split)).unwrap();
-    assert_eq!(saved.status_message, format!("to volumes/{id}-memory"));
+    assert_eq!(saved.status_message, format!("saving to volumes/{id}-memory"));
     sim.cancel(&saved.id).unwrap();
     sim.settle();
     let runs = sim.observed(&id, sim.domain(&id).epoch, S::Running);

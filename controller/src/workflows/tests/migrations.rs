@@ -535,6 +535,7 @@ fn a_guest_of_xen_needs_a_node_that_can_run_it() {
     sim.running("vm", "a");
     let mut row = sim.domain("vm");
     row.spec.get_or_insert_default().set_platform(Platform::Xen);
+    sim.raise_version();
     assert!(sim.commit(&Txn::new().put(&row)));
     let Err(Refusal::NoRoom { no_room, .. }) = sim.migrate("vm", "c") else {
         panic!("node c has no Xen");

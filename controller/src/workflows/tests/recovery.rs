@@ -69,6 +69,7 @@ fn order(sim: &mut SimCluster, id: &str, tenant: &str, address: &str) {
     new.spec.interfaces =
         vec![NetworkInterface { addresses: vec![address.into()], ..Default::default() }];
     new.external_id = format!("order of {address}");
+    sim.raise_version();
     sim.with(|cx| create_domain(cx, &new).map(split)).unwrap();
     converge(sim);
 }

@@ -111,7 +111,7 @@ fn a_running_domain_moves_without_its_volume() {
     with_snapshot(&mut sim);
     assert_eq!(promised(&sim), [2, 2, 0]);
     let operation = sim.migrate("vm", "b").unwrap();
-    assert_eq!(operation.status_message, "nodes/b prepares", "nothing stays behind");
+    assert_eq!(operation.status_message, "preparing nodes/b", "nothing stays behind");
     sim.settle();
     assert_eq!(promised(&sim), [2, 2, 0], "once, on its way too");
     let there = sim.level("b").volumes;

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use drover_proto::agent::v1::{ObservedDomain, ObservedState};
+use drover_proto::agent::v1::{ObservedDomain, ObservedPool, ObservedState};
 use drover_proto::v1::{
-    ClusterPolicy, DomainSpec, Firewall, ImageVisibility, PlacementRules, Plan, Platform, Role,
-    Tenant, Webhook,
+    ClusterPolicy, Disk, DomainSpec, Firewall, ImageVisibility, PlacementRules, Plan, Platform,
+    PoolState, Role, Tenant, Webhook,
 };
 use drover_types::{DomainId, ImageId, NodeId, PlanId, Reason, TenantId, TokenId, WebhookId};
 
@@ -15,7 +15,7 @@ use crate::store::{Txn, View};
 use crate::version::ClusterVersion::{
     self, Billing, ClusterManagement, Recovery, Security, XenPlatform,
 };
-use crate::workflows::billing::{contract, external_id, plan, tenant};
+use crate::workflows::billing::{admission, contract, external_id, plan, tenant};
 use crate::workflows::domain::create::create_domain;
 use crate::workflows::domain::update::{Fields, update_domain};
 use crate::workflows::node::{balance, orphans, registry};
@@ -84,6 +84,25 @@ fn domain_settings_are_gated_on_create_and_update() {
 }
 
 #[test]
+fn xen_disk_names_are_gated() {
+    let mut sim = SimCluster::with_nodes(&["a"]);
+    let pool = ObservedPool {
+        id: "ssd".into(),
+        size_bytes: 1 << 30,
+        overcommit: 1.0,
+        state: PoolState::Ready.into(),
+        ..Default::default()
+    };
+    sim.pools.insert("a".into(), vec![pool]);
+    sim.report("a", vec![]);
+    let mut new = new_domain("new", None);
+    new.spec.set_platform(Platform::Xen);
+    new.spec.disks =
+        vec![Disk { size_bytes: 1 << 20, xen_device: "xvda1".into(), ..Default::default() }];
+    assert_gate(sim, ClusterVersion::XenDiskNames, |cx, _| Ok(create_domain(cx, &new)?.txn));
+}
+
+#[test]
 fn node_labels_and_the_balance_policy_are_gated() {
     let labels = BTreeMap::from([("rack".into(), "1".into())]);
     assert_gate(cluster(), ClusterManagement, |cx, _| {
@@ -108,6 +127,9 @@ fn billing_data_is_gated() {
     assert_gate(cluster(), Billing, |cx, view| {
         external_id::set(cx, view, (Collection::Domains, "vm"), "42")
     });
+    let mut new = new_domain("new", None);
+    new.external_id = "42".into();
+    assert_gate(cluster(), Billing, |cx, _| admission::admit(cx, create_domain(cx, &new)?.txn));
     let token = NewToken {
         id: TokenId::trusted("ci"),
         hash: "hash".into(),

@@ -183,7 +183,7 @@ fn one_for_a_domain_is_made_where_the_domain_is() {
     }
     let refused = create(&mut sim, &of("third", Some(other))).unwrap_err().to_string();
     assert!(refused.starts_with("node: \"nodes/"), "{refused}");
-    assert!(refused.contains(&format!("nodes/{home}, where domains/vm is")), "{refused}");
+    assert!(refused.contains(&format!("nodes/{home} (the node of domains/vm)")), "{refused}");
     let nobody = NewVolume { domain: Some(DomainId::trusted("none")), ..new("third", None, 1) };
     let refused = create(&mut sim, &nobody).unwrap_err();
     assert_eq!(refused, Refusal::NotFound { name: "domains/none".into() });

@@ -348,7 +348,7 @@ fn a_resize_that_has_no_room_changes_nothing() {
     }
     let (name, expected) =
         field(resize(&mut sim, Resize { disks: disk(GIB), ..Resize::default() }));
-    assert_eq!((name.as_str(), expected.contains("never shrinks")), ("disks[0].size_bytes", true));
+    assert_eq!((name.as_str(), expected.contains("cannot shrink")), ("disks[0].size_bytes", true));
     let other = vec![DiskResize { disk: 3, size_bytes: GIB, limits: None }];
     let (name, _) = field(resize(&mut sim, Resize { disks: other, ..Resize::default() }));
     assert_eq!(name, "disks[0].disk");

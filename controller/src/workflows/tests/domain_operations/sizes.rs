@@ -95,7 +95,7 @@ fn a_vmm_that_cannot_end_at_a_reboot_is_to_be_stopped() {
     // Taken back.
     let same = Resize { vcpus: 1, memory_bytes: 256 * MIB, disks: vec![] };
     let begun = resize(&mut sim, same).unwrap();
-    assert_eq!(message(&sim, &begun), "has 1 vCPU and 256 MiB");
+    assert_eq!(message(&sim, &begun), "now has 1 vCPU and 256 MiB");
     says(&mut sim, S::Running, ExitReason::Unspecified);
     assert_eq!(sim.domain("vm").state_reason, "");
 }
@@ -118,8 +118,8 @@ fn grows(sim: &mut SimCluster, growth: Growth, growth_message: &str) {
 
 #[test]
 fn a_grown_disk_waits_for_its_filesystem() {
-    let by_hand = "run in the guest: growpart /dev/vda 1 && resize2fs /dev/vda1, or reboot it, \
-                   and cloud-init grows the filesystem";
+    let by_hand = "run in the guest: growpart /dev/vda 1 && resize2fs /dev/vda1, or reboot the \
+                   guest so that cloud-init grows the filesystem";
     for (growth, said, expected) in [
         (Growth::Grown, "/ has 3 GiB now", "/ has 3 GiB now".to_owned()),
         (Growth::Unspecified, "", format!("volumes/vm-0 is now 3 GiB; {by_hand}")),
