@@ -176,7 +176,7 @@ struct Choice {
 /// Finds the kernel that the disk boots and reads it. `command_line` is appended to the entry's
 /// own, because the kernel lets the last of two contradictory parameters win. `own_root` is for
 /// rescue disks: the guest's name of this disk (`vda`). A root that the entry names by UUID or
-/// label is then looked up on this disk alone and replaced by its device; see [`root`].
+/// label is then looked up on this disk alone and replaced by its device; see `root`.
 ///
 /// # Errors
 /// When the disk has no usable boot entry; the text says which part of it is missing or wrong.

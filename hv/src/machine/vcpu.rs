@@ -1,4 +1,4 @@
-//! A vCPU: a thread that runs the guest ([`Runner`]), and the handle by which the machine commands
+//! A vCPU: a thread that runs the guest (`Runner`), and the handle by which the machine commands
 //! it ([`Vcpu`]).
 //!
 //! The thread is either in the guest or *parked*, waiting for the next command. It begins parked.

@@ -357,7 +357,7 @@ pub(super) fn write(out: &mut Encoder, value: &(impl IntoBytes + Immutable)) {
     out.raw(value.as_bytes());
 }
 
-/// Reads what [`write`] wrote.
+/// Reads what [`write()`] wrote.
 pub(super) fn read<T: FromBytes>(
     fields: &mut Decoder<'_>,
     field: &'static str,

@@ -290,7 +290,7 @@ fn disks_that_make_no_sense_are_explained() {
         (
             "no initrd",
             ext4(&no_initrd),
-            "names /boot/initrd.img-6.1.0-40-cloud-amd64, which does not exist",
+            "refers to /boot/initrd.img-6.1.0-40-cloud-amd64, which does not exist",
         ),
         (
             "damaged",
@@ -306,7 +306,7 @@ fn disks_that_make_no_sense_are_explained() {
         ("circle", ext4(&circle), "/vmlinuz: has too many directories or symbolic links"),
         ("large", ext4(&large), "has 1048577 bytes, more than 1048576"),
         ("script", ext4(&script), "/boot/grub/grub.cfg: line 1: a block is not closed"),
-        ("long line", ext4(&long), "the command line of boot entry 'x' has 2054 bytes"),
+        ("long line", ext4(&long), "the command line of boot entry 'x' is 2054 bytes long"),
         ("directory", ext4(&directory), "/vmlinuz: is not a regular file"),
         ("cut", past_the_end, "the filesystem is damaged"),
     ];

@@ -557,7 +557,7 @@ impl VirtioDevice for Net {
         FEATURES
     }
 
-    /// mac[6], status.
+    /// The MAC address (6 bytes), then the status.
     fn config(&self) -> Vec<u8> {
         [&self.mac.0[..], &self.status.to_le_bytes()].concat()
     }
