@@ -140,7 +140,7 @@ async fn a_wrong_token_is_refused_by_its_flag() {
         (TokenSource { file: None, text: Some("x".into()) }, "does not begin with"),
         (
             TokenSource { file: None, text: token("host2") },
-            "is for node host2 of cluster c1, and this",
+            "is for node host2 of cluster c1, but this",
         ),
     ] {
         let error = Certificates::open(dir.path(), &identity, source, &[]).unwrap_err();

@@ -109,7 +109,7 @@ fn taps_live_and_end_with_their_domain() {
         assert!(exists("br0") && exists("lo"));
 
         let err = ensure_bridge("lo").unwrap_err().to_string();
-        assert!(err.starts_with("--bridge: lo"), "{err}");
+        assert!(err.starts_with("--bridge: interface lo is not a bridge"), "{err}");
     })
     .join()
     .unwrap();

@@ -20,7 +20,7 @@
 //! ```
 //!
 //! ## Imports and copies
-//! [`import`] reads a raw or qcow2 file, or a raw stream. [`ImageWriter`] takes the chunks that
+//! [`import()`] reads a raw or qcow2 file, or a raw stream. [`ImageWriter`] takes the chunks that
 //! another node's [`DiskReader`](crate::reader::DiskReader) has read. Both write straight into the
 //! pool, and the image becomes visible when everything has been verified. A raw file of any length
 //! from one byte on is accepted; it is filled up with zeros to a multiple of 512 bytes.
