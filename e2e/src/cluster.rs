@@ -28,7 +28,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(120);
 pub struct Cluster {
     lab: Lab,
     controllers: [Option<Process>; 3],
-    /// It began without TLS, and still speaks so.
+    /// The cluster uses plaintext connections.
     is_plain: bool,
     /// Hosts encrypt live migrations.
     encrypts: bool,
@@ -50,8 +50,8 @@ pub fn servers() -> String {
 }
 
 impl Cluster {
-    /// Starts controllers and agents, and waits until every node is ready. A core is promised to
-    /// `overcommit` vCPUs, and live migrations are encrypted if it `encrypts`.
+    /// Starts controllers and agents, and waits until every node is ready. `overcommit` is the
+    /// number of vCPUs per core, and `encrypts` enables migration encryption.
     pub fn start(
         lab: &Lab,
         overcommit: u32,
@@ -112,7 +112,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Replaces a host's agent by this release's. It speaks as before.
+    /// Replaces a host's agent with the current build, keeping its TLS mode.
     pub fn upgrade_agent(&self, host: &str) -> Result<()> {
         self.install_agent(host, 4, "", None, &unit()?)
     }
@@ -138,7 +138,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// From now on [`vpsctl`](Self::vpsctl) speaks TLS.
+    /// Makes [`vpsctl`](Self::vpsctl) use TLS.
     pub fn use_tls(&mut self) {
         self.is_plain = false;
     }
@@ -407,7 +407,7 @@ impl DomainView {
         self.node.strip_prefix("nodes/").unwrap_or(&self.node)
     }
 
-    /// Whether the API says that it runs.
+    /// Whether the API reports the domain as running.
     pub fn is_running(&self) -> bool {
         self.state.as_deref() == Some("running")
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::client::{Seen, Watch};
+use crate::client::{Observations, Watch};
 use crate::cluster::{CONTROLLERS, Cluster, list, servers};
 use crate::host::has_hardware_virtualization;
 use crate::lab::LabOptions;
@@ -272,7 +272,7 @@ fn bare(name: &Value) -> String {
     name.rsplit('/').next().unwrap_or_default().to_owned()
 }
 
-fn print_table(sites: &[Site], rows: &[Row], seen: &[Seen]) {
+fn print_table(sites: &[Site], rows: &[Row], seen: &[Observations]) {
     let header = [
         "domain",
         "from",
@@ -315,8 +315,13 @@ fn print_table(sites: &[Site], rows: &[Row], seen: &[Seen]) {
     println!();
 }
 
-fn faults(cluster: &Cluster, sites: &[Site], rows: &[Row], seen: &[Seen]) -> Result<Vec<String>> {
-    let mut faults: Vec<String> = seen.iter().flat_map(Seen::faults).collect();
+fn faults(
+    cluster: &Cluster,
+    sites: &[Site],
+    rows: &[Row],
+    seen: &[Observations],
+) -> Result<Vec<String>> {
+    let mut faults: Vec<String> = seen.iter().flat_map(Observations::faults).collect();
     let netns = cluster.lab().netns();
     for (site, first) in sites.iter().zip(LAYOUT) {
         let mut expected = vec![first.to_owned()];
@@ -324,7 +329,7 @@ fn faults(cluster: &Cluster, sites: &[Site], rows: &[Row], seen: &[Seen]) -> Res
         if let Err(error) = netns.run(|| website::check(&site.vps.name, site.address)) {
             faults.push(error.to_string());
         }
-        // Its frames tell where it ran; a host that comes twice ran it beside another.
+        // The switch records where its frames came from. Alternating hosts mean that it ran twice.
         let ran_on = cluster.lab().hosts_of_address(&site.mac)?;
         if ran_on != expected {
             faults.push(format!(

@@ -2,13 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
-/// What can go wrong in the lab.
+/// An error in the lab.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A file or a socket.
     #[error("{what} {path}: {source}", path = path.display())]
     Io {
-        /// What was tried ("cannot read").
+        /// The failed action, such as "cannot read".
         what: &'static str,
         /// The file or socket.
         path: PathBuf,
@@ -20,13 +20,13 @@ pub enum Error {
     Program {
         /// Its command line, or its name.
         program: String,
-        /// The status and what it said.
+        /// The exit status and output.
         reason: String,
     },
     /// Something did not happen in time.
     #[error("{what} did not happen within {seconds} s")]
     Timeout {
-        /// What was waited for.
+        /// The awaited condition.
         what: String,
         /// How long.
         seconds: u64,

@@ -31,7 +31,7 @@ pub struct Guest {
     pub disk: Option<String>,
     /// How much it writes a second, in KiB.
     pub disk_kib: u32,
-    /// The kernel tells of its boot on the console: each letter costs an emulated host dearly.
+    /// Print kernel messages on the console, which is slow on an emulated host.
     pub kernel_messages: bool,
 }
 
@@ -105,7 +105,7 @@ impl Guest {
         vpsctl.start(&arguments)
     }
 
-    /// What its memory's noise looks like, asked by HTTP from a thread in the namespace.
+    /// Asks the guest to verify its memory. The calling thread must be in the lab's namespace.
     pub fn check_memory(&self) -> Result<()> {
         let body = crate::client::fetch_path(self.address(), "/check")?;
         let good = format!("filled_mib {}\nwrong_words 0\n", self.fill_mib);
@@ -116,7 +116,7 @@ impl Guest {
     }
 }
 
-/// What a guest says of the disk that it writes to.
+/// The counters of a guest's disk workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskFigures {
     /// Blocks that were written and flushed.

@@ -15,7 +15,7 @@ pub const HOSTS_MAX: usize = 8;
 /// machine.
 const DATA_DISK_BYTES: u64 = 16 << 30;
 
-/// What a host is made of.
+/// A host's hardware.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct HostSpec {
     /// 1 for host1.
@@ -40,7 +40,7 @@ impl HostSpec {
 /// The files of one host in the lab of a given name.
 #[derive(Debug, Clone)]
 pub struct HostFiles {
-    /// What it writes, over the common root disk.
+    /// The writable overlay of the shared root disk.
     pub overlay: PathBuf,
     /// The disk of its volumes.
     pub data: PathBuf,
@@ -69,7 +69,7 @@ impl HostFiles {
     }
 }
 
-/// What all hosts of a lab share.
+/// Files that all hosts of a lab share.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct CommonDisks {
     /// The stock kernel.
@@ -82,8 +82,8 @@ pub struct CommonDisks {
     pub payload: PathBuf,
 }
 
-/// Whether the machine's CPU can run the hosts itself. The presence of `/dev/kvm` would say
-/// nothing: some sandboxes have one that cannot run a stock kernel.
+/// Whether the hosts can run on KVM. `/dev/kvm` alone is not enough: some sandboxes have one that
+/// cannot run a stock kernel.
 pub fn has_hardware_virtualization() -> bool {
     let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     cpuinfo
@@ -197,7 +197,7 @@ pub fn start(
         command.args(["-incoming", &format!("file:{}", state.display())]);
     }
     let process = process::start_detached(command, &files.qemu_log)?;
-    // A wrong option ends QEMU at once: better said now than as a host that never answers.
+    // Report a QEMU that exits at startup now, instead of timing out on its host.
     process::wait_for(&format!("QEMU of {name}"), std::time::Duration::from_secs(20), || {
         if !process.is_alive() {
             let log = std::fs::read_to_string(&files.qemu_log).unwrap_or_default();

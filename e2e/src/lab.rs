@@ -350,7 +350,8 @@ impl Lab {
         }
     }
 
-    /// What a saved host cannot know: the time, and the disk with our programs.
+    /// Sets the clock and mounts the disk with Drover's programs, neither of which is in a
+    /// snapshot.
     fn prepare(&self, ssh: &Ssh) -> Result<()> {
         let now = std::time::SystemTime::now()
             .duration_since(std::time::UNIX_EPOCH)
@@ -382,7 +383,7 @@ impl Lab {
         }
     }
 
-    /// What a host has said on its serial console.
+    /// A host's serial console log.
     pub fn console(&self, host: &str) -> Result<String> {
         let path = HostFiles::of(&self.name, host).console;
         let bytes = fs::read(&path).map_err(Error::io("cannot read", &path))?;
@@ -445,7 +446,7 @@ impl Lab {
             .collect())
     }
 
-    /// What all cables do, and what went over them.
+    /// The state and traffic counters of all links.
     pub fn links(&self) -> Result<Vec<switch::PortReport>> {
         switch::Control::connect(&paths::run_dir(&self.name))?.report()
     }

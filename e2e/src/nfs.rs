@@ -74,11 +74,11 @@ pub fn end(cluster: &Cluster) -> Result<()> {
     })
 }
 
-/// Waits until the host's agent says this of the pool; its row.
+/// Waits until the host's pool is in this state, and returns it.
 pub fn wait_pool(cluster: &Cluster, host: &str, state: &str) -> Result<Value> {
     let name = format!("nodes/{host}/pools/{POOL}");
     wait_for(&format!("{name} is {state}"), TIMEOUT, || {
-        // An agent that has just started is not heard yet.
+        // An agent that has just started may not have reported yet.
         let pools = cluster.vpsctl().json(&["pool", "list"]).unwrap_or_default();
         Ok(list(&pools).find(|pool| pool["name"] == name && pool["state"] == state).cloned())
     })

@@ -71,8 +71,7 @@ fn stat(pid: u32) -> Option<(char, u64)> {
     Some((stat.state, stat.starttime))
 }
 
-/// Starts a program that goes on when this one ends: its own session, nothing on its standard
-/// input, its output in `log`.
+/// Starts a program in its own session, so that it outlives this one, with its output in `log`.
 pub fn start_detached(mut command: Command, log: &std::path::Path) -> Result<Process> {
     use std::os::unix::process::CommandExt as _;
     let name = command.get_program().to_string_lossy().into_owned();
@@ -98,7 +97,7 @@ pub fn start_detached(mut command: Command, log: &std::path::Path) -> Result<Pro
 pub fn run(command: &mut Command) -> Result<String> {
     let name = format!("{command:?}");
     let fail = |reason: String| Error::Program { program: name.clone(), reason };
-    // Its standard input is empty where the command says nothing else.
+    // Standard input is empty unless the command sets it.
     let output = command.output().map_err(|e| fail(format!("cannot start: {e}")))?;
     let out = String::from_utf8_lossy(&output.stdout).into_owned();
     if output.status.success() {

@@ -24,8 +24,8 @@ pub(crate) struct Qmp {
 }
 
 impl Qmp {
-    /// Connects as soon as the socket is there, and agrees on the protocol; `still_runs` says
-    /// whether it is worth waiting.
+    /// Connects once the socket exists and negotiates the protocol. Gives up when `still_runs` is
+    /// false.
     pub(crate) fn connect(path: &Path, mut still_runs: impl FnMut() -> Result<()>) -> Result<Self> {
         let stream = wait_for("QEMU's control socket", CONNECT_TIMEOUT, || {
             still_runs()?;

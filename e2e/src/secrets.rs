@@ -1,14 +1,11 @@
 //! The CA and administrator token of a lab's cluster, stored next to the controllers' data.
 
-use std::fs::{self, OpenOptions};
-use std::io::{Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::process::Command;
 
 use crate::cluster::CLUSTER_ID;
 use crate::process::run;
-use crate::{Error, Result, paths};
+use crate::{Result, paths};
 
 /// The files of one lab.
 #[derive(Debug, Clone)]
@@ -22,7 +19,7 @@ impl Secrets {
         Self { dir: paths::disk_dir(lab).join("secrets") }
     }
 
-    /// Makes them, unless they are there.
+    /// Creates the CA and the token, unless they exist.
     pub fn ensure(&self) -> Result<()> {
         let token = self.admin_token();
         if token.exists() {
@@ -30,18 +27,10 @@ impl Secrets {
         }
         let mut command = Command::new(paths::program("vpsctl"));
         command.args(["cluster", "init", "--cluster-id", CLUSTER_ID]).arg(&self.dir);
-        run(&mut command)?;
-        let mut random = [0; 32];
-        let urandom = PathBuf::from("/dev/urandom");
-        let read = fs::File::open(&urandom).and_then(|mut file| file.read_exact(&mut random));
-        read.map_err(Error::io("cannot read", &urandom))?;
-        let digits: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
-        let new = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&token);
-        let written = new.and_then(|mut file| writeln!(file, "drover_{digits}"));
-        written.map_err(Error::io("cannot write", &token))
+        run(&mut command).map(drop)
     }
 
-    /// What the controllers take with `--tls-dir`.
+    /// The controllers' `--tls-dir`.
     pub fn tls_dir(&self) -> PathBuf {
         self.dir.join("controller")
     }
@@ -53,6 +42,6 @@ impl Secrets {
 
     /// A file with an administrator's token.
     pub fn admin_token(&self) -> PathBuf {
-        self.dir.join("admin-token")
+        self.tls_dir().join("admin-token")
     }
 }

@@ -20,7 +20,7 @@ use crate::{Error, Result, paths};
 /// Older ones beyond this are removed; a lab of three has three.
 const SNAPSHOTS_MAX: usize = 12;
 const SAVE_TIMEOUT: Duration = Duration::from_secs(120);
-/// QEMU limits the rate of a migration unless told otherwise.
+/// Overrides QEMU's default migration bandwidth limit.
 const BANDWIDTH_BYTES: u64 = 8 << 30;
 
 /// A booted host in the cache, or the place for one.
@@ -57,8 +57,7 @@ impl Snapshot {
         touch(&self.dir)
     }
 
-    /// Lets a host go on whose QEMU was started with the state: it was saved while stopped, and so
-    /// it is when all is read.
+    /// Resumes a host whose QEMU has loaded a snapshot, which leaves it paused.
     pub(crate) fn resume(files: &HostFiles) -> Result<()> {
         let mut qmp = Qmp::connect(&files.qmp, || Ok(()))?;
         wait_for("a host's saved state", SAVE_TIMEOUT, || {
@@ -68,7 +67,7 @@ impl Snapshot {
         qmp.execute("cont", Value::Null).map(|_| ())
     }
 
-    /// Saves a host that has booted; it goes on afterwards.
+    /// Saves a snapshot of a booted host, which then keeps running.
     pub(crate) fn save(&self, files: &HostFiles) -> Result<()> {
         let new = self.dir.with_extension(format!("new{}", std::process::id()));
         fs::create_dir_all(&new).map_err(Error::io("cannot create", &new))?;
@@ -97,7 +96,7 @@ fn save_into(folder: &Path, files: &HostFiles) -> Result<()> {
     copied
 }
 
-/// What a host writes to, and its name in a snapshot.
+/// A host's writable disks, with their names in a snapshot.
 fn disks(files: &HostFiles) -> [(&'static str, &Path); 2] {
     [("disk.qcow2", &files.overlay), ("data.qcow2", &files.data)]
 }

@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 /// Duration of [`workload`] on the machine whose test times are in `CONTRIBUTING.md`.
-const REFERENCE: Duration = Duration::from_millis(30);
+const REFERENCE: Duration = Duration::from_millis(42);
 /// Keeps a hung scenario from waiting for hours after one unlucky measurement.
 const SCALE_MAX: f64 = 8.0;
 const SAMPLES: usize = 5;

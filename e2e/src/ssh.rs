@@ -108,7 +108,7 @@ impl Ssh {
             .spawn()
             .map_err(Error::io("cannot run", "ssh"))?;
         if let Some(mut stdin) = child.stdin.take() {
-            // A command that does not read to the end says why in its status.
+            // If the command stops reading early, its exit status explains why.
             let _ = stdin.write_all(input);
         }
         child.wait_with_output().map_err(Error::io("cannot wait for", "ssh"))

@@ -68,11 +68,11 @@ pub struct Vps {
     pub memory_mib: u32,
     /// Size of its disk, in GiB.
     pub disk_gib: u32,
-    /// What cloud-init does at its first boot.
+    /// The cloud-init user data.
     pub user_data: Option<PathBuf>,
     /// Where it gets its addresses from.
     pub network: String,
-    /// What its disk is filled with.
+    /// The image of its disk.
     pub image: String,
     /// More flags of `vpsctl domain create`.
     pub flags: Vec<String>,

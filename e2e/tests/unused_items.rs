@@ -84,7 +84,7 @@ fn collect(folder: &Path, files: &mut Vec<PathBuf>) {
 
 /// `path name` of each public item that is not used.
 fn unused(root: &Path, files: &[PathBuf]) -> BTreeSet<String> {
-    let mut seen = Seen::default();
+    let mut seen = Observations::default();
     for path in files {
         let text = fs::read_to_string(path).expect("a readable file");
         let file = syn::parse_file(&text).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
@@ -120,9 +120,9 @@ fn unused(root: &Path, files: &[PathBuf]) -> BTreeSet<String> {
         .collect()
 }
 
-/// What all files define and use.
+/// The definitions and uses found in all files.
 #[derive(Default)]
-struct Seen {
+struct Observations {
     items: Vec<Item>,
     uses: Vec<Use>,
     /// Files and folders, without an extension, of modules that are compiled for tests only.
@@ -162,7 +162,7 @@ enum How {
 /// Reads one file.
 struct Reader<'a> {
     path: &'a Path,
-    seen: &'a mut Seen,
+    seen: &'a mut Observations,
     within: Vec<usize>,
     owner: Option<String>,
 }
@@ -190,7 +190,8 @@ impl Reader<'_> {
         self.within.pop();
     }
 
-    /// What a macro or an attribute is given; of strings the words in braces, or all of them.
+    /// Records the names in a macro's or attribute's tokens. In strings, either all words count or
+    /// only those in braces.
     fn tokens(&mut self, stream: TokenStream, all_words: bool) {
         let trees: Vec<TokenTree> = stream.into_iter().collect();
         let is_dot = |at: Option<usize>| {

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use drover_e2e::client::{Seen, Watch};
+use drover_e2e::client::{Observations, Watch};
 use drover_e2e::cluster::CONTROLLERS;
 use drover_e2e::guests::Guest;
 use drover_e2e::lab::LabOptions;
@@ -76,8 +76,9 @@ fn story(lab: &Lab, release: &Path) -> Result<()> {
     start_empty_controllers(&mut cluster, &hosts)?;
     let before = watch.seen();
     drover_e2e::process::wait_for("further answers of each guest", TIMEOUT, || {
-        let answers =
-            |(now, before): (&Seen, &Seen)| now.pings.answered > before.pings.answered + 20;
+        let answers = |(now, before): (&Observations, &Observations)| {
+            now.pings.answered > before.pings.answered + 20
+        };
         Ok(watch.seen().iter().zip(&before).all(answers).then_some(()))
     })?;
     let seen = watch.stop()?;
@@ -91,7 +92,7 @@ fn story(lab: &Lab, release: &Path) -> Result<()> {
             pings.longest_gap()
         );
     }
-    let faults: Vec<String> = seen.iter().flat_map(Seen::faults).collect();
+    let faults: Vec<String> = seen.iter().flat_map(Observations::faults).collect();
     match faults.is_empty() {
         true => Ok(()),
         false => Err(Error::other(faults.join("; "))),
@@ -113,21 +114,21 @@ fn require_tls(cluster: &mut Cluster, hosts: &[String]) -> Result<()> {
     let vpsctl = cluster.vpsctl();
     let refused = vpsctl.call(&["cluster", "require-tls"])?;
     if refused.code == 0 || !refused.err.contains("host1") {
-        let text = format!("require-tls while the nodes speak plain: {refused:?}");
+        let text = format!("require-tls while nodes use plaintext: {refused:?}");
         return Err(Error::other(text));
     }
     for host in hosts {
         cluster.join(host, 4)?;
     }
     cluster.wait_nodes_ready(hosts.len(), TIMEOUT)?;
-    let mut said = String::new();
-    drover_e2e::process::wait_for("an end of what speaks without TLS", PLAIN_TIMEOUT, || {
+    let mut printed = String::new();
+    drover_e2e::process::wait_for("the end of plaintext connections", PLAIN_TIMEOUT, || {
         let answer = vpsctl.call(&["cluster", "require-tls"])?;
-        said = answer.err;
+        printed = answer.err;
         Ok((answer.code == 0).then_some(()))
     })
-    .map_err(|error| Error::other(format!("{error}: {said}")))?;
-    println!("the cluster is closed");
+    .map_err(|error| Error::other(format!("{error}: {printed}")))?;
+    println!("TLS is required");
     Ok(())
 }
 

@@ -27,8 +27,8 @@ const VERSION_MAX: u64 = 1 << 40;
 const DEVICE_TIMEOUT: Duration = Duration::from_secs(30);
 const DEVICE_RETRY: Duration = Duration::from_millis(20);
 
-/// Starts it: `kib_per_second` on the last quarter of `device`. What the rest holds stays. With
-/// `looks_back` it says first what an earlier boot's writes have left.
+/// Starts writing `kib_per_second` to the last quarter of `device`. With `looks_back`, first
+/// reports which writes of an earlier boot survived.
 pub(crate) fn start_writing(
     shared: &Shared,
     device: &str,
@@ -63,7 +63,7 @@ fn open(device: &str) -> io::Result<File> {
     File::options().read(true).write(true).custom_flags(libc::O_DIRECT).open(device)
 }
 
-/// Which write goes to which block: the same on each boot.
+/// Maps write numbers to blocks, identically on every boot.
 #[derive(Clone, Copy)]
 struct Schedule {
     random: u64,
@@ -100,7 +100,7 @@ struct Disk {
     file: File,
     /// Where the first block begins, bytes.
     start: u64,
-    /// What was written last to each block: 0 for nothing yet, or when nobody can know.
+    /// The latest write of each block, or 0 if there is none or it is unknown.
     versions: Vec<u64>,
     schedule: Schedule,
     /// One block, on a page's boundary as O_DIRECT wants it.
@@ -115,14 +115,14 @@ impl Disk {
             return Err(io::Error::other("is too small"));
         }
         let memory = map(BLOCK_BYTES, libc::MAP_PRIVATE)?;
-        // SAFETY: just mapped, so long, never unmapped, and nobody else has it.
+        // SAFETY: the mapping has this length, is never unmapped, and is not aliased.
         let buffer = unsafe { std::slice::from_raw_parts_mut(memory, BLOCK_BYTES) };
         let start = (bytes / BLOCK_BYTES as u64 - blocks) * BLOCK_BYTES as u64;
         let schedule = Schedule::START;
         Ok(Self { file, start, versions: vec![0; blocks as usize], schedule, buffer })
     }
 
-    /// Up to which write no write is missing; it goes on from there.
+    /// Finds the last write up to which none is missing. Writing continues from there.
     fn look_back(&mut self) -> io::Result<u64> {
         let mut oldest = vec![0; self.versions.len()];
         for (block, oldest) in oldest.iter_mut().enumerate() {
@@ -163,7 +163,7 @@ impl Disk {
             if failed == 0 {
                 shared.disk_flushed().store(self.schedule.version, Relaxed);
             } else {
-                // Whether the old or the new is there, nobody can know.
+                // These blocks may hold either the old or the new data.
                 unflushed.iter().for_each(|block| self.versions[*block] = 0);
                 shared.disk_failed().fetch_add(failed, Relaxed);
                 shared.disk_wrong().fetch_add(failed, Relaxed);
@@ -171,8 +171,7 @@ impl Disk {
             due += INTERVAL;
             let now = Instant::now();
             if due <= now {
-                // What could not be written in time is not made up for, and a slow disk gets its
-                // rest all the same.
+                // Do not catch up on missed writes, so that a slow disk still gets idle time.
                 due = now + INTERVAL;
             }
             std::thread::sleep(due - now);
@@ -199,7 +198,7 @@ impl Disk {
     }
 }
 
-/// What a block holds, word by word.
+/// The expected content of a block.
 fn words(block: usize, version: u64) -> impl Iterator<Item = u64> {
     let seed = version.wrapping_mul(FACTOR) ^ (block as u64) << 40;
     (0..(BLOCK_BYTES / 8) as u64).map(move |at| seed.wrapping_add(at))
@@ -265,7 +264,7 @@ mod tests {
         assert!(!is_filled(&buffer, 3, 7));
     }
 
-    /// A block tells which writes its sectors are of.
+    /// A block's content identifies the write of each sector.
     #[test]
     fn a_block_tells_what_it_holds() {
         let mut buffer = vec![0; BLOCK_BYTES];
@@ -303,7 +302,7 @@ mod tests {
         assert_eq!(kept(&[0; BLOCKS]), 0);
     }
 
-    /// A disk that loses a flushed write says so, and the next boot goes on where it can.
+    /// A lost flushed write is reported, and the next boot continues before the gap.
     #[test]
     fn a_later_boot_finds_what_is_there() {
         let path = std::env::temp_dir().join(format!("drover-guest-disk-{}", std::process::id()));

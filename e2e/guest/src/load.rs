@@ -132,7 +132,7 @@ fn dirty_for_ever(shared: &Shared, memory: &mut [u64], interval: Duration) -> ! 
                 page[at] = value(pass, index);
             }
         }
-        // What was written must reach memory, whatever the compiler thinks of it.
+        // Keep the compiler from removing the writes.
         std::hint::black_box(&mut *memory);
         shared.passes().store(pass, Relaxed);
         if !interval.is_zero() {

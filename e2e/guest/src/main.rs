@@ -91,7 +91,7 @@ fn run() -> Result<(), String> {
     }
 }
 
-/// What the kernel command line asks for.
+/// Settings from the kernel command line.
 struct Options {
     address: Option<String>,
     root: Option<String>,

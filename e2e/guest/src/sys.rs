@@ -55,15 +55,14 @@ pub(crate) fn open_console() -> Result<(), String> {
     Ok(())
 }
 
-/// Loads each module of the folder, in the order of the names. A module without its device is
-/// no failure; what cannot be loaded is said.
+/// Loads the directory's modules in name order and logs failures. A missing device is not a
+/// failure.
 pub(crate) fn load_modules(folder: &str) {
     let mut paths: Vec<_> =
         std::fs::read_dir(folder).into_iter().flatten().flatten().map(|e| e.path()).collect();
     paths.sort();
     for path in paths {
-        // A network card says for each frame that it has left, and a guest's processor is woken
-        // for that: on an emulated host this costs more than the frame.
+        // On an emulated host, the transmit interrupt for a frame costs more than the frame itself.
         let is_net = path.to_string_lossy().ends_with("-virtio_net.ko");
         let parameters = if is_net { c"napi_tx=0" } else { c"" };
         let loaded = File::open(&path).and_then(|file| {
@@ -116,7 +115,7 @@ fn inet_socket() -> io::Result<OwnedFd> {
     if fd < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: a descriptor that was just opened and that nobody else has.
+    // SAFETY: the descriptor was just opened and has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
@@ -158,10 +157,10 @@ fn bring_up(socket: &OwnedFd, interface: &str) -> io::Result<()> {
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Held while a program runs whose end somebody waits for.
+/// Held while a thread waits for a child process.
 static WAITED_FOR: Mutex<()> = Mutex::new(());
 
-/// Runs a program to its end; its standard output, or what went wrong with what it said.
+/// Runs a program and returns its standard output, or an error with its messages.
 pub(crate) fn run_program<'a>(
     program: &str,
     arguments: impl Iterator<Item = &'a str>,
@@ -179,7 +178,7 @@ pub(crate) fn run_program<'a>(
 
 /// Takes the exit status of every child that ended, as process 1 has to.
 pub(crate) fn reap_children() {
-    // Not the one of a program whose end somebody waits for.
+    // Do not reap a child that another thread is waiting for.
     let Ok(_alone) = WAITED_FOR.try_lock() else { return };
     loop {
         let mut status = 0;

@@ -36,7 +36,7 @@ struct Booted {
     guest_uptime_ms: f64,
 }
 
-/// What starts the guest's kernel.
+/// The boot method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Loader {
     /// The VMM.
@@ -118,24 +118,24 @@ fn boot_drover(stage: &Stage) -> Result<Booted> {
     let runtime = drover::runtime()?;
     let start = Instant::now();
     let mut vmm = runtime.block_on(Vmm::start(stage, Who::Drover, 0, 1, false))?;
-    let mut said = Console::default();
+    let mut printed = Console::default();
     let reading = async {
         let mut console = vmm.console().await?;
-        while !said.init_spoke() {
+        while !printed.init_spoke() {
             let output = console
                 .message()
                 .await
                 .map_err(|e| Error::other(format!("drover-vmm's console: {e}")))?
-                .ok_or_else(|| Error::other(format!("the console ended: {said}")))?;
-            said.hear(&output.data)?;
+                .ok_or_else(|| Error::other(format!("the console ended: {printed}")))?;
+            printed.hear(&output.data)?;
         }
         Ok(start.elapsed())
     };
     let time = runtime.block_on(async { tokio::time::timeout(BOOT_TIMEOUT, reading).await });
-    let time = time.map_err(|_| Error::other(format!("the guest does not boot: {said}")))??;
+    let time = time.map_err(|_| Error::other(format!("the guest does not boot: {printed}")))??;
     guest::page(Who::Drover.address())?;
     let memory_kib = private_kib(vmm.process.pid(), stage)?;
-    let guest_uptime_ms = said.uptime_ms();
+    let guest_uptime_ms = printed.uptime_ms();
     runtime.block_on(vmm.quit())?;
     Ok(Booted { time_ms: time.as_secs_f64() * 1000.0, memory_kib, guest_uptime_ms })
 }
@@ -146,23 +146,23 @@ fn boot_qemu(stage: &Stage, machine: &str) -> Result<Booted> {
     let start = Instant::now();
     let mut process = Owned::start(command, &stage.path("qemu.log"))?;
     let mut output = process.stdout()?;
-    let mut said = Console::default();
+    let mut printed = Console::default();
     let mut chunk = [0; 4096];
-    while !said.init_spoke() {
+    while !printed.init_spoke() {
         let read = output.read(&mut chunk).map_err(Error::io("cannot read", "QEMU's output"))?;
         if read == 0 {
             process.still_runs()?;
-            return Err(Error::other(format!("QEMU's console ended: {said}")));
+            return Err(Error::other(format!("QEMU's console ended: {printed}")));
         }
-        said.hear(&chunk[..read])?;
+        printed.hear(&chunk[..read])?;
     }
     let time_ms = start.elapsed().as_secs_f64() * 1000.0;
     guest::page(Who::Qemu.address())?;
     let memory_kib = private_kib(process.pid(), stage)?;
-    Ok(Booted { time_ms, memory_kib, guest_uptime_ms: said.uptime_ms() })
+    Ok(Booted { time_ms, memory_kib, guest_uptime_ms: printed.uptime_ms() })
 }
 
-/// What came from a serial console so far.
+/// Serial console output received so far.
 #[derive(Default)]
 struct Console(Vec<u8>);
 

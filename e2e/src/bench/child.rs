@@ -17,7 +17,7 @@ pub(super) struct Owned {
 }
 
 impl Owned {
-    /// Starts it: nothing on its standard input, what it says on standard error in `log`.
+    /// Starts the process with empty standard input, and standard error in `log`.
     pub(super) fn start(mut command: Command, log: &Path) -> Result<Self> {
         let name = command.get_program().to_string_lossy().into_owned();
         let file = std::fs::File::create(log).map_err(Error::io("cannot write", log))?;
@@ -61,8 +61,8 @@ impl Owned {
     }
 
     fn failure(&self, what: &str) -> Error {
-        let said = std::fs::read_to_string(&self.log).unwrap_or_default();
-        let lines: Vec<&str> = said.lines().collect();
+        let printed = std::fs::read_to_string(&self.log).unwrap_or_default();
+        let lines: Vec<&str> = printed.lines().collect();
         let last = &lines[lines.len().saturating_sub(10)..];
         Error::Program {
             program: self.name.clone(),

@@ -46,12 +46,12 @@ pub(super) struct Options {
 #[derive(Debug, Clone, Copy)]
 struct Work {
     name: &'static str,
-    /// What fio is told besides what is the same for all.
+    /// fio arguments specific to this workload.
     arguments: &'static [&'static str],
     figure: Figure,
 }
 
-/// What is read from fio's answer.
+/// The metric to extract from fio's output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Figure {
     /// Requests a second of this side, `read` or `write`.
@@ -114,7 +114,7 @@ impl Row {
     }
 }
 
-/// What `--only` takes.
+/// The values of `--only`.
 pub(super) fn work_names() -> [&'static str; WORKS.len()] {
     WORKS.map(|work| work.name)
 }
@@ -150,7 +150,7 @@ impl Figure {
         }
     }
 
-    /// From what fio said.
+    /// Extracts the metric from fio's output.
     fn read(self, text: &str) -> Result<f64> {
         let wrong = |what: &str| Error::other(format!("fio's answer: {what}: {text}"));
         // Warnings stand before it.
@@ -231,8 +231,8 @@ pub(super) fn measure(stage: &Stage, runs: u32, warm_up: u32, options: &Options)
     };
     let (mut peer, mut ours) = (boot(options.pair[1])?, boot(options.pair[0])?);
     if !options.is_cold {
-        // The kernel forgot what was filled when nobody had the volume open. Otherwise the
-        // first in a row would read from the disk, and the second what the first has fetched.
+        // The kernel drops a volume's cache when it is closed. Without warming it again, the first
+        // VMM would read from disk and the second from the cache.
         volumes.iter().try_for_each(|volume| volume::check(&volume.path(), volume_bytes))?;
     }
 
@@ -302,7 +302,7 @@ fn one(
     let address = mover.who().address();
     let disk = if stage.has_xen(mover.who()) { "/dev/xvda" } else { "/dev/vda" };
     let text = fetch_slow(address, &work.path(disk, seed), FIO_TIMEOUT).map_err(|error| {
-        // Other threads of the guest answer this: they tell a guest that hangs from its disk.
+        // Other guest threads serve this page, which distinguishes a hung guest from a hung disk.
         let page = match fetch_path(address, "/") {
             Ok(_) => "answers".to_owned(),
             Err(error) => format!("does not: {error}"),

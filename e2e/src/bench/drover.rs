@@ -183,7 +183,7 @@ impl<'a> Drover<'a> {
         let vmm = runtime.block_on(async {
             let mut vmm = Vmm::start(stage, who, 0, 1, false).await?;
             let watch = vmm.client.watch_status(GetStatusRequest {}).await.map_err(refused)?;
-            // It may find something wrong, and end: better said now than as a silent guest.
+            // Report a VMM that exits at startup now, instead of timing out on its guest.
             let running = wait_running(watch.into_inner());
             within("drover-vmm to say that it runs", CALL_TIMEOUT, running).await??;
             Ok::<_, Error>(vmm)
@@ -257,7 +257,7 @@ async fn migrate(
     Ok((to, moved(&status, wall_ms)?))
 }
 
-/// Follows the source until it says how it ended.
+/// Waits until the source reports the migration's result.
 async fn wait_moved(mut watch: Streaming<VmmStatus>, id: &str) -> Result<VmmStatus> {
     while let Some(status) = watch.message().await.map_err(refused)? {
         // It may have come here by a migration of its own.
@@ -273,7 +273,7 @@ async fn wait_moved(mut watch: Streaming<VmmStatus>, id: &str) -> Result<VmmStat
     Err(Error::other("drover-vmm ended while its guest was moved"))
 }
 
-/// The source may know first: the destination has told it before its own API.
+/// Waits until the VMM reports a running guest. A destination notifies its source first.
 async fn wait_running(mut watch: Streaming<VmmStatus>) -> Result<()> {
     while let Some(status) = watch.message().await.map_err(refused)? {
         if status.state() == VmmState::Running {

@@ -15,7 +15,7 @@ const PASSES_AT_WORK: u64 = 10;
 /// flush.
 const DISK_WRITES_AT_WORK: u64 = 16;
 
-/// What the page says.
+/// The counters on the guest's page.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Page {
     counter: u64,

@@ -21,9 +21,9 @@ use crate::Result;
 /// Longest pause that both aim at.
 pub(super) const DOWNTIME: Duration = Duration::from_millis(100);
 
-/// What a contestant says of one move.
+/// A VMM's own report of one migration.
 pub(super) struct Moved {
-    /// From the first command until the new process says that the guest runs.
+    /// Time from the first command until the destination reports a running guest.
     pub(super) wall_ms: f64,
     pub(super) total_ms: f64,
     pub(super) pause_ms: f64,

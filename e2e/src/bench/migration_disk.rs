@@ -18,12 +18,12 @@ use super::volume::{self, Volume};
 use crate::{Error, Result};
 
 const DISK_BYTES: u64 = 2 << 30;
-/// What is on it before: a small system.
+/// Initial data on the volume, about the size of a small system.
 const FILLED_BYTES: u64 = 512 << 20;
-/// What the process writes.
+/// The guest's write rate.
 const WRITTEN_KIB_S: u32 = 2048;
 
-/// What is said of each move, in this order.
+/// The figures reported for each migration, in order.
 const FIGURES: [&str; 4] = ["total (ms)", "sent (MiB)", "silence (ms)", "own pause (ms)"];
 const KEYS: [&str; 4] = ["total", "bytes", "pause", "own_pause"];
 
@@ -91,7 +91,7 @@ fn one(
     let Contestant { mover, end, volume } = contestant;
     let who = mover.who();
     let blank = Volume::make(&name(who, 1 - *end), DISK_BYTES)?;
-    // What the other one has left behind.
+    // Flush the dirty pages of the previous measurement.
     rustix::fs::sync();
     mover.resume()?;
     let before = guest::wait_at_work(stage, who)?;
@@ -118,11 +118,11 @@ fn one(
     Ok([moved.wall_ms, sent_mib, silence_ms, moved.pause_ms])
 }
 
-/// What has gone over the loopback interface.
+/// Total bytes sent over the loopback interface.
 fn loopback_bytes() -> Result<u64> {
     let path = "/sys/class/net/lo/statistics/tx_bytes";
     let text = std::fs::read_to_string(path).map_err(Error::io("cannot read", path))?;
-    text.trim().parse().map_err(|_| Error::other(format!("{path}: {text:?} is no number")))
+    text.trim().parse().map_err(|_| Error::other(format!("{path}: {text:?} is not a number")))
 }
 
 fn summary(measured: &Measured<{ FIGURES.len() }>) -> Map<String, Value> {

@@ -1,7 +1,7 @@
 //! Benchmarks that compare Drover with another system in the same run.
 //!
 //! Absolute times on an emulated host are meaningless, so measurements are taken in pairs, and the
-//! result is the distribution of their ratios ([`stats`]). The last line of output is JSON.
+//! result is the distribution of their ratios (`stats`). The last line of output is JSON.
 //!
 //! ```text
 //!   drover-lab bench migration            here: a lab host, programs pushed, output passed on
@@ -10,8 +10,8 @@
 //!            └─ qemu-system  (QMP on its socket)    [qemu]
 //! ```
 //!
-//! Start reading at [`migration`], [`migration_disk`], [`disk`] and [`boot`]. Every measured guest
-//! is checked for reboots and lost data ([`guest`]).
+//! Start reading at `migration`, `migration_disk`, `disk` and `boot`. Every measured guest
+//! is checked for reboots and lost data (`guest`).
 
 mod boot;
 mod child;

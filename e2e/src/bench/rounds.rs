@@ -8,14 +8,14 @@ const FAILED_MAX: u32 = 3;
 /// The figures of both, Drover's first.
 pub(super) type Pair<const N: usize> = [[f64; N]; 2];
 
-/// What the rounds have given.
+/// The results of all rounds.
 pub(super) struct Measured<const N: usize> {
     pub(super) pairs: Vec<Pair<N>>,
     /// Rounds that were left out because a contestant's guest or move failed.
     pub(super) failed: u32,
 }
 
-/// Measures until there are `runs` pairs. A round that fails is said, left out, and done again:
+/// Measures until there are `runs` pairs. A round that fails is printed, left out, and done again:
 /// `round` starts anew what it needs.
 ///
 /// # Errors

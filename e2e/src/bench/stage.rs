@@ -15,7 +15,7 @@ const FOLDER: &str = "/var/tmp";
 const GATEWAY: &str = "10.79.0.1/24";
 /// Memory of the small guests.
 pub(super) const GUEST_MEMORY_MIB: u64 = 128;
-/// What a process in them keeps dirtying.
+/// Memory that each guest dirties continuously.
 pub(super) const GUEST_DIRTY_MIB: u64 = 2;
 
 /// The guest that is measured, the same under both.
@@ -82,7 +82,7 @@ pub(super) struct Stage {
     pub(super) is_xen: bool,
 }
 
-/// Whose guest it is.
+/// The side of the comparison that a guest belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Who {
     Drover,
@@ -99,7 +99,7 @@ impl Who {
             Self::Xen => "xen",
         }
     }
-    /// What its firmware boots: the same kernel with its own command line.
+    /// The disk for firmware boots: the same kernel with this guest's command line.
     pub(super) fn medium(self) -> String {
         format!("/usr/local/share/drover-bench-{}.iso", self.name())
     }
@@ -144,7 +144,7 @@ impl Stage {
             is_xen: false,
         };
         stage.add_to_initramfs()?;
-        // What a run that was killed left behind.
+        // Clean up after a killed run.
         remove_network();
         ip(&[
             "link",

@@ -121,7 +121,7 @@ fn for_each_chunk(
 mod tests {
     use super::*;
 
-    /// What was filled is found again, and one byte that differs is noticed.
+    /// Verification accepts the written data and detects one changed byte.
     #[test]
     fn a_byte_that_differs_is_noticed() {
         let file = tempfile::NamedTempFile::new().unwrap();

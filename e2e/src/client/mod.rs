@@ -20,10 +20,8 @@ use crate::netns::Netns;
 use crate::process::wait_for;
 use crate::{Error, Result};
 
-/// Longest time without an answer to pings, and for a page, that passes. These limits tell a guest
-/// that hangs from one that runs. They measure no speed: an emulated host does the same work within
-/// one second or within three, depending on what else this machine's processor has to do. Speed is
-/// compared with QEMU's by `make bench-migration`.
+/// The longest tolerated ping gap and page load time. They detect a hung guest and do not measure
+/// speed, which varies threefold on an emulated host; `make bench-migration` measures that.
 const GAP_MAX: Duration = Duration::from_secs(10);
 const PAGE_MAX: Duration = Duration::from_secs(30);
 
@@ -40,9 +38,9 @@ struct Target {
     pages: page::Shared,
 }
 
-/// What the clients saw of one domain.
+/// The clients' observations of one domain.
 #[derive(Debug, Clone)]
-pub struct Seen {
+pub struct Observations {
     /// Its name.
     pub name: String,
     /// By pings.
@@ -51,7 +49,7 @@ pub struct Seen {
     pub pages: PageStats,
 }
 
-impl Seen {
+impl Observations {
     /// Everything that no customer should see, in words.
     pub fn faults(&self) -> Vec<String> {
         let mut faults = Vec::new();
@@ -111,12 +109,12 @@ impl Watch {
         Ok(Self { targets: list, stop, threads })
     }
 
-    /// What was seen so far.
-    pub fn seen(&self) -> Vec<Seen> {
+    /// The observations so far.
+    pub fn seen(&self) -> Vec<Observations> {
         let now = Instant::now();
         self.targets
             .iter()
-            .map(|target| Seen {
+            .map(|target| Observations {
                 name: target.name.clone(),
                 pings: ping::snapshot(&target.pings, now),
                 pages: page::snapshot(&target.pages),
@@ -126,7 +124,7 @@ impl Watch {
 
     /// Waits until every domain has answered pings and pages.
     pub fn wait_all_answer(&self, timeout: Duration) -> Result<()> {
-        let silent = |seen: &[Seen]| {
+        let silent = |seen: &[Observations]| {
             let silent = seen.iter().filter(|s| s.pings.answered == 0 || s.pages.fetched == 0);
             silent.map(|s| s.name.clone()).collect::<Vec<_>>().join(", ")
         };
@@ -162,7 +160,7 @@ impl Watch {
     }
 
     /// Ends the clients; what they saw.
-    pub fn stop(mut self) -> Result<Vec<Seen>> {
+    pub fn stop(mut self) -> Result<Vec<Observations>> {
         self.stop.store(true, Relaxed);
         for thread in self.threads.drain(..) {
             thread.join().unwrap_or_else(|_| Err(Error::other("a client panicked")))?;

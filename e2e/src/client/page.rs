@@ -15,7 +15,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(10);
 const PAGE_BYTES_MAX: u64 = 64 << 10;
 
-/// What a guest's page said.
+/// The counters on a guest's page.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Page {
     /// In the guest's memory; grows with each request and each second.
@@ -30,7 +30,7 @@ pub struct Page {
     pub uptime_ms: u64,
 }
 
-/// What pages showed of one target.
+/// HTTP statistics of one target.
 #[derive(Debug, Clone, Default)]
 pub struct PageStats {
     /// Pages that came.
@@ -43,9 +43,9 @@ pub struct PageStats {
     pub went_back: u64,
     /// Times that the boot id changed.
     pub reboots: u64,
-    /// The most that any page said.
+    /// The highest number of corrupt memory words reported.
     pub corrupt: u64,
-    /// The most that any page said.
+    /// The highest number of backward clock steps reported.
     pub clock_back: u64,
     /// The last page.
     pub last: Option<Page>,
@@ -84,7 +84,7 @@ impl PageStats {
     }
 }
 
-/// Fetches until told to stop. The calling thread is in the lab's namespace.
+/// Fetches until stopped. The calling thread must be in the lab's namespace.
 pub(super) fn fetch_all_along(address: Ipv4Addr, stats: &Shared, stop: &AtomicBool) {
     while !stop.load(Relaxed) {
         let begin = Instant::now();
@@ -149,7 +149,7 @@ fn parse(body: &str) -> Result<Page> {
     };
     let number = |key: &str| {
         let text = value(key)?;
-        text.parse::<f64>().map_err(|_| Error::other(format!("{key} {text:?} is no number")))
+        text.parse::<f64>().map_err(|_| Error::other(format!("{key} {text:?} is not a number")))
     };
     Ok(Page {
         counter: number("counter")? as u64,

@@ -33,16 +33,16 @@ pub struct Gap {
     pub length: Duration,
 }
 
-/// What pings saw of one target.
+/// Ping statistics of one target.
 #[derive(Debug, Clone, Default)]
 pub struct PingStats {
-    /// Pings sent since the last [`forget`].
+    /// Pings sent since the last `forget`.
     pub sent: u64,
     /// Answers.
     pub answered: u64,
     /// Answers to a ping that was answered before: two guests answer.
     pub duplicates: u64,
-    /// Gaps of 60 ms and more, and the one that goes on.
+    /// Gaps of at least 60 ms, including the current one.
     pub gaps: Vec<Gap>,
 }
 
@@ -78,7 +78,7 @@ pub(super) fn snapshot(track: &Shared, now: Instant) -> PingStats {
 pub(super) fn forget(track: &Shared) {
     let mut track = track.lock();
     track.stats = PingStats::default();
-    // A gap that goes on is part of the new phase from now on.
+    // An ongoing gap counts from the start of the new phase.
     track.last_answer = track.last_answer.map(|_| Instant::now());
 }
 
@@ -110,7 +110,7 @@ pub(super) struct Target {
     pub(super) pages: page::Shared,
 }
 
-/// Pings until told to stop. The calling thread is in the lab's namespace.
+/// Pings until stopped. The calling thread must be in the lab's namespace.
 pub(super) fn ping_all_along(targets: &[Target], stop: &AtomicBool) -> Result<()> {
     let os = |what: &'static str| move |e| Error::other(format!("{what}: {e}"));
     let socket = net::socket_with(
@@ -138,7 +138,7 @@ pub(super) fn ping_all_along(targets: &[Target], stop: &AtomicBool) -> Result<()
         }
         next += INTERVAL;
         receive_until(&socket, next, identifier, targets).map_err(os("cannot receive answers"))?;
-        // After a stop of the whole machine: go on, do not catch up.
+        // Do not catch up after the whole machine has stalled.
         next = next.max(Instant::now() - INTERVAL);
     }
     Ok(())

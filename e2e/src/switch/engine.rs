@@ -22,9 +22,9 @@ use crate::{Error, Result, paths};
 const READ_BYTES: usize = 256 << 10;
 /// QEMU's own bound on a frame is 68 KiB.
 const FRAME_BYTES_MAX: usize = 72 << 10;
-/// What waits for a slow reader; beyond it frames are dropped.
+/// Queue limit for a slow reader. Further frames are dropped.
 const QUEUE_BYTES_MAX: usize = 1 << 20;
-/// What waits because of a cable's delay, in all.
+/// Total limit for frames held by link delays.
 const DELAYED_BYTES_MAX: usize = 64 << 20;
 /// Frames taken from a TAP before others get their turn.
 const TAP_BATCH: usize = 64;
@@ -36,7 +36,7 @@ pub fn serve(lab: &str) -> Result<()> {
     Engine::new(&paths::run_dir(lab))?.run()
 }
 
-/// What an epoll event is about.
+/// The source of an epoll event.
 #[derive(Clone, Copy)]
 enum Token {
     Control,
@@ -77,8 +77,8 @@ struct PortState {
     link: LinkState,
     /// Framed bytes that QEMU has not taken yet.
     queue: Vec<u8>,
-    /// Whether epoll tells when it takes more.
-    waits_for_room: bool,
+    /// Whether the socket is registered for writability.
+    waits_until_writable: bool,
     frames_in: u64,
     bytes_in: u64,
     frames_marked: u64,
@@ -103,7 +103,7 @@ struct Engine {
 impl Engine {
     fn new(run_dir: &Path) -> Result<Self> {
         let epoll =
-            epoll::create(epoll::CreateFlags::CLOEXEC).map_err(os("cannot make an epoll"))?;
+            epoll::create(epoll::CreateFlags::CLOEXEC).map_err(os("cannot create an epoll"))?;
         let mut ports = Vec::new();
         for segment in Segment::ALL {
             ports.push(PortState::new(Port::Client(segment), End::Tap(tap::open(segment.tap())?)));
@@ -124,7 +124,7 @@ impl Engine {
                 add(&epoll, file, Token::Port(index))?;
             }
         }
-        // Last: that this socket is there says that all is ready.
+        // Created last, because its existence signals readiness.
         let control = listen(&control::socket(run_dir))?;
         add(&epoll, &control, Token::Control)?;
         let random = u64::from(std::process::id()) << 32 | 0x9e37_79b9;
@@ -186,7 +186,7 @@ impl Engine {
         if add(&self.epoll, &stream, Token::Port(index)).is_ok() {
             let state = &mut self.ports[index];
             state.queue.clear();
-            state.waits_for_room = false;
+            state.waits_until_writable = false;
             state.end = End::Qemu { stream, received: vec![0; READ_BYTES], filled: 0 };
         }
     }
@@ -195,7 +195,7 @@ impl Engine {
         // Closing the descriptor takes it out of epoll.
         self.ports[index].end = End::None;
         self.ports[index].queue.clear();
-        self.ports[index].waits_for_room = false;
+        self.ports[index].waits_until_writable = false;
         self.table.forget(index);
     }
 
@@ -347,10 +347,10 @@ impl Engine {
             }
         }
         let wants_room = !state.queue.is_empty();
-        if wants_room != state.waits_for_room {
+        if wants_room != state.waits_until_writable {
             let mut flags = epoll::EventFlags::IN;
             flags.set(epoll::EventFlags::OUT, wants_room);
-            state.waits_for_room = wants_room;
+            state.waits_until_writable = wants_room;
             if epoll::modify(&self.epoll, &*stream, Token::Port(index).encode(), flags).is_err() {
                 self.disconnect(index);
             }
@@ -423,7 +423,7 @@ impl PortState {
             end,
             link: LinkState::default(),
             queue: Vec::new(),
-            waits_for_room: false,
+            waits_until_writable: false,
             frames_in: 0,
             bytes_in: 0,
             frames_marked: 0,

@@ -14,7 +14,7 @@ pub(super) const FRAME_BYTES_MIN: usize = 14;
 
 pub(super) type Mac = [u8; 6];
 
-/// Who was last seen where.
+/// The MAC address table.
 #[derive(Debug, Default)]
 pub(super) struct Table {
     seen: HashMap<(Segment, Mac), usize>,
@@ -91,8 +91,8 @@ fn mac(bytes: &[u8]) -> Mac {
     mac
 }
 
-/// ARP and RARP: somebody says where an address is, which is not to be there. A destination says so
-/// while the guest still stands at its source, whose last frames may come later.
+/// ARP and RARP do not prove where a guest runs: a destination sends them while the source's last
+/// frames may still be in flight.
 fn is_announcement(frame: &[u8]) -> bool {
     matches!(frame[12..14], [0x08, 0x06] | [0x80, 0x35])
 }

@@ -91,7 +91,7 @@ impl std::fmt::Display for Port {
     }
 }
 
-/// What a cable does to frames, in each direction.
+/// Faults applied to a link, in both directions.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
 pub struct LinkState {
     /// The cable is pulled: no frame passes.
@@ -109,7 +109,7 @@ pub struct PortReport {
     pub port: Port,
     /// Whether a QEMU (or the TAP) is at its end.
     pub connected: bool,
-    /// What its cable does.
+    /// The link's faults.
     pub link: LinkState,
     /// Frames that came in.
     pub frames_in: u64,

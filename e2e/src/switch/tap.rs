@@ -25,7 +25,7 @@ pub(super) fn open(name: &str) -> Result<File> {
     // SAFETY: the ioctl reads and writes one ifreq, which outlives it.
     if unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &mut request) } < 0 {
         let error = std::io::Error::last_os_error();
-        return Err(Error::other(format!("cannot make the TAP device {name}: {error}")));
+        return Err(Error::other(format!("cannot create the TAP device {name}: {error}")));
     }
     Ok(file)
 }

@@ -21,7 +21,7 @@ fn a_deleted_vps_is_restored(world: &mut World) -> Result<()> {
     let vpsctl = world.vpsctl();
     let operation = vps.create(&vpsctl, Some("host1"))?;
     let created = world.cluster.wait_operation(&operation, COPY_TIMEOUT)?;
-    ensure!(created["state"] == "succeeded", "it should be made: {created:#}");
+    ensure!(created["state"] == "succeeded", "creation should succeed: {created:#}");
     vps.wait_ssh(&world.cluster)?;
     let write = "dd if=/dev/urandom of=data bs=1M count=16 status=none; sync";
     vps.run(&world.cluster, write)?;
@@ -36,8 +36,8 @@ fn a_deleted_vps_is_restored(world: &mut World) -> Result<()> {
     ensure!(world.cluster.domains()?.is_empty(), "it should be gone");
 
     let begin = Instant::now();
-    let said = vpsctl.run(&["backup", "restore", &folder, "whole"])?;
-    println!("  {} ({:.0} s)", said.trim_end(), begin.elapsed().as_secs_f64());
+    let printed = vpsctl.run(&["backup", "restore", &folder, "whole"])?;
+    println!("  {} ({:.0} s)", printed.trim_end(), begin.elapsed().as_secs_f64());
     world.wait_domain("vps1", "runs", |domain| domain.is_running())?;
     let now = (vps.address(&vpsctl)?, vps.mac(&vpsctl)?);
     ensure!(now == addresses, "other addresses: {now:?}, not {addresses:?}");

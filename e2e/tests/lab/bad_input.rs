@@ -34,7 +34,7 @@ fn create<'a>(name: &'a str, more: &[&'a str]) -> Vec<&'a str> {
     line
 }
 
-/// The start fails on the node, the reason names the file, and the domain says so too.
+/// The start fails on the node, with an error that names the file.
 fn an_invalid_kernel_fails_the_start(world: &mut World) -> Result<()> {
     let ssh = world.lab().ssh("host1")?;
     ssh.run("head -c 100000 /var/lib/drover/boot/vmlinuz > /root/short; echo text > /root/text")?;
@@ -73,7 +73,7 @@ fn conflicting_requests_change_nothing(
         "something changed: {before:?}, {after:?}"
     );
 
-    // Two drains at once: the second is refused, the first goes on.
+    // A second drain is refused, and the first continues.
     let vpsctl = world.vpsctl();
     let drain = vpsctl.start(&["node", "drain", "host1", "--bandwidth-max", &slow_bandwidth()])?;
     world.refuses(&["node", "drain", "host1"], CONFLICT, &["host1"])?;
@@ -87,7 +87,7 @@ fn an_agent_of_another_cluster(world: &mut World) -> Result<()> {
     let ssh = world.lab().ssh("host1")?;
     let controller = controller_address(1);
     let token = world.vpsctl().run(&["node", "token", "stranger"])?;
-    // It may end or try again later; either way it says so and is never a node.
+    // Whether the agent exits or retries, it must log the mismatch and never become a node.
     let script = format!(
         "export DROVER_JOIN_TOKEN={}; \
          timeout 15 /usr/local/bin/drover-agent --node stranger --cluster-id other \
@@ -96,10 +96,10 @@ fn an_agent_of_another_cluster(world: &mut World) -> Result<()> {
         token.trim(),
         ssh.address
     );
-    let said = ssh.run(&script)?;
+    let printed = ssh.run(&script)?;
     ensure!(
-        said.contains("other") && said.contains(CLUSTER_ID),
-        "it should name both clusters: {said}"
+        printed.contains("other") && printed.contains(CLUSTER_ID),
+        "it should name both clusters: {printed}"
     );
     let nodes = world.vpsctl().json(&["node", "list"])?;
     let names: Vec<&str> = list(&nodes).filter_map(|n| n["name"].as_str()).collect();

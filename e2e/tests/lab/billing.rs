@@ -45,7 +45,7 @@ fn client(world: &World, interpreter: &[&str], script: &str) -> Result<()> {
     let folder =
         paths::cache_dir().join("logs/clients").join(script.file_stem().unwrap_or_default());
     let _ = fs::remove_dir_all(&folder);
-    fs::create_dir_all(&folder).map_err(Error::io("cannot make", &folder))?;
+    fs::create_dir_all(&folder).map_err(Error::io("cannot create", &folder))?;
     let log = folder.join("log");
     let output = || {
         File::options()
@@ -79,8 +79,8 @@ fn client(world: &World, interpreter: &[&str], script: &str) -> Result<()> {
         .env("DROVER_CA", secrets.ca())
         .env("CURL_CA_BUNDLE", secrets.ca());
     let status = command.stdin(Stdio::null()).stdout(output()?).stderr(output()?).status();
-    let said = fs::read_to_string(&log).unwrap_or_default();
-    let end = &said[said.floor_char_boundary(said.len().saturating_sub(2000))..];
+    let printed = fs::read_to_string(&log).unwrap_or_default();
+    let end = &printed[printed.floor_char_boundary(printed.len().saturating_sub(2000))..];
     ensure!(
         status.map_err(Error::io("cannot run", &script))?.success(),
         "{} ends with:\n{end}",
@@ -113,7 +113,7 @@ fn traffic_is_counted_once(world: &mut World) -> Result<()> {
     const DATAGRAMS: u64 = 100;
     /// With the headers of UDP, IP and Ethernet.
     const FRAME_BYTES: u64 = 1400 + 8 + 20 + 14;
-    /// It also hears its neighbours, and is asked for its page.
+    /// Allowance for broadcasts and HTTP requests.
     const OTHER_BYTES_MAX: u64 = 20_000;
     let (guest, netns, vpsctl) = (Guest::new("metered", 11), world.lab().netns(), world.vpsctl());
     let send = || {

@@ -17,13 +17,13 @@ fn keys_and_user_data_are_applied(world: &mut World) -> Result<()> {
     seeded_vps(world, "seeded", "host1").map(drop)
 }
 
-/// Creates a VPS with a key with options in front, user data as Windows saves it, and in that text a user who is
-/// not the image's own. One login shows all three, as the key's `command` tells what cloud-init did.
+/// Creates a VPS with an SSH key that has options, and with user data that has a BOM and CRLF line
+/// endings and defines its own user. The key's forced command prints cloud-init's results.
 pub(crate) fn seeded_vps(world: &World, name: &str, host: &str) -> Result<Vps> {
     vps::prepare(&world.cluster, host, |line| println!("  {line}"))?;
     let folder = paths::run_dir(world.lab().name()).join("seeds");
     let _ = fs::remove_dir_all(&folder);
-    fs::create_dir_all(&folder).map_err(Error::io("cannot make", &folder))?;
+    fs::create_dir_all(&folder).map_err(Error::io("cannot create", &folder))?;
     let (private, keys, user_data) =
         (folder.join("id"), folder.join("keys.pub"), folder.join("user.yaml"));
     run(Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(&private))?;
@@ -60,8 +60,8 @@ pub(crate) fn seeded_vps(world: &World, name: &str, host: &str) -> Result<Vps> {
         }
         Ok(run(ssh.arg(format!("deploy@{address}"))).ok())
     };
-    let said = wait_for("a login as deploy", BOOT_TIMEOUT, login)?;
+    let printed = wait_for("a login as deploy", BOOT_TIMEOUT, login)?;
     // The card has the name that the seed gives it, which is all that cloud-init before 22.2 has.
-    ensure!(said == "yes\ndeploy\nenp0s1\nlo\n", "the guest is otherwise: {said}");
+    ensure!(printed == "yes\ndeploy\nenp0s1\nlo\n", "the guest is otherwise: {printed}");
     Ok(vps)
 }

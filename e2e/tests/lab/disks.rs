@@ -30,17 +30,18 @@ fn a_disk_survives_a_crash_and_a_drain(world: &mut World) -> Result<()> {
     // On a node that has no copy of the image: it travels there.
     let operation = vps.create(&vpsctl, Some("host2"))?;
     let created = world.cluster.wait_operation(&operation, COPY_TIMEOUT)?;
-    ensure!(created["state"] == "succeeded", "it should be made: {created:#}");
+    ensure!(created["state"] == "succeeded", "creation should succeed: {created:#}");
     ten_from_one_image(world)?;
     vps.wait_ssh(&world.cluster)?;
-    let said =
+    let printed =
         vps.run(&world.cluster, "hostname; df --output=size -BM / | tail -1; cat /proc/cmdline")?;
-    ensure!(said.starts_with("vps1\n"), "host name: {said}");
-    let size = said.lines().nth(1).and_then(|line| line.trim().trim_end_matches('M').parse().ok());
-    ensure!(size.is_some_and(|mib: u32| mib > 1800), "the filesystem did not grow: {said}");
-    ensure!(said.contains("root=UUID="), "it did not boot as its own menu says: {said}");
+    ensure!(printed.starts_with("vps1\n"), "host name: {printed}");
+    let size =
+        printed.lines().nth(1).and_then(|line| line.trim().trim_end_matches('M').parse().ok());
+    ensure!(size.is_some_and(|mib: u32| mib > 1800), "the filesystem did not grow: {printed}");
+    ensure!(printed.contains("root=UUID="), "it did not boot as its own menu says: {printed}");
 
-    // What was flushed is there after the VMM was killed; so are the keys of its first boot.
+    // Flushed data, including the SSH keys of the first boot, survives a killed VMM.
     let write = "sync; dd if=/dev/urandom of=data bs=1M count=32 conv=fsync status=none; \
                  sha256sum data";
     let sum = vps.run(&world.cluster, write)?;
@@ -52,7 +53,7 @@ fn a_disk_survives_a_crash_and_a_drain(world: &mut World) -> Result<()> {
     let after = vps.run(&world.cluster, "sha256sum data")?;
     ensure!(after == sum, "what was flushed has changed: {sum} {after}");
 
-    // It moves with its disk while it writes, and nobody's session breaks.
+    // The VPS migrates with its disk while writing, without losing its SSH session.
     let boot = vps.run(&world.cluster, "cat /proc/sys/kernel/random/boot_id")?;
     let script = "i=0; while [ ! -e stop ]; do i=$((i+1)); \
                   dd if=/dev/urandom of=f$((i%8)) bs=64k count=4 conv=fsync status=none; \
@@ -86,8 +87,8 @@ fn a_disk_survives_a_crash_and_a_drain(world: &mut World) -> Result<()> {
     ensure!(drained["moves"][0]["state"] == "moved", "it should move: {drained:#}");
     vps.run(&world.cluster, "touch stop")?;
     let output = writer.wait_with_output().map_err(|e| Error::other(format!("ssh: {e}")))?;
-    let said = String::from_utf8_lossy(&output.stdout);
-    ensure!(output.status.success() && said.contains("f7: OK"), "the session: {said}");
+    let printed = String::from_utf8_lossy(&output.stdout);
+    ensure!(output.status.success() && printed.contains("f7: OK"), "the session: {printed}");
     let same = vps.run(&world.cluster, "cat /proc/sys/kernel/random/boot_id; sha256sum data")?;
     ensure!(same == format!("{boot}{sum}"), "another boot or other data: {same}");
     println!("  moved: {}", drained["moves"][0]);
@@ -106,7 +107,7 @@ fn ten_from_one_image(world: &World) -> Result<()> {
     for vps in &others {
         let operation = vps.create_stopped(&vpsctl)?;
         let created = world.cluster.wait_operation(&operation, COPY_TIMEOUT)?;
-        ensure!(created["state"] == "succeeded", "{} should be made: {created:#}", vps.name);
+        ensure!(created["state"] == "succeeded", "{} should be created: {created:#}", vps.name);
     }
     wait_for("ten volumes", COPY_TIMEOUT, || {
         let volumes = vpsctl.json(&["volume", "list"])?;
@@ -138,10 +139,10 @@ fn rescue_snapshots_and_backups(world: &mut World) -> Result<()> {
     };
     let operation = vps.create(&vpsctl, Some("host1"))?;
     let created = world.cluster.wait_operation(&operation, COPY_TIMEOUT)?;
-    ensure!(created["state"] == "succeeded", "it should be made: {created:#}");
+    ensure!(created["state"] == "succeeded", "creation should succeed: {created:#}");
     vps.wait_ssh(&world.cluster)?;
 
-    // The agent inside speaks for it.
+    // The guest agent reports the host name and addresses.
     vps.install_guest_agent(&world.cluster)?;
     let address = vps.address(&vpsctl)?.to_string();
     let guest = wait_for("the guest's agent", TIMEOUT, || {
@@ -180,7 +181,7 @@ fn rescue_snapshots_and_backups(world: &mut World) -> Result<()> {
     let snapshot = vpsctl.json(&["snapshot", "show", "before"])?;
     ensure!(snapshot["quiesced"] == true, "it was not frozen: {snapshot:#}");
 
-    // Without its kernel the hypervisor leaves it to its boot loader, and says why.
+    // Without a readable kernel, the VMM falls back to firmware and reports why.
     vps.run(
         &world.cluster,
         "sudo mkdir /boot/away; sudo mv /boot/vmlinuz-* /boot/away; rm data; sync",
@@ -205,7 +206,7 @@ fn rescue_snapshots_and_backups(world: &mut World) -> Result<()> {
     vps.wait_ssh(&world.cluster)?;
     ensure!(vps.run(&world.cluster, "test -e data").is_err(), "its disk is an earlier one");
 
-    // What it lost is in the snapshot, which is restored on another node.
+    // Restoring the snapshot, on another node, brings back the deleted file.
     ends_well(&["domain", "stop", "vps1"])?;
     ends_well(&["domain", "migrate", "vps1", "--to", "host2"])?;
     ends_well(&["snapshot", "restore", "before", "--yes"])?;
@@ -263,7 +264,7 @@ fn another_disk(world: &World, vps: &Vps) -> Result<()> {
     let begin = Instant::now();
     let made = vpsctl.start(&["volume", "create", "data", "--size", "1GiB", "--node", "host1"])?;
     let made = world.cluster.wait_operation(&made, COPY_TIMEOUT)?;
-    ensure!(made["state"] == "succeeded", "the volume should be made: {made:#}");
+    ensure!(made["state"] == "succeeded", "the volume should be created: {made:#}");
     vpsctl.run(&["volume", "attach", "data", "vps1"])?;
     let volume = vpsctl.json(&["volume", "show", "data"])?;
     let serial: String = volume["uid"].as_str().unwrap_or_default().replace('-', "");

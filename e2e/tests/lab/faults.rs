@@ -76,8 +76,7 @@ fn the_network_is_cut_for_ten_seconds(world: &mut World, guest: Guest, watch: Wa
     world.cluster.wait_nodes_ready(3, TIMEOUT)
 }
 
-/// The destination's first frame tells that it runs; in that moment the source loses power,
-/// before it can tell anybody how it ended.
+/// The source loses power at the destination's first frame, before it can report the result.
 fn the_source_is_killed_after_the_hand_over(
     world: &mut World,
     guest: Guest,

@@ -14,7 +14,7 @@ use crate::world::{TIMEOUT, World};
 
 /// The pool, and its volume group.
 pub(crate) const POOL: &str = "fragile";
-/// So many times its size is promised: thin volumes.
+/// The agent's pool setting, with overcommit.
 const FLAG: &str = "fragile=lvm:fragile/thin,overcommit=50";
 /// Where the disk is, in 512-byte sectors.
 const PLACE: &str = "set -e; size=2097152; start=$(($(blockdev --getsz /dev/vdc) - size)); ";
@@ -28,13 +28,13 @@ const POOL_TIMEOUT: Duration = Duration::from_secs(300);
 const DISK_TIMEOUT: Duration = Duration::from_secs(360);
 const SETTINGS: &str = "/etc/drover/agent.env";
 
-/// What the pool stands on.
+/// The device below the pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Disk {
     /// One with a write cache that a power cut empties: the host's memory. What was not flushed
     /// stays there for ever, as the host's own write-back is put off.
     Volatile,
-    /// One whose writes fail when [`break_disk`] says so.
+    /// A disk whose writes fail after [`break_disk`].
     Breakable,
 }
 
@@ -155,7 +155,7 @@ pub(crate) fn wait_pool(world: &World, host: &str, state: &str) -> Result<Value>
     .map_err(|e| Error::other(format!("{e}; it is {last}")))
 }
 
-/// Waits until the kernel says that the thin pool has no room left.
+/// Waits until the kernel reports the thin pool as out of space.
 pub(crate) fn wait_full(world: &World, host: &str) -> Result<()> {
     let status = format!("dmsetup status {POOL}-thin-tpool");
     wait_for("a full thin pool", TIMEOUT, || {
@@ -174,7 +174,7 @@ pub(crate) fn has_event(world: &World, host: &str, kind: &str) -> Result<()> {
     })
 }
 
-/// Waits until the guest says so of its disk.
+/// Waits until the guest's disk counters satisfy the condition.
 pub(crate) fn wait_disk(
     world: &World,
     guest: &Guest,

@@ -24,7 +24,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 const COPY_TIMEOUT: Duration = Duration::from_secs(900);
 /// For the agent in a guest to set its clock.
 const CLOCK_TIMEOUT: Duration = Duration::from_secs(90);
-/// What a guest looks like to its owner: its boot, and its data.
+/// Prints the boot id and a checksum of the guest's data.
 const LOOK: &str = "cat /proc/sys/kernel/random/boot_id; sha256sum data";
 
 fn succeeds(world: &World, operation: String) -> Result<()> {
@@ -94,7 +94,7 @@ fn lives_like_any_other(world: &World, vps: &Vps) -> Result<()> {
     Ok(())
 }
 
-/// Its root is on btrfs: nobody has to say so. GRUB starts what its owner installs.
+/// A btrfs root selects the BIOS automatically, and GRUB boots the kernel that the owner installs.
 fn a_bios_boots_what_the_hypervisor_cannot_read(world: &mut World) -> Result<()> {
     vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;
     let (vps, how) = create(world, "btrfs", &[])?;
@@ -147,8 +147,8 @@ fn every_boot_loader_works(world: &mut World) -> Result<()> {
     boots(world, &[extlinux, ("lvm", &[], "bios"), systemd_boot, ("systemd-boot", &[], "kernel")])
 }
 
-/// No Windows is at hand: a Linux shows that a machine with Hyper-V's interface boots and moves, and what
-/// its hardware clock says.
+/// Linux stands in for Windows: the machine with Hyper-V's interface boots and migrates, and its
+/// hardware clock shows local time.
 fn the_windows_machine_boots_and_migrates(world: &mut World) -> Result<()> {
     const AHEAD_S: u64 = 9 * 3600;
     vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;

@@ -14,10 +14,10 @@ use crate::{cloud_init, ensure};
 pub(crate) const SCENARIOS: &[Scenario] =
     &[scenario!(host_isolation_anti_spoofing_and_firewall).long()];
 
-/// What host2 has on the guests' own network.
+/// The address of host2 on the guests' network.
 const HOST_ADDRESS: &str = "10.78.0.102";
-/// Prints each port of the hosts that answers. Linux answers on every interface for all its addresses: so the
-/// management's are tried through the guests' own network, where nobody routes them.
+/// Prints each reachable port of the hosts. Linux accepts any local address on any interface, so
+/// the management addresses are probed through the guests' network.
 const TRY_HOSTS: &str = "nic=$(ls /sys/class/net | grep -v '^lo$' | head -n 1)
 sudo ip route replace 10.77.0.0/24 dev $nic
 for host in 101 102; do for port in 22 7401; do
@@ -25,7 +25,7 @@ for host in 101 102; do for port in 22 7401; do
 done; done
 timeout 3 bash -c \"exec 3<>/dev/tcp/10.78.0.102/22\" 2>/dev/null && echo own:22
 echo tried";
-/// The lab's own address on the guests' network refuses the connection when it hears of it.
+/// Connects from a spoofed address. The lab resets the connection if the packet arrives.
 const CONNECT_AS_ANOTHER: &str = "nic=$(ls /sys/class/net | grep -v '^lo$' | head -n 1)
 sudo ip address replace 10.78.0.200/32 dev $nic
 sudo ip route replace 10.78.0.1/32 dev $nic src 10.78.0.200
@@ -56,7 +56,7 @@ fn host_isolation_anti_spoofing_and_firewall(world: &mut World) -> Result<()> {
     knows_it()?;
     let reached = vps.run(&world.cluster, TRY_HOSTS)?;
     ensure!(reached == "tried\n", "the VPS reaches hosts: {reached}");
-    // The test would see it: somebody flushes all rules of both hosts, and their agents put them back.
+    // Control: without rules the ports are reachable. The agents then restore the rules.
     for host in hosts {
         world.lab().ssh(host)?.run("systemctl stop drover-agent && nft flush ruleset")?;
     }

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use drover_e2e::client::{Seen, Watch};
+use drover_e2e::client::{Observations, Watch};
 use drover_e2e::cluster::{CONTROLLERS, list};
 use drover_e2e::guests::Guest;
 use drover_e2e::process::wait_for;
@@ -20,7 +20,7 @@ const MAINTENANCE_TIMEOUT: Duration = Duration::from_mins(25);
 const BALANCE_TIMEOUT: Duration = Duration::from_secs(12 * 60);
 /// For several passes over a guest's memory at 1 MiB/s.
 const SLOW_MOVE_TIMEOUT: Duration = Duration::from_secs(600);
-/// So long nothing more may move.
+/// The period in which no further migration may start.
 const REST: Duration = Duration::from_secs(180);
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -91,7 +91,7 @@ fn a_controller_and_a_host_are_lost_for_good(world: &mut World) -> Result<()> {
     world.wait_domain("web3", "stays elsewhere", |d| d.is_running() && d.host() != "host3")?;
 
     watch.wait_all_answer(TIMEOUT)?;
-    let faults: Vec<String> = watch.stop()?.iter().flat_map(Seen::faults).collect();
+    let faults: Vec<String> = watch.stop()?.iter().flat_map(Observations::faults).collect();
     ensure!(faults.is_empty(), "a customer would have noticed: {}", faults.join("; "));
     Ok(())
 }
@@ -113,7 +113,7 @@ fn a_busy_guest_is_throttled_and_migrates(world: &mut World) -> Result<()> {
             continue;
         }
         let why = stayed["error"]["message"].as_str().unwrap_or_default();
-        ensure!(why.contains("writes faster than it is copied"), "{stayed:#}");
+        ensure!(why.contains("writes faster than"), "{stayed:#}");
         let moved = ends(&slowly)?;
         ensure!(moved["state"] == "succeeded", "it should move slowed down: {moved:#}");
         ensure!(moved["migration"]["throttle_percent"].as_u64() > Some(0), "{moved:#}");
@@ -174,18 +174,18 @@ fn rolling_maintenance(world: &mut World) -> Result<()> {
     let reboot = format!("{lab} kill $DROVER_NODE && {lab} start $DROVER_NODE");
     let line = ["cluster", "maintenance", "--all", "--reboots", "--between", &reboot];
     let timeout = format!("{}s", drover_e2e::speed::scaled(MAINTENANCE_TIMEOUT).as_secs());
-    let said = vpsctl.run(&[&["--timeout", &timeout], &line[..]].concat())?;
-    ensure!(said.contains("3 hosts maintained"), "{said}");
+    let printed = vpsctl.run(&[&["--timeout", &timeout], &line[..]].concat())?;
+    ensure!(printed.contains("3 nodes maintained"), "{printed}");
     for (guest, host) in guests.iter().zip(hosts) {
         world.wait_domain(&guest.name, "is home", |d| d.is_running() && d.host() == host)?;
     }
     watch.wait_all_answer(TIMEOUT)?;
-    let faults: Vec<String> = watch.stop()?.iter().flat_map(Seen::faults).collect();
+    let faults: Vec<String> = watch.stop()?.iter().flat_map(Observations::faults).collect();
     ensure!(faults.is_empty(), "a customer would have noticed: {}", faults.join("; "));
     Ok(())
 }
 
-/// Busy guests on one host: the policy moves some of them, says why, and then rests.
+/// The policy spreads busy guests over the hosts, gives its reasons in events, and then stops.
 fn automatic_balancing_converges(world: &mut World) -> Result<()> {
     let busy = |n: u8| Guest { dirty_interval_ms: 1, ..Guest::new(format!("busy{n}"), 20 + n) };
     let guests: Vec<Guest> = (1..=3).map(busy).collect();

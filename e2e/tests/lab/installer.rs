@@ -26,7 +26,7 @@ const QUESTION_TIMEOUT: Duration = Duration::from_secs(900);
 const INSTALLATION_TIMEOUT: Duration = Duration::from_secs(5400);
 /// More pictures would take the guest's time.
 const PICTURE_INTERVAL: Duration = Duration::from_secs(1);
-/// While nobody is asked. At one a second, pictures take a third of the host's time.
+/// Screenshot interval between questions. One per second would use a third of the host's CPU.
 const GLANCE_INTERVAL: Duration = Duration::from_secs(15);
 /// The height of a line of text.
 const LINE: usize = 16;
@@ -60,7 +60,12 @@ fn debian_is_installed_on_its_screen(world: &mut World) -> Result<()> {
     }
     log_in(world, "true")?;
     let shown = vpsctl.run(&["domain", "show", NAME])?;
-    ensure!(shown.contains("firmware      bios"), "it was installed in another machine: {shown}");
+    ensure!(
+        shown.lines().any(|line| line
+            .strip_prefix("firmware")
+            .is_some_and(|rest| rest.trim_start().starts_with("bios"))),
+        "it should boot through the BIOS: {shown}"
+    );
     let operation = vpsctl.start(&["domain", "delete", NAME, "--force"])?;
     world.succeeds(&operation).map(drop)
 }
@@ -126,8 +131,8 @@ fn is_question(seen: &Picture, last: Option<&Picture>) -> Result<bool> {
 const BLUE: [u8; 3] = [0, 0, 0xaa];
 const RED: [u8; 3] = [0xaa, 0, 0];
 
-/// While the installer waits for an answer it says in the screen's last line which keys there are.
-/// Returns what is behind that line.
+/// While the installer waits for input, the screen's last line lists the keys. Returns that line's
+/// background colour.
 fn help_line(seen: &Picture) -> Option<[u8; 3]> {
     let lines = usize::from(seen.height) / LINE;
     let bytes = 3 * usize::from(seen.width) * LINE;

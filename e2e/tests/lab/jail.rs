@@ -16,11 +16,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 ];
 
 const HOST: &str = "host1";
-/// What the kernel logs of a system call that a filter does not allow.
+/// Marks a seccomp violation in the kernel log.
 const VIOLATION: &str = "type=1326";
 
-/// Each wall, as the kernel tells of it: also around a VMM that has received its guest, and one that has got a
-/// further disk.
+/// Checks each layer of the jail, on a VMM that received its guest by migration and has a hot-
+/// plugged disk.
 fn a_vmm_sees_only_its_own_domain(world: &mut World) -> Result<()> {
     let guest = Guest { disk: Some("size=64MiB".into()), ..Guest::new("web1", 11) };
     let watch = world.domain_with_client(&guest, "host2")?;
@@ -109,10 +109,10 @@ fn breaks_out(world: &World) -> Result<()> {
         "thread=$(grep -l vcpu0 /proc/{pid}/task/*/comm | cut -d/ -f5); \
          timeout 20 strace -qq -p $thread -e trace=ioctl -e inject=ioctl:retval=0:syscall=getppid:when=1 2>&1 | tail -1"
     );
-    let said = world.lab().ssh(HOST)?.run(&attack)?;
-    ensure!(said.contains("SIGSYS"), "it went on: {said}");
+    let printed = world.lab().ssh(HOST)?.run(&attack)?;
+    ensure!(printed.contains("SIGSYS"), "it went on: {printed}");
     let ended = world.wait_domain("web2", "ended", |domain| !domain.is_running())?;
-    ensure!(ended.state_reason.contains("its jail forbids"), "why it ended: {ended:?}");
+    ensure!(ended.state_reason.contains("its seccomp filter forbids"), "why it ended: {ended:?}");
     let logged =
         world.lab().ssh(HOST)?.run(&format!("journalctl -k --no-pager | grep -c {VIOLATION}"))?;
     ensure!(logged.trim() == "1", "the kernel has logged {logged} calls instead of one");

@@ -4,7 +4,7 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use drover_e2e::client::{Seen, Watch, fetch_path};
+use drover_e2e::client::{Observations, Watch, fetch_path};
 use drover_e2e::cluster::list;
 use drover_e2e::guests::Guest;
 use drover_e2e::process::wait_for;
@@ -116,7 +116,7 @@ fn start_again(world: &World, guest: &Guest) -> Result<()> {
     watch.wait_all_answer(TIMEOUT)
 }
 
-/// Who attaches late still reads what was said at boot, and what is typed reaches the guest.
+/// A late client still sees the boot messages, and its input reaches the guest.
 fn the_console_has_a_history(world: &mut World) -> Result<()> {
     let guest = Guest { kernel_messages: true, ..Guest::new("web1", 11) };
     world.domain_with_client(&guest, "host1")?.stop()?;
@@ -133,13 +133,13 @@ fn the_console_has_a_history(world: &mut World) -> Result<()> {
     }
     let output = child.wait_with_output().map_err(io)?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    // Once typed (the terminal's echo), once said by the guest.
+    // Once as the terminal's echo, and once as the guest's output.
     let count = text.matches("typed-by-hand").count();
     ensure!(count >= 2, "the guest did not answer: {text}");
     Ok(())
 }
 
-/// The demo's story in short.
+/// A short version of the demo.
 fn a_node_is_drained_while_the_leader_dies(world: &mut World) -> Result<()> {
     let guests: Vec<Guest> = (1..=3).map(|n| Guest::new(format!("web{n}"), 10 + n)).collect();
     let vpsctl = world.vpsctl();
@@ -169,7 +169,7 @@ fn a_node_is_drained_while_the_leader_dies(world: &mut World) -> Result<()> {
     );
     ensure!(world.cluster.vmm_pids("host1")?.is_empty(), "VMMs are left on host1");
     let seen = watch.stop()?;
-    let faults: Vec<String> = seen.iter().flat_map(Seen::faults).collect();
+    let faults: Vec<String> = seen.iter().flat_map(Observations::faults).collect();
     ensure!(faults.is_empty(), "a customer would have noticed: {}", faults.join("; "));
     for guest in &guests {
         let host = world.cluster.domain(&guest.name)?.host().to_owned();
@@ -180,7 +180,7 @@ fn a_node_is_drained_while_the_leader_dies(world: &mut World) -> Result<()> {
     Ok(())
 }
 
-/// The guest goes on without its agent, and the agent finds its VMM again.
+/// The guest keeps running without its agent, and the restarted agent reconnects to the VMM.
 fn an_agent_is_killed_and_comes_back(world: &mut World, guest: Guest, watch: Watch) -> Result<()> {
     let before = world.cluster.vmm_pids("host1")?;
     let agent = world.cluster.agent_pid("host1")?;

@@ -35,7 +35,7 @@ fn a_vps_changes_its_size(world: &mut World) -> Result<()> {
     };
     agent_answers()?;
 
-    // Its disk grows, and the filesystem with it: nobody types anything in the guest.
+    // The filesystem grows with the disk, without a command in the guest.
     let grown = succeeds(vpsctl.start(&["domain", "resize", "vps1", "--disk", "0=2GiB"])?)?;
     let has_grown = || -> Result<Option<u32>> {
         let size = vps.run(&world.cluster, "df --output=size -BM / | tail -1")?;
@@ -45,9 +45,10 @@ fn a_vps_changes_its_size(world: &mut World) -> Result<()> {
     // The operation waits for a minute, which an emulated guest may need more than.
     wait_for("a larger filesystem", TIMEOUT, has_grown)
         .map_err(|error| Error::other(format!("{error}: {grown:#}")))?;
-    says(&grown, "/ has 2 GiB now").or_else(|_| says(&grown, "the guest is still growing"))?;
+    ensure_status(&grown, "/ was grown to 2 GiB")
+        .or_else(|_| ensure_status(&grown, "the guest is still growing"))?;
 
-    // The agent inside it hangs: a snapshot says that it was not frozen, and the VPS moves.
+    // With a hung guest agent, a snapshot is taken without freezing, and migration still works.
     vps.run(&world.cluster, "sudo pkill -STOP -x qemu-ga")?;
     succeeds(vpsctl.start(&["snapshot", "create", "vps1", "hung"])?)?;
     let snapshot = vpsctl.json(&["snapshot", "show", "hung"])?;
@@ -61,7 +62,7 @@ fn a_vps_changes_its_size(world: &mut World) -> Result<()> {
 
     // It has its new memory as soon as its owner reboots it.
     let resized = succeeds(vpsctl.start(&["domain", "resize", "vps1", "--memory", "640MiB"])?)?;
-    says(&resized, "640 MiB from the next start or reboot on")?;
+    ensure_status(&resized, "640 MiB after the next start or reboot")?;
     let look = "grep MemTotal /proc/meminfo";
     let before = vps.run(&world.cluster, look)?;
     vps.reboot(&world.cluster)?;
@@ -72,10 +73,10 @@ fn a_vps_changes_its_size(world: &mut World) -> Result<()> {
     Ok(())
 }
 
-/// What an operation said last.
-fn says(operation: &Value, words: &str) -> Result<()> {
-    let said = operation["status_message"].as_str().unwrap_or_default();
-    ensure!(said.contains(words), "no {words:?} in {operation:#}");
+/// Asserts on an operation's final status message.
+fn ensure_status(operation: &Value, words: &str) -> Result<()> {
+    let printed = operation["status_message"].as_str().unwrap_or_default();
+    ensure!(printed.contains(words), "no {words:?} in {operation:#}");
     Ok(())
 }
 

@@ -22,7 +22,7 @@ pub(crate) const SCENARIOS: &[Scenario] =
 
 /// For making a disk of an image, and copying one, on emulated cores.
 const COPY_TIMEOUT: Duration = Duration::from_secs(900);
-/// What OVMF draws on, and Linux after it.
+/// The screen size under OVMF, which Linux keeps.
 const SIZE: (u32, u32) = (800, 600);
 const RETURN: u32 = 0xff0d;
 const SCREENSHOTS: usize = 10;
@@ -141,7 +141,7 @@ fn vnc_shows_the_screen_and_accepts_keys(world: &mut World) -> Result<()> {
     ensure!(below.iter().any(|byte| *byte != 0xaa), "all of it has the colour");
 
     let mut owner = Owner::of(world, "vps1")?;
-    // Keys that come before somebody has opened the terminal are lost.
+    // Keys are lost until a process has opened the terminal.
     let read = "rm -f ready typed; \
                 (sudo sh -c 'exec < /dev/tty1; touch ready; head -n 1 > typed' > /dev/null 2>&1 &); \
                 until test -e ready; do sleep 1; done";

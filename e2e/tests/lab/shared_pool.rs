@@ -31,10 +31,10 @@ fn its_domain_moves(world: &World) -> Result<()> {
     })?;
     let volumes = files(world, "host3")?;
     ensure!(volumes.len() == 1, "one volume should be there: {volumes:?}");
-    // What one host has open no other one can lock.
+    // No other host can lock a volume that is in use.
     let lock = format!("flock -x -n {}/{} true || echo refused", nfs::MOUNT, volumes[0]);
-    let said = world.lab().ssh("host3")?.run(&lock)?;
-    ensure!(said.trim() == "refused", "another host could lock its disk: {said:?}");
+    let printed = world.lab().ssh("host3")?.run(&lock)?;
+    ensure!(printed.trim() == "refused", "another host could lock its disk: {printed:?}");
 
     wait_for("the guests' unit being ordered after the mount", TIMEOUT, || {
         let look = "grep shared.mount /run/systemd/system/drover-guests.service.d/pools.conf";
@@ -77,7 +77,7 @@ fn its_domain_moves(world: &World) -> Result<()> {
     world.revive("host3")?;
     let row = nfs::wait_pool(&world.cluster, "host3", "failed")?;
     let why = row["state_reason"].as_str().unwrap_or_default();
-    ensure!(why.contains("drover-pool: is not there"), "the reason should say so: {row:#}");
+    ensure!(why.contains("drover-pool does not exist"), "the reason should say so: {row:#}");
     nfs::mount(world.lab(), "host3")?;
     nfs::wait_pool(&world.cluster, "host3", "ready")?;
 
@@ -99,11 +99,11 @@ fn its_domain_moves(world: &World) -> Result<()> {
 /// Everything that is in the pool, as a host sees it.
 fn files(world: &World, host: &str) -> Result<Vec<String>> {
     let find = format!("cd {}; find volumes snapshots images new -type f", nfs::MOUNT);
-    let said = world.lab().ssh(host)?.run(&find)?;
-    Ok(said.split_whitespace().map(str::to_owned).collect())
+    let printed = world.lab().ssh(host)?.run(&find)?;
+    Ok(printed.split_whitespace().map(str::to_owned).collect())
 }
 
-/// What the guest says of itself.
+/// The guest's own counters.
 #[derive(Debug, Clone)]
 struct Page {
     boot_id: String,

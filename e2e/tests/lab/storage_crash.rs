@@ -96,10 +96,10 @@ fn a_host_dies_during_copies(world: &mut World) -> Result<()> {
     world.lab().set_link(HOST, &[Segment::Mgmt], |link| link.delay_ms = 0)?;
     wait_for("the end of the backup", COPY_TIMEOUT, || Ok(backup.try_wait().unwrap_or_default()))?;
     let output = backup.wait_with_output().map_err(|e| Error::other(format!("vpsctl: {e}")))?;
-    let said = String::from_utf8_lossy(&output.stderr).trim_end().to_owned();
-    println!("  the backup: {}: {said}", output.status);
+    let printed = String::from_utf8_lossy(&output.stderr).trim_end().to_owned();
+    println!("  the backup: {}: {printed}", output.status);
     ensure!(!output.status.success(), "a backup of a host that is dead");
-    ensure!(said.lines().any(|line| line.starts_with("error")), "no reason: {said:?}");
+    ensure!(printed.lines().any(|line| line.starts_with("error")), "no reason: {printed:?}");
 
     world.revive(HOST)?;
     for (operation, line) in operations.iter().zip(lines) {
@@ -120,7 +120,7 @@ fn a_host_dies_during_copies(world: &mut World) -> Result<()> {
         ensure!(after.kept >= flushed && after.wrong == 0, "{}: {after:?}", guest.name);
     }
 
-    // What was read of it is no backup; the next one is whole.
+    // The partial backup is not listed, and the next one is complete.
     vpsctl.run(&["backup", "create", "web3", &folder])?;
     vpsctl.run(&["backup", "verify", &folder])?;
     for domain in ["web1", "web2", "web3", "web4"] {

@@ -22,9 +22,9 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 ];
 
 const HOST: &str = "host3";
-/// vpsctl's exit code when no node has the room.
+/// vpsctl's exit code for insufficient capacity.
 const NO_ROOM: i32 = 5;
-/// A write for which there is no room fails within this; LVM's default would hold it back for 60 s.
+/// A write to a full pool must fail within this time. LVM's default would block it for 60 s.
 const FULL_TIMEOUT: Duration = Duration::from_secs(30);
 const KERNEL: &str = "/var/lib/drover/boot/vmlinuz";
 
@@ -44,8 +44,7 @@ fn create(world: &World, guest: &Guest) -> Result<()> {
 const MARK: &str = "disk=$(losetup -nO NAME -j /dev/vdc); set -e; at() { echo \
                     $(($(blockdev --getsize64 $disk) / 4096 - $1)); }; ";
 
-/// The host's power goes while a guest writes. All that the guest was told is flushed is there
-/// afterwards; and the disk is one that does lose what is not.
+/// Flushed writes survive a power loss, on a disk that is shown to lose unflushed ones.
 fn power_is_lost_during_writes(world: &mut World) -> Result<()> {
     with_pool(world, HOST, Disk::Volatile, 256, |world| {
         let guest = guest("web1", 11, 64, 2048);
@@ -131,12 +130,12 @@ fn a_disk_returns_errors(world: &mut World) -> Result<()> {
         ensure!(world.cluster.agent_pid(HOST)? == agent, "the agent has ended");
         world.unnoticed(watch)?;
 
-        // A thin pool that could not write its metadata stays read-only until its operator does as
-        // its reason says.
+        // After a metadata write error, a thin pool stays read-only until the operator runs the
+        // command in its status.
         repair_disk(world, HOST)?;
         world.succeeds(&vpsctl.start(&["domain", "stop", "web1"])?)?;
         let why = pool["state_reason"].as_str().unwrap_or_default();
-        let way = why.split_once(" are stopped, by: ").and_then(|(_, ways)| ways.split(';').next());
+        let way = why.split_once(" and run: ").and_then(|(_, ways)| ways.split(';').next());
         let Some(way) = way else {
             return Err(Error::other(format!("it should say what puts it right: {pool}")));
         };
@@ -156,8 +155,8 @@ fn a_disk_returns_errors(world: &mut World) -> Result<()> {
     })
 }
 
-/// It fills up, which is said; nothing new comes; at its end a guest's writes fail, at once, and
-/// those who have their room go on. With more room all go on.
+/// A filling pool is reported and refuses new volumes. Once it is full, allocating writes fail at
+/// once while others succeed. Extending the pool restores service.
 fn a_thin_pool_is_full(world: &mut World) -> Result<()> {
     with_pool(world, HOST, Disk::Breakable, 64, |world| {
         // Somebody's own volume takes the most of it.

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use drover_e2e::client::{Seen, Watch};
+use drover_e2e::client::{Observations, Watch};
 use drover_e2e::cluster::{DomainView, list};
 use drover_e2e::guests::Guest;
 use drover_e2e::host::has_hardware_virtualization;
@@ -166,12 +166,12 @@ impl World {
         })
     }
 
-    /// What was seen of the only domain watched must be spotless.
-    pub(crate) fn unnoticed(&self, watch: Watch) -> Result<Seen> {
-        // A last page tells that all is well now, too.
+    /// Asserts that the client of the one watched domain noticed no fault.
+    pub(crate) fn unnoticed(&self, watch: Watch) -> Result<Observations> {
+        // One more page confirms that the guest is still healthy.
         watch.wait_all_answer(TIMEOUT)?;
         let seen = watch.stop()?;
-        let faults: Vec<String> = seen.iter().flat_map(Seen::faults).collect();
+        let faults: Vec<String> = seen.iter().flat_map(Observations::faults).collect();
         ensure!(faults.is_empty(), "a customer would have noticed: {}", faults.join("; "));
         seen.into_iter().next().ok_or_else(|| Error::other("nothing was watched"))
     }
@@ -190,7 +190,7 @@ impl World {
         Ok(())
     }
 
-    /// vpsctl must refuse with this exit code and these words, and say it in one error.
+    /// Asserts that vpsctl fails with this exit code and exactly one error containing these words.
     pub(crate) fn refuses(&self, arguments: &[&str], code: i32, words: &[&str]) -> Result<Answer> {
         let answer = self.vpsctl().call(arguments)?;
         let line = arguments.join(" ");

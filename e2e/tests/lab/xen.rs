@@ -19,12 +19,12 @@ pub(crate) const SCENARIOS: &[Scenario] =
 
 /// For copying an image and disks on emulated cores.
 const COPY_TIMEOUT: Duration = Duration::from_secs(900);
-/// What the log of a kernel has that has noticed a move.
+/// Kernel log messages that would show that the guest noticed a migration.
 const COMPLAINTS: [&str; 6] =
     ["suspend", "reconnect", "warning:", "bug:", "i/o error", "disabled for"];
 
 /// Waits for a command that may copy disks; answers its operation.
-pub(crate) fn carry_out(world: &World, arguments: &[&str]) -> Result<Value> {
+pub(crate) fn run_operation(world: &World, arguments: &[&str]) -> Result<Value> {
     let ended = world.cluster.wait_operation(&world.vpsctl().start(arguments)?, COPY_TIMEOUT)?;
     ensure!(ended["state"] == "succeeded", "{arguments:?} should succeed: {ended:#}");
     Ok(ended)
@@ -36,7 +36,7 @@ pub(crate) fn grow(world: &World, vps: &Vps) -> Result<()> {
     wait_for("the guest's agent", TIMEOUT, || {
         Ok(world.vpsctl().json(&["domain", "guest", &vps.name]).ok())
     })?;
-    let grown = carry_out(world, &["domain", "resize", &vps.name, "--disk", "0=2GiB"])?;
+    let grown = run_operation(world, &["domain", "resize", &vps.name, "--disk", "0=2GiB"])?;
     wait_for(&format!("a larger filesystem ({})", grown["status_message"]), TIMEOUT, || {
         let mib = vps.run(&world.cluster, "df --output=size -m / | tail -1")?;
         Ok(mib.trim().parse().is_ok_and(|mib: u32| mib > 1800).then_some(()))
@@ -50,7 +50,7 @@ fn create(world: &World, user_data: Option<PathBuf>) -> Result<Vps> {
     vps.user_data = user_data;
     let created =
         world.cluster.wait_operation(&vps.create(&world.vpsctl(), Some("host1"))?, COPY_TIMEOUT)?;
-    ensure!(created["state"] == "succeeded", "it should be made: {created:#}");
+    ensure!(created["state"] == "succeeded", "creation should succeed: {created:#}");
     vps.wait_ssh(&world.cluster)?;
     Ok(vps)
 }
@@ -60,15 +60,15 @@ fn rescue_snapshots_and_backups(world: &mut World) -> Result<()> {
     let (vps, vpsctl) = (create(world, None)?, world.vpsctl());
     let write = "dd if=/dev/urandom of=data bs=1M count=4 status=none; sync; sha256sum < data";
     let sum = vps.run(&world.cluster, write)?;
-    carry_out(world, &["snapshot", "create", "vps1", "before"])?;
+    run_operation(world, &["snapshot", "create", "vps1", "before"])?;
     let folder = paths::disk_dir(world.lab().name()).join("xen-backups");
     let folder = folder.to_string_lossy();
     vpsctl.run(&["backup", "create", "vps1", &folder, "--name", "whole"])?;
     vps.run(&world.cluster, "rm data; sync")?;
-    carry_out(world, &["domain", "stop", "vps1"])?;
-    carry_out(world, &["snapshot", "restore", "before", "--yes"])?;
+    run_operation(world, &["domain", "stop", "vps1"])?;
+    run_operation(world, &["snapshot", "restore", "before", "--yes"])?;
 
-    carry_out(world, &["domain", "rescue", "vps1", "--image", vps::IMAGE])?;
+    run_operation(world, &["domain", "rescue", "vps1", "--image", vps::IMAGE])?;
     vps.wait_ssh(&world.cluster)?;
     let look =
         "findmnt -no SOURCE /; sudo mount /dev/xvdb1 /mnt && sha256sum < /mnt/home/debian/data";
@@ -87,7 +87,7 @@ fn rescue_snapshots_and_backups(world: &mut World) -> Result<()> {
 fn a_xen_guest_migrates(world: &mut World) -> Result<()> {
     let vps = create(world, Some(website::user_data(world.lab().name())?))?;
     let vpsctl = world.vpsctl();
-    let succeeds = |arguments: &[&str]| carry_out(world, arguments);
+    let succeeds = |arguments: &[&str]| run_operation(world, arguments);
     let look = "findmnt -no SOURCE /; cat /sys/devices/system/clocksource/clocksource0/current_clocksource; \
                 cat /sys/hypervisor/type; ls /sys/bus/xen/devices /dev/hvc0";
     let found = vps.run(&world.cluster, look)?;
@@ -124,7 +124,8 @@ fn a_xen_guest_migrates(world: &mut World) -> Result<()> {
     succeeds(&["domain", "restore", "vps1"])?;
     vps.wait_ssh(&world.cluster)?;
 
-    // It moves with its disk while it writes and serves its page, twice, and nobody's session breaks.
+    // The VPS migrates twice with its disk, while writing and serving HTTP, without losing its SSH
+    // session.
     let (netns, address) = (world.lab().netns(), vps.address(&vpsctl)?);
     let watch = Watch::start(&netns, &[(vps.name.clone(), address)])?;
     watch.wait_all_answer(TIMEOUT)?;
@@ -148,8 +149,8 @@ fn a_xen_guest_migrates(world: &mut World) -> Result<()> {
     }
     vps.run(&world.cluster, "touch stop")?;
     let output = writer.wait_with_output().map_err(|e| Error::other(format!("ssh: {e}")))?;
-    let said = String::from_utf8_lossy(&output.stdout);
-    ensure!(output.status.success() && said.contains("f7: OK"), "the session: {said}");
+    let printed = String::from_utf8_lossy(&output.stdout);
+    ensure!(output.status.success() && printed.contains("f7: OK"), "the session: {printed}");
     let seen = world.unnoticed(watch)?;
     println!(
         "  {} pages; no ping answered for {:.2?} at most",

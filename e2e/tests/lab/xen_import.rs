@@ -15,7 +15,7 @@ use drover_e2e::{Error, Result, paths};
 use crate::ensure;
 use crate::scenario::{Scenario, scenario};
 use crate::world::{TIMEOUT, World};
-use crate::xen::{carry_out, grow};
+use crate::xen::{grow, run_operation};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario!(fio_verifies_over_twenty_moves).long(),
@@ -101,16 +101,16 @@ fn a_xen_tools_guest_is_imported(world: &mut World) -> Result<()> {
     );
     vpsctl.run(&import(vps::NETWORK))?;
     ensure!(!world.cluster.domain(name)?.is_running(), "it runs before it is wanted");
-    carry_out(world, &["domain", "start", name])?;
+    run_operation(world, &["domain", "start", name])?;
     vps.wait_ssh(&world.cluster)?;
     for device in ["xvda1", "xvda2"] {
         vpsctl.run(&["image", "delete", &format!("{name}-{device}")])?;
     }
 
     grow(world, &vps)?;
-    carry_out(world, &["volume", "create", "data", "--size", "32MiB", "--node", "host1"])?;
+    run_operation(world, &["volume", "create", "data", "--size", "32MiB", "--node", "host1"])?;
     vpsctl.run(&["volume", "attach", "data", name])?;
-    carry_out(world, &["domain", "migrate", name, "--to", "host2"])?;
+    run_operation(world, &["domain", "migrate", name, "--to", "host2"])?;
     let look =
         "findmnt -no SOURCE /; sudo swapon --noheadings --show=NAME; sudo cat /dev/xvdb | wc -c";
     let found = vps.run(&world.cluster, look)?;
@@ -174,8 +174,10 @@ fn fio_verifies_over_twenty_moves(world: &mut World) -> Result<()> {
         [2, 6, 10].into_iter().try_for_each(|step| fail_restore_at(world, &guest, step))?;
         let mut pauses = Vec::new();
         for number in 1..=20 {
-            let moved =
-                carry_out(world, &["domain", "migrate", &guest.name, "--to", HOSTS[number % 2]])?;
+            let moved = run_operation(
+                world,
+                &["domain", "migrate", &guest.name, "--to", HOSTS[number % 2]],
+            )?;
             pauses.push(moved["migration"]["pause_us"].to_string());
         }
         println!("  pauses, µs: {}", pauses.join(" "));
@@ -184,11 +186,11 @@ fn fio_verifies_over_twenty_moves(world: &mut World) -> Result<()> {
     std::thread::scope(|scope| {
         let moves = scope.spawn(moves);
         while !moves.is_finished() {
-            let said = netns
+            let printed = netns
                 .run(|| fetch_slow(guest.address(), FIO, drover_e2e::speed::scaled(FIO_TIMEOUT)))?;
             ensure!(
-                said.contains("err= 0") && said.contains("READ:"),
-                "fio has not verified its writes: {said}"
+                printed.contains("err= 0") && printed.contains("READ:"),
+                "fio has not verified its writes: {printed}"
             );
         }
         moves.join().unwrap_or_else(|_| Err(Error::other("the moves have panicked")))
@@ -197,7 +199,7 @@ fn fio_verifies_over_twenty_moves(world: &mut World) -> Result<()> {
     let log = console(world, &guest)?;
     let since = log.strip_prefix(&booted).unwrap_or(&log).to_lowercase();
     println!("  its kernel's warnings since the boot: {since:?}");
-    // These say that the processor was slow for a moment, as an emulated one is.
+    // These messages only reflect the slow emulated CPU.
     let is_slow_host = |line: &str| {
         ["hrtimer: interrupt took", "long readout interval"]
             .iter()
@@ -244,7 +246,7 @@ fn eight_vcpus_start_and_move(world: &mut World) -> Result<()> {
             log.contains("Brought up 1 node, 8 CPUs") && log.contains("xvda"),
             "its boot: {log}"
         );
-        carry_out(world, &["domain", "migrate", &guest.name, "--to", HOSTS[1]])?;
+        run_operation(world, &["domain", "migrate", &guest.name, "--to", HOSTS[1]])?;
         world.lab().netns().run(|| guest.check_memory())
     };
     promise(8)?;

@@ -8,7 +8,7 @@ use drover_e2e::{Error, Result};
 use crate::ensure;
 use crate::scenario::{Scenario, scenario};
 use crate::world::{TIMEOUT, World};
-use crate::xen::carry_out;
+use crate::xen::run_operation;
 
 pub(crate) const SCENARIOS: &[Scenario] =
     &[scenario!(alpine_boots_and_migrates).long(), scenario!(debian_11_keeps_a_busy_disk).long()];
@@ -54,13 +54,13 @@ fn start(world: &World, distribution: &str) -> Result<Guest> {
         "console=hvc0 maxcpus=1 drover.ip={address}/24 drover.fill_mib={} drover.disk=/dev/xvda drover.disk_kib=512",
         guest.fill_mib
     );
-    carry_out(world, &create.split(' ').chain([line.as_str()]).collect::<Vec<_>>())?;
+    run_operation(world, &create.split(' ').chain([line.as_str()]).collect::<Vec<_>>())?;
     wait_for_writes(world, &guest, 0)?;
     Ok(guest)
 }
 
 fn migrate(world: &World, guest: &Guest) -> Result<()> {
-    carry_out(world, &["domain", "migrate", &guest.name, "--to", HOSTS[1]])?;
+    run_operation(world, &["domain", "migrate", &guest.name, "--to", HOSTS[1]])?;
     let arrived = wait_for_writes(world, guest, 0)?;
     let later = wait_for_writes(world, guest, arrived.writes + 8)?;
     ensure!(later.wrong == 0, "writes were lost: {later:?}");

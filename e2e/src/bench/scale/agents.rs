@@ -82,7 +82,7 @@ struct Agent {
     /// Domains that run on all nodes.
     running: Arc<watch::Sender<usize>>,
     parts: BTreeMap<String, Part>,
-    /// Parts that the next report has to speak of.
+    /// Keys to include in the next report.
     fresh: Vec<String>,
     /// Uids of what is no more since the last report.
     gone: Vec<String>,
@@ -141,7 +141,7 @@ impl Agent {
                 message = inbound.message() => match message?.and_then(|message| message.message) {
                     Some(controller_message::Message::Desired(desired)) => {
                         if taken_in == 0 {
-                            // The first one says everything.
+                            // The first report is complete.
                             let keys = self.parts.keys().filter(|key| desired.parts.iter().all(|p| p.key != **key));
                             let gone = keys.map(|key| DesiredPart { key: key.clone(), ..DesiredPart::default() });
                             let gone = gone.collect();

@@ -37,7 +37,7 @@ const PAGE: u32 = 100;
 /// Counts the domains that were ordered.
 static ORDERED: AtomicUsize = AtomicUsize::new(0);
 
-/// What `drover-lab bench api` takes.
+/// Arguments of `drover-lab bench api`.
 #[derive(Debug, Clone, Args)]
 pub(in crate::bench) struct ApiArgs {
     /// Simulated agents.
