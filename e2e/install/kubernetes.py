@@ -104,7 +104,8 @@ def images():
 
 def upgrade_and_rollback_under_load():
     before, version = images(), take("next")
-    manual_tasks.upgrade("Agents")
+    for host in HOSTS:
+        manual_tasks.upgrade("Agents", [host])
     writer = Client(lambda number: vpsctl(f"tenant create t{number}", check=False), 0.1)
     manual("chart.md#Upgrade")
     assert images() == [f"{IMAGE}:{version}"] * 3

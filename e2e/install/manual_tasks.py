@@ -5,7 +5,7 @@ from http.server import HTTPServer, SimpleHTTPRequestHandler
 from threading import Thread
 from typing import Any
 
-from desk import HOSTS, manual, page, sh, succeeds, vpsctl, wait
+from desk import HOSTS, each, manual, page, sh, succeeds, vpsctl, wait
 
 WEB1 = "10.78.0.11"
 
@@ -158,12 +158,13 @@ def leaked_token() -> None:
 
     manual("security.md#Tokens and roles")
     assert (status("domain list"), status("node drain host1")) == (0, 9)
-    manual("security.md#A token has leaked")
+    wait("the audit entry", lambda: any(entry["token"] == "tokens/helpdesk" for entry in vpsctl("audit")))
+    assert "DrainNode" in manual("security.md#A token has leaked")
     assert status("domain list") == 9
 
 
-def upgrade(heading: str) -> None:
-    for host in HOSTS:
-        manual(f"upgrading.md#{heading}", blocks=[1], HOST=host)
-        wait(f"{host} to pass its checks", lambda: succeeds("vpsctl doctor"))
-        manual(f"upgrading.md#{heading}", blocks=[2], HOST=host)
+def upgrade(heading: str, hosts: list[str]) -> None:
+    """Upgrades the hosts in parallel."""
+    each(lambda host: manual(f"upgrading.md#{heading}", blocks=[1], HOST=host), hosts)
+    wait("all checks to pass", lambda: succeeds("vpsctl doctor"))
+    manual(f"upgrading.md#{heading}", blocks=[2], HOST=hosts[0])

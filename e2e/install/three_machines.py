@@ -38,8 +38,12 @@ def reboots_no_guest(step):
 
 
 def the_first_machine():
-    each(lambda host: sh(f"scp *.deb {host}:"), HOSTS)
-    manual("three-machines.md#The first machine", "host1", DISK=DISK)
+    def install(host):
+        sh(f"scp *.deb {host}:")
+        manual("three-machines.md#The first machine" if host == "host1" else "three-machines.md#The other machines", host, blocks=[1])
+
+    each(install, HOSTS)
+    manual("three-machines.md#The first machine", "host1", blocks=[2], DISK=DISK)
 
 
 def bad_tokens_are_rejected():
@@ -52,7 +56,7 @@ def the_cluster_grows():
     boot = boot_of("web2")
     token = vpsctl("join-command --role both", "host1")["token"]
     for host in ("host2", "host3"):
-        manual("three-machines.md#The other machines", host, DISK=DISK, TOKEN=token)
+        manual("three-machines.md#The other machines", host, blocks=[2], DISK=DISK, TOKEN=token)
     assert boot_of("web2") == boot
 
 
@@ -141,9 +145,9 @@ def maintenance():
 @reboots_no_guest
 def upgrade():
     version = take("next")
-    manual_tasks.upgrade("Agents")
-    manual_tasks.upgrade("Controllers")
+    manual_tasks.upgrade("Agents", list(HOSTS))
     for host in HOSTS:
+        manual_tasks.upgrade("Controllers", [host])
         assert sh("dpkg-query -W -f '${Version} ' drover-agent drover-controller", host) == f"{version} {version}"
         assert "deleted" not in sh("for pid in $(pidof drover-agent drover-controller); do readlink /proc/$pid/exe; done", host)
 
