@@ -107,7 +107,8 @@ pub(super) async fn controller_pending(admin: &Context) -> Result<Option<String>
     let reason = if status.leader_id == 0 {
         "it has no leader; the controllers must be able to reach each other's API port"
     // Until it has received the cluster's state, a new member reports itself as a follower.
-    } else if status.revision == 0 || own.is_none_or(|member| member.role == "learner") {
+    // The applied index is sampled together with the role; `status.revision` may be a tick newer.
+    } else if own.is_none_or(|member| member.applied_index == 0 || member.role == "learner") {
         "it has not caught up with the leader"
     } else {
         return Ok(None);
