@@ -57,10 +57,11 @@ pub struct Options {
     #[arg(long, env = "DROVER_LISTEN", value_name = "ADDR:PORT")]
     pub listen: Option<SocketAddr>,
     /// Address at which controllers reach this agent. Defaults to --listen, with a wildcard address
-    /// replaced by --migration-address
-    #[arg(long, env = "DROVER_ADVERTISE", value_name = "ADDR:PORT", value_parser = parse_controller)]
+    /// replaced by --migration-address. An address without a port gets port 7401
+    #[arg(long, env = "DROVER_ADVERTISE", value_name = "ADDR:PORT", value_parser = parse_advertise)]
     pub advertise: Option<String>,
-    /// IP address for incoming live migrations. Defaults to the address of --listen
+    /// IP address for incoming live migrations. Required unless --listen is set to a specific
+    /// address, which is then the default
     #[arg(long, env = "DROVER_MIGRATION_ADDRESS", value_name = "ADDR")]
     pub migration_address: Option<IpAddr>,
     /// Encrypt live migrations if both nodes support kernel TLS. Use `off` only on a dedicated
@@ -216,6 +217,10 @@ fn parse_controller(value: &str) -> Result<String, Rejection> {
     HostPort::with_default_port(value, CONTROLLER_PORT).map(|address| address.to_string())
 }
 
+fn parse_advertise(value: &str) -> Result<String, Rejection> {
+    HostPort::with_default_port(value, PORT_DEFAULT).map(|address| address.to_string())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -285,6 +290,8 @@ mod tests {
                 (advertise, listen)
             );
         }
+        let no_port = with(&[&other[..], &["host1"]].concat()).unwrap();
+        assert_eq!(no_port.advertise, "host1:7401");
         let all = with(&["--listen", "0.0.0.0:99", "--migration-address", "10.9.0.1"]).unwrap();
         assert_eq!((all.advertise.as_str(), all.listen.port()), ("10.9.0.1:99", 99));
         let apart = with(&["--listen", "10.1.0.1:99", "--migration-address", "fd00::1"]).unwrap();
