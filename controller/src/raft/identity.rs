@@ -160,7 +160,7 @@ impl Identity {
         }
         for family in Family::ALL {
             if !engine.scan(family, &[], 1)?.is_empty() {
-                return Err(EngineError("it has data, but no identity".into()).into());
+                return Err(EngineError("it has data, but the identity is missing".into()).into());
             }
         }
         let mut batch = Batch::default();

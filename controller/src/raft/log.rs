@@ -96,8 +96,9 @@ impl Log {
             let rows = engine.scan(Family::Log, &next.to_be_bytes(), READ_ENTRIES)?;
             let full = rows.len() == READ_ENTRIES;
             for (_, value) in rows {
-                let entry = Entry::decode(value.as_slice())
-                    .map_err(|e| EngineError(format!("log entry {}: {e}", log.last() + 1)))?;
+                let entry = Entry::decode(value.as_slice()).map_err(|e| {
+                    EngineError(format!("log entry {} is damaged: {e}", log.last() + 1))
+                })?;
                 if entry.index != log.last() + 1 {
                     return Err(EngineError(format!("log entry {} is missing", log.last() + 1)));
                 }

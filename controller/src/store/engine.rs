@@ -144,17 +144,19 @@ pub(crate) const REPLACE_MEMBER: &str = "Move the data directory aside and keep 
 
 /// The next step after a storage error. RocksDB reports the operating system's error only as text.
 pub(super) fn remedy(cause: &impl ToString) -> String {
-    let cause = cause.to_string();
+    let cause = cause.to_string().to_lowercase();
     let is_any = |texts: &[&str]| texts.iter().any(|text| cause.contains(text));
-    if is_any(&["No space left on device", "uota exceeded"]) {
+    if is_any(&["no space left on device", "quota exceeded"]) {
         "The disk is full: free some space and start the controller again".into()
-    } else if is_any(&["Permission denied", "Read-only file system"]) {
+    } else if is_any(&["permission denied", "read-only file system"]) {
         "Make the directory and its files writable for the controller's user, and start it again"
             .into()
-    } else if is_any(&["Too many open files"]) {
+    } else if is_any(&["too many open files"]) {
         "Raise the limit on open files (LimitNOFILE) and start the controller again".into()
-    } else {
+    } else if is_any(&["corruption", "is damaged", "is missing", "no such file", "column famil"]) {
         format!("The data is damaged. {REPLACE_MEMBER}")
+    } else {
+        "Check the disk, free memory and the kernel log, then start the controller again".into()
     }
 }
 
@@ -167,6 +169,9 @@ mod tests {
         for (cause, step, is_damage) in [
             ("IO error: No space left on device: While appending to file", "disk is full", false),
             ("IO error: While open a file for appending: Permission denied", "writable", false),
+            ("IO error: While mmap: Cannot allocate memory", "kernel log", false),
+            ("IO error: While fsync: Disk quota exceeded", "disk is full", false),
+            ("log entry 7 is missing", "cluster member replace", true),
             ("Corruption: checksum mismatch", "cluster member replace", true),
         ] {
             let text = EngineError(cause.into()).to_string();

@@ -152,15 +152,16 @@ fn parse_revision(key: &[u8]) -> Result<u64, EngineError> {
 fn parse(key: &[u8], value: Vec<u8>) -> Result<ChangeSet, EngineError> {
     let revision = parse_revision(key)?;
     let set = pb::ChangeSet::decode(Bytes::from(value))
-        .map_err(|e| EngineError(format!("change set {revision}: {e}")))?;
+        .map_err(|e| EngineError(format!("change set {revision} is damaged: {e}")))?;
     let changes = set.changes.into_iter().map(|change| {
         let value = match change.action {
             // Copy, so that a retained record does not keep the whole set alive.
             Some(pb::change::Action::Put(value)) => Some(Bytes::copy_from_slice(&value)),
             Some(pb::change::Action::Delete(_)) | None => None,
         };
-        let table = u8::try_from(change.table)
-            .map_err(|_| EngineError(format!("change set {revision}: table {}", change.table)))?;
+        let table = u8::try_from(change.table).map_err(|_| {
+            EngineError(format!("change set {revision} is damaged: table {}", change.table))
+        })?;
         Ok(Change { table, key: change.key, value })
     });
     Ok(ChangeSet { revision, changes: changes.collect::<Result<_, EngineError>>()? })
