@@ -92,6 +92,7 @@ pub struct Args {
     /// Address for the web UI and the public API (REST and gRPC). Disabled by default. Uses HTTPS
     /// with the certificate in --web-tls-dir, or one issued by the CA in --tls-dir. A loopback
     /// address, for a proxy or tunnel, uses plain HTTP unless --web-tls-dir or --web-name is set.
+    /// Without --web-tls-dir and --tls-dir, every address uses plain HTTP.
     #[arg(long, env = "DROVER_WEB_LISTEN", value_name = "IP:PORT")]
     pub web_listen: Option<String>,
 

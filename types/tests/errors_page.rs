@@ -274,7 +274,7 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             "Add another address first.",
         ),
         R::LedgerBehind => (
-            "Too many usage hours are open to accept an agent's report.",
+            "Hourly usage aggregation is too far behind to accept an agent's report.",
             "None: the agent retries.",
         ),
         R::LinkEnded => ("The sign-on link was already used or has expired.", "Create a new link."),

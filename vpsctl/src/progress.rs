@@ -7,7 +7,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use drover_proto::v1::{MigrationPhase, MigrationReport, MoveState, Operation, PlannedMove};
+use drover_proto::v1::{
+    MigrationPhase, MigrationReport, MoveState, Operation, OperationState, PlannedMove,
+};
 use drover_types::format_size;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 
@@ -141,6 +143,10 @@ impl Lines {
             }
         }
         let message = match operation.status_message.as_str() {
+            // Only the operation's name is known so far.
+            "" if operation.state() == OperationState::Unspecified => return lines,
+            // "running" would read as the state of the domain.
+            "" if operation.state() == OperationState::Running => "in progress".to_owned(),
             "" => enum_name(operation.state().as_str_name(), "OPERATION_STATE_"),
             message => message.to_owned(),
         };

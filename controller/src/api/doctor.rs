@@ -73,7 +73,7 @@ impl Service {
         let mut findings = vec![
             Finding::new("members", format!("controllers: {}", members.len())).warn_if(
                 members.len() < 3,
-                "run three controllers to tolerate one failure: vpsctl cluster member add --help",
+                "run three controllers to tolerate one failure: vpsctl join-command --role both",
             ),
             Finding::new(
                 "tls",

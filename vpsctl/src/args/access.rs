@@ -14,9 +14,9 @@ $XDG_CONFIG_HOME/drover/login.json (under ~/.config by default), readable only b
 only with these servers. Scripts can set DROVER_TOKEN or DROVER_TOKEN_FILE instead.
 
 Examples:
-  vpsctl login --server 10.0.0.1,10.0.0.2,10.0.0.3
-  vpsctl login --context staging --server 10.1.0.1     a second cluster: see vpsctl context
-  vpsctl login --token-file /run/secrets/drover")]
+  vpsctl login --server 10.0.0.1,10.0.0.2,10.0.0.3 --ca ca.crt
+  vpsctl login --context staging --server 10.1.0.1 --ca staging.crt     a second cluster
+  vpsctl login --ca ca.crt --token-file /run/secrets/drover")]
 pub(crate) struct LoginArgs {
     /// Read the token from this file
     #[arg(long, value_name = "FILE")]
@@ -41,8 +41,10 @@ pub(crate) enum TokenCommand {
     #[command(after_help = "\
 Permissions by role:
   administrator  everything
-  operator       nodes, drains, migrations, images, networks, snapshots; reads everything
-  support        power, rescue and consoles of domains; reads everything
+  operator       nodes, drains, migrations, images, networks, snapshots; reads everything except
+                 webhooks, tokens and the audit log
+  support        power, rescue and consoles of domains; reads everything except user data,
+                 snapshot contents, webhooks, tokens and the audit log
   billing        tenants, plans, orders; creates, resizes, stops and deletes domains and volumes
   tenant         power, consoles, snapshots and reinstallation of its own domains: those with the
                  label tenant=TENANT
@@ -108,7 +110,8 @@ impl From<Role> for v1::Role {
 
 #[derive(Args, Debug)]
 #[command(after_help = "\
-The audit log records changes and denied calls. It omits reads and calls without a token.
+The audit log records changes and denied calls, including those without a valid token. It omits
+successful reads, and the anonymous calls that a cluster without required authentication accepts.
 
 Examples:
   vpsctl audit --since 2h

@@ -196,7 +196,7 @@ pub(crate) enum VpsCommand {
         /// The host name; omit it to remove the entry
         host_name: Option<String>,
     },
-    /// Print the path of a single-use sign-in link to the domain's page in the web UI
+    /// Print the path of a single-use sign-on link to the domain's page in the web UI
     Link(DomainName),
 }
 

@@ -95,7 +95,7 @@ Examples:
     /// Change a domain's disk sizes, I/O limits, vCPUs or memory
     ///
     /// Disk sizes and I/O limits change immediately, even while the domain is running. Disks cannot
-    /// shrink. Changes to vCPUs and memory take effect at the next start.
+    /// shrink. Changes to vCPUs and memory take effect at the next start or guest reboot.
     #[command(after_help = "\
 Examples:
   vpsctl domain resize web1 --disk 0=20GiB
@@ -122,6 +122,7 @@ Examples:
     ///
     /// The previous media volume is deleted if it was created for this domain. A volume attached
     /// with `volume attach --cdrom` is only detached.
+    #[command(override_usage = "vpsctl domain cdrom [OPTIONS] <DOMAIN> <IMAGE|--eject>")]
     #[command(after_help = "\
 Examples:
   vpsctl domain cdrom web1 drivers     replace the current ISO with the image named drivers
@@ -373,7 +374,7 @@ pub(crate) struct SeedArgs {
     /// A file of user data (#cloud-config, #!/bin/sh …), at most 64 KiB
     #[arg(long, value_name = "FILE")]
     pub(crate) user_data: Option<PathBuf>,
-    /// The guest's host name [default: its previous host name, or the domain's name]
+    /// The guest's host name [default: the domain's name; a reinstall keeps the current one]
     #[arg(long, value_name = "NAME", value_parser = parse::host_name)]
     pub(crate) host_name: Option<String>,
 }

@@ -20,9 +20,9 @@ const TOKEN_FILE_BYTES_MAX: u64 = 64 << 10;
 ///
 /// Creates the certificate authority (CA), the admin token and a storage pool, starts the
 /// controller and the agent, logs you in, and prints the commands that add more machines. Run it as
-/// root after installing the packages. On a terminal it asks for settings that no flag gives.
+/// root after installing the packages. On a terminal it asks for settings not specified by flags.
 ///
-/// It is safe to run again, also after an interruption. It never overwrites an existing
+/// It is safe to run again, even after an interruption. It never overwrites an existing
 /// configuration, and does not change the host's network configuration.
 #[derive(Args, Debug)]
 #[command(
@@ -42,9 +42,9 @@ pub(crate) struct SetupArgs {
 /// Add this machine to a cluster as a node, a controller or both
 ///
 /// `vpsctl setup` and `vpsctl join-command` print this command with a token. Run it as root after
-/// installing the packages. On a terminal it asks for settings that no flag gives.
+/// installing the packages. On a terminal it asks for settings not specified by flags.
 ///
-/// It is safe to run again, also after an interruption or to add the other role.
+/// It is safe to run again, for example after an interruption or to add the other role.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  vpsctl join --role both --token-file token --disk /dev/sdb")]
 pub(crate) struct JoinArgs {
