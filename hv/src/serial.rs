@@ -13,7 +13,7 @@ use vmm_sys_util::eventfd::EventFd;
 use crate::console::Console;
 use crate::state::{self, MachineState, StateError, StateSection, kind};
 
-/// Maximum number of input that waits for the guest, bytes; more is dropped.
+/// Maximum bytes of input queued for the guest; more is dropped.
 const INPUT_BYTES_MAX: usize = 4096;
 /// The data register (while the divisor latch is not selected).
 const DATA: u8 = 0;
@@ -96,7 +96,7 @@ impl SerialPort {
         }
     }
 
-    /// Adds input of a user. Returns how many bytes were accepted; the rest is dropped.
+    /// Queues user input. Returns the number of bytes accepted; the rest is dropped.
     pub fn add_input(&self, bytes: &[u8]) -> usize {
         let mut state = self.state();
         let room = INPUT_BYTES_MAX - state.input.len();

@@ -29,16 +29,16 @@ use crate::screen::{self, viewer, viewer::Viewer};
 use crate::vmm::{Reply, Request, Vmm, VmmError};
 use drover_types::FieldError;
 
-/// Shortest time between two statuses that differ only in counters.
+/// Minimum interval between status updates that differ only in counters.
 const STATUS_INTERVAL: Duration = Duration::from_millis(200);
-/// Longest message with console output.
+/// Maximum size of a console output message.
 const CONSOLE_CHUNK_BYTES: usize = 16 << 10;
 /// Delay before console output is read, so that single bytes are collected into one message.
 const CONSOLE_INTERVAL: Duration = Duration::from_millis(10);
-/// Default timeout of a call of the guest's agent.
+/// Default timeout for guest agent calls.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Default timeout for the guest to eject a disk, and the accepted ones.
+/// Default timeout for the guest to eject a disk, and the allowed range.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(30);
 const DETACH_TIMEOUTS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(300);
 
@@ -182,7 +182,7 @@ impl VmmService for Server {
         self.ask(Request::SetOnReboot(on_reboot)).await
     }
 
-    /// Not executed by the supervisor, as it waits for the guest.
+    /// Bypasses the supervisor, because the call waits for the guest.
     async fn guest_agent_call(
         &self,
         request: tonic::Request<GuestAgentCallRequest>,
@@ -313,7 +313,7 @@ fn detach_timeout(requested: Option<prost_types::Duration>) -> Result<Duration, 
     }
 }
 
-/// Whether the guest has ended, or has moved to another VMM.
+/// Whether the guest has exited or migrated to another VMM.
 fn is_gone(status: &VmmStatus) -> bool {
     matches!(status.state(), VmmState::Exited | VmmState::HandedOver)
 }
@@ -322,8 +322,8 @@ fn unexpected(reply: &Reply) -> Status {
     Status::internal(format!("the supervisor sent the reply to another request: {reply:?}"))
 }
 
-/// The present status and each change of it; changes of counters alone at most 5 times a second.
-/// Ends when the VMM ends.
+/// Streams the current status and every change until the VMM exits. Counter-only changes are sent
+/// at most 5 times per second.
 fn statuses(vmm: Vmm) -> impl Stream<Item = Result<VmmStatus, Status>> + Send {
     struct Watcher {
         vmm: Vmm,
@@ -337,11 +337,11 @@ fn statuses(vmm: Vmm) -> impl Stream<Item = Result<VmmStatus, Status>> + Send {
                 return None;
             }
             watcher.receiver.changed().await.ok()?;
-            if same_but_counters(&watcher.receiver.borrow(), last) {
+            if equal_except_counters(&watcher.receiver.borrow(), last) {
                 // Only counters differ: wait for the interval, or for another change.
                 tokio::select! {
                     () = tokio::time::sleep_until(*sent + STATUS_INTERVAL) => {}
-                    other = watcher.receiver.wait_for(|now| !same_but_counters(now, last)) => {
+                    other = watcher.receiver.wait_for(|now| !equal_except_counters(now, last)) => {
                         other.ok()?;
                     }
                 }
@@ -355,7 +355,7 @@ fn statuses(vmm: Vmm) -> impl Stream<Item = Result<VmmStatus, Status>> + Send {
 }
 
 /// Whether two statuses differ at most in counters of a migration.
-fn same_but_counters(one: &VmmStatus, other: &VmmStatus) -> bool {
+fn equal_except_counters(one: &VmmStatus, other: &VmmStatus) -> bool {
     let progress = |status: &VmmStatus| {
         status.migration.as_ref().map(|m| (m.id.clone(), m.progress, m.error.clone()))
     };
@@ -364,7 +364,7 @@ fn same_but_counters(one: &VmmStatus, other: &VmmStatus) -> bool {
         && progress(one) == progress(other)
 }
 
-/// The console's history and its further output. Ends when the VMM ends and all output was sent.
+/// Streams the console history, then live output, until the VMM has exited and all output is sent.
 fn console(vmm: Vmm) -> impl Stream<Item = Result<ConsoleOutput, Status>> + Send {
     struct ConsoleReader {
         vmm: Vmm,

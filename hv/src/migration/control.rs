@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use vmm_sys_util::eventfd::EventFd;
 
-/// Why a migration cannot be controlled so at this point.
+/// Why a control request is invalid in the migration's current state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ControlError {
     /// `handover.json` is on disk: only the controller can decide that the guest runs here.
@@ -19,7 +19,7 @@ pub enum ControlError {
     /// Only a destination that is READY can take over.
     #[error("the migration is not ready: this VMM cannot take over")]
     NotReady,
-    /// The decision is older than another one.
+    /// The decision has a stale epoch.
     #[error("epoch: {epoch}; accepted: greater than {known}")]
     OldEpoch {
         /// The decision's epoch.
@@ -104,7 +104,7 @@ impl SourceControl {
     }
 }
 
-/// Tells a destination the controller's decisions.
+/// Delivers the controller's decisions to a destination.
 #[derive(Debug, Clone)]
 pub struct DestinationControl {
     state: Arc<DestinationControlState>,

@@ -31,10 +31,9 @@ use disks::DestinationDisks;
 use inbox::Inbox;
 use receivers::Receivers;
 
-/// Maximum number of connections that are rejected because they are not from the source; then the
-/// migration fails.
+/// Maximum number of rejected connections from other peers before the migration fails.
 const REJECTED_MAX: u32 = 64;
-/// Longest wait for the first message of a connection.
+/// Timeout for the first message on a connection.
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The parameters of a destination.
@@ -60,7 +59,7 @@ pub enum DestinationOutcome {
     Failed(MigrationError),
 }
 
-/// A destination that listens.
+/// A destination that is listening for its source.
 #[derive(Debug)]
 pub struct Incoming {
     listener: TcpListener,
@@ -77,10 +76,10 @@ impl Incoming {
         Self::on(TcpListener::bind(&addresses[..])?)
     }
 
-    /// Uses a socket that listens.
+    /// Uses an already listening socket.
     ///
     /// # Errors
-    /// When it does not.
+    /// Fails if the socket cannot be made non-blocking or has no local address.
     pub fn on(listener: TcpListener) -> io::Result<Self> {
         listener.set_nonblocking(true)?;
         let address = listener.local_addr()?.to_string();
@@ -132,7 +131,7 @@ struct DestinationSession<'a, 'o> {
     deadline: Instant,
     rejected: u32,
     link: Option<Link>,
-    /// The further connections; there from WELCOME on, as `inbox` is.
+    /// The additional connections. Like `inbox`, set when WELCOME is sent.
     receivers: Option<Receivers>,
     inbox: Option<Arc<Inbox>>,
     /// For blocks that arrive on the first connection.
@@ -175,7 +174,7 @@ impl DestinationSession<'_, '_> {
                 self.report(machine.state());
                 return self.finish(machine.state());
             }
-            // READY is sent to the source first and reported after that, as the guest is paused.
+            // Send READY to the source before reporting it, to keep the downtime short.
             if machine.state() != DestinationState::Ready {
                 self.report(machine.state());
             }
@@ -338,7 +337,7 @@ impl DestinationSession<'_, '_> {
         Ok(DestinationEvent::Accepted)
     }
 
-    /// Accepts the further connections that WELCOME allowed.
+    /// Accepts the additional connections that WELCOME allowed.
     fn join(&mut self) -> Result<DestinationEvent, MigrationError> {
         let step = "waiting for the additional connections";
         let failed = MigrationError::link(step);
@@ -363,8 +362,7 @@ impl DestinationSession<'_, '_> {
                         %peer,
                         "accepted an additional connection for the incoming migration"
                     );
-                    // Counted whether it turns out to be valid or not, as their number has to be
-                    // bounded.
+                    // Valid connections count too, so that the total is bounded.
                     self.rejected += 1;
                     let priority = self.priority.inherited();
                     self.receivers()?.add(stream, &inbox, priority)?;
@@ -387,7 +385,7 @@ impl DestinationSession<'_, '_> {
         }
     }
 
-    /// Refuses the source, whose guest does not fit this machine.
+    /// Sends REFUSE to a source whose guest is incompatible with this machine.
     fn refuse(&mut self, why: String) -> Result<DestinationEvent, MigrationError> {
         self.link()?.send(MessageKind::Refuse, &wire::encode_reason(&why))?;
         self.error = Some(MigrationError::Refused(why));
@@ -462,7 +460,8 @@ impl DestinationSession<'_, '_> {
         }
     }
 
-    /// The next message on the first connection. Fails as soon as a further connection fails.
+    /// Receives the next message on the first connection. Fails as soon as an additional connection
+    /// fails.
     fn next_message(&mut self, inbox: &Inbox) -> Result<IncomingMessage, MigrationError> {
         if self.receivers()?.are_none() {
             return self.link()?.receive(IDLE_TIMEOUT);
@@ -473,8 +472,8 @@ impl DestinationSession<'_, '_> {
         }
     }
 
-    /// Waits until all data have arrived that the source has sent. Without further connections they
-    /// have, or were never sent.
+    /// Waits until all data sent by the source has arrived. With a single connection there is
+    /// nothing to wait for, so missing data is an immediate error.
     fn wait_for_total(
         &mut self,
         inbox: &Inbox,
@@ -485,7 +484,7 @@ impl DestinationSession<'_, '_> {
         inbox.wait_for_total(sent, alone, last || alone).map_err(|error| self.explain(error))
     }
 
-    /// For a broken connection: the reason that the source sent in ABORT, if there is one.
+    /// Replaces a connection error with the reason from the source's ABORT, if one was sent.
     fn explain(&mut self, error: MigrationError) -> MigrationError {
         match error {
             MigrationError::Link { .. } => {
@@ -506,7 +505,7 @@ impl DestinationSession<'_, '_> {
             let Some(link) = link else { return Ok(DestinationEvent::LinkLost) };
             let readable = wait_for(&[link, wake], Some(IDLE_TIMEOUT))
                 .map_err(MigrationError::link("waiting for COMMIT"))?;
-            // Silence alone is no error. Keepalive detects a lost source.
+            // A timeout is not an error here: TCP keepalive detects a lost source.
             if readable[0] {
                 self.link()?.expect(MessageKind::Commit, IDLE_TIMEOUT)?;
                 return Ok(DestinationEvent::CommitHeard);
@@ -531,7 +530,7 @@ impl DestinationSession<'_, '_> {
     }
 
     fn controller_decision(&self) -> Option<DestinationEvent> {
-        // Makes the descriptor unreadable; the decision itself is read below.
+        // Drain the eventfd; the decision itself is read below.
         let _ = self.control.wake_fd().read();
         if self.control.taken_over() {
             Some(DestinationEvent::TakeOver)
@@ -582,7 +581,7 @@ impl DestinationSession<'_, '_> {
             }
             DestinationState::Receiving => MigrationProgress::Copying,
             DestinationState::Ready => MigrationProgress::Ready,
-            // Not reported, as all but the first are part of the pause.
+            // Not reported, because all except `Joining` are part of the downtime.
             DestinationState::Joining
             | DestinationState::Restoring
             | DestinationState::Syncing

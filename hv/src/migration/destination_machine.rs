@@ -19,17 +19,17 @@ pub enum DestinationState {
     Idle,
     /// Waiting for a connection.
     Listening,
-    /// There is a connection: HELLO is awaited and checked.
+    /// Receiving and validating HELLO on a new connection.
     Greeting,
-    /// The source is accepted, and its further connections are awaited.
+    /// The source is accepted; waiting for its additional connections.
     Joining,
-    /// Blocks and pages are received.
+    /// Receiving blocks and pages.
     Receiving,
     /// The state was received and is being restored.
     Restoring,
     /// The disks are being synced.
     Syncing,
-    /// All is received and durable: waiting for COMMIT or the controller's decision.
+    /// All data is received and durable; waiting for COMMIT or the controller's decision.
     Ready,
     /// Disks that both hosts share are being opened and locked.
     Locking,
@@ -46,11 +46,11 @@ pub enum DestinationState {
 pub enum DestinationEvent {
     /// The migration starts.
     Start,
-    /// There is a connection.
+    /// A peer has connected.
     Connected,
-    /// The connection is from the source, and its machine fits.
+    /// The connection is from the source, and its machine is compatible.
     Accepted,
-    /// All further connections are made.
+    /// All additional connections are established.
     Joined,
     /// The connection is not from the source.
     Rejected,
@@ -83,7 +83,7 @@ pub enum DestinationAction {
     Listen,
     /// Receive HELLO and answer it.
     Greet,
-    /// Accept the further connections that WELCOME allowed.
+    /// Accept the additional connections that WELCOME allowed.
     Join,
     /// Receive blocks and pages until the state arrives.
     Receive,
@@ -99,7 +99,7 @@ pub enum DestinationAction {
     LockDisks,
     /// Resume the guest, announce its addresses, send RUNNING.
     Resume,
-    /// End.
+    /// End the migration.
     Finish,
 }
 
@@ -121,15 +121,15 @@ impl DestinationMachine {
         Self { state: DestinationState::Idle }
     }
 
-    /// The present state.
+    /// The current state.
     pub fn state(&self) -> DestinationState {
         self.state
     }
 
-    /// Handles an event; returns the next action.
+    /// Handles an event and returns the next action.
     ///
     /// # Errors
-    /// When the event is not legal in this state, which does not change then.
+    /// Fails, leaving the state unchanged, if the event is illegal in the current state.
     pub fn step(
         &mut self,
         event: DestinationEvent,
@@ -231,7 +231,7 @@ mod tests {
 
     /// READY is sent only when the disks are durable.
     #[test]
-    fn nothing_is_ready_that_is_not_durable() {
+    fn ready_is_sent_only_after_disks_are_synced() {
         for (state, event) in STATES.iter().flat_map(|s| EVENTS.map(|event| (*s, event))) {
             let action = transition(state, event).map(|(_, action)| action);
             let ready = action == Some(DestinationAction::AwaitCommit);

@@ -22,7 +22,7 @@ use super::{IDLE_TIMEOUT, MigrationError};
 
 const NOISE: &str = "Noise_NNpsk0_25519_ChaChaPoly_SHA256";
 
-/// Encrypts a connection that the source has made, if the token asks for it.
+/// Encrypts the source's side of a connection, if the token requires it.
 pub(super) fn as_source(link: &mut Link, token: &str) -> Result<(), MigrationError> {
     let Some(mut noise) = begin(token, true)? else { return Ok(()) };
     let message = write(&mut noise)?;
@@ -33,7 +33,8 @@ pub(super) fn as_source(link: &mut Link, token: &str) -> Result<(), MigrationErr
     encrypt(link.stream(), &out, &back).map_err(MigrationError::link("encrypting the connection"))
 }
 
-/// The destination's side, for a connection that it has accepted. The error is for the peer.
+/// Encrypts the destination's side of a connection, if the token requires it. The error text is
+/// sent to the peer.
 pub(super) fn as_destination(link: &mut Link, token: &str) -> Result<(), String> {
     let mut seal = || {
         let Some(mut noise) = begin(token, false)? else { return Ok(()) };

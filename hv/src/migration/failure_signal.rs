@@ -9,7 +9,7 @@ use vmm_sys_util::eventfd::EventFd;
 
 use super::MigrationError;
 
-/// Keeps the first error, which is why the attempt has failed.
+/// Stores the first error of a migration attempt.
 #[derive(Debug)]
 pub(super) struct FailureSignal {
     failure: Mutex<Failure>,
@@ -19,7 +19,7 @@ pub(super) struct FailureSignal {
 #[derive(Debug, Default)]
 struct Failure {
     failed: bool,
-    /// Until it was returned by [`FailureSignal::check`].
+    /// The first error, until [`FailureSignal::check`] takes it.
     error: Option<MigrationError>,
 }
 
@@ -44,13 +44,13 @@ impl FailureSignal {
         self.wake();
     }
 
-    /// Makes the descriptor readable, so that the leading thread checks.
+    /// Signals the eventfd to wake the main migration thread.
     pub(super) fn wake(&self) {
         // Fails only when the counter is full, and then it is readable.
         let _ = self.event.write(1);
     }
 
-    /// Makes the descriptor unreadable again.
+    /// Drains the eventfd.
     pub(super) fn clear_wake(&self) {
         // Fails when it is not readable.
         let _ = self.event.read();

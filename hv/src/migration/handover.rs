@@ -24,14 +24,14 @@ pub struct Handover {
     pub to_epoch: u64,
 }
 
-/// A hand-over that is prepared under the other name.
+/// A hand-over record written under its temporary name.
 pub(super) struct PreparedHandover {
     directory: File,
     path: PathBuf,
 }
 
 impl Handover {
-    /// Writes the content under the other name, durably.
+    /// Writes and syncs the record under its temporary name.
     pub(super) fn prepare(&self, state_dir: &Path) -> io::Result<PreparedHandover> {
         let mut file = File::create(state_dir.join(NAME_PREPARED))?;
         file.write_all(&serde_json::to_vec(self)?)?;
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_exists_from_the_commit_on() {
+    fn record_exists_only_after_commit() {
         let dir = tempfile::tempdir().unwrap();
         let handover = Handover { migration_id: "m".into(), to_epoch: 3 };
         let prepared = handover.prepare(dir.path()).unwrap();

@@ -63,7 +63,7 @@ impl Link {
         Err(failed(last))
     }
 
-    /// Sets up a connection that was accepted or made.
+    /// Configures an established connection.
     pub(super) fn new(stream: TcpStream) -> Result<Self, MigrationError> {
         let configure = || {
             stream.set_nonblocking(false)?;
@@ -79,7 +79,7 @@ impl Link {
         Ok(Self { stream, last_sent: Instant::now() })
     }
 
-    /// Another handle of the socket, with which the connection can be shut down.
+    /// Clones the socket, so that another thread can shut the connection down.
     pub(super) fn handle(&self) -> Result<TcpStream, MigrationError> {
         self.stream.try_clone().map_err(MigrationError::link("setting up the connection"))
     }
@@ -152,7 +152,7 @@ impl Link {
     ) -> Result<(), MigrationError> {
         let fd = self.stream.as_raw_fd();
         let each = |buffers: &[libc::iovec]| {
-            // SAFETY: the caller vouches for the buffers, and the count is theirs.
+            // SAFETY: the caller guarantees that the buffers are valid, and the count matches.
             unsafe { libc::writev(fd, buffers.as_ptr(), buffers.len() as libc::c_int) }
         };
         transfer(buffers, each).map_err(MigrationError::link("sending"))?;
@@ -170,7 +170,7 @@ impl Link {
     ) -> Result<(), MigrationError> {
         let fd = self.stream.as_raw_fd();
         let each = |buffers: &[libc::iovec]| {
-            // SAFETY: the caller vouches for the buffers, and the count is theirs.
+            // SAFETY: the caller guarantees that the buffers are valid, and the count matches.
             unsafe { libc::readv(fd, buffers.as_ptr(), buffers.len() as libc::c_int) }
         };
         transfer(buffers, each).map_err(MigrationError::link("receiving"))?;
@@ -210,8 +210,8 @@ impl Link {
         Ok(IncomingMessage { kind, payload, length, connections })
     }
 
-    /// Receives the first message of an unauthenticated peer: other messages are refused by their
-    /// header.
+    /// Receives the first message from an unauthenticated peer. Any other kind than `wanted` is
+    /// rejected before its payload is read.
     pub(super) fn receive_first(
         &mut self,
         wanted: MessageKind,
@@ -320,8 +320,8 @@ fn transfer(
     }
 }
 
-/// Waits until one of these descriptors is readable or broken, at most for `timeout`; returns which
-/// are.
+/// Waits up to `timeout` for a descriptor to become readable or fail. Returns the readiness of
+/// each.
 pub(super) fn wait_for(fds: &[BorrowedFd<'_>], timeout: Option<Duration>) -> io::Result<Vec<bool>> {
     let mut polled: Vec<_> = fds.iter().map(|fd| PollFd::new(fd, PollFlags::IN)).collect();
     let timeout = timeout.map(Timespec::try_from).transpose().map_err(io::Error::other)?;

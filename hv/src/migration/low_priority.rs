@@ -10,7 +10,7 @@ use rustix::thread::gettid;
 
 /// Gives a thread a tenth of the CPU time of an ordinary one, when both compete for a CPU.
 const NICE: i32 = 10;
-/// Longest time with a low priority. Where CPU time is left over, it makes no difference.
+/// Maximum time at low priority. Irrelevant on a host with spare CPU time.
 const LOW_MAX: Duration = Duration::from_secs(10);
 
 /// The calling thread has a low priority until this is ended or dropped.
@@ -35,12 +35,12 @@ impl LowPriorityGuard {
         Self { before: lowered.then_some(before), until }
     }
 
-    /// The priority that a thread inherits which this one starts.
+    /// The priority inherited by threads that this thread spawns.
     pub(super) fn inherited(&self) -> InheritedPriority {
         InheritedPriority { before: self.before, until: self.until }
     }
 
-    /// To be called again and again: restores the priority after a time.
+    /// Restores the priority once the time limit has passed. Call it periodically.
     pub(super) fn end_in_time(&mut self) {
         if self.before.is_some() && Instant::now() >= self.until {
             self.end();
@@ -68,7 +68,7 @@ pub(super) struct InheritedPriority {
 }
 
 impl InheritedPriority {
-    /// To be called by that thread.
+    /// Creates the guard. Must be called on the new thread.
     pub(super) fn begin(self) -> LowPriorityGuard {
         LowPriorityGuard { before: self.before, until: self.until }
     }
@@ -84,7 +84,8 @@ impl Drop for LowPriorityGuard {
 mod tests {
     use super::*;
 
-    /// With the right to raise it or without: afterwards the priority is as before.
+    /// The original priority is in effect afterwards, whether or not the thread may raise its
+    /// priority.
     #[test]
     fn the_priority_is_restored() {
         std::thread::spawn(|| {

@@ -92,21 +92,20 @@ use crate::migratable::MigratableError;
 use crate::state::StateError;
 use crate::virtio::blk::VolumeError;
 
-/// Longest time without any progress of a connection while the guest runs. A network failure of ten
-/// seconds is survived, as TCP transmits again after 12.6 s at most.
+/// Timeout for a stalled connection while the guest runs. A ten-second network outage is tolerated,
+/// because TCP retransmits after at most 12.6 s.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Longest time from the pause to READY, in which the guest does not run.
+/// Maximum time from pausing the guest to receiving READY.
 pub const READY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest wait for RUNNING after COMMIT.
+/// Timeout for RUNNING after COMMIT.
 pub const RUNNING_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest wait of a destination for its source to connect.
+/// How long a destination waits for its source to connect.
 pub const LISTEN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Receives a migration's progress. It is called from the migration's thread and must not block.
 pub type Observer<'a> = &'a mut dyn FnMut(&drover_proto::agent::v1::ObservedMigration);
 
-/// An event that is impossible in the present state of a state machine, which is a defect of the
-/// VMM.
+/// An event that is illegal in a state machine's current state. Indicates a bug in the VMM.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{side}: {event} in state {state}")]
 pub struct IllegalTransition {
@@ -135,7 +134,7 @@ pub enum MigrationError {
     /// The peer sent something that the protocol does not allow.
     #[error("the peer violated the migration protocol: {0}")]
     Protocol(String),
-    /// A defect of this VMM.
+    /// A bug in this VMM.
     #[error("internal error: {0}")]
     Internal(&'static str),
     /// The destination refused before anything was copied.

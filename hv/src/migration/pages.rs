@@ -28,7 +28,7 @@ pub(crate) fn present(memory: &GuestMemory) -> DirtyPages {
         while at < end {
             let (data, hole) = match seek(at, libc::SEEK_DATA) {
                 Ok(data) => (data.min(end), seek(data, libc::SEEK_HOLE).unwrap_or(end).min(end)),
-                // There are no data behind `at`.
+                // There is no data after `at`.
                 Err(error) if error.raw_os_error() == Some(libc::ENXIO) => break,
                 // Not supported: every page may contain data.
                 Err(_) => (at, end),
@@ -122,7 +122,7 @@ pub(crate) struct Batches<'a, I> {
 }
 
 impl<'a, I: Iterator<Item = PageRange>> Batches<'a, I> {
-    /// Messages with these pages. `first`: none of them was sent before.
+    /// Creates batches for `ranges`. `first` means that none of the pages has been sent yet.
     pub(crate) fn new(memory: &'a GuestMemory, ranges: I, first: bool) -> Self {
         Self { memory, ranges, current: None, first }
     }
@@ -162,8 +162,7 @@ impl<I: Iterator<Item = PageRange>> Iterator for Batches<'_, I> {
     }
 }
 
-/// Whether a page is zero. If the guest writes it at the same time, it is in the log of dirty pages
-/// and is sent again.
+/// Whether a page is zero. A concurrent guest write marks the page dirty, so it is sent again.
 fn is_zero(memory: &GuestMemory, page: u64) -> bool {
     const BYTES: usize = PAGE_BYTES as usize;
     let Ok(pointer) = memory.get_host_address(GuestAddress(page)) else { return false };

@@ -19,25 +19,24 @@ use drover_types::{FieldError, MigrationLimits, MigrationRequest};
 
 use crate::migratable::SLOWDOWN_MAX;
 
-/// Maximum number of passes over disks alone, and the part of `rounds_max` that they may use.
+/// Maximum number of disk-only rounds, and the divisor of `rounds_max` that also caps them.
 const DISK_ROUNDS_MAX: u32 = 8;
-const DISK_ROUNDS_PART: u32 = 2;
-/// No further pass over disks alone is made for what can be sent in this time.
-const DISK_REST: Duration = Duration::from_secs(1);
-/// The part of the pause that is not for data: pausing, device state, hand-over. At most half of
-/// the target is reserved for it.
+const DISK_ROUNDS_DIVISOR: u32 = 2;
+/// Disk-only rounds end once the remainder can be sent in this time.
+const DISK_REMAINDER_TIME: Duration = Duration::from_secs(1);
+/// Downtime reserved for pausing, device state and the hand-over. Capped at half of the target.
 const STATE_TIME: Duration = Duration::from_millis(20);
-/// When a limit is reached: the longest accepted pause, as a multiple of the downtime target.
+/// Maximum downtime once a limit is reached, as a multiple of the downtime target.
 const PAUSE_AT_LIMIT_FACTOR: u32 = 4;
-/// No further pass is made for less than this.
+/// A remainder of at most this size is not worth another round.
 const SMALL_BYTES: u64 = 256 << 10;
-/// A shorter pass is not used to measure the rate.
+/// Minimum size of a round for measuring the transfer rate.
 const RATE_SAMPLE_BYTES: u64 = 256 << 10;
 
-/// The limits of a request. Fields that are 0 or absent get their default.
+/// Validates the requested limits. Fields that are 0 or absent get their default.
 ///
 /// # Errors
-/// One is out of its range.
+/// Fails if a limit is out of range.
 pub fn limits(
     request: Option<&drover_proto::v1::MigrationLimits>,
     memory_bytes: u64,
@@ -61,12 +60,12 @@ pub fn limits(
         .map_err(|error| FieldError { field: format!("limits.{}", error.field), ..error })
 }
 
-/// The state of the copy after a pass.
+/// Pre-copy progress after a round.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct CopyProgress {
-    /// Passes so far.
+    /// Rounds so far.
     pub rounds: u32,
-    /// Bytes of pages and blocks that were written meanwhile and are left to send.
+    /// Bytes of dirty pages and blocks that remain to be sent.
     pub remaining: u64,
     /// The bytes that remained after the previous round, if any.
     pub remaining_before: Option<u64>,
@@ -74,16 +73,16 @@ pub struct CopyProgress {
     pub sent: u64,
     /// Time since the start.
     pub elapsed: Duration,
-    /// The measured rate in bytes a second.
+    /// The measured rate in bytes per second.
     pub rate: u64,
 }
 
 /// Why the copy ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StopReason {
-    /// The rest fits the pause.
+    /// The remainder can be sent within the downtime target.
     Converged,
-    /// The limit on passes is reached.
+    /// The round limit is reached.
     Rounds,
     /// The limit on bytes is reached.
     Bytes,
@@ -106,7 +105,7 @@ impl StopReason {
 /// The next step after a memory round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Decision {
-    /// Another pass.
+    /// Run another round.
     Copy,
     /// Pause the guest, for this reason.
     SwitchOver(StopReason),
@@ -117,7 +116,7 @@ pub enum Decision {
 /// The next step after a disk round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskDecision {
-    /// Another pass over disks alone.
+    /// Run another disk-only round.
     Copy,
     /// Copy memory; the rest of the disks is sent along with it.
     Memory,
@@ -125,13 +124,13 @@ pub enum DiskDecision {
     GiveUp(StopReason),
 }
 
-/// Decides after a pass over disks alone.
+/// Chooses the next step after a disk-only round.
 pub fn decide_disks(progress: &CopyProgress, limits: &MigrationLimits) -> DiskDecision {
     if let Some(stop @ (StopReason::Bytes | StopReason::Time)) = limit_reached(progress, limits) {
         return DiskDecision::GiveUp(stop);
     }
-    let rounds_max = DISK_ROUNDS_MAX.min(limits.rounds_max / DISK_ROUNDS_PART);
-    let small = progress.remaining <= bytes_in(DISK_REST, progress.rate);
+    let rounds_max = DISK_ROUNDS_MAX.min(limits.rounds_max / DISK_ROUNDS_DIVISOR);
+    let small = progress.remaining <= bytes_in(DISK_REMAINDER_TIME, progress.rate);
     if progress.rounds >= rounds_max || small || !shrinks(progress) {
         DiskDecision::Memory
     } else {
@@ -139,16 +138,16 @@ pub fn decide_disks(progress: &CopyProgress, limits: &MigrationLimits) -> DiskDe
     }
 }
 
-/// Whether less than three quarters are left of what the previous pass had left.
+/// Whether the remainder is less than three quarters of the previous round's.
 fn shrinks(progress: &CopyProgress) -> bool {
     progress.remaining_before.is_none_or(|before| progress.remaining < before / 4 * 3)
 }
 
-/// By how many percent the guest's vCPUs are slowed down for the next pass; `percent` is how much
-/// they are now. As the guest writes while a pass is sent, what is left shrinks from pass to pass
-/// once it writes more slowly than that. A step is as large as it takes for a quarter to be left,
-/// as measured; but where all of memory is written, that measures too little, and a vCPU keeps a
-/// quarter of its time at least in each step.
+/// Returns the vCPU throttle percentage for the next round, given the current `percent`.
+///
+/// The remainder shrinks once the guest dirties memory more slowly than it is sent. Each step aims
+/// to cut the remainder to a quarter, based on the measured dirty rate, which is an underestimate
+/// if all memory was dirtied. One step leaves a vCPU at least a quarter of its previous CPU time.
 pub fn slow_down(percent: u32, progress: &CopyProgress, limits: &MigrationLimits) -> u32 {
     let before = progress.remaining_before.unwrap_or(0);
     if limits.no_throttle || before == 0 || shrinks(progress) || fits(progress, limits) {
@@ -160,13 +159,13 @@ pub fn slow_down(percent: u32, progress: &CopyProgress, limits: &MigrationLimits
     SLOWDOWN_MAX.min(100 - wanted as u32)
 }
 
-/// Whether the rest fits the pause that is aimed at.
+/// Whether the remainder can be sent within the downtime target.
 fn fits(progress: &CopyProgress, limits: &MigrationLimits) -> bool {
     let room = limits.downtime.saturating_sub(STATE_TIME).max(limits.downtime / 2);
     progress.remaining <= bytes_in(room, progress.rate)
 }
 
-/// Decides after a pass over memory.
+/// Chooses the next step after a memory round.
 pub fn decide(progress: &CopyProgress, limits: &MigrationLimits) -> Decision {
     let over = limit_reached(progress, limits);
     if fits(progress, limits) {
@@ -206,7 +205,7 @@ fn bytes_in(time: Duration, rate: u64) -> u64 {
     u64::try_from(time.as_micros() * u128::from(rate) / 1_000_000).unwrap_or(u64::MAX)
 }
 
-/// The rate after a pass. A pass that was too short for a measurement does not change it.
+/// Updates the rate estimate after a round. Rounds too small to measure leave it unchanged.
 pub fn rate_after(rate: u64, bytes: u64, time: Duration) -> u64 {
     let micros = time.as_micros().max(1);
     if bytes < RATE_SAMPLE_BYTES && rate != 0 {
@@ -271,19 +270,19 @@ mod tests {
         assert_eq!(decide(&progress, &limits), Decision::GiveUp(StopReason::Time));
         let some = CopyProgress { remaining: 30 << 20, ..after(4, 0, Some(30 << 20)) };
         assert_eq!(decide(&some, &limits), Decision::SwitchOver(StopReason::Rounds));
-        // What fits is sent even then.
+        // A remainder within the downtime target converges even at the limit.
         assert_eq!(
             decide(&after(4, 2 << 20, Some(4 << 20)), &limits),
             Decision::SwitchOver(StopReason::Converged)
         );
     }
 
-    /// However fast a guest writes, it is slowed down until it moves, within the default limits,
-    /// and by no more than it takes.
+    /// A guest is throttled just enough to converge within the default limits, whatever its dirty
+    /// rate.
     #[test]
-    fn a_busy_guest_moves_slowed_down() {
+    fn throttling_makes_a_busy_guest_converge() {
         let (memory, limits) = (128 << 20, defaults());
-        // How fast it writes pages anew, as a multiple of the rate at which they are sent.
+        // `speed` is the dirty rate as a multiple of the transfer rate.
         for (speed, enough) in [(0.5, 0), (1.5, 90), (30.0, 99), (50.0, 99)] {
             let (mut percent, mut sent, mut left, mut before) = (0, 0, memory, None);
             for rounds in 1.. {
@@ -309,9 +308,9 @@ mod tests {
         assert_eq!(slow_down(99, &busy, &limits), 99);
     }
 
-    /// Whatever a guest writes, the passes end.
+    /// Pre-copy terminates for any dirty rate.
     #[test]
-    fn no_guest_copies_for_ever() {
+    fn pre_copy_always_terminates() {
         let limits = defaults();
         for remaining in [0, 4096, 1 << 20, 9 << 20, 128 << 20] {
             let mut before = None;
@@ -325,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_name_what_they_accept() {
+    fn limit_errors_state_the_accepted_range() {
         let ask =
             |rounds_max| drover_proto::v1::MigrationLimits { rounds_max, ..Default::default() };
         assert_eq!(super::limits(Some(&ask(7)), 1, 0).unwrap().rounds_max, 7);
@@ -341,9 +340,9 @@ mod tests {
         assert_eq!(super::limits(Some(&ask), 1, 0).unwrap_err().field, "limits.downtime");
     }
 
-    /// Passes over disks alone end when they do not help any more, or at a limit.
+    /// Disk-only rounds end when they stop making progress or reach a limit.
     #[test]
-    fn disks_are_left_when_another_pass_would_not_help() {
+    fn disk_rounds_end_when_they_stop_making_progress() {
         let limits = defaults();
         let much = 4 << 30;
         let first = CopyProgress { sent: 0, ..after(1, much, None) };

@@ -40,8 +40,8 @@ use senders::{BufferPool, DataMessage, Senders};
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// Longest sleep while the bandwidth limit delays the copy.
 const PACE_MAX: Duration = Duration::from_millis(100);
-/// When the first connection was idle for so long, an empty message shows that the source is alive:
-/// the destination gives up after [`IDLE_TIMEOUT`].
+/// Idle time on the first connection after which an empty keepalive message is sent. The
+/// destination gives up after [`IDLE_TIMEOUT`].
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// The source requests an acknowledgement after this many disk bytes. One may be outstanding, so
 /// the destination lags by at most twice this amount. Without this bound, the acknowledgement at
@@ -86,11 +86,11 @@ pub enum SourceOutcome {
     HandedOver(MigrationError),
 }
 
-/// Migrates a machine to the destination. Returns when the migration has ended; the outcome tells
-/// in which state the machine is.
+/// Migrates a machine to the destination and blocks until the migration ends. The outcome gives the
+/// machine's resulting state.
 ///
-/// `sockets` are connected to the destination, as many as the config has connections, in the order
-/// in which they were made. Without any, they are made here.
+/// `sockets` holds one connected socket per configured connection, in connection order. If it is
+/// empty, this function connects by itself.
 pub fn run(
     vm: &mut dyn MigratableVm,
     config: &SourceConfig,
@@ -139,18 +139,18 @@ struct SourceSession<'a, 'o> {
     config: &'a SourceConfig,
     control: &'a SourceControl,
     observer: Observer<'o>,
-    /// Connections that are made and not used yet.
+    /// Established connections that are not in use yet.
     sockets: VecDeque<TcpStream>,
     /// The first connection: all control messages, and its share of the data.
     link: Option<Link>,
     /// How many connections the destination accepts.
     connections: u16,
-    /// The further connections, if any.
+    /// The additional connections, if any.
     senders: Option<Senders>,
     /// A message that was not passed to a sender yet. The last one of a pass is sent by the mover.
     held: Option<DataMessage>,
     buffers: BufferPool,
-    /// Bytes of disks that were sent since the destination was last asked to acknowledge.
+    /// Disk bytes sent since the last acknowledgement request.
     unacknowledged: u64,
     /// The last ROUND, while its acknowledgement is outstanding.
     pending_round: Option<Vec<u8>>,
@@ -160,10 +160,10 @@ struct SourceSession<'a, 'o> {
     totals: CopyTotals,
     /// The pages that the next pass sends; `None` before the first.
     dirty: Option<DirtyPages>,
-    /// The log of dirty pages is on.
+    /// Dirty page logging is enabled.
     logging: bool,
     pause: Option<Pause>,
-    /// By how many percent the guest is slowed down.
+    /// Current vCPU throttle, in percent.
     throttle: u32,
     priority: LowPriorityGuard,
     error: Option<MigrationError>,
@@ -180,14 +180,14 @@ struct CopyTotals {
     memory_passes: u32,
     sent: TransferTotals,
     remaining_before: Option<u64>,
-    /// Bytes a second, measured over the last pass.
+    /// Bytes per second, measured over the last round.
     rate: u64,
 }
 
-/// The guest's pause, while it lasts.
+/// State kept while the guest is paused.
 struct Pause {
     start: Instant,
-    /// The end of the last part that was measured.
+    /// When the last timed phase ended.
     lap: Instant,
     prepared: PreparedHandover,
     image: Vec<u8>,
@@ -201,8 +201,7 @@ struct Pause {
 }
 
 impl Pause {
-    /// The time since the last call in microseconds, so that each moment of the pause is counted in
-    /// one part.
+    /// Microseconds since the previous call, so that the phases add up to the total downtime.
     fn lap_us(&mut self) -> u64 {
         let now = Instant::now();
         let lap = now - std::mem::replace(&mut self.lap, now);
@@ -329,8 +328,8 @@ impl SourceSession<'_, '_> {
         self.vm.pause()?;
         self.vm.slow_down(0);
         self.report.pause_stop_us = pause.lap_us();
-        // From here on the destination receives the guest's frames, and measures the pause, by
-        // which it sets the guest's clocks forward. So the state must be saved right after this.
+        // On PAUSED the destination starts receiving the guest's frames and timing the downtime, by
+        // which it advances the guest's clocks. The state must therefore be saved immediately.
         self.link()?.send(MessageKind::Paused, &[])?;
         let image = state::encode(&self.vm.save_state()?)?;
         let saved_us = self.pause()?.lap_us();
@@ -496,7 +495,7 @@ impl SourceSession<'_, '_> {
         let pages = match self.dirty.take() {
             Some(pages) => pages,
             None => {
-                // The log is on before holes are looked for: a page that is written later is in it.
+                // Enable dirty logging before scanning for holes, so that no later write is missed.
                 self.vm.start_dirty_log()?;
                 self.logging = true;
                 let present = pages::present(self.vm.memory());
@@ -514,8 +513,8 @@ impl SourceSession<'_, '_> {
         self.report.rounds = self.totals.memory_passes;
         self.end_pass(began, sent_before)?;
         if first {
-            // From now on the copy competes with the guest's writes, and the measured rate has to
-            // be that of the pause.
+            // From now on the copy races the guest's writes, and the measured rate must match the
+            // rate during the downtime.
             self.priority.end();
             if let Some(senders) = &self.senders {
                 senders.end_low_priority();
@@ -547,7 +546,7 @@ impl SourceSession<'_, '_> {
         }
     }
 
-    /// Slows the guest's vCPUs down by so much.
+    /// Throttles the guest's vCPUs by `percent`.
     fn throttle(&mut self, percent: u32) {
         if std::mem::replace(&mut self.throttle, percent) != percent {
             tracing::info!(
@@ -687,8 +686,8 @@ impl SourceSession<'_, '_> {
         Ok(())
     }
 
-    /// Fails when the migration was cancelled or its time is over. Called between two messages of a
-    /// pass over disks, which may take hours.
+    /// Fails if the migration was cancelled or has timed out. Called between the messages of a disk
+    /// round, which may take hours.
     fn check_limits(&mut self) -> Result<(), MigrationError> {
         if self.control.is_cancelled() {
             return Err(MigrationError::Cancelled);
@@ -700,9 +699,9 @@ impl SourceSession<'_, '_> {
         Ok(())
     }
 
-    /// Ends a pass: waits until the destination has received it and has made the disks' blocks
-    /// durable, and measures the rate. Nothing of the next pass is sent before, as it could
-    /// overtake older data on another connection.
+    /// Ends a round: waits until the destination has received it and synced its disks, then
+    /// measures the rate. The next round must not start earlier, because its data could overtake
+    /// older data on another connection.
     fn end_pass(&mut self, began: Instant, before: u64) -> Result<(), MigrationError> {
         self.totals.passes += 1;
         self.request_round_ack()?;
@@ -730,7 +729,7 @@ impl SourceSession<'_, '_> {
         Ok(link)
     }
 
-    /// Makes the further connections, each with a thread of its own.
+    /// Opens the additional connections, each with its own thread.
     fn join(&mut self) -> Result<SourceEvent, MigrationError> {
         if self.connections <= 1 {
             return Ok(SourceEvent::Joined);
@@ -751,7 +750,8 @@ impl SourceSession<'_, '_> {
         Ok(SourceEvent::Joined)
     }
 
-    /// Waits for this message on the first connection. Fails as soon as a further connection fails.
+    /// Waits for a message on the first connection. Fails as soon as an additional connection
+    /// fails.
     fn receive(&mut self, kind: MessageKind, time: Duration) -> Result<Vec<u8>, MigrationError> {
         let began = Instant::now();
         if let (Some(link), Some(senders)) = (&self.link, &self.senders) {
@@ -809,7 +809,7 @@ impl SourceSession<'_, '_> {
         }
     }
 
-    /// Sends an empty message when the first connection was idle for long.
+    /// Sends an empty message if the first connection has been idle for too long.
     fn keep_alive(&mut self) -> Result<(), MigrationError> {
         if self.link()?.idle_for() > KEEPALIVE_INTERVAL {
             self.link()?.send(MessageKind::Disk, &EXTENTS_NONE)?;
@@ -817,15 +817,14 @@ impl SourceSession<'_, '_> {
         Ok(())
     }
 
-    /// Counts bytes of disks that were sent, and asks for an acknowledgement from time to time.
+    /// Counts sent disk bytes and periodically requests an acknowledgement.
     fn count_disk_bytes(&mut self, bytes: u64) -> Result<(), MigrationError> {
         self.totals.sent.add(TransferTotals { pages: 0, disk_bytes: bytes });
         self.unacknowledged += bytes;
         if self.unacknowledged >= ROUND_BYTES { self.request_round_ack() } else { Ok(()) }
     }
 
-    /// Asks the destination to acknowledge all that was sent, when it has acknowledged the last
-    /// ROUND.
+    /// Waits for any outstanding ROUND_ACK, then requests an acknowledgement of all data sent.
     fn request_round_ack(&mut self) -> Result<(), MigrationError> {
         self.flush()?;
         self.await_round_ack(IDLE_TIMEOUT)?;
@@ -849,13 +848,13 @@ impl SourceSession<'_, '_> {
 
 /// The report to the agent.
 impl SourceSession<'_, '_> {
-    /// Passes the report to the observer; unless `now` is set, not too often.
+    /// Reports progress to the observer. Rate-limited unless `now` is set.
     fn report(&mut self, state: SourceState, now: bool) {
         let report = &mut self.report;
         if !now && self.reported.is_some_and(|last| last.elapsed() < REPORT_INTERVAL) {
             return;
         }
-        // Not during the pause, which it would prolong.
+        // Reporting while the guest is paused would add to the downtime.
         let paused = [
             SourceState::Stopping,
             SourceState::Sending,

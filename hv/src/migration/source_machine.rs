@@ -23,17 +23,17 @@ pub enum SourceState {
     Idle,
     /// The first connection is being made.
     Connecting,
-    /// HELLO is sent, and the answer awaited.
+    /// Sending HELLO and waiting for the response.
     Greeting,
-    /// The further connections are being made.
+    /// Opening the additional connections.
     Joining,
-    /// The disks are copied.
+    /// Copying the disks.
     CopyingDisks,
-    /// Memory is copied, with blocks that are written meanwhile.
+    /// Copying memory and newly dirtied blocks.
     Copying,
     /// The guest is being paused, and its state saved.
     Stopping,
-    /// The last data and the state are sent.
+    /// Sending the remaining data and the state.
     Sending,
     /// The destination restores the state.
     AwaitingReady,
@@ -41,7 +41,7 @@ pub enum SourceState {
     HandingOver,
     /// `handover.json` is on disk, and the disks are being closed.
     Releasing,
-    /// COMMIT is sent, and RUNNING awaited.
+    /// Sending COMMIT and waiting for RUNNING.
     Committing,
     /// The migration has failed before the hand-over, and the guest is being resumed here.
     Resuming,
@@ -69,13 +69,13 @@ pub enum SourceEvent {
     Connected,
     /// WELCOME was received.
     Welcomed,
-    /// All further connections are made.
+    /// All additional connections are established.
     Joined,
-    /// A pass has ended, and another one is worth it.
+    /// A round has ended, and another is worthwhile.
     RoundDone,
-    /// The disks are copied, but for a rest that is sent along with memory.
+    /// The disks are copied, except for a remainder that is sent along with memory.
     DisksCopied,
-    /// A pass over memory has ended, and the rest fits the pause.
+    /// A memory round has ended, and the remainder fits in the allowed downtime.
     Converged,
     /// The guest is paused, and its state is saved.
     Stopped,
@@ -87,7 +87,7 @@ pub enum SourceEvent {
     HandoverWritten,
     /// `handover.json` could not be written, and is certainly not on disk.
     HandoverWithdrawn,
-    /// `handover.json` could not be written, and may be on disk all the same.
+    /// Writing `handover.json` failed, but the file may still be on disk.
     HandoverUnclear,
     /// The disks are closed and unlocked.
     DisksReleased,
@@ -110,7 +110,7 @@ pub enum SourceAction {
     Connect,
     /// Send HELLO, and wait for the answer.
     Greet,
-    /// Make the further connections that WELCOME allows.
+    /// Open the additional connections that WELCOME allows.
     Join,
     /// Make one pass over the disks.
     CopyDisks,
@@ -154,15 +154,15 @@ impl SourceMachine {
         Self { state: SourceState::Idle }
     }
 
-    /// The present state.
+    /// The current state.
     pub fn state(&self) -> SourceState {
         self.state
     }
 
-    /// Handles an event; returns the next action.
+    /// Handles an event and returns the next action.
     ///
     /// # Errors
-    /// When the event is not legal in this state, which does not change then.
+    /// Fails, leaving the state unchanged, if the event is illegal in the current state.
     pub fn step(&mut self, event: SourceEvent) -> Result<SourceAction, IllegalTransition> {
         let Some((state, action)) = transition(self.state, event) else {
             return Err(IllegalTransition::new("source", self.state, event));
@@ -281,7 +281,7 @@ mod tests {
         }
     }
 
-    /// I5: before the hand-over a failure in any state ends in one in which the guest runs.
+    /// I5: any failure before the hand-over leaves the guest running.
     #[test]
     fn every_failure_before_the_hand_over_ends_with_the_guest_running() {
         for state in STATES {
@@ -305,7 +305,7 @@ mod tests {
     /// COMMIT is sent only when the disks are closed, and a source that takes over has locked them
     /// before.
     #[test]
-    fn no_commit_with_locks_and_no_take_over_without() {
+    fn disks_are_unlocked_before_commit_and_locked_before_take_over() {
         for (state, event) in STATES.iter().flat_map(|s| EVENTS.map(|event| (*s, event))) {
             let Some((to, action)) = transition(state, event) else { continue };
             let released = event == E::DisksReleased;

@@ -7,7 +7,7 @@ use crate::state::{Decoder, Encoder, STATE_BYTES_MAX, StateError};
 
 /// The protocol's version, which must be the same at both sides.
 const PROTOCOL_VERSION: u16 = 3;
-/// The first bytes of each message, by which a stream that is out of step is detected.
+/// Starts each message, to detect a desynchronized stream.
 const MAGIC: [u8; 4] = *b"DRVM";
 /// Length of a message's header: magic, kind, connections, length of the payload.
 pub const HEADER_BYTES: usize = 12;
@@ -27,7 +27,7 @@ const REASON_BYTES_MAX: usize = 1024;
 const ID_BYTES_MAX: usize = 128;
 const TOKEN_BYTES_MAX: usize = 256;
 const HELLO_BYTES_MAX: usize = 8192;
-/// Length of SEAL: an ephemeral key, and the tag of nothing.
+/// Length of SEAL: an ephemeral key and the authentication tag of an empty payload.
 pub const SEAL_BYTES: usize = 32 + 16;
 const JOIN_BYTES_MAX: usize = 4 + ID_BYTES_MAX + 4 + TOKEN_BYTES_MAX + 2;
 /// Maximum number of connections of a migration.
@@ -68,13 +68,14 @@ pub enum MessageKind {
     /// Source: the guest is paused. The destination receives its frames from now on, and measures
     /// the pause.
     Paused = 14,
-    /// Source: blocks of disks. Without any it is a keepalive.
+    /// Source: disk blocks. An empty message is a keepalive.
     Disk = 15,
-    /// Source, first on a further connection: the migration, the token, and the connection's index.
+    /// Source, first on an additional connection: the migration, the token and the connection's
+    /// index.
     Join = 16,
-    /// Destination: the further connection is accepted.
+    /// Destination: the additional connection is accepted.
     Joined = 17,
-    /// Either, first of all where the connection is to be encrypted: the handshake.
+    /// Either side: the handshake that starts an encrypted connection.
     Seal = 18,
 }
 
@@ -154,7 +155,7 @@ pub struct Hello {
 }
 
 impl Hello {
-    /// The payload.
+    /// Encodes the payload.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Encoder::new();
         out.u16(PROTOCOL_VERSION);
@@ -192,12 +193,12 @@ pub struct Join {
     pub migration_id: String,
     /// As in HELLO.
     pub token: String,
-    /// The connection's index, from 1. That of HELLO is 0.
+    /// The connection's index, starting at 1. The HELLO connection is 0.
     pub index: u16,
 }
 
 impl Join {
-    /// The payload.
+    /// Encodes the payload.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Encoder::new();
         out.bytes(self.migration_id.as_bytes());
@@ -431,15 +432,14 @@ impl TransferTotals {
         self.disk_bytes = self.disk_bytes.saturating_add(other.disk_bytes);
     }
 
-    /// Whether what was received (`self`) reaches what was sent at some moment. Messages on
-    /// different connections can overtake each other, so that later data may count for earlier
-    /// ones. When it has to mean that *all* data have arrived, the source therefore sends nothing
-    /// until it is acknowledged.
+    /// Whether the received totals (`self`) are at least `sent`. Messages can be reordered across
+    /// connections, so later data may be counted in place of earlier data. To be sure that *all*
+    /// data has arrived, the source stops sending until it gets the acknowledgement.
     pub fn reaches(self, sent: Self) -> bool {
         self.pages >= sent.pages && self.disk_bytes >= sent.disk_bytes
     }
 
-    /// Reads it from the beginning of a payload; returns the rest too.
+    /// Decodes the totals at the start of a payload and also returns the remaining bytes.
     pub fn decode(payload: &[u8]) -> Result<(Self, &[u8]), StateError> {
         let mut fields = Decoder::new(payload);
         let sent = Self { pages: fields.u64("pages sent")?, disk_bytes: fields.u64("disk bytes")? };
@@ -484,7 +484,7 @@ pub fn decode_reason(payload: &[u8]) -> Result<String, StateError> {
     Ok(text.replace(char::is_control, " "))
 }
 
-/// Whether two secrets are the same, in a time that does not tell where they differ.
+/// Compares two secrets in constant time.
 pub fn same_secret(a: &str, b: &str) -> bool {
     let (a, b) = (a.as_bytes(), b.as_bytes());
     let differences = a.iter().zip(b).fold(0, |all, (a, b)| all | (a ^ b));
@@ -536,7 +536,7 @@ mod tests {
         }
 
         #[test]
-        fn runs_are_read_as_written(
+        fn runs_round_trip(
             runs in prop::collection::vec((0u64..1 << 40, 1u32..9, any::<bool>()), 0..40),
         ) {
             let runs: Vec<PageRun> = runs
@@ -551,7 +551,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn extents_are_read_as_written(
+        fn extents_round_trip(
             extents in prop::collection::vec((0u32..9, 0u64..1 << 40, 1u64..99, any::<bool>()), 0..40),
         ) {
             let extents: Vec<Extent> = extents
@@ -564,7 +564,7 @@ mod tests {
         }
     }
 
-    /// What is no whole number of sectors, or wraps around, is refused before anything is written.
+    /// Unaligned or overflowing extents are rejected before anything is written.
     #[test]
     fn extents_have_bounds() {
         let good = Extent { disk: 0, offset: 512, bytes: 1024, zero: true };
@@ -580,7 +580,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_read_as_written() {
+    fn messages_round_trip() {
         assert_eq!(Hello::decode(&hello().encode()), Ok(hello()));
         let join = Join { migration_id: "m".into(), token: "t".into(), index: 3 };
         assert_eq!(Join::decode(&join.encode()), Ok(join));

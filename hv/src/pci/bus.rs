@@ -15,7 +15,7 @@ const ADDRESS_ENABLE: u32 = 1 << 31;
 
 /// A function on the bus. Calls come from any vCPU's thread.
 pub trait PciFunction: Send + Sync {
-    /// Its memory window as `(start, bytes)`, while the guest has enabled it.
+    /// The memory window (BAR 0) as `(start, bytes)`, if the guest has enabled it.
     fn window(&self) -> Option<(u64, u64)>;
     /// Handles a read of configuration space: 1, 2 or 4 bytes within a word.
     fn read_config(&self, offset: usize, data: &mut [u8]);
@@ -25,8 +25,8 @@ pub trait PciFunction: Send + Sync {
     fn read_window(&self, offset: u64, data: &mut [u8]);
     /// Handles a write to the window.
     fn write_window(&self, offset: u64, data: &[u8]);
-    /// Saves the state as sections whose instance is `id`: the slot, and the number of a function
-    /// that is not its first from bit 8 on. The machine is paused.
+    /// Saves the state as sections with instance `id`, which is `slot | function << 8`. The machine
+    /// is paused.
     fn save(&self, id: u32) -> Vec<StateSection>;
     /// Restores a state. The machine is paused. The bus commits the interrupt routes afterwards.
     fn restore(&self, id: u32, state: &MachineState) -> Result<(), StateError>;
@@ -38,7 +38,7 @@ pub struct PciBus {
     address: AtomicU32,
     /// By slot. The lock is not held while a function is called.
     functions: RwLock<Functions>,
-    /// The chipset's functions that are not the first in their slot.
+    /// Chipset functions with a non-zero function number.
     further: Vec<(FunctionId, Arc<dyn PciFunction>)>,
     hot_plug: HotPlug,
 }
@@ -98,7 +98,7 @@ impl PciBus {
         drop(gone);
     }
 
-    /// The slots that are taken, one bit each.
+    /// Bitmap of occupied slots.
     fn slots(&self) -> u32 {
         let functions = self.functions.read();
         let taken = (0..SLOTS).filter(|slot| functions[usize::from(*slot)].is_some());
@@ -220,7 +220,7 @@ impl PciBus {
         let mut fields = state::fields(section, 2)?;
         let address = fields.u32("pci address")?;
         let slots = match section.version {
-            // The number of slots, taken from 0 on.
+            // Version 1 stores a count of slots, occupied consecutively from 0.
             1 => 1u32.checked_shl(fields.u8("pci slots")?.into()).unwrap_or(0).wrapping_sub(1),
             _ => fields.u32("pci slots")?,
         };

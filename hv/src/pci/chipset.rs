@@ -12,7 +12,7 @@ use super::config::{ClassCode, ConfigSpace, Identity, command};
 use crate::platform::ports;
 use crate::state::{self, MachineState, StateError, StateSection, kind};
 
-/// By this subsystem firmware finds out that it runs on QEMU, or on a machine like it.
+/// Subsystem ID by which firmware detects a QEMU-compatible machine.
 const SUBSYSTEM: (u16, u16) = (0x1af4, 0x1100);
 const INTEL: u16 = 0x8086;
 
@@ -25,11 +25,11 @@ pub(super) const POWER_MANAGEMENT: FunctionId = FunctionId::new(1, 3);
 pub enum Chipset {
     /// Only a host bridge, for kernels that the VMM loads.
     HostBridge,
-    /// A PC's, for firmware.
+    /// The PC chipset, for firmware boot.
     Pc,
 }
 
-/// Slot and number of a function, as the instance of its sections has them.
+/// Slot and function number, encoded as in the instance field of state sections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct FunctionId(pub(super) u32);
 
@@ -39,7 +39,7 @@ impl FunctionId {
     }
 }
 
-/// A function that has registers and no device behind them.
+/// A function with a configuration space but no backing device.
 pub(super) struct PlainFunction(Mutex<ConfigSpace>);
 
 /// Red Hat's generic host bridge, for which guests have no quirks.
@@ -47,8 +47,8 @@ pub(super) fn generic_host_bridge() -> PlainFunction {
     plain(0x1b36, 0x0008, 0, ClassCode(0x06, 0x00, 0x00), |_| ())
 }
 
-/// The 440FX. Firmware opens and closes memory below 1 MiB in the registers 0x59 to 0x5f, and that
-/// of the system management mode in 0x72.
+/// The 440FX. Firmware controls access to memory below 1 MiB through the PAM registers (0x59 to
+/// 0x5f), and to SMRAM through register 0x72.
 pub(super) fn pc_host_bridge() -> PlainFunction {
     plain(INTEL, 0x1237, 2, ClassCode(0x06, 0x00, 0x00), |config| {
         config.allow(0x59, &[0x33; 7]);
@@ -56,12 +56,12 @@ pub(super) fn pc_host_bridge() -> PlainFunction {
     })
 }
 
-/// The PIIX3, through which interrupt lines of PCI would go.
+/// The PIIX3 ISA bridge, which would route legacy PCI interrupts.
 pub(super) fn isa_bridge() -> PlainFunction {
-    /// The header's type: the slot has several functions.
-    const SEVERAL: u8 = 0x80;
+    /// Header type: multi-function device.
+    const MULTI_FUNCTION: u8 = 0x80;
     plain(INTEL, 0x7000, 0, ClassCode(0x06, 0x01, 0x00), |config| {
-        config.put(0x0e, &[SEVERAL]);
+        config.put(0x0e, &[MULTI_FUNCTION]);
         config.put(0x60, &[0x80; 4]);
         config.allow(0x60, &[0x8f; 4]);
     })
@@ -72,7 +72,7 @@ pub(super) fn power_management() -> PlainFunction {
     /// System management interrupts are set up already: firmware does not wait for one.
     const SMI_READY: u8 = 2;
     plain(INTEL, 0x7113, 3, ClassCode(0x06, 0x80, 0x00), |config| {
-        // The ports' address with the bit of I/O, and that they are enabled.
+        // The PM base address with the I/O space bit, and the PM I/O enable bit.
         config.put(0x40, &(u32::from(ports::PM1_EVENT) | 1).to_le_bytes());
         config.allow(0x40, &0xffc0_u32.to_le_bytes());
         config.put(0x80, &[1]);

@@ -10,7 +10,7 @@ const CAPABILITIES_START: u8 = 0x40;
 
 /// Bits of the command register.
 pub mod command {
-    /// The function's ports are enabled.
+    /// I/O space is enabled.
     pub const PORTS: u16 = 1;
     /// The memory window is enabled.
     pub const MEMORY: u16 = 1 << 1;
@@ -45,9 +45,9 @@ pub struct ClassCode(pub u8, pub u8, pub u8);
 /// The identity of a function.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Identity {
-    /// The vendor's id.
+    /// Vendor ID.
     pub vendor: u16,
-    /// The vendor's id of the device.
+    /// Device ID.
     pub device: u16,
     /// The device's revision.
     pub revision: u8,
@@ -131,24 +131,24 @@ impl ConfigSpace {
         self.u16_at(register::COMMAND)
     }
 
-    /// Two bytes of the space.
+    /// Reads a 16-bit register.
     pub fn u16_at(&self, offset: usize) -> u16 {
         u16::from_le_bytes([self.bytes[offset], self.bytes[offset + 1]])
     }
 
-    /// Four bytes of the space.
+    /// Reads a 32-bit register.
     pub fn u32_at(&self, offset: usize) -> u32 {
         u32::from_le_bytes(std::array::from_fn(|i| self.bytes[offset + i]))
     }
 
-    /// Handles a read by the guest. Bytes behind the space read as 0xff.
+    /// Handles a guest read. Bytes past the end read as 0xff.
     pub fn read(&self, offset: usize, data: &mut [u8]) {
         for (at, byte) in (offset..).zip(data.iter_mut()) {
             *byte = self.bytes.get(at).copied().unwrap_or(0xff);
         }
     }
 
-    /// Handles a write by the guest. Bits that are not writable stay.
+    /// Handles a guest write. Read-only bits are preserved.
     pub fn write(&mut self, offset: usize, data: &[u8]) {
         for (at, byte) in (offset..).zip(data) {
             if let (Some(mask), Some(old)) = (self.writable.get(at), self.bytes.get_mut(at)) {
@@ -160,14 +160,14 @@ impl ConfigSpace {
     /// Writes the state.
     pub fn save(&self, out: &mut Encoder) {
         out.raw(&self.bytes);
-        // A field of older VMMs: the guest is sizing BAR 0. The register itself tells that now.
+        // Legacy flag: the guest is sizing BAR 0. The register value now carries this information.
         out.bool(false);
     }
 
-    /// Restores a state of the same function.
+    /// Restores the state of the same function.
     ///
     /// # Errors
-    /// When bits differ that the guest cannot write: then it is another function's state.
+    /// Fails if read-only bits differ, which means that the state belongs to another function.
     pub fn restore(&mut self, fields: &mut Decoder<'_>) -> Result<(), StateError> {
         let bytes = fields.array::<BYTES>("pci configuration space")?;
         let sizing = fields.bool("pci bar sizing")?;
@@ -199,13 +199,12 @@ impl ConfigSpace {
         at
     }
 
-    /// Sets registers to what they are after power-on.
+    /// Sets register values, ignoring the write mask.
     pub(super) fn put(&mut self, offset: usize, bytes: &[u8]) {
         self.bytes[offset..offset + bytes.len()].copy_from_slice(bytes);
     }
 
-    /// The window as `(start, bytes)` where the guest has put it; `None` while it is disabled or
-    /// lies outside of the range for windows.
+    /// BAR 0 as `(start, bytes)`, or `None` if it is disabled or outside the allowed address range.
     pub fn window(&self) -> Option<(u64, u64)> {
         let bytes = u64::from(self.window_bytes?);
         let start = u64::from(self.u32_at(register::BAR0));

@@ -46,7 +46,7 @@ pub struct HotPlug {
     registers: Mutex<Registers>,
 }
 
-/// Each has one bit for a slot.
+/// Bitmaps with one bit per slot.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 struct Registers {
     /// A function was inserted; cleared when the guest reads it.
@@ -130,7 +130,7 @@ impl HotPlug {
         self.registers().ejected
     }
 
-    /// Clears all about a slot whose function was removed from the bus.
+    /// Clears the state of a slot whose function was removed from the bus.
     pub fn forget_slot(&self, slot: u8) {
         let mut registers = self.registers();
         let Registers { up, down, asked, ejected } = &mut *registers;
@@ -168,7 +168,7 @@ impl HotPlug {
         let ejected = value & registers.asked;
         registers.asked &= !ejected;
         registers.ejected |= ejected;
-        // Not requested, or not any more: the function stays, and the guest finds it again.
+        // Without a pending removal request, the function is reported as inserted again.
         let kept = value & !ejected;
         registers.up |= kept;
         drop(registers);
@@ -188,10 +188,10 @@ impl HotPlug {
         }
     }
 
-    /// Restores a state; `None` for one of a VMM that had no hot-plug.
+    /// Restores the state. `fields` is `None` if the state predates hot-plug.
     ///
     /// # Errors
-    /// When it names slots that have no hot-plug.
+    /// Fails if the state refers to slots that do not support hot-plug.
     pub fn restore(&self, fields: Option<&mut Decoder<'_>>) -> Result<(), StateError> {
         let mut restored = Registers::default();
         if let Some(fields) = fields {
@@ -341,7 +341,7 @@ mod tests {
         /// Whatever a guest writes, only functions whose removal was requested are ejected, and
         /// once.
         #[test]
-        fn registers_take_anything(
+        fn arbitrary_accesses_eject_only_requested_slots(
             asked in prop::collection::vec(16u8..32, 0..4),
             accesses in prop::collection::vec(
                 (0u16..16, prop::collection::vec(any::<u8>(), 0..9), any::<bool>()), 0..40,

@@ -39,7 +39,7 @@ struct RouteTable {
 }
 
 impl KvmWiring {
-    /// For a VM whose irqchip was created.
+    /// Creates the wiring. The VM's irqchip must already exist.
     pub fn new(vm: Arc<VmFd>) -> Self {
         let (free, messages) = (Vec::new(), BTreeMap::new());
         let table = RouteTable { next_line: IOAPIC_LINES, free, messages, changed: false };

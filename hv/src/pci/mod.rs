@@ -33,21 +33,20 @@ pub use wiring::{MsiMessage, Wiring};
 /// Start of the range in which the VMM assigns BARs. For direct kernel boot, the ACPI tables
 /// declare this range.
 pub const MMIO_START: u64 = 0xe000_0000;
-/// First address behind these.
+/// Exclusive end of the range in which the VMM assigns BARs.
 pub const MMIO_END: u64 = 0xfeb0_0000;
 /// The range in which firmware may assign BARs (SeaBIOS allocates downwards). It ends at the I/O
 /// APIC. RAM in this range takes precedence over BARs.
 pub const WINDOWS: std::ops::Range<u64> = 0x8000_0000..0xfec0_0000;
 /// First port of configuration mechanism #1.
 pub const CONFIG_PORT_START: u16 = 0xcf8;
-/// First port behind configuration mechanism #1.
+/// Exclusive end of the ports of configuration mechanism #1.
 pub const CONFIG_PORT_END: u16 = 0xd00;
 /// Slots of the bus, the host bridge's included.
 pub const SLOTS: u8 = 32;
 /// Size of each function's window, bytes.
 pub const WINDOW_BYTES: u64 = 0x8000;
-/// Where a slot's window begins after power-on. They are 1 MiB apart, so that dumps are easy to
-/// read.
+/// Power-on address of a slot's BAR. BARs are 1 MiB apart to make dumps easy to read.
 pub const fn window_start(slot: u8) -> u64 {
     MMIO_START + ((slot as u64) << 20)
 }

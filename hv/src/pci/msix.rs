@@ -19,7 +19,7 @@ const ENTRY_BYTES: usize = 16;
 const CONTROL_ENABLE: u16 = 1 << 15;
 const CONTROL_MASK_ALL: u16 = 1 << 14;
 const ENTRY_MASKED: u32 = 1;
-/// Invalid messages of one function that are logged: a guest must not fill the log.
+/// Maximum number of invalid messages logged per function, so that a guest cannot flood the log.
 const REFUSALS_LOGGED_MAX: u32 = 4;
 
 /// The vectors of a function. One that is raised while it is masked becomes pending, and is raised
@@ -66,10 +66,10 @@ impl std::fmt::Debug for Msix {
 }
 
 impl Msix {
-    /// So many vectors with an interrupt line each. MSI-X is disabled, as after power-on.
+    /// Creates `vectors` vectors, each with an interrupt line. MSI-X starts disabled.
     ///
     /// # Errors
-    /// When the system has no eventfds or interrupt lines left.
+    /// Fails if no eventfds or interrupt lines are left.
     pub fn new(wiring: Arc<dyn Wiring>, vectors: u16) -> io::Result<Self> {
         assert!((1..=VECTORS_MAX).contains(&vectors));
         let make = |_| {

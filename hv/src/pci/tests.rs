@@ -78,8 +78,8 @@ fn a_guest_finds_the_host_bridge_and_nothing_else() {
     assert!(!bus.read_memory(MMIO_START, &mut [0; 4]));
 }
 
-/// By these ids SeaBIOS knows the chipset, and by the header's type that slot 1 has several
-/// functions.
+/// SeaBIOS detects the chipset by these IDs, and the multi-function device in slot 1 by its header
+/// type.
 #[test]
 fn firmware_finds_a_pc() {
     let event = || EventFd::new(libc::EFD_NONBLOCK).unwrap();
@@ -95,7 +95,7 @@ fn firmware_finds_a_pc() {
     assert_eq!(function(1, 3, 0x58) & 1 << 25, 1 << 25);
     assert_eq!((function(1, 1, 0), function(2, 0, 0)), (u32::MAX, u32::MAX));
     assert_eq!(bus.next_slot(), 2);
-    // What firmware sets moves with the guest.
+    // Registers written by firmware are migrated.
     config_read(&bus, 0, 0x58);
     bus.write_port(0xcfd, &[0x30]);
     let destination = pc();
@@ -187,7 +187,7 @@ fn space() -> ConfigSpace {
 }
 
 #[test]
-fn bars_size_and_move_among_the_windows() {
+fn bars_can_be_sized_and_relocated() {
     let mut space = space();
     let read = |space: &ConfigSpace| {
         let mut data = [0; 4];

@@ -2,12 +2,12 @@
 
 /// First port of the serial port, COM1.
 pub const SERIAL: u16 = 0x3f8;
-/// Ports of the serial port.
+/// Number of I/O ports used by the serial port.
 pub const SERIAL_PORTS: u16 = 8;
 /// Interrupt line of the serial port.
 pub const SERIAL_LINE: u32 = 4;
 
-/// Interrupt line of the keyboard, of a PC with firmware.
+/// Keyboard interrupt line (firmware boot only).
 pub const KEYBOARD_LINE: u32 = 1;
 
 /// Interrupt line for changes of the VM generation id.
@@ -23,25 +23,25 @@ pub const PANIC: u16 = 0x505;
 
 /// PM1 status (2 bytes) and enable (2 bytes).
 pub const PM1_EVENT: u16 = 0x600;
-/// Bytes of the above.
+/// Size of the PM1 event block.
 pub const PM1_EVENT_BYTES: u8 = 4;
 /// PM1 control.
 pub const PM1_CONTROL: u16 = 0x604;
-/// Bytes of the above.
+/// Size of the PM1 control block.
 pub const PM1_CONTROL_BYTES: u8 = 2;
-/// The power management timer, of a PC with firmware.
+/// The ACPI PM timer (firmware boot only).
 pub const PM_TIMER: u16 = 0x608;
-/// Bytes of the above.
+/// Size of the PM timer register.
 pub const PM_TIMER_BYTES: u8 = 4;
-/// Interrupt line of ACPI's events.
+/// The ACPI system control interrupt (SCI).
 pub const SCI_LINE: u32 = 9;
 /// The sleep type that turns the machine off (S5).
 pub const SLEEP_TYPE_OFF: u16 = 5;
 /// The S5 sleep type of Intel's PIIX4, which firmware writes without consulting the ACPI tables.
 pub const SLEEP_TYPE_OFF_PIIX4: u16 = 0;
 
-/// The reset register. It lies within PCI's configuration ports, which take accesses of 4 bytes
-/// there.
+/// The reset control register. It overlaps PCI's configuration address register, which handles
+/// 4-byte accesses.
 pub const RESET: u16 = 0xcf9;
 /// The value that resets the machine: full reset and the reset bit.
 pub const RESET_VALUE: u8 = 0x06;

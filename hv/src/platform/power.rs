@@ -49,7 +49,7 @@ pub fn owns(port: u16, length: usize) -> bool {
     pm1.contains(&port)
         || port == ports::PANIC
         || port == ports::KEYBOARD_COMMAND
-        // The port lies within PCI's configuration ports, which take longer accesses.
+        // Wider accesses to this port belong to PCI's configuration address register.
         || (port == ports::RESET && length == 1)
 }
 
@@ -93,8 +93,8 @@ impl Power {
         }
     }
 
-    /// Handles a write to a port that this device [owns]. Returns how the guest ends, if the write
-    /// ends it.
+    /// Handles a write to a port that this device [owns]. Returns the exit reason if the write
+    /// stops the guest.
     pub fn write(&self, port: u16, data: &[u8]) -> Option<GuestExit> {
         let first = *data.first()?;
         match port {

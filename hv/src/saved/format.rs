@@ -10,7 +10,7 @@ pub(super) const VERSION: u16 = 1;
 /// Length of the header: one sector, which a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
 /// Offset of the header's checksum.
-const CRC_AT: usize = SECTOR_BYTES - 4;
+const CRC_OFFSET: usize = SECTOR_BYTES - 4;
 /// Offset of the first record.
 pub(super) const RECORDS_START: u64 = PAGE_BYTES;
 const UID_BYTES_MAX: usize = 64;
@@ -26,7 +26,7 @@ pub(super) enum Stage {
     Writing = 1,
     /// The state can be restored.
     Complete = 2,
-    /// The state was restored, and must not be again.
+    /// The state has been restored and must not be restored again.
     Restored = 3,
 }
 
@@ -34,8 +34,8 @@ pub(super) enum Stage {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Header {
     pub(super) stage: Stage,
-    /// A random id of this save. It is part of each record's checksum, so that records of an
-    /// earlier save in the same place are not taken for some of this one.
+    /// Random ID of this save. It is part of each record's checksum, so that stale records from an
+    /// earlier save are detected.
     pub(super) id: [u8; 16],
     /// The domain's uid.
     pub(super) uid: String,
@@ -70,7 +70,7 @@ impl Header {
         out.u64(self.record_bytes);
         out.u64(self.pages);
         let mut sector = out.into_bytes();
-        sector.resize(CRC_AT, 0);
+        sector.resize(CRC_OFFSET, 0);
         let crc = crc32fast::hash(&sector);
         sector.extend(crc.to_le_bytes());
         sector.resize(RECORDS_START as usize, 0);
@@ -88,7 +88,7 @@ impl Header {
             return Err(HeaderError::Version(version));
         }
         let mut sector = Decoder::new(bytes);
-        let covered = sector.raw("header", CRC_AT).map_err(damaged)?;
+        let covered = sector.raw("header", CRC_OFFSET).map_err(damaged)?;
         if sector.u32("header crc").map_err(damaged)? != crc32fast::hash(covered) {
             return Err(HeaderError::Damaged("the checksum of its header is wrong".into()));
         }
@@ -123,9 +123,9 @@ pub(super) enum RecordKind {
     Shape = 1,
     /// A state image.
     State = 2,
-    /// As the message of a migration.
+    /// Guest pages, encoded like a migration's PAGES message.
     Pages = 3,
-    /// Nothing; nothing follows.
+    /// Empty end marker.
     End = 4,
 }
 

@@ -44,15 +44,15 @@ use crate::virtio::blk::{Volume, VolumeError};
 use format::{Header, Stage};
 use write::PausedGuest;
 
-/// A file that is larger than the guest's memory by this is always large enough: the state image
-/// has at most 16 MiB, and each MiB of memory needs 32 more bytes.
+/// Upper bound on the file's overhead beyond the guest's memory size: the state image is at most 16
+/// MiB, and each MiB of memory adds 32 bytes.
 pub const ROOM_BYTES: u64 = 64 << 20;
-/// The lowest accepted rate of the disk, for the time limit.
+/// Minimum disk throughput assumed when computing the timeout.
 const BYTES_PER_SECOND_MIN: u64 = 10 << 20;
-/// The time limit for a guest without memory.
+/// Base timeout, independent of memory size.
 const TIME_MIN: Duration = Duration::from_secs(60);
 
-/// The time limit for saving or restoring so much memory.
+/// The timeout for saving or restoring `memory_bytes` of memory.
 pub fn time_max(memory_bytes: u64) -> Duration {
     TIME_MIN + Duration::from_secs(memory_bytes / BYTES_PER_SECOND_MIN)
 }
@@ -137,7 +137,7 @@ pub enum RestoreError {
         /// This domain's uid.
         accepted: String,
     },
-    /// The state does not fit this machine.
+    /// The state is incompatible with this machine.
     #[error("the saved state is incompatible with this machine: {0}")]
     Mismatch(String),
     /// The content is damaged.
@@ -186,7 +186,7 @@ impl StateFile for Volume {
 pub struct SaveControl(Arc<AtomicU8>);
 
 impl SaveControl {
-    const GOING: u8 = 0;
+    const IN_PROGRESS: u8 = 0;
     const CANCELLED: u8 = 1;
     const CLOSED: u8 = 2;
 
@@ -204,13 +204,13 @@ impl SaveControl {
         self.0.load(Ordering::SeqCst) == Self::CANCELLED
     }
 
-    /// From now on the save cannot be cancelled; false when it was.
+    /// Makes the save uncancellable. Returns false if it was already cancelled.
     fn close(&self) -> bool {
         self.end_with(Self::CLOSED)
     }
 
     fn end_with(&self, to: u8) -> bool {
-        match self.0.compare_exchange(Self::GOING, to, Ordering::SeqCst, Ordering::SeqCst) {
+        match self.0.compare_exchange(Self::IN_PROGRESS, to, Ordering::SeqCst, Ordering::SeqCst) {
             Ok(_) => true,
             Err(at) => at == to,
         }
@@ -240,7 +240,7 @@ impl SaveStats {
 pub enum SaveOutcome {
     /// The state is on disk. The machine stays paused permanently.
     Saved(SaveStats),
-    /// The guest runs on as if nothing had been requested.
+    /// The save failed, and the guest keeps running.
     Failed(SaveError),
     /// The save failed, and the guest could not be resumed: the machine is lost.
     Broken(SaveError),
@@ -296,8 +296,8 @@ fn try_save(
     // Memory after the state, as saving the state may write memory.
     let content = PausedGuest { shape, image: &image, memory: vm.memory() };
     let complete = write::write(&target, &header, &content, &may_go_on)?;
-    // The guest expects that its disks contain what it has written, also without a flush. So that
-    // must hold even if the host fails before the guest is restored.
+    // The restored guest expects even its unflushed writes to be on disk, so they must survive a
+    // host crash before the restore.
     for (disk, at) in vm.disks().iter().zip(0..) {
         if !disk.volume.is_read_only() {
             disk.volume.sync().map_err(|source| SaveError::Disk { disk: at, source })?;
@@ -317,15 +317,15 @@ fn try_save(
 pub enum RestoreOutcome {
     /// The machine has the saved state and can be resumed.
     Restored(SaveStats),
-    /// The state was restored before, so that the domain has to boot. The machine is unchanged.
+    /// The state has already been restored, so the domain must boot. The machine is unchanged.
     RestoredBefore,
 }
 
 /// Restores a saved state into a paused machine with empty memory.
 ///
 /// # Errors
-/// When the state is incomplete, belongs to another domain, or does not fit this machine. It can
-/// still be restored then, but not into this machine, which cannot be used any more.
+/// Fails if the state is incomplete, belongs to another domain, or is incompatible. The saved state
+/// is not consumed, but this machine must be discarded.
 pub fn restore(
     vm: &mut dyn MigratableVm,
     shape: &Shape,

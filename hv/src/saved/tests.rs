@@ -17,7 +17,7 @@ const SECTOR_BYTES: usize = 512;
 /// A disk with a write cache. A power cut loses some of the sectors that were written since the
 /// last sync.
 struct Disk {
-    /// The content with the cache.
+    /// The content, including unsynced writes.
     now: RefCell<Vec<u8>>,
     durable: RefCell<Vec<u8>>,
     /// How many further writes and syncs succeed.
@@ -141,7 +141,7 @@ fn written(seed: u64) -> (Vec<u8>, MachineState) {
 
 const DISK_BYTES: usize = (PAGES * PAGE_BYTES) as usize + (64 << 10);
 
-/// A disk with a complete state. What lies behind it is not zero.
+/// A disk with a complete state, followed by non-zero bytes.
 fn complete_state() -> Vec<u8> {
     let disk = Disk::new(vec![0xee; DISK_BYTES]);
     write_to(&disk, 1).unwrap();
@@ -217,8 +217,7 @@ fn an_incomplete_state_is_never_restored() {
     assert!(seen.iter().all(|times| *times > 0), "{seen:?}");
 }
 
-/// Completing the state fails, and writing the first header again works: there is no complete
-/// state.
+/// If the commit fails but the initial header can be rewritten, no complete state remains.
 #[test]
 fn a_state_that_cannot_be_completed_is_withdrawn() {
     struct FailingDisk<'a>(&'a Disk, Cell<bool>);
@@ -243,7 +242,7 @@ fn a_state_that_cannot_be_completed_is_withdrawn() {
     assert!(matches!(read_from(&disk.cut(0)), Err(RestoreError::Incomplete)));
 }
 
-/// A file that is too small gives an error with a length that is enough.
+/// The error for an undersized file reports a sufficient size.
 #[test]
 fn a_small_target_is_refused() {
     let needed = *records(&complete_state()).last().unwrap();
@@ -261,7 +260,7 @@ fn a_small_target_is_refused() {
 
 /// Memory without zero pages, and with every second page zero, needs less than `ROOM_BYTES` more.
 #[test]
-fn the_demanded_length_is_enough() {
+fn reserved_overhead_is_sufficient() {
     for step in [1, 2] {
         let memory = guest(0);
         for page in (0..PAGES).step_by(step) {
@@ -373,7 +372,7 @@ proptest! {
 
     /// Arbitrary bytes as a header, and as the first record.
     #[test]
-    fn no_header_panics(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
+    fn arbitrary_headers_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
         let _ = Header::decode(&bytes);
         let mut disk = complete_state();
         let start = format::RECORDS_START as usize;

@@ -15,8 +15,8 @@ use crate::state::Encoder;
 
 /// Length and alignment of each write.
 pub(super) const CHUNK_BYTES: usize = 1 << 20;
-/// The file is synced each time that this much was written. So the time limit notices a slow disk,
-/// and the last sync is short.
+/// Sync interval in bytes. Periodic syncs let the timeout detect a slow disk and keep the final
+/// sync short.
 const UNSYNCED_BYTES_MAX: u64 = 64 << 20;
 
 /// The parts of a paused guest that are saved.

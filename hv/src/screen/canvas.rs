@@ -12,24 +12,24 @@ use crate::memory::GuestMemory;
 
 /// Minimum interval between framebuffer reads, across all viewers.
 pub(super) const FRAME_TIME: Duration = Duration::from_millis(50);
-/// The parts in which changes are found, pixels. A character of text is 8 by 16 or 19.
+/// Tile size for change detection, in pixels. A text character is 8 by 16 or 19.
 const TILE_WIDTH: usize = 64;
 const TILE_HEIGHT: usize = 16;
-/// Maximum number of pixels of a rectangle: some viewers have buffers for no more.
+/// Maximum pixels per rectangle, limited by the buffer size of some viewers.
 const RECTANGLE_PIXELS_MAX: usize = 1 << 16;
 /// Size of the black screen shown until the guest configures a framebuffer.
-const SIZE_BEFORE: (u16, u16) = (640, 480);
+const INITIAL_SIZE: (u16, u16) = (640, 480);
 
-/// The copy.
+/// A shadow copy of the guest's framebuffer.
 #[derive(Debug)]
 pub struct Canvas {
     pub(super) width: u16,
     pub(super) height: u16,
-    /// As in guest memory, without gaps between the lines.
+    /// Pixels in the guest's format, without row padding.
     bytes: Vec<u8>,
     /// The number of the frame in which each tile changed last.
     tiles: Vec<u64>,
-    /// The number of this frame; the first has 1.
+    /// The current frame number, starting at 1.
     pub(super) number: u64,
     read_at: Option<Instant>,
     /// The guest's last framebuffer configuration, if it was rejected.
@@ -38,7 +38,7 @@ pub struct Canvas {
 
 impl Default for Canvas {
     fn default() -> Self {
-        let (width, height) = SIZE_BEFORE;
+        let (width, height) = INITIAL_SIZE;
         let mut canvas = Self {
             width: 0,
             height: 0,
@@ -54,7 +54,7 @@ impl Default for Canvas {
 }
 
 impl Canvas {
-    /// Reads the guest's framebuffer, unless that was done a moment ago.
+    /// Reads the guest's framebuffer, at most once per `FRAME_TIME`.
     pub(super) fn refresh(&mut self, fw_cfg: &FwCfg, now: Instant) {
         if self.read_at.is_some_and(|at| now < at + FRAME_TIME) {
             return;
@@ -145,7 +145,7 @@ impl Canvas {
                     continue;
                 }
                 let width = ((run.len() * TILE_WIDTH) as u16).min(self.width - x);
-                // The one above grows, if it is as wide.
+                // Extend the rectangle above if it spans the same columns.
                 let above = found.iter_mut().rev().find(|above| {
                     let pixels = usize::from(width) * usize::from(above.height + height);
                     (above.x, above.width, above.y + above.height) == (x, width, y)
@@ -160,7 +160,7 @@ impl Canvas {
         found
     }
 
-    /// The pixels of a part, line by line, as 0x00RRGGBB.
+    /// The pixels of `area`, row by row, as 0x00RRGGBB.
     pub(super) fn pixels(&self, area: Rectangle) -> impl Iterator<Item = u32> + '_ {
         let start = usize::from(area.x) * PIXEL_BYTES as usize;
         let length = usize::from(area.width) * PIXEL_BYTES as usize;
@@ -220,7 +220,7 @@ mod tests {
         assert_eq!(changes, expected);
         assert_eq!(canvas.pixels(changes[1]).last(), Some(0x12_3456));
         assert_eq!(canvas.pixels(changes[0]).filter(|pixel| *pixel == 1).count(), 2);
-        // The picture is not read again at once.
+        // Refreshes are rate-limited.
         let seen = canvas.number;
         draw(0, 0, 7);
         canvas.refresh(&fw_cfg, now);

@@ -8,7 +8,8 @@ use flate2::{Compress, Compression, FlushCompress};
 
 use super::canvas::Canvas;
 
-/// Control bytes of Tight: one colour, and a filter that is named. With neither, pixels follow.
+/// Tight compression control: solid fill, and explicit filter. With neither, plain pixel data
+/// follows.
 const FILL: u8 = 0x80;
 const FILTERED: u8 = 0x40;
 /// Resets zlib stream 0, the only one in use.
@@ -38,7 +39,7 @@ impl Encoder {
         Self { format: PixelFormat::XRGB, tight: None }
     }
 
-    /// Uses Tight from now on, or Raw.
+    /// Selects Tight or Raw encoding.
     pub(super) fn set_tight(&mut self, is_wanted: bool) {
         if !is_wanted {
             self.tight = None;
@@ -111,7 +112,7 @@ impl Stream {
     }
 }
 
-/// The head of a rectangle.
+/// Appends a rectangle header.
 pub(super) fn header(area: Rectangle, encoding: i32, out: &mut Vec<u8>) {
     for number in [area.x, area.y, area.width, area.height] {
         out.extend(number.to_be_bytes());
@@ -138,8 +139,8 @@ fn palette(canvas: &Canvas, area: Rectangle) -> Vec<u32> {
     colours
 }
 
-/// Pixels by their colours' places in the palette: bits if there are two, else bytes. Each line
-/// begins with a new byte.
+/// Appends the pixels as palette indices: one bit each for two colours, otherwise one byte. Rows
+/// are byte-aligned.
 fn indexes(canvas: &Canvas, area: Rectangle, palette: &[u32], out: &mut Vec<u8>) {
     if let [_, second] = *palette {
         let mut column = 0;
@@ -165,7 +166,8 @@ fn indexes(canvas: &Canvas, area: Rectangle, palette: &[u32], out: &mut Vec<u8>)
     }));
 }
 
-/// Seven bits a byte, the lowest first; the third byte has eight.
+/// Appends a Tight compact length: seven bits per byte, least significant first, and eight in the
+/// third byte.
 fn write_length(length: usize, out: &mut Vec<u8>) {
     match length {
         0..0x80 => out.push(length as u8),

@@ -6,7 +6,7 @@
 
 use crate::firmware::keyboard::Key;
 
-/// The symbols of the keys, by their codes in set 1, without shift and with it.
+/// Keyboard rows: first scan code (set 1), unshifted characters, shifted characters.
 const CHARACTERS: [(u8, &str, &str); 4] = [
     (0x02, "1234567890-=", "!@#$%^&*()_+"),
     (0x10, "qwertyuiop[]", "QWERTYUIOP{}"),
@@ -14,11 +14,11 @@ const CHARACTERS: [(u8, &str, &str); 4] = [
     (0x2b, "\\zxcvbnm,./", "|ZXCVBNM<>?"),
 ];
 
-/// The other keys: X11's symbols, and the code; 0x80 is the prefix 0xe0.
+/// The other keys as (X11 keysym, scan code). Bit 0x80 stands for the 0xe0 prefix.
 #[rustfmt::skip]
 const OTHERS: &[(u32, u8)] = &[
     (0x20, 0x39), (0xff08, 0x0e), (0xff09, 0x0f), (0xfe20, 0x0f), (0xff0d, 0x1c), (0xff1b, 0x01),
-    // Shift, control, caps lock, alt, meta and super, menu, the key for a third symbol.
+    // Shift, Control, Caps Lock, Alt, Meta and Super, Menu, AltGr.
     (0xffe1, 0x2a), (0xffe2, 0x36), (0xffe3, 0x1d), (0xffe4, 0x9d), (0xffe5, 0x3a), (0xffe9, 0x38),
     (0xffea, 0xb8), (0xffe7, 0xdb), (0xffe8, 0xdc), (0xffeb, 0xdb), (0xffec, 0xdc), (0xff67, 0xdd),
     (0xfe03, 0xb8), (0xff7e, 0xb8),
@@ -36,7 +36,7 @@ const OTHERS: &[(u32, u8)] = &[
     // F11 and F12 do not follow F10.
     (0xffc8, 0x57), (0xffc9, 0x58),
 ];
-/// F1 to F10 follow each other.
+/// F1 to F10 have consecutive codes.
 const F1: u32 = 0xffbe;
 const F1_CODE: u32 = 0x3b;
 

@@ -33,10 +33,10 @@ use crate::firmware::files::VIDEO_ROM;
 use crate::firmware::fw_cfg::RAMFB;
 use canvas::Canvas;
 
-/// Maximum number of viewers of a domain. Each may have a picture of some MiB on its way.
+/// Maximum number of viewers per domain. Each may buffer a frame of several MiB.
 pub const VIEWERS_MAX: usize = 8;
 
-/// A domain's screen. It stays when the guest reboots.
+/// A domain's screen. It persists across guest reboots.
 #[derive(Debug)]
 pub struct Screen {
     /// The domain's id, the title of viewers' windows.

@@ -9,9 +9,9 @@ use crate::memory::{GuestMemory, LOW_RAM_END, ROM_END};
 /// The largest framebuffer, pixels. OVMF and SeaBIOS draw at most 1024 by 768.
 pub(super) const WIDTH_MAX: u32 = 1920;
 pub(super) const HEIGHT_MAX: u32 = 1200;
-/// Bytes of a pixel.
+/// Bytes per pixel.
 pub(super) const PIXEL_BYTES: u32 = 4;
-/// DRM's name for pixels of blue, green, red and a byte without meaning: "XR24".
+/// DRM fourcc of XRGB8888: blue, green, red and a padding byte.
 const XRGB: u32 = u32::from_le_bytes(*b"XR24");
 
 /// A framebuffer in guest memory.
@@ -20,7 +20,7 @@ pub(super) struct Mode {
     pub(super) width: u16,
     pub(super) height: u16,
     address: u64,
-    /// From a line to the next, bytes.
+    /// Bytes from one row to the next.
     stride: u32,
 }
 
@@ -59,7 +59,7 @@ impl Mode {
         Ok(Some(Self { width: width as u16, height: height as u16, address, stride }))
     }
 
-    /// Where a line begins.
+    /// The address of row `y`.
     pub(super) fn line(&self, y: u16) -> GuestAddress {
         GuestAddress(self.address + u64::from(y) * u64::from(self.stride))
     }
@@ -77,7 +77,7 @@ mod tests {
     use crate::memory;
 
     #[test]
-    fn only_pictures_within_memory_are_shown() {
+    fn framebuffer_must_be_within_guest_ram() {
         let memory = memory::create_with_rom(16 << 20, 1 << 20).unwrap();
         let read = |file: Vec<u8>| Mode::read(&file.try_into().unwrap(), &memory);
         assert_eq!(read(vec![0; 28]), Ok(None));

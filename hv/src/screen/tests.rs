@@ -34,7 +34,7 @@ impl LevelLine for NoLine {
     fn set(&self, _: bool) {}
 }
 
-/// A guest with a picture.
+/// A guest with a framebuffer.
 #[derive(Clone)]
 struct Guest {
     memory: GuestMemory,
@@ -57,7 +57,7 @@ impl Guest {
         self.memory.write_obj(pixel, GuestAddress(at)).unwrap();
     }
 
-    /// Text, a picture with many colours, and much that is empty.
+    /// Draws a mix of text, many-coloured areas and blank areas.
     fn draw_all(&self, random: &mut StdRng) {
         for y in 0..self.height {
             for x in 0..self.width {
@@ -79,7 +79,7 @@ impl Guest {
         bytes.chunks(4).flat_map(|pixel| [pixel[2], pixel[1], pixel[0]]).collect()
     }
 
-    /// Connects a viewer; the last value lets the guest go.
+    /// Connects a viewer. The returned sender signals that the guest is gone.
     fn attach(&self) -> (Outputs, DuplexStream, oneshot::Sender<()>) {
         let (output, messages) = mpsc::channel(4);
         let (near, far) = tokio::io::duplex(4096);
@@ -105,7 +105,7 @@ fn reader(outputs: Outputs) -> impl AsyncRead + Unpin {
 }
 
 #[tokio::test]
-async fn a_viewer_sees_the_guests_picture_and_types() {
+async fn a_viewer_receives_frames_and_sends_keys() {
     let guest = Guest::new(200, 150);
     guest.draw_all(&mut StdRng::seed_from_u64(1));
     let (outputs, input, _stay) = guest.attach();
@@ -150,7 +150,7 @@ impl TightViewer {
         Self { width: guest.width as usize, rgb, zlib: Decompress::new(true), sizes: 0 }
     }
 
-    /// Reads an update; returns the bytes that it took.
+    /// Reads an update and returns its size in bytes.
     async fn read_update(&mut self, from: &mut (impl AsyncRead + Unpin)) -> usize {
         assert_eq!(from.read_u16().await.unwrap(), 0);
         let mut taken = 4;
@@ -243,9 +243,9 @@ async fn request(input: &mut DuplexStream, incremental: bool) {
     input.write_all(&request.encode()).await.unwrap();
 }
 
-/// The same viewer goes on with another server, as after a live migration.
+/// The same viewer continues with another server, as after a live migration.
 #[tokio::test]
-async fn packed_pictures_are_the_same_also_after_a_move() {
+async fn tight_updates_decode_correctly_across_migration() {
     let mut random = StdRng::seed_from_u64(2);
     let guest = Guest::new(333, 130);
     let mut viewer = TightViewer::new(&guest);
@@ -283,9 +283,9 @@ async fn nothing_is_sent_while_nothing_changes() {
     assert!(tokio::time::timeout(Duration::from_secs(1), update).await.is_err());
 }
 
-/// Whatever a viewer says, it gets an answer or an error, and the next one is served.
+/// Random input gets a response or an error, and the next viewer is still served.
 #[tokio::test]
-async fn rubbish_ends_the_connection_and_nothing_else() {
+async fn invalid_input_ends_only_that_connection() {
     let mut random = StdRng::seed_from_u64(3);
     let guest = Guest::new(64, 64);
     for _ in 0..200 {
@@ -299,7 +299,7 @@ async fn rubbish_ends_the_connection_and_nothing_else() {
         rubbish[0] %= 8;
         let _ = input.write_all(&rubbish).await;
         drop(input);
-        // Whether it ends well or with an error, it ends.
+        // The connection must end, with or without an error.
         let _ = from.read_to_end(&mut Vec::new()).await;
     }
     let (outputs, input, _stay) = guest.attach();
@@ -307,7 +307,7 @@ async fn rubbish_ends_the_connection_and_nothing_else() {
     viewer.picture().await.unwrap();
 }
 
-/// Formats of old viewers, without a palette and with less than a byte for a colour.
+/// Old viewers use true-colour formats with less than one byte per channel.
 #[tokio::test]
 async fn a_viewer_chooses_the_format() {
     let guest = Guest::new(64, 16);

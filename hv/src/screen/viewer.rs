@@ -26,20 +26,19 @@ use super::keys;
 use crate::firmware::PcPorts;
 use crate::firmware::keyboard::Key;
 
-/// Messages that wait for a slow viewer, and the length of each, bytes.
+/// Maximum number of chunks queued for a slow viewer, and the chunk size in bytes.
 pub const PIECES_MAX: usize = 4;
-const PIECE_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 /// While the screen and keyboard are idle, the polling interval grows up to this limit.
 const IDLE_TIME: Duration = Duration::from_millis(250);
-/// Keys that wait for the guest; more are dropped. Enough for a pasted line.
+/// Maximum number of queued key events; more are dropped. Enough for a pasted line.
 const KEYS_MAX: usize = 512;
-/// A key is dropped when the guest has not read its keyboard for so long.
+/// A key event is dropped if the keyboard buffer stays full for this long.
 const KEY_TIME_MAX: Duration = Duration::from_secs(1);
-/// Between two keys. A BIOS keeps 15 that its guest has not read, and drops the rest of a text that
-/// is typed at once.
+/// Delay between key events. A BIOS buffers only 15 unread keys and drops the rest of a burst.
 const KEY_PAUSE: Duration = Duration::from_millis(10);
 
-/// The present machine's devices; `None` when there is no machine at the moment.
+/// Returns the current machine's devices, or `None` if there is no machine.
 pub type PcLookup = Box<dyn Fn() -> Option<Arc<PcPorts>> + Send + Sync>;
 
 /// A viewer's connection.
@@ -58,14 +57,14 @@ struct Source {
     pc: PcLookup,
 }
 
-/// Sends messages in pieces, so that other calls have their turn.
-struct Pieces<'a>(&'a mpsc::Sender<Result<ScreenOutput, Status>>);
+/// Sends messages in chunks, so that other calls are not starved.
+struct ChunkedOutput<'a>(&'a mpsc::Sender<Result<ScreenOutput, Status>>);
 
-impl Output for Pieces<'_> {
+impl Output for ChunkedOutput<'_> {
     async fn send(&mut self, message: Vec<u8>) -> io::Result<()> {
         let mut message = Bytes::from(message);
         while !message.is_empty() {
-            let data = message.split_to(message.len().min(PIECE_BYTES));
+            let data = message.split_to(message.len().min(CHUNK_BYTES));
             let output = ScreenOutput { data, continued: !message.is_empty() };
             self.0.send(Ok(output)).await.map_err(|_| io::ErrorKind::BrokenPipe)?;
         }
@@ -91,7 +90,7 @@ impl std::fmt::Debug for Viewer {
 }
 
 impl Viewer {
-    /// A viewer that gets its messages by `output`.
+    /// Creates a connection that sends its messages to `output`.
     pub fn new(
         screen: Arc<Screen>,
         pc: PcLookup,
@@ -110,10 +109,11 @@ impl Viewer {
         self.requests.lock()
     }
 
-    /// Serves the viewer until it goes, or `gone` returns. Then the last message is complete.
+    /// Serves the viewer until it disconnects or `gone` completes. `gone` never interrupts a
+    /// message.
     ///
     /// # Errors
-    /// When the viewer breaks the protocol.
+    /// Fails if the viewer violates the protocol.
     pub async fn serve(
         &self,
         mut from: impl AsyncRead + Unpin,
@@ -136,7 +136,7 @@ impl Viewer {
         let (keys, typed) = mpsc::channel(KEYS_MAX);
         let mut held = BTreeSet::new();
         let connection = async {
-            handshake::accept(&mut from, &mut Pieces(&self.output), &init).await?;
+            handshake::accept(&mut from, &mut ChunkedOutput(&self.output), &init).await?;
             tokio::select! {
                 ended = self.listen(&mut from, keys) => ended,
                 ended = self.paint(painter, gone) => ended,
@@ -191,7 +191,7 @@ impl Viewer {
         }
     }
 
-    /// Types as fast as the guest reads. `held` are the keys that are pressed.
+    /// Injects key events as fast as the guest reads them. `held` tracks the pressed keys.
     async fn type_keys(&self, mut typed: mpsc::Receiver<(Key, bool)>, held: &mut BTreeSet<Key>) {
         while let Some((key, down)) = typed.recv().await {
             if !self.press(key, down).await {
@@ -247,7 +247,7 @@ impl Viewer {
             (painter, messages) = updated.await.map_err(io::Error::other)?;
             let is_empty = messages.is_empty();
             for message in messages {
-                Pieces(&self.output).send(message).await?;
+                ChunkedOutput(&self.output).send(message).await?;
             }
             if is_empty {
                 self.requests().update = true;
@@ -271,7 +271,7 @@ impl Viewer {
 }
 
 impl Source {
-    /// The canvas with the guest's present framebuffer.
+    /// Locks the canvas and refreshes it from the guest's framebuffer.
     fn canvas(&self) -> MutexGuard<'_, Canvas> {
         let mut canvas = self.screen.canvas();
         if let Some(pc) = (self.pc)() {
@@ -288,7 +288,7 @@ struct Painter {
     seen: u64,
     /// The screen's size, as the viewer knows it.
     size: (u16, u16),
-    /// The viewer understands that the size changes.
+    /// The viewer supports the DesktopSize pseudo-encoding.
     resizes: bool,
 }
 
@@ -307,7 +307,7 @@ impl Painter {
             // A viewer that was connected to another VMM may have a different size.
             tells_size = self.resizes;
             if has(encoding::EXTENDED_KEYS) {
-                messages.push(remark(Rectangle::NONE, encoding::EXTENDED_KEYS));
+                messages.push(pseudo_update(Rectangle::NONE, encoding::EXTENDED_KEYS));
             }
         }
         if requests.whole {
@@ -317,15 +317,15 @@ impl Painter {
         let size = (canvas.width, canvas.height);
         if self.resizes && (tells_size || size != self.size) {
             let area = Rectangle { width: size.0, height: size.1, ..Rectangle::NONE };
-            messages.push(remark(area, encoding::DESKTOP_SIZE));
+            messages.push(pseudo_update(area, encoding::DESKTOP_SIZE));
             (self.size, self.seen) = (size, 0);
         }
-        // A viewer that does not know the size sees the part that fits.
+        // Clip to the viewer's size, in case it does not support resizing.
         let changes = canvas.changes(self.seen).into_iter();
         let areas: Vec<_> = changes.filter_map(|area| area.within(self.size)).collect();
         self.seen = canvas.number;
         if !areas.is_empty() {
-            let mut update = begin(areas.len());
+            let mut update = update_header(areas.len());
             for area in areas {
                 self.encoder.rectangle(&canvas, area, &mut update);
             }
@@ -335,14 +335,14 @@ impl Painter {
     }
 }
 
-/// The head of an update with this many rectangles.
-fn begin(rectangles: usize) -> Vec<u8> {
+/// The header of a FramebufferUpdate message.
+fn update_header(rectangles: usize) -> Vec<u8> {
     [&[0, 0][..], &(rectangles as u16).to_be_bytes()].concat()
 }
 
-/// An update without pixels.
-fn remark(area: Rectangle, encoding: i32) -> Vec<u8> {
-    let mut message = begin(1);
+/// An update with a single pseudo-encoding rectangle.
+fn pseudo_update(area: Rectangle, encoding: i32) -> Vec<u8> {
+    let mut message = update_header(1);
     header(area, encoding, &mut message);
     message
 }

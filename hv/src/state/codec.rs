@@ -46,8 +46,7 @@ impl Encoder {
 
     /// Four bytes of length, then the bytes.
     pub fn bytes(&mut self, bytes: &[u8]) {
-        // Longer ones make a section that `StateBuilder` refuses; the prefix cannot lie before
-        // that.
+        // Saturating is harmless: a section that large is rejected when the image is encoded.
         self.u32(u32::try_from(bytes.len()).unwrap_or(u32::MAX));
         self.raw(bytes);
     }

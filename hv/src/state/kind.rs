@@ -28,7 +28,7 @@ pub const CLOCK: SectionKind = kind(5, "clock");
 pub const SERIAL: SectionKind = kind(6, "serial");
 /// The ACPI power-management block.
 pub const ACPI: SectionKind = kind(7, "acpi");
-/// The CMOS clock, of a machine with firmware.
+/// The CMOS clock (firmware boot only).
 pub const RTC: SectionKind = kind(8, "rtc");
 /// The PCI bus: the configuration address register and the hot-plug registers.
 pub const PCI: SectionKind = kind(16, "pci");
@@ -46,20 +46,20 @@ pub const VIRTIO_BLK: SectionKind = kind(22, "virtio-blk");
 /// A virtio console device's own state; the instance is its slot.
 pub const VIRTIO_CONSOLE: SectionKind = kind(23, "virtio-console");
 
-/// The firmware configuration device, of a machine with firmware.
+/// The firmware configuration device (firmware boot only).
 pub const FW_CFG: SectionKind = kind(24, "fw_cfg");
 
-/// The flash of a UEFI firmware's variables: a command that is not complete.
+/// The UEFI variable flash: the command in progress.
 pub const VARIABLE_FLASH: SectionKind = kind(25, "variable-flash");
 
-/// The keyboard and its controller, of a machine with firmware. One that an older version started
-/// has none.
+/// The keyboard and its controller (firmware boot only). Absent if an older version started the
+/// machine.
 pub const KEYBOARD: SectionKind = kind(26, "keyboard");
 
 /// Hypervisor state of a Xen guest: the addresses of its shared structures, and its event channels.
 pub const XEN: SectionKind = kind(27, "xen");
 
-/// The run state and the timer of one vCPU of such a guest; the instance is its index.
+/// The run state and timer of one Xen vCPU; the instance is its index.
 pub const XEN_VCPU: SectionKind = kind(28, "xen-vcpu");
 
 /// All known kinds.

@@ -18,9 +18,9 @@ pub use image::{
 };
 pub use kind::SectionKind;
 
-/// Longest state image, bytes. Eight vCPUs and a dozen devices need less than 200 KiB.
+/// Maximum image size in bytes. Eight vCPUs and a dozen devices need less than 200 KiB.
 pub const STATE_BYTES_MAX: usize = 16 << 20;
-/// Longest payload of a section, bytes.
+/// Maximum section payload in bytes.
 pub const SECTION_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of sections in an image.
 pub const SECTIONS_MAX: usize = 1024;
@@ -114,12 +114,12 @@ pub enum StateError {
         /// The newest supported version.
         newest: u32,
     },
-    /// There are bytes behind the last field.
+    /// There are trailing bytes after the last field.
     #[error("state: {left} bytes after the last field of {field}")]
     Trailing {
         /// The structure being decoded.
         field: &'static str,
-        /// The number of these bytes.
+        /// The number of trailing bytes.
         left: usize,
     },
     /// A field has an invalid value.
@@ -135,7 +135,7 @@ pub enum StateError {
 }
 
 impl StateError {
-    /// The error of an invalid value.
+    /// Creates an invalid-value error.
     pub fn value(
         field: &'static str,
         value: impl std::fmt::Display,

@@ -26,7 +26,7 @@ fn states() -> impl Strategy<Value = MachineState> {
 
 proptest! {
     #[test]
-    fn images_are_read_as_they_were_written(state in states()) {
+    fn images_round_trip(state in states()) {
         prop_assert_eq!(decode(&encode(&state).unwrap()).unwrap(), state);
     }
 
@@ -52,7 +52,7 @@ proptest! {
     }
 
     #[test]
-    fn every_cut_is_noticed(state in states(), at in any::<prop::sample::Index>()) {
+    fn truncation_is_detected(state in states(), at in any::<prop::sample::Index>()) {
         let bytes = encode(&state).unwrap();
         prop_assert!(decode(&bytes[..at.index(bytes.len())]).is_err());
     }
@@ -89,14 +89,14 @@ fn duplicate_sections_are_refused() {
 }
 
 #[test]
-fn a_newer_section_names_what_is_accepted() {
+fn version_error_lists_supported_versions() {
     let section = section(kind::VCPU, 2, 3, |_| {});
     let error = fields(&section, 2).unwrap_err().to_string();
     assert_eq!(error, "state: section vcpu/2 has version 3; accepted: 1 to 2");
 }
 
 #[test]
-fn fields_read_as_they_were_written() {
+fn fields_round_trip() {
     let mut e = Encoder::new();
     e.u8(1);
     e.bool(true);

@@ -12,8 +12,8 @@ use crate::migratable::{MigratableDisk, MigratableVm};
 use crate::virtio::blk::tracker::{BLOCK_BYTES, BlockSet};
 use crate::virtio::blk::{DirectIo, Volume};
 
-/// Maximum number of bytes that are in the page cache only. A sync must be short: the source waits
-/// for it, in the pause too.
+/// Maximum number of unsynced bytes in the page cache. Syncs must be short because the source waits
+/// for them, including during the downtime.
 const UNSYNCED_BYTES_MAX: u64 = 32 << 20;
 /// Writeback of a range of at least this length starts at once. Shorter ones wait for the sync.
 const WRITEBACK_BYTES_MIN: u64 = 64 << 10;
@@ -21,7 +21,7 @@ const WRITEBACK_BYTES_MIN: u64 = 64 << 10;
 /// cache, which merges them.
 const DIRECT_IO_BYTES_MIN: usize = 256 << 10;
 
-/// The disks that are filled by the threads of all connections.
+/// The destination's disks, written by the threads of all connections.
 #[derive(Default)]
 pub(super) struct DestinationDisks {
     /// By the disk's index in the shape; `None` for disks that both hosts share.
@@ -31,7 +31,7 @@ pub(super) struct DestinationDisks {
     syncing: Mutex<()>,
 }
 
-/// A disk that is filled.
+/// A disk that is being received.
 struct ReceivedDisk {
     volume: Volume,
     /// Free descriptors for direct I/O, at most one for each connection.
@@ -73,7 +73,8 @@ impl ReceivedDisk {
         is_written
     }
 
-    /// Zeroes a range. No other thread writes it at the same time, as a pass has each block once.
+    /// Zeroes a range. No other thread writes it concurrently, because a round sends each block
+    /// only once.
     fn clear(&self, offset: u64, bytes: u64) -> io::Result<()> {
         let Some(written) = &self.written else { return self.volume.clear(offset, bytes) };
         let (mut at, end) = (offset / BLOCK_BYTES * BLOCK_BYTES, offset + bytes);
@@ -110,8 +111,7 @@ impl DestinationDisks {
         Ok((Self { targets, unsynced: AtomicU64::new(1), ..Self::default() }, zeroed))
     }
 
-    /// Writes the extents of a message. `data` has the bytes of those that are not zero, one after
-    /// the other.
+    /// Writes the extents of a message. `data` is the concatenated content of the non-zero extents.
     pub(super) fn write(&self, extents: &[Extent], mut data: &[u8]) -> Result<(), MigrationError> {
         let targets = self.targets.read();
         let mut unsynced = 0;
@@ -140,7 +140,7 @@ impl DestinationDisks {
 
     /// Makes all data durable that any thread wrote before this call.
     pub(super) fn sync(&self) -> Result<(), MigrationError> {
-        // A thread that comes during a sync waits for it, as its data may be part of it.
+        // Wait for any sync in progress, because it may cover this thread's data.
         let _syncing = lock(&self.syncing);
         if self.unsynced.swap(0, Ordering::SeqCst) == 0 {
             return Ok(());

@@ -63,8 +63,8 @@ impl Inbox {
         self.more.notify_all();
     }
 
-    /// Receives the payload of a PAGES or DISK message. It is counted after it was written, and
-    /// synced if that was due, so that data whose writing failed are not counted.
+    /// Receives the payload of a PAGES or DISK message. The data is counted only after the write
+    /// and any due sync have succeeded.
     pub(super) fn receive_data(
         &self,
         link: &mut Link,
@@ -170,8 +170,8 @@ impl Inbox {
     }
 }
 
-/// Receives the table at the beginning of a payload of this length. Returns its bytes, the number
-/// of its entries, and the length of the data behind it.
+/// Receives the table at the start of a `length`-byte payload. Returns the table, its entry count
+/// and the length of the data that follows.
 fn receive_table(
     link: &mut Link,
     length: usize,

@@ -22,13 +22,13 @@ const STACK_BYTES: usize = 128 << 10;
 struct JoinCheck {
     migration_id: String,
     token: String,
-    /// Whether each connection has joined, by index. That of HELLO has.
+    /// Whether each connection has joined, by index. Index 0, the HELLO connection, is always set.
     joined: Mutex<Vec<bool>>,
 }
 
 impl JoinCheck {
-    /// Accepts a connection that belongs to the migration and whose index is free; the error is for
-    /// the peer.
+    /// Accepts a connection that belongs to the migration and has an unused index. The error text
+    /// is sent to the peer.
     fn accept(&self, payload: &[u8]) -> Result<(), String> {
         let join = Join::decode(payload).map_err(|error| error.to_string())?;
         let known =
@@ -49,7 +49,7 @@ impl JoinCheck {
     }
 }
 
-/// The further connections and their threads, which end when this is dropped.
+/// The additional connections and their threads. Dropping it stops the threads.
 pub(super) struct Receivers {
     check: Arc<JoinCheck>,
     threads: Vec<(TcpStream, JoinHandle<()>)>,
@@ -74,7 +74,7 @@ impl Receivers {
         joined.iter().all(|joined| *joined)
     }
 
-    /// Whether there are no further connections.
+    /// Whether there are no additional connections.
     pub(super) fn are_none(&self) -> bool {
         self.threads.is_empty()
     }
@@ -102,7 +102,7 @@ impl Receivers {
 impl Drop for Receivers {
     fn drop(&mut self) {
         for (socket, thread) in self.threads.drain(..) {
-            // Ends a thread that waits for the network. Fails when the connection is broken.
+            // Unblocks a thread in network I/O. Fails if the connection is already broken.
             let _ = socket.shutdown(Shutdown::Both);
             if thread.join().is_err() {
                 tracing::error!("a migration connection thread panicked");
@@ -124,7 +124,7 @@ fn receive(mut link: Link, check: &JoinCheck, inbox: &Inbox, priority: LowPriori
         let _ = link.send(MessageKind::Refuse, &wire::encode_reason(&why));
         return link.close();
     }
-    // The leading thread checks whether all have joined.
+    // Wake the main migration thread to check whether all connections have joined.
     inbox.failure.wake();
     let Err(error) = receive_all(&mut link, inbox, priority);
     inbox.fail(error);
@@ -139,8 +139,8 @@ fn receive_all(
     link.send(MessageKind::Joined, &[])?;
     let mut buffer = Vec::new();
     loop {
-        // Without a timeout, as the source may use the other connections alone. The leading thread
-        // shuts this one down when the migration ends, and keepalive detects a lost source.
+        // No timeout, because the source may use only the other connections. The main migration
+        // thread shuts this one down when the migration ends, and keepalive detects a lost source.
         let waited = wait_for(&[link.stream().as_fd()], None);
         waited.map_err(MigrationError::link("receiving"))?;
         let message = link.receive(IDLE_TIMEOUT)?;

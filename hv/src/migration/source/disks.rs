@@ -21,9 +21,9 @@ pub(super) struct LocalDisk {
 /// The guest's disks.
 #[derive(Default)]
 pub(super) struct SourceDisks {
-    /// Those whose content is copied.
+    /// The disks whose content is copied.
     local: Vec<LocalDisk>,
-    /// All disks, also those that both hosts share.
+    /// All disks, including shared ones.
     all: Vec<MigratableDisk>,
     /// The blocks that the next pass sends, for each local disk; `None` before the first pass.
     dirty: Option<Vec<BlockSet>>,
@@ -56,8 +56,8 @@ impl SourceDisks {
         Ok(())
     }
 
-    /// Begins a pass. Returns whether it is the first, the local disks, and the blocks to send of
-    /// each of them; the first pass has none, as it sends all that is allocated.
+    /// Begins a round. Returns whether it is the first, the local disks, and each disk's dirty
+    /// blocks. The first round has no dirty sets, because it sends all allocated blocks.
     pub(super) fn begin_pass(&mut self) -> (bool, Vec<LocalDisk>, Vec<BlockSet>) {
         let first = self.dirty.is_none();
         if first {
@@ -72,8 +72,7 @@ impl SourceDisks {
         (first, self.local.clone(), blocks)
     }
 
-    /// Adds the blocks that were written since the last call to those of the next pass. Returns the
-    /// length of all of them.
+    /// Adds newly written blocks to the next round. Returns that round's total size in bytes.
     pub(super) fn collect_written(&mut self) -> u64 {
         let Some(dirty) = &mut self.dirty else { return 0 };
         for (blocks, disk) in dirty.iter_mut().zip(&self.local) {

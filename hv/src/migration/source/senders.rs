@@ -24,7 +24,7 @@ use crate::memory::GuestMemory;
 
 /// Maximum number of messages in the queue for each thread, so that the threads are busy while the
 /// mover reads from a disk or sends a message itself.
-const WAITING_MAX: usize = 2;
+const QUEUED_PER_THREAD_MAX: usize = 2;
 const STACK_BYTES: usize = 128 << 10;
 
 /// A PAGES or DISK message.
@@ -61,7 +61,7 @@ impl DataMessage {
         self.table.len() + self.data_bytes
     }
 
-    /// Its length on the wire, bytes.
+    /// Size on the wire, in bytes.
     pub(super) fn bytes(&self) -> u64 {
         (HEADER_BYTES + self.length()) as u64
     }
@@ -99,8 +99,8 @@ impl DataMessage {
 pub(super) struct BufferPool(Vec<Vec<u8>>);
 
 impl BufferPool {
-    /// A free or a new buffer. There is at most one more than there are messages in the queue or
-    /// being sent.
+    /// Reuses or allocates a buffer. The number of buffers is at most the number of queued and
+    /// in-flight messages plus one.
     pub(super) fn take(&mut self) -> Vec<u8> {
         self.0.pop().unwrap_or_else(|| vec![0; DATA_BYTES_MAX])
     }
@@ -133,8 +133,8 @@ impl SendQueue {
         self.state.lock()
     }
 
-    /// Waits for the next message; `None` at the end. The migration has its own time limits, and
-    /// ends this when it ends.
+    /// Waits for the next message, or returns `None` on shutdown. No timeout is needed: the
+    /// migration has its own time limits and shuts the queue down when it ends.
     fn next(&self) -> Option<DataMessage> {
         let mut state = self.state();
         loop {
@@ -163,7 +163,7 @@ impl SendQueue {
     }
 }
 
-/// The further connections and their threads, which end when this is dropped.
+/// The additional connections and their threads. Dropping it stops the threads.
 pub(super) struct Senders {
     queue: Arc<SendQueue>,
     threads: Vec<(TcpStream, JoinHandle<()>)>,
@@ -217,7 +217,7 @@ impl Senders {
         self.queue.failure.check()?;
         let mut state = self.queue.state();
         buffers.0.append(&mut state.buffers);
-        if state.messages.len() >= WAITING_MAX * self.threads.len() {
+        if state.messages.len() >= QUEUED_PER_THREAD_MAX * self.threads.len() {
             return Ok(Some(message));
         }
         state.messages.push_back(message);
@@ -232,7 +232,7 @@ impl Drop for Senders {
         self.queue.state().ended = true;
         self.queue.more.notify_all();
         for (socket, thread) in self.threads.drain(..) {
-            // Ends a thread that waits for the network. Fails when the connection is broken.
+            // Unblocks a thread in network I/O. Fails if the connection is already broken.
             let _ = socket.shutdown(Shutdown::Both);
             if thread.join().is_err() {
                 tracing::error!("a migration connection thread panicked");

@@ -31,25 +31,26 @@ use crate::virtio::{
     VirtioDevice,
 };
 
-/// Maximum number of queues: more than this many vCPUs share them.
+/// Maximum number of queues. Additional vCPUs share them.
 pub(super) const QUEUES_MAX: usize = 4;
 const QUEUE_SIZE: u16 = 256;
 const QUEUE_SIZES: [u16; QUEUES_MAX] = [QUEUE_SIZE; QUEUES_MAX];
 /// Maximum number of data buffers of one request: all but its header and its status.
 const SEGMENTS_MAX: u32 = QUEUE_SIZE as u32 - 2;
-/// Maximum number of requests that begin in one turn, and their bytes. Both are bounded, as data in
-/// the page cache are copied within the turn.
+/// Maximum requests and bytes started per turn. Both are bounded because cached data is copied
+/// within the turn.
 const TURN_REQUESTS_MAX: usize = 64;
 const TURN_BYTES_MAX: u64 = 16 << 20;
-/// Requests are submitted each time they have this many bytes, so that the driver can continue with
-/// the first ones while the data of the others are copied.
+/// Submission batch size, so that the driver gets the first completions while later requests are
+/// still being copied.
 const SUBMIT_BYTES: u64 = 256 << 10;
-/// When this many bytes are in flight, no further request begins: a pause or a reset has to wait
-/// for them. The last request that began may exceed it.
+/// Limit on in-flight bytes, which a pause or reset must wait for. The last request started may
+/// exceed it.
 pub(super) const IN_FLIGHT_BYTES_MAX: u64 = 256 << 20;
 /// Delay before resubmitting requests that io_uring could not accept.
 const RETRY: Duration = Duration::from_millis(10);
-/// Errors of one volume that are logged while its machine exists: a guest must not fill the log.
+/// Maximum errors logged per volume over the machine's lifetime, so that a guest cannot flood the
+/// log.
 const ERRORS_LOGGED_MAX: u32 = 8;
 
 /// A virtio block device.
@@ -130,16 +131,16 @@ impl Blk {
         }
     }
 
-    /// Sets the rate limits that hold from now on.
+    /// Sets the rate limits.
     pub fn set_limits(&mut self, limits: DiskLimits, now: Instant) {
         self.throttle.set(limits, now);
     }
 
-    /// Measures the volume again and tells the guest when it has grown. Returns its length before
-    /// and now, in bytes.
+    /// Re-reads the volume's size and notifies the guest if it has grown. Returns the old and new
+    /// size in bytes.
     ///
     /// # Errors
-    /// When the volume has shrunk; then nothing has changed.
+    /// Fails without changing anything if the volume has shrunk.
     pub fn grow(&mut self, interrupt: &Interrupt) -> Result<(u64, u64), VolumeError> {
         let (before, now) = self.volume.measure_again()?;
         if now > before {
@@ -157,7 +158,8 @@ impl Blk {
         self.features & 1 << feature != 0
     }
 
-    /// The protocol of a foreign queue cannot advertise a discard limit.
+    /// The validation rules for `queue`. A foreign (Xen) queue has no discard limit, because its
+    /// protocol cannot advertise one.
     fn rules(&self, queue: &GuestQueue) -> Rules {
         Rules {
             sectors: self.volume.sectors(),
@@ -171,7 +173,7 @@ impl Blk {
     /// Begins the requests in a queue, as many as a turn allows.
     fn begin_requests(&mut self, turn: &mut Turn<'_>, index: usize) -> Result<TurnEnd, Violation> {
         let result = self.take_requests(turn, index);
-        // Also after an error: the requests that began before it must be submitted.
+        // Submit the requests already started, even after an error.
         self.submit_and_finish(turn)?;
         result
     }
@@ -182,7 +184,7 @@ impl Blk {
         self.submit(turn.now);
         self.finish(Some(&mut *turn))?;
         if self.retry.is_none() {
-            // Submits the rest of requests that were executed partly.
+            // Resubmit the remainder of short transfers.
             self.submit(turn.now);
         }
         Ok(())
@@ -234,7 +236,7 @@ impl Blk {
         Ok(TurnEnd::More)
     }
 
-    /// Handles the queue whose turn it is at the rate limits.
+    /// Processes the next rate-limited queue, if it is due.
     fn begin_rate_limited(&mut self, turn: &mut Turn<'_>) -> Result<(), Violation> {
         if let Some(index) = self.throttle.due(turn.now)
             && self.begin_requests(turn, index)? == TurnEnd::More
@@ -290,15 +292,15 @@ impl Blk {
         };
         let durable = !self.has(VIRTIO_BLK_F_FLUSH);
         let (operation, bytes) = match parsed.request {
-            Err(status) => return answer(turn, &completion, status).map(|()| Some(0)),
+            Err(status) => return complete_request(turn, &completion, status).map(|()| Some(0)),
             Ok(Request::Id(room)) => {
                 let status = self.write_id(&room);
                 completion.answer_bytes = parsed.room_bytes.min(ID_BYTES as u64);
-                return answer(turn, &completion, status).map(|()| Some(0));
+                return complete_request(turn, &completion, status).map(|()| Some(0));
             }
             Ok(Request::Read { offset, data }) => {
                 let Some(buffers) = buffers(turn.memory, &data) else {
-                    return answer(turn, &completion, Status::IoError).map(|()| Some(0));
+                    return complete_request(turn, &completion, Status::IoError).map(|()| Some(0));
                 };
                 completion.written = data;
                 completion.answer_bytes = parsed.room_bytes;
@@ -306,7 +308,7 @@ impl Blk {
             }
             Ok(Request::Write { offset, data }) => {
                 let Some(buffers) = buffers(turn.memory, &data) else {
-                    return answer(turn, &completion, Status::IoError).map(|()| Some(0));
+                    return complete_request(turn, &completion, Status::IoError).map(|()| Some(0));
                 };
                 let bytes = data.iter().map(|segment| u64::from(segment.len)).sum();
                 crate::meter::DISK_WRITTEN.add(bytes);
@@ -320,7 +322,7 @@ impl Blk {
             }
         };
         if operation.is_empty() {
-            return answer(turn, &completion, Status::Ok).map(|()| Some(0));
+            return complete_request(turn, &completion, Status::Ok).map(|()| Some(0));
         }
         self.in_flight[index] += 1;
         self.bytes_in_flight += bytes;
@@ -358,15 +360,16 @@ impl Blk {
         let mut result = Ok(());
         for FinishedJob { job, result: outcome } in done.drain(..) {
             let Job { operation, completion } = job;
-            // The second mark of a write, see `tracker`. Also after an error, which may come late.
+            // Mark the blocks a second time (see `tracker`), even on error: part of the write may
+            // have succeeded.
             self.volume.tracker().mark_all(&completion.changes);
             let status = self.status(&operation, outcome);
-            // The kernel wrote guest memory directly, and partly even when it failed.
+            // The kernel wrote guest memory directly; even a failed read may have written some.
             mark_written(&self.memory, completion.written.iter(), usize::MAX);
             self.in_flight[completion.queue] -= 1;
             self.bytes_in_flight -= completion.moved_bytes;
             if let (Some(turn), true) = (&mut turn, result.is_ok()) {
-                result = answer(turn, &completion, status);
+                result = complete_request(turn, &completion, status);
             }
         }
         self.done = done;
@@ -460,7 +463,7 @@ fn buffers(memory: &GuestMemory, segments: &[Segment]) -> Option<Buffers> {
 }
 
 /// Writes the request's status and returns its chain to the driver.
-fn answer(turn: &mut Turn<'_>, completion: &Completion, status: Status) -> Result<(), Violation> {
+fn complete_request(turn: &mut Turn<'_>, completion: &Completion, status: Status) -> Result<(), Violation> {
     // Cannot fail: the byte's address was checked with its chain.
     let _ = turn.memory.write_obj(status.byte(), completion.status);
     // The used length counts the bytes that are certainly written, from the chain's beginning on.
@@ -509,7 +512,7 @@ impl VirtioDevice for Blk {
         out.u32(SEGMENTS_MAX);
         out.u32(0);
         out.u32(block_bytes);
-        // Topology, writeback and a byte unused.
+        // Topology, writeback and one unused byte.
         out.u64(0);
         out.u16(0);
         out.u16(self.queues as u16);
@@ -541,7 +544,7 @@ impl VirtioDevice for Blk {
             Event::Queue(index) => end = self.begin_requests(turn, index)?,
             Event::Backend => {
                 self.finish(Some(&mut *turn))?;
-                // Submits the rest of requests that were executed partly.
+                // Resubmit the remainder of short transfers.
                 self.submit(turn.now);
             }
             Event::Timer => {

@@ -29,8 +29,8 @@ pub(super) struct Cost {
 }
 
 impl Cost {
-    /// A flush is free, as the writes that it makes durable were counted. A discard transfers no
-    /// bytes, but counts as one request a range.
+    /// A flush is free, because its writes were already counted. A discard costs no bytes but one
+    /// request per range.
     pub(super) fn of(request: &Request) -> Self {
         match request {
             Request::Read { data, .. } | Request::Write { data, .. } => {
@@ -78,8 +78,8 @@ impl Bucket {
         self.at = self.at.max(to);
     }
 
-    /// When this many tokens may be taken. For more than the burst the bucket has to be full, and
-    /// its level becomes negative.
+    /// The earliest time at which `cost` tokens are available. A cost above the burst needs a full
+    /// bucket and drives the level negative.
     fn ready(&self, cost: u64) -> Instant {
         let needed = i128::from(cost.min(self.burst)) * i128::from(NANOS_PER_SECOND) - self.level;
         let Ok(missing @ 1..) = u128::try_from(needed) else { return self.at };
@@ -98,8 +98,8 @@ impl Bucket {
 struct Budget {
     requests: Option<Bucket>,
     bytes: Option<Bucket>,
-    /// A queue waits. Then a request counts as begun at the moment when the limits allowed it, not
-    /// when the worker woke up: otherwise each delay of the worker would lower the rate.
+    /// Whether a queue is waiting. If so, a request is charged at the time it became eligible, not
+    /// when the worker woke up, so that wake-up latency does not lower the rate.
     waiting: bool,
 }
 
@@ -122,7 +122,7 @@ impl Budget {
         change(&mut self.bytes, limits.bytes_per_second, limits.bytes_burst);
     }
 
-    /// The buckets that limit a request of this cost. One that is free never waits.
+    /// The buckets that apply to `cost`. A zero cost is never limited.
     fn limited(&mut self, cost: Cost) -> impl Iterator<Item = (&mut Bucket, u64)> {
         let all = [(&mut self.requests, cost.requests), (&mut self.bytes, cost.bytes)];
         let taken = all.into_iter().filter(|(_, cost)| *cost > 0);
@@ -168,8 +168,8 @@ impl Throttle {
         self.retry_first(now);
     }
 
-    /// Takes the tokens for the next request of this queue and returns true; or returns false, and
-    /// the queue waits. A free request waits for no other queue.
+    /// Takes tokens for the next request of `queue`. Returns false, and adds the queue to the wait
+    /// list, if it must wait. Zero-cost requests always pass.
     pub(super) fn take(&mut self, queue: usize, cost: Cost, now: Instant) -> bool {
         if cost == Cost::default() {
             return true;
@@ -196,7 +196,7 @@ impl Throttle {
         false
     }
 
-    /// This queue has no request that waits for the limits.
+    /// Removes `queue` from the wait list.
     pub(super) fn stop_waiting(&mut self, queue: usize, now: Instant) {
         let first = self.line.front() == Some(&queue);
         self.line.retain(|waiting| *waiting != queue);

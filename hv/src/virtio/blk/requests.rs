@@ -21,8 +21,8 @@ use crate::virtio::Segment;
 const HEADER_BYTES: usize = 16;
 /// One range of a discard: sector u64, sectors u32, flags u32.
 const RANGE_BYTES: usize = 16;
-/// Maximum number of data of one request. Stock drivers stay below 4 MiB; without a bound one
-/// request could keep the disk busy for minutes, and a pause would wait for it.
+/// Maximum data size of a request. Stock drivers stay below 4 MiB; without a bound, one request
+/// could keep the disk busy for minutes and block a pause.
 pub(super) const REQUEST_BYTES_MAX: u64 = 64 << 20;
 /// Maximum ranges per discard or write-zeroes request, as advertised in the configuration.
 pub(super) const RANGES_MAX: usize = 16;
@@ -66,7 +66,7 @@ pub(super) struct Rules {
     pub(super) discard_sectors_max: u32,
 }
 
-/// A range of the volume, which lies within it.
+/// A validated byte range of the volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Span {
     pub(super) offset: u64,
@@ -138,14 +138,14 @@ fn parse_request(
     rules: &Rules,
 ) -> Result<Request, Status> {
     let [kind, _] = words(&header[..8]);
-    let sector = long(&header[8..]);
+    let sector = le_u64(&header[8..]);
     match kind {
         VIRTIO_BLK_T_IN if output.is_empty() => {
-            let offset = transfer(sector, length(&room), rules)?;
+            let offset = transfer_offset(sector, length(&room), rules)?;
             Ok(Request::Read { offset, data: room })
         }
         VIRTIO_BLK_T_OUT if room.is_empty() && !rules.read_only => {
-            let offset = transfer(sector, length(&output), rules)?;
+            let offset = transfer_offset(sector, length(&output), rules)?;
             Ok(Request::Write { offset, data: output })
         }
         VIRTIO_BLK_T_FLUSH => Ok(Request::Flush),
@@ -162,16 +162,16 @@ fn parse_request(
     }
 }
 
-/// The offset in the volume of a transfer of this many bytes from `sector` on.
-fn transfer(sector: u64, bytes: u64, rules: &Rules) -> Result<u64, Status> {
+/// Validates a transfer of `bytes` at `sector` and returns its byte offset.
+fn transfer_offset(sector: u64, bytes: u64, rules: &Rules) -> Result<u64, Status> {
     if bytes > REQUEST_BYTES_MAX || !bytes.is_multiple_of(SECTOR_BYTES) {
         return Err(Status::IoError);
     }
-    within(sector, bytes / SECTOR_BYTES, rules)
+    checked_offset(sector, bytes / SECTOR_BYTES, rules)
 }
 
 /// The offset of `sector`, if all the sectors lie within the volume.
-fn within(sector: u64, sectors: u64, rules: &Rules) -> Result<u64, Status> {
+fn checked_offset(sector: u64, sectors: u64, rules: &Rules) -> Result<u64, Status> {
     match sector.checked_add(sectors) {
         Some(end) if end <= rules.sectors => Ok(sector * SECTOR_BYTES),
         _ => Err(Status::IoError),
@@ -194,12 +194,12 @@ fn spans(
     let mut spans = Vec::new();
     let mut range = [0; RANGE_BYTES];
     while take_front(memory, &mut output, &mut range) {
-        let sector = long(&range[..8]);
+        let sector = le_u64(&range[..8]);
         let [sectors, flags] = words(&range[8..]);
         if flags & !flags_known != 0 {
             return Err(Status::Unsupported);
         }
-        let offset = within(sector, sectors.into(), rules)?;
+        let offset = checked_offset(sector, sectors.into(), rules)?;
         if sectors > sectors_max {
             return Err(Status::IoError);
         }
@@ -248,11 +248,11 @@ fn take_last_byte(segments: &mut Vec<Segment>) -> Option<GuestAddress> {
 
 /// Two little-endian words.
 fn words(bytes: &[u8]) -> [u32; 2] {
-    let both = long(bytes);
+    let both = le_u64(bytes);
     [both as u32, (both >> 32) as u32]
 }
 
-fn long(bytes: &[u8]) -> u64 {
+fn le_u64(bytes: &[u8]) -> u64 {
     let mut word = [0; 8];
     word.copy_from_slice(bytes);
     u64::from_le_bytes(word)

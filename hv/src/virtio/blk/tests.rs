@@ -251,10 +251,10 @@ struct Gate {
 struct GateState {
     held: Vec<Job>,
     done: Vec<FinishedJob>,
-    /// How many calls of `submit` still fail for lack of room.
+    /// Number of upcoming `submit` calls that fail as if the ring were full.
     refusals: u32,
     submitted: usize,
-    /// How often `submit` was called; each round of a wait for all jobs begins with one.
+    /// Number of `submit` calls. Each iteration of a drain starts with one.
     calls: usize,
     held_max: usize,
     /// Jobs are completed when they are submitted, without an event.

@@ -80,8 +80,8 @@ impl BlockSet {
         self.words.iter().all(|word| *word == 0)
     }
 
-    /// The first run of blocks that ends behind `offset`, as `(start, end)` in bytes; `start` is
-    /// not before `offset`, which is a multiple of [`BLOCK_BYTES`].
+    /// The first run of blocks at or after `offset`, as `(start, end)` in bytes. `offset` must be a
+    /// multiple of [`BLOCK_BYTES`].
     pub fn next_run(&self, offset: u64) -> Option<(u64, u64)> {
         let (first, end) = bitmap::next_run(&self.words, offset / BLOCK_BYTES)?;
         Some((first * BLOCK_BYTES, end * BLOCK_BYTES))
@@ -155,9 +155,9 @@ mod tests {
     }
 
     proptest! {
-        /// A set is the blocks that were touched, however they lie.
+        /// The set contains exactly the touched blocks, for any alignment.
         #[test]
-        fn a_set_holds_what_was_touched(
+        fn set_contains_exactly_the_touched_blocks(
             spans in prop::collection::vec((0u64..300 * BLOCK_BYTES, 0u64..5 * BLOCK_BYTES), 0..8),
         ) {
             let mut set = BlockSet::none(128 * BLOCK_BYTES + 512);
@@ -204,7 +204,7 @@ mod tests {
             let tracker = WriteTracker::default();
             // The bulk pass: tracking is on, then the block is read.
             let (mut block, mut version) = (0u64, 0u64);
-            // Writes in flight: what they write, and whether it is in the block.
+            // In-flight writes: the value, and whether it has reached the block.
             let mut in_flight: Vec<(u64, bool)> = vec![(u64::MAX, false)];
             tracker.start(BLOCK_BYTES);
             let mut copy = block;
@@ -233,7 +233,7 @@ mod tests {
                     },
                 }
             }
-            // The pause: all that is in flight ends, then the marks are taken a last time.
+            // Pause: all in-flight writes complete, then the marks are taken one last time.
             for (value, landed) in in_flight {
                 if !landed {
                     block = value;
@@ -247,10 +247,10 @@ mod tests {
         }
     }
 
-    /// The same with threads and a file's place taken by an atomic: writers never stop, the
-    /// reader copies what is marked.
+    /// The same property with real threads and atomics in place of a file: writers run continuously
+    /// while the reader copies marked blocks.
     #[test]
-    fn threads_miss_no_write_either() {
+    fn concurrent_writes_are_not_missed() {
         use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
         const BLOCKS: u64 = 8;
         let tracker = WriteTracker::default();
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn off_means_off() {
+    fn disabled_tracker_records_nothing() {
         let tracker = WriteTracker::default();
         tracker.mark(0, 512);
         assert!(!tracker.is_on() && tracker.take(BLOCK_BYTES).is_empty());

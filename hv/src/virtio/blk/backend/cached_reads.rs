@@ -20,17 +20,17 @@ use super::{FinishedJob, Job};
 use crate::virtio::DeferredWork;
 use crate::virtio::blk::volume::Volume;
 
-/// Maximum number of bytes of jobs that the worker takes at a time, so that the driver can continue
-/// with the first ones. The last job may exceed it.
+/// Maximum bytes per batch of deferred jobs, so that the driver gets the first completions early.
+/// The last job may exceed it.
 const DEFERRED_BYTES_MAX: u64 = 256 << 10;
 
-/// Jobs that wait for the worker, and those that it has taken.
+/// Cached reads that are queued for the worker or running on it.
 pub(super) struct CachedReads {
     results: Arc<Results>,
     waiting: VecDeque<Job>,
     /// How many jobs the worker has taken and not returned.
     taken: usize,
-    /// The event is signalled when the worker has finished, as another thread waits for it.
+    /// Whether the worker must signal the event on completion, because another thread is waiting.
     signals: bool,
 }
 
@@ -92,8 +92,8 @@ impl CachedReads {
         Some(Box::new(move || results.execute(jobs)))
     }
 
-    /// Returns the jobs that the worker has not taken, and has the event signalled for the others:
-    /// another thread waits for them, while the worker waits for the device's lock.
+    /// Takes back the queued jobs and enables event signalling for the running ones. Used when
+    /// another thread waits for them while holding the device's lock.
     pub(super) fn reclaim(&mut self) -> VecDeque<Job> {
         self.signals = true;
         self.results.lock().signals = true;

@@ -84,24 +84,24 @@ pub(super) struct FinishedJob {
     pub(super) result: io::Result<()>,
 }
 
-/// `iovec`s into guest memory. The transferred part is cut off at the front.
+/// `iovec`s into guest memory, advanced as data is transferred.
 #[derive(Debug)]
 pub(super) struct Buffers {
     list: Vec<libc::iovec>,
     first: usize,
 }
 
-// SAFETY: these are pointers into guest memory, which is mapped for all threads; the device that
-// made them keeps it mapped until the job has come back.
+// SAFETY: the pointers refer to guest memory, which is mapped for all threads. The device keeps it
+// mapped until the job completes.
 unsafe impl Send for Buffers {}
 
 impl Buffers {
-    /// Of a list in which none is empty.
+    /// Wraps a list of non-empty buffers.
     pub(super) fn new(list: Vec<libc::iovec>) -> Self {
         Self { list, first: 0 }
     }
 
-    /// Whether all is transferred.
+    /// Whether the transfer is complete.
     pub(super) fn is_empty(&self) -> bool {
         self.left().is_empty()
     }
@@ -115,7 +115,7 @@ impl Buffers {
         &self.list[self.first..]
     }
 
-    /// Cuts off the first `bytes`, which were transferred.
+    /// Advances past `bytes` transferred bytes.
     fn advance(&mut self, mut bytes: usize) {
         while bytes > 0 && self.first < self.list.len() {
             let buffer = &mut self.list[self.first];
@@ -158,7 +158,7 @@ pub(super) trait Backend: Send {
         None
     }
 
-    /// Whether there are such jobs.
+    /// Whether any deferred work is queued.
     fn has_deferred_work(&self) -> bool {
         false
     }
@@ -236,7 +236,8 @@ fn transfer(
     while !buffers.is_empty() {
         let left = buffers.left();
         let (first, count) = (left.as_ptr(), left.len() as libc::c_int);
-        // SAFETY: the caller of `Backend::start` vouches for the buffers, and the count is theirs.
+        // SAFETY: the caller of `Backend::start` guarantees that the buffers are valid, and the
+        // count matches.
         let moved = unsafe { call(volume.fd(), first, count, offset as i64) };
         match usize::try_from(moved) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),

@@ -24,7 +24,7 @@ pub(in crate::virtio::blk) struct ThreadBackend {
     thread: Option<JoinHandle<()>>,
 }
 
-/// Jobs on their way to the thread and back.
+/// Pending and finished jobs, shared with the thread.
 struct JobQueue {
     volume: Arc<Volume>,
     /// Readable when there are finished jobs.
@@ -33,7 +33,7 @@ struct JobQueue {
     changed: Condvar,
 }
 
-/// Together they never hold more than the jobs in flight, which the device bounds.
+/// The lists are bounded by the device's limit on in-flight jobs.
 #[derive(Default)]
 struct JobLists {
     waiting: VecDeque<Job>,

@@ -37,9 +37,9 @@ const RETRY: Duration = Duration::from_millis(10);
 /// User data of the entry that polls `event`. That of a job is its index.
 const EVENT: u64 = u64::MAX;
 
-/// A ring that does only what this backend asks of it. Filters of system calls do not see what a
-/// ring does: without the restrictions a guest that has taken over its VMM could open files and
-/// sockets through it.
+/// Creates a ring restricted to the opcodes that this backend uses. Seccomp does not filter
+/// io_uring operations, so a compromised VMM could otherwise open files and sockets through the
+/// ring.
 pub(super) fn restricted_ring(entries: u32, completions: u32) -> io::Result<IoUring> {
     let mut builder = IoUring::builder();
     builder.setup_cqsize(completions);
@@ -48,7 +48,7 @@ pub(super) fn restricted_ring(entries: u32, completions: u32) -> io::Result<IoUr
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => return builder.build(entries),
         ring => ring?,
     };
-    // Linux before 5.15 does not know it, and has its own limit.
+    // Unsupported before Linux 5.15, which applies its own limit.
     let _ = ring.submitter().register_iowq_max_workers(&mut KERNEL_WORKERS_MAX.clone());
     let operations =
         [opcode::Readv::CODE, opcode::Writev::CODE, opcode::Fsync::CODE, opcode::PollAdd::CODE];
@@ -63,15 +63,15 @@ pub(in crate::virtio::blk) struct UringBackend {
     ring: IoUring,
     jobs: Vec<Option<Slot>>,
     free: Vec<usize>,
-    /// Jobs of `jobs` that are not in the ring yet.
+    /// Indices into `jobs` that are not in the submission queue yet.
     waiting: VecDeque<usize>,
     /// Executes discards and zeroing.
     helper: ThreadBackend,
     /// Executes cached reads, where io_uring is slow at it.
     cached_reads: CachedReads,
-    /// Whether that is so for this volume; `None` before the first read.
+    /// Whether this volume uses `cached_reads`; `None` before the first read.
     defers_cached_reads: Option<bool>,
-    /// Signalled by these two when they have finished jobs.
+    /// Signalled by `helper` and `cached_reads` when jobs finish.
     event: Arc<EventFd>,
     /// The ring has an entry that completes when `event` is signalled.
     watches_event: bool,
@@ -253,7 +253,7 @@ impl Backend for UringBackend {
 
     unsafe fn start(&mut self, job: Job) {
         if matches!(job.operation, Operation::Discard { .. } | Operation::Zero { .. }) {
-            // SAFETY: the caller vouches for the job.
+            // SAFETY: the caller guarantees that the job's buffers stay valid.
             unsafe { self.helper.start(job) };
         } else if self.is_deferred(&job.operation) {
             self.cached_reads.start(job);
@@ -320,13 +320,13 @@ impl Drop for UringBackend {
 mod tests {
     use super::*;
 
-    /// A file that the VMM may open itself is not opened through a ring.
+    /// The ring cannot open a file, even one that the VMM itself may open.
     #[test]
-    fn a_ring_opens_nothing() {
+    fn restricted_ring_rejects_openat() {
         let mut ring = restricted_ring(4, 4).unwrap();
         let here = types::Fd(libc::AT_FDCWD);
         let open = opcode::OpenAt::new(here, c"/dev/null".as_ptr()).build().user_data(1);
-        // SAFETY: the entry points to a string that lives for ever.
+        // SAFETY: the entry points to a static string.
         unsafe { ring.submission().push(&open) }.unwrap();
         ring.submit_and_wait(1).unwrap();
         let answers: Vec<_> = ring.completion().map(|answer| answer.result()).collect();

@@ -45,7 +45,7 @@ fn a_pause_waits_for_requests_in_flight() {
         });
         wait_until("somebody waits for them", || gate.calls() > calls);
         for _ in 0..3 {
-            // Time for a pause that does not wait.
+            // Give a faulty pause time to return early.
             std::thread::sleep(Duration::from_millis(2));
             assert!(!*done.lock().unwrap(), "paused with requests in flight");
             gate.release(0, Ok(()));
@@ -64,7 +64,7 @@ fn a_pause_waits_for_requests_in_flight() {
     bench.driver.wait_used(0);
 }
 
-/// A pause fails after a time limit when the host's disk does not answer, and the device goes on.
+/// A pause times out if the host's disk hangs, and the device keeps running.
 #[test]
 fn a_pause_has_a_time_limit() {
     let (mut bench, gate) = gated();
@@ -146,9 +146,9 @@ fn requests_in_flight_are_bounded_by_the_queue() {
     assert_eq!(bench.driver.start(ALL), 15);
 }
 
-/// When the kernel does not accept a request for lack of room, the device retries without a kick.
+/// If the kernel cannot accept a request, the device retries without a kick.
 #[test]
-fn requests_are_retried_when_the_kernel_has_room() {
+fn failed_submissions_are_retried() {
     let (mut bench, gate) = gated();
     gate.state.lock().unwrap().refusals = 3;
     bench.put(0, 0, TestRequest { kind: FLUSH_KIND, ..TestRequest::default() });

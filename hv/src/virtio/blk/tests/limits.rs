@@ -10,7 +10,7 @@ use super::super::limits::{Cost, Throttle};
 use super::*;
 
 const SECOND: u128 = 1_000_000_000;
-/// The worker of the simulation is at most this late; the throttle compensates more than that.
+/// Maximum simulated wake-up latency, which is less than the throttle compensates for.
 const LATE_MS_MAX: u64 = 50;
 
 /// A request that was begun: the time since the start, and its cost.
@@ -20,8 +20,8 @@ struct StartedRequest {
     cost: Cost,
 }
 
-/// Passes queues that are full from the start through a throttle, as the device does, with a worker
-/// that is late each time.
+/// Drains pre-filled queues through a throttle as the device does, with the wake-up latencies in
+/// `late`.
 fn run(limits: DiskLimits, mut queues: Vec<Vec<Cost>>, late: &[u64]) -> Vec<StartedRequest> {
     let start = Instant::now();
     let mut throttle = Throttle::default();
@@ -58,7 +58,7 @@ fn requests(bytes: &[u64]) -> Vec<Cost> {
     bytes.iter().map(|bytes| Cost { requests: 1, bytes: *bytes }).collect()
 }
 
-/// The earliest time of a request, if requests of the cost `before` began with a full bucket.
+/// The earliest start of a request after `before` tokens were taken from an initially full bucket.
 fn earliest_ns(before: u64, cost: u64, rate: u64, burst: u64) -> u128 {
     let needed = (before + cost.min(burst)).saturating_sub(burst);
     (u128::from(needed) * SECOND).div_ceil(u128::from(rate))

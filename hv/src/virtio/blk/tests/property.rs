@@ -13,7 +13,7 @@ struct Step {
     byte: u8,
 }
 
-/// Sectors of each slot, so that what is in flight together does not overlap.
+/// Sectors per slot, so that concurrent requests do not overlap.
 const PART: u64 = 10;
 const SLOTS: usize = 6;
 
@@ -24,7 +24,7 @@ fn steps() -> impl Strategy<Value = Vec<Vec<Step>>> {
     prop::collection::vec(prop::collection::vec(step, 1..=SLOTS), 1..12)
 }
 
-/// The status that the model expects, after doing the same to `model`.
+/// Applies `step` to `model` and returns the expected status.
 fn expected(model: &mut [u8], step: &Step, sector: u64) -> u8 {
     let (start, end) = (sector as usize * 512, (sector as usize + step.sectors as usize) * 512);
     match step.kind {
@@ -42,7 +42,7 @@ proptest! {
 
     /// The device behaves like a vector of bytes, whichever requests run concurrently.
     #[test]
-    fn a_disk_is_like_a_model(batches in steps()) {
+    fn device_matches_the_model(batches in steps()) {
         for which in backends() {
             let mut bench = Bench::new(which);
             let mut model = contents(SECTORS);

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn every_kind_of_request_does_what_it_says() {
+fn every_request_type_works() {
     for which in backends() {
         let mut bench = Bench::new(which);
         let before = contents(SECTORS);
@@ -41,7 +41,7 @@ fn every_kind_of_request_does_what_it_says() {
 }
 
 #[test]
-fn the_configuration_says_what_the_volume_is() {
+fn config_space_describes_the_volume() {
     let bench = Bench::new(BackendKind::ThreadBackend);
     let config = bench.config();
     let word = |at: usize| u32::from_le_bytes(config[at..at + 4].try_into().unwrap());
@@ -61,9 +61,9 @@ fn the_configuration_says_what_the_volume_is() {
     }
 }
 
-/// Header, data and status may be cut into descriptors anywhere.
+/// Header, data and status may be split across descriptors at any offset.
 #[test]
-fn chains_may_be_cut_anywhere() {
+fn chains_may_be_split_anywhere() {
     for which in backends() {
         let mut bench = Bench::new(which);
         let data: Vec<u8> = (0..512u32).map(|at| (at * 5) as u8).collect();
@@ -83,7 +83,7 @@ fn chains_may_be_cut_anywhere() {
         assert_eq!(bench.status(0), OK);
         assert_eq!(bench.on_disk()[3 * 512..4 * 512], data);
 
-        // The status behind the data, in one buffer.
+        // Data and status share one buffer.
         bench.put(0, 0, TestRequest { kind: IN, sector: 3, ..TestRequest::default() });
         bench.driver.descriptor(0, 1, (BUFFERS + ROOM, 513, WRITE, 0));
         bench.driver.kick(0);
@@ -93,9 +93,9 @@ fn chains_may_be_cut_anywhere() {
     }
 }
 
-/// A chain without a place for the status stops the device, until the guest resets it.
+/// A chain without a status byte stops the device until the guest resets it.
 #[test]
-fn chains_that_cannot_be_answered_stop_the_device() {
+fn malformed_chains_stop_the_device() {
     let mut bench = Bench::new(BackendKind::ThreadBackend);
     type Violation = fn(&mut TestDriver);
     let crimes: [Violation; 5] = [
@@ -264,7 +264,7 @@ fn a_flush_is_completed_after_the_volume_is_flushed() {
     gate.release(0, Ok(()));
     assert_eq!((bench.driver.wait_used(0).0, bench.status(1)), (4, OK));
 
-    // A flush that fails says so.
+    // A failed flush reports an error.
     bench.put(0, 1, TestRequest { kind: FLUSH_KIND, ..TestRequest::default() });
     bench.driver.kick(0);
     wait_until("it is in flight", || gate.submitted() == 1 && gate.held() == 1);
