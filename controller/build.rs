@@ -56,7 +56,7 @@ fn add(list: &mut String, url: &str, path: &Path) -> Outcome {
         .map(|entry| entry.map(|entry| entry.file_name()))
         .collect::<Result<Vec<_>, _>>()?;
     names.sort();
-    // Editors leave hidden files beside those that they have open.
+    // Skip hidden files, such as editor swap files.
     names.retain(|name| !name.to_string_lossy().starts_with('.'));
     names
         .iter()

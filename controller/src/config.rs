@@ -139,35 +139,35 @@ pub struct Args {
 /// The validated settings of a controller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// This member.
+    /// This controller's member id.
     pub id: MemberId,
-    /// Its data.
+    /// The data directory.
     pub data_dir: PathBuf,
     /// The gRPC listen address.
     pub listen: SocketAddr,
     /// The advertised `host:port`.
     pub advertise: String,
-    /// The cluster.
+    /// The cluster name.
     pub cluster_id: String,
-    /// The `host:port` of members, this one's too.
+    /// The `host:port` of each member, including this one.
     pub members: BTreeMap<MemberId, String>,
-    /// An empty data directory waits for the group's state.
+    /// With an empty data directory, join an existing cluster instead of creating one.
     pub join: bool,
     /// The CA directory. TLS is disabled without it.
     pub tls_dir: Option<PathBuf>,
     /// TLS and authentication are required.
     pub require_tls: bool,
-    /// Where health checks alone are answered.
+    /// The listen address that serves only health checks.
     pub health_listen: Option<SocketAddr>,
     /// Where `/metrics` is served.
     pub metrics_listen: Option<SocketAddr>,
     /// The port of the REST API and the web UI.
     pub web: Option<WebConfig>,
-    /// Collector of traces.
+    /// The URL of the trace collector.
     pub otlp_endpoint: Option<String>,
-    /// After this, a silent node is lost.
+    /// Time without a heartbeat after which a node is marked LOST.
     pub node_lease: Duration,
-    /// How often agents report at least.
+    /// Maximum time between agent reports.
     pub report_interval: Duration,
     /// Maximum number of stored operations and request ids.
     pub history_max: u32,
@@ -202,7 +202,7 @@ pub struct ConfigError {
     expected: String,
 }
 
-fn wrong(flag: &'static str, value: impl ToString, expected: impl Into<String>) -> ConfigError {
+fn invalid_flag(flag: &'static str, value: impl ToString, expected: impl Into<String>) -> ConfigError {
     ConfigError { flag, value: value.to_string(), expected: expected.into() }
 }
 
@@ -210,7 +210,7 @@ impl ConfigError {
     /// An error for `flag`; `expected` describes the accepted values.
     #[must_use]
     pub fn new(flag: &'static str, value: &str, expected: &str) -> Self {
-        wrong(flag, value, expected)
+        invalid_flag(flag, value, expected)
     }
 }
 
@@ -221,19 +221,19 @@ impl Args {
     /// The first invalid flag.
     pub fn validate(self) -> Result<Config, ConfigError> {
         if self.id == 0 {
-            return Err(wrong("--id", 0, "members are numbered from 1"));
+            return Err(invalid_flag("--id", 0, "members are numbered from 1"));
         }
         parse_value::<ClusterId>("--cluster-id", &self.cluster_id)?;
         if self.data_dir.as_os_str().is_empty() {
-            return Err(wrong("--data-dir", "", "expected the path of a directory"));
+            return Err(invalid_flag("--data-dir", "", "expected the path of a directory"));
         }
         let listen = self.listen.as_deref().unwrap_or("0.0.0.0:7400");
         let listen: SocketAddr = listen
             .parse()
-            .map_err(|_| wrong("--listen", listen, "expected IP:PORT, such as 0.0.0.0:7400"))?;
+            .map_err(|_| invalid_flag("--listen", listen, "expected IP:PORT, such as 0.0.0.0:7400"))?;
         let (advertise, members) = self.addresses(listen)?;
         if self.join && members.len() < 2 {
-            return Err(wrong(
+            return Err(invalid_flag(
                 "--join",
                 "",
                 "requires --member for this controller and for at least one running member",
@@ -242,10 +242,10 @@ impl Args {
         let (node_lease, report_interval) = self.times()?;
         if let Some(file) = &self.admin_token_file {
             take_admin_token(file)
-                .map_err(|expected| wrong("--admin-token-file", file.display(), expected))?;
+                .map_err(|expected| invalid_flag("--admin-token-file", file.display(), expected))?;
         }
         if self.require_tls && self.tls_dir.is_none() {
-            return Err(wrong("--require-tls", "", "requires --tls-dir"));
+            return Err(invalid_flag("--require-tls", "", "requires --tls-dir"));
         }
         let web = self.web(&advertise)?;
         let secret_files = self.secret_files()?;
@@ -253,7 +253,7 @@ impl Args {
         let health_listen = health_listen
             .map(|listen| {
                 let expected = "expected IP:PORT, such as 0.0.0.0:7480";
-                listen.parse().map_err(|_| wrong("--health-listen", &listen, expected))
+                listen.parse().map_err(|_| invalid_flag("--health-listen", &listen, expected))
             })
             .transpose()?;
         Ok(Config {
@@ -283,7 +283,7 @@ impl Args {
             (true, Some(tls_dir), Some(admin_token_file)) => {
                 Ok(Some(SecretFiles { tls_dir, admin_token_file }))
             }
-            _ => Err(wrong(
+            _ => Err(invalid_flag(
                 "--allow-controller-join",
                 "",
                 "requires --tls-dir and --admin-token-file",
@@ -297,7 +297,7 @@ impl Args {
         };
         let listen: SocketAddr = text
             .parse()
-            .map_err(|_| wrong("--web-listen", text, "expected IP:PORT, such as 0.0.0.0:7443"))?;
+            .map_err(|_| invalid_flag("--web-listen", text, "expected IP:PORT, such as 0.0.0.0:7443"))?;
         let tls = match &self.web_tls_dir {
             Some(dir) => Some(WebTls::Files(dir.clone())),
             None if self.tls_dir.is_none()
@@ -327,10 +327,10 @@ impl Args {
         for text in self.members.iter().filter(|text| !text.is_empty()) {
             let (id, address) = parse_member(text)?;
             if members.values().any(|known| *known == address) {
-                return Err(wrong("--member", text, "two members have this address"));
+                return Err(invalid_flag("--member", text, "two members have this address"));
             }
             if members.insert(id, address).is_some() {
-                return Err(wrong("--member", text, "this member is named twice"));
+                return Err(invalid_flag("--member", text, "this member is named twice"));
             }
         }
         if let Some(address) = &self.advertise {
@@ -346,23 +346,23 @@ impl Args {
                 && listen.ip().is_unspecified()
             {
                 let expected = "other machines cannot connect to a wildcard address: add --advertise HOST:PORT";
-                return Err(wrong("--listen", listen, expected));
+                return Err(invalid_flag("--listen", listen, expected));
             }
             let address = self.advertise.clone().unwrap_or_else(|| listen.to_string());
             members.insert(self.id, address);
         }
         if members.len() > MEMBERS_MAX {
             let expected = format!("at most {MEMBERS_MAX} members are accepted");
-            return Err(wrong("--member", members.len(), expected));
+            return Err(invalid_flag("--member", members.len(), expected));
         }
         let ids: Vec<_> = members.keys().collect();
         let own = members.get(&self.id).ok_or_else(|| {
-            wrong("--id", self.id, format!("--member names {ids:?}; add this member to the list"))
+            invalid_flag("--id", self.id, format!("--member names {ids:?}; add this member to the list"))
         })?;
         match &self.advertise {
             Some(address) if address != own => {
                 let expected = format!("--member gives member {} the address {own}", self.id);
-                Err(wrong("--advertise", address, expected))
+                Err(invalid_flag("--advertise", address, expected))
             }
             _ => Ok((own.clone(), members)),
         }
@@ -372,13 +372,13 @@ impl Args {
         let lease = humantime::parse_duration(&self.node_lease)
             .ok()
             .filter(|lease| (NODE_LEASE_MIN..=NODE_LEASE_MAX).contains(lease))
-            .ok_or_else(|| wrong("--node-lease", &self.node_lease, "expected 3s to 10m"))?;
+            .ok_or_else(|| invalid_flag("--node-lease", &self.node_lease, "expected 3s to 10m"))?;
         let interval = humantime::parse_duration(&self.report_interval)
             .ok()
             .filter(|interval| (REPORT_INTERVAL_MIN..=lease / 3).contains(interval))
             .ok_or_else(|| {
                 let expected = "expected 100ms to a third of --node-lease";
-                wrong("--report-interval", &self.report_interval, expected)
+                invalid_flag("--report-interval", &self.report_interval, expected)
             })?;
         Ok((lease, interval))
     }
@@ -386,16 +386,16 @@ impl Args {
 
 fn parse_member(text: &str) -> Result<(MemberId, String), ConfigError> {
     let expected = "expected NUMBER=HOST:PORT with a number of 1 or more, such as 1=10.0.0.1:7400";
-    let (id, address) = text.split_once('=').ok_or_else(|| wrong("--member", text, expected))?;
-    let id: MemberId = id.parse().map_err(|_| wrong("--member", text, expected))?;
+    let (id, address) = text.split_once('=').ok_or_else(|| invalid_flag("--member", text, expected))?;
+    let id: MemberId = id.parse().map_err(|_| invalid_flag("--member", text, expected))?;
     if id == 0 {
-        return Err(wrong("--member", text, expected));
+        return Err(invalid_flag("--member", text, expected));
     }
     check_address("--member", address)?;
     Ok((id, address.to_owned()))
 }
 
-/// Whether others can call this `host:port`.
+/// Whether this is a valid `host:port` and not a wildcard address.
 #[must_use]
 pub fn is_address(address: &str) -> bool {
     check_address("", address).is_ok()
@@ -403,7 +403,7 @@ pub fn is_address(address: &str) -> bool {
 
 fn check_address(flag: &'static str, address: &str) -> Result<(), ConfigError> {
     if parse_value::<HostPort>(flag, address)?.is_wildcard() {
-        return Err(wrong(flag, address, "other machines cannot connect to a wildcard address"));
+        return Err(invalid_flag(flag, address, "other machines cannot connect to a wildcard address"));
     }
     Ok(())
 }
@@ -412,7 +412,7 @@ fn parse_value<T: FromStr<Err = Rejection>>(
     flag: &'static str,
     text: &str,
 ) -> Result<T, ConfigError> {
-    T::from_str(text).map_err(|error| wrong(flag, text, format!("expected {}", error.accepted)))
+    T::from_str(text).map_err(|error| invalid_flag(flag, text, format!("expected {}", error.accepted)))
 }
 
 #[cfg(test)]
@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn alone() {
+    fn single_member() {
         let config = parse("--id 1 --data-dir d --listen 127.0.0.1:7400 --cluster-id lab").unwrap();
         assert_eq!(config.members, BTreeMap::from([(1, "127.0.0.1:7400".to_owned())]));
     }

@@ -101,7 +101,7 @@ fn end(error: &dyn std::error::Error, code: u8) -> ExitCode {
     ExitCode::from(code)
 }
 
-/// Why the process ends.
+/// A fatal error.
 #[derive(Debug, thiserror::Error)]
 enum Error {
     #[error("cannot start the async runtime: {0}")]

@@ -21,7 +21,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::model::{SECURITY_KEY, SecurityRecord};
 use crate::store::{MemberId, Record, Store, Table, Versioned, View};
 
-/// How often connections with expired certificates are looked for.
+/// Interval for closing connections whose certificates have expired.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Record for MachineRecord {
@@ -81,7 +81,7 @@ impl Mtls {
         Self { links, dialer, credentials, authority, closed }
     }
 
-    /// Signs certificates; None without `--tls-dir`.
+    /// The CA that signs certificates; `None` without `--tls-dir`.
     #[must_use]
     pub fn authority(&self) -> Option<Arc<Authority>> {
         self.authority.as_ref().map(|newest| newest.borrow().clone())
@@ -146,7 +146,7 @@ pub(crate) fn is_revoked(row: &MachineRecord) -> bool {
     row.revoke_time.is_some()
 }
 
-/// The rows of a node's keys: more than one where it has joined again.
+/// The records of a node's keys. A node that has rejoined has several.
 pub(crate) fn machines(view: &View, node: &str) -> Vec<Versioned<MachineRecord>> {
     view.list::<MachineRecord>(&format!("{node}/"), "", usize::MAX)
 }

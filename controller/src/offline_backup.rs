@@ -32,10 +32,10 @@ pub struct BackupArgs {
 /// Why no backup was written.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// The data directory does not open.
+    /// The data directory cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// Its content is damaged.
+    /// The stored data is corrupt.
     #[error(transparent)]
     Read(#[from] Fatal),
     /// The member never received the cluster's state.

@@ -88,25 +88,25 @@ pub enum RestoreError {
     /// The backup belongs to another cluster.
     #[error("--cluster-id \"{flag}\": the backup belongs to cluster \"{file}\"")]
     Cluster {
-        /// The flag's.
+        /// The value of `--cluster-id`.
         flag: String,
-        /// The backup's.
+        /// The cluster id in the backup.
         file: String,
     },
-    /// A newer release has written it.
+    /// The backup was written by a newer release.
     #[error(
         "the backup has cluster version {file}, but this drover-controller supports only up to \
          {}: upgrade it",
         ClusterVersion::LATEST
     )]
     Version {
-        /// The backup's.
+        /// The backup's cluster version.
         file: ClusterVersion,
     },
-    /// There is something in the data directory.
+    /// The data directory is not empty.
     #[error("--data-dir {}: not empty: move its contents away, or use another directory", .0.display())]
     HasData(PathBuf),
-    /// The data directory does not open.
+    /// The data directory cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
     /// The data directory cannot be written.
@@ -181,7 +181,7 @@ fn read(path: &Path) -> Result<(String, State), RestoreError> {
         match content.read(&mut buffer) {
             Ok(0) => break,
             Ok(bytes) => reader.add(&buffer[..bytes]).map_err(damaged)?,
-            // The frame has no end, or its checksum is wrong.
+            // The zstd frame is truncated or has a bad checksum.
             Err(e)
                 if matches!(
                     e.kind(),
@@ -204,7 +204,7 @@ pub(crate) fn prepare(mut state: State) -> State {
     for row in view.all::<MemberRecord>() {
         txn = txn.delete::<MemberRecord>(row.value.key());
     }
-    // A volume that was garbage then may have come back since.
+    // A volume that was marked for deletion at backup time may be in use on that node again.
     for row in view.all::<GarbageRecord>() {
         txn = txn.delete::<GarbageRecord>(row.value.id);
     }

@@ -13,19 +13,19 @@ use crate::raft::SnapshotPieces;
 use crate::restore::MAGIC;
 use crate::store::State;
 
-/// Messages that wait for the caller.
+/// Maximum number of messages queued for the client.
 const QUEUE: usize = 4;
 /// zstd's own default.
 const LEVEL: i32 = 3;
 
-/// The file, message by message. The state is shared: a slow caller holds nothing up.
+/// Streams the backup file. The state is an immutable snapshot, so a slow client blocks no writers.
 pub(super) fn stream(
     cluster_id: &str,
     state: State,
 ) -> impl Stream<Item = Result<BackupClusterResponse, Status>> + use<> {
     let (messages, receiver) = mpsc::channel(QUEUE);
     let pieces = SnapshotPieces::new(cluster_id, state);
-    // A caller that takes nothing more has dropped the receiver, or its connection dies.
+    // The task stops early if the client drops the receiver or its connection fails.
     tokio::task::spawn_blocking(move || {
         if let Err(error) = write(pieces, &messages) {
             tracing::debug!(%error, "cluster backup interrupted");

@@ -51,10 +51,10 @@ impl DiskRead {
             clock_ms: cx.clock_ms(),
             ..RequestRecord::default()
         };
-        Ok(self.book(cx, view, Consumed { backups: 1, ..Consumed::default() })?.put(&receipt))
+        Ok(self.record_usage(cx, view, Consumed { backups: 1, ..Consumed::default() })?.put(&receipt))
     }
 
-    /// Books the bytes that were sent, and records a finished disk.
+    /// Records the bytes sent and, if the read is complete, marks the disk as finished.
     pub(super) fn end(
         &self,
         cx: &Context<'_>,
@@ -62,7 +62,7 @@ impl DiskRead {
         backup_bytes: u64,
         is_complete: bool,
     ) -> Result<Txn, Refusal> {
-        let txn = self.book(cx, view, Consumed { backup_bytes, ..Consumed::default() })?;
+        let txn = self.record_usage(cx, view, Consumed { backup_bytes, ..Consumed::default() })?;
         let Some(row) = view.get::<RequestRecord>(&self.receipt).filter(|_| is_complete) else {
             return Ok(txn);
         };
@@ -70,7 +70,7 @@ impl DiskRead {
         Ok(txn.unchanged(&row).put(&RequestRecord { answer, ..row.value }))
     }
 
-    fn book(&self, cx: &Context<'_>, view: &View, consumed: Consumed) -> Result<Txn, Refusal> {
+    fn record_usage(&self, cx: &Context<'_>, view: &View, consumed: Consumed) -> Result<Txn, Refusal> {
         let entry = UsageEntry {
             domain: self.domain.name(),
             domain_uid: self.domain_uid.clone(),

@@ -40,7 +40,7 @@ impl BillingService for Service {
         self.check_disk_space()?;
         let mut request = request.into_inner();
         let request_id = take(&mut request.request_id);
-        let order = |cx: &Context<'_>| self.order(cx, &request).map_err(in_order);
+        let order = |cx: &Context<'_>| self.order(cx, &request).map_err(with_order_field_names);
         Ok(Response::new(match request.validate_only {
             true => self.dry_run(|cx| unsaved(cx, order(cx)?)).await?,
             false => self.begin("OrderDomain", &request_id, &request, order).await?,
@@ -309,8 +309,8 @@ fn unused_id(cx: &Context<'_>) -> DomainId {
     }
 }
 
-/// Names a field of the domain's specification as the order calls it.
-fn in_order(mut refusal: Refusal) -> Refusal {
+/// Maps the domain spec field in a validation error to the corresponding field of the order.
+fn with_order_field_names(mut refusal: Refusal) -> Refusal {
     if let Refusal::Invalid { field, .. } = &mut refusal {
         *field = match field.trim_start_matches("domain.spec.") {
             "disks[0].size_bytes" => "plan.disk_bytes",

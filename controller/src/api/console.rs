@@ -58,7 +58,8 @@ impl Service {
         Ok(session.serve(agent.attach_screen(inputs).await?.into_inner()))
     }
 
-    /// The agent of the domain that the first message names, and the messages for it.
+    /// Connects to the agent of the domain named in the first message. Also returns the input
+    /// stream to forward.
     async fn find_agent<T: Send + 'static>(
         &self,
         mut input: Streaming<T>,

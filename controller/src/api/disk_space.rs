@@ -124,7 +124,7 @@ mod tests {
         grown.push(member(4, little, Role::Learner));
         assert!(check(&grown).is_ok());
         assert!(check(&[MemberStatus::default()]).is_ok());
-        // A small disk is not low for ever.
+        // The threshold scales down for small disks.
         assert!(!is_low(&DiskSpace { free_bytes: 200 << 20, bytes: 2 << 30 }));
         assert!(is_low(&DiskSpace { free_bytes: 90 << 20, bytes: 2 << 30 }));
     }

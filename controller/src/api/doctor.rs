@@ -32,7 +32,8 @@ const PEERS: usize = 3;
 /// Unknown volumes and snapshots that are listed for one node.
 const UNKNOWN_MAX: usize = 100;
 const AUTHORITY_DAYS_MIN: u64 = 30;
-/// Clock skew in seconds. The first disorders logs and traces; the second bills the wrong hours.
+/// Clock skew thresholds in seconds. At the warning level, logs and traces appear out of order; at
+/// the error level, usage is billed to the wrong hour.
 const SKEW_WARNING: f64 = 2.0;
 const SKEW_ERROR: f64 = 60.0;
 
@@ -192,7 +193,7 @@ impl Service {
         let before = now();
         let probed = timeout_at(deadline, agent.probe(ProbeRequest::default())).await;
         let there = probed.map_err(silent)??.get_ref().wall_us as f64 / 1e6;
-        // The agent has read its clock at some time between the two.
+        // The agent read its clock between `before` and now.
         let skew = (before - there).max(there - now()).max(0.0);
         let advice = "run an NTP client on all hosts and controllers: timedatectl set-ntp true";
         let clock = Finding::new(

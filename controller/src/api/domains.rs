@@ -132,7 +132,7 @@ impl DomainService for Service {
             node.as_ref().is_none_or(|node| row.value.node == node.as_str())
                 && request.labels.iter().all(|label| has(row, label))
         };
-        // The smallest index that has them all, from the last page's end on.
+        // Use the most selective index, starting after the previous page.
         let ids = match (&node, request.labels.first()) {
             (Some(node), _) => Some(world.concerning(node).map(domain_id).collect()),
             (None, Some(label)) => Some(world.labelled(label)),
@@ -146,7 +146,7 @@ impl DomainService for Service {
         };
         let (mut rows, mut stopped_at) = (Vec::new(), None);
         for (looked_at, row) in (1..).zip(candidates.filter(is_listed)) {
-            if search.is_empty() || mentions(&row.value, search) {
+            if search.is_empty() || matches_search(&row.value, search) {
                 rows.push(row);
             }
             if rows.len() > size || looked_at == SEARCHED_MAX {
@@ -345,8 +345,9 @@ impl DomainService for Service {
     }
 }
 
-/// Whether a search finds the domain. A tenant does not see labels, and so finds nothing by them.
-fn mentions(domain: &DomainRecord, search: &str) -> bool {
+/// Whether the domain matches a search. Labels are hidden from tenants, so their searches ignore
+/// labels.
+fn matches_search(domain: &DomainRecord, search: &str) -> bool {
     let has = |text: &String| {
         text.as_bytes()
             .windows(search.len())
@@ -366,7 +367,7 @@ fn domain_id(row: &Versioned<DomainRecord>) -> DomainId {
     DomainId::trusted(&row.value.id)
 }
 
-/// The answer to `validate_only`: the operation as it would be, without a name.
+/// Builds the response to `validate_only`: the operation that would be created, without a name.
 pub(super) fn unsaved(cx: &Context<'_>, begun: AcceptedOperation) -> Result<Operation, Refusal> {
     privileged::check_change(cx.world, &begun.txn)?;
     drop(admit(cx, begun.txn)?);

@@ -31,13 +31,13 @@ pub const ERROR_DOMAIN: &str = "drover";
 pub const LEADER_METADATA: &str = "drover-leader";
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
-/// Why a call was not carried out.
+/// The error of an API call.
 #[derive(Debug, thiserror::Error)]
 pub enum Fault {
-    /// The request cannot be carried out as it is.
+    /// The request was rejected.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// Another controller leads, or none.
+    /// This controller is not the leader.
     #[error("this controller is not the leader: try again")]
     NotLeading {
         /// The leader's address, if known.
@@ -52,24 +52,24 @@ pub enum Fault {
     /// Too many changes are waiting.
     #[error("this controller is overloaded: try again")]
     Busy,
-    /// The rows on which the decision rests kept changing.
+    /// Every attempt conflicted with a concurrent write.
     #[error("the request conflicted with concurrent changes: try again")]
     Contended,
     /// A node that has not yet reported to this leader may have capacity.
     #[error("not all nodes have reported their pools to the leader yet: try again")]
     AwaitsNodes,
-    /// The controller's process is ending.
+    /// The controller is shutting down.
     #[error("this controller is stopping: try again")]
     Stopping,
-    /// The change has more bytes than a transaction may.
+    /// The change exceeds the transaction size limit.
     #[error("the change is too large ({bytes} bytes)")]
     TooLarge {
-        /// Its size.
+        /// The size of the transaction.
         bytes: usize,
     },
 }
 
-/// The refusal of a field's value.
+/// Builds the error for an invalid field value.
 #[must_use]
 pub fn invalid(field: &str, value: &str, expected: &str) -> Refusal {
     Refusal::Invalid { field: field.into(), value: value.into(), expected: expected.into() }
@@ -145,13 +145,13 @@ impl From<Fault> for Status {
     }
 }
 
-/// Errors are sent in HTTP/2 headers, of which clients accept 16 KiB in all. Some texts are in them
-/// twice, and encoded. So every text is bounded here, wherever it comes from.
+/// Errors travel in HTTP/2 headers, which clients limit to 16 KiB in total. Some text appears twice
+/// and grows when encoded, so all error text is truncated here.
 const MESSAGE_BYTES_MAX: usize = 1024;
 const VIOLATIONS_MAX: usize = 16;
 const VIOLATION_BYTES_MAX: usize = 200;
 
-/// The beginning of a value, as it is shown in an error.
+/// Truncates a value for display in an error.
 pub(crate) fn excerpt(text: &str) -> String {
     const CHARS_MAX: usize = 80;
     let mut shown: String = text.chars().take(CHARS_MAX).collect();
@@ -283,7 +283,7 @@ pub fn compacted(from: u64, oldest: u64) -> Status {
     Status::with_error_details(Code::OutOfRange, message, details)
 }
 
-/// The code as the protocol spells it.
+/// The canonical name of a gRPC status code, such as `NOT_FOUND`.
 pub(crate) fn code_name(code: Code) -> String {
     let mut name = String::new();
     for letter in format!("{code:?}").chars() {
@@ -334,7 +334,7 @@ mod tests {
 
     #[test]
     fn every_refusal_fits_into_headers() {
-        // A letter of three bytes is nine in a header.
+        // Percent-encoding turns a three-byte character into nine bytes.
         let long = "€".repeat(100_000);
         let precondition = Refusal::Precondition {
             subject: "nodes/a".into(),
@@ -373,7 +373,7 @@ mod tests {
         assert_eq!(details.precondition_failure().unwrap().violations.len(), 16);
     }
 
-    /// With many nodes, the reason of the one that was asked for must not be left out.
+    /// Truncating a long list of nodes must keep the requested node's reason.
     #[test]
     fn the_reason_of_the_node_that_was_asked_for_is_shown() {
         let Refusal::NoRoom { needs, mut no_room } = no_room(60, OTHER_NODE) else { panic!() };

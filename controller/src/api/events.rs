@@ -89,7 +89,7 @@ fn since(view: &View, revision: u64, filter: &EventFilter) -> Vec<Event> {
         .filter(|row| row.create_revision > revision)
         .filter(|row| filter.matches(&row.value))
         .collect();
-    // Stable: those of one transaction stay in the order of their keys.
+    // The sort is stable, so events from one transaction stay in key order.
     rows.sort_by_key(|row| row.create_revision);
     rows.iter().map(Event::from).collect()
 }

@@ -67,16 +67,16 @@ impl Default for Inner {
 
 /// A transaction being assembled.
 struct Batch {
-    /// The rows with all that was decided so far.
+    /// The state including all decisions in the batch so far.
     state: State,
     world: World,
     observed: Observed,
     term: u64,
-    /// The revision on which the first decision rests.
+    /// The revision that the first decision read.
     base: Revision,
     guards: Vec<Guard>,
     writes: Vec<Write>,
-    /// Where in `writes` the last write of each row is.
+    /// The index in `writes` of each row's last write.
     written: BTreeMap<(u8, String), usize>,
     bytes: usize,
     decisions: usize,
@@ -111,7 +111,7 @@ impl GroupCommit {
 }
 
 impl Service {
-    /// Makes a decision on the current rows and commits it. `None` when it is outdated.
+    /// Makes a decision on the current rows and commits it. Returns `None` after a conflict.
     pub(super) async fn decide_once<T>(
         &self,
         deadline: Instant,
@@ -127,7 +127,7 @@ impl Service {
                 // Nothing was decided yet.
                 drop(wait(end, deadline).await.map_err(|_| Fault::Busy)?);
             }
-            let made = self.make(decide);
+            let made = self.add_decision(decide);
             drop(waiting);
             match made? {
                 DecisionOutcome::Outdated => return Ok(None),
@@ -146,7 +146,7 @@ impl Service {
     }
 
     /// Makes one decision and adds it to the open batch.
-    fn make<T>(
+    fn add_decision<T>(
         &self,
         decide: &mut impl FnMut(&Context<'_>, &View) -> Result<(Txn, T), Fault>,
     ) -> Result<DecisionOutcome<T>, Fault> {
@@ -193,7 +193,7 @@ impl Service {
         Ok(made)
     }
 
-    /// Begins a transaction on the rows as they are.
+    /// Opens a new batch on the current state.
     fn open(&self, inner: &mut Inner) -> Result<Batch, Fault> {
         let leadership = self.store.leadership().borrow().clone();
         if !leadership.is_leader {
@@ -287,7 +287,7 @@ impl Batch {
         self.bytes += txn.bytes();
         let (guards, writes) = txn.into_parts();
         for guard in guards {
-            if !self.is_met(&guard) {
+            if !self.is_redundant(&guard) {
                 self.guards.push(guard);
             }
         }
@@ -297,8 +297,8 @@ impl Batch {
         true
     }
 
-    /// Whether the transaction itself makes the guard hold, or has it already.
-    fn is_met(&self, guard: &Guard) -> bool {
+    /// Whether the guard is redundant: the batch already contains it or satisfies it with a write.
+    fn is_redundant(&self, guard: &Guard) -> bool {
         match guard {
             Guard::TermIs(_) => self.guards.contains(guard),
             Guard::Absent { table, key } | Guard::Present { table, key } => {

@@ -26,13 +26,13 @@ use drover_types::{DomainId, GuestPassword, GuestUser, Reason};
 const GUEST_WAIT: Duration = Duration::from_secs(30);
 /// Far above the limit that nodes apply to guest responses.
 const ANSWER_BYTES_MAX: usize = 256 << 10;
-/// Ends the refusal of a password for a domain that does not run.
+/// Appended to the error for setting a password on a domain that is not running.
 pub(super) const STOPPED_HINT: &str =
     "with allow_restart (--allow-restart), cloud-init sets the password at the next boot";
 
 impl Service {
-    /// Sets a password, unless a call with this request id has: a late repetition must not undo a
-    /// later change.
+    /// Sets a password at most once per request id, so that a late retry cannot undo a newer
+    /// change.
     pub(super) async fn set_password(
         &self,
         mut request: SetGuestPasswordRequest,
@@ -58,8 +58,8 @@ impl Service {
         Ok(response.await?)
     }
 
-    /// Whether the guest agent has set the password. False: the caller allows the seed as a
-    /// fallback.
+    /// Returns true if the guest agent set the password, or false to fall back to the cloud-init
+    /// seed.
     async fn try_guest_agent(
         &self,
         id: &DomainId,
@@ -161,7 +161,7 @@ fn set_password(request: SetGuestPasswordRequest) -> Result<Call, Refusal> {
     }))
 }
 
-/// The domain's uid, and where its node's agent is.
+/// Returns the domain's uid and its node's id.
 fn target(view: &View, id: &DomainId) -> Result<(String, String), Refusal> {
     let row = view
         .get::<DomainRecord>(id.as_str())
@@ -190,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_password_that_is_refused_is_not_repeated() {
+    fn errors_do_not_echo_the_password() {
         let request = |user: &str, password: &str| SetGuestPasswordRequest {
             name: "domains/web".into(),
             user: user.into(),

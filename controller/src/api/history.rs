@@ -16,7 +16,7 @@ use crate::workflows::Refusal;
 
 /// The default of `--history-max`. See docs/capacity.md for its memory use.
 pub const HISTORY_MAX: u32 = 2_000_000;
-/// The doctor warns from this part of the bound on, as the alert `DroverHistoryFilling` does.
+/// Utilisation at which `vpsctl doctor` warns. Matches the `DroverHistoryFilling` alert.
 const WARNING_RATIO: f64 = 0.8;
 /// Above this utilisation, each tenant may use at most 1/[`SHARES`] of the limit.
 const SHARING_RATIO: f64 = 0.5;
@@ -47,12 +47,12 @@ fn is_exempt(caller: &caller::Caller) -> bool {
 }
 
 impl Service {
-    /// How much of the bound is used; 1 or more when changes are refused.
+    /// Utilisation of the history limit. Changes are rejected at 1 or above.
     pub(crate) fn history_ratio(&self, view: &View) -> f64 {
         rows(view) as f64 / f64::from(self.history_max)
     }
 
-    /// Refuses a change at the bound, or beyond a tenant's share.
+    /// Rejects a change if the history is full or the tenant has used up its share.
     pub(super) fn check_history(&self, world: &World, view: &View) -> Result<(), Refusal> {
         let (ratio, share) =
             (self.history_ratio(view), (self.history_max as usize).div_ceil(SHARES));

@@ -41,16 +41,16 @@ use drover_types::{NodeId, Reason, is_request_id};
 
 /// Lifetime of a join token.
 const TOKEN_TIME_MS: i64 = 3_600_000;
-/// Tokens that have not been used.
+/// Maximum number of stored join tokens.
 pub(super) const TOKENS_MAX: usize = 10_000;
 /// Expired tokens are kept this long, so that errors can state the reason.
 const TOKEN_KEPT_MS: i64 = 24 * 3_600_000;
-/// Longer than any certificate lasts: then a revoked key needs no row.
+/// Retention of revoked keys. It exceeds the lifetime of any certificate.
 const REVOKED_KEPT_MS: i64 = 30 * 24 * 3_600_000;
-/// Old rows removed by one call.
+/// Maximum number of expired rows that one call deletes from each table.
 const SWEPT_MAX: usize = 100;
 /// Retry interval for making a new cluster require TLS.
-const CLOSE_PAUSE: Duration = Duration::from_secs(1);
+const REQUIRE_TLS_RETRY: Duration = Duration::from_secs(1);
 /// Timeout for listing another controller's connections.
 const LINKS_WAIT: Duration = Duration::from_secs(3);
 /// Maximum number of plaintext peers named in an error.
@@ -82,7 +82,7 @@ impl IdentityService for Service {
             secret: crate::workflows::Ids::token(&crate::workflows::RandomIds),
         };
         let replace = request.get_ref().replace;
-        // Also after a restore: a node that the cluster waits for may need a token to connect.
+        // Allowed during recovery after a restore: an awaited node may need a token to connect.
         let (_, expire_ms) = self
             .decide_always(Instant::now() + CALL_WAIT, |cx, view| {
                 create_token(cx, view, &token, replace)
@@ -153,7 +153,7 @@ impl Service {
                     Ok(()) => return,
                     Err(error) => tracing::debug!(%error, "cannot record the TLS requirement yet"),
                 }
-                sleep(CLOSE_PAUSE).await;
+                sleep(REQUIRE_TLS_RETRY).await;
             } else if lead.changed().await.is_err() {
                 return;
             }
@@ -511,7 +511,7 @@ fn enrol(
     require_version(cx, ClusterVersion::Security, txn)
 }
 
-/// Adds the revocation of a node's keys but `kept`.
+/// Adds writes that revoke all of a node's keys except `kept`.
 fn revoke_keys(cx: &Context<'_>, view: &View, node: &str, kept: &str, mut txn: Txn) -> Txn {
     let valid = mtls::machines(view, node).into_iter();
     let valid: Vec<_> =
@@ -552,7 +552,7 @@ mod tests {
     use crate::store::State;
     use crate::workflows::{Now, RandomIds, Settings};
 
-    /// A state, and the time: the rest of a cluster does not matter here.
+    /// A minimal cluster: only the state and the clock.
     struct Cluster {
         state: State,
         clock_ms: i64,
@@ -606,7 +606,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_good_for_an_hour_and_its_row_goes_a_day_later() {
+    fn token_expires_after_an_hour_and_is_deleted_a_day_later() {
         let mut cluster = Cluster { state: State::default(), clock_ms: 1_000_000 };
         cluster.token("old");
         cluster.clock_ms += TOKEN_TIME_MS + 1;
@@ -650,7 +650,7 @@ mod tests {
 
     /// Enrolling a new key revokes the previous one.
     #[test]
-    fn joining_again_revokes_the_key_of_before() {
+    fn rejoining_revokes_the_previous_key() {
         let mut cluster = Cluster { state: State::default(), clock_ms: 1_000_000 };
         for (secret, key) in [("a", "k1"), ("b", "k2")] {
             cluster.token(secret);

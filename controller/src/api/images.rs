@@ -33,8 +33,8 @@ use drover_types::{ImageId, NodeId, Reason, TenantId};
 /// The client's first message must come within this time.
 const FIRST_WAIT: Duration = Duration::from_secs(10);
 /// An import fails after this long without progress.
-const SILENCE_MAX: Duration = Duration::from_secs(120);
-/// Messages that wait for the client, or for the agent.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Capacity of the relay's message queue.
 const QUEUE: usize = 4;
 
 type Progress = Pin<Box<dyn Stream<Item = Result<ImportImageResponse, Status>> + Send>>;
@@ -136,8 +136,8 @@ impl Service {
         let spec = ImportImageSpec { pool, ..spec };
 
         let channel = self.connect_agent(node.as_str()).await?;
-        // An error of the client's stream ends the agent's stream like its normal end. The agent
-        // notices that fewer bytes came than announced.
+        // A client stream error is forwarded as a normal end of stream. The agent detects that the
+        // upload is shorter than announced.
         let first = ImportImageRequest { message: Some(Message::Spec(spec)) };
         let rest = input.take_while(|message| std::future::ready(message.is_ok()));
         let rest = rest.filter_map(|message| async { message.ok() });
@@ -162,14 +162,14 @@ impl Service {
         let node = &import.node;
         loop {
             let message = tokio::select! {
-                message = timeout(SILENCE_MAX, outputs.message()) => message,
+                message = timeout(IDLE_TIMEOUT, outputs.message()) => message,
                 () = answers.closed() => return,
             };
             let answer = match message {
                 Err(_) => Err(Status::deadline_exceeded(format!(
                     "{}: the import made no progress for {} s",
                     node.name(),
-                    SILENCE_MAX.as_secs()
+                    IDLE_TIMEOUT.as_secs()
                 ))),
                 Ok(Err(status)) => Err(status),
                 Ok(Ok(None)) => Err(Status::aborted(format!(

@@ -32,7 +32,7 @@ fn refuse(id: MemberId, reason: Reason, message: String) -> Refusal {
 }
 
 impl Service {
-    /// Adds a member, without a vote at first.
+    /// Adds a member as a learner.
     pub(super) async fn add(&self, id: MemberId, address: &str) -> Result<Member, Status> {
         if id == 0 {
             return Err(invalid("id", "0", "a member id of 1 or more").into());

@@ -131,12 +131,12 @@ impl NodeService for Service {
     ) -> Result<Response<Node>, Status> {
         let DeclareNodeDeadRequest { name, is_off } = request.into_inner();
         let id = validate::node("name", &name)?;
-        // Also after a restore, which waits for each node.
+        // Allowed during recovery after a restore, which waits for every node.
         self.decide_always(Instant::now() + CALL_WAIT, |cx, _| {
             Ok((dead::declare(cx, &id, is_off)?, ()))
         })
         .await?;
-        Ok(Response::new(known(
+        Ok(Response::new(find_node(
             &self.hub.cluster_snapshot(&self.store).map_err(Fault::from)?,
             &id,
         )?))
@@ -203,11 +203,11 @@ impl Service {
         change: impl Fn(&Context<'_>) -> Result<Txn, Refusal>,
     ) -> Result<Response<Node>, Status> {
         self.decide(Instant::now() + CALL_WAIT, |cx, _| Ok((change(cx)?, ()))).await?;
-        Ok(Response::new(known(&self.hub.cluster_snapshot(&self.store).map_err(Fault::from)?, id)?))
+        Ok(Response::new(find_node(&self.hub.cluster_snapshot(&self.store).map_err(Fault::from)?, id)?))
     }
 
     async fn node(&self, id: &NodeId) -> Result<Node, Fault> {
-        known(&self.cluster_snapshot().await?, id)
+        find_node(&self.cluster_snapshot().await?, id)
     }
 
     async fn set_cordon(&self, id: &NodeId, cordoned: bool) -> Result<Node, Fault> {
@@ -216,11 +216,11 @@ impl Service {
         })
         .await?;
         // The write is already applied locally, so no read barrier is needed.
-        known(&self.hub.cluster_snapshot(&self.store)?, id)
+        find_node(&self.hub.cluster_snapshot(&self.store)?, id)
     }
 }
 
-fn known(cluster: &ClusterSnapshot, id: &NodeId) -> Result<Node, Fault> {
+fn find_node(cluster: &ClusterSnapshot, id: &NodeId) -> Result<Node, Fault> {
     let row = cluster.world.nodes.get(id).ok_or_else(|| Refusal::NotFound { name: id.name() })?;
     Ok(present::node(row, &cluster.world, &cluster.observed))
 }

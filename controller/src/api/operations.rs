@@ -43,7 +43,7 @@ impl OperationService for Service {
     ) -> Result<Response<Operation>, Status> {
         let id = validate::operation("name", &request.get_ref().name)?;
         let view = self.read().await?;
-        let row = known(&view, &id)?;
+        let row = find_operation(&view, &id)?;
         Ok(Response::new(present::operation(&row, &view, &self.hub.observed())))
     }
 
@@ -58,7 +58,8 @@ impl OperationService for Service {
         let after = page::after(&request.page_token, &filter)?;
         let ClusterSnapshot { view, world, observed } = self.cluster_snapshot().await?;
         let is_tenant = tenancy::is_tenant();
-        // Revisions count everybody's changes: a tenant's page token has the operation's id alone.
+        // Revisions would reveal other tenants' activity, so a tenant's page token holds only the
+        // operation id.
         let end = match after.split_once('-') {
             _ if after.is_empty() => Some((u64::MAX, "")),
             _ if is_tenant => {
@@ -97,7 +98,7 @@ impl OperationService for Service {
                 return Err(not_leading(None));
             }
             let view = self.view();
-            let row = known(&view, &id)?;
+            let row = find_operation(&view, &id)?;
             let is_over = Instant::now() >= deadline;
             if is_over || !is_active(&row.value) {
                 return Ok(Response::new(present::operation(&row, &view, &self.hub.observed())));
@@ -116,12 +117,12 @@ impl OperationService for Service {
     ) -> Result<Response<Operation>, Status> {
         let id = validate::operation("name", &request.get_ref().name)?;
         self.decide(Instant::now() + CALL_WAIT, |cx, view| {
-            let row = known(view, &id)?;
+            let row = find_operation(view, &id)?;
             Ok((cancel_operation(cx, &row)?.txn, ()))
         })
         .await?;
         let view = self.read().await?;
-        let row = known(&view, &id)?;
+        let row = find_operation(&view, &id)?;
         Ok(Response::new(present::operation(&row, &view, &self.hub.observed())))
     }
 
@@ -130,7 +131,7 @@ impl OperationService for Service {
         request: Request<GetOperationRequest>,
     ) -> Result<Response<Updates>, Status> {
         let id = validate::operation("name", &request.get_ref().name)?;
-        known(&self.read().await?, &id)?;
+        find_operation(&self.read().await?, &id)?;
         let (updates, stream) = mpsc::channel(WATCH_QUEUE);
         let service = self.clone();
         let followed = async move {
@@ -165,7 +166,7 @@ impl Service {
             }
             reports.borrow_and_update();
             let view = self.view();
-            let row = known(&view, id)?;
+            let row = find_operation(&view, id)?;
             let now = present::operation(&row, &view, &self.hub.observed());
             let done = is_done(&now);
             if sent.as_ref() != Some(&now) {
@@ -186,7 +187,7 @@ impl Service {
     }
 }
 
-/// Waits until this controller works on operations, when it has just begun to lead.
+/// Waits until a newly elected leader has started processing operations.
 async fn until_leading(lead: &mut watch::Receiver<Option<u64>>) -> Result<(), Status> {
     match timeout(LEAD_WAIT, lead.wait_for(Option::is_some)).await {
         Ok(Ok(_)) => Ok(()),
@@ -195,7 +196,7 @@ async fn until_leading(lead: &mut watch::Receiver<Option<u64>>) -> Result<(), St
     }
 }
 
-fn known(view: &View, id: &OperationId) -> Result<Versioned<OperationRecord>, Fault> {
+fn find_operation(view: &View, id: &OperationId) -> Result<Versioned<OperationRecord>, Fault> {
     let row = view.get::<OperationRecord>(id.as_str());
     Ok(row.ok_or_else(|| Refusal::NotFound { name: id.name() })?)
 }

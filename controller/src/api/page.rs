@@ -7,7 +7,7 @@ use crate::workflows::Refusal;
 const PAGE_DEFAULT: u32 = 100;
 const PAGE_MAX: u32 = 1000;
 
-/// The number of rows on a page: 100 when nothing is asked for, at most 1000.
+/// The page size: 100 by default, at most 1000.
 pub(super) fn size(asked: u32) -> usize {
     let size = if asked == 0 { PAGE_DEFAULT } else { asked.min(PAGE_MAX) };
     usize::try_from(size).unwrap_or(usize::MAX)

@@ -16,7 +16,8 @@ use crate::workflows::migration::{cold, figures, merge_report};
 use crate::workflows::{etag, is_cancellable};
 use drover_types::{DomainId, NodeId, OperationId};
 
-/// The part of a migration's progress bar for its first pass, which takes most of the time.
+/// The share of a migration's progress bar for the first pre-copy round, which takes most of the
+/// time.
 const COPIED_PERCENT: u64 = 90;
 
 pub(super) fn member(status: &MemberStatus, world: &World) -> Member {
@@ -90,10 +91,10 @@ pub(super) fn domain(row: &Versioned<DomainRecord>, observed: &Observed) -> Doma
         uid: record.uid.clone(),
         state: record.state,
         state_reason: record.state_reason.clone(),
-        node: full("nodes", &record.node),
+        node: resource_name("nodes", &record.node),
         epoch: record.epoch,
         desired_power: record.desired_power,
-        operation: full("operations", &record.operation),
+        operation: resource_name("operations", &record.operation),
         create_time: record.create_time,
         etag: etag(row.mod_revision),
         placement: record.placement.clone(),
@@ -101,7 +102,7 @@ pub(super) fn domain(row: &Versioned<DomainRecord>, observed: &Observed) -> Doma
         last_exit: record.last_exit,
         addresses: addresses.collect(),
         spec: Some(spec),
-        rescue_image: full("images", &record.rescue_image),
+        rescue_image: resource_name("images", &record.rescue_image),
         next_vcpus: record.next_vcpus,
         next_memory_bytes: record.next_memory_bytes,
         generation_id: record.generation_id.clone(),
@@ -112,7 +113,7 @@ pub(super) fn domain(row: &Versioned<DomainRecord>, observed: &Observed) -> Doma
     })
 }
 
-/// An operation, with the latest figures from the agents while it runs.
+/// Builds an operation response, with live statistics from the agents while it runs.
 pub(super) fn operation(
     row: &Versioned<OperationRecord>,
     view: &View,
@@ -125,7 +126,7 @@ pub(super) fn operation(
     let moves: Vec<PlannedMove> =
         record.moves.iter().filter_map(|row| live_move(row, view, observed)).collect();
     redact::operation(Operation {
-        name: full("operations", &record.id),
+        name: resource_name("operations", &record.id),
         kind: record.kind,
         target: record.target.clone(),
         state: record.state,
@@ -137,7 +138,7 @@ pub(super) fn operation(
         finish_time: record.finish_time,
         deadline: record.deadline,
         cancel_requested: record.cancel_requested,
-        parent: full("operations", &record.parent),
+        parent: resource_name("operations", &record.parent),
         migration,
         moves,
         etag: etag(row.mod_revision),
@@ -146,8 +147,7 @@ pub(super) fn operation(
     })
 }
 
-/// The operation's status, and how much of a stopped domain's volumes is copied, which is not in
-/// the rows.
+/// The status message, plus the copy progress of a cold migration, which is not stored.
 fn status(record: &OperationRecord, view: &View, observed: &Observed) -> String {
     let held = record.status_message.clone();
     if record.kind() != OperationKind::MigrateDomain || !is_running(record) {
@@ -257,6 +257,6 @@ fn is_running(record: &OperationRecord) -> bool {
     crate::model::is_active(record)
 }
 
-fn full(collection: &str, id: &str) -> String {
+fn resource_name(collection: &str, id: &str) -> String {
     if id.is_empty() { String::new() } else { format!("{collection}/{id}") }
 }

@@ -31,18 +31,18 @@ impl Service {
         let deadline = Instant::now() + CALL_WAIT;
         let decided = self
             .decide(deadline, |cx, view| {
-                // An earlier try may have been committed although its answer was lost.
+                // An earlier attempt may have committed even though its result was lost.
                 let held = begun.as_ref().and_then(|id| view.get::<OperationRecord>(id.as_str()));
                 if let Some(held) = held {
                     return Ok((Txn::new(), held.value));
                 }
-                if let Some(held) = answered(view, request_id, &digest)? {
+                if let Some(held) = find_operation(view, request_id, &digest)? {
                     return Ok((Txn::new(), held));
                 }
                 self.check_history(cx.world, view)?;
                 let AcceptedOperation { txn, operation } = begin(cx)?;
-                // An operation that existed before and is only changed here does not show whether
-                // an earlier try was committed.
+                // Only a new operation proves that an earlier attempt committed; one that already
+                // existed does not.
                 let is_new = view.get::<OperationRecord>(&operation.id).is_none();
                 begun = is_new.then(|| OperationId::trusted(&operation.id));
                 let row =
@@ -80,14 +80,14 @@ impl Call {
         Ok(Self { digest: digest(method, &request.encode_to_vec()), request_id })
     }
 
-    /// Whether a call with this id was carried out.
+    /// Whether a call with this request id has already been executed.
     pub(super) fn is_done(&self, view: &View) -> Result<bool, Refusal> {
-        Ok(known(view, &self.request_id, &self.digest)?.is_some())
+        Ok(find_request(view, &self.request_id, &self.digest)?.is_some())
     }
 }
 
 impl Service {
-    /// Carries out a call, unless that was done before.
+    /// Executes a call at most once per request id.
     pub(super) async fn once(
         &self,
         call: &Call,
@@ -103,8 +103,8 @@ impl Service {
         mut decide: impl FnMut(&Context<'_>, &View) -> Result<(Txn, T), Refusal>,
     ) -> Result<T, Fault> {
         let kept = |view: &View| -> Result<Option<T>, Refusal> {
-            // The digest has the method, so the answer is of this type.
-            Ok(known(view, &call.request_id, &call.digest)?
+            // The digest covers the method, so the stored response has this type.
+            Ok(find_request(view, &call.request_id, &call.digest)?
                 .map(|row| T::decode(row.answer).unwrap_or_default()))
         };
         let decided = self
@@ -132,7 +132,7 @@ impl Service {
     }
 }
 
-/// Records the request in its transaction; `outcome` has its operation or its answer.
+/// Records the request in its transaction. `outcome` holds the operation id or the response.
 fn remember(
     cx: &Context<'_>,
     txn: Txn,
@@ -153,8 +153,8 @@ fn remember(
     txn.absent::<RequestRecord>(request_id).put(&row)
 }
 
-/// The record of the request that was carried out under this id. Refuses another request.
-fn known(view: &View, request_id: &str, digest: &[u8]) -> Result<Option<RequestRecord>, Refusal> {
+/// Looks up a request id. Fails if the id was used for a different request.
+fn find_request(view: &View, request_id: &str, digest: &[u8]) -> Result<Option<RequestRecord>, Refusal> {
     if request_id.is_empty() {
         return Ok(None);
     }
@@ -175,12 +175,12 @@ fn check(request_id: &str) -> Result<(), Refusal> {
 }
 
 /// The operation that an earlier request with this id has begun.
-fn answered(
+fn find_operation(
     view: &View,
     request_id: &str,
     digest: &[u8],
 ) -> Result<Option<OperationRecord>, Refusal> {
-    let Some(row) = known(view, request_id, digest)? else { return Ok(None) };
+    let Some(row) = find_request(view, request_id, digest)? else { return Ok(None) };
     match view.get::<OperationRecord>(&row.operation) {
         Some(operation) => Ok(Some(operation.value)),
         None => Err(Refusal::Precondition {
@@ -208,7 +208,7 @@ mod tests {
     const ID: &str = "11111111-2222-4333-8444-555555555555";
 
     #[test]
-    fn a_request_whose_operation_is_no_longer_kept_is_not_carried_out_again() {
+    fn request_is_not_repeated_after_its_operation_expires() {
         let digest = digest("CreateDomain", b"web");
         let request = RequestRecord {
             id: ID.into(),
@@ -220,16 +220,16 @@ mod tests {
         let mut state = State::default();
         state.apply(1, &Txn::new().put(&request).put(&operation), |_, _| {});
         let view = View::from(state.clone());
-        assert_eq!(answered(&view, ID, &digest).unwrap(), Some(operation));
-        assert_eq!(answered(&view, "", &digest).unwrap(), None);
+        assert_eq!(find_operation(&view, ID, &digest).unwrap(), Some(operation));
+        assert_eq!(find_operation(&view, "", &digest).unwrap(), None);
 
         state.apply(1, &Txn::new().delete::<OperationRecord>("op"), |_, _| {});
         let view = View::from(state);
-        let refusal = answered(&view, ID, &digest).unwrap_err();
+        let refusal = find_operation(&view, ID, &digest).unwrap_err();
         assert!(matches!(refusal, Refusal::Precondition { reason: Reason::RequestDone, .. }));
         assert!(refusal.to_string().starts_with("request_id: "), "{refusal}");
         assert!(refusal.to_string().contains("operations/op"), "{refusal}");
-        let other = answered(&view, ID, b"another request").unwrap_err();
+        let other = find_operation(&view, ID, b"another request").unwrap_err();
         assert!(matches!(other, Refusal::Invalid { .. }));
     }
 }

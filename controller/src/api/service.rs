@@ -74,14 +74,14 @@ pub struct Service {
     pub member: MemberId,
     /// The scheduler's ranking strategy.
     pub strategy: Strategy,
-    /// Certificates and connections; plain until they are set.
+    /// Certificates and connections. Defaults to plaintext.
     pub mtls: Mtls,
     /// Maximum number of stored operations and request ids.
     pub history_max: u32,
     /// The files that joining controllers receive; `None` without `--allow-controller-join`.
     pub secret_files: Option<SecretFiles>,
     pub(super) group_commit: Arc<GroupCommit>,
-    /// SHA-256 of the administrator's token of this process's configuration.
+    /// SHA-256 of the token from `--admin-token-file`.
     pub(super) admin_token: Option<String>,
     pub(super) audit: Arc<Audit>,
     pub(super) rate_limits: Arc<RateLimits>,
@@ -126,7 +126,7 @@ impl Service {
         }
     }
 
-    /// The newest rows that the caller may see, as this member has them.
+    /// The rows visible to the caller, from the local replica without a read barrier.
     pub(super) fn view(&self) -> View {
         tenancy::view(self.store.view())
     }
@@ -173,7 +173,7 @@ impl Service {
         }
     }
 
-    /// Closes hours of usage and posts events to webhooks whenever this member leads.
+    /// Finalises hourly usage and delivers webhooks while this member is the leader.
     pub async fn serve_billing(self) {
         tokio::join!(self.close_hours(), self.post_events());
     }
@@ -292,7 +292,7 @@ fn unless_premature(cx: &Context<'_>, fault: Fault) -> Fault {
     }
 }
 
-/// Makes the operations that a transaction begins part of its call's trace.
+/// Links the operations that a transaction creates to the current call's trace.
 fn traced(txn: Txn, view: &View, trace_parent: Option<&str>) -> Txn {
     let Some(parent) = trace_parent else { return txn };
     txn.amend(|operation: &mut OperationRecord| {

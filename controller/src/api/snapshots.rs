@@ -38,12 +38,12 @@ use drover_types::{NodeId, Reason};
 /// The client's first message must come within this time.
 const FIRST_WAIT: Duration = Duration::from_secs(10);
 /// A read fails after this long without progress.
-const SILENCE_MAX: Duration = Duration::from_secs(120);
-/// Messages that wait for the client, or for the agent; each has a little more than 1 MiB at most.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Capacity of the queues to the client and the agent. A message is at most slightly over 1 MiB.
 const QUEUE: usize = 4;
 const BLOCK_BYTES: u64 = 1 << 20;
 const DIGEST_BYTES: usize = 32;
-/// The most digests in one message.
+/// Maximum number of digests per message.
 const DIGESTS_MAX: usize = 32768;
 
 type Blocks = Pin<Box<dyn Stream<Item = Result<ReadSnapshotResponse, Status>> + Send>>;
@@ -188,7 +188,7 @@ impl SnapshotService for Service {
     }
 }
 
-/// The part of a snapshot that is read, and the node on which it lies.
+/// The snapshot disk to read, and the node that stores it.
 struct SnapshotSource {
     node: NodeId,
     volume: VolumeSource,
@@ -247,22 +247,22 @@ async fn relay(
     };
     let blocks = async {
         let mut client = AgentServiceClient::new(channel);
-        // The agent answers when it has all known digests: the time limit begins then.
+        // The agent responds only after it has received all digests, so the timeout starts then.
         let silent = async {
             match is_fed.await {
-                Ok(()) => sleep(SILENCE_MAX).await,
+                Ok(()) => sleep(IDLE_TIMEOUT).await,
                 Err(_) => std::future::pending().await,
             }
         };
         let mut outputs = tokio::select! {
             outputs = client.read_volume(ReceiverStream::new(inputs)) => outputs?.into_inner(),
-            () = silent => return Err(silence(&node)),
+            () = silent => return Err(timeout_error(&node)),
         };
         loop {
-            let block = timeout(SILENCE_MAX, outputs.message()).await;
-            let Some(block) = block.map_err(|_| silence(&node))?? else { return Ok(()) };
+            let block = timeout(IDLE_TIMEOUT, outputs.message()).await;
+            let Some(block) = block.map_err(|_| timeout_error(&node))?? else { return Ok(()) };
             *sent_bytes += block.data.len() as u64;
-            if answers.send_timeout(Ok(block), SILENCE_MAX).await.is_err() {
+            if answers.send_timeout(Ok(block), IDLE_TIMEOUT).await.is_err() {
                 return Err(Status::deadline_exceeded("the client stopped reading the snapshot"));
             }
         }
@@ -273,8 +273,8 @@ async fn relay(
     }
 }
 
-fn silence(node: &NodeId) -> Status {
-    let seconds = SILENCE_MAX.as_secs();
+fn timeout_error(node: &NodeId) -> Status {
+    let seconds = IDLE_TIMEOUT.as_secs();
     Status::deadline_exceeded(format!("{}: the read made no progress for {seconds} s", node.name()))
 }
 
@@ -292,7 +292,7 @@ async fn send_known(
         if feed.send(ReadVolumeRequest { message: Some(message) }).await.is_err() {
             return Ok(());
         }
-        let request = timeout(SILENCE_MAX, input.message()).await.map_err(|_| {
+        let request = timeout(IDLE_TIMEOUT, input.message()).await.map_err(|_| {
             Status::deadline_exceeded("known: the stream of known digests did not end in time")
         })??;
         message = match request.map(|request| request.message) {

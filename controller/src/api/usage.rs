@@ -27,9 +27,9 @@ use crate::workflows::{Now, Refusal};
 
 const HOURS_DEFAULT: u32 = 24;
 const HOURS_MAX: u32 = 168;
-/// An export holds the rows of the moment when it began, so its reader must keep reading.
+/// Send timeout. An export pins a snapshot of the store, so its client must keep reading.
 const SEND_WAIT: Duration = Duration::from_secs(60);
-/// How often the leader looks whether an hour is over.
+/// Interval at which the leader checks whether a billing hour has ended.
 const CLOSE_TICK: Duration = Duration::from_millis(250);
 
 #[tonic::async_trait]
@@ -117,7 +117,7 @@ impl UsageService for Service {
 }
 
 impl Service {
-    /// Closes each hour that is over, while this member leads.
+    /// Finalises the usage of each completed hour while this member is the leader.
     pub(super) async fn close_hours(&self) {
         loop {
             let is_due = self.leads() && ledger::is_due(&self.store.view(), self.hub.now());

@@ -192,7 +192,7 @@ impl Service {
 }
 
 /// The operation that attaches the volume to a running domain, or detaches it.
-fn plugged_by(world: &World, domain: &DomainId, record: &VolumeRecord) -> String {
+fn hotplug_operation(world: &World, domain: &DomainId, record: &VolumeRecord) -> String {
     let held = world.domains.get(domain).map(|row| row.value.operation.as_str());
     let held = held.and_then(|id| world.operation(&OperationId::trusted(id)));
     let its = held.filter(|held| held.volume == record.id);
@@ -202,7 +202,7 @@ fn plugged_by(world: &World, domain: &DomainId, record: &VolumeRecord) -> String
 fn present(row: &Versioned<VolumeRecord>, world: &World, observed: &Observed) -> Volume {
     let record = &row.value;
     let domain = DomainId::trusted(&record.domain);
-    // A domain's volume lies on the domain's node; the row of any other volume names its node.
+    // An attached volume is on its domain's node; a detached volume records its own node.
     let node = world.domains.get(&domain).map_or(&record.node, |row| &row.value.node).clone();
     let reported = observed.volume(&node, &record.uid);
     let creating = record.state() == VolumeState::Creating;
@@ -227,6 +227,6 @@ fn present(row: &Versioned<VolumeRecord>, world: &World, observed: &Observed) ->
         create_time: record.create_time,
         etag: etag(row.mod_revision),
         external_id: record.external_id.clone(),
-        operation: plugged_by(world, &domain, record),
+        operation: hotplug_operation(world, &domain, record),
     }
 }

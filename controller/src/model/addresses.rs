@@ -39,9 +39,9 @@ pub struct AddressIndex {
 
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Bridge {
-    /// By the address' number. A domain or network is listed once for each of its uses.
+    /// Keyed by the address as an integer. A domain or network appears once per use.
     users: RedBlackTreeMapSync<u128, Vec<AddressUser>>,
-    /// The keys of `users` as runs: a free address is found without passing all before it.
+    /// The keys of `users` as contiguous ranges, to find a free address without a linear scan.
     in_use: Runs,
     networks: RedBlackTreeMapSync<NetworkId, Vec<Subnet>>,
 }
@@ -72,8 +72,8 @@ impl AddressIndex {
         users.map_or(&[], Vec::as_slice)
     }
 
-    /// Whether the address of this [number](InterfaceAddress::number) is in use on the bridge: the
-    /// end of the run of addresses in use that it belongs to.
+    /// If the address with this [number](InterfaceAddress::number) is in use on the bridge, returns
+    /// the end of the contiguous range of used addresses that contains it.
     #[must_use]
     pub fn run_end(&self, bridge: &str, number: u128) -> Option<u128> {
         self.get(bridge)?.in_use.end_of(number)
@@ -189,18 +189,19 @@ impl AddressIndex {
     }
 }
 
-/// Numbers as runs without a gap: the last one by the first. Cheap to clone.
+/// A set of integers stored as contiguous ranges, mapping each start to its inclusive end. Cheap to
+/// clone.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Runs(RedBlackTreeMapSync<u128, u128>);
 
 impl Runs {
-    /// The run that has the number.
+    /// The range that contains `number`.
     fn of(&self, number: u128) -> Option<(u128, u128)> {
         let (first, last) = self.0.range(..=number).next_back()?;
         (*last >= number).then_some((*first, *last))
     }
 
-    /// The end of the run that has the number.
+    /// The end of the range that contains `number`.
     fn end_of(&self, number: u128) -> Option<u128> {
         self.of(number).map(|(_, last)| last)
     }
@@ -281,7 +282,7 @@ fn subnets_of(record: &NetworkRecord) -> Vec<Subnet> {
     subnets.filter_map(|text| text.parse().ok()).collect()
 }
 
-/// The gateways and name servers of a network: other machines have them.
+/// The addresses reserved for a network's gateways and name servers.
 fn reserved_by(record: &NetworkRecord) -> impl Iterator<Item = InterfaceAddress> {
     record.network.iter().flat_map(|network| {
         let gateways = [&network.gateway, &network.ipv6_gateway];
@@ -294,9 +295,9 @@ fn reserved_by(record: &NetworkRecord) -> impl Iterator<Item = InterfaceAddress>
 mod tests {
     use super::*;
 
-    /// Whatever comes and goes, the runs are those of a set of numbers.
+    /// After random inserts and removals, the ranges match a reference set.
     #[test]
-    fn runs_have_the_numbers_and_no_gaps() {
+    fn ranges_match_a_reference_set() {
         let (mut runs, mut numbers, mut random) = (Runs::default(), BTreeSet::new(), 1_u32);
         for _ in 0..2_000 {
             random = random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);

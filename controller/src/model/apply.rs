@@ -42,7 +42,7 @@ impl DirtyNodes {
     }
 }
 
-/// A change of a row that the world holds; `None` where it was removed.
+/// A decoded change to a row. `None` means that the row was deleted.
 enum RowChange {
     Node(NodeId, Option<NodeRecord>),
     Domain(DomainId, Option<Box<DomainRecord>>),
@@ -156,7 +156,7 @@ struct LoadDelta {
 }
 
 impl World {
-    /// Reads everything.
+    /// Loads all rows and builds the indexes.
     #[must_use]
     pub fn load(view: &View) -> Self {
         let mut world = Self { revision: view.revision(), ..Self::default() };
@@ -201,7 +201,7 @@ impl World {
             world.loads.add(&share);
         }
         for row in world.volumes.clone().values() {
-            if let Some(share) = world.share_of_left(&row.value) {
+            if let Some(share) = world.share_of_detached(&row.value) {
                 world.loads.add(&share);
             }
         }
@@ -302,7 +302,7 @@ impl World {
                 }
             }
             RowChange::Image(id, record) => {
-                dirty.nodes.extend(self.filled_from(&id, record.as_ref()));
+                dirty.nodes.extend(self.nodes_using_image(&id, record.as_ref()));
                 replace(&mut self.images, id, record, revision);
             }
             RowChange::Garbage(id, record) => {
@@ -383,7 +383,7 @@ impl World {
     }
 
     /// The nodes that are creating volumes from the image, and so depend on its sources.
-    fn filled_from(&self, id: &str, image: Option<&ImageRecord>) -> BTreeSet<NodeId> {
+    fn nodes_using_image(&self, id: &str, image: Option<&ImageRecord>) -> BTreeSet<NodeId> {
         let held = self.images.get(id).map(|row| &row.value);
         let digests: Vec<&String> = held.into_iter().chain(image).map(|row| &row.digest).collect();
         let volumes = self.creating.iter().filter_map(|id| self.volumes.get(id));
@@ -433,14 +433,14 @@ impl World {
     fn shares(&self, load_delta: &LoadDelta) -> Vec<Share> {
         let domains = load_delta.domains.iter().filter_map(|id| self.domains.get(id));
         let volumes = load_delta.volumes.iter().filter_map(|id| self.volumes.get(id));
-        let left = volumes.filter_map(|row| self.share_of_left(&row.value));
+        let left = volumes.filter_map(|row| self.share_of_detached(&row.value));
         domains.map(|row| self.share_of(&row.value)).chain(left).collect()
     }
 
     /// A domain's contribution to the totals.
     fn share_of(&self, domain: &DomainRecord) -> Share {
         let nodes = nodes_of(domain);
-        let volumes = self.volumes_of(domain).map(|row| self.weigh(&row.value, &nodes)).collect();
+        let volumes = self.volumes_of(domain).map(|row| self.volume_share(&row.value, &nodes)).collect();
         Share {
             owner: Some(NodeId::trusted(&domain.node)).filter(|id| !id.as_str().is_empty()),
             needs: records::needs(domain),
@@ -451,15 +451,15 @@ impl World {
     }
 
     /// A detached volume's contribution to the totals; `None` for an attached one.
-    fn share_of_left(&self, volume: &VolumeRecord) -> Option<Share> {
+    fn share_of_detached(&self, volume: &VolumeRecord) -> Option<Share> {
         if volume.node.is_empty() {
             return None;
         }
         let nodes = BTreeSet::from([NodeId::trusted(&volume.node)]);
-        Some(Share { volumes: vec![self.weigh(volume, &nodes)], nodes, ..Share::default() })
+        Some(Share { volumes: vec![self.volume_share(volume, &nodes)], nodes, ..Share::default() })
     }
 
-    fn weigh(&self, volume: &VolumeRecord, nodes: &BTreeSet<NodeId>) -> SharedVolume {
+    fn volume_share(&self, volume: &VolumeRecord, nodes: &BTreeSet<NodeId>) -> SharedVolume {
         let uids = nodes.iter().map(|node| self.shared_uid(node.as_str(), &volume.pool));
         let uids = uids.filter(|uid| !uid.is_empty()).map(str::to_owned).collect();
         SharedVolume { pool: volume.pool.clone(), bytes: volume.size_bytes, uids }
@@ -581,7 +581,7 @@ impl World {
             }
         }
         match row {
-            // Most changes are of a domain's state: they leave the indexes alone.
+            // Most changes affect only the domain's state and need no index updates.
             Some(mut row) if is_state => {
                 shrink(&mut row.value);
                 if !records::is_settled(&row.value) {
@@ -672,7 +672,7 @@ fn is_awaited(node: &NodeRecord) -> bool {
     node.awaited && node.state() != NodeState::Dead
 }
 
-/// 1 for a domain whose guest runs.
+/// Returns 1 if the domain is running or migrating, otherwise 0.
 fn runs(domain: &DomainRecord) -> u32 {
     u32::from(matches!(domain.state(), DomainState::Running | DomainState::Migrating))
 }
@@ -682,13 +682,13 @@ fn labels_of(domain: &DomainRecord) -> impl Iterator<Item = String> {
     labels.map(|(key, value)| format!("{key}={value}"))
 }
 
-/// The groups that its placement rules name.
+/// The groups named by the domain's placement rules.
 pub(super) fn groups_of(domain: &DomainRecord) -> impl Iterator<Item = &String> {
     let rules = domain.spec.as_ref().and_then(|spec| spec.placement.as_ref());
     rules.into_iter().flat_map(|rules| &rules.groups).map(|rule| &rule.group)
 }
 
-/// The nodes that a domain concerns.
+/// The domain's node and, during a migration, the source and destination.
 pub(super) fn nodes_of(domain: &DomainRecord) -> BTreeSet<NodeId> {
     let migration = domain.migration.iter().flat_map(|m| [m.from.as_str(), m.to.as_str()]);
     let all = migration.chain([domain.node.as_str()]);

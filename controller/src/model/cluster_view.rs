@@ -25,7 +25,7 @@ use crate::store::Versioned;
 type Excluded = BTreeMap<NodeId, String>;
 
 impl World {
-    /// The nodes as the scheduler sees them, and these domains.
+    /// Builds a scheduler view of all nodes and the given domains.
     #[must_use]
     pub fn cluster_view<'a>(
         &self,
@@ -34,14 +34,14 @@ impl World {
     ) -> ClusterView {
         let nodes = self.nodes.iter();
         let nodes = nodes.map(|(id, row)| (id.clone(), self.node_view(id, &row.value, observed)));
-        let slower = self.moves_slower();
+        let slower = self.migration_slowdown();
         let mut view = ClusterView { nodes: nodes.collect(), slower, ..ClusterView::default() };
         self.add_domains(&mut view, observed, domains);
         view
     }
 
-    /// How much longer the last moves took than the link needs for their bytes.
-    fn moves_slower(&self) -> f64 {
+    /// The ratio of recent migrations' actual duration to the estimate from the link speed.
+    fn migration_slowdown(&self) -> f64 {
         let took: u64 = self.moved.values().map(|moved| moved.took_ms).sum();
         let needs =
             self.moved.values().map(|moved| live_move_time(moved.bytes, LINK_BYTES_PER_SECOND));
@@ -71,7 +71,7 @@ impl World {
         domains: impl Iterator<Item = &'a Versioned<DomainRecord>>,
     ) {
         let blocked = self.blocked_by_garbage();
-        // Most domains have one of a few CPUs and kinds of machines.
+        // Cache the results: most domains share a few CPU models and machine types.
         let mut by_machine: BTreeMap<(i32, i32), Excluded> = BTreeMap::new();
         let mut by_cpu: Vec<(&CpuFeatures, Excluded)> = Vec::new();
         for row in domains {
@@ -179,7 +179,7 @@ impl World {
         let view = |pool: &ObservedPool| {
             let id = &pool.id;
             let closed = match pool.state() {
-                // Decisions rest on the node's row, which does not have the pool's uid yet.
+                // Scheduling relies on the node's row, which does not record the pool's uid yet.
                 _ if pool.shared_uid != self.shared_uid(node.as_str(), id) => {
                     Some("is still being registered".to_owned())
                 }
@@ -203,7 +203,7 @@ impl World {
         seen.pools.values().map(view).collect()
     }
 
-    /// Nodes that cannot make a machine with this firmware or platform, each with what would help.
+    /// Nodes that do not support this firmware or platform, each with a remedy.
     #[must_use]
     pub fn without_machine(&self, firmware: Firmware, platform: Platform) -> Excluded {
         let mut excluded = self.without_firmware(firmware);
@@ -248,13 +248,13 @@ impl World {
         self.nodes.iter().filter_map(lacks).collect()
     }
 
-    /// Nodes that cannot take a volume as long as a node that does not answer has yet to remove an
-    /// earlier copy of it: by the volume's uid, each with the reason.
+    /// For each volume uid, the nodes that cannot accept the volume, with the reason: an
+    /// unreachable node has yet to delete an earlier copy.
     fn blocked_by_garbage(&self) -> BTreeMap<&str, Excluded> {
         let mut blocked: BTreeMap<&str, Excluded> = BTreeMap::new();
         for row in self.garbage.values().map(|row| &row.value) {
             let node = NodeId::trusted(&row.node);
-            if row.volume_uid.is_empty() || self.answers(&node) {
+            if row.volume_uid.is_empty() || self.is_reachable(&node) {
                 continue;
             }
             let why = format!(
@@ -268,7 +268,8 @@ impl World {
         blocked
     }
 
-    /// Bytes that a migration copies: what the volumes take up, if that is known, else their sizes.
+    /// Bytes that a migration copies: each volume's allocated size if known, otherwise its full
+    /// size.
     fn disk_bytes(&self, domain: &DomainRecord, observed: &Observed) -> u64 {
         let of = |volume: &VolumeRecord| {
             let reported = observed.volume(&domain.node, &volume.uid);
@@ -279,14 +280,14 @@ impl World {
         self.volumes_of(domain).map(|row| of(&row.value)).fold(0, u64::saturating_add)
     }
 
-    /// Whether and how the domain can go to another node now: what a migration is refused for, and
-    /// what a drain plans with.
+    /// Whether and how the domain can be migrated now. Used to validate migrations and to plan
+    /// drains.
     #[must_use]
     pub fn mobility(&self, domain: &DomainRecord, observed: &Observed) -> Mobility {
         let node = &domain.node;
         let rests = records::is_at_rest(domain);
         let copies = self.volumes_of(domain).next().is_some();
-        if !self.answers(&NodeId::trusted(node)) && (!rests || copies) {
+        if !self.is_reachable(&NodeId::trusted(node)) && (!rests || copies) {
             return Mobility::Unreachable(format!(
                 "nodes/{node} is unreachable, so its domains cannot be migrated: check that the \
                  node is up and drover-agent is running"
@@ -318,16 +319,16 @@ impl World {
             }
             DomainState::Running if domain.migration.is_none() => Mobility::Live,
             DomainState::Deleting => Mobility::Busy("it is being deleted".into()),
-            state => Mobility::Busy(format!("it is {}", words(state))),
+            state => Mobility::Busy(format!("it is {}", state_name(state))),
         }
     }
 
-    fn answers(&self, node: &NodeId) -> bool {
+    fn is_reachable(&self, node: &NodeId) -> bool {
         self.nodes.get(node).is_some_and(|row| row.value.state() == NodeState::Ready)
     }
 }
 
-fn words(state: DomainState) -> String {
+fn state_name(state: DomainState) -> String {
     let name = state.as_str_name().trim_start_matches("DOMAIN_STATE_");
     name.to_ascii_lowercase()
 }

@@ -10,7 +10,7 @@ use drover_proto::v1::{CpuFeatureWord, CpuFeatures};
 struct FeatureNames {
     leaf: u32,
     register: u32,
-    /// By their bits.
+    /// Pairs of bit number and name.
     features: &'static [(u32, &'static str)],
 }
 
@@ -75,12 +75,12 @@ const NAMES: [FeatureNames; 5] = [
 /// The maximum number of features named in a message.
 const NAMED_MAX: usize = 4;
 
-fn place(word: &CpuFeatureWord) -> (u32, u32, u32) {
+fn cpuid_position(word: &CpuFeatureWord) -> (u32, u32, u32) {
     (word.leaf, word.subleaf, word.register)
 }
 
 fn bits_at(cpu: &CpuFeatures, at: (u32, u32, u32)) -> u32 {
-    cpu.words.iter().find(|word| place(word) == at).map_or(0, |word| word.bits)
+    cpu.words.iter().find(|word| cpuid_position(word) == at).map_or(0, |word| word.bits)
 }
 
 /// The features common to all these CPUs; `None` if there are no CPUs.
@@ -88,7 +88,7 @@ pub(super) fn common<'a>(mut cpus: impl Iterator<Item = &'a CpuFeatures>) -> Opt
     let first = cpus.next()?.clone();
     Some(cpus.fold(first, |mut common, cpu| {
         for word in &mut common.words {
-            word.bits &= bits_at(cpu, place(word));
+            word.bits &= bits_at(cpu, cpuid_position(word));
         }
         common
     }))
@@ -116,16 +116,16 @@ pub fn cpu_missing(node: &CpuFeatures, guest: &CpuFeatures) -> Vec<CpuFeatureWor
     let missing = guest
         .words
         .iter()
-        .map(|word| CpuFeatureWord { bits: word.bits & !bits_at(node, place(word)), ..*word });
+        .map(|word| CpuFeatureWord { bits: word.bits & !bits_at(node, cpuid_position(word)), ..*word });
     missing.filter(|word| word.bits != 0).collect()
 }
 
-/// Features by name, as far as they have one here.
+/// Formats features for a message, naming the known ones and counting the rest.
 pub(crate) fn names(words: &[CpuFeatureWord]) -> String {
     let count: u32 = words.iter().map(|word| word.bits.count_ones()).sum();
     let mut named = Vec::new();
     for FeatureNames { leaf, register, features } in NAMES {
-        let here = words.iter().find(|word| place(word) == (leaf, 0, register));
+        let here = words.iter().find(|word| cpuid_position(word) == (leaf, 0, register));
         let bits = here.map_or(0, |word| word.bits);
         named
             .extend(features.iter().filter(|(bit, _)| bits & 1 << bit != 0).map(|(_, name)| *name));
@@ -156,7 +156,7 @@ mod tests {
         CpuFeatures { vendor: vendor.into(), words: vec![word(1, 2, avx), word(7, 1, leaf_7)] }
     }
 
-    /// Whatever nodes there are, a guest with their baseline can run on each.
+    /// For any set of nodes, a guest with their baseline can run on every node.
     #[test]
     fn the_baseline_runs_everywhere() {
         let mut random = 7u32;
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_has_a_name() {
+    fn missing_features_are_named() {
         let says = |node, guest| cpu_lacks(&node, &guest).unwrap_or_default();
         assert_eq!(says(cpu("a", 1, 0), cpu("a", 1, 0)), "");
         let text = says(cpu("a", 1, 0), cpu("a", 1, 1 << 5 | 1 << 16));

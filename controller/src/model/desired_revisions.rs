@@ -84,7 +84,7 @@ impl DesiredRevisions {
         if !self.nodes.contains_key(node) {
             self.nodes.insert_mut(node.clone(), Changes::default());
         }
-        // It is there.
+        // The entry was inserted above if it was missing.
         self.nodes.get_mut(node).unwrap_or_else(|| unreachable!())
     }
 }

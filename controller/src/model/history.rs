@@ -1,4 +1,4 @@
-//! All operations that are kept, ended or not, in the order of their creation.
+//! An index of all retained operations, active or finished, in creation order.
 
 use std::ops::Bound;
 
@@ -6,7 +6,7 @@ use drover_types::OperationId;
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 use smol_str::SmolStr;
 
-/// An operation's place: the revision that created it, and its id.
+/// An operation's sort key: the revision that created it, and its id.
 pub type HistoryKey = (u64, OperationId);
 
 /// An index of the operations' rows, which stay in the store.
@@ -17,17 +17,17 @@ pub struct History {
 }
 
 impl History {
-    /// The oldest first.
+    /// Iterates over all operations, oldest first.
     pub fn oldest(&self) -> impl Iterator<Item = &OperationId> {
         self.targets.keys().map(|(_, id)| id)
     }
 
-    /// Those before a place, the newest first.
+    /// Iterates over the operations before `end`, newest first.
     pub fn before(&self, end: HistoryKey) -> impl Iterator<Item = &HistoryKey> {
         self.targets.range((Bound::Unbounded, Bound::Excluded(end))).rev().map(|(key, _)| key)
     }
 
-    /// Those on one resource from a revision on and before a place, the newest first.
+    /// Iterates over the operations on `target` from revision `since` up to `end`, newest first.
     pub fn on(
         &self,
         target: &str,

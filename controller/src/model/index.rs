@@ -51,7 +51,7 @@ impl<G: Ord + Clone, K: Ord + Clone> Index<G, K> {
         groups.flat_map(|(_, keys)| keys.iter())
     }
 
-    /// The group's keys, in their order.
+    /// The group's keys in sorted order.
     pub(super) fn of<H>(&self, group: &H) -> impl Iterator<Item = &K>
     where
         G: Borrow<H>,

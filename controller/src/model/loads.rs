@@ -10,13 +10,13 @@ use crate::scheduler::{PoolNeeds, Resources};
 /// The resources allocated on a node.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Load {
-    /// vCPUs and memory of the domains that it owns, and of those that are moving to it or away.
+    /// vCPUs and memory of the node's domains, including incoming and outgoing migrations.
     pub reserved: Resources,
     /// The sizes of their volumes and of detached volumes, by the pool's id.
     pub pools: PoolNeeds,
-    /// Domains that it owns.
+    /// The number of domains that the node owns.
     pub owned: u32,
-    /// Migrations to it and away from it.
+    /// The number of incoming and outgoing migrations.
     pub migrations: u32,
 }
 
@@ -25,14 +25,14 @@ pub struct Load {
 pub struct PoolAllocation {
     /// Sum of its volumes' sizes.
     pub bytes: u64,
-    /// How many there are.
+    /// The number of volumes.
     pub volumes: u32,
 }
 
 /// The contribution of one domain or detached volume to the totals.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Share {
-    /// The nodes that it concerns.
+    /// The nodes whose totals include this share.
     pub(super) nodes: BTreeSet<NodeId>,
     pub(super) owner: Option<NodeId>,
     pub(super) needs: Resources,
@@ -44,11 +44,11 @@ pub(super) struct Share {
 pub(super) struct SharedVolume {
     pub(super) pool: String,
     pub(super) bytes: u64,
-    /// Uids of the shared pools that the pool's id means on the nodes.
+    /// The uids of the shared pools that `pool` resolves to on those nodes.
     pub(super) uids: BTreeSet<String>,
 }
 
-/// The sums. Cheap to clone.
+/// The totals per node and per shared pool. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Loads {
     nodes: RedBlackTreeMapSync<NodeId, Load>,

@@ -25,26 +25,26 @@ pub struct NodeObservation {
     pub connected: bool,
     /// The time of the last contact, in milliseconds of the leader's monotonic clock.
     pub last_seen_ms: u64,
-    /// It has reported since the session opened: `domains` is complete.
+    /// The agent has reported since the session opened, so `domains` is complete.
     pub reported: bool,
     /// The store revision that the agent had received when it reported. The report does not reflect
     /// later writes.
     pub acked_revision: u64,
-    /// The host as a whole.
+    /// Resource usage of the whole host.
     pub usage: NodeUsage,
-    /// Its clock, in seconds since 1970; 0 if not reported.
+    /// The node's wall clock in Unix seconds; 0 if not reported.
     pub wall_seconds: i64,
-    /// Its kernel can encrypt migrations.
+    /// Whether the node's kernel can encrypt migrations.
     pub seals_migrations: bool,
-    /// Everything on the node, by the domain's uid.
+    /// All domains on the node, by uid.
     pub domains: ReportEntries<ObservedDomain>,
-    /// Its pools, by their ids; the first one is what a disk that names none gets.
+    /// The node's pools, by id. The first is the default pool.
     pub pools: ReportEntries<ObservedPool>,
-    /// Every volume in them, by uid.
+    /// All volumes in the node's pools, by uid.
     pub volumes: ReportEntries<ObservedVolume>,
-    /// Every image in them.
+    /// All images in the node's pools.
     pub images: Vec<ObservedImage>,
-    /// Every part of a snapshot in them, and parts that should be in them, by uid.
+    /// All existing or expected snapshot parts in the node's pools, by uid.
     pub snapshots: ReportEntries<ObservedSnapshot>,
     /// The smoothed CPU usage of its domains.
     pub(crate) smooth: SmoothLoads,
@@ -55,9 +55,9 @@ pub struct NodeObservation {
 /// Exponential moving averages of the domains' CPU usage, in millicores.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct SmoothLoads {
-    /// When the first value came.
+    /// Time of the first sample.
     since_ms: u64,
-    /// When the last ones came.
+    /// Time of the latest sample.
     taken_ms: u64,
     /// Sorted by domain uid; `None` if the usage is not reported.
     millicores: Vec<(String, Option<f32>)>,
@@ -150,7 +150,7 @@ impl NodeObservation {
         self.unassigned_uids.iter().filter_map(|uid| self.domains.get(uid))
     }
 
-    /// Their last specifications: their addresses and memory are not free.
+    /// The last known specs of unassigned domains, whose addresses and memory remain in use.
     pub(crate) fn unassigned_specs(&self) -> impl Iterator<Item = &DomainSpec> {
         self.unassigned().filter_map(|domain| domain.assignment.as_ref()?.spec.as_ref())
     }
@@ -191,7 +191,7 @@ impl NodeObservation {
 /// The differences between a node's report and its previous one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReportChanges {
-    /// Its session has opened or closed.
+    /// The node's session has opened or closed.
     pub session_changed: bool,
     /// The agent has acknowledged the desired-state changes since this revision.
     pub acked_since: Option<u64>,
@@ -201,14 +201,14 @@ pub struct ReportChanges {
     pub volumes: BTreeSet<String>,
     /// The uids of changed snapshot parts.
     pub snapshots: BTreeSet<String>,
-    /// It has other images.
+    /// The node's images have changed.
     pub images: bool,
-    /// Its pools have changed.
+    /// The node's pools have changed.
     pub pools: bool,
 }
 
 impl ReportChanges {
-    /// Whether there are any.
+    /// Whether nothing has changed.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
@@ -264,7 +264,7 @@ pub struct Observed {
 pub enum DomainReport<'a> {
     /// The node has not reported since the row was written.
     Unknown,
-    /// The node knows the row, and nothing of the domain is on it.
+    /// The node has received the row's revision and does not report the domain.
     Absent,
     /// The domain is on the node, in this state.
     Present(&'a ObservedDomain),
@@ -284,7 +284,7 @@ impl Observed {
         }
     }
 
-    /// Whether the last report of `node` knows the revision.
+    /// Whether the node's latest report reflects `revision`.
     #[must_use]
     pub fn knows(&self, node: &str, revision: u64) -> bool {
         let id = NodeId::trusted(node);
@@ -298,8 +298,8 @@ impl Observed {
         })
     }
 
-    /// Whether the garbage's node has reported without it, knowing its row, which was last written
-    /// at that revision.
+    /// Whether the node has confirmed the removal: its report reflects `mod_revision`, the garbage
+    /// row's last write, and no longer lists the data.
     #[must_use]
     pub fn is_without(&self, garbage: &GarbageRecord, mod_revision: u64) -> bool {
         let Some(node) = self.nodes.get(&NodeId::trusted(&garbage.node)) else { return false };
@@ -309,12 +309,12 @@ impl Observed {
             && !node.images.iter().any(|image| image.digest == garbage.image_digest)
     }
 
-    /// The observation of a node, to be changed.
+    /// Returns a node's observation for modification, creating it if necessary.
     pub fn node_mut(&mut self, id: &NodeId) -> &mut NodeObservation {
         if !self.nodes.contains_key(id) {
             self.nodes.insert_mut(id.clone(), Arc::default());
         }
-        // It is there.
+        // The entry was inserted above if it was missing.
         Arc::make_mut(self.nodes.get_mut(id).unwrap_or_else(|| unreachable!()))
     }
 
@@ -360,10 +360,10 @@ mod tests {
 
     use super::*;
 
-    /// Its new node is as busy with it as the old one was, from its first moment there: a balance
-    /// would otherwise move another one after it.
+    /// A migrated guest's load must count in full on its new node immediately, or the balancer
+    /// would move another guest there.
     #[test]
-    fn a_guest_that_arrives_is_busy_at_once() {
+    fn load_of_a_migrated_guest_counts_immediately() {
         let mut seen = NodeObservation::default();
         let mut report = |state: ObservedState, cpu_millicores, now_ms| {
             let usage = Some(DomainUsage { cpu_millicores, ..DomainUsage::default() });

@@ -155,7 +155,7 @@ pub fn needs(record: &DomainRecord) -> Resources {
     })
 }
 
-/// Whether the domain is in a rescue: it boots a rescue disk.
+/// Whether the domain is in rescue mode and boots from a rescue disk.
 #[must_use]
 pub fn is_rescued(record: &DomainRecord) -> bool {
     !record.rescue_image.is_empty()
@@ -168,14 +168,14 @@ pub fn has_memory(record: &DomainRecord) -> bool {
     !record.memory_volume.is_empty()
 }
 
-/// The serial number under which a guest finds a new volume: as long as virtio allows.
+/// The guest-visible serial number of a new volume, truncated to the virtio limit.
 #[must_use]
 pub fn serial(uid: &str) -> String {
     const SERIAL_CHARS: usize = 20;
     uid.chars().filter(|c| *c != '-').take(SERIAL_CHARS).collect()
 }
 
-/// Why a volume cannot be read, as a message.
+/// Explains why a volume is not ready.
 #[must_use]
 pub fn unready(volume: &VolumeRecord) -> String {
     match volume.state() {
@@ -249,13 +249,13 @@ pub fn is_out_of_service(record: &DomainRecord) -> bool {
         .is_some_and(|held| held.suspension.is_some() || held.terminate_time.is_some())
 }
 
-/// The id of the domain's tenant; empty for a domain of none.
+/// The id of the domain's tenant; empty if it has no tenant.
 #[must_use]
 pub fn tenant_of(record: &DomainRecord) -> &str {
     record.spec.as_ref().and_then(|spec| spec.labels.get(TENANT_LABEL)).map_or("", String::as_str)
 }
 
-/// The name of the domain's tenant in the API; empty for a domain of none.
+/// The resource name of the domain's tenant; empty if it has no tenant.
 #[must_use]
 pub fn tenant_name(record: &DomainRecord) -> String {
     match tenant_of(record) {
@@ -275,7 +275,7 @@ pub fn span_id(operation: &OperationRecord) -> u64 {
     uuid::Uuid::try_parse(&operation.id).map_or(0, |id| id.as_u64_pair().1)
 }
 
-/// That span as a W3C `traceparent`, for what is done for the operation; empty where it is not
+/// The operation's span as a W3C `traceparent` for child spans; empty if the operation is not
 /// traced.
 #[must_use]
 pub fn span_of(operation: &OperationRecord) -> String {

@@ -53,13 +53,13 @@ impl<T: Keyed> ReportEntries<T> {
         self.0.binary_search_by(|one| one.key().cmp(name)).ok().and_then(|at| self.0.get(at))
     }
 
-    /// Whether there is one with this key.
+    /// Whether an entry with this key exists.
     #[must_use]
     pub fn contains_key(&self, name: &str) -> bool {
         self.get(name).is_some()
     }
 
-    /// All keys, in their order.
+    /// All keys in sorted order.
     pub fn keys(&self) -> impl Iterator<Item = &str> {
         self.0.iter().map(Keyed::key)
     }
@@ -75,7 +75,7 @@ impl<T: Keyed> ReportEntries<T> {
         self.0.is_empty()
     }
 
-    /// Forgets everything.
+    /// Removes all entries.
     pub fn clear(&mut self) {
         self.0.clear();
     }

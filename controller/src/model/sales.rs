@@ -7,20 +7,20 @@ use smol_str::SmolStr;
 
 use super::{DomainRecord, PlanRecord, Rows, TenantRecord, World, records};
 
-/// A part of the [`World`].
+/// The billing data of the [`World`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Sales {
     /// All tenants, by id.
     pub tenants: Rows<String, TenantRecord>,
     /// All plans, by id.
     pub plans: Rows<String, PlanRecord>,
-    /// By the id of a tenant, whether that has a row or not.
+    /// Resource totals by tenant id, including tenants without a row.
     used: RedBlackTreeMapSync<String, Amounts>,
-    /// By the name of a plan.
+    /// Resource totals by plan name.
     sold: RedBlackTreeMapSync<String, Amounts>,
     /// Terminated domains, by the time of their deletion.
     terminated: RedBlackTreeSetSync<(i64, DomainId)>,
-    /// Each with the id of its resource behind it.
+    /// An index of `(collection, external id, resource id)`.
     external_ids: RedBlackTreeSetSync<(Collection, SmolStr, SmolStr)>,
 }
 
@@ -41,7 +41,7 @@ impl Amounts {
         Self([1, needs.vcpus.into(), needs.memory_bytes, disk_bytes(domain), ipv4 as u64])
     }
 
-    /// The most that a quota allows.
+    /// The limits of a quota. Unset limits become `u64::MAX`.
     #[must_use]
     pub fn allowed_by(quota: Quota) -> Self {
         let Quota { domains, vcpus, memory_bytes, disk_bytes, ipv4_addresses } = quota;
@@ -87,7 +87,7 @@ pub enum Collection {
 }
 
 impl Collection {
-    /// All of them.
+    /// All collections.
     pub const ALL: [Self; 8] = [
         Self::Tenants,
         Self::Plans,
@@ -99,7 +99,7 @@ impl Collection {
         Self::Nodes,
     ];
 
-    /// As in the names of its resources.
+    /// The prefix of the collection's resource names.
     #[must_use]
     pub fn name(self) -> &'static str {
         ["tenants", "plans", "domains", "volumes", "snapshots", "images", "networks", "nodes"]
@@ -114,13 +114,13 @@ impl Sales {
         self.used.get(tenant).copied().unwrap_or_default()
     }
 
-    /// How many domains have a version of `plans/{id}`.
+    /// The number of domains on any version of `plans/{id}`.
     #[must_use]
     pub fn sold_of(&self, plan: &str) -> u64 {
         self.sold.get(plan).map_or(0, |sum| sum.domains())
     }
 
-    /// The version of a plan that the domain was sold.
+    /// The plan version in the domain's contract.
     #[must_use]
     pub fn plan_of(&self, domain: &DomainRecord) -> Option<&Plan> {
         let contract = domain.contract.as_ref()?;
@@ -128,7 +128,7 @@ impl Sales {
         row.value.versions.iter().find(|plan| plan.version == contract.plan_version)
     }
 
-    /// Terminated domains whose time for an undo is over.
+    /// Terminated domains whose undo period has expired.
     pub fn due(&self, clock_ms: i64) -> impl Iterator<Item = &DomainId> {
         self.terminated.iter().take_while(move |(at, _)| *at <= clock_ms).map(|(_, id)| id)
     }
@@ -168,8 +168,8 @@ impl Sales {
 }
 
 impl World {
-    /// The id of the tenant's resource that has this external id; with an empty tenant, of the
-    /// provider's.
+    /// Finds a tenant's resource by external id. An empty `tenant` selects the provider's
+    /// resources.
     #[must_use]
     pub fn find_external_id(
         &self,
@@ -183,7 +183,7 @@ impl World {
         same.map(|entry| entry.2.as_str()).find(|id| self.owner(collection, id) == tenant)
     }
 
-    /// The id of a resource's tenant; empty for what is the provider's.
+    /// The id of a resource's tenant; empty if the provider owns it.
     #[must_use]
     pub fn owner(&self, collection: Collection, id: &str) -> &str {
         let domain = match collection {
@@ -209,7 +209,7 @@ impl World {
         })
     }
 
-    /// Indexes the external id that a resource is about to get, in place of the one that it has.
+    /// Replaces a resource's external id in the index. Call this before updating its row.
     pub(super) fn index_external_id(
         &mut self,
         collection: Collection,

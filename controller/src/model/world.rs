@@ -20,12 +20,12 @@ use crate::scheduler::{Origin, PoolNeeds, stays_behind};
 use crate::store::{MemberId, Versioned};
 use crate::version::ClusterVersion;
 
-/// A table's rows. A copy shares them, and costs nothing until it is changed.
+/// A table's rows in a persistent map. Clones share their data until modified.
 pub type Rows<K, T> = RedBlackTreeMapSync<K, Versioned<T>>;
 
-/// The cluster at one revision. Finished operations and events are not here. Cheap to clone.
+/// The cluster at one revision, without finished operations and events. Cheap to clone.
 ///
-/// [`World::load`] reads all rows, [`World::apply`] takes in one revision's changes.
+/// [`World::load`] reads all rows, and [`World::apply`] applies one revision's changes.
 #[derive(Clone, Debug, Default)]
 pub struct World {
     /// The revision.
@@ -34,15 +34,15 @@ pub struct World {
     pub nodes: Rows<NodeId, NodeRecord>,
     /// All domains.
     pub domains: Rows<DomainId, DomainRecord>,
-    /// Operations that have not ended.
+    /// Active operations.
     pub operations: Rows<OperationId, OperationRecord>,
-    /// The ended ones among the moves of a drain or balance that has not ended.
+    /// Finished migrations whose parent drain or balance is still active.
     pub(super) ended_moves: Rows<OperationId, OperationRecord>,
     /// The cluster's clock when it was last written, in milliseconds.
     pub clock_ms: i64,
-    /// The controllers that were ever members, by number.
+    /// Current and former Raft members, by id.
     pub members: Rows<MemberId, MemberRecord>,
-    /// The row of the controllers' group; absent until it is first needed.
+    /// The Raft group's row; absent until it is first needed.
     pub group: Option<Versioned<GroupRecord>>,
     /// The row of the cluster as a whole; absent until it is first needed.
     pub cluster: Option<Versioned<ClusterRecord>>,
@@ -67,17 +67,17 @@ pub struct World {
     /// Detached volumes, by node.
     pub(super) left: Index<NodeId, String>,
     pub(super) snapshots_by_node: Index<NodeId, String>,
-    /// By the uid of their domain.
+    /// Snapshot ids by domain uid.
     pub(super) snapshots_by_domain: Index<String, String>,
-    /// By each of their labels, as `key=value`.
+    /// Domain ids by label, as `key=value`.
     pub(super) by_label: Index<String, DomainId>,
-    /// By the groups that their placement rules name.
+    /// Domain ids by placement group.
     pub(super) by_group: Index<String, DomainId>,
-    /// Domains whose guests run.
+    /// The number of running domains.
     pub(super) running: u32,
     /// Ids of the volumes, by uid.
     pub(super) volume_ids: RedBlackTreeMapSync<String, String>,
-    /// Ids of the volumes that nodes are still making.
+    /// Ids of the volumes that are being created.
     pub(super) creating: RedBlackTreeSetSync<String>,
     /// Domains that have an operation in progress or are not in their desired state.
     pub(super) unsettled: RedBlackTreeSetSync<DomainId>,
@@ -95,19 +95,20 @@ pub struct World {
 /// The size and duration of a successful live migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct MigrationSample {
-    /// Memory, and what was sent of disks.
+    /// The memory size plus the disk bytes transferred.
     pub(super) bytes: u64,
     /// From the request to completion.
     pub(super) took_ms: u64,
 }
 
 impl World {
-    /// When the last live migration ended well, by its leader's wall clock.
+    /// Completion time of the last successful live migration, by the wall clock of the leader at
+    /// the time.
     pub(crate) fn last_move_end_ms(&self) -> Option<i64> {
         self.moved.last().map(|((end, _), _)| *end)
     }
 
-    /// Which rows, indexes or sums differ from those of the other.
+    /// Names the fields that differ from `other`.
     #[cfg(test)]
     pub(crate) fn differences(&self, other: &Self) -> Vec<&'static str> {
         let same = [
@@ -151,7 +152,7 @@ impl World {
         self.group.as_ref().map_or(0, |row| row.value.version).into()
     }
 
-    /// An operation that has not ended, or a migration of a drain or balance that has not.
+    /// Looks up an active operation, or a finished migration of an active drain or balance.
     #[must_use]
     pub fn operation(&self, id: &OperationId) -> Option<&OperationRecord> {
         self.operations.get(id).or_else(|| self.ended_moves.get(id)).map(|row| &row.value)
@@ -180,7 +181,7 @@ impl World {
         self.by_node.of(node).filter_map(|id| self.domains.get_key_value(id))
     }
 
-    /// A domain by its id, if it concerns the node.
+    /// Looks up a domain that the node owns, or that is migrating to or from it.
     #[must_use]
     pub fn concerning_id(&self, node: &NodeId, id: &DomainId) -> Option<&Versioned<DomainRecord>> {
         self.domains.get(id).filter(|row| super::apply::nodes_of(&row.value).contains(node))
@@ -191,8 +192,7 @@ impl World {
         self.concerning(node).filter(move |row| row.value.node == node.as_str())
     }
 
-    /// A domain by its uid, looking only at those that concern the node. `name` is what the node
-    /// calls it.
+    /// Looks up one of the node's domains by uid. `name`, as reported by the node, is tried first.
     #[must_use]
     pub fn by_uid(&self, node: &NodeId, uid: &str, name: &str) -> Option<&Versioned<DomainRecord>> {
         let named = DomainId::from_name(name).ok().and_then(|id| self.concerning_id(node, &id));
@@ -221,7 +221,7 @@ impl World {
         self.baselines.get(vendor).map(|cpu| CpuFeatures::clone(cpu))
     }
 
-    /// Domains that may have the label of a filter, `key=value` or `key`, in their order.
+    /// The domains that may match a label filter, `key=value` or `key`.
     #[must_use]
     pub fn labelled(&self, filter: &str) -> BTreeSet<DomainId> {
         let of_key = format!("{filter}=");
@@ -229,7 +229,7 @@ impl World {
         self.by_label.of(filter).chain(with_values).cloned().collect()
     }
 
-    /// How many domains' guests run.
+    /// The number of running domains.
     #[must_use]
     pub fn running(&self) -> u32 {
         self.running
@@ -345,7 +345,7 @@ impl World {
         self.snapshots_of(domain).filter(move |row| row.value.node == from)
     }
 
-    /// Whether both nodes have all parts of it.
+    /// Whether all of the snapshot's parts are in pools that both nodes share.
     pub(super) fn snapshot_is_shared(&self, snapshot: &SnapshotRecord, a: &str, b: &str) -> bool {
         snapshot.parts.iter().all(|part| self.is_shared(&part.pool, a, b))
     }
@@ -357,7 +357,7 @@ impl World {
         row.and_then(|row| row.value.shared_pools.get(pool)).map_or("", String::as_str)
     }
 
-    /// Whether two nodes' pools of this id are one pool.
+    /// Whether this pool id refers to the same shared pool on both nodes.
     #[must_use]
     pub fn is_shared(&self, pool: &str, a: &str, b: &str) -> bool {
         let uid = self.shared_uid(a, pool);
@@ -375,7 +375,7 @@ impl World {
         Origin { shared: shared.collect(), live: !records::is_at_rest(domain) }
     }
 
-    /// The nodes that share a pool, in their order.
+    /// The nodes that share a pool, sorted by id.
     pub fn sharers<'a>(&'a self, uid: &'a str) -> impl Iterator<Item = &'a NodeId> {
         let shares = move |row: &NodeRecord| row.shared_pools.values().any(|held| held == uid);
         self.nodes.iter().filter(move |(_, row)| shares(&row.value)).map(|(id, _)| id)

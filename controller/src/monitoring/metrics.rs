@@ -39,12 +39,12 @@ pub(super) static PAUSES: Durations<0> = Durations::new(
     Duration::from_millis(1),
 );
 
-/// Counts a call at the member that its client has called.
+/// Records a call on the member that received it from the client.
 pub(crate) fn count_call(method: Method, code: Code, took: Duration) {
     CALLS.observe(["grpc", method.path().trim_start_matches('/'), &code_name(code)], took);
 }
 
-/// This member's figures, now.
+/// Collects this member's current metrics.
 pub async fn read(service: Service) -> Scrape {
     let (mut scrape, status) = (Scrape::default(), service.store.status());
     let leads = status.leader == Some(status.member);

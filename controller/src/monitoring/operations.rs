@@ -15,7 +15,7 @@ use super::word;
 use crate::model::{EventRecord, OperationRecord, is_active, span_id, span_of};
 use crate::store::{CommitError, Revision, Store, Txn};
 
-/// As [`Store::commit`].
+/// Calls [`Store::commit`] and emits logs, metrics and spans for the transaction.
 pub(crate) async fn commit(
     store: &Store,
     txn: Txn,
@@ -40,7 +40,7 @@ pub(crate) async fn commit(
         }
         .export();
         if !is_active(operation) {
-            ended(operation, began + took);
+            record_completion(operation, began + took);
         }
     }
     for event in troubles {
@@ -54,7 +54,7 @@ pub(crate) async fn commit(
     Ok(revision)
 }
 
-fn ended(operation: &OperationRecord, end: SystemTime) {
+fn record_completion(operation: &OperationRecord, end: SystemTime) {
     let (kind, state) =
         (word(operation.kind().as_str_name()), word(operation.state().as_str_name()));
     let began = operation.create_time.and_then(|time| time.try_into().ok()).unwrap_or(end);

@@ -10,11 +10,11 @@ use tonic_health::server::HealthReporter;
 
 use crate::store::{Role, Store};
 
-/// A member that needs longer to apply what the leader has committed has not caught up.
+/// A ready member must reach the leader's commit index within this time.
 const CATCH_UP_TIME: Duration = Duration::from_secs(2);
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// Keeps the health service's answer for the service "" up to date.
+/// Publishes readiness as the gRPC health status of the service "".
 pub async fn report(health: HealthReporter, store: Store) -> Infallible {
     let mut reported = None;
     loop {

@@ -9,12 +9,12 @@ use drover_proto::raft::v1::MemberRecord;
 use super::identity::member_key;
 use crate::store::{MemberId, Revision, View};
 
-/// A controller that opens a stream, as it describes itself.
+/// The identity that a controller claims when it opens a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caller {
     pub(super) id: MemberId,
     pub(super) storage_id: String,
-    /// It has replicated state, which only members receive.
+    /// Whether the caller has replicated state, which only members receive.
     pub(super) has_state: bool,
     /// The revision of the member record that names its data directory; 0 without one.
     pub(super) recorded_at: Revision,

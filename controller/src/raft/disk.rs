@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use crate::store::DiskSpace;
 
 /// Time for which a measurement is cached.
-const ASK_EVERY: Duration = Duration::from_secs(5);
+const CACHE_TTL: Duration = Duration::from_secs(5);
 
 /// The disk of one data directory.
 pub(crate) struct Disk {
@@ -21,10 +21,10 @@ impl Disk {
         Self { data_dir, seen: Mutex::default() }
     }
 
-    /// The disk space, at most [`ASK_EVERY`] old; `None` if `statvfs` fails.
+    /// The disk space, at most [`CACHE_TTL`] old; `None` if `statvfs` fails.
     pub(crate) fn space(&self) -> Option<DiskSpace> {
         let mut seen = self.seen.lock();
-        if let Some((_, space)) = seen.as_ref().filter(|(at, _)| at.elapsed() < ASK_EVERY) {
+        if let Some((_, space)) = seen.as_ref().filter(|(at, _)| at.elapsed() < CACHE_TTL) {
             return *space;
         }
         let space = rustix::fs::statvfs(&self.data_dir).ok().map(|stat| DiskSpace {

@@ -24,7 +24,7 @@ use crate::store::{Batch, Engine, EngineError, Family, MemberId, Record, State, 
 const FORMAT: u32 = 1;
 /// The key of the only [`GroupRecord`](pb::GroupRecord).
 pub const GROUP_KEY: &str = "group";
-/// Rows written at a time.
+/// Size of each write batch during a restore.
 const RESTORE_BATCH_BYTES: usize = 16 << 20;
 pub(super) const KEY_IDENTITY: &[u8] = b"identity";
 /// Present while a restore writes its rows.
@@ -58,7 +58,7 @@ pub struct Claim {
     pub cluster_id: String,
     /// `--id`.
     pub member: MemberId,
-    /// `--member`: the `host:port` of itself and of others.
+    /// `--member`: the `host:port` of each member, including this one.
     pub members: BTreeMap<MemberId, String>,
     /// `--join`: an empty data directory waits for the group's state.
     pub join: bool,
@@ -71,16 +71,16 @@ pub struct Identity {
     pub cluster_id: String,
     /// The member.
     pub member: MemberId,
-    /// The data directory's own name.
+    /// The data directory's unique id.
     pub storage_id: String,
-    /// The voters that the cluster was started with, ascending; empty when it has joined later.
+    /// The founding voters in ascending order; empty if this member joined later.
     pub voters: Vec<MemberId>,
 }
 
 /// The data directory belongs to another member or cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// Made for another cluster.
+    /// The directory belongs to another cluster.
     #[error(
         "--cluster-id \"{flag}\": the data directory belongs to cluster \"{disk}\"; use that id \
          or another --data-dir"
@@ -91,7 +91,7 @@ pub enum IdentityError {
         /// The stored value.
         disk: String,
     },
-    /// Made for another member.
+    /// The directory belongs to another member.
     #[error(
         "--id {flag}: the data directory belongs to member {disk}; use that id or another \
          --data-dir"
@@ -108,7 +108,7 @@ pub enum IdentityError {
          supports format {FORMAT}: upgrade drover-controller"
     )]
     Format(u32),
-    /// A restore was broken off.
+    /// A restore was interrupted.
     #[error("--data-dir: contains an unfinished restore: empty the directory and restore again")]
     Unfinished,
     /// The disk failed.
@@ -175,7 +175,7 @@ impl Identity {
             voters,
         };
         let state = State::default();
-        put_beginning(&mut batch, first, &identity.voters, &state);
+        put_initial_applied(&mut batch, first, &identity.voters, &state);
         identity.put(&mut batch);
         engine.write(batch, true)?;
         Ok(identity)
@@ -193,7 +193,7 @@ impl Identity {
     }
 }
 
-/// A group that is made of a backup.
+/// A Raft group restored from a backup.
 pub struct RestoredGroup {
     /// The cluster.
     pub cluster_id: String,
@@ -208,7 +208,7 @@ impl RestoredGroup {
     /// seen, so the new term is the current time in milliseconds, which elections never reach.
     ///
     /// # Errors
-    /// The disk failed. A member does not start from what is there then.
+    /// A disk write failed. No member will start from the partly written directory.
     pub fn write(self, engine: &dyn Engine, wall_ms: u64) -> Result<(), IdentityError> {
         let mut batch = Batch::default();
         batch.put(Family::State, KEY_RESTORING, Vec::new());
@@ -229,7 +229,7 @@ impl RestoredGroup {
             storage_id: uuid::Uuid::new_v4().to_string(),
             voters: vec![self.member],
         };
-        put_beginning(&mut batch, first, &identity.voters, &self.state);
+        put_initial_applied(&mut batch, first, &identity.voters, &self.state);
         batch.delete(Family::State, KEY_RESTORING);
         // Written last: the directory is unusable without it.
         identity.put(&mut batch);
@@ -239,7 +239,7 @@ impl RestoredGroup {
 }
 
 /// Writes the initial applied position.
-fn put_beginning(batch: &mut Batch, at: Position, voters: &[MemberId], state: &State) {
+fn put_initial_applied(batch: &mut Batch, at: Position, voters: &[MemberId], state: &State) {
     let conf_state = ConfState { voters: voters.to_vec(), ..ConfState::default() };
     let applied = pb::Applied {
         index: at.index,

@@ -22,19 +22,20 @@ const READ_ENTRIES: usize = 1024;
 const KEY_HARD_STATE: &[u8] = b"hard_state";
 const KEY_TRUNCATED: &[u8] = b"truncated";
 
-/// The log, as Raft reads it.
+/// The log storage for raft-rs.
 pub(crate) struct Log {
     /// The contiguous entries after `truncated`.
     entries: VecDeque<Entry>,
     bytes: usize,
     truncated: Position,
     hard_state: HardState,
-    /// As of the applied index when the log was opened: read once, by Raft's start.
+    /// The configuration at the applied index when the log was opened. raft-rs reads it once at
+    /// startup.
     conf_state: ConfState,
     snapshot: RefCell<SnapshotSlot>,
 }
 
-/// A place in the log.
+/// The index and term of a log entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Position {
     pub(crate) index: u64,
@@ -154,7 +155,7 @@ impl Log {
         }
     }
 
-    /// Forgets the entries up to and including `index`.
+    /// Discards the entries up to and including `index`.
     pub(crate) fn compact(&mut self, index: u64, batch: &mut Batch) {
         while self.truncated.index < index {
             let Some(entry) = self.entries.pop_front() else { break };
@@ -169,8 +170,7 @@ impl Log {
         put_truncated(batch, self.truncated);
     }
 
-    /// Index of the last entry to forget, so that the newest ones of at most `bytes_keep`
-    /// stay.
+    /// The index to compact up to so that at most `bytes_keep` bytes of entries remain.
     pub(crate) fn index_above(&self, bytes_keep: usize) -> u64 {
         let mut kept = 0;
         let behind = self.entries.iter().rev().take_while(|entry| {
@@ -180,7 +180,7 @@ impl Log {
         self.last() - behind.count() as u64
     }
 
-    /// Forgets everything: a snapshot of this position took its place.
+    /// Discards the whole log after a snapshot was installed at this position.
     pub(crate) fn restart(&mut self, at: Position, batch: &mut Batch) {
         self.entries.clear();
         self.bytes = 0;
@@ -222,7 +222,7 @@ impl Log {
 }
 
 fn size(entry: &Entry) -> usize {
-    // The message's fixed parts are small; what matters is that empty entries count too.
+    // Add a nominal overhead so that empty entries count too.
     entry.data.len() + entry.context.len() + 32
 }
 

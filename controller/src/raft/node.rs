@@ -25,15 +25,15 @@ use crate::store::{
 };
 use crate::version::ClusterVersion;
 
-/// Raft's clock: heartbeats each tick, elections after 10 to 14.
+/// The Raft tick. Heartbeats are sent every tick, and the election timeout is 10 to 14 ticks.
 pub const TICK: Duration = Duration::from_millis(100);
 /// Delay before followers are notified of a commit, unless another entry notifies them first.
 const ANNOUNCE_TIME: Duration = Duration::from_millis(3);
-/// Messages from peers that wait for a turn.
+/// Maximum number of queued peer messages.
 const INBOX_MAX: usize = 4096;
-/// Requests of this process that wait for a turn.
+/// Maximum number of queued local requests.
 const REQUESTS_MAX: usize = 4096;
-/// Inputs of either kind taken into one turn: they share its fsync.
+/// Maximum number of inputs per queue that one turn processes with a single fsync.
 const TURN_INPUTS_MAX: usize = 512;
 /// Timeout for the leadership transfer at shutdown.
 const TRANSFER_TIME: Duration = Duration::from_secs(3);
@@ -62,7 +62,7 @@ pub(crate) enum Inbound {
 pub struct StartOptions {
     /// The identity claimed by the flags.
     pub claim: Claim,
-    /// Where its data is.
+    /// The data directory.
     pub data_dir: PathBuf,
     /// Retention and queue limits.
     pub limits: Limits,
@@ -71,7 +71,7 @@ pub struct StartOptions {
 /// Why a member did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// Its data directory does not open.
+    /// The data directory cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
     /// Its data directory belongs to another member or cluster.
@@ -91,7 +91,7 @@ pub enum Failure {
     /// Its disk has failed, or its data is damaged.
     #[error(transparent)]
     Fatal(#[from] Fatal),
-    /// The other members refuse it.
+    /// The other members rejected this member.
     #[error(transparent)]
     PeerRejection(#[from] PeerRejection),
     /// A broken invariant; the panic's own message is in the log.
@@ -105,7 +105,7 @@ pub struct RunningMember {
     pub store: Store,
     /// Its data directory's identity.
     pub identity: Identity,
-    /// To be served at the member's address.
+    /// The Raft gRPC service, which the caller must serve at the member's address.
     pub server: RaftServer,
     refusals: mpsc::Receiver<PeerRejection>,
     /// Receives the thread's result; `None` once consumed.
@@ -114,19 +114,18 @@ pub struct RunningMember {
     registrar: JoinHandle<()>,
 }
 
-/// Starts a member; it is up when this returns, and knows a leader soon after. Must be called
-/// on a tokio runtime.
+/// Starts a member without waiting for a leader. Must be called on a tokio runtime.
 ///
 /// # Errors
-/// See [`StartError`]; nothing runs then.
+/// See [`StartError`].
 pub fn start(options: StartOptions) -> Result<RunningMember, StartError> {
     start_with(options, Dialer::plain())
 }
 
-/// As [`start`], and calls the other members through `dialer`.
+/// Like [`start`], but connects to peers through `dialer`.
 ///
 /// # Errors
-/// See [`StartError`]; nothing runs then.
+/// See [`StartError`].
 pub fn start_with(options: StartOptions, dialer: Dialer) -> Result<RunningMember, StartError> {
     let engine: Arc<dyn Engine> = Arc::new(RocksEngine::open(&options.data_dir)?);
     let storage_id = uuid::Uuid::new_v4().to_string();
@@ -221,7 +220,7 @@ impl RunningMember {
     async fn finish(&mut self) -> Result<(), Failure> {
         let result = ended(&mut self.ended).await;
         self.registrar.abort();
-        // It ends by being aborted.
+        // The cancellation error is expected.
         let _ = (&mut self.registrar).await;
         result
     }
@@ -266,7 +265,7 @@ struct Node {
 
 impl Node {
     fn run(mut self) -> Result<(), Fatal> {
-        // A runtime of its own: the turn blocks on the disk.
+        // Use a dedicated runtime, because each turn blocks on disk I/O.
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
             .build()
@@ -295,7 +294,7 @@ impl Node {
                     self.core.announce_commit();
                 }
             }
-            // Whatever has arrived meanwhile shares the turn, and its fsync.
+            // Batch other pending inputs into the same turn and fsync.
             fill(&mut self.inbound, &mut inbound);
             fill(&mut self.requested, &mut requested);
             let tick = ticked.then_some(Input::Tick);
@@ -427,10 +426,10 @@ impl OutputSink {
 /// Starts a single-member group for tests, and waits until it is the leader.
 ///
 /// # Errors
-/// It did not start.
+/// The member failed to start.
 ///
 /// # Panics
-/// It does not lead within 30 s.
+/// Panics if the member does not become the leader within 30 s.
 pub async fn start_alone(data_dir: PathBuf) -> Result<RunningMember, StartError> {
     let members = BTreeMap::from([(1, "127.0.0.1:1".to_owned())]);
     let claim = Claim { cluster_id: "alone".to_owned(), member: 1, members, join: false };

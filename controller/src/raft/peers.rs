@@ -35,10 +35,10 @@ const STORAGE: &str = "drover-storage";
 const TO_STORAGE: &str = "drover-to-storage";
 const VOTERS: &str = "drover-voters";
 const GROUP: &str = "drover-group";
-/// The group of a member that has nothing of any group yet.
+/// The group id sent by a member that has no replicated state yet.
 const NO_GROUP: &str = "*";
 const ADDRESS: &str = "drover-address";
-const KNOWS: &str = "drover-version";
+const SUPPORTED_VERSION: &str = "drover-version";
 const RECORDED: &str = "drover-recorded";
 const REFUSED: &str = "drover-refused";
 /// In a refusal: the receiver holds the data of the cluster that the sender is about to create.
@@ -52,9 +52,9 @@ const REFUSED_TIME: Duration = Duration::from_secs(1);
 /// The reason for rejecting a stream, sent in the status metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RejectionKind {
-    /// The sender is of another cluster, or knows other members.
+    /// The sender belongs to another cluster, or lists different founding members.
     Cluster,
-    /// The sender's member id is another data directory's.
+    /// The sender's member id is registered to another data directory.
     Storage,
     /// The sender expected a different receiver.
     Receiver,
@@ -62,7 +62,7 @@ enum RejectionKind {
     Removed,
     /// The sender does not support the cluster version.
     Version,
-    /// The sender is no member yet.
+    /// The sender has not been added as a member yet.
     Unknown,
 }
 
@@ -111,7 +111,7 @@ pub struct PeerRejection {
     pub message: String,
 }
 
-/// The other members, as this one knows them. Streams in both directions use it.
+/// This member's state for its peers, shared by incoming and outgoing streams.
 pub(crate) struct Peers {
     pub(crate) identity: Identity,
     /// The addresses from `--member`.
@@ -128,7 +128,7 @@ struct PeerState {
     /// Each peer's latest handshake. Until a storage id is recorded, that of its first stream
     /// applies.
     contacts: BTreeMap<MemberId, Contact>,
-    /// Counts the incoming streams of each peer: only the newest one counts.
+    /// The generation of each peer's newest incoming stream. Older streams are ignored.
     streams: BTreeMap<MemberId, u64>,
     /// Peers whose newest incoming stream is open.
     callers: BTreeMap<MemberId, Caller>,
@@ -145,8 +145,8 @@ struct Contact {
     /// Empty for versions that do not send it.
     address: String,
     version: u32,
-    /// The revision of its record then. A record that has been emptied since waits for another data
-    /// directory.
+    /// The revision of the member's record at the handshake. If the record was reset since, it
+    /// expects a different data directory.
     record: u64,
 }
 
@@ -179,7 +179,7 @@ impl Peers {
         self.view().get(&member_key(id))
     }
 
-    /// The storage that is recorded for a member.
+    /// The storage id recorded for a member.
     fn recorded_storage(&self, id: MemberId) -> Option<String> {
         let storage_id = self.recorded(id)?.value.storage_id;
         Some(storage_id).filter(|id| !id.is_empty())
@@ -206,7 +206,7 @@ impl Peers {
         put(VOTERS, self.voters())?;
         put(GROUP, self.group())?;
         put(ADDRESS, self.own_address())?;
-        put(KNOWS, ClusterVersion::LATEST.to_string())?;
+        put(SUPPORTED_VERSION, ClusterVersion::LATEST.to_string())?;
         let view = self.view();
         let own = Caller::new(self.identity.member, &self.identity.storage_id, &view);
         put(RECORDED, own.recorded_at.to_string())?;
@@ -235,7 +235,7 @@ impl Peers {
         self.members.get(&self.identity.member).cloned().unwrap_or_default()
     }
 
-    /// Checks a stream's metadata; an accepted stream takes the place of the one before.
+    /// Validates a stream's metadata. An accepted stream supersedes the peer's previous stream.
     pub(crate) fn accept(&self, metadata: &MetadataMap) -> Result<AcceptedStream, Status> {
         let from = self.check(metadata)?;
         let storage = text(metadata, STORAGE)?;
@@ -322,8 +322,8 @@ impl Peers {
         Ok(from)
     }
 
-    /// Ends a member that has created a cluster of its own in the place of a lost data directory,
-    /// which `from` still expects here. Such a member calls no peer, so no peer could refuse it.
+    /// Stops this member if it bootstrapped a new cluster after losing the data directory that
+    /// `from` still expects. Such a member never connects to a peer, so no peer could reject it.
     fn end_if_duplicate(&self, from: MemberId, address: &str) {
         let Identity { member, storage_id, voters, .. } = &self.identity;
         let has_led = self.recorded_storage(*member).as_ref() == Some(storage_id);
@@ -332,7 +332,7 @@ impl Peers {
                 "member {member} is registered with another data directory, so this controller \
                  has created a second cluster of the same name. {REPLACE_MEMBER}"
             );
-            // A full queue holds a failure already.
+            // If the queue is full, a failure is already pending.
             let _ = self.failures.try_send(PeerRejection {
                 by: from,
                 address: address.to_owned(),
@@ -341,7 +341,7 @@ impl Peers {
         }
     }
 
-    /// Whether the group has this member. A member without any state accepts every caller.
+    /// Checks the caller's membership and version. A member without state accepts every caller.
     fn check_member(&self, caller: &Caller, knows: u32) -> Result<(), Status> {
         let (view, from) = (self.view(), caller.id);
         if view.revision() == 0 {
@@ -395,7 +395,7 @@ impl Peers {
                 Some(contact) if caller.has_state => {
                     drop(peers.insert(*id, contact.address.clone()))
                 }
-                // It reconnects until it is added, and is then recorded.
+                // The caller keeps reconnecting until it is added, and is recorded then.
                 _ if !peers.contains_key(id) && !caller.has_state => {
                     *streams.entry(*id).or_default() += 1;
                     return false;
@@ -427,7 +427,7 @@ impl Peers {
         current.then(deliver)
     }
 
-    /// A peer took a stream.
+    /// Clears a peer's earlier rejection once it accepts a stream.
     pub(crate) fn accepted_by(&self, peer: MemberId) {
         let mut known = self.known();
         known.refused_by.remove(&peer);
@@ -474,7 +474,7 @@ impl Peers {
                 since.elapsed() >= REFUSED_TIME
             }
             RejectionKind::Receiver | RejectionKind::Unknown => false,
-            // Together with other empty members it would elect the leader of a second cluster.
+            // This member could otherwise form a second cluster with other empty members.
             RejectionKind::Cluster
                 if status.metadata().contains_key(ESTABLISHED) && self.view().revision() == 0 =>
             {
@@ -529,7 +529,7 @@ impl Peers {
         }
     }
 
-    /// Returns when to try again, if something is left to do.
+    /// Returns the retry delay if a member could not be recorded.
     async fn register_all(&self, store: &Store) -> Option<Duration> {
         let mut contacts = self.known().contacts.clone();
         let own = Contact {
@@ -544,7 +544,7 @@ impl Peers {
             let row = self.recorded(id);
             let held = row.as_ref().map(|row| row.value.clone()).unwrap_or_default();
             if !held.storage_id.is_empty() && held.storage_id != storage_id {
-                self.cut(id);
+                self.disconnect(id);
                 continue;
             }
             if row.is_none()
@@ -582,7 +582,7 @@ impl Peers {
     }
 
     /// Ends the stream of a peer whose data directory is not the recorded one.
-    fn cut(&self, id: MemberId) {
+    fn disconnect(&self, id: MemberId) {
         let mut known = self.known();
         known.contacts.remove(&id);
         *known.streams.entry(id).or_default() += 1;
@@ -605,14 +605,14 @@ fn text<'a>(metadata: &'a MetadataMap, key: &str) -> Result<&'a str, Status> {
         .ok_or_else(|| Status::invalid_argument(format!("metadata {key}: missing")))
 }
 
-/// Empty where a release does not know the key.
+/// Returns an empty string for a missing key, which older releases may omit.
 fn optional<'a>(metadata: &'a MetadataMap, key: &str) -> &'a str {
     metadata.get(key).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
-/// The newest cluster version that the sender knows.
+/// The highest cluster version that the sender supports.
 fn version(metadata: &MetadataMap) -> u32 {
-    optional(metadata, KNOWS).parse().unwrap_or(0)
+    optional(metadata, SUPPORTED_VERSION).parse().unwrap_or(0)
 }
 
 fn number(metadata: &MetadataMap, key: &str) -> Result<MemberId, Status> {

@@ -10,16 +10,16 @@ use std::collections::BTreeMap;
 use super::Waiter;
 
 /// Ticks after which a request is considered lost.
-const QUESTION_TICKS: u32 = 5;
+const REQUEST_TIMEOUT_TICKS: u32 = 5;
 
 /// Pending reads.
 pub(crate) struct Reads<R> {
-    /// Makes names unique across members and restarts.
+    /// Makes request ids unique across members and restarts.
     prefix: [u8; 16],
     asked: u64,
     waiting: Vec<R>,
     question: Option<ReadIndexRequest<R>>,
-    /// Answered with an index that is not applied here yet.
+    /// Readers waiting for their read index to be applied locally.
     answered: BTreeMap<u64, Vec<R>>,
     limit: usize,
 }
@@ -61,7 +61,7 @@ impl<R: Waiter> Reads<R> {
         Some(name)
     }
 
-    /// The leader had committed `index`.
+    /// Handles a ReadIndex response with the leader's commit index.
     pub(crate) fn answer(&mut self, name: &[u8], index: u64) {
         // Ignore responses to abandoned requests: their readers have been requeued.
         if let Some(question) = self.question.take_if(|question| question.name == name) {
@@ -86,7 +86,7 @@ impl<R: Waiter> Reads<R> {
     pub(crate) fn tick(&mut self) {
         if let Some(question) = &mut self.question {
             question.ticks += 1;
-            if question.ticks >= QUESTION_TICKS {
+            if question.ticks >= REQUEST_TIMEOUT_TICKS {
                 self.ask_again();
             }
         }

@@ -73,7 +73,7 @@ impl RaftService for RaftReceiver {
             let end = loop {
                 // Check idle streams too, so that a removed member is notified.
                 let taken = match timeout(QUIET_TIME, frames.message()).await {
-                    Ok(Ok(Some(frame))) => take_in(&peers, &inbox, accepted, frame),
+                    Ok(Ok(Some(frame))) => deliver_frame(&peers, &inbox, accepted, frame),
                     Ok(Ok(None)) => break Status::ok("the stream ended"),
                     Ok(Err(status)) => break status,
                     Err(_) => peers.deliver(accepted, || ()).ok_or_else(superseded),
@@ -113,7 +113,7 @@ impl RaftService for RaftReceiver {
             .try_acquire()
             .map_err(|_| Status::resource_exhausted("another snapshot is being received"))?;
         let (message, state) = self.assemble(request.into_inner()).await?;
-        check_ends(&message, from, self.peers.identity.member)?;
+        check_endpoints(&message, from, self.peers.identity.member)?;
         let snapshot = Inbound::Snapshot { message, state: Box::new(state) };
         match timeout(INBOX_TIME, self.inbox.send(snapshot)).await {
             Ok(Ok(())) => Ok(Response::new(InstallSnapshotResponse {})),
@@ -123,9 +123,9 @@ impl RaftService for RaftReceiver {
     }
 }
 
-/// Hands a frame's messages to the node. When its inbox is full they are dropped: Raft sends
-/// again.
-fn take_in(
+/// Queues a frame's messages for the Raft thread. If the inbox is full, they are dropped and Raft
+/// retransmits them.
+fn deliver_frame(
     peers: &Peers,
     inbox: &mpsc::Sender<Inbound>,
     accepted: AcceptedStream,
@@ -136,7 +136,7 @@ fn take_in(
     for bytes in frame.messages {
         let message = Message::decode(bytes)
             .map_err(|e| Status::invalid_argument(format!("invalid Raft message: {e}")))?;
-        check_ends(&message, accepted.from, me)?;
+        check_endpoints(&message, accepted.from, me)?;
         messages.push(message);
     }
     let deliver = || {
@@ -174,8 +174,9 @@ fn stopping() -> Status {
     Status::unavailable("this controller is stopping")
 }
 
-fn check_ends(message: &Message, from: MemberId, to: MemberId) -> Result<(), Status> {
-    // A follower passes a leader's transfer and read questions on under the asker's name.
+fn check_endpoints(message: &Message, from: MemberId, to: MemberId) -> Result<(), Status> {
+    // A follower forwards leadership transfers and ReadIndex messages with the original sender's
+    // id.
     let passed_on = matches!(
         message.msg_type(),
         MessageType::MsgTransferLeader | MessageType::MsgReadIndex | MessageType::MsgReadIndexResp

@@ -13,7 +13,7 @@ use crate::store::{Row, RowKey, State};
 const FORMAT: u32 = 1;
 /// The target size of a piece.
 const PIECE_BYTES: usize = 256 << 10;
-/// The largest field that a reader waits for: transactions are far smaller.
+/// The largest field that the reader buffers. Transactions are far smaller.
 const FIELD_BYTES_MAX: usize = 64 << 20;
 
 /// Writes a snapshot's data.
@@ -86,31 +86,31 @@ impl Iterator for SnapshotPieces {
 /// Why a snapshot was refused.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// No protobuf of this shape.
+    /// Protobuf decoding failed.
     #[error("the snapshot is damaged")]
     Encoding(#[from] prost::DecodeError),
-    /// Its end is missing, or something is too long.
+    /// The snapshot is truncated, or a field is too long.
     #[error("the snapshot is truncated or damaged")]
     Cut,
     /// Written by another version.
     #[error("the snapshot has format {0}, but this version supports format {FORMAT}")]
     Format(u32),
-    /// Its rows are not those that were sent.
+    /// The rows do not match the checksum.
     #[error("checksum mismatch: the snapshot is truncated or damaged")]
     Digest,
 }
 
-/// Reads a snapshot's data, in whatever pieces it comes.
+/// Decodes a snapshot incrementally from chunks of any size.
 #[derive(Default)]
 pub struct SnapshotReader {
     content: pb::SnapshotContent,
     state: State,
-    /// The beginning of a field whose end has not come yet.
+    /// The buffered start of an incomplete field.
     rest: Vec<u8>,
 }
 
 impl SnapshotReader {
-    /// Takes the next bytes in.
+    /// Decodes the next chunk.
     ///
     /// # Errors
     /// The data is not a valid snapshot.
@@ -118,7 +118,7 @@ impl SnapshotReader {
         self.rest.extend_from_slice(data);
         let mut read = 0;
         while let Some(length) = field_length(&self.rest[read..])? {
-            // Copies: no row shall keep the whole piece in memory.
+            // Copy the values, so that a row does not keep the whole chunk alive.
             self.content.merge(&self.rest[read..read + length])?;
             read += length;
             for row in self.content.rows.drain(..) {
@@ -135,7 +135,7 @@ impl SnapshotReader {
     /// Returns the cluster id and the state.
     ///
     /// # Errors
-    /// It is not whole.
+    /// The snapshot is truncated, corrupt or in an unsupported format.
     pub fn finish(self) -> Result<(String, State), SnapshotError> {
         let pb::SnapshotContent { format, cluster_id, revision, content_hash, .. } = self.content;
         if !self.rest.is_empty() {
@@ -152,7 +152,7 @@ impl SnapshotReader {
     }
 }
 
-/// The length of the protobuf field that begins here; None when its end has not come yet.
+/// The length of the protobuf field at the start of `bytes`; `None` if it is incomplete.
 fn field_length(bytes: &[u8]) -> Result<Option<usize>, SnapshotError> {
     let Some((tag, start)) = varint(bytes)? else { return Ok(None) };
     let length = match tag & 7 {
@@ -171,7 +171,7 @@ fn field_length(bytes: &[u8]) -> Result<Option<usize>, SnapshotError> {
     Ok(length.filter(|length| *length <= bytes.len()))
 }
 
-/// The number that begins here, and its length; None when its end has not come yet.
+/// Decodes a varint and returns its value and length; `None` if it is incomplete.
 fn varint(bytes: &[u8]) -> Result<Option<(u64, usize)>, SnapshotError> {
     let mut value = 0;
     for (index, byte) in bytes.iter().take(10).enumerate() {
@@ -200,7 +200,7 @@ mod tests {
 
     /// Any chunking works, including the single piece that older versions use.
     #[test]
-    fn it_is_read_as_it_was_written() {
+    fn snapshot_round_trips() {
         for (rows, value) in [(0, 0), (1, 0), (5, 300_000), (3_000, 200)] {
             let state = state(rows, value);
             let pieces = SnapshotPieces::new("lab", state.clone());

@@ -29,15 +29,15 @@ use super::peers::Peers;
 use super::snapshot::SnapshotPieces;
 use crate::store::{DiskSpace, MemberId, MemberStatus, State};
 
-/// Messages that wait for a peer's stream.
+/// Maximum number of queued messages per peer.
 const QUEUE_MESSAGES_MAX: usize = 1024;
-/// Messages put into one frame.
+/// Maximum number of messages per frame.
 const FRAME_MESSAGES_MAX: usize = 64;
-/// A frame is closed when it is larger; one message is at most about 2 MiB.
+/// A frame is complete once it reaches this size. A single message is at most about 2 MiB.
 const FRAME_BYTES: usize = 1 << 20;
-/// Frames on their way into the connection.
+/// Maximum number of frames queued for the connection.
 const FRAMES_MAX: usize = 4;
-/// The largest frame that a receiver takes.
+/// The largest frame that a receiver accepts.
 pub(crate) const FRAME_BYTES_MAX: usize = 16 << 20;
 
 const CONNECT_TIME: Duration = Duration::from_secs(2);
@@ -45,7 +45,7 @@ const OPEN_TIME: Duration = Duration::from_secs(3);
 const FRAME_TIME: Duration = Duration::from_secs(5);
 /// Timeout for sending each snapshot piece, and for the final response.
 const SNAPSHOT_PIECE_TIME: Duration = Duration::from_secs(60);
-/// Pieces of a snapshot on their way into the connection.
+/// Maximum number of snapshot pieces queued for the connection.
 const SNAPSHOT_PIECES_MAX: usize = 4;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const KEEPALIVE_TIME: Duration = Duration::from_secs(2);
@@ -84,16 +84,17 @@ struct Link {
 }
 
 impl Transport {
-    /// Has no streams until [`Transport::follow`]. They run on the current runtime.
+    /// Creates a transport without streams. [`Transport::follow`] opens them on the current
+    /// runtime.
     pub(crate) fn new(peers: &Arc<Peers>, inbox: &mpsc::Sender<Inbound>, dialer: Dialer) -> Self {
         let (peers, inbox) = (peers.clone(), inbox.clone());
         Self { links: BTreeMap::new(), peers, dialer, inbox, runtime: Handle::current() }
     }
 
-    /// Has a stream to each of these members, and to each accepted caller.
+    /// Maintains a stream to each of these members and to each accepted caller.
     pub(crate) fn follow(&mut self, members: &[MemberStatus]) {
         let wanted = self.peers.reconcile(members);
-        // A stream ends when its queue is gone.
+        // Dropping a queue closes its stream.
         self.links.retain(|id, _| wanted.contains_key(id));
         for (id, address) in wanted {
             if let Some(peer) = self.links.get(&id) {
@@ -138,7 +139,8 @@ impl Transport {
         peer.link.connected.load(Ordering::Relaxed) && peer.queue.try_send(message).is_ok()
     }
 
-    /// Starts sending a snapshot; its end is reported to the inbox. False when it is dropped.
+    /// Starts sending a snapshot and later reports the result to the inbox. Returns false if it was
+    /// dropped.
     pub(crate) fn send_snapshot(&self, message: Message, state: State) -> bool {
         let Some(peer) = self.links.get(&message.to) else { return false };
         let link = peer.link.clone();
@@ -152,7 +154,7 @@ impl Transport {
             }
             link.sending_snapshot.store(false, Ordering::Relaxed);
             let report = Inbound::SnapshotSent { to: link.id, arrived: result.is_ok() };
-            // The inbox is gone only when the node is.
+            // Fails only if the Raft thread has exited.
             let _ = link.inbox.send(report).await;
         });
         true
@@ -227,7 +229,7 @@ impl Link {
         Ok(request)
     }
 
-    /// Connects, and sends what comes until the stream breaks.
+    /// Connects and sends queued messages until the stream fails.
     async fn stream(
         &self,
         messages: &mut mpsc::Receiver<Message>,

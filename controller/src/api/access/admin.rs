@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 
 use super::{TOKEN_BYTES_MAX, hash};
 
-/// A shorter one could be guessed.
+/// Minimum token length. A shorter token could be guessed.
 const BYTES_MIN: usize = 32;
 
 static HASH: OnceLock<String> = OnceLock::new();

@@ -30,9 +30,9 @@ use crate::model::{
 use crate::store::{Table, Txn, Write};
 use crate::workflows::{Context, Ids, RandomIds, millis, timestamp};
 
-/// How long entries are collected.
-const COLLECT: Duration = Duration::from_secs(1);
-/// Entries in one transaction.
+/// How long entries are buffered before they are written.
+const FLUSH_DELAY: Duration = Duration::from_secs(1);
+/// Maximum number of entries per transaction.
 const BATCH_MAX: usize = 256;
 /// Attempts to write one transaction.
 const TRIES_MAX: usize = 3;
@@ -50,7 +50,7 @@ struct PendingWrites {
     entries: AuditBuffer,
     /// Hashes of tokens that were used.
     used: BTreeSet<String>,
-    /// A task will write them.
+    /// Whether a flush task is already scheduled.
     is_scheduled: bool,
 }
 
@@ -140,7 +140,7 @@ fn target(txn: &Txn) -> String {
         let collection = collections.iter().find(|(other, _)| is(*other));
         match collection {
             Some((_, collection)) if named.is_empty() => named = format!("{collection}/{key}"),
-            // Its keys are `members/{id}`.
+            // Keys in this table have the form `members/{id}`.
             None if named.is_empty() && is(Table::Meta) => named.clone_from(key),
             _ => {}
         }
@@ -218,7 +218,7 @@ impl Service {
         if !std::mem::replace(&mut pending.is_scheduled, true) {
             let service = self.clone();
             tokio::spawn(async move {
-                sleep(COLLECT).await;
+                sleep(FLUSH_DELAY).await;
                 service.write_collected().await;
             });
         }
@@ -265,7 +265,7 @@ impl Service {
             });
             let Err(error) = written.await else { return };
             tracing::warn!(%error, entries = rows.len(), "writing audit entries failed");
-            sleep(COLLECT).await;
+            sleep(FLUSH_DELAY).await;
         }
         for entry in rows.iter().flat_map(|row| &row.entry).filter(|entry| entry.outcome == "OK") {
             let AuditEntry { token, method, target, address, count, .. } = entry;

@@ -17,8 +17,8 @@ use drover_proto::v1::AuditEntry;
 use crate::model::AuditRecord;
 
 const WINDOW_MS: u64 = 3_600_000;
-/// For all callers without a valid token together. Over the 90 days that entries are kept, they can
-/// fill about a fifth of the audit log.
+/// Shared by all unauthenticated callers. Over the 90-day retention period, their entries can fill
+/// about a fifth of the audit log.
 const ANONYMOUS_REFUSALS_MAX: usize = 4;
 const REFUSALS_MAX: usize = 16;
 const TENANT_USES_MAX: usize = 32;
@@ -46,7 +46,7 @@ struct Row {
     id: Option<String>,
     entry: AuditEntry,
     is_dirty: bool,
-    /// Later calls in this window are counted in it.
+    /// Whether later calls in this window are merged into this row.
     stays_open: bool,
 }
 

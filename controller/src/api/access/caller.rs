@@ -67,9 +67,9 @@ impl Identity {
 pub(in crate::api) struct Caller {
     pub(in crate::api) method: Method,
     pub(in crate::api) identity: Identity,
-    /// The caller's IP address, with those of the controllers that passed the call on.
+    /// The caller's IP address, followed by those of the controllers that forwarded the call.
     pub(in crate::api) address: String,
-    /// The domain whose console, screen or snapshot it streams.
+    /// The domain whose console, screen or snapshot the call streams.
     pub(in crate::api) held: OnceLock<HeldDomain>,
 }
 
@@ -93,7 +93,7 @@ pub(in crate::api) fn hold(id: &DomainId, uid: &str) {
     }
 }
 
-/// Serves a call as this caller's.
+/// Runs `call` with `caller` as the current caller.
 pub(super) fn scope<F: Future>(caller: Arc<Caller>, call: F) -> impl Future<Output = F::Output> {
     CALLER.scope(caller, call)
 }

@@ -90,7 +90,7 @@ pub fn hash(token: &str) -> String {
 enum Bearer {
     None,
     Hash(String),
-    /// A header of another form.
+    /// The header is not a single well-formed bearer token.
     Malformed,
 }
 
@@ -151,7 +151,7 @@ impl Service {
         }
     }
 
-    /// The cluster's clock, where the token needs it.
+    /// Returns the cluster clock, or 0 if the token never expires.
     fn clock_ms(&self, view: &View, token: &TokenRecord) -> i64 {
         if token.expire_clock_ms == 0 {
             return 0;
@@ -179,7 +179,7 @@ impl Service {
         }
     }
 
-    /// Returns when the caller may not make the call any more.
+    /// Resolves once the caller is no longer authorised for the call.
     async fn until_refused(self, caller: Arc<Caller>, bearer: Bearer) -> Status {
         let mut ticks = interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -340,7 +340,7 @@ fn address_chain(claimed: Option<&str>, peer: Option<IpAddr>) -> String {
     }
 }
 
-/// Whether the caller may see the cluster's nodes, members and figures.
+/// Whether the caller may see the cluster's nodes, members and statistics.
 pub(super) fn sees_cluster(service: &Service) -> bool {
     match caller::current().map(|caller| caller.identity.role()) {
         Some(Some(role)) => matches!(role, Role::Administrator | Role::Operator | Role::Support),

@@ -75,7 +75,7 @@ impl Uploads {
     }
 }
 
-/// A service whose request bodies are read only as far as the caller's token justifies.
+/// Middleware that limits the size of request bodies according to the caller's identity.
 #[derive(Clone)]
 pub(in crate::api) struct Precheck<S> {
     inner: S,
@@ -127,7 +127,8 @@ where
         Ok(self.pass(head, body).await)
     }
 
-    /// The local replica refuses the caller. It may lag behind, so the leader decides.
+    /// Serves a caller that the local replica rejects. The replica may be stale, so the leader
+    /// decides.
     async fn serve_unverified(
         &mut self,
         head: Parts,
@@ -223,7 +224,7 @@ impl Reader {
         self.ends_within(BODY_BYTES_MAX).await?.then_some(()).ok_or_else(unreadable)
     }
 
-    /// The body as gRPC frames it.
+    /// Returns the body with gRPC framing.
     fn message(&self, head: &Parts) -> Result<Body, Status> {
         let framed = match head.extensions.get::<Transcoder>() {
             None => self.bytes.clone(),

@@ -34,7 +34,7 @@ pub(in crate::api) struct RateLimits(Mutex<HashMap<(String, bool), Instant>>);
 impl RateLimits {
     /// Counts a call, or refuses it.
     pub(super) fn take(&self, identity: &Identity, method: Method) -> Result<(), Status> {
-        // More links do not make more calls, and more tokens do not make more changes.
+        // A tenant's links share one call limit, and all its tokens share one change limit.
         let customer = identity.customer().unwrap_or_default();
         let (key, own_rate) = match identity {
             Identity::Anonymous | Identity::Configured => return Ok(()),
@@ -75,7 +75,7 @@ impl RateLimits {
         Ok(())
     }
 
-    /// The error is how long the caller has to wait.
+    /// Counts a call. If it exceeds the limit, the error is the time to wait before retrying.
     fn count(
         &self,
         key: (String, bool),

@@ -48,7 +48,7 @@ pub fn right(method: Method) -> Right {
         M::GetStatus | M::WhoAmI => Right::Everyone,
 
         M::CreateToken | M::ListTokens | M::RevokeToken | M::ListAudit => ADMINISTRATOR,
-        // A backup holds everything that the cluster knows.
+        // A backup contains the entire cluster state.
         M::BackupCluster | M::AddMember | M::RemoveMember | M::ReplaceMember => ADMINISTRATOR,
         // Declaring a live node dead would start its domains a second time.
         M::DeclareNodeDead | M::ReadmitNode => ADMINISTRATOR,
@@ -113,7 +113,7 @@ pub fn is_read(method: Method) -> bool {
         .any(|verb| method.name().starts_with(verb))
 }
 
-/// A role's name, as people write it.
+/// The human-readable name of a role.
 #[must_use]
 pub fn role_name(role: Role) -> &'static str {
     match role {

@@ -241,8 +241,8 @@ pub(in crate::api) fn check_filter(field: &str, is_set: bool) -> Result<(), Refu
     }
 }
 
-/// The error that a tenant or billing gets in place of a response with these headers. `None`: it
-/// gets the response.
+/// Returns the redacted error for a tenant or billing caller, or `None` if the response can be sent
+/// unchanged.
 pub(super) fn refusal(caller: &Caller, headers: &HeaderMap) -> Option<Status> {
     let status = Status::from_header_map(headers).filter(|status| status.code() != Code::Ok)?;
     match caller.identity.role()? {

@@ -18,12 +18,12 @@ const PERCENT_MAX: u32 = 10_000;
 const REASONS_MAX: usize = 64;
 const REASON_BYTES_MAX: usize = 64;
 
-/// `tenants/{id}` in a field.
+/// Parses `tenants/{id}`.
 pub(in crate::api) fn tenant_id(field: &str, name: &str) -> Result<TenantId, Refusal> {
     TenantId::from_name(name).map_err(at(field))
 }
 
-/// `plans/{id}` in a field.
+/// Parses `plans/{id}`.
 pub(in crate::api) fn plan_id(field: &str, name: &str) -> Result<PlanId, Refusal> {
     PlanId::from_name(name).map_err(at(field))
 }
@@ -82,7 +82,7 @@ pub(in crate::api) fn plan(given: &Plan) -> Result<PlanId, Refusal> {
     Ok(id)
 }
 
-/// Puts the URL and the reasons into the form in which they are used.
+/// Validates a webhook and normalises its URL and event reasons.
 pub(in crate::api) fn webhook(given: &mut Webhook) -> Result<WebhookId, Refusal> {
     let id = WebhookId::from_name(&given.name).map_err(at("webhook.name"))?;
     // The same rules as for image URLs.

@@ -7,7 +7,7 @@ use drover_types::{
 
 use crate::workflows::Refusal;
 
-/// Checks host name, keys and user data; `field` is where they stand in the request.
+/// Validates the host name, SSH keys and user data. `field` is their path in the request.
 ///
 /// The host name and keys are normalised. User data is stored unchanged, so that clients can
 /// compare it with their copy; the agent parses it by the same rules.

@@ -7,7 +7,7 @@ use super::super::errors::{excerpt, invalid};
 use super::{at, image};
 use crate::workflows::Refusal;
 
-/// The disks of a new domain.
+/// Validates the disks of a new domain.
 pub(super) fn disks(given: &[Disk]) -> Result<(), Refusal> {
     let count = given.iter().filter(|disk| !disk.uefi_variables).count();
     if count > DISKS_MAX {
@@ -38,7 +38,7 @@ pub(super) fn disks(given: &[Disk]) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The names that a new domain's disks are to have in its guest.
+/// Validates the Xen device names of a new domain's disks.
 pub(super) fn xen_devices(given: &[Disk], platform: Platform) -> Result<(), Refusal> {
     let Some(first) = given.iter().position(|disk| !disk.xen_device.is_empty()) else {
         return Ok(());
@@ -67,7 +67,7 @@ pub(super) fn xen_devices(given: &[Disk], platform: Platform) -> Result<(), Refu
     Ok(())
 }
 
-/// Pool, size and image of a new volume; `holder` is where they stand in the request.
+/// Validates the pool, size and image of a new volume. `holder` is their path in the request.
 pub(in crate::api) fn volume_spec(
     holder: &str,
     pool: &str,
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn disks_of_a_xen_guest_have_names_that_go_together() {
+    fn xen_device_names_must_not_conflict() {
         let check = |names: [&str; 2], platform| {
             let disks = names.map(|name| Disk { xen_device: name.into(), ..Disk::default() });
             xen_devices(&disks, platform).map_err(|refusal| refusal.to_string())

@@ -21,9 +21,9 @@ use crate::workflows::{Context, Refusal};
 /// Maximum number of node labels, and of groups, in a domain's placement rules.
 const RULES_MAX: usize = 8;
 
-/// Checks a new domain's spec and fills in what was left out.
+/// Validates a new domain's spec and fills in defaults.
 ///
-/// The transaction guards the addresses that its interfaces were given.
+/// The returned transaction guards the addresses assigned to its interfaces.
 pub(in crate::api) fn spec(
     cx: &Context<'_>,
     given: Option<&DomainSpec>,
@@ -106,9 +106,9 @@ pub(in crate::api) fn label_filters(given: &[String]) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Whether a domain has a label that a filter names.
+/// Whether any of the domain's labels matches the filter.
 pub(in crate::api) fn has_label(spec: &DomainSpec, filter: &str) -> bool {
-    // Older releases accepted a '=' in a key, so that a filter is not split at the first one.
+    // Older releases accepted '=' in a key, so the filter cannot be split at the first '='.
     spec.labels.iter().any(|(key, value)| match filter.strip_prefix(key.as_str()) {
         Some("") => true,
         Some(rest) => rest.strip_prefix('=') == Some(value),
@@ -196,7 +196,7 @@ pub(in crate::api) fn labels(
     Ok(())
 }
 
-/// Rules of placement.
+/// Validates placement rules.
 fn placement(field: &str, rules: Option<&PlacementRules>) -> Result<(), Refusal> {
     let Some(PlacementRules { node_labels, groups }) = rules else { return Ok(()) };
     for (name, count) in [("node_labels", node_labels.len()), ("groups", groups.len())] {

@@ -42,47 +42,47 @@ pub(super) fn at(field: &str) -> impl FnOnce(Rejection) -> Refusal {
     move |rejection| rejection.at(field).into()
 }
 
-/// `nodes/{id}` in a field.
+/// Parses `nodes/{id}`.
 pub(super) fn node(field: &str, name: &str) -> Result<NodeId, Refusal> {
     NodeId::from_name(name).map_err(at(field))
 }
 
-/// The same, where empty means any.
+/// Parses `nodes/{id}`, or returns `None` for an empty name.
 pub(super) fn maybe_node(field: &str, name: &str) -> Result<Option<NodeId>, Refusal> {
     if name.is_empty() { Ok(None) } else { node(field, name).map(Some) }
 }
 
-/// `domains/{id}` in a field.
+/// Parses `domains/{id}`.
 pub(super) fn domain(field: &str, name: &str) -> Result<DomainId, Refusal> {
     DomainId::from_name(name).map_err(at(field))
 }
 
-/// The same, where empty means any.
+/// Parses `domains/{id}`, or returns `None` for an empty name.
 pub(super) fn maybe_domain(field: &str, name: &str) -> Result<Option<DomainId>, Refusal> {
     if name.is_empty() { Ok(None) } else { domain(field, name).map(Some) }
 }
 
-/// `volumes/{id}` in a field.
+/// Parses `volumes/{id}`.
 pub(super) fn volume(field: &str, name: &str) -> Result<VolumeId, Refusal> {
     VolumeId::from_name(name).map_err(at(field))
 }
 
-/// `snapshots/{id}` in a field.
+/// Parses `snapshots/{id}`.
 pub(super) fn snapshot(field: &str, name: &str) -> Result<SnapshotId, Refusal> {
     SnapshotId::from_name(name).map_err(at(field))
 }
 
-/// `images/{id}` in a field.
+/// Parses `images/{id}`.
 pub(super) fn image(field: &str, name: &str) -> Result<ImageId, Refusal> {
     ImageId::from_name(name).map_err(at(field))
 }
 
-/// `networks/{id}` in a field.
+/// Parses `networks/{id}`.
 pub(super) fn network_id(field: &str, name: &str) -> Result<NetworkId, Refusal> {
     NetworkId::from_name(name).map_err(at(field))
 }
 
-/// `operations/{uuid}` in a field.
+/// Parses `operations/{uuid}`.
 pub(super) fn operation(field: &str, name: &str) -> Result<OperationId, Refusal> {
     OperationId::from_name(name).map_err(at(field))
 }
@@ -128,7 +128,7 @@ pub(crate) fn limits(given: Option<&MigrationLimits>) -> Result<MigrationLimits,
     })
 }
 
-/// A duration of the API: nothing or zero means the default.
+/// Validates a duration. Unset or zero selects the default.
 pub(super) fn duration(
     field: &str,
     given: Option<&prost_types::Duration>,
@@ -149,7 +149,7 @@ pub(super) fn duration(
     }
 }
 
-/// A duration of the API; nothing is zero.
+/// Converts a duration, rejecting negative values. Unset means zero.
 fn not_negative(field: &str, given: Option<&prost_types::Duration>) -> Result<Duration, Refusal> {
     let given = given.copied().unwrap_or_default();
     // prost negates negative durations, which overflows for `i64::MIN`.

@@ -14,7 +14,8 @@ use crate::workflows::{Context, Refusal};
 
 const NAME_SERVERS_MAX: usize = 4;
 
-/// The interfaces of a new domain, completed. The transaction guards their addresses.
+/// Validates a new domain's interfaces and assigns addresses, which the returned transaction
+/// guards.
 pub(super) fn interfaces(cx: &Context<'_>, given: &mut [NetworkInterface]) -> Result<Txn, Refusal> {
     if given.len() > INTERFACES_MAX {
         let expected = format!("at most {INTERFACES_MAX}");
@@ -68,14 +69,14 @@ pub(in crate::api) fn network(given: Option<&Network>) -> Result<Network, Refusa
     })
 }
 
-/// A field of the request and what it holds.
+/// The name and value of a request field.
 #[derive(Clone, Copy)]
 struct Field<'a> {
     name: &'static str,
     value: &'a str,
 }
 
-/// Where a pool's subnet stands among its fields.
+/// Index of the subnet among a pool's fields.
 const SUBNET: usize = 0;
 
 /// Splits the fields into IPv4 and IPv6. An IPv6 value in an unprefixed field is treated as the
@@ -211,7 +212,7 @@ mod tests {
         assert_eq!(network(Some(&both)), Ok(sorted));
     }
 
-    /// Each names the field as it was given.
+    /// Each error names the field that the request used.
     #[test]
     fn networks_that_cannot_work_are_refused() {
         for (fields, refusal) in [

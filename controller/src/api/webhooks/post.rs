@@ -29,7 +29,7 @@ use crate::web::json;
 use crate::workflows::webhook::{self, Failure};
 use crate::workflows::{Context, Now};
 
-/// How often new events and due deliveries are looked for.
+/// Polling interval for new events and due deliveries.
 const TICK: Duration = Duration::from_millis(250);
 /// Timeout for a receiver's response.
 const ANSWER_WAIT: Duration = Duration::from_secs(30);
@@ -94,8 +94,8 @@ impl Service {
         }
     }
 
-    /// Queues a webhook's next events. True when that has filled a transaction, so that more may
-    /// wait.
+    /// Queues a webhook's next events. Returns true if the transaction was full, so more may be
+    /// pending.
     async fn enqueue(&self, id: &str) -> bool {
         let mut is_full = false;
         let queued = self.change_queue(id, |cx, view, row| {

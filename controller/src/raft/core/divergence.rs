@@ -94,7 +94,8 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
         }
         let oldest = log.first_index() - 1;
         let own_term = log.term(index.max(oldest))?;
-        // Of a compacted entry only an upper bound is known: terms never decrease.
+        // For a compacted entry, only an upper bound on its term is known, because terms never
+        // decrease.
         if leader_term == own_term || index < oldest && leader_term < own_term {
             return Ok(());
         }

@@ -16,15 +16,15 @@ use crate::version::ClusterVersion;
 pub struct Limits {
     /// Entries that a compaction leaves for slow followers.
     pub log_entries_keep: u64,
-    /// Entries at which the log is compacted.
+    /// Number of entries that triggers log compaction.
     pub log_entries_max: u64,
     /// Log size in bytes that triggers compaction to half that size.
     pub log_bytes_max: usize,
     /// Revisions whose changes are kept for watches.
     pub history_revisions: u64,
-    /// Revisions removed at a time.
+    /// Minimum number of revisions removed per history compaction.
     pub history_stride: u64,
-    /// Reads that may wait.
+    /// Maximum number of queued reads.
     pub reads_waiting_max: usize,
 }
 
@@ -46,7 +46,7 @@ impl Default for Limits {
 pub struct Options {
     /// The member's identity.
     pub identity: Identity,
-    /// The `host:port` of this member, and of others by which it finds the group.
+    /// The `host:port` of this member and of the peers used for discovery.
     pub members: BTreeMap<MemberId, String>,
     /// Random at each start, so that read request ids are unique across restarts.
     pub nonce: u64,
@@ -64,9 +64,9 @@ pub trait Waiter {
 
 /// An input to the core. `C` waits for a commit, `R` for a read.
 pub enum Input<C, R> {
-    /// Time has passed: one tick.
+    /// One tick of the logical clock.
     Tick,
-    /// From a peer, in the order it was sent.
+    /// A message from a peer, delivered in order.
     Message(Message),
     /// A snapshot from a peer, read and checked.
     Snapshot {
@@ -89,11 +89,11 @@ pub enum Input<C, R> {
     },
     /// A message to this peer was not sent, or is lost.
     Unreachable(MemberId),
-    /// The end of an [`Output::SendSnapshot`]; each one must be reported.
+    /// The result of an [`Output::SendSnapshot`]. Every send must be reported.
     SnapshotSent {
         /// The recipient.
         to: MemberId,
-        /// It arrived.
+        /// Whether the snapshot was delivered.
         arrived: bool,
     },
     /// Change the membership.
@@ -103,13 +103,13 @@ pub enum Input<C, R> {
         /// The caller.
         waiter: C,
     },
-    /// Give leadership away.
+    /// Transfer leadership to another voter.
     TransferLeadership,
 }
 
 /// An action or result produced by the core.
 pub enum Output<C, R> {
-    /// Send to the peer named in it; in order, or not at all.
+    /// Send a message to its recipient. Messages may be dropped but not reordered.
     Send(Message),
     /// Send a snapshot.
     SendSnapshot {
@@ -137,11 +137,11 @@ pub enum Output<C, R> {
         /// Whether the transaction was committed.
         result: Result<Revision, CommitError>,
     },
-    /// The end of a [`Input::Read`].
+    /// The result of an [`Input::Read`].
     Read {
         /// The caller.
         waiter: R,
-        /// It may read the state published last.
+        /// On success, the caller may read the latest published state.
         result: Result<(), ReadError>,
     },
     /// Leadership has changed.
@@ -176,10 +176,10 @@ pub enum Fatal {
         /// The highest supported version.
         known: ClusterVersion,
     },
-    /// Records that contradict each other.
+    /// The stored data is inconsistent.
     #[error("the data directory is damaged: {0}. {REPLACE_MEMBER}")]
     Damaged(String),
-    /// Its history contradicts the leader's.
+    /// This member's history has diverged from the leader's.
     #[error("{0}. {REPLACE_MEMBER}")]
     Diverged(String),
 }

@@ -14,12 +14,12 @@ use super::super::identity::member_key;
 use super::{Core, ELECTION_TICKS, Output, Waiter};
 use crate::store::{CommitError, MemberChange, MemberId, MemberStatus, Record as _, Role, Status};
 
-/// A learner becomes a voter when it lacks no more entries than this.
-const LEARNER_LACKS_MAX: u64 = 200;
+/// A learner is promoted to voter once it lags by at most this many entries.
+const LEARNER_LAG_MAX: u64 = 200;
 /// Ticks that the leader waits for responses from the future voters. It sends a heartbeat each
 /// tick.
 const ANSWER_TICKS: u64 = 5;
-/// More members make every write slower and no cluster of ours needs them.
+/// Maximum number of members. More would slow down every write and are not needed.
 pub const MEMBERS_MAX: usize = 7;
 
 /// A requested membership change that has not been proposed yet.
@@ -27,7 +27,7 @@ pub(super) struct PendingChange<C> {
     change: MemberChange,
     /// The voters after the change.
     voters: BTreeSet<MemberId>,
-    /// When it was asked for.
+    /// The tick at which the change was requested.
     tick: u64,
     waiter: C,
 }
@@ -74,7 +74,8 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
         }
     }
 
-    /// Everyone, ascending. A member that has not got the group's state yet knows only its flags.
+    /// All voters and learners. Falls back to the `--member` flags until this member has the
+    /// group's state.
     fn members(&self) -> BTreeSet<MemberId> {
         if !self.knows_group() {
             return self.options.members.keys().copied().collect();
@@ -224,7 +225,7 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
                 // does not make.
                 progress.matched == last
                     || progress.state == ProgressState::Replicate
-                        && progress.matched + LEARNER_LACKS_MAX >= last
+                        && progress.matched + LEARNER_LAG_MAX >= last
             }) && self.is_responsive(**id)
         };
         let Some(id) = self.conf_state.learners.iter().find(is_near).copied() else { return };

@@ -36,7 +36,7 @@ pub(crate) use offline::read_offline;
 
 /// Ticks between a leader's heartbeats.
 const HEARTBEAT_TICKS: usize = 1;
-/// Ticks without a leader before an election, at least; at most twice as many.
+/// Minimum election timeout in ticks. `randomize_election_timeout` adds up to half as much again.
 const ELECTION_TICKS: usize = 10;
 /// Entry bytes per message. The default, 0, sends entries one at a time.
 const MESSAGE_BYTES_MAX: u64 = 512 << 10;
@@ -76,7 +76,7 @@ pub struct Core<C, R> {
     ticks: u64,
     last_contact: BTreeMap<MemberId, u64>,
     asked: Option<members::PendingChange<C>>,
-    /// A state of the leader, to be compared when this member has applied as much.
+    /// A checkpoint from the leader, compared once this member has applied the same index.
     checkpoint: Option<divergence::Checkpoint>,
 }
 
@@ -99,11 +99,12 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
             applied: applied.index,
             max_size_per_msg: MESSAGE_BYTES_MAX,
             max_inflight_msgs: MESSAGES_INFLIGHT_MAX,
-            // A leader that is cut off steps down, and one that comes back does not disturb.
+            // A partitioned leader steps down, and a rejoining member does not disrupt the current
+            // leader.
             check_quorum: true,
             pre_vote: true,
-            // Followers learn of a commit with the next entry or heartbeat: half of the messages
-            // and writes.
+            // Piggyback the commit index on the next append or heartbeat, which halves messages and
+            // writes.
             skip_bcast_commit: true,
             read_only_option: ReadOnlyOption::Safe,
             max_uncommitted_size: UNCOMMITTED_BYTES_MAX,
@@ -134,7 +135,7 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
             engine,
             options,
         };
-        core.retime();
+        core.randomize_election_timeout();
         Ok(core)
     }
 
@@ -174,7 +175,7 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
             }
             Input::TransferLeadership => self.transfer_leadership(),
         }
-        self.retime();
+        self.randomize_election_timeout();
         Ok(())
     }
 
@@ -184,14 +185,14 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
     /// An unrecoverable error occurred; no further messages may be sent.
     pub fn turn(&mut self, out: &mut dyn FnMut(Output<C, R>)) -> Result<(), Fatal> {
         self.settle_change(out);
-        while self.ask() || self.raw.has_ready() || !self.committed.is_empty() {
+        while self.request_read_index() || self.raw.has_ready() || !self.committed.is_empty() {
             self.round(out)?;
         }
         self.incoming.clear();
         for waiter in self.reads.take_ready(self.applied.index) {
             out(Output::Read { waiter, result: Ok(()) });
         }
-        self.lead(out)?;
+        self.publish_leadership(out)?;
         self.offer_snapshot();
         Ok(())
     }
@@ -243,9 +244,9 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
         let from = message.from;
         self.last_contact.insert(from, self.ticks);
         match message.msg_type() {
-            // A follower would forward it under its own name. Callers propose to the leader itself.
+            // Drop forwarded proposals: callers propose directly on the leader.
             MessageType::MsgPropose => return Ok(()),
-            // A snapshot comes with its rows, by itself.
+            // Snapshots arrive separately, together with their rows.
             MessageType::MsgSnapshot => return Ok(()),
             // A diverged member of an older release acknowledges entries that this leader never
             // had.
@@ -299,7 +300,7 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
         }
         let before = self.raw.raft.raft_log.last_index();
         if self.raw.propose(Vec::new(), command).is_err() {
-            // Leadership is being given away, or too much is uncommitted.
+            // A leadership transfer is in progress, or too many bytes are uncommitted.
             return Err((waiter, CommitError::Busy));
         }
         let index = self.raw.raft.raft_log.last_index();
@@ -332,8 +333,8 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
         }
     }
 
-    /// Asks the leader for the reads that wait; false when there is nothing to ask now.
-    fn ask(&mut self) -> bool {
+    /// Sends a ReadIndex request for the waiting readers. Returns false if none was sent.
+    fn request_read_index(&mut self) -> bool {
         let raft = &self.raw.raft;
         // raft-rs silently drops the request unless a leader has committed an entry in its term, so
         // readers wait here until then.
@@ -351,14 +352,14 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
 
     /// Replaces the election timeout that raft-rs draws from the thread RNG with one from our seed.
     /// Half of its range is enough to avoid split votes, and writes resume within 2 s.
-    fn retime(&mut self) {
+    fn randomize_election_timeout(&mut self) {
         if self.raw.raft.election_elapsed == 0 {
             let ticks = self.rng.random_range(ELECTION_TICKS..ELECTION_TICKS * 3 / 2);
             self.raw.raft.set_randomized_election_timeout(ticks);
         }
     }
 
-    // A turn
+    // Ready processing
 
     fn round(&mut self, out: &mut dyn FnMut(Output<C, R>)) -> Result<(), Fatal> {
         let mut batch = Batch::default();
@@ -377,7 +378,7 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
             }
             sync = ready.must_sync();
         }
-        // First the entries that an earlier round left, then those of this one.
+        // Apply entries left over from the previous round before those of this round.
         self.apply(&mut batch, &mut results)?;
         if let Some(ready) = &mut ready {
             if !ready.snapshot().is_empty() {
@@ -477,7 +478,8 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
         }
         self.forget_history(batch);
         self.put_applied(batch);
-        // Raft's start refuses an applied index beyond the commit index: both in one batch.
+        // raft-rs refuses to start if the applied index exceeds the commit index, so write both
+        // atomically.
         let hard_state = self.raw.raft.hard_state();
         debug_assert!(hard_state.commit >= self.applied.index);
         let mut known = self.raw.store().hard_state().clone();
@@ -489,8 +491,8 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
     }
 
     fn apply_entry(&mut self, entry: &Entry, batch: &mut Batch) -> Result<Outcome, Fatal> {
-        // The type comes first: the entry that ends a joint change has no data, and must be
-        // applied all the same.
+        // Match on the type first: the entry that leaves a joint configuration is empty but must be
+        // applied.
         match entry.entry_type() {
             EntryType::EntryConfChange => {
                 let change = ConfChange::decode(entry.data.as_slice()).map_err(codec)?;
@@ -558,7 +560,7 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
         batch.put(Family::State, KEY_APPLIED, record.encode_to_vec());
     }
 
-    /// Takes a snapshot's state for the member's own.
+    /// Replaces this member's state with a received snapshot.
     fn install(&mut self, snapshot: &Snapshot, batch: &mut Batch) -> Result<(), Fatal> {
         let metadata = snapshot.get_metadata();
         let Some(state) = self.incoming.remove(&metadata.index) else {
@@ -576,7 +578,7 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
         self.conf_state = metadata.get_conf_state().clone();
         self.raw.mut_store().restart(self.applied, batch);
         self.put_applied(batch);
-        // Whether proposals below it were committed is unknown now: their waiters are dropped.
+        // The outcome of proposals up to the snapshot index is unknown, so drop their waiters.
         self.proposals = self.proposals.split_off(&(metadata.index + 1));
         Ok(())
     }
@@ -584,14 +586,14 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
     // Leadership and snapshots
 
     /// Announces a change of leadership.
-    fn lead(&mut self, out: &mut dyn FnMut(Output<C, R>)) -> Result<(), Fatal> {
+    fn publish_leadership(&mut self, out: &mut dyn FnMut(Output<C, R>)) -> Result<(), Fatal> {
         let raft = &self.raw.raft;
         let leader = Some(raft.leader_id).filter(|id| *id != 0);
         let now = Leadership {
             leader,
             leader_address: leader.and_then(|id| self.address(id)),
             term: raft.term,
-            // Entries of this term come after all from before: they are applied too.
+            // Once an entry of this term is applied, all entries of earlier terms are too.
             is_leader: raft.state == StateRole::Leader && self.applied.term == raft.term,
         };
         if now == self.leadership {

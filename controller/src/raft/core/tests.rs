@@ -34,8 +34,8 @@ fn lead(core: &mut Core<Nobody, Nobody>) {
     assert!(core.leadership().is_leader);
 }
 
-/// The entry that ends a joint configuration has no data. Skipped as "empty", as raft-rs's
-/// own example does, the group would stay joint for ever.
+/// The entry that leaves a joint configuration has no data. Skipping it as empty, as the raft-rs
+/// example does, would leave the group in joint consensus forever.
 #[test]
 fn a_joint_change_ends() {
     let dir = tempfile::tempdir().unwrap();
@@ -60,7 +60,7 @@ fn a_joint_change_ends() {
 }
 
 #[test]
-fn changes_that_cannot_be_are_refused() {
+fn invalid_membership_changes_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let mut core = open(dir.path());
     let ask = |core: &mut Core<Nobody, Nobody>, change| {
