@@ -19,7 +19,7 @@ use crate::{Error, Lab, Result, paths};
 pub const CONTROLLERS: [u64; 3] = [1, 2, 3];
 const PORT: u16 = 7400;
 const WEB_PORT: u16 = 7443;
-/// Names the cluster; agents of another are refused.
+/// The cluster ID. Agents of other clusters are rejected.
 pub const CLUSTER_ID: &str = "lab";
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -39,7 +39,7 @@ pub fn controller_address(id: u64) -> String {
     format!("10.77.0.{}:{PORT}", 10 + id)
 }
 
-/// `host:port` of a controller's REST API and console, with HTTPS.
+/// `host:port` of a controller's REST API and web UI (HTTPS).
 pub fn web_address(id: u64) -> String {
     format!("10.77.0.{}:{WEB_PORT}", 10 + id)
 }
@@ -148,7 +148,7 @@ impl Cluster {
         &self.lab
     }
 
-    /// The command line, with every controller as its server.
+    /// A `vpsctl` client configured with all controllers.
     pub fn vpsctl(&self) -> Vpsctl {
         let secrets = (!self.is_plain).then(|| self.secrets());
         Vpsctl::new(self.lab.netns(), servers(), secrets)
@@ -162,7 +162,7 @@ impl Cluster {
         paths::disk_dir(self.lab.name()).join(format!("controller{id}"))
     }
 
-    /// Where a controller's log is.
+    /// The path of a controller's log.
     pub fn controller_log(&self, id: u64) -> PathBuf {
         paths::run_dir(self.lab.name()).join(format!("controller{id}.log"))
     }
@@ -178,7 +178,7 @@ impl Cluster {
         Ok(command)
     }
 
-    /// With the flags that every release has.
+    /// Builds a controller command with only the flags that every release supports.
     fn plain_command(&self, program: PathBuf, id: u64, data_dir: &Path) -> Result<Command> {
         let address = controller_address(id);
         let mut command = self.lab.netns().command(program)?;
@@ -190,7 +190,7 @@ impl Cluster {
         Ok(command)
     }
 
-    /// Starts a controller, with the data that it had.
+    /// Starts a controller on its existing data.
     pub fn start_controller(&mut self, id: u64) -> Result<()> {
         let data_dir = self.data_dir(id);
         fs::create_dir_all(&data_dir).map_err(Error::io("cannot create", &data_dir))?;
@@ -200,7 +200,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// SIGKILL for a controller.
+    /// Kills a controller with SIGKILL.
     pub fn kill_controller(&mut self, id: u64) -> Result<()> {
         match self.slot(id)?.take() {
             Some(process) => process.kill(),
@@ -208,7 +208,7 @@ impl Cluster {
         }
     }
 
-    /// A controller and its disk are gone for good.
+    /// Kills a controller and deletes its data.
     pub fn lose_controller(&mut self, id: u64) -> Result<()> {
         self.kill_controller(id)?;
         let data_dir = self.data_dir(id);
@@ -222,7 +222,7 @@ impl Cluster {
             .ok_or_else(|| Error::other(format!("controller {id}: there are 1, 2 and 3")))
     }
 
-    /// The leader that a majority agrees on, once there is one.
+    /// Waits for an elected leader and returns its ID.
     pub fn wait_leader(&self, timeout: Duration) -> Result<u64> {
         wait_for("a leading controller", timeout, || {
             let status = self.vpsctl().json(&["cluster", "status"]);
@@ -241,7 +241,7 @@ impl Cluster {
         .map_err(|e| self.with_logs(e))
     }
 
-    /// The last lines of the controllers' logs, for an error that needs them.
+    /// Appends the last lines of the controllers' logs to an error.
     fn with_logs(&self, error: Error) -> Error {
         let tail = |id: u64| {
             let text = fs::read_to_string(self.controller_log(id)).unwrap_or_default();
@@ -252,14 +252,14 @@ impl Cluster {
         Error::other(format!("{error}\n{}", CONTROLLERS.map(tail).join("\n")))
     }
 
-    /// Installs the agent on a host, or has the one that is there join: with a token for it.
+    /// Installs or reconfigures a host's agent with a new join token.
     pub fn join(&self, host: &str, overcommit: u32) -> Result<()> {
         let token = self.vpsctl().run(&["node", "token", host])?;
         let settings = "DROVER_JOIN_TOKEN_FILE=/etc/drover/join-token\n";
         self.install_agent(host, overcommit, settings, Some(&token), &unit()?)
     }
 
-    /// As a provider would: its unit, its settings, started at boot.
+    /// Installs the agent as an operator would: a settings file and an enabled systemd unit.
     fn install_agent(
         &self,
         host: &str,
@@ -269,7 +269,7 @@ impl Cluster {
         unit: &[u8],
     ) -> Result<()> {
         let ssh = self.lab.ssh(host)?;
-        // A token names them.
+        // A join token includes the controllers' addresses.
         let controllers = match token {
             Some(_) => String::new(),
             None => format!("DROVER_CONTROLLERS={}\n", servers()),
@@ -283,7 +283,7 @@ impl Cluster {
             ssh.address,
             crate::vps::POOL
         );
-        // Where udev starts everything, as on any other host, the processor's AES is there already.
+        // On a normal host, udev would already have loaded the AES-NI module.
         let script = format!(
             "set -e; umask 077; mkdir -p /etc/drover; printf %s {} > /etc/drover/agent.env; \
              printf %s {} > /etc/drover/join-token; \
@@ -305,7 +305,7 @@ impl Cluster {
         )))
     }
 
-    /// Has a host's agent encrypt live migrations or not, and waits until the controllers know.
+    /// Enables or disables migration encryption on a host, and waits until the API reports it.
     pub fn encrypt_migrations(&self, host: &str, on: bool) -> Result<()> {
         let word = if on { "on" } else { "off" };
         let change = format!(
@@ -319,8 +319,8 @@ impl Cluster {
         })
     }
 
-    /// SIGKILL for a host's agent alone; its VMMs are other processes. systemd starts it again
-    /// a second later.
+    /// Kills a host's agent with SIGKILL, leaving its VMMs running. systemd restarts it after a
+    /// second.
     pub fn kill_agent(&self, host: &str) -> Result<()> {
         self.lab
             .ssh(host)?
@@ -328,7 +328,7 @@ impl Cluster {
             .map(|_| ())
     }
 
-    /// Waits until a host's agent runs, another process than `before` when that is given.
+    /// Waits until a host's agent is running with a PID other than `before`.
     pub fn wait_agent(&self, host: &str, before: Option<u32>) -> Result<u32> {
         wait_for(&format!("the agent of {host}"), START_TIMEOUT, || {
             let pid = self.agent_pid(host)?;
@@ -336,13 +336,13 @@ impl Cluster {
         })
     }
 
-    /// The process of a host's agent.
+    /// The PID of a host's agent.
     pub fn agent_pid(&self, host: &str) -> Result<Option<u32>> {
         let pid = self.lab.ssh(host)?.run("systemctl show -P MainPID drover-agent")?;
         Ok(pid.trim().parse().ok().filter(|pid| *pid != 0))
     }
 
-    /// The process numbers of the VMMs on a host.
+    /// The PIDs of the VMMs on a host.
     pub fn vmm_pids(&self, host: &str) -> Result<Vec<u32>> {
         let list = self.lab.ssh(host)?.run("pgrep -x drover-vmm || true")?;
         let mut pids: Vec<u32> = list.split_whitespace().filter_map(|p| p.parse().ok()).collect();
@@ -397,7 +397,7 @@ pub struct DomainView {
     pub state_reason: String,
     /// `nodes/host1`, or empty.
     pub node: String,
-    /// Grows each time the domain changes its owner.
+    /// Incremented on each change of ownership.
     pub epoch: u64,
 }
 

@@ -82,7 +82,7 @@ fn run_steps(lab: &Lab, narrator: &Narrator) -> Result<()> {
         narrator.say("migration encryption is off, because it is very slow on emulated hosts");
     }
     let mut cluster = Cluster::start(lab, OVERCOMMIT, encrypts, |line| narrator.say(line))?;
-    // Guests boot twice as fast with late timers; the pauses are measured with exact ones.
+    // Timer slack halves the boot time. It is disabled before downtime is measured.
     lab.set_timers_late(true)?;
     vps::prepare(&cluster, FIRST, |line| narrator.say(line))?;
     let sites = create_sites(&cluster, narrator)?;
@@ -98,7 +98,7 @@ fn run_steps(lab: &Lab, narrator: &Narrator) -> Result<()> {
     let mut rows = drain_and_kill_the_leader(&mut cluster, narrator)?;
     rows.push(kill_an_agent(&cluster, narrator)?);
 
-    // Answers that come late count, too.
+    // Wait for late replies.
     std::thread::sleep(Duration::from_secs(2));
     let seen = watch.stop()?;
     print_table(&sites, &rows, &seen);
@@ -228,7 +228,7 @@ fn kill_an_agent(cluster: &Cluster, narrator: &Narrator) -> Result<Row> {
         .filter(|d| d.host() == SECOND)
         .max_by(|a, b| a.name.cmp(&b.name))
         .ok_or_else(|| Error::other(format!("no domain is on {SECOND}")))?;
-    // The agent is back when it moves what it has found again.
+    // Migrating a re-adopted domain shows that the agent has recovered.
     let vpsctl = cluster.vpsctl();
     let name = domain.name.trim_start_matches("domains/").to_owned();
     let migration = wait_for("a migration by the agent that came back", DRAIN_TIMEOUT, || {

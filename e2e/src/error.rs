@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 /// An error in the lab.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A file or a socket.
+    /// An I/O error on a file or socket.
     #[error("{what} {path}: {source}", path = path.display())]
     Io {
         /// The failed action, such as "cannot read".
@@ -28,7 +28,7 @@ pub enum Error {
     Timeout {
         /// The awaited condition.
         what: String,
-        /// How long.
+        /// The timeout.
         seconds: u64,
     },
     /// Any other error, as text.
@@ -40,13 +40,13 @@ pub enum Error {
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 impl Error {
-    /// For `map_err`: an I/O error with what was tried on which path.
+    /// Returns a `map_err` adapter that adds the action and path to an I/O error.
     pub fn io(what: &'static str, path: impl AsRef<Path>) -> impl FnOnce(std::io::Error) -> Self {
         let path = path.as_ref().to_owned();
         move |source| Self::Io { what, path, source }
     }
 
-    /// An error in words.
+    /// Creates an error from a message.
     pub fn other(text: impl Into<String>) -> Self {
         Self::Other(text.into())
     }

@@ -8,10 +8,10 @@ use crate::{Error, Result};
 const KERNEL: &str = "/var/lib/drover/boot/vmlinuz";
 const INITRAMFS: &str = "/var/lib/drover/boot/initramfs.img";
 
-/// A domain, as a test wants it.
+/// Configuration of a test domain.
 #[derive(Debug, Clone)]
 pub struct Guest {
-    /// Its name.
+    /// The domain's name.
     pub name: String,
     /// The last part of its address 10.78.0.x, and of its MAC.
     pub number: u8,
@@ -21,22 +21,23 @@ pub struct Guest {
     pub memory_mib: u32,
     /// Memory that a process of the guest keeps dirtying, MiB.
     pub dirty_mib: u32,
-    /// Its rest between two passes over it.
+    /// Delay between passes over the dirtied memory.
     pub dirty_interval_ms: u32,
-    /// Memory filled with noise that must stay as it is, MiB.
+    /// Memory filled with random data for later verification, MiB.
     pub fill_mib: u32,
     /// Memory filled with the mark that the switch looks for, MiB.
     pub mark_mib: u32,
     /// A disk, as `--disk` takes it, which a process of the guest keeps writing to.
     pub disk: Option<String>,
-    /// How much it writes a second, in KiB.
+    /// Disk write rate, in KiB/s.
     pub disk_kib: u32,
     /// Print kernel messages on the console, which is slow on an emulated host.
     pub kernel_messages: bool,
 }
 
 impl Guest {
-    /// 128 MiB and one vCPU, 1 MiB of it dirtied twice a second, 8 MiB of noise.
+    /// Defaults to one vCPU and 128 MiB, of which 1 MiB is dirtied twice a second and 8 MiB is
+    /// random data.
     pub fn new(name: impl Into<String>, number: u8) -> Self {
         Self {
             name: name.into(),
@@ -58,7 +59,7 @@ impl Guest {
         Ipv4Addr::new(10, 78, 0, self.number)
     }
 
-    /// Its interface's address.
+    /// The guest's MAC address.
     pub fn mac(&self) -> String {
         format!("52:54:00:78:00:{:02x}", self.number)
     }
@@ -86,8 +87,8 @@ impl Guest {
         )
     }
 
-    /// Asks for the domain, on this node or one of the scheduler's choice, and returns the
-    /// operation's name.
+    /// Starts creating the domain and returns the operation's name. Without `node`, the scheduler
+    /// chooses one.
     pub fn create(&self, vpsctl: &Vpsctl, node: Option<&str>) -> Result<String> {
         let memory = format!("{}MiB", self.memory_mib);
         let vcpus = self.vcpus.to_string();
@@ -121,18 +122,18 @@ impl Guest {
 pub struct DiskFigures {
     /// Blocks that were written and flushed.
     pub writes: u64,
-    /// Blocks that could not be written, or were not as written.
+    /// Blocks that could not be written or failed verification.
     pub wrong: u64,
-    /// Of those, the times that the disk gave an error.
+    /// The subset of `wrong` caused by I/O errors.
     pub failed: u64,
     /// The number of the newest write that was flushed.
     pub flushed: u64,
-    /// Up to which write the disk had all of them at this boot.
+    /// All writes up to this number were found on the disk at boot.
     pub kept: u64,
 }
 
 impl DiskFigures {
-    /// Asked by HTTP from a thread in the namespace.
+    /// Fetches the counters over HTTP. The calling thread must be in the lab's namespace.
     pub fn of(guest: &Guest) -> Result<Self> {
         let body = crate::client::fetch_path(guest.address(), "/")?;
         Self::parse(&body)

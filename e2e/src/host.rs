@@ -8,11 +8,10 @@ use serde::{Deserialize, Serialize};
 use crate::process::{self, Process, run};
 use crate::{Error, Result, paths, switch};
 
-/// Most hosts in a lab.
+/// Maximum number of hosts in a lab.
 pub const HOSTS_MAX: usize = 8;
 
-/// Size of a host's disk for volumes, bytes. It is sparse: what guests trim is given back to this
-/// machine.
+/// Size of a host's data disk. It is sparse, and guest discards free space on this machine.
 const DATA_DISK_BYTES: u64 = 16 << 30;
 
 /// A host's hardware.
@@ -42,9 +41,9 @@ impl HostSpec {
 pub struct HostFiles {
     /// The writable overlay of the shared root disk.
     pub overlay: PathBuf,
-    /// The disk of its volumes.
+    /// The data disk, which holds the host's volumes.
     pub data: PathBuf,
-    /// Its serial console, from the first start on.
+    /// The serial console log, kept across restarts.
     pub console: PathBuf,
     /// QEMU's own messages.
     pub qemu_log: PathBuf,
@@ -93,8 +92,8 @@ pub fn has_hardware_virtualization() -> bool {
         && std::path::Path::new("/dev/kvm").exists()
 }
 
-/// Makes its disks: an empty overlay over the root disk, and an empty disk for volumes, on which
-/// the host makes its pool at its first boot.
+/// Creates a host's root overlay and an empty data disk, on which the host creates its pool at
+/// first boot.
 pub fn make_disks(lab: &str, spec: &HostSpec, common: &CommonDisks) -> Result<()> {
     let files = HostFiles::of(lab, &spec.name());
     run(Command::new("qemu-img")
@@ -108,7 +107,7 @@ pub fn make_disks(lab: &str, spec: &HostSpec, common: &CommonDisks) -> Result<()
     .map(|_| ())
 }
 
-/// Starts its QEMU, from this saved state or by booting.
+/// Starts a host's QEMU, resuming from `state` if given.
 pub fn start(
     lab: &str,
     spec: &HostSpec,
@@ -124,7 +123,7 @@ pub fn start(
         spec.address()
     );
     let mut command = Command::new("qemu-system-x86_64");
-    // The emulator's tables in large pages: it looks into them all the time.
+    // Use huge pages for the emulator's frequently accessed tables.
     command.env("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1");
     command.args([
         "-name",
@@ -135,9 +134,9 @@ pub fn start(
     if has_hardware_virtualization() {
         command.args(["-accel", "kvm", "-cpu", "host"]);
     } else {
-        // Without what costs an emulated CPU much: page tables of five levels; string instructions
-        // that kernels take for the fastest way to copy, where each byte is a step of its own;
-        // a second set of translations for accesses to user memory.
+        // Disable features that are slow to emulate: five-level paging; fast string instructions,
+        // which kernels prefer but TCG executes byte by byte; and SMAP, which needs a second set of
+        // translations for user memory.
         command.args(["-accel", "tcg,thread=multi,tb-size=512"]);
         command
             .args(["-cpu", "max,la57=off,erms=off,fsrm=off,fzrm=off,fsrs=off,fsrc=off,smap=off"]);

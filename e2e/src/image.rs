@@ -18,7 +18,7 @@ pub struct RootImage {
 }
 
 impl RootImage {
-    /// The image of the present recipe; built first when the cache has none.
+    /// Returns the image for the current recipe, building it if it is not cached.
     pub fn ensure() -> Result<Self> {
         Ok(Self { dir: ensure("root")? })
     }
@@ -31,11 +31,11 @@ impl RootImage {
     pub fn kernel(&self) -> PathBuf {
         self.dir.join("vmlinuz")
     }
-    /// Logs in as root on every host.
+    /// The SSH key for root on every host.
     pub fn ssh_key(&self) -> PathBuf {
         self.dir.join("ssh_key")
     }
-    /// The hosts' own key.
+    /// The `known_hosts` file with the hosts' public key.
     pub fn known_hosts(&self) -> PathBuf {
         self.dir.join("known_hosts")
     }
@@ -51,7 +51,7 @@ pub struct GuestImage {
 }
 
 impl GuestImage {
-    /// The image of the present recipe; built first when the cache has none.
+    /// Returns the image for the current recipe, building it if it is not cached.
     pub fn ensure() -> Result<Self> {
         Ok(Self { dir: ensure("debian13")? })
     }
@@ -66,8 +66,7 @@ impl GuestImage {
     }
 }
 
-/// Debian's fio with its libraries as an archive that goes over an initramfs, made by
-/// `e2e/image/build-fio`.
+/// An initramfs overlay with Debian's fio and its libraries, built by `e2e/image/build-fio`.
 pub fn ensure_fio() -> Result<PathBuf> {
     Ok(ensure("fio")?.join("fio.cpio"))
 }
@@ -86,7 +85,7 @@ pub fn ensure_stock_kernel(distribution: &str) -> Result<(PathBuf, Vec<u8>)> {
     Ok((dir.join("vmlinuz"), initramfs::with_modules(&init, &dir.join("modules"))?))
 }
 
-/// A medium that boots this kernel by a BIOS and by UEFI, in `folder`.
+/// Builds an ISO in `folder` that boots this kernel under both BIOS and UEFI.
 pub fn make_medium(
     kernel: &Path,
     initramfs: &Path,
@@ -109,19 +108,18 @@ pub fn make_medium(
     Ok(medium)
 }
 
-/// The folder of Debian's installer, made by `e2e/image/build-installer`: the medium `installer.iso`, and
-/// `mirror`, which it asks for by HTTP.
+/// The directory built by `e2e/image/build-installer`. It holds Debian's `installer.iso` and the
+/// `mirror` that the installer fetches over HTTP.
 pub fn ensure_installer() -> Result<PathBuf> {
     ensure("installer")
 }
 
-/// The same Debian on a disk that is laid out as other systems have theirs; `e2e/image/make-disk` has
-/// the names.
+/// The Debian image with another system's disk layout. See `e2e/image/make-disk` for the names.
 pub fn ensure_layout(name: &str) -> Result<PathBuf> {
     Ok(ensure(&format!("layout-{name}"))?.join("disk.raw"))
 }
 
-/// The cache's folder of what `e2e/image/ensure` builds under that name, if it has to.
+/// Runs `e2e/image/ensure` to build an artifact if needed, and returns its cache directory.
 fn ensure(name: &str) -> Result<PathBuf> {
     let program = paths::source_dir()?.join("e2e/image/ensure");
     let output = Command::new(&program)
@@ -146,8 +144,8 @@ pub(crate) fn touch(dir: &Path) -> Result<()> {
 pub fn make_initramfs(image: &RootImage, dir: &Path) -> Result<PathBuf> {
     let target = paths::guest_target_dir();
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    // Static, with a target folder of its own: flags for the linker would otherwise make cargo
-    // build everything else again.
+    // Link statically in a separate target directory, because the linker flags would otherwise make
+    // cargo rebuild everything.
     run(Command::new(cargo)
         .current_dir(paths::source_dir()?)
         .args(["rustc", "--quiet", "--package", "drover-guest", "--release"])
@@ -192,7 +190,7 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     fs::copy(from, to).map(|_| ()).map_err(Error::io("cannot copy", from))
 }
 
-/// FNV-1a of several pieces: the names of things in the cache.
+/// An FNV-1a hasher for cache keys.
 pub(crate) struct Fnv(u64);
 
 impl Default for Fnv {
@@ -202,7 +200,7 @@ impl Default for Fnv {
 }
 
 impl Fnv {
-    /// One more piece; its length keeps two from running into one another.
+    /// Hashes one input, prefixed by its length to keep inputs distinct.
     pub(crate) fn add(&mut self, bytes: &[u8]) {
         for byte in bytes.len().to_le_bytes().iter().chain(bytes) {
             self.0 = (self.0 ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
@@ -214,7 +212,7 @@ impl Fnv {
     }
 }
 
-/// Removes the folders with this prefix but for the ones that were made or used last.
+/// Removes all but the `max` most recently used directories with this prefix.
 pub(crate) fn keep_newest(folder: &Path, prefix: &str, max: usize) -> Result<()> {
     let entries = fs::read_dir(folder).map_err(Error::io("cannot list", folder))?;
     let mut all: Vec<_> = entries
@@ -230,7 +228,7 @@ pub(crate) fn keep_newest(folder: &Path, prefix: &str, max: usize) -> Result<()>
     Ok(())
 }
 
-/// Waits for, and holds until dropped, a lock between processes.
+/// Acquires a file lock, which is held until the file is dropped.
 pub(crate) fn lock(path: &Path) -> Result<fs::File> {
     let file = fs::File::options()
         .create(true)

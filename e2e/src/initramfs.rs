@@ -4,7 +4,7 @@ use std::path::Path;
 
 use crate::{Error, Result};
 
-/// An archive that grows.
+/// A cpio archive builder.
 #[derive(Default)]
 pub struct Archive {
     bytes: Vec<u8>,
@@ -12,17 +12,17 @@ pub struct Archive {
 }
 
 impl Archive {
-    /// A folder; its parents come first.
+    /// Adds a directory. Its parents must be added first.
     pub fn folder(&mut self, path: &str) {
         self.entry(path, 0o040_755, (0, 0), &[]);
     }
 
-    /// A file that may be run.
+    /// Adds an executable file.
     pub fn executable(&mut self, path: &str, content: &[u8]) {
         self.entry(path, 0o100_755, (0, 0), content);
     }
 
-    /// A character device.
+    /// Adds a character device.
     pub fn device(&mut self, path: &str, major: u32, minor: u32) {
         self.entry(path, 0o020_600, (major, minor), &[]);
     }

@@ -19,7 +19,7 @@ use crate::ssh::Ssh;
 use crate::switch::{self, LinkState, Port, Segment};
 use crate::{Error, Result, paths};
 
-/// Longest time that an emulated host takes to boot on a machine that does much else.
+/// Boot timeout for an emulated host on a heavily loaded machine.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(240);
 /// Five ticks of Debian's kernel.
 const TIMER_SLACK: Duration = Duration::from_millis(20);
@@ -36,14 +36,14 @@ pub struct LabOptions {
     pub vcpus: usize,
     /// Memory of each host, in MiB.
     pub memory_mib: usize,
-    /// Boot the hosts, also when the cache has them booted.
+    /// Boot the hosts even if snapshots are cached.
     pub boot: bool,
 }
 
 impl Default for LabOptions {
-    /// One core a host: three hosts share two real ones as it is, an emulated core alone needs no
-    /// atomic instructions, and a host with two has been seen to corrupt its memory (QEMU 10.0.2)
-    /// while guests ran in it.
+    /// Uses one core per host. Three hosts already share two physical cores, a single emulated core
+    /// needs no atomic instructions, and QEMU 10.0.2 has corrupted the memory of two-core hosts
+    /// that ran guests.
     fn default() -> Self {
         Self { name: "lab".to_owned(), hosts: 3, vcpus: 1, memory_mib: 3072, boot: false }
     }
@@ -71,7 +71,7 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// Starts a lab and waits until every host answers. One of the same name is taken down first.
+    /// Starts a lab, replacing any with the same name, and waits until every host is reachable.
     pub fn up(options: &LabOptions, mut progress: impl FnMut(&str)) -> Result<Self> {
         let lab = Self::named(&options.name)?;
         if !(1..=HOSTS_MAX).contains(&options.hosts) {
@@ -146,7 +146,7 @@ impl Lab {
         Ok(lab)
     }
 
-    /// A lab that runs already.
+    /// Opens a running lab.
     pub fn open(name: &str) -> Result<Self> {
         let lab = Self::named(name)?;
         lab.state()?;
@@ -170,8 +170,8 @@ impl Lab {
         Self::named(name)?.down()
     }
 
-    /// Ends hosts and switch and removes the namespace and all disks. It is no error if the lab does
-    /// not exist.
+    /// Stops the hosts and the switch, and removes the namespace and all disks. Succeeds if the lab
+    /// does not exist.
     pub fn down(&self) -> Result<()> {
         if let Ok(state) = self.state() {
             for entry in &state.hosts {
@@ -229,7 +229,7 @@ impl Lab {
             netns.ip(&["addr", "add", address, "dev", mgmt])?;
         }
         netns.ip(&["addr", "add", "10.78.0.1/24", "dev", guest])?;
-        // Hosts pay by the frame: large ones where no guest is.
+        // Emulation cost is per frame, so use a large MTU on the management network.
         netns.ip(&["link", "set", mgmt, "mtu", "65500", "up"])?;
         netns.ip(&["link", "set", guest, "up"])
     }
@@ -257,7 +257,7 @@ impl Lab {
         fs::rename(&new, &path).map_err(Error::io("cannot write", &path))
     }
 
-    /// Changes the state file while no other process can.
+    /// Updates the state file under an exclusive lock.
     fn change<T>(&self, change: impl FnOnce(&mut State) -> Result<T>) -> Result<T> {
         let _alone = image::lock(&paths::run_dir(&self.name).join("lock"))?;
         let mut state = self.state()?;
@@ -282,16 +282,16 @@ impl Lab {
         Ok(self.state()?.switch.is_alive())
     }
 
-    /// Lets the timers of the emulated hosts that run now fire up to 20 ms late, or makes them exact again.
+    /// Enables or disables 20 ms of timer slack for the running emulated hosts.
     ///
-    /// Each tick of a guest's timer causes several VM exits, and at each one the emulator flushes its
-    /// TLB: at 250 ticks a second that takes half of a busy guest's time. Late timers
-    /// join ticks, and clocks stay right. Not for what measures pauses or rates.
+    /// Each guest timer tick causes several VM exits, and each exit flushes the emulator's TLB. At
+    /// 250 Hz this costs half of a busy guest's time. Slack coalesces ticks without affecting
+    /// clocks. Disable it when measuring downtime or rates.
     pub fn set_timers_late(&self, are_late: bool) -> Result<()> {
         if host::has_hardware_virtualization() {
             return Ok(());
         }
-        // QEMU's first thread waits for all timers, and has chosen 1 ns for itself.
+        // QEMU's main thread handles all timers, and sets its own slack to 1 ns.
         let slack_ns = if are_late { TIMER_SLACK.as_nanos() } else { 1 };
         let hosts = self.state()?.hosts;
         for qemu in hosts.iter().filter_map(|host| host.process).filter(Process::is_alive) {
@@ -301,7 +301,7 @@ impl Lab {
         Ok(())
     }
 
-    /// SIGKILL for a host's QEMU: the power cable is pulled.
+    /// Simulates a power failure by sending SIGKILL to a host's QEMU.
     pub fn kill(&self, host: &str) -> Result<()> {
         self.change(|state| {
             let spec = find(&state.hosts, host)?.spec.clone();
@@ -313,7 +313,7 @@ impl Lab {
         })
     }
 
-    /// Starts a host that was killed, with the disk it had, and waits until it answers.
+    /// Boots a killed host from its existing disks and waits until it is reachable.
     pub fn start(&self, host: &str) -> Result<()> {
         self.change(|state| {
             let common = state.common.clone();
@@ -328,7 +328,7 @@ impl Lab {
         self.wait_ready(host)
     }
 
-    /// Waits until a host answers, and makes it ready for use.
+    /// Waits until a host is reachable, and prepares it for use.
     pub fn wait_ready(&self, host: &str) -> Result<()> {
         let ssh = self.wait_answers(host)?;
         self.prepare(&ssh)
@@ -366,7 +366,7 @@ impl Lab {
         .map(|_| ())
     }
 
-    /// How to run commands on a host.
+    /// Returns an SSH client for a host.
     pub fn ssh(&self, host: &str) -> Result<Ssh> {
         let state = self.state()?;
         let spec = &find(&state.hosts, host)?.spec;
@@ -404,7 +404,7 @@ impl Lab {
         }
         for host in self.hosts()? {
             let path = folder.join(format!("{host}.journal"));
-            // A host that is down or cut off has no journal to give.
+            // Skip hosts that are down or disconnected.
             if let Ok(journal) = self.ssh(&host)?.run("journalctl --no-pager -o short-monotonic") {
                 fs::write(&path, journal).map_err(Error::io("cannot write", &path))?;
             }
@@ -412,12 +412,12 @@ impl Lab {
         Ok(())
     }
 
-    /// Pulls (or plugs in again) one or both of a host's cables.
+    /// Disconnects or reconnects a host's links.
     pub fn set_cut(&self, host: &str, segments: &[Segment], cut: bool) -> Result<()> {
         self.set_link(host, segments, |link| link.cut = cut)
     }
 
-    /// Changes what a host's cables do to frames.
+    /// Changes the faults applied to a host's links.
     pub fn set_link(
         &self,
         host: &str,
@@ -432,8 +432,9 @@ impl Lab {
         Ok(())
     }
 
-    /// The hosts from which frames of this address came on the guests' network, in order, without
-    /// announcements. One that comes back to a host without having been moved there runs twice.
+    /// Lists, in order, the hosts that sent frames from this MAC address on the guest network,
+    /// ignoring ARP and RARP. A host that reappears without a migration means that the guest runs
+    /// twice.
     pub fn hosts_of_address(&self, mac: &str) -> Result<Vec<String>> {
         let moves = switch::Control::connect(&paths::run_dir(&self.name))?.moves()?;
         Ok(moves

@@ -36,13 +36,13 @@ impl Netns {
         self.path().exists()
     }
 
-    /// Makes it, with `lo` up.
+    /// Creates the namespace and brings `lo` up.
     pub fn create(&self) -> Result<()> {
         run(Command::new("ip").args(["netns", "add", &self.name]))?;
         self.ip(&["link", "set", "lo", "up"])
     }
 
-    /// Removes it, if it is there.
+    /// Deletes the namespace if it exists.
     pub fn delete(&self) -> Result<()> {
         if self.exists() {
             run(Command::new("ip").args(["netns", "del", &self.name]))?;
@@ -50,19 +50,20 @@ impl Netns {
         Ok(())
     }
 
-    /// Runs `ip` on it.
+    /// Runs `ip` in the namespace.
     pub fn ip(&self, arguments: &[&str]) -> Result<()> {
         run(Command::new("ip").args(["-n", &self.name]).args(arguments)).map(|_| ())
     }
 
-    /// Moves the calling thread into it, for good. Sockets that it opens from now on are there.
+    /// Permanently moves the calling thread into the namespace. This affects sockets opened
+    /// afterwards.
     pub fn enter(&self) -> Result<()> {
         let file = File::open(self.path()).map_err(Error::io("cannot open", self.path()))?;
         rustix::thread::move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network))
             .map_err(|e| Error::other(format!("cannot enter namespace {}: {e}", self.name)))
     }
 
-    /// A command that will run in it.
+    /// Builds a command that runs in the namespace.
     pub fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Result<Command> {
         use std::os::unix::process::CommandExt as _;
         let file = File::open(self.path()).map_err(Error::io("cannot open", self.path()))?;

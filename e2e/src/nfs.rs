@@ -9,20 +9,20 @@ use crate::cluster::{Cluster, list};
 use crate::process::wait_for;
 use crate::{Error, Lab, Result};
 
-/// Its id on every host.
+/// The pool's ID on every host.
 pub const POOL: &str = "nfs";
-/// Where it is mounted.
+/// The pool's mount point.
 pub const MOUNT: &str = "/mnt/drover-shared";
 const EXPORT: &str = "/srv/drover-shared";
-/// For agents that look at their pools again.
+/// Timeout for agents to rescan their pools.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Exports the directory, mounts it everywhere, and gives it to the agents as a further pool.
+/// Exports the directory, mounts it on every host, and adds it to the agents' pools.
 pub fn start(cluster: &Cluster) -> Result<()> {
     let lab = cluster.lab();
     let hosts = lab.hosts()?;
-    // Clients that are gone are forgotten after the shortest time that the server knows, and no
-    // earlier server is there whose clients it would have to wait for.
+    // Use the minimum lease time, so that dead clients expire quickly. End the grace period at
+    // once, because there is no earlier state to reclaim.
     let serve = format!(
         "set -e; modprobe nfsd; \
          mountpoint -q /proc/fs/nfsd || mount -t nfsd nfsd /proc/fs/nfsd; \
@@ -49,7 +49,7 @@ pub fn start(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Mounts it on one host.
+/// Mounts the pool on one host.
 pub fn mount(lab: &Lab, host: &str) -> Result<()> {
     let hosts = lab.hosts()?;
     let server = hosts.first().ok_or_else(|| Error::other("the lab has no hosts"))?;
@@ -61,7 +61,7 @@ pub fn mount(lab: &Lab, host: &str) -> Result<()> {
     lab.ssh(host)?.run(&mount).map(|_| ())
 }
 
-/// The hosts are as they were before, but for what is in the directory.
+/// Removes the pool from all hosts, keeping the directory's contents.
 pub fn end(cluster: &Cluster) -> Result<()> {
     let lab = cluster.lab();
     each(&lab.hosts()?, |host| {
@@ -84,7 +84,7 @@ pub fn wait_pool(cluster: &Cluster, host: &str, state: &str) -> Result<Value> {
     })
 }
 
-/// On all hosts at once.
+/// Runs `work` for all hosts in parallel.
 fn each(hosts: &[String], work: impl Fn(&str) -> Result<()> + Sync) -> Result<()> {
     std::thread::scope(|scope| {
         let threads: Vec<_> = hosts.iter().map(|host| scope.spawn(|| work(host))).collect();

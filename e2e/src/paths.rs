@@ -50,8 +50,8 @@ pub fn disk_dir(lab: &str) -> PathBuf {
     cache_dir().join("lab/disks").join(lab)
 }
 
-/// The source tree: the one that cargo is at work in, or else the one around the current folder.
-/// (Not where this program was compiled: clones may share what cargo builds.)
+/// Finds the source tree by searching upward from `CARGO_MANIFEST_DIR` or the working directory.
+/// The compile-time path is not used, because clones may share a target directory.
 pub fn source_dir() -> Result<PathBuf> {
     let start = std::env::var_os("CARGO_MANIFEST_DIR").map(PathBuf::from);
     let start = match start {

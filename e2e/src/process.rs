@@ -10,17 +10,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Error, Result};
 
-/// One process, now or in the past.
+/// Identifies a process, which may have exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Process {
-    /// Its number.
+    /// The process ID.
     pub pid: u32,
     /// Field 22 of `/proc/PID/stat`.
     pub start_ticks: u64,
 }
 
 impl Process {
-    /// The process that has this number now.
+    /// Looks up the process that currently has this PID.
     pub fn of(pid: u32) -> Result<Self> {
         let (_, start_ticks) = stat(pid).ok_or_else(|| {
             Error::other(format!("process {pid} is gone before it was looked at"))
@@ -31,7 +31,7 @@ impl Process {
     /// Whether it still runs (a zombie does not).
     pub fn is_alive(&self) -> bool {
         if let Some(pid) = Pid::from_raw(self.pid.cast_signed()) {
-            // Ours or not: a child is reaped, for others this fails and changes nothing.
+            // Reap the process if it is our child. Otherwise this fails harmlessly.
             let _ = rustix::process::waitpid(Some(pid), rustix::process::WaitOptions::NOHANG);
         }
         stat(self.pid).is_some_and(|(state, ticks)| {
@@ -39,13 +39,13 @@ impl Process {
         })
     }
 
-    /// Sends a signal, if it still runs; whether it did.
+    /// Sends a signal if the process is alive, and returns whether it was sent.
     pub fn signal(&self, signal: Signal) -> bool {
         let Some(pid) = Pid::from_raw(self.pid.cast_signed()) else { return false };
         self.is_alive() && rustix::process::kill_process(pid, signal).is_ok()
     }
 
-    /// SIGKILL, and waits until it is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&self) -> Result<()> {
         self.signal(Signal::KILL);
         self.wait_gone(Duration::from_secs(20))
@@ -57,7 +57,7 @@ impl Process {
         if self.wait_gone(grace).is_ok() { Ok(()) } else { self.kill() }
     }
 
-    /// Waits until it is gone.
+    /// Waits for the process to exit.
     pub fn wait_gone(&self, timeout: Duration) -> Result<()> {
         wait_for(&format!("the end of process {}", self.pid), timeout, || {
             Ok((!self.is_alive()).then_some(()))

@@ -12,20 +12,19 @@ use crate::{Error, Result};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Also between two events: a move on a busy machine takes long.
+/// Also limits the time between events, which can be long when migrating on a busy machine.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// An open connection.
 pub(crate) struct Qmp {
     reader: BufReader<UnixStream>,
     writer: UnixStream,
-    /// Events that came while an answer was waited for.
+    /// Events received while waiting for a response.
     events: Vec<Value>,
 }
 
 impl Qmp {
-    /// Connects once the socket exists and negotiates the protocol. Gives up when `still_runs` is
-    /// false.
+    /// Connects once the socket exists and negotiates the protocol. Gives up if `still_runs` fails.
     pub(crate) fn connect(path: &Path, mut still_runs: impl FnMut() -> Result<()>) -> Result<Self> {
         let stream = wait_for("QEMU's control socket", CONNECT_TIMEOUT, || {
             still_runs()?;
@@ -41,7 +40,7 @@ impl Qmp {
         Ok(qmp)
     }
 
-    /// Runs a command; what it returns.
+    /// Executes a command and returns its result.
     pub(crate) fn execute(&mut self, command: &str, arguments: Value) -> Result<Value> {
         let mut request = json!({ "execute": command });
         if !arguments.is_null() {
@@ -60,7 +59,7 @@ impl Qmp {
         }
     }
 
-    /// Waits for an event, those included that came since the last wait.
+    /// Waits for a matching event, starting with those buffered since the last wait.
     pub(crate) fn wait_event<T>(
         &mut self,
         timeout: Duration,

@@ -14,7 +14,7 @@ pub struct Secrets {
 }
 
 impl Secrets {
-    /// Those of the lab of that name, whether they are there or not.
+    /// Returns the paths for a lab. The files may not exist yet.
     pub fn of(lab: &str) -> Self {
         Self { dir: paths::disk_dir(lab).join("secrets") }
     }
@@ -35,7 +35,7 @@ impl Secrets {
         self.dir.join("controller")
     }
 
-    /// The root's certificate, for `vpsctl`.
+    /// The root CA certificate, for `vpsctl`.
     pub fn ca(&self) -> PathBuf {
         self.dir.join("ca.crt")
     }

@@ -17,13 +17,13 @@ use crate::process::{run, wait_for};
 use crate::qmp::Qmp;
 use crate::{Error, Result, paths};
 
-/// Older ones beyond this are removed; a lab of three has three.
+/// Number of cached snapshots to keep. Each host uses one.
 const SNAPSHOTS_MAX: usize = 12;
 const SAVE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Overrides QEMU's default migration bandwidth limit.
 const BANDWIDTH_BYTES: u64 = 8 << 30;
 
-/// A booted host in the cache, or the place for one.
+/// The cache entry for a booted host, which may not exist yet.
 pub(crate) struct Snapshot {
     dir: PathBuf,
 }
@@ -37,18 +37,18 @@ impl Snapshot {
         hash.add(common.root.as_os_str().as_encoded_bytes());
         hash.add(run(Command::new("qemu-system-x86_64").arg("--version"))?.as_bytes());
         hash.add(format!("{spec:?}").as_bytes());
-        // The machine as this source starts it.
+        // `host.rs` defines the machine configuration.
         hash.add(include_bytes!("host.rs"));
         Ok(Self { dir: folder().join(format!("{}-{:016x}", spec.name(), hash.value())) })
     }
 
-    /// The state to start from, once there is one.
+    /// The path of the saved state, if it exists.
     pub(crate) fn state(&self) -> Option<PathBuf> {
         let state = self.dir.join("state");
         state.exists().then_some(state)
     }
 
-    /// Copies the disks as they were to where this lab's host has them.
+    /// Copies the snapshot's disks to the host's disk paths.
     pub(crate) fn restore_disks(&self, files: &HostFiles) -> Result<()> {
         for (name, disk) in disks(files) {
             let kept = self.dir.join(name);

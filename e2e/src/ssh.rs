@@ -15,11 +15,11 @@ use crate::{Error, Result};
 /// How to reach one host.
 #[derive(Debug, Clone)]
 pub struct Ssh {
-    /// Where this machine meets the host.
+    /// The namespace from which the host is reachable.
     pub netns: Netns,
     /// Its management address.
     pub address: String,
-    /// The key that logs in.
+    /// The private key for logging in.
     pub key: PathBuf,
     /// The hosts' public key.
     pub known_hosts: PathBuf,
@@ -28,7 +28,7 @@ pub struct Ssh {
 }
 
 impl Ssh {
-    /// `ssh` with this host as its target and these words as the remote command.
+    /// Builds an `ssh` command that runs `words` on the host.
     pub fn command(&self, words: &[String]) -> Result<Command> {
         let mut command = self.base()?;
         command.arg(format!("root@{}", self.address)).arg("--").args(words);
@@ -87,13 +87,13 @@ impl Ssh {
         if self.control.exists()
             && let Ok(mut command) = self.base()
         {
-            // A connection that is gone already is what was wanted.
+            // Ignore the error if the connection is already closed.
             let _ = run(command.args(["-O", "exit", &format!("root@{}", self.address)]));
             let _ = std::fs::remove_file(&self.control);
         }
     }
 
-    /// Runs a shell command line; its standard output, or what went wrong.
+    /// Runs a shell script and returns its standard output.
     pub fn run(&self, script: &str) -> Result<String> {
         run(&mut self.command(&[script.to_owned()])?)
     }
@@ -114,7 +114,7 @@ impl Ssh {
         child.wait_with_output().map_err(Error::io("cannot wait for", "ssh"))
     }
 
-    /// Copies a file to the host, with its permissions; processes that run the old one keep it.
+    /// Copies a file to the host with its permissions. Replacing a running executable is safe.
     pub fn push(&self, from: &Path, to: &str) -> Result<()> {
         let content = std::fs::read(from).map_err(Error::io("cannot read", from))?;
         let mode = {
@@ -139,7 +139,7 @@ impl Ssh {
     }
 }
 
-/// One word for a shell, whatever is in it.
+/// Quotes a string as a single shell word.
 pub fn quote(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }

@@ -14,18 +14,18 @@ use crate::process::{run, wait_for};
 use crate::vpsctl::Vpsctl;
 use crate::{Error, Result, paths};
 
-/// The image that they are made of.
+/// The default image for a VPS.
 pub const IMAGE: &str = "debian13";
-/// The network that gives them their addresses.
+/// The default network for a VPS.
 pub const NETWORK: &str = "lan";
 /// Every lab host's pool.
 pub const POOL: &str = "ssd";
-/// Agents look at their pools when they start.
+/// Timeout for agents to scan their pools at startup.
 const POOL_TIMEOUT: Duration = Duration::from_secs(120);
-/// For all that a guest does as it boots for the first time on an emulated core.
+/// Timeout for a guest's first boot on an emulated core.
 pub const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Waits until each host can make volumes.
+/// Waits until every host's pool is ready.
 pub fn wait_pools(cluster: &Cluster) -> Result<()> {
     let vpsctl = cluster.vpsctl();
     let hosts = cluster.lab().hosts()?.len();
@@ -35,7 +35,7 @@ pub fn wait_pools(cluster: &Cluster) -> Result<()> {
     })
 }
 
-/// Imports the image onto a node and makes the network, unless they are there.
+/// Imports the image onto a node and creates the network, unless they already exist.
 pub fn prepare(cluster: &Cluster, node: &str, mut progress: impl FnMut(&str)) -> Result<()> {
     wait_pools(cluster)?;
     let vpsctl = cluster.vpsctl();
@@ -70,13 +70,14 @@ pub struct Vps {
     pub disk_gib: u32,
     /// The cloud-init user data.
     pub user_data: Option<PathBuf>,
-    /// Where it gets its addresses from.
+    /// The network that assigns the addresses.
     pub network: String,
     /// The image of its disk.
     pub image: String,
-    /// More flags of `vpsctl domain create`.
+    /// Extra flags for `vpsctl domain create`.
     pub flags: Vec<String>,
-    /// Whom cloud-init gives the keys: Debian's own first user, unless the user data names others.
+    /// The account that receives the SSH keys: Debian's default user, unless the user data
+    /// overrides it.
     pub user: String,
     lab: String,
 }
@@ -98,17 +99,17 @@ impl Vps {
         }
     }
 
-    /// Asks for the VPS and returns the operation's name.
+    /// Starts creating the VPS and returns the operation's name.
     pub fn create(&self, vpsctl: &Vpsctl, node: Option<&str>) -> Result<String> {
         match node {
-            Some(node) => self.ask_for(vpsctl, &["--node", node]),
-            None => self.ask_for(vpsctl, &[]),
+            Some(node) => self.create_with(vpsctl, &["--node", node]),
+            None => self.create_with(vpsctl, &[]),
         }
     }
 
     /// As [`create`](Self::create) on a node of the scheduler's choice, without starting it.
     pub fn create_stopped(&self, vpsctl: &Vpsctl) -> Result<String> {
-        self.ask_for(vpsctl, &["--stopped"])
+        self.create_with(vpsctl, &["--stopped"])
     }
 
     /// The file with its owner's public key.
@@ -116,7 +117,7 @@ impl Vps {
         Ok(format!("{}.pub", key(&self.lab)?.display()))
     }
 
-    fn ask_for(&self, vpsctl: &Vpsctl, how: &[&str]) -> Result<String> {
+    fn create_with(&self, vpsctl: &Vpsctl, how: &[&str]) -> Result<String> {
         // An earlier VPS may have had the same name.
         self.disconnect();
         let public = self.public_key()?;
@@ -133,12 +134,12 @@ impl Vps {
         vpsctl.start(&arguments)
     }
 
-    /// The address that it was given.
+    /// The VPS's assigned IPv4 address.
     pub fn address(&self, vpsctl: &Vpsctl) -> Result<Ipv4Addr> {
         self.of_interface(vpsctl, |domain| domain["addresses"].get(0))
     }
 
-    /// Its interface's address.
+    /// The VPS's MAC address.
     pub fn mac(&self, vpsctl: &Vpsctl) -> Result<String> {
         self.of_interface(vpsctl, |domain| domain["spec"]["interfaces"].get(0)?.get("mac"))
     }
@@ -169,7 +170,7 @@ impl Vps {
             "ControlMaster=auto",
             "ControlPersist=120",
             "BatchMode=yes",
-            // Counts until the server's greeting, which a twice emulated guest is slow to send.
+            // This includes the wait for the SSH banner, which is slow in a nested, emulated guest.
             "ConnectTimeout=60",
             "ServerAliveInterval=15",
             "ServerAliveCountMax=4",
@@ -223,7 +224,7 @@ impl Vps {
         self.run(cluster, install).map(drop)
     }
 
-    /// Its owner reboots it, and waits until they can log in again.
+    /// Reboots the guest over SSH and waits until it accepts logins again.
     pub fn reboot(&self, cluster: &Cluster) -> Result<()> {
         const BOOT_ID: &str = "cat /proc/sys/kernel/random/boot_id";
         let before = self.run(cluster, BOOT_ID)?;
@@ -237,7 +238,7 @@ impl Vps {
     }
 }
 
-/// The key of all owners in a lab; made when it is first asked for.
+/// The SSH key for every VPS in a lab, generated on first use.
 fn key(lab: &str) -> Result<PathBuf> {
     let path = paths::run_dir(lab).join("owner_key");
     if !path.exists() {

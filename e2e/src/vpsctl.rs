@@ -19,7 +19,7 @@ pub struct Vpsctl {
 /// The exit code and the output of one call.
 #[derive(Debug, Clone)]
 pub struct Answer {
-    /// Its exit code; 255 when a signal ended it.
+    /// The exit code, or 255 if the process was killed by a signal.
     pub code: i32,
     /// Standard output.
     pub out: String,
@@ -28,12 +28,13 @@ pub struct Answer {
 }
 
 impl Vpsctl {
-    /// For these controllers, as their administrator; without secrets as anybody, without TLS.
+    /// Creates an administrator client. Without `secrets`, it connects in plaintext without a
+    /// token.
     pub fn new(netns: Netns, servers: String, secrets: Option<Secrets>) -> Self {
         Self { netns, servers, secrets }
     }
 
-    /// The command, for a caller that runs it itself.
+    /// Builds the command without running it.
     pub fn command(&self, arguments: &[&str]) -> Result<Command> {
         let mut command = self.netns.command(paths::program("vpsctl"))?;
         command.env("DROVER_SERVER", &self.servers).args(arguments).stdin(Stdio::null());

@@ -8,10 +8,10 @@ use crate::client::fetch_slow;
 use crate::{Error, Result, paths};
 
 const PROGRAM: &str = include_str!("website.py");
-/// For a check, which reads the whole journal from the disk.
+/// Timeout for a check, which reads the whole journal from disk.
 const CHECK_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
 
-/// The user data that set it up, as a file of this lab.
+/// Writes the user data that installs the website, and returns its path.
 pub fn user_data(lab: &str) -> Result<PathBuf> {
     let path = paths::run_dir(lab).join("website.sh");
     let program = "/usr/local/lib/website.py";
@@ -23,7 +23,8 @@ pub fn user_data(lab: &str) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Has it read its memory and its journal again; asked from a thread in the namespace.
+/// Makes the website verify its memory and journal. The calling thread must be in the lab's
+/// namespace.
 pub fn check(name: &str, address: Ipv4Addr) -> Result<()> {
     let body = fetch_slow(address, "/check", crate::speed::scaled(CHECK_TIMEOUT))?;
     if body.ends_with("\nwrong_words 0\n") {

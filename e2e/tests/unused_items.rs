@@ -14,12 +14,12 @@ use syn::visit::{self, Visit};
 use syn::{Attribute, Ident, Visibility};
 
 const EXCEPTIONS: &str = "tests/unused_items.txt";
-/// The tests that the lab's library is made for: what they use is used.
+/// Tests whose references count as uses, because the lab's library exists for them.
 const LAB_TESTS: [&str; 2] = ["e2e/tests/lab", "e2e/tests/upgrade.rs"];
 
 #[test]
 fn each_public_item_is_used() {
-    // Asked at run time: this program may have been compiled in another clone, with the same cache.
+    // Resolved at run time, because another clone that shares the cache may have built this binary.
     let here = std::env::current_dir().expect("cargo runs tests in the crate");
     let root = here.parent().expect("the crate lies in the workspace");
     let mut files = Vec::new();
@@ -41,7 +41,7 @@ fn each_public_item_is_used() {
 }
 
 #[test]
-fn uses_are_told_from_definitions() {
+fn uses_are_distinguished_from_definitions() {
     let dir = tempfile::tempdir().expect("a folder");
     let source = r#"
         pub struct Alone;
@@ -72,7 +72,7 @@ fn collect(folder: &Path, files: &mut Vec<PathBuf>) {
         let path = entry.path();
         let name = entry.file_name();
         if path.is_dir() {
-            // `target` or any other folder that cargo builds in has this mark.
+            // Cargo marks its build directories with this file.
             if !name.to_string_lossy().starts_with('.') && !path.join("CACHEDIR.TAG").exists() {
                 collect(&path, files);
             }
@@ -105,7 +105,7 @@ fn unused(root: &Path, files: &[PathBuf]) -> BTreeSet<String> {
         uses.get(item.name.as_str()).into_iter().flatten().any(|one| {
             let is_member = item.owner.is_some();
             !one.within.contains(&number)
-                && (one.how == How::Path || is_member == (one.how == How::Call))
+                && (one.how == UseKind::Path || is_member == (one.how == UseKind::Call))
                 && (is_member || one.owner.as_ref() != Some(&item.name))
         })
     };
@@ -133,27 +133,27 @@ struct Observations {
 struct Item {
     path: PathBuf,
     name: String,
-    /// The type that it is a method or constant of.
+    /// For a method or associated constant, its type.
     owner: Option<String>,
 }
 
-/// A name where it is no definition and no import.
+/// An occurrence of a name outside definitions and imports.
 struct Use {
     path: PathBuf,
     name: String,
-    how: How,
-    /// The public items around it, by their numbers.
+    how: UseKind,
+    /// Indices of the enclosing public items.
     within: Vec<usize>,
-    /// The type whose `impl` block is around it.
+    /// The type of the enclosing `impl` block.
     owner: Option<String>,
 }
 
 /// How a used name is written.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum How {
-    /// By itself, which no method is.
+enum UseKind {
+    /// A bare identifier, which cannot be a method.
     Alone,
-    /// As a method that is called, which nothing else is.
+    /// A method call, which can only refer to a method.
     Call,
     /// In a path, or in a macro, where it can be anything.
     Path,
@@ -168,7 +168,7 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    fn uses(&mut self, name: impl ToString, how: How) {
+    fn uses(&mut self, name: impl ToString, how: UseKind) {
         self.seen.uses.push(Use {
             path: self.path.to_owned(),
             name: name.to_string(),
@@ -178,7 +178,7 @@ impl Reader<'_> {
         });
     }
 
-    /// Reads an item, which is noted if it is public.
+    /// Visits an item and records it if it is public.
     fn item(&mut self, visibility: &Visibility, name: &Ident, read: impl FnOnce(&mut Self)) {
         if !matches!(visibility, Visibility::Public(_)) {
             return read(self);
@@ -201,7 +201,7 @@ impl Reader<'_> {
         for (at, tree) in trees.iter().enumerate() {
             match tree {
                 TokenTree::Group(group) => self.tokens(group.stream(), all_words),
-                // Behind one dot, not behind the two of a range.
+                // After a single dot, but not after a range's `..`.
                 TokenTree::Ident(name)
                     if is_dot(at.checked_sub(1)) && !is_dot(at.checked_sub(2)) =>
                 {
@@ -211,17 +211,17 @@ impl Reader<'_> {
                         _ => false,
                     };
                     if is_call {
-                        self.uses(name, How::Call);
+                        self.uses(name, UseKind::Call);
                     }
                 }
-                TokenTree::Ident(name) => self.uses(name, How::Path),
+                TokenTree::Ident(name) => self.uses(name, UseKind::Path),
                 TokenTree::Literal(literal) => {
                     let text = literal.to_string();
                     let start = if all_words { &['"', ':', ' ', '.'][..] } else { &['{'][..] };
                     for part in text.split(start).skip(1) {
                         let is_word = |c: char| c.is_alphanumeric() || c == '_';
                         let end = part.find(|c| !is_word(c)).unwrap_or(part.len());
-                        self.uses(&part[..end], How::Path);
+                        self.uses(&part[..end], UseKind::Path);
                     }
                 }
                 TokenTree::Punct(_) => {}
@@ -230,7 +230,7 @@ impl Reader<'_> {
     }
 }
 
-/// Whether only tests are compiled with it.
+/// Whether these attributes mark test-only code.
 fn is_for_tests(attributes: &[Attribute]) -> bool {
     attributes.iter().any(|attribute| {
         let path = attribute.path();
@@ -300,21 +300,21 @@ impl<'ast> Visit<'ast> for Reader<'_> {
         }
     }
 
-    /// Imports are no uses, except that what gets another name is used under that.
+    /// An import counts as a use only if it renames the item.
     fn visit_item_use(&mut self, item: &'ast syn::ItemUse) {
         let mut trees = vec![&item.tree];
         while let Some(tree) = trees.pop() {
             match tree {
                 syn::UseTree::Path(path) => trees.push(&path.tree),
                 syn::UseTree::Group(group) => trees.extend(&group.items),
-                syn::UseTree::Rename(rename) => self.uses(&rename.ident, How::Path),
+                syn::UseTree::Rename(rename) => self.uses(&rename.ident, UseKind::Path),
                 syn::UseTree::Name(_) | syn::UseTree::Glob(_) => {}
             }
         }
     }
 
     fn visit_path(&mut self, path: &'ast syn::Path) {
-        let how = if path.segments.len() == 1 { How::Alone } else { How::Path };
+        let how = if path.segments.len() == 1 { UseKind::Alone } else { UseKind::Path };
         for segment in &path.segments {
             self.uses(&segment.ident, how);
         }
@@ -322,14 +322,14 @@ impl<'ast> Visit<'ast> for Reader<'_> {
     }
 
     fn visit_expr_method_call(&mut self, call: &'ast syn::ExprMethodCall) {
-        self.uses(&call.method, How::Call);
+        self.uses(&call.method, UseKind::Call);
         visit::visit_expr_method_call(self, call);
     }
 
     /// In a pattern a constant looks like a new variable.
     fn visit_pat_ident(&mut self, pattern: &'ast syn::PatIdent) {
         if pattern.ident.to_string().starts_with(char::is_uppercase) {
-            self.uses(&pattern.ident, How::Alone);
+            self.uses(&pattern.ident, UseKind::Alone);
         }
         visit::visit_pat_ident(self, pattern);
     }

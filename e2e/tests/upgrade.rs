@@ -13,7 +13,7 @@ use drover_e2e::lab::LabOptions;
 use drover_e2e::{Cluster, Error, Lab, Result, paths};
 
 const TIMEOUT: Duration = Duration::from_secs(240);
-/// Controllers remember for five minutes who has called without TLS.
+/// Controllers track plaintext clients for five minutes.
 const PLAIN_TIMEOUT: Duration = Duration::from_secs(480);
 
 #[test]

@@ -82,7 +82,7 @@ fn volume(path: &Path, bytes: u64, filled: bool) -> Vec<MigratableDisk> {
             file.write_all_at(&block, at).unwrap();
         }
         file.sync_all().unwrap();
-        // Read from the disk, where there is one.
+        // Evict the file from the page cache, so that the migration reads from disk.
         rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
     }
     drop(file);
@@ -92,7 +92,7 @@ fn volume(path: &Path, bytes: u64, filled: bool) -> Vec<MigratableDisk> {
 
 fn processor_seconds() -> f64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: it only writes the time, which is borrowed mutably.
+    // SAFETY: the call writes only to `time`, which is borrowed mutably.
     unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut time) };
     time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
 }

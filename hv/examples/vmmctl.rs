@@ -249,7 +249,7 @@ async fn keys(
     let mut viewer = viewer(vmm).await?;
     viewer.type_text(text).await?;
     viewer.tap(RETURN).await?;
-    // They are typed one by one.
+    // Wait while the keys are delivered one at a time.
     tokio::time::sleep(Duration::from_millis(1000 + 50 * text.len() as u64)).await;
     Ok(())
 }

@@ -36,7 +36,7 @@ const RSDP_START: GuestAddress = GuestAddress(0xe_0000);
 /// Address of the VM generation id (16 bytes) when the VMM loads the kernel: a page of its own in
 /// the reserved area.
 pub const GENERATION_START: GuestAddress = GuestAddress(0xf_f000);
-/// First address behind the area for tables.
+/// Exclusive end of the table area.
 const TABLES_END: u64 = GENERATION_START.0;
 /// Guest-physical address of the in-kernel I/O APIC.
 const IOAPIC_START: u32 = 0xfec0_0000;
@@ -56,26 +56,26 @@ pub struct Hardware {
     pub vcpus: u32,
     /// Address of the VM generation id, if the domain has one.
     pub generation: Option<GuestAddress>,
-    /// The addresses that the windows of PCI functions may have.
+    /// The address range available for PCI BARs.
     pub pci_windows: (u64, u64),
-    /// The machine has the hardware of a PC that [firmware](crate::firmware) needs.
+    /// Whether the machine has the legacy PC hardware that [firmware](crate::firmware) needs.
     pub is_pc: bool,
 }
 
-/// The tables, and what has to be changed when they are moved.
+/// The tables and their relocation information.
 #[derive(Debug)]
 pub struct Tables {
     /// All tables but the RSDP. They must begin at a multiple of [`TABLE_ALIGNMENT`].
     pub bytes: Vec<u8>,
-    /// The root pointer (RSDP), which guests search.
+    /// The root pointer (RSDP), which guests scan for.
     pub rsdp: Vec<u8>,
-    /// The addresses of tables that are in `bytes`: where they stand, and how many bytes they have.
+    /// Offset and width of each table pointer in `bytes`.
     pub pointers: Vec<(usize, u8)>,
-    /// The tables in `bytes` that have a checksum, in their tenth byte.
+    /// Ranges of the tables in `bytes` that have a checksum (at offset 9).
     pub summed: Vec<Range<usize>>,
 }
 
-/// The FACS must be aligned so, and all other tables are too.
+/// The alignment that the FACS requires, used for all tables.
 pub const TABLE_ALIGNMENT: u64 = 64;
 /// Offset of the 8-byte XSDT address in the RSDP.
 pub const RSDP_XSDT: usize = 24;
@@ -83,7 +83,7 @@ pub const RSDP_XSDT: usize = 24;
 pub const TABLE_CHECKSUM: usize = 9;
 
 impl Tables {
-    /// The tables as they are when `bytes` begins at address `start`.
+    /// Builds the tables for the load address `start`.
     pub fn new(hardware: &Hardware, start: u64) -> Self {
         let mut tables = Self { bytes: vec![], rsdp: vec![], pointers: vec![], summed: vec![] };
         let facs = start + tables.place(&facs()) as u64;
@@ -102,7 +102,7 @@ impl Tables {
         tables
     }
 
-    /// Appends a table; returns where it begins.
+    /// Appends a table and returns its offset.
     fn place(&mut self, table: &[u8]) -> usize {
         let start = self.bytes.len().next_multiple_of(TABLE_ALIGNMENT as usize);
         self.bytes.resize(start, 0);
@@ -174,7 +174,7 @@ fn fadt(facs: u64, dsdt: u64, is_pc: bool) -> Sdt {
     table.write_u8(128, ports::RESET_VALUE);
     // Minor version 5: ACPI 6.5.
     table.write_u8(131, 5);
-    // The FACS has one address only (both set must be equal), the DSDT both.
+    // Only the 32-bit FACS address is set (if both are, they must match). The DSDT gets both.
     table.write_u64(140, dsdt);
     table.write_bytes(148, &io_register(ports::PM1_EVENT, ports::PM1_EVENT_BYTES));
     table.write_bytes(172, &io_register(ports::PM1_CONTROL, ports::PM1_CONTROL_BYTES));
@@ -216,12 +216,12 @@ fn madt(vcpus: u32) -> Sdt {
         // Local APIC: processor's uid, APIC's id, enabled.
         table.append_slice(&[0, 8, id, id, 1, 0, 0, 0]);
     }
-    // The I/O APIC gets the first id behind the CPUs'; interrupts from 0.
+    // The I/O APIC takes the first ID after the CPUs, with GSI base 0.
     let mut ioapic = vec![1, 12, vcpus as u8, 0];
     ioapic.extend(IOAPIC_START.to_le_bytes());
     ioapic.extend(0u32.to_le_bytes());
     table.append_slice(&ioapic);
-    // ISA's interrupt 9 is the SCI, and level triggered.
+    // Interrupt source override: ISA IRQ 9 is the level-triggered SCI.
     let mut sci = vec![2, 10, 0, ports::SCI_LINE as u8];
     sci.extend(ports::SCI_LINE.to_le_bytes());
     sci.extend(HIGH_LEVEL.to_le_bytes());
@@ -556,7 +556,7 @@ mod tests {
         assert!(!has(&without, b"VM_Gen_Counter"));
         // The hot-plug event device exists in any case.
         assert!(has(&without, b"\x5c\x2f\x03_SB_PCI0PLOK"));
-        // The id's page lies behind the tables, in the reserved area.
+        // The generation id's page follows the tables in the reserved area.
         let memory = memory::create(32 << 20).unwrap();
         const { assert!(GENERATION_START.0 >= TABLES_END) };
         write(&memory, &HARDWARE).unwrap();
@@ -577,8 +577,7 @@ mod tests {
         assert_eq!(seen, [(false, false), (true, true)]);
     }
 
-    /// Tables that were built for one address become those for another one by their pointers and
-    /// checksums alone, as firmware moves them.
+    /// Patching only the pointers and checksums, as firmware does, relocates the tables correctly.
     #[test]
     fn tables_can_be_moved() {
         let hardware = Hardware { is_pc: true, ..HARDWARE };

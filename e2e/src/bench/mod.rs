@@ -156,7 +156,7 @@ pub fn main(lab: &str, args: &BenchArgs) -> Result<ExitCode> {
     if !(1..=RUNS_MAX).contains(&args.runs) {
         return Err(Error::other(format!("--runs {}: 1 to {RUNS_MAX} are accepted", args.runs)));
     }
-    // No guest runs, so it needs no host.
+    // These benchmarks run no guests, so they need no lab host.
     let is_here = args.here || matches!(args.what, What::Scale(_) | What::Store | What::Api(_));
     if is_here { measure(args).map(|()| ExitCode::SUCCESS) } else { in_lab(lab, args) }
 }
@@ -240,7 +240,7 @@ fn in_lab(name: &str, args: &BenchArgs) -> Result<ExitCode> {
     let (lab, mine) = match Lab::open(name) {
         Ok(lab) if args.keep => (lab, false),
         _ => {
-            // One core for the guest, one for who moves it.
+            // One core for the guest and one for the migration.
             let options =
                 LabOptions { name: name.to_owned(), hosts: 1, vcpus: 2, ..Default::default() };
             (Lab::up(&options, |line| println!("{line}"))?, !args.keep)
@@ -282,7 +282,7 @@ fn on_host(lab: &Lab, args: &BenchArgs) -> Result<ExitCode> {
 }
 
 impl BenchArgs {
-    /// As they are typed.
+    /// Converts the options back to command-line arguments.
     fn words(&self) -> Vec<String> {
         let mut flags = Vec::new();
         let mut flag = |name: &str, is_set: bool| flags.extend(is_set.then(|| name.to_owned()));

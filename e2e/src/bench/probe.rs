@@ -12,7 +12,7 @@ use crate::{Error, Result};
 
 const INTERVAL: Duration = Duration::from_millis(10);
 
-/// A stream of pings that runs until it is asked what it saw.
+/// A background thread that pings a guest until `finish` is called.
 pub(super) struct Probe {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<Result<Duration>>,
@@ -28,7 +28,7 @@ impl Probe {
         Self { stop, thread }
     }
 
-    /// The longest time between two replies, up to now.
+    /// Stops pinging and returns the longest gap between replies.
     pub(super) fn finish(self) -> Result<Duration> {
         self.stop.store(true, Relaxed);
         self.thread.join().unwrap_or_else(|_| Err(Error::other("the ping thread panicked")))
@@ -46,12 +46,12 @@ fn ping(ip: Ipv4Addr, stop: &AtomicBool) -> std::io::Result<Duration> {
     while !stop.load(Relaxed) {
         if Instant::now() >= next {
             sequence = sequence.wrapping_add(1);
-            // A full queue is silence, and is counted as such.
+            // A send that fails on a full queue shows up as a gap.
             let _ = rustix::net::send(&socket, &echo_request(sequence), SendFlags::DONTWAIT);
             next += INTERVAL;
         }
         match rustix::net::recv(&socket, &mut buffer[..], RecvFlags::empty()) {
-            // A reply: type 0 after 20 bytes of IP.
+            // Echo reply: ICMP type 0 after the 20-byte IP header.
             Ok((length, _)) if length >= 28 && buffer[20] == 0 => {
                 longest = longest.max(last.elapsed());
                 last = Instant::now();

@@ -21,7 +21,7 @@ const NBD_HOST: &str = "127.0.0.1";
 const NBD_PORT: &str = "47911";
 const DISK_NODE: &str = "disk0";
 const MIRROR: &str = "mirror0";
-/// More than any link here has: QEMU's own default is 128 MiB a second.
+/// Effectively unlimited migration bandwidth. QEMU's default is 128 MiB/s.
 const BANDWIDTH_BYTES: u64 = 8 << 30;
 /// The machine of the migration benchmark.
 pub(super) const MACHINE: &str = "q35";
@@ -29,7 +29,7 @@ pub(super) const MACHINE: &str = "q35";
 /// a bzImage byte by byte, which takes several times as long.
 pub(super) const MICROVM: &str = "microvm,pcie=on,pit=off,pic=off,rtc=off,isa-serial=on";
 
-/// The machine whose firmware boots a guest from its disk: the only one that Drover's resembles.
+/// The machine type for firmware boots, and the only one that resembles Drover's.
 pub(super) const PC: &str = "pc";
 
 /// The first line of `--version`.
@@ -38,7 +38,7 @@ pub(super) fn version() -> Result<String> {
     Ok(text.lines().next().unwrap_or_default().to_owned())
 }
 
-/// A QEMU with this machine; `serial` is what `-serial` takes.
+/// Builds a QEMU command line. `serial` is the value for `-serial`.
 pub(super) fn command(
     stage: &Stage,
     machine: &str,
@@ -72,7 +72,7 @@ pub(super) fn command(
     command
 }
 
-/// The same files and devices as Drover's: firmware, a framebuffer, and the medium.
+/// Adds the same firmware, framebuffer and boot ISO that Drover uses.
 fn add_firmware(command: &mut Command, firmware: Firmware) {
     match firmware {
         Firmware::Bios => command.args(["-bios", BIOS]),
@@ -89,8 +89,8 @@ fn add_firmware(command: &mut Command, firmware: Firmware) {
     command.args(["-device", "ramfb", "-drive", &medium, "-device", device]);
 }
 
-/// As virtualization managers give a raw volume to a fast guest: io_uring, a thread of its own.
-/// `is_direct`: past the host's page cache, which is QEMU's `cache=none`; else `cache=writeback`.
+/// Adds a raw disk with the usual performance settings: io_uring and a dedicated I/O thread.
+/// `is_direct` selects `cache=none` instead of `cache=writeback`.
 fn add_disk(command: &mut Command, disk: &Path, is_direct: bool) {
     let cache = json!({ "direct": is_direct, "no-flush": false });
     let file = json!({
@@ -108,7 +108,7 @@ fn add_disk(command: &mut Command, disk: &Path, is_direct: bool) {
         .args(["-device", &device]);
 }
 
-/// A guest under QEMU that can be moved.
+/// A migratable guest running under QEMU.
 pub(super) struct Qemu<'a> {
     stage: &'a Stage,
     vhost: bool,
@@ -118,7 +118,7 @@ pub(super) struct Qemu<'a> {
 }
 
 impl<'a> Qemu<'a> {
-    /// Boots it.
+    /// Boots the guest.
     pub(super) fn boot(stage: &'a Stage, vhost: bool) -> Result<Self> {
         let (process, qmp) = start(stage, vhost, 0, false)?;
         Ok(Self { stage, vhost, end: 0, process, qmp })
@@ -143,9 +143,9 @@ fn file(stage: &Stage, end: usize, kind: &str) -> PathBuf {
     stage.path(&format!("qemu{end}.{kind}"))
 }
 
-/// A local disk goes over as virtualization managers do it: the destination exports its blank
-/// volume by NBD, the source mirrors to it while the guest runs and then copies memory; when the
-/// guest stands still the mirror is ended, which brings over what was written last.
+/// Migrates a local disk the way virtualization managers do. The destination exports an empty
+/// volume over NBD, and the source mirrors to it before copying memory. Once the guest is paused,
+/// ending the mirror job transfers the last writes.
 impl Qemu<'_> {
     fn mirror_disk(&mut self, destination: &mut Qmp) -> Result<()> {
         let address = json!({ "type": "inet", "data": { "host": NBD_HOST, "port": NBD_PORT } });
@@ -155,7 +155,7 @@ impl Qemu<'_> {
             "writable": true,
         });
         destination.execute("block-export-add", export)?;
-        // Zeros go over as a word, not as bytes: a thin volume stays thin.
+        // Send zeros as commands instead of data, so that the volume stays thin.
         let target = json!({
             "driver": "nbd", "node-name": MIRROR, "export": DISK_NODE, "discard": "unmap",
             "detect-zeroes": if self.stage.guest.is_qemu_zero_blind { "off" } else { "unmap" },
@@ -176,9 +176,9 @@ impl Qemu<'_> {
         })
     }
 
-    /// The guest stands still.
+    /// Completes the mirror. The guest must be paused.
     fn finish_disk(&mut self, destination: &mut Qmp) -> Result<()> {
-        // A mirror that is ready is ended so: its target then has all that the disk has.
+        // Cancelling a mirror job in the ready state leaves its target fully synchronized.
         self.qmp.execute("block-job-cancel", json!({ "device": MIRROR }))?;
         self.qmp.wait_event(MOVE_TIMEOUT, |event| match event["event"].as_str() {
             Some("BLOCK_JOB_COMPLETED") if event["data"]["error"].is_null() => Ok(Some(())),
@@ -187,7 +187,7 @@ impl Qemu<'_> {
             }
             _ => Ok(None),
         })?;
-        // The guest's device does not share its volume.
+        // The guest's device needs exclusive access to the volume.
         destination.execute("nbd-server-stop", Value::Null).map(|_| ())
     }
 
@@ -249,7 +249,7 @@ impl Mover for Qemu<'_> {
                 info["setup-time"]
             ),
         };
-        // The old one ends; its answer may be lost with it.
+        // The source may exit before it responds.
         let _ = self.qmp.execute("quit", Value::Null);
         let mut old = std::mem::replace(&mut self.process, process);
         old.wait_end()?;

@@ -2,24 +2,24 @@
 
 use crate::{Error, Result};
 
-/// After so many rounds that failed something is wrong with the benchmark or a contestant.
+/// Number of failed rounds after which the benchmark is aborted.
 const FAILED_MAX: u32 = 3;
 
-/// The figures of both, Drover's first.
+/// The measurements of both sides, Drover's first.
 pub(super) type Pair<const N: usize> = [[f64; N]; 2];
 
 /// The results of all rounds.
 pub(super) struct Measured<const N: usize> {
     pub(super) pairs: Vec<Pair<N>>,
-    /// Rounds that were left out because a contestant's guest or move failed.
+    /// Number of rounds discarded because a guest or a migration failed.
     pub(super) failed: u32,
 }
 
-/// Measures until there are `runs` pairs. A round that fails is printed, left out, and done again:
-/// `round` starts anew what it needs.
+/// Collects `runs` pairs. A failed round is reported, discarded and repeated; `round` must restart
+/// whatever it needs.
 ///
 /// # Errors
-/// The last one, when too many rounds fail.
+/// Returns the last error if too many rounds fail.
 pub(super) fn measure<const N: usize>(
     runs: u32,
     warm_up: u32,
@@ -47,7 +47,8 @@ pub(super) fn measure<const N: usize>(
     Ok(measured)
 }
 
-/// The contestant in its place, started if it is not there. After an error in `work` it is removed.
+/// Runs `work` on the instance in `place`, starting one if needed. Drops the instance if `work`
+/// fails.
 pub(super) fn with<C, T>(
     place: &mut Option<C>,
     start: impl FnOnce() -> Result<C>,

@@ -9,8 +9,8 @@ use crate::process::run;
 use crate::{Error, Result};
 
 const BRIDGE: &str = "dbench0";
-/// On a disk, as the agent's state is: the hand-over is synced within the pause, and a folder in
-/// memory would hide what that costs.
+/// Disk-backed, like the agent's state. The handover is synced during the downtime, and tmpfs would
+/// hide that cost.
 const FOLDER: &str = "/var/tmp";
 const GATEWAY: &str = "10.79.0.1/24";
 /// Memory of the small guests.
@@ -18,18 +18,18 @@ pub(super) const GUEST_MEMORY_MIB: u64 = 128;
 /// Memory that each guest dirties continuously.
 pub(super) const GUEST_DIRTY_MIB: u64 = 2;
 
-/// The guest that is measured, the same under both.
+/// Configuration of the measured guest, identical for both VMMs.
 pub(super) struct Guest {
     pub(super) memory_mib: u64,
-    /// More of its command line.
+    /// Extra kernel command-line arguments.
     pub(super) words: String,
     /// An archive that is unpacked over its initramfs.
     pub(super) more: Option<PathBuf>,
-    /// The volume that is its disk at one end of a move.
+    /// Returns the name of the guest's volume at either end of a migration.
     pub(super) volume: Option<fn(Who, usize) -> String>,
-    /// The firmware that boots it from a medium; none: the VMM loads its kernel.
+    /// Firmware for booting from an ISO, or `None` for direct kernel boot.
     pub(super) firmware: Option<Firmware>,
-    /// QEMU's disk goes past the host's page cache, which Drover's does not.
+    /// Whether QEMU bypasses the host's page cache. Drover does not.
     pub(super) is_qemu_direct: bool,
     /// QEMU's mirror sends zeros as bytes.
     pub(super) is_qemu_zero_blind: bool,
@@ -50,13 +50,13 @@ impl Guest {
         }
     }
 
-    /// Its disk.
+    /// The path of the guest's disk, if it has one.
     pub(super) fn disk(&self, who: Who, end: usize) -> Option<PathBuf> {
         self.volume.map(|name| volume::path_of(&name(who, end)))
     }
 }
 
-/// Debian's, the same files for both contestants.
+/// Debian's firmware builds, used by both VMMs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Firmware {
     Bios,
@@ -68,7 +68,7 @@ pub(super) const BIOS: &str = "/usr/share/seabios/bios-256k.bin";
 pub(super) const UEFI_CODE: &str = "/usr/share/OVMF/OVMF_CODE_4M.fd";
 pub(super) const UEFI_VARIABLES: &str = "/usr/share/OVMF/OVMF_VARS_4M.fd";
 
-/// Removed when dropped.
+/// The benchmark's network and files, which are removed on drop.
 pub(super) struct Stage {
     pub(super) vmm: PathBuf,
     pub(super) kernel: PathBuf,
@@ -78,7 +78,7 @@ pub(super) struct Stage {
     pub(super) guest: Guest,
     /// Drover's VMMs run in a jail, as agents start them.
     pub(super) is_jailed: bool,
-    /// Drover's guest finds Xen's hypercalls.
+    /// Whether Drover's guest runs on the Xen platform.
     pub(super) is_xen: bool,
 }
 
@@ -87,7 +87,7 @@ pub(super) struct Stage {
 pub(super) enum Who {
     Drover,
     Qemu,
-    /// Drover's, with Xen's platform.
+    /// Drover with the Xen platform.
     Xen,
 }
 
@@ -117,14 +117,14 @@ impl Who {
             Self::Xen => "52:54:00:79:00:13",
         }
     }
-    /// A move has two ends, each with its tap: 0 and 1.
+    /// The TAP device for one end (0 or 1) of a migration.
     pub(super) fn tap(self, end: usize) -> String {
         format!("db{}{end}", &self.name()[..1])
     }
 }
 
 impl Stage {
-    /// Makes it.
+    /// Creates the working directory, bridge and TAP devices.
     pub(super) fn build(vmm: &Path, boot_dir: &Path, guest: Guest) -> Result<Self> {
         let (kernel, initramfs) = (boot_dir.join("vmlinuz"), boot_dir.join("initramfs.img"));
         for file in [vmm, &kernel, &initramfs, Path::new("/dev/kvm")] {
@@ -168,7 +168,7 @@ impl Stage {
         Ok(stage)
     }
 
-    /// The kernel unpacks one archive after the other.
+    /// Appends the extra archive. The kernel unpacks concatenated archives in order.
     fn add_to_initramfs(&mut self) -> Result<()> {
         let Some(more) = &self.guest.more else { return Ok(()) };
         let read = |path: &Path| std::fs::read(path).map_err(Error::io("cannot read", path));
@@ -192,7 +192,7 @@ impl Stage {
     }
 }
 
-/// The kernel command line of a contestant's guest.
+/// The kernel command line for one side of the comparison.
 pub(super) fn command_line(who: Who, words: &str) -> String {
     format!("console=ttyS0 quiet panic=-1 drover.ip={}/24 {words}", who.address())
 }
@@ -200,7 +200,7 @@ pub(super) fn command_line(who: Who, words: &str) -> String {
 impl Drop for Stage {
     fn drop(&mut self) {
         remove_network();
-        // Nothing else to be done about it.
+        // Best-effort cleanup.
         let _ = std::fs::remove_dir_all(&self.dir);
     }
 }
@@ -211,7 +211,7 @@ fn taps() -> impl Iterator<Item = String> {
 
 fn remove_network() {
     for link in taps().chain([BRIDGE.to_owned()]) {
-        // Mostly it is not there.
+        // The link usually does not exist.
         let _ = ip(&["link", "del", &link]);
     }
 }

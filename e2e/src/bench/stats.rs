@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde_json::{Value, json};
 
-/// Quantiles of some figures.
+/// Quantiles of a set of samples.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Spread {
     pub(super) min: f64,
@@ -15,9 +15,9 @@ pub(super) struct Spread {
 }
 
 impl Spread {
-    /// Of at least one figure; between two of them it goes straight.
-    pub(super) fn of(figures: impl IntoIterator<Item = f64>) -> Self {
-        let mut sorted: Vec<f64> = figures.into_iter().collect();
+    /// Computes quantiles by linear interpolation. Panics on empty input.
+    pub(super) fn of(samples: impl IntoIterator<Item = f64>) -> Self {
+        let mut sorted: Vec<f64> = samples.into_iter().collect();
         assert!(!sorted.is_empty(), "nothing was measured");
         sorted.sort_by(f64::total_cmp);
         let at = |q: f64| {
@@ -28,7 +28,7 @@ impl Spread {
         Self { min: at(0.0), p25: at(0.25), p50: at(0.5), p75: at(0.75), max: at(1.0) }
     }
 
-    /// For the last line; three digits after the point.
+    /// Returns a JSON summary, rounded to three decimal places.
     pub(super) fn json(&self) -> Value {
         json!({
             "min": rounded(self.min), "p25": rounded(self.p25), "p50": rounded(self.p50),
@@ -37,18 +37,18 @@ impl Spread {
     }
 }
 
-/// Three digits after the point.
-pub(super) fn rounded(figure: f64) -> f64 {
-    (figure * 1000.0).round() / 1000.0
+/// Rounds to three decimal places.
+pub(super) fn rounded(sample: f64) -> f64 {
+    (sample * 1000.0).round() / 1000.0
 }
 
 impl fmt::Display for Spread {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, figure) in
+        for (index, sample) in
             [self.min, self.p25, self.p50, self.p75, self.max].into_iter().enumerate()
         {
             let gap = if index == 0 { "" } else { " " };
-            write!(f, "{gap}{figure:>9.2}")?;
+            write!(f, "{gap}{sample:>9.2}")?;
         }
         Ok(())
     }
@@ -59,7 +59,7 @@ pub(super) fn heading() -> String {
     format!("{:<24} {:>9} {:>9} {:>9} {:>9} {:>9}", "", "min", "p25", "p50", "p75", "max")
 }
 
-/// One row.
+/// Formats one table row.
 pub(super) fn row(label: &str, spread: &Spread) -> String {
     format!("{label:<24} {spread}")
 }
@@ -68,17 +68,17 @@ pub(super) fn row(label: &str, spread: &Spread) -> String {
 mod tests {
     use super::*;
 
-    /// The order in which figures came does not matter, and quantiles lie between neighbours.
+    /// The input does not need to be sorted.
     #[test]
-    fn quantiles_go_straight_between_neighbours() {
+    fn quantiles_are_interpolated_linearly() {
         let spread = Spread::of([4.0, 1.0, 3.0, 2.0]);
         assert_eq!((spread.min, spread.p25, spread.p50), (1.0, 1.75, 2.5));
         assert_eq!((spread.p75, spread.max), (3.25, 4.0));
     }
 
-    /// One figure is every quantile.
+    /// Every quantile of a single sample equals that sample.
     #[test]
-    fn one_figure_is_enough() {
+    fn one_sample_is_enough() {
         let spread = Spread::of([7.0]);
         assert_eq!((spread.min, spread.p50, spread.max), (7.0, 7.0, 7.0));
     }

@@ -19,7 +19,7 @@ pub(super) struct Volume {
 }
 
 impl Volume {
-    /// A blank one. What a run that was killed has left behind under its name is removed first.
+    /// Creates an empty volume, replacing any left behind by a killed run.
     pub(super) fn make(name: &str, bytes: u64) -> Result<Self> {
         remove(name);
         let size = format!("{bytes}b");
@@ -42,19 +42,19 @@ impl Drop for Volume {
     }
 }
 
-/// Where a volume of that name is.
+/// The device path of a volume.
 pub(super) fn path_of(name: &str) -> PathBuf {
     Path::new("/dev").join(GROUP).join(name)
 }
 
 fn remove(name: &str) {
     if path_of(name).exists() {
-        // Nothing else to be done about it: the next run tries again.
+        // Best effort: the next run tries again.
         let _ = run(Command::new("lvremove").args(["--yes"]).arg(path_of(name)));
     }
 }
 
-/// Fills a volume's first bytes with noise that can be computed again, durably.
+/// Fills the start of a volume with reproducible pseudo-random data and syncs it.
 pub(super) fn fill(path: &Path, bytes: u64) -> Result<()> {
     write_noise(path, bytes)?;
     settle()
@@ -69,13 +69,13 @@ fn write_noise(path: &Path, bytes: u64) -> Result<()> {
     fill().map_err(Error::io("cannot fill", path))
 }
 
-/// Whenever a volume has been made, or closed by one who wrote, udev looks at it, and locks it
-/// meanwhile: a VMM would find it in use.
+/// Waits for udev, which locks and probes a volume after it is created or closed by a writer. A VMM
+/// would otherwise find the volume in use.
 fn settle() -> Result<()> {
     run(Command::new("udevadm").args(["settle", UDEV_TIMEOUT])).map(|_| ())
 }
 
-/// Checks that it still holds that noise.
+/// Verifies the data written by `fill`.
 pub(super) fn check(path: &Path, bytes: u64) -> Result<()> {
     let mut wrong = None;
     let mut check = || {

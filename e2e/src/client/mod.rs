@@ -25,7 +25,7 @@ use crate::{Error, Result};
 const GAP_MAX: Duration = Duration::from_secs(10);
 const PAGE_MAX: Duration = Duration::from_secs(30);
 
-/// Clients of some domains, at work until dropped.
+/// Monitors a set of domains until dropped.
 pub struct Watch {
     targets: Vec<Target>,
     stop: Arc<AtomicBool>,
@@ -41,16 +41,16 @@ struct Target {
 /// The clients' observations of one domain.
 #[derive(Debug, Clone)]
 pub struct Observations {
-    /// Its name.
+    /// The domain's name.
     pub name: String,
-    /// By pings.
+    /// Ping statistics.
     pub pings: PingStats,
-    /// By pages.
+    /// HTTP statistics.
     pub pages: PageStats,
 }
 
 impl Observations {
-    /// Everything that no customer should see, in words.
+    /// Describes each customer-visible fault that was observed.
     pub fn faults(&self) -> Vec<String> {
         let mut faults = Vec::new();
         let mut fault = |bad: bool, text: String| {
@@ -134,8 +134,8 @@ impl Watch {
         .map_err(|e| Error::other(format!("{e}: silent are {}", silent(&self.seen()))))
     }
 
-    /// Waits until every domain is done with its boot: three pages in a row without haste. Forgets
-    /// what was seen until then.
+    /// Waits until every domain has finished booting, shown by three fast responses in a row, then
+    /// resets the statistics.
     pub fn wait_calm(&self, timeout: Duration) -> Result<()> {
         const CALM: Duration = Duration::from_millis(500);
         self.forget();
@@ -151,7 +151,7 @@ impl Watch {
         Ok(())
     }
 
-    /// Forgets what was seen of gaps and pages so far (a phase begins).
+    /// Resets the statistics at the start of a new phase.
     pub fn forget(&self) {
         for target in &self.targets {
             ping::forget(&target.pings);
@@ -159,7 +159,7 @@ impl Watch {
         }
     }
 
-    /// Ends the clients; what they saw.
+    /// Stops the clients and returns their observations.
     pub fn stop(mut self) -> Result<Vec<Observations>> {
         self.stop.store(true, Relaxed);
         for thread in self.threads.drain(..) {

@@ -18,11 +18,11 @@ const PAGE_BYTES_MAX: u64 = 64 << 10;
 /// The counters on a guest's page.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Page {
-    /// In the guest's memory; grows with each request and each second.
+    /// An in-memory counter, incremented on each request and every second.
     pub counter: u64,
-    /// Another one after each boot.
+    /// Changes on every boot.
     pub boot_id: String,
-    /// Words of dirtied memory that were not as written.
+    /// Number of dirtied memory words that failed verification.
     pub corrupt: u64,
     /// Times that a clock of the guest went backwards.
     pub clock_back: u64,
@@ -33,11 +33,11 @@ pub struct Page {
 /// HTTP statistics of one target.
 #[derive(Debug, Clone, Default)]
 pub struct PageStats {
-    /// Pages that came.
+    /// Number of successful requests.
     pub fetched: u64,
-    /// Fetches that failed (a guest that is not there yet fails too).
+    /// Number of failed requests, including those made before the guest was up.
     pub failed: u64,
-    /// The slowest answer.
+    /// The longest response time.
     pub slowest: Duration,
     /// Times that the counter was not greater than before.
     pub went_back: u64,
@@ -57,7 +57,7 @@ pub(super) fn snapshot(stats: &Shared) -> PageStats {
     stats.lock().clone()
 }
 
-/// Has there been a page yet?
+/// Whether any request has succeeded.
 pub(super) fn has_answered(stats: &Shared) -> bool {
     stats.lock().last.is_some()
 }
@@ -120,7 +120,7 @@ pub fn fetch_path(address: Ipv4Addr, path: &str) -> Result<String> {
     fetch_slow(address, path, TIMEOUT)
 }
 
-/// The same, of one that the guest has to work for.
+/// Like `fetch_path`, with a custom timeout for slow pages.
 pub fn fetch_slow(address: Ipv4Addr, path: &str, timeout: Duration) -> Result<String> {
     let failed = |e: std::io::Error| Error::other(format!("http://{address}{path}: {e}"));
     let target = SocketAddr::from((address, 80));
@@ -177,9 +177,9 @@ mod tests {
         assert!(parse("counter 7\n").is_err());
     }
 
-    /// A counter that stands still or falls within one boot is memory that was lost.
+    /// A counter that does not increase within one boot indicates lost memory writes.
     #[test]
-    fn counters_and_boots_are_judged() {
+    fn counter_regressions_and_reboots_are_detected() {
         let mut stats = PageStats::default();
         stats.add(page(5, "a"), Duration::ZERO);
         stats.add(page(6, "a"), Duration::ZERO);

@@ -16,20 +16,20 @@ use super::page;
 use crate::{Error, Result};
 
 const INTERVAL: Duration = Duration::from_millis(50);
-/// Shorter ones are not kept: several missing pings in a row.
+/// Shortest gap that is recorded: several consecutive missed pings.
 const GAP_KEPT: Duration = Duration::from_millis(150);
 const GAPS_MAX: usize = 10_000;
 const ECHO_REQUEST: u8 = 8;
 const ECHO_REPLY: u8 = 0;
-/// Answers are compared with so many of the last pings, to see one answered twice.
-const REMEMBERED: u64 = 4096;
+/// Number of recent replies kept for duplicate detection.
+const REPLY_HISTORY: u64 = 4096;
 
-/// A time without an answer.
+/// A period without replies.
 #[derive(Debug, Clone, Copy)]
 pub struct Gap {
-    /// The last answer before it.
+    /// Time of the last reply before the gap.
     pub begin: Instant,
-    /// Until the next answer.
+    /// Time until the next reply.
     pub length: Duration,
 }
 
@@ -38,11 +38,11 @@ pub struct Gap {
 pub struct PingStats {
     /// Pings sent since the last `forget`.
     pub sent: u64,
-    /// Answers.
+    /// Replies received.
     pub answered: u64,
-    /// Answers to a ping that was answered before: two guests answer.
+    /// Duplicate replies, which indicate that the guest runs twice.
     pub duplicates: u64,
-    /// Gaps of at least 60 ms, including the current one.
+    /// Gaps of at least 150 ms, including the current one.
     pub gaps: Vec<Gap>,
 }
 
@@ -57,7 +57,7 @@ impl PingStats {
 pub(super) struct Track {
     stats: PingStats,
     last_answer: Option<Instant>,
-    /// The numbers of the pings answered lately.
+    /// Sequence numbers of recent replies.
     answered: VecDeque<u64>,
 }
 
@@ -89,7 +89,7 @@ impl Track {
             return;
         }
         self.answered.push_back(number);
-        if self.answered.len() as u64 > REMEMBERED {
+        if self.answered.len() as u64 > REPLY_HISTORY {
             self.answered.pop_front();
         }
         self.stats.answered += 1;
@@ -103,7 +103,7 @@ impl Track {
     }
 }
 
-/// Whom to ping, from its first page on.
+/// A guest to ping once it has served its first page.
 pub(super) struct Target {
     pub(super) address: Ipv4Addr,
     pub(super) pings: Shared,
@@ -193,7 +193,7 @@ fn echo_request(identifier: u16, number: u64) -> [u8; 16] {
     packet
 }
 
-/// The sender and our number, if this IPv4 packet is an answer to one of ours.
+/// Returns the sender and sequence number if this IPv4 packet is a reply to one of our pings.
 fn parse_reply(packet: &[u8], identifier: u16) -> Option<(Ipv4Addr, u64)> {
     let header = usize::from(packet.first()? & 0xf) * 4;
     let from: [u8; 4] = packet.get(12..16)?.try_into().ok()?;
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_told_from_others() {
+    fn only_replies_to_own_pings_are_accepted() {
         let mut packet = vec![0; 20];
         packet[0] = 0x45;
         packet[12..16].copy_from_slice(&[10, 78, 0, 11]);
@@ -238,7 +238,7 @@ mod tests {
         assert_eq!(parse_reply(&packet[..30], 7), None, "cut short");
     }
 
-    /// A gap is from answer to answer; a second answer to one ping is a duplicate, not an answer.
+    /// Gaps are measured between replies. A second reply to one ping counts only as a duplicate.
     #[test]
     fn gaps_and_duplicates_are_counted() {
         let start = Instant::now();

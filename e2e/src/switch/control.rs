@@ -25,7 +25,7 @@ pub(super) enum Request {
     Set { port: Port, link: LinkState },
 }
 
-/// A running switch, to be asked and changed.
+/// A client for a running switch.
 #[derive(Debug)]
 pub struct Control {
     path: PathBuf,
@@ -37,12 +37,12 @@ impl Control {
         Ok(Self { path: socket(run_dir) })
     }
 
-    /// All its ports.
+    /// Returns the state of all ports.
     pub fn report(&self) -> Result<Vec<PortReport>> {
         self.ask(&Request::Report)
     }
 
-    /// Changes what one cable does; it holds when this returns.
+    /// Changes a link's faults. The change is in effect on return.
     pub fn change(&self, port: Port, change: impl Fn(&mut LinkState)) -> Result<()> {
         let mut link = self
             .report()?
@@ -54,7 +54,7 @@ impl Control {
         self.ask::<Vec<PortReport>>(&Request::Set { port, link }).map(|_| ())
     }
 
-    /// Every address's ports, in the order in which frames other than announcements came from there.
+    /// Returns the history of MAC address moves, ignoring ARP and RARP frames.
     pub fn moves(&self) -> Result<Vec<AddressMove>> {
         self.ask(&Request::Moves)
     }

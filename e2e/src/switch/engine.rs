@@ -86,7 +86,7 @@ struct PortState {
     frames_overflowed: u64,
 }
 
-/// A frame on a slow cable: due time, a number that keeps the order, from, frame.
+/// A delayed frame: due time, sequence number, ingress port and data.
 type Delayed = Reverse<(Instant, u64, usize, Vec<u8>)>;
 
 struct Engine {
@@ -228,7 +228,7 @@ impl Engine {
         }
     }
 
-    /// Takes the whole frames out of what was received; false when it makes no sense.
+    /// Processes the complete frames in the receive buffer. Returns false on an invalid length.
     fn split(&mut self, index: usize, received: &mut [u8], filled: &mut usize) -> bool {
         let mut at = 0;
         while *filled - at >= 4 {
@@ -249,7 +249,7 @@ impl Engine {
         true
     }
 
-    /// A frame has come in.
+    /// Handles a received frame.
     fn incoming(&mut self, from: usize, frame: &[u8]) {
         let state = &mut self.ports[from];
         state.frames_in += 1;
@@ -264,7 +264,7 @@ impl Engine {
         }
     }
 
-    /// Whether the cable at this port loses the frame; counts it.
+    /// Decides whether this port's link drops a frame, and counts the drop.
     fn is_lost(&mut self, index: usize) -> bool {
         let link = self.ports[index].link;
         let lost = link.cut || (link.drop > 0.0 && self.chance() < link.drop);
@@ -272,7 +272,7 @@ impl Engine {
         lost
     }
 
-    /// The next of a row of numbers between 0 and 1 (xorshift).
+    /// Returns a pseudo-random number between 0 and 1 (xorshift).
     fn chance(&mut self) -> f64 {
         self.random ^= self.random << 13;
         self.random ^= self.random >> 7;
@@ -333,7 +333,7 @@ impl Engine {
         }
     }
 
-    /// Hands QEMU what waits for it, as much as it takes.
+    /// Writes as much queued data to QEMU as the socket accepts.
     fn flush(&mut self, index: usize) {
         let state = &mut self.ports[index];
         let End::Qemu { stream, .. } = &mut state.end else { return };
@@ -359,7 +359,7 @@ impl Engine {
 
     fn answer_control(&mut self) {
         let Ok((stream, _)) = self.control.accept() else { return };
-        // The caller waits for the answer, and sees a failure there.
+        // The client detects the failure when it gets no response.
         if let Err(error) = self.answer(stream) {
             eprintln!("control: {error}");
         }
@@ -433,7 +433,7 @@ impl PortState {
     }
 }
 
-/// Whether the middle of the frame is in a text that repeats [`MARK`].
+/// Whether the middle of the frame contains the repeating [`MARK`] pattern.
 fn is_marked(frame: &[u8]) -> bool {
     let middle = &frame[frame.len() / 2..];
     middle.len() >= 2 * MARK.len()

@@ -4,12 +4,12 @@ use std::collections::HashMap;
 
 use super::Segment;
 
-/// Most moves of addresses kept, oldest first.
+/// Maximum number of recorded MAC address moves. Later ones are dropped.
 const MOVES_MAX: usize = 10_000;
 
-/// Most addresses remembered a segment; a flood of invented ones must not eat memory.
+/// Maximum number of learned addresses, which bounds memory use under MAC flooding.
 const ADDRESSES_MAX: usize = 1024;
-/// Destination and source address, type.
+/// The Ethernet header: destination, source and type.
 pub(super) const FRAME_BYTES_MIN: usize = 14;
 
 pub(super) type Mac = [u8; 6];
@@ -18,12 +18,12 @@ pub(super) type Mac = [u8; 6];
 #[derive(Debug, Default)]
 pub(super) struct Table {
     seen: HashMap<(Segment, Mac), usize>,
-    /// Where each address was seen last, also when its cable was pulled since.
+    /// The last port of each address, kept even after the link is disconnected.
     last_port: HashMap<(Segment, Mac), usize>,
     moves: Vec<Move>,
 }
 
-/// An address was at work at another port than before, or for the first time.
+/// Records that an address appeared on a new port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Move {
     pub(super) segment: Segment,
@@ -38,7 +38,7 @@ pub(super) enum Route {
     To(usize),
     /// To every other port of the segment.
     Flood,
-    /// Nowhere: its destination is behind the port that it came from, or it is no frame.
+    /// Dropped, because the destination is on the ingress port or the frame is too short.
     Nowhere,
 }
 
@@ -73,13 +73,12 @@ impl Table {
         }
     }
 
-    /// Each address's ports in the order in which it was at work there. One that goes back and
-    /// forth is used by two machines.
+    /// The history of address moves. An address that flaps between ports is used by two machines.
     pub(super) fn moves(&self) -> &[Move] {
         &self.moves
     }
 
-    /// Forgets who was behind a port (its cable was pulled).
+    /// Removes the addresses learned on a disconnected port.
     pub(super) fn forget(&mut self, port: usize) {
         self.seen.retain(|_, p| *p != port);
     }
@@ -129,9 +128,9 @@ mod tests {
         assert_eq!((ports(1), ports(9)), (vec![0], vec![1, 2]));
     }
 
-    /// An announcement moves frames, and is no sign of life; the first frame of its own is.
+    /// An announcement updates forwarding, but only other traffic is recorded as a move.
     #[test]
-    fn who_announces_an_address_does_not_run_it() {
+    fn an_announcement_is_not_recorded_as_a_move() {
         let mut table = Table::default();
         let mut announcement = frame(0xff, 9);
         announcement[12..14].copy_from_slice(&[0x80, 0x35]);
@@ -148,7 +147,7 @@ mod tests {
         assert_eq!(ports(&table), [1, 2]);
     }
 
-    /// Pulling a cable and plugging it in again is no move.
+    /// Reconnecting a link is not recorded as a move.
     #[test]
     fn the_same_port_again_is_no_move() {
         let mut table = Table::default();
@@ -159,21 +158,21 @@ mod tests {
     }
 
     #[test]
-    fn segments_do_not_know_of_each_other() {
+    fn segments_are_isolated() {
         let mut table = Table::default();
         table.route(Segment::Guest, 1, &frame(0xff, 9));
         assert_eq!(table.route(Segment::Mgmt, 0, &frame(9, 1)), Route::Flood);
     }
 
     #[test]
-    fn what_is_behind_the_same_port_goes_nowhere() {
+    fn frames_for_the_ingress_port_are_dropped() {
         let mut table = Table::default();
         table.route(Segment::Guest, 1, &frame(0xff, 9));
         assert_eq!(table.route(Segment::Guest, 1, &frame(9, 8)), Route::Nowhere);
         assert_eq!(table.route(Segment::Guest, 1, &[0; 13]), Route::Nowhere, "too short");
     }
 
-    /// A guest that invents addresses fills the table, not the memory, and others still work.
+    /// MAC flooding neither exhausts memory nor disrupts other guests.
     #[test]
     fn the_table_is_bounded() {
         let mut table = Table::default();

@@ -25,7 +25,7 @@ use crate::{Error, Result, paths};
 pub use control::Control;
 pub use engine::serve;
 
-/// Frames out of a text that repeats this are counted: what must not be readable on the network.
+/// The switch counts frames that contain this repeating pattern, to detect unencrypted data.
 pub const MARK: &[u8; 16] = b"drover readable\n";
 
 /// One of the two networks.
@@ -58,7 +58,7 @@ impl Segment {
     }
 }
 
-/// Where a cable ends.
+/// A switch port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Port {
@@ -94,7 +94,7 @@ impl std::fmt::Display for Port {
 /// Faults applied to a link, in both directions.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
 pub struct LinkState {
-    /// The cable is pulled: no frame passes.
+    /// The link is disconnected and drops all frames.
     pub cut: bool,
     /// Delay of each frame, in milliseconds.
     pub delay_ms: u32,
@@ -119,16 +119,16 @@ pub struct PortReport {
     pub frames_marked: u64,
     /// Frames lost because of [`LinkState`].
     pub frames_lost: u64,
-    /// Frames lost because the other end did not take them.
+    /// Frames dropped because the receiver was too slow.
     pub frames_overflowed: u64,
 }
 
-/// An address was seen at another port than before, or for the first time.
+/// Records that a MAC address appeared on a new port.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddressMove {
     /// `52:54:00:…`.
     pub mac: String,
-    /// Where frames from it came in.
+    /// The new port.
     pub port: Port,
 }
 
@@ -149,7 +149,7 @@ pub fn start(lab: &str) -> Result<Process> {
     Ok(process)
 }
 
-/// `drover-lab` itself, also when a test asks.
+/// The path of `drover-lab`, even when called from a test binary.
 fn lab_program() -> Result<PathBuf> {
     let me = std::env::current_exe().map_err(Error::io("cannot find", "this program"))?;
     if me.file_name().is_some_and(|n| n == "drover-lab") {

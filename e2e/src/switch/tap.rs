@@ -5,8 +5,8 @@ use std::os::fd::AsRawFd as _;
 
 use crate::{Error, Result};
 
-/// Makes the TAP of that name in the namespace of the calling thread. Reads and writes of the
-/// file are frames, and never wait.
+/// Creates a non-blocking TAP device in the calling thread's namespace. Each read or write
+/// transfers one frame.
 pub(super) fn open(name: &str) -> Result<File> {
     use std::os::unix::fs::OpenOptionsExt as _;
     const PATH: &str = "/dev/net/tun";

@@ -11,10 +11,10 @@ use crate::world::World;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[scenario!(a_deleted_vps_is_restored).long()];
 
-/// For copying an image and disks on emulated cores.
+/// Timeout for copying an image and disks on emulated cores.
 const COPY_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// One command brings back its data, its addresses, its owner's key and its host keys.
+/// One command restores the VPS's data, addresses, authorized key and host keys.
 fn a_deleted_vps_is_restored(world: &mut World) -> Result<()> {
     vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;
     let vps = Vps::new(&world.cluster, "vps1");

@@ -36,7 +36,8 @@ fn a_lifecycle_through_python(world: &mut World) -> Result<()> {
     client(world, &["python3"], "e2e/clients/life.py")
 }
 
-/// Runs a script of the source tree against a follower. Its output and what it makes stay in the cache's `logs`.
+/// Runs a script from the source tree against a follower. Its output and artifacts are kept in the
+/// cache's `logs`.
 fn client(world: &World, interpreter: &[&str], script: &str) -> Result<()> {
     let (source, secrets) = (paths::source_dir()?, Secrets::of(world.lab().name()));
     run(&mut Command::new(source.join("e2e/clients/setup")))?;
@@ -69,7 +70,7 @@ fn client(world: &World, interpreter: &[&str], script: &str) -> Result<()> {
         .args(interpreter)
         .arg(&script)
         .current_dir(&folder);
-    // No proxy of this machine can reach the lab.
+    // Drop any proxy settings, because a proxy cannot reach the lab.
     command.env_clear().env("PATH", path).env("HOME", &folder).env("LANG", "C.UTF-8");
     command
         .env("DROVER_URL", format!("https://{}", web_address(follower)))
@@ -108,7 +109,7 @@ fn the_web_ui_in_a_browser(world: &mut World) -> Result<()> {
     client(world, &["node"], "console/test/story.js")
 }
 
-/// A guest is sent the same number of bytes again and again, each time right before a fault.
+/// Sends a guest a fixed amount of traffic immediately before each of several faults.
 fn traffic_is_counted_once(world: &mut World) -> Result<()> {
     const DATAGRAMS: u64 = 100;
     /// With the headers of UDP, IP and Ethernet.
@@ -124,7 +125,7 @@ fn traffic_is_counted_once(world: &mut World) -> Result<()> {
             for _ in 0..DATAGRAMS {
                 socket.send_to(&[0; 1400], (guest.address(), 9)).map_err(failed)?;
             }
-            // This comes behind them.
+            // This request arrives after the datagrams, so it acts as a barrier.
             guest.check_memory()
         })
     };

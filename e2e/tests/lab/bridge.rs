@@ -10,7 +10,7 @@ use crate::world::{TIMEOUT, World};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[scenario!(a_guest_is_reattached)];
 
-/// As a lab host creates it at boot.
+/// Creates the bridge the same way a lab host does at boot.
 const CREATE_BRIDGE: &str = "ip link add br0 type bridge forward_delay 0 stp_state 0 mcast_snooping 0 \
                              && ip link set eth1 master br0 up && ip link set br0 up";
 

@@ -61,7 +61,7 @@ pub(crate) fn seeded_vps(world: &World, name: &str, host: &str) -> Result<Vps> {
         Ok(run(ssh.arg(format!("deploy@{address}"))).ok())
     };
     let printed = wait_for("a login as deploy", BOOT_TIMEOUT, login)?;
-    // The card has the name that the seed gives it, which is all that cloud-init before 22.2 has.
+    // The NIC has the name given in the seed, which cloud-init before 22.2 relies on.
     ensure!(printed == "yes\ndeploy\nenp0s1\nlo\n", "the guest is otherwise: {printed}");
     Ok(vps)
 }

@@ -17,17 +17,17 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario!(rescue_snapshots_and_backups).long(),
 ];
 
-/// For copying an image and disks on emulated cores.
+/// Timeout for copying an image and disks on emulated cores.
 const COPY_TIMEOUT: Duration = Duration::from_secs(900);
 
 fn a_disk_survives_a_crash_and_a_drain(world: &mut World) -> Result<()> {
     vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;
     let mut vps = Vps::new(&world.cluster, "vps1");
-    // More than its image has.
+    // Larger than the image.
     vps.disk_gib = 2;
     let vpsctl = world.vpsctl();
 
-    // On a node that has no copy of the image: it travels there.
+    // This node has no copy of the image and must fetch it.
     let operation = vps.create(&vpsctl, Some("host2"))?;
     let created = world.cluster.wait_operation(&operation, COPY_TIMEOUT)?;
     ensure!(created["state"] == "succeeded", "creation should succeed: {created:#}");
@@ -65,7 +65,7 @@ fn a_disk_survives_a_crash_and_a_drain(world: &mut World) -> Result<()> {
         .map_err(|e| Error::other(format!("cannot run ssh: {e}")))?;
     wait_for("the writer", TIMEOUT, || Ok(vps.run(&world.cluster, "test -s sum7").ok()))?;
 
-    // The destination dies in the middle of the disk: nothing has happened.
+    // Killing the destination during the disk copy does not affect the guest.
     let slow = ["domain", "migrate", "vps1", "--to", "host3", "--bandwidth-max", "4MiB"];
     let operation = vpsctl.start(&slow)?;
     world.wait_shown(&operation, "the middle of its disk", |o| {
@@ -93,14 +93,14 @@ fn a_disk_survives_a_crash_and_a_drain(world: &mut World) -> Result<()> {
     ensure!(same == format!("{boot}{sum}"), "another boot or other data: {same}");
     println!("  moved: {}", drained["moves"][0]);
 
-    // And leaves nothing behind.
+    // The source's volume is removed.
     wait_for("host2 without its volume", TIMEOUT, || {
         Ok(world.volumes_on("host2")?.is_empty().then_some(()))
     })?;
     Ok(())
 }
 
-/// Nine more, whose content each node fetches once.
+/// Creates nine more VPSes. Each node fetches the image only once.
 fn ten_from_one_image(world: &World) -> Result<()> {
     let vpsctl = world.vpsctl();
     let others: Vec<Vps> = (2..=10).map(|n| Vps::new(&world.cluster, &format!("vps{n}"))).collect();
@@ -125,8 +125,8 @@ fn ten_from_one_image(world: &World) -> Result<()> {
     Ok(())
 }
 
-/// Its disk grows, it is frozen for a snapshot, saved and woken, breaks, is rescued, loses its data
-/// and gets it back.
+/// Covers disk growth, quiesced snapshots, save and restore, rescue mode, and recovery of lost
+/// data.
 fn rescue_snapshots_and_backups(world: &mut World) -> Result<()> {
     vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;
     let vps = Vps::new(&world.cluster, "vps1");
@@ -151,7 +151,7 @@ fn rescue_snapshots_and_backups(world: &mut World) -> Result<()> {
     ensure!(guest["host_name"] == "vps1", "{guest:#}");
     ensure!(guest.to_string().contains(&address), "no address {address}: {guest:#}");
 
-    // Its disk grows while it runs.
+    // Grow the disk online.
     ends_well(&["domain", "resize", "vps1", "--disk", "0=2GiB"])?;
     let grow = "sudo growpart /dev/vda 1 >/dev/null && sudo resize2fs /dev/vda1 >/dev/null 2>&1; \
                 df --output=size -BM / | tail -1";
@@ -159,10 +159,10 @@ fn rescue_snapshots_and_backups(world: &mut World) -> Result<()> {
     let mib = size.trim().trim_end_matches('M').parse().ok();
     ensure!(mib.is_some_and(|mib: u32| mib > 1800), "the filesystem did not grow: {size}");
 
-    // Another disk comes while it runs, goes, and has its data when it comes again.
+    // A hot-plugged disk keeps its data across detach and reattach.
     another_disk(world, &vps)?;
 
-    // Saved and woken, it is the same boot.
+    // Save and restore do not reboot the guest.
     let boot = vps.run(&world.cluster, "cat /proc/sys/kernel/random/boot_id")?;
     ends_well(&["domain", "save", "vps1"])?;
     world.wait_domain("vps1", "saved", |d| d.state.as_deref() == Some("saved"))?;
@@ -193,7 +193,7 @@ fn rescue_snapshots_and_backups(world: &mut World) -> Result<()> {
     ensure!(why.contains("boot"), "the reason should say what is missing: {shown}");
     ends_well(&["domain", "stop", "vps1", "--force"])?;
 
-    // Rescued, with its own disk behind the rescue disk.
+    // In rescue mode, the VPS's own disk follows the rescue disk.
     ends_well(&["domain", "rescue", "vps1", "--image", vps::IMAGE])?;
     vps.wait_ssh(&world.cluster)?;
     let repair = "sudo mount /dev/vdb1 /mnt && sudo sh -c 'mv /mnt/boot/away/* /mnt/boot' \
@@ -217,7 +217,7 @@ fn rescue_snapshots_and_backups(world: &mut World) -> Result<()> {
     ensure!(after == sum, "the snapshot holds something else: {sum} {after}");
     vpsctl.run(&["snapshot", "delete", "before", "--yes"])?;
 
-    // Reinstalled it knows nothing of that; its kernel is as new as its owner makes it.
+    // A reinstall erases the data. A kernel that the owner installs is used at the next boot.
     let folder = paths::disk_dir(world.lab().name()).join("backups");
     let folder = folder.to_string_lossy().into_owned();
     vpsctl.run(&["backup", "create", "vps1", &folder, "--name", "whole"])?;
@@ -228,7 +228,7 @@ fn rescue_snapshots_and_backups(world: &mut World) -> Result<()> {
     ensure!(vps.run(&world.cluster, "test -e data").is_err(), "its disk is the earlier one");
     upgrade_its_kernel(world, &vps)?;
 
-    // The backup brings back what it was, and a stopped domain takes it along to another node.
+    // The backup restores the data, which then survives an offline migration.
     ends_well(&["domain", "stop", "vps1"])?;
     vpsctl.run(&["backup", "verify", &folder])?;
     vpsctl.run(&["backup", "restore", &folder, "whole", "vps1", "--yes"])?;
@@ -240,7 +240,7 @@ fn rescue_snapshots_and_backups(world: &mut World) -> Result<()> {
     Ok(())
 }
 
-/// Its owner installs packages and reboots.
+/// Installs a newer kernel in the guest and reboots.
 pub(crate) fn upgrade_its_kernel(world: &World, vps: &Vps) -> Result<()> {
     let cluster = &world.cluster;
     let before = vps.run(cluster, "uname -r")?;
@@ -258,7 +258,7 @@ pub(crate) fn upgrade_its_kernel(world: &World, vps: &Vps) -> Result<()> {
     Ok(())
 }
 
-/// A disk is attached to the VPS, which runs, written to, detached, and attached again.
+/// Hot-plugs a disk, writes to it, detaches it and reattaches it.
 fn another_disk(world: &World, vps: &Vps) -> Result<()> {
     let vpsctl = world.vpsctl();
     let begin = Instant::now();

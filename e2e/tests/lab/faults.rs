@@ -63,7 +63,7 @@ fn the_sources_agent_is_killed(world: &mut World, guest: Guest, watch: Watch) ->
 fn the_network_is_cut_for_ten_seconds(world: &mut World, guest: Guest, watch: Watch) -> Result<()> {
     let operation = start_slowly(world, "host2")?;
     world.lab().set_cut("host2", &[Segment::Mgmt], true)?;
-    // Not a wait for anything: the length of the cut is the test.
+    // This sleep sets the duration of the partition.
     std::thread::sleep(Duration::from_secs(10));
     world.lab().set_cut("host2", &[Segment::Mgmt], false)?;
     let ended = world.ends(&operation)?;
@@ -93,7 +93,7 @@ fn the_source_is_killed_after_the_hand_over(
     let domain =
         world.wait_domain("web1", "runs on host2", |d| d.is_running() && d.host() == "host2")?;
     ensure!(ended["state"] == "succeeded", "the guest moved: {ended:#}, {domain:?}");
-    // The host comes back with the domain in its records, and must not run it.
+    // The host restarts with a stale record of the domain, and must not run it.
     world.revive("host1")?;
     ensure!(world.cluster.vmm_pids("host1")?.is_empty(), "host1 runs a domain that it handed over");
     world.unnoticed(watch)?;

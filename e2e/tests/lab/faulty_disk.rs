@@ -16,23 +16,23 @@ use crate::world::{TIMEOUT, World};
 pub(crate) const POOL: &str = "fragile";
 /// The agent's pool setting, with overcommit.
 const FLAG: &str = "fragile=lvm:fragile/thin,overcommit=50";
-/// Where the disk is, in 512-byte sectors.
+/// Shell snippet that sets the disk's start and size, in 512-byte sectors.
 const PLACE: &str = "set -e; size=2097152; start=$(($(blockdev --getsz /dev/vdc) - size)); ";
-/// All that the disk is called by.
+/// Shell snippet that sets `$disk` to the device's path.
 const FIND: &str =
     "disk=$(losetup -nO NAME -j /dev/vdc || true); disk=${disk:-/dev/mapper/lab_disk}; ";
-/// The kernel notices that a thin pool's disk is broken when it writes metadata the next time, which
-/// failing writes of a guest bring about by chance only: 60 to 100 s were seen.
+/// The kernel detects a broken thin pool only at the next metadata write, which failing guest
+/// writes trigger unpredictably. Delays of 60 to 100 s were observed.
 const POOL_TIMEOUT: Duration = Duration::from_secs(300);
-/// For a guest's boot and some hundred flushed writes, on an emulated core that other guests share.
+/// Timeout for a boot and a few hundred flushed writes on a shared emulated core.
 const DISK_TIMEOUT: Duration = Duration::from_secs(360);
 const SETTINGS: &str = "/etc/drover/agent.env";
 
 /// The device below the pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Disk {
-    /// One with a write cache that a power cut empties: the host's memory. What was not flushed
-    /// stays there for ever, as the host's own write-back is put off.
+    /// A disk with a volatile write cache, simulated by the host's page cache. Background writeback
+    /// is disabled, so unflushed data is lost on power failure.
     Volatile,
     /// A disk whose writes fail after [`break_disk`].
     Breakable,
@@ -52,7 +52,7 @@ impl Disk {
     }
 }
 
-/// Does this with the pool on a host, and takes the pool away again, also when it fails.
+/// Runs a test with the pool on a host, and removes the pool even if the test fails.
 pub(crate) fn with_pool(
     world: &mut World,
     host: &str,
@@ -63,11 +63,11 @@ pub(crate) fn with_pool(
     make(world, host, disk, mib)?;
     let worked = work(world);
     if worked.is_err() {
-        // A last attempt to leave nothing behind: the error is the one that was there first.
-        let _ = force_away(world, host);
+        // Best-effort cleanup, which must not hide the original error.
+        let _ = force_remove_pool(world, host);
         return worked;
     }
-    take_away(world, host)
+    remove_pool(world, host)
 }
 
 fn make(world: &World, host: &str, disk: Disk, mib: u32) -> Result<()> {
@@ -82,12 +82,12 @@ fn make(world: &World, host: &str, disk: Disk, mib: u32) -> Result<()> {
     wait_pool(world, host, "ready").map(drop)
 }
 
-/// The disk is there again after the host's boot.
+/// Reattaches the disk after the host has rebooted.
 pub(crate) fn attach(world: &World, host: &str, disk: Disk) -> Result<()> {
     world.lab().ssh(host)?.run(&format!("{}:", disk.attach())).map(drop)
 }
 
-fn take_away(world: &World, host: &str) -> Result<()> {
+fn remove_pool(world: &World, host: &str) -> Result<()> {
     wait_for("a pool without volumes", TIMEOUT, || {
         Ok(world.volumes_in(host, POOL)?.is_empty().then_some(()))
     })
@@ -105,7 +105,7 @@ fn take_away(world: &World, host: &str) -> Result<()> {
     ssh.run(&script).map(drop)
 }
 
-fn force_away(world: &World, host: &str) -> Result<()> {
+fn force_remove_pool(world: &World, host: &str) -> Result<()> {
     if !world.lab().is_running(host)? {
         world.lab().start(host)?;
         world.cluster.wait_agent(host, None)?;
@@ -115,10 +115,10 @@ fn force_away(world: &World, host: &str) -> Result<()> {
         let delete = ["domain", "delete", &domain.name, "--force"];
         world.ends(&world.vpsctl().start(&delete)?)?;
     }
-    take_away(world, host)
+    remove_pool(world, host)
 }
 
-/// As after an upgrade: guests do not notice.
+/// Restarts the agent without affecting guests, as an upgrade does.
 fn restart_agent(world: &World, host: &str) -> Result<()> {
     let before = world.cluster.agent_pid(host)?;
     world.lab().ssh(host)?.run("systemctl restart drover-agent")?;
@@ -130,7 +130,7 @@ pub(crate) fn break_disk(world: &World, host: &str) -> Result<()> {
     table(world, host, "flakey /dev/vdc $start 0 3600 1 error_writes")
 }
 
-/// It is as it was.
+/// Makes the disk writable again.
 pub(crate) fn repair_disk(world: &World, host: &str) -> Result<()> {
     table(world, host, "linear /dev/vdc $start")
 }
@@ -143,7 +143,7 @@ fn table(world: &World, host: &str, table: &str) -> Result<()> {
     world.lab().ssh(host)?.run(&script).map(drop)
 }
 
-/// Waits until the controllers show the pool so; how it is shown.
+/// Waits until the API reports the pool in this state, and returns the pool.
 pub(crate) fn wait_pool(world: &World, host: &str, state: &str) -> Result<Value> {
     let name = format!("nodes/{host}/pools/{POOL}");
     let mut last = Value::Null;
@@ -164,7 +164,7 @@ pub(crate) fn wait_full(world: &World, host: &str) -> Result<()> {
     })
 }
 
-/// There is an event of this kind about the host's pool.
+/// Waits for an event of this kind about the host's pool.
 pub(crate) fn has_event(world: &World, host: &str, kind: &str) -> Result<()> {
     let subject = format!("nodes/{host}");
     wait_for(&format!("an event {kind}"), TIMEOUT, || {
@@ -190,7 +190,7 @@ pub(crate) fn wait_disk(
     .map_err(|e| Error::other(format!("{e}; it said {last:?}")))
 }
 
-/// All its errors were the disk's own: nothing that it could read was wrong.
+/// Asserts that the guest saw only I/O errors, and no corrupt data.
 pub(crate) fn lost_nothing(figures: &DiskFigures) -> Result<()> {
     ensure!(figures.wrong == figures.failed, "blocks are not as written: {figures:?}");
     Ok(())

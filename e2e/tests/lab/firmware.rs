@@ -20,12 +20,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario!(the_windows_machine_boots_and_migrates).long(),
 ];
 
-/// For making a disk of an image, and copying one, on emulated cores.
+/// Timeout for creating or copying a disk on emulated cores.
 const COPY_TIMEOUT: Duration = Duration::from_secs(900);
-/// For the agent in a guest to set its clock.
+/// Timeout for the guest agent to set the clock.
 const CLOCK_TIMEOUT: Duration = Duration::from_secs(90);
 /// Prints the boot id and a checksum of the guest's data.
-const LOOK: &str = "cat /proc/sys/kernel/random/boot_id; sha256sum data";
+const PRINT_STATE: &str = "cat /proc/sys/kernel/random/boot_id; sha256sum data";
 
 fn succeeds(world: &World, operation: String) -> Result<()> {
     let ended = world.cluster.wait_operation(&operation, COPY_TIMEOUT)?;
@@ -58,26 +58,26 @@ fn delete(world: &World) -> Result<()> {
     succeeds(world, world.vpsctl().start(&["domain", "delete", "vps1", "--force"])?)
 }
 
-/// Its node is drained of it and its disk while it writes; it is saved and restored, and reboots.
-fn lives_like_any_other(world: &World, vps: &Vps) -> Result<()> {
+/// Drains the VPS's node while the guest writes, then saves, restores and reboots the VPS.
+fn check_lifecycle(world: &World, vps: &Vps) -> Result<()> {
     let vpsctl = world.vpsctl();
     let write = "dd if=/dev/urandom of=data bs=1M count=16 status=none; sync; \
                  (while sleep 1; do date >> log; sync; done) > /dev/null 2>&1 &";
     vps.run(&world.cluster, write)?;
-    let before = vps.run(&world.cluster, LOOK)?;
+    let before = vps.run(&world.cluster, PRINT_STATE)?;
     succeeds(world, vpsctl.start(&["node", "drain", "host1"])?)?;
     world.wait_domain("vps1", "runs elsewhere", |d| d.is_running() && d.host() != "host1")?;
     vpsctl.run(&["node", "uncordon", "host1"])?;
-    let after = vps.run(&world.cluster, LOOK)?;
+    let after = vps.run(&world.cluster, PRINT_STATE)?;
     ensure!(after == before, "another boot or other data: {before} {after}");
 
-    // A saved guest needs the same machine again; a snapshot is taken while it runs.
+    // A restore needs the same machine type. A snapshot is taken while the guest runs.
     succeeds(world, vpsctl.start(&["domain", "save", "vps1"])?)?;
     succeeds(world, vpsctl.start(&["domain", "restore", "vps1"])?)?;
     let woken =
-        wait_for("the restored guest", BOOT_TIMEOUT, || Ok(vps.run(&world.cluster, LOOK).ok()))?;
+        wait_for("the restored guest", BOOT_TIMEOUT, || Ok(vps.run(&world.cluster, PRINT_STATE).ok()))?;
     ensure!(woken == before, "another boot or other data: {before} {woken}");
-    // Its clock has stood still, and the agent in the guest sets it.
+    // The clock stopped while the guest was saved, and the guest agent corrects it.
     wait_for("its clock to be right", CLOCK_TIMEOUT, || {
         let its = vps.run(&world.cluster, "date +%s")?.trim().parse::<u64>().unwrap_or(0);
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
@@ -86,9 +86,9 @@ fn lives_like_any_other(world: &World, vps: &Vps) -> Result<()> {
     succeeds(world, vpsctl.start(&["snapshot", "create", "vps1", "running"])?)?;
     vpsctl.run(&["snapshot", "delete", "running", "--yes"])?;
 
-    // The firmware is there on the other node, too.
+    // The firmware must also work on the new node.
     vps.reboot(&world.cluster)?;
-    let rebooted = vps.run(&world.cluster, LOOK)?;
+    let rebooted = vps.run(&world.cluster, PRINT_STATE)?;
     let data = |look: &str| look.lines().nth(1).map(str::to_owned);
     ensure!(data(&rebooted) == data(&before), "other data: {before} {rebooted}");
     Ok(())
@@ -101,13 +101,13 @@ fn a_bios_boots_what_the_hypervisor_cannot_read(world: &mut World) -> Result<()>
     ensure!(how.contains("bios"), "a BIOS should boot it: {how}");
     let system = vps.run(&world.cluster, "findmnt -no FSTYPE,OPTIONS /")?;
     ensure!(system.starts_with("btrfs") && system.contains("subvol=/@"), "it runs from {system}");
-    lives_like_any_other(world, &vps)?;
+    check_lifecycle(world, &vps)?;
     upgrade_its_kernel(world, &vps)?;
     delete(world)
 }
 
-/// Its root is on XFS, and its boot loader is one for UEFI. What the guest sets in its variables goes
-/// with it, and is there after a stop and a start.
+/// Boots an XFS root with a UEFI boot loader. UEFI variables set by the guest survive migration and
+/// a restart.
 fn uefi_boots_it_too_and_keeps_its_variables(world: &mut World) -> Result<()> {
     const VARIABLE: &str =
         "/sys/firmware/efi/efivars/DroverTest-5f4e3d2c-1b0a-4c6d-8e7f-102132435465";
@@ -116,7 +116,7 @@ fn uefi_boots_it_too_and_keeps_its_variables(world: &mut World) -> Result<()> {
     ensure!(how.contains("uefi"), "UEFI should boot it: {how}");
     let system = vps.run(&world.cluster, "findmnt -no FSTYPE /")?;
     ensure!(system.starts_with("xfs"), "it runs from {system}");
-    // Attributes (kept, and seen while the system runs), and the value.
+    // The attributes (non-volatile, with boot-service and runtime access), then the value.
     let set = format!(r"printf '\007\000\000\000kept' | sudo tee {VARIABLE} > /dev/null");
     vps.run(&world.cluster, &set)?;
     let kept = || -> Result<()> {
@@ -124,7 +124,7 @@ fn uefi_boots_it_too_and_keeps_its_variables(world: &mut World) -> Result<()> {
         ensure!(value == "kept", "the variable should be there: {value:?}");
         Ok(())
     };
-    lives_like_any_other(world, &vps)?;
+    check_lifecycle(world, &vps)?;
     kept()?;
     let vpsctl = world.vpsctl();
     succeeds(world, vpsctl.start(&["domain", "stop", "vps1"])?)?;
@@ -134,13 +134,13 @@ fn uefi_boots_it_too_and_keeps_its_variables(world: &mut World) -> Result<()> {
     delete(world)
 }
 
-/// Where the hypervisor can read the kernel it needs none.
+/// Firmware is optional when the hypervisor can read the kernel.
 fn a_disk_boots_by_each_firmware(world: &mut World) -> Result<()> {
     let uefi = ("hybrid", &["--firmware", "uefi"][..], "uefi");
     boots(world, &[uefi, ("hybrid", &["--firmware", "bios"], "bios"), ("hybrid", &[], "kernel")])
 }
 
-/// Those of other distributions, on disks that Debian's packages have made.
+/// Covers other distributions' boot loaders, on disks built from Debian's packages.
 fn every_boot_loader_works(world: &mut World) -> Result<()> {
     let extlinux = ("extlinux", &[][..], "kernel");
     let systemd_boot = ("systemd-boot", &["--firmware", "uefi"][..], "uefi");
@@ -162,7 +162,7 @@ fn the_windows_machine_boots_and_migrates(world: &mut World) -> Result<()> {
     delete(world)
 }
 
-/// Creates and deletes a VPS of each: a layout, flags, and what should boot it.
+/// Creates and deletes a VPS for each tuple of layout, flags and expected boot method.
 fn boots(world: &World, disks: &[(&str, &[&str], &str)]) -> Result<()> {
     vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;
     for (layout, flags, expected) in disks {

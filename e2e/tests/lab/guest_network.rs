@@ -37,7 +37,7 @@ fn host_isolation_anti_spoofing_and_firewall(world: &mut World) -> Result<()> {
     let vpsctl = world.vpsctl();
     let vps = cloud_init::seeded_vps(world, "vps1", "host1")?;
 
-    // As on a host that routes for its guests: without a way back it could not answer anyway.
+    // Add a return route, as on a host that routes for its guests. Otherwise it could never reply.
     let hosts = ["host1", "host2"];
     for host in hosts {
         world.lab().ssh(host)?.run("ip route replace 10.78.0.0/24 dev br0")?;
@@ -88,7 +88,7 @@ fn host_isolation_anti_spoofing_and_firewall(world: &mut World) -> Result<()> {
     })?;
     vpsctl.run(&["firewall", "set", "vps1", "--source-check", "on"])?;
 
-    // A connection that is open stays open: under new rules, and on another host.
+    // An established connection survives both a rule change and a migration.
     let io = |e: std::io::Error| Error::other(format!("ssh: {e}"));
     let mut command = vps.command(&world.cluster, "cat")?;
     let mut session = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().map_err(io)?;
@@ -123,7 +123,7 @@ fn host_isolation_anti_spoofing_and_firewall(world: &mut World) -> Result<()> {
     drop(input);
     session.wait().map_err(io)?;
 
-    // Bad input names what is accepted.
+    // Errors for invalid input list the accepted values.
     world.refuses(&["firewall", "allow", "vps1", "in", "icmp/8"], 2, &["only tcp and udp"])?;
     world.refuses(&["firewall", "remove", "vps1", "9"], 2, &["accepted: 1 to 2"])?;
     world.refuses(&["firewall", "set", "vps1", "--bandwidth", "1kbit"], 2, &["64000"])?;

@@ -14,14 +14,14 @@ use crate::ensure;
 use crate::scenario::{Scenario, scenario};
 use crate::world::{TIMEOUT, World, encrypts};
 
-/// Three hosts are emptied, started anew and filled again, one after the other.
+/// Timeout for draining, rebooting and repopulating three hosts in turn.
 const MAINTENANCE_TIMEOUT: Duration = Duration::from_mins(25);
-/// Load counts when it was measured for minutes, and again after each move.
+/// The balancer measures load for several minutes, and again after each migration.
 const BALANCE_TIMEOUT: Duration = Duration::from_secs(12 * 60);
-/// For several passes over a guest's memory at 1 MiB/s.
+/// Timeout for several pre-copy rounds at 1 MiB/s.
 const SLOW_MOVE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The period in which no further migration may start.
-const REST: Duration = Duration::from_secs(180);
+const QUIET_PERIOD: Duration = Duration::from_secs(180);
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario!(a_controller_and_a_host_are_lost_for_good).long().exact_timers(),
@@ -79,7 +79,8 @@ fn a_controller_and_a_host_are_lost_for_good(world: &mut World) -> Result<()> {
         Ok((list(&members).filter(votes).count() == CONTROLLERS.len()).then_some(()))
     })?;
 
-    // The host comes back with web3 in its records, and must not run it, before it takes part again or after.
+    // The host restarts with a stale record of web3, and must not run it before or after
+    // readmission.
     world.lab().start("host3")?;
     world.cluster.wait_agent("host3", None)?;
     ensure!(world.cluster.vmm_pids("host3")?.is_empty(), "host3 runs what it has lost");
@@ -96,7 +97,7 @@ fn a_controller_and_a_host_are_lost_for_good(world: &mut World) -> Result<()> {
     Ok(())
 }
 
-/// A guest that writes faster than the link carries stays with `--no-throttle`, and moves without it.
+/// A guest that dirties memory faster than the link's bandwidth migrates only with throttling.
 fn a_busy_guest_is_throttled_and_migrates(world: &mut World) -> Result<()> {
     let guest = Guest { dirty_mib: 16, dirty_interval_ms: 1, ..Guest::new("busy", 15) };
     let watch = world.domain_with_client(&guest, "host1")?;
@@ -104,7 +105,7 @@ fn a_busy_guest_is_throttled_and_migrates(world: &mut World) -> Result<()> {
     let ends =
         |words: &[&str]| world.cluster.wait_operation(&vpsctl.start(words)?, SLOW_MOVE_TIMEOUT);
     let mut hosts = vec!["host1"];
-    // How fast an emulated guest writes depends on the machine: a slow one does not outrun the first link.
+    // The dirty rate depends on this machine's speed, and may be below the first bandwidth limit.
     for (bandwidth, to) in [("4MiB", "host2"), ("1MiB", "host3")] {
         hosts.push(to);
         let slowly = ["domain", "migrate", "busy", "--to", to, "--bandwidth-max", bandwidth];
@@ -123,7 +124,7 @@ fn a_busy_guest_is_throttled_and_migrates(world: &mut World) -> Result<()> {
     Err(Error::other("the guest moved over each link without being slowed down"))
 }
 
-/// Whoever listens between the hosts reads a guest's memory when they do not encrypt, and nothing when they do.
+/// Guest memory is readable on the wire only when encryption is off.
 fn migration_traffic_is_encrypted(world: &mut World, guest: Guest, watch: Watch) -> Result<()> {
     let vpsctl = world.vpsctl();
     let frames_read = |from: &str, to: &str, encrypted: bool| -> Result<u64> {
@@ -152,7 +153,7 @@ fn migration_traffic_is_encrypted(world: &mut World, guest: Guest, watch: Watch)
     world.ran_only_on(&guest, &["host1", "host2", "host1"])
 }
 
-/// Each host is emptied, has its power cut and comes back, and gets its domains again.
+/// Each host is drained and power-cycled, and its domains migrate back.
 fn rolling_maintenance(world: &mut World) -> Result<()> {
     let guests: Vec<Guest> = (1..=3).map(|n| Guest::new(format!("web{n}"), 10 + n)).collect();
     let vpsctl = world.vpsctl();
@@ -204,7 +205,7 @@ fn automatic_balancing_converges(world: &mut World) -> Result<()> {
         Ok((hosts(world)? == ["host1", "host2", "host3"]).then_some(()))
     })?;
     let begun = Instant::now();
-    while begun.elapsed() < REST {
+    while begun.elapsed() < QUIET_PERIOD {
         ensure!(hosts(world)? == ["host1", "host2", "host3"], "they go on moving");
         std::thread::sleep(Duration::from_secs(5));
     }

@@ -17,23 +17,23 @@ use crate::world::World;
 pub(crate) const SCENARIOS: &[Scenario] = &[scenario!(debian_is_installed_on_its_screen).long()];
 
 const NAME: &str = "vps1";
-/// The mirror's, as the installer's answers have it (`e2e/image/installer/initrd/preseed.cfg`).
+/// The mirror's address and port, matching `e2e/image/installer/initrd/preseed.cfg`.
 const MIRROR: [&str; 2] = ["10.78.0.1", "8080"];
 const PASSWORD: &str = "Herd of 12 (oxen)";
 const TAB: u32 = 0xff09;
-/// Until the next question comes, on an emulated core.
+/// Timeout for the installer's next question on an emulated core.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(900);
 const INSTALLATION_TIMEOUT: Duration = Duration::from_secs(5400);
-/// More pictures would take the guest's time.
+/// More frequent screenshots would slow the guest down.
 const PICTURE_INTERVAL: Duration = Duration::from_secs(1);
 /// Screenshot interval between questions. One per second would use a third of the host's CPU.
 const GLANCE_INTERVAL: Duration = Duration::from_secs(15);
 /// The height of a line of text.
 const LINE: usize = 16;
 
-/// An empty disk and the medium are all that it has. Its owner types the address, the password, and that
-/// the disk may be written to. The system boots from the disk then, the medium is ejected while it runs,
-/// and the next start is in the same kind of machine: the system knows its network interface by its place.
+/// Starts with an empty disk and the ISO, types the address and password, and confirms
+/// partitioning. The installed system boots from disk, and the ISO is ejected while it runs. The
+/// next start must use the same machine type, because the guest names its NIC by PCI slot.
 fn debian_is_installed_on_its_screen(world: &mut World) -> Result<()> {
     vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;
     let installer = image::ensure_installer()?;
@@ -84,10 +84,10 @@ fn install(world: &World) -> Result<()> {
         ("the password", PASSWORD),
         ("the password again", PASSWORD),
     ] {
-        last = Some(asks(&mut owner, question, last.as_ref())?);
+        last = Some(wait_for_question(&mut owner, question, last.as_ref())?);
         owner.types(answer)?;
     }
-    let last = asks(&mut owner, "whether to write to the disk", last.as_ref())?;
+    let last = wait_for_question(&mut owner, "whether to write to the disk", last.as_ref())?;
     // From "No" to "Yes".
     owner.presses(TAB)?;
     owner.types("")?;
@@ -107,7 +107,7 @@ fn address(world: &World) -> Result<String> {
 }
 
 /// Waits for a question other than the last one.
-fn asks(owner: &mut Owner, question: &str, last: Option<&Picture>) -> Result<Picture> {
+fn wait_for_question(owner: &mut Owner, question: &str, last: Option<&Picture>) -> Result<Picture> {
     wait_for(&format!("the installer to ask for {question}"), QUESTION_TIMEOUT, || {
         std::thread::sleep(PICTURE_INTERVAL);
         let seen = owner.sees()?;
@@ -115,8 +115,7 @@ fn asks(owner: &mut Owner, question: &str, last: Option<&Picture>) -> Result<Pic
     })
 }
 
-/// Whether the installer asks something, and that is not the last question with its answer. Its errors
-/// have a red background.
+/// Whether the screen shows a new question. Fails on an error dialog, which has a red background.
 fn is_question(seen: &Picture, last: Option<&Picture>) -> Result<bool> {
     ensure!(help_line(seen) != Some(RED), "the installer says that something is wrong");
     let is_another = |last: &Picture| {
@@ -127,7 +126,7 @@ fn is_question(seen: &Picture, last: Option<&Picture>) -> Result<bool> {
     Ok(help_line(seen) == Some(BLUE) && last.is_none_or(is_another))
 }
 
-/// Behind its dialogs.
+/// The installer's background colours.
 const BLUE: [u8; 3] = [0, 0, 0xaa];
 const RED: [u8; 3] = [0xaa, 0, 0];
 

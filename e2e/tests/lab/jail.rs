@@ -19,8 +19,8 @@ const HOST: &str = "host1";
 /// Marks a seccomp violation in the kernel log.
 const VIOLATION: &str = "type=1326";
 
-/// Checks each layer of the jail, on a VMM that received its guest by migration and has a hot-
-/// plugged disk.
+/// Checks each layer of the jail, on a VMM that received its guest by migration and has a
+/// hot-plugged disk.
 fn a_vmm_sees_only_its_own_domain(world: &mut World) -> Result<()> {
     let guest = Guest { disk: Some("size=64MiB".into()), ..Guest::new("web1", 11) };
     let watch = world.domain_with_client(&guest, "host2")?;
@@ -62,7 +62,7 @@ fn a_vmm_sees_only_its_own_domain(world: &mut World) -> Result<()> {
         Ok((weight.trim() == "100").then_some(()))
     })?;
 
-    // A volume that it gives back is not there any more.
+    // A detached volume disappears from the jail.
     vpsctl.run(&["volume", "detach", "extra"])?;
     wait_for("the VMM losing sight of the volume", TIMEOUT, || {
         let volumes = look("ls /proc/PID/root/dev/drover")?;
@@ -87,7 +87,7 @@ fn the_host_does_not_probe_guest_disks(world: &mut World) -> Result<()> {
     Ok(())
 }
 
-/// A thread that runs a guest makes a system call that it has no reason to make.
+/// A vCPU thread makes a system call that its seccomp filter forbids.
 fn a_forbidden_call_kills_only_that_vmm(world: &mut World) -> Result<()> {
     let set = |command: &str| {
         let set = format!("{command}; systemctl restart drover-agent");
@@ -104,7 +104,7 @@ fn breaks_out(world: &World) -> Result<()> {
     let bad = Guest::new("web2", 12);
     world.succeeds(&bad.create(&world.vpsctl(), Some(HOST))?)?;
     let pid = vmm_of(world, "web2")?;
-    // strace puts another call in the place of one that the thread makes.
+    // strace substitutes a different system call for one of the thread's own.
     let attack = format!(
         "thread=$(grep -l vcpu0 /proc/{pid}/task/*/comm | cut -d/ -f5); \
          timeout 20 strace -qq -p $thread -e trace=ioctl -e inject=ioctl:retval=0:syscall=getppid:when=1 2>&1 | tail -1"
@@ -119,7 +119,7 @@ fn breaks_out(world: &World) -> Result<()> {
     world.unnoticed(watch).map(drop)
 }
 
-/// After all that the tests before did, the kernels know of no other call that a filter does not allow.
+/// The earlier scenarios must not have caused any other seccomp violation.
 fn no_other_seccomp_violation_was_logged(world: &mut World) -> Result<()> {
     for host in world.lab().hosts()? {
         let look =
@@ -133,7 +133,7 @@ fn no_other_seccomp_violation_was_logged(world: &mut World) -> Result<()> {
     Ok(())
 }
 
-/// The process of a domain's VMM on [`HOST`].
+/// The PID of a domain's VMM on [`HOST`].
 fn vmm_of(world: &World, domain: &str) -> Result<String> {
     let shown = world.vpsctl().json(&["domain", "show", domain])?;
     let uid = shown["uid"].as_str().ok_or_else(|| Error::other(format!("no uid: {shown:#}")))?;

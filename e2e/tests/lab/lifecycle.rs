@@ -25,8 +25,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario!(a_migration_is_cancelled, on_shared_guest),
 ];
 
-/// A running domain is moved; its client sees nothing, its memory is intact, and the report
-/// explains the pause.
+/// A live migration leaves clients unaffected and memory intact, and its report explains the
+/// downtime.
 fn a_migration_does_not_interrupt_clients(
     world: &mut World,
     guest: Guest,
@@ -65,8 +65,7 @@ fn four_vcpus_migrate_there_and_back(world: &mut World) -> Result<()> {
     world.ran_only_on(&guest, &["host1", "host3", "host1"])
 }
 
-/// Power-off, reboot and panic of a guest, and a VMM killed from outside, each reach the
-/// operator under their own name.
+/// Guest power-off, reboot, panic and a killed VMM are each reported with a distinct reason.
 fn exit_reasons_are_distinguished(world: &mut World) -> Result<()> {
     let guest = Guest::new("web1", 11);
     let watch = world.domain_with_client(&guest, "host1")?;
@@ -92,7 +91,7 @@ fn exit_reasons_are_distinguished(world: &mut World) -> Result<()> {
     ensure_last_exit(world, "killed")?;
     start_again(world, &guest)?;
 
-    // The power button, which the guest obeys.
+    // The guest shuts down in response to the power button.
     let operation = world.vpsctl().start(&["domain", "stop", "web1"])?;
     world.succeeds(&operation)?;
     world.wait_domain("web1", "stopped", |d| d.state.as_deref() == Some("stopped"))?;
@@ -187,7 +186,7 @@ fn an_agent_is_killed_and_comes_back(world: &mut World, guest: Guest, watch: Wat
     world.cluster.kill_agent("host1")?;
     ensure!(world.cluster.vmm_pids("host1")? == before, "the VMM exited with its agent");
     world.cluster.wait_agent("host1", agent)?;
-    // It is in charge again when it moves the domain.
+    // A successful migration shows that the agent manages the domain again.
     let vpsctl = world.vpsctl();
     let operation = wait_for("a migration by the agent", Duration::from_secs(60), || {
         Ok(vpsctl.start(&["domain", "migrate", "web1", "--to", "host3"]).ok())
@@ -197,9 +196,9 @@ fn an_agent_is_killed_and_comes_back(world: &mut World, guest: Guest, watch: Wat
     world.ran_only_on(&guest, &["host1", "host3"])
 }
 
-/// The balancer proposes moves when one node is busy, and makes them when asked to.
+/// The balancer proposes migrations when one node is busy, and performs them on request.
 fn a_balance_spreads_the_load(world: &mut World) -> Result<()> {
-    // Guests that never rest, all on one host.
+    // Start CPU-bound guests, all on one host.
     let guests: Vec<Guest> = (1..=3)
         .map(|n| Guest { dirty_interval_ms: 1, ..Guest::new(format!("busy{n}"), 20 + n) })
         .collect();
@@ -226,7 +225,7 @@ fn a_balance_spreads_the_load(world: &mut World) -> Result<()> {
     Ok(())
 }
 
-/// Cancelled before its hand-over, a migration leaves the domain as it was.
+/// A migration cancelled before the handover leaves the domain unchanged.
 fn a_migration_is_cancelled(world: &mut World, guest: Guest, watch: Watch) -> Result<()> {
     let vpsctl = world.vpsctl();
     let operation = crate::faults::start_slowly(world, "host2")?;
@@ -243,7 +242,7 @@ fn a_migration_is_cancelled(world: &mut World, guest: Guest, watch: Watch) -> Re
     world.unnoticed(watch)?;
     world.ran_only_on(&guest, &["host1"])?;
 
-    // And it can be moved afterwards: the dirty bits of the first attempt were put back.
+    // A later migration works, because the first attempt's dirty bits were restored.
     let operation = vpsctl.start(&["domain", "migrate", "web1", "--to", "host2"])?;
     world.succeeds(&operation)?;
     world.ran_only_on(&guest, &["host1", "host2"])

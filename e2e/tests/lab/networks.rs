@@ -20,11 +20,11 @@ pub(crate) const SCENARIOS: &[Scenario] =
 
 const NETWORK: &str = "routed";
 const SUBNETS: [&str; 2] = ["203.0.113.8/29", "2001:db8:78::/64"];
-/// The lab's namespace, on the guests' bridge: in neither subnet.
+/// The lab namespace's addresses on the guest network, outside both subnets.
 const GATEWAYS: [&str; 2] = ["10.78.0.1", "fd78::1"];
 
-/// Its addresses are routed to it one by one, as hosting providers do it: the gateway is in none of
-/// its subnets.
+/// Each address is routed individually, as is common at hosting providers, so the gateways are
+/// outside the VPS's subnets.
 fn a_vps_has_routed_addresses_of_both_ip_versions(world: &mut World) -> Result<()> {
     vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;
     let netns = world.lab().netns();
@@ -83,14 +83,14 @@ fn answers(address: IpAddr) -> Result<bool> {
     let socket = rustix::net::socket(family, SocketType::RAW, Some(protocol)).map_err(os)?;
     set_socket_timeout(&socket, Timeout::Recv, Some(TIMEOUT)).map_err(os)?;
     let mut packet = [&[request, 0, 0, 0, 0, 0, 0, 0][..], MARK].concat();
-    // The kernel fills in the checksum of ICMPv6 alone.
+    // The kernel fills in the checksum only for ICMPv6.
     let sum = packet.chunks(2).fold(0_u32, |sum, pair| {
         sum + u32::from(pair[0]) * 256 + pair.get(1).copied().map_or(0, u32::from)
     });
     let sum = !((sum & 0xffff) + (sum >> 16)) as u16;
     packet[2..4].copy_from_slice(&sum.to_be_bytes());
     let to = SocketAddr::new(address, 0);
-    // No route, or no answer to ARP: it is not up yet.
+    // No route or ARP reply means that the guest is not up yet.
     if rustix::net::sendto(&socket, &packet, SendFlags::empty(), &to).is_err() {
         return Ok(false);
     }
@@ -102,7 +102,7 @@ fn answers(address: IpAddr) -> Result<bool> {
         else {
             return Ok(false);
         };
-        // A raw socket of IPv4 shows the IP header.
+        // A raw IPv4 socket includes the IP header.
         let header = if address.is_ipv4() { usize::from(received[0] & 15) * 4 } else { 0 };
         if received.get(header) == Some(&reply) && received.ends_with(MARK) {
             return Ok(true);

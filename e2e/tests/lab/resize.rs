@@ -13,7 +13,7 @@ use crate::world::{TIMEOUT, World};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[scenario!(a_vps_changes_its_size).long()];
 
-/// For making a disk of an image, and copying one, on emulated cores.
+/// Timeout for creating or copying a disk on emulated cores.
 const COPY_TIMEOUT: Duration = Duration::from_secs(900);
 
 fn a_vps_changes_its_size(world: &mut World) -> Result<()> {
@@ -42,7 +42,7 @@ fn a_vps_changes_its_size(world: &mut World) -> Result<()> {
         let mib = size.trim().trim_end_matches('M').parse().ok();
         Ok(mib.filter(|mib: &u32| *mib > 1800))
     };
-    // The operation waits for a minute, which an emulated guest may need more than.
+    // The operation waits only a minute, and an emulated guest may take longer.
     wait_for("a larger filesystem", TIMEOUT, has_grown)
         .map_err(|error| Error::other(format!("{error}: {grown:#}")))?;
     ensure_status(&grown, "/ was grown to 2 GiB")
@@ -60,7 +60,7 @@ fn a_vps_changes_its_size(world: &mut World) -> Result<()> {
     vps.run(&world.cluster, "touch written && sync")?;
     vpsctl.run(&["snapshot", "delete", "hung", "--yes"])?;
 
-    // It has its new memory as soon as its owner reboots it.
+    // The new memory size takes effect when the guest reboots.
     let resized = succeeds(vpsctl.start(&["domain", "resize", "vps1", "--memory", "640MiB"])?)?;
     ensure_status(&resized, "640 MiB after the next start or reboot")?;
     let look = "grep MemTotal /proc/meminfo";

@@ -20,7 +20,7 @@ use crate::world::{TIMEOUT, World};
 pub(crate) const SCENARIOS: &[Scenario] =
     &[scenario!(vnc_shows_the_screen_and_accepts_keys).long()];
 
-/// For making a disk of an image, and copying one, on emulated cores.
+/// Timeout for creating or copying a disk on emulated cores.
 const COPY_TIMEOUT: Duration = Duration::from_secs(900);
 /// The screen size under OVMF, which Linux keeps.
 const SIZE: (u32, u32) = (800, 600);
@@ -33,7 +33,7 @@ fn succeeds(world: &World, operation: String) -> Result<()> {
     Ok(())
 }
 
-/// Somebody at a VPS' screen, with `vpsctl domain vnc` and a VNC viewer.
+/// A simulated user with a VNC viewer, connected through `vpsctl domain vnc`.
 pub(crate) struct Owner {
     vnc: Child,
     runtime: Runtime,
@@ -50,7 +50,7 @@ impl Owner {
             BufReader::new(output).read_line(&mut address).map_err(failed)?;
         }
         let address = address.trim_end();
-        // The port is one of the client's namespace, and so must be the thread that connects.
+        // The port is in the client's namespace, so connect from there.
         let stream = world.lab().netns().run(|| {
             let stream = std::net::TcpStream::connect(address);
             let stream = stream.and_then(|s| s.set_nonblocking(true).map(|()| s));
@@ -105,8 +105,8 @@ fn screenshot(world: &World, name: &str) -> Result<((u32, u32), Vec<u8>)> {
     Ok(((info.width, info.height), pixels))
 }
 
-/// The guest fills the upper half of its screen with one colour, which a screenshot shows. What its owner
-/// types arrives, also after the VPS has moved to another host under the viewer.
+/// A screenshot shows the colour that the guest draws on the upper half of its screen. Keystrokes
+/// arrive even after a migration with the viewer connected.
 fn vnc_shows_the_screen_and_accepts_keys(world: &mut World) -> Result<()> {
     vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;
     let vpsctl = world.vpsctl();
@@ -128,7 +128,7 @@ fn vnc_shows_the_screen_and_accepts_keys(world: &mut World) -> Result<()> {
         4 * half
     );
     vps.run(&world.cluster, &draw)?;
-    // More of them than there may be viewers at a time.
+    // Take more screenshots than the limit on concurrent viewers.
     for _ in 0..SCREENSHOTS {
         screenshot(world, "vps1")?;
     }
@@ -136,7 +136,7 @@ fn vnc_shows_the_screen_and_accepts_keys(world: &mut World) -> Result<()> {
     ensure!(size == SIZE, "the screen has {size:?} pixels");
     let (above, below) = pixels.split_at(3 * half as usize);
     let drawn = above.iter().filter(|byte| **byte == 0xaa).count();
-    // The console's cursor may be there.
+    // Allow for the console's cursor.
     ensure!(drawn > above.len() - 3000, "{drawn} bytes of {} have the colour", above.len());
     ensure!(below.iter().any(|byte| *byte != 0xaa), "all of it has the colour");
 

@@ -57,7 +57,8 @@ fn its_domain_moves(world: &World) -> Result<()> {
         before = now;
     }
 
-    // The destination dies on the way: nothing has happened, and nothing was removed.
+    // Killing the destination during the migration neither affects the guest nor removes its
+    // volume.
     let slow = ["domain", "migrate", "web1", "--to", "host3", "--bandwidth-max", "4MiB"];
     let operation = world.vpsctl().start(&slow)?;
     world.wait_shown(&operation, "copying", |o| {
@@ -73,7 +74,7 @@ fn its_domain_moves(world: &World) -> Result<()> {
     world.unnoticed(watch)?;
     world.ran_only_on(&guest, &["host1", "host2", "host1"])?;
 
-    // Its host comes back without the mount: that is no empty pool.
+    // The host restarts without the mount, which must not be mistaken for an empty pool.
     world.revive("host3")?;
     let row = nfs::wait_pool(&world.cluster, "host3", "failed")?;
     let why = row["state_reason"].as_str().unwrap_or_default();
@@ -81,7 +82,7 @@ fn its_domain_moves(world: &World) -> Result<()> {
     nfs::mount(world.lab(), "host3")?;
     nfs::wait_pool(&world.cluster, "host3", "ready")?;
 
-    // Stopped, it moves when it is seen there, and is deleted from there.
+    // A stopped domain migrates once the destination sees its volume, and can be deleted there.
     for arguments in
         [["domain", "stop", "web1"].as_slice(), &["domain", "migrate", "web1", "--to", "host3"]]
     {
@@ -96,7 +97,7 @@ fn its_domain_moves(world: &World) -> Result<()> {
     wait_for("an empty pool", TIMEOUT, || Ok(files(world, "host1")?.is_empty().then_some(())))
 }
 
-/// Everything that is in the pool, as a host sees it.
+/// Lists the pool's files from one host.
 fn files(world: &World, host: &str) -> Result<Vec<String>> {
     let find = format!("cd {}; find volumes snapshots images new -type f", nfs::MOUNT);
     let printed = world.lab().ssh(host)?.run(&find)?;

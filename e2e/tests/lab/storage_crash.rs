@@ -20,11 +20,11 @@ use crate::world::{TIMEOUT, World};
 pub(crate) const SCENARIOS: &[Scenario] =
     &[scenario!(a_host_dies_during_copies).long().exact_timers()];
 
-/// The one that dies.
+/// The host that loses power.
 const HOST: &str = "host3";
 const IMAGE: &str = "noise";
 const IMAGE_BYTES: usize = 96 << 20;
-/// With this on its cables every copy has a middle.
+/// Link delay that makes every copy slow enough to interrupt.
 const DELAY_MS: u32 = 150;
 const COPY_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -39,7 +39,7 @@ fn guest(name: &str, number: u8) -> Guest {
 fn a_host_dies_during_copies(world: &mut World) -> Result<()> {
     let vpsctl = world.vpsctl();
     import_noise(world)?;
-    // One that leaves, one that comes, one that runs.
+    // One domain migrates away from the host, one migrates to it, and one stays on it.
     let (leaves, comes, runs) = (guest("web1", 11), guest("web2", 12), guest("web3", 13));
     for (guest, host) in [(&leaves, HOST), (&comes, "host2"), (&runs, HOST)] {
         world.succeeds(&guest.create(&vpsctl, Some(host))?)?;
@@ -108,7 +108,7 @@ fn a_host_dies_during_copies(world: &mut World) -> Result<()> {
         println!("  {}: {} {why}", line[..3].join(" "), ended["state"]);
         ensure!(ended["state"] == "succeeded" || !why.is_empty(), "no reason: {ended:#}");
     }
-    nothing_half_made_is_left(world)?;
+    check_no_partial_data(world)?;
     for (guest, flushed) in flushed {
         if !world.cluster.domain(&guest.name)?.is_running() {
             let at_rest = |d: &DomainView| matches!(d.state.as_deref(), Some("failed" | "stopped"));
@@ -131,7 +131,7 @@ fn a_host_dies_during_copies(world: &mut World) -> Result<()> {
     vpsctl.run(&["image", "delete", IMAGE]).map(drop)
 }
 
-/// An image that no compression makes small.
+/// Imports an incompressible image.
 fn import_noise(world: &World) -> Result<()> {
     let file = paths::disk_dir(world.lab().name()).join("noise.raw");
     let mut noise = Vec::with_capacity(IMAGE_BYTES);
@@ -148,8 +148,8 @@ fn import_noise(world: &World) -> Result<()> {
     world.vpsctl().run(&from).map(drop)
 }
 
-/// On each host there is what the controllers list, and nothing else.
-fn nothing_half_made_is_left(world: &World) -> Result<()> {
+/// Checks that each host stores exactly what the controllers list.
+fn check_no_partial_data(world: &World) -> Result<()> {
     for host in world.lab().hosts()? {
         let node = format!("nodes/{host}");
         let mut seen = String::new();

@@ -23,7 +23,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 const HOST: &str = "host3";
 /// vpsctl's exit code for insufficient capacity.
-const NO_ROOM: i32 = 5;
+const NO_CAPACITY: i32 = 5;
 /// A write to a full pool must fail within this time. LVM's default would block it for 60 s.
 const FULL_TIMEOUT: Duration = Duration::from_secs(30);
 const KERNEL: &str = "/var/lib/drover/boot/vmlinuz";
@@ -40,7 +40,7 @@ fn create(world: &World, guest: &Guest) -> Result<()> {
     world.succeeds(&guest.create(&world.vpsctl(), Some(HOST))?).map(drop)
 }
 
-/// Two sectors at the end of the disk, where no volume is: one that is flushed and one that is not.
+/// Locates two marker blocks in the unused end of the disk. Only one of them gets flushed.
 const MARK: &str = "disk=$(losetup -nO NAME -j /dev/vdc); set -e; at() { echo \
                     $(($(blockdev --getsize64 $disk) / 4096 - $1)); }; ";
 
@@ -58,13 +58,13 @@ fn power_is_lost_during_writes(world: &mut World) -> Result<()> {
                  oflag=direct seek=$(at {place}) conv=notrunc{sync} status=none; "
             )
         };
-        // A guest that flushes would flush the mark too: it stands still for the last moment.
+        // Stop the VMM first, because a guest flush would also flush the marker.
         let (kept, lost) = (write("kept", 1, ",fsync"), write("lost", 2, ""));
         ssh.run(&format!("{MARK}{kept}pkill -STOP -x drover-vmm; {lost}"))?;
         world.lab().kill(HOST)?;
         world.revive(HOST)?;
 
-        // Without its disk the host has no such volume group. Its agent runs, and so do domains.
+        // Without the disk, the volume group is missing. The agent and other domains still run.
         let pool = wait_pool(world, HOST, "failed")?;
         let why = pool["state_reason"].as_str().unwrap_or_default();
         ensure!(why.contains(POOL), "the reason should name the volume group: {pool}");
@@ -100,8 +100,8 @@ fn power_is_lost_during_writes(world: &mut World) -> Result<()> {
     })
 }
 
-/// The guest sees errors, is not stopped, and others do not notice; nothing half made is left; after
-/// the repair what was flushed is there.
+/// The guest gets I/O errors but keeps running, and other guests are unaffected. No partial volumes
+/// remain, and flushed data is intact after the repair.
 fn a_disk_returns_errors(world: &mut World) -> Result<()> {
     with_pool(world, HOST, Disk::Breakable, 256, |world| {
         let watch = world.domain_with_client(&Guest::new("web2", 12), HOST)?;
@@ -121,7 +121,7 @@ fn a_disk_returns_errors(world: &mut World) -> Result<()> {
         let vpsctl = world.vpsctl();
         let disk = format!("size=8MiB,pool={POOL}");
         let line = ["domain", "create", "web3", "--memory", "128MiB", "--kernel", KERNEL];
-        world.refuses(&[&line[..], &["--disk", &disk]].concat(), NO_ROOM, &[POOL])?;
+        world.refuses(&[&line[..], &["--disk", &disk]].concat(), NO_CAPACITY, &[POOL])?;
         let refused = vpsctl.call(&["snapshot", "create", "web1", "of-broken"])?;
         println!("  a snapshot: exit code {}: {}", refused.code, refused.err.trim_end());
         ensure!(refused.code != 0, "a snapshot of a broken disk: {}", refused.out);
@@ -159,24 +159,24 @@ fn a_disk_returns_errors(world: &mut World) -> Result<()> {
 /// once while others succeed. Extending the pool restores service.
 fn a_thin_pool_is_full(world: &mut World) -> Result<()> {
     with_pool(world, HOST, Disk::Breakable, 64, |world| {
-        // Somebody's own volume takes the most of it.
+        // A volume that Drover does not manage fills most of the pool.
         let others = format!(
             "set -e; lvcreate -q -y -V 48M --thinpool thin -n others {POOL}; \
              dd if=/dev/zero of=/dev/{POOL}/others bs=1M count=46 oflag=direct status=none"
         );
         world.lab().ssh(HOST)?.run(&others)?;
-        // It has all its blocks after some hundred writes to 32 of them.
+        // A few hundred writes allocate all 32 blocks that this guest uses.
         let settled = guest("web1", 11, 8, 4096);
         create(world, &settled)?;
         wait_disk(world, &settled, "all its blocks", |d| d.flushed > 450)?;
-        // Its first block too, as any disk with a partition table: in a full pool the kernel fails
-        // the flushes of a volume that has none.
+        // Allocate the first block too, as a partition table would. In a full pool, the kernel
+        // fails flushes of a volume whose first block is unallocated.
         let first = format!(
             "dd if=/dev/zero of=$(ls /dev/{POOL}/drover_volume_*) bs=64K count=1 oflag=direct \
              status=none"
         );
         world.lab().ssh(HOST)?.run(&first)?;
-        // Slow enough to be seen on its way.
+        // Fill the pool slowly enough to observe the intermediate state.
         let greedy = guest("web2", 12, 512, 512);
         create(world, &greedy)?;
 
@@ -184,7 +184,7 @@ fn a_thin_pool_is_full(world: &mut World) -> Result<()> {
         has_event(world, HOST, "POOL_TROUBLED")?;
         let disk = format!("size=8MiB,pool={POOL}");
         let line = ["domain", "create", "web3", "--memory", "128MiB", "--kernel", KERNEL];
-        world.refuses(&[&line[..], &["--disk", &disk]].concat(), NO_ROOM, &[POOL])?;
+        world.refuses(&[&line[..], &["--disk", &disk]].concat(), NO_CAPACITY, &[POOL])?;
 
         wait_full(world, HOST)?;
         let begin = Instant::now();

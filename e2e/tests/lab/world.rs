@@ -17,16 +17,16 @@ use drover_e2e::vpsctl::{Answer, Vpsctl};
 use drover_e2e::{Cluster, Error, Lab, Result};
 use serde_json::Value;
 
-/// For anything that takes seconds on real hardware.
+/// Timeout for anything that takes seconds on real hardware.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
-/// How much of a console a failed test shows.
+/// Number of console lines printed when a test fails.
 const LAST_LINES: usize = 12;
 /// The host on which scenarios find the shared guest.
 const SHARED_GUEST_HOST: &str = "host1";
-/// The last parts of the addresses that tests give to domains.
+/// The last octets of the addresses that tests assign to domains.
 const ADDRESSES: std::ops::RangeInclusive<u8> = 11..=29;
 
-/// Fails the test with these words unless the condition holds.
+/// Fails the test with this message unless the condition holds.
 #[macro_export]
 macro_rules! ensure {
     ($condition:expr, $($word:tt)+) => {
@@ -39,7 +39,8 @@ macro_rules! ensure {
 
 pub(crate) struct World {
     pub(crate) cluster: Cluster,
-    /// How often each address had moved before this test: tests use the same addresses again.
+    /// Number of moves recorded for each MAC address before this test, because tests reuse
+    /// addresses.
     moves_before: BTreeMap<String, usize>,
 }
 
@@ -47,8 +48,8 @@ fn shared_guest() -> Guest {
     Guest { mark_mib: 4, ..Guest::new("web1", 11) }
 }
 
-/// Whether migrations are encrypted in tests that are not about that: not where an emulated processor has to do it
-/// without hardware, which takes it several times as long as the copying.
+/// Whether migrations are encrypted by default. On an emulated CPU, encryption takes several times
+/// as long as the copy itself.
 pub(crate) fn encrypts() -> bool {
     has_hardware_virtualization()
 }
@@ -90,7 +91,7 @@ impl World {
         self.cluster.vpsctl()
     }
 
-    /// Creates a domain on a host, starts a client for it, and waits until it answers both.
+    /// Creates a domain, starts a client for it, and waits for ping and HTTP responses.
     pub(crate) fn domain_with_client(&self, guest: &Guest, host: &str) -> Result<Watch> {
         let operation = guest.create(&self.vpsctl(), Some(host))?;
         self.succeeds(&operation)?;
@@ -115,7 +116,7 @@ impl World {
         Ok(watch)
     }
 
-    /// Waits for the end of an operation, whatever it is.
+    /// Waits for an operation to finish with any result.
     pub(crate) fn ends(&self, operation: &str) -> Result<Value> {
         self.cluster.wait_operation(operation, TIMEOUT)
     }
@@ -132,7 +133,7 @@ impl World {
         Ok(value)
     }
 
-    /// Waits until the domain is as wanted.
+    /// Waits until the domain satisfies `good`.
     pub(crate) fn wait_domain(
         &self,
         name: &str,
@@ -147,7 +148,7 @@ impl World {
         .map_err(|e| Error::other(format!("{e}; it is {last:?}")))
     }
 
-    /// Waits until an operation shows this.
+    /// Polls an operation until `look` returns a value.
     pub(crate) fn wait_shown<T>(
         &self,
         operation: &str,
@@ -176,13 +177,14 @@ impl World {
         seen.into_iter().next().ok_or_else(|| Error::other("nothing was watched"))
     }
 
-    /// The domain's frames came from these hosts, in this order, and its memory is intact.
+    /// Asserts that the guest sent frames from exactly these hosts, in order, and that its memory
+    /// is intact.
     pub(crate) fn ran_only_on(&self, guest: &Guest, hosts: &[&str]) -> Result<()> {
-        // Its answer is a frame too: without one, a guest that has just moved may have sent none.
+        // The response also ensures that a just-migrated guest has sent a frame.
         self.lab().netns().run(|| guest.check_memory())?;
         let all = self.lab().hosts_of_address(&guest.mac())?;
         let before = self.moves_before.get(&guest.mac()).copied().unwrap_or_default();
-        // Where the test before left it is no move when this one begins there.
+        // No move is recorded if this test starts on the host where the previous one ended.
         let stayed =
             before > 0 && all.get(before - 1).map(String::as_str) == hosts.first().copied();
         let seen = &all[if stayed { before - 1 } else { before }..];
@@ -209,7 +211,7 @@ impl World {
         Ok(answer)
     }
 
-    /// The volumes on a host, by LVM's own word.
+    /// The volumes on a host, as LVM reports them.
     pub(crate) fn volumes_on(&self, host: &str) -> Result<Vec<String>> {
         self.volumes_in(host, "drover")
     }
@@ -224,7 +226,7 @@ impl World {
         Ok(list.split_whitespace().map(str::to_owned).collect())
     }
 
-    /// Power is back: the host boots, its agent starts, its node is ready.
+    /// Powers a host on and waits until its node is ready.
     pub(crate) fn revive(&self, host: &str) -> Result<()> {
         self.lab().start(host)?;
         self.cluster.wait_agent(host, None)?;
@@ -263,7 +265,7 @@ impl World {
         for host in self.lab().hosts()? {
             vpsctl.run(&["node", "uncordon", &host])?;
             if occupied == Some(&host) {
-                self.refused_no_calls(&host)?;
+                self.check_no_seccomp_denials(&host)?;
                 continue;
             }
             let left = wait_for(&format!("{host} without VMMs"), TIMEOUT, || {
@@ -271,7 +273,7 @@ impl World {
             });
             left.map_err(|e| Error::other(format!("{e}; {:?}", self.cluster.vmm_pids(&host))))?;
             self.leaks_nothing(&host)?;
-            self.refused_no_calls(&host)?;
+            self.check_no_seccomp_denials(&host)?;
         }
         let active = vpsctl.json(&["operation", "list", "--active"])?;
         let stuck: Vec<&Value> = list(&active).collect();
@@ -288,7 +290,7 @@ impl World {
         Ok(())
     }
 
-    /// Without domains there are no volumes, seeds, loop devices or taps.
+    /// Checks that a host without domains has no volumes, seeds, loop devices or TAP devices.
     fn leaks_nothing(&self, host: &str) -> Result<()> {
         let mut left = Vec::new();
         wait_for(&format!("{host} without leaks"), TIMEOUT, || {
@@ -302,9 +304,9 @@ impl World {
         .map_err(|e| Error::other(format!("{e}: {left:?}")))
     }
 
-    /// No VMM has made a system call that its filter refuses: the kernel logs them.
-    fn refused_no_calls(&self, host: &str) -> Result<()> {
-        // -1 is what strace puts in the place of a call that a test lets fail.
+    /// Checks the kernel log for VMM system calls that seccomp denied.
+    fn check_no_seccomp_denials(&self, host: &str) -> Result<()> {
+        // strace uses system call number -1 when it injects a failure.
         let find = "journalctl -k --no-pager -o cat --cursor-file=/run/lab-journal | \
                     grep 'type=1326.*drover-vmm.*code=0x50000' | grep -v syscall=-1 | \
                     sed -E 's/.*(comm=[^ ]*).*(syscall=[0-9]*).*/\\1 \\2/' | sort | uniq -c; true";

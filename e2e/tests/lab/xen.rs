@@ -17,20 +17,20 @@ use crate::world::{TIMEOUT, World};
 pub(crate) const SCENARIOS: &[Scenario] =
     &[scenario!(a_xen_guest_migrates).long(), scenario!(rescue_snapshots_and_backups).long()];
 
-/// For copying an image and disks on emulated cores.
+/// Timeout for copying an image and disks on emulated cores.
 const COPY_TIMEOUT: Duration = Duration::from_secs(900);
 /// Kernel log messages that would show that the guest noticed a migration.
 const COMPLAINTS: [&str; 6] =
     ["suspend", "reconnect", "warning:", "bug:", "i/o error", "disabled for"];
 
-/// Waits for a command that may copy disks; answers its operation.
+/// Runs a command that may copy disks, and returns the finished operation.
 pub(crate) fn run_operation(world: &World, arguments: &[&str]) -> Result<Value> {
     let ended = world.cluster.wait_operation(&world.vpsctl().start(arguments)?, COPY_TIMEOUT)?;
     ensure!(ended["state"] == "succeeded", "{arguments:?} should succeed: {ended:#}");
     Ok(ended)
 }
 
-/// The first disk grows to 2 GiB while the guest runs, and its root filesystem with it.
+/// Grows the first disk and its root filesystem to 2 GiB online.
 pub(crate) fn grow(world: &World, vps: &Vps) -> Result<()> {
     vps.install_guest_agent(&world.cluster)?;
     wait_for("the guest's agent", TIMEOUT, || {
@@ -55,7 +55,7 @@ fn create(world: &World, user_data: Option<PathBuf>) -> Result<Vps> {
     Ok(vps)
 }
 
-/// A file that its owner has lost comes back from a snapshot, as a rescue shows, and from a backup.
+/// A deleted file is recovered from a snapshot, verified in rescue mode, and from a backup.
 fn rescue_snapshots_and_backups(world: &mut World) -> Result<()> {
     let (vps, vpsctl) = (create(world, None)?, world.vpsctl());
     let write = "dd if=/dev/urandom of=data bs=1M count=4 status=none; sync; sha256sum < data";
@@ -96,7 +96,7 @@ fn a_xen_guest_migrates(world: &mut World) -> Result<()> {
         ensure!(found.lines().any(|line| line == wanted), "no {wanted}: {found}");
     }
 
-    // Its disk grows, and another one comes and goes.
+    // Grow the disk, then attach and detach another.
     grow(world, &vps)?;
     succeeds(&["volume", "create", "data", "--size", "64MiB", "--node", "host1"])?;
     vpsctl.run(&["volume", "attach", "data", "vps1"])?;
@@ -118,7 +118,7 @@ fn a_xen_guest_migrates(world: &mut World) -> Result<()> {
     )?;
     vpsctl.run(&["volume", "delete", "data"])?;
 
-    // Saved and woken, it is the same boot.
+    // Save and restore do not reboot the guest.
     let boot = vps.run(&world.cluster, "cat /proc/sys/kernel/random/boot_id")?;
     succeeds(&["domain", "save", "vps1"])?;
     succeeds(&["domain", "restore", "vps1"])?;

@@ -10,7 +10,7 @@ use super::grub::Variables;
 
 /// Maximum number of entries that are read.
 pub(super) const ENTRIES_MAX: usize = 256;
-/// Largest entry, bytes.
+/// Maximum size of an entry.
 pub(super) const ENTRY_BYTES_MAX: u64 = 64 << 10;
 /// `options` lines are joined until they have about this many bytes, which is more than any
 /// kernel accepts.
@@ -95,8 +95,8 @@ impl BlsEntry {
     }
 }
 
-/// The entry that a boot loader takes from a sorted menu: `wanted` (an id, title or index; an id
-/// may end in `*`, which matches any rest), else the first.
+/// Selects `wanted` from a sorted menu, falling back to the first entry. `wanted` is an id, title
+/// or index; an id may end in the wildcard `*`.
 pub(super) fn choose<'a>(sorted: &'a [BlsEntry], wanted: &str) -> Option<&'a BlsEntry> {
     let wanted = wanted.strip_suffix(".conf").unwrap_or(wanted);
     let same = |entry: &&BlsEntry| match wanted.strip_suffix('*') {
@@ -132,7 +132,8 @@ enum Part<'a> {
     Number(usize, &'a [u8]),
 }
 
-/// A total order for any two texts: sorting panics without one, and the texts are the guest's.
+/// Compares versions. This must be a total order even for guest-controlled strings, or sorting
+/// panics.
 pub(super) fn compare_versions(a: &str, b: &str) -> Ordering {
     parts(a.as_bytes()).cmp(&parts(b.as_bytes()))
 }

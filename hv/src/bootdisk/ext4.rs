@@ -33,10 +33,10 @@ pub(super) struct Ext4 {
     bytes: u64,
 }
 
-/// The filesystem as the crate reads it.
+/// Adapts a volume for `ext4-view`.
 struct VolumeReader {
     volume: Window,
-    /// Hides the flag that the journal has to be applied.
+    /// Hides the needs-recovery flag, so that the journal is not replayed.
     ignore_journal: bool,
 }
 
@@ -71,8 +71,8 @@ impl Ext4 {
         };
         let has_checksums = Fields(&superblock).u32(FEATURES_READ_ONLY) & FEATURE_CHECKSUMS != 0;
         let view = match load(false) {
-            // The crate does not know the journals of very old filesystems. Boot loaders ignore
-            // every journal, so this one is ignored as well.
+            // `ext4-view` does not support very old journal formats. Skip the journal, as boot
+            // loaders always do.
             Err(Ext4Error::Incompatible(_)) if !has_checksums => load(true)?,
             loaded => loaded?,
         };
@@ -95,7 +95,7 @@ impl Ext4 {
         let mut names = Vec::new();
         for entry in self.view.read_dir(path.as_str())? {
             let entry = entry?;
-            // No file that a boot needs has a name that is not UTF-8.
+            // Boot files always have UTF-8 names.
             let Ok(name) = entry.file_name().as_str().map(str::to_owned) else { continue };
             if names.len() == NAMES_MAX {
                 return Err(FsError::TooMany);
@@ -114,7 +114,7 @@ impl Ext4 {
         if bytes > bytes_max {
             return Err(FsError::TooLarge { bytes, bytes_max });
         }
-        // Only a sparse file can be, and kernels and initrds are not sparse.
+        // Only a sparse file can exceed its filesystem, and kernels and initrds are not sparse.
         if bytes > self.bytes {
             return Err(FsError::Damaged("a file is larger than the filesystem".into()));
         }
@@ -138,7 +138,7 @@ impl Ext4 {
         }
     }
 
-    /// Follows symbolic links. Returns the path without any of them, and the file's metadata.
+    /// Resolves symbolic links, and returns the canonical path and the file's metadata.
     fn resolve(&self, components: &[&str]) -> Result<(String, Metadata), FsError> {
         let mut remaining: Vec<String> = components.iter().rev().map(|c| (*c).to_owned()).collect();
         let mut path = String::from("/");

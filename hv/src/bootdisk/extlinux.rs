@@ -13,9 +13,9 @@ pub(super) const PATHS: [&str; 8] = [
     "/syslinux/syslinux.cfg",
     "/syslinux.cfg",
 ];
-/// Largest configuration, bytes.
+/// Maximum size of the configuration file.
 pub(super) const CONFIG_BYTES_MAX: u64 = 64 << 10;
-/// Maximum number of labels that are read, and most initrds of one.
+/// Maximum number of labels, and of initrds per label.
 const LABELS_MAX: usize = 256;
 const INITRDS_MAX: usize = 16;
 
@@ -23,7 +23,7 @@ const INITRDS_MAX: usize = 16;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Label {
     pub(super) name: String,
-    /// Absolute, as those of the initrds.
+    /// An absolute path, like the initrd paths.
     pub(super) kernel: String,
     pub(super) initrds: Vec<String>,
     pub(super) command_line: String,
@@ -47,7 +47,7 @@ pub(super) fn default_label(text: &str, path: &str) -> Option<Label> {
                 labels.push(Label { name: value.to_owned(), ..Label::default() });
             }
             ("menu", Some(label)) => label.is_menu_default |= value.eq_ignore_ascii_case("default"),
-            // A module, such as a menu, is no kernel.
+            // Skip SYSLINUX modules, such as menus.
             ("kernel" | "linux", Some(label)) if !value.ends_with(".c32") => {
                 label.kernel = absolute(value);
             }
@@ -65,7 +65,7 @@ pub(super) fn default_label(text: &str, path: &str) -> Option<Label> {
         .or_else(|| labels.iter().position(|label| label.is_menu_default))
         .unwrap_or(0);
     let mut label = labels.into_iter().nth(wanted)?;
-    // An older way to name them.
+    // Older configurations list initrds on the command line.
     let named = label.command_line.split_whitespace().find_map(|word| word.strip_prefix("initrd="));
     if let Some(files) = named.filter(|_| label.initrds.is_empty()) {
         label.initrds = files.split(',').take(INITRDS_MAX).map(absolute).collect();
@@ -77,7 +77,7 @@ pub(super) fn default_label(text: &str, path: &str) -> Option<Label> {
 mod tests {
     use super::*;
 
-    /// As Alpine's `update-extlinux` writes it, and as people do.
+    /// Covers the output of Alpine's `update-extlinux` and handwritten files.
     #[test]
     fn the_default_is_found() {
         let alpine = "DEFAULT menu.c32\nPROMPT 0\nMENU TITLE Alpine/Linux Boot Menu\n\

@@ -15,12 +15,12 @@ const ENTRY_BYTES: usize = 32;
 const ATTRIBUTE_VOLUME: u8 = 0x08;
 const ATTRIBUTE_DIRECTORY: u8 = 0x10;
 const ATTRIBUTES_LONG_NAME: u8 = 0x0f;
-/// UTF-16 units in one entry of a long name, and most entries of one.
+/// UTF-16 units per long-name entry, and the maximum number of entries per name.
 const LONG_NAME_UNITS: usize = 13;
 const LONG_NAME_ENTRIES_MAX: u8 = 20;
-/// Largest directory, bytes: 2^16 entries, as the specification has it.
+/// Maximum directory size: the specification allows 2^16 entries.
 const DIRECTORY_BYTES_MAX: usize = (1 << 16) * ENTRY_BYTES;
-/// A volume with fewer clusters has entries of 12 bits; one with fewer than the second, 16 bits.
+/// Cluster counts below which a volume is FAT12 and FAT16, respectively.
 const CLUSTERS_12_BITS: u32 = 4085;
 const CLUSTERS_16_BITS: u32 = 65525;
 
@@ -91,7 +91,7 @@ impl Fat {
         let data = root_start + root_sectors;
         let clusters = total.checked_sub(data)? / u64::from(cluster_sectors);
         let clusters = u32::try_from(clusters).ok().filter(|n| *n > 0 && *n < 0x0fff_fff5)?;
-        // The number of clusters alone tells the width of an entry.
+        // The cluster count alone determines the FAT type.
         let bits = match clusters {
             0..CLUSTERS_12_BITS => 12,
             CLUSTERS_12_BITS..CLUSTERS_16_BITS => 16,
@@ -121,7 +121,7 @@ impl Fat {
         })
     }
 
-    /// As `blkid` prints it.
+    /// The volume ID, formatted like `blkid`.
     pub(super) fn uuid(&self) -> String {
         format!("{:04X}-{:04X}", self.serial >> 16, self.serial & 0xffff)
     }

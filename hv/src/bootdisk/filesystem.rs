@@ -61,7 +61,7 @@ pub(super) enum Filesystem {
 /// The detected content of a partition.
 pub(super) enum Content {
     Readable(Filesystem),
-    /// A format that Drover knows by name only.
+    /// A recognized but unsupported format.
     Unreadable(&'static str),
     Unknown,
 }
@@ -94,7 +94,7 @@ impl Filesystem {
         }
     }
 
-    /// As `blkid` prints it.
+    /// The filesystem's UUID, formatted like `blkid`.
     pub(super) fn uuid(&self) -> String {
         match self {
             Self::Ext4(ext4) => ext4.uuid(),
@@ -155,8 +155,7 @@ impl Filesystem {
     }
 }
 
-/// The components of an absolute path. `..` removes the component before it, without a look at
-/// the disk.
+/// Splits an absolute path into components, resolving `..` lexically.
 fn components(path: &str) -> Result<Vec<&str>, FsError> {
     if path.len() > PATH_BYTES_MAX || path.contains('\0') {
         return Err(FsError::TooDeep);

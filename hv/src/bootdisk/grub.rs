@@ -5,15 +5,16 @@
 
 use std::collections::BTreeMap;
 
-/// Largest `grub.cfg`, bytes.
+/// Maximum size of `grub.cfg`.
 pub(super) const CONFIG_BYTES_MAX: u64 = 256 << 10;
 /// Maximum number of tokens of a script: a syntax tree takes many times the memory of its text.
 const TOKENS_MAX: usize = 1 << 16;
-/// Largest environment block that is read, bytes; GRUB writes 1024.
+/// Maximum size of an environment block. GRUB writes 1024 bytes.
 pub(super) const ENVIRONMENT_BYTES_MAX: u64 = 64 << 10;
 /// Deepest nesting of blocks.
 const DEPTH_MAX: u32 = 16;
-/// Maximum number of variables, the longest value, and the sum of all names and values, bytes.
+/// Limits on the number of variables, the length of a value, and the total size of names and
+/// values.
 const VARIABLES_MAX: usize = 1024;
 const VALUE_BYTES_MAX: usize = 4096;
 const VARIABLES_BYTES_MAX: usize = 64 << 10;

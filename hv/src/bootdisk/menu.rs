@@ -15,9 +15,9 @@ use super::grub::{self, Node, Piece, Variables, Word};
 
 /// Maximum number of entries of a menu.
 const ITEMS_MAX: usize = bls::ENTRIES_MAX;
-/// Deepest submenu.
+/// Maximum nesting depth of submenus.
 const SUBMENUS_MAX: u32 = 4;
-/// Longest command after its variables were replaced, bytes.
+/// Maximum length of a command after variable expansion.
 const COMMAND_BYTES_MAX: usize = 64 << 10;
 
 /// The error of a script whose command exceeds [`COMMAND_BYTES_MAX`].
@@ -40,10 +40,10 @@ struct MenuItem<'a> {
     body: &'a [Node],
 }
 
-/// The state of a script that runs.
+/// The interpreter's state.
 pub(super) struct ScriptRun<'a> {
     volumes: &'a [MountedVolume],
-    /// Index of the volume with the script; `directory` is the script's on it.
+    /// Index of the volume that holds the script, in `directory`.
     home: usize,
     directory: String,
     pub(super) variables: Variables,
@@ -234,7 +234,7 @@ impl<'a> ScriptRun<'a> {
                     self.variables.set(name, value);
                     true
                 }
-                // Unknown commands fail, as a condition too.
+                // Unknown commands fail, and so are false as conditions.
                 None => false,
             },
         }
@@ -384,7 +384,7 @@ impl<'a> ScriptRun<'a> {
         }
     }
 
-    /// The volume and the path on it of `(device)/path`, or of `/path` on the device `$root`.
+    /// Resolves `(device)/path`, or `/path` on `$root`, to a volume index and a path.
     fn locate(&self, path: &str) -> Option<(usize, String)> {
         let (name, path) = match path.strip_prefix('(').and_then(|rest| rest.split_once(')')) {
             Some((name, path)) => (name, path),

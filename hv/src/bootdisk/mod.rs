@@ -64,9 +64,9 @@ const TITLE_CHARS_MAX: usize = 50;
 /// The largest files that are accepted.
 #[derive(Debug, Clone, Copy)]
 pub struct SizeLimits {
-    /// Largest kernel, bytes.
+    /// Maximum kernel size.
     pub kernel_bytes_max: u64,
-    /// Largest initrd, bytes, all parts together.
+    /// Maximum combined size of all initrds.
     pub initrd_bytes_max: u64,
 }
 
@@ -83,7 +83,7 @@ pub struct Boot {
     pub description: String,
 }
 
-/// Why a disk does not boot, in words for the disk's owner.
+/// Why a disk cannot be booted. The messages are meant for the disk's owner.
 #[derive(Debug, thiserror::Error)]
 pub enum BootDiskError {
     /// The file or device cannot be read.
@@ -95,7 +95,7 @@ pub enum BootDiskError {
     /// The partition table is damaged.
     #[error("{0}")]
     Table(String),
-    /// No partition has a filesystem that Drover reads. The text lists those that it knows by name.
+    /// No partition has a supported filesystem. The text lists the recognized formats.
     #[error("no partition has a supported filesystem (ext4, vfat); found: {0}")]
     NoFilesystem(String),
     /// The filesystems have no boot entry.
@@ -119,7 +119,7 @@ pub enum BootDiskError {
         /// A description of the problem.
         what: String,
     },
-    /// A file cannot be read or makes no sense.
+    /// A file is unreadable or malformed.
     #[error("{place}: {path}: {what}")]
     File {
         /// The partition.
@@ -149,7 +149,7 @@ pub enum BootDiskError {
 
 /// A filesystem on the disk.
 struct MountedVolume {
-    /// The partition, from 1 on; `None` is the whole disk.
+    /// The 1-based partition number, or `None` for the whole disk.
     number: Option<u32>,
     filesystem: Filesystem,
 }
@@ -213,9 +213,9 @@ pub fn find(
 struct DiskFilesystems {
     volumes: Vec<MountedVolume>,
     table: Option<Vec<partitions::Partition>>,
-    /// Filesystems that Drover knows by name only, such as "XFS on partition 2".
+    /// Recognized but unsupported filesystems, such as "XFS on partition 2".
     unreadable: Vec<String>,
-    /// The first filesystem that Drover should have read and could not.
+    /// The first error from mounting a supported filesystem.
     first_error: Option<BootDiskError>,
 }
 
@@ -288,7 +288,8 @@ fn choose(volumes: &[MountedVolume]) -> Result<Option<Choice>, BootDiskError> {
     }
     for (home, volume) in volumes.iter().enumerate() {
         let grub = runs[home].as_ref().map(|(_, run)| run);
-        // Entries beside a GRUB menu that does not include them are remains of another loader.
+        // BLS entries that an existing GRUB menu does not include are left over from another
+        // loader.
         if grub.is_none_or(|run| run.wants_bls || !run.has_menu())
             && let Some(choice) = choose_bls(home, volume, grub)?
         {
@@ -436,7 +437,7 @@ fn choose_link(home: usize, volume: &MountedVolume) -> Result<Option<Choice>, Bo
                 entry: kernel.to_owned(),
                 kernel: (home, kernel.to_owned()),
                 initrds,
-                // No entry names the root file system; the links are in it.
+                // Without a boot entry, assume that the filesystem with the links is the root.
                 command_line: format!("root=UUID={} ro", volume.filesystem.uuid()),
             }));
         }
@@ -495,7 +496,7 @@ fn load(
     Ok(Boot { kernel, initrd, command_line, description })
 }
 
-/// A text from the guest's disk for a message: one line, shortened.
+/// Strips control characters from guest-controlled text and truncates it for a message.
 fn short(text: &str) -> String {
     let text: String = text.chars().filter(|c| !c.is_control()).collect();
     match text.char_indices().nth(TITLE_CHARS_MAX) {

@@ -32,13 +32,13 @@ const LOGICAL_MAX: u32 = 64;
 /// A part of the disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Partition {
-    /// As Linux numbers it, from 1 on.
+    /// The 1-based number that Linux assigns.
     pub(super) number: u32,
     pub(super) start: u64,
     pub(super) length: u64,
     /// As in `/dev/disk/by-partuuid`.
     pub(super) uuid: String,
-    /// Only partitions of a GPT have one.
+    /// The partition label (GPT only).
     pub(super) label: String,
 }
 
@@ -62,7 +62,7 @@ pub(super) fn partitions(disk: &Window) -> Result<Option<Vec<Partition>>, TableE
     for sector in SECTORS_BYTES {
         let Some(last) = (disk.size() / sector).checked_sub(1) else { continue };
         let mut headers = vec![1, last];
-        // On a disk that has grown, the copy is where the disk used to end.
+        // On a disk that has grown, the backup header is at the old end.
         if let Some(header) = gpt_header(disk, sector, 1) {
             gpt_seen = true;
             headers.push(Fields(&header).u64(32));

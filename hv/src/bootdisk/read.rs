@@ -11,8 +11,7 @@ use std::sync::Arc;
 /// Maximum number of bytes that are read from one disk; a kernel with its initrd needs a small part
 /// of it.
 const BYTES_READ_MAX: u64 = 4 << 30;
-/// Maximum number of reads of one disk. The structures of a damaged filesystem may form circles;
-/// the limit ends them.
+/// Maximum number of reads per disk, which stops cycles in a corrupt filesystem.
 const READS_MAX: u64 = 1 << 21;
 
 /// A disk that can be read at any offset.
@@ -89,7 +88,7 @@ fn past_the_end() -> io::Error {
     io::Error::new(io::ErrorKind::UnexpectedEof, "a read past the end")
 }
 
-/// A disk with the reads that are still allowed.
+/// A disk with its remaining read budget.
 struct LimitedDisk {
     disk: Box<dyn ReadAt>,
     bytes_left: Cell<u64>,
@@ -116,7 +115,7 @@ impl Window {
         Self { disk: Rc::new(disk), start: 0, length }
     }
 
-    /// A range of this one, cut off at its end.
+    /// Returns a subrange, clamped to this window.
     pub(super) fn part(&self, start: u64, length: u64) -> Self {
         let start = start.min(self.length);
         let length = length.min(self.length - start);

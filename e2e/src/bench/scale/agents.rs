@@ -25,14 +25,14 @@ use crate::{Error, Result};
 
 pub(super) const CLUSTER_ID: &str = "scale";
 const CONNECT: Duration = Duration::from_secs(2);
-/// As a real agent with a hundred domains hands over their usage.
-const BOOK_EVERY: Duration = Duration::from_secs(300);
-const AGAIN: Duration = Duration::from_millis(100);
+/// Usage reporting interval of a real agent with a hundred domains.
+const USAGE_INTERVAL: Duration = Duration::from_secs(300);
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
-/// Each domain's figures are reported so often, in seconds.
-const FIGURES_EVERY: u64 = 10;
+/// Interval between reports of a domain's metrics, in seconds.
+const METRICS_INTERVAL_SECS: u64 = 10;
 
-/// All agents. They end with the runtime.
+/// The simulated agents, which run until the runtime shuts down.
 pub(super) struct Agents {
     running: Arc<watch::Sender<usize>>,
 }
@@ -56,7 +56,7 @@ impl Agents {
         Ok(Self { running })
     }
 
-    /// Waits until so many domains run.
+    /// Waits until `count` domains are running.
     pub(super) async fn wait_running(&self, count: usize, limit: Duration) -> Result<()> {
         let mut running = self.running.subscribe();
         let all_run = running.wait_for(|running| *running >= count);
@@ -75,16 +75,16 @@ pub(super) fn node_name(number: usize) -> String {
 
 struct Agent {
     number: usize,
-    /// Of the service that all agents share.
+    /// Address of the image service that all agents share.
     address: String,
-    /// Batches of usage that it has sent.
+    /// Number of usage batches sent.
     batches: u64,
-    /// Domains that run on all nodes.
+    /// Number of running domains across all nodes.
     running: Arc<watch::Sender<usize>>,
     parts: BTreeMap<String, Part>,
     /// Keys to include in the next report.
     fresh: Vec<String>,
-    /// Uids of what is no more since the last report.
+    /// UIDs of objects removed since the last report.
     gone: Vec<String>,
 }
 
@@ -100,10 +100,10 @@ impl Agent {
         let mut place = self.number;
         loop {
             let address = &controllers[place % controllers.len()];
-            // Whatever ends a session, the next one may be with another controller.
+            // When a session ends for any reason, try the next controller.
             let _ = self.session(address).await;
             place += 1;
-            sleep(AGAIN).await;
+            sleep(RECONNECT_DELAY).await;
         }
     }
 
@@ -129,8 +129,8 @@ impl Agent {
         let mut tick = interval(Duration::from_secs(1));
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut book = interval_at(
-            Instant::now() + BOOK_EVERY * (self.number % 1000) as u32 / 1000,
-            BOOK_EVERY,
+            Instant::now() + USAGE_INTERVAL * (self.number % 1000) as u32 / 1000,
+            USAGE_INTERVAL,
         );
         loop {
             tokio::select! {
@@ -241,7 +241,7 @@ impl Agent {
             ..Report::default()
         };
         let mut say = |index: usize, part: &Part| {
-            // Each guest works a little, and no second is like the one before.
+            // Simulate a light CPU load that changes every second.
             let cpu_millicores = u32::try_from((sequence as usize + index) % 100).unwrap_or(0);
             let usage = Some(DomainUsage { cpu_millicores, ..DomainUsage::default() });
             let domains = part.domains.iter().cloned();
@@ -249,7 +249,7 @@ impl Agent {
             report.volumes.extend(part.volumes.iter().cloned());
         };
         let fresh = std::mem::take(&mut self.fresh);
-        if sequence == 1 || (sequence + self.number as u64).is_multiple_of(FIGURES_EVERY) {
+        if sequence == 1 || (sequence + self.number as u64).is_multiple_of(METRICS_INTERVAL_SECS) {
             self.parts.values().enumerate().for_each(|(index, part)| say(index, part));
         } else {
             fresh.iter().filter_map(|key| self.parts.get(key)).for_each(|part| say(0, part));

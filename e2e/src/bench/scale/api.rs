@@ -65,7 +65,7 @@ enum Work {
     Get,
     List,
     Order,
-    /// To the plan that the domain has: all that it leaves behind is an operation.
+    /// Changes to the domain's current plan, which only creates an operation.
     ChangePlan,
 }
 
@@ -163,7 +163,7 @@ async fn token(calls: &Calls, role: Role) -> Result<String> {
         .secret)
 }
 
-/// Makes what orders name.
+/// Creates the network, plan, tenants and image that orders refer to.
 async fn prepare(calls: &Calls, rest: &Caller) -> Result<()> {
     calls.make_network().await?;
     let plan = json!({ "name": "plans/small", "vcpus": 1, "memoryBytes": 1_u64 << 30, "diskBytes": 10_u64 << 30, "network": NETWORK });
@@ -186,7 +186,7 @@ async fn prepare(calls: &Calls, rest: &Caller) -> Result<()> {
     answers.map_err(failed)?.into_inner().message().await.map(drop).map_err(failed)
 }
 
-/// How long Chromium with an empty cache takes until it shows the hosts.
+/// Measures how long Chromium takes to show the node list with an empty cache.
 fn first_pages(address: &str, token: &str, runs: u32) -> Result<Spread> {
     let mut node = Command::new("node");
     node.arg(paths::source_dir()?.join("console/test/first-page.js")).arg(runs.to_string());
@@ -196,8 +196,8 @@ fn first_pages(address: &str, token: &str, runs: u32) -> Result<Spread> {
     Ok(Spread::of(times.lines().filter_map(|line| line.parse().ok())))
 }
 
-/// By how much the memory grows with each operation. The first half of them is not counted: it fills the events, the
-/// audit and the caches, which have bounds of their own.
+/// Measures memory growth per operation. The first half of the operations is excluded, because it
+/// fills the events, the audit log and the caches, which are bounded separately.
 async fn bytes_of_an_operation(
     callers: &[Caller],
     count: usize,
@@ -214,14 +214,14 @@ async fn bytes_of_an_operation(
     Ok((after.saturating_sub(before) << 20) / made as u64)
 }
 
-/// Calls a second, and the 99th percentile of their times in milliseconds.
+/// Returns calls per second and the p99 latency in milliseconds.
 async fn round(callers: &[Caller], work: Work) -> Result<(f64, f64)> {
     let begun = Instant::now();
     let times = times(callers, work).await?;
     Ok((times.len() as f64 / begun.elapsed().as_secs_f64(), quantiles(times)(0.99)))
 }
 
-/// Keeps all callers busy for a round, and answers how long each call took.
+/// Keeps all clients busy for one round and returns each call's latency.
 async fn times(callers: &[Caller], work: Work) -> Result<Vec<Duration>> {
     let begun = Instant::now();
     let tasks = callers.iter().cloned().map(|caller| {

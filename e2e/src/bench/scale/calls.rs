@@ -21,15 +21,15 @@ use tonic::{Code, Status};
 use crate::{Error, Result};
 
 pub(super) const NETWORK: &str = "networks/customers";
-const TRY: Duration = Duration::from_secs(2);
-/// A call that was refused for a change of leader is made again, at most for so long.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a call is retried during a leader change.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 pub(super) struct Calls {
-    /// One to each controller.
+    /// One channel per controller.
     channels: Vec<Channel>,
-    /// Domains that were made.
+    /// Number of domains created.
     made: Arc<AtomicUsize>,
 }
 
@@ -42,7 +42,7 @@ impl Calls {
         let channel = |address: &String| {
             let endpoint = Endpoint::from_shared(format!("http://{address}"));
             let endpoint = endpoint.map_err(|e| Error::other(format!("{address}: {e}")))?;
-            Ok(endpoint.connect_timeout(TRY).connect_lazy())
+            Ok(endpoint.connect_timeout(ATTEMPT_TIMEOUT).connect_lazy())
         };
         let channels = addresses.iter().map(channel).collect::<Result<_>>()?;
         Ok(Self { channels, made: Arc::default() })
@@ -57,7 +57,7 @@ impl Calls {
         self.made.load(Ordering::Relaxed)
     }
 
-    /// Makes a call to one controller after the other until one carries it out.
+    /// Tries the controllers in turn until one serves the call.
     async fn call<T, F>(&self, call: impl Fn(Channel) -> F) -> Result<T>
     where
         F: Future<Output = std::result::Result<T, Status>>,
@@ -77,15 +77,15 @@ impl Calls {
         }
     }
 
-    /// Waits until so many nodes are ready.
+    /// Waits until `nodes` nodes are ready.
     pub(super) async fn wait_ready(&self, nodes: usize, limit: Duration) -> Result<()> {
         self.lost_nodes(nodes, limit).await.map(drop)
     }
 
-    /// Waits until all nodes are ready again; answers how many were lost at once, at most.
+    /// Waits until all nodes are ready again, and returns the peak number of lost nodes.
     pub(super) async fn lost_nodes(&self, nodes: usize, limit: Duration) -> Result<u32> {
         let (begun, mut lost) = (Instant::now(), 0);
-        // A lease after a change of leader, and some time.
+        // After a leader change, watch for one lease period plus a margin.
         let until = Duration::from_secs(if self.made() > 0 { 20 } else { 0 });
         while begun.elapsed() < limit {
             let status = self.call(|channel| async move {
@@ -140,7 +140,7 @@ impl Calls {
         Ok(begun.elapsed())
     }
 
-    /// Creates domains until there are so many; answers how many it made.
+    /// Creates domains until there are `count`, and returns the number created.
     pub(super) async fn create_up_to(&self, count: usize, callers: usize) -> Result<usize> {
         let before = self.made();
         self.create_while(callers, move |calls| calls.made() + callers <= count).await?;
@@ -150,7 +150,7 @@ impl Calls {
         Ok(self.made() - before)
     }
 
-    /// Creates domains for so long; answers how long each call took.
+    /// Creates domains for `duration` and returns each call's latency.
     pub(super) async fn create_for(
         &self,
         duration: Duration,
@@ -160,8 +160,8 @@ impl Calls {
         self.create_while(callers, move |_| Instant::now() < end).await
     }
 
-    /// Creates so many domains a second, whatever the answers take; answers how long each took from the moment when
-    /// its call was due.
+    /// Creates `rate` domains per second (open loop). Returns each call's latency, measured from
+    /// its scheduled start.
     pub(super) async fn create_at(
         &self,
         rate: u32,
@@ -260,7 +260,7 @@ impl Calls {
         .await
     }
 
-    /// One small write, whichever controller takes it.
+    /// Commits one small write through any controller.
     pub(super) async fn write_once(&self, limit: Duration) -> Result<()> {
         let begun = Instant::now();
         let name = "nodes/host0000".to_owned();
@@ -268,7 +268,7 @@ impl Calls {
             for channel in &self.channels {
                 let mut client = NodeServiceClient::new(channel.clone());
                 let cordon = client.cordon_node(CordonNodeRequest { name: name.clone() });
-                if let Ok(Ok(_)) = timeout(TRY, cordon).await {
+                if let Ok(Ok(_)) = timeout(ATTEMPT_TIMEOUT, cordon).await {
                     let request = UncordonNodeRequest { name };
                     self.call(|channel| {
                         let request = request.clone();

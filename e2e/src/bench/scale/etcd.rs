@@ -18,9 +18,9 @@ use crate::process::{Process, start_detached};
 use crate::{Error, Result, paths};
 
 const MEMBERS: usize = 3;
-const TRY: Duration = Duration::from_secs(2);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// `etcdserverpb.PutRequest`, as far as it is used.
+/// The fields of `etcdserverpb.PutRequest` that the benchmark uses.
 #[derive(Clone, PartialEq, Message)]
 struct PutRequest {
     #[prost(bytes = "vec", tag = "1")]
@@ -32,7 +32,7 @@ struct PutRequest {
 #[derive(Clone, PartialEq, Message)]
 struct PutResponse {}
 
-/// The group. Dropped, it ends, and its data is removed.
+/// An etcd cluster. Dropping it kills the members and removes their data.
 pub(super) struct Etcd {
     dir: PathBuf,
     members: Vec<Process>,
@@ -70,7 +70,7 @@ impl Etcd {
         Ok(etcd)
     }
 
-    /// Waits until a write is committed; answers with the connections, one to each member.
+    /// Waits until a write commits, and returns one channel per member.
     pub(super) async fn connect(&self, limit: Duration) -> Result<Vec<Channel>> {
         let channel = |url: &String| {
             let endpoint = Endpoint::from_shared(url.clone());
@@ -80,7 +80,7 @@ impl Etcd {
         let channels = channels.map_err(|e| Error::other(e.to_string()))?;
         let begun = Instant::now();
         while begun.elapsed() < limit {
-            if let Ok(Ok(())) = timeout(TRY, put(channels[0].clone(), "ready", Vec::new())).await {
+            if let Ok(Ok(())) = timeout(ATTEMPT_TIMEOUT, put(channels[0].clone(), "ready", Vec::new())).await {
                 return Ok(channels);
             }
             sleep(Duration::from_millis(100)).await;
@@ -106,7 +106,7 @@ pub(super) async fn put(
 impl Drop for Etcd {
     fn drop(&mut self) {
         for process in &self.members {
-            // The data goes, too: nothing is lost by a hard end.
+            // An unclean shutdown is harmless, because the data is removed.
             let _ = process.kill();
         }
         let _ = fs::remove_dir_all(&self.dir);

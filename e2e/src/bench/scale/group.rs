@@ -16,10 +16,10 @@ use crate::process::{Process, start_detached};
 use crate::{Error, Result, paths};
 
 const MEMBERS: usize = 3;
-const TRY: Duration = Duration::from_secs(2);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 const GRACE: Duration = Duration::from_secs(20);
 
-/// The group. Dropped, it ends, and its data is removed.
+/// A Raft group. Dropping it stops the members and removes their data.
 pub(super) struct Group {
     dir: PathBuf,
     addresses: Vec<String>,
@@ -31,7 +31,7 @@ impl Group {
     pub(super) fn start() -> Result<Self> {
         let dir = paths::disk_dir(&format!("scale-{}", std::process::id()));
         fs::create_dir_all(&dir).map_err(Error::io("cannot create", &dir))?;
-        // All are held at once, so that no port is given twice.
+        // Keep all listeners open together, so that the ports are distinct.
         let ports: std::io::Result<Vec<_>> =
             (0..2 * MEMBERS).map(|_| TcpListener::bind("127.0.0.1:0")).collect();
         let addresses = ports.and_then(|ports| {
@@ -49,7 +49,7 @@ impl Group {
         &self.addresses
     }
 
-    /// Starts a member, counted from 0, with the data that it had.
+    /// Starts the member with this zero-based index on its existing data.
     pub(super) fn start_member(&mut self, id: usize) -> Result<()> {
         let mut command = Command::new(paths::sibling("drover-controller")?);
         let number = |id: usize| (id + 1).to_string();
@@ -81,12 +81,12 @@ impl Group {
         (0..MEMBERS).map(last).collect::<Vec<_>>().join("\n")
     }
 
-    /// SIGKILL.
+    /// Kills a member with SIGKILL.
     pub(super) fn kill(&mut self, id: usize) -> Result<()> {
         self.members[id].take().map_or(Ok(()), |process| process.kill())
     }
 
-    /// The member that leads, counted from 0.
+    /// Waits for a leader and returns its zero-based index.
     pub(super) async fn wait_leader(&self, limit: Duration) -> Result<usize> {
         let begun = Instant::now();
         while begun.elapsed() < limit {
@@ -94,7 +94,7 @@ impl Group {
                 let endpoint = Endpoint::from_shared(format!("http://{address}"))
                     .map_err(|e| Error::other(format!("{address}: {e}")))?;
                 let mut client = ClusterServiceClient::new(endpoint.connect_lazy());
-                let status = timeout(TRY, client.get_status(GetStatusRequest {})).await;
+                let status = timeout(ATTEMPT_TIMEOUT, client.get_status(GetStatusRequest {})).await;
                 if let Ok(Ok(status)) = status
                     && let Some(id) = status.into_inner().leader_id.checked_sub(1)
                     && let Ok(id) = usize::try_from(id)
@@ -124,7 +124,7 @@ impl Group {
         Ok(Duration::from_nanos(threads.flatten().filter_map(of_thread).sum()))
     }
 
-    /// Memory of its own.
+    /// A member's anonymous resident memory.
     pub(super) fn memory_mib(&self, id: usize) -> Result<u64> {
         let path = PathBuf::from(format!("/proc/{}/status", self.process(id)?.pid));
         let text = fs::read_to_string(&path).map_err(Error::io("cannot read", &path))?;
@@ -137,7 +137,7 @@ impl Group {
 impl Drop for Group {
     fn drop(&mut self) {
         for process in self.members.iter().flatten() {
-            // The data goes, too: nothing is lost by a hard end.
+            // An unclean shutdown is harmless, because the data is removed.
             let _ = process.stop(GRACE);
         }
         let _ = fs::remove_dir_all(&self.dir);

@@ -13,7 +13,7 @@ use tonic::{Request, Response, Status};
 
 use crate::{Error, Result};
 
-/// Serves until the runtime ends; answers its address.
+/// Starts the service and returns its address. It runs until the runtime shuts down.
 pub(super) fn start(runtime: &Runtime) -> Result<String> {
     let _entered = runtime.enter();
     let no_port = |e| Error::other(format!("no free port: {e}"));

@@ -25,7 +25,7 @@ use agents::Agents;
 use calls::Calls;
 use group::Group;
 
-/// For all agents to be ready, and for the domains that were created to run.
+/// Timeout for agents to become ready and for new domains to start.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Sampling period for the leader's CPU use.
 const IDLE: Duration = Duration::from_secs(10);

@@ -25,7 +25,7 @@ use crate::{Error, Result};
 const TIMEOUT: Duration = Duration::from_secs(120);
 const ROUND: Duration = Duration::from_secs(4);
 const WIDTHS: [usize; 3] = [1, 16, 256];
-/// About what a node's row and the event take.
+/// Approximate size of a node row plus an event.
 const VALUE_BYTES: usize = 512;
 
 pub(in crate::bench) fn measure(runs: u32, warm_up: u32) -> Result<()> {
@@ -65,7 +65,7 @@ pub(in crate::bench) fn measure(runs: u32, warm_up: u32) -> Result<()> {
     })
 }
 
-/// Writes that are committed in a second.
+/// Measures committed writes per second.
 async fn rate<F>(
     width: usize,
     channels: Vec<Channel>,
