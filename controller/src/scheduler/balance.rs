@@ -22,14 +22,14 @@ const TARGETS_MAX: usize = 4;
 /// Copying this many bytes halves the value of a move.
 const HALF_VALUE_BYTES: f64 = 100e9;
 
-/// When to propose, and how much.
+/// Thresholds and limits for a balance plan.
 #[derive(Clone, Debug)]
 pub struct BalanceOptions {
     /// The maximum number of moves.
     pub moves_max: usize,
     /// Leave the cluster alone below this imbalance, in thousandths.
     pub imbalance_min: f64,
-    /// A move must lower the imbalance by at least this share of what it was.
+    /// A move must reduce the imbalance by at least this fraction of the initial imbalance.
     pub gain_min: f64,
     /// Domains in their cooldown, which must not move.
     pub rests: BTreeSet<DomainId>,
@@ -52,11 +52,11 @@ pub struct BalanceMove {
     pub to: NodeId,
     /// A description of the gain.
     pub reason: String,
-    /// Its memory.
+    /// The domain's memory size.
     pub memory_bytes: u64,
 }
 
-/// The moves, best first, and what they change.
+/// The proposed moves, best first, and their effect on the imbalance.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BalanceProposal {
     /// In execution order.
@@ -67,8 +67,8 @@ pub struct BalanceProposal {
     pub after: f64,
 }
 
-/// Proposes moves; none when the cluster is even enough. `loads` has what the domains of each node
-/// use, in thousandths of a core; `view` need only have the domains of the busiest nodes.
+/// Proposes moves, or none if the cluster is already balanced. `loads` holds the CPU usage of each
+/// node's domains in millicores. `view` needs only the domains of the busiest nodes.
 #[must_use]
 pub fn plan_balance(
     view: &ClusterView,
@@ -142,7 +142,7 @@ fn best_move(
             continue;
         }
         let targets = idlest.iter().take_while(|to| **to != from);
-        let targets = targets.filter(|to| takes(room, to, domain));
+        let targets = targets.filter(|to| can_accept(room, to, domain));
         for to in targets.take(TARGETS_MAX) {
             let deviation = loads.deviation_after(from, to, f64::from(domain.cpu_millicores));
             let copied =
@@ -158,7 +158,7 @@ fn best_move(
     best
 }
 
-fn takes(room: &ClusterView, to: &NodeId, domain: &DomainView) -> bool {
+fn can_accept(room: &ClusterView, to: &NodeId, domain: &DomainView) -> bool {
     let Some(node) = room.nodes.get(to) else { return false };
     !domain.excluded.contains_key(to)
         && shortage(node, domain.needs, &domain.disks, Some(&domain.origin)).is_none()
@@ -210,7 +210,7 @@ impl Loads {
 
     fn deviation_of(&self, sum: f64, squares: f64) -> f64 {
         let n = self.nodes.len().max(1) as f64;
-        // Rounding may leave a hair below zero.
+        // Rounding errors can make the variance slightly negative.
         (squares / n - (sum / n).powi(2)).max(0.0).sqrt()
     }
 

@@ -16,9 +16,10 @@ use drover_types::{DomainId, NodeId, format_size};
 pub const RATE_FLOOR_BYTES_PER_SECOND: u64 = 50 << 20;
 
 /// The vCPU capacity per concurrent migration: one core at a typical overcommit ratio.
-const VCPUS_A_MOVE: u32 = 4;
+const VCPUS_PER_MOVE: u32 = 4;
 
-/// However fast the link: each migration also costs CPU on both sides.
+/// Maximum number of concurrent migrations at any link speed, since each also uses CPU on both
+/// nodes.
 pub const PARALLEL_MOVES_MAX: u32 = 16;
 
 /// The fixed cost of a migration: preparation, switchover and cleanup.
@@ -27,7 +28,7 @@ const MOVE_OVERHEAD: Duration = Duration::from_secs(1);
 /// The estimated share of memory and disks that pre-copy sends again, in percent.
 const RESENT_PERCENT: u64 = 20;
 
-/// The maximum number of nodes named in a blocked line, which is stored for each domain.
+/// The maximum number of nodes named in a blocked move's reason, which is stored for each domain.
 const NODES_NAMED_MAX: usize = 5;
 
 /// The options of a drain.
@@ -41,22 +42,23 @@ pub struct DrainOptions {
     pub failed: BTreeMap<DomainId, BTreeMap<NodeId, String>>,
 }
 
-/// One line of the plan.
+/// The plan for one domain.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ProposedMove {
     /// The domain to move.
     pub domain: DomainId,
     /// The destination; `None` if the domain cannot move now.
     pub to: Option<NodeId>,
-    /// It is planned again by itself: when other work has ended, or its node answers again.
+    /// The move is replanned automatically once other work finishes or the node is reachable again.
     pub waits: bool,
-    /// Its node does not answer.
+    /// The domain's node is unreachable.
     pub unreachable: bool,
     /// The reason for the destination, or the obstacle and a suggested fix.
     pub reason: String,
-    /// Its memory.
+    /// The domain's memory size.
     pub memory_bytes: u64,
-    /// From memory, what its disks take, and its share of the link.
+    /// Estimated from the memory size, the used disk space and the migration's share of the
+    /// bandwidth.
     pub expected_time: Duration,
 }
 
@@ -71,7 +73,7 @@ impl ProposedMove {
 /// The whole plan, in the order in which moves are to start.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DrainProposal {
-    /// One line per domain.
+    /// One entry per domain.
     pub moves: Vec<ProposedMove>,
     /// The number of concurrent migrations.
     pub parallel: u32,
@@ -82,7 +84,7 @@ pub struct DrainProposal {
 /// The number of concurrent migrations that a node's link and CPUs support.
 ///
 /// Each migration gets at least [`RATE_FLOOR_BYTES_PER_SECOND`], or `bandwidth_max` if that is
-/// lower. A migration also uses up to one core, so at most one runs per `VCPUS_A_MOVE` of capacity.
+/// lower. A migration also uses up to one core, so at most one runs per `VCPUS_PER_MOVE` of capacity.
 /// The result is between 1 and [`PARALLEL_MOVES_MAX`]: 2 at 1 Gbit/s, and 16 at 10 Gbit/s (23 by
 /// bandwidth). The same limit applies to destinations.
 #[must_use]
@@ -92,11 +94,10 @@ pub fn parallel_moves(node: &NodeView, bandwidth_max: u64) -> u32 {
         cap => cap.min(RATE_FLOOR_BYTES_PER_SECOND),
     };
     let fits = u32::try_from(node.link_bytes_per_second / share).unwrap_or(u32::MAX);
-    fits.min(node.capacity.vcpus / VCPUS_A_MOVE).clamp(1, PARALLEL_MOVES_MAX)
+    fits.min(node.capacity.vcpus / VCPUS_PER_MOVE).clamp(1, PARALLEL_MOVES_MAX)
 }
 
-/// Plans where everything on `node` goes. `view` is not changed; an unknown node gives an
-/// empty plan.
+/// Plans a destination for every domain on `node`. An unknown node yields an empty plan.
 #[must_use]
 pub fn plan_drain(view: &ClusterView, node: &NodeId, options: &DrainOptions) -> DrainProposal {
     let link = view.nodes.get(node).map_or(0, |n| n.link_bytes_per_second);
@@ -111,7 +112,7 @@ pub fn plan_drain(view: &ClusterView, node: &NodeId, options: &DrainOptions) -> 
     let mut room = ClusterView { nodes, groups, slower: view.slower, ..ClusterView::default() };
     let mut moves = Vec::with_capacity(domains.len());
     for (id, domain) in domains {
-        let share = rate_of_one(link, parallel, options.bandwidth_max);
+        let share = bandwidth_per_move(link, parallel, options.bandwidth_max);
         moves.push(plan_move(&mut room, node, id, domain, share, options));
     }
 
@@ -267,7 +268,7 @@ fn suggest_fix(room: &ClusterView, needs: Resources, choice: &PlaceOptions) -> S
     format!("free {} on {id}, or add a node", parts.join(" and "))
 }
 
-fn rate_of_one(link: u64, parallel: u32, bandwidth_max: u64) -> u64 {
+fn bandwidth_per_move(link: u64, parallel: u32, bandwidth_max: u64) -> u64 {
     let share = link / u64::from(parallel.max(1));
     if bandwidth_max == 0 { share } else { share.min(bandwidth_max) }
 }

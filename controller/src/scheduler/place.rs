@@ -10,10 +10,11 @@ use drover_types::{NodeId, format_size};
 /// The rejection reason for all nodes other than the requested one.
 pub const OTHER_NODE: &str = "another node was requested";
 
-/// A decision names all nodes that were passed over where there are no more nodes than this.
+/// In clusters of up to this many nodes, a decision lists every rejected node.
 const NODES_NAMED_MAX: usize = 32;
-/// In a larger cluster it names the first ones, as examples: each domain keeps them.
-const EXAMPLES: usize = 2;
+/// Number of rejections listed in larger clusters. It is small because they are stored with each
+/// domain.
+const LARGE_CLUSTER_REJECTIONS_MAX: usize = 2;
 
 /// The ranking of nodes that have enough capacity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -30,21 +31,21 @@ pub enum Strategy {
 pub struct PlaceOptions {
     /// How to rank.
     pub strategy: Strategy,
-    /// This node or none.
+    /// Restricts placement to this node.
     pub only: Option<NodeId>,
     /// Nodes ruled out, each with the reason.
     pub excluded: BTreeMap<NodeId, String>,
-    /// The space that its disks need.
+    /// The space that the domain's disks need.
     pub disks: PoolNeeds,
     /// For a migration, the current location of the disks.
     pub origin: Option<Origin>,
     /// The domain's placement rules.
     pub rules: Option<Arc<Rules>>,
-    /// The caller does not ask which nodes were ruled out when there is one that fits.
+    /// Omit the list of rejected nodes when placement succeeds.
     pub is_terse: bool,
 }
 
-/// A node that was passed over.
+/// A node that cannot accept the domain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rejection {
     /// The node.
@@ -53,21 +54,20 @@ pub struct Rejection {
     pub reason: String,
 }
 
-/// A node was found.
+/// A successful placement.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Decision {
     /// The chosen node.
     pub node: NodeId,
     /// The node's allocation after the placement, from 0 to 1: the mean of vCPUs and memory.
     pub score: f64,
-    /// The soft placement rules that are not kept there.
+    /// The soft placement rules that the chosen node violates.
     pub violated: Vec<String>,
-    /// The first of the other nodes that were ruled out. Those that were merely ranked lower, or
-    /// not asked for, are not here.
+    /// The rejected nodes, up to a limit. Omits nodes that only ranked lower or were not requested.
     pub rejected: Vec<Rejection>,
 }
 
-/// No node was found: every node is here with its reason.
+/// No node can accept the domain. Lists the reason for each node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("no node is available: {}", self.reasons())]
 pub struct NoRoom {
@@ -86,7 +86,7 @@ impl NoRoom {
         lines.collect::<Vec<_>>().join("; ")
     }
 
-    /// Without those that were not asked for, unless there are no others.
+    /// The rejection of the requested node, or else all rejections.
     #[must_use]
     pub fn telling(&self) -> Vec<&Rejection> {
         let asked_for: Vec<_> = self.rejected.iter().filter(|r| r.reason != OTHER_NODE).collect();
@@ -104,9 +104,9 @@ pub fn place(
     options: &PlaceOptions,
 ) -> Result<Decision, NoRoom> {
     let rejections_max =
-        if view.nodes.len() > NODES_NAMED_MAX { EXAMPLES } else { NODES_NAMED_MAX };
+        if view.nodes.len() > NODES_NAMED_MAX { LARGE_CLUSTER_REJECTIONS_MAX } else { NODES_NAMED_MAX };
     let mut rejected = Vec::new();
-    // The fewer soft rules are broken, the better; then the score decides.
+    // Rank by the number of violated soft rules first, then by score.
     let mut best: Option<(NodeId, usize, f64)> = None;
     let violated = |id: &NodeId, node: &NodeView| {
         options.rules.as_ref().map(|rules| rules.violated(view, id, node)).unwrap_or_default()
@@ -117,7 +117,7 @@ pub fn place(
     };
     for (id, node) in &view.nodes {
         let (broken, score) = (violated(id, node).len(), fullness(node, needs));
-        // Strictly better only: ties go to the first id, always.
+        // Compare strictly, so that ties always go to the lowest node id.
         let better = match (&best, options.strategy) {
             (None, _) => true,
             (Some((_, held, _)), _) if *held != broken => broken < *held,
@@ -129,7 +129,7 @@ pub fn place(
             continue;
         }
         if !fits(view, id, node, needs, options) {
-            if is_named && is_asked_for(id, options) {
+            if is_named && is_candidate(id, options) {
                 rejected.extend(reject(id, node));
             }
         } else if better {
@@ -148,7 +148,7 @@ pub fn place(
     }
 }
 
-fn is_asked_for(id: &NodeId, options: &PlaceOptions) -> bool {
+fn is_candidate(id: &NodeId, options: &PlaceOptions) -> bool {
     options.only.as_ref().is_none_or(|only| only == id)
 }
 
@@ -162,7 +162,7 @@ fn fits(
 ) -> bool {
     let origin = options.origin.as_ref();
     let mut disks = options.disks.iter();
-    is_asked_for(id, options)
+    is_candidate(id, options)
         && node.ready
         && !node.draining
         && !node.cordoned
@@ -172,7 +172,7 @@ fn fits(
         && options.rules.as_ref().is_none_or(|rules| rules.forbid(view, id, node).is_none())
 }
 
-/// Why a node cannot take it; None when it can.
+/// The reason why a node cannot accept the domain, or `None` if it can.
 fn unfit(
     view: &ClusterView,
     id: &NodeId,
@@ -180,7 +180,7 @@ fn unfit(
     needs: Resources,
     options: &PlaceOptions,
 ) -> Option<String> {
-    if !is_asked_for(id, options) {
+    if !is_candidate(id, options) {
         return Some(OTHER_NODE.into());
     }
     if let Some(reason) = options.excluded.get(id) {
@@ -236,11 +236,11 @@ fn pool_shortage(node: &NodeView, id: &str, bytes: u64, origin: Option<&Origin>)
         });
     };
     if origin.is_some_and(|origin| origin.shares(id, pool)) {
-        // Nothing new comes into it.
+        // The disks are already in this shared pool, so they need no additional space.
         let why = pool.closed.as_ref().filter(|_| pool.broken)?;
         return Some(format!("pool {id} {why}"));
     }
-    if let Some(why) = origin.and_then(|origin| is_another(id, pool, origin)) {
+    if let Some(why) = origin.and_then(|origin| pool_mismatch(id, pool, origin)) {
         return Some(why);
     }
     if let Some(why) = &pool.closed {
@@ -263,8 +263,8 @@ fn byte_shortage(resource: &str, needed: u64, free: u64, total: u64) -> String {
     format!("needs {needed} {resource}, {free} of {total} free{detail}")
 }
 
-/// Why a running domain cannot go from its pool to this one, though they have one id.
-fn is_another(id: &str, there: &PoolView, origin: &Origin) -> Option<String> {
+/// Explains why a live migration is impossible if the same pool id refers to incompatible pools.
+fn pool_mismatch(id: &str, there: &PoolView, origin: &Origin) -> Option<String> {
     let here = origin.uid(id);
     if !origin.live || here == there.shared_uid {
         return None;

@@ -20,7 +20,7 @@ pub struct Rules {
 }
 
 impl Rules {
-    /// Why the domain must not be on this node; None when it may.
+    /// Describes the first hard rule that this node would violate, if any.
     #[must_use]
     pub fn forbid(&self, view: &ClusterView, id: &NodeId, node: &NodeView) -> Option<String> {
         let lacks = |label: &&String| {
@@ -34,7 +34,7 @@ impl Rules {
         hard.filter_map(|rule| self.breaks(rule, view, id, node)).next()
     }
 
-    /// The soft rules that are not kept on this node, in words.
+    /// Describes each soft rule that this node would violate.
     #[must_use]
     pub fn violated(&self, view: &ClusterView, id: &NodeId, node: &NodeView) -> Vec<String> {
         let soft = self.rules.groups.iter().filter(|rule| rule.soft);

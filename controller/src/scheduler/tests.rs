@@ -1,5 +1,5 @@
-//! What a plan promises, for any cluster: it never gives away what is not there, it says why
-//! for every node it passes over, and it is the same each time.
+//! Scheduler invariants for any cluster: a plan never exceeds capacity, explains every rejected
+//! node, and is deterministic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -102,7 +102,7 @@ fn any_cluster() -> impl AnyOf<Value = ClusterView> {
     })
 }
 
-/// What the moves add to each destination must fit into what was free there.
+/// Sums the resources that the moves add to each destination.
 fn added(moves: impl Iterator<Item = (NodeId, Resources)>) -> BTreeMap<NodeId, Resources> {
     moves.fold(BTreeMap::new(), |mut sum, (node, needs)| {
         let held = sum.entry(node).or_insert_with(Resources::default);
@@ -178,7 +178,7 @@ proptest! {
         } else {
             prop_assert!(plan.after < plan.before);
         }
-        // One after the other, as they will be made.
+        // Check capacity in execution order.
         let mut nodes = view.nodes.clone();
         for step in &plan.moves {
             let needs = view.domains[&step.domain].needs;
@@ -200,7 +200,7 @@ fn best_fit_fills_and_spread_spreads() {
     assert_eq!(ask(Strategy::Spread).unwrap().node, node_id(1));
 }
 
-/// The texts that an operator reads: they name what is missing and how much there is.
+/// Rejection messages name the missing resource and the available amount.
 #[test]
 fn reasons_name_the_shortage() {
     let mut nodes = vec![node(2, 1024), node(8, 256), node(8, 8192), node(8, 8192)];
@@ -217,7 +217,7 @@ fn reasons_name_the_shortage() {
 }
 
 #[test]
-fn a_blocked_domain_says_what_would_help() {
+fn blocked_move_suggests_a_fix() {
     let full =
         cluster(vec![node(8, 4096), node(8, 1024)], vec![domain(1, 1, 512), domain(2, 1, 768)]);
     let plan = plan_drain(&full, &node_id(1), &DrainOptions::default());
@@ -252,9 +252,9 @@ fn a_failed_destination_is_left_out_for_that_domain_only() {
     assert_eq!(again.moves[1].to, Some(node_id(2)));
 }
 
-/// A plan says what moves have really taken, where that is longer.
+/// Estimates follow the measured duration of recent migrations if those were slower.
 #[test]
-fn a_plan_goes_by_the_last_moves() {
+fn estimate_uses_recent_migration_times() {
     let time = |slower| {
         let vms = vec![domain(1, 1, 512), domain(1, 1, 512)];
         let view = ClusterView { slower, ..cluster(vec![node(8, 4096), node(8, 4096)], vms) };
@@ -267,7 +267,7 @@ fn a_plan_goes_by_the_last_moves() {
 
 /// A disk of 10 GiB over 1 Gbit/s is most of the time that a move takes.
 #[test]
-fn local_disks_take_their_time() {
+fn estimate_includes_local_disks() {
     let with = |disk_mib, mobility| {
         let vm = DomainView { disk_bytes: disk_mib * MIB, mobility, ..domain(1, 1, 512) };
         let view = cluster(vec![node(4, 4096), node(4, 4096)], vec![vm]);
@@ -277,7 +277,7 @@ fn local_disks_take_their_time() {
     let near = |a: f64, b: f64| assert!((a - b).abs() < 0.01, "{a} {b}");
     near(with(0, Mobility::Live), sends(512.0 * 1.2));
     near(with(10_240, Mobility::Live), sends((512.0 + 10_240.0) * 1.2));
-    // Nobody writes to what does not run.
+    // A stopped domain dirties nothing, so no data is resent.
     near(with(10_240, Mobility::Cold), sends(10_240.0));
     assert_eq!(with(0, Mobility::Cold), 0.0);
 }
@@ -290,7 +290,7 @@ fn parallelism_follows_the_link_and_the_processors() {
     assert_eq!(parallel_moves(&with(256, LINK_BYTES_PER_SECOND), 0), 2);
     assert_eq!(parallel_moves(&with(256, LINK_BYTES_PER_SECOND), 12_500_000), 10);
     assert_eq!(parallel_moves(&with(256, 1_250_000_000), 0), PARALLEL_MOVES_MAX);
-    // A copy on a node with one core leaves nothing for another.
+    // A single-core node supports only one migration at a time.
     assert_eq!(parallel_moves(&with(4, 1_250_000_000), 0), 1);
     assert_eq!(parallel_moves(&with(0, 1_250_000_000), 0), 1);
 }
@@ -340,14 +340,14 @@ fn rules(domain: usize, labels: &[&str], groups: Vec<GroupRule>) -> Option<Arc<R
 }
 
 #[test]
-fn rules_of_placement_are_kept_or_said() {
+fn placement_rules_are_enforced_or_reported() {
     let view = racks();
     let needs = Resources { vcpus: 1, memory_bytes: 256 * MIB };
     let ask = |rules| place(&view, needs, &PlaceOptions { rules, ..Default::default() });
     let apart = GroupRule { group: "db".into(), ..GroupRule::default() };
     assert_eq!(ask(rules(9, &["rack=b"], vec![])).unwrap().node, node_id(3));
     assert_eq!(ask(rules(9, &[], vec![apart.clone()])).unwrap().node, node_id(4));
-    // Its own place does not count, only the others'.
+    // Anti-affinity ignores the domain's own location.
     assert_eq!(ask(rules(0, &[], vec![apart.clone()])).unwrap().node, node_id(1));
     let by_rack = GroupRule { node_label: "rack".into(), ..apart.clone() };
     assert_eq!(ask(rules(9, &[], vec![by_rack.clone()])).unwrap().node, node_id(5));
@@ -371,9 +371,10 @@ fn rules_of_placement_are_kept_or_said() {
     assert_eq!(place(&view, needs, &options).unwrap().node, node_id(3));
 }
 
-/// Several domains of a group leave one node: each goes by where the plan puts the others.
+/// When several domains of a group leave a node, each respects the planned destinations of the
+/// others.
 #[test]
-fn a_drain_keeps_a_group_apart() {
+fn drain_respects_anti_affinity() {
     let apart = GroupRule { group: "web".into(), ..GroupRule::default() };
     let mut view = cluster(vec![node(8, 8192); 4], vec![domain(1, 1, 256); 4]);
     for n in 0..4 {
@@ -389,7 +390,8 @@ fn a_drain_keeps_a_group_apart() {
     assert!(left[0].reason.contains("of group web is on this node"), "{}", left[0].reason);
 }
 
-/// The busy node's domain goes to the idle one, with words that say why; its disks make it dear.
+/// A domain moves from the busy node to the idle one, with a reason. Large disks make a move more
+/// costly.
 #[test]
 fn a_balance_moves_what_is_cheap_to_move() {
     let busy = |disk_gib: u64| DomainView {
@@ -407,7 +409,7 @@ fn a_balance_moves_what_is_cheap_to_move() {
     assert_eq!(plan.moves[0].domain, domain_id(1));
     let reason = &plan.moves[0].reason;
     assert!(reason.starts_with("host1 uses 75 % of its CPU, host2 0 %"), "{reason}");
-    // Where both have moved lately nothing does.
+    // Nothing moves while both domains are in their cooldown.
     let rests = view.domains.keys().cloned().collect();
     let options = BalanceOptions { rests, ..BalanceOptions::default() };
     assert!(balance(&view, &options).moves.is_empty());

@@ -52,11 +52,11 @@ pub type PoolNeeds = BTreeMap<String, u64>;
 pub struct PoolView {
     /// The allocatable space: the pool's size times its overcommit ratio.
     pub capacity_bytes: u64,
-    /// The sizes of all volumes in it, and of those on their way to it.
+    /// The total size of the pool's volumes, including incoming migrations.
     pub allocated_bytes: u64,
     /// The reason why it accepts no new volumes, if any.
     pub closed: Option<String>,
-    /// The volumes in it cannot be used either.
+    /// Whether existing volumes are unusable too.
     pub broken: bool,
     /// The uid of a shared pool; empty for a local one.
     pub shared_uid: String,
@@ -67,7 +67,7 @@ pub struct PoolView {
 pub struct Origin {
     /// The uids of its shared pools, by pool id.
     pub shared: BTreeMap<String, String>,
-    /// It runs. Then its VMM knows which of its disks are shared, and both sides must agree.
+    /// Whether this is a live migration, in which both VMMs must agree on which disks are shared.
     pub live: bool,
 }
 
@@ -90,9 +90,9 @@ impl Origin {
 pub struct NodeView {
     /// The node is reachable.
     pub ready: bool,
-    /// Takes no new domains.
+    /// The node accepts no new domains.
     pub cordoned: bool,
-    /// Is being emptied, or has been.
+    /// The node is draining or drained.
     pub draining: bool,
     /// The allocatable resources.
     pub capacity: Resources,
@@ -102,9 +102,9 @@ pub struct NodeView {
     pub pools: BTreeMap<String, PoolView>,
     /// The bandwidth available for migrations.
     pub link_bytes_per_second: u64,
-    /// Migrations that come in or go out now.
+    /// The number of incoming and outgoing migrations in progress.
     pub migrations: u32,
-    /// For placement rules.
+    /// The node's labels, for placement rules.
     pub labels: Arc<BTreeMap<String, String>>,
 }
 
@@ -123,7 +123,7 @@ impl NodeView {
         copied.map(|(id, bytes)| (id.clone(), *bytes)).collect()
     }
 
-    /// The pool that this id means here, with its own id; None when it has no such pool.
+    /// Looks up a pool and its id. An empty id selects the node's first pool.
     #[must_use]
     pub fn pool(&self, id: &str) -> Option<(&String, &PoolView)> {
         match id {
@@ -132,19 +132,19 @@ impl NodeView {
         }
     }
 
-    /// The id of the pool that this id means here; None when it has no such pool.
+    /// Resolves a pool id on this node; `None` if there is no such pool.
     #[must_use]
     pub fn pool_id(&self, id: &str) -> Option<String> {
         self.pool(id).map(|(id, _)| id.clone())
     }
 }
 
-/// Whether and how a domain can go elsewhere now.
+/// Whether and how a domain can be migrated now.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Mobility {
-    /// It runs: a live migration.
+    /// The domain is running and can be migrated live.
     Live,
-    /// Nothing runs: its disks are copied, if it has any, and its record moves.
+    /// The domain is not running: a migration copies its disks, if any, and reassigns it.
     Cold,
     /// Temporarily blocked, for example by another operation.
     Busy(String),
@@ -157,7 +157,7 @@ pub enum Mobility {
 /// The properties of a domain that affect placement.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DomainView {
-    /// Its owner, when it has one.
+    /// The domain's current node, if any.
     pub node: Option<NodeId>,
     /// Its allocated vCPUs and memory.
     pub needs: Resources,
@@ -175,7 +175,7 @@ pub struct DomainView {
     pub snapshots: usize,
     /// The number of those that are entirely in shared pools, and can follow a migration.
     pub snapshots_shared: usize,
-    /// Measured, in thousandths of a core.
+    /// Measured CPU usage in millicores.
     pub cpu_millicores: u32,
     /// Its placement rules, if any.
     pub rules: Option<Arc<Rules>>,
@@ -188,7 +188,7 @@ pub struct ClusterView {
     pub nodes: BTreeMap<NodeId, NodeView>,
     /// All domains.
     pub domains: BTreeMap<DomainId, DomainView>,
-    /// The groups that rules of these domains name, with all their domains.
+    /// The placement groups that these domains' rules refer to, with all their members.
     pub groups: BTreeMap<String, Group>,
     /// The ratio of recent migrations' duration to the estimate for an idle link; 0 without any.
     pub slower: f64,

@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refusals_are_bounded_and_end() {
+    fn entries_are_bounded_and_expire() {
         let mut nodes = ForeignNodes::default();
         for number in 0..2 * NODES_MAX {
             nodes.record(&NodeId::trusted(&format!("host{number}")), true, 0);

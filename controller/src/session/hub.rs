@@ -62,7 +62,7 @@ struct Inner {
     sessions: BTreeMap<NodeId, Session>,
     last_session: u64,
     foreign: ForeignNodes,
-    /// When the sessions that have opened so far have had their turns.
+    /// The end of the last slot reserved for a session's initial state exchange.
     turns_end: Instant,
     rows: Option<(World, ChangeStream)>,
     /// Work queued since the last reconcile pass.
@@ -78,7 +78,7 @@ struct Session {
     _alive: watch::Sender<()>,
 }
 
-/// An open session. Dropped, it marks the node as disconnected.
+/// An open session. Dropping it marks the node as disconnected.
 pub(super) struct OpenSession {
     hub: Arc<Hub>,
     node: NodeId,
@@ -88,7 +88,7 @@ pub(super) struct OpenSession {
 }
 
 impl Hub {
-    /// Empty.
+    /// Creates an empty hub.
     #[must_use]
     pub fn new() -> Arc<Self> {
         Self::with_wall_clock(SystemTime::now)
@@ -121,7 +121,7 @@ impl Hub {
         })
     }
 
-    /// Now, on all clocks.
+    /// The current time on the wall, monotonic and cluster clocks.
     #[must_use]
     pub fn now(&self) -> Now {
         let wall = (self.wall_clock)().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -151,7 +151,7 @@ impl Hub {
         self.lock().foreign.names(now_ms)
     }
 
-    /// All reports, as they are now.
+    /// A snapshot of the agents' latest reports.
     #[must_use]
     pub fn observed(&self) -> Observed {
         self.lock().observed.clone()
@@ -212,7 +212,8 @@ impl Hub {
     }
 
     fn apply(&self, inner: &mut Inner, world: &mut World, set: &ChangeSet) {
-        // While a copy is held, each change copies its path in the maps. Followers need none.
+        // Holding a clone forces path copying in the persistent maps. Skip it if a full reconcile
+        // is already queued, as on followers.
         let before = (!inner.work_queue.is_everything()).then(|| world.clone());
         let touched = world.apply(set);
         if let Some(before) = before {
@@ -231,7 +232,7 @@ impl Hub {
         // A deleted node's addresses may be assigned to guests.
         let is_gone = |change: &&Change| change.is::<NodeRecord>() && change.value.is_none();
         for change in set.changes.iter().filter(is_gone) {
-            self.see_host_addresses(&NodeId::trusted(&change.key), Vec::new());
+            self.update_host_addresses(&NodeId::trusted(&change.key), Vec::new());
         }
     }
 
@@ -255,13 +256,13 @@ impl Hub {
         self.work_queue.subscribe()
     }
 
-    /// Changes with each report.
+    /// Subscribes to a counter that increases with each report.
     #[must_use]
     pub fn reports(&self) -> watch::Receiver<u64> {
         self.reports.subscribe()
     }
 
-    /// The term in which this member leads and its workflows work; None otherwise.
+    /// Subscribes to the term in which this member leads and runs workflows; `None` otherwise.
     #[must_use]
     pub fn lead(&self) -> watch::Receiver<Option<u64>> {
         self.lead.subscribe()
@@ -300,7 +301,7 @@ impl Hub {
         self.host_addresses.subscribe()
     }
 
-    fn see_host_addresses(&self, node: &NodeId, reported: Vec<String>) {
+    fn update_host_addresses(&self, node: &NodeId, reported: Vec<String>) {
         self.host_addresses.send_if_modified(|all| {
             if all.get(node).map_or(&[][..], Vec::as_slice) == reported {
                 return false;
@@ -363,10 +364,10 @@ impl Hub {
         let before = inner.observed.nodes.get(node).cloned().unwrap_or_default();
         change(inner.observed.node_mut(node));
         let now = inner.observed.nodes.get(node).cloned().unwrap_or_default();
-        self.see(inner, node, &now.changes(&before));
+        self.publish_changes(inner, node, &now.changes(&before));
     }
 
-    fn see(&self, mut inner: MutexGuard<'_, Inner>, node: &NodeId, changes: &ReportChanges) {
+    fn publish_changes(&self, mut inner: MutexGuard<'_, Inner>, node: &NodeId, changes: &ReportChanges) {
         // Unassigned domains take up capacity.
         if changes.pools || !changes.domains.is_empty() {
             inner.moved.nodes.insert(node.clone());
@@ -396,19 +397,20 @@ impl OpenSession {
         if !self.is_current(&inner) || !inner.observed.nodes.contains_key(&self.node) {
             return;
         }
-        self.hub.see_host_addresses(&self.node, mem::take(&mut report.host_addresses));
+        self.hub.update_host_addresses(&self.node, mem::take(&mut report.host_addresses));
         let changes = inner.observed.node_mut(&self.node).take(report, taken_in, now_ms);
-        self.hub.see(inner, &self.node, &changes);
+        self.hub.publish_changes(inner, &self.node, &changes);
     }
 
-    /// The desired state that the agent knew when it reported has not changed up to this revision.
+    /// Advances the acknowledged revision, because the desired state that the agent confirmed is
+    /// unchanged up to `taken_in`.
     pub(super) fn knows_until(&self, taken_in: u64) {
         let mut inner = self.hub.lock();
         let held = inner.observed.nodes.get(&self.node);
         let knew = held.map_or(taken_in, |held| held.acked_revision);
         if self.is_current(&inner) && knew < taken_in {
             inner.observed.node_mut(&self.node).acked_revision = taken_in;
-            self.hub.see(
+            self.hub.publish_changes(
                 inner,
                 &self.node,
                 &ReportChanges { acked_since: Some(knew), ..ReportChanges::default() },
@@ -436,7 +438,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sessions_take_turns_and_none_waits_too_long() {
+    fn session_starts_are_staggered_with_a_bounded_delay() {
         let (hub, hour) = (Hub::new(), Duration::from_secs(3600));
         let turns = [(); 5].map(|()| hub.first_turn(hour, 2 * hour));
         assert!(turns[0] <= Instant::now());

@@ -33,9 +33,9 @@ use drover_types::NodeId;
 
 /// Timeout for receiving Hello, and again for processing it.
 const HELLO_WAIT: Duration = Duration::from_secs(10);
-/// An agent that has not taken a message after this long is gone.
+/// Timeout for sending a message to an agent.
 const SEND_WAIT: Duration = Duration::from_secs(10);
-/// Messages to an agent that wait for its connection.
+/// Maximum number of queued messages per agent.
 const QUEUE: usize = 4;
 /// Minimum interval between desired states. Changes in between are coalesced.
 const DESIRED_PACE: Duration = Duration::from_millis(50);
@@ -43,8 +43,8 @@ const DESIRED_PACE: Duration = Duration::from_millis(50);
 const HOSTS_PACE: Duration = Duration::from_secs(1);
 /// Length of a new session's slot per domain: about twice the cost of exchanging its state.
 const TURN_PER_DOMAIN: Duration = Duration::from_micros(40);
-/// Desired states that an agent was sent and has not confirmed.
-const UNANSWERED_MAX: usize = 256;
+/// Maximum number of unacknowledged desired states that are tracked.
+const UNACKED_MAX: usize = 256;
 
 /// `drover.agent.v1.SessionService`.
 #[derive(Clone)]
@@ -55,7 +55,7 @@ pub struct Sessions {
 type Messages = Pin<Box<dyn Stream<Item = Result<ControllerMessage, Status>> + Send>>;
 
 impl Sessions {
-    /// The node that an agent's call names, which must be the agent's own.
+    /// Parses the node name in an agent's call and verifies that it is the agent's own node.
     pub(super) fn caller(&self, name: &str, peer: Option<&Peer>) -> Result<NodeId, Status> {
         let node =
             NodeId::from_name(name).map_err(|rejection| Refusal::from(rejection.at("node")))?;
@@ -266,7 +266,7 @@ impl Session {
         }
     }
 
-    /// Comes well within the lease that began with Hello.
+    /// The time of this session's initial state exchange, well within the lease that Hello started.
     fn first_turn(&self) -> Result<Instant, Fault> {
         let Service { hub, store, .. } = &self.service;
         let domains =
@@ -291,7 +291,7 @@ impl Session {
                     return Err(Status::invalid_argument(message));
                 }
                 self.has_reported = true;
-                let taken_in = self.states.taken_in(&report);
+                let taken_in = self.states.acknowledge(&report);
                 self.open.report(report, taken_in);
                 Ok(())
             }
@@ -303,7 +303,7 @@ impl Session {
         }
     }
 
-    /// Orphans are reviewed with each report: what other nodes report can release them.
+    /// Orphans are rechecked on every report, because reports from other nodes can release them.
     fn needs_review(&self, message: &AgentMessage) -> bool {
         let Some(agent_message::Message::Report(report)) = &message.message else { return false };
         !self.orphans.is_empty() || report.domains.iter().any(|domain| domain.unassigned)
@@ -387,7 +387,7 @@ impl Session {
                 let desired = Desired { term: self.term, ..desired };
                 self.send(controller_message::Message::Desired(desired)).await?;
             }
-            None => self.open.knows_until(self.states.known()),
+            None => self.open.knows_until(self.states.acked_revision()),
         }
         self.review_unassigned(&cluster).await
     }
@@ -454,23 +454,23 @@ impl SentStates {
         };
         self.sequence += 1;
         self.sent.push_back((self.sequence, world.revision));
-        if self.sent.len() > UNANSWERED_MAX {
+        if self.sent.len() > UNACKED_MAX {
             self.sent.pop_front();
         }
         Some(Desired { sequence: self.sequence, ..desired })
     }
 
-    /// The revision that the agent knew when it reported.
-    fn taken_in(&mut self, report: &Report) -> Revision {
+    /// Processes a report's acknowledgement and returns the revision that the report reflects.
+    fn acknowledge(&mut self, report: &Report) -> Revision {
         self.answered = report.desired_sequence;
         while self.sent.front().is_some_and(|(sequence, _)| *sequence < self.answered) {
             self.sent.pop_front();
         }
-        self.known()
+        self.acked_revision()
     }
 
     /// The newest revision whose desired state the agent has confirmed; 0 when there is none.
-    fn known(&self) -> Revision {
+    fn acked_revision(&self) -> Revision {
         let first = self.sent.front();
         first
             .filter(|(sequence, _)| *sequence == self.answered)
@@ -485,7 +485,7 @@ mod tests {
     /// A change of other rows must not make an agent's report look outdated: the agent is sent
     /// nothing, so it would never confirm the new revision.
     #[test]
-    fn an_unchanged_level_is_known_at_the_newer_revision() {
+    fn unchanged_desired_state_advances_the_acked_revision() {
         let node = NodeId::parse("host1").unwrap();
         let mut states = SentStates::default();
         let world = |revision| {
@@ -494,12 +494,12 @@ mod tests {
             world
         };
         assert_eq!(states.next(&world(5), &node).map(|desired| desired.sequence), Some(1));
-        assert_eq!(states.known(), 0);
+        assert_eq!(states.acked_revision(), 0);
         let report = Report { desired_sequence: 1, ..Report::default() };
-        assert_eq!(states.taken_in(&report), 5);
+        assert_eq!(states.acknowledge(&report), 5);
         assert!(states.next(&world(9), &node).is_none());
-        assert_eq!(states.known(), 9);
+        assert_eq!(states.acked_revision(), 9);
         let stale = Report { desired_sequence: 0, ..Report::default() };
-        assert_eq!(states.taken_in(&stale), 0);
+        assert_eq!(states.acknowledge(&stale), 0);
     }
 }

@@ -13,7 +13,7 @@ use crate::store::Txn;
 use crate::workflows::node::shutdown::{self, Next};
 
 const CALL_WAIT: Duration = Duration::from_secs(10);
-/// Each is a commit; the agent calls again for more.
+/// Maximum number of commits per call. The agent calls again to continue.
 const STEPS_MAX: usize = 32;
 const SECONDS_MAX: u32 = 3600;
 

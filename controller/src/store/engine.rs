@@ -3,12 +3,12 @@
 //! It is implemented by [`RocksEngine`](super::RocksEngine) and by the simulator's engine, which
 //! loses unsynced writes in a simulated crash. Both pass the same conformance tests.
 
-/// The families of keys. One batch may touch several.
+/// The column families. One batch may write to several.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Family {
     /// Raft's log: index → entry.
     Log,
-    /// Small records by name: identity, hard state, what is applied, what is truncated.
+    /// Metadata by name: identity, hard state, applied position and log truncation point.
     State,
     /// The rows: table and key → row.
     Data,
@@ -17,10 +17,10 @@ pub enum Family {
 }
 
 impl Family {
-    /// All of them.
+    /// All column families.
     pub const ALL: [Family; 4] = [Family::Log, Family::State, Family::Data, Family::Events];
 
-    /// Its name on disk.
+    /// The column family's name on disk.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -35,7 +35,7 @@ impl Family {
 /// Sorts after every valid key.
 pub const KEY_END: &[u8] = &[0xff; 9];
 
-/// One change of a family.
+/// One operation in a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
     /// Writes a key.
@@ -65,8 +65,7 @@ pub enum Op {
     },
 }
 
-/// Changes that become readable, and survive a crash, all together or not at all. They are
-/// made in their order.
+/// An atomic batch of writes, applied in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
     /// The changes.
@@ -109,30 +108,30 @@ impl Batch {
 /// A key and its value.
 pub type KeyValue = (Vec<u8>, Vec<u8>);
 
-/// An ordered key-value store with families.
+/// An ordered key-value store with column families.
 pub trait Engine: Send + Sync + 'static {
-    /// The value of a key.
+    /// Returns the value of a key.
     ///
     /// # Errors
-    /// The disk failed, or what it holds is damaged.
+    /// An I/O error occurred, or the data is corrupt.
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError>;
 
-    /// The first `limit` keys that are not below `from`, ascending.
+    /// Returns up to `limit` entries in ascending key order, starting at `from`.
     ///
     /// # Errors
-    /// The disk failed, or what it holds is damaged.
+    /// An I/O error occurred, or the data is corrupt.
     fn scan(&self, family: Family, from: &[u8], limit: usize)
     -> Result<Vec<KeyValue>, EngineError>;
 
-    /// Writes the batch atomically. With `sync`, it and all before it survive a crash when
-    /// this returns; without, a crash keeps some prefix of the unsynced batches.
+    /// Writes the batch atomically. With `sync`, this batch and all earlier ones are durable on
+    /// return. Otherwise a crash preserves some prefix of the unsynced batches.
     ///
     /// # Errors
-    /// Nothing may be assumed of what is on disk: the process must end.
+    /// The write failed. The state on disk is unknown, so the process must exit.
     fn write(&self, batch: Batch, sync: bool) -> Result<(), EngineError>;
 }
 
-/// The disk failed. The process must end and start again from what the disk has.
+/// A storage failure. The process must exit and recover from disk.
 #[derive(Debug, thiserror::Error)]
 #[error("storage error in the data directory: {}. {}", .0, remedy(.0))]
 pub struct EngineError(pub String);

@@ -9,10 +9,10 @@ use super::{ChangeStream, Compacted, Engine, State, Txn, View};
 
 /// A controller's number, 1 or more.
 pub type MemberId = u64;
-/// Counts transactions that wrote.
+/// The store's version, incremented by each transaction that writes.
 pub type Revision = u64;
 
-/// The largest transaction, encoded.
+/// Maximum encoded size of a transaction.
 pub const TXN_BYTES_MAX: usize = 1 << 20;
 /// The size at which batching stops, leaving space for one more row and the operation's own.
 pub const TXN_BYTES_ENOUGH: usize = TXN_BYTES_MAX / 2;
@@ -20,14 +20,14 @@ pub const TXN_BYTES_ENOUGH: usize = TXN_BYTES_MAX / 2;
 /// The leader, as this member knows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
-    /// The leader; None while there is none that this member knows.
+    /// The leader, if known.
     pub leader: Option<MemberId>,
     /// Its `host:port`.
     pub leader_address: Option<String>,
     /// The Raft term.
     pub term: u64,
-    /// This member leads `term` and has applied everything from the terms before: a view shows
-    /// all that was ever acknowledged, and work may begin.
+    /// This member is the leader of `term` and has applied all entries of earlier terms. Its views
+    /// include every acknowledged write, so it may start work.
     pub is_leader: bool,
 }
 
@@ -37,11 +37,11 @@ pub enum Role {
     /// Unknown to the reporting member.
     #[default]
     Unknown,
-    /// Leads.
+    /// The elected leader.
     Leader,
     /// Follows a leader.
     Follower,
-    /// Asks for votes.
+    /// Campaigning in an election.
     Candidate,
     /// Receives the log but does not vote.
     Learner,
@@ -81,14 +81,14 @@ pub struct Status {
 /// One member, as seen by the reporting member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberStatus {
-    /// Its number.
+    /// The member id.
     pub id: MemberId,
     /// Its `host:port`.
     pub address: String,
-    /// It can be reached now (itself always).
+    /// Whether the member is reachable. Always true for the reporting member.
     pub reachable: bool,
-    /// The log index that it holds, where known: the leader knows everyone's, others only
-    /// their own (which is the applied one).
+    /// The member's log index, if known. Each member reports its own applied index; the leader also
+    /// reports its peers' matched indexes.
     pub index: Option<u64>,
     /// Its role, if known.
     pub role: Role,
@@ -103,7 +103,7 @@ pub struct MemberStatus {
 pub struct DiskSpace {
     /// Available bytes.
     pub free_bytes: u64,
-    /// Its size.
+    /// Total size in bytes.
     pub bytes: u64,
 }
 
@@ -112,13 +112,13 @@ pub struct DiskSpace {
 pub enum MemberChange {
     /// Adds a member that does not vote until it has caught up.
     AddLearner(MemberId),
-    /// A learner gets a vote. The leader does so by itself.
+    /// Promotes a learner to voter. The leader does this automatically.
     Promote(MemberId),
     /// Removes the member.
     Remove(MemberId),
 }
 
-/// Why a transaction was not committed, or is not known to be.
+/// The error of a commit that failed or has an unknown outcome.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CommitError {
     /// A guard did not hold: nothing was written.
@@ -126,7 +126,7 @@ pub enum CommitError {
     Guard {
         /// The index of the failed guard, in insertion order.
         index: usize,
-        /// The guarded row's last write; 0 when there is none.
+        /// The guarded row's current revision; 0 if the row does not exist.
         mod_revision: Revision,
     },
     /// Nothing was written: this member does not lead.
@@ -144,7 +144,7 @@ pub enum CommitError {
         /// Its encoded size.
         bytes: usize,
     },
-    /// Nothing was changed: the group cannot do without that member.
+    /// Nothing was changed: the membership change is invalid or would lose the quorum.
     #[error("{0}")]
     Members(String),
     /// Nothing was changed: another membership change is in progress.
@@ -158,7 +158,7 @@ pub enum CommitError {
     Closed,
 }
 
-/// Why a read might miss a write that was acknowledged.
+/// The error of a read barrier.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     /// No leader confirmed the read index in time.
@@ -181,7 +181,7 @@ pub enum Request {
         /// Receives the result. If it is dropped, the outcome is unknown.
         reply: oneshot::Sender<Result<Revision, CommitError>>,
     },
-    /// Answer when this member's state shows every write that was acknowledged before.
+    /// Reply once the local state includes every previously acknowledged write.
     Barrier {
         /// Receives the result.
         reply: oneshot::Sender<Result<(), ReadError>>,
@@ -206,29 +206,29 @@ pub struct RaftChannels {
     pub state: watch::Receiver<State>,
     /// The current leader.
     pub leadership: watch::Receiver<Leadership>,
-    /// The group.
+    /// The status of the Raft group.
     pub status: watch::Receiver<Status>,
     /// To the Raft thread.
     pub requests: mpsc::Sender<Request>,
 }
 
-/// The replicated store. Clones are the same store.
+/// A handle to the replicated store. Cheap to clone.
 #[derive(Clone)]
 pub struct Store {
     channels: Arc<RaftChannels>,
 }
 
 impl Store {
-    /// A handle upon a running Raft thread; see [`raft::start`](crate::raft::start).
+    /// Creates a handle for a running Raft thread; see [`raft::start`](crate::raft::start).
     #[must_use]
     pub fn new(channels: RaftChannels) -> Self {
         Self { channels: Arc::new(channels) }
     }
 
-    /// Commits a transaction. When this returns, it is applied here: [`Store::view`] shows it.
+    /// Commits a transaction. On success, it is applied locally and visible in [`Store::view`].
     ///
     /// # Errors
-    /// See [`CommitError`]; only `Unknown` leaves open whether it is written.
+    /// See [`CommitError`]. Every error except `Unknown` means that nothing was written.
     pub async fn commit(
         &self,
         txn: Txn,
@@ -245,7 +245,7 @@ impl Store {
     /// Changes the membership.
     ///
     /// # Errors
-    /// See [`CommitError`]; only `Unknown` leaves open whether it is changed.
+    /// See [`CommitError`]. Every error except `Unknown` means that nothing was changed.
     pub async fn change_members(
         &self,
         change: MemberChange,
@@ -298,7 +298,7 @@ impl Store {
         self.channels.state.borrow().clone().into()
     }
 
-    /// Changes whenever this member has applied something.
+    /// Subscribes to the locally applied state.
     #[must_use]
     pub fn applied(&self) -> watch::Receiver<State> {
         self.channels.state.clone()
@@ -312,7 +312,7 @@ impl Store {
         ChangeStream::open(self.channels.engine.clone(), self.channels.state.clone(), from)
     }
 
-    /// The leader, now and later.
+    /// Subscribes to leadership changes.
     #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.channels.leadership.clone()
@@ -327,7 +327,7 @@ impl Store {
     /// Starts a leadership transfer if this member leads. Watch [`Store::leadership`] for the
     /// result.
     pub async fn transfer_leadership(&self) {
-        // A closed store leads nothing.
+        // If the store is closed, there is no leadership to transfer.
         let _ = self.channels.requests.send(Request::TransferLeadership).await;
     }
 }

@@ -10,13 +10,13 @@ use rocksdb::{
 
 use super::engine::{Batch, Engine, EngineError, Family, KeyValue, Op, remedy};
 
-/// Write buffers of a family. Ours are small records; RocksDB's own default is 64 MiB.
+/// Memtable size per column family. Records are small, so this is below RocksDB's default of 64
+/// MiB.
 const WRITE_BUFFER_BYTES: usize = 16 << 20;
 /// Level-0 files that trigger a compaction. The default, 4, favours reads, but we read everything
 /// only once, at startup, and want less write amplification.
-const FLUSHES_MERGED: i32 = 16;
-/// Write buffers that wait to be flushed while the disk is slow: with RocksDB's default, 2, writes
-/// would wait for it.
+const L0_COMPACTION_TRIGGER: i32 = 16;
+/// Maximum number of memtables. With RocksDB's default of 2, a slow flush would stall writes.
 const WRITE_BUFFERS_MAX: i32 = 6;
 /// Flushes are synced in steps of this size. Syncing a whole file would delay the next log write.
 const FLUSH_STEP_BYTES: u64 = 1 << 20;
@@ -25,14 +25,15 @@ const FLUSH_STEP_BYTES: u64 = 1 << 20;
 const BACKGROUND_BYTES_PER_SECOND: i64 = 40 << 20;
 const BACKGROUND_STEP_US: i64 = 10_000;
 /// Compactions get one in this many steps while a flush waits: RocksDB's default.
-const MERGE_FAIRNESS: i32 = 10;
-/// A family that is seldom written would keep old write-ahead logs alive without this.
+const COMPACTION_FAIRNESS: i32 = 10;
+/// Limits the write-ahead log, which a rarely written column family would otherwise keep from being
+/// deleted.
 const WAL_BYTES_MAX: u64 = 128 << 20;
 /// RocksDB's text log.
 const INFO_LOG_BYTES_MAX: usize = 8 << 20;
 const INFO_LOG_FILES_MAX: usize = 4;
 
-/// RocksDB below a data directory, locked for this process.
+/// The RocksDB database in a data directory, locked by this process.
 pub struct RocksEngine {
     db: DB,
     synced: WriteOptions,
@@ -49,7 +50,7 @@ pub enum OpenError {
         "--data-dir {}: in use by another process; stop that process or use another directory", .0.display()
     )]
     Locked(PathBuf),
-    /// It cannot be made, read or written.
+    /// The directory cannot be created, read or written.
     #[error("--data-dir {}: {source}", path.display())]
     Io {
         /// The path that failed.
@@ -57,7 +58,7 @@ pub enum OpenError {
         /// The cause.
         source: std::io::Error,
     },
-    /// RocksDB refuses it.
+    /// RocksDB cannot open the database.
     #[error(
         "--data-dir {}: cannot open the database: {source}. {}",
         path.display(),
@@ -72,7 +73,7 @@ pub enum OpenError {
 }
 
 impl RocksEngine {
-    /// Opens the database in `data_dir`, making both where they are missing.
+    /// Opens the database in `data_dir`, creating both if necessary.
     ///
     /// # Errors
     /// See [`OpenError`].
@@ -129,15 +130,15 @@ fn database_options() -> Options {
     let mut options = Options::default();
     options.create_if_missing(true);
     options.create_missing_column_families(true);
-    // The default mode stops replay silently at the first damage, wherever it is: for a Raft
-    // log that means forgetting entries that were acknowledged. This one forgives only the
-    // torn end that a crash leaves, and refuses to open otherwise.
+    // The default mode silently stops replay at the first corrupt record, which would lose
+    // acknowledged Raft entries. This mode tolerates only the torn tail that a crash leaves, and
+    // otherwise fails to open.
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
     // Batches span column families, so all of them must be flushed at the same point.
     options.set_atomic_flush(true);
     options.set_max_total_wal_size(WAL_BYTES_MAX);
     options.set_bytes_per_sync(FLUSH_STEP_BYTES);
-    options.set_ratelimiter(BACKGROUND_BYTES_PER_SECOND, BACKGROUND_STEP_US, MERGE_FAIRNESS);
+    options.set_ratelimiter(BACKGROUND_BYTES_PER_SECOND, BACKGROUND_STEP_US, COMPACTION_FAIRNESS);
     options.set_max_log_file_size(INFO_LOG_BYTES_MAX);
     options.set_keep_log_file_num(INFO_LOG_FILES_MAX);
     options
@@ -147,9 +148,9 @@ fn family_options(_family: Family) -> Options {
     let mut options = Options::default();
     options.set_write_buffer_size(WRITE_BUFFER_BYTES);
     options.set_max_write_buffer_number(WRITE_BUFFERS_MAX);
-    options.set_level_zero_file_num_compaction_trigger(FLUSHES_MERGED);
-    options.set_level_zero_slowdown_writes_trigger(3 * FLUSHES_MERGED);
-    options.set_level_zero_stop_writes_trigger(4 * FLUSHES_MERGED);
+    options.set_level_zero_file_num_compaction_trigger(L0_COMPACTION_TRIGGER);
+    options.set_level_zero_slowdown_writes_trigger(3 * L0_COMPACTION_TRIGGER);
+    options.set_level_zero_stop_writes_trigger(4 * L0_COMPACTION_TRIGGER);
     options
 }
 

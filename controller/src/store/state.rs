@@ -17,7 +17,7 @@ use super::{Guard, Record, Txn, Versioned, Write};
 /// A row's key: the table's number, and the key in the table.
 pub(crate) type RowKey = (u8, SmolStr);
 
-/// A row as it is kept.
+/// A stored row in encoded form.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
     /// The revision that created it.
@@ -39,7 +39,7 @@ pub struct State {
     counts: [u32; TABLES],
 }
 
-/// More than there are tables.
+/// An exclusive upper bound on table numbers.
 const TABLES: usize = 32;
 
 /// The result of applying a transaction.
@@ -54,7 +54,7 @@ pub enum Outcome {
     Rejected {
         /// The index of the failed guard.
         guard: usize,
-        /// The guarded row's last write; 0 when there is no such row.
+        /// The guarded row's current revision; 0 if the row does not exist.
         mod_revision: u64,
     },
 }
@@ -69,14 +69,14 @@ impl State {
         state.at(revision)
     }
 
-    /// Adds a row of a state that is read again, which has no such row yet.
+    /// Inserts a row while restoring a state. The key must not exist yet.
     pub(crate) fn take_in(&mut self, key: RowKey, row: Row) {
         self.content_hash = self.content_hash.wrapping_add(row_hash(&key, &row));
         self.count(key.0, 1);
         self.rows.insert_mut(key, row);
     }
 
-    /// The same rows at that revision.
+    /// Sets the revision without changing any rows.
     pub(crate) fn at(self, revision: u64) -> Self {
         Self { revision, ..self }
     }
@@ -87,7 +87,7 @@ impl State {
         self.revision
     }
 
-    /// A digest of all rows with their revisions, whatever the order they came in.
+    /// An order-independent digest of all rows and their revisions.
     #[must_use]
     pub fn content_hash(&self) -> u64 {
         self.content_hash
@@ -145,7 +145,7 @@ impl State {
         Outcome::Committed { revision: self.revision }
     }
 
-    /// Err is the guarded row's last write.
+    /// Evaluates a guard. The error is the guarded row's current revision.
     fn check(&self, term: u64, guard: &Guard) -> Result<(), u64> {
         let written = |table: u8, key: &str| self.row(table, key).map_or(0, |r| r.mod_revision);
         let (holds, mod_revision) = match guard {
@@ -198,7 +198,7 @@ impl State {
     }
 }
 
-/// Whether a row, of the table with this number, is seen.
+/// Decides from the table number and the row whether the row is visible.
 pub type RowFilter = Arc<dyn Fn(u8, &Row) -> bool + Send + Sync>;
 
 /// A consistent snapshot of all tables at one revision. Cheap to create and keep.
@@ -221,7 +221,7 @@ impl From<View> for State {
 }
 
 impl Row {
-    /// The record, which must be one of the row's table.
+    /// Decodes the row. `T` must be the record type of its table.
     #[must_use]
     pub fn read<T: Record>(&self) -> Versioned<T> {
         decode(self)
@@ -235,7 +235,7 @@ impl View {
         Self { only: Some(filter), ..self }
     }
 
-    fn sees(&self, table: u8, row: &Row) -> bool {
+    fn is_visible(&self, table: u8, row: &Row) -> bool {
         self.only.as_ref().is_none_or(|only| only(table, row))
     }
 
@@ -261,7 +261,7 @@ impl View {
     #[must_use]
     pub fn get<T: Record>(&self, key: &str) -> Option<Versioned<T>> {
         let table = T::TABLE.number();
-        self.state.row(table, key).filter(|row| self.sees(table, row)).map(decode)
+        self.state.row(table, key).filter(|row| self.is_visible(table, row)).map(decode)
     }
 
     /// At most `limit` rows with `prefix` whose keys sort after `after`, in ascending order.
@@ -277,7 +277,7 @@ impl View {
             .rows
             .range((from, Bound::Unbounded))
             .take_while(|((t, key), _)| *t == table && key.starts_with(prefix))
-            .filter(|(_, row)| self.sees(table, row))
+            .filter(|(_, row)| self.is_visible(table, row))
             .take(limit)
             .map(|(_, row)| decode(row))
             .collect()
@@ -296,7 +296,7 @@ impl View {
             .rows
             .range((Bound::Included((table, SmolStr::new(""))), Bound::Excluded(to)));
         rows.rev()
-            .filter(|(_, row)| self.sees(table, row))
+            .filter(|(_, row)| self.is_visible(table, row))
             .take(limit)
             .map(|(_, row)| decode(row))
             .collect()
@@ -310,7 +310,7 @@ impl View {
         let from = (Bound::Included((table, SmolStr::new(""))), Bound::Unbounded);
         let rows = self.state.rows.range(from).take_while(|((t, _), _)| *t == table);
         let mut keys: Vec<_> = rows
-            .filter(|(_, row)| row.create_revision > revision && self.sees(table, row))
+            .filter(|(_, row)| row.create_revision > revision && self.is_visible(table, row))
             .map(|((_, key), row)| (row.create_revision, key.as_str()))
             .collect();
         // Stable: rows of one revision stay in the order of their keys.
@@ -325,7 +325,7 @@ impl View {
             .rows
             .range((Bound::Included((table, SmolStr::new(""))), Bound::Unbounded))
             .take_while(move |((t, _), _)| *t == table)
-            .filter(move |(_, row)| self.sees(table, row))
+            .filter(move |(_, row)| self.is_visible(table, row))
             .map(|(_, row)| decode(row))
     }
 }
@@ -337,7 +337,7 @@ fn decode<T: Record>(row: &Row) -> Versioned<T> {
     Versioned { value, create_revision: row.create_revision, mod_revision: row.mod_revision }
 }
 
-/// FNV-1a over the row, with a finisher so that sums of hashes do not cancel.
+/// FNV-1a over the row, with a final mixing step so that sums of hashes do not cancel.
 fn row_hash(key: &RowKey, row: &Row) -> u64 {
     let mut hash = 0xcbf2_9ce4_8422_2325_u64;
     let mut eat = |bytes: &[u8]| {

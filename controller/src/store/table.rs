@@ -1,12 +1,13 @@
 //! The tables, and the trait of their rows.
 
-/// The tables. A number is on disk and in the log: it is never changed nor used again.
+/// The tables. Their numbers are stored on disk and in the log, and must never be changed or
+/// reused.
 ///
-/// A member that meets a number it does not know keeps and replicates the rows all the same.
+/// A member stores and replicates the rows of unknown tables unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Table {
-    /// The store's own rows: which storage each member has.
+    /// Raft member records, including each member's storage id.
     Meta = 1,
     /// Hosts that run domains.
     Nodes = 2,
@@ -16,7 +17,7 @@ pub enum Table {
     Operations = 4,
     /// Request ids, with the operation that each one has begun.
     Requests = 5,
-    /// Events, for people.
+    /// Cluster events.
     Events = 6,
     /// State of the cluster as a whole: one row.
     Cluster = 7,
@@ -36,13 +37,13 @@ pub enum Table {
     Group = 14,
     /// Whether calls without TLS and tokens are served: one row.
     Security = 15,
-    /// Tokens of people and programs.
+    /// API tokens.
     Tokens = 16,
     /// The audit log.
     Audit = 17,
     /// Certificates of nodes and controllers.
     Machines = 18,
-    /// Tokens with which nodes join, each for one use.
+    /// Join tokens.
     Enrolments = 19,
     /// Customers, with their quotas.
     Tenants = 20,
@@ -80,7 +81,7 @@ impl Table {
 ///
 /// One table holds one record type; that is what makes reading a row infallible.
 pub trait Record: prost::Message + Default {
-    /// Where its rows live.
+    /// The table that stores this record type.
     const TABLE: Table;
     /// Its key, unique in the table.
     fn key(&self) -> String;
@@ -91,7 +92,7 @@ pub trait Record: prost::Message + Default {
 pub struct Versioned<T> {
     /// The row.
     pub value: T,
-    /// The revision that created it; another one after a delete means another row.
+    /// The revision that created the row. It changes if the row is deleted and recreated.
     pub create_revision: u64,
     /// The revision that last wrote it.
     pub mod_revision: u64,

@@ -26,7 +26,7 @@ impl Record for Item {
     }
 }
 
-/// Another table, so that mixing them up would show.
+/// A record of a second table, to detect confusion between tables.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Other {
     #[prost(string, tag = "1")]
@@ -69,14 +69,14 @@ fn rows_and_their_revisions() {
     assert_eq!(apply(&mut state, Txn::new().put(&item("a", 3))), committed(2));
     let a = get(&state, "a").unwrap();
     assert_eq!((a.value.value, a.create_revision, a.mod_revision), (3, 1, 2));
-    // Deleted and made again, it is another row.
+    // A recreated row gets a new creation revision.
     assert_eq!(apply(&mut state, Txn::new().delete::<Item>("a")), committed(3));
     assert_eq!(get(&state, "a"), None);
     apply(&mut state, Txn::new().put(&item("a", 4)));
     assert_eq!(get(&state, "a").unwrap().create_revision, 4);
-    // Nothing written, no revision.
+    // A transaction without writes does not advance the revision.
     assert_eq!(apply(&mut state, Txn::new().present::<Item>("a")), committed(4));
-    // Within one transaction the later write stays.
+    // Within one transaction the last write wins.
     apply(&mut state, Txn::new().put(&item("a", 5)).delete::<Item>("a"));
     assert_eq!(get(&state, "a"), None);
 }
@@ -151,10 +151,10 @@ fn malformed_commands_are_rejected() {
 }
 
 proptest! {
-    /// Any sequence of transactions gives what a plain map gives, and the digest depends on
-    /// the rows alone.
+    /// Any sequence of transactions matches a reference map, and the digest depends only on the
+    /// rows.
     #[test]
-    fn as_a_plain_map(steps in prop::collection::vec((0..6_u8, any::<Option<u16>>()), 0..60)) {
+    fn matches_a_reference_map(steps in prop::collection::vec((0..6_u8, any::<Option<u16>>()), 0..60)) {
         let mut state = State::default();
         let mut plain = BTreeMap::new();
         for (key, value) in steps {
@@ -212,7 +212,7 @@ fn at(revision: u64) -> State {
 }
 
 #[tokio::test]
-async fn a_watch_misses_noitem() {
+async fn watch_delivers_every_revision() {
     let dir = tempfile::tempdir().unwrap();
     let engine: Arc<dyn Engine> = Arc::new(RocksEngine::open(dir.path()).unwrap());
     history(engine.as_ref(), 1, 600);
@@ -235,7 +235,7 @@ async fn a_watch_misses_noitem() {
     assert_eq!(changes.next().await.unwrap().revision, 601);
     assert_eq!(changes.next().await.unwrap().revision, 602);
 
-    // From a revision that is not there yet.
+    // Watch from a future revision.
     let mut future = open(700).unwrap();
     history(engine.as_ref(), 603, 701);
     publish.send_replace(at(701));

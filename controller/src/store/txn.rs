@@ -49,7 +49,7 @@ pub enum Write {
         /// The encoded record.
         value: Bytes,
     },
-    /// Removes the row; no such row is no error.
+    /// Removes the row if it exists.
     Delete {
         /// The table's number.
         table: u8,
@@ -69,7 +69,7 @@ pub struct Txn {
 }
 
 impl Txn {
-    /// Nothing guarded, nothing written.
+    /// Creates an empty transaction.
     pub fn new() -> Self {
         Self::default()
     }
@@ -112,7 +112,7 @@ impl Txn {
         self.write(Write::Delete { table: T::TABLE.number(), key: key.into() })
     }
 
-    /// The records of one table that it writes.
+    /// The records of type `T` that this transaction writes.
     pub fn records<T: Record>(&self) -> impl Iterator<Item = T> {
         self.writes.iter().filter_map(|write| match write {
             Write::Put { table, value, .. } if *table == T::TABLE.number() => {
@@ -122,7 +122,7 @@ impl Txn {
         })
     }
 
-    /// Changes the records of one table that it writes. Their keys must stay.
+    /// Modifies the records of type `T` that this transaction writes. Their keys must not change.
     pub fn amend<T: Record>(mut self, mut change: impl FnMut(&mut T)) -> Self {
         for write in &mut self.writes {
             if let Write::Put { table, value, .. } = write
@@ -179,11 +179,10 @@ impl Txn {
         self.writes.is_empty()
     }
 
-    /// About as many bytes as [`Txn::encode`] gives, never fewer, without encoding, to fill a
-    /// transaction up to a bound.
+    /// A cheap upper bound on the size of [`Txn::encode`], for filling a transaction up to a limit.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        // Tags, lengths, numbers.
+        // Protobuf tags, lengths and integer fields.
         const OVERHEAD: usize = 48;
         let guards = self.guards.iter().map(|guard| match guard {
             Guard::Absent { key, .. }
@@ -206,10 +205,10 @@ impl Txn {
         pb::Command { guards, writes }.encode_to_vec()
     }
 
-    /// Reads what [`Txn::encode`] wrote.
+    /// Decodes the output of [`Txn::encode`].
     ///
     /// # Errors
-    /// The bytes are no command, or one with a guard or write of a kind not known here.
+    /// The bytes are not a valid command, or contain an unknown kind of guard or write.
     pub fn decode(bytes: Bytes) -> Result<Self, MalformedCommand> {
         let command = pb::Command::decode(bytes)?;
         let guards = command.guards.into_iter().map(decode_guard).collect::<Result<_, _>>()?;
@@ -218,11 +217,11 @@ impl Txn {
     }
 }
 
-/// A log entry that this version cannot read. Skipping it would make this member differ from
-/// the others, so it is the end of the process.
+/// A log entry that this version cannot decode. Skipping it would make this member diverge, so the
+/// error is fatal.
 #[derive(Debug, thiserror::Error)]
 pub enum MalformedCommand {
-    /// No protobuf of this shape.
+    /// Protobuf decoding failed.
     #[error("the entry is not a valid command")]
     Encoding(#[from] prost::DecodeError),
     /// Written by a newer version.

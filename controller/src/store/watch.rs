@@ -22,7 +22,7 @@ pub struct ChangeSet {
     pub changes: Vec<Change>,
 }
 
-/// One row, changed.
+/// A change to one row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
     /// The table's number.
@@ -48,7 +48,7 @@ impl Change {
     }
 }
 
-/// The history does not reach back that far.
+/// The requested revision has been compacted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("changes before revision {oldest} are no longer kept")]
 pub struct Compacted {
@@ -60,7 +60,7 @@ pub struct Compacted {
 /// Why a stream ended.
 #[derive(Debug, thiserror::Error)]
 pub enum WatchError {
-    /// The reader was so slow that the history went past it.
+    /// The reader fell behind, and its next revision was compacted.
     #[error(transparent)]
     Compacted(#[from] Compacted),
     /// The disk failed.
@@ -90,15 +90,16 @@ impl ChangeStream {
         let mut stream = Self { engine, state, position: from, read: VecDeque::new() };
         match stream.fill(revision) {
             Err(WatchError::Compacted(compacted)) => Err(compacted),
-            // A failing disk ends the process; the stream's reader learns it from `next`.
+            // A disk error terminates the process; `next` reports it to the reader.
             _ => Ok(stream),
         }
     }
 
-    /// The next change set; waits for one. Cancel-safe.
+    /// Waits for the next change set. Cancel-safe.
     ///
     /// # Errors
-    /// After an error the stream is of no more use.
+    /// The history was compacted or is unreadable, or the store is closed. The stream is then
+    /// unusable.
     pub async fn next(&mut self) -> Result<ChangeSet, WatchError> {
         loop {
             if let Some(set) = self.read.pop_front() {
@@ -116,7 +117,7 @@ impl ChangeStream {
     /// The next change set up to `revision`, which must be applied locally; `None` once caught up.
     ///
     /// # Errors
-    /// After an error the stream is of no more use.
+    /// The history was compacted or is unreadable. The stream is then unusable.
     pub fn ready(&mut self, revision: u64) -> Result<Option<ChangeSet>, WatchError> {
         if self.read.is_empty() {
             self.fill(revision)?;
@@ -124,7 +125,7 @@ impl ChangeStream {
         Ok(self.read.pop_front_if(|set| set.revision <= revision))
     }
 
-    /// Reads on from `position`, up to `revision`.
+    /// Buffers the next change sets after `position`, up to `revision`.
     fn fill(&mut self, revision: u64) -> Result<(), WatchError> {
         // Point lookups find recent entries in memory, whereas a scan would seek in every file.
         // Stop at the published revision, so that every reported change is visible in a view.

@@ -9,10 +9,11 @@ use hyper::StatusCode;
 use hyper::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, IF_NONE_MATCH};
 use sha2::{Digest, Sha256};
 
-/// Each path with its text; none when the libraries were not there.
+/// The path and content of each file. Empty if the libraries were missing at build time.
 static FILES: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/console.rs"));
 
-/// No script runs but these files and the page's import map. The terminal writes its own styles.
+/// The Content Security Policy. It allows only these scripts and the page's import map, plus inline
+/// styles, which the terminal needs.
 static POLICY: LazyLock<String> = LazyLock::new(|| {
     let after = file("/")
         .and_then(|page| page.split_once(r#"<script type="importmap">"#))

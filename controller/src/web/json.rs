@@ -11,7 +11,7 @@ use tonic_types::{ErrorDetail, StatusExt};
 use super::transcode::to_json;
 use crate::api::errors::code_name;
 
-/// A message of the API, by its full name.
+/// Serialises an API message as JSON. `name` is its fully qualified protobuf type.
 pub(crate) fn of_message(name: &str, message: &impl prost::Message) -> Result<Vec<u8>, Status> {
     to_json(name, &message.encode_to_vec())
 }
@@ -77,7 +77,8 @@ fn detail(detail: ErrorDetail) -> Option<Value> {
     Some(value)
 }
 
-/// As `google.rpc.Code` maps them; but a call that broke off between controllers can be repeated.
+/// The standard `google.rpc.Code` mapping, except that CANCELLED and UNKNOWN become 503, so that
+/// clients retry a call that was interrupted between controllers.
 pub(super) fn http_code(status: &Status) -> StatusCode {
     match status.code() {
         Code::Ok => StatusCode::OK,

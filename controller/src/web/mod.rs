@@ -78,7 +78,7 @@ impl Gateway {
     }
 }
 
-/// Serves for ever; `api` is from [`routes`](crate::api::routes).
+/// Accepts connections forever. `api` comes from [`routes`](crate::api::routes).
 pub async fn serve(listener: TcpListener, tls: Option<watch::Receiver<TlsAcceptor>>, api: Routes) {
     let (admission, api) = (Admission::default(), TraceServer.layer(api.prepare()));
     loop {
