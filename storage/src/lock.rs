@@ -27,10 +27,10 @@ pub(crate) enum LockKind {
     Shared,
 }
 
-/// Opens and locks the file or device node at `path`; `None` when there is none.
+/// Opens and locks the file or device node at `path`. Returns `None` if it does not exist.
 ///
 /// # Errors
-/// [`PoolError::Busy`] when it is in use; the error names it by `what`, as in `volume UUID`.
+/// [`PoolError::Busy`] if it is in use. `what` describes it in the error, as in `volume UUID`.
 pub(crate) fn open_locked(
     path: &Path,
     write: bool,

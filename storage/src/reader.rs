@@ -25,7 +25,7 @@ pub struct DiskReader {
 pub struct Chunk {
     /// Its offset on the disk, a multiple of [`CHUNK_BYTES`].
     pub offset: u64,
-    /// Its content: [`CHUNK_BYTES`] long, but for the disk's last chunk.
+    /// The data: [`CHUNK_BYTES`] long, except for the disk's last chunk.
     pub bytes: Vec<u8>,
 }
 
@@ -36,7 +36,7 @@ pub enum ReadStep {
     Data(Chunk),
     /// Only zeros, up to this offset.
     Zeros(u64),
-    /// The disk's end, or zeros up to it.
+    /// The rest of the disk, if any, is zeros.
     End,
 }
 

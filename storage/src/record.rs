@@ -21,13 +21,13 @@ use std::path::{Path, PathBuf};
 pub const RECORD_BYTES_MAX: usize = 1 << 20;
 
 const MAGIC: &str = "drover-record";
-/// The longest header line that can be right: magic, version, length and checksum.
+/// Maximum length of a valid header line: magic, version, length and checksum.
 const HEADER_BYTES_MAX: usize = 64;
 
 /// A record that was read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
-    /// The payload's version, as its writer gave it.
+    /// The payload's version, as set by the writer.
     pub version: u32,
     /// The payload, at most [`RECORD_BYTES_MAX`] bytes.
     pub payload: Vec<u8>,
@@ -36,7 +36,7 @@ pub struct Record {
 /// Why a record could not be read or written. Each message names the file.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The operating system refused.
+    /// A system call failed.
     #[error("{path}: cannot {action}: {source}")]
     Io {
         /// The action that failed, such as "open".
@@ -46,7 +46,7 @@ pub enum Error {
         /// The reason.
         source: io::Error,
     },
-    /// The file exists, but is not a whole record.
+    /// The file exists but is not a valid record.
     #[error("{path}: the record is damaged: {detail}")]
     Corrupt {
         /// The file.
@@ -77,16 +77,16 @@ pub fn read(path: &Path) -> Result<Option<Record>, Error> {
         Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(err) => return Err(Error::io("open", path)(err)),
     };
-    // One byte more than a right record can have, so that a longer one is noticed.
+    // Read one extra byte to detect an oversized record.
     let limit = HEADER_BYTES_MAX + RECORD_BYTES_MAX + 1;
     let mut bytes = Vec::new();
     file.take(limit as u64).read_to_end(&mut bytes).map_err(Error::io("read", path))?;
     parse(&bytes).map(Some).map_err(|detail| Error::Corrupt { path: path.to_owned(), detail })
 }
 
-/// Replaces the record at `path`. When this returns, the new one survives a power cut; when it
-/// fails, the old one is untouched. The directory must exist. Writers of one path must take
-/// turns; readers need not.
+/// Atomically replaces the record at `path`. On success the new record survives a power failure; on
+/// failure the old one is untouched. The directory must exist. Writes to one path must be
+/// serialized; reads need not be.
 pub fn write(path: &Path, version: u32, payload: &[u8]) -> Result<(), Error> {
     if payload.len() > RECORD_BYTES_MAX {
         return Err(Error::TooLong { path: path.to_owned(), bytes: payload.len() });
@@ -108,7 +108,7 @@ pub fn write(path: &Path, version: u32, payload: &[u8]) -> Result<(), Error> {
     sync_dir(parent(path))
 }
 
-/// Removes a record (or any file), durably. One that is not there is no error.
+/// Durably removes a record or any other file. Succeeds if it does not exist.
 pub fn remove(path: &Path) -> Result<(), Error> {
     match fs::remove_file(path) {
         Ok(()) => sync_dir(parent(path)),
@@ -117,7 +117,7 @@ pub fn remove(path: &Path) -> Result<(), Error> {
     }
 }
 
-/// Makes a directory and those above it, durably; mode 0700 for those that are new.
+/// Durably creates a directory and any missing parents, with mode 0700.
 pub fn create_dir(path: &Path) -> Result<(), Error> {
     use std::os::unix::fs::DirBuilderExt;
     if path.is_dir() {
@@ -145,7 +145,7 @@ fn parent(path: &Path) -> &Path {
     }
 }
 
-/// In the same directory (rename must not cross filesystems) and hidden.
+/// A hidden file in the same directory, because a rename cannot cross filesystems.
 fn temporary_path(path: &Path) -> PathBuf {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     path.with_file_name(format!(".{name}.new"))
@@ -156,7 +156,7 @@ fn header(version: u32, payload: &[u8]) -> String {
     format!("{MAGIC} {version} length={} crc32={crc:08x}\n", payload.len())
 }
 
-/// Over the version too: a changed header is noticed as well as a changed payload.
+/// Covers the version as well as the payload, to detect a corrupt header.
 fn checksum(version: u32, payload: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&version.to_le_bytes());
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read_and_replaced_in_whole() {
+    fn records_round_trip_and_can_be_replaced() {
         let (_dir, path) = place();
         assert_eq!(read(&path).unwrap(), None);
         write(&path, 1, b"one").unwrap();
@@ -222,8 +222,7 @@ mod tests {
         assert_eq!(read(&path).unwrap(), None);
     }
 
-    /// A file torn at any byte, or with any bit flipped, is called damaged: it is never taken
-    /// for a record, nor for "there is none".
+    /// A file with any truncation or bit flip is reported as corrupt, never as valid or missing.
     #[test]
     fn torn_or_flipped_records_are_damaged() {
         let (_dir, path) = place();
@@ -266,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn size_is_bounded_both_ways() {
+    fn size_is_limited_on_read_and_write() {
         let (_dir, path) = place();
         write(&path, 1, b"small").unwrap();
         let long = vec![0_u8; RECORD_BYTES_MAX + 1];
@@ -288,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn directories_are_made_all_the_way() {
+    fn parent_directories_are_created() {
         use std::os::unix::fs::PermissionsExt;
         let (dir, _) = place();
         let deep = dir.path().join("a/b/c");

@@ -10,17 +10,17 @@ use rustix::io::Errno;
 
 use crate::direct_io::DirectIo;
 
-/// One read or write of a copy.
+/// Size of each read and write when copying.
 pub(crate) const PIECE_BYTES: usize = 1 << 20;
-/// Zeros are looked for in blocks of this size: a filesystem's usual block.
+/// Granularity of zero detection: the usual filesystem block size.
 const BLOCK_BYTES: usize = 4096;
-/// Fewer zeros than this between two blocks of data are written along with them: a thin pool
-/// allocates no smaller blocks, and each write is one more wait for the disk.
+/// Shorter runs of zeros are written with the surrounding data. A thin pool cannot allocate smaller
+/// blocks, and each extra write adds latency.
 const GAP_BYTES: usize = 64 << 10;
 
-/// Whether all of it is zeros.
+/// Whether all bytes are zero.
 pub(crate) fn is_zero(bytes: &[u8]) -> bool {
-    // In strides that compile to a few wide instructions each.
+    // Each 64-byte stride compiles to a few SIMD instructions.
     let mut strides = bytes.chunks_exact(64);
     strides.all(|stride| stride.iter().fold(0, |all, byte| all | byte) == 0)
         && strides.remainder().iter().all(|byte| *byte == 0)
@@ -42,8 +42,8 @@ pub(crate) fn data_runs(bytes: &[u8]) -> Vec<Range<usize>> {
     runs
 }
 
-/// The next range at or after `offset` that may hold data, before `end`; `None` when the rest is a
-/// hole. A block device does not know its holes, so that all of it may hold data.
+/// The next range between `offset` and `end` that may hold data, or `None` if the rest is a hole.
+/// Block devices do not report holes, so the whole range is returned for them.
 pub(crate) fn next_data(file: &File, offset: u64, end: u64) -> io::Result<Option<Range<u64>>> {
     if offset >= end {
         return Ok(None);
@@ -61,8 +61,8 @@ pub(crate) fn next_data(file: &File, offset: u64, end: u64) -> io::Result<Option
     Ok(Some(start..stop.min(end)))
 }
 
-/// Copies the content of `from` to `to`, which must be empty: by a reflink where the filesystem has
-/// them, else by copying what is not zeros. Returns false when `cancel` was set before the end.
+/// Copies `from` to the empty file `to`, with a reflink if supported and a sparse copy otherwise.
+/// Returns false if cancelled.
 pub(crate) fn copy(from: &File, to: &File, cancel: &AtomicBool) -> io::Result<bool> {
     match rustix::fs::ioctl_ficlone(to, from) {
         Ok(()) => return Ok(true),

@@ -7,8 +7,8 @@ use crate::free_space::FreeSpace;
 use crate::pool::{Pool, VolumeDraft, VolumeId, VolumeInfo};
 use crate::{PoolError, Result, sparse};
 
-/// Writes the content of a new volume in order. What is skipped reads as zeros. A writer that is
-/// dropped before [`finish`](Self::finish) leaves nothing behind.
+/// Writes a new volume sequentially. Skipped ranges read as zeros. Dropping the writer before
+/// [`finish`](Self::finish) discards the volume.
 #[derive(Debug)]
 pub struct VolumeWriter {
     draft: Box<dyn VolumeDraft>,
@@ -19,11 +19,10 @@ pub struct VolumeWriter {
 }
 
 impl VolumeWriter {
-    /// Begins a volume of `bytes`.
+    /// Starts a volume of `bytes`.
     ///
     /// # Errors
-    /// [`PoolError::Invalid`] for a size that is not accepted, [`PoolError::NoRoom`] for a full
-    /// pool.
+    /// [`PoolError::Invalid`] for an invalid size, [`PoolError::NoRoom`] for a full pool.
     pub fn new(pool: &Arc<dyn Pool>, bytes: u64) -> Result<Self> {
         let free_space = FreeSpace::of(pool)?;
         let draft = pool.draft_volume(bytes)?;

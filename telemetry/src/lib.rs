@@ -37,7 +37,7 @@ use tracing_subscriber::{
 pub use past::{PastSpan, with_span_id};
 pub use propagation::{TraceClient, TraceServer, TraceService, inject, set_parent, trace_parent};
 
-/// This build: the version of its packages, where it was made for them.
+/// The package version in a packaged build, otherwise the crate version.
 pub const VERSION: &str = match option_env!("DROVER_VERSION") {
     Some(version) => version,
     None => env!("CARGO_PKG_VERSION"),
@@ -49,7 +49,7 @@ pub const LOG_ONLY: &str = "drover_log_only";
 pub const ENV_LOG: &str = "DROVER_LOG";
 /// `compact` or `json`.
 pub const ENV_LOG_FORMAT: &str = "DROVER_LOG_FORMAT";
-/// OpenTelemetry's own name for the collector's address.
+/// OpenTelemetry's standard variable for the collector's address.
 pub const ENV_OTLP_ENDPOINT: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
 
 const LOG_FILTER_DEFAULT: &str = "info";
@@ -65,7 +65,7 @@ pub enum Error {
     Filter {
         /// The rejected value.
         value: String,
-        /// The parser's words.
+        /// The parser's error message.
         reason: String,
     },
     /// The log format is unknown.
@@ -91,18 +91,18 @@ pub enum Error {
     Exporter {
         /// The endpoint.
         value: String,
-        /// The exporter's words.
+        /// The exporter's error message.
         reason: String,
     },
     /// The thread that exports could not be started.
     #[error("cannot start the trace exporter: {0}")]
     Thread(#[from] std::io::Error),
-    /// Something else has set the process's subscriber before.
+    /// A global subscriber is already set.
     #[error("telemetry is already initialised in this process")]
     AlreadyInitialised,
 }
 
-/// Ends telemetry when dropped: spans that wait are sent, for at most 6 s.
+/// Shuts down telemetry on drop, flushing pending spans for at most 6 s.
 #[must_use = "dropping the guard ends the export of traces"]
 #[derive(Debug)]
 pub struct Guard {

@@ -25,9 +25,9 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// More connections wait to be accepted.
+/// Maximum concurrent connections. Further ones wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 8;
-/// A connection has this long for its one request.
+/// Timeout for a connection, which serves a single request.
 const SCRAPE_TIME_MAX: Duration = Duration::from_secs(10);
 /// Delay after `accept` fails for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -39,7 +39,7 @@ pub struct Scrape {
 }
 
 impl Scrape {
-    /// Adds a series: of a counter where the name ends in `_total`, otherwise of a gauge.
+    /// Adds a series: a counter if the name ends in `_total`, otherwise a gauge.
     pub fn add(
         &mut self,
         name: &'static str,
@@ -75,7 +75,7 @@ impl Scrape {
         family.mut_metric().push(metric);
     }
 
-    /// With this process's own figures, and all [`Durations`].
+    /// Encodes the scrape, adding process metrics and all [`Durations`].
     fn text(mut self) -> String {
         self.add(
             "drover_build_info",
@@ -105,7 +105,7 @@ impl Scrape {
     }
 }
 
-/// A histogram of times with `N` labels, for a `static`.
+/// A histogram of durations with `N` labels, usable as a `static`.
 #[derive(Debug)]
 pub struct Durations<const N: usize> {
     name: &'static str,
@@ -116,8 +116,7 @@ pub struct Durations<const N: usize> {
 }
 
 impl<const N: usize> Durations<N> {
-    /// With 15 buckets, of which the first ends at `least` and each further one at twice the one
-    /// before.
+    /// Creates a histogram with 15 buckets whose upper bounds double, starting at `least`.
     pub const fn new(
         name: &'static str,
         help: &'static str,
@@ -127,13 +126,12 @@ impl<const N: usize> Durations<N> {
         Self { name, help, labels, least, histogram: OnceLock::new() }
     }
 
-    /// Counts one time. The labels' values must be from a small set.
+    /// Records a duration. Label values must have low cardinality.
     pub fn observe(&self, values: [&str; N], time: Duration) {
         self.histogram().with_label_values(&values).observe(time.as_secs_f64());
     }
 
-    /// Shows a series with a count of 0: Prometheus sees no increase in a series that has just
-    /// appeared.
+    /// Initializes a series to 0, because Prometheus does not count a first sample as an increase.
     pub fn announce(&self, values: [&str; N]) {
         self.histogram().with_label_values(&values);
     }
@@ -191,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_tells_the_type_and_labels_stay_text() {
+    fn the_name_selects_the_type_and_labels_are_escaped() {
         let mut scrape = Scrape::default();
         scrape.add("a_total", "A", &[("name", "x\"} 1\nb")], 2);
         scrape.add("b_bytes", "B", &[], 3);

@@ -95,7 +95,7 @@ fn check(endpoint: &str) -> Result<http::Uri, Error> {
 mod tests {
     use super::check;
 
-    /// What is accepted, and that a refusal names the field, the value and what would do.
+    /// Valid endpoints are accepted. Errors name the field, the value and the expected form.
     #[test]
     fn endpoints() {
         assert!(check("http://127.0.0.1:4317").is_ok());

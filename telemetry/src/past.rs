@@ -20,17 +20,17 @@ thread_local! {
 /// A span that has ended.
 #[derive(Debug)]
 pub struct PastSpan<'a> {
-    /// The span that it is part of, as a W3C `traceparent`.
+    /// The parent span, as a W3C `traceparent`.
     pub parent: &'a str,
     /// The span name.
     pub name: &'a str,
-    /// Its beginning and its end.
+    /// The start and end times.
     pub time: Range<SystemTime>,
-    /// Its id, where children were given that beforehand by [`with_span_id`].
+    /// The span id, if children already refer to it through [`with_span_id`].
     pub id: Option<u64>,
     /// Names and values.
     pub attributes: &'a [(&'static str, &'a str)],
-    /// Why it has failed; empty if it has not.
+    /// The error message; empty on success.
     pub error: &'a str,
 }
 
@@ -60,7 +60,7 @@ impl<'a> PastSpan<'a> {
     }
 }
 
-/// The `traceparent` of another span of the same trace; empty where the given one is.
+/// Replaces the span id in a `traceparent`. An empty input stays empty.
 pub fn with_span_id(trace_parent: &str, id: u64) -> String {
     match trace_parent.split('-').collect::<Vec<_>>()[..] {
         [version, trace, _, flags] => format!("{version}-{trace}-{id:016x}-{flags}"),
@@ -68,7 +68,7 @@ pub fn with_span_id(trace_parent: &str, id: u64) -> String {
     }
 }
 
-/// Random ids, but for a [`PastSpan`] that has its own.
+/// Generates random ids, unless a [`PastSpan`] specifies its own.
 #[derive(Debug)]
 pub(crate) struct Ids;
 

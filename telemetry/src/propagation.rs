@@ -27,19 +27,19 @@ pub(crate) fn install() {
     global::set_text_map_propagator(TraceContextPropagator::new());
 }
 
-/// Writes the current span into a call's metadata, so that what the server does becomes part of
-/// the caller's trace. Does nothing where traces are not exported.
+/// Writes the current span into a call's metadata, so that the server's spans join the caller's
+/// trace. Does nothing if traces are not exported.
 pub fn inject(metadata: &mut MetadataMap) {
     let context = Span::current().context();
     global::get_text_map_propagator(|p| p.inject_context(&context, &mut Metadata(metadata)));
 }
 
-/// The current span as the header's value; None where traces are not exported.
+/// The current span as a `traceparent` value, or `None` if traces are not exported.
 pub fn trace_parent() -> Option<String> {
     header_of(&Span::current().context())
 }
 
-/// Makes a new span the child of the one that the header's value names.
+/// Sets the parent of a new span from a `traceparent` value.
 pub fn set_parent(span: &Span, trace_parent: &str) {
     if let Some(parent) = context_of(trace_parent) {
         // Fails only where no layer exports spans.
@@ -74,10 +74,10 @@ impl Interceptor for TraceClient {
     }
 }
 
-/// A server's layer that runs each call in a span named after its method, a child of the caller's
-/// span when the call carries one: `Server::builder().layer(TraceServer)`.
+/// A server layer that runs each call in a span named after its method, as a child of the caller's
+/// span if there is one: `Server::builder().layer(TraceServer)`.
 ///
-/// The span lasts until the response's head: for a stream, until it is open.
+/// The span ends with the response headers, so it covers only the opening of a stream.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TraceServer;
 
@@ -141,7 +141,7 @@ fn call_span<B>(request: &http::Request<B>) -> Span {
     span
 }
 
-/// A call that fails at once has its status in the head; 0 otherwise.
+/// Records the status from the response headers if the call failed immediately, otherwise 0.
 fn record_status(span: &Span, head: &http::HeaderMap) {
     let status = head.get("grpc-status").and_then(|s| s.to_str().ok()?.parse::<i64>().ok());
     span.record("rpc.grpc.status_code", status.unwrap_or(0));

@@ -58,7 +58,7 @@ fn attribute<'a>(span: &'a Span, key: &str) -> Option<&'a Value> {
     span.attributes.iter().find(|a| a.key == key)?.value.as_ref()?.value.as_ref()
 }
 
-/// One test: a process has one subscriber.
+/// This is a single test because a process can have only one subscriber.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_call_is_one_trace_at_the_collector() {
     let (collector, mut exported) = collector().await;
@@ -81,7 +81,7 @@ async fn a_call_is_one_trace_at_the_collector() {
     .instrument(tracing::info_span!("drain", node = "host1"))
     .await;
 
-    // The guard sends what waits; the batch's own schedule (5 s) has no part in it.
+    // Dropping the guard flushes pending spans without waiting for the 5 s batch interval.
     tokio::task::spawn_blocking(move || drop(guard)).await.unwrap();
     let mut spans = Vec::new();
     while spans.len() < 3 {

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 #[tokio::test]
-async fn the_end_does_not_hang() {
+async fn shutdown_does_not_hang() {
     // Accepts connections and never answers.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());

@@ -13,10 +13,10 @@ const DEPTH_MAX: usize = 64;
 /// The users that a cloud-config text defines (`users`, `user`).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DefinedUsers {
-    /// The image's own default user is among them. cloud-init gives the domain's SSH keys to this
-    /// user alone.
+    /// Whether the image's default user is included. cloud-init installs the domain's SSH keys only
+    /// for that user.
     pub has_default: bool,
-    /// The others that have a shell and no SSH key of their own.
+    /// Other users that have a shell but no SSH key.
     pub without_key: Vec<String>,
 }
 
@@ -48,7 +48,7 @@ pub(crate) fn users(text: &str) -> Option<DefinedUsers> {
             ("users", Event::SequenceStart(..)) => users = Some(events.users()?),
             // Describes the default user, and adds it to the others.
             ("user", value) => {
-                has_default = !matches!(value, Event::Scalar(text, ..) if is_nothing(text));
+                has_default = !matches!(value, Event::Scalar(text, ..) if is_null_or_false(text));
                 events.skip(value)?;
             }
             _ => events.skip(&value)?,
@@ -74,7 +74,7 @@ pub(crate) fn syntax_error(text: &str) -> Option<(usize, String)> {
         let cause = match event {
             Event::StreamEnd => return None,
             _ if documents > 1 => "a second document begins",
-            Event::Scalar(text, ..) if is_nothing(&text) => continue,
+            Event::Scalar(text, ..) if is_null_or_false(&text) => continue,
             Event::Scalar(..) | Event::SequenceStart(..) if !has_mapping => "expected `key: value`",
             _ => continue,
         };
@@ -82,14 +82,14 @@ pub(crate) fn syntax_error(text: &str) -> Option<(usize, String)> {
     }
 }
 
-fn is_nothing(scalar: &str) -> bool {
+fn is_null_or_false(scalar: &str) -> bool {
     ["", "~", "null", "false"].contains(&scalar.to_ascii_lowercase().as_str())
 }
 
 struct Events<'a>(Parser<'a, StrInput<'a>>);
 
 impl<'a> Events<'a> {
-    /// `None` at an error of syntax.
+    /// Returns `None` on a syntax error.
     fn next(&mut self) -> Option<Event<'a>> {
         Some(self.0.next_event()?.ok()?.0)
     }
@@ -197,7 +197,7 @@ write_files:
         assert_eq!(found, Some(DefinedUsers { has_default: false, without_key }));
     }
 
-    /// As cloud-init's `ug_util` finds it.
+    /// Matches cloud-init's `ug_util`.
     #[test]
     fn the_default_user_has_several_spellings() {
         for text in [
@@ -214,9 +214,9 @@ write_files:
         assert_eq!(nobody, DefinedUsers::default());
     }
 
-    /// Neither a text that is no YAML nor one that unfolds without end costs anything.
+    /// Invalid YAML, deep nesting and alias bombs are all handled cheaply.
     #[test]
-    fn other_text_says_nothing() {
+    fn other_text_defines_no_users() {
         let deep = format!("a: {}", "[".repeat(60_000));
         let bomb = "a: &a [x,x]\nb: &b [*a,*a]\nc: [*b,*b]\n";
         for text in ["", "hello", "- users", "packages: [x]", "users: [", "users: a,b", &deep, bomb]

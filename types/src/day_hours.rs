@@ -25,7 +25,7 @@ impl DayHours {
     }
 }
 
-/// `22`, `22:30`.
+/// Parses `22` or `22:30` into minutes since midnight.
 fn time(text: &str) -> Option<i64> {
     let (hour, minute) = text.trim().split_once(':').unwrap_or_else(|| (text.trim(), "0"));
     let (hour, minute): (i64, i64) = (hour.parse().ok()?, minute.parse().ok()?);
@@ -37,7 +37,7 @@ impl FromStr for DayHours {
     type Err = Rejection;
 
     fn from_str(text: &str) -> Result<Self, Rejection> {
-        // A range is also typed with a longer dash.
+        // Also accept an en dash or em dash.
         let ends = text.split_once(['-', '–', '—']).and_then(|(a, b)| Some((time(a)?, time(b)?)));
         match ends {
             Some((from, to)) if from != to => Ok(Self { from, to: to % DAY_MINUTES }),

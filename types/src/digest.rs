@@ -72,7 +72,7 @@ impl<const BYTES: usize> FromStr for Checksum<BYTES> {
             return Err(rejection(""));
         }
         if digits.len() != Self::DIGITS {
-            return Err(rejection(other_sum(digits.len())));
+            return Err(rejection(algorithm_hint(digits.len())));
         }
         let mut sum = [0; BYTES];
         hex::decode_to_slice(digits, &mut sum).map_err(|_| rejection(""))?;
@@ -95,7 +95,7 @@ fn without_label(line: &str, bits: usize) -> &str {
 }
 
 /// A hint that names the algorithm whose digests have this length.
-fn other_sum(digits: usize) -> &'static str {
+fn algorithm_hint(digits: usize) -> &'static str {
     match digits {
         32 => " (an MD5)",
         40 => " (a SHA-1)",
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn another_text_is_refused_with_what_it_is() {
+    fn invalid_checksums_are_rejected_with_a_hint() {
         let sha512 = SHA256.repeat(2);
         for (text, says) in [
             ("", "(empty)"),

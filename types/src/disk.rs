@@ -21,7 +21,7 @@ impl DiskBytes {
     /// The limit of ext4 with 4 KiB blocks.
     pub const MAX: u64 = 16 << 40;
 
-    /// The number.
+    /// The size in bytes.
     #[must_use]
     pub const fn get(self) -> u64 {
         self.0

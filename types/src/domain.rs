@@ -8,7 +8,7 @@ use crate::{MIB, Rejection};
 pub const INTERFACES_MAX: usize = 4;
 /// Maximum number of addresses per interface.
 pub const ADDRESSES_MAX: usize = 16;
-/// Longest kernel command line, bytes: x86's COMMAND_LINE_SIZE without the final zero.
+/// Maximum kernel command line length: x86's `COMMAND_LINE_SIZE` without the terminating NUL.
 pub const COMMAND_LINE_BYTES_MAX: usize = 2047;
 /// Default time allowed for a guest shutdown.
 pub const GRACE_DEFAULT: Duration = Duration::from_secs(60);
@@ -23,7 +23,7 @@ impl Vcpus {
     /// Maximum per domain.
     pub const MAX: u32 = 64;
 
-    /// The number.
+    /// The vCPU count.
     #[must_use]
     pub const fn get(self) -> u32 {
         self.0
@@ -51,7 +51,7 @@ impl MemoryBytes {
     /// Guest-physical addresses stay below 2^40, which every CPU can address.
     pub const MAX: u64 = 1 << 39;
 
-    /// The number.
+    /// The size in bytes.
     #[must_use]
     pub const fn get(self) -> u64 {
         self.0
@@ -103,7 +103,7 @@ impl CommandLine {
 pub struct NodePath(String);
 
 impl NodePath {
-    /// PATH_MAX without the final zero.
+    /// `PATH_MAX` without the terminating NUL.
     const BYTES_MAX: usize = 4095;
 
     /// Checks the syntax of a path. Only the node can check that the file exists.
@@ -133,7 +133,7 @@ impl NodePath {
 pub struct BridgeName(String);
 
 impl BridgeName {
-    /// Linux' IFNAMSIZ without the final zero.
+    /// Linux's `IFNAMSIZ` without the terminating NUL.
     const BYTES_MAX: usize = 15;
 
     /// Checks the syntax of a name. Only the node can check that the bridge exists.
@@ -196,7 +196,7 @@ impl GuestUser {
     }
 }
 
-/// The password of a user inside a guest. It is never shown, neither here nor in a rejection.
+/// A guest user's password. It never appears in `Debug` output or errors.
 #[derive(Clone, PartialEq, Eq)]
 pub struct GuestPassword(String);
 
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_that_a_node_would_refuse() {
+    fn invalid_paths_and_names_are_rejected() {
         for bad in ["", "vmlinuz", "/boot/../etc/shadow", "/boot/\0"] {
             assert!(NodePath::parse(bad).is_err(), "{bad:?}");
         }

@@ -31,7 +31,7 @@ pub struct PortRange {
 impl FromStr for PortRange {
     type Err = Rejection;
 
-    /// `443`, `8000-8010`, or `8000:8010` as iptables has it.
+    /// Parses `443`, `8000-8010`, or the iptables form `8000:8010`.
     fn from_str(text: &str) -> Result<Self, Rejection> {
         let rejection =
             || Rejection::new(text, "a port from 1 to 65535, or a range such as 8000-8010");

@@ -9,10 +9,10 @@ use crate::Rejection;
 pub struct HostName(String);
 
 impl HostName {
-    /// Longest name, bytes: Linux' HOST_NAME_MAX. Some distributions set the whole name, not only
-    /// its first part.
+    /// Maximum length: Linux's `HOST_NAME_MAX`. Some distributions use the fully qualified name as
+    /// the kernel host name.
     pub const BYTES_MAX: usize = 64;
-    /// Longest part between two dots, bytes: RFC 1035.
+    /// Maximum label length (RFC 1035).
     const LABEL_BYTES_MAX: usize = 63;
 
     /// Parses a name, converting it to lowercase and removing a trailing dot.

@@ -18,7 +18,7 @@ impl ImageUrl {
     /// A length limit that common servers and proxies support.
     const BYTES_MAX: usize = 4096;
 
-    /// The URL in its parts.
+    /// The parsed URL.
     #[must_use]
     pub const fn uri(&self) -> &Uri {
         &self.0
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_node_fetches_is_refused() {
+    fn unsupported_urls_are_rejected() {
         let long = format!("http://h/{}", "x".repeat(ImageUrl::BYTES_MAX));
         for text in
             ["", "disk.raw", "/etc/shadow", "file:///etc/shadow", "ftp://h/f", "http://", &long]

@@ -10,7 +10,7 @@ use crate::Rejection;
 pub struct MacAddress([u8; 6]);
 
 impl MacAddress {
-    /// The six bytes in the order in which they go over the wire.
+    /// The six bytes in network order.
     #[must_use]
     pub const fn bytes(self) -> [u8; 6] {
         self.0

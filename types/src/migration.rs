@@ -58,7 +58,7 @@ impl MigrationLimits {
     pub const TOTAL_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
     /// The transfer rate assumed for the default time limit, unless the bandwidth limit is lower.
     pub const RATE_MIN: u64 = 10 << 20;
-    /// Bytes sent, in multiples of the domain's memory and disks.
+    /// The default transfer limit, as a multiple of the domain's memory and disk size.
     const BYTES_DEFAULT_FACTOR: u64 = 8;
 
     /// The limits for a domain of this size.
@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_asked_for_has_a_default() {
+    fn unset_limits_use_defaults() {
         let limits = MigrationLimits::new(MigrationRequest::default(), 1 << 30, 10 << 30).unwrap();
         assert_eq!(limits.downtime, Duration::from_millis(100));
         assert_eq!(limits.rounds_max, 30);
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_out_of_its_range_is_named() {
+    fn range_errors_name_the_field() {
         let field = |request| MigrationLimits::new(request, 0, 0).unwrap_err().field;
         let none = MigrationRequest::default();
         assert_eq!(

@@ -183,7 +183,7 @@ mod tests {
         }
         assert_eq!(disk_bytes("1.5G"), Ok(3 * GIB / 2));
         assert_eq!(disk_bytes("1048576"), Ok(1 << 20));
-        // The only sizes that decimal units can make: 2,048 * 10^9 is a multiple of 1 MiB.
+        // A rare ambiguous case: 2,048 * 10^9 is also a multiple of 1 MiB.
         assert_eq!(disk_bytes("2048G"), Ok(2048 * GIB));
         assert!(disk_bytes("2048GB").unwrap_err().contains("write 2048GiB"));
     }

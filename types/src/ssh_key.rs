@@ -103,7 +103,7 @@ impl SshKey {
         }
     }
 
-    /// The line, with blanks as its only white space.
+    /// The line, with all whitespace normalized to spaces.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.line
@@ -133,8 +133,8 @@ impl SshKey {
     }
 }
 
-/// The types that OpenSSH makes, and how many fields follow the type's name in a key (RFC 4253, 5656,
-/// 8709 and OpenSSH's PROTOCOL.u2f).
+/// OpenSSH key types and the number of fields that follow the type name (RFC 4253, 5656, 8709 and
+/// OpenSSH's PROTOCOL.u2f).
 const KINDS: [(&str, usize); 8] = [
     ("ssh-ed25519", 1),
     ("ssh-rsa", 2),
@@ -176,12 +176,13 @@ fn is_private(line: &str) -> bool {
         || (line.starts_with("----") && line.contains("PRIVATE KEY"))
 }
 
-/// Whether a character may stand in YAML as itself.
+/// Whether a character may appear unescaped in YAML.
 fn is_text(c: char) -> bool {
     !c.is_control() && !matches!(c, '\u{fffe}' | '\u{ffff}')
 }
 
-/// A type, and the key in base64, which begins with the type's name and its length.
+/// Whether the text is a key type followed by a base64 blob, which starts with the length-prefixed
+/// type name.
 fn is_key(text: &str) -> bool {
     let is_base64 = |b: u8| b.is_ascii_alphanumeric() || b"+/=".contains(&b);
     let mut words = text.split_ascii_whitespace();
@@ -190,11 +191,11 @@ fn is_key(text: &str) -> bool {
         return false;
     }
     // `flaw` reports a damaged key of a known type.
-    is_known(kind) || BASE64_STANDARD.decode(key).is_ok_and(|key| names(kind, &key))
+    is_known(kind) || BASE64_STANDARD.decode(key).is_ok_and(|key| has_key_type(kind, &key))
 }
 
-/// Whether a key is of this type, which has a short name too: `RSA` is `ssh-rsa`.
-fn names(kind: &str, key: &[u8]) -> bool {
+/// Whether the key has this type. Short names are accepted: `RSA` means `ssh-rsa`.
+fn has_key_type(kind: &str, key: &[u8]) -> bool {
     let Some(inner) = Fields(key).next().and_then(|inner| str::from_utf8(inner).ok()) else {
         return false;
     };
@@ -202,7 +203,7 @@ fn names(kind: &str, key: &[u8]) -> bool {
     inner == kind || (["rsa", "ecdsa", "ed25519"].contains(&&*kind) && inner.contains(&kind))
 }
 
-/// Where the options end: at the first blank outside of quotes.
+/// The end of the options: the first unquoted space.
 fn options_end(line: &str) -> Option<usize> {
     let (mut quoted, mut escaped) = (false, false);
     line.bytes().position(|b| {
@@ -290,9 +291,9 @@ mod tests {
         format!("ssh-ed25519 {BLOB} ann@desk")
     }
 
-    /// Each of these logs somebody in with OpenSSH.
+    /// OpenSSH accepts each of these lines for login.
     #[test]
-    fn lines_that_sshd_takes_are_taken() {
+    fn lines_valid_for_sshd_are_accepted() {
         let key = key();
         for options in [
             "",
@@ -310,7 +311,7 @@ mod tests {
             SshKey::parse(&tabs).unwrap().as_str(),
             format!("no-pty ssh-ed25519 {BLOB} ann")
         );
-        // Its short name, and a type of tomorrow.
+        // A short type name, and an unknown future type.
         for line in [&format!("ED25519 {BLOB}"), "ssh-new AAAAB3NzaC1uZXc="] {
             assert_eq!(SshKey::parse(line).unwrap().flaw(), None);
         }
@@ -343,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_was_cut_short_is_told() {
+    fn a_truncated_key_is_reported() {
         for (line, flaw) in [
             (format!("ssh-ed25519 {}", &BLOB[..60]), "is damaged or truncated"),
             (format!("ssh-ed25519 {}", &BLOB[..61]), "is damaged or truncated"),

@@ -13,12 +13,12 @@ use crate::{FieldError, Rejection, cidr::Cidr};
 
 const ADDRESS_SYNTAX: &str = "an IPv4 or IPv6 unicast address, such as 10.0.0.5 or 2001:db8::5";
 
-/// An address that one interface can have: no multicast, loopback or unspecified address.
+/// An address assignable to an interface: not multicast, loopback or unspecified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct InterfaceAddress(IpAddr);
 
 impl InterfaceAddress {
-    /// The address as the standard library has it.
+    /// The address as an `IpAddr`.
     #[must_use]
     pub const fn ip(self) -> IpAddr {
         self.0
@@ -48,7 +48,7 @@ impl TryFrom<IpAddr> for InterfaceAddress {
 
     fn try_from(address: IpAddr) -> Result<Self, Rejection> {
         let address = address.to_canonical();
-        if is_for_interfaces(address) {
+        if is_assignable(address) {
             return Ok(Self(address));
         }
         Err(Rejection::new(address, ADDRESS_SYNTAX))
@@ -109,9 +109,9 @@ impl Subnet {
         first..=first | host_bits(self.network, self.prefix_length)
     }
 
-    /// The numbers of the addresses that interfaces can have: without the network address and the
-    /// broadcast address (IPv4), without the routers' anycast address (IPv6, RFC 4291, 2.6.1).
-    /// Subnets of one or two addresses have none of these (RFC 3021, RFC 6164).
+    /// The assignable addresses, as numbers. Excludes the IPv4 network and broadcast addresses and
+    /// the IPv6 subnet-router anycast address (RFC 4291, 2.6.1). Subnets of one or two addresses
+    /// reserve none (RFC 3021, RFC 6164).
     #[must_use]
     pub fn interface_addresses(self) -> RangeInclusive<u128> {
         let (first, last) = self.addresses().into_inner();
@@ -122,7 +122,7 @@ impl Subnet {
         }
     }
 
-    /// Whether it has the address.
+    /// Whether the subnet contains the address.
     #[must_use]
     pub fn contains(self, address: InterfaceAddress) -> bool {
         self.addresses().contains(&address.number())
@@ -156,7 +156,7 @@ impl FromStr for Subnet {
             IpAddr::V4(_) => Self::IPV4_PREFIX_MIN,
             IpAddr::V6(_) => Self::IPV6_PREFIX_MIN,
         };
-        if prefix_length < shortest || !is_for_interfaces(address) || is_link_local(address) {
+        if prefix_length < shortest || !is_assignable(address) || is_link_local(address) {
             return Err(rejection());
         }
         let network = cidr.network();
@@ -247,20 +247,19 @@ impl AddressPool {
         self.gateway
     }
 
-    /// The first address that is given to an interface.
+    /// The first allocatable address.
     #[must_use]
     pub fn first(&self) -> IpAddr {
         address(self.first)
     }
 
-    /// The last address that is given to an interface.
+    /// The last allocatable address.
     #[must_use]
     pub fn last(&self) -> IpAddr {
         address(self.last)
     }
 
-    /// The [numbers](InterfaceAddress::number) of the addresses that are given to interfaces. The
-    /// gateway's may be among them.
+    /// The allocation range as [numbers](InterfaceAddress::number). It may include the gateway.
     #[must_use]
     pub const fn addresses(&self) -> RangeInclusive<u128> {
         self.first..=self.last
@@ -308,7 +307,7 @@ fn number(address: IpAddr) -> u128 {
     ip.into()
 }
 
-/// Undoes [`number`].
+/// The inverse of [`number`].
 fn address(number: u128) -> IpAddr {
     IpAddr::V6(Ipv6Addr::from(number)).to_canonical()
 }
@@ -319,9 +318,9 @@ fn host_bits(address: IpAddr, prefix_length: u8) -> u128 {
     (1 << (length - prefix_length)) - 1
 }
 
-/// Whether a machine can have the address: neither 0.0.0.0/8, 127.0.0.0/8, 224.0.0.0/3 nor ::/16
-/// (loopback, unspecified, IPv4 in IPv6) and ff00::/8.
-fn is_for_interfaces(address: IpAddr) -> bool {
+/// Whether the address is assignable: not in 0.0.0.0/8, 127.0.0.0/8, 224.0.0.0/3, ff00::/8 or ::/16
+/// (loopback, unspecified, IPv4-mapped).
+fn is_assignable(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(ip) => matches!(ip.octets()[0], 1..=126 | 128..=223),
         IpAddr::V6(ip) => ip.segments()[0] != 0 && !ip.is_multicast(),
@@ -416,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn some_addresses_of_a_subnet_are_no_interfaces() {
+    fn reserved_addresses_are_not_assignable() {
         for (text, first, last) in [
             ("10.0.0.0/24", "10.0.0.1", "10.0.0.254"),
             ("10.0.0.0/30", "10.0.0.1", "10.0.0.2"),
@@ -444,9 +443,9 @@ mod tests {
         }
     }
 
-    /// Where the gateway lies says whom interfaces reach directly.
+    /// The gateway's location determines the on-link prefix.
     #[test]
-    fn a_gateway_elsewhere_leaves_each_address_alone() {
+    fn a_gateway_outside_the_subnet_gives_host_prefixes() {
         for (subnet, gateway, prefix_length) in [
             ("10.0.0.0/24", "", 24),
             ("10.0.0.0/24", "10.0.0.1", 24),
@@ -482,7 +481,7 @@ mod tests {
         }
     }
 
-    /// A /64 with a million addresses in use is not walked.
+    /// A million used addresses in a /64 are skipped without a linear scan.
     #[test]
     fn the_lowest_free_address_is_found_in_few_steps() {
         let pool = AddressPool::new("2001:db8::/64", "", "", "").unwrap();

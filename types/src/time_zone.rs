@@ -30,7 +30,7 @@ impl TimeZone {
 impl FromStr for TimeZone {
     type Err = Rejection;
 
-    /// In any letter case.
+    /// Parses an IANA name, ignoring case.
     fn from_str(text: &str) -> Result<Self, Rejection> {
         TimeZoneDatabase::bundled().get(text.trim()).map(Self).map_err(|_| {
             Rejection::new(text, "a time zone's IANA name such as Europe/Berlin or UTC")
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_zone_is_found_by_its_name_and_knows_its_summers() {
+    fn zones_are_parsed_and_apply_daylight_saving_time() {
         let berlin: TimeZone = " europe/berlin".parse().unwrap();
         assert_eq!(berlin.to_string(), "Europe/Berlin");
         // 2026-01-01 and 2026-07-01.

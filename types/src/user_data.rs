@@ -28,18 +28,18 @@ pub enum UserDataFormat {
 }
 
 impl UserData {
-    /// Longest text, bytes.
+    /// Maximum size in bytes.
     pub const BYTES_MAX: usize = 64 << 10;
     /// Largest file that is read: UTF-16 and base64 take more bytes than the text itself.
     pub const FILE_BYTES_MAX: usize = 4 * Self::BYTES_MAX;
     /// The first line of cloud-config.
     pub const CLOUD_CONFIG_LINE: &str = "#cloud-config";
 
-    /// Reads user data as people save it: UTF-8 or UTF-16 with a byte-order mark, lines that end in
-    /// CR LF, packed with gzip, and base64 of any of these, as EC2's and OpenStack's tools want it.
+    /// Decodes user data. Accepts UTF-8 or UTF-16, a byte-order mark, CRLF line endings, gzip, and
+    /// base64 of any of these, as used by EC2 and OpenStack tools.
     ///
     /// # Errors
-    /// The data is not text, is damaged, or is longer than [`Self::BYTES_MAX`].
+    /// The data is not text, is corrupt, or is longer than [`Self::BYTES_MAX`].
     pub fn read(bytes: &[u8]) -> Result<Self, Rejection> {
         if bytes.len() > Self::FILE_BYTES_MAX {
             return Err(too_long());
@@ -54,7 +54,7 @@ impl UserData {
         if data.0.len() > Self::BYTES_MAX { Err(too_long()) } else { Ok(data) }
     }
 
-    /// Without base64; the length is still to be checked.
+    /// Decodes everything except base64. The caller checks the length.
     fn plain(bytes: &[u8]) -> Result<Self, Rejection> {
         let unpacked;
         let bytes = match bytes.starts_with(GZIP) {
@@ -105,8 +105,8 @@ impl UserData {
         }
     }
 
-    /// The users that the text defines; `None` when it leaves them as the image has them, or is of
-    /// a kind that only cloud-init itself can read, such as a template.
+    /// The users that the text defines. `None` if it keeps the image's users, or has a format that
+    /// only cloud-init can parse, such as a template.
     #[must_use]
     pub fn users(&self) -> Option<DefinedUsers> {
         cloud_config::users(self.cloud_config()?)
@@ -127,8 +127,8 @@ impl UserData {
         first.eq_ignore_ascii_case(Self::CLOUD_CONFIG_LINE).then_some(&self.0)
     }
 
-    /// Whether it seems to define users in a part that only cloud-init itself can read, such as a
-    /// template or a MIME part: [`Self::users`] does not know them.
+    /// Whether the text appears to define users where [`Self::users`] cannot find them, such as in
+    /// a template or a MIME part.
     #[must_use]
     pub fn may_define_other_users(&self) -> bool {
         let is_users = |line: &str| {
@@ -141,10 +141,10 @@ impl UserData {
             && self.0.lines().any(is_users)
     }
 
-    /// The same with `#cloud-config` as its first line.
+    /// Returns a copy with `#cloud-config` prepended.
     ///
     /// # Errors
-    /// With it the text is too long.
+    /// The result is too long.
     pub fn with_first_line(&self) -> Result<Self, Rejection> {
         let text = format!("{}\n{}", Self::CLOUD_CONFIG_LINE, self.0);
         if text.len() > Self::BYTES_MAX { Err(too_long()) } else { Ok(Self(text)) }
@@ -197,8 +197,8 @@ fn from_base64(text: &str) -> Option<Vec<u8>> {
     ENGINE.decode(compact).ok()
 }
 
-/// Whether it is a mapping whose keys are all cloud-config's. Other software has configurations in
-/// YAML as well: they have keys of their own.
+/// Whether the text is a mapping with only cloud-config keys. This excludes YAML meant for other
+/// software.
 fn is_cloud_config(text: &str) -> bool {
     let is_content = |line: &&str| {
         let outer = line.starts_with(|c: char| !c.is_whitespace() && !"#-".contains(c));
@@ -214,8 +214,8 @@ fn is_cloud_config(text: &str) -> bool {
         })
 }
 
-/// Of cloud-init's schema (`schema-cloud-config-v1.json` of 26.1), without `version`, which many
-/// other formats have, and with names of 20.4.
+/// Top-level keys of cloud-init's schema (`schema-cloud-config-v1.json` in 26.1), plus those of
+/// 20.4. `version` is omitted because many other formats use it.
 const CLOUD_CONFIG_KEYS: &str = "
     allow_public_ssh_keys ansible apk_repos apt apt_mirror apt_pipelining
     apt_preserve_sources_list apt_proxy apt_reboot_if_required apt_sources apt_update
@@ -271,9 +271,9 @@ mod tests {
         }
     }
 
-    /// What is no mistake stays as it is.
+    /// Text that needs no normalization is unchanged.
     #[test]
-    fn text_that_is_meant_stays() {
+    fn valid_text_is_unchanged() {
         let with_cr = "#!/bin/sh\nprintf 'a\r\n'\n";
         let other = "{\"ignition\": {\"version\": \"3.4.0\"}}";
         for text in ["", "test", "c2VjcmV0Cg==", with_cr, other, "\0---\nx: y\n\u{feff}"] {
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_says_why() {
+    fn invalid_data_is_rejected_with_a_reason() {
         let long = "#".repeat(UserData::BYTES_MAX + 1);
         let bomb = gzip(&vec![b'#'; 8 << 20]);
         let mut damaged = gzip(CONFIG.as_bytes());
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn first_lines_are_told_apart_as_cloud_init_does() {
+    fn formats_are_classified_as_by_cloud_init() {
         use UserDataFormat::{CloudConfigWithoutFirstLine, Known, Unknown};
         let mime = "From nobody Mon Jan  1\nContent-Type: multipart/mixed; boundary=x\n\
                     MIME-Version: 1.0\n\n--x\n";

@@ -23,7 +23,7 @@ mod tests;
 pub use disk::{DiskConfig, DiskLimits, HOT_PLUG_SLOTS, validate_limits, xen_disk_in_slot};
 pub use drover_types::MacAddress;
 
-/// Longest interface name, bytes: Linux's IFNAMSIZ without the final zero.
+/// Maximum interface name length: Linux's `IFNAMSIZ` without the terminating NUL.
 const TAP_NAME_BYTES_MAX: usize = 15;
 /// Largest configuration file, bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -59,7 +59,7 @@ pub enum OnReboot {
     /// Start again in the same process.
     #[default]
     Restart,
-    /// End the VMM with the exit reason `reboot`.
+    /// Exit the VMM with the reason `reboot`.
     Stop,
 }
 
@@ -71,7 +71,7 @@ pub struct DomainConfig {
     pub uid: String,
     /// `domains/{id}`, for display.
     pub name: String,
-    /// The epoch under which this VMM runs it (for `--incoming`: will run it).
+    /// The epoch in which this VMM runs the domain, or will run it with `--incoming`.
     pub epoch: u64,
     /// 1 to [`Vcpus::MAX`].
     pub vcpus: u32,
@@ -91,8 +91,9 @@ pub struct DomainConfig {
     /// domain starts. Not read with `--incoming`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub boot_disk: Option<BootDiskConfig>,
-    /// Firmware that boots what is on `disks`. With `boot_disk` it is only used when no kernel can
-    /// be loaded from there, and never with `--incoming`. Such a machine has the hardware of a PC.
+    /// Firmware that boots from `disks`, on a machine with PC hardware. With `boot_disk`, it is
+    /// only a fallback if no kernel can be loaded from that disk, and is never used with
+    /// `--incoming`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub firmware: Option<FirmwareConfig>,
     /// The kernel's command line, validated by [`CommandLine`]; with `boot_disk`,
@@ -105,8 +106,7 @@ pub struct DomainConfig {
     /// Expose Xen's hypercalls. Only for a kernel that the VMM loads.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub xen: bool,
-    /// The time zone of the hardware clock that a machine with firmware has, as the IANA names it.
-    /// None: UTC.
+    /// The IANA time zone of the hardware clock in a machine with firmware. Defaults to UTC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub clock_zone: Option<String>,
     /// At most [`INTERFACES_MAX`], in the order in which the guest finds them.
@@ -138,8 +138,8 @@ pub struct DomainConfig {
 pub struct BootDiskConfig {
     /// A raw image or a block device.
     pub path: PathBuf,
-    /// The entry's root is on this disk, whatever other disks hold: a `root=` by UUID or label is
-    /// looked up here and becomes the disk's device. It must be one of `disks`.
+    /// Forces the boot entry's root onto this disk, regardless of other disks: a `root=` UUID or
+    /// label is resolved on this disk and replaced by the device name. The disk must be in `disks`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub own_root: bool,
 }
@@ -155,8 +155,8 @@ pub enum FirmwareConfig {
     },
     /// UEFI.
     Uefi(UefiConfig),
-    /// With `boot_disk` only: the one that this disk has a boot loader for. The node may lack
-    /// either.
+    /// Selects the firmware for which `boot_disk` has a boot loader. Requires `boot_disk`. Either
+    /// firmware may be missing on the node.
     #[serde(rename = "by_disk")]
     ByDisk {
         /// SeaBIOS for QEMU, which is preferred.
@@ -174,10 +174,10 @@ pub enum FirmwareConfig {
 pub struct UefiConfig {
     /// The firmware's code.
     pub code: PathBuf,
-    /// The variables of a new domain.
+    /// The initial UEFI variables for a new domain.
     pub variables: PathBuf,
-    /// The volume that keeps this domain's. It gets the new domain's when it is blank. None:
-    /// changes are lost when the guest is reset or ends.
+    /// The volume that persists the domain's variables, initialized from `variables` if blank. If
+    /// `None`, changes are lost when the guest resets or stops.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store: Option<DiskConfig>,
 }
@@ -319,7 +319,7 @@ impl DomainConfig {
         Ok(())
     }
 
-    /// Inserts a disk at its place in the order; returns its index.
+    /// Inserts a disk in slot order and returns its index.
     pub fn insert_disk(&mut self, disk: DiskConfig) -> usize {
         let index = self.disks.partition_point(|other| other.slot <= disk.slot);
         self.disks.insert(index, disk);

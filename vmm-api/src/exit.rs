@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 /// Name of the exit record in the domain's state directory.
 const EXIT_FILE: &str = "exit.json";
 
-/// Why a VMM has ended.
+/// The reason a VMM exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ExitReason {
     /// The guest powered off.
     Shutdown,
-    /// The guest rebooted, and the VMM was to end then.
+    /// The guest rebooted, and the VMM is configured to exit on reboot.
     Reboot,
     /// The guest panicked or triple-faulted.
     Crash,
@@ -31,7 +31,7 @@ pub enum ExitReason {
 /// it was killed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExitRecord {
-    /// Why the VMM has ended.
+    /// The reason the VMM exited.
     pub reason: ExitReason,
     /// The details for operators.
     pub detail: String,
@@ -88,7 +88,7 @@ pub fn remove(state_dir: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// The agent reads this text; it must stay as it is.
+    /// The agent parses this format, so it must not change.
     #[test]
     fn record_is_written_whole() {
         let directory = tempfile::tempdir().unwrap();

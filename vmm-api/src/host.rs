@@ -83,10 +83,10 @@ pub fn has_kernel_tls() -> bool {
     }
 }
 
-/// Whether this kernel has Landlock, and it is switched on.
+/// Whether Landlock is available and enabled.
 pub fn has_landlock() -> bool {
     const VERSION_WANTED: libc::c_long = 1;
     let (nothing, call) = (std::ptr::null::<u8>(), libc::SYS_landlock_create_ruleset);
-    // SAFETY: with this flag the call reads nothing, and returns a number.
+    // SAFETY: with this flag the call reads no memory and only returns the ABI version.
     unsafe { libc::syscall(call, nothing, 0, VERSION_WANTED) > 0 }
 }

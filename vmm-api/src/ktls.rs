@@ -34,7 +34,7 @@ pub fn encrypt(stream: &TcpStream, out: &[u8; 32], back: &[u8; 32]) -> io::Resul
             salt: [0; 4],
             sequence: [0; 8],
         };
-        // SAFETY: the structure has no padding: each field's alignment divides its place.
+        // SAFETY: the struct has no padding, because every field is naturally aligned.
         let bytes = unsafe {
             std::slice::from_raw_parts((&raw const info).cast::<u8>(), size_of::<CryptoInfo>())
         };
@@ -45,7 +45,7 @@ pub fn encrypt(stream: &TcpStream, out: &[u8; 32], back: &[u8; 32]) -> io::Resul
 
 fn set(stream: &TcpStream, level: i32, name: i32, value: &[u8]) -> io::Result<()> {
     let (fd, length) = (stream.as_raw_fd(), value.len() as libc::socklen_t);
-    // SAFETY: the kernel reads so many bytes of the slice.
+    // SAFETY: the kernel reads `length` bytes, the size of the slice.
     match unsafe { libc::setsockopt(fd, level, name, value.as_ptr().cast(), length) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),

@@ -18,13 +18,13 @@ use rustix::net::{
 
 /// Maximum number of sockets of one migration.
 const SOCKETS_MAX: usize = 16;
-/// Longest id of a migration, bytes.
+/// Maximum length of a migration id in bytes.
 const ID_BYTES_MAX: usize = 256;
 /// The VMM's acknowledgement that it has received the sockets.
 pub const ACK: u8 = b'\n';
-/// Longest time for a message and its answer.
+/// Timeout for sending a message and for receiving its acknowledgement.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest wait for a connection to be made.
+/// Timeout for establishing a connection.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of connections by default.
 const CONNECTIONS_DEFAULT_MAX: u16 = 4;

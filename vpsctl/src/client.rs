@@ -24,7 +24,7 @@ use crate::{
     login::Credentials,
 };
 
-/// A channel to one member, which carries the token and the trace's context.
+/// A channel to one controller that adds the token and trace context to each call.
 pub(crate) type Rpc = InterceptedService<Channel, Credentials>;
 
 /// Time limits for a whole call and for each attempt.
@@ -32,7 +32,7 @@ pub(crate) type Rpc = InterceptedService<Channel, Credentials>;
 struct RetryPolicy {
     whole: Duration,
     attempt: Duration,
-    /// Prints a line when no member has answered at first.
+    /// Prints a notice if the first attempt on every controller fails.
     announce: bool,
 }
 
@@ -40,17 +40,18 @@ const ATTEMPT_TIME_MAX: Duration = Duration::from_secs(10);
 /// The limit for guest agent calls, for which a controller waits up to 30 s.
 const GUEST_TIME_MAX: Duration = Duration::from_secs(40);
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(3);
-/// A silent connection is found dead after twice this.
+/// Keepalive interval and timeout. A dead connection is detected after twice this time.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 pub(crate) use drover_proto::MESSAGE_BYTES_MAX;
 
 /// The total time for retrying a call; longer than a leader election.
 const CALL_TIME_MAX: Duration = Duration::from_secs(10);
-/// The same for operations and streams under way: longer than a rolling restart of the members.
+/// The total retry time for operations and streams in progress; longer than a rolling restart of
+/// the controllers.
 const FOLLOW_TIME_MAX: Duration = Duration::from_secs(60);
-const ROUND_PAUSE: Duration = Duration::from_millis(300);
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 
-/// The members, and the deadline that `--timeout` sets.
+/// Channels to the controllers, and the deadline set by `--timeout`.
 pub(crate) struct Cluster {
     members: Vec<(String, Channel)>,
     current: AtomicUsize,
@@ -59,7 +60,7 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Connects with the first call. Needs a tokio runtime.
+    /// Creates a client that connects lazily. Requires a tokio runtime.
     pub(crate) fn new(
         servers: &[String],
         timeout: Option<Duration>,
@@ -93,7 +94,7 @@ impl Cluster {
         Ok(Self { members, current: AtomicUsize::new(0), deadline, credentials })
     }
 
-    /// The same members, called with another token.
+    /// A copy of this client with different credentials.
     pub(crate) fn with(&self, credentials: Credentials) -> Self {
         Self {
             members: self.members.clone(),
@@ -103,13 +104,13 @@ impl Cluster {
         }
     }
 
-    /// The members' addresses.
+    /// The controllers' addresses.
     pub(crate) fn servers(&self) -> Vec<String> {
         self.members.iter().map(|(server, _)| server.clone()).collect()
     }
 
-    /// The same members with another deadline: cleaning up is also done when `--timeout` has
-    /// passed.
+    /// A copy of this client with a new deadline, so that cleanup can run after `--timeout`
+    /// expires.
     pub(crate) fn for_clean_up(&self, time_max: Duration) -> Self {
         Self {
             members: self.members.clone(),
@@ -119,7 +120,7 @@ impl Cluster {
         }
     }
 
-    /// Returns at `--timeout`, or never.
+    /// Completes when `--timeout` expires, or never if it is unset.
     pub(crate) async fn deadline_passed(&self) {
         match self.deadline {
             Some(deadline) => tokio::time::sleep_until(deadline).await,
@@ -127,10 +128,10 @@ impl Cluster {
         }
     }
 
-    /// Calls one member after the other until one answers.
+    /// Tries each controller in turn until one responds.
     ///
     /// # Errors
-    /// The controller's refusal, or `Unavailable` when no member answered in time.
+    /// The controller's error, or `Unavailable` if none responded in time.
     pub(crate) async fn call<T, F, R>(&self, call: F) -> Result<T, Error>
     where
         F: Fn(Rpc) -> R,
@@ -150,7 +151,8 @@ impl Cluster {
         self.call_for(RetryPolicy { whole: GUEST_TIME_MAX, attempt, announce: true }, call).await
     }
 
-    /// As [`Self::call`], for operations and streams under way: tries longer, and prints nothing.
+    /// Like [`Self::call`], for operations and streams in progress: retries longer, without a
+    /// notice.
     pub(crate) async fn call_again<T, F, R>(&self, call: F) -> Result<T, Error>
     where
         F: Fn(Rpc) -> R,
@@ -182,22 +184,22 @@ impl Cluster {
                 // Paging through a long list can exceed the token's rate limit.
                 Ok(Err(status))
                     if error::reason(&status) == Some(Reason::RateLimited)
-                        && Instant::now() + 2 * ROUND_PAUSE < until =>
+                        && Instant::now() + 2 * RETRY_DELAY < until =>
                 {
-                    tokio::time::sleep(ROUND_PAUSE).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                     continue;
                 }
-                // The guest may still be booting. No other controller would know better.
+                // The guest may still be booting. Failing over would not help.
                 Ok(Err(status)) if error::reason(&status) == Some(Reason::NoGuestAgent) => {
                     if no_guest_agent.is_none() {
                         let seconds = until.saturating_duration_since(Instant::now()).as_secs();
                         eprintln!("waiting up to {seconds} s for the guest agent");
                     }
-                    if Instant::now() + 2 * ROUND_PAUSE >= until {
+                    if Instant::now() + 2 * RETRY_DELAY >= until {
                         return Err(status.into());
                     }
                     no_guest_agent = Some(status);
-                    tokio::time::sleep(ROUND_PAUSE).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                     continue;
                 }
                 Ok(Err(status)) if !is_retryable(&status) => return Err(status.into()),
@@ -207,7 +209,7 @@ impl Cluster {
             tracing::debug!(%reason, "trying the next controller");
             self.advance_from(index);
             attempts += 1;
-            // A member that hangs must not use up the time of those that were not asked yet.
+            // A hung controller must not use up the time needed to try the others.
             if attempts < self.members.len() {
                 until = until.max(within_timeout(policy.attempt));
             }
@@ -218,7 +220,7 @@ impl Cluster {
                         "waiting for a controller ({reason}); retrying for up to {seconds} s"
                     );
                 }
-                tokio::time::sleep_until((Instant::now() + ROUND_PAUSE).min(until)).await;
+                tokio::time::sleep_until((Instant::now() + RETRY_DELAY).min(until)).await;
             }
             if Instant::now() >= until {
                 return Err(no_guest_agent.map_or(Error::Unavailable { reason }, Error::from));
@@ -232,7 +234,7 @@ impl Cluster {
         let _ = self.current.compare_exchange(index, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// Whether a stream that broke with this status can be opened again, at the next member.
+    /// Switches to the next controller if a stream's error is retryable, and returns whether it is.
     pub(crate) fn fail_over(&self, status: &Status) -> bool {
         let again = is_retryable(status);
         if again {
@@ -242,8 +244,8 @@ impl Cluster {
     }
 }
 
-/// Whether the member cannot be reached or knows no leader. A broken connection is a status of
-/// tonic that has a source.
+/// Whether the controller is unreachable or has no leader. tonic reports a transport failure as a
+/// status with a source.
 fn is_retryable(status: &Status) -> bool {
     match status.code() {
         Code::Unavailable => true,

@@ -10,12 +10,11 @@ use crate::free_space::FreeSpace;
 use crate::pool::{ImageDraft, ImageId, ImageInfo, Pool, SECTOR_BYTES};
 use crate::{PoolError, Result, sparse};
 
-/// Writes the content of a new image in order, and computes the image's id meanwhile. What is
-/// skipped reads as zeros. A writer that is dropped before [`finish`](Self::finish) leaves nothing
-/// behind.
+/// Writes a new image sequentially while computing its id. Skipped ranges read as zeros. Dropping
+/// the writer before [`finish`](Self::finish) discards the image.
 ///
-/// A copy from another node writes each [`Chunk`](crate::reader::Chunk) that comes, and gives
-/// `finish` the id that the image must have.
+/// To copy an image from another node, write each received [`Chunk`](crate::reader::Chunk) and pass
+/// the expected id to `finish`.
 #[derive(Debug)]
 pub struct ImageWriter {
     draft: Box<dyn ImageDraft>,
@@ -29,11 +28,10 @@ pub struct ImageWriter {
 }
 
 impl ImageWriter {
-    /// Begins an image of `bytes`, a multiple of 512.
+    /// Starts an image of `bytes`, a multiple of 512.
     ///
     /// # Errors
-    /// [`PoolError::Invalid`] for a size that is not accepted, [`PoolError::NoRoom`] for a full
-    /// pool.
+    /// [`PoolError::Invalid`] for an invalid size, [`PoolError::NoRoom`] for a full pool.
     pub fn new(pool: &Arc<dyn Pool>, bytes: u64, limits: ImageLimits) -> Result<Self> {
         let bytes_max = limits.bytes_max.min(DiskBytes::MAX);
         if bytes == 0 || bytes > bytes_max || !bytes.is_multiple_of(SECTOR_BYTES) {
@@ -86,7 +84,7 @@ impl ImageWriter {
         Ok(())
     }
 
-    /// Counts what is about to be written, and refuses what would fill the pool.
+    /// Accounts for a pending write. Fails if it would exceed the data limit or fill the pool.
     fn reserve(&mut self, bytes: u64) -> Result<()> {
         self.written += bytes;
         if self.written > self.limits.data_bytes_max {

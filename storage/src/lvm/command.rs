@@ -17,13 +17,13 @@ pub(super) const COMMAND_TIME_MAX: Duration = Duration::from_secs(120);
 /// Grace period between SIGTERM and SIGKILL. LVM defers SIGTERM while it has devices suspended;
 /// killing it then would leave them suspended.
 const TERM_TIME_MAX: Duration = Duration::from_secs(20);
-/// A row of a report has less than a kilobyte: some ten thousand volumes.
+/// A report row is under 1 KiB, so this allows more than ten thousand volumes.
 const STDOUT_BYTES_MAX: usize = 16 << 20;
 /// Standard error is truncated to this length.
 const STDERR_BYTES_MAX: usize = 2 << 10;
-/// LVM would keep a copy of the volume group's whole metadata from before each change, for 30 days:
-/// half a megabyte each with a thousand volumes, and of no use for thin volumes. Its backup of the
-/// newest metadata stays.
+/// By default LVM archives the volume group's metadata before each change and keeps it for 30 days.
+/// With a thousand volumes each archive is half a megabyte, and archives are useless for thin
+/// volumes. LVM still backs up the latest metadata.
 const NO_ARCHIVE: &str = "backup/archive=0";
 const PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -142,8 +142,8 @@ fn collect(child: &mut Child, time_max: Duration) -> io::Result<Collected> {
     }
 }
 
-/// Reads all that the pipe has now, keeps the first `bytes_max`, and closes the pipe at its end.
-/// True when something was dropped.
+/// Reads all available data, keeps the first `bytes_max` bytes, and closes the pipe at EOF. Returns
+/// true if data was dropped.
 fn drain(pipe: &mut Option<impl Read>, kept: &mut Vec<u8>, bytes_max: usize) -> io::Result<bool> {
     let mut dropped = false;
     let mut piece = [0; 16 << 10];
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn output_comes_back_and_failure_carries_what_was_said() {
+    fn returns_stdout_and_reports_stderr_on_failure() {
         let minute = Duration::from_secs(60);
         assert_eq!(sh("echo $LC_ALL; echo noise >&2", minute).unwrap(), b"C\n");
         let error = sh("echo one >&2; echo two >&2; exit 5", minute).unwrap_err().to_string();
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn more_than_a_pipe_holds_is_read_and_too_much_is_refused() {
+    fn large_output_is_read_up_to_the_limit() {
         let minute = Duration::from_secs(60);
         let out = sh("head -c 300000 /dev/zero; head -c 300000 /dev/zero >&2", minute).unwrap();
         assert_eq!(out.len(), 300_000);

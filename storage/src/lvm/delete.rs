@@ -20,7 +20,7 @@ use crate::{PoolError, Result};
 
 /// Timeout for discarding one volume.
 const DISCARD_TIME_MAX: Duration = Duration::from_secs(600);
-/// One discard: at the usual 64 KiB a block, some ten thousand blocks.
+/// Size of one discard request: about 16,000 blocks of the usual 64 KiB.
 const DISCARD_STEP_BYTES: u64 = 1 << 30;
 /// From `linux/fs.h`; takes `[start, length]` in bytes.
 const BLKDISCARD: libc::Ioctl = 0x1277;
@@ -32,7 +32,7 @@ impl Inner {
             return Ok(());
         };
         if !lv.is_active {
-            // So that it can be locked: otherwise a reader could open it before it is renamed.
+            // Activate the volume to lock it. Otherwise a reader could open it before the rename.
             self.set_active(&lv.name, true)?;
         }
         let lock = open_locked(&self.device(&lv.name), false, LockKind::Exclusive, what)?;
@@ -59,8 +59,8 @@ impl Inner {
         }
     }
 
-    /// Discards and removes a logical volume. `lv` is from an older report: by now it is called
-    /// `name`.
+    /// Discards and removes a logical volume. `name` is its current name; `lv` may predate a
+    /// rename.
     fn remove(&self, name: &str, lv: &Lv, what: &str) -> Result<()> {
         if lv.tag(names::TAG_BYTES).is_some() {
             // An image is read-only, and a discard is a write. A draft of an image may still be
@@ -81,7 +81,7 @@ impl Inner {
                 Kind::Leftover => self.remove(&lv.name, lv, &lv.name).map(|()| true),
                 _ => Ok(false),
             };
-            // An error of one volume does not stop the others from being removed.
+            // A failure on one volume does not prevent removing the others.
             match is_removed {
                 Ok(true) => removed.push(lv.name.clone()),
                 Ok(false) | Err(PoolError::Busy { .. }) => {}
@@ -92,7 +92,7 @@ impl Inner {
     }
 }
 
-/// Discards all blocks. Where the device refuses, lvremove frees them.
+/// Discards all blocks. If the device rejects discards, `lvremove` frees the blocks instead.
 fn discard(path: &Path, bytes: u64, what: &str) -> Result<()> {
     let opened = OpenOptions::new().write(true).custom_flags(libc::O_EXCL).open(path);
     let file = match opened {

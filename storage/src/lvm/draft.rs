@@ -11,7 +11,7 @@ use crate::pool::{
 };
 use crate::{PoolError, Result};
 
-/// A logical volume with a draft's name. It is removed when this is dropped, unless it was renamed.
+/// A logical volume with a temporary name. It is removed on drop unless it was renamed.
 #[derive(Debug)]
 pub(super) struct DraftVolume {
     pool: Arc<Inner>,
@@ -35,7 +35,7 @@ impl DraftVolume {
 impl Drop for DraftVolume {
     fn drop(&mut self) {
         if !self.is_finished {
-            // After an error clean_up tries again.
+            // On failure, `clean_up` retries.
             let _ = self.pool.remove_by_name(&self.name);
         }
         self.pool.busy().remove(&self.name);
@@ -95,7 +95,7 @@ impl VolumeDraft for LvmDraft {
     }
 }
 
-/// A snapshot with a draft's name.
+/// A snapshot with a temporary name.
 #[derive(Debug)]
 pub(super) struct LvmSnapshotDraft {
     pub(super) draft: DraftVolume,

@@ -48,7 +48,7 @@ use crate::pool::{
 use crate::reader::DiskReader;
 use crate::{PoolError, Result};
 
-/// The arguments for each new logical volume: its tag, and that it is not activated at boot.
+/// Arguments for every new logical volume: add the tag and skip activation at boot.
 const NEW_ARGS: [&str; 6] =
     ["--quiet", "--yes", "--setactivationskip", "y", "--addtag", names::TAG];
 
@@ -60,7 +60,7 @@ const ERROR_WHEN_FULL: &str = "error";
 /// `--auto-repair` fixes both, but does not repair corruption.
 const CHECK: &str = r#"global/thin_check_options=["-q","--auto-repair"]"#;
 
-/// A pool in a thin pool. See [`Pool`] for what it does.
+/// A [`Pool`] backed by an LVM thin pool.
 #[derive(Debug)]
 pub(crate) struct LvmPool(Arc<Inner>);
 
@@ -70,7 +70,7 @@ struct Inner {
     vg: String,
     thin_pool: String,
     extent_bytes: u64,
-    /// Names of the drafts, and of the volumes being deleted, on which this process works.
+    /// Names of the drafts that this process is writing and the volumes that it is deleting.
     busy: Mutex<BTreeSet<String>>,
 }
 
@@ -337,7 +337,7 @@ impl Inner {
     /// Opens the first `bytes` of a logical volume for reading, under a shared lock.
     fn open_reader(&self, lv: &Lv, bytes: u64, what: String) -> Result<DiskReader> {
         if !lv.is_active {
-            // It stays active afterwards: that costs a device node, and another reader may come.
+            // Leave the volume active for later readers. It only costs a device node.
             self.set_active(&lv.name, true)?;
         }
         let path = self.device(&lv.name);
@@ -363,7 +363,7 @@ impl Inner {
         self.busy.lock()
     }
 
-    /// Gives a draft the volume's name.
+    /// Renames a draft to the volume's final name.
     fn publish_volume(&self, id: VolumeId, draft: DraftVolume, bytes: u64) -> Result<VolumeInfo> {
         let renamed = draft.rename(&names::volume(id));
         match (renamed, self.find_volume(&self.report()?, id)?) {
@@ -560,7 +560,7 @@ impl Pool for LvmPool {
         Ok(self.0.contents(self.0.report()?))
     }
 
-    /// One run of `lvs` has both.
+    /// A single `lvs` call reports both contents and usage.
     fn scan(&self) -> Result<(Contents, PoolUsage)> {
         let lvs = self.0.report()?;
         let usage = self.0.usage(&lvs)?;

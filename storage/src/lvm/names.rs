@@ -5,12 +5,11 @@ use uuid::Uuid;
 use super::report::Lv;
 use crate::pool::{ImageId, SnapshotId, VolumeId};
 
-/// The tag of every logical volume of Drover. One that lacks it is not Drover's, whatever its name
-/// is.
+/// Marks a logical volume as owned by Drover. The name alone is not sufficient.
 pub(super) const TAG: &str = "drover";
-/// `drover.volume=ID` on a snapshot: the volume of which it was taken.
+/// `drover.volume=ID` on a snapshot: its source volume.
 pub(super) const TAG_VOLUME: &str = "drover.volume";
-/// `drover.bytes=N` on an image: its exact size, as a logical volume has whole extents.
+/// `drover.bytes=N` on an image: its exact size, since LVM rounds up to whole extents.
 pub(super) const TAG_BYTES: &str = "drover.bytes";
 
 const VOLUME: &str = "drover_volume_";
@@ -35,7 +34,7 @@ pub(super) enum Kind {
     },
     /// A draft, or a volume that is being deleted.
     Leftover,
-    /// It has Drover's tag or a name like Drover's, but not both, or tags that make no sense.
+    /// Has Drover's tag or name prefix but not both, or has invalid tags.
     Unrecognized,
     /// Not Drover's.
     Foreign,

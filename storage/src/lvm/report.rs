@@ -9,7 +9,7 @@ pub(super) const FIELDS: &str = "lv_name,lv_size,lv_tags,segtype,pool_lv,data_pe
                                  metadata_percent,lv_active,zero,discards,lv_health_status,\
                                  lv_when_full,vg_extent_size,vg_mda_size,vg_mda_free,chunk_size";
 
-/// The most errors of a report that are shown.
+/// Maximum number of errors shown from a report.
 const ERRORS_MAX: usize = 8;
 
 /// A logical volume.
@@ -20,40 +20,40 @@ pub(super) struct Lv {
     pub(super) tags: Vec<String>,
     /// "thin-pool", "thin", "linear" …
     pub(super) segtype: String,
-    /// The thin pool it lives in, or nothing.
+    /// The thin pool that contains the volume; empty if none.
     pub(super) pool: String,
-    /// Of a thin pool or an active thin volume: how much of it is allocated, 0 to 1.
+    /// The allocated fraction, 0 to 1. Thin pools and active thin volumes only.
     pub(super) data_fraction: Option<f64>,
     pub(super) metadata_fraction: Option<f64>,
     pub(super) is_active: bool,
-    /// Of a thin pool: whether new blocks are zeroed.
+    /// Whether new blocks are zeroed. Thin pools only.
     pub(super) zeroes: bool,
-    /// Of a thin pool: "ignore", "nopassdown" or "passdown".
+    /// "ignore", "nopassdown" or "passdown". Thin pools only.
     pub(super) discards: String,
-    /// Of a thin pool: "queue" or "error".
+    /// "queue" or "error". Thin pools only.
     pub(super) when_full: String,
     /// Empty if the volume is healthy.
     pub(super) health: String,
     pub(super) extent_bytes: u64,
-    /// Of a thin pool: its unit of allocation.
+    /// The allocation unit. Thin pools only.
     pub(super) chunk_bytes: Option<u64>,
     /// The used fraction of the volume group's smallest metadata area, 0 to 1.
     pub(super) vg_metadata_fraction: Option<f64>,
 }
 
 impl Lv {
-    /// A tag's value, of those written `key=value`.
+    /// The value of a `key=value` tag.
     pub(super) fn tag(&self, key: &str) -> Option<&str> {
         self.tags.iter().find_map(|tag| tag.strip_prefix(key)?.strip_prefix('='))
     }
 
-    /// The space that it takes, where LVM knows it.
+    /// The allocated space, if LVM reports it.
     pub(super) fn allocated_bytes(&self) -> Option<u64> {
         self.data_fraction.map(|fraction| (self.bytes as f64 * fraction) as u64)
     }
 }
 
-/// Reads the report that `command` gave.
+/// Parses the report printed by `command`.
 pub(super) fn parse(command: &str, json: &[u8]) -> Result<Vec<Lv>> {
     let wrong = |detail: String| PoolError::Report { command: command.to_owned(), detail };
     let report: Report = serde_json::from_slice(json).map_err(|error| wrong(error.to_string()))?;
@@ -61,7 +61,7 @@ pub(super) fn parse(command: &str, json: &[u8]) -> Result<Vec<Lv>> {
     rows.map(|row| row.read().map_err(wrong)).collect()
 }
 
-/// The errors in a report; none when it cannot be read.
+/// The errors logged in a report. Empty if the report cannot be parsed.
 pub(super) fn errors(json: &[u8]) -> String {
     let log = serde_json::from_slice::<Report>(json).map(|report| report.log).unwrap_or_default();
     let errors = log.into_iter().filter(|line| line.log_type == "error");
@@ -117,8 +117,7 @@ impl Row {
         let area = self.vg_mda_size.parse::<f64>().ok().filter(|size| *size > 0.0);
         let free = self.vg_mda_free.parse::<f64>().ok();
         Ok(Lv {
-            // The area holds the metadata twice, as before a change and after it; `free` is of one
-            // half.
+            // The area holds two copies of the metadata, old and new. `free` refers to one half.
             vg_metadata_fraction: area
                 .zip(free)
                 .map(|(area, free)| (1.0 - 2.0 * free / area).max(0.0)),
@@ -144,7 +143,7 @@ fn bytes(field: &str, text: &str) -> std::result::Result<u64, String> {
     text.parse().map_err(|_| format!("{field}: {text:?} is not a number of bytes"))
 }
 
-/// Empty where LVM does not know, as for what is not active.
+/// Parses a percentage. LVM leaves it empty if unknown, such as for inactive volumes.
 fn fraction(field: &str, text: &str) -> std::result::Result<Option<f64>, String> {
     if text.is_empty() {
         return Ok(None);

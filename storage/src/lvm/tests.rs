@@ -3,7 +3,7 @@
 
 use super::*;
 
-/// Of an image, a volume with a snapshot, a draft and volumes that are not Drover's.
+/// A report with an image, a volume and its snapshot, a draft, and foreign volumes.
 const REPORT: &str = r#"  {
       "report": [
           {
@@ -118,7 +118,7 @@ fn an_unusable_thin_pool_is_refused_with_what_would_put_it_right() {
     assert!(error.contains("no logical volume thin"), "{error}");
 }
 
-/// The operator reads what to do.
+/// The message gives the operator the command to run.
 #[test]
 fn a_fault_says_what_would_put_it_right() {
     let fault = |health: &str, is_active: bool| {

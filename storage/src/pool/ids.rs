@@ -36,7 +36,7 @@ macro_rules! uuid_id {
         impl FromStr for $name {
             type Err = PoolError;
 
-            /// Accepts one spelling only, as ids are names of files and logical volumes.
+            /// Accepts only the canonical form, because ids are used in file and LV names.
             fn from_str(text: &str) -> Result<Self, PoolError> {
                 match Uuid::try_parse(text) {
                     Ok(uuid) if uuid.as_hyphenated().to_string() == text => Ok(Self(uuid)),
@@ -76,7 +76,7 @@ impl FromStr for ImageId {
     type Err = PoolError;
 
     fn from_str(text: &str) -> Result<Self, PoolError> {
-        // One spelling only, as for volumes.
+        // Accept only the canonical form, as for volumes.
         match text.parse::<Sha256Sum>() {
             Ok(digest) if digest.to_string() == text => Ok(Self(*digest.bytes())),
             _ => Err(PoolError::invalid("image", text, "64 hexadecimal digits in lower case")),
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_have_one_spelling() {
+    fn only_canonical_ids_are_accepted() {
         let text = "0193f2a5-7e3c-7000-8000-0123456789ab";
         assert_eq!(text.parse::<VolumeId>().unwrap().to_string(), text);
         for bad in ["", "..", "0193F2A5-7e3c-7000-8000-0123456789ab", &text.replace('-', "")] {

@@ -34,8 +34,8 @@ use crate::{PoolError, Result};
 /// The smallest unit of a disk.
 pub const SECTOR_BYTES: u64 = 512;
 
-/// Opens a pool and checks that it can be used. `node` is this node's name, by which a pool that
-/// several nodes share tells their drafts apart.
+/// Opens a pool and checks that it is usable. A shared pool uses `node`, this node's name, to
+/// distinguish each node's drafts.
 ///
 /// # Errors
 /// [`PoolError::Unusable`] with the problem and how to fix it.
@@ -52,9 +52,9 @@ pub fn open(spec: &PoolSpec, node: &str) -> Result<Arc<dyn Pool>> {
 /// All calls block, some for minutes on a filesystem without reflinks. All calls are idempotent:
 /// creating an existing volume returns it, and deleting a missing one succeeds.
 ///
-/// On each node one process uses the pool, the agent. It may call from several threads, but calls
-/// for the same volume must take turns. A pool that several nodes share is used by the agent of
-/// each.
+/// The agent is the only process on a node that uses the pool. It may call from several threads,
+/// but must serialize calls for the same volume. A shared pool is used by the agents of all its
+/// nodes.
 pub trait Pool: Send + Sync + fmt::Debug {
     /// The specification from which the pool was opened.
     fn spec(&self) -> &PoolSpec;
@@ -62,16 +62,16 @@ pub trait Pool: Send + Sync + fmt::Debug {
     /// Sizes of volumes are rounded up to a multiple of this many bytes.
     fn grain_bytes(&self) -> u64;
 
-    /// Whether [`draft_snapshot`](Pool::draft_snapshot) keeps one moment of a volume while a guest
-    /// writes to it. Otherwise it copies the volume, and the caller must stop the guest's writes
-    /// until the copy is finished.
+    /// Whether [`draft_snapshot`](Pool::draft_snapshot) is atomic with respect to guest writes.
+    /// Otherwise it copies the volume, and the caller must stop the guest's writes until the copy
+    /// is finished.
     fn has_live_snapshots(&self) -> bool;
 
-    /// Creates a blank volume, which reads as zeros. A volume of that name and size that exists
-    /// already is returned as it is, whatever it holds.
+    /// Creates a blank volume, which reads as zeros. An existing volume with the same id and size
+    /// is returned unchanged.
     ///
     /// # Errors
-    /// [`PoolError::Conflict`] when it exists with another size.
+    /// [`PoolError::Conflict`] if the volume exists with a different size.
     fn create_volume(&self, id: VolumeId, bytes: u64) -> Result<VolumeInfo>;
 
     /// Creates a volume that begins with the image's content; the rest reads as zeros. A volume
@@ -97,8 +97,8 @@ pub trait Pool: Send + Sync + fmt::Debug {
         bytes: u64,
     ) -> Result<VolumeInfo>;
 
-    /// Begins a volume of this many bytes, which has no name yet and reads as zeros. Use
-    /// [`VolumeWriter`](crate::VolumeWriter) to fill it.
+    /// Creates an unnamed volume that reads as zeros. Use [`VolumeWriter`](crate::VolumeWriter) to
+    /// fill it.
     fn draft_volume(&self, bytes: u64) -> Result<Box<dyn VolumeDraft>>;
 
     /// Describes a volume; `None` when it does not exist.
@@ -144,13 +144,13 @@ pub trait Pool: Send + Sync + fmt::Debug {
         Ok(source)
     }
 
-    /// Takes a snapshot that has no name yet, whether the volume is in use or not (but see
-    /// [`has_live_snapshots`](Pool::has_live_snapshots)). So the snapshots of several volumes are
-    /// taken at one moment, and published only when all of them exist. Data that the writer has not
-    /// given to the kernel yet is not in the snapshot.
+    /// Takes an unpublished snapshot, even if the volume is in use (but see
+    /// [`has_live_snapshots`](Pool::has_live_snapshots)). This lets the caller snapshot several
+    /// volumes at the same point in time and publish only once all snapshots exist. Writes not yet
+    /// submitted to the kernel are not included.
     ///
     /// # Errors
-    /// [`PoolError::Cancelled`] soon after `cancel` was set.
+    /// [`PoolError::Cancelled`] soon after `cancel` is set.
     fn draft_snapshot(
         &self,
         source: &SnapshotSource,
@@ -191,22 +191,20 @@ pub trait Pool: Send + Sync + fmt::Debug {
     /// Deletes an image. The volumes that were cloned from it stay.
     fn delete_image(&self, id: ImageId) -> Result<()>;
 
-    /// Begins an image of this many bytes, which has no name yet and reads as zeros. Use
-    /// [`ImageWriter`](crate::image::ImageWriter) to fill it: it limits and verifies what is
-    /// written.
+    /// Creates an unnamed image that reads as zeros. Fill it with
+    /// [`ImageWriter`](crate::image::ImageWriter), which enforces limits and verifies the content.
     fn draft_image(&self, bytes: u64) -> Result<Box<dyn ImageDraft>>;
 
-    /// The identity of a pool that several nodes share, which is the same on each of them.
+    /// The unique id of a shared pool, identical on all its nodes.
     fn shared_uid(&self) -> Option<&str> {
         None
     }
 
-    /// Claims an image for this node, which then brings it into a pool that several nodes share,
-    /// while the others wait. Another node may have finished it just before, so that the caller
-    /// looks for the image once more.
+    /// Claims the exclusive right to import an image into a shared pool; other nodes wait. Another
+    /// node may have just finished the import, so the caller must check for the image again.
     ///
     /// # Errors
-    /// [`PoolError::Claimed`] while another node has the claim.
+    /// [`PoolError::Claimed`] while another node holds the claim.
     fn claim_image(&self, id: ImageId) -> Result<ImageClaim> {
         let _ = id;
         Ok(ImageClaim::default())
@@ -224,8 +222,8 @@ pub trait Pool: Send + Sync + fmt::Debug {
         Ok((self.list()?, self.usage()?))
     }
 
-    /// Removes drafts that a crash has left behind, and returns their names. Drafts on which this
-    /// process is working stay. The agent calls it when it starts, and after failures.
+    /// Removes drafts left by a crash and returns their names. Skips drafts in use by this process.
+    /// The agent calls this at startup and after failures.
     fn clean_up(&self) -> Result<Vec<String>>;
 }
 
@@ -236,8 +234,7 @@ pub struct VolumeInfo {
     pub id: VolumeId,
     /// Its size.
     pub bytes: u64,
-    /// The space that it takes, blocks that it shares with others included; `None` where the pool
-    /// does not know it (LVM: an inactive volume).
+    /// Allocated space, including shared blocks. `None` if unknown, as for an inactive LVM volume.
     pub allocated_bytes: Option<u64>,
     /// Its file or device node, which exists only while the volume is active.
     pub path: PathBuf,
@@ -268,7 +265,7 @@ impl SnapshotSource {
 /// A snapshot of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SnapshotInfo {
-    /// The volume of which it was taken.
+    /// The source volume.
     pub volume: VolumeId,
     /// The snapshot's id.
     pub id: SnapshotId,
@@ -300,12 +297,11 @@ pub struct Contents {
     pub images: Vec<ImageInfo>,
     /// Drafts and partly deleted objects. [`Pool::clean_up`] removes those that are not in use.
     pub leftovers: Vec<String>,
-    /// Files or logical volumes where only the pool's should be, with names that no pool gives.
-    /// They are never touched.
+    /// Unexpected files or logical volumes in the pool's namespace. They are never modified.
     pub unrecognized: Vec<String>,
 }
 
-/// The claim of [`Pool::claim_image`], which ends when it is dropped.
+/// The guard returned by [`Pool::claim_image`]. Dropping it releases the claim.
 #[derive(Debug, Default)]
 pub struct ImageClaim(Option<(File, PathBuf)>);
 
@@ -318,7 +314,7 @@ impl ImageClaim {
 impl Drop for ImageClaim {
     fn drop(&mut self) {
         if let Some((_lock, path)) = &self.0 {
-            // A file that cannot be removed is empty, and is locked again by the next claim.
+            // A leftover lock file is harmless: it is empty, and the next claim reuses it.
             let _ = std::fs::remove_file(path);
         }
     }
@@ -360,10 +356,9 @@ pub trait SnapshotDraft: Send + fmt::Debug {
     fn publish(self: Box<Self>) -> Result<SnapshotInfo>;
 }
 
-/// The size of a volume for which `bytes` are asked.
+/// Validates a requested volume size and rounds it up to the pool's granularity.
 pub(crate) fn round_up(bytes: u64, grain_bytes: u64) -> Result<u64> {
-    // An image's size is accepted as it is, so that this is no `DiskBytes`, which are whole
-    // mebibytes.
+    // `DiskBytes` is not used because an image's size need not be a multiple of 1 MiB.
     if bytes == 0 || bytes > DiskBytes::MAX || !bytes.is_multiple_of(SECTOR_BYTES) {
         let accepted =
             format!("a multiple of {SECTOR_BYTES} from {SECTOR_BYTES} to {}", DiskBytes::MAX);
@@ -372,7 +367,7 @@ pub(crate) fn round_up(bytes: u64, grain_bytes: u64) -> Result<u64> {
     Ok(bytes.next_multiple_of(grain_bytes))
 }
 
-/// Returns a volume that exists already to a caller who wants to create one of `bytes`.
+/// Returns the existing volume if it has the requested size, and a conflict otherwise.
 pub(crate) fn same_size(have: VolumeInfo, bytes: u64) -> Result<VolumeInfo> {
     if have.bytes == bytes {
         return Ok(have);

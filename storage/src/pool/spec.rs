@@ -6,8 +6,8 @@ use std::str::FromStr;
 
 use crate::PoolError;
 
-/// The longest name of a volume group or thin pool, a hyphen counted as two characters as the
-/// device mapper writes it. That allows 127 for a device, of which an image's name takes 77.
+/// Maximum length of a volume group or thin pool name. Hyphens count twice because device-mapper
+/// doubles them. A device name is limited to 127 characters, of which an image's name uses 77.
 const LVM_NAME_CHARS_MAX: usize = 48;
 const ACCEPTED: &str = "lvm:VG/THINPOOL, dir:/absolute/path or shared:/absolute/path";
 
@@ -80,7 +80,7 @@ impl fmt::Display for PoolSpec {
     }
 }
 
-/// Whether LVM accepts it as a name. In particular it cannot be taken for an option.
+/// Whether `name` is a valid LVM name. In particular, it cannot be parsed as an option.
 fn is_lvm_name(name: &str) -> bool {
     let is_char = |c: char| c.is_ascii_alphanumeric() || "+_.-".contains(c);
     let length = name.len() + name.matches('-').count();
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn good_ones_are_read_and_shown_alike() {
+    fn valid_specs_round_trip() {
         for text in
             ["lvm:vg0/thin", "lvm:a.b_c-d+1/POOL", "dir:/var/lib/drover/pool", "shared:/mnt/a"]
         {
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_ones_are_refused_with_what_is_accepted() {
+    fn invalid_specs_are_rejected_with_the_accepted_syntax() {
         let hyphens = format!("lvm:a{}/thin", "-".repeat(LVM_NAME_CHARS_MAX / 2));
         let long = format!("lvm:{}/thin", "x".repeat(LVM_NAME_CHARS_MAX + 1));
         for text in [

@@ -11,7 +11,7 @@ const VG_METADATA_FILLING: f64 = 0.97;
 pub struct PoolUsage {
     /// The pool's size, bytes.
     pub bytes: u64,
-    /// Bytes that are taken, by other files too where the pool shares a filesystem with them.
+    /// Used bytes, including other files on the same filesystem.
     pub used_bytes: u64,
     /// The used fraction of the thin pool's metadata, 0 to 1. LVM only.
     pub metadata_fraction: Option<f64>,
@@ -33,7 +33,7 @@ pub struct FillThresholds {
 }
 
 impl Default for FillThresholds {
-    /// Filling leaves a fifth: time for a person to act before a guest sees an error.
+    /// The remaining 20% gives an operator time to act before guests see errors.
     fn default() -> Self {
         Self { filling: 0.80, full: 0.95 }
     }
@@ -46,7 +46,7 @@ pub enum FillLevel {
     Fine,
     /// An operator should add space.
     Filling,
-    /// Guests get write errors soon, or do already.
+    /// Guest writes are failing or about to fail.
     Full,
 }
 

@@ -50,8 +50,8 @@ fn gpt(head: &[u8], sector: u64) -> Option<Vec<Partition>> {
     Some(entries.take(count).map(partition).collect())
 }
 
-/// The least size of a disk that begins with `head`, and the structure that requires it. The backup
-/// copy of a GPT does not count: images are often cut after their last partition on purpose.
+/// The minimum size of a disk that begins with `head`, and the structure that requires it. The
+/// backup GPT is ignored, because images are often deliberately truncated after the last partition.
 pub(super) fn bytes_min(head: &[u8]) -> Option<(u64, &'static str)> {
     if let Some(iso) = head.get(ISO_DESCRIPTOR..).filter(|iso| iso.starts_with(b"\x01CD001")) {
         return Some((number(iso, 80, 4) * number(iso, 128, 2), "ISO 9660 filesystem"));

@@ -3,7 +3,7 @@
 use crate::{DiskBytes, Rejection};
 
 pub(super) const MAGIC: &[u8] = b"QFI\xfb";
-/// The header of version 2.
+/// The header length in version 2.
 const HEADER_BYTES_MIN: usize = 72;
 /// The header length up to the last version 3 field that is read here.
 const HEADER_BYTES: usize = 112;
@@ -14,7 +14,7 @@ const COMPRESSION_TYPE: usize = 104;
 pub struct Qcow2Header {
     /// 2 or 3.
     pub version: u32,
-    /// A cluster has 2 to the power of this many bytes: 9 to 21.
+    /// Log2 of the cluster size: 9 to 21.
     pub cluster_bits: u32,
     /// The disk's size, up to [`DiskBytes::MAX`].
     pub size_bytes: u64,
@@ -68,7 +68,7 @@ impl Qcow2Header {
             }
         };
         if header.u64(8) != 0 {
-            return Err(backed(head, header.u64(8), header.u32(16)));
+            return Err(backing_file_error(head, header.u64(8), header.u32(16)));
         }
         if header.u32(32) != 0 {
             return Err(Rejection::new("an encrypted qcow2 image", CONVERTED));
@@ -115,7 +115,7 @@ const REPAIRED: &str =
     "an intact image: copy or download it again, or repair it with `qemu-img check -r all FILE`";
 
 /// Rejects an image that has a backing file.
-fn backed(head: &[u8], name_offset: u64, name_bytes: u32) -> Rejection {
+fn backing_file_error(head: &[u8], name_offset: u64, name_bytes: u32) -> Rejection {
     let name = || {
         let rest = head.get(usize::try_from(name_offset).ok()?..)?;
         std::str::from_utf8(rest.get(..name_bytes as usize)?).ok()

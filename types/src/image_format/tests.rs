@@ -1,9 +1,9 @@
-//! What people bring, each as its first bytes.
+//! Tests the format checks against the headers of commonly imported files.
 
 use super::*;
 use crate::ImageId;
 
-/// Zeros with these bytes in them.
+/// A zero-filled header with the given bytes at the given offsets.
 fn file(parts: &[(usize, &[u8])]) -> Vec<u8> {
     let mut head = vec![0; ImageFormat::HEAD_BYTES];
     for (at, bytes) in parts {
@@ -85,9 +85,9 @@ fn a_raw_disk_is_accepted_whatever_it_begins_with() {
     assert!(ImageFormat::Raw.check(&file(&[gzip, (510, &[0x55, 0xaa])])).is_err());
 }
 
-/// Its importer learns how a domain gets it.
+/// The note explains how to attach the ISO to a domain.
 #[test]
-fn a_cd_is_accepted_with_a_word_about_it() {
+fn an_iso_is_accepted_with_a_note() {
     let cd: [(usize, &[u8]); 1] = [(32768, b"\x01CD001")];
     for head in [file(&cd), file(&[&mbr()[..], &cd].concat())] {
         assert_eq!(ImageFormat::Raw.check(&head), Ok(()));
@@ -96,7 +96,7 @@ fn a_cd_is_accepted_with_a_word_about_it() {
 }
 
 #[test]
-fn what_is_no_qcow2_image_is_refused_as_one() {
+fn other_files_declared_as_qcow2_are_rejected() {
     assert_eq!(ImageFormat::Qcow2.check(&qcow2(&[])), Ok(()));
     for (head, says) in [
         (file(&mbr()), "a raw disk; accepted: --format raw"),
@@ -111,7 +111,7 @@ fn what_is_no_qcow2_image_is_refused_as_one() {
 }
 
 #[test]
-fn a_qcow2_image_that_cannot_be_read_alone_says_why() {
+fn unsupported_qcow2_images_are_rejected_with_a_reason() {
     let named: [(usize, &[u8]); 3] =
         [(8, &[0, 0, 0, 0, 0, 0, 2, 0]), (16, &[0, 0, 0, 10]), (512, b"base.qcow2")];
     let nameless: [(usize, &[u8]); 1] = [(8, &[0xff; 8])];

@@ -26,8 +26,8 @@ pub struct DiskConfig {
     /// The serial number that the guest sees; empty for none.
     #[serde(default)]
     pub serial: String,
-    /// Its PCI slot, one of [`HOT_PLUG_SLOTS`]: such a disk can be detached from a running guest.
-    /// None: the next slot behind the network interfaces, without hot-plug.
+    /// The PCI slot, one of [`HOT_PLUG_SLOTS`], which allows hot-unplug. If `None`, the disk takes
+    /// the next fixed slot after the network interfaces.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slot: Option<u8>,
     /// Its name in a Xen guest, such as `xvda2`. If empty, the name is derived from the slot.
@@ -49,13 +49,13 @@ pub struct DiskConfig {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct DiskLimits {
-    /// Requests a second.
+    /// Requests per second.
     pub iops: u64,
-    /// Requests that may begin at once after a time without any; 0 is a tenth of a second's.
+    /// Burst size in requests. 0 means a tenth of `iops`.
     pub iops_burst: u64,
-    /// Bytes a second.
+    /// Bytes per second.
     pub bytes_per_second: u64,
-    /// Bytes that may be transferred at once after a time without any; 0 is a tenth of a second's.
+    /// Burst size in bytes. 0 means a tenth of `bytes_per_second`.
     pub bytes_burst: u64,
 }
 

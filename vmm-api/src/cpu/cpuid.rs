@@ -13,7 +13,8 @@ const CACHES: u32 = 0x4;
 const STRUCTURED_FEATURES: u32 = 0x7;
 const PERFORMANCE: u32 = 0xa;
 const TOPOLOGY: u32 = 0xb;
-/// States that XSAVE stores: subleaf 1 lists those of XSS, and each has a subleaf with its size.
+/// XSAVE state components. Subleaf 1 lists the XSS components; each component's size is in its own
+/// subleaf.
 const EXTENDED_STATES: u32 = 0xd;
 const TOPOLOGY_V2: u32 = 0x1f;
 const KVM_FEATURES: u32 = 0x4000_0001;
@@ -26,9 +27,9 @@ const AMD_TOPOLOGY: u32 = 0x8000_001e;
 const AMD_PERFORMANCE: u32 = 0x8000_0022;
 const AMD_SVM: u32 = 0x8000_000a;
 
-/// Paravirtual features whose state is in the vCPU's MSRs, or nowhere: clock sources (0, 3, 24),
-/// no I/O delay (1), steal time (5), EOI (6), unhalt (7), TLB flush (9), IPI (11), yield (13).
-/// Asynchronous page faults keep state in the host, and are left out.
+/// Paravirtual features that are stateless or keep their state in vCPU MSRs: clock sources (0, 3,
+/// 24), no I/O delay (1), steal time (5), EOI (6), unhalt (7), TLB flush (9), IPI (11), yield (13).
+/// Asynchronous page faults are excluded because they keep state in the host.
 const KVM_FEATURES_KEPT: u32 =
     1 | 1 << 1 | 1 << 3 | 1 << 5 | 1 << 6 | 1 << 7 | 1 << 9 | 1 << 11 | 1 << 13 | 1 << 24;
 
@@ -37,15 +38,15 @@ const KVM_FEATURES_KEPT: u32 =
 const CET_USER: u32 = 11;
 const CET_SUPERVISOR: u32 = 12;
 
-/// Adapts what KVM supports to vCPU `id` of `vcpus`.
+/// Builds the CPUID of vCPU `id` of `vcpus` from KVM's supported entries.
 pub fn adapt(supported: &[kvm_cpuid_entry2], id: u32, vcpus: u32) -> Vec<kvm_cpuid_entry2> {
     // Number of bits for a vCPU's id in the package.
     let id_bits = vcpus.next_power_of_two().trailing_zeros();
     let mut entries: Vec<_> = supported
         .iter()
         .filter(|entry| {
-            // No nested guests, counters and shadow stacks, as their state is not saved. Topology
-            // is added below.
+            // Hide nested virtualization, performance counters and shadow stacks, whose state is
+            // not saved. Topology is added below.
             !matches!(
                 (entry.function, entry.index),
                 (AMD_SVM | AMD_PERFORMANCE | TOPOLOGY | TOPOLOGY_V2, _)
@@ -80,15 +81,15 @@ pub fn adapt(supported: &[kvm_cpuid_entry2], id: u32, vcpus: u32) -> Vec<kvm_cpu
                 entry.edx = 0;
             }
             EXTENDED_FEATURES => {
-                // Without SVM (2) and counters (23, 24, 28); bit 1 tells that the package has
-                // several cores.
+                // Hide SVM (2) and performance counters (23, 24, 28). Bit 1 indicates a multi-core
+                // package.
                 entry.ecx &= !(1 << 2 | 1 << 23 | 1 << 24 | 1 << 28 | 1 << 1);
                 if vcpus > 1 {
                     entry.ecx |= 1 << 1;
                 }
             }
             POWER => {
-                // No invariant TSC, as its rate may change when the guest moves.
+                // Hide the invariant TSC, because its rate may change on migration.
                 entry.edx &= !(1 << 8);
             }
             SIZES => entry.ecx = (id_bits << 12) | (vcpus - 1),
@@ -127,8 +128,8 @@ fn features(entry: &mut kvm_cpuid_entry2, id: u32, vcpus: u32) {
     }
 }
 
-/// EAX of a cache's leaf, without the number of cores. Each vCPU is a core with caches of its own,
-/// but all share the third level: Linux wakes a thread on an idle CPU that shares the last one.
+/// EAX of a cache leaf, without the core count. Each vCPU has private caches but shares the L3,
+/// because Linux wakes threads on idle CPUs that share the last-level cache.
 fn cache(eax: u32, vcpus: u32) -> u32 {
     let level = eax >> 5 & 7;
     let sharing = if level >= 3 { vcpus - 1 } else { 0 };
@@ -142,7 +143,7 @@ fn topology(leaf: u32, id: u32, vcpus: u32, id_bits: u32) -> [kvm_cpuid_entry2; 
     let level = |index: u32, shift: u32, count: u32, kind: u32| kvm_cpuid_entry2 {
         function: leaf,
         index,
-        // KVM_CPUID_FLAG_SIGNIFCANT_INDEX: the index counts.
+        // KVM_CPUID_FLAG_SIGNIFCANT_INDEX: the leaf has subleaves.
         flags: 1,
         eax: shift,
         ebx: count,
@@ -161,7 +162,7 @@ mod tests {
         kvm_cpuid_entry2 { function, eax, ebx, ecx, edx, ..Default::default() }
     }
 
-    /// A cache of this level, which the host's CPUs share by 16. Both leaves have the same fields.
+    /// A cache of this level, shared by 16 host CPUs. Both cache leaves have the same layout.
     fn cache(function: u32, index: u32, level: u32) -> kvm_cpuid_entry2 {
         kvm_cpuid_entry2 { index, ..entry(function, 3 << 26 | 15 << 14 | level << 5 | 3, 0, 0, 0) }
     }
@@ -193,9 +194,9 @@ mod tests {
         *entries.iter().find(|e| e.function == function && e.index == index).unwrap()
     }
 
-    /// Each vCPU has its own id everywhere, and all agree on how many there are.
+    /// All leaves report the vCPU's own id and the same vCPU count.
     #[test]
-    fn topology_is_the_machines() {
+    fn topology_matches_the_vcpu_count() {
         for (vcpus, bits) in [(1, 0), (2, 1), (3, 2), (8, 3)] {
             for id in 0..vcpus {
                 let entries = adapt(&host(), id, vcpus);
@@ -209,7 +210,7 @@ mod tests {
         }
     }
 
-    /// Linux looks for an idle CPU for a thread among those that share the last cache.
+    /// Linux searches for an idle CPU among those that share the last-level cache.
     #[test]
     fn all_vcpus_share_the_l3_and_nothing_else() {
         for leaf in [4, 0x8000_001d] {
@@ -235,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_move_is_hidden() {
+    fn non_migratable_features_are_hidden() {
         let entries = adapt(&host(), 0, 1);
         assert!(entries.iter().all(|e| e.function != AMD_SVM));
         assert_eq!(find(&entries, EXTENDED_FEATURES, 0).ecx & 1 << 2, 0);

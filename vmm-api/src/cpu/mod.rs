@@ -40,7 +40,7 @@ const FEATURE_REGISTERS: [(u32, u32, u8); 18] = [
     (0x8000_000a, 0, 3),
     (0x8000_0021, 0, 0),
     (0x0000_0007, 2, 3),
-    // KVM's own, where the guest finds Hyper-V's first.
+    // KVM's feature leaf, relocated when the Hyper-V leaves come first.
     (0x4000_0101, 0, 0),
 ];
 /// Bits of these registers that are not compared.
@@ -64,8 +64,8 @@ pub fn cpu_features(entries: &[kvm_cpuid_entry2]) -> Vec<FeatureWord> {
     FEATURE_REGISTERS.into_iter().filter_map(word).collect()
 }
 
-/// Hides the features that are not among `shown`, so that the guest can move to other CPUs. It
-/// never adds one.
+/// Masks all features not in `shown`, so that the guest can migrate to other CPUs. Never adds a
+/// feature.
 pub fn limit_features(entries: &mut [kvm_cpuid_entry2], shown: &[FeatureWord]) {
     for (leaf, subleaf, register) in FEATURE_REGISTERS {
         let is_it = |e: &&mut kvm_cpuid_entry2| e.function == leaf && e.index == subleaf;
@@ -87,7 +87,7 @@ pub fn limit_features(entries: &mut [kvm_cpuid_entry2], shown: &[FeatureWord]) {
 mod tests {
     use super::*;
 
-    /// A guest that is shown what two hosts have in common can run on both.
+    /// A guest limited to the common features of two hosts can run on both.
     #[test]
     fn a_guest_is_shown_no_more_than_the_baseline() {
         let entry =
@@ -98,7 +98,7 @@ mod tests {
         let mut shown = newer();
         limit_features(&mut shown, &cpu_features(&older));
         assert_eq!((shown[0].ecx, shown[0].edx), (7, 7), "no features are there");
-        // Hypervisor (31) and the like are no features of the CPU.
+        // Bits such as HYPERVISOR (31) are not CPU features.
         assert_eq!((shown[1].ecx, shown[1].edx), (0x8000_0003 | 1 << 3, 0xf0));
         assert_eq!((shown[2].ecx, shown[2].edx), (0, 0));
         let mut same = newer();
@@ -106,9 +106,9 @@ mod tests {
         assert_eq!(cpu_features(&same), cpu_features(&newer()));
     }
 
-    /// A guest that switches on XSAVE and protection keys sees two bits more than it was given.
+    /// OSXSAVE and OSPKE are set once the guest enables XSAVE and protection keys.
     #[test]
-    fn bits_that_follow_the_guests_registers_are_no_features() {
+    fn guest_controlled_bits_are_not_features() {
         let entry = |function, ecx| kvm_cpuid_entry2 { function, ecx, ..Default::default() };
         let given = cpu_features(&[entry(1, 1), entry(7, 8)]);
         let running = cpu_features(&[entry(1, 1 | 1 << 27), entry(7, 8 | 1 << 4)]);

@@ -42,7 +42,7 @@ mod tests {
 
     /// The user of a domain never changes: disks on shared pools belong to it.
     #[test]
-    fn a_domain_has_its_user_everywhere() {
+    fn the_user_id_is_deterministic() {
         let user = user_of("4d8e0f0e-6c6f-4d3b-8f1e-0c6f7a9b2d11");
         assert_eq!(user, FIRST_USER + (0x11d_2b9a % USERS));
         assert_ne!(user, user_of("4d8e0f0e-6c6f-4d3b-8f1e-0c6f7a9b2d12"));

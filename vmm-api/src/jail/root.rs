@@ -29,7 +29,7 @@ pub fn pivot(
     mount_point: &Path,
 ) -> Result<(), JailError> {
     let private = UnshareFlags::NEWNS | UnshareFlags::NEWIPC | UnshareFlags::NEWUTS;
-    // SAFETY: the process has one thread, and keeps its descriptors.
+    // SAFETY: the process is single-threaded, and the descriptor table is not unshared.
     unsafe { unshare_unsafe(private) }.map_err(JailError::at("leaving the host's namespaces"))?;
     let failed = || JailError::at("creating an empty root directory");
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
@@ -45,7 +45,7 @@ pub fn pivot(
     mount("drover-vmm", mount_point, "tmpfs", FILE_FLAGS, c"mode=0755").map_err(failed())?;
     for (path, found) in shown {
         if let Some(mut found) = found {
-            found.attach(path, mount_point).map_err(showing(path))?;
+            found.attach(path, mount_point).map_err(mount_error(path))?;
         }
     }
     rustix::process::chdir(mount_point).map_err(failed())?;
@@ -62,8 +62,8 @@ pub fn pivot(
 pub fn show_to(namespace: &File, path: &Path) -> Result<(), JailError> {
     let missing = || io::Error::from(io::ErrorKind::NotFound);
     let mut found =
-        JailEntry::find(path, Access::Write)?.ok_or_else(missing).map_err(showing(path))?;
-    inside(namespace, || found.attach(path, Path::new("/"))).map_err(showing(path))
+        JailEntry::find(path, Access::Write)?.ok_or_else(missing).map_err(mount_error(path))?;
+    in_namespace(namespace, || found.attach(path, Path::new("/"))).map_err(mount_error(path))
 }
 
 /// Unmounts a volume from a VMM's jail. Succeeds if it is not mounted.
@@ -78,16 +78,16 @@ pub fn hide_from(namespace: &File, path: &Path) -> Result<(), JailError> {
         }
         std::fs::remove_file(path)
     };
-    inside(namespace, hide)
+    in_namespace(namespace, hide)
         .map_err(JailError::at(format!("unmounting {} from the VMM's jail", path.display())))
 }
 
 /// Runs `work` in another mount namespace, on a temporary thread.
-fn inside<T: Send>(namespace: &File, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+fn in_namespace<T: Send>(namespace: &File, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
-            // SAFETY: the thread keeps its descriptors, and has its root and working directory for
-            // itself.
+            // SAFETY: only the thread's root and working directory are unshared, not its descriptor
+            // table.
             unsafe { unshare_unsafe(UnshareFlags::FS) }?;
             move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))?;
             work()
@@ -96,7 +96,7 @@ fn inside<T: Send>(namespace: &File, work: impl FnOnce() -> io::Result<T> + Send
     })
 }
 
-fn showing(path: &Path) -> impl FnOnce(io::Error) -> JailError {
+fn mount_error(path: &Path) -> impl FnOnce(io::Error) -> JailError {
     JailError::at(format!("mounting {} in the VMM's jail", path.display()))
 }
 
@@ -120,13 +120,13 @@ impl JailEntry {
     fn find(path: &Path, access: Access) -> Result<Option<Self>, JailError> {
         let metadata = match std::fs::metadata(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            metadata => metadata.map_err(showing(path))?,
+            metadata => metadata.map_err(mount_error(path))?,
         };
         if access == Access::Read && metadata.mode() & 0o004 == 0 {
-            return Ok(Some(Self::Copy(File::open(path).map_err(showing(path))?)));
+            return Ok(Some(Self::Copy(File::open(path).map_err(mount_error(path))?)));
         }
         let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
-        let mount = open_tree(CWD, path, flags).map_err(io::Error::from).map_err(showing(path))?;
+        let mount = open_tree(CWD, path, flags).map_err(io::Error::from).map_err(mount_error(path))?;
         let kind = FileType::from_raw_mode(metadata.mode());
         Ok(Some(Self::Mount { mount, kind, access }))
     }

@@ -63,7 +63,7 @@ fn access_list(user: u32) -> Vec<u8> {
         (0x01, READ_WRITE, ACL_UNDEFINED_ID), // the owner
         (0x02, READ_WRITE, user),
         (0x04, READ_WRITE, ACL_UNDEFINED_ID), // the group
-        (0x10, READ_WRITE, ACL_UNDEFINED_ID), // the most that users and groups get
+        (0x10, READ_WRITE, ACL_UNDEFINED_ID), // the mask
         (0x20, 0, ACL_UNDEFINED_ID),          // others
     ];
     for (tag, permissions, id) in entries {
@@ -77,8 +77,8 @@ fn access_list(user: u32) -> Vec<u8> {
 /// Asks the filesystem whether `user` may read and write, which an NFS server decides itself.
 fn may_open(found: &OwnedFd, user: u32) -> io::Result<()> {
     let flags = libc::AT_EACCESS | libc::AT_EMPTY_PATH;
-    // SAFETY: setfsuid and setfsgid take numbers, and change the calling thread's access to files
-    // alone. faccessat2 reads an empty string that lives for ever.
+    // SAFETY: setfsuid and setfsgid take integers and affect only the calling thread's file access.
+    // faccessat2 reads a static empty string.
     unsafe {
         let before = (libc::setfsgid(user), libc::setfsuid(user));
         let (descriptor, wanted) = (found.as_raw_fd(), libc::R_OK | libc::W_OK);
@@ -95,7 +95,7 @@ fn may_open(found: &OwnedFd, user: u32) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// Needs root, as a VMM's start does.
+    /// Requires root, like starting a VMM.
     #[test]
     fn a_volume_has_one_user_at_a_time() {
         if !rustix::process::geteuid().is_root() {

@@ -32,8 +32,8 @@ impl Billing {
         })
     }
 
-    /// Drops a plan that is gone or an external id that is taken. Returns whether that was the
-    /// refusal's cause.
+    /// Clears the plan if `status` reports it missing, or the external id if it is already in use.
+    /// Returns whether a field was cleared.
     pub(crate) fn drop_refused(&mut self, status: &Status) -> bool {
         let resource = status.get_details_resource_info().map(|info| info.resource_name);
         let refused = if reason(status) == Some(Reason::ExternalIdTaken) {

@@ -15,7 +15,7 @@ use std::{
 use super::{BLOCK_BYTES, Digest, failed, sync_folder, write_synced};
 use crate::error::Error;
 
-/// zstd's own default: fast, and most of the gain.
+/// zstd's default level, a good trade-off between speed and size.
 const LEVEL: i32 = 3;
 /// A block that does not compress grows a little; a larger file is damaged.
 const FILE_BYTES_MAX: u64 = 2 * BLOCK_BYTES as u64;
@@ -34,7 +34,7 @@ pub(crate) enum BlockError {
     /// There is no such file.
     #[error("is missing")]
     Missing,
-    /// Its content does not have the digest that is its name.
+    /// The content does not match the digest in the file name.
     #[error("is damaged: {0}")]
     Damaged(String),
     /// The file could not be read.
@@ -53,7 +53,7 @@ impl Blocks {
         self.root.join(&name[..2]).join(name)
     }
 
-    /// Whether there is a file of that name.
+    /// Whether the block's file exists.
     pub(crate) fn has(&self, digest: &Digest) -> bool {
         self.path(digest).is_file()
     }
@@ -85,7 +85,7 @@ impl Blocks {
         Ok(true)
     }
 
-    /// Makes the names of all blocks durable.
+    /// Makes the directory entries of all blocks durable.
     pub(super) fn sync(&self) -> Result<(), Error> {
         for folder in self.folders()? {
             sync_folder(Some(&folder))?;
@@ -117,8 +117,8 @@ impl Blocks {
         fs::remove_file(&path).map_err(|e| failed(&path, &e))
     }
 
-    /// Deletes all blocks but these, and incomplete files; returns how many bytes that freed. Other
-    /// files stay.
+    /// Deletes temporary files and all blocks not in `named`, and returns the bytes freed. Other
+    /// files are kept.
     pub(super) fn keep_only(&self, named: &HashSet<Digest>) -> Result<u64, Error> {
         let mut freed = 0;
         for folder in self.folders()? {
@@ -164,9 +164,9 @@ mod tests {
         (folder, blocks)
     }
 
-    /// A block is kept once, and what comes back is what went in, noise too.
+    /// Blocks are deduplicated and read back unchanged, including incompressible ones.
     #[test]
-    fn a_block_comes_back() {
+    fn blocks_round_trip() {
         let (_folder, blocks) = blocks();
         let mut state = 1_u64;
         let noise = std::iter::repeat_with(|| {
@@ -182,9 +182,9 @@ mod tests {
         }
     }
 
-    /// Whatever has become of a file, it is never taken for the block.
+    /// A corrupt file is never returned as a valid block.
     #[test]
-    fn a_damaged_block_is_not_taken() {
+    fn a_corrupt_block_is_rejected() {
         let (_folder, blocks) = blocks();
         let data: Vec<u8> = (0..BLOCK_BYTES).map(|n| (n % 251) as u8).collect();
         let digest = Digest::of(&data);

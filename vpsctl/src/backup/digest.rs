@@ -52,8 +52,8 @@ impl<'de> Deserialize<'de> for Digest {
     }
 }
 
-/// The digest by which the API names an image, from those of its blocks: SHA-256 over a header
-/// with the length and a line for each block. In an image the last block has no zeros added.
+/// Computes the API's image digest from block digests: the SHA-256 of a header with the length,
+/// followed by one line per block. An image's last block is not zero-padded.
 pub(crate) struct ImageDigester {
     list: Sha256,
 }
@@ -64,12 +64,12 @@ impl ImageDigester {
         Self { list: Sha256::new_with_prefix(format!("drover-image-1 {bytes}\n")) }
     }
 
-    /// The next block.
+    /// Adds the next block's digest.
     pub(crate) fn block(&mut self, digest: &Digest) {
         self.list.update(format!("{digest}\n"));
     }
 
-    /// In hexadecimal.
+    /// Returns the digest in hexadecimal.
     pub(crate) fn finish(self) -> String {
         Digest(self.list.finalize().into()).to_string()
     }

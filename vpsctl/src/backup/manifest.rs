@@ -31,7 +31,7 @@ pub(crate) struct Manifest {
     pub(crate) domain_uid: String,
     /// RFC 3339.
     pub(crate) snapshot_time: String,
-    /// The guest's agent had frozen its filesystems.
+    /// Whether the guest agent froze the filesystems for the snapshot.
     pub(crate) quiesced: bool,
     /// Encoded by [`specification`]. Absent in backups from older versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -48,7 +48,7 @@ pub(crate) struct ManifestDisk {
     pub(crate) volume: String,
     pub(crate) pool: String,
     pub(crate) size_bytes: u64,
-    /// Ascending; blocks in none of them are zeros.
+    /// In ascending order. Blocks outside any run are zeros.
     runs: Vec<Run>,
 }
 
@@ -175,7 +175,7 @@ impl Manifest {
 }
 
 impl ManifestDisk {
-    /// From the digests of all its blocks; none for zeros.
+    /// Creates a disk from one digest per block, with `None` for zero blocks.
     pub(crate) fn new(
         volume: &str,
         pool: &str,
@@ -223,12 +223,12 @@ impl ManifestDisk {
         self.size_bytes.div_ceil(BLOCK_BYTES as u64)
     }
 
-    /// In ascending order; the same one may come more than once.
+    /// The digests of non-zero blocks in disk order, including duplicates.
     pub(crate) fn digests(&self) -> impl Iterator<Item = Digest> + '_ {
         self.runs.iter().flat_map(|run| run.digests.iter().copied())
     }
 
-    /// One for each block; none for zeros.
+    /// One digest per block, with `None` for zero blocks.
     pub(crate) fn blocks(&self) -> Vec<Option<Digest>> {
         let mut blocks = vec![None; usize::try_from(self.block_total()).unwrap_or(0)];
         for run in &self.runs {
@@ -249,9 +249,9 @@ mod tests {
         Digest([value; 32])
     }
 
-    /// Runs leave zeros out and give every block back at its place.
+    /// Runs omit zero blocks and preserve each block's position.
     #[test]
-    fn runs_are_the_blocks() {
+    fn blocks_round_trip_through_runs() {
         let blocks = [None, Some(digest(1)), Some(digest(2)), None, None, Some(digest(1)), None];
         let disk = ManifestDisk::new("volumes/a", "ssd", 7 << 20, &blocks);
         assert_eq!(disk.runs.len(), 2);
@@ -260,9 +260,9 @@ mod tests {
         assert_eq!(ManifestDisk::new("volumes/a", "ssd", 1, &[None]).blocks(), [None]);
     }
 
-    /// A manifest that was changed by hand or by a disk's fault names the field.
+    /// The error for an edited or corrupt manifest names the invalid field.
     #[test]
-    fn what_is_no_manifest_is_refused() {
+    fn invalid_manifests_are_rejected() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a.json");
         let manifest = Manifest {

@@ -32,12 +32,12 @@ const BLOCKS: &str = "blocks";
 const BACKUPS: &str = "backups";
 const LOCK: &str = "lock";
 
-/// An open directory of backups, locked while this lives.
+/// An open backup directory. Its lock is released on drop.
 #[derive(Debug)]
 pub(crate) struct Directory {
     path: PathBuf,
     pub(crate) blocks: Blocks,
-    /// Only for its lock; `list` needs none.
+    /// Holds the lock. `None` if no lock is needed, as for `list`.
     _lock: Option<File>,
 }
 
@@ -51,7 +51,7 @@ impl Directory {
             Ok(()) => sync_folder(path.parent().filter(|p| !p.as_os_str().is_empty()))?,
         }
         let mut entries = fs::read_dir(path).map_err(|e| unusable(path, &e))?;
-        if entries.next().is_some() && !is_one(path) && !path.join(LOCK).exists() {
+        if entries.next().is_some() && !is_backup_directory(path) && !path.join(LOCK).exists() {
             return Err(refused(path, "contains other files: use a new or empty directory"));
         }
         let lock = lock(path, FlockOperation::NonBlockingLockExclusive)?;
@@ -69,7 +69,7 @@ impl Directory {
 
     /// Opens the directory without a lock, for listing.
     pub(crate) fn look(path: &Path) -> Result<Self, Error> {
-        known(path)?;
+        require_backup_directory(path)?;
         Ok(Self::opened(path, None))
     }
 
@@ -84,7 +84,7 @@ impl Directory {
     }
 
     fn open(path: &Path, operation: FlockOperation) -> Result<Self, Error> {
-        known(path)?;
+        require_backup_directory(path)?;
         let lock = match lock(path, operation) {
             // Some programs that copy directories leave out empty files. On a read-only filesystem
             // no other process changes a block.
@@ -117,7 +117,7 @@ impl Directory {
         Ok(names)
     }
 
-    /// One backup.
+    /// Reads a backup's manifest.
     pub(crate) fn manifest(&self, name: &str) -> Result<Manifest, Error> {
         Manifest::read(&self.manifest_path(name), name)
     }
@@ -152,9 +152,8 @@ impl Directory {
         sync_folder(Some(&folder))
     }
 
-    /// Deletes a backup, then the blocks that no other one names; returns how many bytes that
-    /// freed. Nothing is deleted when another backup's manifest cannot be read: its blocks are not
-    /// known.
+    /// Deletes a backup and all unreferenced blocks, and returns the bytes freed. Deletes nothing
+    /// if another manifest is unreadable, because it could reference any block.
     pub(crate) fn delete(&self, name: &str) -> Result<u64, Error> {
         let path = self.manifest_path(name);
         if !path.exists() {
@@ -179,8 +178,8 @@ impl Directory {
     }
 }
 
-fn known(path: &Path) -> Result<(), Error> {
-    match is_one(path) {
+fn require_backup_directory(path: &Path) -> Result<(), Error> {
+    match is_backup_directory(path) {
         true => Ok(()),
         false if !path.exists() => Err(refused(path, "does not exist")),
         false => {
@@ -190,8 +189,9 @@ fn known(path: &Path) -> Result<(), Error> {
     }
 }
 
-/// Programs that copy directories may leave out an empty `blocks`: disks of zeros have none.
-fn is_one(path: &Path) -> bool {
+/// Checks only for `backups`: `blocks` is empty if all disks are zeros, and some copy tools skip
+/// empty directories.
+fn is_backup_directory(path: &Path) -> bool {
     path.join(BACKUPS).is_dir()
 }
 
@@ -205,7 +205,7 @@ fn mode(path: &Path) -> Result<u32, Error> {
 
 fn lock(path: &Path, operation: FlockOperation) -> Result<File, Error> {
     let file = path.join(LOCK);
-    // Readers may have no right to write.
+    // Readers may lack write permission.
     let open = OpenOptions::new().create(true).truncate(false).write(true).open(&file);
     let lock = open.or_else(|_| File::open(&file)).map_err(|e| failed(&file, &e))?;
     match flock(&lock, operation) {
@@ -240,7 +240,7 @@ fn write_synced(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     file.sync_all()
 }
 
-/// A name that was made, renamed or removed is durable once its folder is synced.
+/// Syncs a directory, making created, renamed and removed entries durable.
 fn sync_folder(path: Option<&Path>) -> Result<(), Error> {
     let path = path.unwrap_or_else(|| Path::new("."));
     File::open(path).and_then(|folder| folder.sync_all()).map_err(|e| failed(path, &e))
@@ -275,7 +275,7 @@ mod tests {
         (Digest::of(&data), data)
     }
 
-    /// Blocks that no manifest names are deleted, with incomplete files; the others stay.
+    /// Only unreferenced blocks and temporary files are deleted.
     #[test]
     fn delete_keeps_what_others_need() {
         let folder = tempfile::tempdir().unwrap();
@@ -298,9 +298,9 @@ mod tests {
         assert!(matches!(directory.delete("one"), Err(Error::Missing(_))));
     }
 
-    /// A manifest that cannot be read may need any block: none is deleted, nor the backup.
+    /// An unreadable manifest could reference any block, so nothing is deleted.
     #[test]
-    fn delete_does_not_guess() {
+    fn an_unreadable_manifest_blocks_deletion() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("web1");
         let directory = Directory::make(&path).unwrap();
@@ -316,7 +316,7 @@ mod tests {
 
     /// One writer or many readers; unrelated directories are rejected.
     #[test]
-    fn a_directory_is_locked_and_known() {
+    fn a_directory_is_locked_and_validated() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("web1");
         assert!(matches!(Directory::read(&path), Err(Error::Usage(_))));
@@ -359,7 +359,7 @@ mod tests {
         }
     }
 
-    /// A copy without its empty files and folders is read as well.
+    /// A copy that omits empty files and directories is still readable.
     #[test]
     fn a_copy_may_lack_what_was_empty() {
         let folder = tempfile::tempdir().unwrap();

@@ -52,9 +52,9 @@ mod tests {
 
     use super::*;
 
-    /// All that a domain was made with comes back, and sizes that wait for its next start.
+    /// All settings survive, including sizes pending until the next start.
     #[test]
-    fn a_specification_comes_back() {
+    fn a_specification_round_trips() {
         let limits = DiskLimits { bytes_per_second: 1 << 40, ..DiskLimits::default() };
         let disk = Disk {
             volume: "volumes/web1-0".to_owned(),

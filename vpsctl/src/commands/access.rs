@@ -32,7 +32,7 @@ pub(super) async fn login(
         Some(file) => {
             login::read_token(file).map_err(|why| Error::Usage(format!("--token-file {why}")))?
         }
-        None => typed().await?,
+        None => read_token_input().await?,
     };
     let servers = context.cluster.servers();
     let credentials = Credentials::new(Some(&token))?;
@@ -44,7 +44,7 @@ pub(super) async fn login(
 }
 
 /// Reads the token from the terminal without echo, or from stdin.
-async fn typed() -> Result<String, Error> {
+async fn read_token_input() -> Result<String, Error> {
     let bytes = match std::io::stdin().is_terminal() {
         true => prompt::read_secret("Token (not shown): ").await?,
         false => {

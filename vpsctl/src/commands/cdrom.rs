@@ -50,7 +50,7 @@ pub(super) async fn change(context: &Context, args: CdromArgs) -> Result<(), Err
     context.answer(|| json::object(&domain), page)
 }
 
-/// A volume with the image's content on the domain's node.
+/// Creates a volume from the image on the domain's node.
 async fn make(context: &Context, domain: &str, image: String) -> Result<String, Error> {
     let id = uuid::Uuid::new_v4().simple().to_string();
     let name = format!("volumes/{OWN_PREFIX}{}", &id[..12]);
@@ -88,7 +88,7 @@ async fn eject(context: &Context, volume: &str, domain: &str) -> Result<(), Erro
     if is_made_for(volume, domain) { delete(context, volume).await } else { Ok(()) }
 }
 
-/// Whether this command made the volume, or the domain's creation did.
+/// Whether the volume was created by this command or together with the domain.
 fn is_made_for(volume: &str, domain: &str) -> bool {
     let id = short(volume);
     let place = id.strip_prefix(short(domain)).and_then(|rest| rest.strip_prefix('-'));

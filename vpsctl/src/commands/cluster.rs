@@ -153,7 +153,7 @@ mod tests {
     use std::fs;
 
     #[test]
-    fn the_oldest_backup_makes_room() {
+    fn rotation_drops_the_oldest_backup() {
         let dir = tempfile::tempdir().unwrap();
         for day in 1..=5 {
             super::rotate(&dir.path().join("c.bak"), 2).unwrap();

@@ -32,17 +32,17 @@ use crate::{
 
 /// Ctrl-]
 const ESCAPE: u8 = 0x1d;
-/// The history is over when nothing has come for this long.
+/// The history is considered complete after this long without output.
 const HISTORY_SILENCE: Duration = Duration::from_secs(1);
 const REATTACH_PAUSE: Duration = Duration::from_millis(500);
-/// After so many streams in a row without any output the command ends.
+/// Maximum number of consecutive reconnects without any output.
 const REATTACH_MAX: u32 = 60;
 const INPUT_CHUNK: usize = 4096;
 const QUEUE: usize = 16;
 
 /// The reason a stream ended.
 enum End {
-    /// The user, the end of the input or `--history-only`.
+    /// The user detached, the input ended, or `--history-only` finished.
     Detached,
     /// The server closed it; `carried` is true if it delivered any output.
     Closed { carried: bool },
@@ -55,7 +55,7 @@ pub(super) async fn run(context: &Context, args: ConsoleArgs) -> Result<(), Erro
     let mut interrupt = interrupts()?;
     tokio::select! {
         end = session.run() => end?,
-        // Only where the terminal is not raw; there the key goes to the guest.
+        // In raw mode, Ctrl-C goes to the guest instead of raising SIGINT.
         _ = interrupt.recv() => {}
         () = context.cluster.deadline_passed() => {
             return Err(Error::TimeoutFollowing(time(started.elapsed())));
@@ -73,10 +73,10 @@ struct Session<'a> {
     history_only: bool,
     /// The time to wait for output after the input ends.
     linger: Duration,
-    /// `None` once it has ended, and with `--history-only`.
+    /// `None` after EOF, and with `--history-only`.
     input: Option<mpsc::Receiver<Vec<u8>>>,
     raw: Option<RawTerminal>,
-    /// The history is shown once.
+    /// Suppresses the history on reconnect.
     attached_before: bool,
 }
 
@@ -114,7 +114,7 @@ impl<'a> Session<'a> {
             if !self.attached_before {
                 self.take_input()?;
             }
-            let end = self.carry(output, typed).await?;
+            let end = self.relay(output, typed).await?;
             self.attached_before = true;
             match end {
                 End::Detached => return Ok(()),
@@ -184,8 +184,8 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Carries bytes both ways until one side ends.
-    async fn carry(
+    /// Relays bytes in both directions until one side closes.
+    async fn relay(
         &mut self,
         mut output: Streaming<ConsoleOutput>,
         typed: mpsc::Sender<ConsoleInput>,

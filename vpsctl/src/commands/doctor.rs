@@ -28,7 +28,7 @@ pub(super) async fn run(context: &Context, only: Option<String>, all: bool) -> R
 }
 
 async fn check(context: &Context, only: Option<String>) -> Result<Vec<Finding>, Error> {
-    // The controllers are checked where no node is named.
+    // An empty node name selects the controller checks.
     let mut subjects = vec![only.clone().unwrap_or_default()];
     if only.is_none() {
         let nodes =

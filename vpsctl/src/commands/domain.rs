@@ -201,7 +201,7 @@ fn has_label(domain: &Domain, wanted: &str) -> bool {
     })
 }
 
-/// A domain's disks are deleted with it: without disks there is nothing to ask.
+/// Asks for confirmation if the domain has disks, which are deleted with it.
 async fn confirm_delete(context: &Context, name: &str, yes: Yes) -> Result<(), Error> {
     if yes.yes {
         return Ok(());
@@ -224,7 +224,7 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Error> {
     let is_blank = request.domain.as_ref().is_some_and(boots_nothing);
     let operation = call!(context, DomainServiceClient::create_domain, request)?;
     if dry_run {
-        return tried(context, operation);
+        return report_dry_run(context, operation);
     }
     let done = wait::accepted(&context.cluster, operation, &detach, context.json).await?;
     let Some(operation) = done else { return Ok(()) };
@@ -255,9 +255,9 @@ fn boots_nothing(domain: &Domain) -> bool {
     !has_kernel && !has_medium && spec.disks.first().is_some_and(|disk| disk.image.is_empty())
 }
 
-/// A dry run's operation is not saved: it names the node that would be chosen, or why there is
-/// none.
-fn tried(context: &Context, operation: Operation) -> Result<(), Error> {
+/// Prints a dry run's result. Its operation is not stored, and reports the node that would be
+/// chosen or why none fits.
+fn report_dry_run(context: &Context, operation: Operation) -> Result<(), Error> {
     let page = || match operation.status_message.as_str() {
         "" => format!("{} can be created\n", short(&operation.target)),
         message => format!("{}: {message}\n", short(&operation.target)),
@@ -313,8 +313,8 @@ fn at_most(max: usize, flags: &str, given: usize) -> Result<(), Error> {
     }
 }
 
-/// A disk's boot loader names the disk's console; a kernel without one needs the serial console's
-/// name.
+/// Builds the boot settings. A disk's boot loader configures its own console, but a directly booted
+/// kernel needs `console=`.
 fn boot(args: &CreateArgs) -> Boot {
     let command_line = if args.kernel.is_some() { COMMAND_LINE_DEFAULT } else { "" };
     Boot {

@@ -42,7 +42,7 @@ fn show(context: &Context, event: &Event) -> Result<(), Error> {
     context.answer(|| json::line(event), || pages::event(event))
 }
 
-/// The events after a revision, up to the newest there is now.
+/// Prints the retained events after a revision, up to the latest one.
 async fn kept_since(context: &Context, since: u64, subject: String) -> Result<(), Error> {
     let request = ListEventsRequest { page_size: 1, subject: subject.clone() };
     let newest = call!(context, EventServiceClient::list_events, request)?;
@@ -67,7 +67,7 @@ async fn until_interrupted(
     let mut interrupt = interrupts()?;
     tokio::select! {
         end = follow(context, &mut cursor, &subject, None) => end,
-        // Ctrl-C is how a watch is ended: no error.
+        // Ctrl-C is the normal way to end a watch.
         _ = interrupt.recv() => Ok(()),
         () = context.cluster.deadline_passed() => {
             Err(Error::TimeoutFollowing(time(started.elapsed())))
@@ -84,13 +84,13 @@ struct Cursor {
 }
 
 impl Cursor {
-    /// The revision to watch from: before the last one when part of it was seen.
+    /// The revision to watch from. Steps back by one if the current revision may be incomplete.
     fn watch_from(&self) -> u64 {
         // Revision 0 would request only future events.
         if self.seen.is_empty() { self.revision } else { (self.revision - 1).max(1) }
     }
 
-    /// Whether the event is new; notes it.
+    /// Records the event and returns whether it is new.
     fn advance(&mut self, event: &Event) -> bool {
         if event.revision > self.revision {
             self.revision = event.revision;

@@ -20,7 +20,7 @@ use crate::error::Error;
 
 /// A key is a few hundred bytes, so a larger file cannot be a key file.
 const KEYS_BYTES_MAX: usize = 256 << 10;
-/// With the message around it well below the 1 MiB that the API allows.
+/// Keeps each message well below the API's 1 MiB limit.
 pub(super) const CHUNK_BYTES: usize = 512 << 10;
 
 /// An error that names the flag and the path.
@@ -101,10 +101,10 @@ pub(super) fn public_keys(paths: &[PathBuf]) -> Result<Vec<String>, Error> {
     Ok(keys)
 }
 
-/// The text of `--user-data`, as cloud-init takes it.
+/// Reads `--user-data` and normalizes it for cloud-init.
 ///
-/// cloud-init ignores cloud-config that lacks its first line: a person at the terminal is asked
-/// whether to add it; elsewhere such a file is refused.
+/// cloud-init ignores cloud-config without the `#cloud-config` line. On a terminal, the user is
+/// asked whether to add it; otherwise the file is rejected.
 pub(super) fn user_data(path: &Path) -> Result<String, Error> {
     user_data_with(path, confirm_first_line)
 }
@@ -158,7 +158,7 @@ fn confirm_first_line(question: &str) -> io::Result<Option<bool>> {
     Ok(Some(["y", "yes"].contains(&answer.trim().to_ascii_lowercase().as_str())))
 }
 
-/// A small file, from anything that can be read to its end (a pipe too).
+/// Reads a small file or pipe to EOF.
 fn read(flag: &str, path: &Path, bytes_max: usize) -> Result<Vec<u8>, Error> {
     let mut bytes = Vec::new();
     File::open(path)
@@ -188,9 +188,9 @@ impl ImageFile {
         Self::open_for("--file", path)
     }
 
-    /// The same, with errors that name another flag.
+    /// Like `open`, but errors name the given flag.
     pub(super) fn open_for(flag: &str, path: &Path) -> Result<Self, Error> {
-        // Before it is opened: opening a pipe would wait for its writer.
+        // Check the type first, because opening a pipe blocks until it has a writer.
         let metadata = std::fs::metadata(path).map_err(|e| unreadable(flag, path, &e))?;
         if metadata.is_dir() {
             return Err(refused(flag, path, "is a directory: a file is expected"));
@@ -212,7 +212,7 @@ impl ImageFile {
         Ok(it)
     }
 
-    /// The bytes at an offset below the length: a chunk, less at the end.
+    /// Reads one chunk at `offset`, which must be within the file. The last chunk may be shorter.
     pub(super) fn chunk(&self, offset: u64) -> Result<Vec<u8>, Error> {
         let left = usize::try_from(self.bytes - offset).unwrap_or(CHUNK_BYTES);
         let mut data = vec![0; left.min(CHUNK_BYTES)];
@@ -251,7 +251,7 @@ mod tests {
         assert_eq!(error, "--ssh-key: too many keys (33): at most 32 are accepted");
     }
 
-    /// The one mistake that would tell a secret; the error must not repeat it either.
+    /// A private key must not leak, either in a request or in the error.
     #[test]
     fn a_private_key_is_refused_and_not_repeated() {
         let kinds = ["OPENSSH PRIVATE KEY", "RSA PRIVATE KEY", "ENCRYPTED PRIVATE KEY"];
@@ -298,7 +298,7 @@ mod tests {
 
     /// Without confirmation, the error names the missing line.
     #[test]
-    fn the_first_line_is_added_when_a_person_wants_it() {
+    fn the_header_is_added_on_confirmation() {
         let (_folder, path) = written(b"packages: [nginx]\n");
         let text = user_data_with(&path, |question| {
             assert!(question.contains("does not start with #cloud-config"), "{question}");
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_nobody_gets_are_noticed() {
+    fn keys_installed_for_no_user_cause_a_warning() {
         let own = "{name: a, ssh_authorized_keys: [mine]}";
         for (users, nobody) in [
             (own.to_owned(), true),

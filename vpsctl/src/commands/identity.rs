@@ -20,7 +20,7 @@ use uuid::Uuid;
 use super::{Context, call};
 use crate::{args::InitArgs, error::Error, login, out::human::short};
 
-/// The root's certificate, for `--ca` and for the controllers.
+/// The root CA certificate, for `--ca` and for the controllers.
 const ROOT_FILE: &str = "ca.crt";
 const ROOT_KEY_FILE: &str = "root.key";
 /// The directory for the controllers' `--tls-dir`.
@@ -28,7 +28,7 @@ const CONTROLLER_DIR: &str = "controller";
 /// The time allowed for the leader to collect every controller's connections.
 const LINKS_WAIT: Duration = Duration::from_secs(5);
 
-/// The certificate that `--ca` names; None without it.
+/// Reads the certificate given by `--ca`, if any.
 pub(super) fn root_certificate(ca: Option<&Path>) -> Result<Option<String>, Error> {
     let Some(path) = ca.filter(|path| !path.as_os_str().is_empty()) else { return Ok(None) };
     let wrong = |reason: String| Error::Usage(format!("--ca: {}: {reason}", path.display()));
@@ -147,7 +147,7 @@ pub(crate) fn write(path: &Path, text: &str, mode: u32) -> Result<(), Error> {
     let mut new = PathBuf::from(path);
     new.as_mut_os_string().push(".new");
     let write = || {
-        // An older one might have other permissions.
+        // A leftover temporary file might have different permissions.
         let _ = fs::remove_file(&new);
         let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&new)?;
         file.write_all(text.as_bytes())?;
@@ -171,7 +171,7 @@ pub(super) async fn create_token(
         });
         Ok(format!("{token:#}\n"))
     };
-    // The token alone, so that it can be sent on to a file.
+    // Print only the token, so that stdout can be redirected to a file.
     context.answer(json, || format!("{}\n", token.token))?;
     if !context.json {
         let id = short(&token.node);

@@ -46,9 +46,9 @@ pub(super) async fn run(context: &Context, args: ImportArgs) -> Result<(), Error
     let image = tokio::select! {
         biased;
         image = upload(context, &spec, file, title) => image?,
-        _ = interrupt.recv() => return Err(ended(&spec, ImportAbortCause::Interrupted)),
+        _ = interrupt.recv() => return Err(aborted(&spec, ImportAbortCause::Interrupted)),
         () = context.cluster.deadline_passed() => {
-            return Err(ended(&spec, ImportAbortCause::Timeout(time(started.elapsed()))));
+            return Err(aborted(&spec, ImportAbortCause::Timeout(time(started.elapsed()))));
         }
     };
     context.answer(|| json::object(&image), || pages::imported(&image))
@@ -98,7 +98,7 @@ pub(super) fn is_qcow2(head: &[u8]) -> bool {
 /// # Errors
 /// The file is of another format, before any of it is sent.
 fn format_of(file: &ImageFile, stated: Option<Format>) -> Result<ImageFormat, Error> {
-    /// In the last bytes of a disk's first sector: a boot loader or a partition table.
+    /// Ends the first sector of a disk that has a boot loader or partition table.
     const BOOT_SIGNATURE: &[u8] = &[0x55, 0xaa];
     let mut head = file.chunk(0)?;
     head.truncate(ImageFormat::HEAD_BYTES);
@@ -122,8 +122,8 @@ fn format_of(file: &ImageFile, stated: Option<Format>) -> Result<ImageFormat, Er
     Ok(format)
 }
 
-/// A checksum in hexadecimal, from what was given: the digits, a line of a tool that computes them,
-/// or a file of such lines, in which one names the image's file.
+/// Extracts a hexadecimal checksum from bare digits, a line of a checksum tool's output, or a
+/// checksum file with an entry for `file_name`.
 fn checksum<Sum>(flag: &str, given: &str, file_name: &str) -> Result<String, Error>
 where
     Sum: FromStr<Err = Rejection> + Display,
@@ -187,15 +187,15 @@ fn names_file(line: &str, name: &str) -> bool {
         })
 }
 
-fn ended(spec: &ImportImageSpec, how: ImportAbortCause) -> Error {
+fn aborted(spec: &ImportImageSpec, how: ImportAbortCause) -> Error {
     Error::ImportAborted { image: short(&spec.name).to_owned(), how }
 }
 
-/// Something of a known length that is sent in chunks.
+/// Data of known length that is uploaded in chunks.
 pub(super) trait Source: Send + Sync + 'static {
-    /// Its length.
+    /// The length in bytes.
     fn bytes(&self) -> u64;
-    /// The bytes at an offset below the length: some, at most `CHUNK_BYTES`. May wait for a disk.
+    /// Reads 1 to `CHUNK_BYTES` bytes at `offset`, which must be below the length. May block.
     fn chunk(&self, offset: u64) -> Result<Vec<u8>, Error>;
 }
 
@@ -230,7 +230,7 @@ async fn run_stream<S: Source>(
     failed: mpsc::Sender<Error>,
     title: String,
 ) -> Result<Image, Error> {
-    // A member that cannot be reached has taken nothing: the next gets the file from its start.
+    // An unreachable controller has received nothing, so each attempt starts from the beginning.
     let mut answers = context
         .cluster
         .call(|rpc| {
@@ -257,22 +257,22 @@ async fn run_stream<S: Source>(
                 );
                 return Err(Error::Local(text));
             }
-            // The next member would need the whole file again.
+            // Failing over would require uploading the whole file again.
             Ok(Err(status)) if context.cluster.fail_over(&status) => {
-                let lost = || ended(spec, ImportAbortCause::Lost(root_cause(&status)));
+                let lost = || aborted(spec, ImportAbortCause::Lost(root_cause(&status)));
                 return done_already(context, spec).await.ok_or_else(lost);
             }
             Ok(Err(status)) => return Err(status.into()),
             Err(_) => {
                 let silent = format!("{} without a response", time(IDLE_TIMEOUT));
-                return Err(ended(spec, ImportAbortCause::Timeout(silent)));
+                return Err(aborted(spec, ImportAbortCause::Timeout(silent)));
             }
         }
     }
 }
 
-/// The image, when the import was completed and only its answer was lost: a controller that knows
-/// the request's id answers it without the file.
+/// Returns the image if the import completed but the response was lost. The controller recognizes
+/// the request id and responds without needing the file.
 async fn done_already(context: &Context, spec: &ImportImageSpec) -> Option<Image> {
     let asked = context.cluster.call(|rpc| {
         let spec = Message::Spec(spec.clone());
@@ -318,9 +318,9 @@ mod tests {
     use super::*;
     use crate::commands::files::CHUNK_BYTES;
 
-    /// The end of the messages means that the file is complete: they have none when it was cut.
+    /// Ending the stream would mark the file as complete, so a truncated file must stall it.
     #[tokio::test]
-    async fn a_file_that_was_cut_has_no_end() {
+    async fn a_truncated_file_does_not_end_the_stream() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("image");
         std::fs::write(&path, vec![1; 2 * CHUNK_BYTES]).unwrap();

@@ -17,7 +17,7 @@ use crate::{
     xl::{self, Content},
 };
 
-/// Longest configuration that is read.
+/// Maximum size of a configuration file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 pub(super) async fn run(context: &Context, args: ImportXlArgs) -> Result<(), Error> {

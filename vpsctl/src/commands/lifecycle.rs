@@ -157,7 +157,7 @@ mod tests {
     use super::*;
     use crate::parse::{disk_limits, disk_size};
 
-    /// Size and limits of a disk are one change of it; the order typed does not matter.
+    /// A disk's size and limits are merged into one change, regardless of argument order.
     #[test]
     fn changes_of_a_disk_are_joined() {
         let sizes = vec![disk_size("1=2GiB").unwrap(), disk_size("0=1GiB").unwrap()];

@@ -113,7 +113,7 @@ impl Job<'_> {
         succeeded(emptied)?;
         eprintln!("{id}: running {}", self.args.between);
         self.work(node).await?;
-        self.is_back(node).await?;
+        self.wait_until_ready(node).await?;
         eprintln!("{id}: ready, ending maintenance");
         let request = EndMaintenanceRequest {
             name: node.name.clone(),
@@ -150,7 +150,7 @@ impl Job<'_> {
             .env("DROVER_NODE", id)
             .env("DROVER_NODE_ADDRESS", &node.address)
             .stdin(Stdio::null())
-            // Standard output is for this program's answer.
+            // Stdout is reserved for vpsctl's own result.
             .stdout(std::io::stderr())
             .status()
             .await
@@ -164,7 +164,7 @@ impl Job<'_> {
         )))
     }
 
-    async fn is_back(&self, before: &Node) -> Result<(), Error> {
+    async fn wait_until_ready(&self, before: &Node) -> Result<(), Error> {
         let (context, id) = (self.context, short(&before.name));
         let started = Instant::now();
         loop {

@@ -27,13 +27,13 @@ pub(super) async fn run(context: &Context, command: MemberCommand) -> Result<(),
         MemberCommand::Add { id, address, detach } => {
             let request = AddMemberRequest { id, address };
             let member = call!(context, ClusterServiceClient::add_member, request)?;
-            joined(context, member, detach).await
+            wait_until_voter(context, member, detach).await
         }
         MemberCommand::Replace { id, address, detach } => {
             let address = address.unwrap_or_default();
             let request = ReplaceMemberRequest { id, address };
             let member = call!(context, ClusterServiceClient::replace_member, request)?;
-            joined(context, member, detach).await
+            wait_until_voter(context, member, detach).await
         }
         MemberCommand::Remove { id, yes } => {
             let what = format!(
@@ -52,7 +52,7 @@ async fn status(context: &Context) -> Result<ClusterStatus, Error> {
 }
 
 /// Waits until a new member is a voter.
-async fn joined(context: &Context, member: Member, detach: bool) -> Result<(), Error> {
+async fn wait_until_voter(context: &Context, member: Member, detach: bool) -> Result<(), Error> {
     let id = member.id;
     if !member.reachable {
         eprintln!(

@@ -47,7 +47,7 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// Prints the answer as JSON or as text; the other form is not computed.
+    /// Prints the result as JSON or text, computing only the selected form.
     pub(crate) fn answer(
         &self,
         json: impl FnOnce() -> Result<String, Error>,
@@ -80,7 +80,7 @@ macro_rules! all_pages {
 }
 pub(crate) use all_pages;
 
-/// Makes one call of the API, through `Cluster::call` or the method that is named.
+/// Makes one API call through `Cluster::call`, or through the given `Cluster` method.
 macro_rules! call {
     ($context:expr, $client:ident :: $method:ident, $request:expr) => {
         $crate::commands::call!($context, call, $client::$method, $request)
@@ -123,7 +123,8 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Error> {
         }
         Command::Logout => return access::logout(&kept_as),
         Command::Context(command) => return access::context(command, &kept_as, json),
-        // It calls no controller, and creates the files that the environment may already name.
+        // `cluster init` needs no controller, and creates files that the environment may already
+        // refer to.
         Command::Cluster(ClusterCommand::Init(args)) => {
             let cluster = Cluster::new(&[], None, login::Credentials::new(None)?, None)?;
             return identity::init(&Context { cluster, json }, args);

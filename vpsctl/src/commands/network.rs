@@ -19,7 +19,7 @@ pub(super) async fn run(context: &Context, command: NetworkCommand) -> Result<()
     match command {
         NetworkCommand::Create(args) => {
             let request =
-                CreateNetworkRequest { network: Some(wanted(*args)), request_id: request_id() };
+                CreateNetworkRequest { network: Some(network_from_args(*args)), request_id: request_id() };
             let network = call!(context, NetworkServiceClient::create_network, request)?;
             context.answer(|| json::object(&network), || created(&network))
         }
@@ -70,7 +70,7 @@ fn created(network: &Network) -> String {
     text
 }
 
-fn wanted(args: CreateNetworkArgs) -> Network {
+fn network_from_args(args: CreateNetworkArgs) -> Network {
     Network {
         name: args.name.network,
         subnet: args.subnet.unwrap_or_default(),

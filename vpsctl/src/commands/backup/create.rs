@@ -49,9 +49,9 @@ const WRITERS_MAX: usize = 4;
 /// controller's own timeout is shorter, because its error is more specific.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(180);
 /// Maximum reconnects per disk. Blocks already received are not sent again.
-const BREAKS_MAX: u32 = 10;
-const BREAK_PAUSE: Duration = Duration::from_secs(1);
-/// A node reads a few disks at once: other backups may take a while.
+const RECONNECTS_MAX: u32 = 10;
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
+/// A node limits concurrent snapshot reads, so this backup may have to wait for others.
 const BUSY_TIME_MAX: Duration = Duration::from_secs(1800);
 const BUSY_PAUSE: Duration = Duration::from_secs(2);
 /// The time allowed for deleting the snapshot; longer than an election or taking a snapshot.
@@ -129,7 +129,7 @@ impl TemporarySnapshot {
             domain: domain.to_owned(),
             request_id: request_id(),
         };
-        // Before the call: its answer may be lost.
+        // Set this before the call, because the response may be lost.
         self.asked.set(true);
         let operation = call!(context, SnapshotServiceClient::create_snapshot, request)
             .inspect_err(|error| self.asked.set(!error.is_forbidden()))?;
@@ -158,7 +158,7 @@ impl TemporarySnapshot {
         let operation = self.operation.take();
         if !operation.is_empty() {
             let request = CancelOperationRequest { name: operation };
-            // One that cannot be cancelled will be done soon.
+            // An operation that can no longer be cancelled will finish soon.
             let _ = call!(context, OperationServiceClient::cancel_operation, request);
         }
         loop {
@@ -216,7 +216,7 @@ impl BackupJob<'_> {
         Ok(manifest)
     }
 
-    /// The domain's newest backup here: most of its blocks will be the same.
+    /// The domain's latest backup in this directory, which likely shares most blocks.
     fn newest(&self) -> Result<Option<Manifest>, Error> {
         let (mut manifests, broken) = self.directory.manifests()?;
         for error in broken {
@@ -253,7 +253,7 @@ impl BackupJob<'_> {
         mut known: Vec<Option<Digest>>,
         shown: &mut BackupProgress,
     ) -> Result<ManifestDisk, Error> {
-        // A domain made anew under the name may have a smaller disk.
+        // A domain recreated with the same name may have a smaller disk.
         known.truncate(usize::try_from(disk.size_bytes.div_ceil(BLOCK_BYTES as u64)).unwrap_or(0));
         let lost = |how| {
             let what = format!("the backup of {}", short(&self.domain.name));
@@ -276,11 +276,11 @@ impl BackupJob<'_> {
                     }
                     sleep(BUSY_PAUSE).await;
                 }
-                StreamOutcome::Disconnected(how) if breaks == BREAKS_MAX => return lost(how),
+                StreamOutcome::Disconnected(how) if breaks == RECONNECTS_MAX => return lost(how),
                 StreamOutcome::Disconnected(how) => {
                     eprintln!("disk {place}: connection lost ({how}); resuming");
                     breaks += 1;
-                    sleep(BREAK_PAUSE).await;
+                    sleep(RECONNECT_DELAY).await;
                 }
             }
         }
@@ -303,7 +303,7 @@ impl BackupJob<'_> {
         };
         let mut answers = match self.context.cluster.call_again(open).await {
             Ok(answers) => answers,
-            Err(Error::Refused(status)) => return self.ended_by(*status),
+            Err(Error::Refused(status)) => return self.classify_error(*status),
             Err(error) => return Err(error),
         };
         let mut reader = Reader { place, announced: &announced, size_bytes: None, next: 0 };
@@ -313,7 +313,7 @@ impl BackupJob<'_> {
             let answer = match timeout(IDLE_TIMEOUT, answers.message()).await {
                 Ok(Ok(Some(answer))) => answer,
                 Ok(Ok(None)) => break None,
-                Ok(Err(status)) => break Some(self.ended_by(status)?),
+                Ok(Err(status)) => break Some(self.classify_error(status)?),
                 Err(_) => {
                     break Some(StreamOutcome::Disconnected(format!(
                         "no response for {}",
@@ -347,7 +347,7 @@ impl BackupJob<'_> {
                 continue;
             }
             if writers.len() == WRITERS_MAX {
-                self.written(&mut writers, known).await?;
+                self.finish_oldest_write(&mut writers, known).await?;
             }
             let directory = self.directory.blocks.clone();
             let task = tokio::task::spawn_blocking(move || {
@@ -356,7 +356,7 @@ impl BackupJob<'_> {
             writers.push_back(Writer { index, digest, task });
         };
         while !writers.is_empty() {
-            self.written(&mut writers, known).await?;
+            self.finish_oldest_write(&mut writers, known).await?;
         }
         Ok(match (end, reader.size_bytes) {
             (Some(end), _) => end,
@@ -370,14 +370,14 @@ impl BackupJob<'_> {
     }
 
     /// Classifies a status as retryable or fatal.
-    fn ended_by(&self, status: Status) -> Result<StreamOutcome, Error> {
+    fn classify_error(&self, status: Status) -> Result<StreamOutcome, Error> {
         self.context.cluster.fail_over(&status);
         let is_quota = reason(&status) == Some(Reason::QuotaExceeded);
         match status.code() {
             Code::ResourceExhausted if !is_quota => {
                 Ok(StreamOutcome::Busy(status.message().to_owned()))
             }
-            // Between the node and here there may be a member or two, each of which can be gone.
+            // The stream is relayed by one or two controllers, either of which can fail.
             Code::Unavailable
             | Code::Unknown
             | Code::Internal
@@ -389,7 +389,7 @@ impl BackupJob<'_> {
     }
 
     /// Waits for the oldest pending block write.
-    async fn written(
+    async fn finish_oldest_write(
         &self,
         writers: &mut VecDeque<Writer>,
         known: &mut [Option<Digest>],
@@ -448,7 +448,7 @@ impl BackupProgress {
     }
 }
 
-/// `web1-20261123-011600`.
+/// The default backup name, such as `web1-20261123-011600`.
 fn name_of(domain: &str, taken: &prost_types::Timestamp) -> String {
     let digits: String = taken.to_string().chars().filter(char::is_ascii_digit).take(14).collect();
     let (day, time) = digits.split_at(digits.len().min(8));
@@ -460,7 +460,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_backup_is_called_after_its_moment() {
+    fn the_default_name_includes_the_snapshot_time() {
         let taken = prost_types::Timestamp { seconds: 1_700_000_000, nanos: 500_000_000 };
         assert_eq!(name_of("domains/web1", &taken), "web1-20231114-221320");
     }

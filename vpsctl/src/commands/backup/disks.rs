@@ -32,17 +32,17 @@ const CLEAN_UP_TIME_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 struct State {
-    /// The disks that have the backup's content.
+    /// Indexes of the restored disks.
     done: Vec<usize>,
-    /// The disk and the operation under way, and the image that it needs.
+    /// The reinstall in progress: disk index, operation and source image.
     under_way: Option<(usize, String, String)>,
 }
 
-/// The disks of one domain, which get the content of one backup.
+/// Restores one backup into a domain's disks.
 pub(super) struct DiskRestore<'a> {
     context: &'a Context,
     domain: &'a Domain,
-    /// The images whose import was begun.
+    /// Temporary images whose import has started.
     images: RefCell<Vec<String>>,
     state: RefCell<State>,
 }
@@ -69,7 +69,7 @@ impl<'a> DiskRestore<'a> {
         Ok(())
     }
 
-    /// Makes an image of a disk's blocks, on the node and in the pool where it is needed.
+    /// Uploads a disk's blocks as an image to the target disk's node and pool.
     async fn image(
         &self,
         directory: &Directory,
@@ -79,7 +79,8 @@ impl<'a> DiskRestore<'a> {
         let disk = &manifest.disks[place];
         let disks = self.domain.spec.as_ref().map(|spec| spec.disks.as_slice());
         let bytes = match disks.and_then(|disks| disks.get(place)) {
-            // It cannot be resized, and the firmware does not use what a pool has added.
+            // The UEFI variable store cannot be resized, and the firmware ignores the pool's
+            // padding.
             Some(target) if target.uefi_variables && target.size_bytes > 0 => {
                 disk.size_bytes.min(target.size_bytes)
             }
@@ -105,7 +106,7 @@ impl<'a> DiskRestore<'a> {
             ..ImportImageSpec::default()
         };
         spec.set_format(ImageFormat::Raw);
-        // Before the call: its answer may be lost.
+        // Record the image before the call, because the response may be lost.
         self.images.borrow_mut().push(name.clone());
         let title = format!("disk {place} of {}", manifest.name);
         let image =
@@ -179,12 +180,12 @@ impl<'a> DiskRestore<'a> {
         }
     }
 
-    /// The domain does not exist any more: no operation needs an image.
+    /// Clears the state after the domain is deleted, so that no image is kept.
     pub(super) fn abandon(&self) {
         self.state.take();
     }
 
-    /// Deletes the images, but for one that an operation under way still needs.
+    /// Deletes the temporary images, except one still needed by an operation in progress.
     pub(super) async fn delete_images(&self) -> Result<(), Error> {
         let needed = self.state.borrow().under_way.as_ref().map(|(_, _, image)| image.clone());
         let context =
@@ -212,7 +213,7 @@ impl<'a> DiskRestore<'a> {
     }
 }
 
-/// `disk 0`, `disks 0 and 1`.
+/// Formats disk indexes, as in `disk 0` or `disks 0 and 1`.
 pub(super) fn named(places: &[usize]) -> String {
     let numbers: Vec<_> = places.iter().map(usize::to_string).collect();
     match numbers.as_slice() {
@@ -227,13 +228,13 @@ pub(super) fn has(places: &[usize]) -> &'static str {
     if places.len() == 1 { "has" } else { "have" }
 }
 
-/// A disk of a backup, put together from its blocks as a raw image.
+/// A backed-up disk, reassembled from its blocks as a raw image.
 struct DiskSource {
     blocks: Blocks,
     digests: Vec<Option<Digest>>,
     bytes: u64,
     place: usize,
-    /// The block that was read last: two chunks are read of each.
+    /// Caches the last block read, because each block spans two chunks.
     last: Mutex<Option<(usize, Vec<u8>)>>,
 }
 
@@ -253,7 +254,7 @@ impl DiskSource {
         })
     }
 
-    /// The digest that the API gives the image, when all of it arrives.
+    /// The digest that the API should report for the uploaded image.
     fn digest(&self) -> Result<String, Error> {
         let zeros = vec![0; BLOCK_BYTES];
         let zero = Digest::of(&zeros);
@@ -301,9 +302,9 @@ impl Source for DiskSource {
 mod tests {
     use super::*;
 
-    /// The stream is the disk, zeros and a short end included, and has the image's digest.
+    /// The stream matches the disk and the image digest, including zeros and a partial last block.
     #[test]
-    fn a_disk_is_put_together() {
+    fn a_disk_is_reassembled() {
         let folder = tempfile::tempdir().unwrap();
         let directory = Directory::make(&folder.path().join("b")).unwrap();
         let data: Vec<u8> = (0..BLOCK_BYTES).map(|n| (n % 251) as u8).collect();
@@ -320,7 +321,7 @@ mod tests {
             whole.extend(disk.chunk(whole.len() as u64).unwrap());
         }
         assert!(whole == [&data[..], &vec![0; BLOCK_BYTES], &data, &[9; 512]].concat());
-        // As `storage/src/image/digest.rs` has the rule.
+        // The algorithm from `storage/src/image/digest.rs`.
         let lines: String =
             whole.chunks(BLOCK_BYTES).map(|c| format!("{}\n", Digest::of(c))).collect();
         let expected = Digest::of(format!("drover-image-1 {bytes}\n{lines}").as_bytes());

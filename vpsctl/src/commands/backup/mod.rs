@@ -57,7 +57,7 @@ fn list(context: &Context, path: &Path) -> Result<(), Error> {
     all_readable(broken)
 }
 
-/// Manifests that could not be read are an error, after the others were shown.
+/// Fails if any manifest was unreadable. Called after the readable ones are printed.
 fn all_readable(broken: Vec<Error>) -> Result<(), Error> {
     match broken.as_slice() {
         [] => Ok(()),
@@ -89,7 +89,7 @@ async fn verify(
     };
     let damaged =
         until_stopped(context, "the verification", damaged(&directory, &manifests)).await?;
-    let verified: Vec<_> = manifests.iter().map(|manifest| of_one(manifest, &damaged)).collect();
+    let verified: Vec<_> = manifests.iter().map(|manifest| verify_report(manifest, &damaged)).collect();
     context.answer(
         || Ok(values(verified.iter().map(VerifyReport::view).collect())),
         || pages::verified(&verified),
@@ -126,7 +126,7 @@ async fn damaged(directory: &Directory, manifests: &[Manifest]) -> Result<Damage
     Ok(damaged)
 }
 
-fn of_one(manifest: &Manifest, damaged: &Damaged) -> VerifyReport {
+fn verify_report(manifest: &Manifest, damaged: &Damaged) -> VerifyReport {
     let digests = manifest.disks.iter().flat_map(ManifestDisk::digests);
     let bad: BTreeMap<_, _> = digests
         .filter_map(|digest| Some((digest.to_string(), damaged.get(&digest)?.to_string())))
@@ -159,7 +159,7 @@ async fn until_stopped<T>(
     let mut hang_up = catch(SignalKind::hangup())?;
     let started = Instant::now();
     let broken = |how| Err(Error::Aborted { what: what.to_owned(), how });
-    // Signals first: the work may wait for the same signal, and would report it in its own words.
+    // Check signals first: `work` may handle the same signal and report a different error.
     tokio::select! {
         biased;
         _ = interrupt.recv() => broken(AbortCause::Interrupted),

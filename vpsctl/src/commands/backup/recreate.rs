@@ -40,8 +40,8 @@ use crate::{
 const CLEAN_UP_TIME_MAX: Duration = Duration::from_secs(120);
 const CLEAN_UP_PAUSE: Duration = Duration::from_secs(1);
 
-/// cloud-init takes a domain that was created again for a new instance, and would make new host
-/// keys: SSH clients would warn of an attack.
+/// cloud-init treats a recreated domain as a new instance and would regenerate its host keys,
+/// causing SSH clients to warn of an attack.
 const KEEP_HOST_KEYS: &str = "#cloud-config\nssh_deletekeys: false\n";
 
 pub(super) async fn run(
@@ -55,7 +55,7 @@ pub(super) async fn run(
     let places: Vec<usize> = (0..manifest.disks.len()).collect();
     check_blocks_exist(directory, manifest, &places)?;
     let node = args.node.clone().unwrap_or_default();
-    let wanted = wanted(manifest, name, args)?;
+    let wanted = new_spec(manifest, name, args)?;
     let interfaces = wanted.interfaces.clone();
     // A copy was not ordered, so it is not billed.
     let billing =
@@ -73,12 +73,12 @@ pub(super) async fn run(
     let created = until_stopped(context, &what, Box::pin(new.create(billing))).await;
     let domain = match created {
         Ok(domain) => domain,
-        Err(error) => return Err(new.undone(error).await),
+        Err(error) => return Err(new.roll_back(error).await),
     };
     let restore = DiskRestore::new(context, &domain);
     let done = until_stopped(context, &what, restore.run(directory, manifest, &places)).await;
     if let Err(error) = done {
-        let error = new.undone(error).await;
+        let error = new.roll_back(error).await;
         if new.request.borrow().is_none() {
             restore.abandon();
         }
@@ -129,9 +129,9 @@ struct NewDomain<'a> {
     /// The requested node; empty lets the scheduler choose.
     node: String,
     spec: RefCell<DomainSpec>,
-    /// The call that may have created it; none when there is nothing to delete.
+    /// The request that may have created the domain; `None` if there is nothing to delete.
     request: RefCell<Option<CreateDomainRequest>>,
-    /// That call was answered.
+    /// Whether the controller acknowledged that request.
     is_created: Cell<bool>,
 }
 
@@ -151,7 +151,7 @@ impl NewDomain<'_> {
                 node: self.node.clone(),
                 validate_only: false,
             };
-            // Before the call: its answer may be lost.
+            // Record the request before the call, because the response may be lost.
             self.request.replace(Some(request.clone()));
             match call!(self.context, DomainServiceClient::create_domain, request) {
                 Ok(operation) => {
@@ -172,8 +172,8 @@ impl NewDomain<'_> {
         }
     }
 
-    /// Deletes the domain again after this error, and returns what is to be reported.
-    async fn undone(&self, error: Error) -> Error {
+    /// Deletes the incomplete domain and returns the original error.
+    async fn roll_back(&self, error: Error) -> Error {
         let Err(left) = self.delete().await else { return error };
         let id = short(self.name);
         eprintln!("error: {id} is incomplete and could not be deleted: {left}");
@@ -226,7 +226,7 @@ impl NewDomain<'_> {
 }
 
 /// The specification of the new domain: the backup's, changed by flags.
-fn wanted(manifest: &Manifest, name: &str, args: NewDomainArgs) -> Result<DomainSpec, Error> {
+fn new_spec(manifest: &Manifest, name: &str, args: NewDomainArgs) -> Result<DomainSpec, Error> {
     let mut spec = match (&manifest.specification, args.memory) {
         (Some(kept), _) => specification::from_json(kept)?,
         (None, Some(_)) => {
@@ -332,19 +332,19 @@ fn clear_rejected_field(spec: &mut DomainSpec, status: &Status) -> Option<()> {
         "interfaces" => {
             let interface = spec.interfaces.get_mut(index)?;
             match part.strip_prefix("addresses") {
-                Some(place) => give_up_address(&mut interface.addresses, place),
+                Some(place) => remove_address(&mut interface.addresses, place),
                 None => part == "mac" && !std::mem::take(&mut interface.mac).is_empty(),
             }
         }
-        // The image has grown beyond the disk since.
+        // The image is now larger than the disk.
         "disks" => !std::mem::take(&mut spec.disks.get_mut(index)?.image).is_empty(),
         _ => false,
     };
     given_up.then_some(())
 }
 
-/// Removes the address at `[N]`, or all where the controller does not say which one is refused.
-fn give_up_address(addresses: &mut Vec<String>, place: &str) -> bool {
+/// Removes the address at `[N]`, or all addresses if the error gives no index.
+fn remove_address(addresses: &mut Vec<String>, place: &str) -> bool {
     let given = addresses.len();
     match place.trim_matches(['[', ']']).parse::<usize>() {
         Ok(place) if place < given => drop(addresses.remove(place)),

@@ -36,7 +36,7 @@ pub(super) async fn run(context: &Context, args: RestoreBackupArgs) -> Result<()
         (Some(_), Some(_)) => Err(Error::Conflict(format!(
             "{id} already exists: choose another --name, or omit --name to overwrite its disks"
         ))),
-        // A name that was mistyped must not become a domain.
+        // A mistyped name must not create a new domain.
         (None, None) if name != manifest.domain => Err(Error::Missing(format!(
             "there is no domain {id}, and {} is a backup of {}: use --name {id} to restore it \
              as a new domain",
@@ -65,8 +65,8 @@ async fn in_place(
              new domain"
         )));
     }
-    let places = places(manifest, args.disk)?;
-    let rounded = fits(domain, manifest, &places)?;
+    let places = disk_indexes(manifest, args.disk)?;
+    let rounded = check_target(domain, manifest, &places)?;
     check_blocks_exist(directory, manifest, &places)?;
     let disks = named(&places);
     confirm(args.yes, &format!("all data on {disks} of {id} will be lost"))?;
@@ -95,7 +95,8 @@ async fn in_place(
     deleted
 }
 
-/// Records the size that a pool has rounded disks up to: the guest may have used all of it.
+/// Grows disks to the size that their pool had rounded them up to, since the guest may have used
+/// the extra space.
 async fn grow(context: &Context, domain: &Domain, disks: Vec<DiskResize>) -> Result<(), Error> {
     if disks.is_empty() {
         return Ok(());
@@ -123,7 +124,7 @@ fn nominal_bytes(manifest: &Manifest, place: usize) -> Option<u64> {
     Some(spec.disks.get(place)?.size_bytes).filter(|bytes| *bytes > 0)
 }
 
-fn places(manifest: &Manifest, disk: Option<u32>) -> Result<Vec<usize>, Error> {
+fn disk_indexes(manifest: &Manifest, disk: Option<u32>) -> Result<Vec<usize>, Error> {
     let count = manifest.disks.len();
     let Some(disk) = disk else { return Ok((0..count).collect()) };
     match usize::try_from(disk) {
@@ -138,7 +139,7 @@ fn places(manifest: &Manifest, disk: Option<u32>) -> Result<Vec<usize>, Error> {
 
 /// Checks that the domain is stopped and its disks are large enough. Returns the disks that are too
 /// small only because a pool rounded their size up.
-fn fits(domain: &Domain, manifest: &Manifest, places: &[usize]) -> Result<Vec<DiskResize>, Error> {
+fn check_target(domain: &Domain, manifest: &Manifest, places: &[usize]) -> Result<Vec<DiskResize>, Error> {
     let id = short(&domain.name);
     match domain.state() {
         DomainState::Stopped | DomainState::Failed => {}
@@ -185,7 +186,7 @@ fn fits(domain: &Domain, manifest: &Manifest, places: &[usize]) -> Result<Vec<Di
     Ok(rounded)
 }
 
-/// Missing blocks are found before anything is sent; damaged ones, when they are read.
+/// Detects missing blocks before the upload. Corrupt blocks are detected only when read.
 pub(super) fn check_blocks_exist(
     directory: &Directory,
     manifest: &Manifest,

@@ -16,7 +16,7 @@ use crate::{
 
 /// Digests per message: half the API's limit.
 const KNOWN_MAX: usize = 16_384;
-/// A larger size of a disk is taken for an error.
+/// A larger reported disk size is treated as an error.
 const DISK_BYTES_MAX: u64 = 64 << 40;
 
 /// The request stream: the spec, then the known digests.
@@ -30,7 +30,7 @@ pub(super) fn messages(
     let spec = Message::Spec(ReadSnapshotSpec { name: snapshot.to_owned(), disk });
     let parts = (0..known.len()).step_by(KNOWN_MAX).filter_map(move |first| {
         let part = &known[first..known.len().min(first + KNOWN_MAX)];
-        // Zeros stand for none.
+        // An all-zero digest means that no block is known.
         let bytes = |digest: &Option<Digest>| digest.map_or([0; 32], |digest| digest.0);
         part.iter().any(Option::is_some).then(|| {
             let digests: Vec<u8> = part.iter().flat_map(bytes).collect();
@@ -45,7 +45,7 @@ pub(super) fn messages(
 pub(super) struct Block {
     pub(super) index: usize,
     pub(super) digest: Digest,
-    /// Empty when it is known.
+    /// Empty if the client already has the block.
     pub(super) data: prost::bytes::Bytes,
 }
 
@@ -65,9 +65,9 @@ impl Block {
 /// A validated response message.
 #[derive(Debug)]
 pub(super) enum SnapshotMessage {
-    /// The first one: how large the disk is.
+    /// The first message, with the disk's size.
     Size,
-    /// Nothing but zeros up to here.
+    /// The disk is all zeros up to this offset.
     Zeros {
         until: u64,
     },
@@ -79,7 +79,7 @@ pub(super) struct Reader<'a> {
     pub(super) place: usize,
     pub(super) announced: &'a [Option<Digest>],
     pub(super) size_bytes: Option<u64>,
-    /// The first block that may come.
+    /// The lowest valid index for the next block.
     pub(super) next: u64,
 }
 
@@ -148,7 +148,7 @@ mod tests {
         ReadSnapshotResponse { size_bytes: 0, offset, digest, data: data.to_vec().into() }
     }
 
-    /// A stream from a node that has gone wrong is refused, not computed with.
+    /// Invalid messages from a faulty node are rejected.
     #[test]
     fn a_stream_is_checked() {
         const MIB: u64 = 1 << 20;
@@ -209,9 +209,9 @@ mod tests {
         }
     }
 
-    /// Known digests are sent in messages that the API takes; parts without any are left out.
+    /// Known digests are batched within the API's limit, and empty batches are omitted.
     #[tokio::test]
-    async fn what_is_known_is_said_in_parts() {
+    async fn known_digests_are_sent_in_batches() {
         let mut known = vec![None; 3 * KNOWN_MAX + 1];
         known[5] = Some(Digest([5; 32]));
         known[3 * KNOWN_MAX] = Some(Digest([9; 32]));
