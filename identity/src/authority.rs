@@ -18,7 +18,7 @@ use crate::credentials::{certificates, now};
 use crate::key;
 use crate::{Credentials, CredentialsWatch, Error, Identity};
 
-/// How long a machine's certificate lasts. It is renewed at half of that.
+/// Lifetime of a machine certificate. Renewal starts halfway through.
 pub const LEAF_LIFE: Duration = Duration::from_secs(7 * 24 * 3600);
 const ROOT_LIFE: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
 const INTERMEDIATE_LIFE: Duration = Duration::from_secs(5 * 365 * 24 * 3600);
@@ -30,15 +30,15 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// A warning is logged when the intermediate CA expires within this time.
 const WARN_TIME: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// The files' names, as in a Secret of cert-manager.
+/// File names, matching those in a cert-manager Secret.
 const ROOTS_FILE: &str = "ca.crt";
 const CHAIN_FILE: &str = "tls.crt";
 const KEY_FILE: &str = "tls.key";
 
-/// Makes a root: its certificate and its private key, both in PEM.
+/// Creates a root CA. Returns its certificate and private key in PEM.
 ///
 /// # Errors
-/// There is no randomness.
+/// Fails if the random number generator is unavailable.
 pub fn create_root(cluster: &str) -> Result<(String, String), Error> {
     let key = new_key()?;
     let mut params = authority_params(&format!("drover {cluster} root"), ROOT_LIFE);
@@ -48,7 +48,7 @@ pub fn create_root(cluster: &str) -> Result<(String, String), Error> {
     Ok((certificate.pem(), key.serialize_pem()))
 }
 
-/// Makes an intermediate for the controllers, signed by a root: its certificate and key, all in
+/// Creates the controllers' intermediate CA, signed by a root. Returns its certificate and key in
 /// PEM.
 ///
 /// # Errors
@@ -89,7 +89,7 @@ fn params(name: &str, now: Duration, life: Duration) -> CertificateParams {
     params
 }
 
-/// The signer of a certificate and its key, which must belong together.
+/// Builds an issuer from a CA certificate and its matching private key.
 fn issuer(certificate_pem: &str, key_pem: &str) -> Result<Issuer<'static, KeyPair>, Error> {
     let key = key::read(key_pem).map_err(|e| {
         Error::Material(format!(
@@ -165,7 +165,7 @@ impl Authority {
         Ok(Self { issuer, chain_pem: files.chain.clone(), roots_pem: files.roots.clone(), times })
     }
 
-    /// How long its certificate is still valid.
+    /// Time until the CA certificate expires.
     #[must_use]
     pub fn expires_in(&self) -> Duration {
         Duration::from_secs(self.times.not_after).saturating_sub(now())
@@ -174,7 +174,7 @@ impl Authority {
     /// Issues credentials for this process. The new key exists only in memory.
     ///
     /// # Errors
-    /// The files do not make a chain from the roots to the certificate.
+    /// The certificate does not chain to one of the roots.
     pub fn own_credentials(&self, identity: &Identity) -> Result<Credentials, Error> {
         let key = new_key()?;
         let leaf = self.sign(identity, &key, now())?;
@@ -193,7 +193,7 @@ impl Authority {
     /// Signs a machine's request. Returns the certificate, valid from `now`, and its chain in PEM.
     ///
     /// # Errors
-    /// It cannot be signed.
+    /// Signing failed.
     pub fn certify(
         &self,
         identity: &Identity,
@@ -204,7 +204,7 @@ impl Authority {
         Ok([self.sign(identity, &request.key, now)?.as_str(), &self.chain_pem].join("\n"))
     }
 
-    /// `now` is since 1970.
+    /// Signs a leaf certificate. `now` is the time since the Unix epoch.
     pub(crate) fn sign(
         &self,
         identity: &Identity,
@@ -225,9 +225,8 @@ impl Authority {
         Ok(params.signed_by(key, &self.issuer).map_err(wrong)?.pem())
     }
 
-    /// A certificate for browsers and HTTP clients that ask for these host names or IP addresses:
-    /// its chain and its key, in PEM. It names no machine, so the cluster's own ports do not accept
-    /// it.
+    /// Issues an HTTPS certificate for these host names or IP addresses. Returns its chain and key
+    /// in PEM. It has no machine identity, so it is not accepted for mTLS within the cluster.
     ///
     /// # Errors
     /// A name is invalid, or signing failed.
@@ -312,10 +311,10 @@ impl Authority {
     }
 }
 
-/// A new private key in PEM, for a machine that keeps it in a file.
+/// Generates a private key in PEM, for a machine to store in a file.
 ///
 /// # Errors
-/// There is no randomness.
+/// Fails if the random number generator is unavailable.
 pub fn new_key_pem() -> Result<String, Error> {
     Ok(new_key()?.serialize_pem())
 }

@@ -53,7 +53,7 @@ pub enum Problem {
         /// The verification error.
         reason: String,
     },
-    /// It names no machine, or several.
+    /// The certificate does not identify exactly one machine.
     #[error("the certificate does not identify a node or controller: {0}")]
     NoIdentity(String),
     /// The certificate belongs to another cluster.
@@ -84,7 +84,7 @@ pub struct Verified {
     pub not_after: u64,
 }
 
-/// Times of a certificate, in seconds since 1970.
+/// A certificate's validity period, in seconds since 1970.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Times {
     pub(crate) not_before: u64,
@@ -95,12 +95,12 @@ fn seconds(time: ASN1Time) -> u64 {
     u64::try_from(time.timestamp()).unwrap_or(0)
 }
 
-fn shown(seconds: u64) -> String {
+fn format_time(seconds: u64) -> String {
     let time = i64::try_from(seconds).ok().and_then(|s| ASN1Time::from_timestamp(s).ok());
     time.map_or_else(|| format!("{seconds} s after 1970"), |time| time.to_string())
 }
 
-/// The SHA-256 of a certificate, in hexadecimal digits: how a join token names the root.
+/// Hex-encoded SHA-256 of a certificate. Join tokens use it to identify the root CA.
 #[must_use]
 pub fn fingerprint(certificate: &CertificateDer<'_>) -> String {
     hex::encode(Sha256::digest(certificate))
@@ -115,7 +115,7 @@ fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, Problem
     }
 }
 
-/// When the certificate begins and ends.
+/// Returns the certificate's validity period.
 pub(crate) fn times(der: &CertificateDer<'_>) -> Result<Times, Problem> {
     let validity = parse(der)?.validity().clone();
     Ok(Times { not_before: seconds(validity.not_before), not_after: seconds(validity.not_after) })
@@ -143,8 +143,8 @@ pub(crate) fn identity(der: &CertificateDer<'_>) -> Result<Identity, Problem> {
     }
 }
 
-/// Checks a machine's chain: signed by one of the roots, valid now, and of this cluster where one
-/// is given.
+/// Verifies that a machine's certificate chains to one of `roots`, is valid at `now`, and belongs
+/// to `cluster`, if given.
 pub(crate) fn check(
     chain: &[CertificateDer<'_>],
     roots: &RootCertStore,
@@ -154,16 +154,16 @@ pub(crate) fn check(
     let (leaf, others) = chain.split_first().ok_or(Problem::Missing)?;
     let identity = identity(leaf)?;
     let (name, now_seconds) = (identity.machine.to_string(), now.as_secs());
-    // To the hour, so that the same refusal is the same text, and is logged once.
-    let clock = shown(now_seconds / 3600 * 3600);
+    // Round to the hour, so that repeated errors have the same text and are logged once.
+    let clock = format_time(now_seconds / 3600 * 3600);
     let Times { not_before, not_after } = times(leaf)?;
     if now_seconds > not_after {
-        // Only the date: the full hour can lie before the expiry.
-        let now = shown(now_seconds / 86_400 * 86_400).replace(" 00:00:00", "");
-        return Err(Problem::Expired { name, since: shown(not_after), now });
+        // Show only the date: a time rounded down to the hour could precede the expiry.
+        let now = format_time(now_seconds / 86_400 * 86_400).replace(" 00:00:00", "");
+        return Err(Problem::Expired { name, since: format_time(not_after), now });
     }
     if now_seconds < not_before {
-        return Err(Problem::NotYetValid { name, from: shown(not_before), now: clock });
+        return Err(Problem::NotYetValid { name, from: format_time(not_before), now: clock });
     }
     let foreign = |error: rustls::Error| Problem::Foreign {
         name: format!("{name} of cluster \"{}\"", identity.cluster),
@@ -222,7 +222,7 @@ impl SigningRequest {
     }
 }
 
-/// The certificate's public key, in DER with its algorithm.
+/// The certificate's DER-encoded `SubjectPublicKeyInfo`.
 pub(crate) fn public_key(der: &CertificateDer<'_>) -> Result<Vec<u8>, Error> {
     let certificate = parse(der).map_err(|e| Error::Material(e.to_string()))?;
     Ok(certificate.public_key().raw.to_vec())

@@ -22,10 +22,11 @@ use crate::{Error, Identity, Problem};
 /// The current credentials; `None` while the machine has none and uses plaintext.
 pub type CredentialsWatch = watch::Receiver<Option<Arc<Credentials>>>;
 
-/// HTTP/2, as gRPC needs it.
+/// ALPN identifier of HTTP/2, which gRPC requires.
 const PROTOCOL: &[u8] = b"h2";
 
-/// Chosen here, as rustls ends the process when two are compiled in and none is chosen.
+/// Selects the crypto provider explicitly: rustls panics if two are compiled in and neither is
+/// selected.
 pub(crate) fn provider() -> &'static Arc<CryptoProvider> {
     static PROVIDER: LazyLock<Arc<CryptoProvider>> =
         LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
@@ -66,7 +67,7 @@ pub(crate) fn now() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
-/// Certificates in PEM.
+/// Parses one or more PEM certificates.
 pub(crate) fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
     match found {
@@ -95,7 +96,7 @@ impl Trust {
     /// Trusts these PEM roots for machines of `cluster`, or of any cluster if it is `None`.
     ///
     /// # Errors
-    /// There is no usable certificate in it.
+    /// `pem` contains no usable certificate.
     pub fn new(pem: &str, cluster: Option<&str>) -> Result<Self, Error> {
         let certificates = certificates(pem).map_err(Error::Material)?;
         let mut roots = RootCertStore::empty();
@@ -136,7 +137,7 @@ impl Credentials {
     /// accepted, so that a machine can renew it after a long outage.
     ///
     /// # Errors
-    /// They do not belong together, or name no machine.
+    /// The key does not match the certificate, or the certificate has no machine identity.
     pub fn new(chain_pem: &str, key_pem: &str, roots_pem: &str) -> Result<Self, Error> {
         let chain = certificates(chain_pem).map_err(Error::Material)?;
         let key = PrivateKeyDer::from_pem_slice(key_pem.as_bytes())
@@ -158,7 +159,7 @@ impl Credentials {
         Duration::from_secs(self.times.not_after).saturating_sub(now())
     }
 
-    /// How long until half of its life is over, when it is renewed.
+    /// Time until renewal is due, halfway through the validity period.
     #[must_use]
     pub fn renews_in(&self) -> Duration {
         let Times { not_before, not_after } = self.times;

@@ -31,7 +31,7 @@ pub enum ExpectedPeer {
     AnyController,
     /// Any node of the cluster.
     AnyNode,
-    /// This machine.
+    /// One specific machine.
     Machine(Machine),
 }
 
@@ -97,7 +97,7 @@ pub struct Dialer {
 }
 
 impl Dialer {
-    /// With the newest credentials at each connection.
+    /// Creates a dialer that uses the latest credentials for each connection.
     #[must_use]
     pub fn new(credentials: CredentialsWatch, links: Links) -> Self {
         Self { credentials, links }
@@ -135,7 +135,7 @@ impl Dialer {
         endpoint.connect_with_connector(service_fn(connect)).await
     }
 
-    /// Connects with the first call, and again when the connection is lost.
+    /// Connects on first use, and reconnects when the connection is lost.
     #[must_use]
     pub fn connect_lazy(
         &self,
@@ -166,7 +166,7 @@ impl Dialer {
         let place = uri.authority().map(ToString::to_string).unwrap_or_default();
         let own = self.credentials.borrow().clone();
         let policy = self.links.policy();
-        let stream = reach(uri).await?;
+        let stream = connect_tcp(uri).await?;
         let own = match (tls_mode, own) {
             (TlsMode::Plain, _) | (TlsMode::TlsFirst, None) => {
                 return match policy.closed {
@@ -202,7 +202,7 @@ impl Dialer {
                     && !policy.closed
                     && !self.links.uses_tls(&place) =>
             {
-                self.plain_connection(reach(uri).await?, expect)
+                self.plain_connection(connect_tcp(uri).await?, expect)
             }
             Err(HandshakeError::NoTls(error)) => Err(wrong_peer(format!(
                 "{expect} at {place} does not use TLS ({error}): check that it is up to date and \
@@ -222,7 +222,7 @@ impl Dialer {
     }
 }
 
-async fn reach(uri: &Uri) -> io::Result<TcpStream> {
+async fn connect_tcp(uri: &Uri) -> io::Result<TcpStream> {
     let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
     let port = uri.port_u16().ok_or_else(|| io::Error::other("the address has no port"))?;
     let stream = TcpStream::connect((host, port)).await?;
@@ -237,7 +237,7 @@ pub fn client_channel(endpoint: &Endpoint, roots: &Trust) -> Channel {
     anonymous(endpoint, TrustAnchor::Trust(roots.clone()))
 }
 
-/// A channel with TLS where roots are given, and plain without. It connects with the first call.
+/// A channel that uses TLS if `roots` is given and plaintext otherwise. It connects on first use.
 #[must_use]
 pub fn channel(endpoint: &Endpoint, roots: Option<&Trust>) -> Channel {
     match roots {
@@ -257,7 +257,7 @@ fn anonymous(endpoint: &Endpoint, anchor: TrustAnchor) -> Channel {
         let verifier = Verifier::new(anchor.clone(), Some(ExpectedPeer::AnyController));
         let links = links.clone();
         async move {
-            let stream = reach(&uri).await?;
+            let stream = connect_tcp(&uri).await?;
             let address = stream.peer_addr()?;
             let place = uri.authority().map(ToString::to_string).unwrap_or_default();
             match handshake(stream, &verifier, None).await {

@@ -37,12 +37,12 @@ impl JoinToken {
     /// Encodes the token as one line of text.
     #[must_use]
     pub fn encode(&self) -> String {
-        // Strings and lists of strings always become JSON.
+        // Serialising strings and lists of strings cannot fail.
         let json = serde_json::to_vec(self).unwrap_or_default();
         format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(json))
     }
 
-    /// Reads what [`JoinToken::encode`] wrote.
+    /// Parses the output of [`JoinToken::encode`].
     ///
     /// # Errors
     /// The token is malformed or truncated.
@@ -64,10 +64,10 @@ impl JoinToken {
         hex::encode(Sha256::digest(secret))
     }
 
-    /// The fingerprints of roots in PEM.
+    /// Computes the fingerprints of PEM root certificates.
     ///
     /// # Errors
-    /// There is no certificate in it.
+    /// `roots_pem` contains no certificate.
     pub fn fingerprints(roots_pem: &str) -> Result<Vec<String>, Error> {
         let roots = certificates(roots_pem).map_err(Error::Material)?;
         Ok(roots.iter().map(fingerprint).collect())
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_read_as_it_was_written_or_refused_in_words() {
+    fn tokens_round_trip_and_malformed_ones_are_rejected() {
         let token = JoinToken {
             cluster: "lab".into(),
             node: "host1".into(),

@@ -35,7 +35,7 @@ fn pkcs8_of(sec1: &[u8]) -> Option<Vec<u8>> {
     Some(item(0x30, &[version, algorithm, item(0x04, sec1)].concat()))
 }
 
-/// An item in DER: its kind, its length, its content.
+/// Encodes a DER tag-length-value item.
 fn item(kind: u8, content: &[u8]) -> Vec<u8> {
     let length = content.len();
     let mut bytes = vec![kind];
@@ -56,7 +56,7 @@ mod tests {
 
     /// The same key in both forms, from `openssl ecparam -genkey` and `openssl pkcs8 -topk8`.
     #[test]
-    fn a_key_is_the_same_in_each_form() {
+    fn sec1_and_pkcs8_parse_to_the_same_key() {
         for (sec1, pkcs8) in [
             (include_str!("../tests/keys/p256.sec1.pem"), include_str!("../tests/keys/p256.pem")),
             (include_str!("../tests/keys/p384.sec1.pem"), include_str!("../tests/keys/p384.pem")),

@@ -18,11 +18,11 @@ use tokio::sync::watch;
 use crate::credentials::now;
 use crate::{ExpectedPeer, Peer, PeerIdentity, Verified};
 
-/// Callers without TLS that are remembered.
+/// Maximum number of plaintext callers tracked.
 const PLAIN_CALLERS_MAX: usize = 256;
 /// Retention time of a plaintext caller's activity.
 const PLAIN_CALLER_TIME: Duration = Duration::from_secs(300);
-/// Services that are remembered of a caller without TLS.
+/// Maximum number of services tracked per plaintext caller.
 const SERVICES_MAX: usize = 8;
 /// Maximum number of addresses recorded as using TLS.
 const TLS_ADDRESSES_MAX: usize = 1024;
@@ -55,7 +55,7 @@ impl Policy {
 pub struct Link {
     /// The remote end.
     pub peer: Peer,
-    /// The other end has opened it.
+    /// Whether the peer opened the connection.
     pub incoming: bool,
     /// For an outgoing connection, the expected peer, such as `controller 2`.
     pub expected: String,

@@ -13,12 +13,12 @@ pub struct Identity {
     pub machine: Machine,
 }
 
-/// A machine, within its cluster. Shown as people call it: `controller 2`, `node host1`.
+/// A machine within its cluster. Displayed as `controller 2` or `node host1`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Machine {
-    /// A member of the controllers' group.
+    /// A member of the controllers' Raft group.
     Controller {
-        /// Its number.
+        /// The member id.
         member: u64,
     },
     /// A host that runs domains.
@@ -65,7 +65,7 @@ impl fmt::Display for Machine {
     }
 }
 
-/// A URI that names no machine.
+/// A URI that is not a valid machine identity.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("\"{0}\" is not the SPIFFE ID of a node or controller")]
 pub struct NotAnIdentity(String);
@@ -83,7 +83,7 @@ impl FromStr for Identity {
         match parts[..] {
             [cluster, "controller", member] => {
                 let number: u64 = member.parse().map_err(|_| wrong())?;
-                // One spelling for each machine: not "+2", not "02".
+                // Accept only the canonical form, not "+2" or "02".
                 if number.to_string() != member {
                     return Err(wrong());
                 }
@@ -100,14 +100,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_read_as_it_was_written() {
+    fn identities_round_trip() {
         for identity in [Identity::controller("lab", 2), Identity::node("lab", "host1", "u-1")] {
             assert_eq!(identity.to_string().parse(), Ok(identity));
         }
     }
 
     #[test]
-    fn other_names_are_none() {
+    fn invalid_uris_are_rejected() {
         for uri in [
             "",
             "https://lab/controller/1",

@@ -67,7 +67,7 @@ fn dialer(credentials: Credentials) -> Dialer {
     Dialer::new(fixed(credentials), Links::default())
 }
 
-/// Serves health checks, and nothing else: a call that the gate lets through is UNIMPLEMENTED.
+/// Serves only health checks. Any other call that passes the gate returns UNIMPLEMENTED.
 async fn serve(credentials: CredentialsWatch, links: &Links) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -89,7 +89,7 @@ async fn is_healthy(channel: Channel) -> Result<(), Status> {
     timeout(LONG, HealthClient::new(channel).check(request)).await.unwrap().map(drop)
 }
 
-/// A call that controllers alone may make.
+/// Makes a call that is restricted to controllers.
 async fn ask_links(channel: Channel) -> Status {
     let asked = LinkServiceClient::new(channel).list_own_links(ListOwnLinksRequest {}).await;
     asked.unwrap_err()
@@ -98,7 +98,7 @@ async fn ask_links(channel: Channel) -> Status {
 /// The access table covers every method. The methods allowed to nodes are listed explicitly, so
 /// that an accidental addition fails this test.
 #[test]
-fn every_machine_makes_its_own_calls_alone() {
+fn machines_may_call_only_the_methods_of_their_role() {
     let site = Site::new("lab");
     let machine = |identity| {
         let credentials = site.credentials(&identity);
@@ -123,7 +123,7 @@ fn every_machine_makes_its_own_calls_alone() {
             );
         }
     }
-    // A VMM answers on its own unix socket.
+    // The VMM API is served on a separate Unix socket.
     calls.retain(|call| !call.starts_with("/drover.vmm."));
     assert!(calls.len() > 60, "{calls:?}");
     for call in &calls {
@@ -216,7 +216,7 @@ async fn a_rejected_certificate_gets_a_reason() {
     let roots = Trust::new(&site.root.0, None).unwrap();
     let status = ask_links(client_channel(&endpoint(server), &roots)).await;
     assert!(status.message().contains("certificate of this cluster is required"), "{status}");
-    // The right one gets through.
+    // A valid certificate is accepted.
     let dialer = dialer(site.credentials(&two));
     let channel =
         dialer.connect(&endpoint(server), ExpectedPeer::AnyController, TlsMode::Tls).await;
@@ -247,7 +247,7 @@ async fn a_client_connects_only_to_the_expected_peer() {
     let error = with_causes(&status);
     assert!(error.contains("is not a controller of the expected cluster"), "{error}");
 
-    // A node that joins knows the root's fingerprint alone.
+    // A joining node has only the root's fingerprint.
     let token = |site: &Site| JoinToken {
         cluster: "lab".into(),
         node: "host2".into(),
@@ -276,7 +276,7 @@ async fn idle_connections_do_not_delay_others() {
             dialer.connect(&endpoint(server), ExpectedPeer::AnyController, tls_mode).await;
         is_healthy(channel.unwrap()).await.unwrap();
     }
-    // Their own deadline is 5 s.
+    // The idle connections time out only after 5 s.
     assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
     drop(silent);
 }
@@ -320,10 +320,10 @@ async fn open_streams_end_when_they_are_not_allowed_any_more() {
 
 /// A plaintext peer is accepted only if it has never used TLS and the cluster does not require it.
 #[tokio::test(flavor = "multi_thread")]
-async fn plain_is_spoken_where_nothing_else_is_understood() {
+async fn plaintext_fallback_is_limited_to_peers_without_tls() {
     let site = Site::new("lab");
     let dialer = dialer(site.credentials(&Identity::controller("lab", 2)));
-    // tonic's own server, as in the releases before.
+    // A plain tonic server, as used by earlier releases.
     let listener =
         tonic::transport::server::TcpIncoming::bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let old = listener.local_addr().unwrap();
@@ -390,13 +390,13 @@ async fn the_ca_is_rotated_under_load() {
         |root: &(String, String)| create_intermediate("lab", &root.0, &root.1).unwrap();
     replace(&site.root.0, &intermediate(&site.root)).await;
 
-    // A key that is not the certificate's is not taken.
+    // A key that does not match the certificate is ignored.
     let before = own.borrow().clone().unwrap();
     std::fs::write(dir.join("tls.key"), &site.root.1).unwrap();
     sleep(Duration::from_secs(3)).await;
     assert!(Arc::ptr_eq(&before, own.borrow().as_ref().unwrap()));
 
-    // Trusted first, then used, then the old one is dropped.
+    // Trust the new root, switch to it, then drop the old root.
     let root = create_root("lab").unwrap();
     let both = [site.root.0.as_str(), &root.0].join("\n");
     replace(&both, &intermediate(&site.root)).await;
@@ -407,7 +407,7 @@ async fn the_ca_is_rotated_under_load() {
     assert!(calls > 10, "{calls}");
 }
 
-/// Each file that cannot be used is named, with what is accepted.
+/// Each error names the invalid file and the expected content.
 #[test]
 fn invalid_ca_files_are_rejected() {
     let site = Site::new("lab");

@@ -53,7 +53,7 @@ impl AssignmentCache {
     /// Removes a domain's assignment.
     pub(crate) fn forget(&mut self, uid: &str) {
         if self.assignments.remove(uid).is_some() {
-            self.note(uid, std::fs::remove_file(self.dir.join(uid)));
+            self.log_failure(uid, std::fs::remove_file(self.dir.join(uid)));
         }
     }
 
@@ -75,15 +75,15 @@ impl AssignmentCache {
             if self.assignments.get(uid) == Some(assignment) {
                 continue;
             }
-            // A crash leaves the old one or the new one.
+            // Write and rename, so that the replacement is atomic.
             let (path, new) = (self.dir.join(uid), self.dir.join(format!("{uid}.new")));
             let written = std::fs::write(&new, assignment.encode_to_vec());
-            self.note(uid, written.and_then(|()| std::fs::rename(new, path)));
+            self.log_failure(uid, written.and_then(|()| std::fs::rename(new, path)));
             self.assignments.insert(uid.to_owned(), assignment.clone());
         }
     }
 
-    fn note(&self, uid: &str, result: std::io::Result<()>) {
+    fn log_failure(&self, uid: &str, result: std::io::Result<()>) {
         if let Err(err) = result {
             let dir = self.dir.display();
             tracing::warn!(uid, %dir, %err, "cannot update the domain's cached assignment");
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_word_on_each_domain_is_there_after_a_restart() {
+    fn latest_assignments_survive_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let mut cache = AssignmentCache::open(dir.path().join("told")).unwrap();
         cache.keep(&[assignment(1, 1), assignment(2, 1)], &BTreeSet::new());

@@ -33,10 +33,10 @@ use crate::identity::Identity;
 const CONNECT_TIME: Duration = Duration::from_secs(3);
 const CALL_TIME: Duration = Duration::from_secs(15);
 /// Backoff between attempts to join or renew.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// Minimum time between two renewals.
-const PAUSE_RENEWED: Duration = Duration::from_secs(5);
+const RENEWAL_INTERVAL_MIN: Duration = Duration::from_secs(5);
 /// Maximum wait for the first certificate, so that a new node's session starts with TLS.
 const FIRST_JOIN_TIME: Duration = Duration::from_secs(20);
 /// Interval between checks for connections with expired certificates.
@@ -58,7 +58,7 @@ pub struct Certificates {
     pub grants: Grants,
     trust: mpsc::Sender<Trust>,
     refused: Arc<Notify>,
-    /// The first attempt to join is over, or there was nothing to attempt.
+    /// True once the first join attempt has finished, or if none is needed.
     tried: watch::Receiver<bool>,
 }
 
@@ -67,11 +67,11 @@ pub struct Certificates {
 struct CertificateFile {
     /// The private key, in PEM.
     key: String,
-    /// The certificate and those between it and a root, in PEM. Empty until the node has joined.
+    /// The certificate and its intermediates, in PEM. Empty until the node has joined.
     chain: String,
     /// The trusted roots, in PEM.
     roots: String,
-    /// SHA-256 of the secret of the token that the key is for.
+    /// SHA-256 of the join token secret for which the key was generated.
     token: String,
     controllers: Vec<String>,
     closed: bool,
@@ -93,7 +93,7 @@ impl CertificateFile {
         })
     }
 
-    /// Replaces the file, which survives a power cut when this returns.
+    /// Replaces the file atomically and durably.
     fn write(&self, path: &Path) -> Result<(), Error> {
         let json = serde_json::to_vec_pretty(self)
             .map_err(|error| Error::Record { path: path.to_owned(), reason: error.to_string() })?;
@@ -133,7 +133,7 @@ pub struct TokenSource {
 }
 
 impl TokenSource {
-    /// The token, if there is one now. It must be for this node.
+    /// Reads the token, if any, and checks that it was issued for this node.
     fn read(&self, identity: &Identity) -> Result<Option<JoinToken>, Error> {
         const FLAG: &str = "--join-token-file";
         let wrong = |reason: String| Error::Flag { flag: FLAG, reason };
@@ -173,12 +173,12 @@ impl Certificates {
         }
     }
 
-    /// Reads the node's certificate from its state directory. In the background it joins with a
-    /// token that it has not used yet, and renews the certificate.
+    /// Loads the node's certificate from the state directory. A background task joins the cluster
+    /// if there is an unused token, and renews the certificate.
     ///
     /// # Errors
-    /// The file is damaged; or the node has no certificate, and the token that is given is none for
-    /// it.
+    /// The file is corrupt, or the node has no certificate and the given token is not valid for
+    /// this node.
     pub fn open(
         state_dir: &Path,
         identity: &Identity,
@@ -235,7 +235,7 @@ impl Certificates {
         })
     }
 
-    /// Waits for the first attempt to join, for some seconds at most.
+    /// Waits up to `FIRST_JOIN_TIME` for the first join attempt to finish.
     pub async fn first_attempt(&self) {
         let mut tried = self.tried.clone();
         let _ = timeout(FIRST_JOIN_TIME, tried.wait_for(|tried| *tried)).await;
@@ -248,7 +248,7 @@ impl Certificates {
 
     /// Applies a trust update: root certificates, revoked keys and whether TLS is required.
     pub async fn take(&self, trust: Trust) {
-        // The keeper ends with the process.
+        // The certificate manager runs until the process exits.
         let _ = self.trust.send(trust).await;
     }
 }
@@ -269,9 +269,9 @@ struct CertificateManager {
 impl CertificateManager {
     async fn run(mut self, mut trusted: mpsc::Receiver<Trust>, tried: watch::Sender<bool>) {
         let mut expiry = interval(EXPIRY_INTERVAL);
-        let mut pause = PAUSE_MIN;
+        let mut pause = BACKOFF_MIN;
         let mut last_error = String::new();
-        // No earlier than this, whatever the reason.
+        // Earliest time of the next attempt.
         let mut due = Instant::now();
         let mut is_outdated = false;
         let refused = self.refused.clone();
@@ -303,11 +303,12 @@ impl CertificateManager {
                     tried.send_replace(true);
                     match ended {
                         Ok(()) => {
-                            pause = PAUSE_MIN;
+                            pause = BACKOFF_MIN;
                             last_error.clear();
                             is_outdated = false;
-                            // With a clock that is ahead, the new one may already be due.
-                            due = Instant::now() + PAUSE_RENEWED;
+                            // If the clock is ahead, the new certificate may already be due for
+                            // renewal.
+                            due = Instant::now() + RENEWAL_INTERVAL_MIN;
                             tracing::info!(joins, "obtained a new node certificate");
                         }
                         Err(error) => {
@@ -317,7 +318,7 @@ impl CertificateManager {
                                 last_error = reason;
                             }
                             due = Instant::now() + pause;
-                            pause = (pause * 2).min(PAUSE_MAX);
+                            pause = (pause * 2).min(BACKOFF_MAX);
                         }
                     }
                 }
@@ -349,7 +350,7 @@ impl CertificateManager {
         let more = token.controllers.iter().filter(|address| !known.contains(address));
         let controllers: Vec<_> = known.iter().chain(more).cloned().collect();
         let channel = |endpoint: &Endpoint| token.channel(endpoint);
-        let certificate = ask(&controllers, channel, &Call::Enrol(request)).await?;
+        let certificate = request_certificate(&controllers, channel, &Call::Enrol(request)).await?;
         if !token.names_one_of(&certificate.roots) {
             return Err(Error::Domain(
                 "the controller returned CA certificates that do not match the join token".into(),
@@ -373,7 +374,7 @@ impl CertificateManager {
         let Some(trust) = trust else { return Ok(()) };
         let channel = |endpoint: &Endpoint| client_channel(endpoint, &trust);
         let certificate =
-            ask(&self.controllers.addresses(), channel, &Call::Renew(request)).await?;
+            request_certificate(&self.controllers.addresses(), channel, &Call::Renew(request)).await?;
         let Certificate { chain, roots } = certificate;
         self.keep(CertificateFile { chain, roots, ..self.kept.clone() })
     }
@@ -388,7 +389,7 @@ impl CertificateManager {
         Ok(())
     }
 
-    /// Returns whether other roots are trusted than before.
+    /// Applies a trust update. Returns whether the trusted roots changed.
     fn trust(&mut self, trust: Trust) -> bool {
         let Trust { closed, revoked_keys, roots } = trust;
         let next = CertificateFile { closed, revoked_keys, roots, ..self.kept.clone() };
@@ -427,7 +428,7 @@ impl Call {
 }
 
 /// Tries each controller in turn.
-async fn ask(
+async fn request_certificate(
     controllers: &[String],
     channel: impl Fn(&Endpoint) -> Channel,
     call: &Call,
@@ -443,8 +444,8 @@ async fn ask(
         };
         match timeout(CALL_TIME, call.send(channel(&endpoint))).await {
             Ok(Ok(certificate)) => return Ok(certificate.into_inner()),
-            // Also after a refusal: this controller may have lost its data, and the next one may
-            // know the node.
+            // Continue even after a rejection: this controller may have lost its data, while the
+            // next one still has the node's record.
             Ok(Err(status)) => {
                 let source = std::error::Error::source(&status);
                 let reason = source.map_or_else(|| status.message().to_owned(), with_causes);

@@ -112,14 +112,14 @@ pub struct Options {
     pub otlp_endpoint: Option<String>,
 }
 
-/// The node's addresses, as they follow from the flags.
+/// The node's addresses, derived from the flags.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Addresses {
     /// The listen address of AgentService.
     pub listen: SocketAddr,
     /// host:port of AgentService, for the controllers.
     pub advertise: String,
-    /// `ADDR:0`, where the VMM of a guest that migrates here listens.
+    /// `ADDR:0`, the listen address for incoming migrations.
     pub migration_listen: String,
 }
 
@@ -149,7 +149,7 @@ impl Options {
         };
         let listen = self.listen.unwrap_or_else(|| {
             let ip = match &self.advertise {
-                // A name may be that of any address of this host.
+                // A host name may resolve to any local address.
                 Some(advertise) => {
                     advertised_ip(advertise).unwrap_or_else(|| Ipv4Addr::UNSPECIFIED.into())
                 }
@@ -187,7 +187,7 @@ impl Options {
                 return bad(flag, format!("{}: expected an absolute path", dir.display()));
             }
         }
-        // A unix socket's path has at most 107 characters, and this is the longest part of it.
+        // Unix socket paths are limited to 107 characters; this is the longest one used.
         let socket = self.run_dir.join("domains/00000000-0000-0000-0000-000000000000/vmm.sock");
         if socket.as_os_str().len() > 107 {
             let longest = 107 - (socket.as_os_str().len() - self.run_dir.as_os_str().len());
@@ -278,7 +278,7 @@ mod tests {
         let both = with(&["--migration-address", "10.77.0.101"]).unwrap();
         assert_eq!(both.advertise, "10.77.0.101:7401");
         assert_eq!(both.migration_listen, "10.77.0.101:0");
-        // No guest's bridge is listened on, unless a flag says so.
+        // By default the agent does not listen on guest bridges.
         assert_eq!(both.listen.to_string(), "10.77.0.101:7401");
         let other = ["--migration-address", "10.9.0.1", "--advertise"];
         for (advertise, listen) in

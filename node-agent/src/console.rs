@@ -18,7 +18,7 @@ use crate::records::AgentDirs;
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Output messages buffered for a slow reader. A full buffer blocks the VMM's stream, never the
 /// guest.
-const PIECES_MAX: usize = 16;
+const BUFFERED_MESSAGES_MAX: usize = 16;
 /// Maximum number of open serial consoles and screens on the node.
 const READERS_MAX: usize = 256;
 
@@ -38,12 +38,12 @@ pub struct Console {
 }
 
 impl Console {
-    /// For domains whose files are in `dirs`, on the node of this id.
+    /// Creates the proxy for the domains in `dirs`. `node` is this node's id.
     pub fn new(dirs: AgentDirs, node: String) -> Self {
         Self { dirs, node, readers: Arc::new(Semaphore::new(READERS_MAX)) }
     }
 
-    /// As AgentService.AttachConsole.
+    /// Implements AgentService.AttachConsole.
     pub(crate) async fn attach(
         &self,
         input: Streaming<ConsoleInput>,
@@ -52,7 +52,7 @@ impl Console {
         self.pass_through(input, |first| &first.name, attach).await
     }
 
-    /// As AgentService.AttachScreen.
+    /// Implements AgentService.AttachScreen.
     pub(crate) async fn attach_screen(
         &self,
         input: Streaming<ScreenInput>,
@@ -61,7 +61,7 @@ impl Console {
         self.pass_through(input, |first| &first.name, attach).await
     }
 
-    /// Opens the call `attach` at the VMM that the first message names, and connects both.
+    /// Calls `attach` on the VMM named in the first message, and forwards both streams.
     async fn pass_through<I: Send + 'static, O: Send + 'static, F>(
         &self,
         mut input: Streaming<I>,
@@ -90,14 +90,14 @@ impl Console {
         let vmm = channel(&socket).await.map_err(|_| {
             Status::not_found(format!("name: domain {uid} is not running on node {}", self.node))
         })?;
-        let (to_vmm, input_pieces) = mpsc::channel(PIECES_MAX);
+        let (to_vmm, input_pieces) = mpsc::channel(BUFFERED_MESSAGES_MAX);
         let _ = to_vmm.try_send(first);
         let attach = attach(Vmm::new(vmm), ReceiverStream::new(input_pieces));
         let mut output = tokio::time::timeout(ATTACH_TIMEOUT, attach)
             .await
             .map_err(|_| Status::deadline_exceeded("the VMM is not responding"))??
             .into_inner();
-        let (to_caller, output_pieces) = mpsc::channel(PIECES_MAX);
+        let (to_caller, output_pieces) = mpsc::channel(BUFFERED_MESSAGES_MAX);
         let (output_runs, output_ended) = oneshot::channel::<()>();
         // Forward input until the caller closes its side; output continues after that.
         tokio::spawn(async move {
@@ -106,8 +106,8 @@ impl Console {
                     return;
                 }
             }
-            // Only then does the VMM see the end of input: a caller that types nothing more still
-            // reads.
+            // Keep the VMM's input open until the output ends: a caller that has closed its input
+            // may still be reading.
             let _ = output_ended.await;
         });
         tokio::spawn(async move {

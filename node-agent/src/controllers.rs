@@ -9,13 +9,14 @@ use crate::error::blocking;
 use crate::records::{load_json, save_json};
 
 const VERSION: u32 = 1;
-/// More than a cluster can have members.
+/// Larger than the maximum number of cluster members.
 const LEARNED_MAX: usize = 16;
 
 /// Clones share the learned addresses.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Controllers {
-    /// From `--controllers` or the join token. They stay in use: they may be a load balancer's.
+    /// From `--controllers` or the join token. Never dropped, since they may point to a load
+    /// balancer.
     configured: Vec<String>,
     learned: watch::Sender<Vec<String>>,
     path: Option<PathBuf>,

@@ -32,26 +32,25 @@ pub struct DomainAssignment {
     pub epoch: u64,
     /// The domain's specification.
     pub spec: DomainSpec,
-    /// Whether the node owns the domain, or waits for it.
+    /// Whether the node is the domain's owner or its migration destination.
     pub role: Role,
-    /// Its disks, in the order in which the guest finds them: the rescue disk, if any, and the
-    /// specification's.
+    /// The disks in guest order: the rescue disk, if any, then those of the specification.
     pub disks: Vec<Disk>,
     /// The first disk is a rescue disk, and is booted.
     pub rescue: bool,
     /// The generation id (vmgenid) that the guest sees, a UUID.
     pub generation_id: Option<String>,
-    /// The volume to which the guest is to be saved, or has been.
+    /// The volume for the guest's saved state.
     pub memory: Option<Disk>,
-    /// The seed's PCI slot, if it has one of its own.
+    /// The seed disk's dedicated PCI slot, if any.
     pub seed_slot: Option<u8>,
     /// The instance id that cloud-init in the guest sees.
     pub instance_id: String,
     /// Password hashes for the seed, by user name.
     pub password_hashes: std::collections::BTreeMap<String, String>,
-    /// The only features of a CPU that the guest is shown.
+    /// The CPU features exposed to the guest.
     pub cpu: Option<Vec<FeatureWord>>,
-    /// The operation that holds the domain.
+    /// The operation in progress on the domain.
     pub cause: Cause,
 }
 
@@ -71,24 +70,24 @@ pub struct Disk {
     pub volume: String,
     /// The pool's id.
     pub pool: String,
-    /// The guest can read it only.
+    /// Whether the disk is read-only for the guest.
     pub read_only: bool,
     /// Its rate limits.
     pub limits: DiskLimits,
     /// The serial number that the guest sees; it stays when the content is replaced.
     pub serial: String,
-    /// Its PCI slot, if it has one of its own.
+    /// The dedicated PCI slot, if any.
     pub slot: Option<u8>,
-    /// It keeps the domain's UEFI variables, and the guest sees no disk.
+    /// The volume is the UEFI variable store and is not exposed as a disk.
     pub uefi_variables: bool,
-    /// Its name in a Xen guest; empty for the one that goes with its slot.
+    /// The device name in a Xen guest. If empty, it is derived from the slot.
     pub xen_device: String,
 }
 
-/// Whether the node owns a domain, or waits for it.
+/// Whether the node is a domain's owner or its migration destination.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Role {
-    /// It owns the domain.
+    /// The node owns the domain.
     Owner(Owner),
     /// The domain migrates to the node.
     Incoming {
@@ -102,24 +101,24 @@ pub enum Role {
 /// Whether a domain should run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Power {
-    /// It runs.
+    /// The guest should run.
     Running,
-    /// It is saved to its memory volume, and ends with that.
+    /// The guest should be saved to its memory volume, which stops it.
     Saved,
-    /// It ends.
+    /// The guest should stop.
     Stopped,
 }
 
 /// The instructions for the node that owns a domain.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Owner {
-    /// Whether it should run.
+    /// The desired power state.
     pub power: Power,
     /// The grace period after the power button.
     pub grace: Duration,
-    /// The operator's count of starts.
+    /// Incremented by each start request.
     pub start_generation: u64,
-    /// The guest's next reboot ends its VMM: the controller starts it again.
+    /// The VMM exits at the guest's next reboot, and the controller restarts the domain.
     pub end_at_reboot: bool,
     /// The migration to another node.
     pub outgoing: Option<Outgoing>,
@@ -132,11 +131,11 @@ pub struct Outgoing {
     pub migration_id: String,
     /// The destination's address, as host:port.
     pub address: String,
-    /// The secret by which the destination knows the source.
+    /// The secret that authenticates the source to the destination.
     pub token: String,
     /// The epoch that the destination will run under.
     pub to_epoch: u64,
-    /// Bounds.
+    /// The migration's limits.
     pub limits: Option<MigrationLimits>,
     /// The migration should be cancelled, unless the guest has been handed over.
     pub cancel: bool,
@@ -151,27 +150,27 @@ pub(crate) fn disk_name(position: usize, rescue: bool) -> String {
     }
 }
 
-/// Whether `uid` is a UUID as it is written, and so safe as the name of a directory.
+/// Whether `uid` is a hyphenated UUID, and therefore safe as a directory name.
 pub fn is_uid(uid: &str) -> bool {
     uid.len() == 36 && uuid::Uuid::try_parse(uid).is_ok()
 }
 
 impl Owner {
-    /// It should run.
+    /// Whether the domain should be running.
     pub fn runs(&self) -> bool {
         self.power == Power::Running
     }
 }
 
 impl DomainAssignment {
-    /// Firmware may boot the domain. A rescue disk and a kernel of the node are always booted
-    /// directly.
+    /// Whether the domain may boot through firmware. Rescue disks and kernels stored on the node
+    /// always use direct kernel boot.
     pub fn may_boot_by_firmware(&self) -> bool {
         !self.rescue && self.spec.boot.as_ref().is_none_or(|boot| boot.kernel.is_empty())
     }
 
-    /// The VMM ends when its guest reboots: the domain's policy is to stop then, or the controller
-    /// starts it again with another size.
+    /// Whether the VMM exits when the guest reboots, because of the reboot policy or a pending
+    /// resize.
     pub fn ends_at_reboot(&self) -> bool {
         let resized = matches!(&self.role, Role::Owner(owner) if owner.end_at_reboot);
         resized || self.spec.on_reboot() == RestartPolicy::Stop
@@ -179,7 +178,7 @@ impl DomainAssignment {
 }
 
 impl DesiredDomain {
-    /// Parses an assignment; one that makes no sense becomes [`DesiredDomain::Invalid`].
+    /// Parses an assignment. Returns [`DesiredDomain::Invalid`] if validation fails.
     pub fn from_assignment(assignment: pb::Assignment) -> Self {
         match parse(assignment) {
             Ok(assigned) => Self::Assigned(Box::new(assigned)),
@@ -203,7 +202,7 @@ impl DesiredDomain {
         }
     }
 
-    /// Whether the guest should end: the domain is not listed, or to be stopped.
+    /// Whether the guest should stop: the domain is unassigned, or its desired state is stopped.
     pub fn wants_end(&self) -> bool {
         *self == Self::Absent || self.owner().is_some_and(|owner| owner.power == Power::Stopped)
     }
@@ -316,7 +315,7 @@ fn parse_disk(field: &str, disk: pb::AssignedDisk) -> Result<Disk, String> {
     })
 }
 
-/// 0 is no slot of its own. Which slots the machine has is the VMM's to check.
+/// 0 means no dedicated slot. The VMM checks that the slot exists.
 fn parse_slot(field: &str, slot: u32) -> Result<Option<u8>, String> {
     match u8::try_from(slot) {
         Ok(0) => Ok(None),
@@ -349,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_unclear_and_says_why() {
+    fn invalid_assignments_are_rejected_with_a_reason() {
         let good = pb::Assignment {
             epoch: 1,
             spec: Some(DomainSpec::default()),

@@ -9,7 +9,7 @@ pub enum Error {
     /// A flag has a value that is not accepted.
     #[error("{flag}: {reason}")]
     Flag {
-        /// As on the command line.
+        /// The flag's name.
         flag: &'static str,
         /// The value, and what is accepted.
         reason: String,
@@ -35,7 +35,7 @@ pub enum Error {
     /// Another agent runs on the same state directory.
     #[error("--state-dir {0}: in use by another drover-agent")]
     InUse(PathBuf),
-    /// The controllers are of another cluster.
+    /// The controllers belong to another cluster.
     #[error(
         "--cluster-id {cluster}: rejected by the controller at {address}: {reason}; correct the \
          cluster id or the controller addresses"
@@ -48,10 +48,10 @@ pub enum Error {
         /// The controller's message.
         reason: String,
     },
-    /// A record on disk.
+    /// Reading or writing an on-disk record failed.
     #[error(transparent)]
     Storage(#[from] drover_storage::Error),
-    /// A pool, or what is in it.
+    /// A pool operation failed.
     #[error(transparent)]
     InPool(#[from] drover_storage::PoolError),
     /// The VMM at the other end of a migration cannot be reached.
@@ -59,7 +59,7 @@ pub enum Error {
     Unreachable {
         /// Its address.
         address: String,
-        /// Why.
+        /// The connection error.
         source: std::io::Error,
     },
     /// The resource is busy; retry later.
@@ -68,15 +68,15 @@ pub enum Error {
     /// A pool is out of space.
     #[error("{0}")]
     NoRoom(String),
-    /// A record that is whole, but that this agent does not understand.
+    /// A record is intact, but this agent cannot parse it.
     #[error("{path}: the record cannot be used: {reason}")]
     Record {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The parse error.
         reason: String,
     },
-    /// A file or directory.
+    /// A file or directory operation failed.
     #[error("{path}: cannot {action}: {source}")]
     Io {
         /// The action that failed.
@@ -86,7 +86,7 @@ pub enum Error {
         /// The reason.
         source: io::Error,
     },
-    /// A network interface or bridge.
+    /// An operation on a network interface or bridge failed.
     #[error("{name}: cannot {action}: {source}")]
     Net {
         /// The action that failed.
@@ -104,7 +104,7 @@ pub enum Error {
     Vmm {
         /// The call.
         call: &'static str,
-        /// Its answer.
+        /// The returned status.
         status: Box<tonic::Status>,
     },
     /// The VMM's API did not answer in time.
@@ -127,13 +127,13 @@ pub enum Error {
         /// The program.
         program: &'static str,
     },
-    /// A program in the guest took too long; it runs on.
+    /// A program in the guest timed out and is still running.
     #[error("timed out waiting for {program} in the guest; it is still running")]
     GuestProgramTimeout {
         /// The program.
         program: &'static str,
     },
-    /// The process of a VMM could not be started or followed.
+    /// A VMM process could not be started or monitored.
     #[error("VMM process: cannot {action}: {source}")]
     Process {
         /// The action that failed.
@@ -141,7 +141,7 @@ pub enum Error {
         /// The reason.
         source: io::Error,
     },
-    /// A task of the agent has ended that never should.
+    /// An agent task exited unexpectedly.
     #[error("the agent's {0} ended unexpectedly")]
     Ended(&'static str),
 }

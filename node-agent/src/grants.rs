@@ -21,16 +21,16 @@ type GrantSet = BTreeSet<(String, String)>;
 pub struct Grants(watch::Sender<GrantSet>);
 
 impl Grants {
-    /// Replaces all of them.
+    /// Replaces all grants.
     pub fn set(&self, readers: Readers) {
         let granted = readers.readers.into_iter().map(|reader| (reader.volume_uid, reader.node));
         self.0.send_replace(granted.collect());
     }
 
-    /// Whether the caller may read it. Controllers read what they are asked for.
+    /// Checks that the caller may read `source`. Controllers need no grant.
     ///
     /// # Errors
-    /// PERMISSION_DENIED: another node that has no grant for it.
+    /// PERMISSION_DENIED if the caller is a node without a grant for the volume.
     pub async fn check(&self, peer: Option<&Peer>, source: &VolumeSource) -> Result<(), Status> {
         self.check_within(GRANT_WAIT, peer, source).await
     }
@@ -45,7 +45,7 @@ impl Grants {
         let wanted = (source.volume_uid.clone(), node.clone());
         let mut granted = self.0.subscribe();
         let waits = granted.wait_for(|granted| granted.contains(&wanted));
-        // Snapshots are read by controllers alone.
+        // Only controllers may read snapshots.
         if source.snapshot_uid.is_empty() && timeout(wait, waits).await.is_ok() {
             return Ok(());
         }

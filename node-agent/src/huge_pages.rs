@@ -8,8 +8,8 @@ use std::{fs, io};
 /// The kernel's setting for shared memory.
 pub(crate) const SETTING: &str = "/sys/kernel/mm/transparent_hugepage/shmem_enabled";
 
-/// Lets VMMs have huge pages. Any setting but `never` stays: an operator who wants none chooses
-/// `deny`. Where it cannot be changed, guests run with small pages.
+/// Enables huge pages for VMMs. Only `never` is overridden; operators opt out with `deny`. If the
+/// setting cannot be changed, guests use small pages.
 pub fn enable() {
     match advise(Path::new(SETTING)) {
         Ok(None) => tracing::info!("enabled huge pages for guests: set {SETTING} to `advise`"),
@@ -20,7 +20,7 @@ pub fn enable() {
     }
 }
 
-/// Changes `never` to `advise`; returns any other setting, which stays.
+/// Changes `never` to `advise`. Any other setting is returned unchanged.
 fn advise(file: &Path) -> io::Result<Option<String>> {
     let setting = chosen(file)?;
     if setting != "never" {
@@ -30,7 +30,7 @@ fn advise(file: &Path) -> io::Result<Option<String>> {
     Ok(None)
 }
 
-/// The word in brackets, as in `always within_size advise [never] deny force`.
+/// Reads the active setting, shown in brackets: `always within_size advise [never] deny force`.
 pub(crate) fn chosen(file: &Path) -> io::Result<String> {
     let text = fs::read_to_string(file)?;
     Ok(text.split(['[', ']']).nth(1).ok_or(io::ErrorKind::InvalidData)?.to_owned())

@@ -23,7 +23,7 @@ pub struct Identity {
     pub node: String,
     /// The cluster that it belongs to.
     pub cluster_id: String,
-    /// A UUID, made together with the directory.
+    /// A UUID, generated when the state directory is created.
     pub uid: String,
 }
 
@@ -45,10 +45,10 @@ struct Term {
 }
 
 impl StateDir {
-    /// Locks the state directory, and makes it and the node's UUID if it is new.
+    /// Locks the state directory. On first use, creates it and generates the node's UUID.
     ///
     /// # Errors
-    /// It belongs to another node or cluster, or another agent has it locked.
+    /// The directory belongs to another node or cluster, or is locked by another agent.
     pub fn open(state_dir: &Path, node: &str, cluster_id: &str) -> Result<Self, Error> {
         drover_storage::create_dir(state_dir)?;
         let lock_path = state_dir.join("agent.lock");
@@ -101,7 +101,7 @@ impl StateDir {
         self.term
     }
 
-    /// Notes a greater term, durably; a lower one changes nothing.
+    /// Persists `term` if it is higher than the current one.
     pub fn raise_term(&mut self, term: u64) -> Result<(), Error> {
         if term > self.term {
             save_json(&self.term_path, TERM_VERSION, &Term { term })?;
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_identity_is_no_new_node() {
+    fn a_corrupt_identity_is_not_regenerated() {
         let dir = tempfile::tempdir().unwrap();
         drop(StateDir::open(dir.path(), "host1", "c1").unwrap());
         std::fs::write(dir.path().join("node"), "drover-record 1 len").unwrap();

@@ -26,7 +26,7 @@ use crate::error::{Error, blocking};
 
 const FILE: &str = "usage";
 const FILE_VERSION: u32 = 1;
-/// A host that loses power loses the usage of this time, and of the two seconds between a VMM's
+/// A power failure loses the usage of up to this interval, plus the two seconds between VMM
 /// readings.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 /// The batch interval is this time multiplied by the number of domains, within the bounds below, so
@@ -39,7 +39,7 @@ const BOOK_TIMEOUT: Duration = Duration::from_secs(15);
 /// last entry.
 const ENTRIES_MAX: usize = 10_000;
 const HOUR_US: u64 = 3_600_000_000;
-/// A difference is spread over the time since the reading before, but over no more than this.
+/// A delta is spread over the time since the previous reading, up to this limit.
 const SPREAD_MAX_US: u64 = 31 * 24 * HOUR_US;
 
 /// The node's usage journal. Clones share it.
@@ -53,8 +53,8 @@ pub struct Meter {
 }
 
 impl Meter {
-    /// Opens the journal of a state directory. One that cannot be read is replaced: guests matter
-    /// more.
+    /// Opens the journal in a state directory. An unreadable journal is replaced, since running
+    /// guests takes priority over metering.
     #[must_use]
     pub fn open(state_dir: &Path, now_us: u64) -> Self {
         let path = state_dir.join(FILE);
@@ -157,7 +157,7 @@ impl Meter {
     /// Sends all pending usage to the leader; `node` is `nodes/{id}`.
     ///
     /// # Errors
-    /// Why a batch is not confirmed. The next call sends it again.
+    /// A batch was not acknowledged. The next call resends it.
     pub async fn book(&self, node: &str, leader: Channel) -> Result<(), String> {
         let mut client = MeterServiceClient::new(leader);
         // Usage added meanwhile is left for the next call.
@@ -200,7 +200,7 @@ impl Meter {
         }
     }
 
-    /// The batch that is not confirmed, or else a new one.
+    /// Returns the unacknowledged batch, or else a new one.
     fn batch(&self) -> UsageBatch {
         let UsageJournal { id, entries, batch, .. } = &mut *self.lock();
         let batch = batch.get_or_insert_default();
@@ -241,7 +241,7 @@ pub(crate) fn reading(status: &VmmStatus) -> MeterReading {
     MeterReading { started_us, total: Some(total), read_us: now_us() }
 }
 
-/// Divides what was used between two times among their hours, evenly and without a remainder.
+/// Distributes usage proportionally over the hours between two times, with no rounding loss.
 fn spread(mut rest: Consumed, from_us: u64, to_us: u64) -> Vec<(i64, Consumed)> {
     let mut from_us = from_us.clamp(to_us.saturating_sub(SPREAD_MAX_US), to_us);
     let mut parts = Vec::new();
@@ -280,11 +280,11 @@ mod tests {
     }
 
     #[test]
-    fn what_was_used_while_the_agent_was_away_is_spread_over_that_time() {
+    fn usage_during_agent_downtime_is_spread_over_its_hours() {
         let dir = tempfile::tempdir().unwrap();
         let meter = Meter::open(dir.path(), 0);
         meter.take("domains/a", "u", sent(HOUR_US / 2, 401, 5 * HOUR_US / 2));
-        // Outdated, and with a clock that was put back.
+        // A stale reading, with the clock set back.
         meter.take("domains/a", "u", sent(HOUR_US / 2, 300, 2 * HOUR_US));
         assert_eq!(hours(&meter), [(0, 100), (1, 200), (2, 101)]);
     }

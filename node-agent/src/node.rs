@@ -29,12 +29,12 @@ use crate::usage::Sampler;
 
 /// Timeout for the initial observation of all domains; the first report does not wait for hung
 /// ones.
-const FIRST_LOOK_TIMEOUT: Duration = Duration::from_secs(10);
+const FIRST_OBSERVATION_TIMEOUT: Duration = Duration::from_secs(10);
 const COMMANDS_MAX: usize = 16;
 /// Interval for checking the firewall's rules and reading its counters.
 const FIREWALL_TICK: Duration = Duration::from_secs(10);
 
-/// The node's task, as the session sees it.
+/// The session's handle to the node task.
 #[derive(Debug, Clone)]
 pub struct NodeHandle {
     commands: mpsc::Sender<Command>,
@@ -49,7 +49,7 @@ pub struct NodeHandle {
 pub struct NodeReport {
     /// CPU and memory of the host.
     pub usage: NodeUsage,
-    /// Every domain of which anything is left on the node.
+    /// Every domain that still has state on the node.
     pub domains: Vec<ObservedDomain>,
     /// Pools, volumes, snapshots and images.
     pub storage: Arc<StorageView>,
@@ -83,7 +83,7 @@ pub enum StateRejection {
     /// The term or the cluster's identity could not be stored.
     #[error("the state directory cannot be written: {0}")]
     Disk(String),
-    /// The agent is ending.
+    /// The agent is stopping.
     #[error("the agent is stopping")]
     Ending,
 }
@@ -119,14 +119,14 @@ impl NodeHandle {
 
     /// Stops and removes those of these domains that are unassigned.
     pub(crate) async fn release(&self, uids: Vec<String>) {
-        // An agent that is ending reports them again after its next start.
+        // If the agent is stopping, it reports these domains again after its next start.
         let _ = self.commands.send(Command::Release(uids)).await;
     }
 
     /// Sets the node's desired state, towards which the agent then reconciles.
     ///
     /// # Errors
-    /// Its controller leads no more. Then nothing is changed.
+    /// The sending controller is no longer the leader. Nothing is changed.
     pub async fn desire(&self, desired: Desired) -> Result<(), StateRejection> {
         let (reply, answer) = oneshot::channel();
         let command = Command::Desired { desired: Box::new(desired), reply };
@@ -137,7 +137,7 @@ impl NodeHandle {
     /// Blocks guest access to the other nodes with these addresses.
     pub async fn set_hosts(&self, addresses: &[String]) {
         let addresses = addresses.iter().filter_map(|text| text.parse().ok()).collect();
-        // An agent that is ending needs them no more.
+        // Sending fails only if the agent is stopping.
         let _ = self.commands.send(Command::Hosts(addresses)).await;
     }
 
@@ -154,7 +154,7 @@ impl NodeHandle {
         self.seals_migrations
     }
 
-    /// Counts up when something worth a report has changed.
+    /// A counter that is incremented when a change should be reported.
     pub fn changed(&self) -> watch::Receiver<u64> {
         self.changed.clone()
     }
@@ -172,20 +172,19 @@ struct Node {
     tasks: JoinSet<String>,
     sampler: Sampler,
     assignments: AssignmentCache,
-    /// None where the host's network is left alone.
+    /// `None` if the agent does not manage the host's network.
     firewalls: Option<Firewalls>,
     /// Assignments that are withheld until their firewall rules are installed.
     held_back: BTreeMap<String, DesiredDomain>,
-    /// The domains in this session's last `Desired`. None with an older controller, which releases
-    /// no domains: all that it does not list are removed.
+    /// The domains in this session's last `Desired`. `None` with an older controller, which sends
+    /// no explicit releases: any domain that it omits is removed.
     listed: Option<BTreeSet<String>>,
     /// Domains that the controller has neither listed nor released. They are left untouched (I4).
     unassigned: BTreeSet<String>,
 }
 
-/// Makes the bridge, removes taps that belong to no domain, and starts the tasks of all domains
-/// that have files here. When this returns, each has been looked at, and [`NodeHandle::report`] is
-/// complete.
+/// Creates the bridge, removes orphaned taps, and starts a task for each domain that has files
+/// here. On return, each domain has been observed once and [`NodeHandle::report`] is complete.
 pub async fn start(
     context: Arc<NodeContext>,
     home: StateDir,
@@ -244,7 +243,7 @@ async fn start_with(
     for uid in uids {
         node.add(uid, DesiredDomain::Unknown);
     }
-    node.first_look().await;
+    node.await_first_observations().await;
     tracing::info!(domains = node.domains.len(), "loaded existing domains");
     let wants_encryption = node.context.migration_encryption;
     let meter = node.context.meter.clone();
@@ -261,10 +260,10 @@ impl Node {
         loop {
             self.monitor_taps();
             tokio::select! {
-                _ = firewall_tick.tick() => self.look_at_firewalls().await,
+                _ = firewall_tick.tick() => self.refresh_firewalls().await,
                 command = commands.recv() => match command {
                     Some(Command::Desired { desired, reply }) => {
-                        // It counts also when the session has ended meanwhile.
+                        // The desired state applies even if the session has ended meanwhile.
                         let _ = reply.send(self.desire(*desired).await);
                     }
                     Some(Command::NodeReport { in_full, reply }) => {
@@ -315,9 +314,9 @@ impl Node {
         self.domains.insert(uid, DomainTask { desired, view });
     }
 
-    /// Waits until each task has looked at its domain once.
-    async fn first_look(&mut self) {
-        let deadline = Instant::now() + FIRST_LOOK_TIMEOUT;
+    /// Waits until each task has observed its domain once.
+    async fn await_first_observations(&mut self) {
+        let deadline = Instant::now() + FIRST_OBSERVATION_TIMEOUT;
         for (uid, task) in &mut self.domains {
             let looked = task.view.wait_for(|view| view.looked);
             if tokio::time::timeout_at(deadline, looked).await.is_err() {
@@ -331,8 +330,7 @@ impl Node {
         if welcome.term < seen {
             return Err(StateRejection::Term { term: welcome.term, seen });
         }
-        // An older controller sends no identity. It is obeyed, or an upgrade could not be rolled
-        // back.
+        // An older controller sends no identity. Accept it, so that upgrades can be rolled back.
         let (offered, pinned) = (&welcome.cluster_uid, self.home.cluster_uid());
         if !offered.is_empty() && offered != pinned {
             if !pinned.is_empty() && !welcome.replaces_uid {
@@ -388,7 +386,7 @@ impl Node {
             used.extend(disks.map(|disk| (disk.volume_uid.clone(), user.clone())));
         }
         let Desired { domains, volumes, garbage, snapshots, .. } = desired;
-        // Before the domains' tasks, which look for their disks among these volumes.
+        // Update storage first: the domain tasks look up their disks among these volumes.
         let desired = DesiredStorage { volumes, garbage, snapshots, used };
         self.context.storage.desire(desired).await.map_err(|_| StateRejection::Ending)?;
         self.find_unassigned(&domains);
@@ -451,7 +449,7 @@ impl Node {
         }
     }
 
-    async fn look_at_firewalls(&mut self) {
+    async fn refresh_firewalls(&mut self) {
         let Some(firewalls) = &mut self.firewalls else { return };
         firewalls.refresh().await;
         if self.held_back.is_empty() {
@@ -466,7 +464,7 @@ impl Node {
         }
     }
 
-    /// A task has removed all of its domain, or has failed.
+    /// Handles the exit of a domain task, after it removed its domain or panicked.
     async fn forget(&mut self, ended: Result<String, tokio::task::JoinError>) {
         match ended {
             Ok(uid) => {
@@ -514,8 +512,7 @@ impl Node {
                     name: assigned.name.clone(),
                     ..ObservedDomain::default()
                 },
-                // It is not assigned either. Before its task has looked, it must not seem to be
-                // gone.
+                // An unassigned domain must not appear deleted before its task has observed it.
                 (None, None) if !view.looked => {
                     ObservedDomain { uid: uid.clone(), ..ObservedDomain::default() }
                 }

@@ -15,12 +15,12 @@ use crate::decide::{
 use crate::desired::{Outgoing, Owner, Power, Role};
 use crate::records::{DomainRecord, End, EndReason, Handover};
 
-/// Text from a VMM or a guest is cut here: a report is not a log.
+/// Maximum length of VMM or guest text in a report.
 const REASON_CHARS_MAX: usize = 500;
 
-/// The domain's report, without usage. `status` is the VMM's while it answers, `failure` the error
-/// of the agent's last action, `refused` why the agent does not do what is assigned. `None` while
-/// the agent knows nothing of the domain.
+/// Builds the domain's report, without usage; `None` if the domain has no record. `status` comes
+/// from a responsive VMM, `failure` is the last action's error, and `refused` is the reason for
+/// rejecting the assignment.
 pub fn observe(
     facts: Facts<'_>,
     status: Option<&VmmStatus>,
@@ -142,7 +142,7 @@ fn state(
             VmmState::Paused => (ObservedState::Paused, reported),
             VmmState::Incoming => (ObservedState::Incoming, reported),
             VmmState::HandedOver => (ObservedState::HandedOver, reported),
-            VmmState::Exited => (unsettled(record, ObservedState::Stopping), reported),
+            VmmState::Exited => (transitional_state(record, ObservedState::Stopping), reported),
             VmmState::Unspecified => (ObservedState::Starting, reported),
         },
         // Whatever the VMM is doing now, its guest does not run here.
@@ -150,7 +150,7 @@ fn state(
             (ObservedState::HandedOver, String::new())
         }
         Vmm::Unresponsive { .. } if facts.history.exited_ms.is_some() || stopping => {
-            (unsettled(record, ObservedState::Stopping), String::new())
+            (transitional_state(record, ObservedState::Stopping), String::new())
         }
         Vmm::Unresponsive { .. } => match &record.run {
             // The guest may have been saved just now. The controller keeps the saved state of a
@@ -161,10 +161,10 @@ fn state(
             Some(run) if run.ran => {
                 (ObservedState::Running, "the VMM is not responding on its socket".into())
             }
-            _ => (unsettled(record, ObservedState::Starting), String::new()),
+            _ => (transitional_state(record, ObservedState::Starting), String::new()),
         },
         Vmm::Gone if record.run.is_some() => {
-            (unsettled(record, ObservedState::Stopping), String::new())
+            (transitional_state(record, ObservedState::Stopping), String::new())
         }
         Vmm::Gone => match &record.end {
             Some(end) => ended(facts, record, end),
@@ -186,9 +186,9 @@ fn state(
     }
 }
 
-/// The state of a domain whose VMM does not answer or is ending. A destination in which the guest
-/// never ran must not seem to have run it: the controller would take the migration for successful.
-fn unsettled(record: &DomainRecord, otherwise: ObservedState) -> ObservedState {
+/// The state of a domain whose VMM is unresponsive or exiting. A destination that never ran the
+/// guest must not appear to have, or the controller would consider the migration successful.
+fn transitional_state(record: &DomainRecord, otherwise: ObservedState) -> ObservedState {
     match &record.run {
         Some(run) if !run.ran && run.incoming.is_some() => ObservedState::Incoming,
         Some(run) if !run.ran => ObservedState::Starting,
@@ -299,7 +299,7 @@ fn outgoing_unseen(
         },
         (None, _) => {
             let end = record.end.as_ref()?;
-            // Handed over, by this or another migration: that is reported from the end.
+            // A handover, by this or another migration, is reported from the recorded exit.
             if end.handover.is_some() {
                 return None;
             }
@@ -350,7 +350,7 @@ fn exit_reason(reason: EndReason) -> ExitReason {
     }
 }
 
-/// At most [`REASON_CHARS_MAX`] characters, and none that would upset a terminal.
+/// Truncates text to [`REASON_CHARS_MAX`] characters and replaces control characters.
 pub(crate) fn shorten(text: String) -> String {
     let clean = |c: char| if c.is_control() { ' ' } else { c };
     text.trim().chars().take(REASON_CHARS_MAX).map(clean).collect()

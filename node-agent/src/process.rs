@@ -14,12 +14,13 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tokio::io::unix::AsyncFd;
 
-/// This boot of the host (`/proc/sys/kernel/random/boot_id`).
+/// The host's boot id (`/proc/sys/kernel/random/boot_id`).
 pub fn boot_id() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }
 
-/// Takes the lock, if no process has it. It is released when the last copy of the file is closed.
+/// Tries to take the lock without blocking. It is released when the last duplicate of the
+/// descriptor is closed.
 pub fn try_lock(path: &Path) -> io::Result<Option<File>> {
     let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
@@ -29,7 +30,7 @@ pub fn try_lock(path: &Path) -> io::Result<Option<File>> {
     }
 }
 
-/// A process that is followed by a pidfd, and so never mistaken for a later one with its pid.
+/// A process tracked by a pidfd, which is immune to pid reuse.
 #[derive(Debug)]
 pub struct Process {
     pid: u32,
@@ -37,8 +38,8 @@ pub struct Process {
 }
 
 impl Process {
-    /// Follows `pid` if it has `lock` as its standard input; `None` if it is another process, or
-    /// gone. Needs a tokio runtime.
+    /// Opens a pidfd for `pid` if its standard input is `lock`; `None` if it is another process or
+    /// has exited. Needs a tokio runtime.
     pub fn follow(pid: u32, lock: &Path) -> io::Result<Option<Self>> {
         let Some(raw) = i32::try_from(pid).ok().and_then(Pid::from_raw) else { return Ok(None) };
         let fd = match pidfd_open(raw, PidfdFlags::NONBLOCK) {
@@ -46,12 +47,12 @@ impl Process {
             Err(rustix::io::Errno::SRCH | rustix::io::Errno::INVAL) => return Ok(None),
             Err(err) => return Err(err.into()),
         };
-        // Checked after the pidfd was opened, which refers to the same process for ever.
+        // Check after opening the pidfd, which pins the process's identity.
         if !has_as_stdin(pid, lock) {
             return Ok(None);
         }
-        // SAFETY: an OwnedFd is open and the same for as long as it lives, which is as long as
-        // the AsyncFd that takes it.
+        // SAFETY: the AsyncFd owns the OwnedFd, so the descriptor stays open and unchanged for its
+        // lifetime.
         let fd = unsafe { AsyncFd::register(fd) }.map_err(|err| err.into_parts().1)?;
         Ok(Some(Self { pid, fd }))
     }
@@ -78,7 +79,7 @@ impl Process {
         self.pid
     }
 
-    /// Returns when it has ended.
+    /// Waits until the process exits.
     pub async fn ended(&self) {
         // The descriptor becomes readable when the process ends, and stays so. An error means that
         // it cannot be watched, which must not look like the end of the process.
@@ -87,7 +88,7 @@ impl Process {
         }
     }
 
-    /// SIGKILL. A process that has ended already is no error.
+    /// Sends SIGKILL. Succeeds if the process has already exited.
     pub fn kill(&self) -> io::Result<()> {
         match pidfd_send_signal(self.fd.get_ref(), Signal::KILL) {
             Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
@@ -110,8 +111,8 @@ mod tests {
     use super::*;
     use std::process::{Command, Stdio};
 
-    /// The lock follows the child, not the one that took it; the child is found by it without
-    /// its pid, and its end is noticed; another process is never taken for it.
+    /// The child inherits the lock and is found through it without its pid. Its exit is detected,
+    /// and no other process is mistaken for it.
     #[tokio::test]
     async fn a_process_is_known_by_its_lock() {
         let dir = tempfile::tempdir().unwrap();

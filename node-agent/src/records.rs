@@ -47,7 +47,7 @@ pub struct DomainFiles {
     pub seed: PathBuf,
     /// The quiesce steps that may need undoing.
     pub held: PathBuf,
-    /// There while the guest is being shut down with its host.
+    /// Exists while the guest is being stopped by a host shutdown.
     pub host_shutdown: PathBuf,
     /// `RUN/domains/<uid>`.
     pub run_dir: PathBuf,
@@ -58,17 +58,18 @@ pub struct DomainFiles {
 }
 
 impl DomainFiles {
-    /// `exit.json`: why the VMM ended. Agents that made no jails had it beside the record.
+    /// The paths of `exit.json`, which holds the VMM's exit reason. Older, unjailed VMMs wrote it
+    /// next to the record.
     pub fn exits(&self) -> [PathBuf; 2] {
-        self.by_vmm("exit.json")
+        self.vmm_output_paths("exit.json")
     }
 
     /// `handover.json`: the VMM's promise not to run the guest again.
     pub fn handovers(&self) -> [PathBuf; 2] {
-        self.by_vmm("handover.json")
+        self.vmm_output_paths("handover.json")
     }
 
-    fn by_vmm(&self, name: &str) -> [PathBuf; 2] {
+    fn vmm_output_paths(&self, name: &str) -> [PathBuf; 2] {
         [self.out.join(name), self.dir.join(name)]
     }
 }
@@ -130,7 +131,7 @@ pub struct DomainRecord {
     pub uid: String,
     /// `domains/{id}`.
     pub name: String,
-    /// The greatest epoch that the agent has accepted; it refuses lower ones for ever.
+    /// The highest epoch that the agent has accepted. Lower ones are always rejected.
     pub epoch: u64,
     /// A started VMM whose exit has not been recorded yet.
     pub run: Option<Run>,
@@ -139,11 +140,11 @@ pub struct DomainRecord {
     /// The last `start_generation` that was carried out; `None` before the first assignment as
     /// owner.
     pub start_generation: Option<u64>,
-    /// Restarts in a row because of crashes.
+    /// The number of consecutive restarts after crashes.
     pub crash_restarts: u32,
     /// The last migration to another node that was begun, or that the VMM refused.
     pub outgoing: Option<OutgoingRecord>,
-    /// The last order to save the guest that failed.
+    /// The last failed save request.
     pub save: Option<SaveRecord>,
     /// The volume that the guest was restored from last: the saved state in it is consumed.
     pub restored: Option<String>,
@@ -156,7 +157,7 @@ pub struct Run {
     pub epoch: u64,
     /// The migration that it was started to receive.
     pub incoming: Option<String>,
-    /// The host's boot in which it was started.
+    /// The host's boot id when the VMM was started.
     pub boot_id: String,
     /// Known once the VMM has answered; without it, the process may never have started.
     pub pid: Option<u32>,
@@ -175,11 +176,11 @@ pub struct End {
     pub incoming: Option<String>,
     /// The guest had been seen running in it.
     pub ran: bool,
-    /// Why it ended.
+    /// The exit reason.
     pub reason: EndReason,
     /// A human-readable description.
     pub detail: String,
-    /// The assignment wanted it to end at that time.
+    /// Whether the exit was requested by the assignment.
     pub ordered: bool,
     /// The handover that it recorded before exiting.
     pub handover: Option<Handover>,
@@ -191,15 +192,15 @@ pub struct End {
 pub enum EndReason {
     /// The guest powered itself off.
     Shutdown,
-    /// The guest rebooted, and the VMM was to end then.
+    /// The guest rebooted, and the VMM was configured to exit on reboot.
     Reboot,
     /// Panic or triple fault.
     Crash,
-    /// The process was ended from outside.
+    /// The process was terminated externally.
     Killed,
     /// The VMM failed to start or hit a fatal error.
     Error,
-    /// The host went down under it.
+    /// The host shut down or rebooted while the VMM was running.
     HostRebooted,
     /// The agent died while it was starting the VMM, which never ran.
     Interrupted,
@@ -228,10 +229,10 @@ pub struct OutgoingRecord {
     pub pid: Option<u32>,
 }
 
-/// An order to save the guest, and why it failed. Each is tried once.
+/// A failed save request. Each request is attempted once.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SaveRecord {
-    /// The volume that it was to be saved to: each order has one of its own.
+    /// The target memory volume, which is unique to the request.
     pub memory: String,
     /// The assignment's epoch.
     pub epoch: u64,
@@ -247,7 +248,7 @@ impl DomainRecord {
         load_json(&files.record, RECORD_VERSION)
     }
 
-    /// Writes it durably; the domain's directory is made if it is not there.
+    /// Writes the record durably, creating the domain's directory if needed.
     pub fn save(&self, files: &DomainFiles) -> Result<(), Error> {
         drover_storage::create_dir(&files.dir)?;
         save_json(&files.record, RECORD_VERSION, self)
@@ -290,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_comes_back_as_it_was_written() {
+    fn records_round_trip() {
         let (_dir, dirs) = dirs();
         let files = dirs.domain(UID);
         assert_eq!(DomainRecord::load(&files).unwrap(), None);
@@ -324,7 +325,7 @@ mod tests {
         assert_eq!(dirs.domains().unwrap(), [UID]);
     }
 
-    /// An agent before it could save guests wrote none of it down.
+    /// Records from agents that predate saving lack the related fields.
     #[test]
     fn an_earlier_agents_record_is_read() {
         let (_dir, dirs) = dirs();

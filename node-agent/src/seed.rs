@@ -34,10 +34,10 @@ use serde_json::{Value, json};
 
 pub use network::{Addressing, Interface, Prefix};
 
-/// Size of the disk: all that is accepted fits. A guest that migrates sees the same size on every
-/// node, so it must not change.
+/// Size of the disk, enough for any valid seed. It must not change, because a migrating guest must
+/// see the same size on every node.
 pub const DISK_BYTES: usize = 1 << 20;
-/// Longest instance id, bytes.
+/// Maximum length of the instance id, in bytes.
 pub const INSTANCE_ID_BYTES_MAX: usize = 64;
 
 /// The FAT volume label (11 bytes) by which cloud-init finds the disk.
@@ -48,8 +48,8 @@ const VOLUME_ID: u32 = 0xd20e_0001;
 /// The cloud-init configuration of a domain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Seed {
-    /// When it changes, cloud-init takes the domain for a new one and configures it again: letters,
-    /// digits, `.`, `_` and `-`.
+    /// When this id changes, cloud-init treats the domain as a new instance and reconfigures it.
+    /// May contain letters, digits, `.`, `_` and `-`.
     pub instance_id: String,
     /// The guest's host name.
     pub host_name: HostName,
@@ -64,10 +64,10 @@ pub struct Seed {
 }
 
 impl Seed {
-    /// The disk.
+    /// Builds the disk image.
     ///
     /// # Errors
-    /// The first field that is not accepted.
+    /// Names the first invalid field.
     pub fn disk(&self) -> Result<Vec<u8>, FieldError> {
         self.validate()?;
         let keys: Vec<&str> = self.ssh_keys.iter().map(SshKey::as_str).collect();
@@ -126,7 +126,7 @@ fn at_most(field: &str, count: usize, max: usize, unit: &str) -> Result<(), Fiel
 /// alone. Its newest versions then still create the user, but configure no address at which to
 /// reach it.
 fn user_data(given: &str) -> String {
-    // An empty file would be taken for one that could not be read.
+    // An empty file would be treated as unreadable.
     let text = if given.is_empty() { "#cloud-config\n{}\n" } else { given };
     let (first, rest) = text.split_once('\n').unwrap_or((text, ""));
     let is_hidden = first == UserData::CLOUD_CONFIG_LINE
@@ -138,7 +138,8 @@ fn text(value: &Value) -> String {
     format!("{value:#}\n")
 }
 
-/// A filesystem with these files. Without the crate's clock all times are those of 1980.
+/// Builds a FAT filesystem with these files. With the clock support of `fatfs` disabled, all
+/// timestamps are in 1980.
 fn vfat(files: &[(&str, String)]) -> std::io::Result<Vec<u8>> {
     let mut disk = Cursor::new(vec![0; DISK_BYTES]);
     let options = fatfs::FormatVolumeOptions::new().volume_id(VOLUME_ID).volume_label(LABEL);

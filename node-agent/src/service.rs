@@ -29,7 +29,7 @@ pub struct Service {
 }
 
 impl Service {
-    /// For a server.
+    /// Wraps the service in its gRPC server.
     pub fn server(self) -> AgentServiceServer<Self> {
         AgentServiceServer::new(self)
     }

@@ -26,22 +26,22 @@ use crate::error::Error;
 use crate::node::NodeHandle;
 use delta::{DesiredState, LastReport};
 
-/// The metadata in which a controller that does not lead names the leader.
+/// The gRPC metadata key in which a follower returns the leader's address.
 pub const LEADER_METADATA: &str = "drover-leader";
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// From the call to Welcome.
+/// Timeout for receiving Welcome.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(10);
-/// The session is given up when the leader does not take a report within this.
+/// Timeout for sending a report, after which the session is closed.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Changes within this time go into one report.
 const COALESCE: Duration = Duration::from_millis(20);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(6);
 /// Changes that affect only statistics, such as CPU usage, are reported at this interval times the
-/// number of domains, capped at [`FIGURES_INTERVAL_MAX`].
-const FIGURES_INTERVAL: Duration = Duration::from_millis(100);
-const FIGURES_INTERVAL_MAX: Duration = Duration::from_secs(10);
+/// number of domains, capped at [`STATS_INTERVAL_MAX`].
+const STATS_INTERVAL: Duration = Duration::from_millis(100);
+const STATS_INTERVAL_MAX: Duration = Duration::from_secs(10);
 const REPORT_INTERVAL_DEFAULT: Duration = Duration::from_secs(1);
 const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(100);
 const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(30);
@@ -49,16 +49,16 @@ const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(30);
 const REDIRECTS_MAX: u32 = 3;
 /// A shorter session counts as a failure, so that the agent pauses before the next one.
 const SESSION_MIN: Duration = Duration::from_secs(1);
-/// First and longest pause after a round without success.
+/// Initial and maximum backoff after a failed round.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// Messages that wait for the stream.
+/// Capacity of the outgoing message queue.
 const OUTBOX_MAX: usize = 4;
 
 /// The outcome of a session attempt.
 #[derive(Debug)]
 enum SessionEnd {
-    /// The controller does not lead; the one at this address does.
+    /// The controller is a follower; holds the leader's address.
     Redirect(String),
     /// The session did not begin, for this reason.
     NotBegun(String),
@@ -88,7 +88,7 @@ pub async fn run(certificates: Certificates, hello: Hello, node: NodeHandle) -> 
             }
         };
         let begun = Instant::now();
-        let reason = match hold(&address, &hello, &node, &certificates).await {
+        let reason = match run_session(&address, &hello, &node, &certificates).await {
             SessionEnd::Fatal(error)
                 if certificates
                     .controllers
@@ -124,7 +124,7 @@ pub async fn run(certificates: Certificates, hello: Hello, node: NodeHandle) -> 
             tracing::warn!(controller = address, reason, "cannot establish a controller session");
             last_error = reason;
         }
-        // No pause before each controller of the list was called: any of them may lead.
+        // Back off only after trying every controller, since any of them may be the leader.
         if (failures as usize).is_multiple_of(controllers.len()) {
             tokio::time::sleep(pause(failures / controllers.len() as u32)).await;
         }
@@ -139,7 +139,7 @@ fn pause(rounds: u32) -> Duration {
     full / 2 + (full / 2).mul_f64(f64::from(share) / f64::from(u32::MAX))
 }
 
-async fn hold(
+async fn run_session(
     address: &str,
     hello: &Hello,
     node: &NodeHandle,
@@ -255,12 +255,12 @@ async fn serve(
     let mut sequence = 0;
     let mut desired_sequence = 0;
     let mut due = Instant::now();
-    let (mut desired_state, mut last_report, mut figures_due) =
+    let (mut desired_state, mut last_report, mut stats_due) =
         (DesiredState::default(), LastReport::default(), due);
     loop {
         tokio::select! {
             message = inbox.message() => {
-                let message = message.map_err(|status| with_status(&status))?;
+                let message = message.map_err(|status| format_status(&status))?;
                 let Some(message) = message else {
                     return Err("closed by the controller".into());
                 };
@@ -313,13 +313,13 @@ async fn serve(
                 };
                 let report = match welcome.takes_changes {
                     true => {
-                        let with_figures = figures_due <= Instant::now();
-                        if with_figures {
+                        let with_stats = stats_due <= Instant::now();
+                        if with_stats {
                             let domains = u32::try_from(report.domains.len()).unwrap_or(u32::MAX);
-                            let pause = FIGURES_INTERVAL.saturating_mul(domains);
-                            figures_due = Instant::now() + pause.min(FIGURES_INTERVAL_MAX);
+                            let pause = STATS_INTERVAL.saturating_mul(domains);
+                            stats_due = Instant::now() + pause.min(STATS_INTERVAL_MAX);
                         }
-                        last_report.shorten(report, with_figures)
+                        last_report.shorten(report, with_stats)
                     }
                     false => report,
                 };
@@ -335,7 +335,7 @@ async fn serve(
     }
 }
 
-fn with_status(status: &Status) -> String {
+fn format_status(status: &Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }
 

@@ -15,7 +15,7 @@ use super::*;
 const LONG: Duration = Duration::from_secs(30);
 const MONTH: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// Signs whatever it is asked for, and remembers the keys. The first answer is lost.
+/// Signs every request and records its key. Drops the first response.
 struct Signer {
     authority: Authority,
     identity: drover_identity::Identity,
@@ -53,8 +53,8 @@ async fn has_certificate(certificates: &Certificates) -> Arc<Credentials> {
     timeout(LONG, valid).await.unwrap().unwrap().clone().unwrap()
 }
 
-/// It joins with one key, though an answer is lost; keeps it where only root can read it; and
-/// renews with it after a month in which it was off.
+/// The node reuses its key after a lost response, stores it readable only by root, and renews with
+/// it after a month offline.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_joins_and_renews_after_a_month() {
     let dir = tempfile::tempdir().unwrap();
@@ -109,7 +109,7 @@ async fn a_node_joins_and_renews_after_a_month() {
     assert!(certificates.credentials.borrow().as_ref().unwrap().renews_in().is_zero());
     assert_eq!(certificates.controllers.addresses(), token.controllers);
     has_certificate(&certificates).await;
-    // One that a controller does not accept is renewed before its time.
+    // A certificate that a controller rejects is renewed early.
     let mut credentials = certificates.credentials.clone();
     credentials.mark_unchanged();
     certificates.was_refused();
@@ -118,10 +118,9 @@ async fn a_node_joins_and_renews_after_a_month() {
     assert!(keys.len() == 4 && keys.iter().all(|key| *key == keys[0]), "{keys:?}");
 }
 
-/// A token that cannot be this node's is refused at the start; one that has done its work may be
-/// gone.
+/// A token for another node is rejected at startup. A token that was already used may be missing.
 #[tokio::test]
-async fn a_wrong_token_is_refused_by_its_flag() {
+async fn an_invalid_token_error_names_the_flag() {
     let dir = tempfile::tempdir().unwrap();
     let identity = Identity { node: "host1".into(), cluster_id: "c1".into(), uid: "u".into() };
     let token = |node: &str| {

@@ -80,7 +80,7 @@ fn guests_unit(context: &NodeContext) -> Finding {
         return Finding::new("shutdown", "the node is shutting down and does not start domains")
             .fail(advice);
     }
-    // The agent has its variables from the file that the unit reads.
+    // The agent and the unit read the same environment file.
     if is_active && let Some(wrong) = shutdown::wrong_setting(|name| std::env::var(name).ok()) {
         let message = format!("{wrong}: a shutdown would stop the guests within 2 minutes");
         return Finding::new("shutdown", message)

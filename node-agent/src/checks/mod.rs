@@ -39,7 +39,7 @@ pub struct Checks {
     pub context: Arc<NodeContext>,
     /// Its certificate and connections.
     pub certificates: Certificates,
-    /// Its pools, as the flags name them.
+    /// The pools configured with `--pool`.
     pub pools: Vec<PoolFlag>,
 }
 

@@ -101,7 +101,7 @@ fn chunk_size(flag: &PoolFlag, usage: &PoolUsage) -> Option<Finding> {
     Some(finding.warn_if(kib > 2 * best_kib, &advice))
 }
 
-/// Checks that udev and LVM do not look into guests' volumes.
+/// Checks that udev and LVM do not scan guests' volumes.
 fn guest_disks(root: &Path) -> Finding {
     let finding = |message: &str| Finding::new("guest-disks", message);
     if !["etc", "usr/lib"].iter().any(|dir| root.join(dir).join(UDEV_RULE).is_file()) {
@@ -110,7 +110,7 @@ fn guest_disks(root: &Path) -> Finding {
             &format!("install the drover-agent package, or copy its rule to /etc/{UDEV_RULE}"),
         );
     }
-    // The local file overrides the other.
+    // lvmlocal.conf overrides lvm.conf.
     let setting = ["etc/lvm/lvmlocal.conf", "etc/lvm/lvm.conf"]
         .into_iter()
         .find_map(|file| Some((file, scans_lvs(&std::fs::read_to_string(root.join(file)).ok()?)?)));
@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_area_of_a_thin_pool_has_a_verdict_and_a_command_of_its_own() {
+    fn thin_pool_data_and_metadata_are_checked_separately() {
         let usage = PoolUsage {
             bytes: 100,
             used_bytes: 69,

@@ -48,7 +48,7 @@ pub use saving::{restores, save_failed};
 pub const CRASH_RESTARTS_MAX: u32 = 5;
 /// A VMM that runs this long resets the count of consecutive crashes.
 pub const CRASH_FORGIVEN_AFTER: Duration = Duration::from_secs(600);
-/// The first wait before a restart after a crash; each further one is twice as long.
+/// Initial delay before a restart after a crash. Doubles with each consecutive crash.
 pub const CRASH_BACKOFF: Duration = Duration::from_secs(1);
 /// Timeout for a new VMM to respond on its socket.
 pub const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -64,22 +64,22 @@ pub enum Vmm {
     Unresponsive {
         /// The time at which it became unresponsive.
         since_ms: u64,
-        /// The epoch that it has handed the guest over to; 0 if it has not.
+        /// The destination's epoch after a handover; 0 otherwise.
         handed_to: u64,
     },
     /// The VMM responds.
     Live {
         /// The reported state.
         state: VmmState,
-        /// The migration that it takes part in.
+        /// The VMM's migration, if any.
         migration: Option<Migration>,
-        /// The epoch that it has handed the guest over to; 0 if it has not.
+        /// The destination's epoch after a handover; 0 otherwise.
         handed_to: u64,
     },
 }
 
 impl Vmm {
-    /// The epoch that it has handed the guest over to; 0 if it has not.
+    /// The destination's epoch after a handover; 0 otherwise.
     pub fn handed_to(&self) -> u64 {
         match self {
             Self::Gone => 0,
@@ -99,7 +99,7 @@ pub struct Migration {
     pub progress: MigrationProgress,
 }
 
-/// Whether a domain's disks are on this node. A domain without disks has all that it needs.
+/// Readiness of a domain's disks on this node. A domain without disks is always ready.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Disks {
     /// All of them can be opened.
@@ -121,9 +121,9 @@ pub struct VmmHistory {
     pub quit_ms: Option<u64>,
     /// When the VMM reported that its guest had stopped.
     pub exited_ms: Option<u64>,
-    /// Its process was killed, and will end.
+    /// Whether SIGKILL was sent.
     pub killed: bool,
-    /// When the VMM before ended, or was found to have ended.
+    /// When the previous VMM exited, or when its exit was detected.
     pub ended_ms: u64,
     /// The epoch of the last TakeOver request, which the status may not reflect yet.
     pub taken_over: Option<u64>,
@@ -141,9 +141,9 @@ pub struct VmmHistory {
     pub growth: BTreeMap<String, Growth>,
     /// When the guest was last asked to release a disk.
     pub detach_ms: Option<u64>,
-    /// Why the VMM does not attach or detach a disk.
+    /// The error of the last disk attach or detach.
     pub disk_error: String,
-    /// The VMM is saving the guest, or has saved it and will end.
+    /// The VMM is saving the guest, or has saved it and is about to exit.
     pub saving: bool,
     /// When to retry a Save request whose outcome is unknown.
     pub save_again_ms: u64,
@@ -157,7 +157,7 @@ pub enum OnReboot {
     Unconfigured,
     /// The VMM either exits or resets the machine in the same process.
     Configured {
-        /// It ends, with exit reason REBOOT.
+        /// Whether the VMM exits, with reason REBOOT.
         ends: bool,
     },
     /// The VMM is too old to support SetOnReboot.
@@ -178,41 +178,41 @@ pub struct Growth {
 pub enum Action {
     /// No action is needed.
     Nothing,
-    /// Ask again at this time, or when something changes.
+    /// Re-evaluate at this time, or when an input changes.
     WaitUntil(u64),
     /// Do nothing, and report why.
     Refuse(String),
     /// Write the assignment's epoch and start generation into the record.
     RecordAssignment,
-    /// Write into the record how the VMM ended.
+    /// Record the VMM's exit.
     RecordEnd,
     /// Record that the domain will start once its disks are ready.
     AwaitDisks,
     /// Start a VMM that boots the guest.
     Start,
-    /// Start a VMM that waits for the guest.
+    /// Start a VMM that receives a migration.
     StartIncoming,
-    /// Tell the waiting VMM to listen.
+    /// Have the destination VMM listen for the source.
     PrepareIncoming,
     /// Have the VMM migrate the guest to another node.
     StartMigration,
-    /// Have the VMM give its migration up.
+    /// Cancel the outgoing migration.
     CancelMigration,
     /// Run the guest here, under the assignment's epoch.
     TakeOver,
-    /// Tell the VMM new limits and sizes of its disks.
+    /// Send new disk limits and sizes to the VMM.
     UpdateDisks,
-    /// Tell the VMM whether it ends when its guest reboots.
+    /// Configure whether the VMM exits when its guest reboots.
     SetOnReboot(bool),
-    /// Attach the disk at this place of the assignment.
+    /// Attach the assignment's disk at this index.
     AttachDisk(usize),
-    /// Have the guest release the disk of this serial number.
+    /// Have the guest release the disk with this serial number.
     DetachDisk(String),
     /// Write the guest to its memory volume.
     Save,
     /// Press the guest's power button.
     PowerButton,
-    /// Tell the VMM to end.
+    /// Request that the VMM exit.
     Quit,
     /// Kill the VMM's process.
     Kill,
@@ -231,15 +231,15 @@ pub struct Facts<'a> {
     pub desired: &'a DesiredDomain,
     /// Requests already sent to the VMM.
     pub history: &'a VmmHistory,
-    /// Whether the assignment's disks are there.
+    /// Readiness of the assigned disks.
     pub disks: &'a Disks,
-    /// Whether the volume for the guest's memory is there.
+    /// Readiness of the memory volume.
     pub memory: &'a Disks,
     /// The limits and sizes of the assignment's disks.
     pub live_disks: &'a [LiveDisk],
     /// The disks that the VMM reports as attached.
     pub plugged: &'a [DiskStatus],
-    /// Now.
+    /// The current monotonic time.
     pub now_ms: u64,
 }
 
@@ -281,16 +281,16 @@ fn decide_owner(facts: Facts<'_>, assigned: &DomainAssignment, owner: &Owner) ->
         Vmm::Live { state, migration, .. } => match state {
             // After a handover, only a later epoch returns the guest to this node.
             VmmState::HandedOver if !later => Action::Nothing,
-            VmmState::HandedOver if owner.power != Power::Stopped && !starts_anew(facts, owner) => {
+            VmmState::HandedOver if owner.power != Power::Stopped && !is_restart_after_handover(facts, owner) => {
                 take_over(facts, assigned)
             }
             VmmState::HandedOver => end_vmm(facts),
-            // The source's COMMIT is on its way, or the controller will decide.
+            // Wait for the source's COMMIT or the controller's decision.
             VmmState::Incoming if !later => Action::Nothing,
             VmmState::Incoming if owner.power != Power::Stopped && is_ready(migration.as_ref()) => {
                 take_over(facts, assigned)
             }
-            // The guest has not arrived in this VMM: another one begins without it.
+            // The migration did not complete: stop this VMM, so that a new one can start afresh.
             VmmState::Incoming => end_vmm(facts),
             VmmState::Exited => wait_for_end(facts),
             // The outcome of a save is unknown until the VMM responds. Do not adopt a later epoch
@@ -358,13 +358,13 @@ fn is_new_start(facts: Facts<'_>, owner: &Owner) -> bool {
 
 /// Whether the domain was started again after this VMM handed it over, because the destination was
 /// declared dead. This VMM's memory may then be older than the disks.
-fn starts_anew(facts: Facts<'_>, owner: &Owner) -> bool {
+fn is_restart_after_handover(facts: Facts<'_>, owner: &Owner) -> bool {
     let seen = facts.record.and_then(|record| record.start_generation);
     seen.is_some_and(|seen| owner.start_generation > seen)
 }
 
-/// A volume has grown, or a disk has other limits. After its own restart the agent tells the VMM
-/// all of them again, which changes nothing.
+/// Detects changed disk sizes and limits. After an agent restart all of them are sent again, which
+/// is idempotent.
 fn update_disks(facts: Facts<'_>) -> Option<Action> {
     let told = facts.history.applied_disks.as_deref();
     let known = told == Some(facts.live_disks) || told.is_none() && facts.live_disks.is_empty();
@@ -446,7 +446,7 @@ fn decide_owner_without_vmm(
             start(facts, assigned, Action::Start)
         }
         EndReason::Shutdown => Action::Nothing,
-        // It stays off by its policy, or the controller starts it with another size.
+        // Either the reboot policy keeps it off, or the controller restarts it resized.
         EndReason::Reboot if assigned.ends_at_reboot() => Action::Nothing,
         EndReason::Reboot => start(facts, assigned, Action::Start),
         EndReason::Crash | EndReason::Killed | EndReason::Error => {
@@ -475,8 +475,8 @@ fn start(facts: Facts<'_>, assigned: &DomainAssignment, action: Action) -> Actio
     if written { Action::Nothing } else { Action::AwaitDisks }
 }
 
-/// When a domain that crashed is to be restarted; `None`: never. One whose guest never ran is not
-/// restarted, as the same reason would keep it from starting again.
+/// Returns when to restart a crashed domain, or `None` for no restart. A domain whose guest never
+/// ran is not restarted, since it would fail in the same way.
 pub fn restart_at(
     record: &DomainRecord,
     end: &End,
@@ -528,13 +528,13 @@ fn decide_incoming(facts: Facts<'_>, assigned: &DomainAssignment, migration_id: 
                     || migration.as_ref().is_some_and(|m| m.id == migration_id);
                 if done { Action::Nothing } else { Action::PrepareIncoming }
             }
-            // The source's COMMIT has come; the assignment as owner follows.
+            // COMMIT was received from the source; the owner assignment will follow.
             VmmState::Running | VmmState::Paused if is_its_vmm => Action::Nothing,
             VmmState::Running | VmmState::Paused => Action::Refuse(format!(
                 "cannot receive the migration: the domain already runs on this node with epoch {}",
                 facts.run_epoch()
             )),
-            // The guest was migrated away under an earlier epoch, and comes back.
+            // The guest left under an earlier epoch and is now migrating back.
             VmmState::HandedOver if assigned.epoch > facts.handed_to().max(facts.run_epoch()) => {
                 end_vmm(facts)
             }
@@ -557,7 +557,7 @@ fn end_vmm(facts: Facts<'_>) -> Action {
     let told = match facts.vmm {
         Vmm::Gone => return Action::Nothing,
         Vmm::Live { .. } => facts.history.quit_ms,
-        // It may be ending already, and writing its exit record.
+        // The VMM may already be exiting and writing its exit record.
         Vmm::Unresponsive { since_ms, .. } => Some(facts.history.quit_ms.unwrap_or(*since_ms)),
     };
     let Some(told) = told else { return Action::Quit };
@@ -565,7 +565,7 @@ fn end_vmm(facts: Facts<'_>) -> Action {
     if facts.now_ms < until { Action::WaitUntil(until) } else { Action::Kill }
 }
 
-/// The guest has ended, and the VMM writes its exit record; it is killed if it does not end then.
+/// After the guest has stopped, gives the VMM time to write its exit record, then kills it.
 fn wait_for_end(facts: Facts<'_>) -> Action {
     let Some(exited) = facts.history.exited_ms else { return Action::Nothing };
     let until = exited + millis(QUIT_TIMEOUT);
@@ -576,7 +576,7 @@ fn wait_for_end(facts: Facts<'_>) -> Action {
     }
 }
 
-/// A VMM that has never answered is killed after a while; one whose guest has run is not (I4).
+/// Kills a VMM that does not respond within the start timeout, unless its guest has run (I4).
 fn wait_for_start(facts: Facts<'_>, since_ms: u64) -> Action {
     let known = facts.record.and_then(|record| record.run.as_ref()).is_none_or(|run| run.ran);
     if known || facts.history.killed {
@@ -597,7 +597,7 @@ fn cancel(facts: Facts<'_>, outgoing: &Outgoing) -> Action {
     if told { Action::Nothing } else { Action::CancelMigration }
 }
 
-/// Whether this migration is under way at the source, before its hand-over.
+/// Whether this outgoing migration is in progress and has not reached the handover.
 fn in_flight(migration: Option<&Migration>, outgoing: &Outgoing) -> bool {
     migration.is_some_and(|m| m.id == outgoing.migration_id && is_leaving(m))
 }
@@ -621,7 +621,7 @@ fn millis(duration: Duration) -> u64 {
 }
 
 impl<'a> Facts<'a> {
-    /// Whether the volumes are there that a start needs.
+    /// Readiness of the volumes required to start the domain.
     pub fn to_start(&self, assigned: &DomainAssignment) -> &'a Disks {
         let memory = restores(self.record, assigned).map(|_| self.memory);
         match self.disks {

@@ -7,9 +7,9 @@ use drover_proto::vmm::v1::{DiskStatus, VmmState};
 
 use super::{Action, Disks, Facts, Vmm, millis};
 
-/// A guest that has not released a disk is asked again after this.
-const DETACH_AGAIN: Duration = Duration::from_secs(10);
-/// The serial number of the seed, which is no volume.
+/// Retry interval for a detach request that the guest has not completed.
+const DETACH_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// Serial number of the cloud-init seed disk, which is not backed by a volume.
 pub const SEED_SERIAL: &str = "cidata";
 
 /// A disk of a running domain, with the settings that can change at run time.
@@ -19,7 +19,7 @@ pub struct LiveDisk {
     pub volume: String,
     /// The serial number, which identifies the disk in the VMM.
     pub serial: String,
-    /// Its PCI slot, if it has one of its own: only then can it be attached to a running guest.
+    /// The dedicated PCI slot, if any. Required for hot-plug.
     pub slot: Option<u8>,
     /// Its I/O limits.
     pub limits: DiskLimits,
@@ -40,7 +40,7 @@ pub fn plug(facts: Facts<'_>) -> Option<Action> {
     let goes = facts.plugged.iter().find(|there| there.slot != 0 && !is_wanted(there));
     if let Some(there) = goes {
         let asked = facts.history.detach_ms.filter(|_| there.detaching);
-        let again = asked.map_or(0, |asked| asked + millis(DETACH_AGAIN));
+        let again = asked.map_or(0, |asked| asked + millis(DETACH_RETRY_INTERVAL));
         return Some(match facts.now_ms < again {
             true => Action::WaitUntil(again),
             false => Action::DetachDisk(there.serial.clone()),

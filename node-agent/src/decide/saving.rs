@@ -27,7 +27,7 @@ pub(super) fn decide_saving(
     if facts.now_ms < at { Action::WaitUntil(at) } else { Action::Save }
 }
 
-/// Why the assignment's order to save the guest has failed.
+/// The error of the assignment's save request, if it failed.
 pub fn save_failed<'a>(record: &'a DomainRecord, assigned: &DomainAssignment) -> Option<&'a str> {
     let (Role::Owner(owner), Some(memory)) = (&assigned.role, &assigned.memory) else {
         return None;
@@ -40,9 +40,9 @@ pub fn save_failed<'a>(record: &'a DomainRecord, assigned: &DomainAssignment) ->
     record.save.as_ref().filter(is_this).map(|save| save.error.as_str())
 }
 
-/// The volume that a start restores the guest from: the assignment's, unless its state is consumed
-/// or the guest could not be saved to it. (A VMM boots the guest if it is given a consumed state;
-/// but the volume may be gone by then.)
+/// The volume to restore the guest from: the assigned memory volume, unless its state was consumed
+/// or the save failed. (A VMM given a consumed state would boot normally, but the volume may
+/// already be deleted.)
 pub fn restores<'a>(
     record: Option<&DomainRecord>,
     assigned: &'a DomainAssignment,

@@ -12,7 +12,7 @@ const NOW: u64 = 1_000_000;
 const M: &str = "migration-1";
 const MEMORY: &str = "volume-1";
 
-// --- what is on disk -------------------------------------------------------------------------
+// On-disk records.
 
 fn record() -> DomainRecord {
     DomainRecord { epoch: 5, start_generation: Some(1), ..DomainRecord::default() }
@@ -56,7 +56,7 @@ fn handed_over() -> DomainRecord {
     })
 }
 
-// --- what runs -------------------------------------------------------------------------------
+// VMM states.
 
 fn live(state: VmmState) -> Vmm {
     let handed_to = if state == VmmState::HandedOver { 6 } else { 0 };
@@ -72,7 +72,7 @@ fn silent() -> Vmm {
     Vmm::Unresponsive { since_ms: NOW - 1000, handed_to: 0 }
 }
 
-// --- what is wanted --------------------------------------------------------------------------
+// Desired states.
 
 fn assigned(epoch: u64, role: Role) -> DesiredDomain {
     let spec = DomainSpec::default();
@@ -197,7 +197,7 @@ fn ask_with(
     decide(Facts { disks, ..facts(record.as_ref(), vmm, desired, history) })
 }
 
-/// Of a domain all of whose disks are here and are as its VMM has them.
+/// Facts for a domain whose disks are ready and match those of its VMM.
 fn facts<'a>(
     record: Option<&'a DomainRecord>,
     vmm: &'a Vmm,
@@ -268,7 +268,7 @@ fn the_owner_runs_or_stops_it() {
             start_again(2),
             Start,
         ),
-        // By itself, just when a save was cancelled: nobody has asked for a start.
+        // The guest shut itself down just as a save was cancelled; no start was requested.
         (
             "shut down, new epoch",
             Some(ended(EndReason::Shutdown)),
@@ -442,12 +442,13 @@ fn migrations_take_their_steps_once() {
 
 /// No VMM is started without all disks of its domain; nothing else waits for them.
 #[test]
-fn a_domain_starts_when_its_disks_are_here() {
+fn a_domain_starts_when_its_disks_are_ready() {
     use Action::*;
     use VmmState::*;
     let other_start = DomainRecord { start_generation: Some(7), ..record() };
     let came = DomainRecord { start_generation: None, ..record() };
-    // What is said of a wait is to count for this epoch and this start, so it is written first.
+    // The pending start is recorded first, so that the reported wait belongs to this epoch and
+    // start generation.
     let rows: Vec<Row> = vec![
         ("new", None, Vmm::Gone, run(5), AwaitDisks),
         ("written down", Some(record()), Vmm::Gone, run(5), Nothing),
@@ -473,13 +474,13 @@ fn a_domain_starts_when_its_disks_are_here() {
             assert_eq!(action, *expected, "{what}, {disks:?}");
         }
     }
-    // What was written down for the wait is what the start goes on from.
+    // The recorded pending start proceeds once the disks are ready.
     assert_eq!(ask(record(), Vmm::Gone, run(5), history()), Start);
     assert_eq!(ask(record(), Vmm::Gone, receive(5), history()), StartIncoming);
 }
 
 #[test]
-fn without_a_desired_nothing_ends_and_without_a_place_in_it_all_does() {
+fn unknown_domains_are_kept_and_absent_ones_are_removed() {
     use Action::*;
     use VmmState::*;
     for vmm in [live(Running), live(Incoming), live(HandedOver), silent()] {
@@ -511,9 +512,9 @@ fn without_a_desired_nothing_ends_and_without_a_place_in_it_all_does() {
     ]);
 }
 
-/// Each patience has its end.
+/// Each stage of a stop has a timeout.
 #[test]
-fn stopping_goes_from_the_button_to_the_kill() {
+fn a_stop_escalates_from_power_button_to_kill() {
     use Action::*;
     let at = |history: VmmHistory| ask(ran(), live(VmmState::Running), stop(5), history);
     let pressed = |ago: u64| VmmHistory { button_ms: Some(NOW - ago), ..history() };
@@ -526,10 +527,10 @@ fn stopping_goes_from_the_button_to_the_kill() {
     assert_eq!(at(VmmHistory { killed: true, ..quit(10_000) }), Nothing);
     let at_once = assigned(5, Role::Owner(Owner { grace: Duration::ZERO, ..owner(false) }));
     assert_eq!(ask(ran(), live(VmmState::Running), at_once, history()), Quit);
-    // Asked to run again while the guest obeys the button: a new start, once it is down.
+    // A start requested during a graceful shutdown takes effect after the guest has stopped.
     let again = ask(ran(), live(VmmState::Running), start_again(2), pressed(1000));
     assert_eq!(again, Nothing);
-    // The guest is gone: the process has its time to write why.
+    // The guest has stopped: the VMM gets time to write its exit record.
     let exited = |ago| VmmHistory { exited_ms: Some(NOW - ago), ..history() };
     let gone = |ago| ask(ran(), live(VmmState::Exited), run(5), exited(ago));
     assert_eq!((gone(0), gone(10_000)), (WaitUntil(NOW + 10_000), Kill));
@@ -552,7 +553,7 @@ fn a_stop_cancels_a_migration_first_and_once() {
 }
 
 #[test]
-fn what_hangs_at_its_start_is_ended_and_what_has_run_is_not() {
+fn an_unresponsive_vmm_is_killed_only_if_its_guest_never_ran() {
     let long_ago = || Vmm::Unresponsive { since_ms: NOW - 60_000, handed_to: 0 };
     assert_eq!(ask(waits(M), long_ago(), receive(5), history()), Action::Kill);
     assert_eq!(ask(waits(M), long_ago(), run(5), history()), Action::Kill);
@@ -562,7 +563,7 @@ fn what_hangs_at_its_start_is_ended_and_what_has_run_is_not() {
 }
 
 #[test]
-fn a_vmm_is_told_once_to_take_over() {
+fn take_over_is_sent_once() {
     let told = |epoch| VmmHistory { taken_over: Some(epoch), ..history() };
     let ready =
         || migrating(VmmState::Incoming, MigrationRole::Destination, MigrationProgress::Ready);
@@ -572,7 +573,7 @@ fn a_vmm_is_told_once_to_take_over() {
 }
 
 #[test]
-fn a_vmm_that_cannot_listen_is_told_once() {
+fn prepare_incoming_is_not_repeated() {
     let failed = VmmHistory { prepare_failed: Some((M.into(), "no".into())), ..history() };
     assert_eq!(ask(waits(M), live(VmmState::Incoming), receive(5), failed), Action::Nothing);
     let told = VmmHistory { prepared: Some(M.into()), ..history() };

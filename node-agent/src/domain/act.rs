@@ -36,7 +36,8 @@ impl Domain {
         }
     }
 
-    /// The assignment; [`decide`](crate::decide::decide) asks for most actions only with one.
+    /// The current assignment. [`decide`](crate::decide::decide) returns most actions only if one
+    /// exists.
     pub(super) fn assigned(&self) -> Result<DomainAssignment, Error> {
         self.desired.assigned().cloned().ok_or(Error::Ended("assignment"))
     }

@@ -22,17 +22,17 @@ use super::Domain;
 use crate::desired::Role;
 
 const ROOT: &str = "/sys/fs/cgroup";
-/// The agent's own group, as the unit has it.
+/// The agent's own cgroup, as set by `DelegateSubgroup=`.
 const AGENT: &str = "agent";
 const EARLIER: &str = "earlier";
 /// Allowance for the page cache, which counts towards the limit. A small guest may have large
 /// disks.
-const MEMORY_MORE_BYTES: u64 = 1 << 30;
-/// A VMM has a thread for each vCPU and device, and the kernel up to 16 for the ring of each disk.
+const MEMORY_HEADROOM_BYTES: u64 = 1 << 30;
+/// A VMM has one thread per vCPU and device, plus up to 16 kernel io_uring workers per disk.
 const THREADS_MAX: u64 = 2048;
 
-/// `cpu.weight` of one vCPU: the kernel's default for a group, which the agent has. Its largest is
-/// 10,000.
+/// `cpu.weight` per vCPU. Equals the kernel's default, which the agent runs with. The maximum
+/// weight is 10,000.
 const VCPU_WEIGHT: u32 = 100;
 const WEIGHT_MAX: u32 = 10_000;
 /// Weight multiplier during an incoming migration: the guest is paused until the last pages are
@@ -40,7 +40,7 @@ const WEIGHT_MAX: u32 = 10_000;
 const ARRIVAL_FACTOR: u32 = 4;
 
 impl Domain {
-    /// Gives the domain's VMM its share of CPU time, when that has changed.
+    /// Updates the VMM's `cpu.weight` if it has changed.
     pub(super) fn share_cpu(&mut self) {
         let (Some(assigned), Some(pid)) = (self.desired.assigned(), self.vmm.pid()) else { return };
         let factor =
@@ -53,8 +53,8 @@ impl Domain {
         if let Err(error) =
             fs::write(group_in(unit, &self.uid).join("cpu.weight"), weight.to_string())
         {
-            // An earlier agent has started it outside of a group, or the unit has no such
-            // controller.
+            // An older agent started the VMM without a cgroup, or the cpu controller is not
+            // delegated.
             tracing::debug!(uid = self.uid, %error, "cannot set the VMM's CPU weight");
         }
     }
@@ -86,10 +86,10 @@ fn prepared_unit() -> Option<&'static Path> {
     unit.as_deref()
 }
 
-/// The group that a VMM is started in, with its limits; `None` where none can be made.
+/// Creates a VMM's cgroup, sets its limits and opens its `cgroup.procs`. Returns `None` on failure.
 pub(super) fn make(domain_uid: &str, memory_bytes: u64) -> Option<File> {
     let group = group_in(prepared_unit()?, domain_uid);
-    let limit = 2 * memory_bytes + MEMORY_MORE_BYTES;
+    let limit = 2 * memory_bytes + MEMORY_HEADROOM_BYTES;
     let make = || {
         make_dir(&group)?;
         fs::write(group.join("memory.max"), limit.to_string())?;
@@ -105,10 +105,10 @@ pub(super) fn make(domain_uid: &str, memory_bytes: u64) -> Option<File> {
     }
 }
 
-/// Removes the group of a VMM that has ended.
+/// Removes the cgroup of a VMM that has exited.
 pub(super) fn remove(domain_uid: &str) {
     if let Ok(unit) = unit() {
-        // There is none when the VMM had no limits.
+        // The cgroup does not exist if the VMM ran without limits.
         let _ = fs::remove_dir(group_in(&unit, domain_uid));
     }
 }
@@ -117,17 +117,17 @@ fn group_in(unit: &Path, domain_uid: &str) -> PathBuf {
     unit.join(format!("vmm-{domain_uid}"))
 }
 
-/// The unit's group, with the controllers switched on for those below it.
+/// Returns the unit's cgroup after enabling controllers for its children.
 fn delegated() -> io::Result<PathBuf> {
     let unit = unit()?;
-    // A group whose children have limits may have no processes of its own.
+    // A cgroup that enables controllers for its children cannot contain processes.
     let left = fs::read_to_string(unit.join("cgroup.procs"))?;
     if !left.is_empty() {
         let earlier = unit.join(EARLIER);
         make_dir(&earlier)?;
         for pid in left.lines() {
             match fs::write(earlier.join("cgroup.procs"), pid) {
-                // It has ended meanwhile.
+                // The process has already exited.
                 Err(error) if error.raw_os_error() == Some(libc::ESRCH) => {}
                 moved => moved?,
             }
@@ -144,10 +144,10 @@ fn delegated() -> io::Result<PathBuf> {
     Ok(unit)
 }
 
-/// The group of the agent's unit, above the one that the agent is in.
+/// The unit's cgroup, which is the parent of the agent's.
 fn unit() -> io::Result<PathBuf> {
     let groups = fs::read_to_string("/proc/self/cgroup")?;
-    above_agent(&groups).ok_or_else(|| {
+    parse_unit_cgroup(&groups).ok_or_else(|| {
         io::Error::new(
             io::ErrorKind::NotFound,
             "the agent is not in the `agent` child cgroup of its unit",
@@ -155,8 +155,8 @@ fn unit() -> io::Result<PathBuf> {
     })
 }
 
-/// From `/proc/self/cgroup`, which has one line that begins with `0::` where there is cgroup v2.
-fn above_agent(groups: &str) -> Option<PathBuf> {
+/// Finds the unit's cgroup in `/proc/self/cgroup`, where the cgroup v2 entry starts with `0::`.
+fn parse_unit_cgroup(groups: &str) -> Option<PathBuf> {
     let path = groups.lines().find_map(|line| line.strip_prefix("0::/"))?;
     let unit = path.strip_suffix(AGENT)?.strip_suffix('/')?;
     Some(Path::new(ROOT).join(unit))
@@ -173,11 +173,11 @@ fn make_dir(path: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// Groups are made only below a unit that has set its agent apart.
+    /// VMM cgroups are created only if the agent runs in its own child cgroup.
     #[test]
-    fn the_units_group_is_above_the_agents() {
+    fn the_unit_cgroup_is_the_parent_of_the_agent_cgroup() {
         let unit = "/sys/fs/cgroup/system.slice/drover-agent.service";
-        let found = above_agent("0::/system.slice/drover-agent.service/agent\n");
+        let found = parse_unit_cgroup("0::/system.slice/drover-agent.service/agent\n");
         assert_eq!(found.as_deref(), Some(Path::new(unit)));
         for other in [
             "0::/system.slice/drover-agent.service\n",
@@ -186,7 +186,7 @@ mod tests {
             "1:cpu:/x/agent\n",
             "",
         ] {
-            assert_eq!(above_agent(other), None, "{other}");
+            assert_eq!(parse_unit_cgroup(other), None, "{other}");
         }
     }
 }

@@ -41,7 +41,7 @@ pub(crate) async fn channel(socket: &Path) -> Result<Channel, Error> {
         let path = path.clone();
         async move { UnixStream::connect(path).await.map(TokioIo::new) }
     });
-    // The name is never resolved: the connector knows the socket.
+    // The host name is a placeholder; the connector uses the socket path.
     Endpoint::from_static("http://vmm")
         .connect_timeout(CONNECT_TIMEOUT)
         .connect_with_connector(connector)
@@ -57,7 +57,7 @@ impl VmmClient {
         call("GetStatus", self.inner.get_status(pb::GetStatusRequest {})).await
     }
 
-    /// The status at once, and after each change.
+    /// Streams the current status and every later change.
     pub(crate) async fn watch(&mut self) -> Result<tonic::Streaming<pb::VmmStatus>, Error> {
         call("WatchStatus", self.inner.watch_status(pb::GetStatusRequest {})).await
     }
@@ -87,7 +87,7 @@ impl VmmClient {
         Ok((grown.bytes_before, grown.bytes))
     }
 
-    /// Tells the VMM whether it ends when its guest reboots.
+    /// Configures whether the VMM exits when its guest reboots.
     pub(crate) async fn set_on_reboot(&mut self, end: bool) -> Result<pb::VmmStatus, Error> {
         call("SetOnReboot", self.inner.set_on_reboot(pb::SetOnRebootRequest { end })).await
     }
@@ -138,8 +138,8 @@ impl VmmClient {
         Ok(answer.result)
     }
 
-    /// Returns when the guest is saved and its VMM ends. A second call meanwhile waits for the
-    /// same.
+    /// Returns once the guest is saved and the VMM is exiting. A concurrent call waits for the same
+    /// save.
     pub(crate) async fn save(&mut self, path: &Path) -> Result<pb::VmmStatus, Error> {
         let request = pb::SaveRequest { path: path.display().to_string() };
         call_for(SAVE_TIMEOUT, "Save", self.inner.save(request)).await

@@ -48,11 +48,11 @@ impl Domain {
     /// Attaches the assignment's disk at `index`.
     pub(super) async fn attach_disk(&mut self, index: usize) -> Result<(), Error> {
         let assigned = self.assigned()?;
-        // decide() counts in the same assignment.
+        // decide() took the index from this same assignment.
         let disk = assigned.disks.get(index).cloned().ok_or(Error::Ended("assignment"))?;
         let mut client = self.client()?;
         let context = self.context.clone();
-        // No guest begins to write to disks that are being read.
+        // Keep the guest from writing to a disk that is being read.
         let _lock = context.quiescer.try_lock(&self.uid)?;
         let (storage, its) = (self.storage.clone(), disk.clone());
         let name = disk_name(index, assigned.rescue);
@@ -70,7 +70,7 @@ impl Domain {
             },
             Err(error) => Err(error),
         };
-        self.note_disk(attached)
+        self.record_disk_result(attached)
     }
 
     /// Asks the guest to release a disk.
@@ -83,7 +83,7 @@ impl Domain {
             Ok(()) => client.status().await,
             Err(error) => Err(error),
         };
-        self.note_disk(status)
+        self.record_disk_result(status)
     }
 
     /// Clears the error of an attach or detach that is no longer requested. It would fail the next
@@ -93,7 +93,7 @@ impl Domain {
         self.failure.take_if(|(text, _)| *text == error);
     }
 
-    fn note_disk(&mut self, done: Result<VmmStatus, Error>) -> Result<(), Error> {
+    fn record_disk_result(&mut self, done: Result<VmmStatus, Error>) -> Result<(), Error> {
         match done {
             Ok(status) => {
                 self.history.disk_error.clear();

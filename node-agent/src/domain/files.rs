@@ -24,7 +24,7 @@ const LOG_BYTES_KEPT: u64 = 128 << 10;
 /// Size limit for JSON files written by a VMM.
 const JSON_BYTES_MAX: u64 = 64 << 10;
 
-/// `exit.json`, which the VMM writes as its last act: why it ended.
+/// `exit.json`, in which the VMM records its exit reason.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub(crate) struct ExitFile {
     reason: String,
@@ -52,11 +52,11 @@ impl ExitFile {
     }
 }
 
-/// Reads `handover.json`; `None` when there is none. One that cannot be read is an error, and never
-/// "the VMM has not handed over".
+/// Reads `handover.json`; `None` if it does not exist. An unreadable file is an error, since it
+/// must not be mistaken for "no handover".
 pub(crate) fn read_handover(files: &DomainFiles) -> Result<Option<Handover>, Error> {
     for path in files.handovers() {
-        match read_by_vmm(&path) {
+        match read_untrusted(&path) {
             Err(err) if err.kind() == io::ErrorKind::NotFound => {}
             Err(err) => return Err(Error::io("read", &path, err)),
             Ok(bytes) => match serde_json::from_slice(&bytes) {
@@ -70,7 +70,7 @@ pub(crate) fn read_handover(files: &DomainFiles) -> Result<Option<Handover>, Err
 
 /// Reads a file written by a VMM. A compromised VMM may have left a symlink to a host file, a FIFO
 /// or an oversized file.
-fn read_by_vmm(path: &Path) -> io::Result<Vec<u8>> {
+fn read_untrusted(path: &Path) -> io::Result<Vec<u8>> {
     let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
     let file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
     let invalid = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, reason);
@@ -86,7 +86,7 @@ fn read_by_vmm(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Option<T> {
-    let bytes = match read_by_vmm(path) {
+    let bytes = match read_untrusted(path) {
         Err(err) if err.kind() == io::ErrorKind::NotFound => return None,
         Err(err) => {
             tracing::warn!(path = %path.display(), %err, "cannot read VMM file");
@@ -110,13 +110,13 @@ pub(crate) struct VolumePaths {
     pub(crate) disks: Vec<PathBuf>,
     /// The saved state to restore from.
     pub(crate) memory: Option<PathBuf>,
-    /// Pools that other nodes share, and in which they find the same volumes.
+    /// Pools that are shared with other nodes.
     pub(crate) shared_pools: BTreeSet<String>,
 }
 
 /// The BIOS of domains with firmware, from Debian's package `seabios`.
 const BIOS: &str = "/usr/share/seabios/bios-256k.bin";
-/// UEFI's code, and the variables of a new domain, from Debian's package `ovmf`.
+/// UEFI firmware and the variable store template, from Debian's package `ovmf`.
 const UEFI: [&str; 2] = ["/usr/share/OVMF/OVMF_CODE_4M.fd", "/usr/share/OVMF/OVMF_VARS_4M.fd"];
 
 /// Whether this node has a BIOS.
@@ -129,8 +129,7 @@ pub(crate) fn has_uefi() -> bool {
     UEFI.iter().all(|path| Path::new(path).is_file())
 }
 
-/// The VMM's configuration. `seed` is the disk that cloud-init in the guest reads, and the last
-/// one.
+/// Builds the VMM's configuration. `seed` is the cloud-init disk, which is attached last.
 pub(crate) fn domain_config(
     uid: &str,
     assigned: &DomainAssignment,
@@ -154,8 +153,8 @@ pub(crate) fn domain_config(
         slot: disk.slot,
         xen_device: disk.xen_device.clone(),
         shared: opened.shared_pools.contains(&disk.pool),
-        // A destination's volume was made for this very migration. A shared one was not, and has
-        // its data.
+        // A destination volume was created for this migration, so it is zeroed. A shared volume
+        // already holds the data.
         zeroed: matches!(assigned.role, Role::Incoming { .. })
             && !opened.shared_pools.contains(&disk.pool),
         limits: DiskLimits {
@@ -177,7 +176,7 @@ pub(crate) fn domain_config(
         zeroed: false,
         limits: DiskLimits::default(),
     });
-    // Without a kernel of the node's, the first disk brings its own.
+    // If no kernel on the node is specified, load one from the first disk.
     let by_firmware = boot.firmware() != Firmware::Unspecified;
     let by_xen = spec.platform() == Platform::Xen;
     let boot_disk = match (boot.kernel.is_empty() && !by_firmware, disks.first()) {
@@ -200,7 +199,8 @@ pub(crate) fn domain_config(
     let firmware = match boot.firmware() {
         Firmware::Bios => Some(FirmwareConfig::Bios { image: BIOS.into() }),
         Firmware::Uefi => Some(FirmwareConfig::Uefi(uefi)),
-        // For a first disk without a kernel that the VMM can load. A rescue disk has one.
+        // Fallback in case the first disk has no kernel that the VMM can load. A rescue disk always
+        // has one.
         Firmware::Unspecified if boot_disk.is_some() && !assigned.rescue && !by_xen => {
             let bios = has_bios().then(|| BIOS.into());
             Some(FirmwareConfig::ByDisk { bios, uefi: has_uefi().then_some(uefi) })
@@ -248,7 +248,7 @@ pub(crate) fn name_disks(text: String, config: &Path, serials: &[String]) -> Str
     let Some(config) = read_json::<DomainConfig>(config) else { return text };
     let rescue = config.boot_disk.as_ref().is_some_and(|disk| disk.own_root);
     let mut disks: Vec<_> = config.disks.iter().enumerate().collect();
-    // A path may be the beginning of another.
+    // Longest first: one path may be a prefix of another.
     disks.sort_by_key(|(_, disk)| std::cmp::Reverse(disk.path.as_os_str().len()));
     let text = match &config.restore {
         Some(memory) => text.replace(&memory.display().to_string(), "the saved memory"),
@@ -291,7 +291,7 @@ fn check_boot_file(field: &str, path: &Path, node: &str) -> Result<(), Error> {
     }
 }
 
-/// Writes the configuration; a VMM reads it whole or not at all.
+/// Writes the configuration atomically.
 pub(crate) fn write_config(path: &Path, config: &DomainConfig) -> Result<(), Error> {
     let json = serde_json::to_vec_pretty(config)
         .map_err(|err| Error::Record { path: path.to_owned(), reason: err.to_string() })?;
@@ -300,7 +300,7 @@ pub(crate) fn write_config(path: &Path, config: &DomainConfig) -> Result<(), Err
     fs::rename(&temporary, path).map_err(|err| Error::io("replace", path, err))
 }
 
-/// Opens a VMM's log to append: so it can be cut while the VMM has it open.
+/// Opens a VMM's log in append mode, so that it can be truncated while the VMM has it open.
 pub(crate) fn open_log(path: &Path) -> Result<File, Error> {
     OpenOptions::new()
         .append(true)
@@ -339,8 +339,8 @@ pub(crate) fn last_log_line(path: &Path) -> Option<String> {
     Some(line.to_owned())
 }
 
-/// Why a VMM ended before the agent could follow it: from its exit record or its log, or else
-/// `otherwise`.
+/// Explains why a VMM exited before the agent could monitor it, using its exit record, its log or
+/// `otherwise`, in that order.
 pub(crate) fn exit_message(files: &DomainFiles, otherwise: &str) -> String {
     let exit = ExitFile::read(files).map(|exit| exit.detail).filter(|d| !d.is_empty());
     exit.or_else(|| last_log_line(&files.log)).unwrap_or_else(|| otherwise.to_owned())
@@ -351,7 +351,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_exit_file_is_read_and_nonsense_is_none() {
+    fn the_exit_file_is_parsed_and_ignored_if_invalid() {
         let dir = tempfile::tempdir().unwrap();
         let files = files_in(&dir);
         let [path, earlier] = files.exits();
@@ -370,12 +370,12 @@ mod tests {
         }
         fs::write(&path, "{\"reason\":").unwrap();
         assert_eq!(ExitFile::read(&files), None);
-        // As VMMs without a jail wrote it.
+        // The location used by older, unjailed VMMs.
         fs::write(earlier, "{\"reason\":\"saved\"}").unwrap();
         assert_eq!(ExitFile::read(&files).unwrap().reason(), EndReason::Saved);
     }
 
-    /// The files of a domain whose VMM has its directory.
+    /// Creates the VMM's output directory and returns the domain's paths.
     fn files_in(dir: &tempfile::TempDir) -> DomainFiles {
         let dirs = crate::records::AgentDirs { state: dir.path().into(), run: dir.path().into() };
         let files = dirs.domain("4d8e0f0e-6c6f-4d3b-8f1e-0c6f7a9b2d11");
@@ -383,9 +383,9 @@ mod tests {
         files
     }
 
-    /// A VMM that a guest has broken leads root nowhere, and cannot make it wait.
+    /// A compromised VMM cannot make the agent follow a symlink or block.
     #[test]
-    fn what_a_broken_vmm_leaves_does_no_harm() {
+    fn files_from_a_compromised_vmm_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let files = files_in(&dir);
         let [path, _] = files.handovers();
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_of_disks_become_words() {
+    fn disk_paths_are_replaced_by_names() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("config.json");
         let say = |text: &str| name_disks(text.to_owned(), &path, &[]);
@@ -426,7 +426,7 @@ mod tests {
         assert_eq!(say("/dev/vg/ab: is locked"), "disk 0: is locked");
     }
 
-    /// "Cannot be read" is not "has not handed over".
+    /// An unreadable record must not be mistaken for "no handover".
     #[test]
     fn a_damaged_handover_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
@@ -437,7 +437,7 @@ mod tests {
         assert_eq!(read_handover(&files).unwrap().unwrap().to_epoch, 4);
         fs::write(&path, "{\"migration_id\"").unwrap();
         assert!(read_handover(&files).is_err());
-        // As VMMs without a jail wrote it.
+        // The location used by older, unjailed VMMs.
         fs::rename(&path, &earlier).unwrap();
         assert!(read_handover(&files).is_err());
     }
@@ -456,9 +456,9 @@ mod tests {
         check(&missing).unwrap();
     }
 
-    /// The log stays bounded while its writer has it open, and the last words are kept.
+    /// The log stays bounded while its writer has it open, and its tail is kept.
     #[test]
-    fn a_log_is_cut_under_its_writer() {
+    fn a_log_is_rotated_while_open() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("vmm.log");
         let mut writer = open_log(&path).unwrap();

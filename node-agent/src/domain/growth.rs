@@ -35,7 +35,7 @@ const SIZE_TIME_MAX: Duration = Duration::from_secs(10);
 const SIZE_INTERVAL: Duration = Duration::from_millis(300);
 /// growpart's exit code when a partition cannot grow.
 const NO_CHANGE: i32 = 1;
-/// MBR's types of extended partitions, which hold others.
+/// MBR type codes of extended partitions.
 const EXTENDED: [&str; 3] = ["5", "f", "85"];
 
 /// A disk's serial number, its new size, and the success or failure message.
@@ -98,7 +98,7 @@ enum GuestDisk {
 }
 
 impl GuestDisk {
-    /// Whether a filesystem is on it, directly or not.
+    /// Whether a filesystem is on this disk, directly or indirectly.
     fn holds(&self, filesystem: &Filesystem) -> bool {
         match self {
             Self::Serial(serial) => filesystem.disk.iter().any(|disk| disk.serial == *serial),
@@ -122,7 +122,7 @@ async fn grow(
     let deadline = Instant::now() + GROWTH_TIME_MAX;
     let all = guest.filesystems().await.map_err(|error| user_message(&error))?;
     let mut mounted = mounted_on(&all, grown)?;
-    // Such a volume has a partition's name, but no table around it.
+    // A Xen disk can be named like a partition without having a partition table.
     let is_partition = matches!(grown, GuestDisk::Xen(name) if name.partition().is_some());
     let disk = if is_partition { mounted[0].device.path() } else { mounted[0].device.disk() };
     await_size(guest, &disk, disk_bytes, deadline).await?;
@@ -172,7 +172,7 @@ struct Device {
 }
 
 impl Device {
-    /// The one that is mounted; `None` for LVM, RAID and encryption.
+    /// The device that backs a filesystem; `None` for LVM, RAID and encryption.
     fn of(filesystem: &Filesystem) -> Option<Self> {
         Self::parse(&format!("/dev/{}", filesystem.name))
     }
@@ -222,8 +222,8 @@ impl MountedFilesystem {
     }
 }
 
-/// The filesystems that are directly on the disk, each once and with the
-/// shortest of its mount points; at least one.
+/// Lists the filesystems directly on the disk, each with its shortest mount point. Fails if there
+/// are none.
 fn mounted_on(all: &[Filesystem], disk: &GuestDisk) -> Result<Vec<MountedFilesystem>, String> {
     let (mut found, mut indirect) = (Vec::<MountedFilesystem>::new(), None);
     for filesystem in all.iter().filter(|filesystem| disk.holds(filesystem)) {
@@ -312,9 +312,9 @@ async fn grow_partition(
     let output =
         guest.run("growpart", &[disk, &number], deadline).await.map_err(|e| user_message(&e))?;
     match output.exit_code {
-        // It had grown before, and the filesystem on it had not.
+        // NO_CHANGE: the partition was already grown, but its filesystem was not.
         Some(0 | NO_CHANGE) => Ok(()),
-        _ => Err(complaint("growpart", &output)),
+        _ => Err(failure_message("growpart", &output)),
     }
 }
 
@@ -328,12 +328,12 @@ async fn run(
     let output = guest.run(program, arguments, deadline).await.map_err(|e| user_message(&e))?;
     match output.exit_code {
         Some(0) => Ok(output),
-        _ => Err(complaint(program, &output)),
+        _ => Err(failure_message(program, &output)),
     }
 }
 
 /// An error message with the last line of a failed program's output.
-fn complaint(program: &str, output: &Output) -> String {
+fn failure_message(program: &str, output: &Output) -> String {
     let lines = output.stderr.lines().chain(output.stdout.lines());
     let last = lines.map(str::trim).rfind(|line| !line.is_empty()).unwrap_or("no output");
     format!("{program} failed in the guest: {}", printable(last))
@@ -378,7 +378,7 @@ mod tests {
         }
     }
 
-    /// Only what is directly on the disk that has grown is a candidate.
+    /// Only filesystems directly on the resized disk are candidates.
     #[test]
     fn other_disks_and_layers_are_left_alone() {
         let root = filesystem("vda1", "ext4", "/", &[("root", "/dev/vda1")]);
@@ -413,9 +413,10 @@ mod tests {
         assert!(found("xvdc").is_empty());
     }
 
-    /// I6: whatever a guest calls its devices and mount points, a command gets parsed values.
+    /// I6: commands receive only parsed values, whatever device names and mount points the guest
+    /// reports.
     #[test]
-    fn a_guests_text_reaches_no_command() {
+    fn guest_input_cannot_inject_commands() {
         for strange in
             ["/dev/vda1; reboot", "/dev/vda0", "/dev/vda 1", "/dev/../vda", "/dev/vdA", "vda"]
         {
@@ -436,7 +437,8 @@ mod tests {
         assert!(on("vfat", "/boot/efi").tool().unwrap_err().contains("cannot be grown online"));
     }
 
-    /// As sfdisk 2.38 of Debian 12 says it. What ends last may have any number.
+    /// Output format of sfdisk 2.38 (Debian 12). The last partition on the disk may have any
+    /// number.
     #[test]
     fn the_last_partition_is_found() {
         let table = |partitions: &str| {

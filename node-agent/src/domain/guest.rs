@@ -33,9 +33,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const PASSWORD_TIMEOUT: Duration = Duration::from_secs(25);
 /// Maximum number of concurrent calls on the node.
 const CALLS_MAX: usize = 64;
-/// More network interfaces of a guest are not shown.
+/// Maximum number of guest network interfaces reported.
 const INTERFACES_MAX: usize = 32;
-/// More addresses of one interface are not shown.
+/// Maximum number of addresses reported per interface.
 const ADDRESSES_MAX: usize = 32;
 
 /// Calls the agents inside the guests of this node.
@@ -47,12 +47,12 @@ pub struct Guests {
 }
 
 impl Guests {
-    /// For domains whose files are in `dirs`, on the node of this id.
+    /// Creates the service for the domains in `dirs`. `node` is this node's id.
     pub fn new(dirs: AgentDirs, node: String) -> Self {
         Self { dirs, node, calls: Arc::new(Semaphore::new(CALLS_MAX)) }
     }
 
-    /// As AgentService.CallGuest.
+    /// Implements AgentService.CallGuest.
     pub(crate) async fn call(
         &self,
         request: CallGuestRequest,
@@ -65,7 +65,7 @@ impl Guests {
         let call = call.ok_or_else(|| {
             Status::invalid_argument("call: required; accepted: get, set_password")
         })?;
-        // Checked before anything is asked.
+        // Validate the request before contacting the guest.
         let new_password = match &call {
             Call::Get(_) => None,
             Call::SetPassword(request) => {
@@ -100,11 +100,11 @@ async fn set_password(mut agent: GuestAgent, arguments: Value) -> Result<(), Sta
     match agent.call::<Value>("guest-set-user-password", Some(arguments), PASSWORD_TIMEOUT).await {
         Ok(_) => Ok(()),
         Err(error) if failure(&error) == Failure::Unresponsive => {
-            let status = for_caller(&error);
+            let status = to_api_status(&error);
             let words = format!("{}; the guest may still set the password", status.message());
             Err(Status::new(status.code(), words))
         }
-        Err(error) => Err(for_caller(&error)),
+        Err(error) => Err(to_api_status(&error)),
     }
 }
 
@@ -119,7 +119,7 @@ impl GuestQueries {
         let name = self.value::<HostName>("guest-get-host-name").await?;
         let system = self.value::<System>("guest-get-osinfo").await?;
         let interfaces = self.value::<Vec<Interface>>("guest-network-get-interfaces").await?;
-        // An agent that knows none of these is of no use; or the VMM cannot ask it.
+        // The guest agent supports none of the queries, or the VMM cannot reach it.
         if let (Err(_), Err(_), Err(refused)) = (&name, &system, &interfaces) {
             return Err(Status::unavailable(format!(
                 "no agent in the guest accepts queries: {refused}"
@@ -155,20 +155,20 @@ impl GuestQueries {
             {
                 Ok(Ok(T::default()))
             }
-            Err(error) => Err(for_caller(&error)),
+            Err(error) => Err(to_api_status(&error)),
         }
     }
 
     async fn ask<T: DeserializeOwned>(&mut self, command: &'static str) -> Result<T, Error> {
         let left = self.deadline.saturating_duration_since(Instant::now());
-        // The VMM accepts no shorter time.
+        // The VMM's minimum timeout is 1 ms.
         let timeout = ANSWER_TIMEOUT.min(left).max(Duration::from_millis(1));
         self.agent.call(command, None, timeout).await
     }
 }
 
 /// Converts an error for API clients.
-fn for_caller(error: &Error) -> Status {
+fn to_api_status(error: &Error) -> Status {
     let status = match error {
         Error::Vmm { status, .. } => status,
         Error::GuestAnswer { .. } => return Status::data_loss(error.to_string()),
@@ -246,7 +246,7 @@ mod tests {
         SetGuestPasswordRequest { user, password, ..Default::default() }
     }
 
-    /// What the API accepts reaches the guest; what is refused is named, and the password is not.
+    /// Valid input reaches the guest. Errors name the field but never include the password.
     #[test]
     fn a_password_is_checked_and_never_shown() {
         for (user, password, field) in [

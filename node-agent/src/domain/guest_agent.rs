@@ -32,7 +32,7 @@ const POLL_MAX: Duration = Duration::from_secs(1);
 /// A program counts as lost after this long without a status. The agent rejects status queries
 /// while a snapshot keeps the filesystems frozen.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// Longest text of a guest that is shown to people, in characters.
+/// Maximum length of displayed guest text, in characters.
 pub(super) const TEXT_CHARS_MAX: usize = 256;
 /// The environment of guest programs. Temporary files go to tmpfs, because the disk may be full.
 const ENVIRONMENT: [&str; 3] = [
@@ -49,16 +49,16 @@ pub(crate) struct GuestAgent {
     vmm: VmmClient,
 }
 
-/// Why a call of the guest agent brought no result.
+/// The cause of a failed guest agent call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Failure {
     /// No program in the guest has the agent's port open, or the VMM is busy with another call.
     Absent,
-    /// The agent did not answer in time. It may still do what it was asked.
+    /// The call timed out. The agent may still execute the command.
     Unresponsive,
-    /// The agent refused, or the domain has no port for one.
+    /// The agent rejected the command, or the domain has no guest agent port.
     Refused,
-    /// The VMM failed, or the answer makes no sense.
+    /// The VMM failed, or the response is malformed.
     Other,
 }
 
@@ -131,7 +131,7 @@ impl GuestAgent {
         serde_json::from_str(&answer).map_err(|_| Error::GuestAnswer { command })
     }
 
-    /// Whether the agent has frozen the guest's filesystems, also before it was last restarted.
+    /// Whether the guest's filesystems are frozen, including by an earlier guest agent process.
     pub(super) async fn is_frozen(&mut self) -> Result<bool, Error> {
         let status: String = self.call("guest-fsfreeze-status", None, ANSWER_TIMEOUT).await?;
         Ok(status == "frozen")
@@ -152,7 +152,7 @@ impl GuestAgent {
         self.call_with_retries("guest-get-fsinfo", None).await
     }
 
-    /// Calls a command again when the agent does not answer in time.
+    /// Calls a command, retrying on timeout.
     async fn call_with_retries<T: DeserializeOwned>(
         &mut self,
         command: &'static str,
@@ -182,7 +182,7 @@ impl GuestAgent {
         struct Started {
             pid: i64,
         }
-        // env looks for the program where this system has it.
+        // `env` resolves the program through PATH.
         let line: Vec<&str> = [program].into_iter().chain(arguments.iter().copied()).collect();
         let request = json!({
             "path": "/usr/bin/env", "arg": line, "env": ENVIRONMENT, "capture-output": true,
@@ -247,9 +247,9 @@ mod tests {
         assert_eq!(printable(&"ü".repeat(1000)).chars().count(), TEXT_CHARS_MAX);
     }
 
-    /// As qemu-guest-agent 7.2 of Debian 12 answers.
+    /// Response format of qemu-guest-agent 7.2 (Debian 12).
     #[test]
-    fn answers_of_the_stock_agent_are_understood() {
+    fn qemu_guest_agent_responses_are_parsed() {
         let said = r#"[{"name":"vda1","total-bytes":1019789312,"mountpoint":"/","used-bytes":1,
             "disk":[{"serial":"0193f2a57e3c70008000","bus-type":"virtio","bus":0,"unit":0,
             "pci-controller":{"bus":0,"slot":16,"domain":0,"function":0},"dev":"/dev/vda1",

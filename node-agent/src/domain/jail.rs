@@ -30,19 +30,18 @@ const UID_BYTES: usize = 36;
 /// `log`, `kill` or `off`.
 pub(super) const VIOLATION: &str = "DROVER_VMM_VIOLATION";
 
-/// The user that a domain's VMM is to run as; `None` when this agent is not root, and so cannot
-/// make jails.
+/// The UID for a domain's VMM; `None` if the agent is not root and therefore cannot create jails.
 pub(super) fn user(domain_uid: &str) -> Option<u32> {
     rustix::process::geteuid().is_root().then(|| user_of(domain_uid))
 }
 
-/// Starts a process as the first one of a PID namespace, where it sees no other. Where the system
-/// refuses that, it is started without.
+/// Spawns a process as PID 1 of a new PID namespace, or in the current namespace if that is not
+/// permitted.
 pub(super) fn spawn(command: &mut Command) -> io::Result<Child> {
-    // The namespace is that of all later children of a thread: this one has no others.
+    // `unshare` affects all later children of the calling thread, so use a dedicated thread.
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
-            // SAFETY: the thread keeps its descriptors.
+            // SAFETY: the file descriptor table is not unshared.
             if let Err(error) = unsafe { unshare_unsafe(UnshareFlags::NEWPID) } {
                 tracing::debug!(%error, "no PID namespace for the VMM");
             }
@@ -52,14 +51,14 @@ pub(super) fn spawn(command: &mut Command) -> io::Result<Child> {
     })
 }
 
-/// A network namespace without any interface, which all VMMs share; `None` where the system refuses
-/// one. It is a path, as long as this process lives.
+/// The path of an empty network namespace shared by all VMMs, valid while this process lives.
+/// `None` if the namespace cannot be created.
 pub(super) fn empty_network() -> Option<PathBuf> {
     static EMPTY: OnceLock<Option<File>> = OnceLock::new();
     let make = || {
         std::thread::scope(|scope| {
             let thread = scope.spawn(|| {
-                // SAFETY: the thread keeps its descriptors.
+                // SAFETY: the file descriptor table is not unshared.
                 unsafe { unshare_unsafe(UnshareFlags::NEWNET) }?;
                 File::open("/proc/thread-self/ns/net")
             });
@@ -112,7 +111,7 @@ impl Domain {
         let (receiver, id) = (self.files.socket_receiver.clone(), migration_id.to_owned());
         blocking(move || {
             if !receiver.exists() {
-                // It was started by an agent that made no jails, and has the host's network.
+                // An unjailed VMM from an older agent uses the host's network directly.
                 return Ok(());
             }
             let sockets = make()?;
@@ -149,7 +148,7 @@ impl Domain {
         let (Some(assigned), Some(pid)) = (self.desired.assigned(), self.vmm.pid()) else { return };
         let volumes = assigned.disks.iter().chain(&assigned.memory).map(|disk| disk.volume.clone());
         let plugged = self.vmm.status().map_or(&[][..], |status| &status.disks);
-        // The VMM knows a disk by its serial number, the beginning of the volume's UUID.
+        // The VMM identifies a disk by its serial number, a prefix of the volume's UUID.
         let plugged = plugged.iter().map(|disk| disk.serial.clone());
         let kept = VisibleVolumes { pid, volumes: volumes.collect(), serials: plugged.collect() };
         if self.visible_volumes.as_ref() == Some(&kept) {
@@ -226,7 +225,7 @@ pub(super) struct VisibleVolumes {
 }
 
 impl VisibleVolumes {
-    /// Whether another volume is at this path.
+    /// Whether `path` is a volume outside this set.
     fn excludes(&self, path: &Path) -> bool {
         let Some(uid) = volume_at(path) else { return false };
         let digits = uid.replace('-', "");
@@ -238,7 +237,7 @@ impl VisibleVolumes {
 /// The mount namespace of a VMM's jail; `None` for an unjailed VMM started by an older agent.
 fn jail_of(pid: u32, lock: &Path) -> io::Result<Option<File>> {
     let namespace = File::open(format!("/proc/{pid}/ns/mnt"))?;
-    // Checked after it was opened, as another process may have the number by now.
+    // Check after opening, since the pid may have been reused.
     if !has_as_stdin(pid, lock) {
         return Err(io::Error::other("the VMM has exited"));
     }
@@ -265,7 +264,7 @@ fn mounts(mountinfo: &str) -> impl Iterator<Item = PathBuf> {
     mountinfo.lines().filter_map(|line| {
         let mut place = line.split(' ').nth(4)?.as_bytes();
         let mut path = Vec::new();
-        // A backslash and three octal digits stand for a space and the like.
+        // Spaces and similar characters are escaped as a backslash and three octal digits.
         while let Some((first, rest)) = place.split_first() {
             let escaped = rest.get(..3).filter(|_| *first == b'\\');
             let code = escaped.and_then(|digits| std::str::from_utf8(digits).ok());
@@ -278,7 +277,7 @@ fn mounts(mountinfo: &str) -> impl Iterator<Item = PathBuf> {
     })
 }
 
-/// The volume that is at this path: all pools have its UUID at the end of the name.
+/// Extracts a volume's UUID from its path. In every pool type, the file name ends with it.
 fn volume_at(path: &Path) -> Option<&str> {
     let name = path.file_name()?.to_str()?;
     let uid = name.get(name.len().checked_sub(UID_BYTES)?..)?;
@@ -300,8 +299,7 @@ fn effective_user(status: &str) -> Option<u32> {
 mod tests {
     use super::*;
 
-    /// A volume is taken away when neither the assignment nor the guest has it; nothing else ever
-    /// is.
+    /// Only volumes that are neither assigned nor attached are removed from the jail.
     #[test]
     fn a_vmm_keeps_the_volumes_of_its_domain() {
         let [here, plugged, gone] =
@@ -334,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_has_its_effective_user() {
+    fn the_effective_uid_is_parsed() {
         let status = "Name:\tdrover-vmm\nUid:\t0\t1879048193\t0\t0\nGid:\t5\t5\t5\t5\n";
         assert_eq!(effective_user(status), Some(1_879_048_193));
         assert_eq!(effective_user("Name:\tx\n"), None);

@@ -41,10 +41,10 @@ impl Domain {
         }
     }
 
-    /// Source: has the VMM send the guest away.
+    /// Source: starts the outgoing migration.
     pub(super) async fn start_migration(&mut self) -> Result<(), Error> {
         let Some(outgoing) = self.outgoing() else { return Ok(()) };
-        // While the guest's disks are read it is paused or frozen, and stays here.
+        // A guest that is paused or frozen for a disk read must not migrate.
         let _lock = self.context.quiescer.try_lock(&self.uid)?;
         let mut client = self.client()?;
         let id = outgoing.migration_id.clone();
@@ -71,7 +71,7 @@ impl Domain {
             }
             Err(error) => return Err(error),
         };
-        // An agent that dies before this line sees the migration in the VMM's status.
+        // If the agent crashes before this write, it finds the migration in the VMM's status.
         let mut record = self.record.clone().unwrap_or_default();
         let pid = self.vmm.pid();
         record.outgoing = Some(OutgoingRecord { migration_id: id, error, pid });
@@ -84,7 +84,7 @@ impl Domain {
         self.desired.owner().and_then(|owner| owner.outgoing.clone())
     }
 
-    /// Source: has the VMM give the migration up.
+    /// Source: cancels the outgoing migration.
     pub(super) async fn cancel_migration(&mut self) -> Result<(), Error> {
         let Some(outgoing) = self.outgoing() else { return Ok(()) };
         let id = outgoing.migration_id;
@@ -110,7 +110,7 @@ impl Domain {
     pub(super) async fn take_over(&mut self) -> Result<(), Error> {
         let assigned = self.assigned()?;
         let before = self.vmm.status().map(VmmStatus::state);
-        // The start generation stays: taking over is no start.
+        // A takeover is not a start, so the start generation is unchanged.
         let mut record = self.record_for(&assigned);
         self.save(record.clone()).await?;
         let mut client = self.client()?;

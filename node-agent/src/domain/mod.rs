@@ -61,7 +61,7 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(2);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Reconnection interval for an unresponsive VMM.
 const RECONNECT: Duration = Duration::from_millis(100);
-/// First and longest wait before an action that failed is tried again.
+/// Initial and maximum backoff for retrying a failed action.
 const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(15);
 /// More consecutive actions than this indicate a loop in the rules.
@@ -76,11 +76,11 @@ pub struct NodeContext {
     pub dirs: AgentDirs,
     /// The drover-vmm binary.
     pub vmm: PathBuf,
-    /// The bridge of interfaces that name none.
+    /// The default bridge for interfaces.
     pub bridge: String,
     /// Keeps the taps of running domains in their bridges.
     pub taps: crate::net::TapMonitor,
-    /// The node's pools, and what is in them.
+    /// The node's storage pools.
     pub storage: StorageHandle,
     /// Freezes or pauses guests while their disks are read.
     pub quiescer: Quiescer,
@@ -90,11 +90,11 @@ pub struct NodeContext {
     pub migration_listen: String,
     /// Live migrations may be encrypted.
     pub migration_encryption: bool,
-    /// This boot of the host.
+    /// The host's boot id.
     pub boot_id: String,
     /// Bounds how many VMMs start at once.
     pub starts: Semaphore,
-    /// The beginning of the monotonic clock.
+    /// The origin of the agent's monotonic timestamps.
     pub clock: Instant,
     /// Incremented when a change should be reported.
     pub changed: watch::Sender<u64>,
@@ -109,7 +109,7 @@ pub struct DomainView {
     pub observed: Option<ObservedDomain>,
     /// The VMM's process.
     pub pid: Option<u32>,
-    /// The disks and their sizes, as `observed` rests on them.
+    /// The disks and sizes from which `observed` was computed.
     pub disks: Vec<LiveDisk>,
 }
 
@@ -122,29 +122,29 @@ pub(crate) struct Domain {
     view: watch::Sender<DomainView>,
 
     desired: DesiredDomain,
-    /// Whether the disks of `desired` are there.
+    /// Readiness of the disks of `desired`.
     disks: Disks,
-    /// Whether the volume for the guest's memory is there.
+    /// Readiness of the memory volume.
     memory: Disks,
     live_disks: Vec<LiveDisk>,
     /// The volumes that the VMM's jail was last limited to.
     visible_volumes: Option<jail::VisibleVolumes>,
-    /// The process whose share of CPU time was set last, and that share.
+    /// The pid and CPU weight last applied.
     cpu_weight: Option<(u32, u32)>,
     saving: Option<Saving>,
     /// Filesystems that the guest is growing.
     growing: JoinSet<GrowthResult>,
     storage: StorageHandle,
     record: Option<DomainRecord>,
-    /// Why the record cannot be used, and the hand-over that is on disk beside it. Then nothing is
-    /// ever started.
+    /// For a corrupt record: the error, and the handover found on disk. While set, the domain is
+    /// never started.
     record_damage: Option<(String, Option<Handover>)>,
     vmm: VmmLink,
     history: VmmHistory,
-    /// The last action's error, and how often in a row it has come.
+    /// The last action's error and its number of consecutive occurrences.
     failure: Option<(String, u32)>,
     refused: Option<String>,
-    /// When the VMM that runs was first seen to answer, for the count of crashes.
+    /// When the current VMM first responded. Used to reset the crash count.
     live_since: Option<Instant>,
     /// When to check the size of the VMM's log next.
     log_due: Instant,
@@ -188,13 +188,13 @@ impl Domain {
         }
     }
 
-    /// Runs until nothing of the domain is left and nothing is wanted; returns its uid.
+    /// Reconciles the domain until it is unassigned and removed. Returns its uid.
     pub(crate) async fn run(mut self) -> String {
         self.load().await;
         let mut in_a_row = 0;
         loop {
             self.desired = self.desired_source.borrow_and_update().clone();
-            self.look_at_disks();
+            self.refresh_disk_state();
             let log = self.log_span();
             self.hide_volumes().instrument(log.clone()).await;
             log.in_scope(|| self.share_cpu());
@@ -241,7 +241,7 @@ impl Domain {
         }
     }
 
-    fn look_at_disks(&mut self) {
+    fn refresh_disk_state(&mut self) {
         let disks = self.desired.assigned().map_or(&[][..], |assigned| &assigned.disks);
         let by_firmware =
             self.desired.assigned().is_some_and(DomainAssignment::may_boot_by_firmware);
@@ -292,7 +292,7 @@ impl Domain {
         }
     }
 
-    /// Waits for news or for `wake`; false when the node's task has dropped this one.
+    /// Waits for an event or until `wake`. Returns false if the node task has dropped this task.
     async fn wait(&mut self, wake: Option<Instant>) -> bool {
         let tick = Instant::now() + if self.vmm.is_unresponsive() { RECONNECT } else { TICK };
         let until = wake.map_or(tick, |wake| wake.min(tick));

@@ -57,15 +57,15 @@ const MARK_VERSION: u32 = 1;
 #[derive(Debug, Clone)]
 pub struct Quiescer {
     dirs: AgentDirs,
-    /// The holder of a domain's lock alone may freeze, start, save or migrate it.
+    /// Per-domain locks, required to freeze, start, save or migrate a domain.
     domains: Locks,
-    /// The holder of a guest's lock alone may freeze and thaw it.
+    /// Per-guest locks, required to freeze or thaw a guest.
     guests: Locks,
     /// Domains whose guests are being thawed in the background.
     thawing: Arc<Mutex<HashSet<String>>>,
 }
 
-/// A lock for each domain, made when it is asked for.
+/// One lock per domain, created on demand.
 #[derive(Debug, Clone, Default)]
 struct Locks(Arc<Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>>);
 
@@ -84,7 +84,7 @@ pub struct QuiesceGuard {
     mark: Mark,
     /// The number of frozen filesystems.
     frozen: u64,
-    /// No VMM of the domain ran.
+    /// The domain had no running VMM.
     at_rest: bool,
 }
 
@@ -101,7 +101,7 @@ struct Mark {
 }
 
 impl Quiescer {
-    /// For domains whose files are in `dirs`.
+    /// Creates a quiescer for the domains in `dirs`.
     pub fn new(dirs: AgentDirs) -> Self {
         Self { dirs, domains: Locks::default(), guests: Locks::default(), thawing: Arc::default() }
     }
@@ -110,7 +110,7 @@ impl Quiescer {
     /// otherwise, and does both if `must_stop_writes`. A domain without a VMM is already quiescent.
     ///
     /// # Errors
-    /// The VMM does not answer, or sends the guest to another node. The guest then runs as before.
+    /// The VMM is unresponsive or is migrating the guest away. The guest keeps running.
     pub async fn hold(
         &self,
         domain_uid: &str,
@@ -166,8 +166,8 @@ impl Quiescer {
         }
     }
 
-    /// The guest came by a migration, or from a saved state, and runs here now. It may have been
-    /// frozen before: the agent inside it is asked, and thaws it, in the background.
+    /// Schedules a background thaw for a guest that was just migrated here or restored, in case it
+    /// was frozen.
     pub(crate) async fn guest_arrived(&self, domain_uid: &str) -> Result<(), Error> {
         let files = self.files(domain_uid)?;
         let mark = Mark::read(&files).await?;
@@ -261,7 +261,8 @@ impl Quiescer {
                 continue;
             }
             self.thawing().remove(&uid);
-            // A hold that ended just now has found this task still there.
+            // A guard released just now saw this task still registered and started no new one, so
+            // check the mark again.
             let left = match self.files(&uid) {
                 Ok(files) => Mark::read(&files).await.unwrap_or_default(),
                 Err(_) => return,
@@ -272,7 +273,7 @@ impl Quiescer {
         }
     }
 
-    /// One try; an error when the guest may still be frozen.
+    /// Makes one thaw attempt. Returns an error if the guest may still be frozen.
     async fn thaw_if_frozen(&self, uid: &str, begun: Instant) -> Result<(), Error> {
         let files = self.files(uid)?;
         let mark = Mark::read(&files).await?;
@@ -283,7 +284,7 @@ impl Quiescer {
             return Mark::default().write(&files).await;
         };
         if status.state() != VmmState::Running {
-            // It may still run here again.
+            // The guest may yet resume on this node.
             return Err(Error::Domain("the guest is not running".into()));
         }
         match thaw_leftover(&mut GuestAgent::new(vmm.clone())).await {
@@ -297,8 +298,8 @@ impl Quiescer {
             }
             Err(error) => {
                 let was_never_frozen = match failure(&error) {
-                    // It has no port for an agent, or one that cannot freeze. (A VMM that does not
-                    // run the guest any more refuses as well.)
+                    // The domain has no guest agent port, or its agent cannot freeze. A VMM that no
+                    // longer runs the guest also rejects the call, hence the state check.
                     Failure::Refused => vmm.status().await?.state() == VmmState::Running,
                     Failure::Absent => mark.arrived && begun.elapsed() >= ARRIVAL_TIME_MAX,
                     Failure::Unresponsive | Failure::Other => false,
@@ -347,7 +348,7 @@ impl QuiesceGuard {
     /// Releases the guest. Returns true if its filesystems stayed frozen throughout, or no VMM ran.
     ///
     /// # Errors
-    /// The VMM does not resume; that is tried on in the background.
+    /// The VMM could not be resumed. Retries continue in the background.
     pub async fn release(mut self) -> Result<bool, Error> {
         match self.at_rest {
             true => Ok(true),
@@ -370,17 +371,17 @@ impl QuiesceGuard {
             );
         }
         if self.frozen == 0 || must_stop_writes {
-            self.note(files, Mark { pause: true, ..self.mark }).await?;
+            self.persist_mark(files, Mark { pause: true, ..self.mark }).await?;
             vmm.pause().await?;
         }
         Ok(())
     }
 
-    /// An agent that does not answer to a first question is not asked to freeze: it might do so
-    /// late.
+    /// Freezes the filesystems. The guest agent must first answer a status query, since an
+    /// unresponsive one might execute the freeze much later.
     async fn freeze(&mut self, files: &DomainFiles, agent: &mut GuestAgent) -> Result<(), Error> {
         thaw_leftover(agent).await?;
-        self.note(files, Mark { freeze: true, ..Mark::default() }).await?;
+        self.persist_mark(files, Mark { freeze: true, ..Mark::default() }).await?;
         match agent.freeze().await {
             Ok(filesystems) => {
                 self.frozen = filesystems;
@@ -398,7 +399,7 @@ impl QuiesceGuard {
     }
 
     /// Persists the next step before it is taken.
-    async fn note(&mut self, files: &DomainFiles, mark: Mark) -> Result<(), Error> {
+    async fn persist_mark(&mut self, files: &DomainFiles, mark: Mark) -> Result<(), Error> {
         self.mark = mark;
         mark.write(files).await
     }
@@ -426,7 +427,7 @@ impl QuiesceGuard {
                 Ok(thawed) => {
                     // A process in the guest may have thawed some filesystems early.
                     quiesced = thawed >= self.frozen;
-                    self.note(&files, Mark::default()).await?;
+                    self.persist_mark(&files, Mark::default()).await?;
                 }
                 Err(error) => {
                     quiesced = false;
@@ -448,7 +449,7 @@ impl Drop for QuiesceGuard {
         let (Some(lock), true) = (self.domain_lock.take(), self.mark != Mark::default()) else {
             return;
         };
-        // Without a runtime the node agent is ending; the mark is for the next process.
+        // Without a runtime the node agent is exiting; its next process acts on the mark.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let uid = std::mem::take(&mut self.uid);
         if self.mark.pause {
@@ -479,8 +480,8 @@ impl Mark {
     }
 }
 
-/// Thaws what an earlier freeze has left; returns how many filesystems. When this returns without
-/// an error, no earlier freeze is still to come.
+/// Thaws filesystems left frozen earlier and returns their number. Success guarantees that no
+/// earlier freeze is still pending.
 async fn thaw_leftover(agent: &mut GuestAgent) -> Result<u64, Error> {
     match agent.is_frozen().await? {
         true => agent.thaw().await,
@@ -488,7 +489,7 @@ async fn thaw_leftover(agent: &mut GuestAgent) -> Result<u64, Error> {
     }
 }
 
-/// The domain's VMM and its status; `None` when no process of it is there.
+/// Connects to the domain's VMM and fetches its status; `None` if there is no VMM process.
 async fn connect_to_vmm(files: &DomainFiles) -> Result<Option<(VmmClient, VmmStatus)>, Error> {
     let error = match client::connect(&files.socket).await {
         Ok(mut vmm) => match vmm.status().await {

@@ -19,7 +19,7 @@ use crate::observe::shorten;
 use crate::records::SaveRecord;
 
 /// Retry delay for a Save request whose outcome is unknown.
-const ASK_AGAIN: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// A VMM that is saving its guest.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ pub(super) async fn outcome(saving: &mut Option<Saving>) -> Result<VmmStatus, Er
 }
 
 impl Domain {
-    /// Has the VMM save its guest, and does not wait for the end of that.
+    /// Starts saving the guest, without waiting for completion.
     pub(super) async fn save_guest(&mut self) -> Result<(), Error> {
         let assigned = self.assigned()?;
         let (Role::Owner(owner), Some(memory)) = (&assigned.role, assigned.memory) else {
@@ -60,10 +60,10 @@ impl Domain {
         let opened = blocking(move || storage.activate(&memory.pool, &memory.volume)).await;
         let path = match opened {
             Ok(path) => path,
-            Err(error) => return self.note_unsaved(order, error.to_string()).await,
+            Err(error) => return self.record_save_failure(order, error.to_string()).await,
         };
         if let Err(error) = self.show_volume(&path).await {
-            return self.note_unsaved(order, error.to_string()).await;
+            return self.record_save_failure(order, error.to_string()).await;
         }
         tracing::info!(
             uid = self.uid,
@@ -88,21 +88,21 @@ impl Domain {
             Err(error) => error,
         };
         self.history.saving = false;
-        self.history.save_again_ms = self.now_ms() + ASK_AGAIN.as_millis() as u64;
+        self.history.save_again_ms = self.now_ms() + RETRY_DELAY.as_millis() as u64;
         if !is_final(&error) {
             tracing::info!(uid = self.uid, %error, "the outcome of the save is unknown; retrying");
             return;
         }
-        // A customer does not know the node's paths.
+        // Node paths mean nothing to customers.
         let path = path.display().to_string();
         let text = error.to_string().replace(&path, "the memory volume");
-        if let Err(error) = self.note_unsaved(order, text).await {
+        if let Err(error) = self.record_save_failure(order, text).await {
             tracing::warn!(uid = self.uid, %error, "cannot write the domain's record");
         }
     }
 
     /// Records a failed save. The guest keeps running, and the request is not retried.
-    async fn note_unsaved(&mut self, order: SaveRecord, error: String) -> Result<(), Error> {
+    async fn record_save_failure(&mut self, order: SaveRecord, error: String) -> Result<(), Error> {
         tracing::warn!(uid = self.uid, error, "the guest could not be saved");
         let mut record = self.record.clone().unwrap_or_default();
         record.save = Some(SaveRecord { error: shorten(error), ..order });

@@ -13,10 +13,10 @@ use crate::desired::DomainAssignment;
 use crate::error::Error;
 use crate::seed::{Addressing, Interface, Prefix, Seed};
 
-/// The seed's disk; `None` for a domain that gets none.
+/// Builds the seed disk image; `None` if the domain does not use cloud-init.
 ///
 /// # Errors
-/// The first field that is not accepted, as the specification calls it.
+/// Names the first invalid field of the specification.
 pub(super) fn seed_bytes(uid: &str, assigned: &DomainAssignment) -> Result<Option<Vec<u8>>, Error> {
     let Some(cloud_init) = &assigned.spec.cloud_init else { return Ok(None) };
     let id = assigned.name.strip_prefix("domains/").unwrap_or(&assigned.name);
@@ -29,7 +29,7 @@ pub(super) fn seed_bytes(uid: &str, assigned: &DomainAssignment) -> Result<Optio
     // An interface without a network is configured by the guest.
     let interfaces = interfaces.filter(|(_, interface)| !interface.network.is_empty());
     let interfaces: Result<Vec<Interface>, FieldError> = interfaces
-        .map(|(index, interface)| configured(index, by_xen, anti_spoofing, interface))
+        .map(|(index, interface)| seed_interface(index, by_xen, anti_spoofing, interface))
         .collect();
     // The rescue system gets its own instance id, so that it applies keys and addresses, and the
     // regular system does not consider itself a clone afterwards.
@@ -40,13 +40,13 @@ pub(super) fn seed_bytes(uid: &str, assigned: &DomainAssignment) -> Result<Optio
     };
     let seed = Seed {
         instance_id,
-        host_name: host_name.map_err(in_words)?,
+        host_name: host_name.map_err(seed_error)?,
         ssh_keys: ssh_keys(uid, &cloud_init.ssh_authorized_keys),
         user_data: user_data(&cloud_init.user_data),
         password_hashes: assigned.password_hashes.clone(),
-        interfaces: interfaces.map_err(in_words)?,
+        interfaces: interfaces.map_err(seed_error)?,
     };
-    seed.disk().map(Some).map_err(in_words)
+    seed.disk().map(Some).map_err(seed_error)
 }
 
 /// Skips invalid keys, which older controllers accepted: the domain must still start.
@@ -68,11 +68,11 @@ fn user_data(text: &str) -> String {
         .map_or_else(|_| text.to_owned(), |data| data.as_str().to_owned())
 }
 
-fn in_words(error: FieldError) -> Error {
+fn seed_error(error: FieldError) -> Error {
     Error::Domain(format!("cloud_init: {error}"))
 }
 
-fn configured(
+fn seed_interface(
     place: usize,
     by_xen: bool,
     anti_spoofing: bool,
@@ -122,7 +122,7 @@ fn configured(
 /// Writes or removes the seed. No fsync is needed: it is rebuilt before each start.
 pub(super) fn place(path: &Path, seed: Option<&[u8]>) -> Result<(), Error> {
     let Some(bytes) = seed else { return Ok(drover_storage::remove(path)?) };
-    // A VMM that is just ending may have the old one open: that file is left to it.
+    // Replace by rename: an exiting VMM may still have the old file open.
     let temporary = path.with_extension("img.new");
     fs::write(&temporary, bytes).map_err(|err| Error::io("write", &temporary, err))?;
     fs::rename(&temporary, path).map_err(|err| Error::io("replace", path, err))
@@ -190,7 +190,7 @@ mod tests {
 
     /// Source and destination of a migration show the guest the same disk.
     #[test]
-    fn a_seed_comes_of_the_specification_alone() {
+    fn the_seed_depends_only_on_the_specification() {
         let silent = NetworkInterface { mac: "52:54:00:00:00:02".into(), ..Default::default() };
         let interfaces = || vec![interface(), silent.clone()];
         let make = |assigned| seed_bytes(UID, &assigned).unwrap().unwrap();
@@ -213,9 +213,9 @@ mod tests {
         assert_eq!(seed_bytes(UID, &none).unwrap(), None);
     }
 
-    /// With a network of both kinds, and with what people and older controllers hand over.
+    /// Covers a dual-stack network, and the input that users and older controllers supply.
     #[test]
-    fn all_that_a_controller_accepts_is_told() {
+    fn every_spec_that_a_controller_accepts_yields_a_seed() {
         let both = NetworkInterface {
             addresses: vec!["10.78.0.11".into(), "2001:db8::7".into()],
             ipv6_prefix_length: 64,
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_told_names_its_field() {
+    fn errors_name_the_invalid_field() {
         for (wrong, words) in [
             (NetworkInterface { mac: "x".into(), ..interface() }, "interfaces[0].mac: x"),
             (NetworkInterface { addresses: vec![], ..interface() }, "interfaces[0].addresses"),

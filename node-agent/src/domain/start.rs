@@ -34,16 +34,16 @@ impl Domain {
         // Open the disks before taking a start slot, so that a hung pool blocks no other domain.
         let opened = match self.open_disks(&assigned).await {
             Ok(opened) => opened,
-            Err(error) => return self.could_not_start(record, &assigned, incoming, &error).await,
+            Err(error) => return self.record_start_failure(record, &assigned, incoming, &error).await,
         };
         let context = self.context.clone();
         let Ok(_permit) = context.starts.acquire().await else {
             return Err(Error::Ended("start queue"));
         };
-        // No guest begins to write to disks that are being read.
+        // Keep the guest from writing to disks that are being read.
         let _lock = context.quiescer.try_lock(&self.uid)?;
         if self.desired_source.has_changed().unwrap_or(true) {
-            // The controller may want something else after the wait: decide again.
+            // The desired state changed during the wait: decide again.
             return Ok(());
         }
         tracing::info!(
@@ -54,7 +54,7 @@ impl Domain {
         );
         let config = match self.prepare_start(&assigned, opened, incoming.is_none()).await {
             Ok(config) => config,
-            Err(error) => return self.could_not_start(record, &assigned, incoming, &error).await,
+            Err(error) => return self.record_start_failure(record, &assigned, incoming, &error).await,
         };
         // Record the run and its epoch before the VMM can exist.
         record.end = None;
@@ -71,7 +71,7 @@ impl Domain {
         self.history = VmmHistory { applied_disks, ..VmmHistory::default() };
         if let Err(error) = self.spawn(config, incoming.is_some()).await {
             record.run = None;
-            return self.could_not_start(record, &assigned, incoming, &error).await;
+            return self.record_start_failure(record, &assigned, incoming, &error).await;
         }
         self.await_first_answer().await;
         Ok(())
@@ -80,7 +80,7 @@ impl Domain {
     /// The number of consecutive crash restarts, including this start if a crash caused it.
     pub(super) fn crash_restarts_after(&self, assigned: &DomainAssignment) -> u32 {
         let Some(record) = &self.record else { return 0 };
-        // Without an end the domain has waited for its disks since, and this start was counted.
+        // No recorded exit means that this start was waiting for its disks and is already counted.
         let Some(end) = &record.end else { return record.crash_restarts };
         let is_ordered = match &assigned.role {
             Role::Owner(owner) => record.start_generation != Some(owner.start_generation),
@@ -93,7 +93,7 @@ impl Domain {
         }
     }
 
-    /// Makes the domain's volumes ready to be opened, and returns where.
+    /// Activates the domain's volumes and returns their paths.
     async fn open_disks(&self, assigned: &DomainAssignment) -> Result<VolumePaths, Error> {
         let storage = self.storage.clone();
         let disks = assigned.disks.clone();
@@ -120,8 +120,8 @@ impl Domain {
         .await
     }
 
-    /// Checks what the domain needs, makes its taps and its seed, and returns the VMM's
-    /// configuration. `boots`: the guest's kernel is read here, and not where it migrates from.
+    /// Checks prerequisites, creates the taps and the seed, and returns the VMM's configuration.
+    /// `boots` is false for an incoming migration, which needs no boot files on this node.
     async fn prepare_start(
         &self,
         assigned: &DomainAssignment,
@@ -157,7 +157,7 @@ impl Domain {
         .await
     }
 
-    async fn could_not_start(
+    async fn record_start_failure(
         &mut self,
         mut record: DomainRecord,
         assigned: &DomainAssignment,
@@ -166,7 +166,7 @@ impl Domain {
     ) -> Result<(), Error> {
         let detail = self.without_paths(error.to_string()).await;
         tracing::warn!(uid = self.uid, error = detail, "cannot start the domain's VMM");
-        // An earlier hand-over is history: the record's epoch is greater than the one it went to.
+        // Any earlier handover is obsolete: the record's epoch is higher than its target epoch.
         record.end = Some(End {
             epoch: assigned.epoch,
             incoming,
@@ -193,7 +193,7 @@ impl Domain {
         blocking(move || Ok(files::name_disks(detail, &config, &serials))).await.unwrap_or(plain)
     }
 
-    /// Waits until the new VMM answers or ends, for a while.
+    /// Waits up to `FIRST_ANSWER_TIMEOUT` for the new VMM to respond or exit.
     async fn await_first_answer(&mut self) {
         let until = Instant::now() + FIRST_ANSWER_TIMEOUT;
         while Instant::now() < until {

@@ -29,7 +29,7 @@ impl Domain {
         Ok(())
     }
 
-    /// Tells the VMM whether it ends when its guest reboots.
+    /// Configures whether the VMM exits when its guest reboots.
     pub(super) async fn set_on_reboot(&mut self, ends: bool) -> Result<(), Error> {
         self.history.on_reboot = match self.client()?.set_on_reboot(ends).await {
             Ok(status) => {
@@ -47,7 +47,7 @@ impl Domain {
     pub(super) async fn quit(&mut self) -> Result<(), Error> {
         self.history.quit_ms = Some(self.now_ms());
         if let Err(error) = self.client()?.quit().await {
-            // The VMM may have ended before it could answer; if not, it is killed in a while.
+            // The VMM may have exited before responding. Otherwise it is killed after a timeout.
             tracing::debug!(uid = self.uid, %error, "the VMM did not respond to Quit");
         }
         Ok(())
@@ -96,9 +96,9 @@ impl Domain {
         if let Err(error) = self.context.meter.save().await {
             tracing::warn!(uid = self.uid, %error, "cannot persist the VMM's final usage");
         }
-        let (reason, detail) = self.why_it_ended(&run, exit, last_line);
+        let (reason, detail) = self.classify_exit(&run, exit, last_line);
         let (reason, detail) = match reason {
-            // Its owner has not turned it off: it starts when the host is back.
+            // The owner did not stop the domain, so it restarts after the host reboots.
             EndReason::Shutdown | EndReason::Killed if self.files.host_shutdown.exists() => (
                 EndReason::HostRebooted,
                 format!("stopped by the shutdown of node {}", self.context.node),
@@ -118,7 +118,7 @@ impl Domain {
             handed_over = handover.is_some(),
             "VMM exited"
         );
-        // Only a guest that ran ends in one of these ways, even if it was too quick to be seen.
+        // These exit reasons imply that the guest ran, even if too briefly to be observed.
         let ran = run.ran
             || matches!(
                 reason,
@@ -145,7 +145,7 @@ impl Domain {
         Ok(())
     }
 
-    fn why_it_ended(
+    fn classify_exit(
         &self,
         run: &Run,
         exit: Option<files::ExitFile>,
@@ -153,7 +153,7 @@ impl Domain {
     ) -> (EndReason, String) {
         if let Some(exit) = exit {
             return match exit.reason() {
-                // Its detail is a path on the node.
+                // Drop the detail, which is a path on the node.
                 EndReason::Saved => (EndReason::Saved, String::new()),
                 reason @ (EndReason::Shutdown | EndReason::Reboot) => (reason, exit.detail),
                 reason if exit.detail.is_empty() => (reason, last_line),
@@ -193,7 +193,7 @@ impl Domain {
             for path in [config, exit, earlier_exit, lock, log, seed] {
                 drover_storage::remove(path)?;
             }
-            // These two keep the domain from being run again by mistake.
+            // The handover and the record go last: they prevent an accidental restart.
             for path in files.handovers() {
                 drover_storage::remove(&path)?;
             }

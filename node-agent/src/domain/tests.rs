@@ -28,7 +28,7 @@ use crate::node::{NodeHandle, start_without_network};
 const UID: &str = "4d8e0f0e-6c6f-4d3b-8f1e-0c6f7a9b2d11";
 const LONG: Duration = Duration::from_secs(60);
 
-/// A node in a directory, whose agent can die and come back.
+/// A node in a temporary directory, whose agent can be killed and restarted.
 struct Host {
     dir: tempfile::TempDir,
     boot_id: String,
@@ -57,7 +57,7 @@ impl Host {
         AgentDirs { state: self.dir.path().join("state"), run: self.dir.path().join("run") }
     }
 
-    /// One pool of files.
+    /// A single directory pool.
     fn pools(&self) -> Vec<crate::storage::PoolFlag> {
         let dir = self.dir.path().join("pool");
         std::fs::create_dir_all(&dir).unwrap();
@@ -72,7 +72,8 @@ impl Host {
         DomainRecord::load(&self.files()).unwrap().unwrap()
     }
 
-    /// An agent in a runtime of its own, which dies with it as by SIGKILL: nothing is told to end.
+    /// Starts an agent in its own runtime. Dropping it simulates SIGKILL: there is no graceful
+    /// shutdown.
     fn agent(&self) -> Agent {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
         let dirs = self.dirs();
@@ -107,8 +108,8 @@ impl Host {
         Agent { runtime: Some(runtime), node, quiescer, term: self.term }
     }
 
-    /// Another test that forks at the moment when the last agent dies has that one's lock, too,
-    /// until its child is another program.
+    /// Opens the state directory with retries: a child forked by another test can inherit the
+    /// previous agent's lock and hold it until exec.
     fn home(&self) -> StateDir {
         let deadline = std::time::Instant::now() + LONG;
         loop {
@@ -173,7 +174,7 @@ impl Host {
         Assignment { outgoing: Some(outgoing), ..self.run(epoch) }
     }
 
-    /// The lines that the VMM has logged and that `says` picks, as soon as they fit.
+    /// Waits until the VMM log lines that contain one of `says` satisfy `fits`, and returns them.
     fn until_told(&self, fits: impl Fn(&[String]) -> bool, says: &[&str]) -> Vec<String> {
         let deadline = std::time::Instant::now() + LONG;
         loop {
@@ -195,7 +196,7 @@ impl Host {
 }
 
 impl Drop for Host {
-    /// Whatever a failed test left running.
+    /// Kills any VMM that a failed test left running.
     fn drop(&mut self) {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let _guard = runtime.enter();
@@ -235,7 +236,7 @@ impl Agent {
         self.runtime.as_ref().unwrap().block_on(future)
     }
 
-    /// Waits for a report that fits; panics with the last one otherwise.
+    /// Waits for a report that satisfies `fits`. On timeout, panics with the last report.
     fn until(&self, what: &str, fits: impl Fn(&[ObservedDomain]) -> bool) -> Vec<ObservedDomain> {
         let mut changed = self.node.changed();
         self.block_on(async {
@@ -296,8 +297,8 @@ fn a_running_guest_without_a_record_is_not_stopped() {
     agent.until_nothing();
 }
 
-/// Starts, survives two deaths of the agent with the same process, stops by the power button,
-/// starts again only when asked, and leaves nothing behind.
+/// The domain starts, keeps its VMM across two agent crashes, stops by the power button, restarts
+/// only on request, and leaves no files behind.
 #[test]
 fn a_domain_outlives_its_agent() {
     let host = Host::new();
@@ -309,7 +310,7 @@ fn a_domain_outlives_its_agent() {
     assert!(domain.usage.unwrap().memory_resident_bytes > 0);
     drop(agent);
 
-    // No controller is there: it is found, and left as it is.
+    // Without a controller, the agent finds the VMM and leaves it running.
     let agent = host.agent();
     let domain = agent.until_state(ObservedState::Running);
     assert_eq!((domain.epoch, domain.name.as_str()), (3, "domains/web"));
@@ -333,9 +334,9 @@ fn a_domain_outlives_its_agent() {
     assert!(!host.files().dir.exists() && !host.files().run_dir.exists());
 }
 
-/// The VMM does not send it: nothing else changes.
+/// Uptime must be polled, since the VMM pushes only state changes.
 #[test]
-fn the_uptime_goes_on() {
+fn reported_uptime_advances() {
     let host = Host::new();
     let agent = host.agent();
     agent.wish(&host, vec![host.run(1)]);
@@ -350,7 +351,7 @@ fn the_uptime_goes_on() {
 
 const VOLUME: &str = "0193f2a5-7e3c-7000-8000-0123456789ab";
 
-/// With a disk of its own to boot from, and a seed.
+/// Adds a boot disk and a seed to the assignment.
 fn with_disk(host: &Host, behaviour: &str, assignment: Assignment) -> Assignment {
     let spec = DomainSpec {
         boot: Some(Boot { command_line: behaviour.into(), ..Boot::default() }),
@@ -376,8 +377,8 @@ fn volume(create: bool) -> WantedVolume {
     }
 }
 
-/// A domain starts when its disk is here, with the disk and its seed, and is told apart from one
-/// whose data is lost.
+/// A domain starts with its disk and seed once the disk is ready. A pending disk is distinguished
+/// from a lost one.
 #[test]
 fn a_domain_waits_for_its_disk() {
     let host = Host::new();
@@ -410,9 +411,9 @@ fn a_domain_waits_for_its_disk() {
     assert!(!host.files().dir.exists());
 }
 
-/// What a VMM says of a path on the node, its customer hears of a disk.
+/// Node paths in VMM errors are reported as disk names.
 #[test]
-fn a_disk_that_does_not_boot_is_told_in_words() {
+fn a_boot_failure_names_the_disk() {
     let host = Host::new();
     let agent = host.agent();
     let assignment = with_disk(&host, "no-boot", host.run(1));
@@ -436,9 +437,9 @@ fn a_destination_waits_for_its_disk() {
     assert!(host.files().seed.exists());
 }
 
-/// The reasons of an end are told apart, after the agent's own death as well.
+/// Exit reasons are distinguished, even across an agent crash.
 #[test]
-fn ends_reach_the_report() {
+fn exit_reasons_are_reported() {
     let host = Host::new();
     let agent = host.agent();
     for (epoch, behaviour, state, exit, words) in [
@@ -457,7 +458,7 @@ fn ends_reach_the_report() {
         assert_eq!(domain.exit_reason(), exit, "{behaviour}");
         assert!(domain.state_reason.contains(words), "{}", domain.state_reason);
     }
-    // It stays off under another epoch; only a start wakes it.
+    // A new epoch alone does not start the domain; a start request does.
     agent.wish(&host, vec![host.run(5)]);
     agent.until("the epoch", |domains| domains[0].epoch == 5 && host.record().run.is_none());
     agent.wish(&host, vec![saved::started(host.run(5))]);
@@ -505,15 +506,15 @@ fn missing_files_are_named_before_anything_is_started() {
         "boot.initramfs: /nonexistent/initrd: no such file on node host1"
     );
     assert!(!host.files().config.exists());
-    // The operator puts it right, and starts it again.
+    // The operator fixes the spec and starts the domain again.
     agent.wish(&host, vec![saved::started(host.run(1))]);
     agent.until_state(ObservedState::Running);
 }
 
-/// After the hand-over the guest is run here again only under an epoch beyond the other's, with
-/// its VMM alive or gone, the host rebooted or not.
+/// After a handover, the guest runs here again only under an epoch above the destination's, even if
+/// the VMM has exited or the host has rebooted.
 #[test]
-fn what_was_handed_over_stays_so() {
+fn a_handover_is_reversed_only_by_a_higher_epoch() {
     let mut host = Host::new();
     let agent = host.agent();
     agent.wish(&host, vec![host.run(3)]);
@@ -535,7 +536,7 @@ fn what_was_handed_over_stays_so() {
     let mut away = host.outgoing(5, "hand-over", false);
     away.outgoing.as_mut().unwrap().migration_id = "m2".into();
     agent.wish(&host, vec![away]);
-    // Not a status of the first hand-over that was still on its way.
+    // Ignore a delayed status from the first handover.
     agent.until("the second hand-over", |domains| {
         domains[0].state() == ObservedState::HandedOver
             && domains[0].migration.as_ref().is_some_and(|migration| migration.id == "m2")
@@ -555,7 +556,7 @@ fn what_was_handed_over_stays_so() {
 }
 
 #[test]
-fn a_migration_is_begun_once_and_can_be_given_up() {
+fn a_migration_starts_once_and_can_be_cancelled() {
     let host = Host::new();
     let agent = host.agent();
     agent.wish(&host, vec![host.run(3)]);
@@ -581,8 +582,8 @@ fn a_migration_is_begun_once_and_can_be_given_up() {
     agent.until("refusal", said);
 }
 
-/// A destination listens, survives its agent, and runs the guest by a decision; one whose VMM is
-/// killed says that the guest never ran.
+/// A destination listens, survives an agent restart, and takes over on the controller's decision.
+/// If its VMM is killed, it reports that the guest never ran.
 #[test]
 fn a_destination_waits_and_takes_over() {
     let host = Host::new();
@@ -612,7 +613,7 @@ fn a_destination_waits_and_takes_over() {
     agent.until_nothing();
 }
 
-/// A damaged record: what runs goes on and tells what was in it; what does not is never started.
+/// A corrupt record is rebuilt from a running VMM. Without a VMM, the domain is never started.
 #[test]
 fn a_damaged_record_starts_nothing() {
     let host = Host::new();
@@ -636,7 +637,7 @@ fn a_damaged_record_starts_nothing() {
     agent.until_nothing();
 }
 
-/// SIGKILL to the VMM, wherever it is.
+/// Finds the VMM and sends it SIGKILL.
 fn kill(host: &Host) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {

@@ -17,7 +17,7 @@ pub(super) struct TracedMigration {
     last: ObservedMigration,
 }
 
-/// Adds a domain and its operation, which may be empty, to log lines, whatever level is logged.
+/// A span that adds the domain and its operation, if any, to log lines at every level.
 pub(crate) fn log_span(domain: &str, operation: &str) -> Span {
     let operation = Some(operation).filter(|id| !id.is_empty());
     tracing::error_span!(target: LOG_ONLY, "domain", domain, operation)

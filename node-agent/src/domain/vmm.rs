@@ -17,7 +17,7 @@ use crate::error::{Error, blocking};
 use crate::process::{Process, try_lock};
 use crate::records::{DomainFiles, DomainRecord, Run};
 
-/// The VMM of a domain, as far as it is known; or that there is none.
+/// The known state of a domain's VMM, which may be absent.
 #[derive(Debug)]
 pub(super) struct VmmLink {
     seen: Vmm,
@@ -43,11 +43,11 @@ struct Api {
 /// An event of a VMM.
 #[derive(Debug)]
 pub(super) enum VmmEvent {
-    /// It has sent a new status.
+    /// A status update was received.
     Status(Box<VmmStatus>),
-    /// Its API does not answer any more.
+    /// The API connection was lost.
     Lost,
-    /// Its process has ended.
+    /// The process has exited.
     Ended,
 }
 
@@ -56,7 +56,7 @@ impl VmmLink {
         Self { seen: Vmm::Gone, process: None, api: None, exit_status: None }
     }
 
-    /// As decisions see it.
+    /// The VMM's state as input to reconciliation.
     pub(super) fn seen(&self) -> &Vmm {
         &self.seen
     }
@@ -204,7 +204,7 @@ impl Domain {
         self.publish();
     }
 
-    /// Looks for the VMM's process and its API, as far as they are not known.
+    /// Finds the VMM's process, unless already known, and connects to its API.
     pub(super) async fn find_vmm(&mut self) {
         if self.vmm.process.is_none() {
             let files = self.files.clone();
@@ -242,7 +242,7 @@ impl Domain {
             }
             Ok(_) => {}
             Err(error) => {
-                // To which epoch is not known: no assignment can bring the guest back then.
+                // The target epoch is unknown, so prevent any assignment from resuming the guest.
                 tracing::error!(uid = self.uid, %error, "cannot read the VMM's handover record");
                 self.vmm.set_handed_to(u64::MAX);
             }
@@ -275,7 +275,7 @@ impl Domain {
         let known = self.record.clone();
         let mut record = known.clone().unwrap_or_else(|| DomainRecord {
             uid: self.uid.clone(),
-            // The record is lost; the VMM knows what was in it.
+            // Rebuild a lost record from the VMM's status.
             name: self.desired.assigned().map(|a| a.name.clone()).unwrap_or_default(),
             ..DomainRecord::default()
         });
@@ -285,7 +285,7 @@ impl Domain {
         run.pid = pid.or(run.pid);
         // The guest resumes after a migration or from a saved state.
         let arrives = runs && !run.ran && (run.incoming.is_some() || run.restore.is_some());
-        // A paused source in its switch-over has run; a paused destination never has.
+        // A source paused for switchover has run the guest; a paused destination has not.
         run.ran |= runs;
         let restored = run.restore.clone().filter(|_| run.ran);
         run.epoch = run.epoch.max(epoch);
@@ -308,8 +308,7 @@ impl Domain {
         }
     }
 
-    /// Starts the VMM's process. The domain's lock file is its standard input, by which it is
-    /// known.
+    /// Starts the VMM's process. Its standard input is the domain's lock file, which identifies it.
     pub(super) async fn spawn(
         &mut self,
         config: DomainConfig,
@@ -370,7 +369,7 @@ fn spawn_vmm(
     else {
         return Err(Error::Domain("a VMM for this domain is already running".into()));
     };
-    // No process listens on them: the lock was free.
+    // The lock was free, so these sockets are stale.
     for socket in [&files.socket, &files.socket_receiver] {
         match std::fs::remove_file(socket) {
             Err(err) if err.kind() != std::io::ErrorKind::NotFound => {
@@ -400,7 +399,7 @@ fn spawn_vmm(
     }
     command.stdin(Stdio::from(lock)).stdout(Stdio::from(copy)).stderr(Stdio::from(log));
     command.current_dir("/").env_clear();
-    // No RUST_BACKTRACE: after a panic it opens files that a jail does not show.
+    // No RUST_BACKTRACE: printing a backtrace opens files that do not exist in the jail.
     for name in ["PATH", "DROVER_LOG", "DROVER_LOG_FORMAT"] {
         if let Some(value) = std::env::var_os(name) {
             command.env(name, value);
@@ -411,7 +410,7 @@ fn spawn_vmm(
     unsafe {
         command.pre_exec(move || {
             rustix::process::setsid()?;
-            // 0 is the process that writes.
+            // Writing 0 moves the calling process into the cgroup.
             group.as_ref().map_or(Ok(0), |group| rustix::io::write(group, b"0"))?;
             Ok(())
         });
@@ -429,7 +428,7 @@ fn spawn_vmm(
             }
             Ok(WatchedProcess { process, child: Some(child) })
         }
-        // It ended at once. Its pid is its own until the agent has waited for it.
+        // The VMM exited immediately. Its pid cannot be reused until it is reaped.
         Ok(None) => {
             let status = child.wait().map_err(fail("wait for it"))?;
             Err(Error::Domain(files::exit_message(files, &describe(status))))
@@ -446,9 +445,9 @@ fn spawn_vmm(
 mod tests {
     use super::*;
 
-    /// What a VMM said before it was called is not taken for news after the answer.
+    /// A delayed stream message must not overwrite the newer status from a call's response.
     #[test]
-    fn the_later_status_counts() {
+    fn stale_statuses_are_ignored() {
         let status = |sequence| VmmStatus { sequence, ..VmmStatus::default() };
         assert!(is_older(&status(4), &status(5)));
         for (new, last) in [(5, 5), (6, 5), (0, 5), (5, 0), (0, 0)] {

@@ -13,11 +13,11 @@ const SIOCBRADDBR: libc::c_ulong = 0x89a0;
 const SIOCBRADDIF: libc::c_ulong = 0x89a2;
 const SIOCBRDELIF: libc::c_ulong = 0x89a3;
 
-/// The flags with which the VMM opens a tap as well: frames without a prefix, each with a
-/// virtio-net header.
+/// The same flags as the VMM uses: no packet information prefix, and a virtio-net header on each
+/// frame.
 const TAP_FLAGS: libc::c_int = libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR;
 
-/// A new persistent tap.
+/// Creates a persistent tap.
 pub(super) fn add_tap(name: &str) -> io::Result<()> {
     persist_tap(name, true)
 }
@@ -42,10 +42,10 @@ fn persist_tap(name: &str, persist: bool) -> io::Result<()> {
     })
 }
 
-/// A new bridge. One that has been made meanwhile is no error.
+/// Creates a bridge. Succeeds if it already exists.
 pub(super) fn add_bridge(name: &str) -> io::Result<()> {
     let socket = control()?;
-    // The name is checked as any interface's.
+    // Validate the name.
     let _ = request(name)?;
     let name = CString::new(name)?;
     // SAFETY: SIOCBRADDBR reads a string of at most IFNAMSIZ bytes, which `name` is.
@@ -61,7 +61,7 @@ pub(super) fn join_bridge(bridge: &str, name: &str) -> io::Result<()> {
     change_port(SIOCBRADDIF, bridge, name)
 }
 
-/// Makes `name` no port of `bridge`.
+/// Removes port `name` from `bridge`.
 pub(super) fn leave_bridge(bridge: &str, name: &str) -> io::Result<()> {
     change_port(SIOCBRDELIF, bridge, name)
 }
@@ -72,10 +72,10 @@ fn change_port(code: libc::c_ulong, bridge: &str, name: &str) -> io::Result<()> 
     call(code, &mut request)
 }
 
-/// The addresses of the interfaces with such names.
+/// The addresses of the interfaces whose names satisfy `is_wanted`.
 pub(super) fn addresses(is_wanted: impl Fn(&str) -> bool) -> io::Result<Vec<IpAddr>> {
     let mut list = std::ptr::null_mut();
-    // SAFETY: it sets the pointer to a list, or fails.
+    // SAFETY: getifaddrs stores a valid list in the pointer, or fails.
     check(unsafe { libc::getifaddrs(&raw mut list) })?;
     let (mut addresses, mut next) = (Vec::new(), list.cast_const());
     // SAFETY: the entries, their names and addresses live until the list is freed.

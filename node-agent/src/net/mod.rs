@@ -19,7 +19,7 @@ use drover_proto::v1::NetworkInterface;
 use crate::error::Error;
 pub use monitor::TapMonitor;
 
-/// The agent's taps begin with this.
+/// Name prefix of the agent's taps.
 const TAP_PREFIX: &str = "dv";
 /// Characters of the uid in a tap's name: `dvXXXXXXXX-N` fits Linux's limit of 15.
 const UID_CHARS: usize = 8;
@@ -45,7 +45,7 @@ fn uid_part(name: &str) -> Option<&str> {
 pub fn ensure_bridge(name: &str) -> Result<(), Error> {
     if !exists(name) {
         ioctl::add_bridge(name).map_err(fail("create the bridge", name))?;
-        // No address of the host on the guests' network, unless the operator gives it one.
+        // The host gets no address on the guest network unless the operator assigns one.
         disable_ipv6(name);
         tracing::info!(
             bridge = name,
@@ -65,8 +65,8 @@ fn addresses(is_wanted: impl Fn(&str) -> bool) -> Vec<IpAddr> {
     ioctl::addresses(is_wanted).unwrap_or_default()
 }
 
-/// Makes a domain's taps and adds them to their bridges, unless that is so already. `node` is for
-/// the messages. Returns the taps' names, in the interfaces' order.
+/// Creates a domain's taps and attaches them to their bridges. Idempotent. `node` is used in error
+/// messages. Returns the tap names in interface order.
 pub fn ensure_taps(
     uid: &str,
     interfaces: &[NetworkInterface],
@@ -153,7 +153,7 @@ pub fn remove_taps(uid: &str) -> Result<(), Error> {
     for name in ioctl::interfaces().map_err(fail("list interfaces", "network"))? {
         if uid_part(&name).is_some() && name.starts_with(&tap_name(uid, 0)[..UID_CHARS + 3]) {
             let owner = fs::read_to_string(attribute(&name, "ifalias")).unwrap_or_default();
-            // One without an alias was left by a crash right after it was made.
+            // A tap without an alias was left by a crash right after its creation.
             if owner.trim().is_empty() || owner.trim() == uid {
                 ioctl::remove_tap(&name).map_err(fail("remove the tap", &name))?;
             }
@@ -162,7 +162,7 @@ pub fn remove_taps(uid: &str) -> Result<(), Error> {
     Ok(())
 }
 
-/// Removes the taps of ours that belong to none of the domains `uids`; returns their names.
+/// Removes the agent's taps that belong to no domain in `uids`, and returns their names.
 pub fn remove_leftover_taps(uids: &[String]) -> Result<Vec<String>, Error> {
     let known: Vec<String> = uids.iter().map(|uid| tap_name(uid, 0)).collect();
     let mut removed = Vec::new();
@@ -224,7 +224,8 @@ fn disable_ipv6(name: &str) {
     }
 }
 
-/// The guest's address with a first byte that makes it locally administered, and high.
+/// Derives a tap's MAC address from the guest's. The first byte makes it locally administered and
+/// numerically high.
 fn port_mac(guest_mac: &str) -> Option<[u8; 6]> {
     let mut mac = guest_mac.parse::<drover_types::MacAddress>().ok()?.bytes();
     mac[0] = 0xfe;

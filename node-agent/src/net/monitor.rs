@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use super::{bridge_for, bridge_of, ioctl, is_bridge, is_up, read_attribute, tap_name};
 use crate::domain::DomainView;
 
-/// Taps must be back within 2 s.
+/// Short enough to reattach taps within 2 s.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// A fault is reported after this many passes in a row, so that a quick restart of the host's
 /// network does not cause two events for each domain.
@@ -170,7 +170,8 @@ fn repair(uid: &str, tap: &str, wanted_bridge: &str) -> Result<(), Fault> {
     }
     let failed = |error: std::io::Error| Fault::Attach(tap.to_owned(), error.to_string());
     let bridge = match bridge_of(tap) {
-        // It may be another bridge: a changed default applies only from a domain's next start.
+        // This may differ from `wanted_bridge`: a new default applies only at the domain's next
+        // start.
         Some(current) => current,
         None if is_bridge(wanted_bridge) => {
             ioctl::join_bridge(wanted_bridge, tap).map_err(failed)?;

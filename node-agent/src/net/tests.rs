@@ -7,7 +7,7 @@ const UID: &str = "4d8e0f0e-6c6f-4d3b-8f1e-0c6f7a9b2d11";
 const SAME_PREFIX: &str = "4d8e0f0e-0000-4d3b-8f1e-0c6f7a9b2d22";
 
 #[test]
-fn tap_names_fit_and_are_known_again() {
+fn tap_names_fit_the_length_limit_and_are_recognised() {
     let name = tap_name(UID, 3);
     assert_eq!(name, "dv4d8e0f0e-3");
     assert!(name.len() <= 15);
@@ -25,8 +25,8 @@ fn a_port_never_gives_the_bridge_its_address() {
     assert_eq!(port_mac("nonsense"), None);
 }
 
-/// Puts this thread into network and mount namespaces of its own with its own /sys. Needs root
-/// and /dev/net/tun: without them the test says so and ends.
+/// Moves this thread into private network and mount namespaces with a fresh /sys. Without root and
+/// /dev/net/tun, prints a notice and returns false so that the test is skipped.
 pub(crate) fn own_network() -> bool {
     // SAFETY: geteuid has no preconditions.
     let root = unsafe { libc::geteuid() } == 0;
@@ -58,10 +58,10 @@ fn read(name: &str, what: &str) -> String {
     fs::read_to_string(attribute(name, what)).unwrap().trim().to_owned()
 }
 
-/// The life of a domain's taps: made, ports of the bridge with its MTU, found again after the
-/// agent's restart while a VMM has one open, not shared with another domain, removed.
+/// Taps are created, attached with the bridge's MTU, found again after an agent restart while open,
+/// never shared between domains, and removed.
 #[test]
-fn taps_live_and_end_with_their_domain() {
+fn taps_are_created_and_removed_with_their_domain() {
     std::thread::spawn(|| {
         if !own_network() {
             return;
@@ -94,8 +94,8 @@ fn taps_live_and_end_with_their_domain() {
         assert_eq!(err, "interfaces[0].bridge: br7: no such bridge on node host1");
 
         assert!(remove_leftover_taps(&[UID.to_owned()]).unwrap().is_empty());
-        // The second went, the first (open at that time) is still there or both are: all go, when
-        // the last child that another test was just forking has become another program.
+        // One or both taps remain. Retry, since a child forked by another test may hold the
+        // descriptor until exec.
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
         while let Err(err) = remove_taps(UID) {
             assert!(std::time::Instant::now() < deadline, "{err}");

@@ -62,7 +62,7 @@ fn receive() -> DesiredDomain {
     assigned(Role::Incoming { migration_id: M.into(), token: String::new() })
 }
 
-fn said(
+fn report_for(
     record: &DomainRecord,
     vmm: Vmm,
     status: Option<VmmStatus>,
@@ -86,9 +86,9 @@ fn with_disks(
     observe(facts, status.as_ref(), None, None).unwrap()
 }
 
-/// A domain that waits for its disks says so, under the epoch that it waits for.
+/// A wait for disks is reported under the epoch of the pending start.
 #[test]
-fn disks_that_are_not_here_are_told() {
+fn unready_disks_are_reported() {
     let to_start = DomainRecord { run: None, ..record(false, None) };
     let waits = Disks::Waiting("waiting for disk 0: copying the image, 40 %".into());
     let fails = Disks::Failed("disk 0: its data is not there".into());
@@ -101,7 +101,7 @@ fn disks_that_are_not_here_are_told() {
     let told = say(&fails, &owner(None));
     assert_eq!(told.state(), ObservedState::Failed);
     assert_eq!(told.state_reason, "disk 0: its data is not there");
-    // A destination: the migration has not failed before a disk has.
+    // On a destination, the migration fails only once a disk has failed.
     let told = say(&waits, &receive());
     assert_eq!((told.state(), told.migration), (ObservedState::Incoming, None));
     let told = say(&fails, &receive());
@@ -109,7 +109,7 @@ fn disks_that_are_not_here_are_told() {
     let migration = told.migration.unwrap();
     assert_eq!(migration.progress(), MigrationProgress::Failed);
     assert!(migration.error.contains("its data is not there"));
-    // Those of a VMM that runs are its own business.
+    // Disk readiness does not affect the state of a running VMM.
     let (vmm, status) = running();
     let told = with_disks(&fails, &record(true, None), vmm, status, &owner(None));
     assert_eq!(told.state(), ObservedState::Running);
@@ -126,28 +126,28 @@ fn progress(observed: &ObservedDomain) -> Option<MigrationProgress> {
 
 /// A destination whose VMM went away before the guest ran never looks as if it had run.
 #[test]
-fn a_destination_that_never_ran_does_not_seem_to() {
+fn a_destination_that_never_ran_is_not_reported_as_having_run() {
     let waiting = record(false, Some(M));
     for vmm in [Vmm::Gone, Vmm::Unresponsive { since_ms: 0, handed_to: 0 }] {
-        assert_eq!(said(&waiting, vmm, None, &receive()).state(), ObservedState::Incoming);
+        assert_eq!(report_for(&waiting, vmm, None, &receive()).state(), ObservedState::Incoming);
     }
     let exited = Vmm::Live { state: VmmState::Exited, migration: None, handed_to: 0 };
-    assert_eq!(said(&waiting, exited, None, &receive()).state(), ObservedState::Incoming);
+    assert_eq!(report_for(&waiting, exited, None, &receive()).state(), ObservedState::Incoming);
 
     let mut gone = DomainRecord { run: None, ..waiting };
     gone.end = Some(End { incoming: Some(M.into()), ..ended(false, EndReason::Killed) });
-    let observed = said(&gone, Vmm::Gone, None, &receive());
+    let observed = report_for(&gone, Vmm::Gone, None, &receive());
     assert_eq!(progress(&observed), Some(MigrationProgress::Failed));
     assert_eq!(observed.migration.unwrap().error, "why");
     gone.end = Some(End { incoming: Some(M.into()), ..ended(true, EndReason::Crash) });
-    let observed = said(&gone, Vmm::Gone, None, &receive());
+    let observed = report_for(&gone, Vmm::Gone, None, &receive());
     assert_eq!(progress(&observed), Some(MigrationProgress::Succeeded));
 }
 
-/// FAILED promises that the guest stays: it is not said while a VMM that was told to migrate may
-/// be doing it, nor before its end was looked into.
+/// FAILED guarantees that the guest stays on the source. It is not reported while the VMM may still
+/// be migrating, or before its exit is recorded.
 #[test]
-fn a_source_promises_to_stay_only_when_it_does() {
+fn a_source_reports_failure_only_if_handover_is_impossible() {
     let told = |pid| DomainRecord {
         outgoing: Some(OutgoingRecord { migration_id: M.into(), error: None, pid: Some(pid) }),
         ..record(true, None)
@@ -155,49 +155,49 @@ fn a_source_promises_to_stay_only_when_it_does() {
     for desired in [send(false), send(true)] {
         for vmm in [Vmm::Gone, Vmm::Unresponsive { since_ms: 0, handed_to: 0 }] {
             for record in [told(9), told(8), record(true, None)] {
-                let observed = said(&record, vmm.clone(), None, &desired);
+                let observed = report_for(&record, vmm.clone(), None, &desired);
                 assert_eq!(progress(&observed), Some(MigrationProgress::Unspecified));
             }
         }
         let (vmm, status) = running();
-        let observed = said(&told(9), vmm, status, &desired);
+        let observed = report_for(&told(9), vmm, status, &desired);
         assert_eq!(progress(&observed), Some(MigrationProgress::Unspecified));
         let (vmm, status) = running();
-        let observed = said(&told(8), vmm, status, &desired);
+        let observed = report_for(&told(8), vmm, status, &desired);
         assert_eq!(progress(&observed), Some(MigrationProgress::Failed), "another VMM");
     }
     let (vmm, status) = running();
-    assert_eq!(progress(&said(&record(true, None), vmm, status, &send(false))), None);
+    assert_eq!(progress(&report_for(&record(true, None), vmm, status, &send(false))), None);
     let (vmm, status) = running();
-    let observed = said(&record(true, None), vmm, status, &send(true));
+    let observed = report_for(&record(true, None), vmm, status, &send(true));
     assert_eq!(progress(&observed), Some(MigrationProgress::Failed), "cancelled before it began");
 
     let mut gone = DomainRecord { run: None, ..told(9) };
     gone.end = Some(ended(true, EndReason::Crash));
-    let observed = said(&gone, Vmm::Gone, None, &send(false));
+    let observed = report_for(&gone, Vmm::Gone, None, &send(false));
     assert_eq!(progress(&observed), Some(MigrationProgress::Failed));
     let handover = Handover { migration_id: M.into(), to_epoch: 7 };
     gone.end = Some(End { handover: Some(handover), ..ended(true, EndReason::HostRebooted) });
     for desired in [send(false), send(true), DesiredDomain::Unknown] {
-        let observed = said(&gone, Vmm::Gone, None, &desired);
+        let observed = report_for(&gone, Vmm::Gone, None, &desired);
         assert_eq!(progress(&observed), Some(MigrationProgress::HandedOver));
         assert_eq!(observed.state(), ObservedState::HandedOver);
     }
 }
 
-/// A source that is being ended after its hand-over never looks as if it ran.
+/// A source that is being stopped after its handover is never reported as running.
 #[test]
-fn a_silent_source_that_handed_over_does_not_seem_to_run() {
+fn an_unresponsive_source_still_reports_its_handover() {
     let silent = Vmm::Unresponsive { since_ms: 0, handed_to: 7 };
     for desired in [send(false), DesiredDomain::Absent, DesiredDomain::Unknown] {
-        let observed = said(&record(true, None), silent.clone(), None, &desired);
+        let observed = report_for(&record(true, None), silent.clone(), None, &desired);
         assert_eq!(observed.state(), ObservedState::HandedOver);
     }
 }
 
-/// How a domain ended reaches the operator in the state that fits.
+/// Each exit reason maps to the matching reported state.
 #[test]
-fn ends_are_told_apart() {
+fn exit_reasons_map_to_states() {
     use ObservedState::{Failed, Stopped};
     for (reason, state, exit) in [
         (EndReason::Shutdown, Stopped, ExitReason::Shutdown),
@@ -209,16 +209,16 @@ fn ends_are_told_apart() {
     ] {
         let end = Some(ended(true, reason));
         let record = DomainRecord { run: None, end, ..record(true, None) };
-        let observed = said(&record, Vmm::Gone, None, &owner(None));
+        let observed = report_for(&record, Vmm::Gone, None, &owner(None));
         assert_eq!((observed.state(), observed.exit_reason()), (state, exit), "{reason:?}");
         assert_eq!(observed.state_reason, "why");
     }
 }
 
-/// The controller waits for a filesystem to grow: nothing is said of it before the guest knows of
-/// the disk's last size.
+/// The controller waits for the growth result, so none is reported until the guest has been
+/// notified of the latest disk size.
 #[test]
-fn the_growth_of_a_filesystem_is_of_its_last_size() {
+fn filesystem_growth_refers_to_the_latest_disk_size() {
     use FilesystemGrowth::{Asking, Grown, NotGrown, Unspecified};
     let disk = |size_bytes| LiveDisk {
         volume: "v".into(),

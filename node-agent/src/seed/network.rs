@@ -26,7 +26,7 @@ use serde_json::{Map, Value, json};
 
 use super::at_most;
 
-/// Most name servers of an interface.
+/// Maximum number of name servers per interface.
 pub(super) const NAME_SERVERS_MAX: usize = 8;
 
 /// One interface of the domain.
@@ -35,7 +35,7 @@ pub struct Interface {
     /// The zero-based interface index. The VMM assigns PCI slots from 1, and udev derives names
     /// from them.
     pub place: usize,
-    /// The guest finds it in Xen's store, and not in a PCI slot.
+    /// Whether the guest discovers the interface through XenStore instead of PCI.
     pub by_xen: bool,
     /// The MAC address, by which the guest matches the interface.
     pub mac: MacAddress,
@@ -46,11 +46,11 @@ pub struct Interface {
 /// The address configuration of an interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Addressing {
-    /// Asks for an IPv4 address; IPv6 comes from routers' advertisements.
+    /// DHCP for IPv4, and router advertisements for IPv6.
     Dhcp,
     /// Static configuration.
     Static {
-        /// At least one.
+        /// The interface's addresses; at least one.
         addresses: Vec<Prefix>,
         /// At most one default gateway per IP version. It may be outside the subnet, as with routed
         /// /32 addresses.
@@ -65,9 +65,9 @@ pub enum Addressing {
 /// An address with its prefix length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Prefix {
-    /// The interface's own.
+    /// The interface's address.
     pub address: IpAddr,
-    /// At most 32 for IPv4, 128 for IPv6.
+    /// The prefix length: at most 32 for IPv4, 128 for IPv6.
     pub bits: u8,
 }
 

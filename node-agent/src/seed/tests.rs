@@ -76,17 +76,16 @@ fn vendor_part(disk: &[u8], name: &str) -> Option<String> {
     part["content"].as_str().map(str::to_owned)
 }
 
-/// The field that is refused.
+/// Applies `change` and returns the name of the rejected field.
 fn refused(change: impl FnOnce(&mut Seed)) -> String {
     let mut seed = seed();
     change(&mut seed);
     seed.disk().unwrap_err().field
 }
 
-/// What cloud-init looks for is there: the label (in both places that have one), the files
-/// under their long names, and in them what was asked for.
+/// The disk has the label in both FAT locations, and the expected files under their long names.
 #[test]
-fn the_disk_says_what_was_asked_for() {
+fn the_disk_has_the_expected_label_and_files() {
     let disk = seed().disk().unwrap();
     assert_eq!(disk.len(), DISK_BYTES);
     {
@@ -142,8 +141,8 @@ fn a_gateway_outside_of_the_subnet_has_a_route_of_its_own() {
     assert_eq!((&link_local["gateway6"], &link_local["routes"]), (&json!("fe80::1"), &Value::Null));
 }
 
-/// Two nodes must make the same disk, as a domain may move between a start and the next; and
-/// another seed must make another.
+/// The image must be deterministic, since a domain may move between starts. Different seeds must
+/// yield different images.
 #[test]
 fn the_same_seed_makes_the_same_bytes() {
     let disk = seed().disk().unwrap();
@@ -152,7 +151,7 @@ fn the_same_seed_makes_the_same_bytes() {
     assert_ne!(disk, other.disk().unwrap());
 }
 
-/// Without user data the file is there all the same: without it cloud-init takes the disk for none.
+/// `user-data` must exist even when empty, or cloud-init ignores the disk.
 #[test]
 fn no_user_data_is_an_empty_configuration() {
     let disk = Seed { user_data: String::new(), ..seed() }.disk().unwrap();
@@ -187,7 +186,7 @@ users:
     }
 }
 
-/// All bounds at once still fit, with keys that take twice their length in JSON.
+/// A seed at every limit still fits, even with keys that double in length when JSON-escaped.
 #[test]
 fn the_largest_seed_fits() {
     let address = ("2001:db8:ffff:ffff:ffff:ffff:ffff:ffff", 128);
@@ -219,9 +218,9 @@ fn the_largest_seed_fits() {
     assert_eq!(file(&disk, "vendor-data").matches("*keys").count(), KEYLESS_USERS_MAX - 1);
 }
 
-/// A comment with YAML's own signs in it stays a comment, and user data is not changed.
+/// YAML metacharacters in a key's comment stay literal, and user data is unchanged.
 #[test]
-fn hostile_text_says_no_more_than_itself() {
+fn untrusted_text_cannot_inject_configuration() {
     let line = "ssh-ed25519 AAAAC3 \"], \"instance-id\": \"x\" # : {{ }} & * ! \\ ' é";
     let user_data = "\0---\ninstance-id: x\n\u{feff}";
     let seed = Seed { ssh_keys: vec![key(line)], user_data: user_data.into(), ..seed() };
@@ -233,7 +232,7 @@ fn hostile_text_says_no_more_than_itself() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused_by_name() {
+fn invalid_fields_are_rejected_by_name() {
     for id in ["", "a b", "a\nb", "ä", &"i".repeat(INSTANCE_ID_BYTES_MAX + 1)] {
         assert_eq!(refused(|s| s.instance_id = id.into()), "instance_id", "{id:?}");
     }
@@ -250,7 +249,7 @@ fn what_makes_no_sense_is_refused_by_name() {
 }
 
 #[test]
-fn addresses_that_make_no_sense_are_refused_by_name() {
+fn invalid_addresses_are_rejected_by_name() {
     let with = |addresses: &[Prefix], gateways: &[&str], name_servers: usize| {
         let addressing = Addressing::Static {
             addresses: addresses.to_vec(),

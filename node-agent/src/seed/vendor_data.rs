@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::{Addressing, Seed};
 
-/// Most users that get the domain's SSH keys, so that the seed fits on its disk.
+/// Maximum number of users that get the domain's SSH keys, so that the seed fits on its disk.
 pub(super) const KEYLESS_USERS_MAX: usize = 64;
 
 /// Installs in the background after cloud-init has finished: an unreachable mirror does not delay

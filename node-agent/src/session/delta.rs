@@ -49,10 +49,10 @@ pub(super) struct LastReport {
 
 impl LastReport {
     /// Reduces a full report to a delta. Entries that differ only in statistics, such as CPU usage,
-    /// are included only if `with_figures` is set.
-    pub(super) fn shorten(&mut self, mut report: Report, with_figures: bool) -> Report {
+    /// are included only if `with_stats` is set.
+    pub(super) fn shorten(&mut self, mut report: Report, with_stats: bool) -> Report {
         let mut gone = Vec::new();
-        let ignores = !with_figures;
+        let ignores = !with_stats;
         let domain = |held: &ObservedDomain, now: &mut ObservedDomain| {
             if ignores {
                 now.usage.clone_from(&held.usage);
@@ -117,10 +117,10 @@ mod tests {
     }
 
     #[test]
-    fn a_report_says_what_is_new() {
+    fn a_delta_report_contains_only_changes() {
         let mut last = LastReport::default();
-        let mut says = |domains: Vec<ObservedDomain>, with_figures| {
-            let report = last.shorten(Report { domains, ..Report::default() }, with_figures);
+        let mut says = |domains: Vec<ObservedDomain>, with_stats| {
+            let report = last.shorten(Report { domains, ..Report::default() }, with_stats);
             let uids: Vec<String> = report.domains.iter().map(|d| d.uid.clone()).collect();
             (report.only_changes, uids.join(" "), report.gone.join(" "))
         };

@@ -25,11 +25,11 @@ const LONG: Duration = Duration::from_secs(30);
 /// What a scripted controller does with each stream.
 #[derive(Debug, Clone)]
 enum Script {
-    /// Does not lead; the leader is there.
+    /// Acts as a follower and redirects to this address.
     Follow(Option<SocketAddr>),
-    /// Refuses the cluster.
+    /// Rejects the cluster id.
     WrongCluster,
-    /// Leads: Welcome, then the levels as they change; ends the stream when `None` is set.
+    /// Acts as the leader: sends Welcome, then each new desired state. `None` closes the stream.
     Lead { term: u64, desired: watch::Receiver<Option<Desired>> },
 }
 
@@ -133,7 +133,7 @@ async fn served(script: Script) -> Served {
     serve_on(TcpListener::bind("127.0.0.1:0").await.unwrap(), script).await
 }
 
-/// A node without bridge and VMM: all that a session needs of one.
+/// A minimal node for session tests, without a bridge or VMM.
 async fn a_node(dir: &tempfile::TempDir) -> NodeHandle {
     let dirs = AgentDirs { state: dir.path().join("state"), run: dir.path().join("run") };
     let home = StateDir::open(&dirs.state, "host1", "c1").unwrap();
@@ -181,7 +181,7 @@ fn desired(term: u64, sequence: u64, domains: Vec<Assignment>) -> Option<Desired
     Some(Desired { term, sequence, domains, ..Desired::default() })
 }
 
-/// The first report that fits.
+/// Waits for the first report that satisfies `fits`.
 async fn report_with(served: &mut Served, fits: impl Fn(&Report) -> bool) -> Report {
     let wait = async {
         loop {
@@ -194,8 +194,8 @@ async fn report_with(served: &mut Served, fits: impl Fn(&Report) -> bool) -> Rep
     timeout(LONG, wait).await.expect("no such report")
 }
 
-/// A follower names the leader; there the agent says who it is, reports at once and again, takes
-/// in what is desired, and shows what came of it. A domain that cannot start says why.
+/// After a redirect to the leader, the agent sends Hello, reports immediately and periodically,
+/// applies the desired state, and reports the result, including why a domain cannot start.
 #[tokio::test]
 async fn the_leader_is_found_through_a_follower() {
     let dir = tempfile::tempdir().unwrap();
@@ -223,7 +223,8 @@ async fn the_leader_is_found_through_a_follower() {
     assert_eq!((domain.uid.as_str(), domain.epoch), (UID, 5));
     assert!(domain.state_reason.starts_with("boot.kernel:"), "{}", domain.state_reason);
 
-    // An older epoch is refused, whoever asks; the report stays, with the reason.
+    // A stale epoch is rejected even from the leader. The domain is still reported, with the
+    // reason.
     level.send_replace(desired(3, 3, vec![assignment(4, PowerState::Running)]));
     let report = report_with(&mut leader, |r| {
         r.domains.iter().any(|d| d.state_reason.contains("rejected stale epoch 4"))
@@ -237,9 +238,9 @@ async fn the_leader_is_found_through_a_follower() {
     session.abort();
 }
 
-/// When the session ends, another is opened; a controller whose term is behind is not obeyed.
+/// The agent reconnects when a session ends, and rejects a controller with a stale term.
 #[tokio::test]
-async fn a_new_leader_is_found_and_an_old_one_not_obeyed() {
+async fn the_agent_reconnects_and_rejects_a_stale_leader() {
     let dir = tempfile::tempdir().unwrap();
     let (first_level, levels) =
         watch::channel(desired(7, 1, vec![assignment(1, PowerState::Stopped)]));
@@ -253,8 +254,8 @@ async fn a_new_leader_is_found_and_an_old_one_not_obeyed() {
     };
     report_with(&mut first, stopped).await;
 
-    // The first ends; the stale one says that nothing should be here, and is left for the first
-    // again, where the domain is still known.
+    // The first session ends. The agent rejects the stale controller's empty desired state and
+    // returns to the first controller with its domain intact.
     first_level.send_replace(None);
     let opened = || stale.streams.load(Ordering::SeqCst);
     timeout(LONG, async {
@@ -285,7 +286,7 @@ async fn a_wrong_cluster_ends_the_agent_with_one_clear_error() {
     assert!(text.starts_with("--cluster-id c1") && text.contains("this is c2"), "{text}");
 }
 
-/// Nobody there: the agent goes on trying, and finds the controller when it comes.
+/// The agent retries until a controller becomes reachable.
 #[tokio::test]
 async fn a_controller_that_comes_later_is_found() {
     let dir = tempfile::tempdir().unwrap();
@@ -303,7 +304,7 @@ async fn a_controller_that_comes_later_is_found() {
 }
 
 #[test]
-fn pauses_grow_and_are_bounded() {
+fn backoff_grows_and_is_bounded() {
     for rounds in 0..100 {
         let pause = pause(rounds);
         assert!(pause >= PAUSE_MIN / 2 && pause <= PAUSE_MAX, "{rounds}: {pause:?}");

@@ -14,7 +14,7 @@ use crate::domain::log_span;
 use crate::error::Error;
 use crate::records::{AgentDirs, DomainFiles, DomainRecord};
 
-/// A guest that is still booting does not notice the button.
+/// The power button is pressed repeatedly, because a guest that is still booting ignores it.
 const PRESS_INTERVAL: Duration = Duration::from_secs(15);
 
 pub(super) async fn shut_down(dirs: &AgentDirs, deadline: Instant) -> Result<(), Error> {
@@ -22,14 +22,14 @@ pub(super) async fn shut_down(dirs: &AgentDirs, deadline: Instant) -> Result<(),
     for uid in dirs.domains()? {
         let files = dirs.domain(&uid);
         let domain = DomainRecord::load(&files).ok().flatten().map_or(uid, |record| record.name);
-        all.spawn(one(files, deadline).instrument(log_span(&domain, "")));
+        all.spawn(shut_down_guest(files, deadline).instrument(log_span(&domain, "")));
     }
     all.join_all().await;
     tracing::info!("no guests are left running on this node");
     Ok(())
 }
 
-async fn one(files: DomainFiles, deadline: Instant) {
+async fn shut_down_guest(files: DomainFiles, deadline: Instant) {
     let Ok(mut vmm) = connect(&files.socket).await else { return };
     if let Err(error) = drover_storage::write(&files.host_shutdown, 1, &[]) {
         tracing::warn!(%error, "cannot record the shutdown; the domain will not restart after the reboot");
@@ -38,7 +38,7 @@ async fn one(files: DomainFiles, deadline: Instant) {
         Ok(()) => tracing::info!("guest stopped"),
         Err(_) => {
             tracing::warn!("the guest did not shut down in time; forcing power-off");
-            // It may end before it answers; systemd ends one that hangs.
+            // The VMM may exit before responding. If it hangs, systemd kills it.
             let _ = vmm.quit().await;
         }
     }

@@ -28,14 +28,14 @@ use crate::error::Error;
 use crate::records::AgentDirs;
 pub(crate) use relay::ShutdownRelay;
 
-/// In the run directory: a `SetShutdownRequest`.
+/// The file in the run directory that holds a `SetShutdownRequest`.
 const NOTICE: &str = "shutdown";
-/// Beside it: written with each answer of the leader, as [`DONE`] or empty.
+/// The file in the run directory that is rewritten on each leader response: [`DONE`] or empty.
 const ANSWER: &str = "shutdown.answer";
 const DONE: &str = "done";
 const POLL: Duration = Duration::from_millis(500);
 /// After this long without a response, the agent or the controllers count as unreachable.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time reserved for guests to shut down, capped at half of the total.
 const STOP_TIME: Duration = Duration::from_secs(120);
 const POLICY_VARIABLE: &str = "DROVER_SHUTDOWN_POLICY";
@@ -84,7 +84,7 @@ fn parse_time(text: &str) -> Result<Duration, &'static str> {
     time.filter(|time| (TIME_MIN..=TIME_MAX).contains(time)).ok_or("expected 10s to 25m")
 }
 
-/// Names a variable that the command would refuse, and what it accepts.
+/// Describes the first invalid shutdown variable, if any, and its accepted values.
 pub(crate) fn wrong_setting(variable: impl Fn(&str) -> Option<String>) -> Option<String> {
     let wrong = |name, parse: fn(&str) -> Option<&'static str>| {
         let value = variable(name)?;
@@ -97,7 +97,7 @@ pub(crate) fn wrong_setting(variable: impl Fn(&str) -> Option<String>) -> Option
     .or_else(|| wrong(TIME_VARIABLE, |text| parse_time(text).err()))
 }
 
-/// Carries the command out.
+/// Runs the command.
 ///
 /// # Errors
 /// The agent's directories cannot be used.
@@ -122,7 +122,7 @@ pub async fn run(options: Options) -> Result<(), Error> {
         seconds: first_part.as_secs() as u32,
         ..Default::default()
     };
-    // Of an earlier shutdown, if it is there.
+    // Remove any response left by an earlier shutdown.
     let _ = fs::remove_file(dirs.run.join(ANSWER));
     let outcome = match drover_storage::write(&dirs.run.join(NOTICE), 1, &notice.encode_to_vec()) {
         Err(error) => Err(error.to_string()),
@@ -142,7 +142,7 @@ async fn wait_for_leader(dirs: &AgentDirs, deadline: Instant) -> Result<(), &'st
         if written != heard.0 {
             heard = (written, Instant::now());
         }
-        if heard.1.elapsed() > SILENCE_MAX {
+        if heard.1.elapsed() > RESPONSE_TIMEOUT {
             return Err("the agent or the controllers are not responding");
         }
         if Instant::now() >= deadline {
@@ -153,7 +153,7 @@ async fn wait_for_leader(dirs: &AgentDirs, deadline: Instant) -> Result<(), &'st
     Ok(())
 }
 
-/// Whether the host shuts down.
+/// Whether a host shutdown is in progress.
 pub(crate) fn is_under_way(dirs: &AgentDirs) -> bool {
     dirs.run.join(NOTICE).exists()
 }

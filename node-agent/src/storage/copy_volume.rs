@@ -19,13 +19,13 @@ use super::{NodePool, TransferProgress};
 use crate::error::{Error, blocking};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// From the call to its first message: the source has to open the volume.
+/// Timeout for the first message, before which the source must open the volume.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Between two messages: a source that reads only zeros sends its offset every few seconds.
-const SILENCE_MAX: Duration = Duration::from_secs(120);
+/// Timeout between messages. A source that reads only zeros sends its offset every few seconds.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
-/// The most received blocks that wait for the disk.
+/// Maximum number of received blocks queued for writing.
 const BLOCKS_MAX: usize = 4;
 
 enum Piece {
@@ -33,8 +33,8 @@ enum Piece {
     End,
 }
 
-/// Copies `volume` into `pool`, with a size of `bytes` or of its source, whichever is larger. After
-/// a cancellation this returns when nothing is written any more.
+/// Copies `volume` into `pool`, sized to the larger of `bytes` and the source. If cancelled,
+/// returns only after the writer has stopped.
 pub(super) async fn copy_volume(
     pool: &Arc<NodePool>,
     volume: VolumeId,
@@ -62,7 +62,7 @@ pub(super) async fn copy_volume(
         None => Err(Error::Ended("volume writer")),
     };
     match (received, written) {
-        // All blocks were written, whatever the stream ended with.
+        // All blocks were written, so any stream error is irrelevant.
         (_, Ok(info)) => Ok(info),
         (Err(error), _) => Err(error),
         (Ok(()), Err(Error::Domain(reason))) => Err(Error::Domain(format!("{source}: {reason}"))),
@@ -103,15 +103,15 @@ async fn receive(
         timeout(ANSWER_TIMEOUT, stream.message()).await.map_err(silent)?.map_err(from_status)?;
     let pieces = begin(first.ok_or_else(|| wrong("empty response"))?.size_bytes);
     let next = async |stream: &mut tonic::Streaming<_>| {
-        timeout(SILENCE_MAX, stream.message()).await.map_err(silent)?.map_err(from_status)
+        timeout(IDLE_TIMEOUT, stream.message()).await.map_err(silent)?.map_err(from_status)
     };
     while let Some(block) = next(&mut stream).await? {
         if pieces.send(Piece::Block(block)).await.is_err() {
             return Ok(());
         }
     }
-    // A connection that broke off can look like the end, and the missing blocks would be zeros.
-    // Only the trailers tell that the source has sent all.
+    // A dropped connection can look like the end of the stream, leaving the missing blocks as
+    // zeros. Only the trailers prove that the stream is complete.
     match stream.trailers().await {
         Ok(Some(_)) => {
             let _ = pieces.send(Piece::End).await;

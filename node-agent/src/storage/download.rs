@@ -18,8 +18,8 @@ use tokio::time::timeout;
 
 const REDIRECTS_MAX: usize = 5;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// From the request to the answer's head, and between two pieces of its body.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// Timeout for the response headers, and between chunks of the body.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A download in progress.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ pub(super) async fn get(url: &ImageUrl) -> Result<Download, String> {
     let mut at = url.clone();
     for _ in 0..=REDIRECTS_MAX {
         let wrong = |what: &str| format!("url: {at}: {what}");
-        let response = timeout(SILENCE_MAX, ask(at.uri())).await;
+        let response = timeout(IDLE_TIMEOUT, send_request(at.uri())).await;
         let response = response.map_err(|_| wrong("the server is not responding"))??;
         let header = |name| {
             response.headers().get(name).and_then(|value| str::from_utf8(value.as_bytes()).ok())
@@ -60,11 +60,11 @@ pub(super) async fn get(url: &ImageUrl) -> Result<Download, String> {
 }
 
 impl Download {
-    /// The next piece; `None` at the end.
+    /// The next chunk of the body; `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, String> {
         loop {
-            let silence = || format!("url: no data received for {} s", SILENCE_MAX.as_secs());
-            let frame = timeout(SILENCE_MAX, self.body.frame()).await.map_err(|_| silence())?;
+            let silence = || format!("url: no data received for {} s", IDLE_TIMEOUT.as_secs());
+            let frame = timeout(IDLE_TIMEOUT, self.body.frame()).await.map_err(|_| silence())?;
             match frame {
                 None => return Ok(None),
                 Some(Err(err)) => return Err(format!("url: the download was interrupted: {err}")),
@@ -78,7 +78,7 @@ impl Download {
     }
 }
 
-async fn ask(uri: &Uri) -> Result<Response<Incoming>, String> {
+async fn send_request(uri: &Uri) -> Result<Response<Incoming>, String> {
     let wrong = |err: &dyn std::error::Error| {
         let mut text = format!("url: {uri}: {err}");
         let mut source = err.source();
@@ -99,7 +99,7 @@ async fn ask(uri: &Uri) -> Result<Response<Incoming>, String> {
         return builder.build(tcp).request(request).await.map_err(|err| wrong(&err));
     }
     tcp.enforce_http(false);
-    // Named, so that it is this one whatever else is linked into the program.
+    // Select the crypto provider explicitly, in case others are linked in.
     let tls = HttpsConnectorBuilder::new()
         .with_provider_and_native_roots(rustls::crypto::ring::default_provider())
         .map_err(|err| {
@@ -130,9 +130,9 @@ fn follow(from: &ImageUrl, to: &str) -> Result<ImageUrl, String> {
 mod tests {
     use super::*;
 
-    /// A server that speaks no TLS: what is refused is the handshake.
+    /// An https URL on a plaintext server fails in the TLS handshake.
     #[tokio::test]
-    async fn https_is_spoken_where_it_is_asked_for() {
+    async fn https_urls_use_tls() {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("https://{}/disk", listener.local_addr().unwrap());
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn redirects_go_on_and_never_down() {
+    fn redirects_are_followed_but_never_downgrade_to_http() {
         let from: ImageUrl = "https://a.example/x/y".parse().unwrap();
         let to = |to: &str| follow(&from, to).map(|url| url.to_string());
         assert_eq!(to("/z?q").unwrap(), "https://a.example/z?q");

@@ -19,12 +19,12 @@ use tonic::transport::Endpoint;
 use super::{NodePool, TransferProgress};
 use crate::error::{Error, blocking};
 
-/// The most sources that are asked before the attempt counts as failed.
+/// Maximum number of sources tried per attempt.
 const SOURCES_MAX: usize = 4;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Idle timeout of a source.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// The most received chunks that wait for the disk.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of received chunks queued for writing.
 const CHUNKS_MAX: usize = 4;
 
 /// Copies an image into `pool`. `bytes` is its size, or 0 if unknown.
@@ -48,7 +48,7 @@ pub(super) async fn fetch_image(
         let copied = blocking(move || {
             match other.pool().map(|other| other.open_image(image)) {
                 Ok(Ok(open)) => Ok(Some(copy(&pool, &open, image, &progress)?)),
-                // That pool does not have it, or cannot be used: another node is asked.
+                // That pool lacks the image or is unusable: try the next source.
                 _ => Ok(None),
             }
         });
@@ -90,7 +90,7 @@ enum Claim {
     Exists(ImageInfo),
 }
 
-/// Claims the image: of the nodes that share a pool one copies it, and the others wait.
+/// Claims the image, so that only one node copies it into a shared pool while the others wait.
 fn claim(pool: &NodePool, image: ImageId) -> Result<Claim, Error> {
     let pool = pool.pool()?;
     let claim = match pool.claim_image(image) {
@@ -142,15 +142,15 @@ async fn fetch_from(
     let channel = connected.map_err(unreachable)?;
     let mut client = AgentServiceClient::new(channel);
     let request = ReadImageRequest { digest: image.to_string() };
-    let silent = |_| wrong(format!("no data received for {} s", SILENCE_MAX.as_secs()));
+    let silent = |_| wrong(format!("no data received for {} s", IDLE_TIMEOUT.as_secs()));
     let from_status = |status: tonic::Status| match status.code() {
         tonic::Code::ResourceExhausted => Error::Busy(status.message().to_owned()),
         _ => wrong(status.message().to_owned()),
     };
-    let answer = timeout(SILENCE_MAX, client.read_image(request)).await.map_err(silent)?;
+    let answer = timeout(IDLE_TIMEOUT, client.read_image(request)).await.map_err(silent)?;
     let mut stream = answer.map_err(from_status)?.into_inner();
     let next =
-        timeout(SILENCE_MAX, stream.message()).await.map_err(silent)?.map_err(from_status)?;
+        timeout(IDLE_TIMEOUT, stream.message()).await.map_err(silent)?.map_err(from_status)?;
     let mut message = next.ok_or_else(|| wrong("empty response".into()))?;
     let size = message.size_bytes;
     if bytes != 0 && size != bytes {
@@ -169,7 +169,7 @@ async fn fetch_from(
                 break None;
             }
         }
-        match timeout(SILENCE_MAX, stream.message()).await {
+        match timeout(IDLE_TIMEOUT, stream.message()).await {
             Ok(Ok(Some(next))) => message = next,
             Ok(Ok(None)) => {
                 let _ = pieces.send(Piece::End).await;

@@ -11,7 +11,7 @@ const OVERCOMMIT_MAX: f64 = 100.0;
 const OVERCOMMIT_DEFAULT: f64 = 1.0;
 const OVERCOMMIT: &str = ",overcommit=";
 
-/// A pool, as its flag gives it.
+/// A parsed `--pool` flag.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PoolFlag {
     /// Pools with the same id on different nodes are interchangeable for placement.
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flag_names_id_place_and_overcommit() {
+    fn id_location_and_overcommit_are_parsed() {
         let read = |text: &str| text.parse::<PoolFlag>().unwrap();
         let main = read("main=lvm:vg0/thin,overcommit=2.5");
         assert_eq!((main.id.as_str(), main.overcommit), ("main", 2.5));
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_one_says_what_is_accepted() {
+    fn parse_errors_show_the_expected_syntax() {
         for (text, words) in [
             ("", "ID=lvm:"),
             ("lvm:vg0/thin", "ID=lvm:"),

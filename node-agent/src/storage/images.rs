@@ -25,17 +25,17 @@ use crate::error::{Error, blocking};
 
 /// Maximum number of concurrent imports.
 const IMPORTS_MAX: usize = 2;
-/// Readers of images at the same time, most of them other nodes; each has a few MiB on its way.
+/// Maximum number of concurrent image readers, mostly other nodes. Each has a few MiB in flight.
 const READERS_MAX: usize = 16;
 /// Maximum wait for a reader slot; shorter than the reader's own timeout.
-const TURN_TIMEOUT: Duration = Duration::from_secs(20);
+const READER_SLOT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for the first message.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Idle timeout of a caller.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// Interval of progress messages while only zeros are read.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
-/// Returns that wait for a slow reader.
+/// Maximum number of responses buffered for a slow reader.
 const ANSWERS_MAX: usize = 4;
 
 /// The response stream of ImportImage.
@@ -54,14 +54,15 @@ pub struct Images {
 }
 
 impl Images {
-    /// Of the pools of `node`; files that cannot go straight into a pool wait in `spool`.
+    /// Creates the service for the pools of `node`. Files that cannot be written directly to a pool
+    /// are buffered in `spool`.
     pub fn new(storage: StorageHandle, node: String, spool: PathBuf) -> Self {
         let imports = Arc::new(Semaphore::new(IMPORTS_MAX));
         let readers = Arc::new(Semaphore::new(READERS_MAX));
         Self { storage, node, spool, imports, readers }
     }
 
-    /// As AgentService.ImportImage.
+    /// Implements AgentService.ImportImage.
     pub(crate) async fn import(
         &self,
         mut input: Streaming<ImportImageRequest>,
@@ -115,7 +116,7 @@ impl Images {
                         pool = pool.id,
                         "image import finished"
                     );
-                    // So that the next report has it.
+                    // Notify the storage task, so that the next report includes the image.
                     let command = Command::Imported { pool: pool.id.clone(), image: info.clone() };
                     let _ = storage.commands.send(command).await;
                     Ok(last_answer(&info, bytes))
@@ -136,7 +137,7 @@ impl Images {
         Ok(ReceiverStream::new(stream))
     }
 
-    /// The pool of this id, or the first one.
+    /// Looks up a pool by id. An empty id selects the first pool.
     fn pool(&self, id: &str) -> Result<Arc<NodePool>, Status> {
         let pool = match id {
             "" => self.storage.pools.first(),
@@ -151,10 +152,10 @@ impl Images {
         })
     }
 
-    /// As AgentService.ReadImage.
+    /// Implements AgentService.ReadImage.
     pub(crate) async fn read(&self, request: ReadImageRequest) -> Result<ImageResponses, Status> {
         let id: ImageId = request.digest.parse().map_err(|err| status(&Error::from(err)))?;
-        let turn = timeout(TURN_TIMEOUT, Arc::clone(&self.readers).acquire_owned()).await;
+        let turn = timeout(READER_SLOT_TIMEOUT, Arc::clone(&self.readers).acquire_owned()).await;
         let Ok(Ok(permit)) = turn else {
             return Err(Status::resource_exhausted(format!(
                 "node {} has reached its limit of {READERS_MAX} concurrent image transfers",
@@ -184,7 +185,7 @@ impl Images {
             send_image(&image, PROGRESS_INTERVAL, |answer| {
                 let last = answer.is_err();
                 let sent = timeout(SILENCE_MAX, answers.send(answer));
-                // Ends when the reader has gone, or takes nothing for too long.
+                // Stop if the reader disconnects or stalls.
                 matches!(runtime.block_on(sent), Ok(Ok(()))) && !last
             });
         });
@@ -192,8 +193,8 @@ impl Images {
     }
 }
 
-/// Sends an image's size, and then its chunks that are not zeros, until `send` answers false. While
-/// only zeros are read, the offset is sent after each `progress_interval`.
+/// Sends an image's size and then its non-zero chunks, until `send` returns false. While only zeros
+/// are read, the offset is sent every `progress_interval`.
 pub(super) fn send_image(
     image: &DiskReader,
     progress_interval: Duration,

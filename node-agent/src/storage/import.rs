@@ -52,7 +52,7 @@ pub(super) struct ImportJob {
     pub(super) bytes: Option<u64>,
     /// The directory in which a file may be spooled.
     pub(super) spool: PathBuf,
-    /// Ends the import when set.
+    /// Cancels the import when set.
     pub(super) cancel: Arc<AtomicBool>,
 }
 
@@ -95,7 +95,7 @@ impl ImportJob {
                     let _ = answers.try_send(Ok(answer));
                 }
                 () = answers.closed(), if broken_off.is_none() => {
-                    // The writer sees a stream without an end, which is no file.
+                    // Without an end marker, the writer treats the stream as interrupted.
                     receiving = None;
                     cancel.store(true, Ordering::Relaxed);
                     broken_off = Some(Status::cancelled("the client disconnected"));
@@ -103,7 +103,7 @@ impl ImportJob {
             }
         };
         match (broken_off, written) {
-            // The stream broke off when the image was finished.
+            // The image is complete, so any stream error is irrelevant.
             (_, Ok(info)) => Ok((info, progress.done())),
             (Some(status), Err(_)) => Err(status),
             (None, Err(error)) => Err(status(&error)),
@@ -135,7 +135,7 @@ impl ImportJob {
         let file = self.spool(&mut file)?;
         let spooled = file.metadata().map_err(|err| Error::io("read", &self.spool, err))?;
         self.check_length(&head, spooled.len())?;
-        // It has no other name, so nothing of it is left when this process ends.
+        // The file is unlinked, so it disappears if this process exits.
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
         let source = ImportSource::File(Path::new(&path));
         Ok(import(&self.pool, source, &self.options, &mut watch)?)
@@ -150,7 +150,7 @@ impl ImportJob {
         self.options.format.check_length(head, bytes).map_err(|wrong| wrong.at("file").into())
     }
 
-    /// Writes the whole stream to a file without a name.
+    /// Writes the whole stream to an unlinked temporary file.
     fn spool(&self, stream: &mut impl Read) -> Result<File, Error> {
         let failed = |action| move |err| Error::io(action, &self.spool, err);
         let bytes_max = self.bytes.unwrap_or(self.options.limits.bytes_max);

@@ -9,16 +9,16 @@ use tokio::sync::mpsc;
 
 use super::TransferProgress;
 
-/// The most pieces in between; then the stream waits for the reader.
+/// Maximum number of buffered chunks before the writer waits for the reader.
 const PIECES_MAX: usize = 4;
 
-/// The end into which received bytes are written.
+/// The async writing half.
 #[derive(Debug)]
 pub(super) struct StreamWriter {
     pieces: mpsc::Sender<Piece>,
 }
 
-/// The end that the thread reads.
+/// The blocking reading half.
 #[derive(Debug)]
 pub(super) struct StreamReader {
     pieces: mpsc::Receiver<Piece>,
@@ -34,7 +34,7 @@ enum Piece {
     End,
 }
 
-/// The reader was dropped, and its owner knows why.
+/// The reader was dropped. Its owner reports the cause.
 #[derive(Debug)]
 pub(super) struct ReaderGone;
 

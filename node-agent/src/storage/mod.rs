@@ -61,7 +61,7 @@ struct NodePool {
     opened: OnceLock<Arc<dyn Pool>>,
     /// This node's name.
     node: String,
-    /// The identity of the shared pool that this id has stood for.
+    /// The recorded identity of the shared pool behind this id.
     shared_record: SharedPoolRecord,
 }
 
@@ -90,7 +90,7 @@ type NodePools = Arc<Vec<Arc<NodePool>>>;
 /// The observed contents of the node's pools.
 #[derive(Debug, Clone, Default)]
 pub struct View {
-    /// Every pool that the flags name.
+    /// Every configured pool.
     pub pools: Vec<ObservedPool>,
     /// Every volume that exists or is wanted.
     pub volumes: Vec<ObservedVolume>,
@@ -102,7 +102,7 @@ pub struct View {
     pub usage: BTreeMap<String, PoolUsage>,
 }
 
-/// The node's pools, as the rest of the agent sees them.
+/// A handle to the storage task and the node's pools.
 #[derive(Debug, Clone)]
 pub struct StorageHandle {
     commands: mpsc::Sender<Command>,
@@ -143,7 +143,7 @@ impl StorageHandle {
         disks_in(&self.view.borrow_and_update(), disks, name)
     }
 
-    /// Makes a volume ready to be opened, and returns its path. Blocks.
+    /// Activates a volume and returns its path. Blocks.
     pub(crate) fn activate(&self, pool: &str, volume: &str) -> Result<PathBuf, Error> {
         let found = self.pool(pool).ok_or_else(|| {
             Error::Domain(format!(
@@ -154,7 +154,7 @@ impl StorageHandle {
         Ok(found.pool()?.activate(volume.parse()?)?)
     }
 
-    /// Whether other nodes have this pool too.
+    /// Whether the pool is shared with other nodes.
     pub(crate) fn is_shared(&self, pool: &str) -> bool {
         self.pool(pool).is_some_and(|pool| pool.is_shared())
     }
@@ -169,8 +169,7 @@ impl StorageHandle {
     }
 }
 
-/// Whether a domain's disks are ready. A disk that failed counts first, then the first one that is
-/// not ready yet.
+/// Readiness of a domain's disks. A failed disk takes precedence over the first pending one.
 fn disks_in(view: &View, disks: &[Disk], name: impl Fn(usize) -> String) -> Disks {
     let mut waits = None;
     for (index, disk) in disks.iter().enumerate() {
@@ -217,8 +216,7 @@ impl TransferProgress {
         self.total.load(Ordering::Relaxed)
     }
 
-    /// `what` with the percentage, as in "copying the image, 40 %"; without one while the size is
-    /// not known.
+    /// Appends the percentage to `what` if the size is known, as in "copying the image, 40 %".
     fn describe(&self, what: &str) -> String {
         match (self.done(), self.total()) {
             (_, 0) => what.to_owned(),

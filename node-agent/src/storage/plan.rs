@@ -39,10 +39,10 @@ pub(super) use pool_status::PoolStatus;
 /// This many consecutive failures are reported as FAILED. Retries continue until the controller
 /// withdraws the request, because the cause may get fixed.
 pub(super) const TRIES_MAX: u32 = 5;
-/// The first and the longest pause before failed work is tried again.
+/// Initial and maximum backoff for retrying failed work.
 const RETRY_MS_MIN: u64 = 1_000;
 const RETRY_MS_MAX: u64 = 60_000;
-/// The pause before another agent is asked again that had no capacity.
+/// Retry delay when the source agent is busy.
 const BUSY_MS: u64 = 2_000;
 
 /// The desired contents of this node's pools.
@@ -54,7 +54,7 @@ pub struct DesiredStorage {
     pub garbage: Vec<Garbage>,
     /// Snapshots that should exist.
     pub snapshots: Vec<WantedSnapshot>,
-    /// By their uids, the volumes of domains that are assigned to this node.
+    /// The volumes of domains assigned to this node, by volume uid.
     pub used: BTreeMap<String, VolumeUser>,
 }
 
@@ -63,12 +63,12 @@ pub struct DesiredStorage {
 pub struct VolumeUser {
     /// `domains/{id}`.
     pub domain: String,
-    /// The operation that holds the domain, or empty.
+    /// The operation in progress on the domain, or empty.
     pub operation: String,
 }
 
 impl DesiredStorage {
-    /// The volumes of this uid, or made of the image of this digest.
+    /// The desired volumes whose uid or source image digest is `name`.
     fn about<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a WantedVolume> {
         self.volumes.iter().filter(move |v| v.uid == name || v.image_digest == name)
     }
@@ -78,7 +78,7 @@ impl DesiredStorage {
         self.about(name).find_map(|volume| self.used.get(&volume.uid))
     }
 
-    /// Whether it names this volume, image or snapshot's part at all.
+    /// Whether the desired state refers to this volume, image or snapshot part.
     pub(super) fn names(&self, name: &str) -> bool {
         let mut garbage = self.garbage.iter();
         self.about(name).next().is_some()
@@ -90,19 +90,19 @@ impl DesiredStorage {
             })
     }
 
-    /// Whether it names something in the pool that `before` does not name.
+    /// Whether this state refers to an object in `pool` that `before` does not.
     pub(super) fn names_more(&self, before: &Self, pool: &str) -> bool {
         let volumes = self.volumes.iter().filter(|volume| volume.pool == pool);
         let parts = self.snapshots.iter().flat_map(|snapshot| &snapshot.parts);
         let parts = parts.filter(|part| part.pool == pool);
         let garbage = self.garbage.iter().filter(|garbage| garbage.pool == pool);
-        // Another node may have copied its image into the pool as well.
+        // Another node may also have copied a new volume's image into the pool.
         volumes.map(|volume| &volume.uid).any(|uid| before.about(uid).next().is_none())
             || parts.map(|part| &part.uid).any(|uid| !before.wants_part(uid))
             || garbage.into_iter().any(|garbage| !before.garbage.contains(garbage))
     }
 
-    /// Whether it wants the volume, or those made of the image, exactly as `before` does.
+    /// Whether the desired volumes with this uid or source image are unchanged from `before`.
     pub(super) fn asks_the_same(&self, before: &Self, name: &str) -> bool {
         self.about(name).eq(before.about(name))
     }
@@ -173,12 +173,12 @@ pub(super) enum StorageWork {
     Fetch { sources: Vec<String>, bytes: u64 },
     /// Delete the object.
     Delete,
-    /// Of a volume: a snapshot is taken of it. Of a snapshot's part: it is taken. Only
-    /// [`Plan::snapshots_to_take`] begins this.
+    /// Marks both the source volume and the part while a snapshot is taken. Started only through
+    /// [`Plan::snapshots_to_take`].
     TakeSnapshot,
 }
 
-/// Work on an object that is running.
+/// A job in progress.
 #[derive(Debug, Clone)]
 pub(super) struct RunningWork {
     pub(super) work: StorageWork,
@@ -189,7 +189,7 @@ pub(super) struct RunningWork {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct WorkFailure {
     pub(super) reason: String,
-    /// The number of failures in a row; 0 when only another agent had no capacity.
+    /// The number of consecutive failures; 0 if the source agent was merely busy.
     pub(super) count: u32,
     pub(super) retry_ms: u64,
 }
@@ -202,14 +202,14 @@ impl WorkFailure {
         Self { reason, count, retry_ms: now_ms + pause.min(RETRY_MS_MAX) }
     }
 
-    /// Another agent had no capacity, which does not count as a failure.
+    /// Schedules a retry because the source agent was busy, without counting a failure.
     pub(super) fn not_yet(before: Option<&Self>, reason: String, now_ms: u64) -> Self {
         let count = before.map_or(0, |before| before.count);
         Self { reason, count, retry_ms: now_ms + BUSY_MS }
     }
 }
 
-/// A snapshot that is to be taken, of all volumes at one moment.
+/// A planned point-in-time snapshot of all volumes of a domain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct PlannedSnapshot {
     pub(super) domain: String,
@@ -234,7 +234,7 @@ impl SnapshotPart {
     }
 }
 
-/// Everything from which a plan is made.
+/// The inputs of a plan.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Facts<'a> {
     /// `None` before the controller's first message.
@@ -242,7 +242,7 @@ pub(super) struct Facts<'a> {
     pub(super) pools: &'a BTreeMap<String, PoolStatus>,
     pub(super) running: &'a BTreeMap<StorageObject, RunningWork>,
     pub(super) failures: &'a BTreeMap<StorageObject, WorkFailure>,
-    /// Why snapshots could not be taken, by their parts.
+    /// The errors of failed snapshots, by part.
     pub(super) failed_snapshots: &'a BTreeMap<SnapshotId, String>,
     /// Parts that were taken while the guest's filesystems were frozen, or while the domain did not
     /// run.
@@ -253,9 +253,9 @@ pub(super) struct Facts<'a> {
 /// The jobs to start or cancel, and the state to report.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
-    /// Work to begin, each object at most once, in this order as far as the limits allow.
+    /// Jobs to start in this order, subject to concurrency limits. At most one per object.
     pub(super) begin: Vec<(StorageObject, StorageWork)>,
-    /// Snapshots to take, as far as the limits allow.
+    /// Snapshots to take, subject to concurrency limits.
     pub(super) snapshots_to_take: Vec<PlannedSnapshot>,
     /// Copies to cancel.
     pub(super) cancel: Vec<StorageObject>,
@@ -278,7 +278,7 @@ pub(super) fn plan(facts: Facts<'_>) -> Plan {
         planner.garbage(wanted, &fetches);
         planner.unwanted_copies(wanted);
     }
-    planner.unmentioned();
+    planner.report_unlisted();
     planner.plan
 }
 
@@ -338,7 +338,7 @@ impl Planner<'_> {
         let Some(inventory) = &pool.inventory else {
             return (VolumeState::Creating, pool.unsure().unwrap_or_default().into());
         };
-        if let Some(why) = pool.is_another(&wanted.shared_uid) {
+        if let Some(why) = pool.identity_mismatch(&wanted.shared_uid) {
             // Neither created nor reported as lost: an operator may be about to mount another
             // filesystem.
             return (VolumeState::Creating, format!("pool {}: {why}", wanted.pool));
@@ -409,7 +409,7 @@ impl Planner<'_> {
         }
     }
 
-    /// A volume that is made of a snapshot in the same pool.
+    /// Plans a volume that is cloned from a snapshot in the same pool.
     fn volume_of_snapshot(
         &mut self,
         wanted: &WantedVolume,
@@ -469,7 +469,7 @@ impl Planner<'_> {
                 continue;
             }
             let Some(seen) = self.facts.pools.get(&pool) else { continue };
-            let another = seen.is_another(&garbage.shared_uid);
+            let another = seen.identity_mismatch(&garbage.shared_uid);
             let fault = seen.fault.as_deref().or(another.as_deref());
             let inventory = seen.inventory.as_ref();
             if let Ok(id) = garbage.volume_uid.parse::<VolumeId>() {
@@ -489,7 +489,7 @@ impl Planner<'_> {
                 } else if inventory.is_some_and(|inventory| inventory.volumes.contains_key(&id)) {
                     self.begin(&object, StorageWork::Delete);
                 } else if self.facts.running.contains_key(&object) || seen.is_stale {
-                    // It may exist at any moment, and is deleted then.
+                    // The volume may still appear, and will be deleted then.
                     let reason = "cancelling".to_owned();
                     let report = observed(uid, &object.pool, None, VolumeState::Creating, reason);
                     self.plan.volumes.push(report);
@@ -505,7 +505,7 @@ impl Planner<'_> {
         }
     }
 
-    /// An image that should be deleted from one pool.
+    /// Plans the deletion of an image from one pool.
     fn garbage_image(&mut self, wanted: &DesiredStorage, fetches: &Fetches, object: StorageObject) {
         let ObjectId::Image(id) = object.id else { return };
         let Some(seen) = self.facts.pools.get(&object.pool) else { return };
@@ -529,7 +529,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Cancels copies that are not wanted any more, or not from that agent.
+    /// Cancels copies that are no longer needed or whose source has changed.
     fn unwanted_copies(&mut self, wanted: &DesiredStorage) {
         for (object, running) in self.facts.running {
             let StorageWork::Copy { source, .. } = &running.work else { continue };
@@ -543,8 +543,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Reports what exists and the controller has not mentioned.
-    fn unmentioned(&mut self) {
+    /// Reports existing objects that are not in the desired state.
+    fn report_unlisted(&mut self) {
         for (pool, seen) in self.facts.pools {
             self.unmentioned_snapshots(pool, seen);
             for (id, info) in seen.inventory.iter().flat_map(|inventory| &inventory.volumes) {
@@ -576,7 +576,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Whether an object in a shared pool is another node's to report.
+    /// Whether another node is responsible for reporting this object of a shared pool.
     fn is_others(&self, seen: &PoolStatus, name: &str) -> bool {
         !seen.shared_uid.is_empty() && !self.facts.wanted.is_some_and(|wanted| wanted.names(name))
     }
@@ -585,8 +585,7 @@ impl Planner<'_> {
         self.facts.pools.get(pool)?.inventory.as_ref()?.volumes.get(&id)
     }
 
-    /// Begins work on an object, unless other work on it is running or the pause after a failure is
-    /// not over.
+    /// Schedules work on an object, unless it already has a job or is in backoff after a failure.
     fn begin(&mut self, object: &StorageObject, work: StorageWork) {
         if self.facts.running.contains_key(object)
             || self.plan.begin.iter().any(|(t, _)| t == object)

@@ -21,22 +21,23 @@ use super::images::status;
 use crate::error::{Error, blocking};
 use crate::grants::Grants;
 
-/// The most readers at a time: each reads as fast as the disks can, which guests use too.
+/// Maximum number of concurrent readers. Each reads at full speed, competing with guests for the
+/// disks.
 const READERS_MAX: usize = 4;
 /// Timeout for the first message.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for receiving the digests of known blocks.
 const KNOWN_TIMEOUT: Duration = Duration::from_secs(120);
 /// Idle timeout of a caller.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval of progress messages while only zeros are read.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// Blocks that wait for a slow reader, of 1 MiB each.
+/// Maximum number of 1 MiB blocks buffered for a slow reader.
 const BLOCKS_MAX: usize = 4;
-/// The most digests that are kept for a reader, 32 MiB: beyond 1 TiB of a disk, blocks are sent
-/// with their data whether the caller knows them or not.
+/// Maximum number of digests stored per reader (32 MiB). Blocks beyond the first 1 TiB are always
+/// sent with their data.
 const KNOWN_MAX: u64 = 1 << 20;
-/// The most digests in one message.
+/// Maximum number of digests per message.
 const KNOWN_IN_MESSAGE_MAX: usize = 32_768;
 const DIGEST_BYTES: usize = 32;
 
@@ -52,12 +53,12 @@ pub struct Volumes {
 }
 
 impl Volumes {
-    /// Of the pools of `node`.
+    /// Creates the service for the pools of `node`.
     pub fn new(storage: StorageHandle, node: String) -> Self {
         Self { storage, node, readers: Arc::new(Semaphore::new(READERS_MAX)) }
     }
 
-    /// As AgentService.ReadVolume.
+    /// Implements AgentService.ReadVolume.
     pub(crate) async fn read(
         &self,
         mut input: Streaming<ReadVolumeRequest>,
@@ -90,7 +91,7 @@ impl Volumes {
             let late = |_| Err(Status::deadline_exceeded("known: timed out after 120 s"));
             match known.unwrap_or_else(late) {
                 Ok(known) => send_disk(opened, known, answers, PROGRESS_INTERVAL).await,
-                Err(status) => drop(timeout(SILENCE_MAX, answers.send(Err(status))).await),
+                Err(status) => drop(timeout(IDLE_TIMEOUT, answers.send(Err(status))).await),
             }
         });
         Ok(ReceiverStream::new(stream))
@@ -155,8 +156,8 @@ fn open(
 /// The digest of each block that the caller has already; zeros where it has none.
 pub(super) type KnownDigests = Vec<[u8; DIGEST_BYTES]>;
 
-/// Receives the digests that the caller knows of a disk of this size, until the caller ends its
-/// stream.
+/// Receives the digests of the blocks that the caller already has, until it closes its stream.
+/// `bytes` is the disk's size.
 async fn known(
     mut input: Streaming<ReadVolumeRequest>,
     bytes: u64,
@@ -168,12 +169,12 @@ async fn known(
             let text = "known: required in every message after the first";
             return Err(Status::invalid_argument(text));
         };
-        note(&mut known, &blocks, blocks_max)?;
+        store_digests(&mut known, &blocks, blocks_max)?;
     }
     Ok(known)
 }
 
-fn note(known: &mut KnownDigests, blocks: &KnownBlocks, blocks_max: u64) -> Result<(), Status> {
+fn store_digests(known: &mut KnownDigests, blocks: &KnownBlocks, blocks_max: u64) -> Result<(), Status> {
     let (digests, rest) = blocks.digests.as_chunks::<DIGEST_BYTES>();
     if !rest.is_empty() || digests.len() > KNOWN_IN_MESSAGE_MAX {
         return Err(Status::invalid_argument(format!(
@@ -192,8 +193,8 @@ fn note(known: &mut KnownDigests, blocks: &KnownBlocks, blocks_max: u64) -> Resu
     Ok(())
 }
 
-/// Sends the blocks that are not zeros until the caller has gone, and the offset after each
-/// `progress_interval` in which there were none.
+/// Sends the non-zero blocks, stopping if the caller disconnects. While only zeros are read, the
+/// offset is sent every `progress_interval`.
 pub(super) async fn send_disk(
     opened: DiskReader,
     known: KnownDigests,
@@ -203,7 +204,7 @@ pub(super) async fn send_disk(
     let runtime = tokio::runtime::Handle::current();
     let sending = blocking(move || {
         let send = |answer| {
-            let sending = timeout(SILENCE_MAX, answers.send(answer));
+            let sending = timeout(IDLE_TIMEOUT, answers.send(answer));
             matches!(runtime.block_on(sending), Ok(Ok(())))
         };
         let size_bytes = opened.bytes();

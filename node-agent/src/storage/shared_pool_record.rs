@@ -13,7 +13,7 @@ use crate::error::Error;
 const FOLDER: &str = "shared-pools";
 const VERSION: u32 = 1;
 
-/// The identity of one shared pool, as this node has seen it first.
+/// The identity of a shared pool, pinned when this node first opens it.
 #[derive(Debug)]
 pub(super) struct SharedPoolRecord {
     path: PathBuf,
@@ -38,11 +38,10 @@ impl SharedPoolRecord {
         self.uid.get().map_or("", String::as_str)
     }
 
-    /// Checks that the pool `id`, whose identity is `uid`, is the recorded one, or records it.
-    /// Blocks.
+    /// Checks that pool `id` has the recorded identity, or records `uid` on first use. Blocks.
     ///
     /// # Errors
-    /// On this node the id has stood for another pool.
+    /// A different identity is recorded for this id.
     pub(super) fn verify(&self, id: &str, uid: &str) -> Result<(), Error> {
         match self.uid.get() {
             Some(known) if known == uid => return Ok(()),
@@ -69,9 +68,9 @@ impl SharedPoolRecord {
 mod tests {
     use super::*;
 
-    /// The record outlives the agent, and another pool is not taken for the recorded one.
+    /// The record survives an agent restart, and a different pool is rejected.
     #[test]
-    fn another_pool_is_not_taken_for_the_recorded_one() {
+    fn a_pool_with_a_different_identity_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let known = SharedPoolRecord::read(dir.path(), "nfs").unwrap();
         assert_eq!(known.uid(), "");

@@ -51,7 +51,7 @@ pub(super) async fn take_snapshot(
     let drafts = match in_time {
         Ok(drafts) => drafts.map_err(|_| ended())??,
         Err(_) => {
-            // The drafts are of more than one moment. Removing them blocks.
+            // The guest has resumed, so the drafts are inconsistent. Dropping them blocks.
             let late = drafting.await.map_err(|_| ended())?;
             let _ = blocking(move || {
                 drop(late);
@@ -73,7 +73,7 @@ pub(super) async fn take_snapshot(
     .await
 }
 
-/// Does all that the guest need not wait for.
+/// Performs the steps that do not require a quiesced guest.
 fn prepare(parts: &[(Arc<NodePool>, SnapshotPart)]) -> Result<Vec<SnapshotSource>, Error> {
     parts.iter().map(|(pool, part)| Ok(pool.pool()?.prepare_snapshot(part.volume)?)).collect()
 }

@@ -15,7 +15,7 @@ fn ask_about(
 }
 
 #[test]
-fn a_vmm_hears_what_it_does_not_know_of_its_disks() {
+fn disk_changes_are_sent_to_the_vmm() {
     use Action::*;
     let disk = |bytes| LiveDisk {
         volume: MEMORY.into(),
@@ -46,8 +46,8 @@ fn a_vmm_hears_what_it_does_not_know_of_its_disks() {
     assert_eq!(ask(ran(), live(VmmState::Running), run(5), history()), Nothing, "it has none");
 }
 
-/// A domain that should get another size when its guest reboots: its VMM ends then, and the next
-/// start is the controller's.
+/// With a resize pending, the VMM exits when the guest reboots, and the controller triggers the
+/// next start.
 #[test]
 fn a_resized_domain_is_started_anew_by_the_controller() {
     use Action::*;
@@ -79,10 +79,10 @@ fn a_resized_domain_is_started_anew_by_the_controller() {
     ]);
 }
 
-/// The VMM has what is assigned, in the end: first goes what is too much, then comes what is
-/// missing, when it is here.
+/// The VMM's disks converge on the assignment: extra disks are detached first, then missing ones
+/// are attached once ready.
 #[test]
-fn disks_come_and_go() {
+fn disks_are_attached_and_detached() {
     use Action::*;
     let (record, runs, desired) = (ran(), live(VmmState::Running), run(5));
     let disk = |serial: &str, slot| LiveDisk {
@@ -134,7 +134,7 @@ fn disks_come_and_go() {
         });
         assert_eq!(action, expected, "{what}");
     }
-    // One without a slot was there from the start, and an old VMM does not say so.
+    // A disk without a slot was attached at boot, and older VMMs do not report it.
     let old = [disk("root", None)];
     let told = VmmHistory { applied_disks: Some(old.to_vec()), ..history() };
     let action = ask_about(&old, &Disks::Ready, ran(), &runs, &run(5), &told);
@@ -146,7 +146,7 @@ fn failed(memory: &str, epoch: u64, start_generation: u64) -> DomainRecord {
     DomainRecord { save: Some(SaveRecord { memory, epoch, start_generation, error }), ..ran() }
 }
 
-/// Each order is tried once, and nothing that is under way is disturbed by it.
+/// Each save request is attempted once and does not disturb operations in progress.
 #[test]
 fn a_guest_is_saved_once() {
     use Action::*;
@@ -158,7 +158,7 @@ fn a_guest_is_saved_once() {
     }
     check(vec![
         ("runs", Some(ran()), live(Running), save(5), Save),
-        // By an agent before us: the VMM knows that it is the same saving.
+        // Started by a previous agent process; the VMM recognises the repeated request.
         ("is being saved", Some(ran()), live(Paused), save(5), Save),
         ("later epoch", Some(ran()), live(Running), save(6), RecordAssignment),
         (
@@ -202,16 +202,16 @@ fn a_guest_is_saved_once() {
         let action = ask_about(&[], &memory, ran(), &runs, &save(5), &history);
         assert_eq!(action, expected, "{what}");
     }
-    // Wanted back in the middle: what was sent is not undone.
+    // The desired state returns to running during the save, which is not aborted.
     assert_eq!(ask(ran(), live(Running), run(5), saving.clone()), Nothing);
-    // Given up, under a later epoch: that waits for the saving's end.
+    // Cancelled under a later epoch, which is adopted only after the save finishes.
     assert_eq!(ask(ran(), live(Running), run(6), saving), Nothing);
     assert_eq!(ask(ran(), live(Running), run(6), history()), RecordAssignment);
 }
 
-/// A saved guest goes on from its memory when that is here; once it has, it needs it no more.
+/// A restore waits for the memory volume, which is no longer needed afterwards.
 #[test]
-fn a_saved_guest_goes_on_once() {
+fn a_saved_guest_is_restored_once() {
     use Action::*;
     let start = |record: DomainRecord, memory: &Disks, desired: DesiredDomain| {
         ask_about(&[], memory, record, &Vmm::Gone, &with_memory(desired), &history())
@@ -224,7 +224,7 @@ fn a_saved_guest_goes_on_once() {
     assert_eq!(start(saved(), &waits, run(6)), AwaitDisks);
     assert_eq!(start(to_start(), &waits, run(6)), Nothing);
     assert_eq!(start(to_start(), &gone, run(6)), Nothing);
-    // Saved although it is wanted again by now.
+    // The save completed although the desired state is running again.
     assert_eq!(start(saved(), &Disks::Ready, run(5)), Start);
     assert_eq!(ask(saved(), Vmm::Gone, run(5), history()), Start);
     // It crashed later: the saved state that it was restored from is consumed,
@@ -236,12 +236,12 @@ fn a_saved_guest_goes_on_once() {
         start(DomainRecord { restored: Some("volume-0".into()), ..saved() }, &waits, run(6)),
         AwaitDisks
     );
-    // It could not be saved, and its host went down: there is nothing on that volume.
+    // The save failed and the host went down, so the volume holds no state.
     let unsaved = DomainRecord { run: None, end: restored().end, ..failed(MEMORY, 5, 1) };
     assert_eq!(start(unsaved, &waits, run(5)), Start);
-    // A destination takes nothing from it.
+    // A migration destination does not use the memory volume.
     assert_eq!(start(record(), &waits, receive(6)), StartIncoming);
-    // What could not go on is not tried again by itself.
+    // A failed restore is not retried automatically.
     let damaged = with_end(ended(EndReason::Error), |end| end.ran = false);
     assert_eq!(start(damaged, &Disks::Ready, on_crash(run(5), RestartPolicy::Restart)), Nothing);
 }

@@ -84,14 +84,14 @@ fn hold_the_rules(facts: Facts<'_>, action: &Action) {
         .and_then(|record| record.end.as_ref())
         .and_then(|end| end.handover.as_ref())
         .map(|handover| handover.to_epoch);
-    // To write down that it is to be started takes the same right as to start it.
+    // Recording a pending start has the same preconditions as starting.
     let runs_guest = matches!(
         action,
         Action::Start | Action::StartIncoming | Action::TakeOver | Action::AwaitDisks
     );
     let ends = matches!(action, Action::Quit | Action::Kill | Action::Remove);
     if runs_guest {
-        // Only on an assignment, and never under an epoch that was overtaken.
+        // Requires an assignment whose epoch is not stale.
         let epoch = epoch.unwrap_or_else(|| panic!("{}", context()));
         assert!(facts.record.is_none_or(|record| epoch >= record.epoch), "{}", context());
         if *facts.vmm == Vmm::Gone {
@@ -102,7 +102,7 @@ fn hold_the_rules(facts: Facts<'_>, action: &Action) {
         assert_eq!(*facts.disks, Disks::Ready, "{}", context());
     }
     if matches!(action, Action::Start | Action::StartIncoming | Action::AwaitDisks) {
-        // Never beside another process, and never before its end is written down.
+        // The previous VMM must be gone and its exit recorded.
         assert_eq!(*facts.vmm, Vmm::Gone, "{}", context());
         assert!(facts.record.is_none_or(|record| record.run.is_none()), "{}", context());
     }
@@ -112,7 +112,7 @@ fn hold_the_rules(facts: Facts<'_>, action: &Action) {
         assert!(epoch > Some(*handed_to), "{}", context());
     }
     if ends {
-        // Nothing ends without a word from a controller, nor on an unclear or refused one.
+        // Stopping requires a valid, accepted desired state from a controller.
         assert!(
             !matches!(facts.desired, DesiredDomain::Unknown | DesiredDomain::Invalid(_)),
             "{}",
@@ -130,13 +130,13 @@ fn hold_the_rules(facts: Facts<'_>, action: &Action) {
             context()
         );
     }
-    // A guest that runs, and should run here, is not ended.
+    // A running guest that should run here is never stopped.
     let run_epoch = facts.record.and_then(|r| r.run.as_ref()).map(|run| run.epoch);
     let runs = matches!(facts.vmm, Vmm::Live { state: VmmState::Running, .. });
     if runs && facts.desired.owner().is_some_and(Owner::runs) && epoch == run_epoch {
         assert!(!ends, "{}", context());
     }
-    // The other way round: what is told to the VMM needs one that answers.
+    // Conversely, VMM API calls require a responsive VMM.
     if matches!(
         action,
         Action::Quit

@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// A domain that runs hears of other limits and of a volume that has grown, and again after the
-/// agent's death: what was told last is not known then.
+/// New limits and sizes are sent to a running VMM, and sent again after an agent restart, since
+/// earlier updates are not persisted.
 #[test]
 fn a_disk_changes_while_its_domain_runs() {
     let host = Host::new();
@@ -67,9 +67,9 @@ fn a_filesystem_grows_with_its_disk() {
 
 const DATA: &str = "0193f2a6-7e3c-7000-8000-00000000da7a";
 
-/// A disk more and a disk less: its VMM is told, and what it then has is reported.
+/// Attach and detach requests reach the VMM, and its resulting disks are reported.
 #[test]
-fn a_disk_comes_and_goes_while_its_domain_runs() {
+fn a_disk_is_hot_plugged_and_unplugged() {
     let host = Host::new();
     let agent = host.agent();
     let says = ["AttachDisk", "DetachDisk"];
@@ -84,7 +84,7 @@ fn a_disk_comes_and_goes_while_its_domain_runs() {
     assert_eq!(told, ["AttachDisk data 17"]);
     drop(agent);
 
-    // Another agent asks for nothing twice.
+    // A restarted agent does not repeat the request.
     let agent = host.agent();
     agent.wish_with(&host, vec![with(true)], volumes());
     agent.until_state(ObservedState::Running);
@@ -93,7 +93,7 @@ fn a_disk_comes_and_goes_while_its_domain_runs() {
     assert_eq!(told[1..], ["DetachDisk data"]);
 }
 
-/// With a second disk, or without it; both have slots of their own.
+/// An assignment with a second disk if `data` is set. Both disks have dedicated slots.
 fn with_data(host: &Host, behaviour: &str, data: bool) -> Assignment {
     let mut assignment = with_disk(host, behaviour, host.run(3));
     (assignment.disks[0].slot, assignment.seed_slot) = (16, 31);
@@ -112,17 +112,17 @@ fn with_data(host: &Host, behaviour: &str, data: bool) -> Assignment {
     assignment
 }
 
-/// An agent that dies between being told and telling leaves it to the next one, which goes by what
-/// the VMM has; what was taken back meanwhile, it takes out.
+/// After a crash during hot-plug, the next agent reconciles against the VMM's actual disks, and
+/// detaches any that were unassigned meanwhile.
 #[test]
-fn an_agent_that_dies_leaves_no_disk_between() {
+fn hot_plug_converges_after_an_agent_crash() {
     let host = Host::new();
     let says = ["AttachDisk", "DetachDisk"];
     let data = |create| WantedVolume { uid: DATA.into(), ..volume(create) };
     let agent = host.agent();
     agent.wish_with(&host, vec![with_data(&host, "", false)], vec![volume(true)]);
     agent.until_state(ObservedState::Running);
-    // Not here yet: this one plugs nothing, and dies.
+    // The volume does not exist yet, so this agent crashes before attaching it.
     agent.wish_with(&host, vec![with_data(&host, "", true)], vec![volume(true)]);
     drop(agent);
 
@@ -146,7 +146,7 @@ fn an_agent_that_dies_leaves_no_disk_between() {
     assert_eq!(told, ["AttachDisk data 17", "DetachDisk data"]);
 }
 
-/// A VMM that is killed just then is started again with the disk, in its slot.
+/// A VMM killed during hot-plug restarts with the disk in its slot.
 #[test]
 fn a_vmm_that_dies_starts_with_its_disk() {
     let host = Host::new();
@@ -171,10 +171,10 @@ fn a_vmm_that_dies_starts_with_its_disk() {
     assert_eq!(slots, [Some(16), Some(17), Some(31)]);
 }
 
-/// A guest that releases nothing is asked again and again, but no oftener than that; when the
-/// disk should stay after all, the VMM is told so and nothing is left of it.
+/// An ignored detach request is repeated, but only at the retry interval. Reassigning the disk
+/// cancels the detach completely.
 #[test]
-fn a_guest_that_keeps_a_disk_may_keep_it() {
+fn an_ignored_detach_is_retried_and_can_be_cancelled() {
     let host = Host::new();
     let agent = host.agent();
     let says = ["AttachDisk", "DetachDisk"];
@@ -218,8 +218,8 @@ fn a_refused_detach_leaves_no_error_once_it_is_withdrawn() {
 
 const RESCUE: &str = "0193f2a6-7e3c-7000-8000-00000000beef";
 
-/// The rescue disk is booted in place of whatever the domain boots from, as its own root, before
-/// the domain's own disks, with a seed of its own; afterwards all is as it was.
+/// The rescue disk replaces the normal boot source, has its own root and seed, and precedes the
+/// domain's disks. Leaving rescue mode restores the original configuration.
 #[test]
 fn a_rescue_disk_is_booted_before_the_domains_own() {
     let host = Host::new();

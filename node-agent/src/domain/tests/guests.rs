@@ -27,9 +27,9 @@ fn password() -> Call {
     Call::SetPassword(SetGuestPasswordRequest { user, password, ..Default::default() })
 }
 
-/// What the agent knows is passed on, cleaned; what it does not know stays empty.
+/// Guest agent responses are sanitised and returned. Unavailable fields stay empty.
 #[test]
-fn a_guest_tells_of_itself_and_takes_a_password() {
+fn guest_info_is_read_and_a_password_is_set() {
     let host = Host::new();
     let agent = host.agent();
     let error = call(&host, &agent, get()).unwrap_err();
@@ -52,7 +52,7 @@ fn a_guest_tells_of_itself_and_takes_a_password() {
 }
 
 #[test]
-fn a_guest_without_an_agent_says_so() {
+fn a_missing_guest_agent_is_reported() {
     for (behaviour, words) in
         [("no agent", "install and start qemu-guest-agent"), ("agent-old", "refused")]
     {
@@ -71,7 +71,7 @@ fn a_guest_without_an_agent_says_so() {
 }
 
 #[test]
-fn a_slow_guest_has_time_for_a_password_and_a_silent_one_may_still_set_it() {
+fn set_password_waits_for_a_slow_guest_and_warns_on_timeout() {
     let set_in = |behaviour| {
         let host = Host::new();
         let agent = host.agent();

@@ -3,8 +3,8 @@
 
 use super::*;
 
-/// What the VMM and the agent inside its guest were told by [`quiesce`], in order.
-fn told(host: &Host) -> Vec<&'static str> {
+/// The commands that [`quiesce`] sent to the VMM and the guest agent, in order.
+fn sent_commands(host: &Host) -> Vec<&'static str> {
     let log = std::fs::read_to_string(&host.files().log).unwrap();
     let words =
         [("freeze\"", "freeze"), ("thaw\"", "thaw"), ("Pause", "pause"), ("Resume", "resume")];
@@ -22,11 +22,11 @@ fn behaving(host: &Host, behaviour: &str, assignment: Assignment) -> Assignment 
     Assignment { spec: Some(host.spec(behaviour)), ..assignment }
 }
 
-/// Nothing of an earlier hold is left to be undone.
+/// Waits until all quiesce steps have been undone.
 fn until_released(host: &Host) {
     let deadline = std::time::Instant::now() + LONG;
     while host.files().held.exists() {
-        assert!(std::time::Instant::now() < deadline, "{:?}", told(host));
+        assert!(std::time::Instant::now() < deadline, "{:?}", sent_commands(host));
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -37,7 +37,7 @@ fn a_guest_is_frozen_by_its_agent_or_paused() {
         ("agent", false, true, &["freeze"][..], &["thaw"][..]),
         ("agent", true, true, &["freeze", "pause"], &["resume", "thaw"]),
         ("agent-slow", false, false, &["freeze", "thaw", "pause"], &["resume"]),
-        // It is not asked to freeze: it might do so much later.
+        // No freeze is sent, since a hung agent might execute it much later.
         ("agent-hangs", false, false, &["pause"], &["resume"]),
         ("no agent", false, false, &["pause"], &["resume"]),
     ] {
@@ -45,19 +45,19 @@ fn a_guest_is_frozen_by_its_agent_or_paused() {
         let agent = host.agent();
         running(&host, &agent, behaviour);
         let held = agent.block_on(agent.quiescer.hold(UID, must_stop)).unwrap();
-        assert_eq!(told(&host), before, "{behaviour}");
+        assert_eq!(sent_commands(&host), before, "{behaviour}");
         assert!(host.files().held.exists(), "{behaviour}");
         assert_eq!(agent.block_on(held.release()).unwrap(), quiesced, "{behaviour}");
-        assert_eq!(told(&host), [before, after].concat(), "{behaviour}");
+        assert_eq!(sent_commands(&host), [before, after].concat(), "{behaviour}");
         assert!(!host.files().held.exists(), "{behaviour}");
         agent.until_state(ObservedState::Running);
     }
 }
 
-/// An agent that hangs, or dies, after it was asked to freeze: the guest goes on, can be held again
-/// and migrated at once, and is thawed when its agent answers again.
+/// If the guest agent hangs or dies after a freeze request, the guest resumes, can immediately be
+/// quiesced or migrated, and is thawed once the agent responds again.
 #[test]
-fn a_silent_agent_holds_nothing_up() {
+fn an_unresponsive_guest_agent_blocks_nothing() {
     for (behaviour, first) in [
         ("agent-hangs-later", &["freeze", "pause", "resume"][..]),
         ("agent-dies", &["freeze", "thaw"]),
@@ -67,22 +67,22 @@ fn a_silent_agent_holds_nothing_up() {
         running(&host, &agent, behaviour);
         let held = agent.block_on(agent.quiescer.hold(UID, false)).unwrap();
         assert!(!agent.block_on(held.release()).unwrap(), "{behaviour}: not quiesced");
-        assert_eq!(told(&host), first, "{behaviour}");
+        assert_eq!(sent_commands(&host), first, "{behaviour}");
         assert!(host.files().held.exists(), "{behaviour}: it may be frozen");
 
         let held = agent.block_on(agent.quiescer.hold(UID, false)).unwrap();
         assert!(!agent.block_on(held.release()).unwrap(), "{behaviour}: not quiesced");
-        assert_eq!(told(&host), [first, &["pause", "resume"]].concat(), "{behaviour}");
+        assert_eq!(sent_commands(&host), [first, &["pause", "resume"]].concat(), "{behaviour}");
         agent.wish(&host, vec![behaving(&host, behaviour, host.outgoing(1, "copy", false))]);
         agent.until_progress(MigrationProgress::Copying);
 
         std::fs::write(host.files().out.join("wakes"), "").unwrap();
         until_released(&host);
-        assert_eq!(told(&host).last(), Some(&"thaw"), "{behaviour}");
+        assert_eq!(sent_commands(&host).last(), Some(&"thaw"), "{behaviour}");
     }
 }
 
-/// It was frozen where it was before, and nobody there could thaw it.
+/// The guest was frozen on the source node, which could not thaw it.
 #[test]
 fn a_guest_that_arrives_frozen_is_thawed() {
     let host = Host::new();
@@ -91,35 +91,35 @@ fn a_guest_that_arrives_frozen_is_thawed() {
     agent.until_progress(MigrationProgress::Listening);
     std::fs::write(host.files().out.join("ready"), "").unwrap();
     agent.until_progress(MigrationProgress::Ready);
-    assert_eq!(told(&host), [""; 0]);
+    assert_eq!(sent_commands(&host), [""; 0]);
     agent.wish(&host, vec![behaving(&host, "agent-frozen", host.run(5))]);
     agent.until_state(ObservedState::Running);
     host.until_told(|told| !told.is_empty(), &["thaw\""]);
     until_released(&host);
 }
 
-/// The mark outlives the node agent, and its next process does what is due.
+/// The mark survives a node agent crash, and the next process undoes its steps.
 #[test]
-fn what_an_agent_leaves_held_goes_on_with_the_next() {
+fn a_restarted_agent_releases_quiesced_guests() {
     for (behaviour, must_stop) in [("agent", false), ("agent", true), ("no agent", false)] {
         let host = Host::new();
         let agent = host.agent();
         running(&host, &agent, behaviour);
         let held = agent.block_on(agent.quiescer.hold(UID, must_stop)).unwrap();
-        // Its destructor does not run: as by SIGKILL.
+        // Skip the destructor to simulate SIGKILL.
         std::mem::forget(held);
         drop(agent);
         let agent = host.agent();
         until_released(&host);
         agent.until_state(ObservedState::Running);
-        let undone = told(&host);
+        let undone = sent_commands(&host);
         let last = if behaviour == "agent" { "thaw" } else { "resume" };
         assert_eq!(undone.last(), Some(&last), "{behaviour}: {undone:?}");
     }
 }
 
 #[test]
-fn one_that_was_paused_by_somebody_stays_so() {
+fn an_externally_paused_guest_stays_paused() {
     let host = Host::new();
     let agent = host.agent();
     running(&host, &agent, "agent");
@@ -130,14 +130,14 @@ fn one_that_was_paused_by_somebody_stays_so() {
     let held = agent.block_on(agent.quiescer.hold(UID, true)).unwrap();
     assert!(!host.files().held.exists());
     assert!(!agent.block_on(held.release()).unwrap());
-    assert_eq!(told(&host), ["pause"]);
+    assert_eq!(sent_commands(&host), ["pause"]);
     drop(agent);
     let agent = host.agent();
     agent.until_state(ObservedState::Paused);
-    assert_eq!(told(&host), ["pause"]);
+    assert_eq!(sent_commands(&host), ["pause"]);
 }
 
-/// A lock that is never released is no danger to the guest.
+/// Dropping the guard without releasing it still resumes the guest.
 #[test]
 fn a_hold_that_is_dropped_is_released() {
     let host = Host::new();
@@ -148,10 +148,10 @@ fn a_hold_that_is_dropped_is_released() {
     agent.until_state(ObservedState::Running);
     let held = agent.block_on(agent.quiescer.hold(UID, false)).unwrap();
     agent.block_on(held.release()).unwrap();
-    assert_eq!(told(&host).iter().filter(|word| **word == "resume").count(), 2);
+    assert_eq!(sent_commands(&host).iter().filter(|word| **word == "resume").count(), 2);
 }
 
-/// Nothing is started while the disks of a domain at rest are looked at.
+/// A stopped domain does not start while its disks are being read.
 #[test]
 fn a_domain_starts_after_it_was_held() {
     let host = Host::new();
@@ -167,7 +167,7 @@ fn a_domain_starts_after_it_was_held() {
     assert!(agent.block_on(held.release()).unwrap(), "nothing ran");
     agent.until_state(ObservedState::Running);
 
-    // Nor is one sent away.
+    // Likewise, a running domain does not migrate.
     let held = agent.block_on(agent.quiescer.hold(UID, true)).unwrap();
     agent.wish(&host, vec![host.outgoing(1, "copy", false)]);
     agent.until("a reason", |domains| domains[0].state_reason.contains("disks are being read"));

@@ -10,8 +10,7 @@ fn to_resize(host: &Host, behaviour: &str, epoch: u64) -> Assignment {
     assignment
 }
 
-/// The VMM is told when it is asked for, by each process of the agent once, and what it was told is
-/// taken back.
+/// SetOnReboot is sent on request, once per agent process, and can be reverted.
 #[test]
 fn a_vmm_is_told_what_to_do_at_a_reboot() {
     let host = Host::new();
@@ -30,7 +29,7 @@ fn a_vmm_is_told_what_to_do_at_a_reboot() {
     host.until_told(|told| told.len() == 4 && told[3] == "SetOnReboot false", &says);
 }
 
-/// The agent reports the reboot and waits: the next start is the controller's.
+/// The agent reports the reboot and waits for the controller to start the domain.
 #[test]
 fn a_guest_that_reboots_is_started_anew_by_the_controller() {
     let host = Host::new();
@@ -51,14 +50,14 @@ fn a_guest_that_reboots_is_started_anew_by_the_controller() {
     assert_eq!(config.memory_bytes, 128 << 20);
 }
 
-/// A VMM of an earlier release cannot be told, and the report says so.
+/// The report shows when an older VMM does not support SetOnReboot.
 #[test]
 fn an_old_vmm_is_reported_as_such() {
     let host = Host::new();
     let agent = host.agent();
     agent.wish(&host, vec![to_resize(&host, "old-vmm", 3)]);
     host.until_told(|told| !told.is_empty(), &["SetOnReboot"]);
-    // What comes after the call.
+    // Use a new epoch to get a report made after the call.
     agent.wish(&host, vec![to_resize(&host, "old-vmm", 4)]);
     let domain = agent.until("the next epoch", |domains| domains[0].epoch == 4).remove(0);
     assert_eq!((domain.can_end_at_reboot, domain.state_reason.as_str()), (false, ""));

@@ -18,7 +18,7 @@ fn to_save(host: &Host, behaviour: &str, epoch: u64) -> Assignment {
     with_memory(host, behaviour, host.owner(epoch, PowerState::Saved))
 }
 
-/// With the operator's start.
+/// Adds an operator's start request to the assignment.
 pub(super) fn started(mut assignment: Assignment) -> Assignment {
     if let Some(assignment::Role::Owner(owner)) = &mut assignment.role {
         owner.start_generation += 1;
@@ -32,10 +32,10 @@ fn running(host: &Host, agent: &Agent, behaviour: &str) {
     agent.until_state(ObservedState::Running);
 }
 
-/// It is saved when there is room for it, and goes on under the next epoch, once: what comes
-/// after that boots.
+/// The guest is saved once its memory volume exists, and restored once under the next epoch. Later
+/// starts boot normally.
 #[test]
-fn a_guest_is_saved_and_goes_on_once() {
+fn a_guest_is_saved_and_restored_once() {
     let host = Host::new();
     let agent = host.agent();
     running(&host, &agent, "");
@@ -55,7 +55,7 @@ fn a_guest_is_saved_and_goes_on_once() {
     assert!(config().restore.is_some() && config().disks.is_empty());
     assert_eq!(host.record().restored.as_deref(), Some(MEMORY));
 
-    // Its end is no return to what it went on from, even while that is still assigned.
+    // The consumed state is not restored again, even though its volume is still assigned.
     kill(&host);
     agent.until_state(ObservedState::Failed);
     agent.wish(&host, vec![started(again(4))]);
@@ -63,9 +63,9 @@ fn a_guest_is_saved_and_goes_on_once() {
     assert!(config().restore.is_none());
 }
 
-/// One that cannot be saved runs on, is asked once, and can be tried with another volume.
+/// After a failed save the guest keeps running. The save is retried only with another volume.
 #[test]
-fn a_guest_that_cannot_be_saved_runs_on() {
+fn a_guest_keeps_running_after_a_failed_save() {
     let host = Host::new();
     let agent = host.agent();
     running(&host, &agent, "save-fails");
@@ -87,9 +87,9 @@ fn a_guest_that_cannot_be_saved_runs_on() {
     assert_eq!(host.until_told(|_| true, &["Save "]).len(), 1);
 }
 
-/// The agent may die in the middle, and the domain's task has time for other things.
+/// A save survives an agent crash and does not block the domain's task.
 #[test]
-fn a_saving_outlives_the_agent() {
+fn a_save_survives_an_agent_crash() {
     let host = Host::new();
     let agent = host.agent();
     running(&host, &agent, "save-slowly");
@@ -108,7 +108,7 @@ fn a_saving_outlives_the_agent() {
 }
 
 #[test]
-fn a_state_that_is_damaged_is_told_in_words() {
+fn a_corrupt_saved_state_is_reported() {
     let host = Host::new();
     let agent = host.agent();
     let assignment = with_memory(&host, "no-state", host.run(1));

@@ -25,7 +25,7 @@ const THAW: &str = r#"{"execute":"guest-fsfreeze-thaw"}"#;
 
 /// How many filesystems the guest has.
 const FILESYSTEMS: u32 = 2;
-/// The size of a disk that has grown, and before.
+/// Disk sizes after and before a resize.
 const GROWN_BYTES: u64 = 64 << 20;
 const BYTES: u64 = 1 << 20;
 
@@ -58,12 +58,12 @@ fn vmm() {
 #[derive(Clone)]
 struct Vmm {
     dir: PathBuf,
-    /// What the guest does.
+    /// The scripted guest behaviour.
     how: String,
     status: watch::Sender<VmmStatus>,
     known_epoch: Arc<Mutex<u64>>,
     frozen: Arc<Mutex<bool>>,
-    /// Programs that were run in the guest; a process id is a place in it.
+    /// Programs run in the guest, indexed by mock pid.
     programs: Arc<Mutex<Vec<String>>>,
 }
 
@@ -126,7 +126,7 @@ async fn serve(config: DomainConfig, socket: PathBuf, dir: PathBuf, incoming: bo
 }
 
 impl Vmm {
-    /// The guest. It acts once the agent has seen it run.
+    /// Simulates the guest, starting once the agent watches the VMM's status.
     async fn behave(&self, how: &str) {
         while self.status.receiver_count() == 0 {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -143,8 +143,8 @@ impl Vmm {
         }
     }
 
-    /// The guest agent, as far as its filesystems go. One that hangs or has died answers
-    /// again when there is a file `wakes`.
+    /// Simulates the guest agent's fsfreeze commands. A hung or dead agent recovers when the file
+    /// `wakes` exists.
     fn fsfreeze(&self, command: &str) -> Result<String, Status> {
         let silent = || Status::deadline_exceeded("no agent in the guest answered within 3s");
         let gone = || Status::unavailable("the guest's agent does not run");
@@ -162,13 +162,13 @@ impl Vmm {
         let count = if *frozen == (command == THAW) { FILESYSTEMS } else { 0 };
         *frozen = command == FREEZE;
         match self.how.as_str() {
-            // It does it all the same.
+            // The freeze takes effect although the call times out.
             "agent-slow" | "agent-hangs-later" if *frozen => Err(silent()),
             _ => Ok(count.to_string()),
         }
     }
 
-    /// The guest agent whose disk `root` has grown: ext4 on its last partition.
+    /// Simulates the guest agent after disk `root` was resized, with ext4 on its last partition.
     fn grow(&self, command: &str) -> Result<String, Status> {
         let command: serde_json::Value = serde_json::from_str(command).unwrap();
         let mut programs = self.programs.lock().unwrap();
@@ -246,7 +246,7 @@ impl VmmService for Vmm {
     type AttachScreenStream = ReceiverStream<Result<ScreenOutput, Status>>;
 
     async fn get_status(&self, _: Request<GetStatusRequest>) -> Answer<VmmStatus> {
-        // It is never sent by itself.
+        // Uptime advances only when polled.
         Ok(self.change(|status| status.uptime_ms += 1000))
     }
 
@@ -376,7 +376,7 @@ impl VmmService for Vmm {
             }
             ("agent", set) if set.contains(PASSWORD) => "{}",
             ("agent-slow" | "agent-hangs", set) if set.contains(PASSWORD) => {
-                // The slow one would need 20 s.
+                // The slow guest needs 20 s.
                 if self.how == "agent-hangs" || timeout.unwrap_or_default().seconds < 20 {
                     return Err(Status::deadline_exceeded("the guest's agent is silent"));
                 }

@@ -18,20 +18,20 @@ use tokio::process::Command;
 
 pub use script::{AllowedPort, DomainFirewall, parse_allowed_port};
 
-/// `nft` answers at once; it may wait for another one that changes rules.
+/// Timeout for `nft`, which is fast but may wait for a concurrent ruleset update.
 const TIME_MAX: Duration = Duration::from_secs(10);
 const PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 /// Error output of `nft` is truncated to this length.
-const COMPLAINT_CHARS_MAX: usize = 300;
+const STDERR_CHARS_MAX: usize = 300;
 
 /// Frames that a domain's firewall has dropped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DropCounters {
-    /// From addresses that are not the domain's.
+    /// Dropped for a spoofed source address.
     pub foreign: u64,
-    /// By a rule.
+    /// Dropped by a rule.
     pub denied: u64,
-    /// Over a limit.
+    /// Dropped by a rate limit.
     pub over: u64,
 }
 
@@ -63,7 +63,7 @@ impl Firewalls {
     /// Applies the rules of these domains and leaves those of other domains unchanged.
     ///
     /// # Errors
-    /// Why `nft` refuses. Then the rules are what they were.
+    /// Returns the error from `nft`. The previous rules stay in force.
     pub async fn apply(&mut self, wanted: &BTreeMap<String, DomainFirewall>) -> Result<(), String> {
         self.has_desired_rules = true;
         let is_new =
@@ -95,7 +95,7 @@ impl Firewalls {
         };
         if !done {
             // The tables are missing or were modified externally: rebuild them atomically.
-            let text = self.whole(&all_bridges, &guards);
+            let text = self.full_ruleset(&all_bridges, &guards);
             nft(&text).await?;
         }
         (self.bridges, self.guards, self.is_made) = (all_bridges, guards, true);
@@ -118,7 +118,7 @@ impl Firewalls {
         super::addresses(|interface| self.bridges.contains(interface))
     }
 
-    fn whole(
+    fn full_ruleset(
         &self,
         bridges: &BTreeSet<String>,
         guards: &BTreeMap<String, DomainFirewall>,
@@ -133,7 +133,7 @@ impl Firewalls {
         self.guards.get(uid) == Some(guard)
     }
 
-    /// The domain's interfaces are gone: its rules go, too.
+    /// Removes a domain's rules after its interfaces have been removed.
     pub async fn forget(&mut self, uid: &str) {
         self.dropped.remove(uid);
         let Some(guard) = self.guards.remove(uid) else { return };
@@ -142,10 +142,10 @@ impl Firewalls {
         }
     }
 
-    /// Reads the counters, and makes the tables again if they are gone. Called now and then.
+    /// Reads the counters, and recreates the tables if they are missing. Called periodically.
     pub async fn refresh(&mut self) {
         if !self.has_desired_rules && counters().await.is_ok() {
-            // An earlier process of the agent has made them, for domains that still run.
+            // Keep the tables that a previous agent process installed for running domains.
             return;
         }
         if self.is_made {
@@ -157,7 +157,7 @@ impl Firewalls {
                 }
             }
         }
-        match nft(&self.whole(&self.bridges, &self.guards)).await {
+        match nft(&self.full_ruleset(&self.bridges, &self.guards)).await {
             Ok(()) => self.is_made = true,
             Err(why) => {
                 tracing::error!(
@@ -247,7 +247,7 @@ async fn run(arguments: &[&str], input: &str) -> Result<Vec<u8>, String> {
         return Ok(ended.stdout);
     }
     let complaint = String::from_utf8_lossy(&ended.stderr);
-    let complaint: String = complaint.trim().chars().take(COMPLAINT_CHARS_MAX).collect();
+    let complaint: String = complaint.trim().chars().take(STDERR_CHARS_MAX).collect();
     Err(format!("nft: {}", complaint.replace('\n', "; ")))
 }
 

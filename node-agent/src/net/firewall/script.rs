@@ -28,7 +28,7 @@ const FLOW_TIME: &str = "3m";
 /// Minimum burst of a rate limit: a few large frames. The normal burst is an eighth of a second.
 const BURST_BYTES_MIN: u64 = 256 << 10;
 const BURST_PACKETS_MIN: u64 = 64;
-/// The kernel's type for it.
+/// The kernel stores the burst as a u32.
 const BURST_MAX: u64 = u32::MAX as u64;
 const IPV4: &str = "ip saddr . udp sport . ip daddr . udp dport";
 const IPV4_BACK: &str = "ip daddr . udp dport . ip saddr . udp sport";
@@ -45,7 +45,7 @@ pub struct DomainFirewall {
 }
 
 impl DomainFirewall {
-    /// Nothing is checked or limited.
+    /// Whether the firewall has no anti-spoofing, rules or rate limits.
     pub fn is_open(&self) -> bool {
         self.firewall.source_check() != SourceCheck::On
             && !has_rules(&self.firewall)
@@ -59,7 +59,7 @@ impl DomainFirewall {
 pub struct AllowedPort {
     /// TCP; otherwise UDP.
     pub is_tcp: bool,
-    /// The number.
+    /// The port number.
     pub port: u16,
 }
 
@@ -69,7 +69,7 @@ impl fmt::Display for AllowedPort {
     }
 }
 
-/// `udp/53`.
+/// Parses a protocol and port, such as `udp/53`.
 pub fn parse_allowed_port(text: &str) -> Result<AllowedPort, String> {
     let wrong = || "expected PROTOCOL/PORT, such as udp/53 or tcp/53".to_owned();
     let (protocol, port) = text.trim().split_once('/').ok_or_else(wrong)?;
@@ -82,7 +82,7 @@ pub fn parse_allowed_port(text: &str) -> Result<AllowedPort, String> {
     Ok(AllowedPort { is_tcp, port })
 }
 
-/// Both tables without any domain, in the place of what was there.
+/// A script that replaces both tables with their base rules, without any domains.
 pub(super) fn tables(
     bridges: &BTreeSet<String>,
     ports: &BTreeSet<AllowedPort>,
@@ -100,7 +100,7 @@ pub(super) fn tables(
         .collect();
     let mut text = String::new();
     for family in ["bridge", "inet"] {
-        // To delete a table that is not there would be an error.
+        // Declare the table first, since deleting a missing table is an error.
         let _ = write!(text, "table {family} drover\ndelete table {family} drover\n");
     }
     // Guests may reply to UDP packets from other nodes.
@@ -139,8 +139,8 @@ pub(super) fn tables(
 "
     );
     text.push_str(&add_hosts(hosts));
-    // Linux answers on each interface for all its addresses: one on another network is not for
-    // guests' networks.
+    // Linux accepts packets for any local address on any interface. Block guest networks from
+    // reaching the node's addresses on other networks.
     let others = match strict {
         true => {
             "    iifname @bridges fib daddr . iif type != { local, broadcast, multicast, anycast } counter drop\n"
@@ -196,7 +196,7 @@ fn add_hosts(hosts: &BTreeSet<IpAddr>) -> String {
     text
 }
 
-/// One more bridge on which domains are.
+/// A script that registers a guest bridge.
 pub(super) fn add_bridge(name: &str) -> String {
     format!("add element inet drover bridges {{ \"{name}\" }}\n")
 }
@@ -206,7 +206,7 @@ pub(super) fn counter_suffix(uid: &str) -> String {
     tap_name(uid, 0).trim_end_matches("-0").to_owned()
 }
 
-/// The chains of a domain's interfaces.
+/// A script that adds the chains of a domain's interfaces.
 pub(super) fn add(uid: &str, guard: &DomainFirewall) -> String {
     let mut text = String::new();
     let counters = counter_suffix(uid);
@@ -280,7 +280,7 @@ impl Interface<'_> {
         for chain in ["away", "toward"] {
             self.limits(text, chain);
         }
-        // The first packets of what is accepted.
+        // These chains track a flow when its first packet is accepted.
         for (chain, next, ipv4, ipv6) in
             [("opens", "away", IPV4, IPV6), ("opened", "toward", IPV4_BACK, IPV6_BACK)]
         {
@@ -362,7 +362,7 @@ add element bridge drover entering {{ \"{tap}\" : goto to-{tap} }}
         refuse(&format!("ip saddr != {{ {listed} }}"));
         refuse("ip saddr 0.0.0.0 udp dport != 67");
         refuse("ip saddr 0.0.0.0 meta l4proto != udp");
-        // A guest chooses its link-local addresses itself; the gateway's is not one of them.
+        // Guests may use any link-local address except the gateway's.
         let own: Vec<String> = ipv6.iter().map(ToString::to_string).collect();
         let listed = [&["::".to_owned(), "fe80::/10".to_owned()], &own[..]].concat().join(", ");
         refuse(&format!("ip6 saddr != {{ {listed} }}"));
@@ -392,7 +392,7 @@ add element bridge drover entering {{ \"{tap}\" : goto to-{tap} }}
         let (client, server) = if is_out { (68, 67) } else { (67, 68) };
         let (client6, server6) = if is_out { (546, 547) } else { (547, 546) };
         for passes in [
-            // Neighbours, answers to pings, errors; and what belongs to an open connection.
+            // Always allow neighbour discovery, echo replies, ICMP errors and established flows.
             "ether type { arp, 0x8035 }".to_owned(),
             "icmp type != echo-request".to_owned(),
             "icmpv6 type != echo-request".to_owned(),

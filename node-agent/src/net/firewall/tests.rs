@@ -94,10 +94,11 @@ impl End {
         self.0.write_all(&[&[0; 10], frame].concat()).unwrap();
     }
 
-    /// Whether exactly this frame comes. `mark` was sent after it, and comes in any case.
+    /// Whether this exact frame arrives. `mark` is a sentinel that was sent after it and always
+    /// arrives.
     fn gets(&mut self, frame: &[u8], mark: &[u8]) -> bool {
         let deadline = Instant::now() + Duration::from_secs(10);
-        // The kernel may leave out what fills a short frame up.
+        // The kernel may strip the padding of short frames.
         let bare = |frame: &[u8]| {
             let end = frame.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
             frame[..end].to_vec()
@@ -116,8 +117,8 @@ impl End {
     }
 }
 
-/// Waits until frames get through: the kernel may take its time after a tap was opened, although
-/// the port forwards.
+/// Waits until frames get through, which can take a while after a tap is opened, even in the
+/// forwarding state.
 fn wait_open(from: &mut End, to: &mut End, mac: [u8; 6]) {
     let deadline = Instant::now() + Duration::from_secs(10);
     let mut buffer = [0; 2048];
@@ -144,7 +145,7 @@ struct Net {
 }
 
 impl Net {
-    /// None where the kernel cannot be asked.
+    /// Returns `None` if the host cannot run the test.
     fn new() -> Option<Self> {
         if !own_network() {
             return None;
@@ -208,7 +209,7 @@ fn in_own_network(test: impl FnOnce(Net) + Send + 'static) {
 const TO_B: ([u8; 6], [u8; 6]) = (MAC_A, MAC_B);
 
 #[test]
-fn a_domain_speaks_only_with_its_own_addresses() {
+fn spoofed_source_addresses_are_dropped() {
     in_own_network(|mut net| {
         let own = ipv4(TO_B, (IP_A, IP_B), 6, &tcp((1000, 80), SYN));
         let other_mac =
@@ -222,7 +223,7 @@ fn a_domain_speaks_only_with_its_own_addresses() {
             // As a DHCP server.
             ipv4(TO_B, (IP_A, IP_B), 17, &udp((67, 68))),
             ipv4(TO_B, (Ipv4Addr::UNSPECIFIED, IP_B), 17, &udp((1, 2))),
-            // In a VLAN, and no IP at all.
+            // A VLAN-tagged frame and a non-IP frame.
             frame(MAC_B, MAC_A, 0x8100, &[0, 5, 8, 0]),
             frame(MAC_B, MAC_A, 0x88cc, &[1, 2, 3]),
             icmpv6("fe80::a", 134, "::"),
@@ -242,7 +243,7 @@ fn a_domain_speaks_only_with_its_own_addresses() {
             own,
             arp(MAC_A, MAC_A, IP_A),
             arp(MAC_A, MAC_A, Ipv4Addr::UNSPECIFIED),
-            // What the VMM announces after a migration.
+            // The RARP announcement that the VMM sends after a migration.
             [&frame([0xff; 6], MAC_A, 0x8035, &[0, 1, 8, 0])[..], &[7]].concat(),
             ipv4(TO_B, (Ipv4Addr::UNSPECIFIED, Ipv4Addr::BROADCAST), 17, &udp((68, 67))),
             icmpv6("fe80::a", 136, "fe80::a"),
@@ -251,7 +252,7 @@ fn a_domain_speaks_only_with_its_own_addresses() {
             assert!(net.passes(&frame), "its own: {frame:x?}");
         }
         assert_eq!(net.dropped(A).foreign, foreign.len() as u64);
-        // One that configures itself is held to its MAC address alone.
+        // Without assigned IP addresses, only the MAC address is enforced.
         net.apply(A, guard("52:54:00:00:00:0a", &[], checked()));
         assert!(!net.passes(&foreign[0]) && net.passes(&foreign[1]));
     });
@@ -274,7 +275,7 @@ fn rule(
 }
 
 #[test]
-fn what_no_rule_lets_in_stays_out_and_answers_come() {
+fn unmatched_traffic_is_dropped_but_replies_pass() {
     use FirewallAction::{Accept, Drop};
     use FirewallDirection::{Incoming, Outgoing};
     use FirewallProtocol::{Icmp, Tcp, Udp};
@@ -310,7 +311,7 @@ fn what_no_rule_lets_in_stays_out_and_answers_come() {
         ] {
             assert_eq!(net.passes(&frame), passes, "{frame:x?}");
         }
-        // B asks, and gets its answer; a mail it may not send.
+        // B receives replies to its own requests, but may not send mail.
         let from_b = |protocol, body: &[u8]| ipv4((MAC_B, MAC_A), (IP_B, IP_A), protocol, body);
         let answer = to_b(17, &udp((5000, 6000)));
         assert!(!net.passes(&answer));
@@ -328,7 +329,7 @@ fn what_no_rule_lets_in_stays_out_and_answers_come() {
 }
 
 #[test]
-fn a_limit_holds_and_counts() {
+fn rate_limits_are_enforced_and_drops_counted() {
     in_own_network(|mut net| {
         let firewall = Firewall { packets_per_second: 10, bits_per_second: 64_000, ..checked() };
         net.apply(A, guard("52:54:00:00:00:0a", &["10.0.0.10"], firewall));
@@ -341,7 +342,7 @@ fn a_limit_holds_and_counts() {
     });
 }
 
-/// Services of the host listen on all its addresses; a domain reaches none, the host reaches the
+/// A domain cannot reach host services that listen on all addresses, but the host can reach the
 /// domain.
 #[test]
 fn a_domain_reaches_no_port_of_the_host() {
@@ -369,7 +370,7 @@ fn a_domain_reaches_no_port_of_the_host() {
         let server = std::net::TcpListener::bind("0.0.0.0:7401").unwrap();
         server.set_nonblocking(true).unwrap();
         let hears = |index: usize| listeners[index].recv(&mut [0; 9]).is_ok();
-        // (Without a guard nothing marks the frames of B.)
+        // B has no firewall, so its frames are not marked.
         for (from, open) in [(false, true), (true, false)] {
             for host in [HOST, Ipv4Addr::new(192, 0, 2, 1)] {
                 let end = if from { &mut net.a } else { &mut net.b };
@@ -391,7 +392,7 @@ fn a_domain_reaches_no_port_of_the_host() {
             let is_answer = length > 44 && buffer[22..24] == [8, 0] && buffer[33] == 6;
             assert!(!is_answer, "the host answers: {:x?}", &buffer[10..length]);
         }
-        // The host asks the domain, and gets its answer.
+        // The host receives the domain's reply to its request.
         let asks = std::net::UdpSocket::bind("10.0.0.1:5353").unwrap();
         asks.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
         asks.send_to(b"x", "10.0.0.10:53").unwrap();
@@ -400,7 +401,7 @@ fn a_domain_reaches_no_port_of_the_host() {
     });
 }
 
-/// B is another host, with an address where domains are.
+/// B acts as another node with an address on the guest network.
 #[test]
 fn a_domain_reaches_no_port_of_another_host() {
     in_own_network(|mut net| {
@@ -434,9 +435,9 @@ fn a_domain_reaches_no_port_of_another_host() {
     });
 }
 
-/// The host's own firewall was restarted: all rules are gone, and come back.
+/// The rules are reinstalled after a restart of the host firewall flushes them.
 #[test]
-fn rules_that_were_flushed_come_back_and_go_with_their_domain() {
+fn rules_are_restored_after_a_flush_and_removed_with_their_domain() {
     in_own_network(|mut net| {
         net.apply(A, guard("52:54:00:00:00:0a", &["10.0.0.10"], checked()));
         let foreign = arp(MAC_A, MAC_A, HOST);
@@ -449,7 +450,7 @@ fn rules_that_were_flushed_come_back_and_go_with_their_domain() {
         net.apply(B, guard("52:54:00:00:00:0b", &["10.0.0.11"], checked()));
         assert!(!net.passes(&foreign), "made again with the next change");
 
-        // The agent starts again, and does not know yet who is here.
+        // A restarted agent has not yet received its assignments.
         let mut next = Firewalls::new("br0", &[], true);
         net.runtime.block_on(next.refresh());
         assert!(!net.passes(&foreign), "what an earlier process has made stays");

@@ -12,12 +12,12 @@ pub(in crate::storage) struct PoolStatus {
     /// The identity of a pool that several nodes share; empty for the node's own, and for a shared
     /// one that was never opened.
     pub(in crate::storage) shared_uid: String,
-    /// Other nodes may have created or deleted volumes in question since the last scan.
+    /// Other nodes may have created or deleted relevant volumes since the last scan.
     pub(in crate::storage) is_stale: bool,
 }
 
 impl PoolStatus {
-    /// Why an object that is not in the inventory may exist all the same.
+    /// The reason why the inventory may be incomplete, if any.
     pub(super) fn unsure(&self) -> Option<&'static str> {
         match &self.inventory {
             None => Some("its pool has not been scanned yet"),
@@ -27,7 +27,7 @@ impl PoolStatus {
     }
 
     /// Describes the mismatch if this is not the pool that the controller expects.
-    pub(super) fn is_another(&self, meant: &str) -> Option<String> {
+    pub(super) fn identity_mismatch(&self, meant: &str) -> Option<String> {
         let say = |uid: &str| match uid {
             "" => "a local pool".to_owned(),
             uid => format!("the shared pool {uid}"),

@@ -29,7 +29,7 @@ impl GroupState {
 }
 
 impl Planner<'_> {
-    /// Snapshots that should exist.
+    /// Plans and reports the desired snapshots.
     pub(super) fn wanted_snapshots(&mut self, wanted: &DesiredStorage) {
         for group in &wanted.snapshots {
             let parts = group.parts.iter().map(parse).collect::<Result<Vec<_>, _>>();
@@ -125,7 +125,7 @@ impl Planner<'_> {
                 return GroupState::creating(format!("waiting for volume {name}"));
             }
         }
-        // After a pause, as the guest's agent or a VMM was busy.
+        // Back off if the guest agent or the VMM was busy.
         if let Some(failure) = parts.iter().find_map(|part| self.facts.failures.get(&part.object()))
             && self.facts.now_ms < failure.retry_ms
         {
@@ -147,7 +147,7 @@ impl Planner<'_> {
             || taken.any(|other| other.volume_object() == volume || other.object() == part.object())
     }
 
-    /// A part that should be deleted.
+    /// Plans the deletion of a snapshot part.
     pub(super) fn garbage_snapshot(
         &mut self,
         wanted: &DesiredStorage,
@@ -185,7 +185,7 @@ impl Planner<'_> {
         self.reported.insert(object);
     }
 
-    /// Reports parts that exist and the controller has not mentioned.
+    /// Reports existing parts that are not in the desired state.
     pub(super) fn unmentioned_snapshots(&mut self, pool: &str, seen: &PoolStatus) {
         for info in seen.inventory.iter().flat_map(|inventory| inventory.snapshots.values()) {
             let object = StorageObject { pool: pool.to_owned(), id: ObjectId::Snapshot(info.id) };

@@ -136,7 +136,7 @@ fn fetch() -> StorageWork {
     StorageWork::Fetch { sources: vec!["10.0.0.1:7401".into()], bytes: MIB }
 }
 
-/// What the row shows; the pool and the wanted volume; the work that begins, and what is reported.
+/// A test case: description, pool and desired volume, then the expected work, state and reason.
 type Row = (&'static str, World, WantedVolume, Option<StorageWork>, VolumeState, &'static str);
 
 /// The work that begins, and the state and reason of the first volume.
@@ -316,18 +316,18 @@ fn only_garbage_is_deleted_and_nothing_that_is_needed() {
     );
     assert_eq!(plan.volumes.len(), 2, "it is there until it is gone");
 
-    // Wanted after all, or an assigned domain's: stays.
+    // A volume is kept if it is also desired or belongs to an assigned domain.
     let wanted = DesiredStorage { garbage: all.clone(), ..want(vec![blank(1)]) };
     assert_eq!(world().plan(wanted).begin, [(image_object(7), StorageWork::Delete)]);
     let used = [(uid(1), VolumeUser::default())].into();
     let wanted = DesiredStorage { garbage: all.clone(), used, ..want(vec![]) };
     assert_eq!(world().plan(wanted).begin, [(image_object(7), StorageWork::Delete)]);
-    // A volume is still to be made of it.
+    // An image is kept while a pending volume needs it.
     let wanted = DesiredStorage { garbage: all, ..want(vec![from_image(3, 7)]) };
     let begin = world().plan(wanted).begin;
     assert!(!begin.contains(&(image_object(7), StorageWork::Delete)), "{begin:?}");
 
-    // An image goes from every pool, where none is named; one that cannot be read may still have
+    // If no pool is given, the image is deleted from all pools. An unreadable pool may still hold
     // it.
     let mut two = world();
     let other = World::with(&[], &[7]).pools.remove("main").unwrap();
@@ -342,15 +342,15 @@ fn only_garbage_is_deleted_and_nothing_that_is_needed() {
     let digest = image_id(7).to_string();
     assert!(plan.images.iter().any(|image| image.pool == "main" && image.digest == digest));
 
-    // One that is open is tried later.
+    // Deletion of an open volume is retried later.
     let open = world().failed(volume_object(1), 3, NOW + 2000);
     let plan = open.plan(DesiredStorage { garbage: vec![garbage_volume(1)], ..want(vec![]) });
     assert_eq!((plan.begin, plan.wake_ms), (vec![], Some(NOW + 2000)));
     assert_eq!(plan.volumes[0].state_reason, "deletion failed: why");
 }
 
-/// A copy keeps its source locked, so that it is cancelled when it is not wanted any more. Until it
-/// has ended the volume is reported, so that the controller keeps it as garbage.
+/// An unneeded copy is cancelled, because it locks its source. The volume is reported until the
+/// copy stops, so that the controller keeps listing it as garbage.
 #[test]
 fn a_copy_that_is_not_wanted_is_cancelled() {
     let work = StorageWork::Copy { source: "10.0.0.1:7401".into(), bytes: MIB };
@@ -367,9 +367,9 @@ fn a_copy_that_is_not_wanted_is_cancelled() {
     assert_eq!(plan.volumes.len(), 1);
 }
 
-/// The controller takes what is missing from a report for deleted.
+/// The controller treats unreported objects as deleted.
 #[test]
-fn what_lies_in_a_pool_that_cannot_be_read_is_still_reported() {
+fn objects_in_an_unreadable_pool_are_still_reported() {
     for inventory in [true, false] {
         let world = World::with(&[1], &[7]).unreadable(inventory);
         let garbage = vec![garbage_volume(1), garbage_image(7)];
@@ -383,7 +383,7 @@ fn what_lies_in_a_pool_that_cannot_be_read_is_still_reported() {
 }
 
 #[test]
-fn pauses_after_failures_grow_up_to_a_bound() {
+fn retry_backoff_grows_up_to_a_limit() {
     let mut failure = WorkFailure::again(None, "why".into(), NOW);
     let mut pauses = vec![failure.retry_ms - NOW];
     for _ in 0..40 {
@@ -392,7 +392,7 @@ fn pauses_after_failures_grow_up_to_a_bound() {
     }
     assert_eq!(pauses[..4], [1000, 2000, 4000, 8000]);
     assert_eq!((pauses[40], failure.count), (RETRY_MS_MAX, 41));
-    // A source without capacity does not count as a failure, however often.
+    // A busy source never counts as a failure.
     let mut running = WorkFailure::not_yet(None, "running".into(), NOW);
     for _ in 0..2 * TRIES_MAX {
         running = WorkFailure::not_yet(Some(&running), "running".into(), NOW);

@@ -24,7 +24,7 @@ fn states(plan: &Plan) -> Vec<(String, VolumeState)> {
     plan.volumes.iter().map(|said| (said.uid.clone(), said.state())).collect()
 }
 
-/// Every node sees every file in the pool, and reports those that the controller has named to it.
+/// Every node sees all files in the pool, but reports only those in its desired state.
 #[test]
 fn a_node_reports_only_what_the_controller_has_named() {
     let world = shared(&[1, 2, 3], false);
@@ -54,7 +54,7 @@ fn nothing_is_reported_as_missing_before_another_scan() {
     assert_eq!(states(&plan), [(uid(1), VolumeState::Failed)], "and the other is gone");
 }
 
-/// The id may stand for another pool than the controller means.
+/// The pool id may refer to a different pool than the controller expects.
 #[test]
 fn in_another_pool_nothing_is_created_or_deleted() {
     let own = |volume: WantedVolume| WantedVolume { shared_uid: String::new(), ..volume };
@@ -87,7 +87,7 @@ fn in_another_pool_nothing_is_created_or_deleted() {
 }
 
 #[test]
-fn an_object_that_is_named_anew_needs_another_scan() {
+fn a_newly_listed_object_requires_a_rescan() {
     let before = want(vec![there(1)]);
     assert!(!before.names_more(&before, "main"));
     assert!(want(vec![there(1), there(2)]).names_more(&before, "main"));

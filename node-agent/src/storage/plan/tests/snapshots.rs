@@ -13,7 +13,7 @@ fn part_object(n: u8) -> StorageObject {
     StorageObject { pool: "main".into(), id: ObjectId::Snapshot(part_id(n)) }
 }
 
-/// Of volumes 1 and 2.
+/// A snapshot of volumes 1 and 2.
 fn snapshot() -> WantedSnapshot {
     let part =
         |n: u8| WantedSnapshotPart { uid: uid(0x10 + n), volume_uid: uid(n), pool: "main".into() };
@@ -68,8 +68,8 @@ impl World {
     }
 }
 
-/// What the row shows; which snapshots exist and are wanted; what is begun, whether it is taken,
-/// and what is reported of both parts.
+/// A test case: description, existing and desired snapshots, then the expected work, whether a
+/// snapshot is taken, and the report of both parts.
 type Row = (
     &'static str,
     World,
@@ -218,7 +218,7 @@ fn snapshots_are_taken_whole_or_not_at_all() {
     }
 }
 
-/// Two snapshots of the same volumes take turns.
+/// Snapshots of the same volumes are serialised.
 #[test]
 fn a_volume_is_in_one_snapshot_at_a_time() {
     let mut other = snapshot();
@@ -229,7 +229,7 @@ fn a_volume_is_in_one_snapshot_at_a_time() {
     assert_eq!((plan.snapshots_to_take, plan.snapshots.len()), (vec![take()], 4));
     let reason = format!("waiting for volume {}", volume_id(1));
     assert_eq!(plan.snapshots[2].state_reason, reason);
-    // Nor does one grow that is in one.
+    // A volume is not grown while it is being snapshotted.
     let larger = WantedVolume { size_bytes: 2 * MIB, ..blank(1) };
     let taken = World::parts(&[]).running(volume_object(1), StorageWork::TakeSnapshot, 0, 0);
     let plan = taken.plan(want(vec![larger]));
@@ -262,9 +262,9 @@ fn only_parts_that_nobody_needs_are_removed() {
     let plan = World::parts(&[1, 2]).plan(garbage());
     assert_eq!(plan.begin, [delete(1), delete(2)]);
     assert_eq!(plan.snapshots.len(), 2, "they are there until they are gone");
-    // Its volume is not in its way.
+    // A part can be deleted independently of its volume.
     assert_eq!(World::parts(&[1, 2]).without_volume(1).plan(garbage()).begin.len(), 2);
-    // Nor does it keep its volume.
+    // A volume can be deleted while its snapshot exists.
     let volume = DesiredStorage { garbage: vec![garbage_volume(1)], ..want(vec![]) };
     assert_eq!(World::parts(&[1]).plan(volume).begin, [(volume_object(1), StorageWork::Delete)]);
 
@@ -274,7 +274,7 @@ fn only_parts_that_nobody_needs_are_removed() {
     let begin = World::parts(&[1, 2]).plan(source).begin;
     assert!(begin.contains(&delete(2)) && !begin.contains(&delete(1)), "{begin:?}");
 
-    // What is being taken may be there any moment; what cannot be read may be, too.
+    // Parts that are being taken or are in an unreadable pool may exist, so they are reported.
     let taking = World::parts(&[]).running(part_object(1), StorageWork::TakeSnapshot, 0, 0);
     let plan = taking.plan(garbage());
     assert_eq!((plan.begin, plan.snapshots.len()), (vec![], 1));
@@ -283,7 +283,7 @@ fn only_parts_that_nobody_needs_are_removed() {
         assert_eq!((plan.begin, plan.snapshots.len()), (vec![], 3));
         assert_eq!(plan.snapshots[0].state(), SnapshotState::Failed);
     }
-    // One that is read.
+    // Deletion fails while the part is being read.
     let plan = World::parts(&[1]).failed(part_object(1), 0, NOW + 2000).plan(garbage());
     assert_eq!(plan.snapshots[0].state_reason, "deletion failed: why");
 }
