@@ -11,9 +11,9 @@ use crate::out::human::short;
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[repr(u8)]
 pub(crate) enum Exit {
-    /// Done.
+    /// Success.
     Ok = 0,
-    /// An error that has no code of its own.
+    /// Any other error.
     Error = 1,
     /// Invalid usage or argument.
     Usage = 2,
@@ -38,22 +38,22 @@ pub(crate) enum Exit {
 /// A command failure.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
-    /// A controller refused.
+    /// A controller rejected the request.
     #[error("{}", status_lines(.0))]
     Refused(Box<Status>),
-    /// No member answered, or none knew a leader.
+    /// No controller responded, or none had a leader.
     #[error("no controller is available: {reason}")]
     Unavailable {
-        /// The address of the member that was asked last, and why it could not answer.
+        /// The last controller tried, and its error.
         reason: String,
     },
-    /// The member asked for the cluster's status knows no leader.
+    /// The controller queried for the cluster status has no leader.
     #[error("controller {0} has no leader: changes are rejected until quorum is restored")]
     NoLeader(u64),
     /// An operation failed or was cancelled.
     #[error("{}", operation_line(.0))]
     Failed(Box<Operation>),
-    /// A drain or a balance left domains where they were, or a plan would.
+    /// A drain or balance left domains unmigrated, or its plan has blockers.
     #[error("{0}")]
     Left(String),
     /// `--timeout` passed during a wait.
@@ -66,7 +66,7 @@ pub(crate) enum Error {
         /// As in [`Error::Interrupted`].
         cancellable: bool,
     },
-    /// `--timeout` passed while following something that has no end of its own.
+    /// `--timeout` expired while following an open-ended stream.
     #[error("timeout: stopped after {0}")]
     TimeoutFollowing(String),
     /// Ctrl-C during a wait.
@@ -78,10 +78,10 @@ pub(crate) enum Error {
         /// field.
         cancellable: bool,
     },
-    /// A conflict that only the command can see.
+    /// A conflict detected by the client.
     #[error("{0}")]
     Conflict(String),
-    /// An argument that cannot be used, found before anything was sent.
+    /// An invalid argument, detected before any request was sent.
     #[error("{0}")]
     Usage(String),
     /// An import was aborted and its data discarded.
@@ -106,10 +106,10 @@ pub(crate) enum Error {
     /// The number of failed `vpsctl doctor` checks, as text.
     #[error("{0} failed")]
     Unhealthy(String),
-    /// A failure of this machine: its terminal, its files.
+    /// A local failure, such as a terminal or file error.
     #[error("{0}")]
     Local(String),
-    /// The reader of stdout has closed it, as `head` does: no failure, and nothing is printed.
+    /// Stdout was closed by its reader, such as `head`. The command exits silently with status 0.
     #[error("stdout is closed")]
     PipeClosed,
 }
@@ -131,7 +131,7 @@ pub(crate) enum ImportAbortCause {
 /// The cause of aborted client-side work.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AbortCause {
-    /// Ctrl-C, or a signal that ends processes.
+    /// Ctrl-C or a termination signal.
     #[error("was interrupted")]
     Interrupted,
     /// `--timeout` expired, or the controller stopped responding.
@@ -241,7 +241,7 @@ fn operation_exit(operation: &Operation) -> Exit {
     }
 }
 
-/// One line for each field that is wrong; the message where the details name none.
+/// One line per invalid field, or the status message if no field is named.
 fn status_lines(status: &Status) -> String {
     let fields = status.get_details_bad_request().map(|b| b.field_violations).unwrap_or_default();
     let lines: Vec<_> = fields
@@ -321,7 +321,7 @@ mod tests {
         assert_eq!(Error::from(Status::not_found("nodes/x: none")).to_string(), "nodes/x: none");
     }
 
-    /// Each kind of refusal has its own exit code; NO_ROOM wins over the status's code.
+    /// Each kind of error has its own exit code. `NO_ROOM` takes precedence over the gRPC code.
     #[test]
     fn exit_codes() {
         let exit = |code| Error::from(Status::new(code, "x")).exit();

@@ -41,7 +41,7 @@ pub(crate) struct Login {
     pub(crate) ca: String,
 }
 
-/// A token, as the header of a call.
+/// Adds a bearer token to each call.
 #[derive(Clone)]
 pub(crate) struct Credentials(Option<MetadataValue<Ascii>>);
 
@@ -56,7 +56,7 @@ impl Interceptor for Credentials {
 }
 
 impl Credentials {
-    /// None, for calls that need no token.
+    /// Creates credentials. Pass `None` for calls that need no token.
     pub(crate) fn new(token: Option<&str>) -> Result<Self, Error> {
         let header = |token: &str| {
             let mut value = MetadataValue::try_from(format!("Bearer {token}"))
@@ -69,7 +69,7 @@ impl Credentials {
     }
 }
 
-/// `$XDG_CONFIG_HOME/drover`, or that below `~/.config`.
+/// `$XDG_CONFIG_HOME/drover`, or `~/.config/drover`.
 fn directory() -> Option<PathBuf> {
     let named = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let home = || named("HOME").map(|home| home.join(".config"));
@@ -96,11 +96,11 @@ fn no_login(context: &str) -> Error {
     ))
 }
 
-/// The servers, the token and, if it was kept, the root certificate of this call of `vpsctl`.
-/// `given` are the servers of the command line.
+/// Resolves the servers, the token and the saved CA certificate, if any. `given` are the servers
+/// from the command line.
 ///
 /// # Errors
-/// A file cannot be read, or holds no token.
+/// A file cannot be read, or contains no token.
 pub(crate) fn find(
     context: &str,
     given: &[String],
@@ -121,8 +121,8 @@ pub(crate) fn find(
     Ok((servers, Credentials::new(token.as_deref())?, ca))
 }
 
-/// The servers to log in at: those of the command line, or those of the last login if it can be
-/// read.
+/// The servers for `vpsctl login`: from the command line, or else from the saved login if it is
+/// readable.
 pub(crate) fn servers_to_log_in(
     context: &str,
     given: &[String],
@@ -148,7 +148,7 @@ fn environment() -> Result<Option<String>, Error> {
         .map_err(|why| Error::Usage(format!("DROVER_TOKEN_FILE {why}")))
 }
 
-/// The token in a file, with blanks and line ends around it.
+/// Reads a token from a file, ignoring surrounding whitespace.
 pub(crate) fn read_token(file: &Path) -> Result<String, String> {
     if file.try_exists().is_ok_and(|exists| !exists) {
         // The value may be the token itself, so it is not printed.
@@ -172,7 +172,7 @@ pub(crate) fn check(text: &str) -> Result<String, String> {
     }
 }
 
-/// The certificates in a file, as they are.
+/// Reads a PEM file that must contain at least one certificate.
 pub(crate) fn read_certificate(file: &Path) -> Result<String, String> {
     let text = read(file).map_err(|error| error.to_string())?;
     match text.contains(CERTIFICATE) {
@@ -222,7 +222,7 @@ impl Login {
         }
     }
 
-    /// Whether the token was given for all of these servers.
+    /// Whether the login was saved for all of these servers.
     fn is_for(&self, servers: &[String]) -> bool {
         servers.iter().all(|server| self.servers.contains(server))
     }
@@ -236,7 +236,7 @@ impl Login {
         Ok(path)
     }
 
-    /// Removes it; false when there is none.
+    /// Removes the saved login. Returns false if there was none.
     pub(crate) fn remove(context: &str) -> Result<bool, Error> {
         let Some(path) = Self::path(context) else { return Ok(false) };
         match std::fs::remove_file(&path) {
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kept_token_goes_to_its_own_servers_alone() {
+    fn a_saved_token_is_sent_only_to_its_servers() {
         let servers = |all: &[&str]| all.iter().map(|s| (*s).to_owned()).collect::<Vec<_>>();
         let login = Login { servers: servers(&["a:1", "b:1"]), ..Login::default() };
         assert!(login.is_for(&servers(&["b:1"])));

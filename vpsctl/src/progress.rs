@@ -58,7 +58,7 @@ impl Progress {
 }
 
 /// The current step of the operation, with a migration's numbers.
-fn now_doing(operation: &Operation) -> String {
+fn current_step(operation: &Operation) -> String {
     let mut text = operation.status_message.clone();
     if let Some(report) = &operation.migration {
         let numbers = migration_numbers(report);
@@ -97,7 +97,7 @@ fn move_text(planned: &PlannedMove) -> String {
     match planned.state() {
         MoveState::Planned | MoveState::Unspecified => format!("waiting to move {from} -> {to}"),
         MoveState::Moving => format!("moving {from} -> {to}"),
-        // A stopped domain moves without a migration.
+        // An offline migration has no timings.
         MoveState::Moved if planned.total_us == 0 => format!("moved {from} -> {to}"),
         MoveState::Moved => format!(
             "moved {from} -> {to} in {}, downtime {}",
@@ -167,7 +167,7 @@ impl Lines {
     }
 }
 
-/// The bars on the terminal; gone when dropped.
+/// Terminal progress bars, cleared on drop.
 #[derive(Default)]
 pub(crate) struct Bars {
     group: MultiProgress,
@@ -194,7 +194,7 @@ impl Bars {
         });
         whole.set_prefix(operation_title(operation));
         whole.set_position(u64::from(operation.progress_percent));
-        whole.set_message(now_doing(operation));
+        whole.set_message(current_step(operation));
         let width = operation.moves.iter().map(|m| short(&m.domain).chars().count()).max();
         for planned in &operation.moves {
             let bar = self.moves.entry(planned.domain.clone()).or_insert_with(|| {
@@ -273,7 +273,7 @@ mod tests {
 
     /// A log gets each step of each domain once, not each percent.
     #[test]
-    fn lines_are_steps() {
+    fn each_step_is_printed_once() {
         let (mut lines, now) = (Lines::default(), Instant::now());
         assert_eq!(
             lines.changes(&drain(MoveState::Moving, 1), now),

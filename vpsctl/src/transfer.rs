@@ -48,7 +48,7 @@ impl Transfer {
         }
     }
 
-    /// The line that is due now; none on a terminal.
+    /// Updates the display and returns a line if one is due. Always `None` on a terminal.
     fn show(&mut self, done: u64, total: u64, now: Instant) -> Option<String> {
         let text = text(done, total, now.duration_since(self.began), self.at_end);
         let is_complete = total > 0 && done >= total;
@@ -86,14 +86,14 @@ fn percent(done: u64, total: u64) -> Option<u64> {
     Some(u64::try_from(percent).unwrap_or(100).min(100))
 }
 
-/// `512 MiB of 3 GiB, 100 MiB/s`; what remains to be done once all is read.
+/// Formats progress as `512 MiB of 3 GiB, 100 MiB/s`. Once complete, `at_end` replaces the rate.
 fn text(done: u64, total: u64, elapsed: Duration, at_end: &str) -> String {
     let of = if total > 0 { format!(" of {}", format_size(total)) } else { String::new() };
     if total > 0 && done >= total {
         return format!("{}{of} {at_end}", format_size(done));
     }
     let seconds = elapsed.as_secs_f64();
-    // In the first moment a rate means nothing.
+    // The rate is unreliable during the first second.
     let rate = if seconds < 1.0 {
         String::new()
     } else {

@@ -20,7 +20,7 @@ use crate::{
     progress::Progress,
 };
 
-/// Between two attempts to watch, so that a member that ends each watch at once is not hammered.
+/// Delay before reopening a watch, to avoid a busy loop if a controller keeps closing it.
 const REOPEN_PAUSE: Duration = Duration::from_millis(300);
 
 /// Whether an operation has ended.
@@ -29,8 +29,8 @@ pub(crate) fn is_done(operation: &Operation) -> bool {
     matches!(operation.state(), Succeeded | Failed | Cancelled)
 }
 
-/// Prints the name of an operation that was accepted, with `--detach`; otherwise waits for its end,
-/// and returns it as it ended.
+/// With `--detach`, prints the accepted operation's name. Otherwise waits for the operation and
+/// returns its final state.
 pub(crate) async fn accepted(
     cluster: &Cluster,
     operation: Operation,
@@ -48,16 +48,16 @@ pub(crate) async fn accepted(
     finished(cluster, operation).await.map(Some)
 }
 
-/// Waits until the operation has ended, and returns it as it ended.
+/// Waits for the operation and returns its final state.
 ///
 /// # Errors
-/// `Interrupted` at Ctrl-C and `Timeout` at `--timeout`; the operation continues in both cases.
+/// `Interrupted` on Ctrl-C and `Timeout` on `--timeout`; the operation continues in both cases.
 pub(crate) async fn finished(cluster: &Cluster, operation: Operation) -> Result<Operation, Error> {
     if is_done(&operation) {
         return Ok(operation);
     }
     let name = operation.name.clone();
-    // Before progress is shown: Ctrl-C may come from then on.
+    // Install the handler before showing progress, since the user may then press Ctrl-C.
     let mut interrupt = interrupts()?;
     let started = tokio::time::Instant::now();
     let mut progress = Progress::new();

@@ -22,7 +22,7 @@ use common::{Ended, WAIT_MAX, run, signal};
 
 const NOBODY: &str = "6f1c7b0e-8f3c-4c59-9d5e-0d6a3f0c1f1a";
 
-/// A cluster of one; ended when dropped.
+/// A single-member cluster, stopped on drop.
 struct Controller {
     child: Child,
     address: String,
@@ -42,13 +42,13 @@ impl Controller {
         started
     }
 
-    /// Member 1 of a cluster with these others.
+    /// Starts member 1 of a cluster with the given peers.
     fn spawn(others: &[&str]) -> Self {
         let others: Vec<_> = others.iter().flat_map(|other| ["--member", other]).collect();
         Self::spawn_with(&others)
     }
 
-    /// With more flags.
+    /// Starts a controller with extra flags.
     fn spawn_with(flags: &[&str]) -> Self {
         let address = address::reserve().to_string();
         let data = tempfile::tempdir().unwrap();
@@ -93,7 +93,7 @@ impl Drop for Controller {
 const CREATE: [&str; 7] =
     ["domain", "create", "web1", "--memory=128MiB", "--kernel=/boot/vmlinuz", "--vcpus=1", "--net"];
 
-/// What a new cluster shows, to people and to programs.
+/// Checks the text and JSON output of a new cluster.
 #[test]
 fn an_empty_cluster_answers_everything() {
     let cluster = Controller::start();
@@ -137,9 +137,9 @@ fn an_empty_cluster_answers_everything() {
     }
 }
 
-/// What does not exist is exit code 3, whatever one wants of it, and is named.
+/// Every command on a missing resource names it and exits with status 3.
 #[test]
-fn what_does_not_exist_is_not_found() {
+fn missing_resources_are_not_found() {
     let cluster = Controller::start();
     for args in [
         ["node", "show", "nope"],
@@ -188,9 +188,9 @@ fn what_does_not_exist_is_not_found() {
     cluster.run(&with_node).says(3, "nodes/nope");
 }
 
-/// Bad input is exit code 2 and one line that names the flag or the field, and what is accepted;
-/// nothing is done. vpsctl refuses what is wrong by itself, the controller what does not fit the
-/// rest.
+/// Invalid input changes nothing and exits with status 2, with one line that names the flag or
+/// field and the accepted values. vpsctl validates individual values, and the controller checks
+/// their consistency.
 #[test]
 fn bad_input_is_named_and_changes_nothing() {
     let cluster = Controller::start();
@@ -215,13 +215,13 @@ fn bad_input_is_named_and_changes_nothing() {
     }
 }
 
-/// `--net` may be given again; any other flag replaces the one that would be accepted.
+/// Whether one flag overrides the other. `--net` is repeatable, so it never does.
 fn same_flag(a: &str, b: &str) -> bool {
     let name = |flag: &str| flag.split('=').next().unwrap().to_owned();
     name(a) == name(b) && name(a) != "--net"
 }
 
-/// A network from its creation to its end, and what it may not be.
+/// Covers a network's lifecycle and its validation.
 #[test]
 fn a_network_is_checked_created_and_deleted() {
     let cluster = Controller::start();
@@ -253,9 +253,9 @@ fn a_network_is_checked_created_and_deleted() {
     cluster.run(&["network", "show", "lan"]).says(3, "error: networks/lan does not exist");
 }
 
-/// Members, the controllers' backup, the policy: what one controller alone can show.
+/// Covers the member, backup and policy commands as far as a single controller allows.
 #[test]
-fn a_cluster_is_run_by_its_commands() {
+fn cluster_administration_commands_work() {
     let cluster = Controller::start();
     let members = cluster.run(&["cluster", "member", "list", "-o=json"]).json();
     assert_eq!((&members[0]["role"], &members[0]["reachable"]), (&"leader".into(), &true.into()));
@@ -296,7 +296,7 @@ fn a_cluster_is_run_by_its_commands() {
 
 /// Client-side validation also exits with status 2, without an API call.
 #[test]
-fn wrong_usage_asks_nobody() {
+fn usage_errors_make_no_api_call() {
     let nobody = "127.0.0.1:1";
     for (args, expected) in [
         (&["domain", "show", "a/b"][..], "'a/b' for '<DOMAIN>': contains an unexpected slash"),
@@ -328,7 +328,7 @@ fn wrong_usage_asks_nobody() {
 
 /// Insufficient capacity exits with status 5 and creates nothing.
 #[test]
-fn no_room_is_said_before_anything_is_done() {
+fn insufficient_capacity_creates_nothing() {
     let cluster = Controller::start();
     let dry_run = [&CREATE[..], &["--dry-run"]].concat();
     let detached = [&CREATE[..], &["--detach"]].concat();
@@ -340,9 +340,9 @@ fn no_room_is_said_before_anything_is_done() {
     }
 }
 
-/// A member that is not there is passed over; when none is, exit code 8 within the timeout.
+/// An unreachable controller is skipped. If all are, vpsctl exits with status 8 within the timeout.
 #[test]
-fn the_next_member_is_asked() {
+fn calls_fail_over_to_the_next_controller() {
     let cluster = Controller::start();
     let servers = format!("127.0.0.1:1,{}", cluster.address);
     let ended = run(&servers, &["node", "list", "-o", "json"]);
@@ -352,7 +352,7 @@ fn the_next_member_is_asked() {
         .says(8, "hint: specify the controllers with --server");
 }
 
-/// One of three alone knows no leader: its status can be read, and is exit code 8.
+/// A lone member of three has no leader. Its status is printed, with exit status 8.
 #[test]
 fn without_a_leader_the_status_can_still_be_read() {
     let alone = Controller::spawn(&["2=127.0.0.1:1", "3=127.0.0.1:2"]);
@@ -368,7 +368,7 @@ fn without_a_leader_the_status_can_still_be_read() {
     alone.run(&["--timeout=2s", "node", "list"]).says(8, "error: no controller is available");
 }
 
-/// A reader that goes away (`| head`) is no error.
+/// A reader that exits early (`| head`) is not an error.
 #[test]
 fn a_closed_pipe_is_no_error() {
     let cluster = Controller::start();

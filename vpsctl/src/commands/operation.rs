@@ -49,7 +49,7 @@ pub(super) async fn run(context: &Context, command: OperationCommand) -> Result<
     }
 }
 
-/// Prints an operation that has ended; one that did not succeed is the command's error.
+/// Prints a finished operation, and returns an error unless it succeeded.
 pub(super) fn ended(context: &Context, operation: Operation) -> Result<(), Error> {
     match operation.kind() {
         OperationKind::DrainNode | OperationKind::BalanceCluster => {

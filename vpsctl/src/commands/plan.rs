@@ -18,7 +18,7 @@ pub(super) async fn run(context: &Context, command: PlanCommand) -> Result<(), E
     };
     let plan = match command {
         PlanCommand::Create(args) => {
-            let plan = Some(changed(Plan { vcpus: 1, ..Plan::default() }, *args));
+            let plan = Some(apply_flags(Plan { vcpus: 1, ..Plan::default() }, *args));
             call!(
                 context,
                 PlanServiceClient::create_plan,
@@ -29,7 +29,7 @@ pub(super) async fn run(context: &Context, command: PlanCommand) -> Result<(), E
             let held = get(args.name.plan.clone(), 0).await?;
             let request = UpdatePlanRequest {
                 etag: held.etag.clone(),
-                plan: Some(changed(held, *args)),
+                plan: Some(apply_flags(held, *args)),
                 request_id: request_id(),
             };
             call!(context, PlanServiceClient::update_plan, request)?
@@ -58,7 +58,7 @@ pub(super) async fn run(context: &Context, command: PlanCommand) -> Result<(), E
 }
 
 /// Applies the flags to the plan.
-fn changed(mut plan: Plan, mut args: PlanArgs) -> Plan {
+fn apply_flags(mut plan: Plan, mut args: PlanArgs) -> Plan {
     plan.metadata.extend(args.metadata);
     args.threshold.sort_by_key(|threshold| threshold.percent);
     Plan {

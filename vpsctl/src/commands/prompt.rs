@@ -79,30 +79,29 @@ pub(crate) async fn new_password() -> Result<String, Error> {
             .take(INPUT_BYTES_MAX)
             .read_to_end(&mut bytes)
             .map_err(|e| Error::Local(format!("stdin: {e}")))?;
-        return checked(&bytes);
+        return parse_password(&bytes);
     }
     let mut interrupt = interrupts()?;
     let hidden = EchoGuard::enter()?;
     eprintln!("The password is not shown as you type.");
-    let first = typed("New password: ", &mut interrupt).await?;
-    let again = typed("Retype new password: ", &mut interrupt).await?;
+    let first = read_terminal_line("New password: ", &mut interrupt).await?;
+    let again = read_terminal_line("Retype new password: ", &mut interrupt).await?;
     drop(hidden);
     if first != again {
         return Err(Error::Usage("password: the entries do not match; try again".to_owned()));
     }
-    checked(&first)
+    parse_password(&first)
 }
 
-/// One line of the terminal that is not shown while it is typed.
+/// Reads one line from the terminal without echo.
 pub(crate) async fn read_secret(prompt: &str) -> Result<Vec<u8>, Error> {
     let mut interrupt = interrupts()?;
     let _hidden = EchoGuard::enter()?;
-    typed(prompt, &mut interrupt).await
+    read_terminal_line(prompt, &mut interrupt).await
 }
 
-/// One line of the terminal. A thread of its own reads it, which ends with the process: a read of
-/// the terminal cannot be cancelled.
-async fn typed(
+/// Reads one line from the terminal on a detached thread, because the read cannot be cancelled.
+async fn read_terminal_line(
     prompt: &str,
     interrupt: &mut tokio::signal::unix::Signal,
 ) -> Result<Vec<u8>, Error> {
@@ -132,7 +131,7 @@ async fn typed(
 
 /// Reads one line, in UTF-8 or, with a byte-order mark, in UTF-16. An error never repeats the
 /// password.
-fn checked(bytes: &[u8]) -> Result<String, Error> {
+fn parse_password(bytes: &[u8]) -> Result<String, Error> {
     let refused = |why: &str| Err(Error::Usage(format!("password: {why}")));
     let Some(text) = decode_text(bytes) else {
         return refused("is not valid UTF-8");
@@ -176,16 +175,16 @@ impl Drop for EchoGuard {
 mod tests {
     use super::*;
 
-    /// One line, however an editor or a shell saved it; a refusal never repeats it.
+    /// A single line is accepted in any common encoding, and errors never include it.
     #[test]
     fn a_password_is_one_line() {
         let utf16: Vec<u8> =
             "\u{feff}größe\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
-        assert_eq!(checked(&utf16).unwrap(), "größe");
+        assert_eq!(parse_password(&utf16).unwrap(), "größe");
         for ok in ["secret", "secret\n", "secret\r\n", "\u{feff}secret\r\n"] {
-            assert_eq!(checked(ok.as_bytes()).unwrap(), "secret");
+            assert_eq!(parse_password(ok.as_bytes()).unwrap(), "secret");
         }
-        assert_eq!(checked(&[b'a'; 1024]).unwrap().len(), 1024);
+        assert_eq!(parse_password(&[b'a'; 1024]).unwrap().len(), 1024);
         for (bad, expected) in [
             (&b""[..], "password: is empty"),
             (b"\n", "password: is empty"),
@@ -194,7 +193,7 @@ mod tests {
             (b"secret\0", "password: has a control character; accepted: 1 to 1024 bytes"),
             (&[b'a'; 1025], "password: has 1025 bytes; accepted: 1 to 1024 bytes"),
         ] {
-            let error = checked(bad).unwrap_err().to_string();
+            let error = parse_password(bad).unwrap_err().to_string();
             assert!(error.starts_with(expected) && !error.contains("secret"), "{error}");
         }
     }

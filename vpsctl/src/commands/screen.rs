@@ -128,7 +128,7 @@ impl Output for ScreenSender {
 }
 
 impl Screen {
-    /// `again`: for a viewer that was connected before.
+    /// Opens the stream and performs the handshake. `again` is set when reconnecting.
     async fn attach(context: &Context, name: &str, again: bool) -> Result<Self, Error> {
         let (mut output, mut input) = open(context, name, again).await?;
         let init = handshake::connect(&mut bytes(&mut output), &mut input).await.map_err(broken)?;
@@ -179,7 +179,7 @@ async fn without_screen(context: &Context, name: &str, error: Error) -> Error {
     }
 }
 
-/// The bytes of a stream, without the ends of its messages.
+/// Adapts a message stream to a byte stream.
 fn bytes(output: &mut Streaming<ScreenOutput>) -> impl AsyncRead + Unpin {
     StreamReader::new(output.map_ok(|output| output.data).map_err(io::Error::other))
 }
@@ -221,7 +221,7 @@ impl ViewerRequests {
     }
 }
 
-/// Serves one viewer until it goes, or the domain has stopped.
+/// Serves one viewer until it disconnects or the domain stops.
 async fn serve(context: &Context, name: &str, viewer: TcpStream) -> Result<(), Error> {
     // Send keystrokes without delay.
     let _ = viewer.set_nodelay(true);
@@ -229,7 +229,7 @@ async fn serve(context: &Context, name: &str, viewer: TcpStream) -> Result<(), E
     let screen = match Screen::attach(context, name, false).await {
         Ok(screen) => screen,
         Err(error) => {
-            // The viewer shows it, unless it has gone.
+            // Best effort: the viewer displays the error if it is still connected.
             let _ = handshake::refuse(&mut from, &mut to, &error.to_string()).await;
             return Err(error);
         }
@@ -239,7 +239,7 @@ async fn serve(context: &Context, name: &str, viewer: TcpStream) -> Result<(), E
     let input = RefCell::new(screen.input);
     let requests = RefCell::default();
     tokio::select! {
-        ended = listen_to(&mut from, &input, &requests) => match ended {
+        ended = forward_input(&mut from, &input, &requests) => match ended {
             RfbError::Io(_) => Ok(()),
             error => Err(gone(error)),
         },
@@ -248,7 +248,7 @@ async fn serve(context: &Context, name: &str, viewer: TcpStream) -> Result<(), E
 }
 
 /// Forwards the viewer's messages until reading fails, and returns that error.
-async fn listen_to(
+async fn forward_input(
     from: &mut OwnedReadHalf,
     input: &RefCell<ScreenSender>,
     requests: &RefCell<ViewerRequests>,
@@ -281,7 +281,7 @@ async fn show(
     requests: &RefCell<ViewerRequests>,
 ) -> Result<(), Error> {
     loop {
-        let whole = pass_on(context, &mut output, to).await?;
+        let whole = forward_output(context, &mut output, to).await?;
         let id = short(name);
         let domain = get(context, name).await?;
         if !has_console(&domain) {
@@ -296,7 +296,7 @@ async fn show(
             format: requests.borrow().format,
             encodings: requests.borrow().encodings.clone(),
         };
-        // If it is gone again, its stream ends at once.
+        // If this fails, the new stream ends immediately and the loop handles it.
         let _ = asked.repeat(&mut screen.input).await;
         *input.borrow_mut() = screen.input;
         output = screen.output;
@@ -306,7 +306,7 @@ async fn show(
 
 /// Writes a stream to a viewer until the stream ends. Returns whether its last message was
 /// complete.
-async fn pass_on(
+async fn forward_output(
     context: &Context,
     output: &mut Streaming<ScreenOutput>,
     to: &mut OwnedWriteHalf,
@@ -343,7 +343,7 @@ async fn reattach(context: &Context, name: &str) -> Result<Screen, Error> {
     }
 }
 
-/// Saves a picture of the screen; `-` is the standard output.
+/// Saves a screenshot to `file`, or to stdout for `-`.
 pub(super) async fn screenshot(context: &Context, name: &str, file: &Path) -> Result<(), Error> {
     let started = Instant::now();
     let picture = tokio::select! {
@@ -363,7 +363,7 @@ pub(super) async fn screenshot(context: &Context, name: &str, file: &Path) -> Re
     if file == Path::new("-") {
         return print_bytes(&png);
     }
-    write_whole(file, &png)
+    write_atomically(file, &png)
         .map_err(|error| Error::Local(format!("\"{}\": {error}", file.display())))?;
     let (width, height) = (picture.width, picture.height);
     let json = || {
@@ -391,7 +391,7 @@ fn encode(picture: &Picture) -> Result<Vec<u8>, png::EncodingError> {
 }
 
 /// Replaces the file atomically.
-fn write_whole(file: &Path, bytes: &[u8]) -> io::Result<()> {
+fn write_atomically(file: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut temporary = PathBuf::from(file).into_os_string();
     temporary.push(format!(".{}.part", std::process::id()));
     let written =

@@ -92,7 +92,7 @@ async fn get_volume(context: &Context, name: &str) -> Result<Volume, Error> {
     call!(context, VolumeServiceClient::get_volume, request)
 }
 
-/// Waits until the guest of a running domain has the disk, or has released it.
+/// Waits for the volume's hot-plug or hot-unplug operation, if any.
 pub(super) async fn plugged(context: &Context, volume: &Volume) -> Result<(), Error> {
     if volume.operation.is_empty() {
         return Ok(());
@@ -147,7 +147,7 @@ fn attach_hint(
     let (id, node) = (short(&volume.name), short(&volume.node));
     let ids: Vec<_> = neighbours.iter().map(|domain| short(&domain.name)).collect();
     match (wanted.map(short), ids.as_slice()) {
-        // A controller that is older than --for ignores it; or the domain has moved.
+        // Either the controller predates `--for` and ignored it, or the domain has migrated.
         (Some(wanted), ids) if !ids.contains(&wanted) => Err(Error::Conflict(format!(
             "{id} was created on {node}, but {wanted} is on another node: run vpsctl domain \
              migrate {wanted} --to {node}"
@@ -166,7 +166,7 @@ fn attach_hint(
     }
 }
 
-/// `web1, web2 and 40 others`.
+/// Formats an abbreviated list, such as `web1, web2 and 40 others`.
 fn some_of(ids: &[&str]) -> String {
     const NAMED_MAX: usize = 5;
     match ids {

@@ -31,7 +31,7 @@ pub(super) async fn run(context: &Context, command: UsageCommand) -> Result<(), 
                 include_open,
             };
             let end = export(context, &mut request).await;
-            // Also after an error: what was printed is complete up to here.
+            // Print the cursor even after an error: the output is complete up to that point.
             eprintln!("cursor: {}", request.cursor);
             end
         }

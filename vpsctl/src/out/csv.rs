@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_stays_text() {
+    fn formulas_and_quotes_are_escaped() {
         let record = UsageRecord { external_id: r#"=SUM("a",1)"#.into(), ..UsageRecord::default() };
         assert!(line(&record).contains(r#","'=SUM(""a"",1)",0,"#), "{}", line(&record));
     }

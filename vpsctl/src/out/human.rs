@@ -9,7 +9,7 @@ pub(crate) fn short(name: &str) -> &str {
     name.split_once('/').map_or(name, |(_, id)| id)
 }
 
-/// The same, with `-` for an empty name.
+/// Like `short`, but returns `-` for an empty name.
 pub(crate) fn short_or_dash(name: &str) -> String {
     or_dash(short(name))
 }
@@ -54,13 +54,13 @@ pub(crate) fn age(then: Option<&prost_types::Timestamp>, now: SystemTime) -> Str
     }
 }
 
-/// The time since then; zero when a clock that is ahead of ours wrote it.
+/// The time since `then`, or zero if clock skew puts it in the future.
 pub(crate) fn elapsed(then: Option<&prost_types::Timestamp>, now: SystemTime) -> Option<Duration> {
     let then = SystemTime::try_from(*then?).ok()?;
     Some(now.duration_since(then).unwrap_or_default())
 }
 
-/// `65,123`.
+/// Formats a number with thousands separators: `65,123`.
 pub(crate) fn count(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn ages_count_from_now_and_never_back() {
+    fn ages_are_never_negative() {
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
         let at = |seconds| Some(prost_types::Timestamp { seconds, nanos: 0 });
         assert_eq!(age(at(999_988).as_ref(), now), "12s");

@@ -16,7 +16,7 @@ use serde_json::{Map, Value};
 
 use crate::error::Error;
 
-/// A message that is printed, and its name in the proto.
+/// A printable message and its full protobuf name.
 pub(crate) trait View: Message {
     const NAME: &'static str;
 }
@@ -103,8 +103,7 @@ pub(crate) fn line<M: View>(message: &M) -> Result<String, Error> {
     Ok(format!("{}\n", view(message)?))
 }
 
-/// The same JSON with DEL and the C1 control characters escaped: JSON allows them in strings, but
-/// terminals obey them.
+/// Escapes DEL and the C1 control characters, which JSON allows in strings but terminals interpret.
 pub(super) fn escape_controls(json: &str) -> String {
     let mut escaped = String::with_capacity(json.len());
     for letter in json.chars() {
@@ -116,7 +115,7 @@ pub(super) fn escape_controls(json: &str) -> String {
     escaped
 }
 
-/// The description of a message of the API, by its name in the proto.
+/// Looks up a message descriptor by its full protobuf name.
 pub(crate) fn descriptor(name: &str) -> Result<MessageDescriptor, Error> {
     let broken = |e: &str| Error::Local(format!("{name} as JSON: {e}"));
     let pool = POOL.as_ref().map_err(|e| broken(e))?;
@@ -213,9 +212,9 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// The promise of the module's head, on one message that has every kind of field.
+    /// Checks the documented mapping on a message with every kind of field.
     #[test]
-    fn a_domain_as_programs_see_it() {
+    fn a_domain_follows_the_json_mapping() {
         let mut domain = v1::Domain {
             name: "domains/web1".to_owned(),
             epoch: u64::MAX,

@@ -56,7 +56,7 @@ pub(crate) fn captured(
         .scope(RefCell::default(), async { command.await.map(|()| CAPTURED.with(RefCell::take)) })
 }
 
-/// Writes a text that ends with its own newline, at once.
+/// Writes and flushes text without adding a newline.
 pub(crate) fn print(text: &str) -> Result<(), Error> {
     CAPTURED
         .try_with(|held| held.borrow_mut().push_str(text))

@@ -4,7 +4,7 @@
 use unicode_width::UnicodeWidthStr;
 
 const GAP: &str = "   ";
-/// A terminal that reports fewer columns does not know its width.
+/// A smaller reported terminal width is treated as unknown.
 const WIDTH_MIN: u16 = 20;
 
 /// A table whose header is in capitals.
@@ -24,7 +24,7 @@ impl Table {
         self.rows.push(cells.iter().map(|cell| cell.replace(['\n', '\r', '\t'], " ")).collect());
     }
 
-    /// The lines, each with its newline; cut at the terminal's width when stdout is one.
+    /// Renders the table, truncating lines to the terminal width if stdout is a terminal.
     pub(crate) fn render(&self) -> String {
         self.cut_at(terminal_width())
     }
@@ -59,7 +59,7 @@ impl Table {
 
 /// The terminal's width in columns; unlimited if stdout is not a terminal.
 fn terminal_width() -> usize {
-    // The tests look at whole lines, wherever they run.
+    // Test output must not depend on the terminal.
     if cfg!(test) {
         return usize::MAX;
     }

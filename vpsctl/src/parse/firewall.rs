@@ -70,7 +70,7 @@ pub(crate) fn bandwidth(text: &str) -> Result<u64, String> {
     };
     let number: f64 = number.trim().parse().map_err(|_| expected())?;
     let bits = (number * factor * bits_each).round();
-    // Above 2^53 a float is no exact count; no network is that fast.
+    // Floats lose integer precision above 2^53, far beyond any real bandwidth.
     match (1.0..9e15).contains(&bits) {
         true => Ok(bits as u64),
         false => Err(expected()),

@@ -96,7 +96,7 @@ pub(crate) fn grace(text: &str) -> Result<Duration, String> {
     Ok(grace)
 }
 
-/// `12.5MiB` is `12.5` and `MiB`.
+/// Splits `12.5MiB` into `12.5` and `MiB`.
 fn split_unit(text: &str) -> (&str, &str) {
     let text = text.trim();
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
@@ -161,13 +161,13 @@ pub(crate) fn host_name(text: &str) -> Result<String, String> {
     HostName::normalize(text).map(|name| name.as_str().to_owned()).map_err(|e| accepted(&e))
 }
 
-/// Virtual processors.
+/// A vCPU count.
 pub(crate) fn vcpus(text: &str) -> Result<Vcpus, String> {
     let count: u32 = text.trim().parse().map_err(|_| "a whole number is expected".to_owned())?;
     Vcpus::try_from(count).map_err(|e| accepted(&e))
 }
 
-/// A time zone of the IANA's database.
+/// An IANA time zone name.
 pub(crate) fn time_zone(text: &str) -> Result<TimeZone, String> {
     text.parse().map_err(|e| accepted(&e))
 }
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_import_is_given() {
+    fn import_arguments() {
         assert_eq!(url("https://a.example/x?y=1"), Ok("https://a.example/x?y=1".to_owned()));
         for bad in ["", "/x", "a.example/x", "ftp://a/x", "file:///x", "http://", "http:///x"] {
             assert!(url(bad).unwrap_err().starts_with("accepted: "), "{bad}");
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn what_backups_and_passwords_are_given() {
+    fn backup_and_password_arguments() {
         assert_eq!(backup("web1-20261123-011600"), Ok("web1-20261123-011600".to_owned()));
         for bad in ["", ".", "..", ".x", "a/b", "-a", "a b", "é", &"a".repeat(101)] {
             assert!(backup(bad).unwrap_err().starts_with("1 to 100 of a-z"), "{bad}");

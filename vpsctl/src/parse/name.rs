@@ -38,12 +38,12 @@ pub(crate) fn operation(text: &str) -> Result<String, String> {
         .map_err(|_| "invalid operation: a UUID is expected (see vpsctl operation list)".to_owned())
 }
 
-/// The name of a login. It names a file, too.
+/// The name of a saved login, which is also used as a file name.
 pub(crate) fn context(text: &str) -> Result<String, String> {
     TokenId::parse(text.trim()).map(|id| id.to_string()).map_err(|rejection| accepted(&rejection))
 }
 
-/// A pool's id, which is the same on every node that has one of its kind.
+/// A pool id, which is not qualified by a node.
 pub(crate) fn pool(text: &str) -> Result<String, String> {
     if text.contains('/') {
         return Err("must not contain a slash: a pool's id is expected, such as ssd".to_owned());
@@ -123,9 +123,9 @@ mod tests {
         assert!(pool("").unwrap_err().contains("a pool's id is expected"));
     }
 
-    /// The controller would refuse these too, in these words.
+    /// The controller rejects these with the same message.
     #[test]
-    fn an_id_that_cannot_be_is_refused_here() {
+    fn invalid_ids_are_rejected_locally() {
         for bad in ["Web1", "web_1", "-web", "web-", "wéb", &"x".repeat(64)] {
             let refused = domain(bad).unwrap_err();
             assert!(

@@ -22,12 +22,12 @@ pub(crate) fn ipv6_subnet(text: &str) -> Result<String, String> {
     }
 }
 
-/// An address that a machine can have, of either IP version.
+/// An assignable IPv4 or IPv6 address.
 pub(crate) fn interface_address(text: &str) -> Result<String, String> {
     canonical(text.parse::<InterfaceAddress>())
 }
 
-/// An IPv6 address that a machine can have.
+/// An assignable IPv6 address.
 pub(crate) fn ipv6_address(text: &str) -> Result<String, String> {
     match text.parse::<InterfaceAddress>() {
         Ok(address) if address.is_ipv4() => {

@@ -18,7 +18,7 @@ pub(crate) fn label(text: &str) -> Result<(String, String), String> {
     Ok((label.key, label.value))
 }
 
-/// A node's label that a domain asks for.
+/// A node selector: `key=value`.
 pub(crate) fn node_label(text: &str) -> Result<String, String> {
     label(text).map(|(key, value)| format!("{key}={value}"))
 }
@@ -56,7 +56,7 @@ pub(crate) fn label_filter(text: &str) -> Result<String, String> {
     Label::new(key, value).map(|_| text.to_owned()).map_err(|e| accepted(&e))
 }
 
-/// Changes of the balance's policy, in the order given: `balance=on,moves-per-hour=10`.
+/// Changes to the load balancing policy, in the order given: `balance=on,moves-per-hour=10`.
 #[derive(Clone, Debug)]
 pub(crate) struct PolicyChange(Vec<(String, String)>);
 
@@ -158,7 +158,7 @@ pub(crate) fn interface(text: &str) -> Result<NetworkInterface, String> {
     Ok(interface)
 }
 
-/// An interface in a network, which chooses the rest.
+/// An interface whose settings all come from the named network.
 pub(crate) fn interface_in(text: &str) -> Result<NetworkInterface, String> {
     Ok(NetworkInterface { network: network(text)?, ..NetworkInterface::default() })
 }
@@ -182,8 +182,8 @@ pub(crate) fn disk(text: &str) -> Result<Disk, String> {
             ("image", Some(value)) => disk.image = of_key(key, image(value))?,
             ("pool", Some(value)) => disk.pool = of_key(key, pool(value))?,
             ("size", Some(value)) => disk.size_bytes = of_key(key, disk_bytes(value))?,
-            ("iops", Some(value)) => limits.requests_per_second = requests_a_second(value)?,
-            ("bps", Some(value)) => limits.bytes_per_second = bytes_a_second(value)?,
+            ("iops", Some(value)) => limits.requests_per_second = parse_iops(value)?,
+            ("bps", Some(value)) => limits.bytes_per_second = parse_bps(value)?,
             ("read-only", None) => disk.read_only = true,
             ("read-only", Some(_)) => return Err("read-only: takes no value".to_owned()),
             ("image" | "pool" | "size" | "iops" | "bps", None) => {
@@ -206,17 +206,17 @@ pub(crate) fn disk(text: &str) -> Result<Disk, String> {
 
 /// A disk's new size, from `N=SIZE`.
 pub(crate) fn disk_size(text: &str) -> Result<DiskResize, String> {
-    let (disk, value) = place(text, "0=20GiB")?;
+    let (disk, value) = split_disk_index(text, "0=20GiB")?;
     if value.starts_with('+') {
         return Err("expected the new total size, not an increment".to_owned());
     }
     Ok(DiskResize { disk, size_bytes: disk_bytes(value)?, limits: None })
 }
 
-/// A disk's new limits, from `N=none` or `N=iops=…,bps=…`; what is not given is no limit.
+/// A disk's new limits, from `N=none` or `N=iops=…,bps=…`. An omitted rate is unlimited.
 pub(crate) fn disk_limits(text: &str) -> Result<DiskResize, String> {
     const EXAMPLE: &str = "0=iops=500,bps=100MiB or 0=none";
-    let (disk, value) = place(text, EXAMPLE)?;
+    let (disk, value) = split_disk_index(text, EXAMPLE)?;
     let limits = match value {
         "none" => DiskLimits::default(),
         value => some_limits(value, &format!("or none, such as {EXAMPLE}"))?,
@@ -233,8 +233,8 @@ fn some_limits(text: &str, others: &str) -> Result<DiskLimits, String> {
     let mut limits = DiskLimits::default();
     for part in text.split(',') {
         let (limit, value) = match part.split_once('=') {
-            Some(("iops", n)) => (&mut limits.requests_per_second, requests_a_second(n)?),
-            Some(("bps", n)) => (&mut limits.bytes_per_second, bytes_a_second(n)?),
+            Some(("iops", n)) => (&mut limits.requests_per_second, parse_iops(n)?),
+            Some(("bps", n)) => (&mut limits.bytes_per_second, parse_bps(n)?),
             _ => {
                 return Err(format!(
                     "unknown setting \"{part}\"; accepted: iops= and bps=, {others}"
@@ -249,14 +249,14 @@ fn some_limits(text: &str, others: &str) -> Result<DiskLimits, String> {
     Ok(limits)
 }
 
-fn requests_a_second(text: &str) -> Result<u64, String> {
+fn parse_iops(text: &str) -> Result<u64, String> {
     let number = text.parse().map_err(|_| "a whole number is expected, such as 500".to_owned());
     let number = of_key("iops", above_zero(number))?;
     RequestLimit::new(number, 0).map_err(|e| accepted_limit(e.at("iops", "iops")))?;
     Ok(number)
 }
 
-fn bytes_a_second(text: &str) -> Result<u64, String> {
+fn parse_bps(text: &str) -> Result<u64, String> {
     let number = of_key("bps", above_zero(bytes(text)))?;
     ByteLimit::new(number, 0).map_err(|e| accepted_limit(e.at("bps", "bps")))?;
     Ok(number)
@@ -267,7 +267,7 @@ fn accepted_limit(error: FieldError) -> String {
 }
 
 /// Splits `N=…` into the zero-based disk index and the value.
-fn place<'a>(text: &'a str, example: &str) -> Result<(u32, &'a str), String> {
+fn split_disk_index<'a>(text: &'a str, example: &str) -> Result<(u32, &'a str), String> {
     let parts = text.split_once('=').and_then(|(n, rest)| Some((n.parse().ok()?, rest)));
     parts.ok_or_else(|| {
         format!("a disk number (counted from 0) and '=' are expected, such as {example}")
@@ -282,7 +282,7 @@ fn of_key<T>(key: &str, value: Result<T, String>) -> Result<T, String> {
     value.map_err(|e| format!("{key}: {e}"))
 }
 
-/// 0 would mean no limit: for that the setting is left out.
+/// Rejects 0. To get no limit, omit the setting.
 fn above_zero(number: Result<u64, String>) -> Result<u64, String> {
     match number? {
         0 => Err("must be greater than 0".to_owned()),
@@ -403,7 +403,7 @@ mod tests {
         }
     }
 
-    /// Each key that is wrong is named, with what it takes.
+    /// Errors name the invalid key and its accepted values.
     #[test]
     fn a_disk_that_is_refused_says_why() {
         for (text, expected) in [

@@ -33,7 +33,7 @@ pub(super) fn read(text: &str) -> Result<XlDisk, String> {
         is_cdrom: false,
         unsupported_format: None,
     };
-    // The target may have commas when it is named, and is the last part then.
+    // `target=` must be the last parameter, and its value may contain commas.
     let (text, target) = match text.split_once("target=") {
         Some((before, target)) => (before, Some(target.trim())),
         None => (text, None),
@@ -64,7 +64,7 @@ pub(super) fn read(text: &str) -> Result<XlDisk, String> {
     if let Some(target) = target {
         target.clone_into(&mut disk.target);
     }
-    // As `xm` had it: `phy:vg/web`, `tap:aio:/web.img`, and `hdc:cdrom`.
+    // Legacy `xm` syntax: `phy:vg/web`, `tap:aio:/web.img`, and `hdc:cdrom`.
     while let Some((scheme, rest)) = disk.target.split_once(':') {
         if !["phy", "file", "tap", "tap2", "aio", "raw", "qcow", "qcow2", "vhd"].contains(&scheme) {
             break;
@@ -91,7 +91,7 @@ pub(super) fn read(text: &str) -> Result<XlDisk, String> {
     Ok(disk)
 }
 
-/// Linux calls a disk `xvda` that a configuration calls `sda` or `hda`.
+/// Maps a configured device name to the Linux guest's: `sda` and `hda` become `xvda`.
 pub(super) fn name(device: &str) -> Result<XenDisk, String> {
     let lower = device.to_ascii_lowercase();
     let bare = lower.trim_start_matches("/dev/");

@@ -27,7 +27,7 @@ impl Value {
 /// Settings by their names. A later one replaces an earlier one, as with `xl`.
 pub(super) type Settings = BTreeMap<String, Value>;
 
-/// Nesting of lists that is read. Settings have two levels.
+/// Maximum list nesting. Real settings use at most two levels.
 const DEPTH_MAX: usize = 4;
 
 /// Reads a file's text.
@@ -81,13 +81,13 @@ impl Reader<'_> {
         next
     }
 
-    /// Skips blanks and comments, and ends of lines where they mean nothing.
+    /// Skips whitespace and comments, and also newlines if `over_lines` is set.
     fn skip_blanks(&mut self, over_lines: bool) {
         while let Some(next) = self.rest.peek().copied() {
             match next {
                 '#' => while self.rest.next_if(|next| *next != '\n').is_some() {},
                 '\n' if !over_lines => return,
-                // The end of a line that is continued, as Python has it.
+                // A Python-style line continuation.
                 '\\' if !over_lines => {
                     self.next();
                     self.rest.next_if_eq(&'\r');
@@ -139,7 +139,7 @@ impl Reader<'_> {
                 };
                 match (number, word.as_str()) {
                     (Some(number), _) => Ok(Value::Number(sign * number)),
-                    // Python's, from the time of `xm`.
+                    // Python literals from legacy `xm` files.
                     (None, "True") => Ok(Value::Number(1)),
                     (None, "False" | "None") => Ok(Value::Number(0)),
                     _ => wrong(self.line, &format!("{word} is not quoted")),
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_has_its_line() {
+    fn syntax_errors_report_the_line() {
         for (text, line, words) in [
             ("a = 1\nimport os\n", 2, "NAME = VALUE"),
             ("\n\nname = web1", 3, "web1 is not quoted"),

@@ -39,7 +39,7 @@ impl Options<'_> {
 /// The source of a disk's data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Content {
-    /// An image that the cluster has.
+    /// An existing image in the cluster.
     Image(String),
     /// A local file or block device, to be imported as an image.
     File(PathBuf),
@@ -48,11 +48,11 @@ pub(crate) enum Content {
 /// The result of translating a configuration.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Guest {
-    /// The domain's name, if the configuration has one that can be made into such a name.
+    /// The domain name, if a valid one can be derived from the configuration.
     pub(crate) name: Option<String>,
-    /// Its disks have no images yet.
+    /// The specification, with the disks' images not yet set.
     pub(crate) spec: DomainSpec,
-    /// By the disks of `spec`: the name in the guest, and the content.
+    /// The guest device name and data source of each disk in `spec`.
     pub(crate) disks: Vec<(String, Content)>,
     /// Notes on settings that were ignored or changed.
     pub(crate) notes: Vec<String>,

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use drover_types::{ImageFormat, Partition, Qcow2Header};
 
-/// The content of a disk, as far as it decides how the disk can boot.
+/// The kind of system on a disk, which determines how it can boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum System {
     /// An ext filesystem, from which the hypervisor can load a kernel.

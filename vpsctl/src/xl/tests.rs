@@ -82,7 +82,7 @@ fn partitions_keep_their_names_and_their_order() {
     assert_eq!(guest.disks[0].1, image("images/root"));
 }
 
-/// With Xen's newer words, a kernel of the host's, and in UTF-16 with a mark.
+/// Uses the newer xl syntax and a kernel on the host, in UTF-16 with a byte-order mark.
 #[test]
 fn a_guest_with_a_kernel_of_its_host_becomes_a_domain() {
     let text = "type = \"pvh\"\r\nname=\"db\"\r\nkernel = \"/boot/vmlinuz-6.1\"\r\nramdisk=\"/boot/initrd.img-6.1\"\r\n\
@@ -104,7 +104,7 @@ fn a_guest_with_a_kernel_of_its_host_becomes_a_domain() {
 
 /// All problems are reported together.
 #[test]
-fn what_cannot_come_along_is_said() {
+fn unsupported_settings_are_reported() {
     let text = "name = 'w'\nmemory = 16\npci = ['01:00.0']\nviridian = 1\nvif = ['mac=zz']\n\
                 disk = ['phy:/dev/vg/root,xvda2,w', 'phy:/dev/vg/all,xvda,w', '/no/such/disk,raw,xvdb,rw', 'vhd:/a.vhd,xvdc,w']";
     let wrong =

@@ -1,6 +1,6 @@
 //! Runs the real `vpsctl` binary and captures its output and exit code.
 
-// Each test program uses its part of this.
+// Each test binary uses only some of these helpers.
 #![allow(dead_code)]
 
 use std::{
@@ -10,10 +10,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Longer than anything that a test waits for takes on a busy machine.
+/// Timeout for all waits, long enough for a busy machine.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// `vpsctl` with nothing of the caller's environment that would change it.
+/// A `vpsctl` command isolated from the caller's environment.
 pub(crate) fn vpsctl(server: &str, args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_vpsctl"));
     for name in [
@@ -25,13 +25,13 @@ pub(crate) fn vpsctl(server: &str, args: &[&str]) -> Command {
     ] {
         command.env_remove(name);
     }
-    // Nobody's login.
+    // Ignore saved logins.
     command.env("XDG_CONFIG_HOME", "/nonexistent");
     command.args(["--server", server]).args(args).stdin(Stdio::null());
     command
 }
 
-/// How a command ended.
+/// A finished command's exit code and output.
 #[derive(Debug)]
 pub(crate) struct Ended {
     pub(crate) code: i32,
@@ -61,18 +61,18 @@ impl Ended {
     }
 }
 
-/// The same with something on its standard input.
+/// Runs a command to completion with `input` on stdin.
 pub(crate) fn run_with_input(server: &str, args: &[&str], input: &[u8]) -> Ended {
     let mut command = vpsctl(server, args);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
-    // It may refuse before it has read all.
+    // The command may exit before reading all input.
     let _ = child.stdin.take().unwrap().write_all(input);
     let id = child.id();
     within(&format!("vpsctl {args:?}"), id, move || Ended::new(child.wait_with_output().unwrap()))
 }
 
-/// Runs a command to its end.
+/// Runs a command to completion.
 pub(crate) fn run(server: &str, args: &[&str]) -> Ended {
     let mut command = vpsctl(server, args);
     let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -80,7 +80,7 @@ pub(crate) fn run(server: &str, args: &[&str]) -> Ended {
     within(&format!("vpsctl {args:?}"), id, move || Ended::new(child.wait_with_output().unwrap()))
 }
 
-/// Runs something that ends when a process does; kills the process when that takes too long.
+/// Runs `f`, which waits for process `pid`, and kills the process on timeout.
 fn within<T: Send + 'static>(what: &str, pid: u32, f: impl FnOnce() -> T + Send + 'static) -> T {
     let (sender, receiver) = sync_channel(1);
     std::thread::spawn(move || sender.send(f()));
@@ -108,7 +108,7 @@ impl Running {
         Self::spawn(vpsctl(server, args))
     }
 
-    /// The same on a terminal, which `script` makes.
+    /// Starts the command on a pseudo-terminal created by `script`.
     pub(crate) fn on_a_terminal(server: &str, args: &[&str]) -> Self {
         let inner = vpsctl(server, args);
         let words = [inner.get_program()].into_iter().chain(inner.get_args());
@@ -165,7 +165,7 @@ impl Running {
         signal(self.child.id(), name);
     }
 
-    /// Waits for the end: the exit code and every line of both outputs.
+    /// Waits for exit, and returns the exit code and all stdout and stderr lines.
     pub(crate) fn end(mut self) -> (i32, Vec<String>) {
         let pid = self.child.id();
         let mut child = self.child;

@@ -11,7 +11,7 @@ use super::{Controller, common::Ended};
 
 const ADMIN: &str = "drover_0123456789abcdef0123456789abcdef";
 
-/// `vpsctl` of a user with this configuration directory, and nothing else of the environment.
+/// Runs `vpsctl` with only the given configuration directory and environment.
 pub(super) fn user(
     config: &Path,
     environment: &[(&str, &str)],
@@ -26,7 +26,7 @@ pub(super) fn user(
     command.args(["--timeout", "30s"]).args(args);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
-    // It may refuse before it has read all.
+    // The command may exit before reading all input.
     let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
     let output = child.wait_with_output().unwrap();
     Ended {
@@ -48,7 +48,7 @@ fn a_person_logs_in_and_makes_tokens_for_programs() {
     let config = home.path().join("config");
     let vpsctl = |args: &[&str], input: &str| user(&config, &[], args, input);
 
-    // A token that no controller knows is not kept.
+    // An unknown token is not saved.
     vpsctl(&["login", "--server", server], "drover_mistyped\n").says(9, "unknown token");
     vpsctl(&["login", "--server", server], "two words\n").says(2, "expected one word");
     vpsctl(&["login", "--server", server], "\n").says(2, "is empty");
@@ -80,7 +80,7 @@ fn a_person_logs_in_and_makes_tokens_for_programs() {
     assert!(made["secret"].as_str().unwrap().starts_with("drover_"));
     assert_eq!(made["token"]["tenant"], "acme");
 
-    // A program, by its environment.
+    // Automation passes its token in the environment.
     let program = |token: &str, args: &[&str]| user(&config, &[("DROVER_TOKEN", token)], args, "");
     assert_eq!(
         program(&format!(" {secret}\n"), &["-o", "json", "node", "list"]).json(),
@@ -131,7 +131,7 @@ fn a_person_logs_in_and_makes_tokens_for_programs() {
     assert!(vpsctl(&["--server", server, "whoami"], "").stdout.contains("none"));
 }
 
-/// A file that holds no token ends the controller at once, with what to write into it.
+/// With an invalid token file, the controller exits immediately and describes the expected content.
 #[test]
 fn an_administrators_token_must_be_long() {
     let home = tempfile::tempdir().unwrap();

@@ -59,7 +59,7 @@ fn plans_are_shown_watched_and_completed() {
     watch.kill().unwrap();
     watch.wait().unwrap();
 
-    // As bash does at a Tab.
+    // Simulate tab completion in bash.
     let script = r#"PATH=$1:$PATH; . <(vpsctl completions bash); COMP_WORDS=(vpsctl vps order --plan sm); COMP_CWORD=4
         $(complete -p vpsctl | sed 's/.*-F \([^ ]*\).*/\1/') vpsctl sm; echo "${COMPREPLY[@]}""#;
     let mut bash = Command::new("bash");
@@ -78,7 +78,7 @@ fn plans_are_shown_watched_and_completed() {
 }
 
 #[test]
-fn the_doctor_says_what_to_do_and_warnings_are_no_failure() {
+fn doctor_gives_hints_and_succeeds_despite_warnings() {
     let controller = controller();
     let vpsctl = |line: &str| common::run(&controller.address, &words(line));
     let said = vpsctl("doctor");
@@ -98,7 +98,7 @@ fn the_doctor_warns_before_a_full_history_refuses_changes() {
     let controller = Controller::spawn_with(&["--history-max", "5"]);
     controller.wait_for_leader();
     let vpsctl = |line: &str| common::run(&controller.address, &words(line));
-    // Each leaves its request id.
+    // Each call stores its request id in the history.
     for number in 1..=4 {
         assert!(!vpsctl("doctor").stdout.contains("history"));
         vpsctl(&format!("tenant create t{number}")).says(0, "");
@@ -110,7 +110,7 @@ fn the_doctor_warns_before_a_full_history_refuses_changes() {
 }
 
 #[test]
-fn a_member_that_hangs_does_not_keep_the_next_one_from_being_asked() {
+fn a_hung_controller_does_not_block_failover() {
     let controller = controller();
     let hanging = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let members = format!("{},{}", hanging.local_addr().unwrap(), controller.address);

@@ -13,7 +13,7 @@ use crate::{
     operation,
 };
 
-/// A member with a stopped domain, and a directory for its backups.
+/// A fake controller with a stopped domain, and a backup directory.
 struct World {
     member: Member,
     folder: tempfile::TempDir,
@@ -91,7 +91,7 @@ impl World {
         Running::start(self.member.address(), &args)
     }
 
-    /// How many bytes of blocks' data have come over since the last question.
+    /// Bytes of block data transferred since the last call.
     fn sent_bytes(&self) -> usize {
         std::mem::take(&mut self.member.node().sent_bytes)
     }
@@ -118,10 +118,10 @@ fn manifests(path: &Path) -> usize {
     std::fs::read_dir(path.join("backups")).map_or(0, Iterator::count)
 }
 
-/// Two disks, zeros, equal blocks and a short end; then one block changes: it alone comes over,
-/// and both backups bring back exactly what was there.
+/// Backs up two disks with zeros, duplicate blocks and a partial last block. After one block
+/// changes, only that block is transferred, and both backups restore exactly.
 #[test]
-fn what_was_backed_up_comes_back_and_the_second_sends_what_changed() {
+fn backups_are_incremental_and_restore_exactly() {
     let before = vec![disk(&[1, 0, 2, 1, 0], 512), disk(&[0, 3], 0)];
     let world = World::new(before.clone());
     let first = world.create("one");
@@ -164,7 +164,7 @@ fn what_was_backed_up_comes_back_and_the_second_sends_what_changed() {
     }
 }
 
-/// A domain's one disk, and its name by the moment; then the oldest goes, with what only it needs.
+/// Default names contain the time. Deleting the oldest backup frees only its unshared blocks.
 #[test]
 fn backups_are_listed_verified_and_deleted() {
     let world = World::new(vec![disk(&[1, 2], 0), disk(&[3], 0)]);
@@ -201,7 +201,7 @@ fn backups_are_listed_verified_and_deleted() {
     assert!(block_files(&world.path()).is_empty());
 }
 
-/// One disk of several is put back, and the others are not touched.
+/// Restoring one disk leaves the others unchanged.
 #[test]
 fn one_disk_can_be_restored() {
     let before = vec![disk(&[1], 0), disk(&[2], 0)];
@@ -214,10 +214,10 @@ fn one_disk_can_be_restored() {
     assert!(world.member.node().disks == [lost[0].clone(), before[1].clone()]);
 }
 
-/// Ctrl-C, and the end of a service, in the middle: the snapshot goes, there is no backup, and what
-/// came over is used by the next one.
+/// After a signal, the snapshot is deleted and no manifest is written. The next backup reuses the
+/// transferred blocks.
 #[test]
-fn what_is_broken_off_leaves_blocks_alone() {
+fn an_interrupted_backup_leaves_only_blocks() {
     for signal in ["INT", "TERM", "HUP"] {
         let world = World::new(vec![disk(&[1, 2, 3, 4, 5, 6], 0)]);
         world.member.node().pause_after = Some(4);
@@ -244,7 +244,7 @@ fn what_is_broken_off_leaves_blocks_alone() {
     }
 }
 
-/// `--timeout` ends it likewise, with its own exit code; the snapshot goes after the time is up.
+/// `--timeout` aborts a backup with its own exit code. The snapshot is still deleted.
 #[test]
 fn a_timeout_ends_a_backup() {
     let world = World::new(vec![disk(&[1, 2, 3], 0)]);
@@ -257,8 +257,7 @@ fn a_timeout_ends_a_backup() {
     assert_eq!(manifests(&path), 0);
 }
 
-/// Ctrl-C while the snapshot is being taken: its operation is asked to end, and it goes as soon as
-/// it can.
+/// Ctrl-C during snapshot creation cancels the operation and deletes the snapshot once possible.
 #[test]
 fn an_interrupt_while_the_snapshot_is_taken() {
     let disks = vec![disk(&[1], 0)];
@@ -283,7 +282,7 @@ fn an_interrupt_while_the_snapshot_is_taken() {
 
 /// After a leader failure the backup resumes without transferring a block twice.
 #[test]
-fn a_stream_that_breaks_goes_on() {
+fn a_broken_stream_resumes() {
     let content = disk(&[1, 2, 0, 3, 4, 5, 6], 0);
     let world = World::new(vec![content.clone()]);
     world.member.node().break_after = Some(4);
@@ -296,7 +295,7 @@ fn a_stream_that_breaks_goes_on() {
     assert!(world.member.node().disks[0] == content);
 }
 
-/// A node reads a few disks at once: the next in the queue waits.
+/// A backup waits while the node is at its limit of concurrent reads.
 #[test]
 fn a_node_that_is_busy_is_waited_for() {
     let world = World::new(vec![disk(&[1], 0)]);
@@ -319,7 +318,7 @@ fn a_disk_may_be_smaller_than_in_the_backup_before() {
 
 /// A corrupt block is neither stored nor referenced.
 #[test]
-fn a_block_that_lies_is_refused() {
+fn a_block_with_a_wrong_digest_is_rejected() {
     let world = World::new(vec![disk(&[1, 2], 0)]);
     world.member.node().lies = true;
     world.create("one").says(1, "error: disk 0: block 0 does not match its digest");
@@ -327,8 +326,8 @@ fn a_block_that_lies_is_refused() {
     assert_eq!(manifests(&world.path()), 0);
 }
 
-/// A disk of this machine that rots: `verify` names the block and the backups, a restore changes
-/// nothing, and the next backup after `--remove-damaged` is whole again.
+/// After local corruption, `verify` names the block and the affected backups, a restore changes
+/// nothing, and the next backup after `--remove-damaged` is intact.
 #[test]
 fn a_damaged_block_is_found_before_anything_is_changed() {
     let world = World::new(vec![disk(&[1, 2], 0), disk(&[3], 0)]);
@@ -338,7 +337,7 @@ fn a_damaged_block_is_found_before_anything_is_changed() {
     world.member.node().disks[1] = disk(&[4], 0);
     assert_eq!(world.create("two").code, 0);
     let content = world.member.node().disks.clone();
-    // The one that only the second has: the newest.
+    // The newest block belongs only to the second backup.
     let newest = |file: &PathBuf| std::fs::metadata(file).unwrap().modified().unwrap();
     let file = block_files(&world.path()).into_iter().max_by_key(newest).unwrap();
     let mut bytes = std::fs::read(&file).unwrap();
@@ -370,9 +369,9 @@ fn a_damaged_block_is_found_before_anything_is_changed() {
     assert_eq!(world.restore("two", &["--yes"]).code, 0);
 }
 
-/// Two at once would not know of each other's blocks.
+/// Concurrent commands would be unaware of each other's blocks.
 #[test]
-fn one_at_a_time() {
+fn a_running_backup_locks_the_directory() {
     let world = World::new(vec![disk(&[1, 2], 0)]);
     let path = world.path();
     let path = path.to_str().unwrap();
@@ -421,7 +420,7 @@ fn an_interrupt_in_the_middle_of_a_restore() {
 
 /// Invalid requests fail early and without side effects.
 #[test]
-fn what_cannot_be_is_said_first() {
+fn invalid_requests_fail_early() {
     let disks = vec![disk(&[1], 0), disk(&[2], 0)];
     let world = World::new(disks.clone());
     assert_eq!(world.create("one").code, 0);

@@ -19,7 +19,7 @@ fn member() -> Member {
     Member::start(Script { accepted, domain: running_domain(), ..Script::default() })
 }
 
-/// The spec that the member was asked for with these flags.
+/// The spec that vpsctl sends for these flags.
 fn asked(flags: &[&str]) -> DomainSpec {
     let member = member();
     let ended = run(member.address(), &[&LINE[..], flags].concat());
@@ -27,7 +27,7 @@ fn asked(flags: &[&str]) -> DomainSpec {
     member.asked().domains.remove(0).domain.unwrap().spec.unwrap()
 }
 
-/// Everything at once, in the order typed.
+/// Combines all flags, and checks that their order is preserved.
 #[test]
 fn a_vps_with_disks_networks_and_a_seed() {
     let folder = tempfile::tempdir().unwrap();
@@ -70,9 +70,9 @@ fn a_vps_with_disks_networks_and_a_seed() {
     assert_eq!(spec.boot, Some(Boot::default()), "the disk's own kernel and command line");
 }
 
-/// The seed is there when it is asked for, and only then; a kernel is still as it was.
+/// A cloud-init seed is sent only on request, and direct kernel boot is unaffected.
 #[test]
-fn a_seed_is_asked_for_and_a_kernel_is_as_before() {
+fn cloud_init_is_opt_in_and_kernel_boot_is_unaffected() {
     assert_eq!(asked(&["--disk=image=a"]).cloud_init, None);
     assert_eq!(asked(&["--disk=image=a", "--cloud-init"]).cloud_init, Some(CloudInit::default()));
     let named = asked(&["--disk=image=a", "--host-name=www"]).cloud_init.unwrap();
@@ -115,7 +115,7 @@ fn a_blank_first_disk_is_filled_later() {
 
 /// Only a warning: the guest may allow other ways to log in.
 #[test]
-fn keys_that_nobody_gets_are_warned_of() {
+fn keys_installed_for_no_user_cause_a_warning() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
     std::fs::write(path("key.pub"), format!("{KEY}\n")).unwrap();
@@ -137,9 +137,9 @@ fn keys_that_nobody_gets_are_warned_of() {
     }
 }
 
-/// One clear error with exit code 2 each, and nothing is asked.
+/// Each case prints one error and exits with status 2, without an API call.
 #[test]
-fn what_cannot_be_is_refused_before_anything_is_asked() {
+fn invalid_arguments_make_no_api_call() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
     std::fs::write(path("id"), "-----BEGIN OPENSSH PRIVATE KEY-----\nc2VjcmV0\n").unwrap();
@@ -170,7 +170,7 @@ fn what_cannot_be_is_refused_before_anything_is_asked() {
     }
 }
 
-/// `domain show` of such a domain: where each disk lies and which addresses it has.
+/// `domain show` prints each disk's pool and the domain's addresses.
 #[test]
 fn a_domain_shows_disks_and_addresses() {
     let disk = Disk {

@@ -32,29 +32,30 @@ use crate::{
 /// The scripted responses.
 #[derive(Clone, Default)]
 pub(crate) struct Script {
-    /// The answer to what starts, cancels or shows an operation; the first of `watch` if unset.
+    /// The response to calls that start, cancel or get an operation. Defaults to the first of
+    /// `watch`.
     pub(crate) accepted: Operation,
-    /// The answer to a reinstall; that of the others if unset.
+    /// Overrides the response to a reinstall.
     pub(crate) filling: Option<Operation>,
-    /// A watch of an operation: these, then silence.
+    /// Updates sent on an operation watch, which then stays idle.
     pub(crate) watch: Vec<Operation>,
-    /// A watch of events: those after the revision asked for, then silence.
+    /// An event watch sends those after the requested revision, then stays idle.
     pub(crate) events: Vec<Event>,
-    /// A console: these, then an answer to each line typed.
+    /// Initial console output. Each input line then gets a response.
     pub(crate) console: Vec<ConsoleOutput>,
     /// The console ends after `console`.
     pub console_ends: bool,
-    /// A screen of this colour, 0xRRGGBB; without one there is none.
+    /// The screen's colour as 0xRRGGBB, or `None` for no screen.
     pub(crate) screen: Option<u32>,
     /// The one domain.
     pub(crate) domain: Domain,
-    /// What a list of domains answers, whatever the filters.
+    /// The result of listing domains, regardless of filters.
     pub(crate) domains: Vec<Domain>,
     pub(crate) pools: Vec<Pool>,
     pub(crate) volumes: Vec<Volume>,
     pub(crate) images: Vec<Image>,
     pub(crate) networks: Vec<Network>,
-    /// What an import is answered.
+    /// The scripted behaviour of imports.
     pub(crate) import: ImportScript,
     /// The node's initial data.
     pub(crate) node: Content,
@@ -62,19 +63,19 @@ pub(crate) struct Script {
     pub(crate) guest: Guest,
 }
 
-/// What a member was asked.
+/// The requests that a fake controller received.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Asked {
     pub(crate) domains: Vec<CreateDomainRequest>,
     pub(crate) networks: Vec<Network>,
-    /// The names of what was to be deleted, and the filters of lists.
+    /// Names from delete requests, and filters from list requests.
     pub(crate) names: Vec<String>,
     pub(crate) resizes: Vec<ResizeDomainRequest>,
-    /// What else it was to do, a line each, in that order.
+    /// All other requests in order, one line each.
     pub(crate) did: Vec<String>,
 }
 
-/// A running member; dead when killed or dropped, with all its connections.
+/// A running fake controller. Killing or dropping it closes all connections.
 pub(crate) struct Member {
     address: String,
     runtime: Option<tokio::runtime::Runtime>,
@@ -127,12 +128,12 @@ impl Member {
         self.consoles.recv_timeout(crate::common::WAIT_MAX).unwrap();
     }
 
-    /// Waits until an import has ended here, whatever its end.
+    /// Waits until an import ends, successfully or not.
     pub(crate) fn wait_for_an_import(&self) -> Imported {
         self.imports.recv_timeout(crate::common::WAIT_MAX).unwrap()
     }
 
-    /// Waits until the reading of a snapshot has come to its pause.
+    /// Waits until a snapshot stream reaches its scripted pause.
     pub(crate) fn wait_for_a_pause(&self) {
         self.pauses.recv_timeout(crate::common::WAIT_MAX).unwrap();
     }
@@ -142,17 +143,17 @@ impl Member {
         self.scripted.node.lock().unwrap()
     }
 
-    /// Ends an import's pause, or a snapshot's.
+    /// Resumes a paused import or snapshot stream.
     pub(crate) fn go_on(&self) {
         self.scripted.go_on.notify_one();
     }
 
-    /// What it was asked so far.
+    /// The requests received so far.
     pub(crate) fn asked(&self) -> Asked {
         self.scripted.asked.lock().unwrap().clone()
     }
 
-    /// As SIGKILL does: every connection ends at once.
+    /// Closes all connections immediately, like SIGKILL.
     pub(crate) fn kill(mut self) {
         self.runtime.take().unwrap().shutdown_background();
     }
@@ -180,7 +181,7 @@ pub(crate) struct Scripted {
 pub(crate) type Answer<T> = Result<Response<T>, Status>;
 pub(crate) type Flow<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// These, then silence.
+/// A stream that yields `items` and then stays pending.
 fn then_silence<T: Send + 'static>(items: Vec<T>) -> Flow<T> {
     Box::pin(stream::iter(items.into_iter().map(Ok)).chain(stream::pending()))
 }

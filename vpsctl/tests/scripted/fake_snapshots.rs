@@ -19,16 +19,16 @@ use crate::{
 
 pub(crate) const BLOCK: usize = 1 << 20;
 
-/// What the node holds, and how reading it goes wrong.
+/// The fake node's data and injected faults.
 #[derive(Clone, Default)]
 pub(crate) struct Content {
     /// The disks of domains/web1, in their order.
     pub(crate) disks: Vec<Vec<u8>>,
     pub(crate) snapshots: BTreeMap<String, Vec<Vec<u8>>>,
     pub(crate) images: BTreeMap<String, Vec<u8>>,
-    /// By the request's id.
+    /// Imported images by request id.
     pub(crate) imported: BTreeMap<String, Image>,
-    /// Of blocks that were sent with their data.
+    /// Total bytes of block data sent.
     pub(crate) sent_bytes: usize,
     /// The next stream breaks when so many blocks have been sent.
     pub(crate) break_after: Option<usize>,
@@ -36,11 +36,12 @@ pub(crate) struct Content {
     pub(crate) pause_after: Option<usize>,
     /// Corrupts the first block of the next stream.
     pub(crate) lies: bool,
-    /// Refusals of the next streams: others come first.
+    /// Number of upcoming streams to reject because the node is busy.
     pub(crate) crowded: u32,
-    /// Refusals of the next deletions of a snapshot.
+    /// Number of upcoming snapshot deletions to reject.
     pub(crate) busy: u32,
-    /// The domains by name, which come and go; `None`: there is the script's, whatever is asked.
+    /// Domains by name, updated by create and delete. If `None`, every lookup returns the scripted
+    /// domain.
     pub(crate) domains: Option<BTreeMap<String, Domain>>,
     /// MAC and IP addresses, images and networks that a new domain cannot have.
     pub(crate) taken: Vec<String>,
@@ -50,7 +51,7 @@ pub(crate) fn sha256(data: &[u8]) -> [u8; 32] {
     Sha256::digest(data).into()
 }
 
-/// As `storage` makes it.
+/// Computes an image digest as the `storage` crate does.
 pub(crate) fn image_digest(content: &[u8]) -> String {
     let hex = |data: &[u8]| sha256(data).iter().map(|b| format!("{b:02x}")).collect::<String>();
     let lines: String = content.chunks(BLOCK).map(|chunk| hex(chunk) + "\n").collect();
@@ -88,7 +89,7 @@ pub(crate) fn missing(name: &str) -> Status {
 }
 
 impl Content {
-    /// Creates a domain whose disks are zeros; its interfaces get what they do not ask for.
+    /// Creates a domain with zeroed disks, filling in unset interface fields.
     pub(crate) fn create(&mut self, mut domain: Domain) -> Result<(), Status> {
         let spec = domain.spec.as_mut().unwrap();
         let is_taken = |taken: &[String], value: &String| taken.contains(value);
@@ -135,7 +136,7 @@ impl Content {
 }
 
 impl Scripted {
-    /// Sends the blocks that are not zeros; those that are known without data.
+    /// Sends the non-zero blocks, omitting the data of those that the client has.
     async fn send_blocks(
         self,
         content: Vec<u8>,
@@ -159,7 +160,7 @@ impl Scripted {
                 let _ = self.paused.try_send(());
                 let _ = tokio::time::timeout(WAIT_MAX, self.go_on.notified()).await;
             }
-            // As a node that has read zeros for long.
+            // Simulate the progress message that a node sends during a long run of zeros.
             let offset = (index * BLOCK) as u64;
             let zeros = ReadSnapshotResponse { offset, ..Default::default() };
             if answers.send(Ok(zeros)).await.is_err() {
@@ -270,7 +271,7 @@ impl SnapshotService for Scripted {
         if known.keys().any(|index| *index >= content.len().div_ceil(BLOCK) as u64) {
             return Err(Status::invalid_argument("known.first_block: behind the last block"));
         }
-        // One message at a time: what was not taken was not sent.
+        // Buffer one message, so that the sender cannot run ahead of the client.
         let (sender, answers) = mpsc::channel(1);
         tokio::spawn(self.clone().send_blocks(content, known, sender));
         Ok(Response::new(Box::pin(ReceiverStream::new(answers))))

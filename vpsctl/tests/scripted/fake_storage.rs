@@ -15,34 +15,34 @@ use crate::{
     fake_snapshots::image_digest,
 };
 
-/// How an import goes at the member.
+/// The scripted behaviour of an import.
 #[derive(Clone, Default)]
 pub(crate) struct ImportScript {
-    /// Refused before anything is read.
+    /// Fails with this status before reading any data.
     pub(crate) refused: Option<Status>,
-    /// Once so many bytes have come: this refusal.
+    /// Fails with the status after receiving this many bytes.
     pub(crate) refused_after: Option<(usize, Status)>,
     /// Pauses after this many bytes until it is resumed.
     pub(crate) pause_after: Option<usize>,
-    /// The answer at the end; none when it has no name.
+    /// The final response; not sent if its name is empty.
     pub(crate) image: Image,
-    /// It is lost the first time.
+    /// Drops the final response on the first attempt.
     pub(crate) loses_its_answer: bool,
 }
 
-/// How the messages of an import ended, as the member saw it.
+/// How an import's request stream ended, as seen by the controller.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(crate) enum End {
-    /// They broke off: nothing may be kept.
+    /// The stream was aborted, so its data must be discarded.
     #[default]
     Broken,
-    /// As a file that is whole.
+    /// The stream ended normally, marking the file as complete.
     Whole,
-    /// It was the member that ended it.
+    /// The controller rejected the import.
     Refused,
 }
 
-/// An import as the member saw it.
+/// An import as received by the controller.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Imported {
     pub(crate) specs: Vec<ImportImageSpec>,
@@ -91,7 +91,7 @@ impl Scripted {
                 bytes_total: seen.specs.first().map_or(0, |spec| spec.file_bytes),
                 image: None,
             };
-            // Who asked may have gone.
+            // The client may have disconnected.
             let _ = answers.send(Ok(progress)).await;
             if pause_after.take_if(|bytes| seen.bytes.len() >= *bytes).is_some() {
                 let _ = tokio::time::timeout(WAIT_MAX, self.go_on.notified()).await;
@@ -116,7 +116,7 @@ impl Scripted {
     fn kept(&self, seen: &Imported) -> Option<Image> {
         let spec = seen.specs.first()?;
         let mut node = self.node.lock().unwrap();
-        // Without a node that keeps content there is no image either.
+        // No image is stored unless the fake node has disks.
         let _ = node.disks.first()?;
         node.images.insert(spec.name.clone(), seen.bytes.clone());
         Some(Image {
@@ -138,7 +138,7 @@ fn found<T: Clone>(items: &[T], is_it: impl Fn(&T) -> bool, name: &str) -> Answe
     item.map(Response::new).ok_or_else(|| Status::not_found(format!("there is no {name}")))
 }
 
-/// One item a page, so that every list has pages to turn.
+/// Returns one item per page, to exercise pagination.
 fn page<T: Clone>(items: &[T], token: &str) -> (Vec<T>, String) {
     let at: usize = token.parse().unwrap_or(0);
     let next = if at + 1 < items.len() { (at + 1).to_string() } else { String::new() };

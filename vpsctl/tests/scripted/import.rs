@@ -14,7 +14,7 @@ use crate::{
 };
 
 const MIB: usize = 1 << 20;
-/// More than all buffers on the way hold, so that a member that pauses stops the sender.
+/// Exceeds all transport buffers, so that a paused controller blocks the sender.
 const FILE_BYTES: usize = 24 * MIB + 17;
 const NOBODY: &str = "127.0.0.1:1";
 
@@ -30,7 +30,7 @@ const QCOW2: [u8; 72] = {
     header
 };
 
-/// A qcow2 file whose every place is different from its neighbours'.
+/// A qcow2 file whose content varies by offset.
 struct ImageFile {
     _folder: tempfile::TempDir,
     path: PathBuf,
@@ -69,7 +69,8 @@ fn pausing_member() -> Member {
     member(ImportScript { pause_after: Some(MIB), ..ImportScript::default() })
 }
 
-/// The spec, then the file, in messages that the API allows; a member that is away is passed over.
+/// The spec and the file are sent within the message size limit. An unreachable controller is
+/// skipped.
 #[test]
 fn a_file_arrives_whole_and_in_order() {
     let file = ImageFile::new();
@@ -99,7 +100,7 @@ fn a_file_arrives_whole_and_in_order() {
     assert_eq!(json.json()["nodes"][0], "nodes/host1");
 }
 
-/// On a terminal a bar follows what the controller has read, and goes away.
+/// On a terminal, a progress bar tracks the bytes received and is then cleared.
 #[test]
 fn a_terminal_shows_a_bar() {
     let file = ImageFile::new();
@@ -110,14 +111,14 @@ fn a_terminal_shows_a_bar() {
     let (code, lines) = import.end();
     let shown = lines.join("\n");
     assert_eq!(code, 0, "{shown}");
-    // The bar draws the first steps, then so many a second: which of the later ones is chance.
+    // Redraws are rate-limited, so only the first updates are certain to appear.
     for text in ["import image debian13 [", "%", "0 B of 24.0 MiB"] {
         assert!(shown.contains(text), "no \"{text}\": {shown:?}");
     }
     assert!(!shown.contains("import image debian13: "), "a line as in a log: {shown:?}");
 }
 
-/// A node fetches it: the spec is all that is sent.
+/// The node downloads the URL, so only the spec is sent.
 #[test]
 fn a_url_is_sent_without_bytes() {
     let member = member(ImportScript::default());
@@ -134,7 +135,7 @@ fn a_url_is_sent_without_bytes() {
 
 /// Invalid arguments are rejected before any API call.
 #[test]
-fn what_cannot_be_imported_asks_nobody() {
+fn invalid_arguments_make_no_api_call() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
     let (empty, pipe, fine) = (path("empty"), path("pipe"), path("fine"));
@@ -181,10 +182,9 @@ fn what_cannot_be_imported_asks_nobody() {
     }
 }
 
-/// A file that begins like an image needs no --format; a file of checksums has those of other
-/// files.
+/// A recognized header makes `--format` optional, and a checksum file may list other files too.
 #[test]
-fn a_file_says_its_format_and_its_checksum_is_looked_up() {
+fn the_format_is_detected_and_the_checksum_is_looked_up() {
     let folder = tempfile::tempdir().unwrap();
     let (image, sums) = (folder.path().join("disk.img"), folder.path().join("SHA512SUMS"));
     let lines = format!("{}  other.img\r\n{} *disk.img\r\n", "ab".repeat(64), "CD".repeat(64));
@@ -211,9 +211,9 @@ fn a_file_says_its_format_and_its_checksum_is_looked_up() {
         .says(2, "SHA512SUMS\": none of the 2 lines has a checksum for renamed.img");
 }
 
-/// A refusal at the beginning and one in the middle: its own words and its own exit code.
+/// A rejection before or during the upload keeps its message and exit code.
 #[test]
-fn a_refusal_ends_it_with_its_reason() {
+fn a_rejected_import_reports_the_reason() {
     let file = ImageFile::new();
     let full = Status::with_error_details(
         Code::ResourceExhausted,
@@ -238,9 +238,9 @@ fn a_refusal_ends_it_with_its_reason() {
     run(refusing.address(), &file.arguments()).says(2, expected);
 }
 
-/// Ctrl-C in the middle ends the import itself, and the controller can tell.
+/// Ctrl-C aborts the import in a way that the controller can detect.
 #[test]
-fn ctrl_c_ends_it_and_the_file_never_looks_whole() {
+fn ctrl_c_aborts_the_import() {
     let file = ImageFile::new();
     let member = pausing_member();
     let mut import = Running::start(member.address(), &file.arguments());
@@ -256,7 +256,7 @@ fn ctrl_c_ends_it_and_the_file_never_looks_whole() {
 }
 
 #[test]
-fn a_timeout_ends_it_as_well() {
+fn a_timeout_aborts_the_import() {
     let file = ImageFile::new();
     let member = pausing_member();
     let args = [file.arguments(), vec!["--timeout=1s"]].concat();
@@ -267,7 +267,7 @@ fn a_timeout_ends_it_as_well() {
 
 /// A controller failure is reported, and the upload is not silently restarted.
 #[test]
-fn a_member_that_dies_breaks_it_off() {
+fn a_controller_failure_aborts_the_import() {
     let file = ImageFile::new();
     let (first, second) = (pausing_member(), member(ImportScript::default()));
     let servers = format!("{},{}", first.address(), second.address());
@@ -284,9 +284,9 @@ fn a_member_that_dies_breaks_it_off() {
     );
 }
 
-/// All was done, and the answer alone was lost: the file is not sent again, and nothing is wrong.
+/// If only the response is lost, the import succeeds without a second upload.
 #[test]
-fn an_answer_that_is_lost_is_asked_for_again() {
+fn a_lost_response_is_recovered() {
     let file = ImageFile::new();
     let member = member(ImportScript { loses_its_answer: true, ..ImportScript::default() });
     let ended = run(member.address(), &file.arguments());
@@ -296,9 +296,9 @@ fn an_answer_that_is_lost_is_asked_for_again() {
     assert!(seen.end == End::Whole && seen.bytes == file.content);
 }
 
-/// A file that is cut while it is read: its end is no end of the messages.
+/// A file truncated during the upload must not end the stream normally.
 #[test]
-fn a_file_that_becomes_shorter_breaks_it_off() {
+fn a_truncated_file_aborts_the_import() {
     let file = ImageFile::new();
     let member = pausing_member();
     let mut import = Running::start(member.address(), &file.arguments());
@@ -313,9 +313,9 @@ fn a_file_that_becomes_shorter_breaks_it_off() {
     assert_eq!(member.wait_for_an_import().end, End::Broken);
 }
 
-/// A controller that ends without an image and without an error is not taken for success.
+/// A stream that ends with neither an image nor an error is a failure.
 #[test]
-fn no_image_is_no_success() {
+fn a_response_without_an_image_is_an_error() {
     let file = ImageFile::new();
     let silent = Member::start(Script::default());
     let said = "error: the controller finished the import of debian13 without returning an image";

@@ -21,7 +21,7 @@ fn member_that(does: OperationKind) -> Member {
     Member::start(Script { accepted, ..Script::default() })
 }
 
-/// What one command answers, and what the member was asked to do.
+/// Runs a command, and returns its stdout and the requests that it sent.
 fn done(does: OperationKind, args: &[&str]) -> (String, Vec<String>) {
     let member = member_that(does);
     let ended = run(member.address(), args);
@@ -31,7 +31,7 @@ fn done(does: OperationKind, args: &[&str]) -> (String, Vec<String>) {
 
 /// Each command sends one request and prints a one-line result.
 #[test]
-fn a_verb_is_one_request() {
+fn each_command_sends_one_request() {
     for (kind, args, said, did) in [
         (
             OperationKind::ReinstallDomain,
@@ -115,7 +115,7 @@ fn a_verb_is_one_request() {
     }
 }
 
-/// Sizes and limits of one disk are one change; what is not named is not changed.
+/// A disk's size and limits are merged into one change, and omitted settings are unchanged.
 #[test]
 fn a_resize_changes_what_it_names() {
     let resize = |flags: &[&str]| {
@@ -198,7 +198,7 @@ fn a_password_that_waits_for_a_boot_is_not_reported_as_set() {
     assert_eq!(ended.stdout, "cloud-init sets the password of root when web1 next boots\n");
 }
 
-/// A password comes from the standard input, is never an argument and never repeated.
+/// The password is read from stdin, never from an argument, and is never printed.
 #[test]
 fn a_password_is_one_line_of_the_input() {
     let set = |input: &[u8]| -> (Ended, Vec<String>) {
@@ -227,9 +227,9 @@ fn a_password_is_one_line_of_the_input() {
         .says(2, "the name of a user in the guest");
 }
 
-/// On a terminal it is typed twice, and not seen.
+/// On a terminal, the password is entered twice without echo.
 #[test]
-fn a_password_is_typed_unseen() {
+fn a_password_is_not_echoed() {
     let member = Member::start(Script::default());
     let typed = |first: &str, again: &str| {
         let args = ["domain", "set-password", "web1"];
@@ -251,7 +251,7 @@ fn a_password_is_typed_unseen() {
 
 /// Destructive commands prompt on a terminal, and otherwise require --yes.
 #[test]
-fn what_is_lost_is_asked_first() {
+fn destructive_commands_require_confirmation() {
     let member = member_that(OperationKind::ReinstallDomain);
     for (args, expected) in [
         (&["domain", "reinstall", "web1"][..], "all data on disk 0 of web1 will be lost"),
@@ -279,7 +279,7 @@ fn what_is_lost_is_asked_first() {
 
 /// Scripts rely on these working without `--yes`.
 #[test]
-fn what_was_deleted_without_a_question_warns_first() {
+fn unconfirmed_deletions_print_a_warning() {
     let disk = Disk { size_bytes: 10 << 30, ..Disk::default() };
     let spec = DomainSpec { disks: vec![disk], ..DomainSpec::default() };
     let domain = Domain { name: "domains/web1".to_owned(), spec: Some(spec), ..Domain::default() };
@@ -320,7 +320,7 @@ fn what_was_deleted_without_a_question_warns_first() {
     assert!(ended.code == 0 && !ended.stderr.contains("warning"), "{ended:#?}");
 }
 
-/// The filter holds also at a controller that is too old to know it.
+/// The filter also works with controllers that predate it.
 #[test]
 fn domains_are_listed_by_label() {
     let domain = |name: &str, labels: &[(&str, &str)]| {
@@ -352,7 +352,7 @@ fn domains_are_listed_by_label() {
 
 /// Creating a volume lists the domains that can attach it.
 #[test]
-fn a_new_volume_says_who_can_have_it() {
+fn creating_a_volume_prints_an_attach_hint() {
     let volume = Volume {
         name: "volumes/data".to_owned(),
         node: "nodes/host1".to_owned(),
@@ -393,7 +393,7 @@ fn a_new_volume_says_who_can_have_it() {
         .says(2, "cannot be used with");
 }
 
-/// From its creation to its end, as a table, a page and JSON.
+/// Covers a snapshot's lifecycle with table, detail and JSON output.
 #[test]
 fn a_snapshot_is_seen_restored_and_deleted() {
     let node = Content { disks: vec![vec![1; 1 << 20], vec![2; 2 << 20]], ..Content::default() };
@@ -430,7 +430,7 @@ fn a_snapshot_is_seen_restored_and_deleted() {
 }
 
 #[test]
-fn volumes_come_and_go() {
+fn volume_lifecycle() {
     let volume = |name: &str, domain: &str| Volume {
         name: format!("volumes/{name}"),
         domain: domain.to_owned(),
@@ -462,9 +462,9 @@ fn volumes_come_and_go() {
     assert_eq!(vpsctl(&["attach", "data", "web1", "-o=json"]).json()["domain"], "domains/web1");
 }
 
-/// The move of a stopped domain is not live, but its disks went along.
+/// A stopped domain migrates offline, together with its disks.
 #[test]
-fn a_cold_move_says_what_went_along() {
+fn an_offline_migration_reports_copied_disks() {
     let mut moved = operation(OperationKind::MigrateDomain, OperationState::Succeeded, "");
     moved.migration = Some(MigrationReport {
         to_node: "nodes/host2".to_owned(),
@@ -479,7 +479,7 @@ fn a_cold_move_says_what_went_along() {
 
 /// Invalid arguments are rejected locally, with the accepted values.
 #[test]
-fn wrong_usage_asks_nobody() {
+fn usage_errors_make_no_api_call() {
     for (line, expected) in [
         ("domain resize web1", "<--vcpus <N>|--memory <SIZE>|--disk <N=SIZE>|--limit <N=LIMITS>>"),
         ("domain resize web1 --vcpus 0", "accepted: 1 to 64"),

@@ -66,7 +66,7 @@ fn member_with_a_running_migration() -> Member {
 }
 
 #[test]
-fn a_wait_goes_on_at_the_next_member() {
+fn a_wait_fails_over_to_the_next_controller() {
     let first = member_with_a_running_migration();
     let more = migration(OperationState::Running, "handing over");
     let done = migration(OperationState::Succeeded, "");
@@ -98,7 +98,7 @@ fn ctrl_c_leaves_the_operation_running_and_says_so() {
     }
 }
 
-/// An older controller does not say whether it would accept a cancel: none is offered.
+/// Older controllers do not report whether an operation is cancellable, so no cancel hint is shown.
 #[test]
 fn a_cancel_is_offered_only_where_it_is_accepted() {
     let running = operation(OperationKind::StopDomain, OperationState::Running, "shutting down");
@@ -129,7 +129,7 @@ fn a_timeout_leaves_the_operation_running_and_says_so() {
     ended.says(6, &format!("vpsctl operation cancel {UUID}"));
 }
 
-/// A drain shows each domain, prints what became of each, and is exit code 7 when one is left.
+/// A drain prints each domain's progress and result, and exits with status 7 if any remains.
 #[test]
 fn a_drain_that_leaves_a_domain_is_its_own_exit_code() {
     let planned = |domain: &str, state, error: &str| {
@@ -181,7 +181,7 @@ fn a_drain_that_leaves_a_domain_is_its_own_exit_code() {
 }
 
 #[test]
-fn no_room_is_its_own_exit_code() {
+fn insufficient_capacity_has_its_own_exit_code() {
     let mut failed = operation(OperationKind::StartDomain, OperationState::Failed, "");
     failed.error = Some(OperationError { reason: "NO_ROOM".into(), message: "full".into() });
     let member = Member::start(Script { watch: vec![failed], ..Script::default() });
@@ -246,7 +246,7 @@ fn said(text: &str, history: bool) -> ConsoleOutput {
     ConsoleOutput { data: text.as_bytes().to_vec().into(), history }
 }
 
-/// History, then what comes; the console survives its member and does not repeat the history.
+/// The console shows history and then live output, and fails over without repeating the history.
 #[test]
 fn a_console_is_attached_again() {
     let script = || Script {

@@ -125,7 +125,7 @@ impl Deleted {
     }
 }
 
-/// Its disks, sizes, limits, labels, policies, addresses and keys; and it runs.
+/// Disks, sizes, limits, labels, policies, addresses and keys are restored, and the domain starts.
 #[test]
 fn a_deleted_domain_comes_back_as_it_was() {
     let world = Deleted::new();
@@ -150,7 +150,7 @@ fn a_deleted_domain_comes_back_as_it_was() {
     let reinstalls: Vec<_> = reinstalls.iter().filter(|did| did.starts_with("reinstall")).collect();
     assert!(reinstalls.iter().all(|did| did.ends_with(", which it is not made of")));
 
-    // It exists now: the same command asks before it replaces its disks.
+    // The domain now exists, so the same command attempts an in-place restore.
     world.restore(&[]).says(4, "web1 is running: only a stopped domain can be restored");
     world.restore(&["--memory=1G"]).says(2, "error: --memory: web1 exists, so only its disks");
     let listed = world.backup(&["list", world.path().to_str().unwrap(), "-o=json"]);
@@ -175,7 +175,7 @@ fn a_vps_keeps_its_plan_and_external_id_or_the_command_warns() {
     }
 }
 
-/// Another name, size, network and key, stopped; and the user data runs again when it is asked for.
+/// Flags can change the name, size, network and key, leave the copy stopped, and rerun user data.
 #[test]
 fn a_copy_may_differ() {
     let world = Deleted::new();
@@ -206,7 +206,7 @@ fn a_copy_may_differ() {
 
 /// Unavailable addresses and images are replaced, and the changes are reported.
 #[test]
-fn what_is_taken_meanwhile_is_replaced() {
+fn unavailable_resources_are_replaced() {
     let world = Deleted::new();
     let taken = ["52:54:00:00:00:01", "10.0.0.5", "images/debian13"];
     world.member.node().taken = taken.map(str::to_owned).to_vec();
@@ -230,7 +230,7 @@ fn what_is_taken_meanwhile_is_replaced() {
     world.nothing_is_left();
 }
 
-/// A backup of the release before has no specification: the flags to give are named.
+/// An older backup has no specification, so the error lists the required flags.
 #[test]
 fn an_older_backup_needs_flags() {
     let world = Deleted::new();
@@ -249,9 +249,9 @@ fn an_older_backup_needs_flags() {
     assert_eq!(spec.disks[0].pool, "ssd");
 }
 
-/// A name that was mistyped does not become a domain.
+/// A mistyped name does not create a domain.
 #[test]
-fn another_name_must_be_meant() {
+fn a_different_name_requires_the_name_flag() {
     let world = Deleted::new();
     world
         .restore(&["wbe1", "--yes"])
@@ -261,9 +261,9 @@ fn another_name_must_be_meant() {
     world.nothing_is_left();
 }
 
-/// Ctrl-C while a disk is being filled, and a damaged block: the domain goes again, and its images.
+/// After Ctrl-C during a disk write, or a corrupt block, the domain and its images are deleted.
 #[test]
-fn what_breaks_it_off_leaves_nothing() {
+fn an_aborted_restore_is_rolled_back() {
     let Deleted { member, folder, spec, disks } = Deleted::new();
     drop(member);
     let node = Content { domains: Some(BTreeMap::new()), ..Content::default() };

@@ -32,7 +32,7 @@ impl Output for ToViewer {
 }
 
 impl Scripted {
-    /// Shows every viewer the script's colour, and writes down the keys.
+    /// Serves a screen of the scripted colour and records key events.
     pub(crate) fn show_screen(
         &self,
         input: Streaming<ScreenInput>,
@@ -117,9 +117,9 @@ fn a_domain_without_a_screen_says_why() {
     ended.says(4, "web1 is stopped; only a running domain has a screen");
 }
 
-/// The viewer's connection stays, and it sees the new screen without asking.
+/// The viewer stays connected and receives the new screen without requesting it.
 #[test]
-fn a_viewer_goes_on_at_the_next_member() {
+fn a_viewer_fails_over_to_the_next_controller() {
     let (first, second) = (member(0x11_1111), member(0x22_2222));
     let servers = format!("{},{}", first.address(), second.address());
     let mut vnc = Running::start(&servers, &["-o", "json", "domain", "vnc", "web1"]);

@@ -77,7 +77,7 @@ fn member() -> Member {
     })
 }
 
-/// A pool that fills is seen in the table and explained below it.
+/// A nearly full pool is highlighted in the table and explained below it.
 #[test]
 fn pools_are_listed_and_trouble_stands_out() {
     let member = member();

@@ -19,7 +19,7 @@ fn time(time: Option<&Timestamp>) -> String {
     time.map(|time| seconds_only(&time.to_string())).unwrap_or_default()
 }
 
-/// A token in a few words.
+/// A one-line summary of a token.
 pub(crate) fn token_line(token: &Token) -> String {
     let mut line = format!("{}, role {}", short(&token.name), role(token.role()));
     if !token.tenant.is_empty() {

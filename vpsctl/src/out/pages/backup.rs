@@ -31,7 +31,7 @@ fn data_bytes(blocks: u64) -> u64 {
     blocks.saturating_mul(crate::backup::BLOCK_BYTES as u64)
 }
 
-/// One sentence on a backup that was made.
+/// A one-line summary of a new backup.
 pub(crate) fn backed_up(manifest: &Manifest, received_bytes: u64, added_blocks: u64) -> String {
     let disks = plural(manifest.disks.len(), "disk");
     let frozen = if manifest.quiesced { "frozen" } else { "not frozen" };
@@ -49,7 +49,7 @@ pub(crate) fn backed_up(manifest: &Manifest, received_bytes: u64, added_blocks: 
 pub(crate) struct VerifyReport {
     pub(crate) name: String,
     pub(crate) block_count: u64,
-    /// Digests of blocks, each with its fault.
+    /// The digest and error of each damaged block.
     pub(crate) damaged: Vec<(String, String)>,
 }
 

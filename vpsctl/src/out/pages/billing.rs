@@ -166,7 +166,7 @@ pub(super) fn of(used: u64, limit: Option<u64>, unit: fn(u64) -> String) -> Stri
     limit.map_or_else(|| unit(used), |limit| format!("{} of {}", unit(used), unit(limit)))
 }
 
-/// A dash for 0.
+/// Formats a limit, or `-` for 0.
 fn limit(value: u64, unit: fn(u64) -> String) -> String {
     if value == 0 { "-".to_owned() } else { unit(value) }
 }

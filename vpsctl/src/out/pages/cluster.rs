@@ -118,7 +118,7 @@ pub(crate) fn event(event: &Event) -> String {
     format!("{}\n", line.trim_end_matches(": "))
 }
 
-/// RFC 3339 without its fraction.
+/// Strips fractional seconds from an RFC 3339 timestamp.
 pub(super) fn seconds_only(time: &str) -> String {
     match time.split_once('.') {
         Some((seconds, _)) => format!("{seconds}Z"),

@@ -129,7 +129,7 @@ fn rescue_text(domain: &Domain) -> String {
     }
 }
 
-/// The size from the next start on, where it differs: `4 vCPU, 8 GiB`.
+/// The pending size for the next start, such as `4 vCPU, 8 GiB`; empty if unchanged.
 fn next_text(domain: &Domain, spec: &DomainSpec) -> String {
     let or = |next, now| if next == 0 { now } else { next };
     let vcpus = or(domain.next_vcpus, spec.vcpus);
@@ -233,7 +233,7 @@ mod tests {
     use super::*;
     use drover_proto::v1::{DiskLimits, DomainState, GuestInterface};
 
-    /// What differs from a plain domain is seen, and only then.
+    /// Rescue mode and a pending size are shown only when they apply.
     #[test]
     fn a_domain_shows_rescue_and_its_next_size() {
         let spec = DomainSpec { vcpus: 2, memory_bytes: 1 << 30, ..DomainSpec::default() };
@@ -260,9 +260,9 @@ mod tests {
         assert!(domains(&[changed], SystemTime::UNIX_EPOCH).contains("running (rescue)"));
     }
 
-    /// A guest cannot write to the operator's terminal.
+    /// A guest cannot send escape sequences to the operator's terminal.
     #[test]
-    fn a_guests_words_are_made_plain() {
+    fn guest_control_characters_are_removed() {
         let interface = GuestInterface {
             name: "ens3".to_owned(),
             mac: "52:54:00:00:00:01".to_owned(),
@@ -281,7 +281,7 @@ mod tests {
         );
     }
 
-    /// A page as an operator reads it: where each disk lies, and each address.
+    /// The output shows each disk's pool and each address.
     #[test]
     fn a_domain_shows_its_disks_and_networks() {
         let root = Disk {

@@ -111,7 +111,7 @@ mod tests {
 
     /// The plan shows destinations, estimated times and blockers.
     #[test]
-    fn a_drain_plan_reads_whole() {
+    fn a_drain_plan_is_formatted() {
         let mut web = planned("web1", MoveState::Planned);
         web.to_node = "nodes/host2".to_owned();
         web.reason = "best fit".to_owned();

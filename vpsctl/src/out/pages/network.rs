@@ -56,7 +56,7 @@ fn both(ipv4: &str, ipv6: &str) -> String {
     or_dash(format!("{ipv4} {ipv6}").trim())
 }
 
-/// The API counts up to 32 bits; an IPv6 subnet has more.
+/// Formats the address count, which saturates at `u32::MAX` for large IPv6 subnets.
 fn total(network: &Network) -> String {
     match network.addresses_total {
         u32::MAX => "over 4 billion".to_owned(),

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_says_all_that_holds() {
+    fn node_state_includes_all_qualifiers() {
         let mut it = Node { name: "nodes/host1".to_owned(), cordoned: true, ..Node::default() };
         it.set_state(NodeState::Ready);
         assert_eq!(node_state(&it), "ready, cordoned");

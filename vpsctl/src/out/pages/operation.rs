@@ -56,7 +56,7 @@ pub(crate) fn operation(operation: &Operation, now: SystemTime) -> String {
     page.line("state", &format!("{state}, {}%", operation.progress_percent));
     page.line("message", &operation_message(operation));
     if operation.finish_time.is_none() {
-        // An older controller does not say whether it would accept a cancel.
+        // Older controllers do not report whether an operation is cancellable.
         page.line(
             "cancel",
             match (operation.cancel_requested, operation.cancellable) {
@@ -83,8 +83,7 @@ pub(crate) fn operation(operation: &Operation, now: SystemTime) -> String {
     page.text
 }
 
-/// Whether an operation has figures of a live migration to show. A stopped domain moves without
-/// one.
+/// Whether the operation has live migration statistics. An offline migration has none.
 pub(crate) fn has_report(operation: &Operation) -> bool {
     operation.migration.as_ref().is_some_and(|report| match operation.state() {
         OperationState::Succeeded => report.memory_bytes > 0,
@@ -194,9 +193,9 @@ pub(crate) fn done(operation: &Operation, now: SystemTime) -> String {
 mod tests {
     use super::*;
 
-    /// The pause is shown with its parts, in one unit a line.
+    /// The downtime is broken down into one line per step.
     #[test]
-    fn a_migration_report_breaks_the_pause() {
+    fn a_migration_report_breaks_down_the_downtime() {
         let mut report = MigrationReport {
             from_node: "nodes/host1".to_owned(),
             to_node: "nodes/host2".to_owned(),

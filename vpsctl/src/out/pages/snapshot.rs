@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use drover_proto::v1::{Snapshot, SnapshotDisk, SnapshotState};
 use drover_types::format_size;
 
-use super::storage::takes;
+use super::storage::format_used;
 use super::{Page, with_reason};
 use crate::out::{
     human::{age, enum_name, short, short_or_dash},
@@ -25,7 +25,7 @@ pub(crate) fn snapshots(snapshots: &[Snapshot], now: SystemTime) -> String {
             short_or_dash(&snapshot.node),
             snapshot.disks.len().to_string(),
             format_size(snapshot.disks.iter().map(|disk| disk.size_bytes).sum()),
-            takes(snapshot.disks.iter().map(|disk| disk.allocated_bytes).sum()),
+            format_used(snapshot.disks.iter().map(|disk| disk.allocated_bytes).sum()),
             frozen(snapshot).to_owned(),
             age(snapshot.create_time.as_ref(), now),
             snapshot.state_reason.clone(),
@@ -34,7 +34,7 @@ pub(crate) fn snapshots(snapshots: &[Snapshot], now: SystemTime) -> String {
     table.render()
 }
 
-/// Known once it is taken.
+/// Whether filesystems were frozen; `-` until the snapshot is ready.
 fn frozen(snapshot: &Snapshot) -> &'static str {
     match (snapshot.state(), snapshot.quiesced) {
         (SnapshotState::Ready, true) => "yes",
@@ -66,6 +66,6 @@ pub(crate) fn snapshot(snapshot: &Snapshot, now: SystemTime) -> String {
 }
 
 fn disk_text(disk: &SnapshotDisk) -> String {
-    let (volume, takes) = (short_or_dash(&disk.volume), takes(disk.allocated_bytes));
-    format!("{volume}: {} in {}, used: {takes}", format_size(disk.size_bytes), disk.pool)
+    let (volume, used) = (short_or_dash(&disk.volume), format_used(disk.allocated_bytes));
+    format!("{volume}: {} in {}, used: {used}", format_size(disk.size_bytes), disk.pool)
 }

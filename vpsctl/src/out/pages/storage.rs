@@ -22,7 +22,7 @@ pub(crate) fn pools(pools: &[Pool]) -> String {
     let mut troubles = String::new();
     let mut shared = BTreeMap::new();
     for pool in pools {
-        let (node, id) = place(pool);
+        let (node, id) = node_and_id(pool);
         if !pool.shared_uid.is_empty() {
             let others = pool.shared_with.iter().map(|other| short(other).to_owned());
             let all: BTreeSet<String> = others.chain([node.clone()]).collect();
@@ -49,7 +49,7 @@ pub(crate) fn pools(pools: &[Pool]) -> String {
                 format_size(pool.used_bytes),
                 percent(pool.used_bytes, pool.size_bytes)
             ),
-            promised(pool),
+            format_allocated(pool),
             pool.volume_count.to_string(),
         ]);
     }
@@ -68,8 +68,8 @@ fn kind(pool: &Pool) -> String {
     if pool.shared_uid.is_empty() { kind } else { format!("{kind}, shared") }
 }
 
-/// `nodes/host1/pools/ssd` is `host1` and `ssd`.
-fn place(pool: &Pool) -> (String, String) {
+/// Splits `nodes/host1/pools/ssd` into `host1` and `ssd`.
+fn node_and_id(pool: &Pool) -> (String, String) {
     match pool.name.split('/').collect::<Vec<_>>()[..] {
         ["nodes", node, "pools", id] => (node.to_owned(), id.to_owned()),
         _ => ("-".to_owned(), pool.name.clone()),
@@ -80,19 +80,19 @@ fn is_ready(pool: &Pool) -> bool {
     pool.state() == PoolState::Ready
 }
 
-/// In capitals where the pool takes no volumes.
+/// The pool's state, in upper case if it accepts no new volumes.
 fn pool_state(pool: &Pool) -> String {
     let state = enum_name(pool.state().as_str_name(), "POOL_STATE_");
     if is_ready(pool) { state } else { state.to_ascii_uppercase() }
 }
 
-/// `1.5 TiB of 2 TiB`: of the overcommitted size, not of the pool's own.
-fn promised(pool: &Pool) -> String {
-    // A product of floats that does not fit becomes the largest number; none, 0.
+/// Formats allocated space against the capacity including overcommit: `1.5 TiB of 2 TiB`.
+fn format_allocated(pool: &Pool) -> String {
+    // The cast saturates; NaN becomes 0.
     match (pool.size_bytes as f64 * pool.overcommit) as u64 {
         0 => format_size(pool.promised_bytes),
-        promisable => {
-            format!("{} of {}", format_size(pool.promised_bytes), format_size(promisable))
+        capacity => {
+            format!("{} of {}", format_size(pool.promised_bytes), format_size(capacity))
         }
     }
 }
@@ -104,8 +104,8 @@ fn percent(part: u64, whole: u64) -> String {
     }
 }
 
-/// `-` where it is not known: LVM cannot tell it of a volume that is not open.
-pub(super) fn takes(allocated_bytes: u64) -> String {
+/// Formats used space, or `-` if unknown: LVM reports no usage for inactive volumes.
+pub(super) fn format_used(allocated_bytes: u64) -> String {
     if allocated_bytes == 0 { "-".to_owned() } else { format_size(allocated_bytes) }
 }
 
@@ -122,7 +122,7 @@ pub(crate) fn volumes(volumes: &[Volume], now: SystemTime) -> String {
             short_or_dash(&volume.node),
             or_dash(&volume.pool),
             format_size(volume.size_bytes),
-            takes(volume.allocated_bytes),
+            format_used(volume.allocated_bytes),
             short_or_dash(&volume.image),
             age(volume.create_time.as_ref(), now),
             volume.state_reason.clone(),
@@ -140,11 +140,11 @@ pub(crate) fn volume(volume: &Volume, now: SystemTime) -> String {
     page.line("domain", &short_or_dash(&volume.domain));
     page.line("node", &short_or_dash(&volume.node));
     page.line("pool", &volume.pool);
-    let takes = match volume.allocated_bytes {
+    let used = match volume.allocated_bytes {
         0 => String::new(),
         bytes => format!(", {} used in the pool", format_size(bytes)),
     };
-    page.line("size", &format!("{}{takes}", format_size(volume.size_bytes)));
+    page.line("size", &format!("{}{used}", format_size(volume.size_bytes)));
     page.line("image", &short_or_dash(&volume.image));
     page.line("created", &format!("{} ago", age(volume.create_time.as_ref(), now)));
     page.line("uid", &volume.uid);
@@ -190,7 +190,7 @@ pub(crate) fn image(image: &Image, now: SystemTime) -> String {
     page.text
 }
 
-/// One sentence on an image that has been imported.
+/// A one-line summary of an imported image.
 pub(crate) fn imported(image: &Image) -> String {
     let on = if image.nodes.is_empty() { String::new() } else { format!(" on {}", nodes(image)) };
     let (name, size) = (short(&image.name), format_size(image.size_bytes));
@@ -219,7 +219,7 @@ mod tests {
 
     /// Only unhealthy pools get a note below the table.
     #[test]
-    fn a_pool_in_trouble_stands_out() {
+    fn an_unhealthy_pool_is_highlighted() {
         let ready = pool("host1", PoolState::Ready, "");
         let filling = pool("host2", PoolState::Filling, "its data is 85% full,\nits limit is 80%");
         let expected = "\
@@ -233,9 +233,9 @@ host2: pool ssd is FILLING: its data is 85% full, its limit is 80%
         assert_eq!(pools(&[ready]).lines().count(), 2);
     }
 
-    /// Two rows, one pool.
+    /// Two rows for the same shared pool produce one note.
     #[test]
-    fn who_shares_a_pool_is_said_once() {
+    fn a_shared_pool_gets_one_note() {
         let one = |node: &str, other: &str| Pool {
             shared_uid: "0b6c9c0e".to_owned(),
             shared_with: vec![format!("nodes/{other}")],
@@ -248,9 +248,9 @@ host2: pool ssd is FILLING: its data is 85% full, its limit is 80%
         assert_eq!(text.matches("shared by").count(), 1, "{text}");
     }
 
-    /// A pool that could not even be measured.
+    /// A failed pool may report no size or usage.
     #[test]
-    fn a_failed_pool_has_no_figures() {
+    fn a_failed_pool_has_no_usage() {
         let mut failed = pool("host1", PoolState::Failed, "no volume group vg0");
         (failed.size_bytes, failed.used_bytes, failed.overcommit) = (0, 0, f64::NAN);
         let text = pools(&[failed]);
@@ -259,7 +259,7 @@ host2: pool ssd is FILLING: its data is 85% full, its limit is 80%
     }
 
     #[test]
-    fn an_image_says_where_it_lies() {
+    fn image_output_lists_nodes() {
         let it = Image {
             name: "images/debian13".to_owned(),
             digest: "e3b0c44298fc1c149afbf4c8996fb924".to_owned(),
