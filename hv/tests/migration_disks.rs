@@ -25,7 +25,7 @@ const EPOCH: u64 = 5;
 /// Connections of a migration.
 const CONNECTIONS: u16 = 3;
 const WORKLOAD: Workload = Workload { written_pages: 64, pause: Duration::from_micros(300) };
-/// Longest time of any step.
+/// Timeout for each step.
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The directories of two nodes, and one that both can access.
@@ -135,7 +135,7 @@ fn assert_works(vm: &mut FakeVm) {
 }
 
 #[test]
-fn a_machine_moves_with_its_disks_while_it_writes_them() {
+fn disks_migrate_while_the_guest_writes() {
     let nodes = Nodes::new();
     let mut vm = nodes.source(nodes.local("here"));
     let there = nodes.destination(nodes.local("there"));
@@ -159,10 +159,10 @@ fn a_machine_moves_with_its_disks_while_it_writes_them() {
     assert!(report.disk_rounds >= 2 && report.bytes_sent > report.disk_bytes_sent, "{report:?}");
 }
 
-/// The copies have the content of the pause. The test runs several times, because the copy races
+/// The copies match the source at the time of the pause. The test repeats because the copy races
 /// with the guest's writes.
 #[test]
-fn copied_disks_have_the_content_of_the_pause() {
+fn copied_disks_match_the_paused_source() {
     for _ in 0..8 {
         let nodes = Nodes::new();
         let mut vm = nodes.source(nodes.local("here"));
@@ -237,7 +237,7 @@ fn a_cancelled_migration_with_disks_can_be_repeated() {
 #[test]
 fn a_cut_connection_leaves_the_disks_on_one_side() {
     let mut endings = std::collections::BTreeSet::new();
-    // Answers: WELCOME 15, ROUND_ACK 32 each, REHEARSED, READY and RUNNING 12.
+    // Reply sizes in bytes: WELCOME 15, ROUND_ACK 32 each, REHEARSED, READY and RUNNING 12.
     let cuts = (0..18).map(|n| (u64::MAX, 12 * n + 1));
     let middles = [100, 5000, 200_000, 1_500_000].map(|bytes| (bytes, u64::MAX));
     for (to_destination_max, to_source_max) in cuts.chain(middles) {
@@ -276,7 +276,7 @@ fn a_cut_connection_leaves_the_disks_on_one_side() {
                 SourceOutcome::HandedOver(_) => {
                     assert!(!vm.is_running() && nodes.handed_over());
                     assert!(vm.disks().iter().all(|disk| !disk.volume.is_open()));
-                    // The controller decides for the destination, which may run already.
+                    // The controller chooses the destination, which may already be running.
                     let _ = there.control.take_over(EPOCH + 1);
                     let (mut moved, outcome) = there.thread.join().unwrap();
                     assert!(matches!(outcome, DestinationOutcome::Running), "{outcome:?}");
@@ -447,7 +447,7 @@ fn disk_bytes_before_rounds(listener: &std::net::TcpListener) -> Vec<u64> {
                 link.write_all(&header(MessageKind::RoundAck, payload.len())).unwrap();
                 link.write_all(&payload).unwrap();
             }
-            // Memory: the disk is complete.
+            // Memory transfer has begun, so the disk is complete.
             _ => return told,
         }
     }

@@ -25,7 +25,7 @@ use tempfile::TempDir;
 const EPOCH: u64 = 5;
 /// Connections of a migration, unless a test says otherwise.
 const CONNECTIONS: u16 = 3;
-/// Longest time of any step.
+/// Timeout for each step.
 const TEST_TIMEOUT: Duration = Duration::from_secs(40);
 const FEW_PAGES: Workload = Workload { written_pages: 64, pause: Duration::from_micros(50) };
 /// The guest writes to all of its memory, slowly enough for the migration to converge.
@@ -128,9 +128,9 @@ fn a_running_machine_is_migrated() {
     assert_eq!(seen, [Listening, Listening, Copying, Ready, Succeeded]);
 }
 
-/// The destination has the memory of the pause, also when restoring the state fails afterwards.
+/// The destination's memory matches the paused source, even if restoring the state then fails.
 #[test]
-fn memory_at_the_destination_is_that_of_the_pause() {
+fn destination_memory_matches_the_paused_source() {
     let (running_vms, dir) = (RunningVms::default(), TempDir::new().unwrap());
     for _ in 0..5 {
         let mut vm = FakeVm::running(&running_vms, FEW_PAGES);
@@ -207,9 +207,9 @@ fn a_guest_that_writes_too_fast_stays_at_the_source() {
     );
 }
 
-/// The same guest moves when it may be slowed down. When it stays, it has its pace back.
+/// The same guest migrates if throttling is allowed. A failed migration lifts the throttle.
 #[test]
-fn a_guest_that_writes_too_fast_is_slowed_down_and_moves() {
+fn a_busy_guest_is_throttled_and_migrates() {
     let (running_vms, dir) = (RunningVms::default(), TempDir::new().unwrap());
     let mut vm = FakeVm::running(&running_vms, TOO_FAST);
     let there = destination(&running_vms, |_| {});
@@ -275,7 +275,7 @@ fn a_cancelled_migration_can_be_repeated() {
 #[test]
 fn a_cut_connection_leaves_the_guest_on_one_side() {
     let dir = TempDir::new().unwrap();
-    // Answers: WELCOME 13, REHEARSED 12, ROUND_ACK 32 each, READY 12, RUNNING 12.
+    // Reply sizes in bytes: WELCOME 13, REHEARSED 12, ROUND_ACK 32 each, READY 12, RUNNING 12.
     let mut endings = std::collections::BTreeSet::new();
     let mut traffic_redirected = 0;
     let cuts = (0..15).map(|n| (u64::MAX, 12 * n + 1));
@@ -309,7 +309,7 @@ fn a_cut_connection_leaves_the_guest_on_one_side() {
                 endings.insert("handed over");
                 assert!(!vm.is_running());
                 assert!(Handover::read(dir.path()).unwrap().is_some());
-                // The controller decides for the destination, which may run already.
+                // The controller chooses the destination, which may already be running.
                 match there.control.take_over(EPOCH + 1) {
                     Ok(()) | Err(ControlError::NotReady) => {}
                     Err(other) => panic!("{other}"),
@@ -346,8 +346,8 @@ fn a_state_directory_that_cannot_be_written_fails_before_the_pause() {
     there.thread.join().unwrap();
 }
 
-/// With any number of connections, each page at the destination has the content of the pause. The
-/// side that supports fewer connections decides their number; older VMMs support one.
+/// With any number of connections, the destination's memory matches the paused source. The lower of
+/// the two sides' limits applies; older VMMs support one connection.
 #[test]
 fn memory_is_complete_with_any_number_of_connections() {
     let dir = TempDir::new().unwrap();
@@ -425,8 +425,8 @@ fn the_end_of_any_connection_fails_the_attempt() {
 /// and the guest stays at the source.
 #[test]
 fn a_silent_connection_fails_the_attempt() {
-    // A connection that carries no page after its JOIN (29 bytes) cannot be missed: which one
-    // carries a page is random.
+    // Pages are assigned to connections at random, and a stall goes unnoticed if the connection
+    // carries none after its JOIN (29 bytes). Hence the retries.
     for _ in 0..20 {
         let (running_vms, dir) = (RunningVms::default(), TempDir::new().unwrap());
         let mut vm = FakeVm::running(&running_vms, ALL_PAGES);
@@ -449,11 +449,11 @@ fn a_silent_connection_fails_the_attempt() {
     panic!("no connection became silent in the middle of pages");
 }
 
-/// While the destination waits for the source's further connections, strangers connect: with a
-/// wrong token, a wrong or used index, another message, garbage, or in silence. Each is refused or
-/// ignored, and the migration goes on.
+/// While the destination waits for additional connections, other peers send a wrong token, an
+/// invalid or used index, the wrong message, garbage or nothing. Each is refused or ignored, and
+/// the migration continues.
 #[test]
-fn strangers_cannot_join() {
+fn invalid_joins_are_rejected() {
     use drover_hv::migration::wire::{self, Hello, Join, MessageKind};
     let running_vms = RunningVms::default();
     let there = destination_with(&running_vms, 3, |_| {});
@@ -508,7 +508,7 @@ fn strangers_cannot_join() {
     drop((silent, second, third));
 }
 
-/// A source that sends the messages of a test.
+/// A scripted source.
 struct Peer(TcpStream);
 
 impl Peer {

@@ -132,7 +132,7 @@ fn a_refused_state_stays_usable() {
     assert!(next.contents() == source.contents());
 }
 
-/// The disks have the content of the pause, and a machine without them refuses the state.
+/// The disks keep their content as of the pause, and a machine without them rejects the state.
 #[test]
 fn the_state_requires_the_disks() {
     let directory = tempfile::tempdir().unwrap();

@@ -20,11 +20,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use crate::connection::Stream;
 use crate::{Connection, Credentials, CredentialsWatch, Links, Peer, PeerIdentity, Problem};
 
-/// From the connection to the end of the TLS handshake.
+/// Timeout from accepting a connection to completing the TLS handshake.
 const HANDSHAKE_TIME: Duration = Duration::from_secs(5);
 /// Maximum number of pending handshakes.
 const HANDSHAKES_MAX: usize = 512;
-/// Connections that wait for the server to take them.
+/// Maximum number of established connections queued for the server.
 const READY_MAX: usize = 64;
 /// Backoff after `accept` runs out of file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -74,7 +74,7 @@ async fn accept_all(
         let own = credentials.borrow().clone();
         let (links, ready) = (links.clone(), ready.clone());
         let handshake = tokio::spawn(async move {
-            let connection = match timeout(HANDSHAKE_TIME, greet(stream, own, &links)).await {
+            let connection = match timeout(HANDSHAKE_TIME, negotiate(stream, own, &links)).await {
                 Ok(Ok(connection)) => connection,
                 Ok(Err(error)) => return tracing::debug!(%error, "handshake failed"),
                 Err(_) => return tracing::debug!("handshake timed out"),
@@ -86,7 +86,7 @@ async fn accept_all(
     }
 }
 
-async fn greet(
+async fn negotiate(
     stream: TcpStream,
     credentials: Option<Arc<Credentials>>,
     links: &Links,

@@ -91,7 +91,7 @@ pub fn check(path: &str, peer: &PeerIdentity, policy: &Policy) -> Result<(), Sta
                 PeerIdentity::Refused(problem) => problem.to_string(),
                 _ => "a node or controller certificate of this cluster is required".to_owned(),
             };
-            return Err(Status::unauthenticated(format!("{}: {why}", shown(path))));
+            return Err(Status::unauthenticated(format!("{}: {why}", method_name(path))));
         }
         PeerIdentity::Machine(verified) => verified,
     };
@@ -117,12 +117,12 @@ pub fn check(path: &str, peer: &PeerIdentity, policy: &Policy) -> Result<(), Sta
         true => Ok(()),
         false => Err(Status::permission_denied(format!(
             "{}: {machine} may not call this method",
-            shown(path)
+            method_name(path)
         ))),
     }
 }
 
-fn shown(path: &str) -> &str {
+fn method_name(path: &str) -> &str {
     path.trim_start_matches('/')
 }
 
@@ -146,7 +146,7 @@ impl Gate {
             return Err(Status::internal("the connection has no peer"));
         };
         if peer.identity == PeerIdentity::Plain {
-            let service = shown(path).split('/').next().unwrap_or_default();
+            let service = method_name(path).split('/').next().unwrap_or_default();
             self.links.note_plain_call(peer.address.ip(), service);
         }
         check(path, &peer.identity, &self.links.policy())

@@ -29,8 +29,8 @@ use tower::{Layer, Service};
 
 use crate::{Connection, Links, Peer, PeerIdentity};
 
-/// Pool sizes. They also get at most an eighth and a quarter of the file limit: nodes and the store
-/// need the rest.
+/// Maximum pool sizes, further capped at an eighth and a quarter of the file descriptor limit.
+/// Nodes and the store need the rest.
 const ANONYMOUS_MAX: u64 = 1024;
 const AUTHENTICATED_MAX: u64 = 4096;
 /// Requests in flight on all anonymous connections together: one HTTP/2 connection can carry a
@@ -187,7 +187,8 @@ impl Pools {
     }
 }
 
-/// An IPv6 client usually has a whole /64.
+/// The address used for fair sharing. IPv6 is grouped by /64, since a client usually has a whole
+/// prefix.
 fn source(address: &SocketAddr) -> IpAddr {
     match address.ip().to_canonical() {
         IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() & (u128::MAX << 64)).into(),

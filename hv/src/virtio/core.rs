@@ -10,8 +10,8 @@ use vmm_sys_util::eventfd::EventFd;
 use super::{DrainTimeout, Event, GuestQueue, Interrupt, Turn, TurnEnd, Violation, VirtioDevice};
 use crate::memory::GuestMemory;
 
-/// Violations of one device that are logged while its machine exists: a guest must not fill the
-/// log.
+/// Maximum violations logged per device over the machine's lifetime, so that a guest cannot flood
+/// the log.
 const VIOLATIONS_LOGGED_MAX: u32 = 8;
 
 /// Bits of the status register.
@@ -25,9 +25,9 @@ pub(super) mod status {
 pub(super) struct Core {
     pub(super) memory: GuestMemory,
     pub(super) interrupt: Interrupt,
-    /// One ioeventfd a queue: KVM signals it when the guest notifies the queue.
+    /// One ioeventfd per queue, which KVM signals when the guest notifies the queue.
     pub(super) kicks: Vec<EventFd>,
-    /// Signalled when there is something in any of the queues.
+    /// Notifies all queues at once.
     pub(super) kick_all: EventFd,
     /// Wakes the worker without an event of its own.
     pub(super) wake: EventFd,
@@ -141,8 +141,8 @@ impl Core {
         Ok(())
     }
 
-    /// Lets the device run and check every queue: after a migration, notifications that were on
-    /// their way at the source are lost.
+    /// Resumes the device and rechecks every queue, because a migration loses in-transit
+    /// notifications.
     pub(super) fn resume(&self) {
         let mut inner = self.lock();
         if !inner.paused {
@@ -204,7 +204,7 @@ impl TransportState {
             Ok(in_flight) => in_flight,
             Err(violation) => {
                 self.needs_reset(core, &violation);
-                // The driver has lost the device: results of the rest are dropped.
+                // The device needs a reset, so drop the remaining results.
                 self.device.drain(None, deadline).unwrap_or(0)
             }
         }

@@ -15,25 +15,25 @@ use crate::state::{self, MachineState, StateError, StateSection};
 /// A ring that presents its requests as virtio descriptor chains and translates the results into
 /// its own responses. An error describes the guest's protocol violation and stops the device.
 pub(crate) trait ForeignRing: Send + Debug {
-    /// Takes the next request: a number for it until it is completed, and its buffers into
-    /// `segments`.
+    /// Pops the next request into `segments`. Returns an ID that is valid until the request is
+    /// completed.
     fn pop(
         &mut self,
         memory: &GuestMemory,
         segments: &mut Vec<Segment>,
     ) -> Result<Option<u16>, &'static str>;
 
-    /// Puts the last `count` requests back that were taken and not completed.
+    /// Puts back the last `count` popped, uncompleted requests.
     fn rewind(&mut self, count: u16);
 
-    /// Answers a request, into whose buffers `len` bytes were written. The guest sees it after the
-    /// next [`publish`](Self::publish).
+    /// Completes a request with `len` bytes written. The guest sees the response after the next
+    /// [`publish`](Self::publish).
     fn complete(&mut self, memory: &GuestMemory, head: u16, len: u32) -> Result<(), &'static str>;
 
     /// Publishes the responses. Returns whether the guest requested a notification.
     fn publish(&mut self, memory: &GuestMemory) -> Result<bool, &'static str>;
 
-    /// Asks the guest to notify of the next request. Returns true when there are some already.
+    /// Enables guest notifications. Returns true if requests are already pending.
     fn enable_kicks(&mut self, memory: &GuestMemory) -> Result<bool, &'static str>;
 }
 
@@ -48,7 +48,8 @@ pub(crate) struct ForeignQueue {
 }
 
 impl DeviceHandle {
-    /// Makes a device that a guest reaches by foreign rings, once it is [connected](Self::connect).
+    /// Creates a device that the guest accesses through foreign rings once it is
+    /// [connected](Self::connect).
     pub(crate) fn with_events(
         device: Box<dyn VirtioDevice>,
         number: u32,
@@ -58,7 +59,7 @@ impl DeviceHandle {
         Self::new(device, number, memory, Interrupt::by_events(events))
     }
 
-    /// Signalled when the guest has put something into one of the queues.
+    /// The notification eventfds, one per queue.
     pub(crate) fn kicks(&self) -> &[EventFd] {
         &self.core.kicks
     }
@@ -69,13 +70,13 @@ impl DeviceHandle {
         &self.core.kick_all
     }
 
-    /// The features that the device offers, and its configuration as virtio has it.
+    /// The device's offered features and its virtio configuration space.
     pub(crate) fn describe(&self) -> (u64, Vec<u8>) {
         let inner = self.core.lock();
         (inner.device.features(), inner.device.config())
     }
 
-    /// The guest's driver is ready, and uses these features.
+    /// Activates the device with the driver's rings and negotiated features.
     pub(crate) fn connect(&self, queues: Vec<ForeignQueue>, features: u64) {
         let mut inner = self.core.lock();
         inner.attach(queues, features);
@@ -85,8 +86,8 @@ impl DeviceHandle {
         self.core.wake();
     }
 
-    /// The guest's driver is gone. Returns whether no request of it is in flight any more;
-    /// otherwise [`Events::device_changed`] is called when that is so.
+    /// Disconnects the driver. Returns true if no request is in flight; otherwise
+    /// [`Events::device_changed`] is called when the last one completes.
     pub(crate) fn disconnect(&self) -> bool {
         let mut inner = self.core.lock();
         if inner.status != 0 && !inner.resetting {
@@ -96,7 +97,7 @@ impl DeviceHandle {
         inner.status == 0
     }
 
-    /// Whether the guest has broken a protocol, and the device has stopped.
+    /// Whether the device has stopped after a protocol violation by the guest.
     pub(crate) fn is_broken(&self) -> bool {
         let inner = self.core.lock();
         !inner.resetting && inner.status & status::NEEDS_RESET != 0
@@ -109,7 +110,8 @@ impl DeviceHandle {
         state::section(kind.section, number, kind.section_version, |out| inner.device.save(out))
     }
 
-    /// Restores it. `connected` are the queues and features of a driver that was ready.
+    /// Restores the device's state. `connected` holds the queues and features if a driver was
+    /// connected.
     pub(crate) fn restore(
         &self,
         number: u32,

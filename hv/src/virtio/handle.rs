@@ -10,7 +10,7 @@ use super::core::Core;
 use super::{DrainTimeout, Interrupt, VirtioDevice, worker};
 use crate::memory::GuestMemory;
 
-/// Longest wait for requests in flight when a device is paused: a disk of the host may hang.
+/// Timeout for draining in-flight requests on pause, because a host disk may hang.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A device, its queues and its worker. Dropping it ends the worker.
@@ -48,7 +48,7 @@ impl DeviceHandle {
         self.pause_within(DRAIN_TIMEOUT)
     }
 
-    /// As [`pause`](Self::pause), waiting at most so long.
+    /// Like [`pause`](Self::pause), with a custom timeout.
     ///
     /// # Errors
     /// If requests are still in flight after `wait_max`.
@@ -77,7 +77,7 @@ impl DeviceHandle {
         self.core.wake();
     }
 
-    /// Calls the device between two of its turns; `None` when it is not of this type.
+    /// Runs a closure on the device between turns. Returns `None` if the device is not a `D`.
     pub fn with<D: VirtioDevice, T>(&self, ask: impl FnOnce(&mut D, &Interrupt) -> T) -> Option<T> {
         let mut inner = self.core.lock();
         let device: &mut dyn Any = inner.device.as_mut();

@@ -9,12 +9,11 @@ use crate::pci::Msix;
 const ISR_QUEUE: u8 = 1;
 const ISR_CONFIG: u8 = 2;
 
-/// Event channels, by which a guest of another hypervisor is interrupted. A queue's vector is its
-/// port.
+/// Event channels, which deliver interrupts to Xen guests. A queue's vector is its port.
 pub(crate) trait Events: Send + Sync {
     /// Sends an event to this port.
     fn send(&self, port: u16);
-    /// A device's configuration or status is not what it was.
+    /// Called when a device's configuration or status has changed.
     fn device_changed(&self);
 }
 
@@ -38,12 +37,12 @@ impl std::fmt::Debug for Interrupt {
 }
 
 impl Interrupt {
-    /// Raises interrupts with these vectors.
+    /// Delivers interrupts through MSI-X.
     pub fn new(msix: Arc<Msix>) -> Self {
         Self::with(Line::Msix(msix))
     }
 
-    /// Sends events.
+    /// Delivers interrupts through event channels.
     pub(super) fn by_events(events: Arc<dyn Events>) -> Self {
         Self::with(Line::Events(events))
     }

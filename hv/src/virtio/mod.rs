@@ -56,7 +56,7 @@ use crate::state::{Decoder, Encoder, SectionKind, StateError};
 /// A device's virtio type and PCI identity.
 #[derive(Debug, Clone, Copy)]
 pub struct DeviceKind {
-    /// Virtio's device number.
+    /// The virtio device ID.
     pub number: u16,
     /// The name in thread names and log messages.
     pub name: &'static str,
@@ -92,7 +92,7 @@ pub struct Turn<'a> {
     pub now: Instant,
 }
 
-/// A device could not be paused in time, and runs on.
+/// A device could not be paused in time and keeps running.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{device}: {in_flight} requests are still in flight after {waited:?}")]
 pub struct DrainTimeout {
@@ -125,7 +125,7 @@ pub trait VirtioDevice: Any + Send {
     fn queue_sizes(&self) -> &'static [u16];
     /// The feature bits that the device offers, without those of transport and rings.
     fn features(&self) -> u64;
-    /// The device-specific configuration. The guest reads zeros behind its end.
+    /// The device-specific configuration. Reads past its end return zeros.
     fn config(&self) -> Vec<u8>;
     /// Called when the driver sets DRIVER_OK; `features` are those that it accepted.
     fn activate(&mut self, features: u64);
@@ -159,10 +159,9 @@ pub trait VirtioDevice: Any + Send {
     /// The guest runs here after a migration or a restore: announces its addresses to the network.
     fn announce(&mut self, _turn: &mut Turn<'_>) {}
 
-    /// Called before the device is paused or reset: waits until no request is in flight, or until
-    /// the deadline, and returns how many still are. Completed requests are returned to the driver.
-    /// Without a `turn` the driver has lost the device: then their results are dropped, and
-    /// requests that were not started are forgotten.
+    /// Waits until no request is in flight, or until the deadline, and returns how many remain.
+    /// Called before a pause or reset. Completed requests are returned to the driver. If `turn` is
+    /// `None`, the device is no longer live: results and unstarted requests are discarded.
     fn drain(
         &mut self,
         _turn: Option<&mut Turn<'_>>,

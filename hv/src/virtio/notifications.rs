@@ -11,7 +11,7 @@ use vmm_sys_util::eventfd::EventFd;
 
 use crate::pci::Wiring;
 
-/// The part of the window that takes notifications.
+/// The notification area of BAR 0.
 pub(super) const NOTIFY: Range<u64> = 0x3000..0x4000;
 /// Distance between the addresses of two queues (`notify_off_multiplier`).
 pub(super) const NOTIFY_STRIDE: u64 = 4;
@@ -25,7 +25,7 @@ pub(super) struct Notifications {
 
 #[derive(Default)]
 struct Registration {
-    /// Start of the window for which they are registered, if they are.
+    /// The BAR address at which the ioeventfds are registered, if any.
     at: Option<u64>,
     /// The function has left the bus: a vCPU that still accesses it registers nothing more.
     released: bool,
@@ -36,9 +36,8 @@ impl Notifications {
         Self { slot, wiring, wired: Mutex::default() }
     }
 
-    /// Registers the ioeventfds for a window that begins here now. One that KVM refuses, as a guest
-    /// has put another window there, does no harm: the notification arrives as an ordinary write to
-    /// the window, only slower.
+    /// Moves the ioeventfds to the BAR address `window`. KVM may reject one if the guest has
+    /// overlapped two BARs. This is harmless: the notification then arrives as a slower MMIO exit.
     pub(super) fn wire(&self, kicks: &[EventFd], window: Option<u64>) {
         let mut wired = self.wired.lock();
         if !wired.released {

@@ -71,7 +71,7 @@ pub enum Violation {
         /// The queue's error.
         reason: String,
     },
-    /// A ring of another protocol is not as it has to be.
+    /// The guest violated the protocol of a foreign (Xen) ring.
     #[error("queue {queue}: {reason}")]
     Foreign {
         /// The queue index.
@@ -96,7 +96,7 @@ pub struct Segment {
 #[derive(Debug)]
 pub struct GuestQueue {
     queue: Queue,
-    /// The ring that is used instead, by a guest of another hypervisor.
+    /// The ring that replaces the virtqueue for a Xen guest.
     foreign: Option<Box<dyn ForeignRing>>,
     index: usize,
     /// Chains were completed since the last call of [`notify`](Self::notify).
@@ -147,7 +147,7 @@ impl GuestQueue {
         self.foreign.is_some() || self.queue.ready()
     }
 
-    /// How many descriptors it has, as the driver set it.
+    /// The queue size set by the driver.
     pub fn size(&self) -> u16 {
         self.queue.size()
     }
@@ -165,10 +165,10 @@ impl GuestQueue {
         if inside { Ok(()) } else { Err(Violation::Rings { queue: self.index }) }
     }
 
-    /// Takes the next chain: its head, and its buffers into `segments`.
+    /// Pops the next chain into `segments` and returns its head.
     ///
     /// # Errors
-    /// When the guest broke the specification; nothing of the chain may be used then.
+    /// Fails if the guest violated the specification. No part of the chain may be used then.
     pub fn pop(
         &mut self,
         memory: &GuestMemory,
@@ -209,7 +209,7 @@ impl GuestQueue {
         if whole { Ok(Some(head)) } else { Err(broken) }
     }
 
-    /// Puts the last `count` chains back that were taken and not completed.
+    /// Puts back the last `count` popped, uncompleted chains.
     pub fn rewind(&mut self, count: u16) {
         if let Some(ring) = &mut self.foreign {
             return ring.rewind(count);
@@ -242,16 +242,16 @@ impl GuestQueue {
         Ok(())
     }
 
-    /// Tells the driver that it need not notify of new chains for now.
+    /// Suppresses driver notifications.
     pub fn disable_kicks(&mut self, memory: &GuestMemory) -> Result<(), Violation> {
         if self.foreign.is_some() {
-            // It notifies once after each time that it was asked to.
+            // Notifications of a foreign ring are one-shot, so there is nothing to disable.
             return Ok(());
         }
         self.queue.disable_notification(memory).map_err(|error| self.used(error))
     }
 
-    /// Asks the driver to notify of new chains. Returns true when there are some already.
+    /// Enables driver notifications. Returns true if chains are already available.
     pub fn enable_kicks(&mut self, memory: &GuestMemory) -> Result<bool, Violation> {
         if let Some(ring) = &mut self.foreign {
             return ring.enable_kicks(memory).map_err(|reason| foreign(self.index, reason));

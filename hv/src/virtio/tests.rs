@@ -100,7 +100,8 @@ impl TestDriver {
     /// the status.
     pub(crate) fn start(&mut self, features: u64) -> u8 {
         self.write(0x14, &[0]);
-        // A reset is over when the register says so: requests may still be in flight.
+        // The reset is complete only when the status reads 0, because requests may still be in
+        // flight.
         wait_until("the end of the reset", || self.status() == 0);
         self.write(0x14, &[1]);
         self.write(0x14, &[3]);
@@ -285,7 +286,7 @@ fn a_driver_negotiates_and_gets_answers() {
 }
 
 #[test]
-fn features_that_were_not_offered_are_not_taken() {
+fn unoffered_features_are_rejected() {
     let mut driver = TestDriver::new(Box::new(Echo));
     for wrong in [VERSION_1 | 1 << 6, 1 << 5, 0] {
         assert_eq!(driver.start(wrong), 3, "{wrong:#x}");
@@ -296,7 +297,7 @@ fn features_that_were_not_offered_are_not_taken() {
 }
 
 #[test]
-fn interrupts_come_as_the_driver_asks_with_event_idx() {
+fn event_idx_suppresses_interrupts() {
     let mut driver = TestDriver::new(Box::new(Echo));
     driver.start(VERSION_1 | EVENT_IDX);
     // used_event: only after the third chain.
@@ -374,7 +375,7 @@ fn a_hot_plugged_function_takes_no_notifications_from_another() {
 /// After a restore the device reads its queues and raises their interrupts, because notifications
 /// and interrupts in transit are not part of the state.
 #[test]
-fn a_restored_device_goes_on_without_a_kick() {
+fn a_restored_device_resumes_without_a_kick() {
     let mut driver = TestDriver::new(Box::new(Echo));
     driver.start(VERSION_1);
     driver.descriptor(0, 0, (BUFFERS, 8, 0, 0));
@@ -505,7 +506,7 @@ fn rings_outside_of_memory_are_refused_at_activation() {
     assert!(needs_reset(&driver));
 }
 
-/// Any, and those at the edges of the window's parts more often.
+/// Any offset in the BAR, biased towards region boundaries.
 fn offset_in_window() -> impl Strategy<Value = u64> {
     let edge = (0u64..7, 0u64..8).prop_map(|(part, beside)| (part * 0x1000 + beside).max(4) - 4);
     prop_oneof![0u64..0x8000, edge]
@@ -516,7 +517,7 @@ proptest! {
 
     /// No write to the registers makes the device panic, and it works after a reset.
     #[test]
-    fn registers_take_anything(
+    fn arbitrary_register_writes_do_not_panic(
         writes in prop::collection::vec((offset_in_window(), 0usize..5, any::<u64>()), 0..200),
         configs in prop::collection::vec((0usize..256, 0usize..3, any::<u32>()), 0..50),
     ) {
@@ -542,7 +543,7 @@ proptest! {
     /// For any content of the rings, the device completes requests or stops; it never spins or
     /// panics.
     #[test]
-    fn rings_may_hold_anything(
+    fn arbitrary_ring_content_does_not_panic(
         table in prop::collection::vec(any::<u8>(), 16 * 16),
         available in prop::collection::vec(any::<u8>(), 4 + 2 * 16),
         indirect in any::<bool>(),
@@ -582,7 +583,7 @@ proptest! {
         driver.device.pause().unwrap();
         let _ = driver.device.restore(1, &state);
         driver.device.resume();
-        // The damage may have turned the device's memory off: then there is nothing to kick.
+        // The corruption may have disabled memory decoding, leaving no ioeventfd to kick.
         if !driver.wiring.io_events.lock().unwrap().is_empty() {
             driver.kick(0);
         }

@@ -29,7 +29,7 @@ mod window {
 }
 const PCI_VENDOR: u16 = 0x1af4;
 const CAPABILITY_VENDOR: u8 = 0x09;
-/// Rings and transport; offered for every device.
+/// Ring and transport features, offered by every device.
 const RING_FEATURES: u64 =
     1 << VIRTIO_F_VERSION_1 | 1 << VIRTIO_RING_F_EVENT_IDX | 1 << VIRTIO_RING_F_INDIRECT_DESC;
 
@@ -71,10 +71,10 @@ impl Deref for VirtioPci {
 }
 
 impl VirtioPci {
-    /// Makes a function for this slot out of a device, and starts its worker.
+    /// Wraps a device in a PCI function for `slot` and starts its worker.
     ///
     /// # Errors
-    /// When the system has no eventfds, interrupt lines or threads left.
+    /// Fails if no eventfds, interrupt lines or threads are left.
     pub fn new(
         device: Box<dyn VirtioDevice>,
         slot: u8,
@@ -103,7 +103,7 @@ impl VirtioPci {
         Ok(Self { handle, msix, config, slot, notifications, pci_cap, msix_cap, features })
     }
 
-    /// The device, which lives on when the function has left the bus.
+    /// The device handle, which can outlive the function's removal from the bus.
     pub fn handle(&self) -> &Arc<DeviceHandle> {
         &self.handle
     }
@@ -113,20 +113,21 @@ impl VirtioPci {
         self.slot
     }
 
-    /// Destination of a live migration: registers the notifications' ioeventfds where the window is
-    /// after power-on. Most guests leave it there, and need not wait for the registration in their
-    /// pause. Only for a machine that expects a guest: in others another function's window may come
-    /// to lie there, whose notifications would be lost.
+    /// Registers the notification ioeventfds at the BAR's power-on address. Most guests leave the
+    /// BAR there, so this takes the registration out of the downtime.
+    ///
+    /// Only for a migration's destination: in other machines the guest may map another function
+    /// there, whose notifications would be lost.
     pub fn prewire_notifications(&self) {
         self.notifications.wire(&self.core.kicks, Some(window_start(self.slot)));
     }
 
-    /// Registers the notifications' ioeventfds where the window is now.
+    /// Registers the notification ioeventfds at the BAR's current address.
     fn wire(&self, config: &ConfigSpace) {
         self.notifications.wire(&self.core.kicks, config.window().map(|(start, _)| start));
     }
 
-    /// Gives the function's interrupt lines and ioeventfds back: it leaves the bus permanently.
+    /// Frees the function's interrupt lines and ioeventfds when it is removed from the bus.
     pub fn release(&self) {
         self.notifications.release(&self.core.kicks);
         self.msix.release();
@@ -142,7 +143,7 @@ impl VirtioPci {
             let registers = self.common(&self.core.lock());
             copy_out(&registers, offset, data);
         } else if within(&window::ISR) {
-            // Reading acknowledges.
+            // The ISR is cleared on read.
             data.fill(0);
             if offset == window::ISR.start
                 && let Some(first) = data.first_mut()
@@ -246,7 +247,7 @@ impl VirtioPci {
         }
         match (offset, length) {
             (0x18, 2) => {
-                // An invalid size (no power of two, or too large) is ignored.
+                // An invalid size (not a power of two, or too large) is ignored.
                 let _ = registers.try_set_size(half);
             }
             (0x1c, 2) if half == 1 => {
@@ -291,7 +292,7 @@ impl VirtioPci {
         }
     }
 
-    /// Whether these are features of a modern driver that were all offered.
+    /// Whether the driver's features include VERSION_1 and are a subset of those offered.
     fn accepts(&self, driver_features: u64) -> bool {
         driver_features & !self.features == 0 && driver_features & 1 << VIRTIO_F_VERSION_1 != 0
     }
@@ -312,8 +313,8 @@ impl VirtioPci {
         self.core.wake();
     }
 
-    /// The access to the window that `VIRTIO_PCI_CAP_PCI_CFG` describes, as offset and length: BAR
-    /// 0, 1, 2 or 4 bytes.
+    /// The offset and length selected in `VIRTIO_PCI_CAP_PCI_CFG`. Only aligned accesses of 1, 2 or
+    /// 4 bytes to BAR 0 are valid.
     fn indirect_access(&self, config: &ConfigSpace) -> Option<(u64, usize)> {
         let cap = self.pci_cap;
         let bar = config.u16_at(cap + 4) as u8;

@@ -18,7 +18,7 @@ const BACKEND: u64 = 1 << 32;
 const WAKE: u64 = BACKEND + 1;
 const TIMER: u64 = BACKEND + 2;
 const ALL_QUEUES: u64 = BACKEND + 3;
-/// Events taken from the kernel at once; more come with the next call.
+/// Maximum events per `epoll_wait` call.
 const EVENTS_MAX: usize = 8;
 
 /// Starts the worker; it ends with [`Core::end`].
@@ -31,8 +31,8 @@ pub(super) fn spawn(core: Arc<Core>, name: String) -> io::Result<JoinHandle<()>>
         epoll.ctl(ControlOperation::Add, kick.as_raw_fd(), EpollEvent::new(edges, token))?;
     }
     watch(&epoll, core.wake.as_raw_fd(), WAKE)?;
-    // A timerfd, as epoll's timeout has a grain of 1 ms: a rate limit may allow a request each 50
-    // µs.
+    // Use a timerfd because epoll's timeout has a resolution of 1 ms, while a rate limit may allow
+    // a request every 50 µs.
     let timer = TimerFd::new()?;
     watch(&epoll, timer.as_raw_fd(), TIMER)?;
     std::thread::Builder::new().name(name).spawn(move || {
@@ -160,7 +160,7 @@ impl Worker {
         if self.armed == self.deadline {
             return Ok(());
         }
-        // A time of 0 would switch the timer off: a deadline that has passed is 1 ns from now.
+        // A zero duration would disarm the timer, so use 1 ns for an expired deadline.
         let left = self.deadline.map_or(Duration::ZERO, |deadline| {
             deadline.saturating_duration_since(Instant::now()).max(Duration::from_nanos(1))
         });

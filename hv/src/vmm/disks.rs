@@ -39,7 +39,7 @@ impl Supervisor {
             return Err(self.refuse("set a disk's limits"));
         };
         machine.set_disk_limits(index, limits);
-        // For the machine that is made when the guest reboots.
+        // Keep the change across guest reboots.
         self.options.config.disks[index].limits = limits;
         Ok(())
     }
@@ -78,7 +78,7 @@ impl Supervisor {
         if let Some(present) = disks.iter().find(|present| present.serial == disk.serial)
             && (&present.path, present.slot) == (&disk.path, disk.slot)
         {
-            // The call is repeated, or revokes a removal.
+            // Either an idempotent retry or the cancellation of a removal.
             if present.slot.is_some_and(|slot| !machine.cancel_removal(slot)) {
                 let state = "the guest has just ejected it".to_owned();
                 return Err(VmmError::State { request: REQUEST, state });
@@ -93,25 +93,25 @@ impl Supervisor {
             MachineError::Field(error) => VmmError::Field(error),
             other => VmmError::Failed(other.to_string()),
         })?;
-        // For the machine that is made when the guest reboots.
+        // Keep the change across guest reboots.
         self.options.config = config;
         self.notifications_left = NOTIFICATIONS_MAX;
         self.publish_disks();
         Ok(())
     }
 
-    /// Keeps the guest's UEFI variables in a volume.
+    /// Persists the guest's UEFI variables in a volume.
     fn keep_variables(&mut self, disk: DiskConfig) -> Result<(), VmmError> {
         const REQUEST: &str = "store UEFI variables";
         let VmPhase::Active(machine) = &mut self.phase else { return Err(self.refuse(REQUEST)) };
         let config = &mut self.options.config;
-        // The call may be repeated.
+        // The call is idempotent.
         if config.variables_store() != Some(&disk) {
             if !machine.keep_variables(&disk)? {
                 let state = "the guest was not booted with UEFI".to_owned();
                 return Err(VmmError::State { request: REQUEST, state });
             }
-            // For the machine that is made when the guest reboots.
+            // Keep the change across guest reboots.
             let uefi = config.firmware.as_mut().and_then(FirmwareConfig::uefi_mut);
             uefi.into_iter().for_each(|uefi| uefi.store = Some(disk.clone()));
         }
@@ -142,7 +142,7 @@ impl Supervisor {
         Ok(())
     }
 
-    /// When the guest is to be notified again of hot-plug events, if there are unread ones.
+    /// Delay until the guest is notified again, if it has unread hot-plug events.
     pub(super) fn next_notification_in(&self) -> Option<Duration> {
         let VmPhase::Active(machine) = &self.phase else { return None };
         let unread = machine.devices().pci.hot_plug().unread_events() != 0 && !machine.is_paused();
@@ -211,7 +211,7 @@ fn hot_plug_slot(value: u32) -> Result<u8, FieldError> {
     })
 }
 
-/// The rate limits of a request, checked.
+/// Validates the rate limits of a request.
 fn disk_limits(requested: vmm::v1::DiskLimits) -> Result<DiskLimits, FieldError> {
     let limits = DiskLimits {
         iops: requested.iops,

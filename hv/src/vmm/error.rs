@@ -10,10 +10,10 @@ use drover_types::FieldError;
 /// An error of a call.
 #[derive(Debug, thiserror::Error)]
 pub enum VmmError {
-    /// A field of the request is not accepted.
+    /// A field of the request is invalid.
     #[error(transparent)]
     Field(#[from] FieldError),
-    /// The request is not possible in the VMM's present state.
+    /// The request is not allowed in the VMM's current state.
     #[error("{request}: not possible while {state}")]
     State {
         /// The request.
@@ -26,19 +26,19 @@ pub enum VmmError {
     NoMigration {
         /// The id in the request.
         asked: String,
-        /// The id of the present migration.
+        /// The ID of the current migration.
         accepted: String,
     },
-    /// The migration cannot be controlled so at this point.
+    /// The request is invalid in the migration's current state.
     #[error(transparent)]
     Control(#[from] ControlError),
-    /// The guest was not saved and runs on.
+    /// The save failed, and the guest keeps running.
     #[error(transparent)]
     Save(#[from] SaveError),
-    /// A call of the guest's agent returned no result.
+    /// A guest agent call failed.
     #[error(transparent)]
     Agent(#[from] AgentError),
-    /// Too many requests wait, or the VMM is ending.
+    /// Too many requests are queued, or the VMM is shutting down.
     #[error("the VMM is busy or shutting down")]
     Busy,
     /// The request was tried and failed.

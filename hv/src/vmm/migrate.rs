@@ -22,16 +22,16 @@ use drover_types::FieldError;
 
 /// Enough for a migration, as pages are sent from guest memory and state from the heap.
 const STACK_BYTES: usize = 256 << 10;
-/// Longest identifier and token, bytes.
+/// Maximum length of an ID or token, in bytes.
 const TEXT_BYTES_MAX: usize = 256;
 
-/// A migration that sends the guest.
+/// An outgoing migration.
 pub(super) struct SourceTask {
     pub(super) id: String,
     pub(super) control: SourceControl,
 }
 
-/// A migration that receives the guest.
+/// An incoming migration.
 pub(super) struct DestinationTask {
     pub(super) id: String,
     pub(super) address: String,
@@ -52,12 +52,12 @@ impl Supervisor {
     ) -> Result<(), VmmError> {
         let sockets = self.options.sockets.take(&request.migration_id);
         if matches!(&self.phase, VmPhase::Sending(task) if task.id == request.migration_id) {
-            // The call is repeated.
+            // Idempotent retry.
             return Ok(());
         }
-        text("migration_id", &request.migration_id)?;
-        text("token", &request.token)?;
-        text("address", &request.address)?;
+        check_length("migration_id", &request.migration_id)?;
+        check_length("token", &request.token)?;
+        check_length("address", &request.address)?;
         if request.to_epoch <= self.epoch {
             let accepted = format!("greater than {}", self.epoch);
             return Err(FieldError::new("to_epoch", request.to_epoch, accepted).into());
@@ -95,7 +95,7 @@ impl Supervisor {
                 TaskResult::Source { machine, to_epoch, outcome }
             })?
         };
-        // Replaces the figures of an earlier migration.
+        // Replace the statistics of any earlier migration.
         self.view.set_migration(&ObservedMigration {
             id: request.migration_id.clone(),
             role: MigrationRole::Source as i32,
@@ -115,11 +115,11 @@ impl Supervisor {
         if let VmPhase::Receiving(task) = &self.phase
             && task.id == request.migration_id
         {
-            // The call is repeated.
+            // Idempotent retry.
             return Ok(task.address.clone());
         }
-        text("migration_id", &request.migration_id)?;
-        text("token", &request.token)?;
+        check_length("migration_id", &request.migration_id)?;
+        check_length("token", &request.token)?;
         if request.epoch < self.epoch {
             let accepted = format!("{} or greater", self.epoch);
             return Err(FieldError::new("epoch", request.epoch, accepted).into());
@@ -246,7 +246,7 @@ impl Supervisor {
     }
 }
 
-fn text(field: &str, value: &str) -> Result<(), FieldError> {
+fn check_length(field: &str, value: &str) -> Result<(), FieldError> {
     if (1..=TEXT_BYTES_MAX).contains(&value.len()) {
         return Ok(());
     }

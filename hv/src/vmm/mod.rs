@@ -47,8 +47,8 @@ use sockets::PassedSockets;
 use supervisor::SupervisorEvent;
 pub use view::VmmView;
 
-/// Longest wait for the supervisor's answer. A reset takes longest, as it loads the kernel again.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for the supervisor's reply. A reset takes longest, because it reloads the kernel.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The options of a VMM.
 #[derive(Debug, Clone)]
@@ -59,7 +59,7 @@ pub struct Options {
     pub state_dir: PathBuf,
     /// Wait for a migration instead of booting.
     pub incoming: bool,
-    /// KVM and the domain's taps, for each machine that the guest gets.
+    /// KVM and the domain's taps, reused across reboots.
     pub devices: Arc<HostDevices>,
     /// Sockets for its migrations.
     pub sockets: Arc<PassedSockets>,
@@ -78,13 +78,13 @@ pub enum Request {
     Reset,
     /// Set a disk's rate limits.
     SetDiskLimits(SetDiskLimitsRequest),
-    /// Measure a disk's volume again, which has grown.
+    /// Re-read the size of a disk's volume after it has grown.
     GrowDisk(GrowDiskRequest),
     /// Attach a disk.
     AttachDisk(AttachDiskRequest),
     /// Ask the guest to eject a disk. The reply does not wait for that.
     DetachDisk(DetachDiskRequest),
-    /// Set what the guest's next reboots do.
+    /// Set the action for future guest reboots.
     SetOnReboot(OnReboot),
     /// Change the VM generation id.
     SetGeneration(SetGenerationRequest),
@@ -105,15 +105,15 @@ pub enum Request {
 /// The reply to a request that succeeded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
-    /// The request is carried out.
+    /// The request has completed.
     Done,
     /// To `PrepareIncoming`: the address on which the VMM listens.
     Listening(String),
-    /// To `GrowDisk`: the volume's length before and now.
+    /// Reply to `GrowDisk`: the volume's old and new size.
     Grown {
-        /// The length before, bytes.
+        /// The old size in bytes.
         bytes_before: u64,
-        /// The length now, bytes.
+        /// The new size in bytes.
         bytes: u64,
     },
 }
@@ -149,7 +149,7 @@ impl Vmm {
     /// When the request is not possible or fails; then nothing has changed.
     pub async fn request(&self, request: Request) -> Answer {
         let (reply, answer) = oneshot::channel();
-        let mut timeout = ANSWER_TIMEOUT;
+        let mut timeout = REPLY_TIMEOUT;
         if matches!(request, Request::Save(_)) {
             timeout += saved::time_max(self.view.status().memory_bytes);
         }

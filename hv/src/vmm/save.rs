@@ -19,7 +19,7 @@ use drover_types::FieldError;
 pub(super) struct SaveTask {
     pub(super) control: SaveControl,
     path: PathBuf,
-    /// The calls that wait for its end.
+    /// The callers waiting for the save to finish.
     replies: Vec<oneshot::Sender<Answer>>,
 }
 
@@ -34,7 +34,7 @@ impl Supervisor {
             && task.path == path
             && task.replies.len() < REPLIES_MAX
         {
-            // The call is repeated.
+            // Idempotent retry.
             task.replies.push(reply);
             return;
         }
@@ -73,7 +73,7 @@ impl Supervisor {
         Ok((worker, control))
     }
 
-    /// Takes the machine back from a save. An error is how the VMM ends.
+    /// Takes the machine back from a save. Returns `Err` with the exit record if the VMM must exit.
     pub(super) fn handle_save_result(
         &mut self,
         machine: Box<Machine>,
@@ -126,7 +126,7 @@ impl Supervisor {
             machine.set_generation(id)?;
         }
         machine.resume().map_err(MachineError::Start)?;
-        // Switches may have forgotten its port, or it is on another host.
+        // The guest's MAC table entries may have expired, or it may be on another host.
         machine.announce();
         self.phase = VmPhase::Active(machine);
         self.view.set_state(VmmState::Running, "");

@@ -11,12 +11,12 @@ use tokio::net::UnixListener;
 
 use super::VmmError;
 
-/// The sockets that were passed last.
+/// The sockets most recently passed by the node agent.
 #[derive(Debug, Default)]
 pub struct PassedSockets {
-    /// The VMM has no network, and cannot make any itself.
+    /// The VMM has no network access and cannot create sockets itself.
     is_needed: bool,
-    /// With the id of their migration.
+    /// The migration ID and its sockets.
     last: Mutex<(String, Vec<OwnedFd>)>,
 }
 
@@ -26,10 +26,10 @@ impl PassedSockets {
         Self { is_needed, last: Mutex::default() }
     }
 
-    /// Takes those of this migration; none when the VMM has to make them itself.
+    /// Takes the sockets for `migration_id`. An empty list means that the VMM must create its own.
     ///
     /// # Errors
-    /// When it cannot.
+    /// Fails if none were passed and the VMM has no network access.
     pub(super) fn take(&self, migration_id: &str) -> Result<Vec<OwnedFd>, VmmError> {
         let mut last = self.last.lock();
         if last.0 == migration_id && !last.1.is_empty() {
@@ -52,7 +52,7 @@ impl PassedSockets {
                 *self.last.lock() = passed;
                 stream.write_all(&[ACK]).await
             };
-            // One caller at a time, and only root can be one.
+            // Connections are served one at a time, and only root can connect.
             if let Err(error) = received.await {
                 tracing::warn!(%error, "no sockets were received for a migration");
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -71,7 +71,7 @@ mod tests {
 
     use super::*;
 
-    /// What was passed can be used, once, and only for its migration.
+    /// Passed sockets can be taken once, and only for their migration.
     #[tokio::test(flavor = "multi_thread")]
     async fn sockets_are_passed() {
         let dir = tempfile::tempdir().unwrap();

@@ -21,7 +21,7 @@ use crate::migration::{DestinationOutcome, SourceOutcome, remove_handover};
 use crate::platform::GuestExit;
 use drover_types::FieldError;
 
-/// Maximum number of events that wait for the supervisor.
+/// Capacity of the supervisor's event queue.
 const EVENTS_MAX: usize = 32;
 /// Enough to load a kernel, as its headers are on the heap.
 const STACK_BYTES: usize = 256 << 10;
@@ -177,7 +177,7 @@ impl Supervisor {
             notifications_left: 0,
             save_replies: vec![],
         };
-        // Removed from the configuration, as a reboot of the guest boots.
+        // Take it out of the configuration, so that a guest reboot does not restore again.
         let restore = supervisor.options.config.restore.take();
         let made = if let Some(path) = restore {
             match supervisor.options.incoming {
@@ -209,7 +209,7 @@ impl Supervisor {
         });
         let console = Arc::clone(&self.view.console);
         let events = self.events.clone();
-        // The same holds here.
+        // A full queue is harmless here too.
         let on_eject = Box::new(move || drop(events.try_send(SupervisorEvent::Guest)));
         let Options { config, devices, .. } = &self.options;
         let machine = Machine::new(config, devices, mode, console, on_exit, on_eject)?;
@@ -218,8 +218,8 @@ impl Supervisor {
         Ok(Box::new(machine))
     }
 
-    /// Boots the domain in a new machine. If no kernel can be loaded from its disk, but that has a
-    /// boot loader, the domain's firmware boots it: now, and after each reboot of the guest.
+    /// Boots the domain in a new machine. If no kernel can be loaded but a disk has a boot loader,
+    /// falls back to firmware for this boot and all later reboots.
     fn boot(&mut self) -> Result<(), MachineError> {
         self.view.console.forget_panic();
         let machine = self.machine(StartMode::Boot)?;
@@ -231,7 +231,8 @@ impl Supervisor {
         let (Some(disk), Some(known)) = (&config.boot_disk, &config.firmware) else {
             return Err(error.into());
         };
-        // The first that has a boot loader: it may be an installation medium behind an empty disk.
+        // Use the first disk with a boot loader, which may be an installation ISO after an empty
+        // disk.
         let chosen = config.disks.iter().find_map(|disk| firmware::for_disk(known, &disk.path));
         let Some(chosen) = chosen else { return Err(error.into()) };
         tracing::info!(%error, "falling back to firmware boot");
@@ -249,7 +250,7 @@ impl Supervisor {
     /// Boots the domain in this machine.
     pub(super) fn boot_machine(&mut self, mut machine: Box<Machine>) -> Result<(), MachineError> {
         machine.boot()?;
-        // The VMM never needs as much memory again as for decompressing the kernel.
+        // Decompressing the kernel was the peak of the VMM's heap usage.
         // SAFETY: returns free heap to the system, and does not touch memory that is in use.
         unsafe { libc::malloc_trim(0) };
         machine.resume().map_err(MachineError::Start)?;
@@ -258,7 +259,7 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Handles events until the VMM is to end; returns why.
+    /// Handles events until the VMM must exit, and returns the exit record.
     fn run(&mut self, events: &Receiver<SupervisorEvent>) -> ExitRecord {
         loop {
             let event = match self.next_notification_in() {
@@ -335,7 +336,7 @@ impl Supervisor {
         Ok(Reply::Done)
     }
 
-    /// The error of a request that the present phase does not allow.
+    /// Builds the error for a request that the current phase does not allow.
     pub(super) fn refuse(&self, request: &'static str) -> VmmError {
         VmmError::State { request, state: self.phase.name().to_owned() }
     }
@@ -371,7 +372,7 @@ impl Supervisor {
             let state = "the domain has none (generation_id in its configuration)".to_owned();
             return Err(VmmError::State { request: REQUEST, state });
         }
-        // For the machine that is made when the guest reboots.
+        // Keep the change across guest reboots.
         self.options.config.generation_id = Some(id.to_string());
         Ok(())
     }
@@ -414,7 +415,7 @@ impl Supervisor {
 
     fn take_over(&mut self, epoch: u64) -> Result<(), VmmError> {
         match &mut self.phase {
-            // The guest runs here: the call is repeated, or confirms it under a newer epoch.
+            // The guest already runs here: this is a retry, or a confirmation with a newer epoch.
             VmPhase::Active(_) => {
                 if epoch < self.epoch {
                     let accepted = format!("{} or greater", self.epoch);
@@ -430,13 +431,13 @@ impl Supervisor {
                     return Err(FieldError::new("epoch", epoch, accepted).into());
                 }
                 let failed = |error: String| VmmError::Failed(format!("taking over: {error}"));
-                // The disks are locked before anything else: the guest must not run without.
+                // Lock the disks first: the guest must not run without the locks.
                 for disk in machine.disks() {
                     disk.volume.reopen().map_err(|error| failed(error.to_string()))?;
                 }
                 remove_handover(&self.options.state_dir).map_err(|e| failed(e.to_string()))?;
                 machine.resume().map_err(|e| failed(e.to_string()))?;
-                // The network may send its frames to the destination.
+                // The network may still be forwarding the guest's frames to the destination.
                 machine.announce();
                 if let Err(error) = machine.stop_dirty_log() {
                     tracing::warn!(
@@ -462,7 +463,8 @@ impl Supervisor {
         self.view.set_epoch(epoch);
     }
 
-    /// Takes the machine back from a migration or a save. An error is how the VMM ends.
+    /// Takes the machine back from a migration or save. Returns `Err` with the exit record if the
+    /// VMM must exit.
     fn handle_task_result(&mut self, result: TaskResult) -> Result<(), ExitRecord> {
         self.notifications_left = NOTIFICATIONS_MAX;
         match result {
@@ -509,7 +511,7 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Handles the end of the guest, if it has ended. Returns how the VMM ends, if it does.
+    /// Handles a pending guest exit, if any. Returns the exit record if the VMM must exit.
     fn handle_guest_exit(&mut self) -> Option<ExitRecord> {
         match &self.phase {
             VmPhase::Active(_) => {}
@@ -526,14 +528,14 @@ impl Supervisor {
         let exit = self.exit.lock().take()?;
         let exit = with_panic(exit, self.view.console.panic());
         tracing::info!(?exit, "the guest exited");
-        match self.end_after(exit) {
+        match self.exit_record_for(exit) {
             Some(record) => Some(record),
             None => self.restart().err(),
         }
     }
 
     /// The VMM's exit record for this guest exit, or `None` if the machine restarts.
-    fn end_after(&self, exit: GuestExit) -> Option<ExitRecord> {
+    fn exit_record_for(&self, exit: GuestExit) -> Option<ExitRecord> {
         match (&exit, self.options.config.on_reboot) {
             (GuestExit::Reboot | GuestExit::SoftReset, OnReboot::Restart) => None,
             _ => Some(exit.into()),
@@ -581,7 +583,7 @@ mod tests {
 
     /// A reset after a panic is a crash, with the panic's text; a power-off never is.
     #[test]
-    fn panics_make_crashes() {
+    fn reset_after_a_panic_is_a_crash() {
         let text = || Some("Kernel panic - not syncing: x".to_owned());
         let crash = GuestExit::Crash("Kernel panic - not syncing: x".into());
         assert_eq!(with_panic(GuestExit::Reboot, text()), crash);
@@ -590,9 +592,9 @@ mod tests {
         assert_eq!(with_panic(GuestExit::Shutdown, text()), GuestExit::Shutdown);
     }
 
-    /// `SetOnReboot` decides about the next reboot, in both directions, and about nothing else.
+    /// `SetOnReboot` can switch the reboot action either way, and affects no other exit.
     #[test]
-    fn a_reboot_does_what_was_set_last() {
+    fn reboot_uses_the_latest_on_reboot_setting() {
         let config = r#"{"uid":"u","name":"domains/a","epoch":1,"vcpus":1,
             "memory_bytes":134217728,"kernel":"/k"}"#;
         let config = serde_json::from_str(config).unwrap();
@@ -614,7 +616,7 @@ mod tests {
             notifications_left: 0,
             save_replies: vec![],
         };
-        let reason = |supervisor: &Supervisor, exit| supervisor.end_after(exit).map(|r| r.reason);
+        let reason = |supervisor: &Supervisor, exit| supervisor.exit_record_for(exit).map(|r| r.reason);
         assert_eq!(reason(&supervisor, GuestExit::Reboot), None);
         for (set, after) in [(OnReboot::Stop, Some(ExitReason::Reboot)), (OnReboot::Restart, None)]
         {

@@ -22,7 +22,7 @@ use crate::screen::Screen;
 use crate::virtio::blk::health::has_failed_disk;
 use crate::virtio::net::NetCounters;
 
-/// A Xen guest that has connected no disk this long after its start is reported.
+/// A fault is reported if a Xen guest has connected no disk this long after boot.
 const DISK_DRIVER_WAIT_MS: u64 = 60_000;
 
 /// The status of a VMM and the parts of its machine that the API uses. The supervisor and a
@@ -35,11 +35,11 @@ pub struct VmmView {
     pub screen: Arc<Screen>,
     status: watch::Sender<VmmStatus>,
     parts: Mutex<MachineHandles>,
-    /// By serial number.
+    /// Xen disk names by serial number.
     xen_names: Mutex<BTreeMap<String, XenDisk>>,
 }
 
-/// Handles to parts of the present machine, which can be used without owning the machine.
+/// Handles to parts of the current machine, usable without owning it.
 #[derive(Debug, Default)]
 struct MachineHandles {
     devices: Option<Arc<Devices>>,
@@ -70,17 +70,17 @@ impl VmmView {
         }
     }
 
-    /// The present status.
+    /// The current status.
     pub fn status(&self) -> VmmStatus {
         self.fill(self.status.borrow().clone())
     }
 
-    /// A receiver of changes of the status. Its values lack what [`fill`](Self::fill) adds.
+    /// Subscribes to status changes. The values omit the fields that [`fill`](Self::fill) adds.
     pub fn watch(&self) -> watch::Receiver<VmmStatus> {
         self.status.subscribe()
     }
 
-    /// Adds what changes all the time: counters and uptime, and faults of a running guest.
+    /// Adds the live fields: counters, uptime, and faults of a running guest.
     pub fn fill(&self, mut status: VmmStatus) -> VmmStatus {
         let parts = self.parts.lock();
         for counters in &parts.counters {
@@ -111,7 +111,7 @@ impl VmmView {
         *self.xen_names.lock() = names;
     }
 
-    /// The devices of the present machine.
+    /// The devices of the current machine.
     pub fn devices(&self) -> Option<Arc<Devices>> {
         self.parts.lock().devices.clone()
     }
@@ -140,8 +140,8 @@ impl VmmView {
         *self.parts.lock() = MachineHandles::default();
     }
 
-    /// Changes the status and its sequence number. All changes go through here, so that of two
-    /// statuses the one with the greater number is the later.
+    /// Updates the status and increments its sequence number. All changes go through here, so
+    /// sequence numbers order the statuses.
     fn change(&self, change: impl FnOnce(&mut VmmStatus)) {
         self.status.send_modify(|status| {
             change(status);

@@ -19,8 +19,7 @@ use crate::memory::{GuestMemory, PAGE_BYTES};
 use crate::virtio::{ForeignRing, Segment};
 
 const ENTRY_BYTES: usize = 112;
-/// Maximum number of pages of one request: those in the request itself, and those in a page that it
-/// names.
+/// Maximum segments in a direct and in an indirect request.
 const SEGMENTS_MAX: usize = 11;
 pub(super) const INDIRECT_SEGMENTS_MAX: usize = 256;
 const SEGMENT_BYTES: usize = 8;
@@ -42,33 +41,33 @@ mod answer {
 }
 
 /// Scratch space per request, for the virtio header, discard range and status.
-const NOTE_BYTES: u64 = 64;
+const SCRATCH_SLOT_BYTES: u64 = 64;
 const HEADER_BYTES: u32 = 16;
 const RANGE: u64 = 16;
 const RANGE_BYTES: u32 = 16;
 const STATUS: u64 = 32;
 
-/// Bytes that a ring's notes take.
-pub(super) const NOTES_BYTES: u64 = 32 * NOTE_BYTES;
+/// Size of a ring's scratch area.
+pub(super) const NOTES_BYTES: u64 = 32 * SCRATCH_SLOT_BYTES;
 
-/// A request that was taken and not answered.
+/// An in-flight request.
 #[derive(Debug, Clone, Copy)]
 struct PendingRequest {
     id: u64,
     operation: u8,
 }
 
-/// The ring.
+/// The request ring of a Xen disk.
 #[derive(Debug)]
 pub(crate) struct BlockRing {
     ring: SharedRing,
     notes: u64,
     taken: Vec<Option<PendingRequest>>,
-    /// The last one, for [`ForeignRing::rewind`].
+    /// Index of the last popped request, for [`ForeignRing::rewind`].
     last: usize,
 }
 
-/// A request in virtio's words.
+/// A request translated to virtio-blk.
 struct VirtioRequest {
     kind: u32,
     sector: u64,
@@ -77,15 +76,15 @@ struct VirtioRequest {
 }
 
 impl BlockRing {
-    /// The ring in the page of this grant. Its notes are at `notes`.
+    /// Creates a ring from its grant reference and the address of its scratch area (`notes`).
     pub(crate) fn new(grants: Arc<GrantTable>, reference: u32, notes: u64) -> Self {
         let ring = SharedRing::new(grants, reference, ENTRY_BYTES as u64);
         let taken = vec![None; ring.entries() as usize];
         Self { ring, notes, taken, last: 0 }
     }
 
-    fn note(&self, index: usize) -> u64 {
-        self.notes + index as u64 * NOTE_BYTES
+    fn scratch_address(&self, index: usize) -> u64 {
+        self.notes + index as u64 * SCRATCH_SLOT_BYTES
     }
 
     /// Translates a request; returns `None` if it is invalid.
@@ -139,7 +138,7 @@ impl BlockRing {
         }
     }
 
-    /// The memory that a list of segments names: each a page, its first and its last sector.
+    /// Resolves blkif segments (grant reference, first sector, last sector) to guest buffers.
     fn pages(&self, memory: &GuestMemory, list: &[u8], writable: bool) -> Option<Vec<Segment>> {
         let mut data: Vec<Segment> = Vec::with_capacity(list.len() / SEGMENT_BYTES);
         for segment in list.chunks_exact(SEGMENT_BYTES) {
@@ -195,7 +194,7 @@ impl ForeignRing for BlockRing {
             // There is a slot for every request that the ring can hold.
             let free = self.taken.iter().position(Option::is_none);
             let index = free.ok_or("its ring has more requests than entries")?;
-            let note = self.note(index);
+            let note = self.scratch_address(index);
             let mut header = [0; HEADER_BYTES as usize];
             header[..4].copy_from_slice(&wanted.kind.to_le_bytes());
             header[8..].copy_from_slice(&wanted.sector.to_le_bytes());
@@ -207,7 +206,7 @@ impl ForeignRing for BlockRing {
                 let mut range = [0; RANGE_BYTES as usize];
                 range[..8].copy_from_slice(&wanted.sector.to_le_bytes());
                 range[8..12].copy_from_slice(&wanted.sectors.to_le_bytes());
-                // The notes are a part of the guest's memory.
+                // Cannot fail: the scratch area is in guest memory.
                 let _ = memory.write_slice(&range, GuestAddress(note + RANGE));
                 segments.push(buffer(RANGE, RANGE_BYTES, false));
                 header[8..].fill(0);
@@ -232,7 +231,7 @@ impl ForeignRing for BlockRing {
         let index = usize::from(head);
         let taken = self.taken.get_mut(index).and_then(Option::take);
         let taken = taken.ok_or("a request was answered twice")?;
-        let status: u8 = memory.read_obj(GuestAddress(self.note(index) + STATUS)).unwrap_or(1);
+        let status: u8 = memory.read_obj(GuestAddress(self.scratch_address(index) + STATUS)).unwrap_or(1);
         let status = match u32::from(status) {
             VIRTIO_BLK_S_OK => answer::OK,
             VIRTIO_BLK_S_UNSUPP => answer::UNSUPPORTED,

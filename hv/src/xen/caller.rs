@@ -5,14 +5,14 @@ use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend};
 use super::{Errno, Reply};
 use crate::memory::{GuestMemory, PAGE_BYTES};
 
-/// The guest's memory, and the way from a virtual address of the caller to the physical one.
+/// Guest memory with the calling vCPU's virtual-to-physical address translation.
 pub(crate) struct CallerMemory<'a> {
     pub(crate) memory: &'a GuestMemory,
     pub(crate) translate: &'a dyn Fn(u64) -> Option<GuestAddress>,
 }
 
 impl CallerMemory<'_> {
-    /// Whether such a range is in the guest's RAM, in one piece.
+    /// Whether the range is contiguous guest RAM.
     pub(crate) fn is_ram(&self, address: GuestAddress, bytes: u64) -> bool {
         self.memory.get_slice(address, bytes as usize).is_ok()
     }
@@ -55,8 +55,8 @@ impl CallerMemory<'_> {
         Ok(0)
     }
 
-    /// The physical address of something that the hypervisor writes from now on. Its pages have to
-    /// follow each other.
+    /// Translates the address of a structure that the hypervisor will keep updating. It must be
+    /// physically contiguous.
     pub(super) fn physical(&self, address: u64, bytes: u64) -> Result<GuestAddress, Errno> {
         let mut start = None;
         self.pages(address, bytes as usize, |at, range| {

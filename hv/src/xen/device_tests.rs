@@ -15,11 +15,11 @@ use crate::virtio::blk::{Blk, Volume};
 use crate::virtio::{DeviceHandle, Events, ForeignQueue, ForeignRing, Segment};
 
 const MEMORY_BYTES: u64 = 1 << 20;
-/// The table's only frame, and the ring.
+/// Addresses of the grant table's only frame and of the ring.
 const TABLE: u64 = 0x1_0000;
 const RING: u64 = 0x1_1000;
 const RING_REFERENCE: u32 = 1;
-/// Where pages for data begin: the grant of page n there has this number + n.
+/// Start of the data pages. Page n has the grant reference `FIRST_REFERENCE + n`.
 const DATA: u64 = 0x2_0000;
 const FIRST_REFERENCE: u32 = 16;
 
@@ -66,12 +66,12 @@ impl Frontend {
         self.memory.store(self.asked, GuestAddress(RING), Ordering::Release).unwrap();
     }
 
-    /// The answers that have come, this many bytes of each.
+    /// Reads the first `bytes` bytes of each new response.
     fn answers(&mut self, bytes: usize) -> Vec<Vec<u8>> {
         let shown: u32 = self.memory.load(GuestAddress(RING + 8), Ordering::Acquire).unwrap();
         let new = self.read..shown;
         self.read = shown;
-        // Linux wants an event for the next one.
+        // Like Linux, request an event for the next response.
         self.memory.store(shown + 1, GuestAddress(RING + 12), Ordering::Release).unwrap();
         new.map(|index| {
             let mut answer = vec![0; bytes];
@@ -82,8 +82,7 @@ impl Frontend {
     }
 }
 
-/// A disk's request: a number for it, what it does, from which sector, and pages with their first
-/// and last sector.
+/// Builds a blkif request. Each entry of `pages` is (page, first sector, last sector).
 fn block(id: u64, operation: u8, sector: u64, pages: &[(u32, u8, u8)]) -> Vec<u8> {
     let mut request = vec![0; 112];
     (request[0], request[1]) = (operation, pages.len() as u8);
@@ -100,8 +99,8 @@ fn segments(pages: &[(u32, u8, u8)]) -> Vec<u8> {
     pages.iter().flat_map(segment).collect()
 }
 
-/// An answer of a disk: number, operation, status.
-fn told(answer: &[u8]) -> (u64, u8, i16) {
+/// Parses a blkif response into (ID, operation, status).
+fn parse_response(answer: &[u8]) -> (u64, u8, i16) {
     (u64_at(answer, 0), answer[8], u16_at(answer, 10) as i16)
 }
 
@@ -116,8 +115,8 @@ impl Events for CountedEvents {
     fn device_changed(&self) {}
 }
 
-/// The same device as virtio's, on a volume: what is written is read again, through pages in the
-/// request and in a page that it names; a flush, a discard, and what cannot be.
+/// The virtio-blk device serves a Xen ring: write and read-back with direct and indirect segments,
+/// flush, discard and invalid requests.
 #[test]
 fn a_disk_serves_xens_ring() {
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -143,7 +142,7 @@ fn a_disk_serves_xens_ring() {
         let (mut all, since) = (Vec::new(), Instant::now());
         while all.len() < requests.len() {
             assert!(since.elapsed() < Duration::from_secs(10), "{all:?}");
-            all.extend(front.answers(12).iter().map(|answer| told(answer)));
+            all.extend(front.answers(12).iter().map(|answer| parse_response(answer)));
             std::thread::yield_now();
         }
         assert!(events.0.load(Ordering::SeqCst) > before);
@@ -162,7 +161,7 @@ fn a_disk_serves_xens_ring() {
     std::os::unix::fs::FileExt::read_exact_at(file.as_file(), &mut written, 100 * 512).unwrap();
     assert_eq!(written, pattern[1024..]);
 
-    // Page 20 has the list of the pages into which is read.
+    // Page 20 is the indirect page that lists the read buffers.
     front.memory.write_slice(&segments(&[(8, 2, 7), (9, 0, 7), (10, 0, 7)]), page(20)).unwrap();
     let mut indirect = block(6, 6, 100, &[]);
     (indirect[1], indirect[2]) = (0, 3);
@@ -177,8 +176,8 @@ fn a_disk_serves_xens_ring() {
     front.memory.read_slice(&mut read, GuestAddress(page(8).0 + 1024)).unwrap();
     assert_eq!(read, written);
 
-    // Behind the end; a page that is not granted, one that can only be read, sectors in the wrong
-    // order, an operation that does not exist.
+    // Invalid requests: past the end, ungranted page, read-only grant, reversed sectors, unknown
+    // operation.
     front.grant(FIRST_REFERENCE + 11, 0, DATA);
     front.grant(FIRST_REFERENCE + 12, 1 | 4, DATA);
     let wrong = [
@@ -193,7 +192,7 @@ fn a_disk_serves_xens_ring() {
         [(1, 0, -1), (2, 0, -1), (3, 0, -1), (4, 0, -1), (5, 9, -2)]
     );
 
-    // Another machine goes on behind the last answer.
+    // A new machine resumes after the last response.
     disk.pause().unwrap();
     assert!(disk.disconnect());
     connect();
@@ -212,7 +211,7 @@ fn a_disk_serves_xens_ring() {
     assert!(disk.disconnect());
 }
 
-/// A slot of a frame that is sent: page, offset, flags, number, size.
+/// Builds one slot of a netif transmit request.
 fn part(page: u32, offset: u16, flags: u16, id: u16, size: u16) -> Vec<u8> {
     let mut request = (FIRST_REFERENCE + page).to_le_bytes().to_vec();
     request.extend([offset, flags, id, size].iter().flat_map(|field| field.to_le_bytes()));
@@ -228,7 +227,7 @@ fn bytes_of(memory: &GuestMemory, segments: &[Segment]) -> Vec<u8> {
     segments.iter().flat_map(read).collect()
 }
 
-/// The frame's own header says where the checksum goes, and what is to be cut into segments.
+/// The virtio header gets the frame's checksum offsets and segmentation parameters.
 #[test]
 fn a_frame_is_sent_with_virtios_header() {
     let mut front = Frontend::new(12, 256);
@@ -254,12 +253,12 @@ fn a_frame_is_sent_with_virtios_header() {
     assert_eq!(ring.publish(&front.memory), Ok(false), "the driver has asked for none");
     assert_eq!(front.answers(4), [[40, 0, 0, 0], [0, 0, 1, 0], [41, 0, 0, 0]]);
     assert_eq!(ring.enable_kicks(&front.memory), Ok(false));
-    // One whose end is missing.
+    // A frame whose last fragment is missing.
     front.ask(&[part(0, 0, 4, 1, 100)]);
     assert!(ring.pop(&front.memory, &mut segments).is_err());
 }
 
-/// Frames of one page, of several that are to be cut, and of several that are not.
+/// Covers a single-page frame, and multi-page frames with and without GSO.
 #[test]
 fn a_frame_is_received_in_xens_slots() {
     let mut front = Frontend::new(8, 256);
@@ -313,7 +312,7 @@ fn a_frame_is_received_in_xens_slots() {
     assert_eq!(frame(&mut ring, [2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0], 9000), [1 | 4, 4, 0]);
 }
 
-/// A guest that asks for its devices in the store.
+/// A guest that negotiates its devices through XenStore.
 struct Store(Xen, GuestMemory);
 
 impl Store {
@@ -346,9 +345,9 @@ impl Store {
     }
 }
 
-/// A driver comes, goes, comes again without an end, and lets its disk go.
+/// A driver connects, disconnects, reconnects without closing first, and releases its disk.
 #[test]
-fn a_disk_comes_and_goes() {
+fn disk_follows_the_xenbus_lifecycle() {
     let memory = memory::create_for_xen(MEMORY_BYTES, SHARED_PAGES).unwrap();
     let mut guest = Store(Xen::new(2, "web", ""), memory);
     let disk = Device::disk(1);
@@ -377,9 +376,9 @@ fn a_disk_comes_and_goes() {
     let [Step::Connect(connection)] = &connect[..] else { panic!("{connect:?}") };
     assert_eq!(connection.rings, [GuestRing { reference: 8, port, vcpu: 1 }]);
     assert_eq!((guest.state(disk), guest.0.ports.get(port)), ("4", Some(Port::Device { vcpu: 1 })));
-    // The same after it has moved.
+    // The same parameters can be read again, as after a migration.
     assert_eq!(guest.0.connection(disk).as_ref(), Ok(connection));
-    // Requests are still in flight: it has to wait.
+    // The reconnect must wait for in-flight requests.
     guest.write(disk, &[("state", 1)]);
     assert_eq!((guest.negotiate(disk, false), guest.state(disk)), (vec![Step::Disconnect], "4"));
     assert_eq!((guest.negotiate(disk, true), guest.state(disk)), (vec![Step::Disconnect], "2"));
@@ -431,9 +430,9 @@ fn a_disk_that_the_guest_keeps_is_served_after_a_migration() {
 }
 
 proptest! {
-    /// I6: whatever is in a ring and in the grants, a device gets only pages of the guest's memory.
+    /// I6: for any ring and grant table content, a device only gets buffers within guest memory.
     #[test]
-    fn no_ring_does_harm(
+    fn arbitrary_rings_stay_within_guest_memory(
         kind in 0..3,
         indexes in prop::collection::vec(prop_oneof![0u32..300, any::<u32>()], 4),
         entries in prop::collection::vec(prop_oneof![Just(0u8), 0u8..20, any::<u8>()], 600),

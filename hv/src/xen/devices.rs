@@ -11,7 +11,7 @@ use super::{NOTES_START, Port, Xen};
 use crate::log_limit::limited;
 use crate::memory::{GuestMemory, PAGE_BYTES};
 
-/// The states.
+/// XenBus states.
 mod state {
     pub(super) const INITIALISING: u32 = 1;
     pub(super) const INIT_WAIT: u32 = 2;
@@ -23,18 +23,18 @@ mod state {
 
 /// Maximum number of rings of a disk.
 pub(crate) const DISK_RINGS_MAX: u32 = 4;
-/// Of `xvda`; each disk has space for 15 partitions.
+/// Device number of `xvda`. Each disk reserves numbers for 15 partitions.
 const FIRST_DISK: u32 = 202 << 8;
-const DISK_NUMBERS: u32 = 16;
-/// From `xvdq` on the numbers are others (Xen's `vbd-interface(7)`).
+const MINORS_PER_DISK: u32 = 16;
+/// Disks from `xvdq` on use the extended numbering (Xen's `vbd-interface(7)`).
 const SHORT_DISKS: u32 = 16;
-const LATER_DISKS: u32 = 1 << 28;
+const EXTENDED_FLAG: u32 = 1 << 28;
 /// One disk per hot-plug slot, plus the fixed disks.
 const DISKS_MAX: u32 = 24;
 /// One for each direction.
 const INTERFACE_RINGS: u32 = 2;
 const INTERFACES_MAX: u32 = 4;
-/// The pages for all rings' notes.
+/// Number of pages for the scratch areas of all rings.
 pub(super) const NOTES_PAGES: u64 =
     (DISKS_MAX * DISK_RINGS_MAX + INTERFACES_MAX * INTERFACE_RINGS) as u64 * NOTES_BYTES
         / PAGE_BYTES;
@@ -46,7 +46,7 @@ pub(crate) enum Class {
     Interface,
 }
 
-/// A device by its name in the store.
+/// Identifies a device in XenStore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Device {
     pub(crate) class: Class,
@@ -64,8 +64,8 @@ impl Device {
     /// The same disk under another name.
     pub(crate) fn named(self, name: XenDisk) -> Self {
         let whole = match u32::from(name.letter()) {
-            letter @ ..SHORT_DISKS => FIRST_DISK + letter * DISK_NUMBERS,
-            letter => LATER_DISKS | letter << 8,
+            letter @ ..SHORT_DISKS => FIRST_DISK + letter * MINORS_PER_DISK,
+            letter => EXTENDED_FLAG | letter << 8,
         };
         Self { number: whole + name.partition().map_or(0, u32::from), ..self }
     }
@@ -100,7 +100,7 @@ impl Device {
 /// A ring that the guest uses for a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct GuestRing {
-    /// The grant of its page.
+    /// The grant reference of the ring's page.
     pub(crate) reference: u32,
     /// The event channel for notifications in both directions.
     pub(crate) port: u32,
@@ -111,8 +111,7 @@ pub(crate) struct GuestRing {
 /// The parameters that the frontend driver negotiated.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Connection {
-    /// A disk's rings. Of an interface, first the one in which it receives, then that in which it
-    /// sends.
+    /// A disk's rings, or an interface's receive ring followed by its transmit ring.
     pub(crate) rings: Vec<GuestRing>,
     /// The requested features, without the prefix `feature-`.
     features: Vec<&'static str>,
@@ -137,7 +136,7 @@ pub(crate) enum Removal {
 pub(crate) enum Step {
     /// Serve these rings.
     Connect(Connection),
-    /// Leave them alone.
+    /// Stop serving the rings.
     Disconnect,
 }
 
@@ -171,7 +170,7 @@ pub(crate) fn notes(device: Device, ring: usize) -> u64 {
 }
 
 impl Xen {
-    /// Tells devices where the guest's grants are.
+    /// Publishes the grant frame addresses to the devices.
     pub(crate) fn show_grants(&self, memory: &GuestMemory, table: &GrantTable) {
         self.grants.show(memory, table);
     }
@@ -228,7 +227,7 @@ impl Xen {
         }
     }
 
-    /// Tells the guest how long a disk is now.
+    /// Notifies the guest of a disk's new size.
     pub(crate) fn resize_disk(&mut self, device: Device, sectors: u64) {
         self.change_device(device, "sectors", &sectors.to_string());
     }
@@ -277,10 +276,10 @@ impl Xen {
         self.close_device(device);
     }
 
-    /// Counts a device as attached again. Returns false if the guest has already released it.
+    /// Cancels a removal. Returns false if the guest has already released the device.
     ///
-    /// Xenbus has no way back from Closing: the guest still releases the device when it last closes
-    /// it. The agent then attaches it again.
+    /// XenBus cannot return from Closing, so the guest still releases the device on its last close.
+    /// The agent then attaches it again.
     pub(crate) fn cancel_removal(&mut self, device: Device) -> bool {
         let removal = self.removal(device);
         if let (Removal::Requested, Some(store)) = (removal, &mut self.store) {
@@ -299,7 +298,7 @@ impl Xen {
         }
     }
 
-    /// Ends a device that has failed.
+    /// Moves the backend of a failed or departing device to Closing.
     pub(crate) fn close_device(&mut self, device: Device) {
         let Some(store) = &mut self.store else { return };
         let path = format!("{}/state", device.back());
@@ -351,7 +350,7 @@ impl Xen {
             {
                 state::CLOSED
             }
-            // A driver that begins again, perhaps without an end before.
+            // The driver is reinitialising, possibly without having closed first.
             (state::INITIALISING, state::CONNECTED | state::CLOSING | state::CLOSED)
                 if self.is_online(device) && act(Step::Disconnect) =>
             {
@@ -445,7 +444,7 @@ impl Xen {
         Ok(Connection { rings, features })
     }
 
-    /// The hypervisor is at the other end of these ports from now on.
+    /// Binds the connection's event channels to the backend.
     fn bind(&mut self, connection: &Connection) {
         connection.rings.iter().for_each(|ring| self.ports.bind(ring.port));
     }

@@ -10,7 +10,7 @@ use super::Errno;
 use crate::memory::GuestMemory;
 use crate::state::{Decoder, Encoder, StateError};
 
-/// Ports of a 64-bit guest: 64 words of bits. There is no port 0.
+/// Number of ports of a 64-bit guest: 64 words of 64 bits. Port 0 is unused.
 pub(crate) const PORTS: u32 = 4096;
 /// Offsets of the bitmaps in the shared info page.
 const PENDING: u64 = 2048;
@@ -23,9 +23,9 @@ pub(super) enum Port {
     Unbound { remote: u16, vcpu: u32 },
     /// A virtual interrupt from the hypervisor.
     Virq { virq: u32, vcpu: u32 },
-    /// vCPUs interrupt one of them.
+    /// An inter-processor interrupt.
     Ipi { vcpu: u32 },
-    /// A device of the hypervisor is at the other end.
+    /// Bound to a backend device.
     Device { vcpu: u32 },
 }
 
@@ -54,7 +54,7 @@ impl Ports {
         self.0.iter().map(|(port, what)| (*port, *what))
     }
 
-    /// Takes the first free one.
+    /// Allocates the lowest free port.
     pub(super) fn open(&mut self, what: Port) -> Result<u32, Errno> {
         let free = (1..PORTS).find(|port| !self.0.contains_key(port)).ok_or(libc::ENOSPC)?;
         self.0.insert(free, what);
@@ -65,13 +65,13 @@ impl Ports {
     pub(super) fn turn_to(&mut self, port: u32, vcpu: u32) -> Result<(), Errno> {
         match self.0.get_mut(&port) {
             Some(Port::Device { vcpu: held } | Port::Unbound { vcpu: held, .. }) => *held = vcpu,
-            // The others belong to their vCPU permanently.
+            // VIRQ and IPI ports cannot be rebound.
             _ => return Err(libc::EINVAL),
         }
         Ok(())
     }
 
-    /// A device of the hypervisor connects to a port that is open for it.
+    /// Binds a port to a backend device, if it is unbound and reserved for domain 0.
     pub(super) fn bind(&mut self, port: u32) {
         if let Some(what @ Port::Unbound { remote: 0, .. }) = self.0.get_mut(&port) {
             *what = Port::Device { vcpu: what.vcpu() };
@@ -144,7 +144,7 @@ pub(super) fn status(port: Option<Port>) -> [u8; 16] {
     bytes
 }
 
-/// Clears a port's bit in one of the two fields of the shared page; returns whether it was set.
+/// Clears a port's bit in the pending or mask bitmap. Returns whether it was set.
 fn clear(memory: &GuestMemory, shared_info: u64, field: u64, port: u32) -> bool {
     let word = GuestAddress(shared_info + field + u64::from(port / 64) * 8);
     let bit = 1 << (port % 64);
@@ -153,14 +153,14 @@ fn clear(memory: &GuestMemory, shared_info: u64, field: u64, port: u32) -> bool 
     word.is_ok_and(|word| word.fetch_and(!bit, Ordering::SeqCst) & bit != 0)
 }
 
-/// Unmasks a port. Returns true when an event was pending: it is not any more, and has to be sent
-/// again.
+/// Unmasks a port and clears its pending bit. Returns true if an event was pending and must be
+/// resent.
 pub(super) fn unmask(memory: &GuestMemory, shared_info: u64, port: u32) -> bool {
     clear(memory, shared_info, MASKED, port);
     clear(memory, shared_info, PENDING, port)
 }
 
-/// The words of the shared page with events that are pending and not masked, one bit each.
+/// The pending selector: one bit per bitmap word that has pending, unmasked events.
 pub(super) fn pending(memory: &GuestMemory, shared_info: u64) -> u64 {
     let word = |field: u64, index: u64| {
         memory.read_obj::<u64>(GuestAddress(shared_info + field + index * 8)).unwrap_or(0)
@@ -169,7 +169,7 @@ pub(super) fn pending(memory: &GuestMemory, shared_info: u64) -> u64 {
     (0..64).filter(has_events).fold(0, |words, index| words | 1 << index)
 }
 
-/// Forgets an event of a port that is closed.
+/// Clears the pending bit of a closed port.
 pub(super) fn forget(memory: &GuestMemory, shared_info: u64, port: u32) {
     clear(memory, shared_info, PENDING, port);
 }

@@ -13,21 +13,21 @@ use super::{Errno, MachineAction};
 use crate::memory::{GuestMemory, PAGE_BYTES, XEN_START};
 use crate::state::{Decoder, Encoder, StateError};
 
-/// Maximum number of frames of the table: entries for the rings of all disks and interfaces, and
-/// what they carry.
+/// Maximum number of grant table frames: enough for the rings and data pages of all disks and
+/// interfaces.
 pub(super) const FRAMES_MAX: u32 = 64;
 
-/// Bytes of an entry (`grant_entry_v1`): flags, who may use the page, its number.
+/// Size of `grant_entry_v1`: flags, domain ID and frame number.
 const ENTRY_BYTES: u64 = 8;
 const ENTRIES_PER_FRAME: u32 = (PAGE_BYTES / ENTRY_BYTES) as u32;
-/// Flags: the page may be used; it may only be read.
+/// Entry flags: `GTF_type_mask`, `GTF_permit_access` and `GTF_readonly`.
 const KIND: u64 = 3;
 const PERMIT: u64 = 1;
 const READ_ONLY: u64 = 4;
 /// No frame.
 const NONE: u64 = u64::MAX;
 
-/// The table as the devices of the hypervisor read it, on their own threads.
+/// The view of the grant table that device threads use.
 #[derive(Debug)]
 pub(crate) struct GrantTable([AtomicU64; FRAMES_MAX as usize]);
 
@@ -38,7 +38,7 @@ impl Default for GrantTable {
 }
 
 impl GrantTable {
-    /// The page that the guest has granted by this entry, for reading or also for writing.
+    /// Resolves a grant reference to its page, if the grant permits the access.
     pub(super) fn page(
         &self,
         memory: &GuestMemory,
@@ -80,7 +80,7 @@ impl Grants {
         }
         let order = alias(memory, index, address);
         if self.frames[index].replace(address).is_none() {
-            let content = content(memory, index, address);
+            let content = backing_address(memory, index, address);
             let _ = memory.write_slice(&[0; PAGE_BYTES as usize], GuestAddress(content));
         }
         Ok(order)
@@ -100,20 +100,20 @@ impl Grants {
         known.filter_map(|(index, address)| alias(memory, index, (*address)?))
     }
 
-    /// The content of the frames, which the guest may have written without a note in any log.
+    /// The pages that back the frames. Guest writes to them may bypass dirty logging.
     pub(super) fn pages<'a>(
         &'a self,
         memory: &'a GuestMemory,
     ) -> impl Iterator<Item = GuestAddress> + 'a {
         let known = self.frames.iter().enumerate();
-        known.filter_map(|(index, address)| Some(GuestAddress(content(memory, index, (*address)?))))
+        known.filter_map(|(index, address)| Some(GuestAddress(backing_address(memory, index, (*address)?))))
     }
 
-    /// Tells the devices where the frames are.
+    /// Publishes the frame addresses to the devices.
     pub(super) fn show(&self, memory: &GuestMemory, table: &GrantTable) {
         for (index, shown) in table.0.iter().enumerate() {
             let address = self.frames.get(index).copied().flatten();
-            let content = address.map_or(NONE, |address| content(memory, index, address));
+            let content = address.map_or(NONE, |address| backing_address(memory, index, address));
             shown.store(content, Ordering::Release);
         }
     }
@@ -142,16 +142,16 @@ fn is_ram(memory: &GuestMemory, address: u64) -> bool {
     memory.read_obj::<u8>(GuestAddress(address)).is_ok()
 }
 
-fn set_aside(index: usize) -> u64 {
+fn reserved_page(index: usize) -> u64 {
     XEN_START + index as u64 * PAGE_BYTES
 }
 
-fn content(memory: &GuestMemory, index: usize, address: u64) -> u64 {
-    if is_ram(memory, address) { address } else { set_aside(index) }
+fn backing_address(memory: &GuestMemory, index: usize, address: u64) -> u64 {
+    if is_ram(memory, address) { address } else { reserved_page(index) }
 }
 
 fn alias(memory: &GuestMemory, index: usize, address: u64) -> Option<MachineAction> {
-    let page = GuestAddress(set_aside(index));
+    let page = GuestAddress(reserved_page(index));
     (!is_ram(memory, address)).then_some(MachineAction::Show {
         slot: index as u32,
         at: address,

@@ -55,12 +55,12 @@ pub(crate) const VERSION: u32 = 4 << 16 | 17;
 /// The hypercall with which a guest maps hypervisor pages.
 pub(crate) const MEMORY_OP: u64 = 12;
 
-/// Xen's error numbers, which are Linux'.
+/// Xen error numbers, which match those of Linux.
 type Errno = i32;
 /// The result of a hypercall; non-negative on success.
 type Reply = Result<i64, Errno>;
 
-/// A domain's name for itself (DOMID_SELF).
+/// `DOMID_SELF`: the calling domain.
 const SELF: u16 = 0x7ff0;
 /// The guest's Xen domain id.
 const GUEST: u16 = 1;
@@ -71,20 +71,20 @@ const VCPUS_MAX: u32 = 32;
 pub(crate) const VCPU_INFO_BYTES: u64 = 64;
 const RUNSTATE_BYTES: u64 = 48;
 const TIME_BYTES: u64 = 32;
-/// Longest text that a guest prints by one call.
+/// Maximum bytes per `console_io` hypercall.
 const PRINT_BYTES_MAX: u64 = 4096;
 
-/// The virtual interrupts that exist.
+/// The supported virtual interrupts.
 const VIRQ_TIMER: u32 = 0;
 const VIRQ_DEBUG: u32 = 1;
 
-/// The pages that the guest shares with its hypervisor: frames of the grant table, the store's and
-/// the console's, and the devices' notes.
+/// Number of pages shared with the guest: grant table frames, the XenStore and console pages, and
+/// the devices' scratch areas.
 pub(crate) const SHARED_PAGES: u64 = FRAMES_MAX as u64 + 2 + NOTES_PAGES;
 const STORE_PAGE: u64 = XEN_START + FRAMES_MAX as u64 * PAGE_BYTES;
 const CONSOLE_PAGE: u64 = STORE_PAGE + PAGE_BYTES;
 const NOTES_START: u64 = CONSOLE_PAGE + PAGE_BYTES;
-/// Their event channels, which are there from the start.
+/// The preallocated event channels of XenStore and the console.
 const STORE_PORT: u32 = 1;
 const CONSOLE_PORT: u32 = 2;
 
@@ -98,10 +98,10 @@ const WRITTEN: ByteRing = ByteRing { data: 1024, bytes: 2048, consumer: 3080, pr
 /// Maximum unread console input.
 const TYPED_BYTES_MAX: usize = 4096;
 
-/// HVM_PARAM_CALLBACK_IRQ, and the kind of its value that names a vector.
+/// HVM_PARAM_CALLBACK_IRQ and its "vector" delivery type.
 const PARAMETER_CALLBACK: u32 = 0;
 const CALLBACK_BY_VECTOR: u64 = 2;
-/// Vectors below are exceptions.
+/// Lower vectors are reserved for exceptions.
 const VECTOR_MIN: u64 = 0x10;
 
 /// One hypercall.
@@ -117,7 +117,7 @@ pub(crate) struct Call {
 /// A side effect that the machine must execute.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum MachineAction {
-    /// The shared page is at this address.
+    /// Sets the address of the shared info page.
     SharedInfo(GuestAddress),
     /// Sets the interrupt vector of all vCPUs; 0 disables it.
     Callback(u8),
@@ -133,26 +133,26 @@ pub(crate) enum MachineAction {
     Disconnect(u32),
     /// Maps `page` at guest address `at`, replacing any earlier mapping in `slot`.
     Show { slot: u32, at: u64, page: GuestAddress },
-    /// An event on this port, for this vCPU.
+    /// Delivers an event on this port to this vCPU.
     Send { port: u32, vcpu: u32 },
     /// Text for the console.
     Print(Vec<u8>),
-    /// Something for one vCPU.
+    /// An action for one vCPU.
     Vcpu(u32, VcpuAction),
 }
 
 /// A setting to apply to one vCPU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum VcpuAction {
-    /// Its `vcpu_info` is at this address; it was at the other one before.
+    /// Moves the `vcpu_info` from `before` to `address`.
     Info { address: GuestAddress, before: Option<GuestAddress> },
-    /// A copy of its clock is at this address.
+    /// Sets the address of the secondary copy of the vCPU's time info.
     Time(GuestAddress),
-    /// Its run state is at this address.
+    /// Sets the address of the runstate area.
     Runstate(GuestAddress),
     /// Sets the vCPU's interrupt vector.
     Vector(u8),
-    /// Its timer sends events to this port. 0: it has none.
+    /// Sets the timer's event channel; 0 disables the timer.
     Timer(u32),
 }
 
@@ -163,7 +163,7 @@ pub(crate) struct Outcome {
     pub(crate) result: i64,
     /// Actions to execute before the guest continues.
     pub(crate) orders: Vec<MachineAction>,
-    /// The guest ends here.
+    /// Set if the hypercall stops the guest.
     pub(crate) end: Option<GuestExit>,
 }
 
@@ -185,7 +185,7 @@ pub(crate) struct Xen {
     vcpus: Vec<VcpuAreas>,
     ports: Ports,
     grants: Grants,
-    /// None: the guest has broken it.
+    /// `None` after the guest has violated the XenStore protocol.
     store: Option<Store>,
     /// Whether the guest has written to its console.
     uses_console: bool,
@@ -193,7 +193,7 @@ pub(crate) struct Xen {
 }
 
 impl Xen {
-    /// A guest that begins: its number of vCPUs, its name, and its UUID.
+    /// Creates the initial state from the guest's vCPU count, name and UUID.
     pub(crate) fn new(vcpus: u32, name: &str, uid: &str) -> Self {
         let mut ports = Ports::default();
         for port in [STORE_PORT, CONSOLE_PORT] {
@@ -212,7 +212,7 @@ impl Xen {
         }
     }
 
-    /// Answers a call of this vCPU.
+    /// Handles a hypercall from `vcpu`.
     pub(crate) fn call(&mut self, vcpu: u32, call: &Call, memory: &CallerMemory<'_>) -> Outcome {
         let mut now = CallContext { vcpu, memory, orders: Vec::new(), end: None };
         let [first, second, third, ..] = call.arguments;
@@ -371,7 +371,8 @@ impl Xen {
                         now.orders.push(MachineAction::Callback(self.callback));
                         Ok(0)
                     }
-                    // With vectors of their own for the vCPUs, Linux writes this for older Xens.
+                    // When using per-vCPU vectors, Linux writes this for compatibility with older
+                    // Xen.
                     (PARAMETER_CALLBACK, 0) if value <= 1 => Ok(0),
                     _ => Err(libc::EINVAL),
                 }
@@ -541,7 +542,8 @@ impl Xen {
         self.ports.get(port).map(|what| MachineAction::Send { port, vcpu: what.vcpu() })
     }
 
-    /// Types on the console, if the guest uses it; returns how much was taken.
+    /// Queues console input. Returns the number of bytes accepted, or `None` if the guest does not
+    /// use the Xen console.
     pub(crate) fn type_in(&mut self, bytes: &[u8]) -> Option<usize> {
         let taken = bytes.len().min(TYPED_BYTES_MAX - self.typed.len());
         self.uses_console.then(|| {
@@ -655,7 +657,7 @@ impl Xen {
     }
 }
 
-/// Moves bytes between a guest and its store. Returns whether any were moved.
+/// Services the XenStore rings. Returns whether any bytes were transferred.
 fn serve_store(store: &mut Store, memory: &GuestMemory) -> Result<bool, String> {
     let broken = |_: BrokenRing| "its ring indexes are invalid".to_owned();
     let mut asked = Vec::new();
@@ -687,10 +689,10 @@ fn vector(value: u64) -> Result<u8, Errno> {
     }
 }
 
-/// `xen_version`: the rest of the version's name, and the features.
+/// `xen_version`: reports the version, extra version string and features.
 fn version(now: &CallContext<'_>, command: u64, pointer: u64) -> Reply {
-    /// The guest has page tables of its own; events come by a vector; the clock is good on each
-    /// vCPU.
+    /// `XENFEAT_auto_translated_physmap`, `XENFEAT_hvm_callback_vector` and
+    /// `XENFEAT_hvm_safe_pvclock`.
     const FEATURES: u32 = 1 << 2 | 1 << 8 | 1 << 9;
     match command {
         0 => Ok(VERSION.into()),

@@ -17,7 +17,7 @@ use crate::virtio::{ForeignRing, Segment};
 
 /// The header in front of a frame: `virtio_net_hdr_v1`.
 const HEADER_BYTES: usize = 12;
-/// As much of a frame as its headers take, with all of IPv6's that are usual.
+/// Bytes read to parse a frame's headers, including common IPv6 extension headers.
 const HEADERS_BYTES: usize = 192;
 
 /// The extra slot that requests segmentation offload (GSO) for a frame.
@@ -36,9 +36,9 @@ mod send_flag {
     pub(super) const EXTRA: u16 = 8;
 }
 /// The response status of an extra slot.
-const NO_ANSWER: i16 = 1;
+const NETIF_RSP_NULL: i16 = 1;
 
-/// The ring in which the guest sends.
+/// The guest's transmit ring.
 #[derive(Debug)]
 pub(crate) struct SendRing {
     ring: SharedRing,
@@ -48,7 +48,7 @@ pub(crate) struct SendRing {
 }
 
 impl SendRing {
-    /// The ring in the page of this grant. Its note is at `note`.
+    /// Creates a ring from its grant reference and the address of its scratch area (`note`).
     pub(crate) fn new(grants: Arc<GrantTable>, reference: u32, note: u64) -> Self {
         let ring = SharedRing::new(grants, reference, SEND_ENTRY_BYTES as u64);
         Self { ring, header: GuestAddress(note), taken: Vec::new() }
@@ -61,7 +61,7 @@ impl ForeignRing for SendRing {
         memory: &GuestMemory,
         segments: &mut Vec<Segment>,
     ) -> Result<Option<u16>, &'static str> {
-        const CUT: &str = "a frame in its ring is incomplete";
+        const INCOMPLETE: &str = "a frame in its ring is incomplete";
         let available = self.ring.available(memory)?.min(SEND_SLOTS_MAX);
         if available == 0 {
             return Ok(None);
@@ -75,7 +75,7 @@ impl ForeignRing for SendRing {
         let mut is_good = true;
         loop {
             if slot == available {
-                return Err(CUT);
+                return Err(INCOMPLETE);
             }
             let request: [u8; SEND_ENTRY_BYTES] = self.ring.look(memory, slot)?;
             let (offset, size) = (u16_at(&request, 4), u16_at(&request, 10));
@@ -92,7 +92,7 @@ impl ForeignRing for SendRing {
                 let mut has_extra = flags & send_flag::EXTRA != 0;
                 while has_extra {
                     if slot == available {
-                        return Err(CUT);
+                        return Err(INCOMPLETE);
                     }
                     let extra: [u8; SEND_ENTRY_BYTES] = self.ring.look(memory, slot)?;
                     slot += 1;
@@ -127,7 +127,7 @@ impl ForeignRing for SendRing {
                 let here = (segment.len as usize).min(HEADERS_BYTES - headers.len());
                 let at = headers.len();
                 headers.resize(at + here, 0);
-                memory.read_slice(&mut headers[at..], segment.addr).map_err(|_| CUT)?;
+                memory.read_slice(&mut headers[at..], segment.addr).map_err(|_| INCOMPLETE)?;
             }
             if let Some((from, field)) = checksum(&headers) {
                 header[0] = VIRTIO_NET_HDR_F_NEEDS_CSUM as u8;
@@ -135,7 +135,7 @@ impl ForeignRing for SendRing {
                 header[8..10].copy_from_slice(&field.to_le_bytes());
             }
         }
-        // The notes are a part of the guest's memory.
+        // Cannot fail: the scratch area is in guest memory.
         let _ = memory.write_slice(&header, self.header);
         Ok(Some(0))
     }
@@ -146,7 +146,7 @@ impl ForeignRing for SendRing {
 
     fn complete(&mut self, memory: &GuestMemory, _: u16, _: u32) -> Result<(), &'static str> {
         for number in self.taken.drain(..) {
-            let status = if number.is_some() { 0 } else { NO_ANSWER };
+            let status = if number.is_some() { 0 } else { NETIF_RSP_NULL };
             let mut answer = [0; 4];
             answer[..2].copy_from_slice(&number.unwrap_or(0).to_le_bytes());
             answer[2..].copy_from_slice(&status.to_le_bytes());
@@ -188,7 +188,7 @@ fn checksum(frame: &[u8]) -> Option<(u16, u16)> {
         0x86dd => {
             protocol = byte(at + 6)?;
             at += 40;
-            // Headers that may come between: hop by hop, routing, destination.
+            // Skip the hop-by-hop, routing and destination options extension headers.
             while matches!(protocol, 0 | 43 | 60) {
                 protocol = byte(at)?;
                 at += (usize::from(byte(at + 1)?) + 1) * 8;
@@ -214,27 +214,28 @@ mod receive_flag {
     pub(super) const EXTRA: u16 = 8;
 }
 
-/// The ring in which the guest receives.
+/// The guest's receive ring.
 #[derive(Debug)]
 pub(crate) struct ReceiveRing {
     ring: SharedRing,
     header: GuestAddress,
     /// How many slots a frame may take.
     slots: usize,
-    /// The next ones, which no frame has filled yet: their numbers and pages.
+    /// Request IDs and pages of the next unfilled slots.
     next: Vec<(u16, GuestAddress)>,
 }
 
 impl ReceiveRing {
-    /// The ring in the page of this grant. Its note is at `note`. `has_parts`: a frame may take
-    /// several pages.
+    /// Creates a ring from its grant reference and the address of its scratch area (`note`).
+    /// `has_parts` enables scatter-gather, so that a frame may span several pages.
     pub(crate) fn new(grants: Arc<GrantTable>, reference: u32, note: u64, has_parts: bool) -> Self {
         let ring = SharedRing::new(grants, reference, RECEIVE_ENTRY_BYTES as u64);
         let slots = if has_parts { RECEIVE_SLOTS } else { 1 };
         Self { ring, header: GuestAddress(note), slots, next: Vec::new() }
     }
 
-    /// Moves the data of a frame together that has left its second page out.
+    /// Shifts a frame's pages down to fill the second slot, which was reserved for extra
+    /// information.
     fn close_gap(&self, memory: &GuestMemory, pages: usize) -> Result<(), &'static str> {
         const GONE: &str = "its ring refers to a page outside guest memory";
         let mut page = [0; PAGE_BYTES as usize];
@@ -275,12 +276,12 @@ impl ForeignRing for ReceiveRing {
         Ok(Some(0))
     }
 
-    /// A slot is taken when a frame has filled it.
+    /// Nothing to undo: slots are consumed only when a frame fills them.
     fn rewind(&mut self, _: u16) {}
 
     fn complete(&mut self, memory: &GuestMemory, _: u16, len: u32) -> Result<(), &'static str> {
         let mut header = [0; HEADER_BYTES];
-        // The notes are a part of the guest's memory.
+        // Cannot fail: the scratch area is in guest memory.
         let _ = memory.read_slice(&mut header, self.header);
         let mut left = (len as usize).saturating_sub(HEADER_BYTES);
         let pages = left.div_ceil(PAGE_BYTES as usize).max(1);

@@ -16,7 +16,7 @@ pub(super) struct ByteRing {
     pub(super) producer: u64,
 }
 
-/// The guest has written indexes that cannot be.
+/// The guest wrote invalid ring indexes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct BrokenRing;
 
@@ -31,7 +31,7 @@ impl ByteRing {
         memory.store(to, GuestAddress(at), Ordering::Release).map_err(|_| BrokenRing)
     }
 
-    /// How many bytes are in it, and the index from which on `free` or used ones follow.
+    /// Returns the consumer index, the producer index and the number of bytes in the ring.
     fn fill(&self, memory: &GuestMemory, page: u64) -> Result<(u32, u32, u32), BrokenRing> {
         let consumer = Self::index(memory, page + self.consumer)?;
         let producer = Self::index(memory, page + self.producer)?;

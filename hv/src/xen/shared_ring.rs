@@ -12,8 +12,8 @@ use crate::memory::{GuestMemory, PAGE_BYTES};
 /// Offsets of the indexes and entries in the page.
 const REQUESTS: u64 = 0;
 const REQUEST_EVENT: u64 = 4;
-const ANSWERS: u64 = 8;
-const ANSWER_EVENT: u64 = 12;
+const RESPONSES: u64 = 8;
+const RESPONSE_EVENT: u64 = 12;
 const ENTRIES: u64 = 64;
 
 /// Why a ring cannot be used.
@@ -24,15 +24,15 @@ const OVERFULL: &str = "its ring has more requests than entries";
 #[derive(Debug)]
 pub(super) struct SharedRing {
     grants: Arc<GrantTable>,
-    /// The grant of its page.
+    /// The grant reference of the ring's page.
     reference: u32,
     entry_bytes: u64,
     entries: u32,
-    /// None before its first use: after a migration, memory comes later than the devices' state.
+    /// Initialised on first use, because a migration may deliver memory after the device state.
     position: Option<Position>,
 }
 
-/// Indexes count on for ever; their low bits are the entry.
+/// Free-running indexes; their low bits select the entry.
 #[derive(Debug, Clone, Copy)]
 struct Position {
     page: u64,
@@ -62,7 +62,7 @@ impl SharedRing {
     fn position(&mut self, memory: &GuestMemory) -> Result<&mut Position, &'static str> {
         if self.position.is_none() {
             let page = self.grants.page(memory, self.reference, true).ok_or(NO_PAGE)?.0;
-            let answered = load(memory, page + ANSWERS)?;
+            let answered = load(memory, page + RESPONSES)?;
             self.position = Some(Position { page, taken: answered, answered, published: answered });
         }
         self.position.as_mut().ok_or(NO_PAGE)
@@ -81,7 +81,7 @@ impl SharedRing {
         if available > entries { Err(OVERFULL) } else { Ok(available) }
     }
 
-    /// Reads a request that is available, `ahead` of the next one, without taking it.
+    /// Peeks at the available request `ahead` entries after the next one.
     pub(super) fn look<const N: usize>(
         &mut self,
         memory: &GuestMemory,
@@ -129,15 +129,15 @@ impl SharedRing {
         }
         position.published = now;
         let page = position.page;
-        memory.store(now, GuestAddress(page + ANSWERS), Ordering::Release).map_err(|_| NO_PAGE)?;
+        memory.store(now, GuestAddress(page + RESPONSES), Ordering::Release).map_err(|_| NO_PAGE)?;
         // The guest writes its event index and then checks for responses again, so at least one
         // side sees the other's update.
         fence(Ordering::SeqCst);
-        let wanted = load(memory, page + ANSWER_EVENT)?;
+        let wanted = load(memory, page + RESPONSE_EVENT)?;
         Ok(now.wrapping_sub(wanted) < now.wrapping_sub(before))
     }
 
-    /// Asks for an event when this many requests can be taken. Returns whether that is so already.
+    /// Requests an event when `count` requests are available. Returns whether they already are.
     pub(super) fn listen(
         &mut self,
         memory: &GuestMemory,

@@ -24,10 +24,10 @@ const TRANSACTIONS_MAX: usize = 8;
 const WRITTEN_MAX: usize = 1024;
 /// New requests are not processed while more than this many response bytes are unread.
 const UNREAD_BYTES_MAX: usize = 64 << 10;
-/// A guest that changes more at once than it reads loses the news of it.
-const NEWS_BYTES_MAX: usize = 256 << 10;
+/// Watch events are dropped if the unread output would exceed this size.
+const EVENT_BYTES_MAX: usize = 256 << 10;
 
-/// The guest's own part of the tree.
+/// The guest's home path.
 const HOME: &str = "/local/domain/1";
 /// The subdirectories that the guest may write.
 const WRITABLE: [&str; 7] = ["attr", "control", "data", "device", "drivers", "error", "feature"];
@@ -39,12 +39,12 @@ mod kind {
 }
 
 /// An error name, as sent to the guest.
-type Refusal = &'static str;
+type ErrorName = &'static str;
 type Tree = BTreeMap<String, Vec<u8>>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Watch {
-    /// As the guest has written it, which is how events name it.
+    /// The path as the guest registered it. Events use the same form.
     path: String,
     token: Vec<u8>,
 }
@@ -67,25 +67,25 @@ pub(super) struct Store {
     /// Counts changes.
     changes: u64,
     next_transaction: u32,
-    /// The beginning of a message.
+    /// Input that has not been processed yet, such as a partial message.
     heard: Vec<u8>,
     /// Output that the guest has not read yet.
     unread: Vec<u8>,
 }
 
-fn text(bytes: &[u8]) -> Result<&str, Refusal> {
+fn text(bytes: &[u8]) -> Result<&str, ErrorName> {
     let bytes = bytes.strip_suffix(&[0]).unwrap_or(bytes);
     std::str::from_utf8(bytes).map_err(|_| "EINVAL")
 }
 
 /// Splits after the first zero byte.
-fn first(bytes: &[u8]) -> Result<(&str, &[u8]), Refusal> {
+fn first(bytes: &[u8]) -> Result<(&str, &[u8]), ErrorName> {
     let end = bytes.iter().position(|byte| *byte == 0).ok_or("EINVAL")?;
     Ok((text(&bytes[..end])?, &bytes[end + 1..]))
 }
 
-/// The whole path. Those without a slash in front begin at the guest's own part.
-fn absolute(path: &str) -> Result<String, Refusal> {
+/// Validates a path and makes it absolute. Relative paths start at the guest's home path.
+fn absolute(path: &str) -> Result<String, ErrorName> {
     let is_known = |byte: u8| byte.is_ascii_alphanumeric() || b"-/_@:+.,".contains(&byte);
     let whole = if path.starts_with(['/', '@']) {
         path.to_owned()
@@ -99,7 +99,7 @@ fn absolute(path: &str) -> Result<String, Refusal> {
     if is_good { Ok(whole) } else { Err("EINVAL") }
 }
 
-fn may_write(path: &str) -> Result<(), Refusal> {
+fn may_write(path: &str) -> Result<(), ErrorName> {
     let own = path.strip_prefix(HOME).and_then(|rest| rest.strip_prefix('/'));
     let top = own.and_then(|rest| rest.split('/').next());
     if top.is_some_and(|top| WRITABLE.contains(&top)) { Ok(()) } else { Err("EACCES") }
@@ -110,7 +110,7 @@ fn is_below(path: &str, parent: &str) -> bool {
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// Sets a value, and makes the nodes above it.
+/// Sets a value, creating missing parents.
 fn set(tree: &mut Tree, path: &str, value: Vec<u8>) {
     for (at, _) in path.match_indices('/').skip(1) {
         tree.entry(path[..at].to_owned()).or_default();
@@ -130,7 +130,7 @@ fn growth_max(tree: &Tree, path: &str) -> usize {
 }
 
 /// The zero-terminated names of a node's children.
-fn names(tree: &Tree, path: &str) -> Result<Vec<u8>, Refusal> {
+fn names(tree: &Tree, path: &str) -> Result<Vec<u8>, ErrorName> {
     if path != "/" && !tree.contains_key(path) {
         return Err("ENOENT");
     }
@@ -205,7 +205,7 @@ impl Store {
         }
     }
 
-    /// The value at a whole path, as text.
+    /// The value at an absolute path, as text.
     pub(super) fn value(&self, path: &str) -> Option<&str> {
         std::str::from_utf8(self.tree.get(path)?).ok()
     }
@@ -214,14 +214,14 @@ impl Store {
     pub(super) fn put(&mut self, path: String, value: &str) {
         set(&mut self.tree, &path, value.into());
         self.changes += 1;
-        self.tell(&[path]);
+        self.fire_watches(&[path]);
     }
 
-    /// The host removes a node and all below it.
+    /// Removes a subtree on behalf of the host, and fires the guest's watches.
     pub(super) fn remove(&mut self, path: String) {
         self.tree.retain(|other, _| !is_below(other, &path));
         self.changes += 1;
-        self.tell(&[path]);
+        self.fire_watches(&[path]);
     }
 
     /// The number of bytes that the store can accept from the guest now.
@@ -260,28 +260,28 @@ impl Store {
             }
             let message: Vec<u8> = self.heard.drain(..HEADER_BYTES + length).collect();
             let mut events = Vec::new();
-            let answer = self.answer(kind, transaction, &message[HEADER_BYTES..], &mut events);
+            let answer = self.handle_request(kind, transaction, &message[HEADER_BYTES..], &mut events);
             let (kind, payload) = match answer {
                 Ok(payload) => (kind, payload),
                 Err(refusal) => (kind::ERROR, format!("{refusal}\0").into_bytes()),
             };
-            self.say(kind, request, transaction, &payload);
-            self.tell(&events);
+            self.queue_message(kind, request, transaction, &payload);
+            self.fire_watches(&events);
         }
         Ok(())
     }
 
-    fn say(&mut self, kind: u32, request: u32, transaction: u32, payload: &[u8]) {
+    fn queue_message(&mut self, kind: u32, request: u32, transaction: u32, payload: &[u8]) {
         for word in [kind, request, transaction, payload.len() as u32] {
             self.unread.extend(word.to_le_bytes());
         }
         self.unread.extend(payload);
     }
 
-    /// Tells of changes to who watches them.
-    fn tell(&mut self, changed: &[String]) {
+    /// Queues watch events for the changed paths.
+    fn fire_watches(&mut self, changed: &[String]) {
         let mut events = Vec::new();
-        let mut room = NEWS_BYTES_MAX.saturating_sub(self.unread.len());
+        let mut room = EVENT_BYTES_MAX.saturating_sub(self.unread.len());
         'all: for path in changed {
             for watch in &self.watches {
                 let Ok(watched) = absolute(&watch.path) else { continue };
@@ -305,17 +305,17 @@ impl Store {
             }
         }
         for event in events {
-            self.say(kind::EVENT, 0, 0, &event);
+            self.queue_message(kind::EVENT, 0, 0, &event);
         }
     }
 
-    fn answer(
+    fn handle_request(
         &mut self,
         kind: u32,
         transaction: u32,
         payload: &[u8],
         events: &mut Vec<String>,
-    ) -> Result<Vec<u8>, Refusal> {
+    ) -> Result<Vec<u8>, ErrorName> {
         const OK: &[u8] = b"OK\0";
         match kind {
             1 => names(self.tree(transaction)?, &absolute(text(payload)?)?),
@@ -342,7 +342,7 @@ impl Store {
                 }
                 // Every watch fires once when it is registered.
                 let event = [path.as_bytes(), &[0], &watch.token, &[0]].concat();
-                self.say(kind::EVENT, 0, 0, &event);
+                self.queue_message(kind::EVENT, 0, 0, &event);
                 self.watches.push(watch);
                 Ok(OK.to_vec())
             }
@@ -400,7 +400,7 @@ impl Store {
                 tree.retain(|other, _| !is_below(other, path));
                 Ok(())
             }),
-            // Nobody else reads it.
+            // Setting permissions is a no-op, because no other domain uses this store.
             14 => {
                 let (path, _) = first(payload)?;
                 may_write(&absolute(path)?).map(|()| OK.to_vec())
@@ -456,11 +456,11 @@ impl Store {
             transactions.insert(number, Transaction { tree, changes, written });
         }
         let heard = fields.bytes("xen store", HEADER_BYTES + PAYLOAD_BYTES_MAX)?.to_vec();
-        let unread = fields.bytes("xen store", 2 * NEWS_BYTES_MAX)?.to_vec();
+        let unread = fields.bytes("xen store", 2 * EVENT_BYTES_MAX)?.to_vec();
         Ok(Self { tree, watches, transactions, changes, next_transaction, heard, unread })
     }
 
-    fn tree(&self, transaction: u32) -> Result<&Tree, Refusal> {
+    fn tree(&self, transaction: u32) -> Result<&Tree, ErrorName> {
         match transaction {
             0 => Ok(&self.tree),
             _ => self.transactions.get(&transaction).map(|held| &held.tree).ok_or("ENOENT"),
@@ -472,8 +472,8 @@ impl Store {
         transaction: u32,
         path: &str,
         events: &mut Vec<String>,
-        change: impl FnOnce(&mut Tree, &str) -> Result<(), Refusal>,
-    ) -> Result<Vec<u8>, Refusal> {
+        change: impl FnOnce(&mut Tree, &str) -> Result<(), ErrorName>,
+    ) -> Result<Vec<u8>, ErrorName> {
         let path = absolute(path)?;
         may_write(&path)?;
         let (tree, written_bytes) = match transaction {

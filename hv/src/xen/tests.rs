@@ -7,7 +7,7 @@ use crate::memory;
 
 const MEMORY_BYTES: u64 = 1 << 20;
 const UID: &str = "4d8e0f0e-6c6f-4d3b-8f1e-0c6f7a9b2d11";
-/// Where arguments stand.
+/// Guest address of the hypercall argument structure.
 const ARGUMENT: u64 = 0x5000;
 
 struct Guest {
@@ -29,7 +29,8 @@ impl Guest {
         self.xen.call(0, call, &memory)
     }
 
-    /// The kernel's call with these numbers and, as the last argument, a pointer to this structure.
+    /// Makes a kernel-mode hypercall with the arguments `commands`, followed by a pointer to
+    /// `structure`.
     fn call(&mut self, number: u64, commands: &[u64], structure: &[u32]) -> Outcome {
         let bytes: Vec<u8> = structure.iter().flat_map(|word| word.to_le_bytes()).collect();
         self.memory.write_slice(&bytes, GuestAddress(ARGUMENT)).unwrap();
@@ -39,7 +40,7 @@ impl Guest {
         self.make(&Call { number, arguments, privilege: 0, is_64_bit: true })
     }
 
-    /// The field of that structure at this place.
+    /// Reads the argument structure's field at offset `at`.
     fn answer(&self, at: u64) -> u32 {
         self.memory.read_obj(GuestAddress(ARGUMENT + at)).unwrap()
     }
@@ -65,10 +66,10 @@ pub(super) fn restored(xen: &Xen) -> Xen {
     restored
 }
 
-/// Linux's calls as it starts on two vCPUs, and what a new machine is told of them after a
-/// migration.
+/// Replays Linux's boot hypercalls on two vCPUs, then checks the actions that configure the
+/// destination of a migration.
 #[test]
-fn linux_starts_and_moves() {
+fn linux_boot_state_survives_migration() {
     let mut guest = Guest::new(2);
     assert_eq!(guest.call(17, &[6], &[0, 0]).result, 0);
     assert_eq!(guest.answer(4), 0x304);
@@ -79,8 +80,7 @@ fn linux_starts_and_moves() {
 
     let mut told = Vec::new();
     for vcpu in 0..2 {
-        // Its own place for the data, a vector, the timer, its run state, and what others interrupt
-        // it by.
+        // Each vCPU registers its `vcpu_info`, vector, timer, runstate area and IPI port.
         let placed = guest.call(24, &[10, vcpu.into()], &[2 + vcpu, 0, 0x80, 0]);
         let before = Some(GuestAddress(0x1000 + u64::from(vcpu) * 64));
         let order = info(0x2080 + u64::from(vcpu) * 0x1000, before);
@@ -92,7 +92,7 @@ fn linux_starts_and_moves() {
         told.extend(guest.call(32, &[7], &[vcpu, 0]).orders);
         assert_eq!(guest.answer(4), 4 + vcpu * 2);
     }
-    // The timer's port is known, and asked for once more it is refused: Linux then looks for it.
+    // Binding the timer again fails, after which Linux searches for the existing port.
     assert_eq!(guest.call(32, &[1], &[0, 1, 0]).result, -i64::from(libc::EEXIST));
     assert_eq!(guest.call(32, &[5], &[SELF.into(), 5, 0, 0, 0, 0]).result, 0);
     assert_eq!([8, 12, 16].map(|at| guest.answer(at)), [4, 1, 0]);
@@ -139,7 +139,7 @@ fn unmasking_sends_what_is_pending() {
 }
 
 #[test]
-fn a_guest_ends_as_it_says() {
+fn shutdown_reason_determines_the_exit() {
     let mut guest = Guest::new(1);
     let mut end = |reason| guest.call(29, &[2], &[reason]).end;
     assert_eq!([0, 1].map(&mut end), [Some(GuestExit::Shutdown), Some(GuestExit::Reboot)]);
@@ -223,8 +223,8 @@ impl Messages {
 }
 
 impl Guest {
-    /// Writes to the store's ring as much as fits each time, and reads what is answered: type and
-    /// payload.
+    /// Writes `messages` to the XenStore ring in chunks. Returns the type and payload of each
+    /// response.
     fn ask(&mut self, messages: &[u8], piece: usize) -> Vec<(u32, Vec<u8>)> {
         let (mut said, mut sent) = (Vec::new(), 0);
         loop {
@@ -253,9 +253,9 @@ fn answer(kind: u32, payload: &str) -> (u32, Vec<u8>) {
     (kind, payload.into())
 }
 
-/// What Linux asks when it starts, cut at every byte. Answers and events are the same.
+/// Linux's boot-time requests get the same responses and events however they are fragmented.
 #[test]
-fn the_store_answers_whatever_the_pieces() {
+fn store_handles_fragmented_messages() {
     let messages = Messages(Vec::new())
         .add(4, 0, b"control/shutdown\0ffff8\0")
         .add(1, 0, b"\0")
@@ -297,7 +297,7 @@ fn the_store_answers_whatever_the_pieces() {
 
 /// A transaction fails when something else has changed meanwhile, and is tried again.
 #[test]
-fn transactions_notice_each_other() {
+fn conflicting_transactions_are_detected() {
     let messages = Messages(Vec::new())
         .add(6, 0, b"\0")
         .add(11, 1, b"data/a\x001")
@@ -308,10 +308,9 @@ fn transactions_notice_each_other() {
     assert_eq!(answers[3..], [answer(16, "EAGAIN\0"), answer(16, "ENOENT\0")]);
 }
 
-/// What the guest writes is printed, and what is typed it reads, but only when it uses this
-/// console.
+/// Console output is printed, and input is delivered only once the guest uses this console.
 #[test]
-fn the_console_speaks_and_listens() {
+fn console_passes_input_and_output() {
     let mut guest = Guest::new(1);
     assert_eq!(guest.xen.type_in(b"x"), None);
     assert_eq!(WRITTEN.put(&guest.memory, CONSOLE_PAGE, b"login: "), Ok(7));
@@ -325,9 +324,10 @@ fn the_console_speaks_and_listens() {
     assert_eq!(read, [b'y'; TYPED_BYTES_MAX]);
 }
 
-/// Linux has its grant table outside of RAM, where it is shown pages that move with it.
+/// Linux places its grant table outside RAM, where it is backed by pages that migrate with the
+/// guest.
 #[test]
-fn the_grant_table_is_where_the_guest_wants_it() {
+fn grant_frames_are_mapped_at_the_requested_address() {
     let mut guest = Guest::new(1);
     assert_eq!(guest.call(20, &[6], &[SELF.into(), 0, 0, 0]).result, 0);
     assert_eq!([4, 8].map(|at| guest.answer(at)), [0, FRAMES_MAX]);
@@ -348,10 +348,10 @@ fn the_grant_table_is_where_the_guest_wants_it() {
 }
 
 proptest! {
-    /// I6: whatever a guest calls with whatever is in its memory, all that is remembered lies in
-    /// that memory, and another machine can take it over.
+    /// I6: after arbitrary hypercalls, all registered addresses are within guest memory and the
+    /// state can be restored.
     #[test]
-    fn no_call_does_harm(
+    fn arbitrary_hypercalls_leave_a_valid_state(
         calls in prop::collection::vec(
             (prop::sample::select(&[12u64, 17, 18, 20, 21, 24, 29, 32, 34][..]), 0u64..26, 0u64..4,
              prop_oneof![Just(ARGUMENT), Just(MEMORY_BYTES - 3), Just(u64::MAX - 1), any::<u64>()],
@@ -375,9 +375,9 @@ proptest! {
         prop_assert_eq!(restored(&guest.xen), guest.xen);
     }
 
-    /// I6: whatever a guest writes into its rings, the store stays within its bounds, and moves.
+    /// I6: after arbitrary ring content, the store is within its limits and can be migrated.
     #[test]
-    fn no_message_does_harm(
+    fn arbitrary_messages_leave_a_valid_store(
         messages in prop::collection::vec(
             (0u32..24, 0u32..4, "[a-d/]{0,12}", "[a-dT]{0,9}", any::<bool>()), 1..60,
         ),

@@ -67,7 +67,7 @@ pub(crate) struct FakeVm {
     running: bool,
     writes: Arc<AtomicU64>,
     ended: Arc<AtomicBool>,
-    /// By how many percent the guest is slowed down.
+    /// Current throttle, in percent.
     pub(crate) slowed_down: Arc<AtomicU32>,
     guest: Option<JoinHandle<()>>,
     pub(crate) traffic_redirected: u32,

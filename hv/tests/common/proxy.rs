@@ -9,11 +9,11 @@ use std::sync::{Arc, Condvar, Mutex};
 pub(crate) enum FaultKind {
     /// The connection is closed: both sides notice.
     Cut,
-    /// The connection passes no more bytes, and neither side is told.
+    /// The connection stalls without either side getting an error.
     Silent,
 }
 
-/// The fault of one connection. It happens when that many bytes have passed in one direction.
+/// A fault on one connection, triggered when the byte limit of either direction is reached.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LinkFault {
     /// The connection's index, in the order in which they are made.
@@ -76,7 +76,7 @@ pub(crate) fn with_fault(to: &str, fault: LinkFault) -> Proxy {
     Proxy { address, made, ended }
 }
 
-/// Forwards at most `max` bytes in one direction, then lets the fault happen.
+/// Forwards at most `max` bytes in one direction, then injects the fault.
 fn forward(
     mut from: TcpStream,
     mut to: TcpStream,

@@ -153,8 +153,8 @@ impl Disk {
         self.tracker.is_on()
     }
 
-    /// At the hand-over: no flushed write would be lost in a power failure of either node, and the
-    /// disk has the content of the pause.
+    /// Checks at the hand-over that a power failure of either node would lose no flushed write, and
+    /// that the disk matches the paused source.
     pub(crate) fn check_handover(&self) {
         for block in 0..BLOCKS {
             let durable = self.destination_durable[block];

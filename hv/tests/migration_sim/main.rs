@@ -26,7 +26,7 @@ use drover_hv::migration::source_machine::SourceState as SS;
 
 use world::{Fault, Faults, World};
 
-/// A random number generator that repeats its sequence for a seed.
+/// A deterministic random number generator.
 #[derive(Clone)]
 pub(crate) struct SeededRng(u64);
 
@@ -107,7 +107,7 @@ fn random_faults_keep_the_invariants() {
         let (source, destination, _) = run(seed, faults);
         *endings.entry(format!("{source:?}/{destination:?}")).or_insert(0) += 1;
     }
-    // The faults have to cause each of these combinations, or the test would not show much.
+    // Coverage check: the faults must produce each of these outcomes.
     if seeds().len() > 1000 {
         for ending in [
             "Some(Succeeded)/Some(Running)",

@@ -158,8 +158,8 @@ impl World {
         }
     }
 
-    /// The source reads from the first connection. With `all`, as up to READY, the end of any
-    /// connection counts as the end of this one.
+    /// Reads the source's first connection. With `all` (used until READY), losing any connection
+    /// counts as losing this one.
     fn source_reads(&mut self, all: bool) -> Read {
         self.network.read(0, false, all, &mut self.chance)
     }
@@ -314,7 +314,8 @@ impl World {
             let out = match done {
                 false => {
                     let out = self.send_data(Message::Blocks(blocks));
-                    // After a ROUND in the middle of a pass, the source sends on without the reply.
+                    // After a mid-pass ROUND, the source keeps sending without waiting for the
+                    // reply.
                     out && (round || !self.chance.one_in(3) || self.ask_round())
                 }
                 true => !memory || self.send_data(Message::Pages),
@@ -432,7 +433,7 @@ impl World {
         self.source.as_ref().is_none_or(|source| source.action == Some(SA::Finish))
     }
 
-    /// Lets faults happen before a step.
+    /// Injects faults before a step.
     fn inject_faults(&mut self) {
         let faults = self.faults;
         let now = |fault| faults.at == Some((self.steps, fault));
@@ -478,7 +479,7 @@ impl World {
         self.network.connected = false;
     }
 
-    /// Runs until neither side makes a step any more.
+    /// Runs until neither side makes progress.
     pub(crate) fn run(&mut self) {
         let mut idle = 0;
         while idle < 200 {

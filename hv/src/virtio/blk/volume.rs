@@ -22,11 +22,11 @@ pub(crate) use migration::{ClosedVolume, is_zero};
 
 /// Virtio's unit for disks, whatever the volume's own block size is.
 pub(super) const SECTOR_BYTES: u64 = 512;
-/// Longest wait for the lock. udev holds it for a moment when it probes a new device, and after a
-/// guest's reboot the previous machine's threads may still hold it.
+/// Timeout for the lock. udev holds it briefly when it probes a new device, and after a guest
+/// reboot the previous machine's threads may still hold it.
 const LOCK_WAIT_MAX: Duration = Duration::from_millis(500);
 const LOCK_RETRY: Duration = Duration::from_millis(20);
-/// Zeros in one write, where the system has no faster way.
+/// Buffer size for the fallback that writes zeros explicitly.
 const ZEROS_BYTES: usize = 64 << 10;
 static ZEROS: [u8; ZEROS_BYTES] = [0; ZEROS_BYTES];
 
@@ -38,7 +38,7 @@ const BLKSSZGET: libc::Ioctl = 0x1268;
 
 /// The system call `cachestat` (Linux 6.5).
 const SYS_CACHESTAT: libc::c_long = 451;
-/// The unit of its counts.
+/// The page size in which `cachestat` counts.
 const PAGE_BYTES: u64 = 4096;
 
 /// Why a volume could not be used.
@@ -58,7 +58,7 @@ pub enum VolumeError {
         /// The path.
         path: PathBuf,
     },
-    /// Its length is 0 or no multiple of 512 bytes.
+    /// The size is 0 or not a multiple of 512 bytes.
     #[error("{path}: has {bytes} bytes")]
     Size {
         /// The path.
@@ -66,17 +66,17 @@ pub enum VolumeError {
         /// Its length.
         bytes: u64,
     },
-    /// It has become shorter while it was open.
+    /// The volume shrank while it was open.
     #[error("{path}: has shrunk from {before} to {bytes} bytes")]
     Shrunk {
         /// The path.
         path: PathBuf,
         /// Its length.
         bytes: u64,
-        /// Its length before.
+        /// The previous length.
         before: u64,
     },
-    /// Another process uses it.
+    /// The volume is in use by another process.
     #[error("{path}: is in use: locked by another VMM or disk, or mounted")]
     Busy {
         /// The path.
@@ -118,11 +118,12 @@ pub struct Volume {
 }
 
 impl Volume {
-    /// Opens and locks a volume. The lock is an exclusive `flock`, for readers too; a block
-    /// device is also claimed with O_EXCL, which a mounted filesystem, LVM or MD does as well.
+    /// Opens and locks a volume. The lock is an exclusive `flock`, even for readers. A block device
+    /// is also claimed with O_EXCL, as mounted filesystems, LVM and MD do.
     ///
     /// # Errors
-    /// When it does not exist, is no file or block device, has an odd length, or is in use.
+    /// Fails if the volume is missing, is not a file or block device, has an invalid size, or is in
+    /// use.
     pub fn open(path: &Path, read_only: bool) -> Result<Self, VolumeError> {
         let open = |source| VolumeError::Open { path: path.to_owned(), source };
         // Checked before opening, as opening a pipe would wait for its other end.
@@ -141,10 +142,10 @@ impl Volume {
         Ok(Self { file, path, tracker, kind, bytes, block_bytes, read_only })
     }
 
-    /// Measures its length again; returns the length before and now, in bytes.
+    /// Re-reads the size. Returns the old and new size in bytes.
     ///
     /// # Errors
-    /// When it has shrunk or has an odd length; then the length before stays valid.
+    /// Fails, keeping the old size, if the volume has shrunk or is not a whole number of sectors.
     pub(super) fn measure_again(&self) -> Result<(u64, u64), VolumeError> {
         let path = || self.path.clone();
         let (bytes, _) = measure(&self.file, self.kind)
@@ -175,7 +176,7 @@ impl Volume {
         self.block_bytes
     }
 
-    /// Whether the guest can only read it.
+    /// Whether the volume is read-only for the guest.
     pub fn is_read_only(&self) -> bool {
         self.read_only
     }
@@ -209,7 +210,7 @@ impl Volume {
     /// time.
     pub(super) fn is_cached(&self, offset: u64, bytes: u64) -> bool {
         let range = [offset, bytes];
-        // Pages that are cached; then dirty, under writeback, evicted, and evicted of late.
+        // `struct cachestat`: cached, dirty, writeback, evicted and recently evicted pages.
         let mut pages = [0u64; 5];
         let (from, to) = (range.as_ptr(), pages.as_mut_ptr());
         // SAFETY: the call reads two words and writes five, which live until it returns.
@@ -276,7 +277,7 @@ impl Volume {
     }
 }
 
-/// Opens and locks a volume, waiting a little while another process has it.
+/// Opens and locks a volume, retrying briefly while it is busy.
 fn open_locked(path: &Path, read_only: bool, kind: VolumeKind) -> Result<File, VolumeError> {
     let exclusive = if kind == VolumeKind::Device { libc::O_EXCL } else { 0 };
     let deadline = Instant::now() + LOCK_WAIT_MAX;
@@ -328,7 +329,7 @@ fn measure(file: &File, kind: VolumeKind) -> io::Result<(u64, u32)> {
         return Err(io::Error::last_os_error());
     }
     let block_bytes = u32::try_from(block_bytes).map_err(io::Error::other)?;
-    // A device's length is its end. The descriptor's position is not used otherwise.
+    // Seek to the end to get the device's size. The file position is otherwise unused.
     let bytes = rustix::fs::seek(file, rustix::fs::SeekFrom::End(0))?;
     Ok((bytes, block_bytes.max(SECTOR_BYTES as u32)))
 }

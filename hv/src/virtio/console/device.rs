@@ -33,11 +33,11 @@ const QUEUE_SIZES: [u16; 6] = [QUEUE_SIZE; 6];
 
 /// Maximum number of chains of one queue in one turn.
 const TURN_CHAINS_MAX: usize = 32;
-/// Maximum number of bytes that are read of one chain; the rest is dropped. Linux's driver makes
-/// chains of at most 32 KiB, other drivers put a whole answer into one.
+/// Maximum bytes read from one chain; the rest is dropped. Linux's driver uses chains of at most 32
+/// KiB, but others put a whole response into one.
 const CHAIN_BYTES_MAX: usize = 1 << 20;
 
-/// Control messages (5.3.6.2): id u32, event u16, value u16; a name behind them.
+/// Control messages (5.3.6.2): id u32, event u16, value u16, optionally followed by a name.
 const MESSAGE_BYTES: usize = 8;
 mod event {
     pub(super) const DEVICE_READY: u16 = 0;
@@ -47,8 +47,8 @@ mod event {
     pub(super) const PORT_NAME: u16 = 7;
 }
 
-/// Control messages that the guest has asked for and that wait for space in its queue, as bits: so
-/// their number is bounded, however often it asks.
+/// Control messages waiting for a guest buffer. Using a bitmask bounds their number, however often
+/// the guest requests them.
 mod pending {
     pub(super) const ADD: u8 = 1;
     pub(super) const NAME: u8 = 2;
@@ -127,7 +127,7 @@ impl VirtioConsole {
             (_, event::DEVICE_READY, 1) => self.pending |= pending::ADD,
             (PORT, event::PORT_READY, 1) => self.pending |= pending::NAME | pending::OPEN,
             (PORT, event::PORT_OPEN, value) => self.port.set_open(value != 0),
-            // Among them PORT_READY with value 0: the guest could not add the port.
+            // Includes PORT_READY with value 0: the guest could not add the port.
             _ => {}
         }
     }
@@ -150,7 +150,7 @@ impl VirtioConsole {
             message.u16(1);
             message.raw(name.as_bytes());
             let message = message.into_bytes();
-            if device.room() < message.len() {
+            if device.writable_bytes() < message.len() {
                 let what = "is too short for a control message";
                 return Err(Violation::Shape { queue: CONTROL_IN, head, what });
             }
@@ -165,7 +165,7 @@ impl VirtioConsole {
             if device.port.unsent() == 0 {
                 return Ok(None);
             }
-            let bytes = device.port.take(device.room());
+            let bytes = device.port.take(device.writable_bytes());
             Ok(Some(device.write(memory, &bytes)))
         })
     }
@@ -185,12 +185,12 @@ impl VirtioConsole {
     }
 
     /// How many bytes can be written into the chain in `segments`.
-    fn room(&self) -> usize {
+    fn writable_bytes(&self) -> usize {
         let writable = self.segments.iter().filter(|segment| segment.writable);
         writable.fold(0, |sum, segment| sum.saturating_add(segment.len as usize))
     }
 
-    /// Writes bytes, which fit, into the chain in `segments`; returns their number.
+    /// Writes `bytes`, which must fit, into the chain in `segments`. Returns the length written.
     fn write(&self, memory: &GuestMemory, bytes: &[u8]) -> u32 {
         let mut left = bytes;
         for segment in self.segments.iter().filter(|segment| segment.writable) {
@@ -280,8 +280,8 @@ impl VirtioDevice for VirtioConsole {
         true
     }
 
-    /// Data on their way are no part of the state: a call of the agent that a migration interrupts
-    /// ends at its deadline, and the next call finds the beginning of a new answer by itself.
+    /// In-transit data is not saved. A guest agent call interrupted by a migration times out, and
+    /// the next call resynchronizes.
     fn save(&self, out: &mut Encoder) {
         out.u8(self.pending);
         out.bool(self.port.is_open());

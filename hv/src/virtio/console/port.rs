@@ -9,8 +9,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use vmm_sys_util::eventfd::EventFd;
 
-/// When this many bytes wait to be read by the connection, nothing more is taken from the guest's
-/// queue. The last buffer that was taken may exceed it.
+/// Backpressure threshold: the guest's queue is not read while this many bytes are unread. The last
+/// buffer may exceed it.
 pub(super) const UNREAD_BYTES_MAX: usize = 64 << 10;
 
 /// No program in the guest has the port open.
@@ -56,11 +56,11 @@ impl Port {
         let _ = self.wake.write(1);
     }
 
-    /// Connects to the program in the guest that has the port open. The caller sees to it that
-    /// there is one connection at a time: a second one would read the first one's bytes.
+    /// Connects to the guest program that has the port open. The caller must ensure that only one
+    /// connection exists, because a second would consume the first one's data.
     ///
     /// # Errors
-    /// When no program has the port open.
+    /// Fails if no program has the port open.
     pub fn connect(&self) -> Result<Connection<'_>, PortClosed> {
         let mut state = self.state();
         if !state.open {
@@ -75,7 +75,7 @@ impl Port {
         self.wake.as_raw_fd()
     }
 
-    /// Makes the descriptor unreadable again.
+    /// Drains the eventfd.
     pub(super) fn clear_wake(&self) {
         let _ = self.wake.read();
     }

@@ -28,14 +28,15 @@ const BUFFER_BYTES: u64 = 0x8000;
 /// Number of buffers that the driver keeps available in each receive queue.
 const POSTED: u16 = 4;
 
-/// A guest's driver, which knows one port.
+/// A guest driver for one port.
 pub(crate) struct Guest {
     pub(crate) driver: TestDriver,
     port: Arc<Port>,
 }
 
 impl Guest {
-    /// A driver that has started the device and provided buffers, and does not know the port yet.
+    /// A driver that has started the device and provided buffers, but has not discovered the port
+    /// yet.
     pub(crate) fn new() -> Self {
         let mut guest = Self::unstarted(memory::create(MEMORY_BYTES).unwrap());
         assert_eq!(guest.driver.start(VERSION_1 | EVENT_IDX | MULTIPORT), 15);
@@ -137,7 +138,7 @@ fn message(id: u32, event: u16, value: u16) -> Vec<u8> {
     [&id.to_le_bytes()[..], &event.to_le_bytes(), &value.to_le_bytes()].concat()
 }
 
-/// What the guest has sent to the connection; waits for it.
+/// Waits for data from the guest and returns it.
 fn read(connection: &Connection<'_>) -> Vec<u8> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     let wait = async { tokio::time::timeout(Duration::from_secs(10), connection.receive()).await };
@@ -186,16 +187,17 @@ fn bytes_without_a_connection_are_dropped() {
     guest.control(1, 6, 1);
     let connection = port.connect().unwrap();
     connection.send(b"x");
-    // It may have come before the port was closed; then it comes first.
+    // The earlier data may have been delivered before the port closed, in which case it comes
+    // first.
     let first = guest.wait_received(RECEIVE);
     if first != b"x" {
         assert_eq!((first, guest.wait_received(RECEIVE)), (b"never read".to_vec(), b"x".to_vec()));
     }
 }
 
-/// A connection that does not read: what the guest sends stays in guest memory.
+/// If the connection does not read, the guest's data stays in guest memory.
 #[test]
-fn a_guest_cannot_fill_the_host() {
+fn unread_guest_data_is_bounded() {
     let mut guest = Guest::new();
     guest.open_port();
     let port = guest.port();
@@ -320,7 +322,7 @@ fn the_state_of_version_1_is_still_read_and_written() {
     assert!(port.connect().is_ok());
     let mut out = Encoder::new();
     device.save(&mut out);
-    // The name and that the host has it open are pending; the port is open.
+    // PORT_NAME and PORT_OPEN are pending, and the port is open.
     assert_eq!(out.into_bytes(), [6, 1]);
     assert_eq!(section.data, [6, 1]);
     assert_eq!(state::encode(&image).unwrap(), golden);
@@ -334,7 +336,7 @@ proptest! {
 
     /// No message and no buffer of the guest ends the worker, and the device works after a reset.
     #[test]
-    fn control_messages_may_say_anything(
+    fn arbitrary_control_messages_do_not_stop_the_worker(
         messages in prop::collection::vec((0u32..3, 0u16..9, 0u16..3, 0u32..40), 1..40),
     ) {
         let mut guest = Guest::new();

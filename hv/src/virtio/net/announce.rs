@@ -9,7 +9,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-/// When each round of announcements is sent, counted from the guest's first moment on this host.
+/// When each round of announcements is sent, relative to the guest resuming on this host.
 pub const SCHEDULE: [Duration; 5] = [
     Duration::ZERO,
     Duration::from_millis(50),
@@ -79,7 +79,7 @@ fn arp_body(
     frame.resize(60, 0);
 }
 
-/// A RARP request for the own address: a broadcast from which switches learn the port.
+/// A RARP request for the guest's own address: a broadcast from which switches learn the port.
 fn rarp(mac: EthernetAddress) -> Vec<u8> {
     let mut frame = ethernet(BROADCAST, mac, ETHERTYPE_RARP);
     arp_body(&mut frame, RARP_REQUEST, mac, Ipv4Addr::UNSPECIFIED, mac.0);
@@ -102,11 +102,11 @@ fn neighbour_advertisement(mac: EthernetAddress, ip: Ipv6Addr) -> Vec<u8> {
     let checksum = icmpv6_checksum(ip, ALL_NODES, &icmp);
     icmp[2..4].copy_from_slice(&checksum.to_be_bytes());
 
-    // The multicast address's last four bytes, behind 33:33.
+    // 33:33 followed by the last four bytes of the multicast address.
     let mut frame = ethernet([0x33, 0x33, 0, 0, 0, 1], mac, ETHERTYPE_IPV6);
     frame.extend_from_slice(&[0x60, 0, 0, 0]);
     frame.extend_from_slice(&(icmp.len() as u16).to_be_bytes());
-    // Neighbour discovery is only believed with a hop limit of 255.
+    // Receivers accept neighbour discovery only with a hop limit of 255.
     frame.extend_from_slice(&[ICMPV6, 255]);
     frame.extend_from_slice(&ip.octets());
     frame.extend_from_slice(&ALL_NODES.octets());
@@ -139,7 +139,7 @@ mod tests {
     const MAC: EthernetAddress = EthernetAddress([0x52, 0x54, 0, 0x12, 0x34, 0x56]);
 
     #[test]
-    fn arp_frames_are_as_the_rfcs_draw_them() {
+    fn arp_frames_match_the_rfc_layout() {
         let frames = frames(MAC, &["10.78.0.11".parse().unwrap()]);
         let padding = "0".repeat(36);
         assert_eq!(
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_neighbour_advertisement_carries_a_right_checksum() {
+    fn neighbour_advertisement_has_a_valid_checksum() {
         let address: Ipv6Addr = "fe80::5054:ff:fe12:3456".parse().unwrap();
         let frames = frames(MAC, &[address.into()]);
         let frame = &frames[1];

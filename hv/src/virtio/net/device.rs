@@ -38,7 +38,7 @@ pub(super) const HEADER_BYTES: usize = 12;
 const FRAME_BYTES_MAX: usize = 65536 + 18;
 /// Length of an Ethernet header.
 const FRAME_BYTES_MIN: usize = 14;
-/// Frames in one turn and direction.
+/// Maximum frames per turn in each direction.
 const TURN_FRAMES_MAX: usize = 64;
 /// Maximum number of stale frames that are dropped when a guest arrives by migration.
 const DISCARD_FRAMES_MAX: usize = 4096;
@@ -46,15 +46,15 @@ const DISCARD_FRAMES_MAX: usize = 4096;
 const BUFFERS_MAX: usize = 1024;
 
 /// Longest frame with its virtio header.
-const ROOM_BYTES: usize = HEADER_BYTES + FRAME_BYTES_MAX;
+const PACKET_BYTES_MAX: usize = HEADER_BYTES + FRAME_BYTES_MAX;
 /// Offset of `num_buffers` in the virtio header: how many chains the frame fills.
 const BUFFER_COUNT_OFFSET: u32 = 10;
 /// Longest time that a frame waits for more receive buffers. Some drivers never offer as many as
 /// their queue holds.
 const WAIT_MAX: Duration = Duration::from_secs(1);
-/// Longest command that the device knows: class, command, a MAC address.
+/// Size of the longest supported command: class, command and MAC address.
 const COMMAND_BYTES: usize = 8;
-/// Commands in one turn.
+/// Maximum commands per turn.
 const TURN_COMMANDS_MAX: usize = 64;
 const ANNOUNCE_ACK: (u32, u32) = (VIRTIO_NET_CTRL_ANNOUNCE, VIRTIO_NET_CTRL_ANNOUNCE_ACK);
 
@@ -64,7 +64,7 @@ const CONTROL: usize = 2;
 const QUEUE_SIZES: [u16; 3] = [256, 256, 64];
 
 const STATUS_LINK_UP: u16 = 1;
-/// The guest is to announce its addresses, and to acknowledge that with a command.
+/// Asks the guest to announce its addresses and acknowledge with a command.
 const STATUS_ANNOUNCE: u16 = 2;
 
 const FEATURES: u64 = 1 << VIRTIO_NET_F_CSUM
@@ -125,7 +125,7 @@ pub struct Net {
     counters: Arc<NetCounters>,
 }
 
-/// `iovec`s into guest memory for one system call. Kept between calls for its allocation alone.
+/// `iovec`s into guest memory for one system call. Kept between calls only to reuse the allocation.
 #[derive(Default)]
 struct Buffers(Vec<libc::iovec>);
 
@@ -160,8 +160,7 @@ struct Announcement {
 }
 
 impl TakenChains {
-    /// Whether the driver may add buffers for the same frame: it has descriptors that are in none
-    /// of these chains.
+    /// Whether the driver still has free descriptors with which to add buffers for the same frame.
     fn can_grow(&self, mergeable: bool, queue_size: u16) -> bool {
         let descriptors: usize = self.chains.iter().map(|chain| chain.segments.len().max(1)).sum();
         self.chains.is_empty() || mergeable && descriptors < usize::from(queue_size)
@@ -312,7 +311,7 @@ impl Net {
         taken: &mut TakenChains,
         mergeable: bool,
     ) -> Result<(), Violation> {
-        while taken.bytes < ROOM_BYTES && (mergeable || taken.chains.is_empty()) {
+        while taken.bytes < PACKET_BYTES_MAX && (mergeable || taken.chains.is_empty()) {
             let mut segments = Vec::new();
             let Some(head) = turn.queues[RECEIVE].pop(turn.memory, &mut segments)? else { break };
             segments.retain(|segment| segment.writable);
@@ -328,8 +327,8 @@ impl Net {
         Ok(())
     }
 
-    /// Puts the next frame into the taken chains; returns its length with the header, or `None`
-    /// when they are too short for it. Then it waits in the bounce buffer.
+    /// Reads the next frame into the taken chains and returns its length including the header. If
+    /// they are too short, returns `None` and keeps the frame in the bounce buffer.
     fn read_frame(&mut self, turn: &Turn<'_>, taken: &TakenChains) -> io::Result<Option<usize>> {
         let memory = turn.memory;
         let segments = || taken.chains.iter().flat_map(|chain| &chain.segments);
@@ -337,7 +336,7 @@ impl Net {
             Some(frame) => frame,
             None => {
                 self.buffers.0.clear();
-                let gathered = taken.bytes >= ROOM_BYTES
+                let gathered = taken.bytes >= PACKET_BYTES_MAX
                     && segments().all(|segment| gather(memory, *segment, &mut self.buffers.0))
                     && self.buffers.0.len() <= BUFFERS_MAX;
                 if gathered {
@@ -358,7 +357,7 @@ impl Net {
     }
 
     fn read_into_bounce(&mut self) -> io::Result<usize> {
-        self.bounce.resize(ROOM_BYTES, 0);
+        self.bounce.resize(PACKET_BYTES_MAX, 0);
         let buffer =
             libc::iovec { iov_base: self.bounce.as_mut_ptr().cast(), iov_len: self.bounce.len() };
         // SAFETY: the buffer is `bounce`, which nothing else touches during the call.
@@ -373,8 +372,8 @@ impl Net {
         }
     }
 
-    /// When the frame that waits for buffers is dropped.
-    fn waiting_ends(&self) -> Option<Instant> {
+    /// The deadline after which the waiting frame is dropped.
+    fn drop_deadline(&self) -> Option<Instant> {
         self.waiting.map(|frame| frame.since + WAIT_MAX)
     }
 
@@ -409,7 +408,7 @@ impl Net {
         Ok(())
     }
 
-    /// Carries out the commands in the control queue (virtio 1.2, 5.1.6.5).
+    /// Executes the commands in the control queue (virtio 1.2, 5.1.6.5).
     fn control(&mut self, turn: &mut Turn<'_>) -> Result<TurnEnd, Violation> {
         let memory = turn.memory;
         let mut end = TurnEnd::More;
@@ -437,7 +436,7 @@ impl Net {
         Ok(end)
     }
 
-    /// Carries out the command in `segments`; false when it is not supported.
+    /// Executes the command in `segments`. Returns false if it is unsupported.
     fn command(&mut self, memory: &GuestMemory) -> bool {
         let (bytes, length) = command_bytes(memory, &self.segments);
         let class_and_command = (u32::from(bytes[0]), u32::from(bytes[1]));
@@ -458,7 +457,7 @@ impl Net {
                 }
                 unicast
             }
-            // The table of addresses to receive: ignored for the same reason.
+            // The MAC filter table is ignored for the same reason.
             (VIRTIO_NET_CTRL_MAC, _) => true,
             ANNOUNCE_ACK => {
                 self.announcement_acknowledged();
@@ -492,7 +491,7 @@ impl Net {
             let mut bytes = vec![0; HEADER_BYTES];
             bytes.extend_from_slice(&frame);
             let buffer = libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: bytes.len() };
-            // SAFETY: the buffer is `bytes`, which lives until the end of the loop's turn.
+            // SAFETY: the buffer is `bytes`, which lives until the end of this iteration.
             if let Err(error) = unsafe { self.backend.write(&[buffer]) } {
                 tracing::warn!(%error, mac = %self.mac, "cannot announce the guest's addresses");
             }
@@ -525,12 +524,12 @@ impl Net {
         self.tap_failed = true;
     }
 
-    /// Drops the frames that arrived before the guest came here.
+    /// Drops the frames that arrived before the guest migrated to this host.
     fn drop_stale_frames(&mut self) {
         let mut byte = [0u8; 64];
         let buffer = libc::iovec { iov_base: byte.as_mut_ptr().cast(), iov_len: byte.len() };
         for _ in 0..DISCARD_FRAMES_MAX {
-            // SAFETY: the buffer is `byte`; a tap cuts a frame that is longer.
+            // SAFETY: the buffer is `byte`; a tap truncates longer frames.
             if unsafe { self.backend.read(&[buffer]) }.is_err() {
                 return;
             }
@@ -572,7 +571,7 @@ impl VirtioDevice for Net {
         self.features = 0;
         self.status = STATUS_LINK_UP;
         self.mac = self.initial_mac;
-        // Its header may have offloads that the next driver does not accept.
+        // The frame's header may use offloads that the next driver does not accept.
         self.drop_waiting_frame();
         self.has_buffers = false;
         self.announcement = None;
@@ -598,7 +597,7 @@ impl VirtioDevice for Net {
             }
             Event::Timer => {
                 let passed = |due: Option<Instant>| due.is_some_and(|due| due <= turn.now);
-                if passed(self.waiting_ends()) {
+                if passed(self.drop_deadline()) {
                     self.drop_waiting_frame();
                 }
                 if passed(self.announcement_due()) {
@@ -618,7 +617,7 @@ impl VirtioDevice for Net {
     }
 
     fn deadline(&self) -> Option<Instant> {
-        [self.waiting_ends(), self.announcement_due()].into_iter().flatten().min()
+        [self.drop_deadline(), self.announcement_due()].into_iter().flatten().min()
     }
 
     fn redirect_traffic(&mut self) {
@@ -686,8 +685,8 @@ fn complete_together(
             let _ = memory.write_obj(u64::from(length) << 32 | u64::from(head), element);
             continue;
         }
-        // The first call publishes all chains. The others repeat it only to count them: by their
-        // number the queue decides whether the driver gets an interrupt.
+        // The first call publishes all chains. The others only advance the queue's count of used
+        // chains, which decides whether the driver gets an interrupt.
         for _ in 0..count {
             queue.registers().set_next_used(index);
             queue.complete(memory, head, length)?;

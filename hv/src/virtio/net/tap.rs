@@ -27,11 +27,10 @@ pub trait Backend: Send {
     /// A descriptor that is readable when a frame can be read.
     fn fd(&self) -> RawFd;
 
-    /// Reads one frame into these buffers, which together are long enough for any; returns its
-    /// length.
+    /// Reads one frame and returns its length. The buffers must be large enough for any frame.
     ///
     /// # Safety
-    /// The buffers must be writable memory that lives during the call.
+    /// The buffers must be valid for writes for the duration of the call.
     unsafe fn read(&mut self, buffers: &[libc::iovec]) -> io::Result<usize>;
 
     /// Writes one frame.
@@ -53,7 +52,7 @@ pub enum TapError {
         /// The name.
         name: String,
     },
-    /// The interface could not be opened, or is no tap.
+    /// The interface could not be opened or is not a tap.
     #[error("tap: {name}: {step}: {source}")]
     Open {
         /// The name.
@@ -76,7 +75,7 @@ impl Tap {
     /// Opens an existing tap.
     ///
     /// # Errors
-    /// When there is no such interface, when it is no tap, or when another process has it open.
+    /// Fails if the interface does not exist, is not a tap, or is in use by another process.
     pub fn open(name: &str) -> Result<Self, TapError> {
         let known = name.len() < libc::IFNAMSIZ
             && !name.contains('/')
@@ -137,12 +136,12 @@ impl Backend for Tap {
     }
 
     unsafe fn read(&mut self, buffers: &[libc::iovec]) -> io::Result<usize> {
-        // SAFETY: the caller vouches for the buffers.
+        // SAFETY: the caller guarantees that the buffers are valid.
         unsafe { vectored(libc::readv, self.fd(), buffers) }
     }
 
     unsafe fn write(&mut self, buffers: &[libc::iovec]) -> io::Result<usize> {
-        // SAFETY: the caller vouches for the buffers.
+        // SAFETY: the caller guarantees that the buffers are valid.
         unsafe { vectored(libc::writev, self.fd(), buffers) }
     }
 
@@ -169,7 +168,7 @@ pub(super) unsafe fn vectored(
     fd: RawFd,
     buffers: &[libc::iovec],
 ) -> io::Result<usize> {
-    // SAFETY: the caller vouches for the buffers, and the count is theirs.
+    // SAFETY: the caller guarantees that the buffers are valid, and the count matches.
     let done = unsafe { call(fd, buffers.as_ptr(), buffers.len() as libc::c_int) };
     usize::try_from(done).map_err(|_| io::Error::last_os_error())
 }

@@ -46,11 +46,11 @@ impl Backend for SocketTap {
         self.socket.as_raw_fd()
     }
     unsafe fn read(&mut self, buffers: &[libc::iovec]) -> io::Result<usize> {
-        // SAFETY: the caller vouches for the buffers.
+        // SAFETY: the caller guarantees that the buffers are valid.
         unsafe { vectored(libc::readv, self.fd(), buffers) }
     }
     unsafe fn write(&mut self, buffers: &[libc::iovec]) -> io::Result<usize> {
-        // SAFETY: the caller vouches for the buffers.
+        // SAFETY: the caller guarantees that the buffers are valid.
         unsafe { vectored(libc::writev, self.fd(), buffers) }
     }
     fn set_offloads(&mut self, offloads: Offloads) -> io::Result<()> {
@@ -62,7 +62,7 @@ impl Backend for SocketTap {
 struct Bench {
     driver: TestDriver,
     wire: UnixDatagram,
-    /// The device's end, to see which frames it has left there.
+    /// The device's end of the socket pair, for peeking at unread frames.
     tap: UnixDatagram,
     offloads: Arc<Mutex<Offloads>>,
     counters: Arc<NetCounters>,
@@ -102,7 +102,7 @@ impl Bench {
         self.post_more(0..count, bytes);
     }
 
-    /// The same with the buffers of these numbers.
+    /// Posts the receive buffers with the given descriptor indices.
     fn post_more(&mut self, numbers: Range<u16>, bytes: u32) {
         for index in numbers {
             let at = BUFFERS + u64::from(index) * 0x1000;
@@ -112,7 +112,7 @@ impl Bench {
         self.driver.kick(RX);
     }
 
-    /// Collects one frame from the used buffers: its bytes, and over how many buffers it went.
+    /// Reassembles one frame from the used ring. Returns its bytes and its buffer count.
     fn received(&mut self) -> (Vec<u8>, u16) {
         let (mut bytes, mut wanted, mut buffers) = (Vec::new(), 1, 0);
         while buffers < wanted {
@@ -183,7 +183,7 @@ impl Bench {
 }
 
 #[test]
-fn frames_go_out_as_the_guest_wrote_them() {
+fn frames_are_transmitted_unchanged() {
     let mut bench = bench(EVENT_IDX);
     let bytes = frame(1000, 7);
     bench.driver.memory.write_slice(&bytes, GuestAddress(BUFFERS)).unwrap();
@@ -199,7 +199,7 @@ fn frames_go_out_as_the_guest_wrote_them() {
 }
 
 #[test]
-fn frames_come_in_over_as_many_buffers_as_they_need() {
+fn received_frames_span_mergeable_buffers() {
     let mut bench = bench(MERGE);
     bench.post(60, 1536);
     for (length, buffers) in [(60, 1), (1524, 1), (1525, 2), (64_000, 42)] {
@@ -254,7 +254,7 @@ fn the_buffers_of_a_frame_become_used_together() {
         bench.wire.send(&frame(65_000, 1)).unwrap();
         let mut used = 0;
         wait_until("a used buffer", || {
-            // Without a pause, to see what lasts less than a microsecond.
+            // Spin, to catch a state that lasts less than a microsecond.
             (0..10_000).any(|_| {
                 used = bench.used_index().wrapping_sub(before);
                 used > 0
@@ -304,10 +304,10 @@ fn a_frame_waits_until_its_buffers_suffice() {
     }
 }
 
-/// A frame that is longer than all buffers for which the queue has room is dropped at once. One for
-/// which the driver could add buffers, but does not, is dropped after a while.
+/// A frame that exceeds even a full queue of buffers is dropped at once. If the driver could add
+/// buffers but does not, the frame is dropped after a timeout.
 #[test]
-fn a_frame_that_never_fits_holds_up_no_other() {
+fn oversized_frame_does_not_block_later_frames() {
     let (long, short) = (frame(60_000, 5), frame(100, 6));
     for (buffers, bytes) in [(256, 200), (2, 1536)] {
         let mut bench = bench(MERGE);

@@ -13,7 +13,7 @@ mod tests;
 
 const QUEUE: usize = 0;
 const QUEUE_SIZES: [u16; 1] = [64];
-/// Bytes made in one turn, so that the lock is not held for long.
+/// Maximum bytes generated per turn, so that the lock is not held for long.
 const TURN_BYTES_MAX: usize = 16 << 10;
 const CHUNK_BYTES: usize = 256;
 
@@ -24,7 +24,7 @@ pub struct Rng {
 }
 
 impl Rng {
-    /// A device.
+    /// Creates the device.
     pub fn new() -> Self {
         Self::default()
     }

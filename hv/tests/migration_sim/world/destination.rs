@@ -81,8 +81,8 @@ impl World {
         true
     }
 
-    /// Receives a message from any connection. After a ROUND or STATE on the first connection, it
-    /// reads only the others, until all data have arrived that the message names.
+    /// Receives a message from any connection. After a ROUND or STATE on the first connection,
+    /// reads only the others until the message's totals are reached.
     fn receive(&mut self) -> bool {
         let Some(destination) = &mut self.destination else { return false };
         let confirmed = match &destination.pending {

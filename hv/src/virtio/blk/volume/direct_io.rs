@@ -26,7 +26,8 @@ pub(crate) struct DirectIo {
 }
 
 impl DirectIo {
-    /// For transfers of at most `length_max` bytes; `None` where the volume does not support it.
+    /// Opens `volume` for transfers of up to `length_max` bytes. Returns `None` if direct I/O is
+    /// unavailable.
     pub(crate) fn open(volume: &Volume, write: bool, length_max: usize) -> Option<Self> {
         let flags = libc::O_DIRECT | libc::O_CLOEXEC;
         let open = |path: &Path| {
@@ -47,7 +48,7 @@ impl DirectIo {
             && offset.is_multiple_of(ALIGN_BYTES as u64)
     }
 
-    /// Reads this many bytes; `None` when they have to be read from the volume itself.
+    /// Reads `length` bytes. Returns `None` if the caller must fall back to buffered I/O.
     pub(crate) fn read(&mut self, offset: u64, length: usize) -> io::Result<Option<&[u8]>> {
         if !self.is_aligned(offset, length) {
             return Ok(None);
@@ -57,7 +58,7 @@ impl DirectIo {
         Ok(done(read)?.then_some(&*piece))
     }
 
-    /// Writes these bytes; false when they have to be written to the volume itself.
+    /// Writes `bytes`. Returns false if the caller must fall back to buffered I/O.
     pub(crate) fn write(&mut self, bytes: &[u8], offset: u64) -> io::Result<bool> {
         if !self.is_aligned(offset, bytes.len()) {
             return Ok(false);
@@ -81,7 +82,7 @@ fn done(result: io::Result<()>) -> io::Result<bool> {
 mod tests {
     use super::*;
 
-    /// Data written through the cache are read past it, and the other way round.
+    /// Direct reads see buffered writes, and vice versa.
     #[test]
     fn direct_and_cached_io_are_coherent() {
         // A tmpfs may have no direct I/O.

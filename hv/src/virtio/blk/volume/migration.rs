@@ -17,9 +17,9 @@ use rustix::io::Errno;
 
 use super::{SECTOR_BYTES, Span, Volume, VolumeError, VolumeKind, WriteTracker, kind, measure};
 
-/// Before a range of a device is zeroed, it is read in pieces of this length. Pieces that are zero
-/// already are not written, as a thin volume would allocate them.
-const LOOK_BYTES: usize = 256 << 10;
+/// Chunk size for scanning a device range before zeroing it. Chunks that are already zero are
+/// skipped, because writing would allocate them on a thin volume.
+const SCAN_BYTES: usize = 256 << 10;
 
 /// Whether these bytes are all zero.
 pub(crate) fn is_zero(bytes: &[u8]) -> bool {
@@ -32,11 +32,11 @@ pub(crate) fn is_zero(bytes: &[u8]) -> bool {
 pub struct ClosedVolume(#[allow(dead_code)] File);
 
 impl Volume {
-    /// A volume that another VMM has open: it is neither opened nor locked before
+    /// Describes a volume that another VMM has open. It is neither opened nor locked until
     /// [`reopen`](Self::reopen).
     ///
     /// # Errors
-    /// When it does not exist, is no file or block device, or has an odd length.
+    /// Fails if the volume is missing, is not a file or block device, or has an invalid size.
     pub fn unopened(path: &Path, read_only: bool) -> Result<Self, VolumeError> {
         let open = |source| VolumeError::Open { path: path.to_owned(), source };
         let metadata = std::fs::metadata(path).map_err(open)?;
@@ -66,11 +66,11 @@ impl Volume {
 
     /// Closes and unlocks the volume. No request may be in flight.
     ///
-    /// The returned descriptor is to be dropped when there is time: closing the last descriptor of
-    /// a block device writes out all that the host has cached of it, which takes seconds.
+    /// Drop the returned descriptor off the critical path: the last close of a block device flushes
+    /// its page cache, which takes seconds.
     ///
     /// # Errors
-    /// When the system has no file descriptors left; then the volume is still open.
+    /// Fails, leaving the volume open, if no file descriptors are left.
     pub fn close(&self) -> io::Result<ClosedVolume> {
         let closed = ClosedVolume(self.file.try_clone()?);
         self.replace_descriptor(&no_io_descriptor()?)?;
@@ -101,10 +101,10 @@ impl Volume {
         self.replace_descriptor(&file).map_err(open)
     }
 
-    /// Makes the volume's descriptor refer to what `file` refers to.
+    /// Replaces the volume's descriptor with a duplicate of `file`, keeping its number.
     fn replace_descriptor(&self, file: &File) -> io::Result<()> {
-        // SAFETY: the descriptor's number stays valid and ours. What it referred to is closed at
-        // the same moment.
+        // SAFETY: the descriptor number stays valid and owned by `self`. The old file is closed
+        // atomically.
         let result =
             unsafe { libc::dup3(file.as_raw_fd(), self.file.as_raw_fd(), libc::O_CLOEXEC) };
         if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
@@ -128,7 +128,7 @@ impl Volume {
         // The descriptor's position is not used otherwise.
         let start = match rustix::fs::seek(&self.file, SeekFrom::Data(offset)) {
             Ok(start) => start,
-            // A file that was truncated has no data there either, but that is no hole.
+            // A truncated file also gives ENXIO, but must not be treated as a hole.
             Err(Errno::NXIO) if self.file.metadata()?.len() < end => {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
@@ -141,11 +141,11 @@ impl Volume {
         Ok((start < end).then_some((start, hole.min(end))))
     }
 
-    /// Destination of a migration: a handle through which the volume can be filled, also when the
-    /// guest can only read it.
+    /// Returns a handle through which a migration's destination writes the volume, even if it is
+    /// read-only for the guest.
     ///
     /// # Errors
-    /// When it cannot be written, or when the path leads to another file meanwhile.
+    /// Fails if the volume is not writable or the path now refers to a different file.
     pub fn writable_handle(&self) -> Result<Self, VolumeError> {
         let path = &self.path;
         let open = |source| VolumeError::Open { path: path.clone(), source };
@@ -179,7 +179,7 @@ impl Volume {
         self.kind == VolumeKind::File && self.punch(all).is_ok()
     }
 
-    /// Writes all of this at `offset`.
+    /// Writes all of `bytes` at `offset`.
     pub fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.file.write_all_at(bytes, offset)
     }
@@ -196,10 +196,10 @@ impl Volume {
         if self.kind == VolumeKind::File {
             return self.zero(Span { offset, bytes, unmap: true });
         }
-        let mut buffer = vec![0; LOOK_BYTES];
+        let mut buffer = vec![0; SCAN_BYTES];
         let (mut at, end) = (offset, offset + bytes);
         while at < end {
-            let piece = &mut buffer[..(end - at).min(LOOK_BYTES as u64) as usize];
+            let piece = &mut buffer[..(end - at).min(SCAN_BYTES as u64) as usize];
             self.read_at(piece, at)?;
             if !is_zero(piece) {
                 self.zero(Span { offset: at, bytes: piece.len() as u64, unmap: false })?;
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn zero_means_every_byte() {
+    fn is_zero_checks_every_byte() {
         assert!(is_zero(&[]) && is_zero(&[0]) && is_zero(&[0; 4096]));
         for at in [0, 1, 2047, 4095] {
             let mut bytes = [0; 4096];
