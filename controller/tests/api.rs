@@ -33,7 +33,7 @@ fn hosts() -> Shared {
     Arc::new(Mutex::default())
 }
 
-/// Agents of these nodes, all in session.
+/// Starts agents for these nodes, and waits for their sessions.
 async fn agents(controllers: &Controllers, names: &[&str], hosts: &Shared) -> Vec<agent::Agent> {
     let mut agents = Vec::new();
     for name in names {
@@ -46,7 +46,7 @@ async fn agents(controllers: &Controllers, names: &[&str], hosts: &Shared) -> Ve
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_domain_lives_moves_and_goes() {
+async fn domain_is_created_migrated_and_deleted() {
     let controllers = Controllers::start(1).await;
     let hosts = hosts();
     let _agents = agents(&controllers, &["a", "b"], &hosts).await;
@@ -151,7 +151,7 @@ async fn bad_input_is_refused_with_its_field() {
     assert!(status.message().contains("domains/web"), "{status}");
 }
 
-/// Page by page, each token for its own filter only.
+/// Results are paginated, and a page token is valid only for its own filter.
 #[tokio::test(flavor = "multi_thread")]
 async fn domains_are_listed_by_their_labels() {
     let controllers = Controllers::start(1).await;
@@ -200,7 +200,7 @@ async fn domains_are_listed_by_their_labels() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_id_is_answered_once() {
+async fn request_ids_make_calls_idempotent() {
     let controllers = Controllers::start(1).await;
     let hosts = hosts();
     let _agents = agents(&controllers, &["a"], &hosts).await;
@@ -266,7 +266,7 @@ async fn events_are_watched_from_a_revision_without_a_gap() {
 
 /// A foreign or impersonating agent is rejected without any write.
 #[tokio::test(flavor = "multi_thread")]
-async fn strangers_are_refused() {
+async fn foreign_agents_are_rejected() {
     let controllers = Controllers::start(1).await;
     let hosts = hosts();
     let _agents = agents(&controllers, &["a"], &hosts).await;
@@ -307,7 +307,7 @@ async fn a_drain_survives_its_leader_and_any_member_answers() {
     let status = client.nodes().drain_node(request).await.unwrap_err();
     assert_eq!(status.code(), Code::Aborted);
     assert!(status.message().contains(&drain.name), "{status}");
-    // A stream through a member that does not lead; it shows progress of what is moving.
+    // Watch the migrations' progress through a follower.
     let watch = GetOperationRequest { name: drain.name.clone() };
     let mut updates = client.operations().watch_operation(watch).await.unwrap().into_inner();
     loop {

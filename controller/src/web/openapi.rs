@@ -86,7 +86,7 @@ fn operation(route: &Route, schemas: &mut Schemas) -> Value {
     operation
 }
 
-/// The messages that were referred to, by name.
+/// Schemas of the referenced messages, by name.
 #[derive(Default)]
 struct Schemas(Map<String, Value>);
 

@@ -98,7 +98,7 @@ async fn call(
     Ok(response)
 }
 
-/// The request's message, made of its body, its query and its path.
+/// Builds the request message from the body, query and path.
 fn message(route: &Route, uri: &hyper::Uri, body: &[u8]) -> Result<DynamicMessage, Refusal> {
     let input = route.descriptor.input();
     let text = drover_types::decode_text(body)
@@ -140,7 +140,7 @@ fn message(route: &Route, uri: &hyper::Uri, body: &[u8]) -> Result<DynamicMessag
         })
 }
 
-/// Sets the field at a dotted path, in either spelling, to a text of the query or the path.
+/// Sets the field at a dotted path (JSON or protobuf names) to a query or path parameter.
 fn set(
     fields: &mut Map<String, Value>,
     message: &MessageDescriptor,
@@ -181,10 +181,10 @@ fn set(
     Ok(())
 }
 
-/// Passes messages that are encoded already.
+/// A codec for messages that are already encoded.
 struct PassthroughCodec;
 
-/// Most requests and answers are small.
+/// Most requests and responses are small.
 fn small_buffers() -> BufferSettings {
     BufferSettings::new(1024, 32 << 10)
 }

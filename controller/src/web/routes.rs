@@ -19,9 +19,9 @@ pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
 pub(super) struct Route {
     pub(super) method: Method,
     pub(super) descriptor: MethodDescriptor,
-    /// `GET` and so on.
+    /// The HTTP method.
     pub(super) verb: String,
-    /// Otherwise the request's fields come from the query.
+    /// If false, the request's fields come from the query string.
     pub(super) has_body: bool,
     /// The path before and after the variable.
     pub(super) before: String,

@@ -87,7 +87,7 @@ async fn relay(
     let up = async {
         while let Some(Ok(message)) = from_browser.next().await {
             if let Message::Binary(data) = message {
-                // When the call has ended, its status is on the way down.
+                // If the call has ended, `down` returns its status.
                 let _ = typed.send(data).await;
             }
         }

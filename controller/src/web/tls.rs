@@ -18,7 +18,7 @@ const FILES_INTERVAL: Duration = Duration::from_secs(60);
 /// Certificates from the cluster CA are valid for a week.
 const AUTHORITY_INTERVAL: Duration = Duration::from_secs(3 * 24 * 3600);
 
-/// The newest certificate, now and later; None for a port without TLS.
+/// Loads the certificate and renews it in the background. Returns `None` if TLS is disabled.
 ///
 /// # Errors
 /// No certificate is available at startup. Later failures are logged, and the previous certificate
@@ -70,7 +70,7 @@ fn acceptor(source: &WebTls, mtls: &Mtls) -> Result<TlsAcceptor, String> {
             .map_err(|error| {
                 format!("--web-tls-dir: tls.crt and tls.key cannot be used together: {error}")
             })?;
-    // HTTP/2 for gRPC, which offers nothing else. An idle connection of HTTP/1.1 is closed in time.
+    // Prefer HTTP/1.1, whose idle connections time out. gRPC clients offer only HTTP/2.
     config.alpn_protocols = vec![b"http/1.1".to_vec(), b"h2".to_vec()];
     Ok(Arc::new(config).into())
 }

@@ -20,7 +20,7 @@ use super::routes::POOL;
 
 type Outcome = Result<(), Box<dyn Error>>;
 
-/// Where in [`FIELDS`] the message of a full name is.
+/// Maps a message's full name to its index in [`FIELDS`].
 static INDEXES: LazyLock<HashMap<String, usize>> = LazyLock::new(|| {
     POOL.all_messages().map(|message| message.full_name().to_owned()).zip(0..).collect()
 });
@@ -49,7 +49,7 @@ pub fn to_json(name: &str, encoded: &[u8]) -> Result<Vec<u8>, Status> {
 }
 
 struct Field {
-    /// Its name, and the bracket of a list or a map.
+    /// The JSON key, followed by the opening bracket for a list or map.
     opening: String,
     closing: Option<u8>,
     value: Value,
@@ -62,7 +62,7 @@ enum Value {
     Timestamp,
     /// Another type with a JSON form of its own.
     WellKnown(MessageDescriptor),
-    /// The API's maps are of strings.
+    /// All maps in the API have string keys and values.
     MapEntry,
     /// A scalar, which is packed in repeated fields.
     Scalar(Kind),
@@ -188,8 +188,8 @@ fn write_scalar(kind: &Kind, encoded: &mut &[u8], text: &mut Vec<u8>) -> Outcome
     Ok(())
 }
 
-/// Whether it is ASCII that needs no escape. Without an early end the compiler checks many bytes at
-/// once.
+/// Whether the bytes are ASCII that needs no escaping. Has no early exit, so that the compiler can
+/// vectorize the loop.
 fn is_plain(bytes: &[u8]) -> bool {
     bytes.iter().fold(true, |plain, byte| {
         plain & (b' '..=b'~').contains(byte) & (*byte != b'"') & (*byte != b'\\')

@@ -53,7 +53,7 @@ pub fn pools(network: &Network) -> Vec<AddressPool> {
     [ipv4, ipv6].into_iter().flatten().collect()
 }
 
-/// Gives a new domain's interfaces their addresses, one interface after the other.
+/// Allocates addresses for a domain's interfaces, one interface at a time.
 pub struct Addressing<'a> {
     cx: Context<'a>,
     macs: BTreeSet<MacAddress>,
@@ -68,7 +68,7 @@ pub struct Addressing<'a> {
 }
 
 impl<'a> Addressing<'a> {
-    /// For a domain without interfaces.
+    /// Creates an allocator with no pending allocations.
     #[must_use]
     pub fn new(cx: &Context<'a>) -> Self {
         Self {
@@ -112,7 +112,7 @@ impl<'a> Addressing<'a> {
         };
         for (index, address) in addresses.iter().enumerate() {
             if !completed.network.is_empty() {
-                check_given_by(&pools, &field_of(index), *address)?;
+                check_in_range(&pools, &field_of(index), *address)?;
             }
             self.check_unused(&field_of(index), &completed.bridge, *address)?;
             self.take(&completed.bridge, *address);
@@ -164,7 +164,7 @@ impl<'a> Addressing<'a> {
             refuse(if is_ipv4 { "a network with IPv4" } else { "a network with IPv6" })
         })?;
         let address = wanted.map_or_else(|| self.choose(&nic, pool), Ok)?;
-        check_given_by(&pools, "address", address)?;
+        check_in_range(&pools, "address", address)?;
         self.check_unused("address", bridge, address)?;
         self.take(bridge, address);
         Ok(Address {
@@ -175,8 +175,8 @@ impl<'a> Addressing<'a> {
         })
     }
 
-    /// The guards and writes that keep others from being given the same addresses: part of the
-    /// transaction that creates the domain.
+    /// Returns the guards and writes that prevent concurrent allocation of the same addresses. The
+    /// caller adds them to the transaction that writes the domain.
     pub fn finish(self) -> Txn {
         let mut txn = Txn::new();
         for id in &self.networks {
@@ -267,7 +267,7 @@ impl<'a> Addressing<'a> {
         let user = match users.iter().find_map(domain_of) {
             Some(domain) => domain.name(),
             None if self.is_orphan_address(bridge, address.number()) => "an orphan".to_owned(),
-            None if self.has_given(bridge, address.number()) => "this domain".to_owned(),
+            None if self.is_allocated(bridge, address.number()) => "this domain".to_owned(),
             None => return Ok(()),
         };
         Err(Refusal::Invalid {
@@ -285,7 +285,7 @@ impl<'a> Addressing<'a> {
     ) -> Result<InterfaceAddress, Refusal> {
         let free = pool.lowest_free(|number| {
             let given = || {
-                (self.has_given(&nic.bridge, number) || self.is_orphan_address(&nic.bridge, number))
+                (self.is_allocated(&nic.bridge, number) || self.is_orphan_address(&nic.bridge, number))
                     .then_some(number)
             };
             self.cx.world.addresses.run_end(&nic.bridge, number).or_else(given)
@@ -313,7 +313,7 @@ impl<'a> Addressing<'a> {
         })
     }
 
-    fn has_given(&self, bridge: &str, number: u128) -> bool {
+    fn is_allocated(&self, bridge: &str, number: u128) -> bool {
         self.given
             .iter()
             .any(|(on, address)| self.is_same_bridge(on, bridge) && address.number() == number)
@@ -323,7 +323,7 @@ impl<'a> Addressing<'a> {
         self.cx.world.addresses.is_same_bridge(one, other)
     }
 
-    /// The domain has the address, and the transaction will guard it.
+    /// Marks the address as allocated, and records the rows that must guard it.
     fn take(&mut self, bridge: &str, address: InterfaceAddress) {
         let subnets = self.cx.world.addresses.subnets(bridge);
         let networks: Vec<&NetworkId> = subnets
@@ -338,7 +338,7 @@ impl<'a> Addressing<'a> {
 
 /// Rejects an address outside the network's ranges. A name server's address may be requested
 /// explicitly, for the domain that is the name server.
-fn check_given_by(
+fn check_in_range(
     pools: &[AddressPool],
     field: &str,
     address: InterfaceAddress,
@@ -367,7 +367,7 @@ fn domain_of(user: &AddressUser) -> Option<&DomainId> {
     }
 }
 
-/// Writes the cluster's row as it is: other transactions that guard it are retried.
+/// Rewrites the cluster's row unchanged, so that concurrent transactions that guard it are retried.
 pub(super) fn write_cluster(cx: &Context<'_>, txn: Txn) -> Txn {
     match &cx.world.cluster {
         Some(row) => txn.unchanged(row).put(&row.value),

@@ -30,7 +30,7 @@ pub struct NewToken {
     pub role: Role,
     /// Its tenant; only with [`Role::Tenant`].
     pub tenant: Option<TenantId>,
-    /// It expires after this time.
+    /// The time until expiry, if any.
     pub lifetime_ms: Option<i64>,
     /// The rate limit; 0 selects the role's default.
     pub calls_per_second: u32,
@@ -41,9 +41,9 @@ pub struct NewToken {
 pub enum Validity {
     /// The token is accepted.
     Valid,
-    /// It was revoked.
+    /// The token was revoked.
     Revoked,
-    /// Its time has passed.
+    /// The token has expired.
     Expired,
 }
 
@@ -59,7 +59,7 @@ pub fn validity(token: &TokenRecord, clock_ms: i64) -> Validity {
     }
 }
 
-/// Since when the token is not accepted any more, by the cluster's clock.
+/// The cluster time at which the token expired or was revoked, if it is invalid.
 #[must_use]
 pub fn ended_clock_ms(token: &TokenRecord, clock_ms: i64) -> Option<i64> {
     match validity(token, clock_ms) {
@@ -69,7 +69,7 @@ pub fn ended_clock_ms(token: &TokenRecord, clock_ms: i64) -> Option<i64> {
     }
 }
 
-/// The token with this id. Seldom asked for: a call finds its token by the hash.
+/// Finds a token by id with a linear scan. This is rare: authentication looks tokens up by hash.
 #[must_use]
 pub fn find(view: &View, id: &TokenId) -> Option<Versioned<TokenRecord>> {
     view.all::<TokenRecord>().find(|row| row.value.id == id.as_str())
@@ -78,14 +78,14 @@ pub fn find(view: &View, id: &TokenId) -> Option<Versioned<TokenRecord>> {
 /// Creates a token, replacing an expired or revoked one with the same id.
 ///
 /// # Errors
-/// There is a valid one of this id, or there are too many.
+/// A valid token has this id, or the token limit is reached.
 pub fn create(
     cx: &Context<'_>,
     view: &View,
     new: &NewToken,
 ) -> Result<(Txn, TokenRecord), Refusal> {
     let held = find(view, &new.id);
-    // The leader alone makes tokens, one after the other: no other one takes the id meanwhile.
+    // The leader creates tokens serially, so the id needs no guard.
     let mut txn = Txn::new().term_is(cx.term).absent::<TokenRecord>(&new.hash);
     if let Some(held) = &held {
         if validity(&held.value, cx.clock_ms()) == Validity::Valid {
@@ -124,7 +124,7 @@ pub fn create(
 /// Revokes a token. This is idempotent.
 ///
 /// # Errors
-/// There is none of this id.
+/// Returns `NotFound` if the token does not exist.
 pub fn revoke(cx: &Context<'_>, view: &View, id: &TokenId) -> Result<(Txn, TokenRecord), Refusal> {
     let row = find(view, id).ok_or_else(|| Refusal::NotFound { name: id.name() })?;
     if row.value.revoke_time.is_some() {
@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_ends_when_it_is_revoked_or_its_time_has_passed() {
+    fn revoked_and_expired_tokens_are_invalid() {
         let mut token = TokenRecord::default();
         assert_eq!(validity(&token, i64::MAX), Validity::Valid);
         token.expire_clock_ms = 100;

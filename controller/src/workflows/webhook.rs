@@ -1,6 +1,12 @@
 //! Webhook delivery queues. Each event becomes a delivery, which is retried with backoff until it
 //! succeeds or is abandoned. The queues are stored in rows, so a new leader continues them and
 //! repeats any attempt whose result was not recorded.
+//!
+//! Delivery keys start with the webhook's uid. Numbers are zero-padded, so pending deliveries sort
+//! by due time, followed by the abandoned ones:
+//!
+//! - pending: `{uid}/due/{cluster time}/{event revision}-{event id}`
+//! - abandoned: `{uid}/failed/{event revision}-{event id}`
 
 use drover_proto::v1::{Delivery, Event, Webhook};
 use drover_types::{Reason, WebhookId};
@@ -21,11 +27,11 @@ pub const DELIVERIES_MAX: u32 = 10_000;
 pub const BATCH_MAX: usize = 128;
 const DAY_SECONDS: i64 = 24 * 3600;
 /// Seconds between the twelve attempts: 94 hours in all, which covers a long weekend.
-const PAUSES: [i64; 11] =
+const RETRY_DELAYS: [i64; 11] =
     [5, 30, 120, 600, 3600, 3 * 3600, 6 * 3600, 12 * 3600, DAY_SECONDS, DAY_SECONDS, DAY_SECONDS];
 /// A webhook is reported as failing after this many failed attempts (13 minutes).
 const ATTEMPTS_REPORTED: usize = 5;
-/// Keeps a batch within a transaction.
+/// The maximum length of a stored message or error, so that a batch fits in a transaction.
 const TEXT_BYTES_MAX: usize = 1024;
 
 /// A failed attempt.
@@ -33,16 +39,16 @@ const TEXT_BYTES_MAX: usize = 1024;
 pub struct Failure {
     /// The cause, for the list of deliveries.
     pub message: String,
-    /// The minimum pause that the receiver requests.
+    /// The minimum retry delay requested by the receiver.
     pub retry_after_seconds: u32,
-    /// The receiver wants no further attempt.
+    /// Whether the receiver has rejected further attempts.
     pub is_permanent: bool,
 }
 
-/// A webhook's row.
+/// Looks up a webhook.
 ///
 /// # Errors
-/// There is none.
+/// Returns `NotFound` if the webhook does not exist.
 pub fn known(view: &View, id: &WebhookId) -> Result<Versioned<WebhookRecord>, Refusal> {
     view.get(id.as_str()).ok_or_else(|| Refusal::NotFound { name: id.name() })
 }
@@ -112,16 +118,16 @@ pub fn secrets(webhook: &WebhookRecord, clock_ms: i64) -> impl Iterator<Item = &
     std::iter::once(&webhook.secret[..]).chain(overlaps.then_some(&webhook.previous_secret[..]))
 }
 
-/// The id and an error of each webhook with a delivery that keeps failing or was given up.
+/// The id and an error of each webhook with a repeatedly failing or abandoned delivery.
 #[must_use]
 pub fn failing(view: &View, clock_ms: i64) -> Vec<(String, String)> {
     let is_lasting = |delivery: &Delivery| {
         delivery.attempts as usize >= ATTEMPTS_REPORTED || delivery.next_attempt_time.is_none()
     };
     let failure = |WebhookRecord { id, uid, .. }| {
-        // In a long queue, such deliveries sort behind all those with shorter pauses.
+        // In a long queue, these deliveries sort after all those with shorter retry delays.
         let later =
-            format!("{uid}/due/{:015}", clock_ms + PAUSES[ATTEMPTS_REPORTED - 2] * 1000 + 1);
+            format!("{uid}/due/{:015}", clock_ms + RETRY_DELAYS[ATTEMPTS_REPORTED - 2] * 1000 + 1);
         let batches =
             ["", later.as_str()].map(|after| view.list::<DeliveryRecord>(&uid, after, BATCH_MAX));
         let found =
@@ -133,6 +139,9 @@ pub fn failing(view: &View, clock_ms: i64) -> Vec<(String, String)> {
 
 /// Queues as many unprocessed events as fit in a transaction, to keep up before old events expire.
 /// `view` must contain only committed rows, because it supplies the revisions.
+///
+/// A batch can end within a revision, so the cursor has two parts: `revision` is fully processed,
+/// and `event` is the last processed key of `revision + 1`.
 pub fn enqueue(cx: &Context<'_>, view: &View, row: &Versioned<WebhookRecord>) -> Txn {
     let mut record = row.value.clone();
     let webhook = record.webhook.get_or_insert_default();
@@ -167,7 +176,7 @@ pub fn enqueue(cx: &Context<'_>, view: &View, row: &Versioned<WebhookRecord>) ->
     if record == row.value { Txn::new() } else { txn.unchanged(row).put(&record) }
 }
 
-/// The deliveries to be tried now, the oldest first.
+/// A batch of due deliveries, oldest first.
 #[must_use]
 pub fn due(view: &View, webhook: &WebhookRecord, clock_ms: i64) -> Vec<DeliveryRecord> {
     let prefix = format!("{}/due/", webhook.uid);
@@ -179,7 +188,7 @@ pub fn due(view: &View, webhook: &WebhookRecord, clock_ms: i64) -> Vec<DeliveryR
         .collect()
 }
 
-/// Writes down how attempts have ended, each with the key of its delivery.
+/// Records attempt results. `ends` pairs each delivery's key with its result.
 pub fn settle(
     cx: &Context<'_>,
     view: &View,
@@ -198,7 +207,7 @@ pub fn settle(
         webhook.pending -= 1;
         if let Err(failure) = end {
             let requested = DAY_SECONDS.min(failure.retry_after_seconds.into());
-            let pause = PAUSES.get(delivery.attempts as usize).filter(|_| !failure.is_permanent);
+            let pause = RETRY_DELAYS.get(delivery.attempts as usize).filter(|_| !failure.is_permanent);
             let pause = pause.map(|pause| requested.max(*pause));
             *(if pause.is_some() { &mut webhook.pending } else { &mut webhook.failed }) += 1;
             (delivery.attempts, delivery.error) =
@@ -209,7 +218,8 @@ pub fn settle(
     txn.unchanged(row).put(&record)
 }
 
-/// Makes a batch of the deliveries that wait or were given up due now; nothing when there are none.
+/// Reschedules a batch of pending and failed deliveries immediately. The transaction is empty if
+/// there are none.
 pub fn retry(cx: &Context<'_>, view: &View, row: &Versioned<WebhookRecord>) -> Txn {
     let mut record = row.value.clone();
     let webhook = record.webhook.get_or_insert_default();

@@ -66,7 +66,7 @@ async fn create(
     Ok(access.create_token(request).await?.into_inner().secret)
 }
 
-/// As `vpsctl cluster require-tls` does at its end.
+/// Requires authentication, like the last step of `vpsctl cluster require-tls`.
 async fn close(controllers: &Controllers) {
     let leader = controllers.leader().await;
     let txn = Txn::new().put(&SecurityRecord { closed: true, ..SecurityRecord::default() });
@@ -77,15 +77,14 @@ pub(crate) fn reason(status: &Status) -> String {
     status.get_error_details().error_info().map(|info| info.reason.clone()).unwrap_or_default()
 }
 
-/// Calls a method with an empty request, whatever it takes, and answers whether the gate let it
-/// pass.
+/// Calls a method with an empty request, and returns whether the call was authorised.
 pub(crate) async fn passes(rpc: &Rpc, method: Method) -> Result<(), Status> {
     let mut grpc = tonic::client::Grpc::new(rpc.clone());
     grpc.ready().await.unwrap();
     let path = PathAndQuery::from_static(method.path());
     let codec = tonic_prost::ProstCodec::<(), ()>::default();
     let requests = Request::new(tokio_stream::once(()));
-    // A stream that waits for something has passed.
+    // A stream that blocks has been authorised.
     let call = timeout(Duration::from_secs(3), grpc.streaming(requests, path, codec));
     let status = match call.await {
         Err(_) | Ok(Ok(_)) => return Ok(()),
@@ -139,7 +138,7 @@ async fn each_method_serves_the_roles_of_the_table() {
     }
 }
 
-/// A header that is no valid token is refused always, also while calls without one are served.
+/// An invalid token is rejected even while anonymous calls are allowed.
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_tokens_are_rejected_with_a_reason() {
     let controllers = Controllers::start(1).await;
@@ -184,7 +183,7 @@ async fn invalid_tokens_are_rejected_with_a_reason() {
     assert!(whoami(&again).await.is_ok());
 }
 
-/// Through a member that does not lead, too.
+/// Also covers streams opened through a follower.
 #[tokio::test(flavor = "multi_thread")]
 async fn open_streams_end_with_their_token() {
     let controllers = Controllers::start(3).await;
@@ -299,7 +298,7 @@ async fn the_audit_log_records_calls_without_secrets() {
     let stop = StopDomainRequest { name: "domains/web".into(), force: true, ..Default::default() };
     domains.stop_domain(stop).await.unwrap();
 
-    // What is collected is written after a second.
+    // Buffered entries are written after a second.
     let entries = within("the audit", async {
         loop {
             let entries = audit(&mut admin).await;

@@ -39,7 +39,7 @@ async fn tenant(world: &World, tenant: &str) -> Rpc {
     rpc(&world.controllers, 1, &created.into_inner().secret)
 }
 
-/// A domain of the tenant's with a disk.
+/// Creates a domain with a disk for the tenant.
 async fn own(world: &World, id: &str, tenant: &str) {
     let client = world.controllers.client(1);
     let mut request = create(id, "a");
@@ -97,7 +97,7 @@ async fn done(rpc: &Rpc, begun: Result<Response<Operation>, Status>) -> String {
     told(ended)
 }
 
-/// One call; `foreign` is an operation of somebody else.
+/// Makes one call. `foreign` is another tenant's operation.
 async fn call(rpc: &Rpc, which: u64, domain: &str, snapshot: &str, foreign: &str) -> String {
     let mut domains = DomainServiceClient::new(rpc.clone());
     let mut snapshots = SnapshotServiceClient::new(rpc.clone());
@@ -218,7 +218,7 @@ async fn a_tenant_gets_equal_answers_with_and_without_others() {
     assert!(call(&staff, 6, "shop", "nightly", "").await.contains("Succeeded"));
 
     let tenants = [tenant(&alone, "acme").await, tenant(&among, "acme").await];
-    // Their request id is not the other tenant's.
+    // Request ids are scoped per tenant.
     for rpc in &tenants {
         let request = StopDomainRequest {
             name: "domains/web".into(),
@@ -254,7 +254,7 @@ async fn a_tenant_gets_equal_answers_with_and_without_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_tenants_must_not_choose_is_refused() {
+async fn restricted_values_are_rejected_for_tenants() {
     let world = world().await;
     own(&world, "web", "acme").await;
     let acme = tenant(&world, "acme").await;
@@ -275,7 +275,7 @@ async fn what_tenants_must_not_choose_is_refused() {
     assert_eq!(status.unwrap_err().code(), Code::NotFound);
     let save = SaveDomainRequest { name: "domains/other".into(), ..Default::default() };
     assert_eq!(domains.save_domain(save).await.unwrap_err().code(), Code::NotFound);
-    // Nor may a tenant's id look like the beginning of another one's snapshots.
+    // A tenant id must not resemble another tenant's snapshot prefix.
     let token = Token {
         name: "tokens/odd".into(),
         role: Role::Tenant.into(),

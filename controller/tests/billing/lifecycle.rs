@@ -66,7 +66,7 @@ async fn orders_at_the_same_moment_make_one_vps_and_keep_the_quota() {
         .refuses("POST domains:order", order(json!({"validateOnly": true})), "429 QUOTA_EXCEEDED")
         .await;
 
-    // Calls that know nothing of tenants keep it, too.
+    // The quota also applies to calls outside the billing API.
     let vps = text(
         &admin.get("externalIds:find?collection=domains&tenant=tenants/acme&externalId=42").await["name"],
     );
@@ -132,7 +132,7 @@ async fn a_suspended_vps_stays_stopped_wherever_it_goes() {
     admin.refuses("POST domains/web:start", json!({}), "400 TERMINATED").await;
     admin.ok("POST domains/web:undoTermination", json!({})).await;
     admin.becomes("domains/web", "RUNNING").await;
-    // The first call, which comes again late, does not suspend it again.
+    // A late retry of the first call does not suspend the domain again.
     assert_eq!(admin.ok("POST domains/web:suspend", suspend).await, first);
     assert!(admin.get("domains/web").await["contract"]["suspension"].is_null());
     admin.ok("POST domains/web:terminate", json!({"undoPeriod": "0.5s"})).await;

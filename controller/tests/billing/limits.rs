@@ -72,7 +72,7 @@ async fn idle_connections_do_not_lock_a_token_holder_out() {
     const GET: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0\0\0\x03\x01\x05\0\0\0\x01\x82\x86\x84";
     let (dir, token) = (tempfile::tempdir().unwrap(), format!("drover_{}", "a".repeat(43)));
     std::fs::write(dir.path().join("token"), &token).unwrap();
-    // A loopback address of this process alone.
+    // A loopback address unique to this process.
     let ip = std::net::Ipv4Addr::from_bits(0x7f80_0000 + std::process::id());
     let [grpc, web, health] = [20_000, 20_001, 20_002].map(|port| format!("{ip}:{port}"));
     let mut command = tokio::process::Command::new("prlimit");

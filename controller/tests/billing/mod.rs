@@ -39,7 +39,7 @@ pub(crate) struct Rest {
 }
 
 impl Rest {
-    /// `call` is such as `GET domains`.
+    /// Sends a request. `call` is a method and path, such as `GET domains`.
     async fn send(&self, call: &str, body: Vec<u8>) -> Response<Incoming> {
         let (method, path) = call.split_once(' ').unwrap();
         let mut request =
@@ -50,7 +50,7 @@ impl Rest {
         self.client.request(request.body(body.into()).unwrap()).await.unwrap()
     }
 
-    /// Each message of the answer.
+    /// Sends a request, and returns all response messages.
     async fn lines(&self, call: &str, body: Vec<u8>) -> Vec<Value> {
         let answer = self.send(call, body).await;
         let (code, text) = (answer.status(), answer.collect().await.unwrap().to_bytes());
@@ -141,7 +141,8 @@ pub(crate) fn order(more: Value) -> Value {
     merged(json!({"tenant": "tenants/acme", "plan": "plans/small", "image": "images/debian"}), more)
 }
 
-/// Nodes `a` and `b` and all that [`order`] names; answers an administrator's client.
+/// Sets up nodes `a` and `b` and the resources that [`order`] needs. Returns an administrator's
+/// client.
 pub(crate) async fn shop(controllers: &Controllers) -> (Rest, Shared, [Agent; 2]) {
     let hosts = Shared::default();
     hosts.lock().unwrap().has_pool = true;

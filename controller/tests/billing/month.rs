@@ -25,12 +25,12 @@ fn wall_clock() -> SystemTime {
     UNIX_EPOCH + Duration::from_micros(NOW_US.load(Ordering::Relaxed))
 }
 
-/// The time, which passes a little with each look.
+/// Returns the simulated time, and advances it by a microsecond.
 fn tick() -> u64 {
     NOW_US.fetch_add(1, Ordering::Relaxed)
 }
 
-/// A domain's VMM, and what the domain has used in all.
+/// A domain's VMM and total usage.
 #[derive(Default)]
 struct Guest {
     name: String,
@@ -140,7 +140,8 @@ async fn a_month_adds_up_to_the_byte() {
         }
         let host = random.random_range(0..2);
         match random.random_range(0..12) {
-            // Its agent is killed before it has saved this hour, or that its last batch was booked.
+            // The agent is killed before it persists this hour's usage or the last batch's
+            // acknowledgement.
             0..=2 => {
                 meters[host] = open(host);
                 guests
@@ -148,7 +149,7 @@ async fn a_month_adds_up_to_the_byte() {
                     .filter(|guest| guest.host == host)
                     .for_each(|guest| guest.is_read_by(&meters[host]));
             }
-            // It loses power: what was counted since the last save is lost, and no more.
+            // The host loses power. Only usage since the last save is lost.
             3 => {
                 meters[host].save().await.unwrap();
                 for guest in guests.iter_mut().filter(|guest| guest.host == host) {

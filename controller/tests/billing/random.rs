@@ -71,7 +71,7 @@ fn value(random: &mut StdRng, field: &FieldDescriptor) -> Field {
             Field::Map([(MapKey::String(any.into()), Field::String(any.into()))].into())
         }
         Kind::Message(inner) => Field::Message(message(random, &inner)),
-        // Mostly one that fits, so that calls get beyond their first check.
+        // Usually pick a plausible value, so that calls pass their first check.
         Kind::String if random.random_bool(0.8) => {
             let about = if field.name() == "name" {
                 field.full_name().to_lowercase()
@@ -99,16 +99,16 @@ fn value(random: &mut StdRng, field: &FieldDescriptor) -> Field {
 }
 
 #[test]
-fn the_json_of_each_message_is_what_prost_reflect_makes_of_it() {
+fn json_encoding_matches_prost_reflect() {
     let mut random = StdRng::seed_from_u64(1);
     let pool = DescriptorPool::decode(drover_proto::FILE_DESCRIPTOR_SET).unwrap();
     for kind in pool.all_messages().filter(|kind| kind.package_name() == "drover.v1") {
         let mut compared = 0;
         for _ in 0..100 {
             let sent = message(&mut random, &kind);
-            // It refuses times beyond the year 9999.
+            // `prost-reflect` rejects times after the year 9999.
             let Ok(expected) = serde_json::to_vec(&sent) else { continue };
-            // With field 1000, as of a newer leader.
+            // Append unknown field 1000, as a newer leader might.
             let encoded = [sent.encode_to_vec(), vec![0xc0, 0x3e, 1]].concat();
             let found = to_json(kind.full_name(), &encoded).unwrap();
             let [found, expected] =
@@ -173,7 +173,7 @@ async fn random_messages_break_nothing() {
         }
     }
     assert!(accepted > 500, "{accepted}");
-    // What was accepted can be shown.
+    // All accepted resources can be listed.
     for list in [
         "domains",
         "nodes",

@@ -26,7 +26,8 @@ async fn each_wrong_request_gets_its_own_status() {
     ] {
         admin.refuses(call, body, expected).await;
     }
-    // The cluster is not closed, but any web page could make this call.
+    // REST needs a token even if the cluster allows anonymous calls, because any web page could
+    // call it.
     Rest { token: String::new(), ..admin.clone() }
         .refuses("GET domains", json!({}), "401 NO_TOKEN")
         .await;
@@ -42,7 +43,7 @@ async fn each_wrong_request_gets_its_own_status() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_that_calls_too_often_is_refused_alone() {
+async fn rate_limits_apply_per_token() {
     let controllers = Controllers::start(1).await;
     let (admin, _, _agents) = shop(&controllers).await;
     let loud = admin
@@ -59,7 +60,7 @@ async fn a_token_that_calls_too_often_is_refused_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_has_whole_revisions_and_goes_on_at_the_next_leader() {
+async fn watch_delivers_whole_revisions_and_resumes_after_failover() {
     let mut controllers = Controllers::start(3).await;
     let (admin, _, _agents) = shop(&controllers).await;
     let read = async |client: &Rest, cursor: &Value| {

@@ -10,10 +10,10 @@ use super::time::timestamp;
 use crate::model::{DomainRecord, MigrationStage, OperationRecord, has_memory, is_active};
 use crate::store::{Txn, Versioned};
 
-/// Asks an operation to end. It is CANCELLED once that is done.
+/// Requests cancellation. The operation becomes CANCELLED once it has stopped.
 ///
 /// # Errors
-/// It has ended, or cannot be undone any more.
+/// The operation has already ended, or can no longer be undone.
 pub fn cancel_operation(
     cx: &Context<'_>,
     row: &Versioned<OperationRecord>,
@@ -32,7 +32,7 @@ pub fn cancel_operation(
             format!("the operation has already ended as {state}"),
         ));
     }
-    if let Some((reason, why)) = why_not(&operation, target(cx, &operation)) {
+    if let Some((reason, why)) = cancel_blocker(&operation, target(cx, &operation)) {
         return Err(refuse(reason, why.to_owned()));
     }
     operation.cancel_requested = true;
@@ -45,7 +45,7 @@ pub fn cancel_operation(
 /// target, where that is a domain.
 #[must_use]
 pub fn is_cancellable(operation: &OperationRecord, domain: Option<&DomainRecord>) -> bool {
-    is_active(operation) && why_not(operation, domain).is_none()
+    is_active(operation) && cancel_blocker(operation, domain).is_none()
 }
 
 /// The row of the domain that an operation works on.
@@ -59,7 +59,7 @@ pub(super) fn target<'a>(
 
 /// The reason and message if a running operation cannot be cancelled.
 #[deny(clippy::wildcard_enum_match_arm)]
-fn why_not(
+fn cancel_blocker(
     operation: &OperationRecord,
     domain: Option<&DomainRecord>,
 ) -> Option<(Reason, &'static str)> {

@@ -24,7 +24,7 @@ pub(crate) fn check_etag(name: &str, given: &str, mod_revision: u64) -> Result<(
     Err(Refusal::Changed { name: name.to_owned(), given: given.to_owned(), etag })
 }
 
-/// A node's row, if there is such a node.
+/// Looks up a node, or returns `NotFound`.
 pub(crate) fn known_node<'a>(
     cx: &Context<'a>,
     id: &NodeId,
@@ -32,7 +32,7 @@ pub(crate) fn known_node<'a>(
     cx.world.nodes.get(id).ok_or_else(|| Refusal::NotFound { name: id.name() })
 }
 
-/// A domain's row, if there is such a domain.
+/// Looks up a domain, or returns `NotFound`.
 pub(crate) fn known_domain<'a>(
     cx: &Context<'a>,
     id: &DomainId,
@@ -40,7 +40,7 @@ pub(crate) fn known_domain<'a>(
     cx.world.domains.get(id).ok_or_else(|| Refusal::NotFound { name: id.name() })
 }
 
-/// A domain's row, if no operation holds the domain.
+/// Looks up a domain, and returns `Busy` if an operation is in progress on it.
 pub(crate) fn free_domain<'a>(
     cx: &Context<'a>,
     id: &DomainId,
@@ -67,7 +67,7 @@ pub(crate) fn lost_node_hint(node: &str) -> String {
     )
 }
 
-/// The refusal for a domain whose state does not allow the request; `accepted` is what would.
+/// The error for a domain whose state does not allow the request. `accepted` describes the remedy.
 pub(crate) fn wrong_state(id: &DomainId, domain: &DomainRecord, accepted: &str) -> Refusal {
     let state = domain.state().as_str_name().trim_start_matches("DOMAIN_STATE_");
     // A domain in these states cannot be stopped, which is the step that most callers suggest.
@@ -109,10 +109,10 @@ pub fn check_in_service(domain: &DomainRecord) -> Result<(), Refusal> {
     Err(Refusal::Precondition { subject, reason, message })
 }
 
-/// A tenant's row.
+/// Looks up a tenant.
 ///
 /// # Errors
-/// There is none.
+/// Returns `NotFound` if the tenant does not exist.
 pub fn known_tenant<'a>(
     world: &'a World,
     id: &TenantId,

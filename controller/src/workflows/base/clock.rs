@@ -32,7 +32,7 @@ pub struct ClusterClock {
 }
 
 impl ClusterClock {
-    /// The clock now; 0 until the store's value was seen.
+    /// The current cluster time, or 0 until the stored value has been read.
     #[must_use]
     pub fn now_ms(&self, mono_ms: u64) -> i64 {
         let Some((clock_ms, seen_mono_ms)) = self.seen else { return 0 };
@@ -47,7 +47,7 @@ impl ClusterClock {
     }
 }
 
-/// Writes the clock down when that is due.
+/// Persists the clock if the write interval has elapsed.
 pub(crate) fn step(cx: &Context<'_>) -> Option<Step> {
     let waits = !cx.world.operations.is_empty()
         || !cx.world.garbage.is_empty()
@@ -60,13 +60,13 @@ pub(crate) fn step(cx: &Context<'_>) -> Option<Step> {
     due.then(|| Step { subject: "clock".into(), txn: Txn::new().term_is(cx.term).put(&record(cx)) })
 }
 
-/// The clock as it is now.
+/// A record of the current cluster time.
 pub(crate) fn record(cx: &Context<'_>) -> ClockRecord {
     ClockRecord { clock_ms: cx.clock_ms().max(1) }
 }
 
-/// Gives a deadline of this clock to an operation that has none: a release wrote it that knows only
-/// wall time. Its creation and its deadline are times of one writer, so their difference is right.
+/// Sets the cluster-clock deadline of an operation written by a release that used only wall time.
+/// The creation time and deadline come from the same clock, so their difference is the timeout.
 pub(crate) fn adopt(cx: &Context<'_>, operation: &mut OperationRecord) {
     if operation.deadline_clock_ms != 0 || !is_active(operation) {
         return;
@@ -83,9 +83,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_counts_on_from_what_it_saw_and_never_back() {
+    fn clock_advances_monotonically_from_stored_value() {
         let mut clock = ClusterClock::default();
-        // However long this process has run: the cluster's clock is not its uptime.
+        // The cluster clock is independent of process uptime.
         assert_eq!(clock.now_ms(5_000_000), 0);
         clock.see(700, 5_000_000);
         assert_eq!(clock.now_ms(5_000_300), 1_000);

@@ -13,12 +13,12 @@ use crate::model::{
 use crate::scheduler::ClusterView;
 use crate::store::{Txn, Versioned};
 
-/// Now, on three clocks, in milliseconds.
+/// The current time on three clocks, in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
     /// This member's Unix time. It is not used for deadlines.
     pub wall_ms: i64,
-    /// This member's monotonic clock: leases, which end with its leadership.
+    /// This member's monotonic clock. Used for leases, which do not outlive its leadership.
     pub mono_ms: u64,
     /// The cluster clock, for deadlines that outlive a leader.
     pub clock_ms: i64,
@@ -45,10 +45,10 @@ impl Ids for RandomIds {
     }
 }
 
-/// How often agents report, and how long they may be silent.
+/// The report interval and lease duration of agents.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
-    /// A node is lost after so long without a report.
+    /// A node becomes LOST after this long without a report.
     pub lease_ms: u64,
     /// How often an agent reports when nothing changes.
     pub report_interval_ms: u64,
@@ -73,11 +73,11 @@ pub struct Context<'a> {
     pub now: Now,
     /// The Raft term that this member leads.
     pub term: u64,
-    /// When it began to lead, on its monotonic clock.
+    /// The monotonic time at which this member became leader.
     pub leader_since_ms: u64,
     /// Leases and intervals.
     pub settings: &'a Settings,
-    /// For new names.
+    /// The generator of new identifiers.
     pub ids: &'a dyn Ids,
 }
 
@@ -98,8 +98,8 @@ impl<'a> Context<'a> {
         view
     }
 
-    /// The cluster's clock. A member that has just started may not have counted on from the row
-    /// yet.
+    /// The cluster time. Never less than the stored value, which a newly started member may not
+    /// have applied yet.
     pub fn clock_ms(&self) -> i64 {
         self.now.clock_ms.max(self.world.clock_ms)
     }
@@ -170,7 +170,7 @@ pub(crate) fn event_data(domain: &DomainRecord) -> BTreeMap<String, String> {
 /// A transaction that the workflows want to commit.
 #[derive(Clone, Debug)]
 pub struct Step {
-    /// The resource that it is about, for the log.
+    /// The affected resource, for logging.
     pub subject: String,
     /// Guarded by the leader's term and the rows that the decision depends on.
     pub txn: Txn,

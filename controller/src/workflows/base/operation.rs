@@ -15,7 +15,7 @@ use super::time::timestamp;
 use crate::model::{DomainRecord, OperationRecord};
 use crate::store::{Txn, Versioned};
 
-/// Creating or starting a domain: its VMM is up in seconds, on a busy host it takes longer.
+/// The timeout for creating or starting a domain. A VMM starts in seconds unless the host is busy.
 pub(crate) const START_WAIT_MS: i64 = 5 * 60_000;
 /// The timeout when volumes must be created first, possibly from an image on another node.
 pub(crate) const FILL_WAIT_MS: i64 = 60 * 60_000;
@@ -23,13 +23,13 @@ pub(crate) const FILL_WAIT_MS: i64 = 60 * 60_000;
 /// An operation that is accepted once its transaction is committed.
 #[derive(Clone, Debug)]
 pub struct AcceptedOperation {
-    /// Writes the operation's row and all that changes with it.
+    /// Writes the operation and all related rows.
     pub txn: Txn,
     /// The row that the transaction writes.
     pub operation: OperationRecord,
 }
 
-/// The row of a new operation, which runs.
+/// Builds the record of a new RUNNING operation.
 pub(crate) fn new_operation(
     cx: &Context<'_>,
     kind: OperationKind,
@@ -51,7 +51,7 @@ pub(crate) fn new_operation(
     operation
 }
 
-/// The operation ends in `wait_ms` from now at the latest.
+/// Sets the deadline to `wait_ms` from now.
 fn set_deadline(cx: &Context<'_>, operation: &mut OperationRecord, wait_ms: i64) {
     operation.deadline = Some(timestamp(cx.now.wall_ms.saturating_add(wait_ms)));
     operation.deadline_clock_ms = cx.clock_ms().saturating_add(wait_ms);
@@ -70,7 +70,7 @@ pub(crate) fn is_overdue(operation: &OperationRecord, now: Now, grace_ms: i64) -
     deadline_ms != 0 && now.clock_ms > deadline_ms.saturating_add(grace_ms)
 }
 
-/// The operation holds the domain from now on. `txn` has what else is written with it.
+/// Locks the domain for the operation, and adds both rows to `txn`.
 pub(crate) fn hold(
     cx: &Context<'_>,
     txn: Txn,

@@ -17,7 +17,7 @@ use drover_types::NodeId;
 
 use crate::model::DomainRecord;
 
-/// The first owner of a new domain.
+/// Assigns the first owner of a new domain.
 pub(crate) fn assign(domain: &mut DomainRecord, node: &NodeId) {
     node.as_str().clone_into(&mut domain.node);
     domain.epoch = reserve_epoch(domain);
@@ -29,7 +29,7 @@ pub(crate) fn renew(domain: &mut DomainRecord) {
     domain.epoch = reserve_epoch(domain);
 }
 
-/// An epoch for the destination of a migration, greater than any before. The owner stays.
+/// Reserves a new highest epoch for a migration's destination, without changing the owner.
 pub(crate) fn reserve_epoch(domain: &mut DomainRecord) -> u64 {
     domain.epoch_max += 1;
     domain.epoch_max

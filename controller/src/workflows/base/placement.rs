@@ -18,7 +18,7 @@ pub(crate) fn reserve(txn: Txn, row: &Versioned<NodeRecord>) -> Txn {
     txn.unchanged(row).put(&node)
 }
 
-/// The scheduler's decision, as it is kept with a domain.
+/// Converts a scheduler decision to the form stored with the domain.
 pub(crate) fn placement(cx: &Context<'_>, decision: &Decision) -> Placement {
     Placement {
         node: decision.node.name(),

@@ -48,7 +48,7 @@ pub enum Refusal {
         name: String,
         /// The operation that holds it, a bare uuid.
         operation: String,
-        /// A cancel would be accepted.
+        /// Whether the operation can be cancelled.
         cancellable: bool,
     },
     /// The resource's state does not allow the request.
@@ -61,7 +61,7 @@ pub enum Refusal {
         /// The human-readable message.
         message: String,
     },
-    /// The resource has changed since the caller looked.
+    /// The resource has changed since the caller read it.
     #[error("{name} has changed: its etag is {etag}, not {given}")]
     Changed {
         /// The resource.
@@ -71,7 +71,7 @@ pub enum Refusal {
         /// The current etag.
         etag: String,
     },
-    /// A tenant's quota, or a plan, does not allow more.
+    /// The request exceeds a tenant's quota or a plan's limit.
     #[error("{message}")]
     Quota {
         /// The tenant or the domain.
@@ -82,7 +82,7 @@ pub enum Refusal {
     /// Another resource has the external id.
     #[error("external_id: {name} already uses {external_id:?}")]
     ExternalIdTaken {
-        /// That resource.
+        /// The conflicting resource.
         name: String,
         /// The requested external id.
         external_id: String,
@@ -102,12 +102,12 @@ pub enum Refusal {
     },
     /// No node can accept the request.
     #[error(
-        "no node is available for {}: {}", what(*needs), no_room.reasons()
+        "no node is available for {}: {}", describe_resources(*needs), no_room.reasons()
     )]
     NoRoom {
         /// The requested resources.
         needs: Resources,
-        /// Each node with its reason.
+        /// The reason each node was rejected.
         no_room: NoRoom,
     },
 }
@@ -118,15 +118,15 @@ impl From<FieldError> for Refusal {
     }
 }
 
-/// The vCPUs and memory that were asked for.
-fn what(needs: Resources) -> String {
+/// Describes the requested vCPUs and memory.
+fn describe_resources(needs: Resources) -> String {
     if needs == Resources::default() {
         return "the request".into();
     }
     format!("{} and {} of memory", vcpus(needs.vcpus), format_size(needs.memory_bytes))
 }
 
-/// A text, shortened to at most `bytes_max` with a mark at its end.
+/// Truncates text to at most `bytes_max` bytes, including a truncation marker.
 #[must_use]
 pub(crate) fn cut(text: &str, bytes_max: usize) -> String {
     const MARK: &str = " … (cut)";

@@ -37,7 +37,7 @@ pub struct WorkQueue {
     pub(crate) images: BTreeSet<String>,
     /// Nodes whose images are compared with all rows.
     pub(crate) image_nodes: BTreeSet<NodeId>,
-    /// Nodes that may have copies of volumes that they should not have.
+    /// Nodes that may have stale volume copies.
     pub(crate) strays: BTreeSet<NodeId>,
 }
 
@@ -145,7 +145,7 @@ impl WorkQueue {
         self.garbage.insert(change.key.clone());
         let node = change.key.split_once('/').map_or("", |(node, _)| node);
         let node = NodeId::trusted(node);
-        // A migration to the node may wait for it.
+        // A migration to the node may be waiting for this garbage to be removed.
         self.unsettled_on(now, &node);
         self.strays.insert(node);
     }

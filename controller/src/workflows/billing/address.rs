@@ -13,10 +13,10 @@ use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::network::Addressing;
 
-/// Gives one of a domain's interfaces another address.
+/// Adds an address to one of a domain's interfaces.
 ///
 /// # Errors
-/// An operation holds the domain; there is no such interface or network; the address is not free.
+/// The domain is busy, the interface or network does not exist, or the address is unavailable.
 pub fn add(
     cx: &Context<'_>,
     id: &DomainId,
@@ -74,10 +74,11 @@ pub fn add(
 /// Removes an address and its reverse DNS name from a domain.
 ///
 /// # Errors
-/// An operation holds the domain; it does not have the address, or needs it.
+/// The domain is busy or does not have the address, or the address is the interface's last one from
+/// its primary network.
 pub fn remove(cx: &Context<'_>, id: &DomainId, address: &str) -> Result<Txn, Refusal> {
     let row = free_domain(cx, id)?;
-    let address = own(&row.value, address)?;
+    let address = find_address(&row.value, address)?;
     let mut domain = row.value.clone();
     for nic in domain
         .spec
@@ -99,7 +100,7 @@ pub fn remove(cx: &Context<'_>, id: &DomainId, address: &str) -> Result<Txn, Ref
                 message,
             });
         }
-        // The route of this version is that of the first address which is left.
+        // The first remaining address of this IP version determines the route.
         let first = nic.addresses.iter().find(|held| is_ipv6(held) == is_ipv6(&address));
         let other = nic.from_other_networks.iter().find(|other| Some(&other.address) == first);
         if first.is_none() || other.is_some() {
@@ -135,7 +136,7 @@ pub fn set_reverse_dns(
     host_name: &str,
 ) -> Result<(Txn, Contract), Refusal> {
     let row = known_domain(cx, id)?;
-    let address = own(&row.value, address)?;
+    let address = find_address(&row.value, address)?;
     let event = reverse_dns_event(cx, &row.value, &address, host_name);
     let mut contract = row.value.contract.clone().unwrap_or_default();
     match host_name {
@@ -173,8 +174,8 @@ fn event(
     event
 }
 
-/// The address as the domain's row spells it.
-fn own(domain: &DomainRecord, text: &str) -> Result<String, FieldError> {
+/// Finds the address among the domain's addresses, and returns its stored form.
+fn find_address(domain: &DomainRecord, text: &str) -> Result<String, FieldError> {
     let address = parse(text)?;
     let held = ip_addresses(domain).find(|held| held.parse() == Ok(address));
     held.cloned().ok_or_else(|| FieldError::new("address", text, "one of the domain's addresses"))

@@ -25,10 +25,10 @@ use crate::workflows::storage::stranded::check_disks_available;
 /// How long the guest of a suspended or terminated domain may take to shut down.
 const GRACE_MS: u64 = 30_000;
 
-/// Suspends a domain, or gives its suspension another reason.
+/// Suspends a domain, or updates the reason of its suspension.
 ///
 /// # Errors
-/// It does not exist, or is being deleted.
+/// The domain does not exist, or is being deleted.
 pub fn suspend(cx: &Context<'_>, id: &DomainId, reason: &str) -> Result<(Txn, Contract), Refusal> {
     change(cx, id, Reason::DomainSuspended, |domain| {
         let held = &mut domain.contract.get_or_insert_default().suspension;
@@ -38,10 +38,10 @@ pub fn suspend(cx: &Context<'_>, id: &DomainId, reason: &str) -> Result<(Txn, Co
     })
 }
 
-/// Ends a domain's suspension, if it has one.
+/// Lifts a domain's suspension, if any.
 ///
 /// # Errors
-/// It does not exist, or is being deleted.
+/// The domain does not exist, or is being deleted.
 pub fn unsuspend(cx: &Context<'_>, id: &DomainId) -> Result<(Txn, Contract), Refusal> {
     change(cx, id, Reason::DomainUnsuspended, |domain| {
         let held = domain.contract.as_mut().and_then(|contract| contract.suspension.take());
@@ -52,7 +52,7 @@ pub fn unsuspend(cx: &Context<'_>, id: &DomainId) -> Result<(Txn, Contract), Ref
 /// Schedules the domain's deletion in `undo_ms` at the latest.
 ///
 /// # Errors
-/// It does not exist.
+/// The domain does not exist.
 pub fn terminate(
     cx: &Context<'_>,
     id: &DomainId,
@@ -76,7 +76,7 @@ pub fn terminate(
 /// Cancels the termination of a domain.
 ///
 /// # Errors
-/// It does not exist, or is being deleted.
+/// The domain does not exist, or is being deleted.
 pub fn undo_termination(cx: &Context<'_>, id: &DomainId) -> Result<(Txn, Contract), Refusal> {
     change(cx, id, Reason::DomainTerminationUndone, |domain| {
         domain.delete_clock_ms = 0;
@@ -112,7 +112,7 @@ fn change(
     Ok((needs_version(cx, Txn::new().unchanged(row).put(&domain).put(&event))?, contract))
 }
 
-/// Gives a domain a version of a plan.
+/// Switches a domain to the given plan version.
 ///
 /// # Errors
 /// The plan's disk is smaller than the domain's, or the domain cannot be resized now.

@@ -51,11 +51,10 @@ pub fn set(
     claim(cx, txn.term_is(cx.term), (collection, id), cx.world.owner(collection, id), external_id)
 }
 
-/// Guards a transaction in which a resource of this tenant has this external id, which may be
-/// empty.
+/// Adds guards that keep a resource's external id unique within its tenant. An empty id needs none.
 ///
 /// # Errors
-/// It is no line of text, or another resource has it.
+/// The id is not a single line of text, or another resource uses it.
 pub fn claim(
     cx: &Context<'_>,
     txn: Txn,

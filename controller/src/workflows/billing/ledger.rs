@@ -41,10 +41,10 @@ const DELETED_KEPT_HOURS: i64 = 7 * 24;
 const PAGE_DOMAINS: usize = 256;
 const PAGE_RECORDS: usize = 2048;
 
-/// Books a node's batch, unless that was done before.
+/// Records a node's usage batch. Duplicate batches are ignored.
 ///
 /// # Errors
-/// As [`add`].
+/// See [`add`].
 pub fn book(
     cx: &Context<'_>,
     view: &View,
@@ -92,7 +92,7 @@ pub fn add(cx: &Context<'_>, view: &View, entries: &[UsageEntry]) -> Result<Txn,
                 *meter.of_month.get_or_insert_default() += consumed;
             }
         }
-        months.extend(living(cx.world, &meter.id).map(|domain| (domain, of_month(&meter, cx.now))));
+        months.extend(existing_domain(cx.world, &meter.id).map(|domain| (domain, of_month(&meter, cx.now))));
         txn = replace(txn, row.as_ref(), &meter);
     }
     if txn.bytes() > TXN_BYTES_ENOUGH {
@@ -106,7 +106,7 @@ pub fn add(cx: &Context<'_>, view: &View, entries: &[UsageEntry]) -> Result<Txn,
             message,
         });
     }
-    // Domains whose rows do not fit wait for their next batch.
+    // Once the transaction is full, enforcement is deferred to each domain's next batch.
     for (domain, month) in months {
         if txn.bytes() <= TXN_BYTES_ENOUGH {
             txn = traffic::enforce(cx, txn, domain, month);
@@ -129,7 +129,7 @@ pub fn close(cx: &Context<'_>, view: &View) -> Txn {
     let row = view.get::<LedgerRecord>(LEDGER_KEY);
     let mut ledger = state(view, cx.now);
     let hour = ledger.hour;
-    // A leader whose clock is ahead must not bill hours that have not come: one node has to agree.
+    // A leader whose clock is ahead must not bill future hours, so one node's clock must agree.
     let begun_seconds = (hour + i64::from(row.is_some())) * HOUR_MS / 1000;
     let agrees = |node: &NodeObservation| {
         node.reported && (node.wall_seconds == 0 || node.wall_seconds >= begun_seconds)
@@ -155,7 +155,7 @@ pub fn close(cx: &Context<'_>, view: &View) -> Txn {
         ledger.closed_up_to.clone_from(key);
     }
     if !page.records.is_empty() {
-        // It fails only without memory; the next try begins with the same page.
+        // Compression fails only when out of memory. The next attempt retries the same page.
         let Ok(records) = zstd::bulk::compress(&page.encode_to_vec(), 3) else { return Txn::new() };
         ledger.bytes += records.len() as u64;
         txn = txn.put(&LedgerPageRecord { id: page_key(hour, &keys[0]), records: records.into() });
@@ -209,7 +209,7 @@ pub fn keys_after(world: &World, view: &View, after: &str) -> Vec<String> {
     keys.into_iter().take(PAGE_DOMAINS).collect()
 }
 
-/// The records of a meter that are in no page yet.
+/// A meter's records that have not been written to a page yet.
 #[must_use]
 pub fn open(world: &World, view: &View, key: &str, now: Now) -> Vec<UsageRecord> {
     let ledger = state(view, now);
@@ -231,7 +231,7 @@ pub fn last_hours(
     let (key, first) = (key(&domain.id, &domain.uid), hour_of(now) + 1 - count);
     let mut records = open(world, view, &key, now);
     for hour in first..=hour_of(now) {
-        // The last page of that hour which does not begin behind the domain.
+        // Find the hour's last page whose first key is not greater than the domain's.
         let page = view.list_back::<LedgerPageRecord>(&page_key(hour, &format!("{key}~")), 1).pop();
         if let Some(page) = page.filter(|page| page.value.id > page_key(hour, "")) {
             records.extend(
@@ -267,7 +267,7 @@ pub fn hour_of(now: Now) -> i64 {
 /// The record that remains after the domain is deleted.
 pub(super) fn deleted(cx: &Context<'_>, domain: &DomainRecord) -> DeletedDomainRecord {
     let mut record = describe(cx.world, domain, hour_of(cx.now));
-    // A domain whose creation has failed was never provided.
+    // A domain whose creation failed was never provisioned.
     let operation = cx.world.operation(&OperationId::trusted(&domain.operation));
     if operation.is_some_and(|operation| operation.kind() == OperationKind::CreateDomain) {
         record.create_hour = i64::MAX;
@@ -318,7 +318,7 @@ struct Account<'a> {
 
 impl<'a> Account<'a> {
     fn find(world: &'a World, view: &View, key: &'a str) -> Self {
-        let domain = living(world, key);
+        let domain = existing_domain(world, key);
         let described = match domain {
             Some(row) => describe(world, &row.value, i64::MAX),
             None => view.get::<DeletedDomainRecord>(key).map(|row| row.value).unwrap_or_default(),
@@ -374,7 +374,8 @@ fn replace<T: Record>(txn: Txn, row: Option<&Versioned<T>>, record: &T) -> Txn {
     }
 }
 
-/// A space sorts before all that an id has, so keys sort as the domains' ids do.
+/// A meter's key. The space sorts before every character allowed in an id, so keys sort by domain
+/// id.
 pub(crate) fn key(id: &str, uid: &str) -> String {
     format!("{id} {uid}")
 }
@@ -387,7 +388,7 @@ fn page_key(hour: i64, key: &str) -> String {
     format!("{hour:08}/{key}")
 }
 
-fn living<'a>(world: &'a World, key: &str) -> Option<&'a Versioned<DomainRecord>> {
+fn existing_domain<'a>(world: &'a World, key: &str) -> Option<&'a Versioned<DomainRecord>> {
     let (id, uid) = split(key);
     world.domains.get(&DomainId::trusted(id)).filter(|row| row.value.uid == uid)
 }

@@ -14,16 +14,16 @@ use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
 use crate::workflows::domain::create::{NewDomain, create_domain};
 
-fn known<'a>(world: &'a World, id: &PlanId) -> Result<&'a Versioned<PlanRecord>, Refusal> {
+fn find_plan<'a>(world: &'a World, id: &PlanId) -> Result<&'a Versioned<PlanRecord>, Refusal> {
     world.sales.plans.get(id.as_str()).ok_or_else(|| Refusal::NotFound { name: id.name() })
 }
 
-/// A version as callers see it; the newest when 0.
+/// Returns a plan version in its API form. Version 0 selects the latest.
 ///
 /// # Errors
-/// There is no such plan or version.
+/// The plan or version does not exist.
 pub fn get(world: &World, id: &PlanId, version: u32) -> Result<Plan, Refusal> {
-    let record = &known(world, id)?.value;
+    let record = &find_plan(world, id)?.value;
     let plan = record.versions.iter().rfind(|plan| version == 0 || plan.version == version);
     let plan =
         plan.ok_or_else(|| Refusal::NotFound { name: format!("{} version {version}", id.name()) })?;
@@ -57,7 +57,7 @@ pub fn create_domain_on(
 /// # Errors
 /// Its id or its external id is taken, or its network does not exist.
 pub fn create(cx: &Context<'_>, id: &PlanId, given: &Plan) -> Result<(Txn, Plan), Refusal> {
-    if known(cx.world, id).is_ok() {
+    if find_plan(cx.world, id).is_ok() {
         return Err(Refusal::AlreadyExists { name: id.name() });
     }
     let record = PlanRecord { id: id.to_string(), ..PlanRecord::default() };
@@ -74,7 +74,7 @@ pub fn update(
     given: &Plan,
     etag: &str,
 ) -> Result<(Txn, Plan), Refusal> {
-    let row = known(cx.world, id)?;
+    let row = find_plan(cx.world, id)?;
     check_etag(&id.name(), etag, row.value.versions.len() as u64)?;
     if row.value.encoded_len() > TXN_BYTES_ENOUGH {
         let message = format!(
@@ -123,9 +123,9 @@ fn add_version(
 /// Deletes a plan with all its versions.
 ///
 /// # Errors
-/// It does not exist, has changed, or a domain has it.
+/// The plan does not exist or is in use, or the etag is stale.
 pub fn delete(cx: &Context<'_>, id: &PlanId, etag: &str) -> Result<Txn, Refusal> {
-    let row = known(cx.world, id)?;
+    let row = find_plan(cx.world, id)?;
     check_etag(&id.name(), etag, row.value.versions.len() as u64)?;
     if let count @ 1.. = cx.world.sales.sold_of(&id.name()) {
         let message = format!(

@@ -42,10 +42,10 @@ pub fn create(cx: &Context<'_>, id: &TenantId, given: &Tenant) -> Result<(Txn, T
     Ok((txn, present(cx.world, &record)))
 }
 
-/// Changes a tenant.
+/// Updates a tenant.
 ///
 /// # Errors
-/// It does not exist, or has changed.
+/// The tenant does not exist, or the etag is stale.
 pub fn update(
     cx: &Context<'_>,
     id: &TenantId,
@@ -62,7 +62,7 @@ pub fn update(
 /// Deletes a tenant and revokes its tokens, because the id may be reused.
 ///
 /// # Errors
-/// It does not exist, has changed, or has domains.
+/// The tenant does not exist or still has domains, or the etag is stale.
 pub fn delete(cx: &Context<'_>, view: &View, id: &TenantId, etag: &str) -> Result<Txn, Refusal> {
     let row = known_tenant(cx.world, id)?;
     check_etag(&id.name(), etag, row.value.edition)?;

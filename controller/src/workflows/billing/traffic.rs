@@ -18,7 +18,7 @@ pub fn counted(plan: Option<&Plan>, month: Consumed) -> u64 {
     month.net_out_bytes.saturating_add(if is_free { 0 } else { month.net_in_bytes })
 }
 
-/// The lower of two limits, of which 0 is none.
+/// The lower of two limits, where 0 means unlimited.
 pub(crate) fn lower_limit(a: u64, b: u64) -> u64 {
     if a == 0 || b == 0 { a.max(b) } else { a.min(b) }
 }

@@ -29,8 +29,8 @@ pub struct AttachOptions {
 /// Attaches a volume as the last disk of a running or stopped domain on the same node.
 ///
 /// # Errors
-/// There is no such volume or domain; the etag is stale, is not READY, or a domain has it; the
-/// domain is held, between two states, on another node, or has all the disks that it can have.
+/// The volume or domain does not exist; the etag is stale; the volume is not READY or is in use;
+/// the domain is busy, in a transitional state, on another node, or at its disk limit.
 pub fn attach_volume(
     cx: &Context<'_>,
     id: &VolumeId,
@@ -98,12 +98,12 @@ pub fn attach_volume(
     domain.as_str().clone_into(&mut volume.domain);
     volume.node.clear();
     volume.slot = hotplug::free_slot(cx, &owner.value);
-    // Another guest may have filled it.
+    // Another guest may have written to the volume.
     volume.blank = false;
     if runs {
         return Ok(hotplug::begin(cx, OperationKind::AttachVolume, (row, volume), owner, record));
     }
-    let mut txn = written(cx, row, &volume, owner, &record, Reason::VolumeAttached);
+    let mut txn = attachment_txn(cx, row, &volume, owner, &record, Reason::VolumeAttached);
     // An installer booted from the ISO may write to the blank disks.
     let others = cx.world.disks_of(&owner.value).map(|(_, disk)| disk);
     for disk in others.filter(|disk| how.cdrom && disk.value.blank) {
@@ -154,11 +154,11 @@ pub fn detach_volume(cx: &Context<'_>, id: &VolumeId, etag: &str) -> Result<Txn,
     volume.domain.clear();
     let holder = stranded::holder(cx, &owner.value, &row.value);
     holder.unwrap_or(&owner.value.node).clone_into(&mut volume.node);
-    let txn = written(cx, row, &volume, owner, &record, Reason::VolumeDetached);
+    let txn = attachment_txn(cx, row, &volume, owner, &record, Reason::VolumeDetached);
     Ok(if holder.is_some() { content::discard_left(cx, txn, &row.value, holder) } else { txn })
 }
 
-fn written(
+fn attachment_txn(
     cx: &Context<'_>,
     row: &Versioned<VolumeRecord>,
     volume: &VolumeRecord,

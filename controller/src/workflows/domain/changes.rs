@@ -14,7 +14,7 @@ use crate::workflows::base::time::timestamp;
 use crate::workflows::storage::content::discard;
 use crate::workflows::storage::garbage::{discard_snapshot, gone_volume};
 
-/// A domain in one pass: its row as it is, and the changes so far.
+/// A domain's stored row and the pending changes of one reconcile pass.
 pub(crate) struct DomainUpdate<'a> {
     pub(crate) cx: Context<'a>,
     /// The stored row.
@@ -22,13 +22,13 @@ pub(crate) struct DomainUpdate<'a> {
     /// The row to be written.
     pub(crate) domain: DomainRecord,
     operation_row: Option<&'a Versioned<OperationRecord>>,
-    /// The operation that holds the domain, as it will be. None when none does, or it has ended.
+    /// The updated record of the domain's operation. `None` if there is none or it has ended.
     pub(crate) operation: Option<OperationRecord>,
     ended: Option<OperationRecord>,
     removed: bool,
     /// Nodes that have to remove their copies of the domain's volumes.
     discards: BTreeSet<String>,
-    /// Volumes that are deleted while the domain stays.
+    /// Volumes to delete without deleting the domain.
     drops: Vec<&'a Versioned<VolumeRecord>>,
     /// Guards and writes of other rows.
     rows: Txn,
@@ -79,7 +79,7 @@ impl<'a> DomainUpdate<'a> {
         }
     }
 
-    /// Ends the operation that holds the domain, if any. The domain is free then.
+    /// Ends the domain's operation, if any, and unlocks the domain.
     pub(crate) fn end(&mut self, state: OperationState, error: Option<OperationError>) {
         if let Some(mut operation) = self.operation.take() {
             end(&mut operation, state, error, self.cx.now);
@@ -103,7 +103,7 @@ impl<'a> DomainUpdate<'a> {
         self.discards.extend(ends.chain([self.row.value.node.clone()]).chain(left_on));
     }
 
-    /// Has a node remove its copies of the domain's volumes: the domain is not on that node.
+    /// Schedules removal of the domain's volume copies from a node that does not own the domain.
     pub(crate) fn discard_volumes(&mut self, node: &str) {
         self.discards.insert(node.to_owned());
     }
@@ -133,8 +133,8 @@ impl<'a> DomainUpdate<'a> {
         self.operation.as_ref().is_some_and(|op| op.cancel_requested)
     }
 
-    /// Whether the volume lies in a pool that the node shares with the domain's owner. It is no
-    /// copy then, and only the owner may remove it.
+    /// Whether the volume is in a pool that the node shares with the domain's owner. Such a volume
+    /// is not a copy, and only the owner may remove it.
     fn is_shared_with_owner(&self, volume: &VolumeRecord, node: &str) -> bool {
         let owner = if self.removed { &self.row.value.node } else { &self.domain.node };
         let mut stays = self.row.value.migration.iter().flat_map(|m| &m.shared_volumes);
@@ -173,8 +173,8 @@ impl<'a> DomainUpdate<'a> {
                 }
                 txn = txn.put(&match self.removed {
                     true => gone_volume(&self.cx, node, &volume.value),
-                    // The volume lives on elsewhere, and may come back as soon as this copy is
-                    // gone.
+                    // The volume still exists elsewhere, and may migrate back once this copy is
+                    // removed.
                     false => {
                         let pool = (pool.as_str(), world.shared_uid(node, pool));
                         garbage(node, pool, &volume.value.uid, "")

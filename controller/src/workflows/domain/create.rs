@@ -39,15 +39,15 @@ pub struct NewDomain {
     pub id: DomainId,
     /// The validated specification, with defaults applied.
     pub spec: DomainSpec,
-    /// Guards the addresses of its interfaces (`workflows/network` makes it).
+    /// Guards for the interfaces' addresses, built by `workflows/network`.
     pub addresses: Txn,
-    /// The only node that may take it; any node when None.
+    /// Restricts placement to this node.
     pub only: Option<NodeId>,
-    /// It is not started.
+    /// Do not start the domain.
     pub leave_stopped: bool,
     /// How nodes are ranked.
     pub strategy: Strategy,
-    /// The billing system's own id of it, or empty.
+    /// The domain's id in the billing system, or empty.
     pub external_id: String,
     /// The contract, if the domain was ordered with a plan.
     pub contract: Option<Contract>,
@@ -95,7 +95,7 @@ pub fn create_domain(cx: &Context<'_>, new: &NewDomain) -> Result<AcceptedOperat
         place(&view, needs, &options).map_err(|no_room| Refusal::NoRoom { needs, no_room })?;
     let node = known_node(cx, &decision.node)?;
     if let Some(chosen) = view.nodes.get(&decision.node) {
-        name_pools(&mut volumes, &mut spec.disks, chosen);
+        resolve_pools(&mut volumes, &mut spec.disks, chosen);
     }
 
     let wait_ms = if volumes.is_empty() { START_WAIT_MS } else { FILL_WAIT_MS };
@@ -200,10 +200,10 @@ pub(super) fn fill_first_disk(id: &DomainId) -> String {
     )
 }
 
-/// The rows of a new domain's volumes. Their pools are as they were asked for: empty for any.
+/// Builds the records of a new domain's volumes. The pool is empty if none was requested.
 ///
 /// # Errors
-/// An image does not exist or does not fit the size; a volume's name is taken.
+/// An image does not exist or does not fit its disk, or a volume name is taken.
 fn new_volumes(
     cx: &Context<'_>,
     domain: &DomainId,
@@ -247,8 +247,8 @@ fn pool_needs(volumes: &[VolumeRecord]) -> PoolNeeds {
     needs
 }
 
-/// Names the pools of disks that asked for none, now that the node is known.
-fn name_pools(volumes: &mut [VolumeRecord], disks: &mut [Disk], node: &NodeView) {
+/// Resolves unspecified pools once the node has been chosen.
+fn resolve_pools(volumes: &mut [VolumeRecord], disks: &mut [Disk], node: &NodeView) {
     for (volume, disk) in volumes.iter_mut().zip(disks) {
         volume.pool = node.pool_id(&volume.pool).unwrap_or_default();
         disk.volume = format!("volumes/{}", volume.id);

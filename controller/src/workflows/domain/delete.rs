@@ -14,10 +14,10 @@ use crate::workflows::base::refusal::Refusal;
 /// How long the operation waits for the node.
 const DELETE_WAIT_MS: i64 = 5 * 60_000;
 
-/// Deletes a domain. One that runs is only deleted with `force`.
+/// Deletes a domain. A running domain requires `force`.
 ///
 /// # Errors
-/// It does not exist, another operation holds it, the etag is stale, or it runs.
+/// The domain does not exist, is busy or is running, or the etag is stale.
 pub fn delete_domain(
     cx: &Context<'_>,
     id: &DomainId,
@@ -37,8 +37,8 @@ pub fn delete_domain(
     Ok(hold(cx, Txn::new(), row, domain, operation))
 }
 
-/// Succeeds with the removal of the row. Past its deadline the domain is still removed, when its
-/// node answers again.
+/// Succeeds when the row is removed. After a timeout, the domain is still removed once its node
+/// reconnects.
 pub(crate) fn step(update: &mut DomainUpdate<'_>, removed: bool) {
     if removed {
         update.end(OperationState::Succeeded, None);

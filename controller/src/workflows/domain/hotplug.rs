@@ -17,7 +17,7 @@ use crate::workflows::base::operation::{error, hold, new_operation, resource_is_
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::storage::content::not_saved;
 
-/// PCI slots for disks; the machine's own devices lie below, the seed above.
+/// PCI slots for disks. Built-in devices use lower slots, and the seed disk a higher one.
 const SLOTS: std::ops::RangeInclusive<u32> = 16..=30;
 /// The seed disk's slot.
 pub(super) const SEED_SLOT: u32 = 31;
@@ -29,8 +29,8 @@ pub(super) fn slot_at(index: usize) -> u32 {
     SLOTS.clone().nth(index).unwrap_or(0)
 }
 
-/// A free slot for another disk of the domain: behind the others, so that the guest finds it last,
-/// or else one from which a disk was detached.
+/// Finds a free disk slot. Prefers one after all used slots, so that the guest enumerates the disk
+/// last; otherwise reuses a vacated slot.
 pub(super) fn free_slot(cx: &Context<'_>, domain: &DomainRecord) -> u32 {
     let taken: Vec<u32> = cx.world.volumes_of(domain).map(|row| row.value.slot).collect();
     let last = taken.iter().copied().max().unwrap_or(0);
@@ -38,11 +38,10 @@ pub(super) fn free_slot(cx: &Context<'_>, domain: &DomainRecord) -> u32 {
     behind.chain(SLOTS).find(|slot| !taken.contains(slot)).unwrap_or(0)
 }
 
-/// A domain to which disks may be attached, or from which they may be detached; and whether it
-/// runs.
+/// Looks up a domain for an attach or detach, and returns whether it is running.
 ///
 /// # Errors
-/// It does not exist, another operation holds it, it is saved, or it is starting or stopping.
+/// The domain does not exist, or is busy, saved, starting or stopping.
 pub(super) fn owner<'a>(
     cx: &Context<'a>,
     id: &DomainId,
@@ -95,7 +94,7 @@ pub(super) fn check_detachable(
     Ok(())
 }
 
-/// Writes the goal into the rows, and begins the operation that waits for it.
+/// Writes the desired state, and begins the operation that waits for it.
 pub(super) fn begin(
     cx: &Context<'_>,
     kind: OperationKind,
@@ -176,7 +175,7 @@ fn succeed(update: &mut DomainUpdate<'_>, row: &Versioned<VolumeRecord>, attache
     update.end(OperationState::Succeeded, None);
 }
 
-/// The volume no longer belongs to the domain. It stays on the domain's node.
+/// Detaches the volume from the domain, leaving it on the domain's node.
 fn release(update: &mut DomainUpdate<'_>, row: &Versioned<VolumeRecord>) {
     let name = format!("volumes/{}", row.value.id);
     if let Some(spec) = &mut update.domain.spec {

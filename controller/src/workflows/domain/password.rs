@@ -92,8 +92,8 @@ pub(super) fn add_to_seed(
     require_version(cx, ClusterVersion::Recovery, Txn::new())
 }
 
-/// The guest agent has set a password: a rescue system or a restored disk must not get the previous
-/// one.
+/// Removes a user's old password from the seed after the guest agent has set a new one, so that a
+/// rescue system or restored disk does not receive it.
 ///
 /// # Errors
 /// The domain does not exist.

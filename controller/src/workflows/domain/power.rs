@@ -15,11 +15,10 @@ use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::error;
 use crate::workflows::base::ownership;
 
-/// Begins the state reason of a running domain with a disconnected interface.
+/// The state reason prefix of a running domain with a disconnected interface.
 const NETWORK_DOWN: &str = "network is down";
 
-/// Starts a domain whose guest does not run: under a new epoch, so that reports of earlier runs do
-/// not count for this one.
+/// Starts an inactive domain under a new epoch, so that reports of earlier runs are ignored.
 pub(crate) fn starts(cx: &Context<'_>, domain: &mut DomainRecord) {
     // A saved guest is restored with the size that it had.
     if !has_memory(domain) {
@@ -51,11 +50,11 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>) {
         return;
     }
     if update.cx.is_dead(&node) {
-        // `dead` takes it from there.
+        // Handled by the `dead` module.
         return;
     }
     if update.cx.is_lost(&node) {
-        return lose(update);
+        return mark_lost(update);
     }
     match side {
         DomainReport::Unknown => {}
@@ -64,7 +63,7 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>) {
     }
 }
 
-/// Whether both ends of a migration that was never settled have nothing of the domain.
+/// Whether the domain is absent from both nodes of an unfinished migration.
 fn nothing_left_elsewhere(update: &DomainUpdate<'_>) -> bool {
     let ends = update.domain.migration.iter().flat_map(|m| [&m.from, &m.to]);
     let (uid, revision) = (&update.domain.uid, update.row.mod_revision);
@@ -74,7 +73,7 @@ fn nothing_left_elsewhere(update: &DomainUpdate<'_>) -> bool {
     })
 }
 
-fn lose(update: &mut DomainUpdate<'_>) {
+fn mark_lost(update: &mut DomainUpdate<'_>) {
     if is_at_rest(&update.domain) {
         return;
     }
@@ -86,7 +85,7 @@ fn lose(update: &mut DomainUpdate<'_>) {
     update.set_state(DomainState::Lost, reason);
 }
 
-/// The owner's agent knows of the assignment, and has nothing of the domain yet.
+/// Handles an agent that has acknowledged the assignment but does not report the domain yet.
 fn absent(update: &mut DomainUpdate<'_>) {
     if update.domain.desired_power() == PowerState::Saved {
         save::fail_not_running(update, "the node's agent does not report the domain");
@@ -103,14 +102,14 @@ fn present(update: &mut DomainUpdate<'_>, domain: &ObservedDomain) {
     let about_this_start = domain.epoch >= update.domain.epoch;
     let knows = update.cx.observed.knows(&update.domain.node, update.row.mod_revision);
     match domain.state() {
-        ObservedState::Running | ObservedState::Paused => runs(update, domain),
+        ObservedState::Running | ObservedState::Paused => handle_running(update, domain),
         ObservedState::Starting if wanted == PowerState::Running => {
             update.set_state(DomainState::Starting, domain.state_reason.clone());
         }
         ObservedState::Starting | ObservedState::Stopping if wanted == PowerState::Stopped => {
             update.set_state(DomainState::Stopping, "");
         }
-        // An agent that does not know yet that the domain shall stop may be about to start it.
+        // An agent that has not acknowledged the stop may be about to start the domain.
         ObservedState::Stopped | ObservedState::Failed
             if wanted == PowerState::Stopped && knows =>
         {
@@ -120,10 +119,10 @@ fn present(update: &mut DomainUpdate<'_>, domain: &ObservedDomain) {
         ObservedState::Stopped | ObservedState::Failed
             if update.domain.state() == DomainState::Saved => {}
         ObservedState::Stopped | ObservedState::Failed if about_this_start => {
-            ended_by_itself(update, domain);
+            handle_unrequested_exit(update, domain);
         }
-        // The migration has failed after the hand-over: the source runs the guest on, under an
-        // epoch beyond the one that it was handed over to.
+        // The migration failed after the handover. The source resumes the guest under an epoch
+        // greater than the destination's.
         ObservedState::HandedOver if domain.epoch == update.domain.epoch && knows => {
             ownership::renew(&mut update.domain);
             let message =
@@ -135,7 +134,7 @@ fn present(update: &mut DomainUpdate<'_>, domain: &ObservedDomain) {
     }
 }
 
-fn runs(update: &mut DomainUpdate<'_>, domain: &ObservedDomain) {
+fn handle_running(update: &mut DomainUpdate<'_>, domain: &ObservedDomain) {
     update.domain.boot_id = update.cx.boot_id(&update.domain.node);
     let is_other = update.domain.firmware != domain.firmware || !domain.firmware_reason.is_empty();
     // The firmware of a rescue system does not apply to the domain's own disks.
@@ -152,7 +151,7 @@ fn runs(update: &mut DomainUpdate<'_>, domain: &ObservedDomain) {
             save::give_up(update, error(Reason::SaveFailed, domain.save_error.clone()));
         }
         PowerState::Saved => saves = true,
-        // The guest has used its saved state up, or was never saved.
+        // The saved state has been consumed, or the save never completed.
         _ if has_memory(&update.domain)
             && domain.epoch >= update.domain.epoch
             && domain.state() == ObservedState::Running =>
@@ -201,7 +200,7 @@ fn record_network_change(update: &mut DomainUpdate<'_>, error: &str) {
     }
 }
 
-/// The domain has stopped, as the operator asked.
+/// Records a requested stop.
 fn stopped(update: &mut DomainUpdate<'_>, domain: Option<&ObservedDomain>) {
     if matches!(update.domain.state(), DomainState::Stopped | DomainState::Failed) {
         return;
@@ -216,7 +215,7 @@ fn stopped(update: &mut DomainUpdate<'_>, domain: Option<&ObservedDomain>) {
 }
 
 /// Handles an unrequested VMM exit. The agent restarts the domain if its policies require it.
-fn ended_by_itself(update: &mut DomainUpdate<'_>, domain: &ObservedDomain) {
+fn handle_unrequested_exit(update: &mut DomainUpdate<'_>, domain: &ObservedDomain) {
     if matches!(update.domain.state(), DomainState::Stopped | DomainState::Failed) {
         return;
     }
@@ -235,13 +234,13 @@ fn ended_by_itself(update: &mut DomainUpdate<'_>, domain: &ObservedDomain) {
         ExitReason::Reboot if !restarts_after_reboot => {
             powered_off(update, "the guest rebooted; its policy is to stop");
         }
-        // Unless its agent knows of the new size, it may start the domain with the old one.
+        // Until the agent acknowledges the new size, it may restart the domain with the old one.
         ExitReason::Reboot if has_next_size(&update.domain) => {
             if update.cx.observed.knows(&update.domain.node, update.row.mod_revision) {
                 start_resized(update);
             }
         }
-        // Between two runs: the agent starts the domain again.
+        // The agent is about to restart the domain.
         ExitReason::Reboot => update.set_state(DomainState::Starting, why),
         _ if domain.state() == ObservedState::Stopped => {
             update.set_state(DomainState::Starting, why);
@@ -252,7 +251,7 @@ fn ended_by_itself(update: &mut DomainUpdate<'_>, domain: &ObservedDomain) {
             } else {
                 Reason::DomainFailed
             };
-            // The agent would try again under a new epoch: only the operator may ask for that.
+            // The agent would retry under a new epoch, but only the operator may request a retry.
             update.domain.set_desired_power(PowerState::Stopped);
             update.event(EventSeverity::Error, reason, why.clone());
             update.set_state(DomainState::Failed, why);
@@ -260,9 +259,9 @@ fn ended_by_itself(update: &mut DomainUpdate<'_>, domain: &ObservedDomain) {
     }
 }
 
-/// The guest has rebooted, and its VMM has ended so that the next one has the new size.
+/// Restarts the domain with its new size after the VMM has exited on a guest reboot.
 fn start_resized(update: &mut DomainUpdate<'_>) {
-    // A save was cancelled before: what it wrote is of no use to a guest that boots.
+    // A fresh boot invalidates state left by a cancelled save.
     if has_memory(&update.domain) {
         update.drop_memory();
     }
@@ -279,10 +278,10 @@ fn saved(update: &mut DomainUpdate<'_>) {
     update.set_state(DomainState::Saved, "");
 }
 
-/// The guest has ended by itself, and stays off until the operator starts it.
+/// Records a guest-initiated stop. The domain stays off until the operator starts it.
 fn powered_off(update: &mut DomainUpdate<'_>, message: &str) {
     update.domain.set_desired_power(PowerState::Stopped);
-    // Left by a cancelled save; the guest has run on since, and ended.
+    // State left by a cancelled save is stale, because the guest has run since.
     if has_memory(&update.domain) {
         update.drop_memory();
     }

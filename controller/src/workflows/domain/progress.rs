@@ -7,7 +7,7 @@ use super::changes::DomainUpdate;
 use crate::model::DomainReport;
 use crate::workflows::base::operation::error;
 
-/// Why the operation that starts the domain ends without it running; None while it may still start.
+/// The error of a failed start, or `None` while the domain may still start.
 pub(super) fn why_not_started(update: &DomainUpdate<'_>) -> Option<OperationError> {
     if update.domain.state() == DomainState::Failed {
         return Some(error(Reason::StartFailed, update.domain.state_reason.clone()));
@@ -33,7 +33,7 @@ pub(super) fn why_not_started(update: &DomainUpdate<'_>) -> Option<OperationErro
     Some(error(Reason::DeadlineExceeded, message))
 }
 
-/// Sets the operation's status message to what the domain's node does at the moment.
+/// Sets the operation's status message to the node's current activity.
 pub(super) fn report_progress(update: &mut DomainUpdate<'_>) {
     let node = update.domain.node.clone();
     let lost = if update.cx.is_lost(&node) { " (unreachable)" } else { "" };

@@ -29,18 +29,18 @@ pub struct Reinstall {
     pub image: Option<ImageId>,
     /// Use the image's content, but keep the disk's reference to its original image.
     pub keep_image: bool,
-    /// New host name, keys and user data for cloud-init, already checked. What is empty in it stays
-    /// as it was.
+    /// Validated host name, keys and user data for cloud-init. Empty fields keep their current
+    /// values.
     pub cloud_init: Option<CloudInit>,
     /// The crypt(3) hash of root's new password.
     pub root_password_hash: Option<String>,
 }
 
-/// Puts an image's content on a disk.
+/// Overwrites a disk with an image.
 ///
 /// # Errors
-/// There is no such domain, disk or image; the domain is held, or not at rest; its node is lost;
-/// the image is larger than the disk.
+/// The domain, disk or image does not exist; the domain is busy or not stopped; its node is lost;
+/// or the image is larger than the disk.
 pub fn reinstall_domain(
     cx: &Context<'_>,
     id: &DomainId,
@@ -85,7 +85,7 @@ pub fn reinstall_domain(
         password::forget_all(&mut domain);
     }
     if let Some(cloud_init) = &reinstall.cloud_init {
-        configure_anew(cx, &mut domain, cloud_init);
+        update_cloud_init(cx, &mut domain, cloud_init);
     }
     let txn = match &reinstall.root_password_hash {
         Some(hash) => password::add_to_seed(cx, &mut domain, password::ROOT, hash)?,
@@ -109,7 +109,7 @@ pub fn reinstall_domain(
 /// Updates the cloud-init data under a new instance id; an existing system would ignore it
 /// otherwise. Nothing else may change that id, because cloud-init then regenerates the SSH host
 /// keys.
-fn configure_anew(cx: &Context<'_>, domain: &mut DomainRecord, given: &CloudInit) {
+fn update_cloud_init(cx: &Context<'_>, domain: &mut DomainRecord, given: &CloudInit) {
     let CloudInit { host_name, ssh_authorized_keys, user_data } = given;
     let told = domain.spec.get_or_insert_default().cloud_init.get_or_insert_default();
     if !host_name.is_empty() {

@@ -24,8 +24,8 @@ use crate::workflows::storage::stranded::check_disks_available;
 /// Starts a domain from a rescue image.
 ///
 /// # Errors
-/// The domain or the image does not exist; another operation holds the domain, it runs, is in a
-/// rescue already, has no disks or too many; its node is lost or lacks capacity.
+/// The domain or image does not exist; the domain is busy, running, already in rescue mode, or has
+/// no disks or too many; or its node is lost or lacks capacity.
 pub fn rescue_domain(
     cx: &Context<'_>,
     id: &DomainId,
@@ -72,7 +72,7 @@ pub fn rescue_domain(
     let volume = id.rescue_volume();
     let place = (pool.as_str(), size_bytes);
     let (mut txn, _) = new_volume(cx, txn, &row.value, &volume, place, NewContent::Image(source))?;
-    // They may be filled during the rescue.
+    // The rescue system may write to blank disks.
     for (_, disk) in cx.world.disks_of(&row.value).filter(|(_, disk)| disk.value.blank) {
         txn = txn.unchanged(disk).put(&VolumeRecord { blank: false, ..disk.value.clone() });
     }
@@ -85,10 +85,10 @@ pub fn rescue_domain(
     Ok(hold(cx, txn.put(&event), row, domain, operation))
 }
 
-/// Deletes the rescue disk of a domain that does not run.
+/// Deletes the rescue disk of a stopped domain.
 ///
 /// # Errors
-/// The domain does not exist, another operation holds it, it runs, or it is in no rescue.
+/// The domain does not exist, is busy or running, or is not in rescue mode.
 pub fn end_rescue(cx: &Context<'_>, id: &DomainId) -> Result<AcceptedOperation, Refusal> {
     let row = resting(cx, id)?;
     if !is_rescued(&row.value) {

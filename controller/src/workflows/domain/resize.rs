@@ -27,7 +27,7 @@ use crate::workflows::base::placement::reserve_more;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::storage::content::{not_saved, volume_at};
 
-/// Growing a volume takes no time; its agent may be busy.
+/// The timeout for growing a volume. Growing is fast, but the agent may be busy.
 const GROW_WAIT_MS: i64 = 5 * 60_000;
 /// How long a guest may take to grow its filesystem before the operation ends without it.
 const FILESYSTEM_WAIT_MS: i64 = 60_000;
@@ -37,7 +37,7 @@ const FILESYSTEM_WAIT_MS: i64 = 60_000;
 pub struct Resize {
     /// Virtual CPUs.
     pub vcpus: u32,
-    /// Bytes.
+    /// Memory size in bytes.
     pub memory_bytes: u64,
     /// Each disk at most once.
     pub disks: Vec<DiskResize>,
@@ -46,8 +46,8 @@ pub struct Resize {
 /// Changes a domain's vCPUs, memory or disks.
 ///
 /// # Errors
-/// There is no such domain or disk; it is held, saved or between two states; a disk would shrink;
-/// its node lacks capacity.
+/// The domain or disk does not exist; the domain is busy, saved or in a transitional state; a disk
+/// would shrink; or the node lacks capacity.
 pub fn resize_domain(
     cx: &Context<'_>,
     id: &DomainId,
@@ -90,7 +90,7 @@ pub fn resize_domain(
     if grown.is_empty() {
         end(&mut operation, OperationState::Succeeded, None, cx.now);
         if resize.vcpus != 0 || resize.memory_bytes != 0 {
-            operation.status_message = when(cx, &domain);
+            operation.status_message = describe_size_change(cx, &domain);
         }
         let txn = txn.term_is(cx.term).unchanged(row).put(&domain).put(&operation);
         return Ok(AcceptedOperation { txn, operation });
@@ -99,12 +99,12 @@ pub fn resize_domain(
     Ok(hold(cx, txn, row, domain, operation))
 }
 
-/// Whether the domain runs with another size than its next VMM will have.
+/// Whether a vCPU or memory change is pending.
 pub(crate) fn has_next_size(domain: &DomainRecord) -> bool {
     domain.next_vcpus != 0 || domain.next_memory_bytes != 0
 }
 
-/// vCPUs and memory that a domain has now, as a message.
+/// Formats the domain's current vCPUs and memory.
 pub(super) fn size_of(domain: &DomainRecord) -> String {
     let spec = domain.spec.as_ref();
     let (count, bytes) = spec.map_or((0, 0), |spec| (spec.vcpus, spec.memory_bytes));
@@ -112,7 +112,7 @@ pub(super) fn size_of(domain: &DomainRecord) -> String {
 }
 
 /// Describes when the requested vCPUs and memory take effect.
-fn when(cx: &Context<'_>, domain: &DomainRecord) -> String {
+fn describe_size_change(cx: &Context<'_>, domain: &DomainRecord) -> String {
     if !has_next_size(domain) {
         return format!("now has {}", size_of(domain));
     }
@@ -210,7 +210,7 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>) {
         let has = reported.map_or(0, |reported| reported.size_bytes);
         (has < volume.value.size_bytes).then_some((volume, reported))
     });
-    let Some((volume, reported)) = waits.next() else { return filesystems(update) };
+    let Some((volume, reported)) = waits.next() else { return await_filesystems(update) };
     let name = format!("volumes/{}", volume.value.id);
     let reason = reported.map_or("", |reported| reported.state_reason.as_str());
     if !reason.is_empty() && volume.value.state() == VolumeState::Ready {
@@ -228,8 +228,8 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>) {
     update.status(format!("growing {name} on nodes/{node}{lost}"));
 }
 
-/// The volumes have grown; the filesystems on them are waited for, but not for long.
-fn filesystems(update: &mut DomainUpdate<'_>) {
+/// Waits a limited time for the filesystems on the resized volumes to grow.
+fn await_filesystems(update: &mut DomainUpdate<'_>) {
     let (cx, row) = (update.cx, update.row);
     let held = cx.world.operations.get(&OperationId::trusted(&row.value.operation));
     let start_revision = held.map_or(0, |held| held.create_revision);
@@ -254,9 +254,9 @@ fn filesystems(update: &mut DomainUpdate<'_>) {
                 format!("{has}; the guest is still growing the filesystem on it")
             }
             FilesystemGrowth::NotGrown => {
-                format!("{has}, but its filesystem has not grown: {message}; {}", by_hand(place))
+                format!("{has}, but its filesystem has not grown: {message}; {}", manual_resize_hint(place))
             }
-            FilesystemGrowth::Unspecified => format!("{has}; {}", by_hand(place)),
+            FilesystemGrowth::Unspecified => format!("{has}; {}", manual_resize_hint(place)),
         });
     }
     if waits {
@@ -268,7 +268,7 @@ fn filesystems(update: &mut DomainUpdate<'_>) {
         }
     }
     if has_next_size(&update.domain) {
-        words.push(when(&cx, &update.domain));
+        words.push(describe_size_change(&cx, &update.domain));
     }
     succeed(update, words.join("; "));
 }
@@ -285,7 +285,7 @@ fn succeed(update: &mut DomainUpdate<'_>, message: String) {
 }
 
 /// The commands that grow the filesystem on the disk with this index.
-fn by_hand(place: usize) -> String {
+fn manual_resize_hint(place: usize) -> String {
     let letter = char::from(b'a' + u8::try_from(place % 26).unwrap_or_default());
     let disk = format!("/dev/vd{letter}");
     let otherwise = match place {

@@ -36,11 +36,10 @@ use crate::workflows::storage::content::{MIB, NewContent, new_volume};
 /// Extra space for the device state and the format's headers.
 const STATE_BYTES: u64 = 64 * MIB;
 
-/// Writes a running domain's state to a volume and ends it.
+/// Saves a running domain's state to a volume and stops the domain.
 ///
 /// # Errors
-/// There is no such domain; another operation holds it, or it does not run; its node has no pool or
-/// no capacity.
+/// The domain does not exist, is busy or is not running, or its node has no pool or lacks capacity.
 pub fn save_domain(cx: &Context<'_>, id: &DomainId) -> Result<AcceptedOperation, Refusal> {
     let row = free_domain(cx, id)?;
     let domain = &row.value;
@@ -98,14 +97,14 @@ fn memory_bytes(domain: &DomainRecord) -> u64 {
     domain.spec.as_ref().map_or(0, |spec| spec.memory_bytes)
 }
 
-/// Done when the domain is SAVED; where it ended otherwise, [`fail_not_running`] has ended the
+/// Succeeds when the domain is SAVED. If the guest exits first, [`fail_not_running`] ends the
 /// operation.
 pub(crate) fn step(update: &mut DomainUpdate<'_>) {
     if update.domain.state() == DomainState::Saved {
         return update.end(OperationState::Succeeded, None);
     }
     if update.domain.desired_power() != PowerState::Saved {
-        // Its node was declared dead: it shall not run before its disks are back.
+        // The node was declared dead. The domain must stay stopped until its disks are available.
         return fail(update, error(Reason::NotRunning, update.domain.state_reason.clone()));
     }
     let node = update.domain.node.clone();
@@ -132,14 +131,14 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>) {
     });
 }
 
-/// Ends the operation; the domain shall run on. Whether its guest was saved is not known.
+/// Aborts the operation and keeps the domain running. The save may or may not have completed.
 pub(super) fn give_up(update: &mut DomainUpdate<'_>, why: OperationError) {
     update.domain.set_desired_power(PowerState::Running);
     ownership::renew(&mut update.domain);
     fail(update, why);
 }
 
-/// The guest has ended before it was saved.
+/// Fails the operation because the guest exited before it was saved.
 pub(super) fn fail_not_running(update: &mut DomainUpdate<'_>, why: &str) {
     update.domain.set_desired_power(PowerState::Running);
     update.drop_memory();

@@ -22,12 +22,10 @@ use crate::workflows::base::refusal::Refusal;
 use crate::workflows::storage::content;
 use crate::workflows::storage::stranded::check_disks_available;
 
-/// Starts a domain. With `discard_saved` it boots even if it is saved, and its saved memory is
-/// deleted.
+/// Starts a domain. With `discard_saved`, any saved state is deleted and the guest boots.
 ///
 /// # Errors
-/// It does not exist, another operation holds it, it runs, its node is lost, or there is nothing to
-/// boot.
+/// The domain does not exist, is busy or running, its node is lost, or there is nothing to boot.
 pub fn start_domain(
     cx: &Context<'_>,
     id: &DomainId,
@@ -87,7 +85,8 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>, kind: OperationKind) {
         update.event(EventSeverity::Error, Reason::DomainStartFailed, why.message.clone());
     }
     if has_memory(&update.domain) && update.domain.state() != DomainState::Failed {
-        // The guest may run already and have used its saved memory up: stopping it would lose both.
+        // The guest may already have resumed and consumed its saved state. A stop would lose that
+        // state.
         let message = format!(
             "{}; the guest will resume from its saved memory when the node's agent can start it",
             why.message

@@ -19,17 +19,17 @@ use crate::workflows::storage::content;
 /// The time allowed for a stop in addition to the grace period.
 const STOP_WAIT_MS: i64 = 60_000;
 
-/// Stops a domain. Without grace it also hurries a stop that is under way.
+/// Stops a domain. A zero grace period also forces a stop that is already in progress.
 ///
 /// # Errors
-/// It does not exist, another operation holds it, or it does not run.
+/// The domain does not exist, is busy, or is not running.
 pub fn stop_domain(
     cx: &Context<'_>,
     id: &DomainId,
     grace_ms: u64,
 ) -> Result<AcceptedOperation, Refusal> {
     if grace_ms == 0
-        && let Some(accepted) = hurry_stop(cx, known_domain(cx, id)?)
+        && let Some(accepted) = force_pending_stop(cx, known_domain(cx, id)?)
     {
         return Ok(accepted);
     }
@@ -58,7 +58,7 @@ pub fn stop_domain(
 }
 
 /// Cancels the grace period of a stop in progress; `None` if there is none.
-fn hurry_stop(cx: &Context<'_>, row: &Versioned<DomainRecord>) -> Option<AcceptedOperation> {
+fn force_pending_stop(cx: &Context<'_>, row: &Versioned<DomainRecord>) -> Option<AcceptedOperation> {
     let held = cx.world.operations.get(&OperationId::trusted(&row.value.operation))?;
     if held.value.kind() != OperationKind::StopDomain {
         return None;
@@ -89,7 +89,7 @@ pub(crate) fn limit_grace(update: &mut DomainUpdate<'_>, grace_ms: u64) {
     }
 }
 
-/// Succeeds when the domain's node reports that nothing of it runs.
+/// Succeeds when the node reports that the domain has stopped.
 pub(crate) fn step(update: &mut DomainUpdate<'_>) {
     match update.domain.state() {
         DomainState::Stopped | DomainState::Failed => {

@@ -14,7 +14,7 @@ use crate::model::{DomainRecord, is_rescued};
 use crate::store::Txn;
 use crate::workflows::storage::content::{MIB, NewContent, new_volume};
 
-/// Adds the disk of a new domain that is to boot by UEFI, unless it was given one.
+/// Adds the variables disk to a new UEFI domain, unless it already has one.
 pub(super) fn add_to(spec: &mut DomainSpec) {
     let by_uefi = spec.boot.as_ref().map(Boot::firmware) == Some(Firmware::Uefi);
     if by_uefi && !has_variables(spec) {
@@ -32,7 +32,7 @@ fn has_variables(spec: &DomainSpec) -> bool {
     spec.disks.iter().any(|disk| disk.uefi_variables)
 }
 
-/// Gives the volume to a running domain that UEFI has booted and that has none.
+/// Adds the variables volume to a running domain that booted through UEFI and has none.
 pub(super) fn keep_variables(update: &mut DomainUpdate<'_>) {
     let domain = &update.domain;
     let lacks = domain.firmware() == Firmware::Uefi
@@ -40,14 +40,14 @@ pub(super) fn keep_variables(update: &mut DomainUpdate<'_>) {
     if !lacks || !domain.operation.is_empty() || domain.migration.is_some() || is_rescued(domain) {
         return;
     }
-    let Some((disk, txn)) = added(update, domain) else { return };
+    let Some((disk, txn)) = new_variables_disk(update, domain) else { return };
     update.event(EventSeverity::Info, Reason::UefiVariablesKept, disk.volume.clone());
     update.write(|other| other.and(txn));
     update.domain.spec.get_or_insert_default().disks.push(disk);
 }
 
-/// The new disk, in the first one's pool, and the row of its volume.
-fn added(update: &DomainUpdate<'_>, domain: &DomainRecord) -> Option<(Disk, Txn)> {
+/// Builds the new disk in the first disk's pool, and the transaction that creates its volume.
+fn new_variables_disk(update: &DomainUpdate<'_>, domain: &DomainRecord) -> Option<(Disk, Txn)> {
     let (cx, spec) = (&update.cx, domain.spec.as_ref()?);
     let pool = &spec.disks.first()?.pool;
     let id = DomainId::trusted(&domain.id);

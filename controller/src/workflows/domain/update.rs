@@ -40,7 +40,7 @@ pub struct Fields {
 /// rules is not moved; its placement records the violation.
 ///
 /// # Errors
-/// It does not exist, has changed, or a controller is too old.
+/// The domain does not exist, the etag is stale, or a controller is too old.
 pub fn update_domain(
     cx: &Context<'_>,
     id: &DomainId,
@@ -83,7 +83,7 @@ pub fn update_domain(
         spec.placement.clone_from(&given.placement);
         if let Some(rules) = spec.placement.clone() {
             domain.placement =
-                Some(checked(cx, &row.value, Rules { domain: Some(id.clone()), rules }));
+                Some(evaluate_placement(cx, &row.value, Rules { domain: Some(id.clone()), rules }));
             txn = require_version(cx, ClusterVersion::ClusterManagement, txn)?;
         }
     }
@@ -136,7 +136,7 @@ fn labels(
 }
 
 /// Evaluates the rules for the current node, which is listed as rejected for each violation.
-fn checked(cx: &Context<'_>, domain: &DomainRecord, rules: Rules) -> Placement {
+fn evaluate_placement(cx: &Context<'_>, domain: &DomainRecord, rules: Rules) -> Placement {
     let mut view = cx.cluster_view().into_owned();
     cx.world.add_groups(&mut view, &rules.rules);
     let (rules, id) = (Arc::new(rules), NodeId::trusted(&domain.node));

@@ -11,12 +11,12 @@ use crate::workflows::base::context::Step;
 /// The maximum number of steps in one transaction.
 const STEPS_MAX: usize = 256;
 
-/// Steps that are committed together or not at all.
+/// Steps that are committed atomically.
 #[derive(Debug, Default)]
 pub(crate) struct StepBatch {
     steps: Vec<Step>,
     bytes: usize,
-    /// The rows that they write.
+    /// The rows written by the steps.
     written: BTreeSet<(u8, String)>,
 }
 
@@ -28,7 +28,7 @@ pub(crate) struct StepBatch {
 pub(crate) fn into_batches(steps: Vec<Step>) -> Vec<StepBatch> {
     let mut all: Vec<StepBatch> = Vec::new();
     for step in steps {
-        match all.last_mut().filter(|batch| batch.takes(&step)) {
+        match all.last_mut().filter(|batch| batch.can_add(&step)) {
             Some(batch) => batch.add(step),
             None => {
                 let mut batch = StepBatch::default();
@@ -41,7 +41,7 @@ pub(crate) fn into_batches(steps: Vec<Step>) -> Vec<StepBatch> {
 }
 
 impl StepBatch {
-    /// How many steps it has.
+    /// The number of steps.
     #[must_use]
     pub(crate) fn len(&self) -> usize {
         self.steps.len()
@@ -57,7 +57,7 @@ impl StepBatch {
         }
     }
 
-    /// All of them as one transaction.
+    /// Merges the steps into one transaction.
     pub(crate) fn txn(&self) -> Txn {
         self.steps.iter().fold(Txn::new(), |txn, step| txn.and(step.txn.clone()))
     }
@@ -74,7 +74,7 @@ impl StepBatch {
         (!self.steps.is_empty()).then_some(self)
     }
 
-    fn takes(&self, step: &Step) -> bool {
+    fn can_add(&self, step: &Step) -> bool {
         let is_written = |table: &u8, key: &String| self.written.contains(&(*table, key.clone()));
         let rests_on_them = step.txn.guards().iter().any(|guard| match guard {
             Guard::Absent { table, key }
@@ -114,10 +114,9 @@ mod tests {
         Step { subject: "s".into(), txn: txn.term_is(1) }
     }
 
-    /// Two steps of which each depends on a row that the other one writes: only one of them may
-    /// count.
+    /// If each of two steps depends on a row that the other writes, only one may commit.
     #[test]
-    fn steps_that_rest_on_each_other_are_not_joined() {
+    fn dependent_steps_are_not_batched() {
         let mut state = State::default();
         state.apply(1, &Txn::new().put(&event("a")).put(&event("b")), |_, _| {});
         let view = View::from(state.clone());
@@ -131,9 +130,9 @@ mod tests {
         assert!(matches!(ends[..], [Outcome::Committed { .. }, Outcome::Rejected { .. }]));
     }
 
-    /// Whichever of them is outdated is found by its guard, and the others are committed.
+    /// The failed guard identifies the outdated step, and the other steps are committed.
     #[test]
-    fn an_outdated_step_holds_up_no_other() {
+    fn outdated_step_does_not_block_others() {
         for outdated in 0..5 {
             let id = |n: usize| format!("{n}");
             let steps =
@@ -153,9 +152,9 @@ mod tests {
         }
     }
 
-    /// A transaction stays within what the store takes.
+    /// A batch stays within the store's transaction size limit.
     #[test]
-    fn large_steps_are_not_joined_beyond_the_bound() {
+    fn batches_respect_the_size_limit() {
         let message = "x".repeat(TXN_BYTES_ENOUGH / 3);
         let steps = (0..8).map(|n| {
             let event = EventRecord { message: message.clone(), ..event(&n.to_string()) };

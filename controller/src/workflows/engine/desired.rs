@@ -28,9 +28,10 @@ use crate::workflows::node::recovery::metadata;
 /// The complete desired state of a node.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NodeDesiredState {
-    /// In the order of the domains' ids. A VMM of a domain that is not listed is ended there.
+    /// The assigned domains, sorted by id. The `orphans` module handles domains that are not
+    /// listed.
     pub domains: Vec<Assignment>,
-    /// The domains' volumes, and those on the node that no domain has.
+    /// The domains' volumes and the node's detached volumes.
     pub volumes: Vec<WantedVolume>,
     /// Existing and requested snapshots on the node.
     pub snapshots: Vec<WantedSnapshot>,
@@ -68,7 +69,7 @@ pub fn desired(world: &World, node: &NodeId) -> NodeDesiredState {
         level.domains.extend(part.assignment);
         level.volumes.extend(part.volumes);
     }
-    let rest = rest(world, node);
+    let rest = non_domain_state(world, node);
     level.volumes.extend(rest.volumes);
     NodeDesiredState { snapshots: rest.snapshots, garbage: rest.garbage, ..level }
 }
@@ -79,9 +80,9 @@ pub fn desired(world: &World, node: &NodeId) -> NodeDesiredState {
 pub struct DesiredTracker {
     parts: BTreeMap<DomainId, (Option<Basis>, u64)>,
     digests: RandomState,
-    /// All but the domains.
+    /// The desired state other than domains.
     rest: Option<NodeDesiredState>,
-    /// The world's revision at the last look.
+    /// The store revision at the last call.
     seen: u64,
 }
 
@@ -101,7 +102,7 @@ impl DesiredTracker {
 
     /// The parts that changed since the last call; `None` if there are none.
     pub fn changes(&mut self, world: &World, node: &NodeId) -> Option<Vec<DesiredPart>> {
-        let rest = rest(world, node);
+        let rest = non_domain_state(world, node);
         let (is_first, mut parts) = (self.rest.is_none(), Vec::new());
         if self.rest.as_ref() != Some(&rest) {
             self.rest = Some(rest.clone());
@@ -115,7 +116,7 @@ impl DesiredTracker {
             for id in changed {
                 match world.concerning_id(node, id) {
                     Some(row) => parts.extend(self.derive(world, node, id, row)),
-                    None if self.parts.remove(id).is_some() => parts.push(gone(id)),
+                    None if self.parts.remove(id).is_some() => parts.push(empty_part(id)),
                     None => {}
                 }
             }
@@ -132,7 +133,7 @@ impl DesiredTracker {
             self.parts.retain(|id, _| {
                 let is_here = here.contains(id);
                 if !is_here {
-                    parts.push(gone(id));
+                    parts.push(empty_part(id));
                 }
                 is_here
             });
@@ -167,7 +168,7 @@ impl DesiredTracker {
 }
 
 /// The empty part, which removes a domain from the desired state.
-fn gone(id: &DomainId) -> DesiredPart {
+fn empty_part(id: &DomainId) -> DesiredPart {
     DesiredPart { key: id.as_str().to_owned(), ..DesiredPart::default() }
 }
 
@@ -186,9 +187,8 @@ fn basis(world: &World, row: &Versioned<DomainRecord>) -> Option<Basis> {
 }
 
 /// The desired state other than domains: detached volumes, snapshots and garbage.
-fn rest(world: &World, node: &NodeId) -> NodeDesiredState {
-    // A node that was declared dead and is back removes nothing before an administrator has
-    // readmitted it.
+fn non_domain_state(world: &World, node: &NodeId) -> NodeDesiredState {
+    // A dead node that reconnects removes nothing until an administrator readmits it.
     let takes_part = !is_dead(world, node);
     let garbage = world.garbage_on(node).map(|row| Garbage {
         pool: row.value.pool.clone(),
@@ -256,8 +256,7 @@ fn part(world: &World, node: &NodeId, domain: &DomainRecord) -> Part {
     Part { assignment: Some(assignment), volumes: volumes.collect() }
 }
 
-/// The agent from which the node copies the volumes of a domain that moves there while it is
-/// stopped.
+/// The source agent's address, if the node is the destination of the domain's cold migration.
 fn copied_from(world: &World, domain: &DomainRecord, node: &NodeId) -> Option<String> {
     let m = domain.migration.as_ref().filter(|m| m.to == node.as_str())?;
     if m.stage() != MigrationStage::ColdCopying || domain.state() == DomainState::Deleting {
@@ -287,7 +286,7 @@ fn assigned(disk: Option<&Disk>, volume: &VolumeRecord) -> AssignedDisk {
         read_only: disk.is_some_and(|disk| disk.read_only),
         limits: disk.and_then(|disk| disk.limits),
         serial: match volume.serial.as_str() {
-            // Made before volumes had serials of their own.
+            // The volume predates stored serial numbers.
             "" => serial(&volume.uid),
             held => held.to_owned(),
         },
@@ -318,8 +317,8 @@ fn owned(world: &World, node: &NodeId, volume: &VolumeRecord) -> WantedVolume {
     }
 }
 
-/// A volume of a domain that migrates to the node: a blank one, which the migration fills, or one
-/// in a shared pool, which is opened when the source has closed it.
+/// The desired volume on a live migration's destination: either a blank volume to copy into, or a
+/// shared volume that is opened after the source closes it.
 fn arriving(
     world: &World,
     node: &NodeId,
@@ -441,7 +440,7 @@ fn assign(domain: &DomainRecord, epoch: u64, role: Role, outgoing: Option<Outgoi
     }
 }
 
-/// Whether the domain's disks decide how it is booted, and have had it booted by firmware alone.
+/// Whether the boot method is auto-detected and the domain has only ever booted through firmware.
 fn stays_with_firmware(domain: &DomainRecord, spec: &DomainSpec) -> bool {
     let is_chosen = |boot: &Boot| !boot.kernel.is_empty() || boot.firmware != 0;
     !spec.boot.as_ref().is_some_and(is_chosen) && !domain.has_booted_directly && !is_rescued(domain)

@@ -21,17 +21,17 @@ use crate::workflows::base::context::{Context, RandomIds, Settings, Step};
 /// Deadlines and leases are checked this often.
 const TICK: Duration = Duration::from_millis(250);
 /// The interval at which a follower applies changes. A larger backlog would delay forwarded calls.
-const FOLLOW_PACE: Duration = Duration::from_millis(40);
-/// The least time between two passes.
-const PACE: Duration = Duration::from_millis(15);
-/// Steps are committed within this, or retried.
+const FOLLOW_INTERVAL: Duration = Duration::from_millis(40);
+/// The minimum interval between passes.
+const PASS_INTERVAL_MIN: Duration = Duration::from_millis(15);
+/// The commit timeout, after which steps are retried.
 const COMMIT_WAIT: Duration = Duration::from_secs(5);
-/// Transactions that are being committed at the same time.
+/// The maximum number of concurrent commits.
 const COMMITS_MAX: usize = 16;
 /// How often old events, operations and request ids are removed.
-const TIDY: Duration = Duration::from_secs(60);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Works whenever this member leads, until the store closes.
+/// Runs the reconcile loop whenever this member is the leader, until the store closes.
 pub async fn run(store: Store, hub: Arc<Hub>, settings: Settings) {
     let mut leadership = store.leadership();
     loop {
@@ -57,8 +57,8 @@ pub async fn run(store: Store, hub: Arc<Hub>, settings: Settings) {
     }
 }
 
-/// Keeps up with the rows and the cluster's clock until leadership changes, so that this member can
-/// begin to lead at once; false when the store has closed.
+/// Keeps the cached rows and cluster clock current until leadership changes, so that this member
+/// can take over immediately. Returns false if the store has closed.
 async fn follow(store: &Store, hub: &Hub, leadership: &mut watch::Receiver<Leadership>) -> bool {
     loop {
         match hub.cluster_snapshot(store) {
@@ -68,14 +68,13 @@ async fn follow(store: &Store, hub: &Hub, leadership: &mut watch::Receiver<Leade
         }
         tokio::select! {
             changed = leadership.changed() => return changed.is_ok(),
-            () = sleep(FOLLOW_PACE) => {}
+            () = sleep(FOLLOW_INTERVAL) => {}
         }
     }
 }
 
-/// Does long work while another thread takes over the tasks of this one, where the runtime has
-/// others.
-fn beside_the_runtime<T>(work: impl FnOnce() -> T) -> T {
+/// Runs blocking work, through `block_in_place` on a multi-threaded runtime.
+fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
         _ => work(),
@@ -94,7 +93,7 @@ struct Leader<'a> {
 }
 
 impl Leader<'_> {
-    /// Returns when this member does not lead this term any more.
+    /// Runs reconcile passes until this member is no longer the leader of this term.
     async fn work(
         &mut self,
         leadership: &mut watch::Receiver<Leadership>,
@@ -108,7 +107,7 @@ impl Leader<'_> {
         while self.still_leads(leadership) {
             changes.borrow_and_update();
             applied.borrow_and_update();
-            // Also while every pass has work: leases and deadlines do not wait for a quiet moment.
+            // Check leases and deadlines even if the loop is never idle.
             if tick.tick().now_or_never().is_some() {
                 self.hub.pass_time();
             }
@@ -125,10 +124,10 @@ impl Leader<'_> {
                 ids: &RandomIds,
             };
             let pass = (!queue.is_empty()).then(|| match queue.is_everything() {
-                true => beside_the_runtime(|| reconcile(&cx, queue.clone())),
+                true => run_blocking(|| reconcile(&cx, queue.clone())),
                 false => reconcile(&cx, queue.clone()),
             });
-            // Also while every pass has something to commit; one batch a pass until none is left.
+            // Clean up even if the loop is never idle, one batch per pass.
             let is_urgent = housekeeping::is_urgent(&picture.view);
             // While the snapshot is held, every new report has to copy the node's previous one.
             drop(picture);
@@ -138,15 +137,15 @@ impl Leader<'_> {
                 written = self.commit(pass.steps).await;
                 self.hub.put_back(if written == count { pass.rest } else { queue });
             }
-            if tidied.elapsed() >= TIDY || is_urgent {
-                // Old rows have to go as fast as new ones come.
+            if tidied.elapsed() >= CLEANUP_INTERVAL || is_urgent {
+                // Cleanup must keep up with the rate of new rows.
                 if self.tidy(&mut last_request).await {
                     continue;
                 }
                 tidied = Instant::now();
             }
             // Let changes accumulate for the next pass.
-            sleep(PACE).await;
+            sleep(PASS_INTERVAL_MIN).await;
             if written > 0 {
                 continue;
             }
@@ -171,7 +170,7 @@ impl Leader<'_> {
         written.buffer_unordered(COMMITS_MAX).fold(0, |sum, one| async move { sum + one }).await
     }
 
-    /// Commits them without those that are outdated; returns how many were written.
+    /// Commits a batch, dropping outdated steps. Returns the number of steps written.
     async fn commit_batch(&self, mut batch: StepBatch) -> usize {
         let deadline = Instant::now() + COMMIT_WAIT;
         loop {

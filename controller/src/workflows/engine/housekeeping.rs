@@ -10,25 +10,25 @@ use crate::workflows::tokens;
 
 /// The maximum number of stored events.
 pub const EVENTS_MAX: usize = 10_000;
-/// How long an operation is kept after its end, however many there are.
+/// The retention period of finished operations. Their number is not limited.
 pub const OPERATION_MS: i64 = 30 * 24 * 3_600_000;
 /// How long a request id is remembered.
 pub const REQUEST_ID_MS: i64 = 24 * 3_600_000;
 /// The number of request ids scanned per run.
-const REQUESTS_LOOKED_AT: usize = 2048;
+const REQUEST_SCAN_LIMIT: usize = 2048;
 /// The maximum number of audit log entries.
 pub const AUDIT_MAX: usize = 50_000;
-/// How long an entry of the audit is kept.
+/// The retention period of audit log entries.
 pub const AUDIT_MS: i64 = 90 * 24 * 3_600_000;
 /// The maximum number of rows per table that one transaction removes, since it delays API calls.
 pub const BATCH_MAX: usize = 256;
 
-/// Rows over the bounds.
+/// One batch of deletions of rows that exceed the retention limits.
 #[derive(Clone, Debug)]
 pub struct Cleanup {
-    /// Removes them, or the oldest of them.
+    /// Deletes the rows, oldest first.
     pub txn: Txn,
-    /// More are left for another transaction.
+    /// Whether rows remain for another batch.
     pub more: bool,
 }
 
@@ -93,8 +93,8 @@ fn events(view: &View, tidy: &mut Cleanup) {
 }
 
 fn requests(view: &View, last: &mut String, now: Now, tidy: &mut Cleanup) {
-    // Under load this runs many times a second, for events: a day's request ids can wait.
-    let limit = if is_urgent(view) { BATCH_MAX } else { REQUESTS_LOOKED_AT };
+    // Under load, events trigger cleanup many times a second, so scan fewer request ids.
+    let limit = if is_urgent(view) { BATCH_MAX } else { REQUEST_SCAN_LIMIT };
     let rows = view.list::<RequestRecord>("", last, limit);
     let mut written = 0;
     for row in &rows {
@@ -121,7 +121,7 @@ fn requests(view: &View, last: &mut String, now: Now, tidy: &mut Cleanup) {
 /// Removes expired operations in creation order, up to the first one that has not expired.
 fn operations(view: &View, history: &History, now: Now, tidy: &mut Cleanup) {
     let is_due = |row: &Versioned<OperationRecord>| {
-        // Earlier releases wrote down the deadline alone.
+        // Earlier releases stored only the deadline.
         let ended = row.value.finish_clock_ms.max(row.value.deadline_clock_ms);
         !is_active(&row.value) && now.clock_ms - ended > OPERATION_MS
     };
@@ -170,13 +170,12 @@ mod tests {
     use super::*;
     use crate::store::State;
 
-    /// Events are bounded in number. Request ids and operations are kept for their time, however
-    /// many there are.
+    /// Events are limited by count; request ids and operations only by age.
     #[test]
-    fn everything_over_the_bounds_goes_the_oldest_first() {
+    fn excess_rows_are_removed_oldest_first() {
         let mut state = State::default();
         let count = EVENTS_MAX + BATCH_MAX + 1;
-        // Older ids sort behind newer ones: it must not be the key that decides.
+        // Older ids sort after newer ones, to check that removal does not use key order.
         for n in (0..count).rev() {
             let id = format!("{n:06}");
             let request =
@@ -209,9 +208,10 @@ mod tests {
         assert_eq!(run(1_001 + OPERATION_MS), (0, 0));
     }
 
-    /// The audit is bounded in number and age, and a token that ended is listed for a while.
+    /// The audit log is limited by count and age. Invalid tokens remain listed for a retention
+    /// period.
     #[test]
-    fn old_entries_of_the_audit_and_ended_tokens_go() {
+    fn old_audit_entries_and_invalid_tokens_are_removed() {
         let mut state = State::default();
         let entry = |clock_ms: i64| AuditRecord {
             id: format!("{clock_ms:015}-{clock_ms}"),

@@ -96,7 +96,7 @@ fn drains(cx: &Context<'_>, steps: &mut Vec<Step>) -> BTreeSet<DomainId> {
         cx.world.operations.values().filter(|row| moves_many(&row.value)).collect();
     rows.sort_by_key(|row| row.mod_revision);
     let mut claimed = BTreeSet::new();
-    // Domains of a dead node come first: they run nowhere.
+    // Domains of a dead node take priority, because they are down.
     if let Some(taken) = dead::step(cx) {
         claimed = taken.claimed;
         steps.push(taken.step);
@@ -127,7 +127,7 @@ fn domain(cx: &Context<'_>, row: &Versioned<DomainRecord>) -> Option<Step> {
     update.finish()
 }
 
-/// A new leader takes over the operations of the one before, and counts that in their rows.
+/// Resumes the previous leader's operations, and increments their `resumed_count`.
 fn take_over(cx: &Context<'_>) -> Option<Step> {
     let others = cx.world.operations.values().filter(|row| row.value.term != cx.term);
     let mut txn = Txn::new().term_is(cx.term);
@@ -147,7 +147,7 @@ fn take_over(cx: &Context<'_>) -> Option<Step> {
     taken.then(|| Step { subject: "operations".into(), txn: txn.put(&clock::record(cx)) })
 }
 
-/// Whether the operation's resource is not held by it. Such an operation would never end.
+/// Whether the operation no longer holds its resource, and so would never finish.
 fn is_orphan(cx: &Context<'_>, operation: &OperationRecord) -> bool {
     if moves_many(operation) {
         return false;
@@ -167,8 +167,7 @@ fn end_orphan(cx: &Context<'_>, row: &Versioned<OperationRecord>) -> Step {
     Step { subject, txn: Txn::new().term_is(cx.term).unchanged(row).put(&operation) }
 }
 
-/// Ends the operation that holds the domain when its goal is reached, or cannot be. `removed`: the
-/// domain's row is deleted in this pass.
+/// Advances the domain's operation. `removed` is set if this pass deletes the domain's row.
 #[deny(clippy::wildcard_enum_match_arm)]
 fn step_operation(update: &mut DomainUpdate<'_>, removed: bool) {
     let Some(operation) = &update.operation else { return };

@@ -28,8 +28,7 @@ use crate::workflows::storage::garbage;
 /// The time allowed for preparation and switchover, in addition to copying.
 const MIGRATE_WAIT_MS: i64 = 60_000;
 
-/// Begins to move a domain to another node: live when it runs, by copying its volumes when it does
-/// not.
+/// Starts a migration: live if the domain is running, cold otherwise.
 ///
 /// # Errors
 /// The domain or node does not exist, the domain is busy, already on that node or cannot move now
@@ -107,7 +106,7 @@ pub(crate) struct MigrationBatch<'a> {
     pub(crate) reason: String,
 }
 
-/// The cause of a migration, which determines whether the domain remembers its node.
+/// The cause of a migration, which determines whether the domain's home node is recorded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum MoveCause {
     /// An API request or a drain.
@@ -200,7 +199,7 @@ impl<'a> MigrationBatch<'a> {
         let mut domain = row.value.clone();
         let reason = self.reason.clone();
         domain.placement = Some(Placement { reason, ..placement(&cx, &decision) });
-        self.remember(&mut domain);
+        self.record_move(&mut domain);
         let to_epoch = ownership::reserve_epoch(&mut domain);
         let stays = cx.world.stays_behind(&row.value, &row.value.node, to.as_str());
         let disk_bytes = copied.values().sum::<u64>();
@@ -249,7 +248,7 @@ impl<'a> MigrationBatch<'a> {
                 sealed.map_or_else(|who| format!("; not encrypted: {who}"), |()| String::new());
             self.log_start(row, &to, &plain);
         }
-        // Beside these an event and the destination's row, which are small.
+        // Allow 1 KiB for the event and the destination node's row.
         self.bytes += domain.encoded_len() + operation.encoded_len() + 1024;
         self.domains.push((row, domain));
         self.operations.push(operation.clone());
@@ -257,7 +256,7 @@ impl<'a> MigrationBatch<'a> {
     }
 
     /// Records the home node and the time of the move, if the cluster version allows these fields.
-    fn remember(&self, domain: &mut DomainRecord) {
+    fn record_move(&self, domain: &mut DomainRecord) {
         if self.cx.world.version() < ClusterVersion::ClusterManagement {
             return;
         }
@@ -289,7 +288,7 @@ impl<'a> MigrationBatch<'a> {
         self.domains.is_empty()
     }
 
-    /// About the size of the transaction so far.
+    /// The approximate size of the transaction so far.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -311,7 +310,7 @@ impl<'a> MigrationBatch<'a> {
     }
 }
 
-/// The fields that every migration begins with.
+/// Builds the initial fields common to live and cold migrations.
 fn new_migration(
     cx: &Context<'_>,
     row: &Versioned<DomainRecord>,

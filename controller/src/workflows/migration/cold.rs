@@ -37,7 +37,7 @@ pub(super) fn step(update: &mut DomainUpdate<'_>) {
     let Some(m) = update.domain.migration.as_deref().cloned() else { return };
     let cx = update.cx;
     if update.is_cancelled() {
-        return over(update, &m, None);
+        return abort(update, &m, None);
     }
     let why = match &update.operation {
         None => Some(resource_is_gone()),
@@ -58,7 +58,7 @@ pub(super) fn step(update: &mut DomainUpdate<'_>) {
         _ => None,
     };
     if why.is_some() {
-        return over(update, &m, why);
+        return abort(update, &m, why);
     }
     if m.stage() == MigrationStage::Clearing {
         if cx.world.removes_copies_of(&update.row.value, &NodeId::trusted(&m.to)) {
@@ -67,17 +67,17 @@ pub(super) fn step(update: &mut DomainUpdate<'_>) {
         }
         return live::enter(update, m, MigrationStage::ColdCopying);
     }
-    // Reports older than this row are about no copy of this migration.
+    // Reports older than this row do not describe this migration's copies.
     if !cx.observed.knows(&m.to, update.row.mod_revision) {
         return;
     }
     let left = remaining(update, &m);
     if let Some((volume, why)) = left.failed {
         let message = format!("nodes/{}: volumes/{volume}: {why}", m.to);
-        return over(update, &m, Some(error(Reason::DestinationFailed, message)));
+        return abort(update, &m, Some(error(Reason::DestinationFailed, message)));
     }
     if left.volumes == 0 {
-        return arrive(update, &m);
+        return complete(update, &m);
     }
     let stays = cx.world.stays_behind(&update.row.value, &m.from, &m.to);
     update.status(format!("{}{stays}", progress_message(&m, &left)));
@@ -124,8 +124,8 @@ fn progress_message(m: &Migration, left: &Remaining) -> String {
     format!("copying volumes to nodes/{}: {there} of {} done", m.to, left.of)
 }
 
-/// How far each copy is, as the destination reports it, for the API: this changes too often to be
-/// written. None when there is nothing to add.
+/// Formats the reported progress of each volume copy for the API, if there is any. Progress changes
+/// too often to be stored.
 #[must_use]
 pub fn progress<'a>(
     observed: &Observed,
@@ -141,8 +141,8 @@ pub fn progress<'a>(
     (!text.is_empty()).then_some(text)
 }
 
-/// The destination has all volumes, and becomes the owner.
-fn arrive(update: &mut DomainUpdate<'_>, m: &Migration) {
+/// Makes the destination the owner once it has all volumes.
+fn complete(update: &mut DomainUpdate<'_>, m: &Migration) {
     ownership::hand_over(&mut update.domain, &m.to, m.to_epoch);
     update.domain.boot_id = update.cx.boot_id(&m.to);
     update.domain.migration = None;
@@ -157,8 +157,8 @@ fn arrive(update: &mut DomainUpdate<'_>, m: &Migration) {
     update.end(OperationState::Succeeded, None);
 }
 
-/// Ends the migration: the domain stays on the source. Without a reason it was cancelled.
-fn over(update: &mut DomainUpdate<'_>, m: &Migration, why: Option<OperationError>) {
+/// Aborts the migration, leaving the domain on the source. `why` is `None` for a cancellation.
+fn abort(update: &mut DomainUpdate<'_>, m: &Migration, why: Option<OperationError>) {
     update.domain.migration = None;
     update.discard_volumes(&m.to);
     let what = why.as_ref().map_or("cancelled", |why| why.message.as_str());

@@ -68,22 +68,23 @@ use crate::workflows::base::time::timestamp;
 use crate::workflows::domain::changes::DomainUpdate;
 use crate::workflows::domain::snapshot;
 
-/// How long the destination has until it listens.
+/// The timeout for the destination to start listening.
 pub const PREPARE_WAIT_MS: i64 = 60_000;
 /// A destination that has been READY for this long has lost COMMIT.
 pub const COMMIT_WAIT_MS: i64 = 3_000;
-/// How long a finished migration waits for the source's last figures.
+/// How long a finished migration waits for the source's final statistics.
 pub const SETTLE_WAIT_MS: i64 = 3_000;
-/// How long after its deadline the operation waits for the source to report that it stays.
+/// How long after its deadline the operation waits for the source to confirm the cancellation.
 pub const CANCEL_WAIT_MS: i64 = 30_000;
 
 /// The source's state in this migration.
 enum SourceReport {
     /// Nothing conclusive.
     Unknown,
-    /// It has handed the guest over. `settled`: it knows that the destination runs it.
+    /// The source has handed the guest over. `settled` is set once it has confirmation that the
+    /// guest runs on the destination.
     HandedOver { settled: bool },
-    /// It keeps the guest, for this reason.
+    /// The source keeps the guest, for the given reason.
     Stays(String),
 }
 
@@ -91,15 +92,15 @@ enum SourceReport {
 enum DestinationReport {
     /// Nothing conclusive.
     Unknown,
-    /// It waits for the source at this address.
+    /// The destination is listening at this address.
     Listens(String),
-    /// It has received everything but COMMIT.
+    /// The destination has received everything except COMMIT.
     Ready,
-    /// The guest runs there, or did.
+    /// The guest is running or has run on the destination.
     Ran,
-    /// It never ran there and has ended, for this reason.
+    /// The destination exited without running the guest, for the given reason.
     Gone(String),
-    /// The node was declared dead. The guest ran there, or not.
+    /// The node was declared dead. It may or may not have run the guest.
     Dead,
 }
 
@@ -160,7 +161,7 @@ fn preparing(
             Reason::SourceLost,
             format!("nodes/{from} became unreachable before any data was sent"),
         )),
-        _ if since(update, &m) > PREPARE_WAIT_MS => {
+        _ if stage_elapsed_ms(update, &m) > PREPARE_WAIT_MS => {
             let what = match m.stage() {
                 MigrationStage::Clearing => "did not remove an earlier copy of the disks",
                 _ => "did not become ready",
@@ -201,7 +202,7 @@ fn copying(
     }
     let given_up = match &destination {
         DestinationReport::Gone(why) if update.cx.is_lost(&from) => Some(why.as_str()),
-        // A source that is only lost may have handed over.
+        // A source that is merely unreachable may have handed over.
         DestinationReport::Dead if update.cx.is_dead(&from) => Some("it was declared dead, too"),
         _ => None,
     };
@@ -247,13 +248,13 @@ fn handed_over(
     match destination {
         DestinationReport::Ran => forward(update, m, source),
         DestinationReport::Gone(why) if m.stage() == MigrationStage::Granted => {
-            start_anew(update, &m, why);
+            reboot_on_destination(update, &m, why);
         }
         DestinationReport::Gone(why) => grant_back(update, &m, why),
-        DestinationReport::Dead => died_there(update, &m),
+        DestinationReport::Dead => handle_dead_destination(update, &m),
         DestinationReport::Ready
             if m.stage() == MigrationStage::HandedOver
-                && since(update, &m) >= COMMIT_WAIT_MS
+                && stage_elapsed_ms(update, &m) >= COMMIT_WAIT_MS
                 && is_reachable(update, &m.to) =>
         {
             // The source does not resume by itself, and the destination has received everything.
@@ -280,22 +281,22 @@ fn handed_over(
 fn settling(update: &mut DomainUpdate<'_>, m: &Migration, source: &SourceReport) {
     let told =
         matches!(source, SourceReport::HandedOver { settled: true } | SourceReport::Stays(_));
-    if told || since(update, m) >= SETTLE_WAIT_MS || update.cx.is_lost(&m.from) {
-        keep_report(update, m);
+    if told || stage_elapsed_ms(update, m) >= SETTLE_WAIT_MS || update.cx.is_lost(&m.from) {
+        store_report(update, m);
         succeed(update);
     }
 }
 
-/// The guest runs at the destination, which is the owner now, even if the migration was being
+/// Makes the destination the owner because the guest has run there, even if the migration was being
 /// cancelled.
 fn forward(update: &mut DomainUpdate<'_>, m: Migration, source: &SourceReport) {
-    let epoch = runs_under(&m);
+    let epoch = destination_epoch(&m);
     ownership::hand_over(&mut update.domain, &m.to, epoch);
     update.domain.boot_id = update.cx.boot_id(&m.to);
     update.set_state(DomainState::Running, "");
     let message = format!("from nodes/{} to nodes/{}, epoch {epoch}", m.from, m.to);
     update.event(EventSeverity::Info, Reason::DomainMigrated, message);
-    keep_report(update, &m);
+    store_report(update, &m);
     if matches!(source, SourceReport::HandedOver { settled: true }) || update.cx.is_lost(&m.from) {
         succeed(update);
     } else {
@@ -315,9 +316,9 @@ fn succeed(update: &mut DomainUpdate<'_>) {
     update.end(OperationState::Succeeded, None);
 }
 
-/// The destination has ended without running the guest: the source, which waits, resumes it.
+/// Lets the paused source resume the guest after the destination exited without running it.
 fn grant_back(update: &mut DomainUpdate<'_>, m: &Migration, why: &str) {
-    // The source has stayed the owner.
+    // The source is still the owner.
     ownership::renew(&mut update.domain);
     let message = format!("nodes/{} failed after the handover ({why})", m.to);
     let failed = error(
@@ -328,12 +329,12 @@ fn grant_back(update: &mut DomainUpdate<'_>, m: &Migration, why: &str) {
     update.set_state(DomainState::Starting, format!("resuming on nodes/{}: {message}", m.from));
 }
 
-/// The destination was declared dead after the hand-over, and may have run the guest before: the
-/// domain goes with that node's others, and the source's copies of its disks stay, but nothing
-/// starts from them.
-fn died_there(update: &mut DomainUpdate<'_>, m: &Migration) {
-    ownership::hand_over(&mut update.domain, &m.to, runs_under(m));
-    keep_report(update, m);
+/// Handles a destination that was declared dead after the handover and may have run the guest. The
+/// domain is treated like that node's other domains. The source's disk copies are kept but never
+/// booted.
+fn handle_dead_destination(update: &mut DomainUpdate<'_>, m: &Migration) {
+    ownership::hand_over(&mut update.domain, &m.to, destination_epoch(m));
+    store_report(update, m);
     update.domain.migration = None;
     update.domain.left_on = vec![m.from.clone()];
     snapshot::follow_domain(update, &m.from, &m.to);
@@ -349,13 +350,13 @@ fn declared_dead(node: &str) -> OperationError {
 }
 
 /// The epoch under which the destination runs the guest.
-fn runs_under(m: &Migration) -> u64 {
+fn destination_epoch(m: &Migration) -> u64 {
     if m.granted_epoch == 0 { m.to_epoch } else { m.granted_epoch }
 }
 
-/// The destination has ended after it was granted the domain. A grant is final, so the guest boots
-/// there.
-fn start_anew(update: &mut DomainUpdate<'_>, m: &Migration, why: &str) {
+/// Handles a destination that exited after being granted the domain. A grant is final, so the guest
+/// reboots there.
+fn reboot_on_destination(update: &mut DomainUpdate<'_>, m: &Migration, why: &str) {
     ownership::hand_over(&mut update.domain, &m.to, m.granted_epoch);
     update.domain.boot_id = update.cx.boot_id(&m.to);
     update.domain.migration = None;
@@ -378,7 +379,7 @@ fn over(
     why: Option<OperationError>,
     cancelled: bool,
 ) {
-    keep_report(update, m);
+    store_report(update, m);
     update.domain.migration = None;
     update.discard_volumes(&m.to);
     let what = why.as_ref().map_or("cancelled", |why| why.message.as_str());
@@ -403,7 +404,7 @@ pub(super) fn enter(update: &mut DomainUpdate<'_>, mut m: Migration, stage: Migr
     m.set_stage(stage);
     m.stage_time = Some(timestamp(update.cx.now.wall_ms));
     m.stage_clock_ms = update.cx.clock_ms();
-    keep_report(update, &m);
+    store_report(update, &m);
     update.domain.migration = Some(Box::new(m));
 }
 
@@ -465,17 +466,16 @@ fn report_progress(update: &mut DomainUpdate<'_>) {
     }
 }
 
-/// Copies the agents' figures into the operation's row, when a stage ends. Between two stages the
-/// API takes them from the leader's memory.
-fn keep_report(update: &mut DomainUpdate<'_>, m: &Migration) {
+/// Stores the agents' statistics in the operation at the end of a stage. During a stage, the API
+/// reads them from the leader's memory.
+fn store_report(update: &mut DomainUpdate<'_>, m: &Migration) {
     let reported = figures(update.cx.observed, m, &update.domain.uid);
     let Some(operation) = &mut update.operation else { return };
     let held = operation.migration.take().unwrap_or_default();
     operation.migration = Some(merge_report(held, reported, m));
 }
 
-/// The migration's figures as its agents reported them: the source's if there are any, as the
-/// source takes part from the first stage to the last.
+/// The reported migration statistics. Prefers the source's, because it takes part in every stage.
 #[must_use]
 pub fn figures(
     observed: &crate::model::Observed,
@@ -489,7 +489,8 @@ pub fn figures(
     side(&m.from, MigrationRole::Source).or_else(|| side(&m.to, MigrationRole::Destination))
 }
 
-/// Newer figures in place of older ones, with the nodes and the phase that the controller knows.
+/// Replaces stored statistics with reported ones, and sets the nodes and phase from the migration
+/// record.
 #[must_use]
 pub fn merge_report(
     held: MigrationReport,
@@ -521,8 +522,8 @@ pub fn merge_report(
 fn source_report(update: &DomainUpdate<'_>, m: &Migration) -> SourceReport {
     let row = update.row;
     let observed = update.cx.observed;
-    // If the owner's agent reports nothing about the domain it has lost its records: that tells
-    // nothing about where the guest runs.
+    // If the owner's agent does not report the domain, it has lost its records. That is no evidence
+    // of where the guest runs.
     let side = update.cx.side(&m.from, &update.domain.uid, row.mod_revision);
     let DomainReport::Present(domain) = side else {
         // A dead source does not run the guest.
@@ -608,7 +609,7 @@ fn this_migration<'a>(
     domain.migration.as_deref().filter(|its| its.id == m.id && its.role() == role)
 }
 
-/// Whether the node's last report is recent. READY from before a silence may be outdated.
+/// Whether the node's last report is recent. An older READY report may be stale.
 fn is_reachable(update: &DomainUpdate<'_>, node: &str) -> bool {
     let seen = update.cx.observed.nodes.get(&NodeId::trusted(node));
     seen.is_some_and(|seen| {
@@ -621,7 +622,7 @@ fn removes_earlier_copies(update: &DomainUpdate<'_>, m: &Migration) -> bool {
     update.cx.world.removes_copies_of(&update.row.value, &NodeId::trusted(&m.to))
 }
 
-fn since(update: &DomainUpdate<'_>, m: &Migration) -> i64 {
+fn stage_elapsed_ms(update: &DomainUpdate<'_>, m: &Migration) -> i64 {
     update.cx.clock_ms() - m.stage_clock_ms
 }
 

@@ -32,7 +32,7 @@ pub(super) fn step(update: &mut DomainUpdate<'_>) {
     let Some(migration) = &update.domain.migration else { return };
     match migration.stage() {
         MigrationStage::ColdCopying => cold::step(update),
-        // Only a live migration has a token, with which its two VMMs know each other.
+        // Only a live migration has a token, which authenticates its two VMMs.
         MigrationStage::Clearing if migration.token.is_empty() => cold::step(update),
         _ => live::step(update),
     }

@@ -25,18 +25,18 @@ use crate::workflows::base::version_gate::require_version;
 /// How long a balance may take: it moves a bounded number of domains.
 const BALANCE_WAIT_MS: i64 = 60 * 60_000;
 /// The interval between evaluations of the policy.
-const LOOK_EVERY_MS: u64 = 10_000;
+const EVALUATION_INTERVAL_MS: u64 = 10_000;
 /// The policy is evaluated in this window at the start of each interval: a few leader ticks.
-const LOOK_MS: u64 = 600;
-/// The minimum measurement period for a reliable load figure.
+const EVALUATION_WINDOW_MS: u64 = 600;
+/// The minimum period for a reliable load measurement.
 const MEASURED_MS_MIN: u64 = 2 * 60_000;
-/// For so long after a move its source may still report the domain's load, and its destination not
-/// yet.
+/// For this long after a migration, the domain's load may still be attributed to the source instead
+/// of the destination.
 const SETTLE_MS: u64 = 30_000;
 const HOUR_MS: i64 = 3_600_000;
 
 const MOVES_PER_HOUR_DEFAULT: u32 = 6;
-const REST_DEFAULT_MS: i64 = 6 * HOUR_MS;
+const COOLDOWN_DEFAULT_MS: i64 = 6 * HOUR_MS;
 const GAIN_PERCENT_DEFAULT: u32 = 10;
 
 /// The moves that would even out the load as it is now.
@@ -79,10 +79,10 @@ fn propose(
     plan_balance(&view, &loads, options)
 }
 
-/// Begins the moves that [`propose_balance`] proposes.
+/// Starts the migrations that [`propose_balance`] proposes.
 ///
 /// # Errors
-/// A balance runs already.
+/// A balance operation is already running.
 pub fn begin_balance(
     cx: &Context<'_>,
     moves_max: usize,
@@ -138,7 +138,7 @@ pub fn set_policy(cx: &Context<'_>, policy: &ClusterPolicy, etag: &str) -> Resul
 
 /// Starts a balance operation when the policy calls for one.
 pub(crate) fn step(cx: &Context<'_>) -> Option<Step> {
-    if cx.now.mono_ms % LOOK_EVERY_MS >= LOOK_MS {
+    if cx.now.mono_ms % EVALUATION_INTERVAL_MS >= EVALUATION_WINDOW_MS {
         return None;
     }
     let cluster = &cx.world.cluster.as_ref()?.value;
@@ -158,7 +158,7 @@ pub(crate) fn step(cx: &Context<'_>) -> Option<Step> {
     if cx.world.last_move_end_ms().is_some_and(|end| end.abs_diff(cx.now.wall_ms) < SETTLE_MS) {
         return None;
     }
-    let rest_ms = policy.rest.as_ref().map_or(REST_DEFAULT_MS, |rest| rest.seconds * 1000);
+    let rest_ms = policy.rest.as_ref().map_or(COOLDOWN_DEFAULT_MS, |rest| rest.seconds * 1000);
     let rests = cx.world.domains.iter().filter(|(_, row)| {
         let moved = row.value.moved_clock_ms;
         moved != 0 && now - moved < rest_ms

@@ -49,8 +49,8 @@ pub(crate) fn admit(
             cx.world.nodes.contains_key(node) || !machines(view, node.as_str()).is_empty();
         is_known || is_restored || !(has_certificate || hello.has_domains)
     } else if hello.cluster_uid != identity.uid && identity.after_restore {
-        // Only one earlier identity is accepted. The nodes in the backup have the last word on
-        // which.
+        // Only one earlier identity is accepted. The one reported by nodes in the backup takes
+        // precedence.
         let is_in_backup = cx
             .world
             .nodes

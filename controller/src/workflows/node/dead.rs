@@ -112,7 +112,7 @@ pub(crate) fn step(cx: &Context<'_>) -> Option<MovesStep> {
         .filter(|(_, row)| row.value.state() == NodeState::Dead || row.value.readmitted);
     let mut dead = dead.map(|(id, row)| match recovery::review_dead(cx, id, row) {
         Some(step) => Some(MovesStep { step, claimed: BTreeSet::new() }),
-        None if row.value.readmitted => give_back(cx, id, row),
+        None if row.value.readmitted => return_domains(cx, id, row),
         None => take(cx, id),
     });
     dead.find_map(|step| step)
@@ -158,12 +158,12 @@ fn take(cx: &Context<'_>, node: &NodeId) -> Option<MovesStep> {
         if moves.txn.bytes() > TXN_BYTES_ENOUGH {
             break;
         }
-        take_one(cx, node, row, &mut moves);
+        reassign_domain(cx, node, row, &mut moves);
     }
     moves.finish(node)
 }
 
-fn take_one<'a>(
+fn reassign_domain<'a>(
     cx: &Context<'a>,
     node: &NodeId,
     row: &Versioned<DomainRecord>,
@@ -234,7 +234,7 @@ fn take_one<'a>(
         let rescue = cx.world.rescue_of(&row.value);
         let unsaved = cx.world.memory_of(&row.value).filter(|volume| is_filling(volume));
         let gone: Vec<&String> = rescue.iter().chain(&unsaved).map(|row| &row.value.id).collect();
-        // A rescue ends with its host, as does a saving that was under way.
+        // Rescue mode and unfinished saves do not survive the loss of the node.
         for volume in left.iter().filter(|volume| gone.contains(&&volume.value.id)) {
             txn = discard(cx, txn, node.as_str(), volume);
         }
@@ -289,8 +289,8 @@ fn is_filling(volume: &Versioned<VolumeRecord>) -> bool {
     volume.value.state() == VolumeState::Creating
 }
 
-/// Other nodes with copies of the domain's disks: of a migration that the node's death has ended,
-/// or from before one. Nothing may start from them.
+/// Other nodes with stale copies of the domain's disks, from an interrupted or earlier migration.
+/// The domain must not boot from these copies.
 fn older_copies(cx: &Context<'_>, dead: &NodeId, domain: &DomainRecord) -> Vec<NodeId> {
     let has_one = |node: &&NodeId| {
         cx.world.volumes_of(domain).any(|volume| {
@@ -302,9 +302,9 @@ fn older_copies(cx: &Context<'_>, dead: &NodeId, domain: &DomainRecord) -> Vec<N
     cx.world.nodes.keys().filter(|id| *id != dead).filter(has_one).cloned().collect()
 }
 
-/// Domains whose disks are still only on the node go back to it. When there are none left, it is a
-/// node like any other.
-fn give_back(cx: &Context<'_>, id: &NodeId, row: &Versioned<NodeRecord>) -> Option<MovesStep> {
+/// Returns domains to a readmitted node that has the only copy of their disks. Marks the node READY
+/// once none remain.
+fn return_domains(cx: &Context<'_>, id: &NodeId, row: &Versioned<NodeRecord>) -> Option<MovesStep> {
     if !is_reachable(cx, id) {
         return None;
     }

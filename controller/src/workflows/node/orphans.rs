@@ -27,17 +27,17 @@ use crate::workflows::billing::ledger;
 use crate::workflows::storage::garbage::gone_volume;
 use crate::workflows::storage::unknown_data;
 
-/// The most orphans that one event names.
+/// The maximum number of orphans named in one event.
 const NAMED_MAX: usize = 20;
 
 /// A node's unassigned domains.
 pub(crate) struct Unassigned<'a> {
-    /// The uids of those that the agent shall stop and remove.
+    /// The uids of domains that the agent must stop and remove.
     pub(crate) released: Vec<String>,
     pub(crate) orphans: Vec<&'a ObservedDomain>,
 }
 
-/// Sorts the unassigned domains in the node's last report.
+/// Classifies the unassigned domains in the node's last report as released or orphaned.
 pub(crate) fn classify<'a>(
     world: &World,
     view: &View,

@@ -29,7 +29,7 @@ use crate::workflows::domain::power::starts;
 /// The maximum number of domains named in an error.
 const NAMED_MAX: usize = 20;
 
-/// READY when the node's agent reports, LOST when it has been silent for a lease.
+/// Marks the node READY when its agent reports, and LOST when its lease expires.
 pub(crate) fn step(cx: &Context<'_>, id: &NodeId, row: &Versioned<NodeRecord>) -> Option<Step> {
     let observation = cx.observed.nodes.get(id);
     let heard = observation.map_or(0, |o| o.last_seen_ms).max(cx.leader_since_ms);
@@ -120,7 +120,7 @@ pub fn register(cx: &Context<'_>, id: &NodeId, hello: &Hello) -> Result<Option<T
         // A dead node stays dead until an administrator readmits it.
         state: if is_dead { held.state } else { NodeState::Ready.into() },
         state_reason: if is_dead { held.state_reason.clone() } else { String::new() },
-        // It may have what the backup does not know.
+        // The node may have domains that are not in the backup.
         awaited: held.awaited || row.is_none() && is_restored,
         ..held.clone()
     };
@@ -194,7 +194,7 @@ fn restart_all(cx: &Context<'_>, id: &NodeId, boot_id: &str, mut txn: Txn) -> Tx
             domain.state(),
             DomainState::Starting | DomainState::Running | DomainState::Lost
         );
-        // The migration decides about a domain that is between two nodes.
+        // Migrating domains are left to the migration workflow.
         let shall_run = domain.desired_power() == PowerState::Running;
         if !ran || !shall_run || domain.migration.is_some() {
             continue;
@@ -246,10 +246,10 @@ pub fn set_cordon(
     Ok((txn, node))
 }
 
-/// Gives a node other labels.
+/// Replaces a node's labels.
 ///
 /// # Errors
-/// It does not exist, has changed, or a controller is too old.
+/// The node does not exist, the etag is stale, or a controller is too old.
 pub fn set_labels(
     cx: &Context<'_>,
     id: &NodeId,
@@ -269,11 +269,11 @@ pub fn set_labels(
     )
 }
 
-/// Deletes a node that has nothing on it. What a dead one had is forgotten with it.
+/// Deletes an empty node. A dead node's volume and snapshot records are deleted with it.
 ///
 /// # Errors
-/// It does not exist, the etag is stale, its agent is connected, or a domain, a volume or a
-/// snapshot is on it or on its way there.
+/// The node does not exist, the etag is stale, its agent is connected, or a domain, volume or
+/// snapshot is on the node or migrating to it.
 pub fn delete_node(cx: &Context<'_>, id: &NodeId, etag: &str) -> Result<Txn, Refusal> {
     let row = known_node(cx, id)?;
     check_etag(&id.name(), etag, row.mod_revision)?;

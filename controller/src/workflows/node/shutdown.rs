@@ -21,15 +21,16 @@ use crate::workflows::domain::{save, start};
 /// The next action of a shutdown or return.
 #[derive(Debug)]
 pub enum Next {
-    /// Commit this, and ask again.
+    /// Commit this transaction, then call again.
     Commit(Txn),
-    /// Ask again later.
+    /// Call again later.
     Wait,
-    /// Nothing more.
+    /// No steps remain.
     Done,
 }
 
-/// The next step towards a policy; without one, back from the last. Migrations have `wait_ms`.
+/// The next step of a shutdown under `policy`. An unspecified policy undoes the previous shutdown.
+/// `wait_ms` is the timeout for migrations.
 ///
 /// # Errors
 /// The node does not exist.
@@ -44,7 +45,7 @@ pub fn next(
     let is_draining = !host.row.value.drain_operation.is_empty();
     Ok(match (policy, &host.row.value.shutdown) {
         (ShutdownPolicy::Unspecified, None) => Next::Done,
-        (ShutdownPolicy::Unspecified, Some(done)) => host.come_back(done),
+        (ShutdownPolicy::Unspecified, Some(done)) => host.undo_shutdown(done),
         (_, None) => host.begin(policy, wait_ms),
         (ShutdownPolicy::Save, Some(done)) => host.save(done),
         (ShutdownPolicy::Migrate, Some(_)) if is_draining => Next::Wait,
@@ -106,7 +107,7 @@ impl Host<'_> {
         }
     }
 
-    fn come_back(&self, done: &Shutdown) -> Next {
+    fn undo_shutdown(&self, done: &Shutdown) -> Next {
         let Some(seen) = self
             .cx
             .observed
@@ -159,7 +160,7 @@ impl Host<'_> {
         })
     }
 
-    /// The transaction, with a change of the node's row as that leaves it.
+    /// Applies `change` to the node's row, on top of any write to it in `txn`.
     fn commit(&self, txn: Txn, change: impl FnOnce(&mut NodeRecord)) -> Next {
         let written =
             txn.records::<NodeRecord>().filter(|node| node.id == self.row.value.id).last();

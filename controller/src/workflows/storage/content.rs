@@ -74,7 +74,7 @@ pub(crate) fn replace_content(
     if let NewContent::Image(image) | NewContent::Carrier(image) = source {
         txn = txn.present::<ImageRecord>(image.id.clone());
     }
-    // Saved memory that is on a dead node does not fit the new content.
+    // Saved memory left on a dead node is inconsistent with the new content.
     if let Some(memory) = cx.world.memory_of(domain) {
         txn = discard(cx, txn, &domain.node, memory);
         domain.memory_volume.clear();
@@ -143,7 +143,7 @@ pub(crate) fn new_volume(
     Ok((txn, volume))
 }
 
-/// Deletes a volume's row, and has `node` remove its data.
+/// Deletes a volume's row, and schedules removal of its data from `node`.
 pub(crate) fn discard(
     cx: &Context<'_>,
     txn: Txn,
@@ -155,8 +155,7 @@ pub(crate) fn discard(
     discard_left(cx, txn, &volume.value, None).put(&garbage)
 }
 
-/// Has nodes that were declared dead remove the volume's data, should they come back. The copy on
-/// `keeper` stays.
+/// Schedules removal of the volume's copies on dead nodes and of stray copies, except on `keeper`.
 pub(crate) fn discard_left(
     cx: &Context<'_>,
     txn: Txn,
@@ -181,10 +180,10 @@ pub(crate) fn discard_left(
         .fold(txn, |txn, node| txn.put(&gone_volume(cx, node, volume)))
 }
 
-/// A domain whose disks may be changed: it does not run, is not saved, and no operation holds it.
+/// Looks up a domain whose disks can be changed.
 ///
 /// # Errors
-/// It does not exist, or one of these is not so.
+/// The domain does not exist, or is running, saved or busy.
 pub(crate) fn resting<'a>(
     cx: &Context<'a>,
     id: &DomainId,

@@ -107,8 +107,8 @@ fn delegate(cx: &Context<'_>, row: &Versioned<GarbageRecord>) -> Option<Step> {
     Some(Step { subject: NodeId::trusted(&other.node).name(), txn })
 }
 
-/// Deletes the row when the node has reported without the garbage, or does not exist any more and
-/// no other node can remove it.
+/// Deletes the row once the node no longer reports the data, or the node was deleted and no other
+/// node can remove the data.
 fn removed(cx: &Context<'_>, row: &Versioned<GarbageRecord>) -> Option<Step> {
     let garbage = &row.value;
     let node = NodeId::trusted(&garbage.node);
@@ -132,8 +132,8 @@ fn removed(cx: &Context<'_>, row: &Versioned<GarbageRecord>) -> Option<Step> {
     gone.then(|| Step { subject: node.name(), txn })
 }
 
-/// Garbage rows for copies of the domain's volumes that a migration's destination still has from
-/// before, and that have no row yet.
+/// Builds any missing garbage rows for old copies of the domain's volumes on a migration's
+/// destination.
 pub(crate) fn earlier_copies(
     cx: &Context<'_>,
     domain: &DomainRecord,
@@ -151,14 +151,14 @@ pub(crate) fn earlier_copies(
     rows.filter(|row| !cx.world.garbage.contains_key(&row.id)).collect()
 }
 
-/// Deletes a snapshot's row, and has its node remove the parts.
+/// Deletes a snapshot's row, and schedules removal of its parts.
 pub(crate) fn discard_snapshot(cx: &Context<'_>, txn: Txn, row: &Versioned<SnapshotRecord>) -> Txn {
     let SnapshotRecord { id, node, parts, .. } = &row.value;
     let txn = txn.unchanged(row).delete::<SnapshotRecord>(id.clone());
     if cx.node(node).is_none() {
         return txn;
     }
-    // The agent may take a part after it has reported without it.
+    // The agent may still create a part after a report that omits it.
     let is_open = row.value.state() == SnapshotState::Creating;
     parts.iter().fold(txn, |txn, part| {
         let garbage = snapshot_garbage(node, cx.world.shared_uid(node, &part.pool), part);

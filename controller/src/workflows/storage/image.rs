@@ -78,7 +78,7 @@ impl ImageAccess {
 /// Changes an image's visibility or owner.
 ///
 /// # Errors
-/// It does not exist or has changed, or as [`ImageAccess::apply`].
+/// The image does not exist, the etag is stale, or [`ImageAccess::apply`] fails.
 pub fn update(
     cx: &Context<'_>,
     id: &ImageId,
@@ -111,10 +111,10 @@ pub(crate) fn disown(cx: &Context<'_>, txn: Txn, tenant: &TenantId) -> Txn {
     })
 }
 
-/// Checks that an image's name is free.
+/// Checks that an image name is unused.
 ///
 /// # Errors
-/// It is taken.
+/// Returns `AlreadyExists` otherwise.
 pub fn absent(cx: &Context<'_>, id: &ImageId) -> Result<(), Refusal> {
     match cx.world.images.contains_key(id.as_str()) {
         true => Err(Refusal::AlreadyExists { name: id.name() }),
@@ -122,11 +122,11 @@ pub fn absent(cx: &Context<'_>, id: &ImageId) -> Result<(), Refusal> {
     }
 }
 
-/// Makes the row of an image that `node` has imported.
+/// Registers an image that `node` has imported.
 ///
 /// # Errors
-/// The name is taken, or the node still has to remove a deleted image of the same content: it would
-/// remove this one.
+/// The name is taken, or the node has a pending removal of identical content, which would also
+/// remove this image.
 pub fn register(
     cx: &Context<'_>,
     id: &ImageId,
@@ -167,7 +167,7 @@ pub fn register(
 /// Deletes an image. All its copies become garbage, unless another image has the same content.
 ///
 /// # Errors
-/// It does not exist, or has changed.
+/// The image does not exist, or the etag is stale.
 pub fn delete(cx: &Context<'_>, id: &ImageId, given: &str) -> Result<Txn, Refusal> {
     let row = cx.world.images.get(id.as_str());
     let row = row.ok_or_else(|| Refusal::NotFound { name: id.name() })?;
@@ -195,7 +195,7 @@ pub fn delete(cx: &Context<'_>, id: &ImageId, given: &str) -> Result<Txn, Refusa
     Ok(known.fold(txn, |txn, node| txn.put(&garbage(node.as_str(), ("", ""), "", digest))))
 }
 
-/// Images whose rows do not list the nodes that report a copy.
+/// Updates each image's list of nodes from the reported copies.
 pub(crate) fn steps(cx: &Context<'_>, queue: &WorkQueue) -> Vec<Step> {
     let images = cx.world.images.iter();
     let all = |id: &String| queue.all || queue.images.contains(id);
@@ -204,8 +204,8 @@ pub(crate) fn steps(cx: &Context<'_>, queue: &WorkQueue) -> Vec<Step> {
     images.filter_map(|(id, row)| list_copies(cx, row, only(id))).collect()
 }
 
-/// Looks at the reports of `only` these nodes, or of all. A node that has not reported to this
-/// leader yet stays listed as it is.
+/// Updates an image's list of nodes from the reports of the nodes in `only`, or of all nodes. Nodes
+/// that have not reported to this leader are left unchanged.
 fn list_copies(
     cx: &Context<'_>,
     row: &Versioned<ImageRecord>,

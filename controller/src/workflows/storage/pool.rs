@@ -51,7 +51,7 @@ fn trouble(pool: &ObservedPool) -> String {
             let percent = 100.0 * pool.used_bytes as f64 / (pool.size_bytes as f64).max(1.0);
             let message =
                 format!("pool {} is {percent:.0} % full and accepts no new volumes", pool.id);
-            // It may be its metadata that fills.
+            // The pool's metadata may be filling up, rather than its data.
             if pool.state_reason.is_empty() {
                 message
             } else {

@@ -46,7 +46,7 @@ pub(super) fn keep(
         last_tenant: tenant_of(domain).to_owned(),
         domain: String::new(),
         slot: 0,
-        // The new content keeps these two.
+        // The original serial number and external id stay with the new content.
         serial: crate::model::serial(&unique),
         external_id: String::new(),
         ..volume.clone()

@@ -14,7 +14,7 @@ use crate::model::{GarbageRecord, Observed, SnapshotPart, World, garbage, snapsh
 pub(crate) struct UnknownData {
     pub(crate) uid: String,
     pub(crate) description: String,
-    /// The row that deletes it.
+    /// The garbage row that would delete the data.
     pub(crate) garbage: GarbageRecord,
 }
 
@@ -74,7 +74,7 @@ pub(crate) fn find(world: &World, observed: &Observed, node: &NodeId) -> Vec<Unk
     found
 }
 
-/// Whether all data that the node uses has a record. That of orphans has none.
+/// Whether all data in use on the node has a record. Orphans' data has none.
 fn is_settled(world: &World, observed: &Observed, node: &NodeId) -> bool {
     world.nodes.get(node).is_some_and(|row| row.value.state() == NodeState::Ready)
         && observed

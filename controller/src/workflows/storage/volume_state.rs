@@ -17,7 +17,7 @@ use crate::workflows::base::work_queue::WorkQueue;
 /// Updates volumes whose state has changed. Those of `busy` domains wait for the next pass.
 pub(crate) fn steps(cx: &Context<'_>, queue: &WorkQueue, busy: &BTreeSet<&DomainId>) -> Vec<Step> {
     let mut steps = Vec::new();
-    // The volumes of a domain that is being deleted go with its row.
+    // The volumes of a DELETING domain are removed with its row.
     let stays = |row: &Versioned<DomainRecord>| row.value.state() != DomainState::Deleting;
     let domains = queue.rows(&queue.domains, &cx.world.domains);
     let domains = domains.filter(|(id, row)| !busy.contains(id) && stays(row));

@@ -25,23 +25,23 @@ use crate::workflows::base::time::timestamp;
 pub struct NewVolume {
     /// Its id.
     pub id: VolumeId,
-    /// A pool's id; the node's first when empty.
+    /// The pool id. Empty selects the node's first pool.
     pub pool: String,
-    /// The image's size when 0.
+    /// The size, or 0 for the image's size.
     pub size_bytes: u64,
-    /// An image's name; blank when empty.
+    /// The source image's name, or empty for a blank volume.
     pub image: String,
     /// The node; by default the one with the most free space.
     pub node: Option<NodeId>,
-    /// On the node where this domain is, so that the domain can have the volume.
+    /// Places the volume on this domain's node, so that it can be attached to the domain.
     pub domain: Option<DomainId>,
 }
 
-/// Places a volume and makes its row.
+/// Places a volume on a node and creates its row.
 ///
 /// # Errors
-/// The name is taken, the image is not known or larger, no node has capacity, the node or the
-/// domain does not exist; the domain is on another node, on a lost one, or on its way.
+/// The name is taken; the image, node or domain does not exist; the image is too large; no node has
+/// capacity; or the domain is migrating or on a different or lost node.
 pub fn create_volume(cx: &Context<'_>, new: &NewVolume) -> Result<AcceptedOperation, Refusal> {
     let NewVolume { id, pool, .. } = new;
     if cx.world.volumes.contains_key(id.as_str()) {
@@ -203,7 +203,7 @@ pub(crate) fn check_unused(
     }
 }
 
-/// The volume that an operation makes, if it is such a one.
+/// The volume that the operation creates, if any.
 pub(crate) fn made_by<'a>(
     cx: &Context<'a>,
     operation: &OperationRecord,
@@ -216,10 +216,10 @@ pub(crate) fn made_by<'a>(
 pub(crate) fn steps(cx: &Context<'_>) -> Vec<Step> {
     let rows = cx.world.operations.values();
     let makes = rows.filter(|row| row.value.kind() == OperationKind::CreateVolume);
-    makes.filter_map(|row| making(cx, row)).collect()
+    makes.filter_map(|row| step_create(cx, row)).collect()
 }
 
-fn making(cx: &Context<'_>, row: &Versioned<OperationRecord>) -> Option<Step> {
+fn step_create(cx: &Context<'_>, row: &Versioned<OperationRecord>) -> Option<Step> {
     let volume = made_by(cx, &row.value)?;
     let node = &volume.value.node;
     let mut operation = row.value.clone();

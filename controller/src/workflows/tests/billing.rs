@@ -23,7 +23,7 @@ fn decide(sim: &mut SimCluster, decide: impl FnOnce(&Context<'_>, &View) -> Txn)
 }
 
 #[test]
-fn a_hosts_reboot_does_not_start_what_was_suspended_meanwhile() {
+fn node_reboot_does_not_start_a_suspended_domain() {
     let mut sim = SimCluster::with_nodes(&["a"]);
     sim.running("vm", "a");
     let id = DomainId::trusted("vm");
@@ -62,7 +62,7 @@ fn a_suspension_or_termination_cuts_the_grace_period_of_a_stop() {
 }
 
 #[test]
-fn each_domain_is_in_one_page_of_an_hour_and_old_pages_go() {
+fn each_domain_is_in_one_page_per_hour_and_old_pages_expire() {
     let mut sim = SimCluster::with_nodes(&["a"]);
     sim.raise_version();
     let mut random = StdRng::seed_from_u64(1);
@@ -103,7 +103,7 @@ fn each_domain_is_in_one_page_of_an_hour_and_old_pages_go() {
     sim.now.wall_ms += 2 * HOUR_MS;
     assert!(!decide(&mut sim, ledger::close));
     sim.observe("a", |seen| seen.wall_seconds = seconds + 3600);
-    // Half way through, too, a domain's hour is either open or in a page.
+    // Even while an hour is being closed, each domain's usage is either open or in a page.
     while decide(&mut sim, ledger::close) {
         let (world, view) = (sim.world(), sim.view());
         for (domain, entry) in domains.iter().zip(&entries) {
@@ -130,7 +130,7 @@ fn each_domain_is_in_one_page_of_an_hour_and_old_pages_go() {
 }
 
 #[test]
-fn deliveries_are_tried_with_growing_pauses_and_given_up_and_bounded() {
+fn deliveries_back_off_and_the_queue_is_bounded() {
     let (mut sim, id) = (SimCluster::new(), WebhookId::trusted("hook"));
     let row = |view: &View| -> Versioned<WebhookRecord> { webhook::known(view, &id).unwrap() };
     let counts = |sim: &SimCluster| {
@@ -138,7 +138,7 @@ fn deliveries_are_tried_with_growing_pauses_and_given_up_and_bounded() {
         assert_eq!(sim.view().count::<DeliveryRecord>(), (pending + failed) as usize);
         (pending, failed, dropped)
     };
-    // Answers how many transactions queue them.
+    // Emits events, and returns the number of transactions needed to queue them.
     let happen = |sim: &mut SimCluster, count| {
         let event = |cx: &Context<'_>| {
             cx.event(
@@ -179,13 +179,13 @@ fn deliveries_are_tried_with_growing_pauses_and_given_up_and_bounded() {
 
     // The events of a busy second are queued at once.
     assert_eq!(happen(&mut sim, 1000), 1);
-    // One revision has more of them than a transaction takes.
+    // One revision has more events than fit in a transaction.
     for _ in 0..2 {
         assert!(happen(&mut sim, webhook::DELIVERIES_MAX / 2 - 499) > 1);
     }
     assert_eq!(counts(&sim), (webhook::DELIVERIES_MAX, 0, 3));
 
-    // In a full queue, those that were given up make room first.
+    // A full queue evicts abandoned deliveries first.
     let given_up = webhook::due(&sim.view(), &row(&sim.view()).value, sim.now.clock_ms);
     let ends: Vec<_> =
         given_up.iter().take(2).map(|due| (due.id.clone(), Err(Default::default()))).collect();

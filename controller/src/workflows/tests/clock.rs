@@ -12,7 +12,7 @@ use crate::workflows::engine::housekeeping::{REQUEST_ID_MS, tidy};
 use crate::workflows::migration::PREPARE_WAIT_MS;
 
 const HOUR_MS: i64 = 3_600_000;
-/// What the creation of a domain without disks may take.
+/// The timeout for creating a domain without disks.
 const CREATE_WAIT_MS: u64 = 5 * 60_000;
 
 fn overdue() -> (OperationState, String) {
@@ -34,7 +34,7 @@ fn a_leader_whose_clock_is_hours_off_neither_ends_nor_prolongs_anything() {
 
         sim.pass_time(2_000);
         for _ in 0..2 {
-            // The second report answers the row that says what is to be removed.
+            // The second report acknowledges the deletion.
             sim.beat("a");
             sim.settle();
         }
@@ -45,7 +45,7 @@ fn a_leader_whose_clock_is_hours_off_neither_ends_nor_prolongs_anything() {
 
 /// I3: each leader's process has just started and leads for two seconds.
 #[test]
-fn an_operation_ends_however_often_leaders_start_anew() {
+fn operation_times_out_despite_leader_restarts() {
     let mut sim = SimCluster::with_nodes(&["a"]);
     let create = sim.create("vm", "a").unwrap();
     sim.settle();
@@ -63,9 +63,9 @@ fn an_operation_ends_however_often_leaders_start_anew() {
     }
 }
 
-/// A row that the release before the cluster's clock wrote, and what its leader's wall clock said.
+/// Rows from a release without the cluster clock have only wall-clock times.
 #[test]
-fn what_another_release_has_begun_waits_anew_and_ends() {
+fn legacy_operations_restart_their_timeouts() {
     let mut sim = SimCluster::with_nodes(&["a", "b"]);
     sim.running("vm", "a");
     let migrate = sim.migrate("vm", "b").unwrap();

@@ -27,7 +27,7 @@ pub(super) fn stopped() -> SimCluster {
     sim
 }
 
-/// The same, on its way to `b`.
+/// Like `stopped`, with a migration to `b` in progress.
 fn moving() -> (SimCluster, OperationRecord) {
     let mut sim = stopped();
     let operation = sim.migrate("vm", "b").unwrap();
@@ -41,19 +41,19 @@ fn at_a(sim: &mut SimCluster) {
 }
 
 #[test]
-fn its_volumes_are_copied_and_then_it_is_there() {
+fn owner_changes_after_volumes_are_copied() {
     let (mut sim, operation) = moving();
     let uid = volume(&sim).uid;
     assert_eq!(operation.state(), OperationState::Running);
     assert_eq!(sim.domain("vm").state(), DomainState::Stopped);
-    // Nothing of it but its volume is at the destination, and the source keeps all of it.
+    // The destination is assigned only the volume, and the source keeps the domain.
     assert!(sim.desired("b").is_empty());
     let coming = sim.level("b").volumes;
     assert_eq!((coming[0].uid.as_str(), coming[0].copy_from.as_str()), (uid.as_str(), "a:7401"));
     assert!(coming[0].create && coming[0].image_digest.is_empty());
     assert_eq!(sim.desired("a").len(), 1);
     assert!(!sim.level("a").volumes[0].create);
-    // Room is reserved.
+    // Capacity is reserved.
     assert_eq!(sim.world().load_of(&NodeId::trusted("b")).unwrap().pools["ssd"], 2 << 30);
     let start = sim.with(|cx| start_domain(cx, &DomainId::trusted("vm"), false).map(split));
     assert!(start.unwrap_err().to_string().contains("is in progress on domains/vm"));
@@ -67,7 +67,7 @@ fn its_volumes_are_copied_and_then_it_is_there() {
     let detail = cold::progress(&sim.observed, &m, [volume(&sim)].iter()).unwrap();
     assert_eq!(detail, "volumes/vm-0: said so");
 
-    // Another leader, who has heard nobody yet, knows all of it from the rows.
+    // A new leader without reports resumes from the rows.
     sim.term += 1;
     sim.leader_since_ms = sim.now.mono_ms;
     sim.forget_reports();
@@ -92,9 +92,9 @@ fn its_volumes_are_copied_and_then_it_is_there() {
     assert!(sim.desired("a").is_empty());
 }
 
-/// READY that was said before the destination was told counts for nothing.
+/// A READY report from before the destination's assignment is ignored.
 #[test]
-fn only_an_answer_counts() {
+fn stale_reports_are_ignored() {
     let mut sim = stopped();
     let before = sim.state.revision();
     let operation = sim.migrate("vm", "b").unwrap();
@@ -105,7 +105,7 @@ fn only_an_answer_counts() {
     assert_eq!(sim.domain("vm").node, "a");
 }
 
-/// It stays where it is, startable, and the destination's copy is garbage.
+/// Asserts that the domain can start on the source, and that the destination's copy is garbage.
 fn stays(sim: &mut SimCluster, operation: &OperationRecord, state: OperationState, reason: &str) {
     let held = sim.operation(&operation.id);
     assert_eq!(ended(&held), (state, reason.to_owned()), "{held:?}");
@@ -119,14 +119,13 @@ fn stays(sim: &mut SimCluster, operation: &OperationRecord, state: OperationStat
 }
 
 #[test]
-fn cancelled_it_stays() {
+fn cancellation_leaves_the_domain_on_the_source() {
     let (mut sim, operation) = moving();
     sim.cancel(&operation.id).unwrap();
     sim.settle();
     stays(&mut sim, &operation, OperationState::Cancelled, "CANCELLED");
 
-    // The next one is accepted at once. What the destination has of the first one is not taken for
-    // it.
+    // A second migration is accepted immediately, and does not reuse the first one's copy.
     let operation = sim.migrate("vm", "b").unwrap();
     says(&mut sim, "b", VolumeState::Ready);
     sim.report("b", vec![]);
@@ -144,7 +143,7 @@ fn cancelled_it_stays() {
 }
 
 #[test]
-fn a_copy_that_fails_is_the_end_of_it() {
+fn failed_copy_aborts_the_migration() {
     let (mut sim, operation) = moving();
     says(&mut sim, "b", VolumeState::Failed);
     sim.report("b", vec![]);
@@ -155,7 +154,7 @@ fn a_copy_that_fails_is_the_end_of_it() {
 }
 
 #[test]
-fn past_its_deadline_it_stays() {
+fn timeout_leaves_the_domain_on_the_source() {
     let mut sim = stopped();
     let (id, to) = (DomainId::trusted("vm"), NodeId::trusted("b"));
     let limits = MigrationLimits::default();
@@ -180,10 +179,10 @@ fn past_its_deadline_it_stays() {
 }
 
 #[test]
-fn a_lost_node_ends_it() {
+fn lost_node_aborts_the_migration() {
     for (lost, other, reason) in [("a", "b", "SOURCE_LOST"), ("b", "a", "DESTINATION_LOST")] {
         let (mut sim, operation) = moving();
-        // An agent's restart is no loss.
+        // An agent restart does not make the node LOST.
         sim.pass_time(10_000);
         sim.settle();
         assert_eq!(sim.operation(&operation.id).state(), OperationState::Running);
@@ -196,7 +195,7 @@ fn a_lost_node_ends_it() {
 }
 
 #[test]
-fn what_is_not_there_is_not_copied() {
+fn unready_volumes_are_not_copied() {
     let mut sim = stopped();
     let mut row = volume(&sim);
     row.set_state(VolumeState::Creating);
@@ -211,7 +210,7 @@ fn what_is_not_there_is_not_copied() {
 }
 
 #[test]
-fn a_drain_takes_it_along() {
+fn drain_migrates_stopped_domains() {
     let mut sim = stopped();
     let node = NodeId::trusted("a");
     let plan = {
@@ -221,7 +220,7 @@ fn a_drain_takes_it_along() {
     };
     assert!(plan.moves[0].reason.ends_with("cold migration, disks are copied"), "{plan:?}");
     assert!(plan.expected_time.as_secs() > 2, "{plan:?}");
-    // Where it is known what the disk takes, that counts, and not its size.
+    // The estimate uses the disk's allocated bytes, if known, instead of its size.
     let said = |allocated_bytes| ObservedVolume {
         uid: volume(&sim).uid,
         pool: "ssd".into(),

@@ -24,7 +24,7 @@ use crate::workflows::storage::image;
 
 const DIGEST: &str = "d1";
 
-/// Nodes `a` and `b` with a pool of 10 GiB each, and an image of 1 GiB that lies on `a`.
+/// Nodes `a` and `b` with a 10 GiB pool each, and a 1 GiB image on `a`.
 pub(super) fn sim() -> SimCluster {
     let mut sim = SimCluster::new();
     for name in ["a", "b"] {
@@ -67,7 +67,7 @@ pub(super) fn volume(sim: &SimCluster) -> VolumeRecord {
     sim.view().get::<VolumeRecord>("vm-0").unwrap().value
 }
 
-/// The node's agent has this to say of the volume.
+/// Sets the volume state in the node's next report.
 pub(super) fn says(sim: &mut SimCluster, node: &str, state: VolumeState) {
     let volume = volume(sim);
     let said = ObservedVolume {
@@ -114,7 +114,7 @@ fn a_volume_is_made_once() {
     sim.report("b", vec![starting]);
     sim.settle();
     assert_eq!(volume(&sim).state(), VolumeState::Ready);
-    // From now on a missing one is lost data, and is not made anew.
+    // From now on, a missing volume means data loss and is not recreated.
     assert!(!sim.level("b").volumes[0].create);
     says(&mut sim, "b", VolumeState::Failed);
     sim.report("b", vec![]);
@@ -140,7 +140,7 @@ fn deleting_the_domain_makes_its_volume_garbage_until_the_agent_says_it_is_gone(
     let listed = Garbage { pool: "ssd".into(), volume_uid: uid, ..Garbage::default() };
     assert_eq!(sim.level("a").garbage, [listed]);
 
-    // The report still has it, then it has not.
+    // The first report still lists the volume; the second does not.
     sim.report("a", vec![]);
     sim.settle();
     assert_eq!(garbage(&sim).len(), 1);
@@ -150,7 +150,7 @@ fn deleting_the_domain_makes_its_volume_garbage_until_the_agent_says_it_is_gone(
     assert!(garbage(&sim).is_empty());
 }
 
-/// Such a guest gets a volume for its variables while it runs, and it goes with the guest.
+/// The variables volume is added while the guest runs, and follows the domain.
 #[test]
 fn a_guest_that_uefi_booted_keeps_its_variables() {
     let mut sim = running();
@@ -169,7 +169,7 @@ fn a_guest_that_uefi_booted_keeps_its_variables() {
     assert_eq!(sim.events().iter().filter(|e| *e == "UEFI_VARIABLES_KEPT").count(), 1);
 }
 
-/// A domain that is to boot by UEFI has them from the beginning.
+/// A domain configured for UEFI gets its variables volume at creation.
 #[test]
 fn a_domain_for_uefi_is_made_with_its_variables() {
     let mut sim = sim();
@@ -194,7 +194,7 @@ fn a_migration_leaves_one_copy() {
     assert!(arriving[0].create && arriving[0].image_digest.is_empty(), "{arriving:?}");
     assert!(!sim.level("a").volumes[0].create);
 
-    // The destination fails: what it made is garbage, what the source has is not.
+    // The destination fails, and only its copy becomes garbage.
     let failed =
         sim.observed("vm", 2, S::Failed).migrating(&id, MigrationRole::Destination, P::Failed);
     sim.report("b", vec![failed]);
@@ -203,7 +203,7 @@ fn a_migration_leaves_one_copy() {
     assert_eq!(garbage(&sim), [format!("b/{uid}")]);
     assert!(sim.level("b").volumes.is_empty());
 
-    // A second try is accepted at once. The destination hears of it when the first copy is gone.
+    // A retry is accepted immediately, but is assigned only after the first copy is removed.
     says(&mut sim, "b", VolumeState::Ready);
     sim.report("b", vec![]);
     let id = sim.migrate("vm", "b").unwrap().id;
@@ -217,7 +217,7 @@ fn a_migration_leaves_one_copy() {
     sim.settle();
     assert!(garbage(&sim).is_empty() && sim.level("b").volumes[0].create);
 
-    // And succeeds: the source's copy is garbage, but not before the migration is settled.
+    // The retry succeeds. The source's copy becomes garbage once the migration has settled.
     says(&mut sim, "b", VolumeState::Ready);
     let listening = sim.observed("vm", 3, S::Incoming);
     let listening = listening.migrating(&id, MigrationRole::Destination, P::Listening);
@@ -238,7 +238,7 @@ fn a_migration_leaves_one_copy() {
 }
 
 #[test]
-fn pools_bound_what_is_placed() {
+fn pool_capacity_limits_placement() {
     let mut sim = sim();
     create(&mut sim, "vm", Some("a"), 8).unwrap();
     let refused = create(&mut sim, "vm2", Some("a"), 3).unwrap_err().to_string();
@@ -246,7 +246,7 @@ fn pools_bound_what_is_placed() {
     create(&mut sim, "vm2", None, 3).unwrap();
     assert_eq!(sim.domain("vm2").node, "b");
 
-    // Past its threshold it takes nothing, and that is an event, once.
+    // A pool above its threshold rejects new volumes and emits one event.
     sim.pools.insert("b".into(), vec![pool(PoolState::Filling)]);
     sim.report("b", vec![]);
     sim.settle();
@@ -272,17 +272,17 @@ fn pools_bound_what_is_placed() {
     assert!(refused.to_string().contains("at least 1073741824"), "{refused}");
 }
 
-/// Its copies go from every node that has one, from one that is away when it is back; till then the
-/// same content cannot come in there, as it would be removed.
+/// Copies are removed from all nodes, and from unreachable ones when they return. Until then,
+/// importing the same content there is rejected, because it would be removed.
 #[test]
-fn a_deleted_image_goes_from_nodes_that_are_away() {
+fn deleted_image_is_removed_when_nodes_reconnect() {
     let mut sim = sim();
     let copy = ObservedImage { digest: DIGEST.into(), pool: "hdd".into(), ..Default::default() };
     sim.images.insert("b".into(), vec![copy]);
     sim.report("a", vec![]);
     sim.report("b", vec![]);
     sim.settle();
-    // Nobody remembers what `b` has but the row.
+    // Only the row records the copy on `b`.
     sim.observed.nodes.remove_mut(&NodeId::trusted("b"));
     let id = ImageId::trusted("debian");
     sim.with(|cx| image::delete(cx, &id, "").map(|txn| (txn, ()))).unwrap();
@@ -304,7 +304,7 @@ fn a_deleted_image_goes_from_nodes_that_are_away() {
     assert!(refused.contains("nodes/b is still removing a deleted image"), "{refused}");
     import(&mut sim, "a").unwrap();
 
-    // It is back with its copy, which is listed until a report comes without it.
+    // The node returns. Its garbage row remains until a report omits the copy.
     sim.hello("b", "boot-1");
     sim.report("b", vec![]);
     sim.settle();
@@ -315,10 +315,10 @@ fn a_deleted_image_goes_from_nodes_that_are_away() {
     assert!(garbage(&sim).is_empty());
 }
 
-/// A node that was forgotten with a copy, and is known again: the copy is old, and must be neither
-/// taken for a blank volume nor kept.
+/// A deleted node registers again with a stale copy, which must be neither kept nor mistaken for a
+/// blank volume.
 #[test]
-fn a_copy_that_nobody_knows_of_is_removed() {
+fn stray_copy_is_removed() {
     let mut sim = running();
     let uid = volume(&sim).uid;
     says(&mut sim, "b", VolumeState::Ready);
@@ -339,7 +339,7 @@ fn with_blank_disk(id: &str) -> NewDomain {
     new
 }
 
-/// It is made and waits to be filled. Whatever may have written to the disk lets it start.
+/// The domain can start after any operation that may have written to the disk.
 #[test]
 fn a_domain_whose_first_disk_is_blank_is_left_stopped_until_it_is_filled() {
     let (id, image) = (DomainId::trusted("vm"), ImageId::trusted("debian"));
@@ -382,7 +382,7 @@ fn a_domain_whose_first_disk_is_blank_is_left_stopped_until_it_is_filled() {
 }
 
 #[test]
-fn the_longest_domain_has_disks_and_can_be_saved_and_rescued() {
+fn longest_domain_id_supports_disks_save_and_rescue() {
     let mut sim = sim();
     let id = "a".repeat(ID_BYTES_MAX);
     create(&mut sim, &id, Some("a"), 1).unwrap();
@@ -405,7 +405,7 @@ fn the_longest_domain_has_disks_and_can_be_saved_and_rescued() {
     assert!(sim.view().get::<VolumeRecord>(&format!("{id}-rescue")).is_some());
 }
 
-/// Its node has said nothing until long after the operation has ended.
+/// The node does not report until long after the operation has ended.
 #[test]
 fn a_domain_that_is_removed_late_has_its_event() {
     let mut sim = running();

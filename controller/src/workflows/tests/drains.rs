@@ -34,7 +34,7 @@ fn states(sim: &SimCluster, drain: &OperationRecord) -> Vec<MoveState> {
     moves(sim, drain).iter().map(PlannedMove::state).collect()
 }
 
-/// Three domains on `a`, room on `b` and `c`.
+/// Three domains on `a`, with free capacity on `b` and `c`.
 fn sim() -> SimCluster {
     let mut sim = SimCluster::with_nodes(&["a", "b", "c"]);
     let ids = ["vm1", "vm2", "vm3"];
@@ -47,7 +47,7 @@ fn sim() -> SimCluster {
     sim
 }
 
-/// The agents do what they are told, all at once; a move to `broken` fails.
+/// Makes all agents apply their desired state. Migrations to `broken` fail.
 fn agents_work(sim: &mut SimCluster, broken: Option<&str>) {
     for node in ["a", "b", "c"] {
         let mut said = Vec::new();
@@ -89,7 +89,7 @@ fn agents_work(sim: &mut SimCluster, broken: Option<&str>) {
 }
 
 #[test]
-fn a_node_is_drained_two_at_a_time_and_says_so_when_its_agent_confirms() {
+fn drain_moves_two_domains_at_a_time_and_awaits_confirmation() {
     let mut sim = sim();
     let operation = drain(&mut sim, "a").unwrap();
     assert_eq!(moves(&sim, &operation).len(), 3);
@@ -112,7 +112,7 @@ fn a_node_is_drained_two_at_a_time_and_says_so_when_its_agent_confirms() {
 }
 
 #[test]
-fn drained_is_not_said_while_something_is_left_on_the_host() {
+fn drain_waits_for_leftover_domains() {
     let mut sim = SimCluster::with_nodes(&["a", "b"]);
     let stray = drover_proto::agent::v1::ObservedDomain {
         uid: "nobody-knows".into(),
@@ -129,7 +129,7 @@ fn drained_is_not_said_while_something_is_left_on_the_host() {
     assert_eq!(sim.operation(&operation.id).state(), OperationState::Succeeded);
 }
 
-/// The plan of its drain says so, and a migration is refused for the same reason.
+/// The drain plan and a rejected migration give the same reason.
 #[test]
 fn nothing_moves_from_a_host_that_does_not_answer() {
     let mut sim = cold_migrations::stopped();
@@ -156,7 +156,7 @@ fn nothing_moves_from_a_host_that_does_not_answer() {
         }
     }
 
-    // A drain waits for the host, and goes on when it is back.
+    // The drain waits for the node, and continues when it returns.
     let operation = drain(&mut sim, "a").unwrap();
     sim.pass_time(2 * STALL_WAIT_MS.unsigned_abs());
     sim.beat("b");
@@ -167,16 +167,16 @@ fn nothing_moves_from_a_host_that_does_not_answer() {
     assert_eq!(states(&sim, &operation), [MoveState::Moving; 2]);
 }
 
-/// What comes to the node is as good as there.
+/// An incoming domain counts as being on the node.
 #[test]
-fn drained_is_not_said_while_a_domain_is_on_its_way_there() {
+fn drain_waits_for_incoming_migrations() {
     let mut sim = SimCluster::with_nodes(&["a", "b"]);
     sim.running("vm", "a");
     let migration = sim.migrate("vm", "b").unwrap();
     let operation = drain(&mut sim, "b").unwrap();
     sim.report("b", vec![]);
     sim.settle();
-    // Its agent knows the rows, and has not begun.
+    // The agent has acknowledged the migration but not started it.
     sim.report("b", vec![]);
     sim.settle();
     let held = sim.operation(&operation.id);
@@ -198,9 +198,9 @@ fn drained_is_not_said_while_a_domain_is_on_its_way_there() {
     assert_eq!(sim.node("b").drain_state(), DrainState::Drained);
 }
 
-/// What an agent said before the drain got so far, or one that is gone, confirms nothing.
+/// Neither a stale report nor a disconnected agent confirms a drain.
 #[test]
-fn only_an_agent_that_is_there_confirms() {
+fn confirmation_requires_a_current_report() {
     let mut sim = SimCluster::with_nodes(&["a", "b"]);
     let before = sim.state.revision();
     let operation = drain(&mut sim, "a").unwrap();
@@ -216,7 +216,7 @@ fn only_an_agent_that_is_there_confirms() {
     assert_eq!(sim.operation(&operation.id).state(), OperationState::Succeeded);
 }
 
-/// I3: what a drain writes about what it could not do stays small, however much that is.
+/// I3: error details stay bounded regardless of the number of blocked domains.
 #[test]
 fn a_large_drain_that_is_blocked_ends() {
     let done = blocked_drain(40, 2, 800);
@@ -270,9 +270,9 @@ fn blocked_drain(nodes: usize, name_bytes: usize, domains: usize) -> OperationRe
     done
 }
 
-/// More than one row holds is refused at once, not begun and never ended.
+/// A plan that exceeds the row size limit is rejected up front, since it could never finish.
 #[test]
-fn a_drain_that_no_row_holds_is_refused() {
+fn oversized_drain_is_rejected() {
     let mut sim = SimCluster::with_nodes(&["a"]);
     for n in 0..6_000 {
         let mut row = crate::model::DomainRecord {
@@ -287,10 +287,9 @@ fn a_drain_that_no_row_holds_is_refused() {
     assert!(matches!(refusal, Refusal::Precondition { reason: Reason::TooManyDomains, .. }));
 }
 
-/// I3: rows as large as they may be are moved a few at a time, and another drain has its turn
-/// in between.
+/// I3: domains with maximum-size rows move in small batches, interleaved with other drains.
 #[test]
-fn a_drain_of_large_rows_lets_another_one_have_its_turn() {
+fn large_drain_does_not_starve_others() {
     let mut sim = SimCluster::with_nodes(&["a", "b", "c"]);
     sim.running("vm", "b");
     let ids = sim.large(60, "a", DomainState::Stopped);
@@ -381,7 +380,7 @@ fn a_domain_that_fails_everywhere_is_left_running_and_reported() {
 }
 
 #[test]
-fn what_fits_nowhere_and_what_must_stay_is_said() {
+fn unplaceable_and_pinned_domains_are_reported() {
     let mut sim = SimCluster::with_nodes(&["a", "b"]);
     sim.running("big", "a");
     let mut stay = new_domain("stay", Some("a"));
@@ -448,7 +447,7 @@ fn a_drain_past_its_deadline_stops_nothing() {
     assert!(sim.assignment("a", "vm").is_some());
 }
 
-/// The next leader goes on where the last one was.
+/// The new leader resumes the drain.
 #[test]
 fn a_drain_survives_a_change_of_leader() {
     let mut sim = sim();

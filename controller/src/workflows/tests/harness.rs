@@ -40,7 +40,7 @@ const LARGE_BYTES: usize = 31 << 10;
 /// With more domains it takes too long to derive everything after each change.
 const FEW_DOMAINS: usize = 20;
 
-/// Names in the order in which they are asked for.
+/// Generates sequential identifiers.
 #[derive(Default)]
 pub(super) struct CountingIds(AtomicU64);
 
@@ -56,11 +56,11 @@ impl Ids for CountingIds {
 
 pub(super) struct SimCluster {
     pub(super) state: State,
-    /// The same rows, kept up with each change as a controller does.
+    /// The same rows, updated incrementally as in a controller.
     live: World,
-    /// What each node was told last.
+    /// The desired state last sent to each node.
     derived: BTreeMap<NodeId, DesiredTracker>,
-    /// What the next pass has to look at, and what the last one had.
+    /// The work queues of the next and the previous pass.
     queue: WorkQueue,
     last_queue: WorkQueue,
     pub(super) observed: Observed,
@@ -68,7 +68,7 @@ pub(super) struct SimCluster {
     pub(super) term: u64,
     pub(super) leader_since_ms: u64,
     pub(super) settings: Settings,
-    /// What each node's next report says of its pools and what is in them.
+    /// The pools and their contents for each node's next report.
     pub(super) pools: BTreeMap<String, Vec<ObservedPool>>,
     pub(super) volumes: BTreeMap<String, Vec<ObservedVolume>>,
     pub(super) images: BTreeMap<String, Vec<ObservedImage>>,
@@ -97,7 +97,7 @@ impl SimCluster {
         }
     }
 
-    /// Nodes `a`, `b` … with room for a few domains, all heard.
+    /// A cluster of connected nodes, each with capacity for a few domains.
     pub(super) fn with_nodes(names: &[&str]) -> Self {
         let mut sim = Self::new();
         for name in names {
@@ -120,7 +120,7 @@ impl SimCluster {
         self.live.clone()
     }
 
-    /// Asks something that answers with a transaction, and commits it.
+    /// Runs a workflow function and commits its transaction.
     pub(super) fn with<T>(
         &mut self,
         ask: impl FnOnce(&Context<'_>) -> Result<(Txn, T), Refusal>,
@@ -149,12 +149,12 @@ impl SimCluster {
         self.with(|cx| Ok((require_version(cx, ClusterVersion::LATEST, Txn::new())?, ()))).unwrap();
     }
 
-    /// True when the guards held.
+    /// Commits a transaction. Returns whether its guards held.
     pub(super) fn commit(&mut self, txn: &Txn) -> bool {
         matches!(self.apply(txn), Outcome::Committed { .. })
     }
 
-    /// As the leader does; true when all of them were committed.
+    /// Commits a batch as the leader does. Returns whether every step was committed.
     pub(super) fn commit_batch(&mut self, mut batch: StepBatch) -> bool {
         let count = batch.len();
         loop {
@@ -179,24 +179,23 @@ impl SimCluster {
         });
         let is_committed = matches!(outcome, Outcome::Committed { .. });
         if is_committed && !txn.is_empty() {
-            self.take_in(&ChangeSet { revision: self.state.revision(), changes });
+            self.apply_changes(&ChangeSet { revision: self.state.revision(), changes });
             self.check_version_gates(txn);
         }
         outcome
     }
 
-    /// Nodes that are told something else after a change are known to be.
-    fn take_in(&mut self, set: &ChangeSet) {
+    /// Applies a change set, and checks that each node whose desired state changed is marked dirty.
+    fn apply_changes(&mut self, set: &ChangeSet) {
         let before = self.live.clone();
         let dirty = self.live.apply(set);
         self.queue.add_row_changes(&before, set, &self.live);
         if self.live.domains.size() > FEW_DOMAINS {
             return;
         }
-        // However the rows came to be, their indexes are those of rows that are loaded.
+        // Incrementally updated indexes must equal those of a full load.
         assert_eq!(self.live.differences(&World::load(&self.view())), [""; 0]);
-        // So is the scheduler's picture of the nodes, when it is refreshed where something has
-        // changed.
+        // The same holds for the scheduler's incrementally refreshed view.
         let room = |world: &World| world.cluster_view(&self.observed, std::iter::empty());
         let mut refreshed = room(&before);
         let rows = set.changes.iter().filter(|change| change.is::<NodeRecord>());
@@ -224,7 +223,7 @@ impl SimCluster {
         }
     }
 
-    /// No transaction breaks a rule about domains' owners, whatever comes of it.
+    /// Checks that the transaction obeys the ownership rules, whether or not it commits.
     fn check_owners(&self, txn: &Txn) {
         for write in txn.writes() {
             let Write::Put { table, key, value } = write else { continue };
@@ -239,7 +238,7 @@ impl SimCluster {
         }
     }
 
-    /// Passes until nothing is left to do; every step of a pass must be committable.
+    /// Runs reconcile passes until no steps remain. Every step must commit.
     pub(super) fn settle(&mut self) {
         for _ in 0..50 {
             let steps = self.pass();
@@ -254,8 +253,7 @@ impl SimCluster {
         panic!("the workflows do not come to rest");
     }
 
-    /// One pass over what has changed since the last one. It finds what a pass over everything
-    /// finds.
+    /// Runs an incremental pass, and checks that it finds the same steps as a full scan.
     pub(super) fn pass(&mut self) -> Vec<Step> {
         let world = self.world();
         let first_id = self.ids.0.load(Ordering::Relaxed);
@@ -281,12 +279,12 @@ impl SimCluster {
         pass.steps
     }
 
-    /// A step of the last pass was not committed.
+    /// Requeues the last pass's work after a step failed to commit.
     pub(super) fn look_again(&mut self) {
         self.queue.add(self.last_queue.clone());
     }
 
-    /// Everything that the last leader knew of the agents is gone.
+    /// Discards all agent reports, as a leader change does.
     pub(super) fn forget_reports(&mut self) {
         self.observed = Observed::default();
         self.queue = WorkQueue::everything();
@@ -301,7 +299,7 @@ impl SimCluster {
         self.another_leader(0);
     }
 
-    /// Changes what is known of a node.
+    /// Modifies a node's observed state.
     pub(super) fn observe(&mut self, node: &str, change: impl FnOnce(&mut NodeObservation)) {
         let id = NodeId::trusted(node);
         let before = self.observed.nodes.get(&id).cloned().unwrap_or_default();
@@ -317,8 +315,8 @@ impl SimCluster {
         self.now.mono_ms += ms;
     }
 
-    /// Another member leads, whose wall clock is ahead of the last leader's by so much. It keeps
-    /// what the agents have said, as if they had reported at once.
+    /// Switches to a leader whose wall clock is `ahead_ms` ahead. Reports are kept, as if the
+    /// agents had reconnected immediately.
     pub(super) fn another_leader(&mut self, ahead_ms: i64) {
         self.term += 1;
         self.leader_since_ms = self.now.mono_ms;
@@ -335,7 +333,7 @@ impl SimCluster {
         self.report(name, vec![]);
     }
 
-    /// The agent says that this is all, and that it knows the rows as they are.
+    /// Sends a full report that acknowledges the current revision.
     pub(super) fn report(&mut self, node: &str, domains: Vec<ObservedDomain>) {
         let revision = self.state.revision();
         self.report_knowing(node, revision, domains);
@@ -361,7 +359,7 @@ impl SimCluster {
         self.queue.add_report_changes(&self.live, &self.observed, &id, &changes);
     }
 
-    /// A heartbeat without news.
+    /// Sends a heartbeat with no changes.
     pub(super) fn beat(&mut self, node: &str) {
         let (now_ms, revision) = (self.now.mono_ms, self.state.revision());
         self.observe(node, |seen| (seen.last_seen_ms, seen.acked_revision) = (now_ms, revision));
@@ -372,7 +370,7 @@ impl SimCluster {
         self.with(|cx| create_domain(cx, &new).map(split))
     }
 
-    /// Created, and running on the node as its agent says.
+    /// Creates a domain and reports it as running on the node.
     pub(super) fn running(&mut self, id: &str, node: &str) {
         self.create(id, node).unwrap();
         let domain = self.observed(id, 1, ObservedState::Running);
@@ -380,8 +378,7 @@ impl SimCluster {
         self.settle();
     }
 
-    /// As many domains as a test likes, each with a row nearly as large as the API accepts, in
-    /// this state, on `node`. They need next to nothing.
+    /// Adds `count` domains with rows near the API's size limit and negligible resource needs.
     pub(super) fn large(&mut self, count: usize, node: &str, state: DomainState) -> Vec<String> {
         let mut new = new_domain("any", Some(node)).spec;
         (new.vcpus, new.memory_bytes) = (0, 1);

@@ -80,7 +80,7 @@ fn a_domain_is_created_stopped_started_and_deleted() {
     assert!(sim.view().get::<DomainRecord>("vm").is_none());
 }
 
-/// I7: a kernel that is no kernel leaves nothing behind, and says what was wrong.
+/// I7: an invalid kernel rolls the creation back and reports the cause.
 #[test]
 fn a_create_that_fails_leaves_nothing() {
     let mut sim = SimCluster::with_nodes(&["a"]);
@@ -102,7 +102,7 @@ fn a_create_that_fails_leaves_nothing() {
 }
 
 #[test]
-fn a_create_that_nobody_answers_ends_at_its_deadline() {
+fn unacknowledged_create_times_out() {
     let mut sim = SimCluster::with_nodes(&["a"]);
     let create = sim.create("vm", "a").unwrap();
     for _ in 0..40 {
@@ -110,7 +110,7 @@ fn a_create_that_nobody_answers_ends_at_its_deadline() {
         sim.settle();
     }
     assert_eq!(outcome(&sim, &create), (OperationState::Failed, "DEADLINE_EXCEEDED".into()));
-    // Its agent comes back: what it holds is ended, then the row goes.
+    // The agent reconnects and removes the domain, and then the row is deleted.
     assert!(sim.desired("a").is_empty());
     sim.hello("a", "boot-1");
     sim.settle();
@@ -118,7 +118,7 @@ fn a_create_that_nobody_answers_ends_at_its_deadline() {
 }
 
 #[test]
-fn a_create_is_cancelled_and_taken_back() {
+fn cancelled_create_is_rolled_back() {
     let mut sim = SimCluster::with_nodes(&["a"]);
     let create = sim.create("vm", "a").unwrap();
     sim.cancel(&create.id).unwrap();
@@ -188,7 +188,7 @@ fn a_node_is_lost_after_a_lease_and_found_again() {
     }
 }
 
-/// Who has just begun to lead has heard nobody: that says nothing about the nodes.
+/// A new leader has no reports yet, which does not mean that nodes are lost.
 #[test]
 fn a_new_leader_waits_a_full_lease() {
     let mut sim = SimCluster::with_nodes(&["a"]);
@@ -252,9 +252,9 @@ fn a_domain_larger_than_every_node_is_refused_with_each_reason() {
     assert!(sim.world().domains.is_empty() && sim.world().operations.is_empty());
 }
 
-/// Two creates that were decided on the same picture cannot both have the last room.
+/// Two creations decided on the same snapshot cannot both reserve the remaining capacity.
 #[test]
-fn room_is_promised_once() {
+fn capacity_is_not_reserved_twice() {
     let mut sim = SimCluster::with_nodes(&["a"]);
     let world = sim.world();
     let (one, two) = {
@@ -267,7 +267,7 @@ fn room_is_promised_once() {
 }
 
 #[test]
-fn a_node_with_domains_is_not_forgotten() {
+fn node_with_domains_cannot_be_deleted() {
     let mut sim = SimCluster::with_nodes(&["a"]);
     sim.running("vm", "a");
     let id = NodeId::trusted("a");
@@ -278,7 +278,7 @@ fn a_node_with_domains_is_not_forgotten() {
 }
 
 #[test]
-fn a_cordoned_node_takes_nothing_new() {
+fn cordoned_node_rejects_new_domains() {
     let mut sim = SimCluster::with_nodes(&["a"]);
     let id = NodeId::trusted("a");
     sim.with(|cx| set_cordon(cx, &id, true)).unwrap();
@@ -288,7 +288,7 @@ fn a_cordoned_node_takes_nothing_new() {
     sim.create("vm", "a").unwrap();
 }
 
-/// A domain that is not running moves as a row.
+/// Migrating a stopped domain without disks only updates its row.
 #[test]
 fn a_stopped_domain_moves_at_once() {
     let mut sim = SimCluster::with_nodes(&["a", "b"]);
@@ -306,7 +306,7 @@ fn a_stopped_domain_moves_at_once() {
 }
 
 #[test]
-fn a_new_leader_takes_operations_up() {
+fn new_leader_resumes_operations() {
     let mut sim = SimCluster::with_nodes(&["a"]);
     let create = sim.create("vm", "a").unwrap();
     for expected in 1..=2 {
@@ -318,9 +318,9 @@ fn a_new_leader_takes_operations_up() {
     assert_eq!(sim.operation(&create.id).resumed_count, 2, "once a leader");
 }
 
-/// I3: rows of drains are large; a new leader takes them up a few at a time.
+/// I3: drain rows are large, so a new leader resumes them in batches.
 #[test]
-fn a_new_leader_takes_up_operations_of_any_size() {
+fn new_leader_resumes_large_operations() {
     let mut sim = SimCluster::new();
     let large = "x".repeat(10_000);
     for n in 0..200 {
@@ -338,8 +338,8 @@ fn a_new_leader_takes_up_operations_of_any_size() {
     assert!(rows.iter().all(|row| row.value.resumed_count == 1 && row.value.term == 1));
 }
 
-/// I3: with many large rows the host must register all the same. What is not started again with
-/// it, its agent starts under the epoch that it had.
+/// I3: registration must succeed even if the restarts do not fit in its transaction. The agent
+/// restarts the remaining domains under their current epoch.
 #[test]
 fn a_host_with_many_large_rows_registers_after_a_reboot() {
     let mut sim = SimCluster::with_nodes(&["a"]);
@@ -381,9 +381,9 @@ fn a_placement_keeps_a_bounded_number_of_reasons() {
     assert_eq!((placement.node.as_str(), placement.rejected.len()), ("nodes/n59", 2));
 }
 
-/// Somebody who does not want to wait for the grace period any longer.
+/// A forced stop cuts short the grace period of a stop in progress.
 #[test]
-fn a_stop_is_hurried_on() {
+fn graceful_stop_can_be_forced() {
     let mut sim = SimCluster::with_nodes(&["a"]);
     sim.running("vm", "a");
     let first = stop(&mut sim, "vm", 3_600_000).unwrap();
@@ -397,7 +397,7 @@ fn a_stop_is_hurried_on() {
     let hurried = stop(&mut sim, "vm", 0).unwrap();
     assert_eq!((hurried.id.as_str(), grace(&sim)), (first.id.as_str(), 0));
     assert_eq!(stop(&mut sim, "vm", 0).unwrap().id, first.id, "once more changes nothing");
-    // Its wait is as short as that of any forced stop.
+    // The deadline is shortened to that of a forced stop.
     sim.pass_time(60_001);
     sim.beat("a");
     sim.settle();
@@ -406,7 +406,7 @@ fn a_stop_is_hurried_on() {
     sim.settle();
     assert_eq!(sim.domain("vm").state(), DomainState::Stopped);
 
-    // Nothing else that holds a domain is taken over.
+    // A forced stop does not preempt other kinds of operation.
     let begun = start(&mut sim, "vm").unwrap();
     let refusal = stop(&mut sim, "vm", 0).unwrap_err();
     let busy = Refusal::Busy { name: "domains/vm".into(), operation: begun.id, cancellable: true };

@@ -24,7 +24,7 @@ use crate::workflows::node::{dead, registry};
 const SOURCE: MigrationRole = MigrationRole::Source;
 const DESTINATION: MigrationRole = MigrationRole::Destination;
 
-/// `vm` runs on `a` under epoch 1 and is asked to go to `b`, where it will have epoch 2.
+/// A migration of `vm` from `a` (epoch 1) to `b` (epoch 2).
 struct Case {
     sim: SimCluster,
     id: String,
@@ -86,7 +86,7 @@ impl Case {
         self.says("b", domain);
     }
 
-    /// Time passes, both agents are heard.
+    /// Advances time, with heartbeats from both agents.
     fn after(&mut self, ms: u64) {
         self.sim.pass_time(ms);
         self.sim.beat("a");
@@ -94,7 +94,7 @@ impl Case {
         self.sim.settle();
     }
 
-    /// One node is silent until it is lost.
+    /// Withholds one node's heartbeats until it is LOST.
     fn lose(&mut self, lost: &str) {
         let heard = if lost == "a" { "b" } else { "a" };
         for _ in 0..2 {
@@ -112,7 +112,8 @@ impl Case {
         ended(&self.sim.operation(&self.id))
     }
 
-    /// Who is told to own it now, with the epoch; both only while nobody may resume by itself.
+    /// The nodes assigned the owner role, with their epochs. Both appear only while neither can
+    /// resume by itself.
     fn owners(&self) -> Vec<(&'static str, u64)> {
         ["a", "b"]
             .into_iter()
@@ -128,7 +129,7 @@ impl Case {
         (domain.node.clone(), domain.epoch, domain.state())
     }
 
-    /// The operation has ended and the domain is `a`'s alone, as it was.
+    /// Asserts that the operation has ended and `a` is still the sole owner.
     fn stayed(&self, state: OperationState, reason: &str) {
         assert_eq!(self.outcome(), (state, reason.to_owned()));
         assert_eq!(self.on(), ("a".into(), 1, DomainState::Running));
@@ -145,7 +146,7 @@ impl Case {
 }
 
 #[test]
-fn the_straight_way() {
+fn successful_migration() {
     let mut case = Case::begun();
     assert_eq!(case.stage(), Some(Stage::Preparing));
     let source = case.sim.assignment("a", "vm").unwrap();
@@ -174,7 +175,7 @@ fn the_straight_way() {
 }
 
 #[test]
-fn the_destination_runs_before_the_source_is_heard() {
+fn destination_reports_running_before_the_source_reports() {
     let mut case = Case::copying();
     case.destination(S::Running, P::Succeeded);
     assert_eq!(case.stage(), Some(Stage::Settling));
@@ -184,7 +185,7 @@ fn the_destination_runs_before_the_source_is_heard() {
 }
 
 #[test]
-fn preparing_is_over_at_once_when_it_cannot_be() {
+fn preparation_failure_aborts_immediately() {
     let mut case = Case::begun();
     case.destination(S::Failed, P::Failed);
     case.stayed(OperationState::Failed, "DESTINATION_FAILED");
@@ -210,7 +211,7 @@ fn preparing_is_over_at_once_when_it_cannot_be() {
 }
 
 #[test]
-fn the_source_stays_and_the_destination_is_dropped_only_then() {
+fn destination_is_dropped_only_after_the_source_aborts() {
     for (make, progress) in
         [(Case::copying as fn() -> Case, P::Failed), (Case::cancelling as fn() -> Case, P::Failed)]
     {
@@ -226,7 +227,7 @@ fn the_source_stays_and_the_destination_is_dropped_only_then() {
 }
 
 #[test]
-fn a_destination_that_fails_or_is_lost_makes_the_source_be_asked() {
+fn failed_or_lost_destination_triggers_cancellation() {
     let mut case = Case::copying();
     case.source(S::Running, P::Copying);
     case.destination(S::Failed, P::Failed);
@@ -243,7 +244,7 @@ fn a_destination_that_fails_or_is_lost_makes_the_source_be_asked() {
     case.stayed(OperationState::Failed, "DESTINATION_LOST");
 }
 
-/// What an agent that was never told to begin says when it is told to cancel.
+/// The source receives the cancellation without having received the start instruction.
 #[test]
 fn a_source_that_never_began_answers_a_cancel_by_running() {
     let mut case = Case::copying();
@@ -251,7 +252,7 @@ fn a_source_that_never_began_answers_a_cancel_by_running() {
     case.sim.cancel(&id).unwrap();
     case.sim.settle();
     let plain = case.sim.observed("vm", 1, S::Running);
-    // It does not know of the cancel yet: it may still begin.
+    // The source has not acknowledged the cancellation, and may still begin.
     let before = case.sim.state.revision() - 1;
     case.sim.report_knowing("a", before, vec![plain.clone()]);
     case.sim.settle();
@@ -260,10 +261,10 @@ fn a_source_that_never_began_answers_a_cancel_by_running() {
     case.stayed(OperationState::Cancelled, "CANCELLED");
 }
 
-/// I1: an agent that has just started names a domain before it has looked at it, and one whose
-/// record is damaged has no epoch. Neither says that the guest stays.
+/// I1: an agent reports epoch 0 before inspecting a domain, or if its record is damaged. Neither
+/// case proves that the source keeps the guest.
 #[test]
-fn a_source_that_has_not_looked_vouches_for_nothing() {
+fn source_report_without_an_epoch_is_inconclusive() {
     for state in [S::Unspecified, S::Running, S::Stopped] {
         let mut case = Case::cancelling();
         let unseen = case.sim.observed("vm", 0, state);
@@ -279,7 +280,7 @@ fn a_source_that_has_not_looked_vouches_for_nothing() {
 }
 
 #[test]
-fn a_cancel_that_comes_too_late_goes_forward() {
+fn late_cancellation_completes_the_migration() {
     let mut case = Case::cancelling();
     case.source(S::HandedOver, P::HandedOver);
     assert_eq!(case.stage(), Some(Stage::HandedOver));
@@ -294,7 +295,7 @@ fn a_cancel_that_comes_too_late_goes_forward() {
 }
 
 #[test]
-fn a_lost_commit_is_made_good_by_a_grant() {
+fn lost_commit_is_recovered_by_a_grant() {
     let mut case = Case::handed_over();
     case.after(u64::try_from(COMMIT_WAIT_MS).unwrap() - 1);
     assert_eq!(case.stage(), Some(Stage::HandedOver));
@@ -307,7 +308,7 @@ fn a_lost_commit_is_made_good_by_a_grant() {
     case.moved(3);
 }
 
-/// The other side of the same race: COMMIT came after all.
+/// The other outcome of the race: COMMIT was only delayed.
 #[test]
 fn a_commit_that_arrives_after_the_grant_is_the_same_guest() {
     let mut case = Case::granted();
@@ -317,12 +318,12 @@ fn a_commit_that_arrives_after_the_grant_is_the_same_guest() {
 }
 
 #[test]
-fn a_destination_gone_after_the_hand_over_gives_the_guest_back() {
+fn source_resumes_if_the_destination_exits_after_handover() {
     let mut case = Case::handed_over();
     case.destination(S::Failed, P::Failed);
     assert_eq!(case.outcome(), (OperationState::Failed, "DESTINATION_FAILED".into()));
     assert_eq!(case.owners(), [("a", 3)]);
-    // The old word of the source is no news; that it runs under the new epoch is.
+    // The source's stale report is ignored. Only a report under the new epoch counts.
     case.source(S::HandedOver, P::HandedOver);
     assert_eq!(case.on(), ("a".into(), 3, DomainState::Starting));
     let resumed = case.sim.observed("vm", 3, S::Running);
@@ -330,9 +331,9 @@ fn a_destination_gone_after_the_hand_over_gives_the_guest_back() {
     assert_eq!(case.on(), ("a".into(), 3, DomainState::Running));
 }
 
-/// The destination may have run it before it died, so the source's memory is not used any more.
+/// The destination may have run the guest before it died, so the source's memory is stale.
 #[test]
-fn a_guest_handed_over_to_a_dead_host_starts_anew() {
+fn guest_handed_over_to_a_dead_node_reboots() {
     let mut case = Case::handed_over();
     let before = case.sim.domain("vm").start_generation;
     case.lose("b");
@@ -346,9 +347,9 @@ fn a_guest_handed_over_to_a_dead_host_starts_anew() {
     assert!(vm.epoch > 2 && vm.start_generation > before, "{vm:?}");
 }
 
-/// The node that was granted a domain may start it anew at any moment: the grant is not taken back.
+/// A node may start a granted domain at any moment, so a grant is never revoked.
 #[test]
-fn a_grant_is_not_taken_back() {
+fn grant_is_never_revoked() {
     let mut case = Case::granted();
     case.destination(S::Failed, P::Failed);
     assert_eq!(case.outcome(), (OperationState::Failed, "DESTINATION_FAILED".into()));
@@ -356,16 +357,16 @@ fn a_grant_is_not_taken_back() {
 }
 
 #[test]
-fn nobody_is_granted_what_cannot_be_known() {
+fn inconclusive_reports_prevent_a_grant() {
     let mut case = Case::handed_over();
-    // READY was said before the node fell silent; COMMIT may have reached it since.
+    // The node may have received COMMIT since its last report.
     let incoming = case.sim.observed("vm", 2, S::Incoming);
     case.sim.report("b", vec![incoming.migrating(&case.id.clone(), DESTINATION, P::Copying)]);
     case.lose("b");
     assert_eq!(case.stage(), Some(Stage::HandedOver));
     assert_eq!(case.on().2, DomainState::Lost);
     assert_eq!(case.owners(), [("a", 1)]);
-    // The operation ends at its deadline, the question stays open.
+    // The operation times out, but the migration remains unresolved.
     for _ in 0..80 {
         case.sim.pass_time(10_000);
         case.sim.beat("a");
@@ -373,7 +374,7 @@ fn nobody_is_granted_what_cannot_be_known() {
     }
     assert_eq!(case.outcome(), (OperationState::Failed, "DESTINATION_LOST".into()));
     assert_eq!(case.stage(), Some(Stage::HandedOver));
-    // Its agent comes back and says what is so.
+    // The agent reconnects and reports the outcome.
     case.sim.hello("b", "boot-1");
     let running = case.sim.observed("vm", 2, S::Running);
     case.says("b", running.migrating(&case.id.clone(), DESTINATION, P::Succeeded));
@@ -393,7 +394,7 @@ fn a_source_lost_in_the_middle() {
     case.destination(S::Running, P::Succeeded);
     case.moved(2);
 
-    // The destination gave up: nothing of it can run there.
+    // The destination has aborted, so the guest cannot run there.
     let mut case = Case::copying();
     case.lose("a");
     case.destination(S::Failed, P::Failed);
@@ -418,8 +419,8 @@ fn a_rebooted_source_that_had_handed_over_lets_the_destination_take_over() {
     case.moved(3);
 }
 
-/// It had not handed over: what it held is gone, and what the destination holds may be older
-/// than what the guest did last. It starts again where it was.
+/// The source's memory is lost, and the destination's copy may be stale, so the guest reboots on
+/// the source.
 #[test]
 fn a_rebooted_source_that_had_not_handed_over_keeps_the_domain() {
     let mut case = Case::copying();
@@ -432,7 +433,7 @@ fn a_rebooted_source_that_had_not_handed_over_keeps_the_domain() {
 }
 
 #[test]
-fn a_deadline_asks_the_source_and_ends_the_operation_even_if_it_is_silent() {
+fn operation_times_out_even_if_the_source_is_unresponsive() {
     let mut case = Case::copying();
     case.source(S::Running, P::Copying);
     case.after(661_000);
@@ -446,7 +447,7 @@ fn a_deadline_asks_the_source_and_ends_the_operation_even_if_it_is_silent() {
     assert!(case.sim.assignment("b", "vm").is_none());
 }
 
-/// A guest that stops in the middle of being copied takes its migration with it.
+/// A guest exit during pre-copy fails the migration.
 #[test]
 fn a_guest_that_ends_while_it_is_copied() {
     let mut case = Case::copying();
@@ -456,9 +457,9 @@ fn a_guest_that_ends_while_it_is_copied() {
     assert_eq!(case.on(), ("a".into(), 1, DomainState::Stopped));
 }
 
-/// Reports about another migration of the same domain are no news about this one.
+/// Reports of another migration of the same domain are ignored.
 #[test]
-fn an_older_migration_is_not_this_one() {
+fn reports_of_older_migrations_are_ignored() {
     let mut case = Case::copying();
     let stale = case.sim.observed("vm", 1, S::Running).migrating("older", SOURCE, P::Failed);
     case.says("a", stale);
@@ -469,7 +470,7 @@ fn an_older_migration_is_not_this_one() {
 }
 
 #[test]
-fn one_migration_at_a_time_and_never_to_where_it_is() {
+fn concurrent_and_same_node_migrations_are_rejected() {
     let mut case = Case::begun();
     let second = case.sim.migrate("vm", "b");
     let id = case.id.clone();
@@ -495,10 +496,10 @@ fn registers(sim: &mut SimCluster, node: &str, bits: u32) {
     sim.report(node, vec![]);
 }
 
-/// A guest that was started before an older node joined saw more than that node has. After its next
-/// start it can go there.
+/// A guest started before an older node joined uses CPU features that the node lacks. It can
+/// migrate there after a restart.
 #[test]
-fn a_guest_moves_to_cpus_that_have_what_it_was_shown() {
+fn destination_must_support_the_guest_cpu_features() {
     const AVX2: u32 = 1 << 5;
     let mut sim = SimCluster::with_nodes(&["a", "b", "c"]);
     registers(&mut sim, "a", AVX2 | 1);
@@ -544,9 +545,9 @@ fn a_guest_of_xen_needs_a_node_that_can_run_it() {
     sim.migrate("vm", "b").unwrap();
 }
 
-/// Which guests those are is only known when they run: their disks decide.
+/// The firmware is detected from the disks, so it is known only once the guest runs.
 #[test]
-fn a_guest_that_a_bios_booted_needs_one_elsewhere() {
+fn bios_guest_requires_firmware_on_the_destination() {
     let mut sim = SimCluster::with_nodes(&["a", "b", "c"]);
     sim.running("vm", "a");
     let mut domain = sim.observed("vm", 1, S::Running);

@@ -51,7 +51,7 @@ fn by_hand(bridge: &str, address: &str) -> NetworkInterface {
     NetworkInterface { bridge: bridge.into(), addresses, ..NetworkInterface::default() }
 }
 
-/// As the API does it: addresses and domain are decided from one look at the rows.
+/// Allocates addresses and creates the domain from one snapshot, as the API does.
 fn decide(
     cx: &Context<'_>,
     id: &str,
@@ -161,10 +161,10 @@ fn an_address_that_already_has_two_holders_is_reported() {
     assert_eq!(sim.world().addresses.conflicts().count(), 0);
 }
 
-/// Name servers are other machines, also where they serve another network of the bridge; so is what
-/// a domain has without a network.
+/// Allocation skips the name servers of all networks on the bridge, and manually assigned
+/// addresses.
 #[test]
-fn what_others_use_on_the_bridge_is_not_chosen() {
+fn allocation_skips_addresses_used_on_the_bridge() {
     let mut sim = SimCluster::with_nodes(&["a"]);
     let lan = Network {
         name_servers: vec!["10.0.0.1".into(), "10.0.0.3".into()],
@@ -180,7 +180,7 @@ fn what_others_use_on_the_bridge_is_not_chosen() {
     assert_eq!((network.addresses_used, network.addresses_total), (1, 2));
     assert_eq!(create(&mut sim, "one", interface("")).unwrap().addresses, ["10.0.0.6"]);
     assert!(refused(&mut sim, interface("")).contains("no address left"));
-    // A domain may be the name server, when somebody says so.
+    // A name server's address can be requested explicitly.
     assert_eq!(create(&mut sim, "dns", interface("10.0.0.3")).unwrap().addresses, ["10.0.0.3"]);
 }
 
@@ -268,14 +268,14 @@ fn two_creates_at_once_do_not_get_the_same_address() {
         let begun = |id, nic: &NetworkInterface| {
             decide(&sim.context(&world), id, &mut [nic.clone()]).unwrap().txn
         };
-        // The node's row, which both write as well, is not what refuses the second.
+        // Drop the node guard, so that only the address guards can reject the second transaction.
         let (first, second) = (begun("one", &one), without_node(&begun("two", &two)));
         assert!(sim.commit(&first));
         assert!(!sim.commit(&second), "{one:?} {two:?}");
     }
 }
 
-/// What else a transaction guards than the room on its node.
+/// The transaction without the guard on its node's capacity.
 fn without_node(txn: &Txn) -> Txn {
     use crate::store::{Guard, Record as _};
     let nodes = crate::model::NodeRecord::TABLE.number();
@@ -298,11 +298,11 @@ const OLD_ROW: &[u8] = b"\x0a\x03lan\x12K\
     \x18\x05";
 
 #[test]
-fn a_network_of_an_earlier_release_works_on() {
+fn legacy_network_record_still_works() {
     let mut sim = SimCluster::with_nodes(&["a"]);
     let old = NetworkRecord::decode(OLD_ROW).unwrap();
     assert_eq!(old.encode_to_vec(), OLD_ROW, "nothing in the row is unknown");
-    // It allowed a second network with the same addresses.
+    // That release allowed overlapping networks.
     let other = NetworkRecord { id: "dmz".into(), ..old.clone() };
     assert!(sim.commit(&Txn::new().put(&old).put(&other)));
 
@@ -339,7 +339,7 @@ enum Nic {
 const BRIDGES: [&str; 2] = ["", "br1"];
 const TYPED: [&str; 5] = ["10.0.0.1", "10.0.0.2", "10.0.0.5", "2001:db8::2", "10.1.0.1"];
 
-/// Networks that a history may make: subnets of few addresses, some of which overlap.
+/// The networks available to a generated history: small subnets, some overlapping.
 fn some_network(index: usize) -> Network {
     let servers = |servers: &[&str]| servers.iter().map(|server| (*server).to_owned()).collect();
     let network = match index / 2 {
@@ -391,14 +391,14 @@ fn some_step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A cluster, and beside it the picture that the driver keeps by applying each change.
+/// A cluster, with a `World` that is updated incrementally as in the driver.
 struct History {
     sim: SimCluster,
     kept: World,
 }
 
 impl History {
-    /// Commits what was decided, if it was and if its guards hold.
+    /// Commits an accepted request's transaction, if its guards hold.
     fn commit(&mut self, decided: Result<Txn, Refusal>) {
         let Ok(txn) = decided else { return };
         if !self.sim.commit(&txn) {
@@ -448,7 +448,7 @@ impl History {
     }
 }
 
-/// What a network chose is no other machine's.
+/// Checks that an allocated address is not reserved for another machine.
 fn check_chosen(world: &World, nic: &NetworkInterface) {
     if nic.network.is_empty() {
         return;
@@ -471,7 +471,8 @@ fn check_chosen(world: &World, nic: &NetworkInterface) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
 
-    /// Whatever is made and removed, in turn or at once, also beside networks that overlap already.
+    /// Addresses stay unique under sequential and concurrent changes, even with existing
+    /// overlapping networks.
     #[test]
     fn no_address_has_two_users(
         overlapping in any::<bool>(),

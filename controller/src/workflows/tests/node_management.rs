@@ -21,7 +21,7 @@ use crate::workflows::node::balance::set_policy;
 use crate::workflows::node::drain::{begin_drain, end_maintenance};
 use crate::workflows::node::{dead, registry};
 
-/// Nothing is heard of the node any more, and the others go on.
+/// Lets the node's lease expire while the other nodes keep reporting.
 pub(super) fn falls_silent(sim: &mut SimCluster, node: &str) {
     sim.observe(node, |seen| seen.connected = false);
     sim.pass_time(sim.settings.lease_ms + 1);
@@ -44,7 +44,7 @@ pub(super) fn readmit(sim: &mut SimCluster, node: &str) -> Result<(), Refusal> {
 }
 
 #[test]
-fn only_a_person_frees_the_domains_of_a_lost_host() {
+fn failover_requires_declaring_the_node_dead() {
     let mut sim = SimCluster::with_nodes(&["a", "b"]);
     sim.running("vm", "a");
     let heard = declare(&mut sim, "a", true).unwrap_err().to_string();
@@ -66,7 +66,7 @@ fn only_a_person_frees_the_domains_of_a_lost_host() {
     sim.settle();
     assert_eq!(sim.domain("vm").state(), DomainState::Running);
 
-    // It is back, and still runs its copy: it is told to run nothing, and takes no part.
+    // The node returns with the guest still running. It stays DEAD, with an empty desired state.
     let old = sim.observed("vm", 1, S::Running);
     sim.hello("a", "boot-1");
     sim.report("a", vec![old]);
@@ -80,8 +80,7 @@ fn only_a_person_frees_the_domains_of_a_lost_host() {
     assert!(readmit(&mut sim, "a").is_err());
 }
 
-/// The disks on the dead host may be the only copy: nobody removes them, and they come back with
-/// it.
+/// Disks on a dead node may be the only copy, so they are kept for its return.
 #[test]
 fn disks_of_a_dead_host_are_kept() {
     let mut sim = disks::running();
@@ -139,8 +138,7 @@ fn a_disk_that_is_replaced_or_detached_returns_with_its_node() {
     }
 }
 
-/// Deleted while its host is dead: its name is free at once, and its disks go when the host is
-/// back.
+/// The name is freed immediately, and the disks are removed when the node returns.
 #[test]
 fn a_domain_of_a_dead_host_can_be_deleted() {
     let mut sim = disks::running();
@@ -168,7 +166,7 @@ fn a_domain_in_a_shared_pool_starts_elsewhere() {
 }
 
 #[test]
-fn domains_come_home_after_a_maintenance() {
+fn domains_migrate_back_after_maintenance() {
     let mut sim = SimCluster::with_nodes(&["a", "b"]);
     for id in ["one", "two"] {
         sim.create(id, "a").unwrap();
@@ -214,9 +212,9 @@ fn uses(sim: &SimCluster, id: &str, millicores: u32) -> ObservedDomain {
     ObservedDomain { usage: Some(usage), ..sim.observed(id, domain.epoch, S::Running) }
 }
 
-/// Load that lasts is evened out, within the budget, and what has moved stays.
+/// Sustained load is balanced within the hourly budget, and migrated domains are not moved again.
 #[test]
-fn a_policy_balances_what_lasts_and_then_rests() {
+fn policy_balances_sustained_load_within_its_budget() {
     let mut sim = SimCluster::with_nodes(&["a", "b"]);
     for id in ["one", "two", "three"] {
         sim.create(id, "a").unwrap();
@@ -250,7 +248,7 @@ fn a_policy_balances_what_lasts_and_then_rests() {
     assert_eq!(moving.len(), 1);
     let reason = &moving[0].placement.as_ref().unwrap().reason;
     assert!(reason.starts_with("a uses 75 % of its CPU, b 0 %"), "{reason}");
-    // Whatever becomes of it, the hour's budget is spent.
+    // The attempt uses up the hourly budget regardless of its outcome.
     sim.pass_time(700_000);
     for _ in 0..20 {
         pass(&mut sim);
@@ -261,7 +259,7 @@ fn a_policy_balances_what_lasts_and_then_rests() {
 /// The rows are from a backup: since then `vm` has moved to `b`, `new` was made there, and `old`
 /// deleted.
 #[test]
-fn after_a_restore_the_agents_say_what_runs_where() {
+fn restore_recovers_placement_from_agent_reports() {
     let mut sim = SimCluster::with_nodes(&["a", "b"]);
     for id in ["vm", "old"] {
         sim.running(id, "a");
@@ -290,7 +288,7 @@ fn after_a_restore_the_agents_say_what_runs_where() {
     assert!(sim.commit(&Txn::new().absent::<ClusterRecord>(CLUSTER_KEY).put(&cluster)));
     sim.forget_reports();
     sim.leader_since_ms = sim.now.mono_ms;
-    // Only `a` has spoken: nothing is decided.
+    // Only `a` has reported, so recovery waits.
     sim.hello("a", "boot-1");
     sim.pass_time(12_000);
     sim.report("a", vec![]);
@@ -319,7 +317,7 @@ fn after_a_restore_the_agents_say_what_runs_where() {
     assert!(!sim.node("a").awaited && !sim.node("b").awaited);
     assert!(sim.assignment("b", "new").is_some());
 
-    // A node that the backup does not know may have something, too.
+    // A node that is not in the backup may also have domains.
     let late = hello("c", "boot-1");
     let c = NodeId::trusted("c");
     sim.with(|cx| Ok((registry::register(cx, &c, &late)?.unwrap_or_default(), ()))).unwrap();

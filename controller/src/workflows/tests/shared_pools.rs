@@ -31,7 +31,7 @@ pub(super) fn running() -> SimCluster {
         sim.pools.insert(name.into(), vec![its]);
         sim.hello(name, "boot-1");
     }
-    // Before the rows say which pool it is, nothing is placed in it.
+    // Nothing is placed in the pool until its shared uid is recorded.
     let refused = create(&mut sim, "vm").unwrap_err();
     assert!(refused.contains("pool ssd is still being registered"), "{refused}");
     sim.settle();
@@ -85,13 +85,13 @@ fn with_snapshot(sim: &mut SimCluster) {
     assert!(sim.commit(&Txn::new().put(&row)));
 }
 
-fn promised(sim: &SimCluster) -> [u64; 3] {
+fn allocated_gib(sim: &SimCluster) -> [u64; 3] {
     let view = sim.cluster_view();
     ["a", "b", "c"]
         .map(|node| view.nodes[&NodeId::trusted(node)].pools["ssd"].allocated_bytes / GIB)
 }
 
-/// `b` takes it over, and both ends say so.
+/// Reports a successful switchover to `b` from both nodes.
 fn switches_over(sim: &mut SimCluster, id: &str, epoch: u64) {
     says(sim, "b", VolumeState::Ready);
     let listening = sim.observed("vm", epoch, S::Incoming);
@@ -109,11 +109,11 @@ fn switches_over(sim: &mut SimCluster, id: &str, epoch: u64) {
 fn a_running_domain_moves_without_its_volume() {
     let mut sim = running();
     with_snapshot(&mut sim);
-    assert_eq!(promised(&sim), [2, 2, 0]);
+    assert_eq!(allocated_gib(&sim), [2, 2, 0]);
     let operation = sim.migrate("vm", "b").unwrap();
     assert_eq!(operation.status_message, "preparing nodes/b", "nothing stays behind");
     sim.settle();
-    assert_eq!(promised(&sim), [2, 2, 0], "once, on its way too");
+    assert_eq!(allocated_gib(&sim), [2, 2, 0], "once, on its way too");
     let there = sim.level("b").volumes;
     assert!(!there[0].create && there[0].copy_from.is_empty(), "{there:?}");
     assert_eq!(there[0].shared_uid, UID);
@@ -129,9 +129,9 @@ fn a_running_domain_moves_without_its_volume() {
     assert!(garbage(&sim).is_empty());
 }
 
-/// Also where the source is lost meanwhile, the leader is new and nobody reports pools.
+/// Holds even if the source is lost and a new leader has no pool reports.
 #[test]
-fn what_is_shared_is_known_from_the_rows() {
+fn pool_sharing_is_persisted() {
     let mut sim = running();
     let id = sim.migrate("vm", "b").unwrap().id;
     sim.settle();
@@ -153,7 +153,7 @@ fn a_move_that_fails_removes_nothing() {
     let mut sim = running();
     let id = sim.migrate("vm", "b").unwrap().id;
     sim.settle();
-    // What the nodes call their pools now does not matter any more.
+    // Later changes to the pool's identity do not affect the migration.
     sim.pools.insert("b".into(), vec![pool(PoolState::Ready)]);
     let failed =
         sim.observed("vm", 2, S::Failed).migrating(&id, MigrationRole::Destination, P::Failed);
@@ -164,9 +164,9 @@ fn a_move_that_fails_removes_nothing() {
     assert_eq!(sim.domain("vm").node, "a");
 }
 
-/// A pool by the same id is not the same pool.
+/// Pools with the same id are not necessarily shared.
 #[test]
-fn to_another_pool_it_goes_only_when_it_is_stopped() {
+fn leaving_a_shared_pool_requires_a_stopped_domain() {
     let mut sim = running();
     let refused = sim.migrate("vm", "c").unwrap_err().to_string();
     assert!(
@@ -182,7 +182,7 @@ fn to_another_pool_it_goes_only_when_it_is_stopped() {
     assert_eq!(operation.status_message, stays);
     sim.settle();
     assert_eq!(sim.level("c").volumes[0].copy_from, "a:7401");
-    assert_eq!(promised(&sim), [2, 2, 2]);
+    assert_eq!(allocated_gib(&sim), [2, 2, 2]);
     says(&mut sim, "c", VolumeState::Ready);
     sim.report("c", vec![]);
     sim.settle();
@@ -209,7 +209,7 @@ fn a_stopped_domain_moves_when_its_volume_was_seen_there() {
     assert!(garbage(&sim).is_empty());
     assert_eq!(sim.level("b").snapshots.len(), 1);
 
-    // And back, where it is not found: it stays.
+    // Migrating back fails, because the destination cannot find the volume.
     let operation = sim.migrate("vm", "a").unwrap();
     sim.settle();
     says(&mut sim, "a", VolumeState::Failed);
@@ -220,9 +220,9 @@ fn a_stopped_domain_moves_when_its_volume_was_seen_there() {
     assert!(garbage(&sim).is_empty());
 }
 
-/// One of its disks is the node's own.
+/// One of the domain's disks is in a local pool.
 #[test]
-fn what_is_local_is_copied_beside_what_is_shared() {
+fn only_local_volumes_are_copied() {
     let mut sim = SimCluster::new();
     for name in ["a", "b"] {
         let own = ObservedPool { id: "own".into(), ..pool(PoolState::Ready) };
@@ -271,7 +271,7 @@ fn what_is_local_is_copied_beside_what_is_shared() {
 /// garbage's rows stay until the lost node reports again, and for a while: it might be about to
 /// create the volume.
 #[test]
-fn any_node_that_shares_the_pool_removes_it() {
+fn any_node_that_shares_the_pool_can_remove_garbage() {
     let mut sim = stopped();
     let uid = volume(&sim).uid;
     let id = DomainId::trusted("vm");
@@ -300,19 +300,19 @@ fn any_node_that_shares_the_pool_removes_it() {
     assert!(garbage(&sim).is_empty());
 }
 
-/// Room is promised once for all of them.
+/// Capacity is accounted once across all nodes that share the pool.
 #[test]
 fn a_shared_pool_is_full_for_all() {
     let mut sim = running();
     for id in ["vm2", "vm3", "vm4", "vm5"] {
         create(&mut sim, id).unwrap();
     }
-    assert_eq!(promised(&sim), [10, 10, 0]);
+    assert_eq!(allocated_gib(&sim), [10, 10, 0]);
     let mut new = new_domain("vm6", Some("b"));
     new.spec.disks = vec![Disk { size_bytes: MIB, ..Disk::default() }];
     let refused = sim.with(|cx| create_domain(cx, &new).map(split)).unwrap_err();
     assert!(refused.to_string().contains("needs 1 MiB in pool ssd, 0 B of"), "{refused}");
-    // What is in it already needs no more to move, and says so.
+    // A domain already in the pool needs no additional space to migrate.
     let plan = plan_drain(&sim.cluster_view(), &NodeId::trusted("a"), &DrainOptions::default());
     let line = plan.moves.iter().find(|line| line.domain.as_str() == "vm").unwrap();
     assert_eq!(line.to, Some(NodeId::trusted("b")));

@@ -21,7 +21,7 @@ use crate::workflows::engine::desired::NodeDesiredState;
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum VmmState {
     Running,
-    /// Paused, and being written down. Until its agent has looked it seems to run.
+    /// Paused and being saved. Reported as running until the agent observes the save.
     Saving {
         seen: bool,
     },
@@ -37,23 +37,23 @@ pub(super) struct Migration {
     pub(super) to_epoch: u64,
 }
 
-/// A process.
+/// A VMM process.
 #[derive(Clone, Debug)]
 pub(super) struct Vmm {
     pub(super) state: VmmState,
     pub(super) epoch: u64,
     pub(super) migration: Option<Migration>,
-    /// Which life of the guest is in there.
+    /// Identifies the guest's current boot.
     pub(super) life: u64,
-    /// The uid of its own disk, and what else it has open.
+    /// The uid of the guest's own disk.
     pub(super) volume: String,
-    /// How many writes that disk had seen when the guest last ran here.
+    /// The disk's write count when the guest last ran here.
     pub(super) knows: u64,
     opens: Vec<String>,
 }
 
 impl Vmm {
-    /// The guest is in there.
+    /// Whether this VMM holds the active guest.
     pub(super) fn is_alive(&self) -> bool {
         matches!(self.state, VmmState::Running | VmmState::Saving { .. })
     }
@@ -63,22 +63,22 @@ impl Vmm {
     }
 }
 
-/// A guest on a volume.
+/// A guest's saved state.
 #[derive(Clone, Debug)]
 pub(super) struct Saved {
     life: u64,
-    /// Its disk, and how many writes that had seen.
+    /// The disk's uid and write count at the time of the save.
     disk: (String, u64),
     used: bool,
 }
 
-/// On disk.
+/// The agent's persistent record of a domain.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Record {
     pub(super) name: String,
     pub(super) epoch: u64,
     start_generation: u64,
-    /// The hand-over that the last VMM wrote down.
+    /// The handover recorded by the last VMM.
     pub(super) handover: Option<(String, u64)>,
     begun: Option<String>,
     save_failed: bool,
@@ -93,34 +93,35 @@ pub(super) struct Host {
     pub(super) records: BTreeMap<String, Record>,
     pub(super) vmms: BTreeMap<String, Vmm>,
     pub(super) level: NodeDesiredState,
-    /// On disk, by uid: how many writes each has seen. One that comes in has seen none.
+    /// The write count of each volume, by uid. An incoming volume starts at zero.
     pub(super) volumes: BTreeMap<String, u64>,
-    /// The same of snapshots' parts: how many writes their volume had seen.
+    /// The write count captured in each snapshot part.
     pub(super) parts: BTreeMap<String, u64>,
     sizes: BTreeMap<String, u64>,
     saved: BTreeMap<String, Saved>,
-    /// Volumes whose guests have gone on here.
+    /// Memory volumes whose saved state was consumed here.
     spent: BTreeSet<String>,
-    /// Its pool is another host's, too: it speaks only of what it was told of, and what guests of
-    /// the other one have open is locked.
+    /// Whether the pool is shared. If so, only assigned volumes are reported, and volumes opened by
+    /// the peer's guests are locked.
     pub(super) is_shared: bool,
     pub(super) locked: BTreeSet<String>,
-    /// Decides what the next save comes to.
+    /// A random value that determines the outcome of the next save.
     pub(super) luck: usize,
-    /// What should never have happened.
+    /// Invariant violations.
     pub(super) wrong: Vec<String>,
-    /// The volumes of guests that were removed before they went on.
+    /// Memory volumes that were removed before their guests resumed.
     pub(super) lost: Vec<String>,
-    /// A level has come since the agent started: before that, nothing is ended or begun.
+    /// Whether a desired state has arrived since the agent started. Until then it starts and stops
+    /// nothing.
     told: bool,
-    /// It has looked at its domains since it started: before that, it only names them.
+    /// Whether the agent has inspected its domains since it started. Until then it only lists them.
     looked: bool,
-    /// The greatest term whose word was heard.
+    /// The highest Raft term seen.
     term: u64,
     lives: u64,
     /// The pinned cluster identity.
     pub(super) cluster_uid: String,
-    /// The next level is the first of its session.
+    /// Whether the next desired state is the first of its session.
     pub(super) is_new_session: bool,
     /// Domains that the controller has neither listed nor released.
     pub(super) unassigned: BTreeSet<String>,
@@ -149,7 +150,7 @@ impl Host {
         true
     }
 
-    /// Brings the domains closer to what is wanted, one step each.
+    /// Advances each domain one step towards its desired state.
     pub(super) fn work(&mut self) {
         if !self.told {
             return;
@@ -165,7 +166,8 @@ impl Host {
         }
     }
 
-    /// What is listed is made, once; what is garbage goes, unless it is listed or a VMM has it.
+    /// Creates missing desired volumes, and removes garbage that is neither desired nor open in a
+    /// VMM.
     fn work_on_volumes(&mut self) {
         for wanted in &self.level.volumes {
             if wanted.create && wanted.copy_from.is_empty() {
@@ -200,7 +202,7 @@ impl Host {
         }
     }
 
-    /// What it is to copy, and from which agent.
+    /// The volumes to copy, each with its source agent.
     pub(super) fn copies(&self) -> Vec<(String, String)> {
         let open = self.level.volumes.iter().filter(|wanted| {
             self.told && !wanted.copy_from.is_empty() && !self.volumes.contains_key(&wanted.uid)
@@ -208,26 +210,25 @@ impl Host {
         open.map(|wanted| (wanted.uid.clone(), wanted.copy_from.clone())).collect()
     }
 
-    /// What another agent reads of a volume: nothing while somebody has it open.
+    /// Reads a volume for another agent. Returns `None` while the volume is open.
     pub(super) fn read(&self, uid: &str) -> Option<(u64, Option<Saved>)> {
         let open = self.vmms.values().any(|vmm| vmm.has_open(uid)) || self.locked.contains(uid);
         let writes = self.volumes.get(uid).copied().filter(|_| self.up && !open)?;
         Some((writes, self.saved.get(uid).cloned()))
     }
 
-    /// A volume is here, whole.
+    /// Stores a completed volume copy.
     pub(super) fn copied(&mut self, uid: String, (writes, saved): (u64, Option<Saved>)) {
         self.saved.extend(saved.map(|saved| (uid.clone(), saved)));
         self.volumes.insert(uid, writes);
     }
 
-    /// The guest on that volume can go on here, or has.
+    /// Whether this host has the volume's saved state, or has resumed from it.
     pub(super) fn has_saved(&self, uid: &str) -> bool {
         self.saved.contains_key(uid) || self.spent.contains(uid)
     }
 
-    /// The volume of the domain's only own disk, behind a rescue disk if any; None while not all
-    /// are there.
+    /// The volume of the domain's single non-rescue disk, or `None` until all its volumes exist.
     fn volume(&self, a: &Assignment) -> Option<String> {
         let all = a.disks.iter().chain(&a.memory);
         let here = all.map(|disk| &disk.volume_uid).all(|uid| self.volumes.contains_key(uid));
@@ -235,7 +236,7 @@ impl Host {
         Some(own.volume_uid.clone())
     }
 
-    /// Which life a start begins, or goes on with.
+    /// The boot identifier for a start: that of the saved state, or a new one.
     fn life(&mut self, a: &Assignment, own: &str) -> u64 {
         self.lives += 1;
         let held = a.memory.as_ref().and_then(|memory| self.saved.get_mut(&memory.volume_uid));
@@ -385,7 +386,7 @@ impl Host {
         }
     }
 
-    /// Whether nothing is there and something shall be.
+    /// Whether a VMM must be started.
     fn starts(&self, a: &Assignment, generation: u64) -> bool {
         if self.vmms.contains_key(&a.uid) {
             return false;
@@ -403,7 +404,7 @@ impl Host {
         again && (handed_to == 0 || a.epoch > handed_to)
     }
 
-    /// The guest is on its volume now, and nowhere else.
+    /// Moves the guest's state from its VMM to its memory volume.
     fn save(&mut self, uid: &str) {
         let Some(vmm) = self.vmms.get(uid) else { return };
         let writes = self.volumes.get(&vmm.volume).copied().unwrap_or_default();
@@ -454,7 +455,7 @@ impl Host {
         self.vmms.insert(a.uid.clone(), vmm);
     }
 
-    /// A VMM's process is gone; what it wrote down stays.
+    /// Removes a VMM process, keeping its persistent record.
     pub(super) fn end(&mut self, uid: &str, exit: ExitReason) {
         let Some(vmm) = self.vmms.remove(uid) else { return };
         let record = self.records.entry(uid.to_owned()).or_default();
@@ -475,14 +476,14 @@ impl Host {
         self.up = false;
     }
 
-    /// The agent starts (again): what it was told is forgotten, what is on disk is not.
+    /// Restarts the agent, which loses its desired state but keeps its files.
     pub(super) fn restart(&mut self) {
         self.level = NodeDesiredState::default();
         self.told = false;
         self.looked = false;
     }
 
-    /// What is on the disks that both hosts have: as this one has left it.
+    /// Copies the shared pool's contents from `other`.
     pub(super) fn see_disks_of(&mut self, other: &Self) {
         self.volumes.clone_from(&other.volumes);
         self.parts.clone_from(&other.parts);
@@ -513,7 +514,7 @@ impl Host {
         self.volumes.keys().filter(|uid| self.speaks_of(uid)).map(said).collect()
     }
 
-    /// Those that are there, and those that shall be and are not.
+    /// Reports existing snapshot parts, and desired ones that are missing.
     pub(super) fn report_snapshots(&self) -> Vec<ObservedSnapshot> {
         let said = |uid: &String, state: SnapshotState| ObservedSnapshot {
             uid: uid.clone(),
@@ -597,7 +598,7 @@ impl Host {
                 domain.migration = Some(told(id, MigrationRole::Destination, progress));
             }
         }
-        // As the agent does: a migration that it was told of and that is nowhere has failed.
+        // Like the real agent, report an assigned migration that no longer exists as failed.
         if let Some(outgoing) = outgoing
             && domain.migration.as_ref().is_none_or(|m| m.id != outgoing.migration_id)
         {

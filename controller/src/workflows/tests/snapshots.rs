@@ -40,8 +40,8 @@ fn row(sim: &SimCluster, id: &str) -> Option<SnapshotRecord> {
     sim.view().get::<SnapshotRecord>(id).map(|row| row.value)
 }
 
-/// Node `a` says this of all parts of the snapshot, and its domain still is what it was.
-fn node_says(sim: &mut SimCluster, id: &str, state: SnapshotState, quiesced: bool) {
+/// Reports all parts of the snapshot in this state from node `a`, with the domain unchanged.
+fn report_parts(sim: &mut SimCluster, id: &str, state: SnapshotState, quiesced: bool) {
     let parts = row(sim, id).unwrap().parts.into_iter().map(|part| ObservedSnapshot {
         uid: part.uid,
         volume_uid: part.volume_uid,
@@ -70,11 +70,11 @@ fn again(sim: &mut SimCluster) {
 fn taken(sim: &mut SimCluster, id: &str) {
     let operation = take(sim, id).unwrap();
     sim.settle();
-    node_says(sim, id, SnapshotState::Ready, false);
+    report_parts(sim, id, SnapshotState::Ready, false);
     assert_eq!(sim.operation(&operation.id).state(), OperationState::Succeeded);
 }
 
-/// Nothing of it is left but what its node has to remove.
+/// Asserts that only the snapshot's garbage rows remain, until the node removes the parts.
 fn is_gone(sim: &mut SimCluster, parts: &[String]) {
     assert!(sim.level("a").snapshots.is_empty());
     let expected: Vec<String> = parts.iter().map(|uid| format!("a/{uid}")).collect();
@@ -82,7 +82,7 @@ fn is_gone(sim: &mut SimCluster, parts: &[String]) {
     let listed: Vec<String> =
         sim.level("a").garbage.into_iter().map(|garbage| garbage.snapshot_uid).collect();
     assert_eq!(listed, parts);
-    // The report still has it, then it has not.
+    // The first report still lists the parts; the second does not.
     again(sim);
     assert_eq!(garbage(sim), expected);
     sim.snapshots.clear();
@@ -90,7 +90,7 @@ fn is_gone(sim: &mut SimCluster, parts: &[String]) {
     assert!(garbage(sim).is_empty());
 }
 
-/// The same for a cancelled one: a part of it may come after a report without it.
+/// Like `is_gone`, for a cancelled snapshot whose parts may appear after a report that omits them.
 fn is_gone_also_late(sim: &mut SimCluster, parts: &[String]) {
     let late = sim.snapshots.remove("a").unwrap_or_default();
     assert!(sim.level("a").snapshots.is_empty());
@@ -111,7 +111,7 @@ fn parts(sim: &SimCluster, id: &str) -> Vec<String> {
 }
 
 #[test]
-fn it_is_taken_once_and_then_kept() {
+fn snapshot_is_taken_once_and_kept() {
     let mut sim = running();
     let operation = take(&mut sim, "one").unwrap();
     sim.settle();
@@ -119,7 +119,7 @@ fn it_is_taken_once_and_then_kept() {
     assert!(wanted[0].create);
     assert_eq!(wanted[0].domain_uid, sim.domain("vm").uid);
     assert_eq!(wanted[0].parts[0].volume_uid, volume(&sim).uid);
-    // Nothing else is done with the domain meanwhile, and the name is taken.
+    // The domain is locked, and the snapshot's name is taken.
     assert!(
         sim.migrate("vm", "b").unwrap_err().to_string().contains("is in progress on domains/vm")
     );
@@ -127,21 +127,21 @@ fn it_is_taken_once_and_then_kept() {
     let busy = delete(&mut sim, "one").unwrap_err();
     assert!(matches!(&busy, Refusal::Busy { name, .. } if name == "snapshots/one"), "{busy}");
 
-    node_says(&mut sim, "one", SnapshotState::Creating, false);
+    report_parts(&mut sim, "one", SnapshotState::Creating, false);
     assert_eq!(sim.operation(&operation.id).state(), OperationState::Running);
-    node_says(&mut sim, "one", SnapshotState::Ready, true);
+    report_parts(&mut sim, "one", SnapshotState::Ready, true);
     assert_eq!(sim.operation(&operation.id).state(), OperationState::Succeeded);
     let held = row(&sim, "one").unwrap();
     assert_eq!((held.state(), held.quiesced), (SnapshotState::Ready, true));
     assert!(!sim.level("a").snapshots[0].create, "one that is missing now is lost");
 
-    // Its agent does not find it, and then it does.
-    node_says(&mut sim, "one", SnapshotState::Failed, false);
+    // The agent reports the snapshot as missing, and later finds it again.
+    report_parts(&mut sim, "one", SnapshotState::Failed, false);
     let held = row(&sim, "one").unwrap();
     assert_eq!(held.state(), SnapshotState::Failed);
     assert_eq!(held.state_reason, "volumes/vm-0: said so");
     assert!(restore(&mut sim, "one").unwrap_err().to_string().contains("stop it first"));
-    node_says(&mut sim, "one", SnapshotState::Ready, false);
+    report_parts(&mut sim, "one", SnapshotState::Ready, false);
     let held = row(&sim, "one").unwrap();
     assert_eq!((held.state(), held.quiesced), (SnapshotState::Ready, true));
 
@@ -150,9 +150,9 @@ fn it_is_taken_once_and_then_kept() {
     is_gone(&mut sim, &uids);
 }
 
-/// FAILED, a cancel, the deadline, a lost node: the row goes, and what was made of it.
+/// A failure, cancellation, timeout or lost node removes the row and any parts.
 #[test]
-fn a_taking_that_fails_leaves_nothing() {
+fn failed_snapshot_is_cleaned_up() {
     for how in ["failed", "cancelled", "late", "lost"] {
         let mut sim = running();
         let operation = take(&mut sim, "one").unwrap();
@@ -160,11 +160,11 @@ fn a_taking_that_fails_leaves_nothing() {
         let uids = parts(&sim, "one");
         let (state, reason) = match how {
             "failed" => {
-                node_says(&mut sim, "one", SnapshotState::Failed, false);
+                report_parts(&mut sim, "one", SnapshotState::Failed, false);
                 (OperationState::Failed, "SNAPSHOT_FAILED")
             }
             "cancelled" => {
-                node_says(&mut sim, "one", SnapshotState::Creating, false);
+                report_parts(&mut sim, "one", SnapshotState::Creating, false);
                 sim.cancel(&operation.id).unwrap();
                 sim.settle();
                 (OperationState::Cancelled, "CANCELLED")
@@ -199,9 +199,9 @@ fn a_taking_that_fails_leaves_nothing() {
     }
 }
 
-/// A word from before the node was told that it shall take it does not fail it.
+/// A report that predates the request does not fail the snapshot.
 #[test]
-fn only_an_answer_counts() {
+fn stale_reports_are_ignored() {
     let mut sim = running();
     let before = sim.state.revision();
     let operation = take(&mut sim, "one").unwrap();
@@ -219,7 +219,7 @@ fn only_an_answer_counts() {
 }
 
 #[test]
-fn what_cannot_be_taken_is_refused() {
+fn invalid_snapshot_requests_are_rejected() {
     let mut sim = running();
     let none = DomainId::trusted("none");
     let id = SnapshotId::trusted("one");
@@ -258,7 +258,7 @@ fn restoring_puts_new_volumes_in_the_place_of_the_old() {
     let mut sim = stopped();
     taken(&mut sim, "one");
     let (before, generation) = (volume(&sim), sim.domain("vm").generation_id);
-    // It has grown since.
+    // The disk has grown since the snapshot.
     let grown = VolumeRecord { size_bytes: 2 * before.size_bytes, ..before.clone() };
     assert!(sim.commit(&Txn::new().put(&grown)));
 
@@ -274,7 +274,7 @@ fn restoring_puts_new_volumes_in_the_place_of_the_old() {
     assert!(wanted.create && wanted.image_digest.is_empty());
     assert_eq!(source.snapshot_uid, parts(&sim, "one")[0]);
     assert_eq!(source.volume_uid, before.uid);
-    // Not while it is needed; and what is gone is gone.
+    // During a restore, the snapshot cannot be deleted and the operation cannot be cancelled.
     let refused = delete(&mut sim, "one").unwrap_err().to_string();
     assert!(refused.contains("is being restored to volumes/vm-0"), "{refused}");
     assert!(sim.cancel(&operation.id).is_err());
@@ -287,12 +287,12 @@ fn restoring_puts_new_volumes_in_the_place_of_the_old() {
     assert_eq!(held.state(), OperationState::Succeeded, "{held:?}");
     assert_eq!(sim.domain("vm").state(), DomainState::Stopped);
     assert_eq!(row(&sim, "one").unwrap().state(), SnapshotState::Ready);
-    // As often as one likes.
+    // A snapshot can be restored repeatedly.
     restore(&mut sim, "one").unwrap();
 }
 
 #[test]
-fn a_restore_that_fails_is_said_and_may_still_come_true() {
+fn failed_restore_is_reported_and_retried() {
     let mut sim = stopped();
     taken(&mut sim, "one");
     let operation = restore(&mut sim, "one").unwrap();
@@ -306,7 +306,7 @@ fn a_restore_that_fails_is_said_and_may_still_come_true() {
 }
 
 #[test]
-fn a_snapshot_stays_where_it_is() {
+fn local_snapshots_are_not_migrated() {
     let mut sim = stopped();
     taken(&mut sim, "one");
     taken(&mut sim, "two");
@@ -325,20 +325,20 @@ fn a_snapshot_stays_where_it_is() {
     sim.report("b", vec![]);
     sim.settle();
     assert_eq!(sim.domain("vm").node, "b");
-    // The source still has them in its level, and is told of nothing else.
+    // Only the snapshots remain in the source's desired state.
     assert_eq!(sim.level("a").snapshots.len(), 2);
     sim.volumes.remove("a");
     sim.report("a", vec![]);
     sim.settle();
 
-    // The node cannot be forgotten with them.
+    // A node with snapshots cannot be deleted.
     sim.observe(node.as_str(), |seen| seen.connected = false);
     let forget =
         |sim: &mut SimCluster| sim.with(|cx| registry::delete_node(cx, &node, "").map(|t| (t, ())));
     let refused = forget(&mut sim).unwrap_err().to_string();
     assert!(refused.contains("snapshots/one, snapshots/two"), "{refused}");
 
-    // The domain's deletion takes them along, wherever they are.
+    // Deleting the domain deletes its snapshots on all nodes.
     let uids = [parts(&sim, "one"), parts(&sim, "two")].concat();
     let id = DomainId::trusted("vm");
     sim.with(|cx| delete_domain(cx, &id, "", false).map(split)).unwrap();
@@ -347,7 +347,7 @@ fn a_snapshot_stays_where_it_is() {
     assert!(row(&sim, "one").is_none() && row(&sim, "two").is_none());
     assert!(uids.iter().all(|uid| garbage(&sim).contains(&format!("a/{uid}"))));
     assert!(sim.level("a").snapshots.is_empty());
-    // Its parts are not awaited any more once the node is forgotten.
+    // Deleting the node drops its garbage rows.
     sim.observe(node.as_str(), |seen| seen.connected = false);
     forget(&mut sim).unwrap();
     sim.settle();
@@ -470,9 +470,9 @@ fn a_lost_domain_is_not_asked_to_stop() {
     }
 }
 
-/// What a snapshot does not hold, or holds of a disk that the domain has no more, is left alone.
+/// A restore skips disks that are not in the snapshot or are no longer attached.
 #[test]
-fn only_what_is_still_a_disk_is_put_back() {
+fn only_attached_disks_are_restored() {
     let mut sim = stopped();
     taken(&mut sim, "one");
     let id = drover_types::VolumeId::trusted("vm-0");
@@ -487,9 +487,9 @@ fn only_what_is_still_a_disk_is_put_back() {
     assert_eq!(volume(&sim), before);
 }
 
-/// An operation that is not there any more must not leave one CREATING.
+/// A snapshot must not stay CREATING without its operation.
 #[test]
-fn one_that_nobody_takes_goes() {
+fn abandoned_snapshot_is_removed() {
     let mut sim = running();
     let operation = take(&mut sim, "one").unwrap();
     sim.settle();

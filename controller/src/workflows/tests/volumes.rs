@@ -64,7 +64,7 @@ fn row(sim: &SimCluster, id: &str) -> Option<VolumeRecord> {
     sim.view().get::<VolumeRecord>(id).map(|row| row.value)
 }
 
-/// The node has all of these volumes, and says this of them.
+/// Sets these volumes to `state` in the node's next report.
 fn has(sim: &mut SimCluster, node: &str, ids: &[&str], state: VolumeState) {
     let said = |id: &&str| ObservedVolume {
         uid: row(sim, id).unwrap().uid,
@@ -77,7 +77,7 @@ fn has(sim: &mut SimCluster, node: &str, ids: &[&str], state: VolumeState) {
     sim.volumes.insert(node.into(), volumes);
 }
 
-/// `vm`, stopped on `a` with `vm-0`; and `data` beside it, of 1 GiB.
+/// `vm` is stopped on `a` with disk `vm-0`. The node also has the detached 1 GiB volume `data`.
 fn with_data() -> SimCluster {
     let mut sim = stopped();
     create(&mut sim, &new("data", Some("a"), 1)).unwrap();
@@ -94,10 +94,10 @@ fn at_rest(sim: &mut SimCluster) {
     sim.settle();
 }
 
-/// An installer that is booted from a medium fills the disk, so that the domain starts without the
-/// medium afterwards.
+/// An installer booted from an ISO writes to the disk, so the domain can later start without the
+/// ISO.
 #[test]
-fn a_medium_makes_a_blank_disk_worth_a_start() {
+fn iso_allows_starting_with_a_blank_disk() {
     let mut sim = sim();
     let mut new = new_domain("vm", Some("a"));
     let blank = Disk { size_bytes: GIB, ..Disk::default() };
@@ -129,11 +129,11 @@ fn new_volume_of_image(id: &str) -> NewVolume {
 }
 
 #[test]
-fn one_is_made_where_most_room_is() {
+fn volume_is_placed_on_the_node_with_most_free_space() {
     let mut sim = sim();
     let on_b = create(&mut sim, &new("first", Some("b"), 4)).unwrap();
     assert_eq!(on_b.target, "volumes/first");
-    // `b` has promised 4 GiB of its 10.
+    // `b` has allocated 4 of its 10 GiB.
     let mut of_image = new("second", None, 0);
     of_image.image = "images/debian".into();
     create(&mut sim, &of_image).unwrap();
@@ -151,7 +151,7 @@ fn one_is_made_where_most_room_is() {
     sim.report("b", vec![]);
     sim.settle();
     assert_eq!(sim.operation(&on_b.id).state(), OperationState::Succeeded);
-    // One that is missing later is lost, and not made anew.
+    // A volume that later goes missing is FAILED, and is not recreated.
     assert!(!sim.level("b").volumes[0].create);
     has(&mut sim, "b", &["first"], VolumeState::Failed);
     sim.report("b", vec![]);
@@ -168,7 +168,7 @@ fn one_is_made_where_most_room_is() {
 
 /// A domain can only have volumes of its own node.
 #[test]
-fn one_for_a_domain_is_made_where_the_domain_is() {
+fn volume_for_a_domain_is_placed_on_its_node() {
     let mut sim = stopped();
     let home = sim.domain("vm").node;
     let other = if home == "a" { "b" } else { "a" };
@@ -195,7 +195,7 @@ fn one_for_a_domain_is_made_where_the_domain_is() {
 }
 
 #[test]
-fn one_that_cannot_be_made_leaves_nothing() {
+fn failed_creation_is_cleaned_up() {
     for how in ["failed", "cancelled", "lost", "late"] {
         let mut sim = sim();
         let operation = create(&mut sim, &new("data", Some("a"), 1)).unwrap();
@@ -233,7 +233,7 @@ fn one_that_cannot_be_made_leaves_nothing() {
 }
 
 #[test]
-fn a_domain_gets_it_as_its_last_disk_and_gives_it_back() {
+fn volume_is_attached_as_last_disk_and_detached() {
     let mut sim = with_data();
     attach(&mut sim, "data", "vm").unwrap();
     sim.settle();
@@ -256,13 +256,13 @@ fn a_domain_gets_it_as_its_last_disk_and_gives_it_back() {
     assert_eq!(sim.world().load_of(&NodeId::trusted("a")).unwrap().pools["ssd"], 3 * GIB);
     assert_eq!(row(&sim, "data").unwrap().node, "a");
     assert!(detach(&mut sim, "data").unwrap_err().to_string().contains("is not attached"));
-    // The only one may go, too.
+    // The last remaining disk can also be detached.
     detach(&mut sim, "vm-0").unwrap();
     at_rest(&mut sim);
     assert!(garbage(&sim).is_empty());
     assert_eq!(sim.level("a").volumes.len(), 2);
 
-    // The domain goes without them.
+    // Deleting the domain keeps the detached volumes.
     let id = DomainId::trusted("vm");
     sim.with(|cx| delete_domain(cx, &id, "", false).map(split)).unwrap();
     sim.report("a", vec![]);
@@ -283,7 +283,7 @@ fn a_domain_gets_it_as_its_last_disk_and_gives_it_back() {
 }
 
 #[test]
-fn a_domain_takes_what_it_has_along() {
+fn attached_volumes_migrate_with_the_domain() {
     let mut sim = with_data();
     attach(&mut sim, "data", "vm").unwrap();
     let operation = sim.migrate("vm", "b").unwrap();
@@ -299,14 +299,14 @@ fn a_domain_takes_what_it_has_along() {
     sim.settle();
     assert_eq!(sim.operation(&operation.id).state(), OperationState::Succeeded);
     assert_eq!(garbage(&sim).len(), 2);
-    // Left there, it is there, and the old copy goes from where it was.
+    // The detached volume stays on the destination, and the source's copy is removed.
     detach(&mut sim, "data").unwrap();
     sim.settle();
     assert_eq!(row(&sim, "data").unwrap().node, "b");
     let refused = attach_after_moving_back(&mut sim);
     assert!(refused.contains("migrate the stopped domain to nodes/b first"), "{refused}");
 
-    // What goes with the domain is what it has.
+    // Only attached volumes are deleted with the domain.
     let id = DomainId::trusted("vm");
     sim.with(|cx| delete_domain(cx, &id, "", false).map(split)).unwrap();
     sim.report("a", vec![]);
@@ -331,10 +331,10 @@ fn attach_after_moving_back(sim: &mut SimCluster) -> String {
     attach(sim, "data", "vm").unwrap_err().to_string()
 }
 
-/// A copy elsewhere of what a domain had and has no more is garbage where it was said to be, and
-/// one that lies where its row says is never a stray.
+/// A detached volume on its recorded node is never a stray copy. Copies elsewhere are removed only
+/// if they are listed as garbage.
 #[test]
-fn what_no_domain_has_is_no_stray() {
+fn detached_volumes_are_not_garbage_collected() {
     let mut sim = with_data();
     for _ in 0..3 {
         sim.pass_time(5_000);
@@ -343,7 +343,7 @@ fn what_no_domain_has_is_no_stray() {
         sim.settle();
     }
     attach(&mut sim, "data", "vm").unwrap();
-    // A report from before it knew, and one from after.
+    // A stale report, followed by a current one.
     sim.report_knowing("a", 1, vec![]);
     sim.settle();
     at_rest(&mut sim);
@@ -354,8 +354,8 @@ fn what_no_domain_has_is_no_stray() {
     assert!(garbage(&sim).is_empty());
 }
 
-/// `vm` runs, and its VMM has these disks (one that is going is named so); `error`: what it says
-/// of one that it cannot attach or detach.
+/// Reports `vm` as running with these disks, each with its `detaching` flag. `error` is the
+/// hot-plug error, if any.
 fn runs(sim: &mut SimCluster, disks: &[(&str, bool)], error: &str) {
     let mut said = sim.observed("vm", sim.domain("vm").epoch, S::Running);
     said.disks_known = true;
@@ -378,14 +378,14 @@ fn running() -> SimCluster {
     sim
 }
 
-/// What holds `vm`.
+/// The operation in progress on `vm`.
 fn held(sim: &SimCluster) -> OperationRecord {
     let id = sim.domain("vm").operation;
     sim.operation(&id)
 }
 
-/// What `vm`'s node is told of its disks: their slots.
-fn told(sim: &mut SimCluster) -> Vec<u32> {
+/// The slots of the disks in `vm`'s assignment.
+fn assigned_slots(sim: &mut SimCluster) -> Vec<u32> {
     let level = sim.level("a");
     let domain = &level.domains[0];
     assert_eq!(domain.spec.as_ref().unwrap().disks.len(), domain.disks.len());
@@ -393,19 +393,18 @@ fn told(sim: &mut SimCluster) -> Vec<u32> {
     domain.disks.iter().map(|disk| disk.slot).collect()
 }
 
-/// A guest that runs gets it, and releases it when it likes; what it had from the start stays
-/// where it was.
+/// A detach waits for the guest to release the disk. Existing disks keep their slots.
 #[test]
-fn a_running_domain_gets_it_and_gives_it_back() {
+fn volume_is_hot_plugged_and_unplugged() {
     let mut sim = running();
-    assert_eq!(told(&mut sim), [16]);
+    assert_eq!(assigned_slots(&mut sim), [16]);
     attach(&mut sim, "data", "vm").unwrap();
     let operation = held(&sim);
     assert_eq!((operation.target.as_str(), operation.volume.as_str()), ("domains/vm", "data"));
-    assert_eq!(told(&mut sim), [16, 17]);
+    assert_eq!(assigned_slots(&mut sim), [16, 17]);
     assert!(matches!(sim.migrate("vm", "b"), Err(Refusal::Busy { .. })));
     assert!(matches!(detach(&mut sim, "data"), Err(Refusal::Busy { .. })));
-    // A VMM that does not answer has said nothing.
+    // A report without the VMM's disk list is inconclusive.
     let silent = sim.observed("vm", sim.domain("vm").epoch, S::Running);
     sim.report("a", vec![silent]);
     sim.settle();
@@ -418,7 +417,7 @@ fn a_running_domain_gets_it_and_gives_it_back() {
     assert!(refused.contains("detach the others first"), "{refused}");
     detach(&mut sim, "data").unwrap();
     let operation = held(&sim);
-    assert_eq!(told(&mut sim), [16]);
+    assert_eq!(assigned_slots(&mut sim), [16]);
     assert_eq!(row(&sim, "data").unwrap().domain, "vm", "its guest may still write to it");
     assert!(delete(&mut sim, "data").is_err());
     let silent = sim.observed("vm", sim.domain("vm").epoch, S::Running);
@@ -431,14 +430,13 @@ fn a_running_domain_gets_it_and_gives_it_back() {
     assert_eq!(sim.operation(&operation.id).state(), OperationState::Succeeded);
     let data = row(&sim, "data").unwrap();
     assert_eq!((data.domain.as_str(), data.node.as_str(), data.slot), ("", "a", 0));
-    assert_eq!(told(&mut sim), [16]);
+    assert_eq!(assigned_slots(&mut sim), [16]);
     assert!(garbage(&sim).is_empty());
 }
 
-/// What a domain boots from stays while it runs, whatever else it has; and a new disk's limits are
-/// told with it.
+/// The boot disk cannot be hot-unplugged. A new disk's limits are included in the assignment.
 #[test]
-fn the_disk_that_a_domain_runs_from_stays() {
+fn boot_disk_cannot_be_hot_unplugged() {
     let mut sim = running();
     let mut domain = sim.domain("vm");
     domain.spec.as_mut().unwrap().boot = None;
@@ -459,15 +457,14 @@ fn the_disk_that_a_domain_runs_from_stays() {
         assert_eq!(message, "domains/vm boots from volumes/vm-0: stop the domain first");
         assert_eq!((sim.domain("vm"), row(&sim, "vm-0").unwrap().detaching), (before, false));
     }
-    // One from before disks had slots of their own stays, too.
+    // Nor can a disk that predates fixed slots be hot-unplugged.
     let data = VolumeRecord { slot: 0, ..row(&sim, "data").unwrap() };
     assert!(sim.commit(&Txn::new().put(&data)));
     let refused = detach(&mut sim, "data").unwrap_err().to_string();
     assert!(refused.contains("without hot-plug support: stop domains/vm first"));
 }
 
-/// One that moves gets nothing and gives nothing; where it goes on, its disks are in their slots,
-/// and so they are when it starts anew.
+/// Hot plug is rejected during a migration. Slots are preserved across migrations and restarts.
 #[test]
 fn a_domain_that_moves_keeps_its_slots() {
     let mut sim = running();
@@ -491,7 +488,7 @@ fn a_domain_that_moves_keeps_its_slots() {
     };
     assert_eq!((slots(&sim, "a"), slots(&sim, "b")), (vec![16, 18], vec![16, 18]));
 
-    // It fails: the domain is where it was, and gets what it shall.
+    // After the migration is aborted, hot plug works again.
     sim.cancel(&migration.id).unwrap();
     let back = sim.observed("vm", sim.domain("vm").epoch, S::Running).migrating(
         &migration.id,
@@ -512,9 +509,9 @@ fn held_by(sim: &SimCluster) -> String {
     sim.domain("vm").operation
 }
 
-/// What cannot be done is undone: the rows are as they were, and say why.
+/// A failed hot plug reverts the rows and reports the cause.
 #[test]
-fn a_guest_that_does_not_play_along_changes_nothing() {
+fn failed_hot_plug_is_rolled_back() {
     for how in ["refused", "cancelled", "late"] {
         let expected = match how {
             "refused" => (OperationState::Failed, "DISK_FAILED"),
@@ -539,7 +536,7 @@ fn a_guest_that_does_not_play_along_changes_nothing() {
         give_up(&mut sim, &[("vm-0", false)]);
         let data = row(&sim, "data").unwrap();
         assert_eq!((data.domain.as_str(), data.node.as_str(), data.slot), ("", "a", 0), "{how}");
-        assert_eq!(told(&mut sim), [16]);
+        assert_eq!(assigned_slots(&mut sim), [16]);
 
         attach(&mut sim, "data", "vm").unwrap();
         runs(&mut sim, &[("vm-0", false), ("data", false)], "");
@@ -547,19 +544,19 @@ fn a_guest_that_does_not_play_along_changes_nothing() {
         give_up(&mut sim, &[("vm-0", false), ("data", true)]);
         let data = row(&sim, "data").unwrap();
         assert_eq!((data.domain.as_str(), data.slot, data.detaching), ("vm", 17, false), "{how}");
-        assert_eq!(told(&mut sim), [16, 17]);
+        assert_eq!(assigned_slots(&mut sim), [16, 17]);
     }
 }
 
-/// A guest that ends meanwhile finds its disks as the rows say.
+/// If the guest stops during a hot plug, the change still applies.
 #[test]
-fn a_domain_that_ends_has_what_it_was_given() {
+fn hot_plug_completes_if_the_domain_stops() {
     let mut sim = running();
     attach(&mut sim, "data", "vm").unwrap();
     let operation = held(&sim);
     at_rest(&mut sim);
     assert_eq!(sim.operation(&operation.id).state(), OperationState::Succeeded);
-    assert_eq!(told(&mut sim), [16, 17]);
+    assert_eq!(assigned_slots(&mut sim), [16, 17]);
 
     let mut sim = running();
     attach(&mut sim, "data", "vm").unwrap();
@@ -572,7 +569,7 @@ fn a_domain_that_ends_has_what_it_was_given() {
 }
 
 #[test]
-fn what_is_not_there_is_not_attached() {
+fn attach_rejects_missing_resources() {
     let mut sim = with_data();
     assert_eq!(
         attach(&mut sim, "data", "none"),
@@ -585,7 +582,7 @@ fn what_is_not_there_is_not_attached() {
 }
 
 #[test]
-fn a_guest_has_so_many_disks() {
+fn disk_count_is_limited() {
     let mut sim = with_data();
     let mut ids = vec!["vm-0".to_owned(), "data".to_owned()];
     for n in 1..7 {
@@ -601,7 +598,7 @@ fn a_guest_has_so_many_disks() {
     }
     let refused = attach(&mut sim, "data", "vm").unwrap_err().to_string();
     assert!(refused.contains("domains/vm already has the maximum of 7 disks"), "{refused}");
-    // Nor while it runs.
+    // The limit also applies while the domain runs.
     let id = DomainId::trusted("vm");
     sim.with(|cx| start_domain(cx, &id, false).map(split)).unwrap();
     let disks: Vec<_> = all.iter().filter(|id| **id != "data").map(|id| (*id, false)).collect();

@@ -45,11 +45,11 @@ const TAKE_WAIT_MS: i64 = 2 * 60_000;
 /// The maximum number of snapshots per domain, since the desired state lists all of them.
 pub const SNAPSHOTS_MAX: usize = 64;
 
-/// Takes a snapshot of a domain, whether it runs or not.
+/// Takes a snapshot of a running or stopped domain.
 ///
 /// # Errors
-/// The name is taken; the domain does not exist, another operation holds it, or it has no disks; a
-/// disk is not READY; its node is lost, or one of the node's pools takes nothing new.
+/// The name is taken; the domain does not exist, is busy or has no disks; a disk is not READY; the
+/// node is lost; or a pool accepts no new volumes.
 pub fn create_snapshot(
     cx: &Context<'_>,
     id: &SnapshotId,
@@ -147,12 +147,12 @@ fn own_disks<'a>(
     disks.filter_map(|(disk, volume)| disk.map(|_| volume))
 }
 
-/// Puts the disks of a domain that does not run back to the snapshot. Disks that are not in the
-/// snapshot stay as they are; a disk that has grown keeps its size.
+/// Reverts a stopped domain's disks to the snapshot. Disks that are not in the snapshot are
+/// unchanged, and a disk that has grown keeps its size.
 ///
 /// # Errors
-/// The snapshot does not exist or is not READY; another operation holds the domain, it runs or is
-/// saved; its node or the snapshot's is lost; none of its disks is in the snapshot.
+/// The snapshot does not exist or is not READY; the domain is busy, running or saved; its node or
+/// the snapshot's is lost; or none of its disks is in the snapshot.
 pub fn restore_snapshot(cx: &Context<'_>, id: &SnapshotId) -> Result<AcceptedOperation, Refusal> {
     let snapshot = known(cx, id)?;
     let record = &snapshot.value;
@@ -251,7 +251,7 @@ fn begin_restore(
     if record != snapshot.value {
         txn = txn.put(&record);
     }
-    // A pool that cannot clone copies, so allow as much time as for a migration.
+    // Pools without clone support copy the data, so allow as much time as for a migration.
     let wait_ms = MigrationLimits::total_time_default(bytes, 0).as_millis();
     let wait_ms = i64::try_from(wait_ms).unwrap_or(i64::MAX);
     let mut operation = new_operation(cx, OperationKind::RestoreSnapshot, name, wait_ms);
@@ -259,10 +259,10 @@ fn begin_restore(
     Ok(hold(cx, txn, row, domain, operation))
 }
 
-/// Deletes a snapshot. Its node's agent removes a part that is being read once that has ended.
+/// Deletes a snapshot. The agent defers removing a part while it is being read.
 ///
 /// # Errors
-/// It does not exist, the etag is stale, it is being taken, or a volume is being filled from it.
+/// The snapshot does not exist or is being taken or restored, or the etag is stale.
 pub fn delete_snapshot(cx: &Context<'_>, id: &SnapshotId, etag: &str) -> Result<Txn, Refusal> {
     let row = known(cx, id)?;
     check_etag(&id.name(), etag, row.mod_revision)?;
@@ -323,7 +323,7 @@ pub(crate) fn follow_domain(update: &mut DomainUpdate<'_>, from: &str, to: &str)
     }
 }
 
-/// The domain that the snapshot is of, if it still exists.
+/// The snapshot's domain, if it still exists.
 fn owner<'a>(cx: &Context<'a>, snapshot: &SnapshotRecord) -> Option<&'a Versioned<DomainRecord>> {
     let row = cx.world.domains.get(&DomainId::trusted(&snapshot.domain));
     row.filter(|row| row.value.uid == snapshot.domain_uid)
@@ -331,11 +331,11 @@ fn owner<'a>(cx: &Context<'a>, snapshot: &SnapshotRecord) -> Option<&'a Versione
 
 /// The reported state of a snapshot's parts.
 enum Parts {
-    /// Nothing conclusive about some of them.
+    /// Some parts have no conclusive report yet.
     Unknown,
-    /// All are taken. `quiesced`: while the guest's filesystems were frozen.
+    /// All parts exist. `quiesced` is set if the guest's filesystems were frozen.
     Ready { quiesced: bool },
-    /// One could not be taken or is lost, for this reason.
+    /// A part failed or was lost, for the given reason.
     Failed(String),
 }
 
@@ -453,8 +453,8 @@ fn follow(cx: &Context<'_>, row: &Versioned<SnapshotRecord>) -> Option<Step> {
     let txn = Txn::new().term_is(cx.term);
     let mut snapshot = row.value.clone();
     let (severity, reason, message) = match (row.value.state(), reported(cx, row)) {
-        // The operation that takes it decides. Without one, the snapshot is abandoned.
-        (SnapshotState::Creating, _) if is_taken(cx, &row.value) => return None,
+        // Leave the snapshot to its create operation. Without one, the snapshot is abandoned.
+        (SnapshotState::Creating, _) if is_being_created(cx, &row.value) => return None,
         (SnapshotState::Creating, _) => {
             return Some(Step { subject, txn: discard_snapshot(cx, txn, row) });
         }
@@ -478,7 +478,7 @@ fn follow(cx: &Context<'_>, row: &Versioned<SnapshotRecord>) -> Option<Step> {
 }
 
 /// Whether an operation is taking the snapshot.
-fn is_taken(cx: &Context<'_>, snapshot: &SnapshotRecord) -> bool {
+fn is_being_created(cx: &Context<'_>, snapshot: &SnapshotRecord) -> bool {
     let operation = owner(cx, snapshot).map(|row| OperationId::trusted(&row.value.operation));
     let operation = operation.and_then(|id| cx.world.operation(&id));
     operation.is_some_and(|held| held.kind() == OperationKind::CreateSnapshot)

@@ -12,17 +12,17 @@ use crate::workflows::base::refusal::cut;
 use crate::workflows::base::time::{duration, ms};
 
 /// The maximum length of a failed move's reason.
-const WHY_BYTES_MAX: usize = 500;
+const REASON_BYTES_MAX: usize = 500;
 /// The reduced length in a very large plan.
-const WHY_BYTES_MIN: usize = 100;
+const REASON_BYTES_MIN: usize = 100;
 
-/// Keeps the operation's row well below the size of a transaction: the reasons of very many lines
-/// are shortened. False when that is not enough.
+/// Truncates the reasons in a large plan, to keep the operation's row well below the transaction
+/// size limit. Returns false if the row is still too large.
 pub(super) fn fits(operation: &mut OperationRecord) -> bool {
     if operation.encoded_len() > TXN_BYTES_ENOUGH {
         for line in operation.moves.iter_mut().filter_map(|row| row.r#move.as_mut()) {
-            line.reason = cut(&line.reason, WHY_BYTES_MIN);
-            line.error = cut(&line.error, WHY_BYTES_MIN);
+            line.reason = cut(&line.reason, REASON_BYTES_MIN);
+            line.error = cut(&line.error, REASON_BYTES_MIN);
         }
     }
     operation.encoded_len() <= TXN_BYTES_ENOUGH
@@ -42,7 +42,7 @@ pub(super) fn end_move(row: &mut MoveRecord, child: Option<&OperationRecord>, la
     }
     let why = child.and_then(|child| child.error.as_ref());
     line.error = match why {
-        Some(why) => cut(&why.message, WHY_BYTES_MAX),
+        Some(why) => cut(&why.message, REASON_BYTES_MAX),
         None => "the record of the migration no longer exists".into(),
     };
     row.attempts += 1;

@@ -73,11 +73,11 @@ pub fn propose_drain(
     Ok(plan_drain(&cx.cluster_view_with(cx.world.owned(node)), node, &options))
 }
 
-/// Cordons the node and begins to move its domains to others. With `maintenance` they remember
-/// where they were.
+/// Cordons the node and starts migrating its domains away. With `maintenance`, the node is recorded
+/// as their home node.
 ///
 /// # Errors
-/// The node does not exist, is being drained already, or has more domains than one drain can hold.
+/// The node does not exist, is already being drained, or has too many domains for one drain.
 pub fn begin_drain(
     cx: &Context<'_>,
     id: &NodeId,
@@ -153,7 +153,7 @@ pub fn end_maintenance(
     let away = cx.world.domains.values().map(|row| &row.value);
     let away = away.filter(|domain| !leave_domains && domain.home == id.as_str());
     let mut away: Vec<&DomainRecord> = away.filter(|domain| domain.node != domain.home).collect();
-    // The largest first: so they fit as they did.
+    // Place the largest first, so that the domains fit as before.
     away.sort_by_key(|domain| Reverse((needs(domain).memory_bytes, &domain.id)));
     operation.moves = away.into_iter().map(|domain| return_move(domain, id)).collect();
     operation.status_message = summary(&operation.moves);
@@ -183,7 +183,7 @@ pub(crate) fn step<'a>(cx: &Context<'a>, row: &'a Versioned<OperationRecord>) ->
     let mut run = MovesPass::new(cx, row);
     run.follow_moves();
     if run.operation.kind() == OperationKind::DrainNode {
-        run.plan_again();
+        run.replan();
     }
     run.start_moves();
     run.conclude();
@@ -194,7 +194,7 @@ struct MovesPass<'a> {
     cx: Context<'a>,
     row: &'a Versioned<OperationRecord>,
     operation: OperationRecord,
-    /// The node that is drained; None for the others.
+    /// The node being drained, or `None` for other kinds of operation.
     node: Option<NodeId>,
     moving: MigrationBatch<'a>,
     claimed: BTreeSet<DomainId>,
@@ -279,8 +279,8 @@ impl<'a> MovesPass<'a> {
         }
     }
 
-    /// Plans the lines that have not been moved for the cluster as it is now.
-    fn plan_again(&mut self) {
+    /// Replans the pending moves against the current cluster state.
+    fn replan(&mut self) {
         let Some(node) = self.node.clone() else { return };
         if self.is_ending() {
             return;
@@ -371,7 +371,7 @@ impl<'a> MovesPass<'a> {
                     line.error.clear();
                     self.claimed.insert(id);
                 }
-                // A drain plans the line again in the next pass. A balance gives it up.
+                // A drain replans the move in the next pass. A balance fails it.
                 Err(refusal) if self.node.is_none() => {
                     line.set_state(MoveState::Failed);
                     line.error = refusal.to_string();
@@ -381,7 +381,7 @@ impl<'a> MovesPass<'a> {
         }
     }
 
-    /// Whether the domain can move now, and both nodes' links carry one more migration.
+    /// Whether the domain can move now, and both nodes have bandwidth for another migration.
     fn may_start(&mut self, id: &DomainId, line: &PlannedMove, to: &NodeId) -> bool {
         let bandwidth = self.operation.limits.map_or(0, |limits| limits.bandwidth_max);
         let domain = self.view().domains.get(id);
@@ -401,7 +401,7 @@ impl<'a> MovesPass<'a> {
                 .get(node)
                 .is_some_and(|view| view.migrations + more < parallel_moves(view, bandwidth))
         };
-        // The source's count does not have the migrations that began in this pass.
+        // The source's count excludes migrations started in this pass.
         let started = u32::try_from(self.claimed.len()).unwrap_or(u32::MAX);
         let from = NodeId::from_name(&line.from_node).is_ok_and(|from| room(&from, started));
         let may = from && room(to, 0);
@@ -512,7 +512,7 @@ impl<'a> MovesPass<'a> {
         }
     }
 
-    /// Whether the node's agent reports that nothing is left, knowing the drain's last changes.
+    /// Whether the agent has acknowledged the drain's latest changes and reports no domains.
     fn is_confirmed(&self, node: &NodeId) -> bool {
         let observed = self.cx.observed;
         let empty = |seen: &Arc<NodeObservation>| seen.connected && seen.domains.is_empty();

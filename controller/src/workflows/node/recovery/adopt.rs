@@ -182,8 +182,8 @@ fn write_volumes(
     txn
 }
 
-/// Whether another domain that still exists has the volume, as a node with an outdated assignment
-/// may not know.
+/// Whether the volume is attached to another existing domain. A node's outdated assignment may
+/// still list it.
 fn is_taken(
     cx: &Context<'_>,
     all: &ReportedDomains<'_>,

@@ -21,7 +21,7 @@ pub(super) struct Claims<'a> {
     cx: Context<'a>,
     domains: BTreeSet<&'a str>,
     macs: BTreeSet<&'a str>,
-    /// Each with its tenant first.
+    /// Pairs of tenant and external id.
     external_ids: BTreeSet<(&'a str, &'a str)>,
     /// Needs no guards: no call allocates addresses while nodes are awaited.
     addressing: Addressing<'a>,
@@ -43,7 +43,7 @@ impl<'a> Claims<'a> {
         }
     }
 
-    /// The writes that take other domains' resources from this row; empty when it has none.
+    /// Returns the writes that remove resources claimed by other domains from this row, if any.
     pub(super) fn release(&mut self, row: &Versioned<DomainRecord>) -> Txn {
         let (mut domain, mut changes) = (row.value.clone(), Vec::new());
         let Some(spec) = &mut domain.spec else { return Txn::new() };

@@ -36,7 +36,7 @@ pub(super) fn apply(domain: &mut DomainRecord, stored: &RecoveryMetadata) {
     domain.resumes = stored.resumes;
     (domain.next_vcpus, domain.next_memory_bytes) = (stored.next_vcpus, stored.next_memory_bytes);
     domain.rescue_image.clone_from(&stored.rescue_image);
-    // The node may have missed an undo.
+    // The node may have missed a cancellation of the termination.
     hold_deletion(domain);
 }
 

@@ -37,7 +37,7 @@ use reports::{
     ReportedDomain, ReportedDomains, found, is_absent, is_unconfirmed, mark_absent, warning,
 };
 
-/// How long a new leader waits for nodes that the backup does not know, unless a lease is shorter.
+/// How long a new leader waits for nodes that are not in the backup, capped at the lease duration.
 const OTHERS_WAIT_MS: u64 = 10_000;
 
 /// The nodes that have not completed recovery.
@@ -65,9 +65,9 @@ pub(crate) fn steps(cx: &Context<'_>) -> Option<Vec<Step>> {
     Some(vec![Step { subject: "recovery".into(), txn: take_over(cx).term_is(cx.term) }])
 }
 
-/// Decides on a node that is dead in the backup, at its first report. A dead node must end its
-/// guests, but this one may have been readmitted since: then it has domains that are newer than the
-/// rows, and is recovered like the rest.
+/// Handles the first report of a node that is dead in the backup. A dead node must stop its guests.
+/// If it has domains newer than the rows, however, it was readmitted after the backup and is
+/// recovered normally.
 pub(super) fn review_dead(
     cx: &Context<'_>,
     id: &NodeId,

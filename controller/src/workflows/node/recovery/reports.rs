@@ -82,7 +82,8 @@ pub(super) fn is_absent(cx: &Context<'_>, node: &str, volume: &VolumeRecord) -> 
         && report.is_none_or(|report| report.state() != VolumeState::Ready)
 }
 
-/// Such a volume must not be READY: its data on another node would be removed as a stray copy.
+/// Marks an unreported volume as FAILED. If it stayed READY, its data on another node would be
+/// removed as a stray copy.
 pub(super) fn mark_absent(mut volume: VolumeRecord) -> VolumeRecord {
     if !matches!(volume.state(), VolumeState::Creating | VolumeState::Failed) {
         volume.set_state(VolumeState::Failed);
@@ -91,8 +92,7 @@ pub(super) fn mark_absent(mut volume: VolumeRecord) -> VolumeRecord {
     volume
 }
 
-/// An event with the tenant and the external id of the row as it is written, not as the backup has
-/// it.
+/// A warning event with the tenant and external id of the updated row instead of the backup's.
 pub(super) fn warning(
     cx: &Context<'_>,
     domain: &DomainRecord,

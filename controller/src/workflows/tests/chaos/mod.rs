@@ -1,17 +1,18 @@
-//! Random faults over the real workflows, in three hosts that keep an agent's rules.
+//! Random fault injection against the real workflows, with three simulated nodes.
 //!
-//! A seed decides everything: which message is lost, which host crashes, when leadership moves,
-//! where the switch-over of a migration breaks. After each step no domain runs twice (I1), and
-//! what runs has every write of its disk that any node has acknowledged (since the snapshot that it
-//! was put back to), and a guest that was saved is not lost; when the faults end, every operation
-//! ends (I3), every domain that should run does, and no node holds a volume or a snapshot that is
-//! not its own.
+//! A seed determines all faults: lost messages, host crashes, leader changes and interrupted
+//! migration switchovers. After each step:
 //!
-//! The controllers' wall clocks differ by hours and jump. No operation is past its deadline before
-//! that much time has really passed.
+//! - No domain runs twice (I1).
+//! - A running guest sees every disk write acknowledged since its last snapshot restore.
+//! - No saved guest is lost.
 //!
-//! In every other world hosts `a` and `b` share their pool: what one of them writes, takes or
-//! removes is so for both.
+//! Once the faults stop, every operation ends (I3), every domain that should run does, and no node
+//! has a stray volume or snapshot.
+//!
+//! The controllers' wall clocks differ by hours and jump. No operation may time out early.
+//!
+//! In every other run, nodes `a` and `b` share their pool.
 
 mod lost_data;
 
@@ -53,11 +54,12 @@ use crate::workflows::storage::volumes::{NewVolume, create_volume, delete_volume
 const NODES: [&str; 3] = ["a", "b", "c"];
 const SNAPSHOTS: [&str; 3] = ["s1", "s2", "s3"];
 const DOMAINS: [&str; 3] = ["one", "two", "three"];
-/// Each takes about a second; DROVER_CHAOS_SEEDS=n runs more, DROVER_CHAOS_SEED=n that one.
+/// Each seed takes about a second. `DROVER_CHAOS_SEEDS` sets the count; `DROVER_CHAOS_SEED` selects
+/// one.
 const SEEDS: u64 = 100;
 const STEPS: usize = 400;
 
-/// SplitMix64: a few lines, and the same everywhere.
+/// SplitMix64, a small and portable random number generator.
 struct Dice(u64);
 
 impl Dice {
@@ -70,46 +72,46 @@ impl Dice {
     fn below(&mut self, n: usize) -> usize {
         usize::try_from(self.next() % n as u64).unwrap()
     }
-    /// Once in `n`.
+    /// Returns true with probability `1/n`.
     fn once_in(&mut self, n: usize) -> bool {
         self.below(n) == 0
     }
 }
 
-/// What a controller knows of the time.
+/// A controller's clocks.
 #[derive(Clone, Copy, Default)]
 struct Member {
-    /// Its wall clock is ahead of the true time by so much.
+    /// The offset of its wall clock from true time.
     ahead_ms: i64,
     clock: ClusterClock,
 }
 
 struct Chaos {
     seed: u64,
-    /// No domain is made or deleted: these are all, in the order of `DOMAINS`.
+    /// The domains' uids, in the order of `DOMAINS`. No domains are created or deleted.
     uids: [String; 3],
     sim: SimCluster,
     hosts: Vec<Host>,
-    /// Whether the agent's session is open, and the revision it has taken in.
+    /// Each agent's acknowledged revision, or `None` if it has no session.
     sessions: Vec<Option<u64>>,
-    /// No packets between the controller and the host until then.
+    /// The time until which each host is partitioned from the controller.
     cut_until: [u64; 3],
-    /// No packets between hosts until then.
+    /// The time until which the hosts are partitioned from each other.
     wire_until: u64,
     dice: Dice,
     members: [Member; 3],
     leader: usize,
-    /// Operations that have not ended: since when, on the true clock, and how long they may take.
+    /// The true start time and the timeout of each active operation.
     running: BTreeMap<OperationId, (u64, i64)>,
     faults: bool,
     log: Vec<String>,
     /// How many writes each disk has seen, by the volume's uid.
     writes: BTreeMap<String, u64>,
-    /// Saved guests that somebody did not want any more, by the volume's uid.
+    /// Volume uids of saved states that were deliberately discarded.
     unwanted: BTreeSet<String>,
     /// How often a host was declared dead.
     deaths: usize,
-    /// The rows as they were noted last.
+    /// The rows as last logged.
     last: BTreeMap<String, String>,
 }
 
@@ -183,7 +185,7 @@ impl Chaos {
     fn step(&mut self) {
         let ms = if self.faults { 50 + self.dice.below(800) } else { 1000 } as u64;
         self.sim.pass_time(ms);
-        self.tell_time();
+        self.update_clocks();
         if self.faults {
             self.fault();
             self.operator();
@@ -199,7 +201,7 @@ impl Chaos {
                 self.see(host);
                 self.hosts[host].work();
                 self.seen(host);
-                self.forgive(host);
+                self.clear_false_losses(host);
                 self.check();
             }
         }
@@ -208,9 +210,9 @@ impl Chaos {
         self.guests_write();
     }
 
-    /// Members read the cluster's clock from the store, each for itself, and the leader has its own
-    /// wall clock.
-    fn tell_time(&mut self) {
+    /// Updates each member's cluster clock from the store, and applies the leader's wall clock
+    /// offset.
+    fn update_clocks(&mut self) {
         let (mono_ms, stored_ms) = (self.sim.now.mono_ms, self.sim.world().clock_ms);
         for (id, member) in self.members.iter_mut().enumerate() {
             if id == self.leader || !self.dice.once_in(3) {
@@ -225,7 +227,7 @@ impl Chaos {
         };
     }
 
-    /// Whatever the leaders' clocks say.
+    /// Checks deadlines against true time, regardless of the leaders' clocks.
     fn check_deadlines(&mut self, world: &World) {
         let now = self.sim.now.mono_ms;
         for (id, row) in &world.operations {
@@ -238,7 +240,7 @@ impl Chaos {
         for (id, (since, wait_ms)) in over {
             let (_, reason) = ended(&self.sim.operation(id.as_str()));
             let took_ms = i64::try_from(now - since).unwrap();
-            // It was made up to a step before it was first seen.
+            // The operation may have been created up to one step before it was first observed.
             if reason == "DEADLINE_EXCEEDED" && took_ms + 1_000 < wait_ms {
                 self.fail(&format!("{id} was overdue after {took_ms} of {wait_ms} ms"));
             }
@@ -259,7 +261,7 @@ impl Chaos {
         self.seen(1);
     }
 
-    /// The leader plans once; what it decided may be outdated or come too late.
+    /// Runs one reconcile pass, whose steps may be outdated or delayed.
     fn leader(&mut self) {
         let world = self.sim.world();
         self.check_deadlines(&world);
@@ -317,7 +319,7 @@ impl Chaos {
             self.pin_cluster(host);
             self.sessions[host] = Some(0);
         }
-        // The level arrives, and a report leaves; either may be late.
+        // Deliver the desired state and send a report. Either may be delayed.
         if !self.faults || !self.dice.once_in(3) {
             let level = self.sim.level(name);
             if self.hosts[host].take(self.sim.term, level) {
@@ -367,7 +369,7 @@ impl Chaos {
             11 => {
                 self.leader = self.dice.below(3);
                 self.note(format!("member {} leads", self.leader));
-                self.tell_time();
+                self.update_clocks();
                 self.sim.term += 1;
                 self.sim.leader_since_ms = now;
                 self.sim.forget_reports();
@@ -386,21 +388,21 @@ impl Chaos {
                 // Up to six hours either way.
                 self.members[member].ahead_ms = 1000 * (self.dice.below(43_200) as i64 - 21_600);
             }
-            // A follower's process starts anew, and sees the store's clock when it does.
+            // A follower restarts, and loses its cluster clock until it next reads the store.
             15 => {
                 let member = self.dice.below(3);
                 if member != self.leader {
                     self.members[member].clock = ClusterClock::default();
                 }
             }
-            // Somebody has seen that it is off; it may come back all the same.
+            // An operator confirms that the host is off. It may still return.
             16..=18 if !self.hosts[host].up => {
                 let id = NodeId::trusted(NODES[host]);
                 let declared =
                     self.sim.with(|cx| dead::declare(cx, &id, true).map(|txn| (txn, ())));
                 if declared.is_ok() {
                     self.deaths += 1;
-                    // What nobody has heard to be saved counts as not saved.
+                    // An unreported save counts as incomplete.
                     let world = self.sim.world();
                     let memories = world.owned(&id).filter_map(|row| world.memory_of(&row.value));
                     let open = memories.filter(|row| row.value.state() == VolumeState::Creating);
@@ -414,7 +416,7 @@ impl Chaos {
         }
     }
 
-    /// A dead host takes part again, if it is heard.
+    /// Readmits a dead host if it is reachable.
     fn readmit(&mut self, host: usize) {
         let id = NodeId::trusted(NODES[host]);
         if self.sim.with(|cx| dead::readmit(cx, &id).map(|txn| (txn, ()))).is_ok() {
@@ -422,7 +424,7 @@ impl Chaos {
         }
     }
 
-    /// Somebody uses the API; most is refused, as it should be.
+    /// Makes a random API request. Most are expected to be rejected.
     fn operator(&mut self) {
         let domain = DomainId::trusted(DOMAINS[self.dice.below(3)]);
         let node = NodeId::trusted(NODES[self.dice.below(3)]);
@@ -466,7 +468,7 @@ impl Chaos {
         }
     }
 
-    /// Snapshots, and a volume that no domain has.
+    /// Makes a random request on a snapshot or detached volume.
     fn keep(&mut self, domain: &DomainId, node: &NodeId) -> Result<String, Refusal> {
         let id = SnapshotId::trusted(SNAPSHOTS[self.dice.below(3)]);
         let spare = VolumeId::trusted("spare");
@@ -482,7 +484,7 @@ impl Chaos {
             4 | 5 => {
                 let before = self.sim.world();
                 let operation = self.sim.with(|cx| restore_snapshot(cx, &id).map(split))?;
-                // It gives up saved memory that is on a dead host.
+                // A restore discards saved memory on a dead host.
                 let domain = &before.domains[&DomainId::from_name(&operation.target).unwrap()];
                 let left = before
                     .memory_of(&domain.value)
@@ -506,7 +508,7 @@ impl Chaos {
         }
     }
 
-    /// The domain's new disk holds what the snapshot does.
+    /// Records that the domain's new disk has the snapshot's content.
     fn restored(&mut self, id: &SnapshotId) -> String {
         let view = self.sim.view();
         let row = view.get::<SnapshotRecord>(id.as_str()).unwrap().value;
@@ -541,7 +543,7 @@ impl Chaos {
             };
             begun.map(split)
         })?;
-        // A reinstall gives up saved memory that is on a dead host.
+        // A reinstall discards saved memory on a dead host.
         let is_left = memory.as_ref().is_some_and(|row| row.value.state() == VolumeState::Failed);
         if verb > 4 || verb == 1 && is_left {
             self.unwanted.extend(memory.map(|row| row.value.uid));
@@ -549,7 +551,7 @@ impl Chaos {
         Ok(format!("{} {domain}", begun.kind().as_str_name()))
     }
 
-    /// What the other host has done to the disks that this one shares.
+    /// Copies the peer's changes to the shared pool to this host.
     fn see(&mut self, host: usize) {
         if let [a, b, _] = self.hosts.as_mut_slice()
             && a.is_shared
@@ -562,7 +564,7 @@ impl Chaos {
         }
     }
 
-    /// And the other one sees what this one has done.
+    /// Copies this host's changes to the shared pool to its peer.
     fn seen(&mut self, host: usize) {
         match host {
             0 => self.see(1),
@@ -571,7 +573,7 @@ impl Chaos {
         }
     }
 
-    /// Volumes of domains that do not run go from agent to agent, each at once or not at all.
+    /// Copies the volumes of stopped domains between agents, each atomically.
     fn copy(&mut self) {
         for to in 0..3 {
             for (uid, from) in self.hosts[to].copies() {
@@ -588,15 +590,15 @@ impl Chaos {
         }
     }
 
-    /// What was removed from a host is not lost while another one has it.
-    fn forgive(&mut self, host: usize) {
+    /// Stops counting a removed saved state as lost if another host has it.
+    fn clear_false_losses(&mut self, host: usize) {
         let lost = std::mem::take(&mut self.hosts[host].lost);
         let nowhere = |uid: &String| !self.hosts.iter().any(|host| host.has_saved(uid));
         let lost = lost.into_iter().filter(nowhere).collect();
         self.hosts[host].lost = lost;
     }
 
-    /// What goes on between two VMMs, a step at a time; each may be the last.
+    /// Advances each live migration by one protocol step, which may fail.
     fn switch_over(&mut self) {
         for from in 0..3 {
             let uids: Vec<String> = self.hosts[from].vmms.keys().cloned().collect();
@@ -638,8 +640,8 @@ impl Chaos {
             return;
         }
         let Some(to) = to.filter(|_| !broken) else {
-            // Before the hand-over: the guest goes on here, and the destination knows nothing
-            // more (one that is READY waits).
+            // Failure before the handover: the source keeps the guest. The destination is not
+            // notified, and keeps waiting if it is READY.
             set_source(&mut self.hosts, None, P::Failed);
             return;
         };
@@ -652,12 +654,13 @@ impl Chaos {
                 destination.life = life;
             }
             P::Ready => {
-                // The line: written down first, then COMMIT, which may be lost.
+                // The point of no return: persist the handover, then send COMMIT, which may be
+                // lost.
                 let lost = self.faults && self.dice.once_in(3);
                 set_source(&mut self.hosts, Some(VmmState::HandedOver), P::HandedOver);
                 let record = self.hosts[from].records.entry(uid.to_owned()).or_default();
                 record.handover = Some((m.id.clone(), m.to_epoch));
-                // READY said that the disk is all there, too.
+                // READY implies that the disk copy is complete.
                 let volume = self.hosts[to].vmms.get(uid).map(|vmm| vmm.volume.clone());
                 let volume = volume.unwrap_or_default();
                 let writes = self.writes.get(&volume).copied().unwrap_or_default();
@@ -668,7 +671,7 @@ impl Chaos {
                     return;
                 }
                 let Some(destination) = self.hosts[to].vmms.get_mut(uid) else { return };
-                // Granted meanwhile, it runs already.
+                // A destination that has received a grant is already running.
                 if destination.state == VmmState::Incoming {
                     destination.state = VmmState::Running;
                 }
@@ -683,7 +686,7 @@ impl Chaos {
         }
     }
 
-    /// I1.
+    /// Checks the safety invariants, including I1.
     fn check(&self) {
         for host in &self.hosts {
             let lost = host.lost.iter().find(|uid| !self.unwanted.contains(*uid));
@@ -717,7 +720,7 @@ impl Chaos {
         }
     }
 
-    /// The faults end: everything comes to rest.
+    /// Stops injecting faults and waits for the cluster to converge.
     fn heal(&mut self) {
         self.faults = false;
         self.cut_until = [0; 3];
@@ -737,7 +740,7 @@ impl Chaos {
                 self.step();
             }
             (0..3).for_each(|host| self.readmit(host));
-            if self.is_calm() || self.sim.now.mono_ms > until {
+            if self.is_quiescent() || self.sim.now.mono_ms > until {
                 break;
             }
         }
@@ -748,13 +751,13 @@ impl Chaos {
             let held: Vec<&String> = host.volumes.keys().collect();
             let mut level = self.sim.level(node);
             if host.is_shared {
-                // What is in the pool is the one's or the other's.
+                // Data in the shared pool may belong to either node.
                 let other = self.sim.level(if node == "a" { "b" } else { "a" });
                 level.volumes.extend(other.volumes);
                 level.snapshots.extend(other.snapshots);
                 level.garbage.extend(other.garbage);
             }
-            // What was being filled when its host was declared dead is nowhere.
+            // Volumes that were being created when their host was declared dead do not exist.
             let view = self.sim.view();
             let unfilled = view.all::<VolumeRecord>().filter(|row| row.value.unfilled);
             let unfilled: BTreeSet<String> = unfilled.map(|row| row.value.uid).collect();
@@ -791,8 +794,8 @@ impl Chaos {
         }
     }
 
-    /// Nothing is under way; what is wrong now stays wrong.
-    fn is_calm(&self) -> bool {
+    /// Whether no work is in progress, so that any remaining inconsistency is permanent.
+    fn is_quiescent(&self) -> bool {
         let world = self.sim.world();
         world.operations.is_empty()
             && world.garbage.is_empty()
@@ -821,8 +824,7 @@ impl Chaos {
         panic!("seed {}: {what}\n{}\n{hosts}\n{rows}", self.seed, self.log.join("\n"));
     }
 
-    /// How many operations of each kind ended well, and how many did not. Moves of what does not
-    /// run are counted by themselves (true).
+    /// Counts successful and unsuccessful operations by kind. The key's flag marks cold migrations.
     fn count(&self, sums: &mut BTreeMap<(OperationKind, bool), (usize, usize)>) {
         for row in self.sim.view().all::<OperationRecord>() {
             let stopped = row.value.migration.as_ref().is_some_and(|m| m.disk_bytes_total > 0);
@@ -854,7 +856,7 @@ fn whatever_happens_a_domain_runs_once_and_every_operation_ends() {
     }
     println!("succeeded, did not: {sums:?}; hosts declared dead: {deaths}");
     assert!(only.is_some() || deaths >= 20, "{deaths}");
-    // A simulation in which nothing is done, or nothing breaks, shows nothing.
+    // Check that the simulation exercised enough successes and failures.
     for (kind, good_min, bad_min) in [
         ((OperationKind::MigrateDomain, false), 100, 100),
         ((OperationKind::MigrateDomain, true), 50, 50),

@@ -67,7 +67,7 @@ fn running() -> SimCluster {
     sim
 }
 
-/// The same, stopped.
+/// Like `running`, with the domain stopped.
 fn stopped() -> SimCluster {
     let mut sim = running();
     says(&mut sim, S::Stopped, ExitReason::Shutdown);
@@ -75,7 +75,7 @@ fn stopped() -> SimCluster {
     sim
 }
 
-/// All that is wanted is there, as large as it shall be, and in this state.
+/// Reports all desired volumes with their desired size and the given state.
 fn volumes(sim: &mut SimCluster, state: VolumeState) {
     let said = sim.level("a").volumes.into_iter().map(|wanted| ObservedVolume {
         uid: wanted.uid,
@@ -192,7 +192,7 @@ fn a_reinstalled_disk_is_the_same_disk_with_other_content() {
     assert!(wanted.create && wanted.image_digest == "digest-of-debian", "{wanted:?}");
     assert_eq!(sim.assignment("a", "vm").unwrap().disks[0].serial, serial);
     assert!(matches!(sim.cancel(&begun.id), Err(Refusal::Precondition { .. })));
-    // What the old content's node says is not said of the new one.
+    // Reports of the old content do not apply to the new content.
     says(&mut sim, S::Stopped, ExitReason::Shutdown);
     assert_eq!(outcome(&sim, &begun).0, OperationState::Running);
 
@@ -211,10 +211,10 @@ fn a_reinstalled_disk_is_the_same_disk_with_other_content() {
     assert!(sim.level("a").volumes[0].create, "the agent keeps retrying");
 }
 
-/// A backup's content comes by an image that is deleted afterwards: the disk goes on saying what
-/// it was made of, and can be made of that again.
+/// A backup arrives as a temporary image. The disk still refers to its original image, and can be
+/// reinstalled from it.
 #[test]
-fn an_image_that_only_brings_content_leaves_no_name_behind() {
+fn temporary_image_keeps_the_original_image_reference() {
     let mut sim = stopped();
     let carrier = ImageRecord {
         id: "restore-1".into(),
@@ -241,8 +241,8 @@ fn an_image_that_only_brings_content_leaves_no_name_behind() {
     assert_eq!(sim.level("a").volumes[0].image_digest, "digest-of-debian");
 }
 
-/// cloud-init configures a guest anew when its instance id changes, with new host keys: that
-/// happens when it is told something new, and at no other time.
+/// A new instance id makes cloud-init reconfigure the guest and regenerate its host keys, so the id
+/// changes only with new cloud-init data.
 #[test]
 fn a_reinstall_with_new_keys_is_a_new_instance() {
     let mut sim = stopped();
@@ -276,7 +276,7 @@ fn a_reinstall_with_new_keys_is_a_new_instance() {
 }
 
 #[test]
-fn a_reinstall_that_cannot_be_says_what_can() {
+fn invalid_reinstall_reports_accepted_values() {
     let mut sim = stopped();
     let before = sim.state.revision();
     let (name, expected) = field(reinstall(&mut sim, 1, None));
@@ -312,7 +312,7 @@ fn disks_grow_while_the_guest_runs_and_memory_waits_for_the_next_start() {
     says(&mut sim, S::Running, ExitReason::Unspecified);
     assert_eq!(outcome(&sim, &begun), DONE);
 
-    // Taken back; it needs no node.
+    // Reverting a pending change completes without the node.
     let same = resize(&mut sim, Resize { vcpus: 1, ..Resize::default() }).unwrap();
     assert_eq!(outcome(&sim, &same), DONE);
     assert_eq!(sim.domain("vm").next_vcpus, 0);
@@ -322,7 +322,7 @@ fn disks_grow_while_the_guest_runs_and_memory_waits_for_the_next_start() {
     let spec = domain.spec.unwrap();
     assert_eq!((spec.vcpus, spec.memory_bytes, domain.next_memory_bytes), (1, GIB, 0));
 
-    // At rest there is no next start to wait for; zeros lift limits.
+    // A stopped domain is resized immediately. Zero values remove limits.
     let mut sim = stopped();
     let disk = DiskResize { limits: Some(DiskLimits::default()), ..DiskResize::default() };
     let more = Resize { vcpus: 4, disks: vec![disk], ..Resize::default() };
@@ -333,7 +333,7 @@ fn disks_grow_while_the_guest_runs_and_memory_waits_for_the_next_start() {
 }
 
 #[test]
-fn a_resize_that_has_no_room_changes_nothing() {
+fn resize_without_capacity_changes_nothing() {
     let mut sim = running();
     let before = sim.state.revision();
     let disk = |size_bytes| vec![DiskResize { size_bytes, ..DiskResize::default() }];
@@ -353,13 +353,13 @@ fn a_resize_that_has_no_room_changes_nothing() {
     let (name, _) = field(resize(&mut sim, Resize { disks: other, ..Resize::default() }));
     assert_eq!(name, "disks[0].disk");
     assert_eq!(sim.state.revision(), before);
-    // Less is always there.
+    // Shrinking needs no capacity.
     resize(&mut sim, Resize { memory_bytes: 64 * MIB, ..Resize::default() }).unwrap();
 }
 
-/// Data that is lost is not grown, and is what a reinstall is for.
+/// A failed volume cannot be resized, but can be reinstalled.
 #[test]
-fn a_disk_that_is_lost_is_made_anew() {
+fn failed_disk_can_be_reinstalled() {
     let mut sim = stopped();
     volumes(&mut sim, VolumeState::Failed);
     says(&mut sim, S::Stopped, ExitReason::Shutdown);
@@ -373,7 +373,7 @@ fn a_disk_that_is_lost_is_made_anew() {
     assert_eq!(volume(&sim, "vm-0").unwrap().state(), VolumeState::Ready);
 }
 
-/// I3: its node is silent.
+/// I3: the node does not respond.
 #[test]
 fn a_reinstall_and_a_resize_end_at_their_deadlines() {
     let mut sim = stopped();
@@ -393,7 +393,7 @@ fn a_reinstall_and_a_resize_end_at_their_deadlines() {
 }
 
 #[test]
-fn a_grow_that_fails_says_why() {
+fn failed_disk_resize_reports_the_cause() {
     let mut sim = running();
     let disks = vec![DiskResize { size_bytes: 3 * GIB, ..DiskResize::default() }];
     let begun = resize(&mut sim, Resize { disks, ..Resize::default() }).unwrap();
@@ -436,10 +436,10 @@ fn a_domain_is_rescued_and_the_rescue_ended() {
     assert_eq!(sim.domain("vm").state(), DomainState::Stopped);
 }
 
-/// Its system may know the network interface by its place in that machine, so it gets no other one,
-/// until the disk has another system.
+/// The guest may identify its network interface by PCI address, so the machine type is kept until
+/// the disk is reinstalled.
 #[test]
-fn a_system_that_firmware_booted_stays_with_it() {
+fn firmware_boot_persists_until_reinstall() {
     let mut sim = running();
     let mut row = sim.domain("vm");
     row.spec.get_or_insert_default().boot = None;
@@ -455,7 +455,7 @@ fn a_system_that_firmware_booted_stays_with_it() {
     assert_eq!(boot(&sim).unwrap().firmware(), Firmware::Bios);
     says(&mut sim, S::Stopped, ExitReason::Shutdown);
 
-    // A rescue disk is booted as it likes, and changes nothing.
+    // A rescue disk has its own boot method, which does not affect the domain's.
     rescue(&mut sim).unwrap();
     assert_eq!(boot(&sim), None);
     volumes(&mut sim, VolumeState::Ready);
@@ -468,9 +468,9 @@ fn a_system_that_firmware_booted_stays_with_it() {
     assert_eq!(boot(&sim), None);
 }
 
-/// Firmware has tried to boot it because its kernel was lost. Repaired it boots as it always did.
+/// A missing kernel causes a fallback to firmware. After a repair, the domain boots directly again.
 #[test]
-fn a_system_that_was_booted_directly_is_again() {
+fn direct_boot_resumes_after_firmware_fallback() {
     let mut sim = running();
     let mut row = sim.domain("vm");
     row.spec.get_or_insert_default().boot = None;
@@ -485,7 +485,7 @@ fn a_system_that_was_booted_directly_is_again() {
     assert_eq!(sim.assignment("a", "vm").unwrap().spec.unwrap().boot, None);
 }
 
-/// I7: nothing half done.
+/// I7: a failure leaves no partial state.
 #[test]
 fn a_rescue_that_does_not_start_leaves_no_rescue_disk() {
     let mut sim = stopped();
@@ -499,12 +499,12 @@ fn a_rescue_that_does_not_start_leaves_no_rescue_disk() {
     assert_eq!((domain.rescue_image.as_str(), domain.state()), ("", DomainState::Failed));
     assert!(volume(&sim, "vm-rescue").is_none());
     assert_eq!(garbage(&sim).len(), 1);
-    // And it can be tried again at once: another uid is another volume.
+    // An immediate retry works, because the new volume has a new uid.
     rescue(&mut sim).unwrap();
 }
 
 #[test]
-fn deleting_takes_what_it_was_rescued_with_and_saved_to() {
+fn deletion_removes_rescue_and_memory_volumes() {
     let mut sim = stopped();
     rescue(&mut sim).unwrap();
     volumes(&mut sim, VolumeState::Ready);
@@ -521,7 +521,7 @@ fn deleting_takes_what_it_was_rescued_with_and_saved_to() {
     assert!(sim.world().volumes.is_empty() && sim.world().domains.is_empty());
 }
 
-/// A drain treats it as one that is stopped.
+/// A drain treats a saved domain as stopped.
 #[test]
 fn a_saved_domain_does_not_run() {
     let mut sim = running();

@@ -102,7 +102,7 @@ fn a_reinstall_brings_back_no_earlier_password() {
             Some("third"),
         ),
         (Reinstall { cloud_init: given_again, ..plain() }, ORDER, None),
-        // Restoring a backup is no new system.
+        // Restoring a backup does not count as a new installation.
         (Reinstall { keep_image: true, ..plain() }, ORDER, Some("second")),
     ] {
         let mut sim = ordered(S::Stopped);

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_domain_is_saved_and_goes_on() {
+fn domain_is_saved_and_resumed() {
     let mut sim = running();
     let generation = sim.domain("vm").generation_id;
     let begun = save(&mut sim);
@@ -18,14 +18,14 @@ fn a_domain_is_saved_and_goes_on() {
     says(&mut sim, S::Stopped, ExitReason::Saved);
     assert_eq!(outcome(&sim, &begun), DONE);
     assert_eq!(sim.domain("vm").state(), DomainState::Saved);
-    // Again and again, and after its host has rebooted: it stays so.
+    // The domain stays SAVED after repeated reports and a host reboot.
     says(&mut sim, S::Stopped, ExitReason::Saved);
     sim.hello("a", "boot-2");
     report_nothing(&mut sim);
     assert_eq!(sim.domain("vm").state(), DomainState::Saved);
     assert_eq!((power(&sim), sim.domain("vm").epoch), (PowerState::Saved, 1));
 
-    // What it is made of must not change meanwhile.
+    // Its disks and size cannot change while it is saved.
     assert_eq!(reason(reinstall(&mut sim, 0, None)), "SAVED");
     assert_eq!(reason(rescue(&mut sim)), "SAVED");
     assert_eq!(reason(resize(&mut sim, Resize { vcpus: 2, ..Resize::default() })), "SAVED");
@@ -34,7 +34,7 @@ fn a_domain_is_saved_and_goes_on() {
     let begun = start(&mut sim, false);
     assert_eq!((power(&sim), sim.domain("vm").epoch), (PowerState::Running, 2));
     assert!(sim.assignment("a", "vm").unwrap().memory.is_some());
-    // The run before is over, and says nothing of this one.
+    // Reports of the previous run are ignored.
     says_under(&mut sim, 1, S::Stopped, ExitReason::Saved);
     assert!(volume(&sim, "vm-memory").is_some());
     says(&mut sim, S::Running, ExitReason::Unspecified);
@@ -46,9 +46,9 @@ fn a_domain_is_saved_and_goes_on() {
     assert!(sim.assignment("a", "vm").unwrap().memory.is_none());
 }
 
-/// Its agent is silent, and may have begun: what was saved must not be lost to a cancel.
+/// An unresponsive agent may have begun the restore, so a cancellation could lose the saved state.
 #[test]
-fn a_start_of_what_was_saved_is_not_taken_back() {
+fn resume_cannot_be_cancelled() {
     let mut sim = running();
     save(&mut sim);
     volumes(&mut sim, VolumeState::Ready);
@@ -67,9 +67,9 @@ fn a_start_of_what_was_saved_is_not_taken_back() {
     assert!(volume(&sim, "vm-memory").is_none());
 }
 
-/// Memory that waits for the next start waits for one that boots.
+/// A pending memory change applies at the next boot, not on resume.
 #[test]
-fn what_was_saved_goes_on_with_what_it_had() {
+fn saved_domain_resumes_with_its_previous_size() {
     let mut sim = running();
     resize(&mut sim, Resize { memory_bytes: GIB, ..Resize::default() }).unwrap();
     save(&mut sim);
@@ -78,7 +78,7 @@ fn what_was_saved_goes_on_with_what_it_had() {
     start(&mut sim, false);
     let domain = sim.domain("vm");
     assert_eq!((domain.spec.unwrap().memory_bytes, domain.next_memory_bytes), (256 * MIB, GIB));
-    // It cannot be read: it is kept until somebody says what becomes of it.
+    // An unreadable saved state is kept until it is explicitly discarded.
     says(&mut sim, S::Failed, ExitReason::Error);
     assert_eq!(sim.domain("vm").state(), DomainState::Failed);
     assert!(volume(&sim, "vm-memory").is_some());
@@ -89,7 +89,7 @@ fn what_was_saved_goes_on_with_what_it_had() {
 }
 
 #[test]
-fn a_guest_that_ends_before_it_is_saved_has_ended() {
+fn guest_exit_fails_the_save() {
     let mut sim = running();
     let begun = save(&mut sim);
     says(&mut sim, S::Stopped, ExitReason::Shutdown);
@@ -100,7 +100,7 @@ fn a_guest_that_ends_before_it_is_saved_has_ended() {
     );
     assert!(volume(&sim, "vm-memory").is_none());
 
-    // One whose host went down is started again, as always.
+    // A guest whose host went down is restarted as usual.
     let mut sim = running();
     let begun = save(&mut sim);
     says(&mut sim, S::Stopped, ExitReason::Killed);
@@ -114,7 +114,7 @@ fn a_guest_that_ends_before_it_is_saved_has_ended() {
 
 /// A cancelled save may still have completed: nothing is removed before the owner reports.
 #[test]
-fn a_save_that_is_given_up_loses_nothing() {
+fn aborted_save_loses_no_state() {
     type GiveUp = fn(&mut SimCluster, &OperationRecord);
     let cancel: GiveUp = |sim, begun| {
         sim.cancel(&begun.id).unwrap();
@@ -151,7 +151,7 @@ fn a_save_that_is_given_up_loses_nothing() {
             give_up(&mut sim, &begun);
             assert_eq!(outcome(&sim, &begun), (state, reason.to_owned()));
             assert_eq!((power(&sim), sim.domain("vm").epoch), (PowerState::Running, 2));
-            // Not removed, and nothing else is begun that depends on it.
+            // The memory volume is kept, and conflicting operations are rejected.
             says_under(&mut sim, 1, S::Running, ExitReason::Unspecified);
             assert!(sim.assignment("a", "vm").unwrap().memory.is_some());
             assert!(sim.migrate("vm", "b").unwrap_err().to_string().contains("try again"));
@@ -166,9 +166,9 @@ fn a_save_that_is_given_up_loses_nothing() {
     }
 }
 
-/// The guest powered itself off just then: it stays off, and what it was saved to is of no use.
+/// The guest powers off during the cancellation. It stays off, and the saved state is discarded.
 #[test]
-fn a_guest_that_powers_itself_off_as_its_save_is_given_up_stays_off() {
+fn guest_that_powers_off_during_an_aborted_save_stays_off() {
     let mut sim = running();
     let begun = save(&mut sim);
     volumes(&mut sim, VolumeState::Ready);
@@ -176,7 +176,7 @@ fn a_guest_that_powers_itself_off_as_its_save_is_given_up_stays_off() {
     sim.cancel(&begun.id).unwrap();
     sim.settle();
     assert_eq!(outcome(&sim, &begun).0, OperationState::Cancelled);
-    // Of the run before; the agent takes the new epoch on and starts nothing.
+    // A report of the previous run. The agent then adopts the new epoch without starting the guest.
     says_under(&mut sim, 1, S::Stopped, ExitReason::Shutdown);
     says(&mut sim, S::Stopped, ExitReason::Shutdown);
     assert_eq!(
@@ -187,7 +187,7 @@ fn a_guest_that_powers_itself_off_as_its_save_is_given_up_stays_off() {
 }
 
 #[test]
-fn a_save_needs_room() {
+fn save_requires_pool_capacity() {
     let mut sim = running();
     let disks = vec![DiskResize { size_bytes: 10 * GIB, ..DiskResize::default() }];
     resize(&mut sim, Resize { disks, ..Resize::default() }).unwrap();

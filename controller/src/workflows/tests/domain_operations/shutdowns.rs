@@ -8,7 +8,7 @@ use crate::workflows::node::shutdown::{Next, next};
 use crate::workflows::tests::harness::limits;
 
 /// Takes all steps that can be taken now; true when none is left.
-fn tell(sim: &mut SimCluster, policy: ShutdownPolicy) -> bool {
+fn advance(sim: &mut SimCluster, policy: ShutdownPolicy) -> bool {
     loop {
         let world = sim.world();
         match next(&sim.context(&world), &NodeId::trusted("a"), policy, &limits(), 60_000).unwrap()
@@ -21,18 +21,18 @@ fn tell(sim: &mut SimCluster, policy: ShutdownPolicy) -> bool {
 }
 
 #[test]
-fn only_domains_that_were_saved_for_it_go_on() {
+fn only_domains_saved_by_the_shutdown_are_resumed() {
     for by_operator in [false, true] {
         let mut sim = running();
         if by_operator {
             save(&mut sim);
         }
-        assert!(!tell(&mut sim, Save) && sim.node("a").cordoned);
+        assert!(!advance(&mut sim, Save) && sim.node("a").cordoned);
         volumes(&mut sim, VolumeState::Ready);
         says(&mut sim, S::Stopped, ExitReason::Saved);
-        assert!(tell(&mut sim, Save));
+        assert!(advance(&mut sim, Save));
         sim.hello("a", "boot-2");
-        assert!(tell(&mut sim, Up) && !sim.node("a").cordoned);
+        assert!(advance(&mut sim, Up) && !sim.node("a").cordoned);
         assert_eq!(power(&sim), if by_operator { PowerState::Saved } else { PowerState::Running });
     }
 }
@@ -40,10 +40,10 @@ fn only_domains_that_were_saved_for_it_go_on() {
 #[test]
 fn a_save_that_fails_is_not_tried_again() {
     let mut sim = running();
-    assert!(!tell(&mut sim, Save));
+    assert!(!advance(&mut sim, Save));
     volumes(&mut sim, VolumeState::Failed);
     says(&mut sim, S::Running, ExitReason::Unspecified);
-    assert!(tell(&mut sim, Save));
+    assert!(advance(&mut sim, Save));
     assert_eq!(power(&sim), PowerState::Running);
 }
 
@@ -60,14 +60,14 @@ fn an_operators_cordon_stays_whenever_it_was_set() {
             }
         };
         cordon(&mut sim, "before");
-        assert_eq!(tell(&mut sim, policy), policy == Stop);
+        assert_eq!(advance(&mut sim, policy), policy == Stop);
         for _ in 0..2 {
             sim.report("a", vec![]);
             sim.settle();
         }
-        assert!(tell(&mut sim, policy) && sim.node("a").cordoned);
+        assert!(advance(&mut sim, policy) && sim.node("a").cordoned);
         cordon(&mut sim, "meanwhile");
-        assert!(tell(&mut sim, Up));
+        assert!(advance(&mut sim, Up));
         assert_eq!(
             (sim.node("a").cordoned, sim.node("a").shutdown),
             (cordon_at != "never", None),

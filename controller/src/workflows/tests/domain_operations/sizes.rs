@@ -4,7 +4,7 @@ use drover_proto::agent::v1::FilesystemGrowth as Growth;
 
 use super::*;
 
-/// The agent says that the domain runs, and that its VMM can end at a reboot.
+/// Reports the domain as running in a VMM that can exit on reboot.
 fn runs(sim: &mut SimCluster) {
     let epoch = sim.domain("vm").epoch;
     let said = ObservedDomain { can_end_at_reboot: true, ..sim.observed("vm", epoch, S::Running) };
@@ -50,14 +50,14 @@ fn a_guest_that_reboots_gets_its_new_size() {
     assert_eq!((domain.epoch, domain.start_generation), (2, 2));
     assert_eq!((domain.state(), size(&sim)), (DomainState::Starting, (2, GIB)));
     assert!(!ends_at_reboot(&sim) && sim.events().contains(&"DOMAIN_RESTARTED".into()));
-    // The run before says nothing of this one.
+    // Reports of the previous run are ignored.
     report(&mut sim, rebooted);
     assert_eq!(sim.domain("vm").epoch, 2);
     runs(&mut sim);
     assert_eq!(sim.domain("vm").state(), DomainState::Running);
 }
 
-/// So does one whose host has rebooted: each start has the new size.
+/// Every start applies the pending size, including one after a host reboot.
 #[test]
 fn a_host_that_reboots_starts_it_with_its_new_size() {
     let mut sim = running();
@@ -67,7 +67,7 @@ fn a_host_that_reboots_starts_it_with_its_new_size() {
     assert_eq!((sim.domain("vm").epoch, size(&sim)), (2, (2, GIB)));
 }
 
-/// Its policy is to stop when it reboots: it gets the size with its next start.
+/// With a stop-on-reboot policy, the new size applies at the next start.
 #[test]
 fn a_guest_that_stops_at_a_reboot_stays_off() {
     let mut sim = running();
@@ -82,9 +82,9 @@ fn a_guest_that_stops_at_a_reboot_stays_off() {
     assert_eq!(size(&sim), (2, GIB));
 }
 
-/// A VMM of an earlier release restarts its guest by itself, as large as it was.
+/// An older VMM reboots its guest in place, with the old size.
 #[test]
-fn a_vmm_that_cannot_end_at_a_reboot_is_to_be_stopped() {
+fn older_vmm_needs_a_stop_and_start_to_resize() {
     let mut sim = running();
     let begun = resize(&mut sim, to_1_gib()).unwrap();
     let said = message(&sim, &begun);
@@ -92,7 +92,7 @@ fn a_vmm_that_cannot_end_at_a_reboot_is_to_be_stopped() {
     says(&mut sim, S::Running, ExitReason::Unspecified);
     let reason = sim.domain("vm").state_reason;
     assert!(reason.starts_with("stop and start the domain to apply its new size"), "{reason}");
-    // Taken back.
+    // Revert the pending change.
     let same = Resize { vcpus: 1, memory_bytes: 256 * MIB, disks: vec![] };
     let begun = resize(&mut sim, same).unwrap();
     assert_eq!(message(&sim, &begun), "now has 1 vCPU and 256 MiB");
@@ -107,7 +107,7 @@ fn to_3_gib(sim: &mut SimCluster) -> OperationRecord {
     begun
 }
 
-/// The agent says what became of the filesystem on the domain's disk.
+/// Reports the status of the filesystem resize on the domain's disk.
 fn grows(sim: &mut SimCluster, growth: Growth, growth_message: &str) {
     let serial = sim.assignment("a", "vm").unwrap().disks[0].serial.clone();
     let growth_message = growth_message.into();
@@ -141,7 +141,7 @@ fn a_grown_disk_waits_for_its_filesystem() {
     }
 }
 
-/// I3: a guest that never says, and one that has stopped meanwhile.
+/// I3: covers a guest that never responds, and one that stops during the resize.
 #[test]
 fn a_grown_disk_does_not_wait_for_long() {
     let mut sim = running();
