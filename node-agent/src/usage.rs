@@ -16,8 +16,7 @@ use crate::domain::{has_bios, has_uefi};
 
 /// Shortest time over which a rate is measured.
 pub const INTERVAL_MIN: Duration = Duration::from_millis(500);
-/// At least this is kept for the host itself when `--memory-reserved` is not given; otherwise
-/// a tenth of its memory.
+/// Without `--memory-reserved`, the host reserves a tenth of its memory, but at least this much.
 const MEMORY_RESERVED_MIN: u64 = 512 << 20;
 
 /// The allocatable capacity: cores times the overcommit factor, and memory minus the reservation.
@@ -132,13 +131,13 @@ mod tests {
         let mut rate = Rate::default();
         assert_eq!(rate.sample(start, 100, 100), 0);
         assert_eq!(rate.sample(start + Duration::from_secs(2), 300, 100), 1000);
-        // Too soon: the last rate stands, and the interval goes on.
+        // Too soon: the previous rate is returned and the interval continues.
         assert_eq!(rate.sample(start + Duration::from_millis(2100), 400, 100), 1000);
         assert_eq!(rate.sample(start + Duration::from_secs(4), 350, 100), 250);
     }
 
     #[test]
-    fn this_machine_has_something_and_uses_some_of_it() {
+    fn host_capacity_and_usage_are_plausible() {
         let capacity = capacity(4, Some(0));
         assert!(capacity.vcpus >= 4 && capacity.memory_bytes > 64 << 20);
         let node = Sampler::default().node(Instant::now());

@@ -2,7 +2,7 @@
 
 use crate::RfbError;
 
-/// The format of pixels. Only true colour is known, no palette.
+/// An RFB pixel format. Only true colour is supported, not colour maps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PixelFormat {
     bytes: u8,
@@ -16,11 +16,11 @@ pub struct PixelFormat {
 impl PixelFormat {
     /// Length of an encoded format.
     pub(crate) const BYTES: usize = 16;
-    /// 32 bits, little endian: blue, green, red, and a byte without meaning.
+    /// 32 bits, little endian: blue, green, red, and a padding byte.
     pub const XRGB: Self =
         Self { bytes: 4, depth: 24, big_endian: false, maxima: [255; 3], shifts: [16, 8, 0] };
 
-    /// The bytes of a pixel: 1, 2 or 4.
+    /// Bytes per pixel: 1, 2 or 4.
     pub fn bytes(&self) -> usize {
         self.bytes.into()
     }
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pixels_have_the_viewers_format() {
+    fn pixels_are_encoded_in_the_requested_format() {
         let mut out = Vec::new();
         PixelFormat::XRGB.write(0x00ff_8001, &mut out);
         assert_eq!(out, [0x01, 0x80, 0xff, 0]);
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn formats_that_are_none_are_refused() {
+    fn invalid_formats_are_rejected() {
         let good = PixelFormat::XRGB.encode();
         assert_eq!(PixelFormat::decode(&good).unwrap(), PixelFormat::XRGB);
         for (at, value) in [(0, 24), (0, 0), (3, 0), (10, 25), (10, 255)] {

@@ -9,23 +9,23 @@ use crate::{Output, PixelFormat, RfbError};
 const VERSION: &[u8; 12] = b"RFB 003.008\n";
 /// Security type None: the transport has already authenticated the viewer.
 const NONE: u8 = 1;
-/// Longest text that a server is listened to, bytes.
+/// Maximum length of a string accepted from a server, in bytes.
 const TEXT_BYTES_MAX: u32 = 4096;
 
 /// The server's description of its framebuffer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerInit {
-    /// Pixels.
+    /// Width in pixels.
     pub width: u16,
-    /// Pixels.
+    /// Height in pixels.
     pub height: u16,
-    /// The format of pixels, unless the viewer sets another one.
+    /// The initial pixel format, which the viewer may override.
     pub format: PixelFormat,
     /// The window's title.
     pub name: String,
 }
 
-/// Begins a connection with a viewer.
+/// Performs the server side of the handshake.
 ///
 /// # Errors
 /// If the viewer disconnects or its protocol version is older than 3.8.
@@ -56,10 +56,10 @@ pub async fn accept(
     Ok(to.send(bytes).await?)
 }
 
-/// Tells a viewer why it cannot be served.
+/// Rejects a viewer with a reason.
 ///
 /// # Errors
-/// When the viewer has gone.
+/// If the viewer disconnects.
 pub async fn refuse(
     from: &mut (impl AsyncRead + Unpin),
     to: &mut impl Output,
@@ -71,7 +71,7 @@ pub async fn refuse(
     Ok(to.send([&[0][..], &length, reason.as_bytes()].concat()).await?)
 }
 
-/// Begins a connection with a server.
+/// Performs the client side of the handshake.
 ///
 /// # Errors
 /// If the server disconnects, rejects the viewer or requires a password.

@@ -23,7 +23,7 @@ pub use viewer::{Picture, Viewer};
 /// An error that ends a connection.
 #[derive(Debug, thiserror::Error)]
 pub enum RfbError {
-    /// The connection broke, or has ended.
+    /// The connection failed or was closed.
     #[error(transparent)]
     Io(#[from] io::Error),
     /// The peer sent an invalid value.
@@ -51,7 +51,7 @@ impl RfbError {
     }
 }
 
-/// Takes the bytes for the other side.
+/// A sink for bytes sent to the peer.
 pub trait Output: Send {
     /// Sends bytes, waiting for buffer space if necessary.
     fn send(&mut self, bytes: Vec<u8>) -> impl Future<Output = io::Result<()>> + Send;

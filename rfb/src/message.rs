@@ -6,20 +6,20 @@ use crate::{PixelFormat, RfbError};
 
 /// Encoding numbers. Negative ones are pseudo-encodings, which advertise viewer capabilities.
 pub mod encoding {
-    /// Pixels as they are.
+    /// Uncompressed pixels.
     pub const RAW: i32 = 0;
-    /// Palettes and zlib.
+    /// Palette and zlib compression.
     pub const TIGHT: i32 = 7;
-    /// The screen changes its size.
+    /// Framebuffer resize notifications.
     pub const DESKTOP_SIZE: i32 = -223;
-    /// Keys by where they are, whatever is printed on them (QEMU's extension).
+    /// QEMU extended key events, which carry layout-independent scan codes.
     pub const EXTENDED_KEYS: i32 = -258;
 }
 
 /// Maximum number of encodings that a viewer may list.
 const ENCODINGS_MAX: u16 = 1024;
 
-/// Numbers of messages.
+/// Message type numbers.
 mod kind {
     pub(super) const SET_PIXEL_FORMAT: u8 = 0;
     pub(super) const SET_ENCODINGS: u8 = 2;
@@ -29,19 +29,19 @@ mod kind {
     pub(super) const CUT_TEXT: u8 = 6;
     pub(super) const QEMU: u8 = 255;
 }
-/// The one of QEMU's messages that is known.
+/// Extended key event, the only supported QEMU message subtype.
 const QEMU_KEY: u8 = 0;
 
 /// A part of the screen, in pixels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rectangle {
-    /// From the left.
+    /// Offset from the left edge.
     pub x: u16,
-    /// From the top.
+    /// Offset from the top edge.
     pub y: u16,
-    /// To the right.
+    /// Width in pixels.
     pub width: u16,
-    /// Downwards.
+    /// Height in pixels.
     pub height: u16,
 }
 
@@ -49,10 +49,10 @@ impl Rectangle {
     /// The whole screen, whatever its size.
     pub const ALL: Self = Self { x: 0, y: 0, width: u16::MAX, height: u16::MAX };
 
-    /// No part.
+    /// The empty rectangle.
     pub const NONE: Self = Self { x: 0, y: 0, width: 0, height: 0 };
 
-    /// The part of this one on a screen of such a width and height.
+    /// Clips the rectangle to a screen of this size; `None` if nothing remains.
     pub fn within(self, (width, height): (u16, u16)) -> Option<Self> {
         let width = width.checked_sub(self.x)?.min(self.width);
         let height = height.checked_sub(self.y)?.min(self.height);
@@ -73,12 +73,12 @@ impl Rectangle {
     }
 }
 
-/// A message of a viewer.
+/// A client-to-server message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ClientMessage {
-    /// The format that pixels have from now on.
+    /// Sets the pixel format of subsequent updates.
     SetPixelFormat(PixelFormat),
-    /// The encodings that the viewer understands, the best first.
+    /// The encodings that the viewer supports, in order of preference.
     SetEncodings(Vec<i32>),
     /// Requests a full or incremental framebuffer update.
     UpdateRequest {
@@ -89,7 +89,7 @@ pub enum ClientMessage {
     },
     /// A key is pressed or released.
     Key {
-        /// Pressed.
+        /// True for a press, false for a release.
         down: bool,
         /// The X11 keysym.
         symbol: u32,
@@ -97,17 +97,17 @@ pub enum ClientMessage {
         /// 0xe0.
         scan_code: Option<u32>,
     },
-    /// The mouse. There is none: it is read and forgotten.
+    /// A pointer event. Discarded, since there is no mouse device.
     Pointer,
-    /// Text of the viewer's clipboard, likewise.
+    /// Clipboard text from the viewer. Discarded.
     CutText,
 }
 
 impl ClientMessage {
-    /// Reads the next message. Dropping this future loses what it has read.
+    /// Reads the next message. Not cancel-safe: dropping the future loses the bytes already read.
     ///
     /// # Errors
-    /// When the connection ends, or the message is none that is known.
+    /// If the connection ends, or the message is unknown or invalid.
     pub async fn read(from: &mut (impl AsyncRead + Unpin)) -> Result<Self, RfbError> {
         match from.read_u8().await? {
             kind::SET_PIXEL_FORMAT => {
@@ -169,7 +169,7 @@ impl ClientMessage {
         }
     }
 
-    /// The message's bytes.
+    /// Encodes the message.
     pub fn encode(&self) -> Vec<u8> {
         match self {
             Self::SetPixelFormat(format) => {
@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn messages_are_read_as_they_were_written() {
+    async fn messages_round_trip() {
         let area = Rectangle { x: 1, y: 2, width: 300, height: 400 };
         let messages = [
             ClientMessage::SetPixelFormat(PixelFormat::XRGB),
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn messages_that_are_none_are_refused() {
+    async fn invalid_messages_are_rejected() {
         for bytes in [&[1][..], &[7], &[255, 1], &[2, 0, 0xff, 0xff], &[4, 1]] {
             assert!(ClientMessage::read(&mut &*bytes).await.is_err(), "{bytes:?}");
         }

@@ -6,15 +6,15 @@ use crate::handshake::{self, ServerInit};
 use crate::message::{ClientMessage, Rectangle, encoding, read_array};
 use crate::{Output, PixelFormat, RfbError};
 
-/// The largest screen that is listened to, pixels: 4096 by 4096.
+/// Maximum accepted screen size in pixels: 4096 by 4096.
 const PIXELS_MAX: usize = 1 << 24;
 
 /// A screenshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Picture {
-    /// Pixels.
+    /// Width in pixels.
     pub width: u16,
-    /// Pixels.
+    /// Height in pixels.
     pub height: u16,
     /// Red, green and blue of each pixel, line by line.
     pub rgb: Vec<u8>,
@@ -69,10 +69,10 @@ impl<R: AsyncRead + Unpin, W: Output> Viewer<R, W> {
         Ok(&self.picture)
     }
 
-    /// Types ASCII text, as on an American keyboard.
+    /// Types ASCII text using the US keyboard layout.
     ///
     /// # Errors
-    /// When the connection has ended.
+    /// If the connection is closed.
     pub async fn type_text(&mut self, text: &str) -> Result<(), RfbError> {
         const SHIFT: u32 = 0xffe1;
         for character in text.chars() {
@@ -89,10 +89,10 @@ impl<R: AsyncRead + Unpin, W: Output> Viewer<R, W> {
         Ok(())
     }
 
-    /// Presses and releases the key with this symbol of X11.
+    /// Presses and releases the key with this X11 keysym.
     ///
     /// # Errors
-    /// When the connection has ended.
+    /// If the connection is closed.
     pub async fn tap(&mut self, symbol: u32) -> Result<(), RfbError> {
         self.key(symbol, true).await?;
         self.key(symbol, false).await
@@ -103,7 +103,7 @@ impl<R: AsyncRead + Unpin, W: Output> Viewer<R, W> {
         Ok(self.to.send(key.encode()).await?)
     }
 
-    /// Reads a message; true when it had all pixels.
+    /// Reads a server message. Returns true if it updated the whole screen.
     async fn read_update(&mut self) -> Result<bool, RfbError> {
         match self.from.read_u8().await? {
             0 => {}

@@ -101,7 +101,7 @@ fn peek(path: &Path, offset: u64) -> Done<u8> {
     Ok(byte[0])
 }
 
-/// 7 at its beginning, in its middle and at its end.
+/// Creates an image with the byte 7 at its start, middle and end.
 fn make_image(pool: &Arc<dyn Pool>, bytes: u64) -> Done<ImageInfo> {
     let mut writer = ImageWriter::new(pool, bytes, ImageLimits::default())?;
     for offset in [0, bytes / 2 / MIB * MIB, bytes - 512] {

@@ -15,8 +15,8 @@ use rustix::io::Errno;
 
 use crate::sparse::PIECE_BYTES;
 
-/// Direct I/O needs offsets, lengths and buffers that are multiples of the disk's block size; this
-/// is a multiple of all that are in use.
+/// Direct I/O requires offsets, lengths and buffers aligned to the disk's block size. This is a
+/// multiple of all block sizes in use.
 const ALIGN_BYTES: usize = 4096;
 
 /// Reads and writes one file, through an aligned buffer of [`PIECE_BYTES`].
@@ -42,7 +42,7 @@ impl DirectIo {
         Ok(&self.buffer[start..start + length])
     }
 
-    /// Writes all of it.
+    /// Writes all of `bytes` at `offset`.
     pub(crate) fn write(&mut self, file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
         for (index, part) in bytes.chunks(PIECE_BYTES).enumerate() {
             let at = offset + (index * PIECE_BYTES) as u64;
@@ -54,7 +54,7 @@ impl DirectIo {
         Ok(())
     }
 
-    /// Ends direct I/O on the descriptor.
+    /// Disables direct I/O on the descriptor.
     pub(crate) fn end(self, file: &File) -> io::Result<()> {
         if self.is_direct { set_direct(file, false) } else { Ok(()) }
     }

@@ -8,10 +8,11 @@ use drover_types::FieldError;
 /// An error of a pool or image operation.
 #[derive(Debug, thiserror::Error)]
 pub enum PoolError {
-    /// A value that was given is not accepted; nothing was done.
+    /// An argument is invalid. Nothing was changed.
     #[error(transparent)]
     Invalid(#[from] FieldError),
-    /// The pool itself cannot be used: it is missing, is no thin pool, does not zero new blocks …
+    /// The pool is unusable: for example, it is missing, is not a thin pool, or does not zero new
+    /// blocks.
     #[error("pool {pool}: {reason}")]
     Unusable {
         /// The pool's specification.
@@ -33,7 +34,7 @@ pub enum PoolError {
         /// The object, as in `volume UUID`.
         what: String,
     },
-    /// Another node is bringing the image into a pool that it shares with this one.
+    /// Another node is copying the image into a shared pool.
     #[error("another node is copying image {image} into the shared pool")]
     Claimed {
         /// The image's id.
@@ -57,7 +58,7 @@ pub enum PoolError {
     Foreign {
         /// `VG/NAME`.
         name: String,
-        /// The tag that Drover's have.
+        /// The tag that marks Drover's logical volumes.
         tag: &'static str,
     },
     /// The pool is full, or would be.
@@ -68,7 +69,7 @@ pub enum PoolError {
         /// The pool's usage.
         detail: String,
     },
-    /// A file to be imported ends before it should.
+    /// The file to import is truncated.
     #[error(
         "the file is truncated: it has {have} bytes, but its {part} needs {want}; copy or \
          download it again"
@@ -76,27 +77,27 @@ pub enum PoolError {
     Truncated {
         /// The part that is missing.
         part: &'static str,
-        /// The file's bytes.
+        /// The file's size in bytes.
         have: u64,
-        /// The bytes that it would have at least.
+        /// The minimum expected size in bytes.
         want: u64,
     },
-    /// Content has another digest than it should have.
+    /// The content does not match its expected digest.
     #[error(
         "{field}: expected {expected}, found {found}: the file is corrupt or not the expected one"
     )]
     Digest {
-        /// `sha256` or `sha512` of the file that is imported, `image` of an image's content.
+        /// `sha256` or `sha512` for an imported file, `image` for an image's content.
         field: &'static str,
-        /// The digest that the content should have.
+        /// The expected digest.
         expected: String,
-        /// The digest that it has.
+        /// The actual digest.
         found: String,
     },
     /// The caller's cancel flag was set.
     #[error("cancelled")]
     Cancelled,
-    /// The operating system refused.
+    /// A system call failed.
     #[error("{path}: cannot {action}: {source}")]
     Io {
         /// The action that failed, such as "open".
@@ -124,7 +125,7 @@ pub enum PoolError {
         /// The deadline.
         seconds: u64,
     },
-    /// A tool's report cannot be read.
+    /// A tool's output cannot be parsed.
     #[error("cannot parse the output of `{command}`: {detail}")]
     Report {
         /// The command line.

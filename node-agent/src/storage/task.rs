@@ -33,28 +33,28 @@ use crate::domain::quiesce::Quiescer;
 use crate::error::{Error, blocking};
 use scan::PoolScan;
 
-/// The most calls of one pool at a time, besides scans and transfers: LVM's commands take turns
-/// anyway.
-const JOBS_A_POOL_MAX: usize = 4;
-/// The most images and volumes that are copied into one pool at a time: two, so that a small one
-/// does not wait for a large one.
-const TRANSFERS_A_POOL_MAX: usize = 2;
+/// Maximum number of concurrent jobs per pool, excluding scans and transfers. LVM serialises its
+/// commands anyway.
+const JOBS_PER_POOL_MAX: usize = 4;
+/// Maximum number of concurrent transfers into a pool: two, so that a small one does not wait for a
+/// large one.
+const TRANSFERS_PER_POOL_MAX: usize = 2;
 /// Maximum wait at startup for the first scan of all pools.
 const FIRST_SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval for publishing transfer progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const COMMANDS_MAX: usize = 16;
 
-/// Opens the pools, removes the drafts that a crash has left in them, and starts the task.
+/// Opens the pools, removes drafts left by a crash, and starts the task. Returns its handle and its
+/// `JoinHandle`, which completes only on failure.
 ///
-/// When this returns, [`StorageHandle::view`] says what the pools hold, unless one of them hangs. A
-/// pool that cannot be opened is FAILED, and is tried again. `quiescer` freezes or pauses guests
-/// while snapshots are taken. `changed` is counted up when something has changed that is worth a
-/// report. `node` is this node's name. `state_dir` holds the records of shared pools. The second
-/// part of the answer is the task, which ends only when it fails.
+/// On return, [`StorageHandle::view`] lists the pools' contents, unless a pool hangs. A pool that
+/// cannot be opened is reported as FAILED and retried. `quiescer` freezes or pauses guests during
+/// snapshots. `changed` is incremented when a change should be reported. `node` is this node's
+/// name. `state_dir` holds the records of shared pools.
 ///
 /// # Errors
-/// The flags contradict each other.
+/// A pool or pool id is given twice.
 pub async fn start(
     flags: &[PoolFlag],
     node: &str,
@@ -65,10 +65,10 @@ pub async fn start(
     start_with(flags, node, state_dir, quiescer, changed, Dialer::plain()).await
 }
 
-/// As [`start`], and calls other nodes' agents through `dialer`.
+/// Like [`start`], but connects to other nodes' agents through `dialer`.
 ///
 /// # Errors
-/// The flags contradict each other.
+/// A pool or pool id is given twice.
 pub async fn start_with(
     flags: &[PoolFlag],
     node: &str,
@@ -161,19 +161,19 @@ struct StorageTask {
     scans: BTreeMap<String, PoolScan>,
     running: BTreeMap<StorageObject, RunningWork>,
     failures: BTreeMap<StorageObject, WorkFailure>,
-    /// Why snapshots could not be taken, by their parts.
+    /// The errors of failed snapshots, by part.
     failed_snapshots: BTreeMap<SnapshotId, String>,
     /// Parts of snapshots that were taken while the guest's filesystems were frozen.
     quiesced: BTreeSet<SnapshotId>,
     quiescer: Quiescer,
-    /// For images and volumes of other nodes.
+    /// Connects to other nodes to copy images and volumes.
     dialer: Dialer,
     jobs: JoinSet<JobEnd>,
-    /// When the task began: the times of failures are counted from here.
+    /// The task's start time, which is the origin of retry timestamps.
     clock: Instant,
     view: watch::Sender<Arc<View>>,
     changed: watch::Sender<u64>,
-    /// Whether each pool was scanned once, or could not be.
+    /// Whether the first scan of every pool has finished or failed.
     scanned: watch::Sender<bool>,
 }
 
@@ -186,7 +186,7 @@ impl StorageTask {
                     Some(Command::Desire { wanted, reply }) => {
                         self.set_wanted(wanted);
                         self.pass();
-                        // The caller may have gone.
+                        // The caller may have stopped waiting.
                         let _ = reply.send(());
                     }
                     Some(Command::Imported { pool, image }) => {
@@ -197,8 +197,8 @@ impl StorageTask {
                 },
                 Some(ended) = self.jobs.join_next() => match ended {
                     Ok(ended) => self.end_job(ended),
-                    // `blocking` turns a panic of the work into its error, so that this is the
-                    // runtime's end.
+                    // `blocking` converts panics into errors, so this means that the runtime is
+                    // shutting down.
                     Err(err) => tracing::error!(%err, "a job of the storage task failed"),
                 },
                 () = tokio::time::sleep_until(wake) => {}
@@ -213,15 +213,14 @@ impl StorageTask {
         for (id, status) in &mut self.statuses {
             let is_shared = self.pools.get(id).is_some_and(|pool| pool.is_shared());
             if is_shared && wanted.names_more(&before, id) {
-                // Another node may have created it since the last scan.
+                // Another node may have created the newly listed object since the last scan.
                 status.is_stale = true;
                 if let Some(scan) = self.scans.get_mut(id) {
                     (scan.fresh_from, scan.due) = (Instant::now(), Instant::now());
                 }
             }
         }
-        // Work that is wanted differently now (from other agents, in another size) is tried at
-        // once.
+        // Retry failed work immediately if its parameters, such as source or size, have changed.
         for (object, failure) in &mut self.failures {
             if !wanted.asks_the_same(&before, &object.id.name()) {
                 failure.retry_ms = failure.retry_ms.min(now_ms);
@@ -301,9 +300,9 @@ impl StorageTask {
                 && running.work != StorageWork::TakeSnapshot
                 && is_transfer(&running.work) == is_transfer(&work)
         };
-        let limit = if is_transfer(&work) { TRANSFERS_A_POOL_MAX } else { JOBS_A_POOL_MAX };
+        let limit = if is_transfer(&work) { TRANSFERS_PER_POOL_MAX } else { JOBS_PER_POOL_MAX };
         if self.running.iter().filter(counts).count() >= limit {
-            // It is begun when one of them has ended.
+            // The work is planned again when a running job finishes.
             return;
         }
         let _log = self.log_span(&object).entered();
@@ -400,8 +399,7 @@ impl StorageTask {
         self.failures.insert(object, failure);
     }
 
-    /// Changes the pool's inventory as a job has changed the pool, without waiting for the next
-    /// scan.
+    /// Applies a job's result to the pool's inventory, without waiting for the next scan.
     fn record_outcome(&mut self, object: &StorageObject, outcome: JobOutcome) {
         if let Some(scan) = self.scans.get_mut(&object.pool) {
             scan.changed_meanwhile.insert(object.clone());
@@ -491,7 +489,7 @@ pub(super) fn state_of(usage: Option<&PoolUsage>, fault: Option<String>) -> (Poo
     }
 }
 
-/// Does work that takes one call of a pool. Blocks.
+/// Runs a job that consists of a single pool call. Blocks.
 fn call(pool: &NodePool, id: ObjectId, work: StorageWork) -> Result<JobOutcome, Error> {
     let pool = pool.pool()?;
     Ok(match (work, id) {
@@ -515,7 +513,7 @@ fn call(pool: &NodePool, id: ObjectId, work: StorageWork) -> Result<JobOutcome, 
             pool.delete_image(id)?;
             JobOutcome::Deleted
         }
-        // plan() asks for nothing else.
+        // plan() produces no other combination.
         (work, id) => return Err(Error::Domain(format!("{work:?} of {id} is not possible"))),
     })
 }
@@ -526,7 +524,7 @@ fn delete_snapshot(
     id: SnapshotId,
     volume: Option<VolumeId>,
 ) -> Result<JobOutcome, Error> {
-    // Without a volume the part does not exist any more.
+    // `None` means that the part no longer exists.
     if let Some(volume) = volume {
         pool.pool()?.delete_snapshot(volume, id)?;
     }

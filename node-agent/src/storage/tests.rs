@@ -35,7 +35,7 @@ fn uid(n: u8) -> String {
     format!("4d8e0f0e-6c6f-4d3b-8f1e-0000000000{n:02x}")
 }
 
-/// Two chunks of data with a hole of two between them, and a short end.
+/// Two data chunks separated by a two-chunk hole, followed by a partial chunk.
 fn content() -> Vec<u8> {
     let mut content = vec![0; 4 * MIB + 512];
     for (at, byte) in content[..MIB].iter_mut().enumerate() {
@@ -101,7 +101,7 @@ impl Node {
         self.handle.desire(wanted).await.unwrap();
     }
 
-    /// Waits for a view that `fits`, and panics with the last one when none comes.
+    /// Waits for a view that satisfies `fits`. On timeout, panics with the last view.
     async fn until(&self, what: &str, fits: impl Fn(&View) -> bool) -> Arc<View> {
         let mut handle = self.handle.clone();
         let deadline = Instant::now() + LONG;
@@ -204,7 +204,7 @@ fn requests(spec: ImportImageSpec, content: &[u8]) -> Vec<ImportImageRequest> {
 #[tokio::test(flavor = "multi_thread")]
 async fn volumes_are_created_and_deleted_as_the_controller_wants() {
     let node = node().await;
-    // Nothing is wanted yet: what is there stays.
+    // Existing volumes are kept while there is no desired state.
     let stranger: VolumeId = uid(7).parse().unwrap();
     node.pool().create_volume(stranger, MIB as u64).unwrap();
 
@@ -227,7 +227,7 @@ async fn volumes_are_created_and_deleted_as_the_controller_wants() {
     );
     assert_eq!(node.data(1), vec![0; 8 * MIB]);
 
-    // One of them is lost: that is seen, and no blank one takes its place.
+    // A lost volume is reported, and not replaced by a blank one.
     std::fs::write(node.handle.activate("main", &uid(1)).unwrap(), vec![1; 8 * MIB]).unwrap();
     node.pool().delete_volume(uid(2).parse().unwrap()).unwrap();
     let kept = |n| WantedVolume { create: false, ..blank(n) };
@@ -238,7 +238,7 @@ async fn volumes_are_created_and_deleted_as_the_controller_wants() {
         node.handle.clone().disks(&[disk(1), disk(2)], |at| crate::desired::disk_name(at, false));
     assert_eq!(disks, Disks::Failed("disk 1: its data is missing".into()));
 
-    // One that is open stays until it is not; the one that nobody named stays for ever.
+    // An open volume is deleted only after it is closed. An unlisted volume is never deleted.
     let open = std::fs::File::options()
         .write(true)
         .open(node.handle.activate("main", &uid(1)).unwrap())
@@ -264,7 +264,7 @@ async fn an_image_is_copied_once_for_all_volumes_that_wait() {
     let stray = "127.0.0.1:1".to_owned();
     let mut first = of_image(1, &digest, &[]);
     first.image_sources = vec![stray];
-    // A source that is not there, then one that is.
+    // Try an unreachable source, then a working one.
     node.want(vec![first.clone()], vec![]).await;
     let tried = |view: &View| {
         view.volumes.iter().any(|v| v.state_reason.contains("127.0.0.1:1: unreachable"))
@@ -282,7 +282,7 @@ async fn an_image_is_copied_once_for_all_volumes_that_wait() {
     assert_eq!((view.images.len(), view.images[0].digest.as_str()), (1, digest.as_str()));
     assert_eq!(node.leftovers(), [""; 0]);
 
-    // Volumes do not need it any more.
+    // The volumes no longer depend on the image.
     let image = Garbage { pool: "main".into(), image_digest: digest, ..Garbage::default() };
     node.want(vec![], vec![image]).await;
     node.until("no image", |view| view.images.is_empty()).await;
@@ -331,10 +331,10 @@ fn overwrite(pool: &Path, digest: &str, at: u64, bytes: &[u8]) {
 /// When the agent dies while it copies an image, the draft is removed after its next start, and the
 /// image is copied again.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_image_is_copied_anew_after_the_agents_death() {
+async fn an_image_copy_restarts_after_an_agent_crash() {
     let (source, node) = (node().await, node().await);
     let digest = source.import_content().await;
-    // As a crash leaves it: begun, not published, and nobody's any more.
+    // Simulate a crash: leave an unpublished, unlocked draft.
     let draft = node.pool().draft_image(MIB as u64).unwrap();
     let path = draft.path().to_owned();
     let copy = path.with_extension("copy");
@@ -370,7 +370,7 @@ async fn a_pool_that_disappears_is_failed_with_its_volumes() {
     node.until_ready(1).await;
 }
 
-/// The agent starts all the same, and opens the pool as soon as that is possible.
+/// The agent still starts, and opens the pool once it becomes available.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pool_that_cannot_be_opened_is_failed_and_tried_again() {
     let dir = tempfile::tempdir().unwrap();
@@ -449,7 +449,7 @@ async fn an_import_ends_with_an_image_that_can_be_read() {
     let node = node().await;
     let digest = node.import_content().await;
     node.until("the image", |view| view.images.iter().any(|i| i.digest == digest)).await;
-    // Of unknown length it takes the other way, and is the same.
+    // A stream of unknown length is spooled first, and yields the same image.
     let unknown = ImportImageSpec { file_bytes: 0, ..raw_spec() };
     let answer = node.import(requests(unknown, &content())).await.unwrap();
     assert_eq!(answer.bytes_done, content().len() as u64);
@@ -474,7 +474,7 @@ async fn an_import_ends_with_an_image_that_can_be_read() {
     assert_eq!(missing.code(), Code::NotFound);
 }
 
-/// Each wrong import ends with one clear error, and leaves nothing.
+/// Each invalid import fails with a clear error and leaves nothing behind.
 #[tokio::test(flavor = "multi_thread")]
 async fn bad_imports_leave_nothing() {
     let node = node().await;
@@ -532,8 +532,7 @@ async fn bad_imports_leave_nothing() {
     }
 }
 
-/// A file of another format than stated is refused while its first bytes come in, whichever way it
-/// takes into the pool.
+/// A format mismatch is detected from the first bytes, in both direct and spooled imports.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_file_of_another_format_is_refused_by_its_first_bytes() {
     let node = node().await;
@@ -567,7 +566,7 @@ async fn a_file_of_another_format_is_refused_by_its_first_bytes() {
     let refused = node.import(requests(spec, &[])).await.unwrap_err();
     assert!(refused.message().contains("a web page"), "{}", refused.message());
 
-    // What a guest's disk held is restored as it was.
+    // A restored guest disk is exempt from the format check.
     let name = format!("images/restore-{}", uuid::Uuid::new_v4().simple());
     let restored = ImportImageSpec { name, ..raw_spec() };
     node.import(requests(restored, &file)).await.unwrap();
@@ -586,9 +585,9 @@ async fn nothing_is_left(node: &Node, what: &str) {
     }
 }
 
-/// The caller goes away in the middle, with either way into the pool.
+/// The caller disconnects midway, in both direct and spooled imports.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_import_that_breaks_off_leaves_nothing() {
+async fn an_interrupted_import_leaves_nothing() {
     let node = node().await;
     for file_bytes in [content().len() as u64, 0] {
         let mut client = node.client().await;
@@ -599,7 +598,7 @@ async fn an_import_that_breaks_off_leaves_nothing() {
         }
         let stream = ReceiverStream::new(receiver);
         let mut answers = client.import_image(stream).await.unwrap().into_inner();
-        // It is on its way when it says how much has come.
+        // Wait until the import reports progress.
         loop {
             let answer = answers.message().await.unwrap().unwrap();
             if answer.bytes_done > 0 {
@@ -609,11 +608,11 @@ async fn an_import_that_breaks_off_leaves_nothing() {
         drop((answers, sender, client));
         nothing_is_left(&node, "broken off").await;
     }
-    // And there is room for the next ones.
+    // The import slots were released.
     node.import_content().await;
 }
 
-/// A web server that answers one request after the other with these heads and bodies.
+/// An HTTP server that answers successive requests with these headers and bodies.
 async fn web(answers: Vec<(String, Vec<u8>)>) -> SocketAddr {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -627,7 +626,7 @@ async fn web(answers: Vec<(String, Vec<u8>)>) -> SocketAddr {
             }
             let head = head.replace("ADDRESS", &address.to_string());
             stream.write_all(head.as_bytes()).await.unwrap();
-            // A client that has had enough hangs up.
+            // The client may disconnect early.
             let _ = stream.write_all(&body).await;
         }
     });
@@ -635,7 +634,7 @@ async fn web(answers: Vec<(String, Vec<u8>)>) -> SocketAddr {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_image_comes_by_url() {
+async fn an_image_is_imported_from_a_url() {
     let node = node().await;
     let length = content().len();
     let ok = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n");

@@ -39,9 +39,10 @@ use crate::pool::{
 use crate::reader::DiskReader;
 use crate::{PoolError, Result, sparse};
 
-/// LVM's usual extent, so that a volume keeps its size when it moves to a pool of another kind.
+/// LVM's default extent size, so that a volume keeps its size when it moves to a pool of another
+/// kind.
 const GRAIN_BYTES: u64 = 4 << 20;
-/// The most files that are listed of a directory, far more than a node has.
+/// Maximum number of files listed per directory, far more than a node has.
 const FILES_MAX: usize = 1 << 20;
 /// Maximum attempts to create a draft: [`Pool::clean_up`] may remove one before it is locked.
 const DRAFT_TRIES_MAX: usize = 3;
@@ -202,7 +203,7 @@ impl DirPool {
         Ok(DiskReader::new(file, path, bytes))
     }
 
-    /// Gives a draft its size and its name.
+    /// Resizes a draft and publishes it as a volume.
     fn publish_volume(&self, id: VolumeId, draft: &DraftFile, bytes: u64) -> Result<VolumeInfo> {
         draft.file.set_len(bytes).map_err(PoolError::io("write", &draft.path))?;
         // If another thread won the race, return its volume.
@@ -422,7 +423,8 @@ impl Pool for DirPool {
         for name in file_names(&drafts)? {
             match name.parse::<VolumeId>() {
                 Ok(_) => all.leftovers.push(format!("{place}/{name}")),
-                // NFS has renamed a draft that was removed while a node that crashed had it open.
+                // An NFS silly rename: the draft was unlinked while open, on a node that then
+                // crashed.
                 Err(_) if is_shared && shared::is_nfs_renamed(&name) => {
                     all.leftovers.push(format!("{place}/{name}"));
                 }
@@ -432,7 +434,7 @@ impl Pool for DirPool {
         all.unrecognized.retain(|name| {
             !is_shared || !name.rsplit('/').next().is_some_and(shared::is_nfs_renamed)
         });
-        // If the filesystem was unmounted meanwhile, the lists are too short.
+        // If the filesystem was unmounted meanwhile, the lists are incomplete.
         self.check_present()?;
         Ok(all)
     }
@@ -440,7 +442,7 @@ impl Pool for DirPool {
     fn clean_up(&self) -> Result<Vec<String>> {
         let mut removed = Vec::new();
         for name in self.list()?.leftovers {
-            // A draft on which a thread or another node works is locked.
+            // Drafts in use by another thread or node are locked.
             match self.remove(&self.root.join(&name), &name) {
                 Ok(()) => removed.push(name),
                 Err(PoolError::Busy { .. }) => {}
@@ -451,8 +453,7 @@ impl Pool for DirPool {
     }
 }
 
-/// A file in `new/`. That name is removed when the draft is dropped; one that was published has
-/// another.
+/// A temporary file in `new/`, unlinked on drop. A published file survives under its final name.
 #[derive(Debug)]
 struct DraftFile {
     file: File,
@@ -461,7 +462,7 @@ struct DraftFile {
 }
 
 impl DraftFile {
-    /// Makes the file durable and gives it its name; returns false when the name is taken.
+    /// Syncs the file and hard-links it to `path`. Returns false if `path` already exists.
     fn publish(&self, path: &Path) -> Result<bool> {
         self.file.sync_all().map_err(PoolError::io("sync", &self.path))?;
         match fs::hard_link(&self.path, path) {
@@ -559,7 +560,7 @@ fn measure_snapshot(path: &Path, volume: VolumeId, id: SnapshotId) -> Result<Opt
     Ok(found.map(info))
 }
 
-/// A file's length and the space that it takes; `None` when there is no such file.
+/// A file's length and allocated size; `None` if it does not exist.
 fn measure(path: &Path) -> Result<Option<(u64, u64)>> {
     match shared::stat(path) {
         Ok(found) if FileType::from_raw_mode(found.stx_mode.into()) == FileType::RegularFile => {

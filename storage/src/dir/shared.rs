@@ -28,16 +28,16 @@ use crate::{PoolError, Result};
 
 /// The file with the identity.
 const FILE: &str = "drover-pool";
-/// More than a UUID and the end of its line.
+/// Read limit, enough for a UUID and a line ending.
 const FILE_BYTES_MAX: u64 = 64;
-/// Begins the names that NFS clients give to files which are removed while they are open.
+/// The prefix that NFS clients give to files unlinked while open (silly rename).
 const NFS_RENAMED: &str = ".nfs";
 
-/// A shared pool's identity, and the node that uses it here.
+/// A shared pool's identity and the local node's name.
 #[derive(Debug)]
 pub(super) struct SharedPool {
     pub(super) uid: String,
-    /// This node's name, which the directory of its drafts has.
+    /// This node's name, also used for its drafts directory.
     pub(super) node: String,
 }
 
@@ -101,9 +101,9 @@ pub(super) fn is_nfs_renamed(name: &str) -> bool {
     name.starts_with(NFS_RENAMED)
 }
 
-/// Reads a file's attributes from the server, and not from this node's cache. The directory's
-/// attributes are read first: by them a network filesystem's client notices that names have come or
-/// gone. On a local filesystem this is a plain `stat`.
+/// Reads a file's attributes from the server, bypassing the client's cache. The parent directory is
+/// revalidated first, so that the client notices added and removed entries. On a local filesystem
+/// this is a plain `stat`.
 pub(super) fn stat(path: &Path) -> io::Result<Statx> {
     if let Some(parent) = path.parent() {
         revalidate(parent)?;

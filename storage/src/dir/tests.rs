@@ -50,7 +50,7 @@ fn peek(path: &Path, offset: u64) -> u8 {
     byte[0]
 }
 
-/// As a VMM opens a volume.
+/// Opens and locks a volume as a VMM does.
 fn open_as_vmm(path: &Path) -> File {
     let file = File::options().read(true).write(true).open(path).unwrap();
     rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive).unwrap();
@@ -58,7 +58,7 @@ fn open_as_vmm(path: &Path) -> File {
 }
 
 #[test]
-fn what_cannot_be_a_pool_is_refused() {
+fn a_pool_path_must_be_an_existing_directory() {
     let (dir, _pool) = pool();
     let file = dir.path().join("file");
     fs::write(&file, b"").unwrap();
@@ -70,7 +70,7 @@ fn what_cannot_be_a_pool_is_refused() {
 }
 
 #[test]
-fn a_volume_lives_and_each_step_may_be_repeated() {
+fn volume_operations_are_idempotent() {
     let (_dir, pool) = pool();
     let id = volume_id(1);
     for _ in 0..2 {
@@ -96,7 +96,7 @@ fn a_volume_lives_and_each_step_may_be_repeated() {
 }
 
 #[test]
-fn sizes_that_cannot_be_are_refused_and_nothing_is_left() {
+fn invalid_sizes_are_rejected_without_leftovers() {
     let (_dir, pool) = pool();
     for bytes in [0, 1, 513, drover_types::DiskBytes::MAX + 512, u64::MAX, u64::MAX - 511] {
         let error = pool.create_volume(volume_id(1), bytes).unwrap_err().to_string();
@@ -106,7 +106,7 @@ fn sizes_that_cannot_be_are_refused_and_nothing_is_left() {
 }
 
 #[test]
-fn a_clone_begins_with_its_image_and_stands_by_itself() {
+fn a_clone_is_an_independent_copy_of_its_image() {
     let (_dir, pool) = pool();
     let image = image(&pool, 7);
     let clone = pool.clone_image(volume_id(1), image.id, 10 * MIB).unwrap();
@@ -190,7 +190,7 @@ fn a_volume_that_is_read_is_neither_opened_by_a_vmm_nor_deleted() {
     assert!(matches!(pool.open_volume(volume_id(2)), Err(PoolError::NotFound { .. })));
 }
 
-/// A snapshot does not need its volume, and a clone needs neither.
+/// A snapshot is independent of its volume, and a clone is independent of both.
 #[test]
 fn a_snapshot_outlives_its_volume_and_is_cloned() {
     let (_dir, pool) = pool();
@@ -388,7 +388,7 @@ impl Model {
                     self.snapshots.entry((v, s)).or_insert(*volume);
                     true
                 }
-                // One that is there needs no volume.
+                // Creating an existing snapshot succeeds even without its volume.
                 None => self.snapshots.contains_key(&(v, s)),
             },
             Step::CloneSnapshot(v, of, size) => match self.volumes.get(&v) {
@@ -436,7 +436,7 @@ fn carry_out(pool: &dyn Pool, image: ImageId, step: &Step) -> Result<()> {
     }
 }
 
-/// What the pool holds, as a model.
+/// Reads the pool's contents into a model.
 fn observe(pool: &dyn Pool) -> Model {
     let content = |path: &Path| {
         let size = fs::metadata(path).unwrap().len() / GRAIN_BYTES;

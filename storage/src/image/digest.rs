@@ -22,7 +22,7 @@ pub struct Digester {
 }
 
 impl Digester {
-    /// For an image of this many bytes.
+    /// Creates a digester for an image of this size.
     pub fn new(bytes: u64) -> Self {
         let mut zero_chunk = Sha256::new();
         for _ in 0..CHUNK_BYTES / ZEROS.len() as u64 {
@@ -41,7 +41,7 @@ impl Digester {
     /// Adds the next bytes of the content.
     ///
     /// # Panics
-    /// When there are more than the image has, which the caller has checked.
+    /// If the content exceeds the image's size. The caller must check this.
     pub fn data(&mut self, mut bytes: &[u8]) {
         self.advance(bytes.len() as u64);
         while !bytes.is_empty() {
@@ -56,7 +56,7 @@ impl Digester {
         }
     }
 
-    /// Adds so many zeros. Whole chunks of them cost next to nothing.
+    /// Adds `bytes` zeros. Whole zero chunks use a precomputed digest.
     ///
     /// # Panics
     /// As [`data`](Self::data).
@@ -105,10 +105,10 @@ impl Digester {
     }
 }
 
-/// SHA-256 of a chunk. A shorter one, at a disk's end, is filled up with zeros first.
+/// SHA-256 of a chunk. A short final chunk is padded with zeros first.
 ///
 /// # Panics
-/// When it is longer than [`CHUNK_BYTES`].
+/// If `bytes` is longer than [`CHUNK_BYTES`].
 pub fn chunk_digest(bytes: &[u8]) -> [u8; 32] {
     let missing = CHUNK_BYTES.checked_sub(bytes.len() as u64);
     let mut missing = missing.expect("a chunk has at most 1 MiB") as usize;
@@ -141,7 +141,7 @@ mod tests {
         digester.finish()
     }
 
-    /// The definition in the documentation of [`image`](crate::image), carried out by coreutils.
+    /// Checks the definition in the documentation of [`image`](crate::image) against coreutils.
     #[test]
     fn coreutils_compute_the_same_id() {
         let mut content = vec![0_u8; (3 << 20) + 1536];
@@ -176,7 +176,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(24))]
 
-        /// Whatever pieces the content comes in, and whether zeros come as data or as a hole.
+        /// The id is the same however the content is split, and whether zeros are data or holes.
         #[test]
         fn the_id_depends_on_the_content_alone(
             sizes in prop::collection::vec((1_usize..1_200_000, any::<bool>(), any::<bool>()), 1..6),

@@ -21,8 +21,8 @@ use crate::{PoolError, Result};
 pub enum ImportSource<'a> {
     /// A regular file.
     File(&'a Path),
-    /// A stream of exactly this many bytes. Only for raw: a qcow2 file is read back and forth. A
-    /// reader that may stall must have its own deadline, and end with an error.
+    /// A stream of exactly `bytes` bytes. Raw only, since qcow2 needs random access. A reader that
+    /// may stall must time out with an error.
     Stream {
         /// Where to read from.
         reader: &'a mut dyn Read,
@@ -42,8 +42,8 @@ pub struct ImportOptions {
     pub limits: ImageLimits,
 }
 
-/// The checksums of a file as its publisher gives them: of the file, not of the disk in it. Each
-/// one that is given is checked.
+/// The published checksums of a file, as opposed to the disk that it contains. Each given checksum
+/// is verified.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Checksums {
     /// SHA-256.
@@ -66,9 +66,9 @@ pub enum ImportStage {
 pub struct ImportProgress {
     /// The current stage.
     pub stage: ImportStage,
-    /// Bytes that are done.
+    /// Bytes processed.
     pub done: u64,
-    /// Bytes in all.
+    /// Total bytes.
     pub total: u64,
 }
 
@@ -120,7 +120,7 @@ pub fn import(
     }
 }
 
-/// Opens a regular file. Anything else is not even opened: a pipe would wait for its writer.
+/// Opens a regular file. The type is checked first, since opening a FIFO would block.
 fn open_file(path: &Path) -> Result<(File, u64)> {
     let metadata = std::fs::metadata(path).map_err(PoolError::io("stat", path))?;
     if !metadata.is_file() {
@@ -131,7 +131,7 @@ fn open_file(path: &Path) -> Result<(File, u64)> {
     Ok((file, bytes))
 }
 
-/// Computes those checksums of a file that its publisher has given.
+/// Computes and verifies the expected checksums of a file.
 struct Verifier {
     sha256: Option<(Sha256Sum, sha2::Sha256)>,
     sha512: Option<(Sha512Sum, sha2::Sha512)>,
@@ -215,7 +215,7 @@ fn qcow2_file(
     writer.finish(None)
 }
 
-/// An image for `bytes` of raw content.
+/// Creates an image writer for `bytes` of raw content, rounded up to whole sectors.
 fn raw_writer(pool: &Arc<dyn Pool>, bytes: u64, options: &ImportOptions) -> Result<ImageWriter> {
     let rounded = bytes.checked_next_multiple_of(SECTOR_BYTES).filter(|_| bytes > 0);
     let Some(rounded) = rounded else {

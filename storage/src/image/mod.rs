@@ -43,7 +43,8 @@ pub use writer::ImageWriter;
 pub struct ImageLimits {
     /// The disk's size, holes included.
     pub bytes_max: u64,
-    /// The data in it, without holes: a qcow2 file of a few kilobytes can unpack to terabytes.
+    /// The amount of data, excluding holes: a qcow2 file of a few kilobytes can expand to
+    /// terabytes.
     pub data_bytes_max: u64,
 }
 

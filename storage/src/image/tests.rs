@@ -107,12 +107,12 @@ fn qcow2_becomes_the_image_of_its_content() {
     assert_eq!(image.id, id_of(&content));
     assert_eq!(pool.open_image(image.id).unwrap().verify().unwrap(), image.id);
 
-    // Stated as raw it is taken as raw, as where it comes from a disk of a guest.
+    // A qcow2 file declared as raw is imported verbatim, as needed for a guest's disk.
     let as_raw = run(&pool, ImportSource::File(&path), &options(ImageFormat::Raw)).unwrap();
     assert_eq!(as_raw.id, id_of(&file));
 }
 
-/// Files that the formats' own programs write, as far as they are installed.
+/// Uses files written by each format's own tool, if it is installed.
 #[test]
 fn files_of_other_formats_are_known_by_their_first_bytes() {
     let dir = tempfile::tempdir().unwrap();
@@ -225,12 +225,12 @@ fn progress_grows_to_its_total_and_a_cancelled_import_leaves_nothing() {
     assert_eq!(pool.list().unwrap(), Contents::default());
 }
 
-/// What happens to chunks on their way.
+/// A modification of chunks in transit.
 type Change<'a> = &'a dyn Fn(&mut Vec<Chunk>);
 
-/// As two agents do it; and what is changed on the way is noticed.
+/// Copies an image as two agents do, and detects corruption in transit.
 #[test]
-fn an_image_travels_by_chunks_and_arrives_as_it_was_or_not_at_all() {
+fn a_chunked_image_copy_is_intact_or_rejected() {
     let ((_a, here), (_b, there)) = (pool(), pool());
     let content = content();
     let image = stream(&here, &content, content.len() as u64, &options(ImageFormat::Raw)).unwrap();
@@ -251,7 +251,7 @@ fn an_image_travels_by_chunks_and_arrives_as_it_was_or_not_at_all() {
         &|chunks| chunks[1].offset += 512,
         &|chunks| chunks[0].bytes.truncate(MIB as usize / 2),
     ];
-    // The last one takes away zeros only, which are zeros without being sent.
+    // The last change is harmless: it removes only zeros, which need not be sent.
     for (change, is_harmless) in changes.iter().zip([false, false, false, true]) {
         let mut changed = chunks.clone();
         change(&mut changed);
@@ -274,9 +274,9 @@ fn an_image_travels_by_chunks_and_arrives_as_it_was_or_not_at_all() {
     assert_eq!(there.open_image(image.id).unwrap().verify().unwrap(), image.id);
 }
 
-/// Damage on the disk shows when the image is read.
+/// On-disk corruption is detected when the image is read.
 #[test]
-fn a_damaged_image_is_another_image() {
+fn a_corrupt_image_has_a_different_digest() {
     let (dir, pool) = pool();
     let image = stream(&pool, &[5; 4096], 4096, &options(ImageFormat::Raw)).unwrap();
     let path = dir.path().join("images").join(image.id.to_string());

@@ -14,13 +14,13 @@ use crate::error::{Error, blocking};
 
 /// Interval between scans of a pool.
 const SCAN_INTERVAL: Duration = Duration::from_secs(10);
-/// The first pause after a failure.
+/// Initial retry delay after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A pool whose scan takes longer is reported as FAILED.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Consecutive failed scans before the pool is reported as FAILED; one failure may be transient.
 const FAILED_SCANS_MAX: u32 = 2;
-/// The pause after a clean-up that failed.
+/// Retry delay after a failed clean-up.
 const CLEAN_UP_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The scans and clean-ups of one pool.
@@ -29,16 +29,16 @@ pub(super) struct PoolScan {
     pub(super) since: Option<Instant>,
     /// When the next scan is due.
     pub(super) due: Instant,
-    /// A scan that began before this may lack what other nodes have created in a shared pool.
+    /// Scans started before this time may miss objects that other nodes created in a shared pool.
     pub(super) fresh_from: Instant,
     /// Failed scans in a row.
     pub(super) failed: u32,
     /// The pool's usage at the last scan.
     pub(super) usage: Option<PoolUsage>,
-    /// Objects that jobs have changed since the running scan began, so that it may be outdated for
-    /// them.
+    /// Objects changed by jobs since the running scan began. The scan's results for them may be
+    /// stale.
     pub(super) changed_meanwhile: BTreeSet<StorageObject>,
-    /// When drafts that were left behind are to be removed, if there may be any.
+    /// When to remove leftover drafts; `None` if none are expected.
     pub(super) clean_up_due: Option<Instant>,
     pub(super) is_cleaning_up: bool,
 }
@@ -129,7 +129,7 @@ impl StorageTask {
         self.forget_failures(pool);
     }
 
-    /// Scans a pool and removes drafts from it soon, as work in it has failed.
+    /// Schedules an early scan and draft clean-up after a failed job.
     pub(super) fn scan_soon(&mut self, pool: &str) {
         if let Some(scan) = self.scans.get_mut(pool) {
             let soon = Instant::now() + RETRY_INTERVAL;
@@ -169,8 +169,8 @@ impl StorageTask {
     }
 }
 
-/// The inventory after a scan. For objects that jobs have changed since the scan began, `before` is
-/// right.
+/// Merges scan results into the inventory. For objects that jobs changed during the scan, `before`
+/// takes precedence.
 fn merge(
     before: Inventory,
     contents: Contents,

@@ -9,7 +9,7 @@ use super::super::take_snapshot::{TakenSnapshot, take_snapshot};
 use super::{JobEnd, JobOutcome, StorageTask};
 use crate::error::Error;
 
-/// While so many parts are being taken on the node, no further snapshot is begun.
+/// No new snapshot starts while this many parts are in progress on the node.
 const PARTS_MAX: usize = 4;
 
 impl StorageTask {
@@ -83,7 +83,7 @@ impl StorageTask {
         }
     }
 
-    /// The volume of which a snapshot's part was taken.
+    /// The source volume of a snapshot part.
     pub(super) fn volume_of_snapshot(&self, pool: &str, id: SnapshotId) -> Option<VolumeId> {
         Some(self.statuses.get(pool)?.inventory.as_ref()?.snapshots.get(&id)?.volume)
     }

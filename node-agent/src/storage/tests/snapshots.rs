@@ -8,7 +8,7 @@ use super::*;
 
 const DOMAIN: &str = "4d8e0f0e-6c6f-4d3b-8f1e-0c6f7a9b2d11";
 
-/// Of volumes 1 and 2, as 0x11 and 0x12.
+/// A snapshot of volumes 1 and 2, with parts 0x11 and 0x12.
 fn snapshot() -> WantedSnapshot {
     let part =
         |n: u8| WantedSnapshotPart { uid: uid(0x10 + n), volume_uid: uid(n), pool: "main".into() };
@@ -51,7 +51,7 @@ impl Node {
 /// Two volumes full of ones, and their snapshot.
 async fn with_snapshot() -> Node {
     let node = node().await;
-    // It waits for volumes that are still to be made.
+    // The snapshot waits until its volumes are created.
     node.want_all(vec![blank(1), blank(2)], vec![snapshot()], vec![]).await;
     node.until("READY", |view| are(view, SnapshotState::Ready)).await;
     node.want_all(vec![blank(1), blank(2)], vec![], vec![part_garbage(1), part_garbage(2)]).await;
@@ -71,7 +71,7 @@ async fn a_snapshot_is_taken_and_content_is_replaced_from_it() {
         volume_uid: uid(1),
         pool: "main".into(),
         state: SnapshotState::Ready.into(),
-        // Nothing ran.
+        // No VMM was running.
         quiesced: true,
         allocated_bytes: part.allocated_bytes,
         ..ObservedSnapshot::default()
@@ -80,7 +80,7 @@ async fn a_snapshot_is_taken_and_content_is_replaced_from_it() {
     assert!(part.allocated_bytes >= 8 * MIB as u64);
     assert_eq!(node.leftovers(), [""; 0]);
 
-    // Another volume takes the place of the first one, which goes; the snapshot stays.
+    // A clone replaces the first volume, which is deleted. The snapshot remains.
     node.write(1, 2);
     let source = VolumeSource { pool: "main".into(), volume_uid: uid(1), snapshot_uid: uid(0x11) };
     let size_bytes = 12 * MIB as u64;
@@ -93,7 +93,7 @@ async fn a_snapshot_is_taken_and_content_is_replaced_from_it() {
     assert!(data[..8 * MIB] == vec![1; 8 * MIB] && data[8 * MIB..] == vec![0; 4 * MIB]);
     assert!(are(&node.handle.view(), SnapshotState::Ready));
 
-    // One that is to be made of what is not there.
+    // Cloning a missing snapshot fails.
     let mut other = WantedVolume { uid: uid(4), ..restored.clone() };
     other.snapshot.as_mut().unwrap().snapshot_uid = uid(0x33);
     node.want_all(vec![other], vec![kept.clone()], vec![]).await;
@@ -101,7 +101,7 @@ async fn a_snapshot_is_taken_and_content_is_replaced_from_it() {
         |view: &View| view.volumes.iter().any(|v| v.state_reason.ends_with("is not in pool main"));
     node.until("a reason", failed).await;
 
-    // A part that is read stays until it is not.
+    // A part is deleted only after its reader closes it.
     let open = node.pool().open_snapshot(volume_id(1), part_id(1)).unwrap();
     node.want_all(vec![], vec![], vec![part_garbage(1), part_garbage(2)]).await;
     let refused = |view: &View| {
@@ -147,7 +147,7 @@ async fn a_snapshot_that_cannot_be_taken_is_failed_once() {
     node.want(vec![blank(1), blank(2)], vec![]).await;
     node.until_ready(1).await;
     node.until_ready(2).await;
-    // A VMM that says nothing.
+    // Simulate an unresponsive VMM.
     let files = dirs(&node.dir).domain(DOMAIN);
     std::fs::create_dir_all(files.lock.parent().unwrap()).unwrap();
     let vmm = std::fs::File::create(&files.lock).unwrap();
@@ -156,7 +156,7 @@ async fn a_snapshot_that_cannot_be_taken_is_failed_once() {
     let view = node.until("FAILED", |view| are(view, SnapshotState::Failed)).await;
     assert!(!view.snapshots[0].state_reason.is_empty());
     drop(vmm);
-    // The same again asks for nothing new; asked for again, it is taken.
+    // An unchanged request is not retried. Withdrawing and repeating it takes the snapshot.
     node.want_all(vec![blank(1), blank(2)], vec![snapshot()], vec![]).await;
     assert!(are(&node.handle.view(), SnapshotState::Failed));
     let there = node.pool().list().unwrap();

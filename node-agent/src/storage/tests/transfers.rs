@@ -88,7 +88,7 @@ impl Node {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_not_zeros_is_read_and_what_is_known_comes_without_data() {
+async fn zero_blocks_are_skipped_and_known_blocks_omit_their_data() {
     let node = source().await;
     let all = read(&node, vec![volume(1)]).await.unwrap();
     let dirs: Vec<_> = all[1..].iter().map(|block| block.offset / MIB as u64).collect();
@@ -100,14 +100,15 @@ async fn what_is_not_zeros_is_read_and_what_is_known_comes_without_data() {
         assert!(block.data == whole[block.offset as usize..][..MIB]);
         assert_eq!(block.digest, chunk_digest(&block.data)[..]);
     }
-    // The second of these is another's, the third is right; and the rest of it is beyond the end.
+    // The second digest does not match, the third does, and the list extends past the end of the
+    // disk.
     let digests = [&[0; 32][..], &[7; 32], &all[2].digest, &[9; 32 * 10]].concat();
     let again = read(&node, vec![volume(1), known(1, digests)]).await.unwrap();
     let data: Vec<_> = again[1..].iter().map(|block| block.data.len()).collect();
     assert_eq!(data, [MIB, 0, MIB]);
     assert_eq!(again[2].digest, all[2].digest);
 
-    // A snapshot likewise, whatever becomes of its volume.
+    // A snapshot is read in the same way, even after its volume is deleted.
     let (of, part) = (uid(1).parse().unwrap(), uid(0x11).parse().unwrap());
     node.pool().create_snapshot(of, part).unwrap();
     node.pool().delete_volume(of).unwrap();
@@ -122,7 +123,7 @@ async fn what_is_not_zeros_is_read_and_what_is_known_comes_without_data() {
 async fn offsets_are_sent_while_only_zeros_are_read() {
     let node = source().await;
     let path = node.handle.activate("main", &uid(1)).unwrap();
-    // Written, and not a hole.
+    // Explicit zeros, not a hole.
     std::fs::write(path, vec![0; 8 * MIB]).unwrap();
     let opened = node.pool().open_volume(uid(1).parse().unwrap()).unwrap();
     let (answers, mut received) = tokio::sync::mpsc::channel(16);
@@ -137,12 +138,12 @@ async fn offsets_are_sent_while_only_zeros_are_read() {
     assert_eq!(dirs, [1, 2, 3, 4, 5, 6, 7, 8]);
 }
 
-/// Likewise for an image.
+/// Image readers also receive offsets while only zeros are read.
 #[tokio::test(flavor = "multi_thread")]
 async fn offsets_are_sent_while_only_zeros_of_an_image_are_read() {
     let node = node().await;
     let digest = node.import_content().await;
-    // Written, and not a hole.
+    // Explicit zeros, not a hole.
     overwrite(node.dir.path(), &digest, MIB as u64, &vec![0; 2 * MIB]);
     let image = node.pool().open_image(digest.parse().unwrap()).unwrap();
     let all = std::sync::Mutex::new(Vec::new());
@@ -186,7 +187,7 @@ async fn bad_reads_are_refused() {
     assert_eq!(status.code(), Code::FailedPrecondition, "{}", status.message());
     drop(vmm);
 
-    // So many at once, and no VMM meanwhile; one that goes makes room.
+    // Concurrent readers are limited and lock out VMMs. A disconnect frees a slot.
     let mut client = node.client().await;
     let mut readers = Vec::new();
     for _ in 0..4 {
@@ -221,15 +222,15 @@ async fn a_volume_is_copied_when_nobody_has_it_open() {
     assert!(node.has_the_content());
     node.until_no_leftovers().await;
     assert!(lock(&source, 1).is_some());
-    // It stays what it is, though its source changes.
+    // The copy is unaffected by later changes to its source.
     std::fs::write(source.handle.activate("main", &uid(1)).unwrap(), vec![1; 8 * MIB]).unwrap();
     node.want(vec![WantedVolume { create: false, ..copied(source.address) }], vec![]).await;
     node.until_ready(1).await;
     assert!(node.has_the_content());
 }
 
-/// A proxy. Of the first `cuts` connections it passes on only so many bytes that the server sends;
-/// then they end, or hang.
+/// A proxy that forwards only `bytes` from the server on each of the first `cuts` connections, then
+/// closes or hangs.
 async fn proxy(to: SocketAddr, cuts: usize, bytes: usize, hangs: bool) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -269,7 +270,7 @@ async fn proxy(to: SocketAddr, cuts: usize, bytes: usize, hangs: bool) -> Socket
 
 /// Wherever the connection breaks, the copy is tried again, and no half copy becomes a volume.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_that_breaks_off_is_begun_again() {
+async fn an_interrupted_copy_is_restarted() {
     let source = source().await;
     for bytes in [1000, 100_000, 2 * MIB + 100, 3 * MIB + 100] {
         let node = node().await;
@@ -287,7 +288,7 @@ async fn a_copy_that_breaks_off_is_begun_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_that_is_not_wanted_any_more_unlocks_its_source() {
     let (source, node) = (node().await, node().await);
-    // More than waits in sockets.
+    // Larger than the socket buffers.
     let large = |volume| WantedVolume { size_bytes: 64 * MIB as u64, ..volume };
     source.want(vec![large(blank(1))], vec![]).await;
     source.until_ready(1).await;
@@ -309,7 +310,7 @@ async fn a_copy_that_is_not_wanted_any_more_unlocks_its_source() {
 /// When either agent dies in the middle of a copy, its draft is removed after the next start, and
 /// the volume is copied again.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_goes_on_after_either_agents_death() {
+async fn a_copy_restarts_after_either_agent_crashes() {
     let (source, node) = (source().await, node().await);
     let address = proxy(source.address, usize::MAX, 2 * MIB, true).await;
     node.want(vec![copied(address)], vec![]).await;
@@ -319,7 +320,7 @@ async fn a_copy_goes_on_after_either_agents_death() {
         assert!(Instant::now() < deadline, "{:?}", node.handle.view());
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    // As a crash leaves it: nobody's any more.
+    // Simulate a crash: leave an unlocked draft.
     let half = node.dir.path().join("pool").join(&node.leftovers()[0]);
     std::fs::copy(&half, half.with_file_name(uuid::Uuid::new_v4().to_string())).unwrap();
     let dir = tempfile::tempdir().unwrap();
@@ -445,7 +446,7 @@ async fn wrong_data_from_another_agent_is_refused_and_nothing_is_left() {
         node.until_no_leftovers().await;
         assert_eq!(node.pool().list().unwrap().volumes, [], "{what}");
     }
-    // A volume that has grown at its source is copied in whole; offsets write nothing.
+    // A volume that has grown at its source is copied in full. Offset-only messages write nothing.
     let node = node().await;
     let (size, far) = (size(16 * MIB as u64), zeros(15 * MIB));
     let larger = vec![size, zeros(MIB), far, Ok(good(15 * MIB)), zeros(16 * MIB)];

@@ -24,9 +24,9 @@ fn open(root: &Path, node: &str) -> crate::Result<Arc<dyn Pool>> {
     pool::open(&PoolSpec::Shared { path: root.to_owned() }, node)
 }
 
-/// A mount point where nothing is mounted is not taken for a new pool.
+/// An empty mount point is not mistaken for a new pool.
 #[test]
-fn a_pool_without_its_identity_is_no_pool() {
+fn a_shared_pool_requires_an_identity_file() {
     let dir = tempfile::tempdir().unwrap();
     let error = open(dir.path(), "a").unwrap_err().to_string();
     assert!(error.contains("drover-pool does not exist: mount"), "{error}");
@@ -82,7 +82,7 @@ fn a_node_removes_its_own_drafts_only() {
     assert_eq!(b.volume(id).unwrap().unwrap().bytes, 4 * MIB);
     assert_eq!(b.create_volume(id, 4 * MIB).unwrap().bytes, 4 * MIB, "it is there");
 
-    // A crash has left them: nobody holds their locks.
+    // Simulate a crash: leave unlocked drafts.
     let left = dir.path().join("new/a").join(uid());
     let removed = dir.path().join("new/a/.nfs0001");
     for path in [&left, &removed] {
@@ -112,7 +112,8 @@ fn a_volume_that_a_vmm_of_one_node_has_open_is_not_deleted_by_the_other() {
     b.delete_volume(id).unwrap();
 }
 
-/// One node at a time copies an image into the pool; of two that are made at once one is kept.
+/// Only one node at a time copies an image into the pool. If two copies are created concurrently,
+/// one is kept.
 #[test]
 fn an_image_is_claimed_by_one_node() {
     let dir = tempfile::tempdir().unwrap();

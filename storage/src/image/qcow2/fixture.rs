@@ -13,13 +13,13 @@ const MAGIC: u32 = 0x5146_49fb;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Cluster {
     Hole,
-    /// With the zero bit, and pointing at something else.
+    /// The zero flag is set, but the entry points at other data.
     Zero,
     Plain,
     Packed,
 }
 
-/// A file to be.
+/// The description of a qcow2 file to build.
 #[derive(Debug, Clone)]
 pub(super) struct Fixture {
     pub(super) version: u32,
@@ -30,7 +30,7 @@ pub(super) struct Fixture {
 }
 
 impl Fixture {
-    /// The disk that it is.
+    /// The disk's logical content.
     pub(super) fn content(&self) -> Vec<u8> {
         let cluster = 1_usize << self.cluster_bits;
         let mut content = vec![0; self.clusters.len() * cluster];
@@ -87,7 +87,7 @@ impl Fixture {
         let mut whole = data.to_vec();
         whole.resize(cluster, 0);
         let packed = if self.zstd { zstd_frame(&whole) } else { deflate(&whole) };
-        // As QEMU does: what does not become smaller is not packed.
+        // Like QEMU, store a cluster uncompressed unless compression shrinks it.
         if kind != Cluster::Packed || packed.len() >= cluster {
             file.resize(file.len().next_multiple_of(cluster), 0);
             let at = file.len() as u64;
@@ -107,7 +107,7 @@ pub(super) fn put(file: &mut [u8], at: usize, bytes: &[u8]) {
 }
 
 fn zstd_frame(data: &[u8]) -> Vec<u8> {
-    // As QEMU does: streamed, so that the frame does not say how much it holds.
+    // Like QEMU, use streaming compression, so that the frame omits its content size.
     let mut encoder = zstd::stream::Encoder::new(Vec::new(), 0).unwrap();
     encoder.write_all(data).unwrap();
     encoder.finish().unwrap()

@@ -51,7 +51,7 @@ impl Input for &File {
     }
 }
 
-/// An opened file, its header checked.
+/// An open qcow2 file with a validated header.
 #[derive(Debug)]
 pub(super) struct Qcow2<I> {
     input: I,
@@ -105,10 +105,10 @@ impl<I: Input> Qcow2<I> {
         self.header.size_bytes.next_multiple_of(SECTOR_BYTES)
     }
 
-    /// Hands out all data in order; the rest of the disk is zeros.
+    /// Calls `visit` with each data cluster in order. The rest of the disk is zeros.
     ///
     /// # Errors
-    /// The visitor's, or what is wrong with the file, or more than `data_bytes_max` of data.
+    /// The visitor fails, the file is corrupt, or its data exceeds `data_bytes_max`.
     pub(super) fn read_data(
         &self,
         data_bytes_max: u64,
@@ -176,7 +176,7 @@ impl<I: Input> Qcow2<I> {
         if offset >= end {
             return Err(self.truncated("compressed cluster", offset + 1));
         }
-        // At most twice a cluster, by the width of the field.
+        // The width of the sector count field limits this to twice the cluster size.
         let mut packed = std::mem::take(&mut unpacker.packed);
         packed.resize((end - offset) as usize, 0);
         self.read("compressed cluster", offset, &mut packed)?;
@@ -210,7 +210,8 @@ impl<I: Input> Qcow2<I> {
 
 /// The remaining amount of data that the file may produce.
 struct Budget {
-    /// Plain clusters: no two guest clusters share one, so there is no more of them than file.
+    /// Budget for uncompressed clusters. Guest clusters never share one, so their total cannot
+    /// exceed the file's size.
     plain: u64,
     all: u64,
     data_bytes_max: u64,
@@ -265,7 +266,8 @@ impl Unpacker {
         let filled = match &mut self.decoder {
             Unpack::Zlib(inflate) => {
                 inflate.init();
-                // Raw deflate: no zlib header, whatever the format's documents call it.
+                // Raw deflate without a zlib header, although the qcow2 specification calls it
+                // zlib.
                 let flags = TINFL_FLAG_USING_NON_WRAPPING_OUTPUT_BUF;
                 let (status, _, filled) = decompress(inflate, packed, &mut self.cluster, 0, flags);
                 if !matches!(status, TINFLStatus::Done | TINFLStatus::HasMoreOutput) {
@@ -293,7 +295,8 @@ fn unpack_zstd(decoder: &mut Decoder<'_>, packed: &[u8], target: &mut [u8]) -> i
     loop {
         let before = (input.pos(), output.pos());
         decoder.run(&mut input, &mut output)?;
-        // The cluster is full, or nothing more comes; there may be several frames.
+        // Stop when the cluster is full or the decoder makes no progress. There may be several
+        // frames.
         if output.pos() == capacity || (input.pos(), output.pos()) == before {
             return Ok(output.pos());
         }

@@ -13,7 +13,7 @@ use super::*;
 
 /// Quick enough for each `cargo test`.
 const RUNS: u64 = 3000;
-/// A damaged file of some kilobytes that takes longer leads in circles.
+/// Taking longer than this on a corrupt file of a few kilobytes indicates an infinite loop.
 const TIME_MAX: Duration = Duration::from_secs(5);
 const DATA_MAX: u64 = 64 << 20;
 
@@ -56,7 +56,7 @@ fn fixture(cluster_bits: u32, zstd: bool) -> Fixture {
     Fixture { version: 3, cluster_bits, zstd, size: size.max(512), clusters }
 }
 
-/// A file and what it holds, for the tests of import.
+/// A qcow2 file and its logical content, for the import tests.
 pub(in crate::image) fn sample() -> (Vec<u8>, Vec<u8>) {
     let fixture = fixture(16, true);
     (fixture.build(), fixture.content())
@@ -77,9 +77,9 @@ fn clusters_of_all_sizes_and_kinds_are_read() {
     assert!(read(&old.build()).unwrap() == old.content());
 }
 
-/// The header's own checks are tested where it is read, in `drover_types`.
+/// Header validation is tested in `drover_types`.
 #[test]
-fn a_damaged_image_says_which_part_is() {
+fn errors_name_the_corrupt_part() {
     let good = fixture(16, false).build();
     let be64 = |value: u64| value.to_be_bytes().to_vec();
     let cases = [
@@ -87,7 +87,7 @@ fn a_damaged_image_says_which_part_is() {
         (36, vec![0; 4], vec![], "L1 table has 0 of 1 entries"),
         (40, be64(0), vec![], "L1 table offset 0"),
         (40, be64(513), vec![], "L1 table offset 513"),
-        // Entries that have no meaning.
+        // Invalid table entries.
         (1 << 16, be64(1 << 60), vec![], "L1 entry 0x1000000000000000"),
         (1 << 16, be64(1 << 56), vec![], "L1 entry"),
         (1 << 16, be64(512), vec![], "L1 entry"),
@@ -105,7 +105,7 @@ fn a_damaged_image_says_which_part_is() {
 #[test]
 fn a_file_that_ends_early_is_refused_wherever_it_ends() {
     let mut fixture = fixture(9, false);
-    // The last one in the file is whole, so that each byte cut off is missed.
+    // The file ends with a full cluster, so that any truncation loses data.
     fixture.clusters = vec![(Cluster::Plain, vec![1; 512]), (Cluster::Plain, vec![2; 512])];
     fixture.size = 1024;
     let file = fixture.build();
@@ -117,7 +117,7 @@ fn a_file_that_ends_early_is_refused_wherever_it_ends() {
     }
 }
 
-/// All clusters of a terabyte point at the same one in the file.
+/// Every cluster of a terabyte-sized disk maps to the same cluster in the file.
 #[test]
 fn bombs_are_refused() {
     let mut fixture = fixture(16, false);
@@ -181,7 +181,7 @@ proptest! {
     }
 }
 
-/// The reference's files, where it is installed.
+/// Reads files written by qemu-img, if it is installed.
 #[test]
 fn what_qemu_img_writes_is_read() {
     let dir = tempfile::tempdir().unwrap();
@@ -213,7 +213,7 @@ fn what_qemu_img_writes_is_read() {
             .args([&raw, &qcow2])
             .output();
         let output = match converted {
-            // The fixtures above stand for it where it is not installed.
+            // Skip without qemu-img; the fixtures above cover the format.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return,
             other => other.unwrap(),
         };
@@ -223,7 +223,7 @@ fn what_qemu_img_writes_is_read() {
     }
 }
 
-/// Marsaglia's xorshift64*: the same everywhere.
+/// Marsaglia's xorshift64*, which is deterministic across platforms.
 struct Random(u64);
 
 impl Random {
@@ -235,12 +235,12 @@ impl Random {
     }
 }
 
-/// Numbers at which code goes wrong.
+/// Boundary values.
 const EDGES: [u64; 8] = [0, 1, 0x200, 0xffff, 1 << 31, 1 << 62, u64::MAX >> 8, u64::MAX];
 
-/// Whatever is in the file: an answer or an error, soon, within bounds, and never a panic.
+/// Any input yields a result or an error within the time and size limits, and never a panic.
 #[test]
-fn damaged_files_end_in_an_answer_or_an_error() {
+fn corrupt_files_do_not_panic_or_hang() {
     let runs = std::env::var("DROVER_FUZZ_RUNS").ok();
     let runs = runs.map_or(RUNS, |runs| runs.parse().expect("DROVER_FUZZ_RUNS: a number"));
     let goods: Vec<Vec<u8>> = [(9, false), (9, true), (12, false), (12, true)]
@@ -276,6 +276,6 @@ fn damaged_files_end_in_an_answer_or_an_error() {
         answers += u64::from(seen.is_ok());
         assert!(started.elapsed() < TIME_MAX, "seed {seed}: {:?}", started.elapsed());
     }
-    // Else this test would try nothing but the checks of the header.
+    // Ensure that the test exercises more than the header checks.
     assert!(answers * 5 > runs && answers < runs, "{answers} of {runs} were readable");
 }
