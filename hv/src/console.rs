@@ -73,7 +73,7 @@ impl Console {
     /// Sets the function that is called when a panic was found. It is called on a vCPU's thread and
     /// must not block. Only the first call has an effect.
     pub fn on_panic(&self, tell: impl Fn() + Send + Sync + 'static) {
-        // Fails when there is one already.
+        // Fails if a callback is already set.
         let _ = self.on_panic.set(Box::new(tell));
     }
 
@@ -132,13 +132,13 @@ impl Console {
         self.end.subscribe()
     }
 
-    /// The panic's text, if one was found since [`forget_panic`](Self::forget_panic). Users of the
-    /// guest can print such a text too, so that it is no proof.
+    /// The panic message, if one was seen since [`forget_panic`](Self::forget_panic). It does not
+    /// prove a panic, because users in the guest can print the same text.
     pub fn panic(&self) -> Option<String> {
         self.ring().panic.clone()
     }
 
-    /// Forgets panics, when a new kernel starts.
+    /// Clears the panic state when a new kernel starts.
     pub fn forget_panic(&self) {
         let mut ring = self.ring();
         ring.panic = None;
@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn late_readers_get_the_history_and_then_what_comes() {
+    fn late_readers_get_the_history_and_new_output() {
         let console = Console::default();
         console.push(b"hello ");
         console.push(b"world");
@@ -183,7 +183,7 @@ mod tests {
         assert_eq!(console.read(0, 5).bytes, b"hello");
     }
 
-    /// However much is said, the history stays bounded, and a slow reader goes on with the oldest.
+    /// The history stays bounded, and a slow reader resumes at the oldest retained byte.
     #[test]
     fn history_is_bounded() {
         let console = Console::default();
@@ -207,7 +207,8 @@ mod tests {
         assert_eq!(*receiver.borrow_and_update(), 1);
     }
 
-    /// The panic's own line is kept, however the bytes came in, and not its echo at the end.
+    /// A panic line is detected even when split across writes, and the closing repetition is
+    /// ignored.
     #[test]
     fn panics_are_recognised() {
         let console = Console::default();
@@ -221,8 +222,7 @@ mod tests {
         assert_eq!(console.panic(), None);
     }
 
-    /// Each panic is reported to the controller: a user who prints them again and again is ignored
-    /// at last.
+    /// Each panic is reported to the controller, so repeated fake panics are eventually ignored.
     #[test]
     fn panics_are_reported_a_few_times() {
         let console = Console::default();
@@ -239,7 +239,7 @@ mod tests {
         assert!(console.panic().is_some());
     }
 
-    /// A user prints an old log on the console and reboots: that is no crash.
+    /// Printing an old panic log and then rebooting is not a crash.
     #[test]
     fn a_regular_restart_is_no_panic() {
         let console = Console::default();

@@ -27,9 +27,9 @@ use drover_types::FieldError;
 #[cfg(test)]
 mod tests;
 
-/// Longest command.
+/// Maximum size of a command.
 pub const COMMAND_BYTES_MAX: usize = 256 << 10;
-/// Longest answer.
+/// Maximum size of a response.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of bytes that are skipped in one call until the agent has answered
 /// `guest-sync-delimited`.
@@ -38,9 +38,9 @@ const STALE_BYTES_MAX: usize = 4 << 20;
 pub const TIMEOUT_MIN: Duration = Duration::from_millis(1);
 /// Longest timeout of a call. Freezing the filesystems of a busy guest may take minutes.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(300);
-/// Characters of the agent's own error message that are passed on.
+/// Maximum number of characters kept from the agent's error message.
 const REASON_CHARS_MAX: usize = 300;
-/// The byte before a `guest-sync-delimited` command and its answer. It occurs in no UTF-8 text.
+/// The byte that precedes `guest-sync-delimited` and its response. It never occurs in UTF-8.
 const SENTINEL: u8 = 0xff;
 
 /// Why a call of the guest's agent returned no result.
@@ -64,13 +64,13 @@ pub enum AgentError {
     /// No program in the guest has the port open.
     #[error("the guest agent is not running: install and start qemu-guest-agent in the guest")]
     Closed,
-    /// The answer is too long.
+    /// The response is too large.
     #[error("the guest agent answered with more than {limit} bytes")]
     TooLarge {
         /// The limit.
         limit: usize,
     },
-    /// The answer is not one of the protocol.
+    /// The response violates the protocol.
     #[error("the guest agent sent an invalid response: {reason}")]
     Malformed {
         /// A description of the problem.
@@ -106,13 +106,12 @@ impl GuestAgent {
         Self { port, call: Mutex::default() }
     }
 
-    /// Sends the agent a command, as in `{"execute":"guest-ping"}`, and returns its result as JSON.
-    /// The agent never answers some commands (`guest-shutdown`): they end with
-    /// [`AgentError::NoAnswer`].
+    /// Sends a command such as `{"execute":"guest-ping"}` and returns its result as JSON. Commands
+    /// that have no response (`guest-shutdown`) end with [`AgentError::NoAnswer`].
     ///
     /// # Errors
-    /// When there is no result within the timeout. The agent may have executed the command all the
-    /// same.
+    /// Fails if there is no result within the timeout. The agent may still have executed the
+    /// command.
     pub async fn call(&self, command: &str, timeout: Duration) -> Result<String, AgentError> {
         check(command)?;
         let deadline = Instant::now() + timeout;
@@ -126,7 +125,7 @@ impl GuestAgent {
     /// save.
     pub async fn set_wall_clock(&self) {
         const TIMEOUT: Duration = Duration::from_secs(30);
-        // The time is in the command, so the agent must not be busy when it is sent.
+        // Ping first: if the agent were busy, the timestamp in the command would become stale.
         let mut set = self.call(r#"{"execute":"guest-ping"}"#, TIMEOUT).await;
         if set.is_ok() {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
@@ -134,7 +133,7 @@ impl GuestAgent {
             set = self.call(&command, TIMEOUT).await;
         }
         match set {
-            // It refuses after it has set the time, as there is no hardware clock to set as well.
+            // Without an RTC to update, the agent reports an error even though it has set the time.
             Ok(_) | Err(AgentError::Refused { .. }) => tracing::info!("set the guest's clock"),
             Err(error) => tracing::warn!(
                 %error,
@@ -149,7 +148,7 @@ impl GuestAgent {
         lines.connection.send(command.as_bytes());
         lines.connection.send(b"\n");
         let answer = lines.next().await?;
-        parse_answer(&answer)
+        parse_response(&answer)
     }
 }
 
@@ -160,9 +159,9 @@ struct Lines<'a> {
 }
 
 impl Lines<'_> {
-    /// Skips the answers to earlier calls: the next line is the answer to the next command.
+    /// Discards responses to earlier calls, so that the next line belongs to the next command.
     async fn synchronize(&mut self) -> Result<(), AgentError> {
-        // Random, as a counter would begin anew in the VMM to which the domain moves.
+        // Use a random ID, because a counter would restart after a migration.
         let id = Uuid::new_v4().as_u128() as u32;
         self.connection.send(&[SENTINEL]);
         let command =
@@ -183,8 +182,8 @@ impl Lines<'_> {
             self.unread.drain(..=sentinel);
             let answer = self.next().await?;
             stale_bytes += answer.len();
-            // Another number answers an earlier call, which ended at its deadline.
-            if parse_answer(&answer).is_ok_and(|echo| echo == id.to_string()) {
+            // A different ID belongs to an earlier call that timed out.
+            if parse_response(&answer).is_ok_and(|echo| echo == id.to_string()) {
                 return Ok(());
             }
         }
@@ -241,8 +240,8 @@ fn check(command: &str) -> Result<(), FieldError> {
     }
 }
 
-/// The result in a line of the agent.
-fn parse_answer(line: &[u8]) -> Result<String, AgentError> {
+/// Extracts the result from a response line.
+fn parse_response(line: &[u8]) -> Result<String, AgentError> {
     #[derive(Deserialize)]
     struct Answer<'a> {
         #[serde(borrow, rename = "return")]

@@ -77,7 +77,7 @@ struct RunArgs {
 }
 
 /// The listen backlog.
-const CONNECTIONS_WAITING_MAX: i32 = 128;
+const LISTEN_BACKLOG: i32 = 128;
 /// Grace period for open calls after the VMM has stopped.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -172,7 +172,7 @@ fn prepare(args: &RunArgs, config: DomainConfig) -> Result<Startup, String> {
     let devices = Arc::new(HostDevices::open(&config).map_err(|error| error.to_string())?);
     if let Some(user) = args.jail_user {
         // The socket paths are not visible inside the jail.
-        receiver.iter_mut().chain([&mut socket]).try_for_each(Socket::appear).map_err(failed)?;
+        receiver.iter_mut().chain([&mut socket]).try_for_each(Socket::publish).map_err(failed)?;
         let workplace = args.socket.parent().unwrap_or_else(|| Path::new("/"));
         let network = args.jail_network.as_deref();
         jail::enter(user, &config, &args.state_dir, network, args.jail_violation, workplace)
@@ -213,7 +213,7 @@ impl Socket {
     }
 
     /// Moves the socket to its final path, replacing any socket left by an earlier process.
-    fn appear(&mut self) -> std::io::Result<()> {
+    fn publish(&mut self) -> std::io::Result<()> {
         match self.temporary.take() {
             Some(temporary) => std::fs::rename(temporary, &self.path),
             None => Ok(()),
@@ -221,13 +221,13 @@ impl Socket {
     }
 
     fn listen(mut self) -> std::io::Result<UnixListener> {
-        net::listen(&self.socket, CONNECTIONS_WAITING_MAX)?;
-        self.appear()?;
+        net::listen(&self.socket, LISTEN_BACKLOG)?;
+        self.publish()?;
         UnixListener::from_std(self.socket.into())
     }
 }
 
-/// Serves the API until the VMM has ended. Open calls have some time to finish then.
+/// Serves the API until the VMM stops, then gives open calls a grace period.
 async fn serve(
     vmm: Vmm,
     listener: UnixListener,
@@ -256,12 +256,12 @@ async fn serve(
                     tracing::warn!(%error, "ignoring the signal: the supervisor is not responding");
                 }
             }
-            // The guest runs on without the API.
+            // The guest keeps running without the API.
             result = &mut server => tracing::error!(?result, "the VMM's API has failed"),
         }
     };
     drop(stop);
-    // Watchers can read the last status in this time.
+    // Give watchers time to read the final status.
     let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, server).await;
     record
 }

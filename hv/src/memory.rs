@@ -41,16 +41,16 @@ pub type GuestMemory = vm_memory::GuestMemoryMmap<AtomicBitmap>;
 
 /// Bytes in a page, the unit of tracking.
 pub const PAGE_BYTES: u64 = 4096;
-/// End of the RAM below 4 GiB. From here to 4 GiB lie devices.
+/// End of low RAM. The range from here to 4 GiB is the MMIO hole.
 pub const LOW_RAM_END: u64 = 0xc000_0000;
 /// Start of the RAM that does not fit below [`LOW_RAM_END`].
 const HIGH_RAM_START: u64 = 1 << 32;
 /// End of the firmware's ROM.
 pub const ROM_END: u64 = HIGH_RAM_START;
-/// No ROM begins below.
+/// Lowest possible start address of the ROM.
 const ROM_START_MIN: u64 = ROM_END - (16 << 20);
-/// Pages that a guest shares with Xen: between the PCI windows and the I/O APIC. They move with the
-/// guest.
+/// Start of the pages that a guest shares with Xen, between the PCI windows and the I/O APIC. They
+/// migrate with the guest.
 pub(crate) const XEN_START: u64 = 0xfeb0_0000;
 
 /// Guest memory could not be allocated or tracked.
@@ -98,8 +98,7 @@ fn is_rom(start: u64) -> bool {
     (ROM_START_MIN..ROM_END).contains(&start)
 }
 
-/// Whether memory at this address is no RAM of the guest, but lies in the hole between its two
-/// parts.
+/// Whether this address lies in the hole between low and high RAM.
 pub(crate) fn is_in_hole(start: u64) -> bool {
     (LOW_RAM_END..HIGH_RAM_START).contains(&start)
 }
@@ -127,7 +126,7 @@ pub(crate) fn create_for_xen(memory_bytes: u64, pages: u64) -> Result<GuestMemor
     create_with(memory_bytes, (XEN_START, pages * PAGE_BYTES))
 }
 
-/// With more memory in the hole: where, and how much.
+/// Creates guest memory with an extra region in the hole, given as `(start, length)`.
 fn create_with(memory_bytes: u64, hole: (u64, u64)) -> Result<GuestMemory, MemoryError> {
     assert!(memory_bytes > 0 && memory_bytes.is_multiple_of(PAGE_BYTES));
     let allocate = |source: rustix::io::Errno| MemoryError::Allocate {
@@ -152,17 +151,18 @@ fn create_with(memory_bytes: u64, hole: (u64, u64)) -> Result<GuestMemory, Memor
         let backing = FileOffset::from_arc(Arc::clone(&file), offset);
         let region = GuestRegionMmap::from_range(start, bytes, Some(backing))
             .map_err(|error| map(error.to_string()))?;
-        // Huge pages need fewer steps of address translation. This has an effect only where the
-        // host's /sys/kernel/mm/transparent_hugepage/shmem_enabled allows it, which the node's
-        // agent sets. SAFETY: advice on our own fresh mapping, which spans these bytes.
+        // Huge pages shorten page walks. The advice takes effect only if the host's
+        // /sys/kernel/mm/transparent_hugepage/shmem_enabled allows it, which the node agent
+        // configures.
+        // SAFETY: the range is exactly the mapping that was just created.
         unsafe { libc::madvise(region.as_ptr().cast(), bytes, libc::MADV_HUGEPAGE) };
         regions.push(region);
     }
     GuestMemory::from_regions(regions).map_err(|error| map(error.to_string()))
 }
 
-/// Marks a range as written. The kernel wrote it without a note in its own log, which `vm-memory`
-/// does not see either. Parts outside of memory are ignored.
+/// Marks a range as dirty, for kernel writes that neither KVM's log nor `vm-memory` records. Parts
+/// outside guest memory are ignored.
 pub(crate) fn mark_written(memory: &GuestMemory, start: GuestAddress, bytes: usize) {
     let (mut at, mut left) = (start, bytes);
     while left > 0 {
@@ -210,7 +210,7 @@ impl RegionPages {
         self.trim();
     }
 
-    /// Clears the bits behind the last page.
+    /// Clears the bits past the last page.
     fn trim(&mut self) {
         let used = self.pages % WORD_BITS;
         if let (1.., Some(last)) = (used, self.words.last_mut()) {
@@ -323,7 +323,7 @@ impl std::fmt::Debug for DirtyTracker {
 }
 
 impl DirtyTracker {
-    /// A tracker that is off.
+    /// Creates a stopped tracker.
     pub fn new(memory: GuestMemory, log: Box<dyn DirtyLog>) -> Self {
         let put_back = DirtyPages::none(&memory);
         Self { memory, log, put_back, running: false }
@@ -338,8 +338,8 @@ impl DirtyTracker {
         }
         self.put_back = DirtyPages::none(&self.memory);
         self.running = true;
-        // A write of the VMM that began before may still be marked. Such a page is only sent once
-        // more.
+        // A VMM write already in progress may still mark its page, which only causes a harmless
+        // resend.
         Ok(())
     }
 
@@ -374,14 +374,13 @@ impl DirtyTracker {
         Ok(pages)
     }
 
-    /// Marks pages as dirty again that were taken and not sent.
+    /// Marks taken but unsent pages as dirty again.
     pub fn put_back(&mut self, pages: &DirtyPages) {
         self.put_back.merge(pages);
     }
 
-    /// Stops tracking, so that it does not slow the guest down any more. Does nothing when it is
-    /// off. The time that this takes grows with memory: it must not be called during a migration's
-    /// pause.
+    /// Stops tracking, if active, which removes its overhead from the guest. This takes time
+    /// proportional to the memory size, so it must not be called during a migration's downtime.
     pub fn stop(&mut self) -> Result<(), MemoryError> {
         if !self.running {
             return Ok(());
@@ -391,9 +390,9 @@ impl DirtyTracker {
     }
 }
 
-/// Maximum number of pages of one KVM_CLEAR_DIRTY_LOG (256 MiB), a multiple of [`WORD_BITS`]. KVM
-/// holds the lock of its page tables meanwhile, for which every vCPU with a page fault waits. But
-/// each call also interrupts all vCPUs.
+/// Maximum pages per KVM_CLEAR_DIRTY_LOG call (256 MiB), a multiple of [`WORD_BITS`]. This is a
+/// trade-off: a long call holds KVM's MMU lock and blocks faulting vCPUs, but every call interrupts
+/// all vCPUs.
 const CLEARED_PAGES_MAX: u64 = 1 << 16;
 
 /// An ioctl that `kvm-ioctls` lacks.
@@ -403,11 +402,11 @@ mod request {
     ioctl_iowr_nr!(KVM_CLEAR_DIRTY_LOG, KVMIO, 0xc0, kvm_clear_dirty_log);
 }
 
-/// KVM's dirty log of a VM.
+/// KVM's dirty log for a VM.
 ///
-/// With KVM_CAP_MANUAL_DIRTY_LOG_PROTECT2 (and all bits initially set) switching the log on does
-/// not touch the page tables, and neither does reading it without clearing: in the pause that costs
-/// one ioctl. On older kernels each read write-protects the pages again.
+/// With KVM_CAP_MANUAL_DIRTY_LOG_PROTECT2 (and all bits initially set), neither enabling the log
+/// nor reading it without clearing touches the page tables, so the read during the downtime costs
+/// one ioctl. On older kernels, each read write-protects the pages again.
 #[derive(Debug)]
 pub struct KvmDirtyLog {
     vm: Arc<VmFd>,
@@ -471,8 +470,8 @@ impl KvmDirtyLog {
                     dirty_bitmap: words.as_ptr().cast_mut().cast(),
                 },
             };
-            // SAFETY: KVM only reads the bitmap, one bit for each of `num_pages`, and `words` has
-            // so many.
+            // SAFETY: KVM only reads `num_pages` bits of the bitmap, and `words` holds at least
+            // that many.
             let result = unsafe {
                 ioctl_with_ref(self.vm.as_ref(), request::KVM_CLEAR_DIRTY_LOG(), &request)
             };
@@ -489,9 +488,8 @@ impl KvmDirtyLog {
     }
 }
 
-/// The calls of KVM_CLEAR_DIRTY_LOG that clear these bits of a slot with this many pages: first
-/// page, number of pages, and their bits. KVM accepts multiples of 64 pages, and any number up to
-/// the slot's end.
+/// Splits a slot's bitmap into KVM_CLEAR_DIRTY_LOG arguments: first page, page count and bits. KVM
+/// requires multiples of 64 pages, except at the end of the slot.
 fn clear_ranges(pages: u64, words: &[u64]) -> impl Iterator<Item = (u64, u32, &[u64])> {
     let first_pages = (0..pages).step_by(CLEARED_PAGES_MAX as usize);
     let parts = first_pages.zip(words.chunks((CLEARED_PAGES_MAX / WORD_BITS) as usize));
@@ -635,7 +633,7 @@ mod tests {
     }
 
     #[test]
-    fn sets_know_their_bounds() {
+    fn page_sets_are_clamped_to_memory() {
         let memory = create(100 * PAGE_BYTES).unwrap();
         let all = DirtyPages::all(&memory);
         assert_eq!(pages(&all), [(0, 100)]);
@@ -648,10 +646,10 @@ mod tests {
         assert_eq!(some, all);
     }
 
-    /// KVM maps a huge page only where guest address, file offset and the VMM's address agree in
-    /// their last 21 bits. The kernel chooses the VMM's address by the offset.
+    /// KVM maps a huge page only if the guest address, file offset and host address agree in their
+    /// low 21 bits. The kernel aligns the host address to the offset.
     #[test]
-    fn a_rom_keeps_no_ram_from_huge_pages() {
+    fn ram_stays_huge_page_aligned_with_a_rom() {
         const HUGE_PAGE: u64 = 2 << 20;
         let memory = create_with_rom(4 << 30, 256 << 10).unwrap();
         let mut ends = Vec::new();

@@ -10,18 +10,18 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use drover_proto::v1::Consumed;
 use parking_lot::Mutex;
 
-/// Frames that the guest has received.
+/// Network bytes received by the guest.
 pub(crate) static NET_IN: ByteCounter = ByteCounter(AtomicU64::new(0));
-/// Frames that it has sent.
+/// Network bytes sent by the guest.
 pub(crate) static NET_OUT: ByteCounter = ByteCounter(AtomicU64::new(0));
-/// Its writes to disks.
+/// Bytes written to disk by the guest.
 pub(crate) static DISK_WRITTEN: ByteCounter = ByteCounter(AtomicU64::new(0));
 
 /// Total run time up to the last pause, and the time of the last resume.
 static RUNNING: Mutex<(Duration, Option<Instant>)> = Mutex::new((Duration::ZERO, None));
 static STARTED: LazyLock<Duration> = LazyLock::new(|| UNIX_EPOCH.elapsed().unwrap_or_default());
 
-/// In a cache line of its own, as different threads count.
+/// Aligned to a cache line, to avoid false sharing between threads.
 #[repr(align(64))]
 pub(crate) struct ByteCounter(AtomicU64);
 
@@ -31,7 +31,7 @@ impl ByteCounter {
     }
 }
 
-/// Says whether the guest runs from now on.
+/// Records that the guest has started or stopped running.
 pub(crate) fn set_running(runs: bool) {
     let (before, since) = &mut *RUNNING.lock();
     *before += since.map_or(Duration::ZERO, |since| since.elapsed());

@@ -86,7 +86,7 @@ pub(super) fn replace(
     Ok(words.join(" "))
 }
 
-/// The parameters of a command line as the kernel splits it: a space in quotes separates nothing.
+/// Splits a command line as the kernel does, at spaces outside quotes.
 fn words_of(line: &str) -> impl Iterator<Item = &str> {
     let mut quoted = false;
     line.split(move |c: char| {

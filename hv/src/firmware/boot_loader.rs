@@ -20,7 +20,7 @@ const GPT_EFI: [u8; 16] = [
     0x28, 0x73, 0x2a, 0xc1, 0x1f, 0xf8, 0xd2, 0x11, 0xba, 0x4b, 0x00, 0xa0, 0xc9, 0x3e, 0xc9, 0x3b,
 ];
 const GPT_MAGIC: &[u8] = b"EFI PART";
-/// Every GPT that is in use has 128 entries of 128 bytes, from the third sector on.
+/// In practice, a GPT has 128 entries of 128 bytes, starting at LBA 2.
 const GPT_ENTRIES: u64 = 2 * SECTOR_BYTES as u64;
 const GPT_ENTRY_BYTES: usize = 128;
 const GPT_TABLE_BYTES: usize = 128 * GPT_ENTRY_BYTES;
@@ -58,7 +58,7 @@ fn mbr(disk: &File) -> Option<[u8; SECTOR_BYTES]> {
     sector.ends_with(&[0x55, 0xaa]).then_some(sector)
 }
 
-/// A GPT disk without a boot loader for a BIOS has an MBR all the same.
+/// Checks for actual code, because a GPT disk has a protective MBR even without a BIOS boot loader.
 fn has_boot_code(disk: &File) -> bool {
     mbr(disk).is_some_and(|sector| sector[..CODE_BYTES].iter().any(|byte| *byte != 0))
 }
@@ -82,7 +82,7 @@ mod tests {
     use drover_vmm_api::config::UefiConfig;
 
     #[test]
-    fn a_disk_says_what_boots_it() {
+    fn firmware_is_detected_from_the_disk() {
         let disk = tempfile::NamedTempFile::new().unwrap();
         let uefi = UefiConfig { code: "/c".into(), variables: "/v".into(), store: None };
         let either = FirmwareConfig::ByDisk { bios: Some("/b".into()), uefi: Some(uefi.clone()) };

@@ -36,7 +36,7 @@ mod register {
     pub(super) const C: u8 = 0x0c;
     pub(super) const D: u8 = 0x0d;
     pub(super) const CENTURY: u8 = 0x32;
-    /// The last vCPU's number, by which a BIOS counts them.
+    /// The number of vCPUs minus one, which the BIOS reads.
     pub(super) const LAST_VCPU: u8 = 0x5f;
 }
 const TIME_REGISTERS: [u8; 8] = [
@@ -50,22 +50,22 @@ const TIME_REGISTERS: [u8; 8] = [
     register::CENTURY,
 ];
 
-/// Register A: the time is about to change; a program that reads it may see parts of two seconds.
+/// Register A: update in progress (UIP). The time registers may be inconsistent.
 const UPDATING: u8 = 0x80;
 /// Duration of the update-in-progress flag before each second.
 const UPDATE: Duration = Duration::from_millis(2);
-/// Register A after power-on: a clock of 32,768 Hz.
+/// Power-on value of register A: a 32,768 Hz time base.
 const OSCILLATOR: u8 = 0x26;
-/// Register B: the guest is setting the time, numbers are binary (not BCD), hours go up to 24.
+/// Register B: SET (updates halted), binary instead of BCD, and 24-hour mode.
 const SETTING: u8 = 0x80;
 const BINARY: u8 = 0x04;
 const HOURS_24: u8 = 0x02;
 /// Register D: the battery is good.
 const BATTERY: u8 = 0x80;
-/// The hours register's bit for the afternoon, when hours go up to 12.
+/// The PM bit of the hours register in 12-hour mode.
 const AFTERNOON: u8 = 0x80;
 
-/// The device.
+/// The emulated MC146818.
 #[derive(Debug)]
 pub struct Cmos {
     registers: Mutex<Registers>,
@@ -108,13 +108,13 @@ impl Cmos {
         let Some(&value) = data.first() else { return };
         let mut registers = self.registers();
         match port {
-            // The highest bit masks a PC's non-maskable interrupt.
+            // Bit 7 is the NMI mask.
             INDEX => registers.index = value & 0x7f,
             _ => registers.write(value, self.now()),
         }
     }
 
-    /// The local time, as if the zone's clocks had run since 1970.
+    /// The Unix time plus the time zone's offset.
     fn now(&self) -> Duration {
         let utc = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let ahead = self.zone.ahead_s(utc.as_secs().cast_signed());
@@ -157,7 +157,7 @@ impl Registers {
     fn read(&mut self, now: Duration) -> u8 {
         let setting = *self.at(register::B) & SETTING != 0;
         if TIME_REGISTERS.contains(&self.index) && !setting {
-            self.show_time(now);
+            self.latch_time(now);
         }
         let value = *self.at(self.index);
         let is_updating = now.subsec_nanos() >= (Duration::from_secs(1) - UPDATE).subsec_nanos();
@@ -174,25 +174,25 @@ impl Registers {
             register::B => {
                 if !setting {
                     // Freeze the time registers.
-                    self.show_time(now);
+                    self.latch_time(now);
                 }
                 *self.at(register::B) = value;
                 if setting && value & SETTING == 0 {
-                    self.take_time(now);
+                    self.set_time_from_registers(now);
                 }
             }
             register::C | register::D => {}
             index if TIME_REGISTERS.contains(&index) && !setting => {
-                self.show_time(now);
+                self.latch_time(now);
                 *self.at(index) = value;
-                self.take_time(now);
+                self.set_time_from_registers(now);
             }
             index => *self.at(index) = value,
         }
     }
 
     /// Writes the time into the registers.
-    fn show_time(&mut self, now: Duration) {
+    fn latch_time(&mut self, now: Duration) {
         let seconds = (now.as_secs().cast_signed()).saturating_add(self.offset_s);
         // SAFETY: `tm` has only numbers and a pointer to a static name, for which zeros are valid;
         // both pointers are to live variables.
@@ -227,7 +227,7 @@ impl Registers {
     }
 
     /// Sets the clock from the registers. An invalid time is ignored.
-    fn take_time(&mut self, now: Duration) {
+    fn set_time_from_registers(&mut self, now: Duration) {
         let hours = *self.at(register::HOURS);
         let hours = match *self.at(register::B) & HOURS_24 != 0 {
             true => self.value(hours),
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn any_write_is_survived() {
+    fn arbitrary_writes_do_not_panic() {
         let mut clock = clock();
         for value in 0..=u8::MAX {
             for index in 0..0x80 {

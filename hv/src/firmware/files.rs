@@ -15,13 +15,14 @@ use crate::platform::ports;
 /// Reserved area at the end of the RAM below 4 GiB, which holds the VM generation id. Its size
 /// keeps the end of usable RAM aligned.
 const RESERVED_BYTES: u64 = 64 << 10;
-/// Pages that KVM needs on Intel CPUs for real mode: one for page tables, three for a task state.
+/// Pages that KVM needs for real mode on Intel CPUs: one for the identity map and three for the
+/// TSS.
 pub const IDENTITY_MAP_START: u64 = 0xfeff_c000;
 /// Address of the task state segment.
 pub const TASK_STATE_START: u64 = IDENTITY_MAP_START + PAGE_BYTES;
 const KVM_BYTES: u64 = 4 * PAGE_BYTES;
 
-/// Files of QEMU's firmware configuration device have these names.
+/// The fw_cfg file names that QEMU uses.
 const TABLES: &str = "etc/acpi/tables";
 const RSDP: &str = "etc/acpi/rsdp";
 /// The VGA option ROM that a BIOS needs for the [screen](crate::screen); UEFI has its own.
@@ -29,7 +30,7 @@ pub const VIDEO_ROM: &str = "vgaroms/vgabios-ramfb.bin";
 /// Maximum size of the ROM in bytes. QEMU's has 28 KiB.
 const VIDEO_ROM_BYTES_MAX: u64 = 64 << 10;
 
-/// The address of the VM generation id in a domain with so much memory.
+/// The address of the VM generation id for the given memory size.
 pub fn generation_start(memory_bytes: u64) -> GuestAddress {
     GuestAddress(memory_bytes.min(LOW_RAM_END) - RESERVED_BYTES)
 }
@@ -38,14 +39,14 @@ pub fn generation_start(memory_bytes: u64) -> GuestAddress {
 pub fn files(hardware: &Hardware, memory_bytes: u64, disks: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
     let mut tables = Tables::new(hardware, 0);
     for table in &tables.summed {
-        // The firmware adds the sum of all bytes, this one included.
+        // The firmware computes the checksum over all bytes, including this one.
         tables.bytes[table.start + TABLE_CHECKSUM] = 0;
     }
     let loader = loader(&tables);
     for checksum in RSDP_CHECKSUMS {
         tables.rsdp[checksum.at as usize] = 0;
     }
-    // "HALT": nothing else is tried.
+    // "HALT" stops the firmware from trying other devices.
     let paths = disks.iter().map(|slot| format!("/pci@i0cf8/scsi@{slot:x}/disk@0,0\n"));
     let boot_order = paths.collect::<String>() + "HALT\0";
     vec![
@@ -79,7 +80,7 @@ pub fn screen_files(firmware: &FirmwareConfig) -> Vec<(&'static str, Vec<u8>)> {
     files
 }
 
-/// Ranges as address, length, and kind, as the BIOS call of that name returns them.
+/// Builds the E820 memory map: address, length and type of each range.
 fn memory_map(memory_bytes: u64) -> Vec<u8> {
     const RAM: u32 = 1;
     const RESERVED: u32 = 2;
@@ -99,22 +100,22 @@ fn memory_map(memory_bytes: u64) -> Vec<u8> {
         .collect()
 }
 
-/// A sum over bytes of a file, which is written at `at`.
+/// A checksum over a range of a file, stored at offset `at`.
 struct Checksum {
     at: u32,
     start: u32,
     bytes: u32,
 }
 
-/// The RSDP's: of ACPI 1.0's part, and of all.
+/// The RSDP's ACPI 1.0 checksum and extended checksum.
 const RSDP_CHECKSUMS: [Checksum; 2] =
     [Checksum { at: 8, start: 0, bytes: 20 }, Checksum { at: 32, start: 0, bytes: 36 }];
 
-/// The commands by which firmware places the tables (QEMU's `hw/acpi/bios-linker-loader.c`
-/// describes them). Each has 128 bytes.
+/// Builds the 128-byte table-loader commands that the firmware executes to install the tables. See
+/// QEMU's `hw/acpi/bios-linker-loader.c`.
 fn loader(tables: &Tables) -> Vec<u8> {
     let mut commands = Vec::new();
-    // Anywhere; below 1 MiB, where guests search.
+    // The tables can go anywhere. The RSDP must be below 1 MiB, where guests scan for it.
     commands.extend(allocate(TABLES, TABLE_ALIGNMENT as u32, 1));
     commands.extend(allocate(RSDP, 16, 2));
     for (at, bytes) in &tables.pointers {
@@ -137,7 +138,7 @@ fn allocate(file: &str, alignment: u32, zone: u8) -> Vec<u8> {
     command(1, &[&name(file), &alignment.to_le_bytes(), &[zone]])
 }
 
-/// Adds the address of the tables to a number in a file.
+/// Relocates a pointer in a file by adding the tables' base address.
 fn add_pointer(file: &str, at: u32, bytes: u8) -> Vec<u8> {
     command(2, &[&name(file), &name(TABLES), &at.to_le_bytes(), &[bytes]])
 }
@@ -174,9 +175,9 @@ mod tests {
         u32::from_le_bytes(bytes[at..at + 4].try_into().unwrap()) as usize
     }
 
-    /// What firmware makes of the files: it places them, and carries out the commands.
+    /// Simulates the firmware by loading the files and executing the commands.
     #[test]
-    fn the_tables_are_whole_once_they_are_placed() {
+    fn loader_commands_produce_valid_tables() {
         const PLACES: [(&str, u64); 2] = [(TABLES, 0x1ffe_0000), (RSDP, 0xf_5000)];
         let files = files(&HARDWARE, 1 << 30, &[2]);
         let file = |name: &str| files.iter().find(|(other, _)| *other == name).unwrap().1.clone();

@@ -35,8 +35,8 @@ const BLOCK_COST: Duration = Duration::from_millis(10);
 /// slowed down.
 const BURST: Duration = Duration::from_secs(20);
 
-/// Largest store, bytes: a volume of 1 MiB in LVM's largest usual units. So a disk is not taken for
-/// one.
+/// Maximum store size: a 1 MiB volume rounded up to the largest common LVM extent. The limit keeps
+/// a disk from being mistaken for a store.
 pub const STORE_BYTES_MAX: u64 = 64 << 20;
 /// A firmware volume's header (UEFI PI specification, volume 3, 3.2.1): its length, and a
 /// signature.
@@ -50,26 +50,26 @@ mod command {
     pub(super) const ERASE: u8 = 0x20;
     pub(super) const ERASE_CONFIRM: u8 = 0xd0;
     pub(super) const READ_STATUS: u8 = 0x70;
-    /// Ends a command: the flash reads as memory.
+    /// Read array: ends a command, so that the flash reads as memory again.
     pub(super) const READ: u8 = 0xff;
 }
-/// The status: the last operation has succeeded.
-const STATUS_FINE: u8 = 0;
+/// Status value for a successful operation.
+const STATUS_OK: u8 = 0;
 
-/// The device.
+/// The emulated flash chip.
 pub struct VariableFlash {
     memory: GuestMemory,
     start: GuestAddress,
     bytes: u64,
     store: OnceLock<Arc<Volume>>,
     state: Mutex<Registers>,
-    /// When the cost of all commits so far has elapsed.
+    /// The time at which the rate limit's debt for all commits so far is paid off.
     paid_at: Mutex<Instant>,
 }
 
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 struct Registers {
-    /// A command whose second byte is still to come.
+    /// A two-cycle command that is waiting for its second write.
     command: Option<u8>,
     /// The address that temporarily holds the status, and its original byte.
     status_at: Option<(u64, u8)>,
@@ -84,8 +84,8 @@ impl std::fmt::Debug for VariableFlash {
 }
 
 impl VariableFlash {
-    /// The flash in these addresses of read-only memory. Without a store its content is lost when
-    /// the machine ends.
+    /// Creates a flash device over this range of read-only memory. Without a store, its content is
+    /// lost when the machine stops.
     pub fn new(memory: GuestMemory, at: Range<u64>, store: Option<Arc<Volume>>) -> Self {
         let (start, bytes) = (GuestAddress(at.start), at.end - at.start);
         let store = store.map_or_else(OnceLock::new, OnceLock::from);
@@ -103,7 +103,7 @@ impl VariableFlash {
     /// damaged store is initialised with the defaults.
     ///
     /// # Errors
-    /// When the store has no size of one, or cannot be read or written.
+    /// Fails if the store has an invalid size, or cannot be read or written.
     pub fn load(&self) -> Result<(), FieldError> {
         let Some(store) = self.store.get() else { return Ok(()) };
         self.check_size(store)?;
@@ -135,10 +135,10 @@ impl VariableFlash {
         }
     }
 
-    /// Keeps the variables of a running guest in this store from now on.
+    /// Attaches a store to a running guest and persists the variables in it.
     ///
     /// # Errors
-    /// When the store has no size of one, or the guest has another store.
+    /// Fails if the store has an invalid size, or the guest already has one.
     pub fn keep_in(&self, store: Arc<Volume>) -> Result<(), FieldError> {
         self.check_size(&store)?;
         let mut registers = self.registers();
@@ -169,7 +169,7 @@ impl VariableFlash {
         let Some(offset) = address.checked_sub(self.start.0).filter(|at| *at < self.bytes) else {
             return false;
         };
-        // The device is one byte wide. A wider write is one to its first byte.
+        // The device is one byte wide, so only the first byte of a wider write is used.
         if let Some(byte) = data.first() {
             self.execute(&mut self.registers(), offset, *byte);
         }
@@ -200,7 +200,7 @@ impl VariableFlash {
                 let start = offset - offset % BLOCK_BYTES;
                 let end = (start + BLOCK_BYTES).min(self.bytes);
                 let erased = vec![ERASED; (end - start) as usize];
-                // The range is within the flash, which is memory.
+                // Cannot fail: the range lies within the flash's mapping.
                 let _ = self.memory.write_slice(&erased, GuestAddress(self.start.0 + start));
                 registers.change(start..end);
                 self.store(registers);
@@ -208,10 +208,10 @@ impl VariableFlash {
             (None, command::PROGRAM | command::ERASE) => registers.command = Some(byte),
             (None, command::READ_STATUS) => {
                 registers.status_at = Some((offset, self.get(offset)));
-                self.put(offset, STATUS_FINE);
+                self.put(offset, STATUS_OK);
             }
             (None, command::READ) => self.store(registers),
-            // An unknown command, which also ends the last one.
+            // An unknown command, which also cancels any pending one.
             _ => {}
         }
     }
@@ -221,11 +221,11 @@ impl VariableFlash {
     }
 
     fn put(&self, offset: u64, byte: u8) {
-        // Offsets are within the flash, which is memory.
+        // Cannot fail: the offset lies within the flash's mapping.
         let _ = self.memory.write_obj(byte, GuestAddress(self.start.0 + offset));
     }
 
-    /// Writes what has changed to the store.
+    /// Writes the dirty range to the store.
     fn store(&self, registers: &mut Registers) {
         let Range { start, end } = registers.changed;
         let (Some(store), false) = (self.store.get(), start == end) else { return };
@@ -245,14 +245,14 @@ impl VariableFlash {
         });
         match done {
             Ok(()) => registers.changed = 0..0,
-            // Tried again with the next change.
+            // The next commit retries this range.
             Err(error) => {
                 limited!(error, %error, "the guest's UEFI variables cannot be written to their volume");
             }
         }
     }
 
-    /// Saves the state. The content is in memory.
+    /// Saves the device state. The flash content is saved with guest memory.
     pub fn save(&self) -> StateSection {
         let registers = self.registers();
         state::section(kind::VARIABLE_FLASH, 0, 1, |out| {
@@ -325,7 +325,7 @@ mod tests {
         bytes.iter().for_each(|byte| assert!(flash.write(START + offset, &[*byte])));
     }
 
-    /// How the firmware finds out that this is flash, and neither ROM nor RAM.
+    /// Replays the probe that firmware uses to distinguish flash from ROM and RAM.
     #[test]
     fn firmware_recognises_flash() {
         let file = store();
@@ -334,15 +334,15 @@ mod tests {
         write(&flash, 0, &[0x50]);
         assert_eq!(flash.get(0), 0x5a);
         write(&flash, 0, &[command::READ_STATUS]);
-        assert_eq!(flash.get(0), STATUS_FINE);
+        assert_eq!(flash.get(0), STATUS_OK);
         write(&flash, 0, &[command::PROGRAM, 0x5a, command::READ_STATUS]);
-        assert_eq!(flash.get(0), STATUS_FINE);
+        assert_eq!(flash.get(0), STATUS_OK);
         write(&flash, 0, &[command::READ]);
         assert_eq!(flash.get(0), 0x5a);
     }
 
     #[test]
-    fn what_is_programmed_is_in_the_store() {
+    fn programmed_bytes_are_persisted() {
         let file = store();
         let flash = flash(file.path());
         for (offset, byte) in (5000..).zip(*b"Boot0001") {
@@ -352,7 +352,7 @@ mod tests {
         assert_eq!(stored()[5000..5008], [0; 8], "only once the firmware is done");
         write(&flash, 5007, &[command::READ]);
         assert_eq!(stored()[5000..5008], *b"Boot0001");
-        // Programming clears bits, erasing sets those of a block.
+        // Programming clears bits, and erasing sets all bits of a block.
         write(&flash, 5000, &[command::PROGRAM, 0x0f, command::READ]);
         assert_eq!(stored()[5000], b'B' & 0x0f);
         write(&flash, 5000, &[command::ERASE, command::ERASE_CONFIRM]);
@@ -362,8 +362,7 @@ mod tests {
         assert!(!flash.write(START - 1, &[0x10]) && !flash.write(START + BYTES, &[0x10]));
     }
 
-    /// A new domain's variables go into a blank store, and what its guest sets is there at its next
-    /// boot.
+    /// A blank store gets the default variables, and the guest's changes persist across boots.
     #[test]
     fn variables_outlive_the_machine() {
         let file = store();
@@ -408,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn rubbish_stays_within_the_flash() {
+    fn random_writes_stay_within_the_flash() {
         let file = store();
         let flash = flash(file.path());
         let mut random = 1u64;
@@ -424,12 +423,12 @@ mod tests {
         flash.memory.read_slice(&mut all, GuestAddress(START)).unwrap();
         let stored = std::fs::read(file.path()).unwrap();
         assert!(flash.registers().changed.is_empty());
-        // Where nothing was ever written the store has its zeros.
+        // Parts of the store that were never written are still zero.
         assert!(all.iter().zip(&stored).all(|(flash, stored)| flash == stored || *stored == 0));
     }
 
     #[test]
-    fn a_guest_moves_within_a_command() {
+    fn migration_preserves_a_pending_command() {
         let file = store();
         let source = flash(file.path());
         write(&source, 1, &[command::PROGRAM, 0x77, command::PROGRAM]);

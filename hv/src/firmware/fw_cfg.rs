@@ -11,23 +11,23 @@ use vm_memory::{Bytes, GuestAddress};
 use crate::memory::GuestMemory;
 use crate::state::{self, MachineState, StateError, StateSection, kind};
 
-/// Selects an item, two bytes.
+/// The 16-bit selector register.
 pub const SELECTOR: u16 = 0x510;
-/// Reads the selected item's next byte.
+/// The data register, which returns the selected item's next byte.
 pub const DATA: u16 = 0x511;
-/// The address of a DMA request, eight bytes with the highest first.
+/// The DMA address register: 64 bits, big-endian.
 pub const DMA: u16 = 0x514;
-/// Its last four bytes: a write to them starts the request.
+/// The low half of the DMA address. Writing it starts the transfer.
 const DMA_LOW: u16 = DMA + 4;
-/// Bytes of the register above.
+/// Size of the DMA address register.
 const DMA_BYTES: u16 = 8;
 
 /// The file to which the guest writes its framebuffer configuration, for [`crate::screen`].
 pub const RAMFB: &str = "etc/ramfb";
-/// Its length.
+/// Size of the framebuffer configuration.
 pub const RAMFB_BYTES: usize = 28;
 
-/// Items with fixed numbers.
+/// Items with fixed selectors.
 mod item {
     pub(super) const SIGNATURE: u16 = 0x00;
     pub(super) const FEATURES: u16 = 0x01;
@@ -58,11 +58,11 @@ const NAME_BYTES: usize = 56;
 /// first entry.
 const ENTRY_BYTES: usize = 8 + NAME_BYTES;
 const DIRECTORY_HEADER_BYTES: usize = 4;
-/// Bounds of a state.
+/// Limits on a restored state.
 const ITEMS_MAX: u32 = 64;
 const ITEM_BYTES_MAX: usize = 1 << 20;
 
-/// The device.
+/// The emulated fw_cfg device.
 pub struct FwCfg {
     memory: GuestMemory,
     state: Mutex<Registers>,
@@ -99,7 +99,7 @@ impl FwCfg {
         self.state.lock()
     }
 
-    /// The memory that requests read and write.
+    /// The guest memory used for DMA.
     pub fn memory(&self) -> &GuestMemory {
         &self.memory
     }
@@ -120,7 +120,7 @@ impl FwCfg {
         registers.items.insert(item::DIRECTORY, directory);
     }
 
-    /// A file's content. A guest that an older VMM has started may lack files of today.
+    /// Returns a file's content. A guest started by an older VMM may lack newer files.
     pub fn file(&self, name: &str) -> Option<Vec<u8>> {
         let registers = self.registers();
         registers.items.get(&registers.file(name)?).cloned()
@@ -131,7 +131,7 @@ impl FwCfg {
         matches!(port, SELECTOR | DATA) || (DMA..DMA + DMA_BYTES).contains(&port)
     }
 
-    /// Handles a read of a port. A longer one reads as many bytes.
+    /// Handles a port read. A multi-byte read returns consecutive bytes.
     pub fn read(&self, port: u16, data: &mut [u8]) {
         data.fill(0);
         match port {
@@ -164,8 +164,8 @@ impl FwCfg {
         }
     }
 
-    /// Executes the request at this address: control word, length, and address of the data. When it
-    /// is done the control word is 0, or has the error's bit.
+    /// Executes the DMA descriptor (control, length, address) at `request`. On completion the
+    /// control word is 0 or has the error bit set.
     fn transfer(&self, request: GuestAddress) {
         let mut fields = [0; 16];
         if self.memory.read_slice(&mut fields, request).is_err() {
@@ -204,11 +204,12 @@ impl FwCfg {
         } else if command & control::READ != 0 {
             status = control::ERROR;
         }
-        // It was readable, so that this cannot fail.
+        // Cannot fail, because the same address was just read.
         let _ = self.memory.write_slice(&status.to_be_bytes(), request);
     }
 
-    /// Saves the state, with the files: a guest may move while its firmware reads them.
+    /// Saves the state, including the files, because a guest may migrate while its firmware reads
+    /// them.
     pub fn save(&self) -> StateSection {
         let registers = self.registers();
         state::section(kind::FW_CFG, 0, 1, |out| {
@@ -257,7 +258,7 @@ impl Registers {
         self.offset = 0;
     }
 
-    /// The number of a file's item.
+    /// Looks up a file's selector.
     fn file(&self, name: &str) -> Option<u16> {
         let directory = self.items.get(&item::DIRECTORY)?.get(DIRECTORY_HEADER_BYTES..)?;
         let entry = directory.chunks_exact(ENTRY_BYTES).find(|entry| {
@@ -276,8 +277,8 @@ impl Registers {
         self.items.get_mut(&self.selected)?.get_mut(start..start.checked_add(length as usize)?)
     }
 
-    /// Reads on in the selected item. Behind its end, and in items that do not exist, there are
-    /// zeros.
+    /// Reads the next bytes of the selected item. Missing items and bytes past the end read as
+    /// zero.
     fn take(&mut self, data: &mut [u8]) {
         let item = self.items.get(&self.selected).map(Vec::as_slice).unwrap_or_default();
         let rest = item.get(self.offset as usize..).unwrap_or_default();
@@ -304,7 +305,7 @@ mod tests {
 
     fn read(device: &FwCfg, number: u16, bytes: usize) -> Vec<u8> {
         device.write(SELECTOR, &number.to_le_bytes());
-        // As `rep insb` arrives, and byte by byte.
+        // Read half at once, like `rep insb`, and the rest byte by byte.
         let mut data = vec![0xaa; bytes];
         let (front, back) = data.split_at_mut(bytes / 2);
         device.read(DATA, front);
@@ -312,7 +313,7 @@ mod tests {
         data
     }
 
-    /// Requests DMA, and returns the control word that answers it.
+    /// Performs a DMA transfer and returns the resulting control word.
     fn dma(device: &FwCfg, memory: &GuestMemory, command: u32, length: u32, to: u64) -> u32 {
         const REQUEST: u64 = 0x1000;
         let fields = [&command.to_be_bytes()[..], &length.to_be_bytes(), &to.to_be_bytes()];
@@ -363,9 +364,9 @@ mod tests {
         assert_eq!(read(&device, 0x20, 5), b"first");
     }
 
-    /// As OVMF and SeaBIOS do it; and whatever else a guest may try.
+    /// Covers the writes of OVMF and SeaBIOS, and invalid ones.
     #[test]
-    fn the_guest_writes_where_its_picture_lies_and_nothing_else() {
+    fn only_the_ramfb_file_is_writable() {
         let (device, memory) = device();
         assert_eq!(device.file(RAMFB), None);
         device.set_files(vec![("etc/ramfb.not", vec![1; 28]), (RAMFB, vec![0; 28])]);
@@ -388,16 +389,16 @@ mod tests {
         assert_eq!(device.file("etc/ramfb.not").unwrap(), [1; 28]);
     }
 
-    /// Whatever a guest writes to the ports, the device goes on and its items stay what they are.
+    /// Arbitrary port writes neither break the device nor modify read-only items.
     #[test]
-    fn rubbish_changes_nothing_but_the_picture() {
+    fn random_input_modifies_only_the_ramfb_file() {
         let (device, memory) = device();
         device.set_files(vec![("etc/a", b"first".to_vec()), (RAMFB, vec![0; 28])]);
         let mut random = StdRng::seed_from_u64(7);
         for _ in 0..20_000 {
             let mut request = [0; 16];
             random.fill_bytes(&mut request);
-            // Half of the requests are nearly right.
+            // Make half of the requests almost valid.
             if random.random() {
                 request[..8].copy_from_slice(&[0, random.random_range(0..0x30), 0, 0, 0, 0, 0, 0]);
                 request[3] = random.random();
@@ -419,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_moves_while_it_reads() {
+    fn migration_preserves_the_read_position() {
         let (source, memory) = device();
         read(&source, 0x21, 3);
         let state = MachineState { sections: vec![source.save()] };

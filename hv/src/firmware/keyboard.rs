@@ -21,26 +21,26 @@ use crate::state::{self, MachineState, StateError, StateSection, kind};
 
 /// The data register.
 pub const DATA: u16 = ports::KEYBOARD_DATA;
-/// Reads as the status, and takes the controller's commands.
+/// The status register when read, and the command register when written.
 pub const STATUS: u16 = ports::KEYBOARD_COMMAND;
 
-/// Bytes that wait in the keyboard, as in a real one. Linux takes a controller for absent that
-/// still has some after 16.
+/// Size of the keyboard's output buffer, as in real hardware. Linux treats the controller as absent
+/// if data remains after 16 reads.
 const QUEUE_BYTES_MAX: usize = 16;
-/// Answers of the controller that wait. A guest reads each before it asks on.
-const ANSWERS_MAX: usize = 16;
+/// Maximum number of queued controller responses. Guests read each one before the next command.
+const RESPONSES_MAX: usize = 16;
 
-/// Bits of the status.
+/// Bits of the status register.
 mod status {
     pub(super) const HAS_DATA: u8 = 1;
     pub(super) const SELF_TESTED: u8 = 1 << 2;
     pub(super) const COMMAND: u8 = 1 << 3;
     pub(super) const UNLOCKED: u8 = 1 << 4;
-    /// The data is the mouse's.
+    /// The data came from the auxiliary (mouse) port.
     pub(super) const MOUSE: u8 = 1 << 5;
 }
 
-/// Bits of the controller's configuration.
+/// Bits of the controller's configuration byte.
 mod configuration {
     pub(super) const INTERRUPT: u8 = 1;
     pub(super) const SELF_TESTED: u8 = 1 << 2;
@@ -49,21 +49,53 @@ mod configuration {
     pub(super) const TRANSLATED: u8 = 1 << 6;
 }
 
+/// Commands to the controller.
+mod i8042 {
+    pub(super) const READ_CONFIGURATION: u8 = 0x20;
+    pub(super) const WRITE_CONFIGURATION: u8 = 0x60;
+    pub(super) const DISABLE_MOUSE: u8 = 0xa7;
+    pub(super) const ENABLE_MOUSE: u8 = 0xa8;
+    pub(super) const TEST_MOUSE: u8 = 0xa9;
+    pub(super) const SELF_TEST: u8 = 0xaa;
+    pub(super) const TEST_KEYBOARD: u8 = 0xab;
+    pub(super) const DISABLE_KEYBOARD: u8 = 0xad;
+    pub(super) const ENABLE_KEYBOARD: u8 = 0xae;
+    pub(super) const READ_INPUT_PORT: u8 = 0xc0;
+    pub(super) const READ_OUTPUT_PORT: u8 = 0xd0;
+    pub(super) const WRITE_OUTPUT_PORT: u8 = 0xd1;
+    pub(super) const KEYBOARD_LOOPBACK: u8 = 0xd2;
+    pub(super) const MOUSE_LOOPBACK: u8 = 0xd3;
+    pub(super) const WRITE_MOUSE: u8 = 0xd4;
+}
+
+/// Commands to the keyboard.
+mod ps2 {
+    pub(super) const SET_LEDS: u8 = 0xed;
+    pub(super) const ECHO: u8 = 0xee;
+    pub(super) const SCAN_CODE_SET: u8 = 0xf0;
+    pub(super) const IDENTIFY: u8 = 0xf2;
+    pub(super) const SET_TYPEMATIC: u8 = 0xf3;
+    pub(super) const ENABLE_SCANNING: u8 = 0xf4;
+    pub(super) const DISABLE_SCANNING: u8 = 0xf5;
+    pub(super) const SET_DEFAULTS: u8 = 0xf6;
+    pub(super) const RESET: u8 = 0xff;
+}
+
 /// Responses of the keyboard.
 mod response {
     pub(super) const ACKNOWLEDGED: u8 = 0xfa;
-    pub(super) const AGAIN: u8 = 0xfe;
+    pub(super) const RESEND: u8 = 0xfe;
     pub(super) const TESTED: u8 = 0xaa;
     pub(super) const ECHO: u8 = 0xee;
     pub(super) const ID: [u8; 2] = [0xab, 0x83];
 }
-/// The keyboard's commands begin here, and no values of theirs.
+/// The lowest keyboard command byte. Parameters are always smaller.
 const FIRST_COMMAND: u8 = 0xed;
-/// Before the code of a key that is released, in set 2.
-const RELEASED: u8 = 0xf0;
+/// The break (key release) prefix in scan code set 2.
+const BREAK_PREFIX: u8 = 0xf0;
 /// The bit that marks a key release in scan code set 1.
 const RELEASED_BIT: u8 = 0x80;
-/// Before the code of a key that the first PCs did not have.
+/// The prefix of extended scan codes.
 const EXTENDED: u8 = 0xe0;
 
 /// Scan code set 2, indexed by set 1 codes starting at 1. The table also applies after the
@@ -85,16 +117,16 @@ const SET_2: [u8; 0x58] = [
     // System request, none, the key beside the left shift, F11, F12.
     0x84, 0x60, 0x61, 0x78, 0x07,
 ];
-/// Pause is pressed and released at once, in set 2 and in set 1.
+/// The Pause key's combined make and break sequence, in set 2 and in set 1.
 const PAUSE: [&[u8]; 2] =
     [&[0xe1, 0x14, 0x77, 0xe1, 0xf0, 0x14, 0xf0, 0x77], &[0xe1, 0x1d, 0x45, 0xe1, 0x9d, 0xc5]];
 
-/// A key, by where it is.
+/// A physical key, identified by its position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key(u8);
 
 impl Key {
-    /// Pause has a code of its own.
+    /// The Pause key, which has a special scan code sequence.
     pub const PAUSE: Self = Self(0xc6);
 
     /// The key with this code in set 1; 0x80 is added to those that have the prefix 0xe0.
@@ -113,7 +145,7 @@ impl Key {
             (1, true) => bytes.push(code),
             (1, false) => bytes.push(code | RELEASED_BIT),
             (_, true) => bytes.push(SET_2[usize::from(code) - 1]),
-            (_, false) => bytes.extend([RELEASED, SET_2[usize::from(code) - 1]]),
+            (_, false) => bytes.extend([BREAK_PREFIX, SET_2[usize::from(code) - 1]]),
         }
         bytes
     }
@@ -123,7 +155,7 @@ impl Key {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ResetRequested;
 
-/// The device.
+/// The emulated 8042 controller and its keyboard.
 pub struct Keyboard {
     line: Box<dyn LevelLine>,
     /// `None` in a guest that was started without a keyboard.
@@ -133,31 +165,31 @@ pub struct Keyboard {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Registers {
     configuration: u8,
-    /// The controller's command that waits for its data.
+    /// A controller command that is waiting for its parameter.
     command: Option<u8>,
-    /// The last byte came as a command.
+    /// Whether the last write went to the command register.
     was_command: bool,
     /// The next byte that the guest reads.
     data: Option<u8>,
-    /// The byte above is from the mouse's port.
+    /// Whether `data` came from the mouse port.
     from_mouse: bool,
-    /// Answers of the controller.
-    answers: VecDeque<u8>,
-    /// The keyboard's command that waits for its data.
+    /// Queued controller responses.
+    responses: VecDeque<u8>,
+    /// A keyboard command that is waiting for its parameter.
     keyboard_command: Option<u8>,
     /// Pending keyboard output, in scan code set `set`.
     queue: VecDeque<u8>,
-    /// The keyboard reports keys.
+    /// Whether scanning is enabled.
     reports: bool,
     set: u8,
-    /// A key's release was half translated.
+    /// Translation has consumed a break prefix and is waiting for the key's code.
     releasing: bool,
-    /// Keys that are pressed, by their code.
+    /// Bitmap of pressed keys, indexed by key code.
     pressed: [u64; 4],
 }
 
 impl Default for Registers {
-    /// After power-on.
+    /// The power-on state.
     fn default() -> Self {
         use configuration::{KEYBOARD_OFF, MOUSE_OFF, TRANSLATED};
         Self {
@@ -166,7 +198,7 @@ impl Default for Registers {
             was_command: false,
             data: None,
             from_mouse: false,
-            answers: VecDeque::new(),
+            responses: VecDeque::new(),
             keyboard_command: None,
             queue: VecDeque::new(),
             reports: true,
@@ -193,7 +225,8 @@ impl Keyboard {
         self.registers.lock()
     }
 
-    /// Changes the registers, if there is a keyboard, and the interrupt line after them.
+    /// Applies `change` to the registers and updates the interrupt line. Returns `None` if the
+    /// guest has no keyboard.
     fn with<T>(&self, change: impl FnOnce(&mut Registers) -> T) -> Option<T> {
         let mut registers = self.registers();
         let registers = registers.as_mut()?;
@@ -202,8 +235,8 @@ impl Keyboard {
         let answer = change(registers);
         let taken = had_data && registers.data.is_none();
         registers.load();
-        // Under the lock, so that the line changes in the same order as the registers. Each byte
-        // has an edge of its own.
+        // Set the line under the lock, so that it changes in the same order as the registers. Each
+        // byte gets its own rising edge.
         if before && (taken || !registers.level()) {
             self.line.set(false);
         }
@@ -224,17 +257,17 @@ impl Keyboard {
             DATA => registers.data.take().unwrap_or(0),
             _ => registers.status(),
         });
-        // Without a controller nothing answers.
+        // Without a controller, the port reads as unassigned.
         data.fill(value.unwrap_or(0xff));
     }
 
     /// Handles a write to a port.
     ///
     /// # Errors
-    /// When it resets the machine.
+    /// Returns `ResetRequested` if the write resets the machine.
     pub fn write(&self, port: u16, data: &[u8]) -> Result<(), ResetRequested> {
         let &[byte] = data else { return Ok(()) };
-        // This works without a keyboard as well.
+        // The reset command also works in a guest without a keyboard.
         if port == STATUS && byte == ports::KEYBOARD_RESET {
             return Err(ResetRequested);
         }
@@ -268,7 +301,7 @@ impl Keyboard {
             out.bool(registers.was_command);
             out.raw(&byte(registers.data));
             out.bool(registers.from_mouse);
-            out.bytes(&Vec::from(registers.answers.clone()));
+            out.bytes(&Vec::from(registers.responses.clone()));
             out.raw(&byte(registers.keyboard_command));
             out.bytes(&Vec::from(registers.queue.clone()));
             out.bool(registers.reports);
@@ -278,11 +311,11 @@ impl Keyboard {
         }))
     }
 
-    /// Restores a state. Without a section for it, the guest has no keyboard. Keys that were
-    /// pressed are released: who held them is not here.
+    /// Restores the state. If its section is absent, the guest has no keyboard. Pressed keys are
+    /// released, because the viewer's key state is not migrated.
     ///
     /// # Errors
-    /// When the section is malformed.
+    /// Fails if the section is malformed.
     pub fn restore(&self, state: &MachineState) -> Result<(), StateError> {
         let Ok(section) = state::find(state, kind::KEYBOARD, 0) else {
             *self.registers() = None;
@@ -299,7 +332,7 @@ impl Keyboard {
         restored.was_command = fields.bool("last was a command")?;
         restored.data = byte(&mut fields, "data register")?;
         restored.from_mouse = fields.bool("data of the mouse")?;
-        restored.answers = Vec::from(fields.bytes("answers", ANSWERS_MAX)?).into();
+        restored.responses = Vec::from(fields.bytes("answers", RESPONSES_MAX)?).into();
         restored.keyboard_command = byte(&mut fields, "keyboard's command")?;
         restored.queue = Vec::from(fields.bytes("keyboard's queue", QUEUE_BYTES_MAX)?).into();
         restored.reports = fields.bool("keyboard reports keys")?;
@@ -319,7 +352,7 @@ impl Keyboard {
 }
 
 impl Registers {
-    /// Whether the interrupt line is up.
+    /// Whether the interrupt line is asserted.
     fn level(&self) -> bool {
         self.data.is_some()
             && !self.from_mouse
@@ -343,11 +376,11 @@ impl Registers {
         status
     }
 
-    /// Fills the data register, if the guest has read it.
+    /// Refills the data register if it is empty.
     fn load(&mut self) {
         while self.data.is_none() {
             self.from_mouse = false;
-            if let Some(answer) = self.answers.pop_front() {
+            if let Some(answer) = self.responses.pop_front() {
                 self.data = Some(answer);
             } else if self.configuration & configuration::KEYBOARD_OFF != 0 {
                 return;
@@ -358,12 +391,13 @@ impl Registers {
         }
     }
 
-    /// Turns set 2 into set 1, if the guest has asked for that. A release is one byte there.
+    /// Translates set 2 to set 1 if translation is enabled. The break prefix is merged into the
+    /// following byte.
     fn translate(&mut self, byte: u8) -> Option<u8> {
         if self.configuration & configuration::TRANSLATED == 0 {
             return Some(byte);
         }
-        if byte == RELEASED {
+        if byte == BREAK_PREFIX {
             self.releasing = true;
             return None;
         }
@@ -372,14 +406,14 @@ impl Registers {
         Some(code.map_or(byte, |at| at as u8 + 1) | released)
     }
 
-    fn answer(&mut self, byte: u8) {
-        if self.answers.len() < ANSWERS_MAX {
-            self.answers.push_back(byte);
+    fn respond(&mut self, byte: u8) {
+        if self.responses.len() < RESPONSES_MAX {
+            self.responses.push_back(byte);
         }
     }
 
     /// Delivers a byte from the mouse port, which has no device attached.
-    fn answer_of_mouse(&mut self, byte: u8) {
+    fn respond_as_mouse(&mut self, byte: u8) {
         if self.data.is_none() {
             (self.data, self.from_mouse) = (Some(byte), true);
         }
@@ -389,23 +423,25 @@ impl Registers {
         self.was_command = true;
         self.command = None;
         match command {
-            0x20 => self.answer(self.configuration),
-            0xa7 => self.configuration |= configuration::MOUSE_OFF,
-            0xa8 => self.configuration &= !configuration::MOUSE_OFF,
-            // The mouse's port: its clock is stuck, as nothing is there.
-            0xa9 => self.answer(1),
-            0xaa => {
+            i8042::READ_CONFIGURATION => self.respond(self.configuration),
+            i8042::DISABLE_MOUSE => self.configuration |= configuration::MOUSE_OFF,
+            i8042::ENABLE_MOUSE => self.configuration &= !configuration::MOUSE_OFF,
+            // Mouse interface test: report a stuck clock line, because there is no mouse.
+            i8042::TEST_MOUSE => self.respond(1),
+            i8042::SELF_TEST => {
                 self.configuration |= configuration::SELF_TESTED;
-                self.answer(0x55);
+                self.respond(0x55);
             }
-            // The keyboard's port is well.
-            0xab => self.answer(0),
-            0xad => self.configuration |= configuration::KEYBOARD_OFF,
-            0xae => self.configuration &= !configuration::KEYBOARD_OFF,
-            // Input port: the keyboard is not locked. Output port: no reset, addresses of all bits.
-            0xc0 => self.answer(0x80),
-            0xd0 => self.answer(0x03),
-            0x60 | 0xd1..=0xd4 => self.command = Some(command),
+            // Keyboard interface test: passed.
+            i8042::TEST_KEYBOARD => self.respond(0),
+            i8042::DISABLE_KEYBOARD => self.configuration |= configuration::KEYBOARD_OFF,
+            i8042::ENABLE_KEYBOARD => self.configuration &= !configuration::KEYBOARD_OFF,
+            // Input port: keyboard unlocked. Output port: reset inactive, A20 enabled.
+            i8042::READ_INPUT_PORT => self.respond(0x80),
+            i8042::READ_OUTPUT_PORT => self.respond(0x03),
+            i8042::WRITE_CONFIGURATION | i8042::WRITE_OUTPUT_PORT..=i8042::WRITE_MOUSE => {
+                self.command = Some(command);
+            }
             _ => {}
         }
     }
@@ -415,57 +451,57 @@ impl Registers {
         match self.command.take() {
             None => {
                 self.configuration &= !configuration::KEYBOARD_OFF;
-                self.ask_keyboard(byte);
+                self.handle_keyboard_command(byte);
             }
-            Some(0x60) => self.configuration = byte,
-            // The output port's lowest bit holds the CPU's reset line.
-            Some(0xd1) if byte & 1 == 0 => return Err(ResetRequested),
-            // Echo the byte as keyboard output (0xd2) or mouse output (0xd3; there is no mouse).
-            Some(0xd2 | 0xd3) => self.answer(byte),
-            Some(0xd4) => self.answer_of_mouse(response::AGAIN),
+            Some(i8042::WRITE_CONFIGURATION) => self.configuration = byte,
+            // Bit 0 of the output port is the CPU's active-low reset line.
+            Some(i8042::WRITE_OUTPUT_PORT) if byte & 1 == 0 => return Err(ResetRequested),
+            // Echo the byte. There is no mouse, so both commands produce keyboard output.
+            Some(i8042::KEYBOARD_LOOPBACK | i8042::MOUSE_LOOPBACK) => self.respond(byte),
+            Some(i8042::WRITE_MOUSE) => self.respond_as_mouse(response::RESEND),
             Some(_) => {}
         }
         Ok(())
     }
 
     /// Handles a keyboard command. Its response replaces any pending key events.
-    fn ask_keyboard(&mut self, byte: u8) {
+    fn handle_keyboard_command(&mut self, byte: u8) {
         self.queue.clear();
         self.releasing = false;
-        // A command in place of a parameter starts over: the guest has rebooted.
+        // A command byte where a parameter is expected starts a new command, as after a reboot.
         let command = self.keyboard_command.take().filter(|_| byte < FIRST_COMMAND);
         let answer: &[u8] = match command {
-            // Lights, and the rate of repetition, which a viewer has.
-            Some(0xed | 0xf3) => &[response::ACKNOWLEDGED],
-            Some(0xf0) => match byte {
+            // LEDs and the typematic rate are ignored. The viewer handles key repeat.
+            Some(ps2::SET_LEDS | ps2::SET_TYPEMATIC) => &[response::ACKNOWLEDGED],
+            Some(ps2::SCAN_CODE_SET) => match byte {
                 0 => &[response::ACKNOWLEDGED, self.set],
                 1 | 2 => {
                     self.set = byte;
                     &[response::ACKNOWLEDGED]
                 }
-                _ => &[response::AGAIN],
+                _ => &[response::RESEND],
             },
             _ => match byte {
-                0xed | 0xf0 | 0xf3 => {
+                ps2::SET_LEDS | ps2::SCAN_CODE_SET | ps2::SET_TYPEMATIC => {
                     self.keyboard_command = Some(byte);
                     &[response::ACKNOWLEDGED]
                 }
-                0xee => &[response::ECHO],
-                0xf2 => &[response::ACKNOWLEDGED, response::ID[0], response::ID[1]],
-                0xf4..=0xf6 => {
-                    self.reports = byte != 0xf5;
-                    if byte != 0xf4 {
+                ps2::ECHO => &[response::ECHO],
+                ps2::IDENTIFY => &[response::ACKNOWLEDGED, response::ID[0], response::ID[1]],
+                ps2::ENABLE_SCANNING..=ps2::SET_DEFAULTS => {
+                    self.reports = byte != ps2::DISABLE_SCANNING;
+                    if byte != ps2::ENABLE_SCANNING {
                         self.set = 2;
                     }
                     &[response::ACKNOWLEDGED]
                 }
-                // Settings of single keys in set 3.
+                // Key type commands for scan code set 3: ignored.
                 0xf7..=0xfa => &[response::ACKNOWLEDGED],
-                0xff => {
+                ps2::RESET => {
                     (self.reports, self.set, self.pressed) = (true, 2, [0; 4]);
                     &[response::ACKNOWLEDGED, response::TESTED]
                 }
-                _ => &[response::AGAIN],
+                _ => &[response::RESEND],
             },
         };
         self.queue.extend(answer);
@@ -509,7 +545,7 @@ mod tests {
 
     use super::*;
 
-    /// Counts the edges that raise it.
+    /// An interrupt line that counts rising edges.
     #[derive(Default)]
     struct Line {
         is_up: AtomicBool,
@@ -534,7 +570,7 @@ mod tests {
         byte[0]
     }
 
-    /// What a driver does that polls: waits for data, and reads it.
+    /// Reads a byte if one is available, like a polling driver.
     fn next(keyboard: &Keyboard) -> Option<u8> {
         (read(keyboard, STATUS) & status::HAS_DATA != 0).then(|| read(keyboard, DATA))
     }
@@ -543,8 +579,8 @@ mod tests {
         std::iter::from_fn(|| next(keyboard)).collect()
     }
 
-    /// Writes bytes, `(STATUS, 0xaa)` for one, and reads what comes back.
-    fn ask(keyboard: &Keyboard, bytes: &[(u16, u8)]) -> Vec<u8> {
+    /// Writes each `(port, byte)` pair and returns the response bytes.
+    fn exchange(keyboard: &Keyboard, bytes: &[(u16, u8)]) -> Vec<u8> {
         for (port, byte) in bytes {
             assert_eq!(read(keyboard, STATUS) & 2, 0, "the controller takes bytes at once");
             keyboard.write(*port, &[*byte]).unwrap();
@@ -557,20 +593,20 @@ mod tests {
         assert!(keyboard.press(key, true) && keyboard.press(key, false));
     }
 
-    /// As `src/hw/ps2port.c` in SeaBIOS 1.16 does it.
+    /// Follows `src/hw/ps2port.c` in SeaBIOS 1.16.
     fn set_up_as_seabios(keyboard: &Keyboard) {
         assert!(all(keyboard).is_empty());
-        assert!(ask(keyboard, &[(STATUS, 0xad), (STATUS, 0xa7)]).is_empty());
-        assert_eq!(ask(keyboard, &[(STATUS, 0xaa)]), [0x55]);
-        assert_eq!(ask(keyboard, &[(STATUS, 0xab)]), [0]);
+        assert!(exchange(keyboard, &[(STATUS, 0xad), (STATUS, 0xa7)]).is_empty());
+        assert_eq!(exchange(keyboard, &[(STATUS, 0xaa)]), [0x55]);
+        assert_eq!(exchange(keyboard, &[(STATUS, 0xab)]), [0]);
         let open = [(STATUS, 0x60), (DATA, 0x20)];
         for (command, answer) in [(0xff, &[0xfa, 0xaa][..]), (0xf5, &[0xfa]), (0xf0, &[0xfa])] {
-            ask(keyboard, &open);
-            assert_eq!(ask(keyboard, &[(DATA, command)]), answer);
+            exchange(keyboard, &open);
+            assert_eq!(exchange(keyboard, &[(DATA, command)]), answer);
         }
-        assert_eq!(ask(keyboard, &[(DATA, 2)]), [0xfa]);
-        assert_eq!(ask(keyboard, &[(DATA, 0xf4)]), [0xfa]);
-        ask(keyboard, &[(STATUS, 0x60), (DATA, 0x61)]);
+        assert_eq!(exchange(keyboard, &[(DATA, 2)]), [0xfa]);
+        assert_eq!(exchange(keyboard, &[(DATA, 0xf4)]), [0xfa]);
+        exchange(keyboard, &[(STATUS, 0x60), (DATA, 0x61)]);
     }
 
     #[test]
@@ -594,45 +630,46 @@ mod tests {
         }
     }
 
-    /// As `Ps2KbdCtrller.c` in edk2 does it, which polls.
+    /// Follows edk2's polling driver, `Ps2KbdCtrller.c`.
     #[test]
     fn uefi_finds_the_keyboard() {
         let (keyboard, _) = device();
         assert_eq!(read(&keyboard, STATUS) & status::SELF_TESTED, 0);
-        ask(&keyboard, &[(STATUS, 0xad), (STATUS, 0xa7)]);
-        assert_eq!(ask(&keyboard, &[(STATUS, 0xaa)]), [0x55]);
-        ask(&keyboard, &[(STATUS, 0x60), (DATA, 0x67)]);
+        exchange(&keyboard, &[(STATUS, 0xad), (STATUS, 0xa7)]);
+        assert_eq!(exchange(&keyboard, &[(STATUS, 0xaa)]), [0x55]);
+        exchange(&keyboard, &[(STATUS, 0x60), (DATA, 0x67)]);
         assert_ne!(read(&keyboard, STATUS) & status::SELF_TESTED, 0);
-        assert_eq!(ask(&keyboard, &[(DATA, 0xf4)]), [0xfa]);
-        assert_eq!(ask(&keyboard, &[(STATUS, 0xab)]), [0]);
-        assert_eq!(ask(&keyboard, &[(DATA, 0xff)]), [0xfa, 0xaa]);
+        assert_eq!(exchange(&keyboard, &[(DATA, 0xf4)]), [0xfa]);
+        assert_eq!(exchange(&keyboard, &[(STATUS, 0xab)]), [0]);
+        assert_eq!(exchange(&keyboard, &[(DATA, 0xff)]), [0xfa, 0xaa]);
         for (command, value) in [(0xf0, 2), (0xed, 0)] {
-            assert_eq!(ask(&keyboard, &[(DATA, command)]), [0xfa]);
-            assert_eq!(ask(&keyboard, &[(DATA, value)]), [0xfa]);
+            assert_eq!(exchange(&keyboard, &[(DATA, command)]), [0xfa]);
+            assert_eq!(exchange(&keyboard, &[(DATA, value)]), [0xfa]);
         }
         tap(&keyboard, 0x1c);
         assert_eq!(all(&keyboard), [0x1c, 0x9c]);
     }
 
-    /// As Linux's `i8042.c` and `atkbd.c` do it.
+    /// Follows Linux's `i8042.c` and `atkbd.c`.
     #[test]
     fn linux_finds_a_keyboard_and_no_mouse() {
         let (keyboard, line) = device();
         set_up_as_seabios(&keyboard);
-        let configuration = ask(&keyboard, &[(STATUS, 0x20)]);
+        let configuration = exchange(&keyboard, &[(STATUS, 0x20)]);
         assert_eq!(configuration, [0x61]);
-        ask(&keyboard, &[(STATUS, 0x60), (DATA, 0x70)]);
-        // The mouse's port returns what it is sent, but not as the mouse's, and fails its test.
+        exchange(&keyboard, &[(STATUS, 0x60), (DATA, 0x70)]);
+        // The mouse loopback returns the byte without the mouse status bit, and the interface test
+        // fails.
         keyboard.write(STATUS, &[0xd3]).unwrap();
         keyboard.write(DATA, &[0x5a]).unwrap();
         assert_eq!(read(&keyboard, STATUS) & (status::HAS_DATA | status::MOUSE), 1);
         assert_eq!(all(&keyboard), [0x5a]);
-        assert_eq!(ask(&keyboard, &[(STATUS, 0xa9)]), [1]);
-        ask(&keyboard, &[(STATUS, 0x60), (DATA, 0x61)]);
-        assert_eq!(ask(&keyboard, &[(DATA, 0xf2)]), [0xfa, 0xab, 0x41], "its id, translated");
-        assert_eq!(ask(&keyboard, &[(DATA, 0xf3)]), [0xfa]);
-        assert_eq!(ask(&keyboard, &[(DATA, 0)]), [0xfa]);
-        assert_eq!(ask(&keyboard, &[(DATA, 0xf4)]), [0xfa]);
+        assert_eq!(exchange(&keyboard, &[(STATUS, 0xa9)]), [1]);
+        exchange(&keyboard, &[(STATUS, 0x60), (DATA, 0x61)]);
+        assert_eq!(exchange(&keyboard, &[(DATA, 0xf2)]), [0xfa, 0xab, 0x41], "its id, translated");
+        assert_eq!(exchange(&keyboard, &[(DATA, 0xf3)]), [0xfa]);
+        assert_eq!(exchange(&keyboard, &[(DATA, 0)]), [0xfa]);
+        assert_eq!(exchange(&keyboard, &[(DATA, 0xf4)]), [0xfa]);
         let before = line.edges.load(Ordering::SeqCst);
         tap(&keyboard, 0x2a);
         assert_eq!(all(&keyboard), [0x2a, 0xaa]);
@@ -640,26 +677,26 @@ mod tests {
         assert_eq!(keyboard.write(STATUS, &[0xfe]), Err(ResetRequested));
     }
 
-    /// As GRUB's `at_keyboard` does it: it wants set 1 from the keyboard itself.
+    /// Follows GRUB's `at_keyboard`, which selects set 1 on the keyboard itself.
     #[test]
-    fn scan_codes_come_as_the_guest_has_asked() {
+    fn the_guest_selects_the_scan_code_set() {
         let (keyboard, _) = device();
-        ask(&keyboard, &[(STATUS, 0x60), (DATA, 0)]);
+        exchange(&keyboard, &[(STATUS, 0x60), (DATA, 0)]);
         tap(&keyboard, 0xc8);
         assert_eq!(all(&keyboard), [0xe0, 0x75, 0xe0, 0xf0, 0x75], "set 2");
-        assert_eq!(ask(&keyboard, &[(DATA, 0xf0)]), [0xfa]);
-        assert_eq!(ask(&keyboard, &[(DATA, 3)]), [0xfe]);
-        ask(&keyboard, &[(DATA, 0xf0), (DATA, 1)]);
-        ask(&keyboard, &[(DATA, 0xf0)]);
-        assert_eq!(ask(&keyboard, &[(DATA, 0)]), [0xfa, 1]);
+        assert_eq!(exchange(&keyboard, &[(DATA, 0xf0)]), [0xfa]);
+        assert_eq!(exchange(&keyboard, &[(DATA, 3)]), [0xfe]);
+        exchange(&keyboard, &[(DATA, 0xf0), (DATA, 1)]);
+        exchange(&keyboard, &[(DATA, 0xf0)]);
+        assert_eq!(exchange(&keyboard, &[(DATA, 0)]), [0xfa, 1]);
         tap(&keyboard, 0xc8);
         assert_eq!(all(&keyboard), [0xe0, 0x48, 0xe0, 0xc8], "set 1");
     }
 
     #[test]
-    fn keys_that_find_no_room_are_refused_whole() {
+    fn a_full_queue_rejects_whole_key_events() {
         let (keyboard, _) = device();
-        ask(&keyboard, &[(STATUS, 0xae)]);
+        exchange(&keyboard, &[(STATUS, 0xae)]);
         let key = Key::new(0x1e).unwrap();
         let taken = (0..100).filter(|at| keyboard.press(key, at % 2 == 0)).count();
         assert!((8..=17).contains(&taken), "{taken}");
@@ -670,7 +707,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_moves_between_two_bytes() {
+    fn migration_preserves_a_partly_read_scan_code() {
         let (source, _) = device();
         set_up_as_seabios(&source);
         let (shift, up) = (Key::new(0x2a).unwrap(), Key::new(0xc8).unwrap());
@@ -682,13 +719,13 @@ mod tests {
         destination.restore(&state).unwrap();
         destination.resume();
         assert_eq!(line.edges.load(Ordering::SeqCst), 1);
-        // Who held the shift key stayed at the source.
+        // The restore releases the shift key.
         assert_eq!(all(&destination), [0x48, 0xe0, 0xc8, 0xaa]);
     }
 
-    /// A guest of a version that had no keyboard has none here, and none where it moves next.
+    /// A guest started by a version without a keyboard never gains one by migration.
     #[test]
-    fn a_guest_without_a_keyboard_stays_so() {
+    fn migration_does_not_add_a_keyboard() {
         let (keyboard, line) = device();
         keyboard.restore(&MachineState { sections: vec![] }).unwrap();
         assert_eq!(keyboard.save(), None);
@@ -704,7 +741,7 @@ mod tests {
     /// Whatever a guest writes, the device's queues stay bounded, its state can be saved and
     /// restored, and the next driver finds a keyboard.
     #[test]
-    fn rubbish_does_no_harm() {
+    fn the_device_recovers_from_random_input() {
         let mut random = StdRng::seed_from_u64(42);
         let (keyboard, _) = device();
         for _ in 0..50_000 {
@@ -726,7 +763,7 @@ mod tests {
                 device().0.restore(&state).unwrap();
             }
         }
-        ask(&keyboard, &[(STATUS, 0xad)]);
+        exchange(&keyboard, &[(STATUS, 0xad)]);
         set_up_as_seabios(&keyboard);
     }
 }

@@ -14,8 +14,8 @@ use crate::state::{MachineState, StateError, StateSection};
 
 /// The SeaBIOS debug port. SeaBIOS reads it to detect that logging is available.
 const LOG: u16 = 0x402;
-const LOG_IS_READ: u8 = 0xe9;
-/// Longest line of the log that is kept, bytes.
+const LOG_PORT_MAGIC: u8 = 0xe9;
+/// Maximum length of a firmware log line.
 const LOG_LINE_BYTES_MAX: usize = 200;
 /// The SeaBIOS log message after all disks have failed to boot.
 const NOTHING_BOOTS: &[u8] = b"No bootable device.";
@@ -25,14 +25,14 @@ const PIIX4_POWER: std::ops::Range<u16> = 0xb000..0xb010;
 const TIMER_HZ: u128 = 3_579_545;
 const TIMER_MASK: u32 = 0xff_ffff;
 
-/// Tells how long ago the guest booted.
+/// Returns the guest's uptime.
 type GuestClock = Box<dyn Fn() -> Duration + Send + Sync>;
 
-/// The devices behind the ports.
+/// The legacy PC port I/O devices.
 pub struct PcPorts {
     /// The firmware configuration device.
     pub fw_cfg: FwCfg,
-    /// The keyboard, on which viewers of the screen type.
+    /// The keyboard, which receives input from VNC viewers.
     pub keyboard: Keyboard,
     cmos: Cmos,
     clock: GuestClock,
@@ -46,8 +46,8 @@ impl std::fmt::Debug for PcPorts {
 }
 
 impl PcPorts {
-    /// The devices after power-on. `zone` is the hardware clock's, and `keyboard` the keyboard's
-    /// interrupt.
+    /// Creates the devices in their power-on state. `zone` is the RTC's time zone, and `keyboard`
+    /// the keyboard's interrupt line.
     pub fn new(
         memory: &GuestMemory,
         vcpus: u32,
@@ -75,7 +75,7 @@ impl PcPorts {
         match port {
             _ if FwCfg::owns(port) => self.fw_cfg.read(port, data),
             cmos::INDEX | cmos::DATA => self.cmos.read(port, data),
-            LOG => data.fill(LOG_IS_READ),
+            LOG => data.fill(LOG_PORT_MAGIC),
             ports::PM_TIMER..TIMER_END => {
                 let ticks = (self.clock)().as_nanos() * TIMER_HZ / 1_000_000_000;
                 let bytes = (ticks as u32 & TIMER_MASK).to_le_bytes();
@@ -89,8 +89,8 @@ impl PcPorts {
         true
     }
 
-    /// Handles a write; `None` when the port does not belong to these devices, and else how the
-    /// guest ends, if the write ends it.
+    /// Handles a write. Returns `None` if the port does not belong to these devices. The inner
+    /// value is set if the write terminates the guest.
     pub fn write(&self, port: u16, data: &[u8]) -> Option<Option<GuestExit>> {
         match port {
             _ if FwCfg::owns(port) => self.fw_cfg.write(port, data),
@@ -104,7 +104,7 @@ impl PcPorts {
         Some(None)
     }
 
-    /// Logs whole lines. The guest ends when the firmware has found nothing to boot.
+    /// Logs complete lines, and terminates the guest if the firmware found nothing to boot.
     fn log(&self, data: &[u8]) -> Option<GuestExit> {
         let mut line = self.log_line.lock();
         for &byte in data {
@@ -123,12 +123,12 @@ impl PcPorts {
         None
     }
 
-    /// Goes on after a pause or a migration.
+    /// Resumes after a pause or a migration.
     pub fn resume(&self) {
         self.keyboard.resume();
     }
 
-    /// Saves the state. The timer shows the guest's clock.
+    /// Saves the state. The PM timer has none, because it is derived from the guest's clock.
     pub fn save(&self) -> Vec<StateSection> {
         let sections = [Some(self.fw_cfg.save()), Some(self.cmos.save()), self.keyboard.save()];
         sections.into_iter().flatten().collect()

@@ -11,13 +11,12 @@ use vm_memory::{Bytes, GuestAddress, GuestMemoryError};
 
 use crate::memory::{GuestMemory, PAGE_BYTES, ROM_END};
 
-/// Largest image, bytes.
+/// Maximum image size.
 const BYTES_MAX: u64 = 16 << 20;
-/// Shortest code. Of a BIOS so much is also expected below 1 MiB, where programs of 16 bits call
-/// it.
+/// Minimum code size. This much of a BIOS is also shadowed below 1 MiB for real-mode callers.
 const CODE_BYTES_MIN: usize = 128 << 10;
 const LOW_COPY_END: u64 = 1 << 20;
-/// The jump that a CPU executes first lies 16 bytes before the end.
+/// Offset of the reset vector from the end of the image.
 const RESET_VECTOR_BYTES: usize = 16;
 
 /// The image of a domain's firmware.
@@ -28,10 +27,10 @@ pub struct Rom {
 }
 
 impl Rom {
-    /// Reads it.
+    /// Reads the configured firmware image.
     ///
     /// # Errors
-    /// When a file is missing, unreadable, or has no firmware.
+    /// Fails if a file is missing, unreadable or not a firmware image.
     pub fn read(config: &FirmwareConfig) -> Result<Self, FieldError> {
         match config {
             FirmwareConfig::Bios { image } => {
@@ -57,7 +56,7 @@ impl Rom {
         }
     }
 
-    /// Its length.
+    /// The size of the image.
     pub fn bytes(&self) -> u64 {
         self.bytes.len() as u64
     }
@@ -72,7 +71,7 @@ impl Rom {
         (self.variables_bytes > 0).then(|| self.start()..end)
     }
 
-    /// Writes the image to the end of the first 4 GiB, and a BIOS' last part also below 1 MiB.
+    /// Writes the image just below 4 GiB. For a BIOS, also shadows its end below 1 MiB.
     pub(crate) fn write(&self, memory: &GuestMemory) -> Result<(), GuestMemoryError> {
         memory.write_slice(&self.bytes, GuestAddress(self.start()))?;
         if self.variables_bytes > 0 {
@@ -83,7 +82,7 @@ impl Rom {
     }
 }
 
-/// Reads the part of an image that a CPU starts in.
+/// Reads and validates the file that contains the reset vector.
 fn read_code(field: &str, path: &Path, accepted: &str) -> Result<Vec<u8>, FieldError> {
     let code = read(field, path, accepted)?;
     let wrong = |reason: &str| {
@@ -103,7 +102,7 @@ fn read_code(field: &str, path: &Path, accepted: &str) -> Result<Vec<u8>, FieldE
     Ok(code)
 }
 
-/// Reads whole pages.
+/// Reads a file whose size must be a multiple of the page size.
 fn read(field: &str, path: &Path, accepted: &str) -> Result<Vec<u8>, FieldError> {
     let wrong =
         |reason: String| FieldError::new(field, format!("{}: {reason}", path.display()), accepted);
@@ -133,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bios_is_there_twice() {
+    fn a_bios_is_shadowed_below_1_mib() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("bios.bin");
         let mut image = vec![1; 256 << 10];
@@ -171,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_firmware_is_refused() {
+    fn invalid_images_are_rejected() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("bios.bin");
         let refused = |content: &[u8]| {

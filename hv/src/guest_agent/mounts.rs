@@ -19,7 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 struct Filesystem {
     /// The mounted device, such as `xvdb1` or `dm-0`.
     name: String,
-    /// The devices below it.
+    /// The underlying block devices.
     disk: Vec<BackingDevice>,
 }
 

@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::*;
 use crate::virtio::console::tests::Guest;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const PING: &str = r#"{"execute":"guest-ping"}"#;
 
-/// Runs `calls` on the host's side while the guest's side answers each line by `answer`: with
-/// pieces that go out one after the other. The lines come without sentinel.
+/// Runs `calls` against a scripted agent. `answer` receives each line without the sentinel, and
+/// returns the chunks to send back.
 fn with_agent<T>(
     mut answer: impl FnMut(&str) -> Vec<Vec<u8>> + Send,
     calls: impl AsyncFnOnce(&GuestAgent, &AtomicBool) -> T,
@@ -29,8 +29,8 @@ fn with_agent<T>(
                 while let Some(end) = received.iter().position(|byte| *byte == b'\n') {
                     let line: Vec<u8> =
                         received.drain(..=end).filter(|byte| *byte != 0xff).collect();
-                    // What is left of a line that the closing of the port has cut; an agent skips
-                    // it, too.
+                    // Skip the remainder of a line truncated by closing the port, as a real agent
+                    // does.
                     if serde_json::from_slice::<serde_json::Value>(&line).is_err() {
                         continue;
                     }
@@ -83,18 +83,18 @@ fn answering(text: &str) -> impl FnMut(&str) -> Vec<Vec<u8>> + Send {
 }
 
 #[test]
-fn a_call_gets_its_result_as_it_was_written() {
+fn results_are_returned_verbatim() {
     let text = "{\"return\": {\"a\": [1, 2.50, \"\u{e4}\"]}}\n";
     let results = with_agent(answering(text), async |agent, _| {
-        [agent.call(PING, PATIENCE).await, agent.call(PING, PATIENCE).await]
+        [agent.call(PING, CALL_TIMEOUT).await, agent.call(PING, CALL_TIMEOUT).await]
     });
     let expected = "{\"a\": [1, 2.50, \"\u{e4}\"]}".to_owned();
     assert_eq!(results, [Ok(expected.clone()), Ok(expected)]);
 }
 
-/// Answers come in pieces, large ones in many, with empty lines between.
+/// Responses are reassembled from many chunks, and empty lines are skipped.
 #[test]
-fn large_answers_come_whole() {
+fn large_responses_are_reassembled() {
     let large = "x".repeat(900_000);
     let text = format!("\r\n\n{{\"return\": \"{large}\"}}\r\n");
     let result = with_agent(
@@ -102,7 +102,7 @@ fn large_answers_come_whole() {
             Some(answer) => delimited(answer).chunks(3).map(<[u8]>::to_vec).collect(),
             None => text.as_bytes().chunks(30_000).map(<[u8]>::to_vec).collect(),
         },
-        async |agent, _| agent.call(PING, PATIENCE).await,
+        async |agent, _| agent.call(PING, CALL_TIMEOUT).await,
     );
     assert_eq!(result, Ok(format!("\"{large}\"")));
 }
@@ -128,7 +128,7 @@ fn replies_to_earlier_calls_are_ignored() {
             let silent = agent.call(PING, timeout).await.unwrap_err();
             assert_eq!(silent, AgentError::NoAnswer { waited: timeout });
             assert_eq!(silent.to_string(), "no agent in the guest answered within 100ms");
-            agent.call(PING, PATIENCE).await
+            agent.call(PING, CALL_TIMEOUT).await
         },
     );
     assert_eq!(result, Ok("{}".into()));
@@ -137,7 +137,7 @@ fn replies_to_earlier_calls_are_ignored() {
 #[test]
 fn errors_of_the_agent_are_passed_on() {
     let text = "{\"error\": {\"class\": \"CommandNotFound\", \"desc\": \"no \\u001b[31m way\"}}\n";
-    let error = with_agent(answering(text), async |agent, _| agent.call(PING, PATIENCE).await)
+    let error = with_agent(answering(text), async |agent, _| agent.call(PING, CALL_TIMEOUT).await)
         .unwrap_err()
         .to_string();
     assert_eq!(error, "the guest agent returned an error: CommandNotFound: no  [31m way");
@@ -152,7 +152,7 @@ fn malformed_replies_are_refused() {
         ("\u{fffd}\n", "expected value"),
         (&format!("{{\"return\": {}}}\n", "[".repeat(5000)), "expected value"),
     ] {
-        let error = with_agent(answering(text), async |agent, _| agent.call(PING, PATIENCE).await)
+        let error = with_agent(answering(text), async |agent, _| agent.call(PING, CALL_TIMEOUT).await)
             .unwrap_err();
         assert!(matches!(error, AgentError::Malformed { .. }), "{text}: {error}");
         assert!(error.to_string().contains(part), "{error}");
@@ -173,11 +173,11 @@ fn endless_replies_are_cut_off() {
             None => vec![b"{\"return\": 1}\n".to_vec()],
         },
         async |agent, _| {
-            let error = agent.call(PING, PATIENCE).await.unwrap_err();
+            let error = agent.call(PING, CALL_TIMEOUT).await.unwrap_err();
             assert_eq!(error, AgentError::TooLarge { limit: ANSWER_BYTES_MAX });
-            let error = agent.call(PING, PATIENCE).await.unwrap_err();
+            let error = agent.call(PING, CALL_TIMEOUT).await.unwrap_err();
             assert_eq!(error, AgentError::TooLarge { limit: STALE_BYTES_MAX });
-            assert_eq!(agent.call(PING, PATIENCE).await, Ok("1".into()));
+            assert_eq!(agent.call(PING, CALL_TIMEOUT).await, Ok("1".into()));
         },
     );
 }
@@ -186,10 +186,10 @@ fn endless_replies_are_cut_off() {
 #[test]
 fn a_call_fails_at_once_when_the_port_is_closed() {
     with_agent(answering(""), async |agent, close| {
-        let call = agent.call(PING, PATIENCE);
+        let call = agent.call(PING, CALL_TIMEOUT);
         let closing = async { close.store(true, Ordering::SeqCst) };
         assert_eq!(tokio::join!(call, closing).0, Err(AgentError::Closed));
-        let again = agent.call(PING, PATIENCE).await.unwrap_err().to_string();
+        let again = agent.call(PING, CALL_TIMEOUT).await.unwrap_err().to_string();
         let text =
             "the guest agent is not running: install and start qemu-guest-agent in the guest";
         assert_eq!(again, text);
@@ -212,7 +212,7 @@ fn concurrent_calls_wait_for_each_other() {
             }
         },
         async |agent, _| {
-            let one = || agent.call(PING, PATIENCE);
+            let one = || agent.call(PING, CALL_TIMEOUT);
             let all = tokio::join!(one(), one(), one());
             assert!(matches!(all, (Ok(_), Ok(_), Ok(_))), "{all:?}");
         },

@@ -10,7 +10,7 @@ use landlock::{
     RulesetCreatedAttr, Scope, make_bitflags,
 };
 
-/// Later versions, which are not tried here, restrict more.
+/// The Landlock ABI version. Later versions restrict more and are untested.
 const VERSION: ABI = ABI::V6;
 
 /// Restricts the calling thread and its future children. Older kernels enforce the rules they
@@ -39,9 +39,9 @@ mod tests {
 
     use super::*;
 
-    /// Of a thread alone, which ends with the test.
+    /// Restricts only one thread, which exits with the test.
     #[test]
-    fn files_are_made_in_one_directory() {
+    fn files_can_be_created_only_in_the_state_directory() {
         if !drover_vmm_api::host::has_landlock() {
             return;
         }

@@ -39,16 +39,15 @@ use rustix::thread::{
 
 pub use seccomp::{ThreadKind, Violation, restrict};
 
-/// The lowest nice value that a thread may take is 20 less this: the threads of a migration and the
-/// vCPUs of a guest that has arrived raise their priority ([`machine`](crate::machine)).
+/// `RLIMIT_NICE`: the lowest permitted nice value is 20 minus this. Migration threads and the vCPUs
+/// of a newly migrated guest raise their priority ([`machine`](crate::machine)).
 const NICE_LIMIT: u64 = 30;
 
-/// Puts the calling process into its jail, as `user`. The process must be root and have one thread.
-/// Its root directory is built on `mount_point`, an existing directory of the host that it needs no
-/// more by its path.
+/// Jails the calling process as `user`. The process must be root and single-threaded. The new root
+/// is built on `mount_point`, an existing host directory whose path the process no longer needs.
 ///
 /// # Errors
-/// When the jail is incomplete: the process must not run a guest then.
+/// Fails if the jail is incomplete, in which case the process must not run a guest.
 pub fn enter(
     user: u32,
     config: &DomainConfig,
@@ -76,7 +75,7 @@ pub fn enter(
         "changing the owner of {} to the VMM's user",
         state_dir.display()
     )))?;
-    drop_rights(user, &groups)?;
+    drop_privileges(user, &groups)?;
     let has_network = network.is_none();
     if let Err(error) = files::restrict(state_dir, has_network) {
         tracing::warn!(%error, "the VMM runs without Landlock");
@@ -90,7 +89,7 @@ pub fn enter(
 fn leave_network(network: &Path) -> Result<(), JailError> {
     let left = match File::open(network) {
         Ok(shared) => move_into_link_name_space(shared.as_fd(), Some(LinkNameSpaceType::Network)),
-        // SAFETY: the process keeps its descriptors.
+        // SAFETY: the file descriptor table is not unshared.
         Err(_) => unsafe { unshare_unsafe(UnshareFlags::NEWNET) },
     };
     left.map_err(JailError::at("leaving the host's network namespace"))
@@ -106,7 +105,7 @@ fn load_time_zone() {
     }
 }
 
-/// The group whose members may use io_uring where others may not: without it disks are slower.
+/// The group to which io_uring is restricted, if any. Disks are slower without io_uring.
 fn ring_group() -> Option<Gid> {
     let read = |name: &str| -> Option<i64> {
         std::fs::read_to_string(format!("/proc/sys/kernel/{name}")).ok()?.trim().parse().ok()
@@ -118,12 +117,12 @@ fn ring_group() -> Option<Gid> {
 }
 
 /// Switches permanently to `user` and drops all capabilities.
-fn drop_rights(user: u32, groups: &[Gid]) -> Result<(), JailError> {
+fn drop_privileges(user: u32, groups: &[Gid]) -> Result<(), JailError> {
     use rustix::thread as own;
     let failed = || JailError::at::<rustix::io::Errno>("dropping root privileges");
     for capability in CapabilitySet::all().iter() {
         match own::remove_capability_from_bounding_set(capability) {
-            // An older kernel, which does not know it.
+            // Older kernels return EINVAL for unknown capabilities.
             Ok(()) | Err(rustix::io::Errno::INVAL) => {}
             Err(error) => return Err(failed()(error)),
         }
@@ -136,7 +135,7 @@ fn drop_rights(user: u32, groups: &[Gid]) -> Result<(), JailError> {
     let none = CapabilitySets { effective: none, permitted: none, inheritable: none };
     own::set_capabilities(None, none).map_err(failed())?;
     own::set_no_new_privs(true).map_err(failed())?;
-    // No dump of a guest's memory, and no debugger of the same user.
+    // Prevent core dumps of guest memory, and ptrace by the same user.
     rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable).map_err(failed())
 }
 
@@ -151,7 +150,7 @@ fn volumes_of(config: &DomainConfig) -> Vec<&Path> {
     paths
 }
 
-/// Files of the node that the guest boots with.
+/// The host files needed to boot the guest.
 fn boot_files(config: &DomainConfig) -> Vec<PathBuf> {
     let mut paths: Vec<PathBuf> = config.kernel.iter().chain(&config.initramfs).cloned().collect();
     let bios = match &config.firmware {

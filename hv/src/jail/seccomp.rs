@@ -38,11 +38,11 @@ pub enum Violation {
 pub enum ThreadKind {
     /// Serves the API.
     Api,
-    /// Runs the guest, and the devices' registers for it.
+    /// Runs the guest and emulates its device register accesses.
     Vcpu,
     /// Serves the queues of a virtio device.
     Device,
-    /// Executes requests of a volume.
+    /// Performs volume I/O.
     Volume,
 }
 
@@ -80,12 +80,11 @@ const COMMON: &[c_long] = &[
     libc::SYS_tgkill,
     libc::SYS_write,
     libc::SYS_writev,
-    // A thread's own filter, which can only take more away.
+    // For per-thread filters, which can only restrict further.
     libc::SYS_seccomp,
 ];
 
-/// For a thread that starts others. [`allow_only_threads`] narrows both calls for the whole
-/// process.
+/// Thread creation. [`allow_only_threads`] restricts both calls for the whole process.
 const THREADS: &[c_long] = &[libc::SYS_clone, libc::SYS_clone3];
 
 /// Volume I/O.
@@ -164,7 +163,7 @@ const PROCESS: &[c_long] = &[
     libc::SYS_unlinkat,
 ];
 
-/// For a VMM that has a network, and so makes its connections itself.
+/// For a VMM with network access, which opens its own connections.
 const NETWORK: &[c_long] = &[libc::SYS_bind, libc::SYS_connect, libc::SYS_socket];
 
 /// Always forbidden: running programs, accessing other processes, namespaces, mounts and system
@@ -218,11 +217,11 @@ const NEVER: &[c_long] = &[
 /// Calls that open files. Threads that serve the guest already have all the descriptors they need.
 const OPEN: &[c_long] = &[libc::SYS_creat, libc::SYS_open, libc::SYS_openat, libc::SYS_openat2];
 
-/// The last two bytes of a request of `ioctl`: the kind of device, and the number.
+/// Mask for the type and number fields of an `ioctl` request.
 const NUMBER: u64 = 0xffff;
-/// The kind of device alone.
+/// Mask for the type field only.
 const KIND: u64 = 0xff00;
-/// All requests of KVM.
+/// The `ioctl` type of all KVM requests.
 const KVM: u64 = 0xae00;
 /// FIONBIO, by which the standard library makes sockets non-blocking.
 const NON_BLOCKING: u64 = 0x5421;
@@ -318,7 +317,7 @@ fn install(violation: Violation, calls: &[&[c_long]], requests: &[(u64, u64)]) -
     enforce(&compile(violation, calls, requests).map_err(io::Error::other)?)
 }
 
-/// Adds a filter whose refusals the kernel logs.
+/// Installs a filter whose denials the kernel logs.
 fn enforce(filter: &BpfProgram) -> io::Result<()> {
     load(filter, libc::SECCOMP_FILTER_FLAG_LOG)
 }
@@ -326,7 +325,7 @@ fn enforce(filter: &BpfProgram) -> io::Result<()> {
 fn load(filter: &BpfProgram, flags: libc::c_ulong) -> io::Result<()> {
     let program =
         libc::sock_fprog { len: filter.len() as u16, filter: filter.as_ptr().cast_mut().cast() };
-    // Without SPEC_ALLOW, older kernels slow down speculation for the guest's vCPUs too.
+    // Without SPEC_ALLOW, older kernels enable speculation mitigations that also slow the vCPUs.
     let flags = flags | libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
     let operation = libc::SECCOMP_SET_MODE_FILTER;
     // SAFETY: the kernel reads the program, which lives until the call returns.
@@ -336,7 +335,7 @@ fn load(filter: &BpfProgram, flags: libc::c_ulong) -> io::Result<()> {
     }
 }
 
-/// A program that ends the process at these system calls, and allows all others.
+/// Compiles a filter that kills the process on these system calls and allows all others.
 fn forbid(calls: &[&[c_long]]) -> Result<BpfProgram, seccompiler::BackendError> {
     let rules = calls.iter().copied().flatten().map(|call| (*call, vec![])).collect();
     let architecture = std::env::consts::ARCH.try_into()?;
@@ -383,13 +382,13 @@ mod tests {
 
     const CHILD: &str = "DROVER_TEST_SECCOMP";
 
-    /// What a VMM that was taken over tries; each in a process of its own, which this test is.
+    /// Simulates a compromised VMM. Each attempt re-runs this test in a child process.
     #[test]
     fn a_forbidden_call_ends_the_process() {
         if let Ok(attempt) = std::env::var(CHILD) {
             return attempt_in_thread(&attempt);
         }
-        // And whether it ends the process also where other calls are only logged.
+        // `always`: the call is fatal even when other violations are only logged.
         for (attempt, signal, always) in [
             ("nothing", None, false),
             ("exec", Some(libc::SIGSYS), true),
@@ -429,7 +428,7 @@ mod tests {
             restrict(ThreadKind::Vcpu);
         }
         let path = c"/dev/null".as_ptr();
-        // SAFETY: calls with paths that live for ever, or that the filter does not let through.
+        // SAFETY: the calls either use static paths or are blocked by the filter.
         unsafe {
             match attempt {
                 "exec" => drop(libc::execve(path, std::ptr::null(), std::ptr::null())),
@@ -455,7 +454,7 @@ mod tests {
                 }
                 "open" | "open as vCPU" => drop(libc::open(path, libc::O_RDONLY)),
                 "ring as vCPU" => drop(libc::syscall(libc::SYS_io_uring_setup, 1, 0)),
-                // TIOCSTI types on the terminal of the caller.
+                // TIOCSTI injects input into the caller's terminal.
                 "terminal as vCPU" => drop(libc::ioctl(0, libc::TIOCSTI, path)),
                 _ => {}
             }

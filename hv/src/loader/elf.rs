@@ -10,13 +10,13 @@ use crate::memory::GuestMemory;
 
 const HEADER_BYTES: usize = 64;
 const PROGRAM_HEADER_BYTES: usize = 56;
-/// A kernel has five or so.
+/// Maximum number of program headers. A kernel has about five.
 const PROGRAM_HEADERS_MAX: u16 = 64;
 /// Highest offset of the program headers, which lie near the file's beginning.
 const PROGRAM_HEADERS_OFFSET_MAX: u64 = 64 << 10;
-/// Longest notes. Those of a kernel have a few hundred bytes.
+/// Maximum size of a note segment. A kernel's is a few hundred bytes.
 const NOTES_BYTES_MAX: u64 = 64 << 10;
-/// Longest table of relocations. Debian's kernels have 1 MiB.
+/// Maximum size of the relocation table. Debian's is 1 MiB.
 const TRAILER_BYTES_MAX: u64 = 64 << 20;
 const MACHINE_X86_64: u16 = 62;
 const PT_LOAD: u32 = 1;
@@ -60,7 +60,7 @@ pub(super) enum ElfError {
 pub(super) struct LoadedElf {
     /// The kernel's first guest-physical address.
     pub(super) start: u64,
-    /// First guest-physical address behind the kernel.
+    /// The kernel's guest-physical end address (exclusive).
     pub(super) end: u64,
     /// Offset of the load address from the link address.
     pub(super) physical_offset: u64,
@@ -84,7 +84,7 @@ impl LoadedElf {
         self.pvh_entry.and_then(|entry| self.inside(entry)).ok_or(ElfError::NoPvhEntry)
     }
 
-    /// Checks that the kernel finds its devices on this platform.
+    /// Checks that the kernel supports this platform.
     pub(super) fn check(&self, platform: Platform) -> Result<(), ElfError> {
         match platform {
             Platform::Xen if !self.knows_xen => Err(ElfError::NoXen),
@@ -107,8 +107,8 @@ struct ProgramHeader {
     memory_bytes: u64,
 }
 
-/// Loads the kernel that `source` yields into zeroed memory. `offset` gets the end of the addresses
-/// for which it was linked, and tells how far above them it is to be loaded.
+/// Loads the kernel from `source` into zeroed memory. `offset` receives the kernel's link-time end
+/// address and returns the load offset.
 pub(super) fn load(
     source: &mut impl Read,
     memory: &GuestMemory,
@@ -159,9 +159,9 @@ fn read_headers(stream: &mut CountedStream<'_, impl Read>) -> Result<ElfHeaders,
     if header[..6] != *b"\x7fELF\x02\x01" || half(18) != MACHINE_X86_64 {
         return Err(ElfError::NoElf);
     }
-    let offset = long(&header, 32);
+    let offset = read_u64(&header, 32);
     let sections_bytes = u64::from(half(58)) * u64::from(half(60));
-    let file_end = long(&header, 40).saturating_add(sections_bytes);
+    let file_end = read_u64(&header, 40).saturating_add(sections_bytes);
     if usize::from(half(54)) != PROGRAM_HEADER_BYTES {
         return Err(ElfError::Header("the size of a program header"));
     }
@@ -179,22 +179,22 @@ fn read_headers(stream: &mut CountedStream<'_, impl Read>) -> Result<ElfHeaders,
         stream.read_exact(&mut bytes)?;
         segments.push(ProgramHeader {
             kind: u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]),
-            offset: long(&bytes, 8),
-            address: long(&bytes, 24),
-            file_bytes: long(&bytes, 32),
-            memory_bytes: long(&bytes, 40),
+            offset: read_u64(&bytes, 8),
+            address: read_u64(&bytes, 24),
+            file_bytes: read_u64(&bytes, 32),
+            memory_bytes: read_u64(&bytes, 40),
         });
     }
-    Ok(ElfHeaders { entry: long(&header, 24), file_end, segments })
+    Ok(ElfHeaders { entry: read_u64(&header, 24), file_end, segments })
 }
 
-fn long(bytes: &[u8], at: usize) -> u64 {
+fn read_u64(bytes: &[u8], at: usize) -> u64 {
     let mut long = [0; 8];
     long.copy_from_slice(&bytes[at..at + 8]);
     u64::from_le_bytes(long)
 }
 
-/// The bytes of these notes, which are part of a segment that was loaded.
+/// Reads a note segment from the loaded segment that contains it.
 fn read_notes(
     memory: &GuestMemory,
     segments: &[ProgramHeader],
@@ -220,13 +220,13 @@ fn entry_address(description: &[u8]) -> Option<u64> {
     match description {
         &[a, b, c, d] => Some(u64::from(u32::from_le_bytes([a, b, c, d]))),
         // The entry point runs in 32-bit mode, so a larger address is invalid.
-        bytes if bytes.len() == 8 => Some(long(bytes, 0)).filter(|e| *e <= u32::MAX.into()),
+        bytes if bytes.len() == 8 => Some(read_u64(bytes, 0)).filter(|e| *e <= u32::MAX.into()),
         _ => None,
     }
 }
 
-/// The description of Xen's note of this kind. A note has name length, description length and type,
-/// then name and description, each padded to 4 bytes.
+/// Returns the descriptor of the Xen note of this type. A note consists of name size, descriptor
+/// size and type, followed by name and descriptor, each padded to 4 bytes.
 fn find_xen_note(mut notes: &[u8], kind: u32) -> Option<&[u8]> {
     loop {
         let (header, rest) = notes.split_first_chunk::<12>()?;
@@ -290,14 +290,14 @@ impl<R: Read> CountedStream<'_, R> {
     }
 }
 
-/// Checks that a kernel can have this range of guest-physical addresses.
+/// Checks that this guest-physical range can hold a kernel.
 pub(super) fn check_range(memory: &GuestMemory, start: u64, end: u64) -> Result<(), ElfError> {
     let ram_end = ram_end(memory);
     let inside = (KERNEL_START_MIN..ram_end).contains(&start) && end <= ram_end;
     if inside { Ok(()) } else { Err(ElfError::OutsideMemory { start, end, ram_end }) }
 }
 
-/// Gives a range of guest memory to a function. The caller has checked that it is RAM.
+/// Calls `change` with a mutable slice of guest memory. The caller has checked that it is RAM.
 pub(super) fn change<T>(
     memory: &GuestMemory,
     start: u64,

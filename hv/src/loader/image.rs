@@ -49,7 +49,7 @@ pub(super) enum KernelFile<'a> {
     Elf(Vmlinux<'a>),
     BzImage {
         parameters: BootParameters,
-        /// With the compressed kernel in it.
+        /// The decompressor, including the compressed kernel.
         decompressor: &'a [u8],
         /// The kernel, when the host can decompress it.
         vmlinux: Option<Vmlinux<'a>>,
@@ -59,7 +59,7 @@ pub(super) enum KernelFile<'a> {
 /// A kernel's ELF file as a stream.
 pub(super) struct Vmlinux<'a> {
     stream: Decompressor<'a>,
-    /// Bytes that the stream has left.
+    /// Number of bytes remaining in the stream.
     left: u64,
     compression: &'static str,
 }
@@ -81,7 +81,7 @@ pub(super) fn open(file: &[u8], platform: Platform) -> Result<KernelFile<'_>, Im
     }
     let parameters = BootParameters::read(file)?;
     let word = |at: usize| u32::from_le_bytes([file[at], file[at + 1], file[at + 2], file[at + 3]]);
-    // Zero means four, for history's sake.
+    // For backward compatibility, zero means four.
     let sectors = if file[0x1f1] == 0 { 4 } else { usize::from(file[0x1f1]) };
     let stub = (sectors + 1) * SECTOR_BYTES;
     let start = stub + word(0x248) as usize;
@@ -95,9 +95,9 @@ pub(super) fn open(file: &[u8], platform: Platform) -> Result<KernelFile<'_>, Im
     Ok(KernelFile::BzImage { parameters, decompressor: &file[stub..end], vmlinux })
 }
 
-/// The kernel in a bzImage's payload; `None` when only the bzImage's own decompressor knows the
-/// format. The slow formats are left to that, too, except for a Xen guest, whose kernel's notes
-/// have to be read.
+/// Opens the kernel in a bzImage's payload, or returns `None` to let the guest decompress it.
+/// Unknown and slow formats are left to the guest, but slow ones are decompressed here for Xen
+/// guests, whose ELF notes must be read.
 fn vmlinux(payload: &[u8], platform: Platform) -> Result<Option<Vmlinux<'_>>, ImageError> {
     if payload.starts_with(ELF_MAGIC) {
         return Ok(Some(Vmlinux::plain(payload)));
@@ -114,7 +114,7 @@ fn vmlinux(payload: &[u8], platform: Platform) -> Result<Option<Vmlinux<'_>>, Im
     } else if let Some(blocks) = compressed.strip_prefix(LZ4_LEGACY_MAGIC) {
         (Decompressor::Lz4(Lz4Legacy { blocks, block: Vec::new(), position: 0 }), "LZ4")
     } else if platform == Platform::Xen && payload.starts_with(GZIP_MAGIC) {
-        // The length at the end is a part of this format.
+        // In gzip, the trailing length is part of the stream.
         (Decompressor::Other(Box::new(flate2::bufread::GzDecoder::new(payload))), "gzip")
     } else if platform == Platform::Xen && compressed.starts_with(XZ_MAGIC) {
         (
@@ -177,7 +177,7 @@ impl Read for Decompressor<'_> {
     }
 }
 
-/// `lz4 -l`: after the magic, blocks, each with its compressed length in front.
+/// Decoder for `lz4 -l`: a magic number followed by length-prefixed blocks.
 struct Lz4Legacy<'a> {
     blocks: &'a [u8],
     /// The block that is being read, decompressed.

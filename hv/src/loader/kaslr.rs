@@ -13,26 +13,26 @@
 use super::elf::{ElfError, LoadedElf, change};
 use crate::memory::GuestMemory;
 
-/// Virtual address of the kernel's gigabyte (`__START_KERNEL_map`), lower half.
+/// The low 32 bits of the kernel text mapping's address (`__START_KERNEL_map`).
 const KERNEL_MAP: u32 = 0x8000_0000;
 /// `KERNEL_IMAGE_SIZE` of kernels with `CONFIG_RANDOMIZE_BASE`.
 const KERNEL_MAP_BYTES: u64 = 1 << 30;
 /// The smallest alignment of a kernel.
 const ALIGNMENT_MIN: u64 = 2 << 20;
-/// Options by which memory at some physical addresses cannot be used, or is wanted in one piece.
+/// Kernel options that exclude physical ranges or need contiguous memory.
 const MEMORY_OPTIONS: [&str; 3] = ["mem=", "memmap=", "hugepages="];
 
-/// Decides about a kernel's addresses in one boot.
+/// The random values that determine a kernel's addresses for one boot.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Randomness {
     physical: u64,
     virtual_: u64,
-    /// The kernel has to end at this physical address at the latest. 0: it stays where it is.
+    /// Upper bound for the kernel's physical end address. 0 disables physical randomization.
     room_end: u64,
 }
 
 impl Randomness {
-    /// `None` when the command line forbids it.
+    /// Returns `None` if the command line contains `nokaslr`.
     pub(super) fn new(command_line: &str, room_end: u64, random: u128) -> Option<Self> {
         let has = |option: &&str| command_line.split_whitespace().any(|w| w.starts_with(option));
         if has(&"nokaslr") {
@@ -43,7 +43,7 @@ impl Randomness {
         Some(Self { physical: (random >> 64) as u64, virtual_: random as u64, room_end })
     }
 
-    /// By how much the physical address of a kernel grows that was linked to end at `end`.
+    /// The random physical offset for a kernel linked to end at `end`.
     pub(super) fn physical_offset(&self, end: u64, alignment: u64) -> u64 {
         offset(self.physical, end, self.room_end, alignment)
     }
@@ -59,8 +59,8 @@ fn offset(random: u64, end: u64, room_end: u64, alignment: u64) -> u64 {
     random % (room_end.saturating_sub(end) / alignment + 1) * alignment
 }
 
-/// Adds the offset to all addresses in the kernel. Returns false when there is no table, or not one
-/// that is known here: then nothing has changed.
+/// Applies the kernel's relocations. Returns false, without changes, if the table is missing or has
+/// an unknown format.
 pub(super) fn relocate(
     memory: &GuestMemory,
     kernel: &LoadedElf,
@@ -83,8 +83,8 @@ pub(super) fn relocate(
     Ok(true)
 }
 
-/// Adds the offset to the numbers of this many bytes in these places of a kernel, which was linked
-/// for the physical address `linked_start`.
+/// Adds `offset` to the `width`-byte value at each relocation site. `linked_start` is the kernel's
+/// link-time physical address.
 fn add(
     kernel: &mut [u8],
     linked_start: u64,

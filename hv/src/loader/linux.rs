@@ -12,19 +12,18 @@ use super::image::ImageError;
 use super::{BootProtocol, COMMAND_LINE_START, MemoryRange};
 use crate::memory::GuestMemory;
 
-/// Address of the parameters.
+/// Address of `boot_params` (the zero page).
 const PARAMETERS_START: GuestAddress = GuestAddress(0x6000);
 const PARAMETERS_BYTES: usize = 4096;
-/// Address of the page tables: one page with the topmost, one of the next level, and four of 1 GiB
-/// each.
+/// Address of the page tables: one PML4, one PDPT, and four page directories that map 1 GiB each.
 const PAGE_TABLES_START: GuestAddress = GuestAddress(0x8000);
 const PAGE_TABLE_BYTES: u64 = 4096;
 const MAPPED_GIB: u64 = 4;
 
-/// Distance of the 64-bit entry point from the decompressor's beginning.
+/// Offset of the 64-bit entry point in the decompressor.
 const ENTRY_OFFSET: u64 = 0x200;
 
-// Offsets in the parameters. From the setup header on, they are also those in a bzImage.
+// Offsets in `boot_params`. Setup header fields have the same offsets in a bzImage.
 const RSDP: usize = 0x70;
 const INITRAMFS_START_HIGH: usize = 0xc0;
 const INITRAMFS_BYTES_HIGH: usize = 0xc4;
@@ -54,7 +53,7 @@ const VERSION_MIN: u16 = 0x20c;
 const HAS_64_BIT_ENTRY: u8 = 1;
 /// A load flag by which the decompressor tells the kernel to randomize its memory areas, too.
 const KASLR: u8 = 1 << 1;
-/// No loader with a number of its own.
+/// The `type_of_loader` value for a loader without an assigned ID.
 const OTHER_LOADER: u8 = 0xff;
 
 /// The parameters for the kernel in a bzImage.
@@ -93,12 +92,12 @@ impl BootParameters {
         self.word(ALIGNMENT).into()
     }
 
-    /// Whether the kernel runs at other physical addresses than it was linked for.
+    /// Whether the kernel can run at a physical address other than its link address.
     pub(super) fn is_relocatable(&self) -> bool {
         self.0[RELOCATABLE] != 0
     }
 
-    /// The addresses that the decompressor needs, when it is loaded to the first.
+    /// The start and end of the memory that the decompressor needs. It is loaded at the start.
     pub(super) fn decompressor_range(&self) -> (u64, u64) {
         let start =
             u64::from(self.word(PREFERRED_START)) | u64::from(self.word(PREFERRED_START + 4)) << 32;
@@ -149,7 +148,7 @@ impl BootParameters {
     }
 }
 
-/// Page tables that map the first 4 GiB to themselves, in pages of 2 MiB.
+/// Builds page tables that identity-map the first 4 GiB with 2 MiB pages.
 fn page_tables() -> Vec<u8> {
     const PRESENT_WRITABLE: u64 = 3;
     const LARGE: u64 = 1 << 7;

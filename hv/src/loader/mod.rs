@@ -43,17 +43,17 @@ use image::{KernelFile, Vmlinux};
 use kaslr::Randomness;
 use linux::BootParameters;
 
-/// Largest kernel file, bytes; Debian's cloud kernels have 12 MiB.
+/// Maximum size of a kernel file. Debian's cloud kernels are 12 MiB.
 pub const KERNEL_FILE_BYTES_MAX: u64 = 128 << 20;
-/// Largest decompressed kernel, bytes; Debian's cloud kernels have 60 MiB.
+/// Maximum size of a decompressed kernel. Debian's cloud kernels are 60 MiB.
 pub const KERNEL_IMAGE_BYTES_MAX: u64 = 512 << 20;
 /// Lowest guest-physical address of a kernel. The boot structures lie below.
 pub(crate) const KERNEL_START_MIN: u64 = 1 << 20;
 
-/// Largest initrd on a disk, bytes, as the VMM itself holds it in memory while it boots the guest.
-/// Debian's have 10 to 60 MiB.
+/// Maximum size of an initrd on a disk, which the VMM buffers during boot. Debian's are 10 to 60
+/// MiB.
 pub const DISK_INITRD_BYTES_MAX: u64 = 512 << 20;
-/// Longest time to read kernel and initrd from a disk. It is shorter than the timeout of a reset.
+/// Timeout for reading the kernel and initrd from a disk. It is shorter than the reset timeout.
 const DISK_TIMEOUT: Duration = Duration::from_secs(45);
 /// Stack of the thread that reads the disk.
 const DISK_STACK_BYTES: usize = 1 << 20;
@@ -90,7 +90,7 @@ const LOW_RESERVED_END: u64 = 0x10_0000;
 pub struct LoadedKernel {
     /// The entry point's guest-physical address.
     pub entry: GuestAddress,
-    /// In which state the entry point expects the CPU.
+    /// Determines the CPU state that the entry point expects.
     pub protocol: BootProtocol,
 }
 
@@ -99,19 +99,19 @@ pub struct LoadedKernel {
 pub enum BootProtocol {
     /// In 64-bit mode.
     Linux {
-        /// The address of the kernel's parameters, which belongs into RSI.
+        /// The address of `boot_params`, passed in RSI.
         parameters: GuestAddress,
-        /// The address of page tables that map virtual to the same physical addresses.
+        /// The address of the identity-mapped page tables.
         page_tables: GuestAddress,
     },
     /// In 32-bit mode without paging.
     Pvh {
-        /// The address of the `hvm_start_info` structure, which belongs into EBX.
+        /// The address of `hvm_start_info`, passed in EBX.
         start_info: GuestAddress,
     },
 }
 
-/// Whose devices a kernel will find.
+/// The device model presented to the kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Platform {
     Virtio,
@@ -121,13 +121,13 @@ enum Platform {
 /// A kernel whose boot structures are not written yet.
 struct KernelImage {
     entry: GuestAddress,
-    /// First guest-physical address behind it.
+    /// The guest-physical end address (exclusive).
     end: u64,
-    /// `None`: it is entered by PVH.
+    /// `None` for a PVH boot.
     parameters: Option<BootParameters>,
 }
 
-/// A range of addresses in the guest's memory map, with a type of the E820 BIOS call.
+/// An entry in the guest's E820 memory map.
 struct MemoryRange {
     start: u64,
     bytes: u64,

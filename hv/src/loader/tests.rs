@@ -144,8 +144,8 @@ fn try_load(bytes: &[u8], command_line: &str) -> Result<(GuestMemory, LoadedKern
     load(&memory, &config, GuestAddress(0xe0000)).map(|loaded| (memory, loaded))
 }
 
-/// However the kernel is packed, it is loaded at its address. An ELF file starts at its PVH entry,
-/// and the kernel in a bzImage at its 64-bit entry, whether it has the other or not.
+/// Every compression format loads the kernel at the same address. An ELF file starts at its PVH
+/// entry, and a bzImage always at its 64-bit entry.
 #[test]
 fn every_compression_loads_the_same_kernel() {
     let elf = vmlinux();
@@ -164,7 +164,7 @@ fn every_compression_loads_the_same_kernel() {
     }
 }
 
-/// A kernel in a format that only its own decompressor knows is started there.
+/// With an unsupported compression format, the guest starts in the kernel's decompressor.
 #[test]
 fn other_compressions_are_left_to_the_guest() {
     for payload in [&[0x1f, 0x8b, 8, 0, 1, 2, 3][..], b"\xfd7zXZ\0...", b"BZh9", b"what is this"] {
@@ -176,9 +176,9 @@ fn other_compressions_are_left_to_the_guest() {
     }
 }
 
-/// However it is packed, a kernel that would not find Xen's devices is refused before it starts.
+/// A kernel without Xen support is rejected before boot, in every compression format.
 #[test]
-fn a_guest_of_xen_needs_a_kernel_that_knows_xen_and_pvh() {
+fn a_xen_guest_needs_xen_and_pvh_support() {
     let notes = SEGMENT_OFFSET + 0x100;
     let no_xen = vmlinux();
     let mut good = vmlinux();
@@ -216,8 +216,8 @@ fn a_guest_of_xen_needs_a_kernel_that_knows_xen_and_pvh() {
     }
 }
 
-/// A kernel with a table of relocations: the 8 bytes at 0x1000, the 4 at 0x1010, and, up to Linux
-/// 6.14, the 4 at 0x1020 as an inverse one.
+/// A kernel with a 64-bit relocation at 0x1000, a 32-bit one at 0x1010 and, as up to Linux 6.14,
+/// optionally an inverse one at 0x1020.
 fn with_relocations(has_inverse: bool) -> Vec<u8> {
     let mut elf = vmlinux();
     let section_headers = elf.len() as u64;
@@ -232,8 +232,8 @@ fn with_relocations(has_inverse: bool) -> Vec<u8> {
     elf
 }
 
-/// The kernel gets a random physical and virtual address, all its absolute addresses change by the
-/// same offset, and it learns that its other areas are to be random as well.
+/// The physical and virtual addresses are randomized, all relocations get the same offset, and the
+/// KASLR flag is set.
 #[test]
 fn kernels_get_random_addresses() {
     const UNMOVED: u64 = 0xabab_abab_abab_abab;
@@ -264,9 +264,9 @@ fn kernels_get_random_addresses() {
     }
 }
 
-/// Every offset keeps the kernel inside of its room, and each can occur.
+/// Every offset is within bounds, and every valid offset can occur.
 #[test]
-fn random_addresses_use_all_the_room() {
+fn random_addresses_cover_the_whole_range() {
     const MIB: u64 = 1 << 20;
     let offsets = |end: u64, room_end: u64| -> std::collections::BTreeSet<u64> {
         let offset = |random: u128| Randomness::new("", room_end, random << 64).unwrap();
@@ -282,16 +282,16 @@ fn random_addresses_use_all_the_room() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
 
-    /// No damage to a kernel does more than fail its boot (I6).
+    /// A corrupt kernel can at worst fail its own boot (I6).
     #[test]
-    fn damaged_kernels_harm_nobody(
+    fn corrupt_kernels_do_not_panic(
         damage in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
         in_headers in any::<bool>(),
         packed in any::<bool>(),
     ) {
         let mut elf = with_relocations(true);
         let damage_to = |bytes: &mut [u8]| {
-            // Most bytes of the kernel mean nothing here.
+            // Corrupt only the bytes that the loader interprets.
             let last = bytes.len() - 1;
             for (at, byte) in &damage {
                 let at = if in_headers { at.index(0x280) } else { last - at.index(40) };

@@ -62,8 +62,8 @@ use super::vm_state::{check, mismatch};
 use crate::migratable::{MigratableError, RestorePurpose};
 use crate::state::{self, MachineState, StateError, StateSection, kind};
 
-/// Takes the place of the host's wall clock time, which older VMMs wrote for saved guests. They set
-/// the clocks forward by the time since then, but not by more than a year.
+/// Placeholder for the host's wall clock time, which older VMMs wrote for saved guests. They
+/// advance the clocks by the time since then, unless it exceeds a year.
 const NO_WALL_TIME: u64 = 0;
 
 fn nanoseconds(duration: Duration) -> u64 {
@@ -94,12 +94,13 @@ pub(super) fn save(vm: &VmFd) -> Result<StateSection, MigratableError> {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct StoppedClock {
     kvmclock_ns: u64,
-    /// When the clocks began to count again.
+    /// The instant from which the clocks advance again.
     since: Instant,
 }
 
 impl StoppedClock {
-    /// The clock of this state; `None` for a rehearsal, whose guest is not stopped.
+    /// Decodes the clock from a state. Returns `None` for a rehearsal (trial restore), during which
+    /// the guest keeps running.
     pub(super) fn restore(
         state: &MachineState,
         purpose: RestorePurpose,
@@ -117,8 +118,7 @@ impl StoppedClock {
         self.kvmclock_ns.saturating_add(nanoseconds(now.saturating_duration_since(self.since)))
     }
 
-    /// The value of the TSC at the time `now`, if it was `saved` when the guest was stopped and
-    /// counts `khz` cycles in a millisecond.
+    /// The TSC value at `now`, given its value when the guest stopped and its frequency.
     pub(super) fn tsc_at(self, now: Instant, saved: u64, khz: u32) -> u64 {
         let passed = now.saturating_duration_since(self.since);
         let cycles = passed.as_nanos() * u128::from(khz) / 1_000_000;
@@ -133,13 +133,13 @@ impl StoppedClock {
     }
 }
 
-/// Tells how long ago a guest booted, also while a migration has its machine.
+/// Reports a guest's uptime, even while a migration holds the machine.
 #[derive(Debug, Clone)]
 pub struct UptimeClock(pub(super) Arc<VmFd>);
 
 impl UptimeClock {
-    /// The time since the guest's last reset, wherever it ran, without the time for which it was
-    /// saved. `None` when KVM does not report.
+    /// The time since the guest's last reset, across hosts and excluding time spent saved. `None`
+    /// if KVM's clock cannot be read.
     pub fn uptime(&self) -> Option<Duration> {
         self.0.get_clock().ok().map(|clock| Duration::from_nanos(clock.clock))
     }
@@ -203,7 +203,7 @@ mod tests {
         }
     }
 
-    /// An older VMM adds no difference of wall clocks to the clocks of a guest from this one.
+    /// An older destination VMM does not add wall clock skew to a guest from this version.
     #[test]
     fn older_vmms_leave_the_clocks_as_they_were() {
         let now = 56 * 365 * 24 * HOUR;
@@ -212,8 +212,8 @@ mod tests {
         }
     }
 
-    /// The clocks of a saved guest go on from where they stood. The time in the file of an older
-    /// VMM, here an hour ago, is ignored.
+    /// A saved guest's clocks resume where they stopped. The timestamp written by an older VMM,
+    /// here an hour ago, is ignored.
     #[test]
     fn the_clocks_of_a_saved_guest_stand_still() {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();

@@ -13,7 +13,7 @@ use crate::platform::power::{self, Power};
 use crate::platform::{GuestExit, LevelLine, ports};
 use crate::serial::SerialPort;
 
-/// The devices that the guest accesses by ports and addresses.
+/// The machine's port I/O and MMIO devices.
 #[derive(Debug)]
 pub struct Devices {
     /// The serial port.
@@ -88,7 +88,7 @@ impl Devices {
         self.xen.as_ref().is_some_and(|xen| xen.disks_await_driver())
     }
 
-    /// Types on the console that the guest uses; returns how many bytes were taken.
+    /// Sends input to the guest's active console, and returns the number of bytes accepted.
     pub fn type_in(&self, bytes: &[u8]) -> usize {
         let taken = self.xen.as_ref().and_then(|xen| xen.type_in(bytes));
         taken.unwrap_or_else(|| self.serial.add_input(bytes))

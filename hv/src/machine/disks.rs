@@ -13,8 +13,8 @@ use crate::virtio::{DeviceHandle, DrainTimeout, VirtioPci};
 use crate::xen::{Device, Removal};
 use drover_types::FieldError;
 
-/// Longest wait for requests of a disk that the guest has ejected. The guest has reset it before,
-/// so that there are some only when the host's disk hangs. Then the removal is tried again later.
+/// Timeout for an ejected disk's in-flight requests. The guest has already reset the device, so
+/// requests remain only if the host's disk hangs. The removal is then retried later.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The way a machine's guest is started.
@@ -30,9 +30,9 @@ pub enum StartMode {
 /// The transport through which the guest accesses a disk.
 #[derive(Debug)]
 pub(super) enum DiskAttachment {
-    /// As a function of the PCI bus.
+    /// A virtio PCI function.
     Pci(Arc<VirtioPci>),
-    /// By its store.
+    /// A Xen device, published in XenStore.
     Xen(Device, Arc<DeviceHandle>),
 }
 
@@ -48,7 +48,7 @@ impl std::ops::Deref for DiskAttachment {
 }
 
 impl DiskAttachment {
-    /// Its slot on the PCI bus.
+    /// The disk's PCI slot, if it has one.
     pub(super) fn slot(&self) -> Option<u8> {
         match self {
             Self::Pci(function) => Some(function.slot()),
@@ -64,7 +64,7 @@ impl DiskAttachment {
     }
 }
 
-/// Opens a disk's volume, for migrations too. `at` is its field in the configuration, for errors.
+/// Opens a disk's volume. `at` names its configuration field in errors.
 pub(super) fn open(
     at: &str,
     disk: &DiskConfig,
@@ -85,7 +85,7 @@ pub(super) fn open(
     })
 }
 
-/// A disk as the store of a Xen guest has it.
+/// The disk's identity in XenStore.
 pub(super) fn xen_device(
     config: &drover_vmm_api::config::DomainConfig,
     disk: &DiskConfig,
@@ -94,7 +94,7 @@ pub(super) fn xen_device(
     Device::disk(config.xen_place(disk, index).letter()).named(config.xen_name(disk, index))
 }
 
-/// Makes the device of one disk, and its description for migrations.
+/// Creates a disk's device and its migration descriptor.
 pub(super) fn make(
     at: &str,
     disk: &DiskConfig,
@@ -153,11 +153,11 @@ impl Machine {
         Ok(())
     }
 
-    /// Keeps the UEFI variables of a guest that was started without a volume for them. Returns
-    /// false when UEFI did not boot it.
+    /// Attaches a UEFI variable store to a guest that was started without one. Returns false if the
+    /// guest was not booted by UEFI.
     ///
     /// # Errors
-    /// When the volume cannot be opened or does not fit; then nothing has changed.
+    /// Fails without changes if the volume cannot be opened or has an invalid size.
     pub fn keep_variables(&mut self, disk: &DiskConfig) -> Result<bool, FieldError> {
         let Some(flash) = &self.devices.flash else { return Ok(false) };
         let migratable = open("disk", disk, StartMode::Boot)?;
@@ -211,7 +211,7 @@ impl Machine {
         self.config.disks.iter().position(|disk| disk.slot == Some(slot))
     }
 
-    /// Asks the guest to eject the disk in this slot. Can be called again.
+    /// Asks the guest to eject the disk in this slot. Idempotent.
     pub fn request_removal(&self, slot: u8) {
         match (&self.xen, self.disk_in(slot).map(|index| &self.disks[index])) {
             (Some(xen), Some(DiskAttachment::Xen(device, _))) => xen.request_removal(*device),
@@ -228,7 +228,7 @@ impl Machine {
         }
     }
 
-    /// The slots of a Xen guest's disks whose removal is so far, one bit each.
+    /// Bitmask of the slots of Xen disks whose removal state satisfies `is_wanted`.
     fn by_xen(&self, is_wanted: impl Fn(Removal) -> bool) -> u32 {
         let Some(xen) = &self.xen else { return 0 };
         let disks = self.disks.iter().zip(&self.config.disks);

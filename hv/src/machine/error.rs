@@ -11,13 +11,13 @@ use crate::migratable::MigratableError;
 use crate::saved::RestoreError;
 use drover_types::FieldError;
 
-/// Why a machine could not be made or started.
+/// Why a machine could not be created or started.
 #[derive(Debug, thiserror::Error)]
 pub enum MachineError {
-    /// A field of the configuration is not accepted.
+    /// A configuration field is invalid.
     #[error(transparent)]
     Field(#[from] FieldError),
-    /// A call of KVM failed.
+    /// A KVM ioctl failed.
     #[error("{step}: {source}")]
     Kvm {
         /// The operation.
@@ -45,7 +45,7 @@ pub enum MachineError {
     /// The vCPUs and devices could not be started.
     #[error("starting the guest: {0}")]
     Start(#[source] MigratableError),
-    /// A device could not be made.
+    /// A device could not be created.
     #[error("creating {device}: {source}")]
     Device {
         /// The device.

@@ -24,8 +24,7 @@ pub struct Generation {
 }
 
 impl Generation {
-    /// For a guest with the id at this address of its memory. `interrupt` raises the device's
-    /// interrupt line.
+    /// Creates the device for an id stored at `address`. `interrupt` raises its interrupt line.
     pub fn new(memory: GuestMemory, address: GuestAddress, interrupt: EventFd) -> Self {
         Self { memory, address, interrupt }
     }
@@ -53,7 +52,8 @@ impl Generation {
         self.memory.read_slice(&mut present, self.address)?;
         if present != id.to_bytes_le() {
             self.begin(id)?;
-            // Fails only when the counter is full, and then an interrupt is on its way.
+            // Fails only if the eventfd counter is full, in which case an interrupt is already
+            // pending.
             let _ = self.interrupt.write(1);
         }
         Ok(())

@@ -9,7 +9,7 @@ use super::error::kvm;
 use crate::virtio::net::{Tap, TapError};
 use drover_types::FieldError;
 
-/// KVM and the taps of one domain, open.
+/// Open handles to KVM and to one domain's taps.
 #[derive(Debug)]
 pub struct HostDevices {
     pub(super) kvm: Kvm,
@@ -18,10 +18,10 @@ pub struct HostDevices {
 }
 
 impl HostDevices {
-    /// Opens what the domain needs.
+    /// Opens `/dev/kvm` and the domain's taps.
     ///
     /// # Errors
-    /// When KVM or a tap is not available.
+    /// Fails if KVM or a tap is unavailable.
     pub fn open(config: &DomainConfig) -> Result<Self, MachineError> {
         let tap = |(index, interface): (usize, &InterfaceConfig)| {
             Tap::open(&interface.tap).map_err(|error| tap_error(index, &error))
@@ -43,10 +43,11 @@ fn tap_error(index: usize, error: &TapError) -> FieldError {
 
 #[cfg(test)]
 impl HostDevices {
-    /// For tests that make no machine.
+    /// A placeholder for tests that do not create a machine.
     pub(crate) fn unusable() -> Self {
         let file = std::fs::File::open("/dev/null").unwrap();
-        // SAFETY: the descriptor is open and given away; as it is not KVM, every call on it fails.
+        // SAFETY: the descriptor is valid, and ownership is transferred. It is not a KVM
+        // descriptor, so every ioctl on it fails.
         let kvm = unsafe {
             std::os::fd::FromRawFd::from_raw_fd(std::os::fd::IntoRawFd::into_raw_fd(file))
         };

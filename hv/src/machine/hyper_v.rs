@@ -17,10 +17,10 @@ const LAST: u32 = FIRST + 5;
 /// Guest privileges (EAX of the third leaf): run time, reference counter, synthetic interrupt
 /// controller and timers, APIC MSRs, hypercalls, vCPU index, reference TSC page and frequency MSRs.
 const ACCESS: u32 = 1 | 1 << 1 | 1 << 2 | 1 << 3 | 1 << 4 | 1 << 5 | 1 << 6 | 1 << 9 | 1 << 11;
-/// EDX of the same: the registers with the frequencies exist.
+/// EDX of the same leaf: the frequency MSRs are available.
 const FREQUENCIES: u32 = 1 << 8;
 /// Recommendations to the guest: access the APIC through MSRs, and use relaxed timing.
-const ADVICE: u32 = 1 << 3 | 1 << 5;
+const RECOMMENDATIONS: u32 = 1 << 3 | 1 << 5;
 /// The guest should never report spinlock waits.
 const NO_SPIN_NOTICE: u32 = u32::MAX;
 
@@ -33,11 +33,11 @@ const REGISTERS: [std::ops::RangeInclusive<u32>; 4] = [
     0x4000_00b0..=0x4000_00b7,
 ];
 
-/// Shows the interface to a vCPU.
+/// Adds the Hyper-V leaves to a vCPU's CPUID.
 pub(super) fn show(cpuid: &mut Vec<kvm_cpuid_entry2>, vcpus: u32) {
     for entry in cpuid.iter_mut().filter(|entry| (FIRST..=LAST).contains(&entry.function)) {
         if entry.function == FIRST {
-            // The last of KVM's.
+            // EAX holds the number of KVM's highest leaf.
             entry.eax += KVM_OFFSET;
         }
         entry.function += KVM_OFFSET;
@@ -46,10 +46,10 @@ pub(super) fn show(cpuid: &mut Vec<kvm_cpuid_entry2>, vcpus: u32) {
     let leaves = [
         [LAST, word(b"Micr"), word(b"osof"), word(b"t Hv")],
         [word(b"Hv#1"), 0, 0, 0],
-        // A version: that of Windows Server 2016.
+        // Report the version of Windows Server 2016.
         [14393, 10 << 16, 0, 0],
         [ACCESS, 0, 0, FREQUENCIES],
-        [ADVICE, NO_SPIN_NOTICE, 0, 0],
+        [RECOMMENDATIONS, NO_SPIN_NOTICE, 0, 0],
         [vcpus, vcpus, 0, 0],
     ];
     cpuid.extend((FIRST..).zip(leaves).map(|(function, [eax, ebx, ecx, edx])| kvm_cpuid_entry2 {
@@ -62,12 +62,12 @@ pub(super) fn show(cpuid: &mut Vec<kvm_cpuid_entry2>, vcpus: u32) {
     }));
 }
 
-/// Gives a new vCPU the interrupt controller, without which KVM has no timers.
+/// Enables the synthetic interrupt controller (SynIC), which KVM's synthetic timers require.
 pub(super) fn enable(vcpu: &VcpuFd) -> Result<(), Error> {
     vcpu.enable_cap(&kvm_enable_cap { cap: KVM_CAP_HYPERV_SYNIC2, ..Default::default() })
 }
 
-/// Adds the registers to those that belong to a vCPU's state.
+/// Adds the Hyper-V MSRs to the list saved with a vCPU's state.
 pub(super) fn add_registers(saved: &mut Vec<u32>) {
     saved.retain(|register| !REGISTERS.iter().any(|range| range.contains(register)));
     saved.extend(REGISTERS.into_iter().flatten());
@@ -78,8 +78,8 @@ pub(super) fn add_registers(saved: &mut Vec<u32>) {
 pub(super) fn answer(run: &mut kvm_run) {
     /// HV_STATUS_INVALID_HYPERCALL_CODE.
     const NO_SUCH_CALL: u64 = 2;
-    // SAFETY: after this exit KVM has filled this member of the union, and for a call also the
-    // inner one. Both consist of numbers.
+    // SAFETY: for this exit reason, KVM has initialized this union member and, for a hypercall, the
+    // nested one. Both contain only integers.
     unsafe {
         let exit = &mut run.__bindgen_anon_1.hyperv;
         if exit.type_ == KVM_EXIT_HYPERV_HCALL {
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hyper_v_comes_first_and_kvm_behind_it() {
+    fn hyper_v_leaves_precede_kvm_leaves() {
         let kvm = |function, eax| kvm_cpuid_entry2 { function, eax, ..Default::default() };
         let mut cpuid = vec![kvm(1, 7), kvm(FIRST, FIRST + 1), kvm(FIRST + 1, 99)];
         show(&mut cpuid, 4);

@@ -75,20 +75,20 @@ use xen::{XenGuest, XenService};
 /// between the PCI windows and 4 GiB, where a machine with firmware has its ROM.
 const TASK_STATE_START: u64 = 0xfffb_d000;
 
-/// A machine. Dropping it ends its threads.
+/// A KVM virtual machine. Dropping it stops its threads.
 pub struct Machine {
     // Dropped in this order: first the vCPUs' threads, last the memory.
     vcpus: Vec<Vcpu>,
     devices: Arc<Devices>,
-    /// All disks, interfaces and the like.
+    /// Handles of all virtio and Xen devices.
     device_handles: Vec<Arc<DeviceHandle>>,
-    /// Those that are disks, in the configuration's order.
+    /// The disks, in configuration order.
     disks: Vec<disks::DiskAttachment>,
     guest_agent: Option<Arc<GuestAgent>>,
     generation: Option<Generation>,
     /// Hypervisor state; only for Xen guests.
     xen: Option<XenService>,
-    /// The firmware's image, until the guest runs. A guest that arrives brings its own.
+    /// The firmware image, held until the guest runs. An incoming migration brings its own copy.
     rom: Option<Rom>,
     dirty: DirtyTracker,
     vm: Arc<VmFd>,
@@ -98,15 +98,14 @@ pub struct Machine {
     /// CPUID of the first vCPU, as the guest sees it.
     cpuid: Vec<kvm_cpuid_entry2>,
     counters: Vec<Arc<NetCounters>>,
-    /// The disks as migrations use them, in the same order as `disks`; behind them the volume of
-    /// UEFI's variables.
+    /// The volumes to migrate: those of `disks` in the same order, then the UEFI variable store.
     volumes: Vec<MigratableDisk>,
-    /// The guest has ended.
+    /// Whether the guest has exited.
     ended: Arc<AtomicBool>,
     paused: bool,
-    /// Of the vCPUs, during a migration.
+    /// vCPU throttling during a migration.
     slowdown: Slowdown,
-    /// After a restore: kvmclock is set by it when the guest resumes.
+    /// The restored clock, applied to kvmclock when the guest resumes.
     clock: Option<StoppedClock>,
 }
 
@@ -117,11 +116,11 @@ impl std::fmt::Debug for Machine {
 }
 
 impl Machine {
-    /// Makes a paused machine with empty memory. `on_eject` is called when the guest has ejected a
+    /// Creates a paused machine with empty memory. `on_eject` is called when the guest ejects a
     /// disk.
     ///
     /// # Errors
-    /// When memory, a disk or a resource of KVM is not available. Everything is released then.
+    /// Fails if memory, a disk or a KVM resource is unavailable. All resources are then released.
     pub fn new(
         config: &DomainConfig,
         host: &HostDevices,
@@ -184,7 +183,7 @@ impl Machine {
         let mut add = |device: Box<dyn VirtioDevice>, slot: Option<u8>, name: String| {
             let slot = slot.unwrap_or_else(|| pci.next_slot());
             let made = VirtioPci::new(device, slot, memory.clone(), Arc::clone(&wiring));
-            // Paused, as the whole machine is.
+            // Devices start paused, like the machine.
             let function = made
                 .and_then(|function| function.pause().map_err(io::Error::other).map(|()| function))
                 .map_err(|source| MachineError::Device { device: name, source })?;
@@ -303,12 +302,12 @@ impl Machine {
         })
     }
 
-    /// Loads the domain's kernel and sets the first vCPU to its entry point, or loads its firmware,
-    /// which begins where a CPU does after its reset. Both start the other vCPUs. Memory must be
-    /// empty, so that this can be called once.
+    /// Loads the kernel and points the first vCPU at its entry, or loads the firmware, which starts
+    /// at the reset vector. The guest starts the other vCPUs. Memory must be empty, so call this
+    /// only once.
     ///
     /// # Errors
-    /// When kernel or initramfs cannot be loaded; the machine cannot be used then.
+    /// Fails if the kernel or initramfs cannot be loaded, which leaves the machine unusable.
     pub fn boot(&mut self) -> Result<(), MachineError> {
         if let (Some(generation), Some(id)) = (&self.generation, self.config.generation()?) {
             generation.begin(id)?;
@@ -341,7 +340,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Pauses the devices. When one of them cannot be paused, the machine runs on.
+    /// Pauses the devices. If any of them fails to pause, the machine is resumed.
     fn pause_devices(&self) -> Result<(), MigratableError> {
         for (index, device) in self.device_handles.iter().enumerate() {
             if let Err(error) = device.pause() {
@@ -355,18 +354,18 @@ impl Machine {
         Ok(())
     }
 
-    /// Lets the vCPUs run, unless the guest has ended.
+    /// Resumes the vCPUs, unless the guest has exited.
     fn run_vcpus(&self) {
         if !self.ended.load(Ordering::SeqCst) {
             self.vcpus.iter().for_each(Vcpu::run);
         }
     }
 
-    /// Ends the machine when no disk request is in flight any more. Otherwise it is leaked, as the
-    /// kernel may still write into guest memory, and the process has to end.
+    /// Destroys the machine once in-flight disk requests have completed.
     ///
     /// # Errors
-    /// When a disk of the host hangs.
+    /// Fails if a host disk hangs. The machine is then leaked, because the kernel may still write
+    /// to guest memory, and the process must exit.
     pub fn end(self) -> Result<(), MigratableError> {
         for device in &self.device_handles {
             if let Err(error) = device.pause() {
@@ -428,7 +427,7 @@ impl Machine {
         &self.counters
     }
 
-    /// A clock that tells how long ago the guest booted.
+    /// A clock that reports the guest's uptime.
     pub fn uptime_clock(&self) -> UptimeClock {
         UptimeClock(Arc::clone(&self.vm))
     }
@@ -456,11 +455,11 @@ impl Machine {
         assert!(done.is_some(), "disks are block devices");
     }
 
-    /// Measures a disk's volume again and tells the guest when it has grown. Returns its length
-    /// before and now, in bytes.
+    /// Re-reads a volume's size and notifies the guest if it has grown. Returns the old and new
+    /// sizes in bytes.
     ///
     /// # Errors
-    /// When the volume has shrunk; then nothing has changed.
+    /// Fails without changes if the volume has shrunk.
     pub fn grow_disk(&mut self, index: usize) -> Result<(u64, u64), VolumeError> {
         let grown = self.disks[index].with(|blk: &mut Blk, interrupt| blk.grow(interrupt));
         grown.unwrap_or_else(|| unreachable!("disks are block devices"))
@@ -494,7 +493,7 @@ fn interrupt(vm: &VmFd, device: &'static str, line: u32) -> Result<EventFd, Mach
     Ok(interrupt)
 }
 
-/// Makes the vCPUs, parked; returns also the CPUID of the first.
+/// Creates the parked vCPUs, and returns them with the first one's CPUID.
 fn vcpus(
     system: &Kvm,
     vm: &VmFd,
@@ -585,7 +584,7 @@ impl MigratableVm for Machine {
         self.xen.iter().for_each(|xen| xen.pause());
         self.paused = true;
         if self.ended.load(Ordering::SeqCst) {
-            // That the guest has ended is part of no state: a restored machine would run on.
+            // The saved state does not record an exit, so a restored machine would keep running.
             return Err(step("pausing the guest", "the guest has already exited"));
         }
         Ok(())
@@ -624,7 +623,8 @@ impl MigratableVm for Machine {
     fn save_state(&mut self) -> Result<MachineState, MigratableError> {
         assert!(self.paused, "a running machine has no consistent state");
         let began = Instant::now();
-        // First, and the vCPUs' TSCs next: the destination measures the pause from this moment on.
+        // Save kvmclock first and the TSCs next, because the destination measures the downtime from
+        // this point.
         let clock = clock::save(&self.vm)?;
         let saving: Vec<_> = self.vcpus.iter().map(Vcpu::save).collect();
         let mut sections = vec![self.shape_section(), clock];

@@ -54,7 +54,7 @@ mod tests {
 
     use super::*;
 
-    /// With the capability or without it: afterwards the priority is as before.
+    /// The original priority is restored, with or without `CAP_SYS_NICE`.
     #[test]
     fn the_boost_ends() {
         let (tell, told) = sync_channel(1);

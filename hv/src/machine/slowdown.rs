@@ -15,17 +15,17 @@ use rustix::time::{ClockId, clock_gettime};
 use super::vcpu::Interrupter;
 use crate::migratable::SLOWDOWN_MAX;
 
-/// A slice is as long as makes the wait after it about this long, within the bounds below.
+/// Target sleep time. The time slice is derived from it, within the bounds below.
 const WAIT: Duration = Duration::from_millis(50);
 const SLICE_MIN: Duration = Duration::from_millis(1);
 const SLICE_MAX: Duration = Duration::from_millis(10);
-/// The longest wait, however much a vCPU owes.
+/// Upper bound on a single sleep.
 const WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// The throttle percentage, shared with the vCPU threads.
 pub(super) type Percent = Arc<AtomicU32>;
 
-/// The machine's side.
+/// Controls throttling for all vCPUs of a machine.
 #[derive(Debug, Default)]
 pub(super) struct Slowdown {
     pub(super) percent: Percent,
@@ -33,7 +33,7 @@ pub(super) struct Slowdown {
 }
 
 impl Slowdown {
-    /// Slows these vCPUs down by so much; 0 ends it at once.
+    /// Throttles these vCPUs by `percent`. 0 stops throttling immediately.
     pub(super) fn set(&mut self, percent: u32, vcpus: Vec<Interrupter>) {
         let before = self.percent.swap(percent.min(SLOWDOWN_MAX), Ordering::Relaxed);
         if percent == 0 || before != 0 {
@@ -82,7 +82,7 @@ fn slice(percent: u32) -> Duration {
 #[derive(Debug)]
 pub(super) struct VcpuThrottle {
     percent: Percent,
-    /// The thread's CPU time for which the vCPU has waited already, while it is slowed down.
+    /// The thread's CPU time that is already accounted for, or `None` while not throttled.
     paid: Option<Duration>,
 }
 
@@ -91,7 +91,7 @@ impl VcpuThrottle {
         Self { percent, paid: None }
     }
 
-    /// How long the calling vCPU's thread has to wait now.
+    /// How long the calling vCPU thread must sleep now.
     pub(super) fn due(&mut self) -> Duration {
         match self.percent.load(Ordering::Relaxed) {
             0 => {
@@ -116,7 +116,7 @@ fn wait(ran: Duration, percent: u32) -> Duration {
 mod tests {
     use super::*;
 
-    /// After a slice and its wait, a vCPU has had the share that was left to it.
+    /// Over one slice and the following sleep, a vCPU runs for its unthrottled share.
     #[test]
     fn a_busy_vcpu_gets_its_share() {
         for percent in 1..=SLOWDOWN_MAX {
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_pays_for_what_it_has_taken() {
+    fn sleep_is_proportional_to_cpu_time() {
         let slowdown = Slowdown::default();
         let mut debt = VcpuThrottle::new(Arc::clone(&slowdown.percent));
         let spin = |debt: &mut VcpuThrottle| {
@@ -140,7 +140,7 @@ mod tests {
         };
         assert_eq!(spin(&mut debt), Duration::ZERO);
         slowdown.percent.store(50, Ordering::Relaxed);
-        // What it took before counts for nothing.
+        // CPU time used before throttling began is not counted.
         assert_eq!(debt.due(), Duration::ZERO);
         assert!(spin(&mut debt) >= Duration::from_millis(2));
         slowdown.percent.store(0, Ordering::Relaxed);

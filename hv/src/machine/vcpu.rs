@@ -38,30 +38,29 @@ use crate::state::StateSection;
 const STACK_BYTES: usize = 128 << 10;
 /// Longest wait for a vCPU's thread. KVM_RUN returns within microseconds of the signal, but an
 /// overloaded host may schedule the thread late.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
-/// A thread that answers late finds [`VcpuCommand::Park`], and behind it [`VcpuCommand::Run`].
+const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
+/// Capacity for a [`VcpuCommand::Park`] that timed out, followed by [`VcpuCommand::Run`].
 const COMMANDS_MAX: usize = 2;
 
-/// The devices that a vCPU accesses by ports and addresses. All vCPUs' threads call it
-/// concurrently.
+/// Port I/O and MMIO dispatch, called concurrently from all vCPU threads.
 pub trait Bus: Send + Sync {
     /// Handles a read of a port.
     fn read_port(&self, port: u16, data: &mut [u8]);
-    /// Handles a write to a port. Returns how the guest ends, if the write ends it.
+    /// Handles a port write. Returns the exit reason if the write terminates the guest.
     fn write_port(&self, port: u16, data: &[u8]) -> Option<GuestExit>;
-    /// Handles a read of an address without RAM.
+    /// Handles an MMIO read.
     fn read_memory(&self, address: u64, data: &mut [u8]);
-    /// Handles a write to an address without RAM. Returns how long a rate limit delays the vCPU.
+    /// Handles an MMIO write. Returns how long a rate limit delays the vCPU.
     fn write_memory(&self, address: u64, data: &[u8]) -> Duration;
 }
 
-/// Called when the guest ends, on a vCPU's thread. It must not block.
+/// Called on a vCPU thread when the guest exits. It must not block.
 pub type OnExit = Arc<dyn Fn(GuestExit) + Send + Sync>;
 
 enum VcpuCommand {
     /// Enter the guest.
     Run,
-    /// Park; answered when the vCPU is out of the guest.
+    /// Park, and reply once the vCPU has left guest mode.
     Park(SyncSender<()>),
     Save(SyncSender<Result<StateSection, VcpuStateError>>),
     Restore(StateSection, Option<StoppedClock>, SyncSender<Result<(), VcpuStateError>>),
@@ -89,7 +88,7 @@ impl std::fmt::Debug for Vcpu {
     }
 }
 
-/// Gets a vCPU's thread out of the guest.
+/// Kicks a vCPU thread out of guest mode.
 #[derive(Clone)]
 pub(super) struct Interrupter {
     /// `kvm_run.immediate_exit`, while the thread lives.
@@ -102,7 +101,8 @@ impl Interrupter {
         let flag = self.immediate_exit.lock();
         if let Some(flag) = *flag {
             flag.set(1);
-            // SAFETY: the thread lives, as it takes the flag away under this lock before it ends.
+            // SAFETY: the thread is alive, because it removes the flag pointer under this lock
+            // before it exits.
             unsafe { libc::pthread_kill(self.thread, kick_signal()) };
         }
     }
@@ -112,8 +112,8 @@ impl Interrupter {
 #[derive(Clone, Copy)]
 struct FlagPointer(*mut u8);
 
-// SAFETY: it is used as an atomic only, and only while the thread that owns the mapping has not
-// taken it out of `Interrupter::immediate_exit`.
+// SAFETY: the pointer is only accessed atomically, and only until the thread that owns the mapping
+// removes it from `Interrupter::immediate_exit`.
 unsafe impl Send for FlagPointer {}
 
 impl FlagPointer {
@@ -184,28 +184,28 @@ impl Vcpu {
         self.tid.get().copied()
     }
 
-    /// Lets the vCPU run. It must be parked, or have been asked to.
+    /// Resumes the vCPU. It must be parked or have a park request pending.
     pub fn run(&self) {
-        // Without a signal, which would interrupt the guest at once. Fails when the thread has
-        // ended, which the next command reports, and when it has not even taken earlier commands,
-        // the last of which is this one.
+        // Send no signal, which would interrupt the guest immediately. Failure is harmless: either
+        // the thread has exited, which the next command reports, or the queue is full and already
+        // ends with `Run`.
         let _ = self.commands.try_send(VcpuCommand::Run);
     }
 
-    /// Asks the vCPU to park; [`PendingReply::wait`] waits for it. So several can be parked at a
-    /// time.
+    /// Asks the vCPU to park without blocking, so that several can park in parallel. Wait with
+    /// [`PendingReply::wait`].
     pub fn park(&self) -> PendingReply<()> {
-        self.ask(VcpuCommand::Park)
+        self.send_command(VcpuCommand::Park)
     }
 
     /// Sets the registers for a kernel's entry. The vCPU must be parked and never have run.
     pub fn set_entry(&self, kernel: LoadedKernel) -> PendingReply<Result<(), VcpuStateError>> {
-        self.ask(|reply| VcpuCommand::SetEntry(kernel, reply))
+        self.send_command(|reply| VcpuCommand::SetEntry(kernel, reply))
     }
 
     /// Saves the state. The vCPU must be parked.
     pub fn save(&self) -> PendingReply<Result<StateSection, VcpuStateError>> {
-        self.ask(VcpuCommand::Save)
+        self.send_command(VcpuCommand::Save)
     }
 
     /// Restores a state. The vCPU must be parked.
@@ -214,19 +214,19 @@ impl Vcpu {
         section: StateSection,
         clock: Option<StoppedClock>,
     ) -> PendingReply<Result<(), VcpuStateError>> {
-        self.ask(|reply| VcpuCommand::Restore(section, clock, reply))
+        self.send_command(|reply| VcpuCommand::Restore(section, clock, reply))
     }
 
     /// Tells the guest that it was paused (KVM_KVMCLOCK_CTRL), so that its soft lockup watchdog
     /// does not report the pause. The vCPU must be parked.
     pub fn notify_paused(&self) -> PendingReply<()> {
-        self.ask(VcpuCommand::NotifyPaused)
+        self.send_command(VcpuCommand::NotifyPaused)
     }
 
-    fn ask<T>(&self, command: impl FnOnce(SyncSender<T>) -> VcpuCommand) -> PendingReply<T> {
+    fn send_command<T>(&self, command: impl FnOnce(SyncSender<T>) -> VcpuCommand) -> PendingReply<T> {
         let (reply, receiver) = sync_channel(1);
-        // Fails when the thread has ended or has not taken earlier commands. The reply's sender is
-        // dropped then, which its receiver reports.
+        // Fails if the thread has exited or the queue is full. That drops the reply sender, so the
+        // receiver reports an error.
         if self.commands.try_send(command(reply)).is_ok() {
             self.interrupter.interrupt();
         }
@@ -244,7 +244,7 @@ impl Drop for Vcpu {
         let _ = self.commands.send(VcpuCommand::End);
         self.interrupter.interrupt();
         if let Some(thread) = self.thread.take() {
-            // A panic of the thread has been printed.
+            // Any panic has already been printed.
             let _ = thread.join();
         }
     }
@@ -264,18 +264,18 @@ impl<T> PendingReply<T> {
     /// # Errors
     /// When the thread has ended or does not reply in time.
     pub fn wait(self) -> Result<T, VcpuStateError> {
-        self.receiver.recv_timeout(ANSWER_TIMEOUT).map_err(|_| VcpuStateError {
+        self.receiver.recv_timeout(REPLY_TIMEOUT).map_err(|_| VcpuStateError {
             step: format!("waiting for vCPU {}", self.index),
-            reason: format!("its thread did not reply within {ANSWER_TIMEOUT:?}"),
+            reason: format!("its thread did not reply within {REPLY_TIMEOUT:?}"),
         })
     }
 }
 
-/// Waits until all vCPUs are parked. When one does not answer, `run_on` is called: the guest must
-/// not stand still while it counts as running.
+/// Waits until all vCPUs are parked. If one does not reply, calls `run_on` to resume them, so that
+/// a guest reported as running is not left stopped.
 ///
 /// # Errors
-/// As [`PendingReply::wait`].
+/// See [`PendingReply::wait`].
 pub(super) fn wait_until_parked(
     parking: Vec<PendingReply<()>>,
     run_on: impl FnOnce(),
@@ -299,7 +299,7 @@ struct Runner {
     xen: Option<Arc<XenGuest>>,
     immediate_exit: Arc<Mutex<Option<FlagPointer>>>,
     receiver: Receiver<VcpuCommand>,
-    /// While the guest is slowed down.
+    /// Throttling state, used during a migration.
     debt: VcpuThrottle,
 }
 
@@ -310,11 +310,11 @@ fn answer<T>(reply: &SyncSender<T>, value: T) {
 
 /// The result of one KVM_RUN call.
 enum RunResult {
-    /// The exit was handled: run on.
+    /// The exit was handled, and the guest can be re-entered.
     Continue,
     /// Continue after a delay. A command ends the delay, so that it cannot hold up a migration.
     ContinueAfter(Duration),
-    /// A signal or `immediate_exit` interrupted it.
+    /// A signal or `immediate_exit` interrupted the call.
     Interrupted,
     /// The guest has ended.
     GuestEnded(GuestExit),
@@ -340,7 +340,7 @@ impl Runner {
                 LeaveReason::HandleDropped => break,
             }
         }
-        // The flag's mapping ends with `fd`: the handle must not write it any more.
+        // Dropping `fd` unmaps the flag, so the handle must stop writing to it.
         *self.immediate_exit.lock() = None;
     }
 
@@ -360,7 +360,7 @@ impl Runner {
                     answer(&reply, vcpu_state::set_entry(&self.fd, &kernel));
                 }
                 VcpuCommand::NotifyPaused(reply) => {
-                    // Fails when the guest does not use kvmclock: then there is nowhere to tell it.
+                    // Fails harmlessly if the guest does not use kvmclock.
                     let _ = self.fd.kvmclock_ctrl();
                     answer(&reply, ());
                 }
@@ -478,7 +478,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_guest_runs_on_when_one_vcpu_does_not_park() {
+    fn the_guest_resumes_if_a_vcpu_fails_to_park() {
         let parking = |answers: [bool; 2]| {
             let replies = answers.into_iter().zip(0..).map(|(answers, index)| {
                 let (reply, receiver) = sync_channel(1);

@@ -60,8 +60,8 @@ pub(super) struct VcpuStates {
     pub cpuid: Vec<kvm_cpuid_entry2>,
 }
 
-/// Whether an MSR that KVM lists belongs to a guest's state. Those of VMX and of performance
-/// counters do not, as the guest is shown neither, and KVM refuses to write some of them.
+/// Whether an MSR that KVM lists is part of the guest's state. VMX and performance counter MSRs are
+/// not: neither feature is exposed, and KVM rejects writes to some of them.
 pub(super) fn is_saved(msr: u32) -> bool {
     !matches!(msr,
         0x480..=0x492
@@ -146,7 +146,7 @@ impl VcpuStates {
         msr != HYPERCALL_MSR || self.msrs.contains(&msr)
     }
 
-    /// Saves the state of a vCPU that is out of the guest.
+    /// Saves the state of a parked vCPU.
     pub(super) fn save(&mut self, fd: &VcpuFd, index: u32) -> Result<StateSection, VcpuStateError> {
         let mp_state = check("reading the MP state", fd.get_mp_state())?;
         let regs = check("reading registers", fd.get_regs())?;
@@ -154,7 +154,7 @@ impl VcpuStates {
         let xsave = check("reading the extended state", fd.get_xsave())?;
         let xcrs = check("reading extended control registers", fd.get_xcrs())?;
         let debug = check("reading debug registers", fd.get_debug_regs())?;
-        // Fails where the TSC has no constant rate, which 0 stands for.
+        // Fails if the TSC has no constant rate, which is recorded as 0.
         let tsc_khz = fd.get_tsc_khz().unwrap_or(0);
         let (msrs, lapic) = timer(fd, &mut self.msrs)?;
         let events = check("reading pending events", fd.get_vcpu_events())?;
@@ -181,10 +181,9 @@ impl VcpuStates {
         }))
     }
 
-    /// Restores a vCPU that has never run. `clock` tells for how long the guest has been stopped;
-    /// without it the TSC is left alone. KVM takes a second write of the TSC for an attempt to
-    /// make it equal to the first, where they differ by less than a second: so a rehearsal writes
-    /// none.
+    /// Restores a vCPU that has never run. `clock` gives the time for which the guest was stopped.
+    /// Without it, as in a rehearsal, the TSC is not written: KVM treats a second write that
+    /// differs by less than a second as a request to synchronize with the first.
     pub(super) fn restore(
         &mut self,
         fd: &VcpuFd,
@@ -217,8 +216,8 @@ impl VcpuStates {
         check("setting the MP state", fd.set_mp_state(mp_state))?;
         check("setting registers", fd.set_regs(&regs))?;
         check("setting special registers", fd.set_sregs(&sregs))?;
-        // SAFETY: KVM reads KVM_CAP_XSAVE2's size, which exceeds this structure only for features
-        // that a process must ask for (AMX), and this one does not.
+        // SAFETY: KVM reads the size reported by KVM_CAP_XSAVE2. That exceeds this structure only
+        // with opt-in features (AMX), which this process does not request.
         check("setting the extended state", unsafe { fd.set_xsave(&xsave) })?;
         check("setting extended control registers", fd.set_xcrs(&xcrs))?;
         check("setting debug registers", fd.set_debug_regs(&debug))?;
@@ -250,10 +249,10 @@ impl TimerRegisters for VcpuFd {
     }
 }
 
-/// Reads the MSRs and then the local APIC. The timer runs while the vCPU is out of the guest. When
-/// it expires, KVM may set the TSC deadline to 0 and the interrupt's bit in the APIC at once. In
-/// this order the state has at least one of them; in the other it may have neither, and a guest
-/// that waits for the interrupt would never set its timer again.
+/// Reads the MSRs and then the local APIC. The timer keeps running while the vCPU is parked, and on
+/// expiry KVM may clear the TSC deadline and set the APIC's interrupt bit together. This order
+/// captures at least one of the two. The reverse order could miss both, and a guest waiting for the
+/// interrupt would never rearm its timer.
 fn timer(
     vcpu: &impl TimerRegisters,
     indices: &mut Vec<u32>,
@@ -262,10 +261,10 @@ fn timer(
     Ok((msrs, vcpu.lapic()?))
 }
 
-/// CPUID in a vCPU's section.
+/// Extracts the CPUID table from a vCPU's section.
 ///
 /// # Errors
-/// When it is malformed.
+/// Fails if the section is malformed.
 pub(super) fn cpuid_of(section: &StateSection) -> Result<Vec<kvm_cpuid_entry2>, StateError> {
     read_cpuid(&mut state::fields(section, VERSION)?)
 }
@@ -285,8 +284,7 @@ fn in_order(mut msrs: Vec<kvm_msr_entry>) -> Vec<kvm_msr_entry> {
     msrs
 }
 
-/// Sets the TSC rate to the one that the guest knows, if it differs and the CPU supports TSC
-/// scaling.
+/// Sets the guest's original TSC frequency, if it differs and the CPU supports TSC scaling.
 fn set_tsc_rate(fd: &VcpuFd, index: u32, khz: u32) {
     let here = fd.get_tsc_khz().unwrap_or(0);
     if khz == 0 || u64::from(khz.abs_diff(here)) * TSC_TOLERANCE <= u64::from(khz) {
@@ -318,7 +316,7 @@ fn get_msrs(fd: &VcpuFd, indices: &mut Vec<u32>) -> Result<Vec<kvm_msr_entry>, V
         let entries: Vec<_> = indices.iter().map(|index| entry(*index, 0)).collect();
         let mut msrs = Msrs::from_entries(&entries)
             .map_err(|error| VcpuStateError { step: step.into(), reason: format!("{error:?}") })?;
-        // KVM stops at the first that it refuses.
+        // KVM stops at the first MSR that it rejects.
         let count = check(step, fd.get_msrs(&mut msrs))?;
         if count >= indices.len() {
             return Ok(msrs.as_slice().to_vec());
@@ -327,8 +325,8 @@ fn get_msrs(fd: &VcpuFd, indices: &mut Vec<u32>) -> Result<Vec<kvm_msr_entry>, V
     }
 }
 
-/// Writes these MSRs. One that KVM refuses is an error only if its value is not 0: otherwise the
-/// guest did not use it.
+/// Writes these MSRs. A rejected MSR is ignored if its value is 0, because the guest did not use
+/// it.
 fn set_msrs(fd: &VcpuFd, msrs: &[kvm_msr_entry]) -> Result<(), VcpuStateError> {
     let step = "setting MSRs";
     let mut rest = msrs;

@@ -12,7 +12,7 @@ use crate::state::{self, MachineState, StateSection, kind};
 
 const IRQCHIPS: [u32; 3] = [KVM_IRQCHIP_PIC_MASTER, KVM_IRQCHIP_PIC_SLAVE, KVM_IRQCHIP_IOAPIC];
 
-/// Saves the VM's own state. All vCPUs are parked.
+/// Saves the VM-wide state. All vCPUs are parked.
 pub(super) fn save(vm: &VmFd) -> Result<Vec<StateSection>, MigratableError> {
     let mut sections = Vec::new();
     for chip_id in IRQCHIPS {
@@ -25,8 +25,8 @@ pub(super) fn save(vm: &VmFd) -> Result<Vec<StateSection>, MigratableError> {
     Ok(sections)
 }
 
-/// Restores the VM's own state, after the vCPUs' (the I/O APIC delivers to local APICs what it
-/// has pending).
+/// Restores the VM-wide state. The vCPUs must be restored first, because the I/O APIC delivers
+/// pending interrupts to their local APICs.
 pub(super) fn restore(vm: &VmFd, state: &MachineState) -> Result<(), MigratableError> {
     for chip_id in IRQCHIPS {
         let section = state::find(state, kind::IRQCHIP, chip_id).map_err(mismatch)?;

@@ -64,13 +64,12 @@ const INTERDOMAIN: u32 = 2;
 /// First KVM memory slot for pages that the guest maps at other addresses. Lower slots hold guest
 /// memory.
 const FIRST_SLOT: u32 = 16;
-/// The first leaf of a hypervisor, and the register by which a guest asks for its page of
-/// hypercalls.
+/// The first hypervisor CPUID leaf, and the MSR that a guest writes to request its hypercall page.
 const FIRST_LEAF: u32 = 0x4000_0000;
 pub(super) const HYPERCALL_MSR: u32 = 0x4000_0000;
 /// The MSI address of vCPU 0's local APIC.
 const APIC_MESSAGE: u32 = 0xfee0_0000;
-const VERSION_OF_SECTIONS: u32 = 1;
+const SECTION_VERSION: u32 = 1;
 
 pub(super) mod request {
     use super::*;
@@ -89,14 +88,14 @@ struct Times {
 }
 
 struct XenVcpu {
-    /// The vCPU, for calls while its thread does not run it.
+    /// The vCPU's descriptor, for ioctls while it is not running.
     fd: OwnedFd,
     /// Actions queued by other vCPUs.
     orders: Mutex<Vec<VcpuAction>>,
     has_orders: AtomicBool,
 }
 
-/// The guest's hypervisor.
+/// The emulated Xen hypervisor of one guest.
 pub(super) struct XenGuest {
     xen: Mutex<Xen>,
     vm: Arc<VmFd>,
@@ -108,7 +107,7 @@ pub(super) struct XenGuest {
     stopped: Mutex<Option<ResumeState>>,
     events: Arc<EventPorts>,
     devices: XenDevices,
-    /// Nothing may touch the guest's memory.
+    /// While set, guest memory must not be accessed.
     is_paused: AtomicBool,
     has_ended: AtomicBool,
 }
@@ -119,14 +118,14 @@ impl std::fmt::Debug for XenGuest {
     }
 }
 
-/// The thread that serves store and console. Dropping it ends it.
+/// The thread that serves XenStore and the console. It is stopped on drop.
 pub(super) struct XenService {
     guest: Arc<XenGuest>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl XenService {
-    /// Starts it; it does nothing before [`XenGuest::resume`].
+    /// Starts the thread, which is idle until [`XenGuest::resume`].
     pub(super) fn start(guest: Arc<XenGuest>) -> io::Result<Self> {
         let served = Arc::clone(&guest);
         let thread = std::thread::Builder::new().name("xen".into()).spawn(move || {
@@ -152,7 +151,7 @@ impl Drop for XenService {
         self.guest.has_ended.store(true, Ordering::SeqCst);
         self.guest.events.wake();
         if let Some(thread) = self.thread.take() {
-            // A panic of the thread has been printed.
+            // Any panic has already been printed.
             let _ = thread.join();
         }
     }
@@ -166,10 +165,10 @@ struct ResumeState {
 }
 
 impl XenGuest {
-    /// Makes KVM pass on hypercalls.
+    /// Configures KVM to forward Xen hypercalls to the VMM.
     ///
     /// # Errors
-    /// When this host's KVM cannot.
+    /// Fails if this host's KVM lacks Xen support.
     pub(super) fn new(
         system: &Kvm,
         vm: Arc<VmFd>,
@@ -194,7 +193,7 @@ impl XenGuest {
             ..Default::default()
         };
         let failed = |error: io::Error| wrong(error.to_string());
-        // SAFETY: KVM reads the structure of this request.
+        // SAFETY: KVM only reads the argument, whose type matches this ioctl.
         done(unsafe { ioctl_with_ref(vm.as_ref(), request::KVM_XEN_HVM_CONFIG(), &intercept) })
             .map_err(failed)?;
         let events = Arc::new(EventPorts::new(Arc::clone(&vm)).map_err(failed)?);
@@ -223,7 +222,7 @@ impl XenGuest {
         guest.set(&attribute).map_err(failed)?;
         for order in guest.xen().orders(&guest.memory) {
             if matches!(order, MachineAction::Listen(_)) {
-                guest.carry_out(None, &order).map_err(failed)?;
+                guest.apply(None, &order).map_err(failed)?;
             }
         }
         Ok(Arc::new(guest))
@@ -280,19 +279,20 @@ impl XenGuest {
             self.events.wake();
         }
         for order in orders {
-            if let Err(error) = self.carry_out(None, &order) {
+            if let Err(error) = self.apply(None, &order) {
                 limited!(warn, ?order, %error, "KVM rejected a setting that the Xen guest requires");
             }
         }
     }
 
-    /// Returns when the guest's memory is left alone, until [`resume`](Self::resume).
+    /// Waits for the service thread to stop accessing guest memory. It stays idle until
+    /// [`resume`](Self::resume).
     pub(super) fn pause(&self) {
         let _serving = self.xen();
         self.is_paused.store(true, Ordering::SeqCst);
     }
 
-    /// Types on the guest's console; `None` when it uses another one.
+    /// Sends input to the Xen console. Returns `None` if the guest uses another console.
     pub(super) fn type_in(&self, bytes: &[u8]) -> Option<usize> {
         let taken = self.xen().type_in(bytes);
         self.events.wake();
@@ -311,7 +311,7 @@ impl XenGuest {
         Ok(())
     }
 
-    /// Tells how to get each vCPU out of the guest.
+    /// Registers the handles that kick each vCPU out of guest mode.
     pub(super) fn set_interrupters(&self, interrupters: Vec<Interrupter>) {
         let _ = self.interrupters.set(interrupters);
     }
@@ -325,11 +325,10 @@ impl XenGuest {
         vcpu.ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    /// Answers the hypercall by which a vCPU has left the guest. Returns how the guest ends, if it
-    /// does.
+    /// Handles a hypercall exit. Returns the exit reason if the hypercall terminates the guest.
     pub(super) fn answer(&self, index: u32, fd: &mut VcpuFd) -> Option<GuestExit> {
-        // SAFETY: after this exit KVM has filled this member of the union, which consists of
-        // numbers.
+        // SAFETY: for this exit reason, KVM has initialized this union member, which contains only
+        // integers.
         let asked = unsafe { fd.get_kvm_run().__bindgen_anon_1.xen.u.hcall };
         let call = Call {
             number: asked.input,
@@ -347,14 +346,14 @@ impl XenGuest {
         let outcome = xen.call(index, &call, &memory);
         let mut result = outcome.result;
         for order in outcome.orders {
-            if let Err(error) = self.carry_out(Some(index), &order) {
+            if let Err(error) = self.apply(Some(index), &order) {
                 limited!(warn, vcpu = index, ?order, %error, "KVM rejected a request from the Xen guest");
                 result = -i64::from(libc::EINVAL);
             }
         }
         if let Some(frames) = frames {
             if result < 0 {
-                // Another machine could not map the frames there either, which would block
+                // Roll back. A destination could not map the frames there either, which would block
                 // migration.
                 xen.put_back_grant_frames(frames);
             }
@@ -365,9 +364,9 @@ impl XenGuest {
         outcome.end
     }
 
-    /// Tells KVM. `running` is the vCPU whose thread this is. Orders for a vCPU come without one
-    /// only while all are parked.
-    fn carry_out(&self, running: Option<u32>, order: &MachineAction) -> io::Result<()> {
+    /// Applies an action to KVM. `running` is the calling thread's vCPU. For vCPU actions, it may
+    /// be `None` only while all vCPUs are parked.
+    fn apply(&self, running: Option<u32>, order: &MachineAction) -> io::Result<()> {
         match order {
             MachineAction::SharedInfo(address) => {
                 let mut attribute = vm_attribute(KVM_XEN_ATTR_TYPE_SHARED_INFO_HVA);
@@ -486,15 +485,15 @@ impl XenGuest {
         }
     }
 
-    /// Sets PVCLOCK_GUEST_STOPPED in a parked vCPU's clock, as KVM_KVMCLOCK_CTRL does for KVM's own
-    /// clock alone. Linux then resets its watchdogs: TSC and clock are set one after the other, and
-    /// it would call the TSC unstable.
-    fn tell_of_pause(&self, info: GuestAddress) {
+    /// Sets PVCLOCK_GUEST_STOPPED in a parked vCPU's Xen clock, which KVM_KVMCLOCK_CTRL does only
+    /// for kvmclock. Linux then resets its watchdogs. Otherwise it would mark the TSC unstable,
+    /// because the TSC and the clock are not restored atomically.
+    fn notify_paused(&self, info: GuestAddress) {
         /// `vcpu_info.time.flags`.
         const FLAGS: u64 = 32 + 29;
         const GUEST_STOPPED: u8 = 1 << 1;
         let at = GuestAddress(info.0 + FLAGS);
-        // The address was checked when the guest named it.
+        // The address was validated when the guest registered it.
         let _ = self
             .memory
             .read_obj::<u8>(at)
@@ -527,14 +526,14 @@ impl XenGuest {
                 data: vector.into(),
                 ..Default::default()
             };
-            // Fails when the guest has no local APIC for it, and then has asked for none.
+            // Fails if the guest has no matching local APIC, in which case it expects no interrupt.
             let _ = self.vm.signal_msi(message);
         }
     }
 
     /// Makes KVM signal this eventfd when the guest sends to the port.
     fn listen(&self, port: u32, kick: &EventFd) -> io::Result<()> {
-        // A driver that begins again may have kept its port.
+        // A reconnecting driver may reuse its port.
         let _ = self.connect(port, 0, KVM_XEN_EVTCHN_DEASSIGN);
         let mut attribute = vm_attribute(KVM_XEN_ATTR_TYPE_EVTCHN);
         attribute.u.evtchn.send_port = port;
@@ -568,15 +567,15 @@ impl XenGuest {
     }
 
     fn set(&self, attribute: &kvm_xen_hvm_attr) -> io::Result<()> {
-        // SAFETY: KVM reads the structure of this request.
+        // SAFETY: KVM only reads the argument, whose type matches this ioctl.
         done(unsafe {
             ioctl_with_ref(self.vm.as_ref(), request::KVM_XEN_HVM_SET_ATTR(), attribute)
         })
     }
 
-    /// Saves the guest's state. All vCPUs are parked, and stay so: their timers stop. Without
-    /// `is_final` the guest runs, and the state has none of the times that only a stopped guest
-    /// has.
+    /// Saves the Xen state. With `is_final`, all vCPUs must be and remain parked, and their timers
+    /// are stopped. Otherwise the guest is running, and runstate times and timer deadlines are
+    /// omitted.
     pub(super) fn save(&self, is_final: bool) -> Result<Vec<StateSection>, MigratableError> {
         let xen = self.xen();
         let mut times = vec![Times::default(); self.vcpus.len()];
@@ -585,15 +584,15 @@ impl XenGuest {
                 *times =
                     self.stop(index).map_err(|error| step("saving a vCPU's Xen state", error))?;
             }
-            // After the last event.
+            // Mark the pages dirty only now, after the last event.
             for (address, bytes) in xen.written_unseen(&self.memory) {
                 memory::mark_written(&self.memory, address, bytes as usize);
             }
         }
         let mut sections =
-            vec![state::section(kind::XEN, 0, VERSION_OF_SECTIONS, |out| xen.save(out))];
+            vec![state::section(kind::XEN, 0, SECTION_VERSION, |out| xen.save(out))];
         for (index, times) in (0..).zip(&times) {
-            sections.push(state::section(kind::XEN_VCPU, index, VERSION_OF_SECTIONS, |out| {
+            sections.push(state::section(kind::XEN_VCPU, index, SECTION_VERSION, |out| {
                 times.runstate.iter().for_each(|time| out.u64(*time));
                 out.u64(times.timer);
             }));
@@ -614,13 +613,13 @@ impl XenGuest {
         let fd = self.vcpu(index)?.fd.as_fd();
         let mut timer = vcpu_attribute(KVM_XEN_VCPU_ATTR_TYPE_TIMER);
         get_vcpu(fd, &mut timer)?;
-        // SAFETY: KVM has filled this member of the union, which consists of numbers.
+        // SAFETY: KVM has initialized this union member, which contains only integers.
         let expires = unsafe { timer.u.timer.expires_ns };
         timer.u.timer.expires_ns = 0;
         set_vcpu(fd, &timer)?;
         let mut runstate = vcpu_attribute(KVM_XEN_VCPU_ATTR_TYPE_RUNSTATE_DATA);
         get_vcpu(fd, &mut runstate)?;
-        // SAFETY: the same.
+        // SAFETY: as above.
         let times = unsafe { runstate.u.runstate };
         let runstate = [
             times.state,
@@ -636,7 +635,7 @@ impl XenGuest {
     /// Decodes a saved state, which is loaded into KVM when the guest resumes.
     pub(super) fn restore(&self, state: &MachineState) -> Result<(), MigratableError> {
         let mut fields =
-            state::fields(state::find(state, kind::XEN, 0).map_err(mismatch)?, VERSION_OF_SECTIONS)
+            state::fields(state::find(state, kind::XEN, 0).map_err(mismatch)?, SECTION_VERSION)
                 .map_err(mismatch)?;
         let xen = Xen::restore(self.vcpus.len() as u32, &mut fields).map_err(mismatch)?;
         fields.finish("xen").map_err(mismatch)?;
@@ -646,7 +645,7 @@ impl XenGuest {
         let mut all = Vec::new();
         for index in 0..self.vcpus.len() as u32 {
             let section = state::find(state, kind::XEN_VCPU, index).map_err(mismatch)?;
-            let mut fields = state::fields(section, VERSION_OF_SECTIONS).map_err(mismatch)?;
+            let mut fields = state::fields(section, SECTION_VERSION).map_err(mismatch)?;
             let mut times = Times::default();
             for time in &mut times.runstate {
                 *time = fields.u64("xen run state").map_err(mismatch)?;
@@ -671,14 +670,14 @@ impl XenGuest {
         let Some(stopped) = self.stopped().take() else { return Ok(()) };
         if stopped.has_arrived {
             for order in xen.orders(&self.memory) {
-                // The new machine listens already.
+                // These ports were registered when the machine was created.
                 if !matches!(order, MachineAction::Listen(_)) {
-                    self.carry_out(None, &order).map_err(failed)?;
+                    self.apply(None, &order).map_err(failed)?;
                 }
             }
             self.devices.resume(&|port, kick| self.listen(port, kick)).map_err(failed)?;
         }
-        // An interrupt may have been lost with the source's machine.
+        // An interrupt that was pending on the source may have been lost.
         let pending = xen.pending(&self.memory);
         for (index, times) in (0..).zip(stopped.times) {
             let fd = self.vcpu(index).map_err(failed)?.fd.as_fd();
@@ -709,7 +708,7 @@ impl XenGuest {
             timer.u.timer.expires_ns = times.timer;
             set_vcpu(fd, &timer).map_err(failed)?;
             if let Some((info, vector)) = xen.interrupt_of(index) {
-                self.tell_of_pause(info);
+                self.notify_paused(info);
                 self.interrupt(index, info, vector, pending);
             }
         }
@@ -732,21 +731,21 @@ fn vcpu_attribute(kind: u32) -> kvm_xen_vcpu_attr {
 }
 
 fn set_vcpu(fd: BorrowedFd<'_>, attribute: &kvm_xen_vcpu_attr) -> io::Result<()> {
-    // SAFETY: KVM reads the structure of this request.
+    // SAFETY: KVM only reads the argument, whose type matches this ioctl.
     done(unsafe { ioctl_with_ref(&fd, request::KVM_XEN_VCPU_SET_ATTR(), attribute) })
 }
 
 fn get_vcpu(fd: BorrowedFd<'_>, attribute: &mut kvm_xen_vcpu_attr) -> io::Result<()> {
-    // SAFETY: KVM reads and writes the structure of this request.
+    // SAFETY: KVM reads and writes only the argument, whose type matches this ioctl.
     done(unsafe { ioctl_with_mut_ref(&fd, request::KVM_XEN_VCPU_GET_ATTR(), attribute) })
 }
 
-/// Shows Xen to vCPU `index` instead of KVM (Xen's `arch-x86/cpuid.h`): with both, Linux takes the
-/// other one.
+/// Replaces KVM's CPUID leaves with Xen's for vCPU `index` (Xen's `arch-x86/cpuid.h`). If both were
+/// present, Linux would choose KVM.
 pub(super) fn show(cpuid: &mut Vec<kvm_cpuid_entry2>, index: u32) {
-    /// The leaf of the clock has three parts, of which KVM fills two.
+    /// The time leaf has three subleaves, of which KVM fills two.
     const CLOCK: u32 = FIRST_LEAF + 3;
-    const PARTS: u32 = 1;
+    const HAS_SUBLEAVES: u32 = 1;
     /// Advertises the vCPU id, the domain id and per-vCPU upcall vectors.
     const FEATURES: u32 = 1 << 3 | 1 << 4 | 1 << 6;
     let word = |text: &[u8; 4]| u32::from_le_bytes(*text);
@@ -763,7 +762,7 @@ pub(super) fn show(cpuid: &mut Vec<kvm_cpuid_entry2>, index: u32) {
     cpuid.extend(leaves.map(|(function, part, [eax, ebx, ecx, edx])| kvm_cpuid_entry2 {
         function,
         index: part,
-        flags: if function == CLOCK { PARTS } else { 0 },
+        flags: if function == CLOCK { HAS_SUBLEAVES } else { 0 },
         eax,
         ebx,
         ecx,

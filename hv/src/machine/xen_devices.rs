@@ -28,12 +28,12 @@ use crate::xen::{
     SendRing, Step, Xen, notes,
 };
 
-/// The ports of a guest, as the threads of its devices send events to them.
+/// A guest's event channel ports, through which device threads send events.
 pub(super) struct EventPorts {
     vm: Arc<VmFd>,
     /// The target vCPU of each port.
     vcpus: Vec<AtomicU8>,
-    /// Signalled when the guest's store, its console or a device needs the service thread.
+    /// Signalled when XenStore, the console or a device needs the service thread.
     pub(super) kick: EventFd,
     has_changed: AtomicBool,
 }
@@ -63,7 +63,7 @@ impl EventPorts {
     /// Sends an event.
     pub(super) fn send_to(&self, port: u32, vcpu: u32) -> io::Result<()> {
         let event = kvm_irq_routing_xen_evtchn { port, vcpu, priority: TWO_LEVELS };
-        // SAFETY: KVM reads the structure of this request.
+        // SAFETY: KVM only reads the argument, whose type matches this ioctl.
         done(unsafe {
             ioctl_with_ref(self.vm.as_ref(), request::KVM_XEN_HVM_EVTCHN_SEND(), &event)
         })
@@ -129,7 +129,7 @@ impl XenDevices {
         self.all.lock()
     }
 
-    /// Tells the devices where the guest has its grants.
+    /// Updates the devices' view of the guest's grant table.
     pub(super) fn show_grants(&self, xen: &Xen) {
         xen.show_grants(&self.memory, &self.grants);
     }
@@ -279,7 +279,7 @@ fn offloads(connection: &Connection) -> u64 {
         | u64::from(joins("gso-tcpv6")) << VIRTIO_NET_F_GUEST_TSO6
 }
 
-/// The address at the beginning of an interface's configuration.
+/// Formats the MAC address at the start of the virtio-net configuration.
 fn mac_of(config: &[u8]) -> String {
     let bytes: Vec<String> = config.iter().take(6).map(|byte| format!("{byte:02x}")).collect();
     bytes.join(":")

@@ -31,15 +31,15 @@ use crate::state::MachineState;
 use crate::virtio::blk::Volume;
 pub use shape::{DiskShape, Shape};
 
-/// A vCPU is slowed down by no more than this, in percent.
+/// Maximum vCPU throttle, in percent.
 pub(crate) const SLOWDOWN_MAX: u32 = 99;
 
 /// The reason for restoring a state, which determines how the guest's clocks continue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RestorePurpose {
-    /// The guest still runs at the source of a live migration, and this is not its last state.
+    /// A trial restore of a preliminary state, while the guest still runs on the source.
     Rehearsal,
-    /// The guest is to run here.
+    /// The final restore, after which the guest runs on this host.
     LiveMigration {
         /// The time at which the source reported the pause, on this host's monotonic clock.
         paused_at: Instant,
@@ -51,7 +51,7 @@ pub enum RestorePurpose {
 /// A disk of the machine.
 #[derive(Debug, Clone)]
 pub struct MigratableDisk {
-    /// Its content. At the destination a shared volume is not open yet.
+    /// The backing volume. On the destination, a shared volume is not open yet.
     pub volume: Arc<Volume>,
     /// The serial number that the guest sees.
     pub serial: String,
@@ -84,10 +84,10 @@ pub enum MigratableError {
         /// Why it failed.
         reason: String,
     },
-    /// The state does not fit this machine.
+    /// The state is incompatible with this machine.
     #[error("the state is incompatible with this machine: {0}")]
     Mismatch(String),
-    /// Guest memory failed.
+    /// A guest memory operation failed.
     #[error(transparent)]
     Memory(#[from] MemoryError),
 }
@@ -115,9 +115,9 @@ pub trait MigratableVm: Send {
     /// Saves the state of a paused machine. This may write guest memory, which is then dirty.
     fn save_state(&mut self) -> Result<MachineState, MigratableError>;
 
-    /// Saves a state of a running machine, for the destination to restore as a rehearsal. Its parts
-    /// are valid but not of the same moment. So errors are found before the pause, and what is slow
-    /// only the first time is not part of it. `None` when the machine has no use for a rehearsal.
+    /// Saves a running machine's state for a trial restore on the destination. Each section is
+    /// valid, but they are captured at different times. The trial finds errors and pays one-time
+    /// costs before the downtime. Returns `None` if the machine needs no trial.
     fn rehearsal_state(&mut self) -> Result<Option<MachineState>, MigratableError> {
         Ok(None)
     }
@@ -130,7 +130,7 @@ pub trait MigratableVm: Send {
         purpose: RestorePurpose,
     ) -> Result<(), MigratableError>;
 
-    /// Starts the log of pages that are written.
+    /// Starts dirty page logging.
     fn start_dirty_log(&mut self) -> Result<(), MigratableError>;
 
     /// Returns the pages written since the last call, and clears them.
@@ -140,14 +140,14 @@ pub trait MigratableVm: Send {
     /// not write-protected again.
     fn take_last_dirty(&mut self) -> Result<DirtyPages, MigratableError>;
 
-    /// Marks pages as dirty again that were taken and not sent.
+    /// Marks taken but unsent pages as dirty again.
     fn put_back_dirty(&mut self, pages: &DirtyPages);
 
-    /// Stops the log; does nothing when it is off. As it is slow, it is called after `resume`.
+    /// Stops dirty page logging, if active. This is slow, so call it after `resume`.
     fn stop_dirty_log(&mut self) -> Result<(), MigratableError>;
 
-    /// Redirects the guest's frames to this host, where they wait until the guest runs. For a
-    /// destination whose source has paused the guest. Failures are only logged.
+    /// Redirects the guest's traffic to this host, where it queues until the guest runs. Called on
+    /// the destination once the source has paused. Failures are only logged.
     fn redirect_traffic(&mut self);
 
     /// Raises the priority of the vCPUs for one second, after `resume` at the destination: see

@@ -21,7 +21,7 @@ pub struct DiskShape {
     pub serial: String,
     /// The volume's length in bytes.
     pub bytes: u64,
-    /// The guest can read it only.
+    /// Whether the disk is read-only.
     pub read_only: bool,
     /// Both hosts access the same volume, so that nothing is copied.
     pub shared: bool,
@@ -40,7 +40,7 @@ pub struct Shape {
     pub interfaces: Vec<[u8; 6]>,
     /// The disks, in order.
     pub disks: Vec<DiskShape>,
-    /// The features that the guest sees (source), or that this host can show it (destination).
+    /// The CPU features exposed to the guest (source) or available on this host (destination).
     pub cpu_features: Vec<FeatureWord>,
 }
 
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_destination_may_have_more_features_and_nothing_else() {
+    fn shapes_may_differ_only_by_extra_cpu_features() {
         let mine = shape();
         let refuse = |change: &dyn Fn(&mut Shape)| {
             let mut source = shape();

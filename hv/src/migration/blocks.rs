@@ -9,15 +9,15 @@ use crate::virtio::blk::{DirectIo, Volume, is_zero};
 
 /// Length of one read from a disk.
 const READ_BYTES: u64 = 512 << 10;
-/// Maximum number of bytes that are read for one message, whether they are sent or zero: the mover
-/// checks for a cancellation between two messages.
+/// Maximum bytes read for one message, including zeros. The source checks for cancellation between
+/// messages.
 const BATCH_READ_BYTES_MAX: u64 = 4 << 20;
-/// Longest hole that one message tells of, as the destination may have to read and zero the range.
+/// Maximum hole size per message, because the destination may have to read and zero the range.
 const HOLE_BYTES_MAX: u64 = 32 << 20;
-/// When zeros need not be sent, ranges of this length are checked for them.
+/// Granularity of zero detection when zeros can be skipped.
 const ZERO_SCAN_BYTES: usize = 4096;
 /// Maximum number of extents that one read can add.
-const EXTENTS_A_READ: usize = READ_BYTES as usize / ZERO_SCAN_BYTES;
+const EXTENTS_PER_READ: usize = READ_BYTES as usize / ZERO_SCAN_BYTES;
 
 /// The content of one DISK message, whose data are in a buffer.
 #[derive(Debug, Default)]
@@ -26,11 +26,11 @@ pub(super) struct BlockBatch {
     /// The extents' ranges in the buffer, in their order.
     pub(super) data: Vec<Range<usize>>,
     pub(super) data_bytes: usize,
-    /// Bytes that are zero, whether the message tells of them or not.
+    /// Number of zero bytes, whether or not the message includes them.
     pub(super) zero_bytes: u64,
     /// Bytes that were read.
     read_bytes: u64,
-    /// Bytes of holes that the message tells of.
+    /// Total size of the holes included in the message.
     hole_bytes: u64,
 }
 
@@ -57,7 +57,7 @@ impl BlockBatch {
     }
 
     fn is_full(&self) -> bool {
-        self.extents.len() + EXTENTS_A_READ > EXTENTS_MAX
+        self.extents.len() + EXTENTS_PER_READ > EXTENTS_MAX
             || self.read_bytes >= BATCH_READ_BYTES_MAX
             || self.hole_bytes >= HOLE_BYTES_MAX
     }
@@ -84,13 +84,13 @@ pub(super) struct DiskPass<'a> {
     disk: u32,
     scope: PassScope,
     at: u64,
-    /// End of the allocated range in which `at` lies, as far as it is known.
+    /// End of the allocated range that contains `at`, if known.
     data_end: u64,
-    /// For the first pass. Blocks that were written since are in the page cache.
+    /// Direct I/O for the first pass. Blocks written since then are in the page cache.
     direct_io: Option<DirectIo>,
 }
 
-/// A range, as offset and length: to be read, or a hole.
+/// The offset and length of a data range or a hole.
 enum DiskRange {
     Data(u64, u64),
     Hole(u64, u64),
@@ -122,12 +122,12 @@ impl<'a> DiskPass<'a> {
     }
 
     /// The next range, of at most `read_max` bytes if it has to be read.
-    fn piece(&mut self, read_max: u64) -> io::Result<Option<DiskRange>> {
+    fn next_range(&mut self, read_max: u64) -> io::Result<Option<DiskRange>> {
         let end = self.volume.bytes();
         let (piece, at) = match &self.scope {
             PassScope::All { .. } => {
-                // Holes are looked up once for each allocated range, as a filesystem may search all
-                // of it for its end. A part that was discarded since reads as zeros.
+                // Look up each allocated range only once, because a filesystem may scan all of it
+                // to find its end. Parts discarded in the meantime read as zeros.
                 let hole_end = if self.at < self.data_end {
                     self.at
                 } else {
@@ -188,7 +188,7 @@ impl<'a> DiskPass<'a> {
             if room < BLOCK_BYTES {
                 break;
             }
-            let Some(piece) = self.piece(room.min(READ_BYTES))? else { break };
+            let Some(piece) = self.next_range(room.min(READ_BYTES))? else { break };
             seen = true;
             let (offset, bytes) = match piece {
                 DiskRange::Data(offset, bytes) => (offset, bytes),
@@ -292,7 +292,7 @@ mod tests {
         let (messages, sent) = send(DiskPass::all(&volume, 0, true), &mut there);
         assert_eq!(there, content(&volume));
         assert_eq!((messages, sent), (1, 3 * 4096));
-        // A disk of unknown content is told of zeros.
+        // A destination with unknown content also receives the zero extents.
         let mut there = vec![9; BYTES];
         send(DiskPass::all(&volume, 0, false), &mut there);
         assert_eq!(there, content(&volume));
@@ -315,7 +315,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever is written where: the first pass makes a copy, and later ones update it.
+        /// For any pattern of writes, the first pass makes a copy and later passes update it.
         #[test]
         fn passes_make_a_copy(
             writes in prop::collection::vec((0u64..700, 1usize..40, 0u8..3), 0..30),

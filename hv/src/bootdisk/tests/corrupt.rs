@@ -10,10 +10,10 @@ use super::*;
 
 /// Few enough for every `cargo test`.
 const RUNS: u64 = 400;
-/// A disk of a few MiB that takes longer has led the code in circles.
+/// Taking longer for a disk of a few MiB indicates an endless loop.
 const TIME_MAX: Duration = Duration::from_secs(20);
 
-/// Marsaglia's xorshift64*: the same everywhere.
+/// Marsaglia's xorshift64*, for reproducible results.
 struct Random(u64);
 
 impl Random {
@@ -114,7 +114,7 @@ fn damaged_ext4() {
     damage("ext4", ext4(&debian_root().options("^has_journal")));
 }
 
-/// Without checksums, so that damaged structures reach the code behind them.
+/// Without checksums, so that corrupt structures reach the parsers.
 #[test]
 fn damaged_ext4_without_checksums() {
     damage("plain ext4", ext4(&debian_root().options("^has_journal,^metadata_csum")));
@@ -128,7 +128,7 @@ fn damaged_ext2() {
     damage("ext2", ext4(&large.options(options)));
 }
 
-/// A journal that has to be applied, as after a guest was switched off.
+/// A journal that needs replay, as after a power loss.
 #[test]
 fn damaged_journal() {
     let kernel = "/boot/vmlinuz-6.1.0-40-cloud-amd64";

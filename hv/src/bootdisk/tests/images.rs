@@ -8,7 +8,7 @@ use std::process::Command;
 pub(super) const ROOT_UUID: &str = "11111111-2222-4333-8444-555555555555";
 pub(super) const BOOT_UUID: &str = "99999999-2222-4333-8444-555555555555";
 const SECTOR: usize = 512;
-/// Partitions begin at a multiple of this many sectors, from the first on.
+/// Partition alignment in sectors, which is also the start of the first partition.
 const ALIGNMENT: usize = 64;
 
 /// The contents of an ext4 filesystem to make.
@@ -70,8 +70,8 @@ pub(super) fn ext4(image: &Ext4Image) -> Vec<u8> {
     std::fs::read(file).unwrap()
 }
 
-/// Adds a transaction to the journal that is not applied yet, as after a guest was switched off:
-/// new content for the first block of a file.
+/// Adds an unreplayed journal transaction, as after a power loss, that rewrites a file's first
+/// block.
 pub(super) fn with_journalled_write(image: &[u8], path: &str, content: &[u8]) -> Vec<u8> {
     let dir = tempfile::tempdir().unwrap();
     let (file, block) = (dir.path().join("image"), dir.path().join("block"));

@@ -52,9 +52,9 @@ fn debian_boots_by_its_grub_cfg() {
     assert_eq!(boot.description, text);
 }
 
-/// An EXTLINUX configuration is asked before the links, which say nothing of a console.
+/// An EXTLINUX configuration takes precedence over the symbolic links, which specify no console.
 #[test]
-fn extlinux_has_its_say() {
+fn extlinux_ranks_between_grub_and_symlinks() {
     let config = b"LABEL linux\n LINUX ../vmlinuz\n APPEND root=/dev/vda1\n";
     let image = debian_root().file("boot/extlinux/extlinux.conf", config);
     assert_eq!(boot(&ext4(&image)).unwrap().kernel, b"kernel 40", "GRUB comes first");
@@ -189,7 +189,7 @@ fn entries_on_the_esp() {
 /// Entries of the Boot Loader Specification are ignored beside a GRUB menu that does not include
 /// them.
 #[test]
-fn grub_that_shows_no_entries_decides_alone() {
+fn a_grub_menu_without_blscfg_overrides_bls_entries() {
     let (path, text) = fedora_entry("9.9");
     let image = debian_root().file(&format!("boot/{path}"), text.as_bytes());
     assert_eq!(boot(&ext4(&image)).unwrap().kernel, b"kernel 40");
@@ -209,7 +209,7 @@ fn links_are_the_last_resort() {
     assert_eq!(boot.command_line, format!("root=UUID={ROOT_UUID} ro console=ttyS0"));
 }
 
-/// The journal of a guest that was switched off is applied.
+/// The journal is replayed after an unclean shutdown.
 #[test]
 fn the_journal_is_read() {
     let image = ext4(&debian_root().options("has_journal,64bit,metadata_csum"));
@@ -239,7 +239,7 @@ fn partition_tables() {
         let text = boot(disk).unwrap().description;
         assert!(text.starts_with(&format!("partition {number} (ext4)")), "{text}");
     }
-    // Header, entries: each alone, then with the copy.
+    // Corrupt the header and the entries in turn: first only the primary, then the backup too.
     for at in [512 + 60, 1024 + 40] {
         let mut disk = disks[0].clone();
         disk[at] ^= 1;
@@ -248,7 +248,7 @@ fn partition_tables() {
         disk[end - 512 + 60] ^= 1;
         assert!(error(&disk).contains("(GPT) is damaged"), "{}", error(&disk));
     }
-    // On a disk that has grown, the copy is where the disk used to end.
+    // On a disk that has grown, the backup is at the old end.
     let mut grown = disks[0].clone();
     grown.resize(grown.len() + (1 << 20), 0);
     assert_eq!(boot(&grown).unwrap().kernel, b"kernel 40");
@@ -256,7 +256,7 @@ fn partition_tables() {
 
 /// The error of a disk that does not boot names the partition and file that are wrong.
 #[test]
-fn disks_that_make_no_sense_are_explained() {
+fn unbootable_disks_give_specific_errors() {
     let broken_entry = debian_root().without("boot/vmlinuz-6.1.0-40-cloud-amd64");
     let no_initrd = debian_root().without("boot/initrd.img-6.1.0-40-cloud-amd64");
     let nothing = ext4(&Ext4Image::new().file("etc/hostname", b"x"));

@@ -31,7 +31,7 @@ fn line(disk: &[u8], device: &str) -> Result<String, String> {
     found.map(|boot| boot.command_line).map_err(|error| error.to_string())
 }
 
-/// Every filesystem is found by both names, in whatever case a UUID is written.
+/// Every filesystem is found by label and by case-insensitive UUID.
 #[test]
 fn a_root_by_name_is_found_on_the_disk() {
     let vfat_uuid = "UUID=1234-abcd";

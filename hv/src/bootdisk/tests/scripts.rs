@@ -8,7 +8,7 @@ use super::super::partitions::partitions;
 use super::super::read::Window;
 
 #[test]
-fn versions_are_ordered_as_people_mean() {
+fn versions_sort_in_natural_order() {
     let sorted =
         ["0-rescue", "5.10.0-9", "6.1~rc1", "6.1", "6.1.0-9", "6.1.0-40", "6.9.9", "6.11.4"];
     for pair in sorted.windows(2) {
