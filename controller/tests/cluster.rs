@@ -76,8 +76,7 @@ async fn a_write_is_seen_everywhere() {
     group.stop_all().await;
 }
 
-/// A member that was away for longer than the log reaches back gets a snapshot, over the
-/// wire, and is equal to the others then.
+/// A member that has fallen behind the compacted log catches up through a snapshot.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_was_away_catches_up() {
     let mut group = Group::new(3);
@@ -98,7 +97,7 @@ async fn a_member_that_was_away_catches_up() {
     assert_eq!(store.view().all::<Row>().count(), 60);
     // Rows without change history prove that a snapshot was installed.
     assert!(store.watch(1).is_err());
-    // And it is a member like any other.
+    // The member then serves reads normally.
     store.barrier(deadline()).await.unwrap();
     group.stop_all().await;
 }
@@ -143,10 +142,10 @@ async fn calls_fail_without_a_quorum() {
     group.stop_all().await;
 }
 
-/// A second controller with a member's id, and one of another cluster, end with one clear
-/// error; the cluster does not notice.
+/// A controller with a duplicate member id or another cluster id exits with a clear error, without
+/// disturbing the cluster.
 #[tokio::test(flavor = "multi_thread")]
-async fn strangers_are_refused() {
+async fn duplicate_and_foreign_members_are_rejected() {
     let mut group = Group::new(3);
     group.start_all().await;
     let leader = group.leader().await;
@@ -171,9 +170,9 @@ async fn strangers_are_refused() {
     group.stop_all().await;
 }
 
-/// One member with a wrong cluster id does not end those that are right.
+/// A member with the wrong cluster id does not make the others exit.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_in_error_is_alone_in_it() {
+async fn misconfigured_member_does_not_affect_others() {
     let mut group = Group::new(3);
     group.start(1).await;
     group.start(2).await;
@@ -190,7 +189,7 @@ async fn a_member_in_error_is_alone_in_it() {
 
 /// A data directory belongs to one member of one cluster.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_data_directory_belongs_to_one() {
+async fn data_directory_is_bound_to_one_member() {
     let dir = tempfile::tempdir().unwrap();
     let group = Group::new(3);
     let claim = group.claim(1);
@@ -213,15 +212,14 @@ async fn a_data_directory_belongs_to_one() {
         );
         assert!(error.to_string().starts_with(expected), "{error}");
     }
-    // Flags may name others than there were: members come and go.
+    // The flags may list different peers, because membership changes.
     let mut fewer = claim;
     fewer.members.remove(&3);
     let running = group::start_member(fewer, dir.path()).unwrap();
     running.abandon().await;
 }
 
-/// The story of an operator's bad night: the leader's machine dies, then all of them at once.
-/// Nothing that was acknowledged is gone.
+/// No acknowledged write is lost when the leader is killed, and then all members at once.
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_writes_survive_kill_9() {
     let mut processes = Processes::new(3);
@@ -249,7 +247,7 @@ async fn acknowledged_writes_survive_kill_9() {
     let next = processes.leader().await;
     assert_ne!(next, leader);
 
-    // The one that was killed comes back and has all of it.
+    // The killed member restarts and has all writes.
     processes.start(leader);
     acknowledged.sort();
     assert_eq!(processes.nodes(leader).await, acknowledged);
@@ -286,7 +284,7 @@ async fn startup_errors_name_their_cause() {
     for id in 1..=3 {
         processes.start(id);
     }
-    // Every storage is recorded with the first writes of the first leader.
+    // The first leader's initial writes record each member's storage id.
     processes.leader().await;
     processes.register("n-1").await;
     processes.shows(3, 3, |member| member.is_some()).await;
@@ -315,8 +313,8 @@ fn follows(member: Option<&Member>) -> bool {
     member.is_some_and(|member| member.role == "follower")
 }
 
-/// Members come and go while nodes register: one whose disk is lost, a new one, and the leader
-/// itself.
+/// While nodes register, a member with a lost disk is replaced, one is added, and the leader is
+/// removed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_outlives_its_members() {
     let mut processes = Processes::with_more(3, 1);
@@ -476,7 +474,7 @@ async fn a_frozen_leader_wakes() {
         let mut client = NodeServiceClient::new(processes.channel(frozen));
         async move { client.list_nodes(ListNodesRequest::default()).await }
     });
-    // No wait for a condition: the call has to be on its way while the leader stands still.
+    // A fixed sleep, so that the call is in flight while the leader is paused.
     sleep(Duration::from_millis(200)).await;
     processes.signal(frozen, "CONT");
     match within(asked).await.unwrap() {
@@ -491,7 +489,7 @@ async fn a_frozen_leader_wakes() {
 /// One client opens ten thousand calls at once. Each is answered or clearly refused, and others are
 /// served meanwhile.
 #[tokio::test(flavor = "multi_thread")]
-async fn ten_thousand_calls_at_once_harm_nobody() {
+async fn call_flood_does_not_starve_other_clients() {
     let mut processes = Processes::new(1);
     processes.start(1);
     processes.leader().await;
@@ -538,7 +536,7 @@ async fn make_networks(members: Vec<group::process::Rpc>, stop: Arc<AtomicBool>)
             let client = &mut clients[at];
             match timeout(Duration::from_secs(2), client.create_network(request.clone())).await {
                 Ok(Ok(_)) => break,
-                // An earlier try was carried out whose answer was lost.
+                // An earlier attempt succeeded, but its response was lost.
                 Ok(Err(status)) if status.code() == Code::AlreadyExists => break,
                 Ok(Err(_)) | Err(_) => sleep(TRY_INTERVAL).await,
             }

@@ -44,7 +44,7 @@ fn run(settings: Settings) -> Result<world::Summary, String> {
 }
 
 #[test]
-fn faults_lose_nothing_and_end() {
+fn random_faults_preserve_safety_and_liveness() {
     if let Some(seed) = seed_to_replay() {
         let summary = run(Settings { trace: true, ..Settings::of(seed) });
         panic!("seed {seed} (a replay always ends here): {summary:#?}");
@@ -67,7 +67,7 @@ fn faults_lose_nothing_and_end() {
 }
 
 #[test]
-fn a_seed_decides_everything() {
+fn simulation_is_deterministic() {
     for seed in [3, 4] {
         let first = run(Settings::of(seed)).unwrap();
         let again = run(Settings::of(seed)).unwrap();
@@ -81,11 +81,11 @@ fn a_seed_decides_everything() {
 
 /// Tests the checks themselves: they must detect a disk that ignores syncs.
 #[test]
-fn a_disk_that_lies_is_found_out() {
+fn ignored_syncs_are_detected() {
     let found = (0..40)
         .filter(|seed| {
             let settings = Settings { disks_lie: true, ..Settings::of(*seed) };
-            // The lie may also break Raft's own assertions.
+            // Lost writes may also trigger Raft's own assertions.
             std::panic::catch_unwind(|| run(settings)).map_or(true, |result| result.is_err())
         })
         .count();
@@ -102,7 +102,7 @@ fn one_member_alone() {
     }
 }
 
-/// Five members bear two failures.
+/// Five members tolerate two failures.
 #[test]
 fn five_members() {
     for seed in 0..5 {

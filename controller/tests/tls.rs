@@ -108,7 +108,7 @@ impl Node {
         Ok(Self { name: name.into(), key, certificate })
     }
 
-    /// Without showing the certificate, as one whose certificate has expired.
+    /// Renews without presenting a client certificate, as a node with an expired one does.
     async fn renew(&self, processes: &Processes) -> Result<Certificate, Status> {
         let signing_request = SigningRequest::create(&self.key).unwrap();
         let request = RenewRequest { node: format!("nodes/{}", self.name), signing_request };
@@ -165,7 +165,7 @@ async fn require_tls(processes: &Processes) -> Result<(), Status> {
 /// Enables TLS member by member, enrols the node, then requires TLS. The cluster works at each
 /// step, and errors name the missing steps.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_goes_over_to_tls_while_it_works() {
+async fn tls_is_enabled_on_a_running_cluster() {
     let files = tempfile::tempdir().unwrap();
     let root = authority(files.path());
     let flags = ["--tls-dir", files.path().to_str().unwrap()];
@@ -263,7 +263,7 @@ async fn a_cluster_goes_over_to_tls_while_it_works() {
     assert_eq!(count_nodes(&processes, 1).await, 4);
 }
 
-/// A token lets one node in, once. A node that is revoked is out within a second.
+/// A join token admits one node, once. A revoked node is disconnected within a second.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_joins_renews_and_is_revoked() {
     let files = tempfile::tempdir().unwrap();
@@ -283,7 +283,7 @@ async fn a_node_joins_renews_and_is_revoked() {
     let refused = Node::join("n-1", &guessed).await.err().unwrap();
     assert!(refused.message().contains("is not known to this cluster"), "{refused}");
     let node = Node::join("n-1", &good).await.unwrap();
-    // The same key again: an answer was lost. Another key: another machine.
+    // The same key is a retry after a lost response. A different key is another machine.
     Node::join_with("n-1", &good, node.key.clone()).await.unwrap();
     let refused = Node::join("n-1", &good).await.err().unwrap();
     assert!(refused.message().contains("was already used"), "{refused}");
@@ -321,7 +321,7 @@ async fn a_node_joins_renews_and_is_revoked() {
     let refused = node.renew(&processes).await.unwrap_err();
     assert!(refused.message().contains("was revoked"), "{refused}");
 
-    // A new token lets it in with a new key; the old key stays out.
+    // A new token admits the node with a new key. The old key stays revoked.
     let again = Node::join("n-1", &token(&processes, "n-1").await).await.unwrap();
     again.session(&processes, &hello("n-1")).await.unwrap();
     node.session(&processes, &hello("n-1")).await.err().unwrap();

@@ -24,9 +24,9 @@ fn refused<T>(answer: Result<tonic::Response<T>, tonic::Status>) -> (Code, Strin
     (status.code(), status.message().to_owned())
 }
 
-/// I7.
+/// I7: each error names the invalid field.
 #[tokio::test(flavor = "multi_thread")]
-async fn bad_verbs_are_refused_with_their_field() {
+async fn invalid_actions_are_rejected_with_their_field() {
     let world = world().await;
     let client = world.controllers.client(1);
     assert_eq!(client.run_domain("web", "a").await.state(), OperationState::Succeeded);
@@ -48,7 +48,7 @@ async fn bad_verbs_are_refused_with_their_field() {
         ("disks[0].size_bytes", ResizeDomainRequest { disks: odd, ..resize() }),
         ("disks[0].size_bytes", ResizeDomainRequest { disks: vec![<_>::default()], ..resize() }),
         ("disks[0].limits", ResizeDomainRequest { disks: slow, ..resize() }),
-        // It has none.
+        // The domain has no disks.
         ("disks[0].disk", ResizeDomainRequest { disks: none, ..resize() }),
     ] {
         let (code, text) = refused(domains.resize_domain(request).await);
@@ -75,7 +75,7 @@ async fn bad_verbs_are_refused_with_their_field() {
     let (code, text) = refused(domains.reinstall_domain(reinstall).await);
     assert_eq!((code, text.starts_with("image: ")), (Code::InvalidArgument, true), "{text}");
 
-    // It runs.
+    // The domain is running.
     let (code, text) = refused(domains.rescue_domain(image("images/none")).await);
     assert_eq!((code, text.contains("stop it first")), (Code::FailedPrecondition, true), "{text}");
     let end = EndRescueRequest { name: WEB.into(), ..EndRescueRequest::default() };
@@ -83,7 +83,7 @@ async fn bad_verbs_are_refused_with_their_field() {
     assert_eq!((code, text.contains("stop it first")), (Code::FailedPrecondition, true), "{text}");
     assert_eq!(client.domain("web").await, before, "nothing has changed");
 
-    // Stopped, it is not saved, and has no disk to be rescued.
+    // The stopped domain cannot be saved, and has no disk to rescue.
     let stop = StopDomainRequest { name: WEB.into(), force: true, ..StopDomainRequest::default() };
     let stopping = domains.stop_domain(stop).await.unwrap().into_inner();
     assert_eq!(client.wait(&stopping.name).await.state(), OperationState::Succeeded);
@@ -96,7 +96,7 @@ async fn bad_verbs_are_refused_with_their_field() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_resize_is_carried_out_once() {
+async fn resize_is_idempotent() {
     let world = world().await;
     let client = world.controllers.client(1);
     client.run_domain("web", "a").await;

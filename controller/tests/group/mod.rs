@@ -66,7 +66,7 @@ pub(crate) async fn within<T>(future: impl Future<Output = T>) -> T {
 pub(crate) async fn reaches(store: &Store, revision: u64) {
     let now = store.view().revision();
     if now < revision {
-        // A snapshot takes the changes away: then ask again.
+        // Installing a snapshot discards the change history, so retry the watch.
         while store.view().revision() < revision {
             match store.watch(store.view().revision()) {
                 Ok(mut changes) => drop(changes.next().await),
@@ -143,7 +143,7 @@ impl Group {
         member.running = Some((running, serving));
     }
 
-    /// Ends a member without a word.
+    /// Stops a member abruptly.
     pub(crate) async fn kill(&mut self, id: u64) {
         let (running, serving) = self.members.get_mut(&id).unwrap().running.take().unwrap();
         serving.abort();
@@ -151,7 +151,7 @@ impl Group {
         assert!(serving.await.is_err());
     }
 
-    /// Ends a member in an orderly way.
+    /// Stops a member gracefully.
     pub(crate) async fn stop(&mut self, id: u64) {
         let (running, serving) = self.members.get_mut(&id).unwrap().running.take().unwrap();
         running.stop().await.unwrap();
@@ -185,7 +185,7 @@ impl Group {
                 let mut seen = Vec::new();
                 for (running, _) in self.members.values().filter_map(|m| m.running.as_ref()) {
                     let mut leadership = running.store.leadership();
-                    // One in error knows none.
+                    // A misconfigured member has no leader.
                     let known = leadership.wait_for(|now| now.leader.is_some());
                     if let Ok(Ok(now)) = timeout(Duration::from_secs(5), known).await {
                         seen.push(now.clone());

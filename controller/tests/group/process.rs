@@ -16,7 +16,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
-/// One try of a call; a member may hang or be gone.
+/// The timeout per attempt, since a member may be hung or down.
 const TRY_TIME: Duration = Duration::from_secs(5);
 /// The retry interval.
 pub(crate) const TRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -45,7 +45,7 @@ pub(crate) struct Processes {
     /// The number of founding members; the others join later.
     first: usize,
     running: Vec<Option<Child>>,
-    /// Set: calls are made with TLS, and go to controllers that this root vouches for.
+    /// If set, calls use TLS and verify controllers against this root CA.
     pub(crate) trust: Option<Trust>,
 }
 
@@ -69,7 +69,7 @@ impl Processes {
         Self::with_more(count, 0)
     }
 
-    /// More members have an address, and join later.
+    /// Reserves addresses for `first` founding members and `more` that join later.
     pub(crate) fn with_more(first: usize, more: usize) -> Self {
         let count = first + more;
         let addresses = (0..count).map(|_| super::address::reserve().to_string()).collect();
@@ -112,14 +112,14 @@ impl Processes {
         self.start_with(id, &[]);
     }
 
-    /// With more flags.
+    /// Starts a member with additional flags.
     pub(crate) fn start_with(&mut self, id: usize, flags: &[&str]) {
         let mut command = self.command(id);
         command.args(flags);
         self.spawn(id, command);
     }
 
-    /// Also names these members in its flags.
+    /// Starts a member with additional peers in its flags.
     pub(crate) fn start_naming(&mut self, id: usize, others: &[usize]) {
         let mut command = self.command(id);
         for other in others {
@@ -128,7 +128,7 @@ impl Processes {
         self.spawn(id, command);
     }
 
-    /// As another version of the program.
+    /// Starts a member from another controller binary.
     pub(crate) fn start_program(&mut self, id: usize, program: &Path) {
         let mut command = Command::new(program);
         command.args(self.command(id).get_args()).env_remove("OTEL_EXPORTER_OTLP_ENDPOINT");
@@ -155,7 +155,7 @@ impl Processes {
         &self.addresses[id - 1]
     }
 
-    /// Waits for the end of a member that ends by itself: its code, and its last line.
+    /// Waits for a member to exit. Returns its exit status and last output line.
     pub(crate) async fn has_ended(&mut self, id: usize) -> (Option<i32>, String) {
         let child = self.running[id - 1].as_mut().unwrap();
         let code = super::within(async {
@@ -213,7 +213,7 @@ impl Processes {
         super::within(ended).await.unwrap()
     }
 
-    /// Runs a command that must end by itself: its code and its last line on stderr.
+    /// Runs a command until it exits. Returns its exit status and last line on stderr.
     pub(crate) async fn ends(mut command: Command) -> (Option<i32>, String) {
         let mut child = command.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
         let ended = tokio::task::spawn_blocking(move || {
@@ -257,7 +257,7 @@ impl Processes {
         .await
     }
 
-    /// Registers a node, as its agent would: when this returns, that is acknowledged.
+    /// Registers a node as its agent would, and waits for the acknowledgement.
     pub(crate) async fn register(&self, node: &str) {
         super::within(async {
             for id in (1..=self.addresses.len()).cycle() {
@@ -305,7 +305,7 @@ pub(crate) fn hello(node: &str) -> Hello {
     Hello {
         cluster_id: "process-test".into(),
         node: format!("nodes/{node}"),
-        // The same at every try, as from the node's disk.
+        // Stable across retries, like the uid stored on a node.
         node_uid: format!(
             "00000000-0000-4000-8000-{:0>12}",
             node.replace(|c: char| !c.is_ascii_digit(), "")

@@ -26,7 +26,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::service::{Controllers, agent, within};
 
-/// How imports ended at the agent: the bytes, or that the stream broke.
+/// The result of each import at the agent: the received bytes or the stream's error.
 type Ends = watch::Sender<Vec<Result<Vec<u8>, Code>>>;
 
 /// The guest agent calls received.
@@ -225,7 +225,7 @@ async fn an_image_is_imported_and_deleted() {
     assert_eq!((image.name.as_str(), image.size_bytes), ("images/deb", 6));
     assert_eq!(world.ends.borrow().first(), Some(&Ok(b"abcdef".to_vec())));
 
-    // The name is taken, and nothing is sent to anybody.
+    // A duplicate name is rejected without contacting an agent.
     let again = stream::iter(vec![message(Message::Spec(spec("images/deb")))]);
     let refused = client.import_image(again).await.unwrap_err();
     assert_eq!(refused.code(), Code::AlreadyExists);
@@ -251,7 +251,7 @@ async fn calls_without_an_operation_are_idempotent() {
     };
     let spec = ImportImageSpec { request_id: ID.into(), ..spec("images/deb") };
     let first = import(&spec, Some(b"abcdef")).await.unwrap().image.unwrap();
-    // The file need not come again.
+    // A retry does not need to resend the file.
     let again = import(&spec, None).await.unwrap();
     let same = again.image.unwrap();
     assert_eq!((same.name, same.digest, again.bytes_done), (first.name, first.digest, 6));

@@ -64,7 +64,7 @@ async fn no_second_cluster_takes_over_and_a_survivor_restores_the_first() {
     processes.start(1);
     assert!(processes.has_ended(1).await.1.contains("second cluster"));
 
-    // With no other member running, only the agents can tell.
+    // With no other member running, only the agents' pinned identity reveals the new cluster.
     processes.kill(2);
     processes.start(1);
     let refused = connect(&processes, &uid).await.unwrap_err();

@@ -19,7 +19,7 @@ use crate::service::{Controllers, PATIENCE, within};
 
 const MEMBERS: u64 = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// A terminated domain that is due within this time is as good as being deleted.
+/// A terminated domain that is due within this time counts as being deleted.
 const SOON_MS: i64 = 3_600_000;
 
 pub(super) struct Cluster {

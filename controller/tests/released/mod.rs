@@ -145,7 +145,7 @@ async fn opens_whole(file: &Path) {
     let image = ImageServiceClient::new(channel).get_image(request).await.unwrap();
     assert_eq!(image.get_ref().size_bytes, 6);
 
-    // A call that was answered by the older version is answered the same.
+    // Retrying a call made under the older version returns the same response.
     let again = CreateSnapshotRequest {
         name: "snapshots/one".into(),
         domain: "domains/idle".into(),

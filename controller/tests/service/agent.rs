@@ -41,16 +41,16 @@ pub(crate) struct Hosts {
     pub(crate) hold: bool,
     /// A domain was seen on two nodes.
     pub(crate) twice: bool,
-    /// Each has a pool of 10 GiB.
+    /// Whether each host has a 10 GiB pool.
     pub(crate) has_pool: bool,
 }
 
 pub(crate) type Shared = Arc<Mutex<Hosts>>;
 
-/// One agent; ends when dropped.
+/// A fake agent, which stops when dropped.
 pub(crate) struct Agent {
     task: JoinHandle<()>,
-    /// Sessions that were opened.
+    /// The number of sessions opened.
     pub(crate) sessions: watch::Receiver<u32>,
 }
 
@@ -90,7 +90,7 @@ fn uid_of(node: &str) -> String {
     format!("00000000-0000-4000-8000-{sum:012x}")
 }
 
-/// Opens one session and answers with how it ended.
+/// Runs one session and returns its result.
 pub(crate) async fn session(
     address: &str,
     hello: Hello,
@@ -168,7 +168,7 @@ pub(crate) fn start(node: &str, addresses: Vec<String>, hosts: &Shared) -> Agent
     start_at(node, super::address::reserve().to_string(), addresses, hosts)
 }
 
-/// The same, of an agent whose service is at `own`.
+/// Like `start`, with the agent's service at address `own`.
 pub(crate) fn start_at(node: &str, own: String, addresses: Vec<String>, hosts: &Shared) -> Agent {
     let (opened, sessions) = watch::channel(0);
     let (node, hosts) = (node.to_owned(), hosts.clone());
@@ -234,7 +234,7 @@ impl Hosts {
         mine.map(|(_, domain)| domain.clone()).collect()
     }
 
-    /// Makes a host equal to its level.
+    /// Applies a node's desired state.
     fn work(&mut self, node: &str, level: &[Assignment]) {
         let listed = |uid: &String| level.iter().any(|a| a.uid == *uid);
         self.domains.retain(|(on, uid), _| on != node || listed(uid));

@@ -57,12 +57,12 @@ pub(crate) struct Controllers {
 }
 
 impl Controllers {
-    /// Starts `count` of them and waits for a leader.
+    /// Starts `count` controllers and waits for a leader.
     pub(crate) async fn start(count: u64) -> Self {
         Self::with_wall_clock(count, SystemTime::now).await
     }
 
-    /// The same with another calendar time.
+    /// Like `start`, with a custom wall clock.
     pub(crate) async fn with_wall_clock(count: u64, wall_clock: fn() -> SystemTime) -> Self {
         Self::open_at((0..count).map(|_| tempfile::tempdir().unwrap()).collect(), wall_clock).await
     }
@@ -125,7 +125,7 @@ impl Controllers {
         self.members.insert(id, Member { running, tasks, web });
     }
 
-    /// Ends a member without a word.
+    /// Stops a member abruptly.
     pub(crate) async fn kill(&mut self, id: u64) {
         let member = self.members.remove(&id).unwrap();
         for task in &member.tasks {
@@ -236,7 +236,7 @@ impl Client {
     }
 }
 
-/// Leadership has moved or is about to.
+/// Whether the error may be caused by a leader change.
 pub(crate) fn is_moving(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled)
 }

@@ -17,10 +17,10 @@ pub(crate) struct SimDisk {
 #[derive(Default)]
 struct Inner {
     synced: Content,
-    /// As the process sees it.
+    /// The content visible to the process, including unsynced writes.
     current: Content,
     unsynced: Vec<Batch>,
-    /// Writes until one fails.
+    /// The number of writes before an injected failure.
     fails_in: Option<u32>,
     lies: bool,
 }
@@ -34,7 +34,7 @@ impl SimDisk {
         self.inner.lock().unwrap()
     }
 
-    /// The process will find a write fail, `writes` from now: it may be on disk or not.
+    /// Injects a failure after `writes` more writes. The failed write may or may not persist.
     pub(crate) fn fail_in(&self, writes: u32) {
         self.inner().fails_in = Some(writes);
     }
@@ -50,7 +50,7 @@ impl SimDisk {
         self.inner().unsynced.len()
     }
 
-    /// The process is dead: of what was not synced, a prefix of `keep` batches stays.
+    /// Simulates a crash that keeps only the first `keep` unsynced batches.
     pub(crate) fn crash(&self, keep: usize) {
         let mut inner = self.inner();
         let unsynced = std::mem::take(&mut inner.unsynced);
@@ -109,7 +109,7 @@ impl Engine for SimDisk {
         let mut inner = self.inner();
         if let Some(left) = &mut inner.fails_in {
             if *left == 0 {
-                // Whether it is there, the crash decides.
+                // The crash determines whether this batch persists.
                 inner.unsynced.push(batch);
                 return Err(EngineError("simulated: the process dies in a write".into()));
             }

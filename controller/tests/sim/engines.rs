@@ -27,12 +27,12 @@ fn conforms(engine: &dyn Engine) {
     assert_eq!(engine.get(Family::Events, b"a").unwrap(), None);
     let sorted = [pair("a", "1"), pair("b", "2"), pair("c", "3"), pair("d", "4")];
     assert_eq!(all(engine, Family::Data), sorted);
-    // From a key on, the key included or not there at all; at most so many.
+    // A scan starts at or after the given key, and respects the limit.
     assert_eq!(engine.scan(Family::Data, b"b", 2).unwrap(), sorted[1..3]);
     assert_eq!(engine.scan(Family::Data, b"bb", 9).unwrap(), sorted[2..]);
     assert_eq!(engine.scan(Family::Data, KEY_END, 9).unwrap(), []);
 
-    // A batch is made in its order, and a range ends before its end.
+    // A batch is applied in order, and range ends are exclusive.
     let mut batch = Batch::default();
     batch.put(Family::Data, "b", b"new".to_vec());
     batch.delete_range(Family::Data, "b", "d");
@@ -56,7 +56,7 @@ fn both_engines_conform() {
     conforms(&RocksEngine::open(dir.path()).unwrap());
 }
 
-/// The same random batches give the same content, also after a crash behind a sync.
+/// The same random batches produce the same content, even if a crash follows a sync.
 #[test]
 fn both_engines_agree() {
     let dir = tempfile::tempdir().unwrap();
@@ -112,7 +112,7 @@ fn an_unsynced_batch_may_be_lost() {
 }
 
 #[test]
-fn a_directory_has_one_process() {
+fn directory_is_locked_while_open() {
     let dir = tempfile::tempdir().unwrap();
     let first = RocksEngine::open(dir.path()).unwrap();
     let error = RocksEngine::open(dir.path()).err().unwrap();
@@ -138,7 +138,7 @@ fn with_write_ahead_log(dir: &Path) -> PathBuf {
 
 /// A torn tail of the write-ahead log is tolerated, and earlier records survive.
 #[test]
-fn a_torn_tail_is_forgiven() {
+fn torn_log_tail_is_tolerated() {
     let dir = tempfile::tempdir().unwrap();
     let log = with_write_ahead_log(dir.path());
     let length = log.metadata().unwrap().len();
@@ -151,7 +151,7 @@ fn a_torn_tail_is_forgiven() {
 /// Corruption before the tail is an error. RocksDB's default would silently drop later,
 /// acknowledged records.
 #[test]
-fn a_damaged_middle_is_not() {
+fn mid_log_corruption_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
     let log = with_write_ahead_log(dir.path());
     let mut bytes = fs::read(&log).unwrap();

@@ -6,9 +6,9 @@ use std::collections::HashSet;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     Write(u64),
-    /// It saw this value, or none.
+    /// A read that returned this value.
     Read(Option<u64>),
-    /// From `old` to `new`: done, or refused because the value was another one.
+    /// A compare-and-swap from `old` to `new`. `done` is false if the comparison failed.
     Swap {
         old: Option<u64>,
         new: u64,
@@ -47,10 +47,11 @@ pub(crate) fn check(operations: &[Operation]) -> bool {
     Search::new(operations).run()
 }
 
-/// Starts and ends in their order, as a list from which taken operations are lifted out.
+/// A linked list of invocations and responses in time order, from which linearized operations are
+/// removed.
 struct Search<'a> {
     operations: &'a [Operation],
-    /// (operation, is its end), by place; place 0 is the list's head.
+    /// Pairs of operation index and whether the event is its response. Position 0 is the list head.
     events: Vec<(usize, bool)>,
     next: Vec<usize>,
     previous: Vec<usize>,
@@ -159,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn orders_that_exist() {
+    fn accepts_linearizable_histories() {
         assert!(check(&[]));
         assert!(check(&[op(0, 1, Read(None)), op(2, 3, Write(1)), op(4, 5, Read(Some(1)))]));
         // Two overlapping writes, read in either order.
@@ -167,7 +168,7 @@ mod tests {
         for last in [1, 2] {
             assert!(check(&[writes[0], writes[1], op(11, 12, Read(Some(last)))]));
         }
-        // A write whose end nobody saw may come late, or never.
+        // A write without a response may take effect late, or never.
         assert!(check(&[lost(0, Write(1)), op(5, 6, Read(None)), op(7, 8, Read(Some(1)))]));
         assert!(check(&[lost(0, Write(1)), op(5, 6, Read(None))]));
         let swap = Swap { old: Some(1), new: 2, done: true };
@@ -175,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn orders_that_do_not_exist() {
+    fn rejects_non_linearizable_histories() {
         // A lost write, a stale read, a read that goes back, a value from nowhere.
         assert!(!check(&[op(0, 1, Write(1)), op(2, 3, Read(None))]));
         let stale = [op(0, 1, Write(1)), op(2, 3, Write(2)), op(4, 5, Read(Some(1)))];

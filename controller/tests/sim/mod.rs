@@ -9,7 +9,7 @@ pub(crate) mod world;
 /// The parameters of a run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Settings {
-    /// Decides everything that chance does.
+    /// The seed for all random choices.
     pub(crate) seed: u64,
     pub(crate) members: u64,
     /// The disk acknowledges syncs without performing them.

@@ -27,7 +27,7 @@ struct Link {
     down_until: u64,
 }
 
-/// A message on its way.
+/// A message in flight.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ticket {
     pub(crate) at: u64,
@@ -52,7 +52,7 @@ impl Network {
         self.doubles = 0.0;
     }
 
-    /// Puts a message on its way; None when it cannot be sent.
+    /// Schedules a message's delivery. Returns `None` if the link is down.
     pub(crate) fn send(&mut self, now: u64, way: Way, rng: &mut SmallRng) -> Option<Ticket> {
         let link = self.links.entry(way).or_default();
         if now < link.down_until {
@@ -64,7 +64,7 @@ impl Network {
             return None;
         }
         if self.cut.contains(&way) {
-            // It leaves, and does not arrive.
+            // The message is sent but lost.
             return Some(Ticket { at: now, connection: u64::MAX, twice: false });
         }
         let delay = if rng.random_bool(0.02) { self.delay_ms * 20 } else { self.delay_ms };
@@ -73,7 +73,7 @@ impl Network {
         Some(Ticket { at, connection: link.connection, twice: rng.random_bool(self.doubles) })
     }
 
-    /// Whether what left on that connection arrives.
+    /// Whether a message sent on this connection is delivered.
     pub(crate) fn arrives(&self, way: Way, connection: u64) -> bool {
         !self.cut.contains(&way)
             && self.links.get(&way).is_some_and(|link| link.connection == connection)

@@ -26,7 +26,7 @@ use super::network::Network;
 
 const CLIENTS: usize = 5;
 const KEYS: u64 = 4;
-/// A client gives an operation up after this.
+/// The client timeout.
 const PATIENCE_MS: u64 = 3_000;
 
 /// Small, so that compaction and snapshots happen all the time.
@@ -81,12 +81,12 @@ enum Event {
 
 struct Member {
     disk: Arc<SimDisk>,
-    /// The disk's name; another one after it was replaced.
+    /// The storage id, which changes when the disk is replaced.
     storage: String,
-    /// It has lost its disk and waits for the operator.
+    /// Whether the member has lost its disk and awaits replacement.
     away: bool,
     core: Option<SimCore>,
-    /// Counts its processes.
+    /// The process incarnation, incremented on each start.
     life: u64,
     turn_due: bool,
     tick_ms: u64,
@@ -94,7 +94,7 @@ struct Member {
 
 #[derive(Default)]
 struct Client {
-    /// What it read last, for the next swap.
+    /// The last value read for each key, for the next compare-and-swap.
     seen: BTreeMap<u64, Option<Versioned<Register>>>,
 }
 
@@ -213,7 +213,7 @@ impl World {
         }
     }
 
-    /// Runs the faults, then the calm, and checks.
+    /// Runs the fault phase and the recovery phase, then checks the invariants.
     pub(crate) fn run(mut self) -> Result<Summary, String> {
         for id in 1..=self.settings.members {
             self.start(id)?;
@@ -252,7 +252,7 @@ impl World {
         Ok(())
     }
 
-    /// The clients stop; what is under way ends.
+    /// Stops the clients and lets pending operations finish.
     fn settle(&mut self) -> Result<(), String> {
         self.clients.clear();
         self.run_until(self.now + 2 * PATIENCE_MS)
@@ -348,7 +348,7 @@ impl World {
         member.life += 1;
         member.turn_due = false;
         let life = member.life;
-        // What was sent to an earlier process does not reach this one.
+        // Messages sent to the previous process are lost.
         for other in 1..=self.settings.members {
             self.network.reset((id, other));
             self.network.reset((other, id));
@@ -376,7 +376,7 @@ impl World {
         let back = self.now + self.rng.random_range(10..4_000);
         self.at(back, Event::Restart { member: id });
         self.trace(|| format!("member {id} dies"));
-        // Its caller learns nothing.
+        // The caller receives no response.
     }
 
     fn input(&mut self, id: u64, input: Input<Waits, Waits>) -> Result<(), String> {
@@ -386,7 +386,7 @@ impl World {
         core.step(input, &mut |output| outputs.push(output))
             .map_err(|e| format!("member {id}: {e}"))?;
         if !member.turn_due {
-            // What arrives until then shares the turn.
+            // Inputs that arrive before then are processed in the same turn.
             member.turn_due = true;
             let life = member.life;
             let due = self.now + self.rng.random_range(0..3);
@@ -423,7 +423,7 @@ impl World {
                     self.check_applied(id, index, (term, content_hash))?;
                 }
                 Output::Publish(_) => {}
-                // The operator looks at the group itself.
+                // The operator polls the group's status instead.
                 Output::Committed { waiter: Waits(operator::WAITS), .. } => {}
                 Output::Committed { waiter, result } => self.committed(waiter.0, result)?,
                 Output::Read { waiter, result } => {
@@ -444,7 +444,7 @@ impl World {
     fn send(&mut self, from: u64, message: Message) -> Result<(), String> {
         let to = message.to;
         let Some(ticket) = self.network.send(self.now, (from, to), &mut self.rng) else {
-            // Not within the turn that sends: the core is told afterwards.
+            // Notify the core only after the sending turn has ended.
             let member = self.members.get_mut(&from).unwrap();
             if let Some(core) = &mut member.core {
                 core.step(Input::Unreachable(to), &mut |_| {})
@@ -463,7 +463,7 @@ impl World {
     fn send_snapshot(&mut self, from: u64, message: Message, state: State) {
         let (to, life) = (message.to, self.members[&from].life);
         let at = self.now + self.rng.random_range(1..300);
-        // As it goes over the wire.
+        // Round-trip the snapshot through its wire format.
         let mut reader = SnapshotReader::default();
         SnapshotPieces::new("sim", state).for_each(|piece| reader.add(&piece).unwrap());
         let (message, state) = (Box::new(message), Box::new(reader.finish().unwrap().1));

@@ -100,7 +100,7 @@ fn known(first_block: u64, digests: &[u8]) -> ReadSnapshotRequest {
     ReadSnapshotRequest { message: Some(Message::Known(known)) }
 }
 
-/// Everything that comes, or the error in its place.
+/// Reads a snapshot, and returns all responses or the error.
 async fn read(
     world: &World,
     messages: Vec<ReadSnapshotRequest>,
@@ -110,7 +110,7 @@ async fn read(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_is_taken_read_put_back_and_deleted() {
+async fn snapshot_is_taken_read_restored_and_deleted() {
     let world = stopped().await;
     take(&world).await;
     let mut client = snapshots(&world);
@@ -155,7 +155,7 @@ async fn a_snapshot_is_taken_read_put_back_and_deleted() {
     assert_eq!(client.get_snapshot(get).await.unwrap_err().code(), Code::NotFound);
 }
 
-/// I7: the field, and what is accepted.
+/// I7: each error names the field and its accepted values.
 #[tokio::test(flavor = "multi_thread")]
 async fn bad_input_about_snapshots_is_refused_with_its_field() {
     let world = stopped().await;
@@ -202,7 +202,7 @@ async fn bad_input_about_snapshots_is_refused_with_its_field() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_volume_is_made_given_taken_and_deleted() {
+async fn volume_is_created_attached_detached_and_deleted() {
     let world = stopped().await;
     let mut client = volumes(&world);
     let volume = Volume { name: "volumes/data".into(), size_bytes: MIB, ..Volume::default() };

@@ -16,7 +16,7 @@ const KEY_POWER: u16 = 116;
 /// `struct input_event` on 64 bits: two words of time, type, code, value.
 const INPUT_EVENT_BYTES: usize = 24;
 
-/// Reads every input device, those that come later too; the power key powers off.
+/// Watches all input devices, including hot-plugged ones, and powers off on the power key.
 pub(crate) fn watch_power_button() {
     std::thread::spawn(|| {
         let mut known: HashSet<PathBuf> = HashSet::new();
@@ -48,7 +48,7 @@ fn read_keys(path: PathBuf) {
     }
 }
 
-/// Obeys lines typed at the console.
+/// Executes commands typed on the serial console.
 pub(crate) fn watch_console(shared: Arc<Shared>) {
     std::thread::spawn(move || {
         for line in std::io::stdin().lock().lines().map_while(Result::ok) {

@@ -13,17 +13,17 @@ use std::time::{Duration, Instant};
 
 use crate::load::{Shared, map, spawn_background};
 
-/// Blocks are written whole.
+/// The size of each write.
 const BLOCK_BYTES: usize = 64 << 10;
 const BLOCK_KIB: usize = BLOCK_BYTES >> 10;
-/// From one flush to the next.
+/// The flush interval.
 const INTERVAL: Duration = Duration::from_millis(250);
 const INTERVALS_PER_SECOND: usize = 4;
-/// A disk writes this whole or not at all.
+/// The unit of atomic disk writes.
 const SECTOR_BYTES: usize = 512;
-/// No run has so many writes: what seems to be a later one is something else.
+/// An upper bound on write numbers. Larger values indicate unrelated data.
 const VERSION_MAX: u64 = 1 << 40;
-/// The driver may still be looking at the disk.
+/// The time allowed for the driver to probe the disk.
 const DEVICE_TIMEOUT: Duration = Duration::from_secs(30);
 const DEVICE_RETRY: Duration = Duration::from_millis(20);
 
@@ -52,14 +52,14 @@ pub(crate) fn start_writing(
     };
     let mut disk = Disk::new(file).map_err(|e| format!("drover.disk={device}: {e}"))?;
     if looks_back {
-        let kept = disk.look_back().map_err(|e| format!("drover.disk={device}: {e}"))?;
+        let kept = disk.scan_persisted_writes().map_err(|e| format!("drover.disk={device}: {e}"))?;
         shared.disk_kept().store(kept, Relaxed);
     }
     spawn_background(|| disk.write_for_ever(shared, blocks))
 }
 
 fn open(device: &str) -> io::Result<File> {
-    // Past the guest's page cache, which would answer what the disk has lost.
+    // Bypass the guest's page cache, which would hide lost writes.
     File::options().read(true).write(true).custom_flags(libc::O_DIRECT).open(device)
 }
 
@@ -67,14 +67,14 @@ fn open(device: &str) -> io::Result<File> {
 #[derive(Clone, Copy)]
 struct Schedule {
     random: u64,
-    /// Of the write before.
+    /// The number of the previous write.
     version: u64,
 }
 
 impl Schedule {
     const START: Self = Self { random: 0x2545_f491_4f6c_dd1d, version: 0 };
 
-    /// The next write's block, of so many, and its number.
+    /// Returns the next write's block index (below `blocks`) and number.
     fn next(&mut self, blocks: usize) -> (usize, u64) {
         self.random ^= self.random << 13;
         self.random ^= self.random >> 7;
@@ -83,7 +83,8 @@ impl Schedule {
         ((self.random % blocks as u64) as usize, self.version)
     }
 
-    /// Passes all writes that blocks holding these show to be there, up to the first one missing.
+    /// Advances to just before the first missing write. `held` is the write number found in each
+    /// block.
     fn skip_kept(&mut self, held: &[u64]) {
         loop {
             let mut next = *self;
@@ -98,12 +99,12 @@ impl Schedule {
 
 struct Disk {
     file: File,
-    /// Where the first block begins, bytes.
+    /// The byte offset of the first block.
     start: u64,
     /// The latest write of each block, or 0 if there is none or it is unknown.
     versions: Vec<u64>,
     schedule: Schedule,
-    /// One block, on a page's boundary as O_DIRECT wants it.
+    /// A buffer for one block, page-aligned for `O_DIRECT`.
     buffer: &'static mut [u8],
 }
 
@@ -123,13 +124,13 @@ impl Disk {
     }
 
     /// Finds the last write up to which none is missing. Writing continues from there.
-    fn look_back(&mut self) -> io::Result<u64> {
+    fn scan_persisted_writes(&mut self) -> io::Result<u64> {
         let mut oldest = vec![0; self.versions.len()];
         for (block, oldest) in oldest.iter_mut().enumerate() {
             self.file.read_exact_at(self.buffer, self.offset(block))?;
             let (from, to) = held(self.buffer, block);
             *oldest = from;
-            // One that was being written may be half the one and half the other.
+            // A torn write leaves a mix of old and new sectors.
             self.versions[block] = if from == to { from } else { 0 };
         }
         self.schedule.skip_kept(&oldest);
@@ -144,7 +145,7 @@ impl Disk {
             unflushed.clear();
             for index in 0..blocks {
                 let (block, version) = self.schedule.next(self.versions.len());
-                // One of them is looked at: reading all would be another load.
+                // Verify one block per flush, because reading all would change the workload.
                 match if index == 0 { self.is_as_written(block) } else { Ok(true) } {
                     Ok(true) => {}
                     Ok(false) => {
@@ -204,10 +205,10 @@ fn words(block: usize, version: u64) -> impl Iterator<Item = u64> {
     (0..(BLOCK_BYTES / 8) as u64).map(move |at| seed.wrapping_add(at))
 }
 
-/// Odd, so that it can be divided by.
+/// Odd, so that it has a multiplicative inverse modulo 2^64.
 const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 const FACTOR_INVERSE: u64 = {
-    // Each step doubles the bits that are right, of which three are at the start.
+    // Newton's iteration: each step doubles the number of correct bits, starting from three.
     let (mut inverse, mut step) = (FACTOR, 0);
     while step < 5 {
         inverse = inverse.wrapping_mul(2u64.wrapping_sub(FACTOR.wrapping_mul(inverse)));
@@ -216,7 +217,7 @@ const FACTOR_INVERSE: u64 = {
     inverse
 };
 
-/// The oldest and the newest write of which this block has sectors; 0 for a sector that is none's.
+/// The oldest and newest write numbers among a block's sectors. An unrecognised sector counts as 0.
 fn held(buffer: &[u8], block: usize) -> (u64, u64) {
     let sectors = buffer.chunks_exact(SECTOR_BYTES).enumerate();
     sectors.fold((u64::MAX, 0), |(oldest, newest), (index, sector)| {
@@ -253,7 +254,7 @@ fn is_filled(buffer: &[u8], block: usize, version: u64) -> bool {
 mod tests {
     use super::*;
 
-    /// An older write, another block's, and one byte that is not as written are all noticed.
+    /// Stale data, another block's data and a single corrupt byte are all detected.
     #[test]
     fn a_lost_write_is_noticed() {
         let mut buffer = vec![0; BLOCK_BYTES];
@@ -266,7 +267,7 @@ mod tests {
 
     /// A block's content identifies the write of each sector.
     #[test]
-    fn a_block_tells_what_it_holds() {
+    fn block_content_identifies_its_writes() {
         let mut buffer = vec![0; BLOCK_BYTES];
         assert_eq!(held(&buffer, 3), (0, 0));
         fill(&mut buffer, 3, 7);
@@ -304,25 +305,25 @@ mod tests {
 
     /// A lost flushed write is reported, and the next boot continues before the gap.
     #[test]
-    fn a_later_boot_finds_what_is_there() {
+    fn next_boot_finds_the_persisted_writes() {
         let path = std::env::temp_dir().join(format!("drover-guest-disk-{}", std::process::id()));
         let open =
             || File::options().read(true).write(true).create(true).truncate(false).open(&path);
         let file = open().unwrap();
         file.set_len(64 * BLOCK_BYTES as u64).unwrap();
         let mut disk = Disk::new(file).unwrap();
-        assert_eq!(disk.look_back().unwrap(), 0);
+        assert_eq!(disk.scan_persisted_writes().unwrap(), 0);
         for _ in 0..40 {
             let (block, version) = disk.schedule.next(disk.versions.len());
             disk.write(block, version).unwrap();
         }
         let mut later = Disk::new(open().unwrap()).unwrap();
-        assert_eq!(later.look_back().unwrap(), 40);
+        assert_eq!(later.scan_persisted_writes().unwrap(), 40);
         assert_eq!(later.versions, disk.versions);
         let newest = disk.versions.iter().position(|version| *version == 40).unwrap();
         fill(later.buffer, newest, 1);
         later.file.write_all_at(later.buffer, later.offset(newest)).unwrap();
-        assert!(Disk::new(open().unwrap()).unwrap().look_back().unwrap() < 40);
+        assert!(Disk::new(open().unwrap()).unwrap().scan_persisted_writes().unwrap() < 40);
         std::fs::remove_file(&path).unwrap();
     }
 }

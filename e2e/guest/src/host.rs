@@ -9,7 +9,7 @@ use crate::sys;
 
 const DEVICE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Mounts `device` as the root and becomes its init. Comes back only with an error.
+/// Mounts `device` as the root and executes its init. Returns only on error.
 pub(crate) fn hand_over(device: &str) -> Result<(), String> {
     let start = Instant::now();
     while !Path::new(device).exists() {

@@ -10,15 +10,15 @@ use std::time::Duration;
 use crate::load::{Fill, Shared};
 use crate::sys::{self, End};
 
-/// Each answers one connection at a time.
+/// The number of worker threads. Each serves one connection at a time.
 const WORKERS: usize = 4;
 const REQUEST_BYTES_MAX: usize = 2048;
-/// There when the initramfs has it.
+/// Present only if the initramfs includes fio.
 const FIO: &str = "/usr/bin/fio";
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Serves on port 80. The threads are there beforehand: one that had to be made while the guest's
-/// writes are logged would pay for each page of its stack.
+/// Serves on port 80. Threads are spawned up front, because a new thread would fault on each stack
+/// page while dirty logging is active.
 pub(crate) fn serve(shared: &Arc<Shared>, fill: &Arc<Fill>) -> Result<(), String> {
     let listener =
         TcpListener::bind(("0.0.0.0", 80)).map_err(|e| format!("cannot listen on port 80: {e}"))?;
@@ -28,7 +28,7 @@ pub(crate) fn serve(shared: &Arc<Shared>, fill: &Arc<Fill>) -> Result<(), String
             (Arc::clone(&listener), Arc::clone(shared), Arc::clone(fill));
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                // A client that goes away is its own affair.
+                // Ignore client disconnects.
                 let _ = answer(stream, &shared, &fill);
             }
         });
@@ -37,7 +37,7 @@ pub(crate) fn serve(shared: &Arc<Shared>, fill: &Arc<Fill>) -> Result<(), String
 }
 
 fn answer(mut stream: TcpStream, shared: &Shared, fill: &Fill) -> std::io::Result<()> {
-    // An answer always fits the socket's buffer: only reading can take for ever.
+    // A response always fits in the socket buffer, so only reads need a timeout.
     stream.set_read_timeout(Some(TIMEOUT))?;
     let Some(path) = read_path(&mut stream)? else {
         return respond(&mut stream, "400 Bad Request", "expected GET /path\n");
@@ -57,7 +57,7 @@ fn answer(mut stream: TcpStream, shared: &Shared, fill: &Fill) -> std::io::Resul
         }
         (_, Some(end)) => {
             respond(&mut stream, "202 Accepted", &format!("{word}\n"))?;
-            // The client closes when it has the answer. The guest ends then, or after the timeout.
+            // Wait until the client closes the connection or the read times out, then shut down.
             let _ = stream.shutdown(Shutdown::Write);
             while stream.read(&mut [0; 64]).is_ok_and(|length| length > 0) {}
             end.run();

@@ -31,7 +31,7 @@ impl Shared {
         unsafe { &*self.counters }
     }
 
-    /// The counter grows by `n`; the new value.
+    /// Adds `n` to the counter and returns the new value.
     pub(crate) fn count(&self, n: u64) -> u64 {
         self.counters()[0].fetch_add(n, Relaxed) + n
     }
@@ -39,7 +39,7 @@ impl Shared {
     pub(crate) fn passes(&self) -> &AtomicU64 {
         &self.counters()[1]
     }
-    /// Words that were not as written.
+    /// The number of corrupt memory words found.
     pub(crate) fn corrupt(&self) -> &AtomicU64 {
         &self.counters()[2]
     }
@@ -51,11 +51,11 @@ impl Shared {
     pub(crate) fn disk_writes(&self) -> &AtomicU64 {
         &self.counters()[4]
     }
-    /// Blocks that could not be written, or were not as written.
+    /// The number of disk errors and verification failures.
     pub(crate) fn disk_wrong(&self) -> &AtomicU64 {
         &self.counters()[5]
     }
-    /// Of those, the times that the disk gave an error.
+    /// The number of disk I/O errors.
     pub(crate) fn disk_failed(&self) -> &AtomicU64 {
         &self.counters()[6]
     }
@@ -63,15 +63,15 @@ impl Shared {
     pub(crate) fn disk_flushed(&self) -> &AtomicU64 {
         &self.counters()[7]
     }
-    /// Up to which write the disk had all of them at boot.
+    /// The highest write number up to which no write was missing at boot.
     pub(crate) fn disk_kept(&self) -> &AtomicU64 {
         &self.counters()[8]
     }
 }
 
-/// Memory of its own, zeroed and never unmapped.
+/// Creates a zeroed anonymous mapping that is never unmapped.
 pub(crate) fn map(size: usize, sharing: libc::c_int) -> io::Result<*mut u8> {
-    // SAFETY: a new anonymous mapping wherever the kernel likes.
+    // SAFETY: creates a new anonymous mapping at a kernel-chosen address.
     let address = unsafe {
         libc::mmap(
             std::ptr::null_mut(),
@@ -103,14 +103,14 @@ pub(crate) fn start_dirtying(
     spawn_background(|| dirty_for_ever(shared, memory, interval))
 }
 
-/// Does this in a process of its own. There may be no threads yet.
+/// Runs `work` in a forked process. Must be called before any thread is spawned.
 pub(crate) fn spawn_background(work: impl FnOnce()) -> Result<(), String> {
     // SAFETY: no threads yet; the child does its work and ends.
     match unsafe { libc::fork() } {
         -1 => Err(format!("fork: {}", io::Error::last_os_error())),
         0 => {
-            // Work in the background, as a guest's batch job is: its server comes first.
-            // SAFETY: plain values.
+            // Lower the priority, like a batch job, so that the HTTP server stays responsive.
+            // SAFETY: the call takes no pointers.
             unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, 10) };
             work();
             std::process::exit(1)
@@ -123,7 +123,7 @@ fn dirty_for_ever(shared: &Shared, memory: &mut [u64], interval: Duration) -> ! 
     let value = |pass: u64, page: usize| pass.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ page as u64;
     for pass in 1u64.. {
         for (index, page) in memory.chunks_exact_mut(WORDS_PER_PAGE).enumerate() {
-            // First and last word: a page that came half is noticed.
+            // Check the first and last word, to detect a partially copied page.
             for at in [0, WORDS_PER_PAGE - 1] {
                 let expected = if pass == 1 { 0 } else { value(pass - 1, index) };
                 if page[at] != expected {
@@ -142,7 +142,7 @@ fn dirty_for_ever(shared: &Shared, memory: &mut [u64], interval: Duration) -> ! 
     unreachable!("more passes than a u64 counts")
 }
 
-/// Memory filled once with noise that can be computed again.
+/// Memory filled once with reproducible pseudorandom data.
 pub(crate) struct Fill {
     words: Vec<u64>,
 }
@@ -153,7 +153,7 @@ impl Fill {
         Self { words: Self::noise().take(count).collect() }
     }
 
-    /// Words that are not as they were filled.
+    /// Counts the words that have changed since the fill.
     pub(crate) fn wrong_words(&self) -> u64 {
         let words = std::hint::black_box(&self.words);
         words.iter().zip(Self::noise()).map(|(a, b)| u64::from(*a != b)).sum()
@@ -174,7 +174,7 @@ impl Fill {
     }
 }
 
-/// Watches that no clock goes backwards from one look to the next.
+/// Detects clocks that go backwards between samples.
 #[derive(Default)]
 pub(crate) struct Clocks {
     last: [i64; 2],

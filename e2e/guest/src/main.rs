@@ -7,13 +7,13 @@
 //! | parameter | meaning |
 //! | --- | --- |
 //! | `drover.ip=10.78.0.11/24` | address of eth0 |
-//! | `drover.dirty_mib=2` | a process dirties so much memory, again and again, and checks what it wrote |
-//! | `drover.dirty_interval_ms=20` | its rest between two passes (0: none) |
+//! | `drover.dirty_mib=2` | a process repeatedly dirties and verifies this much memory |
+//! | `drover.dirty_interval_ms=20` | the delay between passes (0: none) |
 //! | `drover.disk=/dev/vda` | a process writes to this disk, on its last quarter, with flushes, and checks what it wrote |
-//! | `drover.disk_kib=2048` | so much a second |
-//! | `drover.disk_check=1` | it first says up to where an earlier boot's writes are all there |
+//! | `drover.disk_kib=2048` | the write rate in KiB/s |
+//! | `drover.disk_check=1` | first report the write number up to which an earlier boot's writes survived |
 //! | `drover.fill_mib=16` | memory filled once with noise, checked by `GET /check` |
-//! | `drover.mark_mib=1` | memory filled once with a text that the lab's switch knows |
+//! | `drover.mark_mib=1` | memory filled once with a marker that the lab's switch detects |
 //! | `drover.root=/dev/vda` | not a guest but a lab host: mount this as root, run its init |
 //!
 //! The same binary starts the lab's hosts ([`host`]), because there too a module has to be
@@ -31,7 +31,7 @@ use std::time::{Duration, Instant};
 
 use crate::load::Shared;
 
-/// As in the lab's switch, which counts the frames of a text that repeats this.
+/// A plaintext marker. The lab's switch counts the frames that contain repetitions of it.
 const MARK: &[u8] = b"drover readable\n";
 
 fn main() {

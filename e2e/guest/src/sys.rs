@@ -36,7 +36,7 @@ pub(crate) fn mount(
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Standard input, output and error become the console.
+/// Redirects standard input, output and error to the console.
 pub(crate) fn open_console() -> Result<(), String> {
     let console = File::options()
         .read(true)
@@ -176,7 +176,7 @@ pub(crate) fn run_program<'a>(
     Err(format!("{program}: {}: {said}{text}\n", output.status))
 }
 
-/// Takes the exit status of every child that ended, as process 1 has to.
+/// Reaps all exited children, as PID 1 must.
 pub(crate) fn reap_children() {
     // Do not reap a child that another thread is waiting for.
     let Ok(_alone) = WAITED_FOR.try_lock() else { return };
@@ -191,7 +191,7 @@ pub(crate) fn reap_children() {
     }
 }
 
-/// How a guest can end by its own will.
+/// A guest-initiated shutdown.
 #[derive(Clone, Copy)]
 pub(crate) enum End {
     PowerOff,
@@ -242,7 +242,7 @@ pub(crate) fn uptime_seconds() -> String {
     format!("{:.2}", clock_ns(libc::CLOCK_BOOTTIME) as f64 / 1e9)
 }
 
-/// Another one after each boot.
+/// The kernel's boot id, which changes on every boot.
 pub(crate) fn boot_id() -> &'static str {
     static ID: OnceLock<String> = OnceLock::new();
     ID.get_or_init(|| {

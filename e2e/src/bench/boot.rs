@@ -23,32 +23,32 @@ use super::stats::{Spread, heading, rounded, row};
 use crate::image::{RootImage, make_medium};
 use crate::{Error, Lab, Result, paths};
 
-/// How the guest's init begins its lines.
-const INIT_SAYS: &str = "drover-guest: ";
+/// The prefix of init's console lines.
+const INIT_PREFIX: &str = "drover-guest: ";
 const CONSOLE_BYTES_MAX: usize = 1 << 20;
 const BOOT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(120);
 
-/// One boot.
+/// The measurements of one boot.
 struct Booted {
     time_ms: f64,
     memory_kib: f64,
-    /// The guest's own uptime when its init spoke: the rest is the VMM's.
+    /// The guest's uptime at init's first line. The remaining boot time is attributed to the VMM.
     guest_uptime_ms: f64,
 }
 
 /// The boot method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Loader {
-    /// The VMM.
+    /// Direct kernel boot.
     Vmm,
-    /// A BIOS, and GRUB on a medium.
+    /// BIOS, with GRUB on a boot disk.
     Bios,
-    /// UEFI, and GRUB on a medium.
+    /// UEFI, with GRUB on a boot disk.
     Uefi,
 }
 
 impl Loader {
-    /// Where the last line has its figures; those of the first are not in an object of their own.
+    /// The key of the results in the JSON summary. Direct boot results are at the top level.
     pub(super) fn name(self) -> Option<&'static str> {
         match self {
             Self::Vmm => None,
@@ -58,7 +58,7 @@ impl Loader {
     }
 }
 
-/// UEFI needs more for itself than the small guest has.
+/// UEFI needs more memory than the small guest has.
 const MEMORY_WITH_FIRMWARE_MIB: u64 = 256;
 
 pub(super) fn guest(loader: Loader) -> Guest {
@@ -71,7 +71,7 @@ pub(super) fn guest(loader: Loader) -> Guest {
     Guest { firmware: Some(firmware), memory_mib, ..Guest::small() }
 }
 
-/// Puts the medium of each contestant onto the host.
+/// Copies each VMM's boot disk to the host.
 pub(super) fn push_media(lab: &Lab, host: &str) -> Result<()> {
     let (kernel, disks) = (RootImage::ensure()?.kernel(), paths::disk_dir(lab.name()));
     for who in [Who::Drover, Who::Qemu] {
@@ -82,7 +82,7 @@ pub(super) fn push_media(lab: &Lab, host: &str) -> Result<()> {
     Ok(())
 }
 
-/// Measures and prints; returns the figures.
+/// Runs the benchmark, prints the results, and returns them for the JSON summary.
 pub(super) fn measure(stage: &Stage, runs: u32, warm_up: u32) -> Result<Map<String, Value>> {
     let (machine, loads) = match stage.guest.firmware {
         None => (qemu::MICROVM, "the VMM loads its kernel"),
@@ -121,13 +121,13 @@ fn boot_drover(stage: &Stage) -> Result<Booted> {
     let mut printed = Console::default();
     let reading = async {
         let mut console = vmm.console().await?;
-        while !printed.init_spoke() {
+        while !printed.has_init_line() {
             let output = console
                 .message()
                 .await
                 .map_err(|e| Error::other(format!("drover-vmm's console: {e}")))?
                 .ok_or_else(|| Error::other(format!("the console ended: {printed}")))?;
-            printed.hear(&output.data)?;
+            printed.append(&output.data)?;
         }
         Ok(start.elapsed())
     };
@@ -148,13 +148,13 @@ fn boot_qemu(stage: &Stage, machine: &str) -> Result<Booted> {
     let mut output = process.stdout()?;
     let mut printed = Console::default();
     let mut chunk = [0; 4096];
-    while !printed.init_spoke() {
+    while !printed.has_init_line() {
         let read = output.read(&mut chunk).map_err(Error::io("cannot read", "QEMU's output"))?;
         if read == 0 {
             process.still_runs()?;
             return Err(Error::other(format!("QEMU's console ended: {printed}")));
         }
-        printed.hear(&chunk[..read])?;
+        printed.append(&chunk[..read])?;
     }
     let time_ms = start.elapsed().as_secs_f64() * 1000.0;
     guest::page(Who::Qemu.address())?;
@@ -167,7 +167,7 @@ fn boot_qemu(stage: &Stage, machine: &str) -> Result<Booted> {
 struct Console(Vec<u8>);
 
 impl Console {
-    fn hear(&mut self, bytes: &[u8]) -> Result<()> {
+    fn append(&mut self, bytes: &[u8]) -> Result<()> {
         self.0.extend_from_slice(bytes);
         if self.0.len() > CONSOLE_BYTES_MAX {
             return Err(Error::other("the guest's console says too much"));
@@ -175,10 +175,10 @@ impl Console {
         Ok(())
     }
 
-    /// A whole line of init is there.
-    fn init_spoke(&self) -> bool {
+    /// Whether a complete line from init has arrived.
+    fn has_init_line(&self) -> bool {
         let text = String::from_utf8_lossy(&self.0);
-        text.find(INIT_SAYS).is_some_and(|at| text[at..].contains('\n'))
+        text.find(INIT_PREFIX).is_some_and(|at| text[at..].contains('\n'))
     }
 
     fn uptime_ms(&self) -> f64 {
@@ -194,7 +194,7 @@ impl std::fmt::Display for Console {
     }
 }
 
-/// A process's private memory without its guest's; see the page above.
+/// A process's private memory, excluding guest RAM. See the module documentation.
 fn private_kib(pid: u32, stage: &Stage) -> Result<f64> {
     let path = format!("/proc/{pid}/smaps");
     let text = std::fs::read_to_string(&path).map_err(Error::io("cannot read", &path))?;
@@ -263,14 +263,14 @@ mod tests {
         assert_eq!(private_dirty_kib(smaps, 131_072), (43, 1));
     }
 
-    /// A line of init that came in two parts is one line.
+    /// A line may arrive in several chunks.
     #[test]
-    fn init_is_heard_when_its_line_is_whole() {
+    fn init_is_detected_after_a_complete_line() {
         let mut console = Console::default();
-        console.hear(b"drover-guest: ready uptime=7.5").unwrap();
-        assert!(!console.init_spoke());
-        console.hear(b"0 boot_id=x\r\n").unwrap();
-        assert!(console.init_spoke());
+        console.append(b"drover-guest: ready uptime=7.5").unwrap();
+        assert!(!console.has_init_line());
+        console.append(b"0 boot_id=x\r\n").unwrap();
+        assert!(console.has_init_line());
         assert_eq!(console.uptime_ms(), 7500.0);
     }
 }

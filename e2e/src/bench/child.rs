@@ -33,7 +33,7 @@ impl Owned {
         self.child.id()
     }
 
-    /// Its standard output, once, when it was started with a pipe there.
+    /// Takes the standard output pipe. Fails if there is none or it was already taken.
     pub(super) fn stdout(&mut self) -> Result<ChildStdout> {
         let name = &self.name;
         self.child
@@ -42,7 +42,7 @@ impl Owned {
             .ok_or_else(|| Error::other(format!("{name} has no pipe as its output")))
     }
 
-    /// An error with its last words when it has ended.
+    /// Returns an error with the last log lines if the process has exited.
     pub(super) fn still_runs(&mut self) -> Result<()> {
         match self.child.try_wait() {
             Ok(None) => Ok(()),
@@ -51,7 +51,7 @@ impl Owned {
         }
     }
 
-    /// Waits until it has ended by itself.
+    /// Waits for the process to exit.
     pub(super) fn wait_end(&mut self) -> Result<()> {
         let what = format!("the end of {}", self.name);
         let child = &mut self.child;
@@ -73,7 +73,7 @@ impl Owned {
 
 impl Drop for Owned {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may already have exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

@@ -24,89 +24,89 @@ use crate::client::{fetch_path, fetch_slow};
 use crate::{Error, Result};
 
 const VOLUME_BYTES: u64 = 1 << 30;
-/// fio and its libraries lie in it as well.
+/// Includes space for fio and its libraries in the initramfs.
 const GUEST_MEMORY_MIB: u64 = 384;
 const RUNTIME: &str = "2s";
 const RAMP: &str = "500ms";
-/// Many times what fio takes: a host with other work may stand still for a minute.
+/// Far longer than fio needs, because a busy host can stall for a minute.
 const FIO_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Of the program's options, those of this benchmark.
+/// Command-line options of this benchmark.
 #[derive(Debug, Clone)]
 pub(super) struct Options {
     pub(super) is_cold: bool,
     pub(super) is_qemu_direct: bool,
-    /// The one that is measured, and the one that it is compared with.
+    /// The configuration under test and its baseline.
     pub(super) pair: [Who; 2],
-    /// Names of the kinds of work that are wanted; none: all.
+    /// The workloads to run. Empty selects all.
     pub(super) only: Vec<String>,
 }
 
-/// One kind of work.
+/// A fio workload.
 #[derive(Debug, Clone, Copy)]
-struct Work {
+struct Workload {
     name: &'static str,
     /// fio arguments specific to this workload.
     arguments: &'static [&'static str],
-    figure: Figure,
+    figure: Metric,
 }
 
 /// The metric to extract from fio's output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Figure {
-    /// Requests a second of this side, `read` or `write`.
+enum Metric {
+    /// IOPS in the given direction, `read` or `write`.
     Iops(&'static str),
     MibPerSecond(&'static str),
-    /// The median fsync, µs.
+    /// The median fsync latency in µs.
     FsyncUs,
 }
 
-const WORKS: [Work; 7] = [
-    Work {
+const WORKLOADS: [Workload; 7] = [
+    Workload {
         name: "rand_read_4k_qd1",
         arguments: &["--rw=randread", "--bs=4k", "--iodepth=1", "--ioengine=io_uring"],
-        figure: Figure::Iops("read"),
+        figure: Metric::Iops("read"),
     },
-    Work {
+    Workload {
         name: "rand_read_4k_qd32",
         arguments: &["--rw=randread", "--bs=4k", "--iodepth=32", "--ioengine=io_uring"],
-        figure: Figure::Iops("read"),
+        figure: Metric::Iops("read"),
     },
-    Work {
+    Workload {
         name: "rand_write_4k_qd1",
         arguments: &["--rw=randwrite", "--bs=4k", "--iodepth=1", "--ioengine=io_uring"],
-        figure: Figure::Iops("write"),
+        figure: Metric::Iops("write"),
     },
-    Work {
+    Workload {
         name: "rand_write_4k_qd32",
         arguments: &["--rw=randwrite", "--bs=4k", "--iodepth=32", "--ioengine=io_uring"],
-        figure: Figure::Iops("write"),
+        figure: Metric::Iops("write"),
     },
-    Work {
+    Workload {
         name: "seq_read_1m",
         arguments: &["--rw=read", "--bs=1M", "--iodepth=4", "--ioengine=io_uring"],
-        figure: Figure::MibPerSecond("read"),
+        figure: Metric::MibPerSecond("read"),
     },
-    Work {
+    Workload {
         name: "seq_write_1m",
         arguments: &["--rw=write", "--bs=1M", "--iodepth=4", "--ioengine=io_uring"],
-        figure: Figure::MibPerSecond("write"),
+        figure: Metric::MibPerSecond("write"),
     },
-    Work {
+    Workload {
         name: "fsync_latency",
         arguments: &["--rw=randwrite", "--bs=4k", "--fsync=1", "--ioengine=psync"],
-        figure: Figure::FsyncUs,
+        figure: Metric::FsyncUs,
     },
 ];
 
-/// A kind of work, and what was measured: our figure and the peer's.
+/// A workload and its pairs of samples: ours and the baseline's.
 struct Row {
-    work: Work,
+    work: Workload,
     pairs: Vec<[f64; 2]>,
 }
 
 impl Row {
-    /// Our figures, the peer's, their ratios.
+    /// The distributions of our samples, the baseline's, and their ratios.
     fn spreads(&self) -> [Spread; 3] {
         let of = |who: usize| Spread::of(self.pairs.iter().map(|pair| pair[who]));
         let ratios = self.pairs.iter().map(|[ours, peer]| self.work.ratio(*ours, *peer));
@@ -115,12 +115,12 @@ impl Row {
 }
 
 /// The values of `--only`.
-pub(super) fn work_names() -> [&'static str; WORKS.len()] {
-    WORKS.map(|work| work.name)
+pub(super) fn work_names() -> [&'static str; WORKLOADS.len()] {
+    WORKLOADS.map(|work| work.name)
 }
 
-impl Work {
-    /// Where the guest runs it.
+impl Workload {
+    /// The HTTP path that runs this workload in the guest.
     fn path(&self, disk: &str, seed: u32) -> String {
         let mut path = format!("/fio?--name={}&--randseed={seed}", self.name);
         let disk = format!("--filename={disk}");
@@ -135,13 +135,13 @@ impl Work {
         path
     }
 
-    /// How many times as good the first figure is as the second.
+    /// The speedup over the baseline. Above 1 is better.
     fn ratio(&self, ours: f64, peer: f64) -> f64 {
-        if self.figure == Figure::FsyncUs { peer / ours } else { ours / peer }
+        if self.figure == Metric::FsyncUs { peer / ours } else { ours / peer }
     }
 }
 
-impl Figure {
+impl Metric {
     fn unit(self) -> &'static str {
         match self {
             Self::Iops(_) => "iops",
@@ -153,7 +153,7 @@ impl Figure {
     /// Extracts the metric from fio's output.
     fn read(self, text: &str) -> Result<f64> {
         let wrong = |what: &str| Error::other(format!("fio's answer: {what}: {text}"));
-        // Warnings stand before it.
+        // Warnings may precede the JSON.
         let json = text.find('{').map_or("", |at| &text[at..]);
         let answer: Value = serde_json::from_str(json).map_err(|e| wrong(&e.to_string()))?;
         let job = &answer["jobs"][0];
@@ -174,12 +174,12 @@ impl Figure {
     }
 }
 
-/// Each VMM of Drover locks its volume, so two of them need two.
+/// Each Drover VMM locks its volume, so the Xen guest needs a separate one.
 fn volume_of(who: Who) -> &'static str {
     if who == Who::Xen { "bench-disk-xen" } else { "bench-disk" }
 }
 
-/// A guest that does nothing until it is asked to run fio, which lies in this archive.
+/// An idle guest that runs fio on request. `fio` is the archive that contains the program.
 pub(super) fn guest(fio: &Path, options: &Options) -> Result<Guest> {
     if !fio.exists() {
         return Err(Error::other(format!("{}: not found, and needed", fio.display())));
@@ -195,7 +195,7 @@ pub(super) fn guest(fio: &Path, options: &Options) -> Result<Guest> {
     })
 }
 
-/// Measures and prints; answers what belongs into the last line.
+/// Runs the benchmark, prints the results, and returns the JSON summary.
 pub(super) fn measure(stage: &Stage, runs: u32, warm_up: u32, options: &Options) -> Result<Value> {
     let mut volumes = options.pair.map(volume_of).to_vec();
     volumes.dedup();
@@ -237,7 +237,7 @@ pub(super) fn measure(stage: &Stage, runs: u32, warm_up: u32, options: &Options)
     }
 
     let is_wanted = |name: &str| options.only.is_empty() || options.only.iter().any(|o| o == name);
-    let mut rows: Vec<Row> = WORKS
+    let mut rows: Vec<Row> = WORKLOADS
         .into_iter()
         .filter(|work| is_wanted(work.name))
         .map(|work| Row { work, pairs: Vec::new() })
@@ -249,7 +249,7 @@ pub(super) fn measure(stage: &Stage, runs: u32, warm_up: u32, options: &Options)
     Ok(line(&rows, options))
 }
 
-/// Rounds that are not counted, and those that are.
+/// Runs the warm-up rounds, then the measured rounds.
 fn rounds(
     stage: &Stage,
     ours: &mut dyn Mover,
@@ -264,11 +264,11 @@ fn rounds(
         let label = if counted { format!("{}", run - warm_up) } else { "warm-up".to_owned() };
         for Row { work, pairs } in rows.iter_mut() {
             let pair = if run % 2 == 0 {
-                let first = one(stage, ours, work, run, options)?;
-                [first, one(stage, peer, work, run, options)?]
+                let first = run_workload(stage, ours, work, run, options)?;
+                [first, run_workload(stage, peer, work, run, options)?]
             } else {
-                let first = one(stage, peer, work, run, options)?;
-                [one(stage, ours, work, run, options)?, first]
+                let first = run_workload(stage, peer, work, run, options)?;
+                [run_workload(stage, ours, work, run, options)?, first]
             };
             let [ours, peer] = pair;
             println!(
@@ -285,11 +285,11 @@ fn rounds(
     Ok(())
 }
 
-/// One kind of work in one guest.
-fn one(
+/// Runs one workload in one guest.
+fn run_workload(
     stage: &Stage,
     mover: &mut dyn Mover,
-    work: &Work,
+    work: &Workload,
     seed: u32,
     options: &Options,
 ) -> Result<f64> {
@@ -326,7 +326,7 @@ fn summary(rows: &[Row], options: &Options) {
     }
 }
 
-/// The last line.
+/// Builds the JSON summary.
 fn line(rows: &[Row], options: &Options) -> Value {
     let [our_name, peer_name] = options.pair.map(Who::name);
     let mut line = json!({
@@ -354,24 +354,24 @@ mod tests {
         {"jobs":[{"error":0,"read":{"iops":1000.5,"bw_bytes":2097152},"write":{"iops":0.0},
         "sync":{"lat_ns":{"percentile":{"50.000000":1500}}}}]}"#;
 
-    /// Figures are found where fio 3.39 puts them, and one that is not there is no zero.
+    /// Metrics are parsed from fio 3.39 output. A missing metric is an error, not zero.
     #[test]
-    fn figures_are_read() {
-        let read = |figure: Figure| figure.read(ANSWER).unwrap();
-        assert_eq!(read(Figure::Iops("read")), 1000.5);
-        assert_eq!(read(Figure::MibPerSecond("read")), 2.0);
-        assert_eq!(read(Figure::FsyncUs), 1.5);
-        Figure::Iops("write").read(ANSWER).unwrap_err();
-        Figure::Iops("read").read("fio: cannot").unwrap_err();
+    fn metrics_are_parsed() {
+        let read = |figure: Metric| figure.read(ANSWER).unwrap();
+        assert_eq!(read(Metric::Iops("read")), 1000.5);
+        assert_eq!(read(Metric::MibPerSecond("read")), 2.0);
+        assert_eq!(read(Metric::FsyncUs), 1.5);
+        Metric::Iops("write").read(ANSWER).unwrap_err();
+        Metric::Iops("read").read("fio: cannot").unwrap_err();
         let failed = ANSWER.replace("\"error\":0", "\"error\":5");
-        Figure::Iops("read").read(&failed).unwrap_err();
+        Metric::Iops("read").read(&failed).unwrap_err();
     }
 
-    /// Above 1 is better than QEMU, also where less is better.
+    /// A ratio above 1 means better than QEMU, even for latencies.
     #[test]
     fn above_one_is_better() {
-        for work in &WORKS {
-            let (good, bad) = if work.figure == Figure::FsyncUs { (1.0, 2.0) } else { (2.0, 1.0) };
+        for work in &WORKLOADS {
+            let (good, bad) = if work.figure == Metric::FsyncUs { (1.0, 2.0) } else { (2.0, 1.0) };
             assert_eq!(work.ratio(good, bad), 2.0, "{}", work.name);
         }
     }

@@ -22,7 +22,7 @@ use super::migration::{DOWNTIME, Moved, Mover};
 use super::stage::{BIOS, Firmware, Stage, UEFI_CODE, UEFI_VARIABLES, Who};
 use crate::{Error, Result};
 
-/// Nobody's.
+/// An unused user id.
 const VMM_USER: &str = "1900000001";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -36,7 +36,7 @@ pub(super) struct Vmm {
 }
 
 impl Vmm {
-    /// Starts one; it boots its guest, or waits for one to come.
+    /// Starts a VMM that boots its guest or, with `incoming`, waits for a migration.
     pub(super) async fn start(
         stage: &Stage,
         who: Who,
@@ -47,7 +47,7 @@ impl Vmm {
         let path = |kind: &str| stage.path(&format!("{}{end}.{kind}", who.name()));
         let (config, socket, state_dir) = (path("json"), path("sock"), path("state"));
         write_config(stage, who, end, epoch, incoming, &config)?;
-        // Of the process that was here before.
+        // Remove the previous process's files.
         let _ = std::fs::remove_dir_all(&state_dir);
         let _ = std::fs::remove_file(&socket);
         std::fs::create_dir_all(&state_dir).map_err(Error::io("cannot create", &state_dir))?;
@@ -58,7 +58,7 @@ impl Vmm {
             command.arg("--incoming");
         }
         if stage.is_jailed {
-            // With this host's network, in which the benchmark moves it.
+            // The VMM keeps the host's network namespace, which the migration uses.
             command.args(["--jail-user", VMM_USER]);
         }
         command.stdout(Stdio::null());
@@ -66,7 +66,7 @@ impl Vmm {
         let connecting = async {
             loop {
                 process.still_runs()?;
-                // Asked first: a try to connect costs far more.
+                // Checking for the socket is much cheaper than a connection attempt.
                 if socket.exists()
                     && let Ok(client) = connect(&socket).await
                 {
@@ -79,9 +79,9 @@ impl Vmm {
         Ok(Self { process, client })
     }
 
-    /// The console, from its beginning.
+    /// Streams the console output from its beginning.
     pub(super) async fn console(&mut self) -> Result<Streaming<ConsoleOutput>> {
-        // An input that never ends: the output ends with it.
+        // Keep the input open, because closing it ends the output.
         let input = futures::StreamExt::chain(
             futures::stream::iter([ConsoleInput::default()]),
             futures::stream::pending(),
@@ -90,9 +90,9 @@ impl Vmm {
         Ok(answer.await?.map_err(refused)?.into_inner())
     }
 
-    /// Ends it.
+    /// Stops the VMM and waits for it to exit.
     pub(super) async fn quit(&mut self) -> Result<()> {
-        // Its answer may be lost with it.
+        // The VMM may exit before it responds.
         let _ = within("Quit", CALL_TIMEOUT, self.client.quit(QuitRequest {})).await?;
         self.process.wait_end()
     }
@@ -142,7 +142,7 @@ fn write_config(
         config.append(&mut boot);
     }
     if let Some(disk) = stage.guest.disk(who, end) {
-        // A destination's is a blank one, made for the move.
+        // A migration's destination gets a new, zeroed volume.
         config["disks"] = json!([{ "path": disk, "zeroed": incoming }]);
     }
     std::fs::write(path, config.to_string()).map_err(Error::io("cannot write", path))
@@ -158,7 +158,7 @@ fn refused(status: tonic::Status) -> Error {
     Error::other(format!("drover-vmm: {}: {}", status.code(), status.message()))
 }
 
-/// A runtime for one thread: the driver should cost little.
+/// A single-threaded runtime, to keep the benchmark's own overhead low.
 pub(super) fn runtime() -> Result<Runtime> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -166,7 +166,7 @@ pub(super) fn runtime() -> Result<Runtime> {
         .map_err(|e| Error::other(format!("cannot start a runtime: {e}")))
 }
 
-/// A guest under Drover that can be moved.
+/// A migratable guest running under Drover.
 pub(super) struct Drover<'a> {
     stage: &'a Stage,
     who: Who,
@@ -177,7 +177,7 @@ pub(super) struct Drover<'a> {
 }
 
 impl<'a> Drover<'a> {
-    /// Boots it.
+    /// Boots the guest.
     pub(super) fn boot(stage: &'a Stage, who: Who) -> Result<Self> {
         let runtime = runtime()?;
         let vmm = runtime.block_on(async {
@@ -260,7 +260,7 @@ async fn migrate(
 /// Waits until the source reports the migration's result.
 async fn wait_moved(mut watch: Streaming<VmmStatus>, id: &str) -> Result<VmmStatus> {
     while let Some(status) = watch.message().await.map_err(refused)? {
-        // It may have come here by a migration of its own.
+        // The status may still describe the migration that brought the guest here.
         let Some(migration) = status.migration.as_ref().filter(|m| m.id == id) else { continue };
         match migration.progress() {
             MigrationProgress::Succeeded => return Ok(status),

@@ -9,11 +9,10 @@ use crate::process::wait_for;
 use crate::{Error, Result};
 
 const ALIVE_TIMEOUT: Duration = Duration::from_secs(120);
-/// A guest is at work when it has dirtied its memory so many times since it was looked at.
-const PASSES_AT_WORK: u64 = 10;
-/// And, where it writes to a disk, when it has written and flushed so many blocks: of more than one
-/// flush.
-const DISK_WRITES_AT_WORK: u64 = 16;
+/// The number of memory-dirtying passes that show the workload is active.
+const ACTIVE_PASSES_MIN: u64 = 10;
+/// The number of flushed blocks that show the disk workload is active. Spans more than one flush.
+const ACTIVE_DISK_WRITES_MIN: u64 = 16;
 
 /// The counters on the guest's page.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,7 +43,7 @@ impl Page {
         })
     }
 
-    /// Checks that `now` is the same guest, alive and unharmed.
+    /// Checks that `now` comes from the same boot, and shows progress and no corruption.
     pub(super) fn check_goes_on(&self, now: &Self) -> Result<()> {
         let wrong = |what: &str| Err(Error::other(format!("{what}: before {self:?}, now {now:?}")));
         if now.boot_id != self.boot_id {
@@ -73,15 +72,15 @@ pub(super) fn page(address: Ipv4Addr) -> Result<Page> {
     })
 }
 
-/// Waits until the guest dirties its memory, from now on, and writes to the disk that it has.
+/// Waits until the guest's memory workload and any disk workload make progress.
 pub(super) fn wait_at_work(stage: &Stage, who: Who) -> Result<Page> {
     let address = who.address();
     let first = page(address)?;
-    let writes = if stage.guest.disk(who, 0).is_some() { DISK_WRITES_AT_WORK } else { 0 };
+    let writes = if stage.guest.disk(who, 0).is_some() { ACTIVE_DISK_WRITES_MIN } else { 0 };
     wait_for(&format!("the guest at {address} to be at work"), ALIVE_TIMEOUT, || {
         let now = page(address)?;
         first.check_goes_on(&now)?;
-        let is_at_work = now.dirty_passes >= first.dirty_passes + PASSES_AT_WORK
+        let is_at_work = now.dirty_passes >= first.dirty_passes + ACTIVE_PASSES_MIN
             && now.disk_writes >= first.disk_writes + writes;
         Ok(is_at_work.then_some(now))
     })
@@ -95,9 +94,9 @@ mod tests {
                         dirty_passes 3\ncorrupt 0\nclock_back 0\nrealtime_ns 1\n\
                         disk_writes 5\ndisk_wrong 0\n";
 
-    /// A guest that was restarted, stands still or was damaged is never measured.
+    /// A rebooted, stalled or corrupted guest is never measured.
     #[test]
-    fn a_guest_that_came_to_harm_is_noticed() {
+    fn unhealthy_guest_is_detected() {
         let before = Page::parse(TEXT).unwrap();
         let after = Page { counter: 8, ..before.clone() };
         before.check_goes_on(&after).unwrap();

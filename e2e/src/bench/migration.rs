@@ -18,7 +18,7 @@ use super::stage::{GUEST_DIRTY_MIB, GUEST_MEMORY_MIB, Stage, Who};
 use super::stats::{Spread, heading, rounded, row};
 use crate::Result;
 
-/// Longest pause that both aim at.
+/// The downtime target of both VMMs.
 pub(super) const DOWNTIME: Duration = Duration::from_millis(100);
 
 /// A VMM's own report of one migration.
@@ -27,30 +27,30 @@ pub(super) struct Moved {
     pub(super) wall_ms: f64,
     pub(super) total_ms: f64,
     pub(super) pause_ms: f64,
-    /// More of it, for people.
+    /// Additional human-readable statistics.
     pub(super) detail: String,
 }
 
-/// A guest that can be moved.
+/// A migratable guest.
 pub(super) trait Mover {
     fn who(&self) -> Who;
-    /// Moves it to a new process, which has taken the old one's place afterwards.
+    /// Migrates the guest to a new VMM process, which replaces the old one.
     fn migrate(&mut self) -> Result<Moved>;
-    /// Stands still, so that the other is not disturbed.
+    /// Pauses the guest, so that it does not disturb the other one's measurement.
     fn pause(&mut self) -> Result<()>;
     fn resume(&mut self) -> Result<()>;
 }
 
-/// Of the program's options, those of this benchmark.
+/// Command-line options of this benchmark.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Options {
-    /// The one that is measured, and the one that it is compared with.
+    /// The configuration under test and its baseline.
     pub(super) pair: [Who; 2],
     pub(super) vhost: bool,
     pub(super) probe: bool,
 }
 
-/// Measures and prints; what of it belongs into the last line.
+/// Runs the benchmark, prints the results, and returns them for the JSON summary.
 pub(super) fn measure(
     stage: &Stage,
     runs: u32,
@@ -75,7 +75,7 @@ pub(super) fn measure(
         let mut turn = |place: usize| {
             let start = || ready(stage, options.pair[place], options.vhost);
             rounds::with(&mut movers[place], start, |mover| {
-                one(stage, mover.as_mut(), label, options)
+                measure_once(stage, mover.as_mut(), label, options)
             })
         };
         Ok([turn(0)?, turn(1)?])
@@ -83,7 +83,7 @@ pub(super) fn measure(
     Ok(summary(&measured, options))
 }
 
-/// Boots a contestant's guest. `vhost` is for QEMU's.
+/// Boots a guest under the given VMM. `vhost` applies only to QEMU.
 pub(super) fn boot(stage: &Stage, who: Who, vhost: bool) -> Result<Box<dyn Mover + '_>> {
     Ok(match who {
         Who::Drover | Who::Xen => Box::new(Drover::boot(stage, who)?),
@@ -91,7 +91,7 @@ pub(super) fn boot(stage: &Stage, who: Who, vhost: bool) -> Result<Box<dyn Mover
     })
 }
 
-/// Boots it, waits until it is at work, and has it stand still.
+/// Boots a guest, waits for its workload to start, and pauses it.
 pub(super) fn ready(stage: &Stage, who: Who, vhost: bool) -> Result<Box<dyn Mover + '_>> {
     let mut mover = boot(stage, who, vhost)?;
     guest::wait_at_work(stage, mover.who())?;
@@ -99,8 +99,8 @@ pub(super) fn ready(stage: &Stage, who: Who, vhost: bool) -> Result<Box<dyn Move
     Ok(mover)
 }
 
-/// One move, between two looks at the guest.
-fn one(stage: &Stage, mover: &mut dyn Mover, label: &str, options: Options) -> Result<[f64; 3]> {
+/// Measures one migration, checking the guest's health before and after.
+fn measure_once(stage: &Stage, mover: &mut dyn Mover, label: &str, options: Options) -> Result<[f64; 3]> {
     let who = mover.who();
     mover.resume()?;
     let before = guest::wait_at_work(stage, who)?;

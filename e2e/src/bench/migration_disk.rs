@@ -23,11 +23,11 @@ const FILLED_BYTES: u64 = 512 << 20;
 /// The guest's write rate.
 const WRITTEN_KIB_S: u32 = 2048;
 
-/// The figures reported for each migration, in order.
+/// The metrics reported for each migration, in order.
 const FIGURES: [&str; 4] = ["total (ms)", "sent (MiB)", "silence (ms)", "own pause (ms)"];
 const KEYS: [&str; 4] = ["total", "bytes", "pause", "own_pause"];
 
-/// The guest that is moved.
+/// The guest to migrate.
 pub(super) fn guest(is_qemu_zero_blind: bool) -> Guest {
     let mut guest = Guest::small();
     guest.words += &format!(" drover.disk=/dev/vda drover.disk_kib={WRITTEN_KIB_S}");
@@ -40,15 +40,15 @@ fn name(who: Who, end: usize) -> String {
     format!("bench-{}{end}", who.name())
 }
 
-/// A guest and where its disk is.
+/// A guest and its current volume.
 struct Contestant<'a> {
     mover: Box<dyn Mover + 'a>,
     end: usize,
-    // After the guest, which has it open.
+    // Dropped after the guest, which has it open.
     volume: Volume,
 }
 
-/// Measures and prints; what of it belongs into the last line.
+/// Runs the benchmark, prints the results, and returns them for the JSON summary.
 pub(super) fn measure(stage: &Stage, runs: u32, warm_up: u32) -> Result<Map<String, Value>> {
     println!(
         "with a disk: {GUEST_MEMORY_MIB} MiB, {GUEST_DIRTY_MIB} MiB dirtied all the time; a thin \
@@ -63,7 +63,7 @@ pub(super) fn measure(stage: &Stage, runs: u32, warm_up: u32) -> Result<Map<Stri
         let mut pair = [[0.0; FIGURES.len()]; 2];
         let places = contestants.iter_mut().zip([Who::Drover, Who::Qemu]);
         for ((place, who), figures) in places.zip(&mut pair) {
-            let work = |contestant: &mut _| one(stage, contestant, label);
+            let work = |contestant: &mut _| measure_once(stage, contestant, label);
             *figures = rounds::with(place, || boot(stage, who), work)?;
         }
         Ok(pair)
@@ -82,8 +82,8 @@ fn boot(stage: &Stage, who: Who) -> Result<Contestant<'_>> {
     Ok(Contestant { mover, end: 0, volume })
 }
 
-/// One move, between two looks at the guest.
-fn one(
+/// Measures one migration, checking the guest's health before and after.
+fn measure_once(
     stage: &Stage,
     contestant: &mut Contestant<'_>,
     label: &str,
@@ -104,7 +104,7 @@ fn one(
     let silence_ms = probe.finish()?.as_secs_f64() * 1000.0;
     mover.pause()?;
     *end = 1 - *end;
-    // The one that it left is removed.
+    // Dropping the source volume removes it.
     *volume = blank;
     let sent_mib = sent as f64 / f64::from(1 << 20);
     println!(

@@ -34,7 +34,7 @@ impl World {
         Ok(())
     }
 
-    /// All members have applied the same, and their change histories have no gap.
+    /// Checks that all members have the same applied state, and no gaps in their change histories.
     pub(super) fn check_equal(&self) -> Result<(), String> {
         let mut found = Vec::new();
         for (id, member) in &self.members {

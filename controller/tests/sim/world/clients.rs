@@ -88,7 +88,7 @@ impl World {
             Ok(_) => true,
             Err(CommitError::Guard { .. }) => false,
             Err(CommitError::NotLeader { .. } | CommitError::Busy) => {
-                // Surely not written: the client asks elsewhere.
+                // The write was definitely not applied, so the client retries elsewhere.
                 self.history[operation].sent = false;
                 let again = self.now + self.rng.random_range(1..60);
                 self.at(again, Event::Send { operation });

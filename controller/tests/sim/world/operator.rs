@@ -11,10 +11,10 @@ use rand::RngExt as _;
 use super::{Event, Waits, World};
 use crate::sim::disk::SimDisk;
 
-/// The operator's own calls.
+/// The waiter id of the operator's calls.
 pub(super) const WAITS: usize = usize::MAX;
 /// The polling interval.
-const LOOK_MS: u64 = 250;
+const POLL_INTERVAL_MS: u64 = 250;
 
 impl World {
     /// Whether two members accept each other's streams. All of them are named in each one's flags.
@@ -57,7 +57,7 @@ impl World {
     }
 
     fn look_again(&mut self) {
-        let next = self.now + self.rng.random_range(1..2 * LOOK_MS);
+        let next = self.now + self.rng.random_range(1..2 * POLL_INTERVAL_MS);
         self.at(next, Event::Operator);
     }
 
@@ -73,7 +73,7 @@ impl World {
         known.len() == 1 && known[0].is_some()
     }
 
-    /// The next step, as far as the leader shows that the one before is done.
+    /// Takes the next replacement step once the leader reports the previous one as complete.
     fn replace(&mut self, id: u64) -> Result<(), String> {
         let leads = |(_, member): &(&u64, &super::Member)| {
             member.core.as_ref().is_some_and(|core| core.leadership().is_leader)
