@@ -15,7 +15,7 @@ const LEARNED_MAX: usize = 16;
 /// Clones share the learned addresses.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Controllers {
-    /// From `--controllers` or the join token. Never dropped, since they may point to a load
+    /// From `--controller` or the join token. Never dropped, since they may point to a load
     /// balancer.
     configured: Vec<String>,
     learned: watch::Sender<Vec<String>>,

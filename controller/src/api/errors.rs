@@ -224,7 +224,7 @@ impl From<Refusal> for Status {
                 (Code::ResourceExhausted, Reason::NoRoom)
             }
             Refusal::NoRoom { no_room, .. } => {
-                let rejected = no_room.telling();
+                let rejected = no_room.relevant_rejections();
                 for rejected in rejected.iter().take(VIOLATIONS_MAX) {
                     details.add_precondition_failure_violation(
                         Reason::NoRoom,

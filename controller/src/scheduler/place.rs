@@ -82,13 +82,13 @@ impl NoRoom {
         if self.rejected.is_empty() {
             return "the cluster has no nodes".into();
         }
-        let lines = self.telling().into_iter().map(|r| format!("{}: {}", r.node, r.reason));
+        let lines = self.relevant_rejections().into_iter().map(|r| format!("{}: {}", r.node, r.reason));
         lines.collect::<Vec<_>>().join("; ")
     }
 
     /// The rejection of the requested node, or else all rejections.
     #[must_use]
-    pub fn telling(&self) -> Vec<&Rejection> {
+    pub fn relevant_rejections(&self) -> Vec<&Rejection> {
         let asked_for: Vec<_> = self.rejected.iter().filter(|r| r.reason != OTHER_NODE).collect();
         if asked_for.is_empty() { self.rejected.iter().collect() } else { asked_for }
     }

@@ -41,7 +41,7 @@ pub(crate) fn known_domain<'a>(
 }
 
 /// Looks up a domain, and returns `Busy` if an operation is in progress on it.
-pub(crate) fn free_domain<'a>(
+pub(crate) fn require_idle_domain<'a>(
     cx: &Context<'a>,
     id: &DomainId,
 ) -> Result<&'a Versioned<DomainRecord>, Refusal> {

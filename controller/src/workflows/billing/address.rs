@@ -8,7 +8,7 @@ use drover_types::{
 use super::needs_version;
 use crate::model::{DomainRecord, EventRecord, domain_id, ip_addresses};
 use crate::store::Txn;
-use crate::workflows::base::checks::{free_domain, known_domain};
+use crate::workflows::base::checks::{require_idle_domain, known_domain};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::network::Addressing;
@@ -26,7 +26,7 @@ pub fn add(
         .filter(|text| !text.is_empty())
         .map(|text| parse(text))
         .transpose()?;
-    let row = free_domain(cx, id)?;
+    let row = require_idle_domain(cx, id)?;
     let mut domain = row.value.clone();
     let interfaces = &mut domain.spec.get_or_insert_default().interfaces;
     let accepted = format!(
@@ -77,7 +77,7 @@ pub fn add(
 /// The domain is busy or does not have the address, or the address is the interface's last one from
 /// its primary network.
 pub fn remove(cx: &Context<'_>, id: &DomainId, address: &str) -> Result<Txn, Refusal> {
-    let row = free_domain(cx, id)?;
+    let row = require_idle_domain(cx, id)?;
     let address = find_address(&row.value, address)?;
     let mut domain = row.value.clone();
     for nic in domain

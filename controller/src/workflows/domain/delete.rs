@@ -6,7 +6,7 @@ use drover_types::{DomainId, Reason};
 use super::changes::DomainUpdate;
 use crate::model::is_at_rest;
 use crate::store::Txn;
-use crate::workflows::base::checks::{check_etag, free_domain, wrong_state};
+use crate::workflows::base::checks::{check_etag, require_idle_domain, wrong_state};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::{AcceptedOperation, error, hold, new_operation};
 use crate::workflows::base::refusal::Refusal;
@@ -24,7 +24,7 @@ pub fn delete_domain(
     etag: &str,
     force: bool,
 ) -> Result<AcceptedOperation, Refusal> {
-    let row = free_domain(cx, id)?;
+    let row = require_idle_domain(cx, id)?;
     check_etag(&id.name(), etag, row.mod_revision)?;
     if !is_at_rest(&row.value) && row.value.state() != DomainState::Deleting && !force {
         let accepted = "stop it first, or delete it with force";

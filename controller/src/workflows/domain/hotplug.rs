@@ -11,7 +11,7 @@ use drover_types::{DomainId, Reason};
 use super::changes::DomainUpdate;
 use crate::model::{DomainRecord, VolumeRecord, is_at_rest, serial};
 use crate::store::{Txn, Versioned};
-use crate::workflows::base::checks::{free_domain, wrong_state};
+use crate::workflows::base::checks::{require_idle_domain, wrong_state};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::{error, hold, new_operation, resource_is_gone};
 use crate::workflows::base::refusal::Refusal;
@@ -46,7 +46,7 @@ pub(super) fn owner<'a>(
     cx: &Context<'a>,
     id: &DomainId,
 ) -> Result<(&'a Versioned<DomainRecord>, bool), Refusal> {
-    let row = free_domain(cx, id)?;
+    let row = require_idle_domain(cx, id)?;
     let domain = &row.value;
     not_saved(domain)?;
     if is_at_rest(domain) {

@@ -8,7 +8,7 @@ use super::restart;
 use crate::model::{DomainRecord, is_at_rest};
 use crate::store::Txn;
 use crate::version::ClusterVersion;
-use crate::workflows::base::checks::{check_in_service, free_domain, known_domain, wrong_state};
+use crate::workflows::base::checks::{check_in_service, require_idle_domain, known_domain, wrong_state};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::version_gate::require_version;
@@ -29,7 +29,7 @@ pub fn reset(
     hash: &str,
 ) -> Result<(Txn, SetGuestPasswordResponse), Refusal> {
     check_in_service(&known_domain(cx, id)?.value)?;
-    let row = free_domain(cx, id)?;
+    let row = require_idle_domain(cx, id)?;
     let is_running = row.value.state() == DomainState::Running && row.value.migration.is_none();
     if !is_running && !is_at_rest(&row.value) {
         return Err(wrong_state(id, &row.value, "try again when it is RUNNING or STOPPED"));

@@ -18,7 +18,7 @@ use super::changes::DomainUpdate;
 use crate::model::{DomainRecord, VolumeRecord, is_at_rest, needs, serial};
 use crate::scheduler::{PoolNeeds, Resources, vcpus};
 use crate::store::{Txn, Versioned};
-use crate::workflows::base::checks::{free_domain, wrong_state};
+use crate::workflows::base::checks::{require_idle_domain, wrong_state};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::{
     AcceptedOperation, end, error, hold, new_operation, shorten_deadline,
@@ -53,7 +53,7 @@ pub fn resize_domain(
     id: &DomainId,
     resize: &Resize,
 ) -> Result<AcceptedOperation, Refusal> {
-    let row = free_domain(cx, id)?;
+    let row = require_idle_domain(cx, id)?;
     not_saved(&row.value)?;
     let rests = is_at_rest(&row.value);
     let runs = row.value.state() == DomainState::Running && row.value.migration.is_none();

@@ -23,7 +23,7 @@ use super::changes::DomainUpdate;
 use crate::model::{DomainRecord, has_memory};
 use crate::scheduler::{PoolNeeds, Resources};
 use crate::store::Txn;
-use crate::workflows::base::checks::{free_domain, wrong_state};
+use crate::workflows::base::checks::{require_idle_domain, wrong_state};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::{
     AcceptedOperation, START_WAIT_MS, error, hold, new_operation, state_after,
@@ -41,7 +41,7 @@ const STATE_BYTES: u64 = 64 * MIB;
 /// # Errors
 /// The domain does not exist, is busy or is not running, or its node has no pool or lacks capacity.
 pub fn save_domain(cx: &Context<'_>, id: &DomainId) -> Result<AcceptedOperation, Refusal> {
-    let row = free_domain(cx, id)?;
+    let row = require_idle_domain(cx, id)?;
     let domain = &row.value;
     let runs = domain.state() == DomainState::Running
         && domain.migration.is_none()

@@ -13,7 +13,7 @@ use super::progress::{report_progress, why_not_started};
 use super::{restart, save};
 use crate::model::{VolumeRecord, has_memory, is_at_rest};
 use crate::store::{Txn, Versioned};
-use crate::workflows::base::checks::{check_in_service, free_domain, known_domain, wrong_state};
+use crate::workflows::base::checks::{check_in_service, require_idle_domain, known_domain, wrong_state};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::{
     AcceptedOperation, FILL_WAIT_MS, hold, new_operation, state_after,
@@ -32,7 +32,7 @@ pub fn start_domain(
     discard_saved: bool,
 ) -> Result<AcceptedOperation, Refusal> {
     check_in_service(&known_domain(cx, id)?.value)?;
-    let row = free_domain(cx, id)?;
+    let row = require_idle_domain(cx, id)?;
     if !is_at_rest(&row.value) {
         let accepted = "only a STOPPED, SAVED or FAILED domain can be started";
         return Err(wrong_state(id, &row.value, accepted));

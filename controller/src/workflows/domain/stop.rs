@@ -7,7 +7,7 @@ use super::changes::DomainUpdate;
 use super::progress::report_progress;
 use crate::model::DomainRecord;
 use crate::store::{Txn, Versioned};
-use crate::workflows::base::checks::{free_domain, known_domain, wrong_state};
+use crate::workflows::base::checks::{require_idle_domain, known_domain, wrong_state};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::{
     AcceptedOperation, error, hold, new_operation, shorten_deadline,
@@ -33,7 +33,7 @@ pub fn stop_domain(
     {
         return Ok(accepted);
     }
-    let row = free_domain(cx, id)?;
+    let row = require_idle_domain(cx, id)?;
     let runs = matches!(
         row.value.state(),
         DomainState::Running | DomainState::Starting | DomainState::Stopping

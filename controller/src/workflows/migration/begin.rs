@@ -16,7 +16,7 @@ use crate::model::{
 use crate::scheduler::{ClusterView, Mobility, PlaceOptions, PoolNeeds, place};
 use crate::store::{Txn, Versioned};
 use crate::version::ClusterVersion;
-use crate::workflows::base::checks::{free_domain, known_node, wrong_state};
+use crate::workflows::base::checks::{require_idle_domain, known_node, wrong_state};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::{AcceptedOperation, end, new_operation};
 use crate::workflows::base::ownership;
@@ -39,7 +39,7 @@ pub fn migrate_domain(
     to: Option<&NodeId>,
     limits: &MigrationLimits,
 ) -> Result<AcceptedOperation, Refusal> {
-    let row = free_domain(cx, id)?;
+    let row = require_idle_domain(cx, id)?;
     if let Some(to) = to {
         known_node(cx, to)?;
         if to.as_str() == row.value.node {
@@ -111,7 +111,7 @@ pub(crate) struct MigrationBatch<'a> {
 pub(crate) enum MoveCause {
     /// An API request or a drain.
     #[default]
-    Asked,
+    Requested,
     /// Node maintenance, after which the domain migrates back.
     Maintenance,
     /// The end of maintenance.
@@ -261,7 +261,7 @@ impl<'a> MigrationBatch<'a> {
             return;
         }
         match self.why {
-            MoveCause::Asked | MoveCause::MigrateBack => domain.home.clear(),
+            MoveCause::Requested | MoveCause::MigrateBack => domain.home.clear(),
             MoveCause::Maintenance if domain.home.is_empty() => {
                 domain.home.clone_from(&domain.node)
             }

@@ -20,7 +20,7 @@ use crate::model::{
     DomainRecord, ImageRecord, SnapshotPart, VolumeRecord, has_memory, is_at_rest, serial,
 };
 use crate::store::{Txn, Versioned};
-use crate::workflows::base::checks::{free_domain, wrong_state};
+use crate::workflows::base::checks::{require_idle_domain, wrong_state};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
@@ -188,7 +188,7 @@ pub(crate) fn resting<'a>(
     cx: &Context<'a>,
     id: &DomainId,
 ) -> Result<&'a Versioned<DomainRecord>, Refusal> {
-    let row = free_domain(cx, id)?;
+    let row = require_idle_domain(cx, id)?;
     // A domain whose disks are on a dead node cannot start, which is the only other way to discard
     // saved memory.
     if check_disks_available(cx, &row.value).is_ok() {

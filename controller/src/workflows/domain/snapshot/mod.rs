@@ -28,7 +28,7 @@ use crate::model::{DomainRecord, SnapshotPart, SnapshotRecord, VolumeRecord, is_
 use crate::scheduler::listed;
 use crate::store::{Txn, Versioned};
 use crate::version::ClusterVersion;
-use crate::workflows::base::checks::{busy, check_etag, free_domain, lost_node_hint, wrong_state};
+use crate::workflows::base::checks::{busy, check_etag, require_idle_domain, lost_node_hint, wrong_state};
 use crate::workflows::base::context::{Context, Step};
 use crate::workflows::base::operation::{
     AcceptedOperation, error, hold, new_operation, resource_is_gone,
@@ -58,7 +58,7 @@ pub fn create_snapshot(
     if cx.world.snapshots.contains_key(id.as_str()) {
         return Err(Refusal::AlreadyExists { name: id.name() });
     }
-    let row = free_domain(cx, domain)?;
+    let row = require_idle_domain(cx, domain)?;
     let record = &row.value;
     let running = record.state() == DomainState::Running && record.migration.is_none();
     if !running && !is_at_rest(record) {

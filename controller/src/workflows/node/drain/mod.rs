@@ -223,7 +223,7 @@ impl<'a> MovesPass<'a> {
             OperationKind::EndMaintenance => MoveCause::MigrateBack,
             OperationKind::BalanceCluster => MoveCause::Balance,
             _ if is_maintained => MoveCause::Maintenance,
-            _ => MoveCause::Asked,
+            _ => MoveCause::Requested,
         };
         Self {
             cx: *cx,
