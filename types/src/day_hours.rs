@@ -29,7 +29,7 @@ impl DayHours {
 fn time(text: &str) -> Option<i64> {
     let (hour, minute) = text.trim().split_once(':').unwrap_or_else(|| (text.trim(), "0"));
     let (hour, minute): (i64, i64) = (hour.parse().ok()?, minute.parse().ok()?);
-    let time = hour * 60 + minute;
+    let time = hour.checked_mul(60)?.checked_add(minute)?;
     ((0..60).contains(&minute) && (0..=DAY_MINUTES).contains(&time) && hour >= 0).then_some(time)
 }
 
@@ -40,6 +40,7 @@ impl FromStr for DayHours {
         // Also accept an en dash or em dash.
         let ends = text.split_once(['-', '–', '—']).and_then(|(a, b)| Some((time(a)?, time(b)?)));
         match ends {
+            Some((from @ 0, to @ DAY_MINUTES)) => Ok(Self { from, to }),
             Some((from, to)) if from != to => Ok(Self { from, to: to % DAY_MINUTES }),
             _ => Err(Rejection::new(text, "a time range, such as 22:00-06:00")),
         }
@@ -58,6 +59,13 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_whole_day_is_not_an_empty_range() {
+        let day: DayHours = "0-24".parse().unwrap();
+        assert!((0..DAY_MINUTES).all(|minute| day.contains(minute)));
+        assert_eq!(day.to_string().parse::<DayHours>().unwrap(), day);
+    }
+
+    #[test]
     fn hours_go_past_midnight() {
         for (text, shown, inside, outside) in [
             ("22:00-06:00", "22:00-06:00", [22 * 60, 0, 359], [360, 1319]),
@@ -69,7 +77,7 @@ mod tests {
             assert!(inside.iter().all(|minute| hours.contains(*minute)), "{text}");
             assert!(!outside.iter().any(|minute| hours.contains(*minute)), "{text}");
         }
-        for text in ["", "22", "8-8", "25-3", "8:60-9", "-1-5", "a-b"] {
+        for text in ["", "22", "8-8", "25-3", "8:60-9", "-1-5", "a-b", "999999999999999999-1"] {
             assert!(text.parse::<DayHours>().is_err(), "{text}");
         }
     }
