@@ -76,7 +76,7 @@ impl PixelFormat {
         let max = |at: usize| u16::from_be_bytes([bytes[at], bytes[at + 1]]);
         let (maxima, shifts) = ([max(4), max(6), max(8)], [bytes[10], bytes[11], bytes[12]]);
         for (max, shift) in maxima.into_iter().zip(shifts) {
-            if u32::from(shift) + (16 - max.leading_zeros()) > bits.into() {
+            if u32::from(shift) + (16 - max.leading_zeros()).max(1) > bits.into() {
                 let value = format!("{max} shifted by {shift}");
                 return Err(RfbError::value(
                     "a colour's maximum",
@@ -112,6 +112,8 @@ mod tests {
     fn invalid_formats_are_rejected() {
         let good = PixelFormat::XRGB.encode();
         assert_eq!(PixelFormat::decode(&good).unwrap(), PixelFormat::XRGB);
+        let empty_colour_beyond_the_pixel = [32, 24, 0, 1, 0, 0, 0, 255, 0, 255, 32, 8, 0, 0, 0, 0];
+        assert!(PixelFormat::decode(&empty_colour_beyond_the_pixel).is_err());
         for (at, value) in [(0, 24), (0, 0), (3, 0), (10, 25), (10, 255)] {
             let mut bad = good;
             bad[at] = value;
