@@ -35,16 +35,13 @@ pub(super) struct Slowdown {
 impl Slowdown {
     /// Throttles these vCPUs by `percent`. 0 stops throttling immediately.
     pub(super) fn set(&mut self, percent: u32, vcpus: Vec<Interrupter>) {
+        if percent != 0 && self.percent.load(Ordering::Relaxed) == 0 && let Some(previous) = self.thread.take() {
+            // It exits within one slice. It cannot be reused, because it may have seen the 0.
+            let _ = previous.join();
+        }
         let before = self.percent.swap(percent.min(SLOWDOWN_MAX), Ordering::Relaxed);
         if percent == 0 || before != 0 {
             return;
-        }
-        if let Some(ended) = self.thread.take() {
-            // The thread either sees the new value and continues, or exits within one slice.
-            if !ended.is_finished() {
-                self.thread = Some(ended);
-                return;
-            }
         }
         let percent = Arc::clone(&self.percent);
         let interrupts = move || {

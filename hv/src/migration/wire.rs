@@ -259,7 +259,7 @@ pub fn parse_header(header: [u8; HEADER_BYTES]) -> Result<(MessageKind, usize), 
     }
     let number = fields.u16("message kind")?;
     let kind = MessageKind::ALL.into_iter().find(|kind| *kind as u16 == number);
-    let kind = kind.ok_or_else(|| StateError::value("message kind", number, "1 to 17"))?;
+    let kind = kind.ok_or_else(|| StateError::value("message kind", number, "1 to 18"))?;
     fields.u16("reserved")?;
     let value = fields.u32("message length")? as usize;
     let limit = kind.length_max();
