@@ -202,7 +202,11 @@ pub struct ConfigError {
     expected: String,
 }
 
-fn invalid_flag(flag: &'static str, value: impl ToString, expected: impl Into<String>) -> ConfigError {
+fn invalid_flag(
+    flag: &'static str,
+    value: impl ToString,
+    expected: impl Into<String>,
+) -> ConfigError {
     ConfigError { flag, value: value.to_string(), expected: expected.into() }
 }
 
@@ -228,9 +232,9 @@ impl Args {
             return Err(invalid_flag("--data-dir", "", "expected the path of a directory"));
         }
         let listen = self.listen.as_deref().unwrap_or("0.0.0.0:7400");
-        let listen: SocketAddr = listen
-            .parse()
-            .map_err(|_| invalid_flag("--listen", listen, "expected IP:PORT, such as 0.0.0.0:7400"))?;
+        let listen: SocketAddr = listen.parse().map_err(|_| {
+            invalid_flag("--listen", listen, "expected IP:PORT, such as 0.0.0.0:7400")
+        })?;
         let (advertise, members) = self.addresses(listen)?;
         if self.join && members.len() < 2 {
             return Err(invalid_flag(
@@ -295,9 +299,9 @@ impl Args {
         let Some(text) = self.web_listen.as_ref().filter(|text| !text.is_empty()) else {
             return Ok(None);
         };
-        let listen: SocketAddr = text
-            .parse()
-            .map_err(|_| invalid_flag("--web-listen", text, "expected IP:PORT, such as 0.0.0.0:7443"))?;
+        let listen: SocketAddr = text.parse().map_err(|_| {
+            invalid_flag("--web-listen", text, "expected IP:PORT, such as 0.0.0.0:7443")
+        })?;
         let tls = match &self.web_tls_dir {
             Some(dir) => Some(WebTls::Files(dir.clone())),
             None if self.tls_dir.is_none()
@@ -357,7 +361,11 @@ impl Args {
         }
         let ids: Vec<_> = members.keys().collect();
         let own = members.get(&self.id).ok_or_else(|| {
-            invalid_flag("--id", self.id, format!("--member names {ids:?}; add this member to the list"))
+            invalid_flag(
+                "--id",
+                self.id,
+                format!("--member names {ids:?}; add this member to the list"),
+            )
         })?;
         match &self.advertise {
             Some(address) if address != own => {
@@ -386,7 +394,8 @@ impl Args {
 
 fn parse_member(text: &str) -> Result<(MemberId, String), ConfigError> {
     let expected = "expected NUMBER=HOST:PORT with a number of 1 or more, such as 1=10.0.0.1:7400";
-    let (id, address) = text.split_once('=').ok_or_else(|| invalid_flag("--member", text, expected))?;
+    let (id, address) =
+        text.split_once('=').ok_or_else(|| invalid_flag("--member", text, expected))?;
     let id: MemberId = id.parse().map_err(|_| invalid_flag("--member", text, expected))?;
     if id == 0 {
         return Err(invalid_flag("--member", text, expected));
@@ -403,7 +412,11 @@ pub fn is_address(address: &str) -> bool {
 
 fn check_address(flag: &'static str, address: &str) -> Result<(), ConfigError> {
     if parse_value::<HostPort>(flag, address)?.is_wildcard() {
-        return Err(invalid_flag(flag, address, "other machines cannot connect to a wildcard address"));
+        return Err(invalid_flag(
+            flag,
+            address,
+            "other machines cannot connect to a wildcard address",
+        ));
     }
     Ok(())
 }
@@ -412,7 +425,8 @@ fn parse_value<T: FromStr<Err = Rejection>>(
     flag: &'static str,
     text: &str,
 ) -> Result<T, ConfigError> {
-    T::from_str(text).map_err(|error| invalid_flag(flag, text, format!("expected {}", error.accepted)))
+    T::from_str(text)
+        .map_err(|error| invalid_flag(flag, text, format!("expected {}", error.accepted)))
 }
 
 #[cfg(test)]

@@ -374,7 +374,8 @@ impl CertificateManager {
         let Some(trust) = trust else { return Ok(()) };
         let channel = |endpoint: &Endpoint| client_channel(endpoint, &trust);
         let certificate =
-            request_certificate(&self.controllers.addresses(), channel, &Call::Renew(request)).await?;
+            request_certificate(&self.controllers.addresses(), channel, &Call::Renew(request))
+                .await?;
         let Certificate { chain, roots } = certificate;
         self.keep(CertificateFile { chain, roots, ..self.kept.clone() })
     }

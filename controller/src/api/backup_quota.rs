@@ -51,7 +51,9 @@ impl DiskRead {
             clock_ms: cx.clock_ms(),
             ..RequestRecord::default()
         };
-        Ok(self.record_usage(cx, view, Consumed { backups: 1, ..Consumed::default() })?.put(&receipt))
+        Ok(self
+            .record_usage(cx, view, Consumed { backups: 1, ..Consumed::default() })?
+            .put(&receipt))
     }
 
     /// Records the bytes sent and, if the read is complete, marks the disk as finished.
@@ -70,7 +72,12 @@ impl DiskRead {
         Ok(txn.unchanged(&row).put(&RequestRecord { answer, ..row.value }))
     }
 
-    fn record_usage(&self, cx: &Context<'_>, view: &View, consumed: Consumed) -> Result<Txn, Refusal> {
+    fn record_usage(
+        &self,
+        cx: &Context<'_>,
+        view: &View,
+        consumed: Consumed,
+    ) -> Result<Txn, Refusal> {
         let entry = UsageEntry {
             domain: self.domain.name(),
             domain_uid: self.domain_uid.clone(),

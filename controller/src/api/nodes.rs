@@ -203,7 +203,10 @@ impl Service {
         change: impl Fn(&Context<'_>) -> Result<Txn, Refusal>,
     ) -> Result<Response<Node>, Status> {
         self.decide(Instant::now() + CALL_WAIT, |cx, _| Ok((change(cx)?, ()))).await?;
-        Ok(Response::new(find_node(&self.hub.cluster_snapshot(&self.store).map_err(Fault::from)?, id)?))
+        Ok(Response::new(find_node(
+            &self.hub.cluster_snapshot(&self.store).map_err(Fault::from)?,
+            id,
+        )?))
     }
 
     async fn node(&self, id: &NodeId) -> Result<Node, Fault> {

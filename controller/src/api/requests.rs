@@ -154,7 +154,11 @@ fn remember(
 }
 
 /// Looks up a request id. Fails if the id was used for a different request.
-fn find_request(view: &View, request_id: &str, digest: &[u8]) -> Result<Option<RequestRecord>, Refusal> {
+fn find_request(
+    view: &View,
+    request_id: &str,
+    digest: &[u8],
+) -> Result<Option<RequestRecord>, Refusal> {
     if request_id.is_empty() {
         return Ok(None);
     }

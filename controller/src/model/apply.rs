@@ -440,7 +440,8 @@ impl World {
     /// A domain's contribution to the totals.
     fn share_of(&self, domain: &DomainRecord) -> Share {
         let nodes = nodes_of(domain);
-        let volumes = self.volumes_of(domain).map(|row| self.volume_share(&row.value, &nodes)).collect();
+        let volumes =
+            self.volumes_of(domain).map(|row| self.volume_share(&row.value, &nodes)).collect();
         Share {
             owner: Some(NodeId::trusted(&domain.node)).filter(|id| !id.as_str().is_empty()),
             needs: records::needs(domain),

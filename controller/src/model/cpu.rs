@@ -113,10 +113,10 @@ pub fn cpu_lacks(node: &CpuFeatures, guest: &CpuFeatures) -> Option<String> {
 /// The features of `guest` that `node` lacks.
 #[must_use]
 pub fn cpu_missing(node: &CpuFeatures, guest: &CpuFeatures) -> Vec<CpuFeatureWord> {
-    let missing = guest
-        .words
-        .iter()
-        .map(|word| CpuFeatureWord { bits: word.bits & !bits_at(node, cpuid_position(word)), ..*word });
+    let missing = guest.words.iter().map(|word| CpuFeatureWord {
+        bits: word.bits & !bits_at(node, cpuid_position(word)),
+        ..*word
+    });
     missing.filter(|word| word.bits != 0).collect()
 }
 

@@ -82,7 +82,8 @@ impl NoRoom {
         if self.rejected.is_empty() {
             return "the cluster has no nodes".into();
         }
-        let lines = self.relevant_rejections().into_iter().map(|r| format!("{}: {}", r.node, r.reason));
+        let lines =
+            self.relevant_rejections().into_iter().map(|r| format!("{}: {}", r.node, r.reason));
         lines.collect::<Vec<_>>().join("; ")
     }
 
@@ -103,8 +104,11 @@ pub fn place(
     needs: Resources,
     options: &PlaceOptions,
 ) -> Result<Decision, NoRoom> {
-    let rejections_max =
-        if view.nodes.len() > NODES_NAMED_MAX { LARGE_CLUSTER_REJECTIONS_MAX } else { NODES_NAMED_MAX };
+    let rejections_max = if view.nodes.len() > NODES_NAMED_MAX {
+        LARGE_CLUSTER_REJECTIONS_MAX
+    } else {
+        NODES_NAMED_MAX
+    };
     let mut rejected = Vec::new();
     // Rank by the number of violated soft rules first, then by score.
     let mut best: Option<(NodeId, usize, f64)> = None;

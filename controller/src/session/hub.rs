@@ -367,7 +367,12 @@ impl Hub {
         self.publish_changes(inner, node, &now.changes(&before));
     }
 
-    fn publish_changes(&self, mut inner: MutexGuard<'_, Inner>, node: &NodeId, changes: &ReportChanges) {
+    fn publish_changes(
+        &self,
+        mut inner: MutexGuard<'_, Inner>,
+        node: &NodeId,
+        changes: &ReportChanges,
+    ) {
         // Unassigned domains take up capacity.
         if changes.pools || !changes.domains.is_empty() {
             inner.moved.nodes.insert(node.clone());

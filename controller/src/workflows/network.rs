@@ -285,8 +285,9 @@ impl<'a> Addressing<'a> {
     ) -> Result<InterfaceAddress, Refusal> {
         let free = pool.lowest_free(|number| {
             let given = || {
-                (self.is_allocated(&nic.bridge, number) || self.is_orphan_address(&nic.bridge, number))
-                    .then_some(number)
+                (self.is_allocated(&nic.bridge, number)
+                    || self.is_orphan_address(&nic.bridge, number))
+                .then_some(number)
             };
             self.cx.world.addresses.run_end(&nic.bridge, number).or_else(given)
         });

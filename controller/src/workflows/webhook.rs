@@ -207,7 +207,8 @@ pub fn settle(
         webhook.pending -= 1;
         if let Err(failure) = end {
             let requested = DAY_SECONDS.min(failure.retry_after_seconds.into());
-            let pause = RETRY_DELAYS.get(delivery.attempts as usize).filter(|_| !failure.is_permanent);
+            let pause =
+                RETRY_DELAYS.get(delivery.attempts as usize).filter(|_| !failure.is_permanent);
             let pause = pause.map(|pause| requested.max(*pause));
             *(if pause.is_some() { &mut webhook.pending } else { &mut webhook.failed }) += 1;
             (delivery.attempts, delivery.error) =

@@ -52,7 +52,8 @@ pub(crate) fn start_writing(
     };
     let mut disk = Disk::new(file).map_err(|e| format!("drover.disk={device}: {e}"))?;
     if looks_back {
-        let kept = disk.scan_persisted_writes().map_err(|e| format!("drover.disk={device}: {e}"))?;
+        let kept =
+            disk.scan_persisted_writes().map_err(|e| format!("drover.disk={device}: {e}"))?;
         shared.disk_kept().store(kept, Relaxed);
     }
     spawn_background(|| disk.write_for_ever(shared, blocks))

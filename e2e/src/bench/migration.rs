@@ -100,7 +100,12 @@ pub(super) fn ready(stage: &Stage, who: Who, vhost: bool) -> Result<Box<dyn Move
 }
 
 /// Measures one migration, checking the guest's health before and after.
-fn measure_once(stage: &Stage, mover: &mut dyn Mover, label: &str, options: Options) -> Result<[f64; 3]> {
+fn measure_once(
+    stage: &Stage,
+    mover: &mut dyn Mover,
+    label: &str,
+    options: Options,
+) -> Result<[f64; 3]> {
     let who = mover.who();
     mover.resume()?;
     let before = guest::wait_at_work(stage, who)?;

@@ -74,8 +74,9 @@ fn check_lifecycle(world: &World, vps: &Vps) -> Result<()> {
     // A restore needs the same machine type. A snapshot is taken while the guest runs.
     succeeds(world, vpsctl.start(&["domain", "save", "vps1"])?)?;
     succeeds(world, vpsctl.start(&["domain", "restore", "vps1"])?)?;
-    let woken =
-        wait_for("the restored guest", BOOT_TIMEOUT, || Ok(vps.run(&world.cluster, PRINT_STATE).ok()))?;
+    let woken = wait_for("the restored guest", BOOT_TIMEOUT, || {
+        Ok(vps.run(&world.cluster, PRINT_STATE).ok())
+    })?;
     ensure!(woken == before, "another boot or other data: {before} {woken}");
     // The clock stopped while the guest was saved, and the guest agent corrects it.
     wait_for("its clock to be right", CLOCK_TIMEOUT, || {

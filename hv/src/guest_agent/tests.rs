@@ -152,8 +152,9 @@ fn malformed_replies_are_refused() {
         ("\u{fffd}\n", "expected value"),
         (&format!("{{\"return\": {}}}\n", "[".repeat(5000)), "expected value"),
     ] {
-        let error = with_agent(answering(text), async |agent, _| agent.call(PING, CALL_TIMEOUT).await)
-            .unwrap_err();
+        let error =
+            with_agent(answering(text), async |agent, _| agent.call(PING, CALL_TIMEOUT).await)
+                .unwrap_err();
         assert!(matches!(error, AgentError::Malformed { .. }), "{text}: {error}");
         assert!(error.to_string().contains(part), "{error}");
     }

@@ -35,7 +35,10 @@ pub(super) struct Slowdown {
 impl Slowdown {
     /// Throttles these vCPUs by `percent`. 0 stops throttling immediately.
     pub(super) fn set(&mut self, percent: u32, vcpus: Vec<Interrupter>) {
-        if percent != 0 && self.percent.load(Ordering::Relaxed) == 0 && let Some(previous) = self.thread.take() {
+        if percent != 0
+            && self.percent.load(Ordering::Relaxed) == 0
+            && let Some(previous) = self.thread.take()
+        {
             // It exits within one slice. It cannot be reused, because it may have seen the 0.
             let _ = previous.join();
         }

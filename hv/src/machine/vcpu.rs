@@ -223,7 +223,10 @@ impl Vcpu {
         self.send_command(VcpuCommand::NotifyPaused)
     }
 
-    fn send_command<T>(&self, command: impl FnOnce(SyncSender<T>) -> VcpuCommand) -> PendingReply<T> {
+    fn send_command<T>(
+        &self,
+        command: impl FnOnce(SyncSender<T>) -> VcpuCommand,
+    ) -> PendingReply<T> {
         let (reply, receiver) = sync_channel(1);
         // Fails if the thread has exited or the queue is full. That drops the reply sender, so the
         // receiver reports an error.

@@ -589,8 +589,7 @@ impl XenGuest {
                 memory::mark_written(&self.memory, address, bytes as usize);
             }
         }
-        let mut sections =
-            vec![state::section(kind::XEN, 0, SECTION_VERSION, |out| xen.save(out))];
+        let mut sections = vec![state::section(kind::XEN, 0, SECTION_VERSION, |out| xen.save(out))];
         for (index, times) in (0..).zip(&times) {
             sections.push(state::section(kind::XEN_VCPU, index, SECTION_VERSION, |out| {
                 times.runstate.iter().for_each(|time| out.u64(*time));

@@ -616,7 +616,8 @@ mod tests {
             notifications_left: 0,
             save_replies: vec![],
         };
-        let reason = |supervisor: &Supervisor, exit| supervisor.exit_record_for(exit).map(|r| r.reason);
+        let reason =
+            |supervisor: &Supervisor, exit| supervisor.exit_record_for(exit).map(|r| r.reason);
         assert_eq!(reason(&supervisor, GuestExit::Reboot), None);
         for (set, after) in [(OnReboot::Stop, Some(ExitReason::Reboot)), (OnReboot::Restart, None)]
         {

@@ -231,7 +231,8 @@ impl ForeignRing for BlockRing {
         let index = usize::from(head);
         let taken = self.taken.get_mut(index).and_then(Option::take);
         let taken = taken.ok_or("a request was answered twice")?;
-        let status: u8 = memory.read_obj(GuestAddress(self.scratch_address(index) + STATUS)).unwrap_or(1);
+        let status: u8 =
+            memory.read_obj(GuestAddress(self.scratch_address(index) + STATUS)).unwrap_or(1);
         let status = match u32::from(status) {
             VIRTIO_BLK_S_OK => answer::OK,
             VIRTIO_BLK_S_UNSUPP => answer::UNSUPPORTED,

@@ -106,7 +106,9 @@ impl Grants {
         memory: &'a GuestMemory,
     ) -> impl Iterator<Item = GuestAddress> + 'a {
         let known = self.frames.iter().enumerate();
-        known.filter_map(|(index, address)| Some(GuestAddress(backing_address(memory, index, (*address)?))))
+        known.filter_map(|(index, address)| {
+            Some(GuestAddress(backing_address(memory, index, (*address)?)))
+        })
     }
 
     /// Publishes the frame addresses to the devices.

@@ -129,7 +129,9 @@ impl SharedRing {
         }
         position.published = now;
         let page = position.page;
-        memory.store(now, GuestAddress(page + RESPONSES), Ordering::Release).map_err(|_| NO_PAGE)?;
+        memory
+            .store(now, GuestAddress(page + RESPONSES), Ordering::Release)
+            .map_err(|_| NO_PAGE)?;
         // The guest writes its event index and then checks for responses again, so at least one
         // side sees the other's update.
         fence(Ordering::SeqCst);

@@ -260,7 +260,8 @@ impl Store {
             }
             let message: Vec<u8> = self.heard.drain(..HEADER_BYTES + length).collect();
             let mut events = Vec::new();
-            let answer = self.handle_request(kind, transaction, &message[HEADER_BYTES..], &mut events);
+            let answer =
+                self.handle_request(kind, transaction, &message[HEADER_BYTES..], &mut events);
             let (kind, payload) = match answer {
                 Ok(payload) => (kind, payload),
                 Err(refusal) => (kind::ERROR, format!("{refusal}\0").into_bytes()),

@@ -281,7 +281,9 @@ fn decide_owner(facts: Facts<'_>, assigned: &DomainAssignment, owner: &Owner) ->
         Vmm::Live { state, migration, .. } => match state {
             // After a handover, only a later epoch returns the guest to this node.
             VmmState::HandedOver if !later => Action::Nothing,
-            VmmState::HandedOver if owner.power != Power::Stopped && !is_restart_after_handover(facts, owner) => {
+            VmmState::HandedOver
+                if owner.power != Power::Stopped && !is_restart_after_handover(facts, owner) =>
+            {
                 take_over(facts, assigned)
             }
             VmmState::HandedOver => end_vmm(facts),

@@ -34,7 +34,9 @@ impl Domain {
         // Open the disks before taking a start slot, so that a hung pool blocks no other domain.
         let opened = match self.open_disks(&assigned).await {
             Ok(opened) => opened,
-            Err(error) => return self.record_start_failure(record, &assigned, incoming, &error).await,
+            Err(error) => {
+                return self.record_start_failure(record, &assigned, incoming, &error).await;
+            }
         };
         let context = self.context.clone();
         let Ok(_permit) = context.starts.acquire().await else {
@@ -54,7 +56,9 @@ impl Domain {
         );
         let config = match self.prepare_start(&assigned, opened, incoming.is_none()).await {
             Ok(config) => config,
-            Err(error) => return self.record_start_failure(record, &assigned, incoming, &error).await,
+            Err(error) => {
+                return self.record_start_failure(record, &assigned, incoming, &error).await;
+            }
         };
         // Record the run and its epoch before the VMM can exist.
         record.end = None;

@@ -174,7 +174,11 @@ async fn known(
     Ok(known)
 }
 
-fn store_digests(known: &mut KnownDigests, blocks: &KnownBlocks, blocks_max: u64) -> Result<(), Status> {
+fn store_digests(
+    known: &mut KnownDigests,
+    blocks: &KnownBlocks,
+    blocks_max: u64,
+) -> Result<(), Status> {
     let (digests, rest) = blocks.digests.as_chunks::<DIGEST_BYTES>();
     if !rest.is_empty() || digests.len() > KNOWN_IN_MESSAGE_MAX {
         return Err(Status::invalid_argument(format!(

@@ -83,7 +83,10 @@ pub fn hide_from(namespace: &File, path: &Path) -> Result<(), JailError> {
 }
 
 /// Runs `work` in another mount namespace, on a temporary thread.
-fn in_namespace<T: Send>(namespace: &File, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+fn in_namespace<T: Send>(
+    namespace: &File,
+    work: impl FnOnce() -> io::Result<T> + Send,
+) -> io::Result<T> {
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
             // SAFETY: only the thread's root and working directory are unshared, not its descriptor
@@ -126,7 +129,8 @@ impl JailEntry {
             return Ok(Some(Self::Copy(File::open(path).map_err(mount_error(path))?)));
         }
         let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
-        let mount = open_tree(CWD, path, flags).map_err(io::Error::from).map_err(mount_error(path))?;
+        let mount =
+            open_tree(CWD, path, flags).map_err(io::Error::from).map_err(mount_error(path))?;
         let kind = FileType::from_raw_mode(metadata.mode());
         Ok(Some(Self::Mount { mount, kind, access }))
     }

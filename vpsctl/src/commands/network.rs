@@ -18,8 +18,10 @@ use crate::{
 pub(super) async fn run(context: &Context, command: NetworkCommand) -> Result<(), Error> {
     match command {
         NetworkCommand::Create(args) => {
-            let request =
-                CreateNetworkRequest { network: Some(network_from_args(*args)), request_id: request_id() };
+            let request = CreateNetworkRequest {
+                network: Some(network_from_args(*args)),
+                request_id: request_id(),
+            };
             let network = call!(context, NetworkServiceClient::create_network, request)?;
             context.answer(|| json::object(&network), || created(&network))
         }

@@ -8,7 +8,7 @@ use drover_types::{
 use super::needs_version;
 use crate::model::{DomainRecord, EventRecord, domain_id, ip_addresses};
 use crate::store::Txn;
-use crate::workflows::base::checks::{require_idle_domain, known_domain};
+use crate::workflows::base::checks::{known_domain, require_idle_domain};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::network::Addressing;

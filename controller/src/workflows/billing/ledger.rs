@@ -92,7 +92,9 @@ pub fn add(cx: &Context<'_>, view: &View, entries: &[UsageEntry]) -> Result<Txn,
                 *meter.of_month.get_or_insert_default() += consumed;
             }
         }
-        months.extend(existing_domain(cx.world, &meter.id).map(|domain| (domain, of_month(&meter, cx.now))));
+        months.extend(
+            existing_domain(cx.world, &meter.id).map(|domain| (domain, of_month(&meter, cx.now))),
+        );
         txn = replace(txn, row.as_ref(), &meter);
     }
     if txn.bytes() > TXN_BYTES_ENOUGH {

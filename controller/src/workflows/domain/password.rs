@@ -8,7 +8,9 @@ use super::restart;
 use crate::model::{DomainRecord, is_at_rest};
 use crate::store::Txn;
 use crate::version::ClusterVersion;
-use crate::workflows::base::checks::{check_in_service, require_idle_domain, known_domain, wrong_state};
+use crate::workflows::base::checks::{
+    check_in_service, known_domain, require_idle_domain, wrong_state,
+};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::version_gate::require_version;

@@ -254,7 +254,10 @@ fn await_filesystems(update: &mut DomainUpdate<'_>) {
                 format!("{has}; the guest is still growing the filesystem on it")
             }
             FilesystemGrowth::NotGrown => {
-                format!("{has}, but its filesystem has not grown: {message}; {}", manual_resize_hint(place))
+                format!(
+                    "{has}, but its filesystem has not grown: {message}; {}",
+                    manual_resize_hint(place)
+                )
             }
             FilesystemGrowth::Unspecified => format!("{has}; {}", manual_resize_hint(place)),
         });

@@ -13,7 +13,9 @@ use super::progress::{report_progress, why_not_started};
 use super::{restart, save};
 use crate::model::{VolumeRecord, has_memory, is_at_rest};
 use crate::store::{Txn, Versioned};
-use crate::workflows::base::checks::{check_in_service, require_idle_domain, known_domain, wrong_state};
+use crate::workflows::base::checks::{
+    check_in_service, known_domain, require_idle_domain, wrong_state,
+};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::{
     AcceptedOperation, FILL_WAIT_MS, hold, new_operation, state_after,

@@ -7,7 +7,7 @@ use super::changes::DomainUpdate;
 use super::progress::report_progress;
 use crate::model::DomainRecord;
 use crate::store::{Txn, Versioned};
-use crate::workflows::base::checks::{require_idle_domain, known_domain, wrong_state};
+use crate::workflows::base::checks::{known_domain, require_idle_domain, wrong_state};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::{
     AcceptedOperation, error, hold, new_operation, shorten_deadline,
@@ -58,7 +58,10 @@ pub fn stop_domain(
 }
 
 /// Cancels the grace period of a stop in progress; `None` if there is none.
-fn force_pending_stop(cx: &Context<'_>, row: &Versioned<DomainRecord>) -> Option<AcceptedOperation> {
+fn force_pending_stop(
+    cx: &Context<'_>,
+    row: &Versioned<DomainRecord>,
+) -> Option<AcceptedOperation> {
     let held = cx.world.operations.get(&OperationId::trusted(&row.value.operation))?;
     if held.value.kind() != OperationKind::StopDomain {
         return None;

@@ -16,7 +16,7 @@ use crate::model::{
 use crate::scheduler::{ClusterView, Mobility, PlaceOptions, PoolNeeds, place};
 use crate::store::{Txn, Versioned};
 use crate::version::ClusterVersion;
-use crate::workflows::base::checks::{require_idle_domain, known_node, wrong_state};
+use crate::workflows::base::checks::{known_node, require_idle_domain, wrong_state};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::{AcceptedOperation, end, new_operation};
 use crate::workflows::base::ownership;

@@ -80,7 +80,9 @@ impl Etcd {
         let channels = channels.map_err(|e| Error::other(e.to_string()))?;
         let begun = Instant::now();
         while begun.elapsed() < limit {
-            if let Ok(Ok(())) = timeout(ATTEMPT_TIMEOUT, put(channels[0].clone(), "ready", Vec::new())).await {
+            if let Ok(Ok(())) =
+                timeout(ATTEMPT_TIMEOUT, put(channels[0].clone(), "ready", Vec::new())).await
+            {
                 return Ok(channels);
             }
             sleep(Duration::from_millis(100)).await;

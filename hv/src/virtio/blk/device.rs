@@ -463,7 +463,11 @@ fn buffers(memory: &GuestMemory, segments: &[Segment]) -> Option<Buffers> {
 }
 
 /// Writes the request's status and returns its chain to the driver.
-fn complete_request(turn: &mut Turn<'_>, completion: &Completion, status: Status) -> Result<(), Violation> {
+fn complete_request(
+    turn: &mut Turn<'_>,
+    completion: &Completion,
+    status: Status,
+) -> Result<(), Violation> {
     // Cannot fail: the byte's address was checked with its chain.
     let _ = turn.memory.write_obj(status.byte(), completion.status);
     // The used length counts the bytes that are certainly written, from the chain's beginning on.

@@ -89,7 +89,8 @@ async fn verify(
     };
     let damaged =
         until_stopped(context, "the verification", damaged(&directory, &manifests)).await?;
-    let verified: Vec<_> = manifests.iter().map(|manifest| verify_report(manifest, &damaged)).collect();
+    let verified: Vec<_> =
+        manifests.iter().map(|manifest| verify_report(manifest, &damaged)).collect();
     context.answer(
         || Ok(values(verified.iter().map(VerifyReport::view).collect())),
         || pages::verified(&verified),

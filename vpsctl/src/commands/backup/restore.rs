@@ -139,7 +139,11 @@ fn disk_indexes(manifest: &Manifest, disk: Option<u32>) -> Result<Vec<usize>, Er
 
 /// Checks that the domain is stopped and its disks are large enough. Returns the disks that are too
 /// small only because a pool rounded their size up.
-fn check_target(domain: &Domain, manifest: &Manifest, places: &[usize]) -> Result<Vec<DiskResize>, Error> {
+fn check_target(
+    domain: &Domain,
+    manifest: &Manifest,
+    places: &[usize],
+) -> Result<Vec<DiskResize>, Error> {
     let id = short(&domain.name);
     match domain.state() {
         DomainState::Stopped | DomainState::Failed => {}

@@ -28,7 +28,9 @@ use crate::model::{DomainRecord, SnapshotPart, SnapshotRecord, VolumeRecord, is_
 use crate::scheduler::listed;
 use crate::store::{Txn, Versioned};
 use crate::version::ClusterVersion;
-use crate::workflows::base::checks::{busy, check_etag, require_idle_domain, lost_node_hint, wrong_state};
+use crate::workflows::base::checks::{
+    busy, check_etag, lost_node_hint, require_idle_domain, wrong_state,
+};
 use crate::workflows::base::context::{Context, Step};
 use crate::workflows::base::operation::{
     AcceptedOperation, error, hold, new_operation, resource_is_gone,
