@@ -20,9 +20,10 @@ const PLAIN_TIMEOUT: Duration = Duration::from_secs(480);
 #[ignore = "needs the programs of a release, and root: scripts/test upgrade"]
 fn guests_do_not_notice_that_their_cluster_is_upgraded() {
     let release = std::env::var_os("DROVER_RELEASED").expect("names the programs' folder");
-    let options = LabOptions { name: "upgrade".into(), hosts: 2, ..LabOptions::default() };
+    let name = std::env::var("DROVER_LAB").unwrap_or_else(|_| "upgrade".to_owned());
+    let options = LabOptions { name, hosts: 2, ..LabOptions::default() };
     let lab = Lab::up(&options, |line| println!("  {line}")).expect("a lab");
-    let result = story(&lab, &PathBuf::from(release));
+    let result = upgrade(&lab, &PathBuf::from(release));
     if result.is_err() {
         let folder = paths::cache_dir().join("logs/upgrade");
         println!("logs: {:?} in {}", lab.save_logs(&folder), folder.display());
@@ -33,7 +34,7 @@ fn guests_do_not_notice_that_their_cluster_is_upgraded() {
     }
 }
 
-fn story(lab: &Lab, release: &Path) -> Result<()> {
+fn upgrade(lab: &Lab, release: &Path) -> Result<()> {
     let is_plain = release.ends_with("ebf75c0");
     let mut cluster = Cluster::start_released(lab, release, is_plain)?;
     println!("a cluster of {} runs", release.display());

@@ -189,10 +189,8 @@ impl VmmService for Server {
     ) -> Result<Response<GuestAgentCallResponse>, Status> {
         let GuestAgentCallRequest { command, timeout } = request.into_inner();
         let timeout = agent_timeout(timeout).map_err(VmmError::from)?;
-        let refuse = |state: &str| VmmError::State {
-            request: "call the guest agent",
-            state: state.to_owned(),
-        };
+        let refuse =
+            |state: &str| VmmError::State { request: "guest agent call", state: state.to_owned() };
         let view = self.vmm.view();
         let state = view.status().state();
         if state != VmmState::Running {
@@ -200,9 +198,8 @@ impl VmmService for Server {
                 refuse(&format!("the guest is not running ({})", state.as_str_name())).into()
             );
         }
-        let agent = view.guest_agent().ok_or_else(|| {
-            refuse("the domain has no guest agent port (guest_agent in its configuration)")
-        })?;
+        let agent =
+            view.guest_agent().ok_or_else(|| refuse("the domain has no guest agent port"))?;
         let result = agent.call(&command, timeout).await.map_err(VmmError::from)?;
         Ok(Response::new(GuestAgentCallResponse { result }))
     }

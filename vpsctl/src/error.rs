@@ -186,7 +186,8 @@ impl Error {
                 "--server takes a controller's API port (7400 by default), not its web port; --ca takes that \
                  cluster's ca.crt".to_owned()),
             Self::Unavailable { .. } => Some(
-                "specify the controllers with --server A,B,C or DROVER_SERVER; if quorum is \
+                "run this as root on a controller, or specify the controllers with vpsctl login, \
+                 --server A,B,C or DROVER_SERVER; if quorum is \
                  permanently lost, see drover-controller backup --help".to_owned()),
             Self::Timeout { operation, cancellable, .. }
             | Self::Interrupted { operation, cancellable } => {

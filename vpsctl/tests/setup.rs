@@ -221,7 +221,7 @@ fn interrupted_runs_resume_and_repeated_runs_keep_edits() {
     let command = first.run("join-command --role controller", 0, "");
     resume(&mut second, &command, &["controller.env", "controller/tls.key"]);
     assert!(second.read("etc/drover/controller.env").contains("DROVER_ID=2\n"));
-    second.rejects("setup", 4, "already belongs to another cluster");
+    second.rejects("setup", 4, "has already joined cluster");
 }
 
 #[tokio::test]

@@ -115,8 +115,15 @@ pub(super) fn check_ownership(
         )));
     }
     let Some(saved) = saved else { return Ok(()) };
+    if matches!(target, Target::New(_)) && !saved.first {
+        return Err(Error::Conflict(format!(
+            "this machine has already joined cluster {}, and vpsctl setup is only for the first \
+             machine. To finish joining or to add a role, run vpsctl join again",
+            saved.cluster_id
+        )));
+    }
     let same_cluster = match target {
-        Target::New(id) => saved.first && id.is_none_or(|id| id.as_str() == saved.cluster_id),
+        Target::New(id) => id.is_none_or(|id| id.as_str() == saved.cluster_id),
         Target::Existing(token) => {
             token.cluster == saved.cluster_id
                 && token.roots.iter().any(|root| saved.roots.contains(root))
@@ -166,7 +173,7 @@ fn merge<T: Clone + fmt::Display + PartialEq>(
     match (flag, saved, file) {
         (Some(flag), Some(saved), Some(file)) if flag != saved => Err(Error::Conflict(format!(
             "this machine was set up with the {setting} \"{saved}\", not \"{flag}\": omit the flag. \
-             The current settings are in {file}"
+             To change a setting or add a pool, edit {file} as the manual describes"
         ))),
         _ => Ok(flag.or(saved).cloned()),
     }

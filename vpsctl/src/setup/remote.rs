@@ -39,7 +39,8 @@ impl JoinClient {
                 "the join token {problem}: run vpsctl join-command on a controller to get a new one"
             ))
         };
-        let token = JoinToken::decode(text)
+        // Terminals and mail programs wrap the long token.
+        let token = JoinToken::decode(&text.split_whitespace().collect::<String>())
             .ok()
             .filter(|token| {
                 !token.controllers.is_empty() && token.cluster.parse::<ClusterId>().is_ok()

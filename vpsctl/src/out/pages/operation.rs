@@ -104,7 +104,7 @@ pub(crate) fn migration(domain: &str, report: &MigrationReport) -> String {
     page.line("migration", &format!("{} from {from} to {to}, {phase}", short(domain)));
     page.line("total time", &time_us(report.total_us));
     let sent = format!(
-        "{} of {} in {}: {} pages, {} zero pages skipped",
+        "{} for {} of memory in {}: {} pages, {} zero pages skipped",
         format_size(report.bytes_sent),
         format_size(report.memory_bytes),
         plural(report.rounds as usize, "round"),
@@ -223,7 +223,7 @@ mod tests {
         for line in [
             "migration     web1 from host1 to host2, done",
             "total time    1.8 s",
-            "sent          140 MiB of 128 MiB in 3 rounds: 35,840 pages, 12,000 zero pages skipped",
+            "sent          140 MiB for 128 MiB of memory in 3 rounds: 35,840 pages, 12,000 zero pages skipped",
             "rate          100 MiB/s, pre-copy ended: converged",
             "disks         3 GiB of 10 GiB in 4 rounds, 7 GiB of zeros skipped",
             "downtime      30.0 ms",
