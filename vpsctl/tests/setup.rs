@@ -228,7 +228,7 @@ fn interrupted_runs_resume_and_repeated_runs_keep_edits() {
 async fn a_node_receives_only_a_token_for_its_own_certificate() {
     let (mut first, mut node) = (Machine::first(), Machine::new("Host2"));
     let command = first.run("join-command", 0, "can add nodes");
-    node.write("stdin", &command);
+    node.write("stdin", &format!("{}\r\n  {}", &command[..80], &command[80..]));
     node.configure("join --token-file - --timeout 1s", 6, "the bridge br0 does not exist");
     assert!(
         node.read("etc/drover/agent.env").contains("DROVER_POOLS=local=dir:/var/lib/drover/pool\n")

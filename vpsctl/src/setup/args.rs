@@ -146,7 +146,8 @@ impl JoinArgs {
         // The path is not printed: it may be the token itself, given by mistake.
         read.map_err(|error| Error::Usage(format!("cannot read --token-file: {error}")))?;
         let text = drover_types::decode_lines(&bytes);
-        Ok(text.split_whitespace().last().unwrap_or_default().to_owned())
+        // The token ends a printed command, and may be wrapped over several lines.
+        Ok(text[text.rfind("drover-join-").unwrap_or(0)..].to_owned())
     }
 }
 
