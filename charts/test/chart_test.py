@@ -226,7 +226,7 @@ class Schema(unittest.TestCase):
             ({"replicas": 3}, "replicas"),
             ({"expose": "NodePort"}, "addresses"),
             ({"expose": "externalIP", "members": 1, "addresses": ["ctl1:7400"]}, "needs IP addresses"),
-            (OUTSIDE | {"expose": "hostNetwork"}, "its port must be"),
+            (OUTSIDE | {"expose": "hostNetwork"}, "the port must equal"),
             ({"tls": {"certManager": True, "secretName": "mine"}}, "not both"),
             ({"port": 7443}, "web.port"),
             ({"members": 2}, "members"),

@@ -349,7 +349,7 @@ fn calls_fail_over_to_the_next_controller() {
     assert_eq!((ended.code, ended.stdout.as_str(), ended.stderr.as_str()), (0, "[]\n", ""));
     run("127.0.0.1:1", &["--timeout=1s", "node", "list"])
         .says(8, "error: no controller is available: 127.0.0.1:1: ")
-        .says(8, "hint: specify the controllers with --server");
+        .says(8, "specify the controllers with vpsctl login, --server");
 }
 
 /// A lone member of three has no leader. Its status is printed, with exit status 8.

@@ -143,7 +143,8 @@ fn migration_traffic_is_encrypted(world: &mut World, guest: Guest, watch: Watch)
     let plain = frames_read("host1", "host2", false)?;
     ensure!(plain > 0, "the switch should see the memory where nobody encrypts it");
     let events = vpsctl.run(&["events", "--limit", "20"])?;
-    ensure!(events.contains("not encrypted: nodes/host1"), "the events do not say so: {events}");
+    let warning = "not encrypted: encryption is unsupported or disabled on nodes/host1";
+    ensure!(events.contains(warning), "no event reports the unencrypted migration: {events}");
     let encrypted = frames_read("host2", "host1", true)?;
     ensure!(encrypted == 0, "{encrypted} frames of the memory crossed the network readable");
     for host in ["host1", "host2"] {
