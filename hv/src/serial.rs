@@ -99,8 +99,8 @@ impl SerialPort {
     /// Queues user input. Returns the number of bytes accepted; the rest is dropped.
     pub fn add_input(&self, bytes: &[u8]) -> usize {
         let mut state = self.state();
-        let room = INPUT_BYTES_MAX - state.input.len();
-        let taken = bytes.len().min(room);
+        let free_bytes = INPUT_BYTES_MAX - state.input.len();
+        let taken = bytes.len().min(free_bytes);
         state.input.extend(&bytes[..taken]);
         if !state.feed() {
             // The guest has not read earlier input: its interrupt may have been lost.

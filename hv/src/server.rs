@@ -383,12 +383,12 @@ fn console(vmm: Vmm) -> impl Stream<Item = Result<ConsoleOutput, Status>> + Send
             let left = (reader.history.saturating_sub(reader.position)) as usize;
             let bytes_max =
                 if is_history { left.min(CONSOLE_CHUNK_BYTES) } else { CONSOLE_CHUNK_BYTES };
-            let said = reader.vmm.view().console.read(reader.position, bytes_max);
-            if !said.bytes.is_empty() {
+            let new_output = reader.vmm.view().console.read(reader.position, bytes_max);
+            if !new_output.bytes.is_empty() {
                 // The oldest history may be gone by now, and newer output was read instead.
-                let history = said.next <= reader.history;
-                reader.position = said.next;
-                let output = ConsoleOutput { data: Bytes::from(said.bytes), history };
+                let history = new_output.next <= reader.history;
+                reader.position = new_output.next;
+                let output = ConsoleOutput { data: Bytes::from(new_output.bytes), history };
                 return Some((Ok(output), reader));
             }
             if exited {

@@ -80,8 +80,8 @@ fn growth(facts: Facts<'_>, serial: &str) -> (FilesystemGrowth, String) {
     let bytes = |disks: &[LiveDisk]| {
         disks.iter().find(|disk| disk.serial == serial).map_or(0, |disk| disk.size_bytes)
     };
-    let told = facts.history.applied_disks.as_deref().map_or(0, bytes);
-    if bytes(facts.live_disks) > told {
+    let applied_bytes = facts.history.applied_disks.as_deref().map_or(0, bytes);
+    if bytes(facts.live_disks) > applied_bytes {
         // The VMM and the guest have not been notified yet.
         return (FilesystemGrowth::Asking, String::new());
     }
@@ -280,15 +280,16 @@ fn outgoing_unseen(
 ) -> Option<ObservedMigration> {
     let id = &outgoing.migration_id;
     let source = MigrationRole::Source;
-    let told = record.outgoing.as_ref().filter(|told| told.migration_id == *id);
-    if let Some(error) = told.and_then(|told| told.error.clone()) {
+    let applied_bytes =
+        record.outgoing.as_ref().filter(|applied_bytes| applied_bytes.migration_id == *id);
+    if let Some(error) = applied_bytes.and_then(|applied_bytes| applied_bytes.error.clone()) {
         return Some(failed(id, source, error));
     }
     match (&record.run, status) {
         // The VMM may be migrating the guest, and does not answer.
         (Some(_), None) => Some(of(id, source, MigrationProgress::Unspecified)),
-        (Some(run), Some(_)) => match told {
-            Some(told) if told.pid == run.pid => {
+        (Some(run), Some(_)) => match applied_bytes {
+            Some(applied_bytes) if applied_bytes.pid == run.pid => {
                 Some(of(id, source, MigrationProgress::Unspecified))
             }
             Some(_) => {

@@ -151,8 +151,8 @@ pub async fn serve<F>(listener: TcpListener, read: impl Fn() -> F + Send + Sync 
 where
     F: Future<Output = Scrape> + Send + 'static,
 {
-    let (room, read) = (Arc::new(Semaphore::new(CONNECTIONS_MAX)), Arc::new(read));
-    while let Ok(permit) = room.clone().acquire_owned().await {
+    let (slots, read) = (Arc::new(Semaphore::new(CONNECTIONS_MAX)), Arc::new(read));
+    while let Ok(permit) = slots.clone().acquire_owned().await {
         let Ok((stream, _)) = listener.accept().await else {
             sleep(ACCEPT_PAUSE).await;
             continue;

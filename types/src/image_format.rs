@@ -1,6 +1,6 @@
 //! Checks the first bytes of an imported file against its declared disk image format.
 //!
-//! The format is never auto-detected, because a guest can write any header to the start of a raw
+//! A node never infers the format, because a guest can write any header to the start of a raw
 //! disk. These checks only catch mistakes, such as importing an archive, before data is transferred
 //! or stored. A file with a partition table or an ext filesystem is always accepted as raw,
 //! whatever its first bytes are.

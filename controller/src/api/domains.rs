@@ -354,7 +354,7 @@ fn matches_search(domain: &DomainRecord, search: &str) -> bool {
             .any(|part| part.eq_ignore_ascii_case(search.as_bytes()))
     };
     let Some(spec) = &domain.spec else { return false };
-    let host_name = spec.cloud_init.iter().map(|told| &told.host_name);
+    let host_name = spec.cloud_init.iter().map(|seed| &seed.host_name);
     [&domain.id, &domain.external_id]
         .into_iter()
         .chain(host_name)

@@ -76,27 +76,27 @@ pub fn plan_balance(
     options: &BalanceOptions,
 ) -> BalanceProposal {
     let (nodes, groups) = (view.nodes.clone(), view.groups.clone());
-    let mut room = ClusterView { nodes, groups, ..ClusterView::default() };
+    let mut projected = ClusterView { nodes, groups, ..ClusterView::default() };
     let mut loads = Loads::of(view, loads);
     let before = loads.deviation();
     let mut moved = options.rests.clone();
     let mut moves = Vec::new();
     while before >= options.imbalance_min && moves.len() < options.moves_max {
         let now = loads.deviation();
-        let Some(best) = best_move(view, &room, &loads, &moved) else { break };
+        let Some(best) = best_move(view, &projected, &loads, &moved) else { break };
         if now - best.deviation < options.gain_min * before {
             break;
         }
         let domain = &view.domains[&best.domain];
         let (there, here) = (loads.percent(&best.from), loads.percent(&best.to));
         loads.shift(&best.from, &best.to, f64::from(domain.cpu_millicores));
-        if let Some(node) = room.nodes.get_mut(&best.from) {
+        if let Some(node) = projected.nodes.get_mut(&best.from) {
             node.reserved = node.reserved.less(domain.needs);
         }
-        let to = &room.nodes[&best.to];
+        let to = &projected.nodes[&best.to];
         let (stays, shared) = (domain.left_behind(to), domain.disks_words(to));
-        allocate(&mut room.nodes, &best.to, domain.needs, &domain.disks, &domain.origin);
-        room.note(domain.rules.as_deref(), &best.to);
+        allocate(&mut projected.nodes, &best.to, domain.needs, &domain.disks, &domain.origin);
+        projected.note(domain.rules.as_deref(), &best.to);
         moved.insert(best.domain.clone());
         moves.push(BalanceMove {
             reason: format!(
@@ -126,7 +126,7 @@ struct Candidate {
 
 fn best_move(
     view: &ClusterView,
-    room: &ClusterView,
+    projected: &ClusterView,
     loads: &Loads,
     moved: &BTreeSet<DomainId>,
 ) -> Option<Candidate> {
@@ -142,11 +142,11 @@ fn best_move(
             continue;
         }
         let targets = idlest.iter().take_while(|to| **to != from);
-        let targets = targets.filter(|to| can_accept(room, to, domain));
+        let targets = targets.filter(|to| can_accept(projected, to, domain));
         for to in targets.take(TARGETS_MAX) {
             let deviation = loads.deviation_after(from, to, f64::from(domain.cpu_millicores));
             let copied =
-                room.nodes[*to].copied(&domain.disks, &domain.origin).values().sum::<u64>();
+                projected.nodes[*to].copied(&domain.disks, &domain.origin).values().sum::<u64>();
             let bytes = domain.disk_bytes.min(copied) + domain.needs.memory_bytes;
             let worth = (now - deviation) / (1.0 + bytes as f64 / HALF_VALUE_BYTES);
             if best.as_ref().is_none_or(|held| worth > held.worth) {
@@ -158,12 +158,13 @@ fn best_move(
     best
 }
 
-fn can_accept(room: &ClusterView, to: &NodeId, domain: &DomainView) -> bool {
-    let Some(node) = room.nodes.get(to) else { return false };
+fn can_accept(projected: &ClusterView, to: &NodeId, domain: &DomainView) -> bool {
+    let Some(node) = projected.nodes.get(to) else { return false };
     !domain.excluded.contains_key(to)
         && shortage(node, domain.needs, &domain.disks, Some(&domain.origin)).is_none()
         && domain.rules.as_ref().is_none_or(|rules| {
-            rules.forbid(room, to, node).is_none() && rules.violated(room, to, node).is_empty()
+            rules.forbid(projected, to, node).is_none()
+                && rules.violated(projected, to, node).is_empty()
         })
 }
 

@@ -109,11 +109,12 @@ pub fn plan_drain(view: &ClusterView, node: &NodeId, options: &DrainOptions) -> 
     });
 
     let (nodes, groups) = (view.nodes.clone(), view.groups.clone());
-    let mut room = ClusterView { nodes, groups, slower: view.slower, ..ClusterView::default() };
+    let mut projected =
+        ClusterView { nodes, groups, slower: view.slower, ..ClusterView::default() };
     let mut moves = Vec::with_capacity(domains.len());
     for (id, domain) in domains {
         let share = bandwidth_per_move(link, parallel, options.bandwidth_max);
-        moves.push(plan_move(&mut room, node, id, domain, share, options));
+        moves.push(plan_move(&mut projected, node, id, domain, share, options));
     }
 
     let movable = moves.iter().filter(|m| m.to.is_some()).count();
@@ -123,7 +124,7 @@ pub fn plan_drain(view: &ClusterView, node: &NodeId, options: &DrainOptions) -> 
 }
 
 fn plan_move(
-    room: &mut ClusterView,
+    projected: &mut ClusterView,
     from: &NodeId,
     id: &DomainId,
     domain: &DomainView,
@@ -164,15 +165,15 @@ fn plan_move(
         rules: domain.rules.clone(),
         is_terse: true,
     };
-    match place(room, domain.needs, &choice) {
+    match place(projected, domain.needs, &choice) {
         Ok(decision) => {
             let (mut copied, mut stays, mut shared) = (domain.disks.clone(), domain.snapshots, "");
-            if let Some(target) = room.nodes.get(&decision.node) {
+            if let Some(target) = projected.nodes.get(&decision.node) {
                 copied = target.copied(&domain.disks, &domain.origin);
                 (stays, shared) = (domain.left_behind(target), domain.disks_words(target));
             }
-            room.allocate(&decision.node, domain.needs, &domain.disks, &domain.origin);
-            room.note(domain.rules.as_deref(), &decision.node);
+            projected.allocate(&decision.node, domain.needs, &domain.disks, &domain.origin);
+            projected.note(domain.rules.as_deref(), &decision.node);
             let violated = match decision.violated.as_slice() {
                 [] => String::new(),
                 rules => format!("; soft placement rules not met: {}", rules.join(", ")),
@@ -181,7 +182,7 @@ fn plan_move(
                 Strategy::BestFit => "best fit",
                 Strategy::Spread => "least allocated",
             };
-            let link = room.nodes.get(from).map_or(rate, |node| node.link_bytes_per_second);
+            let link = projected.nodes.get(from).map_or(rate, |node| node.link_bytes_per_second);
             // Space usage is only known for all disks together.
             let (all, some) = (domain.disks.values().sum::<u64>(), copied.values().sum());
             let disk_bytes =
@@ -189,7 +190,7 @@ fn plan_move(
             let (what, expected_time) = match live {
                 true => {
                     let bytes = memory_bytes.saturating_add(disk_bytes);
-                    let alone = live_move_time(bytes, link).mul_f64(room.slower);
+                    let alone = live_move_time(bytes, link).mul_f64(projected.slower);
                     ("", live_move_time(bytes, rate).max(alone))
                 }
                 false if disk_bytes > 0 => {
@@ -218,7 +219,7 @@ fn plan_move(
                 names if names.is_empty() => "there is no other node".into(),
                 names => format!("no node fits ({names})"),
             };
-            blocked(format!("{why}; {}", suggest_fix(room, domain.needs, &choice)))
+            blocked(format!("{why}; {}", suggest_fix(projected, domain.needs, &choice)))
         }
     }
 }
@@ -237,10 +238,10 @@ pub(crate) fn listed(
 }
 
 /// The cheapest operator action that would unblock the move.
-fn suggest_fix(room: &ClusterView, needs: Resources, choice: &PlaceOptions) -> String {
+fn suggest_fix(projected: &ClusterView, needs: Resources, choice: &PlaceOptions) -> String {
     let open = |id: &&NodeId| !choice.excluded.contains_key(*id);
     let candidates =
-        || room.nodes.iter().filter(|(id, n)| open(id) && n.ready && n.capacity.holds(needs));
+        || projected.nodes.iter().filter(|(id, n)| open(id) && n.ready && n.capacity.holds(needs));
     let disks = &choice.disks;
     let origin = choice.origin.as_ref();
     let closed = candidates()

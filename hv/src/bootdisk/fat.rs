@@ -1,8 +1,8 @@
 //! A reader for FAT12, FAT16 and FAT32.
 //!
-//! It exists because a guest may have written anything to the disk: the crate `fatfs` computes
-//! with the boot sector's fields without checks (an overflow panics), follows circular chains of
-//! clusters for ever, and needs a disk that it can write to. The tests use it to make images.
+//! Guest disks are untrusted, so this module does not use the `fatfs` crate, which can panic on a
+//! malformed boot sector, follows circular cluster chains forever, and needs a writable disk. The
+//! tests use `fatfs` to create images.
 //!
 //! Source: Microsoft's "FAT File System Specification" of 2000-12-06.
 

@@ -483,8 +483,8 @@ fn load(
         let all: &mut Vec<u8> = initrd.get_or_insert_default();
         // The kernel expects each of several initrds at a multiple of four bytes.
         all.resize(all.len().next_multiple_of(4), 0);
-        let room = limits.initrd_bytes_max.saturating_sub(all.len() as u64);
-        let bytes = read(part, room)?;
+        let bytes_left = limits.initrd_bytes_max.saturating_sub(all.len() as u64);
+        let bytes = read(part, bytes_left)?;
         if all.is_empty() {
             *all = bytes;
         } else {

@@ -157,8 +157,8 @@ impl MbrEntry {
 
     fn partition(self, number: u32, base: u64, disk: &Window, signature: u32) -> Option<Partition> {
         let start = base.checked_add(u64::from(self.start) * MBR_SECTOR_BYTES)?;
-        let room = disk.size().checked_sub(start).filter(|room| *room > 0)?;
-        let length = (u64::from(self.sectors) * MBR_SECTOR_BYTES).min(room);
+        let bytes_left = disk.size().checked_sub(start).filter(|bytes_left| *bytes_left > 0)?;
+        let length = (u64::from(self.sectors) * MBR_SECTOR_BYTES).min(bytes_left);
         let (uuid, label) = (root::mbr_uuid(signature, number), String::new());
         (start > 0).then_some(Partition { number, start, length, uuid, label })
     }

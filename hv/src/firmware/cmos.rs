@@ -226,7 +226,7 @@ impl Registers {
         }
     }
 
-    /// Sets the clock from the registers. An invalid time is ignored.
+    /// Sets the clock from the registers. Out-of-range values are normalised.
     fn set_time_from_registers(&mut self, now: Duration) {
         let hours = *self.at(register::HOURS);
         let hours = match *self.at(register::B) & HOURS_24 != 0 {

@@ -184,11 +184,11 @@ impl<'a> DiskPass<'a> {
         let skip_zeros = matches!(self.scope, PassScope::All { zeroed: true });
         let granule = if skip_zeros { ZERO_SCAN_BYTES } else { BLOCK_BYTES as usize };
         while !batch.is_full() {
-            let room = (buffer.len() - used) as u64;
-            if room < BLOCK_BYTES {
+            let free_bytes = (buffer.len() - used) as u64;
+            if free_bytes < BLOCK_BYTES {
                 break;
             }
-            let Some(piece) = self.next_range(room.min(READ_BYTES))? else { break };
+            let Some(piece) = self.next_range(free_bytes.min(READ_BYTES))? else { break };
             seen = true;
             let (offset, bytes) = match piece {
                 DiskRange::Data(offset, bytes) => (offset, bytes),

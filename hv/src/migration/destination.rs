@@ -508,7 +508,7 @@ impl DestinationSession<'_, '_> {
             // A timeout is not an error here: TCP keepalive detects a lost source.
             if readable[0] {
                 self.link()?.expect(MessageKind::Commit, IDLE_TIMEOUT)?;
-                return Ok(DestinationEvent::CommitHeard);
+                return Ok(DestinationEvent::CommitReceived);
             }
         }
     }

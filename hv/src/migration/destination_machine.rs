@@ -61,7 +61,7 @@ pub enum DestinationEvent {
     /// The disks are durable.
     Synced,
     /// COMMIT was received.
-    CommitHeard,
+    CommitReceived,
     /// The connection is broken.
     LinkLost,
     /// The source has aborted the migration, which it can do only before the hand-over.
@@ -158,7 +158,7 @@ fn transition(
         (S::Receiving, E::StateReceived) => (S::Restoring, A::Restore),
         (S::Restoring, E::Restored) => (S::Syncing, A::SyncDisks),
         (S::Syncing, E::Synced) => (S::Ready, A::AwaitCommit),
-        (S::Ready, E::CommitHeard | E::TakeOver) => (S::Locking, A::LockDisks),
+        (S::Ready, E::CommitReceived | E::TakeOver) => (S::Locking, A::LockDisks),
         (S::Locking, E::DisksLocked) => (S::Resuming, A::Resume),
         // The source may have handed the guest over: only the controller can decide.
         (S::Ready, E::LinkLost | E::Failed) => (S::Ready, A::AwaitController),
@@ -203,7 +203,7 @@ mod tests {
         E::StateReceived,
         E::Restored,
         E::Synced,
-        E::CommitHeard,
+        E::CommitReceived,
         E::LinkLost,
         E::Aborted,
         E::TakeOver,
@@ -220,7 +220,7 @@ mod tests {
             for event in EVENTS {
                 let action = transition(state, event).map(|(_, action)| action);
                 let locks = action == Some(DestinationAction::LockDisks);
-                let allowed = state == S::Ready && matches!(event, E::CommitHeard | E::TakeOver);
+                let allowed = state == S::Ready && matches!(event, E::CommitReceived | E::TakeOver);
                 assert_eq!(locks, allowed, "{state:?} {event:?}");
                 let resumes = action == Some(DestinationAction::Resume);
                 let locked = state == S::Locking && event == E::DisksLocked;

@@ -161,8 +161,8 @@ pub fn slow_down(percent: u32, progress: &CopyProgress, limits: &MigrationLimits
 
 /// Whether the remainder can be sent within the downtime target.
 fn fits(progress: &CopyProgress, limits: &MigrationLimits) -> bool {
-    let room = limits.downtime.saturating_sub(STATE_TIME).max(limits.downtime / 2);
-    progress.remaining <= bytes_in(room, progress.rate)
+    let copy_budget = limits.downtime.saturating_sub(STATE_TIME).max(limits.downtime / 2);
+    progress.remaining <= bytes_in(copy_budget, progress.rate)
 }
 
 /// Chooses the next step after a memory round.

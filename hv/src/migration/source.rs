@@ -275,7 +275,7 @@ impl SourceSession<'_, '_> {
                 self.await_round_ack(READY_TIMEOUT.saturating_sub(start.elapsed()))?;
                 self.receive(MessageKind::Ready, READY_TIMEOUT.saturating_sub(start.elapsed()))?;
                 self.report.pause_state_us += self.pause()?.lap_us();
-                SourceEvent::ReadyHeard
+                SourceEvent::ReadyReceived
             }
             SourceAction::WriteHandover => self.write_handover()?,
             SourceAction::ReleaseDisks => {
@@ -286,7 +286,7 @@ impl SourceSession<'_, '_> {
                 self.link()?.send(MessageKind::Commit, &[])?;
                 self.link()?.expect(MessageKind::Running, RUNNING_TIMEOUT)?;
                 self.report.pause_commit_us += self.pause()?.lap_us();
-                SourceEvent::RunningHeard
+                SourceEvent::RunningReceived
             }
             SourceAction::Resume => {
                 if let Err(error) = self.vm.resume() {

@@ -82,7 +82,7 @@ pub enum SourceEvent {
     /// The last data and the state are sent.
     LastSent,
     /// READY was received.
-    ReadyHeard,
+    ReadyReceived,
     /// `handover.json` is on disk.
     HandoverWritten,
     /// `handover.json` could not be written, and is certainly not on disk.
@@ -92,7 +92,7 @@ pub enum SourceEvent {
     /// The disks are closed and unlocked.
     DisksReleased,
     /// RUNNING was received.
-    RunningHeard,
+    RunningReceived,
     /// The action has failed: the connection, the machine, a limit, or a cancellation.
     Failed,
     /// The guest runs again.
@@ -187,7 +187,7 @@ fn transition(state: SourceState, event: SourceEvent) -> Option<(SourceState, So
         (S::Copying, E::Converged) => (S::Stopping, A::Stop),
         (S::Stopping, E::Stopped) => (S::Sending, A::SendLast),
         (S::Sending, E::LastSent) => (S::AwaitingReady, A::AwaitReady),
-        (S::AwaitingReady, E::ReadyHeard) => (S::HandingOver, A::WriteHandover),
+        (S::AwaitingReady, E::ReadyReceived) => (S::HandingOver, A::WriteHandover),
 
         // The guest was not paused: there is nothing to undo.
         (S::Connecting | S::Greeting | S::Joining | S::CopyingDisks | S::Copying, E::Failed) => {
@@ -204,7 +204,7 @@ fn transition(state: SourceState, event: SourceEvent) -> Option<(SourceState, So
         // No COMMIT while the disks may be locked here, as the destination could not open them.
         (S::HandingOver, E::HandoverUnclear)
         | (S::Releasing | S::Committing | S::Relocking, E::Failed) => (S::HandedOver, A::Finish),
-        (S::Committing, E::RunningHeard) => (S::Succeeded, A::Finish),
+        (S::Committing, E::RunningReceived) => (S::Succeeded, A::Finish),
         // The guest is resumed only after its disks were locked.
         (S::HandedOver, E::TakeOver) => (S::Relocking, A::LockDisks),
         (S::Relocking, E::DisksLocked) => (S::TakingOver, A::Resume),
@@ -250,12 +250,12 @@ mod tests {
         E::Converged,
         E::Stopped,
         E::LastSent,
-        E::ReadyHeard,
+        E::ReadyReceived,
         E::HandoverWritten,
         E::HandoverWithdrawn,
         E::HandoverUnclear,
         E::DisksReleased,
-        E::RunningHeard,
+        E::RunningReceived,
         E::Failed,
         E::Resumed,
         E::TakeOver,
@@ -317,7 +317,7 @@ mod tests {
     #[test]
     fn an_illegal_event_changes_nothing() {
         let mut machine = SourceMachine::new();
-        assert!(machine.step(E::ReadyHeard).is_err());
+        assert!(machine.step(E::ReadyReceived).is_err());
         assert_eq!(machine.state(), S::Idle);
     }
 }

@@ -664,9 +664,9 @@ fn serve_store(store: &mut Store, memory: &GuestMemory) -> Result<bool, String> 
     let taken =
         STORE_REQUESTS.take(memory, STORE_PAGE, store.room(), &mut asked).map_err(broken)?;
     store.receive(&asked)?;
-    let told = STORE_RESPONSES.put(memory, STORE_PAGE, store.unread()).map_err(broken)?;
-    store.has_read(told);
-    Ok(taken + told > 0)
+    let response_bytes = STORE_RESPONSES.put(memory, STORE_PAGE, store.unread()).map_err(broken)?;
+    store.has_read(response_bytes);
+    Ok(taken + response_bytes > 0)
 }
 
 /// The context of the hypercall being handled.

@@ -68,7 +68,7 @@ pub(super) struct Store {
     changes: u64,
     next_transaction: u32,
     /// Input that has not been processed yet, such as a partial message.
-    heard: Vec<u8>,
+    pending_input: Vec<u8>,
     /// Output that the guest has not read yet.
     unread: Vec<u8>,
 }
@@ -200,7 +200,7 @@ impl Store {
             transactions: BTreeMap::new(),
             changes: 0,
             next_transaction: 1,
-            heard: Vec::new(),
+            pending_input: Vec::new(),
             unread: Vec::new(),
         }
     }
@@ -230,7 +230,7 @@ impl Store {
         if is_behind {
             0
         } else {
-            (HEADER_BYTES + PAYLOAD_BYTES_MAX).saturating_sub(self.heard.len())
+            (HEADER_BYTES + PAYLOAD_BYTES_MAX).saturating_sub(self.pending_input.len())
         }
     }
 
@@ -248,17 +248,19 @@ impl Store {
     /// # Errors
     /// If a message is too long, because the start of the next one is then unknown.
     pub(super) fn receive(&mut self, bytes: &[u8]) -> Result<(), String> {
-        self.heard.extend(bytes);
-        while let Some(header) = self.heard.first_chunk::<HEADER_BYTES>().copied() {
+        self.pending_input.extend(bytes);
+        while let Some(header) = self.pending_input.first_chunk::<HEADER_BYTES>().copied() {
             let [kind, request, transaction, length] = [0, 4, 8, 12].map(|at| u32_at(&header, at));
             let length = length as usize;
             if length > PAYLOAD_BYTES_MAX {
                 return Err(format!("a XenStore message has {length} bytes"));
             }
-            if self.heard.len() < HEADER_BYTES + length || self.unread.len() > UNREAD_BYTES_MAX {
+            if self.pending_input.len() < HEADER_BYTES + length
+                || self.unread.len() > UNREAD_BYTES_MAX
+            {
                 break;
             }
-            let message: Vec<u8> = self.heard.drain(..HEADER_BYTES + length).collect();
+            let message: Vec<u8> = self.pending_input.drain(..HEADER_BYTES + length).collect();
             let mut events = Vec::new();
             let answer =
                 self.handle_request(kind, transaction, &message[HEADER_BYTES..], &mut events);
@@ -431,7 +433,7 @@ impl Store {
             out.u32(held.written.len() as u32);
             held.written.iter().for_each(|path| out.bytes(path.as_bytes()));
         }
-        out.bytes(&self.heard);
+        out.bytes(&self.pending_input);
         out.bytes(&self.unread);
     }
 
@@ -456,9 +458,9 @@ impl Store {
             let written = written.collect::<Result<_, _>>()?;
             transactions.insert(number, Transaction { tree, changes, written });
         }
-        let heard = fields.bytes("xen store", HEADER_BYTES + PAYLOAD_BYTES_MAX)?.to_vec();
+        let pending_input = fields.bytes("xen store", HEADER_BYTES + PAYLOAD_BYTES_MAX)?.to_vec();
         let unread = fields.bytes("xen store", 2 * EVENT_BYTES_MAX)?.to_vec();
-        Ok(Self { tree, watches, transactions, changes, next_transaction, heard, unread })
+        Ok(Self { tree, watches, transactions, changes, next_transaction, pending_input, unread })
     }
 
     fn tree(&self, transaction: u32) -> Result<&Tree, ErrorName> {

@@ -275,7 +275,7 @@ impl World {
             }
             SA::AwaitReady => match self.source_reads(true) {
                 Some(Some(Message::RoundAck)) => self.round_acknowledged(),
-                Some(Some(Message::Ready)) => self.source_event(SE::ReadyHeard),
+                Some(Some(Message::Ready)) => self.source_event(SE::ReadyReceived),
                 Some(_) => self.source_event(SE::Failed),
                 None if self.chance.one_in(40) => self.source_event(SE::Failed),
                 None => return false,
@@ -421,7 +421,7 @@ impl World {
             return true;
         }
         match self.source_reads(false) {
-            Some(Some(Message::Running)) => self.source_event(SE::RunningHeard),
+            Some(Some(Message::Running)) => self.source_event(SE::RunningReceived),
             Some(_) => self.source_event(SE::Failed),
             None if self.chance.one_in(40) => self.source_event(SE::Failed),
             None => return false,

@@ -368,8 +368,9 @@ fn is_restart_after_handover(facts: Facts<'_>, owner: &Owner) -> bool {
 /// Detects changed disk sizes and limits. After an agent restart all of them are sent again, which
 /// is idempotent.
 fn update_disks(facts: Facts<'_>) -> Option<Action> {
-    let told = facts.history.applied_disks.as_deref();
-    let known = told == Some(facts.live_disks) || told.is_none() && facts.live_disks.is_empty();
+    let last_applied = facts.history.applied_disks.as_deref();
+    let known = last_applied == Some(facts.live_disks)
+        || last_applied.is_none() && facts.live_disks.is_empty();
     (!known).then_some(Action::UpdateDisks)
 }
 
@@ -379,7 +380,7 @@ fn set_on_reboot(facts: Facts<'_>, assigned: &DomainAssignment) -> Option<Action
     let ends = assigned.ends_at_reboot();
     match facts.history.on_reboot {
         OnReboot::Unsupported => None,
-        OnReboot::Configured { ends: told } if told == ends => None,
+        OnReboot::Configured { ends: last_applied } if last_applied == ends => None,
         _ => Some(Action::SetOnReboot(ends)),
     }
 }
@@ -547,8 +548,8 @@ fn decide_incoming(facts: Facts<'_>, assigned: &DomainAssignment, migration_id: 
 
 /// Sends TakeOver once; the VMM's status shows when the guest runs.
 fn take_over(facts: Facts<'_>, assigned: &DomainAssignment) -> Action {
-    let told = facts.history.taken_over == Some(assigned.epoch);
-    if told { Action::Nothing } else { Action::TakeOver }
+    let last_applied = facts.history.taken_over == Some(assigned.epoch);
+    if last_applied { Action::Nothing } else { Action::TakeOver }
 }
 
 /// Stops the VMM through its API, or with SIGKILL after a timeout.
@@ -556,14 +557,14 @@ fn end_vmm(facts: Facts<'_>) -> Action {
     if facts.history.killed {
         return Action::Nothing;
     }
-    let told = match facts.vmm {
+    let last_applied = match facts.vmm {
         Vmm::Gone => return Action::Nothing,
         Vmm::Live { .. } => facts.history.quit_ms,
         // The VMM may already be exiting and writing its exit record.
         Vmm::Unresponsive { since_ms, .. } => Some(facts.history.quit_ms.unwrap_or(*since_ms)),
     };
-    let Some(told) = told else { return Action::Quit };
-    let until = told + millis(QUIT_TIMEOUT);
+    let Some(last_applied) = last_applied else { return Action::Quit };
+    let until = last_applied + millis(QUIT_TIMEOUT);
     if facts.now_ms < until { Action::WaitUntil(until) } else { Action::Kill }
 }
 
@@ -595,8 +596,8 @@ fn adopt_if_new(record: &DomainRecord, assigned: &DomainAssignment) -> Action {
 }
 
 fn cancel(facts: Facts<'_>, outgoing: &Outgoing) -> Action {
-    let told = facts.history.cancelled.as_ref() == Some(&outgoing.migration_id);
-    if told { Action::Nothing } else { Action::CancelMigration }
+    let last_applied = facts.history.cancelled.as_ref() == Some(&outgoing.migration_id);
+    if last_applied { Action::Nothing } else { Action::CancelMigration }
 }
 
 /// Whether this outgoing migration is in progress and has not reached the handover.

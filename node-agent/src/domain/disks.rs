@@ -12,12 +12,12 @@ impl Domain {
     pub(super) async fn update_disks(&mut self) -> Result<(), Error> {
         let mut client = self.client()?;
         let disks = self.live_disks.clone();
-        let told = self.history.applied_disks.take().unwrap_or_default();
+        let last_applied = self.history.applied_disks.take().unwrap_or_default();
         let assigned = self.assigned()?;
         let variables = assigned.disks.iter().filter(|disk| disk.uefi_variables);
         let variables: Vec<&String> = variables.map(|disk| &disk.serial).collect();
         for disk in disks.iter().filter(|disk| !variables.contains(&&disk.serial)) {
-            let before = told.iter().find(|before| before.serial == disk.serial);
+            let before = last_applied.iter().find(|before| before.serial == disk.serial);
             if before.is_none_or(|before| before.limits != disk.limits) {
                 tracing::info!(
                     uid = self.uid,

@@ -105,8 +105,8 @@ impl Domain {
             ),
             _ => (reason, self.without_paths(detail).await),
         };
-        let told = self.history.button_ms.is_some() || self.history.quit_ms.is_some();
-        let ordered = told || self.desired.wants_end();
+        let stop_sent = self.history.button_ms.is_some() || self.history.quit_ms.is_some();
+        let ordered = stop_sent || self.desired.wants_end();
         let lived = self.live_since.map_or(Duration::ZERO, |since| since.elapsed());
         if lived >= CRASH_FORGIVEN_AFTER {
             record.crash_restarts = 0;

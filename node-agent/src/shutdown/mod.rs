@@ -136,13 +136,13 @@ pub async fn run(options: Options) -> Result<(), Error> {
 }
 
 async fn wait_for_leader(dirs: &AgentDirs, deadline: Instant) -> Result<(), &'static str> {
-    let (path, mut heard) = (dirs.run.join(ANSWER), (None, Instant::now()));
+    let (path, mut last_update) = (dirs.run.join(ANSWER), (None, Instant::now()));
     while !fs::read_to_string(&path).is_ok_and(|answer| answer == DONE) {
         let written = fs::metadata(&path).and_then(|file| file.modified()).ok();
-        if written != heard.0 {
-            heard = (written, Instant::now());
+        if written != last_update.0 {
+            last_update = (written, Instant::now());
         }
-        if heard.1.elapsed() > RESPONSE_TIMEOUT {
+        if last_update.1.elapsed() > RESPONSE_TIMEOUT {
             return Err("the agent or the controllers are not responding");
         }
         if Instant::now() >= deadline {

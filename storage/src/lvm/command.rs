@@ -151,9 +151,9 @@ fn drain(pipe: &mut Option<impl Read>, kept: &mut Vec<u8>, bytes_max: usize) -> 
         match open.read(&mut piece) {
             Ok(0) => *pipe = None,
             Ok(count) => {
-                let room = (bytes_max - kept.len()).min(count);
-                kept.extend_from_slice(&piece[..room]);
-                dropped |= room < count;
+                let copy_bytes = (bytes_max - kept.len()).min(count);
+                kept.extend_from_slice(&piece[..copy_bytes]);
+                dropped |= copy_bytes < count;
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}

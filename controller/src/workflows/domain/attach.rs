@@ -152,6 +152,7 @@ pub fn detach_volume(cx: &Context<'_>, id: &VolumeId, etag: &str) -> Result<Txn,
     disks.remove(place);
     volume.slot = 0;
     volume.domain.clear();
+    // If the data was left on a dead node, the detached volume stays there. Other copies are removed.
     let holder = stranded::holder(cx, &owner.value, &row.value);
     holder.unwrap_or(&owner.value.node).clone_into(&mut volume.node);
     let txn = attachment_txn(cx, row, &volume, owner, &record, Reason::VolumeDetached);

@@ -111,15 +111,15 @@ pub fn reinstall_domain(
 /// keys.
 fn update_cloud_init(cx: &Context<'_>, domain: &mut DomainRecord, given: &CloudInit) {
     let CloudInit { host_name, ssh_authorized_keys, user_data } = given;
-    let told = domain.spec.get_or_insert_default().cloud_init.get_or_insert_default();
+    let seed_config = domain.spec.get_or_insert_default().cloud_init.get_or_insert_default();
     if !host_name.is_empty() {
-        told.host_name.clone_from(host_name);
+        seed_config.host_name.clone_from(host_name);
     }
     if !ssh_authorized_keys.is_empty() {
-        told.ssh_authorized_keys.clone_from(ssh_authorized_keys);
+        seed_config.ssh_authorized_keys.clone_from(ssh_authorized_keys);
     }
     if !user_data.is_empty() {
-        told.user_data.clone_from(user_data);
+        seed_config.user_data.clone_from(user_data);
     }
     domain.instance_id = cx.ids.uuid();
 }

@@ -279,9 +279,10 @@ fn handed_over(
 }
 
 fn settling(update: &mut DomainUpdate<'_>, m: &Migration, source: &SourceReport) {
-    let told =
+    let source_is_done =
         matches!(source, SourceReport::HandedOver { settled: true } | SourceReport::Stays(_));
-    if told || stage_elapsed_ms(update, m) >= SETTLE_WAIT_MS || update.cx.is_lost(&m.from) {
+    if source_is_done || stage_elapsed_ms(update, m) >= SETTLE_WAIT_MS || update.cx.is_lost(&m.from)
+    {
         store_report(update, m);
         succeed(update);
     }

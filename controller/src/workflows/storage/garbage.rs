@@ -102,8 +102,8 @@ fn delegate(cx: &Context<'_>, row: &Versioned<GarbageRecord>) -> Option<Step> {
     other.id = format!("{}/{uid}", to.value.id);
     other.node.clone_from(&to.value.id);
     other.pool.clone_from(pool);
-    let told = GarbageRecord { passed_on: true, ..row.value.clone() };
-    let txn = Txn::new().term_is(cx.term).unchanged(row).put(&told).put(&other);
+    let forwarded = GarbageRecord { passed_on: true, ..row.value.clone() };
+    let txn = Txn::new().term_is(cx.term).unchanged(row).put(&forwarded).put(&other);
     Some(Step { subject: NodeId::trusted(&other.node).name(), txn })
 }
 

@@ -67,7 +67,7 @@ pub struct Blk {
     /// Bytes of all requests in flight.
     bytes_in_flight: u64,
     /// Queues whose requests wait until fewer bytes are in flight, one bit each.
-    throttled_queues: u8,
+    blocked_queues: u8,
     /// The time of the next attempt after an incomplete submission.
     retry: Option<Instant>,
     throttle: Throttle,
@@ -121,7 +121,7 @@ impl Blk {
             features: 0,
             in_flight: [0; QUEUES_MAX],
             bytes_in_flight: 0,
-            throttled_queues: 0,
+            blocked_queues: 0,
             retry: None,
             throttle: Throttle::default(),
             segments: Vec::new(),
@@ -197,7 +197,7 @@ impl Blk {
         for _ in 0..TURN_REQUESTS_MAX {
             if self.bytes_in_flight >= IN_FLIGHT_BYTES_MAX {
                 // The queue is handled again when some of them have completed.
-                self.throttled_queues |= 1 << index;
+                self.blocked_queues |= 1 << index;
                 self.throttle.stop_waiting(index, turn.now);
                 return Ok(TurnEnd::Idle);
             }
@@ -216,7 +216,7 @@ impl Blk {
                 return Ok(TurnEnd::Idle);
             };
             if self.in_flight[index] >= queue.size() {
-                let what = "was added while as many requests as the queue has are in flight";
+                let what = "was added while the maximum number of requests was in flight";
                 return Err(Violation::Shape { queue: index, head, what });
             }
             let Some(begun) = self.begin(turn, index, head, &rules)? else {
@@ -247,14 +247,14 @@ impl Blk {
     }
 
     /// Handles the throttled queues, when few enough bytes are in flight again.
-    fn begin_throttled(&mut self, turn: &mut Turn<'_>) -> Result<(), Violation> {
+    fn resume_blocked_queues(&mut self, turn: &mut Turn<'_>) -> Result<(), Violation> {
         if !self.can_resume_queues() {
             return Ok(());
         }
-        let throttled_queues = std::mem::take(&mut self.throttled_queues);
-        for index in (0..self.queues).filter(|index| throttled_queues & 1 << index != 0) {
+        let blocked_queues = std::mem::take(&mut self.blocked_queues);
+        for index in (0..self.queues).filter(|index| blocked_queues & 1 << index != 0) {
             if self.begin_requests(turn, index)? == TurnEnd::More {
-                self.throttled_queues |= 1 << index;
+                self.blocked_queues |= 1 << index;
             }
         }
         Ok(())
@@ -262,7 +262,7 @@ impl Blk {
 
     /// Whether there are throttled queues that may continue.
     fn can_resume_queues(&self) -> bool {
-        self.throttled_queues != 0 && self.bytes_in_flight < IN_FLIGHT_BYTES_MAX
+        self.blocked_queues != 0 && self.bytes_in_flight < IN_FLIGHT_BYTES_MAX
     }
 
     /// Begins the request whose buffers are in `segments`, or completes it directly. Returns how
@@ -284,8 +284,8 @@ impl Blk {
             queue: index,
             head,
             status: parsed.status,
-            room_bytes: parsed.room_bytes,
-            answer_bytes: 0,
+            writable_bytes: parsed.writable_bytes,
+            response_bytes: 0,
             moved_bytes: 0,
             changes: Vec::new(),
             written: Vec::new(),
@@ -293,9 +293,9 @@ impl Blk {
         let durable = !self.has(VIRTIO_BLK_F_FLUSH);
         let (operation, bytes) = match parsed.request {
             Err(status) => return complete_request(turn, &completion, status).map(|()| Some(0)),
-            Ok(Request::Id(room)) => {
-                let status = self.write_id(&room);
-                completion.answer_bytes = parsed.room_bytes.min(ID_BYTES as u64);
+            Ok(Request::Id(id_buffer)) => {
+                let status = self.write_id(&id_buffer);
+                completion.response_bytes = parsed.writable_bytes.min(ID_BYTES as u64);
                 return complete_request(turn, &completion, status).map(|()| Some(0));
             }
             Ok(Request::Read { offset, data }) => {
@@ -303,8 +303,8 @@ impl Blk {
                     return complete_request(turn, &completion, Status::IoError).map(|()| Some(0));
                 };
                 completion.written = data;
-                completion.answer_bytes = parsed.room_bytes;
-                (Operation::Read { offset, buffers }, parsed.room_bytes)
+                completion.response_bytes = parsed.writable_bytes;
+                (Operation::Read { offset, buffers }, parsed.writable_bytes)
             }
             Ok(Request::Write { offset, data }) => {
                 let Some(buffers) = buffers(turn.memory, &data) else {
@@ -336,9 +336,9 @@ impl Blk {
     }
 
     /// Writes the serial number into these buffers, as much of it as fits.
-    fn write_id(&self, room: &[Segment]) -> Status {
+    fn write_id(&self, id_buffer: &[Segment]) -> Status {
         let mut left = &self.serial[..];
-        for segment in room {
+        for segment in id_buffer {
             let (now, later) = left.split_at(left.len().min(segment.len as usize));
             if self.memory.write_slice(now, segment.addr).is_err() {
                 return Status::IoError;
@@ -472,8 +472,8 @@ fn complete_request(
     let _ = turn.memory.write_obj(status.byte(), completion.status);
     // The used length counts the bytes that are certainly written, from the chain's beginning on.
     // The status is its last byte, and counts only when all before it was written.
-    let answer_bytes = if status == Status::Ok { completion.answer_bytes } else { 0 };
-    let written = answer_bytes + u64::from(answer_bytes == completion.room_bytes);
+    let response_bytes = if status == Status::Ok { completion.response_bytes } else { 0 };
+    let written = response_bytes + u64::from(response_bytes == completion.writable_bytes);
     let written = u32::try_from(written).unwrap_or(u32::MAX);
     turn.queues[completion.queue].complete(turn.memory, completion.head, written)
 }
@@ -537,7 +537,7 @@ impl VirtioDevice for Blk {
 
     fn reset(&mut self) {
         assert_eq!(self.backend.in_flight(), 0, "reset with requests in flight");
-        self.throttled_queues = 0;
+        self.blocked_queues = 0;
         self.throttle.clear_waiting();
         self.features = 0;
     }
@@ -556,7 +556,7 @@ impl VirtioDevice for Blk {
                 self.begin_rate_limited(turn)?;
             }
         }
-        self.begin_throttled(turn)?;
+        self.resume_blocked_queues(turn)?;
         if self.can_resume_queues() || event == Event::Backend && self.backend.has_deferred_work() {
             end = TurnEnd::More;
         }
@@ -591,7 +591,7 @@ impl VirtioDevice for Blk {
         deadline: Instant,
     ) -> Result<usize, Violation> {
         if turn.is_none() {
-            self.throttled_queues = 0;
+            self.blocked_queues = 0;
             self.throttle.clear_waiting();
         }
         self.finish_all(turn, deadline)

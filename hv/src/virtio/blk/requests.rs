@@ -98,7 +98,7 @@ pub(super) struct ParsedChain {
     /// Address of the status byte.
     pub(super) status: GuestAddress,
     /// Length of the writable buffers without the status byte.
-    pub(super) room_bytes: u64,
+    pub(super) writable_bytes: u64,
     /// The request, or the status with which an invalid one is returned.
     pub(super) request: Result<Request, Status>,
 }
@@ -117,34 +117,34 @@ pub(super) fn parse(
     if writable.iter().any(|segment| !segment.writable) {
         return Err("has a readable buffer after a writable one");
     }
-    let (mut output, mut room) = (readable.to_vec(), writable.to_vec());
+    let (mut output, mut input_buffers) = (readable.to_vec(), writable.to_vec());
     let mut header = [0; HEADER_BYTES];
     if !take_front(memory, &mut output, &mut header) {
         return Err("is shorter than a request's header");
     }
-    let Some(status) = take_last_byte(&mut room) else {
+    let Some(status) = take_last_byte(&mut input_buffers) else {
         return Err("has no byte for the status");
     };
-    let room_bytes = length(&room);
-    let request = parse_request(memory, &header, output, room, rules);
-    Ok(ParsedChain { status, room_bytes, request })
+    let writable_bytes = length(&input_buffers);
+    let request = parse_request(memory, &header, output, input_buffers, rules);
+    Ok(ParsedChain { status, writable_bytes, request })
 }
 
 fn parse_request(
     memory: &GuestMemory,
     header: &[u8; HEADER_BYTES],
     output: Vec<Segment>,
-    room: Vec<Segment>,
+    input_buffers: Vec<Segment>,
     rules: &Rules,
 ) -> Result<Request, Status> {
     let [kind, _] = words(&header[..8]);
     let sector = le_u64(&header[8..]);
     match kind {
         VIRTIO_BLK_T_IN if output.is_empty() => {
-            let offset = transfer_offset(sector, length(&room), rules)?;
-            Ok(Request::Read { offset, data: room })
+            let offset = transfer_offset(sector, length(&input_buffers), rules)?;
+            Ok(Request::Read { offset, data: input_buffers })
         }
-        VIRTIO_BLK_T_OUT if room.is_empty() && !rules.read_only => {
+        VIRTIO_BLK_T_OUT if input_buffers.is_empty() && !rules.read_only => {
             let offset = transfer_offset(sector, length(&output), rules)?;
             Ok(Request::Write { offset, data: output })
         }
@@ -156,7 +156,7 @@ fn parse_request(
             let flags = VIRTIO_BLK_WRITE_ZEROES_FLAG_UNMAP;
             Ok(Request::WriteZeroes(spans(memory, output, rules, ZERO_SECTORS_MAX, flags)?))
         }
-        VIRTIO_BLK_T_GET_ID if !room.is_empty() => Ok(Request::Id(room)),
+        VIRTIO_BLK_T_GET_ID if !input_buffers.is_empty() => Ok(Request::Id(input_buffers)),
         VIRTIO_BLK_T_IN | VIRTIO_BLK_T_OUT | VIRTIO_BLK_T_GET_ID => Err(Status::IoError),
         _ => Err(Status::Unsupported),
     }

@@ -731,11 +731,11 @@ fn command_bytes(memory: &GuestMemory, segments: &[Segment]) -> ([u8; COMMAND_BY
     let mut bytes = [0; COMMAND_BYTES];
     let mut length = 0;
     for segment in segments.iter().filter(|segment| !segment.writable) {
-        let room = (COMMAND_BYTES - length).min(segment.len as usize);
-        if memory.read_slice(&mut bytes[length..length + room], segment.addr).is_err() {
+        let copy_bytes = (COMMAND_BYTES - length).min(segment.len as usize);
+        if memory.read_slice(&mut bytes[length..length + copy_bytes], segment.addr).is_err() {
             break;
         }
-        length += room;
+        length += copy_bytes;
     }
     (bytes, length)
 }

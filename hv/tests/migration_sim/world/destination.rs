@@ -134,7 +134,7 @@ impl World {
             return true;
         }
         match self.network.read(0, true, false, &mut self.chance) {
-            Some(Some(Message::Commit)) => self.destination_event(DE::CommitHeard),
+            Some(Some(Message::Commit)) => self.destination_event(DE::CommitReceived),
             Some(Some(Message::Abort)) => self.destination_event(DE::Aborted),
             Some(Some(_)) => self.destination_event(DE::Failed),
             Some(None) => self.destination_event(DE::LinkLost),

@@ -395,7 +395,7 @@ impl<'a> MovesPass<'a> {
             }
             Some(Mobility::Fixed(_)) | None => return false,
         }
-        let room = |node: &NodeId, more: u32| {
+        let has_free_slot = |node: &NodeId, more: u32| {
             self.view()
                 .nodes
                 .get(node)
@@ -403,8 +403,9 @@ impl<'a> MovesPass<'a> {
         };
         // The source's count excludes migrations started in this pass.
         let started = u32::try_from(self.claimed.len()).unwrap_or(u32::MAX);
-        let from = NodeId::from_name(&line.from_node).is_ok_and(|from| room(&from, started));
-        let may = from && room(to, 0);
+        let from =
+            NodeId::from_name(&line.from_node).is_ok_and(|from| has_free_slot(&from, started));
+        let may = from && has_free_slot(to, 0);
         if !may {
             self.waiting.insert(line.domain.clone());
         }

@@ -66,9 +66,9 @@ pub(super) struct Completion {
     /// Address of the status byte.
     pub(super) status: GuestAddress,
     /// Length of its writable buffers without the status.
-    pub(super) room_bytes: u64,
+    pub(super) writable_bytes: u64,
     /// How many of these bytes are written when the request succeeds.
-    pub(super) answer_bytes: u64,
+    pub(super) response_bytes: u64,
     /// Bytes that it transfers.
     pub(super) moved_bytes: u64,
     /// Ranges of the volume that it changes.
