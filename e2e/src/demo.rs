@@ -295,7 +295,7 @@ fn print_table(sites: &[Site], rows: &[Row], seen: &[Observations]) {
             cell(row.map(|r| r.to.clone())),
             cell(row.map(|r| format!("{:.2} s", r.total_us as f64 / 1e6))),
             cell(row.map(|r| format!("{:.0} ms", r.pause_us as f64 / 1e3))),
-            format!("{:.0} ms", seen.pings.longest_gap().as_secs_f64() * 1e3),
+            format!("{:.0} ms", seen.pings.longest_gap.as_secs_f64() * 1e3),
             format!("{:.0} ms", pages.slowest.as_secs_f64() * 1e3),
             format!(
                 "{} {}",

@@ -87,10 +87,7 @@ fn upgrade(lab: &Lab, release: &Path) -> Result<()> {
         let pings = &seen.pings;
         println!(
             "{}: {} of {} pings answered, longest gap {:.2?}",
-            seen.name,
-            pings.answered,
-            pings.sent,
-            pings.longest_gap()
+            seen.name, pings.answered, pings.sent, pings.longest_gap
         );
     }
     let faults: Vec<String> = seen.iter().flat_map(Observations::faults).collect();

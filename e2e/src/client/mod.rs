@@ -14,7 +14,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 pub use page::{Page, PageStats, fetch, fetch_path, fetch_slow};
-pub use ping::{Gap, PingStats};
+pub use ping::PingStats;
 
 use crate::netns::Netns;
 use crate::process::wait_for;
@@ -59,7 +59,7 @@ impl Observations {
             }
         };
         let (pings, pages) = (&self.pings, &self.pages);
-        let gap = self.pings.longest_gap();
+        let gap = self.pings.longest_gap;
         fault(pings.answered == 0, "no ping was ever answered".to_owned());
         fault(pages.fetched == 0, "no page was ever fetched".to_owned());
         fault(gap > GAP_MAX, format!("no ping was answered for {gap:.2?}"));

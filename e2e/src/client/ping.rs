@@ -16,22 +16,10 @@ use super::page;
 use crate::{Error, Result};
 
 const INTERVAL: Duration = Duration::from_millis(50);
-/// Shortest gap that is recorded: several consecutive missed pings.
-const GAP_KEPT: Duration = Duration::from_millis(150);
-const GAPS_MAX: usize = 10_000;
 const ECHO_REQUEST: u8 = 8;
 const ECHO_REPLY: u8 = 0;
 /// Number of recent replies kept for duplicate detection.
 const REPLY_HISTORY: u64 = 4096;
-
-/// A period without replies.
-#[derive(Debug, Clone, Copy)]
-pub struct Gap {
-    /// Time of the last reply before the gap.
-    pub begin: Instant,
-    /// Time until the next reply.
-    pub length: Duration,
-}
 
 /// Ping statistics of one target.
 #[derive(Debug, Clone, Default)]
@@ -42,15 +30,8 @@ pub struct PingStats {
     pub answered: u64,
     /// Duplicate replies, which indicate that the guest runs twice.
     pub duplicates: u64,
-    /// Gaps of at least 150 ms, including the current one.
-    pub gaps: Vec<Gap>,
-}
-
-impl PingStats {
-    /// The longest gap.
-    pub fn longest_gap(&self) -> Duration {
-        self.gaps.iter().map(|g| g.length).max().unwrap_or_default()
-    }
+    /// The longest time between two replies, or since the last one.
+    pub longest_gap: Duration,
 }
 
 #[derive(Debug, Default)]
@@ -67,10 +48,7 @@ pub(super) fn snapshot(track: &Shared, now: Instant) -> PingStats {
     let track = track.lock();
     let mut stats = track.stats.clone();
     if let Some(begin) = track.last_answer {
-        let length = now.saturating_duration_since(begin);
-        if length >= GAP_KEPT {
-            stats.gaps.push(Gap { begin, length });
-        }
+        stats.longest_gap = stats.longest_gap.max(now.saturating_duration_since(begin));
     }
     stats
 }
@@ -94,10 +72,7 @@ impl Track {
         }
         self.stats.answered += 1;
         if let Some(begin) = self.last_answer {
-            let length = now - begin;
-            if length >= GAP_KEPT && self.stats.gaps.len() < GAPS_MAX {
-                self.stats.gaps.push(Gap { begin, length });
-            }
+            self.stats.longest_gap = self.stats.longest_gap.max(now - begin);
         }
         self.last_answer = Some(now);
     }
@@ -246,13 +221,14 @@ mod tests {
         let mut track = Track::default();
         track.answer(0, at(0));
         track.answer(1, at(20));
+        assert_eq!(track.stats.longest_gap, Duration::from_millis(20));
         track.answer(50, at(1020));
         track.answer(50, at(1021));
         assert_eq!(track.stats.answered, 3);
         assert_eq!(track.stats.duplicates, 1);
-        assert_eq!(track.stats.longest_gap(), Duration::from_secs(1));
+        assert_eq!(track.stats.longest_gap, Duration::from_secs(1));
         let shared = Arc::new(Mutex::new(track));
         let later = snapshot(&shared, at(4020));
-        assert_eq!(later.longest_gap(), Duration::from_secs(3), "the one that goes on");
+        assert_eq!(later.longest_gap, Duration::from_secs(3), "the one that goes on");
     }
 }

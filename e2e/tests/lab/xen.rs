@@ -154,8 +154,7 @@ fn a_xen_guest_migrates(world: &mut World) -> Result<()> {
     let seen = world.unnoticed(watch)?;
     println!(
         "  {} pages; no ping answered for {:.2?} at most",
-        seen.pages.fetched,
-        seen.pings.longest_gap()
+        seen.pages.fetched, seen.pings.longest_gap
     );
     netns.run(|| website::check(&vps.name, address))?;
     let same = vps.run(&world.cluster, "cat /proc/sys/kernel/random/boot_id")?;
