@@ -28,7 +28,8 @@ impl LowPriorityGuard {
         let thread = Some(gettid());
         let until = Instant::now() + LOW_MAX;
         let Ok(before) = getpriority_process(thread) else { return Self { before: None, until } };
-        let may_return = setpriority_process(thread, before + 1)
+        // Probe by raising the priority: without the privilege, lowering it cannot be undone.
+        let may_return = setpriority_process(thread, before - 1)
             .and_then(|()| setpriority_process(thread, before))
             .is_ok();
         let lowered = may_return && setpriority_process(thread, before + NICE).is_ok();
@@ -95,10 +96,10 @@ mod tests {
             // 19 is the lowest priority there is.
             assert!(nice() == before || nice() == (before + NICE).min(19));
             priority.end_in_time();
-            assert_eq!(nice() > before + 1, priority.before.is_some(), "it ended too early");
+            assert_eq!(nice() > before, priority.before.is_some(), "it ended too early");
             priority.until = Instant::now();
             priority.end_in_time();
-            assert!(nice() <= before + 1);
+            assert_eq!(nice(), before);
         })
         .join()
         .unwrap();
