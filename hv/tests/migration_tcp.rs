@@ -128,6 +128,18 @@ fn a_running_machine_is_migrated() {
     assert_eq!(seen, [Listening, Listening, Copying, Ready, Succeeded]);
 }
 
+#[test]
+fn a_step_that_outlasts_the_idle_timeout_does_not_fail_the_migration() {
+    let (running_vms, dir) = (RunningVms::default(), TempDir::new().unwrap());
+    let workload = Workload { pause: Duration::from_millis(10), ..FEW_PAGES };
+    let mut vm = FakeVm::running(&running_vms, workload);
+    vm.dirty_log_delay = drover_hv::migration::IDLE_TIMEOUT + Duration::from_secs(1);
+    let there = destination(&running_vms, |_| {});
+    let (outcome, _) = send(&mut vm, &config(&there.address, &dir));
+    assert!(matches!(outcome, SourceOutcome::Succeeded), "{outcome:?}");
+    assert!(there.thread.join().unwrap().0.memory_at_pause == vm.memory_at_pause);
+}
+
 /// The destination's memory matches the paused source, even if restoring the state then fails.
 #[test]
 fn destination_memory_matches_the_paused_source() {

@@ -71,6 +71,7 @@ pub mod destination_machine;
 mod encryption;
 mod failure_signal;
 mod handover;
+mod keepalive;
 mod link;
 mod low_priority;
 pub(crate) mod pages;

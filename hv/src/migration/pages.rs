@@ -8,6 +8,10 @@ use vm_memory::{Address, GuestAddress, GuestMemoryBackend, GuestMemoryRegion};
 use super::wire::{DATA_BYTES_MAX, PageRun, RUNS_MAX};
 use crate::memory::{DirtyPages, GuestMemory, PAGE_BYTES, PageRange};
 
+/// Maximum number of zero pages in a batch (64 MiB). They add no data, but the caller must regain
+/// control to send keepalives and to notice a cancellation.
+const ZERO_PAGES_MAX: u64 = 1 << 14;
+
 /// The pages that were ever written. The others are holes of the memfd and read as zeros. The holes
 /// are looked up in the file, as reading the pages would allocate them.
 pub(crate) fn present(memory: &GuestMemory) -> DirtyPages {
@@ -93,7 +97,9 @@ pub(crate) struct PageBatch {
 
 impl PageBatch {
     fn is_full(&self) -> bool {
-        self.runs.len() >= RUNS_MAX || self.data_bytes >= DATA_BYTES_MAX
+        self.runs.len() >= RUNS_MAX
+            || self.data_bytes >= DATA_BYTES_MAX
+            || self.zero_pages >= ZERO_PAGES_MAX
     }
 
     /// Adds a page, merging it with the last run if they are adjacent.
@@ -232,6 +238,17 @@ mod tests {
             pages += batch.runs.iter().map(|run| u64::from(run.pages)).sum::<u64>();
         }
         assert_eq!(pages, 1024);
+    }
+
+    /// Windows fills all of its memory with zeros at boot.
+    #[test]
+    fn a_long_run_of_zero_pages_is_split_into_batches() {
+        let memory = crate::memory::create((ZERO_PAGES_MAX + 5) * PAGE_BYTES).unwrap();
+        let all = DirtyPages::all(&memory);
+        for first in [true, false] {
+            let zeros = Batches::new(&memory, all.ranges(), first).map(|batch| batch.zero_pages);
+            assert_eq!(zeros.collect::<Vec<_>>(), [ZERO_PAGES_MAX, 5]);
+        }
     }
 
     #[test]

@@ -18,18 +18,18 @@ use drover_proto::v1::{MigrationPhase, MigrationReport};
 use drover_vmm_api::sockets::CONNECT_TIMEOUT;
 
 use super::blocks::DiskPass;
-use super::encryption;
 use super::handover::{Handover, PreparedHandover, remove_handover};
 use super::link::{Link, protocol_error};
 use super::low_priority::LowPriorityGuard;
 use super::pages::{self, Batches};
 use super::policy::{self, CopyProgress, Decision, DiskDecision, StopReason};
 use super::source_machine::{SourceAction, SourceEvent, SourceMachine, SourceState};
-use super::wire::{self, CONNECTIONS_MAX, EXTENTS_NONE, Hello, Join, MessageKind, TransferTotals};
+use super::wire::{self, CONNECTIONS_MAX, Hello, Join, MessageKind, TransferTotals};
 use super::{
     IDLE_TIMEOUT, MigrationError, MigrationLimits, Observer, READY_TIMEOUT, RUNNING_TIMEOUT,
     SourceControl,
 };
+use super::{encryption, keepalive};
 use crate::memory::{DirtyPages, PAGE_BYTES};
 use crate::migratable::{MigratableVm, Shape};
 use crate::state;
@@ -40,14 +40,12 @@ use senders::{BufferPool, DataMessage, Senders};
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// Longest sleep while the bandwidth limit delays the copy.
 const PACE_MAX: Duration = Duration::from_millis(100);
-/// Idle time on the first connection after which an empty keepalive message is sent. The
-/// destination gives up after [`IDLE_TIMEOUT`].
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// The source requests an acknowledgement after this many disk bytes. One may be outstanding, so
 /// the destination lags by at most twice this amount. Without this bound, the acknowledgement at
 /// the end of a round could time out: the destination's disk may be slower than the network, and a
 /// short message can cover many zeros.
 const ROUND_BYTES: u64 = 16 << 20;
+const NOT_CONNECTED: MigrationError = MigrationError::Internal("no connection to the destination");
 
 /// The parameters of a source.
 #[derive(Debug, Clone)]
@@ -438,7 +436,7 @@ impl SourceSession<'_, '_> {
     }
 
     fn link(&mut self) -> Result<&mut Link, MigrationError> {
-        self.link.as_mut().ok_or(MigrationError::Internal("no connection to the destination"))
+        self.link.as_mut().ok_or(NOT_CONNECTED)
     }
 
     fn pause(&mut self) -> Result<&mut Pause, MigrationError> {
@@ -495,10 +493,12 @@ impl SourceSession<'_, '_> {
         let pages = match self.dirty.take() {
             Some(pages) => pages,
             None => {
-                // Enable dirty logging before scanning for holes, so that no later write is missed.
-                self.vm.start_dirty_log()?;
                 self.logging = true;
-                let present = pages::present(self.vm.memory());
+                let present = self.with_keepalives(|vm, _| {
+                    // Log before scanning for holes, so that no later write is missed.
+                    vm.start_dirty_log()?;
+                    Ok(pages::present(vm.memory()))
+                })?;
                 let all = self.config.shape.memory_bytes / PAGE_BYTES;
                 self.report.zero_pages += all.saturating_sub(present.count());
                 present
@@ -521,9 +521,12 @@ impl SourceSession<'_, '_> {
             }
             self.rehearse()?;
         }
-        let dirty = self.vm.take_dirty()?;
-        // So that little is left to sync in the pause.
-        self.disks.sync_shared()?;
+        let dirty = self.with_keepalives(|vm, disks| {
+            // Leaves little to sync in the pause. It comes first because the guest dirties more
+            // memory during a slow sync.
+            disks.sync_shared()?;
+            Ok(vm.take_dirty()?)
+        })?;
         let disk_bytes = self.disks.collect_written();
         let remaining = dirty.bytes() + disk_bytes;
         let remaining_before = self.totals.remaining_before.replace(remaining);
@@ -793,7 +796,7 @@ impl SourceSession<'_, '_> {
         let rate = self.config.limits.bandwidth_max;
         self.priority.end_in_time();
         loop {
-            self.keep_alive()?;
+            keepalive::send_if_idle(self.link()?)?;
             if rate == 0 {
                 return Ok(());
             }
@@ -809,12 +812,14 @@ impl SourceSession<'_, '_> {
         }
     }
 
-    /// Sends an empty message if the first connection has been idle for too long.
-    fn keep_alive(&mut self) -> Result<(), MigrationError> {
-        if self.link()?.idle_for() > KEEPALIVE_INTERVAL {
-            self.link()?.send(MessageKind::Disk, &EXTENTS_NONE)?;
-        }
-        Ok(())
+    /// Runs a step that sends nothing and may take longer than [`IDLE_TIMEOUT`].
+    fn with_keepalives<T>(
+        &mut self,
+        step: impl FnOnce(&mut dyn MigratableVm, &SourceDisks) -> Result<T, MigrationError>,
+    ) -> Result<T, MigrationError> {
+        let link = self.link.as_mut().ok_or(NOT_CONNECTED)?;
+        let deadline = self.started + self.config.limits.total_time;
+        keepalive::during(link, deadline, || step(&mut *self.vm, &self.disks))
     }
 
     /// Counts sent disk bytes and periodically requests an acknowledgement.

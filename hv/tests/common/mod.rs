@@ -74,6 +74,8 @@ pub(crate) struct FakeVm {
     pub(crate) announced: u32,
     /// Makes the restore after the rehearsal fail.
     pub(crate) fail_restore: bool,
+    /// The time that starting the dirty log takes.
+    pub(crate) dirty_log_delay: Duration,
     pub(crate) restores: u32,
     /// The purpose of the last restore.
     pub(crate) restored_for: Option<RestorePurpose>,
@@ -137,6 +139,7 @@ impl FakeVm {
             traffic_redirected: 0,
             announced: 0,
             fail_restore: false,
+            dirty_log_delay: Duration::ZERO,
             restores: 0,
             restored_for: None,
             paused_at: None,
@@ -310,6 +313,7 @@ impl MigratableVm for FakeVm {
     }
 
     fn start_dirty_log(&mut self) -> Result<(), MigratableError> {
+        std::thread::sleep(self.dirty_log_delay);
         Ok(self.tracker.start()?)
     }
 
