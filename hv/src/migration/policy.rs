@@ -75,6 +75,8 @@ pub struct CopyProgress {
     pub elapsed: Duration,
     /// The measured rate in bytes per second.
     pub rate: u64,
+    /// The time needed to read the dirty log, which the pause includes. It grows with memory size.
+    pub log_time: Duration,
 }
 
 /// Why the copy ends.
@@ -161,7 +163,8 @@ pub fn slow_down(percent: u32, progress: &CopyProgress, limits: &MigrationLimits
 
 /// Whether the remainder can be sent within the downtime target.
 fn fits(progress: &CopyProgress, limits: &MigrationLimits) -> bool {
-    let copy_budget = limits.downtime.saturating_sub(STATE_TIME).max(limits.downtime / 2);
+    let reserved = STATE_TIME + progress.log_time;
+    let copy_budget = limits.downtime.saturating_sub(reserved).max(limits.downtime / 2);
     progress.remaining <= bytes_in(copy_budget, progress.rate)
 }
 
@@ -230,7 +233,16 @@ mod tests {
             sent: 50 << 20,
             elapsed: Duration::from_secs(1),
             rate: 100 << 20,
+            log_time: Duration::ZERO,
         }
+    }
+
+    #[test]
+    fn reading_the_dirty_log_counts_towards_the_downtime() {
+        let small_guest = after(3, 7 << 20, Some(7 << 20));
+        assert_eq!(decide(&small_guest, &defaults()), Decision::SwitchOver(StopReason::Converged));
+        let large_guest = CopyProgress { log_time: Duration::from_millis(15), ..small_guest };
+        assert_eq!(decide(&large_guest, &defaults()), Decision::Copy);
     }
 
     #[test]

@@ -180,6 +180,9 @@ struct CopyTotals {
     remaining_before: Option<u64>,
     /// Bytes per second, measured over the last round.
     rate: u64,
+    /// The fastest read of the dirty log. Slower ones spent their time write-protecting pages,
+    /// which the read in the pause does not do.
+    log_time: Option<Duration>,
 }
 
 /// State kept while the guest is paused.
@@ -521,12 +524,14 @@ impl SourceSession<'_, '_> {
             }
             self.rehearse()?;
         }
-        let dirty = self.with_keepalives(|vm, disks| {
+        let (dirty, log_time) = self.with_keepalives(|vm, disks| {
             // Leaves little to sync in the pause. It comes first because the guest dirties more
             // memory during a slow sync.
             disks.sync_shared()?;
-            Ok(vm.take_dirty()?)
+            let began = Instant::now();
+            Ok((vm.take_dirty()?, began.elapsed()))
         })?;
+        self.totals.log_time = Some(self.totals.log_time.unwrap_or(log_time).min(log_time));
         let disk_bytes = self.disks.collect_written();
         let remaining = dirty.bytes() + disk_bytes;
         let remaining_before = self.totals.remaining_before.replace(remaining);
@@ -569,6 +574,7 @@ impl SourceSession<'_, '_> {
             sent: self.report.bytes_sent,
             elapsed: self.started.elapsed(),
             rate: self.totals.rate,
+            log_time: self.totals.log_time.unwrap_or_default(),
         }
     }
 

@@ -25,8 +25,8 @@ impl DirtyLog for NoLog {
     fn start(&mut self) -> io::Result<()> {
         Ok(())
     }
-    fn read(&mut self, _: usize, _: bool) -> io::Result<Vec<u64>> {
-        Ok(Vec::new())
+    fn read(&mut self, _: usize, _: bool, _: &mut Vec<u64>) -> io::Result<()> {
+        Ok(())
     }
     fn stop(&mut self) -> io::Result<()> {
         Ok(())

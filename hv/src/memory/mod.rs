@@ -13,6 +13,9 @@
 //! Reading the log clears it. A caller that takes pages and fails to send them must return them
 //! with [`DirtyTracker::put_back`].
 
+mod page_set;
+mod write_bitmap;
+
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
@@ -21,23 +24,25 @@ use std::sync::Arc;
 use kvm_bindings::{
     KVM_CAP_MANUAL_DIRTY_LOG_PROTECT2, KVM_DIRTY_LOG_INITIALLY_SET,
     KVM_DIRTY_LOG_MANUAL_PROTECT_ENABLE, KVM_MEM_LOG_DIRTY_PAGES, KVM_MEM_READONLY, KVMIO,
-    kvm_clear_dirty_log, kvm_clear_dirty_log__bindgen_ty_1, kvm_enable_cap,
-    kvm_userspace_memory_region,
+    kvm_clear_dirty_log, kvm_clear_dirty_log__bindgen_ty_1, kvm_dirty_log,
+    kvm_dirty_log__bindgen_ty_1, kvm_enable_cap, kvm_userspace_memory_region,
 };
 use kvm_ioctls::VmFd;
 use rustix::fs::{MemfdFlags, SealFlags};
-use vm_memory::bitmap::{AtomicBitmap, Bitmap};
+use vm_memory::bitmap::Bitmap;
 use vm_memory::{
     Address, FileOffset, GuestAddress, GuestMemoryBackend, GuestMemoryRegion, GuestRegionMmap,
     MemoryRegionAddress,
 };
 use vmm_sys_util::ioctl::ioctl_with_ref;
-use vmm_sys_util::ioctl_iowr_nr;
+use vmm_sys_util::{ioctl_iow_nr, ioctl_iowr_nr};
 
-use crate::bitmap::{self, WORD_BITS};
+use crate::bitmap::WORD_BITS;
+pub use page_set::{DirtyPages, PageRange};
+pub use write_bitmap::WriteBitmap;
 
 /// Guest memory whose writes by the VMM are tracked page by page.
-pub type GuestMemory = vm_memory::GuestMemoryMmap<AtomicBitmap>;
+pub type GuestMemory = vm_memory::GuestMemoryMmap<WriteBitmap>;
 
 /// Bytes in a page, the unit of tracking.
 pub const PAGE_BYTES: u64 = 4096;
@@ -174,135 +179,15 @@ pub(crate) fn mark_written(memory: &GuestMemory, start: GuestAddress, bytes: usi
     }
 }
 
-/// A range of pages.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PageRange {
-    /// Guest-physical address of the first page.
-    pub start: GuestAddress,
-    /// Length in bytes, a multiple of [`PAGE_BYTES`].
-    pub bytes: u64,
-}
-
-/// A set of guest pages, as a bitmap for each region.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DirtyPages {
-    regions: Vec<RegionPages>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct RegionPages {
-    start: u64,
-    pages: u64,
-    words: Vec<u64>,
-}
-
-impl RegionPages {
-    fn new(region: &impl GuestMemoryRegion) -> Self {
-        let pages = region.len() / PAGE_BYTES;
-        let words = vec![0; pages.div_ceil(WORD_BITS) as usize];
-        Self { start: region.start_addr().raw_value(), pages, words }
-    }
-
-    fn merge(&mut self, words: &[u64]) {
-        for (mine, other) in self.words.iter_mut().zip(words) {
-            *mine |= other;
-        }
-        self.trim();
-    }
-
-    /// Clears the bits past the last page.
-    fn trim(&mut self) {
-        let used = self.pages % WORD_BITS;
-        if let (1.., Some(last)) = (used, self.words.last_mut()) {
-            *last &= (1 << used) - 1;
-        }
-    }
-}
-
-impl DirtyPages {
-    /// The empty set, for this memory.
-    pub fn none(memory: &GuestMemory) -> Self {
-        Self { regions: memory.iter().map(RegionPages::new).collect() }
-    }
-
-    /// Every page of this memory.
-    pub fn all(memory: &GuestMemory) -> Self {
-        let mut pages = Self::none(memory);
-        for region in &mut pages.regions {
-            region.words.fill(u64::MAX);
-            region.trim();
-        }
-        pages
-    }
-
-    /// Adds the pages that a range touches. Parts outside of memory are ignored.
-    pub fn insert(&mut self, start: GuestAddress, bytes: u64) {
-        if bytes == 0 {
-            return;
-        }
-        let (start, last) = (start.raw_value(), start.raw_value().saturating_add(bytes - 1));
-        for region in &mut self.regions {
-            let region_last = region.start + region.pages * PAGE_BYTES - 1;
-            if last < region.start || start > region_last {
-                continue;
-            }
-            let first = (start.max(region.start) - region.start) / PAGE_BYTES;
-            let end = (last.min(region_last) - region.start) / PAGE_BYTES;
-            for page in first..=end {
-                region.words[(page / WORD_BITS) as usize] |= 1 << (page % WORD_BITS);
-            }
-        }
-    }
-
-    /// Adds the pages of another set for the same memory.
-    pub fn merge(&mut self, other: &Self) {
-        assert_eq!(self.regions.len(), other.regions.len(), "the sets are for different memories");
-        for (mine, other) in self.regions.iter_mut().zip(&other.regions) {
-            assert_eq!((mine.start, mine.pages), (other.start, other.pages));
-            mine.merge(&other.words);
-        }
-    }
-
-    /// The number of pages.
-    pub fn count(&self) -> u64 {
-        let words = self.regions.iter().flat_map(|region| &region.words);
-        words.map(|word| u64::from(word.count_ones())).sum()
-    }
-
-    /// The pages' length in bytes.
-    pub fn bytes(&self) -> u64 {
-        self.count() * PAGE_BYTES
-    }
-
-    /// Whether the set is empty.
-    pub fn is_empty(&self) -> bool {
-        self.regions.iter().all(|region| region.words.iter().all(|word| *word == 0))
-    }
-
-    /// The pages as ranges, ascending. None crosses a region's end.
-    pub fn ranges(&self) -> impl Iterator<Item = PageRange> + '_ {
-        self.regions.iter().flat_map(|region| {
-            let mut page = 0;
-            std::iter::from_fn(move || {
-                let (first, end) = bitmap::next_run(&region.words, page)?;
-                page = end;
-                Some(PageRange {
-                    start: GuestAddress(region.start + first * PAGE_BYTES),
-                    bytes: (end - first) * PAGE_BYTES,
-                })
-            })
-        })
-    }
-}
-
 /// The log of pages that the *guest* wrote: [`KvmDirtyLog`], or a fake one in tests.
 pub trait DirtyLog: Send {
     /// Starts with an empty log.
     fn start(&mut self) -> io::Result<()>;
 
-    /// Returns the pages of a region (by its index) that were written since the log was last
-    /// cleared: page n is bit n % 64 of word n / 64. With `clear` they are removed from the log.
-    fn read(&mut self, region: usize, clear: bool) -> io::Result<Vec<u64>>;
+    /// Fills `words` with the pages of a region (by its index) that were written since the log was
+    /// last cleared: page n is bit n % 64 of word n / 64. With `clear` they are removed from the
+    /// log.
+    fn read(&mut self, region: usize, clear: bool, words: &mut Vec<u64>) -> io::Result<()>;
 
     /// Stops the log.
     fn stop(&mut self) -> io::Result<()>;
@@ -313,6 +198,8 @@ pub struct DirtyTracker {
     memory: GuestMemory,
     log: Box<dyn DirtyLog>,
     put_back: DirtyPages,
+    /// One buffer per region for the guest's log. Reusing them avoids page faults in the pause.
+    buffers: Vec<Vec<u64>>,
     running: bool,
 }
 
@@ -326,7 +213,7 @@ impl DirtyTracker {
     /// Creates a stopped tracker.
     pub fn new(memory: GuestMemory, log: Box<dyn DirtyLog>) -> Self {
         let put_back = DirtyPages::none(&memory);
-        Self { memory, log, put_back, running: false }
+        Self { memory, log, put_back, buffers: Vec::new(), running: false }
     }
 
     /// Starts tracking, with no dirty page. The caller has to send every page once *after* this has
@@ -337,6 +224,7 @@ impl DirtyTracker {
             std::ops::Deref::deref(region).bitmap().reset();
         }
         self.put_back = DirtyPages::none(&self.memory);
+        self.buffers = vec![Vec::new(); self.memory.num_regions()];
         self.running = true;
         // A VMM write already in progress may still mark its page, which only causes a harmless
         // resend.
@@ -361,15 +249,13 @@ impl DirtyTracker {
         let mut pages = std::mem::replace(&mut self.put_back, DirtyPages::none(&self.memory));
         for (index, region) in self.memory.iter().enumerate() {
             // The VMM's bitmap first: if reading KVM's log fails, these bits are put back below.
-            let own = std::ops::Deref::deref(region).bitmap().get_and_reset();
-            pages.regions[index].merge(&own);
-            match self.log.read(index, clear) {
-                Ok(words) => pages.regions[index].merge(&words),
-                Err(source) => {
-                    self.put_back.merge(&pages);
-                    return Err(MemoryError::DirtyLog { step: "reading", source });
-                }
+            pages.insert_words(index, std::ops::Deref::deref(region).bitmap().take());
+            let words = &mut self.buffers[index];
+            if let Err(source) = self.log.read(index, clear, words) {
+                self.put_back.merge(&pages);
+                return Err(MemoryError::DirtyLog { step: "reading", source });
             }
+            pages.insert_words(index, (0..).zip(words.iter().copied()).filter(|word| word.1 != 0));
         }
         Ok(pages)
     }
@@ -386,6 +272,7 @@ impl DirtyTracker {
             return Ok(());
         }
         self.running = false;
+        self.buffers.clear();
         self.log.stop().map_err(|source| MemoryError::DirtyLog { step: "stopping", source })
     }
 }
@@ -395,10 +282,11 @@ impl DirtyTracker {
 /// all vCPUs.
 const CLEARED_PAGES_MAX: u64 = 1 << 16;
 
-/// An ioctl that `kvm-ioctls` lacks.
+/// Ioctls that `kvm-ioctls` lacks, or offers only with a new buffer for each call.
 mod request {
     #![allow(missing_docs, reason = "the macro gives its function no documentation")]
-    use super::{KVMIO, ioctl_iowr_nr, kvm_clear_dirty_log};
+    use super::{KVMIO, ioctl_iow_nr, ioctl_iowr_nr, kvm_clear_dirty_log, kvm_dirty_log};
+    ioctl_iow_nr!(KVM_GET_DIRTY_LOG, KVMIO, 0x42, kvm_dirty_log);
     ioctl_iowr_nr!(KVM_CLEAR_DIRTY_LOG, KVMIO, 0xc0, kvm_clear_dirty_log);
 }
 
@@ -482,9 +370,15 @@ impl KvmDirtyLog {
         Ok(())
     }
 
-    fn get(&self, slot: &kvm_userspace_memory_region) -> io::Result<Vec<u64>> {
-        let bytes = usize::try_from(slot.memory_size).map_err(io::Error::other)?;
-        self.vm.get_dirty_log(slot.slot, bytes).map_err(io::Error::from)
+    fn get(&self, slot: &kvm_userspace_memory_region, words: &mut Vec<u64>) -> io::Result<()> {
+        words.resize(slot.memory_size.div_ceil(PAGE_BYTES * WORD_BITS) as usize, 0);
+        let bitmap = kvm_dirty_log__bindgen_ty_1 { dirty_bitmap: words.as_mut_ptr().cast() };
+        let request = kvm_dirty_log { slot: slot.slot, padding1: 0, __bindgen_anon_1: bitmap };
+        // SAFETY: KVM writes one bit for each page of the slot, rounded up to whole words, which is
+        // the length of `words`.
+        let result =
+            unsafe { ioctl_with_ref(self.vm.as_ref(), request::KVM_GET_DIRTY_LOG(), &request) };
+        if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
 }
 
@@ -503,20 +397,20 @@ impl DirtyLog for KvmDirtyLog {
         self.set_flags(KVM_MEM_LOG_DIRTY_PAGES)?;
         if self.manual_protect {
             // All bits are set at first. Clearing them write-protects all pages.
-            for slot in &self.slots {
-                self.clear(slot, &self.get(slot)?)?;
+            for region in 0..self.slots.len() {
+                self.read(region, true, &mut Vec::new())?;
             }
         }
         Ok(())
     }
 
-    fn read(&mut self, region: usize, clear: bool) -> io::Result<Vec<u64>> {
+    fn read(&mut self, region: usize, clear: bool, words: &mut Vec<u64>) -> io::Result<()> {
         let slot = &self.slots[region];
-        let words = self.get(slot)?;
+        self.get(slot, words)?;
         if clear && self.manual_protect {
-            self.clear(slot, &words)?;
+            self.clear(slot, words)?;
         }
-        Ok(words)
+        Ok(())
     }
 
     fn stop(&mut self) -> io::Result<()> {
@@ -555,16 +449,16 @@ mod tests {
             self.0.lock().unwrap().0.fill(0);
             Ok(())
         }
-        fn read(&mut self, _: usize, clear: bool) -> io::Result<Vec<u64>> {
+        fn read(&mut self, _: usize, clear: bool, words: &mut Vec<u64>) -> io::Result<()> {
             let mut log = self.0.lock().unwrap();
             if log.1 {
                 return Err(io::ErrorKind::Other.into());
             }
-            let words = log.0.clone();
+            words.clone_from(&log.0);
             if clear {
                 log.0.fill(0);
             }
-            Ok(words)
+            Ok(())
         }
         fn stop(&mut self) -> io::Result<()> {
             Ok(())
@@ -630,6 +524,18 @@ mod tests {
         log.lock().unwrap().0[0] = 1;
         assert_eq!(pages(&tracker.take_last().unwrap()), [(0, 1)]);
         assert_eq!(pages(&tracker.take().unwrap()), [(0, 1)], "the guest ran on");
+    }
+
+    #[test]
+    fn writes_are_tracked_in_the_largest_guest() {
+        let memory = create(drover_types::MemoryBytes::MAX).unwrap();
+        let mut tracker = DirtyTracker::new(memory.clone(), Box::new(FakeLog(Arc::default())));
+        tracker.start().unwrap();
+        let addresses = [0, LOW_RAM_END - 1, HIGH_RAM_START, memory.last_addr().0];
+        for address in addresses {
+            memory.write_obj(1u8, GuestAddress(address)).unwrap();
+        }
+        assert_eq!(pages(&tracker.take_last().unwrap()), addresses.map(|at| (at / PAGE_BYTES, 1)));
     }
 
     #[test]
