@@ -43,6 +43,10 @@ pub fn observe(
         disks_known: matches!(facts.vmm, Vmm::Live { state: VmmState::Running, .. }),
         can_end_at_reboot: status.is_some()
             && matches!(facts.history.on_reboot, OnReboot::Configured { .. }),
+        transfers_memory: facts
+            .history
+            .transfer
+            .is_some_and(|last| facts.now_ms < last.stalls_at_ms()),
         firmware: status.map_or(0, |status| status.firmware),
         seals_migrations: status.is_some_and(|status| status.seals_migrations),
         firmware_reason: status.map(|s| shorten(s.firmware_reason.clone())).unwrap_or_default(),

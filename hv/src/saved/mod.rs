@@ -30,6 +30,7 @@ mod read;
 mod tests;
 mod write;
 
+use std::cell::Cell;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -47,14 +48,22 @@ use write::PausedGuest;
 /// Upper bound on the file's overhead beyond the guest's memory size: the state image is at most 16
 /// MiB, and each MiB of memory adds 32 bytes.
 pub const ROOM_BYTES: u64 = 64 << 20;
-/// Minimum disk throughput assumed when computing the timeout.
-const BYTES_PER_SECOND_MIN: u64 = 10 << 20;
-/// Base timeout, independent of memory size.
-const TIME_MIN: Duration = Duration::from_secs(60);
+/// Timeout for one read, write or sync. The total time is not limited: it depends on the guest's
+/// size and on how many guests share the disk.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The timeout for saving or restoring `memory_bytes` of memory.
-pub fn time_max(memory_bytes: u64) -> Duration {
-    TIME_MIN + Duration::from_secs(memory_bytes / BYTES_PER_SECOND_MIN)
+/// Measures the time between the steps of a save or restore.
+struct StallTimer(Cell<Instant>);
+
+impl StallTimer {
+    fn start() -> Self {
+        Self(Cell::new(Instant::now()))
+    }
+
+    /// Ends a step, and returns whether it took too long.
+    fn has_stalled(&self) -> bool {
+        self.0.replace(Instant::now()).elapsed() > STALL_TIMEOUT
+    }
 }
 
 /// Why a guest was not saved.
@@ -89,9 +98,9 @@ pub enum SaveError {
         /// The system's error.
         source: io::Error,
     },
-    /// The time limit has passed.
-    #[error("writing the guest's state timed out after {0:?}")]
-    Time(Duration),
+    /// The disk is too slow.
+    #[error("writing the guest's state made no progress for {STALL_TIMEOUT:?}")]
+    Stalled,
     /// The save was cancelled because the VMM was asked to stop.
     #[error("cancelled")]
     Cancelled,
@@ -143,9 +152,9 @@ pub enum RestoreError {
     /// The content is damaged.
     #[error("the saved state is damaged: {0}")]
     Damaged(String),
-    /// The time limit has passed.
-    #[error("reading the saved state timed out after {0:?}")]
-    Time(Duration),
+    /// The disk is too slow.
+    #[error("reading the saved state made no progress for {STALL_TIMEOUT:?}")]
+    Stalled,
     /// A part of the content cannot be decoded.
     #[error("the saved state is damaged: {0}")]
     State(#[from] StateError),
@@ -286,12 +295,12 @@ fn try_save(
     write::begin(&target, &header)?;
     vm.pause()?;
     let image = state::encode(&vm.save_state()?)?;
-    let time = time_max(shape.memory_bytes);
+    let timer = StallTimer::start();
     let may_go_on = || {
         if control.is_cancelled() {
             return Err(SaveError::Cancelled);
         }
-        if began.elapsed() > time { Err(SaveError::Time(time)) } else { Ok(()) }
+        if timer.has_stalled() { Err(SaveError::Stalled) } else { Ok(()) }
     };
     // Memory after the state, as saving the state may write memory.
     let content = PausedGuest { shape, image: &image, memory: vm.memory() };
@@ -336,8 +345,8 @@ pub fn restore(
     let Some(header) = read::open(&target, &shape.uid)? else {
         return Ok(RestoreOutcome::RestoredBefore);
     };
-    let time = time_max(shape.memory_bytes);
-    let may_go_on = || if began.elapsed() > time { Err(RestoreError::Time(time)) } else { Ok(()) };
+    let timer = StallTimer::start();
+    let may_go_on = || if timer.has_stalled() { Err(RestoreError::Stalled) } else { Ok(()) };
     let state = read::read(&target, &header, shape, vm.memory(), &may_go_on)?;
     vm.restore_state(state, RestorePurpose::File)?;
     write::mark_restored(&target, &header).map_err(RestoreError::MarkRestored)?;

@@ -56,6 +56,7 @@ pub(super) fn write(
     let mut pages = 0;
     let present = pages::present(content.memory);
     for batch in Batches::new(content.memory, present.ranges(), true) {
+        may_go_on()?;
         if batch.runs.is_empty() {
             continue;
         }

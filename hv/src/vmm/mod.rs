@@ -41,7 +41,6 @@ use drover_vmm_api::exit::ExitRecord;
 use tokio::sync::oneshot;
 
 use crate::machine::HostDevices;
-use crate::saved;
 pub use error::VmmError;
 use sockets::PassedSockets;
 use supervisor::SupervisorEvent;
@@ -149,10 +148,8 @@ impl Vmm {
     /// When the request is not possible or fails; then nothing has changed.
     pub async fn request(&self, request: Request) -> Answer {
         let (reply, answer) = oneshot::channel();
-        let mut timeout = REPLY_TIMEOUT;
-        if matches!(request, Request::Save(_)) {
-            timeout += saved::time_max(self.view.status().memory_bytes);
-        }
+        let is_save = matches!(request, Request::Save(_));
+        let timeout = if is_save { save::CALL_TIMEOUT } else { REPLY_TIMEOUT };
         match self.events.try_send(SupervisorEvent::Request(request, reply)) {
             Ok(()) => {}
             Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) => {

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::SyncSender;
+use std::time::Duration;
 
 use drover_proto::vmm::v1::{SaveRequest, VmmState};
 use drover_vmm_api::exit::{ExitReason, ExitRecord};
@@ -25,6 +26,8 @@ pub(super) struct SaveTask {
 
 /// Maximum number of calls that wait for the same save: an agent repeats its call after a restart.
 const REPLIES_MAX: usize = 8;
+/// Timeout of one call. A longer save continues, and the agent repeats the call.
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(3600);
 
 impl Supervisor {
     /// Starts a save. The call is answered when it has ended.
@@ -32,11 +35,12 @@ impl Supervisor {
         let path = PathBuf::from(request.path);
         if let VmPhase::Saving(task) = &mut self.phase
             && task.path == path
-            && task.replies.len() < REPLIES_MAX
         {
             // Idempotent retry.
-            task.replies.push(reply);
-            return;
+            task.replies.retain(|reply| !reply.is_closed());
+            if task.replies.len() < REPLIES_MAX {
+                return task.replies.push(reply);
+            }
         }
         let (worker, control) = match self.prepare_save(&path) {
             Ok(prepared) => prepared,

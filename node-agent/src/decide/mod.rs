@@ -50,7 +50,7 @@ pub const CRASH_RESTARTS_MAX: u32 = 5;
 pub const CRASH_FORGIVEN_AFTER: Duration = Duration::from_secs(600);
 /// Initial delay before a restart after a crash. Doubles with each consecutive crash.
 pub const CRASH_BACKOFF: Duration = Duration::from_secs(1);
-/// Timeout for a new VMM to respond on its socket.
+/// Timeout for a new VMM to respond on its socket. It restarts whenever a restore makes progress.
 pub const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a VMM to exit after Quit, or after its guest has stopped.
 pub const QUIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -147,6 +147,24 @@ pub struct VmmHistory {
     pub saving: bool,
     /// When to retry a Save request whose outcome is unknown.
     pub save_again_ms: u64,
+    /// The progress of the current save or restore.
+    pub transfer: Option<Transfer>,
+}
+
+/// The latest progress of a save or restore.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Transfer {
+    /// The amount that the VMM has read and written.
+    pub mib: u64,
+    /// When that amount was first observed.
+    pub at_ms: u64,
+}
+
+impl Transfer {
+    /// The time at which the transfer counts as stalled, unless it makes more progress.
+    pub fn stalls_at_ms(self) -> u64 {
+        self.at_ms + millis(START_TIMEOUT)
+    }
 }
 
 /// The reboot behaviour that was configured in a VMM.
@@ -585,7 +603,8 @@ fn wait_for_start(facts: Facts<'_>, since_ms: u64) -> Action {
     if known || facts.history.killed {
         return Action::Nothing;
     }
-    let until = since_ms + millis(START_TIMEOUT);
+    let stalls_at = facts.history.transfer.map_or(0, Transfer::stalls_at_ms);
+    let until = stalls_at.max(since_ms + millis(START_TIMEOUT));
     if facts.now_ms < until { Action::WaitUntil(until) } else { Action::Kill }
 }
 

@@ -553,6 +553,17 @@ fn a_stop_cancels_a_migration_first_and_once() {
 }
 
 #[test]
+fn a_restoring_vmm_is_killed_only_when_it_stalls() {
+    let after_progress = |ago_ms: u64| {
+        let transfer = Some(Transfer { mib: 70_000, at_ms: NOW - ago_ms });
+        let vmm = Vmm::Unresponsive { since_ms: NOW - 60_000, handed_to: 0 };
+        ask(waits(M), vmm, run(5), VmmHistory { transfer, ..history() })
+    };
+    assert_eq!(after_progress(59_000), Action::WaitUntil(NOW + 1000));
+    assert_eq!(after_progress(60_000), Action::Kill);
+}
+
+#[test]
 fn an_unresponsive_vmm_is_killed_only_if_its_guest_never_ran() {
     let long_ago = || Vmm::Unresponsive { since_ms: NOW - 60_000, handed_to: 0 };
     assert_eq!(ask(waits(M), long_ago(), receive(5), history()), Action::Kill);

@@ -16,7 +16,7 @@ use crate::error::Error;
 
 /// Timeout of an ordinary call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
-/// Timeout for saving guest memory: 512 GiB at 150 MiB/s.
+/// Timeout of one Save call. A longer save continues, and the call is repeated.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Wait for the guest to release a disk in one call; the request is repeated later.
 const DETACH_WAIT: Duration = Duration::from_secs(1);

@@ -24,6 +24,7 @@ mod seeding;
 mod start;
 mod stop;
 mod trace;
+mod transfer;
 mod vmm;
 
 use std::path::PathBuf;
@@ -199,6 +200,7 @@ impl Domain {
             self.hide_volumes().instrument(log.clone()).await;
             log.in_scope(|| self.share_cpu());
             self.note_exit();
+            self.track_transfer();
             let action = self.next_action();
             if action == Action::Nothing {
                 self.forget_disk_error();

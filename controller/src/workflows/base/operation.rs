@@ -64,6 +64,14 @@ pub(crate) fn shorten_deadline(cx: &Context<'_>, operation: &mut OperationRecord
     }
 }
 
+/// Postpones the deadline of an operation that is making progress. To save writes, this happens
+/// only when the deadline is near.
+pub(crate) fn extend_deadline(cx: &Context<'_>, operation: &mut OperationRecord) {
+    if is_overdue(operation, cx.now, -START_WAIT_MS / 2) {
+        set_deadline(cx, operation, START_WAIT_MS);
+    }
+}
+
 /// Whether the operation's deadline passed more than `grace_ms` ago.
 pub(crate) fn is_overdue(operation: &OperationRecord, now: Now, grace_ms: i64) -> bool {
     let deadline_ms = operation.deadline_clock_ms;

@@ -12,7 +12,7 @@ use super::resize::{has_next_size, size_of, take_next};
 use super::{save, uefi};
 use crate::model::{DomainRecord, DomainReport, has_memory, is_at_rest, is_rescued};
 use crate::workflows::base::context::Context;
-use crate::workflows::base::operation::error;
+use crate::workflows::base::operation::{error, extend_deadline};
 use crate::workflows::base::ownership;
 
 /// The state reason prefix of a running domain with a disconnected interface.
@@ -98,6 +98,9 @@ fn absent(update: &mut DomainUpdate<'_>) {
 }
 
 fn present(update: &mut DomainUpdate<'_>, domain: &ObservedDomain) {
+    if let Some(operation) = update.operation.as_mut().filter(|_| domain.transfers_memory) {
+        extend_deadline(&update.cx, operation);
+    }
     let wanted = update.domain.desired_power();
     let about_this_start = domain.epoch >= update.domain.epoch;
     let knows = update.cx.observed.knows(&update.domain.node, update.row.mod_revision);

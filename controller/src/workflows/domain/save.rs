@@ -86,8 +86,8 @@ pub fn save_domain(cx: &Context<'_>, id: &DomainId) -> Result<AcceptedOperation,
     Ok(hold(cx, txn, row, domain, operation))
 }
 
-/// How long a save may take, or a start that may have to restore a saved state. Memory is written
-/// and read at least as fast as a migration copies disks.
+/// The initial timeout of a save, or of a start that may restore a saved state. Reported progress
+/// extends it. It grows with the memory because older agents do not report progress.
 pub(crate) fn wait_ms(domain: &DomainRecord) -> i64 {
     let copy_ms = memory_bytes(domain) / (MigrationLimits::RATE_MIN / 1000);
     START_WAIT_MS.saturating_add_unsigned(if has_memory(domain) { copy_ms } else { 0 })

@@ -46,6 +46,36 @@ fn domain_is_saved_and_resumed() {
     assert!(sim.assignment("a", "vm").unwrap().memory.is_none());
 }
 
+#[test]
+fn a_slow_save_or_resume_continues_while_it_makes_progress() {
+    let copy_for_an_hour = |sim: &mut SimCluster, state, transfers_memory| {
+        let observed = sim.observed("vm", sim.domain("vm").epoch, state);
+        report(sim, ObservedDomain { transfers_memory, ..observed });
+        for _ in 0..360 {
+            sim.pass_time(10_000);
+            sim.beat("a");
+            sim.settle();
+        }
+    };
+    let mut sim = running();
+    let begun = save(&mut sim);
+    volumes(&mut sim, VolumeState::Ready);
+    copy_for_an_hour(&mut sim, S::Paused, true);
+    // The VMM exits, and a new leader has no report yet.
+    says(&mut sim, S::Stopping, ExitReason::Unspecified);
+    sim.another_leader(0);
+    sim.forget_reports();
+    sim.settle();
+    says(&mut sim, S::Stopped, ExitReason::Saved);
+    assert_eq!(outcome(&sim, &begun), DONE);
+
+    let begun = start(&mut sim, false);
+    copy_for_an_hour(&mut sim, S::Starting, true);
+    assert_eq!(outcome(&sim, &begun).0, OperationState::Running);
+    copy_for_an_hour(&mut sim, S::Starting, false);
+    assert_eq!(outcome(&sim, &begun), (OperationState::Failed, "DEADLINE_EXCEEDED".into()));
+}
+
 /// An unresponsive agent may have begun the restore, so a cancellation could lose the saved state.
 #[test]
 fn resume_cannot_be_cancelled() {
