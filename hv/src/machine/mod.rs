@@ -18,6 +18,7 @@ mod error;
 pub mod generation;
 mod host_devices;
 mod hyper_v;
+mod notify_exit;
 mod priority_boost;
 mod slowdown;
 pub mod vcpu;
@@ -139,6 +140,7 @@ impl Machine {
         };
         let system = &host.kvm;
         let vm = Arc::new(kvm("creating a VM", system.create_vm())?);
+        kvm("enabling notify VM exits", notify_exit::enable(&vm))?;
         let rom = config.active_firmware().map(Rom::read).transpose()?;
         let task_state = match rom {
             None => TASK_STATE_START,
