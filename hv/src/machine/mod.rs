@@ -512,8 +512,7 @@ fn vcpus(
     let supported =
         kvm("reading the supported CPUID", system.get_supported_cpuid(KVM_MAX_CPUID_ENTRIES))?;
     let msrs = kvm("listing MSRs", system.get_msr_index_list())?;
-    let mut msrs: Vec<u32> =
-        msrs.as_slice().iter().copied().filter(|msr| vcpu_state::is_saved(*msr)).collect();
+    let mut msrs = vcpu_state::saved_msrs(msrs.as_slice());
     if config.hyper_v {
         hyper_v::add_registers(&mut msrs);
     }

@@ -60,9 +60,21 @@ pub(super) struct VcpuStates {
     pub cpuid: Vec<kvm_cpuid_entry2>,
 }
 
+/// The MSRs of a guest's state: those that KVM lists, and two groups that it emulates without
+/// listing them.
+pub(super) fn saved_msrs(listed: &[u32]) -> Vec<u32> {
+    let mtrrs = (0x200..=0x20f).chain([0x250, 0x258, 0x259]).chain(0x268..=0x26f);
+    // The control registers of KVM's 32 machine-check banks. The other three registers of each bank
+    // stay zero, because the VMM injects no machine checks.
+    let banks = (0x400..0x480).step_by(4);
+    let unlisted = mtrrs.chain([MSR_MTRR_DEFAULT_TYPE]).chain(banks);
+    let unlisted = unlisted.filter(|msr| !listed.contains(msr));
+    listed.iter().copied().filter(|msr| is_saved(*msr)).chain(unlisted).collect()
+}
+
 /// Whether an MSR that KVM lists is part of the guest's state. VMX and performance counter MSRs are
 /// not: neither feature is exposed, and KVM rejects writes to some of them.
-pub(super) fn is_saved(msr: u32) -> bool {
+fn is_saved(msr: u32) -> bool {
     !matches!(msr,
         0x480..=0x492
         // Intel: counters, event selectors, fixed counters, global control, PEBS, offcore.
@@ -418,6 +430,14 @@ mod tests {
         }
         for msr in [0x480, 0xc1, 0x186, 0xc001_0200, 0x38f] {
             assert!(!is_saved(msr), "{msr:#x}");
+        }
+    }
+
+    #[test]
+    fn mtrrs_and_machine_check_banks_are_saved_once() {
+        let saved = saved_msrs(&[MSR_TSC, MSR_MTRR_DEFAULT_TYPE]);
+        for msr in [MSR_TSC, MSR_MTRR_DEFAULT_TYPE, 0x200, 0x20f, 0x250, 0x26f, 0x400, 0x47c] {
+            assert_eq!(saved.iter().filter(|saved| **saved == msr).count(), 1, "{msr:#x}");
         }
     }
 
