@@ -76,6 +76,7 @@ def vpsctl(words: str, host: str | None = None, check: bool = True) -> Any:
 def troubles(words: str = "", host: str | None = None) -> dict[str, str]:
     """What `vpsctl doctor` objects to: the verdicts by subject and check."""
     findings = vpsctl(f"doctor {words}", host, check=False)
+    findings = [it for it in findings if it["check"] != "cpu-vulnerabilities"]  # Lab hosts boot with mitigations=off.
     return {f"{it['subject'].removeprefix('nodes/')} {it['check']}": it["verdict"] for it in findings if it["verdict"] != "ok"}
 
 

@@ -69,6 +69,11 @@ pub struct Options {
     #[arg(long, env = "DROVER_MIGRATION_ENCRYPTION", value_name = "on|off", default_value = "on",
           action = ArgAction::Set, value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     pub migration_encryption: bool,
+    /// Never run two guests on the SMT threads of one core at the same time, if the kernel supports
+    /// core scheduling. `off` gives more throughput, but allows side channels between guests
+    #[arg(long, env = "DROVER_CORE_SCHEDULING", value_name = "on|off", default_value = "on",
+          action = ArgAction::Set, value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    pub core_scheduling: bool,
     /// Directory for persistent state: the node's identity and the domain records
     #[arg(long, env = "DROVER_STATE_DIR", value_name = "DIR", default_value = "/var/lib/drover")]
     pub state_dir: PathBuf,

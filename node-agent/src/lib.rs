@@ -38,6 +38,7 @@ pub mod checks;
 pub mod cli;
 pub mod console;
 mod controllers;
+mod core_scheduling;
 pub mod decide;
 pub mod desired;
 pub mod domain;

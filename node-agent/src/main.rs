@@ -146,6 +146,7 @@ async fn run(options: Options) -> Result<(), Error> {
         storage: pools,
         migration_listen: addresses.migration_listen,
         migration_encryption: options.migration_encryption,
+        core_scheduling: options.core_scheduling,
         boot_id,
         starts: Semaphore::new(STARTS_AT_ONCE_MAX),
         clock: tokio::time::Instant::now(),

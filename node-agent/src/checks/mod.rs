@@ -1,6 +1,7 @@
 //! `CheckService`: the `vpsctl doctor` checks of this node, its pools and its connectivity to other
 //! nodes.
 
+mod cpu;
 mod host;
 mod pools;
 
@@ -59,6 +60,7 @@ impl CheckService for Checks {
             Ok([
                 bridge_checks::check(&context.bridge, &context.taps),
                 host::check(&context, credentials.as_deref()),
+                cpu::check(context.core_scheduling),
                 pools::check(&flags, &context.storage.view()),
             ]
             .concat())

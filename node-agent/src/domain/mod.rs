@@ -91,6 +91,8 @@ pub struct NodeContext {
     pub migration_listen: String,
     /// Live migrations may be encrypted.
     pub migration_encryption: bool,
+    /// New VMMs use core scheduling where it is available.
+    pub core_scheduling: bool,
     /// The host's boot id.
     pub boot_id: String,
     /// Bounds how many VMMs start at once.

@@ -98,6 +98,7 @@ impl Host {
             bridge: "br0".into(),
             migration_listen: "127.0.0.1:0".into(),
             migration_encryption: true,
+            core_scheduling: true,
             boot_id: self.boot_id.clone(),
             starts: Semaphore::new(2),
             clock: Instant::now(),

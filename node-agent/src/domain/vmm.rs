@@ -11,7 +11,8 @@ use tonic::Streaming;
 use tracing::Instrument;
 
 use super::client::{self, VmmClient};
-use super::{Domain, cgroup, files, jail};
+use super::{Domain, NodeContext, cgroup, files, jail};
+use crate::core_scheduling;
 use crate::decide::{Migration, Vmm};
 use crate::error::{Error, blocking};
 use crate::process::{Process, try_lock};
@@ -315,12 +316,12 @@ impl Domain {
         incoming: bool,
     ) -> Result<(), Error> {
         let files = self.files.clone();
-        let vmm = self.context.vmm.clone();
+        let context = self.context.clone();
         let followed = blocking(move || {
             if files.host_shutdown.exists() {
                 drover_storage::remove(&files.host_shutdown)?;
             }
-            spawn_vmm(&vmm, &files, &config, incoming)
+            spawn_vmm(&context, &files, &config, incoming)
         })
         .await?;
         self.vmm = VmmLink {
@@ -357,7 +358,7 @@ fn find_process(files: &DomainFiles) -> Result<ProcessLookup, Error> {
 }
 
 fn spawn_vmm(
-    vmm: &std::path::Path,
+    context: &NodeContext,
     files: &DomainFiles,
     config: &DomainConfig,
     incoming: bool,
@@ -381,6 +382,7 @@ fn spawn_vmm(
     files::write_config(&files.config, config)?;
     let log = files::open_log(&files.log)?;
     let copy = log.try_clone().map_err(fail("share its log"))?;
+    let vmm = &context.vmm;
     let mut command = Command::new(vmm);
     command.arg("run").arg("--config").arg(&files.config);
     command.arg("--socket").arg(&files.socket).arg("--state-dir").arg(&files.out);
@@ -406,13 +408,14 @@ fn spawn_vmm(
         }
     }
     let group = cgroup::make(&config.uid, config.memory_bytes);
-    // SAFETY: setsid and write are async-signal-safe and touch no memory of this process.
+    let isolates = context.core_scheduling && core_scheduling::is_available();
+    // SAFETY: setsid, write and prctl are async-signal-safe and touch no memory of this process.
     unsafe {
         command.pre_exec(move || {
             rustix::process::setsid()?;
             // Writing 0 moves the calling process into the cgroup.
             group.as_ref().map_or(Ok(0), |group| rustix::io::write(group, b"0"))?;
-            Ok(())
+            if isolates { core_scheduling::isolate_caller() } else { Ok(()) }
         });
     }
     let mut child = jail::spawn(&mut command).map_err(|source| Error::Process {

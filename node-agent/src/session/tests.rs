@@ -153,6 +153,7 @@ async fn a_node(dir: &tempfile::TempDir) -> NodeHandle {
         bridge: "br0".into(),
         migration_listen: "127.0.0.1:0".into(),
         migration_encryption: true,
+        core_scheduling: true,
         boot_id: crate::process::boot_id().unwrap(),
         starts: Semaphore::new(1),
         clock: Instant::now(),

@@ -1,0 +1,114 @@
+//! Checks of the CPU settings that keep guests from spying on, or slowing down, each other.
+
+use std::fs;
+use std::path::Path;
+
+use drover_proto::v1::Finding;
+
+use crate::core_scheduling;
+
+/// Runs all CPU checks. Blocks.
+pub(super) fn check(wants_core_scheduling: bool) -> Vec<Finding> {
+    let root = Path::new("/");
+    let has_smt = read(root, "sys/devices/system/cpu/smt/active") == "1";
+    let smt = has_smt.then(|| smt(wants_core_scheduling, core_scheduling::is_available()));
+    [smt, vulnerabilities(root), split_locks(root)].into_iter().flatten().collect()
+}
+
+fn read(dir: &Path, file: &str) -> String {
+    fs::read_to_string(dir.join(file)).unwrap_or_default().trim().to_owned()
+}
+
+fn smt(is_wanted: bool, is_available: bool) -> Finding {
+    let finding = |message| Finding::new("smt", message);
+    match (is_wanted, is_available) {
+        (true, true) => finding("core scheduling keeps guests from sharing a CPU core"),
+        (true, false) => finding("guests can share a CPU core: the kernel lacks core scheduling")
+            .warn_if(
+                true,
+                "boot with nosmt, or use a kernel with CONFIG_SCHED_CORE; to accept the risk of \
+                 side channels, set DROVER_CORE_SCHEDULING=off",
+            ),
+        (false, _) => finding("guests can share a CPU core: DROVER_CORE_SCHEDULING is off"),
+    }
+}
+
+fn vulnerabilities(root: &Path) -> Option<Finding> {
+    let dir = root.join("sys/devices/system/cpu/vulnerabilities");
+    let names =
+        fs::read_dir(&dir).ok()?.filter_map(|file| file.ok()?.file_name().into_string().ok());
+    // A mitigated vulnerability may still end in "SMT vulnerable", which the SMT check covers.
+    let is_open =
+        |status: &str| status.contains("Vulnerable") || status.contains("VMX: vulnerable");
+    let mut open: Vec<_> = names.filter(|name| is_open(&read(&dir, name))).collect();
+    open.sort();
+    let list = if open.is_empty() { "none".to_owned() } else { open.join(", ") };
+    let message = format!("unmitigated CPU vulnerabilities: {list}");
+    Some(Finding::new("cpu-vulnerabilities", message).warn_if(
+        !open.is_empty(),
+        "install intel-microcode or amd64-microcode, remove mitigations=off from the kernel \
+         command line, and reboot; lscpu shows the details",
+    ))
+}
+
+/// A split lock is an atomic access across two cache lines, which stalls all cores. The kernel sets
+/// the CPU flag only while detection is enabled (`Documentation/arch/x86/buslock.rst`).
+fn split_locks(root: &Path) -> Option<Finding> {
+    read(root, "proc/cpuinfo").split_whitespace().find(|flag| *flag == "split_lock_detect")?;
+    let finding = |effect| Finding::new("split-lock", format!("a guest's split lock {effect}"));
+    if read(root, "proc/cmdline").split_whitespace().any(|word| word == "split_lock_detect=fatal") {
+        let advice = "remove split_lock_detect=fatal from the kernel command line, and reboot";
+        return Some(finding("kills its VMM").warn_if(true, advice));
+    }
+    Some(finding(match read(root, "proc/sys/kernel/split_lock_mitigate").as_str() {
+        "0" => "is only logged, and slows down other guests (kernel.split_lock_mitigate=0)",
+        _ => "may delay its vCPU by 10 ms, which protects other guests; dmesg lists such vCPUs",
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::Verdict;
+
+    use super::*;
+
+    fn write(root: &Path, file: &str, text: &str) {
+        let path = root.join(file);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, format!("{text}\n")).unwrap();
+    }
+
+    #[test]
+    fn shared_cores_are_a_warning_unless_the_operator_accepts_them() {
+        let verdicts = [smt(true, true), smt(true, false), smt(false, false)].map(|f| f.verdict());
+        assert_eq!(verdicts, [Verdict::Ok, Verdict::Warning, Verdict::Ok]);
+    }
+
+    #[test]
+    fn only_unmitigated_vulnerabilities_are_listed() {
+        let root = tempfile::tempdir().unwrap();
+        let with = |name: &str, status| {
+            write(root.path(), &format!("sys/devices/system/cpu/vulnerabilities/{name}"), status);
+            vulnerabilities(root.path()).unwrap()
+        };
+        with("meltdown", "Not affected");
+        let mitigated = with("mds", "Mitigation: Clear CPU buffers; SMT vulnerable");
+        assert_eq!(mitigated.verdict(), Verdict::Ok);
+        with("srbds", "Vulnerable: No microcode");
+        let open = with("l1tf", "Mitigation: PTE Inversion; VMX: vulnerable");
+        assert!(open.verdict() == Verdict::Warning && open.message.ends_with(": l1tf, srbds"));
+    }
+
+    #[test]
+    fn the_effect_of_split_locks_follows_the_kernel_settings() {
+        let root = tempfile::tempdir().unwrap();
+        let with = |file, text| {
+            write(root.path(), file, text);
+            split_locks(root.path()).unwrap_or_default().message
+        };
+        assert_eq!(with("proc/cpuinfo", "flags\t: fpu avx2"), "");
+        assert!(with("proc/cpuinfo", "flags\t: fpu split_lock_detect").contains("10 ms"));
+        assert!(with("proc/sys/kernel/split_lock_mitigate", "0").contains("only logged"));
+        assert!(with("proc/cmdline", "ro split_lock_detect=fatal").contains("kills its VMM"));
+    }
+}
