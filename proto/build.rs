@@ -4,6 +4,8 @@ use std::fmt::Write;
 use prost::Message;
 use prost_types::FileDescriptorSet;
 
+const SERDE: &str = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]";
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let protos = [
         "drover/v1/access.proto",
@@ -47,11 +49,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".drover.agent.v1.ObservedDomain.migration")
         .boxed(".drover.store.v1.DomainRecord.migration")
         .boxed(".drover.store.v1.DomainRecord.contract")
-        // A VMM writes this message to a file when it exits.
-        .type_attribute(
-            ".drover.v1.Consumed",
-            "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]",
-        )
+        // These are part of a VMM's configuration file and exit record.
+        .type_attribute(".drover.v1.Consumed", SERDE)
+        .type_attribute(".drover.v1.CpuFeatures", SERDE)
+        .type_attribute(".drover.v1.CpuFeatureWord", SERDE)
         .file_descriptor_set_path(&descriptors)
         .compile_protos(&protos, &["."])?;
     let descriptors = FileDescriptorSet::decode(std::fs::read(descriptors)?.as_slice())?;

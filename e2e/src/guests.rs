@@ -106,6 +106,13 @@ impl Guest {
         vpsctl.start(&arguments)
     }
 
+    /// Reads the id of the guest's current boot. The calling thread must be in the lab's namespace.
+    pub fn boot_id(&self) -> Result<String> {
+        let body = crate::client::fetch_path(self.address(), "/")?;
+        let id = body.lines().find_map(|line| line.strip_prefix("boot_id ")).map(str::to_owned);
+        id.ok_or_else(|| Error::other(format!("{}: no boot id in {body:?}", self.name)))
+    }
+
     /// Asks the guest to verify its memory. The calling thread must be in the lab's namespace.
     pub fn check_memory(&self) -> Result<()> {
         let body = crate::client::fetch_path(self.address(), "/check")?;

@@ -74,6 +74,8 @@ pub struct Vps {
     pub network: String,
     /// The image of its disk.
     pub image: String,
+    /// The pool of its disk.
+    pub pool: String,
     /// Extra flags for `vpsctl domain create`.
     pub flags: Vec<String>,
     /// The account that receives the SSH keys: Debian's default user, unless the user data
@@ -93,6 +95,7 @@ impl Vps {
             user_data: None,
             network: NETWORK.to_owned(),
             image: IMAGE.to_owned(),
+            pool: POOL.to_owned(),
             flags: vec![],
             user: "debian".to_owned(),
             lab,
@@ -122,7 +125,7 @@ impl Vps {
         self.disconnect();
         let public = self.public_key()?;
         let memory = format!("{}MiB", self.memory_mib);
-        let disk = format!("image={},size={}GiB,pool={POOL}", self.image, self.disk_gib);
+        let disk = format!("image={},size={}GiB,pool={}", self.image, self.disk_gib, self.pool);
         let mut arguments = vec!["domain", "create", &self.name, "--memory", &memory];
         arguments.extend(["--disk", &disk, "--network", &self.network, "--ssh-key", &public]);
         let user_data = self.user_data.as_ref().map(|path| path.to_string_lossy().into_owned());

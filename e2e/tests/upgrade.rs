@@ -44,6 +44,10 @@ fn upgrade(lab: &Lab, release: &Path) -> Result<()> {
         let operation = guest.create(&cluster.vpsctl(), Some(host))?;
         succeeds(&cluster, &operation)?;
     }
+    let saved = Guest::new("saved", 13);
+    succeeds(&cluster, &saved.create(&cluster.vpsctl(), None)?)?;
+    let saved_boot = boot_id(lab, &saved)?;
+    succeeds(&cluster, &cluster.vpsctl().start(&["domain", "save", &saved.name])?)?;
     let targets: Vec<_> = guests.iter().map(|g| (g.name.clone(), g.address())).collect();
     let watch = Watch::start(&lab.netns(), &targets)?;
     watch.wait_all_answer(TIMEOUT)?;
@@ -68,6 +72,9 @@ fn upgrade(lab: &Lab, release: &Path) -> Result<()> {
     })
     .map_err(|error| Error::other(format!("{error}: {:?}", watch.seen())))?;
     println!("no ping was lost");
+
+    cluster.vpsctl().run(&["cluster", "policy", "set", "machine-version=2"])?;
+    resume_and_restart(&cluster, &saved, &saved_boot)?;
 
     // From the old VMM to a new one, and back into another new one.
     for host in hosts.iter().rev() {
@@ -95,6 +102,28 @@ fn upgrade(lab: &Lab, release: &Path) -> Result<()> {
         true => Ok(()),
         false => Err(Error::other(faults.join("; "))),
     }
+}
+
+fn boot_id(lab: &Lab, guest: &Guest) -> Result<String> {
+    drover_e2e::process::wait_for("the guest's page", TIMEOUT, || {
+        Ok(lab.netns().run(|| guest.boot_id()).ok())
+    })
+}
+
+/// A guest that the release saved resumes with machine version 1, and boots next with version 2.
+fn resume_and_restart(cluster: &Cluster, guest: &Guest, saved_boot: &str) -> Result<()> {
+    let vpsctl = cluster.vpsctl();
+    for (version, resumes) in [(1, true), (2, false)] {
+        succeeds(cluster, &vpsctl.start(&["domain", "start", &guest.name])?)?;
+        let resumed = boot_id(cluster.lab(), guest)? == saved_boot;
+        let domain = vpsctl.json(&["domain", "show", &guest.name])?;
+        if domain["machine_version"] != version || resumed != resumes {
+            return Err(Error::other(format!("version {version}: resumed: {resumed}; {domain:#}")));
+        }
+        succeeds(cluster, &vpsctl.start(&["domain", "stop", &guest.name, "--force"])?)?;
+    }
+    println!("a saved guest resumed, and got machine version 2 at its next start");
+    Ok(())
 }
 
 fn replace_controllers(cluster: &mut Cluster, program: &Path) -> Result<()> {

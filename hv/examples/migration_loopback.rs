@@ -117,6 +117,8 @@ fn once(dir: &Path, memory_bytes: u64, disk_bytes: u64, connections: u16, token:
         interfaces: vec![],
         disks: here.disks.iter().map(MigratableDisk::shape).collect(),
         cpu_features: vec![],
+        machine_version: drover_types::MachineVersion::FIRST,
+        cpu_model: Default::default(),
     };
     let how = if token.starts_with(SEALED_TOKEN) { "encrypted" } else { "plain" };
     let (migration_id, token) = ("m".to_owned(), token.to_owned());

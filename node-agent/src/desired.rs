@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use drover_proto::agent::v1 as pb;
 use drover_proto::v1::{
-    CpuFeatureWord, DiskLimits, DomainSpec, MigrationLimits, PowerState, RestartPolicy,
+    CpuFeatures, DiskLimits, DomainSpec, MigrationLimits, PowerState, RestartPolicy,
 };
-use drover_types::{GRACE_MAX, SERIAL_BYTES_MAX};
-use drover_vmm_api::cpu::FeatureWord;
+use drover_types::{GRACE_MAX, MachineVersion, SERIAL_BYTES_MAX};
 
 /// The desired state of one domain.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -49,7 +48,9 @@ pub struct DomainAssignment {
     /// Password hashes for the seed, by user name.
     pub password_hashes: std::collections::BTreeMap<String, String>,
     /// The CPU features exposed to the guest.
-    pub cpu: Option<Vec<FeatureWord>>,
+    pub cpu: Option<CpuFeatures>,
+    /// The version of the virtual hardware.
+    pub machine_version: MachineVersion,
     /// The operation in progress on the domain.
     pub cause: Cause,
 }
@@ -211,7 +212,6 @@ impl DesiredDomain {
 fn parse(assignment: pb::Assignment) -> Result<DomainAssignment, String> {
     let pb::Assignment { uid, name, epoch, spec, role, outgoing, disks, seed_slot, .. } =
         assignment;
-    let cpu = assignment.cpu.map(|cpu| cpu.words.into_iter().map(feature_word).collect());
     let (rescue, generation_id) = (assignment.rescue, assignment.generation_id);
     let memory = assignment.memory;
     let instance_id = Some(assignment.instance_id).filter(|id| !id.is_empty()).unwrap_or(uid);
@@ -282,14 +282,10 @@ fn parse(assignment: pb::Assignment) -> Result<DomainAssignment, String> {
         seed_slot,
         instance_id,
         password_hashes: assignment.password_hashes,
-        cpu,
+        cpu: assignment.cpu,
+        machine_version: assignment.machine_version.into(),
         cause: Cause { operation: assignment.operation, trace_parent: assignment.trace_parent },
     })
-}
-
-fn feature_word(word: CpuFeatureWord) -> FeatureWord {
-    let CpuFeatureWord { leaf, subleaf, register, bits } = word;
-    FeatureWord { leaf, subleaf, register: u8::try_from(register).unwrap_or(u8::MAX), bits }
 }
 
 fn parse_disk(field: &str, disk: pb::AssignedDisk) -> Result<Disk, String> {

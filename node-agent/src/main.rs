@@ -106,6 +106,8 @@ async fn run(options: Options) -> Result<(), Error> {
             .to_owned(),
         // Missing KVM is reported when a domain is started.
         cpu: drover_vmm_api::host::cpu().ok(),
+        cpu_model: drover_vmm_api::host::probe_cpu_model().ok(),
+        machine_version: drover_types::MachineVersion::LATEST.number(),
         can_recover: true,
         takes_changes: true,
         ..Hello::default()

@@ -12,6 +12,7 @@ pub mod v1 {
     tonic::include_proto!("drover.v1");
 }
 mod consumed;
+pub mod cpu;
 mod finding;
 /// The methods of `drover.v1`, from its descriptors.
 mod methods {

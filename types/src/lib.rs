@@ -26,6 +26,7 @@ mod image_format;
 mod image_url;
 mod label;
 mod mac;
+mod machine_version;
 mod migration;
 mod reason;
 mod size;
@@ -63,6 +64,7 @@ pub use image_format::{ImageFormat, Partition, Qcow2Compression, Qcow2Header, is
 pub use image_url::ImageUrl;
 pub use label::{LABELS_MAX, Label, check_line, to_line};
 pub use mac::MacAddress;
+pub use machine_version::MachineVersion;
 pub use migration::{MigrationLimits, MigrationRequest, SEALED_TOKEN};
 pub use reason::Reason;
 pub use size::{format_size, parse_size, parse_size_strict};

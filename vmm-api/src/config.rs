@@ -7,9 +7,10 @@
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use drover_proto::v1::CpuFeatures;
 use drover_types::{
-    ADDRESSES_MAX, CommandLine, DomainId, FieldError, INTERFACES_MAX, MemoryBytes, Rejection,
-    TimeZone, Vcpus, XenDisk,
+    ADDRESSES_MAX, CommandLine, DomainId, FieldError, INTERFACES_MAX, MachineVersion, MemoryBytes,
+    Rejection, TimeZone, Vcpus, XenDisk,
 };
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -64,7 +65,7 @@ pub enum OnReboot {
 }
 
 /// The configuration of a domain's VMM.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DomainConfig {
     /// The domain's UUID.
@@ -77,7 +78,13 @@ pub struct DomainConfig {
     pub vcpus: u32,
     /// Validated by [`MemoryBytes`].
     pub memory_bytes: u64,
-    /// The CPU features exposed to the guest. None: all features of the node on which it boots.
+    /// The version of the virtual hardware, as [`MachineVersion::stored`] gives it.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub machine_version: u32,
+    /// The guest's CPU from machine version 2. None: the model of this node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpu_model: Option<CpuFeatures>,
+    /// The guest's CPU features in machine version 1. None: all features of this node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu_features: Option<Vec<FeatureWord>>,
     /// The kernel: a bzImage or an ELF `vmlinux`. This or `boot_disk`, not both. Not read with
@@ -229,6 +236,7 @@ impl DomainConfig {
         Vcpus::try_from(self.vcpus).map_err(|rejection| rejection.at("vcpus"))?;
         MemoryBytes::try_from(self.memory_bytes)
             .map_err(|rejection| rejection.at("memory_bytes"))?;
+        self.machine().supported().map_err(|rejection| rejection.at("machine_version"))?;
         self.validate_boot()?;
         if self.xen && (self.hyper_v || self.firmware.is_some()) {
             let accepted = "false when hyper_v or firmware is set";
@@ -265,6 +273,11 @@ impl DomainConfig {
         self.validate_xen_names()?;
         self.restore.iter().try_for_each(|path| validate_path("restore", path))?;
         self.generation().map(drop)
+    }
+
+    /// The version of the virtual hardware.
+    pub fn machine(&self) -> MachineVersion {
+        self.machine_version.into()
     }
 
     /// The hardware clock's time zone.
@@ -480,6 +493,11 @@ impl InterfaceConfig {
 /// Path of the VGA option ROM, which is installed in the same directory as the BIOS `image`.
 pub fn video_rom(image: &Path) -> PathBuf {
     image.with_file_name("vgabios-ramfb.bin")
+}
+
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
+fn is_zero(value: &u32) -> bool {
+    *value == 0
 }
 
 fn validate_uid(uid: &str) -> Result<(), FieldError> {

@@ -7,11 +7,11 @@ use drover_proto::v1::{CpuFeatureWord, CpuFeatures};
 use kvm_bindings::{
     KVM_CAP_XEN_HVM, KVM_MAX_CPUID_ENTRIES, KVM_XEN_HVM_CONFIG_EVTCHN_SEND,
     KVM_XEN_HVM_CONFIG_INTERCEPT_HCALL, KVM_XEN_HVM_CONFIG_RUNSTATE,
-    KVM_XEN_HVM_CONFIG_SHARED_INFO_HVA,
+    KVM_XEN_HVM_CONFIG_SHARED_INFO_HVA, Msrs, kvm_cpuid_entry2, kvm_msr_entry,
 };
-use kvm_ioctls::Kvm;
+use kvm_ioctls::{Cap, Kvm, VcpuFd};
 
-use crate::cpu::{cpu_features, cpuid};
+use crate::cpu::{cpu_features, cpuid, model};
 use crate::ktls::encrypt;
 
 /// A failed KVM call.
@@ -20,6 +20,10 @@ use crate::ktls::encrypt;
 pub struct KvmError {
     step: &'static str,
     source: kvm_ioctls::Error,
+}
+
+fn failed(step: &'static str) -> impl FnOnce(kvm_ioctls::Error) -> KvmError {
+    move |source| KvmError { step, source }
 }
 
 /// Whether this host's KVM can run Xen guests.
@@ -38,29 +42,55 @@ pub fn missing_xen_support(system: &Kvm) -> Option<String> {
         .then(|| format!("KVM lacks required Xen capabilities (has {has:#x}, needs {NEEDED:#x})"))
 }
 
-/// Reads the features that a new guest would see here.
+/// Opens KVM, and reads the CPUID that it supports.
+fn open() -> Result<(Kvm, Vec<kvm_cpuid_entry2>), KvmError> {
+    let system = Kvm::new().map_err(failed("opening /dev/kvm"))?;
+    let supported = system.get_supported_cpuid(KVM_MAX_CPUID_ENTRIES);
+    Ok((system, supported.map_err(failed("reading the supported CPUID"))?.as_slice().to_vec()))
+}
+
+/// Reads the features that a guest of machine version 1 would see here.
 ///
 /// # Errors
 /// When KVM cannot be used.
 pub fn cpu() -> Result<CpuFeatures, KvmError> {
-    let failed = |step| move |source| KvmError { step, source };
-    let system = Kvm::new().map_err(failed("opening /dev/kvm"))?;
-    let supported = system
-        .get_supported_cpuid(KVM_MAX_CPUID_ENTRIES)
-        .map_err(failed("reading the supported CPUID"))?;
-    let shown = cpuid::adapt(supported.as_slice(), 0, 2);
-    // Leaf 0 has the vendor's name in EBX, EDX, ECX.
-    let vendor = shown.iter().find(|entry| entry.function == 0).map(|leaf| {
-        let name = [leaf.ebx, leaf.edx, leaf.ecx].map(u32::to_le_bytes).concat();
-        String::from_utf8_lossy(&name).into_owned()
-    });
+    let shown = cpuid::adapt(&open()?.1, 0, 2);
     let words = cpu_features(&shown).into_iter().map(|word| CpuFeatureWord {
         leaf: word.leaf,
         subleaf: word.subleaf,
         register: word.register.into(),
         bits: word.bits,
     });
-    Ok(CpuFeatures { vendor: vendor.unwrap_or_default(), words: words.collect() })
+    Ok(CpuFeatures {
+        vendor: model::vendor(&shown),
+        words: words.collect(),
+        ..CpuFeatures::default()
+    })
+}
+
+/// Reads this host's CPU model, using a temporary VM.
+///
+/// # Errors
+/// When KVM cannot be used.
+pub fn probe_cpu_model() -> Result<CpuFeatures, KvmError> {
+    let (system, supported) = open()?;
+    let vm = system.create_vm().map_err(failed("creating a VM"))?;
+    let vcpu = vm.create_vcpu(0).map_err(failed("creating a vCPU"))?;
+    Ok(cpu_model(&system, &supported, &vcpu))
+}
+
+/// Reads this host's CPU model. The vCPU must be new, so that it has the host's TSC frequency.
+pub fn cpu_model(system: &Kvm, supported: &[kvm_cpuid_entry2], vcpu: &VcpuFd) -> CpuFeatures {
+    let entry = kvm_msr_entry { index: model::MSR_ARCH_CAPABILITIES, ..Default::default() };
+    let arch_capabilities = Msrs::from_entries(&[entry]).ok().and_then(|mut msrs| {
+        (system.get_msrs(&mut msrs).ok()? == 1).then(|| msrs.as_slice()[0].data)
+    });
+    CpuFeatures {
+        // Rounded, so that identical hosts have identical models.
+        tsc_khz: (vcpu.get_tsc_khz().unwrap_or(0) + 500) / 1000 * 1000,
+        tsc_scaling: system.check_extension(Cap::TscControl),
+        ..model::of_host(supported, arch_capabilities.unwrap_or(0))
+    }
 }
 
 /// Whether the kernel supports kTLS, tested on a loopback connection. With a privileged caller this

@@ -19,7 +19,7 @@ use super::service::{CALL_WAIT, Service};
 use super::{access, backup, present, validate};
 use crate::model::CLUSTER_KEY;
 use crate::workflows::Refusal;
-use crate::workflows::node::{balance, drain, recovery};
+use crate::workflows::node::{balance, drain, policy, recovery};
 
 const MOVES_DEFAULT: u32 = 5;
 const MOVES_MAX: u32 = 100;
@@ -118,7 +118,7 @@ impl ClusterService for Service {
         let SetPolicyRequest { policy, etag } = request.into_inner();
         let policy = validate::policy(&policy.unwrap_or_default())?;
         self.decide(Instant::now() + CALL_WAIT, |cx, _| {
-            Ok((balance::set_policy(cx, &policy, &etag)?, ()))
+            Ok((policy::set_policy(cx, &policy, &etag)?, ()))
         })
         .await?;
         let world = self.hub.cluster_snapshot(&self.store).map_err(Fault::from)?.world;

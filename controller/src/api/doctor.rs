@@ -8,7 +8,7 @@ use drover_proto::agent::v1::check_service_client::CheckServiceClient;
 use drover_proto::agent::v1::{CheckHostRequest, ProbeRequest};
 use drover_proto::v1::doctor_service_server::DoctorService;
 use drover_proto::v1::{Finding, ListFindingsRequest, ListFindingsResponse, Member, NodeState};
-use drover_types::{NodeId, format_size};
+use drover_types::{MachineVersion, NodeId, format_size};
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Request, Response, Status};
 
@@ -87,6 +87,7 @@ impl Service {
             )
             .warn_if(!is_closed, "require TLS and tokens: vpsctl cluster require-tls --help"),
             check_capacity(world),
+            check_machine_version(world),
             crate::workflows::network::conflicts_finding(world),
             self.history_finding(&self.store.view()),
         ];
@@ -292,6 +293,19 @@ fn check_member(member: &Member, newest: u32) -> Vec<Finding> {
         Finding::new("members", format!("controller {id} advertises {address}"))
             .warn_if(!is_address(address), "restart it with --advertise HOST:PORT"),
     ]
+}
+
+/// Suggests the newest machine version once all nodes support it.
+fn check_machine_version(world: &World) -> Finding {
+    let current = world.machine_version();
+    let nodes = world.nodes.values().map(|row| MachineVersion::from(row.value.machine_version));
+    let possible = nodes.min().unwrap_or_default().min(MachineVersion::LATEST);
+    let advice = format!(
+        "when you no longer need to roll back the last upgrade: vpsctl cluster policy set \
+         machine-version={possible}"
+    );
+    Finding::new("machine-version", format!("domains start with machine version {current}"))
+        .warn_if(current < possible, &advice)
 }
 
 /// Whether the domains' memory fits without the largest node.

@@ -14,7 +14,7 @@ use crate::model::{
 use crate::store::{MemberStatus, Versioned, View};
 use crate::workflows::migration::{cold, figures, merge_report};
 use crate::workflows::{etag, is_cancellable};
-use drover_types::{DomainId, NodeId, OperationId};
+use drover_types::{DomainId, MachineVersion, NodeId, OperationId};
 
 /// The share of a migration's progress bar for the first pre-copy round, which takes most of the
 /// time.
@@ -39,7 +39,8 @@ pub(super) fn member(status: &MemberStatus, world: &World) -> Member {
 pub(super) fn policy(world: &World) -> ClusterPolicy {
     let row = world.cluster.as_ref();
     let held = row.and_then(|row| row.value.policy.clone()).unwrap_or_default();
-    ClusterPolicy { etag: etag(row.map_or(0, |row| row.mod_revision)), ..held }
+    let machine_version = world.machine_version().number();
+    ClusterPolicy { etag: etag(row.map_or(0, |row| row.mod_revision)), machine_version, ..held }
 }
 
 pub(super) fn node(row: &Versioned<NodeRecord>, world: &World, observed: &Observed) -> Node {
@@ -58,6 +59,8 @@ pub(super) fn node(row: &Versioned<NodeRecord>, world: &World, observed: &Observ
         address: record.address.clone(),
         capacity: record.capacity,
         cpu: record.cpu.clone(),
+        cpu_model: record.cpu_model.clone(),
+        machine_version: MachineVersion::from(record.machine_version).number(),
         reserved: Some(NodeCapacity {
             vcpus: reserved.vcpus,
             memory_bytes: reserved.memory_bytes,
@@ -108,6 +111,7 @@ pub(super) fn domain(row: &Versioned<DomainRecord>, observed: &Observed) -> Doma
         generation_id: record.generation_id.clone(),
         external_id: record.external_id.clone(),
         contract: record.contract.as_deref().cloned(),
+        machine_version: MachineVersion::from(record.machine_version).number(),
         firmware: record.firmware,
         firmware_reason: record.firmware_reason.clone(),
     })

@@ -7,14 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use drover_proto::v1::{CpuFeatures, DomainState, NodeState, OperationState, VolumeState};
-use drover_types::{DomainId, NodeId, OperationId};
+use drover_types::{DomainId, MachineVersion, NodeId, OperationId};
 
 use super::loads::{Share, SharedVolume};
 use super::world::{MigrationSample, Rows, World};
 use super::{
     ClockRecord, ClusterRecord, Collection, DomainRecord, GarbageRecord, GroupRecord, ImageRecord,
     MemberRecord, NetworkRecord, NodeRecord, OperationRecord, PlanRecord, SnapshotRecord,
-    TenantRecord, VolumeRecord, cpu, records,
+    TenantRecord, VolumeRecord, node_cpu, records,
 };
 use crate::raft::GROUP_KEY;
 use crate::store::{Change, ChangeSet, MemberId, Record, Table, Versioned, View};
@@ -334,8 +334,9 @@ impl World {
 
     fn change_node(&mut self, id: &NodeId, record: Option<NodeRecord>, dirty: &mut DirtyNodes) {
         let held = self.nodes.get(id).map(|row| &row.value);
-        let cpu = |row: Option<&NodeRecord>| row.and_then(|row| row.cpu.clone());
-        let same_cpu = cpu(held) == cpu(record.as_ref());
+        let [before, after] =
+            [held, record.as_ref()].map(|row| row.map(|row| (&row.cpu, &row.cpu_model)));
+        let same_cpu = before == after;
         let same_bridge =
             held.map(|row| &row.default_bridge) == record.as_ref().map(|row| &row.default_bridge);
         // Desired states include other nodes' addresses and the uids of shared pools.
@@ -372,14 +373,15 @@ impl World {
     }
 
     fn find_baselines(&mut self) {
-        let cpus = || self.nodes.values().filter_map(|row| row.value.cpu.as_ref());
-        let vendors: BTreeSet<&String> = cpus().map(|cpu| &cpu.vendor).collect();
-        let common = |vendor: &String| -> Option<Arc<CpuFeatures>> {
-            cpu::common(cpus().filter(|cpu| cpu.vendor == *vendor)).map(Arc::new)
-        };
-        let found =
-            vendors.into_iter().filter_map(|vendor| Some((vendor.clone(), common(vendor)?)));
-        self.baselines = found.collect();
+        let mut found = Vec::new();
+        for version in (1..=MachineVersion::LATEST.number()).map(MachineVersion::from) {
+            let cpus = || self.nodes.values().filter_map(move |row| node_cpu(&row.value, version));
+            for vendor in cpus().map(|cpu| &cpu.vendor).collect::<BTreeSet<_>>() {
+                let common = CpuFeatures::common(cpus().filter(|cpu| cpu.vendor == *vendor));
+                found.extend(common.map(|cpu| ((version, vendor.clone()), Arc::new(cpu))));
+            }
+        }
+        self.baselines = found.into_iter().collect();
     }
 
     /// The nodes that are creating volumes from the image, and so depend on its sources.

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use drover_proto::agent::v1::{ObservedPool, ObservedState};
 use drover_proto::v1::{
-    Boot, CpuFeatures, DomainSpec, DomainState, DrainPolicy, DrainState, Firmware, NodeState,
-    PlacementRules, Platform, PoolState, VolumeState,
+    Boot, DomainSpec, DomainState, DrainPolicy, DrainState, Firmware, NodeState, PlacementRules,
+    Platform, PoolState, VolumeState,
 };
 use drover_types::NodeId;
 
 use super::apply::nodes_of;
-use super::cpu;
+use super::hardware::HardwareNeeds;
 use super::records::{self, needs};
 use super::{DomainRecord, NodeObservation, NodeRecord, Observed, VolumeRecord, World};
 use crate::scheduler::{
@@ -73,7 +73,7 @@ impl World {
         let blocked = self.blocked_by_garbage();
         // Cache the results: most domains share a few CPU models and machine types.
         let mut by_machine: BTreeMap<(i32, i32), Excluded> = BTreeMap::new();
-        let mut by_cpu: Vec<(&CpuFeatures, Excluded)> = Vec::new();
+        let mut by_hardware: Vec<(HardwareNeeds<'_>, Excluded)> = Vec::new();
         for row in domains {
             let domain = &row.value;
             let firmware = firmware_of(domain);
@@ -82,14 +82,14 @@ impl World {
                 .entry((firmware.into(), platform.into()))
                 .or_insert_with(|| self.without_machine(firmware, platform))
                 .clone();
-            let goes_on = !records::is_at_rest(domain) || records::has_memory(domain);
-            if let Some(guest) = domain.cpu.as_ref().filter(|_| goes_on) {
-                if !by_cpu.iter().any(|(cpu, _)| *cpu == guest) {
-                    by_cpu.push((guest, self.without_cpu(guest)));
-                }
-                let nodes = by_cpu.iter().filter(|(cpu, _)| *cpu == guest).map(|(_, nodes)| nodes);
-                excluded.extend(nodes.flat_map(BTreeMap::clone));
-            }
+            let hardware = self.hardware_needs(observed, domain);
+            let cached = by_hardware.iter().position(|(known, _)| *known == hardware);
+            let index = cached.unwrap_or_else(|| {
+                let nodes = hardware.excluded(self, observed);
+                by_hardware.push((hardware, nodes));
+                by_hardware.len() - 1
+            });
+            excluded.extend(by_hardware[index].1.clone());
             for volume in self.volumes_of(domain) {
                 excluded
                     .extend(blocked.get(volume.value.uid.as_str()).cloned().unwrap_or_default());
@@ -238,14 +238,6 @@ impl World {
             }
         };
         nodes.map(|(id, _)| (id.clone(), why.to_owned())).collect()
-    }
-
-    /// Nodes that lack any of the guest's CPU features.
-    fn without_cpu(&self, guest: &CpuFeatures) -> Excluded {
-        let lacks = |(id, row): (&NodeId, &Versioned<NodeRecord>)| {
-            Some((id.clone(), cpu::cpu_lacks(row.value.cpu.as_ref()?, guest)?))
-        };
-        self.nodes.iter().filter_map(lacks).collect()
     }
 
     /// For each volume uid, the nodes that cannot accept the volume, with the reason: an

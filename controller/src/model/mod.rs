@@ -8,8 +8,8 @@
 mod addresses;
 mod apply;
 mod cluster_view;
-mod cpu;
 mod desired_revisions;
+mod hardware;
 mod history;
 mod index;
 mod loads;
@@ -21,9 +21,8 @@ mod world;
 
 pub use addresses::{AddressIndex, AddressUser};
 pub use apply::DirtyNodes;
-pub(crate) use cpu::names as cpu_feature_names;
-pub use cpu::{cpu_lacks, cpu_missing};
 pub use desired_revisions::DesiredRevisions;
+pub(crate) use hardware::node_cpu;
 pub use history::{History, HistoryKey};
 pub use loads::{Load, PoolAllocation};
 pub use observed::{DomainReport, NodeObservation, Observed, ReportChanges};

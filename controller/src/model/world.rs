@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use drover_proto::v1::{CpuFeatures, Disk, VolumeState};
-use drover_types::{DomainId, NodeId, OperationId};
+use drover_types::{DomainId, MachineVersion, NodeId, OperationId};
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
 use super::addresses::AddressIndex;
@@ -84,8 +84,8 @@ pub struct World {
     pub(super) loads: Loads,
     /// Recent successful live migrations by end time, for time estimates.
     pub(super) moved: RedBlackTreeMapSync<(i64, OperationId), MigrationSample>,
-    /// The CPU baseline of each vendor.
-    pub(super) baselines: RedBlackTreeMapSync<String, Arc<CpuFeatures>>,
+    /// The CPU baseline of each machine version and vendor.
+    pub(super) baselines: RedBlackTreeMapSync<(MachineVersion, String), Arc<CpuFeatures>>,
     /// Nodes that have yet to complete recovery after a restore.
     pub(super) awaited: RedBlackTreeSetSync<NodeId>,
     /// The revisions at which desired states last changed.
@@ -212,13 +212,6 @@ impl World {
     #[must_use]
     pub fn shared_allocation(&self, uid: &str) -> PoolAllocation {
         self.loads.shared(uid)
-    }
-
-    /// The CPU features exposed to a guest that starts on this node.
-    #[must_use]
-    pub fn cpu_baseline(&self, node: &str) -> Option<CpuFeatures> {
-        let vendor = &self.nodes.get(&NodeId::trusted(node))?.value.cpu.as_ref()?.vendor;
-        self.baselines.get(vendor).map(|cpu| CpuFeatures::clone(cpu))
     }
 
     /// The domains that may match a label filter, `key=value` or `key`.

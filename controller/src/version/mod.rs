@@ -37,13 +37,15 @@ pub enum ClusterVersion {
     Recovery,
     /// 7: the reusable join tokens of `vpsctl join`.
     ReusableJoinTokens,
+    /// 8: machine version 2.
+    MachineVersions,
     /// A number above [`Self::LATEST`], from a newer member or backup. Build it with `from`.
     Newer(u32),
 }
 
 impl ClusterVersion {
     /// The newest version that this controller supports.
-    pub const LATEST: Self = Self::ReusableJoinTokens;
+    pub const LATEST: Self = Self::MachineVersions;
 
     /// The number that is stored and sent to other members.
     #[must_use]
@@ -57,6 +59,7 @@ impl ClusterVersion {
             Self::Billing => 5,
             Self::Recovery => 6,
             Self::ReusableJoinTokens => 7,
+            Self::MachineVersions => 8,
             Self::Newer(number) => number,
         }
     }
@@ -73,6 +76,7 @@ impl From<u32> for ClusterVersion {
             5 => Self::Billing,
             6 => Self::Recovery,
             7 => Self::ReusableJoinTokens,
+            8 => Self::MachineVersions,
             _ => Self::Newer(number),
         }
     }

@@ -91,6 +91,10 @@ pub(super) const GATED: &[(ClusterVersion, &[&str])] = &[
         ],
     ),
     (ClusterVersion::ReusableJoinTokens, &["EnrolmentRecord: allow_controller"]),
+    (
+        ClusterVersion::MachineVersions,
+        &["ClusterPolicy: machine_version", "DomainRecord: machine_version"],
+    ),
 ];
 
 /// Fields that are stored without a version gate, and why.
@@ -129,7 +133,11 @@ pub(super) const EXEMPT: &[(&str, &[&str])] = &[
     ),
     (
         "The agent reports these again to every new leader.",
-        &["NodeCapacity: xen", "NodeRecord: default_bridge"],
+        &["NodeCapacity: xen", "NodeRecord: default_bridge machine_version cpu_model"],
+    ),
+    (
+        "Set only in a node's cpu_model, and in domains whose machine_version is gated.",
+        &["CpuFeatures: signature arch_capabilities physical_address_bits tsc_khz tsc_scaling"],
     ),
     (
         "Informational: dropping them loses only a trace or a detail of a report.",

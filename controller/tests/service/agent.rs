@@ -77,11 +77,8 @@ pub(crate) fn hello(node: &str) -> Hello {
         }),
         agent_version: "test".into(),
         kernel_version: "test".into(),
-        cpu: None,
         can_recover: true,
-        cluster_uid: String::new(),
-        has_domains: false,
-        takes_changes: false,
+        ..Hello::default()
     }
 }
 

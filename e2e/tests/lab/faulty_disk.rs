@@ -36,6 +36,8 @@ pub(crate) enum Disk {
     Volatile,
     /// A disk whose writes fail after [`break_disk`].
     Breakable,
+    /// A disk with 4,096-byte logical sectors (4Kn).
+    Sectors4K,
 }
 
 impl Disk {
@@ -45,6 +47,10 @@ impl Disk {
                 "echo 0 > /proc/sys/vm/dirty_writeback_centisecs; \
                  echo 360000 > /proc/sys/vm/dirty_expire_centisecs; modprobe loop; \
                  losetup --find --offset $((start * 512)) --sizelimit $((size * 512)) /dev/vdc"
+            }
+            Self::Sectors4K => {
+                "modprobe loop; losetup --find --sector-size 4096 --direct-io=on \
+                 --offset $((start * 512)) --sizelimit $((size * 512)) /dev/vdc"
             }
             Self::Breakable => "dmsetup create lab_disk --table \"0 $size linear /dev/vdc $start\"",
         };

@@ -14,6 +14,7 @@ mod faults;
 mod faulty_disk;
 mod firmware;
 mod guest_network;
+mod hardware;
 mod hosts;
 mod installer;
 mod jail;
@@ -39,6 +40,7 @@ fn main() -> std::process::ExitCode {
         bad_input::SCENARIOS,
         faults::SCENARIOS,
         hosts::SCENARIOS,
+        hardware::SCENARIOS,
         storage_faults::SCENARIOS,
         storage_crash::SCENARIOS,
         cloud_init::SCENARIOS,

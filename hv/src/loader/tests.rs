@@ -119,6 +119,8 @@ fn config(kernel: PathBuf, initramfs: Option<PathBuf>) -> DomainConfig {
         vcpus: 1,
         memory_bytes: 64 << 20,
         cpu_features: None,
+        machine_version: 0,
+        cpu_model: None,
         kernel: Some(kernel),
         initramfs,
         boot_disk: None,

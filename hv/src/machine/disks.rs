@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use drover_vmm_api::config::DiskConfig;
+use drover_vmm_api::config::{DiskConfig, DomainConfig};
 
 use crate::machine::{Machine, MachineError};
 use crate::memory::GuestMemory;
@@ -86,11 +86,7 @@ pub(super) fn open(
 }
 
 /// The disk's identity in XenStore.
-pub(super) fn xen_device(
-    config: &drover_vmm_api::config::DomainConfig,
-    disk: &DiskConfig,
-    index: usize,
-) -> Device {
+pub(super) fn xen_device(config: &DomainConfig, disk: &DiskConfig, index: usize) -> Device {
     Device::disk(config.xen_place(disk, index).letter()).named(config.xen_name(disk, index))
 }
 
@@ -99,13 +95,16 @@ pub(super) fn make(
     at: &str,
     disk: &DiskConfig,
     mode: StartMode,
-    vcpus: u32,
+    config: &DomainConfig,
     memory: &GuestMemory,
 ) -> Result<(Blk, MigratableDisk), MachineError> {
     let migratable = open(at, disk, mode)?;
     let volume = Arc::clone(&migratable.volume);
-    let blk = Blk::new(volume, &disk.serial, vcpus, memory.clone())
+    let mut blk = Blk::new(volume, &disk.serial, config.vcpus, memory.clone())
         .map_err(|source| MachineError::Device { device: at.to_owned(), source })?;
+    if !config.machine().has_fixed_sector_size() {
+        blk.expose_host_sector_size();
+    }
     Ok((blk, migratable))
 }
 
@@ -121,7 +120,7 @@ impl Machine {
         let device = |source| MachineError::Device { device: "disk".into(), source };
         let Some(slot) = disk.slot else { panic!("a hot-plugged disk needs a slot") };
         let (mut blk, migratable) =
-            make("disk", &disk, StartMode::Boot, self.config.vcpus, &self.memory)?;
+            make("disk", &disk, StartMode::Boot, &self.config, &self.memory)?;
         blk.set_limits(disk.limits, Instant::now());
         if let Some(xen) = &self.xen {
             let named = xen_device(&self.config, &disk, 0);

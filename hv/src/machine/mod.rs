@@ -12,6 +12,7 @@
 //! [`resume`]: MigratableVm::resume
 
 pub mod clock;
+mod cpu;
 mod devices;
 mod disks;
 mod error;
@@ -32,12 +33,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
+use drover_proto::v1::CpuFeatures;
 use drover_vmm_api::config::{DiskLimits, DomainConfig, FirmwareConfig};
-use drover_vmm_api::cpu::{cpu_features, cpuid, limit_features};
-use kvm_bindings::{
-    KVM_MAX_CPUID_ENTRIES, KVM_PIT_SPEAKER_DUMMY, kvm_cpuid_entry2, kvm_pit_config,
-};
-use kvm_ioctls::{Cap, Kvm, VmFd};
+use drover_vmm_api::cpu::cpu_features;
+use kvm_bindings::{KVM_PIT_SPEAKER_DUMMY, kvm_cpuid_entry2, kvm_pit_config};
+use kvm_ioctls::VmFd;
 use uuid::Uuid;
 use vmm_sys_util::eventfd::EventFd;
 
@@ -67,8 +67,8 @@ use error::kvm;
 use generation::Generation;
 pub use host_devices::HostDevices;
 use slowdown::Slowdown;
-use vcpu::{Bus, OnExit, Vcpu};
-use vcpu_state::{VcpuStateError, VcpuStates};
+use vcpu::{OnExit, Vcpu};
+use vcpu_state::VcpuStateError;
 use vm_state::{mismatch, step};
 use xen::{XenGuest, XenService};
 
@@ -98,6 +98,7 @@ pub struct Machine {
     config: DomainConfig,
     /// CPUID of the first vCPU, as the guest sees it.
     cpuid: Vec<kvm_cpuid_entry2>,
+    cpu_model: CpuFeatures,
     counters: Vec<Arc<NetCounters>>,
     /// The volumes to migrate: those of `disks` in the same order, then the UEFI variable store.
     volumes: Vec<MigratableDisk>,
@@ -217,7 +218,7 @@ impl Machine {
         let (mut disks, mut volumes) = (Vec::new(), Vec::new());
         for (index, disk) in config.disks.iter().enumerate() {
             let at = format!("disks[{index}]");
-            let (mut blk, volume) = disks::make(&at, disk, mode, config.vcpus, &memory)?;
+            let (mut blk, volume) = disks::make(&at, disk, mode, config, &memory)?;
             blk.set_limits(disk.limits, Instant::now());
             volumes.push(volume);
             disks.push(match &xen {
@@ -273,8 +274,8 @@ impl Machine {
         let devices = Arc::new(Devices { serial, power, pci, pc, flash, xen: xen.clone() });
 
         let slowdown = Slowdown::default();
-        let (vcpus, cpuid) =
-            vcpus(system, &vm, config, &devices, &on_exit, &slowdown.percent, xen.as_ref())?;
+        let cpu::Cpu { vcpus, cpuid, model: cpu_model } =
+            cpu::create(system, &vm, config, &devices, &on_exit, &slowdown.percent, xen.as_ref())?;
         if let Some(xen) = &xen {
             xen.set_interrupters(vcpus.iter().map(Vcpu::interrupter).collect());
         }
@@ -295,6 +296,7 @@ impl Machine {
             memory,
             config: config.clone(),
             cpuid,
+            cpu_model,
             counters,
             volumes,
             ended,
@@ -477,6 +479,8 @@ impl Machine {
             interfaces: macs.map(|mac| mac.bytes()).collect(),
             disks: self.volumes.iter().map(MigratableDisk::shape).collect(),
             cpu_features: cpu_features(&self.cpuid),
+            machine_version: self.config.machine(),
+            cpu_model: self.cpu_model.clone(),
         }
     }
 
@@ -493,61 +497,6 @@ fn interrupt(vm: &VmFd, device: &'static str, line: u32) -> Result<EventFd, Mach
         made.map_err(|source| MachineError::Device { device: device.into(), source })?;
     kvm(device, vm.register_irqfd(&interrupt, line))?;
     Ok(interrupt)
-}
-
-/// Creates the parked vCPUs, and returns them with the first one's CPUID.
-fn vcpus(
-    system: &Kvm,
-    vm: &VmFd,
-    config: &DomainConfig,
-    devices: &Arc<Devices>,
-    on_exit: &OnExit,
-    slowdown: &slowdown::Percent,
-    xen: Option<&Arc<XenGuest>>,
-) -> Result<(Vec<Vcpu>, Vec<kvm_cpuid_entry2>), MachineError> {
-    if !system.check_extension(Cap::ImmediateExit) {
-        let source = kvm_ioctls::Error::new(libc::ENOSYS);
-        return Err(MachineError::Kvm { step: "looking for KVM_CAP_IMMEDIATE_EXIT", source });
-    }
-    let supported =
-        kvm("reading the supported CPUID", system.get_supported_cpuid(KVM_MAX_CPUID_ENTRIES))?;
-    let msrs = kvm("listing MSRs", system.get_msr_index_list())?;
-    let mut msrs = vcpu_state::saved_msrs(msrs.as_slice());
-    if config.hyper_v {
-        hyper_v::add_registers(&mut msrs);
-    }
-    if config.xen {
-        msrs.retain(|msr| *msr != xen::HYPERCALL_MSR);
-    }
-    let mut vcpus = Vec::new();
-    let mut first = Vec::new();
-    for index in 0..config.vcpus {
-        let fd = kvm("creating a vCPU", vm.create_vcpu(index.into()))?;
-        let mut cpuid = cpuid::adapt(supported.as_slice(), index, config.vcpus);
-        if let Some(shown) = &config.cpu_features {
-            limit_features(&mut cpuid, shown);
-        }
-        if config.hyper_v {
-            hyper_v::show(&mut cpuid, config.vcpus);
-            kvm("enabling Hyper-V's interrupt controller", hyper_v::enable(&fd))?;
-        }
-        let device = |source| MachineError::Device { device: format!("vCPU {index}"), source };
-        if let Some(xen) = xen {
-            xen::show(&mut cpuid, index);
-            xen.add_vcpu(index, &fd).map_err(device)?;
-        }
-        vcpu_state::set_cpuid(&fd, &cpuid)?;
-        vcpu_state::set_up(&fd)?;
-        let bus = Arc::clone(devices) as Arc<dyn Bus>;
-        if index == 0 {
-            first.clone_from(&cpuid);
-        }
-        let states = VcpuStates { msrs: msrs.clone(), cpuid };
-        let (on_exit, slowdown) = (Arc::clone(on_exit), Arc::clone(slowdown));
-        let vcpu = Vcpu::spawn(index, fd, states, bus, on_exit, slowdown, xen.cloned());
-        vcpus.push(vcpu.map_err(device)?);
-    }
-    Ok((vcpus, first))
 }
 
 impl From<VcpuStateError> for MigratableError {

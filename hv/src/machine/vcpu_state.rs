@@ -11,6 +11,8 @@
 
 use std::time::Instant;
 
+use drover_proto::v1::CpuFeatures;
+use drover_vmm_api::cpu::model::MSR_ARCH_CAPABILITIES;
 use kvm_bindings::{
     CpuId, Msrs, kvm_cpuid_entry2, kvm_debugregs, kvm_dtable, kvm_lapic_state, kvm_mp_state,
     kvm_msr_entry, kvm_regs, kvm_segment, kvm_sregs, kvm_vcpu_events, kvm_xcrs, kvm_xsave,
@@ -100,6 +102,18 @@ pub(super) fn set_up(fd: &VcpuFd) -> Result<(), VcpuStateError> {
     let msrs =
         [entry(MSR_MISC_ENABLE, FAST_STRINGS), entry(MSR_MTRR_DEFAULT_TYPE, MTRR_ON_WRITE_BACK)];
     set_msrs(fd, &msrs)
+}
+
+/// Sets the parts of a CPU model that are not in CPUID, which must already be set.
+pub(super) fn set_model(
+    fd: &VcpuFd,
+    model: &CpuFeatures,
+    host: &CpuFeatures,
+) -> Result<(), VcpuStateError> {
+    if !host.has_tsc_of(model) {
+        check("setting the TSC frequency", fd.set_tsc_khz(model.tsc_khz))?;
+    }
+    set_msrs(fd, &[entry(MSR_ARCH_CAPABILITIES, model.arch_capabilities)])
 }
 
 /// The first vCPU's registers at a kernel's entry: flat segments, and either 64-bit mode with RSI

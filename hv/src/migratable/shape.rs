@@ -1,7 +1,10 @@
 //! The shape of a machine: the properties in which source and destination have to match. It is
 //! checked before anything is copied.
 
+use drover_proto::v1::CpuFeatures;
+use drover_types::MachineVersion;
 use drover_vmm_api::cpu::FeatureWord;
+use prost::Message;
 
 use crate::state::{Decoder, Encoder, StateError};
 
@@ -13,6 +16,7 @@ const UID_BYTES_MAX: usize = 64;
 /// Maximum number of disks in a shape.
 pub(crate) const DISKS_MAX: usize = 16;
 const SERIAL_BYTES_MAX: usize = 64;
+const CPU_MODEL_BYTES_MAX: usize = 2048;
 
 /// The properties of a disk that must match.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -28,7 +32,7 @@ pub struct DiskShape {
 }
 
 /// The properties of a machine that must match.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Shape {
     /// The domain's uid.
     pub uid: String,
@@ -42,6 +46,10 @@ pub struct Shape {
     pub disks: Vec<DiskShape>,
     /// The CPU features exposed to the guest (source) or available on this host (destination).
     pub cpu_features: Vec<FeatureWord>,
+    /// The version of the virtual hardware.
+    pub machine_version: MachineVersion,
+    /// The machine's CPU model. Empty in machine version 1.
+    pub cpu_model: CpuFeatures,
 }
 
 impl Shape {
@@ -50,6 +58,13 @@ impl Shape {
     pub fn accepts(&self, source: &Self) -> Result<(), String> {
         if self.uid != source.uid {
             return Err(format!("uid: {}; accepted: {}", source.uid, self.uid));
+        }
+        if self.machine_version != source.machine_version {
+            let (theirs, mine) = (source.machine_version, self.machine_version);
+            return Err(format!("machine_version: {theirs}; accepted: {mine}"));
+        }
+        if let Some(reason) = self.cpu_model.incompatibility(&source.cpu_model) {
+            return Err(format!("this node cannot run the guest: {reason}"));
         }
         if self.vcpus != source.vcpus {
             return Err(format!("vcpus: {}; accepted: {}", source.vcpus, self.vcpus));
@@ -140,8 +155,14 @@ impl Shape {
             out.u8(word.register);
             out.u32(word.bits);
         }
+        // Releases that know only the first version reject these extra bytes.
+        if self.machine_version != MachineVersion::FIRST {
+            out.u32(self.machine_version.number());
+            out.bytes(&self.cpu_model.encode_to_vec());
+        }
     }
 
+    /// Decodes a shape, which must be the last field of its message.
     pub(crate) fn decode(fields: &mut Decoder<'_>) -> Result<Self, StateError> {
         let uid = String::from_utf8_lossy(fields.bytes("uid", UID_BYTES_MAX)?).into_owned();
         let vcpus = fields.u32("vcpus")?;
@@ -170,7 +191,22 @@ impl Shape {
                 })
             })
             .collect::<Result<_, StateError>>()?;
-        Ok(Self { uid, vcpus, memory_bytes, interfaces, disks, cpu_features })
+        let (mut machine_version, mut cpu_model) = (MachineVersion::FIRST, CpuFeatures::default());
+        if fields.left() > 0 {
+            machine_version = fields.u32("machine version")?.into();
+            cpu_model = CpuFeatures::decode(fields.bytes("cpu model", CPU_MODEL_BYTES_MAX)?)
+                .map_err(|error| StateError::value("cpu model", error, "a CpuFeatures message"))?;
+        }
+        Ok(Self {
+            uid,
+            vcpus,
+            memory_bytes,
+            interfaces,
+            disks,
+            cpu_features,
+            machine_version,
+            cpu_model,
+        })
     }
 }
 
@@ -192,7 +228,30 @@ mod tests {
             interfaces: vec![[1; 6]],
             disks: vec![DiskShape { serial: "root".into(), bytes: 1024, ..Default::default() }],
             cpu_features: vec![word],
+            machine_version: drover_types::MachineVersion::FIRST,
+            cpu_model: Default::default(),
         }
+    }
+
+    #[test]
+    fn only_later_machine_versions_extend_the_released_encoding() {
+        let encoded = |shape: &Shape| {
+            let mut out = Encoder::new();
+            shape.encode(&mut out);
+            let bytes = out.into_bytes();
+            assert_eq!(Shape::decode(&mut Decoder::new(&bytes)).unwrap(), *shape);
+            bytes
+        };
+        let with_tsc = |tsc_khz| Shape {
+            machine_version: MachineVersion::from(2),
+            cpu_model: CpuFeatures { tsc_khz, ..Default::default() },
+            ..shape()
+        };
+        let (first, second) = (shape(), with_tsc(2_000_000));
+        assert!(encoded(&first).ends_with(&[1, 0b1010, 0, 0, 0]), "the last feature word");
+        assert!(encoded(&second).starts_with(&encoded(&first)));
+        assert_eq!(first.accepts(&second).unwrap_err(), "machine_version: 2; accepted: 1");
+        assert!(with_tsc(3_000_000).accepts(&second).unwrap_err().contains("cannot scale its TSC"));
     }
 
     #[test]

@@ -142,7 +142,7 @@ impl PageRun {
 }
 
 /// The payload of HELLO.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Hello {
     /// Unique in the cluster.
     pub migration_id: String,
@@ -510,6 +510,8 @@ mod tests {
                 interfaces: vec![[2; 6]],
                 disks: vec![DiskShape { serial: "s".into(), bytes: 512, ..Default::default() }],
                 cpu_features: vec![],
+                machine_version: drover_types::MachineVersion::FIRST,
+                cpu_model: Default::default(),
             },
         }
     }

@@ -85,6 +85,8 @@ fn shape() -> Shape {
         interfaces: vec![[2; 6]],
         disks: vec![DiskShape { serial: "root".into(), bytes: 4096, ..Default::default() }],
         cpu_features: vec![FeatureWord { leaf: 7, subleaf: 0, register: 1, bits: 3 }],
+        machine_version: drover_types::MachineVersion::FIRST,
+        cpu_model: Default::default(),
     }
 }
 

@@ -97,6 +97,8 @@ pub(crate) fn shape() -> Shape {
         interfaces: vec![[0x52, 0x54, 0, 0, 0, 1]],
         disks: vec![],
         cpu_features: vec![FeatureWord { leaf: 7, subleaf: 0, register: 1, bits: 3 }],
+        machine_version: drover_types::MachineVersion::FIRST,
+        cpu_model: Default::default(),
     }
 }
 

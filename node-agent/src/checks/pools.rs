@@ -155,6 +155,7 @@ mod tests {
             metadata_fraction: Some(0.7),
             vg_metadata_fraction: Some(0.96),
             chunk_bytes: None,
+            sector_bytes: None,
             fault: None,
         };
         let found = usage_findings(&"ssd=lvm:vg0/thin".parse().unwrap(), &usage);
@@ -177,6 +178,7 @@ mod tests {
                 metadata_fraction: None,
                 vg_metadata_fraction: None,
                 chunk_bytes: Some(chunk_kib << 10),
+                sector_bytes: None,
                 fault: None,
             };
             chunk_size(&"ssd=lvm:vg0/thin".parse().unwrap(), &usage).unwrap().advice

@@ -207,13 +207,19 @@ pub(crate) fn domain_config(
         }
         Firmware::Unspecified => None,
     };
+    let (cpu_model, cpu) = match assigned.machine_version.has_cpu_model() {
+        true => (assigned.cpu.clone(), None),
+        false => (None, assigned.cpu.clone()),
+    };
     let config = DomainConfig {
         uid: uid.to_owned(),
         name: assigned.name.clone(),
         epoch: assigned.epoch,
         vcpus: spec.vcpus,
         memory_bytes: spec.memory_bytes,
-        cpu_features: assigned.cpu.clone(),
+        machine_version: assigned.machine_version.stored(),
+        cpu_features: cpu.map(|cpu| cpu.words.into_iter().map(Into::into).collect()),
+        cpu_model,
         kernel: (!boot.kernel.is_empty()).then(|| boot.kernel.clone().into()),
         initramfs: (!boot.initramfs.is_empty()).then(|| boot.initramfs.into()),
         boot_disk,

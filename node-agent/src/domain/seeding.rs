@@ -170,6 +170,7 @@ mod tests {
             instance_id: UID.into(),
             password_hashes: [("root".into(), "$6$salt$hash".into())].into(),
             cpu: None,
+            machine_version: drover_types::MachineVersion::FIRST,
             cause: Default::default(),
         }
     }

@@ -462,6 +462,7 @@ impl StorageTask {
             state_reason: crate::observe::shorten(state_reason),
             size_bytes: usage.map_or(0, |usage| usage.bytes),
             used_bytes: usage.map_or(0, |usage| usage.used_bytes),
+            sector_bytes: usage.and_then(|usage| usage.sector_bytes).unwrap_or(0),
             overcommit: pool.map_or(1.0, |pool| pool.overcommit),
             shared_uid: pool.map_or_else(String::new, |pool| pool.shared_uid().to_owned()),
         }

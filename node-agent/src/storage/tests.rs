@@ -405,6 +405,7 @@ fn a_pool_that_fills_is_reported() {
             metadata_fraction: Some(0.1),
             vg_metadata_fraction: None,
             chunk_bytes: None,
+            sector_bytes: None,
             fault,
         };
         let refused = import::check_free_space("main", &usage, 100).is_err();

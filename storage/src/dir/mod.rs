@@ -392,6 +392,7 @@ impl Pool for DirPool {
             metadata_fraction: None,
             vg_metadata_fraction: None,
             chunk_bytes: None,
+            sector_bytes: Some(crate::pool::SECTOR_BYTES as u32),
             fault: None,
         })
     }

@@ -98,6 +98,12 @@ impl LvmPool {
     }
 }
 
+/// The logical sector size of an active thin pool, which its volumes inherit.
+fn sector_bytes(device_number: &str) -> Option<u32> {
+    let path = format!("/sys/dev/block/{device_number}/queue/logical_block_size");
+    std::fs::read_to_string(path).ok()?.trim().parse().ok()
+}
+
 impl Inner {
     fn unusable(&self, reason: String) -> PoolError {
         PoolError::Unusable { pool: self.spec.to_string(), reason }
@@ -167,6 +173,7 @@ impl Inner {
             metadata_fraction: pool.metadata_fraction,
             vg_metadata_fraction: pool.vg_metadata_fraction,
             chunk_bytes: pool.chunk_bytes,
+            sector_bytes: sector_bytes(&pool.device_number),
             fault: self.fault(pool),
         })
     }

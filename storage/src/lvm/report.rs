@@ -7,7 +7,8 @@ use crate::{PoolError, Result};
 /// The columns requested from `lvs`.
 pub(super) const FIELDS: &str = "lv_name,lv_size,lv_tags,segtype,pool_lv,data_percent,\
                                  metadata_percent,lv_active,zero,discards,lv_health_status,\
-                                 lv_when_full,vg_extent_size,vg_mda_size,vg_mda_free,chunk_size";
+                                 lv_when_full,vg_extent_size,vg_mda_size,vg_mda_free,chunk_size,\
+                                 lv_kernel_major,lv_kernel_minor";
 
 /// Maximum number of errors shown from a report.
 const ERRORS_MAX: usize = 8;
@@ -26,6 +27,8 @@ pub(super) struct Lv {
     pub(super) data_fraction: Option<f64>,
     pub(super) metadata_fraction: Option<f64>,
     pub(super) is_active: bool,
+    /// `major:minor`, if the volume is active.
+    pub(super) device_number: String,
     /// Whether new blocks are zeroed. Thin pools only.
     pub(super) zeroes: bool,
     /// "ignore", "nopassdown" or "passdown". Thin pools only.
@@ -109,6 +112,10 @@ struct Row {
     vg_mda_free: String,
     #[serde(default)]
     chunk_size: String,
+    #[serde(default)]
+    lv_kernel_major: String,
+    #[serde(default)]
+    lv_kernel_minor: String,
 }
 
 impl Row {
@@ -127,6 +134,7 @@ impl Row {
             data_fraction: fraction("data_percent", &self.data_percent)?,
             metadata_fraction: fraction("metadata_percent", &self.metadata_percent)?,
             is_active: self.lv_active == "active",
+            device_number: format!("{}:{}", self.lv_kernel_major, self.lv_kernel_minor),
             zeroes: self.zero == "zero",
             extent_bytes: bytes("vg_extent_size", &self.vg_extent_size)?,
             name: self.lv_name,

@@ -19,6 +19,8 @@ pub struct PoolUsage {
     pub vg_metadata_fraction: Option<f64>,
     /// The unit in which a thin pool allocates, zeroes and copies, bytes.
     pub chunk_bytes: Option<u64>,
+    /// The logical sector size of the volumes, if it is known.
+    pub sector_bytes: Option<u32>,
     /// If the pool rejects writes: LVM's health status ("out_of_data", "failed") and the remedy.
     pub fault: Option<String>,
 }
@@ -109,6 +111,7 @@ mod tests {
             metadata_fraction: metadata,
             vg_metadata_fraction: Some(0.9),
             chunk_bytes: None,
+            sector_bytes: None,
             fault: None,
         };
         let level = |usage: PoolUsage| usage.level(FillThresholds::default());

@@ -10,6 +10,8 @@ fn good() -> DomainConfig {
         vcpus: 1,
         memory_bytes: 128 << 20,
         cpu_features: None,
+        machine_version: 0,
+        cpu_model: None,
         kernel: Some("/boot/vmlinuz".into()),
         initramfs: Some("/boot/initramfs.img".into()),
         boot_disk: None,

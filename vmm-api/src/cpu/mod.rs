@@ -1,8 +1,13 @@
 //! CPU features as guests see them. The agent reports the features of its node, the controller
 //! chooses those of each domain, and the VMM hides all others so that the guest can migrate.
+//!
+//! Machine version 1 masks the registers that this file lists, and passes all others through.
+//! Later versions use a [`model`].
 
 pub mod cpuid;
+pub mod model;
 
+use drover_proto::v1::CpuFeatureWord;
 use kvm_bindings::kvm_cpuid_entry2;
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +23,13 @@ pub struct FeatureWord {
     pub register: u8,
     /// The feature bits.
     pub bits: u32,
+}
+
+impl From<CpuFeatureWord> for FeatureWord {
+    fn from(word: CpuFeatureWord) -> Self {
+        let CpuFeatureWord { leaf, subleaf, register, bits } = word;
+        Self { leaf, subleaf, register: u8::try_from(register).unwrap_or(u8::MAX), bits }
+    }
 }
 
 /// The registers whose bits are features. Others contain numbers, which are part of the vCPU's

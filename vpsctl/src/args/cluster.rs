@@ -86,7 +86,7 @@ Examples:
         #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u16).range(..=1000))]
         keep: u16,
     },
-    /// Manage the automatic load balancing policy
+    /// Manage the cluster policy: automatic load balancing and the machine version
     #[command(subcommand)]
     Policy(PolicyCommand),
     /// Run rolling maintenance: drain each node, run a command, and migrate its domains back
@@ -167,14 +167,15 @@ Example:
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum PolicyCommand {
-    /// Show the load balancing policy
+    /// Show the cluster policy
     Show,
-    /// Change the load balancing policy; omitted settings are unchanged
+    /// Change the cluster policy; omitted settings are unchanged
     #[command(after_help = "\
 Examples:
   vpsctl cluster policy set balance=on
   vpsctl cluster policy set moves-per-hour=10,at-once=2,rest=12h,gain=15,quiet=22:00-06:00
   vpsctl cluster policy set balance=off
+  vpsctl cluster policy set machine-version=2
 
 Settings:
   balance          on or off: live migrations even out the nodes' CPU load, measured over minutes
@@ -182,7 +183,9 @@ Settings:
   at-once          maximum concurrent migrations [1]
   rest             cooldown before a domain can be migrated again [6h]
   gain             minimum reduction of the imbalance per migration, in percent [10]
-  quiet            daily window in UTC without migrations, or none")]
+  quiet            daily window in UTC without migrations, or none
+  machine-version  virtual hardware that domains get at their next start: 1 or 2. Raising it
+                   prevents a rollback of the controllers")]
     Set {
         /// Comma-separated KEY=VALUE pairs
         #[arg(value_name = "SETTINGS", value_parser = parse::policy)]

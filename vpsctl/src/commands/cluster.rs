@@ -3,7 +3,7 @@
 use std::{fs::File, io::Write, path::Path, time::Duration};
 
 use drover_proto::v1::{
-    BackupClusterRequest, BalanceClusterRequest, ClusterPolicy, GetPolicyRequest, GetStatusRequest,
+    BackupClusterRequest, BalanceClusterRequest, GetPolicyRequest, GetStatusRequest,
     PlanBalanceRequest, SetPolicyRequest, cluster_service_client::ClusterServiceClient,
 };
 use drover_types::format_size;
@@ -37,13 +37,13 @@ pub(super) async fn run(context: &Context, command: ClusterCommand) -> Result<()
 async fn policy(context: &Context, command: PolicyCommand) -> Result<(), Error> {
     let mut policy = call!(context, ClusterServiceClient::get_policy, GetPolicyRequest {})?;
     if let PolicyCommand::Set { settings } = command {
-        let mut balance = policy.balance.take().unwrap_or_default();
-        settings.apply(&mut balance).map_err(Error::Usage)?;
+        let is_old_cluster = policy.machine_version == 0;
+        settings.apply(&mut policy).map_err(Error::Usage)?;
+        if is_old_cluster && policy.machine_version > 1 {
+            return Err(Error::Local("machine-version: upgrade the controllers first".into()));
+        }
         let etag = std::mem::take(&mut policy.etag);
-        let request = SetPolicyRequest {
-            policy: Some(ClusterPolicy { balance: Some(balance), ..policy }),
-            etag,
-        };
+        let request = SetPolicyRequest { policy: Some(policy), etag };
         policy = call!(context, ClusterServiceClient::set_policy, request)?;
     }
     context.answer(|| json::object(&policy), || pages::policy(&policy))

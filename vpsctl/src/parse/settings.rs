@@ -1,9 +1,9 @@
 //! Parsers for labels and for comma-separated settings: interfaces, disks, placement groups and the
-//! load balancing policy.
+//! cluster policy.
 
 use std::net::IpAddr;
 
-use drover_proto::v1::{BalancePolicy, Disk, DiskLimits, DiskResize, GroupRule, NetworkInterface};
+use drover_proto::v1::{ClusterPolicy, Disk, DiskLimits, DiskResize, GroupRule, NetworkInterface};
 use drover_types::{
     BridgeName, ByteLimit, DayHours, DomainId, FieldError, Label, MacAddress, Rejection,
     RequestLimit,
@@ -56,7 +56,7 @@ pub(crate) fn label_filter(text: &str) -> Result<String, String> {
     Label::new(key, value).map(|_| text.to_owned()).map_err(|e| accepted(&e))
 }
 
-/// Changes to the load balancing policy, in the order given: `balance=on,moves-per-hour=10`.
+/// Changes to the cluster policy, in the order given: `balance=on,moves-per-hour=10`.
 #[derive(Clone, Debug)]
 pub(crate) struct PolicyChange(Vec<(String, String)>);
 
@@ -68,13 +68,14 @@ pub(crate) fn policy(text: &str) -> Result<PolicyChange, String> {
         Ok((key.trim().to_ascii_lowercase(), value.trim().to_owned()))
     };
     let change = PolicyChange(text.split(',').map(part).collect::<Result<_, String>>()?);
-    change.apply(&mut BalancePolicy::default())?;
+    change.apply(&mut ClusterPolicy::default())?;
     Ok(change)
 }
 
 impl PolicyChange {
     /// Applies the given settings and leaves the others unchanged.
-    pub(crate) fn apply(&self, policy: &mut BalancePolicy) -> Result<(), String> {
+    pub(crate) fn apply(&self, cluster: &mut ClusterPolicy) -> Result<(), String> {
+        let policy = cluster.balance.get_or_insert_default();
         for (key, value) in &self.0 {
             let number = || {
                 value
@@ -98,6 +99,11 @@ impl PolicyChange {
                         _ => return Err("balance: on or off is expected".into()),
                     }
                 }
+                "machine-version" => {
+                    let version = value.parse().ok().filter(|version| *version > 0);
+                    cluster.machine_version =
+                        version.ok_or("machine-version: must be a version number, such as 2")?;
+                }
                 "moves-per-hour" => policy.moves_per_hour = number()?,
                 "at-once" => policy.moves_at_once = number()?,
                 "gain" => policy.gain_percent = number()?,
@@ -115,7 +121,7 @@ impl PolicyChange {
                 _ => {
                     return Err(format!(
                         "unknown setting \"{key}\"; accepted: balance, moves-per-hour, \
-                         at-once, rest, gain, quiet"
+                         at-once, rest, gain, quiet, machine-version"
                     ));
                 }
             }

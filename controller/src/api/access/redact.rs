@@ -73,7 +73,7 @@ pub(in crate::api) fn domain(mut domain: Domain) -> Domain {
     );
     let filter = allow!(Domain:
         name, uid, state, desired_power, operation, create_time, last_exit, addresses, rescue_image, next_vcpus,
-        next_memory_bytes, generation_id, firmware, external_id,
+        next_memory_bytes, generation_id, firmware, machine_version, external_id,
         spec: spec,
         contract: contract,
         usage: allow!(DomainUsage:

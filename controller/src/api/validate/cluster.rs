@@ -1,7 +1,7 @@
-//! Validates the cluster policy for automatic balancing.
+//! Validates the cluster policy.
 
 use drover_proto::v1::{BalancePolicy, ClusterPolicy};
-use drover_types::DayHours;
+use drover_types::{DayHours, MachineVersion};
 
 use super::super::errors::invalid;
 use super::at;
@@ -38,5 +38,7 @@ pub(in crate::api) fn policy(given: &ClusterPolicy) -> Result<ClusterPolicy, Ref
             balance.quiet_hours.parse().map_err(at("policy.balance.quiet_hours"))?;
         balance.quiet_hours = hours.to_string();
     }
-    Ok(ClusterPolicy { balance: Some(balance), etag: String::new() })
+    let machine_version = given.machine_version;
+    MachineVersion::from(machine_version).supported().map_err(at("policy.machine_version"))?;
+    Ok(ClusterPolicy { balance: Some(balance), machine_version, etag: String::new() })
 }

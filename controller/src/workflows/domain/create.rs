@@ -118,10 +118,11 @@ pub fn create_domain(cx: &Context<'_>, new: &NewDomain) -> Result<AcceptedOperat
         create_time: Some(timestamp(cx.now.wall_ms)),
         boot_id: node.value.boot_id.clone(),
         seed_slot: hotplug::SEED_SLOT,
-        cpu: cx.world.cpu_baseline(decision.node.as_str()),
+        machine_version: cx.world.machine_version().stored(),
         ..DomainRecord::default()
     };
     ownership::assign(&mut domain, &decision.node);
+    cx.world.choose_hardware(cx.observed, &node.value, &mut domain);
     let nothing_boots = volumes.first().is_some_and(|first| boots_from_blank(&domain, first));
     if new.leave_stopped || nothing_boots {
         domain.set_state(DomainState::Stopped);

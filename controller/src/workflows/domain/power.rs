@@ -20,10 +20,12 @@ const NETWORK_DOWN: &str = "network is down";
 
 /// Starts an inactive domain under a new epoch, so that reports of earlier runs are ignored.
 pub(crate) fn starts(cx: &Context<'_>, domain: &mut DomainRecord) {
-    // A saved guest is restored with the size that it had.
+    // A saved guest is restored with the size and hardware that it had.
     if !has_memory(domain) {
         take_next(domain);
-        domain.cpu = cx.world.cpu_baseline(&domain.node);
+        if let Some(node) = cx.node(&domain.node) {
+            cx.world.choose_hardware(cx.observed, &node.value, domain);
+        }
     }
     domain.has_booted_directly |=
         domain.firmware == 0 && domain.last_exit() != ExitReason::Unspecified;

@@ -434,6 +434,7 @@ fn assign(domain: &DomainRecord, epoch: u64, role: Role, outgoing: Option<Outgoi
         instance_id: domain.instance_id.clone(),
         password_hashes: domain.password_hashes.clone(),
         cpu: domain.cpu.clone(),
+        machine_version: domain.machine_version,
         operation: domain.operation.clone(),
         trace_parent: String::new(),
         generation_id: domain.generation_id.clone(),

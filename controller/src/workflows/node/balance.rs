@@ -6,21 +6,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use drover_proto::v1::{
-    BalancePolicy, ClusterPolicy, EventSeverity, MigrationLimits, OperationKind,
-};
+use drover_proto::v1::{BalancePolicy, EventSeverity, MigrationLimits, OperationKind};
 use drover_types::{DayHours, DomainId, NodeId, Reason};
 
 use super::drain::{balance_rows, summary};
 use crate::model::{CLUSTER_KEY, ClusterRecord, moves_many};
 use crate::scheduler::{BalanceOptions, BalanceProposal, SOURCES_MAX, plan_balance};
 use crate::store::Txn;
-use crate::version::ClusterVersion;
-use crate::workflows::base::checks::{busy, check_etag};
+use crate::workflows::base::checks::busy;
 use crate::workflows::base::context::{Context, Step};
 use crate::workflows::base::operation::{AcceptedOperation, new_operation};
 use crate::workflows::base::refusal::Refusal;
-use crate::workflows::base::version_gate::require_version;
 
 /// How long a balance may take: it moves a bounded number of domains.
 const BALANCE_WAIT_MS: i64 = 60 * 60_000;
@@ -117,23 +113,6 @@ fn begin(
         None => txn.absent::<ClusterRecord>(CLUSTER_KEY),
     };
     AcceptedOperation { txn, operation }
-}
-
-/// Replaces the policy with a validated one.
-///
-/// # Errors
-/// The etag is stale, or a controller is too old.
-pub fn set_policy(cx: &Context<'_>, policy: &ClusterPolicy, etag: &str) -> Result<Txn, Refusal> {
-    let held = cx.world.cluster.as_ref();
-    check_etag(CLUSTER_KEY, etag, held.map_or(0, |row| row.mod_revision))?;
-    let mut cluster = held.map(|row| row.value.clone()).unwrap_or_default();
-    cluster.policy = Some(ClusterPolicy { etag: String::new(), ..policy.clone() });
-    let txn = Txn::new().term_is(cx.term).put(&cluster);
-    let txn = match held {
-        Some(row) => txn.unchanged(row),
-        None => txn.absent::<ClusterRecord>(CLUSTER_KEY),
-    };
-    require_version(cx, ClusterVersion::ClusterManagement, txn)
 }
 
 /// Starts a balance operation when the policy calls for one.

@@ -2,6 +2,7 @@
 //!
 //! - [`registry`], `cluster_identity`: registration, leases, cordons and deletion
 //! - [`drain`], [`balance`], [`shutdown`]: maintenance and load balancing, built from migrations
+//! - [`policy`]: cluster-wide settings
 //! - [`dead`]: nodes that an administrator has declared dead
 //! - [`recovery`], `orphans`: rebuild rows from agent reports after a restore or data loss
 
@@ -10,6 +11,7 @@ pub(crate) mod cluster_identity;
 pub mod dead;
 pub mod drain;
 pub(crate) mod orphans;
+pub mod policy;
 pub mod recovery;
 pub mod registry;
 pub mod shutdown;

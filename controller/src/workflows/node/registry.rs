@@ -13,9 +13,8 @@ use drover_proto::agent::v1::Hello;
 use drover_proto::v1::{DomainState, DrainState, EventSeverity, NodeState, PowerState};
 use drover_types::{NodeId, Reason};
 
-use crate::model::{
-    EventRecord, NodeRecord, SnapshotRecord, VolumeRecord, cpu_feature_names, cpu_missing,
-};
+use super::policy;
+use crate::model::{EventRecord, NodeRecord, SnapshotRecord, VolumeRecord, node_cpu};
 use crate::scheduler::listed;
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
 use crate::version::ClusterVersion;
@@ -113,6 +112,8 @@ pub fn register(cx: &Context<'_>, id: &NodeId, hello: &Hello) -> Result<Option<T
         address: hello.address.clone(),
         capacity: hello.capacity,
         cpu: hello.cpu.clone(),
+        cpu_model: hello.cpu_model.clone(),
+        machine_version: hello.machine_version,
         default_bridge: hello.default_bridge.clone(),
         boot_id: hello.boot_id.clone(),
         agent_version: hello.agent_version.clone(),
@@ -136,6 +137,7 @@ pub fn register(cx: &Context<'_>, id: &NodeId, hello: &Hello) -> Result<Option<T
             let message = format!("at {}", node.address);
             let event = cx.event(EventSeverity::Info, id.name(), Reason::NodeRegistered, message);
             txn = txn.absent::<NodeRecord>(id.as_str()).put(&event);
+            txn = txn.and(policy::for_first_node(cx, &node).unwrap_or_default());
         }
         Some(row) => {
             txn = txn.unchanged(row);
@@ -169,20 +171,20 @@ pub fn register(cx: &Context<'_>, id: &NodeId, hello: &Hello) -> Result<Option<T
 
 /// An event if the node lowers its vendor's CPU baseline, which affects domains started later.
 fn lowers_baseline(cx: &Context<'_>, id: &NodeId, node: &NodeRecord) -> Option<EventRecord> {
-    let cpu = node.cpu.as_ref()?;
+    let version = cx.world.machine_version().min(node.machine_version.into());
+    let cpu = node_cpu(node, version)?;
     let others = cx.world.nodes.iter().filter(|(other, _)| *other != id);
-    let same = |row: &&NodeRecord| row.cpu.as_ref().is_some_and(|other| other.vendor == cpu.vendor);
+    let same =
+        |row: &&NodeRecord| node_cpu(row, version).is_some_and(|other| other.vendor == cpu.vendor);
     let other = others.map(|(_, row)| &row.value).find(same)?;
     // The baseline before this registration.
-    let before = cx.world.cpu_baseline(&other.id)?;
-    let lost = cpu_missing(cpu, &before);
+    let before = cx.world.cpu_baseline(other, version)?;
     let message = format!(
         "the node's CPU lacks {}: these features are hidden from domains started from now on; \
          running domains cannot migrate to this node until they are restarted",
-        cpu_feature_names(&lost)
+        cpu.missing(&before)?
     );
-    let severity = EventSeverity::Warning;
-    (!lost.is_empty()).then(|| cx.event(severity, id.name(), Reason::CpuBaselineLowered, message))
+    Some(cx.event(EventSeverity::Warning, id.name(), Reason::CpuBaselineLowered, message))
 }
 
 /// Restarts the domains stopped by a node's reboot, as many as fit in one transaction. The agent

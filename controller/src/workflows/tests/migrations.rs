@@ -489,7 +489,8 @@ fn concurrent_and_same_node_migrations_are_rejected() {
 /// A node registers with a CPU that has these features.
 fn registers(sim: &mut SimCluster, node: &str, bits: u32) {
     let word = CpuFeatureWord { leaf: 7, subleaf: 0, register: 1, bits };
-    let cpu = CpuFeatures { vendor: "GenuineIntel".into(), words: vec![word] };
+    let cpu =
+        CpuFeatures { vendor: "GenuineIntel".into(), words: vec![word], ..Default::default() };
     let hello = Hello { cpu: Some(cpu), ..hello(node, "boot-1") };
     let id = NodeId::trusted(node);
     sim.with(|cx| Ok((registry::register(cx, &id, &hello)?.unwrap_or_default(), ()))).unwrap();

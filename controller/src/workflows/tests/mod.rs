@@ -11,6 +11,7 @@ mod cold_migrations;
 mod disks;
 mod domain_operations;
 mod drains;
+mod hardware;
 mod harness;
 mod lifecycle;
 mod migrations;

@@ -17,8 +17,8 @@ use crate::workflows::base::refusal::Refusal;
 use crate::workflows::domain::attach::detach_volume;
 use crate::workflows::domain::delete::delete_domain;
 use crate::workflows::domain::reinstall::{Reinstall, reinstall_domain};
-use crate::workflows::node::balance::set_policy;
 use crate::workflows::node::drain::{begin_drain, end_maintenance};
+use crate::workflows::node::policy::set_policy;
 use crate::workflows::node::{dead, registry};
 
 /// Lets the node's lease expire while the other nodes keep reporting.

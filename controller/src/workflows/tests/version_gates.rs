@@ -18,7 +18,7 @@ use crate::version::ClusterVersion::{
 use crate::workflows::billing::{admission, contract, external_id, plan, tenant};
 use crate::workflows::domain::create::create_domain;
 use crate::workflows::domain::update::{Fields, update_domain};
-use crate::workflows::node::{balance, orphans, registry};
+use crate::workflows::node::{orphans, policy, registry};
 use crate::workflows::storage::image::{self, ImageAccess};
 use crate::workflows::tokens::{self, NewToken};
 use crate::workflows::{Context, Refusal, webhook};
@@ -109,8 +109,17 @@ fn node_labels_and_the_balance_policy_are_gated() {
         registry::set_labels(cx, &NodeId::trusted("a"), &labels, "")
     });
     assert_gate(cluster(), ClusterManagement, |cx, _| {
-        balance::set_policy(cx, &ClusterPolicy::default(), "")
+        policy::set_policy(cx, &ClusterPolicy::default(), "")
     });
+}
+
+#[test]
+fn only_machine_version_2_is_gated() {
+    for (machine_version, version) in [(1, ClusterManagement), (2, ClusterVersion::MachineVersions)]
+    {
+        let policy = ClusterPolicy { machine_version, ..Default::default() };
+        assert_gate(cluster(), version, |cx, _| policy::set_policy(cx, &policy, ""));
+    }
 }
 
 #[test]

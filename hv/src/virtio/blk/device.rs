@@ -59,6 +59,9 @@ pub struct Blk {
     backend: Box<dyn Backend>,
     memory: GuestMemory,
     volume: Arc<Volume>,
+    /// The logical sector size that the guest sees. The page cache makes up for a larger one on the
+    /// host.
+    block_bytes: u32,
     serial: [u8; ID_BYTES],
     queues: usize,
     features: u64,
@@ -116,6 +119,7 @@ impl Blk {
             backend,
             memory,
             volume,
+            block_bytes: SECTOR_BYTES as u32,
             serial: id,
             queues,
             features: 0,
@@ -129,6 +133,11 @@ impl Blk {
             errors: 0,
             io_failure: None,
         }
+    }
+
+    /// Gives the guest the volume's own sector size, as machine version 1 does.
+    pub fn expose_host_sector_size(&mut self) {
+        self.block_bytes = self.volume.block_bytes();
     }
 
     /// Sets the rate limits.
@@ -508,7 +517,7 @@ impl VirtioDevice for Blk {
 
     /// `virtio_blk_config`. Fields of features that are not offered are 0.
     fn config(&self) -> Vec<u8> {
-        let block_bytes = self.volume.block_bytes();
+        let block_bytes = self.block_bytes;
         let mut out = Encoder::new();
         out.u64(self.volume.sectors());
         // size_max; then seg_max, geometry, blk_size.

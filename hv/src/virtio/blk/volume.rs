@@ -228,8 +228,21 @@ impl Volume {
     pub(super) fn discard(&self, span: Span) -> io::Result<()> {
         match self.kind {
             VolumeKind::File => self.punch(span),
-            VolumeKind::Device => self.ioctl_span(BLKDISCARD, span),
+            VolumeKind::Device => self.ioctl_span(BLKDISCARD, self.split(span)[1]),
         }
+    }
+
+    /// Splits a range into a head, the whole blocks in it, and a tail. A device's ioctls accept
+    /// only whole blocks, which may be larger than the guest's sectors.
+    fn split(&self, span: Span) -> [Span; 3] {
+        let (block, end) = (u64::from(self.block_bytes), span.offset + span.bytes);
+        let first = span.offset.next_multiple_of(block).min(end);
+        let last = (end / block * block).max(first);
+        [(span.offset, first), (first, last), (last, end)].map(|(offset, end)| Span {
+            offset,
+            bytes: end - offset,
+            ..span
+        })
     }
 
     /// Fills a range with zeros, by the fastest way that the volume supports.
@@ -237,7 +250,12 @@ impl Volume {
         let fast = match self.kind {
             VolumeKind::File if span.unmap => self.punch(span).or_else(|_| self.zero_range(span)),
             VolumeKind::File => self.zero_range(span),
-            VolumeKind::Device => self.ioctl_span(BLKZEROOUT, span),
+            VolumeKind::Device => {
+                let [head, blocks, tail] = self.split(span);
+                self.write_zeros(head)?;
+                self.write_zeros(tail)?;
+                self.ioctl_span(BLKZEROOUT, blocks)
+            }
         };
         match fast {
             Err(error) if is_unsupported(&error) => self.write_zeros(span),
@@ -268,6 +286,9 @@ impl Volume {
     }
 
     fn ioctl_span(&self, request: libc::Ioctl, span: Span) -> io::Result<()> {
+        if span.bytes == 0 {
+            return Ok(());
+        }
         let range = [span.offset, span.bytes];
         // SAFETY: both requests read two 64-bit words, which live until the call returns.
         match unsafe { libc::ioctl(self.fd(), request, range.as_ptr()) } {

@@ -85,7 +85,7 @@ pub(crate) fn links(answer: &ListLinksResponse) -> String {
     format!("\n{closed}\n{}", table.render())
 }
 
-/// The load balancing policy.
+/// The cluster policy.
 pub(crate) fn policy(policy: &ClusterPolicy) -> String {
     let balance = policy.balance.clone().unwrap_or_default();
     let or = |value: u32, default: &str| match value {
@@ -101,6 +101,7 @@ pub(crate) fn policy(policy: &ClusterPolicy) -> String {
     page.line("gain", &format!("{} %", or(balance.gain_percent, "10")));
     let quiet = format!("{} UTC", balance.quiet_hours);
     page.line("quiet", if balance.quiet_hours.is_empty() { "none" } else { &quiet });
+    page.line("machine-version", &or(policy.machine_version, "1"));
     page.text
 }
 

@@ -53,6 +53,9 @@ pub(crate) fn domain(domain: &Domain, now: SystemTime) -> String {
         page.line("interface", &interface_text(interface));
     }
     page.line("cloud-init", &spec.cloud_init.as_ref().map(seed_text).unwrap_or_default());
+    if domain.machine_version != 0 {
+        page.line("machine", &format!("version {}", domain.machine_version));
+    }
     let firmware = match boot.firmware() {
         Firmware::Unspecified => domain.firmware(),
         firmware => firmware,

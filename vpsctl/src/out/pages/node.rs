@@ -80,6 +80,13 @@ pub(crate) fn node(node: &Node, now: SystemTime) -> String {
     if let Some(cpu) = &node.cpu {
         page.line("cpu", &format!("{}, {}", cpu.vendor, level(cpu)));
     }
+    if let Some(cpu) = &node.cpu_model {
+        let scaling = if cpu.tsc_scaling { "with" } else { "without" };
+        page.line("tsc", &format!("{} MHz, {scaling} scaling", cpu.tsc_khz / 1000));
+    }
+    if node.machine_version != 0 {
+        page.line("machines", &format!("up to version {}", node.machine_version));
+    }
     for (key, value) in &node.labels {
         page.line("label", &format!("{key}={value}"));
     }
@@ -131,6 +138,7 @@ mod tests {
         let mut cpu = CpuFeatures {
             vendor: "AuthenticAMD".to_owned(),
             words: vec![word(1, 2, u32::MAX), word(7, 1, u32::MAX), word(0x8000_0001, 2, 1)],
+            ..Default::default()
         };
         assert_eq!(level(&cpu), "x86-64-v2");
         cpu.words[2].bits = 1 | 1 << 5;

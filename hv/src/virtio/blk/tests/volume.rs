@@ -51,6 +51,46 @@ fn volumes_are_files_or_devices_of_whole_sectors() {
     assert!(refused(&path("none")).0.contains("No such file"));
 }
 
+/// Opens a loop device with 4,096-byte sectors on the file. `None` without root.
+fn with_4k_sectors(file: &NamedTempFile) -> Option<Arc<Volume>> {
+    let losetup = || std::process::Command::new("losetup");
+    let attached =
+        losetup().args(["--find", "--show", "--sector-size=4096"]).arg(file.path()).output();
+    let device =
+        String::from_utf8(attached.ok().filter(|out| out.status.success())?.stdout).unwrap();
+    let volume = Volume::open(Path::new(device.trim()), false);
+    // The kernel detaches the device when the volume is closed.
+    assert!(losetup().args(["--detach", device.trim()]).status().unwrap().success());
+    Some(Arc::new(volume.unwrap()))
+}
+
+#[test]
+fn a_4k_device_serves_512_byte_sectors() {
+    use crate::virtio::VirtioDevice;
+
+    let file = file(SECTORS);
+    let Some(volume) = with_4k_sectors(&file) else { return println!("no loop device") };
+    let memory = memory::create(MEMORY_BYTES).unwrap();
+    let mut blk = Blk::new(Arc::clone(&volume), "", 1, memory).unwrap();
+    assert_eq!(blk.config()[20..24], 512u32.to_le_bytes());
+    blk.expose_host_sector_size();
+    assert_eq!(blk.config()[20..24], 4096u32.to_le_bytes());
+
+    for (first, count) in (0..9).flat_map(|first| [1, 7, 8, 9, 23].map(|count| (first, count))) {
+        let range = first * 512..(first + count) * 512;
+        let span = Span { offset: range.start as u64, bytes: range.len() as u64, unmap: false };
+        let (mut expected, mut found) = (contents(SECTORS), vec![0; SECTORS * 512]);
+        volume.write_at(&expected, 0).unwrap();
+        volume.discard(span).unwrap();
+        volume.write_at(&expected[range.clone()], span.offset).unwrap();
+        volume.zero(span).unwrap();
+        volume.flush().unwrap();
+        volume.read_at(&mut found, 0).unwrap();
+        expected[range].fill(0);
+        assert!(found == expected && std::fs::read(file.path()).unwrap() == expected, "{span:?}");
+    }
+}
+
 /// Zeros are written when the host has no faster way to zero a range.
 #[test]
 fn zeros_can_be_written() {

@@ -1,0 +1,124 @@
+//! A domain's virtual hardware: the machine version and CPU that it gets at a cold start, and the
+//! nodes that can provide that hardware afterwards.
+
+use std::collections::BTreeMap;
+
+use drover_proto::v1::CpuFeatures;
+use drover_types::{MachineVersion, NodeId};
+
+use super::{DomainRecord, NodeObservation, NodeRecord, Observed, World, records};
+
+/// The sector size of ordinary disks, and of all disks from machine version 2.
+const SECTOR_BYTES: u32 = 512;
+
+/// The node's CPU as guests of this machine version see it; `None` if the node does not report it.
+pub(crate) fn node_cpu(node: &NodeRecord, version: MachineVersion) -> Option<&CpuFeatures> {
+    if version.has_cpu_model() { node.cpu_model.as_ref() } else { node.cpu.as_ref() }
+}
+
+/// The sector size of a pool's volumes, if the node has reported it.
+fn sector_bytes(node: Option<&NodeObservation>, pool: &str) -> Option<u32> {
+    Some(node?.pools.get(pool)?.sector_bytes).filter(|bytes| *bytes != 0)
+}
+
+/// The hardware that a domain requires of a node.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct HardwareNeeds<'a> {
+    version: MachineVersion,
+    /// The CPU of a running or saved guest.
+    cpu: Option<&'a CpuFeatures>,
+    /// The sector size of each pool, if the guest sees it.
+    sector_bytes: BTreeMap<&'a str, u32>,
+}
+
+impl HardwareNeeds<'_> {
+    /// The nodes that lack this hardware, each with the reason.
+    pub(crate) fn excluded(&self, world: &World, observed: &Observed) -> BTreeMap<NodeId, String> {
+        let nodes = world.nodes.iter().filter_map(|(id, row)| {
+            Some((id.clone(), self.unmet_by(&row.value, observed.nodes.get(id))?))
+        });
+        nodes.collect()
+    }
+
+    fn unmet_by(&self, node: &NodeRecord, seen: Option<&NodeObservation>) -> Option<String> {
+        if MachineVersion::from(node.machine_version) < self.version {
+            let version = self.version;
+            return Some(format!("does not support machine version {version}: upgrade its agent"));
+        }
+        for (pool, needed) in &self.sector_bytes {
+            if let Some(has) = sector_bytes(seen, pool).filter(|has| has != needed) {
+                let remedy = match *needed {
+                    SECTOR_BYTES => "restart it with machine version 2 first",
+                    _ => "its partitions may depend on that size",
+                };
+                return Some(format!(
+                    "its pool {pool} has {has}-byte sectors, but the domain needs {needed}: {remedy}"
+                ));
+            }
+        }
+        node_cpu(node, self.version)?.incompatibility(self.cpu?)
+    }
+}
+
+impl World {
+    /// The machine version that domains get at a cold start.
+    #[must_use]
+    pub fn machine_version(&self) -> MachineVersion {
+        let policy = self.cluster.as_ref().and_then(|row| row.value.policy.as_ref());
+        policy.map_or(0, |policy| policy.machine_version).into()
+    }
+
+    /// The CPU of a guest that starts on this node.
+    #[must_use]
+    pub fn cpu_baseline(&self, node: &NodeRecord, version: MachineVersion) -> Option<CpuFeatures> {
+        let host = node_cpu(node, version)?;
+        let baseline = self.baselines.get(&(version, host.vendor.clone()))?;
+        Some(CpuFeatures { tsc_khz: host.tsc_khz, ..CpuFeatures::clone(baseline) })
+    }
+
+    /// Chooses the machine version and CPU for a domain's next boot on this node.
+    pub fn choose_hardware(
+        &self,
+        observed: &Observed,
+        node: &NodeRecord,
+        domain: &mut DomainRecord,
+    ) {
+        let (current, wanted) =
+            (MachineVersion::from(domain.machine_version), self.machine_version());
+        // Partition tables count in sectors, so the sector size of an existing disk must not change.
+        let keeps_sector_size = current.has_fixed_sector_size() == wanted.has_fixed_sector_size()
+            || self.sector_sizes(observed, domain).all(|(_, bytes)| bytes == Some(SECTOR_BYTES));
+        let version = if keeps_sector_size { wanted } else { current };
+        let version = version.min(node.machine_version.into());
+        domain.machine_version = version.stored();
+        domain.cpu = self.cpu_baseline(node, version);
+    }
+
+    /// The pools of the domain's disks, with their sector sizes on its node.
+    fn sector_sizes<'a>(
+        &'a self,
+        observed: &'a Observed,
+        domain: &'a DomainRecord,
+    ) -> impl Iterator<Item = (&'a str, Option<u32>)> {
+        let node = observed.nodes.get(&NodeId::trusted(&domain.node));
+        let pools = self.disks_of(domain).map(|(_, volume)| volume.value.pool.as_str());
+        pools.map(move |pool| (pool, sector_bytes(node, pool)))
+    }
+
+    /// The hardware that a domain needs on any node that it moves to.
+    pub(super) fn hardware_needs<'a>(
+        &'a self,
+        observed: &'a Observed,
+        domain: &'a DomainRecord,
+    ) -> HardwareNeeds<'a> {
+        let version = MachineVersion::from(domain.machine_version);
+        let has_booted = !records::is_at_rest(domain) || records::has_memory(domain);
+        let pools =
+            self.sector_sizes(observed, domain).filter(|_| !version.has_fixed_sector_size());
+        HardwareNeeds {
+            version,
+            cpu: domain.cpu.as_ref().filter(|_| has_booted),
+            sector_bytes: pools.filter_map(|(pool, bytes)| Some((pool, bytes?))).collect(),
+        }
+    }
+}

@@ -1,0 +1,50 @@
+//! The cluster policy: the settings for automatic balancing, and the machine version.
+
+use drover_proto::v1::ClusterPolicy;
+use drover_types::MachineVersion;
+
+use crate::model::{CLUSTER_KEY, ClusterRecord, NodeRecord};
+use crate::store::Txn;
+use crate::version::ClusterVersion;
+use crate::workflows::base::checks::check_etag;
+use crate::workflows::base::context::Context;
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::base::version_gate::require_version;
+
+/// Replaces the policy with a validated one. An omitted machine version stays as it is.
+///
+/// # Errors
+/// The etag is stale, or a controller is too old.
+pub fn set_policy(cx: &Context<'_>, policy: &ClusterPolicy, etag: &str) -> Result<Txn, Refusal> {
+    let held = cx.world.cluster.as_ref();
+    check_etag(CLUSTER_KEY, etag, held.map_or(0, |row| row.mod_revision))?;
+    let machine = match policy.machine_version {
+        0 => cx.world.machine_version(),
+        given => given.into(),
+    };
+    let mut cluster = held.map(|row| row.value.clone()).unwrap_or_default();
+    let machine_version = machine.stored();
+    cluster.policy = Some(ClusterPolicy { etag: String::new(), machine_version, ..policy.clone() });
+    let txn = Txn::new().term_is(cx.term).put(&cluster);
+    let txn = match held {
+        Some(row) => txn.unchanged(row),
+        None => txn.absent::<ClusterRecord>(CLUSTER_KEY),
+    };
+    let version = match machine {
+        MachineVersion::FIRST => ClusterVersion::ClusterManagement,
+        _ => ClusterVersion::MachineVersions,
+    };
+    require_version(cx, version, txn)
+}
+
+/// Gives a new cluster the machine version of its first node. An upgraded cluster keeps its version
+/// until an operator raises it, because that prevents a rollback.
+pub(super) fn for_first_node(cx: &Context<'_>, node: &NodeRecord) -> Option<Txn> {
+    let version = MachineVersion::from(node.machine_version).min(MachineVersion::LATEST);
+    if !cx.world.nodes.is_empty() || version <= cx.world.machine_version() {
+        return None;
+    }
+    let held = cx.world.cluster.as_ref().and_then(|row| row.value.policy.clone());
+    let policy = ClusterPolicy { machine_version: version.number(), ..held.unwrap_or_default() };
+    set_policy(cx, &policy, "").ok()
+}

@@ -1,0 +1,162 @@
+//! Machine versions, and the nodes that can provide a domain's hardware.
+
+use drover_proto::agent::v1::{Hello, ObservedPool, ObservedState, ObservedVolume};
+use drover_proto::v1::{ClusterPolicy, CpuFeatures, Disk, ExitReason, PoolState, VolumeState};
+use drover_types::{DomainId, NodeId};
+
+use super::harness::{SimCluster, hello, new_domain, split};
+use crate::version::ClusterVersion;
+use crate::workflows::domain::create::create_domain;
+use crate::workflows::domain::save::save_domain;
+use crate::workflows::domain::start::start_domain;
+use crate::workflows::node::{policy, registry};
+
+fn cpu(vendor: &str, physical_address_bits: u32, tsc_khz: u32) -> CpuFeatures {
+    CpuFeatures { vendor: vendor.into(), physical_address_bits, tsc_khz, ..Default::default() }
+}
+
+/// Registers a node that supports machine version 2, with one pool.
+fn join(sim: &mut SimCluster, node: &str, model: CpuFeatures, sector_bytes: u32) {
+    sim.hello(node, "boot-1");
+    register(sim, node, model);
+    let pool = ObservedPool {
+        id: "ssd".into(),
+        size_bytes: 1 << 40,
+        overcommit: 1.0,
+        state: PoolState::Ready.into(),
+        sector_bytes,
+        ..Default::default()
+    };
+    sim.pools.insert(node.into(), vec![pool]);
+    sim.report(node, vec![]);
+}
+
+fn register(sim: &mut SimCluster, node: &str, model: CpuFeatures) {
+    let hello = Hello { machine_version: 2, cpu_model: Some(model), ..hello(node, "boot-1") };
+    let id = NodeId::trusted(node);
+    sim.with(|cx| Ok((registry::register(cx, &id, &hello)?.unwrap_or_default(), ()))).unwrap();
+}
+
+/// An upgraded cluster with the nodes `a` and `b`, whose pools have these sector sizes.
+fn upgraded(sector_bytes: [u32; 2]) -> SimCluster {
+    let mut sim = SimCluster::new();
+    join(&mut sim, "a", cpu("intel", 52, 2_000_000), sector_bytes[0]);
+    join(&mut sim, "b", cpu("intel", 48, 2_000_000), sector_bytes[1]);
+    sim
+}
+
+fn set_version(sim: &mut SimCluster, machine_version: u32) {
+    let policy = ClusterPolicy { machine_version, ..Default::default() };
+    sim.with(|cx| Ok((policy::set_policy(cx, &policy, "")?, ()))).unwrap();
+}
+
+/// Runs the domain `vm`, which has a disk, on node `a`.
+fn create(sim: &mut SimCluster) {
+    let mut new = new_domain("vm", Some("a"));
+    new.spec.disks = vec![Disk { size_bytes: 1 << 30, ..Default::default() }];
+    sim.with(|cx| create_domain(cx, &new).map(split)).unwrap();
+    report(sim, ObservedState::Running, ExitReason::Unspecified);
+}
+
+fn report(sim: &mut SimCluster, state: ObservedState, exit: ExitReason) {
+    let volumes = sim.level("a").volumes.into_iter().map(|wanted| ObservedVolume {
+        uid: wanted.uid,
+        pool: wanted.pool,
+        size_bytes: wanted.size_bytes,
+        state: VolumeState::Ready.into(),
+        ..Default::default()
+    });
+    sim.volumes.insert("a".into(), volumes.collect());
+    let mut domain = sim.observed("vm", sim.domain("vm").epoch, state);
+    domain.set_exit_reason(exit);
+    sim.report("a", vec![domain]);
+    sim.settle();
+}
+
+fn start_after(sim: &mut SimCluster, exit: ExitReason) {
+    report(sim, ObservedState::Stopped, exit);
+    sim.with(|cx| start_domain(cx, &DomainId::trusted("vm"), false).map(split)).unwrap();
+    report(sim, ObservedState::Running, ExitReason::Unspecified);
+}
+
+fn version_on(sim: &SimCluster, node: &str) -> u32 {
+    sim.assignment(node, "vm").unwrap().machine_version.max(1)
+}
+
+#[track_caller]
+fn assert_refused(sim: &mut SimCluster, node: &str, reason: &str) {
+    let refusal = sim.migrate("vm", node).unwrap_err().to_string();
+    assert!(refusal.contains(reason), "{refusal}");
+}
+
+#[test]
+fn a_new_cluster_gets_the_latest_version_and_an_upgraded_one_can_roll_back() {
+    let mut new = SimCluster::new();
+    register(&mut new, "a", CpuFeatures::default());
+    assert_eq!(new.world().machine_version().number(), 2);
+    // An older client omits the field.
+    set_version(&mut new, 0);
+    assert_eq!(new.world().machine_version().number(), 2);
+
+    let mut old = upgraded([512, 512]);
+    register(&mut old, "c", CpuFeatures::default());
+    create(&mut old);
+    assert_eq!((version_on(&old, "a"), old.world().version()), (1, ClusterVersion::Initial));
+}
+
+#[test]
+fn a_guest_keeps_its_version_when_it_resumes_and_migrates() {
+    let mut sim = upgraded([512, 512]);
+    create(&mut sim);
+    set_version(&mut sim, 2);
+    sim.with(|cx| save_domain(cx, &DomainId::trusted("vm")).map(split)).unwrap();
+    start_after(&mut sim, ExitReason::Saved);
+    sim.migrate("vm", "b").unwrap();
+    sim.report("b", vec![]);
+    sim.settle();
+    assert_eq!([version_on(&sim, "a"), version_on(&sim, "b")], [1, 1]);
+}
+
+#[test]
+fn a_cold_start_upgrades_a_domain_so_that_it_can_move_to_4k_sectors() {
+    let mut sim = upgraded([512, 4096]);
+    create(&mut sim);
+    set_version(&mut sim, 2);
+    assert_refused(&mut sim, "b", "its pool ssd has 4096-byte sectors, but the domain needs 512");
+    start_after(&mut sim, ExitReason::Shutdown);
+    assert_eq!(version_on(&sim, "a"), 2);
+    sim.migrate("vm", "b").unwrap();
+}
+
+#[test]
+fn a_domain_keeps_its_version_if_its_sector_size_might_change() {
+    for (sector_bytes, before, after) in [(4096, 1, 2), (4096, 2, 1), (0, 1, 2)] {
+        let mut sim = upgraded([sector_bytes, 512]);
+        set_version(&mut sim, before);
+        create(&mut sim);
+        set_version(&mut sim, after);
+        start_after(&mut sim, ExitReason::Shutdown);
+        assert_eq!(version_on(&sim, "a"), before);
+    }
+}
+
+#[test]
+fn the_plan_refuses_nodes_that_lack_the_guests_hardware() {
+    let mut sim = upgraded([512, 512]);
+    join(&mut sim, "amd", cpu("amd", 40, 2_000_000), 512);
+    set_version(&mut sim, 2);
+    create(&mut sim);
+    assert_eq!(sim.domain("vm").cpu, Some(cpu("intel", 48, 2_000_000)), "its vendor's baseline");
+    join(&mut sim, "narrow", cpu("intel", 46, 2_000_000), 512);
+    join(&mut sim, "fast", cpu("intel", 52, 3_000_000), 512);
+    join(&mut sim, "old", cpu("intel", 52, 2_000_000), 512);
+    sim.hello("old", "boot-1");
+    assert_refused(&mut sim, "amd", "its CPU vendor is amd");
+    assert_refused(&mut sim, "narrow", "lacks 48-bit physical addresses");
+    assert_refused(&mut sim, "fast", "cannot scale its TSC");
+    assert_refused(&mut sim, "old", "does not support machine version 2");
+    sim.migrate("vm", "b").unwrap();
+
+    sim.create("other", "old").unwrap();
+    assert_eq!(sim.domain("other").machine_version, 0);
+}

@@ -1,0 +1,74 @@
+//! Machine versions, which fix a domain's virtual hardware.
+//!
+//! A running guest must find the same hardware after a migration or a resume, whichever release
+//! runs it. A change that a guest can see therefore needs a new version and a method here.
+
+use std::fmt;
+
+use crate::Rejection;
+
+/// A machine version. A newer node may report one above [`Self::LATEST`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct MachineVersion(u32);
+
+impl MachineVersion {
+    /// The hardware of Drover 0.1.0 and 0.2.0, which recorded no version.
+    pub const FIRST: Self = Self(1);
+    /// The newest version that this program supports.
+    pub const LATEST: Self = Self(2);
+
+    /// The number that users see.
+    #[must_use]
+    pub fn number(self) -> u32 {
+        self.0
+    }
+
+    /// The value for rows and messages. The first version is 0, which omits the field, so that
+    /// older releases can still read them.
+    #[must_use]
+    pub fn stored(self) -> u32 {
+        if self == Self::FIRST { 0 } else { self.0 }
+    }
+
+    /// Checks that this program supports the version.
+    ///
+    /// # Errors
+    /// The version is too new.
+    pub fn supported(self) -> Result<Self, Rejection> {
+        if self <= Self::LATEST {
+            return Ok(self);
+        }
+        Err(Rejection::new(self.to_string(), format!("1 to {}", Self::LATEST)))
+    }
+
+    /// Whether the CPU has only known features, and its MSRs, address width and TSC frequency are
+    /// compared between nodes.
+    #[must_use]
+    pub fn has_cpu_model(self) -> bool {
+        self.0 >= 2
+    }
+
+    /// Whether disks have 512-byte sectors, instead of those of the host's device.
+    #[must_use]
+    pub fn has_fixed_sector_size(self) -> bool {
+        self.0 >= 2
+    }
+}
+
+impl Default for MachineVersion {
+    fn default() -> Self {
+        Self::FIRST
+    }
+}
+
+impl From<u32> for MachineVersion {
+    fn from(stored: u32) -> Self {
+        Self(stored.max(1))
+    }
+}
+
+impl fmt::Display for MachineVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
