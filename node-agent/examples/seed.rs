@@ -28,7 +28,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         ssh_keys: SshKey::read_file(&std::fs::read(key)?)?,
         user_data: String::new(),
         password_hashes: Default::default(),
-        interfaces: vec![Interface { place: 0, by_xen: false, mac: mac.parse()?, addressing }],
+        interfaces: vec![Interface {
+            place: 0,
+            by_xen: false,
+            mtu: None,
+            mac: mac.parse()?,
+            addressing,
+        }],
     };
     std::fs::write(out, seed.disk()?)?;
     Ok(())

@@ -304,6 +304,7 @@ async fn serve(
                     wall_seconds: (crate::meter::now_us() / 1_000_000) as i64,
                     seals_migrations: node.seals_migrations(),
                     host_addresses: seen.host_addresses.iter().map(ToString::to_string).collect(),
+                    bridge_mtus: crate::net::bridge_mtus(),
                     domains: seen.domains,
                     pools: seen.storage.pools.clone(),
                     volumes: seen.storage.volumes.clone(),

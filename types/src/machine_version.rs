@@ -48,6 +48,12 @@ impl MachineVersion {
         self.0 >= 2
     }
 
+    /// Whether a virtio interface reports its network's MTU to the driver.
+    #[must_use]
+    pub fn reports_mtu(self) -> bool {
+        self.0 >= 2
+    }
+
     /// Whether disks have 512-byte sectors, instead of those of the host's device.
     #[must_use]
     pub fn has_fixed_sector_size(self) -> bool {

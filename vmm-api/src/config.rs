@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use drover_proto::v1::CpuFeatures;
 use drover_types::{
     ADDRESSES_MAX, CommandLine, DomainId, FieldError, INTERFACES_MAX, MachineVersion, MemoryBytes,
-    Rejection, TimeZone, Vcpus, XenDisk,
+    Mtu, Rejection, TimeZone, Vcpus, XenDisk,
 };
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -197,6 +197,9 @@ pub struct InterfaceConfig {
     pub mac: String,
     /// The tap device on the node that carries its frames; it must exist.
     pub tap: String,
+    /// The MTU that a virtio interface reports to its driver.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mtu: Option<u16>,
     /// IP addresses that are announced after a migration.
     #[serde(default)]
     pub addresses: Vec<String>,
@@ -459,6 +462,8 @@ impl InterfaceConfig {
         if let Err(error) = self.mac_address() {
             return Err(FieldError { field: format!("{at}.mac"), ..error });
         }
+        Mtu::optional(self.mtu.map_or(0, u32::from))
+            .map_err(|rejection| rejection.at(format!("{at}.mtu")))?;
         let tap_is_name = (1..=TAP_NAME_BYTES_MAX).contains(&self.tap.len())
             && self.tap != "."
             && self.tap != ".."

@@ -8,14 +8,14 @@ use drover_proto::agent::v1::check_service_client::CheckServiceClient;
 use drover_proto::agent::v1::{CheckHostRequest, ProbeRequest};
 use drover_proto::v1::doctor_service_server::DoctorService;
 use drover_proto::v1::{Finding, ListFindingsRequest, ListFindingsResponse, Member, NodeState};
-use drover_types::{MachineVersion, NodeId, format_size};
+use drover_types::{MachineVersion, Mtu, NodeId, format_size};
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Request, Response, Status};
 
 use super::service::Service;
 use super::{present, validate};
 use crate::config::is_address;
-use crate::model::{CLUSTER_KEY, NodeRecord, World};
+use crate::model::{CLUSTER_KEY, NodeRecord, World, bridge_mtu};
 use crate::raft::TICK;
 use crate::session::ClusterSnapshot;
 use crate::store::{MemberStatus, Role, Status as RaftStatus};
@@ -54,7 +54,10 @@ impl DoctorService for Service {
             let id = validate::node("node", &node)?;
             let row = world.nodes.get(&id).ok_or_else(|| Refusal::NotFound { name: id.name() })?;
             let host = self.check_node(&row.value, peers(&world, &id)).await;
-            (id.name(), [host, check_orphans(&cluster, &id)].concat())
+            (
+                id.name(),
+                [host, check_mtus(&cluster, &row.value), check_orphans(&cluster, &id)].concat(),
+            )
         };
         findings.iter_mut().for_each(|finding| finding.subject.clone_from(&subject));
         Ok(Response::new(ListFindingsResponse { findings }))
@@ -239,6 +242,24 @@ fn stalled(before: &RaftStatus, now: &RaftStatus) -> Vec<Finding> {
         )
     };
     now.members.iter().filter_map(finding).collect()
+}
+
+/// Finds networks whose guests send larger packets than the node's bridge forwards.
+fn check_mtus(cluster: &ClusterSnapshot, node: &NodeRecord) -> Vec<Finding> {
+    let seen = cluster.observed.nodes.get(&NodeId::trusted(&node.id)).map(AsRef::as_ref);
+    let networks = cluster.world.networks.values().filter_map(|row| row.value.network.as_ref());
+    let findings = networks.filter_map(|network| {
+        let used = if network.mtu == 0 { Mtu::ETHERNET } else { network.mtu };
+        let (bridge, mtu) =
+            bridge_mtu(node, seen, &network.bridge).filter(|(_, mtu)| *mtu < used)?;
+        let message =
+            format!("bridge {bridge} has MTU {mtu}, but guests in {} use {used}", network.name);
+        let advice = format!(
+            "raise the MTU of the bridge and its uplink, or use a network with --mtu {mtu}"
+        );
+        Some(Finding::new("mtu", message).warn_if(true, &advice))
+    });
+    findings.collect()
 }
 
 fn check_orphans(cluster: &ClusterSnapshot, node: &NodeId) -> Vec<Finding> {

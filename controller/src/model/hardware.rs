@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use drover_proto::v1::CpuFeatures;
-use drover_types::{MachineVersion, NodeId};
+use drover_proto::v1::{CpuFeatures, DomainSpec};
+use drover_types::{MachineVersion, Mtu, NodeId};
 
 use super::{DomainRecord, NodeObservation, NodeRecord, Observed, World, records};
 
@@ -21,6 +21,17 @@ fn sector_bytes(node: Option<&NodeObservation>, pool: &str) -> Option<u32> {
     Some(node?.pools.get(pool)?.sector_bytes).filter(|bytes| *bytes != 0)
 }
 
+/// The name and MTU of a bridge, if the node has reported it. An empty name selects the node's
+/// default bridge.
+pub(crate) fn bridge_mtu<'a>(
+    node: &NodeRecord,
+    seen: Option<&'a NodeObservation>,
+    bridge: &str,
+) -> Option<(&'a str, u32)> {
+    let bridge = if bridge.is_empty() { &node.default_bridge } else { bridge };
+    seen?.bridge_mtus.get_key_value(bridge).map(|(name, mtu)| (name.as_str(), *mtu))
+}
+
 /// The hardware that a domain requires of a node.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct HardwareNeeds<'a> {
@@ -29,13 +40,25 @@ pub(crate) struct HardwareNeeds<'a> {
     cpu: Option<&'a CpuFeatures>,
     /// The sector size of each pool, if the guest sees it.
     sector_bytes: BTreeMap<&'a str, u32>,
+    /// The bridge and MTU of each interface.
+    mtus: Vec<(&'a str, u32)>,
 }
 
-impl HardwareNeeds<'_> {
+impl<'a> HardwareNeeds<'a> {
+    /// The needs of a domain that has no node yet; `None` if any node meets them.
+    pub(crate) fn of_new(spec: &'a DomainSpec) -> Option<Self> {
+        let nics = spec.interfaces.iter().filter(|nic| nic.mtu != 0);
+        let mtus: Vec<_> = nics.map(|nic| (nic.bridge.as_str(), nic.mtu)).collect();
+        (!mtus.is_empty()).then(|| Self { mtus, ..Self::default() })
+    }
+
     /// The nodes that lack this hardware, each with the reason.
     pub(crate) fn excluded(&self, world: &World, observed: &Observed) -> BTreeMap<NodeId, String> {
         let nodes = world.nodes.iter().filter_map(|(id, row)| {
-            Some((id.clone(), self.unmet_by(&row.value, observed.nodes.get(id))?))
+            Some((
+                id.clone(),
+                self.unmet_by(&row.value, observed.nodes.get(id).map(AsRef::as_ref))?,
+            ))
         });
         nodes.collect()
     }
@@ -53,6 +76,15 @@ impl HardwareNeeds<'_> {
                 };
                 return Some(format!(
                     "its pool {pool} has {has}-byte sectors, but the domain needs {needed}: {remedy}"
+                ));
+            }
+        }
+        for &(bridge, needed) in &self.mtus {
+            if let Some((name, has)) =
+                bridge_mtu(node, seen, bridge).filter(|(_, has)| *has < needed)
+            {
+                return Some(format!(
+                    "its bridge {name} has MTU {has}, but the domain needs {needed}"
                 ));
             }
         }
@@ -100,9 +132,24 @@ impl World {
         observed: &'a Observed,
         domain: &'a DomainRecord,
     ) -> impl Iterator<Item = (&'a str, Option<u32>)> {
-        let node = observed.nodes.get(&NodeId::trusted(&domain.node));
+        let node = observed.nodes.get(&NodeId::trusted(&domain.node)).map(AsRef::as_ref);
         let pools = self.disks_of(domain).map(|(_, volume)| volume.value.pool.as_str());
         pools.map(move |pool| (pool, sector_bytes(node, pool)))
+    }
+
+    /// The bridge and MTU of each interface. A guest that is not given an MTU uses 1500, or was
+    /// configured for the smaller one of its current bridge.
+    fn mtus<'a>(&self, observed: &Observed, domain: &'a DomainRecord) -> Vec<(&'a str, u32)> {
+        let id = NodeId::trusted(&domain.node);
+        let assumed = |bridge: &str| {
+            let seen = observed.nodes.get(&id).map(AsRef::as_ref);
+            Some(bridge_mtu(&self.nodes.get(&id)?.value, seen, bridge)?.1.min(Mtu::ETHERNET))
+        };
+        let nics = domain.spec.iter().flat_map(|spec| &spec.interfaces);
+        nics.filter_map(|nic| {
+            Some((nic.bridge.as_str(), if nic.mtu == 0 { assumed(&nic.bridge)? } else { nic.mtu }))
+        })
+        .collect()
     }
 
     /// The hardware that a domain needs on any node that it moves to.
@@ -117,6 +164,7 @@ impl World {
             self.sector_sizes(observed, domain).filter(|_| !version.has_fixed_sector_size());
         HardwareNeeds {
             version,
+            mtus: self.mtus(observed, domain),
             cpu: domain.cpu.as_ref().filter(|_| has_booted),
             sector_bytes: pools.filter_map(|(pool, bytes)| Some((pool, bytes?))).collect(),
         }

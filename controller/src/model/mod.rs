@@ -22,7 +22,7 @@ mod world;
 pub use addresses::{AddressIndex, AddressUser};
 pub use apply::DirtyNodes;
 pub use desired_revisions::DesiredRevisions;
-pub(crate) use hardware::node_cpu;
+pub(crate) use hardware::{HardwareNeeds, bridge_mtu, node_cpu};
 pub use history::{History, HistoryKey};
 pub use loads::{Load, PoolAllocation};
 pub use observed::{DomainReport, NodeObservation, Observed, ReportChanges};

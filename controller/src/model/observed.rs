@@ -36,6 +36,8 @@ pub struct NodeObservation {
     pub wall_seconds: i64,
     /// Whether the node's kernel can encrypt migrations.
     pub seals_migrations: bool,
+    /// The MTU of each of the node's bridges.
+    pub bridge_mtus: BTreeMap<String, u32>,
     /// All domains on the node, by uid.
     pub domains: ReportEntries<ObservedDomain>,
     /// The node's pools, by id. The first is the default pool.
@@ -108,6 +110,7 @@ impl NodeObservation {
         self.usage = report.usage.unwrap_or_default();
         self.wall_seconds = report.wall_seconds;
         self.seals_migrations = report.seals_migrations;
+        self.bridge_mtus = report.bridge_mtus;
         let gone = report.only_changes.then_some(report.gone.as_slice());
         let has_loads = gone.is_none() || !report.domains.is_empty();
         let changes = ReportChanges {

@@ -37,7 +37,7 @@ pub enum ClusterVersion {
     Recovery,
     /// 7: the reusable join tokens of `vpsctl join`.
     ReusableJoinTokens,
-    /// 8: machine version 2.
+    /// 8: machine version 2, and the MTU of networks.
     MachineVersions,
     /// A number above [`Self::LATEST`], from a newer member or backup. Build it with `from`.
     Newer(u32),

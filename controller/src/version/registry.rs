@@ -93,7 +93,12 @@ pub(super) const GATED: &[(ClusterVersion, &[&str])] = &[
     (ClusterVersion::ReusableJoinTokens, &["EnrolmentRecord: allow_controller"]),
     (
         ClusterVersion::MachineVersions,
-        &["ClusterPolicy: machine_version", "DomainRecord: machine_version"],
+        &[
+            "ClusterPolicy: machine_version",
+            "DomainRecord: machine_version",
+            "Network: mtu",
+            "NetworkInterface: mtu",
+        ],
     ),
 ];
 

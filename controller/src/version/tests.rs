@@ -83,7 +83,7 @@ fn existing_versions_gain_no_fields() {
         (ClusterVersion::Billing, 96),
         (ClusterVersion::Recovery, 14),
         (ClusterVersion::ReusableJoinTokens, 1),
-        (ClusterVersion::MachineVersions, 2),
+        (ClusterVersion::MachineVersions, 4),
     ];
     assert_eq!(counts.last().unwrap().0, ClusterVersion::LATEST, "add the new version's count");
     for (version, count) in counts {

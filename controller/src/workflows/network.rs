@@ -28,9 +28,11 @@ use super::base::checks::{check_etag, etag};
 use super::base::context::Context;
 use super::base::refusal::Refusal;
 use super::base::time::timestamp;
+use super::base::version_gate::require_version;
 use crate::model::{AddressUser, CLUSTER_KEY, ClusterRecord, NetworkRecord, World};
 use crate::scheduler::listed;
 use crate::store::{Txn, Versioned};
+use crate::version::ClusterVersion;
 
 /// The maximum number of domains named in an error.
 const NAMED_MAX: usize = 20;
@@ -240,6 +242,7 @@ impl<'a> Addressing<'a> {
             });
         }
         nic.bridge.clone_from(&network.bridge);
+        nic.mtu = network.mtu;
         nic.name_servers.clone_from(&network.name_servers);
         let pools = pools(network);
         if pools.is_empty() {
@@ -399,6 +402,8 @@ pub fn create(cx: &Context<'_>, id: &NetworkId, network: &Network) -> Result<Txn
             });
         }
     }
+    let version =
+        if network.mtu == 0 { ClusterVersion::Initial } else { ClusterVersion::MachineVersions };
     let network = Network {
         name: id.name(),
         create_time: Some(timestamp(cx.now.wall_ms)),
@@ -410,7 +415,7 @@ pub fn create(cx: &Context<'_>, id: &NetworkId, network: &Network) -> Result<Txn
         ..NetworkRecord::default()
     };
     let txn = Txn::new().term_is(cx.term).absent::<NetworkRecord>(id.as_str()).put(&record);
-    Ok(write_cluster(cx, txn))
+    require_version(cx, version, write_cluster(cx, txn))
 }
 
 /// Deletes a network in which no domain has an interface.

@@ -203,7 +203,8 @@ impl Machine {
             let mac = interface.mac_address()?;
             let tap = host.tap(index)?;
             let net =
-                Net::new(Box::new(tap), EthernetAddress(mac.bytes()), interface.ip_addresses());
+                Net::new(Box::new(tap), EthernetAddress(mac.bytes()), interface.ip_addresses())
+                    .with_mtu(interface.mtu);
             counters.push(net.counters());
             let at = format!("interfaces[{index}]");
             match &xen {

@@ -144,6 +144,9 @@ pub(crate) fn domain_config(
     let interfaces = spec.interfaces.iter().zip(taps).map(|(interface, tap)| InterfaceConfig {
         mac: interface.mac.clone(),
         tap: tap.clone(),
+        mtu: u16::try_from(interface.mtu)
+            .ok()
+            .filter(|mtu| *mtu != 0 && assigned.machine_version.reports_mtu()),
         addresses: interface.addresses.clone(),
     });
     let volume = |(disk, path): (&Disk, &PathBuf)| DiskConfig {

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use drover_proto::v1::{NetworkInterface, Platform, SourceCheck};
-use drover_types::{FieldError, HostName, SshKey, UserData};
+use drover_types::{FieldError, HostName, Mtu, SshKey, UserData};
 
 use crate::desired::DomainAssignment;
 use crate::error::Error;
@@ -109,6 +109,7 @@ fn seed_interface(
     Ok(Interface {
         place,
         by_xen,
+        mtu: Mtu::optional(interface.mtu).map_err(|rejection| rejection.at(field("mtu")))?,
         mac,
         addressing: Addressing::Static {
             addresses,

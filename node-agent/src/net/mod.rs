@@ -9,6 +9,7 @@ pub mod firewall;
 mod ioctl;
 mod monitor;
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::net::IpAddr;
@@ -58,6 +59,15 @@ pub fn ensure_bridge(name: &str) -> Result<(), Error> {
         });
     }
     ioctl::set_up(name).map_err(fail("bring up", name))
+}
+
+/// The MTU of each bridge on the host.
+pub(crate) fn bridge_mtus() -> BTreeMap<String, u32> {
+    let names = ioctl::interfaces().unwrap_or_default().into_iter();
+    let bridges = names.filter(|name| uid_part(name).is_none() && is_bridge(name));
+    bridges
+        .filter_map(|name| Some((name.clone(), read_attribute(&name, "mtu").parse().ok()?)))
+        .collect()
 }
 
 /// The addresses of the matching interfaces; empty on error.

@@ -72,6 +72,7 @@ fn taps_are_created_and_removed_with_their_domain() {
         let two = [interface(""), interface("br0")];
         let names = ensure_taps(UID, &two, "br0", "host1").unwrap();
         assert_eq!(names, ["dv4d8e0f0e-0", "dv4d8e0f0e-1"]);
+        assert_eq!(bridge_mtus(), [("br0".to_owned(), 1400)].into());
         for name in &names {
             assert_eq!(bridge_of(name).as_deref(), Some("br0"));
             assert_eq!(read(name, "mtu"), "1400");

@@ -21,7 +21,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use drover_types::{ADDRESSES_MAX, FieldError, INTERFACES_MAX, MacAddress};
+use drover_types::{ADDRESSES_MAX, FieldError, INTERFACES_MAX, MacAddress, Mtu};
 use serde_json::{Map, Value, json};
 
 use super::at_most;
@@ -39,6 +39,8 @@ pub struct Interface {
     pub by_xen: bool,
     /// The MAC address, by which the guest matches the interface.
     pub mac: MacAddress,
+    /// The network's MTU, if it has one.
+    pub mtu: Option<Mtu>,
     /// Its address configuration.
     pub addressing: Addressing,
 }
@@ -157,6 +159,7 @@ pub(super) fn config(interfaces: &[Interface]) -> Value {
     let ethernets = interfaces.iter().map(|interface| {
         let mut ethernet = Map::new();
         ethernet.insert("match".into(), json!({ "macaddress": interface.mac.to_string() }));
+        ethernet.extend(interface.mtu.map(|mtu| ("mtu".into(), mtu.bytes().into())));
         match &interface.addressing {
             Addressing::Dhcp => {
                 ethernet.insert("dhcp4".into(), true.into());

@@ -18,9 +18,23 @@ fn seed() -> Seed {
         password_hashes: BTreeMap::new(),
         interfaces: vec![
             interface(0, &[("192.0.2.7", 24), ("2001:db8::7", 64)], &["192.0.2.1", "2001:db8::1"]),
-            Interface { place: 2, by_xen: false, mac: mac(2), addressing: Addressing::Dhcp },
+            Interface {
+                place: 2,
+                by_xen: false,
+                mtu: None,
+                mac: mac(2),
+                addressing: Addressing::Dhcp,
+            },
         ],
     }
+}
+
+#[test]
+fn only_an_interface_with_an_mtu_sets_one() {
+    let mut interfaces = seed().interfaces;
+    interfaces[0].mtu = drover_types::Mtu::optional(1450).unwrap();
+    let ethernets = &network::config(&interfaces)["ethernets"];
+    assert!(ethernets["enp0s1"]["mtu"] == 1450 && ethernets["enp0s3"].get("mtu").is_none());
 }
 
 fn key(line: &str) -> SshKey {
@@ -46,7 +60,7 @@ fn interface(place: usize, addresses: &[(&str, u8)], gateways: &[&str]) -> Inter
         name_servers: vec![ip("192.0.2.53")],
         anti_spoofing: true,
     };
-    Interface { place, by_xen: false, mac: mac(place), addressing }
+    Interface { place, by_xen: false, mtu: None, mac: mac(place), addressing }
 }
 
 /// A file of the disk, read as any FAT driver would.

@@ -23,6 +23,7 @@ fn good() -> DomainConfig {
         interfaces: vec![InterfaceConfig {
             mac: "52:54:00:12:34:56".into(),
             tap: "tap0".into(),
+            mtu: None,
             addresses: vec!["10.78.0.11".into(), "fd00::11".into()],
         }],
         disks: vec![DiskConfig {

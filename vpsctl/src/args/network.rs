@@ -57,6 +57,10 @@ pub(crate) struct CreateNetworkArgs {
     /// DNS server (up to 4), repeated or comma-separated. Its address is never assigned to a domain
     #[arg(long, value_name = "ADDRESS", value_parser = parse::name_server, value_delimiter = ',')]
     pub(crate) dns: Vec<String>,
+    /// MTU for the guests, from 1280 to 9216. The nodes' bridges must support it [default: none, so
+    /// guests use 1500]
+    #[arg(long, value_name = "BYTES")]
+    pub(crate) mtu: Option<u32>,
     /// First address to assign [default: the subnet's first usable address]
     #[arg(long, value_name = "ADDRESS", value_parser = parse::interface_address)]
     pub(crate) first: Option<String>,

@@ -78,6 +78,7 @@ fn network_from_args(args: CreateNetworkArgs) -> Network {
         subnet: args.subnet.unwrap_or_default(),
         gateway: args.gateway.unwrap_or_default(),
         name_servers: args.dns,
+        mtu: args.mtu.unwrap_or_default(),
         first_address: args.first.unwrap_or_default(),
         last_address: args.last.unwrap_or_default(),
         ipv6_subnet: args.ipv6_subnet.unwrap_or_default(),

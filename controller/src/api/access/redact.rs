@@ -65,7 +65,7 @@ pub(in crate::api) fn domain(mut domain: Domain) -> Domain {
         boot: allow!(Boot: firmware),
         disks: allow!(Disk: volume, size_bytes, image, read_only, limits, uefi_variables, cdrom, xen_device),
         interfaces: allow!(NetworkInterface:
-            mac, addresses, network, prefix_length, gateway, name_servers, ipv6_prefix_length, ipv6_gateway,
+            mac, mtu, addresses, network, prefix_length, gateway, name_servers, ipv6_prefix_length, ipv6_gateway,
             from_other_networks: allow!(Address: address, network, prefix_length, gateway),
         ),
         cloud_init: allow!(CloudInit: host_name, ssh_authorized_keys, user_data),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use drover_proto::v1::{Network, NetworkInterface};
-use drover_types::{AddressPool, BridgeName, INTERFACES_MAX, InterfaceAddress};
+use drover_types::{AddressPool, BridgeName, INTERFACES_MAX, InterfaceAddress, Mtu};
 
 use super::super::errors::{excerpt, invalid};
 use super::at;
@@ -46,6 +46,7 @@ pub(in crate::api) fn network(given: Option<&Network>) -> Result<Network, Refusa
         }
     }
     bridge("network.bridge", &given.bridge)?;
+    Mtu::optional(given.mtu).map_err(|rejection| rejection.at("network.mtu"))?;
     let [ipv4, ipv6] = by_version(&given)?;
     if ipv4[SUBNET].value.is_empty() && ipv6[SUBNET].value.is_empty() {
         let expected = "a subnet such as 10.0.0.0/24 or 2001:db8::/64";
@@ -65,6 +66,7 @@ pub(in crate::api) fn network(given: Option<&Network>) -> Result<Network, Refusa
         ipv6_last_address,
         name_servers: name_servers.iter().map(ToString::to_string).collect(),
         bridge: given.bridge,
+        mtu: given.mtu,
         ..Network::default()
     })
 }

@@ -13,7 +13,7 @@ use drover_types::{DomainId, NodeId, Reason, UserData};
 use super::changes::DomainUpdate;
 use super::progress::{report_progress, why_not_started};
 use super::{hotplug, uefi};
-use crate::model::{DomainRecord, ImageRecord, VolumeRecord, serial};
+use crate::model::{DomainRecord, HardwareNeeds, ImageRecord, VolumeRecord, serial};
 use crate::scheduler::{NodeView, PlaceOptions, PoolNeeds, Resources, Rules, Strategy, place};
 use crate::store::Txn;
 use crate::version::ClusterVersion;
@@ -81,13 +81,16 @@ pub fn create_domain(cx: &Context<'_>, new: &NewDomain) -> Result<AcceptedOperat
     if let Some(rules) = &rules {
         cx.world.add_groups(view.to_mut(), &rules.rules);
     }
+    let firmware = spec.boot.clone().unwrap_or_default().firmware();
+    let mut excluded = cx.world.without_machine(firmware, spec.platform());
+    if let Some(hardware) = HardwareNeeds::of_new(&spec) {
+        excluded.extend(hardware.excluded(cx.world, cx.observed));
+    }
     let options = PlaceOptions {
         strategy: new.strategy,
         only: new.only.clone(),
         disks: pool_needs(&volumes),
-        excluded: cx
-            .world
-            .without_machine(spec.boot.clone().unwrap_or_default().firmware(), spec.platform()),
+        excluded,
         rules: rules.map(Arc::new),
         ..PlaceOptions::default()
     };

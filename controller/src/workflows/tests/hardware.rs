@@ -1,7 +1,9 @@
 //! Machine versions, and the nodes that can provide a domain's hardware.
 
 use drover_proto::agent::v1::{Hello, ObservedPool, ObservedState, ObservedVolume};
-use drover_proto::v1::{ClusterPolicy, CpuFeatures, Disk, ExitReason, PoolState, VolumeState};
+use drover_proto::v1::{
+    ClusterPolicy, CpuFeatures, Disk, ExitReason, NetworkInterface, PoolState, VolumeState,
+};
 use drover_types::{DomainId, NodeId};
 
 use super::harness::{SimCluster, hello, new_domain, split};
@@ -137,6 +139,34 @@ fn a_domain_keeps_its_version_if_its_sector_size_might_change() {
         set_version(&mut sim, after);
         start_after(&mut sim, ExitReason::Shutdown);
         assert_eq!(version_on(&sim, "a"), before);
+    }
+}
+
+#[test]
+fn a_domain_needs_a_bridge_that_carries_its_packets() {
+    // The network's MTU, those of the bridges on `a` and `b`, and whether `b` is suitable.
+    for (mtu, on_a, on_b, fits) in [
+        (9000, 9000, 1500, false),
+        (1450, 1500, 1450, true),
+        (0, 1500, 1450, false),
+        (0, 9000, 1500, true),
+        (0, 1450, 1450, true),
+    ] {
+        let mut sim = upgraded([512, 512]);
+        sim.raise_version();
+        let create_on = |sim: &mut SimCluster, name, node| {
+            let mut new = new_domain(name, Some(node));
+            new.spec.interfaces =
+                vec![NetworkInterface { bridge: "br1".into(), mtu, ..Default::default() }];
+            sim.with(|cx| create_domain(cx, &new).map(split)).is_ok()
+        };
+        assert!(create_on(&mut sim, "vm", "a"));
+        report(&mut sim, ObservedState::Running, ExitReason::Unspecified);
+        for (node, mtu) in [("a", on_a), ("b", on_b)] {
+            sim.observe(node, |seen| seen.bridge_mtus = [("br1".into(), mtu)].into());
+        }
+        assert_eq!(sim.migrate("vm", "b").is_ok(), fits, "{mtu} from {on_a} to {on_b}");
+        assert_eq!(create_on(&mut sim, "other", "b"), fits || mtu == 0);
     }
 }
 

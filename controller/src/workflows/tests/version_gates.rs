@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 
 use drover_proto::agent::v1::{ObservedDomain, ObservedPool, ObservedState};
 use drover_proto::v1::{
-    ClusterPolicy, Disk, DomainSpec, Firewall, ImageVisibility, PlacementRules, Plan, Platform,
-    PoolState, Role, Tenant, Webhook,
+    ClusterPolicy, Disk, DomainSpec, Firewall, ImageVisibility, Network, PlacementRules, Plan,
+    Platform, PoolState, Role, Tenant, Webhook,
 };
-use drover_types::{DomainId, ImageId, NodeId, PlanId, Reason, TenantId, TokenId, WebhookId};
+use drover_types::{
+    DomainId, ImageId, NetworkId, NodeId, PlanId, Reason, TenantId, TokenId, WebhookId,
+};
 
 use super::harness::{SimCluster, new_domain};
 use crate::model::{Collection, ImageRecord, MemberRecord, NodeRecord};
@@ -21,7 +23,7 @@ use crate::workflows::domain::update::{Fields, update_domain};
 use crate::workflows::node::{orphans, policy, registry};
 use crate::workflows::storage::image::{self, ImageAccess};
 use crate::workflows::tokens::{self, NewToken};
-use crate::workflows::{Context, Refusal, webhook};
+use crate::workflows::{Context, Refusal, network, webhook};
 
 /// A cluster at version 0 with the domain `vm` on node `a`.
 fn cluster() -> SimCluster {
@@ -120,6 +122,14 @@ fn only_machine_version_2_is_gated() {
         let policy = ClusterPolicy { machine_version, ..Default::default() };
         assert_gate(cluster(), version, |cx, _| policy::set_policy(cx, &policy, ""));
     }
+}
+
+#[test]
+fn the_mtu_of_a_network_is_gated() {
+    let network = Network { mtu: 1450, ..Default::default() };
+    assert_gate(cluster(), ClusterVersion::MachineVersions, |cx, _| {
+        network::create(cx, &NetworkId::trusted("lan"), &network)
+    });
 }
 
 #[test]

@@ -16,7 +16,7 @@ use virtio_bindings::virtio_net::{
     VIRTIO_NET_F_GUEST_ANNOUNCE, VIRTIO_NET_F_GUEST_CSUM, VIRTIO_NET_F_GUEST_ECN,
     VIRTIO_NET_F_GUEST_TSO4, VIRTIO_NET_F_GUEST_TSO6, VIRTIO_NET_F_HOST_ECN,
     VIRTIO_NET_F_HOST_TSO4, VIRTIO_NET_F_HOST_TSO6, VIRTIO_NET_F_MAC, VIRTIO_NET_F_MRG_RXBUF,
-    VIRTIO_NET_F_STATUS, VIRTIO_NET_OK,
+    VIRTIO_NET_F_MTU, VIRTIO_NET_F_STATUS, VIRTIO_NET_OK,
 };
 use virtio_queue::QueueT;
 use vm_memory::{Bytes, GuestAddress};
@@ -106,6 +106,7 @@ pub struct Net {
     backend: Box<dyn Backend>,
     mac: EthernetAddress,
     initial_mac: EthernetAddress,
+    mtu: Option<u16>,
     addresses: Vec<IpAddr>,
     features: u64,
     status: u16,
@@ -181,6 +182,7 @@ impl Net {
             backend,
             mac,
             initial_mac: mac,
+            mtu: None,
             addresses,
             features: 0,
             status: STATUS_LINK_UP,
@@ -194,6 +196,12 @@ impl Net {
             bounce: Vec::new(),
             counters: Arc::default(),
         }
+    }
+
+    /// Reports this MTU to the driver, which then uses it as its default and its maximum.
+    #[must_use]
+    pub fn with_mtu(self, mtu: Option<u16>) -> Self {
+        Self { mtu, ..self }
     }
 
     /// The device's counters, which can be read at any time.
@@ -553,12 +561,13 @@ impl VirtioDevice for Net {
     }
 
     fn features(&self) -> u64 {
-        FEATURES
+        FEATURES | u64::from(self.mtu.is_some()) << VIRTIO_NET_F_MTU
     }
 
-    /// The MAC address (6 bytes), then the status.
+    /// The MAC address (6 bytes) and the status. An MTU follows after the number of queue pairs.
     fn config(&self) -> Vec<u8> {
-        [&self.mac.0[..], &self.status.to_le_bytes()].concat()
+        let words = [self.status].into_iter().chain(self.mtu.into_iter().flat_map(|mtu| [1, mtu]));
+        self.mac.0.into_iter().chain(words.flat_map(u16::to_le_bytes)).collect()
     }
 
     fn activate(&mut self, features: u64) {

@@ -89,6 +89,17 @@ fn unstarted(memory: GuestMemory) -> Bench {
     Bench { driver, wire, tap, offloads, counters }
 }
 
+#[test]
+fn an_mtu_is_offered_only_if_it_is_configured() {
+    let offer = |mtu| {
+        let backend =
+            SocketTap { socket: UnixDatagram::unbound().unwrap(), offloads: Arc::default() };
+        let net = Net::new(Box::new(backend), MAC, Vec::new()).with_mtu(mtu);
+        (net.features() >> 3 & 1, net.config()[8..].to_vec())
+    };
+    assert_eq!([offer(None), offer(Some(1450))], [(0, vec![]), (1, vec![1, 0, 0xaa, 5])]);
+}
+
 /// A frame of `length` bytes after its virtio header.
 fn frame(length: usize, seed: u8) -> Vec<u8> {
     let mut bytes = vec![0; HEADER_BYTES];

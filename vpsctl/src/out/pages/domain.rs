@@ -212,6 +212,9 @@ fn interface_text(interface: &NetworkInterface) -> String {
             parts.push(format!("gateway {gateway}"));
         }
     }
+    if interface.mtu != 0 {
+        parts.push(format!("MTU {}", interface.mtu));
+    }
     if !interface.name_servers.is_empty() {
         parts.push(format!("name servers {}", interface.name_servers.join(" ")));
     }
@@ -306,6 +309,7 @@ mod tests {
             ..Disk::default()
         };
         let lan = NetworkInterface {
+            mtu: 0,
             from_other_networks: Vec::new(),
             mac: "52:54:00:00:00:01".to_owned(),
             bridge: "br0".to_owned(),

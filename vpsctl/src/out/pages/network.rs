@@ -37,6 +37,9 @@ pub(crate) fn network(network: &Network, now: SystemTime) -> String {
     page.line("name servers", &network.name_servers.join(" "));
     let bridge = if network.bridge.is_empty() { "the node's default" } else { &network.bridge };
     page.line("bridge", bridge);
+    if network.mtu != 0 {
+        page.line("mtu", &network.mtu.to_string());
+    }
     for (first, last) in [
         (&network.first_address, &network.last_address),
         (&network.ipv6_first_address, &network.ipv6_last_address),
