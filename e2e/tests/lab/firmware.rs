@@ -61,6 +61,7 @@ fn delete(world: &World) -> Result<()> {
 /// Drains the VPS's node while the guest writes, then saves, restores and reboots the VPS.
 fn check_lifecycle(world: &World, vps: &Vps) -> Result<()> {
     let vpsctl = world.vpsctl();
+    vps.install_guest_agent(&world.cluster)?;
     let write = "dd if=/dev/urandom of=data bs=1M count=16 status=none; sync; \
                  (while sleep 1; do date >> log; sync; done) > /dev/null 2>&1 &";
     vps.run(&world.cluster, write)?;
