@@ -19,8 +19,7 @@ const FLAG: &str = "fragile=lvm:fragile/thin,overcommit=50";
 /// Shell snippet that sets the disk's start and size, in 512-byte sectors.
 const PLACE: &str = "set -e; size=2097152; start=$(($(blockdev --getsz /dev/vdc) - size)); ";
 /// Shell snippet that sets `$disk` to the device's path.
-const FIND: &str =
-    "disk=$(losetup -nO NAME -j /dev/vdc || true); disk=${disk:-/dev/mapper/lab_disk}; ";
+const FIND: &str = "disk=$(losetup -nO NAME || true); disk=${disk:-/dev/mapper/lab_disk}; ";
 /// The kernel detects a broken thin pool only at the next metadata write, which failing guest
 /// writes trigger unpredictably. Delays of 60 to 100 s were observed.
 const POOL_TIMEOUT: Duration = Duration::from_secs(300);
@@ -36,7 +35,8 @@ pub(crate) enum Disk {
     Volatile,
     /// A disk whose writes fail after [`break_disk`].
     Breakable,
-    /// A disk with 4,096-byte logical sectors (4Kn).
+    /// A disk with 4,096-byte logical sectors (4Kn). It is a sparse file of 3 GiB, so that it can
+    /// hold a Debian image.
     Sectors4K,
 }
 
@@ -49,8 +49,8 @@ impl Disk {
                  losetup --find --offset $((start * 512)) --sizelimit $((size * 512)) /dev/vdc"
             }
             Self::Sectors4K => {
-                "modprobe loop; losetup --find --sector-size 4096 --direct-io=on \
-                 --offset $((start * 512)) --sizelimit $((size * 512)) /dev/vdc"
+                "file=/var/tmp/4kn; truncate --size 3G $file; modprobe loop; \
+                 losetup --find --sector-size 4096 --direct-io=on $file; rm $file"
             }
             Self::Breakable => "dmsetup create lab_disk --table \"0 $size linear /dev/vdc $start\"",
         };

@@ -20,15 +20,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario!(a_guest_uses_the_mtu_of_its_network).long(),
 ];
 
-const POOL_MIB: u32 = 1000;
 const IMAGE: &str = "on-4k-sectors";
 const PRINT_HARDWARE: &str = "cat /sys/block/vda/queue/logical_block_size \
                               /proc/sys/kernel/random/boot_id; sudo cat /proc/mtrr";
 
 fn an_ordinary_image_boots_from_4k_sectors_and_migrates(world: &mut World) -> Result<()> {
     vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;
-    with_pool(world, "host1", Disk::Sectors4K, POOL_MIB, |world| {
-        with_pool(world, "host2", Disk::Breakable, POOL_MIB, boot_and_migrate)
+    with_pool(world, "host1", Disk::Sectors4K, 3000, |world| {
+        with_pool(world, "host2", Disk::Breakable, 1000, boot_and_migrate)
     })
 }
 
@@ -50,14 +49,13 @@ fn boot_and_migrate(world: &mut World) -> Result<()> {
                  dd if=data of=copy bs=1536 count=100 oflag=direct status=none";
     vps.run(&world.cluster, write)?;
     run_operation(world, &["domain", "migrate", "vps1", "--to", "host2"])?;
-    // The pool is too small for both the image and a full copy.
-    vpsctl.run(&["image", "delete", IMAGE, "--yes"])?;
     run_operation(world, &["domain", "migrate", "vps1", "--to", "host1"])?;
     let after = vps.run(&world.cluster, PRINT_HARDWARE)?;
     ensure!(after == before, "the guest's hardware has changed from {before} to {after}");
     vps.reboot(&world.cluster)?;
     vps.run(&world.cluster, "cmp --bytes 153600 data copy")?;
     run_operation(world, &["domain", "delete", "vps1", "--force"])?;
+    vpsctl.run(&["image", "delete", IMAGE, "--yes"])?;
     version_1_stays_on_4k_sectors(world)
 }
 
