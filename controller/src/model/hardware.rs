@@ -71,8 +71,8 @@ impl<'a> HardwareNeeds<'a> {
         for (pool, needed) in &self.sector_bytes {
             if let Some(has) = sector_bytes(seen, pool).filter(|has| has != needed) {
                 let remedy = match *needed {
-                    SECTOR_BYTES => "restart it with machine version 2 first",
-                    _ => "its partitions may depend on that size",
+                    SECTOR_BYTES => "stop the domain, and start it with machine version 2",
+                    _ => "choose a node whose pool has the same sector size",
                 };
                 return Some(format!(
                     "its pool {pool} has {has}-byte sectors, but the domain needs {needed}: {remedy}"

@@ -37,14 +37,15 @@ pub fn set_policy(cx: &Context<'_>, policy: &ClusterPolicy, etag: &str) -> Resul
     require_version(cx, version, txn)
 }
 
-/// Gives a new cluster the machine version of its first node. An upgraded cluster keeps its version
-/// until an operator raises it, because that prevents a rollback.
+/// Gives a new cluster the machine version of its first node. A cluster that already has nodes or a
+/// policy keeps its version until an operator raises it, because that prevents a rollback.
 pub(super) fn for_first_node(cx: &Context<'_>, node: &NodeRecord) -> Option<Txn> {
     let version = MachineVersion::from(node.machine_version).min(MachineVersion::LATEST);
-    if !cx.world.nodes.is_empty() || version <= cx.world.machine_version() {
+    let has_policy = cx.world.cluster.as_ref().is_some_and(|row| row.value.policy.is_some());
+    if has_policy || !cx.world.nodes.is_empty() || version == MachineVersion::FIRST {
         return None;
     }
-    let held = cx.world.cluster.as_ref().and_then(|row| row.value.policy.clone());
-    let policy = ClusterPolicy { machine_version: version.number(), ..held.unwrap_or_default() };
+    let policy = ClusterPolicy { machine_version: version.number(), ..ClusterPolicy::default() };
+    // Refused while a controller is too old, which must not keep the node from registering.
     set_policy(cx, &policy, "").ok()
 }

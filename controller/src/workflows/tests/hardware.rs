@@ -11,7 +11,7 @@ use crate::version::ClusterVersion;
 use crate::workflows::domain::create::create_domain;
 use crate::workflows::domain::save::save_domain;
 use crate::workflows::domain::start::start_domain;
-use crate::workflows::node::{policy, registry};
+use crate::workflows::node::{orphans, policy, registry};
 
 fn cpu(vendor: &str, physical_address_bits: u32, tsc_khz: u32) -> CpuFeatures {
     CpuFeatures { vendor: vendor.into(), physical_address_bits, tsc_khz, ..Default::default() }
@@ -104,6 +104,30 @@ fn a_new_cluster_gets_the_latest_version_and_an_upgraded_one_can_roll_back() {
     register(&mut old, "c", CpuFeatures::default());
     create(&mut old);
     assert_eq!((version_on(&old, "a"), old.world().version()), (1, ClusterVersion::Initial));
+}
+
+#[test]
+fn the_first_node_does_not_override_a_chosen_version() {
+    let mut sim = SimCluster::new();
+    set_version(&mut sim, 1);
+    register(&mut sim, "a", CpuFeatures::default());
+    assert_eq!(sim.world().machine_version().number(), 1);
+}
+
+/// A cluster restore rebuilds a domain's row with the same code.
+#[test]
+fn an_adopted_guest_keeps_its_hardware() {
+    let mut lost = upgraded([512, 512]);
+    set_version(&mut lost, 2);
+    lost.running("vm", "a");
+    let mut orphan = lost.observed("vm", 1, ObservedState::Running);
+    (orphan.unassigned, orphan.assignment) = (true, lost.assignment("a", "vm").map(Box::new));
+
+    let mut sim = upgraded([512, 512]);
+    sim.report("a", vec![orphan.clone()]);
+    let (view, node) = (sim.view(), NodeId::trusted("a"));
+    sim.with(|cx| Ok((orphans::resolve(cx, &view, &node, &orphan.uid, false)?, ()))).unwrap();
+    assert_eq!((version_on(&sim, "a"), sim.domain("vm").cpu), (2, lost.domain("vm").cpu));
 }
 
 #[test]
