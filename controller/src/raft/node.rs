@@ -112,6 +112,19 @@ pub struct RunningMember {
     ended: Option<oneshot::Receiver<Result<(), Failure>>>,
     stop: watch::Sender<bool>,
     registrar: JoinHandle<()>,
+    /// Declared after `stop`, because dropping that is what stops the thread.
+    _thread: ThreadExit,
+}
+
+/// When dropped, waits for the Raft thread to release the database. RocksDB aborts the process if
+/// a thread is still using it while the process exits.
+struct ThreadExit(std::sync::mpsc::Receiver<()>);
+
+impl Drop for ThreadExit {
+    fn drop(&mut self) {
+        // Nothing is ever sent: the wait ends when the thread drops its sender.
+        let _ = self.0.recv_timeout(ABANDON_TIME);
+    }
 }
 
 /// Starts a member without waiting for a leader. Must be called on a tokio runtime.
@@ -177,10 +190,12 @@ pub fn start_with(options: StartOptions, dialer: Dialer) -> Result<RunningMember
     };
     let node = Node { core, sink, inbound, requested, stopping, disk: disk.clone() };
     let (end, ended) = oneshot::channel();
+    let (running, exit) = std::sync::mpsc::sync_channel(0);
     std::thread::Builder::new()
         .name("raft".to_owned())
         .spawn(move || {
             let result = std::panic::catch_unwind(AssertUnwindSafe(|| node.run()));
+            drop(running);
             let result = match result {
                 Ok(result) => result.map_err(Failure::from),
                 Err(_) => Err(Failure::Panicked),
@@ -192,7 +207,16 @@ pub fn start_with(options: StartOptions, dialer: Dialer) -> Result<RunningMember
     let (registering, registered) = (peers.clone(), store.clone());
     let registrar = tokio::spawn(async move { registering.register(&registered).await });
     let server = service::server(peers, inbox, disk);
-    Ok(RunningMember { store, identity, server, refusals, ended: Some(ended), stop, registrar })
+    Ok(RunningMember {
+        store,
+        identity,
+        server,
+        refusals,
+        ended: Some(ended),
+        stop,
+        registrar,
+        _thread: ThreadExit(exit),
+    })
 }
 
 impl RunningMember {
