@@ -140,12 +140,16 @@ fn a_disk_serves_xens_ring() {
         front.ask(requests);
         disk.kicks()[0].write(1).unwrap();
         let (mut all, since) = (Vec::new(), Instant::now());
+        // Wait for the event first: a frontend that has already read a response is not owed one.
+        while events.0.load(Ordering::SeqCst) == before {
+            assert!(since.elapsed() < Duration::from_secs(10), "no event was sent");
+            std::thread::yield_now();
+        }
         while all.len() < requests.len() {
             assert!(since.elapsed() < Duration::from_secs(10), "{all:?}");
             all.extend(front.answers(12).iter().map(|answer| parse_response(answer)));
             std::thread::yield_now();
         }
-        assert!(events.0.load(Ordering::SeqCst) > before);
         all.sort_unstable();
         all
     };
