@@ -34,7 +34,7 @@ mod notifications;
 mod queue;
 pub mod rng;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod transport;
 mod worker;
 

@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
 
 use proptest::prelude::*;
 use vm_memory::{Bytes, GuestMemoryBackend};
@@ -12,6 +11,7 @@ use super::devices::{Class, Removal, notes};
 use super::*;
 use crate::memory;
 use crate::virtio::blk::{Blk, Volume};
+use crate::virtio::tests::wait_until;
 use crate::virtio::{DeviceHandle, Events, ForeignQueue, ForeignRing, Segment};
 
 const MEMORY_BYTES: u64 = 1 << 20;
@@ -139,17 +139,13 @@ fn a_disk_serves_xens_ring() {
         let before = events.0.load(Ordering::SeqCst);
         front.ask(requests);
         disk.kicks()[0].write(1).unwrap();
-        let (mut all, since) = (Vec::new(), Instant::now());
         // Wait for the event first: a frontend that has already read a response is not owed one.
-        while events.0.load(Ordering::SeqCst) == before {
-            assert!(since.elapsed() < Duration::from_secs(10), "no event was sent");
-            std::thread::yield_now();
-        }
-        while all.len() < requests.len() {
-            assert!(since.elapsed() < Duration::from_secs(10), "{all:?}");
+        wait_until("an event", || events.0.load(Ordering::SeqCst) > before);
+        let mut all = Vec::new();
+        wait_until("all responses", || {
             all.extend(front.answers(12).iter().map(|answer| parse_response(answer)));
-            std::thread::yield_now();
-        }
+            all.len() >= requests.len()
+        });
         all.sort_unstable();
         all
     };
@@ -207,11 +203,7 @@ fn a_disk_serves_xens_ring() {
     front.asked += 33;
     front.ask(&[]);
     disk.kicks()[0].write(1).unwrap();
-    let since = Instant::now();
-    while !disk.is_broken() {
-        assert!(since.elapsed() < Duration::from_secs(10));
-        std::thread::yield_now();
-    }
+    wait_until("the device stops", || disk.is_broken());
     assert!(disk.disconnect());
 }
 
