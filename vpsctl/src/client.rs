@@ -56,6 +56,8 @@ pub(crate) struct Cluster {
     members: Vec<(String, Channel)>,
     current: AtomicUsize,
     deadline: Option<Instant>,
+    /// The time from which `deadline` counts.
+    started: Instant,
     credentials: Credentials,
 }
 
@@ -90,8 +92,9 @@ impl Cluster {
                 .tcp_nodelay(true);
             members.push((server.clone(), connect(&endpoint)));
         }
-        let deadline = timeout.map(|t| Instant::now() + t);
-        Ok(Self { members, current: AtomicUsize::new(0), deadline, credentials })
+        let started = Instant::now();
+        let deadline = timeout.map(|t| started + t);
+        Ok(Self { members, current: AtomicUsize::new(0), deadline, started, credentials })
     }
 
     /// A copy of this client with different credentials.
@@ -100,6 +103,7 @@ impl Cluster {
             members: self.members.clone(),
             current: AtomicUsize::new(self.current.load(Ordering::Relaxed)),
             deadline: self.deadline,
+            started: self.started,
             credentials,
         }
     }
@@ -115,15 +119,19 @@ impl Cluster {
         Self {
             members: self.members.clone(),
             current: AtomicUsize::new(self.current.load(Ordering::Relaxed)),
+            started: Instant::now(),
             deadline: Some(Instant::now() + time_max),
             credentials: self.credentials.clone(),
         }
     }
 
-    /// Completes when `--timeout` expires, or never if it is unset.
-    pub(crate) async fn deadline_passed(&self) {
+    /// Completes when `--timeout` expires, or never if it is unset. Returns its length.
+    pub(crate) async fn deadline_passed(&self) -> Duration {
         match self.deadline {
-            Some(deadline) => tokio::time::sleep_until(deadline).await,
+            Some(deadline) => {
+                tokio::time::sleep_until(deadline).await;
+                deadline - self.started
+            }
             None => std::future::pending().await,
         }
     }

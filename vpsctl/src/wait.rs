@@ -59,7 +59,6 @@ pub(crate) async fn finished(cluster: &Cluster, operation: Operation) -> Result<
     let name = operation.name.clone();
     // Install the handler before showing progress, since the user may then press Ctrl-C.
     let mut interrupt = interrupts()?;
-    let started = tokio::time::Instant::now();
     let mut progress = Progress::new();
     progress.note(&name);
     progress.update(&operation);
@@ -68,7 +67,7 @@ pub(crate) async fn finished(cluster: &Cluster, operation: Operation) -> Result<
     let end = tokio::select! {
         operation = watched(cluster, &name, &mut progress, changed) => return operation,
         _ = interrupt.recv() => None,
-        () = cluster.deadline_passed() => Some(time(started.elapsed())),
+        limit = cluster.deadline_passed() => Some(time(limit)),
     };
     let cancellable = cancellable.get();
     Err(match end {

@@ -49,7 +49,6 @@ enum End {
 }
 
 pub(super) async fn run(context: &Context, args: ConsoleArgs) -> Result<(), Error> {
-    let started = Instant::now();
     let name = args.name.domain.clone();
     let mut session = Session::new(context, args);
     let mut interrupt = interrupts()?;
@@ -57,8 +56,8 @@ pub(super) async fn run(context: &Context, args: ConsoleArgs) -> Result<(), Erro
         end = session.run() => end?,
         // In raw mode, Ctrl-C goes to the guest instead of raising SIGINT.
         _ = interrupt.recv() => {}
-        () = context.cluster.deadline_passed() => {
-            return Err(Error::TimeoutFollowing(time(started.elapsed())));
+        limit = context.cluster.deadline_passed() => {
+            return Err(Error::TimeoutFollowing(time(limit)));
         }
     }
     if session.raw.take().is_some() {

@@ -53,7 +53,7 @@ async fn kept_since(context: &Context, since: u64, subject: String) -> Result<()
     let mut cursor = Cursor { revision: since, seen: Vec::new() };
     tokio::select! {
         end = follow(context, &mut cursor, &subject, Some(last)) => end,
-        () = context.cluster.deadline_passed() => Err(Error::TimeoutFollowing("--timeout".into())),
+        limit = context.cluster.deadline_passed() => Err(Error::TimeoutFollowing(time(limit))),
         () = tokio::time::sleep(KEPT_TIME_MAX) => Err(Error::TimeoutFollowing(time(KEPT_TIME_MAX))),
     }
 }
@@ -63,14 +63,13 @@ async fn until_interrupted(
     mut cursor: Cursor,
     subject: String,
 ) -> Result<(), Error> {
-    let started = tokio::time::Instant::now();
     let mut interrupt = interrupts()?;
     tokio::select! {
         end = follow(context, &mut cursor, &subject, None) => end,
         // Ctrl-C is the normal way to end a watch.
         _ = interrupt.recv() => Ok(()),
-        () = context.cluster.deadline_passed() => {
-            Err(Error::TimeoutFollowing(time(started.elapsed())))
+        limit = context.cluster.deadline_passed() => {
+            Err(Error::TimeoutFollowing(time(limit)))
         }
     }
 }

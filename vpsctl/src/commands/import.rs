@@ -12,10 +12,7 @@ use drover_proto::v1::{
 };
 use drover_types::{ImageFormat, Rejection, Sha256Sum, Sha512Sum, decode_text};
 use futures::{Stream, StreamExt, stream};
-use tokio::{
-    sync::mpsc,
-    time::{Instant, timeout},
-};
+use tokio::{sync::mpsc, time::timeout};
 
 use super::{Context, files::ImageFile, request_id};
 use crate::{
@@ -40,15 +37,14 @@ const SUMS_BYTES_MAX: u64 = 1 << 20;
 pub(super) async fn run(context: &Context, args: ImportArgs) -> Result<(), Error> {
     let file = args.file.as_deref().map(ImageFile::open).transpose()?.map(Arc::new);
     let spec = spec(&args, file.as_deref())?;
-    let started = Instant::now();
     let mut interrupt = interrupts()?;
     let title = format!("import image {}", short(&spec.name));
     let image = tokio::select! {
         biased;
         image = upload(context, &spec, file, title) => image?,
         _ = interrupt.recv() => return Err(aborted(&spec, ImportAbortCause::Interrupted)),
-        () = context.cluster.deadline_passed() => {
-            return Err(aborted(&spec, ImportAbortCause::Timeout(time(started.elapsed()))));
+        limit = context.cluster.deadline_passed() => {
+            return Err(aborted(&spec, ImportAbortCause::Timeout(time(limit))));
         }
     };
     context.answer(|| json::object(&image), || pages::imported(&image))

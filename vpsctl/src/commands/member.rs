@@ -67,7 +67,6 @@ async fn wait_until_voter(context: &Context, member: Member, detach: bool) -> Re
     }
     let mut interrupt = interrupts()?;
     let what = || format!("waiting for controller {id}");
-    let started = tokio::time::Instant::now();
     let mut last_error = String::new();
     loop {
         // The responding controller may learn of the promotion later than the leader.
@@ -87,8 +86,8 @@ async fn wait_until_voter(context: &Context, member: Member, detach: bool) -> Re
             _ = interrupt.recv() => {
                 return Err(Error::Aborted { what: what(), how: AbortCause::Interrupted });
             }
-            () = context.cluster.deadline_passed() => {
-                let after = crate::out::human::time(started.elapsed());
+            limit = context.cluster.deadline_passed() => {
+                let after = crate::out::human::time(limit);
                 return Err(Error::Aborted { what: what(), how: AbortCause::Timeout(after) });
             }
         }

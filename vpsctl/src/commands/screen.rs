@@ -57,7 +57,6 @@ const PICTURE_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Opens a port for viewers until Ctrl-C.
 pub(super) async fn vnc(context: &Context, args: VncArgs) -> Result<(), Error> {
-    let started = Instant::now();
     let mut interrupt = interrupts()?;
     let name = &args.name.domain;
     // Fail before listening if the domain has no screen.
@@ -84,8 +83,8 @@ pub(super) async fn vnc(context: &Context, args: VncArgs) -> Result<(), Error> {
                 Err(error) => eprintln!("a viewer was disconnected: {error}"),
             },
             _ = interrupt.recv() => return Ok(()),
-            () = context.cluster.deadline_passed() => {
-                return Err(Error::TimeoutFollowing(time(started.elapsed())));
+            limit = context.cluster.deadline_passed() => {
+                return Err(Error::TimeoutFollowing(time(limit)));
             }
         }
     }
@@ -350,8 +349,8 @@ pub(super) async fn screenshot(context: &Context, name: &str, file: &Path) -> Re
         picture = tokio::time::timeout(PICTURE_TIME_MAX, take_picture(context, name)) => {
             picture.map_err(|_| Error::TimeoutFollowing(time(started.elapsed())))??
         }
-        () = context.cluster.deadline_passed() => {
-            return Err(Error::TimeoutFollowing(time(started.elapsed())));
+        limit = context.cluster.deadline_passed() => {
+            return Err(Error::TimeoutFollowing(time(limit)));
         }
     };
     let id = short(name);

@@ -252,7 +252,7 @@ fn a_timeout_ends_a_backup() {
     let path = world.path();
     let ended =
         world.backup(&["create", "web1", path.to_str().unwrap(), "--name=one", "--timeout=1s"]);
-    ended.says(6, "error: the backup of web1 timed out after ");
+    ended.says(6, "error: the backup of web1 timed out after 1.0 s");
     world.nothing_is_left();
     assert_eq!(manifests(&path), 0);
 }

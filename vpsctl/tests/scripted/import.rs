@@ -260,7 +260,7 @@ fn a_timeout_aborts_the_import() {
     let file = ImageFile::new();
     let member = pausing_member();
     let args = [file.arguments(), vec!["--timeout=1s"]].concat();
-    run(member.address(), &args).says(6, "error: the import of debian13 timed out after ");
+    run(member.address(), &args).says(6, "error: the import of debian13 timed out after 1.0 s");
     member.go_on();
     assert_eq!(member.wait_for_an_import().end, End::Broken);
 }

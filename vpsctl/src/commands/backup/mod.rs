@@ -16,10 +16,7 @@ use std::{
 };
 
 use drover_types::format_size;
-use tokio::{
-    signal::unix::{SignalKind, signal},
-    time::Instant,
-};
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::Context;
 use crate::{
@@ -158,7 +155,6 @@ async fn until_stopped<T>(
     let mut interrupt = catch(SignalKind::interrupt())?;
     let mut terminate = catch(SignalKind::terminate())?;
     let mut hang_up = catch(SignalKind::hangup())?;
-    let started = Instant::now();
     let broken = |how| Err(Error::Aborted { what: what.to_owned(), how });
     // Check signals first: `work` may handle the same signal and report a different error.
     tokio::select! {
@@ -166,8 +162,8 @@ async fn until_stopped<T>(
         _ = interrupt.recv() => broken(AbortCause::Interrupted),
         _ = terminate.recv() => broken(AbortCause::Interrupted),
         _ = hang_up.recv() => broken(AbortCause::Interrupted),
-        () = context.cluster.deadline_passed() => {
-            broken(AbortCause::Timeout(time(started.elapsed())))
+        limit = context.cluster.deadline_passed() => {
+            broken(AbortCause::Timeout(time(limit)))
         }
         done = work => done,
     }
