@@ -29,6 +29,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "drover/agent/v1/enrolment.proto",
         "drover/agent/v1/meter.proto",
         "drover/agent/v1/shutdown.proto",
+        "drover/agent/v1/upgrade.proto",
         "drover/raft/v1/disk.proto",
         "drover/raft/v1/links.proto",
         "drover/raft/v1/raft.proto",

@@ -120,7 +120,10 @@ function Resize({ domain, id }) {
   const disk = number(disks?.[0].sizeBytes) / GIB;
   const resize = async (form) => notify(`${id}: ${(await run(`${domain.name}:resize`, sizesOf(form))).statusMessage}`);
   return html`<${Ask} label="Resize" title="Resize ${id}" confirm="Resize" run=${resize}>
-    <p>The disk grows immediately and cannot be shrunk. vCPU and memory changes apply at the next restart.</p>
+    <p>
+      The disk grows immediately and cannot be shrunk. vCPUs and memory are added at once if the guest allows it, and
+      otherwise at the next restart.
+    </p>
     <${Sizes}
       vcpus=${domain.nextVcpus ?? vcpus}
       memory=${(domain.nextMemoryBytes ?? memoryBytes) / MIB}

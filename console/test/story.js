@@ -168,8 +168,8 @@ async function theDomainIsResizedRescuedAndReinstalled() {
   await open("/#/domains/shop", { colorScheme: "dark" });
   await signIn(process.env.DROVER_TOKEN);
   vpsctl("domain", "set", "shop", "--unset-label", "note");
-  await ask("Resize", "Resize", { Memory: "640" });
-  await sees("After the next restart, the domain will have 1 vCPU and 640 MiB");
+  await ask("Resize", "Resize", { Memory: "630" });
+  await sees("After the next restart, the domain will have 1 vCPU and 630 MiB");
   await button("Close").click();
   await shoot("domain-dark");
   await ask("Rescue", "Restart in rescue mode", { Image: "debian13" });

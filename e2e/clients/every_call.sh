@@ -40,10 +40,12 @@ api POST domains '{"domain": {"name": "domains/web2", "spec": {"vcpus": 1, "memo
 api GET domains/web2
 api PATCH domains/web2 '{"domain": {"spec": {"labels": {"tier": "gold"}}}, "updateMask": "spec.labels"}'
 api GET 'domains?labels=tier=gold&search=web'
+api POST domains/web2:upgradeVmm || echo "no VMM"
 api POST domains/web2:save | finished
 api POST domains/web2:start | finished
 api POST domains/web2:stop '{"force": true}' | finished
 api POST domains/web2:resize '{"vcpus": 2}' | finished
+api POST domains/web2:addInterface '{"interface": {"network": "networks/lan"}}' | finished
 api POST domains/web2:rescue '{"image": "images/debian13"}' | finished
 api POST domains/web2:stop '{"force": true}' | finished
 api POST domains/web2:endRescue | finished
@@ -153,7 +155,7 @@ api POST webhooks/coverage:retry
 
 api PUT plans/coverage "$(jq '.plan.vcpus = 2' <<< "$plan")"
 api GET 'plans/coverage?version=1'
-api POST "$vps:changePlan" '{"plan": "plans/coverage"}' | jq -e '.changedAtRestart == ["vcpus"]'
+api POST "$vps:changePlan" '{"plan": "plans/coverage"}' | jq -e '.changedNow == ["vcpus"]'
 api POST "$vps:stop" '{"force": true}' | finished
 ssh-keygen -q -t ed25519 -N '' -f coverage-key
 api POST "$vps:reinstall" '{"cloudInit": {"sshAuthorizedKeys": ["'"$(cat coverage-key.pub)"'"]}}' | finished

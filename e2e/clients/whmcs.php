@@ -90,7 +90,7 @@ $page = function (array $params): string {
 };
 
 shell('vpsctl plan create whmcs-s --memory 512MiB --disk 1GiB --network lan --traffic 100GiB');
-shell('vpsctl plan create whmcs-m --memory 640MiB --disk 2GiB --network lan --traffic 200GiB');
+shell('vpsctl plan create whmcs-m --memory 630MiB --disk 2GiB --network lan --traffic 200GiB');
 $params = [
     'serverid' => 1,
     'serverhostname' => '',

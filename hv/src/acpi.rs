@@ -14,6 +14,8 @@
 //!
 //! Field offsets are those of the ACPI specification 6.5: FADT 5.2.9, FACS 5.2.10, MADT 5.2.12.
 
+mod hot_add;
+
 use std::ops::Range;
 
 use acpi_tables::aml::{
@@ -54,6 +56,10 @@ const HEADER_BYTES: u32 = 36;
 pub struct Hardware {
     /// The number of vCPUs.
     pub vcpus: u32,
+    /// The most vCPUs that the guest can grow to; `None` if the machine has no hot-add.
+    pub vcpus_max: Option<u32>,
+    /// The start and length of the RAM that was added before this boot.
+    pub added_memory: (u64, u64),
     /// Address of the VM generation id, if the domain has one.
     pub generation: Option<GuestAddress>,
     /// The address range available for PCI BARs.
@@ -90,7 +96,7 @@ impl Tables {
         let dsdt = tables.place_summed(&dsdt(hardware));
         let fadt = tables.place_summed(&fadt(facs, start + dsdt as u64, hardware.is_pc));
         tables.pointers.extend([(fadt + 36, 4), (fadt + 40, 4), (fadt + 140, 8)]);
-        let madt = tables.place_summed(&madt(hardware.vcpus));
+        let madt = tables.place_summed(&madt(hardware));
         let mut xsdt = sdt(*b"XSDT", 1);
         for table in [fadt, madt] {
             xsdt.append_slice(&(start + table as u64).to_le_bytes());
@@ -201,7 +207,12 @@ fn io_register(port: u16, bytes: u8) -> [u8; 12] {
     register
 }
 
-fn madt(vcpus: u32) -> Sdt {
+/// A local APIC's entry. An absent vCPU is marked as online capable.
+fn local_apic(id: u32, is_present: bool) -> [u8; 8] {
+    [0, 8, id as u8, id as u8, if is_present { 1 } else { 2 }, 0, 0, 0]
+}
+
+fn madt(hardware: &Hardware) -> Sdt {
     /// The machine also has PICs.
     const PCAT_COMPATIBLE: u32 = 1;
     /// An override's flags: active high, level triggered.
@@ -212,9 +223,9 @@ fn madt(vcpus: u32) -> Sdt {
     let mut table = sdt(*b"APIC", 5);
     table.append_slice(&LOCAL_APIC_START.to_le_bytes());
     table.append_slice(&PCAT_COMPATIBLE.to_le_bytes());
-    for id in 0..vcpus as u8 {
-        // Local APIC: processor's uid, APIC's id, enabled.
-        table.append_slice(&[0, 8, id, id, 1, 0, 0, 0]);
+    let vcpus = hardware.vcpus_max.unwrap_or(hardware.vcpus);
+    for id in 0..vcpus {
+        table.append_slice(&local_apic(id, id < hardware.vcpus));
     }
     // The I/O APIC takes the first ID after the CPUs, with GSI base 0.
     let mut ioapic = vec![1, 12, vcpus as u8, 0];
@@ -302,6 +313,9 @@ fn dsdt(hardware: &Hardware) -> Sdt {
     }
     for part in hot_plug() {
         table.append_slice(&part);
+    }
+    if let Some(vcpus_max) = hardware.vcpus_max {
+        table.append_slice(&hot_add::devices(vcpus_max));
     }
     if let Some(address) = hardware.generation {
         for part in generation_devices(address) {
@@ -502,6 +516,8 @@ mod tests {
     }
 
     const HARDWARE: Hardware = Hardware {
+        vcpus_max: None,
+        added_memory: (0, 0),
         vcpus: 8,
         generation: Some(GENERATION_START),
         pci_windows: (pci::MMIO_START, pci::MMIO_END),

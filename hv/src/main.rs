@@ -16,6 +16,7 @@ use clap::{Args, Parser, Subcommand};
 use drover_hv::jail::{self, ThreadKind, Violation};
 use drover_hv::machine::HostDevices;
 use drover_hv::server::Server;
+use drover_hv::vmm::handoff::Offer;
 use drover_hv::vmm::sockets::PassedSockets;
 use drover_hv::vmm::{Options, Request, Vmm};
 use drover_proto::vmm::v1::vmm_service_server::VmmServiceServer;
@@ -64,6 +65,15 @@ struct RunArgs {
     /// Wait for a migration instead of booting.
     #[arg(long)]
     incoming: bool,
+    /// Take over the guest and the sockets of the VMM at the other end of standard input, instead
+    /// of booting. The value is the number of interfaces that this guest already has.
+    #[arg(
+        long,
+        value_name = "INTERFACES",
+        conflicts_with = "incoming",
+        requires = "socket_receiver"
+    )]
+    successor: Option<usize>,
     /// Enter a jail and switch to this user id before starting the guest. Requires root. Only the
     /// domain's own files are visible in the jail.
     #[arg(long, value_name = "UID")]
@@ -119,9 +129,17 @@ fn keep_heap_small() {
 fn run(args: RunArgs) -> ExitRecord {
     let prepared = DomainConfig::load(&args.config)
         .map_err(|error| error.to_string())
-        .and_then(|config| prepare(&args, config));
-    let (options, socket, receiver) = match prepared {
+        .and_then(|config| prepare(&args, config))
+        .and_then(|startup| {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            Ok((startup, runtime.map_err(|error| format!("starting the API's runtime: {error}"))?))
+        });
+    let ((options, socket, receiver), runtime) = match prepared {
         Ok(prepared) => prepared,
+        // The state directory still belongs to the process that runs the guest.
+        Err(reason) if args.successor.is_some() => {
+            return ExitRecord::new(ExitReason::Error, reason);
+        }
         Err(reason) => return refuse(&args.state_dir, reason),
     };
     let restored = options.config.restore.is_some();
@@ -129,12 +147,6 @@ fn run(args: RunArgs) -> ExitRecord {
     let (vmm, ended) = match Vmm::start(options) {
         Ok(started) => started,
         Err(record) => return record,
-    };
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            return refuse(&args.state_dir, format!("starting the API's runtime: {error}"));
-        }
     };
     runtime.block_on(async {
         if restored && let Some(agent) = vmm.view().guest_agent() {
@@ -166,21 +178,38 @@ type Startup = (Options, Socket, Option<Socket>);
 /// Opens the host resources and enters the jail. Must be called before any other thread exists.
 fn prepare(args: &RunArgs, config: DomainConfig) -> Result<Startup, String> {
     let failed = |error: std::io::Error| format!("socket: {}: {error}", args.socket.display());
-    let mut socket = Socket::bind(&args.socket).map_err(failed)?;
-    let receiver = args.socket_receiver.as_deref().map(Socket::bind);
-    let mut receiver = receiver.transpose().map_err(failed)?;
-    let devices = Arc::new(HostDevices::open(&config).map_err(|error| error.to_string())?);
+    let paths = [&args.socket].into_iter().chain(&args.socket_receiver);
+    let bound = paths.clone().filter(|_| args.successor.is_none()).map(|path| Socket::bind(path));
+    let mut own: Vec<Socket> = bound.collect::<Result<_, _>>().map_err(failed)?;
+    let devices = HostDevices::open(&config, args.successor.unwrap_or(0));
+    let mut devices = devices.map_err(|error| error.to_string())?;
     if let Some(user) = args.jail_user {
         // The socket paths are not visible inside the jail.
-        receiver.iter_mut().chain([&mut socket]).try_for_each(Socket::publish).map_err(failed)?;
+        own.iter_mut().rev().try_for_each(Socket::publish).map_err(failed)?;
         let workplace = args.socket.parent().unwrap_or_else(|| Path::new("/"));
         let network = args.jail_network.as_deref();
         jail::enter(user, &config, &args.state_dir, network, args.jail_violation, workplace)
             .map_err(|error| format!("setting up the VMM's jail: {error}"))?;
     }
-    let (state_dir, incoming) = (args.state_dir.clone(), args.incoming);
-    let sockets = Arc::new(PassedSockets::new(args.socket_receiver.is_some()));
-    Ok((Options { config, state_dir, incoming, devices, sockets }, socket, receiver))
+    let mut offer = None;
+    if args.successor.is_some() {
+        let (received, inherited) = Offer::receive(&config, &mut devices)
+            .map_err(|error| format!("receiving the guest from the previous VMM: {error}"))?;
+        let inherited = inherited.into_iter().zip(paths.cloned());
+        own = inherited.map(|(socket, path)| Socket { socket, path, temporary: None }).collect();
+        offer = Some(received);
+    }
+    let listeners: Result<_, _> = own.iter().map(|own| own.socket.try_clone()).collect();
+    let options = Options {
+        config,
+        state_dir: args.state_dir.clone(),
+        incoming: args.incoming,
+        devices: Arc::new(devices),
+        sockets: Arc::new(PassedSockets::new(args.socket_receiver.is_some())),
+        listeners: listeners.map_err(failed)?,
+        offer,
+    };
+    Ok((options, own.remove(0), own.pop()))
 }
 
 /// Writes the exit record of a VMM that failed before its API was available.

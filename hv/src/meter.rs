@@ -1,10 +1,10 @@
 //! Resource usage counters of the guest, for billing.
 //!
 //! Reboots and hot-plug replace the machine and its devices, so the counters belong to the process.
-//! They start at zero, only increase, and do not migrate.
+//! They only increase. They start at zero after a migration, but continue after a handoff.
 
-use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{LazyLock, OnceLock};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use drover_proto::v1::Consumed;
@@ -20,6 +20,9 @@ pub(crate) static DISK_WRITTEN: ByteCounter = ByteCounter(AtomicU64::new(0));
 /// Total run time up to the last pause, and the time of the last resume.
 static RUNNING: Mutex<(Duration, Option<Instant>)> = Mutex::new((Duration::ZERO, None));
 static STARTED: LazyLock<Duration> = LazyLock::new(|| UNIX_EPOCH.elapsed().unwrap_or_default());
+
+/// The final counters of the process that handed the guest to this one.
+pub(crate) static INHERITED: OnceLock<Consumed> = OnceLock::new();
 
 /// Aligned to a cache line, to avoid false sharing between threads.
 #[repr(align(64))]
@@ -62,4 +65,5 @@ pub(crate) fn read(vcpus: u32, memory_bytes: u64) -> Consumed {
         net_out_bytes: NET_OUT.0.load(Ordering::Relaxed),
         ..Consumed::default()
     }
+    .zip(INHERITED.get().copied().unwrap_or_default(), u64::saturating_add)
 }

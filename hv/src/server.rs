@@ -11,10 +11,11 @@ use drover_proto::v1::{ConsoleInput, ConsoleOutput, Firmware, ScreenInput, Scree
 use drover_proto::vmm::v1::vmm_service_server::VmmService;
 use drover_proto::vmm::v1::{
     AttachDiskRequest, CancelMigrationRequest, DetachDiskRequest, GetStatusRequest,
-    GrowDiskRequest, GrowDiskResponse, GuestAgentCallRequest, GuestAgentCallResponse, PauseRequest,
-    PowerButtonRequest, PrepareIncomingRequest, PrepareIncomingResponse, QuitRequest, QuitResponse,
-    ResetRequest, ResumeRequest, SaveRequest, SetDiskLimitsRequest, SetGenerationRequest,
-    SetOnRebootRequest, StartMigrationRequest, TakeOverRequest, VmmState, VmmStatus,
+    GrowDiskRequest, GrowDiskResponse, GuestAgentCallRequest, GuestAgentCallResponse,
+    HandOffRequest, PauseRequest, PowerButtonRequest, PrepareIncomingRequest,
+    PrepareIncomingResponse, QuitRequest, QuitResponse, ResetRequest, ResumeRequest, SaveRequest,
+    SetCpuCapRequest, SetDiskLimitsRequest, SetGenerationRequest, SetOnRebootRequest,
+    StartMigrationRequest, TakeOverRequest, VmmState, VmmStatus,
 };
 use drover_vmm_api::config::OnReboot;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
@@ -164,6 +165,20 @@ impl VmmService for Server {
                  attached"
             ))),
         }
+    }
+
+    async fn set_cpu_cap(
+        &self,
+        request: tonic::Request<SetCpuCapRequest>,
+    ) -> Result<Response<VmmStatus>, Status> {
+        self.ask(Request::SetCpuCap(request.into_inner().percent)).await
+    }
+
+    async fn hand_off(
+        &self,
+        request: tonic::Request<HandOffRequest>,
+    ) -> Result<Response<VmmStatus>, Status> {
+        self.ask(Request::HandOff(request.into_inner())).await
     }
 
     async fn set_generation(

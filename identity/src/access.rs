@@ -41,6 +41,7 @@ const TABLE: &[(&str, Callers)] = &[
     ("drover.agent.v1.ShutdownService", Callers::Nodes),
     ("drover.agent.v1.CheckService/Probe", Callers::Machines),
     ("drover.agent.v1.CheckService", Callers::Controllers),
+    ("drover.agent.v1.UpgradeService", Callers::Controllers),
     ("drover.agent.v1.EnrolmentService", Callers::Joining),
     ("drover.agent.v1.JoinService", Callers::Joining),
     ("drover.agent.v1.AgentService/ReadImage", Callers::Machines),

@@ -27,8 +27,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         host_name: HostName::parse(host_name)?,
         ssh_keys: SshKey::read_file(&std::fs::read(key)?)?,
         user_data: String::new(),
+        has_hot_add: true,
         password_hashes: Default::default(),
         interfaces: vec![Interface {
+            slot: 0,
             place: 0,
             by_xen: false,
             mtu: None,

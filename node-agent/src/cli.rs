@@ -14,6 +14,7 @@ use crate::storage::PoolFlag;
 /// Default port of AgentService.
 pub const PORT_DEFAULT: u16 = 7401;
 const VCPU_OVERCOMMIT_MAX: u32 = 64;
+const MEMORY_OVERCOMMIT_MAX: f64 = 4.0;
 
 /// Drover node agent: runs the domains that the controllers assign to this node.
 #[derive(Debug, Clone, Parser)]
@@ -74,6 +75,19 @@ pub struct Options {
     #[arg(long, env = "DROVER_CORE_SCHEDULING", value_name = "on|off", default_value = "on",
           action = ArgAction::Set, value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     pub core_scheduling: bool,
+    /// Let the kernel transfer the frames of virtio interfaces. With `off` the jailed VMM does it,
+    /// which is slower but exposes less kernel code to guests
+    #[arg(long, env = "DROVER_VHOST_NET", value_name = "on|off", default_value = "on",
+          action = ArgAction::Set, value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    pub vhost_net: bool,
+    /// Bypass the host's page cache for the disks of domains with machine version 3 or later
+    #[arg(long, env = "DROVER_DIRECT_IO", value_name = "on|off", default_value = "on",
+          action = ArgAction::Set, value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    pub direct_io: bool,
+    /// Keep each domain that fits into one NUMA node on that node's CPUs and memory
+    #[arg(long, env = "DROVER_NUMA_PLACEMENT", value_name = "on|off", default_value = "on",
+          action = ArgAction::Set, value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    pub numa_placement: bool,
     /// Directory for persistent state: the node's identity and the domain records
     #[arg(long, env = "DROVER_STATE_DIR", value_name = "DIR", default_value = "/var/lib/drover")]
     pub state_dir: PathBuf,
@@ -108,6 +122,11 @@ pub struct Options {
     /// Memory reserved for the node itself, such as 512MiB or 4GiB [default: 10 %, at least 512MiB]
     #[arg(long, env = "DROVER_MEMORY_RESERVED", value_name = "SIZE", value_parser = parse_size)]
     pub memory_reserved: Option<u64>,
+    /// Ratio of the memory that may be allocated to the memory that is available to domains, from 1
+    /// to 4. If an overcommitted node runs short of memory, the cluster migrates domains off it
+    #[arg(long, env = "DROVER_MEMORY_OVERCOMMIT", value_name = "RATIO", default_value = "1",
+          value_parser = parse_memory_overcommit)]
+    pub memory_overcommit: f64,
     /// Serve Prometheus metrics at /metrics on this address, without TLS or authentication.
     /// Disabled by default
     #[arg(long, env = "DROVER_METRICS_LISTEN", value_name = "ADDR:PORT")]
@@ -115,6 +134,12 @@ pub struct Options {
     /// OTLP collector for traces, as `http[s]://HOST:PORT`. Defaults to OTEL_EXPORTER_OTLP_ENDPOINT
     #[arg(long, value_name = "URL")]
     pub otlp_endpoint: Option<String>,
+}
+
+fn parse_memory_overcommit(text: &str) -> Result<f64, String> {
+    let ratio =
+        text.trim().parse().ok().filter(|ratio| (1.0..=MEMORY_OVERCOMMIT_MAX).contains(ratio));
+    ratio.ok_or_else(|| format!("expected a number from 1 to {MEMORY_OVERCOMMIT_MAX}, such as 1.5"))
 }
 
 /// The node's addresses, derived from the flags.

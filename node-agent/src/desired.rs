@@ -7,6 +7,7 @@ use drover_proto::v1::{
     CpuFeatures, DiskLimits, DomainSpec, MigrationLimits, PowerState, RestartPolicy,
 };
 use drover_types::{GRACE_MAX, MachineVersion, SERIAL_BYTES_MAX};
+use drover_vmm_api::config::BootSize;
 
 /// The desired state of one domain.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -51,6 +52,8 @@ pub struct DomainAssignment {
     pub cpu: Option<CpuFeatures>,
     /// The version of the virtual hardware.
     pub machine_version: MachineVersion,
+    /// The size with which the guest was started, if it has grown since.
+    pub boot_size: Option<BootSize>,
     /// The operation in progress on the domain.
     pub cause: Cause,
 }
@@ -283,6 +286,9 @@ fn parse(assignment: pb::Assignment) -> Result<DomainAssignment, String> {
         instance_id,
         password_hashes: assignment.password_hashes,
         cpu: assignment.cpu,
+        boot_size: assignment
+            .boot_size
+            .map(|size| BootSize { vcpus: size.vcpus, memory_bytes: size.memory_bytes }),
         machine_version: assignment.machine_version.into(),
         cause: Cause { operation: assignment.operation, trace_parent: assignment.trace_parent },
     })

@@ -13,18 +13,21 @@ use drover_agent::cli::Options;
 use drover_agent::console::Console;
 use drover_agent::domain::guest::Guests;
 use drover_agent::domain::quiesce::Quiescer;
-use drover_agent::domain::{NodeContext, STARTS_AT_ONCE_MAX};
+use drover_agent::domain::{DataPath, NodeContext, STARTS_AT_ONCE_MAX};
 use drover_agent::error::Error;
 use drover_agent::identity::StateDir;
 use drover_agent::meter::{self, Meter};
 use drover_agent::net::firewall::Firewalls;
+use drover_agent::numa::NumaPlacer;
 use drover_agent::records::AgentDirs;
 use drover_agent::service::Service;
 use drover_agent::storage::{self, Images, Volumes};
+use drover_agent::upgrades::VmmUpgrades;
 use drover_agent::{huge_pages, metrics, net, node, process, session, shutdown, usage};
 use drover_identity::Gate;
 use drover_proto::agent::v1::Hello;
 use drover_proto::agent::v1::check_service_server::CheckServiceServer;
+use drover_proto::agent::v1::upgrade_service_server::UpgradeServiceServer;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Semaphore, watch};
@@ -91,6 +94,12 @@ async fn run(options: Options) -> Result<(), Error> {
         Certificates::open(&options.state_dir, &home.identity, source, &options.controllers)?;
     let boot_id =
         process::boot_id().map_err(|source| Error::Process { action: "read boot_id", source })?;
+    let capacity = usage::capacity(
+        options.vcpu_overcommit,
+        options.memory_reserved,
+        options.memory_overcommit,
+    );
+    let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let hello = Hello {
         cluster_id: options.cluster_id.clone(),
         node: format!("nodes/{}", options.node),
@@ -98,16 +107,13 @@ async fn run(options: Options) -> Result<(), Error> {
         boot_id: boot_id.clone(),
         address: addresses.advertise,
         default_bridge: options.bridge.clone(),
-        capacity: Some(usage::capacity(options.vcpu_overcommit, options.memory_reserved)),
+        capacity: Some(capacity),
         agent_version: drover_telemetry::VERSION.to_owned(),
-        kernel_version: fs::read_to_string("/proc/sys/kernel/osrelease")
-            .unwrap_or_default()
-            .trim()
-            .to_owned(),
+        kernel_version: kernel.trim().to_owned(),
         // Missing KVM is reported when a domain is started.
         cpu: drover_vmm_api::host::cpu().ok(),
         cpu_model: drover_vmm_api::host::probe_cpu_model().ok(),
-        machine_version: drover_types::MachineVersion::LATEST.number(),
+        machine_version: drover_types::MachineVersion::latest_on(&kernel).number(),
         can_recover: true,
         takes_changes: true,
         ..Hello::default()
@@ -137,7 +143,12 @@ async fn run(options: Options) -> Result<(), Error> {
     let images = Images::new(pools.clone(), options.node.clone(), options.state_dir.clone());
     let meter = Meter::open(&options.state_dir, meter::now_us());
     tokio::spawn(meter.clone().keep_saved());
+    let upgrades = VmmUpgrades::default();
+    let numa = options.numa_placement.then(|| NumaPlacer::detect(capacity.memory_bytes));
     let context = Arc::new(NodeContext {
+        data_path: DataPath { vhost_net: options.vhost_net, direct_io: options.direct_io },
+        numa: numa.unwrap_or_default(),
+        upgrades: upgrades.clone(),
         taps: net::TapMonitor::default(),
         meter,
         node: options.node.clone(),
@@ -193,6 +204,7 @@ async fn run(options: Options) -> Result<(), Error> {
         .layer(Gate::new(certificates.links.clone()))
         .add_service(service.server())
         .add_service(CheckServiceServer::new(checks))
+        .add_service(UpgradeServiceServer::new(upgrades))
         .serve_with_incoming(admission.limit(incoming, links));
     tokio::select! {
         error = session::run(certificates, hello, node) => Err(error),

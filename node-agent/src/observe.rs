@@ -52,6 +52,11 @@ pub fn observe(
         firmware_reason: status.map(|s| shorten(s.firmware_reason.clone())).unwrap_or_default(),
         ..ObservedDomain::default()
     };
+    if let Some(status) = status.filter(|status| status.can_hand_off) {
+        observed.vcpus = status.vcpus;
+        observed.memory_bytes = status.memory_bytes;
+        observed.interface_count = status.interface_count;
+    }
     if record.run.is_none()
         && let Some(end) = &record.end
     {

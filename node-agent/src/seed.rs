@@ -59,6 +59,8 @@ pub struct Seed {
     pub user_data: String,
     /// crypt(3) hashes by user name. The guest applies each hash once.
     pub password_hashes: BTreeMap<String, String>,
+    /// Whether the guest should bring added vCPUs and memory online.
+    pub has_hot_add: bool,
     /// Interfaces that are not named here stay without addresses.
     pub interfaces: Vec<Interface>,
 }

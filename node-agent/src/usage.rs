@@ -19,14 +19,19 @@ pub const INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// Without `--memory-reserved`, the host reserves a tenth of its memory, but at least this much.
 const MEMORY_RESERVED_MIN: u64 = 512 << 20;
 
-/// The allocatable capacity: cores times the overcommit factor, and memory minus the reservation.
-pub fn capacity(vcpu_overcommit: u32, memory_reserved: Option<u64>) -> NodeCapacity {
+/// The allocatable capacity: the cores, and the memory minus the reservation, each times its
+/// overcommit ratio.
+pub fn capacity(
+    vcpu_overcommit: u32,
+    memory_reserved: Option<u64>,
+    memory_overcommit: f64,
+) -> NodeCapacity {
     let cores = std::thread::available_parallelism().map_or(1, |n| n.get());
     let total = Meminfo::current().map_or(0, |memory| memory.mem_total);
     let reserved = memory_reserved.unwrap_or_else(|| MEMORY_RESERVED_MIN.max(total / 10));
     NodeCapacity {
         vcpus: u32::try_from(cores).unwrap_or(u32::MAX).saturating_mul(vcpu_overcommit),
-        memory_bytes: total.saturating_sub(reserved),
+        memory_bytes: (total.saturating_sub(reserved) as f64 * memory_overcommit) as u64,
         bios: has_bios(),
         uefi: has_uefi(),
         xen: drover_vmm_api::host::has_xen(),
@@ -37,6 +42,7 @@ pub fn capacity(vcpu_overcommit: u32, memory_reserved: Option<u64>) -> NodeCapac
 pub(crate) fn of_status(status: &VmmStatus) -> DomainUsage {
     let uptime = Duration::from_millis(status.uptime_ms);
     DomainUsage {
+        memory_resident_bytes: status.memory_allocated_bytes.min(status.memory_bytes),
         net_rx_bytes: status.net_rx_bytes,
         net_tx_bytes: status.net_tx_bytes,
         uptime: prost_types::Duration::try_from(uptime).ok(),
@@ -85,6 +91,7 @@ impl Sampler {
                 self.node.sample(now, busy_ticks(&stats.total), procfs::ticks_per_second());
         }
         if let Ok(memory) = Meminfo::current() {
+            usage.memory_total_bytes = memory.mem_total;
             usage.memory_used_bytes =
                 memory.mem_total.saturating_sub(memory.mem_available.unwrap_or(0));
         }
@@ -97,7 +104,9 @@ impl Sampler {
         let rate = self.processes.entry(pid).or_default();
         usage.cpu_millicores =
             rate.sample(now, stat.utime + stat.stime, procfs::ticks_per_second());
-        usage.memory_resident_bytes = stat.rss * procfs::page_size();
+        // After an in-place upgrade, the process has not mapped all of its guest's pages yet.
+        let mapped = stat.rss * procfs::page_size();
+        usage.memory_resident_bytes = usage.memory_resident_bytes.max(mapped);
     }
 
     /// Forgets the processes that are not among `pids`.
@@ -138,7 +147,7 @@ mod tests {
 
     #[test]
     fn host_capacity_and_usage_are_plausible() {
-        let capacity = capacity(4, Some(0));
+        let capacity = capacity(4, Some(0), 1.0);
         assert!(capacity.vcpus >= 4 && capacity.memory_bytes > 64 << 20);
         let node = Sampler::default().node(Instant::now());
         assert!(node.cpu_cores >= 1);

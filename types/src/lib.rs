@@ -13,6 +13,7 @@ mod cidr;
 mod cloud_config;
 mod cloud_config_passwords;
 mod cluster_id;
+mod cpu_cap;
 mod day_hours;
 mod digest;
 mod disk;
@@ -21,6 +22,7 @@ mod error;
 mod firewall;
 mod host_name;
 mod host_port;
+pub mod hot_add;
 mod id;
 mod image_format;
 mod image_url;
@@ -40,6 +42,7 @@ mod xen_disk;
 
 pub use cloud_config::DefinedUsers;
 pub use cluster_id::ClusterId;
+pub use cpu_cap::CpuCap;
 pub use day_hours::DayHours;
 pub use digest::{Checksum, Sha256Sum, Sha512Sum};
 pub use disk::{

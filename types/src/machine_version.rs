@@ -15,7 +15,15 @@ impl MachineVersion {
     /// The hardware of Drover 0.1.0 and 0.2.0, which recorded no version.
     pub const FIRST: Self = Self(1);
     /// The newest version that this program supports.
-    pub const LATEST: Self = Self(2);
+    pub const LATEST: Self = Self(3);
+
+    /// The newest version that a host with this kernel release can run. Before Linux 6.2, a tap
+    /// rejects the frames of UDP segmentation offload.
+    #[must_use]
+    pub fn latest_on(kernel: &str) -> Self {
+        let numbers = kernel.trim().split(['.', '-']).map_while(|part| part.parse::<u32>().ok());
+        if numbers.lt([6, 2]) { Self(2) } else { Self::LATEST }
+    }
 
     /// The number that users see.
     #[must_use]
@@ -59,6 +67,30 @@ impl MachineVersion {
     pub fn has_fixed_sector_size(self) -> bool {
         self.0 >= 2
     }
+
+    /// Whether disks bypass the host's page cache, unless the node is configured otherwise.
+    #[must_use]
+    pub fn uses_direct_io(self) -> bool {
+        self.0 >= 3
+    }
+
+    /// Whether a virtio interface has several queue pairs, large rings and UDP segmentation.
+    #[must_use]
+    pub fn has_multi_queue_network(self) -> bool {
+        self.0 >= 3
+    }
+
+    /// Whether the guest can return free pages to the host.
+    #[must_use]
+    pub fn has_balloon(self) -> bool {
+        self.0 >= 3
+    }
+
+    /// Whether a running guest can get more vCPUs, memory and interfaces.
+    #[must_use]
+    pub fn has_hot_add(self) -> bool {
+        self.0 >= 3
+    }
 }
 
 impl Default for MachineVersion {
@@ -76,5 +108,20 @@ impl From<u32> for MachineVersion {
 impl fmt::Display for MachineVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn version_3_needs_linux_6_2() {
+        let kernels =
+            ["5.15.0-91-generic", "6.1.0-28-amd64", "6.2-rc1", "6.12.48+deb13\n", "7.0.0"];
+        assert_eq!(
+            kernels.map(|kernel| MachineVersion::latest_on(kernel).number()),
+            [2, 2, 3, 3, 3]
+        );
     }
 }

@@ -246,6 +246,7 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
         R::ImageDeleted => ("The image was deleted.", ""),
         R::ImageImported => ("The image was imported.", ""),
         R::ImageUpdated => ("The image's visibility or owner changed.", ""),
+        R::InterfaceAdded => ("A network interface was added.", "Configure it in the guest."),
         R::Internal => (
             "The operation's resource disappeared unexpectedly.",
             "Report a bug with the controller's log.",
@@ -279,6 +280,10 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
         ),
         R::LinkEnded => ("The sign-on link was already used or has expired.", "Create a new link."),
         R::MaintenanceEnded => ("The node left maintenance.", ""),
+        R::MemoryPressure => (
+            "Domains are migrating off an overcommitted node that is short of memory.",
+            "If this recurs, add nodes or lower the overcommit ratio.",
+        ),
         R::Members => (
             "The controller membership cannot be changed in this way now.",
             "Follow the message, and check `vpsctl cluster status`.",

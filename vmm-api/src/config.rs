@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 
 use drover_proto::v1::CpuFeatures;
 use drover_types::{
-    ADDRESSES_MAX, CommandLine, DomainId, FieldError, INTERFACES_MAX, MachineVersion, MemoryBytes,
-    Mtu, Rejection, TimeZone, Vcpus, XenDisk,
+    ADDRESSES_MAX, CommandLine, CpuCap, DomainId, FieldError, INTERFACES_MAX, MachineVersion,
+    MemoryBytes, Mtu, Rejection, TimeZone, Vcpus, XenDisk, hot_add,
 };
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -26,6 +26,8 @@ pub use drover_types::MacAddress;
 
 /// Maximum interface name length: Linux's `IFNAMSIZ` without the terminating NUL.
 const TAP_NAME_BYTES_MAX: usize = 15;
+/// Maximum number of queue pairs of an interface. Additional vCPUs share them.
+const QUEUE_PAIRS_MAX: u32 = 4;
 /// Largest configuration file, bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
@@ -78,6 +80,16 @@ pub struct DomainConfig {
     pub vcpus: u32,
     /// Validated by [`MemoryBytes`].
     pub memory_bytes: u64,
+    /// The size with which the guest was started, if it has grown since. It determines the memory
+    /// layout and the number of device queues.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub boot_size: Option<BootSize>,
+    /// Validated by [`CpuCap`].
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub cpu_cap_percent: u32,
+    /// Let the kernel serve virtio interfaces, if `/dev/vhost-net` can be opened.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub vhost_net: bool,
     /// The version of the virtual hardware, as [`MachineVersion::stored`] gives it.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub machine_version: u32,
@@ -139,6 +151,16 @@ pub struct DomainConfig {
     pub on_reboot: OnReboot,
 }
 
+/// The size with which a guest was started.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BootSize {
+    /// The number of vCPUs.
+    pub vcpus: u32,
+    /// The size of memory.
+    pub memory_bytes: u64,
+}
+
 /// A disk that the domain boots from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -197,6 +219,9 @@ pub struct InterfaceConfig {
     pub mac: String,
     /// The tap device on the node that carries its frames; it must exist.
     pub tap: String,
+    /// One of [`HOT_PLUG_SLOTS`]. If `None`, the interface takes the next fixed slot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slot: Option<u8>,
     /// The MTU that a virtio interface reports to its driver.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u16>,
@@ -240,6 +265,9 @@ impl DomainConfig {
         MemoryBytes::try_from(self.memory_bytes)
             .map_err(|rejection| rejection.at("memory_bytes"))?;
         self.machine().supported().map_err(|rejection| rejection.at("machine_version"))?;
+        CpuCap::try_from(self.cpu_cap_percent)
+            .map_err(|rejection| rejection.at("cpu_cap_percent"))?;
+        self.validate_growth()?;
         self.validate_boot()?;
         if self.xen && (self.hyper_v || self.firmware.is_some()) {
             let accepted = "false when hyper_v or firmware is set";
@@ -281,6 +309,53 @@ impl DomainConfig {
     /// The version of the virtual hardware.
     pub fn machine(&self) -> MachineVersion {
         self.machine_version.into()
+    }
+
+    /// The size with which the guest was started.
+    pub fn size_at_boot(&self) -> BootSize {
+        self.boot_size.unwrap_or(BootSize { vcpus: self.vcpus, memory_bytes: self.memory_bytes })
+    }
+
+    /// Whether the machine can announce added vCPUs and memory to its guest.
+    pub fn has_hot_add(&self) -> bool {
+        self.machine().has_hot_add() && !self.xen && !self.hyper_v
+    }
+
+    /// The number of vCPUs that the guest must be prepared for.
+    pub fn vcpus_max(&self) -> u32 {
+        if self.has_hot_add() { hot_add::vcpus_max(self.size_at_boot().vcpus) } else { self.vcpus }
+    }
+
+    /// The number of queue pairs of each interface, and so of queues of its tap.
+    pub fn queue_pairs(&self) -> usize {
+        match self.machine().has_multi_queue_network() && !self.xen {
+            true => self.size_at_boot().vcpus.min(QUEUE_PAIRS_MAX) as usize,
+            false => 1,
+        }
+    }
+
+    /// Checks the hardware that was added to the guest.
+    fn validate_growth(&self) -> Result<(), FieldError> {
+        if let Some(boot) = self.boot_size {
+            let fits = self.has_hot_add()
+                && (boot.vcpus..=self.vcpus_max()).contains(&self.vcpus)
+                && boot.memory_bytes <= self.memory_bytes
+                && MemoryBytes::try_from(boot.memory_bytes).is_ok();
+            if !fits {
+                let accepted = "a size from which this machine can grow to its current one";
+                return Err(FieldError::new("boot_size", format!("{boot:?}"), accepted));
+            }
+        }
+        let mut taken: Vec<u8> = self.disks.iter().filter_map(|disk| disk.slot).collect();
+        for (index, interface) in self.interfaces.iter().enumerate() {
+            let Some(slot) = interface.slot else { continue };
+            if !HOT_PLUG_SLOTS.contains(&slot) || taken.contains(&slot) {
+                let accepted = "a hot-plug slot that no other device uses";
+                return Err(FieldError::new(format!("interfaces[{index}].slot"), slot, accepted));
+            }
+            taken.push(slot);
+        }
+        Ok(())
     }
 
     /// The hardware clock's time zone.

@@ -15,7 +15,7 @@ use tonic::{Code, Request, Response, Status};
 use super::service::Service;
 use super::{present, validate};
 use crate::config::is_address;
-use crate::model::{CLUSTER_KEY, NodeRecord, World, bridge_mtu};
+use crate::model::{CLUSTER_KEY, NodeRecord, OvercommittedMemory, World, bridge_mtu};
 use crate::raft::TICK;
 use crate::session::ClusterSnapshot;
 use crate::store::{MemberStatus, Role, Status as RaftStatus};
@@ -56,7 +56,13 @@ impl DoctorService for Service {
             let host = self.check_node(&row.value, peers(&world, &id)).await;
             (
                 id.name(),
-                [host, check_mtus(&cluster, &row.value), check_orphans(&cluster, &id)].concat(),
+                [
+                    host,
+                    check_mtus(&cluster, &row.value),
+                    check_memory(&cluster, &row.value).into_iter().collect(),
+                    check_orphans(&cluster, &id),
+                ]
+                .concat(),
             )
         };
         findings.iter_mut().for_each(|finding| finding.subject.clone_from(&subject));
@@ -260,6 +266,15 @@ fn check_mtus(cluster: &ClusterSnapshot, node: &NodeRecord) -> Vec<Finding> {
         Some(Finding::new("mtu", message).warn_if(true, &advice))
     });
     findings.collect()
+}
+
+fn check_memory(cluster: &ClusterSnapshot, node: &NodeRecord) -> Option<Finding> {
+    let seen = cluster.observed.nodes.get(&NodeId::trusted(&node.id))?;
+    let memory = OvercommittedMemory::of(node, seen)?;
+    let message =
+        format!("memory is overcommitted, and {} MiB are available", memory.available_bytes >> 20);
+    let advice = "domains migrate only to nodes with free memory: add a node, or stop domains";
+    Some(Finding::new("overcommit", message).warn_if(memory.shortfall_bytes().is_some(), advice))
 }
 
 fn check_orphans(cluster: &ClusterSnapshot, node: &NodeId) -> Vec<Finding> {

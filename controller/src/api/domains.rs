@@ -5,12 +5,12 @@ use std::ops::Bound;
 
 use drover_proto::v1::domain_service_server::DomainService;
 use drover_proto::v1::{
-    ConsoleInput, ConsoleOutput, CreateDomainRequest, DeleteDomainRequest, Domain,
-    EndRescueRequest, GetDomainRequest, GetGuestRequest, Guest, ListDomainsRequest,
+    AddInterfaceRequest, ConsoleInput, ConsoleOutput, CreateDomainRequest, DeleteDomainRequest,
+    Domain, EndRescueRequest, GetDomainRequest, GetGuestRequest, Guest, ListDomainsRequest,
     ListDomainsResponse, MigrateDomainRequest, Operation, OperationState, ReinstallDomainRequest,
     RescueDomainRequest, ResizeDomainRequest, SaveDomainRequest, ScreenInput, ScreenOutput,
     SetGuestPasswordRequest, SetGuestPasswordResponse, StartDomainRequest, StopDomainRequest,
-    UpdateDomainRequest,
+    UpdateDomainRequest, UpgradeVmmRequest, UpgradeVmmResponse,
 };
 use tonic::{Request, Response, Status, Streaming};
 
@@ -29,7 +29,7 @@ use crate::workflows::domain::reinstall::{self, Reinstall};
 use crate::workflows::domain::start::start_domain;
 use crate::workflows::domain::stop::stop_domain;
 use crate::workflows::domain::update::update_domain;
-use crate::workflows::domain::{rescue, resize, save};
+use crate::workflows::domain::{hot_add, rescue, resize, save};
 use crate::workflows::migration::migrate_domain;
 use crate::workflows::{AcceptedOperation, Context, Refusal, billing};
 use drover_types::{DomainId, GRACE_DEFAULT, GRACE_MAX, NodeId, check_line};
@@ -223,6 +223,30 @@ impl DomainService for Service {
             })
             .await?;
         Ok(Response::new(operation))
+    }
+
+    async fn upgrade_vmm(
+        &self,
+        request: Request<UpgradeVmmRequest>,
+    ) -> Result<Response<UpgradeVmmResponse>, Status> {
+        let id = validate::domain("name", &request.get_ref().name)?;
+        let response = self.relay_vmm_upgrade(&id).await?;
+        self.audit_use(&id.name());
+        Ok(response)
+    }
+
+    async fn add_interface(
+        &self,
+        request: Request<AddInterfaceRequest>,
+    ) -> Result<Response<Operation>, Status> {
+        let mut request = request.into_inner();
+        let request_id = std::mem::take(&mut request.request_id);
+        let id = validate::domain("name", &request.name)?;
+        let nic = request.interface.clone().unwrap_or_default();
+        validate::bridge("interface.bridge", &nic.bridge)?;
+        privileged::check_interface("interface", &nic)?;
+        let add = |cx: &Context<'_>| hot_add::add_interface(cx, &id, &nic);
+        Ok(Response::new(self.begin("AddInterface", &request_id, &request, add).await?))
     }
 
     async fn resize_domain(

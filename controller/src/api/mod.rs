@@ -53,6 +53,7 @@ mod snapshots;
 mod tenants;
 mod usage;
 pub(crate) mod validate;
+mod vmm_upgrade;
 mod volumes;
 mod webhooks;
 

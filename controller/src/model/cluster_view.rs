@@ -153,13 +153,22 @@ impl World {
     }
 
     fn node_view(&self, id: &NodeId, node: &NodeRecord, observed: &Observed) -> NodeView {
-        let capacity = node.capacity.unwrap_or_default();
+        let mut capacity = node.capacity.unwrap_or_default();
         let load = self.load_of(id);
         let seen = observed.nodes.get(id);
         let mut reserved = load.map(|load| load.reserved).unwrap_or_default();
         for spec in seen.iter().flat_map(|seen| seen.unassigned_specs()) {
             reserved.vcpus = reserved.vcpus.saturating_add(spec.vcpus);
             reserved.memory_bytes = reserved.memory_bytes.saturating_add(spec.memory_bytes);
+        }
+        if let Some(memory) = seen.and_then(|seen| super::OvercommittedMemory::of(node, seen)) {
+            // Domains that are starting or arriving have yet to take their share of the spare memory.
+            let measured = self.owned(id).filter(|row| {
+                !matches!(row.value.state(), DomainState::Pending | DomainState::Starting)
+            });
+            let usable = measured.map(|row| needs(&row.value).memory_bytes).sum::<u64>()
+                + memory.spare_bytes();
+            capacity.memory_bytes = capacity.memory_bytes.min(usable);
         }
         NodeView {
             ready: node.state() == NodeState::Ready,
@@ -308,6 +317,9 @@ impl World {
             }
             DomainState::Running if reported == Some(ObservedState::Paused) => {
                 Mobility::Busy("its guest is paused".into())
+            }
+            DomainState::Running if super::awaits_hot_add(observed, domain) => {
+                Mobility::Busy("hardware is being added; if that fails, stop and start it".into())
             }
             DomainState::Running if domain.migration.is_none() => Mobility::Live,
             DomainState::Deleting => Mobility::Busy("it is being deleted".into()),

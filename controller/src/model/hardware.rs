@@ -32,10 +32,28 @@ pub(crate) fn bridge_mtu<'a>(
     seen?.bridge_mtus.get_key_value(bridge).map(|(name, mtu)| (name.as_str(), *mtu))
 }
 
+/// Whether the specification has settings that agents without machine version 3 would ignore.
+pub(crate) fn needs_hot_add_agent(spec: &DomainSpec) -> bool {
+    spec.cpu_cap_percent != 0 || spec.interfaces.iter().any(|nic| nic.slot != 0)
+}
+
+/// Whether the domain's guest has yet to get hardware that is in its specification.
+pub(crate) fn awaits_hot_add(observed: &Observed, domain: &DomainRecord) -> bool {
+    let Some(spec) = domain.spec.as_ref() else { return false };
+    let has_grown = domain.boot_size.is_some() || spec.interfaces.iter().any(|nic| nic.slot != 0);
+    let has = observed.domain(&domain.node, &domain.uid);
+    let has = has.map(|has| (has.vcpus, has.memory_bytes, has.interface_count as usize));
+    has_grown
+        && !super::is_at_rest(domain)
+        && has != Some((spec.vcpus, spec.memory_bytes, spec.interfaces.len()))
+}
+
 /// The hardware that a domain requires of a node.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct HardwareNeeds<'a> {
     version: MachineVersion,
+    /// See [`needs_hot_add_agent`].
+    hot_add_agent: bool,
     /// The CPU of a running or saved guest.
     cpu: Option<&'a CpuFeatures>,
     /// The sector size of each pool, if the guest sees it.
@@ -49,7 +67,8 @@ impl<'a> HardwareNeeds<'a> {
     pub(crate) fn of_new(spec: &'a DomainSpec) -> Option<Self> {
         let nics = spec.interfaces.iter().filter(|nic| nic.mtu != 0);
         let mtus: Vec<_> = nics.map(|nic| (nic.bridge.as_str(), nic.mtu)).collect();
-        (!mtus.is_empty()).then(|| Self { mtus, ..Self::default() })
+        let needs = Self { mtus, hot_add_agent: needs_hot_add_agent(spec), ..Self::default() };
+        (needs != Self::default()).then_some(needs)
     }
 
     /// The nodes that lack this hardware, each with the reason.
@@ -63,10 +82,21 @@ impl<'a> HardwareNeeds<'a> {
         nodes.collect()
     }
 
-    fn unmet_by(&self, node: &NodeRecord, seen: Option<&NodeObservation>) -> Option<String> {
+    /// Why this node cannot provide the hardware.
+    pub(crate) fn unmet_by(
+        &self,
+        node: &NodeRecord,
+        seen: Option<&NodeObservation>,
+    ) -> Option<String> {
         if MachineVersion::from(node.machine_version) < self.version {
             let version = self.version;
-            return Some(format!("does not support machine version {version}: upgrade its agent"));
+            return Some(format!(
+                "does not support machine version {version}: upgrade its agent or kernel"
+            ));
+        }
+        if self.hot_add_agent && !MachineVersion::from(node.machine_version).has_hot_add() {
+            let missing = "supports neither CPU caps nor added interfaces";
+            return Some(format!("{missing}: upgrade its agent or kernel"));
         }
         for (pool, needed) in &self.sector_bytes {
             if let Some(has) = sector_bytes(seen, pool).filter(|has| has != needed) {
@@ -164,6 +194,7 @@ impl World {
             self.sector_sizes(observed, domain).filter(|_| !version.has_fixed_sector_size());
         HardwareNeeds {
             version,
+            hot_add_agent: domain.spec.as_ref().is_some_and(needs_hot_add_agent),
             mtus: self.mtus(observed, domain),
             cpu: domain.cpu.as_ref().filter(|_| has_booted),
             sector_bytes: pools.filter_map(|(pool, bytes)| Some((pool, bytes?))).collect(),

@@ -13,6 +13,7 @@ mod hardware;
 mod history;
 mod index;
 mod loads;
+mod memory_pressure;
 mod observed;
 mod records;
 mod report_entries;
@@ -22,9 +23,12 @@ mod world;
 pub use addresses::{AddressIndex, AddressUser};
 pub use apply::DirtyNodes;
 pub use desired_revisions::DesiredRevisions;
-pub(crate) use hardware::{HardwareNeeds, bridge_mtu, node_cpu};
+pub(crate) use hardware::{
+    HardwareNeeds, awaits_hot_add, bridge_mtu, needs_hot_add_agent, node_cpu,
+};
 pub use history::{History, HistoryKey};
 pub use loads::{Load, PoolAllocation};
+pub(crate) use memory_pressure::OvercommittedMemory;
 pub use observed::{DomainReport, NodeObservation, Observed, ReportChanges};
 pub use records::*;
 pub use sales::{Amounts, Collection, Sales, disk_bytes};

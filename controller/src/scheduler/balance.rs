@@ -158,7 +158,7 @@ fn best_move(
     best
 }
 
-fn can_accept(projected: &ClusterView, to: &NodeId, domain: &DomainView) -> bool {
+pub(super) fn can_accept(projected: &ClusterView, to: &NodeId, domain: &DomainView) -> bool {
     let Some(node) = projected.nodes.get(to) else { return false };
     !domain.excluded.contains_key(to)
         && shortage(node, domain.needs, &domain.disks, Some(&domain.origin)).is_none()

@@ -14,6 +14,7 @@
 mod balance;
 mod drain;
 mod place;
+mod relief;
 mod rules;
 #[cfg(test)]
 mod tests;
@@ -27,6 +28,7 @@ pub use drain::{
 pub(crate) use drain::{listed, live_move_time};
 pub(crate) use place::shortage;
 pub use place::{Decision, NoRoom, OTHER_NODE, PlaceOptions, Rejection, Strategy, place};
+pub use relief::plan_relief;
 pub use rules::{Group, Rules};
 pub use view::{
     ClusterView, DomainView, LINK_BYTES_PER_SECOND, Mobility, NodeView, Origin, PoolNeeds,

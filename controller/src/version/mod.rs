@@ -39,13 +39,15 @@ pub enum ClusterVersion {
     ReusableJoinTokens,
     /// 8: machine version 2, and the MTU of networks.
     MachineVersions,
+    /// 9: machine version 3, hardware that is added to a domain, and CPU caps.
+    HotAdd,
     /// A number above [`Self::LATEST`], from a newer member or backup. Build it with `from`.
     Newer(u32),
 }
 
 impl ClusterVersion {
     /// The newest version that this controller supports.
-    pub const LATEST: Self = Self::MachineVersions;
+    pub const LATEST: Self = Self::HotAdd;
 
     /// The number that is stored and sent to other members.
     #[must_use]
@@ -60,6 +62,7 @@ impl ClusterVersion {
             Self::Recovery => 6,
             Self::ReusableJoinTokens => 7,
             Self::MachineVersions => 8,
+            Self::HotAdd => 9,
             Self::Newer(number) => number,
         }
     }
@@ -77,6 +80,7 @@ impl From<u32> for ClusterVersion {
             6 => Self::Recovery,
             7 => Self::ReusableJoinTokens,
             8 => Self::MachineVersions,
+            9 => Self::HotAdd,
             _ => Self::Newer(number),
         }
     }

@@ -100,6 +100,15 @@ pub(super) const GATED: &[(ClusterVersion, &[&str])] = &[
             "NetworkInterface: mtu",
         ],
     ),
+    (
+        ClusterVersion::HotAdd,
+        &[
+            "BootSize: vcpus memory_bytes memory_additions",
+            "DomainRecord: boot_size",
+            "DomainSpec: cpu_cap_percent",
+            "NetworkInterface: slot",
+        ],
+    ),
 ];
 
 /// Fields that are stored without a version gate, and why.

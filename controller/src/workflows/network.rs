@@ -106,6 +106,7 @@ impl<'a> Addressing<'a> {
             mac: mac.to_string(),
             bridge: nic.bridge.clone(),
             network: nic.network.clone(),
+            slot: nic.slot,
             ..NetworkInterface::default()
         };
         let pools = match completed.network.is_empty() {

@@ -50,7 +50,7 @@ pub fn files(hardware: &Hardware, memory_bytes: u64, disks: &[u8]) -> Vec<(&'sta
     let paths = disks.iter().map(|slot| format!("/pci@i0cf8/scsi@{slot:x}/disk@0,0\n"));
     let boot_order = paths.collect::<String>() + "HALT\0";
     vec![
-        ("etc/e820", memory_map(memory_bytes)),
+        ("etc/e820", memory_map(memory_bytes, hardware.added_memory)),
         (TABLES, tables.bytes),
         (RSDP, tables.rsdp),
         ("etc/table-loader", loader),
@@ -81,7 +81,7 @@ pub fn screen_files(firmware: &FirmwareConfig) -> Vec<(&'static str, Vec<u8>)> {
 }
 
 /// Builds the E820 memory map: address, length and type of each range.
-fn memory_map(memory_bytes: u64) -> Vec<u8> {
+fn memory_map(memory_bytes: u64, added: (u64, u64)) -> Vec<u8> {
     const RAM: u32 = 1;
     const RESERVED: u32 = 2;
     let low = memory_bytes.min(LOW_RAM_END);
@@ -91,6 +91,7 @@ fn memory_map(memory_bytes: u64) -> Vec<u8> {
         (reserved, low - reserved, RESERVED),
         (IDENTITY_MAP_START, KVM_BYTES, RESERVED),
         (1 << 32, memory_bytes - low, RAM),
+        (added.0, added.1, RAM),
     ];
     let ranges = ranges.into_iter().filter(|(_, length, _)| *length > 0);
     ranges
@@ -165,6 +166,8 @@ mod tests {
     use crate::pci;
 
     const HARDWARE: Hardware = Hardware {
+        vcpus_max: None,
+        added_memory: (0, 0),
         vcpus: 2,
         generation: None,
         pci_windows: (pci::WINDOWS.start, pci::WINDOWS.end),
@@ -216,7 +219,7 @@ mod tests {
         let rows = |memory_bytes| -> Vec<(u64, u64, usize)> {
             let long =
                 |row: &[u8], at: usize| u64::from_le_bytes(row[at..at + 8].try_into().unwrap());
-            let map = memory_map(memory_bytes);
+            let map = memory_map(memory_bytes, (0, 0));
             map.chunks(20).map(|row| (long(row, 0), long(row, 8), number(row, 16))).collect()
         };
         let kvm = (0xfeff_c000, 0x4000, 2);

@@ -309,7 +309,7 @@ mod tests {
     const START: u64 = memory::ROM_END - 2 * BYTES;
 
     fn flash(store: &Path) -> VariableFlash {
-        let memory = memory::create_with_rom(1 << 20, 2 * BYTES).unwrap();
+        let memory = memory::Layout::new(1 << 20).with_rom(2 * BYTES).create().unwrap();
         memory.write_slice(&[ERASED; BYTES as usize], GuestAddress(START)).unwrap();
         let store = Arc::new(Volume::open(store, false).unwrap());
         VariableFlash::new(memory, START..START + BYTES, Some(store))

@@ -139,7 +139,7 @@ mod tests {
         image[(128 << 10)..].fill(2);
         std::fs::write(&path, &image).unwrap();
         let rom = Rom::read(&bios(&path)).unwrap();
-        let memory = memory::create_with_rom(32 << 20, rom.bytes()).unwrap();
+        let memory = memory::Layout::new(32 << 20).with_rom(rom.bytes()).create().unwrap();
         rom.write(&memory).unwrap();
         let at = |address| memory.read_obj::<u8>(GuestAddress(address)).unwrap();
         assert_eq!([0xfffc_0000, 0xffff_ffff, 0xe_0000, 0xf_ffff].map(at), [1, 2, 2, 2]);
@@ -160,7 +160,7 @@ mod tests {
         };
         let rom = uefi(code.clone(), variables).unwrap();
         assert_eq!(rom.variables(), Some(0xfffb_e000..0xfffc_0000));
-        let memory = memory::create_with_rom(32 << 20, rom.bytes()).unwrap();
+        let memory = memory::Layout::new(32 << 20).with_rom(rom.bytes()).create().unwrap();
         rom.write(&memory).unwrap();
         let at = |address| memory.read_obj::<u8>(GuestAddress(address)).unwrap();
         assert_eq!([0xfffb_e000, 0xfffb_ffff, 0xfffc_0000, 0xffff_ffff].map(at), [1, 1, 2, 2]);

@@ -114,6 +114,10 @@ const DEVICE: &[c_long] = &[
 ];
 const SYS_CACHESTAT: c_long = 451;
 
+/// The timer that enforces a CPU cap.
+const CPU_TIMER: &[c_long] =
+    &[libc::SYS_timer_create, libc::SYS_timer_delete, libc::SYS_timer_settime];
+
 /// I/O on sockets that are already open.
 const SOCKETS: &[c_long] = &[
     libc::SYS_accept4,
@@ -229,6 +233,8 @@ const NON_BLOCKING: u64 = 0x5421;
 const IS_TERMINAL: u64 = 0x5401;
 /// TUNSETOFFLOAD.
 const TAP_OFFLOADS: u64 = 0x54d0;
+/// TUNSETQUEUE, and the `ioctl` type of all vhost requests.
+const VHOST: [(u64, u64); 2] = [(NUMBER, 0x54d9), (KIND, 0xaf00)];
 /// BLKSSZGET, BLKDISCARD and BLKZEROOUT.
 const BLOCK_DEVICE: [u64; 3] = [0x1268, 0x1277, 0x127f];
 
@@ -241,11 +247,14 @@ pub(super) fn restrict_process(violation: Violation, has_network: bool) -> io::R
         return Ok(());
     }
     let network = if has_network { NETWORK } else { &[] };
-    let calls = [COMMON, THREADS, VOLUME, DEVICE, SOCKETS, PROCESS, network];
+    let calls = [COMMON, THREADS, VOLUME, DEVICE, CPU_TIMER, SOCKETS, PROCESS, network];
     let requests =
         [(KIND, KVM), (NUMBER, NON_BLOCKING), (NUMBER, IS_TERMINAL), (NUMBER, TAP_OFFLOADS)];
-    let requests: Vec<_> =
-        requests.into_iter().chain(BLOCK_DEVICE.map(|request| (NUMBER, request))).collect();
+    let requests: Vec<_> = requests
+        .into_iter()
+        .chain(VHOST)
+        .chain(BLOCK_DEVICE.map(|request| (NUMBER, request)))
+        .collect();
     install(violation, &calls, &requests)?;
     let network = if has_network { &[] } else { NETWORK };
     enforce(&forbid(&[NEVER, network]).map_err(io::Error::other)?)?;
@@ -284,12 +293,16 @@ pub fn restrict(kind: ThreadKind) {
     let Some(violation) = VIOLATION.get().copied() else { return };
     let block_device = BLOCK_DEVICE.map(|request| (NUMBER, request));
     let device = [(KIND, KVM), (NUMBER, TAP_OFFLOADS), (NUMBER, IS_TERMINAL)];
-    let device: Vec<_> = device.into_iter().chain(block_device).collect();
+    let device: Vec<_> = device.into_iter().chain(VHOST).chain(block_device).collect();
     let api = [(KIND, KVM), (NUMBER, NON_BLOCKING), (NUMBER, IS_TERMINAL)];
     let result = match kind {
         ThreadKind::Api => {
-            // Also allow setting up signal handlers and removing the socket at exit.
+            // Also allow setting up signal handlers, reading usage figures, and removing the socket
+            // at exit.
             let own = [
+                libc::SYS_fstat,
+                libc::SYS_newfstatat,
+                libc::SYS_pread64,
                 libc::SYS_epoll_create1,
                 libc::SYS_eventfd2,
                 libc::SYS_socketpair,
@@ -297,9 +310,10 @@ pub fn restrict(kind: ThreadKind) {
             ];
             install(violation, &[COMMON, THREADS, SOCKETS, &own], &api)
         }
-        ThreadKind::Vcpu | ThreadKind::Device => {
-            install(violation, &[COMMON, THREADS, VOLUME, DEVICE], &device)
+        ThreadKind::Vcpu => {
+            install(violation, &[COMMON, THREADS, VOLUME, DEVICE, CPU_TIMER], &device)
         }
+        ThreadKind::Device => install(violation, &[COMMON, THREADS, VOLUME, DEVICE], &device),
         ThreadKind::Volume => install(violation, &[COMMON, VOLUME], &block_device),
     };
     let result = result.and_then(|()| match (violation, kind) {

@@ -32,7 +32,7 @@ pub(super) fn create(
     config: &DomainConfig,
     devices: &Arc<Devices>,
     on_exit: &OnExit,
-    slowdown: &slowdown::Percent,
+    slowdown: &slowdown::Slowdown,
     xen: Option<&Arc<XenGuest>>,
 ) -> Result<Cpu, MachineError> {
     if !system.check_extension(Cap::ImmediateExit) {
@@ -59,7 +59,7 @@ pub(super) fn create(
             host = cpu_model(system, supported.as_slice(), &fd);
             model = host.limited_to(config.cpu_model.as_ref().unwrap_or(&host));
         }
-        let mut cpuid = cpuid::adapt(supported.as_slice(), index, config.vcpus);
+        let mut cpuid = cpuid::adapt(supported.as_slice(), index, config.vcpus_max());
         if has_model {
             model::apply(&model, &mut cpuid);
         } else if let Some(shown) = &config.cpu_features {
@@ -84,7 +84,7 @@ pub(super) fn create(
             first.clone_from(&cpuid);
         }
         let states = VcpuStates { msrs: msrs.clone(), cpuid };
-        let (on_exit, slowdown) = (Arc::clone(on_exit), Arc::clone(slowdown));
+        let on_exit = Arc::clone(on_exit);
         let vcpu = Vcpu::spawn(index, fd, states, bus, on_exit, slowdown, xen.cloned());
         vcpus.push(vcpu.map_err(device)?);
     }

@@ -9,6 +9,7 @@ use super::vcpu::Bus;
 use super::xen::XenGuest;
 use crate::firmware::{PcPorts, VariableFlash};
 use crate::pci::{HOT_PLUG_REGISTER_BYTES, PciBus};
+use crate::platform::hot_add::{self, HotAdd};
 use crate::platform::power::{self, Power};
 use crate::platform::{GuestExit, LevelLine, ports};
 use crate::serial::SerialPort;
@@ -22,6 +23,8 @@ pub struct Devices {
     pub power: Power,
     /// The PCI bus with the virtio devices.
     pub pci: PciBus,
+    /// Announces added vCPUs and memory, if the machine supports that.
+    pub hot_add: Option<HotAdd>,
     /// Legacy PC devices; only on machines with firmware.
     pub pc: Option<Arc<PcPorts>>,
     /// UEFI's variables.
@@ -42,6 +45,10 @@ impl Bus for Devices {
             self.power.read(port, data);
         } else if let Some(offset) = hot_plug_register(port) {
             self.pci.hot_plug().read(offset, data);
+        } else if let (Some(device), Some(offset @ ..hot_add::REGISTER_BYTES)) =
+            (&self.hot_add, port.checked_sub(ports::HOT_ADD))
+        {
+            device.read(offset, data);
         } else if !self.pci.read_port(port, data) {
             data.fill(0xff);
         }
@@ -83,6 +90,18 @@ impl Bus for Devices {
 }
 
 impl Devices {
+    /// Whether the guest has yet to learn of hardware that was added or is to be removed.
+    pub fn has_unread_events(&self) -> bool {
+        self.pci.hot_plug().unread_events() != 0
+            || self.hot_add.as_ref().is_some_and(HotAdd::has_unread_events)
+    }
+
+    /// Raises the interrupts of unread events again.
+    pub fn notify_again(&self) {
+        self.pci.hot_plug().notify_again();
+        self.hot_add.iter().for_each(HotAdd::notify);
+    }
+
     /// Whether this is a Xen guest that has connected to none of its disks.
     pub fn disks_await_driver(&self) -> bool {
         self.xen.as_ref().is_some_and(|xen| xen.disks_await_driver())

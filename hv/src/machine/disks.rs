@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use drover_vmm_api::config::{DiskConfig, DomainConfig};
 
-use crate::machine::{Machine, MachineError};
+use crate::machine::{HostDevices, Machine, MachineError};
 use crate::memory::GuestMemory;
 use crate::migratable::MigratableDisk;
-use crate::virtio::blk::{Blk, Volume};
+use crate::virtio::blk::{Blk, Volume, VolumeError};
 use crate::virtio::{DeviceHandle, DrainTimeout, VirtioPci};
 use crate::xen::{Device, Removal};
 use drover_types::FieldError;
@@ -25,6 +25,9 @@ pub enum StartMode {
     /// The guest arrives by live migration. Disks that both hosts share are opened when the source
     /// has closed them.
     Incoming,
+    /// The guest arrives from another VMM process on this host, with its memory and volumes open.
+    /// The machine may have more vCPUs, memory and interfaces than the guest's previous one.
+    Successor,
 }
 
 /// The transport through which the guest accesses a disk.
@@ -69,16 +72,30 @@ pub(super) fn open(
     at: &str,
     disk: &DiskConfig,
     mode: StartMode,
+    host: &HostDevices,
 ) -> Result<MigratableDisk, FieldError> {
-    let volume = if disk.shared && mode == StartMode::Incoming {
-        Volume::unopened(&disk.path, disk.read_only)
-    } else {
-        Volume::open(&disk.path, disk.read_only)
-    };
+    match mode {
+        StartMode::Successor => {
+            // The previous process still uses the descriptor, so its cache mode must not change.
+            let volume = Volume::from_locked(host.take_inherited(at)?, &disk.path, disk.read_only);
+            describe(at, &DiskConfig { direct: false, ..disk.clone() }, volume)
+        }
+        StartMode::Incoming if disk.shared => {
+            describe(at, disk, Volume::unopened(&disk.path, disk.read_only))
+        }
+        _ => describe(at, disk, Volume::open(&disk.path, disk.read_only)),
+    }
+}
+
+fn describe(
+    at: &str,
+    disk: &DiskConfig,
+    volume: Result<Volume, VolumeError>,
+) -> Result<MigratableDisk, FieldError> {
     let volume =
         volume.map_err(|error| FieldError::new(format!("{at}.path"), &error, error.accepted()))?;
     Ok(MigratableDisk {
-        volume: Arc::new(volume),
+        volume: Arc::new(if disk.direct { volume.uncached() } else { volume }),
         serial: disk.serial.clone(),
         shared: disk.shared,
         zeroed: disk.zeroed,
@@ -90,22 +107,20 @@ pub(super) fn xen_device(config: &DomainConfig, disk: &DiskConfig, index: usize)
     Device::disk(config.xen_place(disk, index).letter()).named(config.xen_name(disk, index))
 }
 
-/// Creates a disk's device and its migration descriptor.
+/// Creates a disk's device.
 pub(super) fn make(
     at: &str,
-    disk: &DiskConfig,
-    mode: StartMode,
+    disk: &MigratableDisk,
     config: &DomainConfig,
     memory: &GuestMemory,
-) -> Result<(Blk, MigratableDisk), MachineError> {
-    let migratable = open(at, disk, mode)?;
-    let volume = Arc::clone(&migratable.volume);
-    let mut blk = Blk::new(volume, &disk.serial, config.vcpus, memory.clone())
+) -> Result<Blk, MachineError> {
+    let volume = Arc::clone(&disk.volume);
+    let mut blk = Blk::new(volume, &disk.serial, config.size_at_boot().vcpus, memory.clone())
         .map_err(|source| MachineError::Device { device: at.to_owned(), source })?;
     if !config.machine().has_fixed_sector_size() {
         blk.expose_host_sector_size();
     }
-    Ok((blk, migratable))
+    Ok(blk)
 }
 
 impl Machine {
@@ -119,8 +134,8 @@ impl Machine {
     pub fn attach_disk(&mut self, disk: DiskConfig) -> Result<(), MachineError> {
         let device = |source| MachineError::Device { device: "disk".into(), source };
         let Some(slot) = disk.slot else { panic!("a hot-plugged disk needs a slot") };
-        let (mut blk, migratable) =
-            make("disk", &disk, StartMode::Boot, &self.config, &self.memory)?;
+        let migratable = describe("disk", &disk, Volume::open(&disk.path, disk.read_only))?;
+        let mut blk = make("disk", &migratable, &self.config, &self.memory)?;
         blk.set_limits(disk.limits, Instant::now());
         if let Some(xen) = &self.xen {
             let named = xen_device(&self.config, &disk, 0);
@@ -159,7 +174,7 @@ impl Machine {
     /// Fails without changes if the volume cannot be opened or has an invalid size.
     pub fn keep_variables(&mut self, disk: &DiskConfig) -> Result<bool, FieldError> {
         let Some(flash) = &self.devices.flash else { return Ok(false) };
-        let migratable = open("disk", disk, StartMode::Boot)?;
+        let migratable = describe("disk", disk, Volume::open(&disk.path, disk.read_only))?;
         flash.keep_in(Arc::clone(&migratable.volume))?;
         self.volumes.push(migratable);
         Ok(true)

@@ -1,12 +1,19 @@
-//! The host devices that a VMM uses: KVM and the taps. They are not visible in the jail, so they
-//! are opened once at startup and reused when the guest reboots, even if the node agent is down.
+//! The host devices that a VMM uses: KVM, the taps and vhost-net. They are not visible in the jail,
+//! so they are opened once at startup and reused when the guest reboots, even if the node agent is
+//! down.
 
-use drover_vmm_api::config::{DomainConfig, InterfaceConfig};
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+
+use drover_vmm_api::config::DomainConfig;
 use kvm_ioctls::Kvm;
+use parking_lot::Mutex;
 
 use super::MachineError;
 use super::error::kvm;
-use crate::virtio::net::{Tap, TapError};
+use crate::virtio::net::{EthernetAddress, Net, Tap, TapStatistics, Vhost, VhostQueuePair};
 use drover_types::FieldError;
 
 /// Open handles to KVM and to one domain's taps.
@@ -14,31 +21,103 @@ use drover_types::FieldError;
 pub struct HostDevices {
     pub(super) kvm: Kvm,
     /// In the order of the domain's interfaces.
-    taps: Vec<Tap>,
+    interfaces: Vec<HostInterface>,
+    /// The memory file and the volumes of the previous VMM process, until the machine takes them.
+    inherited: Mutex<VecDeque<OwnedFd>>,
+}
+
+#[derive(Debug)]
+struct HostInterface {
+    /// The tap's queues.
+    queues: Vec<Tap>,
+    is_inherited: bool,
+    /// One instance for each queue, if the host provides vhost-net.
+    vhost: Option<(Vec<VhostQueuePair>, TapStatistics)>,
 }
 
 impl HostDevices {
-    /// Opens `/dev/kvm` and the domain's taps.
+    /// Opens `/dev/kvm` and the domain's taps, except for the first `inherited_taps`.
     ///
     /// # Errors
     /// Fails if KVM or a tap is unavailable.
-    pub fn open(config: &DomainConfig) -> Result<Self, MachineError> {
-        let tap = |(index, interface): (usize, &InterfaceConfig)| {
-            Tap::open(&interface.tap).map_err(|error| tap_error(index, &error))
-        };
-        let taps = config.interfaces.iter().enumerate().map(tap).collect::<Result<_, _>>()?;
-        Ok(Self { kvm: kvm("opening /dev/kvm", Kvm::new())?, taps })
+    pub fn open(config: &DomainConfig, inherited_taps: usize) -> Result<Self, MachineError> {
+        let (mut interfaces, pairs) = (Vec::new(), config.queue_pairs());
+        for (index, interface) in config.interfaces.iter().enumerate() {
+            let is_inherited = index < inherited_taps;
+            let queues =
+                if is_inherited { Ok(Vec::new()) } else { Tap::open(&interface.tap, pairs) };
+            let queues = queues.map_err(|error| {
+                let field = format!("interfaces[{index}].tap");
+                FieldError::new(field, error, "an existing tap device that is not in use")
+            })?;
+            let vhost =
+                (config.vhost_net && !config.xen).then(|| open_vhost(&interface.tap, pairs));
+            let vhost = vhost.transpose().unwrap_or_else(|error| {
+                tracing::warn!(%error, "vhost-net is unavailable: the network will be slower");
+                None
+            });
+            interfaces.push(HostInterface { queues, is_inherited, vhost });
+        }
+        let kvm = kvm("opening /dev/kvm", Kvm::new())?;
+        Ok(Self { kvm, interfaces, inherited: Mutex::default() })
     }
 
-    /// The tap of the interface at this index, for a new machine.
-    pub(super) fn tap(&self, index: usize) -> Result<Tap, FieldError> {
-        self.taps[index].share().map_err(|error| tap_error(index, &error))
+    /// All queues of all taps, for the next VMM process.
+    pub(crate) fn taps(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
+        self.interfaces.iter().flat_map(|interface| &interface.queues).map(AsFd::as_fd)
+    }
+
+    /// Adopts the previous VMM process's [taps](Self::taps), and its `files`: guest memory followed
+    /// by the volumes.
+    pub(crate) fn inherit(
+        &mut self,
+        config: &DomainConfig,
+        taps: Vec<OwnedFd>,
+        files: Vec<OwnedFd>,
+    ) -> Result<(), FieldError> {
+        let inherited: Vec<_> = self.interfaces.iter_mut().filter(|i| i.is_inherited).collect();
+        let expected = inherited.len() * config.queue_pairs();
+        if taps.len() != expected {
+            return Err(FieldError::new("tap queues", taps.len(), expected.to_string()));
+        }
+        let mut taps = taps.into_iter().map(Tap::from);
+        for interface in inherited {
+            interface.queues = taps.by_ref().take(config.queue_pairs()).collect();
+        }
+        *self.inherited.get_mut() = files.into();
+        Ok(())
+    }
+
+    /// Takes the next inherited file, for the configuration field `at`.
+    pub(super) fn take_inherited(&self, at: &str) -> Result<File, FieldError> {
+        let file = self.inherited.lock().pop_front().map(File::from);
+        file.ok_or_else(|| FieldError::new(at, "not received", "a file of the previous VMM"))
+    }
+
+    /// Whether the previous VMM process had the interface at this index.
+    pub(super) fn is_inherited(&self, index: usize) -> bool {
+        self.interfaces[index].is_inherited
+    }
+
+    /// Creates the device for the interface at this index.
+    pub(super) fn net(&self, config: &DomainConfig, index: usize) -> Result<Net, FieldError> {
+        let (interface, host) = (&config.interfaces[index], &self.interfaces[index]);
+        let mac = EthernetAddress(interface.mac_address()?.bytes());
+        let vhost = host.vhost.clone().map(|(pairs, statistics)| {
+            Vhost::new(pairs.into_iter().zip(host.queues.clone()).collect(), statistics)
+        });
+        let net = Net::new(Box::new(host.queues[0].clone()), mac, interface.ip_addresses())
+            .with_mtu(interface.mtu)
+            .with_vhost(vhost)
+            .with_inherited_tap(host.is_inherited);
+        let is_multi_queue = config.machine().has_multi_queue_network() && !config.xen;
+        Ok(if is_multi_queue { net.with_queue_pairs(host.queues.len()) } else { net })
     }
 }
 
-fn tap_error(index: usize, error: &TapError) -> FieldError {
-    let field = format!("interfaces[{index}].tap");
-    FieldError::new(field, error, "an existing tap device that is not in use")
+fn open_vhost(tap: &str, pairs: usize) -> io::Result<(Vec<VhostQueuePair>, TapStatistics)> {
+    let instances = (0..pairs).map(|_| VhostQueuePair::open()).collect::<io::Result<_>>()?;
+    Ok((instances, TapStatistics::open(tap)?))
 }
 
 #[cfg(test)]
@@ -51,6 +130,6 @@ impl HostDevices {
         let kvm = unsafe {
             std::os::fd::FromRawFd::from_raw_fd(std::os::fd::IntoRawFd::into_raw_fd(file))
         };
-        Self { kvm, taps: Vec::new() }
+        Self { kvm, interfaces: Vec::new(), inherited: Mutex::default() }
     }
 }

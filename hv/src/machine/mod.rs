@@ -13,6 +13,7 @@
 
 pub mod clock;
 mod cpu;
+mod cpu_cap;
 mod devices;
 mod disks;
 mod error;
@@ -44,16 +45,18 @@ use vmm_sys_util::eventfd::EventFd;
 use crate::console::Console;
 use crate::firmware::{self, PcPorts, Rom, VariableFlash};
 use crate::guest_agent::GuestAgent;
-use crate::memory::{self, DirtyPages, DirtyTracker, GuestMemory, KvmDirtyLog, LOW_RAM_END};
+use crate::memory::{DirtyPages, DirtyTracker, GuestMemory, KvmDirtyLog, LOW_RAM_END, Layout};
 use crate::migratable::{MigratableDisk, MigratableError, MigratableVm, RestorePurpose, Shape};
 use crate::pci::{self, Chipset, HotPlug, KvmWiring, PciBus, Wiring};
+use crate::platform::hot_add::HotAdd;
 use crate::platform::ports;
 use crate::platform::power::Power;
 use crate::serial::SerialPort;
 use crate::state::{self, MachineState, StateSection, kind};
+use crate::virtio::balloon::Balloon;
 use crate::virtio::blk::{Blk, VolumeError};
 use crate::virtio::console::{Port, VirtioConsole};
-use crate::virtio::net::{EthernetAddress, Net, NetCounters};
+use crate::virtio::net::NetCounters;
 use crate::virtio::rng::Rng;
 use crate::virtio::{DeviceHandle, VirtioDevice, VirtioPci};
 use crate::xen::{Device, SHARED_PAGES};
@@ -95,7 +98,9 @@ pub struct Machine {
     vm: Arc<VmFd>,
     wiring: Arc<dyn Wiring>,
     memory: GuestMemory,
+    layout: Layout,
     config: DomainConfig,
+    mode: StartMode,
     /// CPUID of the first vCPU, as the guest sees it.
     cpuid: Vec<kvm_cpuid_entry2>,
     cpu_model: CpuFeatures,
@@ -156,10 +161,13 @@ impl Machine {
         let pit = kvm_pit_config { flags: KVM_PIT_SPEAKER_DUMMY, ..Default::default() };
         kvm("creating the interval timer", vm.create_pit2(pit))?;
         let rom_bytes = rom.as_ref().map_or(0, Rom::bytes);
-        let memory = if config.xen {
-            memory::create_for_xen(config.memory_bytes, SHARED_PAGES)?
-        } else {
-            memory::create_with_rom(config.memory_bytes, rom_bytes)?
+        let boot_bytes = config.size_at_boot().memory_bytes;
+        let ram = Layout::new(boot_bytes).grown_to(config.memory_bytes);
+        let layout =
+            if config.xen { ram.with_xen_pages(SHARED_PAGES) } else { ram.with_rom(rom_bytes) };
+        let memory = match mode {
+            StartMode::Successor => layout.map_privately(host.take_inherited("memory_bytes")?)?,
+            _ => layout.create()?,
         };
         let log = KvmDirtyLog::register(Arc::clone(&vm), &memory)?;
         let dirty = DirtyTracker::new(memory.clone(), Box::new(log));
@@ -200,15 +208,14 @@ impl Machine {
         };
         let mut by_xen = Vec::new();
         for (index, interface) in config.interfaces.iter().enumerate() {
-            let mac = interface.mac_address()?;
-            let tap = host.tap(index)?;
-            let net =
-                Net::new(Box::new(tap), EthernetAddress(mac.bytes()), interface.ip_addresses())
-                    .with_mtu(interface.mtu);
+            let net = host.net(config, index)?;
+            if mode == StartMode::Successor && !host.is_inherited(index) {
+                interface.slot.into_iter().for_each(|slot| pci.insert_at_restore(slot));
+            }
             counters.push(net.counters());
             let at = format!("interfaces[{index}]");
             match &xen {
-                None => drop(add(Box::new(net), None, at)?),
+                None => drop(add(Box::new(net), interface.slot, at)?),
                 Some(xen) => {
                     let added = xen.add_device(Device::interface(index as u32), Box::new(net));
                     by_xen
@@ -219,7 +226,8 @@ impl Machine {
         let (mut disks, mut volumes) = (Vec::new(), Vec::new());
         for (index, disk) in config.disks.iter().enumerate() {
             let at = format!("disks[{index}]");
-            let (mut blk, volume) = disks::make(&at, disk, mode, config, &memory)?;
+            let volume = disks::open(&at, disk, mode, host)?;
+            let mut blk = disks::make(&at, &volume, config, &memory)?;
             blk.set_limits(disk.limits, Instant::now());
             volumes.push(volume);
             disks.push(match &xen {
@@ -242,12 +250,21 @@ impl Machine {
             add(Box::new(VirtioConsole::new(Arc::clone(&port))), None, device())?;
             guest_agent = Some(Arc::new(GuestAgent::new(port)));
         }
+        if config.machine().has_balloon() {
+            add(Box::<Balloon>::default(), None, "the balloon".into())?;
+        }
+        let hot_add = config.has_hot_add().then(|| {
+            let line = interrupt(&vm, "the hot-add registers", ports::HOT_ADD_LINE);
+            let is_uefi = matches!(config.firmware, Some(FirmwareConfig::Uefi(_)));
+            line.map(|line| HotAdd::new(line, config.vcpus, layout.added().end, is_uefi))
+        });
+        let hot_add = hot_add.transpose()?;
         let generation = match config.generation()? {
             Some(_) => {
                 let line = interrupt(&vm, "the VM generation id device", ports::GENERATION_LINE)?;
                 let address = match rom {
                     None => acpi::GENERATION_START,
-                    Some(_) => firmware::files::generation_start(config.memory_bytes),
+                    Some(_) => firmware::files::generation_start(boot_bytes),
                 };
                 Some(Generation::new(memory.clone(), address, line))
             }
@@ -265,18 +282,20 @@ impl Machine {
                 Some(FirmwareConfig::Uefi(uefi)) => uefi.store.as_ref(),
                 _ => None,
             };
-            let store = store.map(|disk| disks::open("firmware.uefi.store", disk, mode));
+            let store = store.map(|disk| disks::open("firmware.uefi.store", disk, mode, host));
             volumes.extend(store.transpose()?);
             let store = volumes.get(disks.len()).map(|disk| Arc::clone(&disk.volume));
             flash = Some(VariableFlash::new(memory.clone(), at, store));
         }
         by_xen.extend(disks.iter().filter_map(disks::DiskAttachment::by_xen).cloned());
         device_handles.extend(by_xen);
-        let devices = Arc::new(Devices { serial, power, pci, pc, flash, xen: xen.clone() });
+        let devices =
+            Arc::new(Devices { serial, power, pci, hot_add, pc, flash, xen: xen.clone() });
 
         let slowdown = Slowdown::default();
+        slowdown.cap.set(config.cpu_cap_percent, config.vcpus);
         let cpu::Cpu { vcpus, cpuid, model: cpu_model } =
-            cpu::create(system, &vm, config, &devices, &on_exit, &slowdown.percent, xen.as_ref())?;
+            cpu::create(system, &vm, config, &devices, &on_exit, &slowdown, xen.as_ref())?;
         if let Some(xen) = &xen {
             xen.set_interrupters(vcpus.iter().map(Vcpu::interrupter).collect());
         }
@@ -295,7 +314,9 @@ impl Machine {
             vm,
             wiring,
             memory,
+            layout,
             config: config.clone(),
+            mode,
             cpuid,
             cpu_model,
             counters,
@@ -317,7 +338,10 @@ impl Machine {
         if let (Some(generation), Some(id)) = (&self.generation, self.config.generation()?) {
             generation.begin(id)?;
         }
+        let (boot_bytes, added) = (self.config.size_at_boot().memory_bytes, self.layout.added());
         let mut hardware = acpi::Hardware {
+            vcpus_max: self.config.has_hot_add().then(|| self.config.vcpus_max()),
+            added_memory: (added.start, added.end - added.start),
             vcpus: self.config.vcpus,
             generation: self.generation.as_ref().map(Generation::address),
             pci_windows: (pci::MMIO_START, pci::MMIO_END),
@@ -327,14 +351,14 @@ impl Machine {
             (self.rom.take(), &self.devices.pc, self.config.active_firmware())
         {
             hardware.is_pc = true;
-            let start = pci::WINDOWS.start.max(self.config.memory_bytes.min(LOW_RAM_END));
+            let start = pci::WINDOWS.start.max(boot_bytes.min(LOW_RAM_END));
             hardware.pci_windows = (start, pci::WINDOWS.end);
             rom.write(&self.memory)?;
             self.devices.flash.as_ref().map_or(Ok(()), VariableFlash::load)?;
             let slots = self.disks.iter().filter_map(disks::DiskAttachment::slot);
             let paths = self.config.disks.iter().map(|disk| disk.path.as_path());
             let disks = firmware::boot_order(firmware, &slots.zip(paths).collect::<Vec<_>>());
-            let mut files = firmware::files::files(&hardware, self.config.memory_bytes, &disks);
+            let mut files = firmware::files::files(&hardware, boot_bytes, &disks);
             files.extend(firmware::files::screen_files(firmware));
             pc.fw_cfg.set_files(files);
             return Ok(());
@@ -401,6 +425,7 @@ impl Machine {
         sections.push(self.devices.serial.save());
         sections.extend(self.devices.pc.iter().flat_map(|pc| pc.save()));
         sections.extend(self.devices.flash.iter().map(VariableFlash::save));
+        sections.extend(self.devices.hot_add.iter().map(HotAdd::save));
         sections.extend(self.devices.pci.save());
         Ok(())
     }
@@ -411,6 +436,7 @@ impl Machine {
         self.devices.pc.iter().try_for_each(|pc| pc.restore(state)).map_err(mismatch)?;
         let mut flash = self.devices.flash.iter();
         flash.try_for_each(|flash| flash.restore(state)).map_err(mismatch)?;
+        self.devices.hot_add.iter().try_for_each(|added| added.restore(state)).map_err(mismatch)?;
         self.devices.pci.restore(state)?;
         Ok(())
     }
@@ -451,6 +477,17 @@ impl Machine {
             Some(generation) => Ok(generation.change(id).map(|()| true)?),
             None => Ok(false),
         }
+    }
+
+    /// Limits all vCPUs together to this percentage of one host CPU. 0 removes the limit.
+    pub fn set_cpu_cap(&self, percent: u32) {
+        self.slowdown.cap.set(percent, self.config.vcpus);
+        self.vcpus.iter().for_each(|vcpu| vcpu.interrupter().interrupt());
+    }
+
+    /// Allows or ends the [delegation](VirtioDevice::delegate) of queues to the kernel.
+    pub fn allow_delegation(&self, is_allowed: bool) {
+        self.device_handles.iter().for_each(|device| device.allow_delegation(is_allowed));
     }
 
     /// Sets a disk's rate limits; `index` is its index in the configuration.
@@ -559,6 +596,7 @@ impl MigratableVm for Machine {
         self.devices.serial.resume();
         self.devices.pc.iter().for_each(|pc| pc.resume());
         self.devices.pci.hot_plug().resume();
+        self.devices.hot_add.iter().for_each(HotAdd::notify);
         for vcpu in &self.vcpus {
             vcpu.run();
         }
@@ -613,7 +651,11 @@ impl MigratableVm for Machine {
         let vcpus = fields.u32("vcpus").map_err(mismatch)?;
         let memory_bytes = fields.u64("memory_bytes").map_err(mismatch)?;
         fields.finish("vm").map_err(mismatch)?;
-        if (vcpus, memory_bytes) != (self.config.vcpus, self.config.memory_bytes) {
+        let has_grown = self.mode == StartMode::Successor
+            && self.config.boot_size.is_some()
+            && vcpus <= self.config.vcpus
+            && memory_bytes <= self.config.memory_bytes;
+        if (vcpus, memory_bytes) != (self.config.vcpus, self.config.memory_bytes) && !has_grown {
             return Err(mismatch(format!(
                 "{vcpus} vCPUs with {memory_bytes} bytes; accepted: {} with {}",
                 self.config.vcpus, self.config.memory_bytes
@@ -622,7 +664,8 @@ impl MigratableVm for Machine {
         let clock = StoppedClock::restore(&state, purpose)?;
         let mut restoring = Vec::new();
         for (vcpu, index) in self.vcpus.iter().zip(0..) {
-            let section = state::find(&state, kind::VCPU, index).map_err(mismatch)?;
+            let saved = if index < vcpus { index } else { 0 };
+            let section = state::find(&state, kind::VCPU, saved).map_err(mismatch)?;
             if index == 0 {
                 self.cpuid = vcpu_state::cpuid_of(section).map_err(mismatch)?;
             }
@@ -646,7 +689,12 @@ impl MigratableVm for Machine {
     }
 
     fn start_dirty_log(&mut self) -> Result<(), MigratableError> {
+        self.allow_delegation(false);
         Ok(self.dirty.start()?)
+    }
+
+    fn clear_dirty(&mut self, pages: &DirtyPages) -> Result<(), MigratableError> {
+        Ok(self.dirty.clear(pages)?)
     }
 
     fn take_dirty(&mut self) -> Result<DirtyPages, MigratableError> {
@@ -662,6 +710,7 @@ impl MigratableVm for Machine {
     }
 
     fn stop_dirty_log(&mut self) -> Result<(), MigratableError> {
+        self.allow_delegation(true);
         Ok(self.dirty.stop()?)
     }
 

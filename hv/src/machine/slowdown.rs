@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
+use super::cpu_cap::CpuBudget;
 use super::vcpu::Interrupter;
 use crate::migratable::SLOWDOWN_MAX;
 
@@ -29,6 +30,8 @@ pub(super) type Percent = Arc<AtomicU32>;
 #[derive(Debug, Default)]
 pub(super) struct Slowdown {
     pub(super) percent: Percent,
+    /// The CPU cap, which applies independently.
+    pub(super) cap: CpuBudget,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -99,13 +102,17 @@ impl VcpuThrottle {
                 Duration::ZERO
             }
             percent => {
-                let time = clock_gettime(ClockId::ThreadCPUTime);
-                let taken = Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec as u32);
+                let taken = thread_cpu_time();
                 let paid = self.paid.replace(taken).unwrap_or(taken);
                 wait(taken.saturating_sub(paid), percent)
             }
         }
     }
+}
+
+/// The CPU time of the calling thread.
+pub(super) fn thread_cpu_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
 
 fn wait(ran: Duration, percent: u32) -> Duration {

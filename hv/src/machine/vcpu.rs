@@ -25,8 +25,9 @@ use rustix::thread::gettid;
 use vmm_sys_util::signal::{SIGRTMIN, register_signal_handler};
 
 use super::clock::StoppedClock;
+use super::cpu_cap::CappedVcpu;
 use super::hyper_v;
-use super::slowdown::{Percent, VcpuThrottle};
+use super::slowdown::{Slowdown, VcpuThrottle};
 use super::vcpu_state::{self, VcpuStateError, VcpuStates};
 use super::xen::XenGuest;
 use crate::jail::{ThreadKind, restrict};
@@ -147,7 +148,7 @@ impl Vcpu {
         states: VcpuStates,
         bus: Arc<dyn Bus>,
         on_exit: OnExit,
-        slowdown: Percent,
+        slowdown: &Slowdown,
         xen: Option<Arc<XenGuest>>,
     ) -> io::Result<Self> {
         let flag = FlagPointer(&raw mut fd.get_kvm_run().immediate_exit);
@@ -165,7 +166,8 @@ impl Vcpu {
             xen,
             immediate_exit: Arc::clone(&immediate_exit),
             receiver,
-            debt: VcpuThrottle::new(slowdown),
+            debt: VcpuThrottle::new(Arc::clone(&slowdown.percent)),
+            cap: CappedVcpu::new(slowdown.cap.clone()),
         };
         let thread = std::thread::Builder::new()
             .name(format!("vcpu{index}"))
@@ -304,6 +306,7 @@ struct Runner {
     receiver: Receiver<VcpuCommand>,
     /// Throttling state, used during a migration.
     debt: VcpuThrottle,
+    cap: CappedVcpu,
 }
 
 fn answer<T>(reply: &SyncSender<T>, value: T) {
@@ -383,7 +386,7 @@ impl Runner {
             match result {
                 RunResult::Interrupted => {
                     self.flag.set(0);
-                    wait = self.debt.due();
+                    wait = self.debt.due().max(self.cap.due(kick_signal()));
                 }
                 RunResult::Continue => {}
                 RunResult::ContinueAfter(delay) => wait = delay,

@@ -210,6 +210,8 @@ impl VcpuStates {
     /// Restores a vCPU that has never run. `clock` gives the time for which the guest was stopped.
     /// Without it, as in a rehearsal, the TSC is not written: KVM treats a second write that
     /// differs by less than a second as a request to synchronize with the first.
+    ///
+    /// A vCPU that is added to the guest gets the section of another one, and takes only its TSC.
     pub(super) fn restore(
         &mut self,
         fd: &VcpuFd,
@@ -234,6 +236,19 @@ impl VcpuStates {
         let events: kvm_vcpu_events = read(&mut fields, "vcpu events")?;
         fields.finish("vcpu")?;
 
+        let advance_tsc = |msrs: &mut Vec<kvm_msr_entry>| {
+            msrs.retain(|msr| msr.index != MSR_TSC || clock.is_some());
+            let tsc = msrs.iter_mut().find(|msr| msr.index == MSR_TSC);
+            if let (Some(tsc), Some(clock)) = (tsc, clock) {
+                tsc.data = clock.tsc_at(Instant::now(), tsc.data, tsc_khz);
+            }
+        };
+        if section.instance != index {
+            set_tsc_rate(fd, index, tsc_khz);
+            msrs.retain(|msr| msr.index == MSR_TSC);
+            advance_tsc(&mut msrs);
+            return set_msrs(fd, &msrs);
+        }
         if !same(&cpuid, &self.cpuid) {
             set_cpuid(fd, &cpuid)?;
             self.cpuid = cpuid;
@@ -249,11 +264,7 @@ impl VcpuStates {
         check("setting debug registers", fd.set_debug_regs(&debug))?;
         check("setting the local APIC", fd.set_lapic(&lapic))?;
         msrs.retain(|msr| self.is_restored(msr.index));
-        msrs.retain(|msr| msr.index != MSR_TSC || clock.is_some());
-        let tsc = msrs.iter_mut().find(|msr| msr.index == MSR_TSC);
-        if let (Some(tsc), Some(clock)) = (tsc, clock) {
-            tsc.data = clock.tsc_at(Instant::now(), tsc.data, tsc_khz);
-        }
+        advance_tsc(&mut msrs);
         set_msrs(fd, &in_order(msrs))?;
         check("setting pending events", fd.set_vcpu_events(&events))
     }

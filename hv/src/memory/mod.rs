@@ -4,7 +4,7 @@
 //! [`LOW_RAM_END`]; the rest begins at 4 GiB. The hole between the two is for PCI windows, the I/O
 //! APIC and the local APICs. A machine with [firmware](crate::firmware) has its ROM at the hole's
 //! end: a region like those of RAM, so that it moves with the guest, but one that the guest cannot
-//! write.
+//! write. Memory that was added to a running guest forms one more region above all others.
 //!
 //! Pages are written by the guest, which KVM logs, and by the VMM itself (DMA of devices), which
 //! KVM does not see. [`GuestMemory`] marks the latter in a bitmap of its own, for all writes
@@ -13,10 +13,10 @@
 //! Reading the log clears it. A caller that takes pages and fails to send them must return them
 //! with [`DirtyTracker::put_back`].
 
+mod layout;
 mod page_set;
 mod write_bitmap;
 
-use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
@@ -28,16 +28,16 @@ use kvm_bindings::{
     kvm_dirty_log__bindgen_ty_1, kvm_enable_cap, kvm_userspace_memory_region,
 };
 use kvm_ioctls::VmFd;
-use rustix::fs::{MemfdFlags, SealFlags};
 use vm_memory::bitmap::Bitmap;
 use vm_memory::{
-    Address, FileOffset, GuestAddress, GuestMemoryBackend, GuestMemoryRegion, GuestRegionMmap,
-    MemoryRegionAddress,
+    Address, GuestAddress, GuestMemoryBackend, GuestMemoryRegion, MemoryRegionAddress,
 };
 use vmm_sys_util::ioctl::ioctl_with_ref;
 use vmm_sys_util::{ioctl_iow_nr, ioctl_iowr_nr};
 
 use crate::bitmap::WORD_BITS;
+pub use layout::{Layout, create};
+pub(crate) use layout::{backing_file, share};
 pub use page_set::{DirtyPages, PageRange};
 pub use write_bitmap::WriteBitmap;
 
@@ -87,17 +87,6 @@ pub enum MemoryError {
     },
 }
 
-/// The ranges of memory as `(start, length)` in bytes, ascending.
-fn layout(memory_bytes: u64, hole: (u64, u64)) -> Vec<(GuestAddress, u64)> {
-    let low = memory_bytes.min(LOW_RAM_END);
-    let ranges = [
-        (GuestAddress(0), low),
-        (GuestAddress(hole.0), hole.1),
-        (GuestAddress(HIGH_RAM_START), memory_bytes - low),
-    ];
-    ranges.into_iter().filter(|(_, length)| *length > 0).collect()
-}
-
 /// Whether memory at this address is the firmware's ROM.
 fn is_rom(start: u64) -> bool {
     (ROM_START_MIN..ROM_END).contains(&start)
@@ -106,64 +95,6 @@ fn is_rom(start: u64) -> bool {
 /// Whether this address lies in the hole between low and high RAM.
 pub(crate) fn is_in_hole(start: u64) -> bool {
     (LOW_RAM_END..HIGH_RAM_START).contains(&start)
-}
-
-/// Creates zeroed guest memory of this many bytes (a multiple of [`PAGE_BYTES`]) in a sealed memfd.
-/// The host allocates pages when they are first written.
-///
-/// # Errors
-/// When the system cannot create or map it.
-pub fn create(memory_bytes: u64) -> Result<GuestMemory, MemoryError> {
-    create_with_rom(memory_bytes, 0)
-}
-
-/// Like [`create`], with a ROM of `rom_bytes` bytes.
-///
-/// # Errors
-/// As [`create`].
-pub fn create_with_rom(memory_bytes: u64, rom_bytes: u64) -> Result<GuestMemory, MemoryError> {
-    assert!(rom_bytes < ROM_END - ROM_START_MIN && rom_bytes.is_multiple_of(PAGE_BYTES));
-    create_with(memory_bytes, (ROM_END - rom_bytes, rom_bytes))
-}
-
-/// Like [`create`], with `pages` extra pages at [`XEN_START`].
-pub(crate) fn create_for_xen(memory_bytes: u64, pages: u64) -> Result<GuestMemory, MemoryError> {
-    create_with(memory_bytes, (XEN_START, pages * PAGE_BYTES))
-}
-
-/// Creates guest memory with an extra region in the hole, given as `(start, length)`.
-fn create_with(memory_bytes: u64, hole: (u64, u64)) -> Result<GuestMemory, MemoryError> {
-    assert!(memory_bytes > 0 && memory_bytes.is_multiple_of(PAGE_BYTES));
-    let allocate = |source: rustix::io::Errno| MemoryError::Allocate {
-        bytes: memory_bytes,
-        source: source.into(),
-    };
-    let map = |reason: String| MemoryError::Map { bytes: memory_bytes, reason };
-
-    let file =
-        rustix::fs::memfd_create(c"guest-memory", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)
-            .map_err(allocate)?;
-    rustix::fs::ftruncate(&file, memory_bytes + hole.1).map_err(allocate)?;
-    rustix::fs::fcntl_add_seals(&file, SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL)
-        .map_err(allocate)?;
-
-    let file = Arc::new(File::from(file));
-    let mut regions = Vec::new();
-    for (start, length) in layout(memory_bytes, hole) {
-        // Regions in the hole come last in the file, so that RAM stays aligned to huge pages.
-        let offset = if is_in_hole(start.0) { memory_bytes } else { start.0.min(LOW_RAM_END) };
-        let bytes = usize::try_from(length).map_err(|error| map(error.to_string()))?;
-        let backing = FileOffset::from_arc(Arc::clone(&file), offset);
-        let region = GuestRegionMmap::from_range(start, bytes, Some(backing))
-            .map_err(|error| map(error.to_string()))?;
-        // Huge pages shorten page walks. The advice takes effect only if the host's
-        // /sys/kernel/mm/transparent_hugepage/shmem_enabled allows it, which the node agent
-        // configures.
-        // SAFETY: the range is exactly the mapping that was just created.
-        unsafe { libc::madvise(region.as_ptr().cast(), bytes, libc::MADV_HUGEPAGE) };
-        regions.push(region);
-    }
-    GuestMemory::from_regions(regions).map_err(|error| map(error.to_string()))
 }
 
 /// Marks a range as dirty, for kernel writes that neither KVM's log nor `vm-memory` records. Parts
@@ -188,6 +119,12 @@ pub trait DirtyLog: Send {
     /// last cleared: page n is bit n % 64 of word n / 64. With `clear` they are removed from the
     /// log.
     fn read(&mut self, region: usize, clear: bool, words: &mut Vec<u64>) -> io::Result<()>;
+
+    /// Removes pages of a region from the log, if the log supports that. `words` begin at the
+    /// word with the index `first`.
+    fn forget(&mut self, _region: usize, _first: u64, _words: &[u64]) -> io::Result<()> {
+        Ok(())
+    }
 
     /// Stops the log.
     fn stop(&mut self) -> io::Result<()>;
@@ -258,6 +195,14 @@ impl DirtyTracker {
             pages.insert_words(index, (0..).zip(words.iter().copied()).filter(|word| word.1 != 0));
         }
         Ok(pages)
+    }
+
+    /// Forgets the guest's earlier writes to these pages. The caller must send them afterwards.
+    pub fn clear(&mut self, pages: &DirtyPages) -> Result<(), MemoryError> {
+        pages
+            .bitmaps()
+            .try_for_each(|(region, first, words)| self.log.forget(region, first, &words))
+            .map_err(|source| MemoryError::DirtyLog { step: "clearing", source })
     }
 
     /// Marks taken but unsent pages as dirty again.
@@ -347,13 +292,20 @@ impl KvmDirtyLog {
         Ok(())
     }
 
-    /// Clears the bits that are set in `words`, and write-protects those pages.
-    fn clear(&self, slot: &kvm_userspace_memory_region, words: &[u64]) -> io::Result<()> {
-        for (first_page, num_pages, words) in clear_ranges(slot.memory_size / PAGE_BYTES, words) {
+    /// Clears the bits that are set in `words`, which begin at the page `start`, and write-protects
+    /// those pages.
+    fn clear(
+        &self,
+        slot: &kvm_userspace_memory_region,
+        start: u64,
+        words: &[u64],
+    ) -> io::Result<()> {
+        let pages = (slot.memory_size / PAGE_BYTES - start).min(words.len() as u64 * WORD_BITS);
+        for (first_page, num_pages, words) in clear_ranges(pages, words) {
             let request = kvm_clear_dirty_log {
                 slot: slot.slot,
                 num_pages,
-                first_page,
+                first_page: start + first_page,
                 __bindgen_anon_1: kvm_clear_dirty_log__bindgen_ty_1 {
                     dirty_bitmap: words.as_ptr().cast_mut().cast(),
                 },
@@ -408,7 +360,14 @@ impl DirtyLog for KvmDirtyLog {
         let slot = &self.slots[region];
         self.get(slot, words)?;
         if clear && self.manual_protect {
-            self.clear(slot, words)?;
+            self.clear(slot, 0, words)?;
+        }
+        Ok(())
+    }
+
+    fn forget(&mut self, region: usize, first: u64, words: &[u64]) -> io::Result<()> {
+        if self.manual_protect {
+            self.clear(&self.slots[region], first * WORD_BITS, words)?;
         }
         Ok(())
     }
@@ -434,11 +393,15 @@ mod tests {
 
     #[test]
     fn layout_leaves_the_hole_below_4_gib() {
-        assert_eq!(layout(128 << 20, (ROM_END, 0)), [(GuestAddress(0), 128 << 20)]);
+        let layout = |bytes, rom| {
+            let memory = Layout::new(bytes).with_rom(rom).create().unwrap();
+            Vec::from_iter(memory.iter().map(|region| (region.start_addr(), region.len())))
+        };
+        assert_eq!(layout(128 << 20, 0), [(GuestAddress(0), 128 << 20)]);
         let (low, high) = ((GuestAddress(0), LOW_RAM_END), (GuestAddress(HIGH_RAM_START), 1 << 30));
-        assert_eq!(layout(4 << 30, (ROM_END, 0)), [low, high]);
+        assert_eq!(layout(4 << 30, 0), [low, high]);
         let rom = (GuestAddress(0xfffc_0000), 256 << 10);
-        assert_eq!(layout(4 << 30, (rom.0.0, rom.1)), [low, rom, high]);
+        assert_eq!(layout(4 << 30, rom.1), [low, rom, high]);
     }
 
     /// A log whose bits the test sets. They stay until they are read with `clear`.
@@ -557,7 +520,7 @@ mod tests {
     #[test]
     fn ram_stays_huge_page_aligned_with_a_rom() {
         const HUGE_PAGE: u64 = 2 << 20;
-        let memory = create_with_rom(4 << 30, 256 << 10).unwrap();
+        let memory = Layout::new(4 << 30).with_rom(256 << 10).create().unwrap();
         let mut ends = Vec::new();
         for region in memory.iter() {
             let offset = region.file_offset().unwrap().start();

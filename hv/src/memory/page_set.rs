@@ -128,6 +128,36 @@ impl DirtyPages {
         }
     }
 
+    /// Splits the set into ascending parts of at most `bytes_max`, or of one word if that is more.
+    pub(crate) fn parts(&self, bytes_max: u64) -> impl Iterator<Item = Self> + '_ {
+        let words = self.regions.iter().enumerate();
+        let mut words =
+            words.flat_map(|(at, region)| region.words.iter().map(move |w| (at, *w))).peekable();
+        std::iter::from_fn(move || {
+            let empty = self.regions.iter().map(|all| RegionPages { words: Vec::new(), ..*all });
+            let (mut part, mut bytes) = (Self { regions: empty.collect() }, 0);
+            let size = |word: IndexedWord| u64::from(word.1.count_ones()) * PAGE_BYTES;
+            while let Some((region, word)) =
+                words.next_if(|(_, word)| bytes == 0 || bytes + size(*word) <= bytes_max)
+            {
+                part.regions[region].words.push(word);
+                bytes += size(word);
+            }
+            (bytes > 0).then_some(part)
+        })
+    }
+
+    /// For each region that has pages: its index, the index of its first non-zero word, and the
+    /// plain bitmap from that word to the last non-zero one.
+    pub(super) fn bitmaps(&self) -> impl Iterator<Item = (usize, u64, Vec<u64>)> + '_ {
+        self.regions.iter().enumerate().filter_map(|(at, region)| {
+            let (first, last) = (region.words.first()?.0, region.words.last()?.0);
+            let mut bitmap = vec![0; (last - first + 1) as usize];
+            region.words.iter().for_each(|(index, bits)| bitmap[(index - first) as usize] = *bits);
+            Some((at, first, bitmap))
+        })
+    }
+
     /// Adds words of one region's bitmap, which must be in ascending order.
     pub(super) fn insert_words(&mut self, region: usize, words: impl Iterator<Item = IndexedWord>) {
         self.regions[region].merge(words);
@@ -195,5 +225,23 @@ mod tests {
             assert_eq!(set.count(), expected.len() as u64);
             assert!(ranges.into_iter().flatten().eq(expected));
         }
+    }
+
+    #[test]
+    fn parts_cover_each_page_once() {
+        let memory = crate::memory::create(4 << 30).unwrap();
+        let mut pages = DirtyPages::none(&memory);
+        for start in [0x3000, 0x7f_f000, 0xbff0_0000, 0x1_0000_1000] {
+            pages.insert(GuestAddress(start), 700 << 10);
+        }
+        let (mut joined, mut bytes) = (DirtyPages::none(&memory), 0);
+        for part in pages.parts(1 << 20) {
+            assert!(part.bytes() <= 1 << 20);
+            bytes += part.bytes();
+            for (region, first, words) in part.bitmaps() {
+                joined.insert_words(region, (first..).zip(words));
+            }
+        }
+        assert_eq!((bytes, &joined), (pages.bytes(), &pages));
     }
 }

@@ -133,6 +133,12 @@ pub trait MigratableVm: Send {
     /// Starts dirty page logging.
     fn start_dirty_log(&mut self) -> Result<(), MigratableError>;
 
+    /// Forgets earlier writes to pages that the caller is about to send, so that they do not travel
+    /// twice. Only an optimisation.
+    fn clear_dirty(&mut self, _pages: &DirtyPages) -> Result<(), MigratableError> {
+        Ok(())
+    }
+
     /// Returns the pages written since the last call, and clears them.
     fn take_dirty(&mut self) -> Result<DirtyPages, MigratableError>;
 

@@ -40,6 +40,9 @@ use senders::{BufferPool, DataMessage, Senders};
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// Longest sleep while the bandwidth limit delays the copy.
 const PACE_MAX: Duration = Duration::from_millis(100);
+/// The dirty log is cleared for this much memory at a time, just before it is sent. Each clearing
+/// interrupts the vCPUs.
+const CLEARED_BYTES: u64 = 16 << 20;
 /// The source requests an acknowledgement after this many disk bytes. One may be outstanding, so
 /// the destination lags by at most twice this amount. Without this bound, the acknowledgement at
 /// the end of a round could time out: the destination's disk may be slower than the network, and a
@@ -511,7 +514,11 @@ impl SourceSession<'_, '_> {
         let sent_before = self.report.bytes_sent;
         let mut pacer = Pacer::begin();
         self.send_disks(&mut pacer, SourceState::Copying)?;
-        self.send_pages(&pages, first, &mut pacer)?;
+        self.report.remaining_bytes = pages.bytes();
+        for part in pages.parts(CLEARED_BYTES) {
+            self.vm.clear_dirty(&part)?;
+            self.send_pages(&part, first, &mut pacer)?;
+        }
         self.totals.memory_passes += 1;
         self.report.rounds = self.totals.memory_passes;
         self.end_pass(began, sent_before)?;
@@ -669,7 +676,8 @@ impl SourceSession<'_, '_> {
         first: bool,
         pacer: &mut Pacer,
     ) -> Result<(), MigrationError> {
-        let mut remaining = pages.bytes();
+        let mut remaining =
+            if self.pause.is_some() { pages.bytes() } else { self.report.remaining_bytes };
         let memory = self.vm.memory().clone();
         for batch in Batches::new(&memory, pages.ranges(), first) {
             if self.control.is_cancelled() {

@@ -41,6 +41,8 @@ pub struct PciBus {
     /// Chipset functions with a non-zero function number.
     further: Vec<(FunctionId, Arc<dyn PciFunction>)>,
     hot_plug: HotPlug,
+    /// Slots that the state to be restored does not have, one bit each.
+    inserted: AtomicU32,
 }
 
 type Functions = [Option<Arc<dyn PciFunction>>; SLOTS as usize];
@@ -66,7 +68,14 @@ impl PciBus {
             }
         }
         let functions = RwLock::new(functions);
-        Self { wiring, address: AtomicU32::new(0), functions, further, hot_plug }
+        Self {
+            wiring,
+            address: AtomicU32::new(0),
+            functions,
+            further,
+            hot_plug,
+            inserted: AtomicU32::new(0),
+        }
     }
 
     /// The hot-plug registers.
@@ -87,6 +96,11 @@ impl PciBus {
         let mut functions = self.functions.write();
         let before = functions[usize::from(slot)].replace(function);
         assert!(before.is_none(), "PCI slot {slot} is taken");
+    }
+
+    /// Marks a function as new to the guest: a restore announces it instead of expecting its state.
+    pub fn insert_at_restore(&self, slot: u8) {
+        self.inserted.fetch_or(1 << slot, Ordering::SeqCst);
     }
 
     /// Takes the function out of a slot.
@@ -224,7 +238,8 @@ impl PciBus {
             1 => 1u32.checked_shl(fields.u8("pci slots")?.into()).unwrap_or(0).wrapping_sub(1),
             _ => fields.u32("pci slots")?,
         };
-        if slots != self.slots() {
+        let inserted = self.inserted.load(Ordering::SeqCst);
+        if slots != self.slots() & !inserted {
             let accepted = format!("{:#x}", self.slots());
             return Err(StateError::value("pci slots", format!("{slots:#x}"), accepted).into());
         }
@@ -232,7 +247,10 @@ impl PciBus {
         fields.finish("pci")?;
         self.address.store(address, Ordering::SeqCst);
         for (slot, function) in self.each() {
-            function.restore(slot, state)?;
+            match inserted.checked_shr(slot).unwrap_or(0) & 1 {
+                0 => function.restore(slot, state)?,
+                _ => self.hot_plug.notify_inserted(slot as u8),
+            }
         }
         self.wiring.commit_msi().map_err(PciRestoreError::Routes)
     }

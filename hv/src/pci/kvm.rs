@@ -78,6 +78,11 @@ impl Wiring for KvmWiring {
         table.changed |= table.messages.insert(line, message) != Some(message);
     }
 
+    fn unstage_msi(&self, line: u32) {
+        let mut table = self.table();
+        table.changed |= table.messages.remove(&line).is_some();
+    }
+
     fn commit_msi(&self) -> io::Result<()> {
         let mut table = self.table();
         if !table.changed {

@@ -39,6 +39,8 @@ struct VectorTable {
     control: u16,
     entries: Vec<VectorEntry>,
     pending: u64,
+    /// Vectors whose eventfd the kernel writes, without regard to their mask.
+    lent: u64,
     refusals: u32,
 }
 
@@ -77,7 +79,7 @@ impl Msix {
             Ok(Vector { line: wiring.add_irqfd(&fd)?, fd })
         };
         let entries = vec![VectorEntry::RESET; usize::from(vectors)];
-        let table = VectorTable { control: 0, entries, pending: 0, refusals: 0 };
+        let table = VectorTable { control: 0, entries, pending: 0, lent: 0, refusals: 0 };
         let vectors = (0..vectors).map(make).collect::<io::Result<_>>()?;
         Ok(Self { wiring, vectors, table: Mutex::new(table) })
     }
@@ -103,6 +105,22 @@ impl Msix {
         } else if table.control & CONTROL_ENABLE != 0 {
             table.pending |= 1 << vector;
         }
+    }
+
+    /// A vector's eventfd, for the kernel to write. From now on the vector has no route while it is
+    /// masked, and is raised whenever it is unmasked, because an interrupt may have been dropped.
+    pub(crate) fn lend(&self, vector: u16) -> Option<&EventFd> {
+        let vector = usize::from(vector);
+        let fd = &self.vectors.get(vector)?.fd;
+        let mut table = self.table();
+        table.lent |= 1 << vector;
+        self.apply(&mut table, vector..vector + 1);
+        Some(fd)
+    }
+
+    /// Ends the effect of [`lend`](Self::lend) for all vectors.
+    pub(crate) fn end_lending(&self) {
+        self.table().lent = 0;
     }
 
     fn fire(&self, vector: usize) {
@@ -158,6 +176,12 @@ impl Msix {
     /// Updates the interrupt routes of these vectors, then raises those that were pending.
     fn apply(&self, table: &mut VectorTable, vectors: std::ops::Range<usize>) {
         self.stage(table, vectors.clone());
+        for vector in vectors.clone() {
+            if table.lent & 1 << vector != 0 && !table.is_live(vector) {
+                self.wiring.unstage_msi(self.vectors[vector].line);
+                table.pending |= 1 << vector;
+            }
+        }
         if let Err(error) = self.wiring.commit_msi() {
             // The guest wrote an address that belongs to no APIC: it gets no interrupts.
             if table.refusals < REFUSALS_LOGGED_MAX {

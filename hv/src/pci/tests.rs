@@ -25,6 +25,9 @@ impl Wiring for TestWiring {
     fn remove_irqfd(&self, _: &EventFd, _: u32) -> std::io::Result<()> {
         Ok(())
     }
+    fn unstage_msi(&self, line: u32) {
+        self.stage_msi(line, MsiMessage::default());
+    }
     fn stage_msi(&self, line: u32, message: MsiMessage) {
         self.staged.lock().unwrap().push((line, message));
     }

@@ -28,6 +28,9 @@ pub trait Wiring: Send + Sync {
     /// Sets the message of a line, from the next commit on.
     fn stage_msi(&self, line: u32, message: MsiMessage);
 
+    /// Removes the message of a line, from the next commit on.
+    fn unstage_msi(&self, line: u32);
+
     /// Commits the staged changes; does nothing when there are none.
     fn commit_msi(&self) -> io::Result<()>;
 

@@ -2,6 +2,7 @@
 //! power management and guest exits. It depends on neither KVM nor the machine.
 
 mod exit;
+pub mod hot_add;
 pub mod ports;
 pub mod power;
 

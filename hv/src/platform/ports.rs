@@ -18,6 +18,11 @@ pub const HOT_PLUG_LINE: u32 = 10;
 /// First port of the PCI hot-plug registers.
 pub const HOT_PLUG: u16 = 0x620;
 
+/// Interrupt line for added vCPUs and memory.
+pub const HOT_ADD_LINE: u32 = 11;
+/// First port of the registers for added vCPUs and memory.
+pub const HOT_ADD: u16 = 0x680;
+
 /// pvpanic's port, the same as in QEMU.
 pub const PANIC: u16 = 0x505;
 

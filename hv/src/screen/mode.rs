@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn framebuffer_must_be_within_guest_ram() {
-        let memory = memory::create_with_rom(16 << 20, 1 << 20).unwrap();
+        let memory = memory::Layout::new(16 << 20).with_rom(1 << 20).create().unwrap();
         let read = |file: Vec<u8>| Mode::read(&file.try_into().unwrap(), &memory);
         assert_eq!(read(vec![0; 28]), Ok(None));
         let mode = read(file(0x10_0000, 800, 600, 0)).unwrap().unwrap();

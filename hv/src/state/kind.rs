@@ -62,8 +62,14 @@ pub const XEN: SectionKind = kind(27, "xen");
 /// The run state and timer of one Xen vCPU; the instance is its index.
 pub const XEN_VCPU: SectionKind = kind(28, "xen-vcpu");
 
+/// A virtio balloon's own state; the instance is its slot.
+pub const VIRTIO_BALLOON: SectionKind = kind(29, "virtio-balloon");
+
+/// The registers that announce added vCPUs and memory.
+pub const HOT_ADD: SectionKind = kind(30, "hot-add");
+
 /// All known kinds.
-pub const ALL: [SectionKind; 20] = [
+pub const ALL: [SectionKind; 22] = [
     VM,
     VCPU,
     IRQCHIP,
@@ -84,6 +90,8 @@ pub const ALL: [SectionKind; 20] = [
     KEYBOARD,
     XEN,
     XEN_VCPU,
+    VIRTIO_BALLOON,
+    HOT_ADD,
 ];
 
 impl SectionKind {

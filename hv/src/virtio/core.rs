@@ -46,6 +46,8 @@ pub(super) struct TransportState {
     pub(super) driver_features: u64,
     pub(super) queue_select: u16,
     pub(super) paused: bool,
+    /// False during a migration: see [`VirtioDevice::delegate`].
+    pub(super) may_delegate: bool,
     /// The worker is to handle every queue, whether it was notified or not.
     pub(super) check_all_queues: bool,
     /// The driver has reset the device while requests are in flight. The status register becomes 0,
@@ -65,7 +67,7 @@ impl Core {
         device: Box<dyn VirtioDevice>,
     ) -> io::Result<Self> {
         let eventfd = || EventFd::new(libc::EFD_NONBLOCK | libc::EFD_CLOEXEC);
-        let sizes = device.queue_sizes();
+        let sizes = device.queue_sizes().to_vec();
         let queues = sizes.iter().enumerate().map(|(i, size)| GuestQueue::new(i, *size)).collect();
         let inner = TransportState {
             device,
@@ -76,6 +78,7 @@ impl Core {
             driver_features: 0,
             queue_select: 0,
             paused: false,
+            may_delegate: true,
             check_all_queues: false,
             resetting: false,
             restored: false,
@@ -129,6 +132,7 @@ impl Core {
     /// [`resume`](Self::resume). On failure it runs as before.
     pub(super) fn pause(&self, wait_max: Duration) -> Result<(), DrainTimeout> {
         let mut inner = self.lock();
+        inner.reclaim(self);
         let in_flight = inner.drain(self, Instant::now() + wait_max);
         if in_flight > 0 {
             let device = inner.device.kind().name;
@@ -162,7 +166,10 @@ impl Core {
     }
 
     pub(super) fn end(&self) {
-        self.lock().ended = true;
+        let mut inner = self.lock();
+        inner.reclaim(self);
+        inner.ended = true;
+        drop(inner);
         self.resumed.notify_all();
         self.wake();
     }
@@ -182,7 +189,8 @@ impl TransportState {
 
     /// Passes an event to the device. A violation by the guest stops the device.
     pub(super) fn turn(&mut self, core: &Core, event: Event, now: Instant) -> TurnEnd {
-        if !self.is_live() || matches!(event, Event::Queue(i) if !self.queues[i].ready()) {
+        let is_served = |i: usize| self.queues[i].ready() && self.device.delegated() & 1 << i == 0;
+        if !self.is_live() || matches!(event, Event::Queue(i) if !is_served(i)) {
             return TurnEnd::Idle;
         }
         let (device, mut turn) = self.split(core, now);
@@ -207,6 +215,15 @@ impl TransportState {
                 // The device needs a reset, so drop the remaining results.
                 self.device.drain(None, deadline).unwrap_or(0)
             }
+        }
+    }
+
+    /// Takes delegated queues back from the kernel, for the worker to serve.
+    pub(super) fn reclaim(&mut self, core: &Core) {
+        if self.device.delegated() != 0 {
+            let (device, mut turn) = self.split(core, Instant::now());
+            device.reclaim(&mut turn);
+            core.wake();
         }
     }
 
@@ -236,6 +253,7 @@ impl TransportState {
     /// Resets the device. With requests in flight the worker finishes the reset later: no thread
     /// waits for it here, as a disk of the host may hang.
     pub(super) fn reset(&mut self, core: &Core) {
+        self.reclaim(core);
         // Without a turn no queue is used, so that this cannot find a violation.
         if self.device.drain(None, Instant::now()) == Ok(0) {
             self.finish_reset(core);

@@ -61,6 +61,13 @@ impl DeviceHandle {
         self.core.resume();
     }
 
+    /// Allows or ends [delegation](VirtioDevice::delegate) to the kernel.
+    pub fn allow_delegation(&self, is_allowed: bool) {
+        let mut inner = self.core.lock();
+        inner.may_delegate = is_allowed;
+        if is_allowed { self.core.wake() } else { inner.reclaim(&self.core) }
+    }
+
     /// See [`VirtioDevice::redirect_traffic`].
     pub fn redirect_traffic(&self) {
         self.core.lock().device.redirect_traffic();

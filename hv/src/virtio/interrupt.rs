@@ -56,6 +56,14 @@ impl Interrupt {
         }
     }
 
+    /// The MSI-X vectors, unless the guest uses event channels.
+    pub(super) fn msix(&self) -> Option<&Msix> {
+        match &self.line {
+            Line::Msix(msix) => Some(msix),
+            Line::Events(_) => None,
+        }
+    }
+
     /// Raises a queue's interrupt.
     pub fn raise_queue(&self, vector: u16) {
         self.isr.fetch_or(ISR_QUEUE, Ordering::SeqCst);

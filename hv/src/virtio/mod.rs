@@ -20,8 +20,10 @@
 //! panic, spin, or log without end.
 //!
 //! All that a device writes into guest memory goes through `vm-memory`, or is marked in its bitmap,
-//! so that live migration sees it.
+//! so that live migration sees it. A device may *delegate* queues to the kernel (vhost), whose writes
+//! are not tracked, so it reclaims them before a migration begins.
 
+pub mod balloon;
 pub mod blk;
 mod buffers;
 pub mod console;
@@ -48,6 +50,8 @@ pub(crate) use interrupt::Events;
 pub use interrupt::Interrupt;
 pub use queue::{GuestQueue, Segment, Violation};
 pub use transport::VirtioPci;
+
+use vmm_sys_util::eventfd::EventFd;
 
 use crate::memory::GuestMemory;
 use crate::pci::ClassCode;
@@ -122,7 +126,7 @@ pub trait VirtioDevice: Any + Send {
     /// The device's type and names.
     fn kind(&self) -> DeviceKind;
     /// The sizes of its queues, powers of two.
-    fn queue_sizes(&self) -> &'static [u16];
+    fn queue_sizes(&self) -> &[u16];
     /// The feature bits that the device offers, without those of transport and rings.
     fn features(&self) -> u64;
     /// The device-specific configuration. Reads past its end return zeros.
@@ -158,6 +162,16 @@ pub trait VirtioDevice: Any + Send {
     fn redirect_traffic(&mut self) {}
     /// The guest runs here after a migration or a restore: announces its addresses to the network.
     fn announce(&mut self, _turn: &mut Turn<'_>) {}
+
+    /// Lets the kernel serve queues, if the device is ready for that. Called after each turn.
+    /// `kicks` are the queues' notification eventfds.
+    fn delegate(&mut self, _turn: &mut Turn<'_>, _kicks: &[EventFd]) {}
+    /// The queues that the kernel serves, one bit each. The worker ignores them.
+    fn delegated(&self) -> u64 {
+        0
+    }
+    /// Takes all queues back from the kernel.
+    fn reclaim(&mut self, _turn: &mut Turn<'_>) {}
 
     /// Waits until no request is in flight, or until the deadline, and returns how many remain.
     /// Called before a pause or reset. Completed requests are returned to the driver. If `turn` is

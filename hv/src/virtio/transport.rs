@@ -233,6 +233,8 @@ impl VirtioPci {
     }
 
     fn write_queue(&self, inner: &mut TransportState, offset: u64, length: usize, value: u64) {
+        // The kernel would not notice a new vector or queue.
+        inner.reclaim(&self.core);
         let half = value as u16;
         let select = usize::from(inner.queue_select);
         let Some(queue) = inner.queues.get_mut(select) else { return };

@@ -26,9 +26,7 @@ pub(super) fn spawn(core: Arc<Core>, name: String) -> io::Result<JoinHandle<()>>
     let epoll = Epoll::new()?;
     let kicks = core.kicks.iter().zip(0..).chain([(&core.kick_all, ALL_QUEUES)]);
     for (kick, token) in kicks {
-        // Edge triggered: the counter need not be read, and never overflows.
-        let edges = EventSet::IN | EventSet::EDGE_TRIGGERED;
-        epoll.ctl(ControlOperation::Add, kick.as_raw_fd(), EpollEvent::new(edges, token))?;
+        epoll.ctl(ControlOperation::Add, kick.as_raw_fd(), edges(token))?;
     }
     watch(&epoll, core.wake.as_raw_fd(), WAKE)?;
     // Use a timerfd because epoll's timeout has a resolution of 1 ms, while a rate limit may allow
@@ -43,6 +41,7 @@ pub(super) fn spawn(core: Arc<Core>, name: String) -> io::Result<JoinHandle<()>>
             timer,
             armed: None,
             queues: 0,
+            delegated: 0,
             backend_due: false,
             watched_fd: None,
             deadline: None,
@@ -51,6 +50,11 @@ pub(super) fn spawn(core: Arc<Core>, name: String) -> io::Result<JoinHandle<()>>
             tracing::error!(%error, "a virtio device's worker thread failed: the device has stopped");
         }
     })
+}
+
+/// Edge triggered: an eventfd's counter need not be read, and never overflows.
+fn edges(token: u64) -> EpollEvent {
+    EpollEvent::new(EventSet::IN | EventSet::EDGE_TRIGGERED, token)
 }
 
 fn watch(epoll: &Epoll, fd: RawFd, token: u64) -> io::Result<()> {
@@ -66,6 +70,8 @@ struct Worker {
     armed: Option<Instant>,
     /// Queues with an event to handle, one bit each.
     queues: u64,
+    /// Queues that epoll does not watch, because the kernel serves them.
+    delegated: u64,
     /// There is an [`Event::Backend`] to handle.
     backend_due: bool,
     /// The backend's descriptor while epoll watches it.
@@ -99,12 +105,18 @@ impl Worker {
         }
         if inner.is_live() {
             self.run_device(core, inner);
-        } else {
+        }
+        if inner.is_live() && inner.may_delegate {
+            let (device, mut turn) = inner.split(core, Instant::now());
+            device.delegate(&mut turn, &core.kicks);
+        } else if !inner.is_live() {
+            inner.reclaim(core);
             (self.queues, self.backend_due) = (0, false);
         }
         if inner.resetting {
             inner.reset(core);
         }
+        self.watch_queues(core, inner.device.delegated())?;
         self.watch_backend(inner)?;
         self.deadline = if inner.needs_worker() { inner.device.deadline() } else { None };
         Ok(())
@@ -166,6 +178,20 @@ impl Worker {
         });
         self.timer.reset(left, None)?;
         self.armed = self.deadline;
+        Ok(())
+    }
+
+    /// Makes epoll watch all queues but the delegated ones, and checks those that were reclaimed.
+    fn watch_queues(&mut self, core: &Core, delegated: u64) -> io::Result<()> {
+        let changed = std::mem::replace(&mut self.delegated, delegated) ^ delegated;
+        for (kick, queue) in core.kicks.iter().zip(0..).filter(|(_, i)| changed & 1 << i != 0) {
+            let operation = match delegated & 1 << queue {
+                0 => ControlOperation::Add,
+                _ => ControlOperation::Delete,
+            };
+            self.epoll.ctl(operation, kick.as_raw_fd(), edges(queue))?;
+        }
+        self.queues |= changed & !delegated;
         Ok(())
     }
 

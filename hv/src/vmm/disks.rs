@@ -65,6 +65,7 @@ impl Supervisor {
             xen_device: request.xen_device,
             shared: request.shared,
             zeroed: false,
+            direct: request.direct,
             limits: disk_limits(request.limits.unwrap_or_default())?,
         };
         if disk.serial.is_empty() {
@@ -145,14 +146,14 @@ impl Supervisor {
     /// Delay until the guest is notified again, if it has unread hot-plug events.
     pub(super) fn next_notification_in(&self) -> Option<Duration> {
         let VmPhase::Active(machine) = &self.phase else { return None };
-        let unread = machine.devices().pci.hot_plug().unread_events() != 0 && !machine.is_paused();
+        let unread = machine.devices().has_unread_events() && !machine.is_paused();
         (unread && self.notifications_left > 0).then_some(NOTIFY_INTERVAL)
     }
 
     /// Notifies the guest again of unread hot-plug events.
     pub(super) fn notify_again(&mut self) {
         let VmPhase::Active(machine) = &self.phase else { return };
-        machine.devices().pci.hot_plug().notify_again();
+        machine.devices().notify_again();
         self.notifications_left = self.notifications_left.saturating_sub(1);
     }
 

@@ -35,6 +35,9 @@ pub enum VmmError {
     /// The save failed, and the guest keeps running.
     #[error(transparent)]
     Save(#[from] SaveError),
+    /// A handoff failed, and the guest stays in this process.
+    #[error("{0}")]
+    Handoff(String),
     /// A guest agent call failed.
     #[error(transparent)]
     Agent(#[from] AgentError),
@@ -66,6 +69,7 @@ impl From<VmmError> for Status {
                 SaveError::Cancelled => Code::Aborted,
                 _ => Code::Internal,
             },
+            VmmError::Handoff(_) => Code::Aborted,
             VmmError::Busy => Code::Unavailable,
             VmmError::Failed(_) => Code::Internal,
         };

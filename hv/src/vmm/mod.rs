@@ -20,19 +20,21 @@
 
 mod disks;
 mod error;
+pub mod handoff;
 mod migrate;
 mod save;
 pub mod sockets;
 mod supervisor;
 mod view;
 
+use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, TrySendError};
 use std::time::Duration;
 
 use drover_proto::vmm::v1::{
-    AttachDiskRequest, CancelMigrationRequest, DetachDiskRequest, GrowDiskRequest,
+    AttachDiskRequest, CancelMigrationRequest, DetachDiskRequest, GrowDiskRequest, HandOffRequest,
     PrepareIncomingRequest, SaveRequest, SetDiskLimitsRequest, SetGenerationRequest,
     StartMigrationRequest, TakeOverRequest,
 };
@@ -50,7 +52,7 @@ pub use view::VmmView;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The options of a VMM.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub struct Options {
     /// The domain's configuration.
     pub config: DomainConfig,
@@ -62,6 +64,10 @@ pub struct Options {
     pub devices: Arc<HostDevices>,
     /// Sockets for its migrations.
     pub sockets: Arc<PassedSockets>,
+    /// The sockets on which the VMM listens, for a successor.
+    pub listeners: Vec<OwnedFd>,
+    /// Take over the guest of another VMM process instead of booting.
+    pub offer: Option<handoff::Offer>,
 }
 
 /// A request to the supervisor.
@@ -85,6 +91,10 @@ pub enum Request {
     DetachDisk(DetachDiskRequest),
     /// Set the action for future guest reboots.
     SetOnReboot(OnReboot),
+    /// Set the CPU cap, in percent.
+    SetCpuCap(u32),
+    /// Hand the guest to a new VMM process and exit. Only a failure is answered.
+    HandOff(HandOffRequest),
     /// Change the VM generation id.
     SetGeneration(SetGenerationRequest),
     /// Write the guest to a file and end the VMM. The reply comes when the exit record is on disk.

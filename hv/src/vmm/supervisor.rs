@@ -19,7 +19,7 @@ use crate::machine::{Machine, MachineError, StartMode};
 use crate::migratable::MigratableVm;
 use crate::migration::{DestinationOutcome, SourceOutcome, remove_handover};
 use crate::platform::GuestExit;
-use drover_types::FieldError;
+use drover_types::{CpuCap, FieldError};
 
 /// Capacity of the supervisor's event queue.
 const EVENTS_MAX: usize = 32;
@@ -95,7 +95,8 @@ pub(super) fn start(options: Options) -> Result<(Vmm, oneshot::Receiver<ExitReco
     let vmm = Vmm { view: Arc::clone(&view), events: events.clone() };
     let (started, start) = sync_channel(1);
     let (end, ended) = oneshot::channel();
-    let state_dir = options.state_dir.clone();
+    // If a successor fails, the directory still belongs to the process that runs the guest.
+    let state_dir = options.offer.is_none().then(|| options.state_dir.clone());
     let thread = std::thread::Builder::new().name("machine".into()).stack_size(STACK_BYTES);
     let spawned = thread.spawn(move || {
         let mut supervisor = match Supervisor::new(options, view, events) {
@@ -128,7 +129,7 @@ pub(super) fn start(options: Options) -> Result<(Vmm, oneshot::Receiver<ExitReco
     match answer {
         Ok(()) => Ok((vmm, ended)),
         Err(record) => {
-            write_record(&record, &state_dir);
+            state_dir.iter().for_each(|state_dir| write_record(&record, state_dir));
             Err(record)
         }
     }
@@ -148,7 +149,9 @@ impl Supervisor {
     ) -> Result<Self, ExitRecord> {
         let failed = |error: String| ExitRecord::new(ExitReason::Error, error);
         vcpu::install_kick_handler().map_err(|error| failed(error.to_string()))?;
-        exit::remove(&options.state_dir).map_err(|error| {
+        let cleared =
+            if options.offer.is_some() { Ok(()) } else { exit::remove(&options.state_dir) };
+        cleared.map_err(|error| {
             let directory = options.state_dir.display();
             failed(
                 FieldError::new(
@@ -179,6 +182,10 @@ impl Supervisor {
         };
         // Take it out of the configuration, so that a guest reboot does not restore again.
         let restore = supervisor.options.config.restore.take();
+        if let Some(offer) = supervisor.options.offer.take() {
+            supervisor.succeed(offer).map_err(|error| failed(error.to_string()))?;
+            return Ok(supervisor);
+        }
         let made = if let Some(path) = restore {
             match supervisor.options.incoming {
                 true => {
@@ -322,6 +329,8 @@ impl Supervisor {
             Request::AttachDisk(request) => self.attach_disk(request)?,
             Request::DetachDisk(request) => self.detach_disk(&request)?,
             Request::SetGeneration(request) => self.set_generation(&request)?,
+            Request::SetCpuCap(percent) => self.set_cpu_cap(percent)?,
+            Request::HandOff(request) => return Err(self.hand_off(&request).into()),
             // Accepted in every phase, as it only matters at the next reboot.
             Request::SetOnReboot(on_reboot) => self.options.config.on_reboot = on_reboot,
             Request::GrowDisk(request) => return Ok(self.grow_disk(request)?),
@@ -360,6 +369,18 @@ impl Supervisor {
             VmPhase::Active(machine) => machine.devices().power.press_button(),
             _ => return Err(self.refuse("press the power button")),
         }
+        Ok(())
+    }
+
+    fn set_cpu_cap(&mut self, percent: u32) -> Result<(), VmmError> {
+        CpuCap::try_from(percent).map_err(|rejection| rejection.at("percent"))?;
+        let VmPhase::Active(machine) = &self.phase else {
+            return Err(self.refuse("set the CPU cap"));
+        };
+        machine.set_cpu_cap(percent);
+        // Keep the change across guest reboots.
+        self.options.config.cpu_cap_percent = percent;
+        self.view.set_cpu_cap(percent);
         Ok(())
     }
 
@@ -607,6 +628,8 @@ mod tests {
                 incoming: false,
                 devices: Arc::new(crate::machine::HostDevices::unusable()),
                 sockets: Arc::default(),
+                listeners: Vec::new(),
+                offer: None,
             },
             view,
             events,

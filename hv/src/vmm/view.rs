@@ -1,8 +1,10 @@
 //! The state that the API accesses without the supervisor: status, serial console and counters.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use drover_proto::agent::v1::ObservedMigration;
 use drover_proto::v1::Firmware;
@@ -17,10 +19,11 @@ use crate::firmware::PcPorts;
 use crate::guest_agent::GuestAgent;
 use crate::machine::clock::UptimeClock;
 use crate::machine::{Devices, Machine};
-use crate::meter;
+use crate::migratable::MigratableVm;
 use crate::screen::Screen;
 use crate::virtio::blk::health::has_failed_disk;
 use crate::virtio::net::NetCounters;
+use crate::{memory, meter};
 
 /// A fault is reported if a Xen guest has connected no disk this long after boot.
 const DISK_DRIVER_WAIT_MS: u64 = 60_000;
@@ -44,6 +47,7 @@ pub struct VmmView {
 struct MachineHandles {
     devices: Option<Arc<Devices>>,
     counters: Vec<Arc<NetCounters>>,
+    memory: Option<Arc<File>>,
     uptime: Option<UptimeClock>,
     guest_agent: Option<Arc<GuestAgent>>,
 }
@@ -58,6 +62,9 @@ impl VmmView {
             memory_bytes: config.memory_bytes,
             firmware: firmware(config).into(),
             seals_migrations: true,
+            can_hand_off: true,
+            cpu_cap_percent: config.cpu_cap_percent,
+            interface_count: config.interfaces.len() as u32,
             started_us: meter::started_us(),
             ..Default::default()
         };
@@ -83,7 +90,10 @@ impl VmmView {
     /// Adds the live fields: counters, uptime, and faults of a running guest.
     pub fn fill(&self, mut status: VmmStatus) -> VmmStatus {
         let parts = self.parts.lock();
+        let memory = parts.memory.as_ref().and_then(|file| rustix::fs::fstat(file).ok());
+        status.memory_allocated_bytes = memory.map_or(0, |file| file.st_blocks as u64 * 512);
         for counters in &parts.counters {
+            counters.refresh();
             status.net_rx_bytes += counters.rx_bytes.load(Ordering::Relaxed);
             status.net_tx_bytes += counters.tx_bytes.load(Ordering::Relaxed);
         }
@@ -130,6 +140,7 @@ impl VmmView {
         *self.parts.lock() = MachineHandles {
             devices: Some(Arc::clone(machine.devices())),
             counters: machine.net_counters().to_vec(),
+            memory: Some(Arc::clone(memory::backing_file(machine.memory()))),
             uptime: Some(machine.uptime_clock()),
             guest_agent: machine.guest_agent().cloned(),
         };
@@ -160,6 +171,22 @@ impl VmmView {
 
     pub(super) fn set_epoch(&self, epoch: u64) {
         self.change(|status| status.epoch = epoch);
+    }
+
+    pub(super) fn set_cpu_cap(&self, percent: u32) {
+        self.change(|status| status.cpu_cap_percent = percent);
+    }
+
+    /// Continues the counters and history of the process that handed the guest to this one.
+    pub(super) fn continue_from(&self, last: VmmStatus, downtime: Duration) {
+        meter::INHERITED.get_or_init(|| last.consumed.unwrap_or_default());
+        self.change(|status| {
+            status.started_us = last.started_us;
+            status.reboot_count = last.reboot_count;
+            status.firmware_reason = last.firmware_reason;
+            status.migration = last.migration;
+            status.handoff_pause_us = downtime.as_micros() as u64;
+        });
     }
 
     pub(super) fn count_reboot(&self) {

@@ -35,7 +35,8 @@ struct Frontend {
 
 impl Frontend {
     fn new(entry_bytes: u64, entries: u32) -> Self {
-        let memory = memory::create_for_xen(MEMORY_BYTES, SHARED_PAGES).unwrap();
+        let memory =
+            memory::Layout::new(MEMORY_BYTES).with_xen_pages(SHARED_PAGES).create().unwrap();
         let mut xen = Xen::new(1, "web", "");
         xen.grants.map(&memory, 0, TABLE).unwrap();
         let grants = Arc::<GrantTable>::default();
@@ -344,7 +345,7 @@ impl Store {
 /// A driver connects, disconnects, reconnects without closing first, and releases its disk.
 #[test]
 fn disk_follows_the_xenbus_lifecycle() {
-    let memory = memory::create_for_xen(MEMORY_BYTES, SHARED_PAGES).unwrap();
+    let memory = memory::Layout::new(MEMORY_BYTES).with_xen_pages(SHARED_PAGES).create().unwrap();
     let mut guest = Store(Xen::new(2, "web", ""), memory);
     let disk = Device::disk(1);
     assert_eq!(disk.number, 51728);
@@ -395,7 +396,7 @@ fn disk_follows_the_xenbus_lifecycle() {
 /// Linux before 5.14 answers Closing with Closing while the disk is mounted.
 #[test]
 fn a_disk_that_the_guest_keeps_is_served_after_a_migration() {
-    let memory = memory::create_for_xen(MEMORY_BYTES, SHARED_PAGES).unwrap();
+    let memory = memory::Layout::new(MEMORY_BYTES).with_xen_pages(SHARED_PAGES).create().unwrap();
     let mut guest = Store(Xen::new(1, "web", ""), memory);
     let (disk, unused) = (Device::disk(1), Device::disk(2));
     let offer = DiskOffer { sectors: 8, block_bytes: 512, rings: 1, is_read_only: false };

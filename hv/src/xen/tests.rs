@@ -19,7 +19,10 @@ impl Guest {
     fn new(vcpus: u32) -> Self {
         Self {
             xen: Xen::new(vcpus, "web", UID),
-            memory: memory::create_for_xen(MEMORY_BYTES, SHARED_PAGES).unwrap(),
+            memory: memory::Layout::new(MEMORY_BYTES)
+                .with_xen_pages(SHARED_PAGES)
+                .create()
+                .unwrap(),
         }
     }
 

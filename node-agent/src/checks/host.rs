@@ -19,6 +19,8 @@ pub(super) fn check(context: &NodeContext, credentials: Option<&Credentials>) ->
         kvm(),
         huge_pages(),
         crate::domain::cgroup::finding(),
+        context.data_path.finding(),
+        context.upgrades.finding(&context.vmm, &context.node),
         firmware(),
         state(&context.dirs.state),
         certificate(credentials),

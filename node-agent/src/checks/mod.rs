@@ -60,6 +60,7 @@ impl CheckService for Checks {
             Ok([
                 bridge_checks::check(&context.bridge, &context.taps),
                 host::check(&context, credentials.as_deref()),
+                Vec::from_iter(context.numa.finding()),
                 cpu::check(context.core_scheduling),
                 pools::check(&flags, &context.storage.view()),
             ]

@@ -26,6 +26,7 @@
 //!           INCOMING ─ COMMIT / TakeOver
 //! ```
 
+mod hardware;
 mod plug;
 mod saving;
 #[cfg(test)]
@@ -40,6 +41,7 @@ use drover_proto::vmm::v1::{DiskStatus, VmmState};
 
 use crate::desired::{DesiredDomain, DomainAssignment, Outgoing, Owner, Power, Role};
 use crate::records::{DomainRecord, End, EndReason};
+pub use hardware::{adjust_hardware, is_settled, lacks_hardware};
 pub use plug::{LiveDisk, SEED_SERIAL, plug};
 use saving::decide_saving;
 pub use saving::{restores, save_failed};
@@ -147,6 +149,8 @@ pub struct VmmHistory {
     pub saving: bool,
     /// When to retry a Save request whose outcome is unknown.
     pub save_again_ms: u64,
+    /// When to retry a failed hot-add.
+    pub grow_again_ms: u64,
     /// The progress of the current save or restore.
     pub transfer: Option<Transfer>,
 }
@@ -222,6 +226,10 @@ pub enum Action {
     UpdateDisks,
     /// Configure whether the VMM exits when its guest reboots.
     SetOnReboot(bool),
+    /// Send the VMM this CPU cap.
+    SetCpuCap(u32),
+    /// Hand the guest to a new VMM that has the assignment's vCPUs, memory and interfaces.
+    Grow,
     /// Attach the assignment's disk at this index.
     AttachDisk(usize),
     /// Have the guest release the disk with this serial number.

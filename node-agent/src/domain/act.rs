@@ -11,6 +11,9 @@ use crate::desired::{DomainAssignment, Role};
 use crate::error::Error;
 use crate::records::DomainRecord;
 
+/// The delay after a failed hot-add. Each attempt starts a process, and may pause the guest.
+const GROW_RETRY_MS: u64 = 30_000;
+
 impl Domain {
     pub(super) async fn act(&mut self, action: Action) -> Result<(), Error> {
         tracing::debug!(uid = self.uid, ?action, "executing action");
@@ -28,6 +31,14 @@ impl Domain {
             Action::AttachDisk(index) => self.attach_disk(index).await,
             Action::DetachDisk(serial) => self.detach_disk(&serial).await,
             Action::SetOnReboot(ends) => self.set_on_reboot(ends).await,
+            Action::SetCpuCap(percent) => {
+                let status = self.client()?.set_cpu_cap(percent).await;
+                status.map(|status| self.vmm.set_status(status))
+            }
+            Action::Grow => {
+                let grown = self.replace_vmm().await;
+                grown.inspect_err(|_| self.history.grow_again_ms = self.now_ms() + GROW_RETRY_MS)
+            }
             Action::Save => self.save_guest().await,
             Action::PowerButton => self.power_button().await,
             Action::Quit => self.quit().await,

@@ -18,6 +18,8 @@ use crate::error::Error;
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout of one Save call. A longer save continues, and the call is repeated.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Longer than all of the VMM's own deadlines during a handoff.
+const HANDOFF_TIMEOUT: Duration = Duration::from_secs(70);
 /// Wait for the guest to release a disk in one call; the request is repeated later.
 const DETACH_WAIT: Duration = Duration::from_secs(1);
 /// Timeout for connecting to the socket.
@@ -92,11 +94,21 @@ impl VmmClient {
         call("SetOnReboot", self.inner.set_on_reboot(pb::SetOnRebootRequest { end })).await
     }
 
+    pub(crate) async fn set_cpu_cap(&mut self, percent: u32) -> Result<pb::VmmStatus, Error> {
+        call("SetCpuCap", self.inner.set_cpu_cap(pb::SetCpuCapRequest { percent })).await
+    }
+
+    /// Hands the guest to a new process. On success the VMM exits, which breaks the connection.
+    pub(crate) async fn hand_off(&mut self, id: String) -> Result<pb::VmmStatus, Error> {
+        call_for(HANDOFF_TIMEOUT, "HandOff", self.inner.hand_off(pb::HandOffRequest { id })).await
+    }
+
     pub(crate) async fn attach_disk(
         &mut self,
         disk: &Disk,
         path: &Path,
         shared: bool,
+        direct: bool,
     ) -> Result<pb::VmmStatus, Error> {
         let request = pb::AttachDiskRequest {
             path: path.display().to_string(),
@@ -104,6 +116,7 @@ impl VmmClient {
             serial: disk.serial.clone(),
             slot: disk.slot.map_or(0, u32::from),
             shared,
+            direct: direct && !disk.uefi_variables,
             limits: Some(disk_limits(disk.limits)),
             uefi_variables: disk.uefi_variables,
             xen_device: disk.xen_device.clone(),

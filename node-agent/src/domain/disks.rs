@@ -64,7 +64,9 @@ impl Domain {
             Ok(path) => match self.show_volume(&path).await {
                 Ok(()) => {
                     let is_shared = self.storage.is_shared(&disk.pool);
-                    client.attach_disk(&disk, &path, is_shared).await
+                    let is_direct =
+                        context.data_path.is_direct(assigned.machine_version, &path, is_shared);
+                    client.attach_disk(&disk, &path, is_shared, is_direct).await
                 }
                 Err(error) => Err(error),
             },

@@ -144,6 +144,7 @@ pub(crate) fn domain_config(
     let interfaces = spec.interfaces.iter().zip(taps).map(|(interface, tap)| InterfaceConfig {
         mac: interface.mac.clone(),
         tap: tap.clone(),
+        slot: u8::try_from(interface.slot).ok().filter(|slot| *slot != 0),
         mtu: u16::try_from(interface.mtu)
             .ok()
             .filter(|mtu| *mtu != 0 && assigned.machine_version.reports_mtu()),
@@ -160,6 +161,7 @@ pub(crate) fn domain_config(
         // already holds the data.
         zeroed: matches!(assigned.role, Role::Incoming { .. })
             && !opened.shared_pools.contains(&disk.pool),
+        direct: false,
         limits: DiskLimits {
             iops: disk.limits.requests_per_second,
             iops_burst: disk.limits.requests_burst,
@@ -177,6 +179,7 @@ pub(crate) fn domain_config(
         xen_device: String::new(),
         shared: false,
         zeroed: false,
+        direct: false,
         limits: DiskLimits::default(),
     });
     // If no kernel on the node is specified, load one from the first disk.
@@ -220,6 +223,9 @@ pub(crate) fn domain_config(
         epoch: assigned.epoch,
         vcpus: spec.vcpus,
         memory_bytes: spec.memory_bytes,
+        boot_size: assigned.boot_size,
+        cpu_cap_percent: spec.cpu_cap_percent,
+        vhost_net: false,
         machine_version: assigned.machine_version.stored(),
         cpu_features: cpu.map(|cpu| cpu.words.into_iter().map(Into::into).collect()),
         cpu_model,

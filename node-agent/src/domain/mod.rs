@@ -2,8 +2,9 @@
 //! [`crate::decide`], executes it and repeats. Domains share only the [`NodeContext`], so a hung
 //! domain blocks no other (I6).
 //!
-//! `Domain::run` is the loop, and `act` executes one action. `vmm` finds, watches and starts the
-//! VMM process, `client` calls its API, and `files` handles the files exchanged with it. `jail` and
+//! `Domain::run` is the loop, and `act` executes one action. `launch` starts the VMM process,
+//! `vmm` finds and watches it, `handoff` replaces it, `client` calls its API, and `files` handles
+//! the files exchanged with it. `jail` and
 //! `cgroup` confine it. [`quiesce`] freezes or pauses a guest while its disks are read.
 //! `guest_agent` is the QEMU guest agent client, used by `quiesce`, by `growth` after a disk
 //! resize, and by [`guest`] for API calls.
@@ -11,12 +12,15 @@
 mod act;
 pub(crate) mod cgroup;
 pub(crate) mod client;
+mod data_path;
 mod disks;
 mod files;
 mod growth;
 pub mod guest;
 mod guest_agent;
+mod handoff;
 mod jail;
+mod launch;
 mod migrate;
 pub mod quiesce;
 mod save;
@@ -32,19 +36,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use drover_proto::agent::v1::{ObservedDomain, ObservedState, ObservedVolume};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use crate::decide::{Action, Disks, Facts, LiveDisk, VmmHistory, decide};
+use crate::decide::{
+    Action, Disks, Facts, LiveDisk, VmmHistory, adjust_hardware, decide, is_settled,
+};
 use crate::desired::{DesiredDomain, DomainAssignment, disk_name};
 use crate::error::{Error, blocking};
 use crate::meter::{self, Meter};
+use crate::numa::{NumaPlacement, NumaPlacer};
 use crate::observe::{differs, handed_over, observe, shorten};
 use crate::records::{AgentDirs, DomainFiles, DomainRecord, Handover};
 use crate::shutdown;
 use crate::storage::StorageHandle;
+use crate::upgrades::{UpgradeRequest, VmmUpgrades};
+pub use data_path::DataPath;
 pub(crate) use files::{has_bios, has_uefi};
 use growth::GrowthResult;
 use quiesce::Quiescer;
@@ -93,6 +102,12 @@ pub struct NodeContext {
     pub migration_encryption: bool,
     /// New VMMs use core scheduling where it is available.
     pub core_scheduling: bool,
+    /// How new VMMs access disks and networks.
+    pub data_path: DataPath,
+    /// Places new VMMs on NUMA nodes.
+    pub numa: NumaPlacer,
+    /// Passes requests for in-place upgrades to the domain tasks.
+    pub upgrades: VmmUpgrades,
     /// The host's boot id.
     pub boot_id: String,
     /// Bounds how many VMMs start at once.
@@ -134,6 +149,8 @@ pub(crate) struct Domain {
     visible_volumes: Option<jail::VisibleVolumes>,
     /// The pid and CPU weight last applied.
     cpu_weight: Option<(u32, u32)>,
+    numa: Option<NumaPlacement>,
+    upgrade_requests: mpsc::Receiver<UpgradeRequest>,
     saving: Option<Saving>,
     /// Filesystems that the guest is growing.
     growing: JoinSet<GrowthResult>,
@@ -165,6 +182,8 @@ impl Domain {
         let files = context.dirs.domain(&uid);
         Self {
             storage: context.storage.clone(),
+            upgrade_requests: context.upgrades.register(&uid, view.subscribe()),
+            numa: None,
             context,
             uid,
             files,
@@ -292,6 +311,17 @@ impl Domain {
             {
                 Action::Nothing
             }
+            Action::Nothing if is_settled(self.facts()) => {
+                let both = self.vmm.status().zip(self.desired.assigned());
+                match both.map(|(status, assigned)| adjust_hardware(status, &assigned.spec)) {
+                    // A handoff would interrupt the guest agent's calls.
+                    Some(Action::Grow) if !self.growing.is_empty() => Action::Nothing,
+                    Some(Action::Grow) if self.now_ms() < self.history.grow_again_ms => {
+                        Action::WaitUntil(self.history.grow_again_ms)
+                    }
+                    action => action.unwrap_or(Action::Nothing),
+                }
+            }
             action => action,
         }
     }
@@ -309,6 +339,15 @@ impl Domain {
             event = self.vmm.event() => {
                 let now_ms = self.now_ms();
                 self.vmm.apply(event, now_ms);
+                if self.vmm.may_have_successor() {
+                    self.find_vmm().await;
+                }
+            }
+            Some(reply) = self.upgrade_requests.recv() => {
+                let outcome = self.upgrade_vmm().await;
+                self.publish();
+                // Fails when the caller has stopped waiting.
+                let _ = reply.send(outcome);
             }
             saved = save::outcome(&mut self.saving) => self.note_saved(saved).await,
             Some(Ok(grown)) = self.growing.join_next() => self.note_grown(grown),

@@ -13,6 +13,7 @@ use tonic::Code;
 
 use super::Domain;
 use super::client::is_refusal;
+use crate::decide::lacks_hardware;
 use crate::desired::Role;
 use crate::error::{Error, blocking};
 use crate::observe::shorten;
@@ -56,6 +57,11 @@ impl Domain {
             start_generation: owner.start_generation,
             error: String::new(),
         };
+        // The state could not be restored into the larger machine.
+        if self.vmm.status().is_some_and(|status| lacks_hardware(status, &assigned.spec)) {
+            let reason = "added vCPUs, memory or interfaces have not reached the guest yet";
+            return self.record_save_failure(order, reason.into()).await;
+        }
         let storage = self.storage.clone();
         let opened = blocking(move || storage.activate(&memory.pool, &memory.volume)).await;
         let path = match opened {

@@ -44,6 +44,7 @@ pub(super) fn seed_bytes(uid: &str, assigned: &DomainAssignment) -> Result<Optio
         ssh_keys: ssh_keys(uid, &cloud_init.ssh_authorized_keys),
         user_data: user_data(&cloud_init.user_data),
         password_hashes: assigned.password_hashes.clone(),
+        has_hot_add: assigned.machine_version.has_hot_add() && !by_xen,
         interfaces: interfaces.map_err(seed_error)?,
     };
     seed.disk().map(Some).map_err(seed_error)
@@ -107,6 +108,7 @@ fn seed_interface(
     let gateways = gateways.map(|(name, gateway)| address(name, gateway));
     let name_servers = interface.name_servers.iter().map(|server| address("name_servers", server));
     Ok(Interface {
+        slot: interface.slot,
         place,
         by_xen,
         mtu: Mtu::optional(interface.mtu).map_err(|rejection| rejection.at(field("mtu")))?,
@@ -171,6 +173,7 @@ mod tests {
             instance_id: UID.into(),
             password_hashes: [("root".into(), "$6$salt$hash".into())].into(),
             cpu: None,
+            boot_size: None,
             machine_version: drover_types::MachineVersion::FIRST,
             cause: Default::default(),
         }

@@ -98,7 +98,10 @@ impl Domain {
     }
 
     /// Activates the domain's volumes and returns their paths.
-    async fn open_disks(&self, assigned: &DomainAssignment) -> Result<VolumePaths, Error> {
+    pub(super) async fn open_disks(
+        &self,
+        assigned: &DomainAssignment,
+    ) -> Result<VolumePaths, Error> {
         let storage = self.storage.clone();
         let disks = assigned.disks.clone();
         let assigned_pools: Vec<String> = disks.iter().map(|disk| disk.pool.clone()).collect();
@@ -139,15 +142,15 @@ impl Domain {
         blocking(move || {
             let spec = &assigned.spec;
             // All checks come before the first change.
-            let names: Vec<String> =
-                (0..spec.interfaces.len()).map(|index| net::tap_name(&uid, index)).collect();
+            let names = net::tap_names(&uid, &spec.interfaces);
             let seed = seeding::seed_bytes(&uid, &assigned)?;
             let seed_path = seed.as_ref().map(|_| files.seed.as_path());
             let config = files::domain_config(&uid, &assigned, &names, &opened, seed_path)?;
             if boots {
                 files::check_boot_files(&config, &context.node)?;
             }
-            net::ensure_taps(&uid, &spec.interfaces, &context.bridge, &context.node)?;
+            let (bridge, is_multi_queue) = (&context.bridge, config.queue_pairs() > 1);
+            net::ensure_taps(&uid, &spec.interfaces, bridge, &context.node, is_multi_queue)?;
             // The previous VMM's results are in the record; do not mistake them for the next one's.
             remove_dir(&files.out)?;
             drover_storage::create_dir(&files.out)?;
@@ -156,7 +159,7 @@ impl Domain {
             }
             drover_storage::remove(&files.held)?;
             seeding::place(&files.seed, seed.as_deref())?;
-            Ok(config)
+            Ok(context.data_path.apply(config))
         })
         .await
     }

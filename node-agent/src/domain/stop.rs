@@ -141,6 +141,7 @@ impl Domain {
         self.history = VmmHistory { ended_ms: self.now_ms(), ..VmmHistory::default() };
         self.growing = JoinSet::new();
         self.live_since = None;
+        self.numa = None;
         self.vmm = VmmLink::gone();
         Ok(())
     }

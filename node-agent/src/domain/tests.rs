@@ -88,6 +88,9 @@ impl Host {
             changed.clone(),
         ));
         let context = NodeContext {
+            data_path: Default::default(),
+            numa: Default::default(),
+            upgrades: Default::default(),
             taps: Default::default(),
             meter: crate::meter::Meter::open(&dirs.state, 0),
             storage: storage.unwrap().0,

@@ -2,8 +2,9 @@
 //! agent re-establishes both after a restart. A VMM that is starting or hung has no API.
 
 use std::future::pending;
-use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Child, ExitStatus};
+use std::time::Duration;
 
 use drover_proto::vmm::v1::{VmmState, VmmStatus};
 use drover_vmm_api::config::DomainConfig;
@@ -11,10 +12,11 @@ use tonic::Streaming;
 use tracing::Instrument;
 
 use super::client::{self, VmmClient};
-use super::{Domain, NodeContext, cgroup, files, jail};
-use crate::core_scheduling;
+use super::launch::{self, LaunchMode};
+use super::{Domain, NodeContext, files};
 use crate::decide::{Migration, Vmm};
 use crate::error::{Error, blocking};
+use crate::numa::{NumaNode, NumaPlacement};
 use crate::process::{Process, try_lock};
 use crate::records::{DomainFiles, DomainRecord, Run};
 
@@ -129,6 +131,30 @@ impl VmmLink {
         }
     }
 
+    /// Waits for the process to exit. Returns false after the timeout.
+    pub(super) async fn wait_for_exit(&mut self, timeout: Duration) -> bool {
+        let Some(watched) = &self.process else { return true };
+        let has_exited = tokio::time::timeout(timeout, watched.process.ended()).await.is_ok();
+        if has_exited {
+            self.apply(VmmEvent::Ended, 0);
+        }
+        has_exited
+    }
+
+    /// Whether the process has exited in a way that may mean that a successor has its guest.
+    pub(super) fn may_have_successor(&self) -> bool {
+        self.is_gone() && self.exit_status.is_none_or(|status| status.success())
+    }
+
+    /// Keeps a child for its exit status. Returns it if it is not the watched process.
+    pub(super) fn adopt(&mut self, child: Child) -> Result<(), Child> {
+        match &mut self.process {
+            Some(watched) if watched.process.pid() == child.id() => watched.child = Some(child),
+            _ => return Err(child),
+        }
+        Ok(())
+    }
+
     /// Stores a status unless a newer one is known.
     pub(super) fn set_status(&mut self, status: VmmStatus) {
         let Some(api) = &mut self.api else { return };
@@ -202,7 +228,14 @@ impl Domain {
         let log = self.log_span();
         self.find_vmm().instrument(log.clone()).await;
         self.record_status().instrument(log).await;
+        if let (Some(pid), Some(status)) = (self.vmm.pid(), self.vmm.status()) {
+            self.numa = self.context.numa.find(pid, status.vcpus, status.memory_bytes);
+        }
         self.publish();
+    }
+
+    pub(super) fn numa_node(&self) -> Option<NumaNode> {
+        self.numa.as_ref().map(NumaPlacement::node)
     }
 
     /// Finds the VMM's process, unless already known, and connects to its API.
@@ -317,13 +350,16 @@ impl Domain {
     ) -> Result<(), Error> {
         let files = self.files.clone();
         let context = self.context.clone();
+        let placement = context.numa.place(config.vcpus, config.memory_bytes);
+        let numa = placement.as_ref().map(NumaPlacement::node);
         let followed = blocking(move || {
             if files.host_shutdown.exists() {
                 drover_storage::remove(&files.host_shutdown)?;
             }
-            spawn_vmm(&context, &files, &config, incoming)
+            spawn_vmm(&context, &files, &config, incoming, numa)
         })
         .await?;
+        self.numa = placement;
         self.vmm = VmmLink {
             seen: Vmm::Unresponsive { since_ms: self.now_ms(), handed_to: 0 },
             process: Some(followed),
@@ -362,6 +398,7 @@ fn spawn_vmm(
     files: &DomainFiles,
     config: &DomainConfig,
     incoming: bool,
+    numa: Option<NumaNode>,
 ) -> Result<WatchedProcess, Error> {
     let fail = |action: &'static str| move |source| Error::Process { action, source };
     drover_storage::create_dir(&files.run_dir)?;
@@ -379,58 +416,10 @@ fn spawn_vmm(
             _ => {}
         }
     }
-    files::write_config(&files.config, config)?;
-    let log = files::open_log(&files.log)?;
-    let copy = log.try_clone().map_err(fail("share its log"))?;
-    let vmm = &context.vmm;
-    let mut command = Command::new(vmm);
-    command.arg("run").arg("--config").arg(&files.config);
-    command.arg("--socket").arg(&files.socket).arg("--state-dir").arg(&files.out);
-    if incoming {
-        command.arg("--incoming");
-    }
-    if let Some(user) = jail::user(&config.uid) {
-        command.arg("--jail-user").arg(user.to_string());
-        command.arg("--socket-receiver").arg(&files.socket_receiver);
-        if let Some(network) = jail::empty_network() {
-            command.arg("--jail-network").arg(network);
-        }
-        if let Some(violation) = std::env::var_os(jail::VIOLATION) {
-            command.arg("--jail-violation").arg(violation);
-        }
-    }
-    command.stdin(Stdio::from(lock)).stdout(Stdio::from(copy)).stderr(Stdio::from(log));
-    command.current_dir("/").env_clear();
-    // No RUST_BACKTRACE: printing a backtrace opens files that do not exist in the jail.
-    for name in ["PATH", "DROVER_LOG", "DROVER_LOG_FORMAT"] {
-        if let Some(value) = std::env::var_os(name) {
-            command.env(name, value);
-        }
-    }
-    let group = cgroup::make(&config.uid, config.memory_bytes);
-    let isolates = context.core_scheduling && core_scheduling::is_available();
-    // SAFETY: setsid, write and prctl are async-signal-safe and touch no memory of this process.
-    unsafe {
-        command.pre_exec(move || {
-            rustix::process::setsid()?;
-            // Writing 0 moves the calling process into the cgroup.
-            group.as_ref().map_or(Ok(0), |group| rustix::io::write(group, b"0"))?;
-            if isolates { core_scheduling::isolate_caller() } else { Ok(()) }
-        });
-    }
-    let mut child = jail::spawn(&mut command).map_err(|source| Error::Process {
-        action: "start --vmm",
-        source: std::io::Error::new(source.kind(), format!("{}: {source}", vmm.display())),
-    })?;
+    let mode = if incoming { LaunchMode::Incoming } else { LaunchMode::Boot };
+    let mut child = launch::spawn(context, files, config, mode, lock.into(), numa)?;
     match Process::follow(child.id(), &files.lock) {
-        Ok(Some(process)) => {
-            // The agent may be protected from the kernel's out-of-memory killer; guests are not.
-            let adjust = format!("/proc/{}/oom_score_adj", child.id());
-            if let Err(err) = std::fs::write(adjust, "0") {
-                tracing::debug!(%err, "cannot reset oom_score_adj");
-            }
-            Ok(WatchedProcess { process, child: Some(child) })
-        }
+        Ok(Some(process)) => Ok(WatchedProcess { process, child: Some(child) }),
         // The VMM exited immediately. Its pid cannot be reused until it is reaped.
         Ok(None) => {
             let status = child.wait().map_err(fail("wait for it"))?;

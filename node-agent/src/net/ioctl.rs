@@ -18,22 +18,23 @@ const SIOCBRDELIF: libc::c_ulong = 0x89a3;
 const TAP_FLAGS: libc::c_int = libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR;
 
 /// Creates a persistent tap.
-pub(super) fn add_tap(name: &str) -> io::Result<()> {
-    persist_tap(name, true)
+pub(super) fn add_tap(name: &str, is_multi_queue: bool) -> io::Result<()> {
+    persist_tap(name, is_multi_queue, true)
 }
 
 /// Removes a tap that is not in use. Succeeds if it does not exist.
-pub(super) fn remove_tap(name: &str) -> io::Result<()> {
+pub(super) fn remove_tap(name: &str, is_multi_queue: bool) -> io::Result<()> {
     if index(name).is_err() {
         return Ok(());
     }
-    persist_tap(name, false)
+    persist_tap(name, is_multi_queue, false)
 }
 
-fn persist_tap(name: &str, persist: bool) -> io::Result<()> {
+fn persist_tap(name: &str, is_multi_queue: bool, persist: bool) -> io::Result<()> {
     let tun = OpenOptions::new().read(true).write(true).open("/dev/net/tun")?;
     let mut request = request(name)?;
-    request.ifr_ifru.ifru_flags = TAP_FLAGS as libc::c_short;
+    let queues = if is_multi_queue { libc::IFF_MULTI_QUEUE } else { 0 };
+    request.ifr_ifru.ifru_flags = (TAP_FLAGS | queues) as libc::c_short;
     // SAFETY: TUNSETIFF reads and writes the ifreq behind the pointer, which lives on this stack.
     check(unsafe { libc::ioctl(tun.as_raw_fd(), libc::TUNSETIFF, &raw mut request) })?;
     // SAFETY: TUNSETPERSIST takes its argument as a number, not as a pointer.

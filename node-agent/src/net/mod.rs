@@ -31,6 +31,11 @@ pub fn tap_name(uid: &str, index: usize) -> String {
     format!("{TAP_PREFIX}{short}-{index}")
 }
 
+/// The names of a domain's taps, in the order of its interfaces.
+pub(crate) fn tap_names(uid: &str, interfaces: &[NetworkInterface]) -> Vec<String> {
+    (0..interfaces.len()).map(|index| tap_name(uid, index)).collect()
+}
+
 /// The part of the uid that is in the name of an agent's tap; `None` for any other interface.
 fn uid_part(name: &str) -> Option<&str> {
     let (uid, index) = name.strip_prefix(TAP_PREFIX)?.split_once('-')?;
@@ -82,6 +87,7 @@ pub fn ensure_taps(
     interfaces: &[NetworkInterface],
     default_bridge: &str,
     node: &str,
+    is_multi_queue: bool,
 ) -> Result<Vec<String>, Error> {
     let mut names = Vec::with_capacity(interfaces.len());
     for (index, interface) in interfaces.iter().enumerate() {
@@ -92,7 +98,7 @@ pub fn ensure_taps(
             )));
         }
         let name = tap_name(uid, index);
-        ensure_tap(&name, uid, bridge, &interface.mac)?;
+        ensure_tap(&name, uid, bridge, &interface.mac, is_multi_queue)?;
         names.push(name);
     }
     Ok(names)
@@ -102,15 +108,25 @@ fn bridge_for<'a>(interface: &'a NetworkInterface, default_bridge: &'a str) -> &
     if interface.bridge.is_empty() { default_bridge } else { &interface.bridge }
 }
 
-fn ensure_tap(name: &str, uid: &str, bridge: &str, guest_mac: &str) -> Result<(), Error> {
+fn ensure_tap(
+    name: &str,
+    uid: &str,
+    bridge: &str,
+    guest_mac: &str,
+    is_multi_queue: bool,
+) -> Result<(), Error> {
+    // The flag is fixed when a tap is created, but depends on the domain's vCPUs at each start.
+    if read_attribute(name, "ifalias") == uid && has_multiple_queues(name) != is_multi_queue {
+        remove_tap(name).map_err(fail("remove the tap", name))?;
+    }
     let fresh = !exists(name);
     if fresh {
-        ioctl::add_tap(name).map_err(fail("create the tap", name))?;
+        ioctl::add_tap(name, is_multi_queue).map_err(fail("create the tap", name))?;
     }
     let result = configure_tap(name, uid, bridge, guest_mac, fresh);
     if result.is_err() && fresh {
         // Roll back, and report the original error.
-        let _ = ioctl::remove_tap(name);
+        let _ = remove_tap(name);
     }
     result
 }
@@ -165,7 +181,7 @@ pub fn remove_taps(uid: &str) -> Result<(), Error> {
             let owner = fs::read_to_string(attribute(&name, "ifalias")).unwrap_or_default();
             // A tap without an alias was left by a crash right after its creation.
             if owner.trim().is_empty() || owner.trim() == uid {
-                ioctl::remove_tap(&name).map_err(fail("remove the tap", &name))?;
+                remove_tap(&name).map_err(fail("remove the tap", &name))?;
             }
         }
     }
@@ -181,7 +197,7 @@ pub fn remove_leftover_taps(uids: &[String]) -> Result<Vec<String>, Error> {
         let belongs = known.iter().any(|tap| uid_part(tap) == Some(part));
         if !belongs && attribute(&name, "tun_flags").exists() {
             // Another process may hold it open, which must not prevent the agent from starting.
-            match ioctl::remove_tap(&name) {
+            match remove_tap(&name) {
                 Ok(()) => removed.push(name),
                 Err(error) => {
                     tracing::warn!(tap = name, %error, "cannot remove a tap that belongs to no domain");
@@ -204,6 +220,15 @@ fn attribute(name: &str, attribute: &str) -> PathBuf {
 /// Empty if the interface or the attribute does not exist.
 fn read_attribute(name: &str, which: &str) -> String {
     fs::read_to_string(attribute(name, which)).unwrap_or_default().trim().to_owned()
+}
+
+fn has_multiple_queues(tap: &str) -> bool {
+    let flags = i32::from_str_radix(read_attribute(tap, "tun_flags").trim_start_matches("0x"), 16);
+    flags.is_ok_and(|flags| flags & libc::IFF_MULTI_QUEUE != 0)
+}
+
+fn remove_tap(name: &str) -> io::Result<()> {
+    ioctl::remove_tap(name, has_multiple_queues(name))
 }
 
 fn is_up(name: &str) -> bool {

@@ -43,6 +43,7 @@ fn assigned(role: Role) -> DesiredDomain {
         instance_id: String::new(),
         password_hashes: Default::default(),
         cpu: None,
+        boot_size: None,
         machine_version: drover_types::MachineVersion::FIRST,
         cause: Default::default(),
     }))

@@ -35,6 +35,8 @@ pub struct Interface {
     /// The zero-based interface index. The VMM assigns PCI slots from 1, and udev derives names
     /// from them.
     pub place: usize,
+    /// The PCI slot of an interface that was added later, or 0.
+    pub slot: u32,
     /// Whether the guest discovers the interface through XenStore instead of PCI.
     pub by_xen: bool,
     /// The MAC address, by which the guest matches the interface.
@@ -150,7 +152,7 @@ impl Interface {
         if self.by_xen {
             return format!("eth{}", self.place);
         }
-        format!("enp0s{}", self.place + 1)
+        format!("enp0s{}", if self.slot == 0 { self.place + 1 } else { self.slot as usize })
     }
 }
 

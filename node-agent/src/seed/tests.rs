@@ -15,10 +15,12 @@ fn seed() -> Seed {
         host_name: HostName::parse("web1.example.org").unwrap(),
         ssh_keys: vec![key(KEY)],
         user_data: "#!/bin/sh\necho \"hello\"\n".into(),
+        has_hot_add: false,
         password_hashes: BTreeMap::new(),
         interfaces: vec![
             interface(0, &[("192.0.2.7", 24), ("2001:db8::7", 64)], &["192.0.2.1", "2001:db8::1"]),
             Interface {
+                slot: 0,
                 place: 2,
                 by_xen: false,
                 mtu: None,
@@ -60,7 +62,7 @@ fn interface(place: usize, addresses: &[(&str, u8)], gateways: &[&str]) -> Inter
         name_servers: vec![ip("192.0.2.53")],
         anti_spoofing: true,
     };
-    Interface { place, by_xen: false, mtu: None, mac: mac(place), addressing }
+    Interface { place, slot: 0, by_xen: false, mtu: None, mac: mac(place), addressing }
 }
 
 /// A file of the disk, read as any FAT driver would.
@@ -219,6 +221,7 @@ fn the_largest_seed_fits() {
     let mut user_data = format!("#cloud-config\nusers:\n{users}");
     user_data.push_str(&"#".repeat(UserData::BYTES_MAX - user_data.len()));
     let seed = Seed {
+        has_hot_add: true,
         instance_id: "i".repeat(INSTANCE_ID_BYTES_MAX),
         host_name: HostName::parse(&format!("{}.a", "h".repeat(HostName::BYTES_MAX - 2))).unwrap(),
         ssh_keys: vec![key(&line); SSH_KEYS_BYTES_MAX / SSH_KEY_BYTES_MAX],

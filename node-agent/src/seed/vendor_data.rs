@@ -69,6 +69,17 @@ device=$(grep -lx "$mac" /sys/class/net/*/address | head -n 1 | cut -d/ -f5)
 ip -6 route add default via "$gateway" dev "$device" onlink metric 2048
 "#;
 
+/// Linux leaves added vCPUs offline, and with some configurations also memory. The rules are not
+/// persistent, so a file of the same name in `/etc/udev/rules.d` overrides them.
+const ONLINE_ADDED_HARDWARE: &str = r#"
+[ -d /run/udev ] || exit 0
+mkdir -p /run/udev/rules.d
+cat > /run/udev/rules.d/80-hot-add.rules <<'END'
+SUBSYSTEM=="cpu", ACTION=="add", TEST=="online", ATTR{online}=="0", ATTR{online}="1"
+SUBSYSTEM=="memory", ACTION=="add", TEST=="state", ATTR{state}=="offline", ATTR{state}="online"
+END
+"#;
+
 /// The content of `vendor-data`.
 pub(super) fn render(seed: &Seed, keys: &[&str]) -> String {
     const BOOTHOOK: &str = "text/cloud-boothook";
@@ -78,6 +89,7 @@ pub(super) fn render(seed: &Seed, keys: &[&str]) -> String {
         ("keys", "text/cloud-config", users.and_then(|users| user_keys(&users, keys))),
         ("name-servers", BOOTHOOK, name_servers(seed)),
         ("ipv6-route", BOOTHOOK, ipv6_route(seed)),
+        ("hot-add", BOOTHOOK, seed.has_hot_add.then(|| script(ONLINE_ADDED_HARDWARE))),
         ("passwords", BOOTHOOK, passwords(seed, "set_password_once")),
         // At a first boot, user data creates users and sets passwords after the boothook.
         ("first-passwords", SCRIPT, passwords(seed, "set_password")),

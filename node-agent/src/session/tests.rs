@@ -143,6 +143,9 @@ async fn a_node(dir: &tempfile::TempDir) -> NodeHandle {
         crate::storage::start(&[], "host1", &dirs.state, quiescer.clone(), changed.clone());
     let (storage, _) = started.await.unwrap();
     let context = NodeContext {
+        data_path: Default::default(),
+        numa: Default::default(),
+        upgrades: Default::default(),
         taps: Default::default(),
         meter: crate::meter::Meter::open(dir.path(), 0),
         storage,

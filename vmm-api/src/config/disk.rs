@@ -40,6 +40,9 @@ pub struct DiskConfig {
     /// With `--incoming`: the volume is new and reads as zeros, so that zeros need not be written.
     #[serde(default, skip_serializing_if = "is_false")]
     pub zeroed: bool,
+    /// Bypass the host's page cache (`O_DIRECT`), if the volume supports it.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub direct: bool,
     /// The disk's rate limits.
     #[serde(default, skip_serializing_if = "DiskLimits::is_none")]
     pub limits: DiskLimits,

@@ -95,13 +95,29 @@ Examples:
     /// Change a domain's disk sizes, I/O limits, vCPUs or memory
     ///
     /// Disk sizes and I/O limits change immediately, even while the domain is running. Disks cannot
-    /// shrink. Changes to vCPUs and memory take effect at the next start or guest reboot.
+    /// shrink. A running Linux guest with virtio devices and machine version 3 gains vCPUs, and
+    /// memory in multiples of 128MiB, at once. Other changes to vCPUs and memory take effect at the
+    /// next start or guest reboot.
     #[command(after_help = "\
 Examples:
   vpsctl domain resize web1 --disk 0=20GiB
   vpsctl domain resize web1 --vcpus 4 --memory 8GiB
   vpsctl domain resize web1 --limit 0=iops=500,bps=100MiB --limit 1=none")]
     Resize(ResizeArgs),
+    /// Add a network interface to a domain, which must then be configured in the guest
+    ///
+    /// A running domain needs a Linux guest with virtio devices and machine version 3. An interface
+    /// cannot be removed.
+    #[command(after_help = "Example:\n  vpsctl domain add-interface web1 network=private")]
+    AddInterface {
+        #[command(flatten)]
+        name: DomainName,
+        /// Comma-separated network=…, mac=…, bridge=…, address=…, as for `domain create --net`
+        #[arg(value_name = "SETTINGS", value_parser = parse::interface)]
+        interface: NetworkInterface,
+        #[command(flatten)]
+        detach: Detach,
+    },
     /// Overwrite a disk with an image; all data on the disk is lost
     ///
     /// The domain must be stopped and remains stopped. Passwords in its previous cloud-config are
@@ -220,6 +236,9 @@ pub(crate) struct SetDomainArgs {
     /// Action when its node is drained
     #[arg(long, value_name = "POLICY")]
     pub(crate) drain_policy: Option<OnDrain>,
+    /// Limit all vCPUs together to this percentage of one host CPU, 5 to 6400; 0 removes the cap
+    #[arg(long, value_name = "PERCENT", value_parser = parse::cpu_cap)]
+    pub(crate) cpu_cap: Option<u32>,
     /// Remove all placement rules
     #[arg(long, conflicts_with = "PlacementArgs")]
     pub(crate) anywhere: bool,
@@ -240,6 +259,9 @@ pub(crate) struct CreateArgs {
     /// Virtual CPUs, 1 to 64
     #[arg(long, value_name = "N", default_value = "1", value_parser = parse::vcpus)]
     pub(crate) vcpus: Vcpus,
+    /// Limit all vCPUs together to this percentage of one host CPU, 5 to 6400
+    #[arg(long, value_name = "PERCENT", value_parser = parse::cpu_cap)]
+    pub(crate) cpu_cap: Option<u32>,
     /// Add a disk (up to 7), with comma-separated image=…, size=…, pool=…, read-only, iops=…, bps=…
     ///
     /// Without image= the disk is blank. size= defaults to the image's size, and pool= to the

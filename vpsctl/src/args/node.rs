@@ -28,6 +28,22 @@ Examples:
   vpsctl node drain host1              drain it, and watch
   vpsctl node drain host1 --detach     drain it, and print the operation's name")]
     Drain(DrainArgs),
+    /// Move a node's running guests to the VMM that is installed there, without migrating them
+    ///
+    /// Each guest is paused briefly; no memory or disk data is copied. If the new VMM fails to take
+    /// over, the guest keeps running in the old one. Exits with status 7 if a domain could not be
+    /// upgraded.
+    #[command(after_help = "\
+Examples:
+  vpsctl node upgrade-vmms host1 --domain test1    try the new VMM with one domain
+  vpsctl node upgrade-vmms host1                   upgrade all others")]
+    UpgradeVmms {
+        #[command(flatten)]
+        name: NodeName,
+        /// Upgrade only this domain; may be repeated
+        #[arg(long, value_name = "DOMAIN", value_parser = parse::domain)]
+        domain: Vec<String>,
+    },
     /// Remove an empty node from the cluster
     Delete(NodeName),
     /// Change a node's labels, which placement rules and rolling maintenance select on

@@ -3,10 +3,10 @@
 use std::time::SystemTime;
 
 use drover_proto::v1::{
-    Boot, CloudInit, CreateDomainRequest, DeleteDomainRequest, Disk, Domain, DomainSpec,
-    DrainPolicy, Firmware, GetDomainRequest, GuestSystem, ListDomainsRequest, MigrateDomainRequest,
-    Operation, OperationState, Platform, RestartPolicy, StartDomainRequest, StopDomainRequest,
-    UpdateDomainRequest, domain_service_client::DomainServiceClient,
+    AddInterfaceRequest, Boot, CloudInit, CreateDomainRequest, DeleteDomainRequest, Disk, Domain,
+    DomainSpec, DrainPolicy, Firmware, GetDomainRequest, GuestSystem, ListDomainsRequest,
+    MigrateDomainRequest, Operation, OperationState, Platform, RestartPolicy, StartDomainRequest,
+    StopDomainRequest, UpdateDomainRequest, domain_service_client::DomainServiceClient,
 };
 use drover_types::{DISKS_MAX, INTERFACES_MAX, LABELS_MAX, format_size};
 
@@ -91,6 +91,15 @@ pub(super) async fn run(context: &Context, command: DomainCommand) -> Result<(),
             follow(context, operation, &args.detach).await
         }
         DomainCommand::Resize(args) => lifecycle::resize(context, args).await,
+        DomainCommand::AddInterface { name, interface, detach } => {
+            let request = AddInterfaceRequest {
+                name: name.domain,
+                request_id: request_id(),
+                interface: Some(interface),
+            };
+            let operation = call!(context, DomainServiceClient::add_interface, request)?;
+            follow(context, operation, &detach).await
+        }
         DomainCommand::Reinstall(args) => lifecycle::reinstall(context, args).await,
         DomainCommand::Rescue(args) => lifecycle::rescue(context, args).await,
         DomainCommand::Cdrom(args) => cdrom::change(context, args).await,
@@ -164,9 +173,13 @@ async fn set(context: &Context, args: SetDomainArgs) -> Result<(), Error> {
         spec.set_drain_policy(drain_policy(args.drain_policy));
         paths.push("spec.drain_policy");
     }
+    if let Some(percent) = args.cpu_cap {
+        spec.cpu_cap_percent = percent;
+        paths.push("spec.cpu_cap_percent");
+    }
     if paths.is_empty() {
         return Err(Error::Usage(
-            "nothing to change: specify a label, placement rule or policy".into(),
+            "nothing to change: specify a label, placement rule, policy or CPU cap".into(),
         ));
     }
     let paths = paths.into_iter().map(str::to_owned).collect();
@@ -275,6 +288,7 @@ fn create_request(args: CreateArgs) -> Result<CreateDomainRequest, Error> {
         args.cdrom.map(|image| Disk { image, read_only: true, cdrom: true, ..Disk::default() });
     let mut spec = DomainSpec {
         vcpus: args.vcpus.get(),
+        cpu_cap_percent: args.cpu_cap.unwrap_or(0),
         memory_bytes: args.memory.get(),
         boot: Some(boot),
         disks: args.disk.into_iter().chain(medium).collect(),

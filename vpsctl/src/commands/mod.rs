@@ -27,6 +27,7 @@ mod snapshot;
 mod storage;
 mod tenant;
 mod top;
+mod upgrade_vmms;
 mod usage;
 mod vps;
 mod webhook;

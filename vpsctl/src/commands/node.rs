@@ -56,6 +56,9 @@ pub(super) async fn run(context: &Context, command: NodeCommand) -> Result<(), E
         }
         NodeCommand::Drain(args) if args.dry_run => plan(context, args).await,
         NodeCommand::Drain(args) => drain(context, args, false).await,
+        NodeCommand::UpgradeVmms { name, domain } => {
+            super::upgrade_vmms::run(context, name.node, domain).await
+        }
         NodeCommand::Set(args) => set(context, args).await,
         NodeCommand::Maintenance(MaintenanceCommand::Start(args)) if args.dry_run => {
             plan(context, args).await

@@ -167,6 +167,10 @@ pub(crate) fn vcpus(text: &str) -> Result<Vcpus, String> {
     Vcpus::try_from(count).map_err(|e| accepted(&e))
 }
 
+pub(crate) fn cpu_cap(text: &str) -> Result<u32, String> {
+    text.parse().map(drover_types::CpuCap::percent).map_err(|e| accepted(&e))
+}
+
 /// An IANA time zone name.
 pub(crate) fn time_zone(text: &str) -> Result<TimeZone, String> {
     text.parse().map_err(|e| accepted(&e))

@@ -356,6 +356,18 @@ impl DomainService for Scripted {
         }
         self.accepted()
     }
+    async fn upgrade_vmm(
+        &self,
+        _: Request<drover_proto::v1::UpgradeVmmRequest>,
+    ) -> Answer<drover_proto::v1::UpgradeVmmResponse> {
+        Err(Status::unimplemented(""))
+    }
+    async fn add_interface(
+        &self,
+        _: Request<drover_proto::v1::AddInterfaceRequest>,
+    ) -> Answer<Operation> {
+        self.accepted()
+    }
     async fn resize_domain(&self, request: Request<ResizeDomainRequest>) -> Answer<Operation> {
         self.asked.lock().unwrap().resizes.push(request.into_inner());
         self.accepted()

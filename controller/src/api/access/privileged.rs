@@ -2,7 +2,7 @@
 //! files and networks or to another customer's data. [`rights`](super::rights) covers whole
 //! methods.
 
-use drover_proto::v1::{CreateDomainRequest, Role, SourceCheck};
+use drover_proto::v1::{CreateDomainRequest, NetworkInterface, Role, SourceCheck};
 
 use super::caller;
 use crate::model::{
@@ -34,6 +34,12 @@ pub(in crate::api) fn check_node(node: &str) -> Result<(), Refusal> {
     forbid(!node.is_empty(), "node", "choose a node", "omit the field")
 }
 
+pub(in crate::api) fn check_interface(field: &str, nic: &NetworkInterface) -> Result<(), Refusal> {
+    // With a network, validation accepts only that network's bridge.
+    let is_raw = !nic.bridge.is_empty() && nic.network.is_empty();
+    forbid(is_raw, &format!("{field}.bridge"), "name a bridge", "name a network instead")
+}
+
 pub(in crate::api) fn check_new_domain(request: &CreateDomainRequest) -> Result<(), Refusal> {
     check_node(&request.node)?;
     let Some(spec) = request.domain.as_ref().and_then(|domain| domain.spec.as_ref()) else {
@@ -53,10 +59,7 @@ pub(in crate::api) fn check_new_domain(request: &CreateDomainRequest) -> Result<
         )?;
     }
     for (index, nic) in spec.interfaces.iter().enumerate() {
-        // With a network, validation accepts only that network's bridge.
-        let is_raw = !nic.bridge.is_empty() && nic.network.is_empty();
-        let field = format!("domain.spec.interfaces[{index}].bridge");
-        forbid(is_raw, &field, "name a bridge", "name a network instead")?;
+        check_interface(&format!("domain.spec.interfaces[{index}]"), nic)?;
     }
     forbid_spoofing(
         spec.firewall.as_ref().is_some_and(|new| new.source_check() == SourceCheck::Off),

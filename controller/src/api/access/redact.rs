@@ -61,7 +61,7 @@ pub(in crate::api) fn domain(mut domain: Domain) -> Domain {
         _ => {}
     }
     let spec = allow!(DomainSpec:
-        vcpus, memory_bytes, on_reboot, on_crash, guest_system, clock_zone, platform,
+        vcpus, memory_bytes, on_reboot, on_crash, guest_system, clock_zone, platform, cpu_cap_percent,
         boot: allow!(Boot: firmware),
         disks: allow!(Disk: volume, size_bytes, image, read_only, limits, uefi_variables, cdrom, xen_device),
         interfaces: allow!(NetworkInterface:

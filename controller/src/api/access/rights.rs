@@ -66,6 +66,8 @@ pub fn right(method: Method) -> Right {
 
         M::GetDomain | M::ListDomains | M::GetGuest => ALL_ROLES,
         M::CreateDomain | M::UpdateDomain | M::ResizeDomain | M::DeleteDomain => BILLING,
+        M::AddInterface => BILLING,
+        M::UpgradeVmm => OPERATOR,
         M::StartDomain | M::StopDomain | M::SaveDomain => POWER,
         M::ReinstallDomain | M::SetGuestPassword => OWNER,
         M::RescueDomain | M::EndRescue => RESCUE,

@@ -7,7 +7,7 @@ use drover_proto::v1::{
     ResizeDomainRequest, RestartPolicy,
 };
 use drover_types::{
-    CommandLine, DISKS_MAX, DiskBytes, DomainId, LABELS_MAX, Label, MemoryBytes, NodePath,
+    CommandLine, CpuCap, DISKS_MAX, DiskBytes, DomainId, LABELS_MAX, Label, MemoryBytes, NodePath,
     TimeZone, Vcpus,
 };
 
@@ -34,6 +34,7 @@ pub(in crate::api) fn spec(
     let mut spec = given.clone();
     Vcpus::try_from(spec.vcpus).map_err(at("domain.spec.vcpus"))?;
     MemoryBytes::try_from(spec.memory_bytes).map_err(at("domain.spec.memory_bytes"))?;
+    CpuCap::try_from(spec.cpu_cap_percent).map_err(at("domain.spec.cpu_cap_percent"))?;
     boot(spec.boot.as_ref(), !spec.disks.is_empty())?;
     policy::<RestartPolicy>("domain.spec.on_reboot", spec.on_reboot)?;
     policy::<RestartPolicy>("domain.spec.on_crash", spec.on_crash)?;
@@ -90,7 +91,7 @@ pub(in crate::api) fn resize(given: &ResizeDomainRequest) -> Result<Resize, Refu
         }
     }
     let ResizeDomainRequest { vcpus, memory_bytes, disks, .. } = given.clone();
-    Ok(Resize { vcpus, memory_bytes, disks })
+    Ok(Resize { vcpus, memory_bytes, disks, in_background: false })
 }
 
 /// Validates label filters: `KEY=VALUE`, or `KEY` for any value.
@@ -233,8 +234,8 @@ fn placement(field: &str, rules: Option<&PlacementRules>) -> Result<(), Refusal>
 /// Validates an update and returns the fields that its mask selects.
 pub(in crate::api) fn update(given: &mut DomainSpec, paths: &[String]) -> Result<Fields, Refusal> {
     let accepted = "one or more of spec.labels, spec.placement, spec.on_reboot, spec.on_crash, \
-         spec.drain_policy and spec.firewall (or spec.firewall.rules); use ResizeDomain to change \
-         sizes";
+         spec.drain_policy, spec.cpu_cap_percent and spec.firewall (or spec.firewall.rules); use \
+         ResizeDomain to change sizes";
     let mut fields = Fields::default();
     for path in paths {
         match path.strip_prefix("spec.").unwrap_or(path) {
@@ -243,6 +244,7 @@ pub(in crate::api) fn update(given: &mut DomainSpec, paths: &[String]) -> Result
             "on_reboot" => fields.on_reboot = true,
             "on_crash" => fields.on_crash = true,
             "drain_policy" => fields.drain_policy = true,
+            "cpu_cap_percent" => fields.cpu_cap = true,
             "firewall" => fields.firewall = true,
             "firewall.rules" => fields.firewall_rules = true,
             _ => return Err(invalid("update_mask", &excerpt(path), accepted)),
@@ -256,6 +258,7 @@ pub(in crate::api) fn update(given: &mut DomainSpec, paths: &[String]) -> Result
     policy::<RestartPolicy>("domain.spec.on_reboot", given.on_reboot)?;
     policy::<RestartPolicy>("domain.spec.on_crash", given.on_crash)?;
     policy::<DrainPolicy>("domain.spec.drain_policy", given.drain_policy)?;
+    CpuCap::try_from(given.cpu_cap_percent).map_err(at("domain.spec.cpu_cap_percent"))?;
     given.firewall = firewall::firewall(given.firewall.take())?;
     Ok(fields)
 }

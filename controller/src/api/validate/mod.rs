@@ -35,7 +35,7 @@ pub(super) use cluster::policy;
 pub(super) use disks::{disk_limits, volume_spec};
 pub(super) use domain::{has_label, label_filters, labels, resize, spec, update};
 pub(super) use image::import;
-pub(super) use network::network;
+pub(super) use network::{bridge, network};
 
 /// Attaches a field name to a validation error.
 pub(super) fn at(field: &str) -> impl FnOnce(Rejection) -> Refusal {

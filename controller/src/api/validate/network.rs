@@ -9,6 +9,7 @@ use drover_types::{AddressPool, BridgeName, INTERFACES_MAX, InterfaceAddress, Mt
 use super::super::errors::{excerpt, invalid};
 use super::at;
 use crate::store::Txn;
+use crate::workflows::domain::hot_add::INTERFACE_SLOTS;
 use crate::workflows::network::Addressing;
 use crate::workflows::{Context, Refusal};
 
@@ -21,9 +22,14 @@ pub(super) fn interfaces(cx: &Context<'_>, given: &mut [NetworkInterface]) -> Re
         let expected = format!("at most {INTERFACES_MAX}");
         return Err(invalid("domain.spec.interfaces", &given.len().to_string(), &expected));
     }
-    let mut addressing = Addressing::new(cx);
+    let (mut addressing, mut slots) = (Addressing::new(cx), BTreeSet::new());
     for (index, nic) in given.iter_mut().enumerate() {
         let field = format!("domain.spec.interfaces[{index}]");
+        if nic.slot != 0 && !(INTERFACE_SLOTS.contains(&nic.slot) && slots.insert(nic.slot)) {
+            let (first, last) = INTERFACE_SLOTS.into_inner();
+            let expected = format!("0, or a slot from {first} to {last} that is not used twice");
+            return Err(invalid(&format!("{field}.slot"), &nic.slot.to_string(), &expected));
+        }
         bridge(&format!("{field}.bridge"), &nic.bridge)?;
         addressing.interface(&field, nic)?;
     }
@@ -161,7 +167,7 @@ fn pool(fields: &[Field<'_>; 4], name_servers: &[IpAddr]) -> Result<[String; 4],
 }
 
 /// An empty name selects the agent's default bridge.
-fn bridge(field: &str, name: &str) -> Result<(), Refusal> {
+pub(in crate::api) fn bridge(field: &str, name: &str) -> Result<(), Refusal> {
     if !name.is_empty() {
         BridgeName::parse(name).map_err(at(field))?;
     }

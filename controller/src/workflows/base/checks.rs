@@ -119,3 +119,25 @@ pub fn known_tenant<'a>(
 ) -> Result<&'a Versioned<TenantRecord>, Refusal> {
     world.sales.tenants.get(id.as_str()).ok_or_else(|| Refusal::NotFound { name: id.name() })
 }
+
+/// Checks that the domain's node, and the destination of its migration, can run this specification.
+pub(crate) fn require_hardware(cx: &Context<'_>, domain: &DomainRecord) -> Result<(), Refusal> {
+    let Some(needs) = domain.spec.as_ref().and_then(crate::model::HardwareNeeds::of_new) else {
+        return Ok(());
+    };
+    let nodes = domain.migration.iter().map(|migration| &migration.to).chain([&domain.node]);
+    for node in nodes.filter_map(|node| cx.node(node)) {
+        let id = NodeId::trusted(&node.value.id);
+        if let Some(why) =
+            needs.unmet_by(&node.value, cx.observed.nodes.get(&id).map(AsRef::as_ref))
+        {
+            let message = format!("{}: {why}", id.name());
+            return Err(Refusal::Precondition {
+                subject: id.name(),
+                reason: Reason::WrongState,
+                message,
+            });
+        }
+    }
+    Ok(())
+}

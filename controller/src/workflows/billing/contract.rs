@@ -18,7 +18,7 @@ use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
 use crate::workflows::domain::changes::DomainUpdate;
-use crate::workflows::domain::resize::{Resize, resize_domain};
+use crate::workflows::domain::resize::{Resize, has_next_size, resize_domain};
 use crate::workflows::domain::{power, stop};
 use crate::workflows::storage::stranded::check_disks_available;
 
@@ -140,6 +140,7 @@ pub fn change_plan(
         limits: None,
     });
     let resize = Resize {
+        in_background: true,
         vcpus: plan.vcpus,
         memory_bytes: plan.memory_bytes,
         disks: grown.into_iter().collect(),
@@ -162,10 +163,10 @@ pub fn change_plan(
     );
 
     let old = cx.world.sales.plan_of(before).cloned().unwrap_or_default();
-    let runs = !is_at_rest(before);
+    let is_pending = txn.records::<DomainRecord>().any(|domain| has_next_size(&domain));
     let fields = [
-        ("vcpus", plan.vcpus != spec.vcpus, runs),
-        ("memory_bytes", plan.memory_bytes != spec.memory_bytes, runs),
+        ("vcpus", plan.vcpus != spec.vcpus, is_pending),
+        ("memory_bytes", plan.memory_bytes != spec.memory_bytes, is_pending),
         ("disk_bytes", grown.is_some(), false),
         ("bits_per_second", plan.bits_per_second != old.bits_per_second, false),
         ("traffic_bytes", plan.traffic_bytes != old.traffic_bytes, false),

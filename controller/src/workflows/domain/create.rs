@@ -160,6 +160,9 @@ pub fn create_domain(cx: &Context<'_>, new: &NewDomain) -> Result<AcceptedOperat
     if new.spec.placement.is_some() {
         txn = require_version(cx, ClusterVersion::ClusterManagement, txn)?;
     }
+    if crate::model::needs_hot_add_agent(&new.spec) {
+        txn = require_version(cx, ClusterVersion::HotAdd, txn)?;
+    }
     // Anti-spoofing alone is the default, and must not prevent the rollback of an upgrade.
     let only_checked = |held: &Firewall| {
         *held == Firewall { source_check: held.source_check, ..Firewall::default() }

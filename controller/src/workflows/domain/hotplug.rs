@@ -32,10 +32,15 @@ pub(super) fn slot_at(index: usize) -> u32 {
 /// Finds a free disk slot. Prefers one after all used slots, so that the guest enumerates the disk
 /// last; otherwise reuses a vacated slot.
 pub(super) fn free_slot(cx: &Context<'_>, domain: &DomainRecord) -> u32 {
-    let taken: Vec<u32> = cx.world.volumes_of(domain).map(|row| row.value.slot).collect();
-    let last = taken.iter().copied().max().unwrap_or(0);
+    let last = cx.world.volumes_of(domain).map(|row| row.value.slot).max().unwrap_or(0);
     let behind = SLOTS.filter(|slot| *slot > last);
-    behind.chain(SLOTS).find(|slot| !taken.contains(slot)).unwrap_or(0)
+    behind.chain(SLOTS).find(|slot| !is_taken(cx, domain, *slot)).unwrap_or(0)
+}
+
+/// Whether a disk or an interface of the domain has this slot.
+pub(super) fn is_taken(cx: &Context<'_>, domain: &DomainRecord, slot: u32) -> bool {
+    cx.world.volumes_of(domain).any(|row| row.value.slot == slot)
+        || domain.spec.iter().flat_map(|spec| &spec.interfaces).any(|nic| nic.slot == slot)
 }
 
 /// Looks up a domain for an attach or detach, and returns whether it is running.

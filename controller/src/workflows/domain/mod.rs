@@ -8,6 +8,7 @@ pub mod attach;
 pub(super) mod changes;
 pub mod create;
 pub mod delete;
+pub mod hot_add;
 pub(super) mod hotplug;
 pub mod password;
 pub(super) mod power;

@@ -23,6 +23,7 @@ pub(crate) fn starts(cx: &Context<'_>, domain: &mut DomainRecord) {
     // A saved guest is restored with the size and hardware that it had.
     if !has_memory(domain) {
         take_next(domain);
+        domain.boot_size = None;
         if let Some(node) = cx.node(&domain.node) {
             cx.world.choose_hardware(cx.observed, &node.value, domain);
         }

@@ -1,5 +1,5 @@
-//! Resizes a domain. Disk sizes and limits change immediately; vCPUs and memory change with the
-//! next VMM process.
+//! Resizes a domain. Disk sizes and limits change immediately, and so do vCPUs and memory if
+//! [`hot_add`] allows it. Otherwise they change at the next cold start.
 //!
 //! A guest reboot normally keeps the VMM. While a new size is pending, the agent makes the VMM exit
 //! at the next reboot (`Owner.end_at_reboot`), and `power` restarts the domain with the new size.
@@ -15,9 +15,11 @@ use drover_proto::v1::{DiskResize, DomainState, OperationKind, OperationState, V
 use drover_types::{DomainId, OperationId, Reason, format_size};
 
 use super::changes::DomainUpdate;
+use super::hot_add::{self, GROW_WAIT_MS};
 use crate::model::{DomainRecord, VolumeRecord, is_at_rest, needs, serial};
 use crate::scheduler::{PoolNeeds, Resources, vcpus};
 use crate::store::{Txn, Versioned};
+use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{require_idle_domain, wrong_state};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::{
@@ -25,10 +27,9 @@ use crate::workflows::base::operation::{
 };
 use crate::workflows::base::placement::reserve_more;
 use crate::workflows::base::refusal::Refusal;
+use crate::workflows::base::version_gate::require_version;
 use crate::workflows::storage::content::{not_saved, volume_at};
 
-/// The timeout for growing a volume. Growing is fast, but the agent may be busy.
-const GROW_WAIT_MS: i64 = 5 * 60_000;
 /// How long a guest may take to grow its filesystem before the operation ends without it.
 const FILESYSTEM_WAIT_MS: i64 = 60_000;
 
@@ -41,6 +42,9 @@ pub struct Resize {
     pub memory_bytes: u64,
     /// Each disk at most once.
     pub disks: Vec<DiskResize>,
+    /// A hot-add alone does not keep the domain busy. Programs that change a plan wait for its
+    /// operation only if a disk grows.
+    pub in_background: bool,
 }
 
 /// Changes a domain's vCPUs, memory or disks.
@@ -71,8 +75,11 @@ pub fn resize_domain(
         let same = resize.memory_bytes == spec.memory_bytes;
         domain.next_memory_bytes = if same { 0 } else { resize.memory_bytes };
     }
-    if rests {
+    let may_grow = runs && has_next_size(&domain) && hot_add::is_supported(&domain);
+    let boot_size = hot_add::plan(&domain).ok().filter(|_| may_grow);
+    if rests || boot_size.is_some() {
         take_next(&mut domain);
+        domain.boot_size = boot_size;
     }
     let (grown, more) = disks(cx, &mut domain, &resize.disks)?;
 
@@ -87,9 +94,14 @@ pub fn resize_domain(
     if grows != Resources::default() || !more.is_empty() {
         txn = reserve_more(cx, txn, &row.value, grows, &more)?;
     }
-    if grown.is_empty() {
+    if boot_size.is_some() {
+        txn = require_version(cx, ClusterVersion::HotAdd, txn)?;
+    }
+    if grown.is_empty() && (boot_size.is_none() || resize.in_background) {
         end(&mut operation, OperationState::Succeeded, None, cx.now);
-        if resize.vcpus != 0 || resize.memory_bytes != 0 {
+        if boot_size.is_some() {
+            operation.status_message = format!("is growing to {}", size_of(&domain));
+        } else if resize.vcpus != 0 || resize.memory_bytes != 0 {
             operation.status_message = describe_size_change(cx, &domain);
         }
         let txn = txn.term_is(cx.term).unchanged(row).put(&domain).put(&operation);
@@ -122,8 +134,10 @@ fn describe_size_change(cx: &Context<'_>, domain: &DomainRecord) -> String {
     ];
     let next = next.into_iter().flatten().collect::<Vec<_>>().join(" and ");
     let reported = cx.observed.domain(&domain.node, &domain.uid);
+    let limit = hot_add::plan(domain).err().filter(|_| hot_add::is_supported(domain));
+    let limit = limit.map(|limit| format!(" ({limit})")).unwrap_or_default();
     match reported.is_some_and(|reported| reported.can_end_at_reboot) {
-        true => format!("{next} after the next start or reboot"),
+        true => format!("{next} after the next start or reboot{limit}"),
         false => format!(
             "{next} after the next stop and start; a reboot inside the guest keeps the old size"
         ),
@@ -199,8 +213,26 @@ fn disks<'a>(
     Ok((grown, more))
 }
 
-/// Ends the operation when the node reports that the volumes and filesystems have grown.
+/// Waits for the agent to add vCPUs, memory or an interface to the guest.
+fn await_hardware(update: &mut DomainUpdate<'_>) {
+    let mut message = format!("waiting for nodes/{} to add the hardware", update.domain.node);
+    if !update.domain.state_reason.is_empty() {
+        message = format!("{message}: {}", update.domain.state_reason);
+    }
+    if !update.is_overdue(0) {
+        return update.status(message);
+    }
+    let message =
+        format!("timed out {message}. The agent keeps retrying; a stop and start also applies it");
+    update.end(OperationState::Failed, Some(error(Reason::DeadlineExceeded, message)));
+}
+
+/// Ends the operation when the node reports that the guest, its volumes and their filesystems have
+/// grown.
 pub(crate) fn step(update: &mut DomainUpdate<'_>) {
+    if crate::model::awaits_hot_add(update.cx.observed, &update.domain) {
+        return await_hardware(update);
+    }
     let node = update.domain.node.clone();
     let (world, row, observed) = (update.cx.world, update.row, update.cx.observed);
     // Failed volumes cannot be resized, so do not wait for them.
@@ -269,6 +301,11 @@ fn await_filesystems(update: &mut DomainUpdate<'_>) {
         if !update.is_overdue(0) {
             return update.status("waiting for the guest to grow its filesystem");
         }
+    }
+    if words.is_empty() {
+        let count = update.domain.spec.as_ref().map_or(0, |spec| spec.interfaces.len());
+        let plural = if count == 1 { "" } else { "s" };
+        words.push(format!("now has {}, with {count} interface{plural}", size_of(&update.domain)));
     }
     if has_next_size(&update.domain) {
         words.push(describe_size_change(&cx, &update.domain));

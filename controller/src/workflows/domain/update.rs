@@ -1,5 +1,5 @@
-//! Updates that are allowed in any domain state: labels, placement rules, policies and the
-//! firewall.
+//! Updates that are allowed in any domain state: labels, placement rules, policies, the CPU cap and
+//! the firewall.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::model::{DomainRecord, TENANT_LABEL, tenant_of};
 use crate::scheduler::Rules;
 use crate::store::Txn;
 use crate::version::ClusterVersion;
-use crate::workflows::base::checks::{check_etag, known_domain};
+use crate::workflows::base::checks::{check_etag, known_domain, require_hardware};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
@@ -30,6 +30,8 @@ pub struct Fields {
     pub on_crash: bool,
     /// `drain_policy`.
     pub drain_policy: bool,
+    /// `cpu_cap_percent`.
+    pub cpu_cap: bool,
     /// `firewall`.
     pub firewall: bool,
     /// Only `firewall.rules`.
@@ -87,7 +89,14 @@ pub fn update_domain(
             txn = require_version(cx, ClusterVersion::ClusterManagement, txn)?;
         }
     }
+    if fields.cpu_cap {
+        spec.cpu_cap_percent = given.cpu_cap_percent;
+    }
     domain.spec = Some(spec);
+    if fields.cpu_cap && given.cpu_cap_percent != 0 {
+        require_hardware(cx, &domain)?;
+        txn = require_version(cx, ClusterVersion::HotAdd, txn)?;
+    }
     if domain == row.value {
         return Ok(Txn::new());
     }

@@ -435,6 +435,7 @@ fn assign(domain: &DomainRecord, epoch: u64, role: Role, outgoing: Option<Outgoi
         password_hashes: domain.password_hashes.clone(),
         cpu: domain.cpu.clone(),
         machine_version: domain.machine_version,
+        boot_size: domain.boot_size,
         operation: domain.operation.clone(),
         trace_parent: String::new(),
         generation_id: domain.generation_id.clone(),

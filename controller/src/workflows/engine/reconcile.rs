@@ -19,7 +19,7 @@ use crate::workflows::domain::{
     create, delete, hotplug, power, reinstall, resize, save, snapshot, start, stop,
 };
 use crate::workflows::migration;
-use crate::workflows::node::{balance, dead, drain, recovery, registry};
+use crate::workflows::node::{balance, dead, drain, memory_pressure, recovery, registry};
 use crate::workflows::storage::{garbage, image, pool, volume_state, volumes};
 
 /// The maximum number of operations that a new leader resumes in one transaction.
@@ -79,7 +79,7 @@ pub fn reconcile(cx: &Context<'_>, mut queue: WorkQueue) -> ReconcileResult {
         steps.extend(volumes::steps(cx));
     }
     if queue.time {
-        steps.extend(balance::step(cx));
+        steps.extend(memory_pressure::step(cx).or_else(|| balance::step(cx)));
         let lost = cx.world.operations.values().filter(|row| is_orphan(cx, &row.value));
         steps.extend(lost.map(|row| end_orphan(cx, row)));
     }

@@ -91,7 +91,7 @@ pub fn begin_balance(
     Ok(begin(cx, &propose_balance(cx, moves_max), limits, |cluster| cluster))
 }
 
-fn begin(
+pub(super) fn begin(
     cx: &Context<'_>,
     proposal: &BalanceProposal,
     limits: &MigrationLimits,
@@ -115,9 +115,14 @@ fn begin(
     AcceptedOperation { txn, operation }
 }
 
+/// Whether it is time to evaluate the nodes' load.
+pub(super) fn is_due(cx: &Context<'_>) -> bool {
+    cx.now.mono_ms % EVALUATION_INTERVAL_MS < EVALUATION_WINDOW_MS
+}
+
 /// Starts a balance operation when the policy calls for one.
 pub(crate) fn step(cx: &Context<'_>) -> Option<Step> {
-    if cx.now.mono_ms % EVALUATION_INTERVAL_MS >= EVALUATION_WINDOW_MS {
+    if !is_due(cx) {
         return None;
     }
     let cluster = &cx.world.cluster.as_ref()?.value;

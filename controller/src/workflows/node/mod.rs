@@ -10,6 +10,7 @@ pub mod balance;
 pub(crate) mod cluster_identity;
 pub mod dead;
 pub mod drain;
+pub(crate) mod memory_pressure;
 pub(crate) mod orphans;
 pub mod policy;
 pub mod recovery;

@@ -32,6 +32,7 @@ pub fn set_policy(cx: &Context<'_>, policy: &ClusterPolicy, etag: &str) -> Resul
     };
     let version = match machine {
         MachineVersion::FIRST => ClusterVersion::ClusterManagement,
+        _ if machine.has_hot_add() => ClusterVersion::HotAdd,
         _ => ClusterVersion::MachineVersions,
     };
     require_version(cx, version, txn)

@@ -4,21 +4,22 @@ use std::collections::BTreeMap;
 
 use drover_proto::agent::v1::{ObservedDomain, ObservedPool, ObservedState};
 use drover_proto::v1::{
-    ClusterPolicy, Disk, DomainSpec, Firewall, ImageVisibility, Network, PlacementRules, Plan,
-    Platform, PoolState, Role, Tenant, Webhook,
+    ClusterPolicy, Disk, DomainSpec, ExitReason, Firewall, ImageVisibility, Network,
+    PlacementRules, Plan, Platform, PoolState, Role, Tenant, Webhook,
 };
 use drover_types::{
     DomainId, ImageId, NetworkId, NodeId, PlanId, Reason, TenantId, TokenId, WebhookId,
 };
 
-use super::harness::{SimCluster, new_domain};
+use super::harness::{Observe as _, SimCluster, new_domain};
 use crate::model::{Collection, ImageRecord, MemberRecord, NodeRecord};
 use crate::store::{Txn, View};
 use crate::version::ClusterVersion::{
-    self, Billing, ClusterManagement, Recovery, Security, XenPlatform,
+    self, Billing, ClusterManagement, HotAdd, Recovery, Security, XenPlatform,
 };
 use crate::workflows::billing::{admission, contract, external_id, plan, tenant};
 use crate::workflows::domain::create::create_domain;
+use crate::workflows::domain::hot_add::add_interface;
 use crate::workflows::domain::update::{Fields, update_domain};
 use crate::workflows::node::{orphans, policy, registry};
 use crate::workflows::storage::image::{self, ImageAccess};
@@ -158,6 +159,24 @@ fn billing_data_is_gated() {
         calls_per_second: 5,
     };
     assert_gate(cluster(), Billing, |cx, view| Ok(tokens::create(cx, view, &token)?.0));
+}
+
+#[test]
+fn cpu_caps_and_added_interfaces_are_gated() {
+    let upgraded = || {
+        let mut sim = cluster();
+        super::hot_add::register(&mut sim, "a");
+        let stopped = sim.observed("vm", 1, ObservedState::Stopped);
+        sim.report("a", vec![stopped.because(ExitReason::Shutdown, "")]);
+        sim.settle();
+        sim
+    };
+    let (mut new, id) = (new_domain("new", None), DomainId::trusted("vm"));
+    new.spec.cpu_cap_percent = 50;
+    let fields = Fields { cpu_cap: true, ..Default::default() };
+    assert_gate(upgraded(), HotAdd, |cx, _| Ok(create_domain(cx, &new)?.txn));
+    assert_gate(upgraded(), HotAdd, |cx, _| update_domain(cx, &id, &new.spec, fields, ""));
+    assert_gate(upgraded(), HotAdd, |cx, _| Ok(add_interface(cx, &id, &Default::default())?.txn));
 }
 
 #[test]

@@ -195,6 +195,7 @@ impl Agent {
                 xen: true,
             }),
             takes_changes: true,
+            machine_version: drover_types::MachineVersion::LATEST.number(),
             agent_version: "simulated".into(),
             kernel_version: "simulated".into(),
             ..Hello::default()
@@ -271,7 +272,11 @@ fn observed(assignment: &Assignment) -> ObservedDomain {
         Some(assignment::Role::Owner(owner)) if owner.power() == PowerState::Stopped
     );
     let state = if stops { ObservedState::Stopped } else { ObservedState::Running };
+    let spec = assignment.spec.as_ref();
     ObservedDomain {
+        vcpus: spec.map_or(0, |spec| spec.vcpus),
+        memory_bytes: spec.map_or(0, |spec| spec.memory_bytes),
+        interface_count: spec.map_or(0, |spec| spec.interfaces.len() as u32),
         uid: assignment.uid.clone(),
         name: assignment.name.clone(),
         epoch: assignment.epoch,

@@ -59,8 +59,7 @@ pub struct Blk {
     backend: Box<dyn Backend>,
     memory: GuestMemory,
     volume: Arc<Volume>,
-    /// The logical sector size that the guest sees. The page cache makes up for a larger one on the
-    /// host.
+    /// The logical sector size that the guest sees. The volume emulates it if the host's is larger.
     block_bytes: u32,
     serial: [u8; ID_BYTES],
     queues: usize,

@@ -16,7 +16,7 @@
 //!
 //! # Durability
 //!
-//! Guests' data go through the host's page cache, without O_DIRECT. To the guest this is a disk
+//! A volume either bypasses the host's page cache or uses it. In both cases the guest sees a disk
 //! with a volatile write cache: a completed write is durable after the next FLUSH, which is an
 //! `fdatasync`. For a driver that did not accept FLUSH each write is made durable before it
 //! completes.

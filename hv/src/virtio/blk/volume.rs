@@ -2,8 +2,8 @@
 
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::fd::{AsRawFd, RawFd};
-use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
+use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -16,6 +16,7 @@ use super::tracker::WriteTracker;
 
 mod direct_io;
 mod migration;
+mod uncached;
 
 pub(crate) use direct_io::DirectIo;
 pub(crate) use migration::{ClosedVolume, is_zero};
@@ -115,6 +116,8 @@ pub struct Volume {
     bytes: AtomicU64,
     block_bytes: u32,
     read_only: bool,
+    /// The descriptor has `O_DIRECT`, if the filesystem supports it. See [`uncached`].
+    is_uncached: bool,
 }
 
 impl Volume {
@@ -133,13 +136,26 @@ impl Volume {
         if self::kind(path, &file.metadata().map_err(open)?)? != kind {
             return Err(VolumeError::Kind { path: path.to_owned() });
         }
+        Self::from_locked(file, path, read_only)
+    }
+
+    /// Uses a file that is already open and locked, and keeps its cache mode.
+    pub(crate) fn from_locked(
+        file: File,
+        path: &Path,
+        read_only: bool,
+    ) -> Result<Self, VolumeError> {
+        let open = |source| VolumeError::Open { path: path.to_owned(), source };
+        let kind = kind(path, &file.metadata().map_err(open)?)?;
+        let flags = rustix::fs::fcntl_getfl(&file).map_err(|error| open(error.into()))?;
+        let is_uncached = flags.contains(rustix::fs::OFlags::DIRECT);
         let (bytes, block_bytes) = measure(&file, kind).map_err(open)?;
         let path = path.to_owned();
         if bytes == 0 || !bytes.is_multiple_of(SECTOR_BYTES) {
             return Err(VolumeError::Size { path, bytes });
         }
         let (bytes, tracker) = (AtomicU64::new(bytes), WriteTracker::default());
-        Ok(Self { file, path, tracker, kind, bytes, block_bytes, read_only })
+        Ok(Self { file, path, tracker, kind, bytes, block_bytes, read_only, is_uncached })
     }
 
     /// Re-reads the size. Returns the old and new size in bytes.
@@ -154,7 +170,7 @@ impl Volume {
         if bytes < before {
             return Err(VolumeError::Shrunk { path: path(), bytes, before });
         }
-        if !bytes.is_multiple_of(SECTOR_BYTES) {
+        if !bytes.is_multiple_of(self.alignment().max(SECTOR_BYTES)) {
             return Err(VolumeError::Size { path: path(), bytes });
         }
         self.bytes.store(bytes, Ordering::SeqCst);
@@ -269,7 +285,7 @@ impl Volume {
         let end = span.offset + span.bytes;
         while at < end {
             let here = (end - at).min(ZEROS_BYTES as u64);
-            self.file.write_all_at(&ZEROS[..here as usize], at)?;
+            self.write_at(&ZEROS[..here as usize], at)?;
             at += here;
         }
         Ok(())
@@ -295,6 +311,12 @@ impl Volume {
             0.. => Ok(()),
             _ => Err(io::Error::last_os_error()),
         }
+    }
+}
+
+impl AsFd for Volume {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.file.as_fd()
     }
 }
 

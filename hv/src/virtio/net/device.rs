@@ -6,23 +6,27 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::RawFd;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use virtio_bindings::virtio_net::{
-    VIRTIO_NET_CTRL_ANNOUNCE, VIRTIO_NET_CTRL_ANNOUNCE_ACK, VIRTIO_NET_CTRL_MAC,
-    VIRTIO_NET_CTRL_MAC_ADDR_SET, VIRTIO_NET_CTRL_RX, VIRTIO_NET_ERR, VIRTIO_NET_F_CSUM,
-    VIRTIO_NET_F_CTRL_MAC_ADDR, VIRTIO_NET_F_CTRL_RX, VIRTIO_NET_F_CTRL_VQ,
-    VIRTIO_NET_F_GUEST_ANNOUNCE, VIRTIO_NET_F_GUEST_CSUM, VIRTIO_NET_F_GUEST_ECN,
-    VIRTIO_NET_F_GUEST_TSO4, VIRTIO_NET_F_GUEST_TSO6, VIRTIO_NET_F_HOST_ECN,
-    VIRTIO_NET_F_HOST_TSO4, VIRTIO_NET_F_HOST_TSO6, VIRTIO_NET_F_MAC, VIRTIO_NET_F_MRG_RXBUF,
-    VIRTIO_NET_F_MTU, VIRTIO_NET_F_STATUS, VIRTIO_NET_OK,
+    VIRTIO_NET_CTRL_ANNOUNCE, VIRTIO_NET_CTRL_ANNOUNCE_ACK, VIRTIO_NET_CTRL_GUEST_OFFLOADS,
+    VIRTIO_NET_CTRL_GUEST_OFFLOADS_SET, VIRTIO_NET_CTRL_MAC, VIRTIO_NET_CTRL_MAC_ADDR_SET,
+    VIRTIO_NET_CTRL_MQ, VIRTIO_NET_CTRL_MQ_VQ_PAIRS_SET, VIRTIO_NET_CTRL_RX, VIRTIO_NET_ERR,
+    VIRTIO_NET_F_CSUM, VIRTIO_NET_F_CTRL_GUEST_OFFLOADS, VIRTIO_NET_F_CTRL_MAC_ADDR,
+    VIRTIO_NET_F_CTRL_RX, VIRTIO_NET_F_CTRL_VQ, VIRTIO_NET_F_GUEST_ANNOUNCE,
+    VIRTIO_NET_F_GUEST_CSUM, VIRTIO_NET_F_GUEST_ECN, VIRTIO_NET_F_GUEST_TSO4,
+    VIRTIO_NET_F_GUEST_TSO6, VIRTIO_NET_F_GUEST_USO4, VIRTIO_NET_F_GUEST_USO6,
+    VIRTIO_NET_F_HOST_ECN, VIRTIO_NET_F_HOST_TSO4, VIRTIO_NET_F_HOST_TSO6, VIRTIO_NET_F_HOST_USO,
+    VIRTIO_NET_F_MAC, VIRTIO_NET_F_MQ, VIRTIO_NET_F_MRG_RXBUF, VIRTIO_NET_F_MTU,
+    VIRTIO_NET_F_SPEED_DUPLEX, VIRTIO_NET_F_STATUS, VIRTIO_NET_OK,
 };
 use virtio_queue::QueueT;
 use vm_memory::{Bytes, GuestAddress};
+use vmm_sys_util::eventfd::EventFd;
 
 use super::announce::{self, EthernetAddress};
 use super::tap::{Backend, Offloads};
+use super::{NetCounters, Vhost};
 use crate::log_limit::limited;
 use crate::memory::GuestMemory;
 use crate::pci::ClassCode;
@@ -52,16 +56,20 @@ const BUFFER_COUNT_OFFSET: u32 = 10;
 /// Longest time that a frame waits for more receive buffers. Some drivers never offer as many as
 /// their queue holds.
 const WAIT_MAX: Duration = Duration::from_secs(1);
-/// Size of the longest supported command: class, command and MAC address.
-const COMMAND_BYTES: usize = 8;
+/// Size of the longest supported command: class, command and offload bits.
+const COMMAND_BYTES: usize = 10;
 /// Maximum commands per turn.
 const TURN_COMMANDS_MAX: usize = 64;
 const ANNOUNCE_ACK: (u32, u32) = (VIRTIO_NET_CTRL_ANNOUNCE, VIRTIO_NET_CTRL_ANNOUNCE_ACK);
 
 const RECEIVE: usize = 0;
-const TRANSMIT: usize = 1;
-const CONTROL: usize = 2;
-const QUEUE_SIZES: [u16; 3] = [256, 256, 64];
+const CONTROL_QUEUE_SIZE: u16 = 64;
+/// The size of the data queues of a single-queue device, and of a multi-queue device.
+const SMALL_QUEUE_SIZE: u16 = 256;
+const LARGE_QUEUE_SIZE: u16 = 1024;
+/// The nominal link speed in Mbit/s. It limits nothing, but bonding needs a value.
+const SPEED: u32 = 10_000;
+const FULL_DUPLEX: u8 = 1;
 
 const STATUS_LINK_UP: u16 = 1;
 /// Asks the guest to announce its addresses and acknowledge with a command.
@@ -83,23 +91,13 @@ const FEATURES: u64 = 1 << VIRTIO_NET_F_CSUM
     | 1 << VIRTIO_NET_F_CTRL_MAC_ADDR
     | 1 << VIRTIO_NET_F_GUEST_ANNOUNCE;
 
-/// Traffic of a device since it was made, from the guest's point of view: `rx` is what the guest
-/// received.
-#[derive(Debug, Default)]
-pub struct NetCounters {
-    /// Bytes that the guest received, without headers.
-    pub rx_bytes: AtomicU64,
-    /// Bytes that the guest sent, without headers.
-    pub tx_bytes: AtomicU64,
-    /// Frames that were dropped because the guest had no buffers or the tap refused them.
-    pub dropped: AtomicU64,
-}
-
-impl NetCounters {
-    fn add(counter: &AtomicU64, value: u64) {
-        counter.fetch_add(value, Ordering::Relaxed);
-    }
-}
+/// The additional features of a multi-queue device.
+const MULTI_QUEUE_FEATURES: u64 = 1 << VIRTIO_NET_F_MQ
+    | 1 << VIRTIO_NET_F_CTRL_GUEST_OFFLOADS
+    | 1 << VIRTIO_NET_F_GUEST_USO4
+    | 1 << VIRTIO_NET_F_GUEST_USO6
+    | 1 << VIRTIO_NET_F_HOST_USO
+    | 1 << VIRTIO_NET_F_SPEED_DUPLEX;
 
 /// A virtio network device.
 pub struct Net {
@@ -108,7 +106,15 @@ pub struct Net {
     initial_mac: EthernetAddress,
     mtu: Option<u16>,
     addresses: Vec<IpAddr>,
+    /// A receive and a transmit queue for each pair, then the control queue.
+    queue_sizes: Vec<u16>,
+    is_multi_queue: bool,
+    /// The number of pairs that the driver uses.
+    active_pairs: u16,
+    vhost: Option<Vhost>,
     features: u64,
+    /// The bits of `features` without the receive offloads that the driver has switched off.
+    offloads: u64,
     status: u16,
     /// Whether the receive queue had buffers for the next frame when it was last checked.
     has_buffers: bool,
@@ -120,6 +126,8 @@ pub struct Net {
     /// The network already sends the guest's frames to this tap, though the guest does not run here
     /// yet: they must not be dropped.
     traffic_redirected: bool,
+    /// The previous VMM process still serves the guest through this tap.
+    is_inherited: bool,
     segments: Vec<Segment>,
     buffers: Buffers,
     bounce: Vec<u8>,
@@ -184,7 +192,13 @@ impl Net {
             initial_mac: mac,
             mtu: None,
             addresses,
+            queue_sizes: vec![SMALL_QUEUE_SIZE, SMALL_QUEUE_SIZE, CONTROL_QUEUE_SIZE],
+            is_multi_queue: false,
+            active_pairs: 1,
+            vhost: None,
             features: 0,
+            offloads: 0,
+            is_inherited: false,
             status: STATUS_LINK_UP,
             has_buffers: false,
             waiting: None,
@@ -204,6 +218,35 @@ impl Net {
         Self { mtu, ..self }
     }
 
+    /// Makes this the multi-queue device of machine version 3, with this many queue pairs.
+    #[must_use]
+    pub fn with_queue_pairs(self, pairs: usize) -> Self {
+        let mut queue_sizes = vec![LARGE_QUEUE_SIZE; 2 * pairs];
+        queue_sizes.push(CONTROL_QUEUE_SIZE);
+        Self { queue_sizes, is_multi_queue: true, ..self }
+    }
+
+    /// Delegates the data queues to the kernel whenever possible.
+    #[must_use]
+    pub fn with_vhost(self, vhost: Option<Vhost>) -> Self {
+        Self { vhost, ..self }
+    }
+
+    /// Makes a restore leave the tap's settings and frames alone, for an in-place upgrade.
+    #[must_use]
+    pub fn with_inherited_tap(self, is_inherited: bool) -> Self {
+        Self { is_inherited, ..self }
+    }
+
+    fn pairs(&self) -> u16 {
+        self.queue_sizes.len() as u16 / 2
+    }
+
+    /// A driver without multi-queue support finds the control queue after the first pair.
+    fn control_queue(&self) -> usize {
+        if self.has(VIRTIO_NET_F_MQ) { self.queue_sizes.len() - 1 } else { 2 }
+    }
+
     /// The device's counters, which can be read at any time.
     pub fn counters(&self) -> Arc<NetCounters> {
         Arc::clone(&self.counters)
@@ -213,10 +256,10 @@ impl Net {
         self.features & 1 << feature != 0
     }
 
-    /// Sends the frames in the transmit queue.
-    fn transmit(&mut self, turn: &mut Turn<'_>) -> Result<TurnEnd, Violation> {
+    /// Sends the frames in a transmit queue.
+    fn transmit(&mut self, turn: &mut Turn<'_>, index: usize) -> Result<TurnEnd, Violation> {
         let memory = turn.memory;
-        let queue = &mut turn.queues[TRANSMIT];
+        let queue = &mut turn.queues[index];
         queue.disable_kicks(memory)?;
         let mut end = TurnEnd::More;
         for _ in 0..TURN_FRAMES_MAX {
@@ -231,7 +274,7 @@ impl Net {
             let length: u64 = readable.map(|segment| u64::from(segment.len)).sum();
             if length < HEADER_BYTES as u64 {
                 let what = "is shorter than a frame's header";
-                return Err(Violation::Shape { queue: TRANSMIT, head, what });
+                return Err(Violation::Shape { queue: index, head, what });
             }
             self.send(memory, length);
             queue.complete(memory, head, 0)?;
@@ -254,12 +297,11 @@ impl Net {
         // SAFETY: `gather` made the buffers from slices of guest memory, which stays mapped. The
         // guest may change them during the call, as any process may with memory that it shares.
         if sendable && gathered && unsafe { self.backend.write(&self.buffers.0) }.is_ok() {
-            NetCounters::add(&self.counters.tx_bytes, frame);
-            crate::meter::NET_OUT.add(frame);
+            self.counters.count_sent(frame);
         } else {
             // The kernel refused the header, the tap's queue is full, or the link is down. As on
             // any network, the frame is lost.
-            NetCounters::add(&self.counters.dropped, 1);
+            self.counters.count_dropped();
         }
     }
 
@@ -375,7 +417,7 @@ impl Net {
     /// Drops the frame that waits for buffers, if there is one, so that the next can be received.
     fn drop_waiting_frame(&mut self) {
         if self.waiting.take().is_some() {
-            NetCounters::add(&self.counters.dropped, 1);
+            self.counters.count_dropped();
             self.has_buffers = true;
         }
     }
@@ -411,19 +453,18 @@ impl Net {
         });
         complete_together(&mut turn.queues[RECEIVE], turn.memory, chains)?;
         let frame = length.saturating_sub(HEADER_BYTES) as u64;
-        NetCounters::add(&self.counters.rx_bytes, frame);
-        crate::meter::NET_IN.add(frame);
+        self.counters.add_received(frame);
         Ok(())
     }
 
     /// Executes the commands in the control queue (virtio 1.2, 5.1.6.5).
-    fn control(&mut self, turn: &mut Turn<'_>) -> Result<TurnEnd, Violation> {
+    fn control(&mut self, turn: &mut Turn<'_>, index: usize) -> Result<TurnEnd, Violation> {
         let memory = turn.memory;
         let mut end = TurnEnd::More;
-        turn.queues[CONTROL].disable_kicks(memory)?;
+        turn.queues[index].disable_kicks(memory)?;
         for _ in 0..TURN_COMMANDS_MAX {
-            let Some(head) = turn.queues[CONTROL].pop(memory, &mut self.segments)? else {
-                if turn.queues[CONTROL].enable_kicks(memory)? {
+            let Some(head) = turn.queues[index].pop(memory, &mut self.segments)? else {
+                if turn.queues[index].enable_kicks(memory)? {
                     continue;
                 }
                 end = TurnEnd::Idle;
@@ -432,21 +473,22 @@ impl Net {
             let answer = self.segments.iter().find(|segment| segment.writable);
             let Some(answer) = answer.map(|segment| segment.addr) else {
                 let what = "has no byte for the command's status";
-                return Err(Violation::Shape { queue: CONTROL, head, what });
+                return Err(Violation::Shape { queue: index, head, what });
             };
-            let done = self.command(memory);
+            let done = self.command(turn);
             let ack = if done { VIRTIO_NET_OK } else { VIRTIO_NET_ERR } as u8;
             // The buffer was checked when it was taken.
             let _ = memory.write_obj(ack, answer);
-            turn.queues[CONTROL].complete(memory, head, 1)?;
+            turn.queues[index].complete(memory, head, 1)?;
         }
-        turn.queues[CONTROL].notify(memory, turn.interrupt)?;
+        turn.queues[index].notify(memory, turn.interrupt)?;
         Ok(end)
     }
 
     /// Executes the command in `segments`. Returns false if it is unsupported.
-    fn command(&mut self, memory: &GuestMemory) -> bool {
-        let (bytes, length) = command_bytes(memory, &self.segments);
+    fn command(&mut self, turn: &mut Turn<'_>) -> bool {
+        let (bytes, length) = command_bytes(turn.memory, &self.segments);
+        let argument = u64::from_le_bytes(std::array::from_fn(|i| bytes[2 + i]));
         let class_and_command = (u32::from(bytes[0]), u32::from(bytes[1]));
         match class_and_command {
             _ if length < 3 => {
@@ -457,7 +499,7 @@ impl Net {
             }
             // Receive modes. The tap passes every frame in each of them, and the guest filters.
             (VIRTIO_NET_CTRL_RX, _) => true,
-            (VIRTIO_NET_CTRL_MAC, VIRTIO_NET_CTRL_MAC_ADDR_SET) if length == COMMAND_BYTES => {
+            (VIRTIO_NET_CTRL_MAC, VIRTIO_NET_CTRL_MAC_ADDR_SET) if length >= 8 => {
                 let mac: [u8; 6] = std::array::from_fn(|i| bytes[2 + i]);
                 let unicast = mac[0] & 1 == 0 && mac != [0; 6];
                 if unicast {
@@ -467,6 +509,21 @@ impl Net {
             }
             // The MAC filter table is ignored for the same reason.
             (VIRTIO_NET_CTRL_MAC, _) => true,
+            (VIRTIO_NET_CTRL_MQ, VIRTIO_NET_CTRL_MQ_VQ_PAIRS_SET)
+                if self.has(VIRTIO_NET_F_MQ) && (1..=self.pairs().into()).contains(&argument) =>
+            {
+                self.reclaim(turn);
+                self.active_pairs = argument as u16;
+                true
+            }
+            (VIRTIO_NET_CTRL_GUEST_OFFLOADS, VIRTIO_NET_CTRL_GUEST_OFFLOADS_SET)
+                if self.has(VIRTIO_NET_F_CTRL_GUEST_OFFLOADS) && argument & !self.features == 0 =>
+            {
+                if std::mem::replace(&mut self.offloads, argument) != argument {
+                    self.apply_offloads();
+                }
+                true
+            }
             ANNOUNCE_ACK => {
                 self.announcement_acknowledged();
                 true
@@ -512,11 +569,13 @@ impl Net {
     }
 
     fn apply_offloads(&mut self) {
+        let has = |feature: u32| self.offloads & 1 << feature != 0;
         let offloads = Offloads {
-            checksum: self.has(VIRTIO_NET_F_GUEST_CSUM),
-            tso4: self.has(VIRTIO_NET_F_GUEST_TSO4),
-            tso6: self.has(VIRTIO_NET_F_GUEST_TSO6),
-            ecn: self.has(VIRTIO_NET_F_GUEST_ECN),
+            checksum: has(VIRTIO_NET_F_GUEST_CSUM),
+            tso4: has(VIRTIO_NET_F_GUEST_TSO4),
+            tso6: has(VIRTIO_NET_F_GUEST_TSO6),
+            ecn: has(VIRTIO_NET_F_GUEST_ECN),
+            uso: has(VIRTIO_NET_F_GUEST_USO4) && has(VIRTIO_NET_F_GUEST_USO6),
         };
         if let Err(error) = self.backend.set_offloads(offloads) {
             limited!(warn, %error, ?offloads, "the tap device rejected the offload settings");
@@ -552,32 +611,44 @@ impl VirtioDevice for Net {
             name: "virtio-net",
             class: ClassCode(0x02, 0x00, 0x00),
             section: kind::VIRTIO_NET,
-            section_version: 1,
+            section_version: if self.is_multi_queue { 2 } else { 1 },
         }
     }
 
-    fn queue_sizes(&self) -> &'static [u16] {
-        &QUEUE_SIZES
+    fn queue_sizes(&self) -> &[u16] {
+        &self.queue_sizes
     }
 
     fn features(&self) -> u64 {
-        FEATURES | u64::from(self.mtu.is_some()) << VIRTIO_NET_F_MTU
+        let multi_queue = if self.is_multi_queue { MULTI_QUEUE_FEATURES } else { 0 };
+        FEATURES | multi_queue | u64::from(self.mtu.is_some()) << VIRTIO_NET_F_MTU
     }
 
-    /// The MAC address (6 bytes) and the status. An MTU follows after the number of queue pairs.
+    /// `virtio_net_config`, up to the last field of an offered feature.
     fn config(&self) -> Vec<u8> {
-        let words = [self.status].into_iter().chain(self.mtu.into_iter().flat_map(|mtu| [1, mtu]));
-        self.mac.0.into_iter().chain(words.flat_map(u16::to_le_bytes)).collect()
+        let mut out = Encoder::new();
+        out.raw(&self.mac.0);
+        out.u16(self.status);
+        if self.is_multi_queue || self.mtu.is_some() {
+            out.u16(self.pairs());
+            out.u16(self.mtu.unwrap_or(0));
+        }
+        if self.is_multi_queue {
+            out.u32(SPEED);
+            out.u8(FULL_DUPLEX);
+        }
+        out.into_bytes()
     }
 
     fn activate(&mut self, features: u64) {
-        self.features = features;
+        (self.features, self.offloads) = (features, features);
         self.has_buffers = true;
         self.apply_offloads();
     }
 
     fn reset(&mut self) {
         self.features = 0;
+        self.active_pairs = 1;
         self.status = STATUS_LINK_UP;
         self.mac = self.initial_mac;
         // The frame's header may use offloads that the next driver does not accept.
@@ -596,9 +667,10 @@ impl VirtioDevice for Net {
                     None => Ok(TurnEnd::Idle),
                 }
             }
-            Event::Queue(TRANSMIT) => self.transmit(turn),
-            Event::Queue(CONTROL) => self.control(turn),
+            Event::Queue(index) if index == self.control_queue() => self.control(turn, index),
+            Event::Queue(index) if index % 2 == 1 => self.transmit(turn, index),
             Event::Queue(_) => Ok(TurnEnd::Idle),
+            Event::Backend if self.delegated() != 0 => Ok(TurnEnd::Idle),
             Event::Backend if turn.queues[RECEIVE].ready() => self.receive(turn),
             Event::Backend => {
                 self.has_buffers = false;
@@ -612,6 +684,7 @@ impl VirtioDevice for Net {
                 if passed(self.announcement_due()) {
                     self.announce_round(turn);
                 }
+                self.vhost.iter_mut().for_each(|vhost| vhost.handle_timer(turn.now));
                 Ok(TurnEnd::Idle)
             }
         }
@@ -622,11 +695,32 @@ impl VirtioDevice for Net {
     }
 
     fn wants_backend_event(&self) -> bool {
-        self.has_buffers && !self.tap_failed
+        self.has_buffers && !self.tap_failed && self.delegated() == 0
     }
 
     fn deadline(&self) -> Option<Instant> {
-        [self.drop_deadline(), self.announcement_due()].into_iter().flatten().min()
+        let vhost = self.vhost.as_ref().and_then(Vhost::deadline);
+        [self.drop_deadline(), self.announcement_due(), vhost].into_iter().flatten().min()
+    }
+
+    fn delegate(&mut self, turn: &mut Turn<'_>, kicks: &[EventFd]) {
+        // Without mergeable buffers, older kernels do not set the header's buffer count. The
+        // tap's statistics would count announcements as the guest's traffic.
+        let is_ready = self.has(VIRTIO_NET_F_MRG_RXBUF)
+            && self.waiting.is_none()
+            && self.announcement.is_none();
+        if let Some(vhost) = self.vhost.as_mut().filter(|_| is_ready) {
+            vhost.start(turn, kicks, self.active_pairs.into(), self.features, &self.counters);
+        }
+    }
+
+    fn delegated(&self) -> u64 {
+        self.vhost.as_ref().map_or(0, Vhost::queues)
+    }
+
+    fn reclaim(&mut self, turn: &mut Turn<'_>) {
+        self.vhost.iter_mut().for_each(|vhost| vhost.stop(turn, &self.counters));
+        self.has_buffers = true;
     }
 
     fn redirect_traffic(&mut self) {
@@ -648,19 +742,28 @@ impl VirtioDevice for Net {
         out.raw(&self.mac.0);
         out.u16(self.status);
         out.bool(self.has_buffers);
+        if self.is_multi_queue {
+            out.u16(self.active_pairs);
+            out.u64(self.offloads);
+        }
     }
 
     fn restore(
         &mut self,
-        _version: u32,
+        version: u32,
         fields: &mut Decoder<'_>,
         features: Option<u64>,
     ) -> Result<(), StateError> {
         self.mac = EthernetAddress(fields.array("net mac")?);
         self.status = fields.u16("net status")?;
         self.has_buffers = fields.bool("net has_buffers")?;
-        if let Some(features) = features {
-            self.features = features;
+        self.features = features.unwrap_or(0);
+        self.offloads = self.features;
+        if version > 1 {
+            self.active_pairs = fields.u16("net active_pairs")?.clamp(1, self.pairs());
+            self.offloads &= fields.u64("net offloads")?;
+        }
+        if features.is_some() && !self.is_inherited {
             self.apply_offloads();
             if !self.traffic_redirected {
                 self.drop_stale_frames();

@@ -9,6 +9,12 @@
 //! only when it has been read, so a frame that does not fit the available buffers is held in the
 //! device and blocks later frames.
 //!
+//! # Queues and vhost-net
+//!
+//! Where the host allows it, the kernel serves the data queues instead (`vhost`), with one thread
+//! and one tap queue for each pair. The VMM's own code then runs only around boots, pauses and
+//! migrations. It transmits from all queues, but receives only on the first.
+//!
 //! # Live migration
 //!
 //! The network has to learn that the guest's addresses are at another port now, and no frame may
@@ -24,11 +30,15 @@
 //! [`redirect_traffic`]: crate::virtio::VirtioDevice::redirect_traffic
 
 pub mod announce;
+mod counters;
 mod device;
 pub mod tap;
 #[cfg(test)]
 mod tests;
+mod vhost;
 
 pub use announce::EthernetAddress;
-pub use device::{Net, NetCounters};
+pub use counters::{NetCounters, TapStatistics};
+pub use device::Net;
 pub use tap::{Tap, TapError};
+pub use vhost::{Vhost, VhostQueuePair};

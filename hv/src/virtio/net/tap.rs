@@ -2,9 +2,10 @@
 
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
+use std::sync::Arc;
 
 use super::device::HEADER_BYTES;
 
@@ -19,6 +20,8 @@ pub struct Offloads {
     pub tso6: bool,
     /// TCP segmentation offload for segments with ECN bits.
     pub ecn: bool,
+    /// UDP segmentation offload, for IPv4 and IPv6.
+    pub uso: bool,
 }
 
 /// The host side of a network device. A virtio header of 12 bytes precedes each frame in both
@@ -64,19 +67,41 @@ pub enum TapError {
     },
 }
 
-/// A tap device.
-#[derive(Debug)]
+/// One queue of a tap device. Clones share it.
+#[derive(Debug, Clone)]
 pub struct Tap {
-    name: String,
-    file: File,
+    file: Arc<File>,
+}
+
+impl From<OwnedFd> for Tap {
+    fn from(queue: OwnedFd) -> Self {
+        Self { file: Arc::new(queue.into()) }
+    }
+}
+
+impl AsFd for Tap {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.file.as_fd()
+    }
 }
 
 impl Tap {
-    /// Opens an existing tap.
+    /// Opens `count` queues of an existing tap, which must be a multi-queue tap for more than one.
+    /// Only the first is attached.
     ///
     /// # Errors
     /// Fails if the interface does not exist, is not a tap, or is in use by another process.
-    pub fn open(name: &str) -> Result<Self, TapError> {
+    pub fn open(name: &str, count: usize) -> Result<Vec<Self>, TapError> {
+        let flags = if count > 1 { libc::IFF_MULTI_QUEUE } else { 0 };
+        let queues: Vec<_> =
+            (0..count).map(|_| Self::open_queue(name, flags)).collect::<Result<_, _>>()?;
+        queues.iter().skip(1).try_for_each(|queue| queue.set_attached(false)).map_err(
+            |source| TapError::Open { name: name.to_owned(), step: "TUNSETQUEUE", source },
+        )?;
+        Ok(queues)
+    }
+
+    fn open_queue(name: &str, flags: libc::c_int) -> Result<Self, TapError> {
         let known = name.len() < libc::IFNAMSIZ
             && !name.contains('/')
             && Path::new("/sys/class/net").join(name).exists();
@@ -97,8 +122,8 @@ impl Tap {
             *to = from as libc::c_char;
         }
         request.ifr_ifru.ifru_flags =
-            (libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR) as libc::c_short;
-        let tap = Self { name: name.to_owned(), file };
+            (libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR | flags) as libc::c_short;
+        let tap = Self { file: Arc::new(file) };
         tap.ioctl(libc::TUNSETIFF as _, (&raw mut request).cast()).map_err(|source| {
             open("TUNSETIFF (check that it is a tap device and not in use)", source)
         })?;
@@ -108,16 +133,13 @@ impl Tap {
         Ok(tap)
     }
 
-    /// Another handle of the open tap, for the next machine of a guest that reboots.
-    ///
-    /// # Errors
-    /// When the system has no file descriptors left.
-    pub fn share(&self) -> Result<Self, TapError> {
-        let name = self.name.clone();
-        match self.file.try_clone() {
-            Ok(file) => Ok(Self { name, file }),
-            Err(source) => Err(TapError::Open { name, step: "duplicating the descriptor", source }),
-        }
+    /// Attaches or detaches this queue. The kernel spreads flows over the attached ones.
+    pub(super) fn set_attached(&self, is_attached: bool) -> io::Result<()> {
+        // SAFETY: an `ifreq` of zeros is a valid one.
+        let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
+        let flag = if is_attached { libc::IFF_ATTACH_QUEUE } else { libc::IFF_DETACH_QUEUE };
+        request.ifr_ifru.ifru_flags = flag as libc::c_short;
+        self.ioctl(libc::TUNSETQUEUE as _, (&raw mut request).cast())
     }
 
     fn ioctl(&self, request: libc::Ioctl, argument: *mut libc::c_void) -> io::Result<()> {
@@ -151,9 +173,11 @@ impl Backend for Tap {
             (offloads.checksum, libc::TUN_F_CSUM),
             (offloads.tso4, libc::TUN_F_TSO4),
             (offloads.tso6, libc::TUN_F_TSO6),
-            (offloads.ecn, libc::TUN_F_TSO_ECN),
+            (offloads.ecn && (offloads.tso4 || offloads.tso6), libc::TUN_F_TSO_ECN),
+            (offloads.uso, libc::TUN_F_USO4 | libc::TUN_F_USO6),
         ] {
-            flags |= if on { flag } else { 0 };
+            // The kernel rejects segmentation without checksums, and would keep the old settings.
+            flags |= if on && offloads.checksum { flag } else { 0 };
         }
         self.ioctl(libc::TUNSETOFFLOAD as _, flags as usize as *mut libc::c_void)
     }

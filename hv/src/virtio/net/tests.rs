@@ -90,6 +90,29 @@ fn unstarted(memory: GuestMemory) -> Bench {
 }
 
 #[test]
+fn the_last_queue_controls_a_multi_queue_device_and_every_pair_transmits() {
+    const MULTI_QUEUE: u64 = 1 << 22;
+    let (wire, socket) = UnixDatagram::pair().unwrap();
+    let backend = SocketTap { socket, offloads: Arc::default() };
+    let net = Net::new(Box::new(backend), MAC, Vec::new()).with_queue_pairs(2);
+    let memory = crate::memory::create(MEMORY_BYTES).unwrap();
+    let mut driver = TestDriver::with_memory(Box::new(net), memory.clone());
+    assert_eq!(driver.start(VERSION_1 | ANNOUNCE | MULTI_QUEUE), 15);
+    let mut submit = |queue, bytes: &[u8]| {
+        memory.write_slice(bytes, GuestAddress(BUFFERS + 1)).unwrap();
+        driver.descriptor(queue, 0, (BUFFERS + 1, bytes.len() as u32, NEXT, 1));
+        driver.descriptor(queue, 1, (BUFFERS, 1, WRITE, 0));
+        driver.offer(queue, 0);
+        driver.kick(queue);
+        driver.wait_used(queue);
+        memory.read_obj::<u8>(GuestAddress(BUFFERS)).unwrap()
+    };
+    assert_eq!([0, 3, 2].map(|pairs| submit(4, &[4, 0, pairs, 0])), [1, 1, 0]);
+    submit(3, &frame(60, 1));
+    assert_eq!(recv(&wire, &mut [0; 100], RecvFlags::DONTWAIT).unwrap().0, HEADER_BYTES + 60);
+}
+
+#[test]
 fn an_mtu_is_offered_only_if_it_is_configured() {
     let offer = |mtu| {
         let backend =
@@ -455,9 +478,9 @@ fn redirected_frames_wait_for_the_guest() {
 
 #[test]
 fn a_tap_must_exist() {
-    let error = Tap::open("no-such-tap0").unwrap_err().to_string();
+    let error = Tap::open("no-such-tap0", 1).unwrap_err().to_string();
     assert!(error.starts_with("tap: no-such-tap0: no such network interface"), "{error}");
-    assert!(Tap::open("").is_err() && Tap::open("../lo").is_err());
+    assert!(Tap::open("", 1).is_err() && Tap::open("../lo", 1).is_err());
 }
 
 proptest! {

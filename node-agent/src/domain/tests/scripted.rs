@@ -341,6 +341,14 @@ impl VmmService for Vmm {
         Ok(self.change(|status| status.disks.retain(|disk| disk.serial != serial)))
     }
 
+    async fn set_cpu_cap(&self, _: Request<SetCpuCapRequest>) -> Answer<VmmStatus> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn hand_off(&self, _: Request<HandOffRequest>) -> Answer<VmmStatus> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn set_generation(&self, _: Request<SetGenerationRequest>) -> Answer<VmmStatus> {
         Err(Status::unimplemented(""))
     }

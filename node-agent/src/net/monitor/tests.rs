@@ -21,7 +21,7 @@ fn with_domain(test: fn(&TapMonitor, watch::Sender<DomainView>)) {
         ensure_bridge("br1").unwrap();
         let interfaces = ["", "br1"]
             .map(|bridge| NetworkInterface { bridge: bridge.into(), ..Default::default() });
-        ensure_taps(UID, &interfaces, "br0", "host1").unwrap();
+        ensure_taps(UID, &interfaces, "br0", "host1", false).unwrap();
         let _held_by_vmm = TAPS.map(open_tap);
         let spec = Some(DomainSpec { interfaces: interfaces.into(), ..Default::default() });
         let assignment =

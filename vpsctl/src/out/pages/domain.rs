@@ -74,6 +74,9 @@ pub(crate) fn domain(domain: &Domain, now: SystemTime) -> String {
     page.line("command line", &boot.command_line);
     page.line("guest system", &enum_name(spec.guest_system().as_str_name(), "GUEST_SYSTEM_"));
     page.line("platform", &enum_name(spec.platform().as_str_name(), "PLATFORM_"));
+    if spec.cpu_cap_percent != 0 {
+        page.line("cpu cap", &format!("{} % of one CPU", spec.cpu_cap_percent));
+    }
     page.line("clock zone", &spec.clock_zone);
     page.line("drain policy", &enum_name(spec.drain_policy().as_str_name(), "DRAIN_POLICY_"));
     if let Some(usage) = &domain.usage {
@@ -309,6 +312,7 @@ mod tests {
             ..Disk::default()
         };
         let lan = NetworkInterface {
+            slot: 0,
             mtu: 0,
             from_other_networks: Vec::new(),
             mac: "52:54:00:00:00:01".to_owned(),

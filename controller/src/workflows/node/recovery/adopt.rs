@@ -119,6 +119,7 @@ fn take_assignment(domain: &mut DomainRecord, assignment: &Assignment) {
     domain.seed_slot = assignment.seed_slot;
     domain.cpu.clone_from(&assignment.cpu);
     domain.machine_version = assignment.machine_version;
+    domain.boot_size = assignment.boot_size;
     let memory = assignment.memory.as_ref().map(|_| domain_id(domain).memory_volume().to_string());
     domain.memory_volume = memory.unwrap_or_default();
     if assignment.rescue != is_rescued(domain) {

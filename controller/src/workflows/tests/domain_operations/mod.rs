@@ -296,7 +296,7 @@ fn disks_grow_while_the_guest_runs_and_memory_waits_for_the_next_start() {
     let mut sim = running();
     let limits = DiskLimits { requests_per_second: 500, ..DiskLimits::default() };
     let disk = DiskResize { disk: 0, size_bytes: 3 * GIB, limits: Some(limits) };
-    let more = Resize { vcpus: 2, memory_bytes: GIB, disks: vec![disk] };
+    let more = Resize { vcpus: 2, memory_bytes: GIB, disks: vec![disk], ..Resize::default() };
     let begun = resize(&mut sim, more).unwrap();
     let assignment = sim.assignment("a", "vm").unwrap();
     let spec = assignment.spec.unwrap();

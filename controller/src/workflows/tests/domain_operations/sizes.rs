@@ -21,7 +21,7 @@ fn ends_at_reboot(sim: &SimCluster) -> bool {
 }
 
 fn to_1_gib() -> Resize {
-    Resize { vcpus: 2, memory_bytes: GIB, disks: vec![] }
+    Resize { vcpus: 2, memory_bytes: GIB, ..Resize::default() }
 }
 
 fn size(sim: &SimCluster) -> (u32, u64) {
@@ -93,7 +93,7 @@ fn older_vmm_needs_a_stop_and_start_to_resize() {
     let reason = sim.domain("vm").state_reason;
     assert!(reason.starts_with("stop and start the domain to apply its new size"), "{reason}");
     // Revert the pending change.
-    let same = Resize { vcpus: 1, memory_bytes: 256 * MIB, disks: vec![] };
+    let same = Resize { vcpus: 1, memory_bytes: 256 * MIB, ..Resize::default() };
     let begun = resize(&mut sim, same).unwrap();
     assert_eq!(message(&sim, &begun), "now has 1 vCPU and 256 MiB");
     says(&mut sim, S::Running, ExitReason::Unspecified);

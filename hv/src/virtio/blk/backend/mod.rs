@@ -3,9 +3,11 @@
 //!
 //! A backend takes jobs and returns them when they are finished, in any order. Its file descriptor
 //! is readable when there are finished ones. Reads, writes and flushes go through io_uring.
-//! Discards and zeroing always go through a thread, as they block inside of the kernel.
+//! Discards and zeroing always go through a thread, as they block inside of the kernel. So do
+//! requests that are not aligned for direct I/O (`bounce`).
 //! `cached_reads` executes reads for which io_uring would be slower.
 
+mod bounce;
 mod cached_reads;
 mod threads;
 mod uring;
@@ -202,7 +204,16 @@ pub(super) fn wait_readable(fd: RawFd, timeout: Duration) {
 
 /// Executes an operation on this thread.
 fn perform(volume: &Volume, operation: &mut Operation) -> io::Result<()> {
+    let needs_bounce = bounce::is_needed(volume, operation);
     let durable = match operation {
+        Operation::Read { offset, buffers } if needs_bounce => {
+            bounce::read(volume, *offset, buffers)?;
+            false
+        }
+        Operation::Write { offset, buffers, durable } if needs_bounce => {
+            bounce::write(volume, *offset, buffers)?;
+            *durable
+        }
         Operation::Read { offset, buffers } => {
             transfer(libc::preadv, volume, *offset, buffers)?;
             false

@@ -65,7 +65,7 @@ pub(in crate::virtio::blk) struct UringBackend {
     free: Vec<usize>,
     /// Indices into `jobs` that are not in the submission queue yet.
     waiting: VecDeque<usize>,
-    /// Executes discards and zeroing.
+    /// Executes discards, zeroing and unaligned requests.
     helper: ThreadBackend,
     /// Executes cached reads, where io_uring is slow at it.
     cached_reads: CachedReads,
@@ -102,7 +102,7 @@ impl UringBackend {
             waiting: VecDeque::new(),
             helper: ThreadBackend::new(volume, Arc::clone(&event)),
             cached_reads: CachedReads::new(volume, Arc::clone(&event)),
-            defers_cached_reads: None,
+            defers_cached_reads: volume.is_uncached().then_some(false),
             event,
             watches_event: false,
             volume: Arc::clone(volume),
@@ -252,7 +252,9 @@ impl Backend for UringBackend {
     }
 
     unsafe fn start(&mut self, job: Job) {
-        if matches!(job.operation, Operation::Discard { .. } | Operation::Zero { .. }) {
+        if matches!(job.operation, Operation::Discard { .. } | Operation::Zero { .. })
+            || super::bounce::is_needed(&self.volume, &job.operation)
+        {
             // SAFETY: the caller guarantees that the job's buffers stay valid.
             unsafe { self.helper.start(job) };
         } else if self.is_deferred(&job.operation) {

@@ -8,7 +8,7 @@
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::atomic::AtomicU64;
 
@@ -51,7 +51,7 @@ impl Volume {
         let (path, tracker) = (path.to_owned(), WriteTracker::default());
         let bytes = AtomicU64::new(bytes);
         let file = no_io_descriptor().map_err(open)?;
-        Ok(Self { file, path, tracker, kind, bytes, block_bytes, read_only })
+        Ok(Self { file, path, tracker, kind, bytes, block_bytes, read_only, is_uncached: false })
     }
 
     /// Its length in bytes.
@@ -78,6 +78,11 @@ impl Volume {
         Ok(closed)
     }
 
+    /// Closes the volume without unlocking it, because another process shares the descriptor.
+    pub(crate) fn close_shared(&self) -> io::Result<()> {
+        self.replace_descriptor(&no_io_descriptor()?)
+    }
+
     /// Opens and locks the volume again; does nothing when it is open.
     ///
     /// # Errors
@@ -98,6 +103,9 @@ impl Volume {
         // Pages that this host has cached may be stale, as another one wrote the volume. This is
         // only a hint, and drops only clean pages.
         let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed);
+        if self.is_uncached {
+            super::uncached::bypass_cache(&file);
+        }
         self.replace_descriptor(&file).map_err(open)
     }
 
@@ -108,11 +116,6 @@ impl Volume {
         let result =
             unsafe { libc::dup3(file.as_raw_fd(), self.file.as_raw_fd(), libc::O_CLOEXEC) };
         if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
-    }
-
-    /// Fills the buffer from `offset` on.
-    pub fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.file.read_exact_at(buffer, offset)
     }
 
     /// The first range at or after `offset` that may hold data, as `(start, end)`. What lies before
@@ -162,8 +165,8 @@ impl Volume {
         }
         let (path, tracker) = (path.clone(), WriteTracker::default());
         let bytes = AtomicU64::new(self.bytes());
-        let Self { kind, block_bytes, .. } = *self;
-        Ok(Self { file, path, tracker, kind, bytes, block_bytes, read_only: false })
+        let Self { kind, block_bytes, is_uncached, .. } = *self;
+        Ok(Self { file, path, tracker, kind, bytes, block_bytes, read_only: false, is_uncached })
     }
 
     /// Whether a descriptor refers to another file or device than the volume's.
@@ -177,11 +180,6 @@ impl Volume {
     pub fn make_empty(&self) -> bool {
         let all = Span { offset: 0, bytes: self.bytes(), unmap: true };
         self.kind == VolumeKind::File && self.punch(all).is_ok()
-    }
-
-    /// Writes all of `bytes` at `offset`.
-    pub fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.file.write_all_at(bytes, offset)
     }
 
     /// Starts writeback of a range, so that a later [`sync`](Self::sync) is short. Only a hint.

@@ -1,0 +1,125 @@
+//! Adds vCPUs, memory and network interfaces to a running guest.
+//!
+//! The specification changes at once, as for a disk that grows, and the agent retries until the VMM
+//! matches it. Meanwhile the VMM refuses to migrate and the agent refuses to save the guest.
+
+use std::ops::RangeInclusive;
+
+use drover_proto::v1::{
+    BootSize, DomainState, EventSeverity, GuestSystem, NetworkInterface, OperationKind,
+    OperationState, Platform,
+};
+use drover_types::hot_add::{MEMORY_BLOCKS_MAX, check_memory, vcpus_max};
+use drover_types::{DomainId, INTERFACES_MAX, MachineVersion, Reason};
+
+use super::hotplug;
+use crate::model::{DomainRecord, is_at_rest};
+use crate::store::Txn;
+use crate::version::ClusterVersion;
+use crate::workflows::base::checks::{require_hardware, require_idle_domain, wrong_state};
+use crate::workflows::base::context::Context;
+use crate::workflows::base::operation::{AcceptedOperation, end, hold, new_operation};
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::base::version_gate::require_version;
+use crate::workflows::network::Addressing;
+use crate::workflows::storage::content::not_saved;
+
+/// The PCI slots of added interfaces. They lie above those of a new domain's disks.
+pub(crate) const INTERFACE_SLOTS: RangeInclusive<u32> = 25..=30;
+/// The timeout for growing a guest or a volume. Growing is fast, but the agent may be busy.
+pub(super) const GROW_WAIT_MS: i64 = 5 * 60_000;
+
+/// Whether the running guest's machine supports hot-add.
+pub(super) fn is_supported(domain: &DomainRecord) -> bool {
+    MachineVersion::from(domain.machine_version).has_hot_add()
+        && domain.spec.as_ref().is_some_and(|spec| {
+            spec.platform() != Platform::Xen && spec.guest_system() != GuestSystem::Windows
+        })
+}
+
+/// The domain's boot size after its pending vCPUs and memory are added, or the limit that prevents
+/// this. Either both change or neither.
+pub(super) fn plan(domain: &DomainRecord) -> Result<BootSize, String> {
+    let (vcpus, memory_bytes) =
+        domain.spec.as_ref().map_or((0, 0), |spec| (spec.vcpus, spec.memory_bytes));
+    let mut boot =
+        domain.boot_size.unwrap_or(BootSize { vcpus, memory_bytes, memory_additions: 0 });
+    if (1..vcpus).contains(&domain.next_vcpus) {
+        return Err("vCPUs cannot be removed from a running guest".into());
+    }
+    if domain.next_vcpus > vcpus_max(boot.vcpus) {
+        return Err(format!("this guest can grow to {} vCPUs", vcpus_max(boot.vcpus)));
+    }
+    if domain.next_memory_bytes != 0 {
+        check_memory(memory_bytes, domain.next_memory_bytes)?;
+        boot.memory_additions += 1;
+    }
+    if boot.memory_additions > MEMORY_BLOCKS_MAX {
+        return Err(format!("a running guest gains memory at most {MEMORY_BLOCKS_MAX} times"));
+    }
+    Ok(boot)
+}
+
+/// Adds a network interface. The operation continues as a resize.
+///
+/// # Errors
+/// The domain is busy, has all its interfaces or runs without hot-add; an address is unavailable;
+/// or the node cannot provide the interface.
+pub fn add_interface(
+    cx: &Context<'_>,
+    id: &DomainId,
+    given: &NetworkInterface,
+) -> Result<AcceptedOperation, Refusal> {
+    let row = require_idle_domain(cx, id)?;
+    not_saved(&row.value)?;
+    let runs = row.value.state() == DomainState::Running && row.value.migration.is_none();
+    if !(is_at_rest(&row.value) || runs && is_supported(&row.value)) {
+        let accepted = "stop it first; only running Linux guests with virtio devices and machine \
+                        version 3 can gain an interface";
+        return Err(wrong_state(id, &row.value, accepted));
+    }
+    let mut domain = row.value.clone();
+    let slot = INTERFACE_SLOTS.rev().find(|slot| !hotplug::is_taken(cx, &domain, *slot));
+    let interfaces = &mut domain.spec.get_or_insert_default().interfaces;
+    let Some(slot) = slot.filter(|_| interfaces.len() < INTERFACES_MAX) else {
+        return Err(Refusal::Invalid {
+            field: "name".into(),
+            value: id.name(),
+            expected: format!(
+                "a domain with fewer than {INTERFACES_MAX} interfaces and a free PCI slot"
+            ),
+        });
+    };
+    let (mut nic, mut addressing) =
+        (NetworkInterface { slot, ..given.clone() }, Addressing::new(cx));
+    addressing.interface("interface", &mut nic)?;
+    check_bridge(cx, &row.value, &nic.bridge)?;
+    let message = [vec![nic.mac.clone()], nic.addresses.clone()].concat().join(" ");
+    interfaces.push(nic);
+    require_hardware(cx, &domain)?;
+
+    let event = cx.event(EventSeverity::Info, id.name(), Reason::InterfaceAdded, message);
+    let txn = Txn::new().put(&event).and(addressing.finish());
+    let txn = require_version(cx, ClusterVersion::HotAdd, txn)?;
+    let mut operation = new_operation(cx, OperationKind::ResizeDomain, id.name(), GROW_WAIT_MS);
+    if runs {
+        return Ok(hold(cx, txn, row, domain, operation));
+    }
+    end(&mut operation, OperationState::Succeeded, None, cx.now);
+    operation.status_message = "has the new interface from its next start".into();
+    let txn = txn.term_is(cx.term).unchanged(row).put(&domain).put(&operation);
+    Ok(AcceptedOperation { txn, operation })
+}
+
+/// An interface cannot be removed, so one on a missing bridge would keep the domain from starting.
+fn check_bridge(cx: &Context<'_>, domain: &DomainRecord, bridge: &str) -> Result<(), Refusal> {
+    let seen = cx.observed.nodes.get(&drover_types::NodeId::trusted(&domain.node));
+    if bridge.is_empty() || seen.is_some_and(|seen| seen.bridge_mtus.contains_key(bridge)) {
+        return Ok(());
+    }
+    Err(Refusal::Invalid {
+        field: "interface.bridge".into(),
+        value: bridge.to_owned(),
+        expected: format!("a bridge that nodes/{} has reported", domain.node),
+    })
+}

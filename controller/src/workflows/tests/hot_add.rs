@@ -1,0 +1,106 @@
+//! Adding vCPUs, memory and interfaces to running guests.
+
+use drover_proto::agent::v1::{Hello, ObservedDomain, ObservedState};
+use drover_proto::v1::{BootSize, ExitReason, NetworkInterface, OperationState};
+use drover_types::{DomainId, NodeId};
+
+use super::harness::{MIB, Observe as _, SimCluster, hello, split};
+use crate::model::OperationRecord;
+use crate::workflows::domain::hot_add::add_interface;
+use crate::workflows::domain::resize::{Resize, resize_domain};
+use crate::workflows::domain::start::start_domain;
+use crate::workflows::node::registry;
+
+/// Registers a node that supports machine version 3.
+pub(super) fn register(sim: &mut SimCluster, node: &str) {
+    let (id, hello) =
+        (NodeId::trusted(node), Hello { machine_version: 3, ..hello(node, "boot-1") });
+    sim.with(|cx| Ok((registry::register(cx, &id, &hello)?.unwrap_or_default(), ()))).unwrap();
+    sim.observe(node, |seen| seen.connected = true);
+    sim.report(node, vec![]);
+}
+
+/// A new cluster, in which `vm` runs on `a` with one vCPU and 256 MiB.
+fn cluster() -> SimCluster {
+    let mut sim = SimCluster::new();
+    register(&mut sim, "a");
+    register(&mut sim, "b");
+    sim.running("vm", "a");
+    sim
+}
+
+fn resize(sim: &mut SimCluster, vcpus: u32, mib: u64) -> OperationRecord {
+    let resize = Resize { vcpus, memory_bytes: mib * MIB, ..Resize::default() };
+    sim.with(|cx| resize_domain(cx, &DomainId::trusted("vm"), &resize).map(split)).unwrap()
+}
+
+fn report(sim: &mut SimCluster, vcpus: u32, mib: u64, interface_count: u32) {
+    let running = sim.observed("vm", 1, ObservedState::Running);
+    sim.report(
+        "a",
+        vec![ObservedDomain { vcpus, memory_bytes: mib * MIB, interface_count, ..running }],
+    );
+    sim.settle();
+}
+
+#[test]
+fn a_resize_waits_for_the_vmm_and_a_migration_keeps_the_boot_size() {
+    let mut sim = cluster();
+    let operation = resize(&mut sim, 2, 512).id;
+    report(&mut sim, 1, 256, 0);
+    sim.migrate("vm", "b").unwrap_err();
+    report(&mut sim, 2, 512, 0);
+    assert_eq!(sim.operation(&operation).state(), OperationState::Succeeded);
+    sim.migrate("vm", "b").unwrap();
+    sim.report("b", vec![]);
+    sim.settle();
+    let boot_size = BootSize { vcpus: 1, memory_bytes: 256 * MIB, memory_additions: 1 };
+    assert_eq!(sim.assignment("b", "vm").unwrap().boot_size, Some(boot_size));
+}
+
+#[test]
+fn a_background_resize_leaves_the_domain_idle_but_delays_migration() {
+    let mut sim = cluster();
+    let resize = Resize { vcpus: 2, in_background: true, ..Resize::default() };
+    sim.with(|cx| resize_domain(cx, &DomainId::trusted("vm"), &resize).map(split)).unwrap();
+    assert_eq!(sim.domain("vm").operation, "");
+    assert!(sim.migrate("vm", "b").unwrap_err().to_string().contains("hardware is being added"));
+    report(&mut sim, 2, 256, 0);
+    sim.migrate("vm", "b").unwrap();
+}
+
+#[test]
+fn a_size_that_cannot_be_added_waits_for_a_cold_start() {
+    for (vcpus, mib) in [(5, 512), (1, 512), (3, 600), (2, 384)] {
+        let mut sim = cluster();
+        resize(&mut sim, 2, 512);
+        report(&mut sim, 2, 512, 0);
+        assert!(resize(&mut sim, vcpus, mib).status_message.contains("after the next"));
+        let size = |sim: &SimCluster| {
+            sim.domain("vm").spec.map(|spec| (spec.vcpus, spec.memory_bytes / MIB))
+        };
+        assert_eq!(size(&sim), Some((2, 512)));
+        let stopped = sim.observed("vm", 1, ObservedState::Stopped);
+        sim.report("a", vec![stopped.because(ExitReason::Shutdown, "")]);
+        sim.settle();
+        sim.with(|cx| start_domain(cx, &DomainId::trusted("vm"), false).map(split)).unwrap();
+        assert_eq!((size(&sim), sim.domain("vm").boot_size), (Some((vcpus, mib)), None));
+    }
+}
+
+#[test]
+fn an_interface_needs_an_existing_bridge_and_gets_its_own_slot() {
+    let mut sim = cluster();
+    let add = |sim: &mut SimCluster, bridge: &str| {
+        let nic = NetworkInterface { bridge: bridge.into(), ..Default::default() };
+        sim.with(|cx| add_interface(cx, &DomainId::trusted("vm"), &nic).map(split))
+    };
+    assert!(add(&mut sim, "missing").unwrap_err().to_string().contains("interface.bridge"));
+    for count in 1..=2 {
+        let operation = add(&mut sim, "").unwrap().id;
+        report(&mut sim, 1, 256, count);
+        assert_eq!(sim.operation(&operation).state(), OperationState::Succeeded);
+    }
+    let interfaces = sim.domain("vm").spec.unwrap().interfaces;
+    assert_eq!(Vec::from_iter(interfaces.iter().map(|nic| nic.slot)), [30, 29]);
+}
