@@ -6,7 +6,7 @@ use crate::vpsctl::Vpsctl;
 use crate::{Error, Result};
 
 const KERNEL: &str = "/var/lib/drover/boot/vmlinuz";
-const INITRAMFS: &str = "/var/lib/drover/boot/initramfs.img";
+pub(crate) const INITRAMFS: &str = "/var/lib/drover/boot/initramfs.img";
 
 /// Configuration of a test domain.
 #[derive(Debug, Clone)]
@@ -33,6 +33,10 @@ pub struct Guest {
     pub disk_kib: u32,
     /// Print kernel messages on the console, which is slow on an emulated host.
     pub kernel_messages: bool,
+    /// The path of its initramfs on the hosts.
+    pub initramfs: &'static str,
+    /// Extra flags for `vpsctl domain create`.
+    pub flags: &'static [&'static str],
 }
 
 impl Guest {
@@ -51,6 +55,8 @@ impl Guest {
             disk: None,
             disk_kib: 2048,
             kernel_messages: false,
+            initramfs: INITRAMFS,
+            flags: &[],
         }
     }
 
@@ -95,7 +101,7 @@ impl Guest {
         let net = format!("mac={},address={}", self.mac(), self.address());
         let line = self.command_line();
         let mut arguments = vec!["domain", "create", &self.name, "--memory", &memory];
-        arguments.extend(["--vcpus", &vcpus, "--kernel", KERNEL, "--initramfs", INITRAMFS]);
+        arguments.extend(["--vcpus", &vcpus, "--kernel", KERNEL, "--initramfs", self.initramfs]);
         arguments.extend(["--command-line", &line, "--net", &net]);
         if let Some(disk) = &self.disk {
             arguments.extend(["--disk", disk]);
@@ -103,6 +109,7 @@ impl Guest {
         if let Some(node) = node {
             arguments.extend(["--node", node]);
         }
+        arguments.extend(self.flags);
         vpsctl.start(&arguments)
     }
 

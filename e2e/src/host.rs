@@ -23,6 +23,9 @@ pub struct HostSpec {
     pub vcpus: usize,
     /// Memory, in MiB.
     pub memory_mib: usize,
+    /// Whether the host has two NUMA nodes, each with `vcpus` cores and half of the memory.
+    #[serde(default)]
+    pub has_numa: bool,
 }
 
 impl HostSpec {
@@ -141,8 +144,22 @@ pub fn start(
         command
             .args(["-cpu", "max,la57=off,erms=off,fsrm=off,fzrm=off,fsrs=off,fsrc=off,smap=off"]);
     }
+    let mut cores = spec.vcpus.to_string();
+    if spec.has_numa {
+        cores = format!("sockets=2,cores={cores}");
+        for node in 0..2 {
+            let memory = format!("memory-backend-ram,id=ram{node},size={}M", spec.memory_mib / 2);
+            command.args([
+                "-object",
+                &memory,
+                "-numa",
+                &format!("node,nodeid={node},memdev=ram{node}"),
+            ]);
+            command.args(["-numa", &format!("cpu,node-id={node},socket-id={node}")]);
+        }
+    }
     command
-        .args(["-smp", &spec.vcpus.to_string(), "-m", &format!("{}M", spec.memory_mib)])
+        .args(["-smp", &cores, "-m", &format!("{}M", spec.memory_mib)])
         .args(["-nodefaults", "-no-user-config", "-display", "none"])
         .arg("-kernel")
         .arg(&common.kernel)

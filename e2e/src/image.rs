@@ -66,7 +66,7 @@ impl GuestImage {
     }
 }
 
-/// An initramfs overlay with Debian's fio and its libraries, built by `e2e/image/build-fio`.
+/// An initramfs overlay with Debian's fio, iperf3 and busybox, built by `e2e/image/build-fio`.
 pub fn ensure_fio() -> Result<PathBuf> {
     Ok(ensure("fio")?.join("fio.cpio"))
 }

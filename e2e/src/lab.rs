@@ -110,7 +110,12 @@ impl Lab {
         let begin = std::time::Instant::now();
         let mut snapshots = Vec::new();
         for number in 1..=options.hosts {
-            let spec = HostSpec { number, vcpus: options.vcpus, memory_mib: options.memory_mib };
+            let spec = HostSpec {
+                number,
+                vcpus: options.vcpus,
+                memory_mib: options.memory_mib,
+                has_numa: false,
+            };
             let snapshot = Snapshot::of(&spec, &state.common)?;
             let booted = snapshot.state().filter(|_| !options.boot && is_emulated);
             let files = HostFiles::of(&lab.name, &spec.name());
@@ -326,6 +331,14 @@ impl Lab {
             Ok(())
         })?;
         self.wait_ready(host)
+    }
+
+    /// Gives a host two NUMA nodes, or one, from its next start.
+    pub fn set_numa(&self, host: &str, has_numa: bool) -> Result<()> {
+        self.change(|state| {
+            find_mut(&mut state.hosts, host)?.spec.has_numa = has_numa;
+            Ok(())
+        })
     }
 
     /// Waits until a host is reachable, and prepares it for use.

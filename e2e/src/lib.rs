@@ -35,6 +35,7 @@ pub(crate) mod snapshot;
 pub mod speed;
 pub mod ssh;
 pub mod switch;
+pub mod tools;
 pub mod tunnel;
 pub mod vps;
 pub mod vpsctl;

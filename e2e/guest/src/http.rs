@@ -1,5 +1,6 @@
 //! The guest's HTTP server: `/` (counters), `/check`, `/poweroff`, `/reboot`, `/panic`, and
 //! `/fio?--name=a&--rw=read…`, which runs fio with these arguments and returns its output.
+//! `/sh?SCRIPT` does the same for a shell script in which each space is written as `%20`.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -15,6 +16,8 @@ const WORKERS: usize = 4;
 const REQUEST_BYTES_MAX: usize = 2048;
 /// Present only if the initramfs includes fio.
 const FIO: &str = "/usr/bin/fio";
+/// From the same archive as fio.
+const BUSYBOX: &str = "/usr/bin/busybox";
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves on port 80. Threads are spawned up front, because a new thread would fault on each stack
@@ -43,8 +46,15 @@ fn answer(mut stream: TcpStream, shared: &Shared, fill: &Fill) -> std::io::Resul
         return respond(&mut stream, "400 Bad Request", "expected GET /path\n");
     };
     let word = path.trim_start_matches('/');
-    if let Some(arguments) = word.strip_prefix("fio?") {
-        return match sys::run_program(FIO, arguments.split('&')) {
+    let output = match word.split_once('?') {
+        Some(("fio", arguments)) => Some(sys::run_program(FIO, arguments.split('&'))),
+        Some(("sh", script)) => {
+            Some(sys::run_program(BUSYBOX, ["sh", "-c", &script.replace("%20", " ")].into_iter()))
+        }
+        _ => None,
+    };
+    if let Some(output) = output {
+        return match output {
             Ok(output) => respond(&mut stream, "200 OK", &output),
             Err(error) => respond(&mut stream, "500 Internal Server Error", &error),
         };
@@ -66,7 +76,7 @@ fn answer(mut stream: TcpStream, shared: &Shared, fill: &Fill) -> std::io::Resul
         _ => respond(
             &mut stream,
             "404 Not Found",
-            "there are /, /check, /fio, /poweroff, /reboot and /panic\n",
+            "there are /, /check, /fio, /sh, /poweroff, /reboot and /panic\n",
         ),
     }
 }

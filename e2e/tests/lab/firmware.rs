@@ -157,6 +157,7 @@ fn the_windows_machine_boots_and_migrates(world: &mut World) -> Result<()> {
     let flags = ["--firmware", "uefi", "--guest", "windows", "--clock-zone", "asia/tokyo"];
     let (vps, _) = create(world, "hybrid", &flags)?;
     succeeds(world, world.vpsctl().start(&["domain", "migrate", "vps1", "--to", "host2"])?)?;
+    crate::handoff::upgrade(world, "host2")?;
     let shown = vps.run(&world.cluster, "cat /sys/class/rtc/rtc0/since_epoch")?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let ahead = shown.trim().parse::<u64>().unwrap_or(0).saturating_sub(now);

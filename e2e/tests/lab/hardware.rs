@@ -44,6 +44,8 @@ fn boot_and_migrate(world: &mut World) -> Result<()> {
     let before = vps.run(&world.cluster, PRINT_HARDWARE)?;
     ensure!(before.starts_with("512\n") && before.contains("uncachable"), "{before}");
 
+    crate::handoff::upgrade(world, "host1")?;
+
     // Each write covers only a part of one of the host's sectors.
     let write = "head -c 1M /dev/urandom > data && sudo fstrim / && \
                  dd if=data of=copy bs=1536 count=100 oflag=direct status=none";
@@ -64,7 +66,7 @@ fn version_1_stays_on_4k_sectors(world: &World) -> Result<()> {
     let disk = Some(format!("size=16MiB,pool={}", faulty_disk::POOL));
     vpsctl.run(&["cluster", "policy", "set", "machine-version=1"])?;
     world.succeeds(&Guest { disk, ..Guest::new("web1", 11) }.create(&vpsctl, Some("host1"))?)?;
-    vpsctl.run(&["cluster", "policy", "set", "machine-version=2"])?;
+    vpsctl.run(&["cluster", "policy", "set", "machine-version=3"])?;
     run_operation(world, &["domain", "stop", "web1", "--force"])?;
     run_operation(world, &["domain", "start", "web1"])?;
     let refused = vpsctl.call(&["domain", "migrate", "web1", "--to", "host2"])?;

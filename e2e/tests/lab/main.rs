@@ -9,11 +9,13 @@ mod billing;
 mod bridge;
 mod cloud_image;
 mod cloud_init;
+mod density;
 mod disks;
 mod faults;
 mod faulty_disk;
 mod firmware;
 mod guest_network;
+mod handoff;
 mod hardware;
 mod hosts;
 mod installer;
@@ -41,6 +43,8 @@ fn main() -> std::process::ExitCode {
         faults::SCENARIOS,
         hosts::SCENARIOS,
         hardware::SCENARIOS,
+        handoff::SCENARIOS,
+        density::SCENARIOS,
         storage_faults::SCENARIOS,
         storage_crash::SCENARIOS,
         cloud_init::SCENARIOS,

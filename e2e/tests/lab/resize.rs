@@ -60,9 +60,9 @@ fn a_vps_changes_its_size(world: &mut World) -> Result<()> {
     vps.run(&world.cluster, "touch written && sync")?;
     vpsctl.run(&["snapshot", "delete", "hung", "--yes"])?;
 
-    // The new memory size takes effect when the guest reboots.
-    let resized = succeeds(vpsctl.start(&["domain", "resize", "vps1", "--memory", "640MiB"])?)?;
-    ensure_status(&resized, "640 MiB after the next start or reboot")?;
+    // This size cannot be hot-added, so it takes effect when the guest reboots.
+    let resized = succeeds(vpsctl.start(&["domain", "resize", "vps1", "--memory", "630MiB"])?)?;
+    ensure_status(&resized, "630 MiB after the next start or reboot")?;
     let look = "grep MemTotal /proc/meminfo";
     let before = vps.run(&world.cluster, look)?;
     vps.reboot(&world.cluster)?;

@@ -1,0 +1,46 @@
+//! Runs the programs of [`ensure_fio`]'s archive: in a small guest, and outside it as its peer.
+
+use std::net::Ipv4Addr;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use crate::client::fetch_slow;
+use crate::image::ensure_fio;
+use crate::process::run;
+use crate::ssh::Ssh;
+use crate::{Error, Result, guests};
+
+/// The small guest's initramfs with the tools, on a host after [`install`].
+pub const INITRAMFS: &str = "/var/lib/drover/tools.img";
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// Builds [`INITRAMFS`] on a host.
+pub fn install(host: &Ssh) -> Result<()> {
+    host.push(&ensure_fio()?, "/var/tmp/tools.cpio")?;
+    host.run(&format!("cat {} /var/tmp/tools.cpio > {INITRAMFS}", guests::INITRAMFS)).map(drop)
+}
+
+/// Runs a one-line script in the guest at this address, and returns its output.
+pub fn shell(guest: Ipv4Addr, script: &str) -> Result<String> {
+    fetch_slow(guest, &format!("/sh?{}", script.replace(' ', "%20")), SCRIPT_TIMEOUT)
+}
+
+/// Starts an iperf3 server in the guest, and waits until it listens.
+pub fn serve_iperf(guest: Ipv4Addr) -> Result<()> {
+    shell(guest, "iperf3 -s -D && until netstat -ltn | grep -q 5201; do sleep 1; done").map(drop)
+}
+
+/// Unpacks the tar file next to `archive` into `dir`. Returns the command line that runs
+/// iperf3 from there.
+pub fn unpack_iperf(archive: &Path, dir: &Path) -> Result<[String; 4]> {
+    std::fs::create_dir_all(dir).map_err(Error::io("cannot create", dir))?;
+    run(Command::new("tar").arg("-xf").arg(archive.with_extension("tar")).arg("-C").arg(dir))?;
+    let dir = dir.display();
+    Ok([
+        format!("{dir}/lib64/ld-linux-x86-64.so.2"),
+        "--library-path".to_owned(),
+        format!("{dir}/lib/x86_64-linux-gnu:{dir}/usr/lib/x86_64-linux-gnu"),
+        format!("{dir}/usr/bin/iperf3"),
+    ])
+}
