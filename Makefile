@@ -11,7 +11,7 @@ LAB := $(BIN)/drover-lab
 
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-build check scenario docs features build build-lab packages image test test-long demo \
-	bench-migration bench-disk bench-boot bench-scale bench-store bench-api lab-up lab-down lint fmt
+	bench-migration bench-disk bench-net bench-boot bench-scale bench-store bench-api lab-up lab-down lint fmt
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -56,6 +56,10 @@ bench-migration: build-lab ## Compare live migration with QEMU, and Xen with vir
 
 bench-disk: build-lab ## Compare disk I/O with QEMU, and Xen with virtio guests (RUNS=10)
 	$(LAB) --name bench bench disk $(if $(RUNS),--runs $(RUNS))
+	$(LAB) --name bench bench disk --direct --compare qemu $(if $(RUNS),--runs $(RUNS))
+
+bench-net: build-lab ## Compare network throughput, packet rate and latency with QEMU and vhost-net (RUNS=10)
+	$(LAB) --name bench bench net $(if $(RUNS),--runs $(RUNS))
 
 bench-boot: build-lab ## Compare boot time and memory overhead with QEMU: direct, BIOS and UEFI (RUNS=10)
 	$(LAB) --name bench bench boot $(if $(RUNS),--runs $(RUNS))

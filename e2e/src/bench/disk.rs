@@ -7,7 +7,7 @@
 //!
 //! Both VMMs use the host's page cache (QEMU: `cache=writeback`, `aio=io_uring`, or `cache=none`
 //! with `--qemu-direct`). Reads hit that cache, so the result measures the VMM and not the emulated
-//! disk below it. `--cold` drops the cache before each workload.
+//! disk below it. `--cold` drops the cache before each workload. With `--direct`, both bypass it.
 
 use std::path::Path;
 use std::time::Duration;
@@ -25,7 +25,7 @@ use crate::{Error, Result};
 
 const VOLUME_BYTES: u64 = 1 << 30;
 /// Includes space for fio and its libraries in the initramfs.
-const GUEST_MEMORY_MIB: u64 = 384;
+pub(super) const GUEST_MEMORY_MIB: u64 = 384;
 const RUNTIME: &str = "2s";
 const RAMP: &str = "500ms";
 /// Far longer than fio needs, because a busy host can stall for a minute.
@@ -35,6 +35,7 @@ const FIO_TIMEOUT: Duration = Duration::from_secs(180);
 #[derive(Debug, Clone)]
 pub(super) struct Options {
     pub(super) is_cold: bool,
+    pub(super) is_direct: bool,
     pub(super) is_qemu_direct: bool,
     /// The configuration under test and its baseline.
     pub(super) pair: [Who; 2],
@@ -189,9 +190,9 @@ pub(super) fn guest(fio: &Path, options: &Options) -> Result<Guest> {
         words: String::new(),
         more: Some(fio.to_owned()),
         volume: Some(|who, _| volume_of(who).to_owned()),
-        firmware: None,
+        is_direct: options.is_direct,
         is_qemu_direct: options.is_qemu_direct,
-        is_qemu_zero_blind: false,
+        ..Guest::small()
     })
 }
 
@@ -207,7 +208,8 @@ pub(super) fn measure(stage: &Stage, runs: u32, warm_up: u32, options: &Options)
          fio with O_DIRECT for {RUNTIME} after {RAMP}",
         volume_bytes >> 20
     );
-    println!("drover: io_uring, through the host's page cache");
+    let path = if options.is_direct { "bypassing" } else { "through" };
+    println!("drover: io_uring, {path} the host's page cache");
     if options.pair.contains(&Who::Qemu) {
         println!(
             "qemu: {}, {}, io_uring, an iothread, cache={cache}",
@@ -230,7 +232,7 @@ pub(super) fn measure(stage: &Stage, runs: u32, warm_up: u32, options: &Options)
         mover.pause().map(|()| mover)
     };
     let (mut peer, mut ours) = (boot(options.pair[1])?, boot(options.pair[0])?);
-    if !options.is_cold {
+    if !options.is_cold && !options.is_direct {
         // The kernel drops a volume's cache when it is closed. Without warming it again, the first
         // VMM would read from disk and the second from the cache.
         volumes.iter().try_for_each(|volume| volume::check(&volume.path(), volume_bytes))?;
@@ -333,6 +335,7 @@ fn line(rows: &[Row], options: &Options) -> Value {
         "bench": "disk",
         "runs": rows.first().map_or(0, |row| row.pairs.len()),
         "cold": options.is_cold,
+        "direct": options.is_direct,
         "qemu_cache": if options.is_qemu_direct { "none" } else { "writeback" },
     });
     for row in rows {

@@ -117,7 +117,9 @@ fn write_config(
         "uid": "b0000000-0000-4000-8000-000000000001",
         "name": "domains/bench",
         "epoch": epoch,
-        "vcpus": 1,
+        "vcpus": stage.guest.vcpus,
+        "machine_version": drover_types::MachineVersion::LATEST.number(),
+        "vhost_net": true,
         "memory_bytes": stage.guest.memory_mib << 20,
         "interfaces": [{ "mac": who.mac(), "tap": who.tap(end), "addresses": [who.address()] }],
     });
@@ -143,7 +145,8 @@ fn write_config(
     }
     if let Some(disk) = stage.guest.disk(who, end) {
         // A migration's destination gets a new, zeroed volume.
-        config["disks"] = json!([{ "path": disk, "zeroed": incoming }]);
+        config["disks"] =
+            json!([{ "path": disk, "zeroed": incoming, "direct": stage.guest.is_direct }]);
     }
     std::fs::write(path, config.to_string()).map_err(Error::io("cannot write", path))
 }

@@ -20,6 +20,7 @@ mod drover;
 mod guest;
 mod migration;
 mod migration_disk;
+mod net;
 mod probe;
 mod qemu;
 mod rounds;
@@ -117,13 +118,18 @@ enum What {
         /// Empty the host's page cache before each measurement.
         #[arg(long)]
         cold: bool,
-        /// Make QEMU bypass the host's page cache (cache=none).
+        /// Make both VMMs bypass the host's page cache.
+        #[arg(long)]
+        direct: bool,
+        /// Make only QEMU bypass the host's page cache (cache=none).
         #[arg(long)]
         qemu_direct: bool,
         /// Run only this workload; repeatable.
         #[arg(long, value_name = "WORK", value_parser = disk::work_names())]
         only: Vec<String>,
     },
+    /// Run iperf3 and ping between a guest and its host, with 1 and 2 vCPUs.
+    Net,
     /// Measure boot time and the VMM's memory overhead.
     Boot {
         /// Use only this boot method.
@@ -191,11 +197,22 @@ fn measure(args: &BenchArgs) -> Result<()> {
             println!("{}", Value::from(line));
             Ok(())
         }
-        What::Disk { cold, qemu_direct, only } => {
+        What::Net => {
+            let mut line = Map::from_iter([("bench".to_owned(), "net".into())]);
+            for vcpus in [1, 2] {
+                let figures =
+                    net::measure(&stage(net::guest(&args.fio, vcpus))?, &args.fio, runs, warm_up)?;
+                line.insert(format!("vcpus_{vcpus}"), figures.into());
+            }
+            println!("{}", Value::from(line));
+            Ok(())
+        }
+        What::Disk { cold, direct, qemu_direct, only } => {
             let compare = |pair| {
                 let options = disk::Options {
                     is_cold: *cold,
-                    is_qemu_direct: *qemu_direct,
+                    is_direct: *direct,
+                    is_qemu_direct: *direct || *qemu_direct,
                     pair,
                     only: only.clone(),
                 };
@@ -264,8 +281,11 @@ fn on_host(lab: &Lab, args: &BenchArgs) -> Result<ExitCode> {
             .arg(paths::program(name)))?;
         ssh.push(&stripped, to)?;
     }
-    if matches!(args.what, What::Disk { .. }) {
+    if matches!(args.what, What::Disk { .. } | What::Net) {
         ssh.push(&ensure_fio()?, REMOTE_FIO)?;
+    }
+    if matches!(args.what, What::Net) {
+        ssh.push(&ensure_fio()?.with_extension("tar"), &REMOTE_FIO.replace(".cpio", ".tar"))?;
     }
     if matches!(args.what, What::Boot { only } if only != Some(boot::Loader::Vmm)) {
         boot::push_media(lab, HOST)?;
@@ -296,8 +316,10 @@ impl BenchArgs {
                 flag("--only=disk", only == Some(Part::Disk));
                 flag("--qemu-zeros", qemu_zeros);
             }
-            What::Disk { cold, qemu_direct, only } => {
+            What::Net => words.push("net".to_owned()),
+            What::Disk { cold, direct, qemu_direct, only } => {
                 words.push("disk".to_owned());
+                flag("--direct", *direct);
                 flag("--cold", *cold);
                 flag("--qemu-direct", *qemu_direct);
                 only.iter().for_each(|work| flag(&format!("--only={work}"), true));

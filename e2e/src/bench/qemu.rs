@@ -48,16 +48,25 @@ pub(super) fn command(
 ) -> Command {
     let mut command = Command::new(PROGRAM);
     let vhost = if vhost { "on" } else { "off" };
+    let vcpus = stage.guest.vcpus;
+    let queues =
+        if vcpus > 1 { format!(",mq=on,vectors={}", 2 * vcpus + 2) } else { String::new() };
     command
-        .args(["-machine", machine, "-enable-kvm", "-cpu", "host", "-smp", "1"])
+        .args(["-machine", machine, "-enable-kvm", "-cpu", "host", "-smp", &vcpus.to_string()])
         .args(["-m", &format!("{}M", stage.guest.memory_mib)])
         .args(["-nodefaults", "-no-user-config", "-display", "none"])
         .args(["-serial", serial])
         .args([
             "-netdev",
-            &format!("tap,id=net0,ifname={},script=no,downscript=no,vhost={vhost}", WHO.tap(end)),
+            &format!(
+                "tap,id=net0,ifname={},script=no,downscript=no,vhost={vhost},queues={vcpus}",
+                WHO.tap(end)
+            ),
         ])
-        .args(["-device", &format!("virtio-net-pci,netdev=net0,romfile=,mac={}", WHO.mac())])
+        .args([
+            "-device",
+            &format!("virtio-net-pci,netdev=net0,romfile=,mac={}{queues}", WHO.mac()),
+        ])
         .args(["-device", "virtio-rng-pci"]);
     match stage.guest.firmware {
         Some(firmware) => add_firmware(&mut command, firmware),

@@ -21,6 +21,8 @@ pub(super) const GUEST_DIRTY_MIB: u64 = 2;
 /// Configuration of the measured guest, identical for both VMMs.
 pub(super) struct Guest {
     pub(super) memory_mib: u64,
+    /// Also the number of the interface's queue pairs.
+    pub(super) vcpus: u32,
     /// Extra kernel command-line arguments.
     pub(super) words: String,
     /// An archive that is unpacked over its initramfs.
@@ -29,7 +31,9 @@ pub(super) struct Guest {
     pub(super) volume: Option<fn(Who, usize) -> String>,
     /// Firmware for booting from an ISO, or `None` for direct kernel boot.
     pub(super) firmware: Option<Firmware>,
-    /// Whether QEMU bypasses the host's page cache. Drover does not.
+    /// Whether Drover bypasses the host's page cache.
+    pub(super) is_direct: bool,
+    /// Whether QEMU does.
     pub(super) is_qemu_direct: bool,
     /// QEMU's mirror sends zeros as bytes.
     pub(super) is_qemu_zero_blind: bool,
@@ -45,6 +49,8 @@ impl Guest {
             more: None,
             volume: None,
             firmware: None,
+            vcpus: 1,
+            is_direct: true,
             is_qemu_direct: false,
             is_qemu_zero_blind: false,
         }
@@ -162,7 +168,9 @@ impl Stage {
         ip(&["addr", "add", GATEWAY, "dev", BRIDGE])?;
         ip(&["link", "set", BRIDGE, "up"])?;
         for tap in taps() {
-            ip(&["tuntap", "add", "dev", &tap, "mode", "tap"])?;
+            let mut add = vec!["tuntap", "add", "dev", &tap, "mode", "tap"];
+            add.extend((stage.guest.vcpus > 1).then_some("multi_queue"));
+            ip(&add)?;
             ip(&["link", "set", &tap, "master", BRIDGE, "up"])?;
         }
         Ok(stage)

@@ -1,0 +1,119 @@
+//! Compares the network path between a guest and its host with QEMU's.
+//!
+//! Both VMMs use vhost-net, a queue pair per vCPU, and the same bridge without filter rules. One
+//! guest is paused while the other is measured, in alternating order.
+
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::{Map, Value};
+
+use super::migration::{self, Mover};
+use super::stage::{Guest, Stage, Who};
+use super::stats::{Spread, heading, row};
+use super::{disk, guest, qemu};
+use crate::process::run;
+use crate::{Error, Result, tools};
+
+const PACKET_BYTES: f64 = 64.0;
+/// A client that takes this many seconds has hung.
+const CLIENT_TIMEOUT: &str = "120";
+
+/// A workload. The flags are iperf3's.
+#[derive(Clone, Copy)]
+enum Workload {
+    Throughput(&'static str),
+    PacketRate(&'static str),
+    RoundTrip,
+}
+
+const WORKLOADS: [(&str, Workload); 5] = [
+    ("tcp_in_mbit_s", Workload::Throughput("")),
+    ("tcp_out_mbit_s", Workload::Throughput("--reverse")),
+    ("udp_in_packets_s", Workload::PacketRate("")),
+    ("udp_out_packets_s", Workload::PacketRate("--reverse")),
+    ("round_trip_ms", Workload::RoundTrip),
+];
+
+impl Workload {
+    fn run(self, stage: &Stage, iperf: &[String], who: Who) -> Result<f64> {
+        let (address, streams) = (who.address(), stage.guest.vcpus);
+        let client = |program: &[String], flags: String| {
+            run(Command::new("timeout")
+                .arg(CLIENT_TIMEOUT)
+                .args(program)
+                .args(flags.split_whitespace()))
+        };
+        let received_bits = |flags: &str| {
+            let text = client(iperf, format!("-c {address} -P {streams} --time 2 --json {flags}"))?;
+            let report: Value = serde_json::from_str(&text).unwrap_or_default();
+            let bits = report["end"]["sum_received"]["bits_per_second"].as_f64();
+            bits.filter(|bits| *bits > 0.0).ok_or_else(|| Error::other(format!("iperf3: {text}")))
+        };
+        match self {
+            Self::Throughput(flags) => Ok(received_bits(flags)? / 1e6),
+            Self::PacketRate(flags) => {
+                let flags = format!("--udp --bitrate 0 --length {PACKET_BYTES} {flags}");
+                Ok(received_bits(&flags)? / 8.0 / PACKET_BYTES)
+            }
+            Self::RoundTrip => {
+                let text = client(&[], format!("ping -n -c 50 -i 0.02 {address}"))?;
+                let times = text.split_whitespace().filter_map(|word| word.strip_prefix("time="));
+                Ok(Spread::of(times.filter_map(|ms| ms.parse().ok())).p50)
+            }
+        }
+    }
+
+    /// The speedup over QEMU. Above 1 is better.
+    fn ratio(self, [ours, peer]: [f64; 2]) -> f64 {
+        if matches!(self, Self::RoundTrip) { peer / ours } else { ours / peer }
+    }
+}
+
+/// An idle guest with iperf3, which is in `archive`.
+pub(super) fn guest(archive: &Path, vcpus: u32) -> Guest {
+    let (memory_mib, more) = (disk::GUEST_MEMORY_MIB, Some(archive.to_owned()));
+    Guest { memory_mib, vcpus, words: String::new(), more, ..Guest::small() }
+}
+
+fn boot(stage: &Stage, who: Who) -> Result<Box<dyn Mover + '_>> {
+    let mut mover = migration::boot(stage, who, true)?;
+    guest::page(who.address())?;
+    tools::serve_iperf(who.address())?;
+    mover.pause().map(|()| mover)
+}
+
+/// Runs the benchmark, prints the results, and returns the ratios for the JSON summary.
+pub(super) fn measure(
+    stage: &Stage,
+    archive: &Path,
+    runs: u32,
+    warm_up: u32,
+) -> Result<Map<String, Value>> {
+    println!("vCPUs and streams: {}; qemu: {}, vhost on", stage.guest.vcpus, qemu::version()?);
+    let iperf = tools::unpack_iperf(archive, &stage.path("tools"))?;
+    let mut movers = [boot(stage, Who::Drover)?, boot(stage, Who::Qemu)?];
+    let mut line = Map::new();
+    println!("{}", heading());
+    for (name, work) in WORKLOADS {
+        let mut pairs = Vec::new();
+        for round in 0..warm_up + runs {
+            let mut pair = [0.0; 2];
+            for side in if round % 2 == 0 { [0, 1] } else { [1, 0] } {
+                movers[side].resume()?;
+                guest::page(movers[side].who().address())?;
+                pair[side] = work.run(stage, &iperf, movers[side].who())?;
+                movers[side].pause()?;
+            }
+            pairs.extend((round >= warm_up).then_some(pair));
+        }
+        let ratio = Spread::of(pairs.iter().map(|pair| work.ratio(*pair)));
+        println!("{name}");
+        for (side, label) in ["  drover", "  qemu"].into_iter().enumerate() {
+            println!("{}", row(label, &Spread::of(pairs.iter().map(|pair| pair[side]))));
+        }
+        println!("{}", row("  ratio, above 1: better", &ratio));
+        line.insert(format!("{name}_ratio"), ratio.json());
+    }
+    Ok(line)
+}
