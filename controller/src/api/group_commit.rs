@@ -200,8 +200,8 @@ impl Service {
             let leader_address = leadership.leader_address;
             return Err(Fault::NotLeading { leader_address });
         }
-        let cluster = self.hub.cluster_snapshot(&self.store)?;
-        inner.moved.add(self.hub.take_moved());
+        let (cluster, moved) = self.hub.take_moved(&self.store)?;
+        inner.moved.add(moved);
         let moved = std::mem::take(&mut inner.moved);
         let (world, observed) = (&cluster.world, &cluster.observed);
         match moved.all {

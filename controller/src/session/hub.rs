@@ -18,7 +18,8 @@ use tokio::time::Instant;
 use super::foreign::ForeignNodes;
 use super::keyed_notify::{KeyedNotify, Listener};
 use crate::model::{
-    DirtyNodes, NodeObservation, NodeRecord, Observed, OperationRecord, ReportChanges, World,
+    DirtyNodes, NodeObservation, NodeRecord, Observed, OperationRecord, OvercommittedMemory,
+    ReportChanges, World,
 };
 use crate::store::{Change, ChangeSet, ChangeStream, Store, View, WatchError};
 use crate::workflows::{ClusterClock, Now, WorkQueue};
@@ -236,9 +237,15 @@ impl Hub {
         }
     }
 
-    /// The nodes that the scheduler may see differently since the last call.
-    pub(crate) fn take_moved(&self) -> DirtyNodes {
-        mem::take(&mut self.lock().moved)
+    /// Takes a snapshot, and the nodes that the scheduler may see differently since the last call.
+    /// One lock covers both, because a report in between would be lost to a cached view.
+    pub(crate) fn take_moved(
+        &self,
+        store: &Store,
+    ) -> Result<(ClusterSnapshot, DirtyNodes), WatchError> {
+        let mut inner = self.lock();
+        let cluster = self.catch_up(&mut inner, store)?;
+        Ok((cluster, mem::take(&mut inner.moved)))
     }
 
     /// Queues the work that depends on timers.
@@ -373,8 +380,11 @@ impl Hub {
         node: &NodeId,
         changes: &ReportChanges,
     ) {
-        // Unassigned domains take up capacity.
-        if changes.pools || !changes.domains.is_empty() {
+        let row = inner.rows.as_ref().and_then(|(world, _)| world.nodes.get(node));
+        let seen = row.zip(inner.observed.nodes.get(node));
+        let overcommitted = seen.and_then(|(row, seen)| OvercommittedMemory::of(&row.value, seen));
+        // Unassigned domains take up capacity, and so does the memory use of an overcommitted node.
+        if changes.pools || !changes.domains.is_empty() || overcommitted.is_some() {
             inner.moved.nodes.insert(node.clone());
         }
         let Inner { work_queue, rows, observed, .. } = &mut *inner;
