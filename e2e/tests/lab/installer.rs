@@ -2,11 +2,11 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use drover_e2e::image;
 use drover_e2e::process::{run, start_detached, wait_for};
-use drover_e2e::{Error, Result, paths, vps};
+use drover_e2e::{Error, Result, paths, speed, vps};
 use drover_rfb::Picture;
 
 use crate::ensure;
@@ -24,6 +24,8 @@ const TAB: u32 = 0xff09;
 /// Timeout for the installer's next question on an emulated core.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(900);
 const INSTALLATION_TIMEOUT: Duration = Duration::from_secs(5400);
+/// A screen that stays the same for this long shows a crashed guest.
+const FROZEN_TIMEOUT: Duration = Duration::from_secs(400);
 /// More frequent screenshots would slow the guest down.
 const PICTURE_INTERVAL: Duration = Duration::from_secs(1);
 /// Screenshot interval between questions. One per second would use a third of the host's CPU.
@@ -91,10 +93,15 @@ fn install(world: &World) -> Result<()> {
     // From "No" to "Yes".
     owner.presses(TAB)?;
     owner.types("")?;
+    let (mut shown, mut shown_since) = (Vec::new(), Instant::now());
     wait_for("the installed system", INSTALLATION_TIMEOUT, || {
         std::thread::sleep(GLANCE_INTERVAL);
         let seen = owner.sees()?;
         ensure!(!is_question(&seen, Some(&last))?, "the installer asks something unexpected");
+        if seen.rgb != shown {
+            (shown, shown_since) = (seen.rgb, Instant::now());
+        }
+        ensure!(shown_since.elapsed() < speed::scaled(FROZEN_TIMEOUT), "the screen is frozen");
         Ok(log_in_once(world, "true").ok())
     })
     .map(drop)
