@@ -169,7 +169,7 @@ pub fn make_payload(image: &RootImage, initramfs: &Path, dir: &Path) -> Result<P
     }
     copy(&image.kernel(), &tree.join("boot/vmlinuz"))?;
     copy(initramfs, &tree.join("boot/initramfs.img"))?;
-    for name in ["drover-agent", "drover-vmm"] {
+    for name in ["drover-agent", "drover-vmm", "drover-test-guest"] {
         let program = paths::program(name);
         if program.exists() {
             let to = tree.join("bin").join(name);

@@ -10,6 +10,8 @@ pub const INTERFACES_MAX: usize = 4;
 pub const ADDRESSES_MAX: usize = 16;
 /// Maximum kernel command line length: x86's `COMMAND_LINE_SIZE` without the terminating NUL.
 pub const COMMAND_LINE_BYTES_MAX: usize = 2047;
+/// The kernel path that selects the built-in guest of `vpsctl node verify`. No such file exists.
+pub const TEST_GUEST_KERNEL: &str = "/dev/drover/test-guest";
 /// Default time allowed for a guest shutdown.
 pub const GRACE_DEFAULT: Duration = Duration::from_secs(60);
 /// Maximum time allowed for a guest shutdown.

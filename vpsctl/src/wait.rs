@@ -15,7 +15,7 @@ use crate::client::MESSAGE_BYTES_MAX;
 use crate::{
     args::Detach,
     client::Cluster,
-    error::Error,
+    error::{AbortCause, Error},
     out::{human::time, print},
     progress::Progress,
 };
@@ -126,5 +126,30 @@ pub(crate) fn succeeded(operation: Operation) -> Result<Operation, Error> {
     match operation.state() {
         OperationState::Succeeded => Ok(operation),
         _ => Err(Error::Failed(Box::new(operation))),
+    }
+}
+
+/// Runs `work` until it finishes, a signal arrives or `--timeout` expires. SIGHUP and SIGTERM are
+/// handled like Ctrl-C, so that the caller can clean up.
+pub(crate) async fn until_stopped<T>(
+    cluster: &Cluster,
+    what: &str,
+    work: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    let catch = |kind| signal(kind).map_err(|e| Error::Local(format!("cannot catch signals: {e}")));
+    let mut interrupt = catch(SignalKind::interrupt())?;
+    let mut terminate = catch(SignalKind::terminate())?;
+    let mut hang_up = catch(SignalKind::hangup())?;
+    let broken = |how| Err(Error::Aborted { what: what.to_owned(), how });
+    // Check signals first: `work` may handle the same signal and report a different error.
+    tokio::select! {
+        biased;
+        _ = interrupt.recv() => broken(AbortCause::Interrupted),
+        _ = terminate.recv() => broken(AbortCause::Interrupted),
+        _ = hang_up.recv() => broken(AbortCause::Interrupted),
+        limit = cluster.deadline_passed() => {
+            broken(AbortCause::Timeout(time(limit)))
+        }
+        done = work => done,
     }
 }

@@ -237,7 +237,15 @@ pub fn is_settled(record: &DomainRecord) -> bool {
         && record.migration.is_none()
         && !has_memory(record);
     let resumes = record.resumes && !is_out_of_service(record);
-    record.operation.is_empty() && !resumes && (runs || is_at_rest(record))
+    let expires = is_test_guest(record.spec.as_ref());
+    record.operation.is_empty() && !resumes && !expires && (runs || is_at_rest(record))
+}
+
+/// Whether the domain is a temporary guest of `vpsctl node verify`.
+#[must_use]
+pub fn is_test_guest(spec: Option<&drover_proto::v1::DomainSpec>) -> bool {
+    let boot = spec.and_then(|spec| spec.boot.as_ref());
+    boot.is_some_and(|boot| boot.kernel == drover_types::TEST_GUEST_KERNEL)
 }
 
 /// Whether the domain is suspended or terminated.

@@ -164,6 +164,7 @@ fn plan_move(
         origin: Some(domain.origin.clone()),
         rules: domain.rules.clone(),
         is_terse: true,
+        ignores_cordon: false,
     };
     match place(projected, domain.needs, &choice) {
         Ok(decision) => {

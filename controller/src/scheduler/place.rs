@@ -33,6 +33,8 @@ pub struct PlaceOptions {
     pub strategy: Strategy,
     /// Restricts placement to this node.
     pub only: Option<NodeId>,
+    /// Allows cordoned and drained nodes.
+    pub ignores_cordon: bool,
     /// Nodes ruled out, each with the reason.
     pub excluded: BTreeMap<NodeId, String>,
     /// The space that the domain's disks need.
@@ -168,8 +170,7 @@ fn fits(
     let mut disks = options.disks.iter();
     is_candidate(id, options)
         && node.ready
-        && !node.draining
-        && !node.cordoned
+        && (options.ignores_cordon || !(node.draining || node.cordoned))
         && node.free().holds(needs)
         && !options.excluded.contains_key(id)
         && disks.all(|(pool, bytes)| pool_shortage(node, pool, *bytes, origin).is_none())
@@ -193,10 +194,10 @@ fn unfit(
     if !node.ready {
         return Some("unreachable".into());
     }
-    if node.draining {
+    if node.draining && !options.ignores_cordon {
         return Some("draining or drained".into());
     }
-    if node.cordoned {
+    if node.cordoned && !options.ignores_cordon {
         return Some("cordoned".into());
     }
     let rules = options.rules.as_ref().and_then(|rules| rules.forbid(view, id, node));

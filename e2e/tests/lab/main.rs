@@ -29,6 +29,7 @@ mod screen;
 mod shared_pool;
 mod storage_crash;
 mod storage_faults;
+mod verify;
 mod world;
 mod xen;
 mod xen_import;
@@ -45,6 +46,7 @@ fn main() -> std::process::ExitCode {
         hardware::SCENARIOS,
         handoff::SCENARIOS,
         density::SCENARIOS,
+        verify::SCENARIOS,
         storage_faults::SCENARIOS,
         storage_crash::SCENARIOS,
         cloud_init::SCENARIOS,

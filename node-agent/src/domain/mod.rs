@@ -27,6 +27,7 @@ mod save;
 mod seeding;
 mod start;
 mod stop;
+mod test_guest;
 mod trace;
 mod transfer;
 mod vmm;

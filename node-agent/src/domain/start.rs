@@ -138,7 +138,10 @@ impl Domain {
         let context = self.context.clone();
         let files = self.files.clone();
         let uid = self.uid.clone();
-        let assigned = assigned.clone();
+        let mut assigned = assigned.clone();
+        if let Some(boot) = assigned.spec.boot.as_mut().filter(|_| boots) {
+            self.resolve_test_guest(boot).await?;
+        }
         blocking(move || {
             let spec = &assigned.spec;
             // All checks come before the first change.

@@ -236,7 +236,7 @@ pub(crate) struct SetDomainArgs {
     /// Action when its node is drained
     #[arg(long, value_name = "POLICY")]
     pub(crate) drain_policy: Option<OnDrain>,
-    /// Limit all vCPUs together to this percentage of one host CPU, 5 to 6400; 0 removes the cap
+    /// Limit all vCPUs together to this percentage of one host CPU, 5 to 6400 (at least 5 per vCPU applies); 0 removes the cap
     #[arg(long, value_name = "PERCENT", value_parser = parse::cpu_cap)]
     pub(crate) cpu_cap: Option<u32>,
     /// Remove all placement rules
@@ -259,7 +259,7 @@ pub(crate) struct CreateArgs {
     /// Virtual CPUs, 1 to 64
     #[arg(long, value_name = "N", default_value = "1", value_parser = parse::vcpus)]
     pub(crate) vcpus: Vcpus,
-    /// Limit all vCPUs together to this percentage of one host CPU, 5 to 6400
+    /// Limit all vCPUs together to this percentage of one host CPU, 5 to 6400 (at least 5 per vCPU applies)
     #[arg(long, value_name = "PERCENT", value_parser = parse::cpu_cap)]
     pub(crate) cpu_cap: Option<u32>,
     /// Add a disk (up to 7), with comma-separated image=…, size=…, pool=…, read-only, iops=…, bps=…

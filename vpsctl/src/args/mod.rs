@@ -36,7 +36,7 @@ pub(crate) use self::{
     firewall::{AddRuleArgs, FirewallCommand, SetFirewallArgs},
     network::{CreateNetworkArgs, NetworkCommand},
     node::{
-        DeclareDeadArgs, DrainArgs, MaintenanceCommand, NodeCommand, OrphanCommand, SetNodeArgs,
+        DeclareDeadArgs, DrainArgs, MaintenanceCommand, NodeCommand, OrphanCommand, SetNodeArgs, VerifyNodeArgs,
     },
     placement::PlacementArgs,
     storage::{

@@ -44,6 +44,17 @@ Examples:
         #[arg(long, value_name = "DOMAIN", value_parser = parse::domain)]
         domain: Vec<String>,
     },
+    /// Test a node with a temporary guest, and print a report
+    ///
+    /// The guest checks its CPUs, clock, memory, disk and network. It then migrates to another node
+    /// and back, and repeats the checks after each migration. The node may be cordoned or in
+    /// maintenance. The guest is deleted at the end, also after Ctrl-C. Exits with status 1 if a
+    /// check fails.
+    #[command(after_help = "\
+Examples:
+  vpsctl node verify host4 --network lan
+  vpsctl node verify host4 --peer host1 --pool ssd -o json > report.json")]
+    Verify(VerifyNodeArgs),
     /// Remove an empty node from the cluster
     Delete(NodeName),
     /// Change a node's labels, which placement rules and rolling maintenance select on
@@ -89,6 +100,22 @@ Example:
     ///
     /// Domains whose disks exist only on this node are reassigned to it, stopped.
     Readmit(NodeName),
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct VerifyNodeArgs {
+    #[command(flatten)]
+    pub(crate) name: NodeName,
+    /// The node to migrate to, which may be cordoned [default: chosen by the scheduler]
+    #[arg(long, value_name = "NODE", value_parser = parse::node)]
+    pub(crate) peer: Option<String>,
+    /// Use a free address of this network, and check that its gateway answers [default: test only
+    /// the node's default bridge]
+    #[arg(long, value_name = "NETWORK", value_parser = parse::network)]
+    pub(crate) network: Option<String>,
+    /// The pool for the guest's disk [default: the node's first pool]
+    #[arg(long, value_name = "POOL", value_parser = parse::pool)]
+    pub(crate) pool: Option<String>,
 }
 
 #[derive(Args, Debug)]

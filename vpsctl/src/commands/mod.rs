@@ -29,6 +29,7 @@ mod tenant;
 mod top;
 mod upgrade_vmms;
 mod usage;
+mod verify;
 mod vps;
 mod webhook;
 

@@ -59,6 +59,7 @@ pub(super) async fn run(context: &Context, command: NodeCommand) -> Result<(), E
         NodeCommand::UpgradeVmms { name, domain } => {
             super::upgrade_vmms::run(context, name.node, domain).await
         }
+        NodeCommand::Verify(args) => Box::pin(super::verify::run(context, args)).await,
         NodeCommand::Set(args) => set(context, args).await,
         NodeCommand::Maintenance(MaintenanceCommand::Start(args)) if args.dry_run => {
             plan(context, args).await

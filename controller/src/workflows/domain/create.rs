@@ -12,7 +12,7 @@ use drover_types::{DomainId, NodeId, Reason, UserData};
 
 use super::changes::DomainUpdate;
 use super::progress::{report_progress, why_not_started};
-use super::{hotplug, uefi};
+use super::{hotplug, test_guest, uefi};
 use crate::model::{DomainRecord, HardwareNeeds, ImageRecord, VolumeRecord, serial};
 use crate::scheduler::{NodeView, PlaceOptions, PoolNeeds, Resources, Rules, Strategy, place};
 use crate::store::Txn;
@@ -89,6 +89,7 @@ pub fn create_domain(cx: &Context<'_>, new: &NewDomain) -> Result<AcceptedOperat
     let options = PlaceOptions {
         strategy: new.strategy,
         only: new.only.clone(),
+        ignores_cordon: test_guest::ignores_cordon(cx, Some(&spec), new.only.as_ref()),
         disks: pool_needs(&volumes),
         excluded,
         rules: rules.map(Arc::new),

@@ -21,5 +21,6 @@ pub mod save;
 pub mod snapshot;
 pub mod start;
 pub mod stop;
+pub(super) mod test_guest;
 mod uefi;
 pub mod update;

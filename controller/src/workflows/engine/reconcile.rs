@@ -16,7 +16,7 @@ use crate::workflows::base::work_queue::WorkQueue;
 use crate::workflows::billing::contract;
 use crate::workflows::domain::changes::DomainUpdate;
 use crate::workflows::domain::{
-    create, delete, hotplug, power, reinstall, resize, save, snapshot, start, stop,
+    create, delete, hotplug, power, reinstall, resize, save, snapshot, start, stop, test_guest,
 };
 use crate::workflows::migration;
 use crate::workflows::node::{balance, dead, drain, memory_pressure, recovery, registry};
@@ -124,6 +124,7 @@ fn domain(cx: &Context<'_>, row: &Versioned<DomainRecord>) -> Option<Step> {
     let removed = update.is_removed();
     step_operation(&mut update, removed);
     contract::step(&mut update);
+    test_guest::step(&mut update);
     update.finish()
 }
 

@@ -23,6 +23,7 @@ use crate::workflows::base::ownership;
 use crate::workflows::base::placement::{placement, reserve};
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::{duration, ms, timestamp};
+use crate::workflows::domain::test_guest;
 use crate::workflows::storage::garbage;
 
 /// The time allowed for preparation and switchover, in addition to copying.
@@ -78,6 +79,7 @@ pub fn migrate_domain(
     }
     let options = PlaceOptions {
         only: to.cloned(),
+        ignores_cordon: test_guest::ignores_cordon(cx, row.value.spec.as_ref(), to),
         excluded: BTreeMap::from([(
             NodeId::trusted(&row.value.node),
             "the domain's current node".to_owned(),

@@ -23,5 +23,6 @@ mod recovery;
 mod shared_pools;
 mod sim_agents;
 mod snapshots;
+mod test_guest;
 mod version_gates;
 mod volumes;

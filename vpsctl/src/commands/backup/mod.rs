@@ -16,19 +16,19 @@ use std::{
 };
 
 use drover_types::format_size;
-use tokio::signal::unix::{SignalKind, signal};
 
 use super::Context;
 use crate::{
     args::BackupCommand,
     backup::{BLOCK_BYTES, BlockError, Digest, Directory, Manifest, ManifestDisk},
-    error::{AbortCause, Error},
+    error::Error,
     out::{
-        human::{plural, time},
+        human::plural,
         json::values,
         pages::{self, VerifyReport},
     },
     transfer::Transfer,
+    wait::until_stopped,
 };
 
 pub(super) async fn run(context: &Context, command: BackupCommand) -> Result<(), Error> {
@@ -85,7 +85,7 @@ async fn verify(
         None => directory.manifests()?,
     };
     let damaged =
-        until_stopped(context, "the verification", damaged(&directory, &manifests)).await?;
+        until_stopped(&context.cluster, "the verification", damaged(&directory, &manifests)).await?;
     let verified: Vec<_> =
         manifests.iter().map(|manifest| verify_report(manifest, &damaged)).collect();
     context.answer(
@@ -142,29 +142,4 @@ async fn blocking<T: Send + 'static>(
 ) -> Result<T, Error> {
     let done = tokio::task::spawn_blocking(work).await;
     done.unwrap_or_else(|e| Err(Error::Local(format!("worker thread failed: {e}"))))
-}
-
-/// Runs `work` until it finishes, a signal arrives or `--timeout` expires. SIGHUP and SIGTERM are
-/// handled like Ctrl-C, so that the caller can clean up.
-async fn until_stopped<T>(
-    context: &Context,
-    what: &str,
-    work: impl Future<Output = Result<T, Error>>,
-) -> Result<T, Error> {
-    let catch = |kind| signal(kind).map_err(|e| Error::Local(format!("cannot catch signals: {e}")));
-    let mut interrupt = catch(SignalKind::interrupt())?;
-    let mut terminate = catch(SignalKind::terminate())?;
-    let mut hang_up = catch(SignalKind::hangup())?;
-    let broken = |how| Err(Error::Aborted { what: what.to_owned(), how });
-    // Check signals first: `work` may handle the same signal and report a different error.
-    tokio::select! {
-        biased;
-        _ = interrupt.recv() => broken(AbortCause::Interrupted),
-        _ = terminate.recv() => broken(AbortCause::Interrupted),
-        _ = hang_up.recv() => broken(AbortCause::Interrupted),
-        limit = context.cluster.deadline_passed() => {
-            broken(AbortCause::Timeout(time(limit)))
-        }
-        done = work => done,
-    }
 }

@@ -70,13 +70,13 @@ pub(super) async fn run(
     };
 
     let what = format!("creating {id} from {}", manifest.name);
-    let created = until_stopped(context, &what, Box::pin(new.create(billing))).await;
+    let created = until_stopped(&context.cluster, &what, Box::pin(new.create(billing))).await;
     let domain = match created {
         Ok(domain) => domain,
         Err(error) => return Err(new.roll_back(error).await),
     };
     let restore = DiskRestore::new(context, &domain);
-    let done = until_stopped(context, &what, restore.run(directory, manifest, &places)).await;
+    let done = until_stopped(&context.cluster, &what, restore.run(directory, manifest, &places)).await;
     if let Err(error) = done {
         let error = new.roll_back(error).await;
         if new.request.borrow().is_none() {

@@ -1,0 +1,112 @@
+//! Starts the guest's user space, and answers requests.
+
+use std::fs::File;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::process::Command;
+
+use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::mount::{MountFlags, mount};
+
+use crate::initramfs::MODULE_DIR;
+use crate::kernel_log::KernelLog;
+use crate::protocol::{BOOT_ID, CheckResult, FATAL, ResponseLine, Status};
+use crate::workload::Workload;
+use crate::{Result, clock, context, cpu, network};
+
+/// A flag of finit_module(2).
+const MODULE_INIT_COMPRESSED_FILE: i32 = 4;
+const MEMORY_BYTES: usize = 16 << 20;
+const DISK_BYTES: usize = 8 << 20;
+
+/// Process 1. The checks run in a child process, so that an illegal instruction is reported instead
+/// of causing a kernel panic.
+pub fn run() -> ! {
+    let child = || Command::new("/init").arg("serve").status().map_err(context("/init"));
+    match prepare().and_then(|()| child()) {
+        Ok(status) => println!("{FATAL}: {status}"),
+        Err(error) => println!("{FATAL}: {error}"),
+    }
+    loop {
+        std::thread::park();
+    }
+}
+
+fn prepare() -> Result<()> {
+    for (kind, target) in [("proc", "/proc"), ("sysfs", "/sys"), ("devtmpfs", "/dev")] {
+        mount(kind, target, kind, MountFlags::empty(), None).map_err(context(target))?;
+    }
+    let entries = std::fs::read_dir(MODULE_DIR).map_err(context(MODULE_DIR))?;
+    let mut modules: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
+    modules.sort();
+    for path in modules {
+        let is_plain = path.extension().is_some_and(|extension| extension == "ko");
+        let flags = if is_plain { 0 } else { MODULE_INIT_COMPRESSED_FILE };
+        let file = File::open(&path).map_err(context(path.display()))?;
+        rustix::system::finit_module(&file, c"", flags).map_err(context(path.display()))?;
+    }
+    network::enable_interfaces()
+}
+
+/// Starts the workloads, and answers requests until the console closes.
+pub fn serve() -> Result<()> {
+    let mut checks = Checks::start()?;
+    println!("\n{}", ResponseLine { id: BOOT_ID, result: None });
+    for line in std::io::stdin().lines() {
+        let line = line.map_err(context("the console"))?;
+        let words: Vec<_> = line.split_whitespace().collect();
+        let Some(Ok(id)) = words.first().map(|id| id.parse()) else { continue };
+        match words[1..] {
+            ["time"] => respond(id, "time", Status::Error, clock::unix_micros()),
+            ["check"] => checks.run(id),
+            ["check", address, gateway] => {
+                checks.run(id);
+                respond(id, "gateway", Status::Error, network::check_gateway(address, gateway));
+            }
+            _ => respond(id, "request", Status::Error, Err(format!("unknown request: {line}"))),
+        }
+        println!("{}", ResponseLine { id, result: None });
+    }
+    Ok(())
+}
+
+fn respond(id: u32, check: &str, on_failure: Status, outcome: Result<String>) {
+    let status = if outcome.is_ok() { Status::Ok } else { on_failure };
+    let (Ok(message) | Err(message)) = outcome;
+    let result = Some(CheckResult { status, check: check.into(), message });
+    println!("{}", ResponseLine { id, result });
+}
+
+/// The state that checks compare with after a migration.
+struct Checks {
+    features_at_boot: cpu::Features,
+    memory: Workload,
+    disk: Workload,
+    kernel_log: KernelLog,
+}
+
+impl Checks {
+    fn start() -> Result<Self> {
+        let memory = memfd_create("workload", MemfdFlags::empty()).map_err(context("memfd"))?;
+        let mut options = File::options();
+        options.read(true).write(true).custom_flags(libc::O_DIRECT);
+        let disk = options.open("/dev/vda").map_err(context("/dev/vda"))?;
+        Ok(Self {
+            features_at_boot: cpu::features(),
+            memory: Workload::start(memory.into(), MEMORY_BYTES).map_err(context("memory"))?,
+            disk: Workload::start(disk, DISK_BYTES).map_err(context("disk"))?,
+            kernel_log: KernelLog::open()?,
+        })
+    }
+
+    fn run(&mut self, id: u32) {
+        respond(id, "cpu", Status::Error, cpu::check(&self.features_at_boot));
+        respond(id, "clock", Status::Error, clock::check());
+        respond(id, "memory", Status::Error, self.memory.check());
+        let disk = self.disk.check().and_then(|verified| {
+            Ok(format!("{verified}; a flushed write takes {:.1?}", self.disk.write_latency()?))
+        });
+        respond(id, "disk", Status::Error, disk);
+        respond(id, "network", Status::Error, network::check_transfer());
+        respond(id, "kernel", Status::Warning, self.kernel_log.check());
+    }
+}

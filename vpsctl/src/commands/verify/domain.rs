@@ -1,0 +1,96 @@
+//! Creates, migrates and deletes the test guest's domain.
+
+use std::time::Duration;
+
+use drover_proto::v1::{
+    Boot, CancelOperationRequest, CreateDomainRequest, DeleteDomainRequest, Disk, Domain,
+    DomainSpec, DrainPolicy, GetNetworkRequest, MigrateDomainRequest, MigrationReport,
+    NetworkInterface, Operation, RestartPolicy, domain_service_client::DomainServiceClient,
+    network_service_client::NetworkServiceClient, operation_service_client::OperationServiceClient,
+};
+use drover_types::{MIB, TEST_GUEST_KERNEL};
+use tokio::time::{sleep, timeout};
+
+use crate::args::VerifyNodeArgs;
+use crate::commands::{Context, call, domain::get, request_id};
+use crate::error::{Error, Exit};
+use crate::wait;
+
+const DELETE_TIMEOUT: Duration = Duration::from_secs(60);
+const DELETE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Returns the accepted operation.
+pub(super) async fn create(
+    context: &Context,
+    name: &str,
+    args: &VerifyNodeArgs,
+) -> Result<Operation, Error> {
+    // Both interfaces use the same bridge, and only the first takes an address.
+    let mut interfaces = vec![NetworkInterface::default(); 2];
+    if let Some(network) = &args.network {
+        let request = GetNetworkRequest { name: network.clone() };
+        interfaces[1].bridge = call!(context, NetworkServiceClient::get_network, request)?.bridge;
+        interfaces[0].network.clone_from(network);
+    }
+    let (kernel, command_line) = (TEST_GUEST_KERNEL.into(), "console=ttyS0 quiet".into());
+    let pool = args.pool.clone().unwrap_or_default();
+    let spec = DomainSpec {
+        vcpus: 2,
+        memory_bytes: 256 * MIB,
+        boot: Some(Boot { kernel, command_line, ..Boot::default() }),
+        disks: vec![Disk { pool, size_bytes: 16 * MIB, ..Disk::default() }],
+        interfaces,
+        on_reboot: RestartPolicy::Stop.into(),
+        drain_policy: DrainPolicy::Stay.into(),
+        ..DomainSpec::default()
+    };
+    let request = CreateDomainRequest {
+        domain: Some(Domain { name: name.into(), spec: Some(spec), ..Domain::default() }),
+        request_id: request_id(),
+        node: args.name.node.clone(),
+        ..CreateDomainRequest::default()
+    };
+    call!(context, DomainServiceClient::create_domain, request)
+}
+
+/// An empty `node` lets the scheduler choose.
+pub(super) async fn migrate(
+    context: &Context,
+    name: &str,
+    node: &str,
+) -> Result<MigrationReport, Error> {
+    let (name, to_node) = (name.into(), node.into());
+    let request = MigrateDomainRequest { name, to_node, request_id: request_id(), limits: None };
+    let operation = call!(context, DomainServiceClient::migrate_domain, request)?;
+    let operation = wait::succeeded(wait::finished(&context.cluster, operation).await?)?;
+    Ok(operation.migration.unwrap_or_default())
+}
+
+/// Cancels the domain's operation, and waits until the domain is gone. Works after `--timeout` has
+/// expired, and if the domain was never created.
+pub(super) async fn delete(context: &Context, name: &str) -> Result<(), Error> {
+    let context = Context { cluster: context.cluster.for_clean_up(DELETE_TIMEOUT), json: false };
+    let step = async || {
+        let operation = get(&context, name).await?.operation;
+        if operation.is_empty() {
+            let (name, etag) = (name.into(), String::new());
+            let request = DeleteDomainRequest { name, etag, request_id: request_id(), force: true };
+            let operation = call!(context, DomainServiceClient::delete_domain, request)?;
+            return wait::finished(&context.cluster, operation).await;
+        }
+        let request = CancelOperationRequest { name: operation };
+        call!(context, OperationServiceClient::cancel_operation, request)
+    };
+    let until_gone = async {
+        loop {
+            match Box::pin(step()).await {
+                Err(error) if error.exit() == Exit::NotFound => return Ok(()),
+                // A conflict means that an operation is still finishing.
+                Err(error) if error.exit() != Exit::Conflict => return Err(error),
+                _ => sleep(DELETE_INTERVAL).await,
+            }
+        }
+    };
+    let late = |_| Err(Error::Local(format!("it still exists after {DELETE_TIMEOUT:?}")));
+    timeout(DELETE_TIMEOUT, until_gone).await.unwrap_or_else(late)
+}
