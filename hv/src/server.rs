@@ -14,7 +14,7 @@ use drover_proto::vmm::v1::{
     GrowDiskRequest, GrowDiskResponse, GuestAgentCallRequest, GuestAgentCallResponse,
     HandOffRequest, PauseRequest, PowerButtonRequest, PrepareIncomingRequest,
     PrepareIncomingResponse, QuitRequest, QuitResponse, ResetRequest, ResumeRequest, SaveRequest,
-    SetCpuCapRequest, SetDiskLimitsRequest, SetGenerationRequest, SetOnRebootRequest,
+    SetCpuCapRequest, SetAllocationRequest, SetDiskLimitsRequest, SetGenerationRequest, SetOnRebootRequest,
     StartMigrationRequest, TakeOverRequest, VmmState, VmmStatus,
 };
 use drover_vmm_api::config::OnReboot;
@@ -288,6 +288,13 @@ impl VmmService for Server {
         request: tonic::Request<StartMigrationRequest>,
     ) -> Result<Response<VmmStatus>, Status> {
         self.ask(Request::StartMigration(request.into_inner())).await
+    }
+
+    async fn set_allocation(
+        &self,
+        request: tonic::Request<SetAllocationRequest>,
+    ) -> Result<Response<VmmStatus>, Status> {
+        self.ask(Request::SetAllocation(request.into_inner())).await
     }
 
     async fn cancel_migration(

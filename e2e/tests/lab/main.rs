@@ -29,6 +29,7 @@ mod screen;
 mod shared_pool;
 mod storage_crash;
 mod storage_faults;
+mod thin_migration;
 mod verify;
 mod world;
 mod xen;
@@ -47,6 +48,7 @@ fn main() -> std::process::ExitCode {
         handoff::SCENARIOS,
         density::SCENARIOS,
         verify::SCENARIOS,
+        thin_migration::SCENARIOS,
         storage_faults::SCENARIOS,
         storage_crash::SCENARIOS,
         cloud_init::SCENARIOS,

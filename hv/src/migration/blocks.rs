@@ -7,11 +7,14 @@ use super::wire::{EXTENTS_MAX, Extent};
 use crate::virtio::blk::tracker::{BLOCK_BYTES, BlockSet};
 use crate::virtio::blk::{DirectIo, Volume, is_zero};
 
-/// Length of one read from a disk.
+/// Maximum length of one range of data.
 const READ_BYTES: u64 = 512 << 10;
 /// Maximum bytes read for one message, including zeros. The source checks for cancellation between
 /// messages.
 const BATCH_READ_BYTES_MAX: u64 = 4 << 20;
+/// Length of the first pass's reads. The kernel splits a direct read of this size into requests
+/// that the disk executes in parallel. A disk at 1 MB/s still completes it within the idle timeout.
+const READ_AHEAD_BYTES: usize = 4 << 20;
 /// Maximum hole size per message, because the destination may have to read and zero the range.
 const HOLE_BYTES_MAX: u64 = 32 << 20;
 /// Granularity of zero detection when zeros can be skipped.
@@ -86,8 +89,12 @@ pub(super) struct DiskPass<'a> {
     at: u64,
     /// End of the allocated range that contains `at`, if known.
     data_end: u64,
-    /// Direct I/O for the first pass. Blocks written since then are in the page cache.
+    /// The allocated ranges of a thin volume, which cannot report its holes itself.
+    allocation: Option<Vec<Range<u64>>>,
+    /// Direct I/O for the first pass.
     direct_io: Option<DirectIo>,
+    /// Set until the first read, so that only one disk at a time has a read-ahead buffer.
+    opens_direct_io: bool,
 }
 
 /// The offset and length of a data range or a hole.
@@ -99,13 +106,29 @@ enum DiskRange {
 impl<'a> DiskPass<'a> {
     /// The first pass, over all allocated blocks.
     pub(super) fn all(volume: &'a Volume, disk: u32, zeroed: bool) -> Self {
-        let direct_io = DirectIo::open(volume, false, READ_BYTES as usize);
-        Self { volume, disk, scope: PassScope::All { zeroed }, at: 0, data_end: 0, direct_io }
+        Self { opens_direct_io: true, ..Self::new(volume, disk, PassScope::All { zeroed }) }
     }
 
     /// A later pass, over these blocks.
     pub(super) fn blocks(volume: &'a Volume, disk: u32, blocks: BlockSet) -> Self {
-        Self { volume, disk, scope: PassScope::Blocks(blocks), at: 0, data_end: 0, direct_io: None }
+        Self::new(volume, disk, PassScope::Blocks(blocks))
+    }
+
+    fn new(volume: &'a Volume, disk: u32, scope: PassScope) -> Self {
+        let (allocation, direct_io) = (None, None);
+        Self { volume, disk, scope, at: 0, data_end: 0, allocation, direct_io, opens_direct_io: false }
+    }
+
+    /// Makes the rest of a first pass treat all but these ascending ranges as holes.
+    pub(super) fn set_allocation(&mut self, ranges: Vec<Range<u64>>) {
+        (self.allocation, self.data_end) = (Some(ranges), 0);
+    }
+
+    /// The next range that may hold data, as `(start, end)`.
+    fn next_data(&self) -> io::Result<Option<(u64, u64)>> {
+        let Some(ranges) = &self.allocation else { return self.volume.next_data(self.at) };
+        let (next, end) = (ranges.partition_point(|r| r.end <= self.at), self.volume.bytes());
+        Ok(ranges.get(next).map(|range| (range.start.max(self.at).min(end), range.end.min(end))))
     }
 
     /// The disk's index in the shape.
@@ -131,7 +154,7 @@ impl<'a> DiskPass<'a> {
                 let hole_end = if self.at < self.data_end {
                     self.at
                 } else {
-                    let data = self.volume.next_data(self.at)?;
+                    let data = self.next_data()?;
                     let (start, stop) = data.unwrap_or((end, end));
                     self.data_end = stop;
                     start
@@ -165,8 +188,11 @@ impl<'a> DiskPass<'a> {
     /// Reads into the buffer. Returns false, and leaves the buffer as it is, when all bytes are
     /// zero.
     fn read(&mut self, offset: u64, buffer: &mut [u8]) -> io::Result<bool> {
+        if std::mem::take(&mut self.opens_direct_io) {
+            self.direct_io = DirectIo::open(self.volume, false, READ_AHEAD_BYTES);
+        }
         if let Some(direct_io) = &mut self.direct_io
-            && let Some(read) = direct_io.read(offset, buffer.len())?
+            && let Some(read) = direct_io.read_ahead(offset, buffer.len(), self.data_end)?
         {
             let is_data = !is_zero(read);
             if is_data {
@@ -312,6 +338,27 @@ mod tests {
         assert_eq!((messages, sent), (1, BLOCK_BYTES as usize + 512));
         assert_eq!(there.iter().filter(|byte| **byte == 0).count(), (3 << 16) - 512);
         assert_eq!(there[BYTES - 512..], [2; 512]);
+    }
+
+    /// The volume is full of data, so that every read outside the allocation shows in the copy.
+    #[test]
+    fn only_the_allocation_is_read_and_later_passes_ignore_it() {
+        let (_file, volume) = volume(&[(0, &vec![1; BYTES])]);
+        let ranges = [65_536..(1 << 20) + 65_536, 3 << 20..4 << 20, 8 << 20..9 << 20];
+        let expected = |at: usize| u8::from(ranges.iter().any(|r| r.contains(&(at as u64))));
+        for zeroed in [true, false] {
+            let mut there = vec![if zeroed { 0 } else { 7 }; BYTES];
+            let mut pass = DiskPass::all(&volume, 0, zeroed);
+            pass.set_allocation(ranges.to_vec());
+            send(pass, &mut there);
+            assert!(there.iter().enumerate().all(|(at, byte)| *byte == expected(at)));
+            let mut written = BlockSet::none(volume.bytes());
+            written.insert(0, 1);
+            let mut pass = DiskPass::blocks(&volume, 0, written);
+            pass.set_allocation(ranges.to_vec());
+            send(pass, &mut there);
+            assert_eq!(there[0], 1);
+        }
     }
 
     proptest! {

@@ -1,6 +1,8 @@
 //! Control handles of a migration, for the supervisor while the migration owns the machine.
 
+use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::net::{Shutdown, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,6 +48,8 @@ struct SourceFlags {
     cancelled: bool,
     handed_over: bool,
     sockets: Vec<TcpStream>,
+    /// Allocated ranges that the copy has not taken yet, by the disk's serial number.
+    allocations: BTreeMap<String, Vec<Range<u64>>>,
 }
 
 impl SourceControl {
@@ -75,6 +79,16 @@ impl SourceControl {
         drop(flags);
         self.state.changed.notify_all();
         Ok(())
+    }
+
+    /// Lets the first round skip what lies outside these ascending ranges of a disk. The volume's
+    /// write tracker must have been started before they were determined.
+    pub fn set_allocation(&self, serial: String, ranges: Vec<Range<u64>>) {
+        self.flags().allocations.insert(serial, ranges);
+    }
+
+    pub(super) fn take_allocation(&self, serial: &str) -> Option<Vec<Range<u64>>> {
+        self.flags().allocations.remove(serial)
     }
 
     pub(super) fn is_cancelled(&self) -> bool {

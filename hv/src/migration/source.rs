@@ -624,7 +624,7 @@ impl SourceSession<'_, '_> {
         }
         let (first, disks, blocks) = self.disks.begin_pass();
         let mut blocks = blocks.into_iter();
-        let mut passes: Vec<DiskPass<'_>> = disks
+        let passes: Vec<DiskPass<'_>> = disks
             .iter()
             .map(|disk| match blocks.next() {
                 Some(blocks) => DiskPass::blocks(&disk.volume, disk.number, blocks),
@@ -636,10 +636,13 @@ impl SourceSession<'_, '_> {
         if left > 0 || first {
             self.report.disk_rounds += 1;
         }
-        for pass in &mut passes {
+        for mut pass in passes {
             loop {
                 self.check_limits()?;
                 let disk = pass.disk() as usize;
+                if let Some(ranges) = self.control.take_allocation(&self.vm.disks()[disk].serial) {
+                    pass.set_allocation(ranges);
+                }
                 let before = pass.left();
                 let next = pass.next(&mut buffer);
                 let Some(batch) = next.map_err(MigrationError::disk(disk, "reading the volume"))?

@@ -6,13 +6,14 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 
 use drover_proto::agent::v1::{MigrationProgress, MigrationRole, ObservedMigration};
 use drover_proto::vmm::v1::{
-    CancelMigrationRequest, PrepareIncomingRequest, StartMigrationRequest,
+    CancelMigrationRequest, PrepareIncomingRequest, SetAllocationRequest, StartMigrationRequest,
 };
 use drover_vmm_api::sockets::connections;
 
 use super::VmmError;
 use super::supervisor::{Supervisor, SupervisorEvent, VmPhase};
 use crate::machine::Machine;
+use crate::migratable::MigratableVm;
 use crate::migration::{
     DestinationConfig, DestinationControl, DestinationOutcome, Incoming, SourceConfig,
     SourceControl, SourceOutcome, policy, source,
@@ -62,8 +63,10 @@ impl Supervisor {
             let accepted = format!("greater than {}", self.epoch);
             return Err(FieldError::new("to_epoch", request.to_epoch, accepted).into());
         }
-        let shape = match &self.phase {
-            VmPhase::Active(machine) if !machine.is_paused() => machine.shape(),
+        let (shape, disks) = match &self.phase {
+            VmPhase::Active(machine) if !machine.is_paused() => {
+                (machine.shape(), MigratableVm::disks(&**machine).to_vec())
+            }
             _ => return Err(self.refuse("start a migration")),
         };
         let sockets: Vec<TcpStream> = sockets?.into_iter().map(TcpStream::from).collect();
@@ -103,7 +106,24 @@ impl Supervisor {
             ..Default::default()
         });
         let task = SourceTask { id: request.migration_id, control };
+        // The agent may read a volume's allocation as soon as this call has returned.
+        for disk in disks.iter().filter(|disk| !disk.shared) {
+            disk.volume.tracker().start(disk.volume.bytes());
+        }
         self.start_task(&worker, VmPhase::Sending(task));
+        Ok(())
+    }
+
+    pub(super) fn set_allocation(&self, request: SetAllocationRequest) -> Result<(), VmmError> {
+        if !request.ranges.iter().flat_map(|range| [range.start, range.end]).is_sorted() {
+            return Err(FieldError::new("ranges", "unordered", "ascending ranges").into());
+        }
+        if let VmPhase::Sending(task) = &self.phase
+            && task.id == request.migration_id
+        {
+            let ranges = request.ranges.iter().map(|range| range.start..range.end);
+            task.control.set_allocation(request.serial, ranges.collect());
+        }
         Ok(())
     }
 

@@ -35,7 +35,7 @@ use std::time::Duration;
 
 use drover_proto::vmm::v1::{
     AttachDiskRequest, CancelMigrationRequest, DetachDiskRequest, GrowDiskRequest, HandOffRequest,
-    PrepareIncomingRequest, SaveRequest, SetDiskLimitsRequest, SetGenerationRequest,
+    PrepareIncomingRequest, SaveRequest, SetAllocationRequest, SetDiskLimitsRequest, SetGenerationRequest,
     StartMigrationRequest, TakeOverRequest,
 };
 use drover_vmm_api::config::{DomainConfig, OnReboot};
@@ -107,6 +107,8 @@ pub enum Request {
     StartMigration(StartMigrationRequest),
     /// Cancel a migration.
     CancelMigration(CancelMigrationRequest),
+    /// Lets an outgoing migration skip a volume's unallocated space.
+    SetAllocation(SetAllocationRequest),
     /// The controller has decided that this VMM runs the guest.
     TakeOver(TakeOverRequest),
 }

@@ -339,6 +339,7 @@ impl Supervisor {
             }
             Request::StartMigration(request) => self.start_migration(request)?,
             Request::CancelMigration(request) => self.cancel_migration(&request)?,
+            Request::SetAllocation(request) => self.set_allocation(request)?,
             Request::TakeOver(request) => self.take_over(request.epoch)?,
             Request::Quit(_) | Request::Save(_) => unreachable!("`run` handles these"),
         }

@@ -189,6 +189,13 @@ impl VmmClient {
         call("CancelMigration", self.inner.cancel_migration(request)).await
     }
 
+    pub(crate) async fn set_allocation(
+        &mut self,
+        request: pb::SetAllocationRequest,
+    ) -> Result<pb::VmmStatus, Error> {
+        call("SetAllocation", self.inner.set_allocation(request)).await
+    }
+
     pub(crate) async fn take_over(&mut self, epoch: u64) -> Result<pb::VmmStatus, Error> {
         call("TakeOver", self.inner.take_over(pb::TakeOverRequest { epoch })).await
     }

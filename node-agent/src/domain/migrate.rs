@@ -63,6 +63,7 @@ impl Domain {
             Ok(status) => {
                 tracing::info!(uid = self.uid, migration = id, "outgoing migration started");
                 self.vmm.set_status(status);
+                self.send_allocation(&id);
                 None
             }
             // The guest stays, and another migration may be tried.

@@ -10,6 +10,7 @@
 //! resize, and by [`guest`] for API calls.
 
 mod act;
+mod allocation;
 pub(crate) mod cgroup;
 pub(crate) mod client;
 mod data_path;

@@ -154,6 +154,16 @@ impl StorageHandle {
         Ok(found.pool()?.activate(volume.parse()?)?)
     }
 
+    /// See [`drover_storage::Pool::allocated_ranges`]. Blocks.
+    pub(crate) fn allocated_ranges(
+        &self,
+        pool: &str,
+        volume: &str,
+    ) -> Result<Option<Vec<std::ops::Range<u64>>>, Error> {
+        let Some(found) = self.pool(pool) else { return Ok(None) };
+        Ok(found.pool()?.allocated_ranges(volume.parse()?)?)
+    }
+
     /// Whether the pool is shared with other nodes.
     pub(crate) fn is_shared(&self, pool: &str) -> bool {
         self.pool(pool).is_some_and(|pool| pool.is_shared())

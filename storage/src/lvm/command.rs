@@ -32,7 +32,7 @@ pub(super) fn lvm(args: &[&str]) -> Result<Vec<u8>> {
     run("lvm", &[args, &["--config", &format!("{NO_ARCHIVE} {CHECK}")]].concat(), COMMAND_TIME_MAX)
 }
 
-fn run(program: &str, args: &[&str], time_max: Duration) -> Result<Vec<u8>> {
+pub(super) fn run(program: &str, args: &[&str], time_max: Duration) -> Result<Vec<u8>> {
     let command = format!("{program} {}", args.join(" "));
     let failed = |detail: String| PoolError::Command {
         command: command.clone(),

@@ -23,18 +23,21 @@
 mod command;
 mod delete;
 mod draft;
+mod mapping;
 mod names;
 mod report;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use command::lvm;
 use draft::{DraftVolume, LvmDraft, LvmSnapshotDraft};
+use mapping::PoolDevices;
 use names::{Kind, kind};
 use parking_lot::{Mutex, MutexGuard};
 use report::Lv;
@@ -94,6 +97,8 @@ impl LvmPool {
             let name = inner.full(&inner.thin_pool);
             lvm(&["lvchange", "--quiet", "--errorwhenfull", "y", &name])?;
         }
+        // Fails for a pool that has never held a volume, because it lacks that device.
+        let _ = PoolDevices::new(&inner.vg, &inner.thin_pool).release_stale_snapshot();
         Ok(Self(Arc::new(inner)))
     }
 }
@@ -488,6 +493,11 @@ impl Pool for LvmPool {
         }
         std::fs::metadata(&have.path).map_err(PoolError::io("find", &have.path))?;
         Ok(have.path)
+    }
+
+    fn allocated_ranges(&self, id: VolumeId) -> Result<Option<Vec<Range<u64>>>> {
+        let devices = PoolDevices::new(&self.0.vg, &self.0.thin_pool);
+        devices.allocated_ranges(&self.0.device(&names::volume(id)))
     }
 
     fn deactivate(&self, id: VolumeId) -> Result<()> {

@@ -121,6 +121,13 @@ pub trait Pool: Send + Sync + fmt::Debug {
     /// before each use: volumes are inactive after a node's restart.
     fn activate(&self, id: VolumeId) -> Result<PathBuf>;
 
+    /// The byte ranges of an active volume that may hold data, in ascending order. They include
+    /// every write that completed before the call. `None` if the volume is small, or if readers
+    /// find its holes with `SEEK_DATA`.
+    fn allocated_ranges(&self, _id: VolumeId) -> Result<Option<Vec<std::ops::Range<u64>>>> {
+        Ok(None)
+    }
+
     /// Undoes [`activate`](Pool::activate); succeeds when the volume does not exist.
     ///
     /// # Errors

@@ -62,8 +62,8 @@ impl SourceDisks {
         let first = self.dirty.is_none();
         if first {
             // Tracking is on before the first block is read: a block that is written later, or at
-            // the same time, is recorded.
-            for disk in &self.local {
+            // the same time, is recorded. Writes that the caller has already tracked are kept.
+            for disk in self.local.iter().filter(|disk| !disk.volume.tracker().is_on()) {
                 disk.volume.tracker().start(disk.volume.bytes());
             }
         }

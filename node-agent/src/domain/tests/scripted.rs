@@ -451,6 +451,13 @@ impl VmmService for Vmm {
         }
     }
 
+    async fn set_allocation(
+        &self,
+        _: Request<drover_proto::vmm::v1::SetAllocationRequest>,
+    ) -> Answer<VmmStatus> {
+        Err(Status::unimplemented("the tests use directory pools"))
+    }
+
     async fn cancel_migration(
         &self,
         request: Request<CancelMigrationRequest>,

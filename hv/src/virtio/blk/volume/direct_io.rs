@@ -6,6 +6,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
@@ -23,6 +24,8 @@ pub(crate) struct DirectIo {
     buffer: Vec<u8>,
     start: usize,
     length_max: usize,
+    /// The part of the volume that the last call of `read_ahead` has left in the buffer.
+    buffered: Range<u64>,
 }
 
 impl DirectIo {
@@ -39,7 +42,7 @@ impl DirectIo {
         }
         let buffer = vec![0; length_max + ALIGN_BYTES];
         let start = buffer.as_ptr().align_offset(ALIGN_BYTES);
-        Some(Self { file, buffer, start, length_max })
+        Some(Self { file, buffer, start, length_max, buffered: 0..0 })
     }
 
     fn is_aligned(&self, offset: u64, length: usize) -> bool {
@@ -53,9 +56,29 @@ impl DirectIo {
         if !self.is_aligned(offset, length) {
             return Ok(None);
         }
+        self.buffered = 0..0;
         let piece = &mut self.buffer[self.start..self.start + length];
         let read = self.file.read_exact_at(piece, offset);
         Ok(done(read)?.then_some(&*piece))
+    }
+
+    /// Like [`read`](Self::read), but fills the whole buffer, up to the offset `limit`, and serves
+    /// the following calls from it. Those do not see writes that happened in between.
+    pub(crate) fn read_ahead(
+        &mut self,
+        offset: u64,
+        length: usize,
+        limit: u64,
+    ) -> io::Result<Option<&[u8]>> {
+        if offset < self.buffered.start || offset + length as u64 > self.buffered.end {
+            let ahead = limit.saturating_sub(offset).min(self.length_max as u64) as usize;
+            let ahead = length.max(ahead / ALIGN_BYTES * ALIGN_BYTES);
+            if self.read(offset, ahead)?.is_none() {
+                return Ok(None);
+            }
+            self.buffered = offset..offset + ahead as u64;
+        }
+        Ok(Some(&self.buffer[self.start + (offset - self.buffered.start) as usize..][..length]))
     }
 
     /// Writes `bytes`. Returns false if the caller must fall back to buffered I/O.

@@ -1,0 +1,137 @@
+//! Reads which chunks of a thin volume are allocated.
+//!
+//! The kernel does not report this. `thin_delta` reads it from a snapshot of the pool's metadata:
+//! compared with itself, a volume has the "same" content exactly in its allocated chunks.
+
+use std::fs::File;
+use std::io::{Seek as _, SeekFrom};
+use std::ops::Range;
+use std::path::Path;
+
+use parking_lot::Mutex;
+
+use super::command::{COMMAND_TIME_MAX, run};
+use crate::{PoolError, Result};
+
+/// Some earlier versions of thin-provisioning-tools merge ranges incorrectly.
+const TOOLS_VERSION_MIN: [u32; 2] = [1, 1];
+const SECTOR_BYTES: u64 = 512;
+/// Reading all of a smaller volume takes only seconds.
+const VOLUME_BYTES_MIN: u64 = 4 << 30;
+
+/// A pool has only one metadata snapshot.
+static SNAPSHOT_LOCK: Mutex<()> = Mutex::new(());
+
+/// A thin pool's device-mapper devices.
+pub(super) struct PoolDevices {
+    pool: String,
+    metadata: String,
+}
+
+fn output(program: &str, args: &[&str]) -> Result<String> {
+    run(program, args, COMMAND_TIME_MAX).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+}
+
+fn unexpected(command: &str, detail: &str) -> PoolError {
+    PoolError::Report { command: command.into(), detail: detail.trim().into() }
+}
+
+impl PoolDevices {
+    pub(super) fn new(vg: &str, thin_pool: &str) -> Self {
+        let name = [vg, thin_pool].map(|part| part.replace('-', "--")).join("-");
+        Self { pool: format!("{name}-tpool"), metadata: format!("/dev/mapper/{name}_tmeta") }
+    }
+
+    fn message(&self, text: &str) -> Result<()> {
+        output("dmsetup", &["message", &self.pool, "0", text]).map(drop)
+    }
+
+    /// The block of the metadata snapshot, if there is one.
+    fn snapshot_root(&self) -> Result<Option<u64>> {
+        let status = output("dmsetup", &["status", "--noflush", &self.pool])?;
+        Ok(status.split_whitespace().nth(6).and_then(|root| root.parse().ok()))
+    }
+
+    /// Releases a snapshot that a crash has left, which would keep deleted data allocated.
+    pub(super) fn release_stale_snapshot(&self) -> Result<()> {
+        let _lock = SNAPSHOT_LOCK.lock();
+        self.snapshot_root()?.map_or(Ok(()), |_| self.message("release_metadata_snap"))
+    }
+
+    /// The allocated byte ranges of an active volume, in ascending order.
+    pub(super) fn allocated_ranges(&self, volume: &Path) -> Result<Option<Vec<Range<u64>>>> {
+        let mut file = File::open(volume).map_err(PoolError::io("open", volume))?;
+        let bytes = file.seek(SeekFrom::End(0)).map_err(PoolError::io("measure", volume))?;
+        if bytes < VOLUME_BYTES_MIN {
+            return Ok(None);
+        }
+        // Writes that are still in the page cache have allocated nothing.
+        file.sync_data().map_err(PoolError::io("sync", volume))?;
+        drop(file);
+
+        let version = output("thin_delta", &["--version"])?;
+        let numbers = version.split([' ', '.']).filter_map(|word| word.parse::<u32>().ok());
+        if numbers.lt(TOOLS_VERSION_MIN) {
+            return Err(unexpected("thin_delta --version", "1.1 or later is required"));
+        }
+        // A sixth word would be an external origin, which supplies the unallocated chunks.
+        let table = output("dmsetup", &["table", &volume.to_string_lossy()])?;
+        let ["0", _, "thin", _, id] = table.split_whitespace().collect::<Vec<_>>()[..] else {
+            return Err(unexpected("dmsetup table", &table));
+        };
+
+        let _lock = SNAPSHOT_LOCK.lock();
+        self.message("reserve_metadata_snap")?;
+        let arguments = ["--metadata-snap", "--thin1", id, "--thin2", id, &self.metadata];
+        let delta = output("thin_delta", &arguments);
+        // This also fails if another program has released the snapshot while it was being read.
+        self.message("release_metadata_snap")?;
+        parse_delta(&delta?).map(Some).ok_or_else(|| unexpected("thin_delta", "its format is unknown"))
+    }
+}
+
+/// Accepts only the expected elements, because an overlooked range would lose data.
+fn parse_delta(xml: &str) -> Option<Vec<Range<u64>>> {
+    let number = |element: &str, attribute: &str| -> Option<u64> {
+        element.split_once(&format!(" {attribute}=\""))?.1.split_once('"')?.0.parse().ok()
+    };
+    let elements: Vec<_> = xml.split('<').skip(1).map(str::trim).collect();
+    let [superblock, diff, runs @ .., "/diff>", "/superblock>"] = &elements[..] else {
+        return None;
+    };
+    let chunk_bytes = number(superblock, "data_block_size")?.checked_mul(SECTOR_BYTES)?;
+    if chunk_bytes == 0 || !diff.starts_with("diff ") {
+        return None;
+    }
+    let mut end = 0;
+    let ranges = runs.iter().map(|run| {
+        let bytes = |name| number(run.strip_prefix("same")?, name)?.checked_mul(chunk_bytes);
+        let start = bytes("begin").filter(|start| *start >= end)?;
+        end = start.checked_add(bytes("length")?)?;
+        Some(start..end)
+    });
+    ranges.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DELTA: &str = r#"<superblock uuid="" time="1" data_block_size="128" nr_data_blocks="99">
+  <diff left="3" right="3">
+    <same begin="0" length="2"/>
+    <same begin="16" length="1"/>
+  </diff>
+</superblock>"#;
+
+    #[test]
+    fn only_complete_and_expected_output_is_accepted() {
+        assert_eq!(parse_delta(DELTA).unwrap(), [0..2 << 16, 16 << 16..17 << 16]);
+        for end in 0..DELTA.len() {
+            assert_eq!(parse_delta(&DELTA[..end]), None, "{end}");
+        }
+        for (from, to) in [("same", "left_only"), ("16", "1"), ("128", "0"), ("length", "len")] {
+            assert_eq!(parse_delta(&DELTA.replace(from, to)), None, "{to}");
+        }
+    }
+}
