@@ -29,7 +29,7 @@ pub(super) struct Core {
     pub(super) kicks: Vec<EventFd>,
     /// Notifies all queues at once.
     pub(super) kick_all: EventFd,
-    /// Wakes the worker without an event of its own.
+    /// Wakes all workers without an event of their own.
     pub(super) wake: EventFd,
     inner: Mutex<TransportState>,
     resumed: Condvar,
@@ -135,6 +135,9 @@ impl Core {
         inner.reclaim(self);
         let in_flight = inner.drain(self, Instant::now() + wait_max);
         if in_flight > 0 {
+            // The drain may have left retries or blocked queues.
+            inner.check_all_queues = true;
+            self.wake();
             let device = inner.device.kind().name;
             return Err(DrainTimeout { device, in_flight, waited: wait_max });
         }
@@ -188,13 +191,13 @@ impl TransportState {
     }
 
     /// Passes an event to the device. A violation by the guest stops the device.
-    pub(super) fn turn(&mut self, core: &Core, event: Event, now: Instant) -> TurnEnd {
+    pub(super) fn turn(&mut self, core: &Core, worker: usize, event: Event, now: Instant) -> TurnEnd {
         let is_served = |i: usize| self.queues[i].ready() && self.device.delegated() & 1 << i == 0;
         if !self.is_live() || matches!(event, Event::Queue(i) if !is_served(i)) {
             return TurnEnd::Idle;
         }
-        let (device, mut turn) = self.split(core, now);
-        match device.run(&mut turn, event) {
+        let (device, turn) = self.split(core, now);
+        match device.run(&mut Turn { worker, ..turn }, event) {
             Ok(progress) => progress,
             Err(violation) => {
                 self.needs_reset(core, &violation);
@@ -233,7 +236,7 @@ impl TransportState {
         now: Instant,
     ) -> (&'a mut dyn VirtioDevice, Turn<'a>) {
         let Core { memory, interrupt, .. } = core;
-        (self.device.as_mut(), Turn { memory, queues: &mut self.queues, interrupt, now })
+        (self.device.as_mut(), Turn { memory, queues: &mut self.queues, interrupt, now, worker: 0 })
     }
 
     pub(super) fn needs_reset(&mut self, core: &Core, violation: &Violation) {

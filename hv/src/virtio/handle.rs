@@ -13,10 +13,10 @@ use crate::memory::GuestMemory;
 /// Timeout for draining in-flight requests on pause, because a host disk may hang.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A device, its queues and its worker. Dropping it ends the worker.
+/// A device, its queues and its workers. Dropping it ends the workers.
 pub struct DeviceHandle {
     pub(super) core: Arc<Core>,
-    worker: Option<JoinHandle<()>>,
+    workers: Vec<JoinHandle<()>>,
 }
 
 impl std::fmt::Debug for DeviceHandle {
@@ -35,9 +35,13 @@ impl DeviceHandle {
         interrupt: Interrupt,
     ) -> io::Result<Self> {
         let name = format!("{}-{number}", device.kind().name);
+        let count = device.worker_count();
         let core = Arc::new(Core::new(memory, interrupt, device)?);
-        let worker = Some(worker::spawn(Arc::clone(&core), name)?);
-        Ok(Self { core, worker })
+        let mut handle = Self { core, workers: Vec::new() };
+        for index in 0..count {
+            handle.workers.push(worker::spawn(Arc::clone(&handle.core), &name, index, count)?);
+        }
+        Ok(handle)
     }
 
     /// Pauses the device: on success it touches neither guest memory nor its backend.
@@ -99,10 +103,10 @@ impl DeviceHandle {
 impl Drop for DeviceHandle {
     fn drop(&mut self) {
         self.core.end();
-        if let Some(worker) = self.worker.take()
-            && worker.join().is_err()
-        {
-            tracing::error!("a device's worker has panicked");
+        for worker in self.workers.drain(..) {
+            if worker.join().is_err() {
+                tracing::error!("a device's worker has panicked");
+            }
         }
     }
 }

@@ -94,6 +94,8 @@ pub struct Turn<'a> {
     pub interrupt: &'a Interrupt,
     /// The time at which the turn began.
     pub now: Instant,
+    /// The number of the calling worker thread; 0 for any other thread.
+    pub worker: usize,
 }
 
 /// A device could not be paused in time and keeps running.
@@ -138,8 +140,13 @@ pub trait VirtioDevice: Any + Send {
     /// Handles one event. The time that it takes is bounded, whatever the guest does.
     fn run(&mut self, turn: &mut Turn<'_>, event: Event) -> Result<TurnEnd, Violation>;
 
-    /// The file descriptor whose readability is an [`Event::Backend`].
-    fn backend_fd(&self) -> Option<RawFd> {
+    /// The number of worker threads. Queue `n` notifies worker `n % count`, but any worker may be
+    /// given any queue. They share the device's lock, so only deferred work runs in parallel.
+    fn worker_count(&self) -> usize {
+        1
+    }
+    /// The file descriptor whose readability is an [`Event::Backend`] for this worker.
+    fn backend_fd(&self, _worker: usize) -> Option<RawFd> {
         None
     }
     /// Whether the device can handle an [`Event::Backend`] now. The worker does not wait for one
@@ -149,7 +156,7 @@ pub trait VirtioDevice: Any + Send {
     }
     /// Work for the worker between two turns, without the device's lock. An [`Event::Backend`]
     /// follows it directly.
-    fn take_deferred_work(&mut self) -> Option<DeferredWork> {
+    fn take_deferred_work(&mut self, _worker: usize) -> Option<DeferredWork> {
         None
     }
     /// When the device wants an [`Event::Timer`].

@@ -1,4 +1,4 @@
-//! The thread that serves one device.
+//! A thread that serves one device.
 
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
@@ -21,22 +21,22 @@ const ALL_QUEUES: u64 = BACKEND + 3;
 /// Maximum events per `epoll_wait` call.
 const EVENTS_MAX: usize = 8;
 
-/// Starts the worker; it ends with [`Core::end`].
-pub(super) fn spawn(core: Arc<Core>, name: String) -> io::Result<JoinHandle<()>> {
+/// Starts one of `count` workers; it ends with [`Core::end`].
+pub(super) fn spawn(core: Arc<Core>, name: &str, index: usize, count: usize) -> io::Result<JoinHandle<()>> {
     let epoll = Epoll::new()?;
     let kicks = core.kicks.iter().zip(0..).chain([(&core.kick_all, ALL_QUEUES)]);
-    for (kick, token) in kicks {
+    for (kick, token) in kicks.skip(index).step_by(count).chain([(&core.wake, WAKE)]) {
         epoll.ctl(ControlOperation::Add, kick.as_raw_fd(), edges(token))?;
     }
-    watch(&epoll, core.wake.as_raw_fd(), WAKE)?;
     // Use a timerfd because epoll's timeout has a resolution of 1 ms, while a rate limit may allow
     // a request every 50 µs.
     let timer = TimerFd::new()?;
     watch(&epoll, timer.as_raw_fd(), TIMER)?;
-    std::thread::Builder::new().name(name).spawn(move || {
+    std::thread::Builder::new().name(name.to_owned()).spawn(move || {
         restrict(ThreadKind::Device);
         let mut worker = Worker {
             core,
+            index,
             epoll,
             timer,
             armed: None,
@@ -63,6 +63,7 @@ fn watch(epoll: &Epoll, fd: RawFd, token: u64) -> io::Result<()> {
 
 struct Worker {
     core: Arc<Core>,
+    index: usize,
     epoll: Epoll,
     /// Readable when `armed` has passed.
     timer: TimerFd,
@@ -86,7 +87,7 @@ impl Worker {
             self.wait()?;
             let Some(mut inner) = core.enter() else { return Ok(()) };
             self.handle_events(&core, &mut inner)?;
-            let work = inner.device.take_deferred_work();
+            let work = inner.device.take_deferred_work(self.index);
             drop(inner);
             if let Some(work) = work {
                 work();
@@ -126,19 +127,19 @@ impl Worker {
     fn run_device(&mut self, core: &Core, inner: &mut TransportState) {
         let now = Instant::now();
         if self.deadline.is_some_and(|deadline| deadline <= now)
-            && inner.turn(core, Event::Timer, now) == TurnEnd::More
+            && inner.turn(core, self.index, Event::Timer, now) == TurnEnd::More
         {
             self.backend_due = true;
         }
         for queue in 0..core.kicks.len() {
             let bit = 1 << queue;
-            if self.queues & bit != 0 && inner.turn(core, Event::Queue(queue), now) == TurnEnd::Idle
+            if self.queues & bit != 0 && inner.turn(core, self.index, Event::Queue(queue), now) == TurnEnd::Idle
             {
                 self.queues &= !bit;
             }
         }
         if self.backend_due {
-            self.backend_due = inner.turn(core, Event::Backend, now) == TurnEnd::More;
+            self.backend_due = inner.turn(core, self.index, Event::Backend, now) == TurnEnd::More;
         }
     }
 
@@ -155,7 +156,7 @@ impl Worker {
         for event in &events[..count] {
             match event.data() {
                 BACKEND => self.backend_due = true,
-                WAKE => drop(self.core.wake.read()),
+                WAKE => {}
                 TIMER => {
                     self.timer.wait()?;
                     self.armed = None;
@@ -199,7 +200,7 @@ impl Worker {
     /// removed rather than left without events, as a broken one reports its error in any case.
     fn watch_backend(&mut self, inner: &TransportState) -> io::Result<()> {
         let wanted = inner.needs_worker() && inner.device.wants_backend_event();
-        match (self.watched_fd, inner.device.backend_fd()) {
+        match (self.watched_fd, inner.device.backend_fd(self.index)) {
             (None, Some(fd)) if wanted => {
                 watch(&self.epoll, fd, BACKEND)?;
                 self.watched_fd = Some(fd);

@@ -56,7 +56,8 @@ const ERRORS_LOGGED_MAX: u32 = 8;
 /// A virtio block device.
 pub struct Blk {
     // Declared, and so dropped, before the memory that its jobs point into.
-    backend: Box<dyn Backend>,
+    /// One for each worker thread. A request uses the backend of the worker that began it.
+    backends: Vec<Box<dyn Backend>>,
     memory: GuestMemory,
     volume: Arc<Volume>,
     /// The logical sector size that the guest sees. The volume emulates it if the host's is larger.
@@ -70,8 +71,8 @@ pub struct Blk {
     bytes_in_flight: u64,
     /// Queues whose requests wait until fewer bytes are in flight, one bit each.
     blocked_queues: u8,
-    /// The time of the next attempt after an incomplete submission.
-    retry: Option<Instant>,
+    /// The time of the next attempt after an incomplete submission, by backend.
+    retries: [Option<Instant>; QUEUES_MAX],
     throttle: Throttle,
     segments: Vec<Segment>,
     done: Vec<FinishedJob>,
@@ -99,12 +100,12 @@ impl Blk {
     ) -> io::Result<Self> {
         let queues = (vcpus as usize).clamp(1, QUEUES_MAX);
         let jobs_max = queues as u32 * u32::from(QUEUE_SIZE);
-        let backend = backend::best(&volume, jobs_max)?;
-        Ok(Self::with_backend(backend, volume, serial, queues, memory))
+        let backends = backend::best(&volume, queues, jobs_max)?;
+        Ok(Self::with_backends(backends, volume, serial, queues, memory))
     }
 
-    pub(super) fn with_backend(
-        backend: Box<dyn Backend>,
+    pub(super) fn with_backends(
+        backends: Vec<Box<dyn Backend>>,
         volume: Arc<Volume>,
         serial: &str,
         queues: usize,
@@ -115,7 +116,7 @@ impl Blk {
             *to = from;
         }
         Self {
-            backend,
+            backends,
             memory,
             volume,
             block_bytes: SECTOR_BYTES as u32,
@@ -125,7 +126,7 @@ impl Blk {
             in_flight: [0; QUEUES_MAX],
             bytes_in_flight: 0,
             blocked_queues: 0,
-            retry: None,
+            retries: [None; QUEUES_MAX],
             throttle: Throttle::default(),
             segments: Vec::new(),
             done: Vec::new(),
@@ -189,11 +190,11 @@ impl Blk {
     /// Submits the requests that began, and completes those that are done already: mostly reads and
     /// writes of the page cache.
     fn submit_and_finish(&mut self, turn: &mut Turn<'_>) -> Result<(), Violation> {
-        self.submit(turn.now);
-        self.finish(Some(&mut *turn))?;
-        if self.retry.is_none() {
+        self.submit(turn.worker, turn.now);
+        self.finish(turn.worker, Some(&mut *turn))?;
+        if self.retries[turn.worker].is_none() {
             // Resubmit the remainder of short transfers.
-            self.submit(turn.now);
+            self.submit(turn.worker, turn.now);
         }
         Ok(())
     }
@@ -211,7 +212,7 @@ impl Blk {
             }
             let queue = &mut turn.queues[index];
             let Some(head) = queue.pop(turn.memory, &mut self.segments)? else {
-                if self.backend.has_deferred_work() {
+                if self.backends[turn.worker].has_deferred_work() {
                     // The worker handles the queue again right after the deferred work. Until then
                     // a notification would only cost the guest an exit.
                     self.throttle.stop_waiting(index, turn.now);
@@ -339,7 +340,7 @@ impl Blk {
         self.volume.tracker().mark_all(&completion.changes);
         // SAFETY: `buffers` made the pointers from slices of guest memory. `self.memory` keeps it
         // mapped for longer than the backend exists; nothing here holds a reference into it.
-        unsafe { self.backend.start(Job { operation, completion }) };
+        unsafe { self.backends[turn.worker].start(Job { operation, completion }) };
         Ok(Some(bytes))
     }
 
@@ -356,15 +357,15 @@ impl Blk {
         Status::Ok
     }
 
-    fn submit(&mut self, now: Instant) {
-        let all = self.backend.submit();
-        self.retry = (!all).then(|| now + RETRY);
+    fn submit(&mut self, worker: usize, now: Instant) {
+        let all = self.backends[worker].submit();
+        self.retries[worker] = (!all).then(|| now + RETRY);
     }
 
     /// Completes the requests that are done. Without a `turn` their results are dropped.
-    fn finish(&mut self, mut turn: Option<&mut Turn<'_>>) -> Result<(), Violation> {
+    fn finish(&mut self, worker: usize, mut turn: Option<&mut Turn<'_>>) -> Result<(), Violation> {
         let mut done = std::mem::take(&mut self.done);
-        self.backend.finished(&mut done);
+        self.backends[worker].finished(&mut done);
         let mut result = Ok(());
         for FinishedJob { job, result: outcome } in done.drain(..) {
             let Job { operation, completion } = job;
@@ -413,20 +414,34 @@ impl Blk {
         mut turn: Option<&mut Turn<'_>>,
         deadline: Instant,
     ) -> Result<usize, Violation> {
-        self.backend.reclaim_deferred_work();
-        while self.backend.in_flight() > 0 {
+        let mut in_flight = 0;
+        for worker in 0..self.backends.len() {
+            in_flight += self.drain_backend(worker, turn.as_deref_mut(), deadline)?;
+        }
+        Ok(in_flight)
+    }
+
+    fn drain_backend(
+        &mut self,
+        worker: usize,
+        mut turn: Option<&mut Turn<'_>>,
+        deadline: Instant,
+    ) -> Result<usize, Violation> {
+        self.backends[worker].reclaim_deferred_work();
+        while self.backends[worker].in_flight() > 0 {
             let now = Instant::now();
-            self.submit(now);
-            self.finish(turn.as_deref_mut())?;
-            if self.backend.in_flight() > 0 {
+            self.submit(worker, now);
+            self.finish(worker, turn.as_deref_mut())?;
+            let backend = &self.backends[worker];
+            if backend.in_flight() > 0 {
                 if now >= deadline {
-                    return Ok(self.backend.in_flight());
+                    return Ok(backend.in_flight());
                 }
-                let until = self.retry.map_or(deadline, |retry| retry.min(deadline));
-                wait_readable(self.backend.fd(), until.saturating_duration_since(now));
+                let until = self.retries[worker].map_or(deadline, |retry| retry.min(deadline));
+                wait_readable(backend.fd(), until.saturating_duration_since(now));
             }
         }
-        self.retry = None;
+        self.retries[worker] = None;
         Ok(0)
     }
 }
@@ -544,7 +559,7 @@ impl VirtioDevice for Blk {
     }
 
     fn reset(&mut self) {
-        assert_eq!(self.backend.in_flight(), 0, "reset with requests in flight");
+        assert!(self.backends.iter().all(|backend| backend.in_flight() == 0), "reset with requests in flight");
         self.blocked_queues = 0;
         self.throttle.clear_waiting();
         self.features = 0;
@@ -555,24 +570,33 @@ impl VirtioDevice for Blk {
         match event {
             Event::Queue(index) => end = self.begin_requests(turn, index)?,
             Event::Backend => {
-                self.finish(Some(&mut *turn))?;
+                self.finish(turn.worker, Some(&mut *turn))?;
                 // Resubmit the remainder of short transfers.
-                self.submit(turn.now);
+                self.submit(turn.worker, turn.now);
             }
             Event::Timer => {
-                self.submit(turn.now);
+                // Any worker's timer may fire first. A backend that retries submits at once.
+                for worker in 0..self.backends.len() {
+                    if worker == turn.worker || self.retries[worker].is_some() {
+                        self.submit(worker, turn.now);
+                    }
+                }
                 self.begin_rate_limited(turn)?;
             }
         }
         self.resume_blocked_queues(turn)?;
-        if self.can_resume_queues() || event == Event::Backend && self.backend.has_deferred_work() {
+        if self.can_resume_queues() || event == Event::Backend && self.backends[turn.worker].has_deferred_work() {
             end = TurnEnd::More;
         }
         Ok(end)
     }
 
-    fn take_deferred_work(&mut self) -> Option<DeferredWork> {
-        let work = self.backend.take_deferred_work()?;
+    fn worker_count(&self) -> usize {
+        self.backends.len()
+    }
+
+    fn take_deferred_work(&mut self, worker: usize) -> Option<DeferredWork> {
+        let work = self.backends[worker].take_deferred_work()?;
         // Keeps guest memory mapped even if the device is dropped meanwhile.
         let memory = self.memory.clone();
         Some(Box::new(move || {
@@ -581,8 +605,8 @@ impl VirtioDevice for Blk {
         }))
     }
 
-    fn backend_fd(&self) -> Option<RawFd> {
-        Some(self.backend.fd())
+    fn backend_fd(&self, worker: usize) -> Option<RawFd> {
+        Some(self.backends[worker].fd())
     }
 
     fn wants_backend_event(&self) -> bool {
@@ -590,7 +614,7 @@ impl VirtioDevice for Blk {
     }
 
     fn deadline(&self) -> Option<Instant> {
-        [self.retry, self.throttle.deadline()].into_iter().flatten().min()
+        self.retries.into_iter().chain([self.throttle.deadline()]).flatten().min()
     }
 
     fn drain(

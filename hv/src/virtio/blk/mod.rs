@@ -14,6 +14,9 @@
 //! Requests that begin in the same turn are submitted together, up to 256 KiB: so the first request
 //! need not wait until the last one's data are copied.
 //!
+//! A volume with direct I/O has a ring and a worker thread for each queue. Submitting is the
+//! expensive part of a request, so these workers do it outside the device's lock, in parallel.
+//!
 //! # Durability
 //!
 //! A volume either bypasses the host's page cache or uses it. In both cases the guest sees a disk

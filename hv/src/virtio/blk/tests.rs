@@ -32,6 +32,7 @@ mod lifecycle;
 mod limits;
 mod property;
 mod request;
+mod workers;
 mod volume;
 
 const FLUSH: u64 = 1 << VIRTIO_BLK_F_FLUSH;
@@ -79,6 +80,8 @@ enum BackendKind {
     UringBackend,
     /// io_uring, with cached reads deferred to the worker.
     CachedReads,
+    /// io_uring, submitted outside the lock. [`Bench::new`] creates one for each queue.
+    RingPerQueue,
     ThreadBackend,
 }
 
@@ -87,7 +90,7 @@ fn backends() -> Vec<BackendKind> {
     let file = file(1);
     match UringBackend::new(&open(&file, false), 8) {
         Ok(_) => {
-            vec![BackendKind::UringBackend, BackendKind::CachedReads, BackendKind::ThreadBackend]
+            vec![BackendKind::UringBackend, BackendKind::CachedReads, BackendKind::RingPerQueue, BackendKind::ThreadBackend]
         }
         Err(error) => {
             println!("io_uring is not tested here: {error}");
@@ -101,6 +104,9 @@ fn make(which: BackendKind, volume: &Arc<Volume>) -> Box<dyn Backend> {
         BackendKind::UringBackend => Box::new(UringBackend::new(volume, 512).unwrap()),
         BackendKind::CachedReads => {
             Box::new(UringBackend::new(volume, 512).unwrap().with_deferred_cached_reads())
+        }
+        BackendKind::RingPerQueue => {
+            Box::new(UringBackend::new(volume, 512).unwrap().with_deferred_submission())
         }
         BackendKind::ThreadBackend => {
             let event = EventFd::new(libc::EFD_NONBLOCK).unwrap();
@@ -125,7 +131,19 @@ struct Bench {
 
 impl Bench {
     fn new(which: BackendKind) -> Self {
-        Self::with(file(SECTORS), false, |volume| make(which, volume))
+        let count = if which == BackendKind::RingPerQueue { QUEUES } else { 1 };
+        let file = file(SECTORS);
+        let volume = open(&file, false);
+        let backends = (0..count).map(|_| make(which, &volume)).collect();
+        Self::with_backends(file, volume, backends)
+    }
+
+    fn with_backends(file: NamedTempFile, volume: Arc<Volume>, backends: Vec<Box<dyn Backend>>) -> Self {
+        let memory = memory::create(MEMORY_BYTES).unwrap();
+        let blk = Blk::with_backends(backends, volume, "root-1", QUEUES, memory.clone());
+        let mut driver = TestDriver::with_memory(Box::new(blk), memory);
+        assert_eq!(driver.start(ALL), 15);
+        Self { driver, file }
     }
 
     fn with(
@@ -148,7 +166,7 @@ impl Bench {
         let memory = memory.unwrap_or_else(|| memory::create(MEMORY_BYTES).unwrap());
         let volume = open(&file, read_only);
         let backend = backend(&volume);
-        let blk = Blk::with_backend(backend, volume, "root-1", QUEUES, memory.clone());
+        let blk = Blk::with_backends(vec![backend], volume, "root-1", QUEUES, memory.clone());
         Self { driver: TestDriver::with_memory(Box::new(blk), memory), file }
     }
 

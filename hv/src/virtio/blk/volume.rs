@@ -111,6 +111,8 @@ pub struct Volume {
     file: File,
     path: PathBuf,
     tracker: WriteTracker,
+    /// Held during a read-modify-write, so that writes to one host block cannot undo each other.
+    partial_write: parking_lot::Mutex<()>,
     kind: VolumeKind,
     /// Its length, which can grow.
     bytes: AtomicU64,
@@ -155,7 +157,7 @@ impl Volume {
             return Err(VolumeError::Size { path, bytes });
         }
         let (bytes, tracker) = (AtomicU64::new(bytes), WriteTracker::default());
-        Ok(Self { file, path, tracker, kind, bytes, block_bytes, read_only, is_uncached })
+        Ok(Self { file, path, tracker, partial_write: Default::default(), kind, bytes, block_bytes, read_only, is_uncached })
     }
 
     /// Re-reads the size. Returns the old and new size in bytes.

@@ -272,7 +272,7 @@ impl VirtioDevice for VirtioConsole {
         }
     }
 
-    fn backend_fd(&self) -> Option<RawFd> {
+    fn backend_fd(&self, _worker: usize) -> Option<RawFd> {
         Some(self.port.fd())
     }
 

@@ -690,7 +690,7 @@ impl VirtioDevice for Net {
         }
     }
 
-    fn backend_fd(&self) -> Option<RawFd> {
+    fn backend_fd(&self, _worker: usize) -> Option<RawFd> {
         Some(self.backend.fd())
     }
 

@@ -1,7 +1,4 @@
 //! Copies requests that are not aligned for direct I/O through a buffer.
-//!
-//! They all run on the volume's one helper thread, so two writes to different sectors of the same
-//! host block cannot undo each other.
 
 use std::io;
 

@@ -171,19 +171,24 @@ pub(super) trait Backend: Send {
     fn reclaim_deferred_work(&mut self) {}
 }
 
-/// The best backend that the system allows.
+/// The best backends that the system allows, one for each worker thread.
 ///
 /// # Errors
 /// When the system has no eventfds left.
-pub(super) fn best(volume: &Arc<Volume>, jobs_max: u32) -> io::Result<Box<dyn Backend>> {
-    match UringBackend::new(volume, jobs_max) {
-        Ok(uring) => Ok(Box::new(uring)),
+pub(super) fn best(volume: &Arc<Volume>, queues: usize, jobs_max: u32) -> io::Result<Vec<Box<dyn Backend>>> {
+    let count = if volume.is_uncached() { queues } else { 1 };
+    let ring = |_| -> io::Result<Box<dyn Backend>> {
+        let ring = UringBackend::new(volume, jobs_max)?;
+        Ok(Box::new(if count > 1 { ring.with_deferred_submission() } else { ring }))
+    };
+    match (0..count).map(ring).collect() {
+        Ok(rings) => Ok(rings),
         Err(error) => {
             tracing::info!(
                 %error,
                 "io_uring is not available: disk requests are executed by a thread"
             );
-            Ok(Box::new(ThreadBackend::new(volume, Arc::new(eventfd()?))))
+            Ok(vec![Box::new(ThreadBackend::new(volume, Arc::new(eventfd()?)))])
         }
     }
 }

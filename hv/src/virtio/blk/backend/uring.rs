@@ -14,6 +14,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use io_uring::register::Restriction;
@@ -60,7 +61,14 @@ pub(super) fn restricted_ring(entries: u32, completions: u32) -> io::Result<IoUr
 /// The ring of one volume.
 pub(in crate::virtio::blk) struct UringBackend {
     // Dropped in this order: the ring, its jobs, the file.
-    ring: IoUring,
+    /// Shared only with deferred work, which makes the system call but accesses neither queue.
+    ring: Arc<IoUring>,
+    /// The worker submits new jobs as deferred work.
+    defers_submission: bool,
+    /// Suspends that until the next job, after a deferred submission failed or during a drain.
+    submits_at_once: Arc<AtomicBool>,
+    /// The submission queue has entries that no deferred work has been created for.
+    has_unsubmitted: bool,
     jobs: Vec<Option<Slot>>,
     free: Vec<usize>,
     /// Indices into `jobs` that are not in the submission queue yet.
@@ -96,7 +104,10 @@ impl UringBackend {
         }
         let event = Arc::new(eventfd()?);
         Ok(Self {
-            ring,
+            ring: Arc::new(ring),
+            defers_submission: false,
+            submits_at_once: Arc::default(),
+            has_unsubmitted: false,
             jobs: Vec::new(),
             free: Vec::new(),
             waiting: VecDeque::new(),
@@ -107,6 +118,17 @@ impl UringBackend {
             watches_event: false,
             volume: Arc::clone(volume),
         })
+    }
+
+    /// Makes the worker submit jobs without the device's lock, for a device with several workers.
+    pub(in crate::virtio::blk) fn with_deferred_submission(mut self) -> Self {
+        self.defers_submission = true;
+        self
+    }
+
+    fn submission(&mut self) -> squeue::SubmissionQueue<'_> {
+        // SAFETY: only this method creates the queue, which borrows `self` mutably.
+        unsafe { self.ring.submission_shared() }
     }
 
     /// Defers cached reads to the worker, whatever the volume is.
@@ -153,7 +175,7 @@ impl UringBackend {
             let event = types::Fd(self.event.as_raw_fd());
             let entry = opcode::PollAdd::new(event, libc::POLLIN as u32).build().user_data(EVENT);
             // SAFETY: the entry points to no memory, and the event is open as long as the ring.
-            if unsafe { self.ring.submission().push(&entry) }.is_err() {
+            if unsafe { self.submission().push(&entry) }.is_err() {
                 return;
             }
             self.watches_event = true;
@@ -162,7 +184,7 @@ impl UringBackend {
             let entry = self.entry(index);
             // SAFETY: the entry's buffers, and the list of them, live in `jobs` until the
             // completion is read; `drop` waits for it. The file is open as long as the ring.
-            if unsafe { self.ring.submission().push(&entry) }.is_err() {
+            if unsafe { self.submission().push(&entry) }.is_err() {
                 return;
             }
             self.waiting.pop_front();
@@ -222,7 +244,8 @@ impl UringBackend {
     /// Reads the completion queue.
     fn reap(&mut self, done: &mut Vec<FinishedJob>) {
         loop {
-            let next = self.ring.completion().next();
+            // SAFETY: only this statement creates the queue, while `self` is borrowed mutably.
+            let next = unsafe { self.ring.completion_shared() }.next();
             let Some(entry) = next else { return };
             if entry.user_data() == EVENT {
                 self.watches_event = false;
@@ -252,6 +275,7 @@ impl Backend for UringBackend {
     }
 
     unsafe fn start(&mut self, job: Job) {
+        self.submits_at_once.store(false, Relaxed);
         if matches!(job.operation, Operation::Discard { .. } | Operation::Zero { .. })
             || super::bounce::is_needed(&self.volume, &job.operation)
         {
@@ -267,7 +291,10 @@ impl Backend for UringBackend {
     fn submit(&mut self) -> bool {
         loop {
             self.fill();
-            if self.ring.submission().is_empty() {
+            let is_empty = self.submission().is_empty();
+            self.has_unsubmitted =
+                !is_empty && self.defers_submission && !self.submits_at_once.load(Relaxed);
+            if is_empty || self.has_unsubmitted {
                 return true;
             }
             match self.ring.submit() {
@@ -291,14 +318,27 @@ impl Backend for UringBackend {
     }
 
     fn take_deferred_work(&mut self) -> Option<DeferredWork> {
-        self.cached_reads.take_deferred_work()
+        if !std::mem::take(&mut self.has_unsubmitted) {
+            return self.cached_reads.take_deferred_work();
+        }
+        let (ring, submits_at_once) = (Arc::clone(&self.ring), Arc::clone(&self.submits_at_once));
+        let count = self.submission().len() as u32;
+        Some(Box::new(move || {
+            // SAFETY: there is no argument. The kernel serialises this call with that of a thread
+            // that drains the ring, and submits each entry once.
+            let submitted = unsafe { ring.submitter().enter::<libc::sigset_t>(count, 0, 0, None) };
+            if !matches!(submitted, Ok(1..)) {
+                submits_at_once.store(true, Relaxed);
+            }
+        }))
     }
 
     fn has_deferred_work(&self) -> bool {
-        self.cached_reads.has_waiting()
+        self.has_unsubmitted || self.cached_reads.has_waiting()
     }
 
     fn reclaim_deferred_work(&mut self) {
+        self.submits_at_once.store(true, Relaxed);
         for job in self.cached_reads.reclaim() {
             self.enqueue(job);
         }

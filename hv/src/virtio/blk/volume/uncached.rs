@@ -59,14 +59,14 @@ impl Volume {
         })
     }
 
-    /// Writes all of `bytes` at `offset`. A block that they cover only in part is read first, so no
-    /// other thread may write to it meanwhile.
+    /// Writes all of `bytes` at `offset`. A block that they cover only in part is read first.
     pub fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         if !self.is_uncached {
             return self.file.write_all_at(bytes, offset);
         }
         self.with_blocks(offset, bytes.len(), |blocks, start, head| {
-            if blocks.len() != bytes.len() {
+            let partial = (blocks.len() != bytes.len()).then(|| self.partial_write.lock());
+            if partial.is_some() {
                 self.file.read_exact_at(blocks, start)?;
             }
             blocks[head..head + bytes.len()].copy_from_slice(bytes);

@@ -1,0 +1,59 @@
+//! Tests of a device with a backend and a worker for each queue.
+
+use super::*;
+
+#[test]
+fn a_pause_and_a_reset_wait_for_every_backend() {
+    let (file, gates) = (file(SECTORS), [Gate::new(), Gate::new()]);
+    let backends = gates.iter().map(|gate| Box::new(gate.clone()) as _).collect();
+    let volume = open(&file, false);
+    let mut bench = Bench::with_backends(file, volume, backends);
+    // At activation any worker may check any queue, so repeat until each backend has a request.
+    wait_until("each queue uses its own backend", || {
+        for queue in 0..QUEUES {
+            bench.put(queue, queue as u16, TestRequest { kind: FLUSH_KIND, ..Default::default() });
+            bench.driver.kick(queue);
+        }
+        wait_until("both have begun", || gates[0].held() + gates[1].held() == 2);
+        let is_spread = gates[0].held() == 1;
+        if !is_spread {
+            gates.iter().for_each(Gate::release_all);
+            (0..QUEUES).for_each(|queue| _ = bench.driver.wait_used(queue));
+        }
+        is_spread
+    });
+    for (gate, in_flight) in gates.iter().zip([2, 1]) {
+        let error = bench.driver.device.pause_within(Duration::from_millis(5)).unwrap_err();
+        assert_eq!(error.in_flight, in_flight);
+        bench.driver.device.write_window(0x14, &[0]);
+        assert_ne!(bench.driver.status(), 0);
+        gate.release_all();
+    }
+    wait_until("the reset is done", || bench.driver.status() == 0);
+}
+
+/// The two queues write alternate sectors of one host block, and a whole block each.
+#[test]
+fn concurrent_queues_lose_no_write_across_pauses() {
+    let file = file(SECTORS);
+    let volume = Arc::new(Volume::open(file.path(), false).unwrap().uncached());
+    let backends = backend::best(&volume, QUEUES, 512).unwrap();
+    let mut bench = Bench::with_backends(file, volume, backends);
+    let writes = [(0, 512), (1, 512), (8, 4096), (16, 4096)];
+    let mut expected = contents(SECTORS);
+    for round in 0..=u8::MAX {
+        for (slot, (sector, bytes)) in writes.into_iter().enumerate() {
+            let output = &mut expected[sector * 512..][..bytes];
+            output.fill(round);
+            let write = TestRequest { kind: OUT, sector: sector as u64, output, room: 0 };
+            bench.put(slot % QUEUES, slot as u16, write);
+            bench.driver.kick(slot % QUEUES);
+        }
+        if round % 3 == 0 {
+            bench.driver.device.pause().unwrap();
+            bench.driver.device.resume();
+        }
+        (0..writes.len()).for_each(|slot| _ = bench.driver.wait_used(slot % QUEUES));
+        assert!(bench.on_disk() == expected, "round {round}");
+    }
+}
