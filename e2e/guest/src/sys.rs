@@ -62,10 +62,8 @@ pub(crate) fn load_modules(folder: &str) {
         std::fs::read_dir(folder).into_iter().flatten().flatten().map(|e| e.path()).collect();
     paths.sort();
     for path in paths {
-        // On an emulated host, the transmit interrupt for a frame costs more than the frame itself.
-        let is_net = path.to_string_lossy().ends_with("-virtio_net.ko");
-        let parameters = if is_net { c"napi_tx=0" } else { c"" };
         let loaded = File::open(&path).and_then(|file| {
+            let parameters = module_parameters(&path.to_string_lossy())?;
             // SAFETY: an open descriptor and a parameter string.
             let result = unsafe {
                 libc::syscall(libc::SYS_finit_module, file.as_raw_fd(), parameters.as_ptr(), 0)
@@ -78,6 +76,16 @@ pub(crate) fn load_modules(folder: &str) {
             println!("drover-guest: module {}: {error}", path.display());
         }
     }
+}
+
+/// The parameters for the file `NN-module.ko` on the kernel command line, as modprobe passes them.
+fn module_parameters(path: &str) -> io::Result<CString> {
+    let name = path.split_once('-').map_or(path, |(_, name)| name);
+    let prefix = name.trim_end_matches("ko").replace('-', "_");
+    // On an emulated host, the transmit interrupt for a frame costs more than the frame itself.
+    let line = format!("virtio_net.napi_tx=0 {}", std::fs::read_to_string("/proc/cmdline")?);
+    let words = line.split_whitespace().filter_map(|word| word.strip_prefix(&prefix));
+    Ok(CString::new(words.collect::<Vec<_>>().join(" "))?)
 }
 
 /// Gives `interface` an address (`10.78.0.11/24`) and brings it and `lo` up.

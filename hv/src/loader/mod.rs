@@ -181,12 +181,20 @@ pub fn load(
             (loaded, initramfs.transpose()?, boot.command_line)
         }
     };
+    let command_line = if config.xen { with_xen_defaults(command_line) } else { command_line };
     let entry = loaded.entry;
     let protocol =
         write_structures(memory, loaded, &command_line, initramfs, rsdp).map_err(|error| {
             FieldError::new("memory_bytes", error, "enough memory for the boot structures")
         })?;
     Ok(LoadedKernel { entry, protocol })
+}
+
+/// Linux splits a Xen disk's requests at 128 KiB by default. This raises the limit to 512 KiB; with
+/// more, one busy disk could use up the grant table. The guest's own setting comes later, and wins.
+fn with_xen_defaults(command_line: String) -> String {
+    let extended = format!("xen_blkfront.max_indirect_segments=128 {command_line}");
+    if extended.len() <= drover_types::COMMAND_LINE_BYTES_MAX { extended } else { command_line }
 }
 
 /// Chooses the kernel's address randomisation, leaving space for an initramfs of the given size.
