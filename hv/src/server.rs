@@ -14,8 +14,8 @@ use drover_proto::vmm::v1::{
     GrowDiskRequest, GrowDiskResponse, GuestAgentCallRequest, GuestAgentCallResponse,
     HandOffRequest, PauseRequest, PowerButtonRequest, PrepareIncomingRequest,
     PrepareIncomingResponse, QuitRequest, QuitResponse, ResetRequest, ResumeRequest, SaveRequest,
-    SetCpuCapRequest, SetAllocationRequest, SetDiskLimitsRequest, SetGenerationRequest, SetOnRebootRequest,
-    StartMigrationRequest, TakeOverRequest, VmmState, VmmStatus,
+    SetAllocationRequest, SetCpuCapRequest, SetDiskLimitsRequest, SetGenerationRequest,
+    SetOnRebootRequest, StartMigrationRequest, TakeOverRequest, VmmState, VmmStatus,
 };
 use drover_vmm_api::config::OnReboot;
 use futures::{Stream, StreamExt, TryStreamExt, stream};

@@ -31,9 +31,8 @@ fn number(interface: &str, name: &str) -> Result<u64> {
 
 /// Gives each interface a link-local IPv6 address, and no other.
 pub(crate) fn enable_interfaces() -> Result<()> {
-    let write = |path: String, value: i32| {
-        std::fs::write(&path, value.to_string()).map_err(context(&path))
-    };
+    let write =
+        |path: String, value: i32| std::fs::write(&path, value.to_string()).map_err(context(&path));
     for interface in [SENDER, RECEIVER] {
         for setting in ["accept_dad", "accept_ra"] {
             write(format!("/proc/sys/net/ipv6/conf/{interface}/{setting}"), 0)?;

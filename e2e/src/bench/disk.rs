@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use super::costs::Costs;
 use super::guest;
 use super::migration::{self, Mover};
 use super::qemu;
@@ -28,6 +29,8 @@ const VOLUME_BYTES: u64 = 1 << 30;
 pub(super) const GUEST_MEMORY_MIB: u64 = 384;
 const RUNTIME: &str = "2s";
 const RAMP: &str = "500ms";
+/// The number of requests whose costs are counted.
+const COUNTED_REQUESTS: u32 = 400;
 /// Far longer than fio needs, because a busy host can stall for a minute.
 const FIO_TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -121,18 +124,15 @@ pub(super) fn work_names() -> [&'static str; WORKLOADS.len()] {
 }
 
 impl Workload {
-    /// The HTTP path that runs this workload in the guest.
-    fn path(&self, disk: &str, seed: u32) -> String {
+    /// The HTTP path that runs this workload in the guest, without a limit on its length.
+    fn path(&self, is_xen: bool, seed: u32) -> String {
         let mut path = format!("/fio?--name={}&--randseed={seed}", self.name);
-        let disk = format!("--filename={disk}");
-        let always = [disk.as_str(), "--direct=1", "--thread", "--norandommap"];
-        let times = [format!("--runtime={RUNTIME}"), format!("--ramp_time={RAMP}")];
-        let all = self.arguments.iter().copied().chain(always);
-        for argument in all.chain(["--time_based", "--output-format=json"]) {
+        let disk = if is_xen { "--filename=/dev/xvda" } else { "--filename=/dev/vda" };
+        let always = [disk, "--direct=1", "--thread", "--norandommap", "--output-format=json"];
+        for argument in self.arguments.iter().copied().chain(always) {
             path.push('&');
             path.push_str(argument);
         }
-        times.iter().for_each(|time| path.extend(["&", time]));
         path
     }
 
@@ -248,7 +248,27 @@ pub(super) fn measure(stage: &Stage, runs: u32, warm_up: u32, options: &Options)
     rows.retain(|row| !row.pairs.is_empty());
     summary(&rows, options);
     result?;
-    Ok(line(&rows, options))
+    let mut line = line(&rows, options);
+    for Row { work, .. } in &rows {
+        for mover in [&mut ours, &mut peer] {
+            let (name, costs) = (mover.who().name(), costs(stage, mover.as_mut(), work)?);
+            println!("{:<20} {name:<6} per request: {costs}", work.name);
+            line[format!("{name}_{}_per_request", work.name)] = costs;
+        }
+    }
+    Ok(line)
+}
+
+/// The costs per request. Those of starting fio are measured with a single request, and subtracted.
+fn costs(stage: &Stage, mover: &mut dyn Mover, work: &Workload) -> Result<Value> {
+    mover.resume()?;
+    let (who, pid) = (mover.who(), mover.pid());
+    let count = |requests: u32| {
+        let path = format!("{}&--number_ios={requests}", work.path(stage.has_xen(who), 0));
+        Costs::of(pid, || fetch_slow(who.address(), &path, FIO_TIMEOUT)).map(|(costs, _)| costs)
+    };
+    let costs = count(COUNTED_REQUESTS + 1)?.less(count(1)?);
+    mover.pause().map(|()| costs.per(COUNTED_REQUESTS.into()))
 }
 
 /// Runs the warm-up rounds, then the measured rounds.
@@ -302,8 +322,9 @@ fn run_workload(
     }
     mover.resume()?;
     let address = mover.who().address();
-    let disk = if stage.has_xen(mover.who()) { "/dev/xvda" } else { "/dev/vda" };
-    let text = fetch_slow(address, &work.path(disk, seed), FIO_TIMEOUT).map_err(|error| {
+    let path = work.path(stage.has_xen(mover.who()), seed);
+    let path = format!("{path}&--time_based&--runtime={RUNTIME}&--ramp_time={RAMP}");
+    let text = fetch_slow(address, &path, FIO_TIMEOUT).map_err(|error| {
         // Other guest threads serve this page, which distinguishes a hung guest from a hung disk.
         let page = match fetch_path(address, "/") {
             Ok(_) => "answers".to_owned(),

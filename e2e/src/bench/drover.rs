@@ -200,6 +200,10 @@ impl Mover for Drover<'_> {
         self.who
     }
 
+    fn pid(&self) -> u32 {
+        self.vmm.process.pid()
+    }
+
     fn migrate(&mut self) -> Result<Moved> {
         let (end, epoch) = (1 - self.end, self.epoch + 1);
         let (new, moved) =
@@ -229,7 +233,8 @@ async fn migrate(
     epoch: u64,
 ) -> Result<(Vmm, Moved)> {
     let migration_id = format!("b0000000-0000-4000-8000-{epoch:012x}");
-    let token = format!("bench-{}-{epoch}", std::process::id());
+    let prefix = if stage.guest.is_encrypted { drover_types::SEALED_TOKEN } else { "" };
+    let token = format!("{prefix}bench-{}-{epoch}", std::process::id());
     let mut to = Vmm::start(stage, who, end, epoch, true).await?;
     let begin = Instant::now();
     let prepare = PrepareIncomingRequest {

@@ -34,6 +34,8 @@ pub(super) struct Moved {
 /// A migratable guest.
 pub(super) trait Mover {
     fn who(&self) -> Who;
+    /// The id of the VMM's process.
+    fn pid(&self) -> u32;
     /// Migrates the guest to a new VMM process, which replaces the old one.
     fn migrate(&mut self) -> Result<Moved>;
     /// Pauses the guest, so that it does not disturb the other one's measurement.
@@ -59,7 +61,8 @@ pub(super) fn measure(
 ) -> Result<Map<String, Value>> {
     println!(
         "guest: {GUEST_MEMORY_MIB} MiB, 1 vCPU, {GUEST_DIRTY_MIB} MiB dirtied all the time; \
-         moved over TCP on loopback; both aim at a pause of at most {} ms, else with their defaults",
+         migrated over {} on loopback; downtime target {} ms, otherwise default settings",
+        if stage.guest.is_encrypted { "TLS" } else { "TCP" },
         DOWNTIME.as_millis()
     );
     if options.pair.contains(&Who::Qemu) {

@@ -15,7 +15,7 @@ use super::rounds::{self, Measured};
 use super::stage::{GUEST_DIRTY_MIB, GUEST_MEMORY_MIB, Guest, Stage, Who};
 use super::stats::{Spread, heading, rounded, row};
 use super::volume::{self, Volume};
-use crate::{Error, Result};
+use crate::Result;
 
 const DISK_BYTES: u64 = 2 << 30;
 /// Initial data on the volume, about the size of a small system.
@@ -106,7 +106,7 @@ fn measure_once(
     *end = 1 - *end;
     // Dropping the source volume removes it.
     *volume = blank;
-    let sent_mib = sent as f64 / f64::from(1 << 20);
+    let sent_mib = sent / f64::from(1 << 20);
     println!(
         "{label:>7} {:<7} total {:>8.1} ms  sent {sent_mib:>7.1} MiB  silence {silence_ms:>6.1} ms  \
          own pause {:>6.1} ms ({})",
@@ -119,10 +119,8 @@ fn measure_once(
 }
 
 /// Total bytes sent over the loopback interface.
-fn loopback_bytes() -> Result<u64> {
-    let path = "/sys/class/net/lo/statistics/tx_bytes";
-    let text = std::fs::read_to_string(path).map_err(Error::io("cannot read", path))?;
-    text.trim().parse().map_err(|_| Error::other(format!("{path}: {text:?} is not a number")))
+fn loopback_bytes() -> Result<f64> {
+    super::costs::read_number("/sys/class/net/lo/statistics/tx_bytes")
 }
 
 fn summary(measured: &Measured<{ FIGURES.len() }>) -> Map<String, Value> {

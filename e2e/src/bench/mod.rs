@@ -15,6 +15,7 @@
 
 mod boot;
 mod child;
+mod costs;
 mod disk;
 mod drover;
 mod guest;
@@ -106,7 +107,7 @@ enum What {
         /// Also ping the guest every 10 ms during the migration, and show the longest gap.
         #[arg(long)]
         probe: bool,
-        /// Only one of the two guests.
+        /// Only one of the measurements.
         #[arg(long)]
         only: Option<Part>,
         /// QEMU's mirror sends a disk's zeros as bytes (no detect-zeroes).
@@ -129,7 +130,14 @@ enum What {
         only: Vec<String>,
     },
     /// Run iperf3 and ping between a guest and its host, with 1 and 2 vCPUs.
-    Net,
+    Net {
+        /// Use only this number of vCPUs.
+        #[arg(long, value_parser = clap::value_parser!(u32).range(1..=4))]
+        vcpus: Option<u32>,
+        /// Run only this workload; repeatable.
+        #[arg(long, value_name = "WORK", value_parser = net::work_names())]
+        only: Vec<String>,
+    },
     /// Measure boot time and the VMM's memory overhead.
     Boot {
         /// Use only this boot method.
@@ -150,6 +158,8 @@ enum What {
 enum Part {
     /// The one without a disk.
     Memory,
+    /// The same, with encrypted connections.
+    Encrypted,
     /// The one with a disk.
     Disk,
 }
@@ -180,28 +190,35 @@ fn measure(args: &BenchArgs) -> Result<()> {
     match &args.what {
         &What::Migration { vhost, probe, only, qemu_zeros } => {
             let mut line = Map::from_iter([("bench".to_owned(), "migration".into())]);
-            let compare = |pair| {
+            let compare = |pair, is_encrypted| {
                 let options = migration::Options { pair, vhost, probe };
-                migration::measure(&stage(Guest::small())?, runs, warm_up, options)
+                let stage = stage(Guest { is_encrypted, ..Guest::small() })?;
+                migration::measure(&stage, runs, warm_up, options)
             };
-            if with_qemu && only != Some(Part::Disk) {
-                line.append(&mut compare([Who::Drover, Who::Qemu])?);
+            let runs_part = |part| only.is_none_or(|only| only == part);
+            if with_qemu && runs_part(Part::Memory) {
+                line.append(&mut compare([Who::Drover, Who::Qemu], false)?);
             }
-            if with_xen && only != Some(Part::Disk) {
-                line.insert("xen".to_owned(), compare([Who::Xen, Who::Drover])?.into());
+            if with_qemu && runs_part(Part::Encrypted) {
+                // A jailed VMM cannot load the module.
+                run(Command::new("modprobe").arg("tls"))?;
+                line.insert("encrypted".into(), compare([Who::Drover, Who::Qemu], true)?.into());
             }
-            if with_qemu && only != Some(Part::Memory) {
+            if with_xen && runs_part(Part::Memory) {
+                line.insert("xen".to_owned(), compare([Who::Xen, Who::Drover], false)?.into());
+            }
+            if with_qemu && runs_part(Part::Disk) {
                 let stage = stage(migration_disk::guest(qemu_zeros))?;
                 line.append(&mut migration_disk::measure(&stage, runs, warm_up)?);
             }
             println!("{}", Value::from(line));
             Ok(())
         }
-        What::Net => {
+        What::Net { vcpus, only } => {
             let mut line = Map::from_iter([("bench".to_owned(), "net".into())]);
-            for vcpus in [1, 2] {
-                let figures =
-                    net::measure(&stage(net::guest(&args.fio, vcpus))?, &args.fio, runs, warm_up)?;
+            for vcpus in vcpus.map_or(1..=2, |count| count..=count) {
+                let stage = stage(net::guest(&args.fio, vcpus))?;
+                let figures = net::measure(&stage, &args.fio, [warm_up, runs], only)?;
                 line.insert(format!("vcpus_{vcpus}"), figures.into());
             }
             println!("{}", Value::from(line));
@@ -281,10 +298,10 @@ fn on_host(lab: &Lab, args: &BenchArgs) -> Result<ExitCode> {
             .arg(paths::program(name)))?;
         ssh.push(&stripped, to)?;
     }
-    if matches!(args.what, What::Disk { .. } | What::Net) {
+    if matches!(args.what, What::Disk { .. } | What::Net { .. }) {
         ssh.push(&ensure_fio()?, REMOTE_FIO)?;
     }
-    if matches!(args.what, What::Net) {
+    if matches!(args.what, What::Net { .. }) {
         ssh.push(&ensure_fio()?.with_extension("tar"), &REMOTE_FIO.replace(".cpio", ".tar"))?;
     }
     if matches!(args.what, What::Boot { only } if only != Some(boot::Loader::Vmm)) {
@@ -298,6 +315,12 @@ fn on_host(lab: &Lab, args: &BenchArgs) -> Result<ExitCode> {
         .stdin(Stdio::null())
         .status()
         .map_err(|e| Error::other(format!("cannot run ssh: {e}")))?;
+    // This status is ssh's own, and it may have printed nothing.
+    if status.code() == Some(255) {
+        let logs = paths::cache_dir().join("logs/bench");
+        lab.save_logs(&logs)?;
+        return Err(Error::other(format!("{HOST} has stopped responding: see {}", logs.display())));
+    }
     Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -313,10 +336,15 @@ impl BenchArgs {
                 flag("--vhost", vhost);
                 flag("--probe", probe);
                 flag("--only=memory", only == Some(Part::Memory));
+                flag("--only=encrypted", only == Some(Part::Encrypted));
                 flag("--only=disk", only == Some(Part::Disk));
                 flag("--qemu-zeros", qemu_zeros);
             }
-            What::Net => words.push("net".to_owned()),
+            What::Net { vcpus, only } => {
+                words.push("net".to_owned());
+                words.extend(vcpus.map(|count| format!("--vcpus={count}")));
+                words.extend(only.iter().map(|work| format!("--only={work}")));
+            }
             What::Disk { cold, direct, qemu_direct, only } => {
                 words.push("disk".to_owned());
                 flag("--direct", *direct);

@@ -8,6 +8,7 @@ use std::process::Command;
 
 use serde_json::{Map, Value};
 
+use super::costs::{Costs, read_number};
 use super::migration::{self, Mover};
 use super::stage::{Guest, Stage, Who};
 use super::stats::{Spread, heading, row};
@@ -70,6 +71,29 @@ impl Workload {
     }
 }
 
+/// The values of `--only`.
+pub(super) fn work_names() -> [&'static str; WORKLOADS.len()] {
+    WORKLOADS.map(|(name, _)| name)
+}
+
+/// The frames that the guest has sent and received.
+fn frames(who: Who) -> Result<f64> {
+    let count = |name| read_number(&format!("/sys/class/net/{}/statistics/{name}", who.tap(0)));
+    Ok(count("rx_packets")? + count("tx_packets")?)
+}
+
+/// Runs the workload once more, and returns its costs per frame.
+fn costs(mover: &mut dyn Mover, work: impl FnOnce() -> Result<f64>) -> Result<Value> {
+    mover.resume()?;
+    guest::page(mover.who().address())?;
+    let before = frames(mover.who())?;
+    let (costs, _) = Costs::of(mover.pid(), work)?;
+    let frames = frames(mover.who())? - before;
+    mover.pause()?;
+    println!("  {}, per frame of {frames}: {}", mover.who().name(), costs.per(frames));
+    Ok(costs.per(frames))
+}
+
 /// An idle guest with iperf3, which is in `archive`.
 pub(super) fn guest(archive: &Path, vcpus: u32) -> Guest {
     let (memory_mib, more) = (disk::GUEST_MEMORY_MIB, Some(archive.to_owned()));
@@ -87,15 +111,16 @@ fn boot(stage: &Stage, who: Who) -> Result<Box<dyn Mover + '_>> {
 pub(super) fn measure(
     stage: &Stage,
     archive: &Path,
-    runs: u32,
-    warm_up: u32,
+    [warm_up, runs]: [u32; 2],
+    only: &[String],
 ) -> Result<Map<String, Value>> {
     println!("vCPUs and streams: {}; qemu: {}, vhost on", stage.guest.vcpus, qemu::version()?);
     let iperf = tools::unpack_iperf(archive, &stage.path("tools"))?;
     let mut movers = [boot(stage, Who::Drover)?, boot(stage, Who::Qemu)?];
     let mut line = Map::new();
     println!("{}", heading());
-    for (name, work) in WORKLOADS {
+    let is_wanted = |name: &str| only.is_empty() || only.iter().any(|wanted| wanted == name);
+    for (name, work) in WORKLOADS.into_iter().filter(|(name, _)| is_wanted(name)) {
         let mut pairs = Vec::new();
         for round in 0..warm_up + runs {
             let mut pair = [0.0; 2];
@@ -114,6 +139,11 @@ pub(super) fn measure(
         }
         println!("{}", row("  ratio, above 1: better", &ratio));
         line.insert(format!("{name}_ratio"), ratio.json());
+        for mover in &mut movers {
+            let who = mover.who();
+            let costs = costs(mover.as_mut(), || work.run(stage, &iperf, who))?;
+            line.insert(format!("{}_{name}_per_frame", who.name()), costs);
+        }
     }
     Ok(line)
 }

@@ -148,6 +148,18 @@ fn start(stage: &Stage, vhost: bool, end: usize, incoming: bool) -> Result<(Owne
     Ok((process, qmp))
 }
 
+/// Selects the same cipher and key exchange as Drover's for the next migration.
+fn enable_tls(stage: &Stage, qmp: &mut Qmp, endpoint: &str) -> Result<()> {
+    let (keys, key) = (stage.path("keys.psk"), format!("qemu:{}\n", "5a".repeat(32)));
+    std::fs::write(&keys, key).map_err(Error::io("cannot write", &keys))?;
+    let credentials = json!({
+        "qom-type": "tls-creds-psk", "id": endpoint, "endpoint": endpoint, "dir": stage.dir,
+        "priority": "NORMAL:-CIPHER-ALL:+AES-128-GCM:-GROUP-ALL:+GROUP-X25519",
+    });
+    qmp.execute("object-add", credentials)?;
+    qmp.execute("migrate-set-parameters", json!({ "tls-creds": endpoint })).map(drop)
+}
+
 fn file(stage: &Stage, end: usize, kind: &str) -> PathBuf {
     stage.path(&format!("qemu{end}.{kind}"))
 }
@@ -214,9 +226,17 @@ impl Mover for Qemu<'_> {
         WHO
     }
 
+    fn pid(&self) -> u32 {
+        self.process.pid()
+    }
+
     fn migrate(&mut self) -> Result<Moved> {
         let end = 1 - self.end;
         let (process, mut qmp) = start(self.stage, self.vhost, end, true)?;
+        if self.stage.guest.is_encrypted {
+            enable_tls(self.stage, &mut self.qmp, "client")?;
+            enable_tls(self.stage, &mut qmp, "server")?;
+        }
         let begin = Instant::now();
         let has_disk = self.stage.guest.disk(WHO, end).is_some();
         if has_disk {

@@ -18,8 +18,7 @@ const POOL: &str = "drover-thin-tpool";
 /// queues. The positions are scattered over the whole disk.
 const WRITE: &str = "echo $n | taskset $((n % 2 + 1)) dd of=/dev/vda bs=4k count=1 \
                      conv=sync,fsync seek=$((n * 7654321 % 52428800))";
-const READ: &str =
-    "dd if=/dev/vda bs=4k count=1 skip=$((n * 7654321 % 52428800))";
+const READ: &str = "dd if=/dev/vda bs=4k count=1 skip=$((n * 7654321 % 52428800))";
 
 fn set_overcommit(world: &World, factor: u32) -> Result<()> {
     for host in ["host1", "host2"] {

@@ -116,7 +116,16 @@ impl<'a> DiskPass<'a> {
 
     fn new(volume: &'a Volume, disk: u32, scope: PassScope) -> Self {
         let (allocation, direct_io) = (None, None);
-        Self { volume, disk, scope, at: 0, data_end: 0, allocation, direct_io, opens_direct_io: false }
+        Self {
+            volume,
+            disk,
+            scope,
+            at: 0,
+            data_end: 0,
+            allocation,
+            direct_io,
+            opens_direct_io: false,
+        }
     }
 
     /// Makes the rest of a first pass treat all but these ascending ranges as holes.

@@ -191,7 +191,13 @@ impl TransportState {
     }
 
     /// Passes an event to the device. A violation by the guest stops the device.
-    pub(super) fn turn(&mut self, core: &Core, worker: usize, event: Event, now: Instant) -> TurnEnd {
+    pub(super) fn turn(
+        &mut self,
+        core: &Core,
+        worker: usize,
+        event: Event,
+        now: Instant,
+    ) -> TurnEnd {
         let is_served = |i: usize| self.queues[i].ready() && self.device.delegated() & 1 << i == 0;
         if !self.is_live() || matches!(event, Event::Queue(i) if !is_served(i)) {
             return TurnEnd::Idle;

@@ -22,7 +22,12 @@ const ALL_QUEUES: u64 = BACKEND + 3;
 const EVENTS_MAX: usize = 8;
 
 /// Starts one of `count` workers; it ends with [`Core::end`].
-pub(super) fn spawn(core: Arc<Core>, name: &str, index: usize, count: usize) -> io::Result<JoinHandle<()>> {
+pub(super) fn spawn(
+    core: Arc<Core>,
+    name: &str,
+    index: usize,
+    count: usize,
+) -> io::Result<JoinHandle<()>> {
     let epoll = Epoll::new()?;
     let kicks = core.kicks.iter().zip(0..).chain([(&core.kick_all, ALL_QUEUES)]);
     for (kick, token) in kicks.skip(index).step_by(count).chain([(&core.wake, WAKE)]) {
@@ -133,7 +138,8 @@ impl Worker {
         }
         for queue in 0..core.kicks.len() {
             let bit = 1 << queue;
-            if self.queues & bit != 0 && inner.turn(core, self.index, Event::Queue(queue), now) == TurnEnd::Idle
+            if self.queues & bit != 0
+                && inner.turn(core, self.index, Event::Queue(queue), now) == TurnEnd::Idle
             {
                 self.queues &= !bit;
             }

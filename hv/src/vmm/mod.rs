@@ -35,8 +35,8 @@ use std::time::Duration;
 
 use drover_proto::vmm::v1::{
     AttachDiskRequest, CancelMigrationRequest, DetachDiskRequest, GrowDiskRequest, HandOffRequest,
-    PrepareIncomingRequest, SaveRequest, SetAllocationRequest, SetDiskLimitsRequest, SetGenerationRequest,
-    StartMigrationRequest, TakeOverRequest,
+    PrepareIncomingRequest, SaveRequest, SetAllocationRequest, SetDiskLimitsRequest,
+    SetGenerationRequest, StartMigrationRequest, TakeOverRequest,
 };
 use drover_vmm_api::config::{DomainConfig, OnReboot};
 use drover_vmm_api::exit::ExitRecord;

@@ -86,7 +86,9 @@ impl PoolDevices {
         let delta = output("thin_delta", &arguments);
         // This also fails if another program has released the snapshot while it was being read.
         self.message("release_metadata_snap")?;
-        parse_delta(&delta?).map(Some).ok_or_else(|| unexpected("thin_delta", "its format is unknown"))
+        parse_delta(&delta?)
+            .map(Some)
+            .ok_or_else(|| unexpected("thin_delta", "its format is unknown"))
     }
 }
 

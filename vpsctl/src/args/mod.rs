@@ -36,7 +36,8 @@ pub(crate) use self::{
     firewall::{AddRuleArgs, FirewallCommand, SetFirewallArgs},
     network::{CreateNetworkArgs, NetworkCommand},
     node::{
-        DeclareDeadArgs, DrainArgs, MaintenanceCommand, NodeCommand, OrphanCommand, SetNodeArgs, VerifyNodeArgs,
+        DeclareDeadArgs, DrainArgs, MaintenanceCommand, NodeCommand, OrphanCommand, SetNodeArgs,
+        VerifyNodeArgs,
     },
     placement::PlacementArgs,
     storage::{

@@ -66,27 +66,29 @@ pub(super) async fn run(context: &Context, args: ConsoleArgs) -> Result<(), Erro
     Ok(())
 }
 
-    /// Opens the stream through any available controller.
-    pub(super) async fn attach(context: &Context, name: &str, is_reconnect: bool,
-    ) -> Result<(Streaming<ConsoleOutput>, mpsc::Sender<ConsoleInput>), Error> {
-        let open = |rpc| {
-            let hello = ConsoleInput { name: name.to_owned(), ..ConsoleInput::default() };
-            async move {
-                let (sender, typed) = mpsc::channel(QUEUE);
-                // Cannot fail: the channel is empty.
-                let _ = sender.try_send(hello);
-                let opened = DomainServiceClient::new(rpc)
-                    .attach_console(ReceiverStream::new(typed))
-                    .await?;
-                Ok(opened.map(|output| (output, sender)))
-            }
-        };
-        if is_reconnect {
-            context.cluster.call_again(open).await
-        } else {
-            context.cluster.call(open).await
+/// Opens the stream through any available controller.
+pub(super) async fn attach(
+    context: &Context,
+    name: &str,
+    is_reconnect: bool,
+) -> Result<(Streaming<ConsoleOutput>, mpsc::Sender<ConsoleInput>), Error> {
+    let open = |rpc| {
+        let hello = ConsoleInput { name: name.to_owned(), ..ConsoleInput::default() };
+        async move {
+            let (sender, typed) = mpsc::channel(QUEUE);
+            // Cannot fail: the channel is empty.
+            let _ = sender.try_send(hello);
+            let opened =
+                DomainServiceClient::new(rpc).attach_console(ReceiverStream::new(typed)).await?;
+            Ok(opened.map(|output| (output, sender)))
         }
+    };
+    if is_reconnect {
+        context.cluster.call_again(open).await
+    } else {
+        context.cluster.call(open).await
     }
+}
 
 struct Session<'a> {
     context: &'a Context,
@@ -117,7 +119,8 @@ impl<'a> Session<'a> {
     async fn run(&mut self) -> Result<(), Error> {
         let mut empty_streams = 0;
         loop {
-            let (output, typed) = match attach(self.context, &self.name, self.attached_before).await {
+            let (output, typed) = match attach(self.context, &self.name, self.attached_before).await
+            {
                 Ok(streams) => streams,
                 // The domain may be migrating or restarting.
                 Err(error)

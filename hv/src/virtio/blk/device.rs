@@ -559,7 +559,10 @@ impl VirtioDevice for Blk {
     }
 
     fn reset(&mut self) {
-        assert!(self.backends.iter().all(|backend| backend.in_flight() == 0), "reset with requests in flight");
+        assert!(
+            self.backends.iter().all(|backend| backend.in_flight() == 0),
+            "reset with requests in flight"
+        );
         self.blocked_queues = 0;
         self.throttle.clear_waiting();
         self.features = 0;
@@ -585,7 +588,9 @@ impl VirtioDevice for Blk {
             }
         }
         self.resume_blocked_queues(turn)?;
-        if self.can_resume_queues() || event == Event::Backend && self.backends[turn.worker].has_deferred_work() {
+        if self.can_resume_queues()
+            || event == Event::Backend && self.backends[turn.worker].has_deferred_work()
+        {
             end = TurnEnd::More;
         }
         Ok(end)

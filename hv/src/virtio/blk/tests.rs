@@ -32,8 +32,8 @@ mod lifecycle;
 mod limits;
 mod property;
 mod request;
-mod workers;
 mod volume;
+mod workers;
 
 const FLUSH: u64 = 1 << VIRTIO_BLK_F_FLUSH;
 const ALL: u64 = VERSION_1
@@ -90,7 +90,12 @@ fn backends() -> Vec<BackendKind> {
     let file = file(1);
     match UringBackend::new(&open(&file, false), 8) {
         Ok(_) => {
-            vec![BackendKind::UringBackend, BackendKind::CachedReads, BackendKind::RingPerQueue, BackendKind::ThreadBackend]
+            vec![
+                BackendKind::UringBackend,
+                BackendKind::CachedReads,
+                BackendKind::RingPerQueue,
+                BackendKind::ThreadBackend,
+            ]
         }
         Err(error) => {
             println!("io_uring is not tested here: {error}");
@@ -138,7 +143,11 @@ impl Bench {
         Self::with_backends(file, volume, backends)
     }
 
-    fn with_backends(file: NamedTempFile, volume: Arc<Volume>, backends: Vec<Box<dyn Backend>>) -> Self {
+    fn with_backends(
+        file: NamedTempFile,
+        volume: Arc<Volume>,
+        backends: Vec<Box<dyn Backend>>,
+    ) -> Self {
         let memory = memory::create(MEMORY_BYTES).unwrap();
         let blk = Blk::with_backends(backends, volume, "root-1", QUEUES, memory.clone());
         let mut driver = TestDriver::with_memory(Box::new(blk), memory);

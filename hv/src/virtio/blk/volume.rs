@@ -157,7 +157,17 @@ impl Volume {
             return Err(VolumeError::Size { path, bytes });
         }
         let (bytes, tracker) = (AtomicU64::new(bytes), WriteTracker::default());
-        Ok(Self { file, path, tracker, partial_write: Default::default(), kind, bytes, block_bytes, read_only, is_uncached })
+        Ok(Self {
+            file,
+            path,
+            tracker,
+            partial_write: Default::default(),
+            kind,
+            bytes,
+            block_bytes,
+            read_only,
+            is_uncached,
+        })
     }
 
     /// Re-reads the size. Returns the old and new size in bytes.

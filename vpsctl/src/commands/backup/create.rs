@@ -79,7 +79,8 @@ pub(super) async fn run(context: &Context, args: CreateBackupArgs) -> Result<(),
         received_bytes: Cell::new(0),
         added_blocks: Cell::new(0),
     };
-    let made = until_stopped(&context.cluster, &format!("the backup of {id}"), work.run(args.name)).await;
+    let made =
+        until_stopped(&context.cluster, &format!("the backup of {id}"), work.run(args.name)).await;
     let gone = temporary.end(context).await;
     let error = match (made, gone) {
         (Ok(manifest), gone) => {

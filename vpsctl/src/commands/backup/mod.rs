@@ -85,7 +85,8 @@ async fn verify(
         None => directory.manifests()?,
     };
     let damaged =
-        until_stopped(&context.cluster, "the verification", damaged(&directory, &manifests)).await?;
+        until_stopped(&context.cluster, "the verification", damaged(&directory, &manifests))
+            .await?;
     let verified: Vec<_> =
         manifests.iter().map(|manifest| verify_report(manifest, &damaged)).collect();
     context.answer(

@@ -76,7 +76,8 @@ pub(super) async fn run(
         Err(error) => return Err(new.roll_back(error).await),
     };
     let restore = DiskRestore::new(context, &domain);
-    let done = until_stopped(&context.cluster, &what, restore.run(directory, manifest, &places)).await;
+    let done =
+        until_stopped(&context.cluster, &what, restore.run(directory, manifest, &places)).await;
     if let Err(error) = done {
         let error = new.roll_back(error).await;
         if new.request.borrow().is_none() {

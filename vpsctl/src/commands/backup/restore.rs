@@ -74,7 +74,8 @@ async fn in_place(
 
     let restore = DiskRestore::new(context, domain);
     let what = format!("the restore of {id}");
-    let done = until_stopped(&context.cluster, &what, restore.run(directory, manifest, &places)).await;
+    let done =
+        until_stopped(&context.cluster, &what, restore.run(directory, manifest, &places)).await;
     let deleted = restore.delete_images().await;
     if let Err(error) = done {
         restore.report_partial_restore(&places);

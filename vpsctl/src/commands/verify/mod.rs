@@ -39,7 +39,8 @@ pub(super) async fn run(context: &Context, args: VerifyNodeArgs) -> Result<(), E
     for node in [&args.name.node].into_iter().chain(&args.peer) {
         test.describe(node).await?;
     }
-    let outcome = wait::until_stopped(&context.cluster, "the verification", Box::pin(test.run())).await;
+    let outcome =
+        wait::until_stopped(&context.cluster, "the verification", Box::pin(test.run())).await;
     if let Err(error) = Box::pin(domain::delete(context, &test.domain)).await {
         let message = format!("cannot delete {}: {error}", test.domain);
         let advice = "the controller deletes it 30 minutes after its creation";

@@ -175,7 +175,11 @@ pub(super) trait Backend: Send {
 ///
 /// # Errors
 /// When the system has no eventfds left.
-pub(super) fn best(volume: &Arc<Volume>, queues: usize, jobs_max: u32) -> io::Result<Vec<Box<dyn Backend>>> {
+pub(super) fn best(
+    volume: &Arc<Volume>,
+    queues: usize,
+    jobs_max: u32,
+) -> io::Result<Vec<Box<dyn Backend>>> {
     let count = if volume.is_uncached() { queues } else { 1 };
     let ring = |_| -> io::Result<Box<dyn Backend>> {
         let ring = UringBackend::new(volume, jobs_max)?;

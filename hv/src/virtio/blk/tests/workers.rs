@@ -25,7 +25,7 @@ fn a_pause_and_a_reset_wait_for_every_backend() {
     for (gate, in_flight) in gates.iter().zip([2, 1]) {
         let error = bench.driver.device.pause_within(Duration::from_millis(5)).unwrap_err();
         assert_eq!(error.in_flight, in_flight);
-        bench.driver.device.write_window(0x14, &[0]);
+        bench.driver.write(0x14, &[0]);
         assert_ne!(bench.driver.status(), 0);
         gate.release_all();
     }

@@ -51,7 +51,17 @@ impl Volume {
         let (path, tracker) = (path.to_owned(), WriteTracker::default());
         let bytes = AtomicU64::new(bytes);
         let file = no_io_descriptor().map_err(open)?;
-        Ok(Self { file, path, tracker, partial_write: Default::default(), kind, bytes, block_bytes, read_only, is_uncached: false })
+        Ok(Self {
+            file,
+            path,
+            tracker,
+            partial_write: Default::default(),
+            kind,
+            bytes,
+            block_bytes,
+            read_only,
+            is_uncached: false,
+        })
     }
 
     /// Its length in bytes.
@@ -166,7 +176,17 @@ impl Volume {
         let (path, tracker) = (path.clone(), WriteTracker::default());
         let bytes = AtomicU64::new(self.bytes());
         let Self { kind, block_bytes, is_uncached, .. } = *self;
-        Ok(Self { file, path, tracker, partial_write: Default::default(), kind, bytes, block_bytes, read_only: false, is_uncached })
+        Ok(Self {
+            file,
+            path,
+            tracker,
+            partial_write: Default::default(),
+            kind,
+            bytes,
+            block_bytes,
+            read_only: false,
+            is_uncached,
+        })
     }
 
     /// Whether a descriptor refers to another file or device than the volume's.
