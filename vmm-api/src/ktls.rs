@@ -9,6 +9,7 @@ const TLS_1_3: u16 = 0x0304;
 const AES_GCM_128: u16 = 51;
 const TLS_TX: libc::c_int = 1;
 const TLS_RX: libc::c_int = 2;
+const TLS_RX_EXPECT_NO_PAD: libc::c_int = 4;
 
 /// `tls12_crypto_info_aes_gcm_128` of `linux/tls.h`. Each key is used for one direction of one
 /// connection, so that all can begin with the same nonce.
@@ -40,6 +41,9 @@ pub fn encrypt(stream: &TcpStream, out: &[u8; 32], back: &[u8; 32]) -> io::Resul
         };
         set(stream, libc::SOL_TLS, direction, bytes)?;
     }
+    // The sender never pads, so the kernel can decrypt directly into the reader's buffer. Linux
+    // before 6.0 lacks the option, and makes a copy.
+    let _ = set(stream, libc::SOL_TLS, TLS_RX_EXPECT_NO_PAD, &1u32.to_ne_bytes());
     Ok(())
 }
 
