@@ -156,6 +156,12 @@ impl TestDriver {
         self.memory.write_obj(self.next[queue], GuestAddress(available + 2)).unwrap();
     }
 
+    /// Whether a driver with EVENT_IDX would notify the device of its next chain.
+    pub(crate) fn is_kick_requested(&self, queue: usize) -> bool {
+        let event = self.rings(queue)[2] + 4 + 8 * u64::from(self.sizes[queue]);
+        self.memory.read_obj::<u16>(GuestAddress(event)).unwrap() == self.next[queue]
+    }
+
     pub(crate) fn kick(&self, queue: usize) {
         let io_events = self.wiring.io_events.lock().unwrap();
         io_events[queue].0.write(1).unwrap();

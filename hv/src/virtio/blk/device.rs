@@ -69,7 +69,7 @@ pub struct Blk {
     in_flight: [u16; QUEUES_MAX],
     /// Bytes of all requests in flight.
     bytes_in_flight: u64,
-    /// Queues whose requests wait until fewer bytes are in flight, one bit each.
+    /// Queues to handle again once the bytes in flight are below their limit, one bit each.
     blocked_queues: u8,
     /// The time of the next attempt after an incomplete submission, by backend.
     retries: [Option<Instant>; QUEUES_MAX],
@@ -251,6 +251,10 @@ impl Blk {
             && self.begin_requests(turn, index)? == TurnEnd::More
         {
             self.throttle.retry_first(turn.now);
+            if self.backends[turn.worker].has_deferred_work() {
+                // The queue may be empty and no longer throttled, with its notifications still off.
+                self.blocked_queues |= 1 << index;
+            }
         }
         Ok(())
     }
@@ -432,6 +436,10 @@ impl Blk {
             let now = Instant::now();
             self.submit(worker, now);
             self.finish(worker, turn.as_deref_mut())?;
+            if self.retries[worker].is_none() {
+                // Resubmit short transfers, and the ring's poll for the helper thread.
+                self.submit(worker, now);
+            }
             let backend = &self.backends[worker];
             if backend.in_flight() > 0 {
                 if now >= deadline {

@@ -111,7 +111,7 @@ pub struct Volume {
     file: File,
     path: PathBuf,
     tracker: WriteTracker,
-    /// Held during a read-modify-write, so that writes to one host block cannot undo each other.
+    /// Held by whatever may change a part of a host block, so that no read-modify-write undoes it.
     partial_write: parking_lot::Mutex<()>,
     kind: VolumeKind,
     /// Its length, which can grow.
@@ -304,11 +304,13 @@ impl Volume {
     }
 
     fn punch(&self, span: Span) -> io::Result<()> {
+        let _lock = self.partial_write.lock();
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         Ok(rustix::fs::fallocate(&self.file, flags, span.offset, span.bytes)?)
     }
 
     fn zero_range(&self, span: Span) -> io::Result<()> {
+        let _lock = self.partial_write.lock();
         let flags = FallocateFlags::ZERO_RANGE | FallocateFlags::KEEP_SIZE;
         Ok(rustix::fs::fallocate(&self.file, flags, span.offset, span.bytes)?)
     }

@@ -304,5 +304,6 @@ fn limits_hold_in_real_time() {
         // The bucket began to fill before the clock was read.
         assert!(took >= Duration::from_millis(190), "{which:?}: {took:?}");
         println!("{which:?}: 200 requests at 1000 a second took {took:?}");
+        wait_until("notifications are on", || (0..2).all(|q| bench.driver.is_kick_requested(q)));
     }
 }

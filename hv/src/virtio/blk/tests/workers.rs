@@ -55,5 +55,22 @@ fn concurrent_queues_lose_no_write_across_pauses() {
         }
         (0..writes.len()).for_each(|slot| _ = bench.driver.wait_used(slot % QUEUES));
         assert!(bench.on_disk() == expected, "round {round}");
+        wait_until("notifications are on", || (0..2).all(|q| bench.driver.is_kick_requested(q)));
+    }
+}
+
+/// The helper thread signals each of these requests, and the ring must listen again every time.
+#[test]
+fn a_reset_finishes_with_several_discards_in_flight() {
+    let ranges = range(0, 8, 0);
+    for which in backends() {
+        let mut bench = Bench::new(which);
+        for _ in 0..20 {
+            bench.put(0, 0, TestRequest { kind: DISCARD, output: &ranges, ..Default::default() });
+            (0..100).for_each(|_| bench.driver.offer(0, 0));
+            bench.driver.kick(0);
+            bench.driver.wait_used(0);
+            assert_eq!(bench.driver.start(ALL), 15);
+        }
     }
 }
