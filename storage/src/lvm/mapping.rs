@@ -52,7 +52,7 @@ impl PoolDevices {
         Ok(status.split_whitespace().nth(6).and_then(|root| root.parse().ok()))
     }
 
-    /// Releases a snapshot that a crash has left, which would keep deleted data allocated.
+    /// Releases a snapshot left by a crash or an error, which would keep deleted data allocated.
     pub(super) fn release_stale_snapshot(&self) -> Result<()> {
         let _lock = SNAPSHOT_LOCK.lock();
         self.snapshot_root()?.map_or(Ok(()), |_| self.message("release_metadata_snap"))
@@ -80,6 +80,7 @@ impl PoolDevices {
             return Err(unexpected("dmsetup table", &table));
         };
 
+        self.release_stale_snapshot()?;
         let _lock = SNAPSHOT_LOCK.lock();
         self.message("reserve_metadata_snap")?;
         let arguments = ["--metadata-snap", "--thin1", id, "--thin2", id, &self.metadata];
