@@ -73,6 +73,14 @@ def vpsctl(words: str, host: str | None = None, check: bool = True) -> Any:
     return json.loads(sh(f"vpsctl -o json {words}", host, check) or "null")
 
 
+def create_small_guest(name: str, host: str, address: str, client: str | None = None) -> None:
+    vpsctl(
+        f"domain create {name} --node {host} --memory 128MiB --disk size=16MiB --net address={address} --kernel /srv/boot/vmlinuz "
+        f"--initramfs /srv/boot/initramfs.img --command-line 'console=ttyS0 quiet drover.ip={address}/24 drover.fill_mib=8'",
+        client,
+    )
+
+
 def troubles(words: str = "", host: str | None = None) -> dict[str, str]:
     """What `vpsctl doctor` objects to: the verdicts by subject and check."""
     findings = vpsctl(f"doctor {words}", host, check=False)

@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 import manual_tasks
-from desk import DISK, HOSTS, PATIENCE, each, manual, page, run_steps, say, sh, succeeds, take, troubles, vpsctl, wait
+from desk import DISK, HOSTS, TIME_SCALE, create_small_guest, each, manual, page, run_steps, say, sh, succeeds, take, troubles, vpsctl, wait
 from watchers import Client, Collector, Prometheus
 
 HERE = Path(__file__).parent
@@ -47,7 +47,8 @@ def add_host(host):
 
 
 def install():
-    Path("values.yaml").write_text(f"otlpEndpoint: http://{Collector.ADDRESS}\nmetrics: {{dashboard: true}}\n")
+    # An upgraded agent must reconnect within the lease, which is therefore scaled like the lab's other deadlines.
+    Path("values.yaml").write_text(f"nodeLease: {round(15 * TIME_SCALE)}s\notlpEndpoint: http://{Collector.ADDRESS}\nmetrics: {{dashboard: true}}\n")
     manual("chart.md#Install", IMAGE=IMAGE)
     each(add_host, HOSTS)
     wait("all checks to pass", lambda: succeeds("vpsctl doctor"))
@@ -55,22 +56,17 @@ def install():
 
 
 def create_websites():
-    program = (HERE.parent / "src/website.py").read_text()
-    Path("website.sh").write_text(f"#!/bin/sh\ncat > /srv/website.py <<'END'\n{program}END\nsystemd-run python3 /srv/website.py\n")
-    vpsctl("image import debian13 --file debian13.qcow2 --node host1")
-    vpsctl("network create lan --subnet 10.78.0.0/24 --first 10.78.0.100")
-    addresses = []
-    # One after the other, each with a deadline of its own: they share their host's one emulated core.
-    for name in ("web1", "web2"):
-        vpsctl(f"domain create {name} --node host1 --memory 512MiB --disk image=debian13,size=1GiB --network lan --user-data website.sh")
-        addresses.append(vpsctl(f"domain show {name}")["addresses"][0])
-        wait(f"the website of {name}", lambda: page(addresses[-1]), 2 * PATIENCE)
+    addresses = ["10.78.0.11", "10.78.0.12"]
+    for name, address in zip(("web1", "web2"), addresses):
+        create_small_guest(name, "host1", address)
+        wait(f"the website of {name}", lambda: page(address, patience=5))
         say(f"the website of {name} runs")
     return addresses
 
 
 def a_drain_is_one_trace(kubernetes, collector):
-    drain = json.loads(sh(f"{TRACED} vpsctl -o json node drain host1 --detach"))["name"]
+    # The bandwidth limit makes the drain outlast the leader.
+    drain = json.loads(sh(f"{TRACED} vpsctl -o json node drain host1 --bandwidth-max 4MiB --detach"))["name"]
     # A killed process takes along the spans that it has not sent.
     time.sleep(7)
     leader = vpsctl("cluster status")["leader_id"]
@@ -112,6 +108,7 @@ def upgrade_and_rollback_under_load():
     manual("chart.md#Rollback")
     assert images() == before
     assert len(writer.stop("writes")) == len(vpsctl("tenant list"))
+    assert "web1: upgraded" in manual("upgrading.md#Running guests", HOST=vpsctl("domain show web1")["node"])
     assert "NODE_LOST" not in sh("vpsctl events -o json") and "error" not in troubles().values()
 
 
@@ -125,6 +122,12 @@ def a_backup_is_restored():
     assert sh("vpsctl tenant list -o name; vpsctl domain list -o name") == before
     # Helm still owns what kubectl has scaled.
     manual("chart.md#Upgrade")
+
+
+def a_node_is_verified():
+    vpsctl("network create lan --subnet 10.78.0.0/24 --first 10.78.0.100")
+    assert manual("verifying.md#Run the test").count("downtime") >= 2
+    assert len(vpsctl("domain list")) == 2
 
 
 def other_exposures_work():
@@ -154,6 +157,7 @@ def the_chart_runs_a_cluster():
     sh(f"curl -sS http://{HOSTS['host2']}:7491/metrics | promtool check metrics")
     a_backup_is_restored()
     other_exposures_work()
+    a_node_is_verified()
 
 
 if __name__ == "__main__":

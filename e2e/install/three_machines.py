@@ -4,18 +4,14 @@ import functools
 
 import manual_tasks
 import setup_checks
-from desk import DISK, HOSTS, each, manual, page, run_steps, say, sh, take, troubles, vpsctl, wait
+from desk import DISK, HOSTS, create_small_guest, each, manual, page, run_steps, say, sh, take, troubles, vpsctl, wait
 
 GUESTS = {"web1": ("10.78.0.11", "host3"), "web2": ("10.78.0.12", "host1")}
 
 
 def create(name, client=None):
     address, host = GUESTS[name]
-    vpsctl(
-        f"domain create {name} --node {host} --memory 128MiB --disk size=16MiB --net address={address} --kernel /srv/boot/vmlinuz "
-        f"--initramfs /srv/boot/initramfs.img --command-line 'console=ttyS0 quiet drover.ip={address}/24'",
-        client,
-    )
+    create_small_guest(name, host, address, client)
 
 
 def boot_of(name):
