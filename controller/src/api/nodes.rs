@@ -177,6 +177,12 @@ impl NodeService for Service {
     }
 }
 
+/// A node with terabytes of local disks takes hours to drain. The factor allows for a busy link
+/// and for retries.
+fn default_deadline(expected: Duration) -> Duration {
+    expected.saturating_mul(4).clamp(DRAIN_DEFAULT, DRAIN_MAX)
+}
+
 impl Service {
     async fn drain(
         &self,
@@ -188,9 +194,15 @@ impl Service {
         let id = validate::node("name", &request.name)?;
         let given = request.deadline.as_ref();
         let wait = validate::duration("deadline", given, DRAIN_DEFAULT, DRAIN_MAX)?;
-        let wait = i64::try_from(wait.as_millis()).unwrap_or(i64::MAX);
         let limits = validate::limits(request.limits.as_ref())?;
         let begin = |cx: &Context<'_>| {
+            let wait = match given {
+                Some(_) => wait,
+                None => default_deadline(
+                    drain::propose_drain(cx, &id, &limits, self.strategy)?.expected_time,
+                ),
+            };
+            let wait = i64::try_from(wait.as_millis()).unwrap_or(i64::MAX);
             drain::begin_drain(cx, &id, &limits, wait, self.strategy, maintenance)
         };
         Ok(self.begin(method, &request_id, &request, begin).await?)
@@ -226,4 +238,15 @@ impl Service {
 fn find_node(cluster: &ClusterSnapshot, id: &NodeId) -> Result<Node, Fault> {
     let row = cluster.world.nodes.get(id).ok_or_else(|| Refusal::NotFound { name: id.name() })?;
     Ok(present::node(row, &cluster.world, &cluster.observed))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_deadline_grows_with_the_plan() {
+        let hours = |minutes| default_deadline(Duration::from_mins(minutes)).as_secs() / 3600;
+        assert_eq!([0, 15, 270, 6000].map(hours), [1, 1, 18, 24]);
+    }
 }
