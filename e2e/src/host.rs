@@ -217,7 +217,10 @@ pub fn start(
     process::wait_for(&format!("QEMU of {name}"), std::time::Duration::from_secs(20), || {
         if !process.is_alive() {
             let log = std::fs::read_to_string(&files.qemu_log).unwrap_or_default();
-            return Err(Error::other(format!("QEMU of {name} ended at once: {}", log.trim_end())));
+            return Err(Error::other(format!(
+                "QEMU of {name} exited immediately: {}",
+                log.trim_end()
+            )));
         }
         Ok(files.qmp.exists().then_some(()))
     })?;

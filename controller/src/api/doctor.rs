@@ -272,7 +272,7 @@ fn check_memory(cluster: &ClusterSnapshot, node: &NodeRecord) -> Option<Finding>
     let seen = cluster.observed.nodes.get(&NodeId::trusted(&node.id))?;
     let memory = OvercommittedMemory::of(node, seen)?;
     let message =
-        format!("memory is overcommitted, and {} MiB are available", memory.available_bytes >> 20);
+        format!("memory is overcommitted, with {} available", format_size(memory.available_bytes));
     let advice = "domains migrate only to nodes with free memory: add a node, or stop domains";
     Some(Finding::new("overcommit", message).warn_if(memory.shortfall_bytes().is_some(), advice))
 }

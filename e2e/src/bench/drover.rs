@@ -188,7 +188,7 @@ impl<'a> Drover<'a> {
             let watch = vmm.client.watch_status(GetStatusRequest {}).await.map_err(refused)?;
             // Report a VMM that exits at startup now, instead of timing out on its guest.
             let running = wait_running(watch.into_inner());
-            within("drover-vmm to say that it runs", CALL_TIMEOUT, running).await??;
+            within("drover-vmm to report a running guest", CALL_TIMEOUT, running).await??;
             Ok::<_, Error>(vmm)
         })?;
         Ok(Self { stage, who, runtime, end: 0, epoch: 1, vmm })
@@ -260,7 +260,8 @@ async fn migrate(
     answer.await?.map_err(refused)?;
     let status = within("the migration", MOVE_TIMEOUT, wait_moved(watch, &migration_id)).await??;
     let watch = to.client.watch_status(GetStatusRequest {}).await.map_err(refused)?.into_inner();
-    within("the destination to say that it runs", CALL_TIMEOUT, wait_running(watch)).await??;
+    within("the destination to report a running guest", CALL_TIMEOUT, wait_running(watch))
+        .await??;
     let wall_ms = begin.elapsed().as_secs_f64() * 1000.0;
     Ok((to, moved(&status, wall_ms)?))
 }
@@ -291,7 +292,7 @@ async fn wait_running(mut watch: Streaming<VmmStatus>) -> Result<()> {
             return Err(Error::other(format!("drover-vmm has ended: {}", status.state_reason)));
         }
     }
-    Err(Error::other("drover-vmm ended before it said that it runs"))
+    Err(Error::other("drover-vmm exited before the guest started"))
 }
 
 fn moved(status: &VmmStatus, wall_ms: f64) -> Result<Moved> {

@@ -50,7 +50,7 @@ impl Page {
             return wrong("the guest has booted again");
         }
         if now.counter <= self.counter {
-            return wrong("the guest's counter stands still or went back");
+            return wrong("the guest's counter did not increase");
         }
         if now.corrupt != 0 {
             return wrong("the guest's memory is corrupt");

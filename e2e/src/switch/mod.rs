@@ -142,7 +142,10 @@ pub fn start(lab: &str) -> Result<Process> {
     process::wait_for("the start of the switch", Duration::from_secs(20), || {
         if !process.is_alive() {
             let text = std::fs::read_to_string(&log).unwrap_or_default();
-            return Err(Error::other(format!("the switch ended at once: {}", text.trim_end())));
+            return Err(Error::other(format!(
+                "the switch exited immediately: {}",
+                text.trim_end()
+            )));
         }
         Ok(control::socket(&run_dir).exists().then_some(()))
     })?;

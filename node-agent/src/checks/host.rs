@@ -55,7 +55,8 @@ fn firmware() -> Finding {
 
 fn state(dir: &Path) -> Finding {
     let free_mib = rustix::fs::statvfs(dir).map_or(0, |disk| (disk.f_bavail * disk.f_frsize) >> 20);
-    Finding::new("disk", format!("{free_mib} MiB are free in {}", dir.display())).warn_if(
+    let free = drover_types::format_size(free_mib << 20);
+    Finding::new("disk", format!("{free} free in {}", dir.display())).warn_if(
         free_mib < STATE_FREE_MIB_MIN,
         "free up space there: domains cannot start or migrate when the filesystem is full",
     )

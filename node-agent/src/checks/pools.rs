@@ -132,7 +132,8 @@ fn scans_lvs(config: &str) -> Option<bool> {
 fn archive() -> Finding {
     let files = std::fs::read_dir(ARCHIVE).into_iter().flatten().flatten();
     let mib = files.filter_map(|file| Some(file.metadata().ok()?.len())).sum::<u64>() >> 20;
-    Finding::new("lvm-archive", format!("{ARCHIVE} holds {mib} MiB")).warn_if(
+    let size = drover_types::format_size(mib << 20);
+    Finding::new("lvm-archive", format!("{ARCHIVE} holds {size}")).warn_if(
         mib > ARCHIVE_MIB_MAX,
         &format!(
             "the agent does not write LVM archives; remove old ones with: find {ARCHIVE} -name \

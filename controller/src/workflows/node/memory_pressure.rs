@@ -37,8 +37,10 @@ pub(crate) fn step(cx: &Context<'_>) -> Option<Step> {
         });
         let planned = plan_relief(&mut view, id, &resident.collect(), shortfall_bytes);
         if !planned.is_empty() {
-            let message =
-                format!("only {} MiB are available: migrating domains", available_bytes >> 20);
+            let message = format!(
+                "only {} available: migrating domains",
+                drover_types::format_size(available_bytes)
+            );
             events = events.put(&cx.event(
                 EventSeverity::Warning,
                 id.name(),
