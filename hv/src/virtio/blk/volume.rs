@@ -151,7 +151,18 @@ impl Volume {
         let kind = kind(path, &file.metadata().map_err(open)?)?;
         let flags = rustix::fs::fcntl_getfl(&file).map_err(|error| open(error.into()))?;
         let is_uncached = flags.contains(rustix::fs::OFlags::DIRECT);
-        let (bytes, block_bytes) = measure(&file, kind).map_err(open)?;
+        let sizes = measure(&file, kind).map_err(open)?;
+        Ok(Self { is_uncached, ..Self::new(file, path, kind, sizes, read_only)? })
+    }
+
+    /// A volume that uses the page cache. Fails unless it consists of whole sectors.
+    fn new(
+        file: File,
+        path: &Path,
+        kind: VolumeKind,
+        (bytes, block_bytes): (u64, u32),
+        read_only: bool,
+    ) -> Result<Self, VolumeError> {
         let path = path.to_owned();
         if bytes == 0 || !bytes.is_multiple_of(SECTOR_BYTES) {
             return Err(VolumeError::Size { path, bytes });
@@ -166,7 +177,7 @@ impl Volume {
             bytes,
             block_bytes,
             read_only,
-            is_uncached,
+            is_uncached: false,
         })
     }
 

@@ -10,12 +10,11 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
-use std::sync::atomic::AtomicU64;
 
 use rustix::fs::{OFlags, SeekFrom};
 use rustix::io::Errno;
 
-use super::{SECTOR_BYTES, Span, Volume, VolumeError, VolumeKind, WriteTracker, kind, measure};
+use super::{SECTOR_BYTES, Span, Volume, VolumeError, VolumeKind, kind, measure};
 
 /// Chunk size for scanning a device range before zeroing it. Chunks that are already zero are
 /// skipped, because writing would allocate them on a thin volume.
@@ -45,23 +44,7 @@ impl Volume {
             VolumeKind::File => (metadata.len(), SECTOR_BYTES as u32),
             VolumeKind::Device => measure_closed(metadata.rdev()).map_err(open)?,
         };
-        if bytes == 0 || !bytes.is_multiple_of(SECTOR_BYTES) {
-            return Err(VolumeError::Size { path: path.to_owned(), bytes });
-        }
-        let (path, tracker) = (path.to_owned(), WriteTracker::default());
-        let bytes = AtomicU64::new(bytes);
-        let file = no_io_descriptor().map_err(open)?;
-        Ok(Self {
-            file,
-            path,
-            tracker,
-            partial_write: Default::default(),
-            kind,
-            bytes,
-            block_bytes,
-            read_only,
-            is_uncached: false,
-        })
+        Self::new(no_io_descriptor().map_err(open)?, path, kind, (bytes, block_bytes), read_only)
     }
 
     /// Its length in bytes.
@@ -173,20 +156,8 @@ impl Volume {
         if self.is_other_file(&file).map_err(open)? {
             return Err(open(io::Error::other("the path now refers to a different file")));
         }
-        let (path, tracker) = (path.clone(), WriteTracker::default());
-        let bytes = AtomicU64::new(self.bytes());
-        let Self { kind, block_bytes, is_uncached, .. } = *self;
-        Ok(Self {
-            file,
-            path,
-            tracker,
-            partial_write: Default::default(),
-            kind,
-            bytes,
-            block_bytes,
-            read_only: false,
-            is_uncached,
-        })
+        let handle = Self::new(file, path, self.kind, (self.bytes(), self.block_bytes), false)?;
+        Ok(Self { is_uncached: self.is_uncached, ..handle })
     }
 
     /// Whether a descriptor refers to another file or device than the volume's.
