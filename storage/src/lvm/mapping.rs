@@ -8,7 +8,7 @@ use std::io::{Seek as _, SeekFrom};
 use std::ops::Range;
 use std::path::Path;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::command::{COMMAND_TIME_MAX, run};
 use crate::{PoolError, Result};
@@ -19,13 +19,13 @@ const SECTOR_BYTES: u64 = 512;
 /// Reading all of a smaller volume takes only seconds.
 const VOLUME_BYTES_MIN: u64 = 4 << 30;
 
-/// A pool has only one metadata snapshot.
-static SNAPSHOT_LOCK: Mutex<()> = Mutex::new(());
-
 /// A thin pool's device-mapper devices.
+#[derive(Debug)]
 pub(super) struct PoolDevices {
     pool: String,
     metadata: String,
+    /// A pool has only one metadata snapshot.
+    snapshot_lock: Mutex<()>,
 }
 
 fn output(program: &str, args: &[&str]) -> Result<String> {
@@ -39,7 +39,18 @@ fn unexpected(command: &str, detail: &str) -> PoolError {
 impl PoolDevices {
     pub(super) fn new(vg: &str, thin_pool: &str) -> Self {
         let name = [vg, thin_pool].map(|part| part.replace('-', "--")).join("-");
-        Self { pool: format!("{name}-tpool"), metadata: format!("/dev/mapper/{name}_tmeta") }
+        Self {
+            pool: format!("{name}-tpool"),
+            metadata: format!("/dev/mapper/{name}_tmeta"),
+            snapshot_lock: Mutex::default(),
+        }
+    }
+
+    fn lock_snapshot(&self) -> Result<MutexGuard<'_, ()>> {
+        self.snapshot_lock.try_lock_for(COMMAND_TIME_MAX).ok_or_else(|| PoolError::Timeout {
+            what: format!("waiting for the metadata snapshot of {}", self.pool),
+            seconds: COMMAND_TIME_MAX.as_secs(),
+        })
     }
 
     fn message(&self, text: &str) -> Result<()> {
@@ -54,7 +65,7 @@ impl PoolDevices {
 
     /// Releases a snapshot left by a crash or an error, which would keep deleted data allocated.
     pub(super) fn release_stale_snapshot(&self) -> Result<()> {
-        let _lock = SNAPSHOT_LOCK.lock();
+        let _lock = self.lock_snapshot()?;
         self.snapshot_root()?.map_or(Ok(()), |_| self.message("release_metadata_snap"))
     }
 
@@ -81,7 +92,7 @@ impl PoolDevices {
         };
 
         self.release_stale_snapshot()?;
-        let _lock = SNAPSHOT_LOCK.lock();
+        let _lock = self.lock_snapshot()?;
         self.message("reserve_metadata_snap")?;
         let arguments = ["--metadata-snap", "--thin1", id, "--thin2", id, &self.metadata];
         let delta = output("thin_delta", &arguments);

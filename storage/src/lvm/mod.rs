@@ -72,6 +72,7 @@ struct Inner {
     spec: PoolSpec,
     vg: String,
     thin_pool: String,
+    devices: PoolDevices,
     extent_bytes: u64,
     /// Names of the drafts that this process is writing and the volumes that it is deleting.
     busy: Mutex<BTreeSet<String>>,
@@ -83,7 +84,8 @@ impl LvmPool {
         let (vg, thin_pool) = (vg.to_owned(), thin_pool.to_owned());
         let spec = PoolSpec::Lvm { vg: vg.clone(), thin_pool: thin_pool.clone() };
         let busy = Mutex::default();
-        let mut inner = Inner { spec, vg, thin_pool, extent_bytes: 0, busy };
+        let devices = PoolDevices::new(&vg, &thin_pool);
+        let mut inner = Inner { spec, vg, thin_pool, devices, extent_bytes: 0, busy };
         let lvs = inner.report().map_err(|error| match error {
             PoolError::Command { stderr, .. } => inner.unusable(stderr),
             other => other,
@@ -98,7 +100,7 @@ impl LvmPool {
             lvm(&["lvchange", "--quiet", "--errorwhenfull", "y", &name])?;
         }
         // Fails for a pool that has never held a volume, because it lacks that device.
-        let _ = PoolDevices::new(&inner.vg, &inner.thin_pool).release_stale_snapshot();
+        let _ = inner.devices.release_stale_snapshot();
         Ok(Self(Arc::new(inner)))
     }
 }
@@ -496,8 +498,7 @@ impl Pool for LvmPool {
     }
 
     fn allocated_ranges(&self, id: VolumeId) -> Result<Option<Vec<Range<u64>>>> {
-        let devices = PoolDevices::new(&self.0.vg, &self.0.thin_pool);
-        devices.allocated_ranges(&self.0.device(&names::volume(id)))
+        self.0.devices.allocated_ranges(&self.0.device(&names::volume(id)))
     }
 
     fn deactivate(&self, id: VolumeId) -> Result<()> {

@@ -37,6 +37,7 @@ fn inner() -> Inner {
         spec: "lvm:vgtest/thin".parse().unwrap(),
         vg: "vgtest".into(),
         thin_pool: "thin".into(),
+        devices: super::PoolDevices::new("vg", "thin"),
         extent_bytes: 4 << 20,
         busy: Mutex::default(),
     }
