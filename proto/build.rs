@@ -33,6 +33,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "drover/raft/v1/disk.proto",
         "drover/raft/v1/links.proto",
         "drover/raft/v1/raft.proto",
+        "drover/raft/v1/reads.proto",
         "drover/store/v1/access.proto",
         "drover/store/v1/billing.proto",
         "drover/store/v1/identity.proto",

@@ -36,6 +36,7 @@ pub enum Callers {
 const TABLE: &[(&str, Callers)] = &[
     ("drover.raft.v1.RaftService", Callers::Controllers),
     ("drover.raft.v1.LinkService", Callers::Controllers),
+    ("drover.raft.v1.ReadService", Callers::Controllers),
     ("drover.agent.v1.SessionService", Callers::Nodes),
     ("drover.agent.v1.MeterService", Callers::Nodes),
     ("drover.agent.v1.ShutdownService", Callers::Nodes),

@@ -336,8 +336,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for AdmittedStream<S> {
         self.open(cx)?.poll_write_vectored(cx, bufs)
     }
 
+    /// With vectored writes, `h2` makes a system call for each response above 256 bytes, and
+    /// another for its trailers. Without, it collects responses of up to 1 KiB in one buffer.
     fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
+        false
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -20,7 +20,6 @@ use super::requests::Call;
 use super::service::Service;
 use super::{guest, page, present, validate};
 use crate::model::{DomainRecord, ip_addresses};
-use crate::session::ClusterSnapshot;
 use crate::store::Versioned;
 use crate::workflows::billing::admission::admit;
 use crate::workflows::domain::create::{NewDomain, create_domain};
@@ -103,7 +102,8 @@ impl DomainService for Service {
         let row = view
             .get::<DomainRecord>(id.as_str())
             .ok_or_else(|| Refusal::NotFound { name: id.name() })?;
-        Ok(Response::new(present::domain(&row, &self.hub.observed())))
+        let usage = self.usages(&[&row.value]).await.pop().flatten();
+        Ok(Response::new(present::domain_with_usage(&row, usage)))
     }
 
     async fn list_domains(
@@ -124,7 +124,7 @@ impl DomainService for Service {
         check_line(search).map_err(validate::at("search"))?;
         let filter = if search.is_empty() { filter } else { format!("{filter} like {search}") };
         let after = page::after(&request.page_token, &filter)?;
-        let ClusterSnapshot { world, observed, .. } = self.cluster_snapshot().await?;
+        let world = self.cluster_snapshot().await?.world;
         let has = |row: &Versioned<DomainRecord>, label: &String| {
             row.value.spec.as_ref().is_some_and(|spec| validate::has_label(spec, label))
         };
@@ -140,7 +140,7 @@ impl DomainService for Service {
         };
         let behind = (Bound::Excluded(DomainId::trusted(&after)), Bound::Unbounded);
         let ids: Option<BTreeSet<DomainId>> = ids;
-        let candidates: Box<dyn Iterator<Item = &Versioned<DomainRecord>>> = match &ids {
+        let candidates: Box<dyn Iterator<Item = &Versioned<DomainRecord>> + Send> = match &ids {
             Some(ids) => Box::new(ids.range(behind).filter_map(|id| world.domains.get(id))),
             None => Box::new(world.domains.range(behind).map(|(_, row)| row)),
         };
@@ -158,7 +158,10 @@ impl DomainService for Service {
             Some(id) => (rows, page::token(&filter, id)),
             None => page::cut(rows, size, &filter, |row| row.value.id.clone()),
         };
-        let domains = rows.into_iter().map(|row| present::domain(row, &observed)).collect();
+        let records: Vec<_> = rows.iter().map(|row| &row.value).collect();
+        let usages = self.usages(&records).await;
+        let domains = rows.into_iter().zip(usages);
+        let domains = domains.map(|(row, usage)| present::domain_with_usage(row, usage)).collect();
         Ok(Response::new(ListDomainsResponse { domains, next_page_token }))
     }
 

@@ -25,6 +25,8 @@ use tower::{Service, ServiceExt};
 use tracing::debug;
 
 use super::errors::not_leading;
+use super::follower_reads::FollowerReads;
+use crate::api;
 use crate::monitoring::metrics::count_call;
 use crate::mtls::Mtls;
 use crate::store::{Leadership, MemberId, Store};
@@ -43,31 +45,50 @@ const LOCAL: [&str; 1] = ["/drover.v1.ClusterService/GetStatus"];
 
 /// Finds the leader and keeps a channel to it.
 #[derive(Clone)]
-pub(super) struct Forwarder {
+pub(super) struct LeaderChannel {
     store: Store,
     member: MemberId,
     mtls: Mtls,
     channels: Arc<Mutex<BTreeMap<String, Channel>>>,
 }
 
+/// Decides which controller serves a call.
+pub(super) struct Forwarder {
+    leader: LeaderChannel,
+    reads: FollowerReads,
+    service: api::Service,
+}
+
 /// A service whose calls run on the leader.
 #[derive(Clone)]
 pub(super) struct Forward<S> {
     inner: S,
-    forwarder: Forwarder,
+    forwarder: Arc<Forwarder>,
 }
 
 impl Forwarder {
-    pub(super) fn new(store: Store, member: MemberId, mtls: Mtls) -> Self {
-        Self { store, member, mtls, channels: Arc::default() }
+    pub(super) fn new(service: &api::Service) -> Arc<Self> {
+        let (store, member, mtls) = (service.store.clone(), service.member, service.mtls.clone());
+        let leader = LeaderChannel { store, member, mtls, channels: Arc::default() };
+        let reads = FollowerReads::start(leader.clone());
+        Arc::new(Self { leader, reads, service: service.clone() })
     }
 
-    pub(super) fn wrap<S>(&self, inner: S) -> Forward<S> {
-        Forward { inner, forwarder: self.clone() }
+    pub(super) fn wrap<S>(self: &Arc<Self>, inner: S) -> Forward<S> {
+        Forward { inner, forwarder: Arc::clone(self) }
+    }
+}
+
+impl LeaderChannel {
+    pub(super) fn term(&self) -> u64 {
+        self.store.term()
     }
 
     /// The leader's channel; `None` when this controller leads.
-    async fn target(&self, forwarded: bool) -> Result<Option<Channel>, Status> {
+    pub(super) async fn connect(&self, forwarded: bool) -> Result<Option<Channel>, Status> {
+        if self.store.is_leader() {
+            return Ok(None);
+        }
         let mut leadership = self.store.leadership();
         let known = |held: &Leadership| {
             held.is_leader || held.leader.is_some_and(|leader| leader != self.member)
@@ -172,11 +193,18 @@ where
             let forwarded = request.headers().contains_key(FORWARDED_BY);
             let (began, path) = (Instant::now(), request.uri().path());
             let (method, is_local) = (Method::from_path(path), LOCAL.contains(&path));
-            let target = if is_local { Ok(None) } else { forwarder.target(forwarded).await };
-            let response = match target {
-                Ok(None) => inner.call(request).await?,
-                Ok(Some(leader)) => forwarder.send(leader, request).await,
-                Err(status) => status.into_http(),
+            let Forwarder { leader, reads, service } = &*forwarder;
+            let response = match method {
+                _ if is_local => inner.call(request).await?,
+                Some(method) if reads.accepts(service, method, request.headers()).await => {
+                    reads.serve(move || inner.call(request)).await?
+                }
+                _ => match leader.connect(forwarded).await {
+                    Ok(None) => inner.call(request).await?,
+                    // Boxed, because this future is large and most calls do not need it.
+                    Ok(Some(channel)) => Box::pin(leader.send(channel, request)).await,
+                    Err(status) => status.into_http(),
+                },
             };
             if let Some(method) = method.filter(|_| !forwarded) {
                 let code = response

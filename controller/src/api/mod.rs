@@ -1,7 +1,7 @@
 //! The public API, `drover.v1`.
 //!
-//! Clients may call any controller. Followers forward calls to the leader (`forward`), where the
-//! handlers run. A handler first validates the request (`validate`). A change is then decided on
+//! Clients may call any controller. Followers serve frequent reads (`follower_reads`), and forward
+//! all other calls to the leader (`forward`). A handler first validates the request (`validate`). A change is then decided on
 //! the current rows and committed ([`Service::decide`], `group_commit`). A read waits until the
 //! leader has confirmed that its rows are current ([`Service::read`]). `present` builds the
 //! responses.
@@ -32,6 +32,7 @@ mod doctor;
 mod domains;
 pub mod errors;
 mod events;
+mod follower_reads;
 mod forward;
 mod group_commit;
 mod guest;

@@ -1,12 +1,14 @@
 //! Builds API responses from stored rows and agent reports.
 
 use drover_proto::v1::{
-    ClusterPolicy, Domain, DomainState, Member, MigrationPhase, MigrationReport, MoveState, Node,
-    NodeCapacity, NodeState, Operation, OperationKind, OperationState, PlannedMove,
+    ClusterPolicy, Domain, DomainState, DomainUsage, Member, MigrationPhase, MigrationReport,
+    MoveState, Node, NodeCapacity, NodeState, Operation, OperationKind, OperationState,
+    PlannedMove,
 };
 
 use super::access::redact;
 use super::disk_space;
+use super::follower_reads::reported_usage;
 use crate::model::{
     DomainRecord, MigrationStage, MoveRecord, NodeRecord, Observed, OperationRecord, VolumeRecord,
     World,
@@ -85,8 +87,14 @@ pub(super) fn node(row: &Versioned<NodeRecord>, world: &World, observed: &Observ
 }
 
 pub(super) fn domain(row: &Versioned<DomainRecord>, observed: &Observed) -> Domain {
+    domain_with_usage(row, reported_usage(observed, &row.value.node, &row.value.uid))
+}
+
+pub(super) fn domain_with_usage(
+    row: &Versioned<DomainRecord>,
+    usage: Option<DomainUsage>,
+) -> Domain {
     let record = &row.value;
-    let seen = observed.domain(&record.node, &record.uid);
     let spec = record.spec.clone().unwrap_or_default();
     let addresses = spec.interfaces.iter().flat_map(|nic| nic.addresses.iter().cloned());
     redact::domain(Domain {
@@ -101,7 +109,7 @@ pub(super) fn domain(row: &Versioned<DomainRecord>, observed: &Observed) -> Doma
         create_time: record.create_time,
         etag: etag(row.mod_revision),
         placement: record.placement.clone(),
-        usage: seen.filter(|_| record.state() != DomainState::Lost).and_then(|seen| seen.usage),
+        usage: usage.filter(|_| record.state() != DomainState::Lost),
         last_exit: record.last_exit,
         addresses: addresses.collect(),
         spec: Some(spec),

@@ -10,6 +10,7 @@ use drover_proto::agent::v1::meter_service_server::MeterServiceServer;
 use drover_proto::agent::v1::session_service_server::SessionServiceServer;
 use drover_proto::agent::v1::shutdown_service_server::ShutdownServiceServer;
 use drover_proto::raft::v1::link_service_server::LinkServiceServer;
+use drover_proto::raft::v1::read_service_server::ReadServiceServer;
 use drover_proto::v1::access_service_server::AccessServiceServer;
 use drover_proto::v1::billing_service_server::BillingServiceServer;
 use drover_proto::v1::change_service_server::ChangeServiceServer;
@@ -37,6 +38,7 @@ use super::access::{
     tenancy,
 };
 use super::errors::Fault;
+use super::follower_reads;
 use super::forward::Forwarder;
 use super::group_commit::GroupCommit;
 use super::history::HISTORY_MAX;
@@ -136,7 +138,7 @@ impl Service {
     /// # Errors
     /// The leader did not confirm in time that they are current.
     pub async fn read(&self) -> Result<View, Fault> {
-        self.store.barrier(Instant::now() + CALL_WAIT).await?;
+        self.confirm_rows().await?;
         Ok(self.view())
     }
 
@@ -145,8 +147,15 @@ impl Service {
     /// # Errors
     /// The leader did not confirm in time that the rows are current.
     pub async fn cluster_snapshot(&self) -> Result<ClusterSnapshot, Fault> {
-        self.store.barrier(Instant::now() + CALL_WAIT).await?;
+        self.confirm_rows().await?;
         Ok(tenancy::cluster_snapshot(self.hub.cluster_snapshot(&self.store)?))
+    }
+
+    async fn confirm_rows(&self) -> Result<(), Fault> {
+        if !follower_reads::is_current_call() {
+            self.store.barrier(Instant::now() + CALL_WAIT).await?;
+        }
+        Ok(())
     }
 
     /// Makes a decision on the current rows without changing anything.
@@ -166,7 +175,7 @@ impl Service {
             observed: &cluster.observed,
             cached_view: None,
             now: self.hub.now(),
-            term: self.store.leadership().borrow().term,
+            term: self.store.term(),
             leader_since_ms: 0,
             settings: &self.settings,
             ids: &RandomIds,
@@ -201,7 +210,7 @@ impl Service {
     }
 
     pub(super) fn leads(&self) -> bool {
-        self.store.leadership().borrow().is_leader
+        self.store.is_leader()
     }
 
     /// Whether the node has yet to report its domains after a restore.
@@ -305,7 +314,7 @@ fn traced(txn: Txn, view: &View, trace_parent: Option<&str>) -> Txn {
 /// All services of the API and the agents' sessions, to be added to a server.
 #[must_use]
 pub fn routes(service: &Service) -> tonic::service::Routes {
-    let forwarder = Forwarder::new(service.store.clone(), service.member, service.mtls.clone());
+    let forwarder = Forwarder::new(service);
     let uploads = Arc::default();
     let enrolment = EnrolmentServiceServer::new(service.clone());
     let join = JoinServiceServer::new(service.clone());
@@ -339,6 +348,7 @@ pub fn routes(service: &Service) -> tonic::service::Routes {
         .add_service(forwarder.wrap(enrolment.max_decoding_message_size(ANONYMOUS_BYTES_MAX)))
         .add_service(forwarder.wrap(join.max_decoding_message_size(ANONYMOUS_BYTES_MAX)))
         .add_service(LinkServiceServer::new(service.clone()))
+        .add_service(ReadServiceServer::new(service.clone()))
         .add_service(
             SessionServiceServer::new(Sessions::new(service.clone()))
                 .max_decoding_message_size(MESSAGE_BYTES_MAX),

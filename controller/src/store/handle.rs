@@ -318,6 +318,18 @@ impl Store {
         self.channels.leadership.clone()
     }
 
+    /// See [`Leadership::is_leader`].
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        self.channels.leadership.borrow().is_leader
+    }
+
+    /// The current Raft term.
+    #[must_use]
+    pub fn term(&self) -> u64 {
+        self.channels.leadership.borrow().term
+    }
+
     /// This member's current view of the group.
     #[must_use]
     pub fn status(&self) -> Status {

@@ -1,5 +1,6 @@
 //! Authorisation: calls every public method with every role, on real controllers.
 
+mod follower_reads;
 mod tenants;
 
 use std::time::Duration;

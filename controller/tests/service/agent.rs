@@ -15,7 +15,8 @@ use drover_proto::agent::v1::{
     ObservedVolume, Report, WantedSnapshotPart, WantedVolume, agent_message, controller_message,
 };
 use drover_proto::v1::{
-    ExitReason, MigrationReport, NodeCapacity, PoolState, PowerState, SnapshotState, VolumeState,
+    DomainUsage, ExitReason, MigrationReport, NodeCapacity, PoolState, PowerState, SnapshotState,
+    VolumeState,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -23,6 +24,9 @@ use tokio::time::interval;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Endpoint;
 use tonic::{Code, Status};
+
+/// The CPU usage that every domain reports.
+pub(crate) const CPU_MILLICORES: u32 = 7;
 
 use super::CLUSTER;
 
@@ -255,6 +259,7 @@ impl Hosts {
             uid: a.uid.clone(),
             name: a.name.clone(),
             epoch: a.epoch,
+            usage: Some(DomainUsage { cpu_millicores: CPU_MILLICORES, ..DomainUsage::default() }),
             ..ObservedDomain::default()
         });
         match &a.role {

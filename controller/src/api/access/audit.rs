@@ -83,6 +83,12 @@ fn wall_time() -> Timestamp {
     SystemTime::now().into()
 }
 
+/// Whether the token's last use must be stored again.
+pub(super) fn is_use_due(token: &TokenRecord) -> bool {
+    let last = token.last_use_time.as_ref().map_or(0, millis);
+    millis(&wall_time()).saturating_sub(last) >= USE_EVERY_MS
+}
+
 /// Keys sort by age.
 fn record_id(clock_ms: i64, ids: &dyn Ids) -> String {
     format!("{clock_ms:015}-{}", ids.uuid())
@@ -191,8 +197,7 @@ impl Service {
     }
 
     fn note_use(&self, token: &TokenRecord) {
-        let last = token.last_use_time.as_ref().map_or(0, millis);
-        if millis(&wall_time()).saturating_sub(last) < USE_EVERY_MS {
+        if !is_use_due(token) {
             return;
         }
         let mut pending = self.audit.lock();

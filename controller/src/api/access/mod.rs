@@ -44,7 +44,7 @@ use std::time::Duration;
 use drover_proto::Method;
 use drover_proto::v1::Role;
 use sha2::{Digest, Sha256};
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::sleep;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::header::AUTHORIZATION;
@@ -61,6 +61,7 @@ pub(crate) use self::precheck::Transcoder;
 pub(super) use self::rate_limits::RateLimits;
 use self::rights::{Right, right};
 pub(super) use self::stream_limits::{Permit, StreamLimits};
+use super::follower_reads;
 use super::service::Service;
 use crate::model::{
     CLOCK_KEY, ClockRecord, ConsoleRecord, SECURITY_KEY, SecurityRecord, TokenRecord,
@@ -82,7 +83,10 @@ const CLIENT_BYTES_MAX: usize = 120;
 /// SHA-256 of a token, in hexadecimal.
 #[must_use]
 pub fn hash(token: &str) -> String {
-    hex::encode(Sha256::digest(token))
+    let mut digits = [0; 64];
+    // Cannot fail: the buffer has two digits for each byte.
+    let _ = hex::encode_to_slice(Sha256::digest(token), &mut digits);
+    String::from_utf8_lossy(&digits).into_owned()
 }
 
 /// The hash of the token that a call carries.
@@ -179,14 +183,23 @@ impl Service {
         }
     }
 
+    /// Whether a follower can admit the call by itself, and has counted it against the token's rate.
+    /// Only the leader knows the cluster clock, and can store a refusal or a token's use.
+    pub(super) fn admits_without_leader(&self, method: Method, headers: &HeaderMap) -> bool {
+        self.admit(method, &Bearer::read(headers)).is_ok_and(|identity| {
+            let needs_leader = match &identity {
+                Identity::Anonymous | Identity::Configured => false,
+                Identity::Token(token) => token.expire_clock_ms != 0 || audit::is_use_due(token),
+                Identity::Console(_) => true,
+            };
+            !needs_leader && self.rate_limits.take(&identity, method).is_ok()
+        })
+    }
+
     /// Resolves once the caller is no longer authorised for the call.
-    async fn until_refused(self, caller: Arc<Caller>, bearer: Bearer) -> Status {
-        let mut ticks = interval(CHECK_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // The first tick completes immediately.
-        ticks.tick().await;
+    async fn until_refused(self: Arc<Self>, caller: Arc<Caller>, bearer: Bearer) -> Status {
         loop {
-            ticks.tick().await;
+            sleep(CHECK_INTERVAL).await;
             if let Err(status) = self.admit(caller.method, &bearer) {
                 return status;
             }
@@ -201,12 +214,12 @@ impl Service {
 #[derive(Clone)]
 pub(super) struct Gate<S> {
     inner: S,
-    service: Service,
+    service: Arc<Service>,
 }
 
 impl<S> Gate<S> {
     pub(super) fn new(service: &Service, inner: S) -> Self {
-        Self { inner, service: service.clone() }
+        Self { inner, service: Arc::new(service.clone()) }
     }
 }
 
@@ -242,9 +255,11 @@ where
         let address = request.headers().get(CLIENT).and_then(|value| value.to_str().ok());
         let address = address.unwrap_or_default().to_owned();
         let admitted = self.service.admit(method, &bearer);
-        let identity = match admitted.and_then(|identity| {
-            self.service.rate_limits.take(&identity, method).map(|()| identity)
-        }) {
+        let counted = admitted.and_then(|identity| match follower_reads::is_current_call() {
+            true => Ok(identity),
+            false => self.service.rate_limits.take(&identity, method).map(|()| identity),
+        });
+        let identity = match counted {
             Ok(identity) => identity,
             Err(status) => {
                 let who = self.service.identify(&bearer).unwrap_or(Identity::Anonymous);

@@ -79,7 +79,7 @@ impl Uploads {
 #[derive(Clone)]
 pub(in crate::api) struct Precheck<S> {
     inner: S,
-    service: Service,
+    service: Arc<Service>,
     uploads: Arc<Uploads>,
 }
 
@@ -88,7 +88,7 @@ where
     S: tower::Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone,
 {
     pub(in crate::api) fn new(service: &Service, uploads: &Arc<Uploads>, inner: S) -> Self {
-        Self { inner, service: service.clone(), uploads: uploads.clone() }
+        Self { inner, service: Arc::new(service.clone()), uploads: uploads.clone() }
     }
 
     async fn serve(mut self, request: Request<Body>) -> Result<Response<Body>, Status> {
@@ -98,7 +98,8 @@ where
         };
         let Ok(identity) = self.service.admit(method, &Bearer::read(&head.headers)) else {
             let ticket = head.extensions.get::<Ticket>().cloned();
-            let response = self.serve_unverified(head, body).await?;
+            // Boxed, so that the large future of this rare case is not copied for every call.
+            let response = Box::pin(self.serve_unverified(head, body)).await?;
             if let (Code::Ok, Some(ticket)) = (code(&response), ticket) {
                 ticket.authenticate();
             }

@@ -1,7 +1,7 @@
 //! Rate limits per token, so that one caller cannot slow down the others.
 //!
-//! The leader enforces them in memory with the generic cell rate algorithm (GCRA), which needs one
-//! timestamp per token.
+//! Each controller enforces them for the calls that it serves, in memory, with the generic cell
+//! rate algorithm (GCRA), which needs one timestamp per token.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
