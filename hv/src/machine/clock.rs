@@ -85,9 +85,29 @@ fn decode(state: &MachineState) -> Result<u64, StateError> {
     Ok(kvmclock_ns)
 }
 
-/// Reads kvmclock into its section. To be called as soon as the guest is stopped.
-pub(super) fn save(vm: &VmFd) -> Result<StateSection, MigratableError> {
-    Ok(encode(check("reading kvmclock", vm.get_clock())?.clock))
+/// Reads kvmclock into its section, and returns when it did. To be called as soon as the guest is
+/// stopped.
+pub(super) fn save(vm: &VmFd) -> Result<(StateSection, Instant), MigratableError> {
+    let (clock, at) = timed(|| vm.get_clock());
+    Ok((encode(check("reading kvmclock", clock)?.clock), at))
+}
+
+/// Reads a clock, and estimates when that happened. The first call is slow because its code is not
+/// cached, and any call can be preempted, so the fastest of three counts.
+pub(super) fn timed<T>(mut read: impl FnMut() -> T) -> (T, Instant) {
+    let samples = [(); 3].map(|()| {
+        let (began, value) = (Instant::now(), read());
+        (began.elapsed(), began, value)
+    });
+    let [first, others @ ..] = samples;
+    let (took, began, value) =
+        others.into_iter().fold(first, |best, next| if next.0 < best.0 { next } else { best });
+    (value, began + took / 2)
+}
+
+/// The TSC cycles in this time. Like the counter, the result wraps.
+pub(super) fn cycles(time: Duration, khz: u32) -> u64 {
+    (time.as_nanos() * u128::from(khz) / 1_000_000) as u64
 }
 
 /// The clocks of a restored guest that does not run yet.
@@ -120,10 +140,7 @@ impl StoppedClock {
 
     /// The TSC value at `now`, given its value when the guest stopped and its frequency.
     pub(super) fn tsc_at(self, now: Instant, saved: u64, khz: u32) -> u64 {
-        let passed = now.saturating_duration_since(self.since);
-        let cycles = passed.as_nanos() * u128::from(khz) / 1_000_000;
-        // The counter wraps, as the CPU's does.
-        saved.wrapping_add(cycles as u64)
+        saved.wrapping_add(cycles(now.saturating_duration_since(self.since), khz))
     }
 
     /// Sets kvmclock, right before the guest runs.

@@ -409,7 +409,7 @@ impl Machine {
     fn save_vcpus_in_turn(&self) -> Result<Vec<StateSection>, MigratableError> {
         let mut sections = Vec::new();
         for vcpu in &self.vcpus {
-            let saved = vcpu.park().wait().and_then(|()| vcpu.save().wait());
+            let saved = vcpu.park().wait().and_then(|()| vcpu.save(Instant::now()).wait());
             if !self.paused && !self.ended.load(Ordering::SeqCst) {
                 vcpu.run();
             }
@@ -612,10 +612,9 @@ impl MigratableVm for Machine {
     fn save_state(&mut self) -> Result<MachineState, MigratableError> {
         assert!(self.paused, "a running machine has no consistent state");
         let began = Instant::now();
-        // Save kvmclock first and the TSCs next, because the destination measures the downtime from
-        // this point.
-        let clock = clock::save(&self.vm)?;
-        let saving: Vec<_> = self.vcpus.iter().map(Vcpu::save).collect();
+        // Save kvmclock first, because the destination measures the downtime from this point.
+        let (clock, at) = clock::save(&self.vm)?;
+        let saving: Vec<_> = self.vcpus.iter().map(|vcpu| vcpu.save(at)).collect();
         let mut sections = vec![self.shape_section(), clock];
         for vcpu in saving {
             sections.push(vcpu.wait()??);
@@ -630,7 +629,7 @@ impl MigratableVm for Machine {
     }
 
     fn rehearsal_state(&mut self) -> Result<Option<MachineState>, MigratableError> {
-        let clock = clock::save(&self.vm)?;
+        let (clock, _) = clock::save(&self.vm)?;
         let mut sections = vec![self.shape_section(), clock];
         sections.extend(self.save_vcpus_in_turn()?);
         self.save_devices(&mut sections)?;

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TryRecvError, sync_channel};
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kvm_bindings::KVM_EXIT_XEN;
 use kvm_ioctls::{VcpuExit, VcpuFd};
@@ -63,7 +63,7 @@ enum VcpuCommand {
     Run,
     /// Park, and reply once the vCPU has left guest mode.
     Park(SyncSender<()>),
-    Save(SyncSender<Result<StateSection, VcpuStateError>>),
+    Save(Instant, SyncSender<Result<StateSection, VcpuStateError>>),
     Restore(StateSection, Option<StoppedClock>, SyncSender<Result<(), VcpuStateError>>),
     /// Set the registers for a kernel's entry.
     SetEntry(LoadedKernel, SyncSender<Result<(), VcpuStateError>>),
@@ -205,9 +205,10 @@ impl Vcpu {
         self.send_command(|reply| VcpuCommand::SetEntry(kernel, reply))
     }
 
-    /// Saves the state. The vCPU must be parked.
-    pub fn save(&self) -> PendingReply<Result<StateSection, VcpuStateError>> {
-        self.send_command(VcpuCommand::Save)
+    /// Saves the state, with the TSC as it was `at` that time. The vCPU must have been parked by
+    /// then.
+    pub fn save(&self, at: Instant) -> PendingReply<Result<StateSection, VcpuStateError>> {
+        self.send_command(|reply| VcpuCommand::Save(at, reply))
     }
 
     /// Restores a state. The vCPU must be parked.
@@ -370,7 +371,9 @@ impl Runner {
                     let _ = self.fd.kvmclock_ctrl();
                     answer(&reply, ());
                 }
-                VcpuCommand::Save(reply) => answer(&reply, self.states.save(&self.fd, self.index)),
+                VcpuCommand::Save(at, reply) => {
+                    answer(&reply, self.states.save(&self.fd, self.index, at))
+                }
                 VcpuCommand::Restore(section, clock, reply) => {
                     answer(&reply, self.states.restore(&self.fd, self.index, &section, clock));
                 }

@@ -20,7 +20,7 @@ use kvm_bindings::{
 use kvm_ioctls::VcpuFd;
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
-use super::clock::StoppedClock;
+use super::clock::{StoppedClock, cycles, timed};
 use super::xen::HYPERCALL_MSR;
 use crate::loader::{self, BootProtocol, LoadedKernel};
 use crate::state::{self, Decoder, Encoder, StateError, StateSection, kind};
@@ -172,8 +172,14 @@ impl VcpuStates {
         msr != HYPERCALL_MSR || self.msrs.contains(&msr)
     }
 
-    /// Saves the state of a parked vCPU.
-    pub(super) fn save(&mut self, fd: &VcpuFd, index: u32) -> Result<StateSection, VcpuStateError> {
+    /// Saves the state of a parked vCPU. The TSC is calculated back to `at`, when kvmclock was read:
+    /// Linux distrusts a TSC that differs from kvmclock by a fraction of a millisecond.
+    pub(super) fn save(
+        &mut self,
+        fd: &VcpuFd,
+        index: u32,
+        at: Instant,
+    ) -> Result<StateSection, VcpuStateError> {
         let mp_state = check("reading the MP state", fd.get_mp_state())?;
         let regs = check("reading registers", fd.get_regs())?;
         let sregs = check("reading special registers", fd.get_sregs())?;
@@ -182,7 +188,13 @@ impl VcpuStates {
         let debug = check("reading debug registers", fd.get_debug_regs())?;
         // Fails if the TSC has no constant rate, which is recorded as 0.
         let tsc_khz = fd.get_tsc_khz().unwrap_or(0);
-        let (msrs, lapic) = timer(fd, &mut self.msrs)?;
+        let (mut msrs, lapic) = timer(fd, &mut self.msrs)?;
+        if let Some(tsc) = msrs.iter_mut().find(|msr| msr.index == MSR_TSC) {
+            let mut indices = vec![MSR_TSC];
+            let (now, read_at) = timed(|| get_msrs(fd, &mut indices));
+            let passed = cycles(read_at.saturating_duration_since(at), tsc_khz);
+            tsc.data = now?.first().map_or(tsc.data, |now| now.data.saturating_sub(passed));
+        }
         let events = check("reading pending events", fd.get_vcpu_events())?;
 
         Ok(state::section(kind::VCPU, index, VERSION, |out| {
