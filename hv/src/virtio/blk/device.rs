@@ -17,6 +17,7 @@ use super::backend::{
 };
 use super::health::IoFailure;
 use super::limits::{Cost, Throttle};
+use super::moderation::Moderation;
 use super::requests::{
     DISCARD_SECTORS_MAX, ID_BYTES, RANGES_MAX, Request, Rules, Span, Status, ZERO_SECTORS_MAX,
     parse,
@@ -74,6 +75,7 @@ pub struct Blk {
     /// The time of the next attempt after an incomplete submission, by backend.
     retries: [Option<Instant>; QUEUES_MAX],
     throttle: Throttle,
+    moderation: Moderation,
     segments: Vec<Segment>,
     done: Vec<FinishedJob>,
     errors: u32,
@@ -128,6 +130,7 @@ impl Blk {
             blocked_queues: 0,
             retries: [None; QUEUES_MAX],
             throttle: Throttle::default(),
+            moderation: Moderation::default(),
             segments: Vec::new(),
             done: Vec::new(),
             errors: 0,
@@ -218,7 +221,9 @@ impl Blk {
                     self.throttle.stop_waiting(index, turn.now);
                     return Ok(TurnEnd::More);
                 }
-                if queue.enable_kicks(turn.memory)? {
+                if !self.moderation.polls(index, self.in_flight[index], turn.now)
+                    && queue.enable_kicks(turn.memory)?
+                {
                     continue;
                 }
                 self.throttle.stop_waiting(index, turn.now);
@@ -271,6 +276,28 @@ impl Blk {
             }
         }
         Ok(())
+    }
+
+    /// Begins the new requests of those of `queues` whose notifications are off.
+    fn poll_queues(&mut self, turn: &mut Turn<'_>, queues: u8) -> Result<(), Violation> {
+        let polled = self.moderation.take_polled(queues);
+        for index in (0..self.queues).filter(|index| polled & 1 << index != 0) {
+            if self.begin_requests(turn, index)? == TurnEnd::More {
+                self.blocked_queues |= 1 << index;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends delayed interrupts and turns notifications on again, if that is due.
+    fn flush_moderation(&mut self, turn: &mut Turn<'_>) -> Result<(), Violation> {
+        if !self.moderation.begin_flush(turn.now) {
+            return Ok(());
+        }
+        let result = self.poll_queues(turn, u8::MAX);
+        let result = result.and_then(|()| self.finish(turn.worker, Some(turn)));
+        self.moderation.end_flush();
+        result
     }
 
     /// Whether there are throttled queues that may continue.
@@ -380,6 +407,7 @@ impl Blk {
             // The kernel wrote guest memory directly; even a failed read may have written some.
             mark_written(&self.memory, completion.written.iter(), usize::MAX);
             self.in_flight[completion.queue] -= 1;
+            self.moderation.count_completion(completion.queue);
             self.bytes_in_flight -= completion.moved_bytes;
             if let (Some(turn), true) = (&mut turn, result.is_ok()) {
                 result = complete_request(turn, &completion, status);
@@ -387,8 +415,12 @@ impl Blk {
         }
         self.done = done;
         if let (Some(turn), Ok(())) = (turn, &result) {
-            for queue in turn.queues.iter_mut().filter(|queue| queue.ready()) {
-                queue.notify(turn.memory, turn.interrupt)?;
+            for (index, queue) in turn.queues.iter_mut().enumerate() {
+                if !self.moderation.delays_interrupt(index, self.in_flight[index], turn.now)
+                    && queue.ready()
+                {
+                    queue.notify(turn.memory, turn.interrupt)?;
+                }
             }
         }
         result
@@ -573,6 +605,7 @@ impl VirtioDevice for Blk {
         );
         self.blocked_queues = 0;
         self.throttle.clear_waiting();
+        self.moderation = Moderation::default();
         self.features = 0;
     }
 
@@ -584,8 +617,11 @@ impl VirtioDevice for Blk {
                 self.finish(turn.worker, Some(&mut *turn))?;
                 // Resubmit the remainder of short transfers.
                 self.submit(turn.worker, turn.now);
+                let own = if self.backends.len() > 1 { 1 << turn.worker } else { u8::MAX };
+                self.poll_queues(turn, own)?;
             }
             Event::Timer => {
+                self.flush_moderation(turn)?;
                 // Any worker's timer may fire first. A backend that retries submits at once.
                 for worker in 0..self.backends.len() {
                     if worker == turn.worker || self.retries[worker].is_some() {
@@ -627,7 +663,11 @@ impl VirtioDevice for Blk {
     }
 
     fn deadline(&self) -> Option<Instant> {
-        self.retries.into_iter().chain([self.throttle.deadline()]).flatten().min()
+        self.retries
+            .into_iter()
+            .chain([self.throttle.deadline(), self.moderation.deadline()])
+            .flatten()
+            .min()
     }
 
     fn drain(

@@ -3,6 +3,7 @@
 //!
 //! `device` implements the device, `requests` parses the guest's requests, `limits` delays
 //! them to the disk's rate limits, `backend` executes them, `volume` is the open file.
+//! `moderation` groups the interrupts of deep queues.
 //! [`tracker`] records for live migration which blocks are written.
 //!
 //! ```text
@@ -37,6 +38,7 @@ mod backend;
 mod device;
 pub(crate) mod health;
 mod limits;
+mod moderation;
 mod requests;
 #[cfg(test)]
 mod tests;

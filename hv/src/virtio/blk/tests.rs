@@ -30,6 +30,7 @@ mod cached_reads;
 mod copy;
 mod lifecycle;
 mod limits;
+mod moderation;
 mod property;
 mod request;
 mod volume;
