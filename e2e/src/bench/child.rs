@@ -18,11 +18,15 @@ pub(super) struct Owned {
 
 impl Owned {
     /// Starts the process with empty standard input, and standard error in `log`.
-    pub(super) fn start(mut command: Command, log: &Path) -> Result<Self> {
+    pub(super) fn start(command: Command, log: &Path) -> Result<Self> {
+        Self::with_input(command, Stdio::null(), log)
+    }
+
+    pub(super) fn with_input(mut command: Command, input: Stdio, log: &Path) -> Result<Self> {
         let name = command.get_program().to_string_lossy().into_owned();
         let file = std::fs::File::create(log).map_err(Error::io("cannot write", log))?;
         let child = command
-            .stdin(Stdio::null())
+            .stdin(input)
             .stderr(file)
             .spawn()
             .map_err(|e| Error::other(format!("cannot run {name}: {e}")))?;

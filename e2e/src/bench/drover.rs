@@ -1,5 +1,7 @@
 //! Drover's side: `drover-vmm` processes, driven through their sockets as the agent does.
 
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -8,9 +10,10 @@ use drover_proto::agent::v1::MigrationProgress;
 use drover_proto::v1::{ConsoleInput, ConsoleOutput, MigrationLimits};
 use drover_proto::vmm::v1::vmm_service_client::VmmServiceClient;
 use drover_proto::vmm::v1::{
-    GetStatusRequest, PauseRequest, PrepareIncomingRequest, QuitRequest, ResumeRequest,
-    StartMigrationRequest, VmmState, VmmStatus,
+    GetStatusRequest, HandOffRequest, PauseRequest, PrepareIncomingRequest, QuitRequest,
+    ResumeRequest, StartMigrationRequest, VmmState, VmmStatus,
 };
+use drover_vmm_api::sockets;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
@@ -44,24 +47,18 @@ impl Vmm {
         epoch: u64,
         incoming: bool,
     ) -> Result<Self> {
-        let path = |kind: &str| stage.path(&format!("{}{end}.{kind}", who.name()));
+        let path = |kind: &str| file(stage, who, end, kind);
         let (config, socket, state_dir) = (path("json"), path("sock"), path("state"));
         write_config(stage, who, end, epoch, incoming, &config)?;
         // Remove the previous process's files.
         let _ = std::fs::remove_dir_all(&state_dir);
         let _ = std::fs::remove_file(&socket);
+        let _ = std::fs::remove_file(path("receiver"));
         std::fs::create_dir_all(&state_dir).map_err(Error::io("cannot create", &state_dir))?;
-        let mut command = Command::new(&stage.vmm);
-        command.arg("run").arg("--config").arg(config);
-        command.arg("--socket").arg(&socket).arg("--state-dir").arg(state_dir);
+        let mut command = command(stage, who, end);
         if incoming {
             command.arg("--incoming");
         }
-        if stage.is_jailed {
-            // The VMM keeps the host's network namespace, which the migration uses.
-            command.args(["--jail-user", VMM_USER]);
-        }
-        command.stdout(Stdio::null());
         let mut process = Owned::start(command, &path("log"))?;
         let connecting = async {
             loop {
@@ -96,6 +93,26 @@ impl Vmm {
         let _ = within("Quit", CALL_TIMEOUT, self.client.quit(QuitRequest {})).await?;
         self.process.wait_end()
     }
+}
+
+fn file(stage: &Stage, who: Who, end: usize, kind: &str) -> PathBuf {
+    stage.path(&format!("{}{end}.{kind}", who.name()))
+}
+
+fn command(stage: &Stage, who: Who, end: usize) -> Command {
+    let path = |kind: &str| file(stage, who, end, kind);
+    let mut command = Command::new(&stage.vmm);
+    command.arg("run").arg("--config").arg(path("json")).arg("--state-dir").arg(path("state"));
+    command.arg("--socket").arg(path("sock"));
+    if who == Who::Upgraded {
+        command.arg("--socket-receiver").arg(path("receiver"));
+    }
+    if stage.is_jailed {
+        // The VMM keeps the host's network namespace, which the migration uses.
+        command.args(["--jail-user", VMM_USER]);
+    }
+    command.stdout(Stdio::null());
+    command
 }
 
 async fn connect(socket: &std::path::Path) -> Result<VmmServiceClient<Channel>> {
@@ -192,6 +209,32 @@ impl<'a> Drover<'a> {
             Ok::<_, Error>(vmm)
         })?;
         Ok(Self { stage, who, runtime, end: 0, epoch: 1, vmm })
+    }
+
+    /// Hands the guest to a new VMM process, and returns the downtime in milliseconds.
+    pub(super) fn upgrade(&mut self) -> Result<f64> {
+        let (stage, who, end, id) = (self.stage, self.who, self.end, "upgrade");
+        let path = |kind: &str| file(stage, who, end, kind);
+        write_config(stage, who, end, self.epoch, false, &path("json"))?;
+        let receiver = path("receiver");
+        let (old, new) = UnixStream::pair().map_err(Error::io("no socket for", &receiver))?;
+        sockets::pass(&receiver, id, &[old.as_fd()]).map_err(Error::io("cannot use", &receiver))?;
+        drop(old);
+        let mut command = command(stage, who, end);
+        command.arg("--successor=1");
+        let successor = Owned::with_input(command, OwnedFd::from(new).into(), &path("next.log"))?;
+        let call = self.vmm.client.hand_off(HandOffRequest { id: id.to_owned() });
+        // The VMM responds only if it keeps the guest.
+        match self.runtime.block_on(within("HandOff", CALL_TIMEOUT, call))? {
+            Err(status) if status.code() == tonic::Code::Aborted => return Err(refused(status)),
+            _ => std::mem::replace(&mut self.vmm.process, successor).wait_end()?,
+        }
+        let status = async {
+            self.vmm.client = connect(&path("sock")).await?;
+            self.vmm.client.get_status(GetStatusRequest {}).await.map_err(refused)
+        };
+        let status = self.runtime.block_on(within("the new VMM", CALL_TIMEOUT, status))??;
+        Ok(status.get_ref().handoff_pause_us as f64 / 1000.0)
     }
 }
 

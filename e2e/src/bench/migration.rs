@@ -89,7 +89,7 @@ pub(super) fn measure(
 /// Boots a guest under the given VMM. `vhost` applies only to QEMU.
 pub(super) fn boot(stage: &Stage, who: Who, vhost: bool) -> Result<Box<dyn Mover + '_>> {
     Ok(match who {
-        Who::Drover | Who::Xen => Box::new(Drover::boot(stage, who)?),
+        Who::Drover | Who::Xen | Who::Upgraded => Box::new(Drover::boot(stage, who)?),
         Who::Qemu => Box::new(Qemu::boot(stage, vhost)?),
     })
 }

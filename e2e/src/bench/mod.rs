@@ -28,6 +28,7 @@ mod rounds;
 mod scale;
 mod stage;
 mod stats;
+mod upgrade;
 mod volume;
 
 use std::path::PathBuf;
@@ -162,6 +163,8 @@ enum Part {
     Encrypted,
     /// The one with a disk.
     Disk,
+    /// Those that compare an in-place upgrade with a migration.
+    Upgrade,
 }
 
 /// Runs a benchmark in the lab of that name, or on this machine.
@@ -200,12 +203,16 @@ fn measure(args: &BenchArgs) -> Result<()> {
                 line.append(&mut compare([Who::Drover, Who::Qemu], false)?);
             }
             if with_qemu && runs_part(Part::Encrypted) {
-                // A jailed VMM cannot load the module.
-                run(Command::new("modprobe").arg("tls"))?;
+                // A jailed VMM cannot load the first module. A normal host's udev loads the second,
+                // without which the kernel's AES is several times slower.
+                run(Command::new("modprobe").args(["--all", "tls", "aesni_intel"]))?;
                 line.insert("encrypted".into(), compare([Who::Drover, Who::Qemu], true)?.into());
             }
             if with_xen && runs_part(Part::Memory) {
                 line.insert("xen".to_owned(), compare([Who::Xen, Who::Drover], false)?.into());
+            }
+            if args.compare.is_none() && runs_part(Part::Upgrade) {
+                line.insert("upgrade".to_owned(), upgrade::measure(stage, runs, warm_up)?.into());
             }
             if with_qemu && runs_part(Part::Disk) {
                 let stage = stage(migration_disk::guest(qemu_zeros))?;
@@ -338,6 +345,7 @@ impl BenchArgs {
                 flag("--only=memory", only == Some(Part::Memory));
                 flag("--only=encrypted", only == Some(Part::Encrypted));
                 flag("--only=disk", only == Some(Part::Disk));
+                flag("--only=upgrade", only == Some(Part::Upgrade));
                 flag("--qemu-zeros", qemu_zeros);
             }
             What::Net { vcpus, only } => {

@@ -16,6 +16,7 @@ use super::{disk, guest, qemu};
 use crate::process::run;
 use crate::{Error, Result, tools};
 
+const SECONDS: u32 = 2;
 const PACKET_BYTES: f64 = 64.0;
 /// A client that takes this many seconds has hung.
 const CLIENT_TIMEOUT: &str = "120";
@@ -24,14 +25,18 @@ const CLIENT_TIMEOUT: &str = "120";
 #[derive(Clone, Copy)]
 enum Workload {
     Throughput(&'static str),
+    /// Packets that reach the receiving program.
     PacketRate(&'static str),
+    /// Frames that reach the guest's driver. An overloaded guest drops most of them afterwards.
+    DeliveryRate,
     RoundTrip,
 }
 
-const WORKLOADS: [(&str, Workload); 5] = [
+const WORKLOADS: [(&str, Workload); 6] = [
     ("tcp_in_mbit_s", Workload::Throughput("")),
     ("tcp_out_mbit_s", Workload::Throughput("--reverse")),
     ("udp_in_packets_s", Workload::PacketRate("")),
+    ("udp_in_frames_s", Workload::DeliveryRate),
     ("udp_out_packets_s", Workload::PacketRate("--reverse")),
     ("round_trip_ms", Workload::RoundTrip),
 ];
@@ -46,7 +51,10 @@ impl Workload {
                 .args(flags.split_whitespace()))
         };
         let received_bits = |flags: &str| {
-            let text = client(iperf, format!("-c {address} -P {streams} --time 2 --json {flags}"))?;
+            let text = client(
+                iperf,
+                format!("-c {address} -P {streams} --time {SECONDS} --json {flags}"),
+            )?;
             let report: Value = serde_json::from_str(&text).unwrap_or_default();
             let bits = report["end"]["sum_received"]["bits_per_second"].as_f64();
             bits.filter(|bits| *bits > 0.0).ok_or_else(|| Error::other(format!("iperf3: {text}")))
@@ -56,6 +64,11 @@ impl Workload {
             Self::PacketRate(flags) => {
                 let flags = format!("--udp --bitrate 0 --length {PACKET_BYTES} {flags}");
                 Ok(received_bits(&flags)? / 8.0 / PACKET_BYTES)
+            }
+            Self::DeliveryRate => {
+                let before = frames(who, "tx_packets")?;
+                Self::PacketRate("").run(stage, iperf, who)?;
+                Ok((frames(who, "tx_packets")? - before) / f64::from(SECONDS))
             }
             Self::RoundTrip => {
                 let text = client(&[], format!("ping -n -c 50 -i 0.02 {address}"))?;
@@ -76,19 +89,23 @@ pub(super) fn work_names() -> [&'static str; WORKLOADS.len()] {
     WORKLOADS.map(|(name, _)| name)
 }
 
+/// A counter of the guest's tap, where `tx_packets` are the frames read from it.
+fn frames(who: Who, counter: &str) -> Result<f64> {
+    read_number(&format!("/sys/class/net/{}/statistics/{counter}", who.tap(0)))
+}
+
 /// The frames that the guest has sent and received.
-fn frames(who: Who) -> Result<f64> {
-    let count = |name| read_number(&format!("/sys/class/net/{}/statistics/{name}", who.tap(0)));
-    Ok(count("rx_packets")? + count("tx_packets")?)
+fn all_frames(who: Who) -> Result<f64> {
+    Ok(frames(who, "rx_packets")? + frames(who, "tx_packets")?)
 }
 
 /// Runs the workload once more, and returns its costs per frame.
 fn costs(mover: &mut dyn Mover, work: impl FnOnce() -> Result<f64>) -> Result<Value> {
     mover.resume()?;
     guest::page(mover.who().address())?;
-    let before = frames(mover.who())?;
+    let before = all_frames(mover.who())?;
     let (costs, _) = Costs::of(mover.pid(), work)?;
-    let frames = frames(mover.who())? - before;
+    let frames = all_frames(mover.who())? - before;
     mover.pause()?;
     println!("  {}, per frame of {frames}: {}", mover.who().name(), costs.per(frames));
     Ok(costs.per(frames))

@@ -98,6 +98,8 @@ pub(super) enum Who {
     Qemu,
     /// Drover with the Xen platform.
     Xen,
+    /// Drover, upgraded in place instead of migrated.
+    Upgraded,
 }
 
 impl Who {
@@ -106,6 +108,7 @@ impl Who {
             Self::Drover => "drover",
             Self::Qemu => "qemu",
             Self::Xen => "xen",
+            Self::Upgraded => "upgraded",
         }
     }
     /// The disk for firmware boots: the same kernel with this guest's command line.
@@ -117,6 +120,7 @@ impl Who {
             Self::Drover => Ipv4Addr::new(10, 79, 0, 11),
             Self::Qemu => Ipv4Addr::new(10, 79, 0, 12),
             Self::Xen => Ipv4Addr::new(10, 79, 0, 13),
+            Self::Upgraded => Ipv4Addr::new(10, 79, 0, 14),
         }
     }
     pub(super) fn mac(self) -> &'static str {
@@ -124,6 +128,7 @@ impl Who {
             Self::Drover => "52:54:00:79:00:11",
             Self::Qemu => "52:54:00:79:00:12",
             Self::Xen => "52:54:00:79:00:13",
+            Self::Upgraded => "52:54:00:79:00:14",
         }
     }
     /// The TAP device for one end (0 or 1) of a migration.
@@ -217,7 +222,9 @@ impl Drop for Stage {
 }
 
 fn taps() -> impl Iterator<Item = String> {
-    [Who::Drover, Who::Qemu, Who::Xen].into_iter().flat_map(|who| [who.tap(0), who.tap(1)])
+    [Who::Drover, Who::Qemu, Who::Xen, Who::Upgraded]
+        .into_iter()
+        .flat_map(|who| [who.tap(0), who.tap(1)])
 }
 
 fn remove_network() {
