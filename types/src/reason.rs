@@ -197,6 +197,7 @@ reasons! {
         DrainFinished,
         DrainIncomplete,
         DrainStarted,
+        HotAddFailed,
         ImageDeleted,
         ImageImported,
         ImageUpdated,

@@ -243,6 +243,10 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             "The node is still removing a deleted image with the same content.",
             "Import the image again.",
         ),
+        R::HotAddFailed => (
+            "A running guest could not gain vCPUs or memory, and keeps its size.",
+            "Repeat the resize, or reboot the guest to apply it.",
+        ),
         R::ImageDeleted => ("The image was deleted.", ""),
         R::ImageImported => ("The image was imported.", ""),
         R::ImageUpdated => ("The image's visibility or owner changed.", ""),

@@ -1,7 +1,5 @@
 //! Handlers of `drover.v1.NodeService`: cordoning, draining, maintenance and dead nodes.
 
-use std::time::Duration;
-
 use drover_proto::v1::node_service_server::NodeService;
 use drover_proto::v1::{
     CordonNodeRequest, DeclareNodeDeadRequest, DeleteNodeRequest, DeleteNodeResponse,
@@ -22,8 +20,6 @@ use crate::workflows::node::{dead, drain, orphans, registry};
 use crate::workflows::{Context, Refusal, duration};
 use drover_types::NodeId;
 
-const DRAIN_DEFAULT: Duration = Duration::from_secs(3600);
-const DRAIN_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Maximum length of the name of a rolling maintenance run.
 const RUN_BYTES_MAX: usize = 100;
 
@@ -177,12 +173,6 @@ impl NodeService for Service {
     }
 }
 
-/// A node with terabytes of local disks takes hours to drain. The factor allows for a busy link
-/// and for retries.
-fn default_deadline(expected: Duration) -> Duration {
-    expected.saturating_mul(4).clamp(DRAIN_DEFAULT, DRAIN_MAX)
-}
-
 impl Service {
     async fn drain(
         &self,
@@ -193,16 +183,11 @@ impl Service {
         let request_id = std::mem::take(&mut request.request_id);
         let id = validate::node("name", &request.name)?;
         let given = request.deadline.as_ref();
-        let wait = validate::duration("deadline", given, DRAIN_DEFAULT, DRAIN_MAX)?;
+        let wait =
+            validate::duration("deadline", given, drain::DEADLINE_DEFAULT, drain::DEADLINE_MAX)?;
         let limits = validate::limits(request.limits.as_ref())?;
+        let wait = given.map(|_| i64::try_from(wait.as_millis()).unwrap_or(i64::MAX));
         let begin = |cx: &Context<'_>| {
-            let wait = match given {
-                Some(_) => wait,
-                None => default_deadline(
-                    drain::propose_drain(cx, &id, &limits, self.strategy)?.expected_time,
-                ),
-            };
-            let wait = i64::try_from(wait.as_millis()).unwrap_or(i64::MAX);
             drain::begin_drain(cx, &id, &limits, wait, self.strategy, maintenance)
         };
         Ok(self.begin(method, &request_id, &request, begin).await?)
@@ -238,15 +223,4 @@ impl Service {
 fn find_node(cluster: &ClusterSnapshot, id: &NodeId) -> Result<Node, Fault> {
     let row = cluster.world.nodes.get(id).ok_or_else(|| Refusal::NotFound { name: id.name() })?;
     Ok(present::node(row, &cluster.world, &cluster.observed))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_default_deadline_grows_with_the_plan() {
-        let hours = |minutes| default_deadline(Duration::from_mins(minutes)).as_secs() / 3600;
-        assert_eq!([0, 15, 270, 6000].map(hours), [1, 1, 18, 24]);
-    }
 }

@@ -15,6 +15,7 @@ mod index;
 mod loads;
 mod memory_pressure;
 mod observed;
+mod progress;
 mod records;
 mod report_entries;
 mod sales;

@@ -15,6 +15,7 @@ use drover_proto::v1::{DomainSpec, NodeUsage};
 use drover_types::NodeId;
 use rpds::RedBlackTreeMapSync;
 
+use super::progress::Transfers;
 use super::report_entries::{Keyed, ReportEntries};
 use super::{DesiredRevisions, GarbageRecord};
 
@@ -52,6 +53,8 @@ pub struct NodeObservation {
     pub(crate) smooth: SmoothLoads,
     /// The uids of the domains that it reports as unassigned.
     pub(crate) unassigned_uids: BTreeSet<String>,
+    /// The progress of its volume copies and migrations.
+    pub(crate) transfers: Transfers,
 }
 
 /// Exponential moving averages of the domains' CPU usage, in millicores.
@@ -122,7 +125,11 @@ impl NodeObservation {
             images: !report.same_images && replace_any(&mut self.images, report.images),
             pools: !self.pools.take(report.pools, None, replace_pool).is_empty(),
         };
+        for uid in &changes.volumes {
+            self.transfers.take_volume(uid, self.volumes.get(uid), now_ms);
+        }
         for uid in &changes.domains {
+            self.transfers.take_domain(uid, self.domains.get(uid), now_ms);
             match self.domains.get(uid).is_some_and(|domain| domain.unassigned) {
                 true => self.unassigned_uids.insert(uid.clone()),
                 false => self.unassigned_uids.remove(uid),
@@ -188,6 +195,7 @@ impl NodeObservation {
         self.images.clear();
         self.snapshots.clear();
         self.smooth = SmoothLoads::default();
+        self.transfers = Transfers::default();
     }
 }
 

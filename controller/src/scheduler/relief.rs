@@ -1,6 +1,6 @@
 //! Plans the migrations that relieve a node's memory pressure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use drover_types::{DomainId, NodeId, format_size};
 
@@ -11,11 +11,13 @@ use super::view::{ClusterView, Mobility};
 const MOVES_MAX: usize = 4;
 
 /// Chooses domains whose `resident` memory adds up to `shortfall_bytes`, and allocates them on
-/// their destinations in `view`. Those that free the most memory per copied byte go first.
+/// their destinations in `view`. Those that free the most memory per copied byte go first, and
+/// those in `tried` last, so that a domain that fails to migrate does not hold up the others.
 pub fn plan_relief(
     view: &mut ClusterView,
     from: &NodeId,
     resident: &BTreeMap<DomainId, u64>,
+    tried: &BTreeSet<DomainId>,
     mut shortfall_bytes: u64,
 ) -> Vec<BalanceMove> {
     let movable = view.on(from).filter(|(_, domain)| domain.mobility == Mobility::Live);
@@ -33,6 +35,7 @@ pub fn plan_relief(
         })
         .collect();
     candidates.sort_by(|a, b| b.0.total_cmp(&a.0).then(b.1.cmp(&a.1)));
+    candidates.sort_by_key(|(_, _, id, _)| tried.contains(id));
     let mut moves = Vec::new();
     for (_, bytes, id, domain) in candidates {
         if shortfall_bytes == 0 || moves.len() == MOVES_MAX {

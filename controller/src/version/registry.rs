@@ -162,6 +162,10 @@ pub(super) const EXEMPT: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "Written by every migration. If dropped, its deadline stays where it is.",
+        &["OperationRecord: follows_progress"],
+    ),
+    (
         "Written at every reboot. If dropped, an operator uncordons the node and starts its \
          domains.",
         &["NodeRecord: shutdown", "Shutdown: cordoned began_maintenance saved"],

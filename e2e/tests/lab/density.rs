@@ -1,4 +1,4 @@
-//! Sharing a host: CPU caps, returning free memory, and NUMA placement.
+//! Sharing a host: CPU caps, returning free memory, overcommit and NUMA placement.
 
 use drover_e2e::client::Watch;
 use drover_e2e::guests::Guest;
@@ -15,6 +15,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario!(a_cpu_cap_throttles_a_busy_guest).long().exact_timers(),
     scenario!(debian_uses_added_hardware_and_returns_free_memory).long(),
     scenario!(guests_spread_over_numa_nodes).long(),
+    scenario!(a_guest_leaves_an_overcommitted_node_that_runs_short).long(),
 ];
 
 /// Runs a script in the `/proc` directory of the host's only VMM, and parses its output.
@@ -96,4 +97,49 @@ fn guests_spread_over_numa_nodes(world: &mut World) -> Result<()> {
     ensure!(found.trim() == "Cpus_allowed_list: 0 N0\nCpus_allowed_list: 1 N1", "{found}");
     world.reset()?;
     restart(world, false)
+}
+
+/// Runs `work` while the hosts may allocate four times their memory.
+fn with_overcommit(
+    world: &mut World,
+    hosts: &[&str],
+    work: impl FnOnce(&mut World) -> Result<()>,
+) -> Result<()> {
+    let set = |world: &World, ratio: u32| {
+        hosts.iter().try_for_each(|host| {
+            world.lab().ssh(host)?.run(&format!(
+                "sed -i /MEMORY_OVERCOMMIT/d /etc/drover/agent.env; \
+                 echo DROVER_MEMORY_OVERCOMMIT={ratio} >> /etc/drover/agent.env; sync; \
+                 systemctl restart drover-agent"
+            ))?;
+            wait_for("the node's new capacity", TIMEOUT, || {
+                let node = world.vpsctl().json(&["node", "show", host])?;
+                let bytes = node["capacity"]["memory_bytes"].as_u64();
+                Ok(((bytes > Some(4 << 30)) == (ratio > 1)).then_some(()))
+            })
+        })
+    };
+    set(world, 4)?;
+    work(world)?;
+    world.reset()?;
+    set(world, 1)
+}
+
+fn a_guest_leaves_an_overcommitted_node_that_runs_short(world: &mut World) -> Result<()> {
+    // Other guests would take too long to fill the host.
+    const FILL_TO_10_PERCENT: &str = "mkdir -p /run/fill && mount -t tmpfs -o size=100% x /run/fill \
+        && fallocate -l $(awk '/MemTotal/ {t = $2} /MemAvailable/ {print int($2 - t / 10)}' \
+        /proc/meminfo)K /run/fill/file";
+    with_overcommit(world, &["host1"], |world| {
+        let watch = world.domain_with_client(&Guest::new("web1", 11), "host1")?;
+        let ssh = world.lab().ssh("host1")?;
+        ssh.run(FILL_TO_10_PERCENT)?;
+        let moved = world.wait_domain("web1", "another node", |domain| {
+            domain.is_running() && domain.host() != "host1"
+        });
+        ssh.run("umount /run/fill").and(moved)?;
+        let events = world.vpsctl().run(&["events", "--subject", "nodes/host1"])?;
+        ensure!(events.contains("MEMORY_PRESSURE"), "{events}");
+        world.unnoticed(watch).map(drop)
+    })
 }

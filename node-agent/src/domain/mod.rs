@@ -227,6 +227,10 @@ impl Domain {
             let action = self.next_action();
             if action == Action::Nothing {
                 self.forget_disk_error();
+                // The controller may have withdrawn the hardware that could not be added.
+                if std::mem::take(&mut self.history.grow_again_ms) != 0 {
+                    self.failure = None;
+                }
             }
             self.refused = match &action {
                 Action::Refuse(reason) => Some(reason.clone()),

@@ -258,8 +258,7 @@ pub(crate) struct Limits {
     /// disks]
     #[arg(long, value_name = "SIZE", value_parser = parse::bytes)]
     pub(crate) bytes_max: Option<u64>,
-    /// Maximum pre-copy time; enforced like --rounds-max [default: 10m plus the time to copy memory
-    /// and disks at 10MiB/s]
+    /// Maximum pre-copy time; enforced like --rounds-max [default: as long as the copy makes progress]
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
     pub(crate) time_max: Option<Duration>,
     /// Bandwidth limit in bytes per second, such as 100MiB [default: no limit]

@@ -171,8 +171,8 @@ pub(crate) struct DrainArgs {
     /// Print the migration plan without running it
     #[arg(long, conflicts_with_all = ["detach", "deadline", "Limits"])]
     pub(crate) dry_run: bool,
-    /// Stop the drain after this long, leaving the remaining domains on the node [default: 1h, or
-    /// four times the plan's estimate if that is longer]
+    /// Stop the drain after this long, leaving the remaining domains on the node [default: at least
+    /// 1h, and as long as a migration makes progress]
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
     pub(crate) deadline: Option<Duration>,
     #[command(flatten)]

@@ -1,7 +1,7 @@
 //! Building blocks of all workflows. This folder depends on no other part of `workflows`.
 //!
 //! - `context`, `refusal`, `checks`: the inputs of a decision, its errors, and shared checks
-//! - `operation`, `cancel`: the lifecycle of an operation
+//! - `operation`, `deadline`, `cancel`: the lifecycle of an operation
 //! - `ownership`: the owner and epochs of a domain, which keep it from running twice (I1)
 //! - `placement`: capacity reservations on nodes
 //! - `version_gate`: protects new stored fields during a rolling upgrade
@@ -12,6 +12,7 @@ pub(super) mod cancel;
 pub(super) mod checks;
 pub(super) mod clock;
 pub(super) mod context;
+pub(super) mod deadline;
 pub(super) mod operation;
 pub(super) mod ownership;
 pub(super) mod placement;

@@ -17,7 +17,7 @@ use crate::store::{Txn, Versioned};
 
 /// The timeout for creating or starting a domain. A VMM starts in seconds unless the host is busy.
 pub(crate) const START_WAIT_MS: i64 = 5 * 60_000;
-/// The timeout when volumes must be created first, possibly from an image on another node.
+/// How long the creation of a volume, possibly from an image on another node, may not advance.
 pub(crate) const FILL_WAIT_MS: i64 = 60 * 60_000;
 
 /// An operation that is accepted once its transaction is committed.
@@ -52,7 +52,7 @@ pub(crate) fn new_operation(
 }
 
 /// Sets the deadline to `wait_ms` from now.
-fn set_deadline(cx: &Context<'_>, operation: &mut OperationRecord, wait_ms: i64) {
+pub(super) fn set_deadline(cx: &Context<'_>, operation: &mut OperationRecord, wait_ms: i64) {
     operation.deadline = Some(timestamp(cx.now.wall_ms.saturating_add(wait_ms)));
     operation.deadline_clock_ms = cx.clock_ms().saturating_add(wait_ms);
 }

@@ -1,7 +1,8 @@
 //! Adds vCPUs, memory and network interfaces to a running guest.
 //!
 //! The specification changes at once, as for a disk that grows, and the agent retries until the VMM
-//! matches it. Meanwhile the VMM refuses to migrate and the agent refuses to save the guest.
+//! matches it. Meanwhile the VMM refuses to migrate and the agent refuses to save the guest. A
+//! size that cannot be added therefore becomes the domain's next size again: see [`step`].
 
 use std::ops::RangeInclusive;
 
@@ -12,13 +13,15 @@ use drover_proto::v1::{
 use drover_types::hot_add::{MEMORY_BLOCKS_MAX, check_memory, vcpus_max};
 use drover_types::{DomainId, INTERFACES_MAX, MachineVersion, Reason};
 
+use super::changes::DomainUpdate;
 use super::hotplug;
+use super::resize::size_of;
 use crate::model::{DomainRecord, is_at_rest};
 use crate::store::Txn;
 use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{require_hardware, require_idle_domain, wrong_state};
 use crate::workflows::base::context::Context;
-use crate::workflows::base::operation::{AcceptedOperation, end, hold, new_operation};
+use crate::workflows::base::operation::{AcceptedOperation, end, error, hold, new_operation};
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::version_gate::require_version;
 use crate::workflows::network::Addressing;
@@ -58,6 +61,56 @@ pub(super) fn plan(domain: &DomainRecord) -> Result<BootSize, String> {
         return Err(format!("a running guest gains memory at most {MEMORY_BLOCKS_MAX} times"));
     }
     Ok(boot)
+}
+
+/// Makes the specification match a guest that failed to grow, so that it can migrate and be saved.
+/// That happens when the resize times out or, for one in the background, when the node is
+/// cordoned. The requested size then waits for a reboot.
+///
+/// The agent's last attempt can succeed before it learns of this. The specification then follows
+/// the guest again; a migration that began in between fails, because the sizes differ.
+pub(crate) fn step(update: &mut DomainUpdate<'_>) {
+    let (cx, domain) = (update.cx, &update.domain);
+    let Some(spec) = domain.spec.as_ref().filter(|_| domain.boot_size.is_some()) else { return };
+    let guest = cx.observed.domain(&domain.node, &domain.uid).filter(|guest| {
+        guest.vcpus != 0
+            && guest.epoch == domain.epoch
+            && (guest.vcpus, guest.memory_bytes) != (spec.vcpus, spec.memory_bytes)
+            && domain.state() == DomainState::Running
+            && cx.observed.knows(&domain.node, update.row.mod_revision)
+    });
+    let Some(guest) = guest else { return };
+    let has_grown = guest.vcpus > spec.vcpus || guest.memory_bytes > spec.memory_bytes;
+    let is_due = match &update.operation {
+        Some(operation) => operation.kind() == OperationKind::ResizeDomain && update.is_overdue(0),
+        None => cx.node(&domain.node).is_some_and(|node| node.value.cordoned),
+    };
+    if has_grown {
+        return adopt_size(&mut update.domain, guest.vcpus, guest.memory_bytes);
+    }
+    if !is_due || guest.state_reason.is_empty() {
+        return;
+    }
+    let message = format!(
+        "the guest did not grow to {}, which applies at the next start or reboot: {}",
+        size_of(domain),
+        guest.state_reason
+    );
+    adopt_size(&mut update.domain, guest.vcpus, guest.memory_bytes);
+    update.event(EventSeverity::Warning, Reason::HotAddFailed, message.clone());
+    update.end(OperationState::Failed, Some(error(Reason::DeadlineExceeded, message)));
+}
+
+/// Sets the current size, and keeps the one that was last requested as the next size.
+fn adopt_size(domain: &mut DomainRecord, vcpus: u32, memory_bytes: u64) {
+    fn adopt<T: Copy + Default + PartialEq>(current: &mut T, next: &mut T, actual: T) {
+        let requested = if *next == T::default() { *current } else { *next };
+        *current = actual;
+        *next = if requested == actual { T::default() } else { requested };
+    }
+    let spec = domain.spec.get_or_insert_default();
+    adopt(&mut spec.vcpus, &mut domain.next_vcpus, vcpus);
+    adopt(&mut spec.memory_bytes, &mut domain.next_memory_bytes, memory_bytes);
 }
 
 /// Adds a network interface. The operation continues as a resize.

@@ -8,15 +8,16 @@ use prost::Message;
 
 use crate::model::{DomainRecord, OperationRecord, moves_many};
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
-use crate::workflows::base::clock;
 use crate::workflows::base::context::{Context, Step};
 use crate::workflows::base::operation::{self, end};
 use crate::workflows::base::time::timestamp;
 use crate::workflows::base::work_queue::WorkQueue;
+use crate::workflows::base::{clock, deadline};
 use crate::workflows::billing::contract;
 use crate::workflows::domain::changes::DomainUpdate;
 use crate::workflows::domain::{
-    create, delete, hotplug, power, reinstall, resize, save, snapshot, start, stop, test_guest,
+    create, delete, hot_add, hotplug, power, reinstall, resize, save, snapshot, start, stop,
+    test_guest,
 };
 use crate::workflows::migration;
 use crate::workflows::node::{balance, dead, drain, memory_pressure, recovery, registry};
@@ -114,11 +115,15 @@ fn drains(cx: &Context<'_>, steps: &mut Vec<Step>) -> BTreeSet<DomainId> {
 
 fn domain(cx: &Context<'_>, row: &Versioned<DomainRecord>) -> Option<Step> {
     let mut update = DomainUpdate::new(*cx, row);
+    if let Some(operation) = &mut update.operation {
+        deadline::follow_domain(cx, operation, &row.value);
+    }
     let deleting = row.value.state() == drover_proto::v1::DomainState::Deleting;
     if row.value.migration.is_some() && !deleting {
         migration::step(&mut update);
     } else {
         power::step(&mut update);
+        hot_add::step(&mut update);
         dead::forget_copies(&mut update);
     }
     let removed = update.is_removed();

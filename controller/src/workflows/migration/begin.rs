@@ -87,7 +87,7 @@ pub fn migrate_domain(
         ..PlaceOptions::default()
     };
     let mut moving = MigrationBatch::new(cx, cx.cluster_view_with([row].into_iter()));
-    let operation = moving.add(row, &options, limits, i64::MAX, "")?;
+    let operation = moving.add(row, &options, limits, None, "")?;
     Ok(AcceptedOperation { txn: moving.finish(Txn::new().term_is(cx.term)), operation })
 }
 
@@ -144,13 +144,13 @@ impl<'a> MigrationBatch<'a> {
     }
 
     /// Adds a migration. The domain must be able to move, and no operation may hold it. The
-    /// migration ends within `wait_max_ms`, whatever its limits allow.
+    /// migration ends within `wait_max_ms`, if given, whatever its limits allow.
     pub(crate) fn add(
         &mut self,
         row: &'a Versioned<DomainRecord>,
         options: &PlaceOptions,
         limits: &MigrationLimits,
-        wait_max_ms: i64,
+        wait_max_ms: Option<i64>,
         parent: &str,
     ) -> Result<OperationRecord, Refusal> {
         let cx = self.cx;
@@ -180,8 +180,13 @@ impl<'a> MigrationBatch<'a> {
             target.migrations += 1;
         }
         let memory_bytes = if origin.live { needs.memory_bytes } else { 0 };
-        let limits = with_total_time(limits, memory_bytes, &copied);
+        let follows_progress = limits.total_time.is_none() && wait_max_ms.is_none();
+        let mut limits = with_total_time(limits, memory_bytes, &copied);
         let wait_ms = duration_ms(limits.total_time.as_ref()).saturating_add(MIGRATE_WAIT_MS);
+        if follows_progress {
+            // The operation's deadline ends a stalled migration, so the VMM needs no earlier one.
+            limits.total_time = Some(duration(ms(drover_types::MigrationLimits::TOTAL_TIME_MAX)));
+        }
         self.destinations.insert(to.clone(), node);
         let earlier_copies = garbage::earlier_copies(&cx, &row.value, &to);
         let clears = !earlier_copies.is_empty() || cx.world.removes_copies_of(&row.value, &to);
@@ -189,9 +194,10 @@ impl<'a> MigrationBatch<'a> {
         self.garbage.extend(earlier_copies);
 
         let id = DomainId::trusted(&row.value.id);
-        let wait_ms = wait_ms.min(wait_max_ms);
+        let wait_ms = wait_ms.min(wait_max_ms.unwrap_or(i64::MAX));
         let mut operation = new_operation(&cx, OperationKind::MigrateDomain, id.name(), wait_ms);
         operation.parent = parent.to_owned();
+        operation.follows_progress = follows_progress;
         operation.trace_parent = cx.world.span_of(parent);
         operation.migration = Some(MigrationReport {
             from_node: format!("nodes/{}", row.value.node),

@@ -18,7 +18,7 @@ use crate::workflows::base::context::{Context, Step};
 use crate::workflows::base::operation::{AcceptedOperation, new_operation};
 use crate::workflows::base::refusal::Refusal;
 
-/// How long a balance may take: it moves a bounded number of domains.
+/// How long a balance may take, unless a migration is still advancing.
 const BALANCE_WAIT_MS: i64 = 60 * 60_000;
 /// The interval between evaluations of the policy.
 const EVALUATION_INTERVAL_MS: u64 = 10_000;
@@ -100,6 +100,7 @@ pub(super) fn begin(
     let held = cx.world.cluster.as_ref();
     let mut operation =
         new_operation(cx, OperationKind::BalanceCluster, CLUSTER_KEY.into(), BALANCE_WAIT_MS);
+    operation.follows_progress = true;
     operation.limits = Some(*limits);
     operation.moves = balance_rows(proposal);
     operation.status_message = summary(&operation.moves);

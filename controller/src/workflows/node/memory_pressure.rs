@@ -10,6 +10,9 @@ use crate::scheduler::{BalanceProposal, SOURCES_MAX, plan_relief};
 use crate::store::Txn;
 use crate::workflows::base::context::{Context, Step};
 
+/// For this long after its last migration began, other domains are preferred to a domain.
+const RETRY_AFTER_MS: i64 = 30 * 60_000;
+
 /// Starts the migrations for the nodes with the least available memory.
 pub(crate) fn step(cx: &Context<'_>) -> Option<Step> {
     let cluster = cx.world.cluster.as_ref();
@@ -35,7 +38,11 @@ pub(crate) fn step(cx: &Context<'_>) -> Option<Step> {
             let usage = cx.observed.domain(id.as_str(), &row.value.uid)?.usage?;
             Some((domain_id(&row.value), usage.memory_resident_bytes))
         });
-        let planned = plan_relief(&mut view, id, &resident.collect(), shortfall_bytes);
+        let tried = cx.world.owned(id).map(|row| &row.value).filter(|domain| {
+            domain.moved_clock_ms != 0 && cx.clock_ms() - domain.moved_clock_ms < RETRY_AFTER_MS
+        });
+        let tried = tried.map(domain_id).collect();
+        let planned = plan_relief(&mut view, id, &resident.collect(), &tried, shortfall_bytes);
         if !planned.is_empty() {
             let message = format!(
                 "only {} available: migrating domains",

@@ -70,7 +70,7 @@ impl Host<'_> {
                 self.cx,
                 self.id,
                 self.limits,
-                wait_ms,
+                Some(wait_ms),
                 Strategy::default(),
                 was_open,
             )

@@ -13,6 +13,7 @@ use crate::scheduler::{ClusterView, PlaceOptions, PoolNeeds, Resources, place};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::checks::{busy, check_etag, known_domain, known_node, wrong_state};
 use crate::workflows::base::context::{Context, Step};
+use crate::workflows::base::deadline;
 use crate::workflows::base::operation::{
     AcceptedOperation, FILL_WAIT_MS, end, error, is_overdue, new_operation, state_after,
 };
@@ -224,13 +225,14 @@ fn step_create(cx: &Context<'_>, row: &Versioned<OperationRecord>) -> Option<Ste
     let node = &volume.value.node;
     let mut operation = row.value.clone();
     let txn = Txn::new().term_is(cx.term).unchanged(row);
-    let ends = |txn, operation: &OperationRecord| {
+    let put = |txn, operation: &OperationRecord| {
         Some(Step { subject: operation.target.clone(), txn: Txn::put(txn, operation) })
     };
     if volume.value.state() != VolumeState::Creating {
         end(&mut operation, OperationState::Succeeded, None, cx.now);
-        return ends(txn, &operation);
+        return put(txn, &operation);
     }
+    deadline::follow_volume(cx, &mut operation, node, &volume.value.uid);
     let reported = cx.observed.volume(node, &volume.value.uid);
     let why = match reported.map(|reported| reported.state()) {
         // `volume_state` is about to update the row.
@@ -245,6 +247,7 @@ fn step_create(cx: &Context<'_>, row: &Versioned<OperationRecord>) -> Option<Ste
             Reason::DeadlineExceeded,
             format!("nodes/{node} did not create the volume in time"),
         ),
+        _ if operation != row.value => return put(txn, &operation),
         _ => return None,
     };
     let state = state_after(&why);
@@ -259,5 +262,5 @@ fn step_create(cx: &Context<'_>, row: &Versioned<OperationRecord>) -> Option<Ste
         Some(_) => content::discard(cx, txn, node, volume),
         None => txn.unchanged(volume).delete::<VolumeRecord>(volume.value.id.clone()),
     };
-    ends(txn.put(&event), &operation)
+    put(txn.put(&event), &operation)
 }

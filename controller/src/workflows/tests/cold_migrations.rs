@@ -239,7 +239,8 @@ fn drain_migrates_stopped_domains() {
     assert!(less.expected_time < plan.expected_time / 2, "{less:?}");
     let operation = sim
         .with(|cx| {
-            drain::begin_drain(cx, &node, &limits(), 3_600_000, Strategy::BestFit, false).map(split)
+            drain::begin_drain(cx, &node, &limits(), Some(3_600_000), Strategy::BestFit, false)
+                .map(split)
         })
         .unwrap();
     sim.settle();

@@ -56,7 +56,12 @@ pub(super) fn pool(state: PoolState) -> ObservedPool {
     }
 }
 
-fn create(sim: &mut SimCluster, id: &str, node: Option<&str>, gib: u64) -> Result<String, Refusal> {
+pub(super) fn create(
+    sim: &mut SimCluster,
+    id: &str,
+    node: Option<&str>,
+    gib: u64,
+) -> Result<String, Refusal> {
     let mut new = new_domain(id, node);
     let image = "images/debian".to_owned();
     new.spec.disks = vec![Disk { image, size_bytes: gib * 1024 * MIB, ..Disk::default() }];

@@ -23,7 +23,9 @@ use crate::workflows::node::shutdown::{self, Next};
 
 fn drain(sim: &mut SimCluster, node: &str) -> Result<OperationRecord, Refusal> {
     let id = NodeId::trusted(node);
-    sim.with(|cx| begin_drain(cx, &id, &limits(), 3_600_000, Strategy::BestFit, false).map(split))
+    sim.with(|cx| {
+        begin_drain(cx, &id, &limits(), Some(3_600_000), Strategy::BestFit, false).map(split)
+    })
 }
 
 fn moves(sim: &SimCluster, drain: &OperationRecord) -> Vec<PlannedMove> {
@@ -256,8 +258,9 @@ fn blocked_drain(nodes: usize, name_bytes: usize, domains: usize) -> OperationRe
     let here: Vec<_> = ids.iter().map(|id| sim.observed(id, 1, S::Running)).collect();
     sim.report(names[0], here);
     sim.settle();
-    let operation = sim
-        .with(|cx| begin_drain(cx, &id, &limits(), 3_600_000, Strategy::BestFit, false).map(split));
+    let operation = sim.with(|cx| {
+        begin_drain(cx, &id, &limits(), Some(3_600_000), Strategy::BestFit, false).map(split)
+    });
     let operation = operation.unwrap();
     sim.settle();
     sim.pass_time(u64::try_from(STALL_WAIT_MS).unwrap());
@@ -435,7 +438,9 @@ fn a_drain_past_its_deadline_stops_nothing() {
     sim.running("vm", "a");
     let id = NodeId::trusted("a");
     let operation = sim
-        .with(|cx| begin_drain(cx, &id, &limits(), 5_000, Strategy::BestFit, false).map(split))
+        .with(|cx| {
+            begin_drain(cx, &id, &limits(), Some(5_000), Strategy::BestFit, false).map(split)
+        })
         .unwrap();
     sim.settle();
     sim.pass_time(5_001);

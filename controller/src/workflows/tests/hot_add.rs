@@ -69,6 +69,53 @@ fn a_background_resize_leaves_the_domain_idle_but_delays_migration() {
     sim.migrate("vm", "b").unwrap();
 }
 
+/// Reports that the guest still has its first size, because the new VMM does not start.
+fn fail_to_grow(sim: &mut SimCluster) {
+    let running = sim.observed("vm", 1, ObservedState::Running);
+    let state_reason = "the new VMM has exited".to_owned();
+    let guest = ObservedDomain { vcpus: 1, memory_bytes: 256 * MIB, state_reason, ..running };
+    sim.report("a", vec![guest]);
+    sim.settle();
+}
+
+/// The current and the next size.
+fn sizes(sim: &SimCluster) -> [(u32, u64); 2] {
+    let domain = sim.domain("vm");
+    let spec = domain.spec.unwrap();
+    [(spec.vcpus, spec.memory_bytes / MIB), (domain.next_vcpus, domain.next_memory_bytes / MIB)]
+}
+
+#[test]
+fn a_guest_that_fails_to_grow_keeps_its_size_and_can_migrate() {
+    let mut sim = cluster();
+    let operation = resize(&mut sim, 2, 512).id;
+    fail_to_grow(&mut sim);
+    assert_eq!(sizes(&sim), [(2, 512), (0, 0)]);
+    sim.pass_time(6 * 60_000);
+    sim.beat("b");
+    fail_to_grow(&mut sim);
+    let error = sim.operation(&operation).error.unwrap();
+    assert!(error.message.contains("the new VMM has exited"), "{error:?}");
+    assert_eq!(sizes(&sim), [(1, 256), (2, 512)]);
+    sim.migrate("vm", "b").unwrap();
+}
+
+#[test]
+fn a_cordon_ends_a_failing_background_resize_and_a_late_success_is_kept() {
+    let mut sim = cluster();
+    let resize = Resize { vcpus: 2, in_background: true, ..Resize::default() };
+    sim.with(|cx| resize_domain(cx, &DomainId::trusted("vm"), &resize).map(split)).unwrap();
+    fail_to_grow(&mut sim);
+    assert_eq!(sizes(&sim), [(2, 256), (0, 0)]);
+    sim.with(|cx| registry::set_cordon(cx, &NodeId::trusted("a"), true)).unwrap();
+    sim.pass_time(1000);
+    fail_to_grow(&mut sim);
+    assert_eq!(sizes(&sim), [(1, 256), (2, 0)]);
+    report(&mut sim, 2, 256, 0);
+    assert_eq!(sizes(&sim), [(2, 256), (0, 0)]);
+    sim.migrate("vm", "b").unwrap();
+}
+
 #[test]
 fn a_size_that_cannot_be_added_waits_for_a_cold_start() {
     for (vcpus, mib) in [(5, 512), (1, 512), (3, 600), (2, 384)] {

@@ -8,6 +8,7 @@ mod billing;
 mod chaos;
 mod clock;
 mod cold_migrations;
+mod deadlines;
 mod disks;
 mod domain_operations;
 mod drains;

@@ -186,7 +186,7 @@ fn domains_migrate_back_after_maintenance() {
     };
     let refused = end(&mut sim).unwrap_err().to_string();
     assert!(refused.contains("is not in maintenance"), "{refused}");
-    sim.with(|cx| begin_drain(cx, &a, &limits(), 60_000, Strategy::BestFit, true).map(split))
+    sim.with(|cx| begin_drain(cx, &a, &limits(), Some(60_000), Strategy::BestFit, true).map(split))
         .unwrap();
     for _ in 0..3 {
         sim.settle();

@@ -14,6 +14,7 @@ use drover_types::{NodeId, Reason};
 
 use crate::model::{DomainRecord, SnapshotPart, SnapshotRecord, World, garbage};
 use crate::store::Versioned;
+use crate::workflows::base::deadline;
 use crate::workflows::base::operation::error;
 use crate::workflows::domain::changes::DomainUpdate;
 use crate::workflows::storage::content::{NewContent, replace_content};
@@ -115,7 +116,7 @@ pub(super) fn step(
 }
 
 fn is_stage_complete(
-    update: &DomainUpdate<'_>,
+    update: &mut DomainUpdate<'_>,
     row: &Versioned<SnapshotRecord>,
     transfer: &SnapshotTransfer,
 ) -> Result<bool, OperationError> {
@@ -128,6 +129,9 @@ fn is_stage_complete(
     let node = if transfer.copying { to } else { from };
     let mut is_complete = true;
     for (part, uid) in clones(&row.value) {
+        if let Some(operation) = &mut update.operation {
+            deadline::follow_volume(&cx, operation, node, uid);
+        }
         match cx.observed.volume(node, uid) {
             Some(volume) if volume.state() == VolumeState::Ready => {}
             Some(volume) if volume.state() == VolumeState::Failed => {

@@ -16,6 +16,7 @@ mod lines;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use drover_proto::v1::{
     DrainState, EventSeverity, MigrationLimits, MoveState, NodeState, OperationError,
@@ -36,6 +37,7 @@ use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
 use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{busy, known_node};
 use crate::workflows::base::context::{Context, Step};
+use crate::workflows::base::deadline;
 use crate::workflows::base::operation::{AcceptedOperation, end, error, is_overdue, new_operation};
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::{duration, ms, timestamp};
@@ -56,6 +58,16 @@ const LAST_MOVES_WAIT_MS: i64 = 60_000;
 const LEFT_NAMED_MAX: usize = 20;
 /// The timeout for migrating domains back after maintenance.
 const MIGRATE_BACK_WAIT_MS: i64 = 24 * 60 * 60_000;
+/// The least time that a drain gets by default.
+pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(3600);
+/// The most time that a drain gets at its start.
+pub const DEADLINE_MAX: Duration = Duration::from_secs(24 * 3600);
+
+/// A node with terabytes of local disks takes hours to drain. The factor allows for a busy link
+/// and for retries.
+pub(crate) fn default_deadline(expected: Duration) -> Duration {
+    expected.saturating_mul(4).clamp(DEADLINE_DEFAULT, DEADLINE_MAX)
+}
 
 /// The plan of a drain for the cluster as it is now.
 ///
@@ -74,7 +86,8 @@ pub fn propose_drain(
 }
 
 /// Cordons the node and starts migrating its domains away. With `maintenance`, the node is recorded
-/// as their home node.
+/// as their home node. Without `wait_ms`, the deadline depends on the plan and follows the
+/// migrations' progress.
 ///
 /// # Errors
 /// The node does not exist, is already being drained, or has too many domains for one drain.
@@ -82,7 +95,7 @@ pub fn begin_drain(
     cx: &Context<'_>,
     id: &NodeId,
     limits: &MigrationLimits,
-    wait_ms: i64,
+    wait_ms: Option<i64>,
     strategy: Strategy,
     maintenance: bool,
 ) -> Result<AcceptedOperation, Refusal> {
@@ -91,7 +104,10 @@ pub fn begin_drain(
         return Err(busy(cx, id.name(), &row.value.drain_operation));
     }
     let proposal = propose_drain(cx, id, limits, strategy)?;
-    let mut operation = new_operation(cx, OperationKind::DrainNode, id.name(), wait_ms);
+    let first_wait_ms =
+        wait_ms.unwrap_or_else(|| ms(default_deadline(proposal.expected_time)).cast_signed());
+    let mut operation = new_operation(cx, OperationKind::DrainNode, id.name(), first_wait_ms);
+    operation.follows_progress = wait_ms.is_none();
     operation.limits = Some(*limits);
     operation.moves = rows(&proposal, id);
     operation.status_message = summary(&operation.moves);
@@ -149,6 +165,7 @@ pub fn end_maintenance(
     }
     let mut operation =
         new_operation(cx, OperationKind::EndMaintenance, id.name(), MIGRATE_BACK_WAIT_MS);
+    operation.follows_progress = true;
     operation.limits = Some(*limits);
     let away = cx.world.domains.values().map(|row| &row.value);
     let away = away.filter(|domain| !leave_domains && domain.home == id.as_str());
@@ -181,6 +198,7 @@ pub(crate) struct MovesStep {
 /// One pass over a drain or a balance; None when there is nothing to write.
 pub(crate) fn step<'a>(cx: &Context<'a>, row: &'a Versioned<OperationRecord>) -> Option<MovesStep> {
     let mut run = MovesPass::new(cx, row);
+    run.follow_progress();
     run.follow_moves();
     if run.operation.kind() == OperationKind::DrainNode {
         run.replan();
@@ -248,6 +266,16 @@ impl<'a> MovesPass<'a> {
 
     fn in_flight(&self) -> usize {
         self.operation.moves.iter().filter(|row| is(row, MoveState::Moving)).count()
+    }
+
+    /// Postpones a default deadline to that of the last running migration.
+    fn follow_progress(&mut self) {
+        let lines = self.row.value.moves.iter().filter_map(|row| row.r#move.as_ref());
+        for id in lines.filter_map(|line| OperationId::from_name(&line.operation).ok()) {
+            if let Some(child) = self.cx.world.operations.get(&id) {
+                deadline::follow_child(&self.cx, &mut self.operation, &child.value);
+            }
+        }
     }
 
     /// Updates the lines whose migrations have ended, or whose domains are not on the node any
@@ -340,6 +368,7 @@ impl<'a> MovesPass<'a> {
         }
         let limits = self.operation.limits.unwrap_or_default();
         let left_ms = self.operation.deadline_clock_ms - self.cx.clock_ms();
+        let left_ms = (!self.operation.follows_progress).then_some(left_ms);
         for index in 0..self.operation.moves.len() {
             // The transaction is full: the rest begins in the next pass.
             if !self.moving.is_empty()

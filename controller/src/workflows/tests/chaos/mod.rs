@@ -441,8 +441,15 @@ impl Chaos {
                 let wait = 120_000;
                 self.sim
                     .with(|cx| {
-                        drain::begin_drain(cx, &node, &limits(), wait, Strategy::BestFit, false)
-                            .map(split)
+                        drain::begin_drain(
+                            cx,
+                            &node,
+                            &limits(),
+                            Some(wait),
+                            Strategy::BestFit,
+                            false,
+                        )
+                        .map(split)
                     })
                     .map(|_| format!("drain {node}"))
             }
