@@ -51,7 +51,7 @@ scenario: build-lab ## Run the lab scenarios whose name contains a word of NAME
 demo: build-lab ## Drain a node under load while the leader is killed, and report the downtime (KEEP=1 keeps the lab)
 	$(LAB) --name demo demo $(if $(KEEP),--keep)
 
-bench-migration: build-lab ## Compare live migration with QEMU, and Xen with virtio guests (RUNS=10)
+bench-migration: build-lab ## Compare live migration with QEMU and in-place upgrades, and Xen with virtio guests (RUNS=10)
 	$(LAB) --name bench bench migration $(if $(RUNS),--runs $(RUNS))
 
 bench-disk: build-lab ## Compare disk I/O with QEMU, and Xen with virtio guests (RUNS=10)

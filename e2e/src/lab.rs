@@ -42,8 +42,8 @@ pub struct LabOptions {
 
 impl Default for LabOptions {
     /// Uses one core per host. Three hosts already share two physical cores, a single emulated core
-    /// needs no atomic instructions, and QEMU 10.0.2 has corrupted the memory of two-core hosts
-    /// that ran guests.
+    /// needs no atomic instructions, and QEMU cannot safely run guests on the first of several
+    /// cores (see `GUEST_CORES` in `bench`).
     fn default() -> Self {
         Self { name: "lab".to_owned(), hosts: 3, vcpus: 1, memory_mib: 3072, boot: false }
     }

@@ -49,6 +49,10 @@ const REMOTE_LAB: &str = "/usr/local/bin/drover-lab";
 const REMOTE_VMM: &str = "/usr/local/bin/drover-vmm";
 const REMOTE_FIO: &str = "/usr/local/share/drover-fio.cpio";
 const HOST: &str = "host1";
+/// Guests must stay off a host's first core. Whenever another core restores its FPU state, the
+/// emulator rewrites the first core's SVM flags without a lock (`cpu_clear_ignne` in QEMU's
+/// `target/i386/tcg/system/fpu_helper.c`), which hangs or corrupts a host that runs a guest there.
+const GUEST_CORES: &str = "1,2";
 const RUNS_MAX: u32 = 1000;
 
 /// Arguments of `drover-lab bench`.
@@ -281,9 +285,9 @@ fn in_lab(name: &str, args: &BenchArgs) -> Result<ExitCode> {
     let (lab, mine) = match Lab::open(name) {
         Ok(lab) if args.keep => (lab, false),
         _ => {
-            // One core for the guest and one for the migration.
+            // One core for the guest, one for the VMM's other threads, and the unused first one.
             let options =
-                LabOptions { name: name.to_owned(), hosts: 1, vcpus: 2, ..Default::default() };
+                LabOptions { name: name.to_owned(), hosts: 1, vcpus: 3, ..Default::default() };
             (Lab::up(&options, |line| println!("{line}"))?, !args.keep)
         }
     };
@@ -314,7 +318,8 @@ fn on_host(lab: &Lab, args: &BenchArgs) -> Result<ExitCode> {
     if matches!(args.what, What::Boot { only } if only != Some(boot::Loader::Vmm)) {
         boot::push_media(lab, HOST)?;
     }
-    let mut words = vec![REMOTE_LAB.to_owned(), "bench".to_owned()];
+    let mut words =
+        ["taskset", "--cpu-list", GUEST_CORES, REMOTE_LAB, "bench"].map(String::from).to_vec();
     words.extend(args.words());
     words.push("--here".to_owned());
     let status = ssh

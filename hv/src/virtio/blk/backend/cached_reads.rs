@@ -23,6 +23,9 @@ use crate::virtio::blk::volume::Volume;
 /// Maximum bytes per batch of deferred jobs, so that the driver gets the first completions early.
 /// The last job may exceed it.
 const DEFERRED_BYTES_MAX: u64 = 256 << 10;
+/// Maximum jobs per batch. With all of a deep queue in one batch, the guest and the worker would
+/// take turns instead of running in parallel.
+const DEFERRED_JOBS_MAX: usize = 8;
 
 /// Cached reads that are queued for the worker or running on it.
 pub(super) struct CachedReads {
@@ -76,6 +79,7 @@ impl CachedReads {
     pub(super) fn take_deferred_work(&mut self) -> Option<DeferredWork> {
         let (mut jobs, mut bytes) = (Vec::new(), 0);
         while bytes < DEFERRED_BYTES_MAX
+            && jobs.len() < DEFERRED_JOBS_MAX
             && let Some(job) = self.waiting.pop_front()
         {
             bytes += job.completion.moved_bytes;
