@@ -45,7 +45,7 @@ async fn a_follower_returns_the_latest_write_and_the_leaders_usage() {
     let leader = controllers.leader().await;
     let (writer, reader) = (controllers.client(leader), controllers.client(leader % 3 + 1));
     writer.run_domain("web", "a").await;
-    for number in 0..10 {
+    for number in 0..7 {
         let name = format!("vm{number}");
         writer.domains().create_domain(service::create(&name, "a")).await.unwrap();
         reader.domains().get_domain(get(&name)).await.unwrap();

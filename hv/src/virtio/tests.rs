@@ -158,8 +158,20 @@ impl TestDriver {
 
     /// Whether a driver with EVENT_IDX would notify the device of its next chain.
     pub(crate) fn is_kick_requested(&self, queue: usize) -> bool {
+        self.kick_event(queue) == self.next[queue]
+    }
+
+    /// Notifies the device of the last chain, as a driver with EVENT_IDX would.
+    pub(crate) fn kick_if_requested(&self, queue: usize) {
+        std::sync::atomic::fence(std::sync::atomic::Ordering::SeqCst);
+        if self.kick_event(queue).wrapping_add(1) == self.next[queue] {
+            self.kick(queue);
+        }
+    }
+
+    fn kick_event(&self, queue: usize) -> u16 {
         let event = self.rings(queue)[2] + 4 + 8 * u64::from(self.sizes[queue]);
-        self.memory.read_obj::<u16>(GuestAddress(event)).unwrap() == self.next[queue]
+        self.memory.read_obj(GuestAddress(event)).unwrap()
     }
 
     pub(crate) fn kick(&self, queue: usize) {

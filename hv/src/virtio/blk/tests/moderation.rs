@@ -35,10 +35,7 @@ fn slow_requests_hold_up_neither_an_interrupt_nor_a_new_request() {
     gate.release(0, Ok(()));
     wait_until("an interrupt", || bench.driver.interrupts(0) > 0);
     bench.put(0, 0, read());
-    // A driver notifies only if the device has asked for that.
-    if bench.driver.is_kick_requested(0) {
-        bench.driver.kick(0);
-    }
+    bench.driver.kick_if_requested(0);
     wait_until("the new request begins", || gate.held() == 8);
     wait_until("notifications are on", || bench.driver.is_kick_requested(0));
     gate.release_all();
