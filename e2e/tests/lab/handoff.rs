@@ -50,6 +50,7 @@ fn a_guest_survives_a_failed_and_a_successful_upgrade(
     install(world, "host1", "/usr/bin/false")?;
     let doctor = vpsctl.call(&["doctor", "--node", "host1"])?;
     ensure!(doctor.out.contains("still use an earlier VMM: web1"), "{doctor:?}");
+    ensure!(doctor.out.contains("drover-vmm does not run"), "{doctor:?}");
     let failed = world.refuses(&command, 7, &["1 domain not upgraded"])?;
     ensure!(failed.out.contains("keeps running in its current VMM"), "{failed:?}");
 

@@ -5,6 +5,7 @@ mod cpu;
 mod host;
 mod pools;
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use drover_proto::agent::v1::check_service_server::CheckService;
 use drover_proto::agent::v1::{CheckHostRequest, ProbeRequest, ProbeResponse};
 use drover_proto::v1::{Finding, ListFindingsResponse};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::process::Command;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -67,6 +69,7 @@ impl CheckService for Checks {
             .concat())
         });
         let mut findings = local.await.map_err(|error| Status::internal(error.to_string()))?;
+        findings.push(vmm_program(&self.context.vmm).await);
         findings.extend(probes.join_all().await);
         Ok(Response::new(ListFindingsResponse { findings }))
     }
@@ -93,6 +96,22 @@ impl CheckService for Checks {
         }
         Ok(Response::new(answer))
     }
+}
+
+/// Checks that the installed VMM runs. Every start, incoming migration and hot-add needs it.
+async fn vmm_program(path: &Path) -> Finding {
+    let mut command = Command::new(path);
+    let failure =
+        match timeout(PROBE_TIME, command.arg("--version").kill_on_drop(true).output()).await {
+            Ok(Ok(output)) if output.status.success() => {
+                return Finding::new("vmm", String::from_utf8_lossy(&output.stdout).trim());
+            }
+            Ok(Ok(output)) => output.status.to_string(),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("no response within {PROBE_TIME:?}"),
+        };
+    Finding::new("vmm", format!("{} does not run: {failure}", path.display()))
+        .fail("reinstall the agent's package; running guests are not affected")
 }
 
 /// Probes both connections that a migration needs: to the peer's agent and to its migration

@@ -36,7 +36,9 @@ impl Domain {
                 status.map(|status| self.vmm.set_status(status))
             }
             Action::Grow => {
-                let grown = self.replace_vmm().await;
+                let grown = self.replace_vmm().await.map_err(|error| {
+                    Error::Domain(format!("cannot add hardware, which needs a new VMM: {error}"))
+                });
                 grown.inspect_err(|_| self.history.grow_again_ms = self.now_ms() + GROW_RETRY_MS)
             }
             Action::Save => self.save_guest().await,

@@ -19,7 +19,9 @@ use super::resize::size_of;
 use crate::model::{DomainRecord, is_at_rest};
 use crate::store::Txn;
 use crate::version::ClusterVersion;
-use crate::workflows::base::checks::{require_hardware, require_idle_domain, wrong_state};
+use crate::workflows::base::checks::{
+    check_in_service, require_hardware, require_idle_domain, wrong_state,
+};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::{AcceptedOperation, end, error, hold, new_operation};
 use crate::workflows::base::refusal::Refusal;
@@ -31,6 +33,8 @@ use crate::workflows::storage::content::not_saved;
 pub(crate) const INTERFACE_SLOTS: RangeInclusive<u32> = 25..=30;
 /// The timeout for growing a guest or a volume. Growing is fast, but the agent may be busy.
 pub(super) const GROW_WAIT_MS: i64 = 5 * 60_000;
+/// The time for the agent to retry a failed hot-add twice.
+const RETRY_WAIT_MS: i64 = 70_000;
 
 /// Whether the running guest's machine supports hot-add.
 pub(super) fn is_supported(domain: &DomainRecord) -> bool {
@@ -63,8 +67,14 @@ pub(super) fn plan(domain: &DomainRecord) -> Result<BootSize, String> {
     Ok(boot)
 }
 
+/// Whether an operation whose hot-add has failed ends instead of waiting for the agent's retries.
+/// It holds the domain, and so would delay a stop or a suspension.
+pub(super) fn stops_waiting(update: &DomainUpdate<'_>) -> bool {
+    update.is_overdue(RETRY_WAIT_MS - GROW_WAIT_MS) || check_in_service(&update.domain).is_err()
+}
+
 /// Makes the specification match a guest that failed to grow, so that it can migrate and be saved.
-/// That happens when the resize times out or, for one in the background, when the node is
+/// That happens when the resize [ends](stops_waiting) or, for one in the background, when the node is
 /// cordoned. The requested size then waits for a reboot.
 ///
 /// The agent's last attempt can succeed before it learns of this. The specification then follows
@@ -82,7 +92,7 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>) {
     let Some(guest) = guest else { return };
     let has_grown = guest.vcpus > spec.vcpus || guest.memory_bytes > spec.memory_bytes;
     let is_due = match &update.operation {
-        Some(operation) => operation.kind() == OperationKind::ResizeDomain && update.is_overdue(0),
+        Some(operation) => operation.kind() == OperationKind::ResizeDomain && stops_waiting(update),
         None => cx.node(&domain.node).is_some_and(|node| node.value.cordoned),
     };
     if has_grown {
@@ -127,8 +137,13 @@ pub fn add_interface(
     not_saved(&row.value)?;
     let runs = row.value.state() == DomainState::Running && row.value.migration.is_none();
     if !(is_at_rest(&row.value) || runs && is_supported(&row.value)) {
-        let accepted = "stop it first; only running Linux guests with virtio devices and machine \
-                        version 3 can gain an interface";
+        let accepted = match runs {
+            true => {
+                "stop it first; only running Linux guests with virtio devices and machine \
+                     version 3 can gain an interface"
+            }
+            false => "wait until it is RUNNING or STOPPED",
+        };
         return Err(wrong_state(id, &row.value, accepted));
     }
     let mut domain = row.value.clone();
@@ -139,7 +154,8 @@ pub fn add_interface(
             field: "name".into(),
             value: id.name(),
             expected: format!(
-                "a domain with fewer than {INTERFACES_MAX} interfaces and a free PCI slot"
+                "a domain that can take another interface; this one has no free PCI slot, or \
+                 already has the maximum of {INTERFACES_MAX}"
             ),
         });
     };

@@ -219,7 +219,8 @@ fn await_hardware(update: &mut DomainUpdate<'_>) {
     if !update.domain.state_reason.is_empty() {
         message = format!("{message}: {}", update.domain.state_reason);
     }
-    if !update.is_overdue(0) {
+    let has_failed = !update.domain.state_reason.is_empty() && hot_add::stops_waiting(update);
+    if !has_failed && !update.is_overdue(0) {
         return update.status(message);
     }
     let message =

@@ -213,8 +213,8 @@ pub(crate) fn not_saved(domain: &DomainRecord) -> Result<(), Refusal> {
     Err(Refusal::Precondition {
         reason: Reason::Saved,
         message: format!(
-            "{name} is saved (volumes/{}), so its disks and size cannot change: start it (with \
-             discard_saved for a fresh boot), then stop it",
+            "{name} is saved (volumes/{}), so its disks and hardware cannot change: start it first \
+             (with --discard-saved for a fresh boot)",
             domain.memory_volume
         ),
         subject: name,

@@ -91,7 +91,7 @@ fn a_guest_that_fails_to_grow_keeps_its_size_and_can_migrate() {
     let operation = resize(&mut sim, 2, 512).id;
     fail_to_grow(&mut sim);
     assert_eq!(sizes(&sim), [(2, 512), (0, 0)]);
-    sim.pass_time(6 * 60_000);
+    sim.pass_time(75_000);
     sim.beat("b");
     fail_to_grow(&mut sim);
     let error = sim.operation(&operation).error.unwrap();
