@@ -2,7 +2,7 @@
 //!
 //! The specification changes at once, as for a disk that grows, and the agent retries until the VMM
 //! matches it. Meanwhile the VMM refuses to migrate and the agent refuses to save the guest. A
-//! size that cannot be added therefore becomes the domain's next size again: see [`step`].
+//! size that cannot be added therefore becomes the domain's next size again: see `step`.
 
 use std::ops::RangeInclusive;
 
