@@ -8,6 +8,7 @@
 
 use std::fs::File;
 use std::io;
+use std::ops::{Deref, DerefMut, Range};
 use std::os::unix::fs::FileExt;
 
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
@@ -19,27 +20,61 @@ use crate::sparse::PIECE_BYTES;
 /// multiple of all block sizes in use.
 const ALIGN_BYTES: usize = 4096;
 
+/// Whether direct I/O can use this memory and offset without a copy.
+pub(crate) fn is_aligned(buffer: &[u8], offset: u64) -> bool {
+    offset.is_multiple_of(ALIGN_BYTES as u64)
+        && buffer.len().is_multiple_of(ALIGN_BYTES)
+        && buffer.as_ptr().addr().is_multiple_of(ALIGN_BYTES)
+}
+
+/// Zeroed memory at an address that suits direct I/O.
+#[derive(Debug)]
+pub struct AlignedBuffer {
+    memory: Vec<u8>,
+    range: Range<usize>,
+}
+
+impl AlignedBuffer {
+    /// Allocates `bytes`.
+    #[must_use]
+    pub fn new(bytes: usize) -> Self {
+        let memory = vec![0; bytes + ALIGN_BYTES];
+        let start = memory.as_ptr().align_offset(ALIGN_BYTES);
+        Self { memory, range: start..start + bytes }
+    }
+}
+
+impl Deref for AlignedBuffer {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.memory[self.range.clone()]
+    }
+}
+
+impl DerefMut for AlignedBuffer {
+    fn deref_mut(&mut self) -> &mut [u8] {
+        &mut self.memory[self.range.clone()]
+    }
+}
+
 /// Reads and writes one file, through an aligned buffer of [`PIECE_BYTES`].
 #[derive(Debug)]
 pub(crate) struct DirectIo {
-    buffer: Vec<u8>,
-    start: usize,
+    buffer: AlignedBuffer,
     is_direct: bool,
 }
 
 impl DirectIo {
     /// Enables direct I/O on `file`. This changes the descriptor's flags, so it must not be shared.
     pub(crate) fn new(file: &File) -> Self {
-        let buffer = vec![0; PIECE_BYTES + ALIGN_BYTES];
-        let start = buffer.as_ptr().align_offset(ALIGN_BYTES);
-        Self { buffer, start, is_direct: set_direct(file, true).is_ok() }
+        Self { buffer: AlignedBuffer::new(PIECE_BYTES), is_direct: set_direct(file, true).is_ok() }
     }
 
     /// Reads at most [`PIECE_BYTES`].
     pub(crate) fn read(&mut self, file: &File, offset: u64, length: usize) -> io::Result<&[u8]> {
-        let start = self.start;
         self.perform(file, offset, length, |piece| file.read_exact_at(piece, offset))?;
-        Ok(&self.buffer[start..start + length])
+        Ok(&self.buffer[..length])
     }
 
     /// Writes all of `bytes` at `offset`.
@@ -66,13 +101,11 @@ impl DirectIo {
         length: usize,
         mut work: impl FnMut(&mut [u8]) -> io::Result<()>,
     ) -> io::Result<()> {
-        let piece = &mut self.buffer[self.start..self.start + length];
-        let is_aligned =
-            offset.is_multiple_of(ALIGN_BYTES as u64) && length.is_multiple_of(ALIGN_BYTES);
+        let piece = &mut self.buffer[..length];
         if !self.is_direct {
             return work(piece);
         }
-        if is_aligned {
+        if is_aligned(piece, offset) {
             match work(piece) {
                 Err(error) if error.raw_os_error() == Some(Errno::INVAL.raw_os_error()) => {
                     self.is_direct = false;

@@ -34,6 +34,23 @@ pub enum PoolError {
         /// The object, as in `volume UUID`.
         what: String,
     },
+    /// Another machine has a volume or snapshot of a shared pool mapped.
+    #[error("{what} is in use by {user}; stop it there, or declare that node dead")]
+    InUseElsewhere {
+        /// The object, as in `volume UUID`.
+        what: String,
+        /// The node's name, or the client's address.
+        user: String,
+    },
+    /// The pool cannot revoke a node's access.
+    #[error(
+        "pool {pool} does not support fencing: only rbd pools do; make sure that the node is \
+         powered off before its domains start elsewhere"
+    )]
+    FencingUnsupported {
+        /// The pool's specification.
+        pool: String,
+    },
     /// Another node is copying the image into a shared pool.
     #[error("another node is copying image {image} into the shared pool")]
     Claimed {

@@ -26,6 +26,7 @@
 //! A [record](mod@record) is a small file that survives a crash at any moment. The agent keeps its
 //! identity in one, and one for each domain.
 
+mod command;
 mod dir;
 mod direct_io;
 mod error;
@@ -36,12 +37,14 @@ mod lvm;
 pub mod pool;
 pub mod reader;
 pub mod record;
+mod snapshot_writer;
 mod sparse;
 mod volume_writer;
 
 pub use error::PoolError;
 pub use pool::{Pool, PoolSpec};
 pub use record::{Error, RECORD_BYTES_MAX, Record, create_dir, read, remove, sync_dir, write};
+pub use snapshot_writer::SnapshotWriter;
 pub use volume_writer::VolumeWriter;
 
 /// The result of a pool or image operation.

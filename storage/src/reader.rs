@@ -1,11 +1,14 @@
 //! Reads an image, a volume or a snapshot in chunks, as it is sent to other nodes and to backups.
 
+use std::fmt;
 use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-use crate::direct_io::DirectIo;
+pub use crate::direct_io::AlignedBuffer;
+use crate::direct_io::{DirectIo, is_aligned};
 use crate::image::{CHUNK_BYTES, Digester};
 use crate::pool::ImageId;
 use crate::{PoolError, Result, sparse};
@@ -18,6 +21,8 @@ pub struct DiskReader {
     path: PathBuf,
     bytes: u64,
     direct_io: Mutex<DirectIo>,
+    /// Keeps the device mapped. Dropped after the file is closed.
+    _mapping: Option<Box<dyn fmt::Debug + Send + Sync>>,
 }
 
 /// A part of a disk that is not all zeros.
@@ -44,7 +49,31 @@ impl DiskReader {
     /// Reads the first `bytes` of `file`, which is open and locked.
     pub(crate) fn new(file: File, path: PathBuf, bytes: u64) -> Self {
         let direct_io = Mutex::new(DirectIo::new(&file));
-        Self { file, path, bytes, direct_io }
+        Self { file, path, bytes, direct_io, _mapping: None }
+    }
+
+    /// Fills `buffer` from `offset`, bypassing the page cache. With an [`AlignedBuffer`], and an
+    /// offset and length that are multiples of 4096, nothing is copied and threads read in parallel.
+    ///
+    /// # Errors
+    /// [`PoolError::Invalid`] for a range beyond the disk's end.
+    pub fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<()> {
+        if offset.checked_add(buffer.len() as u64).is_none_or(|end| end > self.bytes) {
+            let value = format!("{offset} with {} bytes", buffer.len());
+            return Err(PoolError::invalid("offset", value, format!("0 to {}", self.bytes)));
+        }
+        if is_aligned(buffer, offset) {
+            match self.file.read_exact_at(buffer, offset) {
+                // The filesystem refuses direct I/O, which the path below handles.
+                Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {}
+                result => return result.map_err(PoolError::io("read", &self.path)),
+            }
+        }
+        for (index, piece) in buffer.chunks_mut(sparse::PIECE_BYTES).enumerate() {
+            let at = offset + (index * sparse::PIECE_BYTES) as u64;
+            self.read(at, piece.len(), |bytes| piece.copy_from_slice(bytes))?;
+        }
+        Ok(())
     }
 
     /// The disk's size.

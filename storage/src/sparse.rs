@@ -3,9 +3,10 @@
 use std::fs::File;
 use std::io;
 use std::ops::Range;
+use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use rustix::fs::SeekFrom;
+use rustix::fs::{FallocateFlags, SeekFrom};
 use rustix::io::Errno;
 
 use crate::direct_io::DirectIo;
@@ -17,6 +18,8 @@ const BLOCK_BYTES: usize = 4096;
 /// Shorter runs of zeros are written with the surrounding data. A thin pool cannot allocate smaller
 /// blocks, and each extra write adds latency.
 const GAP_BYTES: usize = 64 << 10;
+/// From `linux/fs.h`; takes `[start, length]` in bytes.
+const BLKDISCARD: libc::Ioctl = 0x1277;
 
 /// Whether all bytes are zero.
 pub(crate) fn is_zero(bytes: &[u8]) -> bool {
@@ -59,6 +62,51 @@ pub(crate) fn next_data(file: &File, offset: u64, end: u64) -> io::Result<Option
     }
     let stop = rustix::fs::seek(file, SeekFrom::Hole(start))?;
     Ok(Some(start..stop.min(end)))
+}
+
+/// All ranges before `end` that may hold data.
+pub(crate) fn data_ranges(file: &File, end: u64) -> io::Result<Vec<Range<u64>>> {
+    let mut ranges: Vec<Range<u64>> = Vec::new();
+    while let Some(range) = next_data(file, ranges.last().map_or(0, |last| last.end), end)? {
+        ranges.push(range);
+    }
+    Ok(ranges)
+}
+
+/// The ranges to assume for a disk whose allocation is unknown.
+pub(crate) fn everything(bytes: u64) -> Vec<Range<u64>> {
+    std::iter::once(0..bytes).collect()
+}
+
+/// Sorts ranges, joins those that touch, and cuts them off at `end`.
+pub(crate) fn normalize(mut ranges: Vec<Range<u64>>, end: u64) -> Vec<Range<u64>> {
+    ranges.sort_by_key(|range| range.start);
+    let mut joined: Vec<Range<u64>> = Vec::new();
+    for range in ranges.into_iter().map(|range| range.start..range.end.min(end)) {
+        match joined.last_mut() {
+            _ if range.is_empty() => {}
+            Some(last) if range.start <= last.end => last.end = last.end.max(range.end),
+            _ => joined.push(range),
+        }
+    }
+    joined
+}
+
+/// Frees a range, which then reads as zeros. Files and RBD devices support this; thin volumes do
+/// not.
+pub(crate) fn punch_hole(file: &File, start: u64, length: u64) -> io::Result<()> {
+    let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    Ok(rustix::fs::fallocate(file, flags, start, length)?)
+}
+
+/// Discards a range of a block device, which may keep a part of its content.
+pub(crate) fn discard(file: &File, start: u64, length: u64) -> io::Result<()> {
+    let range = [start, length];
+    // SAFETY: the request reads two 64-bit words, which live until the call returns.
+    match unsafe { libc::ioctl(file.as_raw_fd(), BLKDISCARD, range.as_ptr()) } {
+        0.. => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
 }
 
 /// Copies `from` to the empty file `to`, with a reflink if supported and a sparse copy otherwise.

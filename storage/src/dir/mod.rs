@@ -20,6 +20,7 @@ mod tests;
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
@@ -32,9 +33,9 @@ use shared::SharedPool;
 
 use crate::lock::{LockKind, open_locked};
 use crate::pool::{
-    Contents, ImageClaim, ImageDraft, ImageId, ImageInfo, Pool, PoolSpec, PoolUsage, SnapshotDraft,
-    SnapshotId, SnapshotInfo, SnapshotSource, VolumeDraft, VolumeId, VolumeInfo, grows,
-    holds_source, round_up, same_size,
+    Contents, ImageClaim, ImageDraft, ImageId, ImageInfo, Pool, PoolSpec, PoolUsage, SnapshotBase,
+    SnapshotCopy, SnapshotDraft, SnapshotId, SnapshotInfo, SnapshotSource, VolumeDraft, VolumeId,
+    VolumeInfo, grows, holds_source, round_up, same_size,
 };
 use crate::reader::DiskReader;
 use crate::{PoolError, Result, sparse};
@@ -343,6 +344,44 @@ impl Pool for DirPool {
     fn open_snapshot(&self, volume: VolumeId, id: SnapshotId) -> Result<DiskReader> {
         let what = format!("snapshot {id} of volume {volume}");
         self.open_reader(self.snapshot_path(volume, id), what)
+    }
+
+    fn snapshot_ranges(&self, volume: VolumeId, id: SnapshotId) -> Result<Option<Vec<Range<u64>>>> {
+        let missing = || self.not_found(format!("snapshot {id} of volume {volume}"));
+        let bytes = self.snapshot(volume, id)?.ok_or_else(missing)?.bytes;
+        let path = self.snapshot_path(volume, id);
+        let ranges = File::open(&path).and_then(|file| sparse::data_ranges(&file, bytes));
+        ranges.map(Some).map_err(PoolError::io("seek to data", &path))
+    }
+
+    fn draft_snapshot_copy(
+        &self,
+        base: SnapshotBase,
+        volume: VolumeId,
+        id: SnapshotId,
+        bytes: u64,
+    ) -> Result<SnapshotCopy> {
+        let bytes = round_up(bytes, GRAIN_BYTES)?;
+        let clone = |path: PathBuf, what: String| {
+            if self.or_missing(measure(&path)?)?.is_some() && !self.has_reflinks {
+                return self.draft();
+            }
+            self.draft_of(&path, || self.not_found(what), &AtomicBool::new(false))
+        };
+        let draft = match base {
+            SnapshotBase::Blank => self.draft()?,
+            SnapshotBase::Volume(of) => clone(self.volume_path(of), format!("volume {of}"))?,
+            SnapshotBase::Snapshot(of, base) => {
+                clone(self.snapshot_path(of, base), format!("snapshot {base} of volume {of}"))?
+            }
+        };
+        let path = draft.path.clone();
+        draft.file.set_len(bytes).map_err(PoolError::io("write", &path))?;
+        let file = draft.file.try_clone().map_err(PoolError::io("open", &path))?;
+        let inherited =
+            sparse::data_ranges(&file, bytes).map_err(PoolError::io("seek to data", &path))?;
+        let draft = Box::new(SnapshotDraftFile { draft, volume, id });
+        Ok(SnapshotCopy { file, path, inherited, draft })
     }
 
     fn delete_snapshot(&self, volume: VolumeId, id: SnapshotId) -> Result<()> {

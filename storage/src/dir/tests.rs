@@ -96,6 +96,34 @@ fn volume_operations_are_idempotent() {
 }
 
 #[test]
+fn a_received_snapshot_contains_only_the_stream() {
+    let (_dir, pool) = pool();
+    poke(&pool.create_volume(volume_id(1), 8 * MIB).unwrap().path, 5 * MIB, 9);
+    let (base, absent) = (SnapshotBase::Volume(volume_id(1)), volume_id(2));
+    let start = |base| crate::SnapshotWriter::new(&pool, base, absent, snapshot_id(1), 12 * MIB);
+    assert!(matches!(start(SnapshotBase::Volume(absent)), Err(PoolError::NotFound { .. })));
+    drop(start(base).unwrap());
+    assert!(pool.list().unwrap().leftovers.is_empty());
+
+    let mut writer = start(base).unwrap();
+    writer.write(9 * MIB, b"data").unwrap();
+    assert!(matches!(writer.write(MIB, b"late"), Err(PoolError::Invalid(_))));
+    assert_eq!(writer.finish().unwrap().bytes, 12 * MIB);
+
+    let mut expected = vec![0; 12 * MIB as usize];
+    expected[9 * MIB as usize..][..4].copy_from_slice(b"data");
+    let reader = pool.open_snapshot(absent, snapshot_id(1)).unwrap();
+    let mut found = crate::reader::AlignedBuffer::new(expected.len());
+    reader.read_at(0, &mut found).unwrap();
+    assert!(*found == expected);
+    reader.read_at(9 * MIB + 1, &mut found[..3]).unwrap();
+    assert_eq!(&found[..3], b"ata");
+    assert!(matches!(reader.read_at(1, &mut found), Err(PoolError::Invalid(_))));
+    let ranges = pool.snapshot_ranges(absent, snapshot_id(1)).unwrap().unwrap();
+    assert!(matches!(&ranges[..], [only] if only.start == 9 * MIB), "{ranges:?}");
+}
+
+#[test]
 fn invalid_sizes_are_rejected_without_leftovers() {
     let (_dir, pool) = pool();
     for bytes in [0, 1, 513, drover_types::DiskBytes::MAX + 512, u64::MAX, u64::MAX - 511] {

@@ -6,8 +6,6 @@
 //! down, and finally the empty volume is removed. After a timeout, `clean_up` resumes the work.
 
 use std::fs::{File, OpenOptions};
-use std::io;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -16,14 +14,12 @@ use super::command::lvm;
 use super::names::{self, Kind};
 use super::{Inner, report::Lv};
 use crate::lock::{LockKind, open_locked};
-use crate::{PoolError, Result};
+use crate::{PoolError, Result, sparse};
 
 /// Timeout for discarding one volume.
 const DISCARD_TIME_MAX: Duration = Duration::from_secs(600);
 /// Size of one discard request: about 16,000 blocks of the usual 64 KiB.
 const DISCARD_STEP_BYTES: u64 = 1 << 30;
-/// From `linux/fs.h`; takes `[start, length]` in bytes.
-const BLKDISCARD: libc::Ioctl = 0x1277;
 
 impl Inner {
     /// Deletes the named logical volume unless it is in use.
@@ -109,19 +105,10 @@ fn discard(path: &Path, bytes: u64, what: &str) -> Result<()> {
             return Err(PoolError::Timeout { what: format!("discarding {what}"), seconds });
         }
         let here = DISCARD_STEP_BYTES.min(bytes - at);
-        if discard_range(&file, at, here).is_err() {
+        if sparse::discard(&file, at, here).is_err() {
             break;
         }
         at += here;
     }
     Ok(())
-}
-
-fn discard_range(file: &File, start: u64, length: u64) -> io::Result<()> {
-    let range = [start, length];
-    // SAFETY: the request reads two 64-bit words, which live until the call returns.
-    match unsafe { libc::ioctl(file.as_raw_fd(), BLKDISCARD, range.as_ptr()) } {
-        0.. => Ok(()),
-        _ => Err(io::Error::last_os_error()),
-    }
 }

@@ -101,12 +101,17 @@ pub(super) struct LvmSnapshotDraft {
     pub(super) draft: DraftVolume,
     pub(super) volume: VolumeId,
     pub(super) id: SnapshotId,
+    /// The snapshot's size, if the draft is larger.
+    pub(super) shrink_to: Option<u64>,
 }
 
 impl SnapshotDraft for LvmSnapshotDraft {
     fn publish(self: Box<Self>) -> Result<SnapshotInfo> {
-        let Self { draft, volume, id } = *self;
+        let Self { draft, volume, id, shrink_to } = *self;
         let pool = Arc::clone(&draft.pool);
+        if let Some(bytes) = shrink_to {
+            pool.reduce(&draft.name, bytes)?;
+        }
         let renamed = draft.rename(&names::snapshot(id));
         match (renamed, pool.find_snapshot(&pool.report()?, volume, id)?) {
             (_, Some(have)) => Ok(have),

@@ -1,4 +1,4 @@
-//! Reads which chunks of a thin volume are allocated.
+//! Reads which chunks of a thin volume are allocated, and in which chunks two volumes differ.
 //!
 //! The kernel does not report this. `thin_delta` reads it from a snapshot of the pool's metadata:
 //! compared with itself, a volume has the "same" content exactly in its allocated chunks.
@@ -10,8 +10,10 @@ use std::path::Path;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use super::command::{COMMAND_TIME_MAX, run};
-use crate::{PoolError, Result};
+use super::command::COMMAND_TIME_MAX;
+use super::report::Lv;
+use crate::command::run;
+use crate::{PoolError, Result, sparse};
 
 /// Some earlier versions of thin-provisioning-tools merge ranges incorrectly.
 const TOOLS_VERSION_MIN: [u32; 2] = [1, 1];
@@ -80,9 +82,7 @@ impl PoolDevices {
         file.sync_data().map_err(PoolError::io("sync", volume))?;
         drop(file);
 
-        let version = output("thin_delta", &["--version"])?;
-        let numbers = version.split([' ', '.']).filter_map(|word| word.parse::<u32>().ok());
-        if numbers.lt(TOOLS_VERSION_MIN) {
+        if !has_reliable_tools()? {
             return Err(unexpected("thin_delta --version", "1.1 or later is required"));
         }
         // A sixth word would be an external origin, which supplies the unallocated chunks.
@@ -90,22 +90,56 @@ impl PoolDevices {
         let ["0", _, "thin", _, id] = table.split_whitespace().collect::<Vec<_>>()[..] else {
             return Err(unexpected("dmsetup table", &table));
         };
+        self.delta(id, id, Wanted::Allocated).map(Some)
+    }
 
+    /// The byte ranges in which `to` differs from `from`, or its allocated ranges without `from`.
+    /// Neither may be written meanwhile. `None` if the tools cannot report them.
+    pub(super) fn ranges(&self, from: Option<&Lv>, to: &Lv) -> Result<Option<Vec<Range<u64>>>> {
+        let wanted = if from.is_some() { Wanted::Changed } else { Wanted::Allocated };
+        let Some((left, right)) = from.unwrap_or(to).thin_id.zip(to.thin_id) else {
+            return Ok(None);
+        };
+        if !has_reliable_tools().unwrap_or(false) {
+            return Ok(None);
+        }
+        match self.delta(&left.to_string(), &right.to_string(), wanted) {
+            Ok(ranges) => Ok(Some(sparse::normalize(ranges, to.bytes))),
+            // The list of a very fragmented volume exceeds the limit for a command's output.
+            Err(PoolError::Report { .. }) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn delta(&self, left: &str, right: &str, wanted: Wanted) -> Result<Vec<Range<u64>>> {
         self.release_stale_snapshot()?;
         let _lock = self.lock_snapshot()?;
         self.message("reserve_metadata_snap")?;
-        let arguments = ["--metadata-snap", "--thin1", id, "--thin2", id, &self.metadata];
+        let arguments = ["--metadata-snap", "--thin1", left, "--thin2", right, &self.metadata];
         let delta = output("thin_delta", &arguments);
         // This also fails if another program has released the snapshot while it was being read.
         self.message("release_metadata_snap")?;
-        parse_delta(&delta?)
-            .map(Some)
+        parse_delta(&delta?, wanted)
             .ok_or_else(|| unexpected("thin_delta", "its format is unknown"))
     }
 }
 
+fn has_reliable_tools() -> Result<bool> {
+    let version = output("thin_delta", &["--version"])?;
+    let numbers = version.split([' ', '.']).filter_map(|word| word.parse::<u32>().ok());
+    Ok(numbers.ge(TOOLS_VERSION_MIN))
+}
+
+/// The ranges to take from a comparison.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Wanted {
+    /// Of a volume that was compared with itself.
+    Allocated,
+    Changed,
+}
+
 /// Accepts only the expected elements, because an overlooked range would lose data.
-fn parse_delta(xml: &str) -> Option<Vec<Range<u64>>> {
+fn parse_delta(xml: &str, wanted: Wanted) -> Option<Vec<Range<u64>>> {
     let number = |element: &str, attribute: &str| -> Option<u64> {
         element.split_once(&format!(" {attribute}=\""))?.1.split_once('"')?.0.parse().ok()
     };
@@ -117,14 +151,21 @@ fn parse_delta(xml: &str) -> Option<Vec<Range<u64>>> {
     if chunk_bytes == 0 || !diff.starts_with("diff ") {
         return None;
     }
-    let mut end = 0;
-    let ranges = runs.iter().map(|run| {
-        let bytes = |name| number(run.strip_prefix("same")?, name)?.checked_mul(chunk_bytes);
+    let (mut ranges, mut end) = (Vec::new(), 0);
+    for run in runs {
+        let bytes = |name| number(run, name)?.checked_mul(chunk_bytes);
         let start = bytes("begin").filter(|start| *start >= end)?;
         end = start.checked_add(bytes("length")?)?;
-        Some(start..end)
-    });
-    ranges.collect()
+        match (run.split_once(' ')?.0, wanted) {
+            ("same", Wanted::Changed) => {}
+            ("same", Wanted::Allocated)
+            | ("different" | "left_only" | "right_only", Wanted::Changed) => {
+                ranges.push(start..end)
+            }
+            _ => return None,
+        }
+    }
+    Some(ranges)
 }
 
 #[cfg(test)]
@@ -139,7 +180,18 @@ mod tests {
 </superblock>"#;
 
     #[test]
+    fn chunks_that_only_one_side_has_count_as_changed() {
+        assert_eq!(parse_delta(DELTA, Wanted::Changed).unwrap(), []);
+        for kind in ["different", "left_only", "right_only"] {
+            let changed = parse_delta(&DELTA.replacen("same", kind, 1), Wanted::Changed).unwrap();
+            assert_eq!((changed.len(), &changed[0]), (1, &(0..2 << 16)), "{kind}");
+        }
+        assert_eq!(parse_delta(&DELTA.replace("same", "other"), Wanted::Changed), None);
+    }
+
+    #[test]
     fn only_complete_and_expected_output_is_accepted() {
+        let parse_delta = |xml: &str| parse_delta(xml, Wanted::Allocated);
         assert_eq!(parse_delta(DELTA).unwrap(), [0..2 << 16, 16 << 16..17 << 16]);
         for end in 0..DELTA.len() {
             assert_eq!(parse_delta(&DELTA[..end]), None, "{end}");

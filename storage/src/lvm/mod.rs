@@ -44,12 +44,12 @@ use report::Lv;
 
 use crate::lock::{LockKind, open_locked};
 use crate::pool::{
-    Contents, ImageDraft, ImageId, ImageInfo, Pool, PoolSpec, PoolUsage, SnapshotDraft, SnapshotId,
-    SnapshotInfo, SnapshotSource, VolumeDraft, VolumeId, VolumeInfo, grows, holds_source, round_up,
-    same_size,
+    Contents, ImageDraft, ImageId, ImageInfo, Pool, PoolSpec, PoolUsage, SnapshotBase,
+    SnapshotCopy, SnapshotDraft, SnapshotId, SnapshotInfo, SnapshotSource, VolumeDraft, VolumeId,
+    VolumeInfo, grows, holds_source, round_up, same_size,
 };
 use crate::reader::DiskReader;
-use crate::{PoolError, Result};
+use crate::{PoolError, Result, sparse};
 
 /// Arguments for every new logical volume: add the tag and skip activation at boot.
 const NEW_ARGS: [&str; 6] =
@@ -320,9 +320,9 @@ impl Inner {
     }
 
     /// Creates a draft with the content of a logical volume, grown to `bytes`.
-    fn draft_of(self: &Arc<Self>, of: &Lv, bytes: u64) -> Result<DraftVolume> {
+    fn draft_of(self: &Arc<Self>, of: &Lv, bytes: u64, tags: &[String]) -> Result<DraftVolume> {
         let draft = DraftVolume::new(self, names::random_new());
-        self.create_thin_snapshot(&of.name, &draft.name, &[])?;
+        self.create_thin_snapshot(&of.name, &draft.name, tags)?;
         if bytes > of.bytes {
             self.extend(&draft.name, bytes)?;
         }
@@ -331,6 +331,19 @@ impl Inner {
 
     fn extend(&self, name: &str, bytes: u64) -> Result<()> {
         lvm(&["lvextend", "--quiet", "--size", &format!("{bytes}b"), &self.full(name)]).map(drop)
+    }
+
+    fn reduce(&self, name: &str, bytes: u64) -> Result<()> {
+        self.set_active(name, false)?;
+        let (size, full) = (format!("{bytes}b"), self.full(name));
+        let args = ["lvreduce", "--quiet", "--yes", "--force", "--size", &size, &full];
+        // Since 2.03.17 LVM examines the guest's filesystem unless `--fs` is given.
+        match lvm(&[&args[..], &["--fs", "ignore"]].concat()) {
+            Err(PoolError::Command { stderr, .. }) if stderr.contains("unrecognized option") => {
+                lvm(&args).map(drop)
+            }
+            other => other.map(drop),
+        }
     }
 
     fn rename(&self, from: &str, to: &str) -> Result<()> {
@@ -365,6 +378,10 @@ impl Inner {
         self.usable_pool(&self.report()?)?;
         let draft = DraftVolume::new(self, names::random_new());
         self.create_thin(&draft.name, bytes, tags)?;
+        self.open_draft(draft)
+    }
+
+    fn open_draft(&self, draft: DraftVolume) -> Result<LvmDraft> {
         self.set_active(&draft.name, true)?;
         let path = self.device(&draft.name);
         let what = format!("draft {}", path.display());
@@ -442,7 +459,7 @@ impl Pool for LvmPool {
         let source = found.and_then(|lv| Some((self.0.image_info(&lv)?, lv)));
         let (info, lv) = source.ok_or_else(|| self.0.not_found(format!("image {image}")))?;
         holds_source(bytes, info.bytes, &format!("image {image}"))?;
-        let draft = self.0.draft_of(&lv, bytes)?;
+        let draft = self.0.draft_of(&lv, bytes, &[])?;
         self.0.publish_volume(id, draft, bytes)
     }
 
@@ -461,7 +478,7 @@ impl Pool for LvmPool {
         self.0.usable_pool(&lvs)?;
         let (info, lv) = self.0.require_snapshot(&lvs, volume, snapshot)?;
         holds_source(bytes, info.bytes, &format!("snapshot {snapshot}"))?;
-        let draft = self.0.draft_of(&lv, bytes)?;
+        let draft = self.0.draft_of(&lv, bytes, &[])?;
         self.0.publish_volume(id, draft, bytes)
     }
 
@@ -532,12 +549,62 @@ impl Pool for LvmPool {
         let (volume, draft) = (source.volume, DraftVolume::new(&self.0, names::random_new()));
         let tags = [names::tag(names::TAG_VOLUME, volume)];
         self.0.create_thin_snapshot(&names::volume(volume), &draft.name, &tags)?;
-        Ok(Box::new(LvmSnapshotDraft { draft, volume, id }))
+        Ok(Box::new(LvmSnapshotDraft { draft, volume, id, shrink_to: None }))
     }
 
     fn open_snapshot(&self, volume: VolumeId, id: SnapshotId) -> Result<DiskReader> {
         let (info, lv) = self.0.require_snapshot(&self.0.report()?, volume, id)?;
         self.0.open_reader(&lv, info.bytes, format!("snapshot {id} of volume {volume}"))
+    }
+
+    fn snapshot_ranges(&self, volume: VolumeId, id: SnapshotId) -> Result<Option<Vec<Range<u64>>>> {
+        let (_, lv) = self.0.require_snapshot(&self.0.report()?, volume, id)?;
+        self.0.devices.ranges(None, &lv)
+    }
+
+    fn changed_ranges(
+        &self,
+        volume: VolumeId,
+        from: SnapshotId,
+        to: SnapshotId,
+    ) -> Result<Option<Vec<Range<u64>>>> {
+        let lvs = self.0.report()?;
+        let (_, to) = self.0.require_snapshot(&lvs, volume, to)?;
+        match self.0.require_snapshot(&lvs, volume, from) {
+            Err(PoolError::NotFound { .. }) => Ok(None),
+            from => self.0.devices.ranges(Some(&from?.1), &to),
+        }
+    }
+
+    fn draft_snapshot_copy(
+        &self,
+        base: SnapshotBase,
+        volume: VolumeId,
+        id: SnapshotId,
+        bytes: u64,
+    ) -> Result<SnapshotCopy> {
+        let bytes = round_up(bytes, self.0.extent_bytes)?;
+        let tags = [names::tag(names::TAG_VOLUME, volume)];
+        let base = match base {
+            SnapshotBase::Blank => None,
+            SnapshotBase::Volume(of) => Some(self.0.require(&names::volume(of))?),
+            SnapshotBase::Snapshot(of, base) => {
+                Some(self.0.require_snapshot(&self.0.report()?, of, base)?.1)
+            }
+        };
+        let (opened, inherited, shrink_to) = match base {
+            None => (self.0.empty_draft(bytes, &tags)?, Vec::new(), None),
+            Some(base) => {
+                let draft = self.0.draft_of(&base, bytes, &tags)?;
+                let lv = self.0.require(&draft.name)?;
+                let inherited = self.0.devices.ranges(None, &lv)?;
+                let inherited = inherited.unwrap_or_else(|| sparse::everything(lv.bytes));
+                (self.0.open_draft(draft)?, inherited, (lv.bytes > bytes).then_some(bytes))
+            }
+        };
+        let LvmDraft { file, path, draft } = opened;
+        let draft = Box::new(LvmSnapshotDraft { draft, volume, id, shrink_to });
+        Ok(SnapshotCopy { file, path, inherited, draft })
     }
 
     fn delete_snapshot(&self, volume: VolumeId, id: SnapshotId) -> Result<()> {

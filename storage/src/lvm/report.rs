@@ -8,7 +8,7 @@ use crate::{PoolError, Result};
 pub(super) const FIELDS: &str = "lv_name,lv_size,lv_tags,segtype,pool_lv,data_percent,\
                                  metadata_percent,lv_active,zero,discards,lv_health_status,\
                                  lv_when_full,vg_extent_size,vg_mda_size,vg_mda_free,chunk_size,\
-                                 lv_kernel_major,lv_kernel_minor";
+                                 lv_kernel_major,lv_kernel_minor,thin_id";
 
 /// Maximum number of errors shown from a report.
 const ERRORS_MAX: usize = 8;
@@ -29,6 +29,8 @@ pub(super) struct Lv {
     pub(super) is_active: bool,
     /// `major:minor`, if the volume is active.
     pub(super) device_number: String,
+    /// The device id within its thin pool. Thin volumes only.
+    pub(super) thin_id: Option<u32>,
     /// Whether new blocks are zeroed. Thin pools only.
     pub(super) zeroes: bool,
     /// "ignore", "nopassdown" or "passdown". Thin pools only.
@@ -116,6 +118,8 @@ struct Row {
     lv_kernel_major: String,
     #[serde(default)]
     lv_kernel_minor: String,
+    #[serde(default)]
+    thin_id: String,
 }
 
 impl Row {
@@ -135,6 +139,7 @@ impl Row {
             metadata_fraction: fraction("metadata_percent", &self.metadata_percent)?,
             is_active: self.lv_active == "active",
             device_number: format!("{}:{}", self.lv_kernel_major, self.lv_kernel_minor),
+            thin_id: self.thin_id.parse().ok(),
             zeroes: self.zero == "zero",
             extent_bytes: bytes("vg_extent_size", &self.vg_extent_size)?,
             name: self.lv_name,

@@ -16,12 +16,13 @@ mod usage;
 
 use std::fmt;
 use std::fs::File;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 pub use ids::{ImageId, SnapshotId, VolumeId};
-pub use spec::PoolSpec;
+pub use spec::{PoolSpec, RbdSpec};
 pub use usage::{FillLevel, FillThresholds, PoolUsage};
 
 use drover_types::DiskBytes;
@@ -44,6 +45,10 @@ pub fn open(spec: &PoolSpec, node: &str) -> Result<Arc<dyn Pool>> {
         PoolSpec::Dir { path } => Arc::new(DirPool::open(path)?),
         PoolSpec::Shared { path } => Arc::new(DirPool::open_shared(path, node)?),
         PoolSpec::Lvm { vg, thin_pool } => Arc::new(LvmPool::open(vg, thin_pool)?),
+        PoolSpec::Rbd(_) => {
+            let reason = "this version cannot open RBD pools".into();
+            return Err(PoolError::Unusable { pool: spec.to_string(), reason });
+        }
     })
 }
 
@@ -58,6 +63,11 @@ pub fn open(spec: &PoolSpec, node: &str) -> Result<Arc<dyn Pool>> {
 pub trait Pool: Send + Sync + fmt::Debug {
     /// The specification from which the pool was opened.
     fn spec(&self) -> &PoolSpec;
+
+    /// Whether several nodes access the same volumes through this pool.
+    fn is_shared(&self) -> bool {
+        self.spec().is_shared()
+    }
 
     /// Sizes of volumes are rounded up to a multiple of this many bytes.
     fn grain_bytes(&self) -> u64;
@@ -118,13 +128,46 @@ pub trait Pool: Send + Sync + fmt::Debug {
     fn delete_volume(&self, id: VolumeId) -> Result<()>;
 
     /// Makes a volume's file or device node ready to be opened, and returns its path. To be called
-    /// before each use: volumes are inactive after a node's restart.
+    /// before each use: volumes are inactive after a node's restart. Another node may have
+    /// the volume active too, as the source of a migration does. The path ends in the volume's id.
     fn activate(&self, id: VolumeId) -> Result<PathBuf>;
+
+    /// As [`activate`](Pool::activate), but locks out all other nodes: for a start or a hot-plug.
+    /// By default the VMM's `flock` does that when it opens the path. An RBD pool checks Ceph's
+    /// watchers, and fences the clients that were recorded but are no longer connected.
+    ///
+    /// # Errors
+    /// [`PoolError::InUseElsewhere`] while another node has the volume active.
+    fn activate_exclusive(&self, id: VolumeId) -> Result<PathBuf> {
+        self.activate(id)
+    }
+
+    /// The volumes that are active on this node and block other nodes until they are deactivated.
+    /// Starts no process, and works while the storage is unreachable.
+    fn mapped_volumes(&self) -> Result<Vec<VolumeId>> {
+        Ok(Vec::new())
+    }
+
+    /// Whether [`fence`](Pool::fence) is supported.
+    fn can_fence(&self) -> bool {
+        false
+    }
+
+    /// Permanently revokes the access that `node` has to a volume. When this returns, no write of
+    /// that node, even a queued one, can follow a write of a node that activates the volume with
+    /// [`activate_exclusive`](Pool::activate_exclusive). The node keeps its other volumes, and can
+    /// activate this one again later. Succeeds if the volume does not exist.
+    ///
+    /// # Errors
+    /// [`PoolError::FencingUnsupported`] unless [`can_fence`](Pool::can_fence).
+    fn fence(&self, _volume: VolumeId, _node: &str) -> Result<()> {
+        Err(PoolError::FencingUnsupported { pool: self.spec().to_string() })
+    }
 
     /// The byte ranges of an active volume that may hold data, in ascending order. They include
     /// every write that completed before the call. `None` if the volume is small, or if readers
     /// find its holes with `SEEK_DATA`.
-    fn allocated_ranges(&self, _id: VolumeId) -> Result<Option<Vec<std::ops::Range<u64>>>> {
+    fn allocated_ranges(&self, _id: VolumeId) -> Result<Option<Vec<Range<u64>>>> {
         Ok(None)
     }
 
@@ -178,6 +221,38 @@ pub trait Pool: Send + Sync + fmt::Debug {
 
     /// Opens a snapshot for reading.
     fn open_snapshot(&self, volume: VolumeId, snapshot: SnapshotId) -> Result<DiskReader>;
+
+    /// The byte ranges of a snapshot that may hold data, in ascending order; the rest reads as
+    /// zeros. `None` if the pool cannot tell.
+    fn snapshot_ranges(
+        &self,
+        volume: VolumeId,
+        snapshot: SnapshotId,
+    ) -> Result<Option<Vec<Range<u64>>>>;
+
+    /// The byte ranges in which snapshot `to` may differ from the older snapshot `from`, in
+    /// ascending order and within the size of `to`. Discarded ranges are included. If the volume has
+    /// grown, `from` counts as zeros beyond its end. `None` if the pool cannot tell or `from` does
+    /// not exist: the caller must then read everything.
+    fn changed_ranges(
+        &self,
+        _volume: VolumeId,
+        _from: SnapshotId,
+        _to: SnapshotId,
+    ) -> Result<Option<Vec<Range<u64>>>> {
+        Ok(None)
+    }
+
+    /// Creates a writable clone of `base` that will become a snapshot of `bytes`. Use
+    /// [`SnapshotWriter`](crate::SnapshotWriter) to fill it. A pool that cannot share blocks starts
+    /// blank instead.
+    fn draft_snapshot_copy(
+        &self,
+        base: SnapshotBase,
+        volume: VolumeId,
+        snapshot: SnapshotId,
+        bytes: u64,
+    ) -> Result<SnapshotCopy>;
 
     /// Deletes a snapshot. Its volume and the volumes that were cloned from it stay.
     fn delete_snapshot(&self, volume: VolumeId, snapshot: SnapshotId) -> Result<()>;
@@ -267,6 +342,29 @@ impl SnapshotSource {
             synced => synced.map_err(PoolError::io("sync", &self.path)),
         }
     }
+}
+
+/// The content with which a [`SnapshotWriter`](crate::SnapshotWriter) starts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SnapshotBase {
+    /// Zeros.
+    Blank,
+    /// A volume, which may be in use.
+    Volume(VolumeId),
+    /// A snapshot of a volume.
+    Snapshot(VolumeId, SnapshotId),
+}
+
+/// The result of [`Pool::draft_snapshot_copy`].
+#[derive(Debug)]
+pub struct SnapshotCopy {
+    /// At least as long as the base and the snapshot. Must be closed before `draft` is used.
+    pub(crate) file: File,
+    pub(crate) path: PathBuf,
+    /// The ranges that may hold the base's data, in ascending order.
+    pub(crate) inherited: Vec<Range<u64>>,
+    /// Shrinks the draft to the snapshot's size when it is published.
+    pub(crate) draft: Box<dyn SnapshotDraft>,
 }
 
 /// A snapshot of a volume.

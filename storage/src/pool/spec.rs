@@ -9,7 +9,9 @@ use crate::PoolError;
 /// Maximum length of a volume group or thin pool name. Hyphens count twice because device-mapper
 /// doubles them. A device name is limited to 127 characters, of which an image's name uses 77.
 const LVM_NAME_CHARS_MAX: usize = 48;
-const ACCEPTED: &str = "lvm:VG/THINPOOL, dir:/absolute/path or shared:/absolute/path";
+const ACCEPTED: &str =
+    "lvm:VG/THINPOOL, dir:/absolute/path, shared:/absolute/path or rbd:POOL/NAMESPACE";
+const RBD_NAME_CHARS_MAX: usize = 64;
 
 /// The kind and location of a pool.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -31,6 +33,57 @@ pub enum PoolSpec {
         /// The directory; it must exist, and hold the pool's identity.
         path: PathBuf,
     },
+    /// A namespace in a Ceph RBD pool: `rbd:POOL/NAMESPACE[,user=ID][,conf=PATH]`.
+    Rbd(RbdSpec),
+}
+
+/// The location of an RBD pool, and the credentials for it.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct RbdSpec {
+    /// The Ceph pool.
+    pub pool: String,
+    /// The RBD namespace in it; it must exist.
+    pub namespace: String,
+    /// The Ceph user without `client.`. Ceph's default is `admin`.
+    pub user: Option<String>,
+    /// Ceph's configuration file. Its default is `/etc/ceph/ceph.conf`.
+    pub conf: Option<PathBuf>,
+}
+
+impl RbdSpec {
+    fn parse(text: &str) -> Option<Self> {
+        let name = |name: &str| {
+            let is_char = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
+            let is_valid = name.starts_with(|c: char| c.is_ascii_alphanumeric())
+                && name.len() <= RBD_NAME_CHARS_MAX
+                && name.chars().all(is_char);
+            is_valid.then(|| name.to_owned())
+        };
+        let mut parts = text.split(',');
+        let (pool, namespace) = parts.next()?.split_once('/')?;
+        let mut spec =
+            Self { pool: name(pool)?, namespace: name(namespace)?, user: None, conf: None };
+        for option in parts {
+            match option.split_once('=')? {
+                ("user", id) if spec.user.is_none() && !id.starts_with("client.") => {
+                    spec.user = Some(name(id)?);
+                }
+                ("conf", path) if spec.conf.is_none() && Path::new(path).is_absolute() => {
+                    spec.conf = Some(path.into());
+                }
+                _ => return None,
+            }
+        }
+        Some(spec)
+    }
+}
+
+impl fmt::Display for RbdSpec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "rbd:{}/{}", self.pool, self.namespace)?;
+        self.user.iter().try_for_each(|user| write!(f, ",user={user}"))?;
+        self.conf.iter().try_for_each(|conf| write!(f, ",conf={}", conf.display()))
+    }
 }
 
 impl PoolSpec {
@@ -39,7 +92,7 @@ impl PoolSpec {
     pub fn is_shared(&self) -> bool {
         match self {
             Self::Lvm { .. } | Self::Dir { .. } => false,
-            Self::Shared { .. } => true,
+            Self::Shared { .. } | Self::Rbd(_) => true,
         }
     }
 }
@@ -65,6 +118,14 @@ impl FromStr for PoolSpec {
             ("shared", path) if Path::new(path).is_absolute() => {
                 Ok(Self::Shared { path: path.into() })
             }
+            ("rbd", rest) => RbdSpec::parse(rest).map(Self::Rbd).ok_or_else(|| {
+                let accepted = format!(
+                    "rbd:POOL/NAMESPACE[,user=ID][,conf=/absolute/path], names of 1 to \
+                     {RBD_NAME_CHARS_MAX} letters, digits or any of _.- (a letter or digit first), \
+                     and ID without \"client.\""
+                );
+                PoolError::invalid("pool", format!("{text:?}"), accepted)
+            }),
             _ => Err(invalid()),
         }
     }
@@ -76,6 +137,7 @@ impl fmt::Display for PoolSpec {
             Self::Lvm { vg, thin_pool } => write!(f, "lvm:{vg}/{thin_pool}"),
             Self::Dir { path } => write!(f, "dir:{}", path.display()),
             Self::Shared { path } => write!(f, "shared:{}", path.display()),
+            Self::Rbd(spec) => spec.fmt(f),
         }
     }
 }
@@ -96,9 +158,14 @@ mod tests {
 
     #[test]
     fn valid_specs_round_trip() {
-        for text in
-            ["lvm:vg0/thin", "lvm:a.b_c-d+1/POOL", "dir:/var/lib/drover/pool", "shared:/mnt/a"]
-        {
+        for text in [
+            "lvm:vg0/thin",
+            "lvm:a.b_c-d+1/POOL",
+            "dir:/var/lib/drover/pool",
+            "shared:/mnt/a",
+            "rbd:vms/drover",
+            "rbd:vms/a.b,user=host-1,conf=/etc/ceph/b.conf",
+        ] {
             assert_eq!(text.parse::<PoolSpec>().unwrap().to_string(), text);
         }
     }
@@ -123,6 +190,15 @@ mod tests {
             "dir:",
             "dir:relative",
             "shared:relative",
+            "rbd:vms",
+            "rbd:vms/",
+            "rbd:-p/a",
+            "rbd:vms/a@b",
+            "rbd:vms/a,",
+            "rbd:vms/a,user=client.b",
+            "rbd:vms/a,user=b,user=c",
+            "rbd:vms/a,conf=relative",
+            "rbd:vms/a,key=secret",
             "zfs:x",
             "LVM:vg/thin",
             &long,
