@@ -9,6 +9,7 @@ const SERDE: &str = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(def
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let protos = [
         "drover/v1/access.proto",
+        "drover/v1/backup.proto",
         "drover/v1/billing.proto",
         "drover/v1/change.proto",
         "drover/v1/cluster.proto",
@@ -20,6 +21,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "drover/v1/node.proto",
         "drover/v1/operation.proto",
         "drover/v1/plan.proto",
+        "drover/v1/protection.proto",
         "drover/v1/storage.proto",
         "drover/v1/tenant.proto",
         "drover/v1/usage.proto",
@@ -27,6 +29,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "drover/agent/v1/agent.proto",
         "drover/agent/v1/check.proto",
         "drover/agent/v1/enrolment.proto",
+        "drover/agent/v1/jobs.proto",
         "drover/agent/v1/meter.proto",
         "drover/agent/v1/shutdown.proto",
         "drover/agent/v1/upgrade.proto",
@@ -35,6 +38,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "drover/raft/v1/raft.proto",
         "drover/raft/v1/reads.proto",
         "drover/store/v1/access.proto",
+        "drover/store/v1/backup.proto",
         "drover/store/v1/billing.proto",
         "drover/store/v1/identity.proto",
         "drover/store/v1/security.proto",
@@ -51,6 +55,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".drover.agent.v1.ObservedDomain.migration")
         .boxed(".drover.store.v1.DomainRecord.migration")
         .boxed(".drover.store.v1.DomainRecord.contract")
+        .boxed(".drover.store.v1.DomainRecord.failover")
+        .boxed(".drover.v1.DomainSpec.backup")
         // These are part of a VMM's configuration file and exit record.
         .type_attribute(".drover.v1.Consumed", SERDE)
         .type_attribute(".drover.v1.CpuFeatures", SERDE)

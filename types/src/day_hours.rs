@@ -15,6 +15,12 @@ pub struct DayHours {
 }
 
 impl DayHours {
+    /// The minute of the day at which the range begins, and its length in minutes.
+    #[must_use]
+    pub fn span(&self) -> (i64, i64) {
+        (self.from, (self.to - self.from - 1).rem_euclid(DAY_MINUTES) + 1)
+    }
+
     /// Whether the range includes this minute of the day.
     #[must_use]
     pub fn contains(&self, minute: i64) -> bool {

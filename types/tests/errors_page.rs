@@ -72,6 +72,32 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             "Name another node, or let the scheduler choose.",
         ),
         R::AwaitsNodes => ("A new leader has not yet received all nodes' pool reports.", RETRY),
+        R::BackupCreated => ("A backup of the domain is complete.", ""),
+        R::BackupDamaged => (
+            "A block or the manifest of a backup is missing or damaged.",
+            "Check the target, and make a new backup: it reuses no earlier block.",
+        ),
+        R::BackupDeleted => ("A backup was deleted on request or by its retention.", ""),
+        R::BackupFailed => (
+            "A backup could not be created, verified or deleted.",
+            "Check the target and the node that the message names.",
+        ),
+        R::BackupInUse => (
+            "The backup is being created, verified or restored, or a running backup builds on it.",
+            "Try again when that has finished.",
+        ),
+        R::BackupNotReady => {
+            ("The backup is incomplete, or is being deleted.", "Choose another backup.")
+        }
+        R::BackupRestored => ("A backup was restored onto the domain, or attached to it.", ""),
+        R::BackupTargetInUse => (
+            "A domain, a plan or a backup uses the target.",
+            "Change their backup policies, and delete or forget the backups.",
+        ),
+        R::BackupTargetUnusable => (
+            "The leader could not write to the backup target, or it belongs to another master key.",
+            "Correct the address, credentials, mount or key that the message names.",
+        ),
         R::BalanceFinished => ("A load balancing run succeeded.", ""),
         R::BalanceIncomplete => {
             ("A load balancing run failed or was cancelled.", "See the operation's `moves`.")
@@ -231,6 +257,17 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             "Another resource of the same type and tenant has this external id.",
             "If this is a repeated order, use the resource named in the error.",
         ),
+        R::FailoverHeld => (
+            "Automatic restart holds, because it is paused or too many nodes were lost at once.",
+            "Check the network and the nodes; see [automatic restart](failover.md).",
+        ),
+        R::FailoverStarted => {
+            ("The domain's node is fenced, and the domain is about to restart on another node.", "")
+        }
+        R::FenceFailed => (
+            "A node could not block a lost node's access to Ceph. The attempt is repeated.",
+            "Check Ceph with `vpsctl doctor`.",
+        ),
         R::FirstDisk => (
             "The first disk cannot be detached while the domain has others.",
             "Detach the other disks first.",
@@ -312,6 +349,10 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             "Domains still use the network.",
             "Delete those domains, or remove the addresses added from this network.",
         ),
+        R::NoBackupTarget => (
+            "Neither the request nor a backup policy names a target.",
+            "Name a target, or give the domain or its plan a backup policy.",
+        ),
         R::NodeConnected => (
             "The node's agent is connected, so the node cannot be deleted, replaced or declared \
              dead.",
@@ -323,6 +364,10 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
             "Recover its domains that had local disks; see [recovery](recovery.md).",
         ),
         R::NodeDeleted => ("The node was removed from the cluster.", ""),
+        R::NodeFenced => (
+            "The leases of a lost node have expired, so its guests with automatic restart stand still.",
+            "",
+        ),
         R::NodeJoined => ("The node used a join token and received a certificate.", ""),
         R::NodeLost => (
             "The node is unreachable.",
@@ -532,6 +577,11 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
         R::SnapshotInUse => {
             ("A volume is being restored from the snapshot.", "Wait for the restore to finish.")
         }
+        R::SnapshotMoved => ("A snapshot has followed its domain to another node or pool.", ""),
+        R::SnapshotMoveFailed => (
+            "A snapshot could not follow its domain. It is intact, and the attempt is repeated.",
+            "Check the space in the destination's pool.",
+        ),
         R::SnapshotNotReady => {
             ("The snapshot is still being taken, or has failed.", "Wait, or use another snapshot.")
         }
@@ -577,6 +627,10 @@ const fn explain(reason: Reason) -> (&'static str, &'static str) {
         R::TooLarge => {
             ("The change exceeds the transaction size limit.", "Make the request smaller.")
         }
+        R::TooManyBackups => (
+            "The domain has the maximum number of backups, or the cluster that of targets.",
+            "Delete one first.",
+        ),
         R::TooManyDisks => (
             "The domain has the maximum number of disks. A rescue disk counts as one.",
             "Detach a disk first.",
