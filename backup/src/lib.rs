@@ -29,6 +29,8 @@ mod source;
 mod state;
 mod store;
 mod target;
+#[cfg(test)]
+mod tests;
 mod upload;
 mod verify;
 

@@ -1,0 +1,10 @@
+//! Tests of the whole engine. All but those in `s3` use a directory as the target.
+
+mod chains;
+mod damage;
+mod fixture;
+mod interleaving;
+mod proxy;
+mod s3;
+mod settings;
+mod state;
