@@ -2,7 +2,11 @@
 //!
 //! ```text
 //! pool SPEC tour               every operation, with checks of what the volumes hold
-//! pool SPEC list|usage|clean-up
+//! pool SPEC ranges             changed ranges and copies of snapshots, checked against a model
+//! pool SPEC chain              restores a snapshot 18 times in a row
+//! pool SPEC list|usage|clean-up|check
+//! pool SPEC create|activate|deactivate VOLUME
+//! pool SPEC fence VOLUME NODE  a node's name is its host name
 //! pool SPEC import raw|qcow2 FILE
 //! pool SPEC hold VOLUME        opens it as a VMM does, until standard input ends
 //! pool SPEC delete VOLUME
@@ -24,8 +28,10 @@ use drover_storage::image::{
     Checksums, ImageLimits, ImageWriter, ImportOptions, ImportProgress, ImportSource, ImportWatch,
     import,
 };
-use drover_storage::pool::{self, Contents, FillThresholds, ImageInfo, SnapshotId, VolumeId};
-use drover_storage::{Pool, PoolError};
+use drover_storage::pool::{
+    self, Contents, FillThresholds, ImageInfo, SnapshotBase, SnapshotId, VolumeId,
+};
+use drover_storage::{Pool, PoolError, PoolSpec, SnapshotWriter};
 use uuid::Uuid;
 
 type Done<T = ()> = Result<T, Box<dyn std::error::Error>>;
@@ -40,8 +46,22 @@ fn main() -> Done {
     let [spec, command, rest @ ..] = words.as_slice() else {
         return Err("usage: pool SPEC COMMAND …; see storage/examples/pool.rs".into());
     };
-    let pool = pool::open(&spec.parse()?, "example")?;
+    let spec = spec.parse()?;
+    if let ("check", PoolSpec::Rbd(spec)) = (*command, &spec) {
+        println!("{:#?}", drover_storage::rbd::check(spec));
+        return Ok(());
+    }
+    let pool = pool::open(&spec, &rustix::system::uname().nodename().to_string_lossy())?;
     match (*command, rest) {
+        ("ranges", []) => ranges(&pool),
+        ("chain", []) => chain(&pool),
+        ("create", [volume]) => Ok(pool.create_volume(volume.parse()?, 64 * MIB).map(drop)?),
+        ("activate", [volume]) => {
+            println!("{}", pool.activate_exclusive(volume.parse()?)?.display());
+            Ok(())
+        }
+        ("deactivate", [volume]) => Ok(pool.deactivate(volume.parse()?)?),
+        ("fence", [volume, node]) => step("fence", || Ok(pool.fence(volume.parse()?, node)?)),
         ("tour", []) => tour(&pool),
         ("list", []) => {
             println!("{:#?}", pool.list()?);
@@ -237,6 +257,101 @@ fn tour(pool: &Arc<dyn Pool>) -> Done {
     assert_eq!(pool.list()?, before);
     println!("{}", pool.usage()?);
     Ok(())
+}
+
+fn content(pool: &Arc<dyn Pool>, volume: VolumeId, snapshot: SnapshotId) -> Done<Vec<u8>> {
+    let reader = pool.open_snapshot(volume, snapshot)?;
+    let mut bytes = vec![0; reader.bytes() as usize];
+    reader.read_at(0, &mut bytes)?;
+    Ok(bytes)
+}
+
+/// Checks that `ranges` include every difference, and returns their total length.
+fn covered_bytes(old: &[u8], new: &[u8], ranges: Option<Vec<std::ops::Range<u64>>>) -> Option<u64> {
+    let (mut patched, ranges) = (old.to_vec(), ranges?);
+    patched.resize(new.len(), 0);
+    for range in ranges.iter().map(|range| range.start as usize..range.end as usize) {
+        patched[range.clone()].copy_from_slice(&new[range]);
+    }
+    assert!(patched == new, "a difference is outside {ranges:?}");
+    Some(ranges.iter().map(|range| range.end - range.start).sum())
+}
+
+fn ranges(pool: &Arc<dyn Pool>) -> Done {
+    let before = pool.list()?;
+    let (volume, other, [old, new]) = (volume_id(6), volume_id(7), [61, 62].map(snapshot_id));
+    let image = make_image(pool, 16 * MIB)?;
+    pool.clone_image(volume, image.id, 32 * MIB)?;
+    let path = pool.activate_exclusive(volume)?;
+    hold(&path)?.write_all_at(&[1; 8 << 20], 20 * MIB)?;
+    pool.create_snapshot(volume, old)?;
+    pool.grow_volume(volume, 40 * MIB)?;
+    for offset in [MIB, 8 * MIB + 4096, 21 * MIB, 39 * MIB] {
+        poke(&path, offset, 2)?;
+    }
+    // Discards a part of the volume's own data, and zeroes a part of the image's.
+    for (options, offset) in [("-f", 24 * MIB), ("-fz", 12 * MIB)] {
+        let mut discard = std::process::Command::new("blkdiscard");
+        discard
+            .args([options, "--length=4MiB", &format!("--offset={offset}")])
+            .arg(&path)
+            .status()?;
+    }
+    pool.create_snapshot(volume, new)?;
+    let (old_bytes, new_bytes) = (content(pool, volume, old)?, content(pool, volume, new)?);
+    let changed = step("changed ranges", || Ok(pool.changed_ranges(volume, old, new)?))?;
+    println!("changed: {:?}", covered_bytes(&old_bytes, &new_bytes, changed));
+    let allocated = step("allocated ranges", || Ok(pool.snapshot_ranges(volume, new)?))?;
+    println!("allocated: {:?}", covered_bytes(&[], &new_bytes, allocated));
+    assert_eq!(pool.changed_ranges(volume, snapshot_id(60), new)?, None);
+
+    // A smaller snapshot on a volume in use, and then a larger one on that copy.
+    let vmm = hold(&path)?;
+    let copies = [63, 64].map(snapshot_id);
+    let bases = [SnapshotBase::Volume(volume), SnapshotBase::Snapshot(other, copies[0])];
+    for ((base, id), bytes) in bases.into_iter().zip(copies).zip([&old_bytes, &new_bytes]) {
+        step("copy a snapshot", || {
+            let mut writer = SnapshotWriter::new(pool, base, other, id, bytes.len() as u64)?;
+            for (index, block) in bytes.chunks(MIB as usize).enumerate() {
+                if block.iter().any(|byte| *byte != 0) {
+                    writer.write(index as u64 * MIB, block)?;
+                }
+            }
+            assert_eq!(writer.finish()?.bytes, bytes.len() as u64);
+            Ok(())
+        })?;
+        assert!(content(pool, other, id)? == *bytes, "copy {id}");
+    }
+    drop(vmm);
+    let changed = pool.changed_ranges(other, copies[0], copies[1])?;
+    println!("between the copies: {:?}", covered_bytes(&old_bytes, &new_bytes, changed));
+    pool.clone_snapshot(other, other, copies[0], 40 * MIB)?;
+    assert_eq!(peek(&pool.activate(other)?, 39 * MIB)?, 0, "the base's tail is gone");
+
+    pool.delete_image(image.id)?;
+    for (id, snapshots) in [(volume, [old, new]), (other, copies)] {
+        pool.delete_volume(id)?;
+        snapshots.into_iter().try_for_each(|snapshot| pool.delete_snapshot(id, snapshot))?;
+    }
+    assert_eq!(pool.list()?, before);
+    Ok(())
+}
+
+/// Each restore adds a parent to an RBD image, and the kernel maps at most 16.
+fn chain(pool: &Arc<dyn Pool>) -> Done {
+    let mut volume = volume_id(100);
+    pool.create_volume(volume, 4 * MIB)?;
+    poke(&pool.activate(volume)?, 0, 9)?;
+    for number in 101..119 {
+        let (next, snapshot) = (volume_id(number), snapshot_id(number));
+        pool.create_snapshot(volume, snapshot)?;
+        pool.clone_snapshot(next, volume, snapshot, 4 * MIB)?;
+        pool.delete_snapshot(volume, snapshot)?;
+        pool.delete_volume(volume)?;
+        volume = next;
+    }
+    assert_eq!(peek(&pool.activate(volume)?, 0)?, 9);
+    Ok(pool.delete_volume(volume)?)
 }
 
 fn import_file(pool: &Arc<dyn Pool>, format: &str, file: &Path) -> Done {

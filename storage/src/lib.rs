@@ -3,8 +3,8 @@
 //!
 //! # Pools
 //! A [`Pool`] holds volumes (the disks of domains), snapshots of them, and images, of which volumes
-//! are made. [`pool::open`] opens one from its specification: `lvm:VG/THINPOOL`, `dir:/path` or
-//! `shared:/path`. Everything in a pool is raw.
+//! are made. [`pool::open`] opens one from its specification: `lvm:VG/THINPOOL`, `dir:/path`,
+//! `shared:/path` or `rbd:POOL/NAMESPACE`. Everything in a pool is raw.
 //!
 //! ```text
 //! raw or qcow2 file ── image::import ──▶ ImageWriter ──▶ image
@@ -20,7 +20,7 @@
 //! ```
 //!
 //! Start with [`pool`] for the contract of a pool and [`image`] for image ids and imports. The
-//! implementations are `dir` (the simpler one) and `lvm`.
+//! implementations are `dir` (the simplest), `lvm` and [`rbd`].
 //!
 //! # Records
 //! A [record](mod@record) is a small file that survives a crash at any moment. The agent keeps its
@@ -35,6 +35,7 @@ pub mod image;
 mod lock;
 mod lvm;
 pub mod pool;
+pub mod rbd;
 pub mod reader;
 pub mod record;
 mod snapshot_writer;

@@ -52,6 +52,11 @@ impl DiskReader {
         Self { file, path, bytes, direct_io, _mapping: None }
     }
 
+    /// Keeps `mapping` until the reader is dropped.
+    pub(crate) fn with_mapping(self, mapping: impl fmt::Debug + Send + Sync + 'static) -> Self {
+        Self { _mapping: Some(Box::new(mapping)), ..self }
+    }
+
     /// Fills `buffer` from `offset`, bypassing the page cache. With an [`AlignedBuffer`], and an
     /// offset and length that are multiples of 4096, nothing is copied and threads read in parallel.
     ///

@@ -89,10 +89,24 @@ impl SharedPool {
         let options = options.read(true).write(true).create(true).truncate(false).mode(0o600);
         let file = options.open(&path).map_err(PoolError::io("create", &path))?;
         match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => Ok(ImageClaim::new(file, path)),
+            Ok(()) => Ok(ImageClaim::new(LockFile { _file: file, path })),
             Err(Errno::WOULDBLOCK) => Err(PoolError::Claimed { image: image.to_string() }),
             Err(error) => Err(PoolError::io("lock", &path)(error.into())),
         }
+    }
+}
+
+/// A locked file, which is removed on drop.
+#[derive(Debug)]
+struct LockFile {
+    _file: File,
+    path: PathBuf,
+}
+
+impl Drop for LockFile {
+    fn drop(&mut self) {
+        // A leftover lock file is harmless: it is empty, and the next claim reuses it.
+        let _ = fs::remove_file(&self.path);
     }
 }
 

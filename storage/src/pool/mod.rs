@@ -29,6 +29,7 @@ use drover_types::DiskBytes;
 
 use crate::dir::DirPool;
 use crate::lvm::LvmPool;
+use crate::rbd::RbdPool;
 use crate::reader::DiskReader;
 use crate::{PoolError, Result};
 
@@ -45,10 +46,7 @@ pub fn open(spec: &PoolSpec, node: &str) -> Result<Arc<dyn Pool>> {
         PoolSpec::Dir { path } => Arc::new(DirPool::open(path)?),
         PoolSpec::Shared { path } => Arc::new(DirPool::open_shared(path, node)?),
         PoolSpec::Lvm { vg, thin_pool } => Arc::new(LvmPool::open(vg, thin_pool)?),
-        PoolSpec::Rbd(_) => {
-            let reason = "this version cannot open RBD pools".into();
-            return Err(PoolError::Unusable { pool: spec.to_string(), reason });
-        }
+        PoolSpec::Rbd(spec) => Arc::new(RbdPool::open(spec, node)?),
     })
 }
 
@@ -188,10 +186,7 @@ pub trait Pool: Send + Sync + fmt::Debug {
     fn prepare_snapshot(&self, id: VolumeId) -> Result<SnapshotSource> {
         let missing =
             || PoolError::NotFound { what: format!("volume {id}"), pool: self.spec().to_string() };
-        let VolumeInfo { path, active, .. } = self.volume(id)?.ok_or_else(missing)?;
-        let source = SnapshotSource { volume: id, path, was_active: active };
-        source.sync()?;
-        Ok(source)
+        SnapshotSource::synced(self.volume(id)?.ok_or_else(missing)?)
     }
 
     /// Takes an unpublished snapshot, even if the volume is in use (but see
@@ -333,6 +328,12 @@ pub struct SnapshotSource {
 }
 
 impl SnapshotSource {
+    pub(crate) fn synced(volume: VolumeInfo) -> Result<Self> {
+        let source = Self { volume: volume.id, path: volume.path, was_active: volume.active };
+        source.sync()?;
+        Ok(source)
+    }
+
     /// Syncs the volume's dirty pages. An inactive volume has no device node, and no such pages.
     pub(crate) fn sync(&self) -> Result<()> {
         match File::open(&self.path).and_then(|file| file.sync_all()) {
@@ -408,20 +409,13 @@ pub struct Contents {
 
 /// The guard returned by [`Pool::claim_image`]. Dropping it releases the claim.
 #[derive(Debug, Default)]
-pub struct ImageClaim(Option<(File, PathBuf)>);
-
-impl ImageClaim {
-    pub(crate) fn new(lock: File, path: PathBuf) -> Self {
-        Self(Some((lock, path)))
-    }
+pub struct ImageClaim {
+    _lock: Option<Box<dyn fmt::Debug + Send + Sync>>,
 }
 
-impl Drop for ImageClaim {
-    fn drop(&mut self) {
-        if let Some((_lock, path)) = &self.0 {
-            // A leftover lock file is harmless: it is empty, and the next claim reuses it.
-            let _ = std::fs::remove_file(path);
-        }
+impl ImageClaim {
+    pub(crate) fn new(lock: impl fmt::Debug + Send + Sync + 'static) -> Self {
+        Self { _lock: Some(Box::new(lock)) }
     }
 }
 

@@ -11,7 +11,7 @@ const VG_METADATA_FILLING: f64 = 0.97;
 pub struct PoolUsage {
     /// The pool's size, bytes.
     pub bytes: u64,
-    /// Used bytes, including other files on the same filesystem.
+    /// Used bytes, including other data in the same filesystem or Ceph pool.
     pub used_bytes: u64,
     /// The used fraction of the thin pool's metadata, 0 to 1. LVM only.
     pub metadata_fraction: Option<f64>,

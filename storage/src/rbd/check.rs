@@ -1,0 +1,175 @@
+//! Checks whether a node can use an RBD pool.
+
+use std::path::Path;
+use std::time::Duration;
+
+use super::cli::{COMMAND_TIME_MAX, Cli, is_errno};
+use super::device::BUS;
+use crate::command::run;
+use crate::pool::RbdSpec;
+
+/// Reserved for documentation (RFC 5737), so no client has it.
+const UNUSED_ADDRESS: &str = "192.0.2.1:0/1";
+
+/// The result of one check.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Finding {
+    /// The check's name, such as "rbd module".
+    pub check: &'static str,
+    /// The state that was found.
+    pub detail: String,
+    /// The fix, if the check has failed.
+    pub remedy: Option<String>,
+}
+
+impl Finding {
+    fn passed(check: &'static str, detail: impl Into<String>) -> Self {
+        Self { check, detail: detail.into(), remedy: None }
+    }
+
+    fn failed(check: &'static str, detail: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self { check, detail: detail.into(), remedy: Some(remedy.into()) }
+    }
+}
+
+/// Checks the kernel module, the key, access to the namespace, the right to fence, and LVM's filter.
+/// Blocks for 20 s if Ceph is unreachable. The right to fence is checked by blocklisting an unused
+/// address for one second.
+#[must_use]
+pub fn check(spec: &RbdSpec) -> Vec<Finding> {
+    let cli = Cli(spec.clone());
+    let mut findings = vec![module()];
+    findings.extend(lvm_filter());
+    if !["/usr/bin/rbd", "/usr/bin/ceph"].iter().all(|tool| Path::new(tool).exists()) {
+        let remedy = "run: apt-get install ceph-common";
+        findings.push(Finding::failed("ceph tools", "rbd or ceph is not installed", remedy));
+        return findings;
+    }
+    findings.extend(key_type(&cli));
+    let access = access(&cli);
+    let is_reachable = access.remedy.is_none();
+    findings.push(access);
+    findings.extend(is_reachable.then(|| fencing(&cli)));
+    findings
+}
+
+fn module() -> Finding {
+    let check = "rbd module";
+    if Path::new(BUS).exists() || run("modprobe", &["--dry-run", "rbd"], COMMAND_TIME_MAX).is_ok() {
+        return Finding::passed(check, "the kernel has the RBD client");
+    }
+    Finding::failed(check, "the kernel has no rbd module", "boot a kernel with CONFIG_BLK_DEV_RBD")
+}
+
+fn user(spec: &RbdSpec) -> String {
+    format!("client.{}", spec.user.as_deref().unwrap_or("admin"))
+}
+
+fn grant(spec: &RbdSpec) -> String {
+    let RbdSpec { pool, namespace, .. } = spec;
+    format!(
+        "ceph auth caps {} mon 'profile rbd' osd 'profile rbd pool={pool} namespace={namespace}'",
+        user(spec)
+    )
+}
+
+/// `None` if the key is not in a keyring file.
+fn key_type(cli: &Cli) -> Option<Finding> {
+    let (check, user) = ("ceph key", user(&cli.0));
+    let conf = cli.0.conf.as_ref().map(|path| path.to_string_lossy());
+    let mut args = vec!["--name", &user, "--show-config-value", "keyring"];
+    args.extend(conf.iter().flat_map(|conf| ["--conf", conf]));
+    let paths = String::from_utf8(run("ceph-conf", &args, COMMAND_TIME_MAX).ok()?).ok()?;
+    let path = paths.trim().split(',').find(|path| Path::new(path).exists())?;
+    let key =
+        run("ceph-authtool", &[path, "--print-key", "--name", &user], COMMAND_TIME_MAX).ok()?;
+    // A key starts with its type, 1 for AES, here in Base64.
+    Some(if key.starts_with(b"AQ") {
+        Finding::passed(check, format!("the key of {user} has the type aes"))
+    } else {
+        Finding::failed(
+            check,
+            format!(
+                "the key of {user} does not have the type aes, the only one that Linux 6.12 accepts"
+            ),
+            format!("create an aes key for {user}, and store it in {path}"),
+        )
+    })
+}
+
+fn access(cli: &Cli) -> Finding {
+    let (check, spec) = ("ceph access", &cli.0);
+    match cli.list() {
+        Ok(_) => Finding::passed(check, format!("{} can list the namespace", user(spec))),
+        Err(error) => Finding::failed(check, error.to_string(), remedy(spec, &error)),
+    }
+}
+
+/// The next step after the namespace could not be listed.
+pub(super) fn remedy(spec: &RbdSpec, error: &crate::PoolError) -> String {
+    let RbdSpec { pool, namespace, .. } = spec;
+    if is_errno(error, libc::EPERM) {
+        format!("run: {}", grant(spec))
+    } else if is_errno(error, libc::EACCES) {
+        format!("install the current keyring of {} in /etc/ceph", user(spec))
+    } else if is_errno(error, libc::ENOENT) {
+        format!(
+            "check that ceph.conf, the keyring and the Ceph pool exist; create the namespace with: \
+             rbd namespace create {pool}/{namespace}"
+        )
+    } else {
+        "check that ceph-common is installed, that this node reaches Ceph's monitors and OSDs, and \
+         run: ceph status"
+            .into()
+    }
+}
+
+fn fencing(cli: &Cli) -> Finding {
+    let (check, spec) = ("ceph fencing", &cli.0);
+    match cli.blocklist(UNUSED_ADDRESS, Duration::from_secs(1)) {
+        Ok(()) => Finding::passed(check, format!("{} can blocklist clients", user(spec))),
+        Err(error) => Finding::failed(check, error.to_string(), format!("run: {}", grant(spec))),
+    }
+}
+
+/// `None` if LVM is not installed.
+fn lvm_filter() -> Option<Finding> {
+    let check = "lvm filter";
+    let args =
+        ["lvmconfig", "--typeconfig", "full", "devices/global_filter", "devices/use_devicesfile"];
+    let settings = String::from_utf8(run("lvm", &args, COMMAND_TIME_MAX).ok()?).ok()?;
+    let has_list = settings.contains("use_devicesfile=1")
+        && Path::new("/etc/lvm/devices/system.devices").exists();
+    Some(if has_list || rejects_rbd(&settings) {
+        Finding::passed(check, "LVM does not scan RBD devices")
+    } else {
+        Finding::failed(
+            check,
+            "LVM scans RBD devices: it can find guests' volume groups, and hangs while Ceph is unreachable",
+            r#"add to /etc/lvm/lvmlocal.conf: devices { global_filter = [ "r|^/dev/rbd|" ] }"#,
+        )
+    })
+}
+
+/// Recognises the usual filters: one that rejects RBD devices by name, or all unlisted devices.
+fn rejects_rbd(settings: &str) -> bool {
+    let mut patterns = settings.split('"').skip(1).step_by(2).filter_map(|rule| {
+        let (action, delimited) = rule.split_at_checked(1)?;
+        Some((action, delimited.get(1..delimited.len().checked_sub(1)?)?))
+    });
+    let first = patterns.find(|(_, pattern)| pattern.contains("rbd") || *pattern == ".*");
+    first.is_some_and(|(action, _)| action == "r")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_rule_that_matches_rbd_devices_decides() {
+        assert!(rejects_rbd(r#"global_filter="r|^/dev/rbd|""#));
+        assert!(rejects_rbd(r#"global_filter=["a|/dev/sda|","r/.*/"]"#));
+        assert!(!rejects_rbd(r#"global_filter=["a|.*|","r|/dev/rbd.*|"]"#));
+        assert!(!rejects_rbd(r#"global_filter=["r|/dev/zd.*|",""]"#));
+    }
+}
