@@ -11,7 +11,8 @@ LAB := $(BIN)/drover-lab
 
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-build check scenario docs features build build-lab packages image test test-long demo \
-	bench-migration bench-disk bench-net bench-boot bench-scale bench-store bench-api lab-up lab-down lint fmt
+	bench-migration bench-disk bench-net bench-boot bench-scale bench-store bench-api bench-backup bench-failover \
+	lab-up lab-down lint fmt
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -77,6 +78,14 @@ bench-api: setup ## Compare REST with gRPC at 100,000 domains, and time the web 
 	@e2e/clients/setup
 	@scripts/build release
 	$(CARGO_TARGET_DIR)/release/drover-lab bench api $(if $(RUNS),--runs $(RUNS))
+
+bench-backup: setup ## Compare backup and restore with restic on one S3 server (RUNS=5, RESTIC=another binary)
+	cargo build --package drover-backup --example bench_client
+	backup/bench --client $(BIN)/examples/bench_client $(if $(RUNS),--runs $(RUNS)) \
+		--restic "$(or $(RESTIC),$$(scripts/tool restic)/usr/bin/restic)"
+
+bench-failover: build-lab ## Time a guest's automatic restart on another node after a power cut
+	$(LAB) --name bench bench failover $(if $(RUNS),--runs $(RUNS))
 
 lab-up: build-lab ## Start three empty lab hosts
 	$(LAB) up
