@@ -37,8 +37,8 @@ struct RetryPolicy {
 }
 
 const ATTEMPT_TIME_MAX: Duration = Duration::from_secs(10);
-/// The limit for guest agent calls, for which a controller waits up to 30 s.
-const GUEST_TIME_MAX: Duration = Duration::from_secs(40);
+/// The limit for calls in which a controller waits up to 30 s for a guest agent or a backup target.
+const SLOW_TIME_MAX: Duration = Duration::from_secs(40);
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(3);
 /// Keepalive interval and timeout. A dead connection is detected after twice this time.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
@@ -149,14 +149,14 @@ impl Cluster {
         self.call_for(RetryPolicy { whole: CALL_TIME_MAX, attempt, announce: true }, call).await
     }
 
-    /// As [`Self::call`], for calls that wait for a guest.
-    pub(crate) async fn call_guest<T, F, R>(&self, call: F) -> Result<T, Error>
+    /// As [`Self::call`], for calls that wait for a guest or a backup target.
+    pub(crate) async fn call_slow<T, F, R>(&self, call: F) -> Result<T, Error>
     where
         F: Fn(Rpc) -> R,
         R: Future<Output = Result<Response<T>, Status>>,
     {
-        let attempt = GUEST_TIME_MAX;
-        self.call_for(RetryPolicy { whole: GUEST_TIME_MAX, attempt, announce: true }, call).await
+        let attempt = SLOW_TIME_MAX;
+        self.call_for(RetryPolicy { whole: SLOW_TIME_MAX, attempt, announce: true }, call).await
     }
 
     /// Like [`Self::call`], for operations and streams in progress: retries longer, without a

@@ -4,7 +4,10 @@
 use std::ffi::OsStr;
 
 use clap::{Arg, Command, CommandFactory, Parser};
-use clap_complete::{ArgValueCompleter, CompleteEnv, CompletionCandidate, Shell, env::Shells};
+use clap_complete::{
+    ArgValueCompleter, CompleteEnv, CompletionCandidate, PathCompleter, Shell,
+    engine::ValueCompleter, env::Shells,
+};
 
 use crate::{
     args::{Cli, Output},
@@ -41,6 +44,11 @@ fn with_names(command: Command) -> Command {
             ("for_domain", _) => "domain",
             ("cdrom", Some(_)) => "image",
             ("chosen", _) => "context",
+            ("backup_target", _) => "backup target",
+            ("backup", Some([value])) if value == "BACKUP" => "backup",
+            ("backup_or_directory", _) => {
+                return arg.add(ArgValueCompleter::new(backups_and_directories));
+            }
             (
                 noun @ ("node" | "domain" | "image" | "volume" | "snapshot" | "network" | "token"),
                 _,
@@ -56,12 +64,21 @@ fn with_names(command: Command) -> Command {
     command.mut_args(complete).mut_subcommands(with_names)
 }
 
+fn backups_and_directories(typed: &OsStr) -> Vec<CompletionCandidate> {
+    let text = typed.to_string_lossy();
+    // Completing a path must not wait for a controller.
+    let may_be_uuid = text.chars().all(|c| c.is_ascii_hexdigit() || c == '-');
+    let mut all = may_be_uuid.then(|| names("backup", &text)).flatten().unwrap_or_default();
+    all.extend(PathCompleter::dir().complete(typed));
+    all
+}
+
 /// The names from `vpsctl NOUN list`, using the connection flags typed so far and a 1 s timeout.
 fn names(noun: &str, typed: &str) -> Option<Vec<CompletionCandidate>> {
     // Output on stderr would corrupt the line being edited.
     rustix::stdio::dup2_stderr(std::fs::File::create("/dev/null").ok()?).ok()?;
-    let mut line =
-        ["vpsctl", noun, "list", "--output=name", "--timeout=1s"].map(str::to_owned).to_vec();
+    let line = format!("vpsctl {noun} list --output=name --timeout=1s");
+    let mut line: Vec<_> = line.split(' ').map(str::to_owned).collect();
     line.extend((noun == "domain").then(|| format!("--search={typed}")));
     let words: Vec<String> =
         std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();

@@ -148,6 +148,17 @@ impl From<Status> for Error {
     }
 }
 
+impl From<drover_backup::Error> for Error {
+    fn from(error: drover_backup::Error) -> Self {
+        use drover_backup::ErrorKind;
+        match error.kind() {
+            ErrorKind::Invalid => Self::Usage(error.to_string()),
+            ErrorKind::NotFound => Self::Missing(error.to_string()),
+            _ => Self::Local(error.to_string()),
+        }
+    }
+}
+
 impl Error {
     /// The process's exit code.
     pub(crate) fn exit(&self) -> Exit {
@@ -280,8 +291,20 @@ fn refusal_hint(status: &Status) -> Option<String> {
 
 /// The command that lists resources of the kind that is missing.
 fn missing_hint(message: &str) -> Option<String> {
-    const NOUNS: [&str; 8] =
-        ["snapshot", "domain", "image", "volume", "network", "node", "operation", "token"];
+    if message.contains("backupTargets/") {
+        return Some("vpsctl backup target list shows the existing targets".to_owned());
+    }
+    const NOUNS: [&str; 9] = [
+        "backup",
+        "snapshot",
+        "domain",
+        "image",
+        "volume",
+        "network",
+        "node",
+        "operation",
+        "token",
+    ];
     let noun = NOUNS.iter().find(|noun| message.contains(&format!("{noun}s/")))?;
     Some(format!("vpsctl {noun} list shows the existing {noun}s"))
 }

@@ -76,6 +76,15 @@ pub(crate) async fn finished(cluster: &Cluster, operation: Operation) -> Result<
     })
 }
 
+/// Waits for the operation with this name to succeed. An empty name means that there is none.
+pub(crate) async fn optional(cluster: &Cluster, name: &str) -> Result<(), Error> {
+    if name.is_empty() {
+        return Ok(());
+    }
+    let operation = Operation { name: name.to_owned(), ..Operation::default() };
+    succeeded(finished(cluster, operation).await?).map(drop)
+}
+
 /// Starts catching Ctrl-C.
 pub(crate) fn interrupts() -> Result<Signal, Error> {
     signal(SignalKind::interrupt()).map_err(|e| Error::Local(format!("cannot catch Ctrl-C: {e}")))

@@ -8,6 +8,8 @@
 mod access;
 #[path = "../../controller/tests/group/address.rs"]
 mod address;
+#[path = "controller/backups.rs"]
+mod backups;
 mod common;
 #[path = "controller/usability.rs"]
 mod usability;

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use drover_proto::v1::{Quota, TrafficThreshold};
 use drover_types::{MemoryBytes, Vcpus};
 
-use super::{Detach, SeedArgs, Yes, domain::DomainName};
+use super::{Detach, ProtectionArgs, SeedArgs, Yes, domain::DomainName};
 use crate::parse;
 
 #[derive(Debug, Subcommand)]
@@ -56,6 +56,9 @@ Example:
     )]
     Create(Box<PlanArgs>),
     /// Create a new version of a plan; existing domains keep their version
+    #[command(after_help = "\
+Example:
+  vpsctl plan set small --backup target=offsite,every=1d,daily=7 --failover restart")]
     Set(Box<PlanArgs>),
     /// List the latest version of each plan
     List,
@@ -119,6 +122,8 @@ pub(crate) struct PlanArgs {
     /// Maximum number of backups that the tenant can create per month
     #[arg(long, value_name = "N")]
     pub(crate) backups: Option<u32>,
+    #[command(flatten)]
+    pub(crate) protection: ProtectionArgs,
     /// Metadata for the billing system, such as a price; may be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse::label)]
     pub(crate) metadata: Vec<(String, String)>,

@@ -86,7 +86,7 @@ Examples:
         #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u16).range(..=1000))]
         keep: u16,
     },
-    /// Manage the cluster policy: automatic load balancing and the machine version
+    /// Manage the cluster policy: load balancing, the machine version, automatic restart and backups
     #[command(subcommand)]
     Policy(PolicyCommand),
     /// Run rolling maintenance: drain each node, run a command, and migrate its domains back
@@ -176,6 +176,8 @@ Examples:
   vpsctl cluster policy set moves-per-hour=10,at-once=2,rest=12h,gain=15,quiet=22:00-06:00
   vpsctl cluster policy set balance=off
   vpsctl cluster policy set machine-version=2
+  vpsctl cluster policy set failover.paused=true
+  vpsctl cluster policy set backups.jobs-per-node=4 backups.bytes-per-second=100MiB
 
 Settings:
   balance          on or off: live migrations even out the nodes' CPU load, measured over minutes
@@ -185,11 +187,18 @@ Settings:
   gain             minimum reduction of the imbalance per migration, in percent [10]
   quiet            daily window in UTC without migrations, or none
   machine-version  virtual hardware that domains get at their next start: 1 or 2. Raising it
-                   prevents a rollback of the controllers")]
+                   prevents a rollback of the controllers
+
+Settings of automatic restart and backups (0 selects the default):
+  failover.paused           true or false: restart no domain automatically [false]
+  failover.lost-nodes-max   hold if more nodes are lost within ten minutes [a tenth, at least 1]
+  failover.starts-per-node  domains that start or are rebuilt on one node at a time [4]
+  backups.jobs-per-node     backups, verifications and deletions on one node at a time [2]
+  backups.bytes-per-second  bandwidth of each backup and verification [no limit]")]
     Set {
-        /// Comma-separated KEY=VALUE pairs
-        #[arg(value_name = "SETTINGS", value_parser = parse::policy)]
-        settings: PolicyChange,
+        /// KEY=VALUE pairs, separated by commas or spaces
+        #[arg(value_name = "SETTINGS", required = true, value_parser = parse::policy)]
+        settings: Vec<PolicyChange>,
     },
 }
 

@@ -6,7 +6,7 @@ use clap::{ArgMatches, Args, FromArgMatches, Subcommand, ValueEnum};
 use drover_proto::v1::{Disk, DiskResize, NetworkInterface};
 use drover_types::{MemoryBytes, TimeZone, Vcpus};
 
-use super::{Detach, Limits, PlacementArgs, Yes, firewall::Switch};
+use super::{Detach, Limits, PlacementArgs, ProtectionArgs, Yes, firewall::Switch};
 use crate::{
     parse,
     xl::{Content, GuestAddress},
@@ -63,6 +63,7 @@ Examples:
     #[command(after_help = "\
 Examples:
   vpsctl domain set web1 --label tier=gold --unset-label trial
+  vpsctl domain set web1 --backup target=offsite,every=1d,daily=7,weekly=4 --failover rebuild
   vpsctl domain set db2 --apart db,by=rack          avoid racks with other domains of group db
   vpsctl domain set db2 --anywhere                  remove all placement rules")]
     Set(Box<SetDomainArgs>),
@@ -91,6 +92,13 @@ Examples:
         detach: Detach,
     },
     /// Migrate a domain to another node; a running domain is migrated live
+    ///
+    /// Its snapshots follow in the background.
+    #[command(after_help = "\
+Examples:
+  vpsctl domain migrate web1 --to host2
+  vpsctl domain migrate web1 --pool ceph             also move all its disks into the pool ceph
+  vpsctl domain migrate web1 --pool hdd --disk 1")]
     Migrate(MigrateArgs),
     /// Change a domain's disk sizes, I/O limits, vCPUs or memory
     ///
@@ -239,6 +247,8 @@ pub(crate) struct SetDomainArgs {
     /// Limit all vCPUs together to this percentage of one host CPU, 5 to 6400 (at least 5 per vCPU applies); 0 removes the cap
     #[arg(long, value_name = "PERCENT", value_parser = parse::cpu_cap)]
     pub(crate) cpu_cap: Option<u32>,
+    #[command(flatten)]
+    pub(crate) protection: ProtectionArgs,
     /// Remove all placement rules
     #[arg(long, conflicts_with = "PlacementArgs")]
     pub(crate) anywhere: bool,
@@ -316,6 +326,8 @@ pub(crate) struct CreateArgs {
     /// Action when its node is drained [default: migrate]
     #[arg(long, value_name = "POLICY")]
     pub(crate) drain_policy: Option<OnDrain>,
+    #[command(flatten)]
+    pub(crate) protection: ProtectionArgs,
     /// A label, KEY=VALUE; may be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse::label)]
     pub(crate) label: Vec<(String, String)>,
@@ -510,6 +522,12 @@ pub(crate) struct MigrateArgs {
     /// The destination node [default: chosen by the scheduler]
     #[arg(long, value_name = "NODE", value_parser = parse::node)]
     pub(crate) to: Option<String>,
+    /// Also move the disks into this pool of the destination node
+    #[arg(long, value_name = "POOL", value_parser = parse::pool)]
+    pub(crate) pool: Option<String>,
+    /// With --pool, move only this disk, counted from 0; may be repeated [default: all disks]
+    #[arg(long, value_name = "N", requires = "pool")]
+    pub(crate) disk: Vec<u32>,
     #[command(flatten)]
     pub(crate) detach: Detach,
     #[command(flatten)]

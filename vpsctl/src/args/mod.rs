@@ -3,6 +3,7 @@
 
 mod access;
 mod backup;
+mod backup_target;
 mod billing;
 mod cluster;
 mod domain;
@@ -10,6 +11,7 @@ mod firewall;
 mod network;
 mod node;
 mod placement;
+mod protection;
 #[cfg(test)]
 mod reference;
 mod storage;
@@ -22,7 +24,11 @@ use drover_types::{FieldError, MigrationRequest};
 
 pub(crate) use self::{
     access::{AuditArgs, ContextCommand, LoginArgs, TokenCommand},
-    backup::{BackupCommand, CreateBackupArgs, NewDomainArgs, RestoreBackupArgs},
+    backup::{BackupCommand, BackupPlace, NewDomainArgs, RestoreBackupArgs},
+    backup_target::{
+        ImportBackupsArgs, KeyCommand, LocationArgs, OfflineArgs, OfflineCommand, TargetCommand,
+        TargetSettings, UpdateTargetArgs,
+    },
     billing::{PlanArgs, PlanCommand, TenantCommand, UsageCommand, VpsCommand, WebhookCommand},
     cluster::{
         BalanceArgs, ClusterCommand, ClusterMaintenanceArgs, EventsArgs, InitArgs, MemberCommand,
@@ -33,13 +39,14 @@ pub(crate) use self::{
         OnDrain, PlatformKind, ReinstallArgs, RescueArgs, ResizeArgs, Restart, SeedArgs,
         SetDomainArgs, VncArgs,
     },
-    firewall::{AddRuleArgs, FirewallCommand, SetFirewallArgs},
+    firewall::{AddRuleArgs, FirewallCommand, SetFirewallArgs, Switch},
     network::{CreateNetworkArgs, NetworkCommand},
     node::{
         DeclareDeadArgs, DrainArgs, MaintenanceCommand, NodeCommand, OrphanCommand, SetNodeArgs,
         VerifyNodeArgs,
     },
     placement::PlacementArgs,
+    protection::ProtectionArgs,
     storage::{
         CreateVolumeArgs, Format, ImageCommand, ImageName, ImportArgs, PoolCommand,
         SnapshotCommand, VolumeCommand,
@@ -55,11 +62,11 @@ Exit codes:
   3    resource not found
   4    conflict: the resource already exists, is busy, or is in the wrong state
   5    insufficient capacity, or a quota or rate limit was exceeded
-  6    --timeout expired; operations continue, imports and backups are aborted
-  7    some domains were not migrated, or a dry run found that they cannot be
+  6    --timeout expired; operations continue, imports and local backups are aborted
+  7    some domains were not migrated or rebuilt, or a dry run found that they cannot be
   8    unavailable: no controller is reachable, or there is no leader
   9    access denied: no valid token, or its role lacks the permission
-  130  interrupted by Ctrl-C; operations continue, imports and backups are aborted
+  130  interrupted by Ctrl-C; operations continue, imports and local backups are aborted
 
 Examples:
   vpsctl cluster status
@@ -148,7 +155,11 @@ pub(crate) enum Command {
     /// Manage disk snapshots
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
-    /// Back up domains to a local directory and restore them
+    /// Back up and restore domains
+    ///
+    /// The cluster writes its backups to a backup target (S3 or a mounted directory), on a schedule
+    /// or on request, and names them by UUID. Given a directory argument DIR, the commands create,
+    /// list, restore, delete and verify work on backups in that directory of this machine instead.
     #[command(subcommand)]
     Backup(BackupCommand),
     /// Inspect storage pools

@@ -19,9 +19,9 @@ pub(crate) enum NodeCommand {
     Uncordon(NodeName),
     /// Migrate all domains off a node; running domains are migrated live
     ///
-    /// The node is cordoned first. Ctrl-C only stops waiting: the drain continues, and vpsctl
-    /// prints the commands to watch or cancel it. Exits with status 7 if domains remain on the
-    /// node.
+    /// The node is cordoned first, and the drain ends when the domains' snapshots have followed
+    /// them. Ctrl-C only stops waiting: the drain continues, and vpsctl prints the commands to
+    /// watch or cancel it. Exits with status 7 if domains remain on the node.
     #[command(after_help = "\
 Examples:
   vpsctl node drain host1 --dry-run    show where each domain would go, and which cannot move
@@ -69,13 +69,32 @@ Examples:
     /// If it is still running, its domains can run twice and corrupt shared disks.
     ///
     /// Domains without local disks start on other nodes. The others can be deleted, reinstalled or
-    /// restored from a backup; their disks on the node are kept. If the node reconnects, its agent
-    /// stops all its guests, and it stays out of service until `node readmit`.
+    /// restored from their backups with `node rebuild`; their disks on the node are kept. If the
+    /// node reconnects, its agent stops all its guests, and it stays out of service until `node
+    /// readmit`.
     #[command(after_help = "\
 Examples:
   vpsctl node declare-dead host3                       prompt for confirmation
   vpsctl node declare-dead host3 --is-off host3        confirm without a prompt")]
     DeclareDead(DeclareDeadArgs),
+    /// Restore the domains whose local disks are on a dead node from their newest backups
+    ///
+    /// The domains are restored on other nodes in the background, and started if they were running.
+    /// They lose what was written after the backup; their old disks are kept as detached volumes.
+    /// Exits with status 7 if a domain has no backup.
+    #[command(after_help = "\
+Examples:
+  vpsctl node rebuild host3 --dry-run    list each domain with the age of its backup
+  vpsctl node rebuild host3")]
+    Rebuild {
+        #[command(flatten)]
+        name: NodeName,
+        /// List the domains and their backups without changing anything
+        #[arg(long)]
+        dry_run: bool,
+        #[command(flatten)]
+        yes: Yes,
+    },
     /// Print a single-use join token for a node, valid for one hour
     ///
     /// The node keeps its domains if it has joined before.
@@ -95,6 +114,8 @@ Example:
     Orphan(OrphanCommand),
     /// Revoke a node's certificate; its agent is locked out within a second, and its domains keep
     /// running
+    ///
+    /// Domains with automatic restart are paused instead, and restart on other nodes.
     Revoke(NodeName),
     /// Return a node that was declared dead to the cluster
     ///

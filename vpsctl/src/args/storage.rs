@@ -114,8 +114,8 @@ pub(crate) enum SnapshotCommand {
     /// Take a snapshot of all of a domain's disks
     ///
     /// The QEMU guest agent freezes a running guest's filesystems during the snapshot. Without the
-    /// agent the snapshot is only crash-consistent. A snapshot stays on the node where it was
-    /// taken, and is deleted with its domain.
+    /// agent the snapshot is only crash-consistent. A snapshot follows its domain to another
+    /// node in the background, and is deleted with its domain.
     Create {
         #[command(flatten)]
         domain: DomainName,

@@ -9,11 +9,15 @@ use drover_proto::v1::{
 use drover_types::format_size;
 use tokio::time::timeout;
 
-use super::{Context, call, identity, maintenance, member, node::moves_ended, request_id};
+use super::{
+    Context, call, cluster_backup::require_support, identity, maintenance, member,
+    node::moves_ended, request_id,
+};
 use crate::{
     args::{BalanceArgs, ClusterCommand, PolicyCommand},
     error::{AbortCause, Error},
     out::{json, pages, print_bytes},
+    parse::PolicyChange,
     wait::{self, interrupts},
 };
 
@@ -38,7 +42,10 @@ async fn policy(context: &Context, command: PolicyCommand) -> Result<(), Error> 
     let mut policy = call!(context, ClusterServiceClient::get_policy, GetPolicyRequest {})?;
     if let PolicyCommand::Set { settings } = command {
         let is_old_cluster = policy.machine_version == 0;
-        settings.apply(&mut policy).map_err(Error::Usage)?;
+        for change in &settings {
+            change.apply(&mut policy).map_err(Error::Usage)?;
+        }
+        require_support(context, settings.iter().find_map(PolicyChange::protection_key)).await?;
         if is_old_cluster && policy.machine_version > 1 {
             return Err(Error::Local("machine-version: upgrade the controllers first".into()));
         }

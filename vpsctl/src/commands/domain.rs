@@ -11,8 +11,8 @@ use drover_proto::v1::{
 use drover_types::{DISKS_MAX, INTERFACES_MAX, LABELS_MAX, format_size};
 
 use super::{
-    Context, all_pages, call, cdrom, console, files, import_xl, lifecycle, operation::ended,
-    prompt::confirm_or_warn, request_id, screen,
+    Context, all_pages, call, cdrom, cluster_backup::require_support, console, files, import_xl,
+    lifecycle, operation::ended, prompt::confirm_or_warn, request_id, screen,
 };
 use crate::{
     args::{
@@ -24,6 +24,7 @@ use crate::{
         human::{enum_name, plural, short, short_or_dash},
         json, pages, print,
     },
+    parse::protection::PolicyChoice,
     wait,
 };
 
@@ -81,11 +82,14 @@ pub(super) async fn run(context: &Context, command: DomainCommand) -> Result<(),
             follow(context, operation, &detach).await
         }
         DomainCommand::Migrate(args) => {
+            require_support(context, args.pool.as_ref().map(|_| "--pool")).await?;
             let request = MigrateDomainRequest {
                 name: args.name.domain,
                 request_id: request_id(),
                 to_node: args.to.unwrap_or_default(),
                 limits: args.limits.message()?,
+                pool: args.pool.unwrap_or_default(),
+                disks: args.disk,
             };
             let operation = call!(context, DomainServiceClient::migrate_domain, request)?;
             follow(context, operation, &args.detach).await
@@ -177,6 +181,15 @@ async fn set(context: &Context, args: SetDomainArgs) -> Result<(), Error> {
         spec.cpu_cap_percent = percent;
         paths.push("spec.cpu_cap_percent");
     }
+    require_support(context, args.protection.given()).await?;
+    if let Some(choice) = args.protection.backup {
+        spec.backup = choice.for_domain().map(Box::new);
+        paths.push("spec.backup");
+    }
+    if let Some(choice) = args.protection.failover {
+        spec.failover = choice.for_domain();
+        paths.push("spec.failover");
+    }
     if paths.is_empty() {
         return Err(Error::Usage(
             "nothing to change: specify a label, placement rule, policy or CPU cap".into(),
@@ -233,7 +246,9 @@ async fn confirm_delete(context: &Context, name: &str, yes: Yes) -> Result<(), E
 async fn create(context: &Context, args: CreateArgs) -> Result<(), Error> {
     let dry_run = args.dry_run;
     let detach = Detach { detach: args.detach.detach };
+    let policy_flag = args.protection.given();
     let request = create_request(args)?;
+    require_support(context, policy_flag).await?;
     let is_blank = request.domain.as_ref().is_some_and(boots_nothing);
     let operation = call!(context, DomainServiceClient::create_domain, request)?;
     if dry_run {
@@ -297,6 +312,8 @@ fn create_request(args: CreateArgs) -> Result<CreateDomainRequest, Error> {
         labels: args.label.into_iter().collect(),
         placement: args.placement.message(),
         clock_zone: args.clock_zone.map(|zone| zone.to_string()).unwrap_or_default(),
+        backup: args.protection.backup.and_then(PolicyChoice::for_domain).map(Box::new),
+        failover: args.protection.failover.and_then(PolicyChoice::for_domain),
         ..DomainSpec::default()
     };
     if let Some(GuestKind::Windows) = args.guest {

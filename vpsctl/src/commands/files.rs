@@ -24,7 +24,7 @@ const KEYS_BYTES_MAX: usize = 256 << 10;
 pub(super) const CHUNK_BYTES: usize = 512 << 10;
 
 /// An error that names the flag and the path.
-fn refused(flag: &str, path: &Path, why: &str) -> Error {
+pub(super) fn refused(flag: &str, path: &Path, why: &str) -> Error {
     Error::Usage(format!("{flag}: \"{}\" {why}", path.display()))
 }
 
@@ -159,7 +159,7 @@ fn confirm_first_line(question: &str) -> io::Result<Option<bool>> {
 }
 
 /// Reads a small file or pipe to EOF.
-fn read(flag: &str, path: &Path, bytes_max: usize) -> Result<Vec<u8>, Error> {
+pub(super) fn read(flag: &str, path: &Path, bytes_max: usize) -> Result<Vec<u8>, Error> {
     let mut bytes = Vec::new();
     File::open(path)
         .and_then(|file| file.take(bytes_max as u64 + 1).read_to_end(&mut bytes))

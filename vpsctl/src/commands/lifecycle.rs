@@ -118,7 +118,7 @@ pub(super) async fn restore(context: &Context, name: String, detach: &Detach) ->
 
 pub(super) async fn guest(context: &Context, name: String) -> Result<(), Error> {
     let request = GetGuestRequest { name: name.clone() };
-    let guest = call!(context, call_guest, DomainServiceClient::get_guest, request)?;
+    let guest = call!(context, call_slow, DomainServiceClient::get_guest, request)?;
     context.answer(|| json::object(&guest), || pages::guest(&name, &guest))
 }
 
@@ -136,7 +136,7 @@ pub(super) async fn set_password(
         password,
         allow_restart,
     };
-    let set = call!(context, call_guest, DomainServiceClient::set_guest_password, request)?;
+    let set = call!(context, call_slow, DomainServiceClient::set_guest_password, request)?;
     let id = short(&name);
     let text = if !set.operation.is_empty() {
         let request = GetOperationRequest { name: set.operation };

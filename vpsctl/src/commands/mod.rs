@@ -4,6 +4,7 @@ mod access;
 mod backup;
 mod cdrom;
 mod cluster;
+mod cluster_backup;
 mod console;
 mod doctor;
 mod domain;
@@ -34,7 +35,7 @@ mod vps;
 mod webhook;
 
 use crate::{
-    args::{Cli, ClusterCommand, Command, Output},
+    args::{BackupCommand, Cli, ClusterCommand, Command, Output},
     client::Cluster,
     error::Error,
     login,
@@ -116,6 +117,11 @@ pub(crate) fn request_id() -> String {
 /// Runs the command.
 pub(crate) async fn run(cli: Cli) -> Result<(), Error> {
     let (kept_as, json) = (login::context(cli.global.context), cli.global.output != Output::Table);
+    // These commands need no controller, so they must work even if the saved login is broken.
+    let without_cluster = || {
+        let cluster = Cluster::new(&[], cli.global.timeout, login::Credentials::new(None)?, None)?;
+        Ok::<_, Error>(Context { cluster, json })
+    };
     match &cli.command {
         Command::Setup(args) => {
             return Box::pin(setup::setup(args, &kept_as, json, cli.global.timeout)).await;
@@ -125,11 +131,15 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Error> {
         }
         Command::Logout => return access::logout(&kept_as),
         Command::Context(command) => return access::context(command, &kept_as, json),
-        // `cluster init` needs no controller, and creates files that the environment may already
-        // refer to.
+        // `cluster init` creates files that the environment may already refer to.
         Command::Cluster(ClusterCommand::Init(args)) => {
-            let cluster = Cluster::new(&[], None, login::Credentials::new(None)?, None)?;
-            return identity::init(&Context { cluster, json }, args);
+            return identity::init(&without_cluster()?, args);
+        }
+        Command::Backup(BackupCommand::Key(command)) => {
+            return cluster_backup::key::run(&without_cluster()?, command);
+        }
+        Command::Backup(BackupCommand::Offline(command)) => {
+            return Box::pin(cluster_backup::offline::run(&without_cluster()?, command)).await;
         }
         _ => {}
     }

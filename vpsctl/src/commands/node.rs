@@ -5,19 +5,19 @@ use std::time::SystemTime;
 use drover_proto::v1::{
     CordonNodeRequest, DeclareNodeDeadRequest, DeleteNodeRequest, DrainNodeRequest,
     EndMaintenanceRequest, GetNodeRequest, ListNodesRequest, Node, Operation, OperationState,
-    PlanDrainRequest, ReadmitNodeRequest, ResolveOrphanRequest, UncordonNodeRequest,
-    UpdateNodeRequest, node_service_client::NodeServiceClient,
+    PlanDrainRequest, ReadmitNodeRequest, RebuildNodeRequest, ResolveOrphanRequest,
+    UncordonNodeRequest, UpdateNodeRequest, node_service_client::NodeServiceClient,
 };
 
 use super::{
     Context, all_pages, call, identity,
-    prompt::{confirm, confirm_powered_off},
+    prompt::{confirm, confirm_or_warn, confirm_powered_off, is_terminal},
     request_id,
 };
 use crate::{
     args::{
         DeclareDeadArgs, DrainArgs, MaintenanceCommand, NodeCommand, OrphanCommand, SetNodeArgs,
-        proto_duration,
+        Yes, proto_duration,
     },
     error::Error,
     out::{
@@ -90,6 +90,9 @@ pub(super) async fn run(context: &Context, command: NodeCommand) -> Result<(), E
         NodeCommand::Orphan(command) => resolve_orphan(context, command).await,
         NodeCommand::Revoke(name) => identity::revoke(context, name.node).await,
         NodeCommand::DeclareDead(args) => declare_dead(context, args).await,
+        NodeCommand::Rebuild { name, dry_run, yes } => {
+            rebuild(context, &name.node, dry_run, yes).await
+        }
         NodeCommand::Readmit(name) => {
             let request = ReadmitNodeRequest { name: name.node };
             let node = call!(context, NodeServiceClient::readmit_node, request)?;
@@ -150,6 +153,38 @@ async fn declare_dead(context: &Context, args: DeclareDeadArgs) -> Result<(), Er
     let request = DeclareNodeDeadRequest { name, is_off: true };
     let node = call!(context, NodeServiceClient::declare_node_dead, request)?;
     changed(context, &node, "is declared dead: see vpsctl domain list")
+}
+
+/// Lists the domains with their backups and, after confirmation, starts rebuilding them.
+async fn rebuild(context: &Context, name: &str, dry_run: bool, yes: Yes) -> Result<(), Error> {
+    let send = async |validate_only| {
+        let request = RebuildNodeRequest { name: name.to_owned(), validate_only };
+        call!(context, NodeServiceClient::rebuild_node, request).map(|answer| answer.domains)
+    };
+    let mut domains = send(true).await?;
+    let restorable = domains.iter().filter(|domain| !domain.backup.is_empty()).count();
+    let starts = !dry_run && restorable > 0;
+    if starts {
+        if !yes.yes && is_terminal() {
+            eprint!("{}", pages::rebuilt(name, &domains, SystemTime::now()));
+        }
+        let count = plural(restorable, "domain");
+        confirm_or_warn(yes, &format!("{count} will lose all changes since the backup"))?;
+        domains = send(false).await?;
+    }
+    context
+        .answer(|| json::array(&domains), || pages::rebuilt(name, &domains, SystemTime::now()))?;
+    if starts {
+        eprintln!("The rebuild runs in the background: see vpsctl domain list --watch");
+    }
+    match domains.iter().filter(|domain| domain.backup.is_empty()).count() {
+        0 => Ok(()),
+        left => Err(Error::Left(format!(
+            "{} cannot be rebuilt without a backup; the disks stay on {}",
+            plural(left, "domain"),
+            short(name)
+        ))),
+    }
 }
 
 fn changed(context: &Context, node: &Node, what: &str) -> Result<(), Error> {

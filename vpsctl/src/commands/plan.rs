@@ -5,7 +5,7 @@ use drover_proto::v1::{
     UpdatePlanRequest, plan_service_client::PlanServiceClient,
 };
 
-use super::{Context, all_pages, call, request_id};
+use super::{Context, all_pages, call, cluster_backup::require_support, request_id};
 use crate::{
     args::{PlanArgs, PlanCommand},
     error::Error,
@@ -18,7 +18,8 @@ pub(super) async fn run(context: &Context, command: PlanCommand) -> Result<(), E
     };
     let plan = match command {
         PlanCommand::Create(args) => {
-            let plan = Some(apply_flags(Plan { vcpus: 1, ..Plan::default() }, *args));
+            require_support(context, args.protection.given()).await?;
+            let plan = Some(apply_flags(Plan { vcpus: 1, ..Plan::default() }, *args)?);
             call!(
                 context,
                 PlanServiceClient::create_plan,
@@ -26,10 +27,11 @@ pub(super) async fn run(context: &Context, command: PlanCommand) -> Result<(), E
             )?
         }
         PlanCommand::Set(args) => {
+            require_support(context, args.protection.given()).await?;
             let held = get(args.name.plan.clone(), 0).await?;
             let request = UpdatePlanRequest {
                 etag: held.etag.clone(),
-                plan: Some(apply_flags(held, *args)),
+                plan: Some(apply_flags(held, *args)?),
                 request_id: request_id(),
             };
             call!(context, PlanServiceClient::update_plan, request)?
@@ -58,10 +60,16 @@ pub(super) async fn run(context: &Context, command: PlanCommand) -> Result<(), E
 }
 
 /// Applies the flags to the plan.
-fn apply_flags(mut plan: Plan, mut args: PlanArgs) -> Plan {
+fn apply_flags(mut plan: Plan, mut args: PlanArgs) -> Result<Plan, Error> {
     plan.metadata.extend(args.metadata);
     args.threshold.sort_by_key(|threshold| threshold.percent);
-    Plan {
+    if let Some(choice) = args.protection.backup {
+        plan.backup = Some(choice.for_plan("--backup").map_err(Error::Usage)?);
+    }
+    if let Some(choice) = args.protection.failover {
+        plan.failover = Some(choice.for_plan("--failover").map_err(Error::Usage)?);
+    }
+    Ok(Plan {
         name: args.name.plan,
         vcpus: args.vcpus.map_or(plan.vcpus, |vcpus| vcpus.get()),
         memory_bytes: args.memory.map_or(plan.memory_bytes, |memory| memory.get()),
@@ -76,5 +84,5 @@ fn apply_flags(mut plan: Plan, mut args: PlanArgs) -> Plan {
         snapshots: args.snapshots.or(plan.snapshots),
         backups: args.backups.or(plan.backups),
         ..plan
-    }
+    })
 }

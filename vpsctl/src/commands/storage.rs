@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use drover_proto::v1::{
     AttachVolumeRequest, CreateVolumeRequest, DeleteVolumeRequest, DetachVolumeRequest, Domain,
-    GetVolumeRequest, ListDomainsRequest, ListPoolsRequest, ListVolumesRequest, Operation, Volume,
+    GetVolumeRequest, ListDomainsRequest, ListPoolsRequest, ListVolumesRequest, Volume,
     domain_service_client::DomainServiceClient, pool_service_client::PoolServiceClient,
     volume_service_client::VolumeServiceClient,
 };
@@ -94,12 +94,7 @@ async fn get_volume(context: &Context, name: &str) -> Result<Volume, Error> {
 
 /// Waits for the volume's hot-plug or hot-unplug operation, if any.
 pub(super) async fn plugged(context: &Context, volume: &Volume) -> Result<(), Error> {
-    if volume.operation.is_empty() {
-        return Ok(());
-    }
-    let operation = Operation { name: volume.operation.clone(), ..Operation::default() };
-    let ended = wait::finished(&context.cluster, operation).await?;
-    wait::succeeded(ended).map(drop)
+    wait::optional(&context.cluster, &volume.operation).await
 }
 
 fn changed(context: &Context, volume: &Volume, what: &str) -> Result<(), Error> {

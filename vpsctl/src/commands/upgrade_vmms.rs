@@ -31,7 +31,7 @@ pub(super) async fn run(context: &Context, node: String, only: Vec<String>) -> R
     let (mut results, mut upgraded, mut failed) = (Vec::new(), 0, 0);
     for domain in &domains {
         let request = UpgradeVmmRequest { name: domain.name.clone() };
-        let result = call!(context, call_guest, DomainServiceClient::upgrade_vmm, request);
+        let result = call!(context, call_slow, DomainServiceClient::upgrade_vmm, request);
         let line = match &result {
             Ok(done) if done.upgraded => {
                 upgraded += 1;

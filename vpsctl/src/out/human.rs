@@ -42,6 +42,14 @@ pub(crate) fn time_of(duration: Option<&prost_types::Duration>) -> String {
     duration.map_or_else(|| "-".to_owned(), time)
 }
 
+/// A configured period as it is typed, in the largest unit that divides it: `7d`, `36h`, `90m`.
+pub(crate) fn period(duration: &prost_types::Duration) -> String {
+    let seconds = duration.seconds;
+    let units = [(86_400, 'd'), (3600, 'h'), (60, 'm')];
+    let (each, unit) = units.into_iter().find(|(each, _)| seconds % each == 0).unwrap_or((1, 's'));
+    format!("{}{unit}", seconds / each)
+}
+
 /// The time since `then`: `12s`, `5m`, `3h`, `2d`; `-` if unset.
 pub(crate) fn age(then: Option<&prost_types::Timestamp>, now: SystemTime) -> String {
     let Some(elapsed) = elapsed(then, now) else { return "-".to_owned() };
@@ -110,6 +118,9 @@ pub(crate) fn operation_title(operation: &Operation) -> String {
         OperationKind::AttachVolume => format!("attach a volume to domain {target}"),
         OperationKind::DetachVolume => format!("detach a volume from domain {target}"),
         OperationKind::EndMaintenance => format!("end maintenance of node {target}"),
+        OperationKind::CreateBackup => format!("back up domain {target}"),
+        OperationKind::RestoreBackup => format!("restore backup to {target}"),
+        OperationKind::VerifyBackup => format!("verify backup of {target}"),
         OperationKind::BalanceCluster => "balance cluster".to_owned(),
     }
 }

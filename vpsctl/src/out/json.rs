@@ -31,6 +31,8 @@ macro_rules! view {
 view!(
     Address,
     AuditEntry,
+    Backup,
+    BackupTarget,
     BalancePlan,
     ChangePlanResponse,
     ClusterPolicy,
@@ -56,6 +58,7 @@ view!(
     Operation,
     Plan,
     Pool,
+    RebuiltDomain,
     Snapshot,
     Tenant,
     Token,

@@ -8,6 +8,7 @@ pub(crate) mod billing;
 pub(crate) mod firewall;
 mod name;
 mod network;
+pub(crate) mod protection;
 mod settings;
 
 use std::{
@@ -24,8 +25,8 @@ use crate::xl::Content;
 
 pub(crate) use self::{
     name::{
-        context, domain, image, network, node, operation, plan, pool, snapshot, subject, tenant,
-        token, volume, webhook,
+        backup_target, cluster_backup, context, domain, image, network, node, operation, plan,
+        pool, snapshot, subject, tenant, token, volume, webhook,
     },
     network::{interface_address, ipv6_address, ipv6_subnet, name_server, subnet},
     settings::{
@@ -129,7 +130,7 @@ pub(crate) fn url(text: &str) -> Result<String, String> {
     text.parse().map(|url: ImageUrl| url.to_string()).map_err(|e| accepted(&e))
 }
 
-/// A backup name, which is also used as a file name.
+/// The name of a backup in a local directory, which is also used as a file name.
 pub(crate) fn backup(text: &str) -> Result<String, String> {
     const LENGTH_MAX: usize = 100;
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);

@@ -1,8 +1,8 @@
 //! Parsers for resource names (`web1` or `domains/web1`), with the controller's validation rules.
 
 use drover_types::{
-    DomainId, ImageId, NetworkId, NodeId, OperationId, PlanId, PoolId, SnapshotId, TenantId,
-    TokenId, VolumeId, WebhookId,
+    BackupId, BackupTargetId, DomainId, ImageId, NetworkId, NodeId, OperationId, PlanId, PoolId,
+    SnapshotId, TenantId, TokenId, VolumeId, WebhookId,
 };
 
 use super::accepted;
@@ -28,6 +28,7 @@ names! {
     tenant: TenantId in "tenants", such as "acme";
     plan: PlanId in "plans", such as "small";
     webhook: WebhookId in "webhooks", such as "dns";
+    backup_target: BackupTargetId in "backupTargets", such as "offsite";
 }
 
 /// `operations/{uuid}`, from the UUID or the whole name.
@@ -36,6 +37,14 @@ pub(crate) fn operation(text: &str) -> Result<String, String> {
     OperationId::parse(&id)
         .map(|id| id.name())
         .map_err(|_| "invalid operation: a UUID is expected (see vpsctl operation list)".to_owned())
+}
+
+/// `backups/{uuid}`, from the UUID or the whole name.
+pub(crate) fn cluster_backup(text: &str) -> Result<String, String> {
+    let id = id_in("backups", "UUID", text)?.to_ascii_lowercase();
+    BackupId::parse(&id)
+        .map(|id| id.name())
+        .map_err(|_| "invalid backup: a UUID is expected (see vpsctl backup list)".to_owned())
 }
 
 /// The name of a saved login, which is also used as a file name.
@@ -53,7 +62,7 @@ pub(crate) fn pool(text: &str) -> Result<String, String> {
     })
 }
 
-const COLLECTIONS: [&str; 11] = [
+const COLLECTIONS: [&str; 13] = [
     "nodes",
     "domains",
     "operations",
@@ -65,6 +74,8 @@ const COLLECTIONS: [&str; 11] = [
     "tenants",
     "plans",
     "webhooks",
+    "backups",
+    "backupTargets",
 ];
 
 /// Strips the optional collection prefix.

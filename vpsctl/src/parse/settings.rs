@@ -92,12 +92,22 @@ impl PolicyChange {
                     })
             };
             match key.as_str() {
-                "balance" => {
-                    policy.enabled = match value.to_ascii_lowercase().as_str() {
-                        "on" | "yes" | "true" => true,
-                        "off" | "no" | "false" => false,
-                        _ => return Err("balance: on or off is expected".into()),
-                    }
+                "balance" => policy.enabled = of_key(key, switch(value))?,
+                "failover.paused" => {
+                    cluster.failover.get_or_insert_default().paused = of_key(key, switch(value))?;
+                }
+                "failover.lost-nodes-max" => {
+                    cluster.failover.get_or_insert_default().lost_nodes_max = count(key, value)?;
+                }
+                "failover.starts-per-node" => {
+                    cluster.failover.get_or_insert_default().starts_per_node = count(key, value)?;
+                }
+                "backups.jobs-per-node" => {
+                    cluster.backups.get_or_insert_default().jobs_per_node = count(key, value)?;
+                }
+                "backups.bytes-per-second" => {
+                    cluster.backups.get_or_insert_default().bytes_per_second =
+                        of_key(key, bytes(value))?;
                 }
                 "machine-version" => {
                     let version = value.parse().ok().filter(|version| *version > 0);
@@ -121,13 +131,33 @@ impl PolicyChange {
                 _ => {
                     return Err(format!(
                         "unknown setting \"{key}\"; accepted: balance, moves-per-hour, \
-                         at-once, rest, gain, quiet, machine-version"
+                         at-once, rest, gain, quiet, machine-version, failover.paused, \
+                         failover.lost-nodes-max, failover.starts-per-node, \
+                         backups.jobs-per-node, backups.bytes-per-second"
                     ));
                 }
             }
         }
         Ok(())
     }
+
+    /// The first key that belongs to automatic restart or backups.
+    pub(crate) fn protection_key(&self) -> Option<&str> {
+        let mut keys = self.0.iter().map(|(key, _)| key.as_str());
+        keys.find(|key| key.starts_with("failover.") || key.starts_with("backups."))
+    }
+}
+
+fn switch(text: &str) -> Result<bool, String> {
+    match text.to_ascii_lowercase().as_str() {
+        "on" | "yes" | "true" => Ok(true),
+        "off" | "no" | "false" => Ok(false),
+        _ => Err("on or off is expected".into()),
+    }
+}
+
+pub(super) fn count(key: &str, value: &str) -> Result<u32, String> {
+    value.parse().map_err(|_| format!("{key}: a whole number is expected"))
 }
 
 /// One interface, from `default` or any of `network=…`, `mac=…`, `bridge=…`, `address=…` joined
@@ -280,11 +310,11 @@ fn split_disk_index<'a>(text: &'a str, example: &str) -> Result<(u32, &'a str), 
     })
 }
 
-fn checked<T>(value: Result<T, Rejection>) -> Result<T, String> {
+pub(super) fn checked<T>(value: Result<T, Rejection>) -> Result<T, String> {
     value.map_err(|rejection| accepted(&rejection))
 }
 
-fn of_key<T>(key: &str, value: Result<T, String>) -> Result<T, String> {
+pub(super) fn of_key<T>(key: &str, value: Result<T, String>) -> Result<T, String> {
     value.map_err(|e| format!("{key}: {e}"))
 }
 

@@ -9,6 +9,7 @@ use std::{
 };
 
 use drover_proto::v1::{
+    backup_service_server::{BackupService, BackupServiceServer},
     domain_service_server::{DomainService, DomainServiceServer},
     event_service_server::{EventService, EventServiceServer},
     image_service_server::ImageServiceServer,
@@ -61,6 +62,10 @@ pub(crate) struct Script {
     pub(crate) node: Content,
     /// The guest agent's report.
     pub(crate) guest: Guest,
+    /// Whether the controller is new enough to have the backup service.
+    pub(crate) has_backups: bool,
+    /// The domains of a dead node.
+    pub(crate) rebuilt: Vec<RebuiltDomain>,
 }
 
 /// The requests that a fake controller received.
@@ -114,6 +119,9 @@ impl Member {
             .add_service(ImageServiceServer::new(scripted.clone()))
             .add_service(SnapshotServiceServer::new(scripted.clone()))
             .add_service(NetworkServiceServer::new(scripted.clone()))
+            .add_optional_service(
+                scripted.script.has_backups.then(|| BackupServiceServer::new(scripted.clone())),
+            )
             .serve_with_incoming(TcpListenerStream::new(listener));
         runtime.spawn(server);
         Self { address, runtime: Some(runtime), consoles, imports, pauses, scripted }
@@ -241,7 +249,40 @@ impl OperationService for Scripted {
 }
 
 #[tonic::async_trait]
+impl BackupService for Scripted {
+    async fn list_backup_targets(
+        &self,
+        _: Request<ListBackupTargetsRequest>,
+    ) -> Answer<ListBackupTargetsResponse> {
+        Ok(Response::new(ListBackupTargetsResponse::default()))
+    }
+    not_scripted! {
+        create_backup_target: CreateBackupTargetRequest => BackupTarget,
+        update_backup_target: UpdateBackupTargetRequest => BackupTarget,
+        delete_backup_target: DeleteBackupTargetRequest => DeleteBackupTargetResponse,
+        create_backup: CreateBackupRequest => Operation,
+        get_backup: GetBackupRequest => Backup,
+        list_backups: ListBackupsRequest => ListBackupsResponse,
+        restore_backup: RestoreBackupRequest => Operation,
+        eject_backup: EjectBackupRequest => EjectBackupResponse,
+        verify_backup: VerifyBackupRequest => Operation,
+        delete_backup: DeleteBackupRequest => DeleteBackupResponse,
+        import_backup: ImportBackupRequest => Backup,
+    }
+}
+
+#[tonic::async_trait]
 impl NodeService for Scripted {
+    async fn rebuild_node(
+        &self,
+        request: Request<RebuildNodeRequest>,
+    ) -> Answer<RebuildNodeResponse> {
+        let RebuildNodeRequest { name, validate_only } = request.into_inner();
+        if !validate_only {
+            self.did(format!("rebuild {name}"));
+        }
+        Ok(Response::new(RebuildNodeResponse { domains: self.script.rebuilt.clone() }))
+    }
     async fn drain_node(&self, _: Request<DrainNodeRequest>) -> Answer<Operation> {
         self.accepted()
     }
@@ -317,6 +358,19 @@ impl DomainService for Scripted {
             self.did(format!("create {}", domain.name));
             node.create(domain)?;
         }
+        self.accepted()
+    }
+    async fn update_domain(&self, request: Request<UpdateDomainRequest>) -> Answer<Domain> {
+        let UpdateDomainRequest { domain, update_mask, .. } = request.into_inner();
+        let (domain, paths) = (domain.unwrap(), update_mask.unwrap().paths);
+        let spec = domain.spec.as_ref().unwrap();
+        let mode = spec.failover.map(|policy| policy.mode());
+        self.did(format!("update {paths:?}: {:?}, {mode:?}", spec.backup));
+        Ok(Response::new(domain))
+    }
+    async fn migrate_domain(&self, request: Request<MigrateDomainRequest>) -> Answer<Operation> {
+        let MigrateDomainRequest { pool, disks, .. } = request.into_inner();
+        self.did(format!("migrate disks {disks:?} to {pool:?}"));
         self.accepted()
     }
     async fn get_domain(&self, request: Request<GetDomainRequest>) -> Answer<Domain> {
@@ -432,8 +486,6 @@ impl DomainService for Scripted {
         }))
     }
     not_scripted! {
-        update_domain: UpdateDomainRequest => Domain,
         stop_domain: StopDomainRequest => Operation,
-        migrate_domain: MigrateDomainRequest => Operation,
     }
 }

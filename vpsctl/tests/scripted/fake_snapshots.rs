@@ -96,6 +96,9 @@ impl Content {
         if let Some(gone) = domain.contract.iter().find(|it| is_taken(&self.taken, &it.plan)) {
             return Err(missing(&gone.plan));
         }
+        if let Some(gone) = spec.backup.iter().find(|it| is_taken(&self.taken, &it.target)) {
+            return Err(missing(&gone.target));
+        }
         for (index, interface) in spec.interfaces.iter_mut().enumerate() {
             if is_taken(&self.taken, &interface.network) {
                 return Err(missing(&interface.network));

@@ -519,7 +519,6 @@ fn usage_errors_make_no_api_call() {
             "has the wrong resource type (volumes): before-upgrade or",
         ),
         ("snapshot show a/b", "unexpected slash"),
-        ("backup create web1", "<DIR>"),
         ("backup create web1 /tmp/x --name ../x", "1 to 100 of a-z"),
         ("backup delete /tmp a/b", "1 to 100 of a-z"),
         ("backup list /no/such/directory", "error: DIR: \"/no/such/directory\" does not exist"),

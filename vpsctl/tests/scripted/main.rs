@@ -14,6 +14,8 @@ mod fake_snapshots;
 mod fake_storage;
 mod import;
 mod lifecycle;
+mod offline;
+mod protection;
 mod recreate;
 mod screen;
 mod storage;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use drover_proto::v1::{
-    CloudInit, Contract, Disk, DiskLimits, Domain, DomainSpec, DomainState, DrainPolicy,
-    NetworkInterface, OperationKind, OperationState,
+    BackupPolicy, CloudInit, Contract, Disk, DiskLimits, Domain, DomainSpec, DomainState,
+    DrainPolicy, FailoverMode, FailoverPolicy, NetworkInterface, OperationKind, OperationState,
 };
 
 use crate::{
@@ -55,6 +55,12 @@ fn specification() -> DomainSpec {
         interfaces: vec![interface],
         cloud_init: Some(cloud_init),
         labels: [("tier".to_owned(), "gold".to_owned())].into(),
+        backup: Some(Box::new(BackupPolicy {
+            target: "backupTargets/nas".to_owned(),
+            keep_manual: Some(0),
+            ..BackupPolicy::default()
+        })),
+        failover: Some(FailoverPolicy { mode: FailoverMode::Rebuild.into(), priority: 5 }),
         ..DomainSpec::default()
     };
     spec.set_drain_policy(DrainPolicy::Stay);
@@ -296,4 +302,14 @@ fn an_aborted_restore_is_rolled_back() {
     let world = Deleted::with(node, folder, spec, disks);
     world.restore(&[]).says(1, "is damaged: ");
     world.nothing_is_left();
+}
+
+/// A target that this cluster lacks must not prevent the restore.
+#[test]
+fn policies_come_back_unless_the_target_is_missing() {
+    let world = Deleted::new();
+    world.member.node().taken.push("backupTargets/nas".to_owned());
+    world.restore(&[]).says(0, "web1 has lost its backup policy: this cluster has no target nas");
+    let spec = world.domain("domains/web1").unwrap().spec.unwrap();
+    assert_eq!((spec.backup, spec.failover), (None, world.spec.failover));
 }

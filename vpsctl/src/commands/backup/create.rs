@@ -7,6 +7,7 @@
 use std::{
     cell::{Cell, RefCell},
     collections::VecDeque,
+    path::Path,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -30,7 +31,6 @@ use super::{
     until_stopped,
 };
 use crate::{
-    args::CreateBackupArgs,
     backup::{BLOCK_BYTES, Digest, Directory, Manifest, ManifestDisk},
     client::{MESSAGE_BYTES_MAX, root_cause},
     commands::{call, domain::get, request_id, snapshot},
@@ -58,14 +58,19 @@ const BUSY_PAUSE: Duration = Duration::from_secs(2);
 const CLEAN_UP_TIME_MAX: Duration = Duration::from_secs(60);
 const CLEAN_UP_PAUSE: Duration = Duration::from_millis(500);
 
-pub(super) async fn run(context: &Context, args: CreateBackupArgs) -> Result<(), Error> {
-    let domain = get(context, &args.domain.domain).await?;
+pub(super) async fn run(
+    context: &Context,
+    domain: &str,
+    directory: &Path,
+    name: Option<String>,
+) -> Result<(), Error> {
+    let domain = get(context, domain).await?;
     let id = short(&domain.name);
     if domain.spec.as_ref().is_none_or(|spec| spec.disks.is_empty()) {
         return Err(Error::Conflict(format!("{id} has no disks: there is nothing to back up")));
     }
-    let directory = Directory::make(&args.directory.directory)?;
-    if let Some(name) = &args.name
+    let directory = Directory::make(directory)?;
+    if let Some(name) = &name
         && directory.names()?.contains(name)
     {
         return Err(Error::Conflict(format!("backup {name} already exists")));
@@ -80,7 +85,7 @@ pub(super) async fn run(context: &Context, args: CreateBackupArgs) -> Result<(),
         added_blocks: Cell::new(0),
     };
     let made =
-        until_stopped(&context.cluster, &format!("the backup of {id}"), work.run(args.name)).await;
+        until_stopped(&context.cluster, &format!("the backup of {id}"), work.run(name)).await;
     let gone = temporary.end(context).await;
     let error = match (made, gone) {
         (Ok(manifest), gone) => {

@@ -1,6 +1,7 @@
-//! `vpsctl backup`: backs domains up to a local directory and restores them.
+//! `vpsctl backup`: backs domains up to a local directory and restores them. Commands without a
+//! directory are passed to [`cluster_backup`].
 //!
-//! Backups run in the client and use only public API calls. [`create`] reads a temporary snapshot.
+//! Local backups run in the client and use only public API calls. [`create`] reads a temporary snapshot.
 //! [`disks`] uploads the blocks as temporary images and installs them, either in an existing domain
 //! ([`restore`]) or in a new one ([`recreate`]). [`crate::backup`] implements the directory format.
 
@@ -17,9 +18,9 @@ use std::{
 
 use drover_types::format_size;
 
-use super::Context;
+use super::{Context, cluster_backup};
 use crate::{
-    args::BackupCommand,
+    args::{BackupCommand, BackupPlace},
     backup::{BLOCK_BYTES, BlockError, Digest, Directory, Manifest, ManifestDisk},
     error::Error,
     out::{
@@ -33,16 +34,60 @@ use crate::{
 
 pub(super) async fn run(context: &Context, command: BackupCommand) -> Result<(), Error> {
     match command {
-        BackupCommand::Create(args) => create::run(context, args).await,
-        BackupCommand::List(directory) => list(context, &directory.directory),
-        BackupCommand::Restore(args) => Box::pin(restore::run(context, *args)).await,
-        BackupCommand::Delete { directory, name } => {
-            delete(context, &directory.directory, &name.backup)
+        BackupCommand::Create(args) => {
+            let domain = args.domain.domain;
+            match args.directory {
+                Some(directory) => create::run(context, &domain, &directory, args.name).await,
+                None => {
+                    cluster_backup::create(context, domain, args.backup_target, &args.detach).await
+                }
+            }
         }
-        BackupCommand::Verify { directory, backup, remove_damaged } => {
-            verify(context, directory.directory, backup, remove_damaged).await
-        }
+        BackupCommand::List { directory: Some(directory), .. } => list(context, &directory),
+        BackupCommand::List { domain, .. } => cluster_backup::list(context, domain).await,
+        BackupCommand::Show(name) => cluster_backup::show(context, &name.backup).await,
+        BackupCommand::Restore(args) => match args.source.place() {
+            BackupPlace::Cluster(name) => cluster_backup::restore(context, name, *args).await,
+            BackupPlace::Local(directory, name) => {
+                let name = required(&directory, name)?;
+                Box::pin(restore::run(context, &directory, &name, *args)).await
+            }
+        },
+        BackupCommand::Eject(name) => cluster_backup::eject(context, name.domain).await,
+        BackupCommand::Delete { source, yes } => match source.place() {
+            BackupPlace::Cluster(name) => cluster_backup::delete(context, &name, yes).await,
+            BackupPlace::Local(directory, name) => {
+                delete(context, &directory, &required(&directory, name)?)
+            }
+        },
+        BackupCommand::Verify { source, remove_damaged, detach } => match source.place() {
+            BackupPlace::Cluster(_) if remove_damaged => {
+                Err(Error::Usage("--remove-damaged: applies only to a local directory".to_owned()))
+            }
+            BackupPlace::Cluster(name) => cluster_backup::verify(context, name, &detach).await,
+            BackupPlace::Local(..) if detach.detach => {
+                Err(Error::Usage("--detach: applies only to the cluster's backups".to_owned()))
+            }
+            BackupPlace::Local(directory, name) => {
+                verify(context, directory, name, remove_damaged).await
+            }
+        },
+        BackupCommand::Target(command) => cluster_backup::target::run(context, command).await,
+        BackupCommand::Import(args) => Box::pin(cluster_backup::import::run(context, args)).await,
+        // `commands::run` handles these before it looks for a login.
+        BackupCommand::Key(_) | BackupCommand::Offline(_) => Ok(()),
     }
+}
+
+/// The name that must follow a directory.
+fn required(directory: &Path, name: Option<String>) -> Result<String, Error> {
+    name.ok_or_else(|| {
+        Error::Usage(format!(
+            "\"{}\": expected the UUID of a backup (see vpsctl backup list), or a local directory \
+             followed by a BACKUP in it",
+            directory.display()
+        ))
+    })
 }
 
 fn list(context: &Context, path: &Path) -> Result<(), Error> {
@@ -54,8 +99,8 @@ fn list(context: &Context, path: &Path) -> Result<(), Error> {
     all_readable(broken)
 }
 
-/// Fails if any manifest was unreadable. Called after the readable ones are printed.
-fn all_readable(broken: Vec<Error>) -> Result<(), Error> {
+/// Fails if any backup was unreadable. Called after the readable ones are printed.
+pub(super) fn all_readable(broken: Vec<Error>) -> Result<(), Error> {
     match broken.as_slice() {
         [] => Ok(()),
         broken => {
@@ -138,7 +183,7 @@ fn verify_report(manifest: &Manifest, damaged: &Damaged) -> VerifyReport {
 }
 
 /// Reads or writes files on a thread that may block.
-async fn blocking<T: Send + 'static>(
+pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
     let done = tokio::task::spawn_blocking(work).await;

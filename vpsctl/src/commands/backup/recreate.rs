@@ -56,7 +56,7 @@ pub(super) async fn run(
     check_blocks_exist(directory, manifest, &places)?;
     let node = args.node.clone().unwrap_or_default();
     let wanted = new_spec(manifest, name, args)?;
-    let interfaces = wanted.interfaces.clone();
+    let original = wanted.clone();
     // A copy was not ordered, so it is not billed.
     let billing =
         if name == manifest.domain { manifest.billing.clone() } else { Billing::default() };
@@ -89,7 +89,8 @@ pub(super) async fn run(
         return Err(error);
     }
     let deleted = restore.delete_images().await;
-    report_changed_addresses(&interfaces, &domain);
+    report_changed_addresses(&original.interfaces, &domain);
+    warn_of_lost_policies(&original, &domain);
     manifest.billing.warn_of_missing(&domain);
     if !stopped && let Err(error) = start(context, name).await {
         eprintln!("{id} is created from {}, but has not started yet", manifest.name);
@@ -315,11 +316,14 @@ fn new_seed(
     Some(seed)
 }
 
-/// Clears the field that the controller rejected: an address in use, or a disk's original image.
-/// Returns `None` for any other error.
+/// Clears the field that the controller rejected: an address in use, a disk's original image, or a
+/// backup policy whose target is missing. Returns `None` for any other error.
 fn clear_rejected_field(spec: &mut DomainSpec, status: &Status) -> Option<()> {
     if status.code() == Code::NotFound {
         let missing = status.get_details_resource_info()?.resource_name;
+        if spec.backup.take_if(|policy| policy.target == missing).is_some() {
+            return Some(());
+        }
         let mut disks = spec.disks.iter_mut().filter(|disk| disk.image == missing).peekable();
         disks.peek()?;
         disks.for_each(|disk| disk.image.clear());
@@ -363,6 +367,22 @@ fn refused(status: Status) -> Error {
              with --network or --net"
         )),
         None => status.into(),
+    }
+}
+
+/// Warns about each policy that the new domain lacks. An older controller ignores them without an
+/// error.
+fn warn_of_lost_policies(wanted: &DomainSpec, domain: &Domain) {
+    let (id, got) = (short(&domain.name), domain.spec.clone().unwrap_or_default());
+    if let (Some(policy), None) = (&wanted.backup, &got.backup)
+        && !policy.target.is_empty()
+    {
+        let target = short(&policy.target);
+        eprintln!("warning: {id} has lost its backup policy: this cluster has no target {target}");
+        eprintln!("hint: vpsctl domain set {id} --backup target=TARGET,every=1d");
+    }
+    if wanted.failover.is_some() && got.failover.is_none() {
+        eprintln!("warning: {id} has lost its failover policy: upgrade the controllers");
     }
 }
 

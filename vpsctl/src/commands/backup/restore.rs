@@ -1,5 +1,7 @@
 //! `vpsctl backup restore`: into the disks of a domain that exists, or into a new domain.
 
+use std::path::Path;
+
 use drover_proto::v1::{
     DiskResize, Domain, DomainState, ResizeDomainRequest,
     domain_service_client::DomainServiceClient,
@@ -21,9 +23,14 @@ use crate::{
     wait,
 };
 
-pub(super) async fn run(context: &Context, args: RestoreBackupArgs) -> Result<(), Error> {
-    let directory = Directory::read(&args.directory.directory)?;
-    let manifest = directory.manifest(&args.name.backup)?;
+pub(super) async fn run(
+    context: &Context,
+    directory: &Path,
+    backup: &str,
+    args: RestoreBackupArgs,
+) -> Result<(), Error> {
+    let directory = Directory::read(directory)?;
+    let manifest = directory.manifest(backup)?;
     let name = args.new.new.as_ref().or(args.domain.as_ref()).unwrap_or(&manifest.domain).clone();
     let domain = match get(context, &name).await {
         Ok(domain) => Some(domain),

@@ -60,7 +60,8 @@ pub(super) async fn migrate(
     node: &str,
 ) -> Result<MigrationReport, Error> {
     let (name, to_node) = (name.into(), node.into());
-    let request = MigrateDomainRequest { name, to_node, request_id: request_id(), limits: None };
+    let request =
+        MigrateDomainRequest { name, to_node, request_id: request_id(), ..Default::default() };
     let operation = call!(context, DomainServiceClient::migrate_domain, request)?;
     let operation = wait::succeeded(wait::finished(&context.cluster, operation).await?)?;
     Ok(operation.migration.unwrap_or_default())

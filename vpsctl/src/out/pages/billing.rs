@@ -5,7 +5,7 @@ use drover_proto::v1::{
 };
 use drover_types::format_size;
 
-use super::{Page, firewall::bandwidth};
+use super::{Page, firewall::bandwidth, protection};
 use crate::out::{
     human::{count, or_dash, short, short_or_dash},
     table::Table,
@@ -87,6 +87,8 @@ pub(crate) fn plan(plan: &Plan) -> String {
     }
     page.line("snapshots", &plan.snapshots.map(|most| most.to_string()).unwrap_or_default());
     page.line("backups", &plan.backups.map(|most| format!("{most} per month")).unwrap_or_default());
+    page.line("backup policy", &plan.backup.as_ref().map(protection::backup).unwrap_or_default());
+    page.line("failover", &plan.failover.map(protection::failover).unwrap_or_default());
     for (key, value) in &plan.metadata {
         page.line("metadata", &format!("{key}={value}"));
     }

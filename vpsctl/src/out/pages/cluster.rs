@@ -1,4 +1,4 @@
-//! Text output for cluster status, the load balancing policy and events.
+//! Text output for cluster status, the cluster policy and events.
 
 use drover_proto::v1::{ClusterPolicy, ClusterStatus, Event, ListLinksResponse};
 use drover_types::format_size;
@@ -102,6 +102,17 @@ pub(crate) fn policy(policy: &ClusterPolicy) -> String {
     let quiet = format!("{} UTC", balance.quiet_hours);
     page.line("quiet", if balance.quiet_hours.is_empty() { "none" } else { &quiet });
     page.line("machine-version", &or(policy.machine_version, "1"));
+    let failover = policy.failover.unwrap_or_default();
+    page.line("failover.paused", &failover.paused.to_string());
+    page.line("failover.lost-nodes-max", &or(failover.lost_nodes_max, "a tenth, at least 1"));
+    page.line("failover.starts-per-node", &or(failover.starts_per_node, "4"));
+    let backups = policy.backups.unwrap_or_default();
+    page.line("backups.jobs-per-node", &or(backups.jobs_per_node, "2"));
+    let rate = match backups.bytes_per_second {
+        0 => "no limit".to_owned(),
+        bytes => format_size(bytes),
+    };
+    page.line("backups.bytes-per-second", &rate);
     page.text
 }
 

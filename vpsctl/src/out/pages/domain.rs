@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use drover_proto::v1::{CloudInit, Disk, Domain, DomainSpec, Firmware, Guest, NetworkInterface};
 use drover_types::format_size;
 
-use super::{Page, cores, with_reason};
+use super::{Page, cores, protection, with_reason};
 use crate::out::{
     human::{age, enum_name, or_dash, plural, short, short_or_dash, time_of},
     table::Table,
@@ -79,6 +79,8 @@ pub(crate) fn domain(domain: &Domain, now: SystemTime) -> String {
     }
     page.line("clock zone", &spec.clock_zone);
     page.line("drain policy", &enum_name(spec.drain_policy().as_str_name(), "DRAIN_POLICY_"));
+    page.line("backup", &spec.backup.as_deref().map(protection::backup).unwrap_or_default());
+    page.line("failover", &protection::domain_failover(spec.failover, domain.failover_ready));
     if let Some(usage) = &domain.usage {
         let memory = format_size(usage.memory_resident_bytes);
         let uptime = time_of(usage.uptime.as_ref());

@@ -2,8 +2,10 @@
 
 mod access;
 mod backup;
+mod backup_target;
 mod billing;
 mod cluster;
+mod cluster_backup;
 mod doctor;
 mod domain;
 mod firewall;
@@ -11,6 +13,7 @@ mod moves;
 mod network;
 mod node;
 mod operation;
+mod protection;
 mod snapshot;
 mod storage;
 mod usage;
@@ -20,8 +23,10 @@ use std::fmt::Write;
 pub(crate) use self::{
     access::{audit, token_line, tokens, who},
     backup::{VerifyReport, backed_up, backups, verified},
+    backup_target::{backup_target, backup_targets, target_content},
     billing::{contract, deliveries, plan, plan_change, plans, tenants, webhooks},
     cluster::{cluster, event, links, members, policy},
+    cluster_backup::{cluster_backup, cluster_backups, rebuilt},
     doctor::findings,
     domain::{domain, domains, guest},
     firewall::firewall,

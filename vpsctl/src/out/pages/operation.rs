@@ -66,6 +66,7 @@ pub(crate) fn operation(operation: &Operation, now: SystemTime) -> String {
             },
         );
     }
+    page.line("backup", short(&operation.backup));
     page.line("part of", short(&operation.parent));
     page.line("started", &format!("{} ago", age(operation.create_time.as_ref(), now)));
     page.line("duration", &took(operation, now).unwrap_or_default());
@@ -148,7 +149,7 @@ fn disks_text(report: &MigrationReport) -> String {
 
 /// A one-line summary of a successful operation.
 pub(crate) fn done(operation: &Operation, now: SystemTime) -> String {
-    let target = short(&operation.target);
+    let (target, backup) = (short(&operation.target), short(&operation.backup));
     let what = match operation.kind() {
         OperationKind::StartDomain => format!("{target} is started"),
         OperationKind::StopDomain => format!("{target} is stopped"),
@@ -178,6 +179,9 @@ pub(crate) fn done(operation: &Operation, now: SystemTime) -> String {
             format!("restored the disks of {target} from the snapshot")
         }
         OperationKind::CreateVolume => format!("{target} is created"),
+        OperationKind::CreateBackup => format!("created backup {backup} of {target}"),
+        OperationKind::RestoreBackup => format!("restored backup {backup} to {target}"),
+        OperationKind::VerifyBackup => format!("backup {backup} is intact"),
         OperationKind::BalanceCluster if operation.moves.is_empty() => {
             return "nothing to move\n".to_owned();
         }

@@ -1,0 +1,36 @@
+//! The backup and failover policies of `vpsctl domain` and `vpsctl plan`.
+
+use clap::Args;
+use drover_proto::v1::{BackupPolicy, FailoverPolicy};
+
+use crate::parse::protection::{self, PolicyChoice};
+
+#[derive(Args, Debug)]
+pub(crate) struct ProtectionArgs {
+    /// The backup policy, replaced as a whole: target=… with comma-separated every=…, window=…,
+    /// last=…, daily=…, weekly=…, monthly=…, manual=…; or off; or plan, to follow the domain's plan
+    ///
+    /// every= is the time between backups, such as 6h or 1d; without it there is no schedule.
+    /// window= is a daily period in UTC in which they start, such as 01:00-06:00. last= keeps that
+    /// many of the newest backups; daily=, weekly= and monthly= keep the last backup of that many
+    /// days, weeks and months. Without any of these four, daily=7 applies. manual= is the number of
+    /// unscheduled backups that a tenant may keep, 3 by default.
+    #[arg(long, value_name = "SETTINGS", value_parser = protection::backup)]
+    pub(crate) backup: Option<PolicyChoice<BackupPolicy>>,
+    /// Automatic restart after the loss of a node: restart or rebuild, optionally with ,priority=N;
+    /// or off; or plan, to follow the domain's plan
+    ///
+    /// restart applies if all disks are in Ceph pools. rebuild also replaces local disks from the
+    /// newest backup, which loses later writes. A higher priority (0 to 1000) restarts first. Such
+    /// a guest is paused whenever its node has not reached the controllers for 30 seconds.
+    #[arg(long, value_name = "MODE", value_parser = protection::failover)]
+    pub(crate) failover: Option<PolicyChoice<FailoverPolicy>>,
+}
+
+impl ProtectionArgs {
+    /// The first flag that is given.
+    pub(crate) fn given(&self) -> Option<&'static str> {
+        let backup = self.backup.as_ref().map(|_| "--backup");
+        backup.or_else(|| self.failover.as_ref().map(|_| "--failover"))
+    }
+}
