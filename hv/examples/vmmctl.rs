@@ -92,6 +92,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
                 token: token.into(),
                 to_epoch: epoch.parse()?,
                 limits: Some(MigrationLimits { downtime, ..Default::default() }),
+                ..Default::default()
             };
             vmm.start_migration(request).await?.into_inner()
         }

@@ -46,6 +46,8 @@ pub mod screen;
 pub mod serial;
 pub mod server;
 pub mod state;
+#[cfg(test)]
+mod test_lease;
 pub mod virtio;
 pub mod vmm;
 mod xen;

@@ -22,6 +22,7 @@ use drover_hv::vmm::{Options, Request, Vmm};
 use drover_proto::vmm::v1::vmm_service_server::VmmServiceServer;
 use drover_vmm_api::config::DomainConfig;
 use drover_vmm_api::exit::{ExitReason, ExitRecord};
+use drover_vmm_api::lease::{self, Lease};
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use tokio::net::UnixListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -62,6 +63,9 @@ struct RunArgs {
     /// Existing directory for exit.json and handover.json.
     #[arg(long, value_name = "DIR")]
     state_dir: PathBuf,
+    /// Lease file. The guest stands still while the deadline in it has passed. Default: no limit.
+    #[arg(long, value_name = "FILE", env = lease::VARIABLE)]
+    lease: Option<PathBuf>,
     /// Wait for a migration instead of booting.
     #[arg(long)]
     incoming: bool,
@@ -181,7 +185,11 @@ fn prepare(args: &RunArgs, config: DomainConfig) -> Result<Startup, String> {
     let paths = [&args.socket].into_iter().chain(&args.socket_receiver);
     let bound = paths.clone().filter(|_| args.successor.is_none()).map(|path| Socket::bind(path));
     let mut own: Vec<Socket> = bound.collect::<Result<_, _>>().map_err(failed)?;
-    let devices = HostDevices::open(&config, args.successor.unwrap_or(0));
+    let lease = args.lease.as_ref().map(|path| {
+        Lease::open(path).map_err(|error| format!("lease: {}: {error}", path.display()))
+    });
+    let lease = lease.transpose()?.unwrap_or_default();
+    let devices = HostDevices::open(&config, args.successor.unwrap_or(0), lease);
     let mut devices = devices.map_err(|error| error.to_string())?;
     if let Some(user) = args.jail_user {
         // The socket paths are not visible inside the jail.

@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | [`config`] | the domain configuration, which the agent writes and the VMM reads |
 //! | [`exit`] | the exit record, which the VMM writes and the agent reads |
+//! | [`lease`] | the time until which a guest may run, which the agent writes and the VMM enforces |
 //! | [`jail`] | the user and the root directory of a jailed VMM |
 //! | [`sockets`] | passing migration sockets to a VMM that has no network |
 //! | [`host`] | probes for the host features that VMMs use |
@@ -18,4 +19,5 @@ pub mod exit;
 pub mod host;
 pub mod jail;
 pub mod ktls;
+pub mod lease;
 pub mod sockets;

@@ -114,8 +114,8 @@ const DEVICE: &[c_long] = &[
 ];
 const SYS_CACHESTAT: c_long = 451;
 
-/// The timer that enforces a CPU cap.
-const CPU_TIMER: &[c_long] =
+/// The timers that enforce a CPU cap and a lease.
+const VCPU_TIMERS: &[c_long] =
     &[libc::SYS_timer_create, libc::SYS_timer_delete, libc::SYS_timer_settime];
 
 /// I/O on sockets that are already open.
@@ -247,7 +247,7 @@ pub(super) fn restrict_process(violation: Violation, has_network: bool) -> io::R
         return Ok(());
     }
     let network = if has_network { NETWORK } else { &[] };
-    let calls = [COMMON, THREADS, VOLUME, DEVICE, CPU_TIMER, SOCKETS, PROCESS, network];
+    let calls = [COMMON, THREADS, VOLUME, DEVICE, VCPU_TIMERS, SOCKETS, PROCESS, network];
     let requests =
         [(KIND, KVM), (NUMBER, NON_BLOCKING), (NUMBER, IS_TERMINAL), (NUMBER, TAP_OFFLOADS)];
     let requests: Vec<_> = requests
@@ -311,7 +311,7 @@ pub fn restrict(kind: ThreadKind) {
             install(violation, &[COMMON, THREADS, SOCKETS, &own], &api)
         }
         ThreadKind::Vcpu => {
-            install(violation, &[COMMON, THREADS, VOLUME, DEVICE, CPU_TIMER], &device)
+            install(violation, &[COMMON, THREADS, VOLUME, DEVICE, VCPU_TIMERS], &device)
         }
         ThreadKind::Device => install(violation, &[COMMON, THREADS, VOLUME, DEVICE], &device),
         ThreadKind::Volume => install(violation, &[COMMON, VOLUME], &block_device),

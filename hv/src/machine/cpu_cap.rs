@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::slowdown::thread_cpu_time;
+use super::thread_timer::ThreadTimer;
 use crate::log_limit::limited;
 
 /// The CPU time between two interruptions.
@@ -55,7 +56,7 @@ impl CpuBudget {
 pub(super) struct CappedVcpu {
     budget: CpuBudget,
     /// While there is a cap: the timer, and the CPU time that has been charged.
-    metering: Option<(CpuTimer, Duration)>,
+    metering: Option<(ThreadTimer, Duration)>,
 }
 
 impl CappedVcpu {
@@ -72,7 +73,7 @@ impl CappedVcpu {
                 let used = total.saturating_sub(std::mem::replace(charged, total));
                 return allowance.charge(used, Instant::now());
             }
-            (Some(_), metering) => match CpuTimer::start(signal) {
+            (Some(_), metering) => match start_timer(signal) {
                 Ok(timer) => *metering = Some((timer, thread_cpu_time())),
                 Err(error) => limited!(error, %error, "cannot start the timer of the CPU cap"),
             },
@@ -81,37 +82,10 @@ impl CappedVcpu {
     }
 }
 
-/// A timer that signals the thread that created it after each [`SLICE`] of its CPU time.
-#[derive(Debug)]
-struct CpuTimer(libc::timer_t);
-
-// SAFETY: the value is an id that is valid in the whole process.
-unsafe impl Send for CpuTimer {}
-
-impl CpuTimer {
-    fn start(signal: libc::c_int) -> io::Result<Self> {
-        let slice = libc::timespec { tv_sec: 0, tv_nsec: SLICE.subsec_nanos().into() };
-        let period = libc::itimerspec { it_interval: slice, it_value: slice };
-        let done = |result| if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) };
-        // SAFETY: zeros are a valid `sigevent`, and all pointers refer to local variables.
-        unsafe {
-            let (mut event, mut id): (libc::sigevent, libc::timer_t) = std::mem::zeroed();
-            event.sigev_notify = libc::SIGEV_THREAD_ID;
-            event.sigev_signo = signal;
-            event.sigev_notify_thread_id = libc::gettid();
-            done(libc::timer_create(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut event, &raw mut id))?;
-            let timer = Self(id);
-            done(libc::timer_settime(id, 0, &raw const period, std::ptr::null_mut()))
-                .map(|()| timer)
-        }
-    }
-}
-
-impl Drop for CpuTimer {
-    fn drop(&mut self) {
-        // SAFETY: the timer exists, and is deleted once.
-        unsafe { libc::timer_delete(self.0) };
-    }
+/// Starts a timer that signals the calling thread after each [`SLICE`] of its CPU time.
+fn start_timer(signal: libc::c_int) -> io::Result<ThreadTimer> {
+    let timer = ThreadTimer::new(libc::CLOCK_THREAD_CPUTIME_ID, signal)?;
+    timer.repeat(SLICE).map(|()| timer)
 }
 
 #[cfg(test)]

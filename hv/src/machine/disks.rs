@@ -1,9 +1,11 @@
 //! The machine's disks: how their volumes are opened, and hot-plug while the guest runs.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use drover_vmm_api::config::{DiskConfig, DomainConfig};
+use drover_vmm_api::lease::Lease;
 
 use crate::machine::{HostDevices, Machine, MachineError};
 use crate::memory::GuestMemory;
@@ -78,12 +80,12 @@ pub(super) fn open(
         StartMode::Successor => {
             // The previous process still uses the descriptor, so its cache mode must not change.
             let volume = Volume::from_locked(host.take_inherited(at)?, &disk.path, disk.read_only);
-            describe(at, &DiskConfig { direct: false, ..disk.clone() }, volume)
+            describe(at, &DiskConfig { direct: false, ..disk.clone() }, volume, &host.lease)
         }
         StartMode::Incoming if disk.shared => {
-            describe(at, disk, Volume::unopened(&disk.path, disk.read_only))
+            describe(at, disk, Volume::unopened(&disk.path, disk.read_only), &host.lease)
         }
-        _ => describe(at, disk, Volume::open(&disk.path, disk.read_only)),
+        _ => describe(at, disk, Volume::open(&disk.path, disk.read_only), &host.lease),
     }
 }
 
@@ -91,9 +93,11 @@ fn describe(
     at: &str,
     disk: &DiskConfig,
     volume: Result<Volume, VolumeError>,
+    lease: &Lease,
 ) -> Result<MigratableDisk, FieldError> {
     let volume =
         volume.map_err(|error| FieldError::new(format!("{at}.path"), &error, error.accepted()))?;
+    let volume = volume.with_lease(lease.clone());
     Ok(MigratableDisk {
         volume: Arc::new(if disk.direct { volume.uncached() } else { volume }),
         serial: disk.serial.clone(),
@@ -124,6 +128,18 @@ pub(super) fn make(
 }
 
 impl Machine {
+    fn open_disk(&self, disk: &DiskConfig) -> Result<MigratableDisk, FieldError> {
+        describe("disk", disk, Volume::open(&disk.path, disk.read_only), &self.slowdown.lease)
+    }
+
+    /// Sets whether the next migration's destination accesses the same volume, for the disks with
+    /// these serial numbers.
+    pub fn set_sharing(&mut self, by_serial: &BTreeMap<String, bool>) {
+        for disk in &mut self.volumes {
+            disk.shared = by_serial.get(&disk.serial).copied().unwrap_or(disk.shared);
+        }
+    }
+
     /// Attaches a disk and notifies the guest.
     ///
     /// # Errors
@@ -134,7 +150,7 @@ impl Machine {
     pub fn attach_disk(&mut self, disk: DiskConfig) -> Result<(), MachineError> {
         let device = |source| MachineError::Device { device: "disk".into(), source };
         let Some(slot) = disk.slot else { panic!("a hot-plugged disk needs a slot") };
-        let migratable = describe("disk", &disk, Volume::open(&disk.path, disk.read_only))?;
+        let migratable = self.open_disk(&disk)?;
         let mut blk = make("disk", &migratable, &self.config, &self.memory)?;
         blk.set_limits(disk.limits, Instant::now());
         if let Some(xen) = &self.xen {
@@ -174,7 +190,7 @@ impl Machine {
     /// Fails without changes if the volume cannot be opened or has an invalid size.
     pub fn keep_variables(&mut self, disk: &DiskConfig) -> Result<bool, FieldError> {
         let Some(flash) = &self.devices.flash else { return Ok(false) };
-        let migratable = describe("disk", disk, Volume::open(&disk.path, disk.read_only))?;
+        let migratable = self.open_disk(disk)?;
         flash.keep_in(Arc::clone(&migratable.volume))?;
         self.volumes.push(migratable);
         Ok(true)

@@ -8,6 +8,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use drover_vmm_api::config::DomainConfig;
+use drover_vmm_api::lease::Lease;
 use kvm_ioctls::Kvm;
 use parking_lot::Mutex;
 
@@ -16,10 +17,11 @@ use super::error::kvm;
 use crate::virtio::net::{EthernetAddress, Net, Tap, TapStatistics, Vhost, VhostQueuePair};
 use drover_types::FieldError;
 
-/// Open handles to KVM and to one domain's taps.
+/// Open handles to KVM and to one domain's taps and lease.
 #[derive(Debug)]
 pub struct HostDevices {
     pub(super) kvm: Kvm,
+    pub(super) lease: Lease,
     /// In the order of the domain's interfaces.
     interfaces: Vec<HostInterface>,
     /// The memory file and the volumes of the previous VMM process, until the machine takes them.
@@ -40,7 +42,11 @@ impl HostDevices {
     ///
     /// # Errors
     /// Fails if KVM or a tap is unavailable.
-    pub fn open(config: &DomainConfig, inherited_taps: usize) -> Result<Self, MachineError> {
+    pub fn open(
+        config: &DomainConfig,
+        inherited_taps: usize,
+        lease: Lease,
+    ) -> Result<Self, MachineError> {
         let (mut interfaces, pairs) = (Vec::new(), config.queue_pairs());
         for (index, interface) in config.interfaces.iter().enumerate() {
             let is_inherited = index < inherited_taps;
@@ -59,7 +65,7 @@ impl HostDevices {
             interfaces.push(HostInterface { queues, is_inherited, vhost });
         }
         let kvm = kvm("opening /dev/kvm", Kvm::new())?;
-        Ok(Self { kvm, interfaces, inherited: Mutex::default() })
+        Ok(Self { kvm, lease, interfaces, inherited: Mutex::default() })
     }
 
     /// All queues of all taps, for the next VMM process.
@@ -109,6 +115,7 @@ impl HostDevices {
         let net = Net::new(Box::new(host.queues[0].clone()), mac, interface.ip_addresses())
             .with_mtu(interface.mtu)
             .with_vhost(vhost)
+            .with_lease(self.lease.clone())
             .with_inherited_tap(host.is_inherited);
         let is_multi_queue = config.machine().has_multi_queue_network() && !config.xen;
         Ok(if is_multi_queue { net.with_queue_pairs(host.queues.len()) } else { net })
@@ -130,6 +137,6 @@ impl HostDevices {
         let kvm = unsafe {
             std::os::fd::FromRawFd::from_raw_fd(std::os::fd::IntoRawFd::into_raw_fd(file))
         };
-        Self { kvm, interfaces: Vec::new(), inherited: Mutex::default() }
+        Self { kvm, lease: Lease::default(), interfaces: Vec::new(), inherited: Mutex::default() }
     }
 }

@@ -23,7 +23,9 @@ mod hyper_v;
 mod notify_exit;
 mod priority_boost;
 mod slowdown;
+mod thread_timer;
 pub mod vcpu;
+mod vcpu_lease;
 mod vcpu_state;
 mod vm_state;
 mod xen;
@@ -292,7 +294,8 @@ impl Machine {
         let devices =
             Arc::new(Devices { serial, power, pci, hot_add, pc, flash, xen: xen.clone() });
 
-        let slowdown = Slowdown::default();
+        let mut slowdown = Slowdown::default();
+        slowdown.lease = host.lease.clone();
         slowdown.cap.set(config.cpu_cap_percent, config.vcpus);
         let cpu::Cpu { vcpus, cpuid, model: cpu_model } =
             cpu::create(system, &vm, config, &devices, &on_exit, &slowdown, xen.as_ref())?;

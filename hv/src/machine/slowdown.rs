@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use drover_vmm_api::lease::Lease;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::cpu_cap::CpuBudget;
@@ -32,6 +33,8 @@ pub(super) struct Slowdown {
     pub(super) percent: Percent,
     /// The CPU cap, which applies independently.
     pub(super) cap: CpuBudget,
+    /// The lease, which stops the vCPUs altogether when it expires.
+    pub(super) lease: Lease,
     thread: Option<JoinHandle<()>>,
 }
 

@@ -8,7 +8,11 @@
 //! the flag, and the thread clears the flag before it checks for commands. Before the thread parks
 //! it calls KVM_RUN once more with the flag set: KVM then completes an I/O instruction whose exit
 //! was handled, so that the registers are consistent.
+//!
+//! While the domain's lease is expired, a thread that should run stays out of the guest, but still
+//! takes commands (`vcpu_lease`).
 
+use std::cell::Cell;
 use std::io;
 use std::os::unix::thread::{JoinHandleExt, RawPthread};
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -17,6 +21,7 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use drover_vmm_api::lease::POLL_INTERVAL;
 use kvm_bindings::KVM_EXIT_XEN;
 use kvm_ioctls::{VcpuExit, VcpuFd};
 use parking_lot::Mutex;
@@ -28,6 +33,7 @@ use super::clock::StoppedClock;
 use super::cpu_cap::CappedVcpu;
 use super::hyper_v;
 use super::slowdown::{Slowdown, VcpuThrottle};
+use super::vcpu_lease::VcpuLease;
 use super::vcpu_state::{self, VcpuStateError, VcpuStates};
 use super::xen::XenGuest;
 use crate::jail::{ThreadKind, restrict};
@@ -130,11 +136,22 @@ fn kick_signal() -> libc::c_int {
     SIGRTMIN()
 }
 
-extern "C" fn do_nothing(_: libc::c_int, _: *mut libc::siginfo_t, _: *mut libc::c_void) {}
+thread_local! {
+    /// The flag of the vCPU that this thread runs. It has no destructor and needs no
+    /// initialisation, so a signal handler may read it.
+    static OWN_FLAG: Cell<Option<FlagPointer>> = const { Cell::new(None) };
+}
 
-/// Installs an empty handler for the signal that interrupts KVM_RUN. To be called once.
+/// Sets the flag, so that a timer's signal that arrives just before KVM_RUN is not lost.
+extern "C" fn handle_kick(_: libc::c_int, _: *mut libc::siginfo_t, _: *mut libc::c_void) {
+    if let Some(flag) = OWN_FLAG.get() {
+        flag.set(1);
+    }
+}
+
+/// Installs the handler for the signal that interrupts KVM_RUN. To be called once.
 pub fn install_kick_handler() -> io::Result<()> {
-    register_signal_handler(kick_signal(), do_nothing).map_err(io::Error::from)
+    register_signal_handler(kick_signal(), handle_kick).map_err(io::Error::from)
 }
 
 impl Vcpu {
@@ -168,6 +185,7 @@ impl Vcpu {
             receiver,
             debt: VcpuThrottle::new(Arc::clone(&slowdown.percent)),
             cap: CappedVcpu::new(slowdown.cap.clone()),
+            lease: VcpuLease::new(slowdown.lease.clone()),
         };
         let thread = std::thread::Builder::new()
             .name(format!("vcpu{index}"))
@@ -308,6 +326,7 @@ struct Runner {
     /// Throttling state, used during a migration.
     debt: VcpuThrottle,
     cap: CappedVcpu,
+    lease: VcpuLease,
 }
 
 fn answer<T>(reply: &SyncSender<T>, value: T) {
@@ -337,8 +356,16 @@ enum LeaveReason {
     HandleDropped,
 }
 
+impl Drop for Runner {
+    fn drop(&mut self) {
+        // A timer may still fire while the flag is being unmapped.
+        OWN_FLAG.set(None);
+    }
+}
+
 impl Runner {
     fn run(mut self) {
+        OWN_FLAG.set(Some(self.flag));
         let mut command = None;
         while self.execute_commands(command.take()) {
             match self.run_guest() {
@@ -384,12 +411,22 @@ impl Runner {
     /// Runs the guest until there is a command or the guest ends.
     fn run_guest(&mut self) -> LeaveReason {
         let mut result = RunResult::Interrupted;
+        let mut is_held = false;
         loop {
             let mut wait = Duration::ZERO;
             match result {
                 RunResult::Interrupted => {
                     self.flag.set(0);
                     wait = self.debt.due().max(self.cap.due(kick_signal()));
+                    // After clearing the flag, which the lease's timer sets.
+                    let was_held = is_held;
+                    is_held = !self.lease.may_run(kick_signal());
+                    if is_held {
+                        wait = POLL_INTERVAL;
+                    } else if was_held {
+                        // As for `NotifyPaused`.
+                        let _ = self.fd.kvmclock_ctrl();
+                    }
                 }
                 RunResult::Continue => {}
                 RunResult::ContinueAfter(delay) => wait = delay,
@@ -410,6 +447,7 @@ impl Runner {
                     return LeaveReason::Command(command);
                 }
                 Err(TryRecvError::Disconnected) => return LeaveReason::HandleDropped,
+                Err(TryRecvError::Empty) if is_held => {}
                 Err(TryRecvError::Empty) => result = self.enter(),
             }
         }
@@ -484,7 +522,11 @@ impl Runner {
 
 #[cfg(test)]
 mod tests {
+    use drover_vmm_api::lease::{Deadline, RECHECK_INTERVAL};
+
     use super::*;
+    use crate::test_lease;
+    use crate::virtio::tests::wait_until;
 
     #[test]
     fn the_guest_resumes_if_a_vcpu_fails_to_park() {
@@ -502,5 +544,31 @@ mod tests {
         };
         assert_eq!(parking([true, true]), (true, false));
         assert_eq!(parking([true, false]), (false, true));
+    }
+
+    /// A busy loop stands for the guest: like KVM_RUN, it ends when the flag is set.
+    #[test]
+    fn the_flag_is_set_at_the_deadline_even_if_the_lease_was_unlimited() {
+        static FLAG: AtomicU8 = AtomicU8::new(0);
+        install_kick_handler().unwrap();
+        OWN_FLAG.set(Some(FlagPointer(FLAG.as_ptr())));
+        let (file, lease) = test_lease::expired();
+        let mut vcpu = VcpuLease::new(lease);
+        let run_until_held = |vcpu: &mut VcpuLease| loop {
+            wait_until("the timer's signal", || FLAG.swap(0, Ordering::SeqCst) == 1);
+            if !vcpu.may_run(kick_signal()) {
+                return;
+            }
+        };
+        assert!(!vcpu.may_run(kick_signal()));
+        for first in [Deadline::now().after(RECHECK_INTERVAL), Deadline::UNLIMITED] {
+            file.set_deadline(first);
+            assert!(vcpu.may_run(kick_signal()));
+            let deadline = first.min(Deadline::now()).after(test_lease::OBSERVATION);
+            file.set_deadline(deadline);
+            run_until_held(&mut vcpu);
+            assert!(deadline.has_passed());
+        }
+        OWN_FLAG.set(None);
     }
 }

@@ -95,6 +95,16 @@ impl Shape {
         Ok(())
     }
 
+    /// Copies the `shared` flags of another shape. They only concern migrations, so a handoff or a
+    /// restore accepts a guest whose disks have changed their pools since it was started.
+    #[must_use]
+    pub(crate) fn with_sharing_of(mut self, other: &Self) -> Self {
+        for (mine, theirs) in self.disks.iter_mut().zip(&other.disks) {
+            mine.shared = theirs.shared;
+        }
+        self
+    }
+
     fn accepts_disks(&self, source: &Self) -> Result<(), String> {
         let (theirs, mine) = (source.disks.len(), self.disks.len());
         if theirs != mine {

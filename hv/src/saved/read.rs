@@ -69,7 +69,7 @@ pub(super) fn read(
     let mut fields = Decoder::new(&payload);
     let theirs = Shape::decode(&mut fields)?;
     fields.finish("shape")?;
-    shape.accepts(&theirs).map_err(RestoreError::Mismatch)?;
+    shape.clone().with_sharing_of(&theirs).accepts(&theirs).map_err(RestoreError::Mismatch)?;
 
     reader.expect(RecordKind::State, &mut payload)?;
     let state = state::decode(&payload)?;

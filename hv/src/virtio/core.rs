@@ -4,6 +4,7 @@ use std::io;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use drover_vmm_api::lease::{Lease, POLL_INTERVAL};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use vmm_sys_util::eventfd::EventFd;
 
@@ -31,6 +32,7 @@ pub(super) struct Core {
     pub(super) kick_all: EventFd,
     /// Wakes all workers without an event of their own.
     pub(super) wake: EventFd,
+    pub(super) lease: Lease,
     inner: Mutex<TransportState>,
     resumed: Condvar,
     /// Threads other than the worker that wait for the lock. The worker lets them go first.
@@ -69,6 +71,7 @@ impl Core {
         let eventfd = || EventFd::new(libc::EFD_NONBLOCK | libc::EFD_CLOEXEC);
         let sizes = device.queue_sizes().to_vec();
         let queues = sizes.iter().enumerate().map(|(i, size)| GuestQueue::new(i, *size)).collect();
+        let lease = device.lease();
         let inner = TransportState {
             device,
             queues,
@@ -91,6 +94,7 @@ impl Core {
             kicks: sizes.iter().map(|_| eventfd()).collect::<io::Result<_>>()?,
             kick_all: eventfd()?,
             wake: eventfd()?,
+            lease,
             inner: Mutex::new(inner),
             resumed: Condvar::new(),
             waiting: AtomicU32::new(0),
@@ -105,16 +109,24 @@ impl Core {
         inner
     }
 
-    /// Takes the lock for the worker, waiting while the device is paused; `None` when it has ended.
+    /// Takes the lock for the worker, waiting while the device is paused or its lease is expired;
+    /// `None` when it has ended.
     pub(super) fn enter(&self) -> Option<MutexGuard<'_, TransportState>> {
         while self.waiting.load(Ordering::SeqCst) > 0 {
             std::thread::yield_now();
         }
         let mut inner = self.inner.lock();
-        while inner.paused && !inner.ended {
-            self.resumed.wait(&mut inner);
+        while !inner.ended {
+            if inner.paused {
+                self.resumed.wait(&mut inner);
+            } else if self.lease.is_expired() {
+                inner.reclaim(self);
+                self.resumed.wait_for(&mut inner, POLL_INTERVAL);
+            } else {
+                return Some(inner);
+            }
         }
-        if inner.ended { None } else { Some(inner) }
+        None
     }
 
     pub(super) fn wake(&self) {

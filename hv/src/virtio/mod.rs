@@ -51,6 +51,7 @@ pub use interrupt::Interrupt;
 pub use queue::{GuestQueue, Segment, Violation};
 pub use transport::VirtioPci;
 
+use drover_vmm_api::lease::Lease;
 use vmm_sys_util::eventfd::EventFd;
 
 use crate::memory::GuestMemory;
@@ -140,6 +141,11 @@ pub trait VirtioDevice: Any + Send {
     /// Handles one event. The time that it takes is bounded, whatever the guest does.
     fn run(&mut self, turn: &mut Turn<'_>, event: Event) -> Result<TurnEnd, Violation>;
 
+    /// The lease of a device whose effects are visible outside the node. While it is expired, the
+    /// device gets no turn and delegates no queue.
+    fn lease(&self) -> Lease {
+        Lease::default()
+    }
     /// The number of worker threads. Queue `n` notifies worker `n % count`, but any worker may be
     /// given any queue. They share the device's lock, so only deferred work runs in parallel.
     fn worker_count(&self) -> usize {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use drover_vmm_api::lease::{Deadline, RECHECK_INTERVAL};
 use vmm_sys_util::epoll::{ControlOperation, Epoll, EpollEvent, EventSet};
 use vmm_sys_util::timerfd::TimerFd;
 
@@ -125,6 +126,11 @@ impl Worker {
         self.watch_queues(core, inner.device.delegated())?;
         self.watch_backend(inner)?;
         self.deadline = if inner.needs_worker() { inner.device.deadline() } else { None };
+        if self.delegated != 0 && core.lease.has_file() {
+            // The kernel does not know the lease, so wake up in time to reclaim the queues.
+            let left = core.lease.deadline().since(Deadline::now()).min(RECHECK_INTERVAL);
+            self.deadline = self.deadline.into_iter().chain([Instant::now() + left]).min();
+        }
         Ok(())
     }
 

@@ -63,8 +63,9 @@ impl Supervisor {
             let accepted = format!("greater than {}", self.epoch);
             return Err(FieldError::new("to_epoch", request.to_epoch, accepted).into());
         }
-        let (shape, disks) = match &self.phase {
+        let (shape, disks) = match &mut self.phase {
             VmPhase::Active(machine) if !machine.is_paused() => {
+                machine.set_sharing(&request.shared_disks);
                 (machine.shape(), MigratableVm::disks(&**machine).to_vec())
             }
             _ => return Err(self.refuse("start a migration")),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use drover_vmm_api::config::DiskLimits;
+use drover_vmm_api::lease::Lease;
 use virtio_bindings::virtio_blk::{
     VIRTIO_BLK_F_BLK_SIZE, VIRTIO_BLK_F_DISCARD, VIRTIO_BLK_F_FLUSH, VIRTIO_BLK_F_MQ,
     VIRTIO_BLK_F_RO, VIRTIO_BLK_F_SEG_MAX, VIRTIO_BLK_F_WRITE_ZEROES,
@@ -389,7 +390,8 @@ impl Blk {
     }
 
     fn submit(&mut self, worker: usize, now: Instant) {
-        let all = self.backends[worker].submit();
+        // The lease may have expired during the turn.
+        let all = !self.volume.lease().is_expired() && self.backends[worker].submit();
         self.retries[worker] = (!all).then(|| now + RETRY);
     }
 
@@ -638,6 +640,10 @@ impl VirtioDevice for Blk {
             end = TurnEnd::More;
         }
         Ok(end)
+    }
+
+    fn lease(&self) -> Lease {
+        self.volume.lease().clone()
     }
 
     fn worker_count(&self) -> usize {

@@ -28,6 +28,7 @@ use crate::virtio::tests::{
 
 mod cached_reads;
 mod copy;
+mod lease;
 mod lifecycle;
 mod limits;
 mod moderation;

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use drover_vmm_api::lease::Lease;
 use rustix::fs::{FallocateFlags, FlockOperation};
 use rustix::io::Errno;
 
@@ -120,6 +121,7 @@ pub struct Volume {
     read_only: bool,
     /// The descriptor has `O_DIRECT`, if the filesystem supports it. See [`uncached`].
     is_uncached: bool,
+    lease: Lease,
 }
 
 impl Volume {
@@ -178,7 +180,18 @@ impl Volume {
             block_bytes,
             read_only,
             is_uncached: false,
+            lease: Lease::default(),
         })
+    }
+
+    /// Submits the guest's requests only while this lease is valid.
+    #[must_use]
+    pub fn with_lease(self, lease: Lease) -> Self {
+        Self { lease, ..self }
+    }
+
+    pub(super) fn lease(&self) -> &Lease {
+        &self.lease
     }
 
     /// Re-reads the size. Returns the old and new size in bytes.

@@ -8,6 +8,7 @@ use std::os::fd::RawFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use drover_vmm_api::lease::Lease;
 use virtio_bindings::virtio_net::{
     VIRTIO_NET_CTRL_ANNOUNCE, VIRTIO_NET_CTRL_ANNOUNCE_ACK, VIRTIO_NET_CTRL_GUEST_OFFLOADS,
     VIRTIO_NET_CTRL_GUEST_OFFLOADS_SET, VIRTIO_NET_CTRL_MAC, VIRTIO_NET_CTRL_MAC_ADDR_SET,
@@ -112,6 +113,8 @@ pub struct Net {
     /// The number of pairs that the driver uses.
     active_pairs: u16,
     vhost: Option<Vhost>,
+    /// Checked again for each frame, because the process may be stopped during a turn.
+    lease: Lease,
     features: u64,
     /// The bits of `features` without the receive offloads that the driver has switched off.
     offloads: u64,
@@ -196,6 +199,7 @@ impl Net {
             is_multi_queue: false,
             active_pairs: 1,
             vhost: None,
+            lease: Lease::default(),
             features: 0,
             offloads: 0,
             is_inherited: false,
@@ -230,6 +234,12 @@ impl Net {
     #[must_use]
     pub fn with_vhost(self, vhost: Option<Vhost>) -> Self {
         Self { vhost, ..self }
+    }
+
+    /// Sends frames only while this lease is valid.
+    #[must_use]
+    pub fn with_lease(self, lease: Lease) -> Self {
+        Self { lease, ..self }
     }
 
     /// Makes a restore leave the tap's settings and frames alone, for an in-place upgrade.
@@ -294,6 +304,7 @@ impl Net {
             gathered &= gather(memory, *segment, &mut self.buffers.0);
         }
         gathered &= self.buffers.0.len() <= BUFFERS_MAX;
+        let sendable = sendable && !self.lease.is_expired();
         // SAFETY: `gather` made the buffers from slices of guest memory, which stays mapped. The
         // guest may change them during the call, as any process may with memory that it shares.
         if sendable && gathered && unsafe { self.backend.write(&self.buffers.0) }.is_ok() {
@@ -553,6 +564,9 @@ impl Net {
 
     fn send_announcement(&mut self) {
         for frame in announce::frames(self.mac, &self.addresses) {
+            if self.lease.is_expired() {
+                return;
+            }
             let mut bytes = vec![0; HEADER_BYTES];
             bytes.extend_from_slice(&frame);
             let buffer = libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: bytes.len() };
@@ -688,6 +702,10 @@ impl VirtioDevice for Net {
                 Ok(TurnEnd::Idle)
             }
         }
+    }
+
+    fn lease(&self) -> Lease {
+        self.lease.clone()
     }
 
     fn backend_fd(&self, _worker: usize) -> Option<RawFd> {

@@ -8,6 +8,7 @@ use std::os::unix::net::UnixDatagram;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
+use drover_vmm_api::lease::Lease;
 use proptest::prelude::*;
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, recv};
@@ -23,6 +24,7 @@ use super::tap::{Backend, Offloads, vectored};
 use super::*;
 use crate::memory::{GuestMemory, PAGE_BYTES};
 use crate::pci::PciFunction;
+use crate::test_lease;
 use crate::virtio::VirtioDevice;
 use crate::virtio::tests::{
     BUFFERS, EVENT_IDX, MEMORY_BYTES, NEXT, TestDriver, VERSION_1, WRITE, wait_until,
@@ -75,6 +77,10 @@ fn bench(features: u64) -> Bench {
 }
 
 fn unstarted(memory: GuestMemory) -> Bench {
+    unstarted_with(memory, Lease::default())
+}
+
+fn unstarted_with(memory: GuestMemory, lease: Lease) -> Bench {
     let (wire, socket) = UnixDatagram::pair().unwrap();
     for end in [&wire, &socket] {
         end.set_nonblocking(true).unwrap();
@@ -83,7 +89,7 @@ fn unstarted(memory: GuestMemory) -> Bench {
     let (offloads, tap) = (Arc::default(), socket.try_clone().unwrap());
     let backend = SocketTap { socket, offloads: Arc::clone(&offloads) };
     let addresses = vec!["10.78.0.11".parse().unwrap(), "fd00::1".parse().unwrap()];
-    let net = Net::new(Box::new(backend), MAC, addresses);
+    let net = Net::new(Box::new(backend), MAC, addresses).with_lease(lease);
     let counters = net.counters();
     let driver = TestDriver::with_memory(Box::new(net), memory);
     Bench { driver, wire, tap, offloads, counters }
@@ -474,6 +480,29 @@ fn redirected_frames_wait_for_the_guest() {
     moved.driver.device.announce();
     moved.post(60, 2048);
     assert_eq!(moved.received().0.len(), HEADER_BYTES + 61);
+}
+
+#[test]
+fn frames_and_announcements_wait_for_the_lease() {
+    let (file, lease) = test_lease::expired();
+    let mut bench = unstarted_with(crate::memory::create(MEMORY_BYTES).unwrap(), lease);
+    assert_eq!(bench.driver.start(VERSION_1), 15);
+    let bytes = frame(60, 1);
+    bench.driver.memory.write_slice(&bytes, GuestAddress(BUFFERS)).unwrap();
+    bench.driver.descriptor(TX, 0, (BUFFERS, bytes.len() as u32, 0, 0));
+    bench.driver.offer(TX, 0);
+    bench.driver.kick(TX);
+    bench.driver.device.pause().unwrap();
+    bench.driver.device.redirect_traffic();
+    bench.driver.device.resume();
+    bench.driver.device.announce();
+    std::thread::sleep(test_lease::OBSERVATION);
+    assert_eq!(bench.wire.recv(&mut [0]).unwrap_err().kind(), io::ErrorKind::WouldBlock);
+
+    file.set_deadline(test_lease::distant());
+    let sent: Vec<_> = (0..4).map(|_| bench.sent()).collect();
+    assert!(sent.iter().any(|sent| sent[HEADER_BYTES + 6..HEADER_BYTES + 12] == MAC.0));
+    wait_until("the guest's frame", || sent.contains(&bytes) || bench.sent() == bytes);
 }
 
 #[test]

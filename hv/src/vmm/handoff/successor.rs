@@ -116,7 +116,7 @@ fn rehearse(machine: &mut Machine, offer: &[u8]) -> Result<(), HandoffError> {
     shape.memory_bytes -= added_bytes;
     shape.vcpus = shape.vcpus.min(guest.vcpus);
     shape.interfaces.truncate(guest.interfaces.len());
-    shape.accepts(&guest)?;
+    shape.with_sharing_of(&guest).accepts(&guest)?;
     if mine != theirs {
         return Err(format!("memory regions: {theirs:x?}; accepted: {mine:x?}").into());
     }

@@ -7,6 +7,7 @@ use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
+use drover_vmm_api::lease::POLL_INTERVAL;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use vmm_sys_util::eventfd::EventFd;
 
@@ -90,17 +91,20 @@ impl JobQueue {
         }
     }
 
-    /// Waits for the next job; `None` when the backend is dropped.
+    /// Waits for the next job and a valid lease; `None` when the backend is dropped.
     fn next(&self) -> Option<Job> {
         let mut lists = self.lock();
         loop {
             if lists.ended {
                 return None;
             }
-            if let Some(job) = lists.waiting.pop_front() {
-                return Some(job);
+            if lists.waiting.is_empty() {
+                self.changed.wait(&mut lists);
+            } else if self.volume.lease().is_expired() {
+                self.changed.wait_for(&mut lists, POLL_INTERVAL);
+            } else {
+                return lists.waiting.pop_front();
             }
-            self.changed.wait(&mut lists);
         }
     }
 

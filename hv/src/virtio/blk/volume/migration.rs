@@ -31,7 +31,7 @@ pub(crate) fn is_zero(bytes: &[u8]) -> bool {
 pub struct ClosedVolume(#[allow(dead_code)] File);
 
 impl Volume {
-    /// Describes a volume that another VMM has open. It is neither opened nor locked until
+    /// Describes a volume that another VMM has open. It is not locked, and allows no I/O, until
     /// [`reopen`](Self::reopen).
     ///
     /// # Errors
@@ -42,7 +42,10 @@ impl Volume {
         let kind = kind(path, &metadata)?;
         let (bytes, block_bytes) = match kind {
             VolumeKind::File => (metadata.len(), SECTOR_BYTES as u32),
-            VolumeKind::Device => measure_closed(metadata.rdev()).map_err(open)?,
+            // The jail has no /sys. Opening a device to read its size transfers no data.
+            VolumeKind::Device => {
+                File::open(path).and_then(|device| measure(&device, kind)).map_err(open)?
+            }
         };
         Self::new(no_io_descriptor().map_err(open)?, path, kind, (bytes, block_bytes), read_only)
     }
@@ -207,19 +210,6 @@ impl Volume {
 /// A file descriptor that allows no I/O.
 fn no_io_descriptor() -> io::Result<File> {
     OpenOptions::new().read(true).custom_flags(libc::O_PATH | libc::O_CLOEXEC).open("/")
-}
-
-/// Length and block size of a device, without opening it, as another host may have it open.
-fn measure_closed(device: u64) -> io::Result<(u64, u32)> {
-    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
-    let number = |file: &str| -> io::Result<u64> {
-        let path = format!("/sys/dev/block/{major}:{minor}/{file}");
-        std::fs::read_to_string(path)?.trim().parse().map_err(io::Error::other)
-    };
-    // Partitions have no such file.
-    let block_bytes = number("queue/logical_block_size").unwrap_or(SECTOR_BYTES);
-    let block_bytes = u32::try_from(block_bytes).map_err(io::Error::other)?;
-    Ok((number("size")? * SECTOR_BYTES, block_bytes))
 }
 
 #[cfg(test)]
