@@ -80,7 +80,8 @@ pub struct Options {
     #[arg(long, env = "DROVER_VHOST_NET", value_name = "on|off", default_value = "on",
           action = ArgAction::Set, value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     pub vhost_net: bool,
-    /// Bypass the host's page cache for the disks of domains with machine version 3 or later
+    /// Bypass the host's page cache for the disks of domains with machine version 3 or later.
+    /// Disks in RBD pools always bypass it
     #[arg(long, env = "DROVER_DIRECT_IO", value_name = "on|off", default_value = "on",
           action = ArgAction::Set, value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     pub direct_io: bool,
@@ -110,11 +111,17 @@ pub struct Options {
     #[arg(long = "domain-port", env = "DROVER_DOMAIN_PORTS", value_name = "PROTOCOL/PORT",
           value_delimiter = ',', default_value = "udp/67,udp/547", value_parser = parse_allowed_port)]
     pub domain_ports: Vec<AllowedPort>,
-    /// Storage pool: ID=lvm:VG/THINPOOL, ID=dir:/path, or ID=shared:/path for a filesystem that
-    /// several nodes mount. Append ",overcommit=2.0" to allow allocating twice the pool's size.
-    /// Repeat for each pool, or separate pools with ';'
+    /// Storage pool: ID=lvm:VG/THINPOOL, ID=dir:/path, ID=shared:/path for a filesystem that
+    /// several nodes mount, or ID=rbd:POOL/NAMESPACE for Ceph, optionally with ",user=NAME" and
+    /// ",conf=FILE". Append ",overcommit=2.0" to allow allocating twice the pool's size. Repeat for
+    /// each pool, or separate pools with ';'
     #[arg(long = "pool", env = "DROVER_POOLS", value_name = "ID=POOL", value_delimiter = ';')]
     pub pools: Vec<PoolFlag>,
+    /// Hardware watchdog, such as /dev/watchdog. It resets the host if the host hangs, or fails to
+    /// pause a guest whose lease has expired. It is armed only while the node runs a domain with
+    /// automatic restart. Disabled by default
+    #[arg(long, env = "DROVER_WATCHDOG", value_name = "DEVICE")]
+    pub watchdog: Option<PathBuf>,
     /// Number of vCPUs that may be allocated per CPU core
     #[arg(long, env = "DROVER_VCPU_OVERCOMMIT", value_name = "N", default_value_t = 4,
           value_parser = clap::value_parser!(u32).range(1..=i64::from(VCPU_OVERCOMMIT_MAX)))]

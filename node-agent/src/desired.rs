@@ -54,6 +54,8 @@ pub struct DomainAssignment {
     pub machine_version: MachineVersion,
     /// The size with which the guest was started, if it has grown since.
     pub boot_size: Option<BootSize>,
+    /// If not 0, the guest runs only while it has a lease.
+    pub lease_generation: u64,
     /// The operation in progress on the domain.
     pub cause: Cause,
 }
@@ -86,6 +88,8 @@ pub struct Disk {
     pub uefi_variables: bool,
     /// The device name in a Xen guest. If empty, it is derived from the slot.
     pub xen_device: String,
+    /// The current migration copies the disk to another pool, even if one of the pools is shared.
+    pub copied: bool,
 }
 
 /// Whether the node is a domain's owner or its migration destination.
@@ -290,6 +294,7 @@ fn parse(assignment: pb::Assignment) -> Result<DomainAssignment, String> {
             .boot_size
             .map(|size| BootSize { vcpus: size.vcpus, memory_bytes: size.memory_bytes }),
         machine_version: assignment.machine_version.into(),
+        lease_generation: assignment.lease_generation,
         cause: Cause { operation: assignment.operation, trace_parent: assignment.trace_parent },
     })
 }
@@ -313,6 +318,7 @@ fn parse_disk(field: &str, disk: pb::AssignedDisk) -> Result<Disk, String> {
         limits: disk.limits.unwrap_or_default(),
         uefi_variables: disk.uefi_variables,
         xen_device: disk.xen_device,
+        copied: disk.copied,
         slot: parse_slot(&format!("{field}.slot"), disk.slot)?,
     })
 }

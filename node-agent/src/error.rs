@@ -54,6 +54,9 @@ pub enum Error {
     /// A pool operation failed.
     #[error(transparent)]
     InPool(#[from] drover_storage::PoolError),
+    /// A backup or its target failed.
+    #[error(transparent)]
+    Backup(#[from] drover_backup::Error),
     /// The VMM at the other end of a migration cannot be reached.
     #[error("the migration destination {address} is unreachable: {source}")]
     Unreachable {

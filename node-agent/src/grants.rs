@@ -27,7 +27,8 @@ impl Grants {
         self.0.send_replace(granted.collect());
     }
 
-    /// Checks that the caller may read `source`. Controllers need no grant.
+    /// Checks that the caller may read `source`. A volume's grant covers its snapshots. Controllers
+    /// need no grant.
     ///
     /// # Errors
     /// PERMISSION_DENIED if the caller is a node without a grant for the volume.
@@ -45,8 +46,7 @@ impl Grants {
         let wanted = (source.volume_uid.clone(), node.clone());
         let mut granted = self.0.subscribe();
         let waits = granted.wait_for(|granted| granted.contains(&wanted));
-        // Only controllers may read snapshots.
-        if source.snapshot_uid.is_empty() && timeout(wait, waits).await.is_ok() {
+        if timeout(wait, waits).await.is_ok() {
             return Ok(());
         }
         Err(Status::permission_denied(format!(
@@ -87,7 +87,8 @@ mod tests {
             "{refused}"
         );
         let snapshot = VolumeSource { snapshot_uid: "s".into(), ..source.clone() };
-        grants.check_within(Duration::ZERO, Some(&a), &snapshot).await.unwrap_err();
+        grants.check_within(Duration::ZERO, Some(&a), &snapshot).await.unwrap();
+        grants.check_within(Duration::ZERO, Some(&b), &snapshot).await.unwrap_err();
         grants.set(Readers::default());
         grants.check_within(Duration::ZERO, Some(&a), &source).await.unwrap_err();
         for other in [machine(Identity::controller("c", 1)), peer(PeerIdentity::Plain)] {

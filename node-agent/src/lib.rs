@@ -20,6 +20,7 @@
 //!   restrictive, but never too permissive ([`records`]).
 //! - The agent stops no guest and deletes no volume until it has received the desired state from a
 //!   controller (I4).
+//! - A guest that the controller may restart elsewhere runs only while it has a [`lease`] (I1).
 //! - A hung domain or guest blocks no other domain (I6): each has its own task, and every wait has
 //!   a deadline ([`mod@domain`]).
 //!
@@ -28,9 +29,10 @@
 //! [`decide`] is the pure function with all rules about domains. [`mod@domain`] executes its
 //! actions, [`node`] owns the domain tasks, and [`session`] communicates with the leader.
 //! [`records`] lists a domain's files, and [`process`] explains how a VMM is found after a restart.
-//! [`storage`] reconciles the node's pools in a separate task, with its own invariants. Controllers
-//! and other agents call [`service`]. [`meter`] records usage. [`metrics`] and [`checks`] serve
-//! operators, and [`shutdown`] handles domains when the node shuts down.
+//! [`storage`] reconciles the node's pools in a separate task, with its own invariants, and `jobs`
+//! runs backups and fencing. Controllers and other agents call [`service`]. [`meter`] records usage.
+//! [`metrics`] and [`checks`] serve operators, and [`shutdown`] handles domains when the node shuts
+//! down.
 
 pub mod assignment_cache;
 pub mod certificates;
@@ -46,6 +48,8 @@ pub mod error;
 pub mod grants;
 pub mod huge_pages;
 pub mod identity;
+mod jobs;
+pub mod lease;
 pub mod meter;
 pub mod metrics;
 pub mod net;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use drover_agent::certificates::{Certificates, TokenSource};
-use drover_agent::checks::Checks;
+use drover_agent::checks::{CephChecks, Checks};
 use drover_agent::cli::Options;
 use drover_agent::console::Console;
 use drover_agent::domain::guest::Guests;
@@ -16,6 +16,8 @@ use drover_agent::domain::quiesce::Quiescer;
 use drover_agent::domain::{DataPath, NodeContext, STARTS_AT_ONCE_MAX};
 use drover_agent::error::Error;
 use drover_agent::identity::StateDir;
+use drover_agent::lease::Leases;
+use drover_agent::lease::watchdog::Watchdog;
 use drover_agent::meter::{self, Meter};
 use drover_agent::net::firewall::Firewalls;
 use drover_agent::numa::NumaPlacer;
@@ -116,6 +118,7 @@ async fn run(options: Options) -> Result<(), Error> {
         machine_version: drover_types::MachineVersion::latest_on(&kernel).number(),
         can_recover: true,
         takes_changes: true,
+        supports_failover: true,
         ..Hello::default()
     };
     tracing::info!(
@@ -145,7 +148,12 @@ async fn run(options: Options) -> Result<(), Error> {
     tokio::spawn(meter.clone().keep_saved());
     let upgrades = VmmUpgrades::default();
     let numa = options.numa_placement.then(|| NumaPlacer::detect(capacity.memory_bytes));
+    let leases = Leases::default();
+    let watchdog = options.watchdog.map(|path| Watchdog::start(path, leases.clone())).transpose();
+    let watchdog =
+        watchdog.map_err(|err| Error::Flag { flag: "--watchdog", reason: err.to_string() })?;
     let context = Arc::new(NodeContext {
+        leases,
         data_path: DataPath { vhost_net: options.vhost_net, direct_io: options.direct_io },
         numa: numa.unwrap_or_default(),
         upgrades: upgrades.clone(),
@@ -171,7 +179,9 @@ async fn run(options: Options) -> Result<(), Error> {
     let checks = Checks {
         context: context.clone(),
         certificates: certificates.clone(),
+        ceph: CephChecks::new(&options.pools),
         pools: options.pools,
+        watchdog,
     };
     let node = node::start(context, home, firewalls).await?;
     if let Some(address) = options.metrics_listen {

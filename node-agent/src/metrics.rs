@@ -4,6 +4,7 @@ use drover_identity::CredentialsWatch;
 use drover_proto::agent::v1::{ObservedDomain, ObservedState};
 use drover_proto::v1::{Consumed, PoolState};
 use drover_telemetry::metrics::Scrape;
+use drover_vmm_api::lease::Deadline;
 
 use crate::node::NodeHandle;
 use crate::storage::View;
@@ -44,6 +45,15 @@ pub async fn read(id: String, node: NodeHandle, credentials: CredentialsWatch) -
     };
     for seen in report.domains.iter().filter(runs) {
         domain(&mut scrape, own, seen, node.meter.total(&seen.uid).unwrap_or_default());
+        let deadline = node.leases.status(&seen.uid).map(|lease| lease.deadline);
+        if let Some(deadline) = deadline.filter(|deadline| *deadline != Deadline::UNLIMITED) {
+            scrape.add(
+                "drover_domain_lease_remaining_seconds",
+                "Time until the domain's lease expires; 0 while the guest is paused without one",
+                &[own, ("drover_domain_name", seen.name.trim_start_matches("domains/"))],
+                deadline.since(Deadline::now()).as_secs_f64(),
+            );
+        }
     }
     scrape
 }

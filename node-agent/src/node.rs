@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use drover_proto::agent::v1::{Assignment, Desired, Hello, ObservedDomain, Welcome};
+use drover_proto::agent::v1::{Assignment, Desired, Hello, ObservedDomain, ObservedJob, Welcome};
 use drover_proto::v1::{DomainUsage, NodeUsage};
 use drover_vmm_api::host::has_kernel_tls;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -19,6 +19,8 @@ use crate::desired::{DesiredDomain, is_uid};
 use crate::domain::{Domain, DomainView, NodeContext};
 use crate::error::{Error, blocking};
 use crate::identity::StateDir;
+use crate::jobs::Jobs;
+use crate::lease::Leases;
 use crate::meter::Meter;
 use crate::net;
 use crate::net::firewall::{DomainFirewall, DropCounters, Firewalls};
@@ -40,6 +42,7 @@ pub struct NodeHandle {
     commands: mpsc::Sender<Command>,
     changed: watch::Receiver<u64>,
     seals_migrations: bool,
+    pub(crate) leases: Leases,
     pub(crate) meter: Meter,
     pub(crate) shutdown: Arc<ShutdownRelay>,
 }
@@ -55,6 +58,8 @@ pub struct NodeReport {
     pub storage: Arc<StorageView>,
     /// The node's IP addresses on guest networks.
     pub host_addresses: Vec<IpAddr>,
+    /// Every job in the desired state.
+    pub jobs: Vec<ObservedJob>,
 }
 
 /// Why a `Desired` was refused.
@@ -170,6 +175,7 @@ struct Node {
     home: StateDir,
     domains: BTreeMap<String, DomainTask>,
     tasks: JoinSet<String>,
+    jobs: Jobs,
     sampler: Sampler,
     assignments: AssignmentCache,
     /// `None` if the agent does not manage the host's network.
@@ -228,6 +234,7 @@ async fn start_with(
     let changed = context.changed.subscribe();
     let (sender, commands) = mpsc::channel(COMMANDS_MAX);
     let mut node = Node {
+        jobs: Jobs::new(context.storage.clone(), context.changed.clone()),
         context,
         home,
         domains: BTreeMap::new(),
@@ -246,11 +253,11 @@ async fn start_with(
     node.await_first_observations().await;
     tracing::info!(domains = node.domains.len(), "loaded existing domains");
     let wants_encryption = node.context.migration_encryption;
-    let meter = node.context.meter.clone();
+    let (leases, meter) = (node.context.leases.clone(), node.context.meter.clone());
     let shutdown = Arc::new(ShutdownRelay::new(&node.context.dirs));
     tokio::spawn(node.run(commands));
     let seals_migrations = blocking(move || Ok(wants_encryption && has_kernel_tls())).await?;
-    Ok(NodeHandle { commands: sender, changed, seals_migrations, meter, shutdown })
+    Ok(NodeHandle { commands: sender, changed, seals_migrations, leases, meter, shutdown })
 }
 
 impl Node {
@@ -341,6 +348,7 @@ impl Node {
             }
             self.home.pin_cluster(offered).map_err(|err| StateRejection::Disk(err.to_string()))?;
         }
+        self.context.leases.begin_session();
         self.listed = (!offered.is_empty()).then(BTreeSet::new);
         Ok(())
     }
@@ -378,6 +386,7 @@ impl Node {
             return Err(StateRejection::Term { term: desired.term, seen });
         }
         self.home.raise_term(desired.term).map_err(|err| StateRejection::Disk(err.to_string()))?;
+        self.context.leases.assign(&desired.domains);
         let mut used = BTreeMap::new();
         for domain in &desired.domains {
             let user =
@@ -385,7 +394,8 @@ impl Node {
             let disks = domain.disks.iter().chain(&domain.memory);
             used.extend(disks.map(|disk| (disk.volume_uid.clone(), user.clone())));
         }
-        let Desired { domains, volumes, garbage, snapshots, .. } = desired;
+        let Desired { domains, volumes, garbage, snapshots, jobs, .. } = desired;
+        self.jobs.desire(jobs);
         // Update storage first: the domain tasks look up their disks among these volumes.
         let desired = DesiredStorage { volumes, garbage, snapshots, used };
         self.context.storage.desire(desired).await.map_err(|_| StateRejection::Ending)?;
@@ -533,13 +543,20 @@ impl Node {
                 self.sampler.process(now, pid, usage);
                 observed.network_error = self.context.taps.error_of(uid);
             }
+            if let Some(lease) = self.context.leases.status(uid) {
+                observed.lease_generation = lease.generation;
+                observed.lease_expired = lease.deadline.has_passed();
+                // Both features arrived in the same version of the VMM.
+                observed.supports_pool_change = true;
+            }
             observed.supports_password_hashes = true;
             domains.push(observed);
         }
         self.sampler.keep_only(&pids);
         let host_addresses = self.firewalls.as_ref().map(Firewalls::own_addresses);
         let host_addresses = host_addresses.unwrap_or_default();
-        NodeReport { usage: self.sampler.node(now), domains, storage, host_addresses }
+        let jobs = self.jobs.report();
+        NodeReport { usage: self.sampler.node(now), domains, storage, host_addresses, jobs }
     }
 }
 

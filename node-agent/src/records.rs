@@ -13,6 +13,7 @@
 //!                    /host-shutdown  the guest is being stopped by a node shutdown
 //! RUN/domains/<uid>/vmm.sock         the VMM's API
 //!                  /vmm.sockets      passes migration sockets to the VMM
+//!                  /lease            the time until which the guest may run
 //! ```
 //!
 //! The record is written *before* anything is started or resumed under a new epoch. After a crash
@@ -55,6 +56,8 @@ pub struct DomainFiles {
     pub socket: PathBuf,
     /// The socket on which the VMM receives migration sockets. Unjailed VMMs have none.
     pub socket_receiver: PathBuf,
+    /// The VMM's lease file.
+    pub lease: PathBuf,
 }
 
 impl DomainFiles {
@@ -99,6 +102,7 @@ impl AgentDirs {
             host_shutdown: dir.join("host-shutdown"),
             socket: run_dir.join("vmm.sock"),
             socket_receiver: run_dir.join("vmm.sockets"),
+            lease: run_dir.join("lease"),
             dir,
             run_dir,
         }

@@ -1,6 +1,6 @@
 //! The agent's session with the leader. The agent sends `Hello` and then reports, receives
 //! `Desired` messages, and reconnects when the stream ends. Running domains do not depend on a
-//! session (I4).
+//! session (I4), unless they have opted in to a [lease](crate::lease).
 //!
 //! The agent may call any controller. A follower returns UNAVAILABLE with the leader's address in
 //! `drover-leader`, which is tried next. Failed rounds are retried with exponential backoff and
@@ -23,6 +23,7 @@ use tonic::{Code, Status, Streaming};
 
 use crate::certificates::Certificates;
 use crate::error::Error;
+use crate::lease::{self, SentReports};
 use crate::node::NodeHandle;
 use delta::{DesiredState, LastReport};
 
@@ -254,6 +255,7 @@ async fn serve(
     changed.mark_unchanged();
     let mut sequence = 0;
     let mut desired_sequence = 0;
+    let mut sent_reports = SentReports::default();
     let mut due = Instant::now();
     let (mut desired_state, mut last_report, mut stats_due) =
         (DesiredState::default(), LastReport::default(), due);
@@ -271,6 +273,11 @@ async fn serve(
                         node.desire(desired).await.map_err(|stale| stale.to_string())?;
                         desired_sequence = taken;
                         due = due.min(Instant::now() + COALESCE);
+                    }
+                    Some(controller_message::Message::Lease(lease)) => {
+                        if let Some(deadline) = sent_reports.deadline_of(&lease) {
+                            node.leases.extend(deadline);
+                        }
                     }
                     Some(controller_message::Message::Trust(trust)) => certificates.take(trust).await,
                     Some(controller_message::Message::Readers(readers)) => certificates.grants.set(readers),
@@ -297,6 +304,8 @@ async fn serve(
                 changed.mark_unchanged();
                 let seen = node.report(welcome.recover).await.map_err(|err| err.to_string())?;
                 sequence += 1;
+                sent_reports.note(sequence);
+                let wants_lease = node.leases.are_wanted();
                 let report = Report {
                     sequence,
                     desired_sequence,
@@ -305,6 +314,8 @@ async fn serve(
                     seals_migrations: node.seals_migrations(),
                     host_addresses: seen.host_addresses.iter().map(ToString::to_string).collect(),
                     bridge_mtus: crate::net::bridge_mtus(),
+                    wants_lease,
+                    jobs: seen.jobs,
                     domains: seen.domains,
                     pools: seen.storage.pools.clone(),
                     volumes: seen.storage.volumes.clone(),
@@ -327,6 +338,9 @@ async fn serve(
                 let message =
                     AgentMessage { message: Some(agent_message::Message::Report(report)) };
                 match timeout(SEND_TIMEOUT, outbox.send(message)).await {
+                    Ok(Ok(())) if wants_lease => {
+                        due = Instant::now() + interval.min(lease::REPORT_INTERVAL_MAX);
+                    }
                     Ok(Ok(())) => due = Instant::now() + interval,
                     Ok(Err(_)) => return Err("the stream is closed".into()),
                     Err(_) => return Err("timed out sending a report to the controller".into()),

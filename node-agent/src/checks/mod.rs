@@ -1,6 +1,7 @@
 //! `CheckService`: the `vpsctl doctor` checks of this node, its pools and its connectivity to other
 //! nodes.
 
+mod ceph;
 mod cpu;
 mod host;
 mod pools;
@@ -25,9 +26,11 @@ use tonic::{Code, Request, Response, Status};
 use crate::certificates::Certificates;
 use crate::domain::NodeContext;
 use crate::error::blocking;
+use crate::lease::watchdog::Watchdog;
 use crate::meter::now_us;
 use crate::net::bridge_checks;
 use crate::storage::PoolFlag;
+pub use ceph::CephChecks;
 
 const PROBE_TIME: Duration = Duration::from_secs(5);
 /// More than the largest MTU.
@@ -44,6 +47,10 @@ pub struct Checks {
     pub certificates: Certificates,
     /// The pools configured with `--pool`.
     pub pools: Vec<PoolFlag>,
+    /// The checks of those that are in Ceph.
+    pub ceph: CephChecks,
+    /// The watchdog configured with `--watchdog`.
+    pub watchdog: Option<Watchdog>,
 }
 
 #[tonic::async_trait]
@@ -68,8 +75,12 @@ impl CheckService for Checks {
             ]
             .concat())
         });
-        let mut findings = local.await.map_err(|error| Status::internal(error.to_string()))?;
-        findings.push(vmm_program(&self.context.vmm).await);
+        let (local, ceph, vmm) =
+            tokio::join!(local, self.ceph.run(), vmm_program(&self.context.vmm));
+        let mut findings = local.map_err(|error| Status::internal(error.to_string()))?;
+        findings.extend(ceph);
+        findings.extend(self.watchdog.as_ref().map(Watchdog::finding));
+        findings.push(vmm);
         findings.extend(probes.join_all().await);
         Ok(Response::new(ListFindingsResponse { findings }))
     }

@@ -44,7 +44,10 @@ pub(super) fn check(flags: &[PoolFlag], view: &View) -> Vec<Finding> {
     );
     findings.extend(flags.iter().filter_map(|flag| chunk_size(flag, view.usage.get(&flag.id)?)));
     if flags.iter().any(|flag| matches!(flag.spec, PoolSpec::Lvm { .. })) {
-        findings.extend([archive(), guest_disks(Path::new("/"))]);
+        findings.push(archive());
+    }
+    if flags.iter().any(|flag| matches!(flag.spec, PoolSpec::Lvm { .. } | PoolSpec::Rbd(_))) {
+        findings.push(guest_disks(Path::new("/")));
     }
     findings
 }
@@ -55,13 +58,16 @@ fn usage_findings(flag: &PoolFlag, usage: &PoolUsage) -> Vec<Finding> {
             .warn_if(taken >= WARNING_FRACTION, advice)
             .fail_if(taken >= FillThresholds::default().full, advice)
     };
-    let PoolSpec::Lvm { vg, thin_pool } = &flag.spec else {
-        return vec![filled(
-            "pool",
-            "its filesystem",
-            usage.data_fraction(),
-            "grow the filesystem, or migrate domains away",
-        )];
+    let (vg, thin_pool) = match &flag.spec {
+        PoolSpec::Lvm { vg, thin_pool } => (vg, thin_pool),
+        PoolSpec::Dir { .. } | PoolSpec::Shared { .. } => {
+            let advice = "grow the filesystem, or migrate domains away";
+            return vec![filled("pool", "its filesystem", usage.data_fraction(), advice)];
+        }
+        PoolSpec::Rbd(_) => {
+            let advice = "add OSDs or delete snapshots: a full Ceph pool blocks all guests' writes";
+            return vec![filled("pool", "its space in Ceph", usage.data_fraction(), advice)];
+        }
     };
     vec![
         filled(

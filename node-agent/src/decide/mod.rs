@@ -9,6 +9,7 @@
 //! - an assignment with an epoch below the record's is refused;
 //! - a VMM that has handed its guest over is resumed, and a domain that was handed over is started,
 //!   only under an epoch greater than the one that it was handed over *to*;
+//! - a VMM whose lease has expired is killed if the domain may have run elsewhere since;
 //! - no VMM is started while the previous VMM process exists, even if it is unresponsive;
 //! - nothing is started without an assignment, and nothing is stopped before the agent process has
 //!   received its first `Desired` (I4).
@@ -27,6 +28,7 @@
 //! ```
 
 mod hardware;
+mod lease;
 mod plug;
 mod saving;
 #[cfg(test)]
@@ -153,6 +155,8 @@ pub struct VmmHistory {
     pub grow_again_ms: u64,
     /// The progress of the current save or restore.
     pub transfer: Option<Transfer>,
+    /// The guest stands still because its lease has expired, or has not been granted yet.
+    pub lease_expired: bool,
 }
 
 /// The latest progress of a save or restore.
@@ -274,6 +278,9 @@ pub fn decide(facts: Facts<'_>) -> Action {
     if *facts.vmm == Vmm::Gone && facts.record.is_some_and(|record| record.run.is_some()) {
         return Action::RecordEnd;
     }
+    if lease::is_superseded(facts) {
+        return if facts.history.killed { Action::Nothing } else { Action::Kill };
+    }
     match facts.desired {
         DesiredDomain::Unknown => Action::Nothing,
         DesiredDomain::Invalid(reason) => Action::Refuse(reason.clone()),
@@ -308,7 +315,7 @@ fn decide_owner(facts: Facts<'_>, assigned: &DomainAssignment, owner: &Owner) ->
             // After a handover, only a later epoch returns the guest to this node.
             VmmState::HandedOver if !later => Action::Nothing,
             VmmState::HandedOver
-                if owner.power != Power::Stopped && !is_restart_after_handover(facts, owner) =>
+                if owner.power != Power::Stopped && !was_started_again(facts, owner) =>
             {
                 take_over(facts, assigned)
             }
@@ -384,9 +391,9 @@ fn is_new_start(facts: Facts<'_>, owner: &Owner) -> bool {
     facts.history.button_ms.is_none() && seen != Some(owner.start_generation)
 }
 
-/// Whether the domain was started again after this VMM handed it over, because the destination was
-/// declared dead. This VMM's memory may then be older than the disks.
-fn is_restart_after_handover(facts: Facts<'_>, owner: &Owner) -> bool {
+/// Whether the domain was started again after this VMM handed it over or lost its lease, because a
+/// node was lost. This VMM's memory may then be older than the disks.
+fn was_started_again(facts: Facts<'_>, owner: &Owner) -> bool {
     let seen = facts.record.and_then(|record| record.start_generation);
     seen.is_some_and(|seen| owner.start_generation > seen)
 }

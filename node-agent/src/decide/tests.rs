@@ -92,6 +92,7 @@ fn assigned(epoch: u64, role: Role) -> DesiredDomain {
         cpu: None,
         boot_size: None,
         machine_version: drover_types::MachineVersion::FIRST,
+        lease_generation: 0,
         cause: Default::default(),
     }))
 }
@@ -128,6 +129,7 @@ fn with_memory(mut desired: DesiredDomain) -> DesiredDomain {
             slot: None,
             uefi_variables: false,
             xen_device: String::new(),
+            copied: false,
         });
     }
     desired
@@ -591,4 +593,35 @@ fn prepare_incoming_is_not_repeated() {
     assert_eq!(ask(waits(M), live(VmmState::Incoming), receive(5), failed), Action::Nothing);
     let told = VmmHistory { prepared: Some(M.into()), ..history() };
     assert_eq!(ask(waits(M), live(VmmState::Incoming), receive(5), told), Action::Nothing);
+}
+
+#[test]
+fn a_guest_without_a_lease_is_killed_only_if_it_may_have_run_elsewhere() {
+    let again =
+        |power| assigned(7, Role::Owner(Owner { power, start_generation: 2, ..owner(true) }));
+    let incoming = assigned(7, Role::Incoming { migration_id: M.into(), token: String::new() });
+    let decision = |vmm: &Vmm, desired: &DesiredDomain, lease_expired| {
+        let history = VmmHistory { lease_expired, ..VmmHistory::default() };
+        decide(Facts {
+            record: Some(&ran()),
+            vmm,
+            desired,
+            history: &history,
+            disks: &Disks::Ready,
+            memory: &Disks::Ready,
+            live_disks: &[],
+            plugged: &[],
+            now_ms: NOW,
+        })
+    };
+    for vmm in [live(VmmState::Running), live(VmmState::HandedOver), silent()] {
+        let moved = [again(Power::Running), again(Power::Stopped), incoming.clone()];
+        for desired in moved.iter().chain([&DesiredDomain::Absent]) {
+            assert_eq!(decision(&vmm, desired, true), Action::Kill, "{vmm:?} {desired:?}");
+            assert_ne!(decision(&vmm, desired, false), Action::Kill, "{vmm:?} {desired:?}");
+        }
+        for desired in [run(5), run(7), stop(5), DesiredDomain::Unknown] {
+            assert_eq!(decision(&vmm, &desired, true), decision(&vmm, &desired, false));
+        }
+    }
 }

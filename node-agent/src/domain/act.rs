@@ -79,7 +79,7 @@ impl Domain {
 
     /// Records a start that waits for its disks. This clears the previous exit and any handover,
     /// which the assignment's higher epoch supersedes.
-    async fn await_disks(&mut self) -> Result<(), Error> {
+    pub(super) async fn await_disks(&mut self) -> Result<(), Error> {
         let assigned = self.assigned()?;
         let mut record = self.record_for(&assigned);
         record.crash_restarts = self.crash_restarts_after(&assigned);

@@ -17,7 +17,7 @@ impl Domain {
     /// so it also copies chunks that are allocated after the ranges were read.
     pub(super) fn send_allocation(&self, migration_id: &str) {
         let (Ok(assigned), Ok(client)) = (self.assigned(), self.client()) else { return };
-        for disk in assigned.disks.into_iter().filter(|disk| !self.storage.is_shared(&disk.pool)) {
+        for disk in assigned.disks.into_iter().filter(|disk| !self.stays_in_place(disk)) {
             let (storage, mut client) = (self.storage.clone(), client.clone());
             let (migration_id, uid) = (migration_id.to_owned(), self.uid.clone());
             let send = async move {

@@ -116,7 +116,7 @@ impl VmmClient {
             serial: disk.serial.clone(),
             slot: disk.slot.map_or(0, u32::from),
             shared,
-            direct: direct && !disk.uefi_variables,
+            direct,
             limits: Some(disk_limits(disk.limits)),
             uefi_variables: disk.uefi_variables,
             xen_device: disk.xen_device.clone(),

@@ -22,7 +22,7 @@ impl DataPath {
         config.vhost_net = self.vhost_net;
         let machine = config.machine();
         for disk in config.disks.iter_mut().filter(|disk| disk.serial != SEED_SERIAL) {
-            disk.direct = self.is_direct(machine, &disk.path, disk.shared);
+            disk.direct = disk.direct || self.is_direct(machine, &disk.path, disk.shared);
         }
         config
     }

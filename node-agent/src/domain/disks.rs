@@ -54,18 +54,21 @@ impl Domain {
         let context = self.context.clone();
         // Keep the guest from writing to a disk that is being read.
         let _lock = context.quiescer.try_lock(&self.uid)?;
-        let (storage, its) = (self.storage.clone(), disk.clone());
+        let (storage, uid, its) = (self.storage.clone(), self.uid.clone(), disk.clone());
+        let is_exclusive = !self.sees_volume(&disk.volume).await?;
         let name = disk_name(index, assigned.rescue);
         let activated = blocking(move || {
-            let activated = storage.activate(&its.pool, &its.volume);
+            let activated = storage.activate(&uid, &its, is_exclusive);
             activated.map_err(|error| Error::Domain(format!("{name}: {error}")))
         });
         let attached = match activated.await {
             Ok(path) => match self.show_volume(&path).await {
                 Ok(()) => {
                     let is_shared = self.storage.is_shared(&disk.pool);
-                    let is_direct =
-                        context.data_path.is_direct(assigned.machine_version, &path, is_shared);
+                    let machine = assigned.machine_version;
+                    let is_direct = self.storage.needs_direct_io(&disk.pool)
+                        || !disk.uefi_variables
+                            && context.data_path.is_direct(machine, &path, is_shared);
                     client.attach_disk(&disk, &path, is_shared, is_direct).await
                 }
                 Err(error) => Err(error),

@@ -112,6 +112,8 @@ pub(crate) struct VolumePaths {
     pub(crate) memory: Option<PathBuf>,
     /// Pools that are shared with other nodes.
     pub(crate) shared_pools: BTreeSet<String>,
+    /// Pools whose volumes must bypass the page cache.
+    pub(crate) direct_pools: BTreeSet<String>,
 }
 
 /// The BIOS of domains with firmware, from Debian's package `seabios`.
@@ -150,18 +152,19 @@ pub(crate) fn domain_config(
             .filter(|mtu| *mtu != 0 && assigned.machine_version.reports_mtu()),
         addresses: interface.addresses.clone(),
     });
+    let is_incoming = matches!(assigned.role, Role::Incoming { .. });
+    let is_shared = |disk: &Disk| opened.shared_pools.contains(&disk.pool) && !disk.copied;
     let volume = |(disk, path): (&Disk, &PathBuf)| DiskConfig {
         path: path.clone(),
         read_only: disk.read_only,
         serial: disk.serial.clone(),
         slot: disk.slot,
         xen_device: disk.xen_device.clone(),
-        shared: opened.shared_pools.contains(&disk.pool),
+        shared: is_shared(disk),
         // A destination volume was created for this migration, so it is zeroed. A shared volume
         // already holds the data.
-        zeroed: matches!(assigned.role, Role::Incoming { .. })
-            && !opened.shared_pools.contains(&disk.pool),
-        direct: false,
+        zeroed: is_incoming && !is_shared(disk),
+        direct: opened.direct_pools.contains(&disk.pool),
         limits: DiskLimits {
             iops: disk.limits.requests_per_second,
             iops_burst: disk.limits.requests_burst,

@@ -17,7 +17,7 @@ use tonic::{Code, Status};
 
 use super::launch::{self, LaunchMode};
 use super::vmm::describe;
-use super::{Domain, files};
+use super::{Domain, files, lease};
 use crate::decide::{SEED_SERIAL, is_settled};
 use crate::error::{Error, blocking};
 use crate::net;
@@ -96,7 +96,7 @@ impl Domain {
         if status.firmware != 0 {
             assigned.spec.boot = Some(Boot { firmware: status.firmware, ..Boot::default() });
         }
-        let opened = self.open_disks(&assigned).await?;
+        let opened = self.open_disks(&assigned, false).await?;
         let taps = net::tap_names(&self.uid, &assigned.spec.interfaces);
         let has_seed = status.disks.iter().any(|disk| disk.serial == SEED_SERIAL);
         let seed = has_seed.then_some(self.files.seed.as_path());
@@ -114,6 +114,7 @@ impl Domain {
         let (context, files, spec) =
             (self.context.clone(), self.files.clone(), self.assigned()?.spec);
         let numa = self.numa_node();
+        let pid = self.vmm.pid().ok_or(Error::Ended("VMM connection"))?;
         blocking(move || {
             if spec.interfaces.len() > interfaces as usize {
                 let (bridge, is_multi_queue) = (&context.bridge, config.queue_pairs() > 1);
@@ -129,7 +130,8 @@ impl Domain {
             let (old, new) = UnixStream::pair().map_err(failed)?;
             sockets::pass(&files.socket_receiver, &id, &[old.as_fd()]).map_err(failed)?;
             let mode = LaunchMode::Successor { interfaces };
-            launch::spawn(&context, &files, &config, mode, new.into(), numa)
+            let needs_lease = lease::pass_on(&files.lease, pid)?;
+            launch::spawn(&context, &files, &config, mode, needs_lease, new.into(), numa)
         })
         .await
     }

@@ -142,37 +142,65 @@ impl Domain {
         .await
     }
 
-    /// Removes detached volumes from the VMM's jail. Device numbers are reused, so a stale device
-    /// node could give access to another domain's volume.
+    /// Whether the VMM's jail shows this volume. It must then not be mapped afresh, which could
+    /// change its device number.
+    pub(super) async fn sees_volume(&self, volume: &str) -> Result<bool, Error> {
+        let (Some(pid), lock) = (self.vmm.pid(), self.files.lock.clone()) else { return Ok(false) };
+        Ok(blocking(move || limit_volumes(pid, &lock, None)).await?.contains(volume))
+    }
+
+    /// Removes detached volumes from the VMM's jail, and then lets the node unmap them. Device
+    /// numbers are reused, so a stale device node could give access to another domain's volume.
     pub(super) async fn hide_volumes(&mut self) {
-        let (Some(assigned), Some(pid)) = (self.desired.assigned(), self.vmm.pid()) else { return };
-        let volumes = assigned.disks.iter().chain(&assigned.memory).map(|disk| disk.volume.clone());
+        if self.vmm.is_gone() {
+            self.visible_volumes = None;
+            return self.storage.claims.set(&self.uid, BTreeSet::new());
+        }
+        let Some(pid) = self.vmm.pid() else { return };
+        let volumes = self.desired.assigned().map(|assigned| {
+            assigned.disks.iter().chain(&assigned.memory).map(|disk| disk.volume.clone()).collect()
+        });
         let plugged = self.vmm.status().map_or(&[][..], |status| &status.disks);
         // The VMM identifies a disk by its serial number, a prefix of the volume's UUID.
         let plugged = plugged.iter().map(|disk| disk.serial.clone());
-        let kept = VisibleVolumes { pid, volumes: volumes.collect(), serials: plugged.collect() };
+        let kept = VisibleVolumes { pid, volumes, serials: plugged.collect() };
         if self.visible_volumes.as_ref() == Some(&kept) {
             return;
         }
         let (lock, now) = (self.files.lock.clone(), kept.clone());
-        let hidden = blocking(move || {
-            let failed = |source| Error::Process { action: "inspect its jail", source };
-            let Some(namespace) = jail_of(pid, &lock).map_err(failed)? else { return Ok(()) };
-            let shown = fs::read_to_string(format!("/proc/{pid}/mountinfo")).map_err(failed)?;
-            for path in mounts(&shown).filter(|path| now.excludes(path)) {
-                tracing::debug!(pid, path = %path.display(), "removing a volume from the VMM's jail");
-                root::hide_from(&namespace, &path)
-                    .map_err(|error| Error::Domain(error.to_string()))?;
+        match blocking(move || limit_volumes(pid, &lock, Some(&now))).await {
+            Ok(mut claimed) => {
+                // A VMM that is starting has not built its jail yet.
+                claimed.extend(kept.volumes.iter().flatten().cloned());
+                self.storage.claims.set(&self.uid, claimed);
+                self.visible_volumes = Some(kept);
             }
-            Ok(())
-        });
-        match hidden.await {
-            Ok(()) => self.visible_volumes = Some(kept),
             Err(error) => {
                 tracing::warn!(uid = self.uid, %error, "cannot remove a detached volume from the VMM's jail");
             }
         }
     }
+}
+
+/// Removes the volumes that `kept` excludes from a VMM's jail. Returns the uids of the others.
+fn limit_volumes(
+    pid: u32,
+    lock: &Path,
+    kept: Option<&VisibleVolumes>,
+) -> Result<BTreeSet<String>, Error> {
+    let failed = |source| Error::Process { action: "inspect its jail", source };
+    let mut visible = BTreeSet::new();
+    let Some(namespace) = jail_of(pid, lock).map_err(failed)? else { return Ok(visible) };
+    let shown = fs::read_to_string(format!("/proc/{pid}/mountinfo")).map_err(failed)?;
+    for path in mounts(&shown) {
+        if kept.is_some_and(|kept| kept.excludes(&path)) {
+            tracing::debug!(pid, path = %path.display(), "removing a volume from the VMM's jail");
+            root::hide_from(&namespace, &path).map_err(|error| Error::Domain(error.to_string()))?;
+        } else {
+            visible.extend(volume_at(&path).map(str::to_owned));
+        }
+    }
+    Ok(visible)
 }
 
 /// Inspects a newly started VMM and logs each missing protection once per agent process.
@@ -220,17 +248,18 @@ fn missing_protections(
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct VisibleVolumes {
     pid: u32,
-    volumes: Vec<String>,
+    /// `None` without an assignment, which leaves the jail unchanged.
+    volumes: Option<Vec<String>>,
     serials: Vec<String>,
 }
 
 impl VisibleVolumes {
     /// Whether `path` is a volume outside this set.
     fn excludes(&self, path: &Path) -> bool {
-        let Some(uid) = volume_at(path) else { return false };
+        let (Some(uid), Some(volumes)) = (volume_at(path), &self.volumes) else { return false };
         let digits = uid.replace('-', "");
         let is_plugged = |serial: &String| !serial.is_empty() && digits.starts_with(serial);
-        !self.volumes.iter().any(|volume| volume == uid) && !self.serials.iter().any(is_plugged)
+        !volumes.iter().any(|volume| volume == uid) && !self.serials.iter().any(is_plugged)
     }
 }
 
@@ -305,7 +334,7 @@ mod tests {
         let [here, plugged, gone] =
             ["1", "2", "3"].map(|digit| format!("{digit}d8e0f0e-6c6f-4d3b-8f1e-0c6f7a9b2d11"));
         let serials = vec![String::new(), "2d8e0f0e6c6f4d3b8f1e".to_owned()];
-        let kept = VisibleVolumes { pid: 1, volumes: vec![here.clone()], serials };
+        let kept = VisibleVolumes { pid: 1, volumes: Some(vec![here.clone()]), serials };
         let info = format!(
             "78 82 0:6 /dm-4 /dev/vg/drover_volume_{here} rw - devtmpfs devtmpfs rw\n\
              79 82 0:6 /dm-5//deleted /dev/vg/drover_volume_{gone} rw - devtmpfs devtmpfs rw\n\

@@ -23,12 +23,14 @@ pub(super) enum LaunchMode {
     Successor { interfaces: u32 },
 }
 
-/// Starts the process. `stdin` is the domain's lock file, or a successor's socket.
+/// Starts the process. `stdin` is the domain's lock file, or a successor's socket. With
+/// `needs_lease`, a VMM that is too old to enforce the lease file refuses to start.
 pub(super) fn spawn(
     context: &NodeContext,
     files: &DomainFiles,
     config: &DomainConfig,
     mode: LaunchMode,
+    needs_lease: bool,
     stdin: OwnedFd,
     numa: Option<NumaNode>,
 ) -> Result<Child, Error> {
@@ -56,7 +58,10 @@ pub(super) fn spawn(
         }
     }
     command.stdin(Stdio::from(stdin)).stdout(Stdio::from(copy)).stderr(Stdio::from(log));
-    command.current_dir("/").env_clear();
+    command.current_dir("/").env_clear().env(drover_vmm_api::lease::VARIABLE, &files.lease);
+    if needs_lease {
+        command.arg("--lease").arg(&files.lease);
+    }
     // No RUST_BACKTRACE: printing a backtrace opens files that do not exist in the jail.
     for name in ["PATH", "DROVER_LOG", "DROVER_LOG_FORMAT"] {
         if let Some(value) = std::env::var_os(name) {

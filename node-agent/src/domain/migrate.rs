@@ -5,7 +5,7 @@ use drover_proto::vmm::v1::{PrepareIncomingRequest, StartMigrationRequest, VmmSt
 
 use super::Domain;
 use super::client::is_refusal;
-use crate::desired::{Outgoing, Role};
+use crate::desired::{Disk, Outgoing, Role};
 use crate::error::Error;
 use crate::records::OutgoingRecord;
 
@@ -48,7 +48,10 @@ impl Domain {
         let _lock = self.context.quiescer.try_lock(&self.uid)?;
         let mut client = self.client()?;
         let id = outgoing.migration_id.clone();
+        let disks = self.assigned()?.disks;
+        let sharing = disks.iter().map(|disk| (disk.serial.clone(), self.stays_in_place(disk)));
         let request = StartMigrationRequest {
+            shared_disks: sharing.collect(),
             migration_id: outgoing.migration_id,
             address: outgoing.address,
             token: outgoing.token,
@@ -79,6 +82,11 @@ impl Domain {
         self.save(record).await?;
         self.record_status().await;
         Ok(())
+    }
+
+    /// Whether the destination uses the same volume, so that the migration does not copy it.
+    pub(super) fn stays_in_place(&self, disk: &Disk) -> bool {
+        self.storage.is_shared(&disk.pool) && !disk.copied
     }
 
     fn outgoing(&self) -> Option<Outgoing> {

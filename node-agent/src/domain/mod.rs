@@ -5,7 +5,8 @@
 //! `Domain::run` is the loop, and `act` executes one action. `launch` starts the VMM process,
 //! `vmm` finds and watches it, `handoff` replaces it, `client` calls its API, and `files` handles
 //! the files exchanged with it. `jail` and
-//! `cgroup` confine it. [`quiesce`] freezes or pauses a guest while its disks are read.
+//! `cgroup` confine it, and `lease` limits how long it runs the guest.
+//! [`quiesce`] freezes or pauses a guest while its disks are read.
 //! `guest_agent` is the QEMU guest agent client, used by `quiesce`, by `growth` after a disk
 //! resize, and by [`guest`] for API calls.
 
@@ -22,6 +23,7 @@ mod guest_agent;
 mod handoff;
 mod jail;
 mod launch;
+mod lease;
 mod migrate;
 pub mod quiesce;
 mod save;
@@ -48,6 +50,7 @@ use crate::decide::{
 };
 use crate::desired::{DesiredDomain, DomainAssignment, disk_name};
 use crate::error::{Error, blocking};
+use crate::lease::Leases;
 use crate::meter::{self, Meter};
 use crate::numa::{NumaPlacement, NumaPlacer};
 use crate::observe::{differs, handed_over, observe, shorten};
@@ -96,6 +99,8 @@ pub struct NodeContext {
     pub storage: StorageHandle,
     /// Freezes or pauses guests while their disks are read.
     pub quiescer: Quiescer,
+    /// The leases of the domains' VMMs.
+    pub leases: Leases,
     /// Meters the domains' usage.
     pub meter: Meter,
     /// `ADDR:0`, where a destination's VMM listens.
@@ -149,6 +154,10 @@ pub(crate) struct Domain {
     live_disks: Vec<LiveDisk>,
     /// The volumes that the VMM's jail was last limited to.
     visible_volumes: Option<jail::VisibleVolumes>,
+    /// The pid of the VMM that was last checked for lease support.
+    lease_checked: Option<u32>,
+    /// Set while a start waits for a lease.
+    lease_extensions: Option<watch::Receiver<()>>,
     /// The pid and CPU weight last applied.
     cpu_weight: Option<(u32, u32)>,
     numa: Option<NumaPlacement>,
@@ -182,6 +191,7 @@ impl Domain {
         view: watch::Sender<DomainView>,
     ) -> Self {
         let files = context.dirs.domain(&uid);
+        context.storage.claims.expect(&uid);
         Self {
             storage: context.storage.clone(),
             upgrade_requests: context.upgrades.register(&uid, view.subscribe()),
@@ -196,6 +206,8 @@ impl Domain {
             memory: Disks::Ready,
             live_disks: Vec::new(),
             visible_volumes: None,
+            lease_checked: None,
+            lease_extensions: None,
             cpu_weight: None,
             saving: None,
             growing: JoinSet::new(),
@@ -220,6 +232,7 @@ impl Domain {
             self.desired = self.desired_source.borrow_and_update().clone();
             self.refresh_disk_state();
             let log = self.log_span();
+            self.follow_lease().instrument(log.clone()).await;
             self.hide_volumes().instrument(log.clone()).await;
             log.in_scope(|| self.share_cpu());
             self.note_exit();
@@ -276,6 +289,12 @@ impl Domain {
             self.desired.assigned().is_some_and(DomainAssignment::may_boot_by_firmware);
         let rescue = self.desired.assigned().is_some_and(|assigned| assigned.rescue);
         self.disks = self.storage.disks(disks, |position| disk_name(position, rescue));
+        // Subscribe first, so that no extension is missed.
+        let extensions = self.context.leases.extensions();
+        self.lease_extensions = self.awaits_lease().then_some(extensions);
+        if self.lease_extensions.is_some() && self.disks == Disks::Ready {
+            self.disks = Disks::Waiting("waiting for a lease from the controller".into());
+        }
         let memory = self.desired.assigned().and_then(|assigned| assigned.memory.as_ref());
         self.memory = match memory {
             Some(memory) => {
@@ -342,6 +361,7 @@ impl Domain {
         tokio::select! {
             changed = self.desired_source.changed() => return changed.is_ok(),
             () = self.storage.changed(), if has_disks => {}
+            Some(()) = async { self.lease_extensions.as_mut()?.changed().await.ok() } => {}
             event = self.vmm.event() => {
                 let now_ms = self.now_ms();
                 self.vmm.apply(event, now_ms);
@@ -446,6 +466,12 @@ impl Domain {
         if let (Some(observed), Some(status)) = (&mut observed, self.vmm.status()) {
             observed.usage = Some(crate::usage::of_status(status));
             self.context.meter.take(&observed.name, &self.uid, meter::reading(status));
+        }
+        if let (Some(observed), Some(assigned)) = (&mut observed, self.desired.assigned())
+            && self.vmm.is_gone()
+        {
+            // The next VMM will enforce it. The node task reports the lease of a running one.
+            observed.lease_generation = assigned.lease_generation;
         }
         let mut has_news = false;
         self.view.send_modify(|view| {

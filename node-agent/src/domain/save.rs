@@ -62,8 +62,9 @@ impl Domain {
             let reason = "added vCPUs, memory or interfaces have not reached the guest yet";
             return self.record_save_failure(order, reason.into()).await;
         }
-        let storage = self.storage.clone();
-        let opened = blocking(move || storage.activate(&memory.pool, &memory.volume)).await;
+        let (storage, uid) = (self.storage.clone(), self.uid.clone());
+        let is_exclusive = !self.sees_volume(&memory.volume).await?;
+        let opened = blocking(move || storage.activate(&uid, &memory, is_exclusive)).await;
         let path = match opened {
             Ok(path) => path,
             Err(error) => return self.record_save_failure(order, error.to_string()).await,

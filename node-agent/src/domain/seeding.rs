@@ -161,6 +161,7 @@ mod tests {
         let spec = DomainSpec { cloud_init, interfaces, ..DomainSpec::default() };
         let name = "domains/web".into();
         DomainAssignment {
+            lease_generation: 0,
             name,
             epoch,
             spec,

@@ -32,8 +32,12 @@ impl Domain {
         let mut record = self.record_for(&assigned);
         record.crash_restarts = self.crash_restarts_after(&assigned);
         // Open the disks before taking a start slot, so that a hung pool blocks no other domain.
-        let opened = match self.open_disks(&assigned).await {
+        let opened = match self.open_disks(&assigned, true).await {
             Ok(opened) => opened,
+            // The previous node has not unmapped a disk yet, or Ceph does not respond.
+            Err(error @ Error::Busy(_)) if incoming.is_none() => {
+                return self.await_disks().await.and(Err(error));
+            }
             Err(error) => {
                 return self.record_start_failure(record, &assigned, incoming, &error).await;
             }
@@ -73,7 +77,8 @@ impl Domain {
         self.save(record.clone()).await?;
         let applied_disks = Some(self.live_disks.clone());
         self.history = VmmHistory { applied_disks, ..VmmHistory::default() };
-        if let Err(error) = self.spawn(config, incoming.is_some()).await {
+        if let Err(error) = self.spawn(config, incoming.is_some(), assigned.lease_generation).await
+        {
             record.run = None;
             return self.record_start_failure(record, &assigned, incoming, &error).await;
         }
@@ -97,21 +102,27 @@ impl Domain {
         }
     }
 
-    /// Activates the domain's volumes and returns their paths.
+    /// Activates the domain's volumes and returns their paths. `is_new` is false if a VMM on this
+    /// node has them open.
     pub(super) async fn open_disks(
         &self,
         assigned: &DomainAssignment,
+        is_new: bool,
     ) -> Result<VolumePaths, Error> {
-        let storage = self.storage.clone();
+        let (storage, uid) = (self.storage.clone(), self.uid.clone());
+        let is_incoming = matches!(assigned.role, Role::Incoming { .. });
         let disks = assigned.disks.clone();
         let assigned_pools: Vec<String> = disks.iter().map(|disk| disk.pool.clone()).collect();
         let rescue = assigned.rescue;
         let memory = restores(self.record.as_ref(), assigned).cloned();
         blocking(move || {
             let activate = |name: &str, disk: &Disk| {
-                storage
-                    .activate(&disk.pool, &disk.volume)
-                    .map_err(|err| Error::Domain(format!("{name}: {err}")))
+                // The source of a migration still uses the volumes that are not copied.
+                let is_exclusive = is_new && (!is_incoming || disk.copied);
+                storage.activate(&uid, disk, is_exclusive).map_err(|error| match error {
+                    Error::Busy(_) => Error::Busy(format!("{name}: {error}")),
+                    _ => Error::Domain(format!("{name}: {error}")),
+                })
             };
             let disks = disks
                 .iter()
@@ -119,6 +130,7 @@ impl Domain {
                 .map(|(index, disk)| activate(&disk_name(index, rescue), disk));
             let pools = assigned_pools.into_iter().filter(|pool| storage.is_shared(pool));
             Ok(VolumePaths {
+                direct_pools: pools.clone().filter(|pool| storage.needs_direct_io(pool)).collect(),
                 shared_pools: pools.collect(),
                 disks: disks.collect::<Result<_, _>>()?,
                 memory: memory.map(|memory| activate("the saved memory", &memory)).transpose()?,

@@ -54,11 +54,11 @@ impl Domain {
     }
 
     pub(super) fn kill(&mut self) -> Result<(), Error> {
-        tracing::warn!(
-            uid = self.uid,
-            pid = self.vmm.pid(),
-            "the VMM did not exit in time; killing it"
-        );
+        let why = match self.history.lease_expired {
+            true => "the VMM's lease has expired and will not be extended",
+            false => "the VMM did not exit in time",
+        };
+        tracing::warn!(uid = self.uid, pid = self.vmm.pid(), "{why}; killing it");
         self.vmm.kill()?;
         self.history.killed = true;
         Ok(())

@@ -4,6 +4,7 @@
 
 mod disks;
 mod guests;
+mod leases;
 mod quiescing;
 mod reboots;
 mod saved;
@@ -89,6 +90,7 @@ impl Host {
         ));
         let context = NodeContext {
             data_path: Default::default(),
+            leases: Default::default(),
             numa: Default::default(),
             upgrades: Default::default(),
             taps: Default::default(),

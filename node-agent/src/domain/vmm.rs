@@ -13,7 +13,7 @@ use tracing::Instrument;
 
 use super::client::{self, VmmClient};
 use super::launch::{self, LaunchMode};
-use super::{Domain, NodeContext, files};
+use super::{Domain, NodeContext, files, lease};
 use crate::decide::{Migration, Vmm};
 use crate::error::{Error, blocking};
 use crate::numa::{NumaNode, NumaPlacement};
@@ -227,7 +227,8 @@ impl Domain {
         self.history.ended_ms = self.now_ms();
         let log = self.log_span();
         self.find_vmm().instrument(log.clone()).await;
-        self.record_status().instrument(log).await;
+        self.record_status().instrument(log.clone()).await;
+        self.follow_lease().instrument(log).await;
         if let (Some(pid), Some(status)) = (self.vmm.pid(), self.vmm.status()) {
             self.numa = self.context.numa.find(pid, status.vcpus, status.memory_bytes);
         }
@@ -347,6 +348,7 @@ impl Domain {
         &mut self,
         config: DomainConfig,
         incoming: bool,
+        lease_generation: u64,
     ) -> Result<(), Error> {
         let files = self.files.clone();
         let context = self.context.clone();
@@ -356,7 +358,7 @@ impl Domain {
             if files.host_shutdown.exists() {
                 drover_storage::remove(&files.host_shutdown)?;
             }
-            spawn_vmm(&context, &files, &config, incoming, numa)
+            spawn_vmm(&context, &files, &config, incoming, lease_generation, numa)
         })
         .await?;
         self.numa = placement;
@@ -398,6 +400,7 @@ fn spawn_vmm(
     files: &DomainFiles,
     config: &DomainConfig,
     incoming: bool,
+    lease_generation: u64,
     numa: Option<NumaNode>,
 ) -> Result<WatchedProcess, Error> {
     let fail = |action: &'static str| move |source| Error::Process { action, source };
@@ -417,7 +420,9 @@ fn spawn_vmm(
         }
     }
     let mode = if incoming { LaunchMode::Incoming } else { LaunchMode::Boot };
-    let mut child = launch::spawn(context, files, config, mode, lock.into(), numa)?;
+    lease::create(&files.lease, lease_generation)?;
+    let needs_lease = lease_generation != 0;
+    let mut child = launch::spawn(context, files, config, mode, needs_lease, lock.into(), numa)?;
     match Process::follow(child.id(), &files.lock) {
         Ok(Some(process)) => Ok(WatchedProcess { process, child: Some(child) }),
         // The VMM exited immediately. Its pid cannot be reused until it is reaped.

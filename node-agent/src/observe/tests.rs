@@ -31,6 +31,7 @@ fn assigned(role: Role) -> DesiredDomain {
     let spec = DomainSpec::default();
     let (name, disks) = ("domains/web".into(), Vec::new());
     DesiredDomain::Assigned(Box::new(DomainAssignment {
+        lease_generation: 0,
         name,
         epoch: 6,
         spec,

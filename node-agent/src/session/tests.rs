@@ -144,6 +144,7 @@ async fn a_node(dir: &tempfile::TempDir) -> NodeHandle {
     let (storage, _) = started.await.unwrap();
     let context = NodeContext {
         data_path: Default::default(),
+        leases: Default::default(),
         numa: Default::default(),
         upgrades: Default::default(),
         taps: Default::default(),

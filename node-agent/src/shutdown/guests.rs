@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use drover_proto::agent::v1::MigrationProgress;
 use drover_proto::vmm::v1::VmmState;
+use drover_vmm_api::lease::{Deadline, Lease};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until};
 use tracing::Instrument;
 
 use super::POLL;
@@ -16,6 +17,9 @@ use crate::records::{AgentDirs, DomainFiles, DomainRecord};
 
 /// The power button is pressed repeatedly, because a guest that is still booting ignores it.
 const PRESS_INTERVAL: Duration = Duration::from_secs(15);
+/// A guest cannot shut down without its lease. If the controllers stay unreachable for this long, as
+/// when a power failure shuts them down too, the node does not wait for it.
+const LEASE_WAIT_MAX: Duration = Duration::from_secs(60);
 
 pub(super) async fn shut_down(dirs: &AgentDirs, deadline: Instant) -> Result<(), Error> {
     let mut all = JoinSet::new();
@@ -34,13 +38,23 @@ async fn shut_down_guest(files: DomainFiles, deadline: Instant) {
     if let Err(error) = drover_storage::write(&files.host_shutdown, 1, &[]) {
         tracing::warn!(%error, "cannot record the shutdown; the domain will not restart after the reboot");
     }
-    match timeout_at(deadline, press_until_off(&mut vmm)).await {
-        Ok(()) => tracing::info!("guest stopped"),
-        Err(_) => {
-            tracing::warn!("the guest did not shut down in time; forcing power-off");
-            // The VMM may exit before responding. If it hangs, systemd kills it.
-            let _ = vmm.quit().await;
-        }
+    let why = tokio::select! {
+        biased;
+        () = press_until_off(&mut vmm) => return tracing::info!("guest stopped"),
+        () = sleep_until(deadline) => "the guest did not shut down in time",
+        () = lease_is_lost(&files) => "the guest is paused because its lease has expired",
+    };
+    tracing::warn!("{why}; forcing power-off");
+    // The VMM may exit before responding. If it hangs, systemd kills it.
+    let _ = vmm.quit().await;
+}
+
+/// Returns when the lease has been expired for [`LEASE_WAIT_MAX`].
+async fn lease_is_lost(files: &DomainFiles) {
+    // An older VMM has no lease file.
+    let lease = Lease::open(&files.lease).unwrap_or_default();
+    while Deadline::now().since(lease.deadline()) < LEASE_WAIT_MAX {
+        sleep(POLL).await;
     }
 }
 

@@ -14,6 +14,7 @@
 mod guests;
 pub mod mounts;
 mod relay;
+mod volumes;
 
 use std::fs;
 use std::path::PathBuf;
@@ -132,7 +133,8 @@ pub async fn run(options: Options) -> Result<(), Error> {
     if let Err(reason) = outcome {
         tracing::warn!(reason, "shutting down the remaining guests");
     }
-    guests::shut_down(&dirs, began + options.time).await
+    guests::shut_down(&dirs, began + options.time).await?;
+    volumes::unmap(&dirs).await
 }
 
 async fn wait_for_leader(dirs: &AgentDirs, deadline: Instant) -> Result<(), &'static str> {

@@ -1,5 +1,5 @@
-//! Copies a volume that is not in use from another node's agent. Each block's digest is verified,
-//! and the volume becomes visible once complete.
+//! Copies a snapshot part, or a volume that is not in use, from an agent. Each block's digest is
+//! verified, and the copy becomes visible once complete.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,8 +9,8 @@ use drover_proto::agent::v1::agent_service_client::AgentServiceClient;
 use drover_proto::agent::v1::{ReadVolumeRequest, VolumeSource, read_volume_request};
 use drover_proto::v1::ReadSnapshotResponse;
 use drover_storage::image::{CHUNK_BYTES, chunk_digest};
-use drover_storage::pool::{VolumeId, VolumeInfo};
-use drover_storage::{PoolError, VolumeWriter};
+use drover_storage::pool::{SnapshotBase, SnapshotId, SnapshotInfo, VolumeId, VolumeInfo};
+use drover_storage::{PoolError, SnapshotWriter, VolumeWriter};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::transport::Endpoint;
@@ -33,28 +33,71 @@ enum Piece {
     End,
 }
 
-/// Copies `volume` into `pool`, sized to the larger of `bytes` and the source. If cancelled,
-/// returns only after the writer has stopped.
+/// A volume or snapshot part that an agent serves, and the progress of its transfer.
+pub(super) struct RemoteDisk {
+    pub(super) address: String,
+    pub(super) source: VolumeSource,
+    pub(super) dialer: Dialer,
+    pub(super) progress: Arc<TransferProgress>,
+}
+
+/// The blocks of a disk, on the writer's thread.
+struct ReceivedBlocks {
+    size: u64,
+    pieces: mpsc::Receiver<Piece>,
+    progress: Arc<TransferProgress>,
+}
+
+/// Copies a volume into `pool`, sized to the larger of `bytes` and the source.
 pub(super) async fn copy_volume(
-    pool: &Arc<NodePool>,
+    from: RemoteDisk,
+    pool: Arc<NodePool>,
     volume: VolumeId,
     bytes: u64,
-    source: &str,
-    progress: &Arc<TransferProgress>,
-    dialer: &Dialer,
 ) -> Result<VolumeInfo, Error> {
+    let write = move |blocks: ReceivedBlocks| {
+        let mut writer = VolumeWriter::new(pool.pool()?, bytes.max(blocks.size))?;
+        blocks.for_each(|offset, data| writer.write(offset, data))?;
+        Ok(writer.finish(volume)?)
+    };
+    copy(from, write).await
+}
+
+/// Copies a snapshot part into `pool`, where it shares blocks with `base`. It is sized to the
+/// larger of `bytes` and the source.
+pub(super) async fn copy_snapshot(
+    from: RemoteDisk,
+    pool: Arc<NodePool>,
+    base: SnapshotBase,
+    (volume, id): (VolumeId, SnapshotId),
+    bytes: u64,
+) -> Result<SnapshotInfo, Error> {
+    let write = move |blocks: ReceivedBlocks| {
+        let mut writer =
+            SnapshotWriter::new(pool.pool()?, base, volume, id, bytes.max(blocks.size))?;
+        blocks.for_each(|offset, data| writer.write(offset, data))?;
+        Ok(writer.finish()?)
+    };
+    copy(from, write).await
+}
+
+/// Receives a disk while `write` runs on a blocking thread. If cancelled, returns only after the
+/// writer has stopped.
+async fn copy<T: Send + 'static>(
+    from: RemoteDisk,
+    write: impl FnOnce(ReceivedBlocks) -> Result<T, Error> + Send + 'static,
+) -> Result<T, Error> {
+    let RemoteDisk { address: source, source: disk, dialer, progress } = from;
     let mut writing = None;
     let begin = |size: u64| {
         progress.set(0, size);
-        let (pieces, received) = mpsc::channel(BLOCKS_MAX);
-        let (to, counter) = (Arc::clone(pool), Arc::clone(progress));
-        let bytes = bytes.max(size);
-        let write = move || write(&to, volume, bytes, size, received, &counter);
-        writing = Some(tokio::spawn(blocking(write)));
-        pieces
+        let (sender, pieces) = mpsc::channel(BLOCKS_MAX);
+        let blocks = ReceivedBlocks { size, pieces, progress: Arc::clone(&progress) };
+        writing = Some(tokio::spawn(blocking(move || write(blocks))));
+        sender
     };
     let received = tokio::select! {
-        received = receive(source, volume, begin, dialer) => received,
+        received = receive(&source, disk, begin, &dialer) => received,
         () = progress.cancelled.notified() => Err(PoolError::Cancelled.into()),
     };
     let written = match writing {
@@ -74,7 +117,7 @@ pub(super) async fn copy_volume(
 /// writer that stops early reports its own error.
 async fn receive(
     source: &str,
-    volume: VolumeId,
+    disk: VolumeSource,
     begin: impl FnOnce(u64) -> mpsc::Sender<Piece>,
     dialer: &Dialer,
 ) -> Result<(), Error> {
@@ -88,9 +131,7 @@ async fn receive(
     let unreachable = |error| wrong(&format!("unreachable: {}", with_causes(&error)));
     let channel = connected.map_err(unreachable)?;
     let mut client = AgentServiceClient::new(channel);
-    // No pool is given, so the source searches all of its pools.
-    let from = VolumeSource { volume_uid: volume.to_string(), ..VolumeSource::default() };
-    let message = Some(read_volume_request::Message::Volume(from));
+    let message = Some(read_volume_request::Message::Volume(disk));
     let request = tokio_stream::iter([ReadVolumeRequest { message }]);
     let silent = |_| wrong("timed out waiting for data");
     let from_status = |status: tonic::Status| match status.code() {
@@ -121,28 +162,24 @@ async fn receive(
     }
 }
 
-/// Writes the received blocks into the pool. Blocks.
-fn write(
-    pool: &NodePool,
-    volume: VolumeId,
-    bytes: u64,
-    size: u64,
-    mut pieces: mpsc::Receiver<Piece>,
-    progress: &TransferProgress,
-) -> Result<VolumeInfo, Error> {
-    let mut writer = VolumeWriter::new(pool.pool()?, bytes)?;
-    loop {
-        match pieces.blocking_recv() {
-            Some(Piece::Block(block)) => {
-                check(&block, size)?;
-                progress.set(block.offset, size);
-                if block.digest.is_empty() {
-                    continue;
+impl ReceivedBlocks {
+    /// Passes each verified block to `write`. Fails unless the stream is complete.
+    fn for_each(
+        mut self,
+        mut write: impl FnMut(u64, &[u8]) -> Result<(), PoolError>,
+    ) -> Result<(), Error> {
+        loop {
+            match self.pieces.blocking_recv() {
+                Some(Piece::Block(block)) => {
+                    check(&block, self.size)?;
+                    self.progress.set(block.offset, self.size);
+                    if !block.digest.is_empty() {
+                        write(block.offset, &block.data)?;
+                    }
                 }
-                writer.write(block.offset, &block.data)?;
+                Some(Piece::End) => return Ok(()),
+                None => return Err(PoolError::Cancelled.into()),
             }
-            Some(Piece::End) => return Ok(writer.finish(volume)?),
-            None => return Err(PoolError::Cancelled.into()),
         }
     }
 }

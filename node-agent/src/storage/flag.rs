@@ -1,5 +1,5 @@
-//! Parses `--pool`: `ID=lvm:VG/THIN`, `ID=dir:/path` or `ID=shared:/path`, optionally followed by
-//! `,overcommit=2.0`.
+//! Parses `--pool`: `ID=lvm:VG/THIN`, `ID=dir:/path`, `ID=shared:/path` or
+//! `ID=rbd:POOL/NAMESPACE`, optionally followed by `,overcommit=2.0`.
 
 use std::str::FromStr;
 
@@ -26,9 +26,9 @@ impl FromStr for PoolFlag {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (id, rest) = text
-            .split_once('=')
-            .ok_or("expected ID=lvm:VG/THINPOOL, ID=dir:/path or ID=shared:/path")?;
+        let (id, rest) = text.split_once('=').ok_or(
+            "expected ID=lvm:VG/THINPOOL, ID=dir:/path, ID=shared:/path or ID=rbd:POOL/NAMESPACE",
+        )?;
         let id = PoolId::parse(id).map_err(|rejection| rejection.at("id").to_string())?;
         let (place, overcommit) = match rest.rsplit_once(OVERCOMMIT) {
             Some((place, factor)) => (place, parse_overcommit(factor)?),
@@ -58,6 +58,11 @@ mod tests {
         assert_eq!(main.spec.to_string(), "lvm:vg0/thin");
         let files = read("files=dir:/srv/a,b=c");
         assert_eq!((files.spec.to_string().as_str(), files.overcommit), ("dir:/srv/a,b=c", 1.0));
+        let ceph = read("ceph=rbd:vms/drover,user=host1,overcommit=3");
+        assert_eq!(
+            (ceph.spec.to_string().as_str(), ceph.overcommit),
+            ("rbd:vms/drover,user=host1", 3.0)
+        );
     }
 
     #[test]

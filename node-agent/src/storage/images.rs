@@ -162,9 +162,9 @@ impl Images {
                 self.node
             )));
         };
-        let pools = Arc::clone(&self.storage.pools);
+        let pools = super::local_first(self.storage.pools.iter());
         let image = blocking(move || {
-            for pool in pools.iter() {
+            for pool in &pools {
                 // A pool that could not be opened yet is skipped.
                 let Ok(pool) = pool.pool() else { continue };
                 match pool.open_image(id) {

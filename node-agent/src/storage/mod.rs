@@ -10,7 +10,8 @@
 //!
 //! - `plan`: the pure function with all rules; start reading there
 //! - `task`: executes the plan on blocking threads
-//! - `fetch_image`, `copy_volume`, `take_snapshot`: jobs that need several pool calls
+//! - `fetch_image`, `copy_volume`, `restore_volume`, `take_snapshot`: jobs of several pool calls
+//! - `mappings`: unmaps the RBD volumes that no VMM needs
 //! - `images`, `import`, `download`, `read_volume`: calls from controllers and other agents
 //!
 //! The task never blocks. Each call of a pool runs on a thread of its own, and their number is
@@ -23,8 +24,10 @@ mod flag;
 mod images;
 mod import;
 mod import_stream;
+mod mappings;
 mod plan;
 mod read_volume;
+mod restore_volume;
 mod shared_pool_record;
 mod take_snapshot;
 mod task;
@@ -33,12 +36,13 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use drover_proto::agent::v1::{ObservedImage, ObservedPool, ObservedSnapshot, ObservedVolume};
 use drover_proto::v1::VolumeState;
-use drover_storage::PoolSpec;
 use drover_storage::pool::PoolUsage;
 use drover_storage::pool::{ImageInfo, Pool};
+use drover_storage::{PoolError, PoolSpec};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use crate::decide::Disks;
@@ -46,10 +50,14 @@ use crate::desired::Disk;
 use crate::error::Error;
 pub use flag::PoolFlag;
 pub use images::{ImageResponses, Images, ImportResponses};
+use mappings::VolumeClaims;
 pub use plan::{DesiredStorage, VolumeUser};
 pub use read_volume::{VolumeResponses, Volumes};
 use shared_pool_record::SharedPoolRecord;
 pub use task::{start, start_with};
+
+/// The longest wait of a job for a pool that the agent has not opened yet.
+const OPEN_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// A pool of this node.
 #[derive(Debug)]
@@ -68,6 +76,11 @@ struct NodePool {
 impl NodePool {
     fn is_shared(&self) -> bool {
         self.spec.is_shared()
+    }
+
+    /// Whether the pool is in Ceph. Unlike the pool's methods, this also works before it is open.
+    fn is_rbd(&self) -> bool {
+        matches!(self.spec, PoolSpec::Rbd(_))
     }
 
     /// The identity of a pool that several nodes share; empty for the node's own pool, and for a
@@ -108,6 +121,8 @@ pub struct StorageHandle {
     commands: mpsc::Sender<Command>,
     view: watch::Receiver<Arc<View>>,
     pools: NodePools,
+    /// The volumes that must stay mapped.
+    pub(crate) claims: Arc<VolumeClaims>,
 }
 
 #[derive(Debug)]
@@ -119,6 +134,7 @@ enum Command {
 impl StorageHandle {
     /// Sets what the pools should hold. When this returns, [`view`](Self::view) includes it.
     pub(crate) async fn desire(&self, wanted: DesiredStorage) -> Result<(), Error> {
+        self.claims.allow_sweeps();
         let (reply, answer) = oneshot::channel();
         let sent = self.commands.send(Command::Desire { wanted, reply }).await;
         sent.map_err(|_| Error::Ended("storage task"))?;
@@ -143,15 +159,62 @@ impl StorageHandle {
         disks_in(&self.view.borrow_and_update(), disks, name)
     }
 
-    /// Activates a volume and returns its path. Blocks.
-    pub(crate) fn activate(&self, pool: &str, volume: &str) -> Result<PathBuf, Error> {
-        let found = self.pool(pool).ok_or_else(|| {
-            Error::Domain(format!(
-                "pool {pool:?} is not on this node; available pools: {}",
-                self.names()
-            ))
-        })?;
-        Ok(found.pool()?.activate(volume.parse()?)?)
+    /// Claims and activates a domain's volume, and returns its path. With `is_exclusive`, no other
+    /// node may be using it. Blocks.
+    ///
+    /// # Errors
+    /// [`Error::Busy`] if a later attempt may succeed.
+    pub(crate) fn activate(
+        &self,
+        domain: &str,
+        disk: &Disk,
+        is_exclusive: bool,
+    ) -> Result<PathBuf, Error> {
+        let found = self.required_pool(&disk.pool)?;
+        let (pool, id) = (found.pool()?, disk.volume.parse()?);
+        self.claims.add(domain, &disk.volume)?;
+        match if is_exclusive { pool.activate_exclusive(id) } else { pool.activate(id) } {
+            Err(
+                error @ (PoolError::InUseElsewhere { .. }
+                | PoolError::Busy { .. }
+                | PoolError::Timeout { .. }),
+            ) if found.is_rbd() => Err(Error::Busy(error.to_string())),
+            path => Ok(path?),
+        }
+    }
+
+    /// A pool, for a job that may have been assigned before the agent could open it. Fails if
+    /// `shared_uid` is given and the pool has another.
+    pub(crate) async fn opened_pool(
+        &self,
+        id: &str,
+        shared_uid: Option<&str>,
+    ) -> Result<Arc<dyn Pool>, Error> {
+        let (found, mut view) = (self.required_pool(id)?, self.view.clone());
+        let opened = view.wait_for(|_| found.opened.get().is_some());
+        // After a timeout, `pool` gives the error.
+        let _ = tokio::time::timeout(OPEN_WAIT_MAX, opened).await;
+        let pool = found.pool()?;
+        match shared_uid {
+            Some(expected) if expected != found.shared_uid() => Err(Error::Domain(format!(
+                "pool {id} on node {} is not the shared pool {expected}; check its --pool flag",
+                found.node
+            ))),
+            _ => Ok(Arc::clone(pool)),
+        }
+    }
+
+    /// Whether the pool's volumes must bypass the page cache. Cached pages of an RBD volume would
+    /// be stale after a migration, or be written back after the node was fenced.
+    pub(crate) fn needs_direct_io(&self, pool: &str) -> bool {
+        self.pool(pool).is_some_and(|pool| pool.is_rbd())
+    }
+
+    fn required_pool(&self, id: &str) -> Result<&Arc<NodePool>, Error> {
+        self.pool(id).ok_or_else(|| {
+            let names = self.names();
+            Error::Domain(format!("pool {id:?} is not on this node; available pools: {names}"))
+        })
     }
 
     /// See [`drover_storage::Pool::allocated_ranges`]. Blocks.
@@ -236,6 +299,13 @@ impl TransferProgress {
             }
         }
     }
+}
+
+/// The order in which to search pools: shared ones last, because their servers may hang.
+fn local_first<'a>(pools: impl Iterator<Item = &'a Arc<NodePool>>) -> Vec<Arc<NodePool>> {
+    let mut pools: Vec<_> = pools.cloned().collect();
+    pools.sort_by_key(|pool| pool.is_shared());
+    pools
 }
 
 /// Finds pools by id.

@@ -11,6 +11,7 @@
 //! - An image is copied into a pool once, however many volumes wait for it.
 //! - All parts of a snapshot are taken together, and only when none of them exists. After a failure
 //!   a snapshot is not tried again.
+//! - A part with `copy_from` is copied instead of taken, by itself and one at a time.
 //! - A copy that is no longer needed is cancelled immediately, because it locks its source.
 //! - Every existing object is reported, because the controller treats unreported ones as deleted.
 //!   Objects in an unreadable pool are reported as FAILED.
@@ -31,9 +32,12 @@ use drover_proto::agent::v1::{
     WantedVolume,
 };
 use drover_proto::v1::VolumeState;
-use drover_storage::pool::{ImageId, ImageInfo, SnapshotId, SnapshotInfo, VolumeId, VolumeInfo};
+use drover_storage::pool::{
+    ImageId, ImageInfo, SnapshotBase, SnapshotId, SnapshotInfo, VolumeId, VolumeInfo,
+};
 
 use super::TransferProgress;
+use crate::jobs::BackupAddress;
 pub(super) use pool_status::PoolStatus;
 
 /// This many consecutive failures are reported as FAILED. Retries continue until the controller
@@ -166,7 +170,17 @@ pub(super) enum StorageWork {
     /// Create a volume with the content of a snapshot of `volume`.
     CloneSnapshot { volume: VolumeId, snapshot: SnapshotId, bytes: u64 },
     /// Copy a volume from the agent at this address.
-    Copy { source: String, bytes: u64 },
+    Copy { address: String, source: VolumeSource, bytes: u64 },
+    /// Copy a snapshot part of `volume` from the agent at this address.
+    CopySnapshot {
+        address: String,
+        source: VolumeSource,
+        volume: VolumeId,
+        base: SnapshotBase,
+        bytes: u64,
+    },
+    /// Create a volume with the content of a disk in a backup.
+    Restore { backup: BackupAddress, disk: String, bytes: u64 },
     /// Grow a volume.
     Grow { bytes: u64 },
     /// Copy an image of this size (0: not known) from another pool, or from one of these agents.
@@ -200,6 +214,11 @@ impl WorkFailure {
         let count = before.map_or(1, |before| before.count.saturating_add(1));
         let pause = RETRY_MS_MIN << count.saturating_sub(1).min(16);
         Self { reason, count, retry_ms: now_ms + pause.min(RETRY_MS_MAX) }
+    }
+
+    /// A failure that a retry is unlikely to fix, and that is reported at once.
+    pub(super) fn lasting(reason: String, now_ms: u64) -> Self {
+        Self { reason, count: TRIES_MAX, retry_ms: now_ms + RETRY_MS_MAX }
     }
 
     /// Schedules a retry because the source agent was busy, without counting a failure.
@@ -348,10 +367,20 @@ impl Planner<'_> {
                 StorageWork::Grow { .. } | StorageWork::TakeSnapshot => {
                     (VolumeState::Ready, String::new())
                 }
-                StorageWork::Copy { ref source, .. } => (
+                StorageWork::Copy { ref address, .. } => (
                     VolumeState::Creating,
-                    running.progress.describe(&format!("copying from {source}")),
+                    running.progress.describe(&format!("copying from {address}")),
                 ),
+                // A retry must not hide the failure from the controller.
+                StorageWork::Restore { .. } => {
+                    match self.progress_after_failure(&object, String::new()) {
+                        Ok(_) => (
+                            VolumeState::Creating,
+                            running.progress.describe("restoring the backup"),
+                        ),
+                        Err(reason) => failed(reason),
+                    }
+                }
                 StorageWork::Delete => {
                     (VolumeState::Creating, "deleting the previous volume first".into())
                 }
@@ -375,10 +404,19 @@ impl Planner<'_> {
         if let Some(source) = &wanted.snapshot {
             return self.volume_of_snapshot(wanted, source, &object);
         }
+        if let Some(location) = &wanted.backup {
+            let (backup, disk) = (location.clone().into(), wanted.backup_disk.clone());
+            self.begin(&object, StorageWork::Restore { backup, disk, bytes: wanted.size_bytes });
+            return self.unless_failed(&object, "the restore is queued".into());
+        }
         if !wanted.copy_from.is_empty() {
-            let (source, bytes) = (wanted.copy_from.clone(), wanted.size_bytes);
-            let otherwise = format!("copy from {source} is queued");
-            self.begin(&object, StorageWork::Copy { source, bytes });
+            let (address, bytes) = (wanted.copy_from.clone(), wanted.size_bytes);
+            let otherwise = format!("copy from {address} is queued");
+            // Without a pool, the source searches all of its pools.
+            let same =
+                || VolumeSource { volume_uid: wanted.uid.clone(), ..VolumeSource::default() };
+            let source = wanted.copy_source.clone().unwrap_or_else(same);
+            self.begin(&object, StorageWork::Copy { address, source, bytes });
             return self.unless_failed(&object, otherwise);
         }
         if wanted.image_digest.is_empty() {
@@ -440,13 +478,25 @@ impl Planner<'_> {
 
     /// The state of a volume that does not exist yet: its last failure, or else `otherwise`.
     fn unless_failed(&self, object: &StorageObject, otherwise: String) -> (VolumeState, String) {
+        match self.progress_after_failure(object, otherwise) {
+            Ok(reason) => (VolumeState::Creating, reason),
+            Err(reason) => (VolumeState::Failed, reason),
+        }
+    }
+
+    /// Describes the last failure of an object, or else `otherwise`. An error if it counts as FAILED.
+    fn progress_after_failure(
+        &self,
+        object: &StorageObject,
+        otherwise: String,
+    ) -> Result<String, String> {
         match self.facts.failures.get(object) {
-            None => (VolumeState::Creating, otherwise),
-            Some(failure) if failure.count == 0 => (VolumeState::Creating, failure.reason.clone()),
+            None => Ok(otherwise),
+            Some(failure) if failure.count == 0 => Ok(failure.reason.clone()),
             Some(failure) if failure.count < TRIES_MAX => {
-                (VolumeState::Creating, format!("retrying after: {}", failure.reason))
+                Ok(format!("retrying after: {}", failure.reason))
             }
-            Some(failure) => (VolumeState::Failed, failure.reason.clone()),
+            Some(failure) => Err(failure.reason.clone()),
         }
     }
 
@@ -532,11 +582,16 @@ impl Planner<'_> {
     /// Cancels copies that are no longer needed or whose source has changed.
     fn unwanted_copies(&mut self, wanted: &DesiredStorage) {
         for (object, running) in self.facts.running {
-            let StorageWork::Copy { source, .. } = &running.work else { continue };
             let name = object.id.name();
-            let is_wanted = wanted.about(&name).any(|volume| {
-                volume.pool == object.pool && volume.create && volume.copy_from == *source
-            });
+            let mut volumes = wanted.about(&name).filter(|it| it.pool == object.pool && it.create);
+            let is_wanted = match &running.work {
+                StorageWork::Copy { address, .. } => volumes.any(|it| it.copy_from == *address),
+                StorageWork::Restore { .. } => volumes.any(|it| it.backup.is_some()),
+                StorageWork::CopySnapshot { address, .. } => {
+                    wanted.copy_of(object).is_some_and(|copy| copy.address == *address)
+                }
+                _ => true,
+            };
             if !is_wanted {
                 self.plan.cancel.push(object.clone());
             }
@@ -622,6 +677,7 @@ fn observed(
 }
 
 mod pool_status;
+mod snapshot_copies;
 mod snapshots;
 #[cfg(test)]
 mod tests;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use drover_identity::Peer;
+use drover_identity::{Machine, Peer};
 use drover_proto::agent::v1::{ReadVolumeRequest, VolumeSource, read_volume_request};
 use drover_proto::v1::{KnownBlocks, ReadSnapshotResponse};
 use drover_storage::PoolError;
@@ -30,6 +30,9 @@ const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 const KNOWN_TIMEOUT: Duration = Duration::from_secs(120);
 /// Idle timeout of a caller.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Idle timeout of a node that copies a snapshot. Between two blocks, it may have to clear a large
+/// range of its base.
+const SNAPSHOT_COPY_IDLE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// Interval of progress messages while only zeros are read.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of 1 MiB blocks buffered for a slow reader.
@@ -80,18 +83,27 @@ impl Volumes {
                 self.node
             ))
         })?;
+        let is_node = matches!(peer.as_ref().and_then(Peer::machine), Some(Machine::Node { .. }));
+        let is_snapshot_copy = is_node && !source.snapshot_uid.is_empty();
+        let idle_timeout = if is_snapshot_copy { SNAPSHOT_COPY_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
         let opened = self.open(source).await?;
         let (answers, stream) = mpsc::channel(BLOCKS_MAX);
         tokio::spawn(async move {
             let _until_it_ends: OwnedSemaphorePermit = permit;
             let known = tokio::select! {
                 known = timeout(KNOWN_TIMEOUT, known(input, opened.bytes())) => known,
-                () = answers.closed() => return,
+                () = answers.closed() => Ok(Err(Status::cancelled("the caller has disconnected"))),
             };
             let late = |_| Err(Status::deadline_exceeded("known: timed out after 120 s"));
             match known.unwrap_or_else(late) {
-                Ok(known) => send_disk(opened, known, answers, PROGRESS_INTERVAL).await,
-                Err(status) => drop(timeout(IDLE_TIMEOUT, answers.send(Err(status))).await),
+                Ok(known) => {
+                    send_disk(opened, known, answers, PROGRESS_INTERVAL, idle_timeout).await
+                }
+                Err(status) => {
+                    // Closing the disk may unmap it, which blocks.
+                    tokio::task::spawn_blocking(move || drop(opened));
+                    drop(timeout(IDLE_TIMEOUT, answers.send(Err(status))).await);
+                }
             }
         });
         Ok(ReceiverStream::new(stream))
@@ -107,7 +119,7 @@ impl Volumes {
             uid => Some(uid.parse::<SnapshotId>().map_err(invalid)?),
         };
         let pools: Vec<_> = match source.pool.as_str() {
-            "" => self.storage.pools.iter().cloned().collect(),
+            "" => super::local_first(self.storage.pools.iter()),
             id => self.storage.pool(id).into_iter().cloned().collect(),
         };
         if pools.is_empty() {
@@ -122,8 +134,8 @@ impl Volumes {
             None => format!("volume_uid: {volume}"),
             Some(snapshot) => format!("snapshot_uid: {snapshot} of volume {volume}"),
         };
-        let node = self.node.clone();
-        let found = blocking(move || {
+        let (node, claims) = (self.node.clone(), Arc::clone(&self.storage.claims));
+        let search = move || {
             let mut closed = None;
             for pool in &pools {
                 let opened = pool.pool().map(|pool| open(pool.as_ref(), volume, snapshot));
@@ -137,7 +149,9 @@ impl Volumes {
                 Some(error) => Status::unavailable(error.to_string()),
                 None => Status::not_found(format!("{what} is not on node {node}")),
             }))
-        });
+        };
+        // Once it is open, the volume cannot be unmapped.
+        let found = blocking(move || claims.while_claimed(&source.volume_uid, search));
         found.await.map_err(|err: Error| status(&err))?
     }
 }
@@ -204,11 +218,12 @@ pub(super) async fn send_disk(
     known: KnownDigests,
     answers: mpsc::Sender<Result<ReadSnapshotResponse, Status>>,
     progress_interval: Duration,
+    idle_timeout: Duration,
 ) {
     let runtime = tokio::runtime::Handle::current();
     let sending = blocking(move || {
         let send = |answer| {
-            let sending = timeout(IDLE_TIMEOUT, answers.send(answer));
+            let sending = timeout(idle_timeout, answers.send(answer));
             matches!(runtime.block_on(sending), Ok(Ok(())))
         };
         let size_bytes = opened.bytes();

@@ -48,8 +48,8 @@ impl SharedPoolRecord {
             Some(known) => {
                 return Err(Error::Domain(format!(
                     "pool {id}: found shared pool {uid} instead of {known}: mount the correct \
-                     filesystem, or give the new pool a different id (or, if the old pool's data \
-                     is no longer needed, remove {})",
+                     filesystem or connect to the correct Ceph cluster, or give the new pool a \
+                     different id (or, if the old pool's data is no longer needed, remove {})",
                     self.path.display()
                 )));
             }

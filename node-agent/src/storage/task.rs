@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use drover_backup::ErrorKind;
 use drover_identity::Dialer;
 use drover_proto::agent::v1::ObservedPool;
 use drover_proto::v1::{PoolKind, PoolState};
@@ -20,15 +21,19 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::copy_volume::copy_volume;
+use super::copy_volume::{RemoteDisk, copy_snapshot, copy_volume};
 use super::fetch_image::fetch_image;
 use super::plan::{
     DesiredStorage, Facts, ObjectId, PlannedSnapshot, PoolStatus, RunningWork, StorageObject,
     StorageWork, WorkFailure, plan,
 };
+use super::restore_volume::restore_volume;
 use super::shared_pool_record::SharedPoolRecord;
 use super::take_snapshot::TakenSnapshot;
-use super::{Command, NodePool, NodePools, PoolFlag, StorageHandle, TransferProgress, View, by_id};
+use super::{
+    Command, NodePool, NodePools, PoolFlag, StorageHandle, TransferProgress, View, by_id,
+    local_first,
+};
 use crate::domain::quiesce::Quiescer;
 use crate::error::{Error, blocking};
 use scan::PoolScan;
@@ -80,7 +85,11 @@ pub async fn start_with(
     let pools: NodePools = Arc::new(pools(flags, node, state_dir)?);
     let (view_sink, view) = watch::channel(Arc::default());
     let (commands_sink, commands) = mpsc::channel(COMMANDS_MAX);
-    let handle = StorageHandle { commands: commands_sink, view, pools: Arc::clone(&pools) };
+    let claims = Arc::default();
+    for pool in pools.iter().filter(|pool| pool.is_rbd()) {
+        tokio::spawn(super::mappings::sweep(Arc::clone(pool), Arc::clone(&claims)));
+    }
+    let handle = StorageHandle { commands: commands_sink, view, pools: Arc::clone(&pools), claims };
     let unscanned = |pool: &Arc<NodePool>| {
         let shared_uid = pool.shared_uid().to_owned();
         (pool.id.clone(), PoolStatus { shared_uid, ..PoolStatus::default() })
@@ -314,8 +323,11 @@ impl StorageTask {
         let progress = Arc::new(TransferProgress::default());
         let running = RunningWork { work: work.clone(), progress: Arc::clone(&progress) };
         self.running.insert(object.clone(), running);
-        let others: Vec<_> =
-            self.pools.values().filter(|other| other.id != pool.id).cloned().collect();
+        // A pool that does not respond would delay the search for an image.
+        let is_usable = |id: &String| self.statuses.get(id).is_some_and(|it| it.fault.is_none());
+        let others =
+            self.pools.values().filter(|other| other.id != pool.id && is_usable(&other.id));
+        let others = local_first(others);
         let dialer = self.dialer.clone();
         self.jobs.spawn(async move {
             let result = match (work, object.id) {
@@ -324,8 +336,21 @@ impl StorageTask {
                         .await
                         .map(JobOutcome::Image)
                 }
-                (StorageWork::Copy { source, bytes }, ObjectId::Volume(volume)) => {
-                    copy_volume(&pool, volume, bytes, &source, &progress, &dialer)
+                (StorageWork::Copy { address, source, bytes }, ObjectId::Volume(volume)) => {
+                    let from = RemoteDisk { address, source, dialer, progress };
+                    copy_volume(from, pool, volume, bytes).await.map(JobOutcome::Volume)
+                }
+                (
+                    StorageWork::CopySnapshot { address, source, volume, base, bytes },
+                    ObjectId::Snapshot(id),
+                ) => {
+                    let from = RemoteDisk { address, source, dialer, progress };
+                    copy_snapshot(from, pool, base, (volume, id), bytes)
+                        .await
+                        .map(JobOutcome::Snapshot)
+                }
+                (StorageWork::Restore { backup, disk, bytes }, ObjectId::Volume(volume)) => {
+                    restore_volume(&pool, volume, bytes, (&backup, &disk), &progress)
                         .await
                         .map(JobOutcome::Volume)
                 }
@@ -393,6 +418,14 @@ impl StorageTask {
         }
         let failure = match error {
             Error::Busy(_) => WorkFailure::not_yet(before, reason, self.now_ms()),
+            Error::Backup(error)
+                if matches!(
+                    error.kind(),
+                    ErrorKind::Damaged | ErrorKind::NotFound | ErrorKind::WrongKey
+                ) =>
+            {
+                WorkFailure::lasting(reason, self.now_ms())
+            }
             _ => WorkFailure::again(before, reason, self.now_ms()),
         };
         self.scan_soon(&object.pool);
@@ -452,6 +485,7 @@ impl StorageTask {
         let kind = match pool.map(|pool| &pool.spec) {
             Some(PoolSpec::Lvm { .. }) => PoolKind::Lvm,
             Some(PoolSpec::Dir { .. } | PoolSpec::Shared { .. }) => PoolKind::Dir,
+            Some(PoolSpec::Rbd(_)) => PoolKind::Rbd,
             None => PoolKind::Unspecified,
         };
         let (state, state_reason) = state_of(usage, fault);
@@ -463,6 +497,7 @@ impl StorageTask {
             size_bytes: usage.map_or(0, |usage| usage.bytes),
             used_bytes: usage.map_or(0, |usage| usage.used_bytes),
             sector_bytes: usage.and_then(|usage| usage.sector_bytes).unwrap_or(0),
+            can_fence: pool.is_some_and(|pool| pool.is_rbd()),
             overcommit: pool.map_or(1.0, |pool| pool.overcommit),
             shared_uid: pool.map_or_else(String::new, |pool| pool.shared_uid().to_owned()),
         }
@@ -532,9 +567,15 @@ fn delete_snapshot(
     Ok(JobOutcome::Deleted)
 }
 
-/// Whether the work copies an image or a volume into the pool, and reports its progress.
+/// Whether the work copies data into the pool, and reports its progress.
 fn is_transfer(work: &StorageWork) -> bool {
-    matches!(work, StorageWork::Fetch { .. } | StorageWork::Copy { .. })
+    matches!(
+        work,
+        StorageWork::Fetch { .. }
+            | StorageWork::Copy { .. }
+            | StorageWork::CopySnapshot { .. }
+            | StorageWork::Restore { .. }
+    )
 }
 
 /// Whether two views differ in more than their counters.

@@ -127,8 +127,12 @@ impl Node {
         self.handle.pools[0].pool().unwrap()
     }
 
+    fn path(&self, n: u8) -> PathBuf {
+        self.pool().activate(uid(n).parse().unwrap()).unwrap()
+    }
+
     fn data(&self, n: u8) -> Vec<u8> {
-        std::fs::read(self.handle.activate("main", &uid(n)).unwrap()).unwrap()
+        std::fs::read(self.path(n)).unwrap()
     }
 
     /// The drafts in the pool.
@@ -210,6 +214,7 @@ async fn volumes_are_created_and_deleted_as_the_controller_wants() {
 
     node.want(vec![blank(1), blank(2)], vec![]).await;
     let disk = |n: u8| Disk {
+        copied: false,
         volume: uid(n),
         pool: "main".into(),
         read_only: false,
@@ -228,7 +233,7 @@ async fn volumes_are_created_and_deleted_as_the_controller_wants() {
     assert_eq!(node.data(1), vec![0; 8 * MIB]);
 
     // A lost volume is reported, and not replaced by a blank one.
-    std::fs::write(node.handle.activate("main", &uid(1)).unwrap(), vec![1; 8 * MIB]).unwrap();
+    std::fs::write(node.path(1), vec![1; 8 * MIB]).unwrap();
     node.pool().delete_volume(uid(2).parse().unwrap()).unwrap();
     let kept = |n| WantedVolume { create: false, ..blank(n) };
     node.want(vec![kept(1), kept(2)], vec![]).await;
@@ -239,10 +244,7 @@ async fn volumes_are_created_and_deleted_as_the_controller_wants() {
     assert_eq!(disks, Disks::Failed("disk 1: its data is missing".into()));
 
     // An open volume is deleted only after it is closed. An unlisted volume is never deleted.
-    let open = std::fs::File::options()
-        .write(true)
-        .open(node.handle.activate("main", &uid(1)).unwrap())
-        .unwrap();
+    let open = std::fs::File::options().write(true).open(node.path(1)).unwrap();
     rustix::fs::flock(&open, rustix::fs::FlockOperation::LockExclusive).unwrap();
     node.want(vec![], vec![garbage(1)]).await;
     let refused = |view: &View| {

@@ -11,6 +11,7 @@ use drover_proto::v1::{ConsoleInput, ConsoleOutput, ScreenInput, ScreenOutput};
 use drover_proto::vmm::v1::vmm_service_server::{VmmService, VmmServiceServer};
 use drover_proto::vmm::v1::*;
 use drover_vmm_api::config::DomainConfig;
+use drover_vmm_api::lease::{self, Lease};
 use tokio::sync::watch;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream, WatchStream};
@@ -50,6 +51,13 @@ fn vmm() {
         PathBuf::from(arguments[at + 1])
     };
     let config = DomainConfig::load(&value("--config")).unwrap();
+    let is_old = config.command_line == "old";
+    if is_old && arguments.contains(&"--lease") {
+        eprintln!("error: unexpected argument '--lease' found");
+        exit(2);
+    }
+    let lease = std::env::var_os(lease::VARIABLE).filter(|_| !is_old);
+    let _mapped = lease.map(|path| Lease::open(path.as_ref()).unwrap());
     let incoming = arguments.contains(&"--incoming");
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(serve(config, value("--socket"), value("--state-dir"), incoming));

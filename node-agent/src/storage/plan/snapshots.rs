@@ -14,8 +14,8 @@ use super::{
 enum GroupState {
     /// All parts have this state.
     All(SnapshotState, String),
-    /// The parts that exist are ready, and the others are lost.
-    PartsLost,
+    /// The parts that exist are ready. The others are copied, or else lost.
+    ByPart,
 }
 
 impl GroupState {
@@ -38,28 +38,38 @@ impl Planner<'_> {
                 Err(reason) => GroupState::failed(reason.clone()),
             };
             for part in &group.parts {
-                self.report_part(part, &state);
+                self.report_part(wanted, part, &state);
             }
         }
     }
 
-    fn report_part(&mut self, part: &WantedSnapshotPart, group: &GroupState) {
+    fn report_part(
+        &mut self,
+        wanted: &DesiredStorage,
+        part: &WantedSnapshotPart,
+        group: &GroupState,
+    ) {
         let id = part.uid.parse::<SnapshotId>().ok();
         let object =
             id.map(|id| StorageObject { pool: part.pool.clone(), id: ObjectId::Snapshot(id) });
-        let info = id.and_then(|id| self.snapshot(&part.pool, id));
+        let info = id.and_then(|id| self.snapshot(&part.pool, id)).cloned();
         let (state, reason) = match group {
-            GroupState::All(state, reason) => (*state, reason.as_str()),
-            GroupState::PartsLost if info.is_some() => (SnapshotState::Ready, ""),
-            GroupState::PartsLost => (SnapshotState::Failed, "the snapshot's data is missing"),
+            GroupState::All(state, reason) => (*state, reason.clone()),
+            GroupState::ByPart if info.is_some() => (SnapshotState::Ready, String::new()),
+            GroupState::ByPart => match (parse(part), &part.copy_from) {
+                (Ok(part), Some(copy)) => self.copied_part(wanted, &part, copy),
+                _ => (SnapshotState::Failed, "the snapshot's data is missing".into()),
+            },
         };
+        let running = object.as_ref().and_then(|object| self.facts.running.get(object));
         let quiesced = id.is_some_and(|id| self.facts.quiesced.contains(&id));
         self.plan.snapshots.push(ObservedSnapshot {
             uid: part.uid.clone(),
             volume_uid: part.volume_uid.clone(),
             pool: part.pool.clone(),
             state: state.into(),
-            state_reason: crate::observe::shorten(reason.to_owned()),
+            state_reason: crate::observe::shorten(reason),
+            copied_bytes: running.map_or(0, |running| running.progress.done()),
             allocated_bytes: info.and_then(|info| info.allocated_bytes).unwrap_or_default(),
             quiesced: quiesced && state == SnapshotState::Ready,
         });
@@ -92,8 +102,8 @@ impl Planner<'_> {
                 Some(StorageWork::Delete) => {
                     return GroupState::creating("deleting the previous snapshot first");
                 }
+                Some(StorageWork::CopySnapshot { .. }) | None => {}
                 Some(_) => return GroupState::creating("taking the snapshot"),
-                None => {}
             }
         }
         let exists = |part: &&SnapshotPart| self.snapshot(&part.pool, part.snapshot).is_some();
@@ -102,13 +112,16 @@ impl Planner<'_> {
         if existing.len() == parts.len() {
             return GroupState::All(SnapshotState::Ready, String::new());
         }
+        if group.parts.iter().any(|part| part.copy_from.is_some()) {
+            return GroupState::ByPart;
+        }
         if let Some(reason) =
             parts.iter().find_map(|part| self.facts.failed_snapshots.get(&part.snapshot))
         {
             return GroupState::failed(reason.clone());
         }
         if !group.create {
-            return GroupState::PartsLost;
+            return GroupState::ByPart;
         }
         if !existing.is_empty() {
             existing.iter().for_each(|object| self.begin(object, StorageWork::Delete));
@@ -206,11 +219,12 @@ impl Planner<'_> {
                 state_reason: crate::observe::shorten(reason),
                 allocated_bytes: info.allocated_bytes.unwrap_or_default(),
                 quiesced: self.facts.quiesced.contains(&info.id),
+                copied_bytes: 0,
             });
         }
     }
 
-    fn snapshot(&self, pool: &str, id: SnapshotId) -> Option<&SnapshotInfo> {
+    pub(super) fn snapshot(&self, pool: &str, id: SnapshotId) -> Option<&SnapshotInfo> {
         self.facts.pools.get(pool)?.inventory.as_ref()?.snapshots.get(&id)
     }
 }

@@ -153,12 +153,18 @@ fn before_the_controllers_first_message_nothing_is_done_and_everything_reported(
     assert_eq!(plan.volumes[0].allocated_bytes, 4096);
 }
 
+/// The work for `copied(1)`.
+fn copy_work() -> StorageWork {
+    let source = VolumeSource { volume_uid: uid(1), ..VolumeSource::default() };
+    StorageWork::Copy { address: "10.0.0.1:7401".into(), source, bytes: MIB }
+}
+
 #[test]
 fn volumes_are_created_as_the_controller_wants() {
     use VolumeState::{Creating, Failed, Ready};
     let not_wanted = WantedVolume { create: false, ..blank(1) };
     let larger = WantedVolume { size_bytes: 2 * MIB, ..blank(1) };
-    let copy_work = StorageWork::Copy { source: "10.0.0.1:7401".into(), bytes: MIB };
+    let copy_work = copy_work();
     let (blank_work, clone_work) =
         (StorageWork::Create { bytes: MIB }, StorageWork::Clone { image: image_id(7), bytes: MIB });
     let rows: Vec<Row> = vec![
@@ -353,7 +359,7 @@ fn only_garbage_is_deleted_and_nothing_that_is_needed() {
 /// copy stops, so that the controller keeps listing it as garbage.
 #[test]
 fn a_copy_that_is_not_wanted_is_cancelled() {
-    let work = StorageWork::Copy { source: "10.0.0.1:7401".into(), bytes: MIB };
+    let work = copy_work();
     let coming = World::with(&[], &[]).running(volume_object(1), work, 2, 5);
     assert_eq!(coming.plan(want(vec![copied(1)])).cancel, []);
     let elsewhere = WantedVolume { copy_from: "10.0.0.2:7401".into(), ..blank(1) };

@@ -70,7 +70,8 @@ impl StorageTask {
                     wake = wake.min(deadline);
                 } else if let Some(status) = self.statuses.get_mut(id) {
                     status.fault = Some(format!(
-                        "the pool has not responded for {} s; check the node's disks",
+                        "the pool has not responded for {} s; check the node's disks, or its \
+                         connection to the shared storage",
                         SCAN_TIMEOUT.as_secs()
                     ));
                 }

@@ -1,6 +1,8 @@
 //! Tests of multi-volume snapshots and of volumes cloned from them.
 
-use drover_proto::agent::v1::{ObservedSnapshot, VolumeSource, WantedSnapshot, WantedSnapshotPart};
+use drover_proto::agent::v1::{
+    ObservedSnapshot, SnapshotCopy, VolumeSource, WantedSnapshot, WantedSnapshotPart,
+};
 use drover_proto::v1::SnapshotState;
 use drover_storage::pool::SnapshotId;
 
@@ -10,8 +12,12 @@ const DOMAIN: &str = "4d8e0f0e-6c6f-4d3b-8f1e-0c6f7a9b2d11";
 
 /// A snapshot of volumes 1 and 2, with parts 0x11 and 0x12.
 fn snapshot() -> WantedSnapshot {
-    let part =
-        |n: u8| WantedSnapshotPart { uid: uid(0x10 + n), volume_uid: uid(n), pool: "main".into() };
+    let part = |n: u8| WantedSnapshotPart {
+        uid: uid(0x10 + n),
+        volume_uid: uid(n),
+        pool: "main".into(),
+        copy_from: None,
+    };
     WantedSnapshot { domain_uid: DOMAIN.into(), parts: vec![part(1), part(2)], create: true }
 }
 
@@ -43,8 +49,7 @@ impl Node {
     }
 
     fn write(&self, n: u8, byte: u8) {
-        std::fs::write(self.handle.activate("main", &uid(n)).unwrap(), vec![byte; 8 * MIB])
-            .unwrap();
+        std::fs::write(self.path(n), vec![byte; 8 * MIB]).unwrap();
     }
 }
 
@@ -173,4 +178,30 @@ async fn a_snapshot_of_a_missing_volume_fails() {
     let view = node.until("FAILED", |view| are(view, SnapshotState::Failed)).await;
     assert!(view.snapshots[0].state_reason.contains("does not exist"));
     assert_eq!(node.pool().list().unwrap().snapshots, []);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_is_copied_to_a_node_with_other_content() {
+    let (source, node) = (with_snapshot().await, node().await);
+    node.want(vec![blank(1)], vec![]).await;
+    node.until_ready(1).await;
+    node.write(1, 9);
+    let mut copied = WantedSnapshot { create: false, ..snapshot() };
+    for part in &mut copied.parts {
+        let volume = VolumeSource { volume_uid: part.volume_uid.clone(), ..Default::default() };
+        part.copy_from = Some(SnapshotCopy {
+            address: source.address.to_string(),
+            source: Some(VolumeSource { snapshot_uid: part.uid.clone(), ..volume.clone() }),
+            size_bytes: 8 * MIB as u64,
+            // Only the first volume exists here.
+            base: Some(volume),
+        });
+    }
+    node.want_all(vec![blank(1)], vec![copied], vec![]).await;
+    node.until("READY", |view| are(view, SnapshotState::Ready)).await;
+    for n in 1..=2 {
+        let part = node.pool().open_snapshot(volume_id(n), part_id(n)).unwrap();
+        assert!(std::fs::read(part.path()).unwrap() == vec![1; 8 * MIB]);
+    }
+    assert!(node.data(1) == vec![9; 8 * MIB] && node.leftovers().is_empty());
 }

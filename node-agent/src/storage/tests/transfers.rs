@@ -21,7 +21,7 @@ async fn source() -> Node {
     let node = node().await;
     node.want(vec![blank(1)], vec![]).await;
     node.until_ready(1).await;
-    let path = node.handle.activate("main", &uid(1)).unwrap();
+    let path = node.path(1);
     let mut data = content();
     data.resize(8 * MIB, 0);
     std::fs::write(path, data).unwrap();
@@ -33,7 +33,7 @@ fn copied(from: impl ToString) -> WantedVolume {
 }
 
 fn lock(node: &Node, n: u8) -> Option<std::fs::File> {
-    let path = node.handle.activate("main", &uid(n)).unwrap();
+    let path = node.path(n);
     let file = std::fs::File::options().write(true).open(path).unwrap();
     let locked = rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive);
     locked.is_ok().then_some(file)
@@ -122,12 +122,12 @@ async fn zero_blocks_are_skipped_and_known_blocks_omit_their_data() {
 #[tokio::test(flavor = "multi_thread")]
 async fn offsets_are_sent_while_only_zeros_are_read() {
     let node = source().await;
-    let path = node.handle.activate("main", &uid(1)).unwrap();
+    let path = node.path(1);
     // Explicit zeros, not a hole.
     std::fs::write(path, vec![0; 8 * MIB]).unwrap();
     let opened = node.pool().open_volume(uid(1).parse().unwrap()).unwrap();
     let (answers, mut received) = tokio::sync::mpsc::channel(16);
-    send_disk(opened, KnownDigests::new(), answers, Duration::ZERO).await;
+    send_disk(opened, KnownDigests::new(), answers, Duration::ZERO, LONG).await;
     let mut all = Vec::new();
     while let Some(answer) = received.recv().await {
         all.push(answer.unwrap());
@@ -223,7 +223,7 @@ async fn a_volume_is_copied_when_nobody_has_it_open() {
     node.until_no_leftovers().await;
     assert!(lock(&source, 1).is_some());
     // The copy is unaffected by later changes to its source.
-    std::fs::write(source.handle.activate("main", &uid(1)).unwrap(), vec![1; 8 * MIB]).unwrap();
+    std::fs::write(source.path(1), vec![1; 8 * MIB]).unwrap();
     node.want(vec![WantedVolume { create: false, ..copied(source.address) }], vec![]).await;
     node.until_ready(1).await;
     assert!(node.has_the_content());
@@ -292,7 +292,7 @@ async fn a_copy_that_is_not_wanted_any_more_unlocks_its_source() {
     let large = |volume| WantedVolume { size_bytes: 64 * MIB as u64, ..volume };
     source.want(vec![large(blank(1))], vec![]).await;
     source.until_ready(1).await;
-    std::fs::write(source.handle.activate("main", &uid(1)).unwrap(), vec![1; 64 * MIB]).unwrap();
+    std::fs::write(source.path(1), vec![1; 64 * MIB]).unwrap();
     let address = proxy(source.address, usize::MAX, 3 * MIB + MIB / 2, true).await;
     node.want(vec![large(copied(address))], vec![]).await;
     node.until_reason(&format!("copying from {address}, 3 %")).await;
@@ -453,4 +453,14 @@ async fn wrong_data_from_another_agent_is_refused_and_nothing_is_left() {
     node.want(vec![copied(scripted(larger).await)], vec![]).await;
     node.until_ready(1).await;
     assert!(node.data(1)[15 * MIB..] == vec![5; MIB]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_volume_is_copied_under_another_uid_from_the_same_node() {
+    let node = source().await;
+    let from = VolumeSource { pool: "main".into(), volume_uid: uid(1), ..Default::default() };
+    let copy = WantedVolume { uid: uid(2), copy_source: Some(from), ..copied(node.address) };
+    node.want(vec![blank(1), copy], vec![]).await;
+    node.until_ready(2).await;
+    assert!(node.data(2) == node.data(1) && node.has_the_content());
 }

@@ -1,6 +1,6 @@
 //! Table-driven tests of the snapshot rules.
 
-use drover_proto::agent::v1::WantedSnapshotPart;
+use drover_proto::agent::v1::{SnapshotCopy, WantedSnapshotPart};
 use drover_proto::v1::SnapshotState;
 
 use super::*;
@@ -15,8 +15,12 @@ fn part_object(n: u8) -> StorageObject {
 
 /// A snapshot of volumes 1 and 2.
 fn snapshot() -> WantedSnapshot {
-    let part =
-        |n: u8| WantedSnapshotPart { uid: uid(0x10 + n), volume_uid: uid(n), pool: "main".into() };
+    let part = |n: u8| WantedSnapshotPart {
+        uid: uid(0x10 + n),
+        volume_uid: uid(n),
+        pool: "main".into(),
+        copy_from: None,
+    };
     WantedSnapshot { domain_uid: uid(0xd0), parts: vec![part(1), part(2)], create: true }
 }
 
@@ -302,4 +306,39 @@ fn every_part_that_exists_is_reported() {
         assert_eq!(told, [(uid(0x11), uid(1), false), (uid(0x12), uid(2), true)]);
         assert!(plan.begin.is_empty() && plan.snapshots[0].allocated_bytes == 512);
     }
+}
+
+/// Both parts are copied, and the first shares blocks with the second.
+#[test]
+fn parts_are_copied_one_at_a_time_and_after_their_base() {
+    let mut group = WantedSnapshot { create: false, ..snapshot() };
+    let volume = VolumeSource { volume_uid: uid(2), ..VolumeSource::default() };
+    let second = VolumeSource { snapshot_uid: uid(0x12), ..volume.clone() };
+    for (part, base) in group.parts.iter_mut().zip([second, volume]) {
+        let (address, base) = ("10.0.0.1:7401".into(), Some(base));
+        part.copy_from = Some(SnapshotCopy { address, base, size_bytes: MIB, source: None });
+    }
+    let work = |n, base| StorageWork::CopySnapshot {
+        address: "10.0.0.1:7401".into(),
+        source: VolumeSource::default(),
+        volume: volume_id(n),
+        base,
+        bytes: MIB,
+    };
+    let begun = |world: World| world.plan(with(group.clone())).begin;
+    let on_volume = work(2, SnapshotBase::Volume(volume_id(2)));
+    assert_eq!(begun(World::parts(&[])), [(part_object(2), on_volume.clone())]);
+    let blank = work(2, SnapshotBase::Blank);
+    assert_eq!(begun(World::parts(&[]).without_volume(2)), [(part_object(2), blank)]);
+    let on_second = work(1, SnapshotBase::Snapshot(volume_id(2), part_id(2)));
+    assert_eq!(begun(World::parts(&[2])), [(part_object(1), on_second)]);
+    assert_eq!(begun(World::parts(&[1, 2])), []);
+
+    let busy = World::parts(&[2]).running(part_object(3), on_volume.clone(), 0, 0);
+    let plan = busy.plan(with(group.clone()));
+    assert_eq!((plan.begin, plan.cancel), (vec![], vec![part_object(3)]));
+    let plan = World::parts(&[1]).running(part_object(2), on_volume, 2, 5).plan(with(group));
+    let states: Vec<_> = plan.snapshots.iter().map(|it| (it.state(), it.copied_bytes)).collect();
+    assert_eq!(states, [(SnapshotState::Ready, 0), (SnapshotState::Creating, 2)]);
+    assert_eq!((plan.begin, plan.cancel), (vec![], vec![]));
 }

@@ -1,0 +1,55 @@
+//! The location of a backup, with the secrets that open it.
+
+use std::fmt;
+
+use drover_backup::{DomainBackups, DomainKey, Location, S3Location, Target};
+use drover_proto::agent::v1::BackupLocation;
+use uuid::Uuid;
+
+use crate::error::Error;
+
+/// A backup's target, credentials and key. Its debug output shows only the backup's id.
+#[derive(Clone, PartialEq)]
+pub(crate) struct BackupAddress(Box<BackupLocation>);
+
+impl Eq for BackupAddress {}
+
+impl fmt::Debug for BackupAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "backup {}", self.0.backup)
+    }
+}
+
+impl From<BackupLocation> for BackupAddress {
+    fn from(location: BackupLocation) -> Self {
+        Self(Box::new(location))
+    }
+}
+
+impl BackupAddress {
+    /// Returns the domain's backups in the target, and this backup's id.
+    pub(crate) fn open(&self) -> Result<(DomainBackups, Uuid), Error> {
+        let BackupLocation { target, domain_uid, key, backup } = &*self.0;
+        let target = target.clone().unwrap_or_default();
+        let location = match target.s3 {
+            None => Location::Directory(target.directory.into()),
+            Some(s3) => Location::S3(S3Location {
+                endpoint: s3.endpoint,
+                bucket: s3.bucket,
+                prefix: s3.prefix,
+                region: s3.region,
+                access_key: s3.access_key_id,
+                secret_key: s3.secret_access_key,
+                ca_pem: Some(s3.ca_pem).filter(|pem| !pem.is_empty()),
+                virtual_hosted: s3.virtual_hosted,
+            }),
+        };
+        let target = Target::new(&location, target.master_public_key.parse()?)?;
+        let domain = parse_uuid("domain_uid", domain_uid)?;
+        Ok((target.domain(domain, &DomainKey::from_bytes(key)?), parse_uuid("backup", backup)?))
+    }
+}
+
+pub(super) fn parse_uuid(field: &str, text: &str) -> Result<Uuid, Error> {
+    text.parse().map_err(|_| Error::Domain(format!("the job's {field}: {text:?} is not a UUID")))
+}
