@@ -37,6 +37,17 @@ pub(crate) fn open_locked(
     kind: LockKind,
     what: &str,
 ) -> Result<Option<File>> {
+    open_locked_within(LOCK_WAIT_MAX, path, write, kind, what)
+}
+
+/// As [`open_locked`], but waits for the lock for `wait_max`.
+pub(crate) fn open_locked_within(
+    wait_max: Duration,
+    path: &Path,
+    write: bool,
+    kind: LockKind,
+    what: &str,
+) -> Result<Option<File>> {
     let metadata = match std::fs::metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         other => other.map_err(PoolError::io("stat", path))?,
@@ -47,7 +58,7 @@ pub(crate) fn open_locked(
         LockKind::Exclusive => FlockOperation::NonBlockingLockExclusive,
         LockKind::Shared => FlockOperation::NonBlockingLockShared,
     };
-    let deadline = Instant::now() + LOCK_WAIT_MAX;
+    let deadline = Instant::now() + wait_max;
     loop {
         let opened = OpenOptions::new().read(true).write(write).custom_flags(flags).open(path);
         let locked = opened.and_then(|file| {

@@ -22,8 +22,8 @@ const CONNECT_SECONDS: &str = "20";
 /// Without `exclusive-lock`, which a migration's destination would take from the running source.
 const FEATURES: &str = "--image-feature=layering,deep-flatten";
 /// `noshare` gives each mapping a client of its own, which can be fenced alone. `rxbounce` is for
-/// Windows guests, which change a buffer while it is read. The device node comes from devtmpfs.
-const MAP_OPTIONS: &str = "--options=noshare,ms_mode=prefer-crc,rxbounce,noudev";
+/// Windows guests, which change a buffer while it is read.
+const MAP_OPTIONS: &str = "--options=noshare,ms_mode=prefer-crc,rxbounce";
 
 /// Ceph's tools, configured for one namespace.
 #[derive(Debug, Clone)]

@@ -103,7 +103,7 @@ impl Inner {
             // If this fails too, the next activation finds the device without a record.
             let _ = device.unmap();
         }
-        recorded.map(|()| device)
+        recorded.and_then(|()| device.wait_for_udev()).map(|()| device)
     }
 
     /// Fails if a client other than `own` is connected. The watch of this node's previous boot does

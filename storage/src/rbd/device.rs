@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use super::cli::COMMAND_TIME_MAX;
 use super::names::Name;
 use crate::direct_io::DirectIo;
-use crate::lock::{LockKind, open_locked};
+use crate::lock::{LockKind, open_locked, open_locked_within};
 use crate::pool::VolumeId;
 use crate::{PoolError, Result};
 
@@ -18,8 +18,8 @@ pub(super) const BUS: &str = "/sys/bus/rbd";
 /// Holds `<pool uid>/<volume>`, a link to the device. Device numbers are reused, and the agent
 /// recognises a disk by the end of its path.
 const LINKS: &str = "/run/drover-rbd";
-/// udev opens a device for a moment after it was mapped or closed.
-const UDEV_WAIT_MAX: Duration = Duration::from_secs(5);
+/// udev opens and locks a device for a moment after it was mapped or closed.
+const UDEV_WAIT_MAX: Duration = Duration::from_secs(10);
 const UDEV_RETRY: Duration = Duration::from_millis(50);
 /// Bounds the threads that wait for an unreachable cluster.
 const WAITING_THREADS_MAX: usize = 256;
@@ -100,6 +100,19 @@ impl Device {
         self.name.volume().map_or_else(|| self.name.to_string(), |id| format!("volume {id}"))
     }
 
+    /// Opens a device that only udev may be using. An exclusive lock allows writing.
+    pub(super) fn open(&self, kind: LockKind) -> Result<File> {
+        let (path, write) = (self.path(), kind == LockKind::Exclusive);
+        let file = open_locked_within(UDEV_WAIT_MAX, &path, write, kind, &self.what())?;
+        file.ok_or_else(|| PoolError::io("open", &path)(io::ErrorKind::NotFound.into()))
+    }
+
+    /// Waits until udev has examined a new device and its partitions, so that a VMM can lock it.
+    pub(super) fn wait_for_udev(&self) -> Result<()> {
+        open_locked_within(UDEV_WAIT_MAX, &self.path(), false, LockKind::Exclusive, &self.what())
+            .map(drop)
+    }
+
     /// Points the volume's link at this device.
     pub(super) fn link(&self, volume: VolumeId) -> Result<PathBuf> {
         use std::os::unix::fs::{DirBuilderExt, symlink};
@@ -136,7 +149,10 @@ impl Device {
     }
 
     fn unmap_blocking(&self) -> Result<()> {
-        drop(open_locked(&self.path(), false, LockKind::Exclusive, &self.what())?);
+        // No VMM uses any other device than a volume's, so the kernel's own check is enough for them.
+        if self.name.volume().is_some() {
+            drop(open_locked(&self.path(), false, LockKind::Exclusive, &self.what())?);
+        }
         let link = self.name.volume().map(|id| link(&self.pool_uid, id));
         // The link goes first, because the number may be reused at once.
         if let Some(link) =

@@ -11,7 +11,7 @@ use super::device::Device;
 use super::in_use::BusyImage;
 use super::names::{BASE, Name};
 use super::{Inner, image_info, snapshot_info};
-use crate::lock::{LockKind, open_locked};
+use crate::lock::LockKind;
 use crate::pool::{
     ImageDraft, ImageId, ImageInfo, SnapshotDraft, SnapshotId, SnapshotInfo, VolumeDraft, VolumeId,
     VolumeInfo, same_size,
@@ -35,9 +35,7 @@ impl Mapping {
     pub(super) fn open(pool: &Inner, name: &Name, kind: LockKind) -> Result<(File, PathBuf, Self)> {
         let _busy = pool.busy.add(name.clone());
         let mapping = Self { device: pool.map(name)?, _busy };
-        let (path, what) = (mapping.device.path(), name.to_string());
-        let file = open_locked(&path, kind == LockKind::Exclusive, kind, &what)?;
-        Ok((file.ok_or_else(|| pool.not_found(what))?, path, mapping))
+        Ok((mapping.device.open(kind)?, mapping.device.path(), mapping))
     }
 }
 
