@@ -305,6 +305,7 @@ class Alerts(unittest.TestCase):
         'drover_raft_commit_duration_seconds_bucket{le="1"}': "0+10",
         'drover_raft_commit_duration_seconds_bucket{le="+Inf"}': "0+10",
         "drover_node_domains": "1",
+        "drover_cluster_backup_age_seconds": "90000",
         'drover_node_memory_limit_bytes{drover_node_name="a"}': "10",
         'drover_node_memory_limit_bytes{drover_node_name="b"}': "8",
     }
@@ -327,6 +328,12 @@ class Alerts(unittest.TestCase):
         "DroverNoRoomToDrain": ("drover_node_memory_reserved_bytes", "8", "9"),
         "DroverPoolFilling": ("drover_pool_utilization_ratio", "0.7", "0.9"),
         "DroverPoolFailed": ("drover_pool_failed", "0", "1"),
+        "DroverFailoverHeld": ("drover_cluster_failover_held", "0", "1"),
+        "DroverFailoverStuck": ("drover_cluster_failover_waiting_domains", "0", "1"),
+        "DroverNoRoomForFailover": ("drover_cluster_failover_unplaceable_domains", "0", "1"),
+        "DroverBackupsOverdue": ("drover_cluster_overdue_backups", "0", "1"),
+        "DroverBackupDamaged": ("drover_cluster_damaged_backups", "0", "1"),
+        "DroverBackupTargetFailing": ("drover_backup_target_failing", "0", "1"),
     }
 
     def test_each_fires_alone_at_its_fault_and_has_a_runbook(self):

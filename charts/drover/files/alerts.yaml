@@ -7,7 +7,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The cluster has no leader. Guests keep running, but no changes are possible."
+          summary: "The cluster has no leader. No changes are possible, and guests with automatic restart are paused."
           runbook: alerts.md#drovernoleader
       - alert: DroverControllerDown
         expr: max by (job, drover_member_id) (drover_raft_member_reachable) == 0
@@ -114,3 +114,45 @@ groups:
         annotations:
           summary: "Pool {{ $labels.drover_pool_name }} on {{ $labels.drover_node_name }} cannot be used."
           runbook: alerts.md#droverpoolfailed
+      - alert: DroverFailoverHeld
+        expr: max by (job) (drover_cluster_failover_held) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Automatic restart holds, so the domains of lost nodes are not restarted."
+          runbook: alerts.md#droverfailoverheld
+      - alert: DroverFailoverStuck
+        expr: max by (job) (drover_cluster_failover_waiting_domains) > 0
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "Domains of a fenced node have been waiting for their restart for 10 minutes."
+          runbook: alerts.md#droverfailoverstuck
+      - alert: DroverNoRoomForFailover
+        expr: max by (job) (drover_cluster_failover_unplaceable_domains) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Some domains with automatic restart would not fit after the loss of the largest node."
+          runbook: alerts.md#drovernoroomforfailover
+      - alert: DroverBackupsOverdue
+        expr: max by (job) (drover_cluster_backup_age_seconds) and max by (job) (drover_cluster_overdue_backups) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Scheduled backups are overdue. The oldest last good backup of a domain is {{ $value | humanizeDuration }} old."
+          runbook: alerts.md#droverbackupsoverdue
+      - alert: DroverBackupDamaged
+        expr: max by (job) (drover_cluster_damaged_backups) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Verification has found a missing or damaged block in a backup."
+          runbook: alerts.md#droverbackupdamaged
+      - alert: DroverBackupTargetFailing
+        expr: max by (job, drover_target_name) (drover_backup_target_failing) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster's state cannot be stored in backup target {{ $labels.drover_target_name }}."
+          runbook: alerts.md#droverbackuptargetfailing
