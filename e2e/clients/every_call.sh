@@ -64,6 +64,24 @@ api GET 'snapshots?domain=domains/web2'
 api GET snapshots/monday
 api POST snapshots/monday:restore | finished
 api DELETE snapshots/monday
+
+# Backups. The target is a directory that only the controllers see, so no node can write a backup.
+mkdir backups
+key=$(vpsctl backup key create master.key -o json | jq -r .public_key)
+api POST backupTargets '{"target": {"name": "backupTargets/coverage", "directory": "'"$PWD"'/backups",
+  "masterPublicKey": "'"$key"'"}}'
+api PATCH backupTargets/coverage '{"target": {"keepDeleted": "3600s"}, "updateMask": "keepDeleted"}'
+api GET backupTargets
+rejected NOT_FOUND POST backups '{"domain": "domains/web9"}'
+api GET 'backups?domain=domains/web2'
+backup=backups/$(cat /proc/sys/kernel/random/uuid)
+rejected NOT_FOUND GET "$backup"
+rejected NOT_FOUND POST "$backup:verify"
+rejected NOT_FOUND POST "$backup:restore" '{"extraDisk": {}}'
+rejected NOT_FOUND DELETE "$backup"
+rejected NOT_FOUND POST domains/web9:ejectBackup
+rejected INVALID_ARGUMENT POST backups:import '{"name": "'"$backup"'", "target": "backupTargets/coverage"}'
+api DELETE backupTargets/coverage
 api DELETE domains/web2 | finished
 
 # Nodes and operations
@@ -81,6 +99,7 @@ api POST nodes/host3:uncordon
 api POST nodes/host3:startMaintenance | finished
 api POST nodes/host3:endMaintenance | finished
 rejected FAILED_PRECONDITION POST nodes/host3:declareDead '{"isOff": true}'
+rejected FAILED_PRECONDITION POST nodes/host3:rebuild '{"validateOnly": true}'
 rejected NOT_FOUND POST nodes/host9:readmit
 rejected NO_ORPHAN POST nodes/host3:resolveOrphan '{"uid": "none"}'
 api POST nodes/host9:createJoinToken
