@@ -75,8 +75,12 @@ impl DomainBackups {
         uploader: &mut Uploader<'_>,
         control: &Control,
     ) -> Result<BackupInfo> {
-        self.target.check_marker(self.store(), self.target.master).await?;
-        if let Some(existing) = self.read_manifest(MANIFESTS, request.id, Section::Summary).await? {
+        let (marker, existing, base) = tokio::join!(
+            self.target.check_marker(self.store(), self.target.master),
+            self.read_manifest(MANIFESTS, request.id, Section::Summary),
+            async { self.load(request.base?).await.ok() },
+        );
+        if let Some(existing) = marker.and(existing)? {
             return existing.into_info();
         }
         // Written by every backup, which repairs a lost or damaged copy.
@@ -84,10 +88,6 @@ impl DomainBackups {
         let wrapped = self.target.master.wrap(&name, self.key.as_bytes())?;
         self.store().put(&name, vec![wrapped.into()]).await?;
 
-        let base = match request.base {
-            Some(id) => self.load(id).await.ok(),
-            None => None,
-        };
         let base_id = base.as_ref().map(|base| base.info.id);
         let mut blocks = copy_disks(&request.disks, base, uploader, control).await?;
         self.replace_unusable_packs(&request.disks, &mut blocks, uploader, control).await?;

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::iter::Peekable;
 use std::vec;
 
+use bytes::{Bytes, BytesMut};
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::domain::PACKS;
@@ -14,8 +15,9 @@ use crate::{Control, DomainBackups, Error, Result};
 
 /// The most blocks that one request reads.
 pub(crate) const RUN_BLOCKS_MAX: usize = 8;
-/// Together with the length of a run, this bounds the memory.
-const REQUESTS_MAX: usize = 4;
+/// Together with the length of a run, these two bound the memory.
+const REQUESTS_MAX: usize = 3;
+const OPENING_MAX: usize = 4;
 
 /// A verified, non-zero block of a disk.
 #[derive(Debug)]
@@ -33,10 +35,19 @@ pub(crate) struct Fetcher {
     control: Control,
     disk_size: u64,
     packs: Vec<Pack>,
+    // A block passes through these four queues.
     pending: Peekable<vec::IntoIter<StoredBlock>>,
-    requests: VecDeque<JoinHandle<Result<Vec<Block>>>>,
+    requests: VecDeque<JoinHandle<Result<Vec<SealedBlock>>>>,
+    downloaded: vec::IntoIter<SealedBlock>,
+    opening: VecDeque<JoinHandle<Result<Block>>>,
     /// An error stays, so that no caller can skip the blocks that failed.
-    ready: Result<vec::IntoIter<Block>>,
+    failure: Option<Error>,
+}
+
+#[derive(Debug)]
+struct SealedBlock {
+    stored: StoredBlock,
+    data: BytesMut,
 }
 
 impl Fetcher {
@@ -54,26 +65,47 @@ impl Fetcher {
             packs,
             pending: blocks.into_iter().peekable(),
             requests: VecDeque::new(),
-            ready: Ok(Vec::new().into_iter()),
+            downloaded: Vec::new().into_iter(),
+            opening: VecDeque::new(),
+            failure: None,
         }
     }
 
     pub(crate) async fn next(&mut self) -> Result<Option<Block>> {
-        loop {
-            if let Some(block) = self.ready.as_mut().map_err(|error| error.clone())?.next() {
-                self.control.report(|progress| progress.done_bytes += block.data.len() as u64);
-                return Ok(Some(block));
-            }
+        if let Some(error) = &self.failure {
+            return Err(error.clone());
+        }
+        let result = self.control.clone().unless_cancelled(self.advance()).await;
+        result.inspect_err(|error| self.failure = Some(error.clone()))
+    }
+
+    /// A task leaves its queue only once it has finished, which makes this cancel safe.
+    async fn advance(&mut self) -> Result<Option<Block>> {
+        while self.opening.len() < OPENING_MAX {
             while self.requests.len() < REQUESTS_MAX
                 && let Some(run) = self.next_run()
             {
                 self.request(run);
             }
-            let Some(request) = self.requests.front_mut() else { return Ok(None) };
-            let blocks = self.control.unless_cancelled(async { request.await? }).await;
-            self.ready = blocks.map(Vec::into_iter);
-            self.requests.pop_front().inspect(JoinHandle::abort);
+            if let Some(sealed) = self.downloaded.next() {
+                let (domain, disk_size) = (self.domain.clone(), self.disk_size);
+                let pack = self.packs[sealed.stored.pack as usize].id;
+                self.opening
+                    .push_back(spawn_blocking(move || sealed.open(&domain, pack, disk_size)));
+            } else if let Some(request) = self.requests.front_mut()
+                && (request.is_finished() || self.opening.is_empty())
+            {
+                self.downloaded = request.await??.into_iter();
+                self.requests.pop_front();
+            } else {
+                break;
+            }
         }
+        let Some(opening) = self.opening.front_mut() else { return Ok(None) };
+        let block = opening.await??;
+        self.opening.pop_front();
+        self.control.report(|progress| progress.done_bytes += block.data.len() as u64);
+        Ok(Some(block))
     }
 
     /// Takes the next blocks that are adjacent in one pack.
@@ -92,17 +124,21 @@ impl Fetcher {
     }
 
     fn request(&mut self, run: Vec<StoredBlock>) {
-        let (domain, control, disk_size) =
-            (self.domain.clone(), self.control.clone(), self.disk_size);
-        let pack = self.packs[run[0].pack as usize].id;
+        let (domain, control) = (self.domain.clone(), self.control.clone());
+        let name = domain.object(PACKS, self.packs[run[0].pack as usize].id);
         let start = u64::from(run[0].offset);
         let length: u64 = run.iter().map(|block| u64::from(block.length)).sum();
         self.requests.push_back(tokio::spawn(async move {
             control.throttle(length).await;
-            let name = domain.object(PACKS, pack);
             let data = optional(domain.store().get(&name, start..start + length).await)?;
             let data = data.ok_or_else(|| Error::damaged(&name, "is missing"))?;
-            spawn_blocking(move || open_run(&domain, pack, disk_size, &run, data)).await?
+            let mut rest = BytesMut::from(Bytes::from(data));
+            // The blocks of a truncated pack are short, and fail to open.
+            let split = |stored: StoredBlock| {
+                let data = rest.split_to(rest.len().min(stored.length as usize));
+                SealedBlock { stored, data }
+            };
+            Ok(run.into_iter().map(split).collect())
         }));
     }
 }
@@ -113,25 +149,16 @@ impl Drop for Fetcher {
     }
 }
 
-fn open_run(
-    domain: &DomainBackups,
-    pack: PackId,
-    disk_size: u64,
-    run: &[StoredBlock],
-    mut sealed: Vec<u8>,
-) -> Result<Vec<Block>> {
-    let (key, hash_key) = (domain.pack_key(pack), domain.key.hash_key());
-    let mut rest = sealed.as_mut_slice();
-    let open = |block: &StoredBlock| {
-        let offset = block_offset(block.number);
-        let data = (rest.split_off_mut(..block.length as usize))
-            .and_then(|sealed| key.open(block.offset.into(), sealed))
-            .and_then(|frame| decompress(frame, block_length(disk_size, block.number) as usize))
-            .filter(|data| blake3::keyed_hash(&hash_key, data) == block.hash);
+impl SealedBlock {
+    fn open(mut self, domain: &DomainBackups, pack: PackId, disk_size: u64) -> Result<Block> {
+        let StoredBlock { number, offset: position, hash, .. } = self.stored;
+        let offset = block_offset(number);
+        let data = (domain.pack_key(pack).open(position.into(), &mut self.data))
+            .and_then(|frame| decompress(frame, block_length(disk_size, number) as usize))
+            .filter(|data| blake3::keyed_hash(&domain.key.hash_key(), data) == hash);
         data.map(|data| Block { offset, data }).ok_or_else(|| {
             let name = domain.object(PACKS, pack);
             Error::damaged(format!("the block at byte {offset}, stored in {name},"), "is damaged")
         })
-    };
-    run.iter().map(open).collect()
+    }
 }

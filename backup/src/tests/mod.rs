@@ -3,6 +3,7 @@
 mod chains;
 mod damage;
 mod fixture;
+mod format;
 mod interleaving;
 mod proxy;
 mod s3;
