@@ -268,6 +268,7 @@ fn serve(config: &Config, running: &RunningMember, mtls: &Mtls) -> (Service, Joi
     let settings = Settings {
         lease_ms: millis(config.node_lease),
         report_interval_ms: millis(config.report_interval),
+        ..Settings::default()
     };
     let hub = Hub::new();
     let workflows = tokio::spawn(driver::run(running.store.clone(), hub.clone(), settings));
@@ -283,6 +284,7 @@ fn serve(config: &Config, running: &RunningMember, mtls: &Mtls) -> (Service, Joi
     service.secret_files.clone_from(&config.secret_files);
     tokio::spawn(service.clone().report_low_disks());
     tokio::spawn(service.clone().serve_billing());
+    tokio::spawn(service.clone().serve_backups());
     if config.require_tls {
         tokio::spawn(service.clone().require_tls_from_start());
     }

@@ -14,13 +14,15 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use clap::Parser;
 use drover_proto::raft::v1::{GroupRecord, MemberRecord};
 use drover_proto::store::v1::EnrolmentRecord;
-use drover_proto::v1::{DomainState, DrainState, NodeState, OperationState, SnapshotState};
+use drover_proto::v1::{
+    BackupState, DomainState, DrainState, NodeState, OperationState, SnapshotState,
+};
 use drover_types::Reason;
 
 use crate::config::ConfigError;
 use crate::model::{
-    CLUSTER_KEY, ClusterRecord, ConsoleRecord, DomainRecord, GarbageRecord, NodeRecord,
-    OperationRecord, SnapshotRecord, is_active,
+    BackupRecord, CLUSTER_KEY, ClusterRecord, ConsoleRecord, DomainRecord, GarbageRecord,
+    NodeRecord, OperationRecord, SnapshotRecord, VolumeRecord, is_active,
 };
 use crate::raft::{IdentityError, RestoredGroup, SnapshotError, SnapshotReader};
 use crate::store::{MemberId, OpenError, Record, RocksEngine, State, Txn, View};
@@ -216,7 +218,7 @@ pub(crate) fn prepare(mut state: State) -> State {
         txn = txn.delete::<EnrolmentRecord>(row.value.key());
     }
     for row in view.all::<SnapshotRecord>() {
-        let mut snapshot = SnapshotRecord { transfer: None, ..row.value.clone() };
+        let mut snapshot = SnapshotRecord { transfer: None, relocation: None, ..row.value.clone() };
         // Left CREATING, it would be removed as abandoned. It becomes READY when its node reports
         // it.
         if snapshot.state() == SnapshotState::Creating {
@@ -225,6 +227,20 @@ pub(crate) fn prepare(mut state: State) -> State {
         }
         if snapshot != row.value {
             txn = txn.put(&snapshot);
+        }
+    }
+    // A restore may have made this volume a domain's disk since.
+    for row in
+        view.all::<VolumeRecord>().filter(|row| row.value.temporary && row.value.domain.is_empty())
+    {
+        txn = txn.delete::<VolumeRecord>(row.value.id);
+    }
+    for row in view.all::<BackupRecord>() {
+        if row.value.state() == BackupState::Creating {
+            // As FAILED it would be deleted from its target, although it may have been completed.
+            txn = txn.delete::<BackupRecord>(row.value.id);
+        } else if row.value.job.is_some() {
+            txn = txn.put(&BackupRecord { job: None, operation: String::new(), ..row.value });
         }
     }
     for row in view.all::<OperationRecord>().filter(|row| is_active(&row.value)) {
@@ -243,6 +259,8 @@ pub(crate) fn prepare(mut state: State) -> State {
         let mut domain = row.value.clone();
         domain.operation.clear();
         domain.migration = None;
+        // The domain may have restarted, or opted out, since.
+        (domain.failover, domain.rebuild, domain.lease_confirmed) = (None, false, false);
         hold_deletion(&mut domain);
         if domain.state() == DomainState::Deleting {
             domain.set_state(DomainState::Lost);
@@ -255,6 +273,7 @@ pub(crate) fn prepare(mut state: State) -> State {
         let mut node = row.value;
         // Nothing waits for a dead node, but it may have been readmitted since.
         node.awaited = true;
+        node.fence = None;
         if node.state() != NodeState::Dead {
             node.set_state(NodeState::Lost);
             node.state_reason = "the agent has not connected since the cluster was restored".into();

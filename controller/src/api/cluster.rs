@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status};
 
 use super::errors::{Fault, invalid};
 use super::service::{CALL_WAIT, Service};
-use super::{access, backup, present, validate};
+use super::{access, cluster_backup, present, validate};
 use crate::model::CLUSTER_KEY;
 use crate::workflows::Refusal;
 use crate::workflows::node::{balance, drain, policy, recovery};
@@ -101,7 +101,7 @@ impl ClusterService for Service {
     ) -> Result<Response<Self::BackupClusterStream>, Status> {
         let state = self.read().await?.into();
         self.audit_use(CLUSTER_KEY);
-        Ok(Response::new(Box::pin(backup::stream(&self.cluster_id, state))))
+        Ok(Response::new(Box::pin(cluster_backup::stream(&self.cluster_id, state))))
     }
 
     async fn get_policy(

@@ -48,7 +48,12 @@ impl DoctorService for Service {
         let (subject, mut findings) = if node.is_empty() {
             (
                 CLUSTER_KEY.to_owned(),
-                [self.check_cluster(&world), self.check_progress().await].concat(),
+                [
+                    self.check_cluster(&world),
+                    self.protection_findings(&cluster),
+                    self.check_progress().await,
+                ]
+                .concat(),
             )
         } else {
             let id = validate::node("node", &node)?;

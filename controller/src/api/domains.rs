@@ -29,7 +29,7 @@ use crate::workflows::domain::start::start_domain;
 use crate::workflows::domain::stop::stop_domain;
 use crate::workflows::domain::update::update_domain;
 use crate::workflows::domain::{hot_add, rescue, resize, save};
-use crate::workflows::migration::migrate_domain;
+use crate::workflows::migration::migrate_to_pool;
 use crate::workflows::{AcceptedOperation, Context, Refusal, billing};
 use drover_types::{DomainId, GRACE_DEFAULT, GRACE_MAX, NodeId, check_line};
 
@@ -220,9 +220,10 @@ impl DomainService for Service {
         let id = validate::domain("name", &request.name)?;
         let to: Option<NodeId> = validate::maybe_node("to_node", &request.to_node)?;
         let limits = validate::limits(request.limits.as_ref())?;
+        let change = validate::pool_change(&request.pool, &request.disks)?;
         let operation = self
             .begin("MigrateDomain", &request_id, &request, |cx| {
-                migrate_domain(cx, &id, to.as_ref(), &limits)
+                migrate_to_pool(cx, &id, to.as_ref(), &limits, change.clone())
             })
             .await?;
         Ok(Response::new(operation))

@@ -7,7 +7,7 @@
 //! responses.
 //!
 //! - [`access`]: authentication, authorisation and the audit log
-//! - `nodes`, `domains`, `volumes`, `snapshots`, `images`, `networks`, `operations`, `events`,
+//! - `nodes`, `domains`, `volumes`, `snapshots`, `backups`, `images`, `networks`, `operations`, `events`,
 //!   `cluster`, `members`, `console`, `guest`, `identity`, `join`, `doctor`: the handlers
 //! - `tenants`, `plans`, `billing`, `usage`, `webhooks`, `changes`: handlers for billing systems
 //! - [`errors`]: conversion of errors to gRPC statuses
@@ -16,16 +16,18 @@
 //! - `backup_quota`: counts tenants' backups against their plans
 //! - `page`: pagination
 //! - `disk_space`: rejects create requests while the controllers are low on disk space
-//! - `backup`: cluster backups
+//! - `cluster_backup`: the backup file of the cluster's state
+//! - `protection`: findings and metrics about backups and automatic restart
 //! - `agents`: connections to node agents
 
 pub mod access;
 mod agents;
-mod backup;
 mod backup_quota;
+mod backups;
 mod billing;
 mod changes;
 mod cluster;
+mod cluster_backup;
 mod console;
 mod disk_space;
 mod doctor;
@@ -48,6 +50,7 @@ mod page;
 mod password_hash;
 mod plans;
 mod present;
+mod protection;
 mod requests;
 mod service;
 mod snapshots;

@@ -4,8 +4,8 @@ use drover_proto::v1::node_service_server::NodeService;
 use drover_proto::v1::{
     CordonNodeRequest, DeclareNodeDeadRequest, DeleteNodeRequest, DeleteNodeResponse,
     DrainNodeRequest, DrainPlan, EndMaintenanceRequest, GetNodeRequest, ListNodesRequest,
-    ListNodesResponse, Node, Operation, PlanDrainRequest, ReadmitNodeRequest, ResolveOrphanRequest,
-    UncordonNodeRequest, UpdateNodeRequest,
+    ListNodesResponse, Node, Operation, PlanDrainRequest, ReadmitNodeRequest, RebuildNodeRequest,
+    RebuildNodeResponse, ResolveOrphanRequest, UncordonNodeRequest, UpdateNodeRequest,
 };
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -15,7 +15,9 @@ use super::service::{CALL_WAIT, Service};
 use super::{page, present, validate};
 use crate::model::NodeRecord;
 use crate::session::ClusterSnapshot;
+use crate::store::TXN_BYTES_ENOUGH;
 use crate::store::Txn;
+use crate::workflows::node::failover::rebuild;
 use crate::workflows::node::{dead, drain, orphans, registry};
 use crate::workflows::{Context, Refusal, duration};
 use drover_types::NodeId;
@@ -136,6 +138,25 @@ impl NodeService for Service {
             &self.hub.cluster_snapshot(&self.store).map_err(Fault::from)?,
             &id,
         )?))
+    }
+
+    async fn rebuild_node(
+        &self,
+        request: Request<RebuildNodeRequest>,
+    ) -> Result<Response<RebuildNodeResponse>, Status> {
+        let RebuildNodeRequest { name, validate_only } = request.into_inner();
+        let id = validate::node("name", &name)?;
+        let (_, domains) = self.dry_run(|cx| rebuild::rebuild_node(cx, &id)).await?;
+        let (deadline, mut is_done) = (Instant::now() + CALL_WAIT, validate_only);
+        while !is_done {
+            let marked = self.decide(deadline, |cx, _| {
+                let (txn, _) = rebuild::rebuild_node(cx, &id)?;
+                let is_last = txn.bytes() < TXN_BYTES_ENOUGH;
+                Ok((txn, is_last))
+            });
+            (_, is_done) = marked.await?;
+        }
+        Ok(Response::new(RebuildNodeResponse { domains }))
     }
 
     async fn readmit_node(

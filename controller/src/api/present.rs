@@ -10,8 +10,8 @@ use super::access::redact;
 use super::disk_space;
 use super::follower_reads::reported_usage;
 use crate::model::{
-    DomainRecord, MigrationStage, MoveRecord, NodeRecord, Observed, OperationRecord, VolumeRecord,
-    World,
+    BackupRecord, DomainRecord, MigrationStage, MoveRecord, NodeRecord, Observed, OperationRecord,
+    VolumeRecord, World,
 };
 use crate::store::{MemberStatus, Versioned, View};
 use crate::workflows::migration::{cold, figures, merge_report};
@@ -120,6 +120,7 @@ pub(super) fn domain_with_usage(
         external_id: record.external_id.clone(),
         contract: record.contract.as_deref().cloned(),
         machine_version: MachineVersion::from(record.machine_version).number(),
+        failover_ready: record.lease_confirmed,
         firmware: record.firmware,
         firmware_reason: record.firmware_reason.clone(),
     })
@@ -143,7 +144,9 @@ pub(super) fn operation(
         target: record.target.clone(),
         state: record.state,
         status_message: status(record, view, observed),
-        progress_percent: progress(record, migration.as_ref(), &moves),
+        progress_percent: backup_percent(record, view, observed)
+            .unwrap_or_else(|| progress(record, migration.as_ref(), &moves)),
+        backup: resource_name("backups", &record.backup),
         error: record.error.clone(),
         create_time: record.create_time,
         update_time: record.update_time,
@@ -157,6 +160,24 @@ pub(super) fn operation(
         resumed_count: record.resumed_count,
         cancellable: is_cancellable(record, target.as_ref().map(|row| &row.value)),
     })
+}
+
+/// The progress of a running backup, verification or restore.
+fn backup_percent(record: &OperationRecord, view: &View, observed: &Observed) -> Option<u32> {
+    if record.backup.is_empty() || !is_running(record) {
+        return None;
+    }
+    let filled = record.staged.keys().filter_map(|id| {
+        let volume = view.get::<VolumeRecord>(id)?.value;
+        let reason = &observed.volume(&volume.node, &volume.uid)?.state_reason;
+        reason.strip_suffix('%')?.split_whitespace().next_back()?.parse().ok()
+    });
+    let percent = filled.min().or_else(|| {
+        let job = view.get::<BackupRecord>(&record.backup)?.value.job?;
+        let reported = observed.job(&job.node, &job.id)?;
+        u32::try_from(reported.done_bytes.saturating_mul(100) / reported.total_bytes.max(1)).ok()
+    });
+    Some(percent?.min(99))
 }
 
 /// The status message, plus the copy progress of a cold migration, which is not stored.

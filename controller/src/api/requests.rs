@@ -24,6 +24,17 @@ impl Service {
         request: &impl Message,
         mut begin: impl FnMut(&Context<'_>) -> Result<AcceptedOperation, Refusal>,
     ) -> Result<Operation, Fault> {
+        self.begin_with_view(method, request_id, request, |cx, _| begin(cx)).await
+    }
+
+    /// Like [`Service::begin`], for decisions that read rows outside the world.
+    pub(super) async fn begin_with_view(
+        &self,
+        method: &str,
+        request_id: &str,
+        request: &impl Message,
+        mut begin: impl FnMut(&Context<'_>, &View) -> Result<AcceptedOperation, Refusal>,
+    ) -> Result<Operation, Fault> {
         check(request_id)?;
         let (request_id, digest) =
             (&request_key(request_id), digest(method, &request.encode_to_vec()));
@@ -40,7 +51,7 @@ impl Service {
                     return Ok((Txn::new(), held));
                 }
                 self.check_history(cx.world, view)?;
-                let AcceptedOperation { txn, operation } = begin(cx)?;
+                let AcceptedOperation { txn, operation } = begin(cx, view)?;
                 // Only a new operation proves that an earlier attempt committed; one that already
                 // existed does not.
                 let is_new = view.get::<OperationRecord>(&operation.id).is_none();

@@ -12,6 +12,7 @@ use drover_proto::agent::v1::shutdown_service_server::ShutdownServiceServer;
 use drover_proto::raft::v1::link_service_server::LinkServiceServer;
 use drover_proto::raft::v1::read_service_server::ReadServiceServer;
 use drover_proto::v1::access_service_server::AccessServiceServer;
+use drover_proto::v1::backup_service_server::BackupServiceServer;
 use drover_proto::v1::billing_service_server::BillingServiceServer;
 use drover_proto::v1::change_service_server::ChangeServiceServer;
 use drover_proto::v1::cluster_service_server::ClusterServiceServer;
@@ -330,6 +331,7 @@ pub fn routes(service: &Service) -> tonic::service::Routes {
         .add_service(public!(PoolServiceServer))
         .add_service(public!(VolumeServiceServer))
         .add_service(public!(SnapshotServiceServer))
+        .add_service(public!(BackupServiceServer))
         .add_service(public!(ImageServiceServer))
         .add_service(public!(NetworkServiceServer))
         .add_service(public!(OperationServiceServer))

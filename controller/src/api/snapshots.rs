@@ -65,7 +65,7 @@ impl SnapshotService for Service {
         let operation = self
             .begin("CreateSnapshot", &request_id, &request, |cx| {
                 if let Some(row) = cx.world.domains.get(&domain) {
-                    let held = cx.world.snapshots_of(&row.value);
+                    let held = cx.world.visible_snapshots_of(&row.value);
                     let held = held
                         .filter(|row| !tenancy::is_for_provider_backup(&row.value.id))
                         .count() as u64;
@@ -107,7 +107,8 @@ impl SnapshotService for Service {
         };
         let ClusterSnapshot { world, observed, .. } = self.cluster_snapshot().await?;
         let rows = world.snapshots.range::<str, _>((Bound::Excluded(&*after), Bound::Unbounded));
-        let rows = rows.map(|(_, row)| row).filter(|row| of_domain(row));
+        let rows =
+            rows.map(|(_, row)| row).filter(|row| of_domain(row) && row.value.backup.is_empty());
         let rows: Vec<_> = rows.take(size + 1).collect();
         let (rows, next_page_token) = page::cut(rows, size, &filter, |row| row.value.id.clone());
         let snapshots = rows.into_iter().map(|row| present(row, &observed)).collect();

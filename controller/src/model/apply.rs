@@ -9,12 +9,13 @@ use std::sync::Arc;
 use drover_proto::v1::{CpuFeatures, DomainState, NodeState, OperationState, VolumeState};
 use drover_types::{DomainId, MachineVersion, NodeId, OperationId};
 
+use super::backups::job_node;
 use super::loads::{Share, SharedVolume};
 use super::world::{MigrationSample, Rows, World};
 use super::{
-    ClockRecord, ClusterRecord, Collection, DomainRecord, GarbageRecord, GroupRecord, ImageRecord,
-    MemberRecord, NetworkRecord, NodeRecord, OperationRecord, PlanRecord, SnapshotRecord,
-    TenantRecord, VolumeRecord, node_cpu, records,
+    BackupRecord, BackupSeriesRecord, BackupTargetRecord, ClockRecord, ClusterRecord, Collection,
+    DomainRecord, GarbageRecord, GroupRecord, ImageRecord, MemberRecord, NetworkRecord, NodeRecord,
+    OperationRecord, PlanRecord, SnapshotRecord, TenantRecord, VolumeRecord, node_cpu, records,
 };
 use crate::raft::GROUP_KEY;
 use crate::store::{Change, ChangeSet, MemberId, Record, Table, Versioned, View};
@@ -44,7 +45,7 @@ impl DirtyNodes {
 
 /// A decoded change to a row. `None` means that the row was deleted.
 enum RowChange {
-    Node(NodeId, Option<NodeRecord>),
+    Node(NodeId, Option<Box<NodeRecord>>),
     Domain(DomainId, Option<Box<DomainRecord>>),
     Operation(OperationId, Option<Box<OperationRecord>>),
     Volume(String, Option<VolumeRecord>),
@@ -58,6 +59,9 @@ enum RowChange {
     Clock(Option<ClockRecord>),
     Tenant(String, Option<TenantRecord>),
     Plan(String, Option<PlanRecord>),
+    BackupTarget(String, Option<Box<BackupTargetRecord>>),
+    BackupSeries(String, Option<BackupSeriesRecord>),
+    Backup(String, Option<Box<BackupRecord>>),
 }
 
 impl RowChange {
@@ -65,7 +69,7 @@ impl RowChange {
         let key = &change.key;
         Some(match change.table {
             table if table == Table::Nodes.number() => {
-                Self::Node(NodeId::trusted(key), change.record())
+                Self::Node(NodeId::trusted(key), change.record().map(Box::new))
             }
             table if table == Table::Domains.number() => {
                 Self::Domain(DomainId::trusted(key), change.record().map(Box::new))
@@ -93,6 +97,15 @@ impl RowChange {
             table if table == Table::Group.number() => Self::Group(change.record()),
             table if table == Table::Tenants.number() => Self::Tenant(key.clone(), change.record()),
             table if table == Table::Plans.number() => Self::Plan(key.clone(), change.record()),
+            table if table == Table::BackupTargets.number() => {
+                Self::BackupTarget(key.clone(), change.record().map(Box::new))
+            }
+            table if table == Table::BackupSeries.number() => {
+                Self::BackupSeries(key.clone(), change.record())
+            }
+            table if table == Table::Backups.number() => {
+                Self::Backup(key.clone(), change.record().map(Box::new))
+            }
             _ => return None,
         })
     }
@@ -194,6 +207,9 @@ impl World {
         world.networks = by_key(view.all());
         world.sales.tenants = by_key(view.all());
         world.sales.plans = by_key(view.all());
+        world.backups.targets = by_key(view.all());
+        world.backups.series = by_key(view.all());
+        view.all::<BackupRecord>().for_each(|row| world.backups.put(row));
         world.index_external_ids();
         world.networks.values().for_each(|row| world.addresses.put_network(&row.value));
         for row in world.domains.clone().values() {
@@ -218,10 +234,12 @@ impl World {
             self.loads.take(&share);
             dirty.nodes.extend(share.nodes);
         }
+        dirty.nodes.extend(self.fencing_nodes(&desired_changes));
         self.revision = set.revision;
         for change in changes {
             self.change(change, &mut dirty);
         }
+        dirty.nodes.extend(self.fencing_nodes(&desired_changes));
         for share in self.shares(&load_delta) {
             self.loads.add(&share);
             dirty.nodes.extend(share.nodes);
@@ -242,6 +260,14 @@ impl World {
             }
         }
         dirty
+    }
+
+    /// The nodes that have a fence job for one of these domains.
+    fn fencing_nodes(&self, changes: &DesiredChanges) -> Vec<NodeId> {
+        let rows = self.failing_over.iter().filter(|id| changes.domains.contains_key(*id));
+        let failovers = rows.filter_map(|id| self.domains.get(id)?.value.failover.as_ref());
+        let nodes = failovers.map(|failover| &failover.job_node).filter(|node| !node.is_empty());
+        nodes.map(|node| NodeId::trusted(node)).collect()
     }
 
     /// The domains affected by these changes, each with its nodes before the changes.
@@ -281,7 +307,9 @@ impl World {
         match change {
             RowChange::Tenant(id, record) => replace(&mut self.sales.tenants, id, record, revision),
             RowChange::Plan(id, record) => replace(&mut self.sales.plans, id, record, revision),
-            RowChange::Node(id, record) => self.change_node(&id, record, dirty),
+            RowChange::Node(id, record) => {
+                self.change_node(&id, record.map(|record| *record), dirty)
+            }
             RowChange::Domain(id, record) => {
                 self.change_domain(&id, record.map(|record| *record), dirty);
             }
@@ -295,11 +323,30 @@ impl World {
                 let held = self.remove_snapshot(&id);
                 let created = held.as_ref().map(|held| held.create_revision);
                 let row = versioned(record, created, revision);
-                let nodes = held.iter().chain(&row).map(|row| NodeId::trusted(&row.value.node));
-                dirty.nodes.extend(nodes);
+                for snapshot in held.iter().chain(&row).map(|row| &row.value) {
+                    dirty.nodes.insert(NodeId::trusted(&snapshot.node));
+                    dirty.nodes.extend(copier(snapshot));
+                }
                 if let Some(row) = row {
                     self.put_snapshot(row);
                 }
+            }
+            RowChange::BackupTarget(id, record) => {
+                // Jobs and restores carry the target's address and credentials.
+                let access = |row: &BackupTargetRecord| row.target.as_ref()?.s3.clone();
+                let held = self.backups.targets.get(&id).map(|row| access(&row.value));
+                dirty.all |= held.is_some() && held != record.as_deref().map(access);
+                replace(&mut self.backups.targets, id, record.map(|record| *record), revision);
+            }
+            RowChange::BackupSeries(id, record) => {
+                replace(&mut self.backups.series, id, record, revision);
+            }
+            RowChange::Backup(id, record) => {
+                let held = self.backups.remove(&id);
+                let created = held.as_ref().map(|held| held.create_revision);
+                let row = versioned(record.map(|record| *record), created, revision);
+                dirty.nodes.extend(held.iter().chain(&row).filter_map(|row| job_node(&row.value)));
+                row.into_iter().for_each(|row| self.backups.put(row));
             }
             RowChange::Image(id, record) => {
                 dirty.nodes.extend(self.nodes_using_image(&id, record.as_ref()));
@@ -320,8 +367,10 @@ impl World {
                 replace(&mut self.networks, id, record, revision);
             }
             RowChange::Cluster(record) => {
+                let bandwidth = self.backup_limits().bytes_per_second;
                 let created = self.cluster.take().map(|row| row.create_revision);
                 self.cluster = versioned(record, created, revision);
+                dirty.all |= bandwidth != self.backup_limits().bytes_per_second;
             }
             RowChange::Member(id, record) => replace(&mut self.members, id, record, revision),
             RowChange::Group(record) => {
@@ -345,6 +394,8 @@ impl World {
                 let is_dead = |row: &NodeRecord| row.state() == NodeState::Dead;
                 now.address != held.address
                     || now.shared_pools != held.shared_pools
+                    || now.fencing_pools != held.fencing_pools
+                    || now.supports_failover != held.supports_failover
                     || now.awaited != held.awaited
                     || is_dead(now) != is_dead(held)
             })
@@ -552,6 +603,9 @@ impl World {
         if !records::is_settled(&row.value) {
             self.unsettled.insert_mut(id.clone());
         }
+        if row.value.failover.is_some() {
+            self.failing_over.insert_mut(id.clone());
+        }
         self.addresses.put_domain(&row.value);
         self.domains.insert_mut(id, row);
     }
@@ -572,6 +626,7 @@ impl World {
         let both = held.zip(row.as_ref());
         let is_state = both.is_some_and(|(held, row)| has_same_load(&held.value, &row.value));
         if let Some(held) = held.filter(|_| !is_state) {
+            self.failing_over.remove_mut(id);
             self.addresses.remove_domain(&held.value);
             for node in nodes_of(&held.value) {
                 self.by_node.remove(&node, id);
@@ -645,6 +700,12 @@ impl World {
         let snapshot = &row.value;
         self.snapshots_by_node.put(NodeId::trusted(&snapshot.node), snapshot.id.clone());
         self.snapshots_by_domain.put(snapshot.domain_uid.clone(), snapshot.id.clone());
+        if snapshot.relocation.is_some() {
+            self.relocating.insert_mut(snapshot.id.clone());
+        }
+        if let Some(node) = copier(snapshot) {
+            self.snapshots_by_copier.put(node, snapshot.id.clone());
+        }
         self.snapshots.insert_mut(snapshot.id.clone(), row);
     }
 
@@ -653,8 +714,18 @@ impl World {
         self.snapshots.remove_mut(id);
         self.snapshots_by_node.remove(&NodeId::trusted(&row.value.node), id);
         self.snapshots_by_domain.remove(&row.value.domain_uid, id);
+        self.relocating.remove_mut(id);
+        if let Some(node) = copier(&row.value) {
+            self.snapshots_by_copier.remove(&node, id);
+        }
         Some(row)
     }
+}
+
+/// The node that is copying the snapshot, if any.
+fn copier(snapshot: &SnapshotRecord) -> Option<NodeId> {
+    let relocation = snapshot.relocation.as_ref().filter(|relocation| !relocation.to.is_empty());
+    relocation.map(|relocation| NodeId::trusted(&relocation.to))
 }
 
 /// Whether a change leaves the domain's totals and index entries the same.
@@ -663,6 +734,7 @@ fn has_same_load(before: &DomainRecord, now: &DomainRecord) -> bool {
         |domain: &DomainRecord| domain.migration.as_ref().map(|m| (m.from.clone(), m.to.clone()));
     before.node == now.node
         && before.uid == now.uid
+        && before.failover.is_some() == now.failover.is_some()
         && before.memory_volume == now.memory_volume
         && before.rescue_image == now.rescue_image
         && ends(before) == ends(now)

@@ -94,7 +94,8 @@ impl World {
                 excluded
                     .extend(blocked.get(volume.value.uid.as_str()).cloned().unwrap_or_default());
             }
-            let here = self.snapshots_of(domain).filter(|row| row.value.node == domain.node);
+            let here =
+                self.visible_snapshots_of(domain).filter(|row| row.value.node == domain.node);
             let (mut snapshots, mut snapshots_shared) = (0, 0);
             for snapshot in here.map(|row| &row.value) {
                 snapshots += 1;
@@ -299,6 +300,9 @@ impl World {
             return Mobility::Busy(format!(
                 "the domain is LOST ({why}): waiting for its nodes to report where it runs"
             ));
+        }
+        if domain.failover.is_some() {
+            return Mobility::Busy("it is about to restart on another node".into());
         }
         if !domain.operation.is_empty() {
             return Mobility::Busy(format!("operations/{} is in progress", domain.operation));

@@ -54,6 +54,8 @@ pub(crate) struct HardwareNeeds<'a> {
     version: MachineVersion,
     /// See [`needs_hot_add_agent`].
     hot_add_agent: bool,
+    /// The guest may run only with a lease.
+    lease: bool,
     /// The CPU of a running or saved guest.
     cpu: Option<&'a CpuFeatures>,
     /// The sector size of each pool, if the guest sees it.
@@ -97,6 +99,9 @@ impl<'a> HardwareNeeds<'a> {
         if self.hot_add_agent && !MachineVersion::from(node.machine_version).has_hot_add() {
             let missing = "supports neither CPU caps nor added interfaces";
             return Some(format!("{missing}: upgrade its agent or kernel"));
+        }
+        if self.lease && !node.supports_failover {
+            return Some("does not support automatic restart: upgrade its agent".into());
         }
         for (pool, needed) in &self.sector_bytes {
             if let Some(has) = sector_bytes(seen, pool).filter(|has| has != needed) {
@@ -195,6 +200,7 @@ impl World {
         HardwareNeeds {
             version,
             hot_add_agent: domain.spec.as_ref().is_some_and(needs_hot_add_agent),
+            lease: domain.lease_generation != 0,
             mtus: self.mtus(observed, domain),
             cpu: domain.cpu.as_ref().filter(|_| has_booted),
             sector_bytes: pools.filter_map(|(pool, bytes)| Some((pool, bytes?))).collect(),

@@ -7,6 +7,7 @@
 
 mod addresses;
 mod apply;
+mod backups;
 mod cluster_view;
 mod desired_revisions;
 mod hardware;
@@ -23,6 +24,7 @@ mod world;
 
 pub use addresses::{AddressIndex, AddressUser};
 pub use apply::DirtyNodes;
+pub use backups::{BackupKey, Backups, backup_key, backup_ms, content_of};
 pub use desired_revisions::DesiredRevisions;
 pub(crate) use hardware::{
     HardwareNeeds, awaits_hot_add, bridge_mtu, needs_hot_add_agent, node_cpu,

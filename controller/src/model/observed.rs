@@ -8,8 +8,8 @@ use std::mem;
 use std::sync::Arc;
 
 use drover_proto::agent::v1::{
-    ObservedDomain, ObservedImage, ObservedPool, ObservedSnapshot, ObservedState, ObservedVolume,
-    Report,
+    ObservedDomain, ObservedImage, ObservedJob, ObservedPool, ObservedSnapshot, ObservedState,
+    ObservedVolume, Report,
 };
 use drover_proto::v1::{DomainSpec, NodeUsage};
 use drover_types::NodeId;
@@ -49,6 +49,8 @@ pub struct NodeObservation {
     pub images: Vec<ObservedImage>,
     /// All existing or expected snapshot parts in the node's pools, by uid.
     pub snapshots: ReportEntries<ObservedSnapshot>,
+    /// The node's jobs. They are examined periodically, so their changes queue no work.
+    pub jobs: Vec<ObservedJob>,
     /// The smoothed CPU usage of its domains.
     pub(crate) smooth: SmoothLoads,
     /// The uids of the domains that it reports as unassigned.
@@ -114,6 +116,7 @@ impl NodeObservation {
         self.wall_seconds = report.wall_seconds;
         self.seals_migrations = report.seals_migrations;
         self.bridge_mtus = report.bridge_mtus;
+        self.jobs = report.jobs;
         let gone = report.only_changes.then_some(report.gone.as_slice());
         let has_loads = gone.is_none() || !report.domains.is_empty();
         let changes = ReportChanges {
@@ -194,6 +197,7 @@ impl NodeObservation {
         self.volumes.clear();
         self.images.clear();
         self.snapshots.clear();
+        self.jobs.clear();
         self.smooth = SmoothLoads::default();
         self.transfers = Transfers::default();
     }
@@ -339,6 +343,12 @@ impl Observed {
     #[must_use]
     pub fn snapshot(&self, node: &str, part: &str) -> Option<&ObservedSnapshot> {
         self.nodes.get(&NodeId::trusted(node))?.snapshots.get(part)
+    }
+
+    /// A node's latest report of a job.
+    #[must_use]
+    pub fn job(&self, node: &str, id: &str) -> Option<&ObservedJob> {
+        self.nodes.get(&NodeId::trusted(node))?.jobs.iter().find(|job| job.id == id)
     }
 
     /// Checks that the domain's migration between these nodes can be encrypted.

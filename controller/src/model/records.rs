@@ -1,12 +1,15 @@
 //! The row types, and helper functions on single rows.
 
+use std::borrow::Cow;
+
 pub use drover_proto::raft::v1::{GroupRecord, MemberRecord};
 pub use drover_proto::store::v1::{
-    AuditRecord, BookingRecord, ClockRecord, ClusterRecord, ConsoleRecord, DeletedDomainRecord,
-    DeliveryRecord, DomainRecord, EventRecord, GarbageRecord, ImageRecord, LedgerPageRecord,
-    LedgerRecord, MeterRecord, Migration, MigrationStage, MoveRecord, NetworkRecord, NodeRecord,
-    OperationRecord, PlanRecord, RequestRecord, SecurityRecord, SnapshotPart, SnapshotRecord,
-    TenantRecord, TokenRecord, VolumeRecord, WebhookRecord,
+    AuditRecord, BackupContent, BackupJob, BackupRecord, BackupSeriesRecord, BackupTargetRecord,
+    BookingRecord, ClockRecord, ClusterRecord, ConsoleRecord, DeletedDomainRecord, DeliveryRecord,
+    DomainRecord, EventRecord, GarbageRecord, ImageRecord, LedgerPageRecord, LedgerRecord,
+    MeterRecord, Migration, MigrationStage, MoveRecord, NetworkRecord, NodeRecord, OperationRecord,
+    PlanRecord, RequestRecord, SecurityRecord, SnapshotPart, SnapshotRecord, TenantRecord,
+    TokenRecord, VolumeRecord, WebhookRecord,
 };
 use drover_proto::v1::{
     DomainState, Event, OperationKind, OperationState, PowerState, VolumeState,
@@ -58,6 +61,9 @@ record! {
     LedgerRecord => Ledger,
     WebhookRecord => Webhooks,
     DeliveryRecord => Deliveries,
+    BackupTargetRecord => BackupTargets,
+    BackupSeriesRecord => BackupSeries,
+    BackupRecord => Backups,
 }
 
 impl Record for TokenRecord {
@@ -142,6 +148,9 @@ pub fn moves_many(record: &OperationRecord) -> bool {
         | OperationKind::CreateVolume
         | OperationKind::AttachVolume
         | OperationKind::DetachVolume
+        | OperationKind::CreateBackup
+        | OperationKind::RestoreBackup
+        | OperationKind::VerifyBackup
         | OperationKind::Unspecified => false,
     }
 }
@@ -173,6 +182,22 @@ pub fn has_memory(record: &DomainRecord) -> bool {
 pub fn serial(uid: &str) -> String {
     const SERIAL_CHARS: usize = 20;
     uid.chars().filter(|c| *c != '-').take(SERIAL_CHARS).collect()
+}
+
+/// A volume as this node has it. The destination of a migration into another pool has a copy with
+/// another uid.
+#[must_use]
+pub fn on_node<'a>(
+    migration: Option<&Migration>,
+    volume: &'a VolumeRecord,
+    node: &str,
+) -> Cow<'a, VolumeRecord> {
+    let migration = migration.filter(|migration| migration.to == node);
+    let Some((m, uid)) = migration.and_then(|m| Some((m, m.new_uids.get(&volume.uid)?))) else {
+        return Cow::Borrowed(volume);
+    };
+    let serial = if volume.serial.is_empty() { serial(&volume.uid) } else { volume.serial.clone() };
+    Cow::Owned(VolumeRecord { uid: uid.clone(), pool: m.pool.clone(), serial, ..volume.clone() })
 }
 
 /// Explains why a volume is not ready.
@@ -238,7 +263,8 @@ pub fn is_settled(record: &DomainRecord) -> bool {
         && !has_memory(record);
     let resumes = record.resumes && !is_out_of_service(record);
     let expires = is_test_guest(record.spec.as_ref());
-    record.operation.is_empty() && !resumes && !expires && (runs || is_at_rest(record))
+    let returns = record.failover.is_some() || record.rebuild;
+    record.operation.is_empty() && !resumes && !expires && !returns && (runs || is_at_rest(record))
 }
 
 /// Whether the domain is a temporary guest of `vpsctl node verify`.

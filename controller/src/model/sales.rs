@@ -65,10 +65,12 @@ impl From<Amounts> for Quota {
     }
 }
 
-/// The size of a domain's disks, without installation media and UEFI variables.
+/// The size of a domain's disks, without installation media, UEFI variables and an attached backup.
 #[must_use]
 pub fn disk_bytes(domain: &DomainRecord) -> u64 {
     let disks = domain.spec.iter().flat_map(|spec| &spec.disks);
+    let backup = || super::domain_id(domain).backup_volume().name();
+    let disks = disks.filter(|disk| !(disk.read_only && disk.volume == backup()));
     disks.filter(|disk| !disk.cdrom && !disk.uefi_variables).map(|disk| disk.size_bytes).sum()
 }
 

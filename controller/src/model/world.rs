@@ -13,10 +13,10 @@ use super::index::Index;
 use super::loads::{Load, Loads, PoolAllocation};
 use super::records;
 use super::{
-    ClusterRecord, DomainRecord, GarbageRecord, GroupRecord, History, ImageRecord, MemberRecord,
-    NetworkRecord, NodeRecord, OperationRecord, Sales, SnapshotRecord, VolumeRecord,
+    Backups, ClusterRecord, DomainRecord, GarbageRecord, GroupRecord, History, ImageRecord,
+    MemberRecord, NetworkRecord, NodeRecord, OperationRecord, Sales, SnapshotRecord, VolumeRecord,
 };
-use crate::scheduler::{Origin, PoolNeeds, stays_behind};
+use crate::scheduler::{Origin, PoolNeeds, snapshots_follow};
 use crate::store::{MemberId, Versioned};
 use crate::version::ClusterVersion;
 
@@ -56,6 +56,8 @@ pub struct World {
     pub networks: Rows<String, NetworkRecord>,
     /// All snapshots, by id.
     pub snapshots: Rows<String, SnapshotRecord>,
+    /// Backups and their targets.
+    pub backups: Backups,
     /// Tenants and plans.
     pub sales: Sales,
     /// An index of all operations, including finished ones.
@@ -69,6 +71,12 @@ pub struct World {
     pub(super) snapshots_by_node: Index<NodeId, String>,
     /// Snapshot ids by domain uid.
     pub(super) snapshots_by_domain: Index<String, String>,
+    /// Ids of the snapshots that are to follow their domain.
+    pub(super) relocating: RedBlackTreeSetSync<String>,
+    /// Snapshot ids by the node that copies them.
+    pub(super) snapshots_by_copier: Index<NodeId, String>,
+    /// Domains that are assigned to no node until they restart.
+    pub(super) failing_over: RedBlackTreeSetSync<DomainId>,
     /// Domain ids by label, as `key=value`.
     pub(super) by_label: Index<String, DomainId>,
     /// Domain ids by placement group.
@@ -126,6 +134,10 @@ impl World {
             ("garbage", self.garbage == other.garbage),
             ("networks", self.networks == other.networks),
             ("snapshots", self.snapshots == other.snapshots),
+            ("backups", self.backups == other.backups),
+            ("relocating", self.relocating == other.relocating),
+            ("snapshots_by_copier", self.snapshots_by_copier == other.snapshots_by_copier),
+            ("failing_over", self.failing_over == other.failing_over),
             ("sales", self.sales == other.sales),
             ("history", self.history == other.history),
             ("addresses", self.addresses == other.addresses),
@@ -310,13 +322,57 @@ impl World {
         self.snapshots_by_domain.of(&domain.uid).filter_map(|id| self.snapshots.get(id))
     }
 
-    /// How many snapshots a migration leaves on the old node, as a message; empty when it leaves
-    /// none.
+    /// A domain's snapshots, without those that were taken for a backup.
+    pub fn visible_snapshots_of<'a>(
+        &'a self,
+        domain: &'a DomainRecord,
+    ) -> impl Iterator<Item = &'a Versioned<SnapshotRecord>> {
+        self.snapshots_of(domain).filter(|row| row.value.backup.is_empty())
+    }
+
+    /// The snapshots that are to follow their domain.
+    pub fn relocating(&self) -> impl Iterator<Item = &Versioned<SnapshotRecord>> {
+        self.relocating.iter().filter_map(|id| self.snapshots.get(id))
+    }
+
+    /// The snapshots that a node is copying.
+    pub fn snapshots_copied_by(
+        &self,
+        node: &NodeId,
+    ) -> impl Iterator<Item = &Versioned<SnapshotRecord>> {
+        self.snapshots_by_copier.of(node).filter_map(|id| self.snapshots.get(id))
+    }
+
+    /// The domains that are assigned to no node until they restart.
+    pub fn failing_over(&self) -> impl Iterator<Item = &Versioned<DomainRecord>> {
+        self.failing_over.iter().filter_map(|id| self.domains.get(id))
+    }
+
+    /// The volumes that are being created.
+    pub fn creating(&self) -> impl Iterator<Item = &Versioned<VolumeRecord>> {
+        self.creating.iter().filter_map(|id| self.volumes.get(id))
+    }
+
+    /// Whether a node's pool can block the writes of other nodes.
     #[must_use]
-    pub fn stays_behind(&self, domain: &DomainRecord, from: &str, to: &str) -> String {
-        let stays =
-            |row: &&Versioned<SnapshotRecord>| !self.snapshot_is_shared(&row.value, from, to);
-        stays_behind(self.snapshots_at(domain, from).filter(stays).count(), from)
+    pub fn can_fence(&self, node: &str, pool: &str) -> bool {
+        let row = self.nodes.get(&NodeId::trusted(node));
+        row.is_some_and(|row| row.value.fencing_pools.iter().any(|id| id == pool))
+    }
+
+    /// Whether a node's agent supports jobs, leases and the related kinds of volume.
+    #[must_use]
+    pub fn supports_failover(&self, node: &str) -> bool {
+        self.nodes.get(&NodeId::trusted(node)).is_some_and(|row| row.value.supports_failover)
+    }
+
+    /// How many snapshots must be copied after a migration, as a message; empty if none.
+    #[must_use]
+    pub fn snapshots_follow(&self, domain: &DomainRecord, from: &str, to: &str) -> String {
+        let is_copied = |row: &&Versioned<SnapshotRecord>| {
+            row.value.backup.is_empty() && !self.snapshot_is_shared(&row.value, from, to)
+        };
+        snapshots_follow(self.snapshots_at(domain, from).filter(is_copied).count())
     }
 
     /// The domain's snapshots in pools that both nodes share: they follow it without being copied.

@@ -113,6 +113,7 @@ pub async fn read(service: Service) -> Scrape {
             &[],
             service.webhook_findings().len() as f64,
         );
+        service.protection_metrics(&cluster, &mut scrape);
         nodes(&mut scrape, &cluster.world);
         domains(&mut scrape, &cluster.world);
     }

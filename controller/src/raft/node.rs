@@ -384,7 +384,7 @@ impl From<Inbound> for Input<CommitReply, ReadReply> {
         match inbound {
             Inbound::Message(message) => Input::Message(message),
             Inbound::SnapshotSent { to, arrived } => Input::SnapshotSent { to, arrived },
-            Inbound::Snapshot { message, state } => Input::Snapshot { message, state: *state },
+            Inbound::Snapshot { message, state } => Input::Snapshot { message, state },
         }
     }
 }

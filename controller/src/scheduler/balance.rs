@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::place::shortage;
-use super::view::{ClusterView, DomainView, Mobility, allocate, stays_behind};
+use super::view::{ClusterView, DomainView, Mobility, allocate, snapshots_follow};
 use drover_types::{DomainId, NodeId};
 
 /// The number of busiest nodes considered as sources.
@@ -94,7 +94,7 @@ pub fn plan_balance(
             node.reserved = node.reserved.less(domain.needs);
         }
         let to = &projected.nodes[&best.to];
-        let (stays, shared) = (domain.left_behind(to), domain.disks_words(to));
+        let (snapshots, shared) = (domain.snapshots_to_copy(to), domain.disks_words(to));
         allocate(&mut projected.nodes, &best.to, domain.needs, &domain.disks, &domain.origin);
         projected.note(domain.rules.as_deref(), &best.to);
         moved.insert(best.domain.clone());
@@ -104,7 +104,7 @@ pub fn plan_balance(
                 best.from,
                 best.to,
                 best.deviation,
-                stays_behind(stays, best.from.as_str())
+                snapshots_follow(snapshots)
             ),
             memory_bytes: domain.needs.memory_bytes,
             domain: best.domain,

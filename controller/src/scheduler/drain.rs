@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::place::{PlaceOptions, Strategy, place, shortage};
-use super::view::{ClusterView, DomainView, Mobility, NodeView, Resources, stays_behind, vcpus};
+use super::view::{
+    ClusterView, DomainView, Mobility, NodeView, Resources, snapshots_follow, vcpus,
+};
 use drover_types::{DomainId, NodeId, format_size};
 
 /// The minimum bandwidth per concurrent migration. With 100 ms of downtime it allows 5 MiB in the
@@ -168,10 +170,12 @@ fn plan_move(
     };
     match place(projected, domain.needs, &choice) {
         Ok(decision) => {
-            let (mut copied, mut stays, mut shared) = (domain.disks.clone(), domain.snapshots, "");
+            let (mut copied, mut snapshots, mut shared) =
+                (domain.disks.clone(), domain.snapshots, "");
             if let Some(target) = projected.nodes.get(&decision.node) {
                 copied = target.copied(&domain.disks, &domain.origin);
-                (stays, shared) = (domain.left_behind(target), domain.disks_words(target));
+                (snapshots, shared) =
+                    (domain.snapshots_to_copy(target), domain.disks_words(target));
             }
             projected.allocate(&decision.node, domain.needs, &domain.disks, &domain.origin);
             projected.note(domain.rules.as_deref(), &decision.node);
@@ -204,7 +208,7 @@ fn plan_move(
                 reason: format!(
                     "{how}, {:.0} % allocated afterwards{what}{shared}{}{violated}",
                     decision.score * 100.0,
-                    stays_behind(stays, from.as_str())
+                    snapshots_follow(snapshots)
                 ),
                 to: Some(decision.node),
                 waits: false,

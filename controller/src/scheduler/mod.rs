@@ -34,4 +34,4 @@ pub use view::{
     ClusterView, DomainView, LINK_BYTES_PER_SECOND, Mobility, NodeView, Origin, PoolNeeds,
     PoolView, Resources,
 };
-pub(crate) use view::{stays_behind, vcpus};
+pub(crate) use view::{snapshots_follow, vcpus};

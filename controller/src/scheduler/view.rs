@@ -243,9 +243,9 @@ pub(super) fn allocate(
 }
 
 impl DomainView {
-    /// How many snapshots a move to that node leaves behind.
+    /// How many snapshots must be copied after a move to that node.
     #[must_use]
-    pub fn left_behind(&self, to: &NodeView) -> usize {
+    pub fn snapshots_to_copy(&self, to: &NodeView) -> usize {
         let shares =
             |id: &String| to.pools.get(id).is_some_and(|pool| self.origin.shares(id, pool));
         match self.origin.shared.keys().all(shares) {
@@ -267,12 +267,12 @@ impl DomainView {
     }
 }
 
-/// A message suffix about snapshots that a migration leaves behind; empty if there are none.
-pub(crate) fn stays_behind(snapshots: usize, from: &str) -> String {
+/// A message suffix about snapshots that are copied after a migration; empty if there are none.
+pub(crate) fn snapshots_follow(snapshots: usize) -> String {
     match snapshots {
         0 => String::new(),
-        1 => format!("; its snapshot stays on nodes/{from}"),
-        count => format!("; its {count} snapshots stay on nodes/{from}"),
+        1 => "; its snapshot is copied afterwards".into(),
+        count => format!("; its {count} snapshots are copied afterwards"),
     }
 }
 

@@ -7,6 +7,7 @@
 //! - [`Hub`]: the rows and the agents' latest reports
 //! - [`Sessions`]: the gRPC service
 //! - `run`: the lifecycle of one session
+//! - `leases`: confirms requests for the leases of guests with automatic restart
 //! - `usage`: usage batches from agents
 //! - `shutdown`: notifications that a node is shutting down
 
@@ -14,6 +15,7 @@ mod foreign;
 mod hello;
 mod hub;
 mod keyed_notify;
+mod leases;
 mod run;
 mod shutdown;
 mod usage;

@@ -7,8 +7,8 @@ use std::time::Duration;
 use drover_identity::{CredentialsWatch, Peer, PeerIdentity, Policy};
 use drover_proto::agent::v1::session_service_server::SessionService;
 use drover_proto::agent::v1::{
-    AgentMessage, ControllerMessage, Controllers, Desired, Hello, Hosts, Reader, Readers, Release,
-    Report, Welcome, agent_message, controller_message,
+    AgentMessage, ControllerMessage, Controllers, Desired, Hello, Hosts, Lease, Reader, Readers,
+    Release, Report, Welcome, agent_message, controller_message,
 };
 use drover_proto::raft::v1::ClusterIdentityRecord;
 use futures::Stream;
@@ -21,12 +21,15 @@ use tracing::{Instrument, info, info_span, warn};
 use super::hello;
 use super::hub::{ClusterSnapshot, HostAddresses, OpenSession};
 use super::keyed_notify::Listener;
+use super::leases::LeaseRequests;
 use crate::api::Service;
 use crate::api::errors::{Fault, not_leading};
 use crate::config::is_address;
 use crate::model::{MigrationStage, NodeRecord, World};
 use crate::store::{Leadership, Revision};
+use crate::workflows::domain::snapshot::{relocate, transfer};
 use crate::workflows::engine::desired::{DesiredTracker, NodeDesiredState};
+use crate::workflows::node::failover::lease;
 use crate::workflows::node::{cluster_identity, orphans, registry};
 use crate::workflows::{Refusal, duration};
 use drover_types::NodeId;
@@ -223,6 +226,7 @@ impl Session {
         let mut hosts = self.service.hub.host_addresses();
         hosts.mark_changed();
         let mut hosts_due: Option<Instant> = None;
+        let mut leases = LeaseRequests::new(self.service.store.clone());
         loop {
             tokio::select! {
                 message = inbound.message() => match message? {
@@ -230,10 +234,12 @@ impl Session {
                     Some(message) => {
                         last_report = Instant::now();
                         is_due |= self.needs_review(&message);
+                        leases.note(&message);
                         self.take(message)?;
                         self.send_controllers().await?;
                     }
                 },
+                report_sequence = leases.confirmed() => self.send_lease(report_sequence).await?,
                 () = self.desired.notified(), if !is_due => is_due = true,
                 () = tokio::time::sleep_until(last_sent + DESIRED_PACE), if is_due => {
                     self.send_desired().await?;
@@ -368,11 +374,31 @@ impl Session {
         self.send(controller_message::Message::Hosts(Hosts { addresses })).await
     }
 
-    /// Sends the node's desired state if it has changed.
-    async fn send_desired(&mut self) -> Result<(), Status> {
+    /// Answers a report that a read barrier has confirmed. The lease applies to the domains in the
+    /// desired state, so that is brought up to date first.
+    async fn send_lease(&mut self, report_sequence: u64) -> Result<(), Status> {
+        let cluster = self.cluster_snapshot()?;
+        if !lease::may_grant(&cluster.world, &self.node) {
+            return Ok(());
+        }
+        self.send_desired_of(&cluster).await?;
+        let duration = Some(duration(self.service.settings.guest_lease_ms));
+        self.send(controller_message::Message::Lease(Lease { report_sequence, duration })).await
+    }
+
+    fn cluster_snapshot(&mut self) -> Result<ClusterSnapshot, Status> {
         self.check_leadership()?;
         let Service { hub, store, .. } = &self.service;
-        let cluster = hub.cluster_snapshot(store).map_err(Fault::from)?;
+        Ok(hub.cluster_snapshot(store).map_err(Fault::from)?)
+    }
+
+    /// Sends the node's desired state if it has changed.
+    async fn send_desired(&mut self) -> Result<(), Status> {
+        let cluster = self.cluster_snapshot()?;
+        self.send_desired_of(&cluster).await
+    }
+
+    async fn send_desired_of(&mut self, cluster: &ClusterSnapshot) -> Result<(), Status> {
         // After a restore, the rows may be older than the node's actual state.
         if cluster.world.nodes.get(&self.node).is_some_and(|row| row.value.awaited) {
             return Ok(());
@@ -389,7 +415,7 @@ impl Session {
             }
             None => self.open.knows_until(self.states.acked_revision()),
         }
-        self.review_unassigned(&cluster).await
+        self.review_unassigned(cluster).await
     }
 
     async fn send(&self, message: controller_message::Message) -> Result<(), Status> {
@@ -402,10 +428,10 @@ impl Session {
     }
 }
 
-/// The nodes that may read this node's volumes, for snapshot clones and cold migrations.
+/// The nodes that may read this node's volumes, for snapshots and cold migrations.
 fn readers(world: &World, node: &NodeId) -> Vec<Reader> {
-    let mut readers: Vec<_> =
-        crate::workflows::domain::snapshot::transfer::readers(world, node).collect();
+    let mut readers = relocate::readers(world, node);
+    readers.extend(transfer::readers(world, node));
     for domain in world.concerning(node) {
         let Some(migration) = domain.value.migration.as_deref() else { continue };
         if migration.stage() == MigrationStage::ColdCopying && migration.from == node.as_str() {
@@ -420,8 +446,8 @@ fn readers(world: &World, node: &NodeId) -> Vec<Reader> {
 }
 
 fn in_full(level: NodeDesiredState) -> Desired {
-    let NodeDesiredState { domains, volumes, garbage, snapshots } = level;
-    Desired { domains, volumes, garbage, snapshots, ..Desired::default() }
+    let NodeDesiredState { domains, volumes, garbage, snapshots, jobs } = level;
+    Desired { domains, volumes, garbage, snapshots, jobs, ..Desired::default() }
 }
 
 /// The desired states that were sent: each one's sequence number, and the newest revision up to

@@ -29,7 +29,7 @@ pub struct Row {
 }
 
 /// Every row at one revision.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub struct State {
     rows: RedBlackTreeMapSync<RowKey, Row>,
     revision: u64,
@@ -39,8 +39,19 @@ pub struct State {
     counts: [u32; TABLES],
 }
 
+impl Default for State {
+    fn default() -> Self {
+        Self {
+            rows: RedBlackTreeMapSync::default(),
+            revision: 0,
+            content_hash: 0,
+            counts: [0; TABLES],
+        }
+    }
+}
+
 /// An exclusive upper bound on table numbers.
-const TABLES: usize = 32;
+const TABLES: usize = 64;
 
 /// The result of applying a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]

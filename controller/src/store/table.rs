@@ -67,6 +67,12 @@ pub enum Table {
     Deliveries = 29,
     /// The cluster's random identity: one row.
     ClusterIdentity = 31,
+    /// Storage for backups.
+    BackupTargets = 32,
+    /// The key of each domain that has backups.
+    BackupSeries = 33,
+    /// Backups of domains.
+    Backups = 34,
 }
 
 impl Table {

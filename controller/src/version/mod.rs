@@ -41,13 +41,15 @@ pub enum ClusterVersion {
     MachineVersions,
     /// 9: machine version 3, hardware that is added to a domain, and CPU caps.
     HotAdd,
+    /// 10: backups made by the cluster, automatic restart, and migrations into another pool.
+    Failover,
     /// A number above [`Self::LATEST`], from a newer member or backup. Build it with `from`.
     Newer(u32),
 }
 
 impl ClusterVersion {
     /// The newest version that this controller supports.
-    pub const LATEST: Self = Self::HotAdd;
+    pub const LATEST: Self = Self::Failover;
 
     /// The number that is stored and sent to other members.
     #[must_use]
@@ -63,6 +65,7 @@ impl ClusterVersion {
             Self::ReusableJoinTokens => 7,
             Self::MachineVersions => 8,
             Self::HotAdd => 9,
+            Self::Failover => 10,
             Self::Newer(number) => number,
         }
     }
@@ -81,6 +84,7 @@ impl From<u32> for ClusterVersion {
             7 => Self::ReusableJoinTokens,
             8 => Self::MachineVersions,
             9 => Self::HotAdd,
+            10 => Self::Failover,
             _ => Self::Newer(number),
         }
     }

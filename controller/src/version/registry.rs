@@ -109,6 +109,44 @@ pub(super) const GATED: &[(ClusterVersion, &[&str])] = &[
             "NetworkInterface: slot",
         ],
     ),
+    (
+        ClusterVersion::Failover,
+        &[
+            "BackupContent: domain domain_uid time scheduled quiesced spec disks contract",
+            "BackupContent: external_id instance_id firmware has_booted_directly",
+            "BackupContentDisk: volume size_bytes serial slot",
+            "BackupJob: id node deadline_clock_ms done_bytes",
+            "BackupLimits: jobs_per_node bytes_per_second",
+            "BackupPolicy: target interval window keep_last keep_daily keep_weekly keep_monthly",
+            "BackupPolicy: keep_manual",
+            "BackupRecord: id target key content state state_reason operation job base chain_ms",
+            "BackupRecord: full_read_ms verify_time read_bytes uploaded_bytes retry_clock_ms",
+            "BackupSeriesRecord: id domain key deleted_clock_ms damaged_ms",
+            "BackupState: BACKUP_STATE_UNSPECIFIED BACKUP_STATE_CREATING BACKUP_STATE_READY",
+            "BackupState: BACKUP_STATE_FAILED BACKUP_STATE_DAMAGED BACKUP_STATE_DELETING",
+            "BackupTarget: name s3 directory master_public_key verify_interval keep_deleted",
+            "BackupTarget: skip_cluster_state cluster_state_time cluster_state_error create_time",
+            "BackupTargetRecord: id target cluster_state_clock_ms",
+            "ClusterPolicy: failover backups",
+            "DomainRecord: lease_generation lease_confirmed failover was_running rebuild",
+            "DomainSpec: backup failover",
+            "Failover: from stopped job job_node job_clock_ms fenced",
+            "FailoverLimits: paused lost_nodes_max starts_per_node",
+            "FailoverMode: FAILOVER_MODE_UNSPECIFIED FAILOVER_MODE_RESTART FAILOVER_MODE_REBUILD",
+            "FailoverPolicy: mode priority",
+            "Fence: term since_mono_ms expired held",
+            "Migration: pool new_uids",
+            "NodeRecord: fence",
+            "OperationKind: OPERATION_KIND_CREATE_BACKUP OPERATION_KIND_RESTORE_BACKUP",
+            "OperationKind: OPERATION_KIND_VERIFY_BACKUP",
+            "OperationRecord: backup staged starts_domain",
+            "Plan: backup failover",
+            "S3Location: endpoint bucket prefix region access_key_id secret_access_key ca_pem",
+            "S3Location: virtual_hosted",
+            "SnapshotRecord: backup",
+            "VolumeRecord: backup backup_disk temporary",
+        ],
+    ),
 ];
 
 /// Fields that are stored without a version gate, and why.
@@ -147,7 +185,18 @@ pub(super) const EXEMPT: &[(&str, &[&str])] = &[
     ),
     (
         "The agent reports these again to every new leader.",
-        &["NodeCapacity: xen", "NodeRecord: default_bridge machine_version cpu_model"],
+        &[
+            "NodeCapacity: xen",
+            "NodeRecord: default_bridge machine_version cpu_model supports_failover fencing_pools",
+        ],
+    ),
+    (
+        "Written after every migration of a domain with snapshots. If dropped, the snapshot stays \
+         intact on its node, and `doctor` lists the unfinished copy.",
+        &[
+            "SnapshotRecord: relocation",
+            "SnapshotRelocation: to parts deadline_clock_ms copied_bytes error",
+        ],
     ),
     (
         "Set only in a node's cpu_model, and in domains whose machine_version is gated.",

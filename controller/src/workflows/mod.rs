@@ -18,14 +18,16 @@
 //! | module | subject |
 //! | --- | --- |
 //! | [`engine`] | the reconcile loop, and the desired state of each node |
-//! | [`node`] | registration, drains, load balancing, dead nodes, recovery after a restore |
+//! | [`node`] | registration, drains, load balancing, lost and dead nodes, recovery after a restore |
 //! | [`tokens`], [`webhook`] | API tokens, and the queue of webhook deliveries |
+//! | [`backup`] | backups to S3 or a directory, and restores |
 //! | [`billing`] | tenants, plans, contracts and usage |
 //! | [`migration`] | live and cold migration |
 //! | [`domain`] | operations on a single domain, including snapshots and hot plug |
 //! | [`storage`], [`network`] | volumes, images and garbage; networks and address allocation |
 //! | `base` | shared types and checks; the public ones are exported here |
 
+pub mod backup;
 mod base;
 pub mod billing;
 pub mod domain;

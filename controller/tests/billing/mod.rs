@@ -1,5 +1,6 @@
 //! The billing API, tested through the web ports of real controllers.
 
+mod backups;
 mod clients;
 mod lifecycle;
 mod limits;
@@ -12,6 +13,7 @@ mod webhooks;
 use std::time::Duration;
 
 use bytes::Bytes;
+use drover_backup::MasterSecretKey;
 use drover_controller::model::ImageRecord;
 use drover_controller::store::Txn;
 use drover_proto::v1::access_service_client::AccessServiceClient;
@@ -179,4 +181,12 @@ pub(crate) async fn shop(controllers: &Controllers) -> (Rest, Shared, [Agent; 2]
     admin.ok("POST plans", plan(json!({}))).await;
     admin.ok("POST tenants", json!({"tenant": {"name": "tenants/acme"}})).await;
     (admin, hosts, agents)
+}
+
+/// Adds the target `nas`, in a directory that lasts as long as the result.
+pub(crate) async fn backup_target(admin: &Rest) -> (tempfile::TempDir, MasterSecretKey) {
+    let (directory, key) = (tempfile::tempdir().unwrap(), MasterSecretKey::generate());
+    let target = json!({"name": "backupTargets/nas", "directory": directory.path(), "masterPublicKey": key.public().to_string()});
+    admin.ok("POST backupTargets", json!({"target": target})).await;
+    (directory, key)
 }

@@ -62,6 +62,11 @@ pub(super) const ACTIONS: &[(usize, Action)] = &[
         )
     }),
     (2, |c| call("operator", "POST {}:restore", &c.snapshot, json!({}))),
+    (3, |c| call(c.caller, "POST backups", &c.domain, json!({"domain": c.domain}))),
+    (2, |c| call(c.caller, "POST {}:restore", &c.backup, json!({"allowRestart": true}))),
+    (1, |c| call(c.caller, "GET {}", &c.backup, json!({}))),
+    (1, |c| call(c.caller, "DELETE {}", &c.backup, json!({}))),
+    (1, |c| c.verb(c.caller, "ejectBackup", json!({}))),
     (3, |c| c.verb("operator", "migrate", json!({}))),
 ];
 
@@ -96,6 +101,8 @@ pub(super) struct Choice {
     pub(super) caller: &'static str,
     /// A snapshot name of that domain's tenant.
     pub(super) snapshot: String,
+    /// Any backup that has ever existed.
+    pub(super) backup: String,
     /// A free domain name, if there is one.
     pub(super) new_domain: String,
     pub(super) tenant: &'static str,
@@ -111,7 +118,12 @@ impl Choice {
             .map(|names| names.choose(random).map_or("domains/vm0", String::as_str).to_owned());
         let [tenant, anybody] = [(); 2].map(|()| *TENANTS.choose(random).unwrap());
         let owner = model.domains.get(&domain).copied().unwrap_or(anybody);
+        let backups: Vec<_> =
+            model.private.keys().filter(|name| name.starts_with("backups/")).collect();
         Self {
+            backup: backups
+                .choose(random)
+                .map_or_else(|| format!("backups/{}", uuid::Uuid::nil()), |name| (*name).clone()),
             domain,
             caller: if random.random_bool(0.5) { owner } else { anybody },
             snapshot: format!("snapshots/{owner}--s{}", random.random_range(0..2)),

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::{NODES, TENANTS};
-use crate::billing::{Rest, items, plan, shop};
+use crate::billing::{Rest, backup_target, items, plan, shop};
 use crate::service::agent::{self, Agent, Shared};
 use crate::service::{Controllers, PATIENCE, within};
 
@@ -28,6 +28,7 @@ pub(super) struct Cluster {
     agents: Vec<Agent>,
     /// By the token's id.
     clients: BTreeMap<&'static str, Rest>,
+    _backups: tempfile::TempDir,
 }
 
 /// A tenant's disk, as `import-xl` leaves it.
@@ -42,6 +43,8 @@ impl Cluster {
         let controllers = Controllers::start(MEMBERS).await;
         let (admin, hosts, agents) = shop(&controllers).await;
         admin.ok("POST tenants", json!({"tenant": {"name": "tenants/bob"}})).await;
+        let (_backups, _) = backup_target(&admin).await;
+        admin.ok("PUT plans/small", plan(json!({"backup": {"target": "backupTargets/nas"}}))).await;
         admin.ok("POST plans", plan(json!({"name": "plans/big", "diskBytes": 16 << 20}))).await;
         let images = TENANTS.map(disk_image).iter().fold(Txn::new(), Txn::put);
         controllers
@@ -57,7 +60,7 @@ impl Cluster {
             clients.insert(id, admin.with(token).await);
         }
         clients.insert("admin", admin);
-        Self { controllers, hosts, agents: agents.into(), clients }
+        Self { controllers, hosts, agents: agents.into(), clients, _backups }
     }
 
     /// Calls the first member, which forwards the call if it does not lead. Repeats it while it is

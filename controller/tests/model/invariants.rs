@@ -10,7 +10,7 @@ use super::{Model, TENANTS};
 use crate::billing::text;
 
 /// The collections that a tenant can list.
-const LISTS: [&str; 4] = ["domains", "snapshots", "operations", "images"];
+const LISTS: [&str; 5] = ["domains", "snapshots", "backups", "operations", "images"];
 
 pub(super) async fn check(cluster: &Cluster, model: &mut Model) {
     let domains = cluster.list("admin", "domains").await;
@@ -27,6 +27,9 @@ pub(super) async fn check(cluster: &Cluster, model: &mut Model) {
     }
     for snapshot in cluster.list("admin", "snapshots").await {
         claim(model, &text(&snapshot["uid"]), &text(&snapshot["domain"]));
+    }
+    for backup in cluster.list("admin", "backups").await {
+        model.private.insert(text(&backup["name"]), model.private[&text(&backup["domainUid"])]);
     }
     check_nodes(cluster, model);
     for tenant in TENANTS {
@@ -86,10 +89,10 @@ pub(super) fn check_answer(model: &Model, caller: &str, answer: &Value) {
     }
 }
 
-/// The tenant of a domain or a snapshot.
+/// The tenant of a domain, snapshot or backup.
 pub(super) async fn owner(cluster: &Cluster, model: &Model, name: &str) -> Option<&'static str> {
     let resource = cluster.call("admin", &format!("GET {name}"), &json!({})).await;
-    model.private.get(resource["uid"].as_str()?).copied()
+    model.private.get(resource["uid"].as_str().unwrap_or(name)).copied()
 }
 
 /// A restore leaves every domain as it was. Domains that were deleted after the backup come back,

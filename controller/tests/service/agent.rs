@@ -10,9 +10,10 @@ use std::time::Duration;
 use drover_proto::agent::v1::assignment::Role;
 use drover_proto::agent::v1::session_service_client::SessionServiceClient;
 use drover_proto::agent::v1::{
-    AgentMessage, Assignment, Desired, Hello, MigrationProgress as P, MigrationRole,
-    ObservedDomain, ObservedMigration, ObservedPool, ObservedSnapshot, ObservedState as S,
-    ObservedVolume, Report, WantedSnapshotPart, WantedVolume, agent_message, controller_message,
+    AgentMessage, Assignment, Desired, Hello, Job, JobState, MigrationProgress as P, MigrationRole,
+    ObservedDomain, ObservedJob, ObservedMigration, ObservedPool, ObservedSnapshot,
+    ObservedState as S, ObservedVolume, Report, WantedSnapshotPart, WantedVolume, agent_message,
+    controller_message,
 };
 use drover_proto::v1::{
     DomainUsage, ExitReason, MigrationReport, NodeCapacity, PoolState, PowerState, SnapshotState,
@@ -39,7 +40,7 @@ pub(crate) struct Hosts {
     /// The last desired state that each node has reached.
     pub(crate) desired: BTreeMap<String, Desired>,
     /// For each volume's uid, the source of its content: an image's digest, or the uid of a
-    /// snapshot's volume.
+    /// snapshot's volume or of a backup's domain.
     pub(crate) origins: BTreeMap<String, String>,
     /// Migrations do not get beyond copying while this is set.
     pub(crate) hold: bool,
@@ -47,6 +48,8 @@ pub(crate) struct Hosts {
     pub(crate) twice: bool,
     /// Whether each host has a 10 GiB pool.
     pub(crate) has_pool: bool,
+    /// The number of leases that each node has received.
+    pub(crate) leases: BTreeMap<String, u32>,
 }
 
 pub(crate) type Shared = Arc<Mutex<Hosts>>;
@@ -82,6 +85,7 @@ pub(crate) fn hello(node: &str) -> Hello {
         agent_version: "test".into(),
         kernel_version: "test".into(),
         can_recover: true,
+        supports_failover: true,
         ..Hello::default()
     }
 }
@@ -127,6 +131,10 @@ pub(crate) async fn session(
                         recovers = welcome.recover;
                         opened.send_modify(|count| *count += 1);
                     }
+                    Some(controller_message::Message::Lease(lease)) => {
+                        assert!(level.is_some() && (1..=sequence).contains(&lease.report_sequence));
+                        *hosts.lock().unwrap().leases.entry(node.to_owned()).or_default() += 1;
+                    }
                     _ => opened.send_modify(|count| *count += 1),
                 },
                 Ok(None) => return Status::unavailable("the session has ended"),
@@ -146,7 +154,14 @@ pub(crate) async fn session(
                     let assignment = level.domains.iter().find(|a| a.uid == domain.uid);
                     domain.assignment = assignment.cloned().map(Box::new);
                 }
+                for domain in &mut domains {
+                    let assignment = level.domains.iter().find(|a| a.uid == domain.uid);
+                    domain.lease_generation = assignment.map_or(0, |a| a.lease_generation);
+                }
+                let done = |job: &Job| ObservedJob { id: job.id.clone(), state: JobState::Succeeded.into(), ..Default::default() };
                 let report = Report {
+                    jobs: level.jobs.iter().map(done).collect(),
+                    wants_lease: level.domains.iter().any(|a| a.lease_generation != 0),
                     sequence,
                     desired_sequence: taken_in,
                     domains,
@@ -214,6 +229,7 @@ impl Hosts {
         for volume in &desired.volumes {
             let origin =
                 volume.snapshot.as_ref().map_or(&volume.image_digest, |source| &source.volume_uid);
+            let origin = volume.backup.as_ref().map_or(origin, |backup| &backup.domain_uid);
             self.origins.entry(volume.uid.clone()).or_insert_with(|| origin.clone());
         }
         self.desired.insert(node.to_owned(), desired.clone());

@@ -99,7 +99,7 @@ impl Controllers {
         let incoming = TcpIncoming::bind(self.addresses[&id]).unwrap().with_nodelay(Some(true));
         let options = StartOptions { claim, data_dir, limits: Limits::default() };
         let running = raft::start(options).unwrap();
-        let settings = Settings { lease_ms: 3_000, report_interval_ms: 200 };
+        let settings = Settings { lease_ms: 3_000, report_interval_ms: 200, ..Settings::default() };
         let hub = Hub::with_wall_clock(self.wall_clock);
         let workflows = driver::run(running.store.clone(), hub.clone(), settings);
         let options = ServiceOptions {
@@ -120,6 +120,7 @@ impl Controllers {
             tokio::spawn(workflows),
             serving,
             tokio::spawn(web_port),
+            tokio::spawn(service.clone().serve_backups()),
             tokio::spawn(service.serve_billing()),
         ];
         self.members.insert(id, Member { running, tasks, web });

@@ -300,7 +300,7 @@ impl World {
                     && self.rng.random_bool(0.8);
                 if arrived {
                     self.summary.snapshots += 1;
-                    self.input(to, Input::Snapshot { message: *message, state: *state })?;
+                    self.input(to, Input::Snapshot { message: *message, state })?;
                 }
                 if self.lives(from, life) {
                     self.input(from, Input::SnapshotSent { to, arrived })?;

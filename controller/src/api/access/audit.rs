@@ -142,6 +142,8 @@ fn target(txn: &Txn) -> String {
             (Table::Tenants, "tenants"),
             (Table::Plans, "plans"),
             (Table::Webhooks, "webhooks"),
+            (Table::Backups, "backups"),
+            (Table::BackupTargets, "backupTargets"),
         ];
         let collection = collections.iter().find(|(other, _)| is(*other));
         match collection {

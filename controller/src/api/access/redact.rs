@@ -7,9 +7,9 @@
 #![allow(clippy::needless_update)]
 
 use drover_proto::v1::{
-    Address, Boot, CloudInit, Contract, Disk, Domain, DomainSpec, DomainUsage, Firewall,
-    GetUsageResponse, Image, MonthlyUsage, NetworkInterface, Operation, OperationError, Placement,
-    Role, Snapshot, SnapshotDisk, Suspension, Tenant, UsageRecord,
+    Address, Backup, BackupDisk, Boot, CloudInit, Contract, Disk, Domain, DomainSpec, DomainUsage,
+    FailoverPolicy, Firewall, GetUsageResponse, Image, MonthlyUsage, NetworkInterface, Operation,
+    OperationError, Placement, Role, Snapshot, SnapshotDisk, Suspension, Tenant, UsageRecord,
 };
 
 use super::caller;
@@ -62,6 +62,7 @@ pub(in crate::api) fn domain(mut domain: Domain) -> Domain {
     }
     let spec = allow!(DomainSpec:
         vcpus, memory_bytes, on_reboot, on_crash, guest_system, clock_zone, platform, cpu_cap_percent,
+        failover: allow!(FailoverPolicy: mode),
         boot: allow!(Boot: firmware),
         disks: allow!(Disk: volume, size_bytes, image, read_only, limits, uefi_variables, cdrom, xen_device),
         interfaces: allow!(NetworkInterface:
@@ -73,7 +74,7 @@ pub(in crate::api) fn domain(mut domain: Domain) -> Domain {
     );
     let filter = allow!(Domain:
         name, uid, state, desired_power, operation, create_time, last_exit, addresses, rescue_image, next_vcpus,
-        next_memory_bytes, generation_id, firmware, machine_version, external_id,
+        next_memory_bytes, generation_id, firmware, machine_version, external_id, failover_ready,
         spec: spec,
         contract: contract,
         usage: allow!(DomainUsage:
@@ -99,6 +100,7 @@ pub(in crate::api) fn operation(operation: Operation) -> Operation {
     };
     let filter = allow!(Operation:
         name, kind, target, state, progress_percent, create_time, update_time, finish_time, deadline, cancel_requested,
+        backup,
         error: error,
     );
     for_tenants(operation, filter)
@@ -110,6 +112,14 @@ pub(in crate::api) fn snapshot(snapshot: Snapshot) -> Snapshot {
         disks: allow!(SnapshotDisk: volume, size_bytes, allocated_bytes),
     );
     for_tenants(snapshot, filter)
+}
+
+pub(in crate::api) fn backup(backup: Backup) -> Backup {
+    let filter = allow!(Backup:
+        name, domain, domain_uid, tenant, state, scheduled, quiesced, create_time, verify_time,
+        disks: allow!(BackupDisk: volume, size_bytes),
+    );
+    for_tenants(backup, filter)
 }
 
 pub(in crate::api) fn image(mut image: Image) -> Image {

@@ -38,6 +38,7 @@ const RESCUE: Right = Right::Roles(&[Role::Support]);
 const OWNER: Right = Right::Roles(&[Role::Billing, Role::Tenant]);
 /// Includes operators, because backups create, read and delete snapshots.
 const SNAPSHOTS: Right = Right::Roles(&[Role::Operator, Role::Tenant]);
+const BACKUPS: Right = Right::Roles(&[Role::Operator, Role::Billing, Role::Tenant]);
 
 /// The permission required to call `method`.
 #[must_use]
@@ -51,7 +52,7 @@ pub fn right(method: Method) -> Right {
         // A backup contains the entire cluster state.
         M::BackupCluster | M::AddMember | M::RemoveMember | M::ReplaceMember => ADMINISTRATOR,
         // Declaring a live node dead would start its domains a second time.
-        M::DeclareNodeDead | M::ReadmitNode => ADMINISTRATOR,
+        M::DeclareNodeDead | M::RebuildNode | M::ReadmitNode => ADMINISTRATOR,
 
         M::RequireTls | M::ResolveOrphan => ADMINISTRATOR,
         M::ListLinks | M::ListFindings => STAFF,
@@ -78,6 +79,14 @@ pub fn right(method: Method) -> Right {
 
         M::GetSnapshot | M::ListSnapshots => ALL_ROLES,
         M::CreateSnapshot | M::RestoreSnapshot | M::DeleteSnapshot | M::ReadSnapshot => SNAPSHOTS,
+
+        // The controllers and nodes connect to whatever address a target names.
+        M::CreateBackupTarget | M::UpdateBackupTarget | M::DeleteBackupTarget => ADMINISTRATOR,
+        M::ImportBackup => ADMINISTRATOR,
+        M::ListBackupTargets => ALL_BUT_TENANTS,
+        M::GetBackup | M::ListBackups => ALL_ROLES,
+        M::CreateBackup | M::RestoreBackup | M::EjectBackup | M::DeleteBackup => BACKUPS,
+        M::VerifyBackup => OPERATOR,
 
         M::GetImage | M::ListImages => ALL_ROLES,
         M::ImportImage | M::UpdateImage | M::DeleteImage => OPERATOR,

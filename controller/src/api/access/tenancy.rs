@@ -19,8 +19,8 @@ use super::rights::is_read;
 use crate::api::errors::{ERROR_DOMAIN, invalid, with};
 use crate::api::guest::STOPPED_HINT;
 use crate::model::{
-    DomainRecord, ImageRecord, OperationRecord, Rows, SnapshotRecord, TENANT_LABEL, World,
-    domain_id, tenant_of,
+    BackupRecord, DomainRecord, ImageRecord, OperationRecord, Rows, SnapshotRecord, TENANT_LABEL,
+    World, content_of, domain_id, tenant_of,
 };
 use crate::session::ClusterSnapshot;
 use crate::store::{Table, Txn, Versioned, View, Write};
@@ -105,6 +105,17 @@ pub(in crate::api) fn check_change(world: &World, txn: &Txn) -> Result<(), Refus
         }
     }
     Ok(())
+}
+
+/// Whether the caller may see a backup. A tenant must have owned its domain at the time, and own it
+/// now. `world` is the caller's part.
+pub(in crate::api) fn sees_backup(world: &World, backup: &BackupRecord) -> bool {
+    let Some(scope) = scope() else { return true };
+    let content = content_of(backup);
+    let then = content.spec.as_ref().and_then(|spec| spec.labels.get(TENANT_LABEL));
+    let domain = world.same_domain(&content.domain, &content.domain_uid);
+    domain.is_some_and(|row| owns(&scope, &row.value))
+        && then.map_or("", String::as_str) == scope.tenant
 }
 
 /// Whether a snapshot is the temporary one of `vpsctl backup create`, run by staff.
@@ -273,7 +284,9 @@ pub(super) fn trailers(caller: &Caller, trailers: HeaderMap) -> HeaderMap {
 fn reworded(status: &Status) -> Status {
     let given = status.get_error_details();
     let reason = given.error_info().map(|info| info.reason.clone()).unwrap_or_default();
-    let is_own = |name: &&String| name.starts_with("domains/") || name.starts_with("snapshots/");
+    let is_own = |name: &&String| {
+        ["domains/", "snapshots/", "backups/"].iter().any(|own| name.starts_with(own))
+    };
     let resource = given.resource_info().map(|info| &info.resource_name);
     let violations = given.precondition_failure().map(|failure| &failure.violations);
     let subject = violations.and_then(|all| all.first()).map(|violation| &violation.subject);
@@ -291,9 +304,9 @@ fn reworded(status: &Status) -> Status {
         }
         (_, Some(Reason::HistoryFull)) => "too many changes were made recently: ask the provider".to_owned(),
         (_, Some(Reason::DisksLeft)) => format!(
-            "the disks of {name} were lost with their host: restore a snapshot or reinstall it"
+            "the disks of {name} were lost with their host: restore a backup or a snapshot, or reinstall it"
         ),
-        (_, Some(Reason::NoCloudInit | Reason::TooManyUsers)) => status.message().to_owned(),
+        (_, Some(Reason::NoCloudInit | Reason::TooManyUsers | Reason::BackupInUse | Reason::BackupNotReady)) => status.message().to_owned(),
         (_, Some(Reason::AgentTooOld)) => format!("{name} does not support this yet: ask the provider"),
         (_, Some(Reason::NoGuestAgent)) => {
             "no guest agent responds: install qemu-guest-agent or, to set a password, allow a restart"

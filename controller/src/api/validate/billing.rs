@@ -48,6 +48,7 @@ pub(in crate::api) fn plan(given: &Plan) -> Result<PlanId, Refusal> {
     if !given.network.is_empty() {
         network_id("plan.network", &given.network)?;
     }
+    super::backup::policies("plan", given.backup.as_ref(), given.failover)?;
     labels("plan.metadata", &given.metadata)?;
     let speeds = BITS_PER_SECOND_MIN..=BITS_PER_SECOND_MAX;
     limit("plan.bits_per_second", given.bits_per_second, &speeds)?;

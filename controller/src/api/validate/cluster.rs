@@ -40,5 +40,6 @@ pub(in crate::api) fn policy(given: &ClusterPolicy) -> Result<ClusterPolicy, Ref
     }
     let machine_version = given.machine_version;
     MachineVersion::from(machine_version).supported().map_err(at("policy.machine_version"))?;
-    Ok(ClusterPolicy { balance: Some(balance), machine_version, etag: String::new() })
+    super::backup::limits(given)?;
+    Ok(ClusterPolicy { balance: Some(balance), etag: String::new(), ..given.clone() })
 }

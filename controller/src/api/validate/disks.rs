@@ -6,6 +6,7 @@ use drover_types::{ByteLimit, DISKS_MAX, DiskBytes, PoolId, RequestLimit, XenDis
 use super::super::errors::{excerpt, invalid};
 use super::{at, image};
 use crate::workflows::Refusal;
+use crate::workflows::migration::PoolChange;
 
 /// Validates the disks of a new domain.
 pub(super) fn disks(given: &[Disk]) -> Result<(), Refusal> {
@@ -84,6 +85,16 @@ pub(in crate::api) fn volume_spec(
         self::image(&format!("{holder}.image"), image)?;
     }
     Ok(())
+}
+
+/// Validates the pool that a migration moves disks into.
+pub(in crate::api) fn pool_change(pool: &str, disks: &[u32]) -> Result<PoolChange, Refusal> {
+    if !pool.is_empty() || !disks.is_empty() {
+        PoolId::parse(pool).map_err(at("pool"))?;
+    }
+    // One more for the UEFI variables.
+    super::firewall::at_most("disks", disks.len(), DISKS_MAX + 1)?;
+    Ok(PoolChange { pool: pool.to_owned(), disks: disks.to_vec() })
 }
 
 /// Validates the I/O limits of a disk.

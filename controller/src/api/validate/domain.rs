@@ -12,7 +12,7 @@ use drover_types::{
 };
 
 use super::super::errors::{excerpt, invalid};
-use super::{at, cloud_init, disks, firewall, network};
+use super::{at, backup, cloud_init, disks, firewall, network};
 use crate::store::Txn;
 use crate::workflows::domain::resize::Resize;
 use crate::workflows::domain::update::Fields;
@@ -47,6 +47,7 @@ pub(in crate::api) fn spec(
     }
     labels("domain.spec.labels", &spec.labels)?;
     placement("domain.spec.placement", spec.placement.as_ref())?;
+    backup::policies("domain.spec", spec.backup.as_deref(), spec.failover)?;
     disks::disks(&spec.disks)?;
     if let Some(given) = &mut spec.cloud_init {
         *given = cloud_init::cloud_init("domain.spec.cloud_init", given)?;
@@ -234,7 +235,8 @@ fn placement(field: &str, rules: Option<&PlacementRules>) -> Result<(), Refusal>
 /// Validates an update and returns the fields that its mask selects.
 pub(in crate::api) fn update(given: &mut DomainSpec, paths: &[String]) -> Result<Fields, Refusal> {
     let accepted = "one or more of spec.labels, spec.placement, spec.on_reboot, spec.on_crash, \
-         spec.drain_policy, spec.cpu_cap_percent and spec.firewall (or spec.firewall.rules); use \
+         spec.drain_policy, spec.cpu_cap_percent, spec.backup, spec.failover and \
+         spec.firewall (or spec.firewall.rules); use \
          ResizeDomain to change sizes";
     let mut fields = Fields::default();
     for path in paths {
@@ -245,6 +247,8 @@ pub(in crate::api) fn update(given: &mut DomainSpec, paths: &[String]) -> Result
             "on_crash" => fields.on_crash = true,
             "drain_policy" => fields.drain_policy = true,
             "cpu_cap_percent" => fields.cpu_cap = true,
+            "backup" => fields.backup = true,
+            "failover" => fields.failover = true,
             "firewall" => fields.firewall = true,
             "firewall.rules" => fields.firewall_rules = true,
             _ => return Err(invalid("update_mask", &excerpt(path), accepted)),
@@ -259,6 +263,7 @@ pub(in crate::api) fn update(given: &mut DomainSpec, paths: &[String]) -> Result
     policy::<RestartPolicy>("domain.spec.on_crash", given.on_crash)?;
     policy::<DrainPolicy>("domain.spec.drain_policy", given.drain_policy)?;
     CpuCap::try_from(given.cpu_cap_percent).map_err(at("domain.spec.cpu_cap_percent"))?;
+    backup::policies("domain.spec", given.backup.as_deref(), given.failover)?;
     given.firewall = firewall::firewall(given.firewall.take())?;
     Ok(fields)
 }

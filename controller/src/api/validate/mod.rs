@@ -7,8 +7,10 @@
 //! - `cluster`: the balancing policy
 //! - `disks`, `cloud_init`, `network`, `firewall`: parts of a specification, and related resources
 //! - `billing`: tenants, plans and webhooks
+//! - `backup`: backup targets, and the policies for backups and automatic restart
 //! - `image`: image imports
 
+mod backup;
 mod billing;
 mod cloud_init;
 mod cluster;
@@ -29,10 +31,11 @@ use drover_types::{
 use super::errors::invalid;
 use crate::workflows::{Refusal, duration as proto_duration};
 
+pub(super) use backup::{backup, backup_content, backup_target, backup_target_id};
 pub(super) use billing::{plan, plan_id, tenant, tenant_id, webhook};
 pub(super) use cloud_init::cloud_init;
 pub(super) use cluster::policy;
-pub(super) use disks::{disk_limits, volume_spec};
+pub(super) use disks::{disk_limits, pool_change, volume_spec};
 pub(super) use domain::{has_label, label_filters, labels, resize, spec, update};
 pub(super) use image::import;
 pub(super) use network::{bridge, network};

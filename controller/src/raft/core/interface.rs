@@ -73,7 +73,7 @@ pub enum Input<C, R> {
         /// Raft's message.
         message: Message,
         /// The rows.
-        state: State,
+        state: Box<State>,
     },
     /// Commit an encoded [`Txn`](crate::store::Txn).
     Propose {

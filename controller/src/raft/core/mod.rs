@@ -152,7 +152,7 @@ impl<C: Waiter, R: Waiter> Core<C, R> {
         match input {
             Input::Tick => self.tick(),
             Input::Message(message) => self.message(message)?,
-            Input::Snapshot { message, state } => self.snapshot(message, state)?,
+            Input::Snapshot { message, state } => self.snapshot(message, *state)?,
             Input::Propose { command, waiter } => {
                 if let Err((waiter, error)) = self.propose(command, waiter) {
                     out(Output::Committed { waiter, result: Err(error) });

@@ -83,6 +83,9 @@ fn cancel_blocker(
         OperationKind::ReinstallDomain => {
             (Reason::NotCancellable, "the previous content of the disk is already deleted")
         }
+        OperationKind::RestoreBackup if operation.staged.is_empty() => {
+            (Reason::NotCancellable, "the disk is already being attached: eject it afterwards")
+        }
         OperationKind::ResizeDomain => {
             (Reason::NotCancellable, "the new size is already in effect, and volumes cannot shrink")
         }
@@ -103,6 +106,9 @@ fn cancel_blocker(
         | OperationKind::EndRescue
         | OperationKind::SaveDomain
         | OperationKind::CreateSnapshot
+        | OperationKind::CreateBackup
+        | OperationKind::RestoreBackup
+        | OperationKind::VerifyBackup
         | OperationKind::CreateVolume
         | OperationKind::AttachVolume
         | OperationKind::DetachVolume

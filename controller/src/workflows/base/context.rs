@@ -52,11 +52,20 @@ pub struct Settings {
     pub lease_ms: u64,
     /// How often an agent reports when nothing changes.
     pub report_interval_ms: u64,
+    /// How long a guest with automatic restart may run after its node's last confirmed report.
+    pub guest_lease_ms: u64,
+    /// How long a fenced node's leases take to expire; see `node/failover/fence.rs`.
+    pub fence_wait_ms: u64,
 }
 
 impl Default for Settings {
     fn default() -> Self {
-        Self { lease_ms: 15_000, report_interval_ms: 1_000 }
+        Self {
+            lease_ms: 15_000,
+            report_interval_ms: 1_000,
+            guest_lease_ms: 30_000,
+            fence_wait_ms: 55_000,
+        }
     }
 }
 

@@ -5,7 +5,7 @@ use drover_types::NodeId;
 
 use super::context::Context;
 use super::operation::{FILL_WAIT_MS, is_overdue, set_deadline};
-use crate::model::{DomainRecord, OperationRecord};
+use crate::model::{DomainRecord, OperationRecord, on_node};
 
 /// How long a live migration may send nothing. Its first step can sync a large cache.
 const MIGRATION_STALL_MS: i64 = 10 * 60_000;
@@ -22,7 +22,8 @@ pub(crate) fn follow_domain(cx: &Context<'_>, operation: &mut OperationRecord, r
         _ => return,
     };
     for volume in cx.world.volumes_of(row) {
-        follow_volume(cx, operation, node, &volume.value.uid);
+        let volume = on_node(row.migration.as_deref(), &volume.value, node);
+        follow_volume(cx, operation, node, &volume.uid);
     }
 }
 

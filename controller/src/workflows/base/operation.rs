@@ -52,7 +52,7 @@ pub(crate) fn new_operation(
 }
 
 /// Sets the deadline to `wait_ms` from now.
-pub(super) fn set_deadline(cx: &Context<'_>, operation: &mut OperationRecord, wait_ms: i64) {
+pub(crate) fn set_deadline(cx: &Context<'_>, operation: &mut OperationRecord, wait_ms: i64) {
     operation.deadline = Some(timestamp(cx.now.wall_ms.saturating_add(wait_ms)));
     operation.deadline_clock_ms = cx.clock_ms().saturating_add(wait_ms);
 }

@@ -11,8 +11,8 @@ use drover_proto::v1::{DomainState, DrainState, NodeState, OperationKind, Snapsh
 use drover_types::{DomainId, NodeId};
 
 use crate::model::{
-    DomainRecord, GarbageRecord, ImageRecord, NodeRecord, Observed, OperationRecord, ReportChanges,
-    Rows, SnapshotRecord, VolumeRecord, World, is_settled, moves_many,
+    BackupRecord, DomainRecord, GarbageRecord, ImageRecord, NodeRecord, Observed, OperationRecord,
+    ReportChanges, Rows, SnapshotRecord, VolumeRecord, World, content_of, is_settled, moves_many,
 };
 use crate::store::{Change, ChangeSet, Versioned};
 
@@ -100,6 +100,11 @@ impl WorkQueue {
             } else if change.is::<VolumeRecord>() {
                 for row in [before, now].into_iter().filter_map(|world| world.volumes.get(key)) {
                     self.add_volume(&row.value);
+                    self.add_snapshots_of(now, &row.value.domain);
+                }
+            } else if change.is::<BackupRecord>() {
+                for row in [before, now].into_iter().filter_map(|world| world.backups.get(key)) {
+                    self.add_snapshots_of(now, &content_of(&row.value).domain);
                 }
             } else if change.is::<SnapshotRecord>() {
                 for row in [before, now].into_iter().filter_map(|world| world.snapshots.get(key)) {
@@ -128,6 +133,12 @@ impl WorkQueue {
             let ends = before.migration.iter().chain(&now.migration).flat_map(|m| [&m.from, &m.to]);
             let nodes = ends.chain([&before.node, &now.node]);
             self.strays.extend(nodes.map(|node| NodeId::trusted(node)));
+        }
+    }
+
+    fn add_snapshots_of(&mut self, now: &World, domain: &str) {
+        if let Some(row) = now.domains.get(&DomainId::trusted(domain)) {
+            self.snapshots.extend(now.snapshots_of(&row.value).map(|row| row.value.id.clone()));
         }
     }
 
@@ -182,6 +193,7 @@ impl WorkQueue {
         self.drains = true;
         self.nodes.insert(id.clone());
         self.domains.extend(now.concerning(id).map(|row| DomainId::trusted(&row.value.id)));
+        now.owned(id).for_each(|row| self.add_snapshots_of(now, &row.value.id));
         self.volumes.extend(now.left_on(id).map(|row| row.value.id.clone()));
         self.snapshots.extend(now.snapshots_on(id).map(|row| row.value.id.clone()));
         self.garbage.extend(now.garbage_on(id).map(|row| row.value.id.clone()));

@@ -1,6 +1,6 @@
 //! Adds and removes a domain's IP addresses, and sets their reverse DNS names.
 
-use drover_proto::v1::{AddAddressRequest, Address, Contract, EventSeverity};
+use drover_proto::v1::{AddAddressRequest, Address, Contract, EventSeverity, NetworkInterface};
 use drover_types::{
     ADDRESSES_MAX, DomainId, FieldError, InterfaceAddress, NetworkId, Reason, Rejection,
 };
@@ -41,20 +41,7 @@ pub fn add(
     let network = NetworkId::from_name(network).map_err(|rejection| rejection.at("network"))?;
     let mut addressing = Addressing::new(cx);
     let added = addressing.another(&nic.bridge, &network, wanted, request.ipv6)?;
-    // The first address of an IP version determines the route.
-    match is_ipv6(&added.address) {
-        version if nic.addresses.iter().any(|held| is_ipv6(held) == version) => {}
-        true => {
-            (nic.ipv6_prefix_length, nic.ipv6_gateway) =
-                (added.prefix_length, added.gateway.clone())
-        }
-        false => (nic.prefix_length, nic.gateway) = (added.prefix_length, added.gateway.clone()),
-    }
-    nic.addresses.push(added.address.clone());
-    nic.addresses.sort_by_key(|address| is_ipv6(address));
-    if added.network != nic.network {
-        nic.from_other_networks.push(added.clone());
-    }
+    add_to_interface(nic, &added);
     let event = event(
         cx,
         &domain,
@@ -69,6 +56,24 @@ pub fn add(
         )?,
         added,
     ))
+}
+
+/// Lists an allocated address in an interface.
+pub(crate) fn add_to_interface(nic: &mut NetworkInterface, added: &Address) {
+    // The first address of an IP version determines the route.
+    match is_ipv6(&added.address) {
+        version if nic.addresses.iter().any(|held| is_ipv6(held) == version) => {}
+        true => {
+            (nic.ipv6_prefix_length, nic.ipv6_gateway) =
+                (added.prefix_length, added.gateway.clone())
+        }
+        false => (nic.prefix_length, nic.gateway) = (added.prefix_length, added.gateway.clone()),
+    }
+    nic.addresses.push(added.address.clone());
+    nic.addresses.sort_by_key(|address| is_ipv6(address));
+    if added.network != nic.network {
+        nic.from_other_networks.push(added.clone());
+    }
 }
 
 /// Removes an address and its reverse DNS name from a domain.

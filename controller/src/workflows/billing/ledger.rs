@@ -288,7 +288,7 @@ fn describe(world: &World, domain: &DomainRecord, delete_hour: i64) -> DeletedDo
         vcpus: domain.spec.as_ref().map_or(0, |spec| spec.vcpus),
         memory_bytes: domain.spec.as_ref().map_or(0, |spec| spec.memory_bytes),
         disk_bytes: disk_bytes(domain),
-        snapshots: world.snapshots_of(domain).count() as u32,
+        snapshots: world.visible_snapshots_of(domain).count() as u32,
         ipv4_addresses: addresses(false),
         ipv6_addresses: addresses(true),
         suspended: contract.suspension.is_some(),

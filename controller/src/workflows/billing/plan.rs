@@ -10,6 +10,7 @@ use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
 use crate::workflows::base::checks::{check_etag, etag};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::AcceptedOperation;
+use crate::workflows::base::policies::admit_policies;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
 use crate::workflows::domain::create::{NewDomain, create_domain};
@@ -105,8 +106,14 @@ fn add_version(
         record.external_id.clone_from(&given.external_id);
     }
     let version = record.versions.last().map_or(1, |last| last.version + 1);
+    // A client that does not know these protections must not remove them.
+    let last = record.versions.last();
+    let backup = given.backup.clone().or_else(|| last?.backup.clone());
+    let failover = given.failover.or_else(|| last?.failover);
     let plan = Plan {
         version,
+        backup,
+        failover,
         external_id: record.external_id.clone(),
         create_time: Some(timestamp(cx.now.wall_ms)),
         etag: etag(version.into()),
@@ -114,6 +121,7 @@ fn add_version(
     };
     record.versions.push(plan.clone());
     let txn = needs_version(cx, txn.put(&record))?;
+    let txn = admit_policies(cx, txn, plan.backup.as_ref(), plan.failover)?;
     Ok((
         external_id::claim(cx, txn, (Collection::Plans, &record.id), "", &record.external_id)?,
         plan,

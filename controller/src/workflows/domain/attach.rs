@@ -67,39 +67,9 @@ pub fn attach_volume(
         );
         return refuse(Reason::OtherNode, message);
     }
-    let disks_max = if is_rescued(&owner.value) { RESCUE_DISKS_MAX } else { DISKS_MAX };
-    let mut record = owner.value.clone();
-    let disks = &mut record.spec.get_or_insert_default().disks;
-    let count = uefi::disks_of_guest(disks);
-    if count >= disks_max {
-        let message =
-            format!("{} already has the maximum of {count} disks: detach one first", domain.name());
-        return refuse(Reason::TooManyDisks, message);
-    }
-    let mut volume = row.value.clone();
-    // If disks have explicit Xen names, the default name for this slot may be taken.
-    let named: Vec<_> =
-        disks.iter().filter_map(|disk| XenDisk::parse(&disk.xen_device).ok()).collect();
-    let xen_device = XenDisk::first_free(&named).filter(|_| !named.is_empty());
-    disks.push(Disk {
-        xen_device: xen_device.map(|name| name.to_string()).unwrap_or_default(),
-        volume: id.name(),
-        pool: volume.pool.clone(),
-        size_bytes: volume.size_bytes,
-        image: match volume.image.as_str() {
-            "" => String::new(),
-            image => format!("images/{image}"),
-        },
-        read_only: how.read_only,
-        limits: how.limits,
-        cdrom: how.cdrom,
-        ..Disk::default()
-    });
-    domain.as_str().clone_into(&mut volume.domain);
-    volume.node.clear();
-    volume.slot = hotplug::free_slot(cx, &owner.value);
-    // Another guest may have written to the volume.
-    volume.blank = false;
+    check_disk_count(&owner.value)?;
+    let (mut record, mut volume) = (owner.value.clone(), row.value.clone());
+    add_disk(cx, &mut record, &mut volume, how);
     if runs {
         return Ok(hotplug::begin(cx, OperationKind::AttachVolume, (row, volume), owner, record));
     }
@@ -112,7 +82,53 @@ pub fn attach_volume(
     Ok(txn)
 }
 
-/// Detaches a volume from a running or stopped domain. It stays on the node.
+/// Refuses a domain that can have no further disk.
+pub(crate) fn check_disk_count(domain: &DomainRecord) -> Result<(), Refusal> {
+    let disks_max = if is_rescued(domain) { RESCUE_DISKS_MAX } else { DISKS_MAX };
+    let count = domain.spec.as_ref().map_or(0, |spec| uefi::disks_of_guest(&spec.disks));
+    if count < disks_max {
+        return Ok(());
+    }
+    let subject = format!("domains/{}", domain.id);
+    let message = format!("{subject} already has the maximum of {count} disks: detach one first");
+    Err(Refusal::Precondition { subject, reason: Reason::TooManyDisks, message })
+}
+
+/// Makes a detached volume the domain's last disk. The caller writes both rows.
+pub(crate) fn add_disk(
+    cx: &Context<'_>,
+    domain: &mut DomainRecord,
+    volume: &mut VolumeRecord,
+    how: &AttachOptions,
+) {
+    volume.slot = hotplug::free_slot(cx, domain);
+    volume.domain.clone_from(&domain.id);
+    volume.node.clear();
+    // Another guest may have written to the volume.
+    volume.blank = false;
+    let disks = &mut domain.spec.get_or_insert_default().disks;
+    // If disks have explicit Xen names, the default name for this slot may be taken.
+    let named: Vec<_> =
+        disks.iter().filter_map(|disk| XenDisk::parse(&disk.xen_device).ok()).collect();
+    let xen_device = XenDisk::first_free(&named).filter(|_| !named.is_empty());
+    disks.push(Disk {
+        xen_device: xen_device.map(|name| name.to_string()).unwrap_or_default(),
+        volume: format!("volumes/{}", volume.id),
+        pool: volume.pool.clone(),
+        size_bytes: volume.size_bytes,
+        image: match volume.image.as_str() {
+            "" => String::new(),
+            image => format!("images/{image}"),
+        },
+        read_only: how.read_only,
+        limits: how.limits,
+        cdrom: how.cdrom,
+        ..Disk::default()
+    });
+}
+
+/// Detaches a volume from a running or stopped domain. It stays on the node, unless it is an
+/// attached backup.
 ///
 /// # Errors
 /// The volume does not exist or is not attached, the etag is stale, the domain is busy, or the disk
@@ -150,6 +166,11 @@ pub fn detach_volume(cx: &Context<'_>, id: &VolumeId, etag: &str) -> Result<Txn,
         return Ok(hotplug::begin(cx, OperationKind::DetachVolume, (row, volume), owner, record));
     }
     disks.remove(place);
+    if volume.temporary {
+        let event = cx.event(EventSeverity::Info, domain.name(), Reason::VolumeDetached, name);
+        let txn = Txn::new().term_is(cx.term).unchanged(owner).put(&record).put(&event);
+        return Ok(content::discard(cx, txn, &record.node, row));
+    }
     volume.slot = 0;
     volume.domain.clear();
     // If the data was left on a dead node, the detached volume stays there. Other copies are removed.

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use drover_proto::v1::{DomainState, EventSeverity, OperationError, OperationState};
 use drover_types::{OperationId, Reason};
 
-use crate::model::{DomainRecord, EventRecord, OperationRecord, VolumeRecord, garbage};
+use crate::model::{DomainRecord, EventRecord, OperationRecord, VolumeRecord, garbage, on_node};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::{Context, Step};
 use crate::workflows::base::operation::{end, is_overdue};
@@ -168,6 +168,16 @@ impl<'a> DomainUpdate<'a> {
         for volume in self.cx.world.volumes_of(&self.row.value) {
             let (pool, world) = (&volume.value.pool, self.cx.world);
             for node in self.discards.iter().filter(|node| self.cx.node(node).is_some()) {
+                let migration = self.row.value.migration.as_deref();
+                if migration.is_some_and(|m| m.new_uids.contains_key(&volume.value.uid)) {
+                    // Each end has a volume of its own, whose uid is never used again.
+                    txn = txn.put(&gone_volume(
+                        &self.cx,
+                        node,
+                        &on_node(migration, &volume.value, node),
+                    ));
+                    continue;
+                }
                 if self.is_shared_with_owner(&volume.value, node) {
                     continue;
                 }

@@ -5,8 +5,8 @@
 use std::sync::Arc;
 
 use drover_proto::v1::{
-    CloudInit, Contract, Disk, DomainSpec, DomainState, EventSeverity, Firewall, OperationKind,
-    OperationState, Platform, PowerState, VolumeState,
+    CloudInit, Contract, Disk, DomainSpec, DomainState, EventSeverity, Firewall, OperationError,
+    OperationKind, OperationState, Platform, PowerState, VolumeState,
 };
 use drover_types::{DomainId, NodeId, Reason, UserData};
 
@@ -20,10 +20,11 @@ use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{busy, known_node};
 use crate::workflows::base::context::{Context, event_data};
 use crate::workflows::base::operation::{
-    AcceptedOperation, FILL_WAIT_MS, START_WAIT_MS, end, new_operation, state_after,
+    AcceptedOperation, FILL_WAIT_MS, START_WAIT_MS, end, error, new_operation, state_after,
 };
 use crate::workflows::base::ownership;
 use crate::workflows::base::placement::{placement, reserve};
+use crate::workflows::base::policies::admit_policies;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
 use crate::workflows::base::version_gate::require_version;
@@ -59,6 +60,15 @@ pub struct NewDomain {
 /// # Errors
 /// The name is taken, no node has capacity, or the requested node does not exist.
 pub fn create_domain(cx: &Context<'_>, new: &NewDomain) -> Result<AcceptedOperation, Refusal> {
+    create_domain_from(cx, new, |_| {})
+}
+
+/// Like [`create_domain`]. `fill` may give the new volumes another source.
+pub(crate) fn create_domain_from(
+    cx: &Context<'_>,
+    new: &NewDomain,
+    fill: impl FnOnce(&mut [VolumeRecord]),
+) -> Result<AcceptedOperation, Refusal> {
     if let Some(row) = cx.world.domains.get(&new.id) {
         let name = new.id.name();
         // A failed creation keeps the name until it has been rolled back.
@@ -75,6 +85,7 @@ pub fn create_domain(cx: &Context<'_>, new: &NewDomain) -> Result<AcceptedOperat
     uefi::add_to(&mut spec);
     spec.disks.iter_mut().for_each(|disk| disk.read_only |= disk.cdrom);
     let mut volumes = new_volumes(cx, &new.id, &spec.disks)?;
+    fill(&mut volumes);
     let needs = Resources { vcpus: spec.vcpus, memory_bytes: spec.memory_bytes };
     let mut view = cx.cluster_view();
     let rules = spec.placement.clone().map(|rules| Rules { domain: Some(new.id.clone()), rules });
@@ -85,6 +96,13 @@ pub fn create_domain(cx: &Context<'_>, new: &NewDomain) -> Result<AcceptedOperat
     let mut excluded = cx.world.without_machine(firmware, spec.platform());
     if let Some(hardware) = HardwareNeeds::of_new(&spec) {
         excluded.extend(hardware.excluded(cx.world, cx.observed));
+    }
+    let is_restored = volumes.iter().any(|volume| !volume.backup.is_empty());
+    if is_restored {
+        let old = cx.world.nodes.iter().filter(|(_, row)| !row.value.supports_failover);
+        excluded.extend(
+            old.map(|(id, _)| (id.clone(), "cannot restore backups: upgrade its agent".into())),
+        );
     }
     let options = PlaceOptions {
         strategy: new.strategy,
@@ -131,7 +149,10 @@ pub fn create_domain(cx: &Context<'_>, new: &NewDomain) -> Result<AcceptedOperat
     if new.leave_stopped || nothing_boots {
         domain.set_state(DomainState::Stopped);
         domain.set_desired_power(PowerState::Stopped);
-        end(&mut operation, OperationState::Succeeded, None, cx.now);
+        match is_restored {
+            true => domain.operation.clone_from(&operation.id),
+            false => end(&mut operation, OperationState::Succeeded, None, cx.now),
+        }
         operation.status_message = format!("{placed}, not started");
         if nothing_boots {
             domain.state_reason = fill_first_disk(&new.id);
@@ -158,6 +179,7 @@ pub fn create_domain(cx: &Context<'_>, new: &NewDomain) -> Result<AcceptedOperat
         }
     }
     txn = warn_of_user_data(cx, &new.id, new.spec.cloud_init.as_ref(), txn);
+    txn = admit_policies(cx, txn, new.spec.backup.as_deref(), new.spec.failover)?;
     if new.spec.placement.is_some() {
         txn = require_version(cx, ClusterVersion::ClusterManagement, txn)?;
     }
@@ -275,9 +297,11 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>, removed: bool) {
                 update.end(state, error);
             }
         }
-        // STOPPED: it has run, and its guest has powered itself off.
-        DomainState::Running | DomainState::Stopped => update.end(OperationState::Succeeded, None),
-        _ => match why_not_started(update) {
+        // STOPPED: it has run and its guest has powered itself off, or it is restored but not started.
+        DomainState::Running | DomainState::Stopped if restoring(update).is_none() => {
+            update.end(OperationState::Succeeded, None);
+        }
+        _ => match why_not_restored(update).or_else(|| why_not_started(update)) {
             Some(error) => {
                 let message = error.message.clone();
                 update.event(EventSeverity::Error, Reason::DomainCreateFailed, message.clone());
@@ -290,4 +314,17 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>, removed: bool) {
             None => report_progress(update),
         },
     }
+}
+
+/// A volume of the new domain that is still being filled from a backup.
+fn restoring<'a>(update: &DomainUpdate<'a>) -> Option<&'a VolumeRecord> {
+    let mut volumes = update.cx.world.volumes_of(&update.row.value).map(|row| &row.value);
+    volumes.find(|volume| !volume.backup.is_empty() && volume.state() == VolumeState::Creating)
+}
+
+fn why_not_restored(update: &DomainUpdate<'_>) -> Option<OperationError> {
+    let node = &update.domain.node;
+    let reported = update.cx.observed.volume(node, &restoring(update)?.uid)?;
+    let message = format!("nodes/{node}: {}", reported.state_reason);
+    (reported.state() == VolumeState::Failed).then(|| error(Reason::RestoreFailed, message))
 }

@@ -15,14 +15,14 @@ use crate::workflows::base::checks::{require_idle_domain, wrong_state};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::{error, hold, new_operation, resource_is_gone};
 use crate::workflows::base::refusal::Refusal;
-use crate::workflows::storage::content::not_saved;
+use crate::workflows::storage::content::{discard, not_saved};
 
 /// PCI slots for disks. Built-in devices use lower slots, and the seed disk a higher one.
 const SLOTS: std::ops::RangeInclusive<u32> = 16..=30;
 /// The seed disk's slot.
 pub(super) const SEED_SLOT: u32 = 31;
 /// The hot-plug timeout, which allows for a busy guest or a brief agent outage.
-const PLUG_WAIT_MS: i64 = 60_000;
+pub(crate) const PLUG_WAIT_MS: i64 = 60_000;
 
 /// The slot of a new domain's disk.
 pub(super) fn slot_at(index: usize) -> u32 {
@@ -47,7 +47,7 @@ pub(super) fn is_taken(cx: &Context<'_>, domain: &DomainRecord, slot: u32) -> bo
 ///
 /// # Errors
 /// The domain does not exist, or is busy, saved, starting or stopping.
-pub(super) fn owner<'a>(
+pub(crate) fn owner<'a>(
     cx: &Context<'a>,
     id: &DomainId,
 ) -> Result<(&'a Versioned<DomainRecord>, bool), Refusal> {
@@ -185,6 +185,10 @@ fn release(update: &mut DomainUpdate<'_>, row: &Versioned<VolumeRecord>) {
     let name = format!("volumes/{}", row.value.id);
     if let Some(spec) = &mut update.domain.spec {
         spec.disks.retain(|disk| disk.volume != name);
+    }
+    if row.value.temporary {
+        let (cx, node) = (update.cx, update.domain.node.clone());
+        return update.write(|txn| discard(&cx, txn, &node, row));
     }
     let volume = VolumeRecord {
         domain: String::new(),

@@ -52,8 +52,8 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>) {
     if is_at_rest(&update.domain) && !matches!(side, DomainReport::Present(_)) {
         return;
     }
-    if update.cx.is_dead(&node) {
-        // Handled by the `dead` module.
+    if update.cx.is_dead(&node) || update.domain.failover.is_some() {
+        // Handled by the modules `dead` and `failover`.
         return;
     }
     if update.cx.is_lost(&node) {
@@ -85,7 +85,12 @@ fn mark_lost(update: &mut DomainUpdate<'_>) {
         let message = format!("{reason}: the state of the guest is unknown");
         update.event(EventSeverity::Error, Reason::DomainLost, message);
     }
-    update.set_state(DomainState::Lost, reason);
+    // A fenced node's domain may have a reason why it does not restart.
+    let is_explained =
+        update.cx.node(&update.domain.node).is_some_and(|row| row.value.fence.is_some());
+    if update.domain.state() != DomainState::Lost || !is_explained {
+        update.set_state(DomainState::Lost, reason);
+    }
 }
 
 /// Handles an agent that has acknowledged the assignment but does not report the domain yet.
@@ -182,6 +187,7 @@ fn handle_running(update: &mut DomainUpdate<'_>, domain: &ObservedDomain) {
         _ if !domain.network_error.is_empty() => {
             format!("{NETWORK_DOWN}: {}", domain.network_error)
         }
+        _ if domain.lease_expired => "paused until its lease is renewed".to_owned(),
         _ if saves => "its state is being saved".to_owned(),
         ObservedState::Paused => "paused".to_owned(),
         _ if !domain.state_reason.is_empty() => domain.state_reason.clone(),

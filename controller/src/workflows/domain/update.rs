@@ -13,6 +13,7 @@ use crate::store::Txn;
 use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{check_etag, known_domain, require_hardware};
 use crate::workflows::base::context::Context;
+use crate::workflows::base::policies::admit_policies;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
 use crate::workflows::base::version_gate::require_version;
@@ -32,6 +33,10 @@ pub struct Fields {
     pub drain_policy: bool,
     /// `cpu_cap_percent`.
     pub cpu_cap: bool,
+    /// `backup`.
+    pub backup: bool,
+    /// `failover`.
+    pub failover: bool,
     /// `firewall`.
     pub firewall: bool,
     /// Only `firewall.rules`.
@@ -67,6 +72,14 @@ pub fn update_domain(
         spec.drain_policy = given.drain_policy;
     }
     let mut txn = Txn::new().term_is(cx.term);
+    if fields.backup {
+        spec.backup.clone_from(&given.backup);
+        txn = admit_policies(cx, txn, spec.backup.as_deref(), None)?;
+    }
+    if fields.failover {
+        spec.failover = given.failover;
+        txn = admit_policies(cx, txn, None, spec.failover)?;
+    }
     let mut firewall = if fields.firewall { given.firewall.clone() } else { spec.firewall.clone() };
     if fields.firewall_rules {
         firewall.get_or_insert_default().rules = given.firewall.clone().unwrap_or_default().rules;

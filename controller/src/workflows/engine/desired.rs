@@ -5,7 +5,7 @@ use std::hash::{BuildHasher, RandomState};
 
 use drover_proto::agent::v1::assignment::Role;
 use drover_proto::agent::v1::{
-    AssignedDisk, Assignment, DesiredPart, Garbage, Incoming, Outgoing, Owner, VolumeSource,
+    AssignedDisk, Assignment, DesiredPart, Garbage, Incoming, Job, Outgoing, Owner, VolumeSource,
     WantedSnapshot, WantedSnapshotPart, WantedVolume,
 };
 use drover_proto::v1::{
@@ -16,13 +16,15 @@ use prost::Message as _;
 
 use crate::model::{
     DomainRecord, Migration, MigrationStage, SnapshotPart, SnapshotRecord, VolumeRecord, World,
-    has_memory, is_rescued, serial,
+    has_memory, is_rescued, on_node, serial,
 };
 use crate::store::Versioned;
+use crate::workflows::backup::{jobs, target};
 use crate::workflows::base::time::duration;
 use crate::workflows::billing::traffic::lower_limit;
 use crate::workflows::domain::resize::has_next_size;
-use crate::workflows::domain::snapshot::transfer;
+use crate::workflows::domain::snapshot::{relocate, transfer};
+use crate::workflows::node::failover::blocklist;
 use crate::workflows::node::recovery::metadata;
 
 /// The complete desired state of a node.
@@ -37,6 +39,8 @@ pub struct NodeDesiredState {
     pub snapshots: Vec<WantedSnapshot>,
     /// Volumes, images and snapshots to be removed.
     pub garbage: Vec<Garbage>,
+    /// Backups and fences.
+    pub jobs: Vec<Job>,
 }
 
 /// The desired state of one domain on a node.
@@ -71,7 +75,7 @@ pub fn desired(world: &World, node: &NodeId) -> NodeDesiredState {
     }
     let rest = non_domain_state(world, node);
     level.volumes.extend(rest.volumes);
-    NodeDesiredState { snapshots: rest.snapshots, garbage: rest.garbage, ..level }
+    NodeDesiredState { snapshots: rest.snapshots, garbage: rest.garbage, jobs: rest.jobs, ..level }
 }
 
 /// Tracks the desired state last sent to a node, so that only changed domains are derived again. It
@@ -106,9 +110,9 @@ impl DesiredTracker {
         let (is_first, mut parts) = (self.rest.is_none(), Vec::new());
         if self.rest.as_ref() != Some(&rest) {
             self.rest = Some(rest.clone());
-            let NodeDesiredState { domains, volumes, snapshots, garbage } = rest;
+            let NodeDesiredState { domains, volumes, snapshots, garbage, jobs } = rest;
             let key = String::new();
-            parts.push(DesiredPart { key, domains, volumes, garbage, snapshots });
+            parts.push(DesiredPart { key, domains, volumes, garbage, snapshots, jobs });
         }
         let seen = std::mem::replace(&mut self.seen, world.revision);
         let changed = world.desired_revisions().since(node, seen).filter(|_| !is_first);
@@ -186,7 +190,7 @@ fn basis(world: &World, row: &Versioned<DomainRecord>) -> Option<Basis> {
     Some(basis)
 }
 
-/// The desired state other than domains: detached volumes, snapshots and garbage.
+/// The desired state other than domains: detached volumes, snapshots, garbage and jobs.
 fn non_domain_state(world: &World, node: &NodeId) -> NodeDesiredState {
     // A dead node that reconnects removes nothing until an administrator readmits it.
     let takes_part = !is_dead(world, node);
@@ -197,6 +201,7 @@ fn non_domain_state(world: &World, node: &NodeId) -> NodeDesiredState {
         snapshot_uid: row.value.snapshot_uid.clone(),
         shared_uid: row.value.shared_uid.clone(),
     });
+    let snapshots = world.snapshots_on(node).map(|row| snapshot(&row.value));
     NodeDesiredState {
         domains: Vec::new(),
         volumes: world
@@ -204,8 +209,9 @@ fn non_domain_state(world: &World, node: &NodeId) -> NodeDesiredState {
             .map(|volume| owned(world, node, &volume.value))
             .chain(transfer::source_volumes(world, node))
             .collect(),
-        snapshots: world.snapshots_on(node).map(|row| snapshot(&row.value)).collect(),
+        snapshots: snapshots.chain(relocate::wanted(world, node)).collect(),
         garbage: garbage.filter(|_| takes_part).collect(),
+        jobs: [jobs::desired(world, node), blocklist::desired(world, node)].concat(),
     }
 }
 
@@ -214,7 +220,7 @@ fn is_dead(world: &World, node: &NodeId) -> bool {
 }
 
 fn part(world: &World, node: &NodeId, domain: &DomainRecord) -> Part {
-    if is_dead(world, node) {
+    if is_dead(world, node) || domain.failover.is_some() {
         return Part::default();
     }
     // The destination must remove earlier copies before it receives the assignment.
@@ -222,12 +228,22 @@ fn part(world: &World, node: &NodeId, domain: &DomainRecord) -> Part {
     if domain.migration.as_deref().is_some_and(clears) {
         return Part::default();
     }
+    let migration = domain.migration.as_deref();
+    let changes_pool =
+        |volume: &VolumeRecord| migration.is_some_and(|m| m.new_uids.contains_key(&volume.uid));
     if let Some(source) = copied_from(world, domain, node) {
-        let copies = world.volumes_of(domain).map(|volume| {
-            let here = wanted(world, node, &volume.value);
-            match stays(domain, &volume.value) {
+        let copies = world.volumes_of(domain).map(|row| &row.value).map(|volume| {
+            let here = wanted(world, node, &on_node(migration, volume, node.as_str()));
+            let copy_source = changes_pool(volume).then(|| VolumeSource {
+                pool: volume.pool.clone(),
+                volume_uid: volume.uid.clone(),
+                snapshot_uid: String::new(),
+            });
+            match stays(domain, volume) {
                 true => here,
-                false => WantedVolume { create: true, copy_from: source.clone(), ..here },
+                false => {
+                    WantedVolume { create: true, copy_from: source.clone(), copy_source, ..here }
+                }
             }
         });
         return Part { assignment: None, volumes: copies.collect() };
@@ -238,7 +254,10 @@ fn part(world: &World, node: &NodeId, domain: &DomainRecord) -> Part {
     // A volume that is being detached is the domain's until the guest has released it.
     let (stay, go): (Vec<_>, Vec<_>) =
         world.disks_of(domain).partition(|(_, volume)| !volume.value.detaching);
-    assignment.disks.extend(stay.into_iter().map(|(disk, row)| assigned(disk, &row.value)));
+    assignment.disks.extend(stay.into_iter().map(|(disk, row)| AssignedDisk {
+        copied: changes_pool(&row.value),
+        ..assigned(disk, &on_node(migration, &row.value, node.as_str()))
+    }));
     let goes = |disk: &Disk| go.iter().any(|(other, _)| *other == Some(disk));
     assignment.spec.iter_mut().for_each(|spec| spec.disks.retain(|disk| !goes(disk)));
     assignment.rescue = world.rescue_of(domain).is_some();
@@ -248,9 +267,10 @@ fn part(world: &World, node: &NodeId, domain: &DomainRecord) -> Part {
     }
     let memory = world.memory_of(domain).filter(|_| !comes);
     assignment.memory = memory.map(|volume| assigned(None, &volume.value));
-    let volumes = world.volumes_of(domain).map(|volume| match comes {
-        true => arriving(world, node, domain, &volume.value),
-        false => owned(world, node, &volume.value),
+    let volumes = world.volumes_of(domain).map(|row| on_node(migration, &row.value, node.as_str()));
+    let volumes = volumes.map(|volume| match comes {
+        true => arriving(world, node, domain, &volume),
+        false => owned(world, node, &volume),
     });
     let volumes = volumes.chain(transfer::destination_volumes(world, domain));
     Part { assignment: Some(assignment), volumes: volumes.collect() }
@@ -271,6 +291,7 @@ fn snapshot(snapshot: &SnapshotRecord) -> WantedSnapshot {
         uid: part.uid.clone(),
         volume_uid: part.volume_uid.clone(),
         pool: part.pool.clone(),
+        copy_from: None,
     };
     WantedSnapshot {
         domain_uid: snapshot.domain_uid.clone(),
@@ -293,11 +314,19 @@ fn assigned(disk: Option<&Disk>, volume: &VolumeRecord) -> AssignedDisk {
         slot: volume.slot,
         uefi_variables: disk.is_some_and(|disk| disk.uefi_variables),
         xen_device: disk.map(|disk| disk.xen_device.clone()).unwrap_or_default(),
+        copied: false,
     }
 }
 
 fn owned(world: &World, node: &NodeId, volume: &VolumeRecord) -> WantedVolume {
-    let create = volume.state() == VolumeState::Creating;
+    let mut create = volume.state() == VolumeState::Creating;
+    let mut backup = None;
+    if create && !volume.backup.is_empty() {
+        backup =
+            world.backups.get(&volume.backup).and_then(|row| target::location(world, &row.value));
+        // Without a source that it understands, an agent would create a blank volume.
+        create = backup.is_some() && world.supports_failover(node.as_str());
+    }
     // Match by digest, because the image name may have been reused.
     let images =
         world.images.values().filter(|row| create && row.value.digest == volume.image_digest);
@@ -305,6 +334,8 @@ fn owned(world: &World, node: &NodeId, volume: &VolumeRecord) -> WantedVolume {
     let addresses = holders.into_iter().filter_map(|node| world.nodes.get(&NodeId::trusted(node)));
     WantedVolume {
         create,
+        backup_disk: if backup.is_some() { volume.backup_disk.clone() } else { String::new() },
+        backup,
         image_digest: volume.image_digest.clone(),
         image_size_bytes: volume.image_size_bytes,
         image_sources: addresses.map(|row| row.value.address.clone()).collect(),
@@ -436,6 +467,7 @@ fn assign(domain: &DomainRecord, epoch: u64, role: Role, outgoing: Option<Outgoi
         cpu: domain.cpu.clone(),
         machine_version: domain.machine_version,
         boot_size: domain.boot_size,
+        lease_generation: domain.lease_generation,
         operation: domain.operation.clone(),
         trace_parent: String::new(),
         generation_id: domain.generation_id.clone(),

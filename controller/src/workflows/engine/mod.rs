@@ -6,7 +6,7 @@
 //! - [`desired`]: derives the desired state of each node from the rows
 //! - [`housekeeping`]: removes expired rows
 
-pub(super) mod batch;
+pub(crate) mod batch;
 pub mod desired;
 pub mod driver;
 pub mod housekeeping;

@@ -19,9 +19,10 @@ use crate::workflows::domain::{
     create, delete, hot_add, hotplug, power, reinstall, resize, save, snapshot, start, stop,
     test_guest,
 };
-use crate::workflows::migration;
+use crate::workflows::node::failover::{fence, lease, rebuild, restart};
 use crate::workflows::node::{balance, dead, drain, memory_pressure, recovery, registry};
 use crate::workflows::storage::{garbage, image, pool, volume_state, volumes};
+use crate::workflows::{backup, migration};
 
 /// The maximum number of operations that a new leader resumes in one transaction.
 const TAKE_OVER_MAX: usize = 200;
@@ -50,9 +51,14 @@ pub fn reconcile(cx: &Context<'_>, mut queue: WorkQueue) -> ReconcileResult {
         queue.nodes.extend(cx.world.nodes.keys().cloned());
         queue.domains.extend(cx.world.unsettled().cloned());
         queue.domains.extend(cx.world.sales.due(cx.clock_ms()).cloned());
+        queue.snapshots.extend(cx.world.relocating().map(|row| row.value.id.clone()));
         queue.garbage.extend(cx.world.garbage.keys().cloned());
     }
-    let node = |(id, row)| registry::step(cx, id, row).or_else(|| pool::step(cx, id, row));
+    let node = |(id, row)| {
+        registry::step(cx, id, row)
+            .or_else(|| fence::step(cx, id, row))
+            .or_else(|| pool::step(cx, id, row))
+    };
     let nodes: Vec<Step> = queue.rows(&queue.nodes, &cx.world.nodes).filter_map(node).collect();
     if !nodes.is_empty() {
         // Nearly everything else depends on whether nodes are lost.
@@ -75,11 +81,14 @@ pub fn reconcile(cx: &Context<'_>, mut queue: WorkQueue) -> ReconcileResult {
     steps.extend(volume_state::steps(cx, &queue, &busy));
     steps.extend(garbage::steps(cx, &queue, &mut rest));
     steps.extend(image::steps(cx, &queue));
-    steps.extend(snapshot::steps(cx, &queue, &busy));
+    steps.extend(snapshot::steps(cx, &queue, &busy, |row| {
+        backup::jobs::needs_snapshot(cx.world, row)
+    }));
     if queue.time || queue.volume_creations {
         steps.extend(volumes::steps(cx));
     }
     if queue.time {
+        steps.extend(backup::jobs::steps(cx, &busy));
         steps.extend(memory_pressure::step(cx).or_else(|| balance::step(cx)));
         let lost = cx.world.operations.values().filter(|row| is_orphan(cx, &row.value));
         steps.extend(lost.map(|row| end_orphan(cx, row)));
@@ -97,8 +106,9 @@ fn drains(cx: &Context<'_>, steps: &mut Vec<Step>) -> BTreeSet<DomainId> {
         cx.world.operations.values().filter(|row| moves_many(&row.value)).collect();
     rows.sort_by_key(|row| row.mod_revision);
     let mut claimed = BTreeSet::new();
-    // Domains of a dead node take priority, because they are down.
-    if let Some(taken) = dead::step(cx) {
+    // Domains of dead and fenced nodes take priority, because they are down.
+    if let Some(taken) = dead::step(cx).or_else(|| restart::step(cx)).or_else(|| rebuild::step(cx))
+    {
         claimed = taken.claimed;
         steps.push(taken.step);
     }
@@ -130,6 +140,8 @@ fn domain(cx: &Context<'_>, row: &Versioned<DomainRecord>) -> Option<Step> {
     step_operation(&mut update, removed);
     contract::step(&mut update);
     test_guest::step(&mut update);
+    lease::step(&mut update);
+    backup::note_deletion(&mut update);
     update.finish()
 }
 
@@ -161,6 +173,9 @@ fn is_orphan(cx: &Context<'_>, operation: &OperationRecord) -> bool {
     if operation.kind() == OperationKind::CreateVolume {
         return volumes::made_by(cx, operation).is_none();
     }
+    if backup::jobs::will_end(cx.world, operation) {
+        return false;
+    }
     let domain =
         DomainId::from_name(&operation.target).ok().and_then(|id| cx.world.domains.get(&id));
     domain.is_none_or(|row| row.value.operation != operation.id)
@@ -186,6 +201,8 @@ fn step_operation(update: &mut DomainUpdate<'_>, removed: bool) {
         OperationKind::DeleteDomain => delete::step(update, removed),
         OperationKind::CreateSnapshot => snapshot::step_create(update),
         OperationKind::RestoreSnapshot => snapshot::step_restore(update),
+        OperationKind::CreateBackup => backup::create::step(update),
+        OperationKind::RestoreBackup => backup::restore::step(update),
         OperationKind::ReinstallDomain => reinstall::step(update),
         OperationKind::ResizeDomain => resize::step(update),
         OperationKind::SaveDomain => save::step(update),
@@ -194,10 +211,11 @@ fn step_operation(update: &mut DomainUpdate<'_>, removed: bool) {
         }
         // `migration::step` ends this operation.
         OperationKind::MigrateDomain => {}
-        // These hold no domain: see `drain::step` and `volumes::steps`.
+        // These hold no domain: see `drain::step`, `volumes::steps` and `backup::jobs`.
         OperationKind::DrainNode
         | OperationKind::BalanceCluster
         | OperationKind::EndMaintenance
+        | OperationKind::VerifyBackup
         | OperationKind::CreateVolume => {}
         // This ends in the transaction that accepts it.
         OperationKind::EndRescue => {}

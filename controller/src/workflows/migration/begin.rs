@@ -9,6 +9,7 @@ use drover_proto::v1::{
 use drover_types::{DomainId, NodeId, Reason, SEALED_TOKEN};
 use prost::Message;
 
+use super::PoolChange;
 use crate::model::{
     DomainRecord, EventRecord, GarbageRecord, Migration, MigrationStage, NodeRecord,
     OperationRecord, is_at_rest, needs,
@@ -23,6 +24,7 @@ use crate::workflows::base::ownership;
 use crate::workflows::base::placement::{placement, reserve};
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::{duration, ms, timestamp};
+use crate::workflows::base::version_gate::require_version;
 use crate::workflows::domain::test_guest;
 use crate::workflows::storage::garbage;
 
@@ -39,6 +41,20 @@ pub fn migrate_domain(
     id: &DomainId,
     to: Option<&NodeId>,
     limits: &MigrationLimits,
+) -> Result<AcceptedOperation, Refusal> {
+    migrate_to_pool(cx, id, to, limits, PoolChange::default())
+}
+
+/// Like [`migrate_domain`], and moves disks into another pool.
+///
+/// # Errors
+/// Also if the disks are in that pool already, or an agent, VMM or controller is too old.
+pub fn migrate_to_pool(
+    cx: &Context<'_>,
+    id: &DomainId,
+    to: Option<&NodeId>,
+    limits: &MigrationLimits,
+    change: PoolChange,
 ) -> Result<AcceptedOperation, Refusal> {
     let row = require_idle_domain(cx, id)?;
     if let Some(to) = to {
@@ -87,8 +103,13 @@ pub fn migrate_domain(
         ..PlaceOptions::default()
     };
     let mut moving = MigrationBatch::new(cx, cx.cluster_view_with([row].into_iter()));
+    let mut txn = Txn::new().term_is(cx.term);
+    if !change.pool.is_empty() {
+        txn = require_version(cx, ClusterVersion::Failover, txn)?;
+    }
+    moving.pool_change = change;
     let operation = moving.add(row, &options, limits, None, "")?;
-    Ok(AcceptedOperation { txn: moving.finish(Txn::new().term_is(cx.term)), operation })
+    Ok(AcceptedOperation { txn: moving.finish(txn), operation })
 }
 
 /// Migrations that start in one transaction. Each reserves capacity before the next is placed.
@@ -102,6 +123,7 @@ pub(crate) struct MigrationBatch<'a> {
     /// Earlier copies that the destinations must remove first.
     garbage: Vec<GarbageRecord>,
     bytes: usize,
+    pool_change: PoolChange,
     /// The cause of these migrations.
     pub(crate) why: MoveCause,
     /// The explanation shown for the next migration that is added.
@@ -133,6 +155,7 @@ impl<'a> MigrationBatch<'a> {
             destinations: BTreeMap::new(),
             garbage: Vec::new(),
             bytes: 0,
+            pool_change: PoolChange::default(),
             why: MoveCause::default(),
             reason: String::new(),
         }
@@ -163,6 +186,8 @@ impl<'a> MigrationBatch<'a> {
             options.excluded.extend(domain.excluded.clone());
             options.rules.clone_from(&domain.rules);
         }
+        let moved = self.pool_change.volumes(&cx, &row.value)?;
+        self.pool_change.adjust(&cx, &self.view, (&row.value, &moved), &mut options);
         let decision = place(&self.view, needs, &options).map_err(|mut no_room| {
             // Omit the domain's own node, unless it is the only one.
             if no_room.rejected.len() > 1 {
@@ -178,6 +203,9 @@ impl<'a> MigrationBatch<'a> {
         if let Some(target) = self.view.nodes.get_mut(&to) {
             copied = target.copied(&options.disks, &origin);
             target.migrations += 1;
+        }
+        for volume in &moved {
+            *copied.entry(self.pool_change.pool.clone()).or_default() += volume.size_bytes;
         }
         let memory_bytes = if origin.live { needs.memory_bytes } else { 0 };
         let follows_progress = limits.total_time.is_none() && wait_max_ms.is_none();
@@ -209,16 +237,16 @@ impl<'a> MigrationBatch<'a> {
         domain.placement = Some(Placement { reason, ..placement(&cx, &decision) });
         self.record_move(&mut domain);
         let to_epoch = ownership::reserve_epoch(&mut domain);
-        let stays = cx.world.stays_behind(&row.value, &row.value.node, to.as_str());
+        let snapshots = cx.world.snapshots_follow(&row.value, &row.value.node, to.as_str());
         let disk_bytes = copied.values().sum::<u64>();
         // Volumes in shared pools are not copied, but the destination must see them first.
-        if is_at_rest(&row.value) && !options.disks.is_empty() {
+        if is_at_rest(&row.value) && cx.world.volumes_of(&row.value).next().is_some() {
             let what = if disk_bytes > 0 {
                 "is copying the volumes"
             } else {
                 "is checking access to the shared volumes"
             };
-            operation.status_message = format!("{} {what}{stays}", to.name());
+            operation.status_message = format!("{} {what}{snapshots}", to.name());
             if let Some(report) = &mut operation.migration {
                 report.set_phase(MigrationPhase::CopyingDisks);
                 report.disk_bytes_total = disk_bytes;
@@ -241,7 +269,7 @@ impl<'a> MigrationBatch<'a> {
                 message,
             ));
         } else {
-            operation.status_message = format!("preparing {}{stays}", to.name());
+            operation.status_message = format!("preparing {}{snapshots}", to.name());
             domain.operation.clone_from(&operation.id);
             let sealed = cx.observed.can_seal(&row.value.uid, &row.value.node, to.as_str());
             let seal = if sealed.is_ok() { SEALED_TOKEN } else { "" };
@@ -255,6 +283,9 @@ impl<'a> MigrationBatch<'a> {
             let plain =
                 sealed.map_or_else(|who| format!("; not encrypted: {who}"), |()| String::new());
             self.log_start(row, &to, &plain);
+        }
+        if let Some(migration) = &mut domain.migration {
+            self.pool_change.record(&cx, &moved, migration);
         }
         // Allow 1 KiB for the event and the destination node's row.
         self.bytes += domain.encoded_len() + operation.encoded_len() + 1024;
@@ -279,10 +310,10 @@ impl<'a> MigrationBatch<'a> {
     }
 
     fn log_start(&mut self, row: &Versioned<DomainRecord>, to: &NodeId, remark: &str) {
-        let stays = self.cx.world.stays_behind(&row.value, &row.value.node, to.as_str());
+        let snapshots = self.cx.world.snapshots_follow(&row.value, &row.value.node, to.as_str());
         let why = if self.reason.is_empty() { "" } else { ": " };
         let message = format!(
-            "from nodes/{} to {}{why}{}{stays}{remark}",
+            "from nodes/{} to {}{why}{}{snapshots}{remark}",
             row.value.node,
             to.name(),
             self.reason

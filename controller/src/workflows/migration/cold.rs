@@ -26,11 +26,10 @@ use drover_proto::v1::{
 use drover_types::{NodeId, Reason};
 
 use super::live;
-use crate::model::{Migration, MigrationStage, Observed, VolumeRecord};
+use crate::model::{Migration, MigrationStage, Observed, VolumeRecord, on_node};
 use crate::workflows::base::operation::{error, resource_is_gone};
 use crate::workflows::base::ownership;
 use crate::workflows::domain::changes::DomainUpdate;
-use crate::workflows::domain::snapshot;
 
 /// Advances the migration as far as the destination's report allows.
 pub(super) fn step(update: &mut DomainUpdate<'_>) {
@@ -79,8 +78,8 @@ pub(super) fn step(update: &mut DomainUpdate<'_>) {
     if left.volumes == 0 {
         return complete(update, &m);
     }
-    let stays = cx.world.stays_behind(&update.row.value, &m.from, &m.to);
-    update.status(format!("{}{stays}", progress_message(&m, &left)));
+    let snapshots = cx.world.snapshots_follow(&update.row.value, &m.from, &m.to);
+    update.status(format!("{}{snapshots}", progress_message(&m, &left)));
     if let Some(report) = update.operation.as_mut().and_then(|op| op.migration.as_mut()) {
         report.set_phase(MigrationPhase::CopyingDisks);
         report.disk_remaining_bytes = left.bytes;
@@ -101,7 +100,7 @@ fn remaining(update: &DomainUpdate<'_>, m: &Migration) -> Remaining {
     let mut left = Remaining::default();
     for row in update.cx.world.volumes_of(&update.row.value) {
         left.of += 1;
-        let reported = update.cx.observed.volume(&m.to, &row.value.uid);
+        let reported = update.cx.observed.volume(&m.to, &on_node(Some(m), &row.value, &m.to).uid);
         match reported.map(|reported| reported.state()) {
             Some(VolumeState::Ready) => continue,
             Some(VolumeState::Failed) => {
@@ -133,7 +132,7 @@ pub fn progress<'a>(
     volumes: impl Iterator<Item = &'a VolumeRecord>,
 ) -> Option<String> {
     let lines = volumes.filter_map(|volume| {
-        let reported = observed.volume(&m.to, &volume.uid)?;
+        let reported = observed.volume(&m.to, &on_node(Some(m), volume, &m.to).uid)?;
         let open = reported.state() == VolumeState::Creating && !reported.state_reason.is_empty();
         open.then(|| format!("volumes/{}: {}", volume.id, reported.state_reason))
     });
@@ -147,7 +146,7 @@ fn complete(update: &mut DomainUpdate<'_>, m: &Migration) {
     update.domain.boot_id = update.cx.boot_id(&m.to);
     update.domain.migration = None;
     update.discard_volumes(&m.from);
-    snapshot::follow_domain(update, &m.from, &m.to);
+    super::arrive(update, m);
     let message = format!("cold migration from nodes/{} to nodes/{}", m.from, m.to);
     update.event(EventSeverity::Info, Reason::DomainMigrated, message);
     if let Some(report) = update.operation.as_mut().and_then(|op| op.migration.as_mut()) {

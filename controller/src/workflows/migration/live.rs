@@ -66,7 +66,6 @@ use crate::workflows::base::operation::error;
 use crate::workflows::base::ownership;
 use crate::workflows::base::time::timestamp;
 use crate::workflows::domain::changes::DomainUpdate;
-use crate::workflows::domain::snapshot;
 
 /// The timeout for the destination to start listening.
 pub const PREPARE_WAIT_MS: i64 = 60_000;
@@ -308,7 +307,7 @@ fn forward(update: &mut DomainUpdate<'_>, m: Migration, source: &SourceReport) {
 fn succeed(update: &mut DomainUpdate<'_>) {
     if let Some(m) = update.domain.migration.take() {
         update.discard_volumes(&m.from);
-        snapshot::follow_domain(update, &m.from, &m.to);
+        super::arrive(update, &m);
     }
     if let Some(report) = update.operation.as_mut().and_then(|op| op.migration.as_mut()) {
         report.set_phase(MigrationPhase::Done);
@@ -338,7 +337,7 @@ fn handle_dead_destination(update: &mut DomainUpdate<'_>, m: &Migration) {
     store_report(update, m);
     update.domain.migration = None;
     update.domain.left_on = vec![m.from.clone()];
-    snapshot::follow_domain(update, &m.from, &m.to);
+    super::arrive(update, m);
     let why = declared_dead(&m.to);
     let message = format!("{} after nodes/{} had handed the domain over", why.message, m.from);
     update.event(EventSeverity::Error, Reason::MigrationFailed, message.clone());
@@ -363,7 +362,7 @@ fn reboot_on_destination(update: &mut DomainUpdate<'_>, m: &Migration, why: &str
     update.domain.migration = None;
     // Both nodes have all writes from before the hand-over. Only the owner may have later ones.
     update.discard_volumes(&m.from);
-    snapshot::follow_domain(update, &m.from, &m.to);
+    super::arrive(update, m);
     let message = format!(
         "nodes/{} failed while taking over ({why}); the guest is rebooting on that node",
         m.to
@@ -435,8 +434,8 @@ fn report_progress(update: &mut DomainUpdate<'_>) {
         MigrationStage::ColdCopying => "copying volumes".into(),
         MigrationStage::Unspecified => String::new(),
     };
-    let stays = update.cx.world.stays_behind(&update.row.value, &m.from, &m.to);
-    update.status(format!("{words}{stays}"));
+    let snapshots = update.cx.world.snapshots_follow(&update.row.value, &m.from, &m.to);
+    update.status(format!("{words}{snapshots}"));
     if m.stage() == MigrationStage::Settling {
         return;
     }

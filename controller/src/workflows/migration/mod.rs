@@ -3,13 +3,13 @@
 //! - `begin`: accepts one or many migrations, and reserves capacity on the destination
 //! - `live`: the protocol for a running domain; the ownership rules are in `base/ownership.rs`
 //! - [`cold`]: copies the volumes of a domain that is not running
+//! - `pool_change`: moves disks into another pool on the way
 //!
-//! Attached volumes are always on their domain's node, so a migration does not change their rows.
-//! Snapshots stay on the node where they were taken, unless both nodes share their pools.
+//! Attached volumes are always on their domain's node, so a migration changes their rows only if it
+//! changes their pool. Snapshots follow afterwards (`domain/snapshot/relocate.rs`).
 //!
-//! A running domain in a shared pool can only migrate to nodes that share the pool, because its VMM
-//! is configured at start to either copy or hand over each disk. A stopped domain can be copied to
-//! any node.
+//! A running domain in a shared pool can only migrate to nodes that share the pool, unless the
+//! request names another pool. A stopped domain can be copied to any node.
 //!
 //! If the destination still has copies from an earlier migration, the new one starts in the stage
 //! CLEARING and waits for their removal.
@@ -17,15 +17,18 @@
 mod begin;
 pub mod cold;
 mod live;
+mod pool_change;
 
-pub use begin::migrate_domain;
 pub(crate) use begin::{MigrationBatch, MoveCause};
+pub use begin::{migrate_domain, migrate_to_pool};
 pub use live::{
     CANCEL_WAIT_MS, COMMIT_WAIT_MS, PREPARE_WAIT_MS, SETTLE_WAIT_MS, figures, merge_report,
 };
+pub use pool_change::PoolChange;
 
 use super::domain::changes::DomainUpdate;
-use crate::model::MigrationStage;
+use super::domain::snapshot;
+use crate::model::{Migration, MigrationStage};
 
 /// Advances the domain's migration as far as the reports allow.
 pub(super) fn step(update: &mut DomainUpdate<'_>) {
@@ -36,4 +39,10 @@ pub(super) fn step(update: &mut DomainUpdate<'_>) {
         MigrationStage::Clearing if migration.token.is_empty() => cold::step(update),
         _ => live::step(update),
     }
+}
+
+/// Completes the rows of a domain whose migration has ended with the destination as its owner.
+fn arrive(update: &mut DomainUpdate<'_>, migration: &Migration) {
+    pool_change::commit(update, migration);
+    snapshot::follow_domain(update, &migration.from, &migration.to);
 }

@@ -1,6 +1,6 @@
 //! Declaring nodes dead, and readmitting them.
 //!
-//! Without fencing, the cluster cannot know that an unreachable node has stopped its guests (I1),
+//! The cluster cannot know that an unreachable node has stopped the guests that have no lease (I1),
 //! so an administrator must confirm it. After that:
 //!
 //! - A domain without disks on the node restarts on another node under a new epoch.
@@ -13,25 +13,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use drover_proto::v1::{DomainState, EventSeverity, NodeState, PowerState, VolumeState};
-use drover_types::{DomainId, NodeId, Reason};
+use drover_proto::v1::{DomainState, EventSeverity, NodeState, VolumeState};
+use drover_types::{NodeId, Reason};
 
 use super::drain::MovesStep;
+use super::failover::blocklist::fenced_volumes;
+use super::reassign::Reassignments;
 use super::recovery;
-use crate::model::{DomainRecord, NodeRecord, VolumeRecord, has_memory, is_at_rest, needs};
-use crate::scheduler::{ClusterView, Origin, PlaceOptions, place};
+use crate::model::{DomainRecord, NodeRecord, VolumeRecord, has_memory, is_at_rest};
+use crate::scheduler::Strategy;
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
 use crate::version::ClusterVersion;
 use crate::workflows::base::checks::known_node;
 use crate::workflows::base::context::{Context, Step};
 use crate::workflows::base::ownership;
-use crate::workflows::base::placement::{placement, reserve};
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
 use crate::workflows::base::version_gate::require_version;
 use crate::workflows::domain::changes::DomainUpdate;
-use crate::workflows::domain::power::starts;
-use crate::workflows::storage::content::discard;
 use crate::workflows::storage::garbage::gone_volume;
 
 /// Declares a lost node dead.
@@ -118,153 +117,42 @@ pub(crate) fn step(cx: &Context<'_>) -> Option<MovesStep> {
     dead.find_map(|step| step)
 }
 
-/// The reassignments collected in one transaction.
-struct Moves<'a> {
-    txn: Txn,
-    view: ClusterView,
-    destinations: BTreeMap<NodeId, &'a Versioned<NodeRecord>>,
-    claimed: BTreeSet<DomainId>,
-}
-
-impl Moves<'_> {
-    fn finish(self, node: &NodeId) -> Option<MovesStep> {
-        let txn = self.destinations.into_values().fold(self.txn, reserve);
-        let step = Step { subject: node.name(), txn };
-        (!self.claimed.is_empty()).then_some(MovesStep { step, claimed: self.claimed })
-    }
-}
-
 fn take(cx: &Context<'_>, node: &NodeId) -> Option<MovesStep> {
-    // If the node has reconnected, wait until it has removed the domain.
-    let is_there = |row: &Versioned<DomainRecord>| {
-        is_reachable(cx, node) && cx.observed.domain(node.as_str(), &row.value.uid).is_some()
-    };
-    let rows: Vec<_> = cx
-        .world
-        .owned(node)
-        .filter(|row| row.value.migration.is_none() && row.value.state() != DomainState::Deleting)
-        .filter(|row| !is_there(row))
-        .collect();
+    let rows = cx.world.owned(node).filter(|row| may_leave(cx, node, &row.value));
+    // Disks in Ceph are fenced first.
+    let rows: Vec<_> =
+        rows.filter(|row| fenced_volumes(cx.world, &row.value).next().is_none()).collect();
     if rows.is_empty() {
         return None;
     }
-    let mut moves = Moves {
-        txn: Txn::new().term_is(cx.term),
-        view: cx.cluster_view_with(rows.iter().copied()),
-        destinations: BTreeMap::new(),
-        claimed: BTreeSet::new(),
-    };
+    let mut moves = Reassignments::new(cx, &rows, Strategy::default());
     for row in rows {
-        if moves.txn.bytes() > TXN_BYTES_ENOUGH {
+        if moves.is_full() {
             break;
         }
-        reassign_domain(cx, node, row, &mut moves);
+        match moves.place(node, &row.value, BTreeMap::new()) {
+            Ok(decision) => moves.reassign(node, row, &decision),
+            Err(no_room) => {
+                let reasons = no_room.reasons();
+                moves.explain(
+                    row,
+                    format!("{} is dead, and no node can take it: {reasons}", node.name()),
+                );
+            }
+        }
     }
-    moves.finish(node)
+    moves.finish(node.name())
 }
 
-fn reassign_domain<'a>(
-    cx: &Context<'a>,
-    node: &NodeId,
-    row: &Versioned<DomainRecord>,
-    moves: &mut Moves<'a>,
-) {
-    let id = DomainId::trusted(&row.value.id);
-    let mut domain = row.value.clone();
-    let seen = moves.view.domains.get(&id);
-    let origin = Origin { live: false, ..cx.world.origin(&row.value) };
-    let copies = older_copies(cx, node, &row.value);
-    let mut excluded = seen.map(|seen| seen.excluded.clone()).unwrap_or_default();
-    excluded.extend(copies.iter().map(|id| (id.clone(), "has an older copy of its disks".into())));
-    let options = PlaceOptions {
-        disks: cx.world.pool_needs(&row.value),
-        origin: Some(origin.clone()),
-        excluded,
-        rules: cx.world.rules_of(&row.value),
-        ..PlaceOptions::default()
-    };
-    let decision = match place(&moves.view, needs(&row.value), &options) {
-        Ok(decision) => decision,
-        Err(no_room) => {
-            // A stopped domain keeps its state, and can start in place if the node returns.
-            if !is_at_rest(&domain) {
-                domain.set_state(DomainState::Lost);
-            }
-            domain.state_reason =
-                format!("{} is dead, and no node can take it: {}", node.name(), no_room.reasons());
-            if domain != row.value {
-                moves.txn = std::mem::take(&mut moves.txn).unchanged(row).put(&domain);
-                moves.claimed.insert(id);
-            }
-            return;
-        }
-    };
-    let Some(target) = cx.world.nodes.get(&decision.node) else { return };
-    let to = decision.node.clone();
-    moves.view.allocate(&to, needs(&row.value), &options.disks, &origin);
-    moves.view.note(options.rules.as_deref(), &to);
-    moves.destinations.insert(to.clone(), target);
-    domain.placement = Some(placement(cx, &decision));
-    ownership::assign(&mut domain, &to);
-    let mut txn = std::mem::take(&mut moves.txn).unchanged(row);
-    for snapshot in cx.world.goes_along(&row.value, node.as_str(), to.as_str()) {
-        let mut record = snapshot.value.clone();
-        to.as_str().clone_into(&mut record.node);
-        txn = txn.unchanged(snapshot).put(&record);
-    }
-    let lies_there = |volume: &&Versioned<VolumeRecord>| {
-        !cx.world.is_shared(&volume.value.pool, node.as_str(), to.as_str())
-    };
-    let left: Vec<_> = cx.world.volumes_of(&row.value).filter(lies_there).collect();
-    let event = if left.is_empty() {
-        let runs = domain.desired_power() == PowerState::Running;
-        if runs {
-            starts(cx, &mut domain);
-        }
-        let what = if runs { "starts" } else { "stays stopped" };
-        let message = format!(
-            "{} is dead: the domain {what} on {}, epoch {}",
-            node.name(),
-            to.name(),
-            domain.epoch
-        );
-        cx.event(EventSeverity::Warning, id.name(), Reason::DomainRestarted, message)
-    } else {
-        let why = format!("its data is on {}, which was declared dead", node.name());
-        let rescue = cx.world.rescue_of(&row.value);
-        let unsaved = cx.world.memory_of(&row.value).filter(|volume| is_filling(volume));
-        let gone: Vec<&String> = rescue.iter().chain(&unsaved).map(|row| &row.value.id).collect();
-        // Rescue mode and unfinished saves do not survive the loss of the node.
-        for volume in left.iter().filter(|volume| gone.contains(&&volume.value.id)) {
-            txn = discard(cx, txn, node.as_str(), volume);
-        }
-        if rescue.is_some() {
-            domain.rescue_image.clear();
-        }
-        if unsaved.is_some() {
-            domain.memory_volume.clear();
-        }
-        for volume in left.iter().filter(|volume| !gone.contains(&&volume.value.id)) {
-            let mut record = volume.value.clone();
-            record.unfilled |= is_filling(volume);
-            record.set_state(VolumeState::Failed);
-            record.state_reason.clone_from(&why);
-            txn = txn.unchanged(volume).put(&record);
-        }
-        for left in copies.iter().chain([node]).map(NodeId::as_str) {
-            if !domain.left_on.iter().any(|held| held == left) {
-                domain.left_on.push(left.to_owned());
-            }
-        }
-        domain.set_desired_power(PowerState::Stopped);
-        domain.set_state(DomainState::Failed);
-        domain.state_reason = format!(
-            "{why}: restore a snapshot from another node, restore a backup onto it, reinstall it, or delete it"
-        );
-        cx.event(EventSeverity::Error, id.name(), Reason::DomainFailed, domain.state_reason.clone())
-    };
-    moves.txn = txn.put(&domain).put(&event);
-    moves.claimed.insert(id);
+/// Whether a dead node's domain may be given to another node. If the node has reconnected, it must
+/// remove the domain first.
+pub(super) fn may_leave(cx: &Context<'_>, node: &NodeId, domain: &DomainRecord) -> bool {
+    let is_there =
+        is_reachable(cx, node) && cx.observed.domain(node.as_str(), &domain.uid).is_some();
+    domain.migration.is_none()
+        && domain.failover.is_none()
+        && domain.state() != DomainState::Deleting
+        && !is_there
 }
 
 /// Clears `left_on` once all of the domain's disks are READY again, so that the domain is never
@@ -279,27 +167,11 @@ pub(crate) fn forget_copies(update: &mut DomainUpdate<'_>) {
         && cx.world.volumes_of(row).all(is_ready)
     {
         update.domain.left_on.clear();
+        (update.domain.was_running, update.domain.rebuild) = (false, false);
         if row.state() == DomainState::Failed && is_at_rest(&update.domain) {
             update.set_state(DomainState::Stopped, "");
         }
     }
-}
-
-fn is_filling(volume: &Versioned<VolumeRecord>) -> bool {
-    volume.value.state() == VolumeState::Creating
-}
-
-/// Other nodes with stale copies of the domain's disks, from an interrupted or earlier migration.
-/// The domain must not boot from these copies.
-fn older_copies(cx: &Context<'_>, dead: &NodeId, domain: &DomainRecord) -> Vec<NodeId> {
-    let has_one = |node: &&NodeId| {
-        cx.world.volumes_of(domain).any(|volume| {
-            let VolumeRecord { uid, pool, .. } = &volume.value;
-            cx.observed.volume(node.as_str(), uid).is_some()
-                && !cx.world.is_shared(pool, dead.as_str(), node.as_str())
-        })
-    };
-    cx.world.nodes.keys().filter(|id| *id != dead).filter(has_one).cloned().collect()
 }
 
 /// Returns domains to a readmitted node that has the only copy of their disks. Marks the node READY
@@ -341,6 +213,7 @@ fn return_domains(cx: &Context<'_>, id: &NodeId, row: &Versioned<NodeRecord>) ->
         domain.left_on.retain(|node| node != id.as_str());
         if goes_home {
             domain.left_on.clear();
+            (domain.was_running, domain.rebuild) = (false, false);
             ownership::assign(&mut domain, id);
             let is_saved = has_memory(&domain);
             domain.set_state(if is_saved { DomainState::Saved } else { DomainState::Stopped });

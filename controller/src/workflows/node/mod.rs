@@ -3,16 +3,18 @@
 //! - [`registry`], `cluster_identity`: registration, leases, cordons and deletion
 //! - [`drain`], [`balance`], [`shutdown`]: maintenance and load balancing, built from migrations
 //! - [`policy`]: cluster-wide settings
-//! - [`dead`]: nodes that an administrator has declared dead
+//! - [`failover`], [`dead`], `reassign`: restart the domains of nodes that were fenced or declared dead
 //! - [`recovery`], `orphans`: rebuild rows from agent reports after a restore or data loss
 
 pub mod balance;
 pub(crate) mod cluster_identity;
 pub mod dead;
 pub mod drain;
+pub mod failover;
 pub(crate) mod memory_pressure;
 pub(crate) mod orphans;
 pub mod policy;
+mod reassign;
 pub mod recovery;
 pub mod registry;
 pub mod shutdown;

@@ -1,4 +1,4 @@
-//! The cluster policy: the settings for automatic balancing, and the machine version.
+//! The cluster policy: automatic balancing and restart, backup limits, and the machine version.
 
 use drover_proto::v1::ClusterPolicy;
 use drover_types::MachineVersion;
@@ -11,7 +11,8 @@ use crate::workflows::base::context::Context;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::version_gate::require_version;
 
-/// Replaces the policy with a validated one. An omitted machine version stays as it is.
+/// Replaces the policy with a validated one. An omitted machine version and omitted limits stay as
+/// they are.
 ///
 /// # Errors
 /// The etag is stale, or a controller is too old.
@@ -24,13 +25,18 @@ pub fn set_policy(cx: &Context<'_>, policy: &ClusterPolicy, etag: &str) -> Resul
     };
     let mut cluster = held.map(|row| row.value.clone()).unwrap_or_default();
     let machine_version = machine.stored();
-    cluster.policy = Some(ClusterPolicy { etag: String::new(), machine_version, ..policy.clone() });
+    let last = cluster.policy.take().unwrap_or_default();
+    let (failover, backups) = (policy.failover.or(last.failover), policy.backups.or(last.backups));
+    let etag = String::new();
+    cluster.policy =
+        Some(ClusterPolicy { etag, machine_version, failover, backups, ..policy.clone() });
     let txn = Txn::new().term_is(cx.term).put(&cluster);
     let txn = match held {
         Some(row) => txn.unchanged(row),
         None => txn.absent::<ClusterRecord>(CLUSTER_KEY),
     };
     let version = match machine {
+        _ if failover.is_some() || backups.is_some() => ClusterVersion::Failover,
         MachineVersion::FIRST => ClusterVersion::ClusterManagement,
         _ if machine.has_hot_add() => ClusterVersion::HotAdd,
         _ => ClusterVersion::MachineVersions,

@@ -4,8 +4,8 @@
 //! node's state are written. A new leader has no reports yet, so it waits a full lease before it
 //! marks a node LOST.
 //!
-//! The domains of a lost node become LOST and are not restarted elsewhere, because without fencing
-//! they may still be running (I1). The node's next report resolves their state.
+//! The domains of a lost node become LOST. They may still be running (I1), so only those with a lease
+//! restart elsewhere (`failover`). The node's next report resolves the state of the others.
 
 use std::collections::BTreeMap;
 
@@ -114,6 +114,7 @@ pub fn register(cx: &Context<'_>, id: &NodeId, hello: &Hello) -> Result<Option<T
         cpu: hello.cpu.clone(),
         cpu_model: hello.cpu_model.clone(),
         machine_version: hello.machine_version,
+        supports_failover: hello.supports_failover,
         default_bridge: hello.default_bridge.clone(),
         boot_id: hello.boot_id.clone(),
         agent_version: hello.agent_version.clone(),
@@ -198,7 +199,7 @@ fn restart_all(cx: &Context<'_>, id: &NodeId, boot_id: &str, mut txn: Txn) -> Tx
         );
         // Migrating domains are left to the migration workflow.
         let shall_run = domain.desired_power() == PowerState::Running;
-        if !ran || !shall_run || domain.migration.is_some() {
+        if !ran || !shall_run || domain.migration.is_some() || domain.failover.is_some() {
             continue;
         }
         if txn.bytes() > TXN_BYTES_ENOUGH {

@@ -14,7 +14,7 @@
 use drover_proto::v1::VolumeState;
 use drover_types::{DomainId, ImageId, Reason, VolumeId};
 
-use super::garbage::gone_volume;
+use super::garbage::{gone_volume, may_come_late};
 use super::stranded::{self, check_disks_available};
 use crate::model::{
     DomainRecord, ImageRecord, SnapshotPart, VolumeRecord, has_memory, is_at_rest, serial,
@@ -87,6 +87,8 @@ fn fill(volume: &mut VolumeRecord, source: NewContent<'_>) {
     volume.image_size_bytes = 0;
     volume.snapshot_part.clear();
     volume.snapshot_volume_uid.clear();
+    volume.backup.clear();
+    volume.backup_disk.clear();
     volume.blank = false;
     if let NewContent::Image(image) | NewContent::Carrier(image) = source {
         volume.image_digest.clone_from(&image.digest);
@@ -155,6 +157,16 @@ pub(crate) fn discard(
     discard_left(cx, txn, &volume.value, None).put(&garbage)
 }
 
+/// Like [`discard`], for a detached volume that its node may still be filling.
+pub(crate) fn discard_unfinished(
+    cx: &Context<'_>,
+    txn: Txn,
+    volume: &Versioned<VolumeRecord>,
+) -> Txn {
+    let txn = txn.unchanged(volume).delete::<VolumeRecord>(volume.value.id.clone());
+    txn.put(&may_come_late(cx, gone_volume(cx, &volume.value.node, &volume.value)))
+}
+
 /// Schedules removal of the volume's copies on dead nodes and of stray copies, except on `keeper`.
 pub(crate) fn discard_left(
     cx: &Context<'_>,
@@ -196,6 +208,9 @@ pub(crate) fn resting<'a>(
     }
     if !is_at_rest(&row.value) {
         return Err(wrong_state(id, &row.value, "stop it first"));
+    }
+    if row.value.failover.is_some() {
+        return Err(wrong_state(id, &row.value, "wait until it has moved to another node"));
     }
     Ok(row)
 }

@@ -154,7 +154,8 @@ pub(crate) fn earlier_copies(
 /// Deletes a snapshot's row, and schedules removal of its parts.
 pub(crate) fn discard_snapshot(cx: &Context<'_>, txn: Txn, row: &Versioned<SnapshotRecord>) -> Txn {
     let SnapshotRecord { id, node, parts, .. } = &row.value;
-    let txn = txn.unchanged(row).delete::<SnapshotRecord>(id.clone());
+    let txn =
+        discard_copies(cx, txn.unchanged(row), &row.value).delete::<SnapshotRecord>(id.clone());
     if cx.node(node).is_none() {
         return txn;
     }
@@ -163,5 +164,18 @@ pub(crate) fn discard_snapshot(cx: &Context<'_>, txn: Txn, row: &Versioned<Snaps
     parts.iter().fold(txn, |txn, part| {
         let garbage = snapshot_garbage(node, cx.world.shared_uid(node, &part.pool), part);
         txn.put(&if is_open { may_come_late(cx, garbage) } else { garbage })
+    })
+}
+
+/// Schedules removal of the parts that another node is copying from the snapshot.
+pub(crate) fn discard_copies(cx: &Context<'_>, txn: Txn, snapshot: &SnapshotRecord) -> Txn {
+    let Some(held) = snapshot.relocation.as_ref().filter(|held| cx.node(&held.to).is_some()) else {
+        return txn;
+    };
+    let copies =
+        held.parts.iter().filter(|new| snapshot.parts.iter().all(|old| old.uid != new.uid));
+    copies.fold(txn, |txn, part| {
+        let garbage = snapshot_garbage(&held.to, cx.world.shared_uid(&held.to, &part.pool), part);
+        txn.put(&may_come_late(cx, garbage))
     })
 }

@@ -23,15 +23,18 @@ pub(crate) fn step(cx: &Context<'_>, id: &NodeId, row: &Versioned<NodeRecord>) -
     let shared = seen.pools.values().filter(|pool| !pool.shared_uid.is_empty());
     let shared: BTreeMap<_, _> =
         shared.map(|pool| (pool.id.clone(), pool.shared_uid.clone())).collect();
+    let fencing: Vec<_> =
+        seen.pools.values().filter(|pool| pool.can_fence).map(|pool| pool.id.clone()).collect();
     // An agent that has just started reports no pools until it has opened them.
-    let is_known = seen.pools.is_empty() || shared == row.value.shared_pools;
+    let is_known = seen.pools.is_empty()
+        || (shared == row.value.shared_pools && fencing == row.value.fencing_pools);
     if *held == troubled && is_known {
         return None;
     }
     let mut node = row.value.clone();
     node.troubled_pools.clone_from(&troubled);
     if !is_known {
-        node.shared_pools = shared;
+        (node.shared_pools, node.fencing_pools) = (shared, fencing);
     }
     let mut txn = Txn::new().term_is(cx.term).unchanged(row).put(&node);
     for pool in troubled.iter().filter(|pool| !held.contains(pool)) {

@@ -33,11 +33,16 @@ pub(crate) fn find(world: &World, observed: &Observed, node: &NodeId) -> Vec<Unk
             uid.is_empty() || world.sharers(uid).all(|other| is_settled(world, observed, other))
         })
         .collect();
-    let parts = world.snapshots.values().flat_map(|row| &row.value.parts);
+    let copies =
+        world.relocating().flat_map(|row| &row.value.relocation).flat_map(|held| &held.parts);
+    let parts = world.snapshots.values().flat_map(|row| &row.value.parts).chain(copies);
     let mut known: BTreeSet<&String> = parts.map(|part| &part.uid).collect();
     known.extend(
         world.garbage.values().flat_map(|row| [&row.value.volume_uid, &row.value.snapshot_uid]),
     );
+    let migrations =
+        world.unsettled().filter_map(|id| world.domains.get(id)?.value.migration.as_ref());
+    known.extend(migrations.flat_map(|migration| migration.new_uids.values()));
     let is_unknown = |pool: &str, uid: &String| {
         pools.contains(pool) && !known.contains(uid) && world.volume_by_uid(uid).is_none()
     };

@@ -196,9 +196,12 @@ pub(crate) fn check_unused(
         });
     }
     let name = id.name();
-    let makes = cx.world.operations.values().map(|row| &row.value);
-    let mut makes = makes.filter(|op| op.kind() == OperationKind::CreateVolume);
-    match makes.find(|op| op.target == name) {
+    let mut makes = cx.world.operations.values().map(|row| &row.value);
+    let makes_it = |op: &&OperationRecord| {
+        op.kind() == OperationKind::CreateVolume && op.target == name
+            || op.staged.contains_key(id.as_str())
+    };
+    match makes.find(makes_it) {
         Some(held) => Err(busy(cx, name, &held.id)),
         None => Ok(()),
     }

@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use drover_proto::agent::v1::{
     Assignment, Hello, MigrationProgress, MigrationRole, ObservedDomain, ObservedImage,
-    ObservedMigration, ObservedPool, ObservedSnapshot, ObservedState, ObservedVolume, Report,
+    ObservedJob, ObservedMigration, ObservedPool, ObservedSnapshot, ObservedState, ObservedVolume,
+    Report,
 };
 use drover_proto::v1::{
     Boot, DomainSpec, DomainState, ExitReason, MigrationLimits, NodeCapacity, OperationState,
@@ -73,6 +74,9 @@ pub(super) struct SimCluster {
     pub(super) volumes: BTreeMap<String, Vec<ObservedVolume>>,
     pub(super) images: BTreeMap<String, Vec<ObservedImage>>,
     pub(super) snapshots: BTreeMap<String, Vec<ObservedSnapshot>>,
+    pub(super) jobs: BTreeMap<String, Vec<ObservedJob>>,
+    /// Whether agents that connect from now on support jobs and leases.
+    pub(super) supports_failover: bool,
     ids: CountingIds,
 }
 
@@ -93,6 +97,8 @@ impl SimCluster {
             volumes: BTreeMap::new(),
             images: BTreeMap::new(),
             snapshots: BTreeMap::new(),
+            jobs: BTreeMap::new(),
+            supports_failover: false,
             ids: CountingIds::default(),
         }
     }
@@ -324,7 +330,7 @@ impl SimCluster {
     }
 
     pub(super) fn hello(&mut self, name: &str, boot_id: &str) {
-        let hello = hello(name, boot_id);
+        let hello = Hello { supports_failover: self.supports_failover, ..hello(name, boot_id) };
         let id = NodeId::trusted(name);
         self.with(|cx| Ok((registry::register(cx, &id, &hello)?.unwrap_or_default(), ()))).unwrap();
         let now_ms = self.now.mono_ms;
@@ -352,6 +358,7 @@ impl SimCluster {
             volumes: self.volumes.get(node).cloned().unwrap_or_default(),
             images: self.images.get(node).cloned().unwrap_or_default(),
             snapshots: self.snapshots.get(node).cloned().unwrap_or_default(),
+            jobs: self.jobs.get(node).cloned().unwrap_or_default(),
             ..Report::default()
         };
         let id = NodeId::trusted(node);

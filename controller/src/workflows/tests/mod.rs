@@ -4,6 +4,7 @@
 //! transaction. [`chaos`] runs it with simulated agents ([`sim_agents`]) and seeded faults. Each of
 //! the other modules covers one subject.
 
+mod backups;
 mod billing;
 mod chaos;
 mod clock;
@@ -12,6 +13,7 @@ mod deadlines;
 mod disks;
 mod domain_operations;
 mod drains;
+mod failover;
 mod hardware;
 mod harness;
 mod hot_add;
@@ -20,7 +22,9 @@ mod memory_pressure;
 mod migrations;
 mod networks;
 mod node_management;
+mod obedient;
 mod recovery;
+mod relocation;
 mod shared_pools;
 mod sim_agents;
 mod snapshots;

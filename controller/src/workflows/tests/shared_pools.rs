@@ -178,8 +178,8 @@ fn leaving_a_shared_pool_requires_a_stopped_domain() {
     with_snapshot(&mut sim);
     let uid = volume(&sim).uid;
     let operation = sim.migrate("vm", "c").unwrap();
-    let stays = "nodes/c is copying the volumes; its snapshot stays on nodes/a";
-    assert_eq!(operation.status_message, stays);
+    let text = "nodes/c is copying the volumes; its snapshot is copied afterwards";
+    assert_eq!(operation.status_message, text);
     sim.settle();
     assert_eq!(sim.level("c").volumes[0].copy_from, "a:7401");
     assert_eq!(allocated_gib(&sim), [2, 2, 2]);

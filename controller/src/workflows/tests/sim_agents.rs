@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use drover_proto::agent::v1::assignment::Role;
 use drover_proto::agent::v1::{
     Assignment, MigrationProgress as P, MigrationRole, ObservedDomain, ObservedMigration,
-    ObservedSnapshot, ObservedState as S, ObservedVolume,
+    ObservedSnapshot, ObservedState as S, ObservedVolume, SnapshotCopy,
 };
 use drover_proto::v1::{ExitReason, PowerState, SnapshotState, VolumeState};
 
@@ -208,6 +208,13 @@ impl Host {
             self.told && !wanted.copy_from.is_empty() && !self.volumes.contains_key(&wanted.uid)
         });
         open.map(|wanted| (wanted.uid.clone(), wanted.copy_from.clone())).collect()
+    }
+
+    /// The snapshot parts to copy, each with its source.
+    pub(super) fn part_copies(&self) -> Vec<(String, SnapshotCopy)> {
+        let parts = self.level.snapshots.iter().flat_map(|wanted| &wanted.parts);
+        let open = parts.filter(|part| self.told && !self.parts.contains_key(&part.uid));
+        open.filter_map(|part| Some((part.uid.clone(), part.copy_from.clone()?))).collect()
     }
 
     /// Reads a volume for another agent. Returns `None` while the volume is open.
@@ -524,7 +531,8 @@ impl Host {
         };
         let kept = self.level.snapshots.iter().filter(|wanted| !wanted.create);
         let lost = kept.flat_map(|wanted| &wanted.parts);
-        let lost = lost.filter(|part| !self.parts.contains_key(&part.uid));
+        let lost =
+            lost.filter(|part| !self.parts.contains_key(&part.uid) && part.copy_from.is_none());
         let there = self.parts.keys().filter(|uid| self.speaks_of(uid));
         let there = there.map(|uid| said(uid, SnapshotState::Ready));
         there.chain(lost.map(|part| said(&part.uid, SnapshotState::Failed))).collect()

@@ -306,7 +306,7 @@ fn failed_restore_is_reported_and_retried() {
 }
 
 #[test]
-fn local_snapshots_are_not_migrated() {
+fn local_snapshots_stay_behind_while_the_new_agent_cannot_copy_them() {
     let mut sim = stopped();
     taken(&mut sim, "one");
     taken(&mut sim, "two");
@@ -316,9 +316,9 @@ fn local_snapshots_are_not_migrated() {
         drain::propose_drain(&sim.context(&world), &node, &limits(), Strategy::BestFit).unwrap()
     };
     let reason = &plan.moves[0].reason;
-    assert!(reason.ends_with("; its 2 snapshots stay on nodes/a"), "{reason}");
+    assert!(reason.ends_with("; its 2 snapshots are copied afterwards"), "{reason}");
     let operation = sim.migrate("vm", "b").unwrap();
-    let text = "nodes/b is copying the volumes; its 2 snapshots stay on nodes/a";
+    let text = "nodes/b is copying the volumes; its 2 snapshots are copied afterwards";
     assert_eq!(operation.status_message, text);
     sim.settle();
     says(&mut sim, "b", VolumeState::Ready);

@@ -4,14 +4,14 @@
 //! cannot migrate meanwhile. On failure the row is deleted and the parts become garbage. Those
 //! garbage rows are kept for a minimum time, because the agent may finish a part late.
 //!
-//! Parts are independent of their volumes, which may be replaced, deleted or migrated. They stay on
-//! the node where they were taken until the snapshot or domain is deleted. A snapshot follows a
-//! migrating domain only if the destination shares its pools. Drain and balance plans list the
-//! snapshots that stay behind.
+//! Parts are independent of their volumes, which may be replaced, deleted or migrated. After a
+//! migration they follow their domain (`relocate`). A snapshot that was taken for a backup is hidden,
+//! and stays only while a backup needs it.
 //!
 //! A restore replaces the volumes with new ones created from the parts (`storage/content.rs`), and
 //! keeps the snapshot. A snapshot on another node is copied first (`transfer`).
 
+pub(crate) mod relocate;
 pub(crate) mod transfer;
 
 use std::collections::BTreeSet;
@@ -43,7 +43,7 @@ use crate::workflows::storage::content::{NewContent, replace_content, resting};
 use crate::workflows::storage::garbage::discard_snapshot;
 
 /// Taking a snapshot takes seconds: freezing the guest is bounded, and nothing is copied.
-const TAKE_WAIT_MS: i64 = 2 * 60_000;
+pub(crate) const TAKE_WAIT_MS: i64 = 2 * 60_000;
 /// The maximum number of snapshots per domain, since the desired state lists all of them.
 pub const SNAPSHOTS_MAX: usize = 64;
 
@@ -62,6 +62,31 @@ pub fn create_snapshot(
     }
     let row = require_idle_domain(cx, domain)?;
     let record = &row.value;
+    let volumes: Vec<&VolumeRecord> = own_disks(cx, record).map(|row| &row.value).collect();
+    let snapshot = new_snapshot(cx, id.to_string(), record, &volumes)?;
+    let held = cx.world.visible_snapshots_of(record).count();
+    if held >= SNAPSHOTS_MAX {
+        let (subject, reason) = (domain.name(), Reason::TooManySnapshots);
+        let message = format!(
+            "{subject} has {held} snapshots, and the limit is {SNAPSHOTS_MAX}: delete one first"
+        );
+        return Err(Refusal::Precondition { subject, reason, message });
+    }
+    let kind = OperationKind::CreateSnapshot;
+    let mut operation = new_operation(cx, kind, domain.name(), TAKE_WAIT_MS);
+    operation.status_message = format!("taking {} on nodes/{}", id.name(), record.node);
+    let txn = Txn::new().absent::<SnapshotRecord>(id.as_str()).put(&snapshot);
+    Ok(hold(cx, txn, row, record.clone(), operation))
+}
+
+/// The row of a new snapshot of these volumes, if it can be taken now.
+pub(crate) fn new_snapshot(
+    cx: &Context<'_>,
+    id: String,
+    record: &DomainRecord,
+    volumes: &[&VolumeRecord],
+) -> Result<SnapshotRecord, Refusal> {
+    let domain = &DomainId::trusted(&record.id);
     let running = record.state() == DomainState::Running && record.migration.is_none();
     if !running && !is_at_rest(record) {
         let accepted = "a snapshot requires a RUNNING, STOPPED, FAILED or SAVED domain";
@@ -70,55 +95,40 @@ pub fn create_snapshot(
     let refuse =
         |reason, message| Err(Refusal::Precondition { subject: domain.name(), reason, message });
     let node = &record.node;
-    if cx.is_lost(node) {
+    if cx.is_lost(node) || record.failover.is_some() {
         return refuse(
             Reason::NodeLost,
             format!("{} is on nodes/{node}, which is unreachable", domain.name()),
         );
     }
-    let held = cx.world.snapshots_of(record).count();
-    if held >= SNAPSHOTS_MAX {
-        let message = format!(
-            "{} has {held} snapshots, and the limit is {SNAPSHOTS_MAX}: delete one first",
-            domain.name()
-        );
-        return refuse(Reason::TooManySnapshots, message);
-    }
-    let volumes: Vec<&VolumeRecord> = own_disks(cx, record).map(|row| &row.value).collect();
     if volumes.is_empty() {
         return refuse(Reason::NoDisks, format!("{} has no disks", domain.name()));
     }
-    for volume in &volumes {
+    for volume in volumes {
         if volume.state() != VolumeState::Ready {
             return refuse(Reason::VolumeNotReady, unready(volume));
         }
         // Blocks that the guest overwrites from now on need additional space.
         check_pool(cx, record, &volume.pool)?;
     }
-
-    let part = |volume: &VolumeRecord| SnapshotPart {
+    let part = |volume: &&VolumeRecord| SnapshotPart {
         uid: cx.ids.uuid(),
         volume: volume.id.clone(),
         volume_uid: volume.uid.clone(),
         pool: volume.pool.clone(),
         size_bytes: volume.size_bytes,
     };
-    let snapshot = SnapshotRecord {
-        id: id.as_str().to_owned(),
+    Ok(SnapshotRecord {
+        id,
         uid: cx.ids.uuid(),
         domain: record.id.clone(),
         domain_uid: record.uid.clone(),
         node: node.clone(),
         state: SnapshotState::Creating.into(),
-        parts: volumes.into_iter().map(part).collect(),
+        parts: volumes.iter().map(part).collect(),
         create_time: Some(timestamp(cx.now.wall_ms)),
         ..SnapshotRecord::default()
-    };
-    let kind = OperationKind::CreateSnapshot;
-    let mut operation = new_operation(cx, kind, domain.name(), TAKE_WAIT_MS);
-    operation.status_message = format!("taking {} on nodes/{node}", id.name());
-    let txn = Txn::new().absent::<SnapshotRecord>(id.as_str()).put(&snapshot);
-    Ok(hold(cx, txn, row, record.clone(), operation))
+    })
 }
 
 /// Refuses a pool of the domain's node that accepts no new volumes.
@@ -140,13 +150,14 @@ fn check_pool(cx: &Context<'_>, domain: &DomainRecord, pool: &str) -> Result<(),
     })
 }
 
-/// The disks of the domain's specification, without a rescue disk or saved memory.
-fn own_disks<'a>(
+/// The disks of the domain's specification, without a rescue disk, saved memory or an attached
+/// backup.
+pub(crate) fn own_disks<'a>(
     cx: &Context<'a>,
     domain: &'a DomainRecord,
 ) -> impl Iterator<Item = &'a Versioned<VolumeRecord>> {
     let disks = cx.world.disks_of(domain);
-    disks.filter_map(|(disk, volume)| disk.map(|_| volume))
+    disks.filter_map(|(disk, volume)| disk.map(|_| volume)).filter(|row| !row.value.temporary)
 }
 
 /// Reverts a stopped domain's disks to the snapshot. Disks that are not in the snapshot are
@@ -201,6 +212,15 @@ pub fn restore_snapshot(cx: &Context<'_>, id: &SnapshotId) -> Result<AcceptedOpe
             domain_id.name()
         );
         return refuse(Reason::NoSuchDisks, message);
+    }
+    if let Some((_, volume)) = disks.iter().find(|(part, volume)| part.pool != volume.value.pool) {
+        let message = format!(
+            "{} has not followed volumes/{} into pool {} yet: try again when it has",
+            id.name(),
+            volume.value.id,
+            volume.value.pool
+        );
+        return refuse(Reason::SnapshotNotReady, message);
     }
     begin_restore(cx, snapshot, source, row, &disks)
 }
@@ -327,8 +347,7 @@ pub(crate) fn follow_domain(update: &mut DomainUpdate<'_>, from: &str, to: &str)
 
 /// The snapshot's domain, if it still exists.
 fn owner<'a>(cx: &Context<'a>, snapshot: &SnapshotRecord) -> Option<&'a Versioned<DomainRecord>> {
-    let row = cx.world.domains.get(&DomainId::trusted(&snapshot.domain));
-    row.filter(|row| row.value.uid == snapshot.domain_uid)
+    cx.world.same_domain(&snapshot.domain, &snapshot.domain_uid)
 }
 
 /// The reported state of a snapshot's parts.
@@ -371,19 +390,32 @@ pub(crate) fn step_create(update: &mut DomainUpdate<'_>) {
     let Some(row) = cx.world.snapshots_of(&update.row.value).find(creating) else {
         return update.end(OperationState::Failed, Some(resource_is_gone()));
     };
-    let node = &row.value.node;
-    let reported = reported(&cx, row);
-    if let Parts::Ready { quiesced } = reported {
-        let mut snapshot = row.value.clone();
-        snapshot.set_state(SnapshotState::Ready);
-        snapshot.quiesced = quiesced;
-        update.write(|txn| txn.unchanged(row).put(&snapshot));
-        let how = if quiesced { "with frozen filesystems" } else { "crash-consistent" };
-        let message = format!("snapshots/{} on nodes/{node}, {how}", snapshot.id);
-        update.event(EventSeverity::Info, Reason::SnapshotTaken, message);
-        return update.end(OperationState::Succeeded, None);
+    match await_taken(update, row) {
+        None => {}
+        Some(Err(why)) => give_up(update, &row.value.id, why),
+        Some(Ok(quiesced)) => {
+            let how = if quiesced { "with frozen filesystems" } else { "crash-consistent" };
+            let message = format!("snapshots/{} on nodes/{}, {how}", row.value.id, row.value.node);
+            update.event(EventSeverity::Info, Reason::SnapshotTaken, message);
+            update.end(OperationState::Succeeded, None);
+        }
     }
-    let why = match reported {
+}
+
+/// Marks a new snapshot READY, or discards it after a failure. Returns whether the guest was
+/// quiesced, or `None` while the outcome is open.
+pub(crate) fn await_taken(
+    update: &mut DomainUpdate<'_>,
+    row: &Versioned<SnapshotRecord>,
+) -> Option<Result<bool, OperationError>> {
+    let (cx, node) = (update.cx, &row.value.node);
+    let why = match reported(&cx, row) {
+        Parts::Ready { quiesced } => {
+            let state = SnapshotState::Ready.into();
+            let snapshot = SnapshotRecord { state, quiesced, ..row.value.clone() };
+            update.write(|txn| txn.unchanged(row).put(&snapshot));
+            return Some(Ok(quiesced));
+        }
         _ if update.is_cancelled() => error(Reason::Cancelled, "cancelled on request"),
         Parts::Failed(why) => error(Reason::SnapshotFailed, format!("nodes/{node}: {why}")),
         _ if cx.is_lost(node) => error(Reason::NodeLost, format!("nodes/{node} is unreachable")),
@@ -391,10 +423,10 @@ pub(crate) fn step_create(update: &mut DomainUpdate<'_>) {
             Reason::DeadlineExceeded,
             format!("nodes/{node} did not take the snapshot in time"),
         ),
-        _ => return,
+        Parts::Unknown => return None,
     };
     update.write(|txn| discard_snapshot(&cx, txn, row));
-    give_up(update, &row.value.id, why);
+    Some(Err(why))
 }
 
 fn give_up(update: &mut DomainUpdate<'_>, id: &str, why: OperationError) {
@@ -443,11 +475,27 @@ pub(crate) fn step_restore(update: &mut DomainUpdate<'_>) {
 }
 
 /// Updates snapshots whose state has changed. Those of `busy` domains wait for the next pass.
-pub(crate) fn steps(cx: &Context<'_>, queue: &WorkQueue, busy: &BTreeSet<&DomainId>) -> Vec<Step> {
+/// `is_needed` tells whether a backup still needs its snapshot.
+pub(crate) fn steps(
+    cx: &Context<'_>,
+    queue: &WorkQueue,
+    busy: &BTreeSet<&DomainId>,
+    is_needed: impl Fn(&SnapshotRecord) -> bool,
+) -> Vec<Step> {
     let free =
         |row: &&Versioned<SnapshotRecord>| !busy.contains(&DomainId::trusted(&row.value.domain));
     let rows = queue.rows(&queue.snapshots, &cx.world.snapshots).map(|(_, row)| row);
-    rows.filter(free).filter_map(|row| follow(cx, row)).collect()
+    let step = |row: &Versioned<SnapshotRecord>| {
+        let subject = format!("snapshots/{}", row.value.id);
+        let txn = Txn::new().term_is(cx.term);
+        if row.value.backup.is_empty() {
+            follow(cx, row)
+                .or_else(|| Some(Step { subject, txn: txn.and(relocate::step(cx, row)?) }))
+        } else {
+            (!is_needed(&row.value)).then(|| Step { subject, txn: discard_snapshot(cx, txn, row) })
+        }
+    };
+    rows.filter(free).filter_map(step).collect()
 }
 
 fn follow(cx: &Context<'_>, row: &Versioned<SnapshotRecord>) -> Option<Step> {

@@ -3,7 +3,8 @@
 //! The operation's row contains the plan, with one line per domain. Each reconcile pass records
 //! finished migrations, replans the remaining lines (drains only), and starts as many migrations as
 //! the nodes' bandwidth allows. A failed move is retried with another destination, up to
-//! [`ATTEMPTS_MAX`] attempts. A node is DRAINED when its agent reports that it is empty.
+//! [`ATTEMPTS_MAX`] attempts. A node is DRAINED when its agent reports that it is empty, and the
+//! domains' snapshots have followed them.
 //!
 //! After a cancellation or the deadline, running migrations may finish but no new ones start. A
 //! drain never stops a domain. If the remaining domains cannot move for [`STALL_WAIT_MS`], it ends
@@ -38,10 +39,13 @@ use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{busy, known_node};
 use crate::workflows::base::context::{Context, Step};
 use crate::workflows::base::deadline;
-use crate::workflows::base::operation::{AcceptedOperation, end, error, is_overdue, new_operation};
+use crate::workflows::base::operation::{
+    AcceptedOperation, end, error, extend_deadline, is_overdue, new_operation,
+};
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::{duration, ms, timestamp};
 use crate::workflows::base::version_gate::require_version;
+use crate::workflows::domain::snapshot::relocate;
 use crate::workflows::migration::{MigrationBatch, MoveCause};
 use lines::{domain_of, end_move, fits, is, planned, return_move, rows};
 
@@ -466,12 +470,25 @@ impl<'a> MovesPass<'a> {
             .map(|row| format!("domains/{}", row.value.id))
             .collect();
         let on_its_way = !between.is_empty();
-        if is_free && !on_its_way && self.is_confirmed(node) {
+        let (leaving, stuck) = self.snapshots_left(node);
+        if is_free && !on_its_way && leaving.is_empty() && !stuck.is_empty() {
+            let names = listed(stuck.into_iter(), LEFT_NAMED_MAX, "; ");
+            let message =
+                format!("left on {}, and retried in the background: {names}", node.name());
+            return self.fail_drain(node, error(Reason::Blocked, message));
+        }
+        if is_free && !on_its_way && leaving.is_empty() && self.is_confirmed(node) {
             return self.end_drain(node, DrainState::Drained, OperationState::Succeeded, None);
         }
         if is_free {
             let waits = if on_its_way {
                 "for migrations that still involve the node"
+            } else if !leaving.is_empty() {
+                // Each copy has a deadline of its own.
+                if self.operation.follows_progress && !self.is_ending() {
+                    extend_deadline(&self.cx, &mut self.operation);
+                }
+                "for snapshots to follow their domains, and for backups to finish"
             } else {
                 "for the agent to confirm"
             };
@@ -481,6 +498,12 @@ impl<'a> MovesPass<'a> {
         let what = if is_free && on_its_way {
             let names = listed(between.into_iter(), LEFT_NAMED_MAX, ", ");
             format!("still migrating to or from {}: {names}", node.name())
+        } else if is_free && !leaving.is_empty() {
+            format!(
+                "left on {}: {}",
+                node.name(),
+                listed(leaving.into_iter(), LEFT_NAMED_MAX, ", ")
+            )
         } else if is_free {
             format!("the agent of {} has not confirmed that the node is empty", node.name())
         } else {
@@ -518,6 +541,28 @@ impl<'a> MovesPass<'a> {
         } else if self.nothing_can_change() || stalled_ms >= STALL_WAIT_MS {
             self.fail_drain(node, error(Reason::Blocked, what));
         }
+    }
+
+    /// The names of the snapshots that are about to leave the node, and of those that have failed to.
+    /// A node that reboots keeps its snapshots.
+    fn snapshots_left(&self, node: &NodeId) -> (Vec<String>, Vec<String>) {
+        let (world, mut leaving, mut stuck) = (self.cx.world, Vec::new(), Vec::new());
+        let reboots = world.nodes.get(node).is_some_and(|row| row.value.shutdown.is_some());
+        for snapshot in world.snapshots_on(node).map(|row| &row.value).filter(|_| !reboots) {
+            match &snapshot.relocation {
+                _ if !snapshot.backup.is_empty() => {
+                    leaving.push(format!("backups/{}", snapshot.backup))
+                }
+                Some(held) if !held.error.is_empty() => {
+                    stuck.push(format!("snapshots/{}: {}", snapshot.id, held.error))
+                }
+                _ if relocate::may_leave(&self.cx, snapshot) => {
+                    leaving.push(format!("snapshots/{}", snapshot.id))
+                }
+                _ => {}
+            }
+        }
+        (leaving, stuck)
     }
 
     /// Whether the host is shutting down and the obstacle may be temporary: a failed migration or

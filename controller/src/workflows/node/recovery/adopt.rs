@@ -120,6 +120,7 @@ fn take_assignment(domain: &mut DomainRecord, assignment: &Assignment) {
     domain.cpu.clone_from(&assignment.cpu);
     domain.machine_version = assignment.machine_version;
     domain.boot_size = assignment.boot_size;
+    domain.lease_generation = assignment.lease_generation;
     let memory = assignment.memory.as_ref().map(|_| domain_id(domain).memory_volume().to_string());
     domain.memory_volume = memory.unwrap_or_default();
     if assignment.rescue != is_rescued(domain) {
@@ -238,6 +239,7 @@ fn volume(
     volume.size_bytes = volume.size_bytes.max(disk.size_bytes).max(reported);
     volume.serial.clone_from(&assigned.serial);
     (volume.slot, volume.detaching) = (assigned.slot, false);
+    volume.temporary |= disk.read_only && volume.id == domain_id(domain).backup_volume().as_str();
     // The guest may have written to it since.
     volume.blank = false;
     if is_absent(cx, &domain.node, &volume) {

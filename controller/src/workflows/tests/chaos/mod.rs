@@ -12,8 +12,9 @@
 //!
 //! The controllers' wall clocks differ by hours and jump. No operation may time out early.
 //!
-//! In every other run, nodes `a` and `b` share their pool.
+//! In every other run, nodes `a` and `b` share their pool. `failover` adds leases to such runs.
 
+mod failover;
 mod lost_data;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -113,6 +114,8 @@ struct Chaos {
     deaths: usize,
     /// The rows as last logged.
     last: BTreeMap<String, String>,
+    /// Present in runs with automatic restart.
+    leases: Option<failover::Leases>,
 }
 
 impl Chaos {
@@ -171,6 +174,7 @@ impl Chaos {
             unwanted: BTreeSet::new(),
             deaths: 0,
             last: BTreeMap::new(),
+            leases: None,
         }
     }
 
@@ -186,7 +190,9 @@ impl Chaos {
         let ms = if self.faults { 50 + self.dice.below(800) } else { 1000 } as u64;
         self.sim.pass_time(ms);
         self.update_clocks();
-        if self.faults {
+        if self.leases.is_some() {
+            self.step_leases(ms);
+        } else if self.faults {
             self.fault();
             self.operator();
         }
@@ -201,12 +207,14 @@ impl Chaos {
                 self.see(host);
                 self.hosts[host].work();
                 self.seen(host);
+                self.follow_vmms(host);
                 self.clear_false_losses(host);
                 self.check();
             }
         }
         self.leader();
         self.check();
+        self.check_writers();
         self.guests_write();
     }
 
@@ -250,8 +258,10 @@ impl Chaos {
     fn guests_write(&mut self) {
         for host in 0..3 {
             self.see(host);
+            let paused = self.paused(host);
             let host = &mut self.hosts[host];
-            for vmm in host.vmms.values_mut().filter(|vmm| vmm.state == VmmState::Running) {
+            let vmms = host.vmms.iter_mut().filter(|(uid, _)| !paused.contains(*uid));
+            for vmm in vmms.map(|(_, vmm)| vmm).filter(|vmm| vmm.state == VmmState::Running) {
                 let writes = self.writes.entry(vmm.volume.clone()).or_default();
                 *writes += 1;
                 vmm.knows = *writes;
@@ -308,7 +318,8 @@ impl Chaos {
                 return;
             }
             let boot = format!("boot-{}", self.hosts[host].boot);
-            let (id, hello) = (NodeId::trusted(name), hello(name, &boot));
+            let (id, mut hello) = (NodeId::trusted(name), hello(name, &boot));
+            hello.supports_failover = self.sim.supports_failover;
             let registered = self
                 .sim
                 .with(|cx| Ok((registry::register(cx, &id, &hello)?.unwrap_or_default(), ())));
@@ -318,6 +329,7 @@ impl Chaos {
             self.sim.observe(name, |seen| *seen = fresh);
             self.pin_cluster(host);
             self.sessions[host] = Some(0);
+            self.forget_lease_requests(host);
         }
         // Deliver the desired state and send a report. Either may be delayed.
         if !self.faults || !self.dice.once_in(3) {
@@ -325,11 +337,13 @@ impl Chaos {
             if self.hosts[host].take(self.sim.term, level) {
                 self.sessions[host] = Some(self.sim.state.revision());
                 self.release_unassigned(host);
+                self.grant_lease(host);
             }
         }
         if !self.faults || !self.dice.once_in(3) {
             let acked_revision = self.sessions[host].unwrap_or(0);
-            let report = self.hosts[host].report();
+            let mut report = self.hosts[host].report();
+            self.request_lease(host, &mut report);
             self.sim.volumes.insert(name.into(), self.hosts[host].report_volumes());
             self.sim.snapshots.insert(name.into(), self.hosts[host].report_snapshots());
             self.sim.report_knowing(name, acked_revision, report);
@@ -594,6 +608,17 @@ impl Chaos {
                     self.seen(to);
                 }
             }
+            for (uid, copy) in self.hosts[to].part_copies() {
+                let from = NODES.iter().position(|name| copy.address == format!("{name}:7401"));
+                let from =
+                    from.map(|from| &self.hosts[from]).filter(|from| from.up && self.hosts[to].up);
+                let writes =
+                    from.and_then(|from| from.parts.get(&copy.source?.snapshot_uid)).copied();
+                if let Some(writes) = writes.filter(|_| self.dice.once_in(3)) {
+                    self.hosts[to].parts.insert(uid, writes);
+                    self.seen(to);
+                }
+            }
         }
     }
 
@@ -705,15 +730,16 @@ impl Chaos {
             let runs: Vec<&str> = (0..3)
                 .filter(|host| {
                     let vmm: Option<&Vmm> = self.hosts[*host].vmms.get(uid);
-                    vmm.is_some_and(Vmm::is_alive)
+                    vmm.is_some_and(Vmm::is_alive) && !self.paused(*host).contains(uid)
                 })
                 .map(|host| NODES[host])
                 .collect();
             if runs.len() > 1 {
                 self.fail(&format!("{id} runs on {runs:?}"));
             }
-            for host in &self.hosts {
-                let Some(vmm) = host.vmms.get(uid) else { continue };
+            for (index, host) in self.hosts.iter().enumerate() {
+                let vmm = host.vmms.get(uid).filter(|_| !self.paused(index).contains(uid));
+                let Some(vmm) = vmm else { continue };
                 let written = self.writes.get(&vmm.volume).copied().unwrap_or_default();
                 let held = host.volumes.get(&vmm.volume);
                 if vmm.is_alive() && held != Some(&written) {
@@ -806,6 +832,8 @@ impl Chaos {
         let world = self.sim.world();
         world.operations.is_empty()
             && world.garbage.is_empty()
+            && world.relocating().next().is_none()
+            && world.failing_over().next().is_none()
             && world.domains.values().all(|row| row.value.migration.is_none())
             && reconcile(&self.sim.context(&world), WorkQueue::everything()).steps.is_empty()
     }

@@ -1,0 +1,362 @@
+//! Handlers of `drover.v1.BackupService`.
+//!
+//! - `targets`: the calls on targets
+//! - `background`: the leader's loops, which run the schedules and store the cluster's state
+
+mod background;
+mod targets;
+
+use std::mem::take;
+
+use drover_proto::Method;
+use drover_proto::agent::v1::UsageEntry;
+use drover_proto::v1::backup_service_server::BackupService;
+use drover_proto::v1::{
+    Backup, BackupDisk, BackupState, BackupTarget, Consumed, CreateBackupRequest,
+    CreateBackupTargetRequest, DeleteBackupRequest, DeleteBackupResponse,
+    DeleteBackupTargetRequest, DeleteBackupTargetResponse, EjectBackupRequest, EjectBackupResponse,
+    GetBackupRequest, ImportBackupRequest, ListBackupTargetsRequest, ListBackupTargetsResponse,
+    ListBackupsRequest, ListBackupsResponse, Operation, RestoreAsDomain, RestoreBackupRequest,
+    UpdateBackupTargetRequest, VerifyBackupRequest,
+};
+use drover_types::{BackupId, DomainId};
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+
+use super::access::{caller, privileged, redact, rights, tenancy};
+use super::errors::invalid;
+use super::requests::Call;
+use super::service::{CALL_WAIT, Service};
+use super::{page, validate};
+use crate::model::{
+    BackupKey, BackupRecord, DomainRecord, OperationRecord, TENANT_LABEL, World, backup_key,
+    content_of, domain_id,
+};
+use crate::store::{Txn, Versioned, View};
+use crate::workflows::backup::{create, manage, recreate, restore};
+use crate::workflows::billing::ledger;
+use crate::workflows::domain::create::NewDomain;
+use crate::workflows::{AcceptedOperation, Context, Refusal};
+
+const KEEP_MANUAL_DEFAULT: u32 = 3;
+
+#[tonic::async_trait]
+impl BackupService for Service {
+    async fn create_backup_target(
+        &self,
+        request: Request<CreateBackupTargetRequest>,
+    ) -> Result<Response<BackupTarget>, Status> {
+        self.add_target(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn list_backup_targets(
+        &self,
+        _request: Request<ListBackupTargetsRequest>,
+    ) -> Result<Response<ListBackupTargetsResponse>, Status> {
+        let world = self.cluster_snapshot().await?.world;
+        let targets = world.backups.targets.values().filter_map(|row| row.value.target.clone());
+        Ok(Response::new(ListBackupTargetsResponse {
+            targets: targets.map(targets::present).collect(),
+        }))
+    }
+
+    async fn update_backup_target(
+        &self,
+        request: Request<UpdateBackupTargetRequest>,
+    ) -> Result<Response<BackupTarget>, Status> {
+        self.change_target(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn delete_backup_target(
+        &self,
+        request: Request<DeleteBackupTargetRequest>,
+    ) -> Result<Response<DeleteBackupTargetResponse>, Status> {
+        self.remove_target(request.get_ref()).await?;
+        Ok(Response::new(DeleteBackupTargetResponse {}))
+    }
+
+    async fn create_backup(
+        &self,
+        request: Request<CreateBackupRequest>,
+    ) -> Result<Response<Operation>, Status> {
+        self.check_disk_space()?;
+        let mut request = request.into_inner();
+        let request_id = take(&mut request.request_id);
+        let id = validate::domain("domain", &request.domain)?;
+        if !request.target.is_empty() {
+            forbid_tenants("target", "choose a target")?;
+            validate::backup_target_id("target", &request.target)?;
+        }
+        let begin = |cx: &Context<'_>, view: &View| {
+            let row = cx.world.domains.get(&id).filter(|_| tenancy::is_tenant());
+            let usage = row.map(|row| admit_for_tenant(cx, view, &row.value)).transpose()?;
+            let begun = create::create_backup(cx, &id, &request.target, false)?;
+            Ok(AcceptedOperation { txn: begun.txn.and(usage.unwrap_or_default()), ..begun })
+        };
+        Ok(Response::new(self.begin_with_view("CreateBackup", &request_id, &request, begin).await?))
+    }
+
+    async fn get_backup(
+        &self,
+        request: Request<GetBackupRequest>,
+    ) -> Result<Response<Backup>, Status> {
+        let id = validate::backup("name", &request.get_ref().name)?;
+        Ok(Response::new(present(&visible(&self.cluster_snapshot().await?.world, &id)?.value)))
+    }
+
+    async fn list_backups(
+        &self,
+        request: Request<ListBackupsRequest>,
+    ) -> Result<Response<ListBackupsResponse>, Status> {
+        let request = request.into_inner();
+        let size = page::size(request.page_size);
+        let domain = validate::maybe_domain("domain", &request.domain)?;
+        let filter = format!("backups of {}", request.domain);
+        let after = parse_key(&page::after(&request.page_token, &filter)?);
+        let world = self.cluster_snapshot().await?.world;
+        let rows: Vec<_> = listed(&world, domain.as_ref(), &after).take(size + 1).collect();
+        let (rows, next_page_token) = page::cut(rows, size, &filter, |row| {
+            let (domain, time_ms, id) = backup_key(row);
+            format!("{domain} {time_ms} {id}")
+        });
+        Ok(Response::new(ListBackupsResponse {
+            backups: rows.into_iter().map(present).collect(),
+            next_page_token,
+        }))
+    }
+
+    async fn restore_backup(
+        &self,
+        request: Request<RestoreBackupRequest>,
+    ) -> Result<Response<Operation>, Status> {
+        self.check_disk_space()?;
+        let mut request = request.into_inner();
+        let request_id = take(&mut request.request_id);
+        let id = validate::backup("name", &request.name)?;
+        let begin = |cx: &Context<'_>| {
+            visible(cx.world, &id)?;
+            match (&request.new_domain, request.extra_disk) {
+                (None, None) => restore::restore_backup(cx, &id, request.allow_restart),
+                (None, Some(extra)) => restore::attach_backup(cx, &id, extra.disk),
+                (Some(how), None) => self.restore_as_domain(cx, &id, how),
+                (Some(_), Some(_)) => {
+                    Err(invalid("extra_disk", "set", "either new_domain or extra_disk"))
+                }
+            }
+        };
+        Ok(Response::new(self.begin("RestoreBackup", &request_id, &request, begin).await?))
+    }
+
+    async fn eject_backup(
+        &self,
+        request: Request<EjectBackupRequest>,
+    ) -> Result<Response<EjectBackupResponse>, Status> {
+        let mut request = request.into_inner();
+        let call = Call::new("EjectBackup", take(&mut request.request_id), &request)?;
+        let id = validate::domain("name", &request.name)?;
+        let ejected = self.answer_once(&call, |cx, _| {
+            let txn = restore::eject_backup(cx, &id)?;
+            let operation = txn
+                .records::<OperationRecord>()
+                .map(|row| format!("operations/{}", row.id))
+                .collect();
+            Ok((txn, EjectBackupResponse { operation }))
+        });
+        Ok(Response::new(ejected.await?))
+    }
+
+    async fn verify_backup(
+        &self,
+        request: Request<VerifyBackupRequest>,
+    ) -> Result<Response<Operation>, Status> {
+        let mut request = request.into_inner();
+        let request_id = take(&mut request.request_id);
+        let id = validate::backup("name", &request.name)?;
+        let begin = |cx: &Context<'_>| manage::verify_backup(cx, &id);
+        Ok(Response::new(self.begin("VerifyBackup", &request_id, &request, begin).await?))
+    }
+
+    async fn delete_backup(
+        &self,
+        request: Request<DeleteBackupRequest>,
+    ) -> Result<Response<DeleteBackupResponse>, Status> {
+        let mut request = request.into_inner();
+        let call = Call::new("DeleteBackup", take(&mut request.request_id), &request)?;
+        let id = validate::backup("name", &request.name)?;
+        self.once(&call, |cx| {
+            let content = content_of(&visible(cx.world, &id)?.value);
+            if content.scheduled {
+                forbid_tenants("name", "delete a scheduled backup")?;
+            }
+            if let Some(row) = cx.world.same_domain(&content.domain, &content.domain_uid) {
+                tenancy::check_in_service(&row.value)?;
+            }
+            manage::delete_backup(cx, &id)
+        })
+        .await?;
+        Ok(Response::new(DeleteBackupResponse {}))
+    }
+
+    async fn import_backup(
+        &self,
+        request: Request<ImportBackupRequest>,
+    ) -> Result<Response<Backup>, Status> {
+        self.check_disk_space()?;
+        let ImportBackupRequest { name, target, key, description } = request.into_inner();
+        let id = validate::backup("name", &name)?;
+        validate::backup_target_id("target", &target)?;
+        if drover_backup::DomainKey::from_bytes(&key).is_err() {
+            return Err(invalid("key", &format!("{} bytes", key.len()), "32 bytes").into());
+        }
+        let content = validate::backup_content(&description)?;
+        let import = |cx: &Context<'_>, _: &View| {
+            Ok((manage::import_backup(cx, &id, &target, &key, &content)?, ()))
+        };
+        self.decide(Instant::now() + CALL_WAIT, import).await?;
+        let row = self.store.view().get::<BackupRecord>(id.as_str());
+        Ok(Response::new(present(&row.ok_or(Refusal::NotFound { name })?.value)))
+    }
+}
+
+impl Service {
+    fn restore_as_domain(
+        &self,
+        cx: &Context<'_>,
+        id: &BackupId,
+        how: &RestoreAsDomain,
+    ) -> Result<AcceptedOperation, Refusal> {
+        if caller::role().is_some_and(|role| !rights::right(Method::CreateDomain).includes(role)) {
+            let message = "only an administrator or billing may create a domain".into();
+            return Err(Refusal::Forbidden { field: "new_domain".into(), message });
+        }
+        privileged::check_node(&how.node)?;
+        validate::volume_spec("new_domain", &how.pool, 0, "")?;
+        let (name, spec) = recreate::request(cx.world, id, how)?;
+        let domain = validate::domain("new_domain.name", &name)?;
+        // Otherwise the error would be about the addresses that this domain still has.
+        if cx.world.domains.contains_key(&domain) {
+            return Err(Refusal::AlreadyExists { name });
+        }
+        let (spec, addresses) = validate::spec(cx, Some(&spec))?;
+        let new = NewDomain {
+            id: domain,
+            spec,
+            addresses,
+            only: validate::maybe_node("new_domain.node", &how.node)?,
+            leave_stopped: how.leave_stopped,
+            strategy: self.strategy,
+            external_id: String::new(),
+            contract: None,
+        };
+        recreate::recreate(cx, id, new, how.new_identity)
+    }
+}
+
+fn forbid_tenants(field: &str, action: &str) -> Result<(), Refusal> {
+    match tenancy::is_tenant() {
+        true => Err(Refusal::Forbidden {
+            field: field.into(),
+            message: format!("only the provider may {action}"),
+        }),
+        false => Ok(()),
+    }
+}
+
+/// Checks a tenant's new backup against its plan and policy, and records it as usage.
+fn admit_for_tenant(cx: &Context<'_>, view: &View, domain: &DomainRecord) -> Result<Txn, Refusal> {
+    let subject = domain_id(domain).name();
+    let Some(policy) = cx.world.backup_policy(domain) else {
+        let message = format!("backups are not enabled for {subject}: ask the provider");
+        return Err(Refusal::Quota { subject, message });
+    };
+    let made = ledger::month_so_far(view, domain, cx.now).backups;
+    tenancy::check_plan(cx.world, domain, "backups per month", |plan| plan.backups, made)?;
+    let is_kept = |backup: &&BackupRecord| {
+        let is_manual = !content_of(backup).scheduled && tenancy::sees_backup(cx.world, backup);
+        is_manual && matches!(backup.state(), BackupState::Creating | BackupState::Ready)
+    };
+    let kept = cx
+        .world
+        .backups
+        .of(&domain.id, &domain.uid)
+        .into_iter()
+        .map(|row| &row.value)
+        .filter(is_kept)
+        .count();
+    let most = policy.keep_manual.unwrap_or(KEEP_MANUAL_DEFAULT);
+    if kept >= most as usize {
+        let message = format!(
+            "{subject} may keep {most} backups besides the scheduled ones: delete one first"
+        );
+        return Err(Refusal::Quota { subject, message });
+    }
+    let consumed = Some(Consumed { backups: 1, ..Consumed::default() });
+    let entry = UsageEntry {
+        domain: subject,
+        domain_uid: domain.uid.clone(),
+        hour: ledger::hour_of(cx.now),
+        consumed,
+    };
+    ledger::add(cx, view, &[entry])
+}
+
+/// Looks up a backup that the caller may see.
+fn visible<'a>(world: &'a World, id: &BackupId) -> Result<&'a Versioned<BackupRecord>, Refusal> {
+    let row = manage::known(world, id).ok().filter(|row| tenancy::sees_backup(world, &row.value));
+    row.ok_or_else(|| Refusal::NotFound { name: id.name() })
+}
+
+/// The caller's backups after a position.
+fn listed<'a>(
+    world: &'a World,
+    domain: Option<&'a DomainId>,
+    after: &'a BackupKey,
+) -> Box<dyn Iterator<Item = &'a BackupRecord> + 'a> {
+    let of = move |id: &'a DomainId| {
+        let rows =
+            world.backups.after((id.to_string(), i64::MIN, String::new()).max(after.clone()));
+        let rows =
+            rows.map(|row| &row.value).take_while(move |row| content_of(row).domain == id.as_str());
+        rows.filter(|row| tenancy::sees_backup(world, row))
+    };
+    match domain {
+        Some(id) => Box::new(of(id)),
+        None if tenancy::is_tenant() => Box::new(world.domains.keys().flat_map(of)),
+        None => Box::new(world.backups.after(after.clone()).map(|row| &row.value)),
+    }
+}
+
+/// The position in a page token. Any other text starts from the beginning.
+fn parse_key(text: &str) -> BackupKey {
+    let mut words = text.split(' ');
+    let mut read =
+        || Some((words.next()?.to_owned(), words.next()?.parse().ok()?, words.next()?.to_owned()));
+    read().unwrap_or_default()
+}
+
+fn present(record: &BackupRecord) -> Backup {
+    let content = content_of(record);
+    let tenant = content.spec.as_ref().and_then(|spec| spec.labels.get(TENANT_LABEL));
+    let disks = content.disks.iter();
+    redact::backup(Backup {
+        name: format!("backups/{}", record.id),
+        domain: format!("domains/{}", content.domain),
+        domain_uid: content.domain_uid.clone(),
+        tenant: tenant.map(|id| format!("tenants/{id}")).unwrap_or_default(),
+        target: format!("backupTargets/{}", record.target),
+        state: record.state,
+        state_reason: record.state_reason.clone(),
+        scheduled: content.scheduled,
+        quiesced: content.quiesced,
+        disks: disks
+            .map(|disk| BackupDisk {
+                volume: format!("volumes/{}", disk.volume),
+                size_bytes: disk.size_bytes,
+            })
+            .collect(),
+        create_time: content.time,
+        verify_time: record.verify_time,
+        read_bytes: record.read_bytes,
+        uploaded_bytes: record.uploaded_bytes,
+    })
+}

@@ -1,0 +1,144 @@
+//! Findings and metrics about backups and automatic restart.
+
+use drover_proto::v1::Finding;
+use drover_telemetry::metrics::Scrape;
+
+use super::service::Service;
+use crate::scheduler::listed;
+use crate::session::ClusterSnapshot;
+use crate::workflows::backup::health::BackupHealth;
+use crate::workflows::node::failover::health::FailoverHealth;
+
+const NAMED_MAX: usize = 5;
+
+impl Service {
+    /// The findings of `doctor`. A cluster that uses neither feature has none.
+    pub(super) fn protection_findings(&self, cluster: &ClusterSnapshot) -> Vec<Finding> {
+        let cx = self.context(cluster);
+        let targets = cx.world.backups.targets.values().filter_map(|row| row.value.target.as_ref());
+        let failing =
+            targets.filter(|target| !target.cluster_state_error.is_empty()).map(|target| {
+                let message = format!("{}: {}", target.name, target.cluster_state_error);
+                Finding::new("backups", message)
+                    .fail("repair the target, or correct it with vpsctl backup target update")
+            });
+        let backups = backup_findings(BackupHealth::of(cx.world, cx.now.wall_ms));
+        failing.chain(backups).chain(failover_findings(FailoverHealth::of(&cx))).collect()
+    }
+
+    /// Adds the leader's gauges.
+    pub(crate) fn protection_metrics(&self, cluster: &ClusterSnapshot, scrape: &mut Scrape) {
+        let cx = self.context(cluster);
+        let (backups, failover) =
+            (BackupHealth::of(cx.world, cx.now.wall_ms), FailoverHealth::of(&cx));
+        let counts = [
+            (
+                "drover_cluster_overdue_backups",
+                "Domains whose last good backup is older than two intervals of their schedule",
+                backups.overdue.len(),
+            ),
+            (
+                "drover_cluster_damaged_backups",
+                "Backups that have failed verification",
+                backups.damaged.len(),
+            ),
+            (
+                "drover_cluster_failover_held",
+                "Lost nodes whose automatic restart holds",
+                failover.held.len(),
+            ),
+            (
+                "drover_cluster_failover_waiting_domains",
+                "Domains of fenced nodes that have not restarted yet",
+                failover.waiting,
+            ),
+            (
+                "drover_cluster_failover_unplaceable_domains",
+                "Domains with automatic restart that would not fit after the loss of the largest node",
+                failover.unplaceable.map_or(0, |(_, count)| count),
+            ),
+        ];
+        for (name, help, count) in counts {
+            scrape.add(name, help, &[], count as f64);
+        }
+        let help = "The greatest age of a scheduled domain's last good backup";
+        scrape.add(
+            "drover_cluster_backup_age_seconds",
+            help,
+            &[],
+            backups.age_max_ms as f64 / 1000.0,
+        );
+        for (id, row) in &cx.world.backups.targets {
+            let fails = row
+                .value
+                .target
+                .as_ref()
+                .is_some_and(|target| !target.cluster_state_error.is_empty());
+            let help =
+                "1 if the last attempt to store the cluster's state in the target has failed";
+            scrape.add("drover_backup_target_failing", help, &[("drover_target_name", id)], fails);
+        }
+    }
+}
+
+fn backup_findings(health: BackupHealth) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if !health.overdue.is_empty() {
+        let names = listed(health.overdue.iter().map(|id| id.name()), NAMED_MAX, ", ");
+        let advice =
+            "see why with vpsctl backup list --domain NAME, and try vpsctl backup create NAME";
+        findings.push(
+            Finding::new("backups", format!("no good backup for two intervals: {names}"))
+                .fail(advice),
+        );
+    } else if health.scheduled > 0 {
+        let message =
+            format!("none of the {} domains with a schedule is overdue", health.scheduled);
+        findings.push(Finding::new("backups", message));
+    }
+    if !health.damaged.is_empty() {
+        let names =
+            listed(health.damaged.iter().map(|id| format!("backups/{id}")), NAMED_MAX, ", ");
+        let advice = "make new backups of their domains, then delete the damaged ones";
+        findings.push(Finding::new("backups", format!("damaged: {names}")).fail(advice));
+    }
+    findings
+}
+
+fn failover_findings(health: FailoverHealth) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if !health.held.is_empty() {
+        let names = listed(health.held.iter().map(|id| id.name()), NAMED_MAX, ", ");
+        let advice = "repair the network; if the nodes are really down, raise failover.lost-nodes-max or clear \
+                      failover.paused with vpsctl cluster policy set";
+        findings.push(
+            Finding::new("failover", format!("automatic restart holds for {names}")).fail(advice),
+        );
+    }
+    if !health.unprotected.is_empty() {
+        let lines = health.unprotected.iter().map(|(id, why)| format!("{} ({why})", id.name()));
+        let message =
+            format!("would not restart automatically: {}", listed(lines, NAMED_MAX, ", "));
+        let advice =
+            "move their disks to Ceph, or give them a backup policy and the failover mode rebuild";
+        findings.push(Finding::new("failover", message).warn_if(true, advice));
+    }
+    match health.unplaceable {
+        Some((node, count)) => {
+            let message = format!(
+                "the loss of {} would leave {count} of its domains without capacity",
+                node.name()
+            );
+            findings
+                .push(Finding::new("failover", message).warn_if(true, "add or uncordon a node"));
+        }
+        None if health.opted_in > health.unprotected.len() => {
+            findings.push(Finding::new(
+                "failover",
+                "the cluster can absorb the loss of its largest node",
+            ));
+        }
+        None => {}
+    }
+    findings
+}

@@ -1,0 +1,201 @@
+//! Begins a backup. Its operation holds the domain only until the snapshot is taken.
+
+use drover_proto::store::v1::BackupContentDisk;
+use drover_proto::v1::{
+    BackupState, DomainSpec, EventSeverity, OperationError, OperationKind, OperationState,
+    SnapshotState,
+};
+use drover_types::{DomainId, Reason};
+
+use super::{DAY_MS, jobs, series, target};
+use crate::model::{
+    BackupContent, BackupJob, BackupRecord, BackupSeriesRecord, BackupTargetRecord, DomainRecord,
+    SnapshotRecord, VolumeRecord, World, content_of, serial,
+};
+use crate::store::{Txn, Versioned};
+use crate::workflows::base::checks::require_idle_domain;
+use crate::workflows::base::context::Context;
+use crate::workflows::base::operation::{
+    AcceptedOperation, hold, new_operation, resource_is_gone, set_deadline, state_after,
+};
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::domain::changes::DomainUpdate;
+use crate::workflows::domain::snapshot;
+
+/// Bounds a domain's rows. Retention keeps at most 400.
+const BACKUPS_MAX: usize = 500;
+/// A change that the pool failed to report would otherwise be missing from every later backup.
+pub(super) const FULL_READ_MS: i64 = 30 * DAY_MS;
+/// How long a backup may wait for a free job on its node.
+const QUEUE_WAIT_MS: i64 = DAY_MS;
+
+/// The id of a backup's snapshot. It is not a valid id, so no API call can name it.
+pub(super) fn snapshot_id(backup: &str) -> String {
+    format!("backup.{backup}")
+}
+
+/// Backs up a domain. An empty `target` selects that of its policy, or else the only one.
+///
+/// # Errors
+/// No snapshot can be taken, there is no target, or the domain has too many backups.
+pub fn create_backup(
+    cx: &Context<'_>,
+    id: &DomainId,
+    target: &str,
+    scheduled: bool,
+) -> Result<AcceptedOperation, Refusal> {
+    let row = require_idle_domain(cx, id)?;
+    let domain = &row.value;
+    let refuse = |reason, message| Refusal::Precondition { subject: id.name(), reason, message };
+    let target = choose_target(cx.world, domain, target)?;
+    let earlier = cx.world.backups.of(&domain.id, &domain.uid);
+    if let Some(running) = earlier.iter().find(|row| row.value.state() == BackupState::Creating) {
+        let message = format!("backups/{} of {} is still running", running.value.id, id.name());
+        return Err(refuse(Reason::BackupInUse, message));
+    }
+    if earlier.len() >= BACKUPS_MAX {
+        let message = format!("{} has {BACKUPS_MAX} backups: delete one first", id.name());
+        return Err(refuse(Reason::TooManyBackups, message));
+    }
+    let is_data = |volume: &&VolumeRecord| {
+        let name = format!("volumes/{}", volume.id);
+        domain.spec.iter().flat_map(|spec| &spec.disks).any(|d| d.volume == name && !d.cdrom)
+    };
+    let volumes: Vec<_> =
+        snapshot::own_disks(cx, domain).map(|row| &row.value).filter(is_data).collect();
+    let backup_id = cx.ids.uuid();
+    let mut snapshot = snapshot::new_snapshot(cx, snapshot_id(&backup_id), domain, &volumes)?;
+    snapshot.backup.clone_from(&backup_id);
+    if !cx.world.supports_failover(&domain.node) {
+        let message = format!("the agent of nodes/{} cannot make backups: upgrade it", domain.node);
+        return Err(refuse(Reason::AgentTooOld, message));
+    }
+
+    let content = BackupContent { scheduled, ..describe(domain, &volumes, &snapshot) };
+    let series = series::of(cx, &content);
+    let kind = OperationKind::CreateBackup;
+    let mut operation = new_operation(cx, kind, id.name(), snapshot::TAKE_WAIT_MS);
+    operation.backup.clone_from(&backup_id);
+    operation.status_message = format!("taking a snapshot on nodes/{}", domain.node);
+    let mut backup = BackupRecord {
+        id: backup_id,
+        target: target.value.id.clone(),
+        key: series.key.clone(),
+        content: Some(content),
+        state: BackupState::Creating.into(),
+        operation: operation.id.clone(),
+        chain_ms: cx.now.wall_ms,
+        full_read_ms: cx.now.wall_ms,
+        ..BackupRecord::default()
+    };
+    if let Some(base) = choose_base(&earlier, &backup, &series) {
+        (backup.base, backup.chain_ms) = (base.id.clone(), base.chain_ms);
+        if cx.now.wall_ms - base.full_read_ms < FULL_READ_MS {
+            backup.full_read_ms = base.full_read_ms;
+        }
+    }
+    let txn = series::write(cx, Txn::new().put(&backup).put(&snapshot), &series);
+    let txn = txn.present::<BackupTargetRecord>(backup.target);
+    Ok(hold(cx, txn, row, domain.clone(), operation))
+}
+
+fn choose_target<'a>(
+    world: &'a World,
+    domain: &DomainRecord,
+    given: &str,
+) -> Result<&'a Versioned<BackupTargetRecord>, Refusal> {
+    let targets = &world.backups.targets;
+    match (given, world.backup_policy(domain), targets.values().next()) {
+        ("", Some(policy), _) => target::known(world, &policy.target),
+        ("", None, Some(only)) if targets.size() == 1 => Ok(only),
+        ("", None, any) => Err(Refusal::Precondition {
+            subject: format!("domains/{}", domain.id),
+            reason: Reason::NoBackupTarget,
+            message: match any {
+                Some(_) => format!("domains/{} has no backup policy: name a target", domain.id),
+                None => "the cluster has no backup target: see vpsctl backup target create".into(),
+            },
+        }),
+        (name, ..) => target::known(world, name),
+    }
+}
+
+/// The newest complete backup in the same place, unless damage was found since its chain began.
+fn choose_base<'a>(
+    earlier: &[&'a Versioned<BackupRecord>],
+    new: &BackupRecord,
+    series: &BackupSeriesRecord,
+) -> Option<&'a BackupRecord> {
+    let mut rows = earlier.iter().map(|row| &row.value);
+    let newest = rows.rfind(|old| {
+        old.state() == BackupState::Ready && (&old.target, &old.key) == (&new.target, &new.key)
+    });
+    newest.filter(|base| base.chain_ms > series.damaged_ms)
+}
+
+fn describe(
+    domain: &DomainRecord,
+    volumes: &[&VolumeRecord],
+    snapshot: &SnapshotRecord,
+) -> BackupContent {
+    let mut spec: DomainSpec = domain.spec.clone().unwrap_or_default();
+    spec.disks
+        .retain(|disk| volumes.iter().any(|one| disk.volume == format!("volumes/{}", one.id)));
+    let disk = |volume: &&VolumeRecord| BackupContentDisk {
+        volume: volume.id.clone(),
+        size_bytes: volume.size_bytes,
+        serial: if volume.serial.is_empty() { serial(&volume.uid) } else { volume.serial.clone() },
+        slot: volume.slot,
+    };
+    BackupContent {
+        domain: domain.id.clone(),
+        domain_uid: domain.uid.clone(),
+        time: snapshot.create_time,
+        spec: Some(spec),
+        disks: volumes.iter().map(disk).collect(),
+        contract: domain.contract.as_deref().cloned(),
+        external_id: domain.external_id.clone(),
+        instance_id: domain.instance_id.clone(),
+        firmware: domain.firmware,
+        has_booted_directly: domain.has_booted_directly,
+        ..BackupContent::default()
+    }
+}
+
+/// Releases the domain and queues the upload once the snapshot is taken.
+pub(crate) fn step(update: &mut DomainUpdate<'_>) {
+    let cx = update.cx;
+    let id = update.operation.as_ref().map(|held| held.backup.clone()).unwrap_or_default();
+    let Some(row) = cx.world.backups.get(&id) else {
+        return update.end(OperationState::Failed, Some(resource_is_gone()));
+    };
+    let snapshot = cx.world.snapshots.get(&snapshot_id(&id));
+    let taken = match snapshot.filter(|row| row.value.state() == SnapshotState::Creating) {
+        Some(snapshot) => snapshot::await_taken(update, snapshot),
+        None => Some(Err(resource_is_gone())),
+    };
+    match taken {
+        None => {}
+        Some(Err(why)) => fail(update, row, why),
+        Some(Ok(quiesced)) => {
+            let content = Some(BackupContent { quiesced, ..content_of(&row.value).clone() });
+            let job = Some(BackupJob::default());
+            update.write(|txn| {
+                txn.unchanged(row).put(&BackupRecord { content, job, ..row.value.clone() })
+            });
+            update.status("waiting for the node's other backups");
+            update.operation.iter_mut().for_each(|held| set_deadline(&cx, held, QUEUE_WAIT_MS));
+            update.domain.operation.clear();
+        }
+    }
+}
+
+fn fail(update: &mut DomainUpdate<'_>, row: &Versioned<BackupRecord>, why: OperationError) {
+    let backup = jobs::failed(&update.cx, &row.value, &why.message);
+    update.write(|txn| txn.unchanged(row).put(&backup));
+    if why.reason != Reason::Cancelled {
+        let message = format!("backups/{}: {}", backup.id, why.message);
+        update.event(EventSeverity::Error, Reason::BackupFailed, message);
+    }
+    update.end(state_after(&why), Some(why));
+}

@@ -1,0 +1,385 @@
+//! Assigns uploads, verifications and deletions to nodes, and applies their results.
+//!
+//! An upload runs on the node that has its snapshot, and fails with it. Other jobs run anywhere, and
+//! move to another node if theirs is lost. A job that makes no progress for [`STALL_MS`] fails.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use drover_proto::agent::v1::{CreateBackupJob, Job, JobDisk, JobState, ObservedJob, job::Work};
+use drover_proto::v1::{BackupState, EventSeverity, OperationError, OperationState, PoolKind};
+use drover_types::{DomainId, NodeId, OperationId, Reason, format_size};
+use prost::Message;
+
+use super::create::snapshot_id;
+use super::{series, target};
+use crate::model::{
+    BackupJob, BackupRecord, BackupSeriesRecord, OperationRecord, SnapshotPart, SnapshotRecord,
+    TENANT_LABEL, World, backup_ms, content_of,
+};
+use crate::store::{Txn, Versioned};
+use crate::workflows::base::context::{Context, Step};
+use crate::workflows::base::operation::{end, error, is_overdue, set_deadline, state_after};
+use crate::workflows::base::time::timestamp;
+use crate::workflows::storage::garbage::discard_snapshot;
+
+const STALL_MS: i64 = 30 * 60_000;
+/// The pause after a failed job, so that a broken target is not flooded.
+pub(super) const RETRY_MS: i64 = 15 * 60_000;
+
+/// Counts the nodes' jobs, including those that this pass adds.
+pub(super) struct JobSlots<'a> {
+    cx: Context<'a>,
+    used: BTreeMap<String, u32>,
+}
+
+impl<'a> JobSlots<'a> {
+    /// Counts the assigned jobs.
+    pub(super) fn new(cx: &Context<'a>) -> Self {
+        let mut slots = Self { cx: *cx, used: BTreeMap::new() };
+        let jobs = cx.world.backups.active().filter_map(|row| row.value.job.as_ref());
+        jobs.for_each(|job| slots.count(&job.node));
+        slots
+    }
+
+    pub(super) fn count(&mut self, node: &str) {
+        *self.used.entry(node.to_owned()).or_default() += 1;
+    }
+
+    fn used(&self, node: &str) -> u32 {
+        self.used.get(node).copied().unwrap_or_default()
+    }
+
+    pub(super) fn is_free(&self, node: &str) -> bool {
+        let world = self.cx.world;
+        self.used(node) < world.backup_limits().jobs_per_node
+            && !self.cx.is_lost(node)
+            && world.supports_failover(node)
+    }
+
+    fn take_on(&mut self, node: &str) -> Option<BackupJob> {
+        if !self.is_free(node) {
+            return None;
+        }
+        self.count(node);
+        let deadline_clock_ms = self.cx.clock_ms() + STALL_MS;
+        Some(BackupJob {
+            id: self.cx.ids.uuid(),
+            node: node.into(),
+            deadline_clock_ms,
+            done_bytes: 0,
+        })
+    }
+
+    /// A job on the least busy node, for work that needs no snapshot.
+    pub(super) fn take_any(&mut self) -> Option<BackupJob> {
+        let nodes = self.cx.world.nodes.iter().filter(|(id, _)| self.is_free(id.as_str()));
+        let (node, _) =
+            nodes.min_by_key(|(id, row)| (row.value.cordoned, self.used(id.as_str())))?;
+        self.take_on(node.as_str())
+    }
+}
+
+/// The backup jobs in a node's desired state.
+pub(crate) fn desired(world: &World, node: &NodeId) -> Vec<Job> {
+    let job = |backup: &BackupRecord| {
+        let location = target::location(world, backup)?;
+        let work = match backup.state() {
+            BackupState::Creating => {
+                let location = Some(location);
+                Work::CreateBackup(CreateBackupJob { location, ..upload(world, node, backup)? })
+            }
+            BackupState::Deleting => Work::DeleteBackup(location),
+            _ => Work::VerifyBackup(location),
+        };
+        let (id, bytes_per_second) =
+            (backup.job.as_ref()?.id.clone(), world.backup_limits().bytes_per_second);
+        Some(Job { id, work: Some(work), bytes_per_second })
+    };
+    world.backups.jobs_on(node).filter_map(|row| job(&row.value)).collect()
+}
+
+fn upload(world: &World, node: &NodeId, backup: &BackupRecord) -> Option<CreateBackupJob> {
+    let here = |backup: &str| {
+        let snapshot = &world.snapshots.get(&snapshot_id(backup))?.value;
+        (snapshot.node == node.as_str()).then_some(snapshot)
+    };
+    let reads_all = backup.full_read_ms == backup_ms(backup);
+    let base_parts = here(&backup.base).filter(|_| !reads_all).map_or(&[][..], |base| &base.parts);
+    let disk = |part: &SnapshotPart| {
+        let is_same = |base: &&SnapshotPart| {
+            (&base.volume, &base.volume_uid) == (&part.volume, &part.volume_uid)
+        };
+        JobDisk {
+            id: part.volume.clone(),
+            pool: part.pool.clone(),
+            volume_uid: part.volume_uid.clone(),
+            snapshot_uid: part.uid.clone(),
+            size_bytes: part.size_bytes,
+            base_snapshot_uid: base_parts
+                .iter()
+                .find(is_same)
+                .map(|base| base.uid.clone())
+                .unwrap_or_default(),
+        }
+    };
+    let content = content_of(backup);
+    let tenant = content.spec.as_ref().and_then(|spec| spec.labels.get(TENANT_LABEL));
+    Some(CreateBackupJob {
+        location: None,
+        base: backup.base.clone(),
+        disks: here(&backup.id)?.parts.iter().map(disk).collect(),
+        description: content.encode_to_vec().into(),
+        domain: content.domain.clone(),
+        tenant: tenant.cloned().unwrap_or_default(),
+        time_seconds: backup_ms(backup) / 1000,
+    })
+}
+
+/// Whether a backup's snapshot is being uploaded, or can still spare a backup a full read.
+pub(crate) fn needs_snapshot(world: &World, snapshot: &SnapshotRecord) -> bool {
+    let Some(domain) = world.same_domain(&snapshot.domain, &snapshot.domain_uid) else {
+        return false;
+    };
+    let domain = &domain.value;
+    let backups = world.backups.of(&domain.id, &domain.uid);
+    let running = backups.iter().find(|row| row.value.state() == BackupState::Creating);
+    let is_current = |part: &SnapshotPart| {
+        world.volumes_of(domain).any(|volume| volume.value.uid == part.volume_uid)
+    };
+    // A migration hands shared snapshots over only at its end.
+    let is_usable = domain.migration.is_some()
+        || snapshot.node == domain.node && snapshot.parts.iter().any(is_current);
+    running.is_some_and(|row| [&row.value.id, &row.value.base].contains(&&snapshot.backup))
+        || is_usable
+            && world.backups.newest(domain).is_some_and(|row| row.value.id == snapshot.backup)
+}
+
+/// Whether a backup's row will end this operation.
+pub(crate) fn will_end(world: &World, operation: &OperationRecord) -> bool {
+    world.backups.get(&operation.backup).is_some_and(|row| row.value.operation == operation.id)
+}
+
+/// Advances all jobs. Those of `busy` domains wait for the next pass.
+pub(crate) fn steps(cx: &Context<'_>, busy: &BTreeSet<&DomainId>) -> Vec<Step> {
+    let mut slots = JobSlots::new(cx);
+    let rows = cx.world.backups.active();
+    let rows =
+        rows.filter(|row| !busy.contains(&DomainId::trusted(&content_of(&row.value).domain)));
+    rows.filter_map(|row| JobUpdate::new(cx, row).step(&mut slots)).collect()
+}
+
+/// The row of a backup that was not completed.
+pub(super) fn failed(cx: &Context<'_>, backup: &BackupRecord, why: &str) -> BackupRecord {
+    BackupRecord {
+        state: BackupState::Failed.into(),
+        state_reason: why.to_owned(),
+        operation: String::new(),
+        job: None,
+        base: String::new(),
+        retry_clock_ms: cx.clock_ms() + RETRY_MS,
+        ..backup.clone()
+    }
+}
+
+/// One pass over a backup's job.
+struct JobUpdate<'a> {
+    cx: Context<'a>,
+    row: &'a Versioned<BackupRecord>,
+    operation: Option<&'a Versioned<OperationRecord>>,
+}
+
+impl<'a> JobUpdate<'a> {
+    fn new(cx: &Context<'a>, row: &'a Versioned<BackupRecord>) -> Self {
+        let operation = cx.world.operations.get(&OperationId::trusted(&row.value.operation));
+        Self { cx: *cx, row, operation }
+    }
+
+    fn step(&self, slots: &mut JobSlots<'_>) -> Option<Step> {
+        let txn = self.decide(slots)?.term_is(self.cx.term).unchanged(self.row);
+        Some(Step { subject: format!("backups/{}", self.row.value.id), txn })
+    }
+
+    fn decide(&self, slots: &mut JobSlots<'_>) -> Option<Txn> {
+        let (cx, backup) = (&self.cx, &self.row.value);
+        let Some(job) = &backup.job else {
+            // The operation is taking the snapshot, unless its domain has disappeared.
+            let why = error(Reason::BackupFailed, "the snapshot was not taken");
+            let domain =
+                cx.world.same_domain(&content_of(backup).domain, &content_of(backup).domain_uid);
+            let is_held = domain.is_some_and(|row| row.value.operation == backup.operation);
+            return (!is_held || self.operation.is_none()).then(|| self.fail(why));
+        };
+        let reported = cx.observed.job(&job.node, &job.id);
+        match reported.map(|reported| (reported.state(), reported)) {
+            Some((JobState::Succeeded, reported)) => return Some(self.succeed(job, reported)),
+            Some((JobState::Damaged, reported)) => return Some(self.damaged(&reported.error)),
+            Some((JobState::Failed, reported)) => {
+                let message = format!("nodes/{}: {}", job.node, reported.error);
+                return Some(self.fail(error(Reason::BackupFailed, message)));
+            }
+            _ => {}
+        }
+        if self.operation.is_some_and(|row| row.value.cancel_requested) {
+            return Some(self.fail(error(Reason::Cancelled, "cancelled on request")));
+        }
+        let node = match backup.state() {
+            BackupState::Creating => match self.upload_node() {
+                Ok(node) => Some(node),
+                Err(why) => return Some(self.fail(why)),
+            },
+            _ => None,
+        };
+        let is_placed = !job.node.is_empty() && !cx.is_lost(&job.node);
+        if !is_placed || node.is_some_and(|node| node != job.node) {
+            let job = match node {
+                Some(node) => slots.take_on(node),
+                None => slots.take_any(),
+            };
+            return match job {
+                Some(job) => Some(self.run(job)),
+                None => {
+                    let is_late =
+                        self.operation.is_some_and(|row| is_overdue(&row.value, cx.now, 0));
+                    let why =
+                        error(Reason::DeadlineExceeded, "no node was free for the job in time");
+                    is_late.then(|| self.fail(why))
+                }
+            };
+        }
+        if cx.clock_ms() < job.deadline_clock_ms {
+            return None;
+        }
+        let done_bytes = reported.map_or(job.done_bytes, |reported| reported.done_bytes);
+        Some(if done_bytes == job.done_bytes {
+            let message =
+                format!("nodes/{} made no progress for {} minutes", job.node, STALL_MS / 60_000);
+            self.fail(error(Reason::DeadlineExceeded, message))
+        } else {
+            let deadline_clock_ms = cx.clock_ms() + STALL_MS;
+            self.run(BackupJob { deadline_clock_ms, done_bytes, ..job.clone() })
+        })
+    }
+
+    fn snapshot(&self) -> Option<&'a Versioned<SnapshotRecord>> {
+        self.cx.world.snapshots.get(&snapshot_id(&self.row.value.id))
+    }
+
+    fn upload_node(&self) -> Result<&'a str, OperationError> {
+        let gone = || error(Reason::BackupFailed, "the domain was deleted during the backup");
+        let node = &self.snapshot().ok_or_else(gone)?.value.node;
+        match self.cx.is_lost(node) {
+            true => Err(error(Reason::NodeLost, format!("nodes/{node} is unreachable"))),
+            false => Ok(node),
+        }
+    }
+
+    /// Starts or continues a job.
+    fn run(&self, job: BackupJob) -> Txn {
+        let mut txn = Txn::new();
+        if let Some(row) = self.operation {
+            let mut operation = row.value.clone();
+            let verb = if self.row.value.state() == BackupState::Creating {
+                "uploading"
+            } else {
+                "verifying"
+            };
+            operation.status_message =
+                format!("{verb} backups/{} on nodes/{}", self.row.value.id, job.node);
+            operation.update_time = Some(timestamp(self.cx.now.wall_ms));
+            set_deadline(&self.cx, &mut operation, STALL_MS);
+            txn = txn.unchanged(row).put(&operation);
+        }
+        txn.put(&BackupRecord { job: Some(job), ..self.row.value.clone() })
+    }
+
+    fn succeed(&self, job: &BackupJob, reported: &ObservedJob) -> Txn {
+        let (cx, held) = (&self.cx, &self.row.value);
+        let mut backup = BackupRecord { state_reason: String::new(), ..self.without_job() };
+        backup.set_state(BackupState::Ready);
+        let mut txn = self.end_operation(None);
+        match held.state() {
+            BackupState::Deleting => {
+                let txn = self.event(txn, EventSeverity::Info, Reason::BackupDeleted, "deleted");
+                return txn.delete::<BackupRecord>(held.id.clone());
+            }
+            BackupState::Creating => {
+                (backup.read_bytes, backup.uploaded_bytes) =
+                    (reported.read_bytes, reported.uploaded_bytes);
+                let [read, uploaded] = [backup.read_bytes, backup.uploaded_bytes].map(format_size);
+                let message =
+                    format!("read {read}, uploaded {uploaded} to backupTargets/{}", held.target);
+                txn = self.event(txn, EventSeverity::Info, Reason::BackupCreated, &message);
+                if let Some(snapshot) =
+                    self.snapshot().filter(|row| !self.can_compare(job, &row.value))
+                {
+                    txn = discard_snapshot(cx, txn, snapshot);
+                }
+            }
+            _ => backup.verify_time = Some(timestamp(cx.now.wall_ms)),
+        }
+        txn.put(&backup)
+    }
+
+    /// Whether a pool can list the changes since this snapshot. A directory cannot.
+    fn can_compare(&self, job: &BackupJob, snapshot: &SnapshotRecord) -> bool {
+        let seen = self.cx.observed.nodes.get(&NodeId::trusted(&job.node));
+        let mut pools = snapshot.parts.iter().filter_map(|part| seen?.pools.get(&part.pool));
+        pools.any(|pool| pool.kind() != PoolKind::Dir)
+    }
+
+    fn damaged(&self, why: &str) -> Txn {
+        let cx = &self.cx;
+        let mut backup = BackupRecord { state_reason: why.to_owned(), ..self.without_job() };
+        backup.set_state(BackupState::Damaged);
+        let series = BackupSeriesRecord {
+            damaged_ms: cx.now.wall_ms,
+            ..series::of(cx, content_of(&backup))
+        };
+        let txn = self.end_operation(Some(error(Reason::BackupDamaged, why)));
+        let txn = self.event(txn, EventSeverity::Error, Reason::BackupDamaged, why);
+        series::write(cx, txn.put(&backup), &series)
+    }
+
+    /// Ends the job. The schedule repeats a verification or deletion later.
+    fn fail(&self, why: OperationError) -> Txn {
+        let held = &self.row.value;
+        let mut backup = failed(&self.cx, held, &why.message);
+        if held.state() != BackupState::Creating {
+            backup.state = held.state;
+        }
+        if held.state() == BackupState::Damaged {
+            backup.state_reason.clone_from(&held.state_reason);
+        }
+        let mut txn = Txn::new().put(&backup);
+        if why.reason != Reason::Cancelled {
+            txn = self.event(txn, EventSeverity::Error, Reason::BackupFailed, &why.message);
+        }
+        txn.and(self.end_operation(Some(why)))
+    }
+
+    fn without_job(&self) -> BackupRecord {
+        let (operation, base) = (String::new(), String::new());
+        BackupRecord { job: None, operation, base, ..self.row.value.clone() }
+    }
+
+    fn end_operation(&self, why: Option<OperationError>) -> Txn {
+        let Some(row) = self.operation else { return Txn::new() };
+        let mut operation = row.value.clone();
+        let state = why.as_ref().map_or(OperationState::Succeeded, state_after);
+        end(&mut operation, state, why, self.cx.now);
+        Txn::new().unchanged(row).put(&operation)
+    }
+
+    fn event(&self, txn: Txn, severity: EventSeverity, reason: Reason, message: &str) -> Txn {
+        let (backup, content) = (&self.row.value, content_of(&self.row.value));
+        let subject = format!("domains/{}", content.domain);
+        let mut event =
+            self.cx.event(severity, subject, reason, format!("backups/{}: {message}", backup.id));
+        // Another tenant's domain may have the name by now.
+        if self.cx.world.same_domain(&content.domain, &content.domain_uid).is_none() {
+            event.data.clear();
+        }
+        event.data.insert("backup".into(), format!("backups/{}", backup.id));
+        txn.put(&event)
+    }
+}

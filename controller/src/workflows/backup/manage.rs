@@ -1,0 +1,122 @@
+//! Requests that verify, delete and import backups.
+
+use drover_proto::v1::{BackupState, OperationKind};
+use drover_types::{BackupId, Reason};
+
+use super::{DAY_MS, series, target};
+use crate::model::{BackupContent, BackupJob, BackupRecord, BackupTargetRecord, World, content_of};
+use crate::store::{Txn, Versioned};
+use crate::workflows::base::context::Context;
+use crate::workflows::base::operation::{AcceptedOperation, new_operation};
+use crate::workflows::base::refusal::Refusal;
+
+/// Looks up a backup.
+///
+/// # Errors
+/// There is no such backup.
+pub fn known<'a>(world: &'a World, id: &BackupId) -> Result<&'a Versioned<BackupRecord>, Refusal> {
+    world.backups.get(id.as_str()).ok_or_else(|| Refusal::NotFound { name: id.name() })
+}
+
+/// Looks up a backup that was completed. The undamaged disks of a damaged one can still be read.
+pub(super) fn complete<'a>(
+    world: &'a World,
+    id: &BackupId,
+) -> Result<&'a Versioned<BackupRecord>, Refusal> {
+    let row = known(world, id)?;
+    let why = match row.value.state() {
+        BackupState::Ready | BackupState::Damaged => return Ok(row),
+        BackupState::Creating => "is still running: wait for it",
+        BackupState::Deleting => "is being deleted: choose another backup",
+        BackupState::Failed | BackupState::Unspecified => "has failed: choose another backup",
+    };
+    let (subject, message) = (id.name(), format!("{} {why}", id.name()));
+    Err(Refusal::Precondition { subject, reason: Reason::BackupNotReady, message })
+}
+
+/// Whether the backup has a job, is being restored, or is the base of a running backup.
+pub(super) fn is_in_use(world: &World, backup: &BackupRecord) -> bool {
+    let uses = |other: &BackupRecord| other.id == backup.id || other.base == backup.id;
+    world.backups.active().any(|row| uses(&row.value))
+        || world.creating().any(|row| row.value.backup == backup.id)
+}
+
+fn in_use(id: &BackupId, why: &str) -> Refusal {
+    let message = format!("{} {why}: try again when that has finished", id.name());
+    Refusal::Precondition { subject: id.name(), reason: Reason::BackupInUse, message }
+}
+
+/// Queues the verification of a backup.
+///
+/// # Errors
+/// The backup does not exist, is incomplete, or is already being verified.
+pub fn verify_backup(cx: &Context<'_>, id: &BackupId) -> Result<AcceptedOperation, Refusal> {
+    let row = complete(cx.world, id)?;
+    if !row.value.operation.is_empty() {
+        return Err(in_use(id, "is being verified"));
+    }
+    let content = content_of(&row.value);
+    let target = format!("domains/{}", content.domain);
+    let mut operation = new_operation(cx, OperationKind::VerifyBackup, target, DAY_MS);
+    operation.backup = id.to_string();
+    operation.status_message = format!("verifying {}", id.name());
+    let mut backup = BackupRecord { operation: operation.id.clone(), ..row.value.clone() };
+    // A scheduled verification that is under way continues.
+    backup.job.get_or_insert_default();
+    let txn = Txn::new().term_is(cx.term).unchanged(row).put(&backup).put(&operation);
+    Ok(AcceptedOperation { txn: series::touch(cx, txn, content), operation })
+}
+
+/// Marks a backup as DELETING. Its row remains until a node has removed its objects.
+///
+/// # Errors
+/// The backup does not exist or is in use.
+pub fn delete_backup(cx: &Context<'_>, id: &BackupId) -> Result<Txn, Refusal> {
+    let row = known(cx.world, id)?;
+    if row.value.state() == BackupState::Deleting {
+        return Ok(Txn::new());
+    }
+    if is_in_use(cx.world, &row.value) {
+        return Err(in_use(id, "is being created, verified or restored, or a backup builds on it"));
+    }
+    Ok(begin_deletion(cx, row, BackupJob::default()))
+}
+
+pub(super) fn begin_deletion(
+    cx: &Context<'_>,
+    row: &Versioned<BackupRecord>,
+    job: BackupJob,
+) -> Txn {
+    let state = BackupState::Deleting.into();
+    let backup = BackupRecord { state, job: Some(job), ..row.value.clone() };
+    let txn = Txn::new().term_is(cx.term).unchanged(row).put(&backup);
+    series::touch(cx, txn, content_of(&backup))
+}
+
+/// Registers a backup that is in a target. No later backup builds on it, and it expires only if its
+/// domain is in this cluster.
+///
+/// # Errors
+/// The target does not exist.
+pub fn import_backup(
+    cx: &Context<'_>,
+    id: &BackupId,
+    target: &str,
+    key: &[u8],
+    content: &BackupContent,
+) -> Result<Txn, Refusal> {
+    let target = &target::known(cx.world, target)?.value.id;
+    if cx.world.backups.get(id.as_str()).is_some() {
+        return Ok(Txn::new());
+    }
+    let backup = BackupRecord {
+        id: id.to_string(),
+        target: target.clone(),
+        key: key.to_vec().into(),
+        content: Some(content.clone()),
+        state: BackupState::Ready.into(),
+        ..BackupRecord::default()
+    };
+    let txn = Txn::new().term_is(cx.term).absent::<BackupRecord>(id.as_str()).put(&backup);
+    Ok(series::touch(cx, txn.present::<BackupTargetRecord>(target.clone()), content))
+}

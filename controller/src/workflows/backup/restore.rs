@@ -1,0 +1,378 @@
+//! Restores a backup onto its domain, or attaches one of its disks.
+//!
+//! The node first fills temporary volumes, while the domain may keep running. Only when all are
+//! complete does one transaction make them the domain's disks, so a damaged backup or a failing
+//! target changes nothing.
+
+use std::collections::BTreeMap;
+
+use drover_proto::store::v1::BackupContentDisk;
+use drover_proto::v1::{
+    DomainState, EventSeverity, OperationError, OperationKind, OperationState, PowerState,
+    VolumeState,
+};
+use drover_types::{BackupId, DomainId, Reason, Rejection, VolumeId};
+
+use super::{manage, series};
+use crate::model::{
+    BackupRecord, DomainRecord, OperationRecord, VolumeRecord, content_of, domain_id, is_at_rest,
+    is_out_of_service, serial,
+};
+use crate::scheduler::{PoolNeeds, Resources};
+use crate::store::{Txn, Versioned};
+use crate::workflows::base::checks::{known_domain, require_idle_domain, wrong_state};
+use crate::workflows::base::context::Context;
+use crate::workflows::base::deadline;
+use crate::workflows::base::operation::{
+    AcceptedOperation, FILL_WAIT_MS, START_WAIT_MS, error, hold, new_operation, resource_is_gone,
+    set_deadline, state_after,
+};
+use crate::workflows::base::placement::reserve_more;
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::base::time::timestamp;
+use crate::workflows::domain::attach::{self, AttachOptions};
+use crate::workflows::domain::changes::DomainUpdate;
+use crate::workflows::domain::{hotplug, power, snapshot};
+use crate::workflows::storage::content::{self, NewContent, replace_content};
+
+/// How long the guest may take to shut down before its disks are replaced.
+const GRACE_MS: u64 = 60_000;
+
+/// Looks up a complete backup and its idle domain.
+fn source<'a>(
+    cx: &Context<'a>,
+    id: &BackupId,
+) -> Result<(&'a BackupRecord, &'a Versioned<DomainRecord>), Refusal> {
+    let backup = &manage::complete(cx.world, id)?.value;
+    let content = content_of(backup);
+    let refuse = |reason, message| Refusal::Precondition { subject: id.name(), reason, message };
+    let Some(row) = cx.world.same_domain(&content.domain, &content.domain_uid) else {
+        let message =
+            format!("the domain of {} no longer exists: restore it as a new domain", id.name());
+        return Err(refuse(Reason::NoSuchDisks, message));
+    };
+    require_idle_domain(cx, &domain_id(&row.value))?;
+    if !cx.world.supports_failover(&row.value.node) {
+        let message =
+            format!("the agent of nodes/{} cannot restore backups: upgrade it", row.value.node);
+        return Err(refuse(Reason::AgentTooOld, message));
+    }
+    Ok((backup, row))
+}
+
+/// Replaces the disks of the backup's domain. Disks that are not in the backup are unchanged, and a
+/// disk that has grown keeps its size.
+///
+/// # Errors
+/// The backup is incomplete; its domain is gone, busy, saved, or running without `allow_restart`; or
+/// its node is lost or lacks space for a second copy of the disks.
+pub fn restore_backup(
+    cx: &Context<'_>,
+    id: &BackupId,
+    allow_restart: bool,
+) -> Result<AcceptedOperation, Refusal> {
+    let (backup, row) = source(cx, id)?;
+    let domain = domain_id(&row.value);
+    match row.value.state() {
+        DomainState::Running if allow_restart => content::not_saved(&row.value)?,
+        DomainState::Running => {
+            return Err(wrong_state(&domain, &row.value, "stop it first, or allow a restart"));
+        }
+        _ => drop(content::resting(cx, &domain)?),
+    }
+    let disks = snapshot::own_disks(cx, &row.value).map(|row| &row.value);
+    let disks: Vec<_> = disks.filter_map(|disk| Some((disk_for(backup, disk)?, disk))).collect();
+    if disks.is_empty() {
+        let message = format!("no disk in {} is still attached to {}", id.name(), domain.name());
+        return Err(Refusal::Precondition {
+            subject: id.name(),
+            reason: Reason::NoSuchDisks,
+            message,
+        });
+    }
+    replace(cx, backup, row, row.value.clone(), &disks)
+}
+
+/// The disk of the backup that can replace this volume.
+pub(crate) fn disk_for<'a>(
+    backup: &'a BackupRecord,
+    volume: &VolumeRecord,
+) -> Option<&'a BackupContentDisk> {
+    let mut disks = content_of(backup).disks.iter();
+    disks.find(|disk| disk.volume == volume.id && disk.size_bytes <= volume.size_bytes)
+}
+
+/// Begins to replace these disks. `domain` is the new row.
+pub(crate) fn replace(
+    cx: &Context<'_>,
+    backup: &BackupRecord,
+    row: &Versioned<DomainRecord>,
+    domain: DomainRecord,
+    disks: &[(&BackupContentDisk, &VolumeRecord)],
+) -> Result<AcceptedOperation, Refusal> {
+    let staged = disks.iter().map(|(disk, volume)| {
+        let id = format!("restore-{}", cx.ids.uuid());
+        let place = (volume.pool.as_str(), volume.size_bytes);
+        (temporary_volume(cx, id, &domain, place, backup, disk), volume.id.clone())
+    });
+    let staged = staged.collect();
+    begin(cx, backup, row, domain, staged)
+}
+
+/// Attaches a copy of one disk of a backup to its domain, read-only.
+///
+/// # Errors
+/// The backup is incomplete or has no such disk; its domain is gone, busy, saved, at its disk limit
+/// or already has such a copy; or its node is lost or lacks space.
+pub fn attach_backup(
+    cx: &Context<'_>,
+    id: &BackupId,
+    index: u32,
+) -> Result<AcceptedOperation, Refusal> {
+    let (backup, row) = source(cx, id)?;
+    let (content, owner) = (content_of(backup), domain_id(&row.value));
+    let Some(disk) = content.disks.get(index as usize) else {
+        let accepted = format!("a disk index from 0 to {}", content.disks.len().saturating_sub(1));
+        return Err(Rejection::new(index, accepted).at("extra_disk.disk").into());
+    };
+    hotplug::owner(cx, &owner)?;
+    let volume = owner.backup_volume();
+    if cx.world.volumes.contains_key(volume.as_str()) {
+        let message = format!("{} exists: eject the attached backup first", volume.name());
+        return Err(Refusal::Precondition {
+            subject: owner.name(),
+            reason: Reason::BackupInUse,
+            message,
+        });
+    }
+    attach::check_disk_count(&row.value)?;
+    let first = snapshot::own_disks(cx, &row.value).next().map(|row| row.value.pool.as_str());
+    let stored =
+        content.spec.iter().flat_map(|spec| &spec.disks).next().map(|disk| disk.pool.as_str());
+    let place = (first.or(stored).unwrap_or_default(), disk.size_bytes);
+    let volume = temporary_volume(cx, volume.to_string(), &row.value, place, backup, disk);
+    begin(cx, backup, row, row.value.clone(), vec![(volume, String::new())])
+}
+
+/// Detaches and deletes the copy that [`attach_backup`] has attached.
+///
+/// # Errors
+/// The domain does not exist, is busy, or has no such disk.
+pub fn eject_backup(cx: &Context<'_>, id: &DomainId) -> Result<Txn, Refusal> {
+    known_domain(cx, id)?;
+    let volume: VolumeId = id.backup_volume();
+    let row = cx.world.volumes.get(volume.as_str());
+    if !row.is_some_and(|row| row.value.temporary && row.value.domain == id.as_str()) {
+        let message = format!("{} has no backup attached", id.name());
+        return Err(Refusal::Precondition {
+            subject: id.name(),
+            reason: Reason::NotAttached,
+            message,
+        });
+    }
+    attach::detach_volume(cx, &volume, "")
+}
+
+fn temporary_volume(
+    cx: &Context<'_>,
+    id: String,
+    domain: &DomainRecord,
+    (pool, size_bytes): (&str, u64),
+    backup: &BackupRecord,
+    disk: &BackupContentDisk,
+) -> VolumeRecord {
+    let uid = cx.ids.uuid();
+    VolumeRecord {
+        id,
+        serial: serial(&uid),
+        uid,
+        state: VolumeState::Creating.into(),
+        node: domain.node.clone(),
+        pool: pool.to_owned(),
+        size_bytes,
+        create_time: Some(timestamp(cx.now.wall_ms)),
+        backup: backup.id.clone(),
+        backup_disk: disk.volume.clone(),
+        temporary: true,
+        ..VolumeRecord::default()
+    }
+}
+
+/// `staged` has each new volume with the id of the one that it replaces, if any.
+fn begin(
+    cx: &Context<'_>,
+    backup: &BackupRecord,
+    row: &Versioned<DomainRecord>,
+    domain: DomainRecord,
+    staged: Vec<(VolumeRecord, String)>,
+) -> Result<AcceptedOperation, Refusal> {
+    let target = domain_id(&domain).name();
+    let mut operation = new_operation(cx, OperationKind::RestoreBackup, target, FILL_WAIT_MS);
+    operation.backup.clone_from(&backup.id);
+    operation.status_message = format!("reading backups/{} on nodes/{}", backup.id, domain.node);
+    let (mut txn, mut needs) =
+        (series::touch(cx, Txn::new(), content_of(backup)), PoolNeeds::new());
+    for (volume, replaced) in staged {
+        // The allocation of a disk that was left on a lost node is unused.
+        let is_here = cx
+            .world
+            .volumes
+            .get(&replaced)
+            .is_none_or(|old| old.value.state() != VolumeState::Failed);
+        *needs.entry(volume.pool.clone()).or_default() +=
+            if is_here { volume.size_bytes } else { 0 };
+        txn = txn.absent::<VolumeRecord>(volume.id.clone()).put(&volume);
+        operation.staged.insert(volume.id, replaced);
+    }
+    let txn = reserve_more(cx, txn, &domain, Resources::default(), &needs)?;
+    Ok(hold(cx, txn, row, domain, operation))
+}
+
+/// Advances a restore as far as the node's reports allow.
+pub(crate) fn step(update: &mut DomainUpdate<'_>) {
+    let Some(operation) = update.operation.clone() else { return };
+    if operation.staged.is_empty() {
+        return hotplug::step(update, OperationKind::AttachVolume);
+    }
+    match are_filled(update, &operation.staged) {
+        Ok(false) => {}
+        Err(why) => fail(update, &operation, why),
+        Ok(true) if operation.staged.values().all(String::is_empty) => plug(update, &operation),
+        Ok(true) if is_at_rest(&update.domain) => replace_disks(update, &operation),
+        Ok(true) => stop(update),
+    }
+}
+
+fn are_filled(
+    update: &mut DomainUpdate<'_>,
+    staged: &BTreeMap<String, String>,
+) -> Result<bool, OperationError> {
+    let cx = update.cx;
+    if update.is_cancelled() {
+        return Err(error(Reason::Cancelled, "cancelled on request"));
+    }
+    let mut are_filled = true;
+    for id in staged.keys() {
+        let row = cx.world.volumes.get(id).ok_or_else(resource_is_gone)?;
+        let VolumeRecord { node, uid, .. } = &row.value;
+        if cx.is_lost(node) || *node != update.domain.node || update.domain.failover.is_some() {
+            return Err(error(Reason::NodeLost, format!("nodes/{node} is unreachable")));
+        }
+        if let Some(operation) = &mut update.operation {
+            deadline::follow_volume(&cx, operation, node, uid);
+        }
+        if let Some(failed) =
+            cx.observed.volume(node, uid).filter(|seen| seen.state() == VolumeState::Failed)
+        {
+            return Err(error(
+                Reason::RestoreFailed,
+                format!("nodes/{node}: {}", failed.state_reason),
+            ));
+        }
+        are_filled &= row.value.state() == VolumeState::Ready;
+    }
+    if update.is_overdue(0) {
+        let what = if are_filled { "stop the domain" } else { "read the backup" };
+        let message = format!("nodes/{} did not {what} in time", update.domain.node);
+        return Err(error(Reason::DeadlineExceeded, message));
+    }
+    Ok(are_filled)
+}
+
+fn stop(update: &mut DomainUpdate<'_>) {
+    if update.domain.desired_power() != PowerState::Running {
+        return;
+    }
+    update.domain.set_desired_power(PowerState::Stopped);
+    update.domain.grace_ms = GRACE_MS;
+    update.status("shutting the guest down");
+    if let Some(operation) = &mut update.operation {
+        operation.starts_domain = true;
+        set_deadline(&update.cx, operation, START_WAIT_MS);
+    }
+}
+
+fn plug(update: &mut DomainUpdate<'_>, held: &OperationRecord) {
+    let cx = update.cx;
+    let row = held.staged.keys().find_map(|id| cx.world.volumes.get(id));
+    let is_steady = is_at_rest(&update.domain) || update.domain.state() == DomainState::Running;
+    let Some(row) = row.filter(|_| is_steady) else { return };
+    let mut volume = row.value.clone();
+    let how = AttachOptions { read_only: true, ..AttachOptions::default() };
+    attach::add_disk(&cx, &mut update.domain, &mut volume, &how);
+    update.write(|txn| txn.unchanged(row).put(&volume));
+    let message = format!("a disk of backups/{} is attached as volumes/{}", held.backup, volume.id);
+    update.event(EventSeverity::Info, Reason::BackupRestored, message);
+    if let Some(operation) = &mut update.operation {
+        operation.staged.clear();
+        operation.volume = volume.id;
+        set_deadline(&cx, operation, hotplug::PLUG_WAIT_MS);
+    }
+}
+
+fn replace_disks(update: &mut DomainUpdate<'_>, operation: &OperationRecord) {
+    let cx = update.cx;
+    let mut domain = update.domain.clone();
+    let mut is_complete = true;
+    for (disk, old) in cx.world.disks_of(&update.row.value) {
+        let staged = operation.staged.iter().find(|(_, replaced)| **replaced == old.value.id);
+        if let Some(new) = staged.and_then(|(id, _)| cx.world.volumes.get(id)) {
+            update.write(|txn| {
+                let txn = txn.unchanged(new).delete::<VolumeRecord>(new.value.id.clone());
+                replace_content(&cx, txn, &mut domain, old, NewContent::Copy(&new.value.uid)).0
+            });
+        } else if old.value.state() == VolumeState::Failed {
+            // Installation media and attached backups that were on a lost node hold no user data.
+            match disk.filter(|disk| disk.cdrom || old.value.temporary) {
+                Some(disk) => {
+                    domain
+                        .spec
+                        .iter_mut()
+                        .for_each(|spec| spec.disks.retain(|other| other != disk));
+                    update.write(|txn| content::discard(&cx, txn, &domain.node, old));
+                }
+                None => is_complete = false,
+            }
+        }
+    }
+    update.domain = domain;
+    if is_complete {
+        update.set_state(DomainState::Stopped, "");
+        start_again(update, operation.starts_domain);
+    }
+    update.event(
+        EventSeverity::Info,
+        Reason::BackupRestored,
+        format!("from backups/{}", operation.backup),
+    );
+    update.end(OperationState::Succeeded, None);
+}
+
+fn start_again(update: &mut DomainUpdate<'_>, starts: bool) {
+    update.domain.was_running = false;
+    if starts && is_out_of_service(&update.domain) {
+        update.domain.resumes = true;
+    } else if starts {
+        let cx = update.cx;
+        power::starts(&cx, &mut update.domain);
+    }
+}
+
+fn fail(update: &mut DomainUpdate<'_>, operation: &OperationRecord, mut why: OperationError) {
+    let cx = update.cx;
+    for row in operation.staged.keys().filter_map(|id| cx.world.volumes.get(id)) {
+        update.write(|txn| content::discard_unfinished(&cx, txn, row));
+    }
+    // The guest was being stopped for nothing. One whose disks are on a lost node cannot start.
+    if operation.starts_domain && update.domain.left_on.is_empty() {
+        match is_at_rest(&update.domain) {
+            true => start_again(update, true),
+            false => update.domain.set_desired_power(PowerState::Running),
+        }
+    }
+    why.message.push_str("; the domain's disks are unchanged");
+    if why.reason != Reason::Cancelled {
+        update.event(EventSeverity::Error, Reason::RestoreFailed, why.message.clone());
+    }
+    update.end(state_after(&why), Some(why));
+}

@@ -1,0 +1,110 @@
+//! Backup targets, and the policies that name them.
+
+use drover_proto::agent::v1::BackupLocation;
+use drover_proto::v1::{BackupPolicy, BackupTarget};
+use drover_types::{BackupTargetId, Reason};
+
+use super::manage::is_in_use;
+use crate::model::{BackupRecord, BackupTargetRecord, World, content_of};
+use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
+use crate::version::ClusterVersion;
+use crate::workflows::base::context::Context;
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::base::time::timestamp;
+use crate::workflows::base::version_gate::require_version;
+
+/// The leader uploads the cluster's state to each target.
+const TARGETS_MAX: usize = 32;
+
+/// Looks up a target by its name in the API.
+///
+/// # Errors
+/// There is no such target.
+pub fn known<'a>(
+    world: &'a World,
+    name: &str,
+) -> Result<&'a Versioned<BackupTargetRecord>, Refusal> {
+    let id = name.strip_prefix("backupTargets/").unwrap_or_default();
+    world.backups.targets.get(id).ok_or_else(|| Refusal::NotFound { name: name.to_owned() })
+}
+
+/// Adds a validated target.
+///
+/// # Errors
+/// The name is taken, there are too many targets, or a controller is too old.
+pub fn create(cx: &Context<'_>, id: &BackupTargetId, given: &BackupTarget) -> Result<Txn, Refusal> {
+    let targets = &cx.world.backups.targets;
+    if targets.contains_key(id.as_str()) {
+        return Err(Refusal::AlreadyExists { name: id.name() });
+    }
+    if targets.size() >= TARGETS_MAX {
+        let message = format!("the cluster has the maximum of {TARGETS_MAX} backup targets");
+        let (subject, reason) = (id.name(), Reason::TooManyBackups);
+        return Err(Refusal::Precondition { subject, reason, message });
+    }
+    let target = BackupTarget { create_time: Some(timestamp(cx.now.wall_ms)), ..given.clone() };
+    let record =
+        BackupTargetRecord { id: id.to_string(), target: Some(target), cluster_state_clock_ms: 0 };
+    let txn = Txn::new().term_is(cx.term).absent::<BackupTargetRecord>(id.as_str()).put(&record);
+    require_version(cx, ClusterVersion::Failover, txn)
+}
+
+/// Replaces a target's settings. The cluster's state is stored at once, which also tests them.
+pub fn update(cx: &Context<'_>, row: &Versioned<BackupTargetRecord>, target: BackupTarget) -> Txn {
+    let id = row.value.id.clone();
+    let record = BackupTargetRecord { id, target: Some(target), cluster_state_clock_ms: 0 };
+    Txn::new().term_is(cx.term).unchanged(row).put(&record)
+}
+
+/// The next transaction that deletes a target, and whether it is the last. With `forget`, the
+/// earlier ones delete the rows of its backups.
+///
+/// # Errors
+/// The target does not exist, or is in use.
+pub fn delete(cx: &Context<'_>, id: &BackupTargetId, forget: bool) -> Result<(Txn, bool), Refusal> {
+    let (world, name) = (cx.world, id.name());
+    let row = known(world, &name)?;
+    let in_use = |user: String, hint: &str| Refusal::Precondition {
+        subject: name.clone(),
+        reason: Reason::BackupTargetInUse,
+        message: format!("{name} is used by {user}: {hint}"),
+    };
+    let names_it = |policy: Option<&BackupPolicy>| policy.is_some_and(|held| held.target == name);
+    let plans = world.sales.plans.values().filter_map(|row| row.value.versions.last());
+    let plans = plans.filter(|plan| names_it(plan.backup.as_ref())).map(|plan| plan.name.clone());
+    let domains = world.domains.iter().filter(|(_, row)| names_it(world.backup_policy(&row.value)));
+    if let Some(user) = plans.chain(domains.map(|(id, _)| id.name())).next() {
+        return Err(in_use(user, "change its backup policy first"));
+    }
+    let mut txn = Txn::new().term_is(cx.term).unchanged(row);
+    for backup in world.backups.all().filter(|backup| backup.value.target == id.as_str()) {
+        let user = format!("backups/{}", backup.value.id);
+        if !forget {
+            return Err(in_use(user, "delete its backups first, or forget them"));
+        }
+        if is_in_use(world, &backup.value) {
+            return Err(in_use(user, "wait until the work on that backup has finished"));
+        }
+        if txn.bytes() > TXN_BYTES_ENOUGH {
+            return Ok((txn, false));
+        }
+        txn = txn.unchanged(backup).delete::<BackupRecord>(backup.value.id.clone());
+    }
+    Ok((txn.delete::<BackupTargetRecord>(id.as_str()), true))
+}
+
+/// What an agent needs to open a backup.
+pub(crate) fn location(world: &World, backup: &BackupRecord) -> Option<BackupLocation> {
+    let target = world.backups.targets.get(&backup.target)?.value.target.as_ref()?;
+    Some(BackupLocation {
+        target: Some(BackupTarget {
+            s3: target.s3.clone(),
+            directory: target.directory.clone(),
+            master_public_key: target.master_public_key.clone(),
+            ..BackupTarget::default()
+        }),
+        domain_uid: content_of(backup).domain_uid.clone(),
+        key: backup.key.clone(),
+        backup: backup.id.clone(),
+    })
+}

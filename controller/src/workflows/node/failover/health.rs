@@ -1,0 +1,81 @@
+//! The state of automatic restart, for `doctor` and the metrics.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use drover_proto::v1::{DomainState, FailoverMode};
+use drover_types::{DomainId, NodeId};
+
+use super::fence::is_fenced;
+use super::{lease, restart};
+use crate::model::{DomainRecord, domain_id, is_at_rest, needs};
+use crate::scheduler::Strategy;
+use crate::store::Versioned;
+use crate::workflows::base::context::Context;
+use crate::workflows::node::reassign::Reassignments;
+
+/// The loss of this many of the fullest nodes is simulated, each by itself.
+const NODES_SIMULATED: usize = 3;
+
+/// The state of automatic restart.
+#[derive(Debug, Default)]
+pub struct FailoverHealth {
+    /// The number of domains that have opted in.
+    pub opted_in: usize,
+    /// Those that would not restart, each with the reason.
+    pub unprotected: Vec<(DomainId, String)>,
+    /// The lost nodes whose restart holds.
+    pub held: Vec<NodeId>,
+    /// The number of domains of fenced nodes that have not restarted yet.
+    pub waiting: usize,
+    /// The node whose loss would leave the most domains without capacity, and their number.
+    pub unplaceable: Option<(NodeId, usize)>,
+}
+
+impl FailoverHealth {
+    /// Scans all domains.
+    #[must_use]
+    pub fn of(cx: &Context<'_>) -> Self {
+        let (world, mut health) = (cx.world, Self::default());
+        let mut by_node: BTreeMap<NodeId, Vec<&Versioned<DomainRecord>>> = BTreeMap::new();
+        for row in world.domains.values() {
+            let domain = &row.value;
+            if world.failover_policy(domain).mode() == FailoverMode::Unspecified {
+                continue;
+            }
+            health.opted_in += 1;
+            let is_unconfirmed = !domain.lease_confirmed && domain.state() == DomainState::Running;
+            let why = "its VMM has not confirmed the lease: if this persists, upgrade it with vpsctl node upgrade-vmms";
+            match lease::obstacle(world, domain).or_else(|| is_unconfirmed.then(|| why.into())) {
+                Some(why) => health.unprotected.push((domain_id(domain), why)),
+                None if is_at_rest(domain) || cx.is_lost(&domain.node) => {}
+                None => by_node.entry(NodeId::trusted(&domain.node)).or_default().push(row),
+            }
+        }
+        health.waiting = world.failing_over().count();
+        for (id, row) in world.nodes.iter().filter(|(_, row)| is_fenced(&row.value)) {
+            health.held.extend(row.value.fence.is_some_and(|fence| fence.held).then(|| id.clone()));
+            health.waiting +=
+                world.concerning(id).filter(|row| restart::may_take(world, id, &row.value)).count();
+        }
+        let mut nodes: Vec<_> = by_node.into_iter().collect();
+        nodes.sort_by_key(|(_, rows)| {
+            Reverse(rows.iter().map(|row| needs(&row.value).memory_bytes).sum::<u64>())
+        });
+        let losses = nodes.into_iter().take(NODES_SIMULATED).map(|(node, rows)| {
+            let count = unplaceable(cx, &node, rows);
+            (node, count)
+        });
+        health.unplaceable =
+            losses.filter(|(_, count)| *count > 0).min_by_key(|(_, count)| Reverse(*count));
+        health
+    }
+}
+
+/// Places a node's domains as a restart would, and counts those that do not fit.
+fn unplaceable(cx: &Context<'_>, node: &NodeId, mut rows: Vec<&Versioned<DomainRecord>>) -> usize {
+    rows.sort_by_key(|row| Reverse(cx.world.failover_policy(&row.value).priority));
+    let mut moves = Reassignments::new(cx, &rows, Strategy::Spread);
+    let lost = BTreeMap::from([(node.clone(), String::new())]);
+    rows.iter().filter(|row| moves.place(node, &row.value, lost.clone()).is_err()).count()
+}

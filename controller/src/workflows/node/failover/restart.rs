@@ -1,0 +1,212 @@
+//! Takes domains from fenced nodes, and restarts them elsewhere in the order of their priority.
+//!
+//! A domain is taken only if some node has capacity for it; otherwise it can still continue when its
+//! node returns. Once taken (`DomainRecord.failover`), it is in no node's desired state, so no node
+//! extends its lease again. It gets its new owner when every node that may have run it is fenced or
+//! reports it absent, and the storage has blocked their writes.
+//!
+//! A domain that was migrating is taken from both nodes, and boots again.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use drover_proto::store::v1::Failover;
+use drover_proto::v1::{DomainState, EventSeverity, NodeState, OperationState, PowerState};
+use drover_types::{NodeId, Reason};
+
+use super::fence::{hold, is_fenced};
+use super::{blocklist, lease, rebuild};
+use crate::model::{DomainRecord, DomainReport, MigrationStage, NodeRecord, World, is_at_rest};
+use crate::scheduler::Strategy;
+use crate::store::{Txn, Versioned};
+use crate::version::ClusterVersion;
+use crate::workflows::base::context::Context;
+use crate::workflows::base::operation::error;
+use crate::workflows::base::version_gate::require_version;
+use crate::workflows::domain::changes::DomainUpdate;
+use crate::workflows::node::dead;
+use crate::workflows::node::drain::MovesStep;
+use crate::workflows::node::reassign::Reassignments;
+
+/// The number of domains that are taken but not yet placed, which bounds the fence jobs.
+const TAKEN_MAX: usize = 32;
+
+type Row = Versioned<DomainRecord>;
+
+/// The nodes that may run the domain. The last is the one that is supposed to.
+fn runners(domain: &DomainRecord) -> Vec<String> {
+    let Some(m) = &domain.migration else { return vec![domain.node.clone()] };
+    match m.stage() {
+        MigrationStage::HandedOver | MigrationStage::Granted | MigrationStage::Settling => {
+            vec![m.from.clone(), m.to.clone()]
+        }
+        _ => vec![m.to.clone(), m.from.clone()],
+    }
+}
+
+/// Whether a domain of this fenced node may restart automatically.
+pub(super) fn may_take(world: &World, node: &NodeId, domain: &DomainRecord) -> bool {
+    // Other migrations end by themselves. One into another pool has two sets of disks.
+    let is_stuck = domain
+        .migration
+        .as_ref()
+        .is_none_or(|m| domain.state() == DomainState::Lost && m.new_uids.is_empty());
+    let is_local = |volume: &str| !world.can_fence(&domain.node, volume);
+    let local: Vec<_> =
+        world.disks_of(domain).filter(|(_, row)| is_local(&row.value.pool)).collect();
+    let has_data = || {
+        domain.desired_power() == PowerState::Running
+            && rebuild::backup_for(world, domain, &local).is_some()
+    };
+    domain.lease_confirmed
+        && domain.failover.is_none()
+        && domain.state() != DomainState::Deleting
+        && is_stuck
+        && runners(domain).last().is_some_and(|last| last == node.as_str())
+        && lease::obstacle(world, domain).is_none()
+        && (local.is_empty() || has_data())
+}
+
+/// The domains that can be taken from this node now.
+fn candidates<'a>(cx: &Context<'a>, id: &NodeId, node: &NodeRecord) -> Vec<&'a Row> {
+    let world: &'a World = cx.world;
+    if node.state() == NodeState::Dead && !node.readmitted {
+        let needs_fence =
+            |row: &&Row| blocklist::fenced_volumes(world, &row.value).next().is_some();
+        world
+            .owned(id)
+            .filter(needs_fence)
+            .filter(|row| dead::may_leave(cx, id, &row.value))
+            .collect()
+    } else if is_fenced(node) && hold(world, node).is_none() {
+        world.concerning(id).filter(|row| may_take(world, id, &row.value)).collect()
+    } else {
+        Vec::new()
+    }
+}
+
+/// One pass over all domains that are taken or can be.
+pub(crate) fn step(cx: &Context<'_>) -> Option<MovesStep> {
+    let world = cx.world;
+    let mut rows: Vec<&Row> = world.failing_over().collect();
+    rows.retain(|row| row.value.state() != DomainState::Deleting);
+    let mut taken = rows.len();
+    rows.extend(world.nodes.iter().flat_map(|(id, row)| candidates(cx, id, &row.value)));
+    if rows.is_empty() {
+        return None;
+    }
+    let rank = |domain: &DomainRecord| {
+        (is_at_rest(domain), Reverse(world.failover_policy(domain).priority))
+    };
+    rows.sort_by_key(|row| (rank(&row.value), &row.value.id));
+    // Spreading the domains lets them boot in parallel.
+    let mut moves = Reassignments::new(cx, &rows, Strategy::Spread);
+    let mut starting = starting(world);
+    let starts_max = world.failover_limits().starts_per_node;
+    for row in rows {
+        if moves.is_full() {
+            break;
+        }
+        let domain = &row.value;
+        let from =
+            domain.failover.as_ref().map_or_else(|| runners(domain), |held| held.from.clone());
+        let Some(last) = from.last().map(|node| NodeId::trusted(node)) else { continue };
+        let mut excluded = still_present(cx, row, &from);
+        let all = excluded.clone();
+        let is_busy = |(_, count): &(&NodeId, &u32)| **count >= starts_max;
+        excluded.extend(starting.iter().filter(is_busy).map(|(id, _)| (id.clone(), String::new())));
+        // A domain that must wait for a busy node still keeps its capacity from lower priorities.
+        let placed = moves.place(&last, domain, excluded).map(|decision| (decision, true));
+        let placed =
+            placed.or_else(|_| moves.place(&last, domain, all).map(|decision| (decision, false)));
+        match (&domain.failover, placed) {
+            (Some(held), _) if !held.fenced => {
+                if let Some(txn) = isolate(cx, row, held) {
+                    moves.add(domain, txn);
+                }
+            }
+            (Some(_), Ok((decision, true))) => {
+                *starting.entry(decision.node.clone()).or_default() +=
+                    u32::from(!is_at_rest(domain));
+                moves.reassign(&last, row, &decision);
+            }
+            (None, Ok(_)) if taken < TAKEN_MAX => {
+                taken += 1;
+                if let Some(txn) = take(cx, row, from) {
+                    moves.add(domain, txn);
+                }
+            }
+            (_, Ok(_)) => {}
+            (_, Err(_)) if domain.migration.is_some() => {}
+            (_, Err(no_room)) => {
+                let (node, reasons) = (last.name(), no_room.reasons());
+                moves.explain(row, format!("{node} is lost, and no node can take it: {reasons}"));
+            }
+        }
+    }
+    moves.finish("failover".into())
+}
+
+/// The number of starting domains on each node.
+fn starting(world: &World) -> BTreeMap<NodeId, u32> {
+    let mut counts = BTreeMap::new();
+    let domains = world.unsettled().filter_map(|id| world.domains.get(id)).map(|row| &row.value);
+    for domain in domains.filter(|domain| domain.state() == DomainState::Starting) {
+        *counts.entry(NodeId::trusted(&domain.node)).or_default() += 1;
+    }
+    counts
+}
+
+/// The earlier nodes that cannot be the new owner: they still have its VMM, or its local disks.
+fn still_present(cx: &Context<'_>, row: &Row, from: &[String]) -> BTreeMap<NodeId, String> {
+    let domain = &row.value;
+    let is_shared =
+        cx.world.volumes_of(domain).count() == blocklist::fenced_volumes(cx.world, domain).count();
+    let has_it = |node: &&String| match domain.failover {
+        Some(_) => {
+            !is_shared || cx.side(node, &domain.uid, row.mod_revision) != DomainReport::Absent
+        }
+        None => !is_shared,
+    };
+    from.iter()
+        .filter(has_it)
+        .map(|node| (NodeId::trusted(node), "has an older copy of it".into()))
+        .collect()
+}
+
+/// Removes the domain from all desired states. The last of `from` is fenced or dead.
+fn take(cx: &Context<'_>, row: &Row, from: Vec<String>) -> Option<Txn> {
+    let node = cx.node(from.last()?)?;
+    let (name, stopped) = (format!("nodes/{}", node.value.id), vec![node.value.id.clone()]);
+    let mut update = DomainUpdate::new(*cx, row);
+    if update.domain.migration.take().is_some() {
+        let why = error(Reason::NodeLost, format!("{name} was fenced, and the domain restarts"));
+        update.end(OperationState::Failed, Some(why));
+    }
+    update.domain.failover = Some(Box::new(Failover { from, stopped, ..Failover::default() }));
+    let message = format!("{name} no longer runs it: moving to another node");
+    let state = if is_at_rest(&row.value) { row.value.state() } else { DomainState::Lost };
+    update.set_state(state, message.clone());
+    update.event(EventSeverity::Warning, Reason::FailoverStarted, message);
+    // The node must not have returned, and received a lease, since this decision.
+    require_version(cx, ClusterVersion::Failover, update.finish()?.txn.unchanged(node)).ok()
+}
+
+/// Advances a taken domain until no earlier node can run it or write to its disks.
+fn isolate(cx: &Context<'_>, row: &Row, held: &Failover) -> Option<Txn> {
+    let mut failover = held.clone();
+    let has_stopped = |node: &&String| {
+        cx.node(node).is_none_or(|node| is_fenced(&node.value))
+            || cx.side(node, &row.value.uid, row.mod_revision) == DomainReport::Absent
+    };
+    let others = held.from.iter().filter(|node| !held.stopped.contains(node));
+    failover.stopped.extend(others.filter(has_stopped).cloned());
+    let mut txn = Txn::new().unchanged(row);
+    if failover.stopped.len() == failover.from.len()
+        && let Some(event) = blocklist::step(cx, &row.value, &mut failover)
+    {
+        txn = txn.put(&event);
+    }
+    (failover != *held)
+        .then(|| txn.put(&DomainRecord { failover: Some(Box::new(failover)), ..row.value.clone() }))
+}

@@ -1,0 +1,219 @@
+//! Gives new owners to the domains of a node that is known not to run them.
+//!
+//! A domain whose disks the new node shares starts there. One with local disks arrives as FAILED,
+//! with FAILED volumes, because its data stays behind.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use drover_proto::v1::{DomainState, EventSeverity, FailoverMode, PowerState, VolumeState};
+use drover_types::{DomainId, NodeId, Reason};
+
+use super::drain::MovesStep;
+use crate::model::{
+    DomainRecord, NodeRecord, VolumeRecord, domain_id, has_memory, is_at_rest, needs,
+};
+use crate::scheduler::{ClusterView, Decision, NoRoom, Origin, PlaceOptions, Strategy, place};
+use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
+use crate::version::ClusterVersion;
+use crate::workflows::base::context::{Context, Step};
+use crate::workflows::base::ownership;
+use crate::workflows::base::placement::{placement, reserve};
+use crate::workflows::domain::power::starts;
+use crate::workflows::storage::content::discard;
+
+/// The reassignments collected in one transaction.
+pub(super) struct Reassignments<'a> {
+    cx: Context<'a>,
+    txn: Txn,
+    view: ClusterView,
+    strategy: Strategy,
+    destinations: BTreeMap<NodeId, &'a Versioned<NodeRecord>>,
+    claimed: BTreeSet<DomainId>,
+}
+
+impl<'a> Reassignments<'a> {
+    /// Prepares to place these domains.
+    pub(super) fn new(
+        cx: &Context<'a>,
+        rows: &[&Versioned<DomainRecord>],
+        strategy: Strategy,
+    ) -> Self {
+        // A guest that boots again needs no particular CPU.
+        let booting = |row: &&Versioned<DomainRecord>| {
+            let cpu = row.value.cpu.clone().filter(|_| has_memory(&row.value));
+            Versioned { value: DomainRecord { cpu, ..row.value.clone() }, ..**row }
+        };
+        let rows: Vec<_> = rows.iter().map(booting).collect();
+        let mut view = cx.cluster_view_with(rows.iter());
+        // Otherwise each member of an affinity group would keep the others from leaving.
+        for members in view.groups.values_mut() {
+            members.retain(|id, _| rows.iter().all(|row| row.value.id != id.as_str()));
+        }
+        let (txn, destinations) = (Txn::new().term_is(cx.term), BTreeMap::new());
+        Self { cx: *cx, txn, view, strategy, destinations, claimed: BTreeSet::new() }
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.txn.bytes() > TXN_BYTES_ENOUGH
+    }
+
+    /// Adds other writes of a domain's row.
+    pub(super) fn add(&mut self, domain: &DomainRecord, txn: Txn) {
+        self.txn = std::mem::take(&mut self.txn).and(txn);
+        self.claimed.insert(domain_id(domain));
+    }
+
+    pub(super) fn finish(self, subject: String) -> Option<MovesStep> {
+        let step = Step { subject, txn: self.destinations.into_values().fold(self.txn, reserve) };
+        (!self.claimed.is_empty()).then_some(MovesStep { step, claimed: self.claimed })
+    }
+
+    /// Chooses a new node for a domain whose newest data is on `node`, and counts the capacity as
+    /// used for the rest of this pass.
+    pub(super) fn place(
+        &mut self,
+        node: &NodeId,
+        domain: &DomainRecord,
+        mut excluded: BTreeMap<NodeId, String>,
+    ) -> Result<Decision, NoRoom> {
+        let cx = &self.cx;
+        // As in a live migration, the new node must share the pools that can be fenced.
+        let mut volumes = cx.world.volumes_of(domain);
+        let live = volumes.any(|volume| cx.world.can_fence(&domain.node, &volume.value.pool));
+        let origin = Origin { live, ..cx.world.origin(domain) };
+        let seen = self.view.domains.get(&domain_id(domain));
+        excluded.extend(seen.map(|seen| seen.excluded.clone()).unwrap_or_default());
+        let copies = older_copies(cx, node, domain).into_iter();
+        excluded.extend(copies.map(|id| (id, "has an older copy of its disks".into())));
+        let options = PlaceOptions {
+            strategy: self.strategy,
+            disks: cx.world.pool_needs(domain),
+            origin: Some(origin.clone()),
+            excluded,
+            rules: cx.world.rules_of(domain),
+            ..PlaceOptions::default()
+        };
+        let decision = place(&self.view, needs(domain), &options)?;
+        self.view.allocate(&decision.node, needs(domain), &options.disks, &origin);
+        self.view.note(options.rules.as_deref(), &decision.node);
+        Ok(decision)
+    }
+
+    /// Records why a domain has to wait.
+    pub(super) fn explain(&mut self, row: &Versioned<DomainRecord>, reason: String) {
+        let mut domain = DomainRecord { state_reason: reason, ..row.value.clone() };
+        // A stopped domain keeps its state, and can start in place if the node returns.
+        if !is_at_rest(&domain) {
+            domain.set_state(DomainState::Lost);
+        }
+        if domain != row.value {
+            self.add(&domain, Txn::new().unchanged(row).put(&domain));
+        }
+    }
+
+    /// Makes the chosen node the owner.
+    pub(super) fn reassign(
+        &mut self,
+        node: &NodeId,
+        row: &Versioned<DomainRecord>,
+        decision: &Decision,
+    ) {
+        let (cx, id, to) = (&self.cx, domain_id(&row.value), decision.node.clone());
+        let Some(target) = cx.world.nodes.get(&to) else { return };
+        self.destinations.insert(to.clone(), target);
+        let fate = if cx.is_dead(node.as_str()) { "was declared dead" } else { "was fenced" };
+        let mut domain = DomainRecord { failover: None, ..row.value.clone() };
+        domain.placement = Some(placement(cx, decision));
+        ownership::assign(&mut domain, &to);
+        let mut txn = std::mem::take(&mut self.txn).unchanged(row);
+        for snapshot in cx.world.goes_along(&row.value, node.as_str(), to.as_str()) {
+            let mut record = snapshot.value.clone();
+            to.as_str().clone_into(&mut record.node);
+            txn = txn.unchanged(snapshot).put(&record);
+        }
+        let lies_there = |volume: &&Versioned<VolumeRecord>| {
+            !cx.world.is_shared(&volume.value.pool, node.as_str(), to.as_str())
+        };
+        let left: Vec<_> = cx.world.volumes_of(&row.value).filter(lies_there).collect();
+        let event = if left.is_empty() {
+            let runs = domain.desired_power() == PowerState::Running;
+            if runs {
+                starts(cx, &mut domain);
+            }
+            let what = if runs { "starts" } else { "stays stopped" };
+            let message = format!(
+                "{} {fate}: the domain {what} on {}, epoch {}",
+                node.name(),
+                to.name(),
+                domain.epoch
+            );
+            cx.event(EventSeverity::Warning, id.name(), Reason::DomainRestarted, message)
+        } else {
+            let why = format!("its data is on {}, which {fate}", node.name());
+            let rescue = cx.world.rescue_of(&row.value);
+            let unsaved = cx.world.memory_of(&row.value).filter(|volume| is_filling(volume));
+            let gone: Vec<&String> =
+                rescue.iter().chain(&unsaved).map(|row| &row.value.id).collect();
+            // Rescue mode and unfinished saves do not survive the loss of the node.
+            for volume in left.iter().filter(|volume| gone.contains(&&volume.value.id)) {
+                txn = discard(cx, txn, node.as_str(), volume);
+            }
+            if rescue.is_some() {
+                domain.rescue_image.clear();
+            }
+            if unsaved.is_some() {
+                domain.memory_volume.clear();
+            }
+            for volume in left.iter().filter(|volume| !gone.contains(&&volume.value.id)) {
+                let mut record = volume.value.clone();
+                record.unfilled |= is_filling(volume);
+                record.set_state(VolumeState::Failed);
+                record.state_reason.clone_from(&why);
+                txn = txn.unchanged(volume).put(&record);
+            }
+            let earlier = row.value.failover.iter().flat_map(|failover| &failover.from);
+            let earlier = earlier.map(String::as_str).filter(|other| *other != node.as_str());
+            let copies = older_copies(cx, node, &row.value);
+            for left in earlier.chain(copies.iter().chain([node]).map(NodeId::as_str)) {
+                if !domain.left_on.iter().any(|held| held == left) {
+                    domain.left_on.push(left.to_owned());
+                }
+            }
+            // Older clusters have no backups to rebuild from.
+            if cx.world.version() >= ClusterVersion::Failover {
+                domain.was_running |= domain.desired_power() == PowerState::Running;
+                domain.rebuild |= cx.world.failover_policy(&domain).mode() == FailoverMode::Rebuild;
+            }
+            domain.set_desired_power(PowerState::Stopped);
+            domain.set_state(DomainState::Failed);
+            domain.state_reason = format!(
+                "{why}: restore a snapshot from another node, restore a backup onto it, reinstall it, or delete it"
+            );
+            cx.event(
+                EventSeverity::Error,
+                id.name(),
+                Reason::DomainFailed,
+                domain.state_reason.clone(),
+            )
+        };
+        self.txn = txn.put(&domain).put(&event);
+        self.claimed.insert(id);
+    }
+}
+
+fn is_filling(volume: &Versioned<VolumeRecord>) -> bool {
+    volume.value.state() == VolumeState::Creating
+}
+
+/// Other nodes with stale copies of the domain's disks, from an interrupted or earlier migration.
+/// The domain must not boot from these copies.
+fn older_copies(cx: &Context<'_>, dead: &NodeId, domain: &DomainRecord) -> Vec<NodeId> {
+    let has_one = |node: &&NodeId| {
+        cx.world.volumes_of(domain).any(|volume| {
+            let VolumeRecord { uid, pool, .. } = &volume.value;
+            cx.observed.volume(node.as_str(), uid).is_some()
+                && !cx.world.is_shared(pool, dead.as_str(), node.as_str())
+        })
+    };
+    cx.world.nodes.keys().filter(|id| *id != dead).filter(has_one).cloned().collect()
+}

@@ -1,0 +1,225 @@
+//! Automatic restart and rebuilds. `chaos/failover.rs` tests their safety under random faults.
+
+use drover_proto::agent::v1::{JobState, job::Work};
+use drover_proto::v1::{
+    ClusterPolicy, DomainSpec, DomainState, FailoverLimits, FailoverMode, FailoverPolicy,
+    GroupRule, PlacementRules,
+};
+use drover_types::NodeId;
+
+use super::harness::MIB;
+use super::obedient::{Obedient, policy};
+use crate::workflows::node::dead;
+use crate::workflows::node::failover::health::FailoverHealth;
+use crate::workflows::node::failover::lease::may_grant;
+use crate::workflows::node::failover::rebuild::rebuild_node;
+use crate::workflows::node::policy::set_policy;
+
+fn opt_in(mode: FailoverMode, priority: u32) -> impl Fn(&mut DomainSpec) {
+    move |spec| spec.failover = Some(FailoverPolicy { mode: mode.into(), priority })
+}
+
+fn cluster() -> Obedient {
+    let mut cluster = Obedient::new(&["a", "b", "c"]);
+    cluster.domain("web", "a", "ceph", opt_in(FailoverMode::Restart, 0));
+    cluster
+}
+
+fn at(cluster: &Obedient, id: &str) -> (String, DomainState) {
+    let domain = cluster.sim.domain(id);
+    (domain.node.clone(), domain.state())
+}
+
+fn health(cluster: &Obedient) -> FailoverHealth {
+    FailoverHealth::of(&cluster.sim.context(&cluster.sim.world()))
+}
+
+fn set_limits(cluster: &mut Obedient, limits: FailoverLimits) {
+    let policy = ClusterPolicy { failover: Some(limits), ..ClusterPolicy::default() };
+    cluster.sim.with(|cx| Ok((set_policy(cx, &policy, "")?, ()))).unwrap();
+}
+
+#[test]
+fn a_domain_restarts_after_the_wait_and_the_blocklist_and_no_other_does() {
+    let mut cluster = cluster();
+    cluster.domain("plain", "a", "ceph", |_| {});
+    cluster.domain("local", "a", "ssd", opt_in(FailoverMode::Restart, 0));
+    let generations = cluster.sim.desired("a").into_iter().map(|one| one.lease_generation != 0);
+    assert_eq!(generations.collect::<Vec<_>>(), [false, false, true]);
+    assert!(health(&cluster).unprotected[0].1.contains("pool ssd is local"));
+
+    cluster.jobs = JobState::Failed;
+    cluster.lose("a");
+    assert!(!may_grant(&cluster.sim.world(), &NodeId::trusted("a")));
+    cluster.wait(54_000);
+    assert!(cluster.seen.is_empty() && cluster.sim.assignment("a", "web").is_some());
+    cluster.wait(1000);
+    cluster.wait(60_000);
+    assert_eq!(
+        (cluster.sim.domain("web").epoch, health(&cluster).waiting),
+        (1, 1),
+        "Ceph has not confirmed"
+    );
+    assert!(matches!(&cluster.seen[0].work, Some(Work::Fence(job)) if job.nodes == ["a"]));
+
+    cluster.jobs = JobState::Succeeded;
+    cluster.wait(10_000);
+    assert_eq!(at(&cluster, "web"), ("b".into(), DomainState::Running));
+    assert_eq!(
+        [at(&cluster, "plain"), at(&cluster, "local")],
+        [(); 2].map(|()| ("a".into(), DomainState::Lost))
+    );
+    cluster.reconnect("a");
+    assert_eq!((cluster.sim.desired("a").len(), cluster.sim.node("a").fence), (2, None));
+}
+
+#[test]
+fn a_new_leader_waits_again_and_a_node_that_returns_keeps_its_guest() {
+    let mut cluster = cluster();
+    cluster.lose("a");
+    cluster.wait(50_000);
+    cluster.sim.another_leader(0);
+    cluster.wait(0);
+    cluster.wait(50_000);
+    cluster.reconnect("a");
+    cluster.wait(60_000);
+    assert_eq!(
+        (at(&cluster, "web"), cluster.sim.domain("web").epoch),
+        (("a".into(), DomainState::Running), 1)
+    );
+    assert!(may_grant(&cluster.sim.world(), &NodeId::trusted("a")));
+}
+
+#[test]
+fn the_loss_of_many_nodes_holds_until_an_operator_raises_the_limit() {
+    let mut cluster = cluster();
+    cluster.lose("a");
+    cluster.lose("b");
+    cluster.wait(3_600_000);
+    assert_eq!((at(&cluster, "web").1, health(&cluster).held.len()), (DomainState::Lost, 1));
+    assert_eq!(cluster.sim.events().iter().filter(|reason| *reason == "FAILOVER_HELD").count(), 1);
+    set_limits(
+        &mut cluster,
+        FailoverLimits { lost_nodes_max: 2, paused: true, ..Default::default() },
+    );
+    cluster.wait(1000);
+    assert_eq!(at(&cluster, "web").1, DomainState::Lost);
+    set_limits(&mut cluster, FailoverLimits { lost_nodes_max: 2, ..Default::default() });
+    cluster.wait(1000);
+    assert_eq!(
+        (at(&cluster, "web"), health(&cluster).held.len()),
+        (("c".into(), DomainState::Running), 0)
+    );
+}
+
+#[test]
+fn scarce_capacity_goes_to_the_highest_priority_and_is_reported_beforehand() {
+    let mut cluster = Obedient::new(&["a", "b"]);
+    cluster.domain("resident", "b", "ssd", |spec| spec.memory_bytes = 2048 * MIB);
+    for (id, priority) in [("a-low", 1), ("z-high", 9)] {
+        cluster.domain(id, "a", "ceph", |spec| {
+            opt_in(FailoverMode::Restart, priority)(spec);
+            spec.memory_bytes = 1536 * MIB;
+        });
+    }
+    assert_eq!(health(&cluster).unplaceable, Some((NodeId::trusted("a"), 1)));
+    cluster.lose("a");
+    cluster.wait(55_000);
+    assert_eq!(at(&cluster, "z-high"), ("b".into(), DomainState::Running));
+    assert!(cluster.sim.domain("a-low").state_reason.contains("no node can take it"));
+    cluster.reconnect("a");
+    assert_eq!(
+        (at(&cluster, "a-low").1, cluster.sim.domain("a-low").epoch),
+        (DomainState::Running, 1)
+    );
+}
+
+#[test]
+fn an_affinity_group_restarts_together_at_the_configured_rate() {
+    let mut cluster = Obedient::new(&["a", "b", "c"]);
+    set_limits(&mut cluster, FailoverLimits { starts_per_node: 1, ..Default::default() });
+    let ids = ["one", "two", "three"];
+    for id in ids {
+        cluster.domain(id, "a", "ceph", |spec| {
+            opt_in(FailoverMode::Restart, 0)(spec);
+            let groups =
+                vec![GroupRule { group: "shop".into(), together: true, ..Default::default() }];
+            spec.placement = Some(PlacementRules { groups, ..Default::default() });
+        });
+    }
+    cluster.lose("a");
+    cluster.sim.pass_time(55_000);
+    for _ in 0..10 {
+        cluster.round();
+        assert!(ids.iter().filter(|id| at(&cluster, id).1 == DomainState::Starting).count() <= 1);
+    }
+    assert_eq!(
+        ids.map(|id| at(&cluster, id)),
+        [(); 3].map(|()| ("b".into(), DomainState::Running))
+    );
+}
+
+#[test]
+fn a_dead_nodes_disks_in_ceph_are_fenced_before_its_domains_start() {
+    let mut cluster = Obedient::new(&["a", "b"]);
+    cluster.domain("plain", "a", "ceph", |_| {});
+    cluster.jobs = JobState::Running;
+    cluster.lose("a");
+    cluster.sim.with(|cx| Ok((dead::declare(cx, &NodeId::trusted("a"), true)?, ()))).unwrap();
+    cluster.work();
+    assert_eq!((cluster.sim.domain("plain").epoch, cluster.sim.level("b").jobs.len()), (1, 1));
+    cluster.jobs = JobState::Succeeded;
+    cluster.work();
+    assert_eq!(at(&cluster, "plain"), ("b".into(), DomainState::Running));
+}
+
+fn assert_rebuilt(cluster: &Obedient, id: &str, old_uid: &str) {
+    assert_eq!(at(cluster, id), ("b".into(), DomainState::Running));
+    let world = cluster.sim.world();
+    let kept = &world.volume_by_uid(old_uid).unwrap().value;
+    assert!(kept.node == "a" && kept.id.starts_with(&format!("{id}-0-old-")), "{kept:?}");
+    assert!(world.garbage.values().all(|row| row.value.volume_uid != old_uid));
+}
+
+#[test]
+fn by_policy_local_disks_return_from_the_newest_backup_and_the_old_ones_are_kept() {
+    let mut cluster = Obedient::new(&["a", "b"]);
+    for id in ["web", "new"] {
+        cluster.domain(id, "a", "ssd", |spec| {
+            opt_in(FailoverMode::Rebuild, 0)(spec);
+            spec.backup = policy(0);
+        });
+    }
+    cluster.back_up("web");
+    let old = cluster.volume("web-0").uid;
+    cluster.lose("a");
+    cluster.wait(55_000);
+    assert_rebuilt(&cluster, "web", &old);
+    assert_eq!(at(&cluster, "new"), ("a".into(), DomainState::Lost), "it has no backup yet");
+    cluster.reconnect("a");
+    assert_rebuilt(&cluster, "web", &old);
+}
+
+#[test]
+fn one_request_rebuilds_a_dead_nodes_domains() {
+    let mut cluster = Obedient::new(&["a", "b"]);
+    ["saved", "unsaved"].into_iter().for_each(|id| cluster.domain(id, "a", "ssd", |_| {}));
+    cluster.back_up("saved");
+    let (old, node) = (cluster.volume("saved-0").uid, NodeId::trusted("a"));
+    cluster.lose("a");
+    assert!(
+        cluster
+            .sim
+            .with(|cx| rebuild_node(cx, &node))
+            .unwrap_err()
+            .to_string()
+            .contains("declare-dead")
+    );
+    cluster.sim.with(|cx| Ok((dead::declare(cx, &node, true)?, ()))).unwrap();
+    cluster.work();
+    let listed = cluster.sim.with(|cx| rebuild_node(cx, &node)).unwrap();
+    assert_eq!(listed.iter().map(|one| one.backup.is_empty()).collect::<Vec<_>>(), [false, true]);
+    cluster.work();
+    assert_rebuilt(&cluster, "saved", &old);
+    assert_eq!(at(&cluster, "unsaved").1, DomainState::Failed);
+}
