@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use drover_vmm_api::lease::{Deadline, Lease};
 use proptest::prelude::*;
 use vm_memory::{Bytes, GuestAddress};
 
@@ -12,6 +13,7 @@ use crate::memory::{self, GuestMemory};
 use crate::pci::tests::TestWiring;
 use crate::pci::{PciFunction, WINDOW_BYTES, Wiring};
 use crate::state::MachineState;
+use crate::test_lease;
 
 /// Memory of the test machines.
 pub(crate) const MEMORY_BYTES: u64 = 4 << 20;
@@ -277,6 +279,65 @@ impl VirtioDevice for Echo {
     ) -> Result<(), StateError> {
         fields.u8("echo").map(drop)
     }
+}
+
+/// Delegates its queue at every opportunity, as a network device does to vhost-net.
+struct Delegating {
+    lease: Lease,
+    is_delegated: bool,
+}
+
+impl VirtioDevice for Delegating {
+    fn kind(&self) -> DeviceKind {
+        Echo.kind()
+    }
+    fn queue_sizes(&self) -> &'static [u16] {
+        &[16]
+    }
+    fn features(&self) -> u64 {
+        0
+    }
+    fn config(&self) -> Vec<u8> {
+        Vec::new()
+    }
+    fn activate(&mut self, _: u64) {}
+    fn reset(&mut self) {}
+    fn run(&mut self, _: &mut Turn<'_>, _: Event) -> Result<TurnEnd, Violation> {
+        Ok(TurnEnd::Idle)
+    }
+    fn lease(&self) -> Lease {
+        self.lease.clone()
+    }
+    fn delegate(&mut self, _: &mut Turn<'_>, _: &[EventFd]) {
+        self.is_delegated = true;
+    }
+    fn delegated(&self) -> u64 {
+        self.is_delegated.into()
+    }
+    fn reclaim(&mut self, _: &mut Turn<'_>) {
+        self.is_delegated = false;
+    }
+    fn save(&self, _: &mut Encoder) {}
+    fn restore(&mut self, _: u32, _: &mut Decoder<'_>, _: Option<u64>) -> Result<(), StateError> {
+        Ok(())
+    }
+}
+
+#[test]
+fn an_idle_worker_takes_its_queues_from_the_kernel_when_the_lease_expires() {
+    let (file, lease) = test_lease::expired();
+    file.set_deadline(Deadline::UNLIMITED);
+    let mut driver = TestDriver::new(Box::new(Delegating { lease, is_delegated: false }));
+    assert_eq!(driver.start(VERSION_1), 15);
+    // Unlike `DeviceHandle::with`, this does not wake the worker.
+    let is_delegated = || driver.device.handle().core.lock().device.delegated() != 0;
+    wait_until("delegation", is_delegated);
+    let deadline = Deadline::now().after(test_lease::OBSERVATION);
+    file.set_deadline(deadline);
+    wait_until("the reclaim", || !is_delegated());
+    assert!(deadline.has_passed());
+    file.set_deadline(test_lease::distant());
+    wait_until("delegation under the new lease", is_delegated);
 }
 
 #[test]

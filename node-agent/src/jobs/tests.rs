@@ -129,7 +129,7 @@ impl Node {
         let wanted = WantedVolume {
             uid: uid(volume),
             pool: "main".into(),
-            size_bytes: DISK_BYTES + MIB,
+            size_bytes: 2 * DISK_BYTES,
             create: true,
             backup: Some(self.backup(n)),
             backup_disk: "root".into(),
@@ -184,7 +184,7 @@ async fn an_incremental_backup_restores_after_its_base_is_deleted() {
     }
     assert_eq!(node.succeed(Work::VerifyBackup(node.backup(2))).await.done_bytes, 4 * MIB);
     assert_eq!(node.restore(2, 0xa1).await.state(), VolumeState::Ready);
-    content.resize((DISK_BYTES + MIB) as usize, 0);
+    content.resize(2 * DISK_BYTES as usize, 0);
     assert!(std::fs::read(node.path(0xa1)).unwrap() == content);
 
     node.succeed(Work::DeleteBackup(node.backup(2))).await;

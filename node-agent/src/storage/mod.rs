@@ -174,11 +174,10 @@ impl StorageHandle {
         let (pool, id) = (found.pool()?, disk.volume.parse()?);
         self.claims.add(domain, &disk.volume)?;
         match if is_exclusive { pool.activate_exclusive(id) } else { pool.activate(id) } {
-            Err(
-                error @ (PoolError::InUseElsewhere { .. }
-                | PoolError::Busy { .. }
-                | PoolError::Timeout { .. }),
-            ) if found.is_rbd() => Err(Error::Busy(error.to_string())),
+            // Another node may be about to unmap it, or Ceph may be recovering from a node's loss.
+            Err(error) if found.is_rbd() && !matches!(error, PoolError::NotFound { .. }) => {
+                Err(Error::Busy(error.to_string()))
+            }
             path => Ok(path?),
         }
     }
