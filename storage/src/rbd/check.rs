@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::cli::{COMMAND_TIME_MAX, Cli, is_errno};
 use super::device::BUS;
+use crate::PoolError;
 use crate::command::run;
 use crate::pool::RbdSpec;
 
@@ -101,14 +102,19 @@ fn access(cli: &Cli) -> Finding {
     let (check, spec) = ("ceph access", &cli.0);
     match cli.list() {
         Ok(_) => Finding::passed(check, format!("{} can list the namespace", user(spec))),
-        Err(error) => Finding::failed(check, error.to_string(), remedy(spec, &error)),
+        Err(error) => Finding::failed(check, error.to_string(), remedy(cli, &error)),
     }
 }
 
 /// The next step after the namespace could not be listed.
-pub(super) fn remedy(spec: &RbdSpec, error: &crate::PoolError) -> String {
+pub(super) fn remedy(cli: &Cli, error: &PoolError) -> String {
+    let spec = &cli.0;
     let RbdSpec { pool, namespace, .. } = spec;
-    if is_errno(error, libc::EPERM) {
+    // In a full pool, even `rbd ls` waits: Ceph treats its check of the namespace as a write.
+    let is_full = || cli.pool().is_ok_and(|pool| pool.stats.stored >= pool.stats.capacity());
+    if matches!(error, PoolError::Timeout { .. }) && is_full() {
+        format!("Ceph pool {pool} is full: add OSDs or raise its quota")
+    } else if is_errno(error, libc::EPERM) {
         format!("run: {}", grant(spec))
     } else if is_errno(error, libc::EACCES) {
         format!("install the current keyring of {} in /etc/ceph", user(spec))

@@ -55,11 +55,22 @@ pub(super) struct CephPool {
     pub(super) stats: PoolStats,
 }
 
-/// Both figures are for one copy of the data.
+/// All figures are for one copy of the data.
 #[derive(Debug, Deserialize)]
 pub(super) struct PoolStats {
     pub(super) stored: u64,
-    pub(super) max_avail: u64,
+    max_avail: u64,
+    /// 0 without a quota.
+    #[serde(default)]
+    quota_bytes: u64,
+}
+
+impl PoolStats {
+    /// The amount of data at which Ceph stops writes.
+    pub(super) fn capacity(&self) -> u64 {
+        let physical = self.stored + self.max_avail;
+        if self.quota_bytes == 0 { physical } else { physical.min(self.quota_bytes) }
+    }
 }
 
 /// Whether a tool failed with this error number, which Ceph's tools use as their exit status.
@@ -274,7 +285,7 @@ impl Cli {
         struct Usage {
             pools: Vec<CephPool>,
         }
-        let usage: Usage = self.json("ceph", &["df"])?;
+        let usage: Usage = self.json("ceph", &["df", "detail"])?;
         let found = usage.pools.into_iter().find(|pool| pool.name == self.0.pool);
         found.ok_or_else(|| PoolError::Unusable {
             pool: self.0.to_string(),

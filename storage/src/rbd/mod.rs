@@ -107,7 +107,7 @@ impl Drop for ClaimedObject {
 impl RbdPool {
     pub(crate) fn open(spec: &RbdSpec, node: &str) -> Result<Self> {
         let cli = Cli(spec.clone());
-        cli.list().map_err(|error| unusable(spec, &error))?;
+        list(&cli)?;
         let pool = cli.pool()?;
         Ok(Self(Arc::new(Inner {
             spec: PoolSpec::Rbd(spec.clone()),
@@ -155,14 +155,16 @@ impl RbdPool {
     }
 }
 
-fn unusable(spec: &RbdSpec, error: &PoolError) -> PoolError {
-    let reason = format!("{error}; {}", check::remedy(spec, error));
-    PoolError::Unusable { pool: spec.to_string(), reason }
+fn list(cli: &Cli) -> Result<Listing> {
+    cli.list().map_err(|error| {
+        let reason = format!("{error}; {}", check::remedy(cli, &error));
+        PoolError::Unusable { pool: cli.0.to_string(), reason }
+    })
 }
 
 fn usage(pool: &CephPool) -> PoolUsage {
     PoolUsage {
-        bytes: pool.stats.stored + pool.stats.max_avail,
+        bytes: pool.stats.capacity(),
         used_bytes: pool.stats.stored,
         metadata_fraction: None,
         vg_metadata_fraction: None,
@@ -187,7 +189,7 @@ impl Inner {
     }
 
     fn list(&self) -> Result<Listing> {
-        let listing = self.cli.list().map_err(|error| unusable(&self.cli.0, &error))?;
+        let listing = list(&self.cli)?;
         let volumes = listing.names.iter().filter_map(|name| Some((name.volume()?, name.clone())));
         *self.volume_names.lock() = volumes.collect();
         Ok(listing)
