@@ -31,6 +31,8 @@ pub struct Guest {
     pub disk: Option<String>,
     /// Disk write rate, in KiB/s.
     pub disk_kib: u32,
+    /// Broadcast five frames a second, which show the switch where the guest runs.
+    pub has_beacon: bool,
     /// Print kernel messages on the console, which is slow on an emulated host.
     pub kernel_messages: bool,
     /// The path of its initramfs on the hosts.
@@ -54,6 +56,7 @@ impl Guest {
             mark_mib: 0,
             disk: None,
             disk_kib: 2048,
+            has_beacon: false,
             kernel_messages: false,
             initramfs: INITRAMFS,
             flags: &[],
@@ -81,9 +84,10 @@ impl Guest {
             }
             None => String::new(),
         };
+        let beacon = if self.has_beacon { " drover.beacon=10.78.0.255:9" } else { "" };
         format!(
             "console=ttyS0{} panic=-1 drover.ip={}/24 drover.dirty_mib={} \
-             drover.dirty_interval_ms={} drover.fill_mib={} drover.mark_mib={}{disk}",
+             drover.dirty_interval_ms={} drover.fill_mib={} drover.mark_mib={}{disk}{beacon}",
             if self.kernel_messages { "" } else { " quiet" },
             self.address(),
             self.dirty_mib,
@@ -96,6 +100,16 @@ impl Guest {
     /// Starts creating the domain and returns the operation's name. Without `node`, the scheduler
     /// chooses one.
     pub fn create(&self, vpsctl: &Vpsctl, node: Option<&str>) -> Result<String> {
+        self.create_with(vpsctl, node, &[])
+    }
+
+    /// As [`create`](Self::create), with more flags.
+    pub fn create_with(
+        &self,
+        vpsctl: &Vpsctl,
+        node: Option<&str>,
+        flags: &[&str],
+    ) -> Result<String> {
         let memory = format!("{}MiB", self.memory_mib);
         let vcpus = self.vcpus.to_string();
         let net = format!("mac={},address={}", self.mac(), self.address());
@@ -109,7 +123,7 @@ impl Guest {
         if let Some(node) = node {
             arguments.extend(["--node", node]);
         }
-        arguments.extend(self.flags);
+        arguments.extend(self.flags.iter().chain(flags));
         vpsctl.start(&arguments)
     }
 
@@ -154,7 +168,8 @@ impl DiskFigures {
             .ok_or_else(|| Error::other(format!("{}: no figures of a disk: {body:?}", guest.name)))
     }
 
-    fn parse(body: &str) -> Option<Self> {
+    /// Reads the counters from the guest's page.
+    pub fn parse(body: &str) -> Option<Self> {
         let figure =
             |key: &str| body.lines().find_map(|line| line.strip_prefix(key)?.trim().parse().ok());
         Some(Self {

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
+use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 
 use crate::host::{self, CommonDisks, HOSTS_MAX, HostFiles, HostSpec};
@@ -316,6 +317,23 @@ impl Lab {
             self.ssh_with(state, &spec).disconnect();
             Ok(())
         })
+    }
+
+    /// Kills a host, and replaces its disks with new ones.
+    pub fn destroy(&self, host: &str) -> Result<()> {
+        self.kill(host)?;
+        let state = self.state()?;
+        host::make_disks(&self.name, &find(&state.hosts, host)?.spec, &state.common)
+    }
+
+    /// Stops or continues a host's QEMU. The host's clock jumps when it continues.
+    pub fn set_paused(&self, host: &str, is_paused: bool) -> Result<()> {
+        let signal = if is_paused { Signal::STOP } else { Signal::CONT };
+        let qemu = find(&self.state()?.hosts, host)?.process;
+        match qemu.is_some_and(|process| process.signal(signal)) {
+            true => Ok(()),
+            false => Err(Error::other(format!("{host} does not run"))),
+        }
     }
 
     /// Boots a killed host from its existing disks and waits until it is reachable.

@@ -16,6 +16,7 @@
 //! Start reading at [`lab`]. No other crate depends on this one.
 
 pub mod bench;
+pub mod ceph;
 pub mod client;
 pub mod cluster;
 pub mod demo;
@@ -28,6 +29,7 @@ pub mod lab;
 pub mod netns;
 pub mod nfs;
 pub mod paths;
+pub mod pools;
 pub mod process;
 mod qmp;
 pub mod secrets;

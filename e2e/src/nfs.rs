@@ -1,21 +1,14 @@
 //! A shared pool, exported by the first host over NFS 4.2. That host also mounts it, so that all
 //! locks go through the NFS server.
 
-use std::time::Duration;
-
-use serde_json::Value;
-
-use crate::cluster::{Cluster, list};
-use crate::process::wait_for;
-use crate::{Error, Lab, Result};
+use crate::cluster::Cluster;
+use crate::{Error, Lab, Result, pools};
 
 /// The pool's ID on every host.
 pub const POOL: &str = "nfs";
 /// The pool's mount point.
 pub const MOUNT: &str = "/mnt/drover-shared";
 const EXPORT: &str = "/srv/drover-shared";
-/// Timeout for agents to rescan their pools.
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Exports the directory, mounts it on every host, and adds it to the agents' pools.
 pub fn start(cluster: &Cluster) -> Result<()> {
@@ -34,19 +27,8 @@ pub fn start(cluster: &Cluster) -> Result<()> {
     );
     let server = hosts.first().ok_or_else(|| Error::other("the lab has no hosts"))?;
     lab.ssh(server)?.run(&serve)?;
-    each(&hosts, |host| {
-        mount(lab, host)?;
-        let more = format!(
-            "grep -q {POOL}=shared: /etc/drover/agent.env || \
-             sed -i 's#^DROVER_POOLS=.*#&;{POOL}=shared:{MOUNT}#' /etc/drover/agent.env; \
-             systemctl restart drover-agent"
-        );
-        lab.ssh(host)?.run(&more).map(|_| ())
-    })?;
-    for host in &hosts {
-        wait_pool(cluster, host, "ready")?;
-    }
-    Ok(())
+    hosts.iter().try_for_each(|host| mount(lab, host))?;
+    pools::add(cluster, POOL, &format!("shared:{MOUNT}"))
 }
 
 /// Mounts the pool on one host.
@@ -63,33 +45,6 @@ pub fn mount(lab: &Lab, host: &str) -> Result<()> {
 
 /// Removes the pool from all hosts, keeping the directory's contents.
 pub fn end(cluster: &Cluster) -> Result<()> {
-    let lab = cluster.lab();
-    each(&lab.hosts()?, |host| {
-        let less = format!(
-            "sed -i 's#;{POOL}=shared:{MOUNT}##' /etc/drover/agent.env; \
-             systemctl restart drover-agent; mountpoint -q {MOUNT} && umount {MOUNT}; \
-             rm -f /var/lib/drover/shared-pools/{POOL}"
-        );
-        lab.ssh(host)?.run(&less).map(|_| ())
-    })
-}
-
-/// Waits until the host's pool is in this state, and returns it.
-pub fn wait_pool(cluster: &Cluster, host: &str, state: &str) -> Result<Value> {
-    let name = format!("nodes/{host}/pools/{POOL}");
-    wait_for(&format!("{name} is {state}"), TIMEOUT, || {
-        // An agent that has just started may not have reported yet.
-        let pools = cluster.vpsctl().json(&["pool", "list"]).unwrap_or_default();
-        Ok(list(&pools).find(|pool| pool["name"] == name && pool["state"] == state).cloned())
-    })
-}
-
-/// Runs `work` for all hosts in parallel.
-fn each(hosts: &[String], work: impl Fn(&str) -> Result<()> + Sync) -> Result<()> {
-    std::thread::scope(|scope| {
-        let threads: Vec<_> = hosts.iter().map(|host| scope.spawn(|| work(host))).collect();
-        threads.into_iter().try_for_each(|thread| {
-            thread.join().unwrap_or_else(|_| Err(Error::other("a thread panicked")))
-        })
-    })
+    pools::remove(cluster, POOL)?;
+    pools::on_each_host(cluster, &format!("mountpoint -q {MOUNT} && umount {MOUNT}; true"))
 }

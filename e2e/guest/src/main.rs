@@ -14,6 +14,7 @@
 //! | `drover.disk_check=1` | first report the write number up to which an earlier boot's writes survived |
 //! | `drover.fill_mib=16` | memory filled once with noise, checked by `GET /check` |
 //! | `drover.mark_mib=1` | memory filled once with a marker that the lab's switch detects |
+//! | `drover.beacon=10.78.0.255:9` | broadcast a UDP datagram to this address five times a second |
 //! | `drover.root=/dev/vda` | not a guest but a lab host: mount this as root, run its init |
 //!
 //! The same binary starts the lab's hosts ([`host`]), because there too a module has to be
@@ -26,6 +27,7 @@ mod http;
 mod load;
 mod sys;
 
+use std::net::UdpSocket;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -77,6 +79,8 @@ fn run() -> Result<(), String> {
         sys::boot_id()
     );
 
+    let beacon = options.beacon.as_deref().map(open_beacon).transpose();
+    let beacon = beacon.map_err(|e| format!("drover.beacon: {e}"))?;
     let start = Instant::now();
     let mut ticks = 0;
     let mut clocks = load::Clocks::default();
@@ -84,6 +88,8 @@ fn run() -> Result<(), String> {
         // One thread wakes for all of this: each wake costs an emulated host a millisecond.
         std::thread::sleep(Duration::from_millis(200));
         clocks.look(&shared);
+        // A lost datagram does not matter.
+        let _ = beacon.as_ref().map(|socket| socket.send(b"here"));
         sys::reap_children();
         let due = start.elapsed().as_secs();
         shared.count(due.saturating_sub(ticks));
@@ -91,9 +97,17 @@ fn run() -> Result<(), String> {
     }
 }
 
+fn open_beacon(address: &str) -> std::io::Result<UdpSocket> {
+    let socket = UdpSocket::bind("0.0.0.0:0")?;
+    socket.set_broadcast(true)?;
+    socket.connect(address)?;
+    Ok(socket)
+}
+
 /// Settings from the kernel command line.
 struct Options {
     address: Option<String>,
+    beacon: Option<String>,
     root: Option<String>,
     dirty_mib: usize,
     dirty_interval: Duration,
@@ -119,6 +133,7 @@ impl Options {
         };
         Ok(Self {
             address: value("drover.ip").map(str::to_owned),
+            beacon: value("drover.beacon").map(str::to_owned),
             root: value("drover.root").map(str::to_owned),
             dirty_mib: number("drover.dirty_mib", 0)?,
             dirty_interval: Duration::from_millis(number("drover.dirty_interval_ms", 20)? as u64),

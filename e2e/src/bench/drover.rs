@@ -297,6 +297,7 @@ async fn migrate(
             downtime: Some(prost_types::Duration { seconds: 0, nanos: DOWNTIME.as_nanos() as i32 }),
             ..Default::default()
         }),
+        ..Default::default()
     };
     let watch = from.client.watch_status(GetStatusRequest {}).await.map_err(refused)?.into_inner();
     let answer = within("StartMigration", CALL_TIMEOUT, from.client.start_migration(start));

@@ -18,6 +18,7 @@ mod child;
 mod costs;
 mod disk;
 mod drover;
+mod failover;
 mod guest;
 mod migration;
 mod migration_disk;
@@ -149,6 +150,9 @@ enum What {
         #[arg(long)]
         only: Option<boot::Loader>,
     },
+    /// Cut a host's power, and measure the time until its guest starts on another host from Ceph. Each run
+    /// takes a few minutes.
+    Failover,
     /// Run three controllers with a thousand simulated agents on this machine: calls per second,
     /// the leader's memory and CPU use, and failover time.
     Scale(scale::ScaleArgs),
@@ -178,6 +182,9 @@ enum Part {
 pub fn main(lab: &str, args: &BenchArgs) -> Result<ExitCode> {
     if !(1..=RUNS_MAX).contains(&args.runs) {
         return Err(Error::other(format!("--runs {}: 1 to {RUNS_MAX} are accepted", args.runs)));
+    }
+    if matches!(args.what, What::Failover) {
+        return failover::measure(lab, args.runs).map(|()| ExitCode::SUCCESS);
     }
     // These benchmarks run no guests, so they need no lab host.
     let is_here = args.here || matches!(args.what, What::Scale(_) | What::Store | What::Api(_));
@@ -256,6 +263,7 @@ fn measure(args: &BenchArgs) -> Result<()> {
             println!("{line}");
             Ok(())
         }
+        What::Failover => Err(Error::other("the failover benchmark needs a lab")),
         What::Scale(args) => scale::measure(args),
         What::Api(args) => scale::api::measure(args, runs, warm_up),
         What::Store => scale::store::measure(runs, warm_up),
@@ -365,7 +373,7 @@ impl BenchArgs {
                 flag("--qemu-direct", *qemu_direct);
                 only.iter().for_each(|work| flag(&format!("--only={work}"), true));
             }
-            What::Scale(_) | What::Store | What::Api(_) => {}
+            What::Failover | What::Scale(_) | What::Store | What::Api(_) => {}
             What::Boot { only } => {
                 words.push("boot".to_owned());
                 let only = only.and_then(|only| only.to_possible_value());

@@ -7,10 +7,12 @@ mod backups;
 mod bad_input;
 mod billing;
 mod bridge;
+mod ceph;
 mod cloud_image;
 mod cloud_init;
 mod density;
 mod disks;
+mod failover;
 mod faults;
 mod faulty_disk;
 mod firmware;
@@ -21,9 +23,12 @@ mod hosts;
 mod installer;
 mod jail;
 mod lifecycle;
+mod marked_disk;
 mod networks;
+mod pool_drivers;
 mod resize;
 mod runner;
+mod s3_backups;
 mod scenario;
 mod screen;
 mod shared_pool;
@@ -41,6 +46,10 @@ fn main() -> std::process::ExitCode {
         lifecycle::SCENARIOS,
         disks::SCENARIOS,
         shared_pool::SCENARIOS,
+        ceph::SCENARIOS,
+        pool_drivers::SCENARIOS,
+        failover::SCENARIOS,
+        s3_backups::SCENARIOS,
         bad_input::SCENARIOS,
         faults::SCENARIOS,
         hosts::SCENARIOS,

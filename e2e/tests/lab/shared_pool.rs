@@ -3,7 +3,7 @@
 use drover_e2e::client::fetch_path;
 use drover_e2e::guests::Guest;
 use drover_e2e::process::wait_for;
-use drover_e2e::{Result, nfs};
+use drover_e2e::{Result, nfs, pools};
 
 use crate::ensure;
 use crate::scenario::{Scenario, scenario};
@@ -19,7 +19,7 @@ fn a_shared_pool_moves_no_data(world: &mut World) -> Result<()> {
 }
 
 fn its_domain_moves(world: &World) -> Result<()> {
-    let row = nfs::wait_pool(&world.cluster, "host1", "ready")?;
+    let row = pools::wait(&world.cluster, "host1", nfs::POOL, "ready")?;
     let others = row["shared_with"].as_array().map_or(0, Vec::len);
     ensure!(others == 2, "all three should share it: {row:#}");
 
@@ -76,11 +76,11 @@ fn its_domain_moves(world: &World) -> Result<()> {
 
     // The host restarts without the mount, which must not be mistaken for an empty pool.
     world.revive("host3")?;
-    let row = nfs::wait_pool(&world.cluster, "host3", "failed")?;
+    let row = pools::wait(&world.cluster, "host3", nfs::POOL, "failed")?;
     let why = row["state_reason"].as_str().unwrap_or_default();
     ensure!(why.contains("drover-pool does not exist"), "the reason should say so: {row:#}");
     nfs::mount(world.lab(), "host3")?;
-    nfs::wait_pool(&world.cluster, "host3", "ready")?;
+    pools::wait(&world.cluster, "host3", nfs::POOL, "ready")?;
 
     // A stopped domain migrates once the destination sees its volume, and can be deleted there.
     for arguments in
