@@ -77,12 +77,12 @@ pub(super) async fn create_backup(
 fn open(pool: &dyn Pool, disk: &JobDisk, has_base: bool) -> Result<SourceDisk, Error> {
     let (volume, snapshot) = (disk.volume_uid.parse()?, disk.snapshot_uid.parse()?);
     let reader = pool.open_snapshot(volume, snapshot)?;
-    let size = disk.size_bytes;
-    if size > reader.bytes() {
+    // The pool may have rounded the size up, and the guest uses all of the volume.
+    let size = reader.bytes();
+    if size < disk.size_bytes {
         return Err(Error::Domain(format!(
-            "disk {}: snapshot {snapshot} has {} bytes instead of {size}",
-            disk.id,
-            reader.bytes()
+            "disk {}: snapshot {snapshot} has {size} bytes instead of {}",
+            disk.id, disk.size_bytes
         )));
     }
     let usable = |ranges: Result<Option<Vec<Range<u64>>>, PoolError>| {

@@ -17,6 +17,8 @@ use crate::records::AgentDirs;
 use crate::storage::DesiredStorage;
 
 const DISK_BYTES: u64 = 16 * MIB;
+/// The pool rounds this up to [`DISK_BYTES`], and the tests write to the last block.
+const REQUESTED_BYTES: u64 = 14 * MIB;
 const LONG: Duration = Duration::from_secs(60);
 /// The numbers in the uids of the domain and of its volume.
 const DOMAIN: u8 = 0xd0;
@@ -58,7 +60,7 @@ impl Node {
         let started = crate::storage::start(&flags, "a", &state, quiescer, changed.clone());
         let (storage, _) = started.await.unwrap();
         let pool = storage.opened_pool("main", None).await.unwrap();
-        pool.create_volume(uid(VOLUME).parse().unwrap(), DISK_BYTES).unwrap();
+        pool.create_volume(uid(VOLUME).parse().unwrap(), REQUESTED_BYTES).unwrap();
         Self { dir, jobs: Jobs::new(storage.clone(), changed), storage, pool, location }
     }
 
@@ -94,7 +96,7 @@ impl Node {
             pool: "main".into(),
             volume_uid: uid(VOLUME),
             snapshot_uid: uid(n),
-            size_bytes: DISK_BYTES,
+            size_bytes: REQUESTED_BYTES,
             base_snapshot_uid: base.clone(),
         };
         let (location, disks) = (Some(self.backup(n)), vec![disk]);
