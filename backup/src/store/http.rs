@@ -13,15 +13,18 @@ use http::StatusCode;
 use http_body_util::BodyExt;
 use hyper_rustls::{ConfigBuilderExt, HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::{Client, connect};
-use hyper_util::rt::{TokioExecutor, TokioTimer};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody,
     HttpResponse, HttpService,
 };
 use rustls::{ClientConfig, RootCertStore};
+use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
+use tower::util::MapResponse;
 
+use super::socket::QuickAck;
 use crate::{Error, ErrorKind, Result, S3Location};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,6 +37,9 @@ const RESPONSE_BYTES_MAX: usize = 5 << 30;
 /// Bounds the allocation that a Content-Length causes before data arrives.
 const PREALLOCATED_BYTES_MAX: usize = 16 << 20;
 
+type TcpConnector =
+    MapResponse<connect::HttpConnector, fn(TokioIo<TcpStream>) -> TokioIo<QuickAck>>;
+
 /// Why a request failed. The S3 client passes it on as the source of its own error.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Failure {
@@ -45,7 +51,7 @@ pub(super) enum Failure {
 
 #[derive(Debug, Clone)]
 pub(super) struct Transport {
-    client: Client<HttpsConnector<connect::HttpConnector>, HttpRequestBody>,
+    client: Client<HttpsConnector<TcpConnector>, HttpRequestBody>,
     timeout: Duration,
 }
 
@@ -59,7 +65,7 @@ impl Transport {
             .with_tls_config(tls_config(location)?)
             .https_or_http()
             .enable_http1()
-            .wrap_connector(tcp);
+            .wrap_connector(TcpConnector::new(tcp, QuickAck::wrap));
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)

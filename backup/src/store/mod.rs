@@ -3,6 +3,7 @@
 mod directory;
 mod http;
 mod s3;
+mod socket;
 
 use std::fmt::Debug;
 use std::ops::Range;
