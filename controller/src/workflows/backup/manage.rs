@@ -4,7 +4,10 @@ use drover_proto::v1::{BackupState, OperationKind};
 use drover_types::{BackupId, Reason};
 
 use super::{DAY_MS, series, target};
-use crate::model::{BackupContent, BackupJob, BackupRecord, BackupTargetRecord, World, content_of};
+use crate::model::{
+    BackupContent, BackupJob, BackupRecord, BackupTargetRecord, CLUSTER_KEY, World, content_of,
+    domain_id,
+};
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::{AcceptedOperation, new_operation};
@@ -34,9 +37,12 @@ pub(super) fn complete<'a>(
     Err(Refusal::Precondition { subject, reason: Reason::BackupNotReady, message })
 }
 
-/// Whether the backup has a job, is being restored, or is the base of a running backup.
+/// Whether an operation creates, verifies or restores the backup, or a running backup builds on it. A
+/// scheduled verification does not count, and is abandoned.
 pub(super) fn is_in_use(world: &World, backup: &BackupRecord) -> bool {
-    let uses = |other: &BackupRecord| other.id == backup.id || other.base == backup.id;
+    let uses = |other: &BackupRecord| {
+        other.id == backup.id && !other.operation.is_empty() || other.base == backup.id
+    };
     world.backups.active().any(|row| uses(&row.value))
         || world.creating().any(|row| row.value.backup == backup.id)
 }
@@ -56,7 +62,9 @@ pub fn verify_backup(cx: &Context<'_>, id: &BackupId) -> Result<AcceptedOperatio
         return Err(in_use(id, "is being verified"));
     }
     let content = content_of(&row.value);
-    let target = format!("domains/{}", content.domain);
+    // Another tenant's domain may have the name by now.
+    let domain = cx.world.same_domain(&content.domain, &content.domain_uid);
+    let target = domain.map_or_else(|| CLUSTER_KEY.to_owned(), |row| domain_id(&row.value).name());
     let mut operation = new_operation(cx, OperationKind::VerifyBackup, target, DAY_MS);
     operation.backup = id.to_string();
     operation.status_message = format!("verifying {}", id.name());

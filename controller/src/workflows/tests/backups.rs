@@ -140,7 +140,7 @@ fn every_failure_of_an_upload_ends_it_and_keeps_the_last_backup() {
 }
 
 #[test]
-fn the_schedule_backs_up_prunes_and_verifies_and_spares_manual_backups() {
+fn the_schedule_backs_up_and_prunes_but_spares_manual_backups() {
     let mut cluster = cluster(24);
     let manual = cluster.back_up("web");
     (0..6 * 2).for_each(|_| cluster.wait(12 * HOUR_MS));
@@ -152,8 +152,7 @@ fn the_schedule_backs_up_prunes_and_verifies_and_spares_manual_backups() {
         (cluster.sim.now.wall_ms - backup_ms(&backups[index])) / (24 * HOUR_MS).cast_signed()
     };
     assert_eq!([1, 2, 3].map(|back| days(backups.len() - back)), [0, 1, 2]);
-    // Besides three daily ones, the last verified backup stays.
-    assert!(backups.len() <= 5 && backups[1..].iter().any(|backup| backup.verify_time.is_some()));
+    assert_eq!(backups.len(), 4);
     assert_eq!(BackupHealth::of(&cluster.sim.world(), cluster.sim.now.wall_ms).overdue, []);
 
     cluster.jobs = JobState::Failed;
@@ -167,6 +166,18 @@ fn the_schedule_backs_up_prunes_and_verifies_and_spares_manual_backups() {
     (0..2).for_each(|_| cluster.wait(HOUR_MS));
     assert!(states(&cluster).iter().all(|state| *state == BackupState::Ready));
     assert_eq!(BackupHealth::of(&cluster.sim.world(), cluster.sim.now.wall_ms).overdue, []);
+}
+
+#[test]
+fn the_last_verified_backup_outlives_its_retention() {
+    let mut cluster = cluster(24);
+    let verified = |cluster: &Obedient| {
+        cluster.backups().iter().map(|one| one.verify_time.is_some()).collect::<Vec<_>>()
+    };
+    (0..6).for_each(|_| cluster.wait(24 * HOUR_MS));
+    assert_eq!(verified(&cluster), [true, false, false, false]);
+    (0..2).for_each(|_| cluster.wait(24 * HOUR_MS));
+    assert_eq!(verified(&cluster), [false, false, true]);
 }
 
 #[test]

@@ -15,6 +15,7 @@ use drover_proto::v1::{ClusterPolicy, DomainSpec, FailoverLimits, FailoverMode, 
 use drover_types::{DomainId, NodeId};
 
 use super::{Chaos, DOMAINS, NODES};
+use crate::workflows::Settings;
 use crate::workflows::domain::update::{Fields, update_domain};
 use crate::workflows::node::failover::lease::may_grant;
 use crate::workflows::node::policy::set_policy;
@@ -77,7 +78,12 @@ impl Chaos {
         let policy = ClusterPolicy { failover, ..ClusterPolicy::default() };
         chaos.sim.with(|cx| Ok((set_policy(cx, &policy, "")?, ()))).unwrap();
         DOMAINS.into_iter().for_each(|domain| chaos.opt(domain, FailoverMode::Restart));
-        Self { leases: Some(Leases { hosts, lives: BTreeMap::new() }), ..chaos }
+        (chaos.leases, chaos.faults) = (Some(Leases { hosts, lives: BTreeMap::new() }), false);
+        // A creation that fails would delete its domain.
+        while !chaos.sim.world().operations.is_empty() {
+            chaos.step();
+        }
+        Self { faults: true, ..chaos }
     }
 
     fn opt(&mut self, domain: &str, mode: FailoverMode) {
@@ -231,12 +237,16 @@ impl Chaos {
             if !lives.contains(life) {
                 lives.push(*life);
             }
-            if lives.last() != Some(life) || *is_blocked {
+            // With a shortened wait, the run continues until it shows the worse consequence.
+            let is_sound = self.sim.settings.fence_wait_ms == Settings::default().fence_wait_ms;
+            if lives.last() != Some(life) || *is_blocked && is_sound {
                 wrong = Some(format!(
                     "{id} runs on {}, after it was replaced or blocklisted",
                     NODES[*host]
                 ));
-            } else if guests.iter().any(|(other, _, is_blocked)| other != host && !is_blocked) {
+            } else if is_sound
+                && guests.iter().any(|(other, _, is_blocked)| other != host && !is_blocked)
+            {
                 wrong = Some(format!("{id} writes while its old node is not blocklisted"));
             }
         }
