@@ -22,6 +22,7 @@ mod hardware;
 mod hosts;
 mod installer;
 mod jail;
+mod leases;
 mod lifecycle;
 mod marked_disk;
 mod networks;
@@ -49,6 +50,7 @@ fn main() -> std::process::ExitCode {
         ceph::SCENARIOS,
         pool_drivers::SCENARIOS,
         failover::SCENARIOS,
+        leases::SCENARIOS,
         s3_backups::SCENARIOS,
         bad_input::SCENARIOS,
         faults::SCENARIOS,
