@@ -281,6 +281,9 @@ fn refusal_hint(status: &Status) -> Option<String> {
     }
     let hint = match (status.code(), reason(status)) {
         (_, Some(Reason::NoRoom)) => "check capacity with vpsctl node list",
+        (_, Some(Reason::NoSuchDisks)) if status.message().contains("backups/") => {
+            "--recreate restores a deleted domain, and --copy --name NAME makes a copy"
+        }
         (Code::NotFound, _) => return missing_hint(status.message()),
         (Code::Aborted, _) => "vpsctl operation list --active shows the operations in progress",
         (Code::OutOfRange, _) => "vpsctl events without --since shows the most recent events",

@@ -109,10 +109,10 @@ pub(crate) struct UpdateTargetArgs {
 #[derive(Args, Debug)]
 pub(crate) struct TargetSettings {
     /// How often the newest backup of each domain is verified [default for a new target: 7d]
-    #[arg(long, value_name = "DURATION", value_parser = parse::lifetime)]
+    #[arg(long, value_name = "DURATION", value_parser = parse::protection::verify_interval)]
     pub(crate) verify_interval: Option<Duration>,
     /// How long the backups of a deleted domain are kept [default for a new target: 30d]
-    #[arg(long, value_name = "DURATION", value_parser = parse::lifetime)]
+    #[arg(long, value_name = "DURATION", value_parser = parse::protection::keep_deleted)]
     pub(crate) keep_deleted: Option<Duration>,
     /// Store the cluster's own state in the target every hour [default for a new target: on]
     #[arg(long, value_name = "on|off", hide_possible_values = true)]

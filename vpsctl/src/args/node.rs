@@ -81,7 +81,7 @@ Examples:
     ///
     /// The domains are restored on other nodes in the background, and started if they were running.
     /// They lose what was written after the backup; their old disks are kept as detached volumes.
-    /// Exits with status 7 if a domain has no backup.
+    /// Exits with status 7 if a domain has no backup, or its newest one lacks a disk.
     #[command(after_help = "\
 Examples:
   vpsctl node rebuild host3 --dry-run    list each domain with the age of its backup

@@ -4,9 +4,10 @@ use std::time::SystemTime;
 
 use drover_proto::v1::{
     AddInterfaceRequest, Boot, CloudInit, CreateDomainRequest, DeleteDomainRequest, Disk, Domain,
-    DomainSpec, DrainPolicy, Firmware, GetDomainRequest, GuestSystem, ListDomainsRequest,
-    MigrateDomainRequest, Operation, OperationState, Platform, RestartPolicy, StartDomainRequest,
-    StopDomainRequest, UpdateDomainRequest, domain_service_client::DomainServiceClient,
+    DomainSpec, DrainPolicy, Firmware, GetDomainRequest, GetPlanRequest, GuestSystem,
+    ListDomainsRequest, MigrateDomainRequest, Operation, OperationState, Plan, Platform,
+    RestartPolicy, StartDomainRequest, StopDomainRequest, UpdateDomainRequest,
+    domain_service_client::DomainServiceClient, plan_service_client::PlanServiceClient,
 };
 use drover_types::{DISKS_MAX, INTERFACES_MAX, LABELS_MAX, format_size};
 
@@ -51,7 +52,9 @@ pub(super) async fn run(context: &Context, command: DomainCommand) -> Result<(),
         }
         DomainCommand::Show(name) => {
             let domain = get(context, &name.domain).await?;
-            context.answer(|| json::object(&domain), || pages::domain(&domain, SystemTime::now()))
+            let plan = if context.json { None } else { plan_of(context, &domain).await };
+            let page = || pages::domain(&domain, plan.as_ref(), SystemTime::now());
+            context.answer(|| json::object(&domain), page)
         }
         DomainCommand::Start { name, discard_saved, detach } => {
             let request =
@@ -128,6 +131,13 @@ pub(super) async fn run(context: &Context, command: DomainCommand) -> Result<(),
 pub(super) async fn get(context: &Context, name: &str) -> Result<Domain, Error> {
     let request = GetDomainRequest { name: name.to_owned() };
     call!(context, DomainServiceClient::get_domain, request)
+}
+
+/// The domain's version of its plan, if it has one and the caller may read it. Tenants may not.
+async fn plan_of(context: &Context, domain: &Domain) -> Option<Plan> {
+    let contract = domain.contract.as_ref().filter(|contract| !contract.plan.is_empty())?;
+    let request = GetPlanRequest { name: contract.plan.clone(), version: contract.plan_version };
+    call!(context, PlanServiceClient::get_plan, request).ok()
 }
 
 pub(super) async fn follow(

@@ -11,7 +11,7 @@ use drover_proto::v1::{
 
 use super::{
     Context, all_pages, call, identity,
-    prompt::{confirm, confirm_or_warn, confirm_powered_off, is_terminal},
+    prompt::{confirm, confirm_powered_off, is_terminal},
     request_id,
 };
 use crate::{
@@ -169,18 +169,22 @@ async fn rebuild(context: &Context, name: &str, dry_run: bool, yes: Yes) -> Resu
             eprint!("{}", pages::rebuilt(name, &domains, SystemTime::now()));
         }
         let count = plural(restorable, "domain");
-        confirm_or_warn(yes, &format!("{count} will lose all changes since the backup"))?;
+        confirm(yes, &format!("{count} will lose all changes since the backup"))?;
         domains = send(false).await?;
     }
     context
         .answer(|| json::array(&domains), || pages::rebuilt(name, &domains, SystemTime::now()))?;
     if starts {
-        eprintln!("The rebuild runs in the background: see vpsctl domain list --watch");
+        eprintln!(
+            "The rebuild runs in the background, and a domain waits until a node has capacity for \
+             it: see vpsctl domain list --watch"
+        );
     }
     match domains.iter().filter(|domain| domain.backup.is_empty()).count() {
         0 => Ok(()),
         left => Err(Error::Left(format!(
-            "{} cannot be rebuilt without a backup; the disks stay on {}",
+            "{} cannot be rebuilt: there is no backup, or the newest one lacks a disk that is on {}; \
+             see vpsctl backup list --domain NAME",
             plural(left, "domain"),
             short(name)
         ))),

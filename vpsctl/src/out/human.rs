@@ -120,7 +120,7 @@ pub(crate) fn operation_title(operation: &Operation) -> String {
         OperationKind::EndMaintenance => format!("end maintenance of node {target}"),
         OperationKind::CreateBackup => format!("back up domain {target}"),
         OperationKind::RestoreBackup => format!("restore backup to {target}"),
-        OperationKind::VerifyBackup => format!("verify backup of {target}"),
+        OperationKind::VerifyBackup => format!("verify backup {}", short(&operation.backup)),
         OperationKind::BalanceCluster => "balance cluster".to_owned(),
     }
 }

@@ -1,4 +1,6 @@
-//! Parsers for backup and failover policies. The controller checks the ranges of their numbers.
+//! Parsers for backup and failover policies, and for the periods of a backup target.
+
+use std::{ops::RangeInclusive, time::Duration};
 
 use drover_proto::v1::{BackupPolicy, FailoverMode, FailoverPolicy};
 use drover_types::DayHours;
@@ -8,6 +10,26 @@ use super::{
     settings::{checked, count, of_key},
 };
 use crate::args::proto_duration;
+
+const MINUTE: u64 = 60;
+const HOUR: u64 = 60 * MINUTE;
+const DAY: u64 = 24 * HOUR;
+
+/// `--verify-interval`.
+pub(crate) fn verify_interval(text: &str) -> Result<Duration, String> {
+    period(text, HOUR..=365 * DAY, "1h to 365d")
+}
+
+/// `--keep-deleted`.
+pub(crate) fn keep_deleted(text: &str) -> Result<Duration, String> {
+    period(text, HOUR..=3650 * DAY, "1h to 3650d")
+}
+
+/// A duration within the API's range, which `accepted` gives in the units that are typed.
+fn period(text: &str, seconds: RangeInclusive<u64>, accepted: &str) -> Result<Duration, String> {
+    let period = lifetime(text).ok().filter(|period| seconds.contains(&period.as_secs()));
+    period.ok_or_else(|| format!("accepted: {accepted}, as a number with m, h or d"))
+}
 
 /// The value of `--backup` or `--failover`.
 #[derive(Clone, Debug, PartialEq)]
@@ -60,7 +82,12 @@ fn backup_settings(text: &str) -> Result<BackupPolicy, String> {
         match key {
             _ if seen.contains(&key) => return Err(format!("\"{key}\" is given twice")),
             "target" => policy.target = of_key(key, backup_target(value))?,
-            "every" => policy.interval = Some(proto_duration(of_key(key, lifetime(value))?)),
+            "every" => {
+                policy.interval = Some(proto_duration(of_key(
+                    key,
+                    period(value, MINUTE..=31 * DAY, "1m to 31d"),
+                )?))
+            }
             "window" => {
                 policy.window = of_key(key, checked(value.parse::<DayHours>()))?.to_string();
             }
@@ -80,6 +107,12 @@ fn backup_settings(text: &str) -> Result<BackupPolicy, String> {
     }
     if policy.target.is_empty() {
         return Err("target: is required, such as target=offsite".to_owned());
+    }
+    // The API would read this as the default, daily=7.
+    let kept = [policy.keep_last, policy.keep_daily, policy.keep_weekly, policy.keep_monthly];
+    let is_rule = |key: &&str| ["last", "daily", "weekly", "monthly"].contains(key);
+    if kept == [0; 4] && seen.iter().any(is_rule) {
+        return Err("one of last=, daily=, weekly= and monthly= must be at least 1".to_owned());
     }
     if !policy.window.is_empty() && policy.interval.is_none() {
         return Err("window: needs a schedule, such as every=1d".to_owned());
@@ -121,7 +154,9 @@ mod tests {
             ("offsite", "unknown setting \"offsite\""),
             ("every=1d", "target: is required"),
             ("target=", "target: is empty"),
-            ("target=a,every=1", "every: use a number with m, h or d"),
+            ("target=a,every=1w", "every: accepted: 1m to 31d"),
+            ("target=a,every=32d", "every: accepted: 1m to 31d"),
+            ("target=a,daily=0", "one of last=, daily="),
             ("target=a,daily=-1", "daily: a whole number"),
             ("target=a,daily=1,daily=2", "\"daily\" is given twice"),
             ("target=a,every=1d,window=night", "window: accepted: "),

@@ -4,14 +4,17 @@ use std::{
     fs,
     io::{BufRead, BufReader, Write},
     net::{SocketAddr, TcpListener},
+    process::Command,
     sync::mpsc::{Receiver, sync_channel},
+    time::{Duration, Instant},
 };
 
 use serde_json::json;
 
 use super::{
     Controller, NOBODY,
-    common::{Ended, target::DirectoryTarget},
+    common::{Ended, WAIT_MAX, target::DirectoryTarget},
+    controller_binary,
 };
 
 /// A controller with the directory target `nas`.
@@ -49,6 +52,8 @@ fn a_target_is_tested_changed_and_deleted() {
     cluster.run("backup target create b --key-file ~/lost.key --directory ~").says(2, "--key-file");
 
     cluster.run("backup target update nas").says(2, "nothing to change");
+    cluster.run("backup target update nas --keep-deleted 0d").says(2, "1h to 3650d");
+    cluster.run("backup target update nas --endpoint https://a.example").says(2, "is a directory");
     cluster.ok("backup target update nas --verify-interval 36h --cluster-state off");
     cluster.ok("backup target update nas --keep-deleted 90d");
     let listed = cluster.ok("backup target list -o json").json();
@@ -104,6 +109,7 @@ fn backups_are_imported_shown_and_forgotten() {
     cluster.run("backup import typo --key-file ~/master.key").says(3, "there is no target typo");
 
     let one = cluster.ok("backup import nas --key-file ~/master.key --domain web1 -o name");
+    one.says(0, &format!("vpsctl backup restore {id} --recreate    # web1\n"));
     assert_eq!(one.stdout, format!("backups/{id}\n"));
     assert_eq!(cluster.ok("backup list -o name").stdout, one.stdout);
     cluster.ok("backup import nas --key-file ~/master.key");
@@ -113,7 +119,7 @@ fn backups_are_imported_shown_and_forgotten() {
     assert!(page.contains("state         ready\n") && page.contains("web1-0: 1 MiB"), "{page}");
 
     cluster.run(&format!("backup restore {id}")).says(2, "changes to the disks of web1 since");
-    cluster.run(&format!("backup restore {id} --yes")).says(3, "web1");
+    cluster.run(&format!("backup restore {id} --yes")).says(4, "hint: --recreate restores");
     cluster.run(&format!("backup restore {id} --recreate")).says(5, "");
     cluster.run(&format!("backup delete {id}")).says(2, "--yes is required");
     cluster.ok(&format!("backup delete {id} --yes"));
@@ -122,6 +128,25 @@ fn backups_are_imported_shown_and_forgotten() {
     cluster.run("backup target delete nas --forget-backups").says(2, "--yes is required");
     cluster.ok("backup target delete nas --forget-backups --yes");
     assert_eq!(cluster.ok("backup list -o json").json(), json!([]));
+}
+
+#[test]
+fn the_stored_state_restores_a_controller() {
+    let cluster = Cluster::start();
+    let deadline = Instant::now() + WAIT_MAX;
+    while cluster.ok("backup target list -o json").json()[0]["cluster_state_time"].is_null() {
+        assert!(Instant::now() < deadline, "the state was not stored");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    let Cluster { controller, target } = cluster;
+    drop(controller);
+    let fetch = "backup offline state ~/cluster.bak --key-file ~/master.key --directory ~/target";
+    target.alone(fetch).says(0, "");
+    let mut restore = Command::new(controller_binary());
+    restore.arg("restore").arg(target.path("cluster.bak")).args(["--id", "1", "--data-dir"]);
+    let restored = restore.arg(target.path("data")).output().unwrap();
+    let said = String::from_utf8_lossy(&restored.stdout);
+    assert!(said.contains("cluster test was restored"), "{restored:?}");
 }
 
 #[test]
@@ -147,7 +172,7 @@ fn a_plan_keeps_its_policies_until_they_are_changed() {
     assert!(page.contains("failover      rebuild,priority=5\n"), "{page}");
     cluster.run("backup target delete nas").says(4, "small");
     cluster.run("plan set small --backup target=typo").says(3, "backupTargets/typo");
-    cluster.run("plan set small --backup target=nas,every=1s").says(2, "interval");
+    cluster.run("plan set small --backup target=nas,daily=101").says(2, "keep_daily");
     let page = cluster.ok("plan set small --backup off").stdout;
     assert!(!page.contains("nas") && page.contains("rebuild,priority=5"), "{page}");
 }
@@ -163,5 +188,5 @@ fn the_cluster_policy_keeps_limits_that_are_not_named() {
     assert_eq!(policy["backups"], json!({ "jobs_per_node": 0, "bytes_per_second": 100 << 20 }));
     cluster.run("cluster policy set backups.jobs-per-node=17").says(2, "jobs_per_node");
     let page = cluster.ok("cluster policy set backups.bytes-per-second=0").stdout;
-    assert!(page.contains("backups.bytes-per-second no limit\n"), "{page}");
+    assert!(page.contains("backups.bytes-per-second  no limit\n"), "{page}");
 }

@@ -79,8 +79,12 @@ fn a_rebuild_lists_each_domain_with_the_age_of_its_backup() {
     ];
     let member = Member::start(Script { rebuilt, ..script() });
     let dry = vpsctl(&member, "node rebuild host3 --dry-run");
-    dry.says(7, "1 domain cannot be rebuilt without a backup");
-    assert_eq!(dry.stdout, "DOMAIN   BACKUP   AGE\nweb1     6f1c     5h\ndb1      none     -\n");
+    dry.says(7, "1 domain cannot be rebuilt: there is no backup, or the newest one lacks");
+    assert_eq!(
+        dry.stdout,
+        "DOMAIN   BACKUP        AGE\nweb1     6f1c          5h\ndb1      none usable   -\n"
+    );
+    vpsctl(&member, "node rebuild host3").says(2, "--yes is required");
     assert!(member.asked().did.is_empty());
     let real = vpsctl(&member, "node rebuild host3 --yes -o json");
     assert_eq!(real.says(7, "in the background").json()[0]["backup"], "backups/6f1c");

@@ -1,14 +1,17 @@
 //! `vpsctl backup import`: opens a target with the master key, and registers its backups.
 
-use std::time::SystemTime;
+use std::{cmp::Reverse, collections::BTreeSet, time::SystemTime};
 
 use drover_backup::{MasterSecretKey, Target};
-use drover_proto::v1::{ImportBackupRequest, backup_service_client::BackupServiceClient};
+use drover_proto::v1::{
+    Backup, BackupState, ImportBackupRequest, ListDomainsRequest,
+    backup_service_client::BackupServiceClient, domain_service_client::DomainServiceClient,
+};
 
 use super::{key, location, offline::catalog, target};
 use crate::{
     args::ImportBackupsArgs,
-    commands::{Context, backup::all_readable, call},
+    commands::{Context, all_pages, backup::all_readable, call},
     error::{Error, Exit},
     out::{human::short, json, pages},
     wait::until_stopped,
@@ -51,7 +54,29 @@ async fn import(
     }
     let page = || pages::cluster_backups(&imported, SystemTime::now());
     context.answer(|| json::array(&imported), page)?;
+    report_absent_domains(context, &imported).await?;
     all_readable(failures)
+}
+
+/// Prints the command that brings back each domain that has backups but is not in the cluster.
+async fn report_absent_domains(context: &Context, backups: &[Backup]) -> Result<(), Error> {
+    let request = ListDomainsRequest::default();
+    let existing = all_pages!(context, DomainServiceClient::list_domains, request, domains);
+    let existing: BTreeSet<_> = existing.iter().map(|domain| &domain.name).collect();
+    let mut absent: Vec<_> = backups.iter().filter(|it| !existing.contains(&it.domain)).collect();
+    absent.retain(|backup| backup.state() == BackupState::Ready);
+    absent.sort_by_key(|backup| (&backup.domain, Reverse(backup.create_time.map(|it| it.seconds))));
+    absent.dedup_by(|older, newest| older.domain == newest.domain);
+    if !absent.is_empty() {
+        eprintln!(
+            "These domains are not in the cluster. To bring one back from its newest backup:"
+        );
+    }
+    for backup in absent {
+        let (id, domain) = (short(&backup.name), short(&backup.domain));
+        eprintln!("  vpsctl backup restore {id} --recreate    # {domain}");
+    }
+    Ok(())
 }
 
 /// Opens the cluster's target from this machine.

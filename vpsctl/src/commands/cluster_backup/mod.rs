@@ -13,16 +13,22 @@ pub(super) mod target;
 use std::time::SystemTime;
 
 use drover_proto::v1::{
-    Backup, CreateBackupRequest, DeleteBackupRequest, EjectBackupRequest, GetBackupRequest,
-    ListBackupTargetsRequest, ListBackupsRequest, RestoreAsDisk, RestoreAsDomain,
+    Backup, BackupDisk, CreateBackupRequest, DeleteBackupRequest, Domain, EjectBackupRequest,
+    GetBackupRequest, ListBackupTargetsRequest, ListBackupsRequest, RestoreAsDisk, RestoreAsDomain,
     RestoreBackupRequest, VerifyBackupRequest, backup_service_client::BackupServiceClient,
 };
 use tonic::Code;
+use tonic_types::StatusExt;
 
-use super::{Context, all_pages, call, domain::follow, prompt::confirm, request_id};
+use super::{
+    Context, all_pages, call,
+    domain::{self, follow},
+    prompt::confirm,
+    request_id,
+};
 use crate::{
     args::{Detach, RestoreBackupArgs, Yes},
-    error::Error,
+    error::{Error, Exit},
     out::{
         human::{age, short},
         json, pages,
@@ -78,18 +84,14 @@ pub(super) async fn verify(context: &Context, name: String, detach: &Detach) -> 
 
 pub(super) async fn delete(context: &Context, name: &str, yes: Yes) -> Result<(), Error> {
     if !yes.yes {
-        let (domain, age) = domain_and_age(context, name).await?;
+        let backup = get(context, name).await?;
+        let (domain, age) =
+            (short(&backup.domain), age(backup.create_time.as_ref(), SystemTime::now()));
         confirm(yes, &format!("the backup of {domain} from {age} ago will be lost"))?;
     }
     let request = DeleteBackupRequest { name: name.to_owned(), request_id: request_id() };
     call!(context, BackupServiceClient::delete_backup, request)?;
     context.gone(name, &format!("{} is being deleted", short(name)))
-}
-
-/// Identifies a backup in a confirmation prompt, since its UUID means nothing to the user.
-async fn domain_and_age(context: &Context, name: &str) -> Result<(String, String), Error> {
-    let backup = get(context, name).await?;
-    Ok((short(&backup.domain).to_owned(), age(backup.create_time.as_ref(), SystemTime::now())))
 }
 
 pub(super) async fn restore(
@@ -100,13 +102,18 @@ pub(super) async fn restore(
     let (yes, detach) = (args.yes, Detach { detach: args.mode.detach });
     let request = restore_request(name, args)?;
     let is_extra_disk = request.extra_disk.is_some();
-    if !is_extra_disk && request.new_domain.is_none() && !yes.yes {
-        let (domain, age) = domain_and_age(context, &request.name).await?;
-        let what =
-            format!("all changes to the disks of {domain} since the backup {age} ago will be lost");
-        confirm(yes, &what)?;
+    let is_recreation = request.new_domain.as_ref().is_some_and(|new| !new.new_identity);
+    if !is_extra_disk && request.new_domain.is_none() {
+        confirm_replacement(context, &request.name, yes).await?;
     }
-    let operation = call!(context, BackupServiceClient::restore_backup, request)?;
+    let operation = match call!(context, BackupServiceClient::restore_backup, request) {
+        Err(error) if is_recreation && is_about_an_address(&error) => {
+            return Err(Error::Usage(format!(
+                "{error}\nhint: --copy --name NAME restores it with new MAC and IP addresses"
+            )));
+        }
+        other => other?,
+    };
     let domain = short(&operation.target).to_owned();
     follow(context, operation, &detach).await?;
     if is_extra_disk && !detach.detach {
@@ -117,6 +124,49 @@ pub(super) async fn restore(
         );
     }
     Ok(())
+}
+
+/// Warns of the backup's disks that will not be restored, and asks for confirmation.
+async fn confirm_replacement(context: &Context, name: &str, yes: Yes) -> Result<(), Error> {
+    let backup = get(context, name).await?;
+    match domain::get(context, &backup.domain).await {
+        Ok(domain) if domain.uid == backup.domain_uid => {
+            for (index, volume) in skipped_disks(&backup, &domain) {
+                eprintln!(
+                    "warning: disk {index} of the backup is not restored, because {volume} is no \
+                     longer attached; --extra-disk --disk {index} attaches a copy"
+                );
+            }
+        }
+        Err(error) if error.exit() != Exit::NotFound => return Err(error),
+        // The controller explains that the domain is gone.
+        _ => {}
+    }
+    let (id, age) = (short(&backup.domain), age(backup.create_time.as_ref(), SystemTime::now()));
+    confirm(
+        yes,
+        &format!("all changes to the disks of {id} since the backup {age} ago will be lost"),
+    )
+}
+
+/// The index and volume of each disk in the backup that the domain no longer has. A smaller volume
+/// of the same name is another disk, because volumes never shrink.
+fn skipped_disks<'a>(backup: &'a Backup, domain: &Domain) -> Vec<(usize, &'a str)> {
+    let is_attached = |stored: &BackupDisk| {
+        let mut disks = domain.spec.iter().flat_map(|spec| &spec.disks);
+        disks.any(|disk| {
+            disk.volume == stored.volume && !(1..stored.size_bytes).contains(&disk.size_bytes)
+        })
+    };
+    let skipped = backup.disks.iter().enumerate().filter(|(_, disk)| !is_attached(disk));
+    skipped.map(|(index, disk)| (index, short(&disk.volume))).collect()
+}
+
+/// Whether the controller has rejected an interface's MAC or IP address.
+fn is_about_an_address(error: &Error) -> bool {
+    let Error::Refused(status) = error else { return false };
+    let fields = status.get_details_bad_request().map(|bad| bad.field_violations);
+    fields.iter().flatten().any(|it| it.field.ends_with("].mac") || it.field.contains("address"))
 }
 
 fn restore_request(name: String, args: RestoreBackupArgs) -> Result<RestoreBackupRequest, Error> {
@@ -192,6 +242,24 @@ mod tests {
         let disk = request("--extra-disk --disk 1").unwrap().extra_disk;
         assert_eq!(disk, Some(RestoreAsDisk { disk: 1 }));
         assert_eq!(request("nightly").unwrap_err(), "local", "a second name follows a directory");
+    }
+
+    #[test]
+    fn detached_and_replaced_disks_are_reported_as_skipped() {
+        use drover_proto::v1::{Disk, DomainSpec};
+        let stored = |id| BackupDisk { volume: format!("volumes/{id}"), size_bytes: 10 };
+        let disks = ["grown", "detached", "smaller", "same"].map(stored).into();
+        let backup = Backup { disks, ..Backup::default() };
+        let attached = |(id, size_bytes)| Disk {
+            volume: format!("volumes/{id}"),
+            size_bytes,
+            ..Disk::default()
+        };
+        let disks =
+            [("grown", 20), ("smaller", 5), ("same", 10), ("added", 1)].map(attached).into();
+        let spec = Some(DomainSpec { disks, ..DomainSpec::default() });
+        let skipped = skipped_disks(&backup, &Domain { spec, ..Domain::default() });
+        assert_eq!(skipped, [(1, "detached"), (2, "smaller")]);
     }
 
     /// Ignoring one of these flags would replace the disks of the original domain.

@@ -35,6 +35,14 @@ pub(in crate::commands) async fn run(
         }
         TargetCommand::Update(args) => {
             let request = update_request(*args)?;
+            if let Some(given) = request.target.as_ref().filter(|given| given.s3.is_some())
+                && list(context).await?.iter().any(|it| it.name == given.name && it.s3.is_none())
+            {
+                return Err(Error::Usage(format!(
+                    "{} is a directory target: it has no endpoint, credentials or CA to change",
+                    short(&given.name)
+                )));
+            }
             call!(context, call_slow, BackupServiceClient::update_backup_target, request)?
         }
         TargetCommand::List => {

@@ -92,28 +92,30 @@ pub(crate) fn policy(policy: &ClusterPolicy) -> String {
         0 => default.to_owned(),
         value => value.to_string(),
     };
-    let mut page = Page::default();
-    page.line("balance", if balance.enabled { "on" } else { "off" });
-    page.line("moves-per-hour", &or(balance.moves_per_hour, "6"));
-    page.line("at-once", &or(balance.moves_at_once, "1"));
+    // The keys are longer than the labels of a `Page`.
+    let mut text = String::new();
+    let mut line = |key: &str, value: &str| text.push_str(&format!("{key:<25} {value}\n"));
+    line("balance", if balance.enabled { "on" } else { "off" });
+    line("moves-per-hour", &or(balance.moves_per_hour, "6"));
+    line("at-once", &or(balance.moves_at_once, "1"));
     let rest = time_of(balance.rest.as_ref());
-    page.line("rest", if balance.rest.is_none() { "6 h" } else { &rest });
-    page.line("gain", &format!("{} %", or(balance.gain_percent, "10")));
+    line("rest", if balance.rest.is_none() { "6 h" } else { &rest });
+    line("gain", &format!("{} %", or(balance.gain_percent, "10")));
     let quiet = format!("{} UTC", balance.quiet_hours);
-    page.line("quiet", if balance.quiet_hours.is_empty() { "none" } else { &quiet });
-    page.line("machine-version", &or(policy.machine_version, "1"));
+    line("quiet", if balance.quiet_hours.is_empty() { "none" } else { &quiet });
+    line("machine-version", &or(policy.machine_version, "1"));
     let failover = policy.failover.unwrap_or_default();
-    page.line("failover.paused", &failover.paused.to_string());
-    page.line("failover.lost-nodes-max", &or(failover.lost_nodes_max, "a tenth, at least 1"));
-    page.line("failover.starts-per-node", &or(failover.starts_per_node, "4"));
+    line("failover.paused", &failover.paused.to_string());
+    line("failover.lost-nodes-max", &or(failover.lost_nodes_max, "a tenth, at least 1"));
+    line("failover.starts-per-node", &or(failover.starts_per_node, "4"));
     let backups = policy.backups.unwrap_or_default();
-    page.line("backups.jobs-per-node", &or(backups.jobs_per_node, "2"));
+    line("backups.jobs-per-node", &or(backups.jobs_per_node, "2"));
     let rate = match backups.bytes_per_second {
         0 => "no limit".to_owned(),
         bytes => format_size(bytes),
     };
-    page.line("backups.bytes-per-second", &rate);
-    page.text
+    line("backups.bytes-per-second", &rate);
+    text
 }
 
 /// One event, on one line.

@@ -61,7 +61,7 @@ pub(crate) fn cluster_backup(backup: &Backup, now: SystemTime) -> String {
     }
     if matches!(backup.state(), BackupState::Ready | BackupState::Damaged) {
         let filesystems = match backup.quiesced {
-            true => "frozen by the guest agent",
+            true => "consistent: frozen by the guest agent, or the domain was stopped",
             false => "not frozen (crash-consistent)",
         };
         page.line("filesystems", filesystems);
@@ -84,7 +84,7 @@ pub(crate) fn rebuilt(node: &str, domains: &[RebuiltDomain], now: SystemTime) ->
     for domain in domains {
         table.row(vec![
             short(&domain.domain).to_owned(),
-            if domain.backup.is_empty() { "none" } else { short(&domain.backup) }.to_owned(),
+            if domain.backup.is_empty() { "none usable" } else { short(&domain.backup) }.to_owned(),
             age(domain.backup_time.as_ref(), now),
         ]);
     }

@@ -2,7 +2,9 @@
 
 use std::time::SystemTime;
 
-use drover_proto::v1::{CloudInit, Disk, Domain, DomainSpec, Firmware, Guest, NetworkInterface};
+use drover_proto::v1::{
+    CloudInit, Disk, Domain, DomainSpec, Firmware, Guest, NetworkInterface, Plan,
+};
 use drover_types::format_size;
 
 use super::{Page, cores, protection, with_reason};
@@ -31,8 +33,8 @@ pub(crate) fn domains(domains: &[Domain], now: SystemTime) -> String {
     table.render()
 }
 
-/// One domain, and how its node was chosen.
-pub(crate) fn domain(domain: &Domain, now: SystemTime) -> String {
+/// One domain with the policies of its plan, and how its node was chosen.
+pub(crate) fn domain(domain: &Domain, plan: Option<&Plan>, now: SystemTime) -> String {
     let spec = domain.spec.clone().unwrap_or_default();
     let boot = spec.boot.clone().unwrap_or_default();
     let mut page = Page::default();
@@ -79,8 +81,8 @@ pub(crate) fn domain(domain: &Domain, now: SystemTime) -> String {
     }
     page.line("clock zone", &spec.clock_zone);
     page.line("drain policy", &enum_name(spec.drain_policy().as_str_name(), "DRAIN_POLICY_"));
-    page.line("backup", &spec.backup.as_deref().map(protection::backup).unwrap_or_default());
-    page.line("failover", &protection::domain_failover(spec.failover, domain.failover_ready));
+    page.line("backup", &protection::domain_backup(&spec, plan));
+    page.line("failover", &protection::domain_failover(&spec, plan, domain.failover_ready));
     if let Some(usage) = &domain.usage {
         let memory = format_size(usage.memory_resident_bytes);
         let uptime = time_of(usage.uptime.as_ref());
@@ -251,7 +253,7 @@ mod tests {
         let mut plain =
             Domain { name: "domains/web1".to_owned(), spec: Some(spec), ..Domain::default() };
         plain.set_state(DomainState::Saved);
-        let text = domain(&plain, SystemTime::UNIX_EPOCH);
+        let text = domain(&plain, None, SystemTime::UNIX_EPOCH);
         assert!(text.contains("state         saved\n"), "{text}");
         assert!(!text.contains("rescue") && !text.contains("next start"), "{text}");
         let mut changed = Domain {
@@ -260,7 +262,7 @@ mod tests {
             ..plain.clone()
         };
         changed.set_state(DomainState::Running);
-        let text = domain(&changed, SystemTime::UNIX_EPOCH);
+        let text = domain(&changed, None, SystemTime::UNIX_EPOCH);
         for line in [
             "state         running (rescue)",
             "rescue        boots from rescue, with its own disks attached",
@@ -343,7 +345,7 @@ mod tests {
             }),
             ..Domain::default()
         };
-        let text = domain(&domain_with_all, SystemTime::UNIX_EPOCH);
+        let text = domain(&domain_with_all, None, SystemTime::UNIX_EPOCH);
         for line in [
             "disk          web1-0: 10 GiB in ssd, from debian13",
             "disk          web1-1: 5 GiB in the node's first pool, created blank, read-only, \

@@ -1,6 +1,6 @@
 //! Backup and failover policies, as the flags `--backup` and `--failover` take them.
 
-use drover_proto::v1::{BackupPolicy, FailoverMode, FailoverPolicy};
+use drover_proto::v1::{BackupPolicy, DomainSpec, FailoverMode, FailoverPolicy, Plan};
 
 use crate::out::human::{enum_name, period, short};
 
@@ -34,17 +34,28 @@ pub(super) fn failover(policy: FailoverPolicy) -> String {
     }
 }
 
-/// A domain's own policy, and whether automatic restart is in force; empty if it has neither.
-pub(super) fn domain_failover(policy: Option<FailoverPolicy>, is_ready: bool) -> String {
-    let Some(policy) = policy else {
+/// The domain's backup policy or else its plan's; empty if it has neither.
+pub(super) fn domain_backup(spec: &DomainSpec, plan: Option<&Plan>) -> String {
+    match (&spec.backup, plan.and_then(|plan| plan.backup.as_ref())) {
+        (Some(own), _) => backup(own),
+        (None, Some(inherited)) => format!("{} (from its plan)", backup(inherited)),
+        (None, None) => String::new(),
+    }
+}
+
+/// The domain's failover policy or else its plan's, and whether automatic restart is in force.
+pub(super) fn domain_failover(spec: &DomainSpec, plan: Option<&Plan>, is_ready: bool) -> String {
+    let Some(policy) = spec.failover.or_else(|| plan?.failover) else {
+        // The caller may not read the plan.
         return if is_ready { "as in its plan: ready" } else { "" }.to_owned();
     };
+    let source = if spec.failover.is_none() { " (from its plan)" } else { "" };
     let state = match policy.mode() {
         FailoverMode::Unspecified => "",
         _ if is_ready => ": ready",
         _ => ": not ready (see vpsctl doctor)",
     };
-    failover(policy) + state
+    format!("{}{source}{state}", failover(policy))
 }
 
 #[cfg(test)]
@@ -69,11 +80,22 @@ mod tests {
     }
 
     #[test]
-    fn readiness_is_shown_also_for_a_plans_policy() {
-        let own = parse::failover("restart").unwrap().for_domain();
-        assert_eq!(domain_failover(own, true), "restart: ready");
-        assert!(domain_failover(own, false).starts_with("restart: not ready"));
-        assert_eq!(domain_failover(None, true), "as in its plan: ready");
-        assert_eq!(domain_failover(None, false), "");
+    fn a_plans_policies_are_shown_unless_the_domain_has_its_own() {
+        let plan = Plan {
+            backup: parse::backup("target=nas").unwrap().for_domain(),
+            failover: parse::failover("rebuild").unwrap().for_domain(),
+            ..Plan::default()
+        };
+        let (plan, mut spec) = (Some(&plan), DomainSpec::default());
+        assert_eq!(domain_backup(&spec, plan), "target=nas (from its plan)");
+        assert!(
+            domain_failover(&spec, plan, false).starts_with("rebuild (from its plan): not ready")
+        );
+        assert_eq!(domain_failover(&spec, None, true), "as in its plan: ready");
+        assert_eq!(domain_failover(&spec, None, false), "");
+        spec.backup = Some(Box::default());
+        spec.failover = parse::failover("restart").unwrap().for_domain();
+        assert_eq!(domain_backup(&spec, plan), "off");
+        assert_eq!(domain_failover(&spec, plan, true), "restart: ready");
     }
 }
