@@ -156,7 +156,9 @@ impl Domain {
             self.visible_volumes = None;
             return self.storage.claims.set(&self.uid, BTreeSet::new());
         }
-        let Some(pid) = self.vmm.pid() else { return };
+        // The jail of an exiting VMM cannot be inspected, and its claims end with it.
+        let is_exiting = self.history.killed || self.history.quit_ms.is_some();
+        let Some(pid) = self.vmm.pid().filter(|_| !is_exiting) else { return };
         let volumes = self.desired.assigned().map(|assigned| {
             assigned.disks.iter().chain(&assigned.memory).map(|disk| disk.volume.clone()).collect()
         });
