@@ -140,10 +140,14 @@ fn snapshots_resize_and_discard(world: &mut World) -> Result<()> {
         }
         guest.expect("vda", "first")?;
         wait_unmapped(world, "host1")?;
-        let doctor = world.vpsctl().call(&["doctor", "--node", "host2", "--all"])?.out;
+        // On an emulated host, the checks of Ceph take longer than one call waits.
+        let doctor = wait_for("the checks of Ceph", TIMEOUT, || {
+            let doctor = world.vpsctl().call(&["doctor", "--node", "host2", "--all"])?.out;
+            Ok(doctor.contains("ceph-access").then_some(doctor))
+        })?;
         for check in ["ceph-key", "ceph-access", "ceph-fencing", "lvm-filter"] {
             let line = doctor.lines().find(|line| line.contains(check));
-            ensure!(line.is_some_and(|line| line.contains("ok")), "{check} should pass: {doctor}");
+            ensure!(line.is_some_and(|line| line.starts_with("ok")), "{check} should pass: {doctor}");
         }
         Ok(())
     })

@@ -19,6 +19,10 @@ use crate::world::{TIMEOUT, World};
 pub(crate) const SCENARIOS: &[Scenario] = &[scenario!(no_guest_runs_twice).long()];
 
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
+/// About as long as a migration of the guest takes in the lab.
+const DELAY_MAX: Duration = Duration::from_secs(10);
+/// Lets the guest close a connection, so that a paused host rarely holds one of its frames.
+const CONNECTION_END: Duration = Duration::from_millis(300);
 /// Drops a host's traffic to the controllers. Ceph stays reachable, so only fencing stops writes.
 pub(crate) const BLOCK_CONTROLLERS: &str = "nft 'add table ip lab; \
     add chain ip lab out { type filter hook output priority 0; }; \
@@ -53,11 +57,12 @@ impl Round {
     /// Any twelve consecutive numbers give all combinations of fault and victim.
     fn numbered(number: u64) -> Self {
         use {Fault::*, Victim::*};
-        let random = (number + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40;
+        // The fractional parts of the multiples of the golden ratio are evenly spread.
+        let fraction = (number as f64 * 0.618_034).fract();
         Self {
             fault: [PowerFailure, CutOff, Pause, CutOffFromControllers][(number % 4) as usize],
             victim: [Owner, MigrationSource, MigrationDestination][(number % 3) as usize],
-            delay: Duration::from_millis(random % 12_000),
+            delay: DELAY_MAX.mul_f64(fraction),
         }
     }
 }
@@ -113,6 +118,7 @@ fn play(world: &World, guest: &Guest, round: Round) -> Result<()> {
     let victim = if round.victim == Victim::MigrationDestination { destination } else { &owner };
     std::thread::sleep(round.delay);
     observe(world, guest, &mut last)?;
+    std::thread::sleep(CONNECTION_END);
 
     let begin = Instant::now();
     set_fault(world, victim, round.fault, true)?;
@@ -129,8 +135,17 @@ fn play(world: &World, guest: &Guest, round: Round) -> Result<()> {
     readmit(world, victim)?;
     wait_more_writes(world, guest, &mut last)?;
 
-    let seen = lab.hosts_of_address(&guest.mac())?.split_off(moves_before);
+    let mut seen = lab.hosts_of_address(&guest.mac())?.split_off(moves_before);
     println!("  {round:?}: {owner} to {seen:?}, running after {recovered:.0?}");
+    // A paused host still delivers the frames that were on their way, all at once. A guest that
+    // continued there would alternate with the new one five times a second.
+    if matches!(round.fault, Fault::Pause)
+        && seen.len() > 2
+        && seen.ends_with(&[victim.clone(), survivor.clone()])
+        && seen[seen.len() - 3] == survivor
+    {
+        seen.truncate(seen.len() - 2);
+    }
     // Only a completed migration adds a host between the first and the last.
     let allowed = match &seen[..] {
         [] => survivor == owner,
