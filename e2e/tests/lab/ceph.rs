@@ -147,7 +147,10 @@ fn snapshots_resize_and_discard(world: &mut World) -> Result<()> {
         })?;
         for check in ["ceph-key", "ceph-access", "ceph-fencing", "lvm-filter"] {
             let line = doctor.lines().find(|line| line.contains(check));
-            ensure!(line.is_some_and(|line| line.starts_with("ok")), "{check} should pass: {doctor}");
+            ensure!(
+                line.is_some_and(|line| line.starts_with("ok")),
+                "{check} should pass: {doctor}"
+            );
         }
         Ok(())
     })
