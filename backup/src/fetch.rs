@@ -15,8 +15,10 @@ use crate::{Control, DomainBackups, Error, Result};
 
 /// The most blocks that one request reads.
 pub(crate) const RUN_BLOCKS_MAX: usize = 8;
-/// Together with the length of a run, these two bound the memory.
-const REQUESTS_MAX: usize = 3;
+/// After incremental backups, runs are short, and many requests are needed to hide their latency.
+const REQUESTS_MAX: usize = 12;
+/// No request starts while this much data is requested. With `OPENING_MAX`, it bounds the memory.
+const REQUESTED_BYTES_MAX: u64 = 16 << 20;
 const OPENING_MAX: usize = 4;
 
 /// A verified, non-zero block of a disk.
@@ -40,6 +42,8 @@ pub(crate) struct Fetcher {
     requests: VecDeque<JoinHandle<Result<Vec<SealedBlock>>>>,
     downloaded: vec::IntoIter<SealedBlock>,
     opening: VecDeque<JoinHandle<Result<Block>>>,
+    /// The size of the blocks in `requests` and `downloaded`.
+    requested_bytes: u64,
     /// An error stays, so that no caller can skip the blocks that failed.
     failure: Option<Error>,
 }
@@ -67,6 +71,7 @@ impl Fetcher {
             requests: VecDeque::new(),
             downloaded: Vec::new().into_iter(),
             opening: VecDeque::new(),
+            requested_bytes: 0,
             failure: None,
         }
     }
@@ -83,11 +88,13 @@ impl Fetcher {
     async fn advance(&mut self) -> Result<Option<Block>> {
         while self.opening.len() < OPENING_MAX {
             while self.requests.len() < REQUESTS_MAX
+                && self.requested_bytes < REQUESTED_BYTES_MAX
                 && let Some(run) = self.next_run()
             {
                 self.request(run);
             }
             if let Some(sealed) = self.downloaded.next() {
+                self.requested_bytes -= u64::from(sealed.stored.length);
                 let (domain, disk_size) = (self.domain.clone(), self.disk_size);
                 let pack = self.packs[sealed.stored.pack as usize].id;
                 self.opening
@@ -128,6 +135,7 @@ impl Fetcher {
         let name = domain.object(PACKS, self.packs[run[0].pack as usize].id);
         let start = u64::from(run[0].offset);
         let length: u64 = run.iter().map(|block| u64::from(block.length)).sum();
+        self.requested_bytes += length;
         self.requests.push_back(tokio::spawn(async move {
             control.throttle(length).await;
             let data = optional(domain.store().get(&name, start..start + length).await)?;
