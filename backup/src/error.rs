@@ -52,7 +52,7 @@ impl Error {
     }
 
     pub(crate) fn damaged(object: impl Display, problem: &str) -> Self {
-        let advice = "use another backup, and make a new full backup";
+        let advice = "use another backup, and make a new one";
         Self::new(ErrorKind::Damaged, format!("{object} {problem}: {advice}"))
     }
 

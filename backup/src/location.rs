@@ -62,6 +62,10 @@ impl S3Location {
                 self.bucket
             )));
         }
+        // S3 limits a whole key to 1024 bytes.
+        if self.prefix.len() > 512 {
+            return Err(Error::invalid("the prefix is too long: use at most 512 characters"));
+        }
         if !self.folders().all(is_plain_name) {
             return Err(Error::invalid(format!(
                 "prefix {:?}: use names of letters, digits, '-', '_' and '.', separated by '/'",

@@ -132,10 +132,7 @@ impl Target {
         let (kind, problem) = match json.map(|json| serde_json::from_slice::<Marker>(&json)) {
             None => (
                 ErrorKind::NotInitialized,
-                format!(
-                    "{MARKER} is missing: check the location and that it is mounted, or add the \
-                     target again to initialise it"
-                ),
+                format!("{MARKER} is missing: check the location, and that it is mounted"),
             ),
             Some(Err(_)) => (
                 ErrorKind::Damaged,
