@@ -254,6 +254,9 @@ async fn run(config: Config) -> Result<(), Error> {
     if timeout(DRAIN_TIME, server).await.is_err() {
         tracing::debug!("streams are still open");
     }
+    // A reconcile pass blocks its thread, and would panic at its next timer if it outlived the runtime.
+    workflows.abort();
+    let _ = timeout(DRAIN_TIME, workflows).await;
     Ok(())
 }
 

@@ -113,7 +113,7 @@ pub(super) const GATED: &[(ClusterVersion, &[&str])] = &[
         ClusterVersion::Failover,
         &[
             "BackupContent: domain domain_uid time scheduled quiesced spec disks contract",
-            "BackupContent: external_id instance_id firmware has_booted_directly",
+            "BackupContent: external_id instance_id firmware has_booted_directly by_tenant",
             "BackupContentDisk: volume size_bytes serial slot",
             "BackupJob: id node deadline_clock_ms done_bytes",
             "BackupLimits: jobs_per_node bytes_per_second",

@@ -93,6 +93,9 @@ async fn tenants_use_only_their_own_backups_within_their_plan() {
     acme.refuses("POST backups", create.clone(), "429 QUOTA_EXCEEDED domains/acme may keep 1")
         .await;
     acme.ok(&format!("DELETE {first}"), json!({})).await;
+    // The provider's backup is safe from the tenant, and leaves its allowance alone.
+    let providers = text(&admin.run("POST backups", create.clone()).await["backup"]);
+    acme.refuses(&format!("DELETE {providers}"), json!({}), "403").await;
     let second = text(&acme.run("POST backups", create.clone()).await["backup"]);
     acme.refuses("POST backups", create, "429 QUOTA_EXCEEDED the plan").await;
 

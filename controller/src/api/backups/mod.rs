@@ -33,7 +33,8 @@ use crate::model::{
     content_of, domain_id,
 };
 use crate::store::{Txn, Versioned, View};
-use crate::workflows::backup::{create, manage, recreate, restore};
+use crate::workflows::backup::create::{self, Requester};
+use crate::workflows::backup::{manage, recreate, restore};
 use crate::workflows::billing::ledger;
 use crate::workflows::domain::create::NewDomain;
 use crate::workflows::{AcceptedOperation, Context, Refusal};
@@ -90,7 +91,8 @@ impl BackupService for Service {
         let begin = |cx: &Context<'_>, view: &View| {
             let row = cx.world.domains.get(&id).filter(|_| tenancy::is_tenant());
             let usage = row.map(|row| admit_for_tenant(cx, view, &row.value)).transpose()?;
-            let begun = create::create_backup(cx, &id, &request.target, false)?;
+            let by = if tenancy::is_tenant() { Requester::Tenant } else { Requester::Provider };
+            let begun = create::create_backup(cx, &id, &request.target, by)?;
             Ok(AcceptedOperation { txn: begun.txn.and(usage.unwrap_or_default()), ..begun })
         };
         Ok(Response::new(self.begin_with_view("CreateBackup", &request_id, &request, begin).await?))
@@ -185,8 +187,8 @@ impl BackupService for Service {
         let id = validate::backup("name", &request.name)?;
         self.once(&call, |cx| {
             let content = content_of(&visible(cx.world, &id)?.value);
-            if content.scheduled {
-                forbid_tenants("name", "delete a scheduled backup")?;
+            if !content.by_tenant {
+                forbid_tenants("name", "delete a scheduled backup, or one that it has made")?;
             }
             if let Some(row) = cx.world.same_domain(&content.domain, &content.domain_uid) {
                 tenancy::check_in_service(&row.value)?;
@@ -272,8 +274,8 @@ fn admit_for_tenant(cx: &Context<'_>, view: &View, domain: &DomainRecord) -> Res
     let made = ledger::month_so_far(view, domain, cx.now).backups;
     tenancy::check_plan(cx.world, domain, "backups per month", |plan| plan.backups, made)?;
     let is_kept = |backup: &&BackupRecord| {
-        let is_manual = !content_of(backup).scheduled && tenancy::sees_backup(cx.world, backup);
-        is_manual && matches!(backup.state(), BackupState::Creating | BackupState::Ready)
+        let is_own = content_of(backup).by_tenant && tenancy::sees_backup(cx.world, backup);
+        is_own && matches!(backup.state(), BackupState::Creating | BackupState::Ready)
     };
     let kept = cx
         .world
@@ -285,9 +287,8 @@ fn admit_for_tenant(cx: &Context<'_>, view: &View, domain: &DomainRecord) -> Res
         .count();
     let most = policy.keep_manual.unwrap_or(KEEP_MANUAL_DEFAULT);
     if kept >= most as usize {
-        let message = format!(
-            "{subject} may keep {most} backups besides the scheduled ones: delete one first"
-        );
+        let advice = if most == 0 { "ask the provider" } else { "delete one first" };
+        let message = format!("{subject} may keep {most} backups made by its tenant: {advice}");
         return Err(Refusal::Quota { subject, message });
     }
     let consumed = Some(Consumed { backups: 1, ..Consumed::default() });
@@ -347,6 +348,7 @@ fn present(record: &BackupRecord) -> Backup {
         state: record.state,
         state_reason: record.state_reason.clone(),
         scheduled: content.scheduled,
+        by_tenant: content.by_tenant,
         quiesced: content.quiesced,
         disks: disks
             .map(|disk| BackupDisk {

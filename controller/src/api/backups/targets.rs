@@ -129,6 +129,10 @@ fn merge(
                 s3.secret_access_key.clone_from(&new.secret_access_key)
             }
             ("s3.ca_pem", Some(s3)) => s3.ca_pem.clone_from(&new.ca_pem),
+            (_, None) if path.starts_with("s3.") => {
+                let expected = "no S3 setting, because the target is a directory";
+                return Err(invalid("update_mask", &excerpt(path), expected));
+            }
             _ => return Err(invalid("update_mask", &excerpt(path), expected)),
         }
     }

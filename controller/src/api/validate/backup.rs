@@ -142,8 +142,11 @@ pub(in crate::api) fn backup_target(given: &BackupTarget) -> Result<Target, Refu
             return Err(invalid("target.directory", &excerpt(path), "either a directory or s3"));
         }
     };
+    // The endpoint is not repeated, because it could hold a password.
+    let bucket = given.s3.as_ref().map(|s3| format!("s3://{}/{}", s3.bucket, s3.prefix));
+    let shown = excerpt(bucket.as_ref().unwrap_or(&given.directory));
     Target::new(&location, key)
-        .map_err(|error| invalid(field, "", &format!("a valid location ({error})")))
+        .map_err(|error| invalid(field, &shown, &format!("valid settings ({error})")))
 }
 
 /// Decodes the description in a backup's manifest.

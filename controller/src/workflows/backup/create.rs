@@ -7,7 +7,7 @@ use drover_proto::v1::{
 };
 use drover_types::{DomainId, Reason};
 
-use super::{DAY_MS, jobs, series, target};
+use super::{DAY_MS, jobs, manage, series, target};
 use crate::model::{
     BackupContent, BackupJob, BackupRecord, BackupSeriesRecord, BackupTargetRecord, DomainRecord,
     SnapshotRecord, VolumeRecord, World, content_of, serial,
@@ -34,6 +34,17 @@ pub(super) fn snapshot_id(backup: &str) -> String {
     format!("backup.{backup}")
 }
 
+/// Who asked for a backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Requester {
+    /// The domain's policy.
+    Schedule,
+    /// The provider's staff.
+    Provider,
+    /// The domain's tenant.
+    Tenant,
+}
+
 /// Backs up a domain. An empty `target` selects that of its policy, or else the only one.
 ///
 /// # Errors
@@ -42,7 +53,7 @@ pub fn create_backup(
     cx: &Context<'_>,
     id: &DomainId,
     target: &str,
-    scheduled: bool,
+    requester: Requester,
 ) -> Result<AcceptedOperation, Refusal> {
     let row = require_idle_domain(cx, id)?;
     let domain = &row.value;
@@ -71,7 +82,11 @@ pub fn create_backup(
         return Err(refuse(Reason::AgentTooOld, message));
     }
 
-    let content = BackupContent { scheduled, ..describe(domain, &volumes, &snapshot) };
+    let content = BackupContent {
+        scheduled: requester == Requester::Schedule,
+        by_tenant: requester == Requester::Tenant,
+        ..describe(domain, &volumes, &snapshot)
+    };
     let series = series::of(cx, &content);
     let kind = OperationKind::CreateBackup;
     let mut operation = new_operation(cx, kind, id.name(), snapshot::TAKE_WAIT_MS);
@@ -112,7 +127,9 @@ fn choose_target<'a>(
             subject: format!("domains/{}", domain.id),
             reason: Reason::NoBackupTarget,
             message: match any {
-                Some(_) => format!("domains/{} has no backup policy: name a target", domain.id),
+                Some(_) => {
+                    format!("domains/{} has no backup policy: give a target (--target)", domain.id)
+                }
                 None => "the cluster has no backup target: see vpsctl backup target create".into(),
             },
         }),
@@ -120,7 +137,8 @@ fn choose_target<'a>(
     }
 }
 
-/// The newest complete backup in the same place, unless damage was found since its chain began.
+/// The newest complete backup in the same place, unless damage was found since its chain began, or
+/// is suspected.
 fn choose_base<'a>(
     earlier: &[&'a Versioned<BackupRecord>],
     new: &BackupRecord,
@@ -130,7 +148,8 @@ fn choose_base<'a>(
     let newest = rows.rfind(|old| {
         old.state() == BackupState::Ready && (&old.target, &old.key) == (&new.target, &new.key)
     });
-    newest.filter(|base| base.chain_ms > series.damaged_ms)
+    let is_suspected = earlier.iter().any(|row| manage::is_suspected(&row.value));
+    newest.filter(|base| base.chain_ms > series.damaged_ms && !is_suspected)
 }
 
 fn describe(

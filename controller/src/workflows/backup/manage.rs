@@ -1,7 +1,7 @@
 //! Requests that verify, delete and import backups.
 
-use drover_proto::v1::{BackupState, OperationKind};
-use drover_types::{BackupId, Reason};
+use drover_proto::v1::{BackupState, OperationKind, VolumeState};
+use drover_types::{BackupId, OperationId, Reason};
 
 use super::{DAY_MS, series, target};
 use crate::model::{
@@ -12,6 +12,7 @@ use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::{AcceptedOperation, new_operation};
 use crate::workflows::base::refusal::Refusal;
+use crate::workflows::domain::changes::DomainUpdate;
 
 /// Looks up a backup.
 ///
@@ -73,6 +74,34 @@ pub fn verify_backup(cx: &Context<'_>, id: &BackupId) -> Result<AcceptedOperatio
     backup.job.get_or_insert_default();
     let txn = Txn::new().term_is(cx.term).unchanged(row).put(&backup).put(&operation);
     Ok(AcceptedOperation { txn: series::touch(cx, txn, content), operation })
+}
+
+/// Queues the verification of a backup that the domain's node could not restore, because it may be
+/// damaged.
+pub(crate) fn note_failed_restore(update: &mut DomainUpdate<'_>) {
+    let (cx, domain) = (update.cx, &update.row.value);
+    let Some(operation) = cx.world.operation(&OperationId::trusted(&domain.operation)) else {
+        return;
+    };
+    let Some(row) = cx.world.backups.get(&operation.backup) else { return };
+    let staged = operation.staged.keys().filter_map(|id| cx.world.volumes.get(id));
+    let volumes = staged.chain(cx.world.volumes_of(domain)).map(|volume| &volume.value);
+    let mut reports = volumes
+        .filter(|volume| volume.backup == row.value.id)
+        .filter_map(|volume| cx.observed.volume(&volume.node, &volume.uid));
+    let failed = reports.find(|seen| seen.state() == VolumeState::Failed);
+    let is_trusted = row.value.state() == BackupState::Ready && !is_suspected(&row.value);
+    if let Some(failed) = failed.filter(|_| is_trusted) {
+        let mut backup = row.value.clone();
+        backup.state_reason = format!("a restore failed: {}", failed.state_reason);
+        backup.job.get_or_insert_default();
+        update.write(|txn| txn.unchanged(row).put(&backup));
+    }
+}
+
+/// Whether the backup is being verified after a failure.
+pub(super) fn is_suspected(backup: &BackupRecord) -> bool {
+    backup.state() == BackupState::Ready && backup.job.is_some() && !backup.state_reason.is_empty()
 }
 
 /// Marks a backup as DELETING. Its row remains until a node has removed its objects.

@@ -47,8 +47,11 @@ fn source<'a>(
     let content = content_of(backup);
     let refuse = |reason, message| Refusal::Precondition { subject: id.name(), reason, message };
     let Some(row) = cx.world.same_domain(&content.domain, &content.domain_uid) else {
-        let message =
-            format!("the domain of {} no longer exists: restore it as a new domain", id.name());
+        let message = format!(
+            "the domain of {} was deleted, and a later one with its name is another domain: restore \
+             the backup as a new domain",
+            id.name()
+        );
         return Err(refuse(Reason::NoSuchDisks, message));
     };
     require_idle_domain(cx, &domain_id(&row.value))?;

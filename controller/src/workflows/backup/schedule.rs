@@ -8,7 +8,7 @@ use std::ops::Bound;
 use drover_proto::v1::{BackupPolicy, BackupState, BackupTarget};
 use drover_types::{DayHours, DomainId};
 
-use super::create::{FULL_READ_MS, create_backup, snapshot_id};
+use super::create::{FULL_READ_MS, Requester, create_backup, snapshot_id};
 use super::jobs::{JobSlots, RETRY_MS};
 use super::manage::{begin_deletion, is_in_use};
 use super::{DAY_MS, duration_ms, retention, series};
@@ -100,7 +100,7 @@ fn back_up(
         return None;
     }
     // A domain that is busy is tried again in the next round.
-    let begun = create_backup(cx, id, "", true).ok()?;
+    let begun = create_backup(cx, id, "", Requester::Schedule).ok()?;
     slots.count(&domain.node);
     Some(begun.txn)
 }
@@ -164,6 +164,8 @@ fn maintain(
     }
     let interval = target_of(cx, newest)?.verify_interval;
     let since_ms = cx.now.wall_ms - interval.map_or(VERIFY_INTERVAL_DEFAULT_MS, duration_ms);
+    // Other backups may share the damaged block.
+    let since_ms = since_ms.max(series.value.damaged_ms - 1);
     let is_recent = |row: &&Row| {
         let verified = row.value.verify_time.filter(|_| row.value.state() == BackupState::Ready);
         verified.is_some_and(|time| millis(&time) > since_ms)

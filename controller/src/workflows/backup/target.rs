@@ -80,7 +80,7 @@ pub fn delete(cx: &Context<'_>, id: &BackupTargetId, forget: bool) -> Result<(Tx
     for backup in world.backups.all().filter(|backup| backup.value.target == id.as_str()) {
         let user = format!("backups/{}", backup.value.id);
         if !forget {
-            return Err(in_use(user, "delete its backups first, or forget them"));
+            return Err(in_use(user, "delete its backups first, or use --forget-backups"));
         }
         if is_in_use(world, &backup.value) {
             return Err(in_use(user, "wait until the work on that backup has finished"));

@@ -105,6 +105,8 @@ impl WorkQueue {
             } else if change.is::<BackupRecord>() {
                 for row in [before, now].into_iter().filter_map(|world| world.backups.get(key)) {
                     self.add_snapshots_of(now, &content_of(&row.value).domain);
+                    // Its lease depends on its newest backup.
+                    self.domains.insert(DomainId::trusted(&content_of(&row.value).domain));
                 }
             } else if change.is::<SnapshotRecord>() {
                 for row in [before, now].into_iter().filter_map(|world| world.snapshots.get(key)) {

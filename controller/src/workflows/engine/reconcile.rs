@@ -75,6 +75,9 @@ pub fn reconcile(cx: &Context<'_>, mut queue: WorkQueue) -> ReconcileResult {
     for (id, row) in domains.filter(|(id, _)| !rest.domains.contains(id)) {
         if let Some(step) = domain(cx, row) {
             busy.insert(id);
+            // They wait for the next pass, even if the step leaves the domain's row unchanged.
+            rest.snapshots
+                .extend(cx.world.snapshots_of(&row.value).map(|row| row.value.id.clone()));
             steps.push(step);
         }
     }
@@ -142,6 +145,8 @@ fn domain(cx: &Context<'_>, row: &Versioned<DomainRecord>) -> Option<Step> {
     test_guest::step(&mut update);
     lease::step(&mut update);
     backup::note_deletion(&mut update);
+    backup::manage::note_failed_restore(&mut update);
+    dead::forget_waiting(&mut update);
     update.finish()
 }
 

@@ -33,6 +33,9 @@ use crate::workflows::base::version_gate::require_version;
 use crate::workflows::domain::changes::DomainUpdate;
 use crate::workflows::storage::garbage::gone_volume;
 
+/// Part of the reason of a domain that waits for capacity on another node.
+pub(super) const NO_TAKER: &str = "no node can take it";
+
 /// Declares a lost node dead.
 ///
 /// # Errors
@@ -134,10 +137,7 @@ fn take(cx: &Context<'_>, node: &NodeId) -> Option<MovesStep> {
             Ok(decision) => moves.reassign(node, row, &decision),
             Err(no_room) => {
                 let reasons = no_room.reasons();
-                moves.explain(
-                    row,
-                    format!("{} is dead, and no node can take it: {reasons}", node.name()),
-                );
+                moves.explain(row, format!("{} is dead, and {NO_TAKER}: {reasons}", node.name()));
             }
         }
     }
@@ -171,6 +171,19 @@ pub(crate) fn forget_copies(update: &mut DomainUpdate<'_>) {
         if row.state() == DomainState::Failed && is_at_rest(&update.domain) {
             update.set_state(DomainState::Stopped, "");
         }
+    }
+}
+
+/// Clears the reason of a stopped domain that waited for another node, once its own is back.
+pub(crate) fn forget_waiting(update: &mut DomainUpdate<'_>) {
+    let (cx, domain) = (update.cx, &mut update.domain);
+    let is_back = !cx.is_lost(&domain.node) && !cx.is_dead(&domain.node);
+    if is_back
+        && domain.failover.is_none()
+        && is_at_rest(domain)
+        && domain.state_reason.contains(NO_TAKER)
+    {
+        domain.state_reason.clear();
     }
 }
 

@@ -125,9 +125,11 @@ fn removed(cx: &Context<'_>, row: &Versioned<GarbageRecord>) -> Option<Step> {
         || garbage.keep_until.is_some() && !cx.world.sharers(&garbage.shared_uid).all(has_acked);
     let nobody_can = !cx.world.nodes.contains_key(&node)
         && (garbage.passed_on || cx.world.sharers(&garbage.shared_uid).next().is_none());
-    // A dead node receives no garbage list, so its report proves nothing.
+    // A dead node receives no garbage list, so its reports prove nothing until it has seen its
+    // readmission.
+    let revision = cx.node(&garbage.node).map_or(0, |node| node.mod_revision).max(row.mod_revision);
     let speaks = !may_come && !cx.is_dead(&garbage.node);
-    let gone = nobody_can || speaks && cx.observed.is_without(garbage, row.mod_revision);
+    let gone = nobody_can || speaks && cx.observed.is_without(garbage, revision);
     let txn = txn.delete::<GarbageRecord>(garbage.id.clone());
     gone.then(|| Step { subject: node.name(), txn })
 }

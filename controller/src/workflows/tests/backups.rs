@@ -7,7 +7,7 @@ use drover_types::{BackupId, BackupTargetId, DomainId, VolumeId};
 use super::harness::{ended, new_domain, split};
 use super::obedient::{HOUR_MS, Obedient, policy};
 use crate::model::{OperationRecord, backup_ms, disk_bytes};
-use crate::workflows::backup::create::create_backup;
+use crate::workflows::backup::create::{Requester, create_backup};
 use crate::workflows::backup::health::BackupHealth;
 use crate::workflows::backup::manage::{delete_backup, verify_backup};
 use crate::workflows::backup::{recreate, restore, target};
@@ -106,7 +106,8 @@ fn a_deletion_and_a_backup_on_the_same_base_cannot_both_commit() {
     let world = cluster.sim.world();
     let cx = cluster.sim.context(&world);
     let deletion = delete_backup(&cx, &id_of(&first)).unwrap();
-    let creation = create_backup(&cx, &DomainId::trusted("web"), "", false).unwrap().txn;
+    let creation =
+        create_backup(&cx, &DomainId::trusted("web"), "", Requester::Provider).unwrap().txn;
     assert!(cluster.sim.commit(&creation) && !cluster.sim.commit(&deletion));
 }
 
@@ -244,6 +245,22 @@ fn a_restore_replaces_the_disk_only_after_the_whole_backup_was_read() {
         (cluster.sim.domain("web").state(), cluster.sim.world().volumes.size()),
         (DomainState::Running, 1)
     );
+}
+
+#[test]
+fn a_failed_restore_has_the_backup_verified_and_no_backup_builds_on_it_meanwhile() {
+    let mut cluster = cluster(0);
+    let backups = [id_of(&cluster.back_up("web")), id_of(&cluster.back_up("web"))];
+    (cluster.copies, cluster.jobs) = (VolumeState::Failed, JobState::Running);
+    cluster.sim.with(|cx| restore::restore_backup(cx, &backups[1], true).map(split)).unwrap();
+    cluster.work();
+    let third = cluster.back_up("web");
+    assert_eq!(last_upload(&cluster).base, "");
+    cluster.sim.cancel(&third.id).unwrap();
+    cluster.work();
+    cluster.jobs = JobState::Damaged;
+    cluster.work();
+    assert_eq!(states(&cluster)[..2], [BackupState::Ready, BackupState::Damaged]);
 }
 
 #[test]

@@ -14,6 +14,7 @@ use crate::workflows::node::failover::health::FailoverHealth;
 use crate::workflows::node::failover::lease::may_grant;
 use crate::workflows::node::failover::rebuild::rebuild_node;
 use crate::workflows::node::policy::set_policy;
+use crate::workflows::node::registry::set_cordon;
 
 fn opt_in(mode: FailoverMode, priority: u32) -> impl Fn(&mut DomainSpec) {
     move |spec| spec.failover = Some(FailoverPolicy { mode: mode.into(), priority })
@@ -135,6 +136,23 @@ fn scarce_capacity_goes_to_the_highest_priority_and_is_reported_beforehand() {
 }
 
 #[test]
+fn a_taken_domain_that_fits_nowhere_else_returns_to_its_node() {
+    let mut cluster = cluster();
+    cluster.jobs = JobState::Running;
+    cluster.lose("a");
+    cluster.wait(55_000);
+    assert!(cluster.sim.domain("web").failover.is_some());
+    for node in ["a", "b", "c"].map(NodeId::trusted) {
+        cluster.sim.with(|cx| set_cordon(cx, &node, true)).unwrap();
+    }
+    cluster.jobs = JobState::Succeeded;
+    cluster.work();
+    assert_eq!(at(&cluster, "web"), ("a".into(), DomainState::Lost));
+    cluster.reconnect("a");
+    assert_eq!(at(&cluster, "web"), ("a".into(), DomainState::Running));
+}
+
+#[test]
 fn an_affinity_group_restarts_together_at_the_configured_rate() {
     let mut cluster = Obedient::new(&["a", "b", "c"]);
     set_limits(&mut cluster, FailoverLimits { starts_per_node: 1, ..Default::default() });
@@ -191,6 +209,9 @@ fn by_policy_local_disks_return_from_the_newest_backup_and_the_old_ones_are_kept
         });
     }
     cluster.back_up("web");
+    let is_ready = |id| cluster.sim.domain(id).lease_confirmed;
+    assert!(is_ready("web") && !is_ready("new"));
+    assert!(health(&cluster).unprotected[0].1.contains("no backup"));
     let old = cluster.volume("web-0").uid;
     cluster.lose("a");
     cluster.wait(55_000);

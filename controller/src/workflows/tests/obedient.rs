@@ -15,7 +15,7 @@ use drover_types::{BackupTargetId, DomainId};
 
 use super::harness::{MIB, SimCluster, new_domain, split};
 use crate::model::{BackupRecord, OperationRecord, VolumeRecord};
-use crate::workflows::backup::create::create_backup;
+use crate::workflows::backup::create::{Requester, create_backup};
 use crate::workflows::backup::schedule::BackupScheduler;
 use crate::workflows::backup::target;
 use crate::workflows::domain::create::create_domain;
@@ -199,7 +199,8 @@ impl Obedient {
     pub(super) fn back_up(&mut self, domain: &str) -> OperationRecord {
         self.sim.pass_time(1000);
         let id = DomainId::trusted(domain);
-        let begun = self.sim.with(|cx| create_backup(cx, &id, "", false).map(split)).unwrap();
+        let begun =
+            self.sim.with(|cx| create_backup(cx, &id, "", Requester::Provider).map(split)).unwrap();
         self.work();
         self.sim.operation(&begun.id)
     }

@@ -9,6 +9,7 @@ use drover_proto::agent::v1::ObservedState;
 use drover_proto::v1::{DomainState, FailoverMode};
 use drover_types::NodeId;
 
+use super::rebuild;
 use crate::model::{DomainRecord, World};
 use crate::workflows::domain::changes::DomainUpdate;
 
@@ -23,7 +24,7 @@ pub(crate) fn obstacle(world: &World, domain: &DomainRecord) -> Option<String> {
         return Some(format!("the agent of nodes/{node} is too old"));
     }
     let mut pools = world.volumes_of(domain).map(|row| &row.value.pool);
-    pools.find_map(|pool| match mode {
+    let unfit = pools.find_map(|pool| match mode {
         _ if world.can_fence(node, pool) => None,
         _ if !world.shared_uid(node, pool).is_empty() => {
             Some(format!("pool {pool} cannot block the writes of a lost node"))
@@ -31,6 +32,13 @@ pub(crate) fn obstacle(world: &World, domain: &DomainRecord) -> Option<String> {
         FailoverMode::Rebuild if world.backup_policy(domain).is_some() => None,
         FailoverMode::Rebuild => Some(format!("pool {pool} is local, and it has no backup policy")),
         _ => Some(format!("pool {pool} is local")),
+    });
+    unfit.or_else(|| {
+        let is_local = |pool: &str| !world.can_fence(node, pool);
+        let local: Vec<_> =
+            world.disks_of(domain).filter(|(_, row)| is_local(&row.value.pool)).collect();
+        let is_lacking = !local.is_empty() && rebuild::backup_for(world, domain, &local).is_none();
+        is_lacking.then(|| "it has no backup yet, or its newest one lacks a local disk".into())
     })
 }
 

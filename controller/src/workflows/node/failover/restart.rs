@@ -15,9 +15,9 @@ use drover_proto::v1::{DomainState, EventSeverity, NodeState, OperationState, Po
 use drover_types::{NodeId, Reason};
 
 use super::fence::{hold, is_fenced};
-use super::{blocklist, lease, rebuild};
+use super::{blocklist, lease};
 use crate::model::{DomainRecord, DomainReport, MigrationStage, NodeRecord, World, is_at_rest};
-use crate::scheduler::Strategy;
+use crate::scheduler::{Decision, Strategy};
 use crate::store::{Txn, Versioned};
 use crate::version::ClusterVersion;
 use crate::workflows::base::context::Context;
@@ -51,20 +51,16 @@ pub(super) fn may_take(world: &World, node: &NodeId, domain: &DomainRecord) -> b
         .migration
         .as_ref()
         .is_none_or(|m| domain.state() == DomainState::Lost && m.new_uids.is_empty());
-    let is_local = |volume: &str| !world.can_fence(&domain.node, volume);
-    let local: Vec<_> =
-        world.disks_of(domain).filter(|(_, row)| is_local(&row.value.pool)).collect();
-    let has_data = || {
-        domain.desired_power() == PowerState::Running
-            && rebuild::backup_for(world, domain, &local).is_some()
-    };
+    // A rebuild loses writes, which is not worth it for a stopped domain.
+    let is_shared =
+        world.disks_of(domain).all(|(_, row)| world.can_fence(&domain.node, &row.value.pool));
     domain.lease_confirmed
         && domain.failover.is_none()
         && domain.state() != DomainState::Deleting
         && is_stuck
         && runners(domain).last().is_some_and(|last| last == node.as_str())
         && lease::obstacle(world, domain).is_none()
-        && (local.is_empty() || has_data())
+        && (is_shared || domain.desired_power() == PowerState::Running)
 }
 
 /// The domains that can be taken from this node now.
@@ -113,12 +109,14 @@ pub(crate) fn step(cx: &Context<'_>) -> Option<MovesStep> {
         let Some(last) = from.last().map(|node| NodeId::trusted(node)) else { continue };
         let mut excluded = still_present(cx, row, &from);
         let all = excluded.clone();
+        let home = way_home(cx, domain, &all);
         let is_busy = |(_, count): &(&NodeId, &u32)| **count >= starts_max;
         excluded.extend(starting.iter().filter(is_busy).map(|(id, _)| (id.clone(), String::new())));
         // A domain that must wait for a busy node still keeps its capacity from lower priorities.
         let placed = moves.place(&last, domain, excluded).map(|decision| (decision, true));
         let placed =
             placed.or_else(|_| moves.place(&last, domain, all).map(|decision| (decision, false)));
+        let placed = placed.or_else(|no_room| home.map(|home| (home, true)).ok_or(no_room));
         match (&domain.failover, placed) {
             (Some(held), _) if !held.fenced => {
                 if let Some(txn) = isolate(cx, row, held) {
@@ -140,11 +138,24 @@ pub(crate) fn step(cx: &Context<'_>) -> Option<MovesStep> {
             (_, Err(_)) if domain.migration.is_some() => {}
             (_, Err(no_room)) => {
                 let (node, reasons) = (last.name(), no_room.reasons());
-                moves.explain(row, format!("{node} is lost, and no node can take it: {reasons}"));
+                moves.explain(row, format!("{node} is lost, and {}: {reasons}", dead::NO_TAKER));
             }
         }
     }
     moves.finish("failover".into())
+}
+
+/// The domain's own node, if that has returned. It still has capacity reserved for the domain, so it
+/// is the last resort even if it is full or cordoned.
+fn way_home(
+    cx: &Context<'_>,
+    domain: &DomainRecord,
+    excluded: &BTreeMap<NodeId, String>,
+) -> Option<Decision> {
+    let (node, last) = (NodeId::trusted(&domain.node), domain.failover.as_ref()?.from.last()?);
+    let is_back = !cx.is_lost(last) && !cx.is_dead(last) && !excluded.contains_key(&node);
+    let decision = Decision { node, score: 1.0, violated: Vec::new(), rejected: Vec::new() };
+    (is_back && *last == domain.node).then_some(decision)
 }
 
 /// The number of starting domains on each node.

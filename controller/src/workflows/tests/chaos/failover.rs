@@ -10,7 +10,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use drover_proto::agent::v1::{JobState, ObservedDomain, ObservedJob, job::Work};
+use drover_proto::agent::v1::{
+    Assignment, JobState, ObservedDomain, ObservedJob, assignment::Role, job::Work,
+};
 use drover_proto::v1::{ClusterPolicy, DomainSpec, FailoverLimits, FailoverMode, FailoverPolicy};
 use drover_types::{DomainId, NodeId};
 
@@ -19,7 +21,7 @@ use crate::workflows::Settings;
 use crate::workflows::domain::update::{Fields, update_domain};
 use crate::workflows::node::failover::lease::may_grant;
 use crate::workflows::node::policy::set_policy;
-use crate::workflows::tests::sim_agents::VmmState;
+use crate::workflows::tests::sim_agents::{Host, VmmState};
 
 const STEPS: usize = 1500;
 const SEEDS: u64 = 12;
@@ -161,9 +163,19 @@ impl Chaos {
     /// Gives new VMMs their lease files, and lifts the leases of domains that have opted out.
     pub(super) fn follow_vmms(&mut self, index: usize) {
         let Some(leases) = &mut self.leases else { return };
-        let (host, files) = (&self.hosts[index], &mut leases.hosts[index].files);
+        let (host, LeasedHost { files, clock_ms, .. }) =
+            (&mut self.hosts[index], &mut leases.hosts[index]);
+        // The agent kills a guest whose lease has expired if the domain migrates back to it.
+        for one in
+            host.level.domains.iter().filter(|one| matches!(one.role, Some(Role::Incoming(_))))
+        {
+            let is_expired = files.get(&one.uid).is_some_and(|file| file.deadline_ms < *clock_ms);
+            if is_expired && host.vmms.get(&one.uid).is_some_and(|vmm| vmm.epoch < one.epoch) {
+                host.vmms.remove(&one.uid);
+            }
+        }
         files.retain(|uid, _| host.vmms.contains_key(uid));
-        for assignment in host.level.domains.iter().filter(|one| host.vmms.contains_key(&one.uid)) {
+        for assignment in with_own_vmm(host) {
             let generation = assignment.lease_generation;
             let new = LeaseFile { deadline_ms: f64::NEG_INFINITY, generation, is_blocked: false };
             let file = files.entry(assignment.uid.clone()).or_insert(new);
@@ -197,9 +209,7 @@ impl Chaos {
         let leased = &mut leases.hosts[index];
         let is_granted = may_grant(&self.sim.world(), &NodeId::trusted(NODES[index]));
         let Some(requested_ms) = leased.requested_ms.take().filter(|_| is_granted) else { return };
-        for assignment in
-            self.hosts[index].level.domains.iter().filter(|one| one.lease_generation != 0)
-        {
+        for assignment in with_own_vmm(&self.hosts[index]).filter(|one| one.lease_generation != 0) {
             if let Some(file) = leased.files.get_mut(&assignment.uid) {
                 file.deadline_ms = requested_ms + self.sim.settings.guest_lease_ms as f64;
                 file.generation = assignment.lease_generation;
@@ -256,6 +266,12 @@ impl Chaos {
     }
 }
 
+/// The assignments whose VMM runs under their epoch. The agent changes no other VMM's lease.
+fn with_own_vmm(host: &Host) -> impl Iterator<Item = &Assignment> {
+    let all = host.level.domains.iter();
+    all.filter(|one| host.vmms.get(&one.uid).is_some_and(|vmm| vmm.epoch == one.epoch))
+}
+
 /// Returns the number of domains that were taken from a fenced or dead node.
 fn run(number: u64, fence_wait_ms: Option<u64>) -> usize {
     let mut chaos = Chaos::with_failover(number, fence_wait_ms);
@@ -278,6 +294,14 @@ fn with_drifting_clocks_a_restarted_domain_never_runs_twice() {
     }
     println!("{seeds} seeds from {first}, {restarts} restarts");
     assert!(seeds < SEEDS || restarts as u64 >= seeds, "{restarts} restarts in {seeds} seeds");
+}
+
+/// Each of these once left a domain down or data behind, or migrated a domain back to its paused copy.
+#[test]
+fn seeds_with_rare_orders_of_faults_pass() {
+    for number in [1005, 1032, 1110, 1233, 1374, 1387] {
+        run(number, None);
+    }
 }
 
 #[test]
