@@ -31,7 +31,8 @@ fn leased_guests_pause_and_continue(world: &mut World) -> Result<()> {
         world,
         "sed -i /^DROVER_WATCHDOG=/d /etc/drover/agent.env; systemctl restart drover-agent",
     )?;
-    result.and(pause("false").map(drop))
+    let resumed = pause("false").map(drop);
+    result.and(resumed)
 }
 
 fn play(world: &World) -> Result<()> {
