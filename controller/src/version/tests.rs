@@ -85,7 +85,7 @@ fn existing_versions_gain_no_fields() {
         (ClusterVersion::ReusableJoinTokens, 1),
         (ClusterVersion::MachineVersions, 4),
         (ClusterVersion::HotAdd, 6),
-        (ClusterVersion::Failover, 119),
+        (ClusterVersion::Failover, 120),
     ];
     assert_eq!(counts.last().unwrap().0, ClusterVersion::LATEST, "add the new version's count");
     for (version, count) in counts {

@@ -295,8 +295,11 @@ fn any_node_that_shares_the_pool_can_remove_garbage() {
     }
     sim.settle();
     assert_eq!(garbage(&sim), both, "the lost node has yet to hear of it");
-    sim.report("a", vec![]);
-    sim.settle();
+    // The first report makes the node READY, and the second acknowledges that.
+    for _ in 0..2 {
+        sim.report("a", vec![]);
+        sim.settle();
+    }
     assert!(garbage(&sim).is_empty());
 }
 
