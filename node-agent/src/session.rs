@@ -1,6 +1,6 @@
 //! The agent's session with the leader. The agent sends `Hello` and then reports, receives
 //! `Desired` messages, and reconnects when the stream ends. Running domains do not depend on a
-//! session (I4), unless they have opted in to a [lease](crate::lease).
+//! session (I4), unless they have opted in to a [lease].
 //!
 //! The agent may call any controller. A follower returns UNAVAILABLE with the leader's address in
 //! `drover-leader`, which is tried next. Failed rounds are retried with exponential backoff and
