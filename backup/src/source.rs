@@ -50,7 +50,7 @@ impl BaseDisk<'_> {
     }
 }
 
-/// What a backup does with a disk. All other blocks are zeros.
+/// The blocks of a disk that a backup reads or reuses. All other blocks are zeros.
 #[derive(Default)]
 pub(crate) struct Plan {
     /// The base's blocks that are known to be unchanged.

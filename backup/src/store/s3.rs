@@ -32,7 +32,7 @@ impl Timeouts {
     /// Outlasts the restart of a server.
     pub(crate) const JOB: Self =
         Self { request: Duration::from_secs(30), retries: Duration::from_secs(180) };
-    /// For checks, whose result somebody is waiting for.
+    /// For interactive checks, which must fail quickly.
     pub(crate) const CHECK: Self =
         Self { request: Duration::from_secs(10), retries: Duration::from_secs(2) };
 }

@@ -31,7 +31,7 @@ pub struct Backups {
     by_job_node: Index<NodeId, String>,
 }
 
-/// What a backup contains.
+/// The description of a backup's domain and disks.
 #[must_use]
 pub fn content_of(backup: &BackupRecord) -> &BackupContent {
     static EMPTY: LazyLock<BackupContent> = LazyLock::new(BackupContent::default);

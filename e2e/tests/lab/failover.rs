@@ -67,7 +67,7 @@ impl Round {
     }
 }
 
-/// What the guest last reported.
+/// The guest's latest status report.
 #[derive(Debug, Clone)]
 struct Report {
     boot_id: String,

@@ -34,7 +34,7 @@ pub(super) fn snapshot_id(backup: &str) -> String {
     format!("backup.{backup}")
 }
 
-/// Who asked for a backup.
+/// The initiator of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Requester {
     /// The domain's policy.

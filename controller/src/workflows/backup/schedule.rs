@@ -99,7 +99,7 @@ fn back_up(
     if is_covered {
         return None;
     }
-    // A domain that is busy is tried again in the next round.
+    // If the domain is busy, the next scan retries the backup.
     let begun = create_backup(cx, id, "", Requester::Schedule).ok()?;
     slots.count(&domain.node);
     Some(begun.txn)

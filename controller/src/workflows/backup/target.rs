@@ -93,7 +93,7 @@ pub fn delete(cx: &Context<'_>, id: &BackupTargetId, forget: bool) -> Result<(Tx
     Ok((txn.delete::<BackupTargetRecord>(id.as_str()), true))
 }
 
-/// What an agent needs to open a backup.
+/// The target, credentials and key with which an agent opens a backup.
 pub(crate) fn location(world: &World, backup: &BackupRecord) -> Option<BackupLocation> {
     let target = world.backups.targets.get(&backup.target)?.value.target.as_ref()?;
     Some(BackupLocation {
