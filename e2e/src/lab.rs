@@ -467,12 +467,17 @@ impl Lab {
     /// ignoring ARP and RARP. A host that reappears without a migration means that the guest runs
     /// twice.
     pub fn hosts_of_address(&self, mac: &str) -> Result<Vec<String>> {
+        Ok(self.traffic_of_address(mac)?.into_iter().map(|(host, _)| host).collect())
+    }
+
+    /// As [`hosts_of_address`](Self::hosts_of_address), with the traffic from each host.
+    pub fn traffic_of_address(&self, mac: &str) -> Result<Vec<(String, switch::Traffic)>> {
         let moves = switch::Control::connect(&paths::run_dir(&self.name))?.moves()?;
         Ok(moves
             .into_iter()
             .filter(|m| m.mac.eq_ignore_ascii_case(mac))
             .filter_map(|m| match m.port {
-                Port::Host(number, Segment::Guest) => Some(format!("host{number}")),
+                Port::Host(number, Segment::Guest) => Some((format!("host{number}"), m.traffic)),
                 _ => None,
             })
             .collect())

@@ -14,7 +14,7 @@
 //! | `drover.disk_check=1` | first report the write number up to which an earlier boot's writes survived |
 //! | `drover.fill_mib=16` | memory filled once with noise, checked by `GET /check` |
 //! | `drover.mark_mib=1` | memory filled once with a marker that the lab's switch detects |
-//! | `drover.beacon=10.78.0.255:9` | broadcast a UDP datagram to this address five times a second |
+//! | `drover.beacon=10.78.0.255:9` | broadcast the guest's time to this UDP address five times a second |
 //! | `drover.root=/dev/vda` | not a guest but a lab host: mount this as root, run its init |
 //!
 //! The same binary starts the lab's hosts ([`host`]), because there too a module has to be
@@ -89,12 +89,17 @@ fn run() -> Result<(), String> {
         std::thread::sleep(Duration::from_millis(200));
         clocks.look(&shared);
         // A lost datagram does not matter.
-        let _ = beacon.as_ref().map(|socket| socket.send(b"here"));
+        let _ = beacon.as_ref().map(|socket| socket.send(beacon_text(start).as_bytes()));
         sys::reap_children();
         let due = start.elapsed().as_secs();
         shared.count(due.saturating_sub(ticks));
         ticks = due;
     }
+}
+
+/// The lab's switch reads the time, to tell frames that were queued from new ones.
+fn beacon_text(start: Instant) -> String {
+    format!("beacon {:012}", start.elapsed().as_millis())
 }
 
 fn open_beacon(address: &str) -> std::io::Result<UdpSocket> {

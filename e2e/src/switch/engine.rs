@@ -395,7 +395,13 @@ impl Engine {
     fn moves(&self) -> Vec<AddressMove> {
         let text = |mac: [u8; 6]| mac.map(|byte| format!("{byte:02x}")).join(":");
         let moves = self.table.moves().iter();
-        moves.map(|m| AddressMove { mac: text(m.mac), port: self.ports[m.port].port }).collect()
+        moves
+            .map(|m| AddressMove {
+                mac: text(m.mac),
+                port: self.ports[m.port].port,
+                traffic: m.traffic,
+            })
+            .collect()
     }
 
     fn report(&self) -> Vec<PortReport> {

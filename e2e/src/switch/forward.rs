@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use super::Segment;
+use super::{Segment, Traffic};
 
 /// Maximum number of recorded MAC address moves. Later ones are dropped.
 const MOVES_MAX: usize = 10_000;
@@ -18,8 +18,8 @@ pub(super) type Mac = [u8; 6];
 #[derive(Debug, Default)]
 pub(super) struct Table {
     seen: HashMap<(Segment, Mac), usize>,
-    /// The last port of each address, kept even after the link is disconnected.
-    last_port: HashMap<(Segment, Mac), usize>,
+    /// The index of each address's last move, kept even after the link is disconnected.
+    last_move: HashMap<(Segment, Mac), usize>,
     moves: Vec<Move>,
 }
 
@@ -29,6 +29,7 @@ pub(super) struct Move {
     pub(super) segment: Segment,
     pub(super) mac: Mac,
     pub(super) port: usize,
+    pub(super) traffic: Traffic,
 }
 
 /// Where one frame goes.
@@ -53,7 +54,7 @@ impl Table {
         if !is_multicast(source) && (room || self.seen.contains_key(&(segment, source))) {
             self.seen.insert((segment, source), from);
             if !is_announcement(frame) {
-                self.note_move(segment, source, from);
+                self.record(segment, source, from, frame);
             }
         }
         if is_multicast(destination) {
@@ -66,10 +67,21 @@ impl Table {
         }
     }
 
-    fn note_move(&mut self, segment: Segment, mac: Mac, port: usize) {
-        let before = self.last_port.insert((segment, mac), port);
-        if before != Some(port) && self.moves.len() < MOVES_MAX {
-            self.moves.push(Move { segment, mac, port });
+    fn record(&mut self, segment: Segment, mac: Mac, port: usize, frame: &[u8]) {
+        let last = self.last_move.get(&(segment, mac)).copied();
+        let index = match last.filter(|index| self.moves[*index].port == port) {
+            Some(index) => index,
+            None if self.moves.len() < MOVES_MAX => {
+                self.last_move.insert((segment, mac), self.moves.len());
+                self.moves.push(Move { segment, mac, port, traffic: Traffic::default() });
+                self.moves.len() - 1
+            }
+            None => return,
+        };
+        let traffic = &mut self.moves[index].traffic;
+        match beacon_ms(frame) {
+            Some(time) => traffic.last_beacon_ms = Some(time),
+            None => traffic.other_frames += 1,
         }
     }
 
@@ -88,6 +100,11 @@ fn mac(bytes: &[u8]) -> Mac {
     let mut mac = [0; 6];
     mac.copy_from_slice(bytes);
     mac
+}
+
+/// The guest's time in a beacon of the lab's guest, which is a UDP datagram over IPv4.
+fn beacon_ms(frame: &[u8]) -> Option<u64> {
+    std::str::from_utf8(frame.get(42..)?.strip_prefix(b"beacon ")?).ok()?.parse().ok()
 }
 
 /// ARP and RARP do not prove where a guest runs: a destination sends them while the source's last
@@ -145,6 +162,24 @@ mod tests {
         table.route(Segment::Guest, 2, &announcement);
         table.route(Segment::Guest, 2, &frame(1, 9));
         assert_eq!(ports(&table), [1, 2]);
+    }
+
+    #[test]
+    fn each_move_has_its_last_beacon_and_counts_other_frames() {
+        let beacon = |ms: u64| [frame(0xff, 9), vec![0; 28], format!("beacon {ms:012}").into()];
+        let mut table = Table::default();
+        for (port, frame) in [
+            (1, beacon(200).concat()),
+            (1, frame(1, 9)),
+            (1, beacon(400).concat()),
+            (2, frame(1, 9)),
+            (1, beacon(600).concat()),
+        ] {
+            table.route(Segment::Guest, port, &frame);
+        }
+        let traffic = table.moves().iter().map(|m| m.traffic);
+        let found: Vec<_> = traffic.map(|t| (t.last_beacon_ms, t.other_frames)).collect();
+        assert_eq!(found, [(Some(400), 1), (None, 1), (Some(600), 0)]);
     }
 
     /// Reconnecting a link is not recorded as a move.

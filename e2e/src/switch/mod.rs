@@ -130,6 +130,17 @@ pub struct AddressMove {
     pub mac: String,
     /// The new port.
     pub port: Port,
+    /// The frames that the address sent there until its next move.
+    pub traffic: Traffic,
+}
+
+/// A summary of the frames that one address sent on one port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Traffic {
+    /// The guest's own time in its last beacon.
+    pub last_beacon_ms: Option<u64>,
+    /// Frames other than beacons, ARP and RARP.
+    pub other_frames: u64,
 }
 
 /// Starts the switch of a lab as a process of its own and waits until its TAPs are there.

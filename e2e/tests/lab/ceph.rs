@@ -1,9 +1,11 @@
 //! Domains whose disks are in a Ceph RBD pool.
 
+use std::time::Duration;
+
 use drover_e2e::ceph::{self, Ceph};
 use drover_e2e::guests::Guest;
 use drover_e2e::process::wait_for;
-use drover_e2e::{Error, Result};
+use drover_e2e::{Error, Result, pools, vps};
 use serde_json::Value;
 
 use crate::ensure;
@@ -11,12 +13,15 @@ use crate::faulty_disk::wait_disk;
 use crate::marked_disk::{self, MarkedDisk};
 use crate::scenario::{Scenario, scenario};
 use crate::world::{TIMEOUT, World};
-use crate::xen::run_operation;
+use crate::xen::{self, run_operation};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario!(a_migration_copies_no_disk),
     scenario!(snapshots_resize_and_discard).long(),
     scenario!(a_running_disk_moves_between_lvm_and_ceph).long(),
+    scenario!(a_xen_vps_is_rescued_and_backed_up).long(),
+    scenario!(a_full_pool_loses_no_write).long(),
+    scenario!(a_killed_agent_leaves_nothing_behind).long(),
 ];
 
 /// Runs `body` with the RBD pool on all hosts. Afterwards it deletes all domains, and checks that
@@ -153,5 +158,58 @@ fn snapshots_resize_and_discard(world: &mut World) -> Result<()> {
             );
         }
         Ok(())
+    })
+}
+
+fn a_xen_vps_is_rescued_and_backed_up(world: &mut World) -> Result<()> {
+    with_pool(world, |world, _| {
+        xen::recover_a_file(world, ceph::POOL)?;
+        world.vpsctl().run(&["domain", "delete", "vps1", "--force", "--yes"])?;
+        world.vpsctl().run(&["image", "delete", vps::IMAGE, "--yes"]).map(drop)
+    })
+}
+
+fn a_full_pool_loses_no_write(world: &mut World) -> Result<()> {
+    with_pool(world, |world, ceph| {
+        let guest = writer(ceph::POOL);
+        world.succeeds(&guest.create(&world.vpsctl(), Some("host1"))?)?;
+        wait_disk(world, &guest, "flushed writes", |now| now.flushed > 0)?;
+        let set_quota = |bytes| {
+            ceph.tool(&["ceph", "osd", "pool", "set-quota", ceph::POOL, "max_bytes", bytes])
+        };
+        set_quota("4096")?;
+        let failed = pools::wait(&world.cluster, "host1", ceph::POOL, "failed");
+        set_quota("0")?;
+        let failed = failed?;
+        ensure!(failed.to_string().contains("is full"), "the cause is not named: {failed:#}");
+        pools::wait(&world.cluster, "host1", ceph::POOL, "ready")?;
+        let before = wait_disk(world, &guest, "an answer", |_| true)?;
+        let after = wait_disk(world, &guest, "more writes", |now| now.writes > before.writes + 16)?;
+        ensure!(after.wrong == 0, "the guest has seen an error or wrong data: {after:?}");
+        Ok(())
+    })
+}
+
+/// The agent dies while it creates, restores and deletes RBD images. Every operation still succeeds.
+fn a_killed_agent_leaves_nothing_behind(world: &mut World) -> Result<()> {
+    with_pool(world, |world, _| {
+        let guest = MarkedDisk::boot(world, &[ceph::POOL], "host1")?;
+        let interrupted = |command: &[&str], delay_ms| {
+            let agent = world.cluster.agent_pid("host1")?;
+            let operation = world.vpsctl().start(command)?;
+            std::thread::sleep(Duration::from_millis(delay_ms));
+            world.cluster.kill_agent("host1")?;
+            world.cluster.wait_agent("host1", agent)?;
+            world.succeeds(&operation).map(drop)
+        };
+        guest.mark("vda", "first")?;
+        interrupted(&["snapshot", "create", "web1", "one"], 1500)?;
+        guest.mark("vda", "second")?;
+        interrupted(&["snapshot", "create", "web1", "two"], 4000)?;
+        run_operation(world, &["domain", "stop", "web1"])?;
+        interrupted(&["snapshot", "restore", "one", "--yes"], 3000)?;
+        interrupted(&["snapshot", "delete", "two", "--yes"], 2000)?;
+        run_operation(world, &["domain", "start", "web1"])?;
+        guest.expect("vda", "first")
     })
 }

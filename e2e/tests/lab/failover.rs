@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use drover_e2e::client::fetch_path;
 use drover_e2e::guests::{DiskFigures, Guest};
 use drover_e2e::process::wait_for;
-use drover_e2e::switch::Segment;
+use drover_e2e::switch::{Segment, Traffic};
 use drover_e2e::{Error, Result, ceph, pools};
 
 use crate::ceph::with_pool;
@@ -21,7 +21,10 @@ pub(crate) const SCENARIOS: &[Scenario] = &[scenario!(no_guest_runs_twice).long(
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
 /// About as long as a migration of the guest takes in the lab.
 const DELAY_MAX: Duration = Duration::from_secs(10);
-/// Lets the guest close a connection, so that a paused host rarely holds one of its frames.
+/// A beacon this soon after a host's previous one was sent before the pause, which lasts over a
+/// minute on the guest's clock as well.
+const QUEUED_MS_MAX: u64 = 5000;
+/// Lets the guest close a connection, so that a paused host holds no frames other than beacons.
 const CONNECTION_END: Duration = Duration::from_millis(300);
 /// Drops a host's traffic to the controllers. Ceph stays reachable, so only fencing stops writes.
 pub(crate) const BLOCK_CONTROLLERS: &str = "nft 'add table ip lab; \
@@ -135,17 +138,9 @@ fn play(world: &World, guest: &Guest, round: Round) -> Result<()> {
     readmit(world, victim)?;
     wait_more_writes(world, guest, &mut last)?;
 
-    let mut seen = lab.hosts_of_address(&guest.mac())?.split_off(moves_before);
-    println!("  {round:?}: {owner} to {seen:?}, running after {recovered:.0?}");
-    // A paused host still delivers the frames that were on their way, all at once. A guest that
-    // continued there would alternate with the new one five times a second.
-    if matches!(round.fault, Fault::Pause)
-        && seen.len() > 2
-        && seen.ends_with(&[victim.clone(), survivor.clone()])
-        && seen[seen.len() - 3] == survivor
-    {
-        seen.truncate(seen.len() - 2);
-    }
+    let traffic = lab.traffic_of_address(&guest.mac())?.split_off(moves_before - 1);
+    let seen = hosts_that_ran(&traffic, matches!(round.fault, Fault::Pause).then_some(victim));
+    println!("  {round:?}: {owner} to {seen:?}, running after {recovered:.0?}; {traffic:?}");
     // Only a completed migration adds a host between the first and the last.
     let allowed = match &seen[..] {
         [] => survivor == owner,
@@ -157,6 +152,25 @@ fn play(world: &World, guest: &Guest, round: Round) -> Result<()> {
     };
     ensure!(allowed, "frames came from {owner}, then {seen:?}, but the domain is on {survivor}");
     Ok(())
+}
+
+/// Returns the hosts on which the guest ran after the first entry of `traffic`. A paused host may
+/// deliver beacons that were queued before the pause; any other frame counts.
+fn hosts_that_ran(traffic: &[(String, Traffic)], paused: Option<&String>) -> Vec<String> {
+    let (mut hosts, mut before_pause) = (Vec::new(), None);
+    for (host, sent) in traffic {
+        if Some(host) == paused {
+            let age =
+                sent.last_beacon_ms.zip(before_pause).and_then(|(now, then)| now.checked_sub(then));
+            if sent.other_frames == 0 && age.is_some_and(|age| age <= QUEUED_MS_MAX) {
+                continue;
+            }
+            before_pause = sent.last_beacon_ms;
+        }
+        hosts.push(host.clone());
+    }
+    hosts.dedup();
+    hosts.split_off(1)
 }
 
 fn set_fault(world: &World, host: &str, fault: Fault, is_on: bool) -> Result<()> {

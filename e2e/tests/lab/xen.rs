@@ -43,11 +43,12 @@ pub(crate) fn grow(world: &World, vps: &Vps) -> Result<()> {
     })
 }
 
-fn create(world: &World, user_data: Option<PathBuf>) -> Result<Vps> {
+fn create(world: &World, pool: &str, user_data: Option<PathBuf>) -> Result<Vps> {
     vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;
     let mut vps = Vps::new(&world.cluster, "vps1");
     vps.flags = ["--platform", "xen"].map(str::to_owned).into();
     vps.user_data = user_data;
+    pool.clone_into(&mut vps.pool);
     let created =
         world.cluster.wait_operation(&vps.create(&world.vpsctl(), Some("host1"))?, COPY_TIMEOUT)?;
     ensure!(created["state"] == "succeeded", "creation should succeed: {created:#}");
@@ -55,13 +56,17 @@ fn create(world: &World, user_data: Option<PathBuf>) -> Result<Vps> {
     Ok(vps)
 }
 
-/// A deleted file is recovered from a snapshot, verified in rescue mode, and from a backup.
 fn rescue_snapshots_and_backups(world: &mut World) -> Result<()> {
-    let (vps, vpsctl) = (create(world, None)?, world.vpsctl());
+    recover_a_file(world, vps::POOL)
+}
+
+/// A deleted file is recovered from a snapshot, verified in rescue mode, and from a backup.
+pub(crate) fn recover_a_file(world: &World, pool: &str) -> Result<()> {
+    let (vps, vpsctl) = (create(world, pool, None)?, world.vpsctl());
     let write = "dd if=/dev/urandom of=data bs=1M count=4 status=none; sync; sha256sum < data";
     let sum = vps.run(&world.cluster, write)?;
     run_operation(world, &["snapshot", "create", "vps1", "before"])?;
-    let folder = paths::disk_dir(world.lab().name()).join("xen-backups");
+    let folder = paths::disk_dir(world.lab().name()).join(format!("xen-backups-{pool}"));
     let folder = folder.to_string_lossy();
     vpsctl.run(&["backup", "create", "vps1", &folder, "--name", "whole"])?;
     vps.run(&world.cluster, "rm data; sync")?;
@@ -85,7 +90,7 @@ fn rescue_snapshots_and_backups(world: &mut World) -> Result<()> {
 }
 
 fn a_xen_guest_migrates(world: &mut World) -> Result<()> {
-    let vps = create(world, Some(website::user_data(world.lab().name())?))?;
+    let vps = create(world, vps::POOL, Some(website::user_data(world.lab().name())?))?;
     let vpsctl = world.vpsctl();
     let succeeds = |arguments: &[&str]| run_operation(world, arguments);
     let look = "findmnt -no SOURCE /; cat /sys/devices/system/clocksource/clocksource0/current_clocksource; \
