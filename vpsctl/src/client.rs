@@ -37,7 +37,7 @@ struct RetryPolicy {
 }
 
 const ATTEMPT_TIME_MAX: Duration = Duration::from_secs(10);
-/// The limit for calls in which a controller waits up to 30 s for a guest agent or a backup target.
+/// The limit for calls that wait up to 30 s for a guest agent, a backup target or a pool.
 const SLOW_TIME_MAX: Duration = Duration::from_secs(40);
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(3);
 /// Keepalive interval and timeout. A dead connection is detected after twice this time.
@@ -149,7 +149,7 @@ impl Cluster {
         self.call_for(RetryPolicy { whole: CALL_TIME_MAX, attempt, announce: true }, call).await
     }
 
-    /// As [`Self::call`], for calls that wait for a guest or a backup target.
+    /// As [`Self::call`], for calls that wait for a guest, a backup target or a pool.
     pub(crate) async fn call_slow<T, F, R>(&self, call: F) -> Result<T, Error>
     where
         F: Fn(Rpc) -> R,

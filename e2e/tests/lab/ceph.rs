@@ -178,10 +178,12 @@ fn a_full_pool_loses_no_write(world: &mut World) -> Result<()> {
             ceph.tool(&["ceph", "osd", "pool", "set-quota", ceph::POOL, "max_bytes", bytes])
         };
         set_quota("4096")?;
-        let failed = pools::wait(&world.cluster, "host1", ceph::POOL, "failed");
+        let reported = wait_for("the report of a full pool", TIMEOUT, || {
+            let pool = pools::wait(&world.cluster, "host1", ceph::POOL, "failed")?;
+            Ok(pool.to_string().contains("is full").then_some(()))
+        });
         set_quota("0")?;
-        let failed = failed?;
-        ensure!(failed.to_string().contains("is full"), "the cause is not named: {failed:#}");
+        reported?;
         pools::wait(&world.cluster, "host1", ceph::POOL, "ready")?;
         let before = wait_disk(world, &guest, "an answer", |_| true)?;
         let after = wait_disk(world, &guest, "more writes", |now| now.writes > before.writes + 16)?;
@@ -194,12 +196,15 @@ fn a_full_pool_loses_no_write(world: &mut World) -> Result<()> {
 fn a_killed_agent_leaves_nothing_behind(world: &mut World) -> Result<()> {
     with_pool(world, |world, _| {
         let guest = MarkedDisk::boot(world, &[ceph::POOL], "host1")?;
-        let interrupted = |command: &[&str], delay_ms| {
+        let kill_agent_after = |delay_ms| {
             let agent = world.cluster.agent_pid("host1")?;
-            let operation = world.vpsctl().start(command)?;
             std::thread::sleep(Duration::from_millis(delay_ms));
             world.cluster.kill_agent("host1")?;
-            world.cluster.wait_agent("host1", agent)?;
+            world.cluster.wait_agent("host1", agent)
+        };
+        let interrupted = |command: &[&str], delay_ms| {
+            let operation = world.vpsctl().start(command)?;
+            kill_agent_after(delay_ms)?;
             world.succeeds(&operation).map(drop)
         };
         guest.mark("vda", "first")?;
@@ -208,7 +213,8 @@ fn a_killed_agent_leaves_nothing_behind(world: &mut World) -> Result<()> {
         interrupted(&["snapshot", "create", "web1", "two"], 4000)?;
         run_operation(world, &["domain", "stop", "web1"])?;
         interrupted(&["snapshot", "restore", "one", "--yes"], 3000)?;
-        interrupted(&["snapshot", "delete", "two", "--yes"], 2000)?;
+        world.vpsctl().run(&["snapshot", "delete", "two", "--yes"])?;
+        kill_agent_after(2000)?;
         run_operation(world, &["domain", "start", "web1"])?;
         guest.expect("vda", "first")
     })

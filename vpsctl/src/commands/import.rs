@@ -229,7 +229,7 @@ async fn run_stream<S: Source>(
     // An unreachable controller has received nothing, so each attempt starts from the beginning.
     let mut answers = context
         .cluster
-        .call(|rpc| {
+        .call_slow(|rpc| {
             let messages = messages(spec.clone(), file.clone(), failed.clone());
             async move {
                 let client = ImageServiceClient::new(rpc);

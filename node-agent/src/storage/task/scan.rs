@@ -68,7 +68,10 @@ impl StorageTask {
                 let deadline = since + SCAN_TIMEOUT;
                 if now < deadline {
                     wake = wake.min(deadline);
-                } else if let Some(status) = self.statuses.get_mut(id) {
+                } else if let Some(status) = self.statuses.get_mut(id)
+                    // The error of the previous scan names the cause, such as a full Ceph pool.
+                    && (scan.failed == 0 || status.fault.is_none())
+                {
                     status.fault = Some(format!(
                         "the pool has not responded for {} s; check the node's disks, or its \
                          connection to the shared storage",
@@ -105,7 +108,10 @@ impl StorageTask {
                 scan.failed += 1;
                 scan.due = Instant::now() + RETRY_INTERVAL.saturating_mul(scan.failed.min(10));
                 tracing::warn!(pool, reason, "the storage pool cannot be read");
-                if scan.failed >= FAILED_SCANS_MAX || status.inventory.is_none() {
+                if scan.failed >= FAILED_SCANS_MAX
+                    || status.inventory.is_none()
+                    || status.fault.is_some()
+                {
                     status.fault = Some(reason);
                 }
                 return;
