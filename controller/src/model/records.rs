@@ -232,6 +232,13 @@ pub fn garbage(
     }
 }
 
+/// Whether the volume is removed, and its garbage row has left the node's desired state. Such a row
+/// names no pool.
+#[must_use]
+pub fn is_withdrawn(garbage: &GarbageRecord) -> bool {
+    !garbage.volume_uid.is_empty() && garbage.pool.is_empty()
+}
+
 /// A garbage row: `node` has to remove a snapshot's part.
 #[must_use]
 pub fn snapshot_garbage(node: &str, shared_uid: &str, part: &SnapshotPart) -> GarbageRecord {

@@ -16,7 +16,7 @@ use prost::Message as _;
 
 use crate::model::{
     DomainRecord, Migration, MigrationStage, SnapshotPart, SnapshotRecord, VolumeRecord, World,
-    has_memory, is_rescued, on_node, serial,
+    has_memory, is_rescued, is_withdrawn, on_node, serial,
 };
 use crate::store::Versioned;
 use crate::workflows::backup::{jobs, target};
@@ -194,13 +194,14 @@ fn basis(world: &World, row: &Versioned<DomainRecord>) -> Option<Basis> {
 fn non_domain_state(world: &World, node: &NodeId) -> NodeDesiredState {
     // A dead node that reconnects removes nothing until an administrator readmits it.
     let takes_part = !is_dead(world, node);
-    let garbage = world.garbage_on(node).map(|row| Garbage {
-        pool: row.value.pool.clone(),
-        volume_uid: row.value.volume_uid.clone(),
-        image_digest: row.value.image_digest.clone(),
-        snapshot_uid: row.value.snapshot_uid.clone(),
-        shared_uid: row.value.shared_uid.clone(),
-    });
+    let garbage =
+        world.garbage_on(node).filter(|row| !is_withdrawn(&row.value)).map(|row| Garbage {
+            pool: row.value.pool.clone(),
+            volume_uid: row.value.volume_uid.clone(),
+            image_digest: row.value.image_digest.clone(),
+            snapshot_uid: row.value.snapshot_uid.clone(),
+            shared_uid: row.value.shared_uid.clone(),
+        });
     let snapshots = world.snapshots_on(node).map(|row| snapshot(&row.value));
     NodeDesiredState {
         domains: Vec::new(),

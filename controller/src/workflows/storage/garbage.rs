@@ -11,12 +11,17 @@
 //! the assigned node is unreachable, the removal is also assigned to another one. A node may still
 //! be creating the volume from an older desired state, so the rows are kept for a minimum time and
 //! until every node has acknowledged the change.
+//!
+//! A volume that migrated out of a shared pool can return with the same uid, and a node with an
+//! outdated desired state would delete it again. After the removal, its row is therefore first
+//! [withdrawn](is_withdrawn), and deleted only when the node has acknowledged that.
 
 use drover_proto::v1::{SnapshotState, VolumeState};
 use drover_types::{DomainId, NodeId};
 
 use crate::model::{
-    DomainRecord, GarbageRecord, SnapshotRecord, VolumeRecord, garbage, snapshot_garbage,
+    DomainRecord, GarbageRecord, SnapshotRecord, VolumeRecord, garbage, is_withdrawn,
+    snapshot_garbage,
 };
 use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::{Context, Step};
@@ -90,7 +95,7 @@ fn stray_copies(cx: &Context<'_>, node: &NodeId, rest: &mut WorkQueue) -> Vec<St
 /// Assigns an unreachable node's garbage in a shared pool to another node as well.
 fn delegate(cx: &Context<'_>, row: &Versioned<GarbageRecord>) -> Option<Step> {
     let GarbageRecord { id, node, shared_uid, passed_on, .. } = &row.value;
-    if *passed_on || shared_uid.is_empty() || !cx.is_lost(node) {
+    if *passed_on || shared_uid.is_empty() || is_withdrawn(&row.value) || !cx.is_lost(node) {
         return None;
     }
     let mut ready = cx.world.sharers(shared_uid).filter(|node| !cx.is_lost(node.as_str()));
@@ -121,6 +126,11 @@ fn removed(cx: &Context<'_>, row: &Versioned<GarbageRecord>) -> Option<Step> {
     let has_acked = |node: &NodeId| {
         cx.is_dead(node.as_str()) || cx.observed.knows(node.as_str(), row.mod_revision)
     };
+    if is_withdrawn(garbage) {
+        let is_safe = has_acked(&node) || !cx.world.nodes.contains_key(&node);
+        let txn = txn.delete::<GarbageRecord>(garbage.id.clone());
+        return is_safe.then(|| Step { subject: node.name(), txn });
+    }
     let may_come = garbage.keep_until_clock_ms > cx.clock_ms()
         || garbage.keep_until.is_some() && !cx.world.sharers(&garbage.shared_uid).all(has_acked);
     let nobody_can = !cx.world.nodes.contains_key(&node)
@@ -130,7 +140,13 @@ fn removed(cx: &Context<'_>, row: &Versioned<GarbageRecord>) -> Option<Step> {
     let revision = cx.node(&garbage.node).map_or(0, |node| node.mod_revision).max(row.mod_revision);
     let speaks = !may_come && !cx.is_dead(&garbage.node);
     let gone = nobody_can || speaks && cx.observed.is_without(garbage, revision);
-    let txn = txn.delete::<GarbageRecord>(garbage.id.clone());
+    let may_return = !garbage.volume_uid.is_empty()
+        && !garbage.shared_uid.is_empty()
+        && garbage.keep_until.is_none();
+    let txn = match may_return {
+        true => txn.put(&GarbageRecord { pool: String::new(), ..garbage.clone() }),
+        false => txn.delete::<GarbageRecord>(garbage.id.clone()),
+    };
     gone.then(|| Step { subject: node.name(), txn })
 }
 

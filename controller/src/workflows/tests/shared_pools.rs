@@ -192,6 +192,28 @@ fn leaving_a_shared_pool_requires_a_stopped_domain() {
     assert_eq!(sim.level("a").snapshots.len(), 1);
 }
 
+/// Otherwise `a`, if it is cut off, deletes the volume again after `b` has copied it back.
+#[test]
+fn a_volume_returns_only_after_the_node_that_removed_it_has_dropped_the_order() {
+    let mut sim = stopped();
+    sim.migrate("vm", "c").unwrap();
+    sim.settle();
+    says(&mut sim, "c", VolumeState::Ready);
+    sim.report("c", vec![]);
+    sim.settle();
+    sim.volumes.remove("a");
+    sim.report("a", vec![]);
+    sim.settle();
+    assert!(sim.level("a").garbage.is_empty());
+
+    sim.migrate("vm", "b").unwrap();
+    sim.settle();
+    assert!(sim.level("b").volumes.is_empty());
+    sim.report("a", vec![]);
+    sim.settle();
+    assert_eq!(sim.level("b").volumes[0].copy_from, "c:7401");
+}
+
 #[test]
 fn a_stopped_domain_moves_when_its_volume_was_seen_there() {
     let mut sim = stopped();

@@ -118,6 +118,7 @@ impl Chaos {
         }
         if self.dice.once_in(8) {
             self.fault();
+            self.forget_killed_vmms();
         }
         if self.dice.once_in(4) {
             self.operator();
@@ -130,6 +131,14 @@ impl Chaos {
             };
             let domain = DOMAINS[self.dice.below(3)];
             self.opt(domain, mode);
+        }
+    }
+
+    /// A VMM that replaces a killed one has a new lease file and a new storage client.
+    fn forget_killed_vmms(&mut self) {
+        let Some(leases) = &mut self.leases else { return };
+        for (leased, host) in leases.hosts.iter_mut().zip(&self.hosts) {
+            leased.files.retain(|uid, _| host.vmms.contains_key(uid));
         }
     }
 
@@ -296,10 +305,11 @@ fn with_drifting_clocks_a_restarted_domain_never_runs_twice() {
     assert!(seeds < SEEDS || restarts as u64 >= seeds, "{restarts} restarts in {seeds} seeds");
 }
 
-/// Each of these once left a domain down or data behind, or migrated a domain back to its paused copy.
+/// Each of these once left a domain down, lost or leaked data, or migrated a domain back to its
+/// paused copy.
 #[test]
 fn seeds_with_rare_orders_of_faults_pass() {
-    for number in [1005, 1032, 1110, 1233, 1374, 1387] {
+    for number in [78, 134, 1005, 1032, 1110, 1233, 1374, 1387] {
         run(number, None);
     }
 }
