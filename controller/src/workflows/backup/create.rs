@@ -202,7 +202,7 @@ pub(crate) fn step(update: &mut DomainUpdate<'_>) {
             update.write(|txn| {
                 txn.unchanged(row).put(&BackupRecord { content, job, ..row.value.clone() })
             });
-            update.status("waiting for the node's other backups");
+            update.status("queued on its node");
             update.operation.iter_mut().for_each(|held| set_deadline(&cx, held, QUEUE_WAIT_MS));
             update.domain.operation.clear();
         }

@@ -82,6 +82,10 @@ pub fn recreate(
         new.external_id.clone_from(&content.external_id);
         add_other_addresses(cx, content, &mut new)?;
     }
+    // Without a network the copy gets no address, so anti-spoofing would let it use the original's.
+    let mut stored = content.spec.iter().flat_map(|spec| &spec.interfaces);
+    new.leave_stopped |=
+        new_identity && stored.any(|nic| nic.network.is_empty() && !nic.addresses.is_empty());
     if let Some(stored) = content.contract.as_ref().filter(|stored| !stored.plan.is_empty()) {
         let id = PlanId::from_name(&stored.plan).map_err(|why| why.at("contract.plan"))?;
         // A plan that was entered again after a disaster has other version numbers.

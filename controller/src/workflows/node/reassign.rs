@@ -186,8 +186,12 @@ impl<'a> Reassignments<'a> {
             }
             domain.set_desired_power(PowerState::Stopped);
             domain.set_state(DomainState::Failed);
+            let remedy = match domain.rebuild && cx.world.backups.newest(&domain).is_some() {
+                true => "it is rebuilt from its newest backup; only if that fails, ",
+                false => "",
+            };
             domain.state_reason = format!(
-                "{why}: restore a snapshot from another node, restore a backup onto it, reinstall it, or delete it"
+                "{why}: {remedy}restore a snapshot from another node, restore a backup onto it, reinstall it, or delete it"
             );
             cx.event(
                 EventSeverity::Error,

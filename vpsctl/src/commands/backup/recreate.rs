@@ -92,7 +92,18 @@ pub(super) async fn run(
     report_changed_addresses(&original.interfaces, &domain);
     warn_of_lost_policies(&original, &domain);
     manifest.billing.warn_of_missing(&domain);
-    if !stopped && let Err(error) = start(context, name).await {
+    let is_unchecked = has_lost_anti_spoofing(&original.interfaces, &domain);
+    if is_unchecked {
+        eprintln!(
+            "warning: {id} is left stopped: anti-spoofing cannot check an interface without an \
+             address, so its guest could take the old one"
+        );
+        eprintln!("hint: restore it with --network, or with --net address=ADDRESS");
+    }
+    if !stopped
+        && !is_unchecked
+        && let Err(error) = start(context, name).await
+    {
         eprintln!("{id} is created from {}, but has not started yet", manifest.name);
         return Err(error);
     }
@@ -384,6 +395,11 @@ fn warn_of_lost_policies(wanted: &DomainSpec, domain: &Domain) {
     if wanted.failover.is_some() && got.failover.is_none() {
         eprintln!("warning: {id} has lost its failover policy: upgrade the controllers");
     }
+}
+
+fn has_lost_anti_spoofing(wanted: &[NetworkInterface], domain: &Domain) -> bool {
+    let mut pairs = wanted.iter().zip(domain.spec.iter().flat_map(|spec| &spec.interfaces));
+    pairs.any(|(wanted, got)| !wanted.addresses.is_empty() && got.addresses.is_empty())
 }
 
 /// Reports each MAC and IP address that had to be replaced.

@@ -35,7 +35,8 @@ pub(crate) fn pools(pools: &[Pool]) -> String {
         }
         let state = pool_state(pool);
         if !is_ready(pool) {
-            let why = with_reason(&state, &pool.state_reason).replace(['\n', '\r'], " ");
+            let state = if state == "-" { "not ready" } else { &state };
+            let why = with_reason(state, &pool.state_reason).replace(['\n', '\r'], " ");
             let _ = writeln!(troubles, "{node}: pool {id} is {why}");
         }
         table.row(vec![
