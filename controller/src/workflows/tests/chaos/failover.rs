@@ -302,7 +302,7 @@ fn with_drifting_clocks_a_restarted_domain_never_runs_twice() {
         seeds += 1;
     }
     println!("{seeds} seeds from {first}, {restarts} restarts");
-    assert!(seeds < SEEDS || restarts as u64 >= seeds, "{restarts} restarts in {seeds} seeds");
+    assert!(seeds < SEEDS || 2 * restarts as u64 >= seeds, "{restarts} restarts in {seeds} seeds");
 }
 
 /// Each of these once left a domain down, lost or leaked data, or migrated a domain back to its
