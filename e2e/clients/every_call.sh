@@ -26,6 +26,8 @@ api GET openapi.json > ./openapi.json
 api POST networks '{"network": {"name": "networks/back", "subnet": "192.168.7.0/24"}}'
 api GET networks
 api GET networks/back
+api PATCH networks/back '{"network": {"blocked": ["192.168.7.9"]}, "updateMask": "blocked"}'
+api GET 'addressHolders?address=192.168.7.9&time=2026-01-01T00:00:00Z'
 api DELETE networks/back
 api GET images
 api GET images/debian13

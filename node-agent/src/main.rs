@@ -119,6 +119,7 @@ async fn run(options: Options) -> Result<(), Error> {
         can_recover: true,
         takes_changes: true,
         supports_failover: true,
+        network_version: 1,
         ..Hello::default()
     };
     tracing::info!(

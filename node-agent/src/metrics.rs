@@ -37,6 +37,14 @@ pub async fn read(id: String, node: NodeHandle, credentials: CredentialsWatch) -
         );
     }
     pools(&mut scrape, own, &report.storage);
+    for (outcome, count) in crate::net::dhcp::request_counts() {
+        scrape.add(
+            "drover_dhcp_requests_total",
+            "DHCP requests and router solicitations that the agent has read from guests",
+            &[own, ("drover_dhcp_outcome", outcome)],
+            count as f64,
+        );
+    }
     let runs = |seen: &&ObservedDomain| {
         matches!(
             seen.state(),

@@ -23,6 +23,7 @@ use crate::jobs::Jobs;
 use crate::lease::Leases;
 use crate::meter::Meter;
 use crate::net;
+use crate::net::dhcp::DhcpServers;
 use crate::net::firewall::{DomainFirewall, DropCounters, Firewalls};
 use crate::observe::note_newer_sizes;
 use crate::shutdown::ShutdownRelay;
@@ -180,6 +181,7 @@ struct Node {
     assignments: AssignmentCache,
     /// `None` if the agent does not manage the host's network.
     firewalls: Option<Firewalls>,
+    dhcp: DhcpServers,
     /// Assignments that are withheld until their firewall rules are installed.
     held_back: BTreeMap<String, DesiredDomain>,
     /// The domains in this session's last `Desired`. `None` with an older controller, which sends
@@ -242,6 +244,7 @@ async fn start_with(
         sampler: Sampler::default(),
         assignments,
         firewalls,
+        dhcp: DhcpServers::default(),
         held_back: BTreeMap::new(),
         listed: None,
         unassigned: BTreeSet::new(),
@@ -304,11 +307,13 @@ impl Node {
         }
     }
 
-    /// Uses the stored assignments, so that taps are repaired without a controller too.
-    fn monitor_taps(&self) {
+    /// Uses the stored assignments, so that taps are repaired and served without a controller too.
+    fn monitor_taps(&mut self) {
+        self.dhcp.forget_ended();
         for (uid, task) in &self.domains {
             if let Some(assignment) = self.assignments.of(uid) {
                 self.context.taps.watch(assignment, &self.context.bridge, &task.view);
+                self.dhcp.serve(assignment, &task.view);
             }
         }
     }
@@ -441,7 +446,12 @@ impl Node {
         let guards = assigned.iter().chain(&unassigned).filter_map(|(uid, desired)| {
             let spec = &desired.assigned()?.spec;
             let firewall = spec.firewall.clone().unwrap_or_default();
-            Some((uid.clone(), DomainFirewall { interfaces: spec.interfaces.clone(), firewall }))
+            let assigned =
+                self.assignments.of(uid).map(|held| held.interfaces.clone()).unwrap_or_default();
+            Some((
+                uid.clone(),
+                DomainFirewall { interfaces: spec.interfaces.clone(), firewall, assigned },
+            ))
         });
         let guards: BTreeMap<String, DomainFirewall> = guards.collect();
         let Err(why) = firewalls.apply(&guards).await else { return };

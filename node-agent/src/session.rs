@@ -306,6 +306,7 @@ async fn serve(
                 sequence += 1;
                 sent_reports.note(sequence);
                 let wants_lease = node.leases.are_wanted();
+                let bridge_mtus = crate::net::bridge_mtus();
                 let report = Report {
                     sequence,
                     desired_sequence,
@@ -313,7 +314,8 @@ async fn serve(
                     wall_seconds: (crate::meter::now_us() / 1_000_000) as i64,
                     seals_migrations: node.seals_migrations(),
                     host_addresses: seen.host_addresses.iter().map(ToString::to_string).collect(),
-                    bridge_mtus: crate::net::bridge_mtus(),
+                    vlan_bridges: bridge_mtus.keys().filter(|name| crate::net::filters_vlans(name)).cloned().collect(),
+                    bridge_mtus,
                     wants_lease,
                     jobs: seen.jobs,
                     domains: seen.domains,

@@ -1,4 +1,4 @@
-//! Port ranges, remote addresses and limits of a domain's firewall.
+//! Protocols, port ranges, remote addresses and limits of a domain's firewall.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -87,6 +87,60 @@ impl fmt::Display for Remote {
     }
 }
 
+/// The protocol number of an IP packet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IpProtocol(pub u8);
+
+/// Names from IANA's registry and `/etc/protocols`. A number is displayed with its first name.
+const PROTOCOL_NAMES: &[(&str, u8)] = &[
+    ("icmp", 1),
+    ("igmp", 2),
+    ("ipip", 4),
+    ("ipencap", 4),
+    ("tcp", 6),
+    ("udp", 17),
+    ("dccp", 33),
+    ("ipv6", 41),
+    ("6in4", 41),
+    ("rsvp", 46),
+    ("gre", 47),
+    ("esp", 50),
+    ("ah", 51),
+    ("icmpv6", 58),
+    ("ipv6-icmp", 58),
+    ("eigrp", 88),
+    ("ospf", 89),
+    ("etherip", 97),
+    ("pim", 103),
+    ("ipcomp", 108),
+    ("vrrp", 112),
+    ("l2tp", 115),
+    ("sctp", 132),
+    ("udplite", 136),
+    ("mpls-in-ip", 137),
+];
+
+impl FromStr for IpProtocol {
+    type Err = Rejection;
+
+    fn from_str(text: &str) -> Result<Self, Rejection> {
+        let named = PROTOCOL_NAMES.iter().find(|(name, _)| name.eq_ignore_ascii_case(text.trim()));
+        let number = named.map(|(_, number)| *number).or_else(|| text.trim().parse().ok());
+        number.map(Self).ok_or_else(|| {
+            Rejection::new(text, "a protocol such as gre, esp, ah or sctp, or a number up to 255")
+        })
+    }
+}
+
+impl fmt::Display for IpProtocol {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match PROTOCOL_NAMES.iter().find(|(_, number)| *number == self.0) {
+            Some((name, _)) => f.write_str(name),
+            None => self.0.fmt(f),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -100,6 +154,17 @@ mod tests {
         }
         for text in ["", "0", "65536", "http", "9-8", "1-", "-1", "1-2-3"] {
             assert!(text.parse::<PortRange>().is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn protocols_have_a_name_or_a_number() {
+        for (text, canonical) in [(" GRE", "gre"), ("50", "esp"), ("6in4", "ipv6"), ("253", "253")]
+        {
+            assert_eq!(text.parse::<IpProtocol>().unwrap().to_string(), canonical);
+        }
+        for text in ["", "256", "http", "-1", "47 accept"] {
+            assert!(text.parse::<IpProtocol>().is_err(), "{text}");
         }
     }
 

@@ -9,6 +9,7 @@
 //! - [`Reason`] lists the reasons of all errors and events.
 //! - This crate uses no protobuf, files or clock.
 
+mod address_range;
 mod cidr;
 mod cloud_config;
 mod cloud_config_passwords;
@@ -38,8 +39,10 @@ mod subnet;
 mod text;
 mod time_zone;
 mod user_data;
+mod vlan;
 mod xen_disk;
 
+pub use address_range::AddressRange;
 pub use cloud_config::DefinedUsers;
 pub use cluster_id::ClusterId;
 pub use cpu_cap::CpuCap;
@@ -56,7 +59,7 @@ pub use domain::{
 pub use error::{FieldError, Rejection};
 pub use firewall::{
     BITS_PER_SECOND_MAX, BITS_PER_SECOND_MIN, FIREWALL_RULE_PARTS_MAX, FIREWALL_RULES_MAX,
-    PACKETS_PER_SECOND_MAX, PACKETS_PER_SECOND_MIN, PortRange, Remote,
+    IpProtocol, PACKETS_PER_SECOND_MAX, PACKETS_PER_SECOND_MIN, PortRange, Remote,
 };
 pub use host_name::HostName;
 pub use host_port::{CONTROLLER_PORT, HostPort};
@@ -79,6 +82,7 @@ pub use subnet::{AddressPool, InterfaceAddress, Subnet};
 pub use text::{decode as decode_text, decode_lines};
 pub use time_zone::TimeZone;
 pub use user_data::{UserData, UserDataFormat};
+pub use vlan::Vlan;
 pub use xen_disk::XenDisk;
 
 /// One mebibyte: memory and disks are multiples of it.

@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 
-use crate::{FieldError, Rejection, cidr::Cidr};
+use crate::{AddressRange, FieldError, Rejection, cidr::Cidr};
 
 const ADDRESS_SYNTAX: &str = "an IPv4 or IPv6 unicast address, such as 10.0.0.5 or 2001:db8::5";
 
@@ -40,6 +40,12 @@ impl InterfaceAddress {
     #[must_use]
     pub fn number(self) -> u128 {
         number(self.0)
+    }
+
+    /// The inverse of [`Self::number`].
+    #[must_use]
+    pub fn from_number(number: u128) -> Option<Self> {
+        address(number).try_into().ok()
     }
 }
 
@@ -126,6 +132,22 @@ impl Subnet {
     #[must_use]
     pub fn contains(self, address: InterfaceAddress) -> bool {
         self.addresses().contains(&address.number())
+    }
+
+    /// Whether its addresses are routable on the Internet, and so unique across bridges and VLANs.
+    /// Private, shared, link-local, benchmarking and documentation blocks are not.
+    #[must_use]
+    pub fn is_public(self) -> bool {
+        match self.network {
+            IpAddr::V4(ip) => {
+                let is_special = matches!(ip.octets(), [100, 64..=127, ..] | [198, 18..=19, ..]);
+                !(is_special || ip.is_private() || ip.is_link_local() || ip.is_documentation())
+            }
+            IpAddr::V6(ip) => {
+                let is_documentation = matches!(ip.segments(), [0x2001, 0xdb8, ..] | [0x3fff, ..]);
+                ip.segments()[0] >> 13 == 1 && !is_documentation
+            }
+        }
     }
 
     /// Whether the two have an address in common.
@@ -219,20 +241,32 @@ impl AddressPool {
             let accepted = format!("a gateway, because {subnet} has only one address");
             return Err(FieldError::new("gateway", "", accepted));
         }
+        let whole = Self { subnet, gateway, first: lowest, last: highest };
+        let (least, most) = whole.assignable().into_inner();
         let bound = |field: &str, text: &str, default: u128, from: u128| match text {
             "" => Ok(default),
             _ => match text.parse::<InterfaceAddress>() {
-                Ok(bound) if (from..=highest).contains(&bound.number()) => Ok(bound.number()),
+                Ok(bound) if (from..=most).contains(&bound.number()) => Ok(bound.number()),
                 _ => {
-                    let (from, to) = (address(from), address(highest));
+                    let (from, to) = (address(from), address(most));
                     let accepted = format!("an address from {from} to {to}, or empty");
                     Err(FieldError::new(field, text, accepted))
                 }
             },
         };
-        let first = bound("first_address", first_address, lowest, lowest)?;
-        let last = bound("last_address", last_address, highest, first)?;
-        Ok(Self { subnet, gateway, first, last })
+        let first = bound("first_address", first_address, lowest, least)?;
+        let last = bound("last_address", last_address, highest.max(first), first)?;
+        Ok(Self { first, last, ..whole })
+    }
+
+    /// The numbers that a range may include. Individually routed IPv4 addresses have no network or
+    /// broadcast address.
+    #[must_use]
+    pub fn assignable(&self) -> RangeInclusive<u128> {
+        match self.subnet.is_ipv4() && self.is_routed_singly() {
+            true => self.subnet.addresses(),
+            false => self.subnet.interface_addresses(),
+        }
     }
 
     /// The subnet.
@@ -270,14 +304,7 @@ impl AddressPool {
     /// For a used number, `in_use` returns the end of its run of used numbers, so that each run is
     /// skipped in one step.
     pub fn lowest_free(&self, in_use: impl Fn(u128) -> Option<u128>) -> Option<InterfaceAddress> {
-        let mut candidate = self.first;
-        while candidate <= self.last {
-            match in_use(candidate) {
-                Some(run_end) => candidate = run_end.max(candidate) + 1,
-                None => return Some(InterfaceAddress(address(candidate))),
-            }
-        }
-        None
+        AddressRange::from(self).lowest_free(in_use)
     }
 
     /// Whether addresses are routed individually because the gateway is outside the subnet. A
@@ -299,7 +326,7 @@ impl AddressPool {
     }
 }
 
-fn number(address: IpAddr) -> u128 {
+pub(crate) fn number(address: IpAddr) -> u128 {
     let ip = match address {
         IpAddr::V4(ip) => ip.to_ipv6_mapped(),
         IpAddr::V6(ip) => ip,
@@ -308,7 +335,7 @@ fn number(address: IpAddr) -> u128 {
 }
 
 /// The inverse of [`number`].
-fn address(number: u128) -> IpAddr {
+pub(crate) fn address(number: u128) -> IpAddr {
     IpAddr::V6(Ipv6Addr::from(number)).to_canonical()
 }
 

@@ -22,9 +22,9 @@ pub(crate) async fn run(mut cli: Cli) -> Result<(), Error> {
         Command::Top { .. } if redraws => {}
         Command::Events(events) => {
             events.follow |= cli.global.watch;
-            return commands::run(cli).await;
+            return Box::pin(commands::run(cli)).await;
         }
-        _ if !cli.global.watch => return commands::run(cli).await,
+        _ if !cli.global.watch => return Box::pin(commands::run(cli)).await,
         _ => check_reads()?,
     }
     let time_max = cli.global.timeout.unwrap_or(Duration::MAX);

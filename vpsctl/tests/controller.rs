@@ -11,6 +11,8 @@ mod address;
 #[path = "controller/backups.rs"]
 mod backups;
 mod common;
+#[path = "controller/networks.rs"]
+mod networks;
 #[path = "controller/usability.rs"]
 mod usability;
 

@@ -8,14 +8,15 @@ use drover_proto::agent::v1::check_service_client::CheckServiceClient;
 use drover_proto::agent::v1::{CheckHostRequest, ProbeRequest};
 use drover_proto::v1::doctor_service_server::DoctorService;
 use drover_proto::v1::{Finding, ListFindingsRequest, ListFindingsResponse, Member, NodeState};
-use drover_types::{MachineVersion, Mtu, NodeId, format_size};
+use drover_types::{MachineVersion, NodeId, format_size};
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Request, Response, Status};
 
+use super::network_health;
 use super::service::Service;
 use super::{present, validate};
 use crate::config::is_address;
-use crate::model::{CLUSTER_KEY, NodeRecord, OvercommittedMemory, World, bridge_mtu};
+use crate::model::{CLUSTER_KEY, NodeRecord, OvercommittedMemory, World};
 use crate::raft::TICK;
 use crate::session::ClusterSnapshot;
 use crate::store::{MemberStatus, Role, Status as RaftStatus};
@@ -51,6 +52,7 @@ impl DoctorService for Service {
                 [
                     self.check_cluster(&world),
                     self.protection_findings(&cluster),
+                    network_health::cluster_findings(&cluster),
                     self.check_progress().await,
                 ]
                 .concat(),
@@ -63,7 +65,7 @@ impl DoctorService for Service {
                 id.name(),
                 [
                     host,
-                    check_mtus(&cluster, &row.value),
+                    network_health::node_findings(&cluster, &row.value),
                     check_memory(&cluster, &row.value).into_iter().collect(),
                     check_orphans(&cluster, &id),
                 ]
@@ -253,24 +255,6 @@ fn stalled(before: &RaftStatus, now: &RaftStatus) -> Vec<Finding> {
         )
     };
     now.members.iter().filter_map(finding).collect()
-}
-
-/// Finds networks whose guests send larger packets than the node's bridge forwards.
-fn check_mtus(cluster: &ClusterSnapshot, node: &NodeRecord) -> Vec<Finding> {
-    let seen = cluster.observed.nodes.get(&NodeId::trusted(&node.id)).map(AsRef::as_ref);
-    let networks = cluster.world.networks.values().filter_map(|row| row.value.network.as_ref());
-    let findings = networks.filter_map(|network| {
-        let used = if network.mtu == 0 { Mtu::ETHERNET } else { network.mtu };
-        let (bridge, mtu) =
-            bridge_mtu(node, seen, &network.bridge).filter(|(_, mtu)| *mtu < used)?;
-        let message =
-            format!("bridge {bridge} has MTU {mtu}, but guests in {} use {used}", network.name);
-        let advice = format!(
-            "raise the MTU of the bridge and its uplink, or use a network with --mtu {mtu}"
-        );
-        Some(Finding::new("mtu", message).warn_if(true, &advice))
-    });
-    findings.collect()
 }
 
 fn check_memory(cluster: &ClusterSnapshot, node: &NodeRecord) -> Option<Finding> {

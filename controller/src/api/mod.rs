@@ -43,6 +43,7 @@ mod identity;
 mod images;
 mod join;
 mod members;
+pub(crate) mod network_health;
 mod networks;
 mod nodes;
 mod operations;

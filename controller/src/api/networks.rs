@@ -3,7 +3,8 @@
 use drover_proto::v1::network_service_server::NetworkService;
 use drover_proto::v1::{
     CreateNetworkRequest, DeleteNetworkRequest, DeleteNetworkResponse, GetNetworkRequest,
-    ListNetworksRequest, ListNetworksResponse, Network,
+    ListAddressHoldersRequest, ListAddressHoldersResponse, ListNetworksRequest,
+    ListNetworksResponse, Network, UpdateNetworkRequest,
 };
 use tonic::{Request, Response, Status};
 
@@ -13,9 +14,10 @@ use super::service::Service;
 use super::{page, validate};
 use crate::model::{Collection, NetworkRecord};
 use crate::session::ClusterSnapshot;
+use crate::workflows::Refusal;
 use crate::workflows::billing::external_id;
-use crate::workflows::{Refusal, network};
-use drover_types::NetworkId;
+use crate::workflows::network::{self, history};
+use drover_types::{InterfaceAddress, NetworkId};
 
 #[tonic::async_trait]
 impl NetworkService for Service {
@@ -33,7 +35,7 @@ impl NetworkService for Service {
         let network = validate::network(given.as_ref())?;
         let external = given.unwrap_or_default().external_id;
         self.once(&call, |cx| {
-            let txn = network::create(cx, &id, &network)?
+            let txn = network::create(cx, &id, &network::with_whole_subnet(cx, network.clone()))?
                 .amend(|row: &mut NetworkRecord| row.external_id.clone_from(&external));
             external_id::claim(cx, txn, (Collection::Networks, id.as_str()), "", &external)
         })
@@ -61,6 +63,40 @@ impl NetworkService for Service {
         let (rows, next_page_token) = page::cut(rows, size, "networks", |row| row.value.id.clone());
         let networks = rows.iter().map(|row| network::present(&world, row)).collect();
         Ok(Response::new(ListNetworksResponse { networks, next_page_token }))
+    }
+
+    async fn update_network(
+        &self,
+        request: Request<UpdateNetworkRequest>,
+    ) -> Result<Response<Network>, Status> {
+        let mut request = request.into_inner();
+        let call = Call::new("UpdateNetwork", std::mem::take(&mut request.request_id), &request)?;
+        let given = request.network.unwrap_or_default();
+        let id = validate::network_id("network.name", &given.name)?;
+        let paths = request.update_mask.unwrap_or_default().paths;
+        let change = |held: &Network| validate::network_update(held, &given, &paths);
+        self.once(&call, |cx| network::update(cx, &id, &request.etag, change)).await?;
+        Ok(Response::new(self.network(&id).await?))
+    }
+
+    async fn list_address_holders(
+        &self,
+        request: Request<ListAddressHoldersRequest>,
+    ) -> Result<Response<ListAddressHoldersResponse>, Status> {
+        let request = request.into_inner();
+        let address = request.address.parse::<InterfaceAddress>();
+        let address = address.map_err(|why| Refusal::from(why.at("address")))?;
+        let time_ms = request.time.map(|time| {
+            time.seconds.saturating_mul(1000).saturating_add((time.nanos / 1_000_000).into())
+        });
+        let filter = format!("{address} {time_ms:?}");
+        let after = page::after(&request.page_token, &filter)?;
+        let ClusterSnapshot { view, world, .. } = self.cluster_snapshot().await?;
+        let mut holders = history::holders(&world, &view, address, time_ms);
+        holders.retain(|holder| after.is_empty() || history::sort_key(holder) < after);
+        let size = page::size(request.page_size);
+        let (holders, next_page_token) = page::cut(holders, size, &filter, history::sort_key);
+        Ok(Response::new(ListAddressHoldersResponse { holders, next_page_token }))
     }
 
     async fn delete_network(

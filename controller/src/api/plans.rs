@@ -25,8 +25,8 @@ impl PlanService for Service {
         self.check_disk_space()?;
         let mut request = request.into_inner();
         let call = Call::new("CreatePlan", take(&mut request.request_id), &request)?;
-        let given = request.plan.unwrap_or_default();
-        let id = validate::plan(&given)?;
+        let mut given = request.plan.unwrap_or_default();
+        let id = validate::plan(&mut given)?;
         Ok(Response::new(self.answer_once(&call, |cx, _| plan::create(cx, &id, &given)).await?))
     }
 
@@ -60,8 +60,8 @@ impl PlanService for Service {
         self.check_disk_space()?;
         let mut request = request.into_inner();
         let call = Call::new("UpdatePlan", take(&mut request.request_id), &request)?;
-        let given = request.plan.unwrap_or_default();
-        let id = validate::plan(&given)?;
+        let mut given = request.plan.unwrap_or_default();
+        let id = validate::plan(&mut given)?;
         Ok(Response::new(
             self.answer_once(&call, |cx, _| plan::update(cx, &id, &given, &request.etag)).await?,
         ))

@@ -51,7 +51,7 @@ use crate::session::{ClusterSnapshot, Hub, Sessions};
 use crate::store::{CommitError, MemberId, Revision, Store, Txn, View};
 use crate::workflows::billing::admission::admit;
 use crate::workflows::node::recovery;
-use crate::workflows::{Context, RandomIds, Refusal, Settings};
+use crate::workflows::{Context, RandomIds, Refusal, Settings, network};
 use drover_types::{NodeId, Reason};
 
 /// The deadline of a call.
@@ -235,7 +235,7 @@ impl Service {
                 let (txn, answer) = decide(cx, view)?;
                 tenancy::check_change(cx.world, &txn)?;
                 privileged::check_change(cx.world, &txn)?;
-                return Ok((admit(cx, txn)?, answer));
+                return Ok((network::admit(cx, admit(cx, txn)?)?, answer));
             }
             let names = listed(awaited, AWAITED_NAMED_MAX, ", ");
             let message = format!(

@@ -1,16 +1,19 @@
-//! An index of the addresses in use on each bridge, built from domain and network rows.
+//! An index of the addresses on each segment, built from domain, network and address rows.
 //!
-//! Guests on one bridge reach each other directly, so addresses must be unique per bridge. The
-//! agents' default bridge counts as one bridge, whether its name is omitted or given. This holds
-//! even if nodes name it differently, because domains migrate between them.
+//! Guests on one segment, a bridge or one of its VLANs, reach each other directly, so addresses must
+//! be unique there. The agents' default bridge counts as one bridge, whether its name is omitted or
+//! given. This holds even if nodes name it differently, because domains migrate between them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
+use drover_proto::v1::{Network, NetworkInterface};
 use drover_types::{DomainId, InterfaceAddress, MacAddress, NetworkId, Subnet};
-use rpds::RedBlackTreeMapSync;
+use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
+use smol_str::SmolStr;
 
-use super::{DomainRecord, NetworkRecord, NodeRecord, records};
+use super::runs::Runs;
+use super::{AddressRecord, DomainRecord, NetworkRecord, NodeRecord, records};
 
 /// Assumed for an agent that is too old to report its default bridge: the default of `--bridge`.
 const UNREPORTED_BRIDGE: &str = "br0";
@@ -24,75 +27,163 @@ pub enum AddressUser {
     Network(NetworkId),
 }
 
-/// Addresses in use, kept up to date with the rows.
+impl AddressUser {
+    /// The domain, if the holder is one.
+    #[must_use]
+    pub fn domain(&self) -> Option<&DomainId> {
+        match self {
+            Self::Domain(id) => Some(id),
+            Self::Network(_) => None,
+        }
+    }
+}
+
+/// A bridge, or a VLAN on it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Segment<'a> {
+    /// Empty for the default bridge.
+    pub bridge: &'a str,
+    /// 0 for none.
+    pub vlan: u32,
+}
+
+impl<'a> From<&'a NetworkInterface> for Segment<'a> {
+    fn from(nic: &'a NetworkInterface) -> Self {
+        Self { bridge: &nic.bridge, vlan: nic.vlan }
+    }
+}
+
+impl<'a> From<&'a Network> for Segment<'a> {
+    fn from(network: &'a Network) -> Self {
+        Self { bridge: &network.bridge, vlan: network.vlan }
+    }
+}
+
+/// Addresses in use and released ones, kept up to date with the rows.
 ///
 /// Two domains may use the same address: earlier releases allowed it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AddressIndex {
-    /// By [canonical name](Self::canonical).
-    bridges: BTreeMap<String, Bridge>,
+    /// By [canonical name](Self::canonical) and VLAN.
+    segments: RedBlackTreeMapSync<(SmolStr, u32), SegmentIndex>,
     /// The names of the nodes' default bridges.
     default_bridges: BTreeSet<String>,
     /// Nearly always one domain.
     macs: RedBlackTreeMapSync<MacAddress, Vec<DomainId>>,
+    /// The address rows, by key.
+    releases: RedBlackTreeMapSync<SmolStr, Release>,
+    /// The keys of the address rows, by address.
+    release_keys: RedBlackTreeSetSync<(u128, SmolStr)>,
 }
 
+/// The indexed part of an address row.
+#[derive(Clone, Debug, PartialEq)]
+struct Release {
+    address: InterfaceAddress,
+    bridge: SmolStr,
+    vlan: u32,
+    /// The revision orders releases, because the clocks of leaders differ.
+    when: (u64, NetworkId),
+}
+
+/// A released address: its network, whether it is IPv4, its release's revision, and its number.
+type QueueEntry = (NetworkId, bool, u64, u128);
+
+/// All maps are keyed by the address as an integer.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Bridge {
-    /// Keyed by the address as an integer. A domain or network appears once per use.
+struct SegmentIndex {
+    /// A domain or network appears once per use.
     users: RedBlackTreeMapSync<u128, Vec<AddressUser>>,
-    /// The keys of `users` as contiguous ranges, to find a free address without a linear scan.
+    /// The revisions and networks of each address's releases, in ascending order.
+    released: RedBlackTreeMapSync<u128, Vec<(u64, NetworkId)>>,
+    /// The keys of `users`, to find a free address without a linear scan.
     in_use: Runs,
+    /// The keys of `users` and `released`.
+    known: Runs,
+    /// The released addresses that have no user.
+    queue: RedBlackTreeSetSync<QueueEntry>,
     networks: RedBlackTreeMapSync<NetworkId, Vec<Subnet>>,
 }
 
 impl AddressIndex {
-    /// Whether two names refer to the same bridge.
+    /// Whether both are the same bridge and VLAN.
     #[must_use]
-    pub fn is_same_bridge(&self, one: &str, other: &str) -> bool {
+    pub fn is_same_segment(&self, one: Segment<'_>, other: Segment<'_>) -> bool {
         self.canonical(one) == self.canonical(other)
     }
 
-    /// The groups of domains that hold the same address on one bridge. Reads the whole index.
+    /// The groups of domains that hold the same address on one segment. Reads the whole index.
     pub fn conflicts(&self) -> impl Iterator<Item = BTreeSet<&DomainId>> {
-        let users = self.bridges.values().flat_map(|bridge| bridge.users.values());
+        let users = self.segments.values().flat_map(|segment| segment.users.values());
         users.filter(|users| users.len() > 1).filter_map(|users| {
-            let domains = BTreeSet::from_iter(users.iter().filter_map(|user| match user {
-                AddressUser::Domain(id) => Some(id),
-                AddressUser::Network(_) => None,
-            }));
+            let domains = BTreeSet::from_iter(users.iter().filter_map(AddressUser::domain));
             (domains.len() > 1).then_some(domains)
         })
     }
 
-    /// The holders of the address on the bridge.
+    /// The holders of the address on the segment.
     #[must_use]
-    pub fn users(&self, bridge: &str, address: InterfaceAddress) -> &[AddressUser] {
-        let users = self.get(bridge).and_then(|held| held.users.get(&address.number()));
+    pub fn users(&self, segment: Segment<'_>, address: InterfaceAddress) -> &[AddressUser] {
+        let users = self.get(segment).and_then(|held| held.users.get(&address.number()));
         users.map_or(&[], Vec::as_slice)
     }
 
-    /// If the address with this [number](InterfaceAddress::number) is in use on the bridge, returns
-    /// the end of the contiguous range of used addresses that contains it.
+    /// The holders of the address on all segments.
+    pub fn users_anywhere(&self, address: InterfaceAddress) -> impl Iterator<Item = &AddressUser> {
+        self.segments.values().filter_map(move |held| held.users.get(&address.number())).flatten()
+    }
+
+    /// The keys of the address's rows.
+    pub fn releases_of(&self, address: InterfaceAddress) -> impl Iterator<Item = &str> {
+        let keys = self.release_keys.range((address.number(), SmolStr::default())..);
+        keys.take_while(move |(number, _)| *number == address.number()).map(|(_, key)| key.as_str())
+    }
+
+    /// If the address with this [number](InterfaceAddress::number) is in use on the segment,
+    /// returns the end of the contiguous range of used addresses that contains it.
     #[must_use]
-    pub fn run_end(&self, bridge: &str, number: u128) -> Option<u128> {
-        self.get(bridge)?.in_use.end_of(number)
+    pub fn run_end(&self, segment: Segment<'_>, number: u128) -> Option<u128> {
+        self.get(segment)?.in_use.end_of(number)
+    }
+
+    /// Like [`Self::run_end`], for addresses that are in use or were released.
+    #[must_use]
+    pub fn known_run_end(&self, segment: Segment<'_>, number: u128) -> Option<u128> {
+        self.get(segment)?.known.end_of(number)
+    }
+
+    /// The numbers of a network's released and unused addresses, the one free longest first.
+    pub fn released<'a>(
+        &'a self,
+        segment: Segment<'_>,
+        network: &NetworkId,
+        is_ipv4: bool,
+    ) -> impl Iterator<Item = u128> + use<'a> {
+        let (first, last) =
+            ((network.clone(), is_ipv4, 0, 0), (network.clone(), is_ipv4, u64::MAX, u128::MAX));
+        let entries = self.get(segment).map(|held| held.queue.range(first..=last));
+        entries.into_iter().flatten().map(|(.., number)| *number)
     }
 
     /// The users of each address in use in this range of numbers.
-    pub fn users_within(
-        &self,
-        bridge: &str,
+    pub fn users_within<'a>(
+        &'a self,
+        segment: Segment<'_>,
         numbers: RangeInclusive<u128>,
-    ) -> impl Iterator<Item = &[AddressUser]> {
-        let users = self.get(bridge).map(|held| held.users.range(numbers));
+    ) -> impl Iterator<Item = &'a [AddressUser]> + use<'a> {
+        let users = self.get(segment).map(|held| held.users.range(numbers));
         users.into_iter().flatten().map(|(_, users)| users.as_slice())
     }
 
-    /// The subnets on the bridge, each with its network.
-    pub fn subnets(&self, bridge: &str) -> impl Iterator<Item = (&NetworkId, Subnet)> {
-        let networks = self.get(bridge).into_iter().flat_map(|held| &held.networks);
-        networks.flat_map(|(id, subnets)| subnets.iter().map(move |subnet| (id, *subnet)))
+    /// The networks on the segment whose subnet contains the address.
+    pub fn networks_of<'a>(
+        &'a self,
+        segment: Segment<'_>,
+        address: InterfaceAddress,
+    ) -> impl Iterator<Item = &'a NetworkId> + use<'a> {
+        let networks = self.get(segment).into_iter().flat_map(|held| &held.networks);
+        let contains = move |subnets: &[Subnet]| subnets.iter().any(|own| own.contains(address));
+        networks.filter(move |(_, subnets)| contains(subnets)).map(|(id, _)| id)
     }
 
     /// A domain that has an interface with this Ethernet address.
@@ -103,8 +194,8 @@ impl AddressIndex {
 
     pub(super) fn put_domain(&mut self, domain: &DomainRecord) {
         let id = records::domain_id(domain);
-        for (bridge, address) in addresses_of(domain) {
-            self.bridge(bridge).put(address, AddressUser::Domain(id.clone()));
+        for (segment, address) in addresses_of(domain) {
+            self.segment(segment).put(address, AddressUser::Domain(id.clone()));
         }
         for mac in macs_of(domain) {
             let mut users = self.macs.get(&mac).cloned().unwrap_or_default();
@@ -119,9 +210,9 @@ impl AddressIndex {
     pub(super) fn remove_domain(&mut self, domain: &DomainRecord) {
         let id = records::domain_id(domain);
         let user = AddressUser::Domain(id.clone());
-        for (bridge, address) in addresses_of(domain) {
-            self.bridge(bridge).remove(address, &user);
-            self.forget_if_empty(bridge);
+        for (segment, address) in addresses_of(domain) {
+            self.segment(segment).remove(address, &user);
+            self.forget_if_empty(segment);
         }
         for mac in macs_of(domain) {
             if let Some(users) = self.macs.get_mut(&mac) {
@@ -134,25 +225,56 @@ impl AddressIndex {
     }
 
     pub(super) fn put_network(&mut self, record: &NetworkRecord) {
-        let (bridge, id) = (self.bridge(bridge_of(record)), NetworkId::trusted(&record.id));
+        let (segment, id) = (self.segment(segment_of(record)), NetworkId::trusted(&record.id));
         for address in reserved_by(record) {
-            bridge.put(address, AddressUser::Network(id.clone()));
+            segment.put(address, AddressUser::Network(id.clone()));
         }
-        bridge.networks.insert_mut(id, subnets_of(record));
+        segment.networks.insert_mut(id, subnets_of(record));
     }
 
     pub(super) fn remove_network(&mut self, record: &NetworkRecord) {
-        let (bridge, id) = (self.bridge(bridge_of(record)), NetworkId::trusted(&record.id));
-        bridge.networks.remove_mut(&id);
+        let (segment, id) = (self.segment(segment_of(record)), NetworkId::trusted(&record.id));
+        segment.networks.remove_mut(&id);
         let user = AddressUser::Network(id);
         for address in reserved_by(record) {
-            bridge.remove(address, &user);
+            segment.remove(address, &user);
         }
-        self.forget_if_empty(bridge_of(record));
+        self.forget_if_empty(segment_of(record));
     }
 
-    /// Empties the index and returns true if the set of default bridges has changed: the caller
-    /// then adds all rows again.
+    /// Adds an address row that was written at `revision`.
+    pub(super) fn put_release(&mut self, record: &AddressRecord, revision: u64) {
+        let Some(holder) = &record.holder else { return };
+        let Ok(address) = holder.address.parse() else { return };
+        let network = NetworkId::trusted(holder.network.trim_start_matches("networks/"));
+        let (bridge, vlan) = (SmolStr::new(&record.bridge), record.vlan);
+        let release = Release { address, bridge, vlan, when: (revision, network) };
+        self.index_release(SmolStr::new(&record.id), release);
+    }
+
+    fn index_release(&mut self, key: SmolStr, release: Release) {
+        let Release { address, bridge, vlan, when } = &release;
+        self.segment(Segment { bridge, vlan: *vlan }).change(*address, |segment, number| {
+            insert_sorted(&mut segment.released, number, when.clone());
+        });
+        self.release_keys.insert_mut((address.number(), key.clone()));
+        self.releases.insert_mut(key, release);
+    }
+
+    pub(super) fn remove_release(&mut self, key: &str) {
+        let Some(Release { address, bridge, vlan, when }) = self.releases.get(key).cloned() else {
+            return;
+        };
+        let segment = Segment { bridge: &bridge, vlan };
+        self.segment(segment)
+            .change(address, |segment, number| remove_one(&mut segment.released, number, &when));
+        self.forget_if_empty(segment);
+        self.release_keys.remove_mut(&(address.number(), SmolStr::new(key)));
+        self.releases.remove_mut(key);
+    }
+
+    /// Returns true if the set of default bridges has changed. The index then keeps only the
+    /// releases, and the caller adds all domains and networks again.
     pub(super) fn reset_for<'a>(&mut self, nodes: impl Iterator<Item = &'a NodeRecord>) -> bool {
         let names = BTreeSet::from_iter(nodes.map(|node| match node.default_bridge.as_str() {
             "" => UNREPORTED_BRIDGE,
@@ -161,109 +283,101 @@ impl AddressIndex {
         let default_bridges = names.into_iter().map(str::to_owned).collect();
         let has_changed = self.default_bridges != default_bridges;
         if has_changed {
-            *self = Self { default_bridges, ..Self::default() };
+            let before = std::mem::replace(self, Self { default_bridges, ..Self::default() });
+            for (key, release) in &before.releases {
+                self.index_release(key.clone(), release.clone());
+            }
         }
         has_changed
     }
 
-    /// Empty for the default bridge.
-    fn canonical<'a>(&self, name: &'a str) -> &'a str {
-        if self.default_bridges.contains(name) { "" } else { name }
+    /// The default bridge has an empty name. Untagged ports of a filtering bridge are in VLAN 1.
+    fn canonical(&self, Segment { bridge, vlan }: Segment<'_>) -> (SmolStr, u32) {
+        (SmolStr::new(if self.default_bridges.contains(bridge) { "" } else { bridge }), vlan.max(1))
     }
 
-    fn get(&self, name: &str) -> Option<&Bridge> {
-        self.bridges.get(self.canonical(name))
+    fn get(&self, segment: Segment<'_>) -> Option<&SegmentIndex> {
+        self.segments.get(&self.canonical(segment))
     }
 
-    fn bridge(&mut self, name: &str) -> &mut Bridge {
-        let name = self.canonical(name);
-        self.bridges.entry(name.to_owned()).or_default()
+    fn segment(&mut self, segment: Segment<'_>) -> &mut SegmentIndex {
+        let key = self.canonical(segment);
+        if !self.segments.contains_key(&key) {
+            self.segments.insert_mut(key.clone(), SegmentIndex::default());
+        }
+        // The entry was inserted above if it was missing.
+        self.segments.get_mut(&key).unwrap_or_else(|| unreachable!())
     }
 
-    fn forget_if_empty(&mut self, name: &str) {
-        let name = self.canonical(name);
-        let is_empty = |held: &Bridge| held.users.is_empty() && held.networks.is_empty();
-        if self.bridges.get(name).is_some_and(is_empty) {
-            self.bridges.remove(name);
+    fn forget_if_empty(&mut self, segment: Segment<'_>) {
+        let is_empty = |held: &SegmentIndex| {
+            held.users.is_empty() && held.released.is_empty() && held.networks.is_empty()
+        };
+        if self.get(segment).is_some_and(is_empty) {
+            let key = self.canonical(segment);
+            self.segments.remove_mut(&key);
         }
     }
 }
 
-/// A set of integers stored as contiguous ranges, mapping each start to its inclusive end. Cheap to
-/// clone.
-#[derive(Clone, Debug, Default, PartialEq)]
-struct Runs(RedBlackTreeMapSync<u128, u128>);
-
-impl Runs {
-    /// The range that contains `number`.
-    fn of(&self, number: u128) -> Option<(u128, u128)> {
-        let (first, last) = self.0.range(..=number).next_back()?;
-        (*last >= number).then_some((*first, *last))
-    }
-
-    /// The end of the range that contains `number`.
-    fn end_of(&self, number: u128) -> Option<u128> {
-        self.of(number).map(|(_, last)| last)
-    }
-
-    fn insert(&mut self, number: u128) {
-        if self.of(number).is_some() {
-            return;
-        }
-        let before = number.checked_sub(1).and_then(|number| self.of(number));
-        let behind = number.checked_add(1).and_then(|number| self.of(number));
-        if let Some((first, _)) = behind {
-            self.0.remove_mut(&first);
-        }
-        let first = before.map_or(number, |(first, _)| first);
-        self.0.insert_mut(first, behind.map_or(number, |(_, last)| last));
-    }
-
-    fn remove(&mut self, number: u128) {
-        let Some((first, last)) = self.of(number) else { return };
-        self.0.remove_mut(&first);
-        if first < number {
-            self.0.insert_mut(first, number - 1);
-        }
-        if number < last {
-            self.0.insert_mut(number + 1, last);
-        }
-    }
-}
-
-impl Bridge {
+impl SegmentIndex {
     fn put(&mut self, address: InterfaceAddress, user: AddressUser) {
-        let number = address.number();
-        let mut users = self.users.get(&number).cloned().unwrap_or_default();
-        if users.is_empty() {
-            self.in_use.insert(number);
-        }
-        let place = users.partition_point(|other| *other <= user);
-        users.reserve_exact(1);
-        users.insert(place, user);
-        self.users.insert_mut(number, users);
+        self.change(address, |segment, number| insert_sorted(&mut segment.users, number, user));
     }
 
     fn remove(&mut self, address: InterfaceAddress, user: &AddressUser) {
+        self.change(address, |segment, number| remove_one(&mut segment.users, number, user));
+    }
+
+    /// Changes an address's users or releases, and updates the other indexes.
+    fn change(&mut self, address: InterfaceAddress, change: impl FnOnce(&mut Self, u128)) {
         let number = address.number();
-        let Some(users) = self.users.get_mut(&number) else { return };
-        if let Some(place) = users.iter().position(|other| other == user) {
-            users.remove(place);
+        if let Some(entry) = self.queue_entry(address) {
+            self.queue.remove_mut(&entry);
         }
-        if users.is_empty() {
-            self.users.remove_mut(&number);
-            self.in_use.remove(number);
+        change(self, number);
+        if let Some(entry) = self.queue_entry(address) {
+            self.queue.insert_mut(entry);
         }
+        let is_used = self.users.contains_key(&number);
+        let is_known = is_used || self.released.contains_key(&number);
+        for (runs, has) in [(&mut self.in_use, is_used), (&mut self.known, is_known)] {
+            if has { runs.insert(number) } else { runs.remove(number) }
+        }
+    }
+
+    fn queue_entry(&self, address: InterfaceAddress) -> Option<QueueEntry> {
+        let number = address.number();
+        let (revision, network) = self.released.get(&number)?.last()?;
+        let entry = || (network.clone(), address.is_ipv4(), *revision, number);
+        (!self.users.contains_key(&number)).then(entry)
     }
 }
 
-/// The addresses of a domain's interfaces, each with its bridge. Invalid ones, which earlier
+fn insert_sorted<T: Clone + Ord>(map: &mut RedBlackTreeMapSync<u128, Vec<T>>, key: u128, item: T) {
+    let mut items = map.get(&key).cloned().unwrap_or_default();
+    items.reserve_exact(1);
+    items.insert(items.partition_point(|other| *other <= item), item);
+    map.insert_mut(key, items);
+}
+
+fn remove_one<T: Clone + Ord>(map: &mut RedBlackTreeMapSync<u128, Vec<T>>, key: u128, item: &T) {
+    let Some(items) = map.get_mut(&key) else { return };
+    if let Ok(place) = items.binary_search(item) {
+        items.remove(place);
+    }
+    if items.is_empty() {
+        map.remove_mut(&key);
+    }
+}
+
+/// The addresses of a domain's interfaces, each with its segment. Invalid ones, which earlier
 /// releases accepted, are skipped.
-fn addresses_of(domain: &DomainRecord) -> impl Iterator<Item = (&str, InterfaceAddress)> {
+fn addresses_of(domain: &DomainRecord) -> impl Iterator<Item = (Segment<'_>, InterfaceAddress)> {
     let interfaces = domain.spec.iter().flat_map(|spec| &spec.interfaces);
     interfaces.flat_map(|nic| {
         let addresses = nic.addresses.iter().filter_map(|text| text.parse().ok());
-        addresses.map(|address| (nic.bridge.as_str(), address))
+        addresses.map(move |address| (nic.into(), address))
     })
 }
 
@@ -272,8 +386,8 @@ fn macs_of(domain: &DomainRecord) -> impl Iterator<Item = MacAddress> {
     interfaces.filter_map(|nic| nic.mac.parse().ok())
 }
 
-fn bridge_of(record: &NetworkRecord) -> &str {
-    record.network.as_ref().map_or("", |network| &network.bridge)
+fn segment_of(record: &NetworkRecord) -> Segment<'_> {
+    record.network.as_ref().map(Segment::from).unwrap_or_default()
 }
 
 fn subnets_of(record: &NetworkRecord) -> Vec<Subnet> {
@@ -289,34 +403,4 @@ fn reserved_by(record: &NetworkRecord) -> impl Iterator<Item = InterfaceAddress>
         let all = gateways.into_iter().chain(&network.name_servers);
         all.filter_map(|text| text.parse().ok())
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// After random inserts and removals, the ranges match a reference set.
-    #[test]
-    fn ranges_match_a_reference_set() {
-        let (mut runs, mut numbers, mut random) = (Runs::default(), BTreeSet::new(), 1_u32);
-        for _ in 0..2_000 {
-            random = random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-            let number = u128::from(random >> 16) % 40;
-            if random >> 8 & 1 == 0 {
-                runs.insert(number);
-                numbers.insert(number);
-            } else {
-                runs.remove(number);
-                numbers.remove(&number);
-            }
-            for number in 0..42 {
-                let end = (number..).take_while(|number| numbers.contains(number)).last();
-                assert_eq!(runs.end_of(number), end);
-            }
-            let gaps = numbers.iter().filter(|number| !numbers.contains(&(**number + 1))).count();
-            assert_eq!(runs.0.size(), gaps);
-        }
-        runs.insert(u128::MAX);
-        assert_eq!(runs.end_of(u128::MAX), Some(u128::MAX));
-    }
 }

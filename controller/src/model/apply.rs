@@ -13,9 +13,10 @@ use super::backups::job_node;
 use super::loads::{Share, SharedVolume};
 use super::world::{MigrationSample, Rows, World};
 use super::{
-    BackupRecord, BackupSeriesRecord, BackupTargetRecord, ClockRecord, ClusterRecord, Collection,
-    DomainRecord, GarbageRecord, GroupRecord, ImageRecord, MemberRecord, NetworkRecord, NodeRecord,
-    OperationRecord, PlanRecord, SnapshotRecord, TenantRecord, VolumeRecord, node_cpu, records,
+    AddressRecord, BackupRecord, BackupSeriesRecord, BackupTargetRecord, ClockRecord,
+    ClusterRecord, Collection, DomainRecord, GarbageRecord, GroupRecord, ImageRecord, MemberRecord,
+    NetworkRecord, NodeRecord, OperationRecord, PlanRecord, SnapshotRecord, TenantRecord,
+    VolumeRecord, node_cpu, records,
 };
 use crate::raft::GROUP_KEY;
 use crate::store::{Change, ChangeSet, MemberId, Record, Table, Versioned, View};
@@ -52,7 +53,7 @@ enum RowChange {
     Snapshot(String, Option<SnapshotRecord>),
     Image(String, Option<ImageRecord>),
     Garbage(String, Option<GarbageRecord>),
-    Network(String, Option<NetworkRecord>),
+    Network(String, Option<Box<NetworkRecord>>),
     Cluster(Option<ClusterRecord>),
     Member(MemberId, Option<MemberRecord>),
     Group(Option<GroupRecord>),
@@ -62,6 +63,7 @@ enum RowChange {
     BackupTarget(String, Option<Box<BackupTargetRecord>>),
     BackupSeries(String, Option<BackupSeriesRecord>),
     Backup(String, Option<Box<BackupRecord>>),
+    Address(String, Option<Box<AddressRecord>>),
 }
 
 impl RowChange {
@@ -86,7 +88,7 @@ impl RowChange {
                 Self::Garbage(key.clone(), change.record())
             }
             table if table == Table::Networks.number() => {
-                Self::Network(key.clone(), change.record())
+                Self::Network(key.clone(), change.record().map(Box::new))
             }
             table if table == Table::Cluster.number() => Self::Cluster(change.record()),
             table if table == Table::Clock.number() => Self::Clock(change.record()),
@@ -105,6 +107,9 @@ impl RowChange {
             }
             table if table == Table::Backups.number() => {
                 Self::Backup(key.clone(), change.record().map(Box::new))
+            }
+            table if table == Table::Addresses.number() => {
+                Self::Address(key.clone(), change.record().map(Box::new))
             }
             _ => return None,
         })
@@ -212,6 +217,9 @@ impl World {
         view.all::<BackupRecord>().for_each(|row| world.backups.put(row));
         world.index_external_ids();
         world.networks.values().for_each(|row| world.addresses.put_network(&row.value));
+        for row in view.all::<AddressRecord>() {
+            world.addresses.put_release(&row.value, row.mod_revision);
+        }
         for row in world.domains.clone().values() {
             let share = world.share_of(&row.value);
             world.loads.add(&share);
@@ -360,11 +368,22 @@ impl World {
             RowChange::Network(id, record) => {
                 if let Some(held) = self.networks.get(&id) {
                     self.addresses.remove_network(&held.value);
+                    // Assignments include these settings.
+                    let networks = held.value.network.as_ref();
+                    let networks =
+                        networks.zip(record.as_ref().and_then(|now| now.network.as_ref()));
+                    dirty.all |= networks.is_some_and(|(held, now)| {
+                        held.dhcp != now.dhcp || held.provider_rules != now.provider_rules
+                    });
                 }
                 if let Some(record) = &record {
                     self.addresses.put_network(record);
                 }
-                replace(&mut self.networks, id, record, revision);
+                replace(&mut self.networks, id, record.map(|record| *record), revision);
+            }
+            RowChange::Address(id, record) => {
+                self.addresses.remove_release(&id);
+                record.iter().for_each(|record| self.addresses.put_release(record, revision));
             }
             RowChange::Cluster(record) => {
                 let bandwidth = self.backup_limits().bytes_per_second;

@@ -13,6 +13,7 @@ use drover_types::NodeId;
 
 use super::apply::nodes_of;
 use super::hardware::HardwareNeeds;
+use super::network_needs::NetworkNeeds;
 use super::records::{self, needs};
 use super::{DomainRecord, NodeObservation, NodeRecord, Observed, VolumeRecord, World};
 use crate::scheduler::{
@@ -74,6 +75,7 @@ impl World {
         // Cache the results: most domains share a few CPU models and machine types.
         let mut by_machine: BTreeMap<(i32, i32), Excluded> = BTreeMap::new();
         let mut by_hardware: Vec<(HardwareNeeds<'_>, Excluded)> = Vec::new();
+        let mut by_networks: Vec<(NetworkNeeds<'_>, Excluded)> = Vec::new();
         for row in domains {
             let domain = &row.value;
             let firmware = firmware_of(domain);
@@ -90,6 +92,14 @@ impl World {
                 by_hardware.len() - 1
             });
             excluded.extend(by_hardware[index].1.clone());
+            let networks = NetworkNeeds::of(self, observed, domain);
+            let cached = by_networks.iter().position(|(known, _)| *known == networks);
+            let index = cached.unwrap_or_else(|| {
+                let nodes = networks.excluded(self, observed);
+                by_networks.push((networks, nodes));
+                by_networks.len() - 1
+            });
+            excluded.extend(by_networks[index].1.clone());
             for volume in self.volumes_of(domain) {
                 excluded
                     .extend(blocked.get(volume.value.uid.as_str()).cloned().unwrap_or_default());

@@ -15,14 +15,17 @@ mod history;
 mod index;
 mod loads;
 mod memory_pressure;
+mod network_needs;
+mod network_pools;
 mod observed;
 mod progress;
 mod records;
 mod report_entries;
+mod runs;
 mod sales;
 mod world;
 
-pub use addresses::{AddressIndex, AddressUser};
+pub use addresses::{AddressIndex, AddressUser, Segment};
 pub use apply::DirtyNodes;
 pub use backups::{BackupKey, Backups, backup_key, backup_ms, content_of};
 pub use desired_revisions::DesiredRevisions;
@@ -32,6 +35,8 @@ pub(crate) use hardware::{
 pub use history::{History, HistoryKey};
 pub use loads::{Load, PoolAllocation};
 pub(crate) use memory_pressure::OvercommittedMemory;
+pub(crate) use network_needs::{NetworkNeeds, has_newer_network_fields};
+pub use network_pools::{NetworkPool, network_pools};
 pub use observed::{DomainReport, NodeObservation, Observed, ReportChanges};
 pub use records::*;
 pub use sales::{Amounts, Collection, Sales, disk_bytes};

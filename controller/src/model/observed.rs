@@ -39,6 +39,8 @@ pub struct NodeObservation {
     pub seals_migrations: bool,
     /// The MTU of each of the node's bridges.
     pub bridge_mtus: BTreeMap<String, u32>,
+    /// The bridges that filter VLANs.
+    pub vlan_bridges: Vec<String>,
     /// All domains on the node, by uid.
     pub domains: ReportEntries<ObservedDomain>,
     /// The node's pools, by id. The first is the default pool.
@@ -116,6 +118,7 @@ impl NodeObservation {
         self.wall_seconds = report.wall_seconds;
         self.seals_migrations = report.seals_migrations;
         self.bridge_mtus = report.bridge_mtus;
+        self.vlan_bridges = report.vlan_bridges;
         self.jobs = report.jobs;
         let gone = report.only_changes.then_some(report.gone.as_slice());
         let has_loads = gone.is_none() || !report.domains.is_empty();

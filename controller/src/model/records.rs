@@ -4,12 +4,12 @@ use std::borrow::Cow;
 
 pub use drover_proto::raft::v1::{GroupRecord, MemberRecord};
 pub use drover_proto::store::v1::{
-    AuditRecord, BackupContent, BackupJob, BackupRecord, BackupSeriesRecord, BackupTargetRecord,
-    BookingRecord, ClockRecord, ClusterRecord, ConsoleRecord, DeletedDomainRecord, DeliveryRecord,
-    DomainRecord, EventRecord, GarbageRecord, ImageRecord, LedgerPageRecord, LedgerRecord,
-    MeterRecord, Migration, MigrationStage, MoveRecord, NetworkRecord, NodeRecord, OperationRecord,
-    PlanRecord, RequestRecord, SecurityRecord, SnapshotPart, SnapshotRecord, TenantRecord,
-    TokenRecord, VolumeRecord, WebhookRecord,
+    AddressRecord, AuditRecord, BackupContent, BackupJob, BackupRecord, BackupSeriesRecord,
+    BackupTargetRecord, BookingRecord, ClockRecord, ClusterRecord, ConsoleRecord,
+    DeletedDomainRecord, DeliveryRecord, DomainRecord, EventRecord, GarbageRecord, ImageRecord,
+    LedgerPageRecord, LedgerRecord, MeterRecord, Migration, MigrationStage, MoveRecord,
+    NetworkRecord, NodeRecord, OperationRecord, PlanRecord, RequestRecord, SecurityRecord,
+    SnapshotPart, SnapshotRecord, TenantRecord, TokenRecord, VolumeRecord, WebhookRecord,
 };
 use drover_proto::v1::{
     DomainState, Event, OperationKind, OperationState, PowerState, VolumeState,
@@ -64,6 +64,7 @@ record! {
     BackupTargetRecord => BackupTargets,
     BackupSeriesRecord => BackupSeries,
     BackupRecord => Backups,
+    AddressRecord => Addresses,
 }
 
 impl Record for TokenRecord {

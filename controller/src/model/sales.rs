@@ -1,6 +1,6 @@
 //! Tenants and plans, with the sums and indexes that billing's calls need.
 
-use drover_proto::v1::{Plan, Quota};
+use drover_proto::v1::{Contract, Plan, Quota};
 use drover_types::{DomainId, NodeId};
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 use smol_str::SmolStr;
@@ -125,7 +125,12 @@ impl Sales {
     /// The plan version in the domain's contract.
     #[must_use]
     pub fn plan_of(&self, domain: &DomainRecord) -> Option<&Plan> {
-        let contract = domain.contract.as_ref()?;
+        self.plan_in(domain.contract.as_ref()?)
+    }
+
+    /// The plan version that a contract names.
+    #[must_use]
+    pub fn plan_in(&self, contract: &Contract) -> Option<&Plan> {
         let row = self.plans.get(contract.plan.strip_prefix("plans/")?)?;
         row.value.versions.iter().find(|plan| plan.version == contract.plan_version)
     }

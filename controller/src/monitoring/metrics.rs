@@ -116,6 +116,7 @@ pub async fn read(service: Service) -> Scrape {
         service.protection_metrics(&cluster, &mut scrape);
         nodes(&mut scrape, &cluster.world);
         domains(&mut scrape, &cluster.world);
+        crate::api::network_health::metrics(&mut scrape, &cluster.world);
     }
     scrape
 }

@@ -73,6 +73,8 @@ pub enum Table {
     BackupSeries = 33,
     /// Backups of domains.
     Backups = 34,
+    /// The past holders of IP addresses.
+    Addresses = 35,
 }
 
 impl Table {

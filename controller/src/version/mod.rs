@@ -43,13 +43,15 @@ pub enum ClusterVersion {
     HotAdd,
     /// 10: backups made by the cluster, automatic restart, and migrations into another pool.
     Failover,
+    /// 11: changed networks, VLANs, DHCP, provider rules and further IP protocols in rules.
+    Networks,
     /// A number above [`Self::LATEST`], from a newer member or backup. Build it with `from`.
     Newer(u32),
 }
 
 impl ClusterVersion {
     /// The newest version that this controller supports.
-    pub const LATEST: Self = Self::Failover;
+    pub const LATEST: Self = Self::Networks;
 
     /// The number that is stored and sent to other members.
     #[must_use]
@@ -66,6 +68,7 @@ impl ClusterVersion {
             Self::MachineVersions => 8,
             Self::HotAdd => 9,
             Self::Failover => 10,
+            Self::Networks => 11,
             Self::Newer(number) => number,
         }
     }
@@ -85,6 +88,7 @@ impl From<u32> for ClusterVersion {
             8 => Self::MachineVersions,
             9 => Self::HotAdd,
             10 => Self::Failover,
+            11 => Self::Networks,
             _ => Self::Newer(number),
         }
     }

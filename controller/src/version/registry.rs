@@ -147,6 +147,19 @@ pub(super) const GATED: &[(ClusterVersion, &[&str])] = &[
             "VolumeRecord: backup backup_disk temporary",
         ],
     ),
+    (
+        ClusterVersion::Networks,
+        &[
+            "ClusterPolicy: address_history_days",
+            "DomainSpec: provider_rules",
+            "FirewallProtocol: FIREWALL_PROTOCOL_OTHER",
+            "FirewallRule: ip_protocol",
+            "Network: vlan ranges reserved blocked macs node_labels dhcp provider_rules update_time",
+            "NetworkInterface: vlan",
+            "Plan: provider_rules",
+            "ProviderRules: rules",
+        ],
+    ),
 ];
 
 /// Fields that are stored without a version gate, and why.
@@ -159,6 +172,9 @@ pub(super) const EXEMPT: &[(&str, &[&str])] = &[
     (
         "Separate tables, which older controllers replicate but never rewrite.",
         &[
+            "AddressHolder: address network domain domain_uid tenant external_id mac start_time",
+            "AddressHolder: end_time",
+            "AddressRecord: id holder bridge vlan",
             "AuditEntry: time token role tenant method target outcome address count",
             "AuditRecord: id entry",
             "BookingRecord: id journal sequence",
@@ -188,6 +204,7 @@ pub(super) const EXEMPT: &[(&str, &[&str])] = &[
         &[
             "NodeCapacity: xen",
             "NodeRecord: default_bridge machine_version cpu_model supports_failover fencing_pools",
+            "NodeRecord: network_version",
         ],
     ),
     (
@@ -218,6 +235,10 @@ pub(super) const EXEMPT: &[(&str, &[&str])] = &[
         "Written at every reboot. If dropped, an operator uncordons the node and starts its \
          domains.",
         &["NodeRecord: shutdown", "Shutdown: cordoned began_maintenance saved"],
+    ),
+    (
+        "Written with every added address. If dropped, its history begins at the domain's creation.",
+        &["DomainRecord: address_since_ms"],
     ),
     (
         "Written at every detach. If dropped, the volume belongs to the provider, as in 0.2.0.",

@@ -86,6 +86,7 @@ fn existing_versions_gain_no_fields() {
         (ClusterVersion::MachineVersions, 4),
         (ClusterVersion::HotAdd, 6),
         (ClusterVersion::Failover, 120),
+        (ClusterVersion::Networks, 16),
     ];
     assert_eq!(counts.last().unwrap().0, ClusterVersion::LATEST, "add the new version's count");
     for (version, count) in counts {

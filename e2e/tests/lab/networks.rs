@@ -49,10 +49,10 @@ fn a_vps_has_routed_addresses_of_both_ip_versions(world: &mut World) -> Result<(
     world.succeeds(&operation)?;
     let domain = vpsctl.json(&["domain", "show", "vps1"])?;
     ensure!(
-        domain["addresses"] == serde_json::json!(["203.0.113.9", "2001:db8:78::1"]),
+        domain["addresses"] == serde_json::json!(["203.0.113.8", "2001:db8:78::1"]),
         "it should have the first address of each subnet: {domain:#}"
     );
-    for address in ["203.0.113.9", "2001:db8:78::1"] {
+    for address in ["203.0.113.8", "2001:db8:78::1"] {
         let address: IpAddr = address.parse().map_err(|e| Error::other(format!("{e}")))?;
         wait_for(&format!("an answer from {address}"), BOOT_TIMEOUT, || {
             Ok(netns.run(|| answers(address))?.then_some(()))

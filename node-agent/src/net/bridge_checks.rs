@@ -1,18 +1,29 @@
 //! `vpsctl doctor`'s checks of the bridges that domains use.
 
+use std::collections::BTreeSet;
 use std::fs;
 
 use drover_proto::v1::Finding;
+use drover_types::Vlan;
 
-use super::{TapMonitor, attribute, is_bridge, is_up, read_attribute};
+use super::{TapMonitor, attribute, is_bridge, is_up, read_attribute, vlan};
 
 /// Checks the default bridge, and the bridges and taps of running domains. Blocks.
 pub(crate) fn check(default_bridge: &str, taps: &TapMonitor) -> Vec<Finding> {
-    let mut bridges = taps.bridges();
-    bridges.insert(default_bridge.to_owned());
-    let findings =
-        bridges.iter().flat_map(|name| [Some(state(name)), vlans(name), netfilter(name)]);
-    findings.flatten().chain(taps.findings()).collect()
+    let segments = taps.segments();
+    let bridges = segments.iter().map(|(bridge, _)| bridge.as_str()).chain([default_bridge]);
+    let findings = BTreeSet::from_iter(bridges)
+        .into_iter()
+        .flat_map(|name| [Some(state(name)), netfilter(name)]);
+    let vlans = segments.iter().map(|(bridge, vlan)| trunk(bridge, (*vlan)?));
+    findings.chain(vlans).flatten().chain(taps.findings()).collect()
+}
+
+/// The ports of a bridge that are not taps.
+fn uplinks(bridge: &str) -> Vec<String> {
+    let ports = fs::read_dir(attribute(bridge, "brif")).into_iter().flatten().flatten();
+    let names = ports.map(|port| port.file_name().to_string_lossy().into_owned());
+    names.filter(|name| !attribute(name, "tun_flags").exists()).collect()
 }
 
 fn state(name: &str) -> Finding {
@@ -24,10 +35,7 @@ fn state(name: &str) -> Finding {
         return Finding::new("bridge", format!("bridge {name} is down"))
             .fail(&format!("ip link set {name} up"));
     }
-    let ports = fs::read_dir(attribute(name, "brif")).into_iter().flatten().flatten();
-    let uplinks = ports
-        .filter(|port| !attribute(&port.file_name().to_string_lossy(), "tun_flags").exists())
-        .count();
+    let uplinks = uplinks(name).len();
     Finding::new("bridge", format!("uplink ports of bridge {name}: {uplinks}")).warn_if(
         uplinks == 0,
         "add the guest network's interface to the bridge, unless this node routes guest \
@@ -35,17 +43,19 @@ fn state(name: &str) -> Finding {
     )
 }
 
-fn vlans(name: &str) -> Option<Finding> {
-    (read_attribute(name, "bridge/vlan_filtering") == "1").then(|| {
-        let vlan = read_attribute(name, "bridge/default_pvid");
-        Finding::new(
-            "bridge-vlan",
-            format!("{name} is VLAN-aware: all its guests join VLAN {vlan}"),
-        )
-        .warn_if(
-            true,
-            "use one bridge per VLAN, with a VLAN interface such as eno2.100 as its port",
-        )
+/// Warns if no uplink carries a VLAN that domains use.
+fn trunk(bridge: &str, vlan: Vlan) -> Option<Finding> {
+    let (ports, uplinks, id) = (vlan::memberships().ok()?, uplinks(bridge), vlan.id());
+    let carries = |port: &&String| ports.get(*port).is_some_and(|held| held.contains(vlan));
+    Some(match uplinks.iter().find(carries) {
+        Some(port) => {
+            Finding::new("bridge-vlan", format!("port {port} of {bridge} carries VLAN {id}"))
+        }
+        None => {
+            let port = uplinks.first().map_or("UPLINK", String::as_str);
+            Finding::new("bridge-vlan", format!("no uplink of {bridge} carries VLAN {id}"))
+                .warn_if(true, &format!("bridge vlan add dev {port} vid {id}"))
+        }
     })
 }
 

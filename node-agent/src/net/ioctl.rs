@@ -1,4 +1,4 @@
-//! The ioctls that make taps and bridges. They are few, and need no netlink library.
+//! The ioctls that make taps and bridges.
 
 use std::ffi::CString;
 use std::fs::OpenOptions;
@@ -109,11 +109,20 @@ pub(super) fn addresses(is_wanted: impl Fn(&str) -> bool) -> io::Result<Vec<IpAd
 
 /// Sets IFF_UP.
 pub(super) fn set_up(name: &str) -> io::Result<()> {
+    change_flags(name, |flags| flags | libc::IFF_UP as libc::c_short)
+}
+
+/// Clears IFF_UP.
+pub(super) fn set_down(name: &str) -> io::Result<()> {
+    change_flags(name, |flags| flags & !(libc::IFF_UP as libc::c_short))
+}
+
+fn change_flags(name: &str, change: fn(libc::c_short) -> libc::c_short) -> io::Result<()> {
     let mut request = request(name)?;
     call(libc::SIOCGIFFLAGS, &mut request)?;
     // SAFETY: SIOCGIFFLAGS has just filled this member of the union.
     let flags = unsafe { request.ifr_ifru.ifru_flags };
-    request.ifr_ifru.ifru_flags = flags | libc::IFF_UP as libc::c_short;
+    request.ifr_ifru.ifru_flags = change(flags);
     call(libc::SIOCSIFFLAGS, &mut request)
 }
 

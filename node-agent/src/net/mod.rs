@@ -5,9 +5,11 @@
 //! name, and the agent removes it with the domain.
 
 pub(crate) mod bridge_checks;
+pub(crate) mod dhcp;
 pub mod firewall;
 mod ioctl;
 mod monitor;
+mod vlan;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,9 +18,11 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use drover_proto::v1::NetworkInterface;
+use drover_types::Vlan;
 
 use crate::error::Error;
 pub use monitor::TapMonitor;
+use vlan::Membership;
 
 /// Name prefix of the agent's taps.
 const TAP_PREFIX: &str = "dv";
@@ -97,8 +101,16 @@ pub fn ensure_taps(
                 "interfaces[{index}].bridge: {bridge}: no such bridge on node {node}"
             )));
         }
+        let vlan = Vlan::optional(interface.vlan).map_err(|why| {
+            Error::Domain(why.at(format!("interfaces[{index}].vlan")).to_string())
+        })?;
+        if vlan.is_some() && !filters_vlans(bridge) {
+            return Err(Error::Domain(format!(
+                "interfaces[{index}].vlan: bridge {bridge} on node {node} does not filter VLANs"
+            )));
+        }
         let name = tap_name(uid, index);
-        ensure_tap(&name, uid, bridge, &interface.mac, is_multi_queue)?;
+        ensure_tap(&name, uid, (bridge, vlan), &interface.mac, is_multi_queue)?;
         names.push(name);
     }
     Ok(names)
@@ -111,7 +123,7 @@ fn bridge_for<'a>(interface: &'a NetworkInterface, default_bridge: &'a str) -> &
 fn ensure_tap(
     name: &str,
     uid: &str,
-    bridge: &str,
+    segment: (&str, Option<Vlan>),
     guest_mac: &str,
     is_multi_queue: bool,
 ) -> Result<(), Error> {
@@ -123,7 +135,7 @@ fn ensure_tap(
     if fresh {
         ioctl::add_tap(name, is_multi_queue).map_err(fail("create the tap", name))?;
     }
-    let result = configure_tap(name, uid, bridge, guest_mac, fresh);
+    let result = configure_tap(name, uid, segment, guest_mac, fresh);
     if result.is_err() && fresh {
         // Roll back, and report the original error.
         let _ = remove_tap(name);
@@ -134,7 +146,7 @@ fn ensure_tap(
 fn configure_tap(
     name: &str,
     uid: &str,
-    bridge: &str,
+    (bridge, vlan): (&str, Option<Vlan>),
     guest_mac: &str,
     fresh: bool,
 ) -> Result<(), Error> {
@@ -158,14 +170,29 @@ fn configure_tap(
     let mtu = ioctl::mtu(bridge).map_err(fail("read the MTU", bridge))?;
     ioctl::set_mtu(name, mtu).map_err(fail("set the MTU", name))?;
     match bridge_of(name) {
-        Some(current) if current == bridge => {}
+        // A tap that is down may have been left in the wrong VLAN.
+        Some(current) if current == bridge && (vlan.is_none() || is_up(name)) => {}
         Some(current) => {
             ioctl::leave_bridge(&current, name).map_err(fail("leave its bridge", name))?;
-            ioctl::join_bridge(bridge, name).map_err(fail("join the bridge", name))?;
+            attach(name, bridge, vlan).map_err(fail("join the bridge", name))?;
         }
-        None => ioctl::join_bridge(bridge, name).map_err(fail("join the bridge", name))?,
+        None => attach(name, bridge, vlan).map_err(fail("join the bridge", name))?,
     }
     ioctl::set_up(name).map_err(fail("bring up", name))
+}
+
+/// Adds a tap to a bridge. A tap with a VLAN is left down: until it has that VLAN, it is in the
+/// bridge's default one.
+fn attach(tap: &str, bridge: &str, vlan: Option<Vlan>) -> io::Result<()> {
+    let Some(vlan) = vlan else { return ioctl::join_bridge(bridge, tap) };
+    ioctl::set_down(tap)?;
+    ioctl::join_bridge(bridge, tap)?;
+    vlan::isolate(tap, &Membership::initial(bridge), vlan)
+}
+
+/// Whether a bridge keeps its VLANs apart.
+pub(crate) fn filters_vlans(bridge: &str) -> bool {
+    read_attribute(bridge, "bridge/vlan_filtering") == "1"
 }
 
 /// Whether the address is on a loopback interface, as in routed fabrics. Packets for it may then
@@ -220,6 +247,10 @@ fn attribute(name: &str, attribute: &str) -> PathBuf {
 /// Empty if the interface or the attribute does not exist.
 fn read_attribute(name: &str, which: &str) -> String {
     fs::read_to_string(attribute(name, which)).unwrap_or_default().trim().to_owned()
+}
+
+fn index_of(name: &str) -> io::Result<u32> {
+    read_attribute(name, "ifindex").parse().map_err(|_| io::ErrorKind::NotFound.into())
 }
 
 fn has_multiple_queues(tap: &str) -> bool {

@@ -4,16 +4,22 @@
 //! Bridges belong to the operator: the monitor neither creates them nor brings them up, which would
 //! race with those tools. It reports such faults instead.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use drover_proto::agent::v1::Assignment;
 use drover_proto::v1::Finding;
+use drover_types::Vlan;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
-use super::{bridge_for, bridge_of, ioctl, is_bridge, is_up, read_attribute, tap_name};
+use super::vlan::{self, Membership};
+use super::{
+    attach, bridge_for, bridge_of, filters_vlans, ioctl, is_bridge, is_up, read_attribute, tap_name,
+};
 use crate::domain::DomainView;
 
 /// Short enough to reattach taps within 2 s.
@@ -26,11 +32,14 @@ const PASSES_BEFORE_REPORT: u32 = 3;
 #[derive(Debug, Clone, Default)]
 pub struct TapMonitor(Arc<Mutex<BTreeMap<String, MonitoredDomain>>>);
 
+/// A bridge, and a VLAN on it.
+type Segment = (String, Option<Vlan>);
+
 #[derive(Debug)]
 struct MonitoredDomain {
     name: String,
-    /// The bridge of each interface.
-    bridges: Vec<String>,
+    /// One for each interface.
+    segments: Vec<Segment>,
     view: watch::Receiver<DomainView>,
     failed_passes: u32,
     fault: Option<Fault>,
@@ -42,6 +51,8 @@ enum Fault {
     BridgeMissing(String),
     #[error("bridge {0} is down")]
     BridgeDown(String),
+    #[error("bridge {0} does not filter VLANs")]
+    NoVlanFilter(String),
     #[error("tap {0} was deleted or replaced")]
     TapMissing(String),
     #[error("tap {0} cannot be attached: {1}")]
@@ -55,6 +66,7 @@ impl Fault {
                 format!("create {name}: the agent then reattaches the domain")
             }
             Self::BridgeDown(name) => format!("ip link set {name} up"),
+            Self::NoVlanFilter(name) => format!("ip link set {name} type bridge vlan_filtering 1"),
             Self::TapMissing(_) => "stop and start the domain".to_owned(),
             Self::Attach(tap, _) => format!("check ip -d link show {tap}, or migrate the domain"),
         }
@@ -70,17 +82,20 @@ impl TapMonitor {
         view: &watch::Receiver<DomainView>,
     ) {
         let interfaces = assignment.spec.iter().flat_map(|spec| &spec.interfaces);
-        let bridges = interfaces.map(|interface| bridge_for(interface, default_bridge));
+        let segments = interfaces.map(|nic| {
+            (bridge_for(nic, default_bridge), Vlan::optional(nic.vlan).unwrap_or_default())
+        });
         let mut domains = self.lock();
         let known = domains.get(&assignment.uid);
         if known.is_some_and(|known| {
-            known.view.same_channel(view) && bridges.clone().eq(&known.bridges)
+            let held = known.segments.iter().map(|(bridge, vlan)| (bridge.as_str(), *vlan));
+            known.view.same_channel(view) && segments.clone().eq(held)
         }) {
             return;
         }
         let domain = MonitoredDomain {
             name: assignment.name.clone(),
-            bridges: bridges.map(str::to_owned).collect(),
+            segments: segments.map(|(bridge, vlan)| (bridge.to_owned(), vlan)).collect(),
             view: view.clone(),
             failed_passes: 0,
             fault: None,
@@ -120,24 +135,28 @@ impl TapMonitor {
         self.lock().values().filter_map(finding).collect()
     }
 
-    /// The bridges of running domains.
-    pub(super) fn bridges(&self) -> BTreeSet<String> {
-        self.running().into_iter().flat_map(|(_, bridges)| bridges).collect()
+    /// The bridges and VLANs of running domains.
+    pub(super) fn segments(&self) -> BTreeSet<Segment> {
+        self.running().into_iter().flat_map(|(_, segments)| segments).collect()
     }
 
-    fn running(&self) -> Vec<(String, Vec<String>)> {
+    fn running(&self) -> Vec<(String, Vec<Segment>)> {
         let domains = self.lock();
         let running = domains.iter().filter(|(_, domain)| domain.view.borrow().pid.is_some());
-        running.map(|(uid, domain)| (uid.clone(), domain.bridges.clone())).collect()
+        running.map(|(uid, domain)| (uid.clone(), domain.segments.clone())).collect()
     }
 
     /// One pass; returns whether the reported faults changed. The lock is free during system calls.
     fn reconcile(&self) -> bool {
         self.lock().retain(|_, domain| domain.view.has_changed().is_ok());
         let mut faults = BTreeMap::new();
-        for (uid, bridges) in self.running() {
-            for (index, bridge) in bridges.iter().enumerate() {
-                if let Err(fault) = repair(&uid, &tap_name(&uid, index), bridge) {
+        // Read at most once in a pass, and only if a domain has a VLAN.
+        let ports = LazyCell::new(vlan::memberships);
+        for (uid, segments) in self.running() {
+            for (index, segment) in segments.iter().enumerate() {
+                if let Err(fault) =
+                    repair(&uid, &tap_name(&uid, index), segment, || (*ports).as_ref())
+                {
                     faults.entry(uid.clone()).or_insert(fault);
                 }
             }
@@ -164,24 +183,39 @@ impl TapMonitor {
 }
 
 /// The tap keeps its MTU: the guest still uses it, and a new bridge may not have its final one yet.
-fn repair(uid: &str, tap: &str, wanted_bridge: &str) -> Result<(), Fault> {
+fn repair<'a>(
+    uid: &str,
+    tap: &str,
+    (wanted_bridge, vlan): &Segment,
+    ports: impl FnOnce() -> Result<&'a BTreeMap<String, Membership>, &'a io::Error>,
+) -> Result<(), Fault> {
     if read_attribute(tap, "ifalias") != uid {
         return Err(Fault::TapMissing(tap.to_owned()));
     }
-    let failed = |error: std::io::Error| Fault::Attach(tap.to_owned(), error.to_string());
-    let bridge = match bridge_of(tap) {
-        // This may differ from `wanted_bridge`: a new default applies only at the domain's next
-        // start.
-        Some(current) => current,
-        None if is_bridge(wanted_bridge) => {
-            ioctl::join_bridge(wanted_bridge, tap).map_err(failed)?;
-            tracing::info!(uid, tap, bridge = wanted_bridge, "reattached the tap");
-            wanted_bridge.to_owned()
+    let failed = |error: &io::Error| Fault::Attach(tap.to_owned(), error.to_string());
+    // This may differ from `wanted_bridge`: a new default applies only at the domain's next start.
+    let current = bridge_of(tap);
+    let bridge = current.clone().unwrap_or_else(|| wanted_bridge.clone());
+    if current.is_none() && !is_bridge(&bridge) {
+        return Err(Fault::BridgeMissing(bridge));
+    }
+    if vlan.is_some() && !filters_vlans(&bridge) {
+        // The guest would reach every VLAN.
+        ioctl::set_down(tap).map_err(|error| failed(&error))?;
+        return Err(Fault::NoVlanFilter(bridge));
+    }
+    if current.is_none() {
+        attach(tap, &bridge, *vlan).map_err(|error| failed(&error))?;
+        tracing::info!(uid, tap, bridge, "reattached the tap");
+    } else if let Some(vlan) = *vlan {
+        let held = ports().map_err(failed)?.get(tap).cloned().unwrap_or_default();
+        if !held.is_only(vlan) {
+            vlan::isolate(tap, &held, vlan).map_err(|error| failed(&error))?;
+            tracing::info!(uid, tap, vlan = vlan.id(), "restored the tap's VLAN");
         }
-        None => return Err(Fault::BridgeMissing(wanted_bridge.to_owned())),
-    };
+    }
     if !is_up(tap) {
-        ioctl::set_up(tap).map_err(failed)?;
+        ioctl::set_up(tap).map_err(|error| failed(&error))?;
     }
     if is_up(&bridge) { Ok(()) } else { Err(Fault::BridgeDown(bridge)) }
 }

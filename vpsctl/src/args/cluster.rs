@@ -194,7 +194,10 @@ Settings of automatic restart and backups (0 selects the default):
   failover.lost-nodes-max   hold if more nodes are lost within ten minutes [a tenth, at least 1]
   failover.starts-per-node  domains that start or are rebuilt on one node at a time [4]
   backups.jobs-per-node     backups, verifications and deletions on one node at a time [2]
-  backups.bytes-per-second  bandwidth of each backup and verification [no limit]")]
+  backups.bytes-per-second  bandwidth of each backup and verification [no limit]
+
+Other settings:
+  address-history-days  how long vpsctl network history lists past holders, up to 3650 [180]")]
     Set {
         /// KEY=VALUE pairs, separated by commas or spaces
         #[arg(value_name = "SETTINGS", required = true, value_parser = parse::policy)]

@@ -23,7 +23,8 @@ Examples:
 Examples:
   vpsctl firewall allow web1 in tcp/80,443
   vpsctl firewall allow web1 in tcp/22 --remote 203.0.113.0/24
-  vpsctl firewall allow web1 in icmp")]
+  vpsctl firewall allow web1 in icmp
+  vpsctl firewall allow web1 in gre --remote 198.51.100.7")]
     Allow(AddRuleArgs),
     /// Add a rule that drops new connections
     #[command(after_help = "\
@@ -38,6 +39,53 @@ Example:
         #[arg(required = true, value_name = "NUMBER")]
         number: Vec<usize>,
     },
+    /// Manage rules that a domain's own firewall cannot override
+    #[command(
+        subcommand,
+        after_help = "\
+The rules of the domain, its plan and its network are evaluated in this order, and the first match
+applies. Connections that they do not deny pass on to the domain's own firewall.
+
+Examples:
+  vpsctl firewall provider deny networks/public out tcp/25
+  vpsctl firewall provider allow domains/mail1 out tcp/25"
+    )]
+    Provider(ProviderCommand),
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ProviderCommand {
+    /// List the provider rules of a network, plan or domain
+    Show(RuleOwner),
+    /// Add a rule that exempts new connections from later provider rules
+    Allow {
+        #[command(flatten)]
+        owner: RuleOwner,
+        #[command(flatten)]
+        rule: RuleArgs,
+    },
+    /// Add a rule that drops new connections
+    Deny {
+        #[command(flatten)]
+        owner: RuleOwner,
+        #[command(flatten)]
+        rule: RuleArgs,
+    },
+    /// Remove provider rules by their numbers
+    Remove {
+        #[command(flatten)]
+        owner: RuleOwner,
+        /// Rule numbers, as listed by `firewall provider show`
+        #[arg(required = true, value_name = "NUMBER")]
+        number: Vec<usize>,
+    },
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct RuleOwner {
+    /// networks/NAME, plans/NAME or domains/NAME. A change to a plan creates a new version of it
+    #[arg(value_name = "OWNER", value_parser = parse::firewall::rule_owner)]
+    pub(crate) name: String,
 }
 
 #[derive(Args, Debug)]
@@ -65,10 +113,16 @@ pub(crate) struct SetFirewallArgs {
 pub(crate) struct AddRuleArgs {
     #[command(flatten)]
     pub(crate) name: DomainName,
+    #[command(flatten)]
+    pub(crate) rule: RuleArgs,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct RuleArgs {
     /// Direction of the connections
     #[arg(value_name = "DIRECTION")]
     pub(crate) direction: Direction,
-    /// PROTOCOL or PROTOCOL/PORTS: tcp/80,443, udp/5000-5010, icmp (pings), any
+    /// PROTOCOL or PROTOCOL/PORTS: tcp/80,443, udp/5000-5010, icmp (pings), gre, ip/47, any
     #[arg(value_name = "SERVICE", value_parser = parse::firewall::service)]
     pub(crate) service: Service,
     /// Match only these remote addresses or subnets, comma-separated

@@ -39,8 +39,8 @@ pub(crate) use self::{
         OnDrain, PlatformKind, ReinstallArgs, RescueArgs, ResizeArgs, Restart, SeedArgs,
         SetDomainArgs, VncArgs,
     },
-    firewall::{AddRuleArgs, FirewallCommand, SetFirewallArgs, Switch},
-    network::{CreateNetworkArgs, NetworkCommand},
+    firewall::{AddRuleArgs, FirewallCommand, ProviderCommand, RuleArgs, SetFirewallArgs, Switch},
+    network::{CreateNetworkArgs, NetworkCommand, NetworkSettings, SetNetworkArgs},
     node::{
         DeclareDeadArgs, DrainArgs, MaintenanceCommand, NodeCommand, OrphanCommand, SetNodeArgs,
         VerifyNodeArgs,

@@ -46,6 +46,7 @@ async fn policy(context: &Context, command: PolicyCommand) -> Result<(), Error> 
             change.apply(&mut policy).map_err(Error::Usage)?;
         }
         require_support(context, settings.iter().find_map(PolicyChange::protection_key)).await?;
+        super::network::require_support(context, policy.address_history_days != 0).await?;
         if is_old_cluster && policy.machine_version > 1 {
             return Err(Error::Local("machine-version: upgrade the controllers first".into()));
         }

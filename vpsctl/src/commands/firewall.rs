@@ -8,12 +8,12 @@ use tonic::Code;
 
 use super::{Context, call, domain, request_id};
 use crate::{
-    args::{AddRuleArgs, FirewallCommand, SetFirewallArgs},
+    args::{AddRuleArgs, FirewallCommand, RuleArgs, SetFirewallArgs},
     error::Error,
     out::{json, pages},
 };
 
-/// Attempts at the read-modify-write when other clients update the domain concurrently.
+/// Attempts at the read-modify-write when other clients write concurrently.
 const TRIES_MAX: usize = 10;
 
 pub(super) async fn run(context: &Context, command: FirewallCommand) -> Result<(), Error> {
@@ -26,8 +26,9 @@ pub(super) async fn run(context: &Context, command: FirewallCommand) -> Result<(
         FirewallCommand::Allow(args) => add(context, args, FirewallAction::Accept).await,
         FirewallCommand::Deny(args) => add(context, args, FirewallAction::Drop).await,
         FirewallCommand::Remove { name, number } => {
-            change(context, &name.domain, |firewall| remove(firewall, &number)).await
+            change(context, &name.domain, |firewall| remove(&mut firewall.rules, &number)).await
         }
+        FirewallCommand::Provider(command) => super::provider_rules::run(context, command).await,
     }
 }
 
@@ -65,38 +66,46 @@ fn set(firewall: &mut Firewall, args: &SetFirewallArgs) -> Result<(), Error> {
 }
 
 async fn add(context: &Context, args: AddRuleArgs, action: FirewallAction) -> Result<(), Error> {
-    let mut rule =
-        FirewallRule { ports: args.service.ports, remotes: args.remote, ..FirewallRule::default() };
+    change(context, &args.name.domain, |firewall| insert(&mut firewall.rules, &args.rule, action))
+        .await
+}
+
+/// Adds a rule. A repeated command changes nothing.
+pub(super) fn insert(
+    rules: &mut Vec<FirewallRule>,
+    args: &RuleArgs,
+    action: FirewallAction,
+) -> Result<(), Error> {
+    let mut rule = FirewallRule {
+        ip_protocol: args.service.ip_protocol.clone(),
+        ports: args.service.ports.clone(),
+        remotes: args.remote.clone(),
+        ..FirewallRule::default()
+    };
     rule.set_protocol(args.service.protocol);
     rule.set_direction(args.direction.into());
     rule.set_action(action);
-    change(context, &args.name.domain, |firewall| {
-        let count = firewall.rules.len();
-        let place = args.at.unwrap_or(count + 1);
-        if !(1..=count + 1).contains(&place) {
-            return Err(Error::Usage(format!("--at {place}: accepted: 1 to {}", count + 1)));
-        }
-        // A repeated command changes nothing.
-        if args.at.is_some() || !firewall.rules.contains(&rule) {
-            firewall.rules.insert(place - 1, rule.clone());
-        }
-        Ok(())
-    })
-    .await
+    let count = rules.len();
+    let place = args.at.unwrap_or(count + 1);
+    if !(1..=count + 1).contains(&place) {
+        return Err(Error::Usage(format!("--at {place}: accepted: 1 to {}", count + 1)));
+    }
+    if args.at.is_some() || !rules.contains(&rule) {
+        rules.insert(place - 1, rule);
+    }
+    Ok(())
 }
 
-fn remove(firewall: &mut Firewall, numbers: &[usize]) -> Result<(), Error> {
-    let count = firewall.rules.len();
+pub(super) fn remove(rules: &mut Vec<FirewallRule>, numbers: &[usize]) -> Result<(), Error> {
+    let count = rules.len();
     if let Some(number) = numbers.iter().find(|number| !(1..=count).contains(*number)) {
         return Err(Error::Usage(match count {
-            0 => format!("rule {number}: the domain has no rules"),
-            _ => format!(
-                "rule {number}: accepted: 1 to {count}, as listed by `vpsctl firewall show`"
-            ),
+            0 => format!("rule {number}: there are no rules"),
+            _ => format!("rule {number}: accepted: 1 to {count}, as listed by `show`"),
         }));
     }
     let mut number = 0;
-    firewall.rules.retain(|_| {
+    rules.retain(|_| {
         number += 1;
         !numbers.contains(&number)
     });
@@ -106,26 +115,42 @@ fn remove(firewall: &mut Firewall, numbers: &[usize]) -> Result<(), Error> {
 async fn change(
     context: &Context,
     name: &str,
-    mut change: impl FnMut(&mut Firewall) -> Result<(), Error>,
+    change: impl Fn(&mut Firewall) -> Result<(), Error>,
 ) -> Result<(), Error> {
-    let mut tries = 0;
-    loop {
+    let change = |spec: &mut DomainSpec| change(spec.firewall.get_or_insert_default());
+    show(context, &update_domain(context, name, "spec.firewall", change).await?)
+}
+
+/// Reads a domain, and writes the changed field `path` of its specification.
+pub(super) async fn update_domain(
+    context: &Context,
+    name: &str,
+    path: &str,
+    change: impl Fn(&mut DomainSpec) -> Result<(), Error>,
+) -> Result<Domain, Error> {
+    retried(async || {
         let domain = domain::get(context, name).await?;
-        let mut firewall =
-            domain.spec.as_ref().and_then(|spec| spec.firewall.clone()).unwrap_or_default();
-        change(&mut firewall)?;
-        let spec = DomainSpec { firewall: Some(firewall), ..DomainSpec::default() };
+        let DomainSpec { firewall, provider_rules, .. } = domain.spec.unwrap_or_default();
+        let mut spec = DomainSpec { firewall, provider_rules, ..DomainSpec::default() };
+        change(&mut spec)?;
         let request = UpdateDomainRequest {
             domain: Some(Domain { name: domain.name, spec: Some(spec), ..Domain::default() }),
-            update_mask: Some(prost_types::FieldMask { paths: vec!["spec.firewall".into()] }),
+            update_mask: Some(prost_types::FieldMask { paths: vec![path.to_owned()] }),
             etag: domain.etag,
             request_id: request_id(),
         };
-        tries += 1;
-        match call!(context, DomainServiceClient::update_domain, request) {
-            Err(Error::Refused(status)) if status.code() == Code::Aborted && tries < TRIES_MAX => {}
-            Err(error) => return Err(error),
-            Ok(domain) => return show(context, &domain),
+        call!(context, DomainServiceClient::update_domain, request)
+    })
+    .await
+}
+
+/// Repeats a read-modify-write while other clients change the resource in between.
+pub(super) async fn retried<T>(attempt: impl AsyncFn() -> Result<T, Error>) -> Result<T, Error> {
+    for _ in 1..TRIES_MAX {
+        match attempt().await {
+            Err(Error::Refused(status)) if status.code() == Code::Aborted => {}
+            ended => return ended,
         }
     }
+    attempt().await
 }

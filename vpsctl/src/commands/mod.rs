@@ -23,6 +23,7 @@ mod node;
 mod operation;
 mod plan;
 pub(crate) mod prompt;
+mod provider_rules;
 mod screen;
 mod snapshot;
 mod storage;

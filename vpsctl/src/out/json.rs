@@ -30,6 +30,7 @@ macro_rules! view {
 }
 view!(
     Address,
+    AddressHolder,
     AuditEntry,
     Backup,
     BackupTarget,
@@ -58,6 +59,7 @@ view!(
     Operation,
     Plan,
     Pool,
+    ProviderRules,
     RebuiltDomain,
     Snapshot,
     Tenant,

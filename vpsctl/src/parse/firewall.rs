@@ -1,31 +1,41 @@
 //! Parsers for firewall services, remote addresses and rates, built on `drover_types`.
 
 use drover_proto::v1::FirewallProtocol;
-use drover_types::{PortRange, Remote};
+use drover_types::{IpProtocol, PortRange, Remote};
 
 use super::{accepted, split_unit};
+
+const SERVICE_SYNTAX: &str = "expected tcp, udp, icmp, any, another protocol such as gre or esp, or \
+    ip/NUMBER; tcp and udp can have ports, as in tcp/80,443";
 
 /// A protocol with its ports.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Service {
     pub(crate) protocol: FirewallProtocol,
+    /// With `FirewallProtocol::Other`.
+    pub(crate) ip_protocol: String,
     pub(crate) ports: Vec<String>,
 }
 
-/// `tcp/80,443`, `udp/53`, `icmp`, `any`.
+/// `tcp/80,443`, `udp/53`, `icmp`, `gre`, `ip/47`, `any`.
 pub(crate) fn service(text: &str) -> Result<Service, String> {
     let (protocol, ports) = text.trim().split_once('/').unwrap_or_else(|| (text.trim(), ""));
-    let protocol = match protocol.to_ascii_lowercase().as_str() {
-        "tcp" => FirewallProtocol::Tcp,
-        "udp" => FirewallProtocol::Udp,
-        "icmp" | "ping" => FirewallProtocol::Icmp,
-        "any" | "all" => FirewallProtocol::Unspecified,
-        _ => {
-            return Err(
-                "expected tcp, udp, icmp or any; tcp and udp can have ports, as in tcp/80,443"
-                    .into(),
-            );
-        }
+    let (number, ports) = match protocol.to_ascii_lowercase().as_str() {
+        "any" | "all" => (None, ports),
+        "ping" => (Some(IpProtocol(1)), ports),
+        "ip" => (Some(ports.parse().map_err(|e| accepted(&e))?), ""),
+        // A bare number, such as 22, is more likely meant as a port.
+        name => match name.parse().ok().filter(|_| name.parse::<u8>().is_err()) {
+            None => return Err(SERVICE_SYNTAX.into()),
+            named => (named, ports),
+        },
+    };
+    let (protocol, ip_protocol) = match number {
+        None => (FirewallProtocol::Unspecified, String::new()),
+        Some(IpProtocol(1 | 58)) => (FirewallProtocol::Icmp, String::new()),
+        Some(IpProtocol(6)) => (FirewallProtocol::Tcp, String::new()),
+        Some(IpProtocol(17)) => (FirewallProtocol::Udp, String::new()),
+        Some(other) => (FirewallProtocol::Other, other.to_string()),
     };
     let has_ports = matches!(protocol, FirewallProtocol::Tcp | FirewallProtocol::Udp);
     if !ports.is_empty() && !has_ports {
@@ -35,7 +45,17 @@ pub(crate) fn service(text: &str) -> Result<Service, String> {
         text.parse::<PortRange>().map(|port| port.to_string()).map_err(|e| accepted(&e))
     };
     let ports = ports.split(',').filter(|text| !text.trim().is_empty()).map(port);
-    Ok(Service { protocol, ports: ports.collect::<Result<_, _>>()? })
+    Ok(Service { protocol, ip_protocol, ports: ports.collect::<Result<_, _>>()? })
+}
+
+/// The owner of provider rules, as its full name.
+pub(crate) fn rule_owner(text: &str) -> Result<String, String> {
+    match text.split_once('/') {
+        Some(("networks", _)) => super::network(text),
+        Some(("plans", _)) => super::plan(text),
+        Some(("domains", _)) => super::domain(text),
+        _ => Err("expected networks/NAME, plans/NAME or domains/NAME".into()),
+    }
 }
 
 /// An address or a subnet.
@@ -102,7 +122,10 @@ mod tests {
             (FirewallProtocol::Tcp, "80 443 8000-8010")
         );
         assert_eq!(service("any").unwrap().protocol, FirewallProtocol::Unspecified);
-        for bad in ["80", "http", "icmp/8", "tcp/http", "udp/0", ""] {
+        for (text, name) in [("GRE", "gre"), ("ip/50", "esp"), ("ip/253", "253"), ("ip/6", "")] {
+            assert_eq!(service(text).unwrap().ip_protocol, name);
+        }
+        for bad in ["80", "ip/256", "gre/80", "http", "icmp/8", "tcp/http", "udp/0", ""] {
             assert!(service(bad).is_err(), "{bad}");
         }
     }

@@ -28,7 +28,10 @@ pub(crate) use self::{
         backup_target, cluster_backup, context, domain, image, network, node, operation, plan,
         pool, snapshot, subject, tenant, token, volume, webhook,
     },
-    network::{interface_address, ipv6_address, ipv6_subnet, name_server, subnet},
+    network::{
+        address_range, fixed_mac, interface_address, ipv6_address, ipv6_subnet, name_server,
+        subnet, vlan,
+    },
     settings::{
         PolicyChange, disk, disk_limits, disk_size, group_apart, group_together, interface,
         interface_in, label, label_filter, limits, node_label, policy,
@@ -83,6 +86,27 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
         return Err("at most 8784h (a year) is accepted".to_owned());
     }
     Ok(total)
+}
+
+/// RFC 3339, such as `2026-11-03T14:05:00+01:00`. A space may replace the `T`.
+pub(crate) fn time(text: &str) -> Result<prost_types::Timestamp, String> {
+    // A date alone would silently mean midnight.
+    let time = text.trim().parse().ok().filter(|_| text.contains(':'));
+    time.ok_or_else(|| "expected a time such as 2026-11-03T14:05:00+01:00".to_owned())
+}
+
+/// A whole number.
+pub(crate) fn number(text: &str) -> Result<u32, String> {
+    text.trim().parse().map_err(|_| "a whole number is expected".to_owned())
+}
+
+/// Extends a parser by the word `none`, which gives the empty value.
+pub(crate) fn or_none<T: Default>(
+    parse: fn(&str) -> Result<T, String>,
+) -> impl Fn(&str) -> Result<T, String> + Clone {
+    move |text| {
+        if text.trim().eq_ignore_ascii_case("none") { Ok(T::default()) } else { parse(text) }
+    }
 }
 
 /// The grace period for a guest shutdown.

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use drover_types::{InterfaceAddress, Rejection, Subnet};
+use drover_types::{AddressRange, InterfaceAddress, MacAddress, Rejection, Subnet, Vlan};
 
 use super::accepted;
 
@@ -35,6 +35,24 @@ pub(crate) fn ipv6_address(text: &str) -> Result<String, String> {
         }
         address => canonical(address),
     }
+}
+
+/// An address, `FIRST-LAST` or a subnet.
+pub(crate) fn address_range(text: &str) -> Result<AddressRange, String> {
+    text.parse().map_err(|rejection| accepted(&rejection))
+}
+
+/// `ADDRESS=MAC`. The MAC address is empty for `ADDRESS=none`.
+pub(crate) fn fixed_mac(text: &str) -> Result<(String, String), String> {
+    let (address, mac) = text.split_once('=').ok_or("ADDRESS=MAC is expected")?;
+    let mac = super::or_none(|mac| canonical(mac.parse::<MacAddress>()))(mac)?;
+    Ok((interface_address(address)?, mac))
+}
+
+/// A VLAN id.
+pub(crate) fn vlan(text: &str) -> Result<u32, String> {
+    let id = super::number(text)?;
+    Vlan::optional(id).map(|_| id).map_err(|rejection| accepted(&rejection))
 }
 
 fn canonical(parsed: Result<impl ToString, Rejection>) -> Result<String, String> {

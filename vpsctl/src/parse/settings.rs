@@ -114,6 +114,11 @@ impl PolicyChange {
                     cluster.machine_version =
                         version.ok_or("machine-version: must be a version number, such as 2")?;
                 }
+                "address-history-days" => {
+                    let days = value.parse().ok().filter(|days| *days > 0);
+                    cluster.address_history_days =
+                        days.ok_or("address-history-days: must be at least 1")?;
+                }
                 "moves-per-hour" => policy.moves_per_hour = number()?,
                 "at-once" => policy.moves_at_once = number()?,
                 "gain" => policy.gain_percent = number()?,
@@ -131,7 +136,7 @@ impl PolicyChange {
                 _ => {
                     return Err(format!(
                         "unknown setting \"{key}\"; accepted: balance, moves-per-hour, \
-                         at-once, rest, gain, quiet, machine-version, failover.paused, \
+                         at-once, rest, gain, quiet, machine-version, address-history-days, failover.paused, \
                          failover.lost-nodes-max, failover.starts-per-node, \
                          backups.jobs-per-node, backups.bytes-per-second"
                     ));
@@ -177,6 +182,9 @@ pub(crate) fn interface(text: &str) -> Result<NetworkInterface, String> {
                 let bridge = of_key(key, checked(BridgeName::parse(value)))?;
                 bridge.as_str().clone_into(&mut interface.bridge);
             }
+            Some((key @ ("vlan" | "tag"), value)) => {
+                interface.vlan = of_key(key, super::vlan(value))?
+            }
             Some((key @ "address", value)) => {
                 let address = value.parse::<IpAddr>().map_err(|_| {
                     format!("{key}: an IPv4 or IPv6 address without prefix length is expected")
@@ -185,7 +193,7 @@ pub(crate) fn interface(text: &str) -> Result<NetworkInterface, String> {
             }
             _ => {
                 return Err(format!(
-                    "unknown setting \"{part}\"; accepted: network=, mac=, bridge= and \
+                    "unknown setting \"{part}\"; accepted: network=, mac=, bridge=, vlan= and \
                      address=, such as address=10.78.0.11,bridge=br0"
                 ));
             }

@@ -266,6 +266,18 @@ impl NetworkService for Scripted {
             page(&self.script.networks, &request.get_ref().page_token);
         Ok(Response::new(ListNetworksResponse { networks, next_page_token }))
     }
+    async fn update_network(
+        &self,
+        _: Request<drover_proto::v1::UpdateNetworkRequest>,
+    ) -> Answer<Network> {
+        Err(Status::unimplemented("an older controller"))
+    }
+    async fn list_address_holders(
+        &self,
+        _: Request<drover_proto::v1::ListAddressHoldersRequest>,
+    ) -> Answer<drover_proto::v1::ListAddressHoldersResponse> {
+        Err(Status::unimplemented("an older controller"))
+    }
     async fn delete_network(
         &self,
         request: Request<DeleteNetworkRequest>,

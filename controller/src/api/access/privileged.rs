@@ -37,7 +37,9 @@ pub(in crate::api) fn check_node(node: &str) -> Result<(), Refusal> {
 pub(in crate::api) fn check_interface(field: &str, nic: &NetworkInterface) -> Result<(), Refusal> {
     // With a network, validation accepts only that network's bridge.
     let is_raw = !nic.bridge.is_empty() && nic.network.is_empty();
-    forbid(is_raw, &format!("{field}.bridge"), "name a bridge", "name a network instead")
+    forbid(is_raw, &format!("{field}.bridge"), "name a bridge", "name a network instead")?;
+    let is_raw = nic.vlan != 0 && nic.network.is_empty();
+    forbid(is_raw, &format!("{field}.vlan"), "name a VLAN", "name a network instead")
 }
 
 pub(in crate::api) fn check_new_domain(request: &CreateDomainRequest) -> Result<(), Refusal> {

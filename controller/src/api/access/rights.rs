@@ -91,8 +91,8 @@ pub fn right(method: Method) -> Right {
         M::GetImage | M::ListImages => ALL_ROLES,
         M::ImportImage | M::UpdateImage | M::DeleteImage => OPERATOR,
 
-        M::GetNetwork | M::ListNetworks => ALL_BUT_TENANTS,
-        M::CreateNetwork | M::DeleteNetwork => OPERATOR,
+        M::GetNetwork | M::ListNetworks | M::ListAddressHolders => ALL_BUT_TENANTS,
+        M::CreateNetwork | M::UpdateNetwork | M::DeleteNetwork => OPERATOR,
 
         M::GetOperation | M::WaitOperation | M::WatchOperation | M::ListOperations => ALL_ROLES,
         M::CancelOperation => OPERATOR,

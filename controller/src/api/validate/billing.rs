@@ -7,7 +7,7 @@ use drover_types::{
 };
 
 use super::domain::policy;
-use super::firewall::{at_most, limit};
+use super::firewall::{at_most, limit, provider_rules};
 use super::{at, labels, network_id};
 use crate::api::access::tenancy::SEPARATOR;
 use crate::api::errors::invalid;
@@ -36,7 +36,7 @@ pub(in crate::api) fn tenant(given: &Tenant) -> Result<TenantId, Refusal> {
     tenant_id("tenant.name", &given.name)
 }
 
-pub(in crate::api) fn plan(given: &Plan) -> Result<PlanId, Refusal> {
+pub(in crate::api) fn plan(given: &mut Plan) -> Result<PlanId, Refusal> {
     let id = plan_id("plan.name", &given.name)?;
     check_line(&given.display_name).map_err(at("plan.display_name"))?;
     Vcpus::try_from(given.vcpus).map_err(at("plan.vcpus"))?;
@@ -49,6 +49,10 @@ pub(in crate::api) fn plan(given: &Plan) -> Result<PlanId, Refusal> {
         network_id("plan.network", &given.network)?;
     }
     super::backup::policies("plan", given.backup.as_ref(), given.failover)?;
+    if let Some(rules) = &mut given.provider_rules {
+        // An empty list removes the rules, and an absent one keeps them.
+        *rules = provider_rules("plan", Some(rules.clone()))?.unwrap_or_default();
+    }
     labels("plan.metadata", &given.metadata)?;
     let speeds = BITS_PER_SECOND_MIN..=BITS_PER_SECOND_MAX;
     limit("plan.bits_per_second", given.bits_per_second, &speeds)?;

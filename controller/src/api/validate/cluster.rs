@@ -10,6 +10,7 @@ use crate::workflows::Refusal;
 const MOVES_PER_HOUR_MAX: u32 = 1000;
 const MOVES_AT_ONCE_MAX: u32 = 16;
 const GAIN_PERCENT_MAX: u32 = 90;
+const HISTORY_DAYS_MAX: u32 = 3650;
 const REST_SECONDS_MIN: i64 = 600;
 const REST_SECONDS_MAX: i64 = 365 * 24 * 3600;
 
@@ -40,6 +41,10 @@ pub(in crate::api) fn policy(given: &ClusterPolicy) -> Result<ClusterPolicy, Ref
     }
     let machine_version = given.machine_version;
     MachineVersion::from(machine_version).supported().map_err(at("policy.machine_version"))?;
+    if given.address_history_days > HISTORY_DAYS_MAX {
+        let (days, expected) = (given.address_history_days, format!("at most {HISTORY_DAYS_MAX}"));
+        return Err(invalid("policy.address_history_days", &days.to_string(), &expected));
+    }
     super::backup::limits(given)?;
     Ok(ClusterPolicy { balance: Some(balance), etag: String::new(), ..given.clone() })
 }

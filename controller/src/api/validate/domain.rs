@@ -53,6 +53,7 @@ pub(in crate::api) fn spec(
         *given = cloud_init::cloud_init("domain.spec.cloud_init", given)?;
     }
     spec.firewall = firewall::new(spec.firewall.take())?;
+    spec.provider_rules = firewall::provider_rules("domain.spec", spec.provider_rules.take())?;
     let addresses = network::interfaces(cx, &mut spec.interfaces)?;
     Ok((spec, addresses))
 }
@@ -198,15 +199,9 @@ pub(in crate::api) fn labels(
     Ok(())
 }
 
-/// Validates placement rules.
-fn placement(field: &str, rules: Option<&PlacementRules>) -> Result<(), Refusal> {
-    let Some(PlacementRules { node_labels, groups }) = rules else { return Ok(()) };
-    for (name, count) in [("node_labels", node_labels.len()), ("groups", groups.len())] {
-        if count > RULES_MAX {
-            let expected = format!("at most {RULES_MAX}");
-            return Err(invalid(&format!("{field}.{name}"), &count.to_string(), &expected));
-        }
-    }
+/// Validates the `node_labels` of the message `field`.
+pub(super) fn required_labels(field: &str, node_labels: &[String]) -> Result<(), Refusal> {
+    firewall::at_most(&format!("{field}.node_labels"), node_labels.len(), RULES_MAX)?;
     for (index, label) in node_labels.iter().enumerate() {
         let field = format!("{field}.node_labels[{index}]");
         let Some((key, value)) = label.split_once('=') else {
@@ -214,6 +209,14 @@ fn placement(field: &str, rules: Option<&PlacementRules>) -> Result<(), Refusal>
         };
         Label::new(key, value).map_err(at(&field))?;
     }
+    Ok(())
+}
+
+/// Validates placement rules.
+fn placement(field: &str, rules: Option<&PlacementRules>) -> Result<(), Refusal> {
+    let Some(PlacementRules { node_labels, groups }) = rules else { return Ok(()) };
+    firewall::at_most(&format!("{field}.groups"), groups.len(), RULES_MAX)?;
+    required_labels(field, node_labels)?;
     for (index, rule) in groups.iter().enumerate() {
         let field = |name: &str| format!("{field}.groups[{index}].{name}");
         DomainId::parse(&rule.group).map_err(at(&field("group")))?;
@@ -235,7 +238,7 @@ fn placement(field: &str, rules: Option<&PlacementRules>) -> Result<(), Refusal>
 /// Validates an update and returns the fields that its mask selects.
 pub(in crate::api) fn update(given: &mut DomainSpec, paths: &[String]) -> Result<Fields, Refusal> {
     let accepted = "one or more of spec.labels, spec.placement, spec.on_reboot, spec.on_crash, \
-         spec.drain_policy, spec.cpu_cap_percent, spec.backup, spec.failover and \
+         spec.drain_policy, spec.cpu_cap_percent, spec.backup, spec.failover, spec.provider_rules and \
          spec.firewall (or spec.firewall.rules); use \
          ResizeDomain to change sizes";
     let mut fields = Fields::default();
@@ -251,6 +254,7 @@ pub(in crate::api) fn update(given: &mut DomainSpec, paths: &[String]) -> Result
             "failover" => fields.failover = true,
             "firewall" => fields.firewall = true,
             "firewall.rules" => fields.firewall_rules = true,
+            "provider_rules" => fields.provider_rules = true,
             _ => return Err(invalid("update_mask", &excerpt(path), accepted)),
         }
     }
@@ -265,6 +269,7 @@ pub(in crate::api) fn update(given: &mut DomainSpec, paths: &[String]) -> Result
     CpuCap::try_from(given.cpu_cap_percent).map_err(at("domain.spec.cpu_cap_percent"))?;
     backup::policies("domain.spec", given.backup.as_deref(), given.failover)?;
     given.firewall = firewall::firewall(given.firewall.take())?;
+    given.provider_rules = firewall::provider_rules("domain.spec", given.provider_rules.take())?;
     Ok(fields)
 }
 

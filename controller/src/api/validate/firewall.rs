@@ -5,11 +5,12 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use drover_proto::v1::{
-    Firewall, FirewallAction, FirewallDirection, FirewallProtocol, FirewallRule, SourceCheck,
+    Firewall, FirewallAction, FirewallDirection, FirewallProtocol, FirewallRule, ProviderRules,
+    SourceCheck,
 };
 use drover_types::{
     BITS_PER_SECOND_MAX, BITS_PER_SECOND_MIN, FIREWALL_RULE_PARTS_MAX, FIREWALL_RULES_MAX,
-    PACKETS_PER_SECOND_MAX, PACKETS_PER_SECOND_MIN, PortRange, Rejection, Remote,
+    IpProtocol, PACKETS_PER_SECOND_MAX, PACKETS_PER_SECOND_MIN, PortRange, Rejection, Remote,
 };
 
 use super::super::errors::invalid;
@@ -37,15 +38,49 @@ pub(super) fn firewall(given: Option<Firewall>) -> Result<Option<Firewall>, Refu
     limit(&format!("{FIELD}.bits_per_second"), given.bits_per_second, &bits)?;
     let packets = PACKETS_PER_SECOND_MIN..=PACKETS_PER_SECOND_MAX;
     limit(&format!("{FIELD}.packets_per_second"), given.packets_per_second, &packets)?;
-    at_most(&format!("{FIELD}.rules"), given.rules.len(), FIREWALL_RULES_MAX)?;
-    for (index, given) in given.rules.iter_mut().enumerate() {
-        rule(&format!("{FIELD}.rules[{index}]"), given)?;
-    }
+    rules(FIELD, &mut given.rules)?;
     Ok(Some(given))
+}
+
+/// The provider rules of `parent` in their canonical form; `None` if there are none.
+pub(super) fn provider_rules(
+    parent: &str,
+    given: Option<ProviderRules>,
+) -> Result<Option<ProviderRules>, Refusal> {
+    let mut given = given.unwrap_or_default();
+    rules(&format!("{parent}.provider_rules"), &mut given.rules)?;
+    Ok(Some(given).filter(|given| !given.rules.is_empty()))
+}
+
+fn rules(parent: &str, given: &mut [FirewallRule]) -> Result<(), Refusal> {
+    at_most(&format!("{parent}.rules"), given.len(), FIREWALL_RULES_MAX)?;
+    let mut all = given.iter_mut().enumerate();
+    all.try_for_each(|(index, given)| rule(&format!("{parent}.rules[{index}]"), given))
+}
+
+/// Sets `protocol` from `ip_protocol`, which remains only for protocols without an enum value.
+fn ip_protocol(field: &str, given: &mut FirewallRule) -> Result<(), Refusal> {
+    if given.ip_protocol.is_empty() && given.protocol() != FirewallProtocol::Other {
+        return Ok(());
+    }
+    let named: IpProtocol = given.ip_protocol.parse().map_err(at(field))?;
+    if !matches!(given.protocol(), FirewallProtocol::Unspecified | FirewallProtocol::Other) {
+        return Err(invalid(field, &named.to_string(), "empty unless the protocol is OTHER"));
+    }
+    let (protocol, name) = match named.0 {
+        1 | 58 => (FirewallProtocol::Icmp, String::new()),
+        6 => (FirewallProtocol::Tcp, String::new()),
+        17 => (FirewallProtocol::Udp, String::new()),
+        _ => (FirewallProtocol::Other, named.to_string()),
+    };
+    given.set_protocol(protocol);
+    given.ip_protocol = name;
+    Ok(())
 }
 
 fn rule(field: &str, given: &mut FirewallRule) -> Result<(), Refusal> {
     policy::<FirewallProtocol>(&format!("{field}.protocol"), given.protocol)?;
+    ip_protocol(&format!("{field}.ip_protocol"), given)?;
     if !matches!(given.action(), FirewallAction::Accept | FirewallAction::Drop) {
         return Err(invalid(
             &format!("{field}.action"),
@@ -125,8 +160,17 @@ mod tests {
         let accepted = with(|rule| rule.remotes = vec!["10.1.2.3/8".into()]).unwrap().unwrap();
         assert_eq!(accepted.rules[0].ports, ["80-90"]);
         assert_eq!(accepted.rules[0].remotes, ["10.0.0.0/8"]);
+        for (name, protocol, stored) in [("47", 4, "gre"), ("UDP", 2, ""), ("200", 4, "200")] {
+            let named = |rule: &mut FirewallRule| {
+                (rule.protocol, rule.ip_protocol, rule.ports) = (0, name.into(), vec![]);
+            };
+            let rule = with(named).unwrap().unwrap().rules.remove(0);
+            assert_eq!((rule.protocol, rule.ip_protocol.as_str()), (protocol, stored));
+        }
         type Change = fn(&mut FirewallRule);
-        let refused: [(Change, &str); 6] = [
+        let refused: [(Change, &str); 8] = [
+            (|rule| rule.protocol = 4, "rules[0].ip_protocol"),
+            (|rule| rule.ip_protocol = "gre".into(), "rules[0].ip_protocol"),
             (|rule| rule.direction = 0, "rules[0].direction"),
             (|rule| rule.action = 0, "rules[0].action"),
             (|rule| rule.protocol = 99, "rules[0].protocol"),

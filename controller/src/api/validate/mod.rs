@@ -38,7 +38,7 @@ pub(super) use cluster::policy;
 pub(super) use disks::{disk_limits, pool_change, volume_spec};
 pub(super) use domain::{has_label, label_filters, labels, resize, spec, update};
 pub(super) use image::import;
-pub(super) use network::{bridge, network};
+pub(super) use network::{bridge, network, network_update};
 
 /// Attaches a field name to a validation error.
 pub(super) fn at(field: &str) -> impl FnOnce(Rejection) -> Refusal {

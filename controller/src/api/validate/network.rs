@@ -1,19 +1,27 @@
 //! Validates networks and the network interfaces of domains.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use drover_proto::v1::{Network, NetworkInterface};
-use drover_types::{AddressPool, BridgeName, INTERFACES_MAX, InterfaceAddress, Mtu};
+use drover_types::{
+    AddressPool, AddressRange, BridgeName, INTERFACES_MAX, InterfaceAddress, MacAddress, Mtu, Vlan,
+};
 
 use super::super::errors::{excerpt, invalid};
 use super::at;
+use super::domain::required_labels;
+use super::firewall::{at_most, provider_rules};
+use crate::model::{NetworkPool, network_pools};
 use crate::store::Txn;
 use crate::workflows::domain::hot_add::INTERFACE_SLOTS;
 use crate::workflows::network::Addressing;
 use crate::workflows::{Context, Refusal};
 
 const NAME_SERVERS_MAX: usize = 4;
+/// Each allocation rewrites the network's row, so its lists must stay small.
+const RANGES_MAX: usize = 64;
+const EXCEPTIONS_MAX: usize = 256;
 
 /// Validates a new domain's interfaces and assigns addresses, which the returned transaction
 /// guards.
@@ -31,6 +39,7 @@ pub(super) fn interfaces(cx: &Context<'_>, given: &mut [NetworkInterface]) -> Re
             return Err(invalid(&format!("{field}.slot"), &nic.slot.to_string(), &expected));
         }
         bridge(&format!("{field}.bridge"), &nic.bridge)?;
+        Vlan::optional(nic.vlan).map_err(at(&format!("{field}.vlan")))?;
         addressing.interface(&field, nic)?;
     }
     Ok(addressing.finish())
@@ -53,7 +62,14 @@ pub(in crate::api) fn network(given: Option<&Network>) -> Result<Network, Refusa
     }
     bridge("network.bridge", &given.bridge)?;
     Mtu::optional(given.mtu).map_err(|rejection| rejection.at("network.mtu"))?;
-    let [ipv4, ipv6] = by_version(&given)?;
+    Vlan::optional(given.vlan).map_err(at("network.vlan"))?;
+    required_labels("network", &given.node_labels)?;
+    let [mut ipv4, mut ipv6] = by_version(&given)?;
+    for (fields, is_ipv6) in [(&mut ipv4, false), (&mut ipv6, true)] {
+        if has_ranges(&given, is_ipv6) {
+            fields[FIRST..].iter_mut().for_each(|field| field.value = "");
+        }
+    }
     if ipv4[SUBNET].value.is_empty() && ipv6[SUBNET].value.is_empty() {
         let expected = "a subnet such as 10.0.0.0/24 or 2001:db8::/64";
         return Err(invalid("network.subnet", "", expected));
@@ -61,7 +77,7 @@ pub(in crate::api) fn network(given: Option<&Network>) -> Result<Network, Refusa
     let [subnet, gateway, first_address, last_address] = pool(&ipv4, &name_servers)?;
     let [ipv6_subnet, ipv6_gateway, ipv6_first_address, ipv6_last_address] =
         pool(&ipv6, &name_servers)?;
-    Ok(Network {
+    let network = Network {
         subnet,
         gateway,
         first_address,
@@ -73,8 +89,122 @@ pub(in crate::api) fn network(given: Option<&Network>) -> Result<Network, Refusa
         name_servers: name_servers.iter().map(ToString::to_string).collect(),
         bridge: given.bridge,
         mtu: given.mtu,
+        vlan: given.vlan,
+        dhcp: given.dhcp,
+        node_labels: given.node_labels,
+        provider_rules: provider_rules("network", given.provider_rules)?,
         ..Network::default()
+    };
+    let pools = network_pools(&network);
+    Ok(Network {
+        ranges: ranges("network.ranges", &given.ranges, RANGES_MAX, &pools)?,
+        reserved: ranges("network.reserved", &given.reserved, EXCEPTIONS_MAX, &pools)?,
+        blocked: ranges("network.blocked", &given.blocked, EXCEPTIONS_MAX, &pools)?,
+        macs: macs(&given.macs, &pools)?,
+        ..network
     })
+}
+
+/// The stored network with the fields of `given` that `paths` names, checked and in its canonical
+/// form.
+pub(in crate::api) fn network_update(
+    held: &Network,
+    given: &Network,
+    paths: &[String],
+) -> Result<Network, Refusal> {
+    let mut next = held.clone();
+    macro_rules! replace {
+        ($($field:ident)+) => {
+            let accepted = format!("one or more of {}", [$(stringify!($field)),+].join(", "));
+            if paths.is_empty() {
+                return Err(invalid("update_mask", "", &accepted));
+            }
+            for path in paths {
+                match path.as_str() {
+                    $(stringify!($field) => next.$field.clone_from(&given.$field),)+
+                    _ => return Err(invalid("update_mask", &excerpt(path), &accepted)),
+                }
+            }
+        };
+    }
+    replace! {
+        subnet gateway first_address last_address ipv6_subnet ipv6_gateway ipv6_first_address
+        ipv6_last_address name_servers mtu ranges reserved blocked macs node_labels dhcp provider_rules
+    }
+    // An IPv6 value in an unprefixed field replaces its counterpart.
+    for (either, ipv6) in [
+        (&mut next.gateway, &mut next.ipv6_gateway),
+        (&mut next.first_address, &mut next.ipv6_first_address),
+        (&mut next.last_address, &mut next.ipv6_last_address),
+    ] {
+        if either.contains(':') && held.subnet.is_empty() {
+            *ipv6 = std::mem::take(either);
+        }
+    }
+    let keeps_ranges = !paths.iter().any(|path| path == "ranges");
+    for field in by_version(&next)?.iter().flat_map(|fields| &fields[FIRST..]) {
+        if keeps_ranges && !field.value.is_empty() && has_ranges(held, is_ipv6(field)) {
+            let expected = "an empty value, because the network has ranges: change those";
+            return Err(invalid(field.name, &excerpt(field.value), expected));
+        }
+    }
+    let next = network(Some(&next))?;
+    for (field, held, now) in [
+        ("network.subnet", &held.subnet, &next.subnet),
+        ("network.ipv6_subnet", &held.ipv6_subnet, &next.ipv6_subnet),
+    ] {
+        if !held.is_empty() && held != now {
+            return Err(invalid(field, now, &format!("{held}: a subnet cannot be changed")));
+        }
+    }
+    Ok(next)
+}
+
+fn has_ranges(network: &Network, is_ipv6: bool) -> bool {
+    network.ranges.iter().any(|range| range.contains(':') == is_ipv6)
+}
+
+/// Ranges within the network's subnets, sorted and joined. Addresses that no interface can have,
+/// such as the broadcast address, are left out.
+fn ranges(
+    field: &str,
+    given: &[String],
+    count_max: usize,
+    pools: &[NetworkPool],
+) -> Result<Vec<String>, Refusal> {
+    at_most(field, given.len(), count_max)?;
+    let parse = |(index, text): (usize, &String)| {
+        let field = format!("{field}[{index}]");
+        let range: AddressRange = text.parse().map_err(at(&field))?;
+        let mut pools = pools.iter().map(|held| held.pool);
+        let pool = pools.find(|pool| range.within(&pool.subnet().addresses()) == Some(range));
+        let usable = pool.and_then(|pool| range.within(&pool.assignable()));
+        usable.ok_or_else(|| {
+            invalid(&field, &excerpt(text), "host addresses of the network's subnets")
+        })
+    };
+    let ranges = given.iter().enumerate().map(parse).collect::<Result<_, _>>()?;
+    Ok(AddressRange::merged(ranges).iter().map(ToString::to_string).collect())
+}
+
+fn macs(
+    given: &BTreeMap<String, String>,
+    pools: &[NetworkPool],
+) -> Result<BTreeMap<String, String>, Refusal> {
+    const FIELD: &str = "network.macs";
+    at_most(FIELD, given.len(), EXCEPTIONS_MAX)?;
+    let parse = |(address, mac): (&String, &String)| {
+        let address: InterfaceAddress = address.parse().map_err(at(FIELD))?;
+        if !pools.iter().any(|held| held.pool.subnet().contains(address)) {
+            return Err(invalid(
+                FIELD,
+                &address.to_string(),
+                "an address of the network's subnets",
+            ));
+        }
+        Ok((address.to_string(), mac.parse::<MacAddress>().map_err(at(FIELD))?.to_string()))
+    };
+    given.iter().map(parse).collect()
 }
 
 /// The name and value of a request field.
@@ -86,6 +216,8 @@ struct Field<'a> {
 
 /// Index of the subnet among a pool's fields.
 const SUBNET: usize = 0;
+/// Index of the first address, which the last one follows.
+const FIRST: usize = 2;
 
 /// Splits the fields into IPv4 and IPv6. An IPv6 value in an unprefixed field is treated as the
 /// value of its `ipv6_` counterpart.
@@ -218,6 +350,52 @@ mod tests {
             ("server", "9.9.9.9"),
         ]);
         assert_eq!(network(Some(&both)), Ok(sorted));
+    }
+
+    fn texts(texts: &[&str]) -> Vec<String> {
+        texts.iter().map(|text| (*text).to_owned()).collect()
+    }
+
+    #[test]
+    fn an_update_replaces_only_the_masked_fields() {
+        let held =
+            given(&[("subnet", "10.0.0.0/24"), ("gateway", "10.0.0.1"), ("last", "10.0.0.9")]);
+        let change = Network {
+            ranges: texts(&["10.0.0.128/25", "10.0.0.20-10.0.0.29", "10.0.0.30"]),
+            ..given(&[("gateway", "10.0.0.2"), ("last", "10.0.0.50"), ("subnet", "10.0.1.0/24")])
+        };
+        let update = |held, path| network_update(held, &change, &texts(&[path]));
+        let expected = Network { last_address: "10.0.0.50".into(), ..held.clone() };
+        assert_eq!(update(&held, "last_address"), Ok(expected));
+        let ranged = update(&held, "ranges").unwrap();
+        assert_eq!(ranged.ranges, ["10.0.0.20-10.0.0.30", "10.0.0.128-10.0.0.254"]);
+        assert_eq!((ranged.gateway.as_str(), ranged.last_address.as_str()), ("10.0.0.1", ""));
+        for (path, field) in [
+            ("last_address", "network.last_address"),
+            ("subnet", "network."),
+            ("vlan", "update_mask"),
+        ] {
+            let refused = update(&ranged, path).unwrap_err().to_string();
+            assert!(refused.starts_with(field), "{refused}");
+        }
+    }
+
+    #[test]
+    fn lists_must_be_within_the_subnets() {
+        let base = given(&[("subnet", "10.0.0.0/24")]);
+        let mac = |address: &str, mac: &str| [(address.to_owned(), mac.to_owned())].into();
+        for (wrong, field) in [
+            (Network { ranges: texts(&["10.0.0.9-10.0.1.9"]), ..base.clone() }, "ranges[0]"),
+            (Network { reserved: texts(&["10.0.0.255"]), ..base.clone() }, "reserved[0]"),
+            (Network { blocked: texts(&["10.0.0.5", "fd00::1"]), ..base.clone() }, "blocked[1]"),
+            (Network { macs: mac("10.0.1.5", "02:00:00:00:00:01"), ..base.clone() }, "macs"),
+            (Network { macs: mac("10.0.0.5", "virtual"), ..base.clone() }, "macs"),
+            (Network { vlan: 4095, ..base.clone() }, "vlan"),
+            (Network { node_labels: texts(&["fra"]), ..base }, "node_labels[0]"),
+        ] {
+            let refused = network(Some(&wrong)).unwrap_err().to_string();
+            assert!(refused.starts_with(&format!("network.{field}: ")), "{refused}");
+        }
     }
 
     /// Each error names the field that the request used.

@@ -61,6 +61,7 @@ fn requested_interface(stored: &NetworkInterface, is_new: bool) -> NetworkInterf
         addresses: stored.addresses.iter().filter(|_| !is_new).filter(is_own).cloned().collect(),
         network: stored.network.clone(),
         slot: stored.slot,
+        vlan: if stored.network.is_empty() { stored.vlan } else { 0 },
         ..NetworkInterface::default()
     }
 }
@@ -135,7 +136,7 @@ fn add_other_addresses(
             let invalid = |why: Rejection| why.at("from_other_networks");
             let wanted: InterfaceAddress = address.parse().map_err(invalid)?;
             let network = NetworkId::from_name(network).map_err(invalid)?;
-            let added = addressing.another(&nic.bridge, &network, Some(wanted), false)?;
+            let added = addressing.another(nic, &network, Some(wanted), false)?;
             address::add_to_interface(nic, &added);
         }
     }

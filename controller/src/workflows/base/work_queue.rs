@@ -11,8 +11,9 @@ use drover_proto::v1::{DomainState, DrainState, NodeState, OperationKind, Snapsh
 use drover_types::{DomainId, NodeId};
 
 use crate::model::{
-    BackupRecord, DomainRecord, GarbageRecord, ImageRecord, NodeRecord, Observed, OperationRecord,
-    ReportChanges, Rows, SnapshotRecord, VolumeRecord, World, content_of, is_settled, moves_many,
+    BackupRecord, DomainRecord, GarbageRecord, ImageRecord, NetworkRecord, NodeRecord, Observed,
+    OperationRecord, ReportChanges, Rows, SnapshotRecord, VolumeRecord, World, content_of,
+    is_settled, moves_many,
 };
 use crate::store::{Change, ChangeSet, Versioned};
 
@@ -115,6 +116,12 @@ impl WorkQueue {
                 self.snapshots.insert(key.to_owned());
             } else if change.is::<GarbageRecord>() {
                 self.add_garbage(now, change);
+            } else if change.is::<NetworkRecord>() {
+                let [held, network] =
+                    [before, now].map(|world| world.networks.get(key)?.value.network.as_ref());
+                if let Some(network) = network.filter(|_| held.is_some() && held != network) {
+                    self.domains.extend(now.domains_in(network).into_iter().cloned());
+                }
             } else if change.is::<ImageRecord>() {
                 self.images.insert(key.to_owned());
             } else if change.is::<NodeRecord>() {

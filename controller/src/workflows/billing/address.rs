@@ -40,7 +40,7 @@ pub fn add(
     let network = if request.network.is_empty() { &nic.network } else { &request.network };
     let network = NetworkId::from_name(network).map_err(|rejection| rejection.at("network"))?;
     let mut addressing = Addressing::new(cx);
-    let added = addressing.another(&nic.bridge, &network, wanted, request.ipv6)?;
+    let added = addressing.another(nic, &network, wanted, request.ipv6)?;
     add_to_interface(nic, &added);
     let event = event(
         cx,

@@ -7,12 +7,14 @@ use prost::Message;
 use super::{external_id, needs_version};
 use crate::model::{Collection, PlanRecord, World};
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
+use crate::version::ClusterVersion;
 use crate::workflows::base::checks::{check_etag, etag};
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::AcceptedOperation;
 use crate::workflows::base::policies::admit_policies;
 use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
+use crate::workflows::base::version_gate::require_version;
 use crate::workflows::domain::create::{NewDomain, create_domain};
 
 fn find_plan<'a>(world: &'a World, id: &PlanId) -> Result<&'a Versioned<PlanRecord>, Refusal> {
@@ -110,8 +112,10 @@ fn add_version(
     let last = record.versions.last();
     let backup = given.backup.clone().or_else(|| last?.backup.clone());
     let failover = given.failover.or_else(|| last?.failover);
+    let rules = given.provider_rules.clone().or_else(|| last?.provider_rules.clone());
     let plan = Plan {
         version,
+        provider_rules: rules.filter(|held| !held.rules.is_empty()),
         backup,
         failover,
         external_id: record.external_id.clone(),
@@ -121,7 +125,10 @@ fn add_version(
     };
     record.versions.push(plan.clone());
     let txn = needs_version(cx, txn.put(&record))?;
-    let txn = admit_policies(cx, txn, plan.backup.as_ref(), plan.failover)?;
+    let mut txn = admit_policies(cx, txn, plan.backup.as_ref(), plan.failover)?;
+    if plan.provider_rules.is_some() {
+        txn = require_version(cx, ClusterVersion::Networks, txn)?;
+    }
     Ok((
         external_id::claim(cx, txn, (Collection::Plans, &record.id), "", &record.external_id)?,
         plan,

@@ -11,6 +11,7 @@ use crate::store::{Txn, Versioned};
 use crate::workflows::base::context::{Context, Step};
 use crate::workflows::base::operation::{end, is_overdue};
 use crate::workflows::base::time::timestamp;
+use crate::workflows::network::history;
 use crate::workflows::storage::content::discard;
 use crate::workflows::storage::garbage::{discard_snapshot, gone_volume};
 
@@ -150,6 +151,7 @@ impl<'a> DomainUpdate<'a> {
         let mut changed = !self.events.is_empty() || !self.rows.is_empty();
         if self.removed {
             txn = txn.unchanged(self.row).delete::<DomainRecord>(self.domain.id.clone());
+            txn = history::note_deletion(&self.cx, txn, &self.row.value);
             changed = true;
         } else if self.domain != self.row.value {
             txn = txn.unchanged(self.row).put(&self.domain);

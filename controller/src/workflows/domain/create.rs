@@ -13,7 +13,7 @@ use drover_types::{DomainId, NodeId, Reason, UserData};
 use super::changes::DomainUpdate;
 use super::progress::{report_progress, why_not_started};
 use super::{hotplug, test_guest, uefi};
-use crate::model::{DomainRecord, HardwareNeeds, ImageRecord, VolumeRecord, serial};
+use crate::model::{DomainRecord, HardwareNeeds, ImageRecord, NetworkNeeds, VolumeRecord, serial};
 use crate::scheduler::{NodeView, PlaceOptions, PoolNeeds, Resources, Rules, Strategy, place};
 use crate::store::Txn;
 use crate::version::ClusterVersion;
@@ -97,6 +97,8 @@ pub(crate) fn create_domain_from(
     if let Some(hardware) = HardwareNeeds::of_new(&spec) {
         excluded.extend(hardware.excluded(cx.world, cx.observed));
     }
+    let plan = new.contract.as_ref().and_then(|contract| cx.world.sales.plan_in(contract));
+    excluded.extend(NetworkNeeds::of_spec(cx.world, &spec, plan).excluded(cx.world, cx.observed));
     let is_restored = volumes.iter().any(|volume| !volume.backup.is_empty());
     if is_restored {
         let old = cx.world.nodes.iter().filter(|(_, row)| !row.value.supports_failover);

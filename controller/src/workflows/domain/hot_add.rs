@@ -11,7 +11,7 @@ use drover_proto::v1::{
     OperationState, Platform,
 };
 use drover_types::hot_add::{MEMORY_BLOCKS_MAX, check_memory, vcpus_max};
-use drover_types::{DomainId, INTERFACES_MAX, MachineVersion, Reason};
+use drover_types::{DomainId, INTERFACES_MAX, MachineVersion, Reason, Vlan};
 
 use super::changes::DomainUpdate;
 use super::hotplug;
@@ -161,6 +161,7 @@ pub fn add_interface(
     };
     let (mut nic, mut addressing) =
         (NetworkInterface { slot, ..given.clone() }, Addressing::new(cx));
+    Vlan::optional(nic.vlan).map_err(|why| why.at("interface.vlan"))?;
     addressing.interface("interface", &mut nic)?;
     check_bridge(cx, &row.value, &nic.bridge)?;
     let message = [vec![nic.mac.clone()], nic.addresses.clone()].concat().join(" ");

@@ -14,6 +14,7 @@ use crate::model::{DomainRecord, DomainReport, has_memory, is_at_rest, is_rescue
 use crate::workflows::base::context::Context;
 use crate::workflows::base::operation::{error, extend_deadline};
 use crate::workflows::base::ownership;
+use crate::workflows::network::refresh;
 
 /// The state reason prefix of a running domain with a disconnected interface.
 const NETWORK_DOWN: &str = "network is down";
@@ -24,6 +25,7 @@ pub(crate) fn starts(cx: &Context<'_>, domain: &mut DomainRecord) {
     if !has_memory(domain) {
         take_next(domain);
         domain.boot_size = None;
+        refresh::interfaces(cx.world, domain, true);
         if let Some(node) = cx.node(&domain.node) {
             cx.world.choose_hardware(cx.observed, &node.value, domain);
         }

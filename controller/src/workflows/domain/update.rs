@@ -41,6 +41,8 @@ pub struct Fields {
     pub firewall: bool,
     /// Only `firewall.rules`.
     pub firewall_rules: bool,
+    /// `provider_rules`.
+    pub provider_rules: bool,
 }
 
 /// Copies the selected fields from the validated `given`. A domain that violates its new placement
@@ -93,6 +95,9 @@ pub fn update_domain(
     if spec.firewall != firewall {
         spec.firewall = firewall;
         txn = require_version(cx, ClusterVersion::Security, txn)?;
+    }
+    if fields.provider_rules {
+        spec.provider_rules.clone_from(&given.provider_rules);
     }
     if fields.placement {
         spec.placement.clone_from(&given.placement);

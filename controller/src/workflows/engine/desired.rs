@@ -250,6 +250,7 @@ fn part(world: &World, node: &NodeId, domain: &DomainRecord) -> Part {
         return Part { assignment: None, volumes: copies.collect() };
     }
     let Some(mut assignment) = assignment(domain, node.as_str()) else { return Part::default() };
+    assignment.interfaces = world.assigned_interfaces(domain);
     assignment.trace_parent = world.span_of(&domain.operation);
     let comes = matches!(assignment.role, Some(Role::Incoming(_)));
     // A volume that is being detached is the domain's until the guest has released it.
@@ -459,6 +460,7 @@ fn assign(domain: &DomainRecord, epoch: u64, role: Role, outgoing: Option<Outgoi
         outgoing,
         role: Some(role),
         disks: Vec::new(),
+        interfaces: Vec::new(),
         rescue: false,
         recovery: Some(metadata::of(domain)),
         memory: None,

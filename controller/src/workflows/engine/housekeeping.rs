@@ -1,12 +1,13 @@
-//! Retention limits for events, finished operations, request ids, the audit log and invalid tokens.
+//! Retention limits for events, finished operations, request ids, the audit log, the address history
+//! and invalid tokens.
 
 use crate::model::{
-    AuditRecord, CLUSTER_KEY, ClusterRecord, ConsoleRecord, EventRecord, History, OperationRecord,
-    RequestRecord, TokenRecord, is_active,
+    AddressRecord, AuditRecord, CLUSTER_KEY, ClusterRecord, ConsoleRecord, EventRecord, History,
+    OperationRecord, RequestRecord, TokenRecord, is_active,
 };
 use crate::store::{Record, Txn, Versioned, View};
 use crate::workflows::base::context::Now;
-use crate::workflows::tokens;
+use crate::workflows::{network, tokens};
 
 /// The maximum number of stored events.
 pub const EVENTS_MAX: usize = 10_000;
@@ -54,7 +55,9 @@ pub fn tidy(
     requests(view, request, now, &mut tidy);
     operations(view, history, now, &mut tidy);
     consoles(view, now, &mut tidy);
-    audit(view, now, &mut tidy);
+    expire::<AuditRecord>(view, AUDIT_MAX, now.clock_ms - AUDIT_MS, &mut tidy);
+    let kept_ms = i64::from(address_history_days(view)) * 24 * 3_600_000;
+    expire::<AddressRecord>(view, network::history::ROWS_MAX, now.clock_ms - kept_ms, &mut tidy);
     ended_tokens(view, now, &mut tidy);
     (!tidy.txn.is_empty()).then_some(tidy)
 }
@@ -138,16 +141,22 @@ fn consoles(view: &View, now: Now, tidy: &mut Cleanup) {
     due.iter().take(batch).for_each(|row| tidy.delete(row));
 }
 
-/// Keys begin with the cluster's clock: the first rows are the oldest.
-fn audit(view: &View, now: Now, tidy: &mut Cleanup) {
-    let over = view.count::<AuditRecord>().saturating_sub(AUDIT_MAX);
-    let oldest_kept = format!("{:015}", (now.clock_ms - AUDIT_MS).max(0));
-    let is_old = |row: &Versioned<AuditRecord>| row.value.id < oldest_kept;
+fn address_history_days(view: &View) -> u32 {
+    let policy = view.get::<ClusterRecord>(CLUSTER_KEY).and_then(|row| row.value.policy);
+    let days = policy.map(|policy| policy.address_history_days).filter(|days| *days != 0);
+    days.unwrap_or(network::history::DAYS_DEFAULT)
+}
+
+/// For a table whose keys begin with the cluster's clock: the first rows are the oldest.
+fn expire<T: Record>(view: &View, rows_max: usize, oldest_kept_ms: i64, tidy: &mut Cleanup) {
+    let over = view.count::<T>().saturating_sub(rows_max);
+    let oldest_kept = format!("{:015}", oldest_kept_ms.max(0));
+    let is_old = |row: &Versioned<T>| row.value.key() < oldest_kept;
     if over == 0 && !view.list("", "", 1).iter().any(is_old) {
         return;
     }
-    let rows = view.list::<AuditRecord>("", "", BATCH_MAX + 1);
-    let due = |(index, row): &(usize, Versioned<AuditRecord>)| *index < over || is_old(row);
+    let rows = view.list::<T>("", "", BATCH_MAX + 1);
+    let due = |(index, row): &(usize, Versioned<T>)| *index < over || is_old(row);
     let due: Vec<_> = rows.into_iter().enumerate().take_while(due).collect();
     let batch = tidy.batch(due.len());
     due.iter().take(batch).for_each(|(_, row)| tidy.delete(row));

@@ -22,7 +22,7 @@ use crate::workflows::domain::{
 use crate::workflows::node::failover::{fence, lease, rebuild, restart};
 use crate::workflows::node::{balance, dead, drain, memory_pressure, recovery, registry};
 use crate::workflows::storage::{garbage, image, pool, volume_state, volumes};
-use crate::workflows::{backup, migration};
+use crate::workflows::{backup, migration, network};
 
 /// The maximum number of operations that a new leader resumes in one transaction.
 const TAKE_OVER_MAX: usize = 200;
@@ -144,6 +144,7 @@ fn domain(cx: &Context<'_>, row: &Versioned<DomainRecord>) -> Option<Step> {
     contract::step(&mut update);
     test_guest::step(&mut update);
     lease::step(&mut update);
+    network::refresh::step(&mut update);
     backup::note_deletion(&mut update);
     backup::manage::note_failed_restore(&mut update);
     dead::forget_waiting(&mut update);

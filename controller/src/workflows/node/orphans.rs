@@ -243,9 +243,9 @@ fn conflict(world: &World, orphan: &Assignment) -> Option<String> {
     }
     let collides = |other: &NetworkInterface| {
         spec.interfaces.iter().any(|own| {
-            let same_bridge = world.addresses.is_same_bridge(&own.bridge, &other.bridge);
+            let same_segment = world.addresses.is_same_segment(own.into(), other.into());
             own.mac == other.mac
-                || same_bridge
+                || same_segment
                     && own.addresses.iter().any(|address| other.addresses.contains(address))
         })
     };

@@ -1,4 +1,5 @@
-//! The cluster policy: automatic balancing and restart, backup limits, and the machine version.
+//! The cluster policy: automatic balancing and restart, backup limits, the machine version, and
+//! the retention of address history.
 
 use drover_proto::v1::ClusterPolicy;
 use drover_types::MachineVersion;
@@ -28,14 +29,25 @@ pub fn set_policy(cx: &Context<'_>, policy: &ClusterPolicy, etag: &str) -> Resul
     let last = cluster.policy.take().unwrap_or_default();
     let (failover, backups) = (policy.failover.or(last.failover), policy.backups.or(last.backups));
     let etag = String::new();
-    cluster.policy =
-        Some(ClusterPolicy { etag, machine_version, failover, backups, ..policy.clone() });
+    let address_history_days = match policy.address_history_days {
+        0 => last.address_history_days,
+        days => days,
+    };
+    cluster.policy = Some(ClusterPolicy {
+        etag,
+        machine_version,
+        failover,
+        backups,
+        address_history_days,
+        ..policy.clone()
+    });
     let txn = Txn::new().term_is(cx.term).put(&cluster);
     let txn = match held {
         Some(row) => txn.unchanged(row),
         None => txn.absent::<ClusterRecord>(CLUSTER_KEY),
     };
     let version = match machine {
+        _ if address_history_days != 0 => ClusterVersion::Networks,
         _ if failover.is_some() || backups.is_some() => ClusterVersion::Failover,
         MachineVersion::FIRST => ClusterVersion::ClusterManagement,
         _ if machine.has_hot_add() => ClusterVersion::HotAdd,

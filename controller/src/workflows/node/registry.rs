@@ -115,6 +115,7 @@ pub fn register(cx: &Context<'_>, id: &NodeId, hello: &Hello) -> Result<Option<T
         cpu_model: hello.cpu_model.clone(),
         machine_version: hello.machine_version,
         supports_failover: hello.supports_failover,
+        network_version: hello.network_version,
         default_bridge: hello.default_bridge.clone(),
         boot_id: hello.boot_id.clone(),
         agent_version: hello.agent_version.clone(),

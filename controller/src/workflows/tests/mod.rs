@@ -20,6 +20,7 @@ mod hot_add;
 mod lifecycle;
 mod memory_pressure;
 mod migrations;
+mod network_changes;
 mod networks;
 mod node_management;
 mod obedient;

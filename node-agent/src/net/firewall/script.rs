@@ -2,7 +2,8 @@
 //! the node itself. Does no I/O.
 //!
 //! Outgoing frames pass `from-TAP` (anti-spoofing, rules) and `away-TAP` (rate limits). Incoming
-//! frames pass `to-TAP` and `toward-TAP`.
+//! frames pass `to-TAP` and `toward-TAP`. New connections pass the provider's rules, in
+//! `provider-out-TAP` or `provider-in-TAP`, before the domain's own.
 //!
 //! The rules avoid conntrack, whose state does not migrate with a domain. For TCP only the initial
 //! SYN is filtered. UDP flows are tracked in a set, which the domain's next packet repopulates
@@ -12,11 +13,12 @@ use std::collections::BTreeSet;
 use std::fmt::{self, Write};
 use std::net::{IpAddr, Ipv6Addr};
 
+use drover_proto::agent::v1::AssignedInterface;
 use drover_proto::v1::{
     Firewall, FirewallAction, FirewallDirection, FirewallProtocol, FirewallRule, NetworkInterface,
     SourceCheck,
 };
-use drover_types::{MacAddress, PortRange, Remote};
+use drover_types::{IpProtocol, MacAddress, PortRange, Remote};
 
 use super::super::tap_name;
 
@@ -42,6 +44,8 @@ pub struct DomainFirewall {
     pub interfaces: Vec<NetworkInterface>,
     /// The firewall, which applies to all interfaces.
     pub firewall: Firewall,
+    /// Further settings of the interfaces, in the same order. May be shorter.
+    pub assigned: Vec<AssignedInterface>,
 }
 
 impl DomainFirewall {
@@ -49,8 +53,13 @@ impl DomainFirewall {
     pub fn is_open(&self) -> bool {
         self.firewall.source_check() != SourceCheck::On
             && !has_rules(&self.firewall)
+            && self.assigned.iter().all(|assigned| assigned.provider_rules.is_empty())
             && self.firewall.bits_per_second == 0
             && self.firewall.packets_per_second == 0
+    }
+
+    fn provider_rules(&self, index: usize) -> &[FirewallRule] {
+        self.assigned.get(index).map_or(&[], |assigned| &assigned.provider_rules)
     }
 }
 
@@ -215,8 +224,15 @@ pub(super) fn add(uid: &str, guard: &DomainFirewall) -> String {
     }
     for (index, interface) in guard.interfaces.iter().enumerate() {
         let tap = tap_name(uid, index);
-        Interface { tap: &tap, counters: &counters, interface, firewall: &guard.firewall }
-            .add(&mut text);
+        Interface {
+            tap: &tap,
+            counters: &counters,
+            interface,
+            firewall: &guard.firewall,
+            provider_rules: guard.provider_rules(index),
+            has_dhcp: guard.assigned.get(index).is_some_and(|assigned| assigned.dhcp),
+        }
+        .add(&mut text);
     }
     text
 }
@@ -231,8 +247,8 @@ pub(super) fn remove(uid: &str, guard: &DomainFirewall) -> String {
         }
     }
     for verb in ["flush", "delete"] {
-        for tap in &taps {
-            for chain in CHAINS {
+        for (index, tap) in taps.iter().enumerate() {
+            for chain in chains(guard.provider_rules(index)) {
                 let _ = writeln!(text, "{verb} chain bridge drover {chain}-{tap}");
             }
         }
@@ -249,8 +265,12 @@ pub(super) fn remove(uid: &str, guard: &DomainFirewall) -> String {
     text
 }
 
-/// Ordered so that jump targets come first.
-const CHAINS: [&str; 6] = ["away", "toward", "opens", "opened", "from", "to"];
+/// An interface's chains, ordered so that jump targets come first.
+fn chains(provider_rules: &[FirewallRule]) -> &'static [&'static str] {
+    const ALL: &[&str] =
+        &["provider-out", "provider-in", "away", "toward", "opens", "opened", "from", "to"];
+    if provider_rules.is_empty() { &ALL[2..] } else { ALL }
+}
 
 fn has_rules(firewall: &Firewall) -> bool {
     let drops = |action| action == FirewallAction::Drop;
@@ -262,6 +282,8 @@ struct Interface<'a> {
     counters: &'a str,
     interface: &'a NetworkInterface,
     firewall: &'a Firewall,
+    provider_rules: &'a [FirewallRule],
+    has_dhcp: bool,
 }
 
 impl Interface<'_> {
@@ -274,7 +296,7 @@ impl Interface<'_> {
                  {FLOWS_MAX}; flags dynamic,timeout; timeout {FLOW_TIME}; }}"
             );
         }
-        for chain in CHAINS {
+        for chain in chains(self.provider_rules) {
             let _ = writeln!(text, "add chain bridge drover {chain}-{tap}");
         }
         for chain in ["away", "toward"] {
@@ -289,6 +311,9 @@ impl Interface<'_> {
             self.rule(text, chain, &format!("goto {next}-{tap}"));
         }
         self.rule(text, "from", &format!("meta mark set meta mark or {MARK}"));
+        if self.has_dhcp {
+            self.dhcp(text);
+        }
         self.rule(text, "from", "jump hosts");
         if self.firewall.source_check() == SourceCheck::On {
             self.source(text);
@@ -326,6 +351,16 @@ add element bridge drover entering {{ \"{tap}\" : goto to-{tap} }}
                 chain,
                 &format!("limit rate over {packets}/second burst {burst} packets {drop}"),
             );
+        }
+    }
+
+    /// The agent has read the DHCP requests from the tap, and no other server must answer them.
+    fn dhcp(&self, text: &mut String) {
+        let Ok(mac) = self.interface.mac.parse::<MacAddress>() else { return };
+        for (is_ipv6, ports) in [(false, "68 udp dport 67"), (true, "546 udp dport 547")] {
+            if self.interface.addresses.iter().any(|address| address.contains(':') == is_ipv6) {
+                self.rule(text, "from", &format!("ether saddr {mac} udp sport {ports} drop"));
+            }
         }
     }
 
@@ -386,8 +421,16 @@ add element bridge drover entering {{ \"{tap}\" : goto to-{tap} }}
             true => ("from", "away", "opens", IPV4, IPV6, self.firewall.outgoing()),
             false => ("to", "toward", "opened", IPV4_BACK, IPV6_BACK, self.firewall.incoming()),
         };
-        if !has_rules(self.firewall) {
+        let has_provider_rules = !self.provider_rules.is_empty();
+        if !has_rules(self.firewall) && !has_provider_rules {
             return self.rule(text, chain, &format!("goto {next}-{tap}"));
+        }
+        let deny = format!("counter name \"denied-{}\" drop", self.counters);
+        if is_out && has_provider_rules {
+            // A guest could hide a SYN flag in a later fragment, behind padding that looks like ACK.
+            for first in ["ip frag-off & 0x3fff == 0x2000", "frag frag-off 0"] {
+                self.rule(text, chain, &format!("{first} meta l4proto tcp {deny}"));
+            }
         }
         let (client, server) = if is_out { (68, 67) } else { (67, 68) };
         let (client6, server6) = if is_out { (546, 547) } else { (547, 546) };
@@ -406,16 +449,30 @@ add element bridge drover entering {{ \"{tap}\" : goto to-{tap} }}
         ] {
             self.rule(text, chain, &format!("{passes} goto {next}-{tap}"));
         }
-        let verdict = |action| match action {
-            FirewallAction::Drop => format!("counter name \"denied-{}\" drop", self.counters),
-            FirewallAction::Accept | FirewallAction::Unspecified => format!("goto {open}-{tap}"),
-        };
-        for rule in self.firewall.rules.iter().filter(|rule| rule.direction() == direction) {
-            for fits in matches(rule, if is_out { "daddr" } else { "saddr" }) {
-                self.rule(text, chain, &format!("{fits}{}", verdict(rule.action())));
+        let mut add = |chain: &str, rules: &[FirewallRule], accept: &str| {
+            for rule in rules.iter().filter(|rule| rule.direction() == direction) {
+                let verdict = if rule.action() == FirewallAction::Drop { &deny } else { accept };
+                for fits in matches(rule, if is_out { "daddr" } else { "saddr" }) {
+                    self.rule(text, chain, &format!("{fits}{verdict}"));
+                }
             }
+        };
+        // A rule that matches everything.
+        let always = |action: FirewallAction| {
+            [FirewallRule {
+                direction: direction.into(),
+                action: action.into(),
+                ..FirewallRule::default()
+            }]
+        };
+        if has_provider_rules {
+            let provider = if is_out { "provider-out" } else { "provider-in" };
+            add(provider, self.provider_rules, "return");
+            add(chain, &always(FirewallAction::Accept), &format!("jump {provider}-{tap}"));
         }
-        self.rule(text, chain, &verdict(default));
+        let accept = format!("goto {open}-{tap}");
+        add(chain, &self.firewall.rules, &accept);
+        add(chain, &always(default), &accept);
     }
 }
 
@@ -427,6 +484,7 @@ fn matches(rule: &FirewallRule, remote: &str) -> Vec<String> {
         .filter_map(|ports| ports.parse::<PortRange>().ok())
         .map(|ports| ports.to_string())
         .collect();
+    let other = rule.ip_protocol.parse().map(|IpProtocol(number)| number.to_string());
     let of_protocol = |is_ipv4: Option<bool>| {
         let protocol = match rule.protocol() {
             FirewallProtocol::Unspecified => return String::new(),
@@ -435,6 +493,8 @@ fn matches(rule: &FirewallRule, remote: &str) -> Vec<String> {
             FirewallProtocol::Icmp => "{ icmp, icmpv6 }",
             FirewallProtocol::Tcp => "tcp",
             FirewallProtocol::Udp => "udp",
+            // `nft` rejects the whole script rather than apply a rule that it misunderstands.
+            FirewallProtocol::Other => other.as_deref().unwrap_or("unknown"),
         };
         match ports.is_empty() {
             true => format!("meta l4proto {protocol} "),

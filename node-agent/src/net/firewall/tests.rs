@@ -7,6 +7,7 @@ use std::net::Ipv4Addr;
 use std::process::Command as Program;
 use std::time::{Duration, Instant};
 
+use drover_proto::agent::v1::AssignedInterface;
 use drover_proto::v1::{
     Firewall, FirewallAction, FirewallDirection, FirewallProtocol, FirewallRule, NetworkInterface,
     SourceCheck,
@@ -33,7 +34,7 @@ fn guard(mac: &str, addresses: &[&str], firewall: Firewall) -> DomainFirewall {
         ipv6_gateway: "fe80::1".into(),
         ..NetworkInterface::default()
     };
-    DomainFirewall { interfaces: vec![interface], firewall }
+    DomainFirewall { interfaces: vec![interface], firewall, assigned: Vec::new() }
 }
 
 fn checked() -> Firewall {
@@ -269,6 +270,7 @@ fn rule(
         direction: direction.into(),
         action: action.into(),
         protocol: protocol.into(),
+        ip_protocol: String::new(),
         ports: ports.iter().map(|text| (*text).to_owned()).collect(),
         remotes: remotes.iter().map(|text| (*text).to_owned()).collect(),
     }
@@ -471,4 +473,82 @@ fn ports_of_the_host_have_a_protocol() {
     for text in ["53", "udp/0", "icmp/1", "tcp/http", ""] {
         assert!(parse_allowed_port(text).is_err(), "{text}");
     }
+}
+
+fn outgoing(action: FirewallAction, protocol: FirewallProtocol, ports: &[&str]) -> FirewallRule {
+    FirewallRule {
+        direction: FirewallDirection::Outgoing.into(),
+        action: action.into(),
+        protocol: protocol.into(),
+        ports: ports.iter().map(|port| (*port).to_owned()).collect(),
+        ..FirewallRule::default()
+    }
+}
+
+fn guard_of_a(firewall: Firewall, assigned: AssignedInterface) -> DomainFirewall {
+    DomainFirewall {
+        assigned: vec![assigned],
+        ..guard("52:54:00:00:00:0a", &["10.0.0.10"], firewall)
+    }
+}
+
+#[test]
+fn a_domain_cannot_override_provider_rules() {
+    use {FirewallAction::*, FirewallProtocol::Tcp};
+    in_own_network(|mut net| {
+        let to_port = |port, flags| ipv4(TO_B, (IP_A, IP_B), 6, &tcp((1000, port), flags));
+        let rules = vec![outgoing(Accept, Tcp, &["25"]), outgoing(Drop, Tcp, &["465"])];
+        let provider_rules = vec![
+            outgoing(Accept, Tcp, &["465", "587"]),
+            outgoing(Drop, Tcp, &["25", "465", "587"]),
+        ];
+        let assigned = AssignedInterface { provider_rules, dhcp: false };
+        net.apply(A, guard_of_a(Firewall { rules, ..checked() }, assigned));
+        assert!(!net.passes(&to_port(25, SYN)), "the provider's drop is final");
+        assert!(!net.passes(&to_port(465, SYN)), "the provider's accept is not");
+        assert!(net.passes(&to_port(587, SYN)) && net.passes(&to_port(80, SYN)));
+
+        // The fragment ends before the flags, and the frame's padding continues the header.
+        let mut fragment = ipv4(TO_B, (IP_A, IP_B), 6, &tcp((1000, 25), ACK));
+        (fragment[17], fragment[20]) = (28, 0x20);
+        assert!(!net.passes(&fragment));
+        assert_eq!(net.dropped(A).denied, 3);
+
+        net.apply(A, guard_of_a(checked(), AssignedInterface::default()));
+        assert!(net.passes(&to_port(25, SYN)));
+    });
+}
+
+#[test]
+fn rules_match_any_ip_protocol() {
+    in_own_network(|mut net| {
+        let other = outgoing(FirewallAction::Accept, FirewallProtocol::Other, &[]);
+        let rules =
+            ["gre", "253"].map(|name| FirewallRule { ip_protocol: name.into(), ..other.clone() });
+        let firewall =
+            Firewall { rules: rules.into(), outgoing: FirewallAction::Drop.into(), ..checked() };
+        net.apply(A, guard_of_a(firewall, AssignedInterface::default()));
+        for (protocol, passes) in [(47, true), (253, true), (50, false), (132, false)] {
+            assert_eq!(
+                net.passes(&ipv4(TO_B, (IP_A, IP_B), protocol, &[1; 20])),
+                passes,
+                "{protocol}"
+            );
+        }
+    });
+}
+
+#[test]
+fn dhcp_requests_that_the_agent_answers_reach_no_other_server() {
+    in_own_network(|mut net| {
+        let ips = (Ipv4Addr::UNSPECIFIED, Ipv4Addr::BROADCAST);
+        let request = ipv4((MAC_A, [0xff; 6]), ips, 17, &udp((68, 67)));
+        for dhcp in [false, true] {
+            net.apply(
+                A,
+                guard_of_a(checked(), AssignedInterface { dhcp, provider_rules: Vec::new() }),
+            );
+            assert_eq!(net.passes(&request), !dhcp);
+        }
+    });
 }

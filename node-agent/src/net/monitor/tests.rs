@@ -88,15 +88,25 @@ fn faults_that_cannot_be_repaired_are_reported_until_they_end() {
     });
 }
 
+/// The lab's `vlans` scenario covers bridges that filter, which not every kernel supports.
 #[test]
-fn doctor_warns_of_bridges_that_filter() {
+fn a_tap_with_a_vlan_stays_down_on_a_bridge_that_does_not_filter() {
+    with_domain(|monitor, task| {
+        let interfaces = vec![NetworkInterface { vlan: 100, ..Default::default() }];
+        let refused = ensure_taps(UID, &interfaces, "br0", "host1", false).unwrap_err().to_string();
+        assert!(refused.ends_with("br0 on node host1 does not filter VLANs"), "{refused}");
+        let spec = Some(DomainSpec { interfaces, ..Default::default() });
+        let assignment = Assignment { uid: UID.into(), spec, ..Default::default() };
+        monitor.watch(&assignment, "br0", &task.subscribe());
+        assert_eq!(lasting_error(monitor), "bridge br0 does not filter VLANs");
+        assert!(!is_up(TAPS[0]));
+        assert_eq!(verdict(monitor, "bridge-vlan"), Some(Verdict::Warning));
+    });
+}
+
+#[test]
+fn doctor_warns_of_br_netfilter() {
     with_domain(|monitor, _task| {
-        assert_eq!(verdict(monitor, "bridge-vlan"), None);
-        if ip_link("set br1 type bridge vlan_filtering 1") {
-            assert_eq!(verdict(monitor, "bridge-vlan"), Some(Verdict::Warning));
-        } else {
-            eprintln!("not tested: this kernel has no VLAN filtering");
-        }
         let set = |tables, value| {
             std::fs::write(format!("/proc/sys/net/bridge/bridge-nf-call-{tables}"), value)
         };

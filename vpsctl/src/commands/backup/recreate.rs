@@ -295,9 +295,9 @@ fn new_disk(kept: &ManifestDisk, before: &[Disk], pool: Option<&str>) -> Disk {
 
 /// Copies an interface without its output-only fields. A network determines its own bridge.
 fn new_interface(before: NetworkInterface) -> NetworkInterface {
-    let NetworkInterface { mac, bridge, addresses, network, slot, .. } = before;
-    let bridge = if network.is_empty() { bridge } else { String::new() };
-    NetworkInterface { mac, bridge, addresses, network, slot, ..NetworkInterface::default() }
+    let NetworkInterface { mac, bridge, addresses, network, slot, vlan, .. } = before;
+    let (bridge, vlan) = if network.is_empty() { (bridge, vlan) } else { (String::new(), 0) };
+    NetworkInterface { mac, bridge, vlan, addresses, network, slot, ..NetworkInterface::default() }
 }
 
 /// The new cloud-init settings. The user data has already run on these disks, and running it again

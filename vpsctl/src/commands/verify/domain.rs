@@ -29,7 +29,8 @@ pub(super) async fn create(
     let mut interfaces = vec![NetworkInterface::default(); 2];
     if let Some(network) = &args.network {
         let request = GetNetworkRequest { name: network.clone() };
-        interfaces[1].bridge = call!(context, NetworkServiceClient::get_network, request)?.bridge;
+        let found = call!(context, NetworkServiceClient::get_network, request)?;
+        (interfaces[1].bridge, interfaces[1].vlan) = (found.bridge, found.vlan);
         interfaces[0].network.clone_from(network);
     }
     let (kernel, command_line) = (TEST_GUEST_KERNEL.into(), "console=ttyS0 quiet".into());

@@ -115,6 +115,7 @@ pub(crate) fn policy(policy: &ClusterPolicy) -> String {
         bytes => format_size(bytes),
     };
     line("backups.bytes-per-second", &rate);
+    line("address-history-days", &or(policy.address_history_days, "180"));
     text
 }
 

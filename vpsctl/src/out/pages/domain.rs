@@ -225,7 +225,9 @@ fn interface_text(interface: &NetworkInterface) -> String {
     if !interface.name_servers.is_empty() {
         parts.push(format!("name servers {}", interface.name_servers.join(" ")));
     }
-    with_reason(&format!("{text} on {bridge}"), &parts.join(", "))
+    let vlan =
+        if interface.vlan == 0 { String::new() } else { format!(", VLAN {}", interface.vlan) };
+    with_reason(&format!("{text} on {bridge}{vlan}"), &parts.join(", "))
 }
 
 /// The cloud-init seed without its secrets: `host name web1, 2 SSH keys, 1.2 KiB of user data`.
@@ -318,6 +320,7 @@ mod tests {
         let lan = NetworkInterface {
             slot: 0,
             mtu: 0,
+            vlan: 0,
             from_other_networks: Vec::new(),
             mac: "52:54:00:00:00:01".to_owned(),
             bridge: "br0".to_owned(),

@@ -6,7 +6,10 @@ use drover_proto::v1::{
 };
 
 use super::Page;
-use crate::out::{human::short, table::Table};
+use crate::out::{
+    human::{plural, short},
+    table::Table,
+};
 
 /// The default actions, limits, drop counters and numbered rules.
 pub(crate) fn firewall(domain: &Domain, firewall: &Firewall) -> String {
@@ -37,11 +40,25 @@ pub(crate) fn firewall(domain: &Domain, firewall: &Firewall) -> String {
         let dropped: Vec<String> = dropped.map(|(count, what)| format!("{count} {what}")).collect();
         page.line("dropped", &dropped.join(", "));
     }
+    let provider = domain.spec.as_ref().and_then(|spec| spec.provider_rules.as_ref());
+    page.line(
+        "provider",
+        &provider.map(|held| plural(held.rules.len(), "rule")).unwrap_or_default(),
+    );
     if firewall.rules.is_empty() {
         return page.text;
     }
+    format!("{}\n{}", page.text, rules(&firewall.rules))
+}
+
+/// The numbered rules of a network, plan or domain.
+pub(crate) fn provider_rules(owner: &str, held: &[FirewallRule]) -> String {
+    if held.is_empty() { format!("{owner} has no provider rules\n") } else { rules(held) }
+}
+
+fn rules(rules: &[FirewallRule]) -> String {
     let mut table = Table::new(&["", "DIRECTION", "ACTION", "SERVICE", "REMOTE"]);
-    for (index, rule) in firewall.rules.iter().enumerate() {
+    for (index, rule) in rules.iter().enumerate() {
         table.row(vec![
             (index + 1).to_string(),
             match rule.direction() {
@@ -56,7 +73,7 @@ pub(crate) fn firewall(domain: &Domain, firewall: &Firewall) -> String {
             },
         ]);
     }
-    format!("{}\n{}", page.text, table.render())
+    table.render()
 }
 
 fn action(action: FirewallAction) -> &'static str {
@@ -73,6 +90,10 @@ fn service(rule: &FirewallRule) -> String {
         FirewallProtocol::Tcp => "tcp",
         FirewallProtocol::Udp => "udp",
         FirewallProtocol::Icmp => "icmp",
+        FirewallProtocol::Other if rule.ip_protocol.parse::<u8>().is_ok() => {
+            &format!("ip/{}", rule.ip_protocol)
+        }
+        FirewallProtocol::Other => &rule.ip_protocol,
     };
     match rule.ports.is_empty() {
         true => protocol.to_owned(),

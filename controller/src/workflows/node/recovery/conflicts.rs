@@ -99,25 +99,24 @@ impl<'a> Claims<'a> {
         }
         let had_none = nic.addresses.is_empty();
         for address in std::mem::take(&mut nic.addresses) {
-            let is_claimed = holders(&self.cx, &nic.bridge, &address)
+            let is_claimed = holders(&self.cx, nic, &address)
                 .iter()
                 .any(|id| self.domains.contains(id.as_str()));
             if !is_claimed {
                 nic.addresses.push(address);
                 continue;
             }
-            let other = nic.from_other_networks.iter_mut().find(|other| other.address == address);
-            let network =
-                NetworkId::from_name(other.as_ref().map_or(&nic.network, |other| &other.network))
-                    .ok();
-            match network.and_then(|id| {
-                self.addressing.another(&nic.bridge, &id, None, address.contains(':')).ok()
-            }) {
+            let other = nic.from_other_networks.iter().position(|other| other.address == address);
+            let network = other.map_or(&nic.network, |at| &nic.from_other_networks[at].network);
+            match NetworkId::from_name(network)
+                .ok()
+                .and_then(|id| self.addressing.another(nic, &id, None, address.contains(':')).ok())
+            {
                 Some(new) => {
                     changes.push(format!("{address} is replaced by {}", new.address));
                     nic.addresses.push(new.address.clone());
                     if let Some(other) = other {
-                        *other = new;
+                        nic.from_other_networks[other] = new;
                     }
                 }
                 None if is_at_rest(domain) => {
@@ -138,8 +137,7 @@ pub(super) fn unresolved(cx: &Context<'_>, domain: &DomainRecord) -> Option<Even
     let mut addresses =
         interfaces(domain).flat_map(|nic| nic.addresses.iter().map(move |address| (nic, address)));
     addresses.find_map(|(nic, address)| {
-        let other =
-            holders(cx, &nic.bridge, address).into_iter().find(|id| id.as_str() != domain.id)?;
+        let other = holders(cx, nic, address).into_iter().find(|id| id.as_str() != domain.id)?;
         let message = format!(
             "{} has {address} too: remove the address from one of them, or delete one",
             other.name()
@@ -157,11 +155,13 @@ fn interfaces(domain: &DomainRecord) -> impl Iterator<Item = &NetworkInterface> 
     domain.spec.iter().flat_map(|spec| &spec.interfaces)
 }
 
-fn holders(cx: &Context<'_>, bridge: &str, address: &str) -> Vec<DomainId> {
+fn holders(cx: &Context<'_>, nic: &NetworkInterface, address: &str) -> Vec<DomainId> {
     let Ok(address) = address.parse() else { return Vec::new() };
-    let domain = |user: &AddressUser| match user {
-        AddressUser::Domain(id) => Some(id.clone()),
-        AddressUser::Network(_) => None,
-    };
-    cx.world.addresses.users(bridge, address).iter().filter_map(domain).collect()
+    cx.world
+        .addresses
+        .users(nic.into(), address)
+        .iter()
+        .filter_map(AddressUser::domain)
+        .cloned()
+        .collect()
 }

@@ -1,0 +1,209 @@
+//! The networks and network features that a domain needs on a node.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use drover_proto::agent::v1::AssignedInterface;
+use drover_proto::v1::{
+    DomainSpec, FirewallProtocol, FirewallRule, Network, NetworkInterface, Plan, ProviderRules,
+};
+use drover_types::{DomainId, NodeId};
+
+use super::{
+    AddressUser, DomainRecord, NodeObservation, NodeRecord, Observed, World, network_pools,
+};
+
+/// One segment that a node must be connected to.
+#[derive(Clone, Debug, PartialEq)]
+struct Attachment<'a> {
+    /// Empty for an interface without a network.
+    network: &'a str,
+    bridge: &'a str,
+    has_vlan: bool,
+    node_labels: &'a [String],
+}
+
+/// The networks that a domain requires of a node.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct NetworkNeeds<'a> {
+    attachments: Vec<Attachment<'a>>,
+    /// An agent without network version 1 would ignore a setting.
+    newer_agent: bool,
+}
+
+impl<'a> NetworkNeeds<'a> {
+    /// The needs of a specification. A bridge that an interface names itself is not included: an
+    /// operator may create it later.
+    pub(crate) fn of_spec(world: &'a World, spec: &'a DomainSpec, plan: Option<&Plan>) -> Self {
+        let newer_agent = has_newer_network_fields(spec)
+            || has_rules(plan.and_then(|plan| plan.provider_rules.as_ref()));
+        let mut needs = Self { attachments: Vec::new(), newer_agent };
+        for nic in &spec.interfaces {
+            if let Some(network) = world.network(&nic.network) {
+                needs.add(network);
+            } else if nic.vlan != 0 {
+                needs.add_bridge(nic);
+            }
+            let others = nic.from_other_networks.iter();
+            let others = others.filter_map(|other| world.network(&other.network));
+            others.for_each(|network| needs.add(network));
+        }
+        needs
+    }
+
+    /// The needs of one network's domains.
+    pub(crate) fn of_network(network: &'a Network) -> Self {
+        let mut needs = Self::default();
+        needs.add(network);
+        needs
+    }
+
+    /// The needs of a domain that has a node. They include the bridges that it uses there.
+    pub(crate) fn of(world: &'a World, observed: &Observed, domain: &'a DomainRecord) -> Self {
+        let Some(spec) = &domain.spec else { return Self::default() };
+        let mut needs = Self::of_spec(world, spec, world.sales.plan_of(domain));
+        let seen = observed.nodes.get(&NodeId::trusted(&domain.node));
+        for nic in spec.interfaces.iter().filter(|nic| nic.network.is_empty() && nic.vlan == 0) {
+            if seen.is_some_and(|seen| seen.bridge_mtus.contains_key(&nic.bridge)) {
+                needs.add_bridge(nic);
+            }
+        }
+        needs
+    }
+
+    fn add(&mut self, network: &'a Network) {
+        self.newer_agent |=
+            network.dhcp || network.vlan != 0 || has_rules(network.provider_rules.as_ref());
+        self.attachments.push(Attachment::of(network));
+    }
+
+    fn add_bridge(&mut self, nic: &'a NetworkInterface) {
+        let has_vlan = nic.vlan != 0;
+        self.attachments.push(Attachment {
+            network: "",
+            bridge: &nic.bridge,
+            has_vlan,
+            node_labels: &[],
+        });
+    }
+
+    /// The needs that `before` does not have.
+    pub(crate) fn beyond(mut self, before: &Self) -> Self {
+        self.attachments.retain(|attachment| !before.attachments.contains(attachment));
+        Self { newer_agent: self.newer_agent && !before.newer_agent, ..self }
+    }
+
+    /// The nodes that do not meet the needs, each with the reason.
+    pub(crate) fn excluded(&self, world: &World, observed: &Observed) -> BTreeMap<NodeId, String> {
+        let nodes = world.nodes.iter().take_while(|_| *self != Self::default());
+        nodes
+            .filter_map(|(id, row)| Some((id.clone(), self.unmet_by(&row.value, observed)?)))
+            .collect()
+    }
+
+    /// Why the node does not meet the needs.
+    pub(crate) fn unmet_by(&self, node: &NodeRecord, observed: &Observed) -> Option<String> {
+        if self.newer_agent && node.network_version == 0 {
+            let missing = "does not support VLANs, DHCP or these firewall rules";
+            return Some(format!("{missing}: upgrade its agent"));
+        }
+        let seen = observed.nodes.get(&NodeId::trusted(&node.id)).map(AsRef::as_ref);
+        self.attachments.iter().find_map(|attachment| {
+            let why = attachment.unmet_by(node, seen)?;
+            Some(match attachment.network {
+                "" => why,
+                network => format!("is not in {network}: it {why}"),
+            })
+        })
+    }
+}
+
+impl<'a> Attachment<'a> {
+    fn of(network: &'a Network) -> Self {
+        let Network { name, bridge, vlan, node_labels, .. } = network;
+        Self { network: name, bridge, has_vlan: *vlan != 0, node_labels }
+    }
+
+    fn unmet_by(&self, node: &NodeRecord, seen: Option<&NodeObservation>) -> Option<String> {
+        let lacks = |label: &&String| {
+            let (key, value) = label.split_once('=').unwrap_or((label, ""));
+            node.labels.get(key).is_none_or(|held| held != value)
+        };
+        if let Some(label) = self.node_labels.iter().find(lacks) {
+            return Some(format!("lacks the label {label}"));
+        }
+        // Older agents report no bridges.
+        let seen = seen.filter(|seen| !seen.bridge_mtus.is_empty())?;
+        let bridge = if self.bridge.is_empty() { &node.default_bridge } else { self.bridge };
+        if !bridge.is_empty() && !seen.bridge_mtus.contains_key(bridge) {
+            return Some(format!("has no bridge {bridge}"));
+        }
+        let is_unfiltered = self.has_vlan && !seen.vlan_bridges.iter().any(|name| name == bridge);
+        is_unfiltered.then(|| format!("does not filter VLANs on bridge {bridge}"))
+    }
+}
+
+/// Whether the specification has fields of cluster version 11.
+pub(crate) fn has_newer_network_fields(spec: &DomainSpec) -> bool {
+    spec.provider_rules.is_some()
+        || spec.interfaces.iter().any(|nic| nic.vlan != 0)
+        || spec.firewall.iter().flat_map(|firewall| &firewall.rules).any(names_other_protocol)
+}
+
+/// Whether the rule has an `ip_protocol`. An older agent would apply it to all protocols.
+fn names_other_protocol(rule: &FirewallRule) -> bool {
+    rule.protocol() == FirewallProtocol::Other
+}
+
+fn has_rules(rules: Option<&ProviderRules>) -> bool {
+    rules.is_some_and(|held| !held.rules.is_empty())
+}
+
+impl World {
+    /// The network named `networks/{id}`.
+    #[must_use]
+    pub fn network(&self, name: &str) -> Option<&Network> {
+        self.networks.get(name.strip_prefix("networks/")?)?.value.network.as_ref()
+    }
+
+    /// The domains with an interface in the network: each has an address of its subnets.
+    #[must_use]
+    pub fn domains_in(&self, network: &Network) -> BTreeSet<&DomainId> {
+        let numbers = network_pools(network).into_iter().map(|pool| pool.pool.subnet().addresses());
+        let users =
+            numbers.flat_map(|numbers| self.addresses.users_within(network.into(), numbers));
+        let is_inside = |id: &&DomainId| {
+            let spec = self.domains.get(*id).and_then(|row| row.value.spec.as_ref());
+            spec.iter().flat_map(|spec| &spec.interfaces).any(|nic| {
+                let mut others = nic.from_other_networks.iter();
+                nic.network == network.name || others.any(|other| other.network == network.name)
+            })
+        };
+        users.flatten().filter_map(AddressUser::domain).filter(is_inside).collect()
+    }
+
+    /// The settings that the domain's interfaces get from their networks and its plan.
+    pub(crate) fn assigned_interfaces(&self, domain: &DomainRecord) -> Vec<AssignedInterface> {
+        let Some(spec) = &domain.spec else { return Vec::new() };
+        let of_plan = self.sales.plan_of(domain).and_then(|plan| plan.provider_rules.as_ref());
+        let assigned = |nic: &NetworkInterface| {
+            let network = self.network(&nic.network);
+            // An address from another network does not escape that network's rules.
+            let others =
+                nic.from_other_networks.iter().filter_map(|other| self.network(&other.network));
+            let mut networks = Vec::from_iter(network);
+            for other in others {
+                if networks.iter().all(|known| known.name != other.name) {
+                    networks.push(other);
+                }
+            }
+            let of_networks = networks.into_iter().filter_map(|held| held.provider_rules.as_ref());
+            let layers = spec.provider_rules.iter().chain(of_plan).chain(of_networks);
+            AssignedInterface {
+                dhcp: network.is_some_and(|network| network.dhcp),
+                provider_rules: layers.flat_map(|layer| layer.rules.iter().cloned()).collect(),
+            }
+        };
+        let all: Vec<_> = spec.interfaces.iter().map(assigned).collect();
+        if all.iter().all(|nic| *nic == AssignedInterface::default()) { Vec::new() } else { all }
+    }
+}

@@ -1,0 +1,43 @@
+//! The network checks that apply to the transaction of every API call.
+
+use drover_types::Reason;
+
+use super::history;
+use crate::model::{DomainRecord, NetworkNeeds, domain_id, has_newer_network_fields};
+use crate::store::Txn;
+use crate::version::ClusterVersion;
+use crate::workflows::base::context::Context;
+use crate::workflows::base::refusal::Refusal;
+use crate::workflows::base::version_gate::require_version;
+
+/// Checks that the controllers and each changed domain's nodes support its new network settings, and
+/// records the addresses that it gains and loses. The scheduler has checked a new domain's node.
+///
+/// # Errors
+/// A controller or agent is too old, or a node is not in an added network.
+pub fn admit(cx: &Context<'_>, mut txn: Txn) -> Result<Txn, Refusal> {
+    for domain in txn.records::<DomainRecord>().collect::<Vec<_>>() {
+        if domain.spec.as_ref().is_some_and(has_newer_network_fields) {
+            txn = require_version(cx, ClusterVersion::Networks, txn)?;
+        }
+        if let Some(before) = cx.world.domains.get(&domain_id(&domain)) {
+            check_nodes(cx, &before.value, &domain)?;
+            txn = history::note_change(cx, txn, &before.value, &domain);
+        }
+    }
+    Ok(txn)
+}
+
+fn check_nodes(cx: &Context<'_>, before: &DomainRecord, now: &DomainRecord) -> Result<(), Refusal> {
+    let [had, has] = [before, now].map(|domain| NetworkNeeds::of(cx.world, cx.observed, domain));
+    let needs = has.beyond(&had);
+    let nodes = now.migration.iter().map(|migration| &migration.to).chain([&now.node]);
+    for node in nodes.filter_map(|node| cx.node(node)) {
+        if let Some(why) = needs.unmet_by(&node.value, cx.observed) {
+            let subject = format!("nodes/{}", node.value.id);
+            let message = format!("{subject} {why}");
+            return Err(Refusal::Precondition { subject, reason: Reason::WrongState, message });
+        }
+    }
+    Ok(())
+}

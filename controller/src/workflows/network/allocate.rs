@@ -1,0 +1,400 @@
+//! Address allocation.
+//!
+//! A domain holds an address for as long as its row lists it. Addresses are unique per segment,
+//! whether allocated or specified by the user; [`AddressIndex`](crate::model::AddressIndex) tracks
+//! those in use. The gateways and name servers of all networks on the segment are never allocated.
+//!
+//! # Concurrent allocation
+//!
+//! Transactions can guard rows, but not addresses. A transaction that assigns an address therefore
+//! also writes rows that any competing transaction would write:
+//!
+//! - the rows of all networks on the segment whose subnet contains the address;
+//! - the cluster's row, if there is no such network or the user specified a MAC address.
+//!
+//! Creating a network also writes the cluster's row, which invalidates decisions made without it.
+//! If two transactions assign the same address, the second fails its guard and is retried on the
+//! updated rows.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use drover_proto::v1::{Address, Network, NetworkInterface};
+use drover_types::{ADDRESSES_MAX, InterfaceAddress, MacAddress, NetworkId, Reason, Rejection};
+
+use super::write_cluster;
+use crate::model::{AddressUser, NetworkPool, Segment, network_pools};
+use crate::store::Txn;
+use crate::workflows::base::context::Context;
+use crate::workflows::base::refusal::Refusal;
+
+/// Allocates addresses for a domain's interfaces, one interface at a time.
+pub struct Addressing<'a> {
+    cx: Context<'a>,
+    macs: BTreeSet<MacAddress>,
+    /// The bridges, VLANs and addresses assigned to this domain so far.
+    given: Vec<(String, u32, InterfaceAddress)>,
+    /// The interfaces of orphans, which hold addresses without a record.
+    orphans: Vec<&'a NetworkInterface>,
+    /// The networks whose rows the transaction writes.
+    networks: BTreeSet<NetworkId>,
+    /// Whether the transaction writes the cluster's row.
+    writes_cluster: bool,
+}
+
+impl<'a> Addressing<'a> {
+    /// Creates an allocator with no pending allocations.
+    #[must_use]
+    pub fn new(cx: &Context<'a>) -> Self {
+        Self {
+            cx: *cx,
+            macs: BTreeSet::new(),
+            given: Vec::new(),
+            orphans: cx
+                .observed
+                .nodes
+                .values()
+                .flat_map(|node| node.unassigned_specs())
+                .flat_map(|spec| &spec.interfaces)
+                .collect(),
+            networks: BTreeSet::new(),
+            writes_cluster: false,
+        }
+    }
+
+    /// Checks an interface's addresses, and completes it from its network if it has one. `field` is
+    /// the interface's path in the request.
+    ///
+    /// # Errors
+    /// An address is not accepted or in use, there is no such network, or it has no address left.
+    pub fn interface(&mut self, field: &str, nic: &mut NetworkInterface) -> Result<(), Refusal> {
+        let mac_field = format!("{field}.mac");
+        let typed = (!nic.mac.is_empty()).then(|| self.claim_mac(&mac_field, &nic.mac));
+        let mut mac = typed.transpose()?;
+        let field_of = |index: usize| format!("{field}.addresses[{index}]");
+        let parse = |(index, text): (usize, &String)| {
+            text.parse::<InterfaceAddress>().map_err(|error| error.at(field_of(index)))
+        };
+        let mut addresses: Vec<InterfaceAddress> =
+            nic.addresses.iter().enumerate().map(parse).collect::<Result<_, _>>()?;
+        let mut completed = NetworkInterface {
+            bridge: nic.bridge.clone(),
+            vlan: nic.vlan,
+            network: nic.network.clone(),
+            slot: nic.slot,
+            ..NetworkInterface::default()
+        };
+        let has_network = !completed.network.is_empty();
+        let network = has_network.then(|| self.complete(field, &mut completed)).transpose()?;
+        let segment = Segment::from(&completed);
+        for (index, address) in addresses.iter().enumerate() {
+            if let Some((network, pools)) = &network {
+                check_in_range(pools, &field_of(index), *address)?;
+                self.follow_fixed_mac(&field_of(index), network, *address, &mut mac)?;
+            }
+            self.check_unused(&field_of(index), segment, *address)?;
+            self.take(segment, *address);
+        }
+        if let Some((network, pools)) = &network {
+            for pool in pools {
+                if addresses.iter().all(|address| address.is_ipv4() != pool.is_ipv4()) {
+                    let address = self.choose(network, pool, mac)?;
+                    self.follow_fixed_mac(&mac_field, network, address, &mut mac)?;
+                    self.take(segment, address);
+                    addresses.push(address);
+                }
+            }
+        }
+        completed.mac = mac.unwrap_or_else(|| self.new_mac()).to_string();
+        if addresses.len() > ADDRESSES_MAX {
+            return Err(Refusal::Invalid {
+                field: format!("{field}.addresses"),
+                value: addresses.len().to_string(),
+                expected: format!(
+                    "at most {ADDRESSES_MAX}, including those that the network allocates"
+                ),
+            });
+        }
+        addresses.sort_by_key(|address| !address.is_ipv4());
+        completed.addresses = addresses.iter().map(ToString::to_string).collect();
+        *nic = completed;
+        Ok(())
+    }
+
+    /// Allocates an additional address for an interface from `network`: the requested one, or else
+    /// a free one of the IP version.
+    ///
+    /// # Errors
+    /// There is no such network on the interface's segment, or it does not have the address free.
+    pub fn another(
+        &mut self,
+        nic: &NetworkInterface,
+        network: &NetworkId,
+        wanted: Option<InterfaceAddress>,
+        ipv6: bool,
+    ) -> Result<Address, Refusal> {
+        let name = network.name();
+        let mut blank = NetworkInterface { network: name.clone(), ..NetworkInterface::default() };
+        let (network, pools) = self.complete("interface", &mut blank)?;
+        let refuse = |expected: &str| Refusal::from(Rejection::new(&name, expected).at("network"));
+        if !self.is_same_segment(network.into(), nic.into()) {
+            return Err(refuse("a network on the interface's bridge and VLAN"));
+        }
+        let is_ipv4 = wanted.map_or(!ipv6, |address| address.is_ipv4());
+        let pool = pools.iter().find(|pool| pool.is_ipv4() == is_ipv4);
+        let pool = pool.ok_or_else(|| {
+            refuse(if is_ipv4 { "a network with IPv4" } else { "a network with IPv6" })
+        })?;
+        let mut mac = nic.mac.parse().ok();
+        let address = wanted.map_or_else(|| self.choose(network, pool, mac), Ok)?;
+        check_in_range(&pools, "address", address)?;
+        self.follow_fixed_mac("address", network, address, &mut mac)?;
+        self.check_unused("address", nic.into(), address)?;
+        self.take(nic.into(), address);
+        let (prefix_length, gateway) = pool.route();
+        Ok(Address { address: address.to_string(), network: name, prefix_length, gateway })
+    }
+
+    /// Returns the guards and writes that prevent concurrent allocation of the same addresses. The
+    /// caller adds them to the transaction that writes the domain.
+    pub fn finish(self) -> Txn {
+        let mut txn = Txn::new();
+        for id in &self.networks {
+            if let Some(row) = self.cx.world.networks.get(id.as_str()) {
+                let mut record = row.value.clone();
+                record.address_generation += 1;
+                txn = txn.unchanged(row).put(&record);
+            }
+        }
+        if self.writes_cluster { write_cluster(&self.cx, txn) } else { txn }
+    }
+
+    /// Random, so that concurrent decisions need no coordination.
+    fn new_mac(&mut self) -> MacAddress {
+        loop {
+            let uuid: uuid::Uuid = self.cx.ids.uuid().parse().unwrap_or_default();
+            let [.., a, b, c] = uuid.into_bytes();
+            let mac = MacAddress::of_kvm([a, b, c]);
+            if self.is_mac_unused(mac) {
+                self.macs.insert(mac);
+                return mac;
+            }
+        }
+    }
+
+    fn is_mac_unused(&self, mac: MacAddress) -> bool {
+        self.cx.world.addresses.mac_user(mac).is_none()
+            && !self.is_orphan_mac(mac)
+            && !self.macs.contains(&mac)
+    }
+
+    /// If the address has a fixed MAC address, the interface must have or get it.
+    fn follow_fixed_mac(
+        &mut self,
+        field: &str,
+        network: &Network,
+        address: InterfaceAddress,
+        mac: &mut Option<MacAddress>,
+    ) -> Result<(), Refusal> {
+        let Some(fixed) = network.macs.get(&address.to_string()) else { return Ok(()) };
+        match mac {
+            None => *mac = Some(self.claim_mac(field, fixed)?),
+            Some(own) if own.to_string() == *fixed => {}
+            Some(own) => {
+                let expected =
+                    format!("an address for the MAC address {own}: this one needs {fixed}");
+                return Err(Rejection::new(address, expected).at(field).into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Validates a specified MAC address.
+    fn claim_mac(&mut self, field: &str, typed: &str) -> Result<MacAddress, Refusal> {
+        let used = &self.cx.world.addresses;
+        self.writes_cluster = true;
+        let mac: MacAddress = typed.parse().map_err(|error: Rejection| error.at(field))?;
+        let user = match used.mac_user(mac) {
+            Some(domain) => domain.name(),
+            None if self.is_orphan_mac(mac) => "an orphan".to_owned(),
+            None if !self.macs.insert(mac) => "another interface of this domain".to_owned(),
+            None => return Ok(mac),
+        };
+        Err(Refusal::Invalid {
+            field: field.to_owned(),
+            value: mac.to_string(),
+            expected: format!(
+                "an unused MAC address ({user} has this one), or empty to generate one"
+            ),
+        })
+    }
+
+    /// Applies the network's settings to the interface, and returns the network with its pools.
+    fn complete(
+        &mut self,
+        field: &str,
+        nic: &mut NetworkInterface,
+    ) -> Result<(&'a Network, Vec<NetworkPool>), Refusal> {
+        let id = NetworkId::from_name(&nic.network)
+            .map_err(|error| error.at(format!("{field}.network")))?;
+        let not_found = || Refusal::NotFound { name: id.name() };
+        let row = self.cx.world.networks.get(id.as_str()).ok_or_else(not_found)?;
+        let network = row.value.network.as_ref().ok_or_else(not_found)?;
+        let typed = Segment { bridge: &nic.bridge, vlan: network.vlan };
+        if !nic.bridge.is_empty() && !self.is_same_segment(typed, network.into()) {
+            let expected = format!("empty, because {} determines the bridge", id.name());
+            return Err(Rejection::new(&nic.bridge, expected).at(format!("{field}.bridge")).into());
+        }
+        if nic.vlan != 0 && nic.vlan != network.vlan {
+            let expected = format!("0, because {} determines the VLAN", id.name());
+            return Err(Rejection::new(nic.vlan, expected).at(format!("{field}.vlan")).into());
+        }
+        nic.bridge.clone_from(&network.bridge);
+        (nic.vlan, nic.mtu) = (network.vlan, network.mtu);
+        nic.name_servers.clone_from(&network.name_servers);
+        let pools = network_pools(network);
+        if pools.is_empty() {
+            return Err(not_found());
+        }
+        for pool in &pools {
+            match pool.is_ipv4() {
+                true => (nic.prefix_length, nic.gateway) = pool.route(),
+                false => (nic.ipv6_prefix_length, nic.ipv6_gateway) = pool.route(),
+            }
+        }
+        self.networks.insert(id);
+        Ok((network, pools))
+    }
+
+    fn check_unused(
+        &self,
+        field: &str,
+        segment: Segment<'_>,
+        address: InterfaceAddress,
+    ) -> Result<(), Refusal> {
+        let world = self.cx.world;
+        let blocks = |id: &&NetworkId| {
+            let network = world.network(&id.name()).filter(|network| !network.blocked.is_empty());
+            network.into_iter().flat_map(network_pools).any(|pool| pool.blocks(address))
+        };
+        if let Some(id) = world.addresses.networks_of(segment, address).find(blocks) {
+            let expected = format!("an address that is not blocked in {}", id.name());
+            return Err(Rejection::new(address, expected).at(field).into());
+        }
+        let user =
+            match world.addresses.users(segment, address).iter().find_map(AddressUser::domain) {
+                Some(domain) => domain.name(),
+                None if self.is_orphan_address(segment, address.number()) => "an orphan".to_owned(),
+                None if self.is_allocated(segment, address.number()) => "this domain".to_owned(),
+                None => return Ok(()),
+            };
+        Err(Refusal::Invalid {
+            field: field.to_owned(),
+            value: address.to_string(),
+            expected: format!("an address that is free on its bridge: {user} has this one"),
+        })
+    }
+
+    /// Chooses a free address for an interface whose MAC address is `mac`, or still open.
+    ///
+    /// An address that is fixed to that MAC address comes first. Then come addresses that no domain
+    /// is known to have had, and then the one that has been free longest, so that a customer rarely
+    /// inherits a blacklisting.
+    fn choose(
+        &self,
+        network: &Network,
+        pool: &NetworkPool,
+        mac: Option<MacAddress>,
+    ) -> Result<InterfaceAddress, Refusal> {
+        let (index, segment) = (&self.cx.world.addresses, Segment::from(network));
+        let fixed: BTreeMap<u128, MacAddress> = (network.macs.iter())
+            .filter_map(|(ip, mac)| {
+                Some((ip.parse::<InterfaceAddress>().ok()?.number(), mac.parse().ok()?))
+            })
+            .collect();
+        let fits = |number: u128| {
+            let is_right =
+                |own: &MacAddress| mac.map_or_else(|| self.is_mac_unused(*own), |mac| mac == *own);
+            fixed.get(&number).is_none_or(is_right)
+                && !self.is_allocated(segment, number)
+                && !self.is_orphan_address(segment, number)
+        };
+        let if_free = |number: u128| {
+            let is_free = index.run_end(segment, number).is_none() && fits(number);
+            InterfaceAddress::from_number(number)
+                .filter(|address| is_free && pool.allocates(*address))
+        };
+        let lowest_outside = |run_end: &dyn Fn(u128) -> Option<u128>| {
+            let skip = |number| run_end(number).or_else(|| (!fits(number)).then_some(number));
+            pool.automatic.iter().find_map(|range| range.lowest_free(skip))
+        };
+        let id = NetworkId::trusted(network.name.trim_start_matches("networks/"));
+        let mut own = fixed.iter().filter(|(_, own)| Some(**own) == mac);
+        let free = own
+            .find_map(|(number, _)| if_free(*number))
+            .or_else(|| lowest_outside(&|number| index.known_run_end(segment, number)))
+            .or_else(|| index.released(segment, &id, pool.is_ipv4()).find_map(if_free))
+            // Released from a network that no longer exists.
+            .or_else(|| lowest_outside(&|number| index.run_end(segment, number)));
+        free.ok_or_else(|| {
+            let for_mac =
+                mac.filter(|_| !fixed.is_empty()).map(|mac| format!(" for the MAC address {mac}"));
+            let (ranges, for_mac) = (pool.describe(), for_mac.unwrap_or_default());
+            Refusal::Precondition {
+                subject: network.name.clone(),
+                reason: Reason::NoAddress,
+                message: format!("{} has no address left {ranges}{for_mac}", network.name),
+            }
+        })
+    }
+
+    fn is_orphan_mac(&self, mac: MacAddress) -> bool {
+        self.orphans.iter().any(|nic| nic.mac.parse().ok() == Some(mac))
+    }
+
+    fn is_orphan_address(&self, segment: Segment<'_>, number: u128) -> bool {
+        let nics = self.orphans.iter().filter(|nic| self.is_same_segment((**nic).into(), segment));
+        nics.flat_map(|nic| &nic.addresses).any(|text| {
+            text.parse::<InterfaceAddress>().is_ok_and(|address| address.number() == number)
+        })
+    }
+
+    fn is_allocated(&self, segment: Segment<'_>, number: u128) -> bool {
+        self.given.iter().any(|(bridge, vlan, address)| {
+            address.number() == number
+                && self.is_same_segment(Segment { bridge, vlan: *vlan }, segment)
+        })
+    }
+
+    fn is_same_segment(&self, one: Segment<'_>, other: Segment<'_>) -> bool {
+        self.cx.world.addresses.is_same_segment(one, other)
+    }
+
+    /// Marks the address as allocated, and records the rows that must guard it.
+    fn take(&mut self, segment: Segment<'_>, address: InterfaceAddress) {
+        let networks: Vec<_> = self.cx.world.addresses.networks_of(segment, address).collect();
+        self.writes_cluster |= networks.is_empty();
+        self.networks.extend(networks.into_iter().cloned());
+        self.given.push((segment.bridge.to_owned(), segment.vlan, address));
+    }
+}
+
+/// Rejects an address outside the network's ranges. A name server's address may be requested
+/// explicitly, for the domain that is the name server.
+fn check_in_range(
+    pools: &[NetworkPool],
+    field: &str,
+    address: InterfaceAddress,
+) -> Result<(), Refusal> {
+    if pools.iter().any(|pool| pool.offers(address)) {
+        return Ok(());
+    }
+    let ranges = pools.iter().map(NetworkPool::describe);
+    Err(Refusal::Invalid {
+        field: field.to_owned(),
+        value: address.to_string(),
+        expected: format!(
+            "an address {} other than the gateway",
+            ranges.collect::<Vec<_>>().join(" or ")
+        ),
+    })
+}

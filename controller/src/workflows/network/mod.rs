@@ -1,0 +1,296 @@
+//! Networks: their creation, change and deletion.
+//!
+//! - `allocate`: chooses and checks the addresses of interfaces
+//! - [`admit`]: the checks of every transaction that changes a domain's networking
+//! - [`history`]: who had an address at which time
+//! - `refresh`: passes a network's changes on to its domains
+
+mod admit;
+mod allocate;
+pub mod history;
+pub(crate) mod refresh;
+
+use std::collections::BTreeSet;
+
+use drover_proto::v1::{Finding, Network, NodeState};
+use drover_types::{DomainId, InterfaceAddress, NetworkId, Reason, Rejection, Subnet};
+
+pub use self::admit::admit;
+pub use self::allocate::Addressing;
+use super::base::checks::{check_etag, etag};
+use super::base::context::Context;
+use super::base::refusal::Refusal;
+use super::base::time::timestamp;
+use super::base::version_gate::require_version;
+use crate::model::{
+    AddressUser, CLUSTER_KEY, ClusterRecord, NetworkPool, NetworkRecord, World, network_pools,
+};
+use crate::scheduler::listed;
+use crate::store::{Txn, Versioned};
+use crate::version::ClusterVersion;
+
+/// The maximum number of domains named in an error.
+const NAMED_MAX: usize = 20;
+
+/// Rewrites the cluster's row unchanged, so that concurrent transactions that guard it are retried.
+pub(super) fn write_cluster(cx: &Context<'_>, txn: Txn) -> Txn {
+    match &cx.world.cluster {
+        Some(row) => txn.unchanged(row).put(&row.value),
+        None => txn.absent::<ClusterRecord>(CLUSTER_KEY).put(&ClusterRecord::default()),
+    }
+}
+
+/// Creates a network from a validated request.
+///
+/// # Errors
+/// The name is taken, or another network has some of the addresses.
+pub fn create(cx: &Context<'_>, id: &NetworkId, network: &Network) -> Result<Txn, Refusal> {
+    if cx.world.networks.contains_key(id.as_str()) {
+        return Err(Refusal::AlreadyExists { name: id.name() });
+    }
+    for pool in network_pools(network) {
+        check_overlap(cx.world, network, pool.pool.subnet())?;
+    }
+    let version = version_of(network);
+    let network = Network {
+        name: id.name(),
+        create_time: Some(timestamp(cx.now.wall_ms)),
+        ..network.clone()
+    };
+    let record = NetworkRecord {
+        id: id.as_str().to_owned(),
+        network: Some(network),
+        ..NetworkRecord::default()
+    };
+    let txn = Txn::new().term_is(cx.term).absent::<NetworkRecord>(id.as_str()).put(&record);
+    require_version(cx, version, write_cluster(cx, txn))
+}
+
+/// Subnets must not overlap on one segment, and public ones nowhere.
+fn check_overlap(world: &World, network: &Network, subnet: Subnet) -> Result<(), Refusal> {
+    for other in world.networks.values().filter_map(|row| row.value.network.as_ref()) {
+        let is_same_segment = world.addresses.is_same_segment(other.into(), network.into());
+        let mut held =
+            [&other.subnet, &other.ipv6_subnet].into_iter().flat_map(|text| text.parse());
+        let Some(held) = held.find(|held: &Subnet| held.overlaps(subnet)) else { continue };
+        if is_same_segment || subnet.is_public() {
+            let field = if subnet.is_ipv4() { "network.subnet" } else { "network.ipv6_subnet" };
+            let place = if is_same_segment { "on the same bridge and VLAN" } else { "public one" };
+            let expected = format!(
+                "a subnet that overlaps no other {place}: {} has {held}, and can be given more ranges",
+                other.name
+            );
+            return Err(Rejection::new(subnet, expected).at(field).into());
+        }
+    }
+    Ok(())
+}
+
+/// The cluster version that a new network needs.
+fn version_of(network: &Network) -> ClusterVersion {
+    let lists = [&network.ranges, &network.reserved, &network.blocked, &network.node_labels];
+    // Older controllers cannot read a range that includes the subnet's first or last address.
+    let has_edges = network_pools(network).iter().any(|NetworkPool { pool, .. }| {
+        let (usual, own) = (pool.subnet().interface_addresses(), pool.addresses());
+        !usual.contains(own.start()) || !usual.contains(own.end())
+    });
+    let is_newer = network.vlan != 0
+        || network.dhcp
+        || network.provider_rules.is_some()
+        || !network.macs.is_empty()
+        || lists.iter().any(|list| !list.is_empty());
+    match network.mtu {
+        _ if is_newer || has_edges => ClusterVersion::Networks,
+        0 => ClusterVersion::Initial,
+        _ => ClusterVersion::MachineVersions,
+    }
+}
+
+/// Extends the default IPv4 range of a new network to all addresses that its gateway allows, unless
+/// a controller is too old for that.
+#[must_use]
+pub fn with_whole_subnet(cx: &Context<'_>, mut network: Network) -> Network {
+    let pools = network_pools(&network);
+    let Some(NetworkPool { pool, .. }) = pools.iter().find(|pool| pool.is_ipv4()) else {
+        return network;
+    };
+    if pool.assignable() == pool.subnet().interface_addresses()
+        || network.ranges.iter().any(|range| !range.contains(':'))
+        || require_version(cx, ClusterVersion::Networks, Txn::new()).is_err()
+    {
+        return network;
+    }
+    let (first, last) = pool.assignable().into_inner();
+    for (field, number) in [(&mut network.first_address, first), (&mut network.last_address, last)]
+    {
+        if let Some(address) = InterfaceAddress::from_number(number).filter(|_| field.is_empty()) {
+            *field = address.to_string();
+        }
+    }
+    network
+}
+
+/// Replaces a network's settings. `change` derives the validated new ones from the stored ones.
+///
+/// # Errors
+/// No such network, the etag is stale, a setting conflicts with a domain or another network, or a
+/// controller or agent is too old.
+pub fn update(
+    cx: &Context<'_>,
+    id: &NetworkId,
+    given_etag: &str,
+    change: impl FnOnce(&Network) -> Result<Network, Refusal>,
+) -> Result<Txn, Refusal> {
+    let row = cx.world.networks.get(id.as_str());
+    let row = row.ok_or_else(|| Refusal::NotFound { name: id.name() })?;
+    check_etag(&id.name(), given_etag, row.mod_revision)?;
+    let held = row.value.network.clone().unwrap_or_default();
+    let (name, create_time, update_time) = (id.name(), held.create_time, held.update_time);
+    let mut network = Network { name, create_time, update_time, ..change(&held)? };
+    if network == held {
+        return Ok(Txn::new());
+    }
+    for NetworkPool { pool, .. } in network_pools(&network) {
+        let subnet = pool.subnet();
+        if if subnet.is_ipv4() { &held.subnet } else { &held.ipv6_subnet }.is_empty() {
+            check_overlap(cx.world, &network, subnet)?;
+        }
+    }
+    check_holders(cx.world, &held, &network)?;
+    check_agents(cx, &network)?;
+    network.update_time = Some(timestamp(cx.now.wall_ms));
+    let record = NetworkRecord { network: Some(network), ..row.value.clone() };
+    let txn = Txn::new().term_is(cx.term).unchanged(row).put(&record);
+    require_version(cx, ClusterVersion::Networks, write_cluster(cx, txn))
+}
+
+/// A new gateway must not be a domain's address, and a new fixed MAC address must be the one that
+/// the address's holder has.
+fn check_holders(world: &World, held: &Network, network: &Network) -> Result<(), Refusal> {
+    let holder = |address: &str| {
+        let users = world.addresses.users(network.into(), address.parse().ok()?);
+        world.domains.get_key_value(users.iter().find_map(AddressUser::domain)?)
+    };
+    for (field, before, now) in [
+        ("network.gateway", &held.gateway, &network.gateway),
+        ("network.ipv6_gateway", &held.ipv6_gateway, &network.ipv6_gateway),
+    ] {
+        if let Some((id, _)) = holder(now).filter(|_| before != now) {
+            let expected = format!("an address that no domain has: {} has this one", id.name());
+            return Err(Rejection::new(now, expected).at(field).into());
+        }
+    }
+    for (address, mac) in network.macs.iter().filter(|(key, mac)| held.macs.get(*key) != Some(mac))
+    {
+        let Some((id, row)) = holder(address) else { continue };
+        let mut nics = row.value.spec.iter().flat_map(|spec| &spec.interfaces);
+        if let Some(nic) = nics.find(|nic| nic.addresses.contains(address) && nic.mac != *mac) {
+            let expected = format!("{}, with which {} uses {address}", nic.mac, id.name());
+            return Err(Rejection::new(mac, expected).at("network.macs").into());
+        }
+    }
+    Ok(())
+}
+
+/// An older agent would silently ignore DHCP and provider rules.
+fn check_agents(cx: &Context<'_>, network: &Network) -> Result<(), Refusal> {
+    if !network.dhcp && network.provider_rules.is_none() {
+        return Ok(());
+    }
+    let is_old = |id: &&String| {
+        cx.node(id).is_some_and(|row| {
+            row.value.network_version == 0 && row.value.state() != NodeState::Dead
+        })
+    };
+    let domains =
+        cx.world.domains_in(network).into_iter().filter_map(|id| cx.world.domains.get(id));
+    let mut nodes =
+        domains.flat_map(|row| row.value.migration.iter().map(|m| &m.to).chain([&row.value.node]));
+    let Some(node) = nodes.find(is_old) else { return Ok(()) };
+    Err(Refusal::Precondition {
+        subject: format!("nodes/{node}"),
+        reason: Reason::WrongState,
+        message: format!(
+            "nodes/{node} has domains in {}, but supports neither DHCP nor provider rules: upgrade its agent",
+            network.name
+        ),
+    })
+}
+
+/// Deletes a network in which no domain has an interface.
+///
+/// # Errors
+/// No such network, the etag is stale, or domains are in it.
+pub fn delete(cx: &Context<'_>, id: &NetworkId, given: &str) -> Result<Txn, Refusal> {
+    let row = cx.world.networks.get(id.as_str());
+    let row = row.ok_or_else(|| Refusal::NotFound { name: id.name() })?;
+    check_etag(&id.name(), given, row.mod_revision)?;
+    let name = id.name();
+    let networks = row.value.network.iter();
+    let inside: Vec<String> =
+        networks.flat_map(|network| cx.world.domains_in(network)).map(DomainId::name).collect();
+    if !inside.is_empty() {
+        return Err(Refusal::Precondition {
+            subject: id.name(),
+            reason: Reason::NetworkInUse,
+            message: format!(
+                "{name} is in use by {}: delete these domains first",
+                listed(inside.into_iter(), NAMED_MAX, ", ")
+            ),
+        });
+    }
+    Ok(Txn::new().term_is(cx.term).unchanged(row).delete::<NetworkRecord>(id.as_str()))
+}
+
+/// Reports addresses with two holders. Earlier releases allowed them, and changing a node's default
+/// bridge can merge two bridges that use the same addresses.
+#[must_use]
+pub fn conflicts_finding(world: &World) -> Finding {
+    let names = |domains: BTreeSet<&DomainId>| {
+        listed(domains.into_iter().map(DomainId::name), NAMED_MAX, " and ")
+    };
+    let conflicts: Vec<String> = world.addresses.conflicts().map(names).collect();
+    if conflicts.is_empty() {
+        return Finding::new("addresses", "no address is assigned twice");
+    }
+    let conflicts = listed(conflicts.into_iter(), NAMED_MAX, "; ");
+    Finding::new("addresses", format!("domains have the same address on one bridge: {conflicts}"))
+        .fail("renumber the one that is in a network: vpsctl vps add-address, then vpsctl vps remove-address")
+}
+
+/// The network's API representation.
+#[must_use]
+pub fn present(world: &World, row: &Versioned<NetworkRecord>) -> Network {
+    let mut network = row.value.network.clone().unwrap_or_default();
+    let pools = network_pools(&network);
+    if let Some(pool) = pools.first() {
+        (network.addresses_used, network.addresses_total) = count(world, &network, pool);
+    }
+    for pool in &pools {
+        let mut ends = pool.ranges.iter().flat_map(|range| range.ends()).map(|ip| ip.to_string());
+        let ends = (ends.next().unwrap_or_default(), ends.next_back().unwrap_or_default());
+        match pool.is_ipv4() {
+            true => (network.first_address, network.last_address) = ends,
+            false => (network.ipv6_first_address, network.ipv6_last_address) = ends,
+        }
+    }
+    network.external_id.clone_from(&row.value.external_id);
+    network.etag = etag(row.mod_revision);
+    network
+}
+
+/// The used and total number of addresses that are allocated automatically.
+fn count(world: &World, network: &Network, pool: &NetworkPool) -> (u32, u32) {
+    let (mut used, mut total) = (0_u32, 0_u128);
+    for numbers in pool.automatic.iter().map(|range| range.numbers()) {
+        total += numbers.end() - numbers.start() + 1;
+        for users in world.addresses.users_within(network.into(), numbers) {
+            // A gateway or name server is never chosen.
+            match users.iter().all(|user| user.domain().is_some()) {
+                true => used = used.saturating_add(1),
+                false => total -= 1,
+            }
+        }
+    }
+    (used, u32::try_from(total).unwrap_or(u32::MAX))
+}

@@ -1,0 +1,54 @@
+//! Copies a changed network's gateways, name servers and MTU into its domains' interfaces.
+
+use drover_proto::v1::{Network, NetworkInterface};
+
+use crate::model::{DomainRecord, World, has_memory, is_at_rest, network_pools};
+use crate::workflows::domain::changes::DomainUpdate;
+
+/// A busy domain is left alone until its operation has ended.
+pub(crate) fn step(update: &mut DomainUpdate<'_>) {
+    let domain = &mut update.domain;
+    if domain.operation.is_empty() && domain.migration.is_none() {
+        let is_cold = is_at_rest(domain) && !has_memory(domain);
+        interfaces(update.cx.world, domain, is_cold);
+    }
+}
+
+/// The MTU is part of a guest's device state, so it changes only if the guest `is_cold`.
+pub(crate) fn interfaces(world: &World, domain: &mut DomainRecord, is_cold: bool) {
+    let changed = |name: &str| world.network(name).filter(|network| network.update_time.is_some());
+    for nic in domain.spec.iter_mut().flat_map(|spec| &mut spec.interfaces) {
+        if let Some(network) = changed(&nic.network) {
+            nic.name_servers.clone_from(&network.name_servers);
+            if is_cold {
+                nic.mtu = network.mtu;
+            }
+        }
+        for address in nic.addresses.clone() {
+            let other = nic.from_other_networks.iter().find(|other| other.address == address);
+            if let Some(network) = changed(other.map_or(&nic.network, |other| &other.network)) {
+                route(nic, &address, network);
+            }
+        }
+    }
+}
+
+/// Applies the prefix length and gateway of one address.
+fn route(nic: &mut NetworkInterface, address: &str, network: &Network) {
+    let is_ipv4 = |address: &str| !address.contains(':');
+    let pool = network_pools(network).into_iter().find(|pool| pool.is_ipv4() == is_ipv4(address));
+    let Some((prefix_length, gateway)) = pool.map(|pool| pool.route()) else { return };
+    let (own_prefix_length, own_gateway) = match is_ipv4(address) {
+        true => (&mut nic.prefix_length, &mut nic.gateway),
+        false => (&mut nic.ipv6_prefix_length, &mut nic.ipv6_gateway),
+    };
+    // The first address of an IP version determines the route.
+    let first = nic.addresses.iter().find(|held| is_ipv4(held) == is_ipv4(address));
+    if first.is_some_and(|first| first == address) {
+        own_gateway.clone_from(&gateway);
+    }
+    match nic.from_other_networks.iter_mut().find(|other| other.address == address) {
+        Some(other) => (other.prefix_length, other.gateway) = (prefix_length, gateway),
+        None => *own_prefix_length = prefix_length,
+    }
+}
