@@ -37,6 +37,7 @@ mod storage_crash;
 mod storage_faults;
 mod thin_migration;
 mod verify;
+mod vlans;
 mod world;
 mod xen;
 mod xen_import;
@@ -68,6 +69,7 @@ fn main() -> std::process::ExitCode {
         firmware::SCENARIOS,
         screen::SCENARIOS,
         networks::SCENARIOS,
+        vlans::SCENARIOS,
         resize::SCENARIOS,
         guest_network::SCENARIOS,
         backups::SCENARIOS,
