@@ -1,7 +1,7 @@
 //! Networks: their creation, change and deletion.
 //!
 //! - `allocate`: chooses and checks the addresses of interfaces
-//! - [`admit`]: the checks of every transaction that changes a domain's networking
+//! - `admit`: the checks of every transaction that changes a domain's networking
 //! - [`history`]: who had an address at which time
 //! - `refresh`: passes a network's changes on to its domains
 
