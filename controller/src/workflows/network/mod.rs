@@ -209,7 +209,7 @@ fn check_agents(cx: &Context<'_>, network: &Network) -> Result<(), Refusal> {
     let Some(node) = nodes.find(is_old) else { return Ok(()) };
     Err(Refusal::Precondition {
         subject: format!("nodes/{node}"),
-        reason: Reason::WrongState,
+        reason: Reason::AgentTooOld,
         message: format!(
             "nodes/{node} has domains in {}, but supports neither DHCP nor provider rules: upgrade its agent",
             network.name
