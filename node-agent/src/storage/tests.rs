@@ -65,8 +65,14 @@ fn dirs(dir: &tempfile::TempDir) -> AgentDirs {
     AgentDirs { state: dir.path().join("state"), run: dir.path().join("run") }
 }
 
+/// A pool is as full as its filesystem, and refuses imports from 80 % on. The build's disk may be
+/// fuller than that, so the pools are in memory.
+fn temporary_dir() -> tempfile::TempDir {
+    tempfile::tempdir_in("/dev/shm").unwrap()
+}
+
 async fn node() -> Node {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = temporary_dir();
     std::fs::create_dir(dir.path().join("pool")).unwrap();
     node_in(dir).await
 }
@@ -344,7 +350,7 @@ async fn an_image_copy_restarts_after_an_agent_crash() {
     drop(draft);
     std::fs::rename(copy, path).unwrap();
     assert_eq!(node.leftovers().len(), 1);
-    let dir = tempfile::tempdir().unwrap();
+    let dir = temporary_dir();
     std::fs::rename(node.dir.path().join("pool"), dir.path().join("pool")).unwrap();
     drop(node);
 
@@ -375,7 +381,7 @@ async fn a_pool_that_disappears_is_failed_with_its_volumes() {
 /// The agent still starts, and opens the pool once it becomes available.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pool_that_cannot_be_opened_is_failed_and_tried_again() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = temporary_dir();
     let node = node_in(dir).await;
     let view = node.handle.view();
     let path = node.dir.path().join("pool");
@@ -428,7 +434,7 @@ fn a_pool_that_fills_is_reported() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn flags_that_contradict_each_other_are_refused() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = temporary_dir();
     let flag = |text: String| text.parse::<PoolFlag>().unwrap();
     let here = || flag(format!("main=dir:{}", dir.path().display()));
     let quiescer = Quiescer::new(dirs(&dir));

@@ -323,7 +323,7 @@ async fn a_copy_restarts_after_either_agent_crashes() {
     // Simulate a crash: leave an unlocked draft.
     let half = node.dir.path().join("pool").join(&node.leftovers()[0]);
     std::fs::copy(&half, half.with_file_name(uuid::Uuid::new_v4().to_string())).unwrap();
-    let dir = tempfile::tempdir().unwrap();
+    let dir = temporary_dir();
     std::fs::rename(node.dir.path().join("pool"), dir.path().join("pool")).unwrap();
     drop(node);
 
@@ -331,7 +331,7 @@ async fn a_copy_restarts_after_either_agent_crashes() {
     node.until_no_leftovers().await;
     assert_eq!(node.pool().list().unwrap().volumes, []);
     let address = source.address;
-    let pool = tempfile::tempdir().unwrap();
+    let pool = temporary_dir();
     std::fs::rename(source.dir.path().join("pool"), pool.path().join("pool")).unwrap();
     drop(source);
     node.want(vec![copied(address)], vec![]).await;
