@@ -107,6 +107,10 @@ id!(
     NetworkId, "networks", ID_SYNTAX, is_label
 );
 id!(
+    /// A floating IP address.
+    FloatingAddressId, "floatingAddresses", ID_SYNTAX, is_label
+);
+id!(
     /// An API token.
     TokenId, "tokens", ID_SYNTAX, is_label
 );

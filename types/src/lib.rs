@@ -30,6 +30,7 @@ mod image_url;
 mod label;
 mod mac;
 mod machine_version;
+mod managed_bridge;
 mod migration;
 mod mtu;
 mod reason;
@@ -64,7 +65,7 @@ pub use firewall::{
 pub use host_name::HostName;
 pub use host_port::{CONTROLLER_PORT, HostPort};
 pub use id::{
-    BackupId, BackupTargetId, DomainId, ID_BYTES_MAX, ID_SYNTAX, ImageId, NetworkId, NodeId,
+    BackupId, BackupTargetId, DomainId, FloatingAddressId, ID_BYTES_MAX, ID_SYNTAX, ImageId, NetworkId, NodeId,
     OperationId, PlanId, PoolId, SnapshotId, TenantId, TokenId, VOLUME_ID_BYTES_MAX, VolumeId,
     WebhookId, is_request_id,
 };
@@ -73,6 +74,7 @@ pub use image_url::ImageUrl;
 pub use label::{LABELS_MAX, Label, check_line, to_line};
 pub use mac::MacAddress;
 pub use machine_version::MachineVersion;
+pub use managed_bridge::{ManagedBridge, PRIVATE_VNIS, ROUTED_GATEWAY, ROUTED_IPV6_GATEWAY};
 pub use migration::{MigrationLimits, MigrationRequest, SEALED_TOKEN};
 pub use mtu::Mtu;
 pub use reason::Reason;
