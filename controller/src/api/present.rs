@@ -82,6 +82,7 @@ pub(super) fn node(row: &Versioned<NodeRecord>, world: &World, observed: &Observ
         in_maintenance: record.in_maintenance,
         maintenance_run: record.maintenance_run.clone(),
         boot_id: record.boot_id.clone(),
+        uplinks: record.uplinks.clone(),
         encrypts_migrations: seen.is_some_and(|seen| seen.seals_migrations),
     }
 }
@@ -97,6 +98,7 @@ pub(super) fn domain_with_usage(
     let record = &row.value;
     let spec = record.spec.clone().unwrap_or_default();
     let addresses = spec.interfaces.iter().flat_map(|nic| nic.addresses.iter().cloned());
+    let floating = record.floating_addresses.iter();
     redact::domain(Domain {
         name: format!("domains/{}", record.id),
         uid: record.uid.clone(),
@@ -112,6 +114,12 @@ pub(super) fn domain_with_usage(
         usage: usage.filter(|_| record.state() != DomainState::Lost),
         last_exit: record.last_exit,
         addresses: addresses.collect(),
+        floating_addresses: floating.map(|held| held.address.clone()).collect(),
+        forwarding_nodes: record
+            .forwarders
+            .iter()
+            .map(|old| resource_name("nodes", &old.node))
+            .collect(),
         spec: Some(spec),
         rescue_image: resource_name("images", &record.rescue_image),
         next_vcpus: record.next_vcpus,

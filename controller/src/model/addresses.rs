@@ -8,12 +8,14 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use drover_proto::v1::{Network, NetworkInterface};
-use drover_types::{DomainId, InterfaceAddress, MacAddress, NetworkId, Subnet};
+use drover_types::{DomainId, FloatingAddressId, InterfaceAddress, MacAddress, NetworkId, Subnet};
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 use smol_str::SmolStr;
 
 use super::runs::Runs;
-use super::{AddressRecord, DomainRecord, NetworkRecord, NodeRecord, records};
+use super::{
+    AddressRecord, DomainRecord, FloatingAddressRecord, NetworkRecord, NodeRecord, records,
+};
 
 /// Assumed for an agent that is too old to report its default bridge: the default of `--bridge`.
 const UNREPORTED_BRIDGE: &str = "br0";
@@ -25,6 +27,8 @@ pub enum AddressUser {
     Domain(DomainId),
     /// This network's gateway or one of its name servers.
     Network(NetworkId),
+    /// This floating address, whether or not a domain has it.
+    Floating(FloatingAddressId),
 }
 
 impl AddressUser {
@@ -33,7 +37,7 @@ impl AddressUser {
     pub fn domain(&self) -> Option<&DomainId> {
         match self {
             Self::Domain(id) => Some(id),
-            Self::Network(_) => None,
+            Self::Network(_) | Self::Floating(_) => None,
         }
     }
 }
@@ -56,6 +60,12 @@ impl<'a> From<&'a NetworkInterface> for Segment<'a> {
 impl<'a> From<&'a Network> for Segment<'a> {
     fn from(network: &'a Network) -> Self {
         Self { bridge: &network.bridge, vlan: network.vlan }
+    }
+}
+
+impl<'a> From<&'a FloatingAddressRecord> for Segment<'a> {
+    fn from(record: &'a FloatingAddressRecord) -> Self {
+        Self { bridge: &record.bridge, vlan: record.vlan }
     }
 }
 
@@ -242,6 +252,21 @@ impl AddressIndex {
         self.forget_if_empty(segment_of(record));
     }
 
+    pub(super) fn put_floating(&mut self, record: &FloatingAddressRecord) {
+        if let Some(address) = floating_address_of(record) {
+            let user = AddressUser::Floating(FloatingAddressId::trusted(&record.id));
+            self.segment(record.into()).put(address, user);
+        }
+    }
+
+    pub(super) fn remove_floating(&mut self, record: &FloatingAddressRecord) {
+        if let Some(address) = floating_address_of(record) {
+            let user = AddressUser::Floating(FloatingAddressId::trusted(&record.id));
+            self.segment(record.into()).remove(address, &user);
+            self.forget_if_empty(record.into());
+        }
+    }
+
     /// Adds an address row that was written at `revision`.
     pub(super) fn put_release(&mut self, record: &AddressRecord, revision: u64) {
         let Some(holder) = &record.holder else { return };
@@ -379,6 +404,10 @@ fn addresses_of(domain: &DomainRecord) -> impl Iterator<Item = (Segment<'_>, Int
         let addresses = nic.addresses.iter().filter_map(|text| text.parse().ok());
         addresses.map(move |address| (nic.into(), address))
     })
+}
+
+fn floating_address_of(record: &FloatingAddressRecord) -> Option<InterfaceAddress> {
+    record.floating_address.as_ref()?.address.parse().ok()
 }
 
 fn macs_of(domain: &DomainRecord) -> impl Iterator<Item = MacAddress> {

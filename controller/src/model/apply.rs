@@ -14,9 +14,9 @@ use super::loads::{Share, SharedVolume};
 use super::world::{MigrationSample, Rows, World};
 use super::{
     AddressRecord, BackupRecord, BackupSeriesRecord, BackupTargetRecord, ClockRecord,
-    ClusterRecord, Collection, DomainRecord, GarbageRecord, GroupRecord, ImageRecord, MemberRecord,
-    NetworkRecord, NodeRecord, OperationRecord, PlanRecord, SnapshotRecord, TenantRecord,
-    VolumeRecord, node_cpu, records,
+    ClusterRecord, Collection, DomainRecord, FloatingAddressRecord, GarbageRecord, GroupRecord,
+    ImageRecord, MemberRecord, NetworkRecord, NodeRecord, OperationRecord, PlanRecord,
+    SnapshotRecord, TenantRecord, VolumeRecord, node_cpu, records,
 };
 use crate::raft::GROUP_KEY;
 use crate::store::{Change, ChangeSet, MemberId, Record, Table, Versioned, View};
@@ -64,6 +64,7 @@ enum RowChange {
     BackupSeries(String, Option<BackupSeriesRecord>),
     Backup(String, Option<Box<BackupRecord>>),
     Address(String, Option<Box<AddressRecord>>),
+    FloatingAddress(String, Option<Box<FloatingAddressRecord>>),
 }
 
 impl RowChange {
@@ -110,6 +111,9 @@ impl RowChange {
             }
             table if table == Table::Addresses.number() => {
                 Self::Address(key.clone(), change.record().map(Box::new))
+            }
+            table if table == Table::FloatingAddresses.number() => {
+                Self::FloatingAddress(key.clone(), change.record().map(Box::new))
             }
             _ => return None,
         })
@@ -216,7 +220,11 @@ impl World {
         world.backups.series = by_key(view.all());
         view.all::<BackupRecord>().for_each(|row| world.backups.put(row));
         world.index_external_ids();
-        world.networks.values().for_each(|row| world.addresses.put_network(&row.value));
+        for row in world.networks.values() {
+            world.addresses.put_network(&row.value);
+            world.sales.change_network(None, Some(&row.value));
+        }
+        view.all::<FloatingAddressRecord>().for_each(|row| world.put_floating_address(row));
         for row in view.all::<AddressRecord>() {
             world.addresses.put_release(&row.value, row.mod_revision);
         }
@@ -366,6 +374,8 @@ impl World {
                 replace(&mut self.garbage, id, record, revision);
             }
             RowChange::Network(id, record) => {
+                let held = self.networks.get(&id).map(|row| &row.value);
+                self.sales.change_network(held, record.as_deref());
                 if let Some(held) = self.networks.get(&id) {
                     self.addresses.remove_network(&held.value);
                     // Assignments include these settings.
@@ -384,6 +394,11 @@ impl World {
             RowChange::Address(id, record) => {
                 self.addresses.remove_release(&id);
                 record.iter().for_each(|record| self.addresses.put_release(record, revision));
+            }
+            RowChange::FloatingAddress(id, record) => {
+                let created = self.remove_floating_address(&id).map(|row| row.create_revision);
+                let row = versioned(record.map(|record| *record), created, revision);
+                row.into_iter().for_each(|row| self.put_floating_address(row));
             }
             RowChange::Cluster(record) => {
                 let bandwidth = self.backup_limits().bytes_per_second;
@@ -439,6 +454,9 @@ impl World {
         if self.addresses.reset_for(self.nodes.values().map(|row| &row.value)) {
             self.domains.values().for_each(|row| self.addresses.put_domain(&row.value));
             self.networks.values().for_each(|row| self.addresses.put_network(&row.value));
+            self.floating_addresses
+                .values()
+                .for_each(|row| self.addresses.put_floating(&row.value));
         }
     }
 

@@ -10,6 +10,7 @@ mod apply;
 mod backups;
 mod cluster_view;
 mod desired_revisions;
+mod floating;
 mod hardware;
 mod history;
 mod index;

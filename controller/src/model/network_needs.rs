@@ -201,6 +201,7 @@ impl World {
             AssignedInterface {
                 dhcp: network.is_some_and(|network| network.dhcp),
                 provider_rules: layers.flat_map(|layer| layer.rules.iter().cloned()).collect(),
+                ..AssignedInterface::default()
             }
         };
         let all: Vec<_> = spec.interfaces.iter().map(assigned).collect();

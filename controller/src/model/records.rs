@@ -6,10 +6,11 @@ pub use drover_proto::raft::v1::{GroupRecord, MemberRecord};
 pub use drover_proto::store::v1::{
     AddressRecord, AuditRecord, BackupContent, BackupJob, BackupRecord, BackupSeriesRecord,
     BackupTargetRecord, BookingRecord, ClockRecord, ClusterRecord, ConsoleRecord,
-    DeletedDomainRecord, DeliveryRecord, DomainRecord, EventRecord, GarbageRecord, ImageRecord,
-    LedgerPageRecord, LedgerRecord, MeterRecord, Migration, MigrationStage, MoveRecord,
-    NetworkRecord, NodeRecord, OperationRecord, PlanRecord, RequestRecord, SecurityRecord,
-    SnapshotPart, SnapshotRecord, TenantRecord, TokenRecord, VolumeRecord, WebhookRecord,
+    DeletedDomainRecord, DeliveryRecord, DomainRecord, EventRecord, FloatingAddressRecord,
+    Forwarder, GarbageRecord, HeldFloatingAddress, ImageRecord, LedgerPageRecord, LedgerRecord,
+    MeterRecord, Migration, MigrationStage, MoveRecord, NetworkRecord, NodeRecord, OperationRecord,
+    PlanRecord, RequestRecord, SecurityRecord, SnapshotPart, SnapshotRecord, SubnetMove,
+    TenantRecord, TokenRecord, VolumeRecord, WebhookRecord,
 };
 use drover_proto::v1::{
     DomainState, Event, OperationKind, OperationState, PowerState, VolumeState,
@@ -65,6 +66,7 @@ record! {
     BackupSeriesRecord => BackupSeries,
     BackupRecord => Backups,
     AddressRecord => Addresses,
+    FloatingAddressRecord => FloatingAddresses,
 }
 
 impl Record for TokenRecord {

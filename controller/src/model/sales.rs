@@ -5,7 +5,13 @@ use drover_types::{DomainId, NodeId};
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 use smol_str::SmolStr;
 
-use super::{DomainRecord, PlanRecord, Rows, TenantRecord, World, records};
+use super::{
+    DomainRecord, FloatingAddressRecord, NetworkRecord, PlanRecord, Rows, TenantRecord, World,
+    records,
+};
+
+/// The limit of a tenant whose quota has no `private_networks`.
+const PRIVATE_NETWORKS_DEFAULT: u64 = 16;
 
 /// The billing data of the [`World`].
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -26,27 +32,34 @@ pub struct Sales {
 
 /// The quantities that quotas limit, in the order of [`Amounts::NAMES`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Amounts(pub [u64; 5]);
+pub struct Amounts(pub [u64; 6]);
 
 impl Amounts {
     /// The fields of a `Quota`.
-    pub const NAMES: [&str; 5] =
-        ["domains", "vcpus", "memory_bytes", "disk_bytes", "ipv4_addresses"];
+    pub const NAMES: [&str; 6] =
+        ["domains", "vcpus", "memory_bytes", "disk_bytes", "ipv4_addresses", "private_networks"];
 
     /// The resources of one domain, including a pending resize.
     #[must_use]
     pub fn of(domain: &DomainRecord) -> Self {
         let needs = records::needs(domain);
         let ipv4 = records::ip_addresses(domain).filter(|address| !address.contains(':')).count();
-        Self([1, needs.vcpus.into(), needs.memory_bytes, disk_bytes(domain), ipv4 as u64])
+        Self([1, needs.vcpus.into(), needs.memory_bytes, disk_bytes(domain), ipv4 as u64, 0])
     }
 
-    /// The limits of a quota. Unset limits become `u64::MAX`.
+    /// One IPv4 address.
+    pub const IPV4_ADDRESS: Self = Self([0, 0, 0, 0, 1, 0]);
+    /// One private network.
+    pub const PRIVATE_NETWORK: Self = Self([0, 0, 0, 0, 0, 1]);
+
+    /// The limits of a quota. Unset limits become `u64::MAX`, except that of private networks.
     #[must_use]
     pub fn allowed_by(quota: Quota) -> Self {
-        let Quota { domains, vcpus, memory_bytes, disk_bytes, ipv4_addresses } = quota;
+        let Quota { domains, vcpus, memory_bytes, disk_bytes, ipv4_addresses, private_networks } =
+            quota;
+        let private_networks = private_networks.or(Some(PRIVATE_NETWORKS_DEFAULT));
         Self(
-            [domains, vcpus, memory_bytes, disk_bytes, ipv4_addresses]
+            [domains, vcpus, memory_bytes, disk_bytes, ipv4_addresses, private_networks]
                 .map(|limit| limit.unwrap_or(u64::MAX)),
         )
     }
@@ -60,8 +73,9 @@ impl Amounts {
 
 impl From<Amounts> for Quota {
     fn from(amounts: Amounts) -> Self {
-        let [domains, vcpus, memory_bytes, disk_bytes, ipv4_addresses] = amounts.0.map(Some);
-        Self { domains, vcpus, memory_bytes, disk_bytes, ipv4_addresses }
+        let [domains, vcpus, memory_bytes, disk_bytes, ipv4_addresses, private_networks] =
+            amounts.0.map(Some);
+        Self { domains, vcpus, memory_bytes, disk_bytes, ipv4_addresses, private_networks }
     }
 }
 
@@ -110,7 +124,7 @@ impl Collection {
 }
 
 impl Sales {
-    /// The total resources of a tenant's domains.
+    /// The total resources of a tenant's domains, floating addresses and private networks.
     #[must_use]
     pub fn used_by(&self, tenant: &str) -> Amounts {
         self.used.get(tenant).copied().unwrap_or_default()
@@ -140,6 +154,32 @@ impl Sales {
         self.terminated.iter().take_while(move |(at, _)| *at <= clock_ms).map(|(_, id)| id)
     }
 
+    /// Applies a change of a network's row. Only private networks have a tenant.
+    pub(super) fn change_network(
+        &mut self,
+        before: Option<&NetworkRecord>,
+        now: Option<&NetworkRecord>,
+    ) {
+        for (record, is_added) in [(before, false), (now, true)] {
+            if let Some(network) = record.and_then(|record| record.network.as_ref()) {
+                let tenant = network.tenant.trim_start_matches("tenants/");
+                count(&mut self.used, tenant, Amounts::PRIVATE_NETWORK, is_added);
+            }
+        }
+    }
+
+    /// Adds a floating address to its tenant's total, or subtracts it.
+    pub(super) fn count_floating_address(
+        &mut self,
+        record: &FloatingAddressRecord,
+        is_added: bool,
+    ) {
+        if let Some(floating) = record.floating_address.as_ref().filter(|floating| !floating.ipv6) {
+            let tenant = floating.tenant.trim_start_matches("tenants/");
+            count(&mut self.used, tenant, Amounts::IPV4_ADDRESS, is_added);
+        }
+    }
+
     /// Applies a change of a domain's row.
     pub(super) fn change_domain(
         &mut self,
@@ -156,21 +196,29 @@ impl Sales {
         for (domain, is_added) in [(before, false), (now, true)] {
             let Some(domain) = domain else { continue };
             let (tenant, plan, amounts, delete_clock_ms) = counted(domain);
-            let combine = if is_added { u64::wrapping_add } else { u64::wrapping_sub };
-            for (sums, key) in [(&mut self.used, tenant), (&mut self.sold, plan)] {
-                let held = sums.get(key).copied().unwrap_or_default();
-                let sum = Amounts(std::array::from_fn(|at| combine(held.0[at], amounts.0[at])));
-                match key.is_empty() || sum.domains() == 0 {
-                    true => drop(sums.remove_mut(key)),
-                    false => sums.insert_mut(key.to_owned(), sum),
-                }
-            }
+            count(&mut self.used, tenant, amounts, is_added);
+            count(&mut self.sold, plan, amounts, is_added);
             let due = (delete_clock_ms, records::domain_id(domain));
             match is_added && delete_clock_ms != 0 {
                 true => self.terminated.insert_mut(due),
                 false => drop(self.terminated.remove_mut(&due)),
             }
         }
+    }
+}
+
+fn count(
+    sums: &mut RedBlackTreeMapSync<String, Amounts>,
+    key: &str,
+    amounts: Amounts,
+    is_added: bool,
+) {
+    let combine = if is_added { u64::wrapping_add } else { u64::wrapping_sub };
+    let held = sums.get(key).copied().unwrap_or_default();
+    let sum = Amounts(std::array::from_fn(|at| combine(held.0[at], amounts.0[at])));
+    match key.is_empty() || sum == Amounts::default() {
+        true => drop(sums.remove_mut(key)),
+        false => sums.insert_mut(key.to_owned(), sum),
     }
 }
 

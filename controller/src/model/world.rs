@@ -9,12 +9,14 @@ use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
 use super::addresses::AddressIndex;
 use super::desired_revisions::DesiredRevisions;
+use super::floating::FloatingIndex;
 use super::index::Index;
 use super::loads::{Load, Loads, PoolAllocation};
 use super::records;
 use super::{
-    Backups, ClusterRecord, DomainRecord, GarbageRecord, GroupRecord, History, ImageRecord,
-    MemberRecord, NetworkRecord, NodeRecord, OperationRecord, Sales, SnapshotRecord, VolumeRecord,
+    Backups, ClusterRecord, DomainRecord, FloatingAddressRecord, GarbageRecord, GroupRecord,
+    History, ImageRecord, MemberRecord, NetworkRecord, NodeRecord, OperationRecord, Sales,
+    SnapshotRecord, VolumeRecord,
 };
 use crate::scheduler::{Origin, PoolNeeds, snapshots_follow};
 use crate::store::{MemberId, Versioned};
@@ -54,6 +56,9 @@ pub struct World {
     pub garbage: Rows<String, GarbageRecord>,
     /// All networks, by id.
     pub networks: Rows<String, NetworkRecord>,
+    /// All floating addresses, by id.
+    pub floating_addresses: Rows<String, FloatingAddressRecord>,
+    pub(super) floating: FloatingIndex,
     /// All snapshots, by id.
     pub snapshots: Rows<String, SnapshotRecord>,
     /// Backups and their targets.
@@ -133,6 +138,8 @@ impl World {
             ("images", self.images == other.images),
             ("garbage", self.garbage == other.garbage),
             ("networks", self.networks == other.networks),
+            ("floating_addresses", self.floating_addresses == other.floating_addresses),
+            ("floating", self.floating == other.floating),
             ("snapshots", self.snapshots == other.snapshots),
             ("backups", self.backups == other.backups),
             ("relocating", self.relocating == other.relocating),

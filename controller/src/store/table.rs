@@ -75,6 +75,8 @@ pub enum Table {
     Backups = 34,
     /// The past holders of IP addresses.
     Addresses = 35,
+    /// IP addresses that move between domains.
+    FloatingAddresses = 36,
 }
 
 impl Table {

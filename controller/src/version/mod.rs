@@ -45,13 +45,15 @@ pub enum ClusterVersion {
     Failover,
     /// 11: changed networks, VLANs, DHCP, provider rules and further IP protocols in rules.
     Networks,
+    /// 12: routed and private networks, and floating addresses.
+    Routing,
     /// A number above [`Self::LATEST`], from a newer member or backup. Build it with `from`.
     Newer(u32),
 }
 
 impl ClusterVersion {
     /// The newest version that this controller supports.
-    pub const LATEST: Self = Self::Networks;
+    pub const LATEST: Self = Self::Routing;
 
     /// The number that is stored and sent to other members.
     #[must_use]
@@ -69,6 +71,7 @@ impl ClusterVersion {
             Self::HotAdd => 9,
             Self::Failover => 10,
             Self::Networks => 11,
+            Self::Routing => 12,
             Self::Newer(number) => number,
         }
     }
@@ -89,6 +92,7 @@ impl From<u32> for ClusterVersion {
             9 => Self::HotAdd,
             10 => Self::Failover,
             11 => Self::Networks,
+            12 => Self::Routing,
             _ => Self::Newer(number),
         }
     }

@@ -160,6 +160,31 @@ pub(super) const GATED: &[(ClusterVersion, &[&str])] = &[
             "ProviderRules: rules",
         ],
     ),
+    (
+        ClusterVersion::Routing,
+        &[
+            "DomainRecord: forwarders floating_addresses",
+            "FloatingAddress: name network address ipv6 tenant domain reverse_dns state",
+            "FloatingAddress: state_reason create_time etag",
+            "FloatingAddressRecord: id floating_address domain_uid withdrawing_nodes bridge vlan",
+            "FloatingAddressState: FLOATING_ADDRESS_STATE_UNSPECIFIED FLOATING_ADDRESS_STATE_MOVING",
+            "FloatingAddressState: FLOATING_ADDRESS_STATE_UNASSIGNED",
+            "FloatingAddressState: FLOATING_ADDRESS_STATE_ASSIGNED",
+            "Forwarder: node epoch announces confirmed_clock_ms",
+            "HeldFloatingAddress: id address network interface since_ms",
+            "Network: mode routing tenant encrypted allow_any_source",
+            "NetworkInterface: ipv6_prefixes",
+            "NetworkMode: NETWORK_MODE_UNSPECIFIED NETWORK_MODE_BRIDGED NETWORK_MODE_ROUTED",
+            "NetworkMode: NETWORK_MODE_PRIVATE",
+            "NetworkRecord: subnet_move move_generation forwarders",
+            "Quota: private_networks",
+            "Routing: upstream node allow_forwarding ipv6_prefix_length forward_seconds next_node",
+            "Routing: hook_error",
+            "SubnetMove: to job attempts clock_ms error",
+            "Upstream: UPSTREAM_UNSPECIFIED UPSTREAM_STATIC UPSTREAM_FAILOVER UPSTREAM_BGP",
+            "Upstream: UPSTREAM_ON_LINK",
+        ],
+    ),
 ];
 
 /// Fields that are stored without a version gate, and why.
@@ -204,7 +229,8 @@ pub(super) const EXEMPT: &[(&str, &[&str])] = &[
         &[
             "NodeCapacity: xen",
             "NodeRecord: default_bridge machine_version cpu_model supports_failover fencing_pools",
-            "NodeRecord: network_version",
+            "NodeRecord: network_version tunnel uplinks has_failover_hook",
+            "TunnelEndpoint: address wireguard_key",
         ],
     ),
     (

@@ -36,6 +36,7 @@ pub(super) const ROW_TYPES: &[(Table, &str)] = &[
     (Table::BackupSeries, "drover.store.v1.BackupSeriesRecord"),
     (Table::Backups, "drover.store.v1.BackupRecord"),
     (Table::Addresses, "drover.store.v1.AddressRecord"),
+    (Table::FloatingAddresses, "drover.store.v1.FloatingAddressRecord"),
     (Table::Tokens, "drover.store.v1.TokenRecord"),
     (Table::Cluster, "drover.store.v1.ClusterRecord"),
     (Table::Clock, "drover.store.v1.ClockRecord"),

@@ -87,6 +87,7 @@ fn existing_versions_gain_no_fields() {
         (ClusterVersion::HotAdd, 6),
         (ClusterVersion::Failover, 120),
         (ClusterVersion::Networks, 16),
+        (ClusterVersion::Routing, 63),
     ];
     assert_eq!(counts.last().unwrap().0, ClusterVersion::LATEST, "add the new version's count");
     for (version, count) in counts {

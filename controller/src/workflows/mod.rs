@@ -23,6 +23,7 @@
 //! | [`backup`] | backups to S3 or a directory, and restores |
 //! | [`billing`] | tenants, plans, contracts and usage |
 //! | [`migration`] | live and cold migration |
+//! | [`routing`] | routes and forwarding in routed networks |
 //! | [`domain`] | operations on a single domain, including snapshots and hot plug |
 //! | [`storage`], [`network`] | volumes, images and garbage; networks and address allocation |
 //! | `base` | shared types and checks; the public ones are exported here |
@@ -35,6 +36,7 @@ pub mod engine;
 pub mod migration;
 pub mod network;
 pub mod node;
+pub mod routing;
 pub mod storage;
 #[cfg(test)]
 mod tests;

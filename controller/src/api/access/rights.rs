@@ -94,6 +94,9 @@ pub fn right(method: Method) -> Right {
         M::GetNetwork | M::ListNetworks | M::ListAddressHolders => ALL_BUT_TENANTS,
         M::CreateNetwork | M::UpdateNetwork | M::DeleteNetwork => OPERATOR,
 
+        M::GetFloatingAddress | M::ListFloatingAddresses => ALL_ROLES,
+        M::CreateFloatingAddress | M::UpdateFloatingAddress | M::DeleteFloatingAddress => OWNER,
+
         M::GetOperation | M::WaitOperation | M::WatchOperation | M::ListOperations => ALL_ROLES,
         M::CancelOperation => OPERATOR,
 

@@ -112,7 +112,15 @@ impl DesiredTracker {
             self.rest = Some(rest.clone());
             let NodeDesiredState { domains, volumes, snapshots, garbage, jobs } = rest;
             let key = String::new();
-            parts.push(DesiredPart { key, domains, volumes, garbage, snapshots, jobs });
+            parts.push(DesiredPart {
+                key,
+                domains,
+                volumes,
+                garbage,
+                snapshots,
+                jobs,
+                routes: Vec::new(),
+            });
         }
         let seen = std::mem::replace(&mut self.seen, world.revision);
         let changed = world.desired_revisions().since(node, seen).filter(|_| !is_first);

@@ -81,6 +81,8 @@ pub fn reconcile(cx: &Context<'_>, mut queue: WorkQueue) -> ReconcileResult {
             steps.push(step);
         }
     }
+    // Few addresses move at a time, so every pass examines all of them.
+    steps.extend(network::floating::steps(cx, |id| busy.contains(id) || rest.domains.contains(id)));
     steps.extend(volume_state::steps(cx, &queue, &busy));
     steps.extend(garbage::steps(cx, &queue, &mut rest));
     steps.extend(image::steps(cx, &queue));

@@ -7,6 +7,7 @@
 
 mod admit;
 mod allocate;
+pub mod floating;
 pub mod history;
 pub(crate) mod refresh;
 

@@ -1,0 +1,59 @@
+//! The rows of floating addresses, and their indexes.
+
+use rpds::RedBlackTreeSetSync;
+
+use super::index::Index;
+use super::{DomainRecord, FloatingAddressRecord, World};
+use crate::store::Versioned;
+
+/// The ids of floating addresses.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct FloatingIndex {
+    /// By the uid of the domain that has or gets the address.
+    by_domain: Index<String, String>,
+    /// Those that a node has yet to withdraw.
+    moving: RedBlackTreeSetSync<String>,
+}
+
+impl World {
+    /// The floating addresses that the domain has or is about to get.
+    pub fn floating_addresses_of<'a>(
+        &'a self,
+        domain: &'a DomainRecord,
+    ) -> impl Iterator<Item = &'a Versioned<FloatingAddressRecord>> {
+        self.floating.by_domain.of(&domain.uid).filter_map(|id| self.floating_addresses.get(id))
+    }
+
+    /// The floating addresses that a node has yet to withdraw.
+    pub fn moving_floating_addresses(
+        &self,
+    ) -> impl Iterator<Item = &Versioned<FloatingAddressRecord>> {
+        self.floating.moving.iter().filter_map(|id| self.floating_addresses.get(id))
+    }
+
+    pub(super) fn put_floating_address(&mut self, row: Versioned<FloatingAddressRecord>) {
+        let record = &row.value;
+        if !record.domain_uid.is_empty() {
+            self.floating.by_domain.put(record.domain_uid.clone(), record.id.clone());
+        }
+        if !record.withdrawing_nodes.is_empty() {
+            self.floating.moving.insert_mut(record.id.clone());
+        }
+        self.addresses.put_floating(record);
+        self.sales.count_floating_address(record, true);
+        self.floating_addresses.insert_mut(record.id.clone(), row);
+    }
+
+    pub(super) fn remove_floating_address(
+        &mut self,
+        id: &str,
+    ) -> Option<Versioned<FloatingAddressRecord>> {
+        let row = self.floating_addresses.get(id)?.clone();
+        self.floating_addresses.remove_mut(id);
+        self.floating.by_domain.remove(&row.value.domain_uid, id);
+        self.floating.moving.remove_mut(id);
+        self.addresses.remove_floating(&row.value);
+        self.sales.count_floating_address(&row.value, false);
+        Some(row)
+    }
+}

@@ -1,0 +1,5 @@
+//! Floating addresses.
+
+mod moves;
+
+pub(crate) use self::moves::steps;

@@ -1,0 +1,1 @@
+//! The routes of routed networks, and the tunnels of private ones.

@@ -1,0 +1,1 @@
+//! Routes, forwarding and failover hooks.
