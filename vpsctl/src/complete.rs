@@ -53,7 +53,9 @@ fn with_names(command: Command) -> Command {
                 noun @ ("node" | "domain" | "image" | "volume" | "snapshot" | "network" | "token"),
                 _,
             ) => noun,
-            (noun @ ("operation" | "tenant" | "plan" | "webhook" | "context"), _) => noun,
+            (noun @ ("operation" | "tenant" | "plan" | "webhook" | "context" | "floating"), _) => {
+                noun
+            }
             _ => return arg,
         }
         .to_owned();

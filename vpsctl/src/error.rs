@@ -297,6 +297,9 @@ fn missing_hint(message: &str) -> Option<String> {
     if message.contains("backupTargets/") {
         return Some("vpsctl backup target list shows the existing targets".to_owned());
     }
+    if message.contains("floatingAddresses/") {
+        return Some("vpsctl floating list shows the existing floating addresses".to_owned());
+    }
     const NOUNS: [&str; 9] = [
         "backup",
         "snapshot",

@@ -11,6 +11,10 @@ mod address;
 #[path = "controller/backups.rs"]
 mod backups;
 mod common;
+#[path = "controller/floating.rs"]
+mod floating;
+#[path = "controller/network_modes.rs"]
+mod network_modes;
 #[path = "controller/networks.rs"]
 mod networks;
 #[path = "controller/usability.rs"]

@@ -38,7 +38,8 @@ pub(crate) struct TenantArgs {
     /// Human-readable name
     #[arg(long, value_name = "TEXT")]
     pub(crate) display_name: Option<String>,
-    /// Replace the quota: any of domains=N,vcpus=N,memory=SIZE,disk=SIZE,ipv4=N, or none
+    /// Replace the quota: any of domains=N,vcpus=N,memory=SIZE,disk=SIZE,ipv4=N,
+    /// private-networks=N, or none. The default is no limit, except for 16 private networks
     #[arg(long, value_name = "LIMITS", value_parser = parse::billing::quota)]
     pub(crate) quota: Option<Quota>,
 }

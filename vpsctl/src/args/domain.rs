@@ -115,7 +115,7 @@ Examples:
     /// Add a network interface to a domain, which must then be configured in the guest
     ///
     /// A running domain needs a Linux guest with virtio devices and machine version 3. An interface
-    /// cannot be removed.
+    /// cannot be removed. A tenant can add an interface in one of its private networks.
     #[command(after_help = "Example:\n  vpsctl domain add-interface web1 network=private")]
     AddInterface {
         #[command(flatten)]

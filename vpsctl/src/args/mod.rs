@@ -8,6 +8,7 @@ mod billing;
 mod cluster;
 mod domain;
 mod firewall;
+mod floating;
 mod network;
 mod node;
 mod placement;
@@ -40,7 +41,10 @@ pub(crate) use self::{
         SetDomainArgs, VncArgs,
     },
     firewall::{AddRuleArgs, FirewallCommand, ProviderCommand, RuleArgs, SetFirewallArgs, Switch},
-    network::{CreateNetworkArgs, NetworkCommand, NetworkSettings, SetNetworkArgs},
+    floating::{CreateFloatingArgs, FloatingCommand},
+    network::{
+        CreateNetworkArgs, ModeArgs, NetworkCommand, NetworkSettings, SetNetworkArgs, UpstreamKind,
+    },
     node::{
         DeclareDeadArgs, DrainArgs, MaintenanceCommand, NodeCommand, OrphanCommand, SetNodeArgs,
         VerifyNodeArgs,
@@ -168,6 +172,9 @@ pub(crate) enum Command {
     /// Manage networks and their IP address ranges
     #[command(subcommand)]
     Network(NetworkCommand),
+    /// Manage floating IP addresses, which move between a tenant's domains
+    #[command(subcommand)]
+    Floating(FloatingCommand),
     /// Manage a domain's firewall rules, anti-spoofing and rate limits
     #[command(subcommand)]
     Firewall(FirewallCommand),

@@ -1,6 +1,7 @@
 //! `vpsctl network`.
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum, value_parser};
+use drover_proto::v1::{NetworkMode, Upstream};
 use drover_types::AddressRange;
 use prost_types::Timestamp;
 
@@ -9,7 +10,7 @@ use crate::parse;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum NetworkCommand {
-    /// Create a network: an IP address range for domains, and the bridge they attach to
+    /// Create a bridged, routed or private network, from which domains get IP addresses
     #[command(after_help = "\
 Examples:
   vpsctl network create lan --subnet 10.0.0.0/24 --gateway 10.0.0.1 --dns 10.0.0.53
@@ -26,6 +27,16 @@ Individually routed addresses, with a gateway outside the subnet:
 A VLAN that reaches only some nodes, with DHCP:
   vpsctl network create fra --subnet 10.5.0.0/24 --vlan 100 --node-label site=fra --dhcp on
 
+A subnet that the hosting provider routes to one node, which needs an uplink (DROVER_UPLINKS):
+  vpsctl network create public --mode routed --node host1 --subnet 203.0.113.8/29 \\
+      --ipv6-subnet 2001:db8:0:5::/64 --ipv6-prefix-length 80 --dhcp on
+
+Routed addresses that the nodes announce with BGP:
+  vpsctl network create anywhere --mode routed --upstream bgp --subnet 198.51.100.0/24
+
+A tenant's private network:
+  vpsctl network create backend --mode private --tenant acme --subnet 10.0.0.0/24 --encrypted
+
 A domain in a network:
   vpsctl domain create web1 --memory 1GiB --disk image=debian13,size=10GiB --network lan")]
     Create(Box<CreateNetworkArgs>),
@@ -35,9 +46,10 @@ Examples:
   vpsctl network set lan --add-range 10.0.0.200-10.0.0.250
   vpsctl network set lan --block 10.0.0.66 --dns 9.9.9.9,1.1.1.1
   vpsctl network set lan --mac 10.0.0.70=02:00:00:1a:2b:3c
+  vpsctl network set public --node host2 --allow-forwarding true
 
-The value none removes a gateway, name servers, MTU, node labels or a fixed MAC address. The bridge,
-VLAN and subnets cannot be changed, but a missing IPv4 or IPv6 subnet can be added.")]
+The value none removes a gateway, name servers, MTU, node labels or a fixed MAC address. The mode,
+upstream, bridge, VLAN and subnets cannot be changed, but a missing IPv4 or IPv6 subnet can be added.")]
     Set(Box<SetNetworkArgs>),
     /// List the domains that have or had an IP address
     #[command(after_help = "\
@@ -54,6 +66,7 @@ Example:
     /// List networks and their address usage
     List,
     /// Show one network
+    #[command(alias = "get")]
     Show(NetworkName),
     /// Delete a network that no domain uses
     Delete(NetworkName),
@@ -79,6 +92,87 @@ pub(crate) struct CreateNetworkArgs {
     /// The VLAN, 1 to 4094, on a bridge that filters VLANs [default: none]
     #[arg(long, value_name = "ID", value_parser = parse::vlan)]
     pub(crate) vlan: Option<u32>,
+    #[command(flatten)]
+    pub(crate) mode: ModeArgs,
+}
+
+const ROUTED: &str = "Routed networks";
+const PRIVATE: &str = "Private networks";
+
+#[derive(Args, Debug)]
+pub(crate) struct ModeArgs {
+    /// How the nodes connect the domains' interfaces
+    #[arg(long, default_value = "bridged")]
+    pub(crate) mode: ModeKind,
+    /// How the upstream router finds the node for an address [default: static]
+    #[arg(long, help_heading = ROUTED)]
+    pub(crate) upstream: Option<UpstreamKind>,
+    /// The node to which the upstream router sends the subnets; required for a static upstream
+    #[arg(long, help_heading = ROUTED, value_parser = parse::node)]
+    pub(crate) node: Option<String>,
+    /// With a static upstream, let domains run on other nodes, to which --node forwards their traffic
+    #[arg(long, help_heading = ROUTED)]
+    pub(crate) allow_forwarding: bool,
+    /// Length of the IPv6 prefix that each interface gets, 48 to 128 [default: 64, or 128 for on-link]
+    #[arg(long, help_heading = ROUTED, value_name = "N", value_parser = value_parser!(u32).range(48..=128))]
+    pub(crate) ipv6_prefix_length: Option<u32>,
+    /// After addresses have moved, their previous node forwards traffic until none has arrived for
+    /// this many seconds, 1 to 3600 [default: 30]
+    #[arg(long, help_heading = ROUTED, value_name = "N", value_parser = value_parser!(u32).range(1..=3600))]
+    pub(crate) forward_seconds: Option<u32>,
+    /// The owner, whose domains can join the network [default: the token's tenant, otherwise the
+    /// provider]
+    #[arg(long, help_heading = PRIVATE, value_parser = parse::tenant)]
+    pub(crate) tenant: Option<String>,
+    /// Encrypt traffic between nodes with WireGuard; the nodes need the package wireguard-tools
+    #[arg(long, help_heading = PRIVATE)]
+    pub(crate) encrypted: bool,
+    /// Turn anti-spoofing off, so that a guest can be a router for the others
+    #[arg(long, help_heading = PRIVATE)]
+    pub(crate) allow_any_source: bool,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(crate) enum ModeKind {
+    /// To an Ethernet segment or VLAN that the nodes share
+    Bridged,
+    /// Each node routes its guests' addresses, as rented servers require
+    Routed,
+    /// To one tenant's VXLAN segment, whose subnet may overlap others
+    Private,
+}
+
+impl From<ModeKind> for NetworkMode {
+    fn from(kind: ModeKind) -> Self {
+        match kind {
+            ModeKind::Bridged => Self::Bridged,
+            ModeKind::Routed => Self::Routed,
+            ModeKind::Private => Self::Private,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(crate) enum UpstreamKind {
+    /// It always routes the subnets to one node
+    Static,
+    /// It routes the subnets to one node, and the agents' failover hook moves them to another
+    Failover,
+    /// The nodes' BGP daemons announce each address
+    Bgp,
+    /// It resolves each address on the uplink, where the nodes answer by proxy ARP or NDP
+    OnLink,
+}
+
+impl From<UpstreamKind> for Upstream {
+    fn from(kind: UpstreamKind) -> Self {
+        match kind {
+            UpstreamKind::Static => Self::Static,
+            UpstreamKind::Failover => Self::Failover,
+            UpstreamKind::Bgp => Self::Bgp,
+            UpstreamKind::OnLink => Self::OnLink,
+        }
+    }
 }
 
 #[derive(Args, Debug)]
@@ -97,6 +191,19 @@ pub(crate) struct SetNetworkArgs {
     /// Allow these addresses again
     #[arg(long, value_name = "RANGE", value_parser = parse::address_range, value_delimiter = ',')]
     pub(crate) unblock: Vec<AddressRange>,
+    /// The node to which the upstream router now sends the subnets
+    #[arg(long, help_heading = ROUTED, value_parser = parse::node)]
+    pub(crate) node: Option<String>,
+    /// With a static upstream, let domains run on other nodes, to which --node forwards their traffic
+    #[arg(long, help_heading = ROUTED, value_name = "BOOL")]
+    pub(crate) allow_forwarding: Option<bool>,
+    /// After addresses have moved, their previous node forwards traffic until none has arrived for
+    /// this many seconds, 1 to 3600
+    #[arg(long, help_heading = ROUTED, value_name = "N", value_parser = value_parser!(u32).range(1..=3600))]
+    pub(crate) forward_seconds: Option<u32>,
+    /// Turn anti-spoofing off, so that a guest can be a router for the others
+    #[arg(long, help_heading = PRIVATE, value_name = "BOOL")]
+    pub(crate) allow_any_source: Option<bool>,
 }
 
 // An empty string stands for `none`.
@@ -106,14 +213,14 @@ pub(crate) struct NetworkSettings {
     #[arg(long, value_name = "SUBNET", value_parser = parse::subnet)]
     pub(crate) subnet: Option<String>,
     /// The default gateway. If it is outside the subnet, each address is routed individually
-    /// [default: none]
+    /// [default: none, or 169.254.0.1 in a routed network]
     #[arg(long, value_name = "ADDRESS", value_parser = parse::or_none(parse::interface_address))]
     pub(crate) gateway: Option<String>,
     /// DNS server (up to 4), repeated or comma-separated. Its address is never assigned to a domain
     #[arg(long, value_name = "ADDRESS", value_parser = parse::or_none(parse::name_server), value_delimiter = ',')]
     pub(crate) dns: Vec<String>,
     /// MTU for the guests, from 1280 to 9216. The nodes' bridges must support it [default: none, so
-    /// guests use 1500]
+    /// guests use 1500; in a private network 1450, or 1370 if it is encrypted]
     #[arg(long, value_name = "BYTES", value_parser = parse::or_none(parse::number))]
     pub(crate) mtu: Option<u32>,
     /// First address to assign [default: the subnet's first usable address]
@@ -151,7 +258,8 @@ pub(crate) struct NetworkSettings {
     /// the bridge]
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse::or_none(parse::node_label))]
     pub(crate) node_label: Vec<String>,
-    /// Let the agents answer DHCPv4, DHCPv6 and router solicitations [default: off]
+    /// Let the agents answer DHCPv4, DHCPv6 and router solicitations [default: off, or on in a
+    /// private network]
     #[arg(long, value_name = "on|off")]
     pub(crate) dhcp: Option<Switch>,
 }

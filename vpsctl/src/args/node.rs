@@ -130,8 +130,8 @@ pub(crate) struct VerifyNodeArgs {
     /// The node to migrate to, which may be cordoned [default: chosen by the scheduler]
     #[arg(long, value_name = "NODE", value_parser = parse::node)]
     pub(crate) peer: Option<String>,
-    /// Use a free address of this network, and check that its gateway answers [default: test only
-    /// the node's default bridge]
+    /// Use a free address of this bridged network, and check that its gateway answers [default: test
+    /// only the node's default bridge]
     #[arg(long, value_name = "NETWORK", value_parser = parse::network)]
     pub(crate) network: Option<String>,
     /// The pool for the guest's disk [default: the node's first pool]

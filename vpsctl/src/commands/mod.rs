@@ -11,6 +11,7 @@ mod domain;
 mod events;
 mod files;
 mod firewall;
+mod floating;
 pub(crate) mod identity;
 mod image;
 mod import;
@@ -18,7 +19,7 @@ mod import_xl;
 mod lifecycle;
 mod maintenance;
 mod member;
-mod network;
+pub(crate) mod network;
 mod node;
 mod operation;
 mod plan;
@@ -162,6 +163,7 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Error> {
         Command::Backup(command) => backup::run(&context, command).await,
         Command::Pool(command) => storage::pool(&context, command).await,
         Command::Network(command) => network::run(&context, command).await,
+        Command::Floating(command) => floating::run(&context, command, cli.global.timeout).await,
         Command::Firewall(command) => firewall::run(&context, command).await,
         Command::Operation(command) => operation::run(&context, command).await,
         Command::Cluster(command) => cluster::run(&context, command).await,

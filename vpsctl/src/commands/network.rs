@@ -4,7 +4,8 @@ use std::time::SystemTime;
 
 use drover_proto::v1::{
     CreateNetworkRequest, DeleteNetworkRequest, GetNetworkRequest, ListAddressHoldersRequest,
-    ListNetworksRequest, Network, UpdateNetworkRequest,
+    ListFloatingAddressesRequest, ListNetworksRequest, Network, NetworkMode, Routing,
+    UpdateNetworkRequest, Upstream, floating_address_service_client::FloatingAddressServiceClient,
     network_service_client::NetworkServiceClient,
 };
 use drover_types::{AddressPool, AddressRange};
@@ -13,16 +14,22 @@ use tonic::Code;
 
 use super::{Context, all_pages, call, firewall::retried, request_id};
 use crate::{
-    args::{CreateNetworkArgs, NetworkCommand, NetworkSettings, SetNetworkArgs, Switch},
+    args::{CreateNetworkArgs, ModeArgs, NetworkCommand, NetworkSettings, SetNetworkArgs, Switch},
     error::Error,
-    out::{human::short, json, pages},
+    out::{
+        human::{enum_name, short},
+        json, pages,
+    },
 };
 
 pub(super) async fn run(context: &Context, command: NetworkCommand) -> Result<(), Error> {
     match command {
         NetworkCommand::Create(args) => {
             let network = network_from_args(*args)?;
-            require_support(context, has_newer_settings(&network)).await?;
+            match network.mode() {
+                NetworkMode::Routed | NetworkMode::Private => require_modes(context).await?,
+                _ => require_support(context, has_newer_settings(&network)).await?,
+            }
             let request = CreateNetworkRequest { network: Some(network), request_id: request_id() };
             let network = call!(context, NetworkServiceClient::create_network, request)?;
             context.answer(|| json::object(&network), || created(&network))
@@ -81,7 +88,7 @@ fn created(network: &Network) -> String {
         [(&network.subnet, &network.gateway), (&network.ipv6_subnet, &network.ipv6_gateway)]
     {
         let pool = AddressPool::new(subnet, gateway, "", "");
-        if pool.is_ok_and(|pool| pool.is_routed_singly()) {
+        if network.routing.is_none() && pool.is_ok_and(|pool| pool.is_routed_singly()) {
             text.push_str(&format!(
                 "addresses are routed individually, because the gateway {gateway} is outside \
                  {subnet}\n"
@@ -96,11 +103,18 @@ pub(super) async fn require_support(context: &Context, is_used: bool) -> Result<
     if !is_used {
         return Ok(());
     }
-    match call!(
-        context,
-        NetworkServiceClient::list_address_holders,
-        ListAddressHoldersRequest::default()
-    ) {
+    let request = ListAddressHoldersRequest::default();
+    is_implemented(call!(context, NetworkServiceClient::list_address_holders, request))
+}
+
+/// Fails if the controllers predate routed and private networks, and would create a bridged one.
+pub(crate) async fn require_modes(context: &Context) -> Result<(), Error> {
+    let request = ListFloatingAddressesRequest { page_size: 1, ..Default::default() };
+    is_implemented(call!(context, FloatingAddressServiceClient::list_floating_addresses, request))
+}
+
+fn is_implemented<T>(probe: Result<T, Error>) -> Result<(), Error> {
+    match probe {
         Err(Error::Refused(status)) if status.code() == Code::Unimplemented => Err(Error::Local(
             "the controllers do not support this setting: upgrade them first".into(),
         )),
@@ -145,13 +159,95 @@ fn network_from_args(args: CreateNetworkArgs) -> Result<Network, Error> {
         vlan: args.vlan.unwrap_or_default(),
         ..Network::default()
     };
+    apply_mode(&mut network, args.mode)?;
     apply(&mut network, &args.settings)?;
     Ok(network)
+}
+
+/// Applies `--mode` and its flags, and rejects the flags of other modes.
+fn apply_mode(network: &mut Network, args: ModeArgs) -> Result<(), Error> {
+    use NetworkMode::{Bridged, Private, Routed};
+    let mode = NetworkMode::from(args.mode);
+    for (flag, is_given, needed) in [
+        ("--bridge", !network.bridge.is_empty(), Bridged),
+        ("--vlan", network.vlan != 0, Bridged),
+        ("--upstream", args.upstream.is_some(), Routed),
+        ("--node", args.node.is_some(), Routed),
+        ("--allow-forwarding", args.allow_forwarding, Routed),
+        ("--ipv6-prefix-length", args.ipv6_prefix_length.is_some(), Routed),
+        ("--forward-seconds", args.forward_seconds.is_some(), Routed),
+        ("--tenant", args.tenant.is_some(), Private),
+        ("--encrypted", args.encrypted, Private),
+        ("--allow-any-source", args.allow_any_source, Private),
+    ] {
+        if is_given && mode != needed {
+            let needed = enum_name(needed.as_str_name(), "NETWORK_MODE_");
+            return Err(Error::Usage(format!("{flag} applies only to --mode {needed}")));
+        }
+    }
+    match mode {
+        NetworkMode::Unspecified | Bridged => return Ok(()),
+        Routed => {
+            let upstream = args.upstream.map_or(Upstream::Static, Upstream::from);
+            if upstream == Upstream::Static && args.node.is_none() {
+                return Err(Error::Usage(
+                    "a static upstream needs --node, the node to which it routes the subnets: set \
+                     that, or choose another --upstream"
+                        .into(),
+                ));
+            }
+            network.routing = Some(Routing {
+                upstream: upstream.into(),
+                node: args.node.unwrap_or_default(),
+                allow_forwarding: args.allow_forwarding,
+                ipv6_prefix_length: args.ipv6_prefix_length.unwrap_or_default(),
+                forward_seconds: args.forward_seconds.unwrap_or_default(),
+                ..Routing::default()
+            });
+        }
+        Private => {
+            network.tenant = args.tenant.unwrap_or_default();
+            network.encrypted = args.encrypted;
+            network.allow_any_source = args.allow_any_source;
+            // cloud-init does not configure an interface that is added to a running guest.
+            network.dhcp = true;
+        }
+    }
+    network.set_mode(mode);
+    Ok(())
+}
+
+/// Applies the flags of `network set` for routed and private networks, and returns their fields.
+fn set_mode(network: &mut Network, args: &SetNetworkArgs) -> Result<Vec<&'static str>, Error> {
+    use NetworkMode::{Private, Routed};
+    let mut paths = Vec::new();
+    for (flag, is_given, path, needed) in [
+        ("--node", args.node.is_some(), "routing.node", Routed),
+        ("--allow-forwarding", args.allow_forwarding.is_some(), "routing.allow_forwarding", Routed),
+        ("--forward-seconds", args.forward_seconds.is_some(), "routing.forward_seconds", Routed),
+        ("--allow-any-source", args.allow_any_source.is_some(), "allow_any_source", Private),
+    ] {
+        if is_given && network.mode() != needed {
+            let needed = enum_name(needed.as_str_name(), "NETWORK_MODE_");
+            return Err(Error::Usage(format!("{flag} applies only to a {needed} network")));
+        }
+        paths.extend(is_given.then_some(path));
+    }
+    if let Some(routing) = &mut network.routing {
+        if let Some(node) = &args.node {
+            routing.node.clone_from(node);
+        }
+        routing.allow_forwarding = args.allow_forwarding.unwrap_or(routing.allow_forwarding);
+        routing.forward_seconds = args.forward_seconds.unwrap_or(routing.forward_seconds);
+    }
+    network.allow_any_source = args.allow_any_source.unwrap_or(network.allow_any_source);
+    Ok(paths)
 }
 
 /// Applies the flags of `network set`, and returns the fields that they name.
 fn set(network: &mut Network, args: &SetNetworkArgs) -> Result<Vec<&'static str>, Error> {
     let mut paths = apply(network, &args.settings)?;
+    paths.extend(set_mode(network, args)?);
     if !args.add_range.is_empty() {
         let mut ranges = parsed(&network.ranges);
         // Without ranges of its IP version, a network has one from its first to its last address.

@@ -5,7 +5,7 @@ use drover_proto::v1::{
     UpdateTenantRequest, tenant_service_client::TenantServiceClient,
 };
 
-use super::{Context, all_pages, call, request_id};
+use super::{Context, all_pages, call, network::require_modes, request_id};
 use crate::{
     args::TenantCommand,
     error::Error,
@@ -13,6 +13,11 @@ use crate::{
 };
 
 pub(super) async fn run(context: &Context, command: TenantCommand) -> Result<(), Error> {
+    if let TenantCommand::Create(args) | TenantCommand::Set(args) = &command
+        && args.quota.is_some_and(|quota| quota.private_networks.is_some())
+    {
+        require_modes(context).await?;
+    }
     let tenant = match command {
         TenantCommand::Create(args) => {
             let tenant = Tenant {

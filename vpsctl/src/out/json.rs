@@ -49,6 +49,7 @@ view!(
     Event,
     Finding,
     Firewall,
+    FloatingAddress,
     Guest,
     Image,
     Link,

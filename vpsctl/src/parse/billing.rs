@@ -4,7 +4,7 @@ use drover_proto::v1::{Quota, TrafficAction, TrafficThreshold};
 
 use super::{bytes, firewall::bandwidth};
 
-/// `domains=5,vcpus=20,memory=64GiB,disk=1TiB,ipv4=8`, or some of them, or `none`.
+/// `domains=5,vcpus=20,memory=64GiB,disk=1TiB,ipv4=8,private-networks=4`, some of them, or `none`.
 pub(crate) fn quota(text: &str) -> Result<Quota, String> {
     let mut quota = Quota::default();
     for part in text.split(',').filter(|part| !part.trim().eq_ignore_ascii_case("none")) {
@@ -15,13 +15,13 @@ pub(crate) fn quota(text: &str) -> Result<Quota, String> {
             "domains" => quota.domains = Some(count()?),
             "vcpus" => quota.vcpus = Some(count()?),
             "ipv4" => quota.ipv4_addresses = Some(count()?),
+            "private-networks" | "private_networks" => quota.private_networks = Some(count()?),
             "memory" => quota.memory_bytes = Some(bytes(value.trim())?),
             "disk" => quota.disk_bytes = Some(bytes(value.trim())?),
             _ => {
-                return Err(
-                    "domains=N, vcpus=N, memory=SIZE, disk=SIZE and ipv4=N are expected, or none"
-                        .into(),
-                );
+                return Err("domains=N, vcpus=N, memory=SIZE, disk=SIZE, ipv4=N and \
+                            private-networks=N are expected, or none"
+                    .into());
             }
         }
     }

@@ -25,8 +25,8 @@ use crate::xl::Content;
 
 pub(crate) use self::{
     name::{
-        backup_target, cluster_backup, context, domain, image, network, node, operation, plan,
-        pool, snapshot, subject, tenant, token, volume, webhook,
+        backup_target, cluster_backup, context, domain, floating_address, image, network, node,
+        operation, plan, pool, snapshot, subject, tenant, token, volume, webhook,
     },
     network::{
         address_range, fixed_mac, interface_address, ipv6_address, ipv6_subnet, name_server,

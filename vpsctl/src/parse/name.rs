@@ -1,8 +1,8 @@
 //! Parsers for resource names (`web1` or `domains/web1`), with the controller's validation rules.
 
 use drover_types::{
-    BackupId, BackupTargetId, DomainId, ImageId, NetworkId, NodeId, OperationId, PlanId, PoolId,
-    SnapshotId, TenantId, TokenId, VolumeId, WebhookId,
+    BackupId, BackupTargetId, DomainId, FloatingAddressId, ImageId, NetworkId, NodeId, OperationId,
+    PlanId, PoolId, SnapshotId, TenantId, TokenId, VolumeId, WebhookId,
 };
 
 use super::accepted;
@@ -24,6 +24,7 @@ names! {
     volume: VolumeId in "volumes", such as "web1-0";
     snapshot: SnapshotId in "snapshots", such as "before-upgrade";
     network: NetworkId in "networks", such as "lan";
+    floating_address: FloatingAddressId in "floatingAddresses", such as "www";
     token: TokenId in "tokens", such as "ci";
     tenant: TenantId in "tenants", such as "acme";
     plan: PlanId in "plans", such as "small";
@@ -62,7 +63,7 @@ pub(crate) fn pool(text: &str) -> Result<String, String> {
     })
 }
 
-const COLLECTIONS: [&str; 13] = [
+const COLLECTIONS: [&str; 14] = [
     "nodes",
     "domains",
     "operations",
@@ -70,6 +71,7 @@ const COLLECTIONS: [&str; 13] = [
     "volumes",
     "snapshots",
     "networks",
+    "floatingAddresses",
     "tokens",
     "tenants",
     "plans",

@@ -9,7 +9,7 @@ use std::{
 
 use super::{Controller, common::Ended};
 
-const ADMIN: &str = "drover_0123456789abcdef0123456789abcdef";
+pub(super) const ADMIN: &str = "drover_0123456789abcdef0123456789abcdef";
 
 /// Runs `vpsctl` with only the given configuration directory and environment.
 pub(super) fn user(

@@ -194,11 +194,20 @@ fn networks_are_created_as_typed() {
     assert!(created.stdout.ends_with(&format!("{note}\n")), "{created:#?}");
 }
 
+/// The fake controller has no floating addresses, like one that would ignore the mode.
+#[test]
+fn an_older_controller_is_not_asked_for_a_routed_network() {
+    let member = member();
+    let create =
+        ["network", "create", "a", "--subnet=10.1.0.0/24", "--mode=routed", "--node=host1"];
+    run(member.address(), &create).says(1, "upgrade them first");
+}
+
 #[test]
 fn networks_are_listed_shown_and_deleted() {
     let member = member();
     let table = run(member.address(), &["network", "list"]);
-    let row = "lan    10.0.0.0/24   10.0.0.1   10.0.0.53 10.0.0.54   -        2 / 253     -";
+    let row = "lan    10.0.0.0/24   10.0.0.1   10.0.0.53 10.0.0.54   -        2 / 253     -     bridged   -";
     assert_eq!(table.stdout.lines().last(), Some(row), "{table:#?}");
     let page = run(member.address(), &["network", "show", "lan"]);
     assert!(page.stdout.contains("addresses     2 of 253 in use\n"), "{page:#?}");

@@ -420,3 +420,25 @@ fn report_changed_addresses(wanted: &[NetworkInterface], domain: &Domain) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The controller rejects a request that names the bridge of a routed or private network.
+    #[test]
+    fn a_routed_interface_keeps_its_addresses_and_loses_its_bridge_and_prefixes() {
+        let request = NetworkInterface {
+            network: "networks/public".to_owned(),
+            addresses: vec!["203.0.113.9".to_owned(), "2001:db8:0:5::1".to_owned()],
+            ..NetworkInterface::default()
+        };
+        let stored = NetworkInterface {
+            bridge: drover_types::ManagedBridge::Routed.to_string(),
+            ipv6_prefixes: vec!["2001:db8:0:5::/64".to_owned()],
+            gateway: "169.254.0.1".to_owned(),
+            ..request.clone()
+        };
+        assert_eq!(new_interface(stored), request);
+    }
+}

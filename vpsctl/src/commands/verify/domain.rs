@@ -5,8 +5,9 @@ use std::time::Duration;
 use drover_proto::v1::{
     Boot, CancelOperationRequest, CreateDomainRequest, DeleteDomainRequest, Disk, Domain,
     DomainSpec, DrainPolicy, GetNetworkRequest, MigrateDomainRequest, MigrationReport,
-    NetworkInterface, Operation, RestartPolicy, domain_service_client::DomainServiceClient,
-    network_service_client::NetworkServiceClient, operation_service_client::OperationServiceClient,
+    NetworkInterface, NetworkMode, Operation, RestartPolicy,
+    domain_service_client::DomainServiceClient, network_service_client::NetworkServiceClient,
+    operation_service_client::OperationServiceClient,
 };
 use drover_types::{MIB, TEST_GUEST_KERNEL};
 use tokio::time::{sleep, timeout};
@@ -30,6 +31,12 @@ pub(super) async fn create(
     if let Some(network) = &args.network {
         let request = GetNetworkRequest { name: network.clone() };
         let found = call!(context, NetworkServiceClient::get_network, request)?;
+        if matches!(found.mode(), NetworkMode::Routed | NetworkMode::Private) {
+            return Err(Error::Usage(format!(
+                "--network: the test guest needs a bridged network, and {network} is not one: omit \
+                 the flag"
+            )));
+        }
         (interfaces[1].bridge, interfaces[1].vlan) = (found.bridge, found.vlan);
         interfaces[0].network.clone_from(network);
     }

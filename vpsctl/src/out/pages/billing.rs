@@ -19,6 +19,7 @@ pub(crate) fn tenants(all: &[Tenant]) -> String {
         "MEMORY",
         "DISK",
         "IPV4",
+        "PRIVATE NETWORKS",
         "EXTERNAL ID",
         "DISPLAY NAME",
     ]);
@@ -31,6 +32,7 @@ pub(crate) fn tenants(all: &[Tenant]) -> String {
             of(used.memory_bytes(), quota.memory_bytes, format_size),
             of(used.disk_bytes(), quota.disk_bytes, format_size),
             of(used.ipv4_addresses(), quota.ipv4_addresses, count),
+            of(used.private_networks(), quota.private_networks, count),
             or_dash(&tenant.external_id),
             or_dash(&tenant.display_name),
         ]);

@@ -48,6 +48,9 @@ pub(crate) fn domain(domain: &Domain, plan: Option<&Plan>, now: SystemTime) -> S
     page.line("size", &format!("{} vCPU, {}", spec.vcpus, format_size(spec.memory_bytes)));
     page.line("next start", &next_text(domain, &spec));
     page.line("addresses", &domain.addresses.join(" "));
+    page.line("floating", &domain.floating_addresses.join(" "));
+    let forwarding: Vec<_> = domain.forwarding_nodes.iter().map(|node| short(node)).collect();
+    page.line("forwarded by", &forwarding.join(" "));
     for disk in &spec.disks {
         page.line("disk", &disk_text(disk));
     }
@@ -214,6 +217,7 @@ fn interface_text(interface: &NetworkInterface) -> String {
         }
     };
     let mut parts: Vec<_> = interface.addresses.iter().map(with_prefix).collect();
+    parts.extend(interface.ipv6_prefixes.iter().map(|prefix| format!("prefix {prefix}")));
     for gateway in [&interface.gateway, &interface.ipv6_gateway] {
         if !gateway.is_empty() {
             parts.push(format!("gateway {gateway}"));
@@ -322,6 +326,7 @@ mod tests {
             mtu: 0,
             vlan: 0,
             from_other_networks: Vec::new(),
+            ipv6_prefixes: vec!["2001:db8::/64".to_owned()],
             mac: "52:54:00:00:00:01".to_owned(),
             bridge: "br0".to_owned(),
             addresses: vec!["10.0.0.5".to_owned(), "2001:db8::5".to_owned()],
@@ -346,6 +351,8 @@ mod tests {
                 cloud_init: Some(seed),
                 ..DomainSpec::default()
             }),
+            floating_addresses: vec!["203.0.113.9".to_owned()],
+            forwarding_nodes: vec!["nodes/host1".to_owned()],
             ..Domain::default()
         };
         let text = domain(&domain_with_all, None, SystemTime::UNIX_EPOCH);
@@ -354,7 +361,9 @@ mod tests {
             "disk          web1-1: 5 GiB in the node's first pool, created blank, read-only, \
              500 requests/s, 100 MiB/s",
             "interface     52:54:00:00:00:01 in lan on br0: 10.0.0.5/24, 2001:db8::5/64, \
-             gateway 10.0.0.1, gateway fe80::1, name servers 10.0.0.53",
+             prefix 2001:db8::/64, gateway 10.0.0.1, gateway fe80::1, name servers 10.0.0.53",
+            "floating      203.0.113.9",
+            "forwarded by  host1",
             "interface     52:54:00:00:00:02 on the node's bridge",
             "cloud-init    host name www, 1 SSH key, 31 B of user data",
             "kernel        from the first disk",

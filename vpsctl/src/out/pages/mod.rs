@@ -9,6 +9,7 @@ mod cluster_backup;
 mod doctor;
 mod domain;
 mod firewall;
+mod floating;
 mod moves;
 mod network;
 mod node;
@@ -30,6 +31,7 @@ pub(crate) use self::{
     doctor::findings,
     domain::{domain, domains, guest},
     firewall::{firewall, provider_rules},
+    floating::{floating_address, floating_addresses, floating_holder},
     moves::{balance_plan, blocked, drain_plan, left, moves_done},
     network::{address_holders, network, networks},
     node::{node, nodes},

@@ -2,19 +2,28 @@
 
 use std::time::SystemTime;
 
-use drover_proto::v1::{AddressHolder, Network};
+use drover_proto::v1::{AddressHolder, Network, NetworkMode, Routing, Upstream};
 use prost_types::Timestamp;
 
-use super::Page;
+use super::{Page, with_reason};
 use crate::out::{
-    human::{age, or_dash, plural, short, short_or_dash},
+    human::{age, enum_name, or_dash, plural, short, short_or_dash},
     table::Table,
 };
 
 /// The networks and how many of their addresses are taken.
 pub(crate) fn networks(networks: &[Network], now: SystemTime) -> String {
-    let mut table =
-        Table::new(&["NAME", "SUBNET", "GATEWAY", "NAME SERVERS", "BRIDGE", "ADDRESSES", "AGE"]);
+    let mut table = Table::new(&[
+        "NAME",
+        "SUBNET",
+        "GATEWAY",
+        "NAME SERVERS",
+        "BRIDGE",
+        "ADDRESSES",
+        "AGE",
+        "MODE",
+        "UPSTREAM",
+    ]);
     for network in networks {
         table.row(vec![
             short(&network.name).to_owned(),
@@ -27,6 +36,13 @@ pub(crate) fn networks(networks: &[Network], now: SystemTime) -> String {
             },
             format!("{} / {}", network.addresses_used, total(network)),
             age(network.create_time.as_ref(), now),
+            mode(network),
+            network.routing.as_ref().map_or_else(
+                || "-".to_owned(),
+                |routing| {
+                    with_reason(&upstream(routing), &hook_error(routing).pop().unwrap_or_default())
+                },
+            ),
         ]);
     }
     table.render()
@@ -36,6 +52,15 @@ pub(crate) fn networks(networks: &[Network], now: SystemTime) -> String {
 pub(crate) fn network(network: &Network, now: SystemTime) -> String {
     let mut page = Page::default();
     page.line("network", short(&network.name));
+    page.line("mode", &mode(network));
+    page.line("tenant", short(&network.tenant));
+    if let Some(routing) = &network.routing {
+        routing_lines(&mut page, routing, !network.ipv6_subnet.is_empty());
+    }
+    if network.mode() == NetworkMode::Private {
+        page.line("encryption", if network.encrypted { "WireGuard" } else { "off" });
+        page.line("anti-spoofing", if network.allow_any_source { "off" } else { "on" });
+    }
     page.line("subnet", &both(&network.subnet, &network.ipv6_subnet));
     page.line("gateway", &both(&network.gateway, &network.ipv6_gateway));
     page.line("name servers", &network.name_servers.join(" "));
@@ -75,6 +100,52 @@ pub(crate) fn network(network: &Network, now: SystemTime) -> String {
     page.text
 }
 
+fn mode(network: &Network) -> String {
+    match network.mode() {
+        NetworkMode::Unspecified => "bridged".to_owned(),
+        mode => enum_name(mode.as_str_name(), "NETWORK_MODE_"),
+    }
+}
+
+fn routing_lines(page: &mut Page, routing: &Routing, has_ipv6: bool) {
+    page.line("upstream", &upstream(routing));
+    hook_error(routing).iter().for_each(|line| page.line("hook error", line));
+    let forwarding = match (routing.upstream(), routing.forward_seconds) {
+        (Upstream::Unspecified | Upstream::Static, _) if routing.allow_forwarding => {
+            "allowed: domains may run on other nodes".to_owned()
+        }
+        (Upstream::Unspecified | Upstream::Static, _) => {
+            format!("off: domains run only on {}", short(&routing.node))
+        }
+        (_, 0) => String::new(),
+        (_, seconds) => format!("after a move, until no traffic has arrived for {seconds} s"),
+    };
+    page.line("forwarding", &forwarding);
+    if has_ipv6 && routing.ipv6_prefix_length != 0 {
+        page.line("ipv6 prefix", &format!("/{} per interface", routing.ipv6_prefix_length));
+    }
+}
+
+/// `bgp`, `static to host1`, or `failover to host1, moving to host2`.
+fn upstream(routing: &Routing) -> String {
+    let mut text = match routing.upstream() {
+        Upstream::Unspecified => "static".to_owned(),
+        upstream => enum_name(upstream.as_str_name(), "UPSTREAM_"),
+    };
+    for (words, node) in [(" to", &routing.node), (", moving to", &routing.next_node)] {
+        if !node.is_empty() {
+            text += &format!("{words} {}", short(node));
+        }
+    }
+    text
+}
+
+/// The lines of the hook's error. They may quote a provider's API, so control characters are removed.
+fn hook_error(routing: &Routing) -> Vec<String> {
+    let lines = routing.hook_error.lines().filter(|line| !line.trim().is_empty());
+    lines.map(|line| line.chars().filter(|c| !c.is_control()).collect()).collect()
+}
+
 /// The periods in which domains had an address.
 pub(crate) fn address_holders(holders: &[AddressHolder]) -> String {
     let mut table =
@@ -104,5 +175,35 @@ fn total(network: &Network) -> String {
     match network.addresses_total {
         u32::MAX => "over 4 billion".to_owned(),
         total => total.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failing_move_is_shown_with_the_hooks_error() {
+        let routing = Routing {
+            upstream: Upstream::Failover.into(),
+            node: "nodes/host1".to_owned(),
+            next_node: "nodes/host2".to_owned(),
+            hook_error: "calling the API\nHTTP\u{1b} 401\n\n".to_owned(),
+            ..Routing::default()
+        };
+        let moving = Network {
+            mode: NetworkMode::Routed.into(),
+            routing: Some(routing),
+            ..Network::default()
+        };
+        let page = network(&moving, SystemTime::UNIX_EPOCH);
+        let expected = "mode          routed\nupstream      failover to host1, moving to host2\n\
+                        hook error    calling the API\nhook error    HTTP 401\n";
+        assert!(page.starts_with(expected), "{page}");
+        let table = networks(&[moving], SystemTime::UNIX_EPOCH);
+        assert!(
+            table.ends_with("routed   failover to host1, moving to host2: HTTP 401\n"),
+            "{table}"
+        );
     }
 }

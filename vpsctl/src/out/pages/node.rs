@@ -91,6 +91,7 @@ pub(crate) fn node(node: &Node, now: SystemTime) -> String {
         page.line("label", &format!("{key}={value}"));
     }
     page.line("address", &node.address);
+    page.line("uplinks", &node.uplinks.join(" "));
     page.line("agent", &node.agent_version);
     page.line("kernel", &node.kernel_version);
     page.line("migrations", if node.encrypts_migrations { "encrypted" } else { "not encrypted" });
