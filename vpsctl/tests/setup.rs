@@ -18,6 +18,7 @@ use std::{
 
 use drover_identity::{JoinToken, SigningRequest, new_key_pem};
 use drover_proto::agent::v1::{EnrolRequest, enrolment_service_client::EnrolmentServiceClient};
+use serde_json::{Value, json};
 use tonic::transport::Endpoint;
 
 const VPSCTL: &str = env!("CARGO_BIN_EXE_vpsctl");
@@ -47,6 +48,35 @@ impl Machine {
         machine.tool("id", "exec /usr/bin/id -u");
         machine.tool("systemctl", r#"[ "$1" = start ] && : > "$HOME/run/$2""#);
         machine
+    }
+
+    /// A machine with one interface, which has a public IPv4 address and an IPv6 /64.
+    fn rented(name: &str) -> Self {
+        let machine = Self::new(name);
+        machine.write("sys/class/net/eth0/mtu", "1500");
+        machine.write("etc/resolv.conf", "search example.net\nnameserver 198.51.100.53\n");
+        machine.tool(
+            "ip",
+            r#"case "$*" in
+            '-json -4 route show default') echo '[{"dev": "eth0", "gateway": "192.0.2.1"}]' ;;
+            '-json -6 route show default') echo '[{"dev": "eth0", "gateway": "fe80::1"}]' ;;
+            '-json address show') echo '[{"ifname": "eth0", "addr_info": [
+                {"local": "192.0.2.7", "prefixlen": 26},
+                {"local": "2001:db8:0:5::2", "prefixlen": 64}]}]' ;;
+            *) exit 1 ;;
+            esac"#,
+        );
+        machine
+    }
+
+    /// Takes the place of an agent that became ready while an earlier command waited for it.
+    fn finish_enrolment(&self) {
+        self.write("var/lib/drover/certificate", r#"{"chain": "enrolled"}"#);
+        let plan = self.read("etc/drover/setup.json");
+        self.write(
+            "etc/drover/setup.json",
+            &plan.replace(r#""complete": false"#, r#""complete": true"#),
+        );
     }
 
     fn first() -> Self {
@@ -299,6 +329,7 @@ fn failed_preflight_checks_change_nothing() {
     machine.rejects("setup --controller-only --name host9", 2, "only to a node");
     machine.write("sys/class/net/eth0/mtu", "1500");
     machine.rejects("setup --bridge eth0", 2, "not a Linux bridge");
+    machine.rejects("setup --bridge eth0", 2, "use routed mode instead: --routed SUBNET");
     let _listener = TcpListener::bind((machine.address, 7443)).unwrap();
     machine.rejects("setup", 4, "port 7443");
     machine.write(".config/drover/login.json", r#"{"servers": ["other:7400"], "token": "t"}"#);
@@ -311,4 +342,72 @@ fn failed_preflight_checks_change_nothing() {
     machine.rejects("setup", 4, "agent.env belongs to an existing installation");
     fs::remove_file(machine.path("usr/bin/drover-agent")).unwrap();
     machine.rejects("setup", 1, "drover-agent is not installed");
+}
+
+#[test]
+fn routed_setup_creates_a_network_without_the_hosts_addresses() {
+    let mut machine = Machine::rented("host1");
+    let setup = "setup --routed 203.0.113.8/29 --routed 2001:db8:0:5::/64 --upstream bgp";
+    // The timeout is also that of the controller's start, so the controller is set up first.
+    machine.configure("setup --controller-only", 0, "is ready");
+    machine.configure(&format!("{setup} --timeout 3s"), 6, "journalctl -u drover-agent");
+    assert!(!machine.read("stderr").contains("the bridge br0"));
+    assert!(machine.read("etc/drover/agent.env").ends_with("DROVER_UPLINKS=eth0\n"));
+    machine.finish_enrolment();
+    for _ in 0..2 {
+        machine.configure(setup, 0, "public (routed, 203.0.113.8/29 2001:db8:0:5::/64)");
+    }
+
+    let networks: Value =
+        serde_json::from_str(&machine.run("network list -o json", 0, "")).unwrap();
+    let [network] = networks.as_array().unwrap().as_slice() else { panic!("{networks}") };
+    assert_eq!(
+        json!(["mode", "dhcp", "name_servers"].map(|key| &network[key])),
+        json!(["routed", true, ["198.51.100.53"]])
+    );
+    assert_eq!(network["routing"]["ipv6_prefix_length"], 80);
+    assert!(network["blocked"][0].as_str().unwrap().ends_with("-2001:db8:0:5:0:ffff:ffff:ffff"));
+
+    machine.configure("setup --routed 198.51.100.8/29 --upstream bgp", 4, "--network-name");
+    machine.rejects("setup --uplink eth1", 4, "set DROVER_UPLINKS=eth1 in it");
+}
+
+#[test]
+fn a_routed_node_prints_the_command_that_creates_its_network() {
+    let (mut first, mut node) = (Machine::first(), Machine::rented("host2"));
+    node.tool("hook", "exit 0");
+    let join = format!(
+        "join {} --routed 203.0.113.16/29 --upstream failover --failover-hook /usr/bin/hook",
+        first.token("")
+    );
+    node.configure(&format!("{join} --timeout 1s"), 6, "journalctl -u drover-agent");
+    let settings = node.read("etc/drover/agent.env");
+    assert!(settings.ends_with("DROVER_UPLINKS=eth0\nDROVER_FAILOVER_HOOK=/usr/bin/hook\n"));
+    node.finish_enrolment();
+    let report = node.configure(&join, 0, "create it where you are logged in");
+    first.run(report.lines().last().unwrap().trim(), 0, "public-host2 is created: 8 addresses");
+}
+
+#[test]
+fn bad_routed_flags_change_nothing() {
+    let mut machine = Machine::rented("host1");
+    machine.write("etc/hook", "not executable");
+    machine.write("sys/class/net/eth1/brport/state", "3");
+    for (flags, expected) in [
+        ("--routed 203.0.113.9/29", "accepted: 203.0.113.8/29"),
+        ("--routed 192.0.2.7/32", "this host uses all of 192.0.2.7/32"),
+        ("--routed 203.0.113.0/29 --routed 203.0.113.8/29", "one IPv4 and one IPv6"),
+        ("--routed 203.0.113.8/29 --upstream failover", "needs --failover-hook"),
+        ("--routed 203.0.113.8/29 --controller-only", "only to a node"),
+        ("--upstream bgp", "--routed <SUBNET>"),
+        ("--failover-hook hook", "an absolute path"),
+        ("--failover-hook /etc/hook", "not an executable file"),
+        ("--uplink eth9", "eth9 does not exist"),
+        ("--uplink eth1", "part of a bridge or bond"),
+        ("--uplink dvrouted", "such as eth0"),
+    ] {
+        machine.rejects(&format!("setup {flags}"), 2, expected);
+    }
+    machine.tool("ip", "echo []");
+    machine.rejects("setup --routed 203.0.113.8/29", 2, "set --uplink");
 }

@@ -9,9 +9,9 @@ use std::{
 };
 
 use clap::{Args, ValueEnum};
-use drover_types::{ClusterId, NodeId};
+use drover_types::{BridgeName, ClusterId, ManagedBridge, NodeId};
 
-use crate::{error::Error, parse};
+use crate::{args::UpstreamKind, error::Error, parse};
 
 /// Larger than any token, also in UTF-16.
 const TOKEN_FILE_BYTES_MAX: u64 = 64 << 10;
@@ -23,11 +23,15 @@ const TOKEN_FILE_BYTES_MAX: u64 = 64 << 10;
 /// root after installing the packages. On a terminal it asks for settings not specified by flags.
 ///
 /// It is safe to run again, even after an interruption. It never overwrites an existing
-/// configuration, and does not change the host's network configuration.
+/// configuration, and does not change the host's interfaces.
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Examples:\n  vpsctl setup\n  vpsctl setup --disk /dev/sdb --address 10.0.0.1 --yes"
-)]
+#[command(after_help = "\
+Examples:
+  vpsctl setup
+  vpsctl setup --disk /dev/sdb --address 10.0.0.1 --yes
+
+A rented server, to which the hosting provider routes subnets:
+  vpsctl setup --routed 203.0.113.8/29 --routed 2001:db8:0:5::/64")]
 pub(crate) struct SetupArgs {
     /// Name of the new cluster [default: main]
     #[arg(long, value_name = "NAME")]
@@ -46,7 +50,13 @@ pub(crate) struct SetupArgs {
 ///
 /// It is safe to run again, for example after an interruption or to add the other role.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:\n  vpsctl join --role both --token-file token --disk /dev/sdb")]
+#[command(after_help = "\
+Examples:
+  vpsctl join --role both --token-file token --disk /dev/sdb
+
+A node for the cluster's routed networks, and a rented server with a subnet of its own:
+  vpsctl join --token-file token --uplink eth0
+  vpsctl join --token-file token --routed 203.0.113.16/29")]
 pub(crate) struct JoinArgs {
     /// The join token. Other users of this machine can see it in the process list
     #[arg(required_unless_present = "token_file", conflicts_with = "token_file")]
@@ -95,7 +105,7 @@ pub(super) struct MachineArgs {
     #[arg(long, value_name = "DEVICE", requires = "disk")]
     pub(super) wipe_disk: Option<PathBuf>,
     /// New or empty directory for a directory pool [default: /var/lib/drover/pool]
-    #[arg(long, value_name = "DIRECTORY", value_parser = pool_dir)]
+    #[arg(long, value_name = "DIRECTORY", value_parser = plain_path)]
     pub(super) pool_dir: Option<PathBuf>,
     /// Name of the pool. Domains migrate between pools of the same name [default: local]
     #[arg(long, value_name = "NAME", value_parser = parse::pool)]
@@ -109,6 +119,39 @@ pub(super) struct MachineArgs {
     /// Prefix of the system's files, so that tests can set up several machines on one host
     #[arg(long, hide = true, default_value = "/")]
     pub(super) root: PathBuf,
+    #[command(flatten)]
+    pub(super) routed: RoutedArgs,
+}
+
+const ROUTED: &str = "Routed mode";
+
+#[derive(Args, Clone, Debug, Default)]
+pub(super) struct RoutedArgs {
+    /// Create a routed network with this subnet; repeat for IPv4 and IPv6. It needs no bridge, and
+    /// guests' MAC addresses never reach the uplink
+    #[arg(long = "routed", help_heading = ROUTED, value_name = "SUBNET", value_parser = parse::subnet)]
+    pub(super) subnets: Vec<String>,
+    /// How the upstream router finds the node for an address [default: static, to this node]
+    #[arg(long, help_heading = ROUTED, requires = "subnets")]
+    pub(super) upstream: Option<UpstreamKind>,
+    /// Name of the routed network [default: public; for join, public-NODE]
+    #[arg(long, help_heading = ROUTED, requires = "subnets", value_name = "NAME", value_parser = parse::network)]
+    pub(super) network_name: Option<String>,
+    /// Route guests' traffic through this interface; may be repeated [default with --routed or
+    /// --failover-hook: the interface of the default route]
+    #[arg(long = "uplink", help_heading = ROUTED, value_name = "INTERFACE", value_parser = uplink_name)]
+    pub(super) uplinks: Vec<String>,
+    /// Program that makes the hosting provider route a failover subnet to this node; see
+    /// /usr/share/drover/failover
+    #[arg(long, help_heading = ROUTED, value_name = "FILE", value_parser = plain_path)]
+    pub(super) failover_hook: Option<PathBuf>,
+}
+
+impl RoutedArgs {
+    /// Whether the flags make this machine route for its guests.
+    pub(super) fn is_given(&self) -> bool {
+        !self.subnets.is_empty() || !self.uplinks.is_empty() || self.failover_hook.is_some()
+    }
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
@@ -156,13 +199,19 @@ pub(super) fn node_name(text: &str) -> Result<String, String> {
 }
 
 pub(super) fn bridge_name(text: &str) -> Result<String, String> {
-    drover_types::BridgeName::parse(text)
-        .map(|_| text.to_owned())
-        .map_err(|error| error.to_string())
+    BridgeName::parse(text).map(|_| text.to_owned()).map_err(|error| error.to_string())
+}
+
+fn uplink_name(text: &str) -> Result<String, String> {
+    if BridgeName::parse(text).is_err() || text == "lo" || ManagedBridge::from_name(text).is_some()
+    {
+        return Err("expected the interface that leads to the upstream router, such as eth0".into());
+    }
+    Ok(text.to_owned())
 }
 
 /// Accepts only characters that have no special meaning to systemd or in `DROVER_POOLS`.
-pub(super) fn pool_dir(text: &str) -> Result<PathBuf, String> {
+pub(super) fn plain_path(text: &str) -> Result<PathBuf, String> {
     if text.starts_with('/') && text.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c)) {
         return Ok(text.into());
     }

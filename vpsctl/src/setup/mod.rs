@@ -8,6 +8,7 @@
 //!
 //! - [`args`]: the flags; [`prompt`]: the questions on a terminal
 //! - [`plan`]: the decisions and the environment files, without I/O
+//! - [`routed`]: the network of routed mode, without I/O
 //! - [`preflight`]: the checks of the first phase; [`apply`]: the steps of the second
 //! - [`host`]: local files and tools; [`disk`]: the LVM pool; [`network`]: address and ports
 //! - [`remote`]: the calls to the controllers; [`report`]: the output
@@ -22,6 +23,7 @@ mod preflight;
 mod prompt;
 mod remote;
 mod report;
+mod routed;
 
 use std::time::Duration;
 
@@ -48,7 +50,8 @@ pub(crate) async fn setup(
     let role = if args.controller_only { Role::Controller } else { Role::Both };
     let host = Host::lock(&args.machine.root, role)?;
     let target = Target::New(args.cluster_id.as_ref());
-    let mut plan = preflight::plan(&host, target, role, &args.machine, login).await?;
+    let (mut plan, mut network) =
+        preflight::plan(&host, target, role, &args.machine, login).await?;
     let disk_action = preflight::storage(&host, &plan, &args.machine).await?;
 
     host.save_plan(&plan)?;
@@ -61,9 +64,12 @@ pub(crate) async fn setup(
     apply::start_agent(&host, &plan, &client, ready_timeout).await?;
     plan.complete = true;
     host.save_plan(&plan)?;
+    if let Some(network) = &mut network {
+        *network = remote::ensure_network(&admin, network.clone()).await?;
+    }
 
     let full_token = remote::create_token(&admin, Role::Both, TOKEN_LIFETIME, false).await?.token;
-    report::created(&plan, &full_token, &node_token, json)
+    report::created(&plan, network.as_ref(), &full_token, &node_token, json)
 }
 
 /// Adds this machine to the cluster that the token names.
@@ -77,7 +83,8 @@ pub(crate) async fn join(
     let client = JoinClient::new(&args.read_token()?)?;
     let host = Host::lock(&args.machine.root, args.role)?;
     let target = Target::Existing(&client.token);
-    let mut plan = preflight::plan(&host, target, args.role, &args.machine, login).await?;
+    let (mut plan, mut network) =
+        preflight::plan(&host, target, args.role, &args.machine, login).await?;
     if !plan.complete {
         client.validate(plan.join_request(&host.installed())).await?;
     }
@@ -86,15 +93,20 @@ pub(crate) async fn join(
     host.save_plan(&plan)?;
     apply::create_pool(&host, &plan, disk_action).await?;
     apply::register(&host, &plan, &client).await?;
-    let mut controllers = None;
+    let (mut controllers, mut api) = (None, None);
     if plan.controller {
         let admin = apply::start_controller(&host, &mut plan, login, ready_timeout).await?;
         controllers = Some(remote::status(&admin).await?.members.len());
+        api = Some(admin);
     }
     apply::start_agent(&host, &plan, &client, ready_timeout).await?;
     plan.complete = true;
     host.save_plan(&plan)?;
-    report::joined(&plan, controllers, json)
+    // A node's token gives no access to the API, so the report asks the operator to create it.
+    if let (Some(network), Some(admin)) = (&mut network, &api) {
+        *network = remote::ensure_network(admin, network.clone()).await?;
+    }
+    report::joined(&plan, network.as_ref(), controllers, json)
 }
 
 /// Prints a `vpsctl join` command with a new token.

@@ -1,4 +1,4 @@
-//! Detects this machine's address, and checks its ports and bridge. Changes nothing.
+//! Detects this machine's addresses and routes, and checks its ports and interfaces. Changes nothing.
 
 use std::{
     io::ErrorKind,
@@ -16,6 +16,7 @@ use crate::error::Error;
 #[derive(Deserialize)]
 struct Route {
     dev: Option<String>,
+    gateway: Option<IpAddr>,
 }
 
 #[derive(Default, Deserialize)]
@@ -29,6 +30,41 @@ struct Interface {
 #[derive(Deserialize)]
 struct Address {
     local: Option<IpAddr>,
+    prefixlen: Option<u32>,
+}
+
+/// The parts of the host's network configuration that routed mode depends on.
+#[derive(Debug, Default)]
+pub(super) struct HostNetwork {
+    /// The interface of the preferred default route of each IP version, without duplicates.
+    pub(super) uplinks: Vec<String>,
+    pub(super) gateways: Vec<IpAddr>,
+    /// The host's addresses and their prefix lengths.
+    pub(super) addresses: Vec<(IpAddr, u32)>,
+    pub(super) name_servers: Vec<IpAddr>,
+}
+
+impl HostNetwork {
+    pub(super) async fn inspect(host: &Host) -> Result<Self, Error> {
+        let mut found = Self::default();
+        for family in ["-4", "-6"] {
+            let routes: Vec<Route> =
+                run_json("ip", &["-json", family, "route", "show", "default"]).await?;
+            found.gateways.extend(routes.iter().filter_map(|route| route.gateway));
+            found.uplinks.extend(routes.into_iter().next().and_then(|route| route.dev));
+        }
+        found.uplinks.dedup();
+        let interfaces: Vec<Interface> = run_json("ip", &["-json", "address", "show"]).await?;
+        let addresses = interfaces.iter().flat_map(|interface| &interface.addr_info);
+        found.addresses = addresses.filter_map(|it| it.local.zip(it.prefixlen)).collect();
+        // With systemd-resolved, the second file names only its stub on the loopback interface.
+        let files = ["/run/systemd/resolve/resolv.conf", "/etc/resolv.conf"];
+        let text = files.iter().find_map(|path| host.read(path).ok()).unwrap_or_default();
+        let servers = text.lines().filter_map(|line| line.strip_prefix("nameserver"));
+        found.name_servers =
+            servers.filter_map(|rest| rest.split_whitespace().next()?.parse().ok()).collect();
+        Ok(found)
+    }
 }
 
 /// The address from which this machine reaches the controllers or, in a new cluster, its gateway.
@@ -103,17 +139,36 @@ pub(super) fn check_port(address: IpAddr, port: u16) -> Result<(), Error> {
     })
 }
 
-pub(super) fn check_bridge(host: &Host, name: &str) -> Result<(), Error> {
+/// A node that `routes` for its guests needs no bridge.
+pub(super) fn check_bridge(host: &Host, name: &str, routes: bool) -> Result<(), Error> {
     const MANUAL: &str = "/usr/share/doc/vpsctl/hosts.md";
-    if !host.exists(&format!("/sys/class/net/{name}")) {
+    const RENTED: &str = "On a rented server, use routed mode instead: --routed SUBNET";
+    let exists = host.exists(&format!("/sys/class/net/{name}"));
+    if !exists && !routes {
         eprintln!(
             "warning: the bridge {name} does not exist. The agent will create it without an uplink, so \
              guests can reach only each other. To connect them, add {name} to this host's network \
-             configuration: see {MANUAL}"
+             configuration: see {MANUAL}. {RENTED}"
         );
-    } else if !host.exists(&format!("/sys/class/net/{name}/bridge")) {
+    } else if exists && !host.exists(&format!("/sys/class/net/{name}/bridge")) {
         return Err(Error::Usage(format!(
-            "the interface {name} is not a Linux bridge: create one as described in {MANUAL}, and set --bridge"
+            "the interface {name} is not a Linux bridge: create one as described in {MANUAL}, and set \
+             --bridge. {RENTED}"
+        )));
+    }
+    Ok(())
+}
+
+pub(super) fn check_uplink(host: &Host, name: &str) -> Result<(), Error> {
+    let path = format!("/sys/class/net/{name}");
+    if !host.exists(&path) {
+        return Err(Error::Usage(format!(
+            "the interface {name} does not exist: set --uplink to one that `ip link` shows"
+        )));
+    }
+    if ["brport", "bonding_slave"].iter().any(|file| host.exists(&format!("{path}/{file}"))) {
+        return Err(Error::Usage(format!(
+            "the interface {name} is part of a bridge or bond: set --uplink to that bridge or bond"
         )));
     }
     Ok(())

@@ -23,6 +23,8 @@ pub(super) const AGENT_PORT: u16 = 7401;
 pub(super) const WEB_PORT: u16 = 7443;
 pub(super) const DEFAULT_BRIDGE: &str = "br0";
 pub(super) const DEFAULT_POOL_DIR: &str = "/var/lib/drover/pool";
+pub(super) const UPLINKS: &str = "DROVER_UPLINKS";
+pub(super) const FAILOVER_HOOK: &str = "DROVER_FAILOVER_HOOK";
 const DEFAULT_CLUSTER: &str = "main";
 /// The same for both kinds of pool, because a domain migrates to the pool of the same name.
 const DEFAULT_POOL: &str = "local";
@@ -61,6 +63,10 @@ pub(super) struct NodePlan {
     pub(super) storage: Storage,
     /// The secret of the agent's single-use token. It also identifies a repeated request.
     pub(super) secret: String,
+    /// Empty unless the node routes for its guests.
+    #[serde(default)]
+    pub(super) uplinks: Vec<String>,
+    pub(super) failover_hook: Option<PathBuf>,
 }
 
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
@@ -97,6 +103,8 @@ pub(super) struct Defaults {
     pub(super) address: Option<IpAddr>,
     pub(super) name: String,
     pub(super) secret: String,
+    /// The interfaces of the default routes, if the flags ask for routed mode.
+    pub(super) uplinks: Vec<String>,
 }
 
 /// Rejects a machine that was configured manually or belongs to another cluster.
@@ -154,6 +162,11 @@ pub(super) fn check_flags(role: Role, args: &MachineArgs) -> Result<(), Error> {
     if !role.has_node() && (has_name || storage_flag(args).is_some()) {
         return Err(Error::Usage(
             "--name, --bridge, --disk, --pool-dir and --pool-name apply only to a node".into(),
+        ));
+    }
+    if !role.has_node() && args.routed.is_given() {
+        return Err(Error::Usage(
+            "--routed, --uplink and --failover-hook apply only to a node".into(),
         ));
     }
     Ok(())
@@ -280,7 +293,7 @@ impl Plan {
             Storage::Disk(_) => format!("lvm:{VOLUME_GROUP}/{THIN_POOL}"),
             Storage::Directory(path) => format!("dir:{}", path.display()),
         };
-        format!(
+        let mut text = format!(
             "# Created by vpsctl, which does not change it again. See drover-agent --help.\n\
              DROVER_CLUSTER_ID={}\n\
              DROVER_NODE={name}\n\
@@ -289,7 +302,14 @@ impl Plan {
              DROVER_BRIDGE={bridge}\n\
              DROVER_POOLS={pool_name}={pool}\n",
             self.cluster_id, self.address,
-        )
+        );
+        if !node.uplinks.is_empty() {
+            text += &format!("{UPLINKS}={}\n", node.uplinks.join(","));
+        }
+        if let Some(hook) = &node.failover_hook {
+            text += &format!("{FAILOVER_HOOK}={}\n", hook.display());
+        }
+        text
     }
 }
 
@@ -314,7 +334,20 @@ impl NodePlan {
         let storage =
             merge("pool", storage_flag(args).as_ref(), saved.map(|node| &node.storage), file)?;
         let same_node = saved.filter(|node| node.name == name);
+        let mut uplinks = saved.map(|node| node.uplinks.clone()).unwrap_or_default();
+        let mut failover_hook = saved.and_then(|node| node.failover_hook.clone());
+        // Once the file exists, `routed::check_agent_env` compares the flags with its content.
+        if file.is_none() {
+            if !args.routed.uplinks.is_empty() {
+                uplinks.clone_from(&args.routed.uplinks);
+            } else if uplinks.is_empty() {
+                uplinks.clone_from(&defaults.uplinks);
+            }
+            failover_hook = args.routed.failover_hook.clone().or(failover_hook);
+        }
         Ok(Self {
+            uplinks,
+            failover_hook,
             secret: same_node.map_or(&defaults.secret, |node| &node.secret).clone(),
             name,
             bridge: bridge.unwrap_or_else(|| DEFAULT_BRIDGE.into()),
@@ -335,7 +368,12 @@ mod tests {
         installed: &Installed,
     ) -> Result<Plan, Error> {
         let secret = if saved.is_some() { "later" } else { "first" }.into();
-        let defaults = Defaults { address: "fd00::1".parse().ok(), name: "host1".into(), secret };
+        let defaults = Defaults {
+            address: "fd00::1".parse().ok(),
+            name: "host1".into(),
+            secret,
+            uplinks: Vec::new(),
+        };
         check_ownership(saved, installed, Target::New(None), role)?;
         Plan::new(Target::New(None), role, args, saved, installed, &defaults)
     }
@@ -393,6 +431,15 @@ mod tests {
         let error =
             plan(Role::Both, &MachineArgs::default(), Some(&saved), &installed).unwrap_err();
         assert!(error.to_string().contains("has lost its data"), "{error}");
+    }
+
+    #[test]
+    fn a_plan_from_before_routed_mode_is_read() {
+        let (saved, _) = finished();
+        let mut json = serde_json::to_value(&saved).unwrap();
+        let node = json["node"].as_object_mut().unwrap();
+        node.retain(|key, _| key != "uplinks" && key != "failover_hook");
+        assert_eq!(serde_json::from_value::<Plan>(json).unwrap(), saved);
     }
 
     #[test]

@@ -1,36 +1,43 @@
 //! Builds the plan and checks that this machine can carry it out. Changes nothing.
 
-use std::{fs::File, io::ErrorKind, path::Path};
+use std::{fs::File, io::ErrorKind, os::unix::fs::PermissionsExt, path::Path};
 
 use drover_identity::JoinToken;
+use drover_proto::v1::Network;
 use drover_types::CONTROLLER_PORT;
 use uuid::Uuid;
 
 use super::{
     args::{MachineArgs, Role},
     disk::{Disk, DiskAction},
-    host::{Host, at, controller_user},
-    network,
+    host::{AGENT_ENV, Host, at, controller_user},
+    network::{self, HostNetwork},
     plan::{AGENT_PORT, Defaults, Plan, Storage, Target, WEB_PORT, check_flags, check_ownership},
-    prompt,
+    prompt, routed,
 };
 use crate::{error::Error, login::Login};
 
-/// Returns a plan that has passed all local checks except those of [`storage`].
+/// Returns a plan that has passed all local checks except those of [`storage`], and the network
+/// that `--routed` asks for.
 pub(super) async fn plan(
     host: &Host,
     target: Target<'_>,
     role: Role,
     args: &MachineArgs,
     login: &str,
-) -> Result<Plan, Error> {
+) -> Result<(Plan, Option<Network>), Error> {
     let (saved, installed) = (host.saved_plan()?, host.installed());
     check_flags(role, args)?;
     check_ownership(saved.as_ref(), &installed, target, role)?;
     if role.has_node() {
         check_kvm(host)?;
     }
+    let host_network = match args.routed.is_given() {
+        true => HostNetwork::inspect(host).await?,
+        false => HostNetwork::default(),
+    };
     let defaults = Defaults {
+        uplinks: host_network.uplinks.clone(),
         address: match args.address {
             None => network::detect_address(target).await,
             given => given,
@@ -51,11 +58,31 @@ pub(super) async fn plan(
             network::check_port(plan.address, WEB_PORT)?;
         }
     }
-    if let Some(node) = plan.node.as_ref().filter(|_| !installed.agent_env) {
+    let Some(node) = &plan.node else { return Ok((plan, None)) };
+    let agent_env = if installed.agent_env {
+        host.read(AGENT_ENV)?
+    } else {
         network::check_port(plan.address, AGENT_PORT)?;
-        network::check_bridge(host, &node.bridge)?;
+        network::check_bridge(
+            host,
+            &node.bridge,
+            args.routed.is_given() || !node.uplinks.is_empty(),
+        )?;
+        node.uplinks.iter().try_for_each(|name| network::check_uplink(host, name))?;
+        node.failover_hook.iter().try_for_each(|path| check_hook(host, path))?;
+        plan.agent_env(node)
+    };
+    routed::check_agent_env(&args.routed, &host_network, &agent_env)?;
+    let network = routed::network(&args.routed, &host_network, &node.name, plan.first)?;
+    Ok((plan, network))
+}
+
+fn check_hook(host: &Host, path: &Path) -> Result<(), Error> {
+    let file = host.path(path).metadata();
+    if file.is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0) {
+        return Ok(());
     }
-    Ok(plan)
+    Err(Error::Usage(format!("--failover-hook: {} is not an executable file", path.display())))
 }
 
 /// Checks the disk or directory of a new pool. It is the last check, so that the operator confirms

@@ -9,7 +9,7 @@ use std::{
 use dialoguer::Input;
 
 use super::{
-    args::{MachineArgs, Role, bridge_name, node_name, pool_dir},
+    args::{MachineArgs, Role, bridge_name, node_name, plain_path},
     disk::device_number,
     host::run,
     plan::{DEFAULT_BRIDGE, DEFAULT_POOL_DIR, Defaults, Plan},
@@ -41,7 +41,7 @@ pub(super) async fn complete(
     if args.name.is_none() {
         args.name = Some(ask("Node name", Some(&defaults.name), node_name)?);
     }
-    if args.bridge.is_none() {
+    if args.bridge.is_none() && !args.routed.is_given() {
         args.bridge = Some(ask("Bridge for guests", Some(DEFAULT_BRIDGE), bridge_name)?);
     }
     if args.disk.is_none() && args.pool_dir.is_none() {
@@ -50,7 +50,7 @@ pub(super) async fn complete(
         let parse = |text: &str| match device_number(text) {
             Some(_) => Ok((Some(text.into()), None)),
             None if text.starts_with("/dev/") => Err(format!("{text} is not a block device")),
-            None => pool_dir(text).map(|dir| (None, Some(dir))),
+            None => plain_path(text).map(|dir| (None, Some(dir))),
         };
         (args.disk, args.pool_dir) =
             ask("Disk or directory for guests' volumes", Some(DEFAULT_POOL_DIR), parse)?;

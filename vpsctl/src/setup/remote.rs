@@ -8,18 +8,19 @@ use drover_proto::{
         GetJoinProgressRequest, JoinRequest, JoinResponse, join_service_client::JoinServiceClient,
     },
     v1::{
-        self, ClusterStatus, CreateJoinTokenRequest, GetStatusRequest,
-        cluster_service_client::ClusterServiceClient,
+        self, ClusterStatus, CreateJoinTokenRequest, CreateNetworkRequest, GetStatusRequest,
+        ListNetworksRequest, Network, cluster_service_client::ClusterServiceClient,
         identity_service_client::IdentityServiceClient,
+        network_service_client::NetworkServiceClient,
     },
 };
 use drover_types::ClusterId;
 use tonic::Status;
 
-use super::args::Role;
+use super::{args::Role, routed};
 use crate::{
     client::Cluster,
-    commands::{Context, call, identity::trust},
+    commands::{Context, all_pages, call, identity::trust, network::require_modes, request_id},
     error::Error,
     login::{Credentials, Login},
 };
@@ -115,6 +116,24 @@ pub(super) async fn controller_pending(admin: &Context) -> Result<Option<String>
         return Ok(None);
     };
     Ok(Some(reason.to_owned()))
+}
+
+/// Creates the routed network, unless an earlier run or another machine has.
+pub(super) async fn ensure_network(admin: &Context, wanted: Network) -> Result<Network, Error> {
+    require_modes(admin).await?;
+    let request = ListNetworksRequest::default();
+    let all = all_pages!(admin, NetworkServiceClient::list_networks, request, networks);
+    if let Some(found) = all.into_iter().find(|found| routed::is_same(found, &wanted)) {
+        return Ok(found);
+    }
+    eprintln!("creating the routed network");
+    let request = CreateNetworkRequest { network: Some(wanted), request_id: request_id() };
+    call!(admin, NetworkServiceClient::create_network, request).inspect_err(|_| {
+        eprintln!(
+            "This machine is set up, but the network was not created. Run this command again with \
+             another --routed or --network-name, or use vpsctl network create."
+        );
+    })
 }
 
 pub(super) async fn create_token(

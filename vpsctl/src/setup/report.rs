@@ -1,27 +1,34 @@
 //! The final output of `vpsctl setup`, `vpsctl join` and `vpsctl join-command`.
 
-use drover_proto::v1::JoinToken;
+use drover_proto::v1::{JoinToken, Network};
 use serde_json::{Value, json};
 
 use super::{
     args::Role,
     host::{CA_DIR, CONTROLLER_DIR},
     plan::Plan,
+    routed,
 };
 use crate::{
     error::Error,
-    out::{print, print_data},
+    out::{human::short, print, print_data},
 };
+
+const ROUTED_NODES: &str = "
+Add --uplink INTERFACE for a node that runs routed guests, or --routed SUBNET if it has its own subnet.
+Routed and private networks need UDP ports 7410 and 7412 open between nodes.
+";
 
 pub(super) fn created(
     plan: &Plan,
+    network: Option<&Network>,
     full_token: &str,
     node_token: &str,
     json: bool,
 ) -> Result<(), Error> {
     let (both, node) = (command(Role::Both, full_token), command(Role::Node, node_token));
     if json {
-        let mut data = summary_json(plan);
+        let mut data = summary_json(plan, network);
         data["join_commands"] = json!({ "both": both, "node": node });
         return print_data(&format!("{data:#}\n"));
     }
@@ -41,23 +48,44 @@ As controller and node (this token gives full control of the cluster):
 
 As node only:
   {node}
-",
+{}",
         plan.cluster_id,
-        summary(plan)
+        summary(plan, network),
+        if network.is_some() { ROUTED_NODES } else { "" }
     ))
 }
 
 /// `controllers` is the number of members, if this machine is one of them.
-pub(super) fn joined(plan: &Plan, controllers: Option<usize>, json: bool) -> Result<(), Error> {
+pub(super) fn joined(
+    plan: &Plan,
+    network: Option<&Network>,
+    controllers: Option<usize>,
+    json: bool,
+) -> Result<(), Error> {
     if controllers == Some(2) {
         eprintln!(
             "warning: a cluster with two controllers loses its quorum if either fails: add a third"
         );
     }
+    // Only a controller can create the network.
+    let command = network.filter(|_| !plan.controller).map(routed::create_command);
+    let network = network.filter(|_| plan.controller);
     if json {
-        return print_data(&format!("{:#}\n", summary_json(plan)));
+        let mut data = summary_json(plan, network);
+        data["network_command"] = json!(command);
+        return print_data(&format!("{data:#}\n"));
     }
-    print(&format!("This machine has joined cluster {}.\n{}", plan.cluster_id, summary(plan)))
+    let next = command.map(|command| {
+        format!(
+            "\nUnless the routed network exists, create it where you are logged in:\n  {command}\n"
+        )
+    });
+    print(&format!(
+        "This machine has joined cluster {}.\n{}{}",
+        plan.cluster_id,
+        summary(plan, network),
+        next.unwrap_or_default()
+    ))
 }
 
 pub(super) fn token(role: Role, token: &JoinToken, json: bool) -> Result<(), Error> {
@@ -83,11 +111,24 @@ fn command(role: Role, token: &str) -> String {
     format!("vpsctl join --role {role} {token}")
 }
 
-fn summary(plan: &Plan) -> String {
+fn summary(plan: &Plan, network: Option<&Network>) -> String {
     let mut rows = Vec::new();
     if let Some(node) = &plan.node {
         rows.push(("Node", node.name.clone()));
         rows.push(("Pool", format!("{} ({})", node.pool_name, node.storage)));
+        if !node.uplinks.is_empty() {
+            rows.push(("Uplinks", node.uplinks.join(" ")));
+        }
+    }
+    if let Some(network) = network {
+        let (id, subnets) =
+            (short(&network.name), [&*network.subnet, &*network.ipv6_subnet].join(" "));
+        rows.push(("Network", format!("{id} (routed, {})", subnets.trim())));
+        let servers = match network.name_servers.as_slice() {
+            [] => format!("none: add some with vpsctl network set {id} --dns ADDRESS"),
+            servers => servers.join(" "),
+        };
+        rows.push(("Guests' DNS", servers));
     }
     if plan.controller {
         rows.push(("Controller", plan.controller_address()));
@@ -97,11 +138,12 @@ fn summary(plan: &Plan) -> String {
     rows.iter().map(|(label, value)| format!("  {label:<13}{value}\n")).collect()
 }
 
-fn summary_json(plan: &Plan) -> Value {
+fn summary_json(plan: &Plan, network: Option<&Network>) -> Value {
     json!({
         "cluster_id": plan.cluster_id,
         "node": plan.node.as_ref().map(|node| format!("nodes/{}", node.name)),
         "pool": plan.node.as_ref().map(|node| &node.pool_name),
+        "network": network.map(|network| &network.name),
         "controller": plan.controller.then(|| plan.controller_address()),
         "web_url": plan.controller.then(|| plan.web_url()),
     })
