@@ -286,6 +286,9 @@ fn refusal_hint(status: &Status) -> Option<String> {
         }
         (Code::NotFound, _) => return missing_hint(status.message()),
         (Code::Aborted, _) => "vpsctl operation list --active shows the operations in progress",
+        (Code::Unimplemented, _) if status.message().is_empty() => {
+            "the controllers are older than this vpsctl: upgrade them first"
+        }
         (Code::OutOfRange, _) => "vpsctl events without --since shows the most recent events",
         _ => return None,
     };

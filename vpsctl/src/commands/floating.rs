@@ -153,3 +153,94 @@ async fn moved(
     }
     Ok(address)
 }
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::{
+        DeleteFloatingAddressResponse, ListFloatingAddressesResponse,
+        floating_address_service_server::{FloatingAddressService, FloatingAddressServiceServer},
+    };
+    use tokio::net::TcpListener;
+    use tokio_stream::wrappers::TcpListenerStream;
+    use tonic::{Request, Response, transport::Server};
+
+    use super::*;
+    use crate::{client::Cluster, error::Exit, login::Credentials};
+
+    type Reply<T> = Result<Response<T>, Status>;
+
+    /// A controller that always reports this floating address.
+    struct Fixed(FloatingAddress);
+
+    #[tonic::async_trait]
+    impl FloatingAddressService for Fixed {
+        async fn get_floating_address(
+            &self,
+            _: Request<GetFloatingAddressRequest>,
+        ) -> Reply<FloatingAddress> {
+            Ok(Response::new(self.0.clone()))
+        }
+
+        async fn create_floating_address(
+            &self,
+            _: Request<CreateFloatingAddressRequest>,
+        ) -> Reply<FloatingAddress> {
+            Err(Status::unimplemented(""))
+        }
+
+        async fn list_floating_addresses(
+            &self,
+            _: Request<ListFloatingAddressesRequest>,
+        ) -> Reply<ListFloatingAddressesResponse> {
+            Err(Status::unimplemented(""))
+        }
+
+        async fn update_floating_address(
+            &self,
+            _: Request<UpdateFloatingAddressRequest>,
+        ) -> Reply<FloatingAddress> {
+            Err(Status::unimplemented(""))
+        }
+
+        async fn delete_floating_address(
+            &self,
+            _: Request<DeleteFloatingAddressRequest>,
+        ) -> Reply<DeleteFloatingAddressResponse> {
+            Err(Status::unimplemented(""))
+        }
+    }
+
+    fn address(state: FloatingAddressState, domain: &str) -> FloatingAddress {
+        FloatingAddress {
+            name: "floatingAddresses/www".to_owned(),
+            domain: format!("domains/{domain}"),
+            state: state.into(),
+            ..FloatingAddress::default()
+        }
+    }
+
+    /// Waits for a move to web1, while the controller reports `later`.
+    async fn wait(
+        later: FloatingAddress,
+        timeout: Option<Duration>,
+    ) -> Result<FloatingAddress, Error> {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let servers = [listener.local_addr().unwrap().to_string()];
+        let server = Server::builder().add_service(FloatingAddressServiceServer::new(Fixed(later)));
+        tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
+        let cluster = Cluster::new(&servers, timeout, Credentials::new(None)?, None)?;
+        let moving = address(FloatingAddressState::Moving, "web1");
+        Box::pin(moved(&Context { cluster, json: false }, moving, timeout)).await
+    }
+
+    #[tokio::test]
+    async fn a_wait_ends_with_the_move_a_competing_move_or_the_timeout() {
+        use FloatingAddressState::{Assigned, Moving};
+        assert_eq!(wait(address(Assigned, "web1"), None).await.unwrap().state(), Assigned);
+        let error = wait(address(Assigned, "web2"), None).await.unwrap_err();
+        assert_eq!(error.exit(), Exit::Conflict, "{error}");
+        let timeout = Some(Duration::from_millis(500));
+        let error = wait(address(Moving, "web1"), timeout).await.unwrap_err();
+        assert_eq!(error.exit(), Exit::Timeout, "{error}");
+    }
+}
