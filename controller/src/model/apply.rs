@@ -11,6 +11,8 @@ use drover_types::{DomainId, MachineVersion, NodeId, OperationId};
 
 use super::backups::job_node;
 use super::loads::{Share, SharedVolume};
+use super::routes::{gateways, has_same_routes};
+use super::tunnels::peer_subnets;
 use super::world::{MigrationSample, Rows, World};
 use super::{
     AddressRecord, BackupRecord, BackupSeriesRecord, BackupTargetRecord, ClockRecord,
@@ -168,6 +170,10 @@ struct DesiredChanges {
     domains: BTreeMap<DomainId, BTreeSet<NodeId>>,
     /// Any domain on a dirty node may be affected.
     anything: bool,
+    /// Some of the domains are listed because a network or node has changed their routes.
+    routes: bool,
+    /// The tunnel peers may have changed.
+    peers: bool,
 }
 
 /// The domains and detached volumes whose allocations change in a revision.
@@ -195,6 +201,7 @@ impl World {
         for row in view.all::<DomainRecord>() {
             world.running += runs(&row.value);
             world.sales.change_domain(None, Some(&row.value));
+            world.routing.change_domain(None, Some(&row.value));
             world.put_domain(row);
         }
         for row in view.all::<OperationRecord>() {
@@ -223,6 +230,7 @@ impl World {
         for row in world.networks.values() {
             world.addresses.put_network(&row.value);
             world.sales.change_network(None, Some(&row.value));
+            world.routing.change_network(None, Some(&row.value));
         }
         view.all::<FloatingAddressRecord>().for_each(|row| world.put_floating_address(row));
         for row in view.all::<AddressRecord>() {
@@ -246,6 +254,7 @@ impl World {
         let changes: Vec<RowChange> = set.changes.iter().filter_map(RowChange::read).collect();
         let load_delta = self.load_delta(&changes);
         let mut desired_changes = self.desired_changes(&changes);
+        let had_tunnels = self.routing.has_tunnels();
         for share in self.shares(&load_delta) {
             self.loads.take(&share);
             dirty.nodes.extend(share.nodes);
@@ -264,7 +273,10 @@ impl World {
             self.desired_revisions.change_all(set.revision);
         }
         for (id, nodes) in &mut desired_changes.domains {
-            nodes.extend(self.domains.get(id).iter().flat_map(|row| nodes_of(&row.value)));
+            nodes.extend(
+                self.domains.get(id).iter().flat_map(|row| self.desiring_nodes(&row.value)),
+            );
+            dirty.nodes.extend(nodes.iter().cloned());
             nodes
                 .iter()
                 .for_each(|node| self.desired_revisions.change_domain(node, id, set.revision));
@@ -274,6 +286,14 @@ impl World {
                 true => self.desired_revisions.change_node(node, set.revision),
                 false => self.desired_revisions.change_rest(node, set.revision),
             }
+        }
+        if desired_changes.routes {
+            self.desired_revisions.change_routes(set.revision);
+        }
+        if desired_changes.peers || had_tunnels != self.routing.has_tunnels() {
+            // All sessions wake up, but no domain is derived again.
+            self.desired_revisions.change_peers(set.revision);
+            dirty.all = true;
         }
         dirty
     }
@@ -290,6 +310,7 @@ impl World {
     fn desired_changes(&self, changes: &[RowChange]) -> DesiredChanges {
         let mut desired_changes = DesiredChanges::default();
         for change in changes {
+            self.add_routing_changes(change, &mut desired_changes);
             match change {
                 RowChange::Domain(id, _) => {
                     desired_changes.domains.entry(id.clone()).or_default();
@@ -310,9 +331,41 @@ impl World {
             }
         }
         for (id, nodes) in &mut desired_changes.domains {
-            nodes.extend(self.domains.get(id).iter().flat_map(|row| nodes_of(&row.value)));
+            nodes.extend(
+                self.domains.get(id).iter().flat_map(|row| self.desiring_nodes(&row.value)),
+            );
         }
         desired_changes
+    }
+
+    /// Adds the effects of a network's or a node's row on routes and tunnel peers.
+    fn add_routing_changes(&self, change: &RowChange, changes: &mut DesiredChanges) {
+        let rerouted = match change {
+            RowChange::Network(id, now) => {
+                let (held, now) = (self.networks.get(id).map(|row| &row.value), now.as_deref());
+                let [had, has] = [held, now].map(|row| row.map(peer_subnets).unwrap_or_default());
+                changes.peers |= had != has;
+                if has_same_routes(held, now) {
+                    return;
+                }
+                self.routing.members.keys(id).collect()
+            }
+            RowChange::Node(id, now) if self.routing.has_tunnels() => {
+                let rows = [self.nodes.get(id).map(|row| &row.value), now.as_deref()];
+                let [had, has] = rows.map(|row| row.and_then(|row| row.tunnel.as_ref()));
+                changes.peers |= had != has;
+                let [was, is] = rows.map(|row| row.map(NodeRecord::state));
+                if was == is {
+                    return;
+                }
+                self.routed_through(id)
+            }
+            _ => return,
+        };
+        for id in rerouted {
+            changes.routes = true;
+            changes.domains.entry(id.clone()).or_default();
+        }
     }
 
     fn change(&mut self, change: RowChange, dirty: &mut DirtyNodes) {
@@ -376,6 +429,13 @@ impl World {
             RowChange::Network(id, record) => {
                 let held = self.networks.get(&id).map(|row| &row.value);
                 self.sales.change_network(held, record.as_deref());
+                self.routing.change_network(held, record.as_deref());
+                // A gateway may have the job that runs the failover hook.
+                let rows = [held, record.as_deref()];
+                let [had, has] = rows.map(|row| row.map(|row| (&row.subnet_move, &row.network)));
+                if had != has {
+                    dirty.nodes.extend(rows.into_iter().flatten().flat_map(gateways));
+                }
                 if let Some(held) = self.networks.get(&id) {
                     self.addresses.remove_network(&held.value);
                     // Assignments include these settings.
@@ -383,7 +443,9 @@ impl World {
                     let networks =
                         networks.zip(record.as_ref().and_then(|now| now.network.as_ref()));
                     dirty.all |= networks.is_some_and(|(held, now)| {
-                        held.dhcp != now.dhcp || held.provider_rules != now.provider_rules
+                        held.dhcp != now.dhcp
+                            || held.allow_any_source != now.allow_any_source
+                            || held.provider_rules != now.provider_rules
                     });
                 }
                 if let Some(record) = &record {
@@ -655,6 +717,7 @@ impl World {
     ) {
         let held = self.domains.get(id);
         self.sales.change_domain(held.map(|row| &row.value), record.as_ref());
+        dirty.nodes.extend(self.routing.change_domain(held.map(|row| &row.value), record.as_ref()));
         let row = versioned(record, held.map(|row| row.create_revision), self.revision);
         dirty.nodes.extend(row.iter().flat_map(|row| nodes_of(&row.value)));
         self.unsettled.remove_mut(id);

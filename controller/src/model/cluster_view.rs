@@ -93,6 +93,7 @@ impl World {
             });
             excluded.extend(by_hardware[index].1.clone());
             let networks = NetworkNeeds::of(self, observed, domain);
+            let pinned = networks.pinned_to(&domain.node);
             let cached = by_networks.iter().position(|(known, _)| *known == networks);
             let index = cached.unwrap_or_else(|| {
                 let nodes = networks.excluded(self, observed);
@@ -120,7 +121,7 @@ impl World {
                      domain manually"
                         .into(),
                 ),
-                _ => self.mobility(domain, observed),
+                _ => pinned.map_or_else(|| self.mobility(domain, observed), Mobility::Fixed),
             };
             let rules = self.rules_of(domain);
             if let Some(rules) = &rules {
@@ -138,6 +139,7 @@ impl World {
                 snapshots_shared,
                 cpu_millicores: usage.map_or(0, |usage| usage.cpu_millicores),
                 rules,
+                subnets: self.subnet_affinity(domain),
             };
             view.domains.insert(records::domain_id(domain), seen);
         }

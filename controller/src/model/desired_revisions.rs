@@ -13,6 +13,8 @@ const RECENT: usize = 32;
 #[derive(Clone, Debug, Default)]
 pub struct DesiredRevisions {
     all: u64,
+    routes: u64,
+    peers: u64,
     nodes: RedBlackTreeMapSync<NodeId, Changes>,
 }
 
@@ -32,6 +34,18 @@ impl DesiredRevisions {
     #[must_use]
     pub fn all(&self) -> u64 {
         self.all
+    }
+
+    /// The last revision at which a network or node may have changed the routes of some domains.
+    #[must_use]
+    pub fn routes(&self) -> u64 {
+        self.routes
+    }
+
+    /// The last revision that may have changed the tunnel peers.
+    #[must_use]
+    pub fn peers(&self) -> u64 {
+        self.peers.max(self.all)
     }
 
     /// The last revision that may have changed this node's desired state.
@@ -55,6 +69,16 @@ impl DesiredRevisions {
     /// Records a change that may affect every domain on every node.
     pub(super) fn change_all(&mut self, revision: u64) {
         self.all = revision;
+    }
+
+    /// Records a change of routes that did not change their domains' rows.
+    pub(super) fn change_routes(&mut self, revision: u64) {
+        self.routes = revision;
+    }
+
+    /// Records a change of the tunnel peers.
+    pub(super) fn change_peers(&mut self, revision: u64) {
+        self.peers = revision;
     }
 
     /// Records a change of one domain on the node.

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use drover_proto::v1::{CpuFeatures, DomainSpec};
-use drover_types::{MachineVersion, Mtu, NodeId};
+use drover_types::{MachineVersion, ManagedBridge, Mtu, NodeId};
 
 use super::{DomainRecord, NodeObservation, NodeRecord, Observed, World, records};
 
@@ -22,12 +22,15 @@ fn sector_bytes(node: Option<&NodeObservation>, pool: &str) -> Option<u32> {
 }
 
 /// The name and MTU of a bridge, if the node has reported it. An empty name selects the node's
-/// default bridge.
+/// default bridge. A private network's bridge has none: it exists only while it has members.
 pub(crate) fn bridge_mtu<'a>(
     node: &NodeRecord,
     seen: Option<&'a NodeObservation>,
     bridge: &str,
 ) -> Option<(&'a str, u32)> {
+    if ManagedBridge::is_private(bridge) {
+        return None;
+    }
     let bridge = if bridge.is_empty() { &node.default_bridge } else { bridge };
     seen?.bridge_mtus.get_key_value(bridge).map(|(name, mtu)| (name.as_str(), *mtu))
 }

@@ -22,8 +22,11 @@ mod observed;
 mod progress;
 mod records;
 mod report_entries;
+mod routes;
+mod routing_index;
 mod runs;
 mod sales;
+mod tunnels;
 mod world;
 
 pub use addresses::{AddressIndex, AddressUser, Segment};
@@ -36,9 +39,10 @@ pub(crate) use hardware::{
 pub use history::{History, HistoryKey};
 pub use loads::{Load, PoolAllocation};
 pub(crate) use memory_pressure::OvercommittedMemory;
-pub(crate) use network_needs::{NetworkNeeds, has_newer_network_fields};
+pub(crate) use network_needs::{NetworkNeeds, ROUTING_AGENT, has_newer_network_fields};
 pub use network_pools::{NetworkPool, network_pools};
 pub use observed::{DomainReport, NodeObservation, Observed, ReportChanges};
 pub use records::*;
+pub(crate) use routes::{has_routes, one_node_routing, receives_subnets, subnets, subnets_node};
 pub use sales::{Amounts, Collection, Sales, disk_bytes};
 pub use world::{Rows, World};

@@ -4,22 +4,31 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::agent::v1::AssignedInterface;
 use drover_proto::v1::{
-    DomainSpec, FirewallProtocol, FirewallRule, Network, NetworkInterface, Plan, ProviderRules,
+    DomainSpec, FirewallProtocol, FirewallRule, Network, NetworkInterface, NetworkMode, Plan,
+    ProviderRules, Upstream,
 };
-use drover_types::{DomainId, NodeId};
+use drover_types::{DomainId, ManagedBridge, NodeId};
 
 use super::{
     AddressUser, DomainRecord, NodeObservation, NodeRecord, Observed, World, network_pools,
 };
 
+/// The network version of agents with routed and private networks and floating addresses.
+pub(crate) const ROUTING_AGENT: u32 = 2;
+
 /// One segment that a node must be connected to.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 struct Attachment<'a> {
     /// Empty for an interface without a network.
     network: &'a str,
     bridge: &'a str,
     has_vlan: bool,
     node_labels: &'a [String],
+    encrypted: bool,
+    /// The network's subnets follow its domains by the failover hook.
+    needs_hook: bool,
+    /// The only node that may run the domains of a STATIC network, as `nodes/{id}`.
+    only_node: Option<&'a str>,
 }
 
 /// The networks that a domain requires of a node.
@@ -28,6 +37,7 @@ pub(crate) struct NetworkNeeds<'a> {
     attachments: Vec<Attachment<'a>>,
     /// An agent without network version 1 would ignore a setting.
     newer_agent: bool,
+    has_floating_addresses: bool,
 }
 
 impl<'a> NetworkNeeds<'a> {
@@ -36,7 +46,7 @@ impl<'a> NetworkNeeds<'a> {
     pub(crate) fn of_spec(world: &'a World, spec: &'a DomainSpec, plan: Option<&Plan>) -> Self {
         let newer_agent = has_newer_network_fields(spec)
             || has_rules(plan.and_then(|plan| plan.provider_rules.as_ref()));
-        let mut needs = Self { attachments: Vec::new(), newer_agent };
+        let mut needs = Self { newer_agent, ..Self::default() };
         for nic in &spec.interfaces {
             if let Some(network) = world.network(&nic.network) {
                 needs.add(network);
@@ -67,7 +77,23 @@ impl<'a> NetworkNeeds<'a> {
                 needs.add_bridge(nic);
             }
         }
+        needs.has_floating_addresses = !domain.floating_addresses.is_empty();
+        let floating = domain.floating_addresses.iter();
+        floating.filter_map(|held| world.network(&held.network)).for_each(|held| needs.add(held));
         needs
+    }
+
+    /// Why the domain cannot leave its node, with the remedy, if a STATIC network keeps it there.
+    pub(crate) fn pinned_to(&self, node: &str) -> Option<String> {
+        let is_here = |held: &&Attachment<'_>| {
+            held.only_node.and_then(|name| name.strip_prefix("nodes/")) == Some(node)
+        };
+        let network = self.attachments.iter().find(is_here)?.network;
+        Some(format!(
+            "the upstream router sends the subnets of the STATIC network {network} only to this \
+             node: let it forward to other nodes with vpsctl network set {} --allow-forwarding true",
+            network.trim_start_matches("networks/")
+        ))
     }
 
     fn add(&mut self, network: &'a Network) {
@@ -79,17 +105,18 @@ impl<'a> NetworkNeeds<'a> {
     fn add_bridge(&mut self, nic: &'a NetworkInterface) {
         let has_vlan = nic.vlan != 0;
         self.attachments.push(Attachment {
-            network: "",
             bridge: &nic.bridge,
             has_vlan,
-            node_labels: &[],
+            ..Attachment::default()
         });
     }
 
     /// The needs that `before` does not have.
     pub(crate) fn beyond(mut self, before: &Self) -> Self {
         self.attachments.retain(|attachment| !before.attachments.contains(attachment));
-        Self { newer_agent: self.newer_agent && !before.newer_agent, ..self }
+        self.newer_agent &= !before.newer_agent;
+        self.has_floating_addresses &= !before.has_floating_addresses;
+        self
     }
 
     /// The nodes that do not meet the needs, each with the reason.
@@ -106,6 +133,9 @@ impl<'a> NetworkNeeds<'a> {
             let missing = "does not support VLANs, DHCP or these firewall rules";
             return Some(format!("{missing}: upgrade its agent"));
         }
+        if self.has_floating_addresses && node.network_version < ROUTING_AGENT {
+            return Some("does not support floating addresses: upgrade its agent".into());
+        }
         let seen = observed.nodes.get(&NodeId::trusted(&node.id)).map(AsRef::as_ref);
         self.attachments.iter().find_map(|attachment| {
             let why = attachment.unmet_by(node, seen)?;
@@ -119,8 +149,48 @@ impl<'a> NetworkNeeds<'a> {
 
 impl<'a> Attachment<'a> {
     fn of(network: &'a Network) -> Self {
-        let Network { name, bridge, vlan, node_labels, .. } = network;
-        Self { network: name, bridge, has_vlan: *vlan != 0, node_labels }
+        let Network { name, bridge, vlan, node_labels, encrypted, .. } = network;
+        let routing = network.routing.as_ref().filter(|_| network.mode() == NetworkMode::Routed);
+        let fixed = routing.filter(|held| {
+            matches!(held.upstream(), Upstream::Static | Upstream::Unspecified)
+                && !held.allow_forwarding
+        });
+        Self {
+            network: name,
+            bridge,
+            has_vlan: *vlan != 0,
+            node_labels,
+            encrypted: *encrypted,
+            needs_hook: routing.is_some_and(|held| held.upstream() == Upstream::Failover),
+            only_node: fixed.map(|held| held.node.as_str()),
+        }
+    }
+
+    /// The checks for a bridge that the agent creates when it is needed.
+    fn managed_unmet_by(&self, node: &NodeRecord) -> Option<String> {
+        if let Some(only) =
+            self.only_node.filter(|only| only.strip_prefix("nodes/") != Some(&node.id))
+        {
+            let id = self.network.trim_start_matches("networks/");
+            return Some(format!(
+                "does not receive the subnets, which arrive at {only}: allow other nodes with vpsctl \
+                 network set {id} --allow-forwarding true"
+            ));
+        }
+        let why = if node.network_version < ROUTING_AGENT {
+            "does not support routed and private networks: upgrade its agent"
+        } else if ManagedBridge::is_routed(self.bridge) && node.uplinks.is_empty() {
+            "has no uplink: start its agent with --uplink"
+        } else if self.needs_hook && !node.has_failover_hook {
+            "has no failover hook: start its agent with --failover-hook"
+        } else if self.encrypted
+            && node.tunnel.as_ref().is_none_or(|end| end.wireguard_key.is_empty())
+        {
+            "cannot use WireGuard: install the wireguard-tools package and restart its agent"
+        } else {
+            return None;
+        };
+        Some(why.into())
     }
 
     fn unmet_by(&self, node: &NodeRecord, seen: Option<&NodeObservation>) -> Option<String> {
@@ -130,6 +200,9 @@ impl<'a> Attachment<'a> {
         };
         if let Some(label) = self.node_labels.iter().find(lacks) {
             return Some(format!("lacks the label {label}"));
+        }
+        if ManagedBridge::from_name(self.bridge).is_some() {
+            return self.managed_unmet_by(node);
         }
         // Older agents report no bridges.
         let seen = seen.filter(|seen| !seen.bridge_mtus.is_empty())?;
@@ -185,7 +258,7 @@ impl World {
     pub(crate) fn assigned_interfaces(&self, domain: &DomainRecord) -> Vec<AssignedInterface> {
         let Some(spec) = &domain.spec else { return Vec::new() };
         let of_plan = self.sales.plan_of(domain).and_then(|plan| plan.provider_rules.as_ref());
-        let assigned = |nic: &NetworkInterface| {
+        let assigned = |(nic, index): (&NetworkInterface, u32)| {
             let network = self.network(&nic.network);
             // An address from another network does not escape that network's rules.
             let others =
@@ -198,13 +271,15 @@ impl World {
             }
             let of_networks = networks.into_iter().filter_map(|held| held.provider_rules.as_ref());
             let layers = spec.provider_rules.iter().chain(of_plan).chain(of_networks);
+            let floating = domain.floating_addresses.iter().filter(|held| held.interface == index);
             AssignedInterface {
                 dhcp: network.is_some_and(|network| network.dhcp),
                 provider_rules: layers.flat_map(|layer| layer.rules.iter().cloned()).collect(),
-                ..AssignedInterface::default()
+                floating_addresses: floating.map(|held| held.address.clone()).collect(),
+                allow_any_source: network.is_some_and(|network| network.allow_any_source),
             }
         };
-        let all: Vec<_> = spec.interfaces.iter().map(assigned).collect();
+        let all: Vec<_> = spec.interfaces.iter().zip(0..).map(assigned).collect();
         if all.iter().all(|nic| *nic == AssignedInterface::default()) { Vec::new() } else { all }
     }
 }

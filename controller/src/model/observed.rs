@@ -41,6 +41,11 @@ pub struct NodeObservation {
     pub bridge_mtus: BTreeMap<String, u32>,
     /// The bridges that filter VLANs.
     pub vlan_bridges: Vec<String>,
+    /// The uids of the domains to which the node has stopped receiving traffic to forward.
+    pub quiet_domains: BTreeSet<String>,
+    /// Why the routes, tunnels or firewall rules of `acked_revision` are not in force; empty if
+    /// they are. Like `quiet_domains` and `jobs`, it is examined periodically.
+    pub routing_error: String,
     /// All domains on the node, by uid.
     pub domains: ReportEntries<ObservedDomain>,
     /// The node's pools, by id. The first is the default pool.
@@ -120,6 +125,8 @@ impl NodeObservation {
         self.bridge_mtus = report.bridge_mtus;
         self.vlan_bridges = report.vlan_bridges;
         self.jobs = report.jobs;
+        self.quiet_domains = report.quiet_domains.into_iter().collect();
+        self.routing_error = report.routing_error;
         let gone = report.only_changes.then_some(report.gone.as_slice());
         let has_loads = gone.is_none() || !report.domains.is_empty();
         let changes = ReportChanges {
@@ -201,6 +208,8 @@ impl NodeObservation {
         self.images.clear();
         self.snapshots.clear();
         self.jobs.clear();
+        self.quiet_domains.clear();
+        self.routing_error.clear();
         self.smooth = SmoothLoads::default();
         self.transfers = Transfers::default();
     }

@@ -13,6 +13,7 @@ use super::floating::FloatingIndex;
 use super::index::Index;
 use super::loads::{Load, Loads, PoolAllocation};
 use super::records;
+use super::routing_index::RoutingIndex;
 use super::{
     Backups, ClusterRecord, DomainRecord, FloatingAddressRecord, GarbageRecord, GroupRecord,
     History, ImageRecord, MemberRecord, NetworkRecord, NodeRecord, OperationRecord, Sales,
@@ -95,6 +96,7 @@ pub struct World {
     /// Domains that have an operation in progress or are not in their desired state.
     pub(super) unsettled: RedBlackTreeSetSync<DomainId>,
     pub(super) loads: Loads,
+    pub(super) routing: RoutingIndex,
     /// Recent successful live migrations by end time, for time estimates.
     pub(super) moved: RedBlackTreeMapSync<(i64, OperationId), MigrationSample>,
     /// The CPU baseline of each machine version and vendor.
@@ -159,6 +161,7 @@ impl World {
             ("creating", self.creating == other.creating),
             ("unsettled", self.unsettled == other.unsettled),
             ("loads", self.loads == other.loads),
+            ("routing", self.routing == other.routing),
             ("baselines", self.baselines == other.baselines),
             ("awaited", self.awaited == other.awaited),
         ];

@@ -7,7 +7,8 @@
 //! does not depend on the cluster's size.
 //!
 //! To avoid oscillation, nothing is proposed below [`BalanceOptions::imbalance_min`], a move must
-//! gain at least [`BalanceOptions::gain_min`], and each domain moves at most once.
+//! gain at least [`BalanceOptions::gain_min`], and each domain moves at most once. Domains that
+//! should stay with their subnets do not move.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -138,7 +139,10 @@ fn best_move(
         let Some(from) = domain.node.as_ref().filter(|node| busiest.contains(node)) else {
             continue;
         };
-        if domain.mobility != Mobility::Live || domain.cpu_millicores == 0 {
+        if domain.mobility != Mobility::Live
+            || domain.cpu_millicores == 0
+            || domain.subnets.is_some()
+        {
             continue;
         }
         let targets = idlest.iter().take_while(|to| **to != from);

@@ -2,7 +2,8 @@
 //!
 //! Domains are assigned largest first (best-fit decreasing). Each assignment reserves capacity in a
 //! copy of the cluster view, so the plan fits as a whole. [`parallel_moves`] limits the number of
-//! concurrent migrations.
+//! concurrent migrations. The domains of a STATIC or FAILOVER network are assigned before the others,
+//! and to one node if they fit there.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -107,16 +108,24 @@ pub fn plan_drain(view: &ClusterView, node: &NodeId, options: &DrainOptions) -> 
     let mut domains: Vec<_> = view.on(node).collect();
     domains.sort_by(|(a_id, a), (b_id, b)| {
         let largest = |d: &DomainView| (d.needs.memory_bytes, d.needs.vcpus);
-        largest(b).cmp(&largest(a)).then_with(|| a_id.cmp(b_id))
+        let networks = network_of(b).cmp(&network_of(a));
+        networks.then_with(|| largest(b).cmp(&largest(a))).then_with(|| a_id.cmp(b_id))
     });
 
     let (nodes, groups) = (view.nodes.clone(), view.groups.clone());
     let mut projected =
         ClusterView { nodes, groups, slower: view.slower, ..ClusterView::default() };
     let mut moves = Vec::with_capacity(domains.len());
-    for (id, domain) in domains {
-        let share = bandwidth_per_move(link, parallel, options.bandwidth_max);
-        moves.push(plan_move(&mut projected, node, id, domain, share, options));
+    let share = bandwidth_per_move(link, parallel, options.bandwidth_max);
+    for group in domains.chunk_by(|(_, a), (_, b)| network_of(a) == network_of(b)) {
+        let mut preferred = common_destination(&projected, node, group, options);
+        for (id, domain) in group {
+            let line = plan_move(&mut projected, node, (id, domain), &preferred, share, options);
+            if domain.subnets.is_some() {
+                preferred.extend(line.to.clone().filter(|to| !preferred.contains(to)));
+            }
+            moves.push(line);
+        }
     }
 
     let movable = moves.iter().filter(|m| m.to.is_some()).count();
@@ -125,11 +134,50 @@ pub fn plan_drain(view: &ClusterView, node: &NodeId, options: &DrainOptions) -> 
     DrainProposal { moves, parallel, expected_time: total / parallel }
 }
 
+fn network_of(domain: &DomainView) -> Option<&str> {
+    domain.subnets.as_ref().map(|subnets| subnets.network.as_str())
+}
+
+/// The preferred destinations for the domains of one network: first a node that fits them all.
+fn common_destination(
+    projected: &ClusterView,
+    from: &NodeId,
+    group: &[(&DomainId, &DomainView)],
+    options: &DrainOptions,
+) -> Vec<NodeId> {
+    let Some(subnets) = group.first().and_then(|(_, domain)| domain.subnets.as_ref()) else {
+        return Vec::new();
+    };
+    let mut needs = Resources::default();
+    let mut all = PlaceOptions {
+        strategy: options.strategy,
+        preferred: subnets.nodes.clone(),
+        is_terse: true,
+        ..PlaceOptions::default()
+    };
+    all.excluded.insert(from.clone(), String::new());
+    // Migrations in progress have their capacity, and their destination is in `subnets.nodes`.
+    let movable = group
+        .iter()
+        .filter(|(_, domain)| matches!(domain.mobility, Mobility::Live | Mobility::Cold));
+    for (id, domain) in movable {
+        needs = needs.plus(domain.needs);
+        for (pool, bytes) in &domain.disks {
+            *all.disks.entry(pool.clone()).or_default() += bytes;
+        }
+        all.origin.get_or_insert_default().shared.extend(domain.origin.shared.clone());
+        all.excluded.extend(domain.excluded.clone());
+        all.excluded.extend(options.failed.get(*id).cloned().unwrap_or_default());
+    }
+    let common = place(projected, needs, &all).ok().map(|decision| decision.node);
+    common.into_iter().chain(all.preferred).collect()
+}
+
 fn plan_move(
     projected: &mut ClusterView,
     from: &NodeId,
-    id: &DomainId,
-    domain: &DomainView,
+    (id, domain): (&DomainId, &DomainView),
+    preferred: &[NodeId],
     rate: u64,
     options: &DrainOptions,
 ) -> ProposedMove {
@@ -165,6 +213,7 @@ fn plan_move(
         disks: domain.disks.clone(),
         origin: Some(domain.origin.clone()),
         rules: domain.rules.clone(),
+        preferred: preferred.to_vec(),
         is_terse: true,
         ignores_cordon: false,
     };
@@ -184,6 +233,7 @@ fn plan_move(
                 rules => format!("; soft placement rules not met: {}", rules.join(", ")),
             };
             let how = match options.strategy {
+                _ if preferred.contains(&decision.node) => "kept together with its network",
                 Strategy::BestFit => "best fit",
                 Strategy::Spread => "least allocated",
             };

@@ -32,6 +32,6 @@ pub use relief::plan_relief;
 pub use rules::{Group, Rules};
 pub use view::{
     ClusterView, DomainView, LINK_BYTES_PER_SECOND, Mobility, NodeView, Origin, PoolNeeds,
-    PoolView, Resources,
+    PoolView, Resources, SubnetAffinity,
 };
 pub(crate) use view::{snapshots_follow, vcpus};

@@ -43,6 +43,8 @@ pub struct PlaceOptions {
     pub origin: Option<Origin>,
     /// The domain's placement rules.
     pub rules: Option<Arc<Rules>>,
+    /// Nodes that rank above all others, best first, unless they violate more soft rules.
+    pub preferred: Vec<NodeId>,
     /// Omit the list of rejected nodes when placement succeeds.
     pub is_terse: bool,
 }
@@ -112,8 +114,8 @@ pub fn place(
         NODES_NAMED_MAX
     };
     let mut rejected = Vec::new();
-    // Rank by the number of violated soft rules first, then by score.
-    let mut best: Option<(NodeId, usize, f64)> = None;
+    // Rank by the number of violated soft rules first, then by preference, then by score.
+    let mut best: Option<(NodeId, (usize, usize), f64)> = None;
     let violated = |id: &NodeId, node: &NodeView| {
         options.rules.as_ref().map(|rules| rules.violated(view, id, node)).unwrap_or_default()
     };
@@ -122,11 +124,12 @@ pub fn place(
         Some(Rejection { node: id.clone(), reason })
     };
     for (id, node) in &view.nodes {
-        let (broken, score) = (violated(id, node).len(), fullness(node, needs));
+        let preference = options.preferred.iter().position(|one| one == id).unwrap_or(usize::MAX);
+        let (rank, score) = ((violated(id, node).len(), preference), fullness(node, needs));
         // Compare strictly, so that ties always go to the lowest node id.
         let better = match (&best, options.strategy) {
             (None, _) => true,
-            (Some((_, held, _)), _) if *held != broken => broken < *held,
+            (Some((_, held, _)), _) if *held != rank => rank < *held,
             (Some((_, _, held)), Strategy::BestFit) => score > *held,
             (Some((_, _, held)), Strategy::Spread) => score < *held,
         };
@@ -139,7 +142,7 @@ pub fn place(
                 rejected.extend(reject(id, node));
             }
         } else if better {
-            best = Some((id.clone(), broken, score));
+            best = Some((id.clone(), rank, score));
         }
     }
     match best {

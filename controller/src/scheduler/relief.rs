@@ -35,7 +35,8 @@ pub fn plan_relief(
         })
         .collect();
     candidates.sort_by(|a, b| b.0.total_cmp(&a.0).then(b.1.cmp(&a.1)));
-    candidates.sort_by_key(|(_, _, id, _)| tried.contains(id));
+    // A domain that leaves its subnets' node has its traffic forwarded.
+    candidates.sort_by_key(|(_, _, id, domain)| (tried.contains(id), domain.subnets.is_some()));
     let mut moves = Vec::new();
     for (_, bytes, id, domain) in candidates {
         if shortfall_bytes == 0 || moves.len() == MOVES_MAX {

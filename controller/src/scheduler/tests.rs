@@ -52,6 +52,7 @@ fn domain(on: usize, vcpus: u32, mib: u64) -> DomainView {
         snapshots_shared: 0,
         cpu_millicores: 0,
         rules: None,
+        subnets: None,
     }
 }
 

@@ -154,6 +154,16 @@ pub enum Mobility {
     Fixed(String),
 }
 
+/// A domain's network whose subnets arrive at one node. Traffic to any other node is forwarded, so
+/// the network's domains are kept together.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SubnetAffinity {
+    /// The network's id.
+    pub network: String,
+    /// The other nodes that have the subnets or domains of the network, best first.
+    pub nodes: Vec<NodeId>,
+}
+
 /// The properties of a domain that affect placement.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DomainView {
@@ -179,6 +189,8 @@ pub struct DomainView {
     pub cpu_millicores: u32,
     /// Its placement rules, if any.
     pub rules: Option<Arc<Rules>>,
+    /// Set in a STATIC or FAILOVER network.
+    pub subnets: Option<SubnetAffinity>,
 }
 
 /// The scheduler's input. Maps are ordered, so that every member iterates in the same order.
@@ -243,6 +255,12 @@ pub(super) fn allocate(
 }
 
 impl DomainView {
+    /// The nodes that it prefers because of its network, best first.
+    #[must_use]
+    pub fn preferred(&self) -> Vec<NodeId> {
+        self.subnets.as_ref().map(|subnets| subnets.nodes.clone()).unwrap_or_default()
+    }
+
     /// How many snapshots must be copied after a move to that node.
     #[must_use]
     pub fn snapshots_to_copy(&self, to: &NodeView) -> usize {

@@ -18,6 +18,7 @@ mod keyed_notify;
 mod leases;
 mod run;
 mod shutdown;
+mod tunnels;
 mod usage;
 
 pub use hub::{ClusterSnapshot, Hub};

@@ -22,10 +22,11 @@ use super::hello;
 use super::hub::{ClusterSnapshot, HostAddresses, OpenSession};
 use super::keyed_notify::Listener;
 use super::leases::LeaseRequests;
+use super::tunnels::SentTunnels;
 use crate::api::Service;
 use crate::api::errors::{Fault, not_leading};
 use crate::config::is_address;
-use crate::model::{MigrationStage, NodeRecord, World};
+use crate::model::{MigrationStage, NodeRecord, ROUTING_AGENT, World};
 use crate::store::{Leadership, Revision};
 use crate::workflows::domain::snapshot::{relocate, transfer};
 use crate::workflows::engine::desired::{DesiredTracker, NodeDesiredState};
@@ -157,6 +158,7 @@ impl SessionService for Sessions {
             credentials: self.service.mtls.credentials.clone(),
             uses_tls,
             readers: None,
+            tunnels: (hello.network_version >= ROUTING_AGENT).then(SentTunnels::default),
             hosts: Vec::new(),
             controllers: Vec::new(),
             orphans: BTreeSet::new(),
@@ -187,6 +189,8 @@ struct Session {
     uses_tls: bool,
     /// The volume readers sent last; `None` initially.
     readers: Option<Vec<Reader>>,
+    /// `None` for an agent without routed and private networks.
+    tunnels: Option<SentTunnels>,
     /// The other nodes' addresses sent last.
     hosts: Vec<String>,
     /// The controllers' addresses that were sent last.
@@ -408,6 +412,10 @@ impl Session {
             self.readers = Some(readers.clone());
             self.send(controller_message::Message::Readers(Readers { readers })).await?;
         }
+        let tunnels = self.tunnels.as_mut().map(|sent| sent.changes(&cluster.world, &self.node));
+        for message in tunnels.into_iter().flatten() {
+            self.send(message).await?;
+        }
         match self.states.next(&cluster.world, &self.node) {
             Some(desired) => {
                 let desired = Desired { term: self.term, ..desired };
@@ -446,8 +454,8 @@ fn readers(world: &World, node: &NodeId) -> Vec<Reader> {
 }
 
 fn in_full(level: NodeDesiredState) -> Desired {
-    let NodeDesiredState { domains, volumes, garbage, snapshots, jobs } = level;
-    Desired { domains, volumes, garbage, snapshots, jobs, ..Desired::default() }
+    let NodeDesiredState { domains, volumes, garbage, snapshots, jobs, routes } = level;
+    Desired { domains, volumes, garbage, snapshots, jobs, routes, ..Desired::default() }
 }
 
 /// The desired states that were sent: each one's sequence number, and the newest revision up to

@@ -51,6 +51,11 @@ impl ClusterClock {
 pub(crate) fn step(cx: &Context<'_>) -> Option<Step> {
     let waits = !cx.world.operations.is_empty()
         || !cx.world.garbage.is_empty()
+        || cx.world.with_forwarders().next().is_some()
+        || cx
+            .world
+            .one_node_networks()
+            .any(|row| row.value.subnet_move.is_some() || !row.value.forwarders.is_empty())
         || cx
             .world
             .unsettled()

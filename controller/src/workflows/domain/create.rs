@@ -113,6 +113,7 @@ pub(crate) fn create_domain_from(
         disks: pool_needs(&volumes),
         excluded,
         rules: rules.map(Arc::new),
+        preferred: cx.world.preferred_nodes(&spec),
         ..PlaceOptions::default()
     };
     let decision =

@@ -5,8 +5,8 @@ use std::hash::{BuildHasher, RandomState};
 
 use drover_proto::agent::v1::assignment::Role;
 use drover_proto::agent::v1::{
-    AssignedDisk, Assignment, DesiredPart, Garbage, Incoming, Job, Outgoing, Owner, VolumeSource,
-    WantedSnapshot, WantedSnapshotPart, WantedVolume,
+    AssignedDisk, Assignment, DesiredPart, Garbage, Incoming, Job, Outgoing, Owner, Route,
+    VolumeSource, WantedSnapshot, WantedSnapshotPart, WantedVolume,
 };
 use drover_proto::v1::{
     Boot, Disk, DomainSpec, DomainState, NodeState, SnapshotState, VolumeState,
@@ -16,7 +16,7 @@ use prost::Message as _;
 
 use crate::model::{
     DomainRecord, Migration, MigrationStage, SnapshotPart, SnapshotRecord, VolumeRecord, World,
-    has_memory, is_rescued, is_withdrawn, on_node, serial,
+    has_memory, has_routes, is_rescued, is_withdrawn, on_node, serial,
 };
 use crate::store::Versioned;
 use crate::workflows::backup::{jobs, target};
@@ -26,6 +26,7 @@ use crate::workflows::domain::resize::has_next_size;
 use crate::workflows::domain::snapshot::{relocate, transfer};
 use crate::workflows::node::failover::blocklist;
 use crate::workflows::node::recovery::metadata;
+use crate::workflows::routing::subnets;
 
 /// The complete desired state of a node.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -39,8 +40,10 @@ pub struct NodeDesiredState {
     pub snapshots: Vec<WantedSnapshot>,
     /// Volumes, images and snapshots to be removed.
     pub garbage: Vec<Garbage>,
-    /// Backups and fences.
+    /// Backups, fences and failover hooks.
     pub jobs: Vec<Job>,
+    /// The routed interfaces that the node delivers or forwards to.
+    pub routes: Vec<Route>,
 }
 
 /// The desired state of one domain on a node.
@@ -48,6 +51,7 @@ pub struct NodeDesiredState {
 struct Part {
     assignment: Option<Assignment>,
     volumes: Vec<WantedVolume>,
+    routes: Vec<Route>,
 }
 
 impl Part {
@@ -60,6 +64,9 @@ impl Part {
         for volume in &self.volumes {
             bytes.extend(volume.encode_length_delimited_to_vec());
         }
+        for route in &self.routes {
+            bytes.extend(route.encode_length_delimited_to_vec());
+        }
         bytes
     }
 }
@@ -68,10 +75,11 @@ impl Part {
 #[must_use]
 pub fn desired(world: &World, node: &NodeId) -> NodeDesiredState {
     let mut level = NodeDesiredState::default();
-    for row in world.concerning(node) {
+    for (_, row) in world.desired_domains(node) {
         let part = part(world, node, &row.value);
         level.domains.extend(part.assignment);
         level.volumes.extend(part.volumes);
+        level.routes.extend(part.routes);
     }
     let rest = non_domain_state(world, node);
     level.volumes.extend(rest.volumes);
@@ -110,23 +118,15 @@ impl DesiredTracker {
         let (is_first, mut parts) = (self.rest.is_none(), Vec::new());
         if self.rest.as_ref() != Some(&rest) {
             self.rest = Some(rest.clone());
-            let NodeDesiredState { domains, volumes, snapshots, garbage, jobs } = rest;
+            let NodeDesiredState { domains, volumes, snapshots, garbage, jobs, routes } = rest;
             let key = String::new();
-            parts.push(DesiredPart {
-                key,
-                domains,
-                volumes,
-                garbage,
-                snapshots,
-                jobs,
-                routes: Vec::new(),
-            });
+            parts.push(DesiredPart { key, domains, volumes, garbage, snapshots, jobs, routes });
         }
         let seen = std::mem::replace(&mut self.seen, world.revision);
         let changed = world.desired_revisions().since(node, seen).filter(|_| !is_first);
         if let Some(changed) = changed {
             for id in changed {
-                match world.concerning_id(node, id) {
+                match world.desired_domain(node, id) {
                     Some(row) => parts.extend(self.derive(world, node, id, row)),
                     None if self.parts.remove(id).is_some() => parts.push(empty_part(id)),
                     None => {}
@@ -135,13 +135,12 @@ impl DesiredTracker {
             return (!parts.is_empty()).then_some(parts);
         }
         let mut count = 0;
-        for (id, row) in world.concerning_by_id(node) {
+        for (id, row) in world.desired_domains(node) {
             count += 1;
             parts.extend(self.derive(world, node, id, row));
         }
         if self.parts.len() > count {
-            let here: BTreeSet<&DomainId> =
-                world.concerning_by_id(node).map(|(id, _)| id).collect();
+            let here: BTreeSet<&DomainId> = world.desired_domains(node).map(|(id, _)| id).collect();
             self.parts.retain(|id, _| {
                 let is_here = here.contains(id);
                 if !is_here {
@@ -174,8 +173,8 @@ impl DesiredTracker {
             None => drop(self.parts.insert(id.clone(), (basis, digest))),
         }
         let domains = part.assignment.into_iter().collect();
-        let (key, volumes) = (id.as_str().to_owned(), part.volumes);
-        (!is_same).then(|| DesiredPart { key, domains, volumes, ..DesiredPart::default() })
+        let (key, volumes, routes) = (id.as_str().to_owned(), part.volumes, part.routes);
+        (!is_same).then(|| DesiredPart { key, domains, volumes, routes, ..DesiredPart::default() })
     }
 }
 
@@ -188,6 +187,9 @@ fn empty_part(id: &DomainId) -> DesiredPart {
 fn basis(world: &World, row: &Versioned<DomainRecord>) -> Option<Basis> {
     let mut basis =
         Basis { newest: row.mod_revision.max(world.desired_revisions().all()), rows: 1 };
+    if has_routes(&row.value) {
+        basis.newest = basis.newest.max(world.desired_revisions().routes());
+    }
     for volume in world.volumes_of(&row.value) {
         if volume.value.state() == VolumeState::Creating {
             return None;
@@ -220,7 +222,13 @@ fn non_domain_state(world: &World, node: &NodeId) -> NodeDesiredState {
             .collect(),
         snapshots: snapshots.chain(relocate::wanted(world, node)).collect(),
         garbage: garbage.filter(|_| takes_part).collect(),
-        jobs: [jobs::desired(world, node), blocklist::desired(world, node)].concat(),
+        jobs: [
+            jobs::desired(world, node),
+            blocklist::desired(world, node),
+            subnets::desired(world, node),
+        ]
+        .concat(),
+        routes: Vec::new(),
     }
 }
 
@@ -228,8 +236,16 @@ fn is_dead(world: &World, node: &NodeId) -> bool {
     world.nodes.get(node).is_some_and(|row| row.value.state() == NodeState::Dead)
 }
 
+/// Routes are in the domain's part, so that they change in the same message as its owner.
 fn part(world: &World, node: &NodeId, domain: &DomainRecord) -> Part {
-    if is_dead(world, node) || domain.failover.is_some() {
+    if is_dead(world, node) {
+        return Part::default();
+    }
+    Part { routes: world.routes(node, domain), ..assignment_and_volumes(world, node, domain) }
+}
+
+fn assignment_and_volumes(world: &World, node: &NodeId, domain: &DomainRecord) -> Part {
+    if domain.failover.is_some() {
         return Part::default();
     }
     // The destination must remove earlier copies before it receives the assignment.
@@ -255,7 +271,7 @@ fn part(world: &World, node: &NodeId, domain: &DomainRecord) -> Part {
                 }
             }
         });
-        return Part { assignment: None, volumes: copies.collect() };
+        return Part { volumes: copies.collect(), ..Part::default() };
     }
     let Some(mut assignment) = assignment(domain, node.as_str()) else { return Part::default() };
     assignment.interfaces = world.assigned_interfaces(domain);
@@ -283,7 +299,7 @@ fn part(world: &World, node: &NodeId, domain: &DomainRecord) -> Part {
         false => owned(world, node, &volume),
     });
     let volumes = volumes.chain(transfer::destination_volumes(world, domain));
-    Part { assignment: Some(assignment), volumes: volumes.collect() }
+    Part { assignment: Some(assignment), volumes: volumes.collect(), ..Part::default() }
 }
 
 /// The source agent's address, if the node is the destination of the domain's cold migration.

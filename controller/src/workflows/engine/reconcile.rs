@@ -22,7 +22,7 @@ use crate::workflows::domain::{
 use crate::workflows::node::failover::{fence, lease, rebuild, restart};
 use crate::workflows::node::{balance, dead, drain, memory_pressure, recovery, registry};
 use crate::workflows::storage::{garbage, image, pool, volume_state, volumes};
-use crate::workflows::{backup, migration, network};
+use crate::workflows::{backup, migration, network, routing};
 
 /// The maximum number of operations that a new leader resumes in one transaction.
 const TAKE_OVER_MAX: usize = 200;
@@ -50,6 +50,7 @@ pub fn reconcile(cx: &Context<'_>, mut queue: WorkQueue) -> ReconcileResult {
     if queue.time {
         queue.nodes.extend(cx.world.nodes.keys().cloned());
         queue.domains.extend(cx.world.unsettled().cloned());
+        queue.domains.extend(cx.world.with_forwarders().cloned());
         queue.domains.extend(cx.world.sales.due(cx.clock_ms()).cloned());
         queue.snapshots.extend(cx.world.relocating().map(|row| row.value.id.clone()));
         queue.garbage.extend(cx.world.garbage.keys().cloned());
@@ -94,6 +95,7 @@ pub fn reconcile(cx: &Context<'_>, mut queue: WorkQueue) -> ReconcileResult {
     }
     if queue.time {
         steps.extend(backup::jobs::steps(cx, &busy));
+        steps.extend(routing::subnets::steps(cx));
         steps.extend(memory_pressure::step(cx).or_else(|| balance::step(cx)));
         let lost = cx.world.operations.values().filter(|row| is_orphan(cx, &row.value));
         steps.extend(lost.map(|row| end_orphan(cx, row)));
@@ -147,6 +149,7 @@ fn domain(cx: &Context<'_>, row: &Versioned<DomainRecord>) -> Option<Step> {
     test_guest::step(&mut update);
     lease::step(&mut update);
     network::refresh::step(&mut update);
+    routing::forwarders::step(&mut update);
     backup::note_deletion(&mut update);
     backup::manage::note_failed_restore(&mut update);
     dead::forget_waiting(&mut update);

@@ -185,6 +185,7 @@ impl<'a> MigrationBatch<'a> {
         if let Some(domain) = self.view.domains.get(&DomainId::trusted(&row.value.id)) {
             options.excluded.extend(domain.excluded.clone());
             options.rules.clone_from(&domain.rules);
+            options.preferred = domain.preferred();
         }
         let moved = self.pool_change.volumes(&cx, &row.value)?;
         self.pool_change.adjust(&cx, &self.view, (&row.value, &moved), &mut options);

@@ -12,7 +12,9 @@ use super::drain::MovesStep;
 use crate::model::{
     DomainRecord, NodeRecord, VolumeRecord, domain_id, has_memory, is_at_rest, needs,
 };
-use crate::scheduler::{ClusterView, Decision, NoRoom, Origin, PlaceOptions, Strategy, place};
+use crate::scheduler::{
+    ClusterView, Decision, DomainView, NoRoom, Origin, PlaceOptions, Strategy, place,
+};
 use crate::store::{TXN_BYTES_ENOUGH, Txn, Versioned};
 use crate::version::ClusterVersion;
 use crate::workflows::base::context::{Context, Step};
@@ -29,6 +31,8 @@ pub(super) struct Reassignments<'a> {
     strategy: Strategy,
     destinations: BTreeMap<NodeId, &'a Versioned<NodeRecord>>,
     claimed: BTreeSet<DomainId>,
+    /// The latest choice for each STATIC or FAILOVER network, which its other domains follow.
+    networks: BTreeMap<String, NodeId>,
 }
 
 impl<'a> Reassignments<'a> {
@@ -50,7 +54,15 @@ impl<'a> Reassignments<'a> {
             members.retain(|id, _| rows.iter().all(|row| row.value.id != id.as_str()));
         }
         let (txn, destinations) = (Txn::new().term_is(cx.term), BTreeMap::new());
-        Self { cx: *cx, txn, view, strategy, destinations, claimed: BTreeSet::new() }
+        Self {
+            cx: *cx,
+            txn,
+            view,
+            strategy,
+            destinations,
+            claimed: BTreeSet::new(),
+            networks: BTreeMap::new(),
+        }
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -85,7 +97,11 @@ impl<'a> Reassignments<'a> {
         excluded.extend(seen.map(|seen| seen.excluded.clone()).unwrap_or_default());
         let copies = older_copies(cx, node, domain).into_iter();
         excluded.extend(copies.map(|id| (id, "has an older copy of its disks".into())));
+        let network = seen.and_then(|seen| Some(seen.subnets.as_ref()?.network.clone()));
+        let mut preferred = seen.map(DomainView::preferred).unwrap_or_default();
+        preferred.extend(network.as_ref().and_then(|id| self.networks.get(id)).cloned());
         let options = PlaceOptions {
+            preferred,
             strategy: self.strategy,
             disks: cx.world.pool_needs(domain),
             origin: Some(origin.clone()),
@@ -96,6 +112,7 @@ impl<'a> Reassignments<'a> {
         let decision = place(&self.view, needs(domain), &options)?;
         self.view.allocate(&decision.node, needs(domain), &options.disks, &origin);
         self.view.note(options.rules.as_deref(), &decision.node);
+        self.networks.extend(network.map(|id| (id, decision.node.clone())));
         Ok(decision)
     }
 

@@ -24,6 +24,7 @@ use crate::workflows::base::refusal::Refusal;
 use crate::workflows::base::time::timestamp;
 use crate::workflows::base::version_gate::require_version;
 use crate::workflows::domain::power::starts;
+use crate::workflows::routing::Forwarding;
 
 /// The maximum number of domains named in an error.
 const NAMED_MAX: usize = 20;
@@ -116,6 +117,9 @@ pub fn register(cx: &Context<'_>, id: &NodeId, hello: &Hello) -> Result<Option<T
         machine_version: hello.machine_version,
         supports_failover: hello.supports_failover,
         network_version: hello.network_version,
+        tunnel: hello.tunnel.clone(),
+        uplinks: hello.uplinks.clone(),
+        has_failover_hook: hello.has_failover_hook,
         default_bridge: hello.default_bridge.clone(),
         boot_id: hello.boot_id.clone(),
         agent_version: hello.agent_version.clone(),
@@ -277,7 +281,7 @@ pub fn set_labels(
 ///
 /// # Errors
 /// The node does not exist, the etag is stale, its agent is connected, or a domain, volume or
-/// snapshot is on the node or migrating to it.
+/// snapshot is on the node or migrating to it, or the node forwards traffic to other nodes.
 pub fn delete_node(cx: &Context<'_>, id: &NodeId, etag: &str) -> Result<Txn, Refusal> {
     let row = known_node(cx, id)?;
     check_etag(&id.name(), etag, row.mod_revision)?;
@@ -306,6 +310,17 @@ pub fn delete_node(cx: &Context<'_>, id: &NodeId, etag: &str) -> Result<Txn, Ref
     let is_dead = row.value.state() == NodeState::Dead;
     if !left.is_empty() && !is_dead {
         let message = format!("{} still has {left}: delete them first", id.name());
+        return Err(refuse(Reason::NodeNotEmpty, message));
+    }
+    let forwarding = Forwarding::of(cx.world, cx.observed, id);
+    if !forwarding.is_empty() && !is_dead {
+        let waits = forwarding.waits.iter().map(|wait| format!("waiting {wait}"));
+        let reasons = listed(forwarding.permanent.into_iter().chain(waits), NAMED_MAX, "; ");
+        let message = format!(
+            "{} still forwards traffic: {reasons}. If it is permanently off, first run vpsctl node \
+             declare-dead {id}",
+            id.name()
+        );
         return Err(refuse(Reason::NodeNotEmpty, message));
     }
     if cx.observed.nodes.get(id).is_some_and(|node| node.connected) {

@@ -214,6 +214,9 @@ impl SimCluster {
             let (was, is) = (desired(&before, node), desired(&self.live, node));
             let is_touched = dirty.all || dirty.nodes.contains(node);
             assert!(is_touched || was == is, "{node} is told something else: {set:?}");
+            assert!(is_touched || before.overlays(node) == self.live.overlays(node), "{set:?}");
+            let has_new_peers = dirty.all && self.live.desired_revisions().peers() == set.revision;
+            assert!(has_new_peers || before.peers(node) == self.live.peers(node), "{set:?}");
             let next = self.derived.entry(node.clone()).or_default().next(&self.live, node);
             assert_eq!(next.unwrap_or(was), is, "derived from what has changed: {set:?}");
         }

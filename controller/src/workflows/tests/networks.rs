@@ -482,10 +482,11 @@ proptest! {
         let kept = sim.world();
         let mut history = History { sim, kept };
         if overlapping {
-            let old = |id: &str, index| NetworkRecord { external_id: String::new(),
+            let old = |id: &str, index| NetworkRecord {
                 id: id.into(),
                 network: Some(some_network(index)),
                 address_generation: 1,
+                ..NetworkRecord::default()
             };
             history.commit(Ok(Txn::new().put(&old("n0", 0)).put(&old("n1", 2))));
         }

@@ -4,7 +4,7 @@
 //! finished migrations, replans the remaining lines (drains only), and starts as many migrations as
 //! the nodes' bandwidth allows. A failed move is retried with another destination, up to
 //! [`ATTEMPTS_MAX`] attempts. A node is DRAINED when its agent reports that it is empty, and the
-//! domains' snapshots have followed them.
+//! domains' snapshots have followed them, and it forwards no more traffic.
 //!
 //! After a cancellation or the deadline, running migrations may finish but no new ones start. A
 //! drain never stops a domain. If the remaining domains cannot move for [`STALL_WAIT_MS`], it ends
@@ -47,6 +47,7 @@ use crate::workflows::base::time::{duration, ms, timestamp};
 use crate::workflows::base::version_gate::require_version;
 use crate::workflows::domain::snapshot::relocate;
 use crate::workflows::migration::{MigrationBatch, MoveCause};
+use crate::workflows::routing::{self, Forwarding};
 use lines::{domain_of, end_move, fits, is, planned, return_move, rows};
 
 pub use lines::{balance_move, planned_move};
@@ -86,7 +87,22 @@ pub fn propose_drain(
     known_node(cx, node)?;
     let options =
         DrainOptions { strategy, bandwidth_max: limits.bandwidth_max, ..DrainOptions::default() };
-    Ok(plan_drain(&cx.cluster_view_with(cx.world.owned(node)), node, &options))
+    let mut proposal = plan_drain(&cx.cluster_view_with(cx.world.owned(node)), node, &options);
+    proposal.expected_time += routing::expected_wait(cx.world, node);
+    for line in proposal.moves.iter_mut().filter(|line| line.to.is_some()) {
+        let networks =
+            cx.world.domains.get(&line.domain).map(|row| cx.world.routed_networks_of(&row.value));
+        if let Some(record) =
+            networks.into_iter().flatten().find(|record| routing::is_static_on(record, node))
+        {
+            line.reason = format!(
+                "{}; {node} will keep forwarding its traffic, and is not drained until the subnets of \
+                 networks/{} arrive at another node",
+                line.reason, record.id
+            );
+        }
+    }
+    Ok(proposal)
 }
 
 /// Cordons the node and starts migrating its domains away. With `maintenance`, the node is recorded
@@ -477,7 +493,15 @@ impl<'a> MovesPass<'a> {
                 format!("left on {}, and retried in the background: {names}", node.name());
             return self.fail_drain(node, error(Reason::Blocked, message));
         }
-        if is_free && !on_its_way && leaving.is_empty() && self.is_confirmed(node) {
+        let is_empty = is_free && !on_its_way && leaving.is_empty();
+        let forwarding =
+            is_empty.then(|| Forwarding::of(world, self.cx.observed, node)).unwrap_or_default();
+        if !forwarding.permanent.is_empty() {
+            let message = listed(forwarding.permanent.into_iter(), LEFT_NAMED_MAX, "; ");
+            return self.fail_drain(node, error(Reason::Blocked, message));
+        }
+        let forwards = listed(forwarding.waits.into_iter(), LEFT_NAMED_MAX, ", and ");
+        if is_empty && forwards.is_empty() && self.is_confirmed(node) {
             return self.end_drain(node, DrainState::Drained, OperationState::Succeeded, None);
         }
         if is_free {
@@ -489,6 +513,8 @@ impl<'a> MovesPass<'a> {
                     extend_deadline(&self.cx, &mut self.operation);
                 }
                 "for snapshots to follow their domains, and for backups to finish"
+            } else if !forwards.is_empty() {
+                &forwards
             } else {
                 "for the agent to confirm"
             };
@@ -504,6 +530,8 @@ impl<'a> MovesPass<'a> {
                 node.name(),
                 listed(leaving.into_iter(), LEFT_NAMED_MAX, ", ")
             )
+        } else if !forwards.is_empty() {
+            format!("{} still forwards traffic, waiting {forwards}", node.name())
         } else if is_free {
             format!("the agent of {} has not confirmed that the node is empty", node.name())
         } else {
