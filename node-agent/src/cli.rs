@@ -5,7 +5,11 @@ use std::path::PathBuf;
 
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Parser};
-use drover_types::{CONTROLLER_PORT, ClusterId, HostPort, NodeId, Rejection, parse_size};
+use drover_types::{
+    BridgeName, CONTROLLER_PORT, ClusterId, HostPort, InterfaceAddress, ManagedBridge, NodeId,
+    Rejection, parse_size,
+};
+use ipnet::IpNet;
 
 use crate::error::Error;
 use crate::net::firewall::{AllowedPort, parse_allowed_port};
@@ -106,6 +110,23 @@ pub struct Options {
     /// Default bridge for domain interfaces; created if it does not exist
     #[arg(long, env = "DROVER_BRIDGE", value_name = "NAME", default_value = "br0")]
     pub bridge: String,
+    /// Interface through which this node routes the traffic of routed networks; repeat for each.
+    /// Turns on IP forwarding, and blocks all other forwarding from these interfaces
+    #[arg(long = "uplink", env = "DROVER_UPLINKS", value_name = "NAME", value_delimiter = ',',
+          value_parser = parse_uplink)]
+    pub uplinks: Vec<String>,
+    /// Subnet behind an uplink that routed guests must not reach, such as 10.0.0.0/8; repeat for
+    /// each. Networks on other interfaces are always blocked
+    #[arg(long = "management-network", env = "DROVER_MANAGEMENT_NETWORKS", value_name = "SUBNET",
+          value_delimiter = ',', value_parser = parse_management_network)]
+    pub management_networks: Vec<IpNet>,
+    /// IP address of this node for private networks and forwarded traffic. All nodes need the same
+    /// IP version. Defaults to --migration-address
+    #[arg(long, env = "DROVER_TUNNEL_ADDRESS", value_name = "ADDR", value_parser = parse_tunnel_address)]
+    pub tunnel_address: Option<IpAddr>,
+    /// Program that has the provider route a failover subnet, its argument, to this node
+    #[arg(long, env = "DROVER_FAILOVER_HOOK", value_name = "FILE")]
+    pub failover_hook: Option<PathBuf>,
     /// Port on this node that guests may connect to, such as udp/53; repeat for each port. All
     /// other ports are blocked
     #[arg(long = "domain-port", env = "DROVER_DOMAIN_PORTS", value_name = "PROTOCOL/PORT",
@@ -143,6 +164,22 @@ pub struct Options {
     pub otlp_endpoint: Option<String>,
 }
 
+fn parse_uplink(text: &str) -> Result<String, String> {
+    let name = text.trim();
+    let is_usable = BridgeName::parse(name).is_ok() && ManagedBridge::from_name(name).is_none();
+    let expected = "expected the name of one of the host's interfaces, such as eth0";
+    is_usable.then(|| name.to_owned()).ok_or_else(|| expected.to_owned())
+}
+
+fn parse_management_network(text: &str) -> Result<IpNet, String> {
+    let subnet = text.trim().parse().or_else(|_| text.trim().parse::<IpAddr>().map(IpNet::from));
+    subnet.map_err(|_| "expected a subnet or address, such as 10.0.0.0/8 or fd00::/8".to_owned())
+}
+
+fn parse_tunnel_address(text: &str) -> Result<IpAddr, Rejection> {
+    text.parse().map(InterfaceAddress::ip)
+}
+
 fn parse_memory_overcommit(text: &str) -> Result<f64, String> {
     let ratio =
         text.trim().parse().ok().filter(|ratio| (1.0..=MEMORY_OVERCOMMIT_MAX).contains(ratio));
@@ -158,6 +195,8 @@ pub struct Addresses {
     pub advertise: String,
     /// `ADDR:0`, the listen address for incoming migrations.
     pub migration_listen: String,
+    /// The node's end of the tunnels between nodes.
+    pub tunnel: IpAddr,
 }
 
 impl Options {
@@ -199,7 +238,8 @@ impl Options {
             None => SocketAddr::new(given.unwrap_or(migration), listen.port()).to_string(),
         };
         let migration_listen = SocketAddr::new(migration, 0).to_string();
-        Ok(Addresses { listen, advertise, migration_listen })
+        let tunnel = self.tunnel_address.unwrap_or(migration);
+        Ok(Addresses { listen, advertise, migration_listen, tunnel })
     }
 
     /// Checks the flags that name files and directories of this host.
@@ -212,13 +252,16 @@ impl Options {
         {
             return bad("--listen", format!("{listen}: the port must not be 0"));
         }
-        match std::fs::metadata(&self.vmm) {
-            Err(err) => bad("--vmm", format!("{}: {err}", self.vmm.display())),
-            Ok(meta) if !meta.is_file() || meta.permissions().mode() & 0o111 == 0 => {
-                bad("--vmm", format!("{}: not an executable file", self.vmm.display()))
-            }
-            Ok(_) => Ok(()),
-        }?;
+        let hook = self.failover_hook.iter().map(|hook| ("--failover-hook", hook));
+        for (flag, program) in [("--vmm", &self.vmm)].into_iter().chain(hook) {
+            match std::fs::metadata(program) {
+                Err(err) => bad(flag, format!("{}: {err}", program.display())),
+                Ok(meta) if !meta.is_file() || meta.permissions().mode() & 0o111 == 0 => {
+                    bad(flag, format!("{}: not an executable file", program.display()))
+                }
+                Ok(_) => Ok(()),
+            }?;
+        }
         for (flag, dir) in [("--state-dir", &self.state_dir), ("--run-dir", &self.run_dir)] {
             if !dir.is_absolute() {
                 return bad(flag, format!("{}: expected an absolute path", dir.display()));

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::ErrorKind;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +20,8 @@ use drover_agent::lease::Leases;
 use drover_agent::lease::watchdog::Watchdog;
 use drover_agent::meter::{self, Meter};
 use drover_agent::net::firewall::Firewalls;
+use drover_agent::net::routing::{Router, RoutingConfig, WireGuardKey};
+use drover_agent::node::{FailoverHook, HostNetwork};
 use drover_agent::numa::NumaPlacer;
 use drover_agent::records::AgentDirs;
 use drover_agent::service::Service;
@@ -28,6 +30,7 @@ use drover_agent::upgrades::VmmUpgrades;
 use drover_agent::{huge_pages, metrics, net, node, process, session, shutdown, usage};
 use drover_identity::Gate;
 use drover_proto::agent::v1::Hello;
+use drover_proto::agent::v1::TunnelEndpoint;
 use drover_proto::agent::v1::check_service_server::CheckServiceServer;
 use drover_proto::agent::v1::upgrade_service_server::UpgradeServiceServer;
 use tokio::net::TcpListener;
@@ -91,6 +94,7 @@ async fn run(options: Options) -> Result<(), Error> {
     };
     let listener = listener
         .map_err(|err| Error::Flag { flag: "--listen", reason: format!("{listen}: {err}") })?;
+    let (network, tunnel) = host_network(&options, listen.ip(), addresses.tunnel).await;
     let source = TokenSource { file: options.join_token_file, text: options.join_token };
     let certificates =
         Certificates::open(&options.state_dir, &home.identity, source, &options.controllers)?;
@@ -119,7 +123,10 @@ async fn run(options: Options) -> Result<(), Error> {
         can_recover: true,
         takes_changes: true,
         supports_failover: true,
-        network_version: 1,
+        network_version: 2,
+        tunnel: Some(tunnel),
+        uplinks: options.uplinks,
+        has_failover_hook: options.failover_hook.is_some(),
         ..Hello::default()
     };
     tracing::info!(
@@ -174,17 +181,15 @@ async fn run(options: Options) -> Result<(), Error> {
         clock: tokio::time::Instant::now(),
         changed,
     });
-    let management = listen.ip();
-    let strict = !management.is_unspecified() && !net::is_on_loopback(management);
-    let firewalls = Firewalls::new(&context.bridge, &options.domain_ports, strict);
     let checks = Checks {
         context: context.clone(),
         certificates: certificates.clone(),
         ceph: CephChecks::new(&options.pools),
         pools: options.pools,
         watchdog,
+        routing: network.router.status(),
     };
-    let node = node::start(context, home, firewalls).await?;
+    let node = node::start(context, home, network).await?;
     if let Some(address) = options.metrics_listen {
         let refused =
             |err| Error::Flag { flag: "--metrics-listen", reason: format!("{address}: {err}") };
@@ -231,6 +236,37 @@ async fn run(options: Options) -> Result<(), Error> {
             Ok(())
         }
     }
+}
+
+/// The parts that manage the host's network, and the node's end of its tunnels.
+async fn host_network(
+    options: &Options,
+    management: IpAddr,
+    tunnel_address: IpAddr,
+) -> (HostNetwork, TunnelEndpoint) {
+    let strict = !management.is_unspecified() && !net::is_on_loopback(management);
+    let firewalls = Firewalls::new(&options.bridge, &options.domain_ports, strict)
+        .with_routing(!options.uplinks.is_empty());
+    let wireguard_key = WireGuardKey::load(&options.state_dir).await;
+    let wireguard_key = wireguard_key
+        .inspect_err(|why| tracing::info!(why, "the node cannot join encrypted private networks"))
+        .ok();
+    let tunnel = TunnelEndpoint {
+        address: tunnel_address.to_string(),
+        wireguard_key: wireguard_key.as_ref().map(|key| key.public.clone()).unwrap_or_default(),
+    };
+    let router = Router::new(RoutingConfig {
+        uplinks: options.uplinks.clone(),
+        management_networks: options.management_networks.clone(),
+        tunnel_address,
+        wireguard_key,
+        state_file: options.run_dir.join("routing"),
+    });
+    let hook = |program| FailoverHook::new(program, options.node.clone());
+    (
+        HostNetwork { firewalls, router, failover_hook: options.failover_hook.clone().map(hook) },
+        tunnel,
+    )
 }
 
 /// Interval and timeout of HTTP/2 keep-alive pings.

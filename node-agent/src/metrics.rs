@@ -37,6 +37,12 @@ pub async fn read(id: String, node: NodeHandle, credentials: CredentialsWatch) -
         );
     }
     pools(&mut scrape, own, &report.storage);
+    scrape.add(
+        "drover_routing_failed",
+        "1 while the node's routes, tunnels or firewall rules are not in force",
+        &[own],
+        !report.routing_error.is_empty(),
+    );
     for (outcome, count) in crate::net::dhcp::request_counts() {
         scrape.add(
             "drover_dhcp_requests_total",

@@ -7,7 +7,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use drover_proto::agent::v1::{Assignment, Desired, Hello, ObservedDomain, ObservedJob, Welcome};
+use drover_proto::agent::v1::{
+    Assignment, Desired, Hello, ObservedDomain, ObservedJob, Overlays, Peers, Welcome,
+};
 use drover_proto::v1::{DomainUsage, NodeUsage};
 use drover_vmm_api::host::has_kernel_tls;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -19,13 +21,16 @@ use crate::desired::{DesiredDomain, is_uid};
 use crate::domain::{Domain, DomainView, NodeContext};
 use crate::error::{Error, blocking};
 use crate::identity::StateDir;
+pub use crate::jobs::FailoverHook;
 use crate::jobs::Jobs;
 use crate::lease::Leases;
 use crate::meter::Meter;
 use crate::net;
 use crate::net::dhcp::DhcpServers;
 use crate::net::firewall::{DomainFirewall, DropCounters, Firewalls};
-use crate::observe::note_newer_sizes;
+use crate::net::floating::FloatingAnnouncer;
+use crate::net::routing::{self, Router};
+use crate::observe::{note_newer_sizes, shorten};
 use crate::shutdown::ShutdownRelay;
 use crate::storage::{DesiredStorage, View as StorageView, VolumeUser};
 use crate::usage::Sampler;
@@ -61,6 +66,21 @@ pub struct NodeReport {
     pub host_addresses: Vec<IpAddr>,
     /// Every job in the desired state.
     pub jobs: Vec<ObservedJob>,
+    /// The domains for which the node has forwarded nothing for long enough.
+    pub quiet_domains: Vec<String>,
+    /// Why the desired routes, tunnels or firewall rules are not in force; empty if they are.
+    pub routing_error: String,
+}
+
+/// The parts of the agent that change the host's network.
+#[derive(Debug)]
+pub struct HostNetwork {
+    /// The rules of the node and its domains.
+    pub firewalls: Firewalls,
+    /// Routed and private networks.
+    pub router: Router,
+    /// Moves subnets to this node.
+    pub failover_hook: Option<FailoverHook>,
 }
 
 /// Why a `Desired` was refused.
@@ -99,6 +119,8 @@ enum Command {
     Desired { desired: Box<Desired>, reply: oneshot::Sender<Result<(), StateRejection>> },
     NodeReport { in_full: bool, reply: oneshot::Sender<NodeReport> },
     Hosts(BTreeSet<IpAddr>),
+    Peers(Peers),
+    Overlays(Overlays),
     Introduce { hello: Box<Hello>, reply: oneshot::Sender<Hello> },
     Welcome { welcome: Welcome, reply: oneshot::Sender<Result<(), StateRejection>> },
     Release(Vec<String>),
@@ -147,6 +169,16 @@ impl NodeHandle {
         let _ = self.commands.send(Command::Hosts(addresses)).await;
     }
 
+    /// Sets the other nodes' tunnel endpoints.
+    pub(crate) async fn set_peers(&self, peers: Peers) {
+        let _ = self.commands.send(Command::Peers(peers)).await;
+    }
+
+    /// Sets the node's private networks.
+    pub(crate) async fn set_overlays(&self, overlays: Overlays) {
+        let _ = self.commands.send(Command::Overlays(overlays)).await;
+    }
+
     /// The current report. With `in_full` it includes each domain's last assignment.
     pub async fn report(&self, in_full: bool) -> Result<NodeReport, Error> {
         let (reply, answer) = oneshot::channel();
@@ -179,8 +211,12 @@ struct Node {
     jobs: Jobs,
     sampler: Sampler,
     assignments: AssignmentCache,
-    /// `None` if the agent does not manage the host's network.
+    /// `None` if the agent does not manage the host's network, like `router`.
     firewalls: Option<Firewalls>,
+    /// Why the last change of the rules failed.
+    firewall_error: Option<String>,
+    router: Option<Router>,
+    floating: FloatingAnnouncer,
     dhcp: DhcpServers,
     /// Assignments that are withheld until their firewall rules are installed.
     held_back: BTreeMap<String, DesiredDomain>,
@@ -196,7 +232,7 @@ struct Node {
 pub async fn start(
     context: Arc<NodeContext>,
     home: StateDir,
-    firewalls: Firewalls,
+    mut network: HostNetwork,
 ) -> Result<NodeHandle, Error> {
     let bridge = context.bridge.clone();
     let dirs = context.dirs.clone();
@@ -208,8 +244,10 @@ pub async fn start(
         Ok(())
     })
     .await?;
+    // The first report has the routed bridge's MTU.
+    network.router.tick().await;
     tokio::spawn(context.taps.clone().run(context.changed.clone()));
-    start_with(context, home, Some(firewalls)).await
+    start_with(context, home, Some(network)).await
 }
 
 /// As [`start`], without any change to the host's network.
@@ -224,8 +262,12 @@ pub(crate) async fn start_without_network(
 async fn start_with(
     context: Arc<NodeContext>,
     home: StateDir,
-    firewalls: Option<Firewalls>,
+    network: Option<HostNetwork>,
 ) -> Result<NodeHandle, Error> {
+    let (firewalls, router, hook) = match network {
+        Some(network) => (Some(network.firewalls), Some(network.router), network.failover_hook),
+        None => (None, None, None),
+    };
     let dirs = context.dirs.clone();
     let (uids, assignments) = blocking(move || {
         drover_storage::create_dir(&dirs.state.join("domains"))?;
@@ -236,7 +278,7 @@ async fn start_with(
     let changed = context.changed.subscribe();
     let (sender, commands) = mpsc::channel(COMMANDS_MAX);
     let mut node = Node {
-        jobs: Jobs::new(context.storage.clone(), context.changed.clone()),
+        jobs: Jobs::new(context.storage.clone(), context.changed.clone()).with_hook(hook),
         context,
         home,
         domains: BTreeMap::new(),
@@ -244,6 +286,9 @@ async fn start_with(
         sampler: Sampler::default(),
         assignments,
         firewalls,
+        firewall_error: None,
+        router,
+        floating: FloatingAnnouncer::default(),
         dhcp: DhcpServers::default(),
         held_back: BTreeMap::new(),
         listed: None,
@@ -267,10 +312,17 @@ impl Node {
     async fn run(mut self, mut commands: mpsc::Receiver<Command>) {
         let mut firewall_tick = tokio::time::interval(FIREWALL_TICK);
         firewall_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut routing_tick = tokio::time::interval(routing::INTERVAL);
+        routing_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             self.monitor_taps();
             tokio::select! {
                 _ = firewall_tick.tick() => self.refresh_firewalls().await,
+                _ = routing_tick.tick() => {
+                    if let Some(router) = &mut self.router && router.tick().await {
+                        self.context.changed.send_modify(|count| *count += 1);
+                    }
+                }
                 command = commands.recv() => match command {
                     Some(Command::Desired { desired, reply }) => {
                         // The desired state applies even if the session has ended meanwhile.
@@ -298,6 +350,16 @@ impl Node {
                     Some(Command::Hosts(addresses)) => {
                         if let Some(firewalls) = &mut self.firewalls {
                             firewalls.set_hosts(addresses).await;
+                        }
+                    }
+                    Some(Command::Peers(peers)) => {
+                        if let Some(router) = &mut self.router {
+                            router.set_peers(peers).await;
+                        }
+                    }
+                    Some(Command::Overlays(overlays)) => {
+                        if let Some(router) = &mut self.router {
+                            router.set_overlays(overlays).await;
                         }
                     }
                     None => return,
@@ -399,13 +461,19 @@ impl Node {
             let disks = domain.disks.iter().chain(&domain.memory);
             used.extend(disks.map(|disk| (disk.volume_uid.clone(), user.clone())));
         }
-        let Desired { domains, volumes, garbage, snapshots, jobs, .. } = desired;
+        let Desired { domains, volumes, garbage, snapshots, jobs, routes, .. } = desired;
         self.jobs.desire(jobs);
         // Update storage first: the domain tasks look up their disks among these volumes.
         let desired = DesiredStorage { volumes, garbage, snapshots, used };
         self.context.storage.desire(desired).await.map_err(|_| StateRejection::Ending)?;
         self.find_unassigned(&domains);
         self.assignments.keep(&domains, &self.unassigned);
+        // A migration must not begin before its routes are in place.
+        if let Some(router) = &mut self.router {
+            router.set_routes(routes, &self.unassigned).await;
+            router.note_interfaces(&domains);
+            self.floating.update(&domains, &self.context.bridge);
+        }
         let mut assigned: BTreeMap<String, DesiredDomain> = BTreeMap::new();
         for assignment in domains {
             if is_uid(&assignment.uid) {
@@ -454,7 +522,8 @@ impl Node {
             ))
         });
         let guards: BTreeMap<String, DomainFirewall> = guards.collect();
-        let Err(why) = firewalls.apply(&guards).await else { return };
+        self.firewall_error = firewalls.apply(&guards).await.err();
+        let Some(why) = &self.firewall_error else { return };
         tracing::error!(why, "cannot apply domain firewall rules");
         for (uid, guard) in guards {
             if guard.is_open() || firewalls.holds(&uid, &guard) {
@@ -566,7 +635,18 @@ impl Node {
         let host_addresses = self.firewalls.as_ref().map(Firewalls::own_addresses);
         let host_addresses = host_addresses.unwrap_or_default();
         let jobs = self.jobs.report();
-        NodeReport { usage: self.sampler.node(now), domains, storage, host_addresses, jobs }
+        let routing = self.router.as_ref().map(|router| router.status().borrow().clone());
+        let routing = routing.unwrap_or_default();
+        let firewall_error = self.firewall_error.clone().filter(|_| !self.held_back.is_empty());
+        NodeReport {
+            usage: self.sampler.node(now),
+            domains,
+            storage,
+            host_addresses,
+            jobs,
+            quiet_domains: routing.quiet_domains,
+            routing_error: shorten(firewall_error.unwrap_or(routing.error)),
+        }
     }
 }
 

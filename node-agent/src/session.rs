@@ -284,6 +284,10 @@ async fn serve(
                     Some(controller_message::Message::Hosts(hosts)) => {
                         node.set_hosts(&hosts.addresses).await;
                     }
+                    Some(controller_message::Message::Peers(peers)) => node.set_peers(peers).await,
+                    Some(controller_message::Message::Overlays(overlays)) => {
+                        node.set_overlays(overlays).await;
+                    }
                     Some(controller_message::Message::Controllers(controllers)) => {
                         certificates.controllers.learn(controllers.addresses).await;
                     }
@@ -318,6 +322,8 @@ async fn serve(
                     bridge_mtus,
                     wants_lease,
                     jobs: seen.jobs,
+                    quiet_domains: seen.quiet_domains,
+                    routing_error: seen.routing_error,
                     domains: seen.domains,
                     pools: seen.storage.pools.clone(),
                     volumes: seen.storage.volumes.clone(),

@@ -228,6 +228,9 @@ pub struct InterfaceConfig {
     /// IP addresses that are announced after a migration.
     #[serde(default)]
     pub addresses: Vec<String>,
+    /// Its traffic is left out of the usage that is billed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unmetered: bool,
 }
 
 impl DomainConfig {

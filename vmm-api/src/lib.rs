@@ -10,9 +10,11 @@
 //! | [`lease`] | the time until which a guest may run, which the agent writes and the VMM enforces |
 //! | [`jail`] | the user and the root directory of a jailed VMM |
 //! | [`sockets`] | passing migration sockets to a VMM that has no network |
+//! | [`announce`] | the frames with which both announce that an address has moved |
 //! | [`host`] | probes for the host features that VMMs use |
 //! | [`cpu`], [`ktls`] | code that the probes share with the VMM, so that both get the same result |
 
+pub mod announce;
 pub mod config;
 pub mod cpu;
 pub mod exit;

@@ -114,6 +114,7 @@ impl HostDevices {
         });
         let net = Net::new(Box::new(host.queues[0].clone()), mac, interface.ip_addresses())
             .with_mtu(interface.mtu)
+            .with_unmetered_traffic(interface.unmetered)
             .with_vhost(vhost)
             .with_lease(self.lease.clone())
             .with_inherited_tap(host.is_inherited);

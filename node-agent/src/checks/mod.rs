@@ -29,6 +29,7 @@ use crate::error::blocking;
 use crate::lease::watchdog::Watchdog;
 use crate::meter::now_us;
 use crate::net::bridge_checks;
+use crate::net::routing::{self, RoutingStatus};
 use crate::storage::PoolFlag;
 pub use ceph::CephChecks;
 
@@ -51,6 +52,8 @@ pub struct Checks {
     pub ceph: CephChecks,
     /// The watchdog configured with `--watchdog`.
     pub watchdog: Option<Watchdog>,
+    /// The state of routed and private networks.
+    pub routing: tokio::sync::watch::Receiver<RoutingStatus>,
 }
 
 #[tonic::async_trait]
@@ -65,9 +68,11 @@ impl CheckService for Checks {
             .collect();
         let (context, flags) = (self.context.clone(), self.pools.clone());
         let credentials = self.certificates.credentials.borrow().clone();
+        let routing = self.routing.borrow().clone();
         let local = blocking(move || {
             Ok([
-                bridge_checks::check(&context.bridge, &context.taps),
+                bridge_checks::check(&context.bridge, &context.taps, !routing.uplinks.is_empty()),
+                routing::checks::check(&routing),
                 host::check(&context, credentials.as_deref()),
                 Vec::from_iter(context.numa.finding()),
                 cpu::check(context.core_scheduling),

@@ -151,6 +151,7 @@ pub(crate) fn domain_config(
             .ok()
             .filter(|mtu| *mtu != 0 && assigned.machine_version.reports_mtu()),
         addresses: interface.addresses.clone(),
+        unmetered: drover_types::ManagedBridge::is_private(&interface.bridge),
     });
     let is_incoming = matches!(assigned.role, Role::Incoming { .. });
     let is_shared = |disk: &Disk| opened.shared_pools.contains(&disk.pool) && !disk.copied;

@@ -29,7 +29,10 @@ pub(super) fn seed_bytes(uid: &str, assigned: &DomainAssignment) -> Result<Optio
     // An interface without a network is configured by the guest.
     let interfaces = interfaces.filter(|(_, interface)| !interface.network.is_empty());
     let interfaces: Result<Vec<Interface>, FieldError> = interfaces
-        .map(|(index, interface)| seed_interface(index, by_xen, anti_spoofing, interface))
+        .map(|(index, interface)| {
+            let is_managed = drover_types::ManagedBridge::from_name(&interface.bridge).is_some();
+            seed_interface(index, by_xen, anti_spoofing || is_managed, interface)
+        })
         .collect();
     // The rescue system gets its own instance id, so that it applies keys and addresses, and the
     // regular system does not consider itself a clone afterwards.

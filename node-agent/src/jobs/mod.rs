@@ -1,5 +1,6 @@
-//! The jobs that the controller assigns to the node: creating, verifying and deleting backups, and
-//! fencing other nodes in shared storage (`proto/drover/agent/v1/jobs.proto`).
+//! The jobs that the controller assigns to the node: creating, verifying and deleting backups,
+//! fencing other nodes in shared storage, and calling the failover hook
+//! (`proto/drover/agent/v1/jobs.proto`).
 //!
 //! Each listed job runs once in a task of its own, and its result is reported until it is no longer
 //! listed. Nothing is persisted, so credentials and keys never reach the node's disk. All jobs are
@@ -7,6 +8,7 @@
 
 mod address;
 mod create_backup;
+mod failover_hook;
 #[cfg(test)]
 mod tests;
 
@@ -28,6 +30,7 @@ use crate::observe::shorten;
 use crate::storage::StorageHandle;
 pub(crate) use address::BackupAddress;
 use create_backup::create_backup;
+pub use failover_hook::FailoverHook;
 
 /// The reported progress changes at most this often.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -40,6 +43,7 @@ const FENCES_AT_ONCE_MAX: usize = 8;
 #[derive(Debug)]
 pub(crate) struct Jobs {
     storage: StorageHandle,
+    hook: Option<FailoverHook>,
     /// Incremented when a job ends.
     changed: watch::Sender<u64>,
     listed: BTreeMap<String, ListedJob>,
@@ -65,7 +69,17 @@ impl Drop for ListedJob {
 
 impl Jobs {
     pub(crate) fn new(storage: StorageHandle, changed: watch::Sender<u64>) -> Self {
-        Self { storage, changed, listed: BTreeMap::new(), backup_locks: BTreeMap::new() }
+        Self {
+            storage,
+            hook: None,
+            changed,
+            listed: BTreeMap::new(),
+            backup_locks: BTreeMap::new(),
+        }
+    }
+
+    pub(crate) fn with_hook(self, hook: Option<FailoverHook>) -> Self {
+        Self { hook, ..self }
     }
 
     /// Starts the new jobs, and cancels those that are no longer listed.
@@ -105,14 +119,15 @@ impl Jobs {
         let span = tracing::info_span!("job", id = job.id, kind, backup);
         let lock = backup.map(|backup| self.lock_of(backup));
         let is_verification = matches!(job.work, Some(Work::VerifyBackup(_)));
-        let (storage, own_control) = (self.storage.clone(), control.clone());
+        let (storage, hook, own_control) =
+            (self.storage.clone(), self.hook.clone(), control.clone());
         let work = async move {
             let _turn = match &lock {
                 Some(lock) => timeout(PREDECESSOR_WAIT_MAX, lock.lock()).await.ok(),
                 None => None,
             };
             tracing::info!("job started");
-            Box::pin(run(job.work, &storage, &own_control)).await
+            Box::pin(run(job.work, &storage, hook, &own_control)).await
         };
         let work = tokio::spawn(work.instrument(span.clone()));
         let ((outcome_sink, outcome), changed) = (watch::channel(None), self.changed.clone());
@@ -139,6 +154,7 @@ fn describe(work: Option<&Work>) -> (&'static str, Option<&str>) {
         Some(Work::VerifyBackup(location)) => ("verify backup", Some(location)),
         Some(Work::DeleteBackup(location)) => ("delete backup", Some(location)),
         Some(Work::Fence(_)) => ("fence", None),
+        Some(Work::FailoverHook(_)) => ("failover hook", None),
         None => ("unknown", None),
     };
     (kind, location.map(|location| location.backup.as_str()))
@@ -147,6 +163,7 @@ fn describe(work: Option<&Work>) -> (&'static str, Option<&str>) {
 async fn run(
     work: Option<Work>,
     storage: &StorageHandle,
+    hook: Option<FailoverHook>,
     control: &Control,
 ) -> Result<ObservedJob, Error> {
     let mut done = in_state(JobState::Succeeded);
@@ -174,6 +191,11 @@ async fn run(
                 .run_until_cancelled(fence(job, storage))
                 .await
                 .ok_or_else(cancelled)??;
+        }
+        Some(Work::FailoverHook(job)) => {
+            let hook =
+                hook.ok_or_else(|| Error::Domain("the agent has no --failover-hook".into()))?;
+            control.cancel.run_until_cancelled(hook.run(&job)).await.ok_or_else(cancelled)??;
         }
         None => {
             let reason = "this agent does not support the job; upgrade the node";

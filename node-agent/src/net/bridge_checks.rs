@@ -4,26 +4,27 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use drover_proto::v1::Finding;
-use drover_types::Vlan;
+use drover_types::{ManagedBridge, Vlan};
 
-use super::{TapMonitor, attribute, is_bridge, is_up, read_attribute, vlan};
+use super::{TapMonitor, attribute, is_bridge, is_up, ports_of, read_attribute, vlan};
 
 /// Checks the default bridge, and the bridges and taps of running domains. Blocks.
-pub(crate) fn check(default_bridge: &str, taps: &TapMonitor) -> Vec<Finding> {
+pub(crate) fn check(default_bridge: &str, taps: &TapMonitor, routes: bool) -> Vec<Finding> {
     let segments = taps.segments();
     let bridges = segments.iter().map(|(bridge, _)| bridge.as_str()).chain([default_bridge]);
-    let findings = BTreeSet::from_iter(bridges)
-        .into_iter()
-        .flat_map(|name| [Some(state(name)), netfilter(name)]);
+    let findings = BTreeSet::from_iter(bridges).into_iter().flat_map(|name| {
+        // The agent repairs its own bridges, and a node that routes needs no other.
+        let is_unused = routes && segments.iter().all(|(bridge, _)| bridge != name);
+        let is_checked = !is_unused && ManagedBridge::from_name(name).is_none();
+        [is_checked.then(|| state(name)), netfilter(name)]
+    });
     let vlans = segments.iter().map(|(bridge, vlan)| trunk(bridge, (*vlan)?));
     findings.chain(vlans).flatten().chain(taps.findings()).collect()
 }
 
 /// The ports of a bridge that are not taps.
 fn uplinks(bridge: &str) -> Vec<String> {
-    let ports = fs::read_dir(attribute(bridge, "brif")).into_iter().flatten().flatten();
-    let names = ports.map(|port| port.file_name().to_string_lossy().into_owned());
-    names.filter(|name| !attribute(name, "tun_flags").exists()).collect()
+    ports_of(bridge).into_iter().filter(|name| !attribute(name, "tun_flags").exists()).collect()
 }
 
 fn state(name: &str) -> Finding {

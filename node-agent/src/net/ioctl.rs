@@ -75,6 +75,17 @@ fn change_port(code: libc::c_ulong, bridge: &str, name: &str) -> io::Result<()> 
 
 /// The addresses of the interfaces whose names satisfy `is_wanted`.
 pub(super) fn addresses(is_wanted: impl Fn(&str) -> bool) -> io::Result<Vec<IpAddr>> {
+    let all = named_addresses()?.into_iter();
+    Ok(all.filter(|(name, _)| is_wanted(name)).map(|(_, address)| address).collect())
+}
+
+/// The names of the interfaces that have this address.
+pub(super) fn interfaces_with(address: IpAddr) -> io::Result<Vec<String>> {
+    let all = named_addresses()?.into_iter();
+    Ok(all.filter(|(_, own)| *own == address).map(|(name, _)| name).collect())
+}
+
+fn named_addresses() -> io::Result<Vec<(String, IpAddr)>> {
     let mut list = std::ptr::null_mut();
     // SAFETY: getifaddrs stores a valid list in the pointer, or fails.
     check(unsafe { libc::getifaddrs(&raw mut list) })?;
@@ -84,19 +95,19 @@ pub(super) fn addresses(is_wanted: impl Fn(&str) -> bool) -> io::Result<Vec<IpAd
         next = entry.ifa_next.cast_const();
         // SAFETY: as above; the family says which structure it is.
         unsafe {
-            let name = std::ffi::CStr::from_ptr(entry.ifa_name);
-            if entry.ifa_addr.is_null() || !name.to_str().is_ok_and(&is_wanted) {
+            let name = || std::ffi::CStr::from_ptr(entry.ifa_name).to_string_lossy().into_owned();
+            if entry.ifa_addr.is_null() {
                 continue;
             }
             match libc::c_int::from((*entry.ifa_addr).sa_family) {
                 libc::AF_INET => {
                     let address = entry.ifa_addr.cast::<libc::sockaddr_in>().read_unaligned();
                     let octets = address.sin_addr.s_addr.to_ne_bytes();
-                    addresses.push(IpAddr::from(octets));
+                    addresses.push((name(), IpAddr::from(octets)));
                 }
                 libc::AF_INET6 => {
                     let address = entry.ifa_addr.cast::<libc::sockaddr_in6>().read_unaligned();
-                    addresses.push(IpAddr::from(address.sin6_addr.s6_addr));
+                    addresses.push((name(), IpAddr::from(address.sin6_addr.s6_addr)));
                 }
                 _ => {}
             }
@@ -205,7 +216,7 @@ unsafe fn ip_of(address: *const libc::sockaddr) -> Option<IpAddr> {
     }
 }
 
-fn index(name: &str) -> io::Result<libc::c_int> {
+pub(super) fn index(name: &str) -> io::Result<libc::c_int> {
     let mut request = request(name)?;
     call(libc::SIOCGIFINDEX, &mut request)?;
     // SAFETY: SIOCGIFINDEX has just filled this member of the union.

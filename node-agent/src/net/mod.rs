@@ -7,8 +7,13 @@
 pub(crate) mod bridge_checks;
 pub(crate) mod dhcp;
 pub mod firewall;
+pub(crate) mod floating;
 mod ioctl;
 mod monitor;
+mod netlink;
+mod packet;
+pub mod routing;
+mod tools;
 mod vlan;
 
 use std::collections::BTreeMap;
@@ -18,7 +23,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use drover_proto::v1::NetworkInterface;
-use drover_types::Vlan;
+use drover_types::{ManagedBridge, Vlan};
 
 use crate::error::Error;
 pub use monitor::TapMonitor;
@@ -96,6 +101,10 @@ pub fn ensure_taps(
     let mut names = Vec::with_capacity(interfaces.len());
     for (index, interface) in interfaces.iter().enumerate() {
         let bridge = bridge_for(interface, default_bridge);
+        if ManagedBridge::is_private(bridge) {
+            routing::links::ensure_private_bridge(bridge)
+                .map_err(fail("create the bridge", bridge))?;
+        }
         if !is_bridge(bridge) {
             return Err(Error::Domain(format!(
                 "interfaces[{index}].bridge: {bridge}: no such bridge on node {node}"
@@ -170,8 +179,8 @@ fn configure_tap(
     let mtu = ioctl::mtu(bridge).map_err(fail("read the MTU", bridge))?;
     ioctl::set_mtu(name, mtu).map_err(fail("set the MTU", name))?;
     match bridge_of(name) {
-        // A tap that is down may have been left in the wrong VLAN.
-        Some(current) if current == bridge && (vlan.is_none() || is_up(name)) => {}
+        // A tap that is down may have been left half attached.
+        Some(current) if current == bridge && is_up(name) => {}
         Some(current) => {
             ioctl::leave_bridge(&current, name).map_err(fail("leave its bridge", name))?;
             attach(name, bridge, vlan).map_err(fail("join the bridge", name))?;
@@ -181,9 +190,14 @@ fn configure_tap(
     ioctl::set_up(name).map_err(fail("bring up", name))
 }
 
-/// Adds a tap to a bridge. A tap with a VLAN is left down: until it has that VLAN, it is in the
-/// bridge's default one.
+/// Adds a tap to a bridge. A routed tap and one with a VLAN are left down, because they reach the
+/// wrong ports until they are configured.
 fn attach(tap: &str, bridge: &str, vlan: Option<Vlan>) -> io::Result<()> {
+    if ManagedBridge::is_routed(bridge) {
+        ioctl::set_down(tap)?;
+        ioctl::join_bridge(bridge, tap)?;
+        return routing::links::isolate(tap);
+    }
     let Some(vlan) = vlan else { return ioctl::join_bridge(bridge, tap) };
     ioctl::set_down(tap)?;
     ioctl::join_bridge(bridge, tap)?;
@@ -273,6 +287,11 @@ fn exists(name: &str) -> bool {
 
 fn is_bridge(name: &str) -> bool {
     !name.contains('/') && attribute(name, "bridge").is_dir()
+}
+
+fn ports_of(bridge: &str) -> Vec<String> {
+    let ports = fs::read_dir(attribute(bridge, "brif")).into_iter().flatten().flatten();
+    ports.map(|port| port.file_name().to_string_lossy().into_owned()).collect()
 }
 
 fn bridge_of(name: &str) -> Option<String> {

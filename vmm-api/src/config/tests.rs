@@ -29,6 +29,7 @@ fn good() -> DomainConfig {
             mtu: None,
             slot: None,
             addresses: vec!["10.78.0.11".into(), "fd00::11".into()],
+            unmetered: false,
         }],
         disks: vec![DiskConfig {
             path: "/srv/web-1/root.raw".into(),

@@ -23,9 +23,15 @@ pub struct NetCounters {
     pub dropped: AtomicU64,
     /// While vhost-net runs: the tap's statistics, and their values at the last refresh.
     tap: Mutex<Option<(TapStatistics, [u64; 2])>>,
+    is_unmetered: bool,
 }
 
 impl NetCounters {
+    /// Counters that add nothing to the domain's billed usage.
+    pub(super) fn unmetered() -> Self {
+        Self { is_unmetered: true, ..Self::default() }
+    }
+
     /// Adds the traffic of vhost-net since the last call.
     pub fn refresh(&self) {
         let mut tap = self.tap.lock();
@@ -52,7 +58,9 @@ impl NetCounters {
 
     pub(super) fn add_received(&self, bytes: u64) {
         self.rx_bytes.fetch_add(bytes, Ordering::Relaxed);
-        meter::NET_IN.add(bytes);
+        if !self.is_unmetered {
+            meter::NET_IN.add(bytes);
+        }
     }
 
     /// Counts a frame that the VMM has sent, unless the tap's statistics do.
@@ -64,7 +72,9 @@ impl NetCounters {
 
     fn add_sent(&self, bytes: u64) {
         self.tx_bytes.fetch_add(bytes, Ordering::Relaxed);
-        meter::NET_OUT.add(bytes);
+        if !self.is_unmetered {
+            meter::NET_OUT.add(bytes);
+        }
     }
 
     pub(super) fn count_dropped(&self) {

@@ -222,6 +222,12 @@ impl Net {
         Self { mtu, ..self }
     }
 
+    /// Leaves the device's traffic out of the billed usage, if `is_unmetered`.
+    #[must_use]
+    pub fn with_unmetered_traffic(self, is_unmetered: bool) -> Self {
+        if is_unmetered { Self { counters: NetCounters::unmetered().into(), ..self } } else { self }
+    }
+
     /// Makes this the multi-queue device of machine version 3, with this many queue pairs.
     #[must_use]
     pub fn with_queue_pairs(self, pairs: usize) -> Self {

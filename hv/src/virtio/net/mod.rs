@@ -29,7 +29,6 @@
 //!
 //! [`redirect_traffic`]: crate::virtio::VirtioDevice::redirect_traffic
 
-pub mod announce;
 mod counters;
 mod device;
 pub mod tap;
@@ -37,8 +36,8 @@ pub mod tap;
 mod tests;
 mod vhost;
 
-pub use announce::EthernetAddress;
 pub use counters::{NetCounters, TapStatistics};
 pub use device::Net;
+pub use drover_vmm_api::announce::{self, EthernetAddress};
 pub use tap::{Tap, TapError};
 pub use vhost::{Vhost, VhostQueuePair};

@@ -13,7 +13,7 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use super::FRAME_BYTES_MAX;
-use crate::net::index_of;
+use crate::net::packet::{self, check};
 
 /// Holds about ten requests. The kernel drops further ones.
 const QUEUE_BYTES: usize = 8 << 10;
@@ -64,18 +64,7 @@ impl TapSocket {
         let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
         set_option(&socket, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program)?;
         set_option(&socket, libc::SOL_PACKET, PACKET_IGNORE_OUTGOING, &1_i32)?;
-        let address = libc::sockaddr_ll {
-            sll_family: libc::AF_PACKET as u16,
-            sll_protocol: (libc::ETH_P_ALL as u16).to_be(),
-            sll_ifindex: index_of(tap)?.cast_signed(),
-            sll_hatype: 0,
-            sll_pkttype: 0,
-            sll_halen: 0,
-            sll_addr: [0; 8],
-        };
-        let length = size_of_val(&address) as libc::socklen_t;
-        // SAFETY: `address` is valid for `length` bytes.
-        check(unsafe { libc::bind(socket.as_raw_fd(), (&raw const address).cast(), length) })?;
+        packet::bind(&socket, tap, libc::ETH_P_ALL as u16)?;
         // SAFETY: the `AsyncFd` owns the descriptor, which stays open until it is dropped.
         Ok(Self(unsafe { AsyncFd::register(socket) }.map_err(|error| error.into_parts().1)?))
     }
@@ -103,8 +92,4 @@ fn set_option<T>(
     check(unsafe {
         libc::setsockopt(socket.as_raw_fd(), level, name, std::ptr::from_ref(value).cast(), length)
     })
-}
-
-fn check(result: libc::c_int) -> io::Result<()> {
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }

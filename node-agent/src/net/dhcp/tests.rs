@@ -255,7 +255,11 @@ fn a_tap_is_served_after_a_flood_and_after_it_is_replaced() {
     let serve = async || {
         ensure_bridge("br0").unwrap();
         let spec = Some(DomainSpec { interfaces: vec![nic()], ..DomainSpec::default() });
-        let interfaces = vec![AssignedInterface { dhcp: true, provider_rules: Vec::new() }];
+        let interfaces = vec![AssignedInterface {
+            dhcp: true,
+            provider_rules: Vec::new(),
+            ..AssignedInterface::default()
+        }];
         let assignment = Assignment { uid: UID.into(), spec, interfaces, ..Assignment::default() };
         let (_task, view) = watch::channel(DomainView { pid: Some(1), ..DomainView::default() });
         let mut servers = DhcpServers::default();

@@ -9,20 +9,13 @@ mod script;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::process::Stdio;
-use std::time::Duration;
 
+use drover_types::ManagedBridge;
 use serde::Deserialize;
-use tokio::io::AsyncWriteExt;
-use tokio::process::Command;
 
+use super::tools::{NFT, nft, run};
+pub(super) use script::MARK;
 pub use script::{AllowedPort, DomainFirewall, parse_allowed_port};
-
-/// Timeout for `nft`, which is fast but may wait for a concurrent ruleset update.
-const TIME_MAX: Duration = Duration::from_secs(10);
-const PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
-/// Error output of `nft` is truncated to this length.
-const STDERR_CHARS_MAX: usize = 300;
 
 /// Frames that a domain's firewall has dropped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,6 +35,8 @@ pub struct Firewalls {
     ports: BTreeSet<AllowedPort>,
     /// Traffic from a guest network may reach only the node's addresses on that network.
     strict: bool,
+    /// The node forwards packets for routed networks.
+    routes: bool,
     /// The addresses of other nodes on guest networks.
     hosts: BTreeSet<IpAddr>,
     guards: BTreeMap<String, DomainFirewall>,
@@ -58,6 +53,13 @@ impl Firewalls {
     pub fn new(bridge: &str, ports: &[AllowedPort], strict: bool) -> Self {
         let bridges = BTreeSet::from([bridge.to_owned()]);
         Self { bridges, ports: ports.iter().copied().collect(), strict, ..Self::default() }
+    }
+
+    /// For a node that `routes`, keeps bridged guests from using it as their router, and other
+    /// nodes' guests from reaching any of its addresses.
+    #[must_use]
+    pub fn with_routing(self, routes: bool) -> Self {
+        Self { routes, ..self }
     }
 
     /// Applies the rules of these domains and leaves those of other domains unchanged.
@@ -113,9 +115,13 @@ impl Firewalls {
         }
     }
 
-    /// This node's addresses on guest networks.
+    /// This node's addresses that the guests of other nodes can reach.
     pub fn own_addresses(&self) -> Vec<IpAddr> {
-        super::addresses(|interface| self.bridges.contains(interface))
+        let is_exposed = |name: &str| self.routes || self.bridges.contains(name);
+        let mut addresses =
+            super::addresses(|name| is_exposed(name) && ManagedBridge::from_name(name).is_none());
+        addresses.retain(|address| !address.is_loopback());
+        addresses
     }
 
     fn full_ruleset(
@@ -124,6 +130,9 @@ impl Firewalls {
         guards: &BTreeMap<String, DomainFirewall>,
     ) -> String {
         let mut text = script::tables(bridges, &self.ports, self.strict, &self.hosts);
+        if self.routes {
+            text.push_str(script::NO_ROUTING_FOR_BRIDGES);
+        }
         text.extend(guards.iter().map(|(uid, guard)| script::add(uid, guard)));
         text
     }
@@ -186,11 +195,6 @@ impl Firewalls {
     }
 }
 
-/// Applies a script atomically.
-async fn nft(script: &str) -> Result<(), String> {
-    run(&["-f", "-"], script).await.map(drop)
-}
-
 async fn counters() -> Result<BTreeMap<String, u64>, String> {
     #[derive(Deserialize)]
     struct Answer {
@@ -206,49 +210,11 @@ async fn counters() -> Result<BTreeMap<String, u64>, String> {
         packets: u64,
     }
     // Fails when the table is not there.
-    let text = run(&["-j", "list", "counters", "table", "bridge", "drover"], "").await?;
+    let text = run(NFT, &["-j", "list", "counters", "table", "bridge", "drover"], "").await?;
     let answer: Answer = serde_json::from_slice(&text)
         .map_err(|error| format!("cannot parse the JSON output of nft: {error}"))?;
     let counters = answer.nftables.into_iter().filter_map(|item| item.counter);
     Ok(counters.map(|counter| (counter.name, counter.packets)).collect())
-}
-
-async fn run(arguments: &[&str], input: &str) -> Result<Vec<u8>, String> {
-    let failed = |error: std::io::Error| match error.kind() {
-        std::io::ErrorKind::NotFound => {
-            "nft is not installed: install the package nftables".to_owned()
-        }
-        _ => format!("nft cannot be run: {error}"),
-    };
-    let mut child = Command::new("nft")
-        .args(arguments)
-        .env_clear()
-        .envs([("PATH", PATH), ("LC_ALL", "C")])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()
-        .map_err(failed)?;
-    let stdin = child.stdin.take();
-    let talk = async {
-        let write = async {
-            if let Some(mut stdin) = stdin {
-                // If `nft` exits early, its stderr has the reason.
-                let _ = stdin.write_all(input.as_bytes()).await;
-            }
-        };
-        tokio::join!(write, child.wait_with_output()).1
-    };
-    let ended = tokio::time::timeout(TIME_MAX, talk).await;
-    let ended = ended.map_err(|_| format!("nft timed out after {} s", TIME_MAX.as_secs()))?;
-    let ended = ended.map_err(failed)?;
-    if ended.status.success() {
-        return Ok(ended.stdout);
-    }
-    let complaint = String::from_utf8_lossy(&ended.stderr);
-    let complaint: String = complaint.trim().chars().take(STDERR_CHARS_MAX).collect();
-    Err(format!("nft: {}", complaint.replace('\n', "; ")))
 }
 
 #[cfg(test)]

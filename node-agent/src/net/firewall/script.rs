@@ -18,12 +18,13 @@ use drover_proto::v1::{
     Firewall, FirewallAction, FirewallDirection, FirewallProtocol, FirewallRule, NetworkInterface,
     SourceCheck,
 };
-use drover_types::{IpProtocol, MacAddress, PortRange, Remote};
+use drover_types::{IpProtocol, MacAddress, ManagedBridge, PortRange, Remote};
+use ipnet::Ipv6Net;
 
 use super::super::tap_name;
 
 /// Marks frames of domains on their way into the host's own network stack.
-const MARK: &str = "0x20000000";
+pub(in crate::net) const MARK: &str = "0x20000000";
 /// Maximum number of tracked UDP flows, per domain and for the node.
 const FLOWS_MAX: u32 = 32_768;
 const FLOW_TIME: &str = "3m";
@@ -32,6 +33,19 @@ const BURST_BYTES_MIN: u64 = 256 << 10;
 const BURST_PACKETS_MIN: u64 = 64;
 /// The kernel stores the burst as a u32.
 const BURST_MAX: u64 = u32::MAX as u64;
+/// Limits the frames that a routed guest makes the node answer, and that a guest in a private network
+/// has copied to other nodes.
+const BROADCAST_RATE: &str = "limit rate over 200/second burst 400 packets";
+/// Each solicitation can add an entry to the node's neighbour table, which has room for 1024.
+const SOLICITATION_RATE: &str = "limit rate over 10/second burst 20 packets";
+/// Forwarding is on for the sake of routed networks, whose own filter is in `routing/filter.rs`.
+pub(super) const NO_ROUTING_FOR_BRIDGES: &str = "table inet drover {
+  chain forward {
+    type filter hook forward priority -10; policy accept;
+    iifname @bridges iifname != \"dvrouted\" oifname != @bridges counter drop
+  }
+}
+";
 const IPV4: &str = "ip saddr . udp sport . ip daddr . udp dport";
 const IPV4_BACK: &str = "ip daddr . udp dport . ip saddr . udp sport";
 const IPV6: &str = "ip6 saddr . udp sport . ip6 daddr . udp dport";
@@ -52,6 +66,7 @@ impl DomainFirewall {
     /// Whether the firewall has no anti-spoofing, rules or rate limits.
     pub fn is_open(&self) -> bool {
         self.firewall.source_check() != SourceCheck::On
+            && self.interfaces.iter().all(|nic| ManagedBridge::from_name(&nic.bridge).is_none())
             && !has_rules(&self.firewall)
             && self.assigned.iter().all(|assigned| assigned.provider_rules.is_empty())
             && self.firewall.bits_per_second == 0
@@ -119,6 +134,7 @@ pub(super) fn tables(
         "table bridge drover {{
   map leaving {{ type ifname : verdict; }}
   map entering {{ type ifname : verdict; }}
+  set private {{ type ifname; }}
   set hosts4 {{ type ipv4_addr; }}
   set hosts6 {{ type ipv6_addr; }}
   set asked4 {{ type ipv4_addr . inet_service . ipv4_addr . inet_service; size {FLOWS_MAX}; flags dynamic,timeout; timeout {FLOW_TIME}; }}
@@ -138,10 +154,14 @@ pub(super) fn tables(
     type filter hook prerouting priority -300; policy accept;
     iifname vmap @leaving
   }}
+  chain input {{
+    type filter hook input priority 0; policy accept;
+    iifname @private drop
+  }}
   chain postrouting {{
     type filter hook postrouting priority 0; policy accept;
-    ip saddr @hosts4 update @asked4 {{ {IPV4_BACK} }}
-    ip6 saddr @hosts6 update @asked6 {{ {IPV6_BACK} }}
+    ip saddr @hosts4 meta mark and {MARK} == 0 update @asked4 {{ {IPV4_BACK} }}
+    ip6 saddr @hosts6 meta mark and {MARK} == 0 update @asked6 {{ {IPV6_BACK} }}
     oifname vmap @entering
   }}
 }}
@@ -223,14 +243,16 @@ pub(super) fn add(uid: &str, guard: &DomainFirewall) -> String {
         let _ = writeln!(text, "add counter bridge drover {counter}-{counters}");
     }
     for (index, interface) in guard.interfaces.iter().enumerate() {
-        let tap = tap_name(uid, index);
+        let (tap, assigned) = (tap_name(uid, index), guard.assigned.get(index));
         Interface {
             tap: &tap,
             counters: &counters,
             interface,
             firewall: &guard.firewall,
             provider_rules: guard.provider_rules(index),
-            has_dhcp: guard.assigned.get(index).is_some_and(|assigned| assigned.dhcp),
+            has_dhcp: assigned.is_some_and(|assigned| assigned.dhcp),
+            floating_addresses: assigned.map_or(&[], |assigned| &assigned.floating_addresses),
+            allows_any_source: assigned.is_some_and(|assigned| assigned.allow_any_source),
         }
         .add(&mut text);
     }
@@ -241,8 +263,9 @@ pub(super) fn add(uid: &str, guard: &DomainFirewall) -> String {
 pub(super) fn remove(uid: &str, guard: &DomainFirewall) -> String {
     let mut text = String::new();
     let taps: Vec<String> = (0..guard.interfaces.len()).map(|index| tap_name(uid, index)).collect();
-    for tap in &taps {
-        for map in ["leaving", "entering"] {
+    for (tap, interface) in taps.iter().zip(&guard.interfaces) {
+        let private = ManagedBridge::is_private(&interface.bridge).then_some("private");
+        for map in ["leaving", "entering"].into_iter().chain(private) {
             let _ = writeln!(text, "delete element bridge drover {map} {{ \"{tap}\" }}");
         }
     }
@@ -284,6 +307,8 @@ struct Interface<'a> {
     firewall: &'a Firewall,
     provider_rules: &'a [FirewallRule],
     has_dhcp: bool,
+    floating_addresses: &'a [String],
+    allows_any_source: bool,
 }
 
 impl Interface<'_> {
@@ -314,8 +339,24 @@ impl Interface<'_> {
         if self.has_dhcp {
             self.dhcp(text);
         }
-        self.rule(text, "from", "jump hosts");
-        if self.firewall.source_check() == SourceCheck::On {
+        let managed = ManagedBridge::from_name(&self.interface.bridge);
+        if let Some(ManagedBridge::Private(_)) = managed {
+            // The node is not in this network, whose addresses may equal those of nodes.
+            let _ = writeln!(text, "add element bridge drover private {{ \"{tap}\" }}");
+        } else {
+            self.rule(text, "from", "jump hosts");
+        }
+        if managed.is_some() {
+            let drop = format!("counter name \"over-{}\" drop", self.counters);
+            let is_broadcast = "ether daddr & 01:00:00:00:00:00 == 01:00:00:00:00:00";
+            self.rule(text, "from", &format!("{is_broadcast} {BROADCAST_RATE} {drop}"));
+            if managed == Some(ManagedBridge::Routed) {
+                let is_solicitation = "icmpv6 type { nd-router-solicit, nd-neighbor-solicit }";
+                self.rule(text, "from", &format!("{is_solicitation} {SOLICITATION_RATE} {drop}"));
+            }
+        }
+        // These bridges learn from a guest's frames where to deliver its traffic.
+        if managed.is_some() || self.firewall.source_check() == SourceCheck::On {
             self.source(text);
         }
         self.rules(text, FirewallDirection::Outgoing);
@@ -373,15 +414,19 @@ add element bridge drover entering {{ \"{tap}\" : goto to-{tap} }}
             refuse(&format!("ether type arp arp saddr ether != {mac}"));
         }
         refuse("ether type != { arp, ip, ip6, 0x8035 }");
+        if self.allows_any_source {
+            return;
+        }
         refuse("udp sport { 67, 547 }");
         refuse("icmp type redirect");
         refuse("icmpv6 type { nd-router-advert, nd-redirect }");
-        let addresses: Vec<IpAddr> =
-            self.interface.addresses.iter().filter_map(|address| address.parse().ok()).collect();
-        if addresses.is_empty() {
+        if self.interface.addresses.is_empty() && !ManagedBridge::is_routed(&self.interface.bridge)
+        {
             // The guest configures its own addresses, which are unknown here.
             return;
         }
+        let addresses = self.interface.addresses.iter().chain(self.floating_addresses);
+        let addresses: Vec<IpAddr> = addresses.filter_map(|address| address.parse().ok()).collect();
         let ipv4: Vec<String> =
             addresses.iter().filter(|ip| ip.is_ipv4()).map(ToString::to_string).collect();
         let ipv6: Vec<Ipv6Addr> = addresses
@@ -398,7 +443,11 @@ add element bridge drover entering {{ \"{tap}\" : goto to-{tap} }}
         refuse("ip saddr 0.0.0.0 udp dport != 67");
         refuse("ip saddr 0.0.0.0 meta l4proto != udp");
         // Guests may use any link-local address except the gateway's.
-        let own: Vec<String> = ipv6.iter().map(ToString::to_string).collect();
+        let prefixes: Vec<Ipv6Net> =
+            self.interface.ipv6_prefixes.iter().filter_map(|prefix| prefix.parse().ok()).collect();
+        let singles = ipv6.iter().filter(|ip| prefixes.iter().all(|prefix| !prefix.contains(*ip)));
+        let own = singles.map(ToString::to_string).chain(prefixes.iter().map(ToString::to_string));
+        let own: Vec<String> = own.collect();
         let listed = [&["::".to_owned(), "fe80::/10".to_owned()], &own[..]].concat().join(", ");
         refuse(&format!("ip6 saddr != {{ {listed} }}"));
         let number = |ip: &Ipv6Addr| format!("{:#x}", u128::from(*ip));

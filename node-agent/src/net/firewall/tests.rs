@@ -502,7 +502,7 @@ fn a_domain_cannot_override_provider_rules() {
             outgoing(Accept, Tcp, &["465", "587"]),
             outgoing(Drop, Tcp, &["25", "465", "587"]),
         ];
-        let assigned = AssignedInterface { provider_rules, dhcp: false };
+        let assigned = AssignedInterface { provider_rules, ..AssignedInterface::default() };
         net.apply(A, guard_of_a(Firewall { rules, ..checked() }, assigned));
         assert!(!net.passes(&to_port(25, SYN)), "the provider's drop is final");
         assert!(!net.passes(&to_port(465, SYN)), "the provider's accept is not");
@@ -546,7 +546,14 @@ fn dhcp_requests_that_the_agent_answers_reach_no_other_server() {
         for dhcp in [false, true] {
             net.apply(
                 A,
-                guard_of_a(checked(), AssignedInterface { dhcp, provider_rules: Vec::new() }),
+                guard_of_a(
+                    checked(),
+                    AssignedInterface {
+                        dhcp,
+                        provider_rules: Vec::new(),
+                        ..AssignedInterface::default()
+                    },
+                ),
             );
             assert_eq!(net.passes(&request), !dhcp);
         }

@@ -46,7 +46,7 @@ fn lasting_error(monitor: &TapMonitor) -> String {
 }
 
 fn verdict(monitor: &TapMonitor, check: &str) -> Option<Verdict> {
-    bridge_checks::check("br0", monitor)
+    bridge_checks::check("br0", monitor, false)
         .iter()
         .filter(|found| found.check == check)
         .map(Finding::verdict)

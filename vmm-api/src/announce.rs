@@ -46,11 +46,16 @@ impl fmt::Display for EthernetAddress {
 /// The frames of one round: one RARP, and one for each address.
 pub fn frames(mac: EthernetAddress, addresses: &[IpAddr]) -> Vec<Vec<u8>> {
     let mut frames = vec![rarp(mac)];
-    frames.extend(addresses.iter().map(|address| match address {
-        IpAddr::V4(address) => gratuitous_arp(mac, *address),
-        IpAddr::V6(address) => neighbour_advertisement(mac, *address),
-    }));
+    frames.extend(addresses.iter().map(|address| address_frame(mac, *address)));
     frames
+}
+
+/// The frame that makes neighbours send an IP address's packets to this Ethernet address.
+pub fn address_frame(mac: EthernetAddress, address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => gratuitous_arp(mac, address),
+        IpAddr::V6(address) => neighbour_advertisement(mac, address),
+    }
 }
 
 fn ethernet(destination: [u8; 6], source: EthernetAddress, ethertype: u16) -> Vec<u8> {
@@ -138,19 +143,23 @@ mod tests {
 
     const MAC: EthernetAddress = EthernetAddress([0x52, 0x54, 0, 0x12, 0x34, 0x56]);
 
+    fn hex(bytes: &[u8]) -> String {
+        bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()
+    }
+
     #[test]
     fn arp_frames_match_the_rfc_layout() {
         let frames = frames(MAC, &["10.78.0.11".parse().unwrap()]);
         let padding = "0".repeat(36);
         assert_eq!(
-            hex::encode(&frames[0]),
+            hex(&frames[0]),
             format!(
                 "ffffffffffff5254001234568035{}{}{}{padding}",
                 "0001080006040003", "52540012345600000000", "52540012345600000000"
             )
         );
         assert_eq!(
-            hex::encode(&frames[1]),
+            hex(&frames[1]),
             format!(
                 "ffffffffffff5254001234560806{}{}{}{padding}",
                 "0001080006040001", "5254001234560a4e000b", "0000000000000a4e000b"

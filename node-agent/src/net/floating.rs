@@ -1,0 +1,86 @@
+//! Announces a floating address that an interface in a bridged network has just got, so that the
+//! router and other guests stop sending it to the previous holder.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use drover_proto::agent::v1::{Assignment, assignment};
+use drover_types::{MacAddress, ManagedBridge, Vlan};
+use drover_vmm_api::announce::{EthernetAddress, address_frame};
+use tokio::task::JoinHandle;
+
+use super::{bridge_for, packet, vlan};
+
+/// Linux ignores an announcement that follows another change of the entry too closely.
+const ROUNDS: u32 = 3;
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct HeldAddress {
+    address: IpAddr,
+    mac: [u8; 6],
+    bridge: String,
+    vlan: Option<Vlan>,
+}
+
+/// The floating addresses of the node's domains, each with the task that announces it.
+#[derive(Debug, Default)]
+pub(crate) struct FloatingAnnouncer(BTreeMap<HeldAddress, JoinHandle<()>>);
+
+impl FloatingAnnouncer {
+    /// Announces the new addresses, and stops announcing those that are gone.
+    pub(crate) fn update(&mut self, assignments: &[Assignment], default_bridge: &str) {
+        let held = assignments.iter().flat_map(|domain| held_addresses(domain, default_bridge));
+        let held = BTreeSet::from_iter(held);
+        self.0.extract_if(.., |known, _| !held.contains(known)).for_each(|(_, task)| task.abort());
+        for address in held {
+            self.0.entry(address.clone()).or_insert_with(|| tokio::spawn(announce(address)));
+        }
+    }
+}
+
+/// During a migration, an announcement could draw the guest's traffic to the wrong node.
+fn held_addresses(domain: &Assignment, default_bridge: &str) -> Vec<HeldAddress> {
+    let is_owner = matches!(domain.role, Some(assignment::Role::Owner(_)));
+    let spec = domain.spec.iter().filter(|_| is_owner && domain.outgoing.is_none());
+    let mut held = Vec::new();
+    for (nic, assigned) in spec.flat_map(|spec| &spec.interfaces).zip(&domain.interfaces) {
+        let mac = nic.mac.parse::<MacAddress>().ok();
+        let Some(mac) = mac.filter(|_| !ManagedBridge::is_routed(&nic.bridge)) else { continue };
+        let addresses = assigned.floating_addresses.iter().filter_map(|text| text.parse().ok());
+        held.extend(addresses.map(|address| HeldAddress {
+            address,
+            mac: mac.bytes(),
+            bridge: bridge_for(nic, default_bridge).to_owned(),
+            vlan: Vlan::optional(nic.vlan).unwrap_or_default(),
+        }));
+    }
+    held
+}
+
+async fn announce(held: HeldAddress) {
+    for _ in 0..ROUNDS {
+        let own = held.clone();
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || send(&own)).await {
+            tracing::warn!(address = %held.address, %error, "cannot announce a floating address");
+        }
+        tokio::time::sleep(ROUND_INTERVAL).await;
+    }
+}
+
+fn send(held: &HeldAddress) -> io::Result<()> {
+    let frame = address_frame(EthernetAddress(held.mac), held.address);
+    let Some(vlan) = held.vlan else { return packet::send(&held.bridge, &frame) };
+    // The bridge itself is not a member of the VLAN, so each port gets its own copy.
+    let tagged = [&frame[..12], &[0x81, 0], &vlan.id().to_be_bytes(), &frame[12..]].concat();
+    let memberships = vlan::memberships()?;
+    for port in super::ports_of(&held.bridge) {
+        if let Some(vlans) = memberships.get(&port).filter(|vlans| vlans.contains(vlan)) {
+            // The tap of a stopped domain is down.
+            let _ = packet::send(&port, if vlans.is_untagged(vlan) { &frame } else { &tagged });
+        }
+    }
+    Ok(())
+}

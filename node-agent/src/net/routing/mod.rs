@@ -1,0 +1,326 @@
+//! Routed and private networks on this node.
+//!
+//! The taps of routed interfaces are isolated ports of one bridge without an uplink, on which the node
+//! is the gateway. Each address has a route and a permanent neighbour there, also on the nodes that
+//! only forward it: the bridge's entry for the guest's MAC address then points into a VXLAN tunnel
+//! instead of at a tap. During a migration both nodes let the guest's announcement move that entry, so
+//! traffic follows the guest without either agent.
+//!
+//! A private network is a bridge with a VXLAN device, which floods to the other members' nodes and
+//! learns like a switch.
+//!
+//! All of this is kernel state, and outlives the agent (I4). [`Router`] compares it with the desired
+//! state on every change and at each [`INTERVAL`].
+//!
+//! - `plan`: the wanted entries, without I/O
+//! - `pass`: applies the difference
+//! - `entries`, `links`, `filter`, `wireguard`: the kernel's objects
+//! - `checks`: findings for `vpsctl doctor`
+
+pub(crate) mod checks;
+mod entries;
+mod filter;
+pub(super) mod links;
+mod pass;
+mod plan;
+mod wireguard;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use drover_proto::agent::v1::{Assignment, Overlays, Peers, Route, RoutePlace};
+use drover_proto::v1::Upstream;
+use drover_types::{MacAddress, ManagedBridge};
+use drover_vmm_api::announce::{EthernetAddress, address_frame};
+use ipnet::IpNet;
+use prost::Message;
+use tokio::sync::watch;
+
+use self::pass::Pass;
+use self::plan::DesiredRouting;
+pub use self::wireguard::WireGuardKey;
+use super::tools::nft;
+use super::{addresses, ioctl, packet, read_attribute};
+
+/// The time between two comparisons with the kernel.
+pub const INTERVAL: Duration = Duration::from_secs(2);
+/// The time between two checks that the nftables tables exist, each of which starts a process.
+const FILTER_INTERVAL: Duration = Duration::from_secs(5);
+/// Not VXLAN's usual port, which a node in an EVPN fabric uses itself.
+const VXLAN_PORT: u16 = 7410;
+/// Open only inside the WireGuard mesh.
+const ENCRYPTED_VXLAN_PORT: u16 = 7411;
+const WIREGUARD_PORT: u16 = 7412;
+/// UDP, VXLAN and the inner Ethernet header.
+const VXLAN_BYTES: u32 = 30;
+/// UDP and WireGuard's header and tag.
+const WIREGUARD_BYTES: u32 = 40;
+const IPV6_BYTES: u32 = 40;
+/// How often a new proxy entry is announced, an [`INTERVAL`] apart.
+const ANNOUNCEMENTS: u32 = 3;
+
+/// The node's own routing settings.
+#[derive(Clone, Debug)]
+pub struct RoutingConfig {
+    /// The interfaces through which guests' traffic is routed. Empty if the node does not route.
+    pub uplinks: Vec<String>,
+    /// The destinations that routed guests cannot reach.
+    pub management_networks: Vec<IpNet>,
+    /// The node's end of all tunnels.
+    pub tunnel_address: IpAddr,
+    /// `None` if `wg` is not installed.
+    pub wireguard_key: Option<WireGuardKey>,
+    /// Keeps the desired state across restarts of the agent. A reboot must remove it, or the node would
+    /// announce addresses that have moved since.
+    pub state_file: PathBuf,
+}
+
+/// The state of routing, for reports, metrics and checks.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RoutingStatus {
+    /// Why the desired state is not in force; empty if it is.
+    pub error: String,
+    /// The uids of the domains whose forwarding has been idle for their `quiet_seconds`.
+    pub quiet_domains: Vec<String>,
+    pub(crate) uplinks: Vec<String>,
+    announces_by_bgp: bool,
+    underlay_mtu: u32,
+    /// The underlay MTU for the largest frame of a private network; 0 without any.
+    needed_mtu: u32,
+}
+
+/// Reconciles the node's routed and private networks.
+#[derive(Debug)]
+pub struct Router {
+    config: Arc<RoutingConfig>,
+    desired: Arc<DesiredRouting>,
+    /// The kernel has none of the agent's objects, and needs none.
+    is_idle: bool,
+    /// The routes that wait for a quiet period, by domain, and since when they have been unchanged.
+    waiting: BTreeMap<String, (Vec<Route>, Instant)>,
+    /// The script that is in force; `None` if that is unknown.
+    filter: Option<String>,
+    filter_check: Instant,
+    wireguard: String,
+    /// The remaining announcements of each new proxy entry.
+    announcements: BTreeMap<(String, IpAddr), u32>,
+    status: watch::Sender<RoutingStatus>,
+}
+
+impl Router {
+    /// Continues with the desired state of the previous agent process.
+    #[must_use]
+    pub fn new(config: RoutingConfig) -> Self {
+        let stored = std::fs::read(&config.state_file).ok();
+        let stored = stored.and_then(|bytes| DesiredRouting::decode(&bytes[..]).ok());
+        let status = RoutingStatus { uplinks: config.uplinks.clone(), ..RoutingStatus::default() };
+        let mut router = Self {
+            config: Arc::new(config),
+            is_idle: stored.is_none(),
+            desired: Arc::new(stored.unwrap_or_default()),
+            waiting: BTreeMap::new(),
+            filter: None,
+            filter_check: Instant::now(),
+            wireguard: String::new(),
+            announcements: BTreeMap::new(),
+            status: watch::Sender::new(status),
+        };
+        router.note_waiting_routes();
+        router
+    }
+
+    /// The current state, and its changes.
+    #[must_use]
+    pub fn status(&self) -> watch::Receiver<RoutingStatus> {
+        self.status.subscribe()
+    }
+
+    pub(crate) async fn set_peers(&mut self, peers: Peers) {
+        self.desire(DesiredRouting { peers, ..(*self.desired).clone() }).await;
+    }
+
+    pub(crate) async fn set_overlays(&mut self, overlays: Overlays) {
+        self.desire(DesiredRouting { overlays, ..(*self.desired).clone() }).await;
+    }
+
+    /// Replaces the routes, except those of `unassigned` domains, which are left untouched (I4).
+    pub(crate) async fn set_routes(
+        &mut self,
+        mut routes: Vec<Route>,
+        unassigned: &BTreeSet<String>,
+    ) {
+        let is_kept = |held: &&Route| {
+            unassigned.contains(&held.domain_uid)
+                && routes.iter().all(|new| new.domain_uid != held.domain_uid)
+        };
+        let kept: Vec<_> = self.desired.routes.iter().filter(is_kept).cloned().collect();
+        routes.extend(kept);
+        if routes != self.desired.routes {
+            self.desire(DesiredRouting { routes, ..(*self.desired).clone() }).await;
+        }
+    }
+
+    /// Notes the MTU that these domains' private networks need between nodes.
+    pub(crate) fn note_interfaces(&self, domains: &[Assignment]) {
+        let nics = domains.iter().flat_map(|domain| &domain.spec).flat_map(|spec| &spec.interfaces);
+        let needed = nics.filter_map(|nic| {
+            let Some(ManagedBridge::Private(vni)) = ManagedBridge::from_name(&nic.bridge) else {
+                return None;
+            };
+            let overlay =
+                self.desired.overlays.overlays.iter().find(|overlay| overlay.vni == vni)?;
+            let encryption = if overlay.encrypted { IPV6_BYTES + WIREGUARD_BYTES } else { 0 };
+            Some(nic.mtu + VXLAN_BYTES + encryption + self.config.ip_header_bytes())
+        });
+        let needed = needed.max().unwrap_or_default();
+        self.status.send_modify(|status| status.needed_mtu = needed);
+    }
+
+    async fn desire(&mut self, desired: DesiredRouting) {
+        if desired == *self.desired {
+            return;
+        }
+        (self.desired, self.is_idle) = (Arc::new(desired), false);
+        let (file, draft) = (&self.config.state_file, self.config.state_file.with_extension("new"));
+        let stored = std::fs::write(&draft, self.desired.encode_to_vec());
+        if let Err(error) = stored.and_then(|()| std::fs::rename(&draft, file)) {
+            tracing::warn!(%error, file = %file.display(), "cannot store the routes");
+        }
+        self.note_waiting_routes();
+        self.reconcile().await;
+    }
+
+    fn note_waiting_routes(&mut self) {
+        let mut waiting: BTreeMap<String, Vec<Route>> = BTreeMap::new();
+        let is_waiting =
+            |route: &&Route| route.place() == RoutePlace::Remote && route.quiet_seconds > 0;
+        for route in self.desired.routes.iter().filter(is_waiting) {
+            waiting.entry(route.domain_uid.clone()).or_default().push(route.clone());
+        }
+        self.waiting.retain(|uid, (routes, _)| waiting.get(uid) == Some(routes));
+        self.status.send_modify(|status| {
+            status.quiet_domains.retain(|uid| self.waiting.contains_key(uid))
+        });
+        for (uid, routes) in waiting {
+            self.waiting.entry(uid).or_insert_with(|| (routes, Instant::now()));
+        }
+    }
+
+    /// Repairs what was changed from outside, and finds the quiet domains. Returns whether there is
+    /// something new to report.
+    pub(crate) async fn tick(&mut self) -> bool {
+        if self.is_idle && self.config.uplinks.is_empty() {
+            return false;
+        }
+        let before = self.status.borrow().clone();
+        if !self.waiting.is_empty() || self.filter_check.elapsed() >= FILTER_INTERVAL {
+            self.filter_check = Instant::now();
+            match filter::idle_times().await {
+                Ok(idle) => self.note_quiet_domains(&idle),
+                Err(_) => {
+                    self.filter = None;
+                    // The record of forwarded packets is lost.
+                    self.waiting.values_mut().for_each(|(_, since)| *since = Instant::now());
+                }
+            }
+        }
+        self.reconcile().await;
+        for ((uplink, address), left) in &mut self.announcements {
+            announce(uplink, *address);
+            *left -= 1;
+        }
+        self.announcements.retain(|_, left| *left > 0);
+        *self.status.borrow() != before
+    }
+
+    fn note_quiet_domains(&self, idle: &BTreeMap<String, Duration>) {
+        let quiet = self.waiting.iter().filter(|(_, (routes, since))| {
+            routes.iter().all(|route| {
+                let period = Duration::from_secs(route.quiet_seconds.into());
+                since.elapsed() >= period && idle.get(&route.mac).is_none_or(|idle| *idle >= period)
+            })
+        });
+        let quiet = quiet.map(|(uid, _)| uid.clone()).collect();
+        self.status.send_modify(|status| status.quiet_domains = quiet);
+    }
+
+    async fn reconcile(&mut self) {
+        let error = self.apply().await.err().unwrap_or_default();
+        let mut prefixes = self.desired.routes.iter().flat_map(|route| &route.prefixes);
+        let announces_by_bgp = prefixes.any(|prefix| prefix.announce() == Upstream::Bgp);
+        self.status.send_modify(|status| {
+            if !error.is_empty() && status.error != error {
+                tracing::error!(error, "routed or private networks are not fully configured");
+            }
+            (status.error, status.announces_by_bgp) = (error, announces_by_bgp);
+        });
+    }
+
+    /// The filter comes first: without it, neither forwarding nor a tunnel is safe.
+    async fn apply(&mut self) -> Result<(), String> {
+        let (config, desired) = (self.config.clone(), self.desired.clone());
+        let is_needed = !config.uplinks.is_empty() || !desired.overlays.overlays.is_empty();
+        if is_needed {
+            let script = filter::script(&config, &desired, &addresses(|_| true));
+            if self.filter.as_ref() != Some(&script) {
+                nft(&script).await?;
+                self.filter = Some(script);
+            }
+        }
+        let pass = tokio::task::spawn_blocking(move || Pass::run(&config, &desired)).await;
+        let pass = pass.map_err(|error| error.to_string())?;
+        self.status.send_modify(|status| status.underlay_mtu = pass.underlay_mtu);
+        self.announcements.retain(|entry, _| !pass.removed_proxies.contains(entry));
+        for (uplink, address) in pass.added_proxies {
+            announce(&uplink, address);
+            self.announcements.insert((uplink, address), ANNOUNCEMENTS - 1);
+        }
+        if let (Some(is_new), Some(key)) = (pass.wireguard_is_new, &self.config.wireguard_key) {
+            let configuration = key.configuration(&self.desired);
+            if is_new || configuration != self.wireguard {
+                self.wireguard.clear();
+                wireguard::configure(&configuration).await?;
+                self.wireguard = configuration;
+            }
+        }
+        pass.error.map_or(Ok(()), Err)?;
+        // A private bridge that still has taps is removed in a later pass.
+        if !is_needed && !pass.has_bridges {
+            if self.filter.take().is_some() {
+                nft(filter::REMOVAL).await?;
+            }
+            self.is_idle = true;
+        }
+        Ok(())
+    }
+}
+
+impl RoutingConfig {
+    fn ip_header_bytes(&self) -> u32 {
+        if self.tunnel_address.is_ipv4() { 20 } else { IPV6_BYTES }
+    }
+
+    /// The MTU of the interface with the tunnel address, or of the uplinks if that is a loopback.
+    fn underlay_mtu(&self) -> u32 {
+        let mut names = ioctl::interfaces_with(self.tunnel_address).unwrap_or_default();
+        names.retain(|name| name != "lo");
+        links::smallest_mtu(&names).or_else(|| links::smallest_mtu(&self.uplinks)).unwrap_or(1500)
+    }
+}
+
+/// Makes the upstream router send an address's packets to this node.
+fn announce(uplink: &str, address: IpAddr) {
+    let Ok(mac) = read_attribute(uplink, "address").parse::<MacAddress>() else { return };
+    if let Err(error) = packet::send(uplink, &address_frame(EthernetAddress(mac.bytes()), address))
+    {
+        tracing::warn!(uplink, %address, %error, "cannot announce an address");
+    }
+}
+
+#[cfg(test)]
+mod bench;
+#[cfg(test)]
+mod tests;

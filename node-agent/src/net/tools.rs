@@ -1,0 +1,68 @@
+//! Runs `nft` and `wg`.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use tokio::io::AsyncWriteExt;
+use tokio::process::Command;
+
+/// The programs are fast, but `nft` may wait for a concurrent ruleset update.
+const TIME_MAX: Duration = Duration::from_secs(10);
+const PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
+/// Error output is truncated to this length.
+const STDERR_CHARS_MAX: usize = 300;
+
+/// A program, and the Debian package that has it.
+#[derive(Clone, Copy)]
+pub(super) struct Tool {
+    name: &'static str,
+    package: &'static str,
+}
+
+pub(super) const NFT: Tool = Tool { name: "nft", package: "nftables" };
+pub(super) const WG: Tool = Tool { name: "wg", package: "wireguard-tools" };
+
+/// Applies a script atomically.
+pub(super) async fn nft(script: &str) -> Result<(), String> {
+    run(NFT, &["-f", "-"], script).await.map(drop)
+}
+
+/// Runs a program, and returns its output.
+pub(super) async fn run(tool: Tool, arguments: &[&str], input: &str) -> Result<Vec<u8>, String> {
+    let Tool { name, package } = tool;
+    let failed = |error: std::io::Error| match error.kind() {
+        std::io::ErrorKind::NotFound => {
+            format!("{name} is not installed: install the package {package}")
+        }
+        _ => format!("{name} cannot be run: {error}"),
+    };
+    let mut child = Command::new(name)
+        .args(arguments)
+        .env_clear()
+        .envs([("PATH", PATH), ("LC_ALL", "C")])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .map_err(failed)?;
+    let stdin = child.stdin.take();
+    let talk = async {
+        let write = async {
+            if let Some(mut stdin) = stdin {
+                // If the program exits early, its stderr has the reason.
+                let _ = stdin.write_all(input.as_bytes()).await;
+            }
+        };
+        tokio::join!(write, child.wait_with_output()).1
+    };
+    let ended = tokio::time::timeout(TIME_MAX, talk).await;
+    let ended = ended.map_err(|_| format!("{name} timed out after {} s", TIME_MAX.as_secs()))?;
+    let ended = ended.map_err(failed)?;
+    if ended.status.success() {
+        return Ok(ended.stdout);
+    }
+    let complaint = String::from_utf8_lossy(&ended.stderr);
+    let complaint: String = complaint.trim().chars().take(STDERR_CHARS_MAX).collect();
+    Err(format!("{name}: {}", complaint.replace('\n', "; ")))
+}
