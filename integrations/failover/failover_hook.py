@@ -19,7 +19,8 @@ Subnet = ipaddress.IPv4Network | ipaddress.IPv6Network
 # The agent kills a hook after 300 s, and then has no reason to report.
 MAX_SECONDS = 280
 MAX_ANSWER_BYTES = 1 << 20
-MAX_MESSAGE_CHARACTERS = 400
+# The agent reports only the last 300 bytes.
+MAX_MESSAGE_CHARACTERS = 240
 
 
 class Failure(Exception):
