@@ -410,6 +410,10 @@ fn a_balance_moves_what_is_cheap_to_move() {
     assert_eq!(plan.moves[0].domain, domain_id(1));
     let reason = &plan.moves[0].reason;
     assert!(reason.starts_with("host1 uses 75 % of its CPU, host2 0 %"), "{reason}");
+    // A domain stays with its subnets, even if the other is more costly to move.
+    let subnets = Some(SubnetAffinity { network: "net".into(), nodes: Vec::new() });
+    let routed = cluster(vec![node(), node()], vec![busy(900), DomainView { subnets, ..busy(1) }]);
+    assert_eq!(balance(&routed, &BalanceOptions::default()).moves[0].domain, domain_id(0));
     // Nothing moves while both domains are in their cooldown.
     let rests = view.domains.keys().cloned().collect();
     let options = BalanceOptions { rests, ..BalanceOptions::default() };

@@ -2,11 +2,13 @@
 //!
 //! 1. The row's `subnet_move` names the target, which gets routes for all of the network's prefixes.
 //! 2. Once the target has confirmed them, it gets the job. From then on it may have the subnets, so
-//!    it is one of the row's `forwarders`, with `confirmed_clock_ms` 0.
+//!    it is one of the row's `forwarders`, with `announces` set and `confirmed_clock_ms` 0.
 //! 3. A successful call makes the target `routing.node`, and the previous one a forwarder. It also
 //!    proves that no forwarder has the subnets, so each is removed once it is quiet.
 //!
-//! As long as a forwarder may have the subnets, the hook is due, even on `routing.node` itself.
+//! As long as a forwarder may have the subnets, the hook is due, even on `routing.node` itself. An
+//! operator who has moved the subnets manually ends that by changing `routing.node`, which adds an
+//! unconfirmed forwarder without `announces`.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -67,11 +69,12 @@ fn step(cx: &Context<'_>, row: &Versioned<NetworkRecord>) -> Option<Step> {
     let before = state.clone();
     state.forwarders.retain(|forwarder| !has_finished(cx, row, forwarder));
     let mut event = None;
-    if one_node_routing(held)?.upstream() != Upstream::Failover {
+    if held.forwarders.iter().any(|old| old.confirmed_clock_ms == 0 && !old.announces) {
         state.confirm(cx);
-    } else if state.next.as_ref().is_some_and(|next| !next.job.is_empty()) {
+    }
+    if state.next.as_ref().is_some_and(|next| !next.job.is_empty()) {
         event = state.follow_call(cx, held);
-    } else {
+    } else if one_node_routing(held)?.upstream() == Upstream::Failover {
         state.plan(cx, row);
     }
     state.forwarders.drain(..state.forwarders.len().saturating_sub(FORWARDERS_MAX));
@@ -107,14 +110,18 @@ impl State {
     fn confirm(&mut self, cx: &Context<'_>) {
         self.forwarders.retain(|held| held.node != self.node);
         for held in self.forwarders.iter_mut().filter(|held| held.confirmed_clock_ms == 0) {
-            held.confirmed_clock_ms = cx.clock_ms().max(1);
+            (held.announces, held.confirmed_clock_ms) = (false, cx.clock_ms().max(1));
         }
     }
 
     /// Records that the node may have the subnets.
     fn add_forwarder(&mut self, node: &str) {
         self.forwarders.retain(|held| held.node != node);
-        self.forwarders.push(Forwarder { node: node.to_owned(), ..Forwarder::default() });
+        self.forwarders.push(Forwarder {
+            node: node.to_owned(),
+            announces: true,
+            ..Forwarder::default()
+        });
     }
 
     /// Between calls: chooses the target, and starts a call that is due.
@@ -200,7 +207,10 @@ impl State {
         let message = format!("the failover hook failed and will be retried: {}", next.error);
         let event =
             || cx.event(EventSeverity::Error, name(record), Reason::FailoverHookFailed, message);
-        (next.attempts == 1).then(event)
+        let event = (next.attempts == 1).then(event);
+        // An operator may have changed `routing.node` during the call.
+        self.add_forwarder(&to);
+        event
     }
 }
 

@@ -1,1 +1,0 @@
-//! Routes, forwarding and failover hooks.
