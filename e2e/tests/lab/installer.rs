@@ -33,13 +33,15 @@ const GLANCE_INTERVAL: Duration = Duration::from_secs(15);
 /// The height of a line of text.
 const LINE: usize = 16;
 
-/// Starts with an empty disk and the ISO, types the address and password, and confirms
-/// partitioning. The installed system boots from disk, and the ISO is ejected while it runs. The
-/// next start must use the same machine type, because the guest names its NIC by PCI slot.
+/// Starts with an empty disk and the ISO, types the password, and confirms partitioning. The
+/// installer and the installed system get their address by DHCP. The system boots from disk, and
+/// the ISO is ejected while it runs. The next start must use the same machine type, because the
+/// guest names its NIC by PCI slot.
 fn debian_is_installed_on_its_screen(world: &mut World) -> Result<()> {
     vps::prepare(&world.cluster, "host1", |line| println!("  {line}"))?;
     let installer = image::ensure_installer()?;
     let vpsctl = world.vpsctl();
+    vpsctl.run(&["network", "set", vps::NETWORK, "--dhcp", "on"])?;
     let medium = installer.join("installer.iso").to_string_lossy().into_owned();
     vpsctl.run(&["image", "import", "installer", "--file", &medium, "--node", "host1"])?;
     let mut server = world.lab().netns().command("python3")?;
@@ -69,7 +71,8 @@ fn debian_is_installed_on_its_screen(world: &mut World) -> Result<()> {
         "it should boot through the BIOS: {shown}"
     );
     let operation = vpsctl.start(&["domain", "delete", NAME, "--force"])?;
-    world.succeeds(&operation).map(drop)
+    world.succeeds(&operation)?;
+    vpsctl.run(&["network", "set", vps::NETWORK, "--dhcp", "off"]).map(drop)
 }
 
 fn install(world: &World) -> Result<()> {
@@ -78,16 +81,11 @@ fn install(world: &World) -> Result<()> {
     create.extend(["--disk", "size=3GiB", "--cdrom", "installer", "--network", vps::NETWORK]);
     let operation = vpsctl.start(&create)?;
     world.succeeds(&operation)?;
-    let address = address(world)?;
     let mut owner = Owner::of(world, NAME)?;
     let mut last = None;
-    for (question, answer) in [
-        ("its address", address.as_str()),
-        ("the password", PASSWORD),
-        ("the password again", PASSWORD),
-    ] {
+    for question in ["the password", "the password again"] {
         last = Some(wait_for_question(&mut owner, question, last.as_ref())?);
-        owner.types(answer)?;
+        owner.types(PASSWORD)?;
     }
     let last = wait_for_question(&mut owner, "whether to write to the disk", last.as_ref())?;
     // From "No" to "Yes".
